@@ -22,7 +22,7 @@ from bench.serving import bars
 from fog_common.errors import FogError
 
 RESULTS: Final = Path(__file__).parent / "results" / "latest.json"
-BARS: Final[dict[str, tuple[str, float, str]]] = {
+BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "round_ratio": ("at most", 1.4, "FedAvg round / bare paho loop, 4 nodes x 1 M, wall"),
     "round_cpu_ratio": ("at most", 1.4, "the same by the CPU of all processes"),
     "round_late_ratio": ("", 0.0, "wall time with late: accept, where an update waits for its checkpoint"),
@@ -39,18 +39,18 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
     "split_ratio": ("at least", 0.85, "steps/s of live fcddt, 4 nodes / one process, union batch"),
     "split_cpu_ratio": ("at most", 1.25, "CPU of such a step, all processes and the broker / that process"),
     "split_one_node": ("", 0.0, "steps/s of live fcddt, 1 node / one process"),
-    **compressing.BARS,
-    **sealing.BARS,
-    **sim_scale.BARS,
-    **workers.BARS,
-    **observability.BARS,
-    **scale.BARS,
-    **bars.BARS,
-    **teams.BARS,
-    **learner.BARS,
-    **large.BARS,
-    **privacy.BARS,
-    **web_page.BARS,
+    **compressing.BOUNDS,
+    **sealing.BOUNDS,
+    **sim_scale.BOUNDS,
+    **workers.BOUNDS,
+    **observability.BOUNDS,
+    **scale.BOUNDS,
+    **bars.BOUNDS,
+    **teams.BOUNDS,
+    **learner.BOUNDS,
+    **large.BOUNDS,
+    **privacy.BOUNDS,
+    **web_page.BOUNDS,
 }
 
 
@@ -103,11 +103,11 @@ def main() -> int:
     if options.only in (None, "codecs"):
         results |= compressing.measure()
     if options.only in (None, "split"):
-        results |= _split()
+        results |= _measure_split()
     if options.only in (None, "simulation"):
         from bench import simulation
 
-        results |= simulation.against_live() | sim_scale.measure()
+        results |= simulation.compare_with_live() | sim_scale.measure()
     if options.only in (None, "observability"):
         results |= observability.measure()
     if options.only in (None, "movement"):
@@ -130,7 +130,7 @@ def main() -> int:
         results |= privacy.measure()
     if options.only == "ui":
         results |= web_page.measure()
-    about = {
+    run_info = {
         "machine": platform.machine(),
         "cores": os.cpu_count(),
         "python": platform.python_version(),
@@ -138,12 +138,12 @@ def main() -> int:
     }
     if options.only is None:
         RESULTS.parent.mkdir(exist_ok=True)
-        RESULTS.write_text(json.dumps({**results, "about": about}, indent=1) + "\n")
-    sys.stdout.write(table(results))
+        RESULTS.write_text(json.dumps({**results, "about": run_info}, indent=1) + "\n")
+    sys.stdout.write(format_table(results))
     return 0
 
 
-def _split() -> dict[str, Any]:
+def _measure_split() -> dict[str, Any]:
     from bench import split
     from fog_common.errors import ConfigError
 
@@ -154,13 +154,13 @@ def _split() -> dict[str, Any]:
         return {}
 
 
-def table(results: dict[str, Any]) -> str:
+def format_table(results: dict[str, Any]) -> str:
     lines = []
     for name, result in results.items():
-        word, bar, what = BARS[name]
+        comparison, bound, description = BOUNDS[name]
         value = float(result["value"])
-        held = "" if not word else "ok" if (value <= bar if word == "at most" else value >= bar) else "MISSED"
-        lines.append(f"{name:<17} {value:>8.3f}   {f'{word} {bar:g}' if word else '':<14} {held:<7} {what}")
+        verdict = "" if not comparison else "ok" if (value <= bound if comparison == "at most" else value >= bound) else "MISSED"
+        lines.append(f"{name:<17} {value:>8.3f}   {f'{comparison} {bound:g}' if comparison else '':<14} {verdict:<7} {description}")
         parts = ", ".join(f"{key} {part:.4g}" if isinstance(part, float) else f"{key} {part}" for key, part in result.items() if key != "value")
         lines.append(f"{'':<17} {parts}")
     return "\n".join(lines) + "\n"

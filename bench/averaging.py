@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_common.system.child_process import environment
+from fog_common.system.child_process import child_environment
 from fog_learning.core.arrays import Arrays
 from fog_learning.training.backends.numpy import PlainBackend
 from fog_learning.validation.job_reader import job_from
@@ -28,39 +28,39 @@ def measure() -> dict[str, Any]:
     Medians of interleaved runs, in seconds of the thread's own processor time: both are one thread's work, and what other processes
     take of the machine meanwhile would otherwise count for the longer one only.
     """
-    one_thread = environment(OPENBLAS_NUM_THREADS="1")  # as in a worker; numpy reads it when it is imported
+    one_thread = child_environment(OPENBLAS_NUM_THREADS="1")  # as in a worker; numpy reads it when it is imported
     return dict(json.loads(subprocess.check_output([sys.executable, __file__], env=one_thread)))
 
 
-def _worst() -> dict[str, Any]:
-    ratios = {parameters: _ratio(parameters) for parameters in SIZES}
+def _measure_worst_size() -> dict[str, Any]:
+    ratios = {parameters: _throughput_ratio(parameters) for parameters in SIZES}
     worst = min(SIZES, key=lambda parameters: ratios[parameters]["value"])
     parts = {f"ratio_{parameters // 1_000_000}m": entry["value"] for parameters, entry in ratios.items()}
     return {**ratios[worst], "parameters": worst, **parts}
 
 
-def _ratio(parameters: int) -> dict[str, float]:
+def _throughput_ratio(parameters: int) -> dict[str, float]:
     job = job_from({"name": "bench", "method": {"name": "fedavg"}, "model": {"name": "mlp", "hidden": [963, 963]}, "data": {"name": "digits"}})
-    bench = PlainBackend(job, {}, 1)
-    dice = np.random.default_rng(0)
-    a, b = (dice.standard_normal(parameters, dtype=np.float32) for _ in range(2))
-    update = Arrays({"w": dice.standard_normal(parameters, dtype=np.float32)})
-    total = bench.run("accumulate", "bench", {"add": update}, {"n": 100})[0]["sum"]
-    like = Arrays({"w": np.zeros(parameters, np.float32)})
-    ours, theirs = [], []
+    backend = PlainBackend(job, {}, 1)
+    rng = np.random.default_rng(0)
+    a, b = (rng.standard_normal(parameters, dtype=np.float32) for _ in range(2))
+    update = Arrays({"w": rng.standard_normal(parameters, dtype=np.float32)})
+    total = backend.run("accumulate", "bench", {"add": update}, {"n": 100})[0]["sum"]
+    template = Arrays({"w": np.zeros(parameters, np.float32)})
+    accumulate_times, add_times = [], []
     for _ in range(REPEATS):
-        theirs.append(_seconds(lambda: np.add(a, b, out=a)))
-        ours.append(_seconds(lambda: bench.run("accumulate", "bench", {"sum": total, "add": update, "like": like}, {"n": 100})))
+        add_times.append(_cpu_seconds(lambda: np.add(a, b, out=a)))
+        accumulate_times.append(_cpu_seconds(lambda: backend.run("accumulate", "bench", {"sum": total, "add": update, "like": template}, {"n": 100})))
     size = 4 * parameters
-    add_s, ours_s = statistics.median(theirs), statistics.median(ours)
-    return {"value": add_s / ours_s, "ours_bytes_s": size / ours_s, "numpy_bytes_s": size / add_s}
+    add_s, accumulate_s = statistics.median(add_times), statistics.median(accumulate_times)
+    return {"value": add_s / accumulate_s, "ours_bytes_s": size / accumulate_s, "numpy_bytes_s": size / add_s}
 
 
-def _seconds(action: Callable[[], object]) -> float:
-    began = time.thread_time()
+def _cpu_seconds(action: Callable[[], object]) -> float:
+    started_at = time.thread_time()
     action()
-    return time.thread_time() - began
+    return time.thread_time() - started_at
 
 
 if __name__ == "__main__":
-    json.dump(_worst(), sys.stdout)
+    json.dump(_measure_worst_size(), sys.stdout)

@@ -15,15 +15,15 @@ from typing import Any, Final
 import numpy as np
 
 from bench.rounds import JOB, NODES
-from bench.roundtime import running
+from bench.roundtime import running_job
 from fog_agent.worker.threads import keep_freed_memory
 from fog_learning.compression.codecs.coding import decode, encode
 from fog_learning.compression.codecs.positions import write_positions
 from fog_learning.core.arrays import Array
-from fog_learning.core.costs.codec_sizes import size_of
+from fog_learning.core.costs.codec_sizes import total_values
 from fog_learning.job.compression_scheme import Scheme
 
-BARS: Final[dict[str, tuple[str, float, str]]] = {
+BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "rice_ratio": ("at most", 1.05, "bits of random positions / their entropy, at the worst fraction"),
     "quantize_ratio": ("at least", 0.04, "rate of encoding and decoding / of numpy's copy, at the worst width"),
     "topk_ms": ("at most", 12.0, "CPU of encoding and decoding a million values, at the worst fraction, ms"),
@@ -34,43 +34,43 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
 SHAPES: Final = ((963, 64), (963,), (963, 963), (963,), (10, 963), (10,))
 """The model of the round bench."""
 FRACTIONS: Final = (0.001, 0.0025, 0.01, 0.05, 0.1)
-OTHERS: Final = ("float16", "quantize 4 stochastic", "ternary 0.01", "sign", "lowrank 4", "tcs 0.011")
+OTHER_CODECS: Final = ("float16", "quantize 4 stochastic", "ternary 0.01", "sign", "lowrank 4", "tcs 0.011")
 REPEATS: Final = 25
-IN_ROUNDS: Final = ({"quantize": 4}, {"topk": 0.01}, {"ternary": 0.01})
-TRAINING: Final = {**JOB, "method": {"name": "fedavg", "local_steps": 20}, "train": {"batch_size": 32, "lr": 0.05}}
-FIRST_ROUNDS: Final = 2
+LIVE_ROUND_CODECS: Final = ({"quantize": 4}, {"topk": 0.01}, {"ternary": 0.01})
+TRAINING_JOB: Final = {**JOB, "method": {"name": "fedavg", "local_steps": 20}, "train": {"batch_size": 32, "lr": 0.05}}
+WARMUP_ROUNDS: Final = 2
 TIMED_ROUNDS: Final = 10
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    values = (1e-3 * np.random.default_rng(0).standard_t(4, size_of(SHAPES))).astype(np.float32)
-    widths = {f"bits_{bits}": _seconds(values, Scheme("quantize", bits)) for bits in (8, 4, 2, 1)}
-    ratios = {name: copy_s / ours_s for name, (ours_s, copy_s) in widths.items()}
+    values = (1e-3 * np.random.default_rng(0).standard_t(4, total_values(SHAPES))).astype(np.float32)
+    widths = {f"bits_{bits}": _codec_and_copy_seconds(values, Scheme("quantize", bits)) for bits in (8, 4, 2, 1)}
+    ratios = {name: copy_s / codec_s for name, (codec_s, copy_s) in widths.items()}
     return {
-        "rice_ratio": _most({f"at_{fraction}": _over_entropy(fraction, len(values)) for fraction in (*FRACTIONS, 0.2, 0.38, 0.5)}),
+        "rice_ratio": _with_max_value({f"at_{fraction}": _bits_over_entropy(fraction, len(values)) for fraction in (*FRACTIONS, 0.2, 0.38, 0.5)}),
         "quantize_ratio": {"value": min(ratios.values()), **ratios, "copy_ms": 1e3 * median(copy_s for _, copy_s in widths.values())},
-        "topk_ms": _most({f"at_{fraction}": _ms(values, Scheme("topk", fraction)) for fraction in FRACTIONS}),
-        "other_codecs_ms": _most({name.replace(" ", "_"): _ms(values, Scheme.parse(name)) for name in OTHERS}),
-        "codec_share": _shares(TRAINING),
-        "codec_share_bare": _shares(JOB),
+        "topk_ms": _with_max_value({f"at_{fraction}": _ms_per_million_values(values, Scheme("topk", fraction)) for fraction in FRACTIONS}),
+        "other_codecs_ms": _with_max_value({name.replace(" ", "_"): _ms_per_million_values(values, Scheme.parse(name)) for name in OTHER_CODECS}),
+        "codec_share": _codec_cpu_shares(TRAINING_JOB),
+        "codec_share_bare": _codec_cpu_shares(JOB),
     }
 
 
-def _shares(job: dict[str, Any]) -> dict[str, float]:
+def _codec_cpu_shares(job: dict[str, Any]) -> dict[str, float]:
     """With each codec both ways. A round's CPU is that of all processes of a live fleet; `ops_ms` has all ops of compression, codecs included."""
     shares, parts = {}, {}
-    for codec in IN_ROUNDS:
+    for codec in LIVE_ROUND_CODECS:
         name, spec = next(iter(codec)), {**job, "compression": {"up": codec}}
-        with running(NODES, spec) as live:
-            round_s = sum(live.ours().cpu_s.values())
+        with running_job(NODES, spec) as live:
+            round_s = sum(live.measure_rounds().cpu_s.values())
         with ProcessPoolExecutor(1, get_context("spawn"), keep_freed_memory) as child:
-            codecs_s, ops_s = child.submit(_parts_of_a_round, spec).result()
+            codecs_s, ops_s = child.submit(_round_cpu_seconds, spec).result()
         shares[name] = codecs_s / round_s
         parts |= {f"{name}_ms": 1e3 * codecs_s, f"{name}_ops_ms": 1e3 * ops_s, f"{name}_round_ms": 1e3 * round_s}
-    return _most(shares) | parts
+    return _with_max_value(shares) | parts
 
 
-def _parts_of_a_round(spec: dict[str, Any]) -> tuple[float, float]:
+def _round_cpu_seconds(spec: dict[str, Any]) -> tuple[float, float]:
     """CPU seconds of the codecs and of the ops of compression, on all nodes together.
 
     The simulator runs the same ops in one thread. Call this in a process of its own, whose functions it replaces by timed ones.
@@ -83,49 +83,52 @@ def _parts_of_a_round(spec: dict[str, Any]) -> tuple[float, float]:
     seconds = np.zeros(2)
 
     def timed(function: Callable[..., Any], part: int, *arguments: Any) -> Any:
-        began = time.thread_time()
+        started_at = time.thread_time()
         result = function(*arguments)
-        seconds[part] += time.thread_time() - began
+        seconds[part] += time.thread_time() - started_at
         return result
 
     def job_seconds(rounds: int) -> Array:
-        world, before = Simulation(NODES, PRESETS["lan"], torch_backend, seed=1), seconds.copy()
-        world.run(world.submit({**spec, "train": {**spec["train"], "rounds": rounds}}), 1e4)
+        simulation, before = Simulation(NODES, PRESETS["lan"], torch_backend, seed=1), seconds.copy()
+        simulation.run(simulation.submit({**spec, "train": {**spec["train"], "rounds": rounds}}), 1e4)
         return seconds - before
 
     for part, names in enumerate(([f"{encode.__module__}:{name}" for name in ("encode", "decode")], [op.function for op in OPS])):
         for module, name in (each.split(":") for each in names):
             setattr(import_module(module), name, partial(timed, getattr(import_module(module), name), part))
-    _, short, long = map(job_seconds, (FIRST_ROUNDS, FIRST_ROUNDS, FIRST_ROUNDS + TIMED_ROUNDS))
+    _, short, long = map(job_seconds, (WARMUP_ROUNDS, WARMUP_ROUNDS, WARMUP_ROUNDS + TIMED_ROUNDS))
     codecs_s, ops_s = (long - short) / TIMED_ROUNDS
     return float(codecs_s), float(ops_s)
 
 
-def _most(parts: dict[str, float]) -> dict[str, float]:
+def _with_max_value(parts: dict[str, float]) -> dict[str, float]:
     return {"value": max(parts.values()), **parts}
 
 
-def _over_entropy(fraction: float, size: int) -> float:
+def _bits_over_entropy(fraction: float, size: int) -> float:
     positions = np.flatnonzero(np.random.default_rng(0).random(size) < fraction)
-    bound = (lgamma(size + 1) - lgamma(len(positions) + 1) - lgamma(size - len(positions) + 1)) / log(2)
-    return 8 * len(write_positions(positions, size)) / bound
+    entropy_bits = (lgamma(size + 1) - lgamma(len(positions) + 1) - lgamma(size - len(positions) + 1)) / log(2)
+    return 8 * len(write_positions(positions, size)) / entropy_bits
 
 
-def _ms(values: Array, scheme: Scheme) -> float:
-    return 1e9 * _seconds(values, scheme)[0] / len(values)
+def _ms_per_million_values(values: Array, scheme: Scheme) -> float:
+    return 1e9 * _codec_and_copy_seconds(values, scheme)[0] / len(values)
 
 
-def _seconds(values: Array, scheme: Scheme) -> tuple[float, float]:
+def _codec_and_copy_seconds(values: Array, scheme: Scheme) -> tuple[float, float]:
     """Medians of interleaved runs: encoding and decoding, and a copy into memory that is already there."""
-    target, known = np.empty_like(values), values[::-1].copy()
+    target, reference = np.empty_like(values), values[::-1].copy()
     pairs = [
-        (_cpu(lambda: decode(encode(values, SHAPES, scheme, known=known), SHAPES, known=known)), _cpu(lambda: np.copyto(target, values)))
+        (
+            _cpu_seconds(lambda: decode(encode(values, SHAPES, scheme, last_change=reference), SHAPES, last_change=reference)),
+            _cpu_seconds(lambda: np.copyto(target, values)),
+        )
         for _ in range(REPEATS)
     ]
-    return median(ours for ours, _ in pairs), median(copy for _, copy in pairs)
+    return median(codec_s for codec_s, _ in pairs), median(copy_s for _, copy_s in pairs)
 
 
-def _cpu(action: Callable[[], object]) -> float:
-    began = time.thread_time()
+def _cpu_seconds(action: Callable[[], object]) -> float:
+    started_at = time.thread_time()
     action()
-    return time.thread_time() - began
+    return time.thread_time() - started_at

@@ -14,11 +14,11 @@ import numpy as np
 from fog_common.wire.api.requests import ReadJob
 from fog_lab.papers.inference.early_exit_runs import LIMIT_S, ExitSetup
 from fog_learning.core.arrays import Array
-from fog_learning.core.costs.cut_codecs import CutCodec, cut_name
+from fog_learning.core.costs.cut_codecs import CutCodec, cut_codec_name
 from fog_learning.data.loading import load_dataset
 from fog_learning.job.compression import CodecChoice
-from fog_learning.serving.export.trial_run import TrialSession
-from fog_learning.serving.inference.segments import packed, unpacked
+from fog_learning.serving.export.probe import ProbeSession
+from fog_learning.serving.inference.segments import pack_rows, unpack_rows
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation
@@ -44,39 +44,39 @@ JOBS: Final[dict[str, dict[str, Any]]] = {
 SMALL_CNN: Final = {"name": "cnn", "channels": [8, 16], "hidden": 64}
 
 
-def trained(method: str, codec: CutCodec, seed: int) -> tuple[float, float]:
+def measure_training(method: str, codec: CutCodec, seed: int) -> tuple[float, float]:
     """The test accuracy, and the bytes of a step's tensors."""
-    world = Simulation(2, PRESETS["lan"], torch_backend, seed=seed)
+    simulation = Simulation(2, PRESETS["lan"], torch_backend, seed=seed)
     train = {"rounds": ROUNDS, "batch_size": 32, "optimizer": "adam", "lr": 0.002}
     job = {**JOBS[method], "name": "cut", "model": SMALL_CNN, "train": train, "evaluation": {"every": ROUNDS}, "seed": seed}
-    name = world.submit(job | {"method": job["method"] | {"wire": msgspec.to_builtins(codec)}})
-    accuracy, step = world.run(name, LIMIT_S)["metrics"]["accuracy"], world.coordinator.ask(ReadJob(name)).step_bytes
+    name = simulation.submit(job | {"method": job["method"] | {"wire": msgspec.to_builtins(codec)}})
+    accuracy, step = simulation.run(name, LIMIT_S)["metrics"]["accuracy"], simulation.coordinator.ask(ReadJob(name)).step_bytes
     assert step is not None and step.tensors is not None
     return float(accuracy), step.tensors
 
 
-def served(seed: int) -> Iterator[tuple[str, tuple[float, float]]]:
+def measure_serving(seed: int) -> Iterator[tuple[str, tuple[float, float]]]:
     """By cut and codec, for a model that was trained uncut: the test accuracy, and the bytes of a row."""
-    files, dataset = ExitSetup(data="mnist", model=SMALL_CNN, nodes=2, rounds=5).exported(seed), load_dataset("mnist", {}, os.environ)
-    names, blocks = list(files.export.blocks), [TrialSession(files.contents[file.digest]) for file in files.export.blocks.values()]
+    files, dataset = ExitSetup(data="mnist", model=SMALL_CNN, nodes=2, rounds=5).train_and_export(seed), load_dataset("mnist", {}, os.environ)
+    names, blocks = list(files.export.blocks), [ProbeSession(files.contents[file.digest]) for file in files.export.blocks.values()]
 
-    def through(sessions: list[TrialSession], rows: Array) -> Array:
+    def run_blocks(sessions: list[ProbeSession], rows: Array) -> Array:
         for session in sessions:
             rows = session.run({session.inputs[0].name: rows})[0]
         return rows
 
     for cut in SERVED_CUTS:
         end, tensor = names.index(cut) + 1, files.export.borders[cut].tensor
-        batches = [through(blocks[:end], rows) for rows in np.array_split(dataset.test_x, 100)]
-        for codec in map(cut_name, CODECS):
-            sent = [packed(rows, codec) for rows in batches]
-            answers = np.concatenate([through(blocks[end:], unpacked(rows, tensor, codec)).argmax(1) for rows in sent])
+        batches = [run_blocks(blocks[:end], rows) for rows in np.array_split(dataset.test_x, 100)]
+        for codec in map(cut_codec_name, CODECS):
+            sent = [pack_rows(rows, codec) for rows in batches]
+            answers = np.concatenate([run_blocks(blocks[end:], unpack_rows(rows, tensor, codec)).argmax(1) for rows in sent])
             yield f"{cut}, {codec}", (float((answers == dataset.test_y).mean()), len(sent[0].data) / sent[0].count)
 
 
-def _show(title: str, runs: list[tuple[float, float]]) -> None:
-    points = [100 * accuracy for accuracy, _ in runs]
-    sys.stdout.write(f"{title:<26} {mean(points):6.2f} % ({min(points):.2f} to {max(points):.2f}) {runs[0][1]:>10.0f} B\n")
+def _print_row(title: str, runs: list[tuple[float, float]]) -> None:
+    percentages = [100 * accuracy for accuracy, _ in runs]
+    sys.stdout.write(f"{title:<26} {mean(percentages):6.2f} % ({min(percentages):.2f} to {max(percentages):.2f}) {runs[0][1]:>10.0f} B\n")
     sys.stdout.flush()
 
 
@@ -84,11 +84,11 @@ def main(parts: list[str]) -> None:
     for part in parts:
         if part in JOBS:
             for codec in CODECS:
-                _show(f"{part}, {cut_name(codec)}", [trained(part, codec, seed) for seed in SEEDS])
+                _print_row(f"{part}, {cut_codec_name(codec)}", [measure_training(part, codec, seed) for seed in SEEDS])
         else:
-            by_seed = [dict(served(seed)) for seed in SEEDS]
+            by_seed = [dict(measure_serving(seed)) for seed in SEEDS]
             for title in by_seed[0]:
-                _show(f"serve, {title}", [figures[title] for figures in by_seed])
+                _print_row(f"serve, {title}", [metrics[title] for metrics in by_seed])
 
 
 if __name__ == "__main__":

@@ -14,24 +14,24 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from fog_lab.papers.compression.distill_runs import Classroom
-from fog_lab.papers.compression.runs import DENSE, CodecPair, LeanStar
+from fog_lab.papers.compression.distill_runs import DistillationSetup
+from fog_lab.papers.compression.runs import DENSE, CodecPair, CompressionSetup
 
 MODEL: Final = {"name": "mlp", "hidden": [128], "input_shape": [1, 28, 28], "classes": 62}
 SPLITS: Final[dict[str, dict[str, Any]]] = {"iid": {"kind": "iid"}, "dirichlet": {"kind": "dirichlet", "alpha": 0.3}}
 TARGETS: Final = (0.65, 0.70, 0.74)
 TERNARY: Final = CodecPair("ternary 0.01")
 PUBLIC_ROWS: Final = 5000
-LESSONS: Final[dict[str, dict[str, Any]]] = {
+DISTILL_CASES: Final[dict[str, dict[str, Any]]] = {
     "alone": {"method": {"name": "distill", "gamma": 0.0}},
     "fd": {"method": {"name": "distill"}},
     "dsfl": {"method": {"name": "distill", "variant": "dsfl"}, "public_rows": PUBLIC_ROWS},
     "fedavg": {"method": {"name": "fedavg"}},
-    "ternary": {"method": {"name": "fedavg"}, "compression": TERNARY.section()},
+    "ternary": {"method": {"name": "fedavg"}, "compression": TERNARY.job_section()},
 }
 
 
-class SplitStar(LeanStar, frozen=True, kw_only=True):
+class PartitionedCompressionSetup(CompressionSetup, frozen=True, kw_only=True):
     """The job of the experiment `compression`, with one of SPLITS and a server optimiser."""
 
     split: str = "iid"
@@ -44,7 +44,7 @@ class SplitStar(LeanStar, frozen=True, kw_only=True):
         return job
 
 
-class SplitClassroom(Classroom, frozen=True, kw_only=True):
+class PartitionedDistillSetup(DistillationSetup, frozen=True, kw_only=True):
     """The job of the experiment `distill`, with one of SPLITS."""
 
     def spec(self, method: dict[str, Any], partition: str, seed: int, public_rows: int = 0, **sections: Any) -> dict[str, Any]:
@@ -53,31 +53,31 @@ class SplitClassroom(Classroom, frozen=True, kw_only=True):
         return job
 
 
-def race(codecs: CodecPair, keys: dict[str, Any], data: str, seed: int) -> dict[str, Any]:
+def run_compression_case(codecs: CodecPair, keys: dict[str, Any], data: str, seed: int) -> dict[str, Any]:
     """Train until the last of TARGETS; return the rounds and the payload through a trainer's link up to each target that was reached."""
-    course = SplitStar(data=data, model=MODEL, rounds=100, **keys).course(codecs, TARGETS[-1], seed)
-    rounds = {target: number for target in TARGETS if (number := course.rounds_to(target))}
-    payload = {target: round(course.link_bytes[number - 1].payload / 1e3, 1) for target, number in rounds.items()}
-    return {"rounds": rounds, "payload_kb": payload, "last_accuracy": course.accuracies[-1]}
+    curve = PartitionedCompressionSetup(data=data, model=MODEL, rounds=100, **keys).simulate(codecs, TARGETS[-1], seed)
+    rounds = {target: round_number for target in TARGETS if (round_number := curve.rounds_to_accuracy(target))}
+    payload = {target: round(curve.link_bytes[round_number - 1].payload / 1e3, 1) for target, round_number in rounds.items()}
+    return {"rounds": rounds, "payload_kb": payload, "last_accuracy": curve.accuracies[-1]}
 
 
-def lesson(keys: dict[str, Any], split: str, data: str, seed: int) -> dict[str, Any]:
+def run_distill_case(keys: dict[str, Any], split: str, data: str, seed: int) -> dict[str, Any]:
     """Train for all rounds; return the last accuracy and the payload of all nodes in a round."""
-    room = SplitClassroom(data=data, model=MODEL, every=40)
-    result = room.lesson(keys, split, seed)
-    return {"accuracy": round(result.accuracy, 4), "payload_kb_per_round": round(result.payload[-1] / room.rounds / 1e3, 1)}
+    setup = PartitionedDistillSetup(data=data, model=MODEL, every=40)
+    result = setup.simulate(keys, split, seed)
+    return {"accuracy": round(result.accuracy, 4), "payload_kb_per_round": round(result.payload[-1] / setup.rounds / 1e3, 1)}
 
 
 _PLAIN_SGD: Final = {"split": "dirichlet", "lr": 0.1, "momentum": 0.0}
 CASES: Final[dict[str, Callable[[str, int], dict[str, Any]]]] = {
     **{
-        f"compression-{split}-{name}": partial(race, codecs, {"split": split})
+        f"compression-{split}-{name}": partial(run_compression_case, codecs, {"split": split})
         for split in SPLITS
         for name, codecs in (("none", DENSE), ("ternary", TERNARY))
     },
-    "momentum-none": partial(race, DENSE, _PLAIN_SGD),
-    "momentum-server": partial(race, DENSE, {**_PLAIN_SGD, "server_optimizer": "momentum"}),
-    **{f"distill-{split}-{name}": partial(lesson, keys, split) for split in SPLITS for name, keys in LESSONS.items()},
+    "momentum-none": partial(run_compression_case, DENSE, _PLAIN_SGD),
+    "momentum-server": partial(run_compression_case, DENSE, {**_PLAIN_SGD, "server_optimizer": "momentum"}),
+    **{f"distill-{split}-{name}": partial(run_distill_case, keys, split) for split in SPLITS for name, keys in DISTILL_CASES.items()},
 }
 
 

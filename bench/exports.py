@@ -33,58 +33,58 @@ from fog_learning.validation.job_reader import load_job
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation
-from fogctl.show.output import write
-from foglearn.result import described
+from fogctl.show.output import write_line
+from foglearn.result import with_model_card
 
 EXAMPLES: Final = Path(__file__).parents[1] / "examples"
-BAR: Final = 1e-4
+MAX_DIFFERENCE: Final = 1e-4
 COLUMNS: Final = ("example", "weights", "bytes", "export, CPU s", "one row, µs", "accuracy", "points lost", "largest difference from torch")
 
 
 def measure(example: str) -> bool:
     """Print the rows of an example; whether float32 is within the bar."""
-    job, world = load_job(EXAMPLES / f"{example}.yaml"), Simulation(4, PRESETS["lan"], torch_backend, seed=1)
-    dataset, store = load_dataset(job.data.name, {}, os.environ), world.coordinator.files
-    world.run(world.submit(job_spec(job)), 36_000.0)
-    version = world.coordinator.ask(ReadModel(job.name)).version
-    source = b"".join(described(memoryview(load_file(store, version.source)), version.card))
-    batches, within = np.array_split(dataset.test_x.astype(np.float32), 100), True
+    job, simulation = load_job(EXAMPLES / f"{example}.yaml"), Simulation(4, PRESETS["lan"], torch_backend, seed=1)
+    dataset, store = load_dataset(job.data.name, {}, os.environ), simulation.coordinator.files
+    simulation.run(simulation.submit(job_spec(job)), 36_000.0)
+    version = simulation.coordinator.ask(ReadModel(job.name)).version
+    source = b"".join(with_model_card(memoryview(load_file(store, version.source)), version.card))
+    batches, within_bound = np.array_split(dataset.test_x.astype(np.float32), 100), True
     with tempfile.TemporaryDirectory() as folder, torch.no_grad():
         Path(folder, "result").write_bytes(source)
         module = fog_learning.load(Path(folder, "result"))
         expected = np.concatenate([module(torch.from_numpy(batch)).numpy() for batch in batches])
     for precision in get_args(Precision):
-        began = time.process_time()
+        started_at = time.process_time()
         if precision == "float32":
-            content, lost = export_source(source).whole, ""
+            content, points_lost = export_source(source).full_model_bytes, ""
         else:
             model = {"registry": version.ref, "precision": precision}
             spec = {"name": precision, "method": {"name": "export"}, "model": model, "data": {"name": job.data.name}, "nodes": {"count": 1}}
-            if why := world.run(world.submit({**spec, "seed": job.seed}), 600.0)["why"]:
-                _row(example, precision, why)
+            if reason := simulation.run(simulation.submit({**spec, "seed": job.seed}), 600.0)["why"]:
+                _print_row(example, precision, reason)
                 continue
-            world.kernel.run(world.kernel.now + 10.0)  # the coordinator checks the files
-            export = world.coordinator.ask(ReadModel(job.name)).version.exports[precision]
-            content, lost = load_file(store, export.whole), f"{100 * export.lost['accuracy']:.2f}"
-        cpu_s, run = time.process_time() - began, partial(runtime_session(content).run, None)
+            simulation.kernel.run(simulation.kernel.now + 10.0)  # the coordinator checks the files
+            export = simulation.coordinator.ask(ReadModel(job.name)).version.exports[precision]
+            content, points_lost = load_file(store, export.whole), f"{100 * export.lost['accuracy']:.2f}"
+        cpu_s, run = time.process_time() - started_at, partial(runtime_session(content).run, None)
         outputs = np.concatenate([run({"input": batch})[0] for batch in batches])
         row_s = np.median(timeit.repeat(partial(run, {"input": batches[0][:1]}), number=1, repeat=2000))
         accuracy, difference = (outputs.argmax(1) == dataset.test_y).mean(), np.abs(outputs - expected).max()
-        _row(example, precision, f"{len(content)}", f"{cpu_s:.2f}", f"{1e6 * row_s:.0f}", f"{accuracy:.4f}", lost, f"{difference:.1e}")
-        within &= precision != "float32" or bool(difference <= BAR)
-    return within
+        _print_row(example, precision, f"{len(content)}", f"{cpu_s:.2f}", f"{1e6 * row_s:.0f}", f"{accuracy:.4f}", points_lost, f"{difference:.1e}")
+        within_bound &= precision != "float32" or bool(difference <= MAX_DIFFERENCE)
+    return within_bound
 
 
-def _row(*cells: str) -> None:
-    write(f"| {' | '.join(cells)} |")
+def _print_row(*cells: str) -> None:
+    write_line(f"| {' | '.join(cells)} |")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("examples", nargs="*", metavar="NAME", default=["digits", "mnist-cnn"], help="a job file of examples/ that learns classes")
     examples = parser.parse_args().examples
-    _row(*COLUMNS)
-    _row(*["---"] * len(COLUMNS))
+    _print_row(*COLUMNS)
+    _print_row(*["---"] * len(COLUMNS))
     try:
         return 0 if min(map(measure, examples)) else 1
     except FogError as error:

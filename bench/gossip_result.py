@@ -22,16 +22,16 @@ from fog_sim.costs import nominal_costs
 from fog_sim.local import run_local
 
 
-class Watched(TorchBackend):
+class RecordingBackend(TorchBackend):
     """Keeps the newest model of each peer."""
 
     last: dict[str, Any]
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-        outputs, measured = super().run(op, task, inputs, numbers)
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+        outputs, metrics = super().run(op, task, inputs, params)
         if op == "settle":
             self.last[task] = self.decode(self.encode(outputs["weights"]))
-        return outputs, measured
+        return outputs, metrics
 
 
 def measure(data: str, peers: int, rounds: int, seed: int) -> dict[str, Any]:
@@ -45,16 +45,16 @@ def measure(data: str, peers: int, rounds: int, seed: int) -> dict[str, Any]:
         "seed": seed,
     }
     job = job_from(spec)
-    backend = Watched(job, {}, peers, device="cpu", threads=1, evaluates=True)
+    backend = RecordingBackend(job, {}, peers, device="cpu", threads=1, evaluates=True)
     backend.last = {}
     run = run_local(job, peers, lambda file, *_: (backend, nominal_costs(file, 256)))
     models = [backend.last[f"peer-{slot}"] for slot in range(peers)]
-    single = sorted(round(backend.run("evaluate", "", {"weights": model}, {})[1]["accuracy"], 3) for model in models)
+    peer_accuracies = sorted(round(backend.run("evaluate", "", {"weights": model}, {})[1]["accuracy"], 3) for model in models)
     result, *arrays = (Arrays.decode(backend.encode(model)) for model in (run.weights, *models))
     examples = [backend.count_rows(slot) for slot in range(peers)]
     means = {name: np.average([each[name].astype(float) for each in arrays], axis=0, weights=examples) for name in result}
     distance = max(float(np.abs(result[name] - mean).max()) for name, mean in means.items())
-    return {"seed": seed, "peers": single, "result": round(run.numbers["accuracy"], 3), "distance": distance}
+    return {"seed": seed, "peers": peer_accuracies, "result": round(run.numbers["accuracy"], 3), "distance": distance}
 
 
 def main() -> None:

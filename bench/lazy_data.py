@@ -18,13 +18,13 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
-from fog_common.wire.api.states import ENDED, FINISHED
+from fog_common.wire.api.states import ENDED_STATES, FINISHED
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.job_polling import brief
+from foglearn.job_polling import brief_status
 from foglearn.submission import submit
 
 
-def photo(width: int, height: int) -> bytes:
+def make_jpeg(width: int, height: int) -> bytes:
     """A JPEG with about as many bytes per pixel as a camera's."""
     grain = np.random.default_rng(0).integers(64, 192, (height // 4, width // 4, 3), np.uint8)
     Image.fromarray(grain).resize((width, height)).save(file := io.BytesIO(), "JPEG", quality=80)
@@ -33,10 +33,10 @@ def photo(width: int, height: int) -> bytes:
 
 def write_photos(folder: Path, count: int, width: int, height: int) -> None:
     for label, size in enumerate(((width, height), (height, width))):
-        (place := folder / str(label)).mkdir(parents=True)
-        (first := place / "first.jpg").write_bytes(photo(*size))
-        for at in range(1, count // 2):
-            os.link(first, place / f"{at}.jpg")
+        (class_folder := folder / str(label)).mkdir(parents=True)
+        (first := class_folder / "first.jpg").write_bytes(make_jpeg(*size))
+        for index in range(1, count // 2):
+            os.link(first, class_folder / f"{index}.jpg")
 
 
 def write_array(folder: Path, rows: int) -> None:
@@ -52,7 +52,7 @@ def peak_mb(folder: Path, model: dict[str, Any]) -> float:
     with LocalFleet(folder.with_suffix(".fleet"), 1, agent_options=options) as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 2)
         name, peak = submit(client, job | {"evaluation": {"where": "federated"}}).job, 0
-        while (status := brief(client, name)).state not in ENDED:
+        while (status := brief_status(client, name)).state not in ENDED_STATES:
             for pid in (fleet.workers_of("agent-1") or [0]) * 40:
                 with suppress(OSError, IndexError):
                     peak = max(peak, int(re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[0]))
@@ -63,17 +63,17 @@ def peak_mb(folder: Path, model: dict[str, Any]) -> float:
 
 def main() -> None:
     with tempfile.TemporaryDirectory() as scratch:
-        few, photos, small, array = (Path(scratch, name) for name in ("few", "photos", "small", "array"))
-        write_photos(few, 64, 320, 240)
+        small_photos, photos, small_array, array = (Path(scratch, name) for name in ("few", "photos", "small", "array"))
+        write_photos(small_photos, 64, 320, 240)
         write_photos(photos, 1000, 4000, 3000)
-        write_array(small, 200)
+        write_array(small_array, 200)
         write_array(array, 500_000)
         for title, folders, model in (
-            ("1 000 photos of 12 MP", (few, photos), {"name": "cnn", "input_shape": [3, 224, 224]}),
-            ("an array of 5 GB", (small, array), {"name": "mlp", "input_shape": [2500]}),
+            ("1 000 photos of 12 MP", (small_photos, photos), {"name": "cnn", "input_shape": [3, 224, 224]}),
+            ("an array of 5 GB", (small_array, array), {"name": "mlp", "input_shape": [2500]}),
         ):
-            before, after = (peak_mb(folder, model) for folder in folders)
-            sys.stdout.write(f"{title}: {after:.0f} MB against {before:.0f} MB, so {after - before:.0f} MB more\n")
+            small_mb, large_mb = (peak_mb(folder, model) for folder in folders)
+            sys.stdout.write(f"{title}: {large_mb:.0f} MB against {small_mb:.0f} MB, so {large_mb - small_mb:.0f} MB more\n")
 
 
 if __name__ == "__main__":

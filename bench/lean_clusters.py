@@ -16,12 +16,12 @@ from msgspec import yaml
 
 from fog_sim.costs import torch_backend
 from fog_sim.links import LAN, Fleet, NodeModel
-from fog_sim.shape import Group, places, uniform
+from fog_sim.shape import Group, flat_fleet, nodes_of_groups
 from fog_sim.world import Simulation
 
-FLEETS: Final = {"gossip": uniform(8), "fog": places([Group("thing", 2, 5), Group("edge", 2, 1)])}
+FLEETS: Final = {"gossip": flat_fleet(8), "fog": nodes_of_groups([Group("thing", 2, 5), Group("edge", 2, 1)])}
 METHODS: Final = {"gossip": {"consensus": {"graph": "ring", "turns": 1}, "sketch_every": 1000}, "fog": {"mode": "vertical"}}
-SLOW: Final = Fleet(link=LAN, node=NodeModel(op_overhead_s=2.0))
+SLOW_FLEET: Final = Fleet(link=LAN, node=NodeModel(op_overhead_s=2.0))
 """Rounds are long beside the seconds that a report takes."""
 
 
@@ -36,17 +36,17 @@ def measure(method: str, up: Any, partition: str, target: float, seed: int, roun
         "seed": seed,
         **({} if up == "none" else {"compression": {"up": up}}),
     }
-    world = Simulation(FLEETS[method], SLOW, torch_backend, seed=seed)
-    name, reached = world.submit(job), None
-    while reached is None:
-        status = world.run(name, 1.0)
-        reached = next((record["round"] for record in status["history"] if (record["accuracy"] or 0.0) >= target), None)
-        if reached is None and status["state"] in ("finished", "failed"):
+    simulation = Simulation(FLEETS[method], SLOW_FLEET, torch_backend, seed=seed)
+    name, target_round = simulation.submit(job), None
+    while target_round is None:
+        status = simulation.run(name, 1.0)
+        target_round = next((record["round"] for record in status["history"] if (record["accuracy"] or 0.0) >= target), None)
+        if target_round is None and status["state"] in ("finished", "failed"):
             return {"up": up, "seed": seed, "rounds": None, "best": max((record["accuracy"] or 0.0 for record in status["history"]), default=None)}
-    world = Simulation(FLEETS[method], SLOW, torch_backend, seed=seed)
-    name = world.submit({**job, "train": {**job["train"], "rounds": reached}, "evaluation": {"every": reached}})
-    status = world.run(name, 1e6)
-    return {"up": up, "seed": seed, "rounds": reached, "accuracy": status["metrics"]["accuracy"], "bytes": status["byte_parts"]}
+    simulation = Simulation(FLEETS[method], SLOW_FLEET, torch_backend, seed=seed)
+    name = simulation.submit({**job, "train": {**job["train"], "rounds": target_round}, "evaluation": {"every": target_round}})
+    status = simulation.run(name, 1e6)
+    return {"up": up, "seed": seed, "rounds": target_round, "accuracy": status["metrics"]["accuracy"], "bytes": status["byte_parts"]}
 
 
 def main() -> None:

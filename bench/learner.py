@@ -17,27 +17,27 @@ from typing import Any, Final
 
 import psutil
 
-from fog_common.system.child_process import environment
+from fog_common.system.child_process import child_environment
 from fog_common.wire.api.requests import SubmitJob
-from fog_common.wire.api.states import ENDED
-from fogctl.jobfile import read_spec
+from fog_common.wire.api.states import ENDED_STATES
+from fogctl.jobfile import read_job_spec
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from foglearn.job_polling import brief
-from foglearn.projects import ship
+from foglearn.job_polling import brief_status
+from foglearn.projects import ship_projects
 
-BARS: Final[dict[str, tuple[str, float, str]]] = {
+BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "learner_cpu_ratio": ("at most", 1.1, "CPU of a round, worker and Learner's process / an epoch of the plain script"),
 }
 PROJECT: Final = Path(__file__).parents[1] / "examples" / "photos"
 TRAIN_ROWS: Final = 1000
 TEST_ROWS: Final = 250
-WARM_UP: Final = 2
+WARMUP_ROUNDS: Final = 2
 ROUNDS: Final = 20
 """Rounds that are measured, after those of the warm-up."""
 EPOCHS: Final = 10_000
 """Neither side reaches its end, so each has the other beside it all the time."""
-PATIENCE_S: Final = 600.0
+TIMEOUT_S: Final = 600.0
 
 
 def measure() -> dict[str, dict[str, Any]]:
@@ -47,24 +47,24 @@ def measure() -> dict[str, dict[str, Any]]:
         runpy.run_path(str(PROJECT / "sample.py"))["write_photos"](photos, train=TRAIN_ROWS, test=TEST_ROWS)
         options = {"spawner": "", "datasets": {"photos": str(photos)}}
         with LocalFleet(Path(folder, "fleet"), 1, broker="mosquitto", agent_options=options) as fleet, fleet.client(60.0) as client:
-            fleet.wait_for_nodes(client, 2, PATIENCE_S)
+            fleet.wait_for_nodes(client, 2, TIMEOUT_S)
             changes = ["learner.arguments.data=photos", f"learner.arguments.epochs={EPOCHS}", f"train.rounds={EPOCHS}"]
-            job = client.ask(SubmitJob(ship(client, read_spec(PROJECT / "job.yaml", sets=changes)))).job
+            job = client.ask(SubmitJob(ship_projects(client, read_job_spec(PROJECT / "job.yaml", overrides=changes)))).job
             _wait_for_round(client, job, 1)
             command = [sys.executable, "-B", "-u", "-c", f"import sys; sys.path.insert(0, '.'); import plain; plain.main({str(photos)!r}, {EPOCHS})"]
-            env = environment(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="")
+            env = child_environment(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="")
             with subprocess.Popen(command, cwd=PROJECT, env=env, stdout=subprocess.PIPE) as script, ThreadPoolExecutor(1) as pool:
                 try:
-                    for _ in range(WARM_UP):
+                    for _ in range(WARMUP_ROUNDS):
                         _wait_for_epoch(script)
-                    plain = pool.submit(_plain, script)
-                    parts, plain_s = _federated(fleet, client, job), plain.result()
+                    plain_future = pool.submit(_measure_plain_script, script)
+                    parts, plain_s = _measure_federated(fleet, client, job), plain_future.result()
                 finally:
                     script.kill()
     return {"learner_cpu_ratio": {"value": (parts["learner_s"] + parts["worker_s"]) / plain_s, "plain_s": plain_s, **parts}}
 
 
-def _cpu(pids: Iterable[int]) -> float:
+def _cpu_seconds(pids: Iterable[int]) -> float:
     return sum(sum(psutil.Process(pid).cpu_times()[:4]) for pid in pids)
 
 
@@ -74,26 +74,26 @@ def _wait_for_epoch(script: subprocess.Popen[bytes]) -> None:
         raise SystemExit("bench: the plain script has ended")
 
 
-def _plain(script: subprocess.Popen[bytes]) -> float:
-    before = _cpu([script.pid])
+def _measure_plain_script(script: subprocess.Popen[bytes]) -> float:
+    before = _cpu_seconds([script.pid])
     for _ in range(ROUNDS):
         _wait_for_epoch(script)
-    return (_cpu([script.pid]) - before) / ROUNDS
+    return (_cpu_seconds([script.pid]) - before) / ROUNDS
 
 
-def _wait_for_round(client: Client, job: str, number: int) -> int:
-    until = time.monotonic() + PATIENCE_S
-    while (status := brief(client, job)).round < number:
-        if status.state in ENDED or time.monotonic() > until:
-            raise SystemExit(f"bench: the job did not reach round {number}: {status.state}: {status.why or status.line}")
+def _wait_for_round(client: Client, job: str, round_number: int) -> int:
+    deadline = time.monotonic() + TIMEOUT_S
+    while (status := brief_status(client, job)).round < round_number:
+        if status.state in ENDED_STATES or time.monotonic() > deadline:
+            raise SystemExit(f"bench: the job did not reach round {round_number}: {status.state}: {status.why or status.line}")
         time.sleep(0.1)
     return status.round
 
 
-def _federated(fleet: LocalFleet, client: Client, job: str) -> dict[str, float]:
+def _measure_federated(fleet: LocalFleet, client: Client, job: str) -> dict[str, float]:
     (worker,) = psutil.Process(fleet.processes["agent-1"].pid).children()
     pids = {"learner_s": [child.pid for child in worker.children(recursive=True)], "worker_s": [worker.pid], "server_s": fleet.workers_of(CLOUD_NODE)}
-    first = _wait_for_round(client, job, max(WARM_UP, brief(client, job).round + 1))
-    before = {name: _cpu(each) for name, each in pids.items()}
+    first = _wait_for_round(client, job, max(WARMUP_ROUNDS, brief_status(client, job).round + 1))
+    before = {name: _cpu_seconds(each) for name, each in pids.items()}
     rounds = _wait_for_round(client, job, first + ROUNDS) - first
-    return {name: (_cpu(each) - before[name]) / rounds for name, each in pids.items()}
+    return {name: (_cpu_seconds(each) - before[name]) / rounds for name, each in pids.items()}

@@ -18,72 +18,72 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from bench.chaos.truth import violations_of_team
+from bench.chaos.truth import team_violations
 from fog_common.errors import JobFailed, TimedOut
-from fog_common.wire.api.states import ENDED, FINISHED
-from fogctl.jobfile import read_spec
+from fog_common.wire.api.states import ENDED_STATES, FINISHED
+from fogctl.jobfile import read_job_spec
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 
 EXAMPLE: Final = Path(__file__).parents[1] / "examples" / "marl-uav.yaml"
-LEAST_UPDATES_S: Final = 40.0
-LONGEST_DEMO_S: Final = 180.0
-PATIENCE_S: Final = 600.0
-ASK_S: Final = 0.2
+MIN_UPDATES_PER_S: Final = 40.0
+MAX_DEMO_S: Final = 180.0
+TIMEOUT_S: Final = 600.0
+POLL_INTERVAL_S: Final = 0.2
 _Status = dict[str, Any]
 
 
-def awaited(client: Client, job: str, what: str, reached: Callable[[_Status], bool]) -> _Status:
+def wait_for_status(client: Client, job: str, description: str, condition: Callable[[_Status], bool]) -> _Status:
     """The first status that has reached something. JobFailed if the job ends before, TimedOut."""
-    end = time.monotonic() + PATIENCE_S
-    while not reached(status := client.request("job.status", job=job)):
-        if status["state"] in ENDED:
-            raise JobFailed(f"{job} ended before {what}: {status['line']}")
-        if time.monotonic() > end:
-            raise TimedOut(f"{job} waits in vain for {what}: {status['line']}")
-        time.sleep(ASK_S)
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition(status := client.request("job.status", job=job)):
+        if status["state"] in ENDED_STATES:
+            raise JobFailed(f"{job} ended before {description}: {status['line']}")
+        if time.monotonic() > deadline:
+            raise TimedOut(f"{job} waits in vain for {description}: {status['line']}")
+        time.sleep(POLL_INTERVAL_S)
     return status
 
 
-def nodes_of(status: _Status) -> dict[str, str]:
+def nodes_by_task(status: _Status) -> dict[str, str]:
     """Task -> node, of the live tasks."""
     return {task["task"]: task["node"] for task in status["tasks"] if task["live"]}
 
 
-def more_rounds(client: Client, job: str, status: _Status) -> _Status:
+def wait_two_rounds(client: Client, job: str, status: _Status) -> _Status:
     """The status two rounds after this one."""
-    return awaited(client, job, f"round {status['round'] + 2}", lambda newer: newer["round"] >= status["round"] + 2)
+    return wait_for_status(client, job, f"round {status['round'] + 2}", lambda newer: newer["round"] >= status["round"] + 2)
 
 
-def disturb(fleet: LocalFleet, client: Client, job: str) -> _Status:
-    """Kill an agent and start it again, then drain the node of mixer and world. Returns the status after further rounds. Errors as `awaited`."""
-    node = nodes_of(awaited(client, job, "round 3", lambda status: status["round"] >= 3))["agent-0"]
+def inject_faults(fleet: LocalFleet, client: Client, job: str) -> _Status:
+    """Kill an agent and start it again, then drain the node of mixer and world. Returns the status after further rounds. Errors as `wait_for_status`."""
+    node = nodes_by_task(wait_for_status(client, job, "round 3", lambda status: status["round"] >= 3))["agent-0"]
     fleet.kill(node)
-    awaited(client, job, "the agent is missed", lambda status: "agent-0" not in nodes_of(status))
+    wait_for_status(client, job, "the agent is missed", lambda status: "agent-0" not in nodes_by_task(status))
     fleet.start_agent(node)
-    more_rounds(client, job, awaited(client, job, "the agent is back", lambda status: nodes_of(status).get("agent-0") == node))
+    wait_two_rounds(client, job, wait_for_status(client, job, "the agent is back", lambda status: nodes_by_task(status).get("agent-0") == node))
     client.request("node.drain", node=CLOUD_NODE)
-    moved = awaited(client, job, "mixer and world have moved", lambda status: all(task["node"] != CLOUD_NODE for task in status["tasks"]))
-    return more_rounds(client, job, moved)
+    moved = wait_for_status(client, job, "mixer and world have moved", lambda status: all(task["node"] != CLOUD_NODE for task in status["tasks"]))
+    return wait_two_rounds(client, job, moved)
 
 
-def _fogctl(*words: str) -> tuple[_Status, float]:
+def _fogctl(*arguments: str) -> tuple[_Status, float]:
     """(the data of a command, seconds from its start to its end)"""
-    began, command = time.monotonic(), [sys.executable, "-c", "from fogctl.app import main; raise SystemExit(main())", *words, "--json"]
+    started_at, command = time.monotonic(), [sys.executable, "-c", "from fogctl.app import main; raise SystemExit(main())", *arguments, "--json"]
     output = subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout
-    return json.loads(output)["data"], time.monotonic() - began
+    return json.loads(output)["data"], time.monotonic() - started_at
 
 
-def _disturbed(spec: dict[str, Any]) -> _Status:
+def _run_with_faults(spec: dict[str, Any]) -> _Status:
     agents = spec["nodes"]["count"]
     with tempfile.TemporaryDirectory() as folder, LocalFleet(Path(folder), agents, broker="mosquitto") as fleet, fleet.client() as client:
-        fleet.wait_for_nodes(client, agents + 1, PATIENCE_S)
+        fleet.wait_for_nodes(client, agents + 1, TIMEOUT_S)
         job = client.request("job.submit", spec=spec)["job"]
-        disturb(fleet, client, job)
-        return awaited(client, job, "its end", lambda status: status["state"] == FINISHED)
+        inject_faults(fleet, client, job)
+        return wait_for_status(client, job, "its end", lambda status: status["state"] == FINISHED)
 
 
-def _learned(run: _Status) -> tuple[list[float], list[str]]:
+def _returns_and_digests(run: _Status) -> tuple[list[float], list[str]]:
     """(the return of each round, the digest of each agent's network)"""
     return [record["return"] for record in run["history"]], [model["digest"] for model in run.get("own_models", ())]
 
@@ -93,20 +93,29 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--job", type=Path, default=EXAMPLE)
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
     options = parser.parse_args(arguments)
-    spec, sets = read_spec(options.job, sets=options.set), [f"--set={text}" for text in options.set]
+    spec, sets = read_job_spec(options.job, overrides=options.set), [f"--set={text}" for text in options.set]
     live, demo_s = _fogctl("demo", "--job", str(options.job), "--broker", "mosquitto", *sets)
-    disturbed, (simulated, _) = _disturbed(spec), _fogctl("sim", str(options.job), *sets)
-    updates, wrong = int(live["step_bytes"]["steps"]), violations_of_team(disturbed, spec["train"]["rounds"])
-    pace, equal = updates / live["wall_s"], "equal in all rounds, and equal networks"
-    bars = [
-        (_learned(live) == _learned(simulated), f"return {live['return']:.4f} live, {simulated['return']:.4f} simulated; {equal}"),
-        (pace >= LEAST_UPDATES_S, f"{updates} updates in {live['wall_s']:.1f} s, {pace:.1f} a second (at least {LEAST_UPDATES_S:.0f})"),
-        (demo_s <= LONGEST_DEMO_S, f"the demo took {demo_s:.0f} s in all (at most {LONGEST_DEMO_S:.0f})"),
-        (not wrong, f"an agent killed, mixer and world drained: {'; '.join(wrong) or 'each round, update and transition counts once'}"),
-        (_learned(disturbed) == _learned(live), f"return {disturbed['metrics']['return']:.4f} after these faults; {equal}"),
+    with_faults, (simulated, _) = _run_with_faults(spec), _fogctl("sim", str(options.job), *sets)
+    updates, violations = int(live["step_bytes"]["steps"]), team_violations(with_faults, spec["train"]["rounds"])
+    updates_per_s, equality_text = updates / live["wall_s"], "equal in all rounds, and equal networks"
+    checks = [
+        (
+            _returns_and_digests(live) == _returns_and_digests(simulated),
+            f"return {live['return']:.4f} live, {simulated['return']:.4f} simulated; {equality_text}",
+        ),
+        (
+            updates_per_s >= MIN_UPDATES_PER_S,
+            f"{updates} updates in {live['wall_s']:.1f} s, {updates_per_s:.1f} a second (at least {MIN_UPDATES_PER_S:.0f})",
+        ),
+        (demo_s <= MAX_DEMO_S, f"the demo took {demo_s:.0f} s in all (at most {MAX_DEMO_S:.0f})"),
+        (not violations, f"an agent killed, mixer and world drained: {'; '.join(violations) or 'each round, update and transition counts once'}"),
+        (
+            _returns_and_digests(with_faults) == _returns_and_digests(live),
+            f"return {with_faults['metrics']['return']:.4f} after these faults; {equality_text}",
+        ),
     ]
-    sys.stdout.write("".join(f"{'ok    ' if held else 'MISSED'} {text}\n" for held, text in bars))
-    return 0 if all(held for held, _ in bars) else 1
+    sys.stdout.write("".join(f"{'ok    ' if passed else 'MISSED'} {text}\n" for passed, text in checks))
+    return 0 if all(passed for passed, _ in checks) else 1
 
 
 if __name__ == "__main__":

@@ -27,17 +27,17 @@ import psutil
 
 from fog_common.bus.base import BusEvent, Connected, Received
 from fog_common.bus.mqtt import MqttBus
-from fog_common.telemetry.metrics import NODE_GAUGES, USES, joules
-from fog_common.wire.api.states import CANCELLED, ENDED
+from fog_common.telemetry.metrics import ENERGY_USES, NODE_GAUGES, joules_counter
+from fog_common.wire.api.states import CANCELLED, ENDED_STATES
 from fog_common.wire.control.messages import Announce, Heartbeat, Profile
-from fog_coordinator.api.prometheus import Exporter
+from fog_coordinator.api.prometheus import MetricsExporter
 from fog_coordinator.core import Core
-from fog_coordinator.shell.metrics_page import Look, LookAsked, Scrapes
+from fog_coordinator.shell.metrics_page import MetricsPages, ScrapeRequest, ScrapeResult
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from foglearn.job_polling import whole_status
+from foglearn.job_polling import full_status
 
-BARS: Final[dict[str, tuple[str, float, str]]] = {
+BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "scrape_s": ("at most", 0.3, "scrape of 1 000 nodes x 20 series, over HTTP"),
     "metrics_overhead": ("at most", 0.05, "change of a round's time by metrics and energy, upper end of the 95 % interval"),
     "byte_error": ("at most", 0.02, "our byte counters / those of mosquitto's $SYS - 1"),
@@ -60,7 +60,7 @@ def scrape(nodes: int = 1000, times: int = 15) -> dict[str, Any]:
     core.on_connected(1.0)
     gauges = {name: 0.123456789 for name in NODE_GAUGES}
     counters = {"ctl_sent_bytes": 123456.0, "ctl_received_bytes": 654321.0, "data_sent_bytes": 1e9, "data_received_bytes": 1e9}
-    counters |= {joules("measured", use): 123.456 for use in USES}
+    counters |= {joules_counter("measured", use): 123.456 for use in ENERGY_USES}
     for number in range(nodes):
         core.on_announce(2.0, Announce(f"node-{number}", "n", Profile("edge", "home", torch=True)))
 
@@ -68,21 +68,21 @@ def scrape(nodes: int = 1000, times: int = 15) -> dict[str, Any]:
         for number in range(nodes):
             core.on_heartbeat(now, Heartbeat(f"node-{number}", "n", uptime_s=now, gauges=gauges, counters=counters, energy_j={"measured": 1234.5}))
 
-    exporter = Exporter(core)
+    exporter = MetricsExporter(core)
     seconds, size, series = [], 0, 0
 
-    def ask(asked: LookAsked) -> None:
-        asked.answer(Look(exporter.collect(4.0, connected=True, rejected={}), ()))
+    def answer_scrape(request: ScrapeRequest) -> None:
+        request.answer(ScrapeResult(exporter.collect(4.0, connected=True, rejected={}), ()))
 
-    for turn in range(times):
-        report(3.0 + turn / 100)
-        core.keep()
-        pages = Scrapes(ask).serve("127.0.0.1", 0)  # each with its own empty cache
+    for repeat in range(times):
+        report(3.0 + repeat / 100)
+        core.persist_counters()
+        pages = MetricsPages(answer_scrape).serve("127.0.0.1", 0)  # each with its own empty cache
         try:
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             with urllib.request.urlopen(f"http://127.0.0.1:{pages.port}/metrics") as answer:
                 text = answer.read()
-            seconds.append(time.perf_counter() - began)
+            seconds.append(time.perf_counter() - started_at)
         finally:
             pages.close()
         size, series = len(text), sum(not line.startswith(b"#") for line in text.splitlines())
@@ -91,141 +91,143 @@ def scrape(nodes: int = 1000, times: int = 15) -> dict[str, Any]:
 
 # -- overhead ------------------------------------------------------------------------------
 
-NARROW: Final = 0.02
-ENOUGH_S: Final = 420.0
+MAX_HALF_WIDTH: Final = 0.02
+TIME_BUDGET_S: Final = 420.0
 """More comparisons than the least are made until then."""
-TURN_S: Final = 1.0
-BLOCKS: Final = 10
+SLICE_S: Final = 1.0
+COMPARISONS_PER_PAIR: Final = 10
 """Comparisons that one pair of jobs gives."""
-PAUSE_S: Final = 0.5
-"""A round that took longer was stopped in the middle. A round takes about 0.02 s, a pause at least TURN_S."""
-DISCARDED: Final = 3
+MIN_PAUSE_S: Final = 0.5
+"""A round that took longer was stopped in the middle. A round takes about 0.02 s, a pause at least SLICE_S."""
+MAX_DISCARDED_PAIRS: Final = 3
 """Pairs of jobs that may be unusable."""
 
-Turn = tuple[str, float]
+TimeSlice = tuple[str, float]
 """Which of the two jobs runs, and for how many seconds."""
 
 
-class Racer:
+class TimeSlicedFleet:
     """A fleet whose job runs only when it has its turn: else its workers are stopped (SIGSTOP)."""
 
     def __init__(self, fleet: LocalFleet, client: Client, url: str, scrape_every_s: float) -> None:
         """url: read while it runs."""
-        self._fleet, self._client, self._url, self._every_s = fleet, client, url, scrape_every_s
+        self._fleet, self._client, self._url, self._scrape_every_s = fleet, client, url, scrape_every_s
         self._job, self._workers = "", list[int]()
-        self._unread_s = 0.0
+        self._since_scrape_s = 0.0
         """For how long it has run since the pages were read."""
 
     def start(self, name: str) -> None:
         """A job that has no end of its own, stopped once its first rounds (imports, caches) are done."""
         self._job = self._client.request("job.submit", spec={**JOB, "name": name})["job"]
-        _until(self._client, self._job, lambda status: status["round"] >= 5)
+        _wait_for_status(self._client, self._job, lambda status: status["round"] >= 5)
         self._workers = [pid for node in (CLOUD_NODE, *self._fleet.agents) for pid in self._fleet.workers_of(node)]
         self._signal(signal.SIGSTOP)
 
-    def turn(self, seconds: float) -> None:
+    def run_slice(self, seconds: float) -> None:
         self._signal(signal.SIGCONT)
         end = time.monotonic() + seconds
-        self._unread_s += seconds
-        if self._url and self._unread_s >= self._every_s:
-            self._unread_s = 0.0
+        self._since_scrape_s += seconds
+        if self._url and self._since_scrape_s >= self._scrape_every_s:
+            self._since_scrape_s = 0.0
             time.sleep(seconds / 2)
-            _read(self._url)
+            _fetch(self._url)
         time.sleep(max(0.0, end - time.monotonic()))
         self._signal(signal.SIGSTOP)
 
-    def end(self) -> list[list[float]]:
+    def finish(self) -> list[list[float]]:
         """Ends the job. Seconds of the rounds of each turn, but for the first two and the one that was stopped."""
         self._signal(signal.SIGCONT)
         self._client.request("job.cancel", job=self._job)
-        _until(self._client, self._job, lambda status: status["state"] == CANCELLED)
-        ends = [float(record.wall_s) for record in whole_status(self._client, self._job).history]
-        return turns_of([after - before for before, after in pairwise(ends)])
+        _wait_for_status(self._client, self._job, lambda status: status["state"] == CANCELLED)
+        ends = [float(record.wall_s) for record in full_status(self._client, self._job).history]
+        return split_into_slices([after - before for before, after in pairwise(ends)])
 
     def _signal(self, signum: int) -> None:
         for pid in self._workers:
             os.kill(pid, signum)
 
 
-def overhead(least: int = 50, backend: str = "torch", scrape_every_s: float = 5.0) -> dict[str, Any]:
+def overhead(min_comparisons: int = 50, backend: str = "torch", scrape_every_s: float = 5.0) -> dict[str, Any]:
     """The same job on two fleets, second by second in turn: what energy and metrics add to the mean time of a round.
 
     on: energy meter, gauges, counters of workers, and a reader of /metrics after every five seconds in which its job runs (three times as
     often as the shipped Prometheus). off: agents with `metrics: off` and a coordinator without pages: nothing is sampled, workers neither measure nor
     report counters and gauges; what stays is that bytes are counted by plane, and the transfer's own tallies. Both jobs live at the same
     time; whose turn it is not has its workers stopped, so that a machine whose speed changes within seconds changes both alike. A comparison
-    is one of them for TURN_S, the other for twice that, the first again; who is in the middle changes, and after BLOCKS of them the jobs do.
-    A worker that is woken has reports to make up for, so `on` makes more of them per round than it would. At least `least` comparisons
-    (the processes of a job have some luck of their own: five pairs), and more until the interval is NARROW wide to each side or ENOUGH_S are over.
+    is one of them for SLICE_S, the other for twice that, the first again; who is in the middle changes, and after BLOCKS of them the jobs do.
+    A worker that is woken has reports to make up for, so `on` makes more of them per round than it would. At least `min_comparisons` comparisons
+    (the processes of a job have some luck of their own: five pairs), and more until the interval is NARROW wide to each side or TIME_BUDGET_S are over.
     value: upper end of the 95 % interval of the median over comparisons of log(on / off) (0.01 = one per cent slower).
     """
     with ExitStack() as stack:
-        racers: dict[str, Racer] = {}
+        fleets: dict[str, TimeSlicedFleet] = {}
         for name in ("on", "off"):
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix=f"foglearn-bench-{name}-"))
             options = {"metrics": name == "on", "energy": {"reader": "model" if name == "on" else "none"}}
             fleet = stack.enter_context(LocalFleet(Path(folder), 2, broker="mosquitto", backend=backend, metrics=name == "on", agent_options=options))
             client = stack.enter_context(fleet.client())
             fleet.wait_for_nodes(client, 3)
-            racers[name] = Racer(fleet, client, fleet.metrics_url if name == "on" else "", scrape_every_s)
+            fleets[name] = TimeSlicedFleet(fleet, client, fleet.metrics_url if name == "on" else "", scrape_every_s)
 
-        def race(name: str) -> list[Race]:
-            for side, racer in racers.items():
-                racer.start(f"{name}-{side}")
-            plan = turns(BLOCKS)
-            time.sleep(1.5 * PAUSE_S)  # the pause before the first turn
+        def run_pair(name: str) -> list[Comparison]:
+            for side, sliced_fleet in fleets.items():
+                sliced_fleet.start(f"{name}-{side}")
+            plan = slice_schedule(COMPARISONS_PER_PAIR)
+            time.sleep(1.5 * MIN_PAUSE_S)  # the pause before the first turn
             for side, seconds in plan:
-                racers[side].turn(seconds)
-            ran = {side: iter(racer.end()) for side, racer in racers.items()}
-            return blocks([(side, next(ran[side], [])) for side, _ in plan])
+                fleets[side].run_slice(seconds)
+            slice_rounds = {side: iter(sliced_fleet.finish()) for side, sliced_fleet in fleets.items()}
+            return group_comparisons([(side, next(slice_rounds[side], [])) for side, _ in plan])
 
-        return compared(race, least)
+        return estimate_overhead(run_pair, min_comparisons)
 
 
-Race = dict[str, list[float]]
+Comparison = dict[str, list[float]]
 """Seconds of the rounds of one comparison, by `on` and `off`."""
 
 
-def turns(blocks: int) -> list[Turn]:
+def slice_schedule(comparisons: int) -> list[TimeSlice]:
     """off for a turn, on for two, off for one; the next comparison the other way round: they always alternate."""
-    found: list[Turn] = []
-    for number in range(blocks):
+    schedule: list[TimeSlice] = []
+    for number in range(comparisons):
         outer, inner = ("on", "off") if number % 2 else ("off", "on")
-        found += [(outer, TURN_S), (inner, 2 * TURN_S), (outer, TURN_S)]
-    return found
+        schedule += [(outer, SLICE_S), (inner, 2 * SLICE_S), (outer, SLICE_S)]
+    return schedule
 
 
-def turns_of(seconds: list[float]) -> list[list[float]]:
+def split_into_slices(seconds: list[float]) -> list[list[float]]:
     """seconds: of all rounds, one after another -> those of each turn. What was before the first pause is no turn."""
-    found: list[list[float]] = []
-    for took in seconds:
-        if took > PAUSE_S:
-            found.append([])
-        elif found:
-            found[-1].append(took)
-    return [each[2:] for each in found]
+    slices: list[list[float]] = []
+    for duration_s in seconds:
+        if duration_s > MIN_PAUSE_S:
+            slices.append([])
+        elif slices:
+            slices[-1].append(duration_s)
+    return [each[2:] for each in slices]
 
 
-def blocks(ran: list[tuple[str, list[float]]]) -> list[Race]:
+def group_comparisons(slice_rounds: list[tuple[str, list[float]]]) -> list[Comparison]:
     """Three turns are a comparison. None at all if a turn has no rounds: then some other round took as long as a pause, or a fleet stood still."""
-    if not all(rounds for _, rounds in ran):
+    if not all(rounds for _, rounds in slice_rounds):
         return []
-    return [{first[0]: first[1] + last[1], middle[0]: middle[1]} for first, middle, last in zip(*[iter(ran)] * 3, strict=True)]
+    return [{first[0]: first[1] + last[1], middle[0]: middle[1]} for first, middle, last in zip(*[iter(slice_rounds)] * 3, strict=True)]
 
 
-def compared(race: Callable[[str], list[Race]], least: int, clock: Callable[[], float] = time.monotonic) -> dict[str, Any]:
+def estimate_overhead(
+    run_pair: Callable[[str], list[Comparison]], min_comparisons: int, clock: Callable[[], float] = time.monotonic
+) -> dict[str, Any]:
     """race: name of a pair of jobs -> their comparisons, none if they are unusable."""
     changes: list[float] = []
     seconds: dict[str, list[float]] = {"on": [], "off": []}
-    until, number, discarded = clock() + ENOUGH_S, 0, 0
-    while len(changes) < least or not (narrow(changes) or clock() >= until):
-        found = race(f"race-{number}")
-        number += 1
-        discarded += not found
-        if discarded > DISCARDED:
-            raise SystemExit(f"bench: {discarded} of {number} pairs of jobs could not be told apart by their pauses; is the machine busy?")
-        for each in found:
-            means = {side: statistics.mean(rounds) for side, rounds in each.items()}
+    deadline, pair_count, discarded = clock() + TIME_BUDGET_S, 0, 0
+    while len(changes) < min_comparisons or not (is_interval_narrow(changes) or clock() >= deadline):
+        comparisons = run_pair(f"race-{pair_count}")
+        pair_count += 1
+        discarded += not comparisons
+        if discarded > MAX_DISCARDED_PAIRS:
+            raise SystemExit(f"bench: {discarded} of {pair_count} pairs of jobs could not be told apart by their pauses; is the machine busy?")
+        for comparison in comparisons:
+            means = {side: statistics.mean(rounds) for side, rounds in comparison.items()}
             changes.append(math.log(means["on"] / means["off"]))
             for side, mean in means.items():
                 seconds[side].append(mean)
@@ -236,7 +238,7 @@ def compared(race: Callable[[str], list[Race]], least: int, clock: Callable[[], 
         "lower": math.expm1(low),
         "mean": math.expm1(statistics.mean(changes)),
         "comparisons": len(changes),
-        "jobs": number,
+        "jobs": pair_count,
         "discarded": discarded,
         "on_s": statistics.median(seconds["on"]),
         "off_s": statistics.median(seconds["off"]),
@@ -244,9 +246,9 @@ def compared(race: Callable[[str], list[Race]], least: int, clock: Callable[[], 
     }
 
 
-def narrow(changes: list[float]) -> bool:
+def is_interval_narrow(changes: list[float]) -> bool:
     low, high = median_interval(changes)
-    return high - low <= 2 * NARROW
+    return high - low <= 2 * MAX_HALF_WIDTH
 
 
 def median_interval(values: list[float]) -> tuple[float, float]:
@@ -259,15 +261,15 @@ def median_interval(values: list[float]) -> tuple[float, float]:
     return ordered[k - 1], ordered[n - k]
 
 
-def _until(client: Client, job: str, good: Callable[[dict[str, Any]], bool], limit_s: float = 300.0) -> None:
-    until = time.monotonic() + limit_s
-    while not good(status := client.request("job.status", job=job)):
-        if status["state"] in ENDED or time.monotonic() > until:
+def _wait_for_status(client: Client, job: str, condition: Callable[[dict[str, Any]], bool], timeout_s: float = 300.0) -> None:
+    deadline = time.monotonic() + timeout_s
+    while not condition(status := client.request("job.status", job=job)):
+        if status["state"] in ENDED_STATES or time.monotonic() > deadline:
             raise SystemExit(f"bench: {job} is {status['state']}: {status['why'] or status['line']}")
         time.sleep(0.1)
 
 
-def _read(url: str) -> None:
+def _fetch(url: str) -> None:
     with urllib.request.urlopen(url, timeout=30) as answer:
         answer.read()
 
@@ -275,7 +277,7 @@ def _read(url: str) -> None:
 # -- bytes ---------------------------------------------------------------------------------
 
 SYS_INTERVAL_S: Final = 2
-SYS: Final = {"received": "$SYS/broker/publish/bytes/received", "sent": "$SYS/broker/publish/bytes/sent"}
+SYS_TOPICS: Final = {"received": "$SYS/broker/publish/bytes/received", "sent": "$SYS/broker/publish/bytes/sent"}
 
 
 def byte_counters(rounds: int = 20, backend: str = "torch") -> dict[str, Any]:
@@ -289,17 +291,17 @@ def byte_counters(rounds: int = 20, backend: str = "torch") -> dict[str, Any]:
             fleet.wait_for_nodes(client, 4)
             spec = {**JOB, "name": "bytes", "model": {"name": "mlp", "hidden": [512, 512]}, "train": {**JOB["train"], "rounds": rounds}}
             job = client.request("job.submit", spec=spec)["job"]
-            _until(client, job, lambda status: status["state"] == "finished")
-            ours, theirs = _settled(lambda: _counted(fleet.metrics_url)), _asked(fleet)
-    found = {
-        "received": {"ours": ours["sent"], "mosquitto": theirs["received"]},
-        "sent": {"ours": ours["received"], "mosquitto": theirs["sent"]},
+            _wait_for_status(client, job, lambda status: status["state"] == "finished")
+            our_counts, broker_counts = _wait_until_stable(lambda: _scraped_byte_counts(fleet.metrics_url)), _broker_byte_counts(fleet)
+    counts = {
+        "received": {"ours": our_counts["sent"], "mosquitto": broker_counts["received"]},
+        "sent": {"ours": our_counts["received"], "mosquitto": broker_counts["sent"]},
     }
-    errors = {name: abs(pair["ours"] / pair["mosquitto"] - 1.0) for name, pair in found.items()}
-    return {"value": max(errors.values()), "errors": errors, **found}
+    errors = {name: abs(pair["ours"] / pair["mosquitto"] - 1.0) for name, pair in counts.items()}
+    return {"value": max(errors.values()), "errors": errors, **counts}
 
 
-def _counted(url: str) -> dict[str, float]:
+def _scraped_byte_counts(url: str) -> dict[str, float]:
     """Payload that coordinator, agents and workers sent and received, of all planes."""
     with urllib.request.urlopen(url, timeout=30) as answer:
         text = answer.read().decode()
@@ -312,19 +314,19 @@ def _counted(url: str) -> dict[str, float]:
     return total
 
 
-def _settled(look: Callable[[], dict[str, float]], limit_s: float = 20.0) -> dict[str, float]:
+def _wait_until_stable(read_counts: Callable[[], dict[str, float]], timeout_s: float = 20.0) -> dict[str, float]:
     """The figures once they rest: the workers' last reports come after the last round. At rest only heartbeats go on, which are small."""
-    before, until = look(), time.monotonic() + limit_s
-    while time.monotonic() < until:
+    before, deadline = read_counts(), time.monotonic() + timeout_s
+    while time.monotonic() < deadline:
         time.sleep(2.5)
-        after = look()
+        after = read_counts()
         if all(abs(after[name] - before[name]) < 0.001 * before[name] for name in before):
             return after
         before = after
     return before
 
 
-def _asked(fleet: LocalFleet) -> dict[str, float]:
+def _broker_byte_counts(fleet: LocalFleet) -> dict[str, float]:
     """mosquitto's own counters at the first moment, after an interval of its, when they are published again."""
     events: list[BusEvent] = []
     ready = threading.Event()
@@ -335,7 +337,7 @@ def _asked(fleet: LocalFleet) -> dict[str, float]:
             ready.set()
 
     bus = MqttBus(fleet.broker_config, "bench-sys", on_event)
-    bus.subscribe(*SYS.values())
+    bus.subscribe(*SYS_TOPICS.values())
     bus.start()
     try:
         ready.wait(10)
@@ -343,7 +345,7 @@ def _asked(fleet: LocalFleet) -> dict[str, float]:
     finally:
         bus.close()
     last = {event.topic: float(event.payload) for event in events if isinstance(event, Received)}
-    return {name: last[topic] for name, topic in SYS.items()}
+    return {name: last[topic] for name, topic in SYS_TOPICS.items()}
 
 
 # -- idle ----------------------------------------------------------------------------------
@@ -363,7 +365,7 @@ def idle_writes(seconds: int = 120, scrape_s: int = 15) -> dict[str, Any]:
     return {"value": written / seconds * 86_400 / 1e9, "written_bytes": written, "seconds": seconds}
 
 
-FIGURES: Final[dict[str, tuple[str, Callable[[], dict[str, Any]]]]] = {
+MEASUREMENTS: Final[dict[str, tuple[str, Callable[[], dict[str, Any]]]]] = {
     "scrape": ("scrape_s", scrape),
     "overhead": ("metrics_overhead", overhead),
     "bytes": ("byte_error", byte_counters),
@@ -373,10 +375,10 @@ FIGURES: Final[dict[str, tuple[str, Callable[[], dict[str, Any]]]]] = {
 
 def measure() -> dict[str, dict[str, Any]]:
     """All figures, under the names of BARS."""
-    return {name: figure() for name, figure in FIGURES.values()}
+    return {name: measurement() for name, measurement in MEASUREMENTS.values()}
 
 
 if __name__ == "__main__":
-    for chosen in sys.argv[1:] or FIGURES:
-        name, figure = FIGURES[chosen]
+    for chosen in sys.argv[1:] or MEASUREMENTS:
+        name, figure = MEASUREMENTS[chosen]
         sys.stdout.write(json.dumps({name: figure()}, indent=1) + "\n")

@@ -26,17 +26,17 @@ from fog_common.wire.api.requests import ReadNode, SubmitJob
 from fog_coordinator.planning.planner import can_plan
 from fog_learning.job.sections import job_spec
 from fog_learning.validation.job_reader import load_job
-from fogctl.show.output import Output, write
-from fogctl.watching import follow
+from fogctl.show.output import Output, write_line
+from fogctl.watching import follow_job
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.job_polling import checked_end
+from foglearn.job_polling import require_finished
 
 EXAMPLES: Final = Path(__file__).parents[1] / "examples"
-BAR: Final = 0.3
-OWN_DATA: Final = {"pictures": (1, 32, 32), "readings": (6,)}
+MAX_RELATIVE_ERROR: Final = 0.3
+CUSTOM_DATA_SHAPES: Final = {"pictures": (1, 32, 32), "readings": (6,)}
 """Data set that an example expects of its user -> shape of a row."""
 COLUMNS: Final = ("example", "predicted, ms", "of it messaging", "measured, ms", "error", "verdict", "errors of all runs")
-OPENING_S: Final = 30.0
+OPEN_DATA_TIMEOUT_S: Final = 30.0
 """Longest wait for the agents to open their data sets, which keeps the cores busy after their start."""
 MISSED: Final = "MISSED"
 
@@ -47,33 +47,41 @@ def measure(spec: dict[str, Any], data: str) -> PlanReport | None:
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
         name = spec["data"]["name"]
         files = {name: str(Path(data, name))} if data and Path(data, name).exists() else {}
-        options = {"datasets": _random_data(Path(folder)) if name in OWN_DATA else files}
+        options = {"datasets": _random_data(Path(folder)) if name in CUSTOM_DATA_SHAPES else files}
         with LocalFleet(Path(folder), agents, agent_options=options) as fleet, fleet.client() as client:
             fleet.wait_for_nodes(client, agents + 1, math.inf)
-            until = time.monotonic() + OPENING_S
+            deadline = time.monotonic() + OPEN_DATA_TIMEOUT_S
             while (
-                options["datasets"] and time.monotonic() < until and not all(client.ask(ReadNode(node)).profile.contents for node in fleet.places())
+                options["datasets"]
+                and time.monotonic() < deadline
+                and not all(client.ask(ReadNode(node)).profile.contents for node in fleet.tiers_and_sites())
             ):
-                client.pump(time.monotonic() + 0.2)
-            return checked_end(follow(client, client.ask(SubmitJob(spec)).job, Output(json=True))).plan
+                client.process_next_event(time.monotonic() + 0.2)
+            return require_finished(follow_job(client, client.ask(SubmitJob(spec)).job, Output(json=True))).plan
 
 
-def judged(plan: PlanReport | None) -> tuple[str, ...]:
+def verdict_cells(plan: PlanReport | None) -> tuple[str, ...]:
     """The cells from the prediction to the verdict. The error of a job that is dominated by messaging is shown here, too."""
     if plan is None or plan.measured is None or plan.error is None:
         return "-", "-", "-", "-", "no prediction is made"
     step = plan.predicted
-    verdict = "dominated by messaging" if step.dominated_by_messaging else f"within {BAR:.0%}" if abs(plan.error) <= BAR else MISSED
+    verdict = (
+        "dominated by messaging"
+        if step.dominated_by_messaging
+        else f"within {MAX_RELATIVE_ERROR:.0%}"
+        if abs(plan.error) <= MAX_RELATIVE_ERROR
+        else MISSED
+    )
     return f"{1e3 * step.step_s:.1f}", f"{step.messaging_s / step.step_s:.0%}", f"{1e3 * plan.measured.step_s:.1f}", f"{plan.error:+.0%}", verdict
 
 
 def _random_data(folder: Path) -> dict[str, str]:
     """Data set -> its file, with 1 000 rows for training and 200 for tests."""
-    random, ids = np.random.default_rng(0), np.arange(1200)
-    for name, shape in OWN_DATA.items():
-        x, y = random.normal(size=(len(ids), *shape)).astype(np.float32), ids % 4
+    rng, ids = np.random.default_rng(0), np.arange(1200)
+    for name, shape in CUSTOM_DATA_SHAPES.items():
+        x, y = rng.normal(size=(len(ids), *shape)).astype(np.float32), ids % 4
         np.savez(folder / name, x_train=x[:1000], y_train=y[:1000], id_train=ids[:1000], x_test=x[1000:], y_test=y[1000:], id_test=ids[1000:])
-    return {name: str(folder / f"{name}.npz") for name in OWN_DATA}
+    return {name: str(folder / f"{name}.npz") for name in CUSTOM_DATA_SHAPES}
 
 
 def main() -> int:
@@ -82,8 +90,8 @@ def main() -> int:
     parser.add_argument("--runs", type=int, default=3, choices=(1, 3, 5, 7, 9), help="of each example (default: 3)")
     arguments = parser.parse_args()
     names = arguments.names or sorted(file.stem for file in EXAMPLES.glob("*.yaml") if "registry" not in load_job(file).model)
-    write(f"| {' | '.join(COLUMNS)} |")
-    write("|---" * len(COLUMNS) + "|")
+    write_line(f"| {' | '.join(COLUMNS)} |")
+    write_line("|---" * len(COLUMNS) + "|")
     data = os.environ.pop("FOGLEARN_DATA", "")  # otherwise every agent opens every data set there while the job runs
     missed = False
     for name in names:
@@ -92,12 +100,12 @@ def main() -> int:
             job = load_job(EXAMPLES / f"{name}.yaml")
             plans = [measure(job_spec(job), data) for _ in range(arguments.runs)] if can_plan(job) else []
             runs = sorted((plan for plan in plans if plan is not None and plan.error is not None), key=lambda plan: plan.error)
-            cells = judged(runs[len(runs) // 2] if runs else None)
+            cells = verdict_cells(runs[len(runs) // 2] if runs else None)
         except FogError as error:
             cells = "-", "-", "-", "-", f"{MISSED}, did not run: {error}"
         missed |= cells[-1].startswith(MISSED)
         errors = ", ".join(f"{plan.error:+.0%}" for plan in runs)
-        write(f"| {' | '.join((name, *cells, errors))} |")
+        write_line(f"| {' | '.join((name, *cells, errors))} |")
     return int(missed)
 
 

@@ -16,11 +16,11 @@ import psutil
 from PIL import Image
 from sklearn.linear_model import LogisticRegressionCV
 
-from fog_common.wire.api.states import ENDED, FINISHED
+from fog_common.wire.api.states import ENDED_STATES, FINISHED
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.job_polling import brief
+from foglearn.job_polling import brief_status
 from foglearn.jobs import Job
 from foglearn.submission import submit
 
@@ -37,9 +37,9 @@ JOB: Final = {
 def write_jpegs(source: Path, folder: Path) -> None:
     for part, count in (("train", 1500), ("test", 500)):
         arrays = np.load(next(source.glob(f"*{part}*.npz")))
-        for at, (pixels, label) in enumerate(zip(arrays["x"][:count], arrays["y"], strict=False)):
-            (place := folder / part / str(label)).mkdir(parents=True, exist_ok=True)
-            Image.fromarray(pixels.transpose(1, 2, 0)).resize(SIZES[at % len(SIZES)]).save(place / f"{at}.jpg", quality=90)
+        for index, (pixels, label) in enumerate(zip(arrays["x"][:count], arrays["y"], strict=False)):
+            (class_folder := folder / part / str(label)).mkdir(parents=True, exist_ok=True)
+            Image.fromarray(pixels.transpose(1, 2, 0)).resize(SIZES[index % len(SIZES)]).save(class_folder / f"{index}.jpg", quality=90)
 
 
 def measure(source: Path, folder: Path) -> dict[str, float]:
@@ -47,14 +47,14 @@ def measure(source: Path, folder: Path) -> dict[str, float]:
     paths = {"jpegs": str(folder / "jpegs")}
     with LocalFleet(folder / "fleet", 3, agent_options={"datasets": paths}) as fleet, fleet.client(60.0) as client:
         fleet.wait_for_nodes(client, 4)
-        job, used, preparing_s = Job(client, submit(client, JOB, note=print).job, False), {}, 0.0
-        while (status := brief(client, job.name)).state not in ENDED:
-            for pid in (pid for node in fleet.places() for pid in fleet.workers_of(node)):
+        job, cpu_s_by_pid, preparing_s = Job(client, submit(client, JOB, log=print).job, False), {}, 0.0
+        while (status := brief_status(client, job.name)).state not in ENDED_STATES:
+            for pid in (pid for node in fleet.tiers_and_sites() for pid in fleet.workers_of(node)):
                 with suppress(psutil.Error):
-                    used[pid] = sum(psutil.Process(pid).cpu_times()[:2])
+                    cpu_s_by_pid[pid] = sum(psutil.Process(pid).cpu_times()[:2])
             if status.state == "preparing":
-                preparing_s = sum(used.values())
-            client.pump(client.now() + 0.5)
+                preparing_s = sum(cpu_s_by_pid.values())
+            client.process_next_event(client.now() + 0.5)
         assert status.state == FINISHED, status.line
         status, history = job.status(), job.history()
 
@@ -71,7 +71,7 @@ def measure(source: Path, folder: Path) -> dict[str, float]:
         "accuracy": status.metrics["accuracy"],
         "central_accuracy": central.score(*test),
         "round_bytes": (history[-1]["bytes"] - history[0]["bytes"]) / (len(history) - 1),
-        "all_rounds_cpu_s": sum(used.values()) - preparing_s,
+        "all_rounds_cpu_s": sum(cpu_s_by_pid.values()) - preparing_s,
         "first_round_s": seconds[0],
         "longest_later_round_s": max(seconds[1:]),
     }

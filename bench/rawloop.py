@@ -21,7 +21,7 @@ from typing import Any, Final
 import paho.mqtt.client as mqtt
 
 PARAMETERS: Final = 1_000_000
-CHUNK: Final = 256 * 1024
+CHUNK_BYTES: Final = 256 * 1024
 HEADER: Final = struct.Struct("<II")  # round, chunk
 
 
@@ -30,8 +30,8 @@ def cpu_seconds(pids: Iterable[int]) -> float:
     return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
 
-def _chunks(size: int) -> int:
-    return -(-size // CHUNK)
+def _chunk_count(size: int) -> int:
+    return -(-size // CHUNK_BYTES)
 
 
 def _client(port: int, name: str, topic: str, ca: str) -> tuple[mqtt.Client, queue.SimpleQueue[tuple[str, bytes]]]:
@@ -50,36 +50,36 @@ def _client(port: int, name: str, topic: str, ca: str) -> tuple[mqtt.Client, que
     return client, inbox
 
 
-def _publish(client: mqtt.Client, topic: str, number: int, vector: memoryview) -> None:
-    for chunk in range(_chunks(len(vector))):
-        client.publish(topic, HEADER.pack(number, chunk) + vector[chunk * CHUNK : (chunk + 1) * CHUNK], qos=1)
+def _publish(client: mqtt.Client, topic: str, round_number: int, vector: memoryview) -> None:
+    for chunk in range(_chunk_count(len(vector))):
+        client.publish(topic, HEADER.pack(round_number, chunk) + vector[chunk * CHUNK_BYTES : (chunk + 1) * CHUNK_BYTES], qos=1)
 
 
-def _collect(buffer: bytearray, payload: bytes) -> int:
+def _store_chunk(buffer: bytearray, payload: bytes) -> int:
     """Put the chunk in its place; the round it belongs to."""
-    number, chunk = HEADER.unpack_from(payload)
-    buffer[chunk * CHUNK : chunk * CHUNK + len(payload) - HEADER.size] = memoryview(payload)[HEADER.size :]
-    return int(number)
+    round_number, chunk = HEADER.unpack_from(payload)
+    buffer[chunk * CHUNK_BYTES : chunk * CHUNK_BYTES + len(payload) - HEADER.size] = memoryview(payload)[HEADER.size :]
+    return int(round_number)
 
 
-def node(port: int, name: str, size: int, ca: str) -> None:
+def run_node(port: int, name: str, size: int, ca: str) -> None:
     client, inbox = _client(port, name, "raw/down", ca)
-    buffer, have, chunks = bytearray(size), 0, _chunks(size)
+    buffer, received_chunks, chunks = bytearray(size), 0, _chunk_count(size)
     client.publish("raw/up/hello", name, qos=1)
     while True:
         _, payload = inbox.get()
         if not payload:
             break
-        number = _collect(buffer, payload)
-        have += 1
-        if have == chunks:
-            have = 0
-            _publish(client, f"raw/up/{name}", number, memoryview(buffer))
+        round_number = _store_chunk(buffer, payload)
+        received_chunks += 1
+        if received_chunks == chunks:
+            received_chunks = 0
+            _publish(client, f"raw/up/{name}", round_number, memoryview(buffer))
     client.disconnect()
 
 
 def measure(
-    port: int, nodes: int = 4, rounds: int = 20, warmup: int = 3, parameters: int = PARAMETERS, beside: Iterable[int] = (), ca: str = ""
+    port: int, nodes: int = 4, rounds: int = 20, warmup: int = 3, parameters: int = PARAMETERS, extra_pids: Iterable[int] = (), ca: str = ""
 ) -> dict[str, Any]:
     """Seconds per round: {seconds (of each), median_s, min_s, max_s, cpu_s, rounds, nodes}. beside: further processes whose CPU counts.
 
@@ -94,17 +94,17 @@ def measure(
             inbox.get(timeout=30)
         weights = memoryview(bytes(size))
         buffers = {f"raw/up/{name}": bytearray(size) for name in names}
-        pids = [os.getpid(), *(process.pid for process in processes), *beside]
+        pids = [os.getpid(), *(process.pid for process in processes), *extra_pids]
         seconds, cpu_s = [], 0.0
-        for number in range(rounds + warmup):
-            if number == warmup:
+        for round_number in range(rounds + warmup):
+            if round_number == warmup:
                 cpu_s = cpu_seconds(pids)
-            began = time.perf_counter()
-            _publish(client, "raw/down", number, weights)
-            for _ in range(nodes * _chunks(size)):
+            started_at = time.perf_counter()
+            _publish(client, "raw/down", round_number, weights)
+            for _ in range(nodes * _chunk_count(size)):
                 topic, payload = inbox.get(timeout=60)
-                _collect(buffers[topic], payload)
-            seconds.append(time.perf_counter() - began)
+                _store_chunk(buffers[topic], payload)
+            seconds.append(time.perf_counter() - started_at)
         cpu_s = (cpu_seconds(pids) - cpu_s) / rounds
         client.publish("raw/down", b"", qos=1).wait_for_publish(10)
         for process in processes:
@@ -129,4 +129,4 @@ def measure(
 
 
 if __name__ == "__main__":
-    node(int(sys.argv[1]), sys.argv[2], int(sys.argv[3]), sys.argv[4])
+    run_node(int(sys.argv[1]), sys.argv[2], int(sys.argv[3]), sys.argv[4])

@@ -24,8 +24,8 @@ from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 
 NODES: Final = 4
 ROUNDS: Final = 40
-WARMUP: Final = 5
-SETTLED_S: Final = 10.0
+WARMUP_ROUNDS: Final = 5
+SETTLE_S: Final = 10.0
 """A new daemon has measured its link by then."""
 
 JOB: Final[dict[str, Any]] = {
@@ -44,7 +44,7 @@ def measure(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
         LocalFleet(Path(folder), NODES, broker="mosquitto", broker_lines="sys_interval 1") as fleet,
         fleet.client() as client,
-        Meter(fleet.broker_config) as meter,
+        BrokerByteMeter(fleet.broker_config) as meter,
     ):
         fleet.wait_for_nodes(client, NODES + 1)
         daemon = _daemon_memory(fleet)
@@ -62,12 +62,12 @@ def measure(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
             **planes,
         },
         "daemon_rss_mb": daemon,
-        "daemon_tls_rss_mb": daemon_with_tls(),
-        "worker_rss_mb": {**worker, "alone": _worker_alone()},
+        "daemon_tls_rss_mb": daemon_memory_with_tls(),
+        "worker_rss_mb": {**worker, "alone": _unshared_worker_mb()},
     }
 
 
-class Meter:
+class BrokerByteMeter:
     """All bytes that the broker has received, by mosquitto's own count: every packet whole, with its topic and headers, control
     messages, acknowledgements and what the bench itself asks included. A cast is received once, as it is in the ideal bytes."""
 
@@ -95,15 +95,15 @@ class Meter:
         return counts[-1]
 
 
-def daemon_with_tls() -> dict[str, Any]:
+def daemon_memory_with_tls() -> dict[str, Any]:
     """Memory of idle daemons on the files of `fogctl broker init`."""
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder, TlsFleet(Path(folder), NODES) as fleet, fleet.client(60.0) as client:
         fleet.wait_for_nodes(client, NODES + 1)
-        time.sleep(SETTLED_S)
+        time.sleep(SETTLE_S)
         return _daemon_memory(fleet)
 
 
-def _worker_alone() -> float:
+def _unshared_worker_mb() -> float:
     """RSS in MB of a worker that its own daemon started, as on a real node: it shares no pages with another."""
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
@@ -111,36 +111,36 @@ def _worker_alone() -> float:
         fleet.client() as client,
     ):
         fleet.wait_for_nodes(client, 2)
-        found: list[float] = []
+        rss_mb: list[float] = []
 
-        def look() -> dict[str, Any]:
-            found.extend(psutil.Process(pid).memory_info().rss / 1e6 for pid in fleet.workers_of("agent-1"))
-            return {"seen": len(found)}
+        def measure_memory() -> dict[str, Any]:
+            rss_mb.extend(psutil.Process(pid).memory_info().rss / 1e6 for pid in fleet.workers_of("agent-1"))
+            return {"seen": len(rss_mb)}
 
-        run(fleet, client, JOB, look=look)
-        return max(found)
+        run(fleet, client, JOB, measure_memory=measure_memory)
+        return max(rss_mb)
 
 
 def run(
-    fleet: LocalFleet, client: Client, spec: dict[str, Any], limit_s: float = 300.0, look: Callable[[], dict[str, Any]] | None = None
+    fleet: LocalFleet, client: Client, spec: dict[str, Any], timeout_s: float = 300.0, measure_memory: Callable[[], dict[str, Any]] | None = None
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """(memory of the workers while the job ran, its last status). look: how to find it, if not as children of the spawner."""
     job = client.request("job.submit", spec=spec)["job"]
     memory: dict[str, Any] = {}
-    until = time.monotonic() + limit_s
+    deadline = time.monotonic() + timeout_s
     while True:
         status = client.request("job.status", job=job)
         if status["state"] == "finished":
             break
-        if status["state"] in ("failed", "cancelled") or time.monotonic() > until:
+        if status["state"] in ("failed", "cancelled") or time.monotonic() > deadline:
             raise SystemExit(f"bench: the job did not finish: {status['state']}: {status['why'] or status['line']}")
-        if not memory and status["round"] >= WARMUP:
-            memory = look() if look else _worker_memory(fleet)
+        if not memory and status["round"] >= WARMUP_ROUNDS:
+            memory = measure_memory() if measure_memory else _worker_memory(fleet)
         time.sleep(0.2)
-    return memory, _settled(client, job, status)
+    return memory, _wait_for_stable_bytes(client, job, status)
 
 
-def _settled(client: Client, job: str, status: dict[str, Any]) -> dict[str, Any]:
+def _wait_for_stable_bytes(client: Client, job: str, status: dict[str, Any]) -> dict[str, Any]:
     """The status once its byte counters rest: the last heartbeats come after the last round."""
     for _ in range(20):
         time.sleep(0.5)
@@ -160,6 +160,6 @@ def _daemon_memory(fleet: LocalFleet) -> dict[str, Any]:
 def _worker_memory(fleet: LocalFleet) -> dict[str, Any]:
     """rss counts the pages that forked workers share in each of them, pss divides them."""
     spawner = psutil.Process(fleet.processes["spawner"].pid)
-    found = [child.memory_full_info() for child in spawner.children(recursive=True)]
-    rss, pss = [info.rss / 1e6 for info in found], [info.pss / 1e6 for info in found]
-    return {"value": statistics.median(rss), "max": max(rss), "pss": statistics.median(pss), "workers": len(found)}
+    memory_infos = [child.memory_full_info() for child in spawner.children(recursive=True)]
+    rss, pss = [info.rss / 1e6 for info in memory_infos], [info.pss / 1e6 for info in memory_infos]
+    return {"value": statistics.median(rss), "max": max(rss), "pss": statistics.median(pss), "workers": len(memory_infos)}

@@ -20,17 +20,17 @@ from typing import Any, Final, NamedTuple
 import psutil
 
 from bench import rawloop
-from bench.rounds import JOB, NODES, WARMUP
+from bench.rounds import JOB, NODES, WARMUP_ROUNDS
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 
-TURNS: Final = 5
-TURN_S: Final = 1.0
+REPEATS: Final = 5
+MIN_SAMPLE_S: Final = 1.0
 """Least time of a turn of the fleet."""
-PATIENCE_S: Final = 120.0
+TIMEOUT_S: Final = 120.0
 
 
-class Size(NamedTuple):
+class RoundSize(NamedTuple):
     """parameters: of the raw loop; the model, with two hidden layers of this width, has up to 1 % more. raw_rounds: in a turn."""
 
     nodes: int
@@ -39,18 +39,18 @@ class Size(NamedTuple):
     raw_rounds: int
 
 
-LARGE: Final = Size(NODES, rawloop.PARAMETERS, 963, 20)
-SMALL: Final = Size(2, 100_000, 281, 100)
+LARGE: Final = RoundSize(NODES, rawloop.PARAMETERS, 963, 20)
+SMALL: Final = RoundSize(2, 100_000, 281, 100)
 
 
-class Turn(NamedTuple):
+class RoundTiming(NamedTuple):
     """Of one round: the median of the wall seconds, the mean of the CPU seconds by kind of process."""
 
     wall_s: float
     cpu_s: dict[str, float]
 
 
-class Running:
+class RunningJob:
     """A job without an end on a fleet."""
 
     def __init__(self, fleet: LocalFleet, client: Client, spec: dict[str, Any], warmup: int) -> None:
@@ -58,7 +58,7 @@ class Running:
         spec = {**spec, "train": {**spec["train"], "rounds": 100_000}}
         self._fleet, self._client = fleet, client
         self._job = client.request("job.submit", spec=spec)["job"]
-        self._reach(warmup)
+        self._wait_for_round(warmup)
         self.pids = {
             "server": fleet.workers_of(CLOUD_NODE),
             "trainers": [pid for node in fleet.agents for pid in fleet.workers_of(node)],
@@ -66,20 +66,22 @@ class Running:
             "control": [process.pid for process in fleet.processes.values()],
         }
 
-    def ours(self, skip: int = 3, rounds: int = 10) -> Turn:
+    def measure_rounds(self, skip: int = 3, rounds: int = 10) -> RoundTiming:
         """At least so many rounds, after `skip` that do not count."""
-        first = self._reach(self._saved() + skip)
-        began, before = time.perf_counter(), self._cpu()
-        time.sleep(TURN_S)
-        last = self._reach(first + rounds)
-        after, lasted_s = self._cpu(), time.perf_counter() - began
-        seconds = [later - earlier for earlier, later in itertools.pairwise(self._ends(first, last))]
-        return Turn(median(seconds), {kind: (after[kind] - before[kind]) / lasted_s * mean(seconds) for kind in after})
+        first = self._wait_for_round(self._last_checkpoint_round() + skip)
+        started_at, before = time.perf_counter(), self._cpu_seconds()
+        time.sleep(MIN_SAMPLE_S)
+        last = self._wait_for_round(first + rounds)
+        after, lasted_s = self._cpu_seconds(), time.perf_counter() - started_at
+        seconds = [later - earlier for earlier, later in itertools.pairwise(self._round_end_times(first, last))]
+        return RoundTiming(median(seconds), {kind: (after[kind] - before[kind]) / lasted_s * mean(seconds) for kind in after})
 
-    def raw(self, size: Size) -> Turn:
+    def measure_raw_loop(self, size: RoundSize) -> RoundTiming:
         with self.frozen():
-            raw = rawloop.measure(self._fleet.broker_config.port, size.nodes, size.raw_rounds, parameters=size.parameters, beside=self.pids["broker"])
-        return Turn(raw["median_s"], {"all": raw["cpu_s"]})
+            raw = rawloop.measure(
+                self._fleet.broker_config.port, size.nodes, size.raw_rounds, parameters=size.parameters, extra_pids=self.pids["broker"]
+            )
+        return RoundTiming(raw["median_s"], {"all": raw["cpu_s"]})
 
     @contextmanager
     def frozen(self) -> Iterator[None]:
@@ -95,51 +97,53 @@ class Running:
     def thaw(self) -> None:
         self._signal(signal.SIGCONT)
 
-    def _signal(self, number: int) -> None:
+    def _signal(self, signum: int) -> None:
         for pid in (*self.pids["server"], *self.pids["trainers"]):
-            os.kill(pid, number)
+            os.kill(pid, signum)
 
-    def _cpu(self) -> dict[str, float]:
+    def _cpu_seconds(self) -> dict[str, float]:
         return {kind: rawloop.cpu_seconds(pids) for kind, pids in self.pids.items()}
 
-    def _saved(self) -> int:
+    def _last_checkpoint_round(self) -> int:
         """The server's newest round by its disk: asking the coordinator would add to the CPU that is measured."""
         return max((int(path.stem) for path in (self._fleet.folder / CLOUD_NODE / "jobs" / self._job).glob("saves/*/*.save")), default=0)
 
-    def _reach(self, number: int) -> int:
-        return next(saved for _ in self._tries() if (saved := self._saved()) >= number)
+    def _wait_for_round(self, round_number: int) -> int:
+        return next(checkpoint_round for _ in self._poll_until_timeout() if (checkpoint_round := self._last_checkpoint_round()) >= round_number)
 
-    def _ends(self, first: int, last: int) -> list[float]:
+    def _round_end_times(self, first: int, last: int) -> list[float]:
         """Job times at which these rounds were closed."""
         ends: list[float] = []
-        for _ in self._tries():
+        for _ in self._poll_until_timeout():
             ends += [record["wall_s"] for record in self._client.request("job.status", job=self._job, after=first - 1 + len(ends))["history"]]
             if len(ends) > last - first:
                 break
         return ends[: last - first + 1]
 
-    def _tries(self) -> Iterator[None]:
-        until = time.monotonic() + PATIENCE_S
-        while time.monotonic() < until:
+    def _poll_until_timeout(self) -> Iterator[None]:
+        deadline = time.monotonic() + TIMEOUT_S
+        while time.monotonic() < deadline:
             yield
             time.sleep(0.05)
         raise SystemExit(f"bench: the job stands still: {self._client.request('job.status', job=self._job)['line']}")
 
 
 @contextmanager
-def running(nodes: int, spec: dict[str, Any], warmup: int = WARMUP, kind: Callable[..., LocalFleet] = LocalFleet) -> Iterator[Running]:
+def running_job(
+    nodes: int, spec: dict[str, Any], warmup: int = WARMUP_ROUNDS, fleet_class: Callable[..., LocalFleet] = LocalFleet
+) -> Iterator[RunningJob]:
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
         mounts = [part for part in psutil.disk_partitions(all=True) if Path(folder).resolve().is_relative_to(part.mountpoint)]
         if max(mounts, key=lambda part: len(part.mountpoint)).fstype in ("tmpfs", "ramfs"):
             raise SystemExit(f"bench: {folder} is in memory, where a checkpoint costs too little; set TMPDIR to a folder on a disk")
-        with kind(Path(folder), nodes, broker="mosquitto") as fleet, fleet.client() as client:
+        with fleet_class(Path(folder), nodes, broker="mosquitto") as fleet, fleet.client() as client:
             fleet.wait_for_nodes(client, nodes + 1)
-            yield Running(fleet, client, spec, warmup)
+            yield RunningJob(fleet, client, spec, warmup)
 
 
-def compare(job: Running, size: Size, turns: int = TURNS) -> tuple[dict[str, float], dict[str, float]]:
+def compare(job: RunningJob, size: RoundSize, repeats: int = REPEATS) -> tuple[dict[str, float], dict[str, float]]:
     """The ratios by wall and by CPU, each with `value` (the median of the turns) and its parts."""
-    pairs = [(job.ours(), job.raw(size)) for _ in range(turns)]
+    pairs = [(job.measure_rounds(), job.measure_raw_loop(size)) for _ in range(repeats)]
     wall = _ratio([(ours.wall_s, raw.wall_s) for ours, raw in pairs])
     cpu = _ratio([(sum(ours.cpu_s.values()), raw.cpu_s["all"]) for ours, raw in pairs])
     return wall, cpu | {f"{kind}_ms": 1e3 * median(ours.cpu_s[kind] for ours, _ in pairs) for kind in job.pids}
@@ -155,8 +159,8 @@ def measure() -> dict[str, dict[str, Any]]:
     results = {}
     for name, size in (("round", LARGE), ("small", SMALL)):
         spec = {**JOB, "model": {"name": "mlp", "hidden": [size.width] * 2}}
-        with running(size.nodes, spec) as job:
+        with running_job(size.nodes, spec) as job:
             results[f"{name}_ratio"], results[f"{name}_cpu_ratio"] = compare(job, size)
-        with running(size.nodes, {**spec, "stragglers": {"late": "accept"}}) as job:
+        with running_job(size.nodes, {**spec, "stragglers": {"late": "accept"}}) as job:
             results[f"{name}_late_ratio"], _ = compare(job, size)
     return results

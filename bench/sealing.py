@@ -24,16 +24,16 @@ from foglearn.fleet.local_fleet import LocalFleet
 from foglearn.settings import Settings
 
 if TYPE_CHECKING:
-    from bench.roundtime import Turn
+    from bench.roundtime import RoundTiming
 
-BARS: Final[dict[str, tuple[str, float, str]]] = {
+BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "secure_ratio": ("at most", 1.25, "round_ratio with TLS and sealing / without, wall"),
     "secure_raw_ratio": ("at most", 1.25, "the same, if the bare loop of the first has TLS, too"),
     "tls_ratio": ("", 0.0, "as secure_ratio, with TLS alone"),
     "sealed_ratio": ("", 0.0, "as secure_ratio, with sealing alone"),
     "secure_rss_mb": ("", 0.0, "as serve_rss_mb, with TLS and sealing"),
 }
-TURNS: Final = 9
+REPEATS: Final = 9
 REQUESTS: Final = 1500
 
 
@@ -58,32 +58,32 @@ FLEETS: Final[dict[str, Callable[..., LocalFleet]]] = {
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    return rounds() | memory()
+    return measure_rounds() | measure_memory()
 
 
-def rounds() -> dict[str, dict[str, Any]]:
+def measure_rounds() -> dict[str, dict[str, Any]]:
     """Each `value` is the median of the turns; `cpu` is the same by the CPU of all processes."""
     from bench.rounds import JOB, NODES
-    from bench.roundtime import running
+    from bench.roundtime import running_job
 
-    turns: dict[str, list[Turn]] = {name: [] for name in FLEETS}
+    timings: dict[str, list[RoundTiming]] = {name: [] for name in FLEETS}
     raw_ratios: list[float] = []
     with ExitStack() as fleets:
         jobs, raw_s = {}, fleets.enter_context(_raw_loops())
-        for name, kind in FLEETS.items():
-            jobs[name] = fleets.enter_context(running(NODES, JOB, kind=kind))
+        for name, fleet_class in FLEETS.items():
+            jobs[name] = fleets.enter_context(running_job(NODES, JOB, fleet_class=fleet_class))
             jobs[name].freeze()
             fleets.callback(jobs[name].thaw)
-        for _ in range(TURNS):
+        for _ in range(REPEATS):
             for name, job in jobs.items():
                 job.thaw()
-                turns[name].append(job.ours())
+                timings[name].append(job.measure_rounds())
                 job.freeze()
             raw_ratios.append(raw_s(True) / raw_s(False))
-    plain = turns.pop("plain")
-    both = [secure.wall_s / theirs.wall_s / raw for secure, theirs, raw in zip(turns["secure"], plain, raw_ratios, strict=True)]
-    raw = {"value": median(both), "least": min(both), "most": max(both), "bare_tls_ratio": median(raw_ratios)}
-    return {f"{name}_ratio": _against(each, plain) for name, each in turns.items()} | {"secure_raw_ratio": raw}
+    plain = timings.pop("plain")
+    normalised_ratios = [secure.wall_s / baseline.wall_s / raw for secure, baseline, raw in zip(timings["secure"], plain, raw_ratios, strict=True)]
+    raw = {"value": median(normalised_ratios), "least": min(normalised_ratios), "most": max(normalised_ratios), "bare_tls_ratio": median(raw_ratios)}
+    return {f"{name}_ratio": _compare_timings(each, plain) for name, each in timings.items()} | {"secure_raw_ratio": raw}
 
 
 @contextmanager
@@ -99,7 +99,7 @@ def _raw_loops() -> Iterator[Callable[[bool], float]]:
 def bare_broker() -> Iterator[tuple[Broker, int, str]]:
     """A broker, its port with TLS, and the file of its CA. Its queues have no limit, because the bare loop repairs no loss."""
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
-        files, port = Identities(Path(folder), "bench").of("broker", "broker", [HOST]), free_port()
+        files, port = Identities(Path(folder), "bench").issue("broker", "broker", [HOST]), free_port()
         lines = f"max_queued_messages 0\nmax_queued_bytes 0\nlistener {port} {HOST}\ncertfile {files.certificate}\nkeyfile {files.key}\n"
         broker = Broker.start("mosquitto", 0, lines, Path(folder, "broker.log"))
         try:
@@ -108,35 +108,36 @@ def bare_broker() -> Iterator[tuple[Broker, int, str]]:
             broker.stop()
 
 
-def _against(turns: list[Turn], plain: list[Turn]) -> dict[str, float]:
-    wall = [ours.wall_s / theirs.wall_s for ours, theirs in zip(turns, plain, strict=True)]
-    cpu = [sum(ours.cpu_s.values()) / sum(theirs.cpu_s.values()) for ours, theirs in zip(turns, plain, strict=True)]
-    more = {
-        f"more_{kind}_ms": 1e3 * (median(turn.cpu_s[kind] for turn in turns) - median(turn.cpu_s[kind] for turn in plain)) for kind in plain[0].cpu_s
+def _compare_timings(timings: list[RoundTiming], plain: list[RoundTiming]) -> dict[str, float]:
+    wall = [ours.wall_s / baseline.wall_s for ours, baseline in zip(timings, plain, strict=True)]
+    cpu = [sum(ours.cpu_s.values()) / sum(baseline.cpu_s.values()) for ours, baseline in zip(timings, plain, strict=True)]
+    extra_cpu_ms = {
+        f"more_{kind}_ms": 1e3 * (median(timing.cpu_s[kind] for timing in timings) - median(timing.cpu_s[kind] for timing in plain))
+        for kind in plain[0].cpu_s
     }
-    ms = {"ours_ms": 1e3 * median(turn.wall_s for turn in turns), "plain_ms": 1e3 * median(turn.wall_s for turn in plain)}
-    return {"value": median(wall), "least": min(wall), "most": max(wall), "cpu": median(cpu), **ms, **more}
+    ms = {"ours_ms": 1e3 * median(timing.wall_s for timing in timings), "plain_ms": 1e3 * median(timing.wall_s for timing in plain)}
+    return {"value": median(wall), "least": min(wall), "most": max(wall), "cpu": median(cpu), **ms, **extra_cpu_ms}
 
 
-def memory() -> dict[str, dict[str, Any]]:
-    peaks = {name: _serving_mb(kind) for name, kind in FLEETS.items()}
+def measure_memory() -> dict[str, dict[str, Any]]:
+    peaks = {name: _serving_mb(fleet_class) for name, fleet_class in FLEETS.items()}
     return {"secure_rss_mb": {"value": peaks.pop("secure"), **peaks}}
 
 
-def _serving_mb(kind: Callable[..., LocalFleet]) -> float:
-    from bench.serving.served import IMAGES, SHAPE, Served, memory_mb
+def _serving_mb(fleet_class: Callable[..., LocalFleet]) -> float:
+    from bench.serving.served import IMAGES, SHAPE, ServedModel, memory_mb
     from fog_learning.serving.inference.messages import InferTensor
     from foglearn.inference import InferenceClient
 
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
-        kind(Path(folder), 1, broker="mosquitto", start_agents=False) as fleet,
+        fleet_class(Path(folder), 1, broker="mosquitto", start_agents=False) as fleet,
         fleet.client(60.0) as client,
     ):
         fleet.start_agent(fleet.agents[0], http={"enabled": False})
         fleet.wait_for_nodes(client, 1)
-        served = Served(fleet, client, "cnn", fleet.agents[0])
-        asker = InferenceClient(client, served.name)
+        served = ServedModel(fleet, client, "cnn", fleet.agents[0])
+        inference_client = InferenceClient(client, served.name)
         for _ in range(REQUESTS):
-            asker.infer((InferTensor("input", "FP32", (1, *SHAPE), IMAGES[:1].tobytes()),))
+            inference_client.infer((InferTensor("input", "FP32", (1, *SHAPE), IMAGES[:1].tobytes()),))
         return memory_mb(served.pid)["value"]

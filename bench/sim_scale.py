@@ -38,8 +38,8 @@ REPEATS: Final = {100: 9, 1000: 3}
 BACKENDS: Final[dict[str, OpenBackend]] = {"torch": torch_backend, "standin": partial(standin_backend, size=1)}
 FLEET: Final = Fleet(link=LinkModel(up_bytes_s=3e6, down_bytes_s=4e6, latency_s=0.004), spread=0.3)
 CHUNK_BYTES: Final = 256 * 1024
-MODE: Final = f"level chunk ({CHUNK_BYTES >> 10} KiB), a link of its own for each node"
-BARS: Final = {
+LINK_DESCRIPTION: Final = f"level chunk ({CHUNK_BYTES >> 10} KiB), a link of its own for each node"
+BOUNDS: Final = {
     "sim_node_ms": ("at most", 2.5, "simulator: CPU ms a node and round, worst of 100, 1 000, 10 000 nodes"),
     "sim_growth": ("at most", 1.3, "simulator: worst / best of these"),
     "sim_node_kb": ("at most", 100.0, "simulator: kB a node without a model, 1 000 nodes"),
@@ -52,12 +52,12 @@ BARS: Final = {
 def measure() -> dict[str, dict[str, Any]]:
     """The figures of BARS, each with `value` and its parts."""
     runs = {nodes: median_run(nodes, ROUNDS, "torch") for nodes in SIZES}
-    bare = in_fresh_process(1000, ROUNDS, "standin")
+    standin_run = in_fresh_process(1000, ROUNDS, "standin")
     times = {f"at_{nodes}": run["node_round_ms"] for nodes, run in runs.items()}
     return {
-        "sim_node_ms": {"value": max(times.values()), **times, "standin_at_1000": bare["node_round_ms"], "links": MODE},
+        "sim_node_ms": {"value": max(times.values()), **times, "standin_at_1000": standin_run["node_round_ms"], "links": LINK_DESCRIPTION},
         "sim_growth": {"value": max(times.values()) / min(times.values())},
-        "sim_node_kb": {"value": bare["node_kb"], "with_model_and_rows": runs[1000]["node_kb"]},
+        "sim_node_kb": {"value": standin_run["node_kb"], "with_model_and_rows": runs[1000]["node_kb"]},
         "sim_1000_mb": {"value": runs[1000]["peak_mb"]},
         "sim_10000_mb": {"value": runs[10_000]["peak_mb"]},
         "sim_10000_s": {"value": runs[10_000]["wall_s"], "cpu_s": runs[10_000]["cpu_s"]},
@@ -65,7 +65,7 @@ def measure() -> dict[str, dict[str, Any]]:
 
 
 def median_run(nodes: int, rounds: int, backend: str) -> dict[str, float]:
-    repeats = next((count for most, count in REPEATS.items() if nodes <= most), 1)
+    repeats = next((count for max_nodes, count in REPEATS.items() if nodes <= max_nodes), 1)
     return sorted((in_fresh_process(nodes, rounds, backend) for _ in range(repeats)), key=lambda run: run["cpu_s"])[repeats // 2]
 
 
@@ -73,7 +73,7 @@ def in_fresh_process(nodes: int, rounds: int, backend: str) -> dict[str, float]:
     # a spawned child would inherit the peak memory of this process
     with tempfile.TemporaryDirectory() as folder, ProcessPoolExecutor(1, multiprocessing.get_context("forkserver")) as pool:
         write_rows(Path(folder), nodes)
-        return pool.submit(_timed, nodes, rounds, backend, folder).result()
+        return pool.submit(_measure_simulation, nodes, rounds, backend, folder).result()
 
 
 def write_rows(folder: Path, nodes: int) -> None:
@@ -84,20 +84,20 @@ def write_rows(folder: Path, nodes: int) -> None:
     np.savez(folder / "digits" / "rows.npz", x_train=digits.train_x[rows], y_train=digits.train_y[rows], x_test=digits.test_x, y_test=digits.test_y)
 
 
-def _timed(nodes: int, rounds: int, backend: str, data: str) -> dict[str, float]:
+def _measure_simulation(nodes: int, rounds: int, backend: str, data: str) -> dict[str, float]:
     _simulate(2, 2, backend)
     os.environ["FOGLEARN_DATA"] = data
-    empty_bytes, began, began_cpu = psutil.Process().memory_info().rss, time.monotonic(), time.process_time()
-    world = _simulate(nodes, rounds, backend)
-    cpu_s, peak_bytes = time.process_time() - began_cpu, 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    baseline_bytes, started_at, cpu_before = psutil.Process().memory_info().rss, time.monotonic(), time.process_time()
+    simulation = _simulate(nodes, rounds, backend)
+    cpu_s, peak_bytes = time.process_time() - cpu_before, 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return {
         "node_round_ms": 1e3 * cpu_s / nodes / rounds,
         "cpu_s": cpu_s,
-        "wall_s": time.monotonic() - began,
+        "wall_s": time.monotonic() - started_at,
         "peak_mb": peak_bytes / 1e6,
-        "node_kb": (peak_bytes - empty_bytes) / 1e3 / nodes,
-        "node_events": world.kernel.events / nodes,
-        "simulated_s": world.kernel.now,
+        "node_kb": (peak_bytes - baseline_bytes) / 1e3 / nodes,
+        "node_events": simulation.kernel.events / nodes,
+        "simulated_s": simulation.kernel.now,
     }
 
 
@@ -109,11 +109,11 @@ def _simulate(nodes: int, rounds: int, backend: str) -> Simulation:
         "data": {"name": "digits"},
         "train": {"rounds": rounds},
     }
-    world = Simulation(nodes, FLEET, BACKENDS[backend], chunk_bytes=CHUNK_BYTES)
-    status = world.run(world.submit(spec), 86_400.0)
+    simulation = Simulation(nodes, FLEET, BACKENDS[backend], chunk_bytes=CHUNK_BYTES)
+    status = simulation.run(simulation.submit(spec), 86_400.0)
     if status["state"] != "finished" or [record["updates"] for record in status["history"]] != [nodes] * rounds:
         raise SystemExit(f"bench: the simulated job did not end as it should: {status['state']}: {status['line']}")
-    return world
+    return simulation
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -124,7 +124,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         "--backend", nargs="+", choices=BACKENDS, default=list(BACKENDS), help="standin: a model of one number, so the simulator alone"
     )
     options = parser.parse_args(arguments)
-    sys.stdout.write(f"{options.rounds} rounds; {MODE}\n")
+    sys.stdout.write(f"{options.rounds} rounds; {LINK_DESCRIPTION}\n")
     for backend in options.backend:
         times = []
         for nodes in options.nodes:

@@ -19,47 +19,49 @@ from msgspec.structs import replace
 
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import job_from
-from fog_sim.costs import Costs, torch_backend
+from fog_sim.costs import OpCosts, torch_backend
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.world import Simulation
-from fogctl.jobfile import read_spec
+from fogctl.jobfile import read_job_spec
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 
 DIGITS: Final = Path(__file__).parents[1] / "examples" / "digits.yaml"
 NODES: Final = 4
 ROUNDS: Final = 60
-WARMUP: Final = 10
-LIMIT_S: Final = 600.0
+WARMUP_ROUNDS: Final = 10
+TIMEOUT_S: Final = 600.0
 PLANES: Final = ("up", "down", "d2d", "cast")
 
 
-def against_live(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
+def compare_with_live(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
     """sim_bytes: bytes that differ / bytes of the live run, over all planes. sim_round: |median simulated round / median live round - 1|.
 
     The fleet runs the job three times: the models are calibrated with the first and the last run, and must foretell the one in between.
     """
-    spec = read_spec(DIGITS)
+    spec = read_job_spec(DIGITS)
     spec["train"] = {**spec["train"], "rounds": rounds}
-    ((first, seconds, saves), (between, _, _), (last, _, _)), rtt_s = _live(spec)
-    model = calibrated(spec, rounds, seconds, saves, rtt_s)
+    ((first, seconds, checkpoint_seconds), (middle, _, _), (last, _, _)), rtt_s = _run_live(spec)
+    model = calibrate_fleet(spec, rounds, seconds, checkpoint_seconds, rtt_s)
     calibrating_s = statistics.fmean([_round_s(first), _round_s(last)])
     model = with_overhead(spec, model, calibrating_s)
-    simulated = _simulated(spec, model)
-    apart = {plane: simulated["bytes"][plane] - first["bytes"][plane] for plane in PLANES}  # of the one that has the same name: it is in each letter
-    ours, theirs = (_round_s(status) for status in (simulated, between))
+    simulated = _run_simulated(spec, model)
+    byte_differences = {
+        plane: simulated["bytes"][plane] - first["bytes"][plane] for plane in PLANES
+    }  # of the one that has the same name: it is in each letter
+    simulated_s, live_s = (_round_s(status) for status in (simulated, middle))
     return {
         "sim_bytes": {
-            "value": sum(abs(each) for each in apart.values()) / first["bytes"]["total"],
+            "value": sum(abs(each) for each in byte_differences.values()) / first["bytes"]["total"],
             **{f"live_{plane}": first["bytes"][plane] for plane in PLANES},
-            **{f"apart_{plane}": apart[plane] for plane in PLANES},
+            **{f"apart_{plane}": byte_differences[plane] for plane in PLANES},
             "apart_tensors": simulated["bytes"]["ideal"] - first["bytes"]["ideal"],
-            "weights_equal": {simulated["digest"]} == {run["digest"] for run in (first, between, last)},
+            "weights_equal": {simulated["digest"]} == {run["digest"] for run in (first, middle, last)},
         },
         "sim_round": {
-            "value": abs(ours / theirs - 1.0),
-            "simulated_s": ours,
-            "live_s": theirs,
+            "value": abs(simulated_s / live_s - 1.0),
+            "simulated_s": simulated_s,
+            "live_s": live_s,
             "calibrating_s": calibrating_s,
             "node_mflop_s": model.node.flops / 1e6,
             "cloud_mflop_s": model.cloud.flops / 1e6,
@@ -67,34 +69,34 @@ def against_live(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
             "cloud_save_s": model.cloud.save_s,
             "overhead_s": model.node.op_overhead_s,
             "one_way_s": model.link.latency_s,
-            "rounds": rounds - WARMUP,
+            "rounds": rounds - WARMUP_ROUNDS,
         },
     }
 
 
-def _simulated(spec: dict[str, Any], model: Fleet) -> dict[str, Any]:
-    world = Simulation(NODES, model, torch_backend)
-    return world.run(world.submit(spec), LIMIT_S)
+def _run_simulated(spec: dict[str, Any], model: Fleet) -> dict[str, Any]:
+    simulation = Simulation(NODES, model, torch_backend)
+    return simulation.run(simulation.submit(spec), TIMEOUT_S)
 
 
 def with_overhead(spec: dict[str, Any], model: Fleet, round_s: float) -> Fleet:
     """The seconds beside ops, Saves and links (codecs, threads, a machine that all nodes share), as a constant of each op, so that a
     round takes round_s: it grows with that constant in a straight line."""
 
-    def given(overhead_s: float) -> Fleet:
+    def model_with(overhead_s: float) -> Fleet:
         return replace(model, node=replace(model.node, op_overhead_s=overhead_s), cloud=replace(model.cloud, op_overhead_s=overhead_s))
 
-    short = {**spec, "train": {**spec["train"], "rounds": 2 * WARMUP}}
-    without, probe_s = _round_s(_simulated(short, given(0.0))), 0.01
-    slope = (_round_s(_simulated(short, given(probe_s))) - without) / probe_s
-    return given(max(0.0, (round_s - without) / slope))
+    short_spec = {**spec, "train": {**spec["train"], "rounds": 2 * WARMUP_ROUNDS}}
+    base_round_s, probe_s = _round_s(_run_simulated(short_spec, model_with(0.0))), 0.01
+    slope = (_round_s(_run_simulated(short_spec, model_with(probe_s))) - base_round_s) / probe_s
+    return model_with(max(0.0, (round_s - base_round_s) / slope))
 
 
 Run = tuple[dict[str, Any], dict[str, float], dict[str, float]]
 """(last status, seconds of ops by family over all nodes, seconds of a Save by node)"""
 
 
-def _live(spec: dict[str, Any]) -> tuple[list[Run], float]:
+def _run_live(spec: dict[str, Any]) -> tuple[list[Run], float]:
     """(three runs, round trip over the broker)."""
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
@@ -108,58 +110,63 @@ def _live(spec: dict[str, Any]) -> tuple[list[Run], float]:
 
 def _run(fleet: LocalFleet, client: Client, spec: dict[str, Any]) -> Run:
     job = client.request("job.submit", spec=spec)["job"]
-    until = time.monotonic() + LIMIT_S
-    saves: dict[str, float] = {}
+    deadline = time.monotonic() + TIMEOUT_S
+    checkpoint_seconds: dict[str, float] = {}
     while (status := client.request("job.status", job=job))["state"] != "finished":
-        if status["state"] in ("failed", "cancelled") or time.monotonic() > until:
+        if status["state"] in ("failed", "cancelled") or time.monotonic() > deadline:
             raise SystemExit(f"bench: the job did not finish: {status['state']}: {status['why'] or status['line']}")
-        saves |= {node: took for node in (CLOUD_NODE, *fleet.agents) if (took := _save_seconds(client, node, job))}
+        checkpoint_seconds |= {node: duration_s for node in (CLOUD_NODE, *fleet.agents) if (duration_s := _checkpoint_seconds(client, node, job))}
         time.sleep(0.5)
-    return status, _op_seconds(fleet, job), saves
+    return status, _op_seconds(fleet, job), checkpoint_seconds
 
 
 def _round_trip(client: Client, times: int = 50) -> float:
     """Median seconds from publishing a message to having it back."""
-    took = []
+    durations = []
     for _ in range(times):
-        began = time.monotonic()
-        id = client.echo("bench")
-        took.append(client.hear({id}, {id}, 5.0)[id] - began)
-    return statistics.median(took)
+        started_at = time.monotonic()
+        id = client.send_echo("bench")
+        durations.append(client.wait_for_echoes({id}, {id}, 5.0)[id] - started_at)
+    return statistics.median(durations)
 
 
 def _op_seconds(fleet: LocalFleet, job: str) -> dict[str, float]:
     with urllib.request.urlopen(fleet.metrics_url, timeout=10) as page:
         lines = page.read().decode().splitlines()
-    found = {}
+    seconds_by_family = {}
     for line in lines:
         if line.startswith("fog_job_op_seconds_total{") and f'job="{job}"' in line:
             family = line.split('op="')[1].split('"')[0]
-            found[family] = float(line.rsplit(" ", 1)[1])
-    return found
+            seconds_by_family[family] = float(line.rsplit(" ", 1)[1])
+    return seconds_by_family
 
 
-def calibrated(spec: dict[str, Any], rounds: int, seconds: dict[str, float], saves: dict[str, float], rtt_s: float) -> Fleet:
+def calibrate_fleet(spec: dict[str, Any], rounds: int, seconds: dict[str, float], checkpoint_seconds: dict[str, float], rtt_s: float) -> Fleet:
     """Nodes and links as this machine's in that run: speed from the seconds that ops and Saves took, latency from the broker."""
     job = job_from(spec, "digits")
     costs = _costs(job)
-    train = rounds * NODES * costs.flops("train", {"steps": job.method["local_steps"]})
-    cloud = rounds * ((NODES + 2) * costs.flops("accumulate", {}) + costs.flops("evaluate", {}))
-    node_save_s = statistics.fmean([took for node, took in saves.items() if node != CLOUD_NODE])
+    train_flops = rounds * NODES * costs.flops("train", {"steps": job.method["local_steps"]})
+    cloud_flops = rounds * ((NODES + 2) * costs.flops("accumulate", {}) + costs.flops("evaluate", {}))
+    node_checkpoint_s = statistics.fmean([duration_s for node, duration_s in checkpoint_seconds.items() if node != CLOUD_NODE])
     return Fleet(
         link=LinkModel(up_bytes_s=200e6, down_bytes_s=200e6, latency_s=rtt_s / 2),
         cloud_link=LinkModel(up_bytes_s=200e6, down_bytes_s=200e6, latency_s=rtt_s / 2),
-        node=NodeModel(flops=train / seconds["train"], op_overhead_s=0.0, save_s=node_save_s, disk_bytes_s=1e12),
-        cloud=NodeModel(flops=cloud / (seconds["average"] + seconds["evaluate"]), op_overhead_s=0.0, save_s=saves[CLOUD_NODE], disk_bytes_s=1e12),
+        node=NodeModel(flops=train_flops / seconds["train"], op_overhead_s=0.0, save_s=node_checkpoint_s, disk_bytes_s=1e12),
+        cloud=NodeModel(
+            flops=cloud_flops / (seconds["average"] + seconds["evaluate"]),
+            op_overhead_s=0.0,
+            save_s=checkpoint_seconds[CLOUD_NODE],
+            disk_bytes_s=1e12,
+        ),
     )
 
 
-def _costs(job: JobFile) -> Costs:
+def _costs(job: JobFile) -> OpCosts:
     _, costs = torch_backend(job, {f"trainer-{slot}": slot for slot in range(NODES)}, NODES)
     return costs
 
 
-def _save_seconds(client: Client, node: str, job: str) -> float | None:
+def _checkpoint_seconds(client: Client, node: str, job: str) -> float | None:
     """Mean seconds of a durable Save there, copies for others included; None while there was none."""
     for worker in client.request("node.show", node=node)["workers"]:
         if worker["job"] == job and worker["counters"].get("saves"):
@@ -169,4 +176,4 @@ def _save_seconds(client: Client, node: str, job: str) -> float | None:
 
 def _round_s(status: dict[str, Any]) -> float:
     ends = [record["wall_s"] for record in status["history"]]
-    return float(statistics.median([later - earlier for earlier, later in itertools.pairwise(ends)][WARMUP:]))
+    return float(statistics.median([later - earlier for earlier, later in itertools.pairwise(ends)][WARMUP_ROUNDS:]))

@@ -24,25 +24,25 @@ from fog_common.bus.base import BusEvent, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.transfer import frames
 from fog_common.wire import topics
-from fogctl.show.output import listing, write
+from fogctl.show.output import format_table, write_line
 from foglearn.demo.bad_network import Proxy
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 
 NODES: Final = 4
-RATE: Final = 100_000.0
-BAR: Final = 1.3
-WARMUP: Final = 5
+RATE_BYTES_S: Final = 100_000.0
+MAX_SLOWDOWN: Final = 1.3
+WARMUP_ROUNDS: Final = 5
 """Rounds that do not count."""
 
 
-class AnswerClock:
+class ResponseTimer:
     """Notes the calls and the updates that pass the broker."""
 
     def __init__(self, nodes: list[str]) -> None:
         self.nodes = nodes
-        self.called: dict[tuple[str, int], float] = {}
-        self.answered: dict[tuple[str, int], float] = {}
-        self.sending: dict[str, int] = {}
+        self.called_at: dict[tuple[str, int], float] = {}
+        self.answered_at: dict[tuple[str, int], float] = {}
+        self.round_by_sender: dict[str, int] = {}
         """Node -> the round of its last update, to which its chunks belong."""
 
     def __call__(self, event: BusEvent) -> None:
@@ -50,23 +50,23 @@ class AnswerClock:
             return
         now = time.monotonic()
         if event.payload[0] == frames.CHUNK_MAGIC:
-            if route.target == CLOUD_NODE and route.sender in self.sending:
-                self.answered[route.sender, self.sending[route.sender]] = now
+            if route.target == CLOUD_NODE and route.sender in self.round_by_sender:
+                self.answered_at[route.sender, self.round_by_sender[route.sender]] = now
         elif isinstance(offer := frames.decode(event.payload, len(event.payload)), frames.Offer) and offer.body:
             match msgspec.msgpack.decode(offer.body):
-                case {"type": "C", "n": number} | {"type": "Round", "number": number}:
+                case {"type": "C", "n": round_number} | {"type": "Round", "number": round_number}:
                     for node in self.nodes if route.plane == "cast" else [route.target]:
-                        self.called.setdefault((node, number), now)
-                case {"type": "U", "n": number} | {"type": "U" | "Update", "round": number}:
-                    self.sending[route.sender] = number
-                    self.answered.setdefault((route.sender, number), now)
+                        self.called_at.setdefault((node, round_number), now)
+                case {"type": "U", "n": round_number} | {"type": "U" | "Update", "round": round_number}:
+                    self.round_by_sender[route.sender] = round_number
+                    self.answered_at.setdefault((route.sender, round_number), now)
 
     def seconds(self, nodes: list[str]) -> float:
         """The median over these nodes and the rounds that count."""
-        return median(at - self.called[key] for key, at in self.answered.items() if key[0] in nodes and key[1] > WARMUP)
+        return median(at - self.called_at[key] for key, at in self.answered_at.items() if key[0] in nodes and key[1] > WARMUP_ROUNDS)
 
 
-def measure(up: Any, steps: int, rounds: int, slow: str) -> tuple[float, float, float, str]:
+def measure(up: Any, steps: int, rounds: int, slow_node: str) -> tuple[float, float, float, str]:
     """(seconds of the slow node, of the others, of a round, the server's note). up: the job's `compression.up`."""
     spec = {
         "name": "slow-link",
@@ -82,28 +82,28 @@ def measure(up: Any, steps: int, rounds: int, slow: str) -> tuple[float, float, 
         Proxy() as proxy,
         LocalFleet(Path(folder), NODES, start_agents=False) as fleet,
     ):
-        at, notes = fleet.broker_config, [""]
-        link = proxy.link(slow, at.host, at.port)
-        link.shape(rate_bytes_s=RATE)
+        broker, notes = fleet.broker_config, [""]
+        link = proxy.link(slow_node, broker.host, broker.port)
+        link.shape(rate_bytes_s=RATE_BYTES_S)
         for node in (CLOUD_NODE, *fleet.agents):
-            fleet.start_agent(node, **({"broker": {"host": at.host, "port": link.port}} if node == slow else {}))
-        clock = AnswerClock(fleet.agents)
-        bus = MqttBus(at, "bench-clock", clock)
+            fleet.start_agent(node, **({"broker": {"host": broker.host, "port": link.port}} if node == slow_node else {}))
+        timer = ResponseTimer(fleet.agents)
+        bus = MqttBus(broker, "bench-clock", timer)
         bus.subscribe(f"{topics.PREFIX}/{fleet.fleet}/#", qos=0)
         bus.start()
         try:
             with fleet.client(60.0) as client:
 
-                def look() -> dict[str, Any]:
+                def collect_notes() -> dict[str, Any]:
                     notes.extend(task["note"] for task in client.request("job.status", job=spec["name"])["tasks"] if task["note"])
                     return {}
 
                 fleet.wait_for_nodes(client, NODES + 1)
-                closed = [record["wall_s"] for record in run(fleet, client, spec, 900.0, look)[1]["history"]]
+                closed_at = [record["wall_s"] for record in run(fleet, client, spec, 900.0, collect_notes)[1]["history"]]
         finally:
             bus.close()
-    others = [node for node in fleet.agents if node != slow]
-    return clock.seconds([slow]), clock.seconds(others), (closed[-1] - closed[WARMUP - 1]) / (rounds - WARMUP), notes[-1]
+    others = [node for node in fleet.agents if node != slow_node]
+    return timer.seconds([slow_node]), timer.seconds(others), (closed_at[-1] - closed_at[WARMUP_ROUNDS - 1]) / (rounds - WARMUP_ROUNDS), notes[-1]
 
 
 def main() -> int:
@@ -114,10 +114,10 @@ def main() -> int:
     parser.add_argument("--up", nargs="+", default=["auto", "{quantize: 4}"], metavar="CODEC", help="as in a job file")
     args = parser.parse_args()
     results = {up: measure(yaml.safe_load(up), args.steps, args.rounds, args.slow) for up in args.up}
-    rows = [(up, f"{slow:.3f}", f"{others:.3f}", f"{slow / others:.2f}", f"{whole:.3f}") for up, (slow, others, whole, _) in results.items()]
-    for line in (*listing(("up", "slow node, s", "others, s", "ratio", "a round, s"), rows), *(note for *_, note in results.values() if note)):
-        write(line)
-    return int("auto" in results and results["auto"][0] > BAR * results["auto"][1])
+    rows = [(up, f"{slow:.3f}", f"{others:.3f}", f"{slow / others:.2f}", f"{round_s:.3f}") for up, (slow, others, round_s, _) in results.items()]
+    for line in (*format_table(("up", "slow node, s", "others, s", "ratio", "a round, s"), rows), *(note for *_, note in results.values() if note)):
+        write_line(line)
+    return int("auto" in results and results["auto"][0] > MAX_SLOWDOWN * results["auto"][1])
 
 
 if __name__ == "__main__":

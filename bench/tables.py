@@ -18,11 +18,11 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
-from fog_learning.data.tables.reader.source import MOST_BYTES
+from fog_learning.data.tables.reader.source import MAX_TABLE_BYTES
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 FEATURES: Final = 12
-READ: Final = """
+READ_SCRIPT: Final = """
 import hashlib, json, resource, sys, time
 import numpy
 try:
@@ -45,14 +45,15 @@ print(json.dumps(found | {"code": data.__file__, "digest": digest.hexdigest(), "
 
 def write_table(file: Path, mb: float) -> None:
     """Sensor readings with two to four decimals, and one of three words as the label."""
-    draw = random.Random(0)
+    rng = random.Random(0)
     rows = (
-        ",".join(f"{draw.gauss(0, 10 ** (at % 4)):.{2 + at % 3}f}" for at in range(FEATURES)) + f",{draw.choice(['idle', 'running', 'worn'])}\n"
+        ",".join(f"{rng.gauss(0, 10 ** (index % 4)):.{2 + index % 3}f}" for index in range(FEATURES))
+        + f",{rng.choice(['idle', 'running', 'worn'])}\n"
         for _ in range(10_000)
     )
     block = "".join(rows)
     with file.open("w", encoding="utf-8") as out:
-        out.write(",".join(f"sensor{at}" for at in range(FEATURES)) + ",label\n")
+        out.write(",".join(f"sensor{index}" for index in range(FEATURES)) + ",label\n")
         for _ in range(max(1, round(mb * 1e6 / len(block)))):
             out.write(block)
 
@@ -60,25 +61,25 @@ def write_table(file: Path, mb: float) -> None:
 def read(file: Path, checkout: Path) -> dict[str, Any]:
     """The figures of one reading by the code of a checkout."""
     path = os.pathsep.join(str(checkout / area) for area in ("common", "learning"))
-    found: dict[str, Any] = json.loads(subprocess.check_output([sys.executable, "-c", READ, file], env=os.environ | {"PYTHONPATH": path}))
-    if not Path(found["code"]).is_relative_to(checkout):
-        raise SystemExit(f"the reading used {found['code']}, not the code in {checkout}")
-    return found
+    result: dict[str, Any] = json.loads(subprocess.check_output([sys.executable, "-c", READ_SCRIPT, file], env=os.environ | {"PYTHONPATH": path}))
+    if not Path(result["code"]).is_relative_to(checkout):
+        raise SystemExit(f"the reading used {result['code']}, not the code in {checkout}")
+    return result
 
 
-def say(line: str) -> None:
+def print_line(line: str) -> None:
     """Show a line at once."""
     sys.stdout.write(line + "\n")
     sys.stdout.flush()
 
 
-def report(title: str, turns: list[dict[str, Any]]) -> dict[str, float]:
+def report(title: str, readings: list[dict[str, Any]]) -> dict[str, float]:
     """Print and return the medians."""
-    if turns[0]["error"]:
-        raise SystemExit(turns[0]["error"])
-    middle = {key: median(turn[key] for turn in turns) for key in ("wall", "cpu", "mb")}
-    say(f"{title:<28}{middle['wall']:8.2f} s wall{middle['cpu']:8.2f} s CPU{middle['mb']:8.0f} MiB at the peak")
-    return middle
+    if readings[0]["error"]:
+        raise SystemExit(readings[0]["error"])
+    medians = {key: median(reading[key] for reading in readings) for key in ("wall", "cpu", "mb")}
+    print_line(f"{title:<28}{medians['wall']:8.2f} s wall{medians['cpu']:8.2f} s CPU{medians['mb']:8.0f} MiB at the peak")
+    return medians
 
 
 def main() -> None:
@@ -88,23 +89,25 @@ def main() -> None:
     parser.add_argument("--against", default="12d71a1", metavar="COMMIT", help="the default reads with Python's csv module")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        earlier, file = Path(folder).resolve(), Path(folder, "data.csv")
+        earlier_checkout, file = Path(folder).resolve(), Path(folder, "data.csv")
         archive = subprocess.check_output(["git", "-C", ROOT, "archive", options.against, "common", "learning"])
-        subprocess.run(["tar", "-xC", earlier], input=archive, check=True)
-        for at, mb in enumerate(options.mb):
+        subprocess.run(["tar", "-xC", earlier_checkout], input=archive, check=True)
+        for index, mb in enumerate(options.mb):
             write_table(file, mb)
-            turns = [[read(file, checkout) for checkout in ((ROOT,) if at else (ROOT, earlier))] for _ in range(options.turns)]
-            ours = report(f"{mb:g} MB", [turn[0] for turn in turns])
-            if not at:
-                theirs = report(f"{mb:g} MB by {options.against}", [turn[1] for turn in turns])
-                if turns[0][0]["digest"] != turns[0][1]["digest"]:
+            readings = [[read(file, checkout) for checkout in ((ROOT,) if index else (ROOT, earlier_checkout))] for _ in range(options.turns)]
+            ours = report(f"{mb:g} MB", [reading[0] for reading in readings])
+            if not index:
+                theirs = report(f"{mb:g} MB by {options.against}", [reading[1] for reading in readings])
+                if readings[0][0]["digest"] != readings[0][1]["digest"]:
                     raise SystemExit("the two commits read different data sets")
-                say(f"the same data set, {theirs['wall'] / ours['wall']:.1f} times as fast by the clock and {theirs['cpu'] / ours['cpu']:.1f} by CPU")
-        os.truncate(file, MOST_BYTES + 1)
+                print_line(
+                    f"the same data set, {theirs['wall'] / ours['wall']:.1f} times as fast by the clock and {theirs['cpu'] / ours['cpu']:.1f} by CPU"
+                )
+        os.truncate(file, MAX_TABLE_BYTES + 1)
         refused = read(file, ROOT)
         if "which is the limit" not in refused["error"]:
             raise SystemExit(f"a file past the limit was not refused for its size: {refused['error']}")
-        say(f"a file past the limit is refused in {refused['wall'] * 1000:.0f} ms")
+        print_line(f"a file past the limit is refused in {refused['wall'] * 1000:.0f} ms")
 
 
 if __name__ == "__main__":

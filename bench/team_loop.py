@@ -16,42 +16,53 @@ from fog_learning.research.marl.plan import team_plan
 
 def train(job: JobFile) -> tuple[int, float]:
     """The episodes and updates of a job of vdn whose episodes all have the same length. Returns (updates, the last rated return)."""
-    plan, size, rounds = team_plan(job), job.train.batch_size, job.train.rounds
-    environment, random = open_environment(plan.environment, plan.agents), np.random.default_rng(job.seed)
-    spaces, exploring = environment.spaces, plan.episodes
+    plan, batch_size, rounds = team_plan(job), job.train.batch_size, job.train.rounds
+    environment, rng = open_environment(plan.environment, plan.agents), np.random.default_rng(job.seed)
+    spaces, exploring_episodes = environment.spaces, plan.episodes
     torch.manual_seed(job.seed)
     widths = [*spaces.observation, *job.model["hidden"], spaces.actions]
     networks = nn.ModuleList(
         nn.Sequential(*[layer for pair in pairwise(widths) for layer in (nn.Linear(*pair), nn.ReLU())][:-1]) for _ in range(plan.agents)
     )
     targets, adam = deepcopy(networks), torch.optim.Adam(networks.parameters(), lr=job.train.lr, fused=True)
-    seen, following = torch.empty(2, plan.agents, plan.replay, *spaces.observation)
+    observations, next_observations = torch.empty(2, plan.agents, plan.replay, *spaces.observation)
     actions, (rewards, discounts) = torch.empty(plan.agents, plan.replay, 1, dtype=torch.int64), torch.empty(2, plan.replay)
-    rated = random.integers(2**31, size=plan.rated_episodes).tolist()
-    stored, done, gain = 0, 0, 0.0
-    for number in range(1, rounds + 1):
-        for _ in range(plan.updates if stored >= size else 0):
-            ids = torch.randint(min(stored, plan.replay), (size,))
+    evaluation_seeds = rng.integers(2**31, size=plan.rated_episodes).tolist()
+    stored_transitions, updates_done, evaluated_return = 0, 0, 0.0
+    for round_number in range(1, rounds + 1):
+        for _ in range(plan.updates if stored_transitions >= batch_size else 0):
+            ids = torch.randint(min(stored_transitions, plan.replay), (batch_size,))
             with torch.no_grad():
-                best = torch.stack([target(rows).amax(1) for target, rows in zip(targets, following.index_select(1, ids), strict=True)]).sum(0)
-            own = zip(networks, seen.index_select(1, ids), actions.index_select(1, ids), strict=True)
-            team = torch.cat([network(rows).gather(1, chosen) for network, rows, chosen in own], 1).sum(1)
+                best_next_value = torch.stack(
+                    [target(rows).amax(1) for target, rows in zip(targets, next_observations.index_select(1, ids), strict=True)]
+                ).sum(0)
+            agent_batches = zip(networks, observations.index_select(1, ids), actions.index_select(1, ids), strict=True)
+            team_value = torch.cat([network(rows).gather(1, chosen) for network, rows, chosen in agent_batches], 1).sum(1)
             adam.zero_grad()
-            nn.functional.mse_loss(team, rewards[ids] + discounts[ids] * best).backward()  # type: ignore[no-untyped-call]
+            nn.functional.mse_loss(team_value, rewards[ids] + discounts[ids] * best_next_value).backward()  # type: ignore[no-untyped-call]
             adam.step()
-            if (done := done + 1) % plan.target_every == 0:
+            if (updates_done := updates_done + 1) % plan.target_every == 0:
                 targets.load_state_dict(networks.state_dict())
-        observed = environment.reset(random.integers(2**31, size=exploring).tolist() + rated)
-        now, chance, gain = torch.tensor(observed.observations).swapaxes(0, 1), plan.explore.chance(number, rounds), 0.0
+        observed = environment.reset(rng.integers(2**31, size=exploring_episodes).tolist() + evaluation_seeds)
+        current, epsilon, evaluated_return = torch.tensor(observed.observations).swapaxes(0, 1), plan.explore.epsilon(round_number, rounds), 0.0
         for _ in range(spaces.steps):
             with torch.no_grad():
-                moves = torch.stack([network(rows).argmax(1) for network, rows in zip(networks, now, strict=True)], 1).numpy()
-            shape = (exploring, plan.agents)
-            np.copyto(moves[:exploring], random.integers(spaces.actions, size=shape), where=random.random(shape) < chance)
-            step, places = environment.step(moves), torch.arange(stored, stored + exploring) % plan.replay
-            before, now = now, torch.tensor(step.observed.observations).swapaxes(0, 1)
-            seen[:, places], following[:, places] = before[:, :exploring], now[:, :exploring]
-            actions[:, places, 0], rewards[places] = torch.from_numpy(moves[:exploring].T), torch.tensor(step.team[:exploring])
-            discounts[places] = plan.discount * torch.from_numpy(~step.terminated[:exploring])
-            stored, gain = stored + exploring, gain + float(step.team[exploring:].mean())
-    return done, gain
+                chosen_actions = torch.stack([network(rows).argmax(1) for network, rows in zip(networks, current, strict=True)], 1).numpy()
+            shape = (exploring_episodes, plan.agents)
+            np.copyto(chosen_actions[:exploring_episodes], rng.integers(spaces.actions, size=shape), where=rng.random(shape) < epsilon)
+            step, replay_indices = (
+                environment.step(chosen_actions),
+                torch.arange(stored_transitions, stored_transitions + exploring_episodes) % plan.replay,
+            )
+            before, current = current, torch.tensor(step.observed.observations).swapaxes(0, 1)
+            observations[:, replay_indices], next_observations[:, replay_indices] = before[:, :exploring_episodes], current[:, :exploring_episodes]
+            actions[:, replay_indices, 0], rewards[replay_indices] = (
+                torch.from_numpy(chosen_actions[:exploring_episodes].T),
+                torch.tensor(step.team[:exploring_episodes]),
+            )
+            discounts[replay_indices] = plan.discount * torch.from_numpy(~step.terminated[:exploring_episodes])
+            stored_transitions, evaluated_return = (
+                stored_transitions + exploring_episodes,
+                evaluated_return + float(step.team[exploring_episodes:].mean()),
+            )
+    return updates_done, evaluated_return

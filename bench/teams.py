@@ -16,37 +16,41 @@ import yaml
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.validation.job_reader import job_from
 
-BARS: Final[dict[str, tuple[str, float, str]]] = {
+BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "marl_local": ("at most", 2.0, "CPU of vdn, 3 agents: local mode / a plain loop"),
     "marl_sim": ("at most", 6.0, "the same: the simulator / a plain loop"),
 }
 EXAMPLE: Final = Path(__file__).parents[1] / "examples" / "marl-uav.yaml"
 
 
-def measure(rounds: int = 11, turns: int = 7) -> dict[str, dict[str, float]]:
+def measure(rounds: int = 11, repeats: int = 7) -> dict[str, dict[str, float]]:
     """Each with `value`, the median of the turns' ratios, and the milliseconds of an update with its share of the episodes."""
     import torch
 
     from bench import team_loop
 
     torch.set_num_threads(1)
-    runs: dict[str, Callable[[JobFile], int]] = {"plain": lambda job: team_loop.train(job)[0], "marl_local": _local, "marl_sim": _simulated}
+    runs: dict[str, Callable[[JobFile], int]] = {
+        "plain": lambda job: team_loop.train(job)[0],
+        "marl_local": _run_local_mode,
+        "marl_sim": _run_simulated,
+    }
     for run in runs.values():
         run(_job(2))  # imports and first calls
     job, updates = _job(rounds), set()
     seconds: dict[str, list[float]] = {name: [] for name in runs}
-    for _ in range(turns):
+    for _ in range(repeats):
         for name, run in runs.items():
-            began = time.process_time()
+            started_at = time.process_time()
             updates.add(run(job))
-            seconds[name].append(time.process_time() - began)
+            seconds[name].append(time.process_time() - started_at)
     (count,) = updates  # all have done the same work
-    figures = {}
-    for name in BARS:
+    metrics = {}
+    for name in BOUNDS:
         ratios = [ours / plain for ours, plain in zip(seconds[name], seconds["plain"], strict=True)]
-        each = {"ms": 1e3 * median(seconds[name]) / count, "plain_ms": 1e3 * median(seconds["plain"]) / count}
-        figures[name] = {"value": median(ratios), "least": min(ratios), "most": max(ratios), **each, "updates": count}
-    return figures
+        update_ms = {"ms": 1e3 * median(seconds[name]) / count, "plain_ms": 1e3 * median(seconds["plain"]) / count}
+        metrics[name] = {"value": median(ratios), "least": min(ratios), "most": max(ratios), **update_ms, "updates": count}
+    return metrics
 
 
 def _job(rounds: int) -> JobFile:
@@ -54,15 +58,15 @@ def _job(rounds: int) -> JobFile:
     return job_from({**spec, "train": {**spec["train"], "rounds": rounds}})
 
 
-def _local(job: JobFile) -> int:
+def _run_local_mode(job: JobFile) -> int:
     from fog_sim.local import run_local
 
     return sum(record.updates for record in run_local(job).history)
 
 
-def _simulated(job: JobFile) -> int:
+def _run_simulated(job: JobFile) -> int:
     from fog_sim.costs import torch_backend
     from fog_sim.local import fleet_for
 
-    world = fleet_for(job, None, torch_backend)
-    return sum(record["updates"] for record in world.run(world.submit(job_spec(job)), 3600.0)["history"])
+    simulation = fleet_for(job, None, torch_backend)
+    return sum(record["updates"] for record in simulation.run(simulation.submit(job_spec(job)), 3600.0)["history"])

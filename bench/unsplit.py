@@ -13,7 +13,7 @@ from torch import Tensor
 from fog_agent.worker.threads import keep_freed_memory
 from fog_learning.data.loading import load_dataset
 from fog_learning.models import resolve_model
-from fog_learning.models.build import build
+from fog_learning.models.build import build_module
 from fog_learning.research.segments import layers_of
 
 LR, MOMENTUM = 0.05, 0.9
@@ -32,7 +32,7 @@ def measure(rows: int, threads: int, tuned: bool) -> StepTime:
     """tuned: with a worker's memory format, order of layers and heap; the last stays for the life of the process. DataError without MNIST."""
     torch.set_num_threads(threads)
     x, y = _batch(rows)
-    module = build(resolve_model({"name": "cnn"}, tuple(x.shape[1:]), 10))
+    module = build_module(resolve_model({"name": "cnn"}, tuple(x.shape[1:]), 10))
     if tuned:
         keep_freed_memory()
         module = torch.nn.Sequential(*(layer for layer, _ in layers_of(module))).to(memory_format=torch.channels_last)  # type: ignore[call-overload]

@@ -16,10 +16,10 @@ from typing import Any, Final
 import psutil
 
 from bench.scale.agents import JOB, job_file
-from bench.scale.live import PATIENCE_S, LiveFleet, live_fleet
+from bench.scale.live import TIMEOUT_S, LiveFleet, live_fleet
 from fog_common.errors import ConfigError
-from fog_common.wire.api.requests import Body, Question, ReadJob, SubmitJob
-from fogctl.web.app import POLL_S, STATIC
+from fog_common.wire.api.requests import ApiRequest, ReadJob, ReplyBody, SubmitJob
+from fogctl.web.app import POLL_PERIOD_S, STATIC_FOLDER
 from fogctl.web.gateway import ClientPool
 from fogctl.web.operations import About
 from fogctl.web.server import WebServer
@@ -28,7 +28,7 @@ NODES: Final = 1000
 ROUNDS: Final = 5000
 LOADS: Final = 5
 WATCH_S: Final = 30.0
-BARS: Final = {
+BOUNDS: Final = {
     "ui_fleet_s": ("at most", 2.0, "from opening the page until 1 000 nodes are drawn, slowest of 5"),
     "ui_job_s": ("at most", 2.0, "the same for tree and curves of a job with 1 000 nodes and 5 000 rounds"),
     "ui_assets_kb": ("at most", 200.0, "all files of the page, uncompressed"),
@@ -43,9 +43,9 @@ class CountingPool(ClientPool):
         super().__init__(live.fleet.client)
         self.asked_at: list[float] = []
 
-    def ask(self, question: Question[Body]) -> Body:
+    def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody:
         self.asked_at.append(time.monotonic())
-        return super().ask(question)
+        return super().ask(request)
 
 
 def measure() -> dict[str, Any]:
@@ -57,11 +57,11 @@ def measure() -> dict[str, Any]:
         live_fleet(NODES) as live,
         closing(CountingPool(live)) as pool,
         WebServer(pool, About("main", "operator")) as server,
-        _command(live, server.access.token) as own_url,
+        _fogctl_ui(live, server.access.token) as ui_url,
     ):
         live.seconds_until(live.all_online)
         for agent in live.swarm.agents:
-            agent.head_start, agent.counted = ROUNDS, b"\xfe".ljust(NODES // 8, b"\xff")  # one straggler
+            agent.initial_rounds, agent.counted_slots = ROUNDS, b"\xfe".ljust(NODES // 8, b"\xff")  # one straggler
         pool.ask(SubmitJob(job_file("fedavg", train={"rounds": 2 * ROUNDS})))
         live.seconds_until(lambda: bool(pool.ask(ReadJob(JOB, ROUNDS - 1)).history))
         with sync_playwright() as playwright:
@@ -69,39 +69,39 @@ def measure() -> dict[str, Any]:
             context = browser.new_context(viewport={"width": 1440, "height": 900})
             context.add_init_script(f"sessionStorage.token = '{server.access.token}'")
 
-            def drawn_s(path: str, condition: str, url: str = own_url) -> float:
+            def time_until_drawn(path: str, condition: str, url: str = ui_url) -> float:
                 """Open a tab, and leave it open."""
                 page = context.new_page()
                 page.goto(f"{url}/#/{path}")
-                page.wait_for_function(condition, timeout=1000 * PATIENCE_S)
+                page.wait_for_function(condition, timeout=1000 * TIMEOUT_S)
                 return float(page.evaluate("new Promise(done => requestAnimationFrame(() => setTimeout(() => done(performance.now()))))")) / 1000
 
-            def loads(path: str, condition: str, *command: str) -> dict[str, float]:
+            def measure_page_loads(path: str, condition: str, *command: str) -> dict[str, float]:
                 times = []
                 for _ in range(LOADS):
-                    time.sleep(POLL_S)  # no answer is left to share
-                    times.append(drawn_s(path, condition))
+                    time.sleep(POLL_PERIOD_S)  # no answer is left to share
+                    times.append(time_until_drawn(path, condition))
                     context.pages[-1].close()
                 return {"value": max(times), "median": median(times), "fogctl_s": live.fogctl_s(*command)}
 
             results = {
-                "ui_fleet_s": loads("", FLEET_DRAWN, "node", "list"),
-                "ui_job_s": loads(f"jobs/{JOB}", JOB_DRAWN, "job", "status", JOB, "--json"),
+                "ui_fleet_s": measure_page_loads("", FLEET_DRAWN, "node", "list"),
+                "ui_job_s": measure_page_loads(f"jobs/{JOB}", JOB_DRAWN, "job", "status", JOB, "--json"),
             }
             costs: dict[str, float] = {}
             for tabs in (0, 1, 10):
                 while len(context.pages) < tabs:
-                    drawn_s(f"jobs/{JOB}", JOB_DRAWN, server.url)
-                costs[f"requests_{tabs}"], costs[f"cpu_s_{tabs}"] = _cost(live, pool)
-    results["ui_assets_kb"] = {"value": sum(path.stat().st_size for path in STATIC.rglob("*.*")) / 1000}
+                    time_until_drawn(f"jobs/{JOB}", JOB_DRAWN, server.url)
+                costs[f"requests_{tabs}"], costs[f"cpu_s_{tabs}"] = _measure_load(live, pool)
+    results["ui_assets_kb"] = {"value": sum(path.stat().st_size for path in STATIC_FOLDER.rglob("*.*")) / 1000}
     return results | {"ui_tabs_ratio": {"value": costs["requests_10"] / costs["requests_1"], **costs}}
 
 
 @contextmanager
-def _command(live: LiveFleet, token: str) -> Iterator[str]:
+def _fogctl_ui(live: LiveFleet, token: str) -> Iterator[str]:
     """The URL of a real `fogctl ui`, for the timings. The server that counts requests shares its interpreter with all stand-in agents."""
     (file := live.fleet.folder / "token").write_text(token)
-    options = ["--port=0", f"--token-file={file}", f"--broker=127.0.0.1:{live.fleet.broker_config.port}", f"--timeout={PATIENCE_S}", "--json"]
+    options = ["--port=0", f"--token-file={file}", f"--broker=127.0.0.1:{live.fleet.broker_config.port}", f"--timeout={TIMEOUT_S}", "--json"]
     with subprocess.Popen([Path(sys.executable).with_name("fogctl"), "ui", *options], stdout=subprocess.PIPE) as process:
         try:
             assert process.stdout is not None
@@ -110,10 +110,10 @@ def _command(live: LiveFleet, token: str) -> Iterator[str]:
             process.terminate()
 
 
-def _cost(live: LiveFleet, pool: CountingPool) -> tuple[int, float]:
+def _measure_load(live: LiveFleet, pool: CountingPool) -> tuple[int, float]:
     """(requests, CPU seconds of the coordinator) over a whole number of the server's periods."""
-    process, began = psutil.Process(live.fleet.processes["coordinator"].pid), (time.monotonic() // POLL_S + 3) * POLL_S
-    time.sleep(began - time.monotonic())
+    process, started_at = psutil.Process(live.fleet.processes["coordinator"].pid), (time.monotonic() // POLL_PERIOD_S + 3) * POLL_PERIOD_S
+    time.sleep(started_at - time.monotonic())
     cpu_s = sum(process.cpu_times()[:2])
     time.sleep(WATCH_S)
-    return sum(began <= at < began + WATCH_S for at in pool.asked_at), sum(process.cpu_times()[:2]) - cpu_s
+    return sum(started_at <= at < started_at + WATCH_S for at in pool.asked_at), sum(process.cpu_times()[:2]) - cpu_s

@@ -17,14 +17,14 @@ from typing import Any, Final
 from bench.rounds import JOB, NODES
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 
-BARS: Final[dict[str, tuple[str, float, str]]] = {
+BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "server_rss_mb": ("at most", 90.0, "peak memory of FedAvg's server worker without central evaluation, MB"),
     "torch_start_s": ("at most", 2.5, "CPU seconds from start to ready of a worker that needs torch"),
     "light_start_s": ("at most", 0.5, "CPU seconds from start to ready of a worker that does not"),
     "first_round_s": ("", 0.0, "seconds from submit to the first closed round, 5 workers on this machine"),
 }
 ROUNDS: Final = 60
-LIMIT_S: Final = 300.0
+TIMEOUT_S: Final = 300.0
 
 
 def measure() -> dict[str, dict[str, Any]]:
@@ -47,18 +47,18 @@ def _run(options: dict[str, Any]) -> dict[str, Any]:
         fleet.client() as client,
     ):
         fleet.wait_for_nodes(client, NODES + 1)
-        figures: dict[str, Any] = {"VmHWM": [], "VmRSS": []}
-        began = time.monotonic()
+        metrics: dict[str, Any] = {"VmHWM": [], "VmRSS": []}
+        started_at = time.monotonic()
         job = client.request("job.submit", spec={**JOB, "train": {**JOB["train"], "rounds": ROUNDS}})["job"]
         while (status := client.request("job.status", job=job))["state"] != "finished":
-            if status["state"] in ("failed", "cancelled") or time.monotonic() > began + LIMIT_S:
+            if status["state"] in ("failed", "cancelled") or time.monotonic() > started_at + TIMEOUT_S:
                 raise SystemExit(f"bench: the job did not finish: {status['state']}: {status['why'] or status['line']}")
             if status["history"]:
-                figures.setdefault("first_s", time.monotonic() - began)
+                metrics.setdefault("first_s", time.monotonic() - started_at)
                 for pid in fleet.workers_of(CLOUD_NODE):
                     with contextlib.suppress(OSError):  # it has just ended
                         for name, kib in re.findall(r"(VmHWM|VmRSS):\s+(\d+)", Path(f"/proc/{pid}/status").read_text()):
-                            figures[name].append(int(kib) * 1024 / 1e6)
+                            metrics[name].append(int(kib) * 1024 / 1e6)
             time.sleep(0.1)
         light_s, *torch_s = (float(re.findall(r"started cpu_s=(\S+)", fleet.worker_log(node, job))[0]) for node in (CLOUD_NODE, *fleet.agents))
-    return {**figures, "light_s": light_s, "torch_s": torch_s}
+    return {**metrics, "light_s": light_s, "torch_s": torch_s}

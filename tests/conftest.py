@@ -30,7 +30,9 @@ for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--tier", choices=list(few.LEFT_OUT), default="test", help="run the cases of make check, make test (default) or make chaos")
+    parser.addoption(
+        "--tier", choices=list(few.EXCLUDED_MARKS), default="test", help="run the cases of make check, make test (default) or make chaos"
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -39,7 +41,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "cold_start: its fleets start their programs anew, instead of forking them (support/warm_start.py)")
     fixed = few.tier != "chaos" or bool(os.environ.get("CI"))
     # no deadline: how long an example takes says more of the machine than of the code
-    settings.register_profile("foglearn", deadline=None, derandomize=fixed, max_examples=few.draws(100))
+    settings.register_profile("foglearn", deadline=None, derandomize=fixed, max_examples=few.example_count(100))
     settings.load_profile("foglearn")
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         # A shell starts a background job so. Children inherit an ignored signal, and tests stop some of theirs with it.
@@ -74,7 +76,7 @@ def pytest_collection_modifyitems_in_turn() -> Generator[None, object, object]:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Deselect the tests of later tiers, and order the rest for a parallel run."""
-    later = {item for item in items if any(mark.name in few.LEFT_OUT[few.tier] for mark in item.iter_markers())}
+    later = {item for item in items if any(mark.name in few.EXCLUDED_MARKS[few.tier] for mark in item.iter_markers())}
     config.hook.pytest_deselected(items=list(later))
     items[:] = [item for item in items if item not in later]
     if hasattr(config, "workerinput"):

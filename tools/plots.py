@@ -16,7 +16,7 @@ from msgspec import Struct
 from fog_common import config
 from tools import DOCS
 
-PLOTS: Final = DOCS / "results" / "plots"
+PLOTS_FOLDER: Final = DOCS / "results" / "plots"
 COLOURS: Final = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#000000", "#999999")
 """The palette of Okabe and Ito, which colour-blind readers can tell apart."""
 STYLE: Final = {"svg.fonttype": "none", "svg.hashsalt": "foglearn", "font.size": 9, "axes.spines.top": False, "axes.spines.right": False}
@@ -47,18 +47,18 @@ class Plot(Struct, frozen=True, forbid_unknown_fields=True):
     panels: list[Panel]
 
 
-def draw(source: Path) -> None:
+def draw_plot(source: Path) -> None:
     panels = config.load(source, Plot).panels
     columns = min(len(panels), 2)
     rows = -(-len(panels) // columns)
-    bars = max(sum(len(series.x) for series in panel.series.values()) if panel.kind == "bar" else 0 for panel in panels)
+    max_bar_count = max(sum(len(series.x) for series in panel.series.values()) if panel.kind == "bar" else 0 for panel in panels)
     with matplotlib.rc_context(STYLE):
-        figure = Figure(figsize=(7 if columns == 1 else 9, rows * max(3.2, 1.2 + 0.2 * bars)), layout="constrained")
+        figure = Figure(figsize=(7 if columns == 1 else 9, rows * max(3.2, 1.2 + 0.2 * max_bar_count)), layout="constrained")
         legend: dict[str, Any] = {}
         colours = dict(zip(dict.fromkeys(name for panel in panels for name in panel.series), cycle(COLOURS)))
-        for number, panel in enumerate(panels, 1):
-            axes = figure.add_subplot(rows, columns, number, title=panel.title)
-            (_bars if panel.kind == "bar" else _points)(axes, panel, colours)
+        for index, panel in enumerate(panels, 1):
+            axes = figure.add_subplot(rows, columns, index, title=panel.title)
+            (_draw_bars if panel.kind == "bar" else _draw_points)(axes, panel, colours)
             handles, names = axes.get_legend_handles_labels()
             legend |= zip(names, handles, strict=True) if len(names) > 1 else ()
         if legend:
@@ -66,20 +66,20 @@ def draw(source: Path) -> None:
         figure.savefig(source.with_suffix(".svg"), metadata={"Date": None, "Creator": None})
 
 
-def _bars(axes: Any, panel: Panel, colours: dict[str, str]) -> None:
+def _draw_bars(axes: Any, panel: Panel, colours: dict[str, str]) -> None:
     categories = list(dict.fromkeys(x for series in panel.series.values() for x in series.x))
     height = 0.8 / len(panel.series)
-    for number, (name, series) in enumerate(panel.series.items()):
-        places = [categories.index(x) - 0.4 + height * (number + 0.5) for x in series.x]
-        axes.bar_label(axes.barh(places, series.y, height, label=name, color=colours[name]), fmt="%g", padding=2, fontsize=8)
+    for index, (name, series) in enumerate(panel.series.items()):
+        positions = [categories.index(x) - 0.4 + height * (index + 0.5) for x in series.x]
+        axes.bar_label(axes.barh(positions, series.y, height, label=name, color=colours[name]), fmt="%g", padding=2, fontsize=8)
     axes.set_yticks(range(len(categories)), [x if isinstance(x, str) else f"{x:g}" for x in categories])
     axes.set(xlabel=panel.y.label, ylabel=panel.x.label, xscale="log" if panel.y.log else "linear")
     axes.invert_yaxis()
     axes.margins(x=0.12)
-    _plain_numbers(axes.xaxis)
+    _use_decimal_ticks(axes.xaxis)
 
 
-def _points(axes: Any, panel: Panel, colours: dict[str, str]) -> None:
+def _draw_points(axes: Any, panel: Panel, colours: dict[str, str]) -> None:
     for (name, series), marker in zip(panel.series.items(), cycle("os^Dv")):
         axes.plot(series.x, series.y, marker=marker, markersize=4, linestyle="-" if panel.kind == "line" else "", label=name, color=colours[name])
         for text, x, y in zip(series.labels, series.x, series.y, strict=False):
@@ -88,11 +88,11 @@ def _points(axes: Any, panel: Panel, colours: dict[str, str]) -> None:
     axes.set(**{f"{name}scale": "log" for name, axis in (("x", panel.x), ("y", panel.y)) if axis.log})
     axes.margins(0.1 if panel.kind == "scatter" else 0.05)
     axes.grid(alpha=0.25)
-    _plain_numbers(axes.xaxis)
-    _plain_numbers(axes.yaxis)
+    _use_decimal_ticks(axes.xaxis)
+    _use_decimal_ticks(axes.yaxis)
 
 
-def _plain_numbers(axis: Any) -> None:
+def _use_decimal_ticks(axis: Any) -> None:
     """Label a logarithmic axis with 0.1 and 100 in place of powers."""
     if axis.get_scale() == "log":
         low, high = sorted(axis.get_view_interval())
@@ -102,8 +102,8 @@ def _plain_numbers(axis: Any) -> None:
 
 
 def main(names: Sequence[str]) -> None:
-    for source in [PLOTS / f"{name}.yaml" for name in names] or sorted(PLOTS.glob("*.yaml")):
-        draw(source)
+    for source in [PLOTS_FOLDER / f"{name}.yaml" for name in names] or sorted(PLOTS_FOLDER.glob("*.yaml")):
+        draw_plot(source)
 
 
 if __name__ == "__main__":

@@ -18,11 +18,11 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final, Literal
 
-RESULTS: Final = Path("build/release-check")
+RESULTS_FOLDER: Final = Path("build/release-check")
 _NOT_INHERITED: Final = ("MAKEFLAGS", "MFLAGS", "MAKELEVEL", "ARGS", "TESTS", "PYTEST_ADDOPTS")
 """Variables that could make a tier run fewer tests, or ignore its errors."""
 _PYTEST_SUMMARY: Final = re.compile(r"(\d+ [a-z]+(?:, \d+ [a-z]+)*) in \d+\.\d+s")
-_COUNTED: Final = ("passed", "failed", "error", "errors", "skipped")
+_COUNTED_OUTCOMES: Final = ("passed", "failed", "error", "errors", "skipped")
 
 Outcome = Literal["passed", "failed", "skipped"]
 
@@ -32,7 +32,7 @@ class TreeChanged(Exception):
 
 
 @dataclass(frozen=True)
-class Result:
+class TierResult:
     """One finished run of a tier."""
 
     outcome: Outcome
@@ -42,11 +42,11 @@ class Result:
     log: str
 
 
-def judge(exit_code: int, output: str) -> tuple[Outcome, str]:
+def parse_outcome(exit_code: int, output: str) -> tuple[Outcome, str]:
     """Return a tier's outcome and the counts of its tests. It is `skipped` if one of its runs of pytest has skipped every test."""
-    runs = [Counter({word: int(count) for count, word in map(str.split, summary.split(", "))}) for summary in _PYTEST_SUMMARY.findall(output)]
+    runs = [Counter({outcome: int(count) for count, outcome in map(str.split, summary.split(", "))}) for summary in _PYTEST_SUMMARY.findall(output)]
     total = sum(runs, Counter[str]())
-    tests = ", ".join(f"{total[word]} {word}" for word in _COUNTED if total[word])
+    tests = ", ".join(f"{total[outcome]} {outcome}" for outcome in _COUNTED_OUTCOMES if total[outcome])
     if exit_code != 0:
         return "failed", tests
     if any(run["skipped"] and not run["passed"] for run in runs):
@@ -54,7 +54,7 @@ def judge(exit_code: int, output: str) -> tuple[Outcome, str]:
     return "passed", tests
 
 
-def run_tier(tier: str, folder: Path) -> Result:
+def run_tier(tier: str, folder: Path) -> TierResult:
     """Run `make TIER`, with its output in a new log in the folder."""
     attempt = len(list(folder.glob(f"{tier}.*.log"))) + 1
     log = folder / f"{tier}.{attempt}.log"
@@ -64,8 +64,8 @@ def run_tier(tier: str, folder: Path) -> Result:
     started = time.monotonic()
     with log.open("wb") as output:
         exit_code = subprocess.call(["make", tier], stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment)
-    outcome, tests = judge(exit_code, log.read_text(encoding="utf-8", errors="replace"))
-    return Result(outcome, time.monotonic() - started, tests, str(log))
+    outcome, tests = parse_outcome(exit_code, log.read_text(encoding="utf-8", errors="replace"))
+    return TierResult(outcome, time.monotonic() - started, tests, str(log))
 
 
 def run_tiers(tiers: Sequence[str], commit: str) -> None:
@@ -74,23 +74,23 @@ def run_tiers(tiers: Sequence[str], commit: str) -> None:
     Raises:
         TreeChanged: The files changed while a tier ran. Its result is dropped, because it says nothing about the commit.
     """
-    (RESULTS / commit).mkdir(parents=True, exist_ok=True)
+    (RESULTS_FOLDER / commit).mkdir(parents=True, exist_ok=True)
     for tier in tiers:
         if _has_passed(stored_result(tier, commit)):
             continue
-        result = run_tier(tier, RESULTS / commit)
-        if (now := clean_commit()) != commit:
-            raise TreeChanged(f"the checkout has moved from {commit} to {now}; run the check again")
-        draft = RESULTS / commit / f"{tier}.tmp"
-        draft.write_text(json.dumps(asdict(result)), encoding="utf-8")
-        draft.replace(draft.with_suffix(".json"))
+        result = run_tier(tier, RESULTS_FOLDER / commit)
+        if (current_commit := clean_commit()) != commit:
+            raise TreeChanged(f"the checkout has moved from {commit} to {current_commit}; run the check again")
+        temp_file = RESULTS_FOLDER / commit / f"{tier}.tmp"
+        temp_file.write_text(json.dumps(asdict(result)), encoding="utf-8")
+        temp_file.replace(temp_file.with_suffix(".json"))
         _report(f"{tier}: {result.outcome}")
 
 
-def stored_result(tier: str, commit: str) -> Result | None:
+def stored_result(tier: str, commit: str) -> TierResult | None:
     """Return the result of the tier's last finished run on this commit, or None if there is none."""
-    file = RESULTS / commit / f"{tier}.json"
-    return Result(**json.loads(file.read_text(encoding="utf-8"))) if file.exists() else None
+    file = RESULTS_FOLDER / commit / f"{tier}.json"
+    return TierResult(**json.loads(file.read_text(encoding="utf-8"))) if file.exists() else None
 
 
 def clean_commit() -> str:
@@ -104,7 +104,7 @@ def clean_commit() -> str:
     return _git("rev-parse", "HEAD")[:12]
 
 
-def table(results: Mapping[str, Result | None]) -> str:
+def results_table(results: Mapping[str, TierResult | None]) -> str:
     """Return a row for each tier, in aligned columns."""
     rows = [("tier", "result", "minutes", "tests", "log")]
     for tier, result in results.items():
@@ -137,11 +137,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _report("interrupted; run the check again to go on")
     results = {tier: stored_result(tier, commit) for tier in tiers}
     passed = sum(map(_has_passed, results.values()))
-    sys.stdout.write(f"{table(results)}\n\n{passed} of {len(results)} tiers passed on commit {commit}\n")
+    sys.stdout.write(f"{results_table(results)}\n\n{passed} of {len(results)} tiers passed on commit {commit}\n")
     return 0 if passed == len(results) else 1
 
 
-def _has_passed(result: Result | None) -> bool:
+def _has_passed(result: TierResult | None) -> bool:
     return result is not None and result.outcome == "passed"
 
 

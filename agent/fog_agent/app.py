@@ -16,21 +16,21 @@ from typing import Any, NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from fog_agent.daemon.certificate.renewer import renewable
+from fog_agent.daemon.certificate.renewer import prepare_for_renewal
 from fog_agent.daemon.core import AgentCore
-from fog_agent.daemon.messaging import AgentExchange
+from fog_agent.daemon.messaging import AgentMessaging
 from fog_agent.daemon.node import dataset_contents, privacy_ledgers
-from fog_agent.daemon.node.gauges import Gauges
+from fog_agent.daemon.node.gauges import NodeSampler
 from fog_agent.daemon.node.state_folder import StateDir
-from fog_agent.daemon.service import Daemon, Item
+from fog_agent.daemon.service import Daemon, DaemonEvent
 from fog_agent.daemon.supervisor import AgentLimits
-from fog_agent.daemon.worker_processes import Workers
+from fog_agent.daemon.worker_processes import WorkerProcesses
 from fog_agent.shared import hardware_probes
 from fog_agent.shared.config import AgentConfig, datasets, read_config, state_dir
 from fog_common.cli import error_exit, json_envelope, standard_streams
 from fog_common.compat.version import version
 from fog_common.errors import ConfigError, FogError
-from fog_common.system.guarded_calls import PROMPT_S
+from fog_common.system.guarded_calls import DAEMON_WAIT_S
 from fog_common.system.inbox import Inbox, stop_on_signals
 from fog_common.system.logs import log_to_stderr
 from fog_common.wire import topics
@@ -39,26 +39,26 @@ from fog_common.wire.control.messages import Profile
 log = logging.getLogger(__name__)
 
 
-def run(config: AgentConfig, doubts: Sequence[str] = (), blank: Sequence[str] = ()) -> int:
+def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Sequence[str] = ()) -> int:
     """Run the daemon until SIGTERM; returns its exit code.
 
     doubts: warnings about the configuration's file, for the log. blank: its keys that open access because they have no value.
     """
     log_to_stderr(config.log_level, f"agent {config.node}")
-    for text in doubts:
+    for text in config_warnings:
         log.warning("%s", text)
     from fog_common.bus.mqtt import MqttBus
 
     privacy_ledgers.check_budgets(config)
-    inbox: Inbox[Item] = Inbox()
+    inbox: Inbox[DaemonEvent] = Inbox()
     stop_on_signals(inbox.put)  # before any process starts that a signal would leave behind
-    state = StateDir(state_dir(config))
-    config = renewable(config, state.folder)
-    sets = datasets(config)
-    gauges = Gauges.of(config, state.folder, PROMPT_S)
+    state_folder = StateDir(state_dir(config))
+    config = prepare_for_renewal(config, state_folder.folder)
+    dataset_paths = datasets(config)
+    sampler = NodeSampler.from_config(config, state_folder.folder, DAEMON_WAIT_S)
 
-    def measure() -> Profile:
-        return hardware_probes.profile(config, state.folder, sets, gauges.meter.source, battery=gauges.battery())
+    def measure_profile() -> Profile:
+        return hardware_probes.measure_profile(config, state_folder.folder, dataset_paths, sampler.meter.source, battery=sampler.battery())
 
     nonce = secrets.token_hex(6)
     limits = AgentLimits(
@@ -76,105 +76,107 @@ def run(config: AgentConfig, doubts: Sequence[str] = (), blank: Sequence[str] = 
     core = AgentCore(
         config.node,
         nonce,
-        measure(),
+        measure_profile(),
         limits,
-        state.incarnations(),
+        state_folder.read_incarnations(),
         seed=secrets.randbits(32),
         now=time.monotonic(),
-        submitted=state.submitted,
-        files=state.files,
+        submitted=state_folder.submission_times,
+        files=state_folder.open_file_store,
     )
-    if blank:
+    if empty_keys:
         text = "keys without a value in its configuration restrict nothing, and `fog-agent check` on the node says what to write"
-        core.on_warning("configuration", f"{text}: {', '.join(blank)}", time.monotonic())
-    exchange = AgentExchange(config.fleet, core)
+        core.on_warning("configuration", f"{text}: {', '.join(empty_keys)}", time.monotonic())
+    messaging = AgentMessaging(config.fleet, core)
     if config.metrics_port:
-        from fog_agent.daemon.metrics_page import serve
+        from fog_agent.daemon.metrics_page import serve_metrics
 
-        serve(config, core)
+        serve_metrics(config, core)
     daemon = Daemon(
         config,
         core=core,
-        exchange=exchange,
+        messaging=messaging,
         inbox=inbox,
-        bus=MqttBus(config.broker, f"{config.node}_agent", inbox.put, will=exchange.farewell, seat=topics.seat(config.fleet, config.node)),
-        state=state,
-        workers=Workers(config, state.folder, sets, inbox.put),
-        gauges=gauges,
-        profile=measure,
+        bus=MqttBus(
+            config.broker, f"{config.node}_agent", inbox.put, will=messaging.last_will, claim_topic=topics.connection_claim(config.fleet, config.node)
+        ),
+        state_dir=state_folder,
+        workers=WorkerProcesses(config, state_folder.folder, dataset_paths, inbox.put),
+        sampler=sampler,
+        measure_profile=measure_profile,
     )
-    if sets:
-        dataset_contents.open_later(sets, inbox.put)
+    if dataset_paths:
+        dataset_contents.inspect_in_background(dataset_paths, inbox.put)
     return daemon.run()
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Exit codes: 0 ok, 1 a fault of the agent, 2 bad configuration or command line, 3 broker not reachable, 4 the state folder is in use."""
-    standard_streams.complete()
-    given = sys.argv[1:] if argv is None else list(argv)
+    standard_streams.ensure_usable()
+    raw_arguments = sys.argv[1:] if argv is None else list(argv)
     try:
-        arguments = _parser().parse_args(given)
+        arguments = _build_parser().parse_args(raw_arguments)
         if arguments.command == "run":
             with warnings.catch_warnings(record=True) as caught:  # the log begins only once the file is read
-                config, blank = read_config(arguments.config)
-            return run(config, [*(str(warning.message) for warning in caught), *blank.values()], list(blank))
+                config, empty_keys = read_config(arguments.config)
+            return run(config, [*(str(warning.message) for warning in caught), *empty_keys.values()], list(empty_keys))
         if arguments.command == "check":
             from fog_agent.commands.check import check
 
-            config, blank = read_config(arguments.config)
-            return check(config, as_json=arguments.json, questions=list(blank.values()))
+            config, empty_keys = read_config(arguments.config)
+            return check(config, as_json=arguments.json, config_problems=list(empty_keys.values()))
         if arguments.command == "ledger":
-            return _ledger(arguments)
+            return _run_ledger_command(arguments)
         if arguments.command == "capture":
-            return _capture(arguments)
+            return _run_capture_command(arguments)
         if arguments.command == "join":
-            return _join(arguments)
+            return _run_join_command(arguments)
         from fog_agent.commands.install import install
 
-        return install(arguments.config, prefix=arguments.prefix, start=not arguments.no_start, show=arguments.print)
+        return install(arguments.config, prefix=arguments.prefix, start=not arguments.no_start, print_only=arguments.print)
     except Exception as error:
-        return error_exit.failed(error, given, "fog-agent", "fog-agent")
+        return error_exit.report_error(error, raw_arguments, "fog-agent", "fog-agent")
 
 
-def _service_config(arguments: argparse.Namespace) -> AgentConfig:
-    from fog_common.system.systemd_units import ETC
+def _read_service_config(arguments: argparse.Namespace) -> AgentConfig:
+    from fog_common.system.systemd_units import CONFIG_DIR
 
     config = read_config(arguments.config)[0]
-    if not config.state_dir and arguments.config.resolve() == Path("/") / ETC / "agent.yaml":
+    if not config.state_dir and arguments.config.resolve() == Path("/") / CONFIG_DIR / "agent.yaml":
         config = replace(config, state_dir="/var/lib/foglearn-agent")  # the unit's StateDirectory
     return config
 
 
-def _capture(arguments: argparse.Namespace) -> int:
+def _run_capture_command(arguments: argparse.Namespace) -> int:
     from fog_agent.commands.capture import run_capture
 
-    data, lines = run_capture(state_dir(_service_config(arguments)), arguments)
+    data, lines = run_capture(state_dir(_read_service_config(arguments)), arguments)
     with contextlib.suppress(BrokenPipeError):  # as behind `| head`
-        print(json_envelope.ok(msgspec.to_builtins(data)) if arguments.json else "\n".join(lines))  # noqa: T201
+        print(json_envelope.success_json(msgspec.to_builtins(data)) if arguments.json else "\n".join(lines))  # noqa: T201
     return 0
 
 
-def _ledger(arguments: argparse.Namespace) -> int:
-    config = _service_config(arguments)
+def _run_ledger_command(arguments: argparse.Namespace) -> int:
+    config = _read_service_config(arguments)
     privacy_ledgers.create(config, arguments.create)
-    states = privacy_ledgers.LedgerWatch(config, state_dir(config)).states()
+    states = privacy_ledgers.PrivacyLedgerReader(config, state_dir(config)).states()
     if problems := [state.problem for state in states if state.problem]:
         raise ConfigError("; ".join(problems))
     lines = [f"privacy ledgers in {state_dir(config) / 'ledgers'}:", *([f"  {state.text}" for state in states] or ["  none"])]
-    print(json_envelope.ok({"ledgers": msgspec.to_builtins(states)}) if arguments.json else "\n".join(lines))  # noqa: T201
+    print(json_envelope.success_json({"ledgers": msgspec.to_builtins(states)}) if arguments.json else "\n".join(lines))  # noqa: T201
     return 0
 
 
-def _join(arguments: argparse.Namespace) -> int:
+def _run_join_command(arguments: argparse.Namespace) -> int:
     from fog_agent.commands import install
     from fog_agent.commands.join import join
-    from fog_common.identity.enrolment_token import invitation_in
-    from fog_common.system.systemd_units import ETC
+    from fog_common.identity.enrolment_token import parse_enrolment_token
+    from fog_common.system.systemd_units import CONFIG_DIR
 
-    path, prefix = arguments.config or arguments.prefix / ETC / "agent.yaml", arguments.prefix
-    invitation = invitation_in(sys.stdin.readline() if arguments.line == "-" else arguments.line)
-    answer = join(invitation, path, arguments.keep_broker, prefix if arguments.install else None)
-    print(f"{invitation.node} has joined fleet {invitation.fleet}: tier {answer.tier}, site {answer.site}; wrote {path}", flush=True)  # noqa: T201
+    path, prefix = arguments.config or arguments.prefix / CONFIG_DIR / "agent.yaml", arguments.prefix
+    token = parse_enrolment_token(sys.stdin.readline() if arguments.line == "-" else arguments.line)
+    answer = join(token, path, arguments.keep_broker, prefix if arguments.install else None)
+    print(f"{token.node} has joined fleet {token.fleet}: tier {answer.tier}, site {answer.site}; wrote {path}", flush=True)  # noqa: T201
     if answer.insecure:
         print("the fleet does not seal its jobs, so the file says `insecure: true`")  # noqa: T201
     if not arguments.install:
@@ -191,13 +193,13 @@ class _Parser(argparse.ArgumentParser):
         raise ConfigError(f"{message}; see `{self.prog} --help`")
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = _Parser(
         prog="fog-agent", description="The agent of a node. It announces the node to the coordinator, and runs and supervises a worker for each job."
     )
     parser.add_argument("--version", action="version", version=f"fog-agent {version()}", help="Show the version and exit.")
     commands: Any = parser.add_subparsers(dest="command", required=True, metavar="run | check | join | install | ledger | capture")
-    described = {
+    descriptions = {
         "run": "Run the agent in the foreground until SIGTERM.",
         "check": "Check the configuration, the state folder, the data sets, torch, the sensors and access to the broker.",
         "join": "Join a fleet with a line from `fogctl enroll`: create this node's key, get its certificate, and write the configuration.",
@@ -205,7 +207,7 @@ def _parser() -> argparse.ArgumentParser:
         "ledger": "Show how much privacy each data set has spent, or begin the ledger that a budget needs.",
         "capture": "List, label or erase the examples that this node has kept of a served model's requests.",
     }
-    for name, text in described.items():
+    for name, text in descriptions.items():
         command = commands.add_parser(name, help=text, description=text)
         if name == "join":
             command.add_argument(

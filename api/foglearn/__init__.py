@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 
 deprecation.install()
 
-_HOMES: Final = {
+_NAMES_BY_MODULE: Final = {
     "fog_common.errors": ("ConfigError", "FogError", "JobFailed", "Refused", "TimedOut", "Unreachable"),
     "fog_common.wire.api.data_stats": ("DataStats",),
     "fog_common.wire.api.fleet": ("NodeSummary",),
@@ -87,7 +87,7 @@ _HOMES: Final = {
     "foglearn.simulation": ("Run", "simulate"),
     "foglearn.sweeps": ("SweepRun", "sweep"),
 }
-_MODULE_OF: Final = {name: module for module, names in _HOMES.items() for name in names}
+_MODULE_OF: Final = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}
 
 
 if not TYPE_CHECKING:  # a type checker would take every misspelt name for Any

@@ -8,7 +8,7 @@ from typing import Final, Literal
 
 from fog_common.errors import ConfigError
 
-PARTS: Final = (
+BUNDLED_PATHS: Final = (
     "examples",
     "deploy/grafana/dashboards",
     "deploy/grafana/provisioning",
@@ -20,25 +20,25 @@ PARTS: Final = (
 Outcome = Literal["written", "unchanged", "kept"]
 
 
-def _root() -> Path:
+def _bundle_root() -> Path:
     package = Path(__file__).resolve().parent
     return package / "share" if (package / "share").is_dir() else package.parents[1]  # an editable install reads the checkout
 
 
 def examples_folder() -> Path:
     """Return the folder of the examples, which is not to be written to."""
-    return _root() / "examples"
+    return _bundle_root() / "examples"
 
 
 def docs_folder() -> Path:
     """Return the folder of the manual's Markdown pages."""
-    return _root() / "docs"
+    return _bundle_root() / "docs"
 
 
 def bundled_files() -> dict[Path, Path]:
     """Return the place of every bundled file, by its path in the repository."""
-    root = _root()
-    found = (file for part in PARTS for file in (root / part, *sorted((root / part).rglob("*"))) if file.is_file())
+    root = _bundle_root()
+    found = (file for bundled_path in BUNDLED_PATHS for file in (root / bundled_path, *sorted((root / bundled_path).rglob("*"))) if file.is_file())
     files = {file.relative_to(root): file for file in found}
     return {path: file for path, file in files.items() if not any(name.startswith((".", "__pycache__")) for name in path.parts)}
 
@@ -65,19 +65,19 @@ def write_examples(folder: str | os.PathLike[str] = ".", *, force: bool = False)
             elif os.path.lexists(target) and not force:
                 outcomes[target] = "kept"
             else:
-                _replace(target, content)
+                _write_atomically(target, content)
                 outcomes[target] = "written"
         except OSError as error:
             raise ConfigError(f"cannot write {target}: {error.strerror}; name another folder") from None
     return outcomes
 
 
-def _replace(target: Path, content: bytes) -> None:
+def _write_atomically(target: Path, content: bytes) -> None:
     """Write a file whole or not at all. A link is replaced, not followed."""
     target.parent.mkdir(parents=True, exist_ok=True)
-    draft = target.with_name(f".{target.name}.{os.getpid()}")
+    temp_path = target.with_name(f".{target.name}.{os.getpid()}")
     try:
-        draft.write_bytes(content)
-        draft.replace(target)
+        temp_path.write_bytes(content)
+        temp_path.replace(target)
     finally:
-        draft.unlink(missing_ok=True)
+        temp_path.unlink(missing_ok=True)

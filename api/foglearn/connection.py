@@ -25,12 +25,12 @@ from fog_common.wire.data.data_stats import MIN_ROWS
 from fog_learning.core.registry import METHODS
 from foglearn import submission
 from foglearn.client import Client
-from foglearn.data_stats import WAIT_S, data_stats
-from foglearn.job_polling import brief
+from foglearn.data_stats import READ_TIMEOUT_S, data_stats
+from foglearn.job_polling import brief_status
 from foglearn.jobfile import JobSource, checked_spec, document_of
 from foglearn.jobs import Job
 from foglearn.registry import Registry
-from foglearn.settings import settings
+from foglearn.settings import load_settings
 
 if TYPE_CHECKING:
     from foglearn.prediction import Prediction
@@ -50,9 +50,9 @@ class Fleet:
     """
 
     def __init__(self, client: Client, opened: contextlib.ExitStack) -> None:
-        self._client, self._opened = client, opened
+        self._client, self._exit_stack = client, opened
         self.models = Registry(client)
-        self.address = client.settings.broker.where
+        self.address = client.settings.broker.address_text
 
     def __repr__(self) -> str:
         return f"Fleet({self._client.settings.fleet!r} at {self.address})"
@@ -65,7 +65,7 @@ class Fleet:
 
     def close(self) -> None:
         """Close the connection. The jobs keep running, unless this is a local fleet, which ends."""
-        self._opened.close()
+        self._exit_stack.close()
 
     def submit(
         self,
@@ -94,7 +94,7 @@ class Fleet:
             ConfigError: The job is wrong; the message names the key.
             Refused: A job of this name has not ended.
         """
-        spec = self._spec(job, name, changes)
+        spec = self._checked_spec(job, name, changes)
         if token is not None and not 0 < len(token) <= 64:
             raise ConfigError("token: expected 1 to 64 characters")
         submitted = submission.submit(self._client, spec, token, key=Path(key) if key else None, unsigned=unsigned)
@@ -107,7 +107,7 @@ class Fleet:
         Raises:
             ConfigError: The job is wrong.
         """
-        return submission.plan(self._client, self._spec(job, name, changes))
+        return submission.plan(self._client, self._checked_spec(job, name, changes))
 
     def sweep(
         self,
@@ -129,7 +129,7 @@ class Fleet:
         METHODS.allow(self._client.settings.methods)
         return sweep_on_fleet(self._client, grid_points(job, grid, seeds, changes), parallel, fresh)
 
-    def _spec(self, job: JobSource, name: str | None, changes: Mapping[str, Any] | None) -> dict[str, Any]:
+    def _checked_spec(self, job: JobSource, name: str | None, changes: Mapping[str, Any] | None) -> dict[str, Any]:
         METHODS.allow(self._client.settings.methods)
         return checked_spec(job, name, changes)
 
@@ -139,7 +139,7 @@ class Fleet:
         Raises:
             ConfigError: There is none.
         """
-        return Job(self._client, name, brief(self._client, name).serving is not None)
+        return Job(self._client, name, brief_status(self._client, name).serving is not None)
 
     def jobs(self, *, active: bool = False) -> list[Job]:
         """List the jobs, newest first.
@@ -161,7 +161,7 @@ class Fleet:
         nodes: str | Iterable[str] = (),
         min_rows: int = MIN_ROWS,
         format: Mapping[str, Any] | None = None,
-        timeout: float = WAIT_S,
+        timeout: float = READ_TIMEOUT_S,
     ) -> DataStats:
         """Measure a data set on the nodes that have it. No row leaves a node.
 
@@ -179,8 +179,8 @@ class Fleet:
         Raises:
             ConfigError: No node has the data set, or an argument is wrong.
         """
-        named = [nodes] if isinstance(nodes, str) else list(nodes)
-        return data_stats(self._client, name, label=label, nodes=named, min_rows=min_rows, format=format, wait_s=timeout)
+        node_names = [nodes] if isinstance(nodes, str) else list(nodes)
+        return data_stats(self._client, name, label=label, nodes=node_names, min_rows=min_rows, format=format, wait_s=timeout)
 
     def serve(
         self,
@@ -218,12 +218,12 @@ class Fleet:
         """
         if tier and nodes:
             raise ConfigError("nodes= names the nodes, whatever their tier; leave tier= out")
-        chosen = {"tier": tier, "site": site, "names": nodes}
-        select: dict[str, Any] = {key: [value] if isinstance(value, str) else list(value) for key, value in chosen.items() if value}
+        selectors = {"tier": tier, "site": site, "names": nodes}
+        select: dict[str, Any] = {key: [value] if isinstance(value, str) else list(value) for key, value in selectors.items() if value}
         select |= {"labels": labels} if labels else {}
         job = submission.serving_job(model) | ({"nodes": {"select": select}} if select else {})
         job["model"]["precision"] = precision
-        submitted = submission.start_serving(self._client, self._spec(job, name, changes), at_most_s=timeout)
+        submitted = submission.start_serving(self._client, self._checked_spec(job, name, changes), timeout_s=timeout)
         return Job(self._client, submitted.job, serves=True).wait(timeout=timeout)
 
     def start_loop(self, loop: JobSource, *, key: str | os.PathLike[str] | None = None, unsigned: bool = False) -> LoopStatus:
@@ -283,12 +283,12 @@ class Fleet:
         from foglearn.prediction import input_arrays, predict
 
         timeout = convert(timeout, _Seconds, key="timeout")
-        served = InferenceClient(self._client, model, node=node)
-        if served.signature.own_scale and not node:
+        inference_client = InferenceClient(self._client, model, node=node)
+        if inference_client.signature.own_scale and not node:
             raise ConfigError(
                 f"{model} scales its inputs differently on each node (data.scale: per_node); pass node= to name the node that these samples come from"
             )
-        return predict(served, input_arrays(rows, served.signature), "", timeout)
+        return predict(inference_client, input_arrays(rows, inference_client.signature), "", timeout)
 
 
 def connect(
@@ -319,20 +319,20 @@ def connect(
         Refused: The broker does not accept you.
     """
 
-    def given(value: str | os.PathLike[str] | None, variable: str) -> str | None:
+    def argument_or_env(value: str | os.PathLike[str] | None, variable: str) -> str | None:
         return os.fspath(value) if value is not None else os.environ.get(f"FOGLEARN_{variable}") or None
 
-    chosen = settings(
-        given(config, "CONFIG"),
-        broker=given(broker, "BROKER"),
-        fleet=given(fleet, "FLEET"),
-        user=given(user, "USER"),
-        password_file=given(password_file, "PASSWORD_FILE"),
+    client_settings = load_settings(
+        argument_or_env(config, "CONFIG"),
+        broker=argument_or_env(broker, "BROKER"),
+        fleet=argument_or_env(fleet, "FLEET"),
+        user=argument_or_env(user, "USER"),
+        password_file=argument_or_env(password_file, "PASSWORD_FILE"),
     )
-    with contextlib.ExitStack() as opened:
-        client = opened.enter_context(Client(chosen, timeout_s=convert(timeout, _Seconds, key="timeout")))
+    with contextlib.ExitStack() as exit_stack:
+        client = exit_stack.enter_context(Client(client_settings, timeout_s=convert(timeout, _Seconds, key="timeout")))
         client.ask(Ping())
-        return Fleet(client, opened.pop_all())
+        return Fleet(client, exit_stack.pop_all())
 
 
 def local_fleet(
@@ -361,17 +361,19 @@ def local_fleet(
     """
     from foglearn.fleet.local_fleet import LocalFleet
 
-    count: Any = Annotated[int, Meta(ge=1, le=64)]
-    kinds: Any = Literal["auto", "mosquitto", "embedded"]
-    nodes, broker = convert(nodes, count, key="nodes"), convert(broker, kinds, key="broker")
-    methods = {"methods": list(settings(os.environ.get("FOGLEARN_CONFIG")).methods)}
+    node_count_type: Any = Annotated[int, Meta(ge=1, le=64)]
+    broker_kind_type: Any = Literal["auto", "mosquitto", "embedded"]
+    nodes, broker = convert(nodes, node_count_type, key="nodes"), convert(broker, broker_kind_type, key="broker")
+    methods = {"methods": list(load_settings(os.environ.get("FOGLEARN_CONFIG")).methods)}
     paths = {name: str(Path(path).expanduser().resolve()) for name, path in (datasets or {}).items()}
     options = methods | {"allow_models": [allow_models] if isinstance(allow_models, str) else list(allow_models), "datasets": paths}
-    with contextlib.ExitStack() as opened:
-        place = Path(folder or opened.enter_context(tempfile.TemporaryDirectory(prefix="foglearn-", ignore_cleanup_errors=True)))
-        running = LocalFleet(place.expanduser().resolve(), nodes, broker=broker, agent_options=options, coordinator_options=methods)
-        opened.enter_context(running)
-        with running.patient_client(lambda text: None) as patient:
-            running.wait_for_nodes(patient, nodes + 1, math.inf)
-        client = Client(replace(patient.settings, methods=tuple(methods["methods"])), timeout_s=60.0, look=lambda silent_s: running.check())
-        return Fleet(opened.enter_context(client), opened.pop_all())
+    with contextlib.ExitStack() as exit_stack:
+        fleet_folder = Path(folder or exit_stack.enter_context(tempfile.TemporaryDirectory(prefix="foglearn-", ignore_cleanup_errors=True)))
+        running_fleet = LocalFleet(fleet_folder.expanduser().resolve(), nodes, broker=broker, agent_options=options, coordinator_options=methods)
+        exit_stack.enter_context(running_fleet)
+        with running_fleet.client_without_timeout(lambda text: None) as startup_client:
+            running_fleet.wait_for_nodes(startup_client, nodes + 1, math.inf)
+        client = Client(
+            replace(startup_client.settings, methods=tuple(methods["methods"])), timeout_s=60.0, watchdog=lambda silent_s: running_fleet.check_alive()
+        )
+        return Fleet(exit_stack.enter_context(client), exit_stack.pop_all())

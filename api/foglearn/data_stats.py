@@ -13,22 +13,22 @@ from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError, WireError
-from fog_common.identity.envelopes import packed, unpacked
-from fog_common.identity.interfaces import Holder
+from fog_common.identity.envelopes import open_envelope, seal_envelope
+from fog_common.identity.interfaces import CertificateHolder
 from fog_common.wire.api.data_stats import DataStats, RelayedStats
 from fog_common.wire.api.requests import ListNodes, ReadDataStats
-from fog_common.wire.data.data_stats import LEAST_COUNT, MIN_ROWS, NodeFigures, StatsAsk
-from fog_common.wire.security.signatures import SealedParcel
-from fog_common.wire.text import listed, printable
-from fog_learning.data.stats.findings import Remark, report
+from fog_common.wire.data.data_stats import MIN_REPORTED_COUNT, MIN_ROWS, DatasetSummary, StatsRequest
+from fog_common.wire.security.signatures import SealedEnvelope
+from fog_common.wire.text import format_list, printable
+from fog_learning.data.stats.findings import NodeFinding, build_stats_report
 from fog_learning.data.stats.pooling import bin_limits
 from fog_learning.job.table_format import TableFormat
 from foglearn.client import Client
 
-AT_ONCE: Final = 32
+MAX_CONCURRENT_NODES: Final = 32
 """Nodes that are asked at a time."""
 POLL_S: Final = 0.2
-WAIT_S: Final = 300.0
+READ_TIMEOUT_S: Final = 300.0
 """Time that a node gets to read its files once."""
 
 
@@ -40,96 +40,102 @@ def data_stats(
     nodes: Sequence[str] = (),
     min_rows: int = MIN_ROWS,
     format: Mapping[str, Any] | None = None,
-    wait_s: float = WAIT_S,
-    note: Callable[[str], None] = lambda text: None,
+    wait_s: float = READ_TIMEOUT_S,
+    log: Callable[[str], None] = lambda text: None,
 ) -> DataStats:
     """See `Fleet.data_stats`. note: gets a line for a person when each round begins."""
-    if min_rows < LEAST_COUNT:
-        raise ConfigError(f"min_rows: expected at least {LEAST_COUNT}, got {min_rows}")
+    if min_rows < MIN_REPORTED_COUNT:
+        raise ConfigError(f"min_rows: expected at least {MIN_REPORTED_COUNT}, got {min_rows}")
     if not wait_s > 0:
         raise ConfigError(f"the time to wait must be above 0 s, got {wait_s:g}")
-    written = msgspec.to_builtins(config.convert(dict(format or {}), TableFormat, key="format"))
-    ask = StatsAsk("", name, " ".join(label.split()), min_rows, written, client.signer.keys.certificate if client.signer is not None else b"")
-    holders = _holders(client, name, nodes)
-    survey = _Survey(client, ask, wait_s)
-    note(f"reading {printable(name, 64)} on {listed(holders)}")
-    survey.round(dict.fromkeys(holders))
-    limits = bin_limits(survey.figures)
-    wanted = {
-        node: own
-        for node, figures in survey.figures.items()
-        if (own := {name: limits[name] for name, column in figures.columns.items() if column.moments is not None and name in limits})
+    format_keys = msgspec.to_builtins(config.convert(dict(format or {}), TableFormat, key="format"))
+    request = StatsRequest(
+        "", name, " ".join(label.split()), min_rows, format_keys, client.signer.keys.certificate if client.signer is not None else b""
+    )
+    holders = _nodes_to_ask(client, name, nodes)
+    collector = _StatsCollector(client, request, wait_s)
+    log(f"reading {printable(name, 64)} on {format_list(holders)}")
+    collector.run_round(dict.fromkeys(holders))
+    limits = bin_limits(collector.summaries)
+    limits_by_node = {
+        node: node_limits
+        for node, summary in collector.summaries.items()
+        if (node_limits := {name: limits[name] for name, column in summary.columns.items() if column.moments is not None and name in limits})
     }
-    if wanted:
-        note("counting the histograms")
-        survey.round({node: msgspec.msgpack.encode(own) for node, own in wanted.items()})
-    return report(name, survey.figures, limits, min_rows, survey.lacking)
+    if limits_by_node:
+        log("counting the histograms")
+        collector.run_round({node: msgspec.msgpack.encode(node_limits) for node, node_limits in limits_by_node.items()})
+    return build_stats_report(name, collector.summaries, limits, min_rows, collector.failures)
 
 
-def _holders(client: Client, name: str, named: Sequence[str]) -> list[str]:
+def _nodes_to_ask(client: Client, name: str, requested_nodes: Sequence[str]) -> list[str]:
     """The nodes to ask."""
-    sets = {node.node: node.datasets for node in client.ask(ListNodes()).nodes if not node.revoked}
-    holders = [node for node, own in sets.items() if name in own]
+    datasets_by_node = {node.node: node.datasets for node in client.ask(ListNodes()).nodes if not node.revoked}
+    holders = [node for node, datasets in datasets_by_node.items() if name in datasets]
     if not holders:
-        known = sorted({each for own in sets.values() for each in own})
-        hint = config.suggest(name, known, "data set") if known else "name it under `datasets:` in the agents' configuration"
+        known_datasets = sorted({each for datasets in datasets_by_node.values() for each in datasets})
+        hint = (
+            config.unknown_name_message(name, known_datasets, "data set")
+            if known_datasets
+            else "name it under `datasets:` in the agents' configuration"
+        )
         raise ConfigError(f"no node has a data set {name!r}: {hint}")
-    if without := [node for node in named if node not in holders]:
-        raise ConfigError(f"{name} is not on {listed(without)}, but on {listed(holders)}")
-    return sorted(set(named)) or holders
+    if nodes_without_data := [node for node in requested_nodes if node not in holders]:
+        raise ConfigError(f"{name} is not on {format_list(nodes_without_data)}, but on {format_list(holders)}")
+    return sorted(set(requested_nodes)) or holders
 
 
-class _Survey:
+class _StatsCollector:
     """The newest figures of each node, and why some are lacking."""
 
-    def __init__(self, client: Client, ask: StatsAsk, wait_s: float) -> None:
-        self._client, self._ask, self._wait_s = client, ask, wait_s
-        self._sealers: dict[str, Holder] = {}
+    def __init__(self, client: Client, request: StatsRequest, wait_s: float) -> None:
+        self._client, self._base_request, self._wait_s = client, request, wait_s
+        self._sealing_nodes: dict[str, CertificateHolder] = {}
         """The nodes whose answers were sealed."""
-        self.figures: dict[str, NodeFigures] = {}
-        self.lacking: list[Remark] = []
+        self.summaries: dict[str, DatasetSummary] = {}
+        self.failures: list[NodeFinding] = []
 
-    def round(self, limits: Mapping[str, bytes | None]) -> None:
+    def run_round(self, limits: Mapping[str, bytes | None]) -> None:
         """Ask these nodes, each with the limits of its bins, until each has answered or is given up."""
-        waiting, asked = iter(limits), dict[str, tuple[StatsAsk, float]]()
+        unasked, pending = iter(limits), dict[str, tuple[StatsRequest, float]]()
         while True:
-            for node in islice(waiting, AT_ONCE - len(asked)):
-                asked[node] = (self._ask_of(node, limits[node]), self._client.now() + self._wait_s)
-            if not asked:
+            for node in islice(unasked, MAX_CONCURRENT_NODES - len(pending)):
+                pending[node] = (self._request_for(node, limits[node]), self._client.now() + self._wait_s)
+            if not pending:
                 return
-            for node, (ask, deadline) in list(asked.items()):
-                relayed = self._client.ask(ReadDataStats(node, ask))
+            for node, (request, deadline) in list(pending.items()):
+                relayed = self._client.ask(ReadDataStats(node, request))
                 if relayed.answer is not None or relayed.absent or self._client.now() >= deadline:
-                    del asked[node]
-                    self._take(node, ask, relayed)
-            time.sleep(POLL_S if asked else 0.0)
+                    del pending[node]
+                    self._record_answer(node, request, relayed)
+            time.sleep(POLL_S if pending else 0.0)
 
-    def _ask_of(self, node: str, limits: bytes | None) -> StatsAsk:
-        ask, signer = replace(self._ask, ticket=secrets.token_hex(12), limits=limits), self._client.signer
-        if limits is None or signer is None or node not in self._sealers:
-            return ask
-        return replace(ask, limits=packed(signer.keys, self._sealers[node], ask.purpose("limits"), limits))
+    def _request_for(self, node: str, limits: bytes | None) -> StatsRequest:
+        request, signer = replace(self._base_request, ticket=secrets.token_hex(12), limits=limits), self._client.signer
+        if limits is None or signer is None or node not in self._sealing_nodes:
+            return request
+        return replace(request, limits=seal_envelope(signer.keys, self._sealing_nodes[node], request.associated_data("limits"), limits))
 
-    def _take(self, node: str, ask: StatsAsk, relayed: RelayedStats) -> None:
-        answer, lack = relayed.answer, "no histograms: " if node in self.figures else ""
+    def _record_answer(self, node: str, request: StatsRequest, relayed: RelayedStats) -> None:
+        answer, prefix = relayed.answer, "no histograms: " if node in self.summaries else ""
         if answer is None:
-            self.lacking.append(Remark("no_answer", node, "", lack + (relayed.absent or f"no answer within {self._wait_s:g} s")))
+            self.failures.append(NodeFinding("no_answer", node, "", prefix + (relayed.absent or f"no answer within {self._wait_s:g} s")))
         elif answer.figures is None:
-            self.lacking.append(Remark("refused", node, "", f"{lack or 'no statistics: '}{answer.refusal}"))
+            self.failures.append(NodeFinding("refused", node, "", f"{prefix or 'no statistics: '}{answer.refusal}"))
         else:
             try:
-                self.figures[node] = msgspec.msgpack.decode(self._opened(node, ask, answer.figures), type=NodeFigures)
+                self.summaries[node] = msgspec.msgpack.decode(self._unseal(node, request, answer.figures), type=DatasetSummary)
             except (WireError, msgspec.DecodeError, ValueError, RecursionError) as error:
-                self.lacking.append(Remark("no_answer", node, "", f"{lack}the answer fails its check: {error}"))
+                self.failures.append(NodeFinding("no_answer", node, "", f"{prefix}the answer fails its check: {error}"))
 
-    def _opened(self, node: str, ask: StatsAsk, figures: bytes | SealedParcel) -> bytes:
+    def _unseal(self, node: str, request: StatsRequest, summary: bytes | SealedEnvelope) -> bytes:
         signer = self._client.signer
-        if isinstance(figures, bytes):
+        if isinstance(summary, bytes):
             if signer is not None and not signer.insecure:
                 raise WireError(f"it is not sealed; run `fogctl enroll {node}`")
-            return figures
+            return summary
         if signer is None:
             raise WireError("it is sealed, and fogctl has no `identity:`")
-        content = unpacked(signer.keys, figures, ask.purpose("figures"), (node, "node"))
-        self._sealers[node] = signer.keys.holder(figures.certificate)
+        content = open_envelope(signer.keys, summary, request.associated_data("figures"), (node, "node"))
+        self._sealing_nodes[node] = signer.keys.verify_certificate(summary.certificate)
         return content

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.wire.api.models import Pushed
+from fog_common.wire.api.models import ModelPushed
 from fog_common.wire.api.requests import ReadModel
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ class Declaration(NamedTuple):
         if not self.is_empty and file.suffix != ".onnx":
             raise ConfigError(f"image, sound and classes describe an ONNX file, which {file.name} is not; leave them out")
 
-    def written(self, file: Path, source: Path | bytes) -> Path | bytes:
+    def apply_to(self, file: Path, source: Path | bytes) -> Path | bytes:
         """Return what is uploaded for the file. source: what would be without a declaration."""
         if self.is_empty:
             return source
@@ -40,7 +40,7 @@ class Declaration(NamedTuple):
             raise ConfigError("declaring an image, a sound or classes needs the package onnx here: pip install 'foglearn[export]'")
         from onnx import ModelProto
 
-        from fog_learning.serving.export.declarations import write_classes, write_input
+        from fog_learning.serving.export.declarations import write_classes, write_media_declaration
 
         try:
             proto = ModelProto.FromString(source if isinstance(source, bytes) else source.read_bytes())
@@ -48,16 +48,16 @@ class Declaration(NamedTuple):
             proto = ModelProto()
         if not proto.graph.output:
             raise ConfigError(f"{file} is not an ONNX model, or it is not complete")
-        write_input(proto, self.image, self.sound)
+        write_media_declaration(proto, self.image, self.sound)
         if self.classes is not None:
             write_classes(proto, _checked_classes(self.classes, proto))
         return bytes(proto.SerializeToString(deterministic=True))
 
-    def confirmed(self, client: Client, pushed: Pushed) -> Pushed:
+    def note_if_ignored(self, client: Client, pushed: ModelPushed) -> ModelPushed:
         """Add a note if the coordinator has not understood the image or sound."""
         if self.image is None and self.sound is None:
             return pushed
-        if any(export.signature.declared for export in client.ask(ReadModel(pushed.model)).version.exports.values()):
+        if any(export.signature.declared_input for export in client.ask(ReadModel(pushed.model)).version.exports.values()):
             return pushed
         note = f"{pushed.model} takes no files, because an older coordinator has checked it; upgrade that, remove the version and push it again"
         return replace(pushed, notes=(*(pushed.notes or ()), note))
@@ -65,18 +65,18 @@ class Declaration(NamedTuple):
 
 def _checked_classes(classes: Any, proto: Any) -> list[str] | dict[str, list[str]]:
     """Refuse what the file shows to be wrong. The coordinator would accept the model without its classes."""
-    from fog_learning.serving.export.class_output import class_output
+    from fog_learning.serving.export.class_output import find_class_output
     from fog_learning.serving.export.declarations import tensor_spec
-    from fog_learning.serving.inference.declared import plain
+    from fog_learning.serving.inference.declared import to_json_value
 
-    outputs, given = [tensor_spec(info) for info in proto.graph.output], plain(classes)
+    outputs, plain_classes = [tensor_spec(info) for info in proto.graph.output], to_json_value(classes)
     try:
-        scores, names = class_output(given, outputs, settled=not isinstance(given, dict))
+        scores, names = find_class_output(plain_classes, outputs, first_has_scores=not isinstance(plain_classes, dict))
     except ValueError as error:
         raise ConfigError(f"classes: {error}") from None
     if not isinstance(names, list) or not names or "" in names or len(set(map(str, names))) < len(names):
         raise ConfigError("classes: expected a list of different names")
-    if len(outputs) > 1 and not isinstance(given, dict):  # the coordinator finds the scores of a label, and notes any doubt
+    if len(outputs) > 1 and not isinstance(plain_classes, dict):  # the coordinator finds the scores of a label, and notes any doubt
         return [*map(str, names)]
     if len(scores.shape) > 1 and scores.shape[-1] not in (-1, len(names)):
         raise ConfigError(f"classes: there are {len(names)} names, but output {scores.name!r} has shape {list(scores.shape)}")

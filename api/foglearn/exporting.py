@@ -13,31 +13,31 @@ from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.requests import ListNodes, PlanJob, ReadJob, ReadModel, SubmitJob
-from fog_common.wire.api.states import ENDED, FINISHED, ONLINE
+from fog_common.wire.api.states import ENDED_STATES, FINISHED, ONLINE
 from fog_common.wire.serving.deployment import Precision
-from fog_common.wire.text import gist, printable
-from fog_learning.job.export_job import export_file
+from fog_common.wire.text import mask_paths_and_numbers, printable
+from fog_learning.job.export_job import export_job_spec
 from fog_learning.job.sections import job_spec
-from fog_learning.models import needs_node
+from fog_learning.models import needs_torch_to_export
 from fog_learning.validation.job_reader import job_from
-from foglearn.job_polling import brief, poll
+from foglearn.job_polling import brief_status, poll
 
 if TYPE_CHECKING:
     from foglearn.client import Client
 
 
 def ensure_export(
-    client: Client, model: str, precision: Precision, note: Callable[[str], None] = lambda text: None, at_most_s: float | None = None
+    client: Client, model: str, precision: Precision, log: Callable[[str], None] = lambda text: None, timeout_s: float | None = None
 ) -> str:
     """Let a node export a version if it has to before the version can be served. Returns NAME:N. Errors as of `export_job` and `run_export`."""
     details = client.ask(ReadModel(model))
     version, card = details.version, details.version.card
     if card is None or precision in (*version.exports, *details.pending):
         return version.ref
-    if precision != "float32" or card.learner is not UNSET or needs_node(card.model):
-        note(f"{version.ref} has no {precision} export yet, so a node makes one")
+    if precision != "float32" or card.learner is not UNSET or needs_torch_to_export(card.model):
+        log(f"{version.ref} has no {precision} export yet, so a node makes one")
         try:
-            run_export(client, job_spec(job_from(export_job(client, version, precision))), note, at_most_s)
+            run_export(client, job_spec(job_from(export_job(client, version, precision))), log, timeout_s)
         except (ConfigError, JobFailed, Refused) as error:
             if "fogctl model export" in str(error):  # the Learner's code has failed, which another node would not change
                 raise
@@ -45,12 +45,12 @@ def ensure_export(
     return version.ref
 
 
-def export_job(client: Client, version: ModelVersion, precision: Precision, choose_node: bool = True, data_named: bool = False) -> dict[str, Any]:
+def export_job(client: Client, version: ModelVersion, precision: Precision, choose_node: bool = True, has_named_data: bool = False) -> dict[str, Any]:
     """The job file for one precision, with the data of the job that has trained the version. ConfigError if that is needed and unknown.
 
     choose_node: take one that has trained it. data_named: the caller will name a data set.
     """
-    file = export_file(version, precision, data_named)
+    file = export_job_spec(version, precision, has_named_data)
     nodes = list(version.card.scales if version.card else ()) or _training_nodes(client, version)
     if choose_node and (online := sorted({node.node for node in client.ask(ListNodes()).nodes if node.state == ONLINE}.intersection(nodes))):
         file["nodes"]["select"] = {"names": online[:1]}
@@ -60,38 +60,38 @@ def export_job(client: Client, version: ModelVersion, precision: Precision, choo
 def _training_nodes(client: Client, version: ModelVersion) -> list[str]:
     """Empty for a pushed version, and once the job is removed."""
     try:
-        status = brief(client, version.job) if version.job else None
+        status = brief_status(client, version.job) if version.job else None
     except ConfigError:
         return []
     return [task.node for task in status.tasks if task.slot >= 0] if status is not None and status.version == version.ref else []
 
 
-def run_export(client: Client, spec: dict[str, Any], note: Callable[[str], None], at_most_s: float | None) -> None:
+def run_export(client: Client, spec: dict[str, Any], log: Callable[[str], None], timeout_s: float | None) -> None:
     """Submit the job and wait for its end and for the coordinator's check. JobFailed with its reason, Refused, TimedOut."""
     client.ask(PlanJob(spec))  # refused if no node could take it now
-    job, began, said = client.ask(SubmitJob(spec, secrets.token_hex(16))).job, time.monotonic(), set()
-    goes_on = f"{job} keeps running; `fogctl job watch {job}` shows it"
+    job, started_at, logged = client.ask(SubmitJob(spec, secrets.token_hex(16))).job, time.monotonic(), set()
+    still_running_hint = f"{job} keeps running; `fogctl job watch {job}` shows it"
 
-    def ended(status: JobStatus) -> bool:
-        if status.state in ENDED:
+    def has_ended(status: JobStatus) -> bool:
+        if status.state in ENDED_STATES:
             return True
-        if at_most_s is not None and time.monotonic() - began >= at_most_s:
-            raise TimedOut(f"no export after {at_most_s:g} s ({status.line}); {goes_on}")
-        if (text := gist(status.line)) not in said:
-            said.add(text)
-            note(f"{job}: {status.line}")
+        if timeout_s is not None and time.monotonic() - started_at >= timeout_s:
+            raise TimedOut(f"no export after {timeout_s:g} s ({status.line}); {still_running_hint}")
+        if (text := mask_paths_and_numbers(status.line)) not in logged:
+            logged.add(text)
+            log(f"{job}: {status.line}")
         return False
 
     try:
-        end = poll(client, ReadJob(job), ended)
+        final_status = poll(client, ReadJob(job), has_ended)
     except KeyboardInterrupt:
-        raise KeyboardInterrupt(goes_on) from None
-    if end.state != FINISHED:
-        raise JobFailed(f"{job}: {end.why or '; '.join(end.problems) or end.state}")
+        raise KeyboardInterrupt(still_running_hint) from None
+    if final_status.state != FINISHED:
+        raise JobFailed(f"{job}: {final_status.why or '; '.join(final_status.problems) or final_status.state}")
     ref, precision = spec["model"]["registry"], spec["model"]["precision"]
-    checked = poll(client, ReadModel(ref), lambda details: not details.pending).version
-    if precision in checked.failed:
-        raise Refused(f"the coordinator refuses the {precision} export of {ref}: {checked.failed[precision]}")
-    for text in checked.exports[precision].notes or () if precision in checked.exports else ():
-        note(f"warning: {printable(text, 500)}")
-    note(f"{ref}: {precision} is ready")
+    checked_version = poll(client, ReadModel(ref), lambda details: not details.pending).version
+    if precision in checked_version.failed:
+        raise Refused(f"the coordinator refuses the {precision} export of {ref}: {checked_version.failed[precision]}")
+    for text in checked_version.exports[precision].notes or () if precision in checked_version.exports else ():
+        log(f"warning: {printable(text, 500)}")
+    log(f"{ref}: {precision} is ready")

@@ -14,35 +14,35 @@ from blake3 import blake3
 from fog_common.errors import ConfigError, FogError, TimedOut
 from fog_common.files.digest_check import STEP_BYTES
 from fog_common.files.fetch import FileFetch
-from fog_common.files.folder import FileFolder
-from fog_common.files.sealed_chunks import PieceOpener, PieceSeal, PieceTerms
-from fog_common.files.sender import PieceSender
+from fog_common.files.folder import FolderFileStore
+from fog_common.files.sealed_chunks import ChunkOpener, ChunkPolicy, ChunkSealer
+from fog_common.files.sender import ChunkSender
 from fog_common.files.store import FileStore
 from fog_common.system.bounded_reads import check_size
 from fog_common.wire import topics
-from fog_common.wire.api.files import MOST_FILE_BYTES, MOST_ONNX_BYTES
+from fog_common.wire.api.files import MAX_FILE_BYTES, MAX_ONNX_BYTES
 from fog_common.wire.api.requests import OpenFile, PutFile, ReadUpload
-from fog_common.wire.files.chunks import PieceLack
+from fog_common.wire.files.chunks import ChunkRefusalReason
 from fog_common.wire.serving.deployment import StoredFile
 from foglearn.client import Client
 
-STALL_S: Final = 60.0
+STALL_TIMEOUT_S: Final = 60.0
 """Time without new bytes after which a transfer is given up; the whole transfer has no limit."""
-CHECK_BYTES_S: Final = 10e6
+MIN_VERIFY_BYTES_PER_S: Final = 10e6
 """Least rate at which the coordinator reads a whole upload again, to check it."""
 POLL_S: Final = 0.1
-REOPEN_S: Final = 3.0
+REOPEN_AFTER_S: Final = 3.0
 """Silence after which a download asks for the file again: a coordinator that has restarted does not know the session."""
 
 
-def check_upload(file: Path, served: bool = False) -> None:
+def check_upload(file: Path, is_served: bool = False) -> None:
     """ConfigError unless this is a file that the coordinator would take by its size. Nothing is read. served: it is to become an ONNX model."""
     try:
-        check_size(file, MOST_ONNX_BYTES if served else MOST_FILE_BYTES)
+        check_size(file, MAX_ONNX_BYTES if is_served else MAX_FILE_BYTES)
     except FileNotFoundError:
         raise ConfigError(f"{file}: no such file") from None
     except OSError as error:
-        hint = " for a model that is served; larger safetensors can be pushed with --weights" if served and error.errno == errno.EFBIG else ""
+        hint = " for a model that is served; larger safetensors can be pushed with --weights" if is_served and error.errno == errno.EFBIG else ""
         raise ConfigError(f"{file} cannot be pushed: {error.strerror}{hint}") from None
 
 
@@ -60,74 +60,74 @@ def upload(client: Client, source: bytes | Path) -> StoredFile:
         raise ConfigError(f"cannot read {source!s}: {error.strerror or error}") from None
 
 
-def download(client: Client, file: StoredFile, to: Path) -> None:
+def download(client: Client, file: StoredFile, destination: Path) -> None:
     """Write a file of the coordinator, whole or not at all; meanwhile it is DIGEST.part in the same folder. Errors as of `fetch_into`."""
-    folder = FileFolder(to.parent)
+    folder = FolderFileStore(destination.parent)
     fetch_into(client, file.digest, folder)
     try:
-        folder.path(file.digest).replace(to)
+        folder.path(file.digest).replace(destination)
     except OSError as error:
         folder.delete(file.digest)
-        raise ConfigError(f"cannot write {to}: {error.strerror}") from None
+        raise ConfigError(f"cannot write {destination}: {error.strerror}") from None
 
 
 def fetch_into(client: Client, digest: str, store: FileStore) -> None:
     """FogError if the file is missing or damaged at the coordinator, or cannot be written here; TimedOut if the transfer stalls."""
-    question = OpenFile(digest, client.session)
-    file = client.ask(question)
+    request = OpenFile(digest, client.session)
+    file = client.ask(request)
     opened_at = client.now()
-    terms = PieceTerms() if client.signer is None else PieceTerms(client.settings.broker.insecure, PieceOpener(client.signer.keys))
-    fetch = FileFetch(opened_at, store, file, terms=terms)
-    with _hearing(client, lambda payload: fetch.on_frame(client.now(), payload)):
-        while (due := fetch.next_timer()) is not None:
-            client.pump(due)
+    chunk_policy = ChunkPolicy() if client.signer is None else ChunkPolicy(client.settings.broker.insecure, ChunkOpener(client.signer.keys))
+    fetch = FileFetch(opened_at, store, file, policy=chunk_policy)
+    with _receive_file_payloads(client, lambda payload: fetch.on_frame(client.now(), payload)):
+        while (next_timer_at := fetch.next_timer()) is not None:
+            client.process_next_event(next_timer_at)
             now = client.now()
-            if now >= fetch.progress_at + STALL_S:
-                raise _stalled(file, fetch.have_bytes)
-            if now >= max(opened_at, fetch.progress_at) + REOPEN_S:
-                client.ask(question)
+            if now >= fetch.progress_at + STALL_TIMEOUT_S:
+                raise _stalled_error(file, fetch.stored_bytes)
+            if now >= max(opened_at, fetch.progress_at) + REOPEN_AFTER_S:
+                client.ask(request)
                 opened_at = client.now()
             fetch.on_timer(now)
-            _publish(client, fetch.take())
-    if fetch.why:
-        raise FogError(f"cannot get file {digest[:12]}: {fetch.why}")
+            _publish(client, fetch.take_frames())
+    if fetch.error:
+        raise FogError(f"cannot get file {digest[:12]}: {fetch.error}")
 
 
 def _upload(client: Client, stream: BinaryIO) -> StoredFile:
-    hasher, sender = blake3(), PieceSender()
+    hasher, sender = blake3(), ChunkSender()
     while content := stream.read(STEP_BYTES):
         hasher.update(content)
     file = StoredFile(str(hasher.hexdigest()), stream.tell())
 
-    def read(digest: str, offset: int, length: int) -> bytes | PieceLack:
+    def read(digest: str, offset: int, length: int) -> bytes | ChunkRefusalReason:
         stream.seek(offset)
         return stream.read(length) if digest == file.digest else "missing"
 
-    def answer(payload: bytes) -> None:
+    def on_payload(payload: bytes) -> None:
         signer = client.signer
-        seal = PieceSeal(signer.keys, signer.coordinator) if signer is not None and signer.coordinator is not None else None
-        if seal is not None or signer is None or client.settings.broker.insecure:  # a broker may ask before the coordinator has answered
-            _publish(client, sender.on_frame(client.now(), None, payload, read, seal=seal))
+        sealer = ChunkSealer(signer.keys, signer.coordinator) if signer is not None and signer.coordinator is not None else None
+        if sealer is not None or signer is None or client.settings.broker.insecure:  # a broker may ask before the coordinator has answered
+            _publish(client, sender.on_frame(client.now(), None, payload, read, sealer=sealer))
 
-    with _hearing(client, answer):
+    with _receive_file_payloads(client, on_payload):
         state, progress_at = client.ask(PutFile(file.digest, file.size_bytes, client.session)), client.now()
         while state.state not in ("stored", "failed"):
-            until, before = client.now() + POLL_S, state
-            while client.now() < until:
-                client.pump(until)
-            known = state.state == "receiving"
-            state = client.ask(ReadUpload(file.digest, client.session) if known else PutFile(file.digest, file.size_bytes, client.session))
-            if state != before:
+            poll_at, previous_state = client.now() + POLL_S, state
+            while client.now() < poll_at:
+                client.process_next_event(poll_at)
+            is_receiving = state.state == "receiving"
+            state = client.ask(ReadUpload(file.digest, client.session) if is_receiving else PutFile(file.digest, file.size_bytes, client.session))
+            if state != previous_state:
                 progress_at = client.now()
-            elif client.now() >= progress_at + STALL_S + (state.have_bytes == file.size_bytes) * file.size_bytes / CHECK_BYTES_S:
-                raise _stalled(file, state.have_bytes)
+            elif client.now() >= progress_at + STALL_TIMEOUT_S + (state.have_bytes == file.size_bytes) * file.size_bytes / MIN_VERIFY_BYTES_PER_S:
+                raise _stalled_error(file, state.have_bytes)
     if state.why:
         raise FogError(f"the coordinator cannot store the file: {state.why}")
     return file
 
 
 @contextlib.contextmanager
-def _hearing(client: Client, on_payload: Callable[[bytes], None]) -> Iterator[None]:
+def _receive_file_payloads(client: Client, on_payload: Callable[[bytes], None]) -> Iterator[None]:
     client.on_file = on_payload
     try:
         yield
@@ -140,7 +140,7 @@ def _publish(client: Client, payloads: list[bytes]) -> None:
         client.publish(topics.to_coordinator(client.settings.fleet, client.user, topics.files_kind(client.session)), payload)
 
 
-def _stalled(file: StoredFile, have_bytes: int) -> TimedOut:
+def _stalled_error(file: StoredFile, transferred_bytes: int) -> TimedOut:
     return TimedOut(
-        f"the transfer stopped {STALL_S:g} s ago, at {have_bytes} of {file.size_bytes} B; try again, or check the connection with `fogctl doctor`"
+        f"the transfer stopped {STALL_TIMEOUT_S:g} s ago, at {transferred_bytes} of {file.size_bytes} B; try again, or check the connection with `fogctl doctor`"
     )

@@ -8,29 +8,29 @@ from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
 from fog_common.privacy.error_bar import error_bar_text
-from fog_common.wire.api.jobs import JobStatus, RoundShown
-from fog_common.wire.api.states import ENDED, RUNNING
+from fog_common.wire.api.jobs import JobStatus, RoundInfo
+from fog_common.wire.api.states import ENDED_STATES, RUNNING
 from fog_common.wire.text import printable
-from foglearn.job_warnings import NewWarnings
+from foglearn.job_warnings import WarningDeduplicator
 
 Record: TypeAlias = dict[str, Any]
 Progress: TypeAlias = bool | Callable[[Record], object]
-COUNTS: Final = ("updates", "examples")
-COSTS: Final = ("wall_s", "bytes", "joules", "round_bytes", "round_joules", "counted")
+COUNT_FIELDS: Final = ("updates", "examples")
+COST_FIELDS: Final = ("wall_s", "bytes", "joules", "round_bytes", "round_joules", "counted")
 
 
-def records(status: JobStatus, costs: bool = True) -> list[Record]:
+def round_records(status: JobStatus, costs: bool = True) -> list[Record]:
     """One flat dict per round, with the keys of `fogctl job history --json`. All have the same keys; a value that a round lacks is None."""
-    blank = dict.fromkeys(name for entry in status.history for name in entry.numbers)
-    return [_record(entry, blank, costs) for entry in status.history]
+    empty_metrics = dict.fromkeys(name for entry in status.history for name in entry.numbers)
+    return [_round_record(entry, empty_metrics, costs) for entry in status.history]
 
 
-def _record(entry: RoundShown, blank: dict[str, None], costs: bool) -> Record:
-    fields = {name: getattr(entry, name) for name in ("round", *COUNTS, *(COSTS if costs else ()))}
-    return {"round": entry.round, **blank, **entry.numbers, **fields}  # a node names the numbers, so they cannot replace a field
+def _round_record(entry: RoundInfo, empty_metrics: dict[str, None], costs: bool) -> Record:
+    fields = {name: getattr(entry, name) for name in ("round", *COUNT_FIELDS, *(COST_FIELDS if costs else ()))}
+    return {"round": entry.round, **empty_metrics, **entry.numbers, **fields}  # a node names the numbers, so they cannot replace a field
 
 
-class Reporter:
+class ProgressReporter:
     """Reports each round once, in order: to a function, or as a line on standard error."""
 
     def __init__(self, progress: Progress, costs: bool = True) -> None:
@@ -38,16 +38,16 @@ class Reporter:
             raise TypeError(f"progress: expected True, False or a function, got {progress!r}; a time limit is given as timeout=SECONDS")
         self._progress, self._costs = progress, costs
         self._state = ""
-        self._warnings = NewWarnings()
+        self._warnings = WarningDeduplicator()
         self.last_round = 0
 
-    def note(self, text: str) -> None:
+    def log(self, text: str) -> None:
         if self._progress is True:
             sys.stderr.write(printable(text, 500) + "\n")
 
     def report(self, status: JobStatus, final: bool = False) -> None:
         """Report the new rounds of a status. Until it is `final`, a round waits for the bytes and joules of all nodes."""
-        for warning in self._warnings.of(status):
+        for warning in self._warnings.new_in_status(status):
             warnings.warn(f"{status.job}: {warning}", stacklevel=3)
         for entry in status.history:
             if entry.round <= self.last_round:
@@ -56,10 +56,10 @@ class Reporter:
                 break
             self.last_round = entry.round
             if callable(self._progress):
-                self._progress(_record(entry, {}, self._costs))
-            names = [figure.name for figure in status.headline if entry.numbers.get(figure.name) is not None]
+                self._progress(_round_record(entry, {}, self._costs))
+            names = [metric.name for metric in status.headline if entry.numbers.get(metric.name) is not None]
             values = [f"{name} {entry.numbers[name]:.4g}{error_bar_text(name, entry.numbers)}" for name in names]
-            self.note(f"{status.job}: " + ", ".join([f"round {entry.round} of {status.rounds}", *values]))
-        if status.state not in (self._state, RUNNING, *ENDED):
-            self.note(f"{status.job}: {status.line}")
+            self.log(f"{status.job}: " + ", ".join([f"round {entry.round} of {status.rounds}", *values]))
+        if status.state not in (self._state, RUNNING, *ENDED_STATES):
+            self.log(f"{status.job}: {status.line}")
         self._state = status.state

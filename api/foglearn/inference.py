@@ -15,40 +15,40 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, FogError, JobFailed, Refused, TimedOut, Unreachable
 from fog_common.ids import CLOUD_SITE
-from fog_common.runtime.delivery.ingress_sessions import HEAD, in_session
+from fog_common.runtime.delivery.ingress_sessions import SESSION_HEADER, add_session_header
 from fog_common.sealing.sealer import UNKNOWN_KEY, FrameKey, Sealer
-from fog_common.sealing.signed_tables import USER_WRAPPING
+from fog_common.sealing.signed_tables import USER_KEY_CONTEXT
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.transfer.endpoint import Endpoint
-from fog_common.transfer.messages import Address, Arrived, Content, LetterRefused, PublishFrame, TransferLimits
+from fog_common.transfer.messages import Address, MessageArrived, MessageContent, MessageRefused, PublishFrame, TransferLimits
 from fog_common.wire import topics
 from fog_common.wire.api.inference import InferenceRoute, InferenceTarget
 from fog_common.wire.api.requests import OpenInference
-from fog_common.wire.control.fragments import smallest
+from fog_common.wire.control.fragments import min_known_limit
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import printable
-from fog_common.wire.types import LARGEST
+from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_learning.serving.inference.checks import data_problem
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferAnswer, InferRefusal, InferReply, InferRequest, InferTensor
 from foglearn.client import Client
 
-PATIENCE_S: Final = 1.0
+HEDGE_DELAY_S: Final = 1.0
 """Silence after which the next node is asked as well; it grows by as much whenever all were asked."""
-REPEAT_S: Final = 5.0
+RESEND_AFTER_S: Final = 5.0
 """Silence after which a worker that has accepted a request gets it again."""
-MOST_COMPUTING: Final = 2
+MAX_COMPUTING_NODES: Final = 2
 """Nodes that may compute one request at a time, so that slow answers do not load the whole fleet."""
-PAUSE_S: Final = 0.1
+RETRY_DELAY_S: Final = 0.1
 """Time before the coordinator, or a node that has refused, is asked again."""
-SHUN_S: Final = 10.0
+FAILURE_PENALTY_S: Final = 10.0
 """Time for which a node that gave no answer is asked last; then the coordinator says whether it still serves."""
-FINAL: Final[dict[str, type[FogError]]] = {"bad_input": ConfigError, "too_large": ConfigError, "failed": JobFailed}
+FATAL_REFUSALS: Final[dict[str, type[FogError]]] = {"bad_input": ConfigError, "too_large": ConfigError, "failed": JobFailed}
 """Refusals that another try would meet, too."""
-LIMITS: Final = TransferLimits(peer_bytes=2 * MAX_TENSOR_BYTES, guest_bytes=0, stall_s=0.5, stall_max_s=2.0)
-OTHER_KEY: Final = InferRefusal("not_ready", "its key for the job differs from the one that this fogctl was given")
+LIMITS: Final = TransferLimits(peer_bytes=2 * MAX_TENSOR_BYTES, unknown_sender_bytes=0, stall_s=0.5, stall_max_s=2.0)
+KEY_MISMATCH: Final = InferRefusal("not_ready", "its key for the job differs from the one that this fogctl was given")
 
-_REPLY: Final[msgspec.msgpack.Decoder[InferReply]] = msgspec.msgpack.Decoder(InferReply)
-_numbers = count(1)
+_REPLY_DECODER: Final[msgspec.msgpack.Decoder[InferReply]] = msgspec.msgpack.Decoder(InferReply)
+_attempt_numbers = count(1)
 
 
 class InferenceClient:
@@ -58,21 +58,23 @@ class InferenceClient:
         """Waits within the client's timeout until a node is ready. model: NAME[:N|:TAG]; a name alone, and version 0, mean the version that
         answers. node: '' = any. ConfigError if no job serves that; Refused, Unreachable, TimedOut."""
         self._client, self._clock = client, client.now
-        self._question = OpenInference(f"{model}:{version}" if version else model, node)
-        self._calls: dict[str, _Call] = {}
+        self._route_request = OpenInference(f"{model}:{version}" if version else model, node)
+        self._attempts: dict[str, _Attempt] = {}
         self._failed_at: dict[str, float] = {}
         self._keys: dict[str, FrameKey] = {}
         """The last one that was unwrapped, by InferenceTarget.key."""
-        until = client.now() + client.timeout_s
-        while not (route := client.ask(self._question)).targets:
-            if client.now() >= until:
-                who = f"{node} is not" if node else "no node is"
-                raise TimedOut(f"{who} ready for {self._question.model} after {client.timeout_s:g} s; `fogctl job status {route.jobs[0]}` says why")
-            client.pump(client.now() + PAUSE_S)
+        deadline = client.now() + client.timeout_s
+        while not (route := client.ask(self._route_request)).targets:
+            if client.now() >= deadline:
+                subject = f"{node} is not" if node else "no node is"
+                raise TimedOut(
+                    f"{subject} ready for {self._route_request.model} after {client.timeout_s:g} s; `fogctl job status {route.jobs[0]}` says why"
+                )
+            client.process_next_event(client.now() + RETRY_DELAY_S)
         self.route: InferenceRoute = route
-        self._version = route.version if ":" in self._question.model else 0
+        self._version = route.version if ":" in self._route_request.model else 0
         if self._version:  # a tag may move
-            self._question = OpenInference(f"{route.model}:{route.version}", node)
+            self._route_request = OpenInference(f"{route.model}:{route.version}", node)
 
     @property
     def signature(self) -> Signature:
@@ -81,7 +83,7 @@ class InferenceClient:
     def signature_of(self, version: int) -> Signature:
         """Of a version that has answered. FogError if the job does not know it any more."""
         if version not in self.route.signatures:
-            self.route = self._client.ask(self._question)
+            self.route = self._client.ask(self._route_request)
         if version not in self.route.signatures:
             raise FogError(f"{self.route.model}:{version} has answered, but is no longer served; ask for {self.route.model}:{self.route.version}")
         return self.route.signatures[version]
@@ -93,44 +95,46 @@ class InferenceClient:
         """
         if sum(len(tensor.data) for tensor in inputs) > MAX_TENSOR_BYTES:
             raise ConfigError(f"a request may have {MAX_TENSOR_BYTES} bytes; send fewer samples at a time")
-        request, until = InferRequest(tuple(inputs), id or secrets.token_hex(12), version or self._version), self._clock() + deadline_s
-        self._calls, self._client.on_bulk = {}, self._on_frame
-        if self._failed_at and min(self._failed_at.values()) + SHUN_S <= self._clock():
+        request, deadline = InferRequest(tuple(inputs), id or secrets.token_hex(12), version or self._version), self._clock() + deadline_s
+        self._attempts, self._client.on_bulk = {}, self._on_frame
+        if self._failed_at and min(self._failed_at.values()) + FAILURE_PENALTY_S <= self._clock():
             self._failed_at = {}
-            self._refresh(until - deadline_s / 2)
-        why, turns = "no node was asked", 0
-        while self._clock() < until:
-            turns, route = turns + 1, self.route
-            for target in self._ranked(request.id):
-                if (now := self._clock()) >= until:
+            self._refresh_route(deadline - deadline_s / 2)
+        reason, iteration = "no node was asked", 0
+        while self._clock() < deadline:
+            iteration, route = iteration + 1, self.route
+            for target in self._rank_targets(request.id):
+                if (now := self._clock()) >= deadline:
                     break
-                call = self._calls.get(target.node)
-                if call is None or call.target != target or not call.goes_on(now):
-                    if call is None and sum(each.is_computed(now) for each in self._calls.values()) >= MOST_COMPUTING:
+                attempt = self._attempts.get(target.node)
+                if attempt is None or attempt.target != target or not attempt.is_in_progress(now):
+                    if attempt is None and sum(each.is_computing(now) for each in self._attempts.values()) >= MAX_COMPUTING_NODES:
                         break
-                    asked, number = replace(request, deadline_s=min(until - now, LARGEST)), next(_numbers)
-                    call = self._calls[target.node] = _Call(self._client, target, asked, now, number, self._sealer(route, target, number))
-                call.heard_at = now
-                if answered := self._wait(call, PATIENCE_S * turns, until):
-                    return answered
+                    node_request, number = replace(request, deadline_s=min(deadline - now, MAX_SAFE_INTEGER)), next(_attempt_numbers)
+                    attempt = self._attempts[target.node] = _Attempt(
+                        self._client, target, node_request, now, number, self._make_sealer(route, target, number)
+                    )
+                attempt.last_activity_at = now
+                if answer := self._wait_for_answer(attempt, HEDGE_DELAY_S * iteration, deadline):
+                    return answer
                 self._failed_at[target.node] = self._clock()
-                if isinstance(call.reply, InferRefusal):
-                    why = f"{target.node}: {printable(call.reply.why, 1000)}"
-                    if call.reply.reason in FINAL:
-                        raise FINAL[call.reply.reason](why)
+                if isinstance(attempt.reply, InferRefusal):
+                    reason = f"{target.node}: {printable(attempt.reply.detail, 1000)}"
+                    if attempt.reply.reason in FATAL_REFUSALS:
+                        raise FATAL_REFUSALS[attempt.reply.reason](reason)
                 else:
-                    why = f"{target.node} is silent"
-                if target.key and call.reply in (None, OTHER_KEY):
-                    self._refresh(until)
+                    reason = f"{target.node} is silent"
+                if target.key and attempt.reply in (None, KEY_MISMATCH):
+                    self._refresh_route(deadline)
                     if target.key not in self.route.keys:
                         del self._failed_at[target.node]
                         break
-            self._refresh(until)
-            if answered := self._wait(None, PAUSE_S, until):
-                return answered
-        raise TimedOut(f"no answer from {self._question.model} within {deadline_s:g} s ({why}); see `fogctl job status {self.route.jobs[0]}`")
+            self._refresh_route(deadline)
+            if answer := self._wait_for_answer(None, RETRY_DELAY_S, deadline):
+                return answer
+        raise TimedOut(f"no answer from {self._route_request.model} within {deadline_s:g} s ({reason}); see `fogctl job status {self.route.jobs[0]}`")
 
-    def _sealer(self, route: InferenceRoute, target: InferenceTarget, call: int) -> Sealer | None:
+    def _make_sealer(self, route: InferenceRoute, target: InferenceTarget, attempt_number: int) -> Sealer | None:
         """None for a job that is not sealed. Refused if this fogctl may not ask such a job."""
         client, signer = self._client, self._client.signer
         if signer is None or (not target.key and signer.insecure):
@@ -141,96 +145,98 @@ class InferenceClient:
             )
         key = route.keys[target.key]
         if target.key not in self._keys:
-            self._keys = {target.key: FrameKey(bytes.fromhex(target.key), signer.keys.unwrap(key.wrapped, USER_WRAPPING))}
-        sealer = Sealer(signer.keys.primitives, f"{client.user}{topics.SESSION_MARK}{client.session}", client.bulk_kind, call)
-        sealer.use(self._keys[target.key], key.cipher)
+            self._keys = {target.key: FrameKey(bytes.fromhex(target.key), signer.keys.unwrap(key.wrapped, USER_KEY_CONTEXT))}
+        sealer = Sealer(signer.keys.primitives, f"{client.user}{topics.SESSION_SEPARATOR}{client.session}", client.bulk_kind, attempt_number)
+        sealer.set_key(self._keys[target.key], key.cipher)
         return sealer
 
-    def _ranked(self, id: str) -> list[InferenceTarget]:
+    def _rank_targets(self, id: str) -> list[InferenceTarget]:
         """By rendezvous hashing, with nodes that failed lately at the end."""
         return sorted(self.route.targets, key=lambda each: (self._failed_at.get(each.node, -math.inf), blake3(f"{each.node} {id}".encode()).digest()))
 
-    def _wait(self, call: _Call | None, patience_s: float, until: float) -> tuple[str, InferAnswer] | None:
-        """The answer of any node that was asked; None once `call` is refused, or silent for `patience_s`."""
-        began = self._clock()
+    def _wait_for_answer(self, attempt: _Attempt | None, timeout_s: float, deadline: float) -> tuple[str, InferAnswer] | None:
+        """The answer of any node that was asked; None once `call` is refused, or silent for `timeout_s`."""
+        started_at = self._clock()
         while True:
-            for node, each in self._calls.items():
+            for node, each in self._attempts.items():
                 if isinstance(each.reply, InferAnswer):
                     return node, each.reply
-            end = min(until, (call.heard_at if call else began) + patience_s)
-            if self._clock() >= end or (call is not None and call.reply is not None):
+            end = min(deadline, (attempt.last_activity_at if attempt else started_at) + timeout_s)
+            if self._clock() >= end or (attempt is not None and attempt.reply is not None):
                 return None
-            self._client.pump(min([end, *(each.next_timer() for each in self._calls.values())]))
-            for each in self._calls.values():
+            self._client.process_next_event(min([end, *(each.next_timer() for each in self._attempts.values())]))
+            for each in self._attempts.values():
                 each.on_timer(self._clock())
 
-    def _refresh(self, until: float) -> None:
+    def _refresh_route(self, deadline: float) -> None:
         with contextlib.suppress(Unreachable):
-            route = self._client.ask(self._question, timeout_s=min(PATIENCE_S, until - self._clock()))
+            route = self._client.ask(self._route_request, timeout_s=min(HEDGE_DELAY_S, deadline - self._clock()))
             if route.targets:
                 self.route = route
 
     def _on_frame(self, route: topics.Route, payload: bytes) -> None:
-        if (call := self._calls.get(route.sender)) is not None:
-            call.on_frame(self._clock(), route, payload)
+        if (attempt := self._attempts.get(route.sender)) is not None:
+            attempt.on_frame(self._clock(), route, payload)
 
 
-class _Call:
+class _Attempt:
     """One request to one node (fog_common.runtime.delivery.ingress_sessions)."""
 
     def __init__(self, client: Client, target: InferenceTarget, request: InferRequest, now: float, number: int, sealer: Sealer | None) -> None:
         """number: higher than that of any earlier call of this process."""
-        self.target, self.heard_at, self._frame_at = target, now, now
+        self.target, self.last_activity_at, self._last_frame_at = target, now, now
         self.reply: InferReply | None = None
-        self._client, self._number, self._wanted = client, number, (request.id, request.digest())
-        me = Address(client.user, CLOUD_SITE, "cloud", client.bulk_kind)
-        to = Address(target.node, target.site, target.tier, f"{topics.BULK}~{target.job}")
-        limits = LIMITS.within(smallest(LIMITS.chunk_bytes, client.max_payload, target.payload_bytes) - HEAD.size)
-        self._endpoint = Endpoint(me, client.settings.fleet, target.job, self._number, MemoryBlobs(), limits, {to.node: to}.get, sealer)
-        content = Content(f"{client.user}{topics.SESSION_MARK}{client.session}", target.task, msgspec.msgpack.encode(request))
-        self._endpoint.send(now, to, content, self._number)
-        self._perform()
+        self._client, self._number, self._expected_id_and_digest = client, number, (request.id, request.digest())
+        sender = Address(client.user, CLOUD_SITE, "cloud", client.bulk_kind)
+        recipient = Address(target.node, target.site, target.tier, f"{topics.BULK}~{target.job}")
+        limits = LIMITS.for_max_payload(min_known_limit(LIMITS.chunk_bytes, client.max_payload, target.payload_bytes) - SESSION_HEADER.size)
+        self._endpoint = Endpoint(
+            sender, client.settings.fleet, target.job, self._number, MemoryBlobs(), limits, {recipient.node: recipient}.get, sealer
+        )
+        content = MessageContent(f"{client.user}{topics.SESSION_SEPARATOR}{client.session}", target.task, msgspec.msgpack.encode(request))
+        self._endpoint.send(now, recipient, content, self._number)
+        self._drain_endpoint()
 
-    def goes_on(self, now: float) -> bool:
+    def is_in_progress(self, now: float) -> bool:
         """Whether the request is still on its way, which the endpoint sees to, or is probably being computed."""
-        return self.reply is None and (self._endpoint.has(self._number) or now < self._frame_at + REPEAT_S)
+        return self.reply is None and (self._endpoint.is_pending(self._number) or now < self._last_frame_at + RESEND_AFTER_S)
 
-    def is_computed(self, now: float) -> bool:
-        return self.goes_on(now) and not self._endpoint.has(self._number)
+    def is_computing(self, now: float) -> bool:
+        return self.is_in_progress(now) and not self._endpoint.is_pending(self._number)
 
     def next_timer(self) -> float:
-        at = self._endpoint.next_timer()
-        return math.inf if at is None else at
+        timer_at = self._endpoint.next_timer()
+        return math.inf if timer_at is None else timer_at
 
     def on_timer(self, now: float) -> None:
         self._endpoint.on_timer(now)
-        self._perform()
+        self._drain_endpoint()
 
     def on_frame(self, now: float, route: topics.Route, payload: bytes) -> None:
-        if not (why := self._endpoint.on_frame(now, route, payload)):
-            self.heard_at = self._frame_at = now
-        elif why == UNKNOWN_KEY:
-            self.reply = self.reply or OTHER_KEY
-        self._perform()
+        if not (reason := self._endpoint.on_frame(now, route, payload)):
+            self.last_activity_at = self._last_frame_at = now
+        elif reason == UNKNOWN_KEY:
+            self.reply = self.reply or KEY_MISMATCH
+        self._drain_endpoint()
 
-    def _perform(self) -> None:
-        while outputs := self._endpoint.arrivals() or self._endpoint.take():
+    def _drain_endpoint(self) -> None:
+        while outputs := self._endpoint.take_arrivals() or self._endpoint.take():
             for output in outputs:
                 match output:
                     case PublishFrame(topic, payload):
-                        self._client.publish(topic, in_session(self._client.session, self._number, payload))
-                    case Arrived(letter):
-                        self._endpoint.accept(letter)
-                        self.reply = self.reply or self._read(letter.content.body)
-                    case LetterRefused(_, _, reason):
+                        self._client.publish(topic, add_session_header(self._client.session, self._number, payload))
+                    case MessageArrived(message):
+                        self._endpoint.accept(message)
+                        self.reply = self.reply or self._decode_reply(message.content.body)
+                    case MessageRefused(_, _, reason):
                         self.reply = self.reply or InferRefusal("not_ready", f"its worker refuses the request ({reason})")
 
-    def _read(self, body: bytes) -> InferReply | None:
+    def _decode_reply(self, body: bytes) -> InferReply | None:
         """None for the reply to an earlier request, and for nonsense."""
         try:
-            reply = _REPLY.decode(body)
+            reply = _REPLY_DECODER.decode(body)
         except (msgspec.MsgspecError, ValueError, RecursionError):
             return None
         tensors = reply.outputs if isinstance(reply, InferAnswer) else ()
-        whole = not any(map(data_problem, tensors))
-        return reply if whole and (reply.id, reply.digest) == self._wanted else None
+        is_valid = not any(map(data_problem, tensors))
+        return reply if is_valid and (reply.id, reply.digest) == self._expected_id_and_digest else None

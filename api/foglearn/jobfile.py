@@ -15,8 +15,8 @@ from fog_common import config
 from fog_common.config.reader import MAX_BYTES, MAX_DEPTH
 from fog_common.errors import ConfigError
 from fog_learning.job.sections import Nodes, job_spec
-from fog_learning.validation.job_reader import job_in
-from fog_learning.validation.job_warnings import warnings_in
+from fog_learning.validation.job_reader import job_from_document
+from fog_learning.validation.job_warnings import collect_warnings
 from foglearn.bundled_files import bundled_files
 
 JobSource: TypeAlias = str | os.PathLike[str] | Mapping[str, Any]
@@ -31,14 +31,14 @@ def read_document(path: Path) -> config.Document:
 
 def document_of(job: JobSource) -> config.Document:
     if isinstance(job, Mapping):
-        return config.Document(plain(job, ()), "")
+        return config.Document(to_yaml_types(job, ()), "")
     if isinstance(job, str | os.PathLike):
         return read_document(Path(job).expanduser())
     raise ConfigError(f"job: expected the path of a job file or a dict, got {type(job).__name__}")
 
 
 def checked_spec(
-    job: JobSource, name: str | None = None, changes: Mapping[str, Any] | None = None, flat: bool = False, grid: Mapping[str, Any] = {}
+    job: JobSource, name: str | None = None, changes: Mapping[str, Any] | None = None, is_single_site: bool = False, grid: Mapping[str, Any] = {}
 ) -> dict[str, Any]:
     """Return the job as the coordinator takes it, with a UserWarning for each key without effect. ConfigError names the key, and the line of a file.
 
@@ -47,50 +47,50 @@ def checked_spec(
     document = document_of(job)
     if changes is not None and not isinstance(changes, Mapping):
         raise ConfigError(f"changes: expected a dict such as {{'train.lr': 0.05}}, got {type(changes).__name__}")
-    for key, value in plain(changes or {}, ("changes",)).items():
-        document = document.overridden("changes", key, value)
+    for key, value in to_yaml_types(changes or {}, ("changes",)).items():
+        document = document.with_override("changes", key, value)
     for key, value in grid.items():
-        document = document.overridden("grid", key, value)
+        document = document.with_override("grid", key, value)
     if name is not None:
-        document = document.overridden("argument", "name", name)
-    checked = job_in(document, fit=True)
-    for text in warnings_in(document, checked, flat):
-        warnings.warn(text, stacklevel=_callers_level())
+        document = document.with_override("argument", "name", name)
+    checked = job_from_document(document, require_startable=True)
+    for text in collect_warnings(document, checked, is_single_site):
+        warnings.warn(text, stacklevel=_caller_stacklevel())
     return job_spec(checked)
 
 
-def _callers_level() -> int:
+def _caller_stacklevel() -> int:
     """The `stacklevel` with which the calling function names the user's line: the first outside this package."""
     modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(inspect.currentframe()))
     return next((level for level, module in enumerate(modules) if module.partition(".")[0] != __package__), 1)
 
 
-def plain(value: Any, path: config.Path) -> Any:
+def to_yaml_types(value: Any, path: config.KeyPath) -> Any:
     """Copy a value into the types that a YAML file can hold. Paths become text, and numpy's numbers become Python's."""
     if len(path) > MAX_DEPTH:
-        raise ConfigError(f"{config.dotted(path[:2])}: nested deeper than {MAX_DEPTH} levels")
+        raise ConfigError(f"{config.format_key_path(path[:2])}: nested deeper than {MAX_DEPTH} levels")
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
     elif hasattr(value, "tolist"):
         if math.prod(getattr(value, "shape", ())) > MAX_BYTES:
-            raise ConfigError(f"{config.dotted(path)}: too large for a job; give the nodes a data set, or push weights to the registry")
+            raise ConfigError(f"{config.format_key_path(path)}: too large for a job; give the nodes a data set, or push weights to the registry")
         value = value.tolist()
     if isinstance(value, Mapping):
-        if wrong := [key for key in value if not isinstance(key, str)]:
-            raise ConfigError(f"{config.dotted(path) or 'job'}: a key must be text, got {wrong[0]!r}")
-        return {str(key): plain(item, (*path, key)) for key, item in value.items()}
+        if bad_keys := [key for key in value if not isinstance(key, str)]:
+            raise ConfigError(f"{config.format_key_path(path) or 'job'}: a key must be text, got {bad_keys[0]!r}")
+        return {str(key): to_yaml_types(item, (*path, key)) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [plain(item, (*path, at)) for at, item in enumerate(value)]
+        return [to_yaml_types(item, (*path, index)) for index, item in enumerate(value)]
     if isinstance(value, float) and not math.isfinite(value):
-        raise ConfigError(f"{config.dotted(path)}: expected a finite number, got {value}")
+        raise ConfigError(f"{config.format_key_path(path)}: expected a finite number, got {value}")
     if isinstance(value, int) and not -(2**63) <= value < 2**63:
-        raise ConfigError(f"{config.dotted(path)}: integer of more than 64 bits")
+        raise ConfigError(f"{config.format_key_path(path)}: integer of more than 64 bits")
     if value is None or isinstance(value, str | int | float):
         return value
-    raise ConfigError(f"{config.dotted(path)}: expected text, a number, a list or a dict, got {type(value).__name__}")
+    raise ConfigError(f"{config.format_key_path(path)}: expected text, a number, a list or a dict, got {type(value).__name__}")
 
 
-def refuse_registered(spec: dict[str, Any], simulated: bool = False) -> None:
+def refuse_registry_models(spec: dict[str, Any], simulated: bool = False) -> None:
     """ConfigError for a job that needs a registry, in a command that starts a new fleet. simulated: a file stands for `retrain.model`."""
     if "retrain" in spec and not simulated:
         raise ConfigError("retrain: this command starts a new fleet, which has no version to start from; use `fogctl sim` or `fogctl submit`")

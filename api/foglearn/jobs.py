@@ -7,8 +7,8 @@ from typing import Literal, Self
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.requests import CancelJob, PauseJob, ResumeJob, StopJob
 from foglearn.client import Client
-from foglearn.history import Progress, Record, Reporter, records
-from foglearn.job_polling import brief, checked_end, follow, until_answering, until_ended, with_rounds
+from foglearn.history import Progress, ProgressReporter, Record, round_records
+from foglearn.job_polling import brief_status, follow_job, require_finished, training_status, wait_until_ended, wait_until_serving
 from foglearn.result import Result, download_result
 
 
@@ -28,7 +28,7 @@ class Job:
 
     def status(self) -> JobStatus:
         """Return the job's present `state`, `round`, `metrics`, `bytes` and more, with the fields of `fogctl job status --json` but no history."""
-        return brief(self._client, self.name)
+        return brief_status(self._client, self.name)
 
     def history(self) -> list[Record]:
         """Return one flat dict per completed round, ready for `pandas.DataFrame`.
@@ -36,7 +36,7 @@ class Job:
         Raises:
             Refused: This is a serving job.
         """
-        return records(with_rounds(self._client, self.name))
+        return round_records(training_status(self._client, self.name))
 
     def wait(self, progress: Progress = False, timeout: float | None = None) -> Self:
         """Wait until the job has finished, or until a serving job answers. Broker and coordinator may be unreachable for up to a minute.
@@ -55,13 +55,13 @@ class Job:
             TimedOut: The time is over. The job keeps running, as it does after Ctrl-C.
             Unreachable: The coordinator has stayed silent.
         """
-        reporter = Reporter(progress)
+        reporter = ProgressReporter(progress)
         if self._serves:
-            until_answering(self._client, self.name, reporter.note, timeout)
+            wait_until_serving(self._client, self.name, reporter.log, timeout)
             return self
-        end = follow(self._client, self.name, reporter.report, at_most_s=timeout)
-        reporter.report(end, final=True)
-        checked_end(end)
+        final_status = follow_job(self._client, self.name, reporter.report, timeout_s=timeout)
+        reporter.report(final_status, final=True)
+        require_finished(final_status)
         return self
 
     def result(self, round: int | Literal["best"] | None = None) -> Result:
@@ -101,7 +101,7 @@ class Job:
             Refused: The job has not begun.
         """
         self._client.ask(StopJob(self.name))
-        return until_ended(self._client, self.name)
+        return wait_until_ended(self._client, self.name)
 
     def cancel(self, *, discard: bool = False) -> JobStatus:
         """End the job as cancelled. Its newest model stays available through `result`.
@@ -116,4 +116,4 @@ class Job:
             Refused: The job has finished or failed.
         """
         self._client.ask(CancelJob(self.name, keep=not discard))
-        return until_ended(self._client, self.name)
+        return wait_until_ended(self._client, self.name)

@@ -10,26 +10,26 @@ from typing import TYPE_CHECKING
 
 from fog_common.crypto import code_signing
 from fog_common.errors import ConfigError
-from fog_common.system.bounded_reads import MOST_SECRET_BYTES, read_at_most
+from fog_common.system.bounded_reads import MAX_SECRET_BYTES, read_at_most
 from foglearn.settings import config_home
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 
-def key_path(given: Path | str | None) -> Path:
-    return Path(given).expanduser() if given else config_home() / "signing.pem"
+def key_path(configured_path: Path | str | None) -> Path:
+    return Path(configured_path).expanduser() if configured_path else config_home() / "signing.pem"
 
 
-def read_key(given: Path | str | None) -> Ed25519PrivateKey:
+def read_key(configured_path: Path | str | None) -> Ed25519PrivateKey:
     """A passphrase is asked at the terminal. ConfigError if the file has no such key."""
-    path = key_path(given)
+    path = key_path(configured_path)
 
     def passphrase() -> str:
         return getpass.getpass(f"Passphrase of {path}: ") if sys.stdin.isatty() else ""
 
     try:
-        return code_signing.private_key(bytes(read_at_most(path, MOST_SECRET_BYTES)), passphrase)
+        return code_signing.load_private_key(bytes(read_at_most(path, MAX_SECRET_BYTES)), passphrase)
     except OSError as error:
         hint = "`fogctl model key --new` makes one, and --key FILE or $FOGLEARN_SIGNING_KEY names another (on the demo, use the one that it printed)"
         raise ConfigError(f"key {path}: {error.strerror}; {hint}") from None
@@ -39,7 +39,7 @@ def read_key(given: Path | str | None) -> Ed25519PrivateKey:
 
 def write_new_key(path: Path) -> None:
     """ConfigError if the file exists or cannot be written."""
-    content = code_signing.new_key()
+    content = code_signing.generate_key_pem()
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:

@@ -15,16 +15,16 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.requests import StartLoop
 from fog_common.wire.api.retraining import LoopFile, LoopStatus
 from fog_learning.core.registry import method_of
-from fog_learning.features.retraining import require_captured
+from fog_learning.features.retraining import check_can_train_on_captured
 from fog_learning.job.sections import JobFile, job_spec
-from fog_learning.validation.job_reader import job_in
-from fog_learning.validation.job_warnings import warnings_in
+from fog_learning.validation.job_reader import job_from_document
+from fog_learning.validation.job_warnings import collect_warnings
 from foglearn.client import Client
-from foglearn.pretrained import with_base
-from foglearn.projects import Note, ship
+from foglearn.pretrained import with_pretrained_base
+from foglearn.projects import Log, ship_projects
 
 
-def read_loop(document: config.Document, warn: Note = warnings.warn) -> LoopFile:
+def read_loop(document: config.Document, warn: Log = warnings.warn) -> LoopFile:
     """Return the loop with its checked job. ConfigError names the line. warn: is told of each key without effect."""
     if "method" in document.root:
         raise document.error(("method",), "this looks like a job file; a loop file has its keys under `job` (see `fogctl docs loop`)")
@@ -32,15 +32,20 @@ def read_loop(document: config.Document, warn: Note = warnings.warn) -> LoopFile
     if "retrain" in file.job:
         raise document.error(("job", "retrain"), "the loop sets this in each cycle; remove the section")
 
-    def inside(places: dict[config.Path, Any]) -> dict[config.Path, Any]:
-        return {path[1:]: value for path, value in places.items() if path[:1] == ("job",)}
+    def within_job_section(by_path: dict[config.KeyPath, Any]) -> dict[config.KeyPath, Any]:
+        return {path[1:]: value for path, value in by_path.items() if path[:1] == ("job",)}
 
     section = config.Document(
-        file.cycle_job(file.model), document.source, inside(document.lines), inside(document.options), (), inside(document.written)
+        file.cycle_job(file.model),
+        document.source,
+        within_job_section(document.lines),
+        within_job_section(document.override_options),
+        (),
+        within_job_section(document.number_literals),
     )
     _require_captured(section)
-    job = job_in(section, fit=True)
-    for text in warnings_in(section, job, False):
+    job = job_from_document(section, require_startable=True)
+    for text in collect_warnings(section, job, False):
         warn(text)
     return replace(file, job=job_spec(replace(job, retrain=UNSET)))
 
@@ -53,12 +58,12 @@ def _require_captured(section: config.Document) -> None:
     except ConfigError:  # reading the job names these
         return
     try:
-        require_captured(job)
+        check_can_train_on_captured(job)
     except ConfigError as error:
-        raise section.located(error) from None
+        raise section.add_location(error) from None
 
 
-def submit_loop(client: Client, file: LoopFile, key: Path | None = None, unsigned: bool = False, note: Note = warnings.warn) -> LoopStatus:
+def submit_loop(client: Client, file: LoopFile, key: Path | None = None, unsigned: bool = False, log: Log = warnings.warn) -> LoopStatus:
     """Ship the project or the pretrained base of a checked loop, and start it. Errors as of `foglearn.submission.submit`."""
-    job = ship(client, with_base(file.job, client, push=True, note=note), key, unsigned, note)
+    job = ship_projects(client, with_pretrained_base(file.job, client, push=True, log=log), key, unsigned, log)
     return client.ask(StartLoop(file.model, msgspec.to_builtins(replace(file, job=job))))

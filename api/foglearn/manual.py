@@ -17,11 +17,11 @@ def pages() -> dict[str, Path]:
     return {file.relative_to(folder).with_suffix("").as_posix(): file for section in SECTIONS for file in sorted((folder / section).glob("*.md"))}
 
 
-def title(file: Path) -> str:
+def page_title(file: Path) -> str:
     return file.read_text(encoding="utf-8").partition("\n")[0].lstrip("# ").replace("`", "")
 
 
-def find(name: str) -> str:
+def find_page(name: str) -> str:
     """Return the full name of a page.
 
     Args:
@@ -31,10 +31,10 @@ def find(name: str) -> str:
         ConfigError: There is no such page.
     """
     parts = [part for part in PurePosixPath(name.lower().partition("#")[0].removesuffix(".md")).parts if part not in ("..", "docs")]
-    wanted, known = "/".join(parts), pages()
-    for ending in (wanted, f"{wanted}/index"):
-        if found := next((page for page in known if f"/{page}".endswith(f"/{ending}")), None):
+    requested, all_pages = "/".join(parts), pages()
+    for suffix in (requested, f"{requested}/index"):
+        if found := next((page for page in all_pages if f"/{page}".endswith(f"/{suffix}")), None):
             return found
-    near = [page for page, file in known.items() if parts and parts[-1] in f"{page} {title(file).lower()}"]
-    hint = f"did you mean {' or '.join(near[:3])}? " if near else ""
+    similar_pages = [page for page, file in all_pages.items() if parts and parts[-1] in f"{page} {page_title(file).lower()}"]
+    hint = f"did you mean {' or '.join(similar_pages[:3])}? " if similar_pages else ""
     raise ConfigError(f"the manual has no page {name!r}; {hint}`fogctl docs` lists all pages")

@@ -12,42 +12,42 @@ from typing import TYPE_CHECKING, Any, Final
 from fog_common.errors import ConfigError, OpError
 from fog_common.runtime.machine import (
     Blob,
+    Broadcast,
     Cancel,
-    Carrying,
-    Cast,
-    Close,
+    CloseRound,
     Command,
     Delivered,
     Event,
-    Failed,
     Finish,
     Handle,
+    InlineTensorMessage,
     Joined,
     Left,
     Machine,
-    Measure,
+    Metrics,
     Nearby,
-    Numbers,
+    OpCompleted,
+    OpFailed,
     Peer,
-    Ran,
     Ref,
-    Rewind,
-    Rewound,
+    ReportMetric,
+    Restored,
+    RollBack,
     RoundRecord,
-    Run,
-    Save,
+    RunOp,
+    SaveCheckpoint,
     Send,
+    SetTimer,
     Started,
+    TimerFired,
     Waiting,
-    WakeAt,
-    Woke,
 )
 from fog_learning.core.backend import OpResult
-from fog_learning.core.costs.demands import Demands, Phase
-from fog_learning.core.method import LOSS, RATING, Headline, Method, Role
-from fog_learning.core.op import Op, Work
-from fog_learning.core.round_log import Ledger
-from fog_learning.job.ineffective_keys import Idle
+from fog_learning.core.costs.demands import Phase, Requirements
+from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, PrimaryMetric, Role
+from fog_learning.core.op import Op, Workload
+from fog_learning.core.round_log import RoundLog
+from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import Evaluation, JobFile
 from fog_learning.models import ModelSpec
 
@@ -57,60 +57,106 @@ if TYPE_CHECKING:
     from fog_learning.data.random_streams import stream as stream  # noqa: PLC0414
 
 __all__ = [
+    "EVALUATION_METRICS",
     "LOSS",
-    "RATING",
     "Blob",
+    "Broadcast",
     "Cancel",
-    "Carrying",
-    "Cast",
-    "Close",
+    "CloseRound",
     "Command",
     "ConfigError",
     "Delivered",
-    "Demands",
     "Evaluation",
     "Event",
-    "Failed",
     "Finish",
     "Handle",
-    "Headline",
-    "Idle",
+    "IneffectiveKeys",
+    "InlineTensorMessage",
     "JobFile",
     "Joined",
-    "Ledger",
     "Left",
     "Machine",
-    "Measure",
     "Method",
+    "Metrics",
     "ModelSpec",
     "Nearby",
-    "Numbers",
     "Op",
+    "OpCompleted",
     "OpError",
+    "OpFailed",
     "OpResult",
     "Peer",
     "Phase",
-    "Ran",
+    "PrimaryMetric",
     "Ref",
+    "ReportMetric",
+    "Requirements",
+    "Restored",
+    "Role",
+    "RollBack",
+    "RoundLog",
+    "RoundRecord",
+    "RunOp",
+    "SaveCheckpoint",
+    "Send",
+    "SetTimer",
+    "Started",
+    "TimerFired",
+    "Waiting",
+    "Workload",
+]
+
+# The names of release 0.2.0. They stay in `__all__`, so that `import *` gives them too.
+Carrying = InlineTensorMessage
+Cast = Broadcast
+Close = CloseRound
+Demands = Requirements
+Failed = OpFailed
+Headline = PrimaryMetric
+Idle = IneffectiveKeys
+Ledger = RoundLog
+Measure = ReportMetric
+Numbers = Metrics
+RATING = EVALUATION_METRICS
+Ran = OpCompleted
+Rewind = RollBack
+Rewound = Restored
+Run = RunOp
+Save = SaveCheckpoint
+WakeAt = SetTimer
+Woke = TimerFired
+Work = Workload
+__all__ += [
+    "RATING",
+    "Carrying",
+    "Cast",
+    "Close",
+    "Demands",
+    "Failed",
+    "Headline",
+    "Idle",
+    "Ledger",
+    "Measure",
+    "Numbers",
+    "Ran",
     "Rewind",
     "Rewound",
-    "Role",
-    "RoundRecord",
     "Run",
     "Save",
-    "Send",
-    "Started",
-    "Waiting",
     "WakeAt",
     "Woke",
     "Work",
 ]
 
-_FOR_OPS: Final = {"Arrays": "fog_learning.core.arrays", "Weights": "fog_learning.core.torch_weights", "stream": "fog_learning.data.random_streams"}
+_LAZY_IMPORTS: Final = {
+    "Arrays": "fog_learning.core.arrays",
+    "Weights": "fog_learning.core.torch_weights",
+    "stream": "fog_learning.data.random_streams",
+}
 
 if not TYPE_CHECKING:  # a type checker would take every misspelt name for Any
 
     def __getattr__(name: str) -> Any:
-        if name not in _FOR_OPS:
+        if name not in _LAZY_IMPORTS:
             raise AttributeError(f"module 'foglearn.methods' has no attribute {name!r}")
-        return getattr(import_module(_FOR_OPS[name]), name)
+        return getattr(import_module(_LAZY_IMPORTS[name]), name)

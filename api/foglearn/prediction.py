@@ -12,15 +12,23 @@ import numpy as np
 from fog_common.errors import ConfigError, WireError
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
 from fog_learning.core.arrays import Array
-from fog_learning.data.requests.served_columns import cells, column_inputs, fits, inputs_are_columns, is_by_name, lacking_columns, some_names
+from fog_learning.data.requests.served_columns import (
+    column_inputs,
+    convert_cells,
+    format_names,
+    inputs_are_columns,
+    is_keyed_by_column,
+    missing_columns_problem,
+    shape_matches,
+)
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array, values_problem
 from fog_learning.serving.inference.checks import DTYPES, HOW_TO_DECLARE
 from fog_learning.serving.inference.messages import InferAnswer, InferTensor
 from fog_learning.serving.inference.scores import class_probabilities
 from foglearn.media import media_array, media_requests
 
-REQUEST_BYTES: Final = 1 << 19
-REQUEST_ROWS: Final = 256
+MAX_REQUEST_BYTES: Final = 1 << 19
+MAX_REQUEST_ROWS: Final = 256
 """More rows are sent in several requests."""
 
 
@@ -77,8 +85,8 @@ class Prediction:
         if (scores := self._scores()) is None:
             return None
         if self.signature and (label := self.signature.label):
-            return label.names(self.outputs[label.output].ravel().tolist(), self.classes)
-        return [self.classes[number] for number in scores.argmax(1).tolist()]
+            return label.class_names(self.outputs[label.output].ravel().tolist(), self.classes)
+        return [self.classes[index] for index in scores.argmax(1).tolist()]
 
     @property
     def probabilities(self) -> Array | None:
@@ -98,29 +106,29 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
     if (media := media_array(rows, signature)) is not None:
         return [media]
     names = [spec.name for spec in signature.inputs]
-    if is_by_name(rows, signature) if isinstance(rows, Mapping) else signature.features and hasattr(rows, "columns"):
+    if is_keyed_by_column(rows, signature) if isinstance(rows, Mapping) else signature.features and hasattr(rows, "columns"):
         rows = _from_columns(rows, signature)
     elif inputs_are_columns(signature) and hasattr(rows, "columns"):
         rows = {name: rows[[name]] for name in names if name in rows.columns}
-    given = rows if isinstance(rows, Mapping) else {names[0]: rows}
-    if set(given) != set(names):
-        or_columns = f"; or for each of its columns: {some_names(signature.features)}" if signature.features else ""
+    inputs_by_name = rows if isinstance(rows, Mapping) else {names[0]: rows}
+    if set(inputs_by_name) != set(names):
+        or_columns = f"; or for each of its columns: {format_names(signature.features)}" if signature.features else ""
         raise ConfigError(f"rows: expected a dict with an array for each of the model's inputs: {', '.join(names)}" + or_columns)
-    arrays, single = [], signature.takes_single_rows
+    arrays, takes_single_rows = [], signature.takes_single_rows
     for spec in signature.inputs:
-        value, where = given[spec.name], f"rows[{spec.name!r}]" if given is rows else "rows"
+        value, argument_name = inputs_by_name[spec.name], f"rows[{spec.name!r}]" if inputs_by_name is rows else "rows"
         if hasattr(value, "columns") and (columns := dict(column_inputs(signature)).get(spec)):  # a DataFrame, whose columns may be in any order
-            if lacking := [column.name for column in columns if column.name not in value.columns]:
-                raise ConfigError(f"{where} has no column {some_names(lacking)}, which the model takes")
-            value = _stacked(value, spec, columns)
-        x = _strings(where, value) if spec.datatype == "BYTES" else _numbers(where, value)
+            if missing := [column.name for column in columns if column.name not in value.columns]:
+                raise ConfigError(f"{argument_name} has no column {format_names(missing)}, which the model takes")
+            value = _stack_columns(value, spec, columns)
+        x = _string_array(argument_name, value) if spec.datatype == "BYTES" else _numeric_array(argument_name, value)
         if x.ndim == 2 and min(spec.shape[1:], default=0) > 0 and x.shape[1] == np.prod(spec.shape[1:]):
             x = x.reshape(len(x), *spec.shape[1:])  # flat rows, as a table holds images
-        if not fits(x.shape, (-1, *spec.shape[1:]) if single else spec.shape) or not x.size:
+        if not shape_matches(x.shape, (-1, *spec.shape[1:]) if takes_single_rows else spec.shape) or not x.size:
             raise ConfigError(
-                f"{where} has shape {x.shape}, the model takes {spec.shape}; -1 stands for any length above 0, such as the number of rows"
+                f"{argument_name} has shape {x.shape}, the model takes {spec.shape}; -1 stands for any length above 0, such as the number of rows"
             )
-        arrays.append(cast(where, x, spec))
+        arrays.append(cast_to_input_type(argument_name, x, spec))
         if signature.columns and (problem := values_problem(signature, spec.name, arrays[-1])):  # a node would count the rows of one request
             raise ConfigError(f"rows: {problem}")
     if signature.batches and len({len(x) for x in arrays}) > 1:
@@ -130,16 +138,16 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
 
 def _from_columns(table: Any, signature: Signature) -> dict[str, Any]:
     """The inputs by name. Columns that the model does not take are left out."""
-    given = set(table if isinstance(table, Mapping) else table.columns)
-    if why := lacking_columns(given, signature):
-        raise ConfigError(f"rows {why}")
-    others = {spec.name: table[spec.name] for spec in signature.inputs if spec.name in given}
-    return others | {spec.name: _stacked(table, spec, columns) for spec, columns in column_inputs(signature)}
+    given_names = set(table if isinstance(table, Mapping) else table.columns)
+    if reason := missing_columns_problem(given_names, signature):
+        raise ConfigError(f"rows {reason}")
+    others = {spec.name: table[spec.name] for spec in signature.inputs if spec.name in given_names}
+    return others | {spec.name: _stack_columns(table, spec, columns) for spec, columns in column_inputs(signature)}
 
 
-def _stacked(table: Any, spec: TensorSpec, columns: tuple[ServedColumn, ...]) -> Array:
+def _stack_columns(table: Any, spec: TensorSpec, columns: tuple[ServedColumn, ...]) -> Array:
     try:
-        arrays = [_column(table[column.name], column, len(spec.shape), spec.datatype == "BYTES") for column in columns]
+        arrays = [_column_array(table[column.name], column, len(spec.shape), spec.datatype == "BYTES") for column in columns]
     except ValueError as error:
         raise ConfigError(f"rows: {error}") from None
     for column, x in zip(columns, arrays, strict=True):
@@ -148,66 +156,70 @@ def _stacked(table: Any, spec: TensorSpec, columns: tuple[ServedColumn, ...]) ->
     return np.stack(arrays, axis=1)
 
 
-def _column(values: Any, column: ServedColumn, axes: int, strings: bool) -> Array:
+def _column_array(values: Any, column: ServedColumn, axes: int, as_strings: bool) -> Array:
     """(rows, …) without the axis of the columns. axes: of the input. A single value is one row."""
     x = np.atleast_1d(np.asarray(values, object) if isinstance(values, list | tuple) else np.asarray(values))
     x = x[:, 0] if x.ndim == axes and x.shape[1:2] == (1,) else x
     if x.dtype.kind == "M":
         x = x.astype("datetime64[us]")  # `tolist` gives these as datetime
-    if x.dtype.kind in "biuf" and not strings:
+    if x.dtype.kind in "biuf" and not as_strings:
         return x
     if hasattr(values, "isna"):  # pandas has marks of its own
         x = np.where(np.asarray(values.isna()).reshape(x.shape), np.array(None), x.astype(object))
     flat = [value.item() if isinstance(value, np.generic) and value.dtype.kind != "M" else value for value in x.ravel().tolist()]
     flat = [value.astype("datetime64[us]").item() if isinstance(value, np.datetime64) else value for value in flat]
-    return np.array(cells(flat, column), object if strings else float).reshape(x.shape)
+    return np.array(convert_cells(flat, column), object if as_strings else float).reshape(x.shape)
 
 
-def _numbers(where: str, value: Any) -> Array:
+def _numeric_array(argument_name: str, value: Any) -> Array:
     first = value[0] if isinstance(value, list | tuple) and value else value
     if isinstance(first, str | bytes | os.PathLike):
-        raise ConfigError(f"{where}: expected an array of numbers, got {type(first).__name__}; {HOW_TO_DECLARE}")
+        raise ConfigError(f"{argument_name}: expected an array of numbers, got {type(first).__name__}; {HOW_TO_DECLARE}")
     try:
         x = np.asarray(value.detach().cpu() if hasattr(value, "detach") else value)
         x = x.astype(float) if x.dtype == object else x
     except (TypeError, ValueError) as error:
-        raise ConfigError(f"{where}: expected an array of numbers: {error}") from None
+        raise ConfigError(f"{argument_name}: expected an array of numbers: {error}") from None
     if x.dtype.kind not in "biuf":
-        raise ConfigError(f"{where}: expected an array of numbers, got {x.dtype}")
+        raise ConfigError(f"{argument_name}: expected an array of numbers, got {x.dtype}")
     return x
 
 
-def _strings(where: str, value: Any) -> Array:
+def _string_array(argument_name: str, value: Any) -> Array:
     x = np.asarray(value, object)
     if not all(isinstance(text, str) for text in x.flat):
-        raise ConfigError(f"{where}: expected an array of strings")
+        raise ConfigError(f"{argument_name}: expected an array of strings")
     return x
 
 
 def predict(model: ServedModel, arrays: list[Array], id: str, deadline_s: float, version: int = 0) -> Prediction:
     """Ask about the arrays of all inputs. deadline_s: of each request. version: 0 = that which answers. Errors of `InferenceClient.infer`."""
     replies, expected = [], model.signature_of(version) if version else model.signature
-    media = expected.takes_media and arrays[0].dtype == object
-    requests = media_requests(arrays[0], expected) if media else (iter([inputs]) for inputs in _requests(arrays, expected))
-    for number, forms in enumerate(requests):
-        inputs, terms = next(forms), (f"{id}-{number}" if id and number else id, deadline_s, version)
+    is_media = expected.takes_media and arrays[0].dtype == object
+    requests = media_requests(arrays[0], expected) if is_media else (iter([inputs]) for inputs in _split_into_requests(arrays, expected))
+    for index, encodings in enumerate(requests):
+        inputs, request_args = next(encodings), (f"{id}-{index}" if id and index else id, deadline_s, version)
         try:
-            replies.append(model.infer(inputs, *terms))
+            replies.append(model.infer(inputs, *request_args))
         except ConfigError:
-            if (other := next(forms, None)) is None:
+            if (fallback_inputs := next(encodings, None)) is None:
                 raise
-            replies.append(model.infer(other, *terms))
+            replies.append(model.infer(fallback_inputs, *request_args))
         version = replies[0][1].version  # during a rollout, too, one version answers for all rows
-        if media and (answering := model.signature_of(version)).declared != expected.declared and answering.takes_files:
+        if (
+            is_media
+            and (answering_signature := model.signature_of(version)).declared_input != expected.declared_input
+            and answering_signature.takes_files
+        ):
             return predict(model, arrays, id and f"{id}-v{version}", deadline_s, version)  # files may have been decoded for another version
     signature, nodes = model.signature_of(version), tuple(sorted({node for node, _ in replies}))
-    return Prediction(_joined(replies, signature), tuple(signature.classes), model.route.model, version, nodes, replies[0][1].id, signature)
+    return Prediction(_join_outputs(replies, signature), tuple(signature.classes), model.route.model, version, nodes, replies[0][1].id, signature)
 
 
-def cast(file: str, x: Array, spec: TensorSpec) -> Array:
+def cast_to_input_type(file: str, x: Array, spec: TensorSpec) -> Array:
     """The array in the input's type. ConfigError, which names `file`, for a value that the type cannot hold."""
     if spec.datatype == "BYTES":
-        return _strings(file, x)
+        return _string_array(file, x)
     with np.errstate(all="ignore"):
         values = x.astype(DTYPES[spec.datatype])
     if (np.isfinite(values) != np.isfinite(x) if values.dtype.kind == "f" else values != x).any():
@@ -215,43 +227,43 @@ def cast(file: str, x: Array, spec: TensorSpec) -> Array:
     return values
 
 
-def _requests(arrays: list[Array], signature: Signature) -> Iterator[list[InferTensor]]:
+def _split_into_requests(arrays: list[Array], signature: Signature) -> Iterator[list[InferTensor]]:
     parts = [arrays]
     if signature.batches or (signature.takes_single_rows and len({len(x) for x in arrays}) == 1):
-        step = max(1, min(REQUEST_ROWS, REQUEST_BYTES // sum(x[:1].nbytes for x in arrays))) if signature.batches else 1
-        parts = [[x[first : first + step] for x in arrays] for first in range(0, len(arrays[0]), step)]
+        step = max(1, min(MAX_REQUEST_ROWS, MAX_REQUEST_BYTES // sum(x[:1].nbytes for x in arrays))) if signature.batches else 1
+        parts = [[x[start : start + step] for x in arrays] for start in range(0, len(arrays[0]), step)]
     for part in parts:
         yield [array_tensor(spec, x) for spec, x in zip(signature.inputs, part, strict=True)]
 
 
-def _joined(replies: list[tuple[str, InferAnswer]], signature: Signature) -> dict[str, Array]:
+def _join_outputs(replies: list[tuple[str, InferAnswer]], signature: Signature) -> dict[str, Array]:
     """Each output over all requests. WireError for an answer that the model cannot have given."""
     parts: dict[str, list[Array]] = {spec.name: [] for spec in signature.outputs}
     for node, answer in replies:
         tensors = {tensor.name: tensor for tensor in answer.outputs}
         for spec in signature.outputs:
-            if spec.name not in tensors or not fits(tensors[spec.name].shape, spec.shape):
+            if spec.name not in tensors or not shape_matches(tensors[spec.name].shape, spec.shape):
                 raise WireError(f"the answer of {node} does not fit the model's output {spec.name!r}; ask another node with --node")
             parts[spec.name].append(tensor_array(tensors[spec.name]))
-    lengths, outputs = signature.lengths, {}
-    for name, each in parts.items():
+    lengths, outputs = signature.length_outputs, {}
+    for name, output_parts in parts.items():
         if name in lengths:
-            outputs[name] = _by_row([padded[0, : max(0, length[0])] for padded, length in zip(each, parts[lengths[name]], strict=True)])
+            outputs[name] = _ragged_array([padded[0, : max(0, length[0])] for padded, length in zip(output_parts, parts[lengths[name]], strict=True)])
         elif name not in lengths.values():
-            outputs[name] = _rows_of(each, signature.batches) if len(each) > 1 else each[0]
+            outputs[name] = _concatenate_rows(output_parts, signature.batches) if len(output_parts) > 1 else output_parts[0]
     return outputs
 
 
-def _rows_of(parts: list[Array], batches: bool) -> Array:
+def _concatenate_rows(parts: list[Array], supports_batches: bool) -> Array:
     """The answers to single rows may lack an axis of rows."""
-    if not batches and len({part.shape for part in parts}) > 1:
-        return _by_row([part[0] for part in parts] if all(part.shape[:1] == (1,) for part in parts) else parts)
-    return np.concatenate(parts) if batches or parts[0].shape[:1] == (1,) else np.stack(parts)
+    if not supports_batches and len({part.shape for part in parts}) > 1:
+        return _ragged_array([part[0] for part in parts] if all(part.shape[:1] == (1,) for part in parts) else parts)
+    return np.concatenate(parts) if supports_batches or parts[0].shape[:1] == (1,) else np.stack(parts)
 
 
-def _by_row(rows: list[Array]) -> Array:
+def _ragged_array(rows: list[Array]) -> Array:
     """An array of arrays, also if they happen to have the same shape."""
     joined = np.empty(len(rows), object)
-    for at, row in enumerate(rows):
-        joined[at] = row
+    for index, row in enumerate(rows):
+        joined[index] = row
     return joined

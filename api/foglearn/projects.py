@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fog_common.crypto.code_signing import signed
+from fog_common.crypto.code_signing import sign_code
 from fog_common.errors import ConfigError
 from fog_common.files.project_archive import is_safe_name, pack
 from fog_common.files.store import stored_file
@@ -23,21 +23,23 @@ from foglearn.files import upload
 from foglearn.keys import read_key
 
 IGNORE_FILE: Final = ".fogignore"
-IGNORED: Final = (
+DEFAULT_IGNORE_PATTERNS: Final = (
     *(".*", "__pycache__/", "*.pyc", "*.egg-info/", "*~", "*.ipynb", "*.log"),
     *("*.safetensors", "*.onnx", "*.pt", "*.pth", "*.ckpt", "/outputs/", "/runs/", "/mlruns/", "/wandb/"),
 )
 """Patterns that come before those of the ignore file, which can take them back with `!`."""
-SECRETS: Final = ("*.key", "*.p12", "*.pfx", "fogctl.yaml", ".env")
+SECRET_FILE_PATTERNS: Final = ("*.key", "*.p12", "*.pfx", "fogctl.yaml", ".env")
 """Files that never travel, and neither does any file with a private key in PEM."""
-LARGEST_NAMED: Final = 3
+LARGEST_FILES_SHOWN: Final = 3
 _PRIVATE_KEY: Final = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY[A-Z ]*-----(\s|\\n)+[A-Za-z0-9]")
 _JOB_KEYS: Final = [re.compile(rb"^(%s)\s*:" % key, re.MULTILINE) for key in (b"method", b"learner|strategy")]
 
-Note = Callable[[str], None]
+Log = Callable[[str], None]
 
 
-def ship(client: Client, spec: dict[str, Any], key: Path | None = None, unsigned: bool = False, note: Note = lambda text: None) -> dict[str, Any]:
+def ship_projects(
+    client: Client, spec: dict[str, Any], key: Path | None = None, unsigned: bool = False, log: Log = lambda text: None
+) -> dict[str, Any]:
     """Upload the project folders of a job, unless the coordinator has these files already.
 
     Args:
@@ -59,24 +61,27 @@ def ship(client: Client, spec: dict[str, Any], key: Path | None = None, unsigned
         return spec
     if key and unsigned:
         raise ConfigError("--unsigned and --key exclude each other")
-    read: dict[Path, dict[str, bytes]] = {}
+    files_by_folder: dict[Path, dict[str, bytes]] = {}
     archives, shipped = {}, {}
     for name, section in sections.items():
         folder, entry = Path(section["project"]).expanduser(), entry_point(section, name)
-        if folder not in read:
-            read[folder] = project_files(folder, note, name)
-            archives[folder] = pack(read[folder])
-        _check_entry(folder, entry, read[folder], name)
+        if folder not in files_by_folder:
+            files_by_folder[folder] = project_files(folder, log, name)
+            archives[folder] = pack(files_by_folder[folder])
+        _check_entry(folder, entry, files_by_folder[folder], name)
         project = ShippedProject(file=stored_file(archives[folder]), entry=entry)
         if not unsigned:
-            project = signed(project, read_key(key or client.settings.signing_key))
-        shipped[name] = {**{each: value for each, value in section.items() if each != "project"}, "shipped": msgspec.to_builtins(project)}
+            project = sign_code(project, read_key(key or client.settings.signing_key))
+        shipped[name] = {
+            **{section_key: value for section_key, value in section.items() if section_key != "project"},
+            "shipped": msgspec.to_builtins(project),
+        }
     for archive in archives.values():
         upload(client, archive)
     return {**spec, **shipped}
 
 
-def project_files(folder: Path, note: Note = lambda text: None, section: str = "learner") -> dict[str, bytes]:
+def project_files(folder: Path, log: Log = lambda text: None, section: str = "learner") -> dict[str, bytes]:
     """Read the files of a project that travel to the nodes.
 
     Args:
@@ -92,7 +97,7 @@ def project_files(folder: Path, note: Note = lambda text: None, section: str = "
     """
     try:
         folder = folder.resolve()
-        sizes = _sizes(folder, note, section)
+        sizes = _file_sizes(folder, log, section)
         files = {name: (folder / name).read_bytes() for name in sizes}
     except OSError as error:
         raise ConfigError(f"{section}.project: cannot read {error.filename or folder}: {error.strerror}") from None
@@ -100,7 +105,7 @@ def project_files(folder: Path, note: Note = lambda text: None, section: str = "
         if _PRIVATE_KEY.search(content):
             if name.endswith(".py"):
                 raise ConfigError(f"{folder / name} holds a private key, which is never shipped; remove it, or name the file in {IGNORE_FILE}")
-            note(f"{name} is not shipped: it holds a private key")
+            log(f"{name} is not shipped: it holds a private key")
             del files[name]
         elif name.endswith(".py"):
             _check_syntax(folder / name, content)
@@ -109,24 +114,24 @@ def project_files(folder: Path, note: Note = lambda text: None, section: str = "
     return files
 
 
-def _sizes(folder: Path, note: Note, section: str) -> dict[str, int]:
+def _file_sizes(folder: Path, log: Log, section: str) -> dict[str, int]:
     """Path -> bytes, without opening any of these files. ConfigError as soon as there are too many."""
     ignore = folder / IGNORE_FILE
     lines = ignore.read_text(encoding="utf-8-sig", errors="replace").splitlines() if ignore.is_file() else []
-    patterns = [*IGNORED, *(line.strip() for line in lines if line.strip() and not line.startswith("#"))]
+    patterns = [*DEFAULT_IGNORE_PATTERNS, *(line.strip() for line in lines if line.strip() and not line.startswith("#"))]
     advice = f"name what the nodes do not need in {ignore}"
     sizes: dict[str, int] = {}
-    for name, size in _walk(folder, folder, patterns, note):
+    for name, size in _walk(folder, folder, patterns, log):
         if not is_safe_name(name):
             raise ConfigError(
                 f"{section}.project: the path {name!r} is longer than {MAX_NAME_BYTES} B or has unsupported characters; rename it, or {advice}"
             )
         sizes[name] = size
         if len(sizes) > MAX_PROJECT_FILES:
-            ((top, _),) = Counter("".join(each.partition("/")[:2]) if "/" in each else "./" for each in sizes).most_common(1)
-            raise ConfigError(f"{section}.project: {folder} has more than {MAX_PROJECT_FILES} files, most of them in {top}; {advice}")
+            ((top_folder, _),) = Counter("".join(each.partition("/")[:2]) if "/" in each else "./" for each in sizes).most_common(1)
+            raise ConfigError(f"{section}.project: {folder} has more than {MAX_PROJECT_FILES} files, most of them in {top_folder}; {advice}")
     if (total := sum(sizes.values())) > MAX_PROJECT_BYTES:
-        largest = ", ".join(f"{name} ({size / 1e6:.1f} MB)" for name, size in Counter(sizes).most_common(LARGEST_NAMED))
+        largest = ", ".join(f"{name} ({size / 1e6:.1f} MB)" for name, size in Counter(sizes).most_common(LARGEST_FILES_SHOWN))
         raise ConfigError(
             f"{section}.project: {folder} has {total / 1e6:.1f} MB, and at most {MAX_PROJECT_BYTES / 1e6:g} MB are shipped. The largest files are "
             f"{largest}; {advice}. Data belongs on the nodes, and weights in the registry (learner.weights)"
@@ -134,9 +139,9 @@ def _sizes(folder: Path, note: Note, section: str) -> dict[str, int]:
     return sizes
 
 
-def _walk(root: Path, folder: Path, patterns: list[str], note: Note) -> Iterator[tuple[str, int]]:
-    with os.scandir(folder) as found:
-        entries = {entry.name: entry for entry in found}
+def _walk(root: Path, folder: Path, patterns: list[str], log: Log) -> Iterator[tuple[str, int]]:
+    with os.scandir(folder) as scan:
+        entries = {entry.name: entry for entry in scan}
     for _, entry in sorted(entries.items()):
         path = Path(entry.path)
         name = path.relative_to(root).as_posix()
@@ -145,12 +150,12 @@ def _walk(root: Path, folder: Path, patterns: list[str], note: Note) -> Iterator
             continue
         target = Path(os.path.realpath(path)) if entry.is_symlink() else path
         if entry.is_symlink() and not (target.is_relative_to(root) and os.path.isfile(target)):
-            note(f"{name} is not shipped: it is a link to something other than a file of the project")
+            log(f"{name} is not shipped: it is a link to something other than a file of the project")
         elif entry.is_dir():
-            if not any(os.path.exists(path / sign) for sign in ("pyvenv.cfg", "conda-meta")):
-                yield from _walk(root, path, patterns, note)
-        elif any(fnmatchcase(each.name, secret) for each in (path, target) for secret in SECRETS):
-            note(f"{name} is not shipped: such files hold keys or passwords")
+            if not any(os.path.exists(path / marker) for marker in ("pyvenv.cfg", "conda-meta")):
+                yield from _walk(root, path, patterns, log)
+        elif any(fnmatchcase(each.name, secret) for each in (path, target) for secret in SECRET_FILE_PATTERNS):
+            log(f"{name} is not shipped: such files hold keys or passwords")
         elif entry.is_file():
             yield name, entry.stat().st_size
 

@@ -17,17 +17,17 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from fog_common import config
-from fog_common.config import suggest
-from fog_common.crypto.code_signing import signed
+from fog_common.config import unknown_name_message
+from fog_common.crypto.code_signing import sign_code
 from fog_common.errors import ConfigError, TooLarge, WireError
 from fog_common.files.project_archive import unpack
 from fog_common.files.store import stored_file
-from fog_common.ids import checked_id, is_id
+from fog_common.ids import is_id, validate_id
 from fog_common.wire import tensors
-from fog_common.wire.api.models import ModelRow, ModelTagged, ModelVersion, Pushed
+from fog_common.wire.api.models import ModelPushed, ModelRow, ModelTagged, ModelVersion
 from fog_common.wire.api.requests import ListModels, PushModel, PushModule, PushWeights, ReadModel, ReadPush, RemoveModel, TagModel
 from fog_common.wire.data.inputs import Scale
-from fog_common.wire.files.modules import FACTORY, MAX_MODULE_BYTES, ShippedModule
+from fog_common.wire.files.modules import FACTORY_PATTERN, MAX_MODULE_BYTES, ShippedModule
 from fog_common.wire.files.projects import pinned_project
 from fog_common.wire.serving.deployment import Export, Precision
 from foglearn.client import Client
@@ -35,17 +35,17 @@ from foglearn.declaration import Declaration
 from foglearn.files import check_upload, download, upload
 from foglearn.job_polling import poll
 from foglearn.keys import read_key
-from foglearn.result import check_folder, described, write_whole
+from foglearn.result import check_folder, with_model_card, write_atomically
 
 if TYPE_CHECKING:
     import builtins
 
-    from fog_learning.serving.results.result_file import Supplied
+    from fog_learning.serving.results.result_file import SuppliedDetails
 
 
 def read_source(path: Path, factory: str) -> bytes:
     """ConfigError unless the file is Python that defines `factory` and has no relative import."""
-    if not re.fullmatch(FACTORY, factory):
+    if not re.fullmatch(FACTORY_PATTERN, factory):
         raise ConfigError(f"--factory: name the class or function in {path.name} that builds the model")
     try:
         with path.open("rb") as file:
@@ -63,7 +63,9 @@ def read_source(path: Path, factory: str) -> bytes:
         raise ConfigError(f"{path}:{line}: only this file is shipped, so it cannot import its neighbours; copy what it needs into it")
     defined = [symbol.get_name() for symbol in symbols if symbol.is_assigned()]
     if factory not in defined:
-        raise ConfigError(f"--factory: {path.name} does not define {factory}" + (f": {suggest(factory, defined, 'name')}" if defined else ""))
+        raise ConfigError(
+            f"--factory: {path.name} does not define {factory}" + (f": {unknown_name_message(factory, defined, 'name')}" if defined else "")
+        )
     return source
 
 
@@ -117,11 +119,11 @@ class Registry:
         """
         path, declaration = Path(file).expanduser(), Declaration(image, sound, classes)
         declaration.check_file(path)
-        if weights or is_base(path):
-            check_base(path)
+        if weights or is_plain_weights(path):
+            check_weights_file(path)
             return push_weights(self._client, model_name(path, name), path).model
-        source = declaration.written(path, model_source(path))
-        pushed = declaration.confirmed(self._client, push_model(self._client, model_name(path, name), source))
+        source = declaration.apply_to(path, model_source(path))
+        pushed = declaration.note_if_ignored(self._client, push_model(self._client, model_name(path, name), source))
         for text in pushed.notes or ():
             warnings.warn(text, stacklevel=2)
         return pushed.model
@@ -144,8 +146,8 @@ class Registry:
         Raises:
             ConfigError: The file is not Python or lacks the factory, or the key cannot be read.
         """
-        path, chosen = Path(file).expanduser(), key or ("" if unsigned else self._client.settings.signing_key)
-        module, source = signed_module(path, model_name(path, name), factory, Path(chosen) if chosen else None, unsigned)
+        path, key_file = Path(file).expanduser(), key or ("" if unsigned else self._client.settings.signing_key)
+        module, source = signed_module(path, model_name(path, name), factory, Path(key_file) if key_file else None, unsigned)
         return push_module(self._client, module, source).model
 
     def pull(
@@ -216,40 +218,40 @@ def set_tag(client: Client, model: str, tag: str, remove: bool) -> ModelTagged:
     return client.ask(TagModel(client.ask(ReadModel(model)).version.ref, tag, remove))  # by number, a repeated request means the same
 
 
-def model_name(file: Path, given: str) -> str:
+def model_name(file: Path, requested_name: str) -> str:
     """The given name, or that of the file. ConfigError if it cannot name a model."""
     stem = file.name.partition(".")[0].replace("_", "-")
-    if not given and not is_id(stem):
+    if not requested_name and not is_id(stem):
         raise ConfigError(f"{stem!r} cannot be the name of a model; pass --name with 1 to 32 of a-z, 0-9 and '-'")
-    return checked_id(given or stem, "--name")
+    return validate_id(requested_name or stem, "--name")
 
 
-def model_source(file: Path, given: Supplied | None = None, note: Callable[[str], None] | None = None) -> Path | bytes:
+def model_source(file: Path, supplied: SuppliedDetails | None = None, log: Callable[[str], None] | None = None) -> Path | bytes:
     """What is uploaded for a file: the file itself if it describes its model, otherwise its weights with the card that they lack.
 
     An ONNX file is joined with its external data. note: is told of that, and of what had to be assumed for the card, which is a warning otherwise.
-    ConfigError for another suffix; errors as of `check_upload`, `joined_model` and `file_card`.
+    ConfigError for another suffix; errors as of `check_upload`, `inline_external_data` and `read_result_card`.
     """
     if file.suffix not in (".onnx", ".safetensors"):
         raise ConfigError(f"{file}: expected a .onnx or .safetensors file")
-    check_upload(file, served=True)
+    check_upload(file, is_served=True)
     if file.suffix == ".onnx":
-        return _whole_onnx(file, note)
+        return _self_contained_onnx(file, log)
     from fog_learning.core.model_card import stored_card
-    from fog_learning.serving.results.result_file import Supplied, assumptions, file_card, mapped
+    from fog_learning.serving.results.result_file import SuppliedDetails, assumptions, map_result_file, read_result_card
 
     try:
-        content = mapped(file)
+        content = map_result_file(file)
         tensors.metadata(content)
     except (OSError, WireError):  # the upload or the coordinator's check says what is wrong
         return file
-    card = file_card(file, content, given or Supplied())
+    card = read_result_card(file, content, supplied or SuppliedDetails())
     for text in assumptions(card):
-        (note or warnings.warn)(text)
-    return file if card == stored_card(str(file), content) else b"".join(described(content, card))
+        (log or warnings.warn)(text)
+    return file if card == stored_card(str(file), content) else b"".join(with_model_card(content, card))
 
 
-def _whole_onnx(file: Path, note: Callable[[str], None] | None) -> Path | bytes:
+def _self_contained_onnx(file: Path, log: Callable[[str], None] | None) -> Path | bytes:
     """Without the package onnx, the coordinator refuses a file with external data and names the remedy."""
     try:
         with file.open("rb") as stream, mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ) as content:
@@ -257,16 +259,16 @@ def _whole_onnx(file: Path, note: Callable[[str], None] | None) -> Path | bytes:
                 return file
     except (OSError, ValueError):  # the upload or the check says what is wrong
         return file
-    from fog_learning.serving.export.external import joined_model
+    from fog_learning.serving.export.external import inline_external_data
 
-    if (joined := joined_model(file)) is None:
+    if (inlined := inline_external_data(file)) is None:
         return file
-    if note is not None:
-        note(f"{file.name} is joined with its external data: {', '.join(joined[1][:5])}{', …' if joined[1][5:] else ''}")
-    return joined[0]
+    if log is not None:
+        log(f"{file.name} is joined with its external data: {', '.join(inlined[1][:5])}{', …' if inlined[1][5:] else ''}")
+    return inlined[0]
 
 
-def push_model(client: Client, name: str, source: Path | bytes, on_check: Callable[[], None] = lambda: None) -> Pushed:
+def push_model(client: Client, name: str, source: Path | bytes, on_check: Callable[[], None] = lambda: None) -> ModelPushed:
     """Upload a model and wait for its version. on_check: called if the coordinator's check takes a while."""
     stored = upload(client, source)
     if (body := client.ask(PushModel(name, stored))).model:
@@ -275,31 +277,31 @@ def push_model(client: Client, name: str, source: Path | bytes, on_check: Callab
     return poll(client, ReadPush(name, stored), lambda pushed: bool(pushed.model))
 
 
-def is_base(file: Path) -> bool:
+def is_plain_weights(file: Path) -> bool:
     """Tell whether a file is plain safetensors: neither it, its tensors nor a JSON file of its name describe a model. FormatError for a newer result."""
     if file.suffix != ".safetensors" or file.with_suffix(".json").exists():
         return False
     from fog_learning.core.model_card import stored_card, tensor_shapes
-    from fog_learning.core.model_card_v1 import weights_card
-    from fog_learning.serving.results.result_file import mapped
+    from fog_learning.core.model_card_v1 import infer_card_from_shapes
+    from fog_learning.serving.results.result_file import map_result_file
 
     try:
-        content = mapped(file)
+        content = map_result_file(file)
         tensors.unpack(content)
     except TooLarge:
         return True  # so that check_base names the limit
     except (OSError, WireError):
         return False
-    return stored_card(str(file), content) is None and weights_card("", tensor_shapes(content)) is None
+    return stored_card(str(file), content) is None and infer_card_from_shapes("", tensor_shapes(content)) is None
 
 
-def check_base(file: Path) -> None:
+def check_weights_file(file: Path) -> None:
     """Raise ConfigError unless the file is whole safetensors within the limits. Only its header is read."""
-    from fog_learning.serving.results.result_file import mapped
+    from fog_learning.serving.results.result_file import map_result_file
 
     check_upload(file)
     try:
-        if not tensors.unpack(mapped(file)):
+        if not tensors.unpack(map_result_file(file)):
             raise ConfigError(f"{file} holds no tensor")
     except OSError as error:
         raise ConfigError(f"{file}: {error.strerror}") from None
@@ -307,7 +309,7 @@ def check_base(file: Path) -> None:
         raise ConfigError(f"{file} cannot be pushed as weights: {error}; expected a whole .safetensors file") from None
 
 
-def push_weights(client: Client, name: str, file: Path) -> Pushed:
+def push_weights(client: Client, name: str, file: Path) -> ModelPushed:
     """Upload weights as the next version of `name`. A pretrained base takes its provenance along."""
     from fog_learning.models.pretrained.base_file import read_description
 
@@ -324,26 +326,26 @@ def signed_module(file: Path, name: str, factory: str, key: Path | None, unsigne
         raise ConfigError("--unsigned and --key exclude each other")
     source = read_source(file, factory)
     module = ShippedModule(name=name, factory=factory, file=stored_file(source))
-    return module if unsigned else signed(module, read_key(key)), source
+    return module if unsigned else sign_code(module, read_key(key)), source
 
 
-def push_module(client: Client, module: ShippedModule, source: bytes) -> Pushed:
+def push_module(client: Client, module: ShippedModule, source: bytes) -> ModelPushed:
     upload(client, source)
     return client.ask(PushModule(module.name, module))
 
 
 def pull(client: Client, model: str, out: Path, onnx: bool, precision: str, blocks: bool, node: str) -> tuple[str, list[Path]]:
     """Download a version; returns NAME:N and the files. Arguments as of `Registry.pull`."""
-    wanted: Precision = config.convert(precision or "float32", Precision, key="--precision")  # type: ignore[arg-type]
+    export_precision: Precision = config.convert(precision or "float32", Precision, key="--precision")  # type: ignore[arg-type]
     version = client.ask(ReadModel(model)).version
     stem = f"{version.name}.v{version.number}"
     if not (onnx or precision or blocks or node):
         return version.ref, [_pull_source(client, version, out / f"{stem}.{version.format}")]
-    scale = _scale(version, node)
-    if wanted not in version.exports:
-        version = poll(client, ReadModel(version.ref, wanted), lambda details: wanted in details.version.exports).version
+    scale = _node_scale(version, node)
+    if export_precision not in version.exports:
+        version = poll(client, ReadModel(version.ref, export_precision), lambda details: export_precision in details.version.exports).version
     stem = ".".join(filter(None, (stem, precision, node)))
-    return version.ref, _pull_export(client, version.exports[wanted], out / stem, blocks, scale)
+    return version.ref, _pull_export(client, version.exports[export_precision], out / stem, blocks, scale)
 
 
 def pull_project(client: Client, model: str, out: Path) -> Path:
@@ -360,7 +362,7 @@ def pull_project(client: Client, model: str, out: Path) -> Path:
     return folder
 
 
-def _scale(version: ModelVersion, node: str) -> Scale | None:
+def _node_scale(version: ModelVersion, node: str) -> Scale | None:
     """None if the export has its scale inside, as that of a model over several sources always has."""
 
     card = version.card
@@ -373,7 +375,7 @@ def _scale(version: ModelVersion, node: str) -> Scale | None:
     if not node:
         raise ConfigError(f"each node of {version.ref} has its own input scaling (data.scale: per_node); name one, as in --node {min(card.scales)}")
     if node not in card.scales:
-        raise ConfigError(f"--node: {version.ref} has no input scaling for {node!r}: {suggest(node, sorted(card.scales), 'node')}")
+        raise ConfigError(f"--node: {version.ref} has no input scaling for {node!r}: {unknown_name_message(node, sorted(card.scales), 'node')}")
     if find_spec("onnx") is None:
         raise ConfigError("--node needs the package onnx here: pip install 'foglearn[export]'")
     return card.scales[node]
@@ -381,12 +383,12 @@ def _scale(version: ModelVersion, node: str) -> Scale | None:
 
 def _pull_source(client: Client, version: ModelVersion, path: Path) -> Path:
     """The weights of a job get their card; a pushed file stays as it is."""
-    from fog_learning.serving.results.result_file import check_replaceable, mapped
+    from fog_learning.serving.results.result_file import check_replaceable, map_result_file
 
     check_replaceable(path)
     download(client, version.source, path)
     if version.job:
-        write_whole(path, *described(mapped(path), version.card))
+        write_atomically(path, *with_model_card(map_result_file(path), version.card))
     return path
 
 
@@ -397,14 +399,15 @@ def _pull_export(client: Client, export: Export, stem: Path, blocks: bool, scale
     files = {Path(f"{stem}.onnx"): export.whole}
     if blocks:  # a node may have chosen their names
         files = {
-            Path(f"{stem}.{at:02}-{re.sub(r'[^A-Za-z0-9_-]', '_', name)}.onnx"): file for at, (name, file) in enumerate(export.blocks.items(), 1)
+            Path(f"{stem}.{position:02}-{re.sub(r'[^A-Za-z0-9_-]', '_', name)}.onnx"): file
+            for position, (name, file) in enumerate(export.blocks.items(), 1)
         }
         files |= {Path(f"{stem}.exit-{re.sub(r'[^A-Za-z0-9_-]', '_', name)}.onnx"): head.file for name, head in export.exits.items()}
     for path, file in files.items():
         download(client, file, path)
     if scale is not None:
-        from fog_learning.serving.export.scale import bake_scale
+        from fog_learning.serving.export.scale import embed_scale
 
-        first = next(iter(files))
-        write_whole(first, bake_scale(first.read_bytes(), scale))
+        first_file = next(iter(files))
+        write_atomically(first_file, embed_scale(first_file.read_bytes(), scale))
     return list(files)

@@ -13,17 +13,17 @@ from typing import Any
 
 import msgspec
 
-from fog_common.buffers import is_large, map_file, pieces
+from fog_common.buffers import is_large, iter_chunks, map_file
 from fog_common.compat.formats import FORMAT
 from fog_common.errors import ConfigError, WireError
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.files.spill_to_disk import spare_disk_bytes
-from fog_common.files.store import MemoryFiles
+from fog_common.files.store import MemoryFileStore
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import JobResult, ModelCard
-from fog_common.wire.api.json_form import shown
+from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.requests import FetchResult, OpenFile
-from fog_common.wire.control.personalised_models import LACKS
+from fog_common.wire.control.personalised_models import MISSING_MODEL_TEXTS
 from fog_learning import load
 from foglearn.client import Client
 from foglearn.files import fetch_into
@@ -66,8 +66,8 @@ class Result:
         Raises:
             ConfigError: A file is in the way.
         """
-        check_folder(place := Path(folder).expanduser())
-        written = write_result(self._body, self._files.__getitem__, place)
+        check_folder(directory := Path(folder).expanduser())
+        written = write_result(self._body, self._files.__getitem__, directory)
         return Path(written["weights"] or written["metrics"])
 
     def load(self, node: str = "", **options: Any) -> Any:
@@ -91,41 +91,41 @@ class Result:
 
 
 def download_result(client: Client, job: str, round_: str = "", project: str = "") -> Result:
-    """Errors as of `fetch`."""
-    return Result(client.ask(FetchResult(job, round_)), partial(_unsaved_weights, client), project)
+    """Errors as of `fetch_result`."""
+    return Result(client.ask(FetchResult(job, round_)), partial(_download_temporarily, client), project)
 
 
-def fetch(client: Client, job: str, folder: Path, round_: str = "") -> dict[str, Any]:
+def fetch_result(client: Client, job: str, folder: Path, round_: str = "") -> dict[str, Any]:
     """Write JOB.json, and JOB.safetensors and JOB.nodes/ if the job has them; returns the data of --json. round_: see FetchResult; its number is in the names.
 
     Errors of the coordinator (JobFailed, ConfigError …); TimedOut if the weights stop coming.
     """
     check_folder(folder)
-    new = [place for place in (folder, *folder.parents) if not place.exists()]
+    created_folders = [directory for directory in (folder, *folder.parents) if not directory.exists()]
     try:
-        return write_result(client.ask(FetchResult(job, round_)), partial(_weights, client, folder), folder)
+        return write_result(client.ask(FetchResult(job, round_)), partial(_download_to_folder, client, folder), folder)
     finally:
         with suppress(OSError):  # unless something has come
-            for place in new:
-                place.rmdir()
+            for directory in created_folders:
+                directory.rmdir()
 
 
 def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Path) -> dict[str, Any]:
-    """As `fetch`. read: digest -> the bytes of a stored file."""
-    from fog_learning.core.model_card import own_path
+    """As `fetch_result`. read: digest -> the bytes of a stored file."""
+    from fog_learning.core.model_card import personalised_model_path
     from fog_learning.serving.results.result_file import check_replaceable
 
     job = body.job
     name = f"{job}.{body.round}" if body.round else job
     metrics, weights = folder / f"{name}.json", folder / f"{name}.safetensors"
-    for path in (metrics, weights, *(own_path(weights, model.node) for model in body.status.own_models)):
+    for path in (metrics, weights, *(personalised_model_path(weights, model.node) for model in body.status.own_models)):
         check_replaceable(path)
     content = read(body.digest) if body.digest else None
     folder.mkdir(parents=True, exist_ok=True)
     if content is not None:
-        write_whole(weights, *described(content, body.model))
-    write_whole(metrics, json.dumps({"format": FORMAT, **shown(body)}, indent=1, ensure_ascii=False).encode() + b"\n")
-    own = {} if body.round else _write_own(body, read, content if body.overlaid else None, weights)
+        write_atomically(weights, *with_model_card(content, body.model))
+    write_atomically(metrics, json.dumps({"format": FORMAT, **reply_to_json(body)}, indent=1, ensure_ascii=False).encode() + b"\n")
+    personalised_summary = {} if body.round else _write_personalised_models(body, read, content if body.overlaid else None, weights)
     return {
         "job": job,
         "state": body.state,
@@ -135,86 +135,91 @@ def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Pat
         "metrics": str(metrics),
         "weights": str(weights) if content is not None else None,
         "weights_bytes": len(content) if content is not None else 0,
-        **({"by_node": shown(body.status.by_node)} if body.status.by_node and not body.round else {}),
-        **({"class_metrics": shown(body.status.class_metrics)} if body.status.class_metrics and not body.round else {}),
+        **({"by_node": reply_to_json(body.status.by_node)} if body.status.by_node and not body.round else {}),
+        **({"class_metrics": reply_to_json(body.status.class_metrics)} if body.status.class_metrics and not body.round else {}),
         **({"problems": list(body.status.problems)} if body.status.problems else {}),
         **({"warnings": list(body.status.warnings)} if body.status.warnings else {}),
-        **own,
+        **personalised_summary,
     }
 
 
-def _write_own(body: JobResult, read: Callable[[str], memoryview], shared: memoryview | None, weights: Path) -> dict[str, Any]:
+def _write_personalised_models(
+    body: JobResult, read: Callable[[str], memoryview], shared_weights: memoryview | None, weights: Path
+) -> dict[str, Any]:
     """Write the whole model of each node, and remove an older file of a node without one; returns their part of --json."""
     if body.model is None or not body.status.own_models:
         return {}
-    from fog_learning.core.model_card import own_file, own_path
+    from fog_learning.core.model_card import pack_personalised_model, personalised_model_path
     from fog_learning.job.sections import JobFile
-    from fog_learning.models.groups import job_of
+    from fog_learning.models.groups import job_for_group
 
     job, groups = msgspec.convert(body.status.spec, JobFile), {slot.slot: slot.model for slot in body.status.slots}
-    paths = {model.node: own_path(weights, model.node) for model in body.status.own_models}
+    paths = {model.node: personalised_model_path(weights, model.node) for model in body.status.own_models}
     for model in body.status.own_models:
         if model.digest:
             paths[model.node].parent.mkdir(exist_ok=True)
-            write_whole(paths[model.node], own_file(body.model, model.node, job_of(job, groups[model.slot]).model, read(model.digest), shared))
+            write_atomically(
+                paths[model.node],
+                pack_personalised_model(body.model, model.node, job_for_group(job, groups[model.slot]).model, read(model.digest), shared_weights),
+            )
         else:
             paths.pop(model.node).unlink(missing_ok=True)
-    missing = {model.node: LACKS[model.lack] for model in body.status.own_models if model.lack is not None}
+    missing = {model.node: MISSING_MODEL_TEXTS[model.lack] for model in body.status.own_models if model.lack is not None}
     return {"own_models": {node: str(path) for node, path in paths.items()}, "without_model": missing}
 
 
-def _weights(client: Client, folder: Path, digest: str) -> memoryview:
+def _download_to_folder(client: Client, folder: Path, digest: str) -> memoryview:
     """Download a stored file into the folder, where a later try finds what has come, and map it. The whole file keeps no name."""
     folder.mkdir(parents=True, exist_ok=True)
     tempfile.TemporaryFile(dir=folder).close()  # a folder that takes no file is named in the error
-    store = FileFolder(folder)
+    store = FolderFileStore(folder)
     fetch_into(client, digest, store)
     with store.path(digest).open("rb") as file:
         store.delete(digest)
         return map_file(file) if is_large(os.fstat(file.fileno()).st_size) else memoryview(file.read())
 
 
-def _unsaved_weights(client: Client, digest: str) -> memoryview:
+def _download_temporarily(client: Client, digest: str) -> memoryview:
     """Download a stored file into the temporary folder if it is large and fits there, and otherwise into memory."""
     try:
-        room_bytes = spare_disk_bytes(Path(tempfile.gettempdir()))
+        free_bytes = spare_disk_bytes(Path(tempfile.gettempdir()))
     except OSError:  # a read-only system
-        room_bytes = 0
-    if is_large(size_bytes := client.ask(OpenFile(digest, client.session)).size_bytes) and size_bytes <= room_bytes:
+        free_bytes = 0
+    if is_large(size_bytes := client.ask(OpenFile(digest, client.session)).size_bytes) and size_bytes <= free_bytes:
         with tempfile.TemporaryDirectory(prefix="foglearn-") as folder:
-            return _weights(client, Path(folder), digest)
-    store = MemoryFiles()
+            return _download_to_folder(client, Path(folder), digest)
+    store = MemoryFileStore()
     fetch_into(client, digest, store)
     return memoryview(store.contents[digest])
 
 
 def check_folder(folder: Path) -> None:
     """ConfigError if a file is in the way of --out."""
-    if blocked := next((place for place in (folder, *folder.parents) if place.exists() and not place.is_dir()), None):
-        raise ConfigError(f"--out {folder}: {blocked} is not a folder")
+    if blocking_file := next((directory for directory in (folder, *folder.parents) if directory.exists() and not directory.is_dir()), None):
+        raise ConfigError(f"--out {folder}: {blocking_file} is not a folder")
 
 
-def described(content: memoryview, card: ModelCard | None) -> tuple[bytes | memoryview, ...]:
+def with_model_card(content: memoryview, card: ModelCard | None) -> tuple[bytes | memoryview, ...]:
     """The weights with the description of their model; as they are if they hold no tensors (a backend that stands in for torch)."""
     from fog_learning.core.model_card import result_metadata
 
     try:
-        return tensors.labelled(content, result_metadata(card)) if card is not None else (content,)
+        return tensors.replace_metadata(content, result_metadata(card)) if card is not None else (content,)
     except WireError:
         return (content,)
 
 
-def write_whole(path: Path, *parts: bytes | memoryview) -> None:
+def write_atomically(path: Path, *parts: bytes | memoryview) -> None:
     """Write a file, whole or not at all."""
-    draft = path.with_name(path.name + ".part")
+    temp_path = path.with_name(path.name + ".part")
     try:
-        with open(draft, "wb") as file:
+        with open(temp_path, "wb") as file:
             for part in parts:
-                file.writelines(pieces(part))
+                file.writelines(iter_chunks(part))
             file.flush()
             os.fsync(file.fileno())
     except OSError:
         with suppress(OSError):
-            draft.unlink()  # it would keep the last room of a full disk
+            temp_path.unlink()  # it would keep the last room of a full disk
         raise
-    draft.replace(path)
+    temp_path.replace(path)

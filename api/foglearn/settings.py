@@ -9,13 +9,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common import config
-from fog_common.bus.address import address
+from fog_common.bus.address import parse_address
 from fog_common.bus.base import BrokerConfig
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
-from fog_common.identity.pem_files import located
-from fog_common.ids import Id, checked_id
-from fog_common.system.bounded_reads import MOST_SECRET_BYTES, read_text
+from fog_common.identity.pem_files import resolve_pem_paths
+from fog_common.ids import Id, validate_id
+from fog_common.system.bounded_reads import MAX_SECRET_BYTES, read_text
 
 
 class Settings(Struct, frozen=True, forbid_unknown_fields=True):
@@ -37,26 +37,28 @@ class Settings(Struct, frozen=True, forbid_unknown_fields=True):
     `$FOGLEARN_SIGNING_KEY` overrides it."""
 
 
-def settings(
+def load_settings(
     path: str | None = None, *, broker: str | None = None, fleet: str | None = None, user: str | None = None, password_file: str | None = None
 ) -> Settings:
     """Settings from options over the configuration file over the defaults. ConfigError if a named file is missing or invalid."""
     file = Path(path).expanduser() if path else config_home() / "fogctl.yaml"
-    base = located(config.load(file, Settings), file) if path or file.exists() else Settings()
-    at = base.broker
+    base = resolve_pem_paths(config.load(file, Settings), file) if path or file.exists() else Settings()
+    broker_config = base.broker
     if broker is not None:
-        host, port = address(broker, at.has_tls)
-        at = replace(at, host=host, port=port, hosts=())
-    name = checked_id(user, "--user") if user is not None else base.user
-    if at.username and user is not None and at.username != user:
-        at = replace(at, username=user, password="")
+        host, port = parse_address(broker, broker_config.has_tls)
+        broker_config = replace(broker_config, host=host, port=port, hosts=())
+    name = validate_id(user, "--user") if user is not None else base.user
+    if broker_config.username and user is not None and broker_config.username != user:
+        broker_config = replace(broker_config, username=user, password="")
     if password_file is not None:
         secret = _first_line(password_file)
-        at = replace(at, username=name, password=secret, password_file="")
-    elif at.password_file and not at.password:
-        at = replace(at, password=_first_line(str(file.parent / Path(at.password_file).expanduser())), password_file="")
+        broker_config = replace(broker_config, username=name, password=secret, password_file="")
+    elif broker_config.password_file and not broker_config.password:
+        broker_config = replace(
+            broker_config, password=_first_line(str(file.parent / Path(broker_config.password_file).expanduser())), password_file=""
+        )
     key = os.environ.get("FOGLEARN_SIGNING_KEY") or (base.signing_key and str(file.parent / Path(base.signing_key).expanduser()))
-    return replace(base, fleet=checked_id(fleet, "--fleet") if fleet is not None else base.fleet, user=name, broker=at, signing_key=key)
+    return replace(base, fleet=validate_id(fleet, "--fleet") if fleet is not None else base.fleet, user=name, broker=broker_config, signing_key=key)
 
 
 def config_home() -> Path:
@@ -65,7 +67,7 @@ def config_home() -> Path:
 
 def _first_line(path: str) -> str:
     try:
-        text = read_text(Path(path).expanduser(), MOST_SECRET_BYTES).strip()
+        text = read_text(Path(path).expanduser(), MAX_SECRET_BYTES).strip()
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"password file {path}: cannot read: {error}") from None
     if not text or "\n" in text:

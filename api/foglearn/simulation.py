@@ -17,28 +17,28 @@ from fog_common import config
 from fog_common.errors import ConfigError, FogError, Refused, TimedOut
 from fog_common.wire.api.jobs import JobResult, JobStatus
 from fog_common.wire.api.requests import FetchResult, ReadJob
-from fog_common.wire.api.states import ENDED
+from fog_common.wire.api.states import ENDED_STATES
 from fog_learning.core.backend import Backend
 from fog_learning.core.registry import METHODS
 from fog_learning.job.base_weights import with_local_weights
 from fog_learning.job.sections import MAX_NODES, JobFile
-from fog_learning.models import is_allowed
-from fog_learning.models.groups import check_fleet, model_sections
-from fog_learning.models.user_code import NOT_SUBMITTED
+from fog_learning.models import is_factory_allowed
+from fog_learning.models.groups import check_groups_match_fleet, model_sections
+from fog_learning.models.user_code import NOT_SUBMITTED_MESSAGE
 from fog_learning.training.process.terminal import breakpoints_allowed
 from fog_learning.validation.job_reader import job_from
 from fog_sim import costs
 from fog_sim.faults import load_schedule
 from fog_sim.links import fleet
-from fog_sim.local import NODES, fleet_for, hand_in, run_on
+from fog_sim.local import DEFAULT_NODES, fleet_for, run_on, submit_result
 from fog_sim.shape import load_shape, shape_for
 from fog_sim.world import Simulation
-from foglearn.history import Progress, Record, Reporter, records
-from foglearn.job_polling import checked_end, whole_status
-from foglearn.jobfile import JobSource, checked_spec, refuse_registered, without_labels
-from foglearn.pretrained import with_base
+from foglearn.history import Progress, ProgressReporter, Record, round_records
+from foglearn.job_polling import full_status, require_finished
+from foglearn.jobfile import JobSource, checked_spec, refuse_registry_models, without_labels
+from foglearn.pretrained import with_pretrained_base
 from foglearn.result import Result
-from foglearn.settings import settings
+from foglearn.settings import load_settings
 
 CHUNK_BYTES: Final = {"chunk": 256 * 1024, "message": 1 << 31}
 
@@ -130,25 +130,25 @@ def simulate(
         JobFailed: The job failed.
         TimedOut: It has not ended after `limit_s`.
     """
-    METHODS.allow(settings(os.environ.get("FOGLEARN_CONFIG")).methods)
+    METHODS.allow(load_settings(os.environ.get("FOGLEARN_CONFIG")).methods)
     if local and (faults or links != "wifi" or level != "chunk"):
         raise ConfigError("local=True has no links or faults; leave it out, or leave out links, level and faults")
     paths = {"links": links, "topology": topology, "faults": faults}
-    given = {"nodes": nodes, "level": level, "seed": seed, "limit_s": limit_s, "allow_models": allow_models, "local": local}
+    options = {"nodes": nodes, "level": level, "seed": seed, "limit_s": limit_s, "allow_models": allow_models, "local": local}
     files = {key: os.path.expanduser(path) for key, path in paths.items()}
-    setting = config.convert({"spec": checked_spec(job, name, changes, flat=not topology), **given, **files}, SimSetting)
-    reporter = Reporter(progress, costs=not local)
+    setting = config.convert({"spec": checked_spec(job, name, changes, is_single_site=not topology), **options, **files}, SimSetting)
+    reporter = ProgressReporter(progress, costs=not local)
 
-    def on_progress(world: Simulation, closed: int, rounds: int) -> None:
-        if progress and not local and closed > reporter.last_round and world.coordinator.core is not None:
+    def on_progress(world: Simulation, closed_rounds: int, rounds: int) -> None:
+        if progress and not local and closed_rounds > reporter.last_round and world.coordinator.core is not None:
             reporter.report(world.coordinator.ask(ReadJob(setting.spec["name"], reporter.last_round)))
 
     with breakpoints_allowed():
         world, status, _ = run_simulation(setting, on_progress)
     reporter.report(status, final=True)
     project = setting.spec.get("learner", {}).get("project", "")
-    bodies, read = simulated_results(world, status.job)
-    return Run(status, records(status, costs=not local), status.metrics, {key: Result(body, read, project) for key, body in bodies.items()})
+    results, read = simulated_results(world, status.job)
+    return Run(status, round_records(status, costs=not local), status.metrics, {key: Result(body, read, project) for key, body in results.items()})
 
 
 def run_simulation(
@@ -163,54 +163,56 @@ def run_simulation(
     on_start: called once the setting is checked. try_export: the preflight exports a Learner, unless that code has passed before.
     Errors as of `simulate`.
     """
-    refuse_registered(setting.spec, simulated=True)
-    spec = with_base(with_local_weights(without_labels(setting.spec)))
+    refuse_registry_models(setting.spec, simulated=True)
+    spec = with_pretrained_base(with_local_weights(without_labels(setting.spec)))
     parent = None
-    of_parent: dict[str, Any] = {}
+    parent_options: dict[str, Any] = {}
     if "retrain" in spec:
-        from fog_sim.parent_version import Parent  # needs numpy, whose absence `_check_packages` explains
+        from fog_sim.parent_version import ParentVersion  # needs numpy, whose absence `_check_packages` explains
 
-        parent = Parent.find(spec["retrain"]["model"])
+        parent = ParentVersion.find(spec["retrain"]["model"])
         spec["retrain"] = {**spec["retrain"], "model": parent.name}
-        of_parent = {"weights": parent.weight_files, "inherited": parent.inputs}
-    began, job = time.perf_counter(), job_from(spec, "the job")
-    places = load_shape(Path(setting.topology)) if setting.topology else shape_for(job, setting.nodes or job.nodes.count or NODES)
-    check_fleet(job, {place.name: (place.tier, place.site) for place in places})
+        parent_options = {"weights": parent.weight_files, "inherited": parent.inputs}
+    started_at, job = time.perf_counter(), job_from(spec, "the job")
+    node_profiles = load_shape(Path(setting.topology)) if setting.topology else shape_for(job, setting.nodes or job.nodes.count or DEFAULT_NODES)
+    check_groups_match_fleet(job, {profile.name: (profile.tier, profile.site) for profile in node_profiles})
     schedule, models = load_schedule(Path(setting.faults)) if setting.faults else None, fleet(setting.links)
     _check_code(job, setting.allow_models)
     _check_packages(job)
     on_start()
-    from foglearn.export_trials import ExportTrials  # needs numpy too
+    from foglearn.export_dry_run_cache import ExportDryRunCache  # needs numpy too
 
-    trials = ExportTrials(job)
-    try_export = try_export and not trials.has_passed()
-    with contextlib.ExitStack() as opened:
+    dry_run_cache = ExportDryRunCache(job)
+    try_export = try_export and not dry_run_cache.has_passed()
+    with contextlib.ExitStack() as exit_stack:
 
-        def backend(*arguments: Any, **options: Any) -> tuple[Backend, costs.Costs]:
-            made = costs.torch_backend(*arguments, **options | of_parent | {"allow_models": setting.allow_models, "try_export": try_export})
-            if try_export and made[0].examples is not None and not getattr(made[0], "warnings", True):
-                trials.record_pass()
-            opened.callback(getattr(made[0], "close", lambda: None))  # a Learner's process must not wait for the garbage collector
-            return made
+        def make_backend(*arguments: Any, **options: Any) -> tuple[Backend, costs.OpCosts]:
+            backend_and_costs = costs.torch_backend(
+                *arguments, **options | parent_options | {"allow_models": setting.allow_models, "try_export": try_export}
+            )
+            if try_export and backend_and_costs[0].examples is not None and not getattr(backend_and_costs[0], "warnings", True):
+                dry_run_cache.record_pass()
+            exit_stack.callback(getattr(backend_and_costs[0], "close", lambda: None))  # a Learner's process must not wait for the garbage collector
+            return backend_and_costs
 
         if setting.local:
-            world = fleet_for(job, places, backend)
+            world = fleet_for(job, node_profiles, make_backend)
             if parent is not None:
                 parent.register(world.coordinator)
-            hand_in(world, job, run_on(world, job, lambda closed, rounds: on_progress(world, closed, rounds)))
-            return world, whole_status(world.coordinator, job.name), time.perf_counter() - began
-        world = Simulation(places, models, backend, seed=setting.seed, trace=trace, chunk_bytes=CHUNK_BYTES[setting.level])
+            submit_result(world, job, run_on(world, job, lambda closed_rounds, rounds: on_progress(world, closed_rounds, rounds)))
+            return world, full_status(world.coordinator, job.name), time.perf_counter() - started_at
+        world = Simulation(node_profiles, models, make_backend, seed=setting.seed, trace=trace, chunk_bytes=CHUNK_BYTES[setting.level])
         world.start(setting.limit_s)
         if parent is not None:
             parent.register(world.coordinator)
         name = world.submit(spec, after_s=0.0)
         if schedule is not None:
             world.inject(schedule)
-        world.run(name, setting.limit_s, on_progress=lambda closed, rounds: on_progress(world, closed, rounds))
-    status = whole_status(world.coordinator, name)
-    if status.state not in ENDED:
+        world.run(name, setting.limit_s, on_progress=lambda closed_rounds, rounds: on_progress(world, closed_rounds, rounds))
+    status = full_status(world.coordinator, name)
+    if status.state not in ENDED_STATES:
         raise TimedOut(f"{name} is {status.state} after {setting.limit_s:g} simulated seconds: {status.line}")
-    return world, checked_end(status), time.perf_counter() - began
+    return world, require_finished(status), time.perf_counter() - started_at
 
 
 def _check_packages(job: JobFile) -> None:
@@ -225,26 +227,26 @@ def _check_code(job: JobFile, allowed: Sequence[str]) -> None:
     factories = {}
     for key, model in model_sections(job).items():
         if "module" in model:
-            raise ConfigError(NOT_SUBMITTED)
+            raise ConfigError(NOT_SUBMITTED_MESSAGE)
         factories[f"{key}.import"] = str(model.get("import", ""))
     if job.learner is not UNSET and not job.learner.project:
         module = job.learner.reference.partition(":")[0]
-        if not is_allowed(job.learner.reference, allowed):
+        if not is_factory_allowed(job.learner.reference, allowed):
             raise Refused(
                 f"learner: the job's folder has no module {module}; name its folder in learner.project, "
                 f"or if it is installed and you trust it, allow it: --allow-model {module}"
             )
     for key, factory in factories.items():
-        if factory and not is_allowed(factory, allowed):
+        if factory and not is_factory_allowed(factory, allowed):
             raise Refused(f"{key}: {factory} is code that would run here; if you trust it, allow it: --allow-model {factory.partition(':')[0]}")
 
 
 def simulated_results(world: Simulation, job: str) -> tuple[dict[str, JobResult], Callable[[str], memoryview]]:
     """The results of a finished job by round ('' for the last, a number, or 'best'), and the function that reads their files by digest."""
     assert world.coordinator.core is not None
-    files, entry = world.coordinator.files.contents, world.coordinator.core.book[job]
-    bodies = {key: world.coordinator.ask(FetchResult(job, key)) for key in ("", *map(str, sorted(entry.job.kept)))}
+    files, entry = world.coordinator.files.contents, world.coordinator.core.job_table[job]
+    results = {key: world.coordinator.ask(FetchResult(job, key)) for key in ("", *map(str, sorted(entry.job.kept_digests)))}
     if entry.file.evaluation.keep_best:
         with contextlib.suppress(FogError):  # no round may have been evaluated
-            bodies["best"] = world.coordinator.ask(FetchResult(job, "best"))
-    return bodies, lambda digest: memoryview(files[digest])
+            results["best"] = world.coordinator.ask(FetchResult(job, "best"))
+    return results, lambda digest: memoryview(files[digest])

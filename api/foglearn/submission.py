@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any
 
 from fog_common.errors import FogError
-from fog_common.wire.api.jobs import Submitted
+from fog_common.wire.api.jobs import JobSubmitted
 from fog_common.wire.api.models import split_reference
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.requests import PlanJob, ReadJob, SubmitJob
 from foglearn.client import Client
-from foglearn.projects import Note, ship
+from foglearn.projects import Log, ship_projects
 
 
 def submit(
@@ -23,49 +23,49 @@ def submit(
     *,
     key: Path | None = None,
     unsigned: bool = False,
-    note: Note = warnings.warn,
-    warn: Note = warnings.warn,
-) -> Submitted:
+    log: Log = warnings.warn,
+    warn: Log = warnings.warn,
+) -> JobSubmitted:
     """Ship the project or the pretrained base of a checked job, and submit the job.
 
-    token: one token submits one job. warn: is told of each key that has no effect on this fleet. The rest, and the errors, are as in `ship`.
+    token: one token submits one job. warn: is told of each key that has no effect on this fleet. The rest, and the errors, are as in `ship_projects`.
     """
-    spec = _with_base(client, spec, push=True, note=note)
-    submitted = client.ask(SubmitJob(ship(client, spec, key, unsigned, note), token or secrets.token_hex(16)))
-    for text in _idle_on_fleet(client, spec, submitted.job):
+    spec = _with_pretrained_base(client, spec, push=True, log=log)
+    submitted = client.ask(SubmitJob(ship_projects(client, spec, key, unsigned, log), token or secrets.token_hex(16)))
+    for text in _ineffective_key_warnings(client, spec, submitted.job):
         warn(text)
     return submitted
 
 
-def _with_base(client: Client, spec: dict[str, Any], **options: Any) -> dict[str, Any]:
-    from foglearn.pretrained import with_base
+def _with_pretrained_base(client: Client, spec: dict[str, Any], **options: Any) -> dict[str, Any]:
+    from foglearn.pretrained import with_pretrained_base
 
-    return with_base(spec, client, **options)
+    return with_pretrained_base(spec, client, **options)
 
 
-def _idle_on_fleet(client: Client, spec: dict[str, Any], name: str) -> list[str]:
+def _ineffective_key_warnings(client: Client, spec: dict[str, Any], name: str) -> list[str]:
     """Warnings that only the job's placement can give; none for a job that waits for nodes."""
     from fog_learning.validation.job_reader import job_from
-    from fog_learning.validation.job_warnings import has_keys_for_heads, warnings_of_tasks
+    from fog_learning.validation.job_warnings import flat_tree_warnings, has_cluster_head_keys
 
     try:
         job = job_from(spec)
-        return warnings_of_tasks(job, {task.role for task in client.ask(ReadJob(name)).tasks}) if has_keys_for_heads(job) else []
+        return flat_tree_warnings(job, {task.role for task in client.ask(ReadJob(name)).tasks}) if has_cluster_head_keys(job) else []
     except FogError:  # the job is submitted all the same, and its status has these warnings
         return []
 
 
 def plan(client: Client, spec: dict[str, Any]) -> DryRun:
     """Ask where a checked job would run now. Errors of the coordinator."""
-    return client.ask(PlanJob(_with_base(client, spec)))
+    return client.ask(PlanJob(_with_pretrained_base(client, spec)))
 
 
-def start_serving(client: Client, spec: dict[str, Any], note: Note = lambda text: None, at_most_s: float | None = None) -> Submitted:
+def start_serving(client: Client, spec: dict[str, Any], log: Log = lambda text: None, timeout_s: float | None = None) -> JobSubmitted:
     """Submit a checked job that serves, whose version a node exports first if it has to. Refused if no node could take it now."""
     from foglearn.exporting import ensure_export
 
     model = spec["model"]
-    exported = ensure_export(client, model["registry"], model.get("precision", "float32"), note, at_most_s)
+    exported = ensure_export(client, model["registry"], model.get("precision", "float32"), log, timeout_s)
     spec = {**spec, "model": {**model, "registry": exported}}
     plan(client, spec)
     return submit(client, spec)

@@ -21,29 +21,29 @@ from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut
-from fog_common.wire.api.jobs import Figure, JobStatus
+from fog_common.wire.api.jobs import JobStatus, MetricInfo
 from fog_common.wire.api.requests import FetchResult, ListJobs, ReadJob
-from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, FINISHED
+from fog_common.wire.api.states import CANCELLED, ENDED_STATES, FAILED, FINISHED
 from fog_learning.core.registry import METHODS
-from fog_learning.data import places
+from fog_learning.data import dataset_search_paths
 from fog_sim.links import fleet
-from fog_sim.runs.call import identity
+from fog_sim.runs.call import call_identity
 from fog_sim.runs.pool import ExecutorPool, RunPool
 from fog_sim.runs.runner import Runner
 from fog_sim.runs.store import PACKAGES, RunStore, cache_folder, source_digest
 from foglearn import submission
 from foglearn.client import Client
-from foglearn.job_polling import insist, poll
-from foglearn.jobfile import JobSource, checked_spec, plain
+from foglearn.job_polling import ask_with_retry, poll
+from foglearn.jobfile import JobSource, checked_spec, to_yaml_types
 from foglearn.projects import project_files
-from foglearn.settings import settings
+from foglearn.settings import load_settings
 from foglearn.simulation import SimSetting, run_simulation
 
-MOST_RUNS: Final = 10_000
-_one_at_a_time: Final = threading.Lock()
+MAX_RUNS: Final = 10_000
+_simulation_lock: Final = threading.Lock()
 """Threads share torch's random numbers."""
 OnProgress = Callable[[int, int], None]
-Point = tuple[dict[str, Any], dict[str, Any]]
+GridPoint = tuple[dict[str, Any], dict[str, Any]]
 """(the grid's values, the job) of one run."""
 
 
@@ -67,7 +67,7 @@ class SweepRun(msgspec.Struct, frozen=True, kw_only=True):
     values: dict[str, Any] = {}
     seed: int = 0
     metrics: dict[str, float] = {}
-    headline: tuple[Figure, ...] = ()
+    headline: tuple[MetricInfo, ...] = ()
     rounds: int = 0
     wall_s: float | None = None
     sent_bytes: float | None = None
@@ -79,8 +79,8 @@ class SweepRun(msgspec.Struct, frozen=True, kw_only=True):
     def record(self) -> dict[str, Any]:
         """Return the run as a flat dict, a row for `pandas.DataFrame`."""
         fields = {name: getattr(self, name) for name in ("rounds", "wall_s", "sent_bytes", "digest", "job", "error")}
-        head = {**self.values, "seed": self.seed}
-        return head | self.metrics | head | fields  # a node names the metrics, so they cannot replace a field
+        leading_columns = {**self.values, "seed": self.seed}
+        return leading_columns | self.metrics | leading_columns | fields  # a node names the metrics, so they cannot replace a field
 
 
 def sweep(
@@ -126,18 +126,21 @@ def sweep(
         Refused: A worker has other source code.
         JobFailed: The executor broke, or a run's process died twice.
     """
-    METHODS.allow(methods := settings(os.environ.get("FOGLEARN_CONFIG")).methods if methods is None else tuple(methods))
+    METHODS.allow(methods := load_settings(os.environ.get("FOGLEARN_CONFIG")).methods if methods is None else tuple(methods))
     if parallel < 1 or (executor is not None and parallel > 1):
         raise ConfigError("parallel: expected 1 or more processes, and no executor beside them")
     if local and links != "wifi":
         raise ConfigError("a local run has no links; leave one of the two out")
-    points = grid_points(job, grid, seeds, changes, flat=not topology)
+    points = grid_points(job, grid, seeds, changes, is_single_site=not topology)
     files = {"links": os.path.expanduser(links), "topology": os.path.expanduser(topology)}
-    given: dict[str, Any] = {"spec": {}, "nodes": nodes, "allow_models": allow_models, "local": local}
-    setting, code = config.convert(given | files, SimSetting), cache(_code_digest)
-    calls = [partial(_simulate, replace(setting, spec=spec, seed=at % seeds), methods, code(_projects(spec))) for at, (_, spec) in enumerate(points)]
+    options: dict[str, Any] = {"spec": {}, "nodes": nodes, "allow_models": allow_models, "local": local}
+    setting, code_digest = config.convert(options | files, SimSetting), cache(_code_digest)
+    calls = [
+        partial(_simulate, replace(setting, spec=spec, seed=index % seeds), methods, code_digest(_project_folders(spec)))
+        for index, (_, spec) in enumerate(points)
+    ]
     try:
-        store = RunStore(cache_folder("sweeps"), _inputs(setting, points))
+        store = RunStore(cache_folder("sweeps"), _input_files(setting, points))
     except OSError as error:
         raise ConfigError(
             f"finished runs cannot be kept in {cache_folder('sweeps')}: {error.strerror}; set XDG_CACHE_HOME to another folder"
@@ -147,85 +150,89 @@ def sweep(
         if progress is not None:
             runner.on_progress = lambda state: progress(state.finished, state.total)
         runs = runner.results("", [("", call) for call in calls])
-    store.discard(identity(call) for call, run in zip(calls, runs, strict=True) if run.error)
+    store.discard(call_identity(call) for call, run in zip(calls, runs, strict=True) if run.error)
     return [
-        replace(run, values=values, seed=spec["seed"], resumed=runner.finished[identity(call)].resumed)
+        replace(run, values=values, seed=spec["seed"], resumed=runner.finished[call_identity(call)].resumed)
         for (values, spec), call, run in zip(points, calls, runs, strict=True)
     ]
 
 
 def sweep_on_fleet(
-    client: Client, points: Sequence[Point], parallel: int = 1, fresh: bool = False, progress: OnProgress | None = None
+    client: Client, points: Sequence[GridPoint], parallel: int = 1, fresh: bool = False, progress: OnProgress | None = None
 ) -> list[SweepRun]:
     """Run the points as jobs, `parallel` at a time. A job's name follows from its content, so a second call finds the jobs of the first."""
     if parallel < 1:
         raise ConfigError("parallel: expected 1 or more jobs")
-    states = {job.name: job for job in reversed(insist(client, ListJobs()).jobs)}
-    known = {name: job.job for name, job in states.items() if job.state not in (ENDED if fresh else (FAILED, CANCELLED))}
-    earlier, project = set(known.values()), cache(_project_digest)
-    waiting, running, runs = deque(points), deque[tuple[Point, str]](), list[SweepRun]()
+    states = {job.name: job for job in reversed(ask_with_retry(client, ListJobs()).jobs)}
+    job_by_name = {name: job.job for name, job in states.items() if job.state not in (ENDED_STATES if fresh else (FAILED, CANCELLED))}
+    existing_jobs, project_digest = set(job_by_name.values()), cache(_project_digest)
+    waiting, running, runs = deque(points), deque[tuple[GridPoint, str]](), list[SweepRun]()
     while waiting or running:
         while waiting and len(running) < parallel:
             _, spec = point = waiting.popleft()
-            name = f"{spec['name'][:21]}-{blake3(repr((spec, project(_projects(spec)))).encode()).hexdigest()[:10]}"
-            known[name] = known.get(name) or submission.submit(client, {**spec, "name": name}).job
-            running.append((point, known[name]))
+            name = f"{spec['name'][:21]}-{blake3(repr((spec, project_digest(_project_folders(spec)))).encode()).hexdigest()[:10]}"
+            job_by_name[name] = job_by_name.get(name) or submission.submit(client, {**spec, "name": name}).job
+            running.append((point, job_by_name[name]))
         if progress is not None:
             progress(len(runs), len(points))
         (values, spec), job = running.popleft()
-        status = poll(client, ReadJob(job, after=1 << 30), lambda status: status.state in ENDED)
-        run = _finished(status, insist(client, FetchResult(job)).digest) if status.state == FINISHED else SweepRun(error=status.why or status.state)
-        runs.append(replace(run, values=values, seed=spec["seed"], job=job, resumed=job in earlier))
+        status = poll(client, ReadJob(job, after=1 << 30), lambda status: status.state in ENDED_STATES)
+        run = (
+            _finished_run(status, ask_with_retry(client, FetchResult(job)).digest)
+            if status.state == FINISHED
+            else SweepRun(error=status.why or status.state)
+        )
+        runs.append(replace(run, values=values, seed=spec["seed"], job=job, resumed=job in existing_jobs))
     if progress is not None:
         progress(len(runs), len(points))
     return runs
 
 
 def grid_points(
-    job: JobSource, grid: Mapping[str, Iterable[Any]] | None, seeds: int, changes: Mapping[str, Any] | None, flat: bool = False
-) -> list[Point]:
+    job: JobSource, grid: Mapping[str, Iterable[Any]] | None, seeds: int, changes: Mapping[str, Any] | None, is_single_site: bool = False
+) -> list[GridPoint]:
     """All runs, checked before any begins, with the seeds of a combination side by side. ConfigError."""
     axes = {}
     for key, values in (grid or {}).items():
-        listed = isinstance(values, Iterable) and not isinstance(values, str | Mapping)
-        axes[key] = plain(list(itertools.islice(values, MOST_RUNS + 1)), ("grid", key)) if listed else []
+        is_iterable = isinstance(values, Iterable) and not isinstance(values, str | Mapping)
+        axes[key] = to_yaml_types(list(itertools.islice(values, MAX_RUNS + 1)), ("grid", key)) if is_iterable else []
         if not axes[key] or len(set(map(repr, axes[key]))) < len(axes[key]):
             raise ConfigError(f"grid: {key}: expected a list of different values, such as [0.01, 0.1]")
-    if not 1 <= seeds * math.prod(map(len, axes.values())) <= MOST_RUNS:
-        raise ConfigError(f"a sweep has 1 to {MOST_RUNS} runs; change the grid or the number of seeds")
-    points: list[Point] = []
+    if not 1 <= seeds * math.prod(map(len, axes.values())) <= MAX_RUNS:
+        raise ConfigError(f"a sweep has 1 to {MAX_RUNS} runs; change the grid or the number of seeds")
+    points: list[GridPoint] = []
     for combination in itertools.product(*axes.values()):
-        chosen = dict(zip(axes, combination, strict=True))
-        spec = checked_spec(job, changes=changes, flat=flat, grid=chosen)
+        grid_values = dict(zip(axes, combination, strict=True))
+        spec = checked_spec(job, changes=changes, is_single_site=is_single_site, grid=grid_values)
         if METHODS[spec["method"]["name"]].serves:
             raise ConfigError("a serving job never ends, so it cannot be part of a sweep")
-        points += [(chosen, {**spec, "seed": spec["seed"] + step}) for step in range(seeds)]
+        points += [(grid_values, {**spec, "seed": spec["seed"] + step}) for step in range(seeds)]
     return points
 
 
-def _simulate(setting: SimSetting, methods: tuple[str, ...], code: str) -> SweepRun:
+def _simulate(setting: SimSetting, methods: tuple[str, ...], expected_digest: str) -> SweepRun:
     """One run, in whichever process or on whichever machine."""
-    if _code_digest(_projects(setting.spec)) != code:
+    if _code_digest(_project_folders(setting.spec)) != expected_digest:
         raise Refused(
             f"the worker on {os.uname().nodename} has other source code; give it the same foglearn and project, and change neither during a sweep"
         )
-    with _one_at_a_time:
+    with _simulation_lock:
         METHODS.allow(methods)
         try:
             world, status, _ = run_simulation(setting, lambda *_: None, try_export=False)
         except (JobFailed, TimedOut) as error:
             return SweepRun(error=str(error))
-    run = _finished(status, world.coordinator.ask(FetchResult(status.job)).digest)
+    run = _finished_run(status, world.coordinator.ask(FetchResult(status.job)).digest)
     return replace(run, wall_s=None, sent_bytes=None) if setting.local else run
 
 
-def _finished(status: JobStatus, digest: str) -> SweepRun:
+def _finished_run(status: JobStatus, digest: str) -> SweepRun:
     return SweepRun(
         metrics=status.metrics, headline=status.headline, rounds=status.round, wall_s=status.wall_s, sent_bytes=status.bytes.total, digest=digest
     )
 
 
-def _projects(spec: dict[str, Any]) -> tuple[str, ...]:
+def _project_folders(spec: dict[str, Any]) -> tuple[str, ...]:
     return tuple(folder for name in ("learner", "strategy") if (folder := (spec.get(name) or {}).get("project")))
 
 
@@ -234,29 +241,39 @@ def _project_digest(folders: tuple[str, ...]) -> str:
 
 
 @cache
-def _own_digest() -> str:
+def _foglearn_digest() -> str:
     return source_digest((*PACKAGES, "foglearn"))
 
 
 def _code_digest(projects: tuple[str, ...]) -> str:
-    return _own_digest() + _project_digest(projects)
+    return _foglearn_digest() + _project_digest(projects)
 
 
-def _inputs(setting: SimSetting, points: Sequence[Point]) -> list[Path]:
+def _input_files(setting: SimSetting, points: Sequence[GridPoint]) -> list[Path]:
     """Files whose change outdates the kept runs: the data, allowed modules, and every file that the jobs name."""
     modules = (find_spec(name.partition(".")[0]) for name in setting.allow_models if name.partition(".")[0].isidentifier())
-    named = {setting.links, setting.topology, *_texts([spec for _, spec in points]), *(module.origin or "" for module in modules if module)}
+    named_paths = {
+        setting.links,
+        setting.topology,
+        *_strings_in([spec for _, spec in points]),
+        *(module.origin or "" for module in modules if module),
+    }
     if (mobility := fleet(setting.links).mobility) is not None and mobility.trace:
-        named.add(mobility.trace)
-    data = {str(place) for name in {spec.get("data", {}).get("name", "") for _, spec in points} if name for place in places(name, {}, os.environ)}
+        named_paths.add(mobility.trace)
+    data = {
+        str(location)
+        for name in {spec.get("data", {}).get("name", "") for _, spec in points}
+        if name
+        for location in dataset_search_paths(name, {}, os.environ)
+    }
     if any("learner" in spec for _, spec in points):  # it may open any data set
         data.add(os.path.expanduser(os.environ.get("FOGLEARN_DATA", "")))
-    return [Path(place) for place in sorted({*data, *filter(os.path.isfile, named)}) if place]
+    return [Path(location) for location in sorted({*data, *filter(os.path.isfile, named_paths)}) if location]
 
 
-def _texts(value: object) -> Iterator[str]:
+def _strings_in(value: object) -> Iterator[str]:
     if isinstance(value, str):
         yield value
     elif isinstance(value, dict | list | tuple):
         for item in value.values() if isinstance(value, dict) else value:
-            yield from _texts(item)
+            yield from _strings_in(item)

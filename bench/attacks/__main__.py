@@ -21,129 +21,132 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from bench.attacks.coded import forged
-from bench.attacks.corpus import Corpus, as_sender
-from bench.attacks.fleet import JOBS, MEMBER, STRANGER
-from bench.attacks.forging import as_said_by
-from bench.attacks.mutation import mutated
-from bench.attacks.siege import Siege
-from bench.attacks.simulated import attacked, clean
-from bench.attacks.someone import Heard
+from bench.attacks.coded import run_with_forged_updates
+from bench.attacks.corpus import Corpus, topic_with_sender
+from bench.attacks.fleet import JOBS, MEMBER, OUTSIDER
+from bench.attacks.forging import rewrite_sender
+from bench.attacks.harness import AttackHarness
+from bench.attacks.mutation import mutate_payload
+from bench.attacks.raw_client import CapturedMessage
+from bench.attacks.simulated import run_attacked, run_clean
 from fog_common.errors import WireError
 from fog_common.wire import topics
 
-VOLLEY: Final = 200
+MESSAGES_PER_BATCH: Final = 200
 """Messages between two looks at the fleet."""
-SOON: Final = {"agent_options": {"drain_s": 3.0}, "coordinator_options": {"finish_s": 2.0}}
+SHORT_TIMEOUT_OPTIONS: Final = {"agent_options": {"drain_s": 3.0}, "coordinator_options": {"finish_s": 2.0}}
 """A member that held itself up is gone after this time."""
-ATTACKERS: Final = {"outsider": STRANGER, "member": MEMBER}
+ATTACKERS: Final = {"outsider": OUTSIDER, "member": MEMBER}
 """Of live fleets, with the node whose credentials they use."""
-KINDS: Final = ("simulated", *ATTACKERS)
+ATTACK_KINDS: Final = ("simulated", *ATTACKERS)
 
 
-def simulated(first: int, seconds: float) -> Iterator[str]:
+def fuzz_simulated(first_seed: int, seconds: float) -> Iterator[str]:
     """One run after another in virtual time."""
-    seed, until = first, time.monotonic() + seconds
-    while time.monotonic() < until:
-        yield from (f"simulated, seed {seed}: {text}" for text in attacked(seed, clean(seed)))
-        yield from (f"compressed updates, seed {seed}: {text}" for text in forged(seed))
+    seed, deadline = first_seed, time.monotonic() + seconds
+    while time.monotonic() < deadline:
+        yield from (f"simulated, seed {seed}: {text}" for text in run_attacked(seed, run_clean(seed)))
+        yield from (f"compressed updates, seed {seed}: {text}" for text in run_with_forged_updates(seed))
         seed += 1
-    sys.stdout.write(f"simulated: seeds {first} to {seed - 1}\n")
+    sys.stdout.write(f"simulated: seeds {first_seed} to {seed - 1}\n")
 
 
-def live(folder: Path, job: str, first: int, seconds: float, attackers: tuple[str, ...]) -> Iterator[str]:
+def fuzz_live(folder: Path, job: str, first_seed: int, seconds: float, attackers: tuple[str, ...]) -> Iterator[str]:
     """Volleys at a live fleet with one honest job, a new one after harm. attackers: nodes whose credentials are used, one after another;
     seconds: for each, from the first volley."""
-    seed = first
+    seed = first_seed
     with contextlib.ExitStack() as stack:
-        siege: Siege | None = None
-        for who in attackers:
-            left = seconds
-            while left > 0.0:
-                siege = siege or stack.enter_context(Siege(folder / f"{job}-{seed}", JOBS[job], **SOON))
-                said, began = recorded(siege, who), time.monotonic()
-                seed, found = volleys(siege, said, who, seed, began + left)
-                left -= time.monotonic() - began
-                found = found or left_behind(siege, who, who == attackers[-1])
-                if found:
-                    yield f"{job}, {who}, seed {seed - 1}: {found}"
-                    siege = None
+        harness: AttackHarness | None = None
+        for attacker_node in attackers:
+            remaining_s = seconds
+            while remaining_s > 0.0:
+                harness = harness or stack.enter_context(AttackHarness(folder / f"{job}-{seed}", JOBS[job], **SHORT_TIMEOUT_OPTIONS))
+                corpus, started_at = record_corpus(harness, attacker_node), time.monotonic()
+                seed, harm = send_batches(harness, corpus, attacker_node, seed, started_at + remaining_s)
+                remaining_s -= time.monotonic() - started_at
+                harm = harm or check_after_attack(harness, attacker_node, attacker_node == attackers[-1])
+                if harm:
+                    yield f"{job}, {attacker_node}, seed {seed - 1}: {harm}"
+                    harness = None
                     stack.close()
-    sys.stdout.write(f"{job}: {(seed - first) * VOLLEY} messages, seeds {first} to {seed - 1}\n")
+    sys.stdout.write(f"{job}: {(seed - first_seed) * MESSAGES_PER_BATCH} messages, seeds {first_seed} to {seed - 1}\n")
 
 
-def volleys(siege: Siege, said: Corpus, who: str, seed: int, until: float) -> tuple[int, str]:
+def send_batches(harness: AttackHarness, corpus: Corpus, attacker_node: str, seed: int, deadline: float) -> tuple[int, str]:
     """One volley after another until that time or until there is harm; returns the next seed and the harm."""
-    found = ""
+    harm = ""
     with contextlib.ExitStack() as stack:
-        attacker = stack.enter_context(siege.attacker(who))
-        own = siege.own(who) if who == MEMBER else None
-        while time.monotonic() < until and not found:
-            dice = random.Random(f"{who}-{seed}")
-            own = own and own.but(view=siege.letter(siege.root)["view"])
-            for number in range(seed * VOLLEY, (seed + 1) * VOLLEY):
-                heard = said.draw(dice)
+        attacker = stack.enter_context(harness.attacker(attacker_node))
+        own_frame = harness.frame_as_trainer(attacker_node) if attacker_node == MEMBER else None
+        while time.monotonic() < deadline and not harm:
+            rng = random.Random(f"{attacker_node}-{seed}")
+            own_frame = own_frame and own_frame.with_fields(view=harness.recorded_frame(harness.root)["view"])
+            for sequence in range(seed * MESSAGES_PER_BATCH, (seed + 1) * MESSAGES_PER_BATCH):
+                recorded_message = corpus.sample(rng)
                 with contextlib.suppress(ValueError):
-                    attacker.say(as_sender(heard.topic, who), mutated(dice, as_said_by(who, heard.payload, own, number)))
+                    attacker.publish(
+                        topic_with_sender(recorded_message.topic, attacker_node),
+                        mutate_payload(rng, rewrite_sender(attacker_node, recorded_message.payload, own_frame, sequence)),
+                    )
             if not attacker.connected:  # the broker throws out who sends too much: he comes again
-                attacker = stack.enter_context(siege.attacker(who))
-            found = siege.harm() if who == STRANGER else "\n".join(siege.broken((MEMBER,)))
+                attacker = stack.enter_context(harness.attacker(attacker_node))
+            harm = harness.find_harm() if attacker_node == OUTSIDER else "\n".join(harness.find_process_harm((MEMBER,)))
             seed += 1
-    return seed, found
+    return seed, harm
 
 
-def left_behind(siege: Siege, who: str, last: bool) -> str:
+def check_after_attack(harness: AttackHarness, attacker_node: str, is_last_attacker: bool) -> str:
     """Harm that shows when the attacker is gone: the job goes on without a member, and behind the last attacker it finishes."""
-    found = ""
-    if who == MEMBER:  # it could have held up its own slot by saying nothing at all
-        siege.fleet.kill(MEMBER, signal.SIGTERM, 30.0)
-        found = siege.harm(aside=MEMBER)
-    if last and not found and siege.finish()["state"] != "finished":
-        found = f"the job does not finish: {siege.status()['line']}"
-    return found
+    harm = ""
+    if attacker_node == MEMBER:  # it could have held up its own slot by saying nothing at all
+        harness.fleet.kill(MEMBER, signal.SIGTERM, 30.0)
+        harm = harness.find_harm(ignored_node=MEMBER)
+    if is_last_attacker and not harm and harness.finish()["state"] != "finished":
+        harm = f"the job does not finish: {harness.status()['line']}"
+    return harm
 
 
-def recorded(siege: Siege, who: str) -> Corpus:
+def record_corpus(harness: AttackHarness, attacker_node: str) -> Corpus:
     """What honest nodes said on topics that others may use too. Without the member's own frames: with those it changes its own slot's updates."""
-    strange = {who, STRANGER}
+    excluded_senders = {attacker_node, OUTSIDER}
 
-    def useful(heard: Heard) -> bool:
+    def is_usable(received: CapturedMessage) -> bool:
         try:
-            route = topics.parse(heard.topic)
+            route = topics.parse(received.topic)
         except WireError:
             return False
-        return heard.payload != b"" and route.plane != "ctl" and route.sender not in strange and not route.kind.startswith("reply")
+        return received.payload != b"" and route.plane != "ctl" and route.sender not in excluded_senders and not route.kind.startswith("reply")
 
-    siege.round_after(siege.status()["round"] + 5)
-    return Corpus(heard for heard in siege.watcher.heard.copy() if useful(heard))
+    harness.wait_for_round_after(harness.status()["round"] + 5)
+    return Corpus(received for received in harness.watcher.captured.copy() if is_usable(received))
 
 
-def campaign(folder: Path, seconds: float, seed: int, kinds: tuple[str, ...] = KINDS, jobs: tuple[str, ...] = tuple(JOBS)) -> list[str]:
+def run_campaign(folder: Path, seconds: float, seed: int, kinds: tuple[str, ...] = ATTACK_KINDS, jobs: tuple[str, ...] = tuple(JOBS)) -> list[str]:
     """All that broke. The kinds share the time, and the jobs that of the live ones. seconds: without the starts of fleets."""
-    own, attackers = seconds / len(kinds), tuple(node for kind, node in ATTACKERS.items() if kind in kinds)
-    runs = [simulated(seed, own)] if "simulated" in kinds else []
-    runs += [live(folder, job, seed, own / len(jobs), attackers) for job in jobs if attackers]
-    found = []
+    seconds_per_kind, attackers = seconds / len(kinds), tuple(node for kind, node in ATTACKERS.items() if kind in kinds)
+    runs = [fuzz_simulated(seed, seconds_per_kind)] if "simulated" in kinds else []
+    runs += [fuzz_live(folder, job, seed, seconds_per_kind / len(jobs), attackers) for job in jobs if attackers]
+    findings = []
     for text in itertools.chain(*runs):
         sys.stdout.write(f"BROKEN {text}\n")
         sys.stdout.flush()
-        found.append(text)
-    return found
+        findings.append(text)
+    return findings
 
 
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.attacks", description=str(__doc__).splitlines()[0])
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--seed", type=int, default=None, help="of the first volley; drawn if it is not given")
-    parser.add_argument("--only", default=",".join(KINDS), help="kinds, which share the time, separated by commas")
+    parser.add_argument("--only", default=",".join(ATTACK_KINDS), help="kinds, which share the time, separated by commas")
     parser.add_argument("--jobs", default=",".join(JOBS), help="honest jobs, each with a live fleet of its own, separated by commas")
     options = parser.parse_args(arguments)
     seed = random.SystemRandom().randrange(1_000_000) if options.seed is None else options.seed
     sys.stdout.write(f"first seed {seed}\n")
     with tempfile.TemporaryDirectory(prefix="foglearn-attacks-") as folder:
-        found = campaign(Path(folder), 60 * options.minutes, seed, tuple(options.only.split(",")), tuple(options.jobs.split(",")))
-    sys.stdout.write(f"{len(found)} harmful volleys\n")
-    return 1 if found else 0
+        findings = run_campaign(Path(folder), 60 * options.minutes, seed, tuple(options.only.split(",")), tuple(options.jobs.split(",")))
+    sys.stdout.write(f"{len(findings)} harmful volleys\n")
+    return 1 if findings else 0
 
 
 if __name__ == "__main__":

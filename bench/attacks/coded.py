@@ -8,67 +8,67 @@ from typing import Any, Final
 
 import numpy as np
 
-from bench.attacks.mutation import flipped
+from bench.attacks.mutation import corrupt_bytes
 from fog_lab.campaigns.chaos import CODED, JOB
-from fog_lab.campaigns.oracles.vectors import BUFFER, VectorBook
-from fog_learning.core.arrays import CODE, Arrays
+from fog_lab.campaigns.oracles.vectors import BUFFER_NAME, VectorOracle
+from fog_learning.core.arrays import PAYLOAD_TENSOR, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
-from fog_sim.costs import Costs, nominal_costs
+from fog_sim.costs import OpCosts, nominal_costs
 from fog_sim.world import Simulation
 
-HOSTILE: Final = "trainer-0"
-SECTIONS: Final = (
+HOSTILE_TASK: Final = "trainer-0"
+COMPRESSION_SECTIONS: Final = (
     *({"up": up} for up in ({"ternary": 0.1}, {"topk": 0.1}, {"quantize": 4}, {"quantize": 1}, {"lowrank": 2}, "float16", "sign")),
     {"up": {"tcs": 0.2}, "down": "union"},
 )
 ROUNDS: Final = 6
-LIMIT_S: Final = 120.0
+TIMEOUT_S: Final = 120.0
 
 
-class Forger(VectorBook):
+class ForgingBackend(VectorOracle):
     def __init__(self, seed: int, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
-        self._dice = random.Random(f"coded-{seed}")
+        self._rng = random.Random(f"coded-{seed}")
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-        if task == HOSTILE and op == "code_update":
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+        if task == HOSTILE_TASK and op == "code_update":
             inputs = {name: value for name, value in inputs.items() if not name.startswith("back")}  # its own forgeries would stop it
-        outputs, gives = super().run(op, task, inputs, numbers)
-        if task == HOSTILE and op == "code_update":
-            outputs["coded"] = self._forged(outputs["coded"])
-        return outputs, gives
+        outputs, metrics = super().run(op, task, inputs, params)
+        if task == HOSTILE_TASK and op == "code_update":
+            outputs["coded"] = self._forge_update(outputs["coded"])
+        return outputs, metrics
 
-    def _forged(self, honest: Arrays) -> Arrays:
-        dice, zeros = self._dice, 0 * self.form.vector(self.form.like)
-        match dice.randrange(10):
+    def _forge_update(self, honest_update: Arrays) -> Arrays:
+        rng, zeros = self._rng, 0 * self.form.flatten(self.form.template)
+        match rng.randrange(10):
             case 0:
-                return self.first_arrays()
+                return self.initial_arrays()
             case 1:
                 return self.form.pack(zeros + 1, Scheme("none"))
             case 2:
-                return Arrays({**honest, BUFFER: np.full(dice.choice((2, 3)), np.nan, np.float32)})
+                return Arrays({**honest_update, BUFFER_NAME: np.full(rng.choice((2, 3)), np.nan, np.float32)})
             case 3:
-                return Arrays({CODE: honest[CODE][: dice.randrange(4)]})
-        return Arrays({CODE: np.frombuffer(flipped(dice, honest[CODE].tobytes(), dice.randrange(1, 4)), np.uint8)})
+                return Arrays({PAYLOAD_TENSOR: honest_update[PAYLOAD_TENSOR][: rng.randrange(4)]})
+        return Arrays({PAYLOAD_TENSOR: np.frombuffer(corrupt_bytes(rng, honest_update[PAYLOAD_TENSOR].tobytes(), rng.randrange(1, 4)), np.uint8)})
 
 
-def forged(seed: int) -> list[str]:
+def run_with_forged_updates(seed: int) -> list[str]:
     """The harm of one member's forged updates, as sentences. The seed chooses codec, rule and forgeries."""
-    section = SECTIONS[seed % len(SECTIONS)]
-    rule = "clipped" if seed // len(SECTIONS) % 2 and section["up"] != "sign" else "mean"
+    section = COMPRESSION_SECTIONS[seed % len(COMPRESSION_SECTIONS)]
+    rule = "clipped" if seed // len(COMPRESSION_SECTIONS) % 2 and section["up"] != "sign" else "mean"
 
-    def backend(file: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Any, Costs]:
-        return Forger(seed, file, slots, roster_size), nominal_costs(file, 256)
+    def backend(file: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Any, OpCosts]:
+        return ForgingBackend(seed, file, slots, roster_size), nominal_costs(file, 256)
 
-    world = Simulation(CODED.nodes, CODED.fleet, backend, seed=seed)
-    job = world.submit({**JOB, "train": {"rounds": ROUNDS}, "compression": section, "aggregation": rule})
-    status = world.run(job, LIMIT_S)
+    simulation = Simulation(CODED.nodes, CODED.fleet, backend, seed=seed)
+    job = simulation.submit({**JOB, "train": {"rounds": ROUNDS}, "compression": section, "aggregation": rule})
+    status = simulation.run(job, TIMEOUT_S)
     if status["state"] != "finished":
-        return [f"{section}, {rule}: {status['state']} after {LIMIT_S:g} s: {status['line']}"]
+        return [f"{section}, {rule}: {status['state']} after {TIMEOUT_S:g} s: {status['line']}"]
     harm = [f"round {record['round']} lacks honest slots: {record['absent']}" for record in status["history"] if {*record["absent"]} - {0}]
-    largest = max(float(np.abs(tensor).max()) for tensor in Arrays.decode(world.coordinator.results[job]).values())
-    if not largest < (10.0 if rule == "clipped" else np.inf):
-        harm.append(f"a final weight is {largest:g}")
+    max_weight = max(float(np.abs(tensor).max()) for tensor in Arrays.decode(simulation.coordinator.results[job]).values())
+    if not max_weight < (10.0 if rule == "clipped" else np.inf):
+        harm.append(f"a final weight is {max_weight:g}")
     return [f"{section}, {rule}: {text}" for text in harm]

@@ -13,11 +13,11 @@ import msgspec
 
 from fog_common.transfer import frames
 
-HEAD_BYTES: Final = 8
-LAYOUTS: Final = {"offer": frames.Offer, "probe": frames.StateProbe, "ack": frames.Ack}
+HEADER_BYTES: Final = 8
+FRAME_TYPES: Final = {"offer": frames.Offer, "probe": frames.StateProbe, "ack": frames.Ack}
 
 
-def sealed(content: bytes) -> bytes:
+def wrap_in_frame(content: bytes) -> bytes:
     """A message frame around msgpack."""
     return bytes((frames.MESSAGE_MAGIC, frames.VERSION, 0, 0)) + zlib.crc32(content).to_bytes(4, "little") + content
 
@@ -29,9 +29,9 @@ class Frame:
         self.tag, self.fields = tag, fields
 
     @classmethod
-    def of(cls, payload: bytes) -> Self:
-        tag, *values = msgspec.msgpack.decode(payload[HEAD_BYTES:])
-        return cls(tag, dict(zip(LAYOUTS[tag].__struct_fields__, values, strict=False)))
+    def from_payload(cls, payload: bytes) -> Self:
+        tag, *values = msgspec.msgpack.decode(payload[HEADER_BYTES:])
+        return cls(tag, dict(zip(FRAME_TYPES[tag].__struct_fields__, values, strict=False)))
 
     def __getitem__(self, name: str) -> Any:
         return self.fields[name]
@@ -41,7 +41,7 @@ class Frame:
         """The message in a letter."""
         return dict(msgspec.msgpack.decode(self.fields["body"]))
 
-    def but(self, **fields: Any) -> Frame:
+    def with_fields(self, **fields: Any) -> Frame:
         """A copy with these fields in place of the recorded ones. A `body` that is no bytes is packed. KeyError for a field that there is not."""
         if unknown := fields.keys() - self.fields.keys():
             raise KeyError(f"{self.tag} has no field {unknown}; it has {', '.join(self.fields)}")
@@ -54,11 +54,11 @@ class Frame:
         return Frame(tag, {"incarnation": self.fields["incarnation"], "view": self.fields["view"], **fields})
 
     def bytes(self) -> bytes:
-        names = LAYOUTS[self.tag].__struct_fields__
-        return sealed(msgspec.msgpack.encode([self.tag, *(self.fields[name] for name in names if name in self.fields)]))
+        names = FRAME_TYPES[self.tag].__struct_fields__
+        return wrap_in_frame(msgspec.msgpack.encode([self.tag, *(self.fields[name] for name in names if name in self.fields)]))
 
 
-def as_said_by(node: str, payload: bytes, own: Frame | None, number: int) -> bytes:
+def rewrite_sender(node: str, payload: bytes, own_frame: Frame | None, sequence: int) -> bytes:
     """What another node said as `node` would say it about itself, so that more than its sender has to be looked at.
 
     own: a letter of that node, None if it has no part in the job; number: of this letter in a stream of its own.
@@ -66,27 +66,27 @@ def as_said_by(node: str, payload: bytes, own: Frame | None, number: int) -> byt
     if payload[:1] == bytes((frames.CHUNK_MAGIC,)) or payload[0] < 0x80:
         return payload
     if payload[0] != frames.MESSAGE_MAGIC:
-        said = message(payload)
-        return packed(said | {"node": node}) if "node" in said else payload
-    if own is None:
+        decoded = decode_message(payload)
+        return pack(decoded | {"node": node}) if "node" in decoded else payload
+    if own_frame is None:
         return payload
-    frame = Frame.of(payload)
-    fields = {"incarnation": own["incarnation"]}
+    frame = Frame.from_payload(payload)
+    fields = {"incarnation": own_frame["incarnation"]}
     if frame.tag == "offer":
-        fields |= {"view": own["view"], "stream": "forged", "seq": number, "base": number}
-        fields |= {} if frame["sender"].startswith("@") else {"sender": own["sender"]}
-    return frame.but(**fields).bytes()
+        fields |= {"view": own_frame["view"], "stream": "forged", "seq": sequence, "base": sequence}
+        fields |= {} if frame["sender"].startswith("@") else {"sender": own_frame["sender"]}
+    return frame.with_fields(**fields).bytes()
 
 
-def chunk(incarnation: int, number: int, place: int, total: int, content: bytes) -> bytes:
+def make_chunk(incarnation: int, number: int, index: int, total: int, content: bytes) -> bytes:
     """A slice of a blob that was offered. incarnation: of the offer."""
-    return frames.encode_chunk(frames.Chunk(32, incarnation, number, place, total), memoryview(content), zlib.crc32(content))
+    return frames.encode_chunk(frames.Chunk(32, incarnation, number, index, total), memoryview(content), zlib.crc32(content))
 
 
-def message(payload: bytes) -> dict[str, Any]:
+def decode_message(payload: bytes) -> dict[str, Any]:
     """A control message as plain values."""
     return dict(msgspec.msgpack.decode(payload))
 
 
-def packed(content: Any) -> bytes:
+def pack(content: Any) -> bytes:
     return msgspec.msgpack.encode(content)

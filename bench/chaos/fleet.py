@@ -16,7 +16,7 @@ from typing import Any, Final
 import psutil
 
 from fog_common.errors import FogError, Refused, Unreachable
-from fog_sim.faults import CLOCK_S, SLOW_LATENCY_S, SLOW_RATE_BYTES_S, Fault
+from fog_sim.faults import CLOCK_SKEW_S, SLOW_LATENCY_S, SLOW_RATE_BYTES_S, Fault
 from foglearn.client import Client
 from foglearn.demo.bad_network import Proxy, ProxyLink
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
@@ -28,7 +28,7 @@ LATENCY_S: Final = 0.01
 HEARTBEAT_S: Final = 2.0
 """Of agents, known to the coordinator: 11 s of silence make a node offline."""
 DISK_BYTES: Final = 16 << 20
-CLOCKS: Final = Path(__file__).parent / "clock"
+CLOCK_SHIM_FOLDER: Final = Path(__file__).parent / "clock"
 
 
 class ChaosFleet(LocalFleet):
@@ -59,25 +59,25 @@ class ChaosFleet(LocalFleet):
 
     # -- how it is started ---------------------------------------------------------------------
 
-    def _write(self, name: str, config: dict[str, Any]) -> Path:
+    def _write_config(self, name: str, config: dict[str, Any]) -> Path:
         """Agents are led through their link; the coordinator is told how often they speak."""
         if name == "coordinator":
             config = {**config, "heartbeat_s": HEARTBEAT_S}
         else:
             if name not in self.links:
-                at = self.broker_config
-                self.links[name] = self.proxy.link(name, at.host, at.port)
+                broker = self.broker_config
+                self.links[name] = self.proxy.link(name, broker.host, broker.port)
                 self.links[name].shape(latency_s=LATENCY_S)
             config = {**config, "heartbeat_s": HEARTBEAT_S, "broker": {"host": "127.0.0.1", "port": self.links[name].port}}
-        return super()._write(name, config)
+        return super()._write_config(name, config)
 
     def spawn(self, name: str, command: list[str], **options: Any) -> None:
         environment = {
             "FOG_CLOCK": str(self.folder / f"{name}.clock"),
-            "PYTHONPATH": os.pathsep.join([str(CLOCKS), os.environ.get("PYTHONPATH", "")]),
+            "PYTHONPATH": os.pathsep.join([str(CLOCK_SHIM_FOLDER), os.environ.get("PYTHONPATH", "")]),
         }
-        shifted = ["/usr/bin/env", *(f"{key}={value}" for key, value in environment.items()), *command]
-        super().spawn(name, shifted, **options)
+        wrapped_command = ["/usr/bin/env", *(f"{key}={value}" for key, value in environment.items()), *command]
+        super().spawn(name, wrapped_command, **options)
 
     def _prepare_disk(self, folder: Path) -> None:
         folder.mkdir(exist_ok=True)
@@ -89,25 +89,25 @@ class ChaosFleet(LocalFleet):
 
     # -- faults ----------------------------------------------------------------------------------
 
-    def strike(self, fault: Fault, client: Client) -> None:
+    def inject(self, fault: Fault, client: Client) -> None:
         """Let it happen. What is there already (a node that is down) is left as it is."""
         node = fault.node
         match fault.kind:
             case "kill_worker":
                 self._signal(self.workers_of(node) if node in self.processes else [], signal.SIGKILL)
             case "kill_agent":
-                self._end(node)
+                self._kill_if_running(node)
             case "power_loss":  # nobody says goodbye on the wire: the broker finds out by its keepalive, or when the node is back
                 self.links[node].black_hole()
-                self._signal(self._family(node), signal.SIGKILL)
-                self._end(node)
+                self._signal(self._agent_and_worker_pids(node), signal.SIGKILL)
+                self._kill_if_running(node)
             case "stop" | "leave":
                 self._signal([self.processes[node].pid] if node in self.processes else [], signal.SIGTERM)
             case "join":
                 if node not in self.processes:
                     self.start_agent(node)
             case "freeze":
-                self._signal(self._family(node), signal.SIGSTOP)
+                self._signal(self._agent_and_worker_pids(node), signal.SIGSTOP)
             case "cut":
                 self.links[node].cut()
             case "black_hole":
@@ -121,17 +121,17 @@ class ChaosFleet(LocalFleet):
             case "drain":
                 self._drain(client, node, undo=False)
             case "disk_full":
-                self._fill(self.folder / node)
+                self._fill_disk(self.folder / node)
             case "clock_ahead" | "clock_behind":
-                shift = CLOCK_S if fault.kind == "clock_ahead" else -CLOCK_S
+                shift = CLOCK_SKEW_S if fault.kind == "clock_ahead" else -CLOCK_SKEW_S
                 (self.folder / f"{node or 'coordinator'}.clock").write_text(str(shift))
             case "kill_coordinator":
-                self._end("coordinator")
+                self._kill_if_running("coordinator")
             case "restart_broker":
                 assert self.broker is not None
                 self.broker.kill()
             case "pause":
-                self._tell_jobs(client, "job.pause")
+                self._send_to_active_jobs(client, "job.pause")
 
     def heal(self, fault: Fault, client: Client) -> None:
         """The end of what strike() began."""
@@ -143,43 +143,43 @@ class ChaosFleet(LocalFleet):
                 if node not in self.processes:
                     self.start_agent(node)
             case "stop":
-                self._end(node)  # it has ended by itself by now, or its service would end it
+                self._kill_if_running(node)  # it has ended by itself by now, or its service would end it
                 self.start_agent(node)
             case "freeze":
-                self._signal(self._family(node), signal.SIGCONT)
+                self._signal(self._agent_and_worker_pids(node), signal.SIGCONT)
             case "cut" | "black_hole" | "half_open" | "slow":
                 self._heal_link(node)
             case "drain":
                 self._drain(client, node, undo=True)
             case "disk_full":
-                self._empty(self.folder / node)
+                self._free_disk(self.folder / node)
             case "clock_ahead" | "clock_behind":
                 (self.folder / f"{node or 'coordinator'}.clock").write_text("0")
             case "kill_coordinator":
                 if "coordinator" not in self.processes:
                     self.start_coordinator()
             case "restart_broker":
-                self._bring_broker_back()
+                self._ensure_broker_runs()
             case "pause":
-                self._tell_jobs(client, "job.resume")
+                self._send_to_active_jobs(client, "job.resume")
 
     def heal_all(self, client: Client, timeout_s: float = 60.0) -> None:
         """Whatever was done: everything runs, every link is whole, every node is online and takes tasks. A FogError otherwise."""
-        until = time.monotonic() + timeout_s
+        deadline = time.monotonic() + timeout_s
         while True:
-            self._put_right()
+            self._restore_everything()
             try:
-                self.wait_for_nodes(client, 1 + len(self.agents), max(1.0, until - time.monotonic()))
+                self.wait_for_nodes(client, 1 + len(self.agents), max(1.0, deadline - time.monotonic()))
                 for node in (CLOUD_NODE, *self.agents):
                     client.request("node.drain", node=node, undo=True)
             except Unreachable:  # the coordinator is just starting, or something ended by itself
-                if time.monotonic() > until:
+                if time.monotonic() > deadline:
                     raise
             else:
                 return
 
-    def _put_right(self) -> None:
-        self._bring_broker_back()
+    def _restore_everything(self) -> None:
+        self._ensure_broker_runs()
         for name in ("coordinator", CLOUD_NODE, *self.agents):
             if name in self.processes and self.processes[name].poll() is not None:
                 self.kill(name)  # it ended by itself, e.g. released after its drain
@@ -187,17 +187,17 @@ class ChaosFleet(LocalFleet):
                 self.start_coordinator() if name == "coordinator" else self.start_agent(name)
             (self.folder / f"{name}.clock").write_text("0")
         for node in (CLOUD_NODE, *self.agents):
-            self._signal(self._family(node), signal.SIGCONT)
-            self._empty(self.folder / node)
+            self._signal(self._agent_and_worker_pids(node), signal.SIGCONT)
+            self._free_disk(self.folder / node)
             self._heal_link(node)
 
     # -- parts -----------------------------------------------------------------------------------
 
-    def saves_of(self, job: str, task: str) -> Mapping[str, Path]:
+    def checkpoint_folders(self, job: str, task: str) -> Mapping[str, Path]:
         """node -> folder of the task's Saves there."""
         return {node: self.folder / node / "jobs" / job / "saves" / task for node in (CLOUD_NODE, *self.agents)}
 
-    def _family(self, node: str) -> list[int]:
+    def _agent_and_worker_pids(self, node: str) -> list[int]:
         return [self.processes[node].pid, *self.workers_of(node)] if node in self.processes else []
 
     def _signal(self, pids: list[int], signum: int) -> None:
@@ -205,7 +205,7 @@ class ChaosFleet(LocalFleet):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signum)
 
-    def _end(self, name: str) -> None:
+    def _kill_if_running(self, name: str) -> None:
         if name in self.processes:
             self.kill(name)
 
@@ -219,30 +219,30 @@ class ChaosFleet(LocalFleet):
         except FogError as error:  # the coordinator or the broker is away: an operator would try again later
             log.info("drain node=%s undo=%s: %s", node, undo, error)
 
-    def _tell_jobs(self, client: Client, verb: str) -> None:
+    def _send_to_active_jobs(self, client: Client, command_name: str) -> None:
         for job in client.request("job.list", active=True)["jobs"]:
             with contextlib.suppress(Refused):  # it has just ended
-                client.request(verb, job=job["job"])
+                client.request(command_name, job=job["job"])
 
-    def _bring_broker_back(self) -> None:
+    def _ensure_broker_runs(self) -> None:
         assert self.broker is not None
         if not self.broker.running:
             self.restart_broker()
 
-    def _fill(self, folder: Path) -> None:
+    def _fill_disk(self, folder: Path) -> None:
         if self.small_disks:
-            self._pin(folder)
+            self._hard_link_job_files(folder)
             with contextlib.suppress(OSError), open(folder / "ballast", "ab", buffering=0) as file:
                 while True:
                     file.write(bytes(4096))
-            self._pin(folder)
+            self._hard_link_job_files(folder)
         else:
             for path in [folder, *folder.rglob("*")]:
                 if path.is_dir():
                     path.chmod(0o500)
 
     @staticmethod
-    def _pin(folder: Path) -> None:
+    def _hard_link_job_files(folder: Path) -> None:
         """Give each file of a job a second name, as a backup does: otherwise Saves go on in the room of older ones, and none is refused."""
         (folder / "pinned").mkdir(exist_ok=True)
         for parent, _, names in os.walk(folder / "jobs"):
@@ -250,7 +250,7 @@ class ChaosFleet(LocalFleet):
                 with contextlib.suppress(OSError):
                     os.link(path, folder / "pinned" / str(path.stat().st_ino))
 
-    def _empty(self, folder: Path) -> None:
+    def _free_disk(self, folder: Path) -> None:
         if self.small_disks:
             (folder / "ballast").unlink(missing_ok=True)
             shutil.rmtree(folder / "pinned", ignore_errors=True)
@@ -260,10 +260,10 @@ class ChaosFleet(LocalFleet):
                     path.chmod(0o700)
 
 
-def memory_of(fleet: LocalFleet) -> dict[str, float]:
+def resident_mb_by_process(fleet: LocalFleet) -> dict[str, float]:
     """Resident MB of each process of the fleet."""
-    found = {}
+    resident_mb = {}
     for name, process in fleet.processes.items():
         with contextlib.suppress(psutil.NoSuchProcess):
-            found[name] = psutil.Process(process.pid).memory_info().rss / 1e6
-    return found
+            resident_mb[name] = psutil.Process(process.pid).memory_info().rss / 1e6
+    return resident_mb

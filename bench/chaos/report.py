@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
-from bench.chaos.watch import Figures
+from bench.chaos.watch import RecoveryMetrics
 from fog_sim.faults import Schedule
 
 
@@ -22,14 +22,14 @@ class Outcome(Struct, frozen=True):
     whole: bool
     """Every round held every update; then the weights are those of the undisturbed run."""
     took_s: float
-    figures: Figures | None
+    figures: RecoveryMetrics | None
     violations: tuple[str, ...]
 
 
-def line(outcome: Outcome, at_s: float) -> str:
-    measured = outcome.figures
-    figures = f"recovered in {measured.recover_s:.1f} s, {measured.again} rounds closed again" if measured else "not measured"
-    text = f"[{at_s:5.0f} s] {outcome.name} #{outcome.seed}: {outcome.state} in {outcome.took_s:.1f} s; {figures}{'' if outcome.whole else '; some rounds without all'}"
+def format_line(outcome: Outcome, at_s: float) -> str:
+    recovery = outcome.figures
+    recovery_text = f"recovered in {recovery.recover_s:.1f} s, {recovery.repeated_rounds} rounds closed again" if recovery else "not measured"
+    text = f"[{at_s:5.0f} s] {outcome.name} #{outcome.seed}: {outcome.state} in {outcome.took_s:.1f} s; {recovery_text}{'' if outcome.whole else '; some rounds without all'}"
     for violation in outcome.violations:
         text += (
             f"\n    VIOLATION {violation}\n    {[f'{fault.at:g} {fault.kind} {fault.node} {fault.seconds:g}' for fault in outcome.schedule.faults]}"
@@ -37,7 +37,7 @@ def line(outcome: Outcome, at_s: float) -> str:
     return text
 
 
-def table(outcomes: Sequence[Outcome], real_s: float, small_disks: bool) -> str:
+def format_table(outcomes: Sequence[Outcome], real_s: float, small_disks: bool) -> str:
     """Markdown, the source of docs/results/fault-tolerance.md."""
     names = list(dict.fromkeys(outcome.name for outcome in outcomes))
     lines = [
@@ -46,26 +46,28 @@ def table(outcomes: Sequence[Outcome], real_s: float, small_disks: bool) -> str:
         "|---|---|---|---|---|---|---|",
     ]
     for name in names:
-        some = [outcome for outcome in outcomes if outcome.name == name]
-        measured = sorted(outcome.figures.recover_s for outcome in some if outcome.figures is not None)
-        again = sum(outcome.figures.again for outcome in some if outcome.figures is not None)
-        away = {fault.seconds for outcome in some for fault in outcome.schedule.faults[:1]}
-        shown = f"{away.pop():g}" if len(away) == 1 else "0.5–8" if away else ""
-        median, worst = (f"{statistics.median(measured):.1f}", f"{measured[-1]:.1f}") if measured else ("", "")
-        lines.append(f"| {name} | {shown} | {len(some)} | {median} | {worst} | {again} | {sum(outcome.whole for outcome in some)} of {len(some)} |")
-    bad = [outcome for outcome in outcomes if outcome.violations]
-    usual = sorted(outcome.figures.round_s for outcome in outcomes if outcome.figures is not None)
+        matching = [outcome for outcome in outcomes if outcome.name == name]
+        recovery_times = sorted(outcome.figures.recover_s for outcome in matching if outcome.figures is not None)
+        repeated_rounds = sum(outcome.figures.repeated_rounds for outcome in matching if outcome.figures is not None)
+        fault_durations = {fault.seconds for outcome in matching for fault in outcome.schedule.faults[:1]}
+        duration_text = f"{fault_durations.pop():g}" if len(fault_durations) == 1 else "0.5–8" if fault_durations else ""
+        median, worst = (f"{statistics.median(recovery_times):.1f}", f"{recovery_times[-1]:.1f}") if recovery_times else ("", "")
+        lines.append(
+            f"| {name} | {duration_text} | {len(matching)} | {median} | {worst} | {repeated_rounds} | {sum(outcome.whole for outcome in matching)} of {len(matching)} |"
+        )
+    violating = [outcome for outcome in outcomes if outcome.violations]
+    round_times = sorted(outcome.figures.round_s for outcome in outcomes if outcome.figures is not None)
     hung = sum(outcome.state != "finished" for outcome in outcomes)
     lines += [
         "",
-        f"{len(outcomes)} schedules in {real_s / 60:.1f} minutes: {hung} jobs hung or failed, {len(bad)} schedules with violations; "
-        f"an undisturbed round took {usual[len(usual) // 2] if usual else 0:.2f} s; "
+        f"{len(outcomes)} schedules in {real_s / 60:.1f} minutes: {hung} jobs hung or failed, {len(violating)} schedules with violations; "
+        f"an undisturbed round took {round_times[len(round_times) // 2] if round_times else 0:.2f} s; "
         f"full disks were {'small tmpfs mounts' if small_disks else 'folders that refuse writes'}.",
     ]
     return "\n".join(lines) + "\n"
 
 
-def memory(before: Mapping[str, float], after: Mapping[str, float]) -> str:
+def format_memory(before: Mapping[str, float], after: Mapping[str, float]) -> str:
     """Resident MB of each process that lived through it all, or of the one that took its place."""
-    grown = ", ".join(f"{name} {before[name]:.0f} → {after[name]:.0f}" for name in after if name in before)
-    return f"Resident memory before the first and after the last schedule, MB: {grown}.\n"
+    changes = ", ".join(f"{name} {before[name]:.0f} → {after[name]:.0f}" for name in after if name in before)
+    return f"Resident memory before the first and after the last schedule, MB: {changes}.\n"

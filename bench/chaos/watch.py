@@ -17,26 +17,26 @@ from typing import Final, NamedTuple, Self
 
 from blake3 import blake3
 
-LOOK_S: Final = 0.01
+POLL_INTERVAL_S: Final = 0.01
 
 
-class Closing(NamedTuple):
+class ClosedRound(NamedTuple):
     """at: monotonic seconds at which the Save was seen."""
 
-    at: float
+    seen_at: float
     round: int
     node: str
 
 
-class Watch:
+class CheckpointWatcher:
     """`with Watch(folders) as watch:` notes each new Save. folders: node -> folder of the server's Saves there."""
 
     def __init__(self, folders: Mapping[str, Path]) -> None:
-        self.closings: list[Closing] = []
+        self.closed_rounds: list[ClosedRound] = []
         self._folders = folders
         self._seen: set[tuple[str, int, int]] = set()
-        self._contents: set[tuple[int, bytes]] = set()
-        self._over = threading.Event()
+        self._seen_digests: set[tuple[int, bytes]] = set()
+        self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="watch", daemon=True)
 
     def __enter__(self) -> Self:
@@ -44,19 +44,19 @@ class Watch:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self._over.set()
+        self._stop.set()
         self._thread.join()
-        self._look()
+        self._scan_folders()
 
     @property
     def round(self) -> int:
-        return max((closing.round for closing in self.closings), default=0)
+        return max((closed.round for closed in self.closed_rounds), default=0)
 
     def _run(self) -> None:
-        while not self._over.wait(LOOK_S):
-            self._look()
+        while not self._stop.wait(POLL_INTERVAL_S):
+            self._scan_folders()
 
-    def _look(self) -> None:
+    def _scan_folders(self) -> None:
         now = time.monotonic()
         for node, folder in self._folders.items():
             try:
@@ -69,38 +69,38 @@ class Watch:
                 self._seen.add((node, label, written_ns))
                 with contextlib.suppress(FileNotFoundError):
                     content = (label, blake3((folder / f"{label}.save").read_bytes()).digest())
-                    if content not in self._contents:  # else it is a copy that another node was given
-                        self._contents.add(content)
-                        self.closings.append(Closing(now, label, node))
+                    if content not in self._seen_digests:  # else it is a copy that another node was given
+                        self._seen_digests.add(content)
+                        self.closed_rounds.append(ClosedRound(now, label, node))
 
 
-class Figures(NamedTuple):
+class RecoveryMetrics(NamedTuple):
     """What one schedule cost."""
 
     recover_s: float
     """See figures()."""
-    again: int
+    repeated_rounds: int
     """Rounds that were closed once more: the newest Save had no copy yet when its node was lost. Their updates come from the spools."""
     round_s: float
     """Median of the undisturbed rounds before the first fault."""
 
 
-def figures(closings: list[Closing], fault_at: float, until: float) -> Figures | None:
+def recovery_metrics(closed_rounds: list[ClosedRound], fault_at: float, ended_at: float) -> RecoveryMetrics | None:
     """recover_s: the longest time without a closed round that begins or lasts after the fault (the part before it does not count),
     minus an undisturbed round; never less than 0. again: rounds that were closed once more after their Save had been seen.
 
     until: monotonic seconds up to which gaps count (the end of the job). None if the job had no round before or none after the fault.
     """
-    before = [closing for closing in closings if closing.at < fault_at]
-    after = [closing for closing in closings if fault_at <= closing.at <= until]
-    gaps = sorted(later.at - earlier.at for earlier, later in itertools.pairwise(before) if later.round > earlier.round)
+    before = [closed for closed in closed_rounds if closed.seen_at < fault_at]
+    after = [closed for closed in closed_rounds if fault_at <= closed.seen_at <= ended_at]
+    gaps = sorted(later.seen_at - earlier.seen_at for earlier, later in itertools.pairwise(before) if later.round > earlier.round)
     if not gaps or not after:
         return None
-    usual = gaps[len(gaps) // 2]
-    times = [fault_at, *(closing.at for closing in after)]
-    longest = max(later - earlier for earlier, later in itertools.pairwise(times))
-    newest, again = -1, 0
-    for closing in closings:
-        again += 0 < closing.round <= newest  # a task may save twice before its first round
-        newest = max(newest, closing.round)
-    return Figures(max(0.0, longest - usual), again, usual)
+    median_round_s = gaps[len(gaps) // 2]
+    times = [fault_at, *(closed.seen_at for closed in after)]
+    longest_gap_s = max(later - earlier for earlier, later in itertools.pairwise(times))
+    newest_round, repeated_rounds = -1, 0
+    for closed in closed_rounds:
+        repeated_rounds += 0 < closed.round <= newest_round  # a task may save twice before its first round
+        newest_round = max(newest_round, closed.round)
+    return RecoveryMetrics(max(0.0, longest_gap_s - median_round_s), repeated_rounds, median_round_s)

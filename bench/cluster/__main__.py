@@ -12,13 +12,18 @@ from typing import Final
 from bench.cluster import costs, faults
 from bench.cluster.fleet import ClusterFleet, cluster_fleet
 
-DEFAULT: Final = ("kills=20", "takeovers=10", "revocations=10", "gigabytes=2", "agents=1000", "agents=5000", "schedules=100")
-BARS: Final = {"longest time between rounds, s": 5, "oldest round in the status, s": 10, "slowest takeover, s": 10, "slowest revocation, s": 5}
+DEFAULT_PARTS: Final = ("kills=20", "takeovers=10", "revocations=10", "gigabytes=2", "agents=1000", "agents=5000", "schedules=100")
+UPPER_BOUNDS: Final = {
+    "longest time between rounds, s": 5,
+    "oldest round in the status, s": 10,
+    "slowest takeover, s": 10,
+    "slowest revocation, s": 5,
+}
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.cluster", description="Faults and costs of a broker cluster with a standby coordinator.")
-    parser.add_argument("parts", nargs="*", default=DEFAULT, metavar="PART=COUNT", help=f"default: {' '.join(DEFAULT)}")
+    parser.add_argument("parts", nargs="*", default=DEFAULT_PARTS, metavar="PART=COUNT", help=f"default: {' '.join(DEFAULT_PARTS)}")
     parser.add_argument("--first", type=int, default=0, help="seed of the first schedule")
     options, missed = parser.parse_args(), False
     parts: dict[str, Callable[[ClusterFleet, int], dict[str, float]]] = {
@@ -32,16 +37,16 @@ def main() -> int:
     for text in options.parts:
         name, _, count = text.partition("=")
         if name not in (*parts, "agents") or not count.isdecimal() or not int(count):
-            parser.error(f"{text}: expected one of {' '.join(DEFAULT)}, with any count")
+            parser.error(f"{text}: expected one of {' '.join(DEFAULT_PARTS)}, with any count")
         if name == "agents":
-            figures = costs.many_agents(int(count))
+            metrics = costs.many_agents(int(count))
         else:
             with cluster_fleet(3) as fleet:
-                figures = parts[name](fleet, int(count))
-        bars = BARS | ({"all online, s": 30} if int(count) <= 1000 else {})
-        for figure, value in figures.items():
-            missed |= (over := value > bars.get(figure, value))
-            sys.stdout.write(f"{text:16}{figure:46}{round(value, 2):>10g}{f'  MISSED: at most {bars[figure]}' if over else ''}\n")
+                metrics = parts[name](fleet, int(count))
+        bounds = UPPER_BOUNDS | ({"all online, s": 30} if int(count) <= 1000 else {})
+        for metric, value in metrics.items():
+            missed |= (exceeds := value > bounds.get(metric, value))
+            sys.stdout.write(f"{text:16}{metric:46}{round(value, 2):>10g}{f'  MISSED: at most {bounds[metric]}' if exceeds else ''}\n")
         sys.stdout.flush()
     return int(missed)
 

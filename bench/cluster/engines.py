@@ -28,20 +28,20 @@ from foglearn.fleet import rabbitmq
 from foglearn.fleet.identities import Identities
 
 PREFIX: Final = Path(os.environ.get("CLUSTER_ENGINES") or Path(__file__).parents[2] / "build" / "cluster")
-PATIENCE_S: Final = 120.0
+TIMEOUT_S: Final = 120.0
 
 
-def wait_until(done: Callable[[], object], what: str, patience_s: float = PATIENCE_S) -> float:
+def wait_until(condition: Callable[[], object], description: str, timeout_s: float = TIMEOUT_S) -> float:
     """Ask until the answer is true, through errors of a service that is away. Returns the seconds that it took."""
-    began, last = time.monotonic(), ""
+    started_at, last_error = time.monotonic(), ""
     while True:
         try:
-            if done():
-                return time.monotonic() - began
+            if condition():
+                return time.monotonic() - started_at
         except (OSError, FogError) as error:
-            last = f": {error}"
-        if time.monotonic() > began + patience_s:
-            raise TimeoutError(f"{what}: not within {patience_s:.0f} s{last}")
+            last_error = f": {error}"
+        if time.monotonic() > started_at + timeout_s:
+            raise TimeoutError(f"{description}: not within {timeout_s:.0f} s{last_error}")
         time.sleep(0.05)
 
 
@@ -51,12 +51,12 @@ def loopback_hosts(count: int) -> list[str]:
     return [f"{network}.{number + 1}" for number in range(count)]
 
 
-def listens(host: str, port: int) -> bool:
+def is_listening(host: str, port: int) -> bool:
     with socket.create_connection((host, port), 1.0):
         return True
 
 
-class Engine:
+class ServerProcess:
     """A server that can be killed and started again. It gets none of this process's environment."""
 
     def __init__(self, folder: Path, command: Sequence[object], ready: Callable[[], object], user: str | None = None, **variables: object) -> None:
@@ -80,47 +80,49 @@ class Engine:
 
         wait_until(ready, f"the start of {self.folder.name}")
 
-    def family(self) -> list[psutil.Process]:
-        return [own := psutil.Process(self.process.pid), *own.children(recursive=True)] if self.process and self.process.poll() is None else []
+    def process_tree(self) -> list[psutil.Process]:
+        return [parent := psutil.Process(self.process.pid), *parent.children(recursive=True)] if self.process and self.process.poll() is None else []
 
     def kill(self) -> None:
         """kill -9, with its children."""
         if self.process is not None:
             self.process.send_signal(signal.SIGSTOP)  # it forks no more
-            for each in self.family():
+            for each in self.process_tree():
                 with contextlib.suppress(psutil.NoSuchProcess):
                     each.kill()
             self.process.wait()
             self.process = None
 
 
-def rabbitmq_cluster(lan: Path, hosts: Sequence[str], folder: Path) -> list[Engine]:
+def rabbitmq_cluster(lan: Path, hosts: Sequence[str], folder: Path) -> list[ServerProcess]:
     """Erlang's port mapper, then a node for each host, on the files that `fogctl broker init` has written to `lan`."""
     port = free_port()
     mapper: dict[str, Any] = {"ERL_EPMD_ADDRESS": ",".join(hosts), "ERL_EPMD_PORT": port}
 
-    def node(host: str) -> Engine:
-        (own := folder / f"rabbitmq-{host}").mkdir()
-        for file in rabbitmq.path(lan, host).iterdir():
-            (own / file.name).write_text(file.read_text().replace(rabbitmq.ETC, str(own)))
-        (own / rabbitmq.COOKIE_FILE).rename(own / ".erlang.cookie").chmod(0o400)
-        return Engine(
-            own,
+    def node(host: str) -> ServerProcess:
+        (node_folder := folder / f"rabbitmq-{host}").mkdir()
+        for file in rabbitmq.node_folder(lan, host).iterdir():
+            (node_folder / file.name).write_text(file.read_text().replace(rabbitmq.ETC, str(node_folder)))
+        (node_folder / rabbitmq.COOKIE_FILE).rename(node_folder / ".erlang.cookie").chmod(0o400)
+        return ServerProcess(
+            node_folder,
             [PREFIX / "lib/rabbitmq/sbin/rabbitmq-server", "-noinput"],
-            lambda: all(listens(host, int(each)) for each in re.findall(r"(?m)(?:\d:|ssl.port = )(\d+)$", (own / "rabbitmq.conf").read_text())),
+            lambda: all(
+                is_listening(host, int(each)) for each in re.findall(r"(?m)(?:\d:|ssl.port = )(\d+)$", (node_folder / "rabbitmq.conf").read_text())
+            ),
             ERL_AFLAGS=f"-start_epmd false -kernel inet_dist_use_interface {{{host.replace('.', ',')}}}",  # for its helper nodes, too
             RABBITMQ_ALLOW_INPUT=1,  # the script then becomes the server
             RABBITMQ_DIST_PORT=6100 + port % 1000 + hosts.index(host),  # it must be free on all addresses, so it lies below those of free_port
             RABBITMQ_SCHEDULER_BIND_TYPE="u",
-            RABBITMQ_CONF_ENV_FILE=own / "rabbitmq-env.conf",
-            RABBITMQ_CONFIG_FILE=own / "rabbitmq.conf",
-            RABBITMQ_ENABLED_PLUGINS_FILE=own / "enabled_plugins",
-            RABBITMQ_MNESIA_BASE=own / "data",
-            RABBITMQ_LOG_BASE=own,
+            RABBITMQ_CONF_ENV_FILE=node_folder / "rabbitmq-env.conf",
+            RABBITMQ_CONFIG_FILE=node_folder / "rabbitmq.conf",
+            RABBITMQ_ENABLED_PLUGINS_FILE=node_folder / "enabled_plugins",
+            RABBITMQ_MNESIA_BASE=node_folder / "data",
+            RABBITMQ_LOG_BASE=node_folder,
             **mapper,
         )
 
-    return [Engine(folder / "epmd", ["epmd"], lambda: listens(hosts[0], port), **mapper), *map(node, hosts)]
+    return [ServerProcess(folder / "epmd", ["epmd"], lambda: is_listening(hosts[0], port), **mapper), *map(node, hosts)]
 
 
 def find_postgres() -> str | None:
@@ -129,25 +131,25 @@ def find_postgres() -> str | None:
     return shutil.which("postgres", path=os.pathsep.join(map(str, folders))) or shutil.which("postgres")
 
 
-def postgresql(folder: Path) -> tuple[Engine, str]:
+def postgresql(folder: Path) -> tuple[ServerProcess, str]:
     """The server and the URL of its database. It refuses to run as root, so the user nobody must then be able to reach the folder."""
     if (server := find_postgres()) is None:
         raise FileNotFoundError("PostgreSQL is not installed (apt-get install postgresql)")
     port, user = free_port(), "nobody" if os.geteuid() == 0 else None
     url = f"postgresql://fog:database-secret@127.0.0.1:{port}/postgres"
-    engine = Engine(folder, [server, "-D", "data", "-h", "127.0.0.1", "-p", port, "-k", ""], lambda: count_rows(url), user)
+    server_process = ServerProcess(folder, [server, "-D", "data", "-h", "127.0.0.1", "-p", port, "-k", ""], lambda: count_rows(url), user)
     (folder / "password").write_text("database-secret")
     if user:
         shutil.chown(folder, user)
     initdb = [str(Path(server).with_name("initdb")), "-D", "data", "-U", "fog", "--pwfile=password", "-A", "scram-sha-256"]
-    subprocess.run(initdb, check=True, stdout=subprocess.DEVNULL, **engine.options)
-    return engine, url
+    subprocess.run(initdb, check=True, stdout=subprocess.DEVNULL, **server_process.options)
+    return server_process, url
 
 
-def seaweedfs(folder: Path, identities: Identities) -> tuple[Engine, StoreConfig]:
+def seaweedfs(folder: Path, identities: Identities) -> tuple[ServerProcess, StoreConfig]:
     """The server, with TLS, and the access to its bucket, which the first write creates."""
     host, ports = "127.0.0.1", {f"{part}.port{grpc}": free_port() for part in ("master", "volume", "filer", "s3") for grpc in ("", ".grpc")}
-    keys = identities.of("store", "broker", [host])
+    keys = identities.issue("store", "broker", [host])
     config = StoreConfig("s3://fog/models", f"https://{host}:{ports['s3.port']}", access_key="fog", secret_key="store-secret", tls_ca=keys.ca)
 
     def ready() -> bool:
@@ -158,31 +160,31 @@ def seaweedfs(folder: Path, identities: Identities) -> tuple[Engine, StoreConfig
     flags = f"""-dir=. -ip={host} -ip.bind={host} -master.telemetry=false -master.peers=none -master.volumeSizeLimitMB=256 -volume.max=64
         -filer.localSocket=filer.sock -s3 -s3.config=s3.json -s3.port.iceberg=0 -s3.localSocket=s3.sock"""
     flags += "".join(f" -{name}={port}" for name, port in ports.items())
-    engine = Engine(folder, ["weed", "server", *flags.split(), f"-s3.cert.file={keys.certificate}", f"-s3.key.file={keys.key}"], ready)
+    server_process = ServerProcess(folder, ["weed", "server", *flags.split(), f"-s3.cert.file={keys.certificate}", f"-s3.key.file={keys.key}"], ready)
     user = {
         "name": "fog",
         "credentials": [{"accessKey": config.access_key, "secretKey": config.secret_key}],
         "actions": ["Admin", "Read", "Write", "List"],
     }
     (folder / "s3.json").write_text(json.dumps({"identities": [user]}))
-    return engine, config
+    return server_process, config
 
 
 @contextlib.contextmanager
-def running(*engines: Engine) -> Iterator[None]:
+def running(*engines: ServerProcess) -> Iterator[None]:
     try:
-        for engine in engines:
-            engine.start()
-        for engine in engines:
-            engine.wait()
+        for server_process in engines:
+            server_process.start()
+        for server_process in engines:
+            server_process.wait()
         yield
     finally:
-        for engine in reversed(engines):
-            engine.kill()
+        for server_process in reversed(engines):
+            server_process.kill()
 
 
 @contextlib.contextmanager
-def scratch() -> Iterator[Path]:
+def scratch_folder() -> Iterator[Path]:
     """A folder that PostgreSQL's user can pass through. After an error it stays, with the logs."""
     (folder := Path(tempfile.mkdtemp(prefix="foglearn-cluster-"))).chmod(0o711)
     yield folder

@@ -20,7 +20,7 @@ import foglearn
 from bench.cluster.engines import wait_until
 from bench.cluster.fleet import ClusterFleet, StandbyFleet
 from fog_common.errors import Unreachable
-from foglearn.job_polling import brief, whole_status
+from foglearn.job_polling import brief_status, full_status
 
 T = TypeVar("T")
 FAULTS: Final = ("broker node", "leader killed", "leader frozen", "database", "store")
@@ -38,7 +38,7 @@ def job_file(fleet: StandbyFleet, name: str, rounds: int, seed: int = 0) -> dict
     }
 
 
-def check_whole(job: foglearn.Job, file: dict[str, Any], stopped: bool = False) -> str:
+def check_job_intact(job: foglearn.Job, file: dict[str, Any], stopped: bool = False) -> str:
     """The job has every round, and the weights of a run in one process. Returns their digest.
 
     stopped: the weights may be those of one more round, whose evaluation the stop has cut short.
@@ -46,7 +46,9 @@ def check_whole(job: foglearn.Job, file: dict[str, Any], stopped: bool = False) 
     digest, rounds = job.result().digest, [(each["round"], each["updates"]) for each in job.history()]
     missing = {(number + 1, file["nodes"]["count"]) for number in range(file["train"]["rounds"])} ^ set(rounds)
     assert not missing, f"{job.name}: these (round, updates) differ: {sorted(missing)[:10]}"
-    references = (foglearn.simulate(file, changes={"train.rounds": len(rounds) + more}, local=True) for more in ((1, 0) if stopped else (0,)))
+    references = (
+        foglearn.simulate(file, changes={"train.rounds": len(rounds) + extra_rounds}, local=True) for extra_rounds in ((1, 0) if stopped else (0,))
+    )
     assert any(digest == run.result().digest for run in references), f"{job.name} has other weights than without faults"
     return digest
 
@@ -61,22 +63,22 @@ def check_downloads(fleet: StandbyFleet, digests: dict[str, str]) -> None:
 
 
 @contextlib.contextmanager
-def repeatedly(ask: Callable[[], T]) -> Iterator[list[T]]:
+def poll_in_background(poll: Callable[[], T]) -> Iterator[list[T]]:
     """Collect answers on a thread, five a second. Its error is raised on leaving."""
     answers, stop = list[T](), threading.Event()
 
     def work() -> None:
         while not stop.wait(0.2):
             with contextlib.suppress(Unreachable):
-                answers.append(ask())
+                answers.append(poll())
 
     with ThreadPoolExecutor(1) as thread:
-        done = thread.submit(work)
+        future = thread.submit(work)
         try:
             yield answers
         finally:
             stop.set()
-        done.result()
+        future.result()
 
 
 def broker_kills(fleet: ClusterFleet, count: int) -> dict[str, float]:
@@ -85,24 +87,26 @@ def broker_kills(fleet: ClusterFleet, count: int) -> dict[str, float]:
         job = operator.submit(job_file(fleet, "kills", 100_000))
 
         def advance() -> None:
-            goal = job.status().round + 50
-            wait_until(lambda: job.status().round > goal, "further rounds")
+            target_round = job.status().round + 50
+            wait_until(lambda: job.status().round > target_round, "further rounds")
 
         advance()
-        with repeatedly(lambda: (brief(client, job.name).round, time.monotonic())) as seen:
+        with poll_in_background(lambda: (brief_status(client, job.name).round, time.monotonic())) as polls:
             for number in range(count):
                 fleet.nodes[number % len(fleet.nodes)].kill()
                 advance()
-                fleet.mend()
+                fleet.restore()
         job.stop()
-        closed_at = {each.round: each.wall_s for each in whole_status(client, job.name).history}
-        check_whole(job, job_file(fleet, "kills", max(closed_at)), stopped=True)
-    zero = min(at - closed_at[shown] for shown, at in seen if shown in closed_at)
+        closed_at = {each.round: each.wall_s for each in full_status(client, job.name).history}
+        check_job_intact(job, job_file(fleet, "kills", max(closed_at)), stopped=True)
+    clock_offset = min(polled_at - closed_at[reported_round] for reported_round, polled_at in polls if reported_round in closed_at)
     return {
         "kills": count,
         "rounds": len(closed_at),
         "longest time between rounds, s": max(later - earlier for earlier, later in pairwise(closed_at.values())),
-        "oldest round in the status, s": max(until - zero - closed_at[shown] for (shown, _), (_, until) in pairwise(seen)),
+        "oldest round in the status, s": max(
+            next_polled_at - clock_offset - closed_at[reported_round] for (reported_round, _), (_, next_polled_at) in pairwise(polls)
+        ),
     }
 
 
@@ -116,44 +120,44 @@ def takeovers(fleet: ClusterFleet, count: int) -> dict[str, float]:
             fleet.kill(fleet.leader)
             times.append(wait_until(job.result, "the result from the standby"))
             check_downloads(fleet, digests)
-            fleet.mend()
+            fleet.restore()
     return {"takeovers": count, "slowest takeover, s": max(times)}
 
 
 def schedules(fleet: ClusterFleet, count: int, first: int = 0) -> dict[str, float]:
     """Each schedule is a job with one to three overlapping faults at seeded times. A served model is asked throughout."""
-    digests, dealt = {}, Counter[str]()
+    digests, fault_counts = {}, Counter[str]()
     with fleet.connect() as operator:
         operator.submit(job_file(fleet, "served", 3)).wait()
         service = operator.serve("served").wait()
         serving = service.status().serving
         assert serving is not None
         url = next(f"{node.url.partition('/v2')[0]}/v2/models/served/infer" for node in serving.nodes if node.url)
-        with repeatedly(lambda: _infer(url)) as answers:
+        with poll_in_background(lambda: _infer(url)) as answers:
             for seed in range(first, first + count):
-                random = Random(seed)
-                faults, file = random.sample(FAULTS, random.randint(1, 3)), job_file(fleet, f"schedule-{seed}", random.randint(30, 150), seed)
+                rng = Random(seed)
+                faults, file = rng.sample(FAULTS, rng.randint(1, 3)), job_file(fleet, f"schedule-{seed}", rng.randint(30, 150), seed)
                 sys.stderr.write(f"schedule {seed}: {', '.join(faults)}\n")
                 leader, job = fleet.leader, operator.submit(file)
                 for fault in faults:
-                    time.sleep(random.uniform(0.0, 2.5))
-                    _inject(fleet, fault, leader, random)
-                time.sleep(random.uniform(0.0, 8.0))  # shorter or longer than the lease
+                    time.sleep(rng.uniform(0.0, 2.5))
+                    _inject(fleet, fault, leader, rng)
+                time.sleep(rng.uniform(0.0, 8.0))  # shorter or longer than the lease
                 if leader in fleet.processes:
                     fleet.processes[leader].send_signal(signal.SIGCONT)
-                fleet.mend()
-                digests[job.name] = check_whole(job.wait(timeout=120), file)
-                fleet.check()
-                dealt.update(faults)
+                fleet.restore()
+                digests[job.name] = check_job_intact(job.wait(timeout=120), file)
+                fleet.check_alive()
+                fault_counts.update(faults)
         service.stop()
     check_downloads(fleet, digests)
     assert len(set(answers)) == 1, "the served model has given different answers"
-    return {"schedules": count, **dealt, "requests, all answered": len(answers)}
+    return {"schedules": count, **fault_counts, "requests, all answered": len(answers)}
 
 
-def _inject(fleet: ClusterFleet, fault: str, leader: str, random: Random) -> None:
+def _inject(fleet: ClusterFleet, fault: str, leader: str, rng: Random) -> None:
     if not fault.startswith("leader"):
-        {"broker node": random.choice(fleet.nodes), "database": fleet.database, "store": fleet.store}[fault].kill()
+        {"broker node": rng.choice(fleet.nodes), "database": fleet.database, "store": fleet.store}[fault].kill()
     elif fault == "leader killed":
         fleet.kill(leader)
     elif leader in fleet.processes:

@@ -39,12 +39,12 @@ class StandbyFleet(TlsFleet):
         self.store_config = StoreConfig(str(folder / "shared"))
         (folder / "shared").mkdir(exist_ok=True)
         self.engines = [self.database]
-        self.operator_file = self.lan / Member("operator", "operator").file
+        self.operator_file = self.broker_dir / Member("operator", "operator").file
 
     def start_coordinator(self) -> None:
-        self.mend()
+        self.restore()
 
-    def mend(self) -> None:
+    def restore(self) -> None:
         """Start what was killed, and wait until one coordinator serves and the other stands by."""
         for engine in self.engines:
             engine.start()
@@ -58,9 +58,9 @@ class StandbyFleet(TlsFleet):
         wait_until(self.ping, "an answer")
 
     def coordinator_file(self, name: str) -> Path:
-        config = yaml.safe_load((self.lan / broker_folder.COORDINATOR_FILE).read_text()) | self._coordinator_options
+        config = yaml.safe_load((self.broker_dir / broker_folder.COORDINATOR_FILE).read_text()) | self._coordinator_options
         config |= {"journal": self.journal, "store": self.store_config, "state_dir": str(self.folder / name), "metrics": {"port": self.ports[name]}}
-        return LocalFleet._write(self, f"{self.lan.name}/{name}", config)
+        return LocalFleet._write_config(self, f"{self.broker_dir.name}/{name}", config)
 
     def state(self, name: str) -> str:
         """The text of a coordinator's /readyz."""
@@ -89,19 +89,21 @@ class ClusterFleet(StandbyFleet):
         """members: further users, which run nothing."""
         super().__init__(folder, agents, **options)
         self.hosts = engines.loopback_hosts(3)
-        nodes = [Member(node, "node", *place) for node, place in self.places().items()]
-        everybody = [Member(COORDINATOR, "coordinator"), Member("operator", "operator"), *nodes, *members]
-        self.password_port = broker_folder.write(self.lan, self.hosts[0], self.fleet, everybody, hosts=self.hosts)["ports"]["passwords"]
-        self.mapper, *self.nodes = engines.rabbitmq_cluster(self.lan, self.hosts, folder)
+        nodes = [Member(node, "node", *tier_and_site) for node, tier_and_site in self.tiers_and_sites().items()]
+        all_members = [Member(COORDINATOR, "coordinator"), Member("operator", "operator"), *nodes, *members]
+        self.password_port = broker_folder.write_fleet_folder(self.broker_dir, self.hosts[0], self.fleet, all_members, hosts=self.hosts)["ports"][
+            "passwords"
+        ]
+        self.port_mapper, *self.nodes = engines.rabbitmq_cluster(self.broker_dir, self.hosts, folder)
         self.store, self.store_config = engines.seaweedfs(folder / "seaweedfs", self.identities)
-        self.engines = [self.mapper, *self.nodes, self.database, self.store]
+        self.engines = [self.port_mapper, *self.nodes, self.database, self.store]
 
     def __enter__(self) -> Self:
         """The engines must run already."""
         if not self.signing_key.exists():
             write_new_key(self.signing_key)
         try:
-            self.mend()
+            self.restore()
             if self._start_agents:
                 if self._backend == "torch":
                     self.start_spawner()
@@ -120,7 +122,7 @@ class ClusterFleet(StandbyFleet):
 
 @contextlib.contextmanager
 def cluster_fleet(agents: int, members: Sequence[Member] = (), **options: Any) -> Iterator[ClusterFleet]:
-    with engines.scratch() as folder:
+    with engines.scratch_folder() as folder:
         fleet = ClusterFleet(folder, agents, members, **options)
         with engines.running(*fleet.engines), fleet:
             yield fleet

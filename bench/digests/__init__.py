@@ -10,24 +10,24 @@ the speed of the nodes. Digests may differ between machines, so none are stored.
 
 from __future__ import annotations
 
-from bench.digests.jobs import COMMON, JOBS, NODES, spec_of
+from bench.digests.jobs import COMMON_SECTIONS, JOBS, NODES, spec_of
 from bench.digests.report import main
 from bench.digests.trees import ROOT, digest_of, run
 
-__all__ = ["COMMON", "JOBS", "NODES", "digest_of", "live", "main", "simulated", "spec_of"]
+__all__ = ["COMMON_SECTIONS", "JOBS", "NODES", "digest_of", "live", "main", "simulated", "spec_of"]
 
 
 def simulated(name: str) -> bytes:
     """Return the shared model that a job ends with in the simulator; exit if it fails."""
-    return _shared(name, live=False)
+    return _shared_model(name, live=False)
 
 
 def live(name: str) -> bytes:
     """Return the shared model that a job ends with on a fleet of processes; exit if it fails."""
-    return _shared(name, live=True)
+    return _shared_model(name, live=True)
 
 
-def _shared(name: str, live: bool) -> bytes:
+def _shared_model(name: str, live: bool) -> bytes:
     outcome = run(ROOT, [name], live)[name]
     if outcome.error:
         raise SystemExit(f"{name}: {outcome.error}")

@@ -13,29 +13,31 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
 
-from bench.digests.jobs import JOBS, TIMED, spec_of
-from bench.digests.trees import ROOT, Outcome, run, unpack
+from bench.digests.jobs import JOBS, TIMING_DEPENDENT_JOBS, spec_of
+from bench.digests.trees import ROOT, Outcome, extract_commit, run
 
 EQUAL, DIFFERENT, FAILED, NOT_COMPARED = "equal", "DIFFERENT", "FAILED", "not compared"
-SHORT: Final = 12
+SHORT_DIGEST_CHARS: Final = 12
 """Hex digits of a digest in the table of a comparison."""
 
 
-def compare(here: Outcome, base: Outcome) -> tuple[str, str]:
+def compare(current: Outcome, base: Outcome) -> tuple[str, str]:
     """Return the verdict on one job, and its reason."""
-    if here.error:
-        return FAILED, here.error
+    if current.error:
+        return FAILED, current.error
     if base.error:
         return NOT_COMPARED, f"the base cannot run it: {base.error}"
-    ours, theirs = here.digests, base.digests
-    if len(ours) != len(theirs):
-        return DIFFERENT, f"{len(here.personalised)} personalised models, the base has {len(base.personalised)}"
-    shared, *personalised = (one != other for one, other in zip(ours, theirs, strict=True))
-    parts = ["the shared model"] * shared + [f"{sum(personalised)} of {len(personalised)} personalised models"] * any(personalised)
+    current_digests, base_digests = current.digests, base.digests
+    if len(current_digests) != len(base_digests):
+        return DIFFERENT, f"{len(current.personalised)} personalised models, the base has {len(base.personalised)}"
+    shared_differs, *personalised_differ = (one != other for one, other in zip(current_digests, base_digests, strict=True))
+    parts = ["the shared model"] * shared_differs + [f"{sum(personalised_differ)} of {len(personalised_differ)} personalised models"] * any(
+        personalised_differ
+    )
     return DIFFERENT if parts else EQUAL, " and ".join(parts)
 
 
-def passed(verdicts: Sequence[str]) -> bool:
+def has_passed(verdicts: Sequence[str]) -> bool:
     """Tell whether some jobs were compared, and none differs or fails in this tree."""
     return EQUAL in verdicts and not {DIFFERENT, FAILED} & set(verdicts)
 
@@ -48,40 +50,40 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--json", action="store_true", help="one JSON object: name -> rounds and digest")
     parser.add_argument("--only", nargs="+", choices=list(JOBS), metavar="NAME", help=", ".join(JOBS))
     options = parser.parse_args(arguments)
-    names = list(dict.fromkeys(options.only or (name for name in JOBS if not (options.live and name in TIMED))))
-    began = time.perf_counter()
+    names = list(dict.fromkeys(options.only or (name for name in JOBS if not (options.live and name in TIMING_DEPENDENT_JOBS))))
+    started_at = time.perf_counter()
     with tempfile.TemporaryDirectory(prefix="foglearn-base-") as folder, ThreadPoolExecutor() as pool:
         trees = [ROOT]
         if options.base is not None:
             try:
-                unpack(options.base, Path(folder))
+                extract_commit(options.base, Path(folder))
             except ValueError as error:
                 parser.error(f"--base {options.base}: {error}")
             trees.append(Path(folder))
         sys.stderr.write(f"{len(names)} jobs with this tree{'' if options.base is None else f' and with {options.base}'} …\n")
-        here, *bases = pool.map(lambda tree: run(tree, names, options.live), trees)
-    rows = {name: _row(name, here[name], bases[0][name] if bases else None) for name in names}
-    sys.stdout.write((json.dumps(rows, indent=1) if options.json else "\n".join(_table(rows, bool(bases)))) + "\n")
+        current, *bases = pool.map(lambda tree: run(tree, names, options.live), trees)
+    rows = {name: _make_row(name, current[name], bases[0][name] if bases else None) for name in names}
+    sys.stdout.write((json.dumps(rows, indent=1) if options.json else "\n".join(_format_table(rows, bool(bases)))) + "\n")
     verdicts = [row.get("verdict", FAILED if row["error"] else "ran") for row in rows.values()]
-    sys.stderr.write(f"{', '.join(f'{count} {verdict}' for verdict, count in Counter(verdicts).items())}; {time.perf_counter() - began:.0f} s\n")
-    return 0 if (passed(verdicts) if bases else FAILED not in verdicts) else 1
+    sys.stderr.write(f"{', '.join(f'{count} {verdict}' for verdict, count in Counter(verdicts).items())}; {time.perf_counter() - started_at:.0f} s\n")
+    return 0 if (has_passed(verdicts) if bases else FAILED not in verdicts) else 1
 
 
-def _row(name: str, here: Outcome, base: Outcome | None) -> dict[str, Any]:
+def _make_row(name: str, current: Outcome, base: Outcome | None) -> dict[str, Any]:
     spec = spec_of(name)
-    row = {"method": spec["method"]["name"], "rounds": spec["train"]["rounds"], "digest": here.digest, "error": here.error}
-    row["models"] = bool(here.shared) + len(here.personalised)
+    row = {"method": spec["method"]["name"], "rounds": spec["train"]["rounds"], "digest": current.digest, "error": current.error}
+    row["models"] = bool(current.shared) + len(current.personalised)
     if base is not None:
-        row["base"], (row["verdict"], row["why"]) = base.digest, compare(here, base)
+        row["base"], (row["verdict"], row["why"]) = base.digest, compare(current, base)
     return row
 
 
-def _table(rows: Mapping[str, Mapping[str, Any]], compared: bool) -> list[str]:
+def _format_table(rows: Mapping[str, Mapping[str, Any]], compared: bool) -> list[str]:
     width = max(len(name) for name in ("job", *rows))
     if not compared:
         return [f"{name:{width}} {row['method']:13} {row['rounds']:3} {row['digest'] or f'{FAILED}: ' + row['error']}" for name, row in rows.items()]
-    lines = [f"{'job':{width}}  {'method':13}  models  {'this tree':{SHORT}}  base"]
+    lines = [f"{'job':{width}}  {'method':13}  models  {'this tree':{SHORT_DIGEST_CHARS}}  base"]
     for name, row in rows.items():
-        digests = "  ".join(f"{row[side][:SHORT] or '-':{SHORT}}" for side in ("digest", "base"))
+        digests = "  ".join(f"{row[side][:SHORT_DIGEST_CHARS] or '-':{SHORT_DIGEST_CHARS}}" for side in ("digest", "base"))
         lines.append(f"{name:{width}}  {row['method']:13}  {row['models']:6}  {digests}  {row['verdict']}{': ' * bool(row['why'])}{row['why']}")
     return lines

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from blake3 import blake3
 
-from bench.digests.jobs import TIMED, TIMED_LINKS, nodes_of, spec_of
+from bench.digests.jobs import TIMING_DEPENDENT_JOBS, TIMING_DEPENDENT_LINKS, node_count_of, spec_of
 from fog_common.wire import tensors
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -44,14 +44,14 @@ class Outcome(NamedTuple):
 
 def digest_of(content: bytes) -> str:
     """Hash the tensors of a safetensors file with BLAKE3, in the order of their names. The header stays out, because it holds versions."""
-    found = blake3()
+    hasher = blake3()
     for tensor in sorted(tensors.unpack(content), key=lambda each: each.name):
-        found.update(json.dumps([tensor.name, tensor.dtype, list(tensor.shape)]).encode())
-        found.update(bytes(tensor.buffer))
-    return str(found.hexdigest())
+        hasher.update(json.dumps([tensor.name, tensor.dtype, list(tensor.shape)]).encode())
+        hasher.update(bytes(tensor.buffer))
+    return str(hasher.hexdigest())
 
 
-def unpack(commit: str, folder: Path) -> None:
+def extract_commit(commit: str, folder: Path) -> None:
     """Write the files of a commit of this repository into a folder.
 
     Raises:
@@ -81,21 +81,21 @@ def run(tree: Path, names: Sequence[str], live: bool = False) -> dict[str, Outco
     with tempfile.TemporaryDirectory(prefix="foglearn-digests-") as folder:
         environment = {key: value for key, value in os.environ.items() if not key.startswith("FOGLEARN_")}
         environment |= {"PYTHONPATH": os.pathsep.join(path), "XDG_CONFIG_HOME": folder, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
-        Path(folder, "links.json").write_text(json.dumps(TIMED_LINKS))
+        Path(folder, "links.json").write_text(json.dumps(TIMING_DEPENDENT_LINKS))
         commands = []
         for name in names:
             Path(folder, f"{name}.json").write_text(json.dumps(spec_of(name)))  # JSON is YAML
-            verb = ["demo", "--job", f"{name}.json", "--agents"] if live else ["sim", f"{name}.json", "--nodes"]
-            links = ["--links", "links.json"] if name in TIMED and not live else []
-            commands.append([*verb, str(nodes_of(name)), *links, "--out", name])
+            subcommand = ["demo", "--job", f"{name}.json", "--agents"] if live else ["sim", f"{name}.json", "--nodes"]
+            links = ["--links", "links.json"] if name in TIMING_DEPENDENT_JOBS and not live else []
+            commands.append([*subcommand, str(node_count_of(name)), *links, "--out", name])
         driver = [sys.executable, "-S", "-P", str(DRIVER), project["project"]["scripts"]["fogctl"]]
-        ended = subprocess.run(driver, input=json.dumps(commands), cwd=folder, env=environment, capture_output=True, text=True, check=False)
-        errors = dict(zip(names, map(json.loads, ended.stdout.splitlines()), strict=False))
-        died = f"fogctl ended with {ended.returncode}: {' '.join(ended.stderr.splitlines()[-1:])}"
-        return {name: Outcome(error=error) if (error := errors.get(name, died)) else _written(Path(folder, name)) for name in names}
+        process = subprocess.run(driver, input=json.dumps(commands), cwd=folder, env=environment, capture_output=True, text=True, check=False)
+        errors = dict(zip(names, map(json.loads, process.stdout.splitlines()), strict=False))
+        crash_error = f"fogctl ended with {process.returncode}: {' '.join(process.stderr.splitlines()[-1:])}"
+        return {name: Outcome(error=error) if (error := errors.get(name, crash_error)) else _read_outcome(Path(folder, name)) for name in names}
 
 
-def _written(folder: Path) -> Outcome:
+def _read_outcome(folder: Path) -> Outcome:
     shared = b"".join(file.read_bytes() for file in folder.glob("*.safetensors"))
     personalised = tuple(file.read_bytes() for file in sorted(folder.glob("*/*.safetensors")))
     return Outcome(shared, personalised, "" if shared or personalised else "the result has no model")

@@ -13,7 +13,7 @@ from statistics import median
 from typing import Any, Final
 
 from bench import rawloop
-from bench.digests.trees import ROOT, unpack
+from bench.digests.trees import ROOT, extract_commit
 from bench.large import trial
 from bench.large.trial import SERVER
 from bench.rounds import JOB
@@ -22,7 +22,7 @@ from fog_common.errors import FogError
 from fog_coordinator.planning import planner
 from fog_learning.validation.job_reader import job_from
 
-BARS: Final[dict[str, tuple[str, float, str]]] = {
+BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "large_trainer": ("at most", 3.0, "peak memory of a trainer, also as replica holder, in S"),
     "large_server": ("at most", 3.5, "peak memory of the server, in S"),
     "large_per_node": ("at most", 0.05, "what each node adds to it, 2 against 12 nodes at 10 M, in S"),
@@ -37,96 +37,101 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
     "large_plan_most": ("at most", 1.3, "the same, highest"),
     "huge_result_gib": ("at least", 2.0, "downloaded result of 600 M parameters on one node, GiB"),
 }
-REFERENCE: Final = "12d71a1"
+REFERENCE_COMMIT: Final = "12d71a1"
 """The commit whose workers hold and write whole models."""
 ROUNDS: Final = {1: 100, 25: 8, 100: 4}
 """By millions of parameters."""
-TURNS: Final = {1: 9, 25: 5, 100: 3}
+REPEATS: Final = {1: 9, 25: 5, 100: 3}
 """Short trials vary most with the speed of the machine."""
 TRAINERS: Final = ("agent-1", "agent-2")
 
 Trial = dict[str, Any]
 
 
-def job(millions: float, rounds: int) -> dict[str, Any]:
+def job_spec(millions: float, rounds: int) -> dict[str, Any]:
     """FedAvg with one step of plain SGD. Two hidden layers of width w have w² + 76 w parameters."""
     width = int(sqrt(1e6 * millions + 38**2)) - 38
     return {**JOB, "model": {"name": "mlp", "hidden": [width, width]}, "train": {**JOB["train"], "rounds": rounds}}
 
 
-def run(millions: float, rounds: int, nodes: int = 2, tree: Path = ROOT) -> Trial:
-    sys.stderr.write(f"{millions:g} M parameters on {nodes} nodes{'' if tree == ROOT else f', at {REFERENCE}'}\n")
+def run_trial(millions: float, rounds: int, nodes: int = 2, tree: Path = ROOT) -> Trial:
+    sys.stderr.write(f"{millions:g} M parameters on {nodes} nodes{'' if tree == ROOT else f', at {REFERENCE_COMMIT}'}\n")
     path = os.pathsep.join(str(tree / folder) for folder in ("common", "learning", "agent", "coordinator", "sim", "api", "lab", "fogctl"))
-    command = [sys.executable, "-P", "-W", "ignore", trial.__file__, str(nodes), json.dumps(job(millions, rounds))]
+    command = [sys.executable, "-P", "-W", "ignore", trial.__file__, str(nodes), json.dumps(job_spec(millions, rounds))]
     for _ in range(2):
-        ended = subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, cwd=tempfile.gettempdir(), stdout=subprocess.PIPE, check=False)
-        if ended.returncode != trial.TOO_LATE:
+        process = subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, cwd=tempfile.gettempdir(), stdout=subprocess.PIPE, check=False)
+        if process.returncode != trial.TOO_LATE:
             break
-    if ended.returncode:
+    if process.returncode:
         raise FogError("the trial has failed")
-    return dict(json.loads(ended.stdout))
+    return dict(json.loads(process.stdout))
 
 
 def measure() -> dict[str, dict[str, Any]]:
     """Each `value` is the worst of its parts. Memory and wear are the highest of all turns, ratios of CPU their median."""
-    tiny, ours = run(0.001, 300)["peak"], dict[int, list[Trial]]()
-    cpu: dict[int, list[float]] = {}
-    raw: dict[int, list[float]] = {}
+    baseline_peaks, trials_by_size = run_trial(0.001, 300)["peak"], dict[int, list[Trial]]()
+    cpu_ratios: dict[int, list[float]] = {}
+    raw_ratios: dict[int, list[float]] = {}
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder, bare_broker() as (broker, port, ca):
-        unpack(REFERENCE, Path(folder))
-        for millions in (size for size, turns in TURNS.items() for _ in range(turns)):
+        extract_commit(REFERENCE_COMMIT, Path(folder))
+        for millions in (size for size, repeats in REPEATS.items() for _ in range(repeats)):
             rounds = ROUNDS[millions]
-            before, now = run(millions, rounds, tree=Path(folder)), run(millions, rounds)
-            cpu.setdefault(millions, []).append(_workers_s(now) / _workers_s(before))
+            reference, current = run_trial(millions, rounds, tree=Path(folder)), run_trial(millions, rounds)
+            cpu_ratios.setdefault(millions, []).append(_worker_cpu_s(current) / _worker_cpu_s(reference))
             if millions > 1:
-                ours.setdefault(millions, []).append(now)
-                bare = rawloop.measure(port, 2, rounds // 2, 1, now["size"] // 4, [broker.pid], ca)
-                raw.setdefault(millions, []).append(sum(now["cpu_s"].values()) / bare["cpu_s"])
+                trials_by_size.setdefault(millions, []).append(current)
+                bare = rawloop.measure(port, 2, rounds // 2, 1, current["size"] // 4, [broker.pid], ca)
+                raw_ratios.setdefault(millions, []).append(sum(current["cpu_s"].values()) / bare["cpu_s"])
     parts: dict[str, dict[str, float]] = {}
-    for millions, trials in ours.items():
-        for name, value in (pair for each in trials for pair in _costs(each, tiny).items()):
-            found = parts.setdefault(name, {})
-            found[f"at_{millions}m"] = max(value, found.get(f"at_{millions}m", value))
-    planned = {
-        f"{role}_{millions}m": planner.ways(job_from(job(millions, 1)), 2)[0].memory[role]
+    for millions, trials in trials_by_size.items():
+        for name, value in (pair for each in trials for pair in _costs(each, baseline_peaks).items()):
+            by_size = parts.setdefault(name, {})
+            by_size[f"at_{millions}m"] = max(value, by_size.get(f"at_{millions}m", value))
+    plan_ratios = {
+        f"{role}_{millions}m": planner.requirement_options(job_from(job_spec(millions, 1)), 2)[0].memory[role]
         / max(each["peak"][node] for each in trials for node in nodes)
-        for millions, trials in ours.items()
+        for millions, trials in trials_by_size.items()
         for role, nodes in (("trainer", TRAINERS), ("server", (SERVER,)))
     }
-    few, many = run(10, 6), run(10, 6, nodes=12)
+    two_nodes, twelve_nodes = run_trial(10, 6), run_trial(10, 6, nodes=12)
     return {
-        **{name: {"value": max(found.values()), **found} for name, found in parts.items()},
-        "large_per_node": {"value": (many["peak"][SERVER] - few["peak"][SERVER]) / few["size"] / 10},
-        "large_cpu_1m": _ratios({1: cpu.pop(1)}),
-        "large_cpu": _ratios(cpu),
-        "large_raw_cpu": _ratios(raw),
-        "large_plan_least": {"value": min(planned.values()), **planned},
-        "large_plan_most": {"value": max(planned.values())},
+        **{name: {"value": max(by_size.values()), **by_size} for name, by_size in parts.items()},
+        "large_per_node": {"value": (twelve_nodes["peak"][SERVER] - two_nodes["peak"][SERVER]) / two_nodes["size"] / 10},
+        "large_cpu_1m": _summarise_ratios({1: cpu_ratios.pop(1)}),
+        "large_cpu": _summarise_ratios(cpu_ratios),
+        "large_raw_cpu": _summarise_ratios(raw_ratios),
+        "large_plan_least": {"value": min(plan_ratios.values()), **plan_ratios},
+        "large_plan_most": {"value": max(plan_ratios.values())},
     }
 
 
 def measure_huge() -> dict[str, dict[str, Any]]:
     """It needs 14 GB of memory and 25 GB of disk."""
-    tiny, huge = run(0.001, 300)["peak"], run(600, 3, nodes=1)
-    return {"huge_result_gib": {"value": huge["size"] / 2**30, **_costs(huge, tiny), "round_s": huge["wall_s"]["all"]}}
+    baseline_peaks, huge = run_trial(0.001, 300)["peak"], run_trial(600, 3, nodes=1)
+    return {"huge_result_gib": {"value": huge["size"] / 2**30, **_costs(huge, baseline_peaks), "round_s": huge["wall_s"]["all"]}}
 
 
-def _costs(found: Trial, tiny: dict[str, int]) -> dict[str, float]:
-    size, more = found["size"], {name: peak - tiny[name] for name, peak in found["peak"].items()}
-    trainers = [node for node in TRAINERS if node in more]
+def _costs(result: Trial, baseline_peaks: dict[str, int]) -> dict[str, float]:
+    size, extra_bytes = result["size"], {name: peak - baseline_peaks[name] for name, peak in result["peak"].items()}
+    trainers = [node for node in TRAINERS if node in extra_bytes]
     return {
-        "large_trainer": max(more[node] for node in trainers) / size,
-        "large_server": more[SERVER] / size,
-        "large_control_mb": max(more["coordinator"], more["fogctl"]) / 1e6,
-        **{"large_holder_wear" if node == found["holder"] else "large_wear": found["written"][node] / size for node in trainers},
-        "large_server_wear": found["written"][SERVER] / size,
+        "large_trainer": max(extra_bytes[node] for node in trainers) / size,
+        "large_server": extra_bytes[SERVER] / size,
+        "large_control_mb": max(extra_bytes["coordinator"], extra_bytes["fogctl"]) / 1e6,
+        **{"large_holder_wear" if node == result["holder"] else "large_wear": result["written"][node] / size for node in trainers},
+        "large_server_wear": result["written"][SERVER] / size,
     }
 
 
-def _workers_s(found: Trial) -> float:
-    return float(sum(found["cpu_s"][node] for node in (SERVER, *TRAINERS)))
+def _worker_cpu_s(result: Trial) -> float:
+    return float(sum(result["cpu_s"][node] for node in (SERVER, *TRAINERS)))
 
 
-def _ratios(turns: dict[int, list[float]]) -> dict[str, float]:
-    medians = {f"at_{millions}m": median(each) for millions, each in turns.items()}
-    return {"value": max(medians.values()), **medians, "least": min(map(min, turns.values())), "most": max(map(max, turns.values()))}
+def _summarise_ratios(ratios_by_size: dict[int, list[float]]) -> dict[str, float]:
+    medians = {f"at_{millions}m": median(each) for millions, each in ratios_by_size.items()}
+    return {
+        "value": max(medians.values()),
+        **medians,
+        "least": min(map(min, ratios_by_size.values())),
+        "most": max(map(max, ratios_by_size.values())),
+    }

@@ -17,20 +17,20 @@ from typing import Final
 import msgspec
 
 from bench.links.fleet import ROOT
-from bench.links.row import Row, table
+from bench.links.row import Row, format_table
 from bench.links.scenarios import RESULT, SCENARIOS
 from bench.peers import network
 from bench.peers.table import with_table
 from fog_common.system.logs import last_lines
 
 PAGE: Final = "docs/results/links.md"
-LIMIT_S: Final = 1800.0
+TIMEOUT_S: Final = 1800.0
 """A scenario has a shorter limit of its own; this one ends a scenario that hangs."""
 STAGGER_S: Final = 20.0
 """Time between two starts, because a starting fleet takes a whole core."""
 
 
-class Run:
+class ScenarioProcess:
     """A scenario in namespaces of its own. They have no names, and the kernel removes them with all their processes when the scenario ends."""
 
     def __init__(self, name: str, folder: Path) -> None:
@@ -41,13 +41,13 @@ class Run:
         with (folder / "scenario.log").open("wb") as log:
             self._process = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
 
-    def row(self) -> Row | None:
+    def poll_result(self) -> Row | None:
         """Return the result, or None while the scenario runs."""
         if self._process.poll() is None:
-            if time.monotonic() < self._started_at + LIMIT_S:
+            if time.monotonic() < self._started_at + TIMEOUT_S:
                 return None
             self.stop()
-            return Row(f"no result after {LIMIT_S:.0f} s", missed=["a result"])
+            return Row(f"no result after {TIMEOUT_S:.0f} s", missed=["a result"])
         if self._process.returncode:
             return Row(f"failed: {last_lines(self._folder / 'scenario.log', 1)}", missed=["a result"])
         return msgspec.json.decode((self._folder / RESULT).read_bytes(), type=Row)
@@ -60,17 +60,17 @@ class Run:
 def measure(names: Sequence[str], folder: Path, max_running: int) -> Iterator[tuple[str, Row]]:
     """Run the scenarios side by side, and yield each result when it is there."""
     waiting = sorted(names, key=lambda name: SCENARIOS[name].minutes)
-    running: list[Run] = []
+    running: list[ScenarioProcess] = []
     start_at = 0.0
     try:
         while waiting or running:
             if waiting and len(running) < max_running and time.monotonic() >= start_at:
                 name = waiting.pop()
-                running.append(Run(name, folder / name))
+                running.append(ScenarioProcess(name, folder / name))
                 start_at = time.monotonic() + STAGGER_S
             time.sleep(0.5)
             for run in list(running):
-                row = run.row()
+                row = run.poll_result()
                 if row is not None:
                     running.remove(run)
                     yield run.name, row
@@ -108,7 +108,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     names = options.scenarios or list(SCENARIOS)
     if not options.stored:
-        refusal = network.refusal() if os.access("/dev/net/tun", os.R_OK | os.W_OK) else "no access to /dev/net/tun"
+        refusal = network.unsupported_reason() if os.access("/dev/net/tun", os.R_OK | os.W_OK) else "no access to /dev/net/tun"
         if refusal:
             sys.stderr.write(f"cannot make the links ({refusal}): this needs Linux with util-linux and iproute2, and perhaps root\n")
             return 2
@@ -120,15 +120,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 options.results.write_bytes(msgspec.json.format(msgspec.json.encode(rows)))
 
     stored = {name: rows[name] for name in SCENARIOS if name in rows}
-    shown = {name: row for name, row in stored.items() if name in names}
-    if not shown:
+    selected = {name: row for name, row in stored.items() if name in names}
+    if not selected:
         sys.stderr.write(f"{options.results} has no such results: run make bench-links\n")
         return 1
-    sys.stdout.write(f"\n{table(shown)}\n")
+    sys.stdout.write(f"\n{format_table(selected)}\n")
     if options.docs:
         page = ROOT / PAGE
-        page.write_text(with_table(page.read_text(encoding="utf-8"), table(stored), "bench-links"), encoding="utf-8")
-    return int(any(row.missed for row in shown.values()))
+        page.write_text(with_table(page.read_text(encoding="utf-8"), format_table(stored), "bench-links"), encoding="utf-8")
+    return int(any(row.missed for row in selected.values()))
 
 
 if __name__ == "__main__":

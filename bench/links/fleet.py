@@ -15,9 +15,9 @@ import yaml
 
 from bench.links import plain_copy
 from bench.links.link import Link
-from bench.links.shaper import Shaper, inside
+from bench.links.shaper import Shaper, namespace_prefix
 from bench.peers.deployment import SERVER, Deployment, Failed
-from bench.peers.network import SERVER_ADDRESS, listens
+from bench.peers.network import SERVER_ADDRESS, is_listening
 from bench.peers.systems.foglearn import AS_USER, OPERATOR
 from fog_common.errors import Unreachable
 from fog_common.wire.api.requests import ListNodes
@@ -26,14 +26,14 @@ from foglearn.client import Client
 from foglearn.connection import Fleet
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.identities import Identities
-from foglearn.settings import settings
+from foglearn.settings import load_settings
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 NODE: Final = "pi-1"
 """The node whose link is measured."""
 PORT: Final = 8883
 POLL_S: Final = 0.5
-START_S: Final = 300.0
+START_TIMEOUT_S: Final = 300.0
 
 
 class ShapedFleet:
@@ -50,10 +50,10 @@ class ShapedFleet:
         self.shapers: dict[str, Shaper] = {}
         self.deployment.run("init", *AS_USER, "fogctl", "broker", "init", f"--listen={SERVER_ADDRESS}:{PORT}", "--out", folder)
         self.deployment.start(SERVER, "broker", *AS_USER, mosquitto, "-c", "mosquitto.conf")
-        self.deployment.wait("the broker to listen", lambda: listens(PORT))
+        self.deployment.wait("the broker to listen", lambda: is_listening(PORT))
         self.deployment.start(SERVER, "coordinator", "fog-coordinator", "run", "--config", "coordinator.yaml", "--state-dir", folder / "coordinator")
         self._start_agent("cloud-1", {})
-        self.client = Client(settings(str(folder / OPERATOR)), timeout_s=30.0).__enter__()
+        self.client = Client(load_settings(str(folder / OPERATOR)), timeout_s=30.0).__enter__()
         self.api = Fleet(self.client, contextlib.ExitStack())
         self.wait("the cloud node", lambda: self.is_online("cloud-1"))
 
@@ -62,28 +62,30 @@ class ShapedFleet:
 
         The node holds no replicas, so that its link carries only its own part of a round.
         """
-        shaper = self._shape(node, link)
+        shaper = self._add_shaper(node, link)
         answer = self.fogctl("enroll", node, f"--tier={tier}", f"--site={node}", "--json")
         line = json.loads(answer)["data"]["lines"][0]["line"]
-        self.deployment.run(f"join-{node}", *inside(node), "fog-agent", "join", line, "--config", f"agent-{node}.yaml")
+        self.deployment.run(f"join-{node}", *namespace_prefix(node), "fog-agent", "join", line, "--config", f"agent-{node}.yaml")
         self.fogctl("node", "set", node, "--no-right=hold_copies")
-        self._start_agent(node, config or {}, *inside(node))
+        self._start_agent(node, config or {}, *namespace_prefix(node))
         self.wait(f"{node} to join", lambda: self.is_online(node))
         self.wait(f"the link of {node} to be quiet", shaper.is_quiet)
         return shaper
 
     def start_plain_copy(self, link: Link, sizes: list[int]) -> Shaper:
         """Start the baseline on a link of its own; `plain_copy_ended_at` tells when it has finished."""
-        shaper = self._shape("copy", link)
+        shaper = self._add_shaper("copy", link)
         (self.folder / "copy").mkdir()
-        tls = Identities(self.folder / "copy", "copy").of("copy", "broker", [SERVER_ADDRESS])
+        tls = Identities(self.folder / "copy", "copy").issue("copy", "broker", [SERVER_ADDRESS])
         program = (sys.executable, "-m", plain_copy.__name__)
         self.deployment.start(SERVER, "copy-server", *program, "serve", SERVER_ADDRESS, tls.certificate, tls.key)
-        self.deployment.wait("the plain copy's server", lambda: listens(plain_copy.PORT))
+        self.deployment.wait("the plain copy's server", lambda: is_listening(plain_copy.PORT))
         shaper.await_transfer()
         # A deployment takes the end of a process for a failure, so the shell stays.
-        staying = ("sh", "-ec", '"$@"; exec sleep infinity', "sh")
-        self.deployment.start("copy", "copy", *inside("copy"), *staying, *program, "copy", SERVER_ADDRESS, tls.ca, *map(str, sizes))
+        keep_alive_shell = ("sh", "-ec", '"$@"; exec sleep infinity', "sh")
+        self.deployment.start(
+            "copy", "copy", *namespace_prefix("copy"), *keep_alive_shell, *program, "copy", SERVER_ADDRESS, tls.ca, *map(str, sizes)
+        )
         return shaper
 
     def plain_copy_ended_at(self) -> float | None:
@@ -97,24 +99,24 @@ class ShapedFleet:
     def is_online(self, node: str) -> bool:
         return any(each.node == node and each.state == ONLINE for each in self.client.ask(ListNodes()).nodes)
 
-    def wait(self, what: str, holds: Callable[[], bool], limit_s: float = START_S) -> None:
+    def wait(self, description: str, condition: Callable[[], bool], timeout_s: float = START_TIMEOUT_S) -> None:
         """Wait for a condition, which may ask the coordinator. TimeoutError after the limit, Failed if a daemon ends."""
 
-        def polled() -> bool:
+        def poll_condition() -> bool:
             with contextlib.suppress(Unreachable):
-                if holds():
+                if condition():
                     return True
             time.sleep(POLL_S)
             return False
 
-        self.deployment.wait(what, polled, limit_s)
+        self.deployment.wait(description, poll_condition, timeout_s)
 
     def pause(self, seconds: float) -> None:
         """Let time pass. Failed if a daemon ends."""
-        until = time.monotonic() + seconds
-        self.wait("time to pass", lambda: time.monotonic() >= until, seconds + START_S)
+        deadline = time.monotonic() + seconds
+        self.wait("time to pass", lambda: time.monotonic() >= deadline, seconds + START_TIMEOUT_S)
 
-    def _shape(self, name: str, link: Link) -> Shaper:
+    def _add_shaper(self, name: str, link: Link) -> Shaper:
         self.shapers[name] = Shaper(name, f"10.0.{len(self.shapers) + 1}.2", link)
         return self.shapers[name]
 

@@ -19,7 +19,7 @@ from typing import Final
 
 PORT: Final = 7000
 RETRY_S: Final = 2.0
-DEAD_S: Final = 15
+DEAD_PEER_TIMEOUT_S: Final = 15
 BLOCK: Final = bytes(16384)
 _REQUEST: Final = struct.Struct("!QQQ")
 """The number of a copy, its size, and the bytes that the client has of it."""
@@ -31,53 +31,58 @@ def serve(address: str, certificate: str, key: str) -> None:
     context.load_cert_chain(certificate, key)
     received: dict[int, int] = {}
 
-    def answer(plain: socket.socket) -> None:
-        with contextlib.suppress(OSError), context.wrap_socket(_watched(plain), server_side=True) as connection:
+    def handle_connection(raw_socket: socket.socket) -> None:
+        with contextlib.suppress(OSError), context.wrap_socket(_with_keepalive(raw_socket), server_side=True) as connection:
             while True:
-                number, size, offset = _REQUEST.unpack(_read(connection, _REQUEST.size))
-                if number % 2 == 0:
+                copy_number, size, offset = _REQUEST.unpack(_read(connection, _REQUEST.size))
+                if copy_number % 2 == 0:
                     _send(connection, size - offset)
                     continue
-                offset = received.get(number, 0)
+                offset = received.get(copy_number, 0)
                 connection.sendall(_OFFSET.pack(offset))
                 while offset < size:
                     offset += len(_read(connection, min(len(BLOCK), size - offset)))
-                    received[number] = max(received.get(number, 0), offset)
+                    received[copy_number] = max(received.get(copy_number, 0), offset)
                 connection.sendall(_OFFSET.pack(offset))
 
     with socket.create_server((address, PORT)) as listener:
         while True:
-            threading.Thread(target=answer, args=(listener.accept()[0],), daemon=True).start()
+            threading.Thread(target=handle_connection, args=(listener.accept()[0],), daemon=True).start()
 
 
 def copy(address: str, ca: str, sizes: list[int]) -> None:
     context = ssl.create_default_context(cafile=ca)
-    number = offset = 0
-    while number < len(sizes):
+    copy_number = offset = 0
+    while copy_number < len(sizes):
         retry_at = time.monotonic() + RETRY_S
         with (
             contextlib.suppress(OSError),
-            context.wrap_socket(_watched(socket.create_connection((address, PORT), RETRY_S)), server_hostname=address) as connection,
+            context.wrap_socket(_with_keepalive(socket.create_connection((address, PORT), RETRY_S)), server_hostname=address) as connection,
         ):
-            while number < len(sizes):
-                size = sizes[number]
-                connection.sendall(_REQUEST.pack(number, size, offset))
-                if number % 2 == 0:
+            while copy_number < len(sizes):
+                size = sizes[copy_number]
+                connection.sendall(_REQUEST.pack(copy_number, size, offset))
+                if copy_number % 2 == 0:
                     while offset < size:
                         offset += len(_read(connection, min(len(BLOCK), size - offset)))
                 else:
                     _send(connection, size - _OFFSET.unpack(_read(connection, _OFFSET.size))[0])
                     _read(connection, _OFFSET.size)
-                number, offset = number + 1, 0
+                copy_number, offset = copy_number + 1, 0
             return
         time.sleep(max(0.0, retry_at - time.monotonic()))
 
 
-def _watched(connection: socket.socket) -> socket.socket:
-    """Let the kernel end the connection when the other end has not acknowledged anything for DEAD_S."""
+def _with_keepalive(connection: socket.socket) -> socket.socket:
+    """Let the kernel end the connection when the other end has not acknowledged anything for DEAD_PEER_TIMEOUT_S."""
     connection.settimeout(None)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in ((socket.TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 2), (socket.TCP_USER_TIMEOUT, DEAD_S * 1000), (socket.TCP_NODELAY, 1)):
+    for option, value in (
+        (socket.TCP_KEEPIDLE, 5),
+        (socket.TCP_KEEPINTVL, 2),
+        (socket.TCP_USER_TIMEOUT, DEAD_PEER_TIMEOUT_S * 1000),
+        (socket.TCP_NODELAY, 1),
+    ):
         connection.setsockopt(socket.IPPROTO_TCP, option, value)
     return connection
 
@@ -90,10 +95,10 @@ def _send(connection: socket.socket, size: int) -> None:
 def _read(connection: socket.socket, size: int) -> bytes:
     data = b""
     while len(data) < size:
-        more = connection.recv(size - len(data))
-        if not more:
+        chunk = connection.recv(size - len(data))
+        if not chunk:
             raise ConnectionError("closed by the other end")
-        data += more
+        data += chunk
     return data
 
 

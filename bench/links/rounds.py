@@ -13,12 +13,12 @@ import msgspec
 
 from bench.links.fleet import NODE, ShapedFleet
 from bench.links.link import WIRED, Link
-from bench.links.row import Row, missed
+from bench.links.row import Row, missed_bounds
 from bench.links.traffic import Traffic
 from bench.peers.deployment import Failed
-from fog_common.wire.api.jobs import RoundShown
+from fog_common.wire.api.jobs import RoundInfo
 from fog_common.wire.api.requests import ReadJob
-from fog_common.wire.api.states import ENDED
+from fog_common.wire.api.states import ENDED_STATES
 
 JOB: Final = "bench"
 MIN_RATE_SHARE: Final = 0.85
@@ -29,7 +29,7 @@ MAX_CONSENSUS_ERROR: Final = 1e-5
 
 
 @dataclass(frozen=True)
-class Round:
+class RoundSpec:
     """A job of one step in a round, with the measured node behind `link`.
 
     Attributes:
@@ -42,7 +42,7 @@ class Round:
     """
 
     link: Link
-    limit_s: float
+    timeout_s: float
     hidden: tuple[int, ...] = (1000, 930)
     job: Mapping[str, Any] = field(default_factory=dict)
     transfers: tuple[float, ...] = (4, 4)
@@ -77,64 +77,82 @@ class Outcome:
     """The times at which the coordinator showed the node as online."""
 
 
-def rate(spec: Round, fleet: ShapedFleet) -> Row:
+def measure_rate(spec: RoundSpec, fleet: ShapedFleet) -> Row:
     """Measure the share of the link's rate that the upload reaches. On a lossy link the bound is a share of the plain copy's rate."""
-    outcome, plain = _beside_plain_copy(spec, fleet)
+    outcome, copy_traffic = _train_beside_plain_copy(spec, fleet)
     down_bytes, up_bytes = spec.sizes
 
     def shares(traffic: Traffic) -> tuple[float, float]:
-        (down_start, down_end), (up_start, up_end) = traffic.download(down_bytes), traffic.upload(down_bytes)
+        (down_start, down_end), (up_start, up_end) = traffic.download_span(down_bytes), traffic.upload_span(down_bytes)
         return up_bytes / (up_end - up_start) / traffic.shaper.up.bytes_per_s, down_bytes / (down_end - down_start) / traffic.shaper.down.bytes_per_s
 
-    (plain_up, plain_down), ours = shares(plain), outcome.traffic
+    (plain_up, plain_down), job_traffic = shares(copy_traffic), outcome.traffic
     plain_text = f"{plain_up:.2f} up, {plain_down:.2f} down"
     if outcome.failure:
-        return Row(f"{outcome.failure}, {ours.reconnections} reconnections", plain_text, missed=["the round ends"])
-    up, down = shares(ours)
+        return Row(f"{outcome.failure}, {job_traffic.reconnections} reconnections", plain_text, missed=["the round ends"])
+    up, down = shares(job_traffic)
     if spec.link.loss:
         bounds = {f"{MIN_RATE_SHARE} of the plain copy's rate": up >= MIN_RATE_SHARE * plain_up}
     else:
-        bounds = {f"{MIN_RATE_SHARE} of the link's rate": up >= MIN_RATE_SHARE, "no reconnection": ours.reconnections == 0}
-    figures = {"up_share": up, "down_share": down, "plain_up_share": plain_up, "plain_down_share": plain_down, "reconnections": ours.reconnections}
-    figures |= {"round_s": ours.seconds, "plain_s": plain.seconds, "bytes_ratio": ours.all_ip_bytes / sum(spec.sizes)}
-    return Row(f"{up:.2f} of the link's rate up, {down:.2f} down, {ours.reconnections} reconnections", plain_text, figures, missed(bounds))
+        bounds = {f"{MIN_RATE_SHARE} of the link's rate": up >= MIN_RATE_SHARE, "no reconnection": job_traffic.reconnections == 0}
+    metrics = {
+        "up_share": up,
+        "down_share": down,
+        "plain_up_share": plain_up,
+        "plain_down_share": plain_down,
+        "reconnections": job_traffic.reconnections,
+    }
+    metrics |= {"round_s": job_traffic.seconds, "plain_s": copy_traffic.seconds, "bytes_ratio": job_traffic.all_ip_bytes / sum(spec.sizes)}
+    return Row(
+        f"{up:.2f} of the link's rate up, {down:.2f} down, {job_traffic.reconnections} reconnections", plain_text, metrics, missed_bounds(bounds)
+    )
 
 
-def flap(spec: Round, fleet: ShapedFleet) -> Row:
+def measure_flapping(spec: RoundSpec, fleet: ShapedFleet) -> Row:
     """Measure the windows and bytes of a round, and how soon the node is back after its link."""
-    outcome, plain = _beside_plain_copy(spec, fleet)
-    ours, needed = outcome.traffic, sum(spec.sizes)
-    ratio, plain_ratio = ours.all_ip_bytes / needed, plain.all_ip_bytes / needed
-    online_s = max((min([at for at in outcome.online_at if at >= start] + [ours.ended_at]) - start for start in ours.returns()), default=0.0)
-    max_windows = int(1.25 * plain.windows + 1)
+    outcome, copy_traffic = _train_beside_plain_copy(spec, fleet)
+    job_traffic, needed_bytes = outcome.traffic, sum(spec.sizes)
+    ratio, plain_ratio = job_traffic.all_ip_bytes / needed_bytes, copy_traffic.all_ip_bytes / needed_bytes
+    online_s = max(
+        (
+            min([seen_at for seen_at in outcome.online_at if seen_at >= start] + [job_traffic.ended_at]) - start
+            for start in job_traffic.link_return_times()
+        ),
+        default=0.0,
+    )
+    max_windows = int(1.25 * copy_traffic.windows + 1)
     bounds = {
-        f"{max_windows} windows": outcome.failure is None and ours.windows <= max_windows,
+        f"{max_windows} windows": outcome.failure is None and job_traffic.windows <= max_windows,
         f"{MAX_BYTES_RATIO} × the bytes": ratio <= MAX_BYTES_RATIO,
     }
-    figures = {"windows": ours.windows, "plain_windows": plain.windows, "round_s": ours.seconds, "plain_s": plain.seconds}
-    figures |= {"needed_bytes": needed, "up_bytes": ours.ip_bytes(ours.shaper.up), "down_bytes": ours.ip_bytes(ours.shaper.down)}
-    figures |= {"bytes_ratio": ratio, "plain_bytes_ratio": plain_ratio, "online_s": online_s, "resumed_s": ours.resumed_s()}
-    text = f"{ours.windows} windows, {ratio:.2f} × {needed / 1e6:.1f} MB; online after {online_s:.0f} s, resumed after {ours.resumed_s():.0f} s"
-    plain_text = f"{plain.windows} windows, {plain_ratio:.2f} ×; resumed after {plain.resumed_s():.0f} s"
-    return Row(f"{outcome.failure}: {text}" if outcome.failure else text, plain_text, figures, missed(bounds))
+    metrics = {"windows": job_traffic.windows, "plain_windows": copy_traffic.windows, "round_s": job_traffic.seconds, "plain_s": copy_traffic.seconds}
+    metrics |= {
+        "needed_bytes": needed_bytes,
+        "up_bytes": job_traffic.ip_bytes(job_traffic.shaper.up),
+        "down_bytes": job_traffic.ip_bytes(job_traffic.shaper.down),
+    }
+    metrics |= {"bytes_ratio": ratio, "plain_bytes_ratio": plain_ratio, "online_s": online_s, "resumed_s": job_traffic.resumed_s()}
+    text = f"{job_traffic.windows} windows, {ratio:.2f} × {needed_bytes / 1e6:.1f} MB; online after {online_s:.0f} s, resumed after {job_traffic.resumed_s():.0f} s"
+    plain_text = f"{copy_traffic.windows} windows, {plain_ratio:.2f} ×; resumed after {copy_traffic.resumed_s():.0f} s"
+    return Row(f"{outcome.failure}: {text}" if outcome.failure else text, plain_text, metrics, missed_bounds(bounds))
 
 
-def capped(spec: Round, max_kbit: int, fleet: ShapedFleet) -> Row:
+def measure_capped(spec: RoundSpec, max_kbit: int, fleet: ShapedFleet) -> Row:
     """Measure the IP rate of the download and of the upload against the node's cap."""
     fleet.add_node(NODE, spec.link, {"policy": {"max_kbit": max_kbit}})
     outcome = _train(spec, fleet)
     if outcome.failure:
         return Row(outcome.failure, missed=["the round ends"])
     traffic, shares = outcome.traffic, {}
-    spans = (("up", traffic.shaper.up, traffic.upload(spec.sizes[0])), ("down", traffic.shaper.down, traffic.download(spec.sizes[0])))
+    spans = (("up", traffic.shaper.up, traffic.upload_span(spec.sizes[0])), ("down", traffic.shaper.down, traffic.download_span(spec.sizes[0])))
     for name, direction, (start, end) in spans:
-        shares[name] = sum(packet.ip_bytes for packet in direction.between(start, end)) / (end - start) / (max_kbit * 125)
+        shares[name] = sum(packet.ip_bytes for packet in direction.packets_between(start, end)) / (end - start) / (max_kbit * 125)
     bounds = {f"{name} within {CAP_TOLERANCE:.0%} of the cap": abs(share - 1) <= CAP_TOLERANCE for name, share in shares.items()}
-    figures = {f"{name}_share": share for name, share in shares.items()}
-    return Row(f"{shares['up']:.2f} of {max_kbit} kbit/s up, {shares['down']:.2f} down", "", figures, missed(bounds))
+    metrics = {f"{name}_share": share for name, share in shares.items()}
+    return Row(f"{shares['up']:.2f} of {max_kbit} kbit/s up, {shares['down']:.2f} down", "", metrics, missed_bounds(bounds))
 
 
-def _beside_plain_copy(spec: Round, fleet: ShapedFleet) -> tuple[Outcome, Traffic]:
+def _train_beside_plain_copy(spec: RoundSpec, fleet: ShapedFleet) -> tuple[Outcome, Traffic]:
     started_at = time.monotonic()
     shaper = fleet.start_plain_copy(spec.link, spec.sizes)
     for node in spec.trainers:
@@ -143,20 +161,20 @@ def _beside_plain_copy(spec: Round, fleet: ShapedFleet) -> tuple[Outcome, Traffi
         fleet.add_node(node, WIRED, tier="fog")
     fleet.add_node(NODE, spec.link)
     outcome = _train(spec, fleet)
-    fleet.wait("the plain copy", lambda: fleet.plain_copy_ended_at() is not None, spec.limit_s)
+    fleet.wait("the plain copy", lambda: fleet.plain_copy_ended_at() is not None, spec.timeout_s)
     ended_at = fleet.plain_copy_ended_at()
     assert shaper.transfer_began_at is not None and ended_at is not None
-    plain = Traffic(shaper, started_at, shaper.transfer_began_at, ended_at)
-    (fleet.folder / "timeline-copy.tsv").write_text(plain.timeline())
-    return outcome, plain
+    copy_traffic = Traffic(shaper, started_at, shaper.transfer_began_at, ended_at)
+    (fleet.folder / "timeline-copy.tsv").write_text(copy_traffic.timeline())
+    return outcome, copy_traffic
 
 
-def _has_all_updates(closed: RoundShown, nodes: int) -> bool:
+def _has_all_updates(closed: RoundInfo, nodes: int) -> bool:
     """Peers of gossip also report a round in which they gave up on each other. Only their disagreement shows that."""
     return closed.updates == nodes and (closed.numbers.get("consensus_error") or 0.0) < MAX_CONSENSUS_ERROR
 
 
-def _train(spec: Round, fleet: ShapedFleet) -> Outcome:
+def _train(spec: RoundSpec, fleet: ShapedFleet) -> Outcome:
     """Run the job until it ends or the time is over."""
     shaper, submitted_at = fleet.shapers[NODE], time.monotonic()
     shaper.await_transfer()
@@ -164,7 +182,7 @@ def _train(spec: Round, fleet: ShapedFleet) -> Outcome:
     fleet.wait("the first transfer", lambda: shaper.transfer_began_at is not None)
     assert shaper.transfer_began_at is not None
     online_at: list[float] = []
-    failure: str | None = f"not finished in {spec.limit_s:.0f} s"
+    failure: str | None = f"not finished in {spec.timeout_s:.0f} s"
 
     def is_over() -> bool:
         nonlocal failure
@@ -173,14 +191,14 @@ def _train(spec: Round, fleet: ShapedFleet) -> Outcome:
         status = fleet.client.ask(ReadJob(JOB, 0))
         if not status.sealed:
             raise Failed("the job is not sealed")
-        if status.state not in ENDED:
+        if status.state not in ENDED_STATES:
             return False
         full_rounds = sum(_has_all_updates(closed, 1 + len(spec.trainers)) for closed in status.history)
         failure = None if full_rounds == spec.rounds else f"{status.state} without the node's update"
         return True
 
     with contextlib.suppress(TimeoutError):
-        fleet.wait("the round", is_over, spec.limit_s)
+        fleet.wait("the round", is_over, spec.timeout_s)
     traffic = Traffic(shaper, submitted_at, shaper.transfer_began_at, time.monotonic())
     if traffic.new_bytes(shaper.down) < sum(spec.sizes[::2]) or traffic.new_bytes(shaper.up) < sum(spec.sizes[1::2]):
         failure = failure or "ended without one of the node's transfers"

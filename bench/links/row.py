@@ -19,14 +19,14 @@ class Row(msgspec.Struct, frozen=True):
     missed: list[str] = []
 
     def markdown(self, scenario: str) -> str:
-        missed = f". **Missed:** {'; '.join(self.missed)}" if self.missed else ""
-        return f"| `{scenario}` | {self.ours}{missed} | {self.plain} |"
+        missed_text = f". **Missed:** {'; '.join(self.missed)}" if self.missed else ""
+        return f"| `{scenario}` | {self.ours}{missed_text} | {self.plain} |"
 
 
-def missed(bounds: dict[str, bool]) -> list[str]:
+def missed_bounds(bounds: dict[str, bool]) -> list[str]:
     """Return the bounds that do not hold."""
-    return [bound for bound, holds in bounds.items() if not holds]
+    return [bound for bound, is_met in bounds.items() if not is_met]
 
 
-def table(rows: Mapping[str, Row]) -> str:
+def format_table(rows: Mapping[str, Row]) -> str:
     return "\n".join([HEADER, *(row.markdown(scenario) for scenario, row in rows.items())])

@@ -14,9 +14,9 @@ import msgspec
 
 from bench.links.fleet import NODE, ShapedFleet
 from bench.links.link import FLAP, LTE, POOR, SLOW, THIN
-from bench.links.rounds import Round, capped, flap, rate
+from bench.links.rounds import RoundSpec, measure_capped, measure_flapping, measure_rate
 from bench.links.row import Row
-from bench.links.serving import behind_nat, bill
+from bench.links.serving import measure_behind_nat, measure_monthly_bytes
 
 RESULT: Final = "row.json"
 
@@ -34,23 +34,25 @@ _COMPRESSED: Final = {"compression": {"up": {"quantize": 8}}}
 """With compression the nodes make the first model from the seed, so it takes a second round to send one down."""
 
 SCENARIOS: Final = {
-    "lte": Scenario(1, partial(rate, Round(LTE, 120))),
-    "slow": Scenario(3, partial(rate, Round(SLOW, 400))),
-    "thin": Scenario(3, partial(rate, Round(THIN, 400, hidden=(500, 430)))),
-    "poor": Scenario(9, partial(rate, Round(POOR, 900))),
-    "flap": Scenario(3, partial(flap, Round(FLAP, 290))),
-    "flap-25mb": Scenario(18, partial(flap, Round(FLAP, 1130, hidden=(2500, 2425)))),
-    "flap-5min": Scenario(11, partial(flap, Round(replace(FLAP, on_s=10, off_s=300), 960, hidden=(600, 590)))),
-    "flap-tree": Scenario(4, partial(flap, Round(FLAP, 290, job=_TREE, heads=("gate",)))),
-    "flap-gossip": Scenario(5, partial(flap, Round(FLAP, 410, job=_GOSSIP, trainers=("pi-2",)))),
-    "flap-compressed": Scenario(5, partial(flap, Round(FLAP, 410, hidden=(1700, 1690), job=_COMPRESSED, transfers=(0, 1, 1, 1), rounds=2))),
-    "flap-among": Scenario(5, partial(flap, Round(FLAP, 290, trainers=("pi-2", "pi-3")))),
-    "idle": Scenario(16, partial(bill, 200, serves=False, metered=False)),
-    "serving": Scenario(17, partial(bill, 400, serves=True, metered=False)),
-    "idle-metered": Scenario(16, partial(bill, 30, serves=False, metered=True)),
-    "serving-metered": Scenario(17, partial(bill, 60, serves=True, metered=True)),
-    "capped": Scenario(2, partial(capped, Round(LTE, 300), 800)),
-    "nat": Scenario(6, behind_nat),
+    "lte": Scenario(1, partial(measure_rate, RoundSpec(LTE, 120))),
+    "slow": Scenario(3, partial(measure_rate, RoundSpec(SLOW, 400))),
+    "thin": Scenario(3, partial(measure_rate, RoundSpec(THIN, 400, hidden=(500, 430)))),
+    "poor": Scenario(9, partial(measure_rate, RoundSpec(POOR, 900))),
+    "flap": Scenario(3, partial(measure_flapping, RoundSpec(FLAP, 290))),
+    "flap-25mb": Scenario(18, partial(measure_flapping, RoundSpec(FLAP, 1130, hidden=(2500, 2425)))),
+    "flap-5min": Scenario(11, partial(measure_flapping, RoundSpec(replace(FLAP, on_s=10, off_s=300), 960, hidden=(600, 590)))),
+    "flap-tree": Scenario(4, partial(measure_flapping, RoundSpec(FLAP, 290, job=_TREE, heads=("gate",)))),
+    "flap-gossip": Scenario(5, partial(measure_flapping, RoundSpec(FLAP, 410, job=_GOSSIP, trainers=("pi-2",)))),
+    "flap-compressed": Scenario(
+        5, partial(measure_flapping, RoundSpec(FLAP, 410, hidden=(1700, 1690), job=_COMPRESSED, transfers=(0, 1, 1, 1), rounds=2))
+    ),
+    "flap-among": Scenario(5, partial(measure_flapping, RoundSpec(FLAP, 290, trainers=("pi-2", "pi-3")))),
+    "idle": Scenario(16, partial(measure_monthly_bytes, 200, serves=False, metered=False)),
+    "serving": Scenario(17, partial(measure_monthly_bytes, 400, serves=True, metered=False)),
+    "idle-metered": Scenario(16, partial(measure_monthly_bytes, 30, serves=False, metered=True)),
+    "serving-metered": Scenario(17, partial(measure_monthly_bytes, 60, serves=True, metered=True)),
+    "capped": Scenario(2, partial(measure_capped, RoundSpec(LTE, 300), 800)),
+    "nat": Scenario(6, measure_behind_nat),
 }
 
 

@@ -11,50 +11,50 @@ import msgspec
 import numpy as np
 
 from bench.links import local_requests
-from bench.links.fleet import NODE, START_S, ShapedFleet
+from bench.links.fleet import NODE, START_TIMEOUT_S, ShapedFleet
 from bench.links.link import LTE, MONTH_S
-from bench.links.row import Row, missed
-from bench.links.shaper import inside
+from bench.links.row import Row, missed_bounds
+from bench.links.shaper import namespace_prefix
 from fog_common.errors import TimedOut
 from fog_common.wire.api.requests import ReadNode
 
 MODEL: Final = "digits"
 SETTLE_S: Final = 60.0
-BILL_S: Final = 900.0
+MEASURE_S: Final = 900.0
 COUNT_TOLERANCE: Final = 0.1
 NAT_PAUSES_S: Final = (70, 100, 130)
 """The silence before each remote request."""
 
 
-def bill(max_mb: int, fleet: ShapedFleet, *, serves: bool, metered: bool) -> Row:
+def measure_monthly_bytes(max_mb: int, fleet: ShapedFleet, *, serves: bool, metered: bool) -> Row:
     """Scale a node's IP bytes to 30 days, and compare its own count with the shaper's."""
     shaper = fleet.add_node(NODE, LTE, {"link": "metered"} if metered else {})
     if serves:
         _serve(fleet)
-        fleet.deployment.start(NODE, "requests", *inside(NODE), sys.executable, "-m", local_requests.__name__, MODEL)
+        fleet.deployment.start(NODE, "requests", *namespace_prefix(NODE), sys.executable, "-m", local_requests.__name__, MODEL)
     fleet.pause(SETTLE_S)
 
     # The node reports its count only now and then, so each new report is paired with the shaper's count at that moment.
     reports: dict[int | None, int] = {}
-    began_at, bytes_before = time.monotonic(), shaper.ip_bytes
-    while time.monotonic() < began_at + BILL_S:
-        reports.setdefault(_own_count(fleet), shaper.ip_bytes)
+    started_at, bytes_before = time.monotonic(), shaper.ip_bytes
+    while time.monotonic() < started_at + MEASURE_S:
+        reports.setdefault(_reported_month_bytes(fleet), shaper.ip_bytes)
         fleet.pause(1.0)
-    month_mb = (shaper.ip_bytes - bytes_before) / (time.monotonic() - began_at) * MONTH_S / 1e6
-    figures, text, bounds = {"month_mb": month_mb}, f"{month_mb:.0f} MB in 30 days", {f"{max_mb} MB": month_mb <= max_mb}
+    month_mb = (shaper.ip_bytes - bytes_before) / (time.monotonic() - started_at) * MONTH_S / 1e6
+    metrics, text, bounds = {"month_mb": month_mb}, f"{month_mb:.0f} MB in 30 days", {f"{max_mb} MB": month_mb <= max_mb}
 
-    fresh = [(own, counted) for own, counted in list(reports.items())[1:] if own is not None]
-    if len(fresh) >= 2:
-        figures["own_share"] = (fresh[-1][0] - fresh[0][0]) / (fresh[-1][1] - fresh[0][1])
-        text += f"; its own count is {figures['own_share']:.2f} of that"
-    bounds[f"its own count within {COUNT_TOLERANCE:.0%}"] = abs(figures.get("own_share", 0.0) - 1) <= COUNT_TOLERANCE
+    new_reports = [(reported_bytes, shaper_bytes) for reported_bytes, shaper_bytes in list(reports.items())[1:] if reported_bytes is not None]
+    if len(new_reports) >= 2:
+        metrics["own_share"] = (new_reports[-1][0] - new_reports[0][0]) / (new_reports[-1][1] - new_reports[0][1])
+        text += f"; its own count is {metrics['own_share']:.2f} of that"
+    bounds[f"its own count within {COUNT_TOLERANCE:.0%}"] = abs(metrics.get("own_share", 0.0) - 1) <= COUNT_TOLERANCE
     if serves:
-        figures["answers"] = (fleet.folder / "requests.log").read_text().count("status 200")
-        bounds["an answer each second"] = figures["answers"] >= BILL_S
-    return Row(text, "", figures, missed(bounds))
+        metrics["answers"] = (fleet.folder / "requests.log").read_text().count("status 200")
+        bounds["an answer each second"] = metrics["answers"] >= MEASURE_S
+    return Row(text, "", metrics, missed_bounds(bounds))
 
 
-def behind_nat(fleet: ShapedFleet) -> Row:
+def measure_behind_nat(fleet: ShapedFleet) -> Row:
     """Send requests through the broker to a node whose keepalive is longer than its NAT's memory."""
     shaper = fleet.add_node(NODE, replace(LTE, nat_idle_s=60), {"broker": {"keepalive_s": 120}})
     _serve(fleet)
@@ -68,17 +68,17 @@ def behind_nat(fleet: ShapedFleet) -> Row:
         answers += 1
     reconnections = len(shaper.connected_at) - connections
     text = f"{answers} of {len(NAT_PAUSES_S)} remote requests answered, {reconnections} reconnections"
-    return Row(text, "", {"answers": answers, "reconnections": reconnections}, missed({"all answered": answers == len(NAT_PAUSES_S)}))
+    return Row(text, "", {"answers": answers, "reconnections": reconnections}, missed_bounds({"all answered": answers == len(NAT_PAUSES_S)}))
 
 
 def _serve(fleet: ShapedFleet) -> None:
     """Train a small classifier on the node, and serve it there."""
     job = {"name": MODEL, "method": {"name": "fedavg"}, "model": {"name": "mlp", "hidden": [64]}, "data": {"name": "digits"}, "train": {"rounds": 2}}
-    fleet.api.submit(job).wait(timeout=START_S)
-    fleet.api.serve(MODEL, nodes=NODE, timeout=START_S)
+    fleet.api.submit(job).wait(timeout=START_TIMEOUT_S)
+    fleet.api.serve(MODEL, nodes=NODE, timeout=START_TIMEOUT_S)
 
 
-def _own_count(fleet: ShapedFleet) -> int | None:
+def _reported_month_bytes(fleet: ShapedFleet) -> int | None:
     """Return the node's bytes of this month, as `fogctl node show` has them."""
     link = msgspec.to_builtins(fleet.client.ask(ReadNode(NODE))).get("link") or {}
     count: int | None = link.get("month_bytes")

@@ -23,9 +23,9 @@ from bench.peers.network import SERVER_ADDRESS
 
 QUEUE_S: Final = 1.0
 """Length of each direction's drop-tail buffer."""
-FULL_BYTES: Final = 1400
+FULL_PACKET_BYTES: Final = 1400
 """A packet with so much TCP payload is part of a large message."""
-BULK_PACKETS: Final = 10
+MIN_TRANSFER_PACKETS: Final = 10
 """So many full packets in one direction are a transfer; a TLS handshake has fewer."""
 QUIET_S: Final = 5.0
 _TUNSETIFF: Final = 0x400454CA
@@ -48,7 +48,7 @@ class Packet(NamedTuple):
 
     @property
     def is_full(self) -> bool:
-        return self.new_bytes >= FULL_BYTES
+        return self.new_bytes >= FULL_PACKET_BYTES
 
 
 class Direction:
@@ -65,7 +65,7 @@ class Direction:
         self.next_sequence: dict[int, int] = {}
         """The node's port -> the highest sequence number so far."""
 
-    def between(self, start: float, end: float) -> list[Packet]:
+    def packets_between(self, start: float, end: float) -> list[Packet]:
         return [packet for packet in self.packets if start <= packet.sent_at <= end]
 
 
@@ -79,11 +79,11 @@ class Shaper:
         self.transfer_began_at: float | None = None
         self._awaits_transfer = False
         self._active_at: dict[int, float] = {}
-        self._forgotten: set[int] = set()
+        self._nat_expired_ports: set[int] = set()
         self._rng = random.Random(0)
         server_device, node_device = _connect(namespace, address)
         self.up, self.down = Direction(link.up_kbit, server_device), Direction(link.down_kbit, node_device)
-        self._reads = {node_device: self.up, server_device: self.down}
+        self._direction_by_device = {node_device: self.up, server_device: self.down}
         threading.Thread(target=self._run, name=f"shaper {namespace}", daemon=True).start()
 
     @property
@@ -94,7 +94,7 @@ class Shaper:
     def is_quiet(self) -> bool:
         """Return whether no large message has passed for QUIET_S, such as those with which a new agent measures its link."""
         now = time.monotonic()
-        return not any(packet.is_full for direction in (self.up, self.down) for packet in direction.between(now - QUIET_S, now))
+        return not any(packet.is_full for direction in (self.up, self.down) for packet in direction.packets_between(now - QUIET_S, now))
 
     def await_transfer(self) -> None:
         """Set `transfer_began_at` when the next transfer begins, and let the first window of a flapping link start then."""
@@ -110,14 +110,14 @@ class Shaper:
             for direction in (self.up, self.down):
                 while direction.in_flight and direction.in_flight[0][0] <= now:
                     os.write(direction.device, direction.in_flight.popleft()[1])
-            due = [direction.in_flight[0][0] for direction in (self.up, self.down) if direction.in_flight]
-            timeout = max(0.0, min(due) - time.monotonic()) if due else None
-            for device in select.select(list(self._reads), [], [], timeout)[0]:
+            arrival_times = [direction.in_flight[0][0] for direction in (self.up, self.down) if direction.in_flight]
+            timeout = max(0.0, min(arrival_times) - time.monotonic()) if arrival_times else None
+            for device in select.select(list(self._direction_by_device), [], [], timeout)[0]:
                 with contextlib.suppress(BlockingIOError):
                     while True:
-                        self._take(self._reads[device], os.read(device, 2048), time.monotonic())
+                        self._handle_packet(self._direction_by_device[device], os.read(device, 2048), time.monotonic())
 
-    def _take(self, direction: Direction, data: bytes, now: float) -> None:
+    def _handle_packet(self, direction: Direction, data: bytes, now: float) -> None:
         is_tcp = data[0] == 0x45 and data[9] == 6
         if not is_tcp:
             return
@@ -125,31 +125,31 @@ class Shaper:
         port = source if direction is self.up else target
         if data[33] & _SYN:
             direction.next_sequence[port], self._active_at[port] = (sequence + 1) % 2**32, now
-            self._forgotten.discard(port)
+            self._nat_expired_ports.discard(port)
         payload_bytes = len(data) - 20 - (data[32] >> 4) * 4
-        ahead = (sequence + payload_bytes - direction.next_sequence.get(port, sequence)) % 2**32
-        new_bytes = min(payload_bytes, ahead) if ahead < 2**31 else 0
+        sequence_advance = (sequence + payload_bytes - direction.next_sequence.get(port, sequence)) % 2**32
+        new_bytes = min(payload_bytes, sequence_advance) if sequence_advance < 2**31 else 0
         if new_bytes:
             direction.next_sequence[port] = (sequence + payload_bytes) % 2**32
             self.connected_at.setdefault(port, now)
 
-        arrives_at = self._arrival(direction, len(data), now) if self._nat_passes(port, now) else None
+        arrives_at = self._arrival_time(direction, len(data), now) if self._nat_passes(port, now) else None
         if arrives_at is not None:
             direction.in_flight.append((arrives_at, data))
         packet = Packet(now, arrives_at, port, len(data), payload_bytes, new_bytes)
         direction.packets.append(packet)
         direction.ip_bytes += len(data)
         direction.full_packets += packet.is_full
-        if self._awaits_transfer and direction.full_packets >= BULK_PACKETS:
+        if self._awaits_transfer and direction.full_packets >= MIN_TRANSFER_PACKETS:
             self._awaits_transfer, self.transfer_began_at = False, now
 
     def _nat_passes(self, port: int, now: float) -> bool:
         if self.link.nat_idle_s and now - self._active_at.get(port, now) > self.link.nat_idle_s:
-            self._forgotten.add(port)
+            self._nat_expired_ports.add(port)
         self._active_at[port] = now
-        return port not in self._forgotten
+        return port not in self._nat_expired_ports
 
-    def _arrival(self, direction: Direction, size: int, now: float) -> float | None:
+    def _arrival_time(self, direction: Direction, size: int, now: float) -> float | None:
         if self._is_off(now) or direction.free_at - now > QUEUE_S:
             return None
         direction.free_at = max(direction.free_at, now) + size / direction.bytes_per_s
@@ -157,31 +157,31 @@ class Shaper:
         return None if self._rng.random() < self.link.loss or self._is_off(arrives_at) else arrives_at
 
 
-def inside(namespace: str) -> tuple[str, ...]:
+def namespace_prefix(namespace: str) -> tuple[str, ...]:
     """Return the prefix of a command that runs in a namespace."""
     return ("nsenter", f"--net=/run/netns/{namespace}")
 
 
 def _connect(namespace: str, address: str) -> tuple[int, int]:
     """Route a namespace's traffic with the server through two new TUN devices, with Reno at both ends. Return the server's device and the node's."""
-    near, far = f"to-{namespace}", f"in-{namespace}"
-    devices = _tun(near), _tun(far)
+    server_interface, node_interface = f"to-{namespace}", f"in-{namespace}"
+    devices = _open_tun(server_interface), _open_tun(node_interface)
     commands = [] if Path("/run/netns", namespace).exists() else [f"netns add {namespace}"]
     commands += [
-        f"link set {far} netns {namespace}",
-        f"link set {near} up",
-        f"route add {address}/32 dev {near} src {SERVER_ADDRESS} congctl reno",
+        f"link set {node_interface} netns {namespace}",
+        f"link set {server_interface} up",
+        f"route add {address}/32 dev {server_interface} src {SERVER_ADDRESS} congctl reno",
         f"-n {namespace} link set lo up",
-        f"-n {namespace} address add {address}/32 dev {far}",
-        f"-n {namespace} link set {far} up",
-        f"-n {namespace} route add {SERVER_ADDRESS}/32 dev {far} src {address} congctl reno",
+        f"-n {namespace} address add {address}/32 dev {node_interface}",
+        f"-n {namespace} link set {node_interface} up",
+        f"-n {namespace} route add {SERVER_ADDRESS}/32 dev {node_interface} src {address} congctl reno",
     ]
     for command in commands:
         subprocess.run(["ip", *command.split()], check=True)
     return devices
 
 
-def _tun(name: str) -> int:
+def _open_tun(name: str) -> int:
     device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
     fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH", name.encode(), _TUN_WITHOUT_HEADER))
     return device

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
-from bench.links.shaper import BULK_PACKETS, Direction, Shaper
+from bench.links.shaper import MIN_TRANSFER_PACKETS, Direction, Shaper
 from bench.peers.deployment import Failed
 
 
@@ -32,19 +32,19 @@ class Traffic:
         return sum(self.began_at < at <= self.ended_at for at in list(self.shaper.connected_at.values()))
 
     def ip_bytes(self, direction: Direction) -> int:
-        return sum(packet.ip_bytes for packet in direction.between(self.submitted_at, self.ended_at))
+        return sum(packet.ip_bytes for packet in direction.packets_between(self.submitted_at, self.ended_at))
 
     def new_bytes(self, direction: Direction) -> int:
-        return sum(packet.new_bytes for packet in direction.between(self.submitted_at, self.ended_at))
+        return sum(packet.new_bytes for packet in direction.packets_between(self.submitted_at, self.ended_at))
 
     @property
     def all_ip_bytes(self) -> int:
         return self.ip_bytes(self.shaper.up) + self.ip_bytes(self.shaper.down)
 
-    def download(self, size: int) -> tuple[float, float]:
+    def download_span(self, size: int) -> tuple[float, float]:
         """Return the start and the end of the first download, which ends when `size` bytes have been sent once and as many have arrived."""
         sent = arrived = 0
-        for packet in self.shaper.down.between(self.submitted_at, self.ended_at):
+        for packet in self.shaper.down.packets_between(self.submitted_at, self.ended_at):
             sent += packet.new_bytes
             if packet.arrives_at is not None:
                 arrived += packet.payload_bytes
@@ -52,34 +52,34 @@ class Traffic:
                     return self.began_at, packet.arrives_at
         raise Failed(f"the link carried only {arrived} of the model's {size} bytes")
 
-    def upload(self, download_size: int) -> tuple[float, float]:
+    def upload_span(self, download_size: int) -> tuple[float, float]:
         """Return when the first full packet after the download was sent, and when the last one arrived, on the busiest connection."""
-        packets = self.shaper.up.between(self.download(download_size)[1] - self.shaper.link.rtt_ms / 1000, self.ended_at)
+        packets = self.shaper.up.packets_between(self.download_span(download_size)[1] - self.shaper.link.rtt_ms / 1000, self.ended_at)
         port = Counter(packet.port for packet in packets if packet.is_full).most_common(1)[0][0]
         packets = [packet for packet in packets if packet.port == port]
         start = next(packet.sent_at for packet in packets if packet.is_full)
         full_size = max(packet.ip_bytes for packet in packets)
         return start, max(packet.arrives_at or 0.0 for packet in packets if packet.ip_bytes == full_size)
 
-    def returns(self) -> list[float]:
+    def link_return_times(self) -> list[float]:
         """Return the times at which the link came back."""
         return [self.began_at + window * self.shaper.link.period_s for window in range(1, self.windows)]
 
     def resumed_s(self) -> float:
         """Return the longest time from a return of the link until a transfer moved again; a window's length if none did."""
         link, longest = self.shaper.link, 0.0
-        for start in self.returns():
+        for start in self.link_return_times():
             end = min(start + link.on_s, self.ended_at)
-            packets = self.shaper.up.between(start, end) + self.shaper.down.between(start, end)
+            packets = self.shaper.up.packets_between(start, end) + self.shaper.down.packets_between(start, end)
             times = sorted(packet.sent_at for packet in packets if packet.is_full)
-            longest = max(longest, (times[BULK_PACKETS] if len(times) > BULK_PACKETS else end) - start)
+            longest = max(longest, (times[MIN_TRANSFER_PACKETS] if len(times) > MIN_TRANSFER_PACKETS else end) - start)
         return longest
 
     def timeline(self) -> str:
         """Return a line for each second with traffic: IP bytes and new payload, up and down."""
         seconds: dict[int, list[int]] = {}
         for column, direction in ((0, self.shaper.up), (2, self.shaper.down)):
-            for packet in direction.between(self.submitted_at, self.ended_at):
+            for packet in direction.packets_between(self.submitted_at, self.ended_at):
                 sums = seconds.setdefault(int((packet.sent_at - self.began_at) // 1), [0, 0, 0, 0])
                 sums[column] += packet.ip_bytes
                 sums[column + 1] += packet.new_bytes

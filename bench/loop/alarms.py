@@ -10,34 +10,34 @@ import numpy as np
 
 from fog_learning.job.drift_settings import Drift
 from fog_learning.serving.drift_statistics import DriftDetector, features_of
-from foglearn.demo.retraining_loop import ShiftScenario, capturing, demo_data, shifted
+from foglearn.demo.retraining_loop import ShiftScenario, capture_options, demo_data, shift_images
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.job_polling import brief
+from foglearn.job_polling import brief_status
 
 REFERENCES: Final = 20
 WINDOWS: Final = 50
 
 
 def measure(folder: Path) -> Iterator[dict[str, Any]]:
-    data, random = demo_data(), np.random.default_rng(0)
-    with LocalFleet(folder, 4, agent_options=capturing(data.name)) as fleet, fleet.client(120.0) as client:
+    data, rng = demo_data(), np.random.default_rng(0)
+    with LocalFleet(folder, 4, agent_options=capture_options(data.name)) as fleet, fleet.client(120.0) as client:
         fleet.wait_for_nodes(client, 5, 300.0)
         (scenario := ShiftScenario(client, data)).train_and_serve()
-        signature = brief(client, scenario.job).serving.signature
-        streams = {pixels: features_of(signature, {"input": (x := shifted(data.test_x, pixels))}, scenario.scores(1, x)) for pixels in (0, 1, 2)}
+        signature = brief_status(client, scenario.job).serving.signature
+        streams = {pixels: features_of(signature, {"input": (x := shift_images(data.test_x, pixels))}, scenario.scores(1, x)) for pixels in (0, 1, 2)}
 
-    def drawn(pixels: int, windows: int) -> dict[str, Any]:
-        rows = random.integers(len(data.test_y), size=windows * Drift().window_rows)
+    def sample_features(pixels: int, windows: int) -> dict[str, Any]:
+        rows = rng.integers(len(data.test_y), size=windows * Drift().window_rows)
         return {name: values[rows] for name, values in streams[pixels].items()}
 
     for pixels in streams:
         differing, alarms = 0, np.zeros((REFERENCES, WINDOWS), bool)
         for alarmed in alarms:
             detector = DriftDetector(Drift().window_rows, Drift().reference_windows)
-            detector.add(drawn(0, Drift().reference_windows))
-            for at in range(WINDOWS):
-                differing += sum(detector.add(drawn(pixels, 1)))
-                alarmed[at] = detector.record.shown.state == "drifting"
+            detector.add(sample_features(0, Drift().reference_windows))
+            for window in range(WINDOWS):
+                differing += sum(detector.add(sample_features(pixels, 1)))
+                alarmed[window] = detector.record.drift_state.state == "drifting"
         yield {
             "data": data.name,
             "shift": pixels,

@@ -16,13 +16,13 @@ from typing import Any, Final
 import numpy as np
 import psutil
 
-from bench.serving.clients import http_loop, posted
-from bench.serving.served import IMAGES, IN_FLIGHT, Served
+from bench.serving.clients import build_http_request, http_loop
+from bench.serving.served import IMAGES, IN_FLIGHT, ServedModel
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.job_polling import brief
+from foglearn.job_polling import brief_status
 
-TURNS: Final = 30
-TURN_S: Final = 2.0
+REPEATS: Final = 30
+SAMPLE_S: Final = 2.0
 """Two ticks of the monitor."""
 VARIANTS: Final = {"off": None, "off_again": None, "default": (1.0, 10), "busy": (0.1, 600)}
 """(method.drift.every_s, policy.capture.rows_per_minute)"""
@@ -34,7 +34,7 @@ def measure(folder: Path) -> Iterator[dict[str, Any]]:
             fleet.start_agent(node, policy={"capture": {"models": [f"on-{node}"], "rows_per_minute": rates[1]}} if rates else {})
         fleet.wait_for_nodes(client, len(VARIANTS), 300.0)
         served = {
-            name: Served(fleet, client, "cnn", node, drift={"every_s": rates[0]} if rates else {"enabled": False})
+            name: ServedModel(fleet, client, "cnn", node, drift={"every_s": rates[0]} if rates else {"enabled": False})
             for node, (name, rates) in zip(fleet.agents, VARIANTS.items(), strict=True)
         }
         for thread in (thread for each in served.values() for thread in psutil.Process(each.pid).threads()):
@@ -43,23 +43,23 @@ def measure(folder: Path) -> Iterator[dict[str, Any]]:
         reference = served.pop("off")
         for name, each in served.items():
             with ThreadPoolExecutor(2) as pool:
-                turns = np.array([[*pool.map(_turn, (reference, each))] for _ in range(TURNS)])
-            costs, capture = turns[:, 1, 0] / turns[:, 0, 0] - 1, brief(client, each.job).serving.nodes[0].capture
+                samples = np.array([[*pool.map(_measure_sample, (reference, each))] for _ in range(REPEATS)])
+            costs, capture = samples[:, 1, 0] / samples[:, 0, 0] - 1, brief_status(client, each.job).serving.nodes[0].capture
             yield {
                 "variant": name,
                 "cost": round(costs.mean(), 4),
-                "two_standard_errors": round(2 * costs.std(ddof=1) / TURNS**0.5, 4),
-                **dict(zip(("cpu_us", "requests_per_s", "p99_ms"), turns.mean(0).T.round(1).tolist(), strict=True)),
+                "two_standard_errors": round(2 * costs.std(ddof=1) / REPEATS**0.5, 4),
+                **dict(zip(("cpu_us", "requests_per_s", "p99_ms"), samples.mean(0).T.round(1).tolist(), strict=True)),
                 "captured": capture and capture.rows,
             }
 
 
-def _turn(served: Served) -> tuple[float, float, float]:
+def _measure_sample(served: ServedModel) -> tuple[float, float, float]:
     """Each request has an id of its own, as one that may get a label does."""
-    head, _, tail = posted(served.name, IMAGES[:1], id="#" * 16).partition(b"#" * 16)
-    began = _cpu_s(served.pid)
-    latencies, rate = http_loop(served.url, lambda: b"%b%016x%b" % (head, time.perf_counter_ns(), tail), IN_FLIGHT, TURN_S)
-    return 1e6 * (_cpu_s(served.pid) - began) / len(latencies), rate, 1000 * np.quantile(latencies, 0.99)
+    head, _, tail = build_http_request(served.name, IMAGES[:1], id="#" * 16).partition(b"#" * 16)
+    started_at = _cpu_s(served.pid)
+    latencies, rate = http_loop(served.url, lambda: b"%b%016x%b" % (head, time.perf_counter_ns(), tail), IN_FLIGHT, SAMPLE_S)
+    return 1e6 * (_cpu_s(served.pid) - started_at) / len(latencies), rate, 1000 * np.quantile(latencies, 0.99)
 
 
 def _cpu_s(pid: int) -> float:

@@ -18,35 +18,35 @@ import numpy as np
 from bench.cluster.engines import wait_until
 from fog_common.system.ports import free_port
 from fog_common.wire.api.requests import ListJobs, ListModels, ReadJob, ReadLoops, ReadRollout
-from fog_common.wire.api.retraining import UNDER_WAY
-from foglearn.demo.retraining_loop import LABELS, ShiftScenario, capturing, demo_data
+from fog_common.wire.api.retraining import ACTIVE_CYCLE_PHASES
+from foglearn.demo.retraining_loop import LABELS_PER_CYCLE, ShiftScenario, capture_options, demo_data
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from foglearn.job_polling import insist
+from foglearn.job_polling import ask_with_retry
 
 VICTIMS: Final = ("coordinator", "broker", "agent", "workers", "root")
 SHIFTS: Final = ((1, 0), (0, 1), (-1, 0))
-PATIENCE_S: Final = 600.0
+TIMEOUT_S: Final = 600.0
 
 
 def measure(folder: Path) -> Iterator[dict[str, Any]]:
     for victim in VICTIMS:
-        yield three_cycles(folder / victim, [victim])
+        yield run_three_cycles(folder / victim, [victim])
 
 
-def three_cycles(folder: Path, victims: Sequence[str]) -> dict[str, Any]:
+def run_three_cycles(folder: Path, victims: Sequence[str]) -> dict[str, Any]:
     """The victims take turns."""
     data = demo_data()
-    with LocalFleet(folder, 2, agent_options=capturing(data.name), start_agents=False) as fleet, fleet.client(120.0) as client:
-        run = _Run(fleet, scenario := ShiftScenario(client, data), victims)
-        asker = threading.Thread(target=run.ask, daemon=True)
-        asker.start()
+    with LocalFleet(folder, 2, agent_options=capture_options(data.name), start_agents=False) as fleet, fleet.client(120.0) as client:
+        run = _KillRun(fleet, scenario := ShiftScenario(client, data), victims)
+        client_thread = threading.Thread(target=run.send_requests, daemon=True)
+        client_thread.start()
         try:
-            for number, shift in enumerate(SHIFTS, 1):
-                run.label(*(scenario.pixels * each for each in shift))
-                wait_until(partial(run.has_ended, number), f"the end of cycle {number}", PATIENCE_S)
+            for cycle_number, shift in enumerate(SHIFTS, 1):
+                run.label(*(scenario.shift_pixels * each for each in shift))
+                wait_until(partial(run.has_ended, cycle_number), f"the end of cycle {cycle_number}", TIMEOUT_S)
         finally:
             run.done.set()
-            asker.join()
+            client_thread.join()
         expected = {version: scenario.scores(version, run.images) for version in {version for version, _, _ in run.answers}}
         return {
             "victims": victims,
@@ -54,14 +54,14 @@ def three_cycles(folder: Path, victims: Sequence[str]) -> dict[str, Any]:
             "cycles": [(each.parent, each.version, each.phase) for each in client.ask(ReadLoops()).loops[0].cycles],
             "versions": len(client.ask(ListModels()).versions),
             "trainings": sum(job.job != scenario.job for job in client.ask(ListJobs()).jobs),
-            "labels": sum(each.capture.labels_total for each in scenario.servers()),
+            "labels": sum(each.capture.labels_total for each in scenario.wait_for_servers()),
             "answers": len(run.answers),
-            "wrong": sum(not np.allclose(scores, expected[version][at], atol=1e-3) for version, at, scores in run.answers),
+            "wrong": sum(not np.allclose(scores, expected[version][image_index], atol=1e-3) for version, image_index, scores in run.answers),
             "unanswered": run.unanswered,
         }
 
 
-class _Run:
+class _KillRun:
     def __init__(self, fleet: LocalFleet, scenario: ShiftScenario, victims: Sequence[str]) -> None:
         self.fleet, self.scenario, self.victims = fleet, scenario, itertools.cycle(victims)
         self.ports = {node: free_port() for node in (*fleet.agents, CLOUD_NODE)}
@@ -69,49 +69,49 @@ class _Run:
         self.answers, self.unanswered, self.killed = [], 0, []
         for node, port in self.ports.items():
             fleet.start_agent(node, http={"port": port})
-        fleet.wait_for_nodes(scenario.client, len(self.ports), PATIENCE_S)
+        fleet.wait_for_nodes(scenario.client, len(self.ports), TIMEOUT_S)
         scenario.train_and_serve()
         scenario.start_loop()
-        self.urls = [each.url for each in scenario.servers()]
+        self.urls = [each.url for each in scenario.wait_for_servers()]
 
-    def ask(self) -> None:
-        for at, url in itertools.cycle(itertools.product(range(len(self.images)), self.urls)):
+    def send_requests(self) -> None:
+        for image_index, url in itertools.cycle(itertools.product(range(len(self.images)), self.urls)):
             if self.done.wait(0.03):
                 return
             try:
-                version, scores = self.scenario.ask(url, self.images[at : at + 1])
-                self.answers.append((version, at, scores[0]))
+                version, scores = self.scenario.infer(url, self.images[image_index : image_index + 1])
+                self.answers.append((version, image_index, scores[0]))
             except OSError:
                 self.unanswered += 1
 
     def label(self, right: int, down: int) -> None:
         """The kill comes between two halves of a node's labels, and the client then sends all of them again."""
-        scenario, count = self.scenario, LABELS // len(self.urls)
-        feedback = {url: _patiently(partial(scenario.stream, url, count, right, down)) for url in self.urls}
-        for url, own in feedback.items():
-            scenario.label(url, own[: count // 2])
+        scenario, count = self.scenario, LABELS_PER_CYCLE // len(self.urls)
+        feedback = {url: _retry_until_answered(partial(scenario.send_images, url, count, right, down)) for url in self.urls}
+        for url, node_labels in feedback.items():
+            scenario.send_labels(url, node_labels[: count // 2])
         self.kill(len(self.killed), "labelling")
-        for url, own in feedback.items():
-            assert _patiently(partial(scenario.label, url, own)) == count
+        for url, node_labels in feedback.items():
+            assert _retry_until_answered(partial(scenario.send_labels, url, node_labels)) == count
 
-    def has_ended(self, number: int) -> bool:
+    def has_ended(self, cycle_number: int) -> bool:
         client = self.scenario.client
-        if not (cycles := insist(client, ReadLoops()).loops[0].cycles[number - 1 :]):
+        if not (cycles := ask_with_retry(client, ReadLoops()).loops[0].cycles[cycle_number - 1 :]):
             return False
         if (phase := cycles[0].phase) == "training":
-            phase = "training" if insist(client, ReadJob(cycles[0].job)).round else "preparing"
+            phase = "training" if ask_with_retry(client, ReadJob(cycles[0].job)).round else "preparing"
         elif phase == "gating":
-            phase = "gating" if insist(client, ReadRollout()).phase == "canary" else "switching"
-        elif phase not in UNDER_WAY:
+            phase = "gating" if ask_with_retry(client, ReadRollout()).phase == "canary" else "switching"
+        elif phase not in ACTIVE_CYCLE_PHASES:
             return True
-        if (number, phase) not in self.killed:
-            self.kill(number, phase)
+        if (cycle_number, phase) not in self.killed:
+            self.kill(cycle_number, phase)
         return False
 
-    def kill(self, number: int, phase: str) -> None:
+    def kill(self, cycle_number: int, phase: str) -> None:
         fleet, victim = self.fleet, next(self.victims)
         node = CLOUD_NODE if victim == "root" else fleet.agents[len(self.killed) % 2]
-        self.killed.append((number, phase))
+        self.killed.append((cycle_number, phase))
         if victim == "coordinator":
             fleet.kill(victim)
             fleet.start_coordinator()
@@ -126,13 +126,13 @@ class _Run:
             fleet.start_agent(node, http={"port": self.ports[node]})
 
 
-def _patiently(call: Callable[[], Any]) -> Any:
+def _retry_until_answered(call: Callable[[], Any]) -> Any:
     results = []
 
-    def tried() -> bool:
+    def try_call() -> bool:
         with contextlib.suppress(OSError):
             results.append(call())
         return bool(results)
 
-    wait_until(tried, "an answer", PATIENCE_S)
+    wait_until(try_call, "an answer", TIMEOUT_S)
     return results[0]

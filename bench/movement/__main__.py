@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 
-from bench.__main__ import table
+from bench.__main__ import format_table
 from bench.movement import scale
 
 
@@ -15,11 +15,11 @@ def main() -> int:
     parser.add_argument("--convex", type=int, nargs="+", metavar="N", help="compare with Clarabel (pip install clarabel), convex error cost")
     options = parser.parse_args()
     if not (options.linear or options.convex):
-        sys.stdout.write(table(scale.measure()))
+        sys.stdout.write(format_table(scale.measure()))
     if options.linear:
-        sys.stdout.write(table({"plan_linear_ratio": scale.ratio("linear", options.linear)}))
+        sys.stdout.write(format_table({"plan_linear_ratio": scale.solver_ratio("linear", options.linear)}))
     if options.convex:
-        sys.stdout.write(table({"plan_convex_ratio": scale.ratio("sqrt", options.convex)}))
+        sys.stdout.write(format_table({"plan_convex_ratio": scale.solver_ratio("sqrt", options.convex)}))
     return 0
 
 

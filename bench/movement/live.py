@@ -17,20 +17,20 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fog_common.wire.api.requests import ReadNode, SubmitJob
-from fog_common.wire.api.row_movement import RowCosts, RowsMoved
-from fogctl.show.output import aligned
+from fog_common.wire.api.row_movement import RowCosts, RowMovementReport
+from fogctl.show.output import align_columns
 from foglearn.client import Client
-from foglearn.demo.unequal_fleet import WORDS, UnequalFleet
+from foglearn.demo.unequal_fleet import DESCRIPTION, UnequalFleet
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.job_polling import checked_end, until_ended, whole_status
+from foglearn.job_polling import full_status, require_finished, wait_until_ended
 
 NODES: Final = 4
-TRIES: Final = 3
-DISCARD: Final = 2.0
+REPEATS: Final = 3
+DISCARD_COST: Final = 2.0
 """Cost of a discarded row, in mean costs of processing one."""
 ARMS: Final[dict[str, Mapping[str, Any]]] = {
     "none": {"way": "none"},
-    "optimal": {"way": "optimal", "discard": DISCARD},
+    "optimal": {"way": "optimal", "discard": DISCARD_COST},
     "no discards": {"way": "optimal", "discard": 1e6},
 }
 ROUNDS, INTERVALS = 20, 5
@@ -47,61 +47,67 @@ JOB: Final[dict[str, Any]] = {
 class Trial(Struct, frozen=True):
     """One job."""
 
-    moved: RowsMoved
+    moved: RowMovementReport
     accuracy: float
     wall_s: float
 
 
-def trial(client: Client, arm: str, number: int) -> Trial:
+def run_trial(client: Client, arm: str, number: int) -> Trial:
     """JobFailed, or ConfigError without the data set."""
     method = {"name": "network_aware", "local_steps": INTERVALS, "movement": ARMS[arm]}
     job = client.ask(SubmitJob({**JOB, "name": f"{arm.replace(' ', '-')}-{number}", "method": method})).job
-    until_ended(client, job)
-    status = checked_end(whole_status(client, job))
+    wait_until_ended(client, job)
+    status = require_finished(full_status(client, job))
     assert status.rows_moved is not None
     return Trial(status.rows_moved, status.metrics["accuracy"], status.wall_s)
 
 
-def links(fleet: LocalFleet, client: Client, timeout_s: float = 60.0) -> str:
+def describe_links(fleet: LocalFleet, client: Client, timeout_s: float = 60.0) -> str:
     """Rates of all links, which the agents measure at their start."""
-    until = time.monotonic() + timeout_s
+    deadline = time.monotonic() + timeout_s
     while True:
         rates = {node: client.ask(ReadNode(node)).profile.bandwidth_bytes_s for node in fleet.agents}
-        if all(rates.values()) or time.monotonic() > until:
+        if all(rates.values()) or time.monotonic() > deadline:
             return ", ".join(f"{node} {f'{rate / 1e6:.3g} MB/s' if rate else 'nothing yet'}" for node, rate in rates.items())
         time.sleep(0.2)
 
 
-def figures(costs: RowCosts) -> tuple[str, ...]:
+def format_costs(costs: RowCosts) -> tuple[str, ...]:
     return tuple(f"{cost:.1f}" for cost in (costs.total, costs.processing, costs.sending, costs.discarding))
 
 
 def main() -> int:
-    say = sys.stdout.write
-    say(f"{NODES} nodes; {WORDS}\n")
-    say("unit of all costs: seconds = processing (for which a node was busy with examples, as its trainer measured)\n")
-    say("  + transfer (bytes of the examples sent / measured rate of the slower link) + discarded examples x f\n")
-    say(f"  f = {DISCARD:g} times the mean time to process an example, measured in the round before\n")
+    write = sys.stdout.write
+    write(f"{NODES} nodes; {DESCRIPTION}\n")
+    write("unit of all costs: seconds = processing (for which a node was busy with examples, as its trainer measured)\n")
+    write("  + transfer (bytes of the examples sent / measured rate of the slower link) + discarded examples x f\n")
+    write(f"  f = {DISCARD_COST:g} times the mean time to process an example, measured in the round before\n")
     trials: dict[str, list[Trial]] = {arm: [] for arm in ARMS}
     columns = ("arm", "cost", "processing", "transfer", "discards", "examples sent", "discarded", "accuracy", "wall")
     with tempfile.TemporaryDirectory() as folder, UnequalFleet(Path(folder), NODES, broker="mosquitto") as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, NODES + 1)
-        say(f"measured by the agents: {links(fleet, client)}\n")
+        write(f"measured by the agents: {describe_links(fleet, client)}\n")
         rows: list[tuple[str, ...]] = [columns]
-        for number in range(1, TRIES + 1):
-            for arm, done in trials.items():
-                one = trial(client, arm, number)
-                done.append(one)
-                moved = one.moved
-                rows.append((arm, *figures(moved.measured), str(moved.sent), str(moved.discarded), f"{one.accuracy:.4f}", f"{one.wall_s:.0f} s"))
+        for number in range(1, REPEATS + 1):
+            for arm, arm_trials in trials.items():
+                result = run_trial(client, arm, number)
+                arm_trials.append(result)
+                moved = result.moved
+                rows.append(
+                    (arm, *format_costs(moved.measured), str(moved.sent), str(moved.discarded), f"{result.accuracy:.4f}", f"{result.wall_s:.0f} s")
+                )
                 flows = ", ".join(f"{flow.sender} -> {flow.receiver} {flow.rows}" for flow in moved.flows[:4])
                 sys.stderr.write(f"{'  '.join(rows[-1])}  {flows}\n")
-    say("\n".join(aligned(rows)) + "\n")
-    costs = {arm: median(one.moved.measured.total for one in done) for arm, done in trials.items()}
-    right = {arm: median(one.accuracy for one in done) for arm, done in trials.items()}
+    write("\n".join(align_columns(rows)) + "\n")
+    costs = {arm: median(result.moved.measured.total for result in arm_trials) for arm, arm_trials in trials.items()}
+    accuracies = {arm: median(result.accuracy for result in arm_trials) for arm, arm_trials in trials.items()}
     for arm in ARMS:
-        change = f"; {1 - costs[arm] / costs['none']:.0%} less, accuracy {100 * (right[arm] - right['none']):+.1f} points" if arm != "none" else ""
-        say(f"median of {TRIES}, {arm}: cost {costs[arm]:.1f} s, accuracy {right[arm]:.4f}{change}\n")
+        change = (
+            f"; {1 - costs[arm] / costs['none']:.0%} less, accuracy {100 * (accuracies[arm] - accuracies['none']):+.1f} points"
+            if arm != "none"
+            else ""
+        )
+        write(f"median of {REPEATS}, {arm}: cost {costs[arm]:.1f} s, accuracy {accuracies[arm]:.4f}{change}\n")
     return 0
 
 

@@ -6,10 +6,10 @@ import math
 from collections.abc import Sequence
 from typing import Any, Final
 
-from fog_lab.papers.network_aware.solvers import CLOSE, INTERVALS, alone
+from fog_lab.papers.network_aware.solvers import CONVEX_TOLERANCE, INTERVALS, run_in_subprocess
 from fog_learning.protocols.offload.movement.problem import ErrorCost
 
-BARS: Final[dict[str, tuple[str, float, str]]] = {
+BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "plan_linear_s": ("at most", 3.0, "plan for 100 nodes x 100 intervals, linear error cost, CPU s with building"),
     "plan_linear_gb": ("at most", 2.0, "memory of that process, GB"),
     "plan_convex_s": ("at most", 10.0, "the same with the convex error cost, proven within 0.01 %, CPU s"),
@@ -22,8 +22,8 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
 
 def measure() -> dict[str, dict[str, Any]]:
     """The figures of BARS but for the ratios, which take up to half an hour."""
-    linear, window = _made("planned", "linear", 100), _made("windows")
-    convex, exact = _made("planned", "sqrt", 100, INTERVALS, CLOSE), _made("planned", "sqrt", 10)
+    linear, window = _run_isolated("planned", "linear", 100), _run_isolated("windows")
+    convex, exact = _run_isolated("planned", "sqrt", 100, INTERVALS, CONVEX_TOLERANCE), _run_isolated("planned", "sqrt", 10)
     return {
         "plan_linear_s": {"value": linear["seconds"], "points": linear["points"], "links": 9900 * INTERVALS},
         "plan_linear_gb": {"value": linear["gb"]},
@@ -33,22 +33,22 @@ def measure() -> dict[str, dict[str, Any]]:
     }
 
 
-def ratio(error: ErrorCost, sizes: Sequence[int], limit_s: int = 600) -> dict[str, Any]:
+def solver_ratio(error: ErrorCost, sizes: Sequence[int], timeout_s: int = 600) -> dict[str, Any]:
     """value: CPU seconds of the interior point / ours at the largest of the rising `sizes` (nodes) that it finishes within `limit_s` CPU seconds; nan
     if it finishes none. above: our cost / its cost - 1."""
-    best: dict[str, Any] = {"value": math.nan}
+    last_finished: dict[str, Any] = {"value": math.nan}
     for nodes in sizes:
-        theirs = alone("interior", error, nodes, limit_s=limit_s)
-        if isinstance(theirs, str):
-            return {**best, "unfinished": f"{nodes} nodes: {theirs}"}
-        ours = _made("planned", error, nodes, INTERVALS, CLOSE if error == "sqrt" else 0.0)
-        parts = {"nodes": nodes, "ours_s": ours["plan_s"], "interior_s": theirs["plan_s"], "above": ours["cost"] / theirs["cost"] - 1}
-        best = {"value": theirs["plan_s"] / ours["plan_s"], **parts}
-    return best
+        interior_point = run_in_subprocess("interior", error, nodes, limit_s=timeout_s)
+        if isinstance(interior_point, str):
+            return {**last_finished, "unfinished": f"{nodes} nodes: {interior_point}"}
+        ours = _run_isolated("planned", error, nodes, INTERVALS, CONVEX_TOLERANCE if error == "sqrt" else 0.0)
+        parts = {"nodes": nodes, "ours_s": ours["plan_s"], "interior_s": interior_point["plan_s"], "above": ours["cost"] / interior_point["cost"] - 1}
+        last_finished = {"value": interior_point["plan_s"] / ours["plan_s"], **parts}
+    return last_finished
 
 
-def _made(*arguments: object) -> dict[str, float]:
-    found = alone(*arguments)
-    if isinstance(found, str):
-        raise RuntimeError(f"{' '.join(map(str, arguments))}: {found}")
-    return found
+def _run_isolated(*arguments: object) -> dict[str, float]:
+    result = run_in_subprocess(*arguments)
+    if isinstance(result, str):
+        raise RuntimeError(f"{' '.join(map(str, arguments))}: {result}")
+    return result

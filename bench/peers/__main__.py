@@ -32,20 +32,20 @@ STAGGER_S: Final = 20.0
 """Time between the starts of trials that run side by side."""
 
 
-def turns(parts: Sequence[str], systems: Sequence[str], repeats: int) -> Iterator[tuple[int, tuple[str, ...], str]]:
+def trial_order(parts: Sequence[str], systems: Sequence[str], repeats: int) -> Iterator[tuple[int, tuple[str, ...], str]]:
     """(repeat, parts, system) of each trial. The systems take turns at each job, and each repeat begins with another one."""
     for repeat in range(repeats):
         for job in JOBS:
-            if chosen := tuple(part for part in job if part in parts):
-                yield from ((repeat, chosen, systems[(repeat + turn) % len(systems)]) for turn in range(len(systems)))
+            if chosen_parts := tuple(part for part in job if part in parts):
+                yield from ((repeat, chosen_parts, systems[(repeat + offset) % len(systems)]) for offset in range(len(systems)))
 
 
 def parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m bench.peers", description=__doc__)
     parser.add_argument("--only", nargs="+", choices=ALL_PARTS, default=ALL_PARTS, help="measure only these parts; the others keep their results")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), help="measure only these systems")
-    parser.add_argument("--repeats", type=_count, default=1, help="runs of each measurement (default: 1)")
-    parser.add_argument("--nodes", type=_count, default=4, help="nodes that train, except behind bad links (default: 4)")
+    parser.add_argument("--repeats", type=_positive_int, default=1, help="runs of each measurement (default: 1)")
+    parser.add_argument("--nodes", type=_positive_int, default=4, help="nodes that train, except behind bad links (default: 4)")
     parser.add_argument("--envs", type=Path, default=ROOT / ".peers", help="folder for environments and the daemons' state (default: .peers)")
     parser.add_argument(
         "--results", type=Path, default=ROOT / "bench/results/peers", help="folder for results and logs (default: bench/results/peers)"
@@ -56,13 +56,13 @@ def parser() -> argparse.ArgumentParser:
     return parser
 
 
-def command(options: argparse.Namespace) -> str:
+def repeat_command(options: argparse.Namespace) -> str:
     """The command that repeats a measurement, without this machine's folders."""
-    words = []
+    arguments = []
     for name in ("only", "systems", "repeats", "nodes"):
         if (value := getattr(options, name)) != parser().get_default(name):
-            words += [f"--{name}", *(value if isinstance(value, list) else [str(value)])]
-    return f'make bench-peers ARGS="{" ".join(words)}"' if words else "make bench-peers"
+            arguments += [f"--{name}", *(value if isinstance(value, list) else [str(value)])]
+    return f'make bench-peers ARGS="{" ".join(arguments)}"' if arguments else "make bench-peers"
 
 
 def measure(options: argparse.Namespace) -> bool:
@@ -72,38 +72,40 @@ def measure(options: argparse.Namespace) -> bool:
         try:
             workloads.dataset("mnist")
         except DataError as error:
-            _say(f"mnist is not measured: {error}")
+            _log(f"mnist is not measured: {error}")
             parts = [part for part in parts if part != "mnist"]
     for folder in (envs, results):
         folder.mkdir(parents=True, exist_ok=True)
     systems = [system for system in SYSTEMS if system in options.systems] if parts else []
     for peer in [system for system in systems if system != OURS]:
         try:
-            environments.install(peer, envs / peer, options.pip_args, _say)
+            environments.install(peer, envs / peer, options.pip_args, _log)
         except Failed as error:
-            _say(f"{peer} is not measured: {error}")
+            _log(f"{peer} is not measured: {error}")
             systems.remove(peer)
     succeeded = set(systems) == set(options.systems)
-    began, cores = datetime.now(UTC).strftime("%Y-%m-%dT%H%M%S"), len(os.sched_getaffinity(0))
+    run_timestamp, cores = datetime.now(UTC).strftime("%Y-%m-%dT%H%M%S"), len(os.sched_getaffinity(0))
     finished: list[Trial] = []
 
-    def run(repeat: int, chosen: tuple[str, ...], system: str, nodes: int) -> None:
+    def run(repeat: int, chosen_parts: tuple[str, ...], system: str, nodes: int) -> None:
         environment = Path(sys.prefix) if system == OURS else envs / system
         version = environments.version(environment, SYSTEMS[system].package)
-        blank = Result(system=system, version=version, began=began, command=command(options), cores=cores, nodes=nodes, repeat=repeat)
-        trial, began_at = Trial(blank, chosen, str(environment), str(results)), time.monotonic()
-        _say(f"{system}: {', '.join(chosen)} (run {repeat + 1} of {options.repeats})")
+        result_template = Result(
+            system=system, version=version, began=run_timestamp, command=repeat_command(options), cores=cores, nodes=nodes, repeat=repeat
+        )
+        trial, started_at = Trial(result_template, chosen_parts, str(environment), str(results)), time.monotonic()
+        _log(f"{system}: {', '.join(chosen_parts)} (run {repeat + 1} of {options.repeats})")
         try:
             trial.run(envs)
-            _say(f"  {system}: {', '.join(chosen)} took {time.monotonic() - began_at:.0f} s")
+            _log(f"  {system}: {', '.join(chosen_parts)} took {time.monotonic() - started_at:.0f} s")
             finished.append(trial)
         except Failed as error:
-            _say(f"  {system}: {', '.join(chosen)} failed: {error}")
+            _log(f"  {system}: {', '.join(chosen_parts)} failed: {error}")
             trial.fail(str(error))
 
-    trials = list(turns(parts, systems, options.repeats))
-    for repeat, chosen, system in trials:
-        run(repeat, chosen, system, options.nodes)
+    trials = list(trial_order(parts, systems, options.repeats))
+    for repeat, chosen_parts, system in trials:
+        run(repeat, chosen_parts, system, options.nodes)
     # Behind a bad link the systems mostly wait, so those trials run side by side.
     link_trials = [((part,), system) for part in reversed(LINKS) if part in parts for system in systems]
     for repeat in range(options.repeats):
@@ -118,34 +120,34 @@ def measure(options: argparse.Namespace) -> bool:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     options = parser().parse_args(arguments)
-    if not options.stored and (reason := network.refusal()):
-        _say(f"cannot make namespaces ({reason}): this needs Linux with util-linux and iproute2, and root if user namespaces are restricted")
+    if not options.stored and (reason := network.unsupported_reason()):
+        _log(f"cannot make namespaces ({reason}): this needs Linux with util-linux and iproute2, and root if user namespaces are restricted")
         return 2
     succeeded = options.stored or measure(options)
     texts = {}
-    for place, rows in TABLES.items():
+    for marker, rows in TABLES.items():
         parts = {row.part for row in rows}
         stored = latest(options.results, 1 if parts == set(LINKS) else options.nodes)
         if results := [result for result in stored if result.part in parts]:
-            texts[place] = table(results, rows)
+            texts[marker] = table(results, rows)
     if not texts:
-        _say(f"{options.results} has no results for {options.nodes} nodes: run make bench-peers")
+        _log(f"{options.results} has no results for {options.nodes} nodes: run make bench-peers")
         return 1
-    for place, text in texts.items():
+    for marker, text in texts.items():
         sys.stdout.write(f"{text}\n\n")
         if options.docs:
             page = ROOT / PAGE
-            page.write_text(with_table(page.read_text(encoding="utf-8"), text, place), encoding="utf-8")
+            page.write_text(with_table(page.read_text(encoding="utf-8"), text, marker), encoding="utf-8")
     return 0 if succeeded else 1
 
 
-def _count(text: str) -> int:
+def _positive_int(text: str) -> int:
     if not text.isdecimal() or int(text) < 1:
         raise argparse.ArgumentTypeError(f"must be a whole number of at least 1, got {text}")
     return int(text)
 
 
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     sys.stderr.write(f"{text}\n")
 
 
@@ -154,5 +156,5 @@ if __name__ == "__main__":
     try:
         sys.exit(main())
     except KeyboardInterrupt:
-        _say("stopped; the finished parts are stored")
+        _log("stopped; the finished parts are stored")
         sys.exit(130)

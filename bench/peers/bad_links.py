@@ -12,31 +12,31 @@ from bench.peers.parts import Outcome
 from bench.peers.systems.base import System
 
 LINKS: Final = {"flap": FLAP, "thin": THIN, "idle": LTE}
-ROUND_LIMIT_S: Final = 420.0
+ROUND_TIMEOUT_S: Final = 420.0
 SETTLE_S: Final = 60.0
 IDLE_S: Final = 600.0
 
 
-def one_round(system: System, shaper: Shaper) -> Outcome:
+def measure_round(system: System, shaper: Shaper) -> Outcome:
     """The time from the start of the first transfer to the end of the round, and the IP bytes since the submit."""
     system.deployment.wait("the link to be quiet", shaper.is_quiet)
     bytes_before = shaper.ip_bytes
     shaper.await_transfer()
     system.submit()
     system.deployment.wait("the first transfer", lambda: shaper.transfer_began_at is not None)
-    began_at = time.monotonic()
+    started_at = time.monotonic()
     try:
-        system.deployment.wait("round 1", lambda: system.closed_rounds() > 0, ROUND_LIMIT_S)
+        system.deployment.wait("round 1", lambda: system.closed_rounds() > 0, ROUND_TIMEOUT_S)
     except TimeoutError:
-        return Outcome({}, f"no round in {ROUND_LIMIT_S / 60:.0f} minutes and {(shaper.ip_bytes - bytes_before) / 1e6:.1f} MB")
+        return Outcome({}, f"no round in {ROUND_TIMEOUT_S / 60:.0f} minutes and {(shaper.ip_bytes - bytes_before) / 1e6:.1f} MB")
     except Failed:
         if not system.deployment.has_ended(system.nodes[0]):
             raise
-        return Outcome({}, f"the node's daemon ended after {time.monotonic() - began_at:.0f} s")
-    return Outcome({"round_s": time.monotonic() - began_at, "round_mb": (shaper.ip_bytes - bytes_before) / 1e6})
+        return Outcome({}, f"the node's daemon ended after {time.monotonic() - started_at:.0f} s")
+    return Outcome({"round_s": time.monotonic() - started_at, "round_mb": (shaper.ip_bytes - bytes_before) / 1e6})
 
 
-def idle_bill(system: System, shaper: Shaper) -> Outcome:
+def measure_idle_bytes(system: System, shaper: Shaper) -> Outcome:
     """The IP bytes of a node without a job, scaled to 30 days."""
     time.sleep(SETTLE_S)
     bytes_before = shaper.ip_bytes

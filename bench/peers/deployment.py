@@ -16,7 +16,7 @@ from fog_common.system.logs import last_lines
 SERVER: Final = "server"
 """The machine of everything but the nodes."""
 POLL_S: Final = 0.1
-LIMIT_S: Final = 300.0
+TIMEOUT_S: Final = 300.0
 """The longest wait for a start, a command or a round."""
 
 
@@ -33,39 +33,39 @@ class Deployment:
 
     def start(self, machine: str, name: str, *command: str | Path, **variables: str) -> None:
         """Start a daemon. name: of its log."""
-        with self._log(name).open("ab") as log:
+        with self._log_file(name).open("ab") as log:
             process = subprocess.Popen(
                 command, cwd=self.folder, env=self._environment | variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
             )
         self._machines.setdefault(machine, {})[name] = process
 
     def run(self, name: str, *command: str | Path) -> str:
-        """The output of an operator's command. Failed if it ends with an error, TimeoutExpired after LIMIT_S."""
-        ended = subprocess.run(
-            command, cwd=self.folder, env=self._environment, input="", capture_output=True, text=True, timeout=LIMIT_S, check=False
+        """The output of an operator's command. Failed if it ends with an error, TimeoutExpired after TIMEOUT_S."""
+        completed = subprocess.run(
+            command, cwd=self.folder, env=self._environment, input="", capture_output=True, text=True, timeout=TIMEOUT_S, check=False
         )
-        self._log(name).write_text(ended.stdout + ended.stderr)
-        if ended.returncode:
-            raise self._ended(name, ended.returncode)
-        return ended.stdout
+        self._log_file(name).write_text(completed.stdout + completed.stderr)
+        if completed.returncode:
+            raise self._exit_error(name, completed.returncode)
+        return completed.stdout
 
-    def logged(self, name: str, text: str) -> bool:
-        return text in self._log(name).read_text(errors="replace")
+    def has_logged(self, name: str, text: str) -> bool:
+        return text in self._log_file(name).read_text(errors="replace")
 
     def has_ended(self, machine: str) -> bool:
         """Whether one of a machine's daemons has ended."""
         return any(daemon.poll() is not None for daemon in self._machines[machine].values())
 
-    def wait(self, what: str, holds: Callable[[], bool], limit_s: float = LIMIT_S) -> None:
+    def wait(self, description: str, condition: Callable[[], bool], timeout_s: float = TIMEOUT_S) -> None:
         """Wait for a condition. TimeoutError after the limit, Failed if a daemon ends."""
-        until = time.monotonic() + limit_s
-        while not holds():
+        deadline = time.monotonic() + timeout_s
+        while not condition():
             for daemons in self._machines.values():
                 for name, process in daemons.items():
                     if process.poll() is not None:
-                        raise self._ended(name, process.returncode)
-            if time.monotonic() > until:
-                raise TimeoutError(f"waited {limit_s:.0f} s for {what}")
+                        raise self._exit_error(name, process.returncode)
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"waited {timeout_s:.0f} s for {description}")
             time.sleep(POLL_S)
 
     def kill(self, machine: str) -> None:
@@ -76,7 +76,7 @@ class Deployment:
                 with contextlib.suppress(psutil.NoSuchProcess):
                     signal(process)
         for daemon in self._machines.pop(machine, {}).values():
-            daemon.wait(LIMIT_S)
+            daemon.wait(TIMEOUT_S)
 
     def cpu_s(self) -> float:
         """User and system seconds of all daemons and their descendants, including those that have ended."""
@@ -94,18 +94,18 @@ class Deployment:
         for machine in memory:
             for process in self._processes(machine):
                 with contextlib.suppress(psutil.NoSuchProcess):
-                    own = process.memory_info()
+                    memory_info = process.memory_info()
                     # Between vfork and exec a child shows the memory of its parent.
-                    if own != psutil.Process(process.ppid()).memory_info():
-                        memory[machine] += own.rss / 1e6
+                    if memory_info != psutil.Process(process.ppid()).memory_info():
+                        memory[machine] += memory_info.rss / 1e6
         return memory
 
     def _processes(self, machine: str) -> list[psutil.Process]:
         daemons = [psutil.Process(daemon.pid) for daemon in self._machines.get(machine, {}).values() if daemon.returncode is None]
         return [process for daemon in daemons for process in (daemon, *daemon.children(recursive=True))]
 
-    def _log(self, name: str) -> Path:
+    def _log_file(self, name: str) -> Path:
         return self._logs / f"{name}.log"
 
-    def _ended(self, name: str, code: int) -> Failed:
-        return Failed(f"{name} ended with code {code}: {last_lines(self._log(name), 3)}")
+    def _exit_error(self, name: str, code: int) -> Failed:
+        return Failed(f"{name} ended with code {code}: {last_lines(self._log_file(name), 3)}")

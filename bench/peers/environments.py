@@ -12,31 +12,31 @@ from typing import Final
 from bench.peers.deployment import Failed
 from fog_common.system.logs import last_lines
 
-INSTALL_S: Final = 1800.0
+INSTALL_TIMEOUT_S: Final = 1800.0
 
 
-def pins(peer: str) -> list[str]:
+def pinned_requirements(peer: str) -> list[str]:
     """Every package of a peer as NAME==VERSION; torch and numpy in the versions with which foglearn runs."""
     lines = (Path(__file__).parent / "systems" / f"{peer}.txt").read_text().splitlines()
     shared = [f"{name}=={metadata.version(name).partition('+')[0]}" for name in ("torch", "numpy")]
     return [line for line in lines if not line.startswith("#")] + shared
 
 
-def install(peer: str, folder: Path, pip_args: Sequence[str], say: Callable[[str], None]) -> None:
+def install(peer: str, folder: Path, pip_args: Sequence[str], report: Callable[[str], None]) -> None:
     """Install a peer into the folder, unless these pins are there. Failed if pip fails."""
-    ready, log, wanted = folder / ".ready", folder / "install.log", pins(peer)
-    if ready.exists() and ready.read_text().split() == wanted:
+    ready_marker, log, requirements = folder / ".ready", folder / "install.log", pinned_requirements(peer)
+    if ready_marker.exists() and ready_marker.read_text().split() == requirements:
         return
-    say(f"installing {peer} into {folder}")
+    report(f"installing {peer} into {folder}")
     folder.mkdir(parents=True, exist_ok=True)
-    ready.unlink(missing_ok=True)
+    ready_marker.unlink(missing_ok=True)
     with log.open("wb") as output:
-        for command in ([sys.executable, "-m", "venv", str(folder)], [str(folder / "bin/python"), "-m", "pip", "install", *pip_args, *wanted]):
+        for command in ([sys.executable, "-m", "venv", str(folder)], [str(folder / "bin/python"), "-m", "pip", "install", *pip_args, *requirements]):
             try:
-                subprocess.run(command, stdout=output, stderr=output, timeout=INSTALL_S, check=True)
+                subprocess.run(command, stdout=output, stderr=output, timeout=INSTALL_TIMEOUT_S, check=True)
             except subprocess.SubprocessError:
                 raise Failed(f"could not install it, see {log}: {last_lines(log, 2)}") from None
-    ready.write_text("\n".join(wanted))
+    ready_marker.write_text("\n".join(requirements))
 
 
 def version(folder: Path, package: str) -> str:

@@ -32,11 +32,11 @@ exec "$@"
 
 def isolated(*command: str) -> list[str]:
     """The command as process 1 of new namespaces. When it ends, or this process does, the kernel kills all that it has started."""
-    tether = [sys.executable, "-m", "fog_common.system.die_with_parent", str(os.getpid())]
-    return [*tether, "unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child", "sh", "-ec", _SETUP, "sh", *command]
+    die_with_parent = [sys.executable, "-m", "fog_common.system.die_with_parent", str(os.getpid())]
+    return [*die_with_parent, "unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child", "sh", "-ec", _SETUP, "sh", *command]
 
 
-def refusal() -> str:
+def unsupported_reason() -> str:
     """The reason why this machine cannot make the namespaces; '' if it can."""
     probe = subprocess.run(isolated(*ON_NODES, "true"), capture_output=True, text=True, timeout=60, check=False)
     return (probe.stderr.strip() or f"exit code {probe.returncode}") if probe.returncode else ""
@@ -48,7 +48,7 @@ def link_bytes() -> int:
     return counters.bytes_sent + counters.bytes_recv
 
 
-def listens(port: int) -> bool:
+def is_listening(port: int) -> bool:
     """Whether a process of the server side accepts connections on the port."""
     return any(each.status == psutil.CONN_LISTEN and each.laddr and each.laddr.port == port for each in psutil.net_connections("tcp"))
 
@@ -62,5 +62,5 @@ def handshake(address: tuple[str, int], ca: Path) -> str:
     """The TLS version and cipher of a listener. OSError unless it has TLS with a certificate of that CA."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(ca)
-    with socket.create_connection(address, timeout=30) as plain, context.wrap_socket(plain, server_hostname=address[0]) as connection:
+    with socket.create_connection(address, timeout=30) as raw_socket, context.wrap_socket(raw_socket, server_hostname=address[0]) as connection:
         return f"{connection.version()} {(connection.cipher() or ('',))[0]}"

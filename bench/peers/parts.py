@@ -1,4 +1,4 @@
-"""The measurements, the same code for every system. `rounds`, `large` and `mnist` submit a job; `kill` needs one that runs."""
+"""The measurements, the same code for every system. `rounds`, `large` and `measure_mnist` submit a job; `kill` needs one that runs."""
 
 from __future__ import annotations
 
@@ -8,96 +8,101 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from bench.peers.apps.training import accuracy
-from bench.peers.deployment import LIMIT_S, SERVER
+from bench.peers.deployment import SERVER, TIMEOUT_S
 from bench.peers.network import link_bytes
 from bench.peers.systems.base import System
 from bench.peers.workloads import MNIST_TARGET, dataset
 
-LEAST_ROUNDS: Final = 3
-LEAST_S: Final = 15.0
-"""Rounds are measured for at least so long, and for at least LEAST_ROUNDS."""
-MEMORY_S: Final = 0.25
+MIN_ROUNDS: Final = 3
+MIN_DURATION_S: Final = 15.0
+"""Rounds are measured for at least so long, and for at least MIN_ROUNDS."""
+MEMORY_INTERVAL_S: Final = 0.25
 """The least time between two samples of memory."""
-RESUME_S: Final = 60.0
+RESUME_TIMEOUT_S: Final = 60.0
 """The wait for a round once the restarted server side accepts connections."""
 RESUME_REPORTS: Final = 3
 """Reports of new rounds that show a job to go on: the first ones after a restart may tell of rounds from before the kill."""
 
 
 class Outcome(NamedTuple):
-    figures: dict[str, float]
+    metrics: dict[str, float]
     note: str = ""
 
 
-def rounds(system: System) -> Outcome:
+def measure_rounds(system: System) -> Outcome:
     """Idle memory, the time to the first round, and the mean cost and peak memory of the rounds after it."""
     deployment = system.deployment
-    idle, submitted_at = deployment.memory_mb(), time.monotonic()
+    idle_mb, submitted_at = deployment.memory_mb(), time.monotonic()
     system.submit()
-    first = last = _next_round(system, 0)
-    began_at, cpu_s, sent = time.monotonic(), deployment.cpu_s(), {first: link_bytes()}
+    first = last = _wait_for_next_round(system, 0)
+    started_at, cpu_s, bytes_by_round = time.monotonic(), deployment.cpu_s(), {first: link_bytes()}
     samples: list[dict[str, float]] = []
 
     def sample() -> None:
-        if time.monotonic() >= began_at + len(samples) * MEMORY_S:
+        if time.monotonic() >= started_at + len(samples) * MEMORY_INTERVAL_S:
             samples.append(deployment.memory_mb())
 
-    while last - first < LEAST_ROUNDS or time.monotonic() - began_at < LEAST_S:
-        last = _next_round(system, last, meanwhile=sample)
-        sent[last] = link_bytes()
+    while last - first < MIN_ROUNDS or time.monotonic() - started_at < MIN_DURATION_S:
+        last = _wait_for_next_round(system, last, on_poll=sample)
+        bytes_by_round[last] = link_bytes()
     count = last - first
-    figures = {
+    metrics = {
         "rounds": count,
-        "round_s": (time.monotonic() - began_at) / count,
+        "round_s": (time.monotonic() - started_at) / count,
         "round_cpu_s": (deployment.cpu_s() - cpu_s) / count,
         # A single reading includes an unknown part of the next round, which would outweigh the differences between the systems.
-        "round_mb": statistics.linear_regression(list(sent), list(sent.values())).slope / 1e6,
-        "first_round_s": began_at - submitted_at,
-        "idle_node_mb": max(idle[node] for node in system.nodes),
-        "idle_server_mb": idle[SERVER],
+        "round_mb": statistics.linear_regression(list(bytes_by_round), list(bytes_by_round.values())).slope / 1e6,
+        "first_round_s": started_at - submitted_at,
+        "idle_node_mb": max(idle_mb[node] for node in system.nodes),
+        "idle_server_mb": idle_mb[SERVER],
         "node_mb": max(memory[node] for memory in samples for node in system.nodes),
         "server_mb": max(memory[SERVER] for memory in samples),
     }
-    return Outcome(figures)
+    return Outcome(metrics)
 
 
-def kill(system: System) -> Outcome:
+def measure_kill(system: System) -> Outcome:
     """The time from a kill of the whole server side, which is restarted at once, until rounds close again."""
     closed, killed_at = system.closed_rounds(), time.monotonic()
     system.deployment.kill(SERVER)
     system.start_server()
     try:
         for _ in range(RESUME_REPORTS):
-            closed = _next_round(system, closed, RESUME_S)
+            closed = _wait_for_next_round(system, closed, RESUME_TIMEOUT_S)
     except TimeoutError:
-        return Outcome({}, f"no round in {RESUME_S:.0f} s; job `{system.job_state()}`")
+        return Outcome({}, f"no round in {RESUME_TIMEOUT_S:.0f} s; job `{system.job_state()}`")
     return Outcome({"resume_s": time.monotonic() - killed_at})
 
 
-def mnist(system: System) -> Outcome:
+def measure_mnist(system: System) -> Outcome:
     """The time from the submit to the last round. It counts only if that round's model has the target accuracy."""
     submitted_at, cpu_s, closed = time.monotonic(), system.deployment.cpu_s(), 0
     system.submit()
     while closed < system.workload.rounds:
-        closed = _next_round(system, closed)
+        closed = _wait_for_next_round(system, closed)
     costs = {"mnist_s": time.monotonic() - submitted_at, "mnist_cpu_s": system.deployment.cpu_s() - cpu_s}
     data = dataset("mnist")
-    rating = {"accuracy": accuracy(system.workload, system.model(), data.test_x, data.test_y)}
-    return Outcome(rating | costs) if rating["accuracy"] >= MNIST_TARGET else Outcome(rating, "not reached")
+    evaluation = {"accuracy": accuracy(system.workload, system.model(), data.test_x, data.test_y)}
+    return Outcome(evaluation | costs) if evaluation["accuracy"] >= MNIST_TARGET else Outcome(evaluation, "not reached")
 
 
-def _next_round(system: System, closed: int, limit_s: float = LIMIT_S, meanwhile: Callable[[], None] = lambda: None) -> int:
+def _wait_for_next_round(system: System, closed: int, timeout_s: float = TIMEOUT_S, on_poll: Callable[[], None] = lambda: None) -> int:
     """The number of closed rounds, as soon as it exceeds `closed`."""
     count = closed
 
-    def risen() -> bool:
+    def has_risen() -> bool:
         nonlocal count
-        meanwhile()
+        on_poll()
         count = system.closed_rounds()
         return count > closed
 
-    system.deployment.wait(f"round {closed + 1}", risen, limit_s)
+    system.deployment.wait(f"round {closed + 1}", has_risen, timeout_s)
     return count
 
 
-PARTS: Final[dict[str, Callable[[System], Outcome]]] = {"rounds": rounds, "kill": kill, "mnist": mnist, "large": rounds}
+PARTS: Final[dict[str, Callable[[System], Outcome]]] = {
+    "rounds": measure_rounds,
+    "kill": measure_kill,
+    "mnist": measure_mnist,
+    "large": measure_rounds,
+}

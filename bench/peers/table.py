@@ -14,7 +14,7 @@ from bench.peers.workloads import MNIST_ROUNDS, MNIST_TARGET
 
 class Row(NamedTuple):
     part: str
-    figure: str
+    metric: str
     title: str
     unit: str
     more_is_better: bool = False
@@ -57,25 +57,25 @@ class Cell(NamedTuple):
 
 def table(results: Sequence[Result], rows: Sequence[Row] = ROWS) -> str:
     """The results with their commands and versions. The last column names each peer whose printed figure is better than ours."""
-    heads = [
-        f"{system.title} {_distinct(each.version.partition('+')[0] for each in results if each.system == name)}".strip()
+    headings = [
+        f"{system.title} {_join_distinct(each.version.partition('+')[0] for each in results if each.system == name)}".strip()
         for name, system in SYSTEMS.items()
     ]
-    lines = [["", *heads, f"ahead of {OURS}"], ["---"] * (len(SYSTEMS) + 2)]
+    lines = [["", *headings, f"ahead of {OURS}"], ["---"] * (len(SYSTEMS) + 2)]
     for row in rows:
-        cells = {name: _cell(row, [each for each in results if (each.system, each.part) == (name, row.part)]) for name in SYSTEMS}
-        lines.append([row.title, *(cell.text for cell in cells.values()), _ahead(cells)])
+        cells = {name: _make_cell(row, [each for each in results if (each.system, each.part) == (name, row.part)]) for name in SYSTEMS}
+        lines.append([row.title, *(cell.text for cell in cells.values()), _better_peers(cells)])
     repeats = "Figures are medians, with the minimum and maximum in brackets" if any(each.repeat for each in results) else "One run each"
     caption = (
-        f"Measured by {_distinct(f'`{each.command}`' for each in results)}: "
-        f"the nodes ({_distinct(each.nodes for each in results)}) and the server side share {_distinct(each.cores for each in results)} cores. {repeats}."
+        f"Measured by {_join_distinct(f'`{each.command}`' for each in results)}: "
+        f"the nodes ({_join_distinct(each.nodes for each in results)}) and the server side share {_join_distinct(each.cores for each in results)} cores. {repeats}."
     )
     return "\n".join([caption, "", *(f"| {' | '.join(line)} |" for line in lines)])
 
 
-def with_table(page: str, text: str, place: str = "bench-peers") -> str:
+def with_table(page: str, text: str, marker: str = "bench-peers") -> str:
     """The page with the text between the markers of that place. ValueError if they are missing."""
-    begin, end = f"<!-- {place}: begin -->", f"<!-- {place}: end -->"
+    begin, end = f"<!-- {marker}: begin -->", f"<!-- {marker}: end -->"
     before, _, rest = page.partition(begin)
     _, found, after = rest.partition(end)
     if not found:
@@ -83,29 +83,29 @@ def with_table(page: str, text: str, place: str = "bench-peers") -> str:
     return f"{before}{begin}\n{text}\n\n{end}{after}"
 
 
-def _cell(row: Row, repeats: Sequence[Result]) -> Cell:
-    values = [each.figures[row.figure] for each in repeats if row.figure in each.figures]
+def _make_cell(row: Row, repeats: Sequence[Result]) -> Cell:
+    values = [each.figures[row.metric] for each in repeats if row.metric in each.figures]
     if not values:
-        notes = _distinct(each.note for each in repeats)
+        notes = _join_distinct(each.note for each in repeats)
         return Cell(notes, math.inf) if notes else Cell("measurement failed" if repeats else "not measured")
-    median = _number(statistics.median(values))
+    median = _format_number(statistics.median(values))
     text = f"{median} {row.unit}".strip()
     if len(values) > 1:
-        text += f" ({_number(min(values))} – {_number(max(values))})"
+        text += f" ({_format_number(min(values))} – {_format_number(max(values))})"
     if len(values) < len(repeats):
         text += f" in {len(values)} of {len(repeats)} runs"
     return Cell(text, -float(median) if row.more_is_better else float(median))
 
 
-def _ahead(cells: dict[str, Cell]) -> str:
+def _better_peers(cells: dict[str, Cell]) -> str:
     costs = {name: cell.cost for name, cell in cells.items() if cell.cost is not None}
-    ahead = [f"**{SYSTEMS[name].title}**" for name, cost in costs.items() if OURS in costs and cost < costs[OURS]]
-    return ", ".join(ahead) or ("neither" if len(costs) == len(cells) else "unknown")
+    better = [f"**{SYSTEMS[name].title}**" for name, cost in costs.items() if OURS in costs and cost < costs[OURS]]
+    return ", ".join(better) or ("neither" if len(costs) == len(cells) else "unknown")
 
 
-def _number(value: float) -> str:
+def _format_number(value: float) -> str:
     return f"{value:.0f}" if value >= 99.95 else f"{value:#.3g}"
 
 
-def _distinct(values: Iterable[object]) -> str:
+def _join_distinct(values: Iterable[object]) -> str:
     return ", ".join(sorted({str(value) for value in values if value}))

@@ -28,7 +28,7 @@ from bench.peers.systems.base import System
 from fog_common.system.logs import last_lines
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-TRIAL_S: Final = 1800.0
+TRIAL_TIMEOUT_S: Final = 1800.0
 SETTLE_S: Final = 3.0
 """Idle time before the job, in which the daemons finish their start."""
 VARIABLES: Final = {
@@ -59,9 +59,9 @@ class Trial(msgspec.Struct, frozen=True):
         with tempfile.TemporaryDirectory(dir=scratch, ignore_cleanup_errors=True) as folder, log.open("wb") as output:
             command = isolated(sys.executable, "-m", "bench.peers.trial", msgspec.json.encode(self).decode(), folder)
             try:
-                subprocess.run(command, cwd=ROOT, stdout=output, stderr=output, timeout=TRIAL_S, start_new_session=True, check=True)
+                subprocess.run(command, cwd=ROOT, stdout=output, stderr=output, timeout=TRIAL_TIMEOUT_S, start_new_session=True, check=True)
             except subprocess.TimeoutExpired:
-                raise Failed(f"not finished after {TRIAL_S:.0f} s; see {self.logs}") from None
+                raise Failed(f"not finished after {TRIAL_TIMEOUT_S:.0f} s; see {self.logs}") from None
             except subprocess.CalledProcessError:
                 raise Failed(f"{last_lines(log, 1)}; see {self.logs}") from None
 
@@ -91,8 +91,8 @@ def _measure_behind_link(trial: Trial, folder: Path) -> None:
     (part,) = trial.parts
     shaper = Shaper("nodes", NODES_ADDRESS, bad_links.LINKS[part])
     system = _deploy(trial, folder, workloads.one_round(folder, [500, 430] if part == "thin" else [1000, 930]))
-    figures, note = (bad_links.idle_bill if part == "idle" else bad_links.one_round)(system, shaper)
-    replace(trial.blank, part=part, encryption=system.encryption(), figures=figures, note=note).store(Path(trial.results))
+    metrics, note = (bad_links.measure_idle_bytes if part == "idle" else bad_links.measure_round)(system, shaper)
+    replace(trial.blank, part=part, encryption=system.encryption(), figures=metrics, note=note).store(Path(trial.results))
 
 
 def _measure(trial: Trial, folder: Path) -> None:
@@ -105,8 +105,8 @@ def _measure(trial: Trial, folder: Path) -> None:
         system.submit()
         system.deployment.wait("round 1", lambda: system.closed_rounds() > 0)
     for part in trial.parts:
-        figures, note = PARTS[part](system)
-        replace(trial.blank, part=part, encryption=system.encryption(), figures=figures, note=note).store(Path(trial.results))
+        metrics, note = PARTS[part](system)
+        replace(trial.blank, part=part, encryption=system.encryption(), figures=metrics, note=note).store(Path(trial.results))
 
 
 if __name__ == "__main__":

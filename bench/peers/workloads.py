@@ -12,11 +12,11 @@ from bench.peers.apps.workload import Workload
 from fog_learning.data import Dataset, partition
 from fog_learning.data.loading import load_dataset
 from fog_learning.job.sections import Partition
-from fog_learning.models.initial_weights import first_weights
+from fog_learning.models.initial_weights import initial_weights
 from fog_learning.models.zoo import MlpParameters, mlp
 
 SEED: Final = 0
-ENDLESS: Final = 10_000
+ENDLESS_ROUNDS: Final = 10_000
 """More rounds than any system closes while it is measured."""
 MNIST_ROUNDS: Final = 3
 MNIST_TARGET: Final = 0.96
@@ -30,14 +30,15 @@ def dataset(name: str) -> Dataset:
 
 def bare_rounds(folder: Path, nodes: int) -> Workload:
     """One step on one example with 1 M parameters: the nearest that a job comes to a round without learning."""
-    workload = Workload(str(folder), nodes, ENDLESS, [1, 8, 8], [963, 963], 10, local_steps=1, batch_size=1, lr=0.001, shift=0.0, divide=16.0)
+    workload = Workload(str(folder), nodes, ENDLESS_ROUNDS, [1, 8, 8], [963, 963], 10, local_steps=1, batch_size=1, lr=0.001, shift=0.0, divide=16.0)
     return _write(workload, dataset("digits"))
 
 
 def large_rounds(folder: Path, nodes: int) -> Workload:
     """The same with 25 M parameters. They lie in 25 layers, because FLARE streams tensor by tensor and would gain nothing from one wide layer."""
     return _write(
-        Workload(str(folder), nodes, ENDLESS, [1, 8, 8], [998] * 26, 10, 1, 1, lr=0.001, shift=0.0, divide=16.0, streams=True), dataset("digits")
+        Workload(str(folder), nodes, ENDLESS_ROUNDS, [1, 8, 8], [998] * 26, 10, 1, 1, lr=0.001, shift=0.0, divide=16.0, streams=True),
+        dataset("digits"),
     )
 
 
@@ -58,5 +59,5 @@ def _write(workload: Workload, data: Dataset) -> Workload:
         # Without a test part in the file, foglearn would hold training rows out.
         np.savez(workload.rows_file(slot), x_train=data.train_x[rows], y_train=data.train_y[rows], x_test=data.test_x[:10], y_test=data.test_y[:10])
     model = mlp(MlpParameters(tuple(workload.hidden)), tuple(workload.input_shape), workload.classes)
-    np.savez(workload.model_file, allow_pickle=False, **{name: value.astype(np.float32) for name, value in first_weights(model, seed=SEED).items()})
+    np.savez(workload.model_file, allow_pickle=False, **{name: value.astype(np.float32) for name, value in initial_weights(model, seed=SEED).items()})
     return workload

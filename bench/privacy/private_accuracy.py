@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 NODES: Final = 10
 SEEDS: Final = 3
 DRAWS: Final = 200
-BARS: Final[dict[str, tuple[str, float, str]]] = {
+BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "dp_evaluated_accuracy": ("at least", 0.90, "MNIST test set, 10 nodes, epsilon 3 with evaluation; the least of 3 seeds"),
     "dp_error_bar": ("at most", 0.02, "of the result's private accuracy, if every round is evaluated"),
     "dp_error_bar_coverage": ("at least", 0.90, "share of 200 draws whose error bar covers the exact accuracy; the least of 3 seeds"),
@@ -21,7 +21,7 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
 
 def measure(spec: dict[str, Any]) -> dict[str, dict[str, Any]]:
     """spec: a job with DP per row, which here evaluates every round on the nodes."""
-    seeds = [_one_job(spec | {"seed": seed, "evaluation": {"where": "federated"}}) for seed in range(SEEDS)]
+    seeds = [_measure_job(spec | {"seed": seed, "evaluation": {"where": "federated"}}) for seed in range(SEEDS)]
     by_seed = {name: [each[name] for each in seeds] for name in seeds[0]}
     return {
         "dp_evaluated_accuracy": {"value": min(by_seed["test"]), **{name: by_seed[name] for name in ("test", "reported", "exact")}},
@@ -30,7 +30,7 @@ def measure(spec: dict[str, Any]) -> dict[str, dict[str, Any]]:
     }
 
 
-def _one_job(spec: dict[str, Any]) -> dict[str, float]:
+def _measure_job(spec: dict[str, Any]) -> dict[str, float]:
     from fog_common.privacy.error_bar import ERROR_BAR
     from fog_learning.validation.job_reader import job_from
     from fog_sim.local import run_local
@@ -53,15 +53,15 @@ def _one_job(spec: dict[str, Any]) -> dict[str, float]:
 
 def _evaluate_again(job: JobFile, run: LocalRun, rng: Random) -> dict[str, float]:
     """Return the metrics that nodes with empty ledgers and other secrets give for the job's result."""
-    from fog_common.privacy.ledger import MemoryLedgers
+    from fog_common.privacy.ledger import MemoryLedgerStore
     from fog_common.runtime.checkpoints.task_log import MemoryLog
-    from fog_learning.core.evaluation_sums import federated_numbers
-    from fog_learning.core.op import FINAL
+    from fog_learning.core.evaluation_sums import federated_metrics
+    from fog_learning.core.op import FINAL_PARAM
     from fog_learning.privacy.guard import PrivacyGuard
     from fog_learning.privacy.secrets import NodeSecrets
 
     parts = {}
     for slot in range(NODES):
-        guard = PrivacyGuard(job, run.backend, NODES, NodeSecrets(job.name, rng.randbytes), lambda name: MemoryLog(), MemoryLedgers())
-        parts[slot] = guard.run("evaluate_local", "", {"weights": run.weights}, {"slot": slot, FINAL: 1})[1]
-    return federated_numbers(parts)
+        guard = PrivacyGuard(job, run.backend, NODES, NodeSecrets(job.name, rng.randbytes), lambda name: MemoryLog(), MemoryLedgerStore())
+        parts[slot] = guard.run("evaluate_local", "", {"weights": run.weights}, {"slot": slot, FINAL_PARAM: 1})[1]
+    return federated_metrics(parts)

@@ -23,7 +23,7 @@ GROUPS: Final = {3: (1 / 3, 0.4, 0.5, 0.7, 0.9), 10: (0.1, 0.2, 0.3, 0.4, 0.5, 0
 """Nodes in a group -> the shares of its largest node."""
 
 
-def trained(model: nn.Module, x: Tensor, y: Tensor) -> nn.Module:
+def train_copy(model: nn.Module, x: Tensor, y: Tensor) -> nn.Module:
     model = deepcopy(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     for inputs, labels in zip(x.split(BATCH), y.split(BATCH), strict=True):
@@ -35,23 +35,23 @@ def trained(model: nn.Module, x: Tensor, y: Tensor) -> nn.Module:
 
 def correlations(model: nn.Module, x: Tensor, y: Tensor, nodes: int, share: float) -> tuple[float, float]:
     """Return the correlation of the largest node's update with the group's sum, and with the sum of the others alone."""
-    largest, start = round(share * ROWS), parameters_to_vector(model.parameters()).detach()
-    parts = [torch.arange(largest), *torch.arange(largest, ROWS).tensor_split(nodes - 1)]
-    update, *others = (len(rows) * (parameters_to_vector(trained(model, x[rows], y[rows]).parameters()).detach() - start) for rows in parts)
-    rest = torch.stack(others).sum(0)
-    return float(np.corrcoef(update, update + rest)[0, 1]), float(np.corrcoef(update, rest)[0, 1])
+    largest_rows, start = round(share * ROWS), parameters_to_vector(model.parameters()).detach()
+    parts = [torch.arange(largest_rows), *torch.arange(largest_rows, ROWS).tensor_split(nodes - 1)]
+    update, *others = (len(rows) * (parameters_to_vector(train_copy(model, x[rows], y[rows]).parameters()).detach() - start) for rows in parts)
+    others_sum = torch.stack(others).sum(0)
+    return float(np.corrcoef(update, update + others_sum)[0, 1]), float(np.corrcoef(update, others_sum)[0, 1])
 
 
 def main() -> None:
     job = job_from({"name": "share", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "data": {"name": "mnist", "train_limit": 4 * ROWS}})
     rows = TorchBackend(job, {}, 1, device="cpu", threads=1).rows.train(0)
-    images, starts = rows.stored(slice(None)).flatten(1) / 255, []
+    images, starts = rows.unscaled_inputs(slice(None)).flatten(1) / 255, []
     for seed in range(SEEDS):
         torch.manual_seed(seed)
         order = torch.randperm(len(images))
-        private, earlier = order[:ROWS], order[ROWS:]
-        model = trained(nn.Sequential(nn.Linear(784, 64), nn.ReLU(), nn.Linear(64, 10)), images[earlier], rows.y[earlier])
-        starts.append((model, images[private], rows.y[private]))
+        private_rows, pretraining_rows = order[:ROWS], order[ROWS:]
+        model = train_copy(nn.Sequential(nn.Linear(784, 64), nn.ReLU(), nn.Linear(64, 10)), images[pretraining_rows], rows.y[pretraining_rows])
+        starts.append((model, images[private_rows], rows.y[private_rows]))
     for nodes, shares in GROUPS.items():
         for share in shares:
             with_sum, with_others = zip(*(correlations(*start, nodes, share) for start in starts), strict=True)

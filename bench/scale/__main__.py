@@ -10,21 +10,21 @@ from typing import Final
 from bench.scale import core, live
 
 PARTS: Final[dict[str, Callable[[int, str], dict[str, float]]]] = {
-    "core": core.costs,
-    "tables": core.tables,
-    "live": live.idle,
-    "live-job": live.busy,
+    "core": core.measure_cpu,
+    "tables": core.measure_desired_messages,
+    "live": live.measure_idle,
+    "live-job": live.measure_with_job,
 }
 
 
 def markdown(title: str, columns: Mapping[int, Mapping[str, float]]) -> str:
     """columns: number of nodes -> name of a figure -> its value."""
-    rows = [[title, *(f"{_number(nodes)} nodes" for nodes in columns)], ["---", *["---:"] * len(columns)]]
-    rows += [[name, *(_number(column[name]) for column in columns.values())] for name in next(iter(columns.values()))]
+    rows = [[title, *(f"{_format_number(nodes)} nodes" for nodes in columns)], ["---", *["---:"] * len(columns)]]
+    rows += [[name, *(_format_number(column[name]) for column in columns.values())] for name in next(iter(columns.values()))]
     return "".join(f"| {' | '.join(row)} |\n" for row in rows)
 
 
-def _number(value: float) -> str:
+def _format_number(value: float) -> str:
     return f"{value:,.0f}".replace(",", " ") if value >= 10 else f"{value:.2g}"
 
 

@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from fog_agent.daemon import effects as do
-from fog_agent.daemon.core import AgentCore, Sample
-from fog_agent.daemon.messaging import AgentExchange, Outgoing
+from fog_agent.daemon.core import AgentCore, NodeSample
+from fog_agent.daemon.messaging import AgentMessaging, OutgoingMessage
 from fog_common.runtime.machine import RoundRecord, Waiting
-from fog_common.telemetry.metrics import NODE_GAUGES, USES, joules
-from fog_common.wire.byte_counters import Planes
+from fog_common.telemetry.metrics import ENERGY_USES, NODE_GAUGES, joules_counter
+from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import DesiredJob, Heartbeat, Profile, TaskState, WorkerState
-from fog_common.wire.control.usage import Mark, Usage
+from fog_common.wire.control.usage import Usage, UsageSnapshot
 
 FLEET: Final = "main"
 JOB: Final = "scale"
@@ -36,10 +36,10 @@ def job_file(method: str, **sections: Any) -> dict[str, Any]:
     return {"name": JOB, "method": {"name": method}, "model": {"name": "mlp"}, "train": {"rounds": 1000}, **sections}
 
 
-def stand_ins(nodes: int, now: float) -> list[StandInAgent]:
+def make_stand_in_agents(nodes: int, now: float) -> list[StandInAgent]:
     """One cloud node, then so many edge nodes in sites of SITE_NODES."""
-    places = [("cloud-1", "cloud", "cloud"), *((f"node-{number:05d}", "edge", f"site-{number // SITE_NODES}") for number in range(nodes))]
-    return [StandInAgent(number, *place, now) for number, place in enumerate(places)]
+    node_specs = [("cloud-1", "cloud", "cloud"), *((f"node-{number:05d}", "edge", f"site-{number // SITE_NODES}") for number in range(nodes))]
+    return [StandInAgent(number, *node_spec, now) for number, node_spec in enumerate(node_specs)]
 
 
 class StandInAgent:
@@ -49,39 +49,39 @@ class StandInAgent:
         profile = Profile(tier=tier, site=site, cores=4, memory_bytes=MEMORY_BYTES, memory_free_bytes=MEMORY_BYTES, torch=True)
         self.number = number
         self.core = AgentCore(node, f"{node}-{now:.0f}", profile, seed=number, now=now)
-        self.exchange = AgentExchange(FLEET, self.core)
+        self.exchange = AgentMessaging(FLEET, self.core)
         self.heartbeats = 0
-        self.counted = b""
+        self.counted_slots = b""
         """As RoundRecord.slots."""
-        self.head_start = 0
+        self.initial_rounds = 0
         """Rounds that count as closed when its worker starts."""
         self.training = False
         """A task is live here."""
-        self._born = self._started = now
+        self._created_at = self._worker_started_at = now
         self._incarnation = 0
         self._desired: DesiredJob | None = None
         self._tasks: dict[str, int] = {}
         """Live task -> view since which it runs here."""
 
     def on_timer(self, now: float) -> None:
-        age = now - self._born
-        counters = dict.fromkeys((*COUNTERS, *(joules("modelled", use) for use in USES)), age)
-        self.core.on_measured(Sample(GAUGES, counters, {"modelled": len(USES) * age}))
+        age_s = now - self._created_at
+        counters = dict.fromkeys((*COUNTERS, *(joules_counter("modelled", use) for use in ENERGY_USES)), age_s)
+        self.core.on_sample(NodeSample(GAUGES, counters, {"modelled": len(ENERGY_USES) * age_s}))
         self._report(now, urgent=False)
         self.core.on_timer(now)
 
-    def take(self, now: float) -> Iterator[Outgoing]:
-        while effects := self.core.take():
+    def take_outgoing(self, now: float) -> Iterator[OutgoingMessage]:
+        while effects := self.core.take_effects():
             for effect in effects:
                 match effect:
-                    case do.Speak() | do.ShowPresence():
-                        self.heartbeats += isinstance(effect, do.Speak) and isinstance(effect.message, Heartbeat)
-                        yield from self.exchange.messages(effect)
+                    case do.SendControl() | do.PublishPresence():
+                        self.heartbeats += isinstance(effect, do.SendControl) and isinstance(effect.message, Heartbeat)
+                        yield from self.exchange.messages_for(effect)
                     case do.StartWorker(_, incarnation):
-                        self._incarnation, self._started = incarnation, now
+                        self._incarnation, self._worker_started_at = incarnation, now
                     case do.AssignWorker(_, desired):
-                        me = (self.core.node, self._incarnation)
-                        self._tasks = {peer.task: peer.since for peer in desired.placement.tasks if (peer.node, peer.incarnation) == me}
+                        identity = (self.core.node, self._incarnation)
+                        self._tasks = {peer.task: peer.since for peer in desired.placement.tasks if (peer.node, peer.incarnation) == identity}
                         self._desired, self.training = desired, bool(self._tasks)
                         self._report(now, urgent=True)
                     case do.StopWorker(job):
@@ -91,15 +91,15 @@ class StandInAgent:
     def _report(self, now: float, urgent: bool) -> None:
         if (desired := self._desired) is None:
             return
-        age = now - self._started
-        closed, sent = self.head_start + int(age / ROUND_S), int(1000 * age)
-        reported = min(closed, desired.history_seen + 500)
+        age_s = now - self._worker_started_at
+        closed, sent = self.initial_rounds + int(age_s / ROUND_S), int(1000 * age_s)
+        reported = min(closed, desired.stored_rounds + 500)
         history = tuple(
-            RoundRecord(number, number * ROUND_S, 1, 1, {"accuracy": 0.5}, slots=self.counted)
-            for number in range(desired.history_seen + 1, reported + 1)
+            RoundRecord(number, number * ROUND_S, 1, 1, {"accuracy": 0.5}, slots=self.counted_slots)
+            for number in range(desired.stored_rounds + 1, reported + 1)
         )
         tasks = tuple(
-            TaskState(task, since, (closed,), closed + 1, Waiting("the next round"), age, history if task == desired.placement.root else ())
+            TaskState(task, since, (closed,), closed + 1, Waiting("the next round"), age_s, history if task == desired.placement.root else ())
             for task, since in self._tasks.items()
         )
         state = WorkerState(
@@ -108,10 +108,10 @@ class StandInAgent:
             "ready",
             desired.placement.view,
             tasks=tasks,
-            sent=Planes(up=sent),
-            received=Planes(cast=sent),
-            usage=Usage((Mark(closed + 1, sent, age),), closed, 1.0, age),
-            counters=dict.fromkeys(WORKER_COUNTERS, age),
+            sent=BytesByPlane(up=sent),
+            received=BytesByPlane(cast=sent),
+            usage=Usage((UsageSnapshot(closed + 1, sent, age_s),), closed, 1.0, age_s),
+            counters=dict.fromkeys(WORKER_COUNTERS, age_s),
             gauges=WORKER_GAUGES,
         )
         self.core.on_worker_state(desired.job, state, urgent, now)

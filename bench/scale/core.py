@@ -7,23 +7,23 @@ from collections.abc import Callable
 from typing import Final
 
 from bench.scale.agents import JOB
-from bench.scale.played import PlayedFleet
+from bench.scale.virtual_fleet import VirtualTimeFleet
 from fog_common.bus.base import Connected
 
 STEADY_S: Final = 10.0
 
 
-def costs(nodes: int, method: str) -> dict[str, float]:
+def measure_cpu(nodes: int, method: str) -> dict[str, float]:
     """CPU time of the coordinator, timers included."""
-    PlayedFleet(2).submit(method)  # imports the method
-    fleet = PlayedFleet(nodes)
+    VirtualTimeFleet(2).submit(method)  # imports the method
+    fleet = VirtualTimeFleet(nodes)
 
-    def cpu_s(act: Callable[[], None]) -> float:
+    def cpu_s(action: Callable[[], None]) -> float:
         gc.freeze()  # the agents' objects are not the coordinator's to collect
-        before = fleet.work
-        act()
+        before = fleet.coordinator_work
+        action()
         gc.unfreeze()
-        return fleet.work - before
+        return fleet.coordinator_work - before
 
     def heartbeat_us() -> float:
         before = fleet.counts["heartbeats"]
@@ -31,13 +31,13 @@ def costs(nodes: int, method: str) -> dict[str, float]:
 
     def reconnect() -> None:
         for name in fleet.agents:
-            fleet.to_agent(name, Connected())
+            fleet.deliver_to_agent(name, Connected())
         fleet.run(4.0)
 
     return {
         "heartbeat without a job, µs": heartbeat_us(),
         "submit, place and notify, s": cpu_s(lambda: fleet.submit(method)),
-        "from then until all train, s": cpu_s(fleet.until_training),
+        "from then until all train, s": cpu_s(fleet.run_until_training),
         "heartbeat in the job, µs": heartbeat_us(),
         "re-announcement with its presence and heartbeat, ms": 1e3 * cpu_s(reconnect) / len(fleet.agents),
         "answer to `node list`, s": cpu_s(lambda: fleet.ask("node.list")),
@@ -46,12 +46,12 @@ def costs(nodes: int, method: str) -> dict[str, float]:
     }
 
 
-def tables(nodes: int, method: str) -> dict[str, float]:
+def measure_desired_messages(nodes: int, method: str) -> dict[str, float]:
     """Encoded bytes and number of all `Desired` messages."""
-    fleet = PlayedFleet(nodes)
+    fleet = VirtualTimeFleet(nodes)
     fleet.counts.clear()
     fleet.submit(method)
-    fleet.until_training()
+    fleet.run_until_training()
     start = fleet.counts.copy()
     fleet.counts.clear()
     fleet.leave_and_return(max(fleet.agents))

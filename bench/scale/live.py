@@ -17,29 +17,29 @@ import psutil
 from bench.scale.agents import JOB, job_file
 from bench.scale.swarm import Swarm
 from fog_common.errors import Unreachable
-from fog_common.telemetry.exposition import KEEP_S
+from fog_common.telemetry.exposition import CACHE_S
 from fog_common.wire.api.requests import Ping, ReadTop, SubmitJob
-from foglearn.fleet.local_fleet import LocalFleet, allow_files
+from foglearn.fleet.local_fleet import LocalFleet, raise_open_file_limit
 
-PATIENCE_S: Final = 120.0
-CALM_S: Final = 3.0
+TIMEOUT_S: Final = 120.0
+SETTLE_S: Final = 3.0
 """Time after a burst of messages before heartbeats are measured."""
 STEADY_S: Final = 10.0
 
 
 class LiveFleet:
-    def __init__(self, fleet: LocalFleet, swarm: Swarm, patience_s: float = PATIENCE_S) -> None:
-        self.fleet, self.swarm, self._patience_s = fleet, swarm, patience_s
+    def __init__(self, fleet: LocalFleet, swarm: Swarm, timeout_s: float = TIMEOUT_S) -> None:
+        self.fleet, self.swarm, self._timeout_s = fleet, swarm, timeout_s
 
-    def seconds_until(self, done: Callable[[], bool]) -> float:
+    def seconds_until(self, condition: Callable[[], bool]) -> float:
         """TimeoutError when the patience is over."""
-        began = time.monotonic()
-        while not done():
-            self.fleet.check()
-            if time.monotonic() > began + self._patience_s or not self.swarm.alive:
-                raise TimeoutError(f"given up after {time.monotonic() - began:.0f} s; the coordinator's log: {self.fleet.log('coordinator')}")
+        started_at = time.monotonic()
+        while not condition():
+            self.fleet.check_alive()
+            if time.monotonic() > started_at + self._timeout_s or not self.swarm.alive:
+                raise TimeoutError(f"given up after {time.monotonic() - started_at:.0f} s; the coordinator's log: {self.fleet.log('coordinator')}")
             time.sleep(0.5)
-        return time.monotonic() - began
+        return time.monotonic() - started_at
 
     def all_online(self) -> bool:
         """Whether this process of the coordinator has a heartbeat of every node."""
@@ -52,38 +52,38 @@ class LiveFleet:
 
     def start_job(self, method: str) -> float:
         """Seconds from the request until a task is live on every node."""
-        began = time.monotonic()
-        with self.fleet.client(timeout_s=PATIENCE_S) as client:
+        started_at = time.monotonic()
+        with self.fleet.client(timeout_s=TIMEOUT_S) as client:
             client.ask(SubmitJob(spec=job_file(method)))
         self.seconds_until(lambda: all(agent.training for agent in self.swarm.agents))
-        return time.monotonic() - began
+        return time.monotonic() - started_at
 
     def restart(self) -> float:
         """Seconds from a SIGKILL of the coordinator until a new one has all nodes online."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         self.fleet.kill("coordinator")
         self.fleet.start_coordinator()
         self.seconds_until(self.all_online)
-        return time.monotonic() - began
+        return time.monotonic() - started_at
 
     def scrape_s(self) -> float:
-        time.sleep(KEEP_S)  # the last text is dropped
-        began = time.monotonic()
+        time.sleep(CACHE_S)  # the last text is dropped
+        started_at = time.monotonic()
         with urllib.request.urlopen(self.fleet.metrics_url) as answer:
             answer.read()
-        return time.monotonic() - began
+        return time.monotonic() - started_at
 
-    def fogctl_s(self, *words: str) -> float:
-        began, broker = time.monotonic(), self.fleet.broker_config
+    def fogctl_s(self, *arguments: str) -> float:
+        started_at, broker = time.monotonic(), self.fleet.broker_config
         subprocess.run(
-            [Path(sys.executable).with_name("fogctl"), *words, "--broker", f"{broker.host}:{broker.port}"], check=True, stdout=subprocess.DEVNULL
+            [Path(sys.executable).with_name("fogctl"), *arguments, "--broker", f"{broker.host}:{broker.port}"], check=True, stdout=subprocess.DEVNULL
         )
-        return time.monotonic() - began
+        return time.monotonic() - started_at
 
-    def steady(self) -> dict[str, float]:
+    def measure_steady_state(self) -> dict[str, float]:
         """All CPU time of the process counts for the heartbeats: MQTT, timers and journal too."""
         process = psutil.Process(self.fleet.processes["coordinator"].pid)
-        time.sleep(CALM_S)
+        time.sleep(SETTLE_S)
         cpu_s, heartbeats = sum(process.cpu_times()[:2]), self.swarm.heartbeats
         time.sleep(STEADY_S)
         return {
@@ -96,36 +96,36 @@ class LiveFleet:
 @contextmanager
 def live_fleet(nodes: int) -> Iterator[LiveFleet]:
     """The coordinator is up, and the agents begin to connect."""
-    allow_files(nodes + 100)
+    raise_open_file_limit(nodes + 100)
     queue = f"max_queued_messages {max(1000, 4 * nodes)}"
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
         LocalFleet(Path(folder), 0, broker="mosquitto", backend="standin", start_agents=False, broker_lines=queue) as fleet,
     ):
-        with fleet.client(timeout_s=PATIENCE_S) as client:
+        with fleet.client(timeout_s=TIMEOUT_S) as client:
             client.ask(Ping())
         with Swarm(fleet.broker_config, nodes) as swarm:
             yield LiveFleet(fleet, swarm)
 
 
-def idle(nodes: int, method: str) -> dict[str, float]:
+def measure_idle(nodes: int, method: str) -> dict[str, float]:
     """A live fleet without a job."""
     with live_fleet(nodes) as live:
         return {
             "all online, s": live.seconds_until(live.all_online),
-            **live.steady(),
+            **live.measure_steady_state(),
             "`fogctl node list`, s": live.fogctl_s("node", "list"),
             "all online after kill -9, s": live.restart(),
         }
 
 
-def busy(nodes: int, method: str) -> dict[str, float]:
+def measure_with_job(nodes: int, method: str) -> dict[str, float]:
     """A live fleet with one job on all nodes."""
     with live_fleet(nodes) as live:
         live.seconds_until(live.all_online)
         return {
             "from submit until all train, s": live.start_job(method),
-            **live.steady(),
+            **live.measure_steady_state(),
             "`fogctl job status`, s": live.fogctl_s("job", "status", JOB),
             "all online after kill -9, s": live.restart(),
         }

@@ -14,12 +14,12 @@ from typing import Any, Final, Self
 import paho.mqtt.client as paho
 from paho.mqtt.enums import CallbackAPIVersion
 
-from bench.scale.agents import StandInAgent, stand_ins
+from bench.scale.agents import StandInAgent, make_stand_in_agents
 from fog_common.bus.base import BrokerConfig, Connected, Received
-from fog_common.bus.paho_client import opened
+from fog_common.bus.paho_client import set_no_delay
 from fog_common.bus.tls import tls_context
 
-AT_ONCE: Final = 50
+MAX_PENDING_CONNECTIONS: Final = 50
 """Connections that the broker has not answered yet; mosquitto's backlog is 100."""
 
 
@@ -28,13 +28,13 @@ class Swarm:
 
     def __init__(self, broker: BrokerConfig, nodes: int, access: Mapping[str, BrokerConfig] = {}) -> None:
         """access: of the agents that have their own."""
-        self.agents = stand_ins(nodes, time.monotonic())
+        self.agents = make_stand_in_agents(nodes, time.monotonic())
         self._broker, self._access = broker, access
         self._clients: dict[StandInAgent, paho.Client] = {}
         self._connecting = 0
         self._selector = selectors.DefaultSelector()
         self._timers: list[tuple[float, int]] = []
-        self._due: dict[StandInAgent, float | None] = {}
+        self._timer_by_agent: dict[StandInAgent, float | None] = {}
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="swarm", daemon=True)
 
@@ -61,17 +61,17 @@ class Swarm:
     def _run(self) -> None:
         waiting = deque(self.agents)
         while not self._stop.is_set():
-            while waiting and self._connecting < AT_ONCE:
+            while waiting and self._connecting < MAX_PENDING_CONNECTIONS:
                 self._connect(waiting.popleft())
             for key, _ in self._selector.select(min(0.1, self._timers[0][0] - time.monotonic()) if self._timers else 0.1):
                 self._read(key.data)
-                self._perform(key.data)
+                self._flush_agent(key.data)
             now = time.monotonic()
             while self._timers and self._timers[0][0] <= now:
-                at, number = heapq.heappop(self._timers)
-                if self._due[agent := self.agents[number]] == at:
+                due_at, number = heapq.heappop(self._timers)
+                if self._timer_by_agent[agent := self.agents[number]] == due_at:
                     agent.on_timer(time.monotonic())
-                    self._perform(agent)
+                    self._flush_agent(agent)
 
     def _read(self, agent: StandInAgent) -> None:
         client = self._clients[agent]
@@ -83,27 +83,29 @@ class Swarm:
     def _connect(self, agent: StandInAgent) -> None:
         def subscribed(*_: object) -> None:
             self._connecting -= 1
-            agent.exchange.on_bus(time.monotonic(), Connected())
+            agent.exchange.on_bus_event(time.monotonic(), Connected())
 
         client = self._clients[agent] = paho.Client(CallbackAPIVersion.VERSION2, client_id=agent.core.node)
-        will = agent.exchange.farewell
+        will = agent.exchange.last_will
         client.will_set(will.topic, will.payload, will.qos, will.retain)
-        client.on_socket_open = opened
+        client.on_socket_open = set_no_delay
         client.on_subscribe = subscribed
-        client.on_message = lambda _, __, message: agent.exchange.on_bus(time.monotonic(), Received(message.topic, message.payload, message.retain))
+        client.on_message = lambda _, __, message: agent.exchange.on_bus_event(
+            time.monotonic(), Received(message.topic, message.payload, message.retain)
+        )
         endpoints = self._access.get(agent.core.node, self._broker).endpoints
         broker = endpoints[agent.number % len(endpoints)]
         if (context := tls_context(broker)) is not None:
             client.tls_set_context(context)
         client.connect(broker.host, broker.port)
-        client.subscribe([(name, 1) for name in agent.exchange.filters])
+        client.subscribe([(name, 1) for name in agent.exchange.topic_filters])
         connection: Any = client.socket()
         self._selector.register(connection, selectors.EVENT_READ, agent)
         self._connecting += 1
 
-    def _perform(self, agent: StandInAgent) -> None:
-        for message in agent.take(time.monotonic()):
+    def _flush_agent(self, agent: StandInAgent) -> None:
+        for message in agent.take_outgoing(time.monotonic()):
             self._clients[agent].publish(*message)
-        if (at := agent.core.next_timer()) is not None and at != self._due.get(agent):
-            heapq.heappush(self._timers, (at, agent.number))
-        self._due[agent] = at
+        if (due_at := agent.core.next_timer()) is not None and due_at != self._timer_by_agent.get(agent):
+            heapq.heappush(self._timers, (due_at, agent.number))
+        self._timer_by_agent[agent] = due_at

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-BARS: Final[dict[str, tuple[str, float, str]]] = {
+BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "serve_rss_mb": ("at most", 80.0, "peak memory of a worker that serves cnn without HTTP, MB"),
     "serve_http_rss_mb": ("at most", 110.0, "the same with HTTP, after all the load below"),
     "serve_start_s": ("at most", 0.8, "CPU seconds of a worker with HTTP until its model answers"),

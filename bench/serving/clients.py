@@ -12,11 +12,11 @@ from contextlib import ExitStack
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-_HEAD: Final = re.compile(rb"HTTP/1.1 (\d+).*?\r\ncontent-length: (\d+).*?\r\n\r\n", re.DOTALL)
+_RESPONSE_HEADER: Final = re.compile(rb"HTTP/1.1 (\d+).*?\r\ncontent-length: (\d+).*?\r\n\r\n", re.DOTALL)
 TIMEOUT_S: Final = 60.0
 
 
-def posted(model: str, images: Any, binary: bool = True, id: str = "") -> bytes:
+def build_http_request(model: str, images: Any, binary: bool = True, id: str = "") -> bytes:
     """A whole HTTP request for these float32 images."""
     values = {"parameters": {"binary_data_size": images.nbytes}} if binary else {"data": images.ravel().tolist()}
     tensor = {"name": "input", "datatype": "FP32", "shape": images.shape, **values}
@@ -27,44 +27,44 @@ def posted(model: str, images: Any, binary: bool = True, id: str = "") -> bytes:
 
 def http_loop(url: str, request: bytes | Callable[[], bytes], in_flight: int, seconds: float) -> tuple[list[float], float]:
     """(seconds of each request, requests a second), with one request at a time on each of so many connections. Any status but 200 ends the run."""
-    address, latencies, sent = urlsplit(url), [], {}
-    following = request if callable(request) else lambda: request
+    address, latencies, sent_at = urlsplit(url), [], {}
+    next_request = request if callable(request) else lambda: request
     with ExitStack() as stack:
-        lines = [stack.enter_context(socket.create_connection((address.hostname, address.port))) for _ in range(in_flight)]
-        received = dict.fromkeys(lines, b"")
-        began = time.perf_counter()
-        for line in lines:
-            line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            sent[line] = time.perf_counter()
-            line.sendall(following())
-        while sent:
-            if not (readable := select.select(sent, [], [], TIMEOUT_S)[0]):
+        connections = [stack.enter_context(socket.create_connection((address.hostname, address.port))) for _ in range(in_flight)]
+        received = dict.fromkeys(connections, b"")
+        started_at = time.perf_counter()
+        for connection in connections:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            sent_at[connection] = time.perf_counter()
+            connection.sendall(next_request())
+        while sent_at:
+            if not (readable := select.select(sent_at, [], [], TIMEOUT_S)[0]):
                 raise SystemExit(f"bench: {url} does not answer")
-            for line in readable:
-                if not (part := line.recv(1 << 16)):
+            for connection in readable:
+                if not (part := connection.recv(1 << 16)):
                     raise SystemExit(f"bench: {url} has closed a connection")
-                received[line] += part
-                if _complete(received[line]):
-                    latencies.append((now := time.perf_counter()) - sent.pop(line))
-                    if now < began + seconds:
-                        sent[line], received[line] = now, b""
-                        line.sendall(following())
-        return latencies, len(latencies) / (time.perf_counter() - began)
+                received[connection] += part
+                if _is_complete(received[connection]):
+                    latencies.append((now := time.perf_counter()) - sent_at.pop(connection))
+                    if now < started_at + seconds:
+                        sent_at[connection], received[connection] = now, b""
+                        connection.sendall(next_request())
+        return latencies, len(latencies) / (time.perf_counter() - started_at)
 
 
-def _complete(response: bytes) -> bool:
-    head = _HEAD.match(response)
-    if head is None or len(response) < head.end() + int(head[2]):
+def _is_complete(response: bytes) -> bool:
+    header = _RESPONSE_HEADER.match(response)
+    if header is None or len(response) < header.end() + int(header[2]):
         return False
-    if head[1] != b"200":
-        raise SystemExit(f"bench: status {head[1].decode()}: {response[head.end() :].decode()}")
+    if header[1] != b"200":
+        raise SystemExit(f"bench: status {header[1].decode()}: {response[header.end() :].decode()}")
     return True
 
 
 def bare_loop(run: Callable[[], object], seconds: float) -> tuple[list[float], float]:
     """As http_loop, of calls in this thread."""
-    latencies, began = [], time.perf_counter()
-    while (now := time.perf_counter()) < began + seconds:
+    latencies, started_at = [], time.perf_counter()
+    while (now := time.perf_counter()) < started_at + seconds:
         run()
         latencies.append(time.perf_counter() - now)
-    return latencies, len(latencies) / (now - began)
+    return latencies, len(latencies) / (now - started_at)

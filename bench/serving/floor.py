@@ -14,7 +14,7 @@ from typing import Any
 import httptools
 import numpy as np
 
-from fog_agent.worker.http.request import JSON_LENGTH, PostedRequest, parse_request
+from fog_agent.worker.http.request import JSON_LENGTH_HEADER, ParsedRequest, parse_request
 from fog_agent.worker.http.response import encode_answer
 from fog_agent.worker.threads import keep_freed_memory
 from fog_learning.serving.export.source import export_source
@@ -28,10 +28,10 @@ class Batcher:
 
     def __init__(self, result: bytes) -> None:
         files = export_source(result)
-        self._session, self._signature = runtime_session(files.whole), files.export.signature
-        self._waiting: list[tuple[asyncio.Transport, PostedRequest]] = []
+        self._session, self._signature = runtime_session(files.full_model_bytes), files.export.signature
+        self._waiting: list[tuple[asyncio.Transport, ParsedRequest]] = []
 
-    def add(self, client: asyncio.Transport, request: PostedRequest) -> None:
+    def add(self, client: asyncio.Transport, request: ParsedRequest) -> None:
         if problem := request_problem(InferRequest(request.inputs), self._signature):
             raise ValueError(problem)
         if not self._waiting:
@@ -43,8 +43,8 @@ class Batcher:
         rows = np.frombuffer(b"".join(request.inputs[0].data for _, request in batch), np.float32).reshape(self._signature.inputs[0].shape)
         (scores,) = self._session.run(None, {"input": rows})
         for client, request in batch:
-            own = scores[end : (end := end + request.inputs[0].shape[0])]
-            answer = InferAnswer((InferTensor("output", "FP32", own.shape, own.tobytes()),), 1)
+            request_scores = scores[end : (end := end + request.inputs[0].shape[0])]
+            answer = InferAnswer((InferTensor("output", "FP32", request_scores.shape, request_scores.tobytes()),), 1)
             text, parts = encode_answer("floor", self._signature, request, answer)
             body = b"".join([text, *parts])
             client.write(b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%b" % (len(body), body))
@@ -69,7 +69,7 @@ class Connection(asyncio.Protocol):
 
     def on_message_complete(self) -> None:
         body, self._body = self._body, b""
-        self._batcher.add(self._client, parse_request(body, self._headers[JSON_LENGTH.encode()]))
+        self._batcher.add(self._client, parse_request(body, self._headers[JSON_LENGTH_HEADER.encode()]))
 
 
 async def serve(result: bytes) -> None:

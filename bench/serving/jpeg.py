@@ -16,11 +16,11 @@ import numpy as np
 import psutil
 from PIL import Image, ImageOps
 
-from bench.lazy_data import photo
+from bench.lazy_data import make_jpeg
 from bench.serving.memory import serving
 from fog_learning.serving.inference.onnx_sessions import runtime_session
 
-TURNS, REQUESTS = 9, 8
+REPEATS, REQUESTS = 9, 8
 
 
 def main(file: Path) -> None:
@@ -29,27 +29,27 @@ def main(file: Path) -> None:
         assert export.signature.image, "the model takes no images"
         size, worker, connection = export.signature.image.size[::-1], psutil.Process(pid), HTTPConnection(url.removeprefix("http://"))
 
-        def bare(content: bytes) -> None:
+        def run_bare(content: bytes) -> None:
             image = Image.open(io.BytesIO(content))
             image.draft("RGB", (2 * size[0], 2 * size[1]))
             session.run(None, {"input": np.asarray(ImageOps.fit(image, size), np.float32).transpose(2, 0, 1)[None]})
 
-        def turn(content: bytes) -> tuple[float, float]:
-            began, bare_s = sum(worker.cpu_times()[:2]), 0.0
+        def measure_pair(content: bytes) -> tuple[float, float]:
+            cpu_before, bare_s = sum(worker.cpu_times()[:2]), 0.0
             for _ in range(REQUESTS):
                 connection.request("POST", "/v2/models/model/infer", content)
                 assert b"outputs" in connection.getresponse().read()
                 bare_s -= time.thread_time()
-                bare(content)
+                run_bare(content)
                 bare_s += time.thread_time()
-            return (sum(worker.cpu_times()[:2]) - began) / REQUESTS, bare_s / REQUESTS
+            return (sum(worker.cpu_times()[:2]) - cpu_before) / REQUESTS, bare_s / REQUESTS
 
-        for sides in ((640, 480), (4000, 3000)):
-            content = photo(*sides)
-            pairs = [turn(content) for _ in range(TURNS)]
+        for dimensions in ((640, 480), (4000, 3000)):
+            content = make_jpeg(*dimensions)
+            pairs = [measure_pair(content) for _ in range(REPEATS)]
             ratios, (served_s, bare_s) = sorted(a / b for a, b in pairs), map(median, zip(*pairs, strict=True))
             times = f"{1000 * served_s:.0f} against {1000 * bare_s:.0f} ms"
-            sys.stdout.write(f"{sides}, {len(content) / 1e6:.2f} MB: {times}, {median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})\n")
+            sys.stdout.write(f"{dimensions}, {len(content) / 1e6:.2f} MB: {times}, {median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})\n")
 
 
 if __name__ == "__main__":

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 import numpy as np
 
-from bench.serving.clients import http_loop, posted
-from bench.serving.served import IMAGES, IN_FLIGHT, SHAPE, TURN_S, TURNS, Served, memory_mb, reference
+from bench.serving.clients import build_http_request, http_loop
+from bench.serving.served import IMAGES, IN_FLIGHT, REPEATS, SAMPLE_S, SHAPE, ServedModel, memory_mb, reference_process
 from fog_learning.serving.inference.messages import InferTensor
 from foglearn.fleet.local_fleet import LocalFleet
 from foglearn.inference import InferenceClient
@@ -29,57 +29,63 @@ def measure() -> dict[str, dict[str, Any]]:
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
         LocalFleet(Path(folder), 3, broker="mosquitto", start_agents=False) as fleet,
         fleet.client(60.0) as client,
-        reference("echo") as echo,
+        reference_process("echo") as echo,
     ):
         first, second, third = fleet.agents
         fleet.start_agent(first, http={"enabled": False})
         for node in (second, third):
             fleet.start_agent(node)
         fleet.wait_for_nodes(client, 3)
-        plain, small, heavy = (Served(fleet, client, *each) for each in (("cnn", first), ("cnn", second), ("leaf_cnn", third)))
-        ready_mb, asker = memory_mb(plain.pid)["value"], InferenceClient(client, plain.name)
+        without_http, small, heavy = (ServedModel(fleet, client, *each) for each in (("cnn", first), ("cnn", second), ("leaf_cnn", third)))
+        ready_mb, inference_client = memory_mb(without_http.pid)["value"], InferenceClient(client, without_http.name)
         for _ in range(BROKER_REQUESTS):
-            asker.infer((InferTensor("input", "FP32", (1, *SHAPE), IMAGES[:1].tobytes()),))
+            inference_client.infer((InferTensor("input", "FP32", (1, *SHAPE), IMAGES[:1].tobytes()),))
         return {
-            "serve_start_s": {"value": small.start_s, "without_http": plain.start_s, "leaf_cnn": heavy.start_s},
+            "serve_start_s": {"value": small.start_s, "without_http": without_http.start_s, "leaf_cnn": heavy.start_s},
             "serve_latency": _latency(small, echo, binary=True),
             "serve_json": _latency(small, echo, binary=False),
             "serve_rate": _rate(small, echo, 1) | _floor(small, Path(folder, "floor.safetensors")),
             "serve_rate_32": _rate(small, echo, 32),
             "serve_rate_heavy": _rate(heavy, echo, 1),
-            "serve_rss_mb": {**memory_mb(plain.pid), "when_ready": ready_mb},
+            "serve_rss_mb": {**memory_mb(without_http.pid), "when_ready": ready_mb},
             "serve_http_rss_mb": {**memory_mb(small.pid), "leaf_cnn": memory_mb(heavy.pid)["value"]},
         }
 
 
-def _latency(served: Served, echo: str, binary: bool) -> dict[str, float]:
-    request = posted(served.name, IMAGES[:1], binary)
-    turns = [(http_loop(served.url, request, 1, TURN_S), http_loop(echo, request, 1, TURN_S / 2), served.bare(1)) for _ in range(TURNS)]
-    ms = [[1000 * median(latencies) for latencies, _ in turn] for turn in turns]
+def _latency(served: ServedModel, echo: str, binary: bool) -> dict[str, float]:
+    request = build_http_request(served.name, IMAGES[:1], binary)
+    samples = [
+        (http_loop(served.url, request, 1, SAMPLE_S), http_loop(echo, request, 1, SAMPLE_S / 2), served.run_bare_session(1)) for _ in range(REPEATS)
+    ]
+    ms = [[1000 * median(latencies) for latencies, _ in sample] for sample in samples]
     ratio = median(ours / (1.3 * (echoed + bare) + 0.5) for ours, echoed, bare in ms)
     return {"value": ratio, **dict(zip(("ms", "echo_ms", "bare_ms"), np.median(ms, axis=0).tolist(), strict=True))}
 
 
-def _rate(served: Served, echo: str, rows: int) -> dict[str, float]:
+def _rate(served: ServedModel, echo: str, rows: int) -> dict[str, float]:
     """Its parts are images a second; `bare_32` is the bare loop with full batches."""
-    request = posted(served.name, IMAGES[:rows])
-    turns = [
-        (http_loop(served.url, request, IN_FLIGHT, TURN_S), http_loop(echo, request, IN_FLIGHT, TURN_S / 2), served.bare(rows)) for _ in range(TURNS)
+    request = build_http_request(served.name, IMAGES[:rows])
+    samples = [
+        (http_loop(served.url, request, IN_FLIGHT, SAMPLE_S), http_loop(echo, request, IN_FLIGHT, SAMPLE_S / 2), served.run_bare_session(rows))
+        for _ in range(REPEATS)
     ]
-    ours, echoed, bare = (round(rows * median(rate for _, rate in each)) for each in zip(*turns, strict=True))
+    ours, echoed, bare = (round(rows * median(rate for _, rate in each)) for each in zip(*samples, strict=True))
     return {
-        "value": median(turn[0][1] / turn[2][1] for turn in turns),
+        "value": median(sample[0][1] / sample[2][1] for sample in samples),
         "served": ours,
         "bare": bare,
-        "bare_32": round(32 / median(served.bare(32)[0])),
+        "bare_32": round(32 / median(served.run_bare_session(32)[0])),
         "echo": echoed,
-        "echo_ratio": median(turn[1][1] / turn[2][1] for turn in turns),
+        "echo_ratio": median(sample[1][1] / sample[2][1] for sample in samples),
     }
 
 
-def _floor(served: Served, file: Path) -> dict[str, float]:
+def _floor(served: ServedModel, file: Path) -> dict[str, float]:
     """Images a second of bench.serving.floor with one image a request, and their share of the bare loop's."""
     file.write_bytes(served.result)
-    with reference("floor", str(file)) as url:
-        turns = [(http_loop(url, posted(served.name, IMAGES[:1]), IN_FLIGHT, TURN_S)[1], served.bare(1)[1]) for _ in range(TURNS)]
-    return {"floor": round(median(floor for floor, _ in turns)), "floor_ratio": median(floor / bare for floor, bare in turns)}
+    with reference_process("floor", str(file)) as url:
+        samples = [
+            (http_loop(url, build_http_request(served.name, IMAGES[:1]), IN_FLIGHT, SAMPLE_S)[1], served.run_bare_session(1)[1])
+            for _ in range(REPEATS)
+        ]
+    return {"floor": round(median(floor for floor, _ in samples)), "floor_ratio": median(floor / bare for floor, bare in samples)}

@@ -11,17 +11,17 @@ from typing import Any
 
 import numpy as np
 
-from bench.lazy_data import photo
-from bench.serving.served import memory_mb, result_of
-from fog_common.wire.serving.deployment import MAX_BATCH, Export
-from fog_learning.core.costs.demands import SERVING_BYTES
+from bench.lazy_data import make_jpeg
+from bench.serving.served import memory_mb, untrained_model_file
+from fog_common.wire.serving.deployment import DEFAULT_MAX_BATCH, Export
+from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.models import MODELS
 from fog_learning.serving.inference.arrays import array_tensor
-from fog_learning.serving.inference.messages import InferTensor, packed_bytes
+from fog_learning.serving.inference.messages import InferTensor, pack_bytes
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import LocalFleet
 from foglearn.inference import InferenceClient
-from foglearn.job_polling import until_answering
+from foglearn.job_polling import wait_until_serving
 from foglearn.registry import Registry, push_model
 from foglearn.submission import serving_job, submit
 
@@ -33,25 +33,27 @@ def serving(source: Path | bytes, **keys: Any) -> Iterator[tuple[Client, Export,
         fleet.wait_for_nodes(client, 2)
         push_model(client, "model", source)
         job = submit(client, serving_job("model") | {"method": {"name": "serve", **keys}}).job
-        shown = until_answering(client, job, lambda text: None, 300.0).serving
-        assert shown is not None
-        yield client, Registry(client).show("model").exports["float32"], fleet.workers_of("agent-1")[0], shown.nodes[0].url
+        serving_status = wait_until_serving(client, job, lambda text: None, 300.0).serving
+        assert serving_status is not None
+        yield client, Registry(client).show("model").exports["float32"], fleet.workers_of("agent-1")[0], serving_status.nodes[0].url
 
 
 def estimates_and_peaks(source: Path | bytes) -> dict[int, tuple[float, float]]:
     """Rows of the largest batch so far -> both in MB. Each size runs twice, with JPEGs if the model takes them."""
     with serving(source, deadline_s=600) as (client, export, pid, _):
-        model, spec, found = InferenceClient(client, "model"), export.signature.inputs[0], {}
-        for rows in (4, 4, MAX_BATCH, MAX_BATCH):
-            photos = InferTensor(spec.name, "BYTES", (rows,), packed_bytes([photo(640, 480)] * rows))
-            model.infer([photos if export.signature.image else array_tensor(spec, np.ones(spec.sized(rows, 1), np.float32))], deadline_s=600)
-            found[rows] = (SERVING_BYTES + export.session_bytes(rows)) / 1e6, memory_mb(pid)["value"]
-    return found
+        model, spec, results = InferenceClient(client, "model"), export.signature.inputs[0], {}
+        for rows in (4, 4, DEFAULT_MAX_BATCH, DEFAULT_MAX_BATCH):
+            photos = InferTensor(spec.name, "BYTES", (rows,), pack_bytes([make_jpeg(640, 480)] * rows))
+            model.infer([photos if export.signature.image else array_tensor(spec, np.ones(spec.concrete_shape(rows, 1), np.float32))], deadline_s=600)
+            results[rows] = (SERVING_WORKER_BYTES + export.session_bytes(rows)) / 1e6, memory_mb(pid)["value"]
+    return results
 
 
 if __name__ == "__main__":
     for name in sys.argv[1:] or MODELS:
-        pairs = estimates_and_peaks(result_of(name, MODELS[name].example) if name in MODELS else Path(name))
+        pairs = estimates_and_peaks(untrained_model_file(name, MODELS[name].example_shape) if name in MODELS else Path(name))
         sys.stdout.write(
-            name + "".join(f" | {rows} rows: {said:.0f} / {peak:.0f} MB = {said / peak:.2f}" for rows, (said, peak) in pairs.items()) + "\n"
+            name
+            + "".join(f" | {rows} rows: {estimate:.0f} / {peak:.0f} MB = {estimate / peak:.2f}" for rows, (estimate, peak) in pairs.items())
+            + "\n"
         )

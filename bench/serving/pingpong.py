@@ -29,10 +29,10 @@ class PahoEnd:
         self.client, self._events = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, protocol=mqtt.MQTTv5), 0
         self.client.on_subscribe = self.client.on_message = self._count
         self.client.connect("127.0.0.1", port, keepalive=0)
-        line = self.client.socket()
-        assert isinstance(line, socket.socket)
-        line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.line = line
+        connection = self.client.socket()
+        assert isinstance(connection, socket.socket)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.connection = connection
         self.client.subscribe(topic)
         self.receive()
 
@@ -40,9 +40,9 @@ class PahoEnd:
         self._events += 1
 
     def receive(self) -> None:
-        until = time.monotonic() + TIMEOUT_S
+        deadline = time.monotonic() + TIMEOUT_S
         while not self._events:
-            if self.client.loop() != mqtt.MQTT_ERR_SUCCESS or time.monotonic() > until:
+            if self.client.loop() != mqtt.MQTT_ERR_SUCCESS or time.monotonic() > deadline:
                 raise SystemExit("bench: the ping-pong gets no message")
         self._events -= 1
 
@@ -66,7 +66,7 @@ def main(port: int, size_bytes: int) -> None:
     end.client.on_message = lambda *_: end.client.publish(PONG, bytes(size_bytes))
     sys.stdout.write(f"{os.getpid()}\n")
     sys.stdout.flush()
-    while sys.stdin not in select.select([end.line, sys.stdin], [], [])[0]:
+    while sys.stdin not in select.select([end.connection, sys.stdin], [], [])[0]:
         end.client.loop_read()
         end.client.loop_write()
 

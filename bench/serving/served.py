@@ -16,44 +16,44 @@ import numpy as np
 import psutil
 
 from bench.serving.clients import bare_loop
-from fog_common.wire.api.jobs import CARD, ModelCard
+from fog_common.wire.api.jobs import MODEL_CARD_KEY, ModelCard
 from fog_common.wire.api.requests import PushModel, ReadPush, SubmitJob
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import Arrays
 from fog_learning.models import resolve_model
-from fog_learning.models.initial_weights import first_weights
+from fog_learning.models.initial_weights import initial_weights
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.onnx_sessions import runtime_session
 from foglearn.client import Client
 from foglearn.files import upload
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.job_polling import poll, until_answering
+from foglearn.job_polling import poll, wait_until_serving
 
 SHAPE: Final = (1, 28, 28)
 IN_FLIGHT: Final = 16
-TURNS: Final = 9
-TURN_S: Final = 0.15
+REPEATS: Final = 9
+SAMPLE_S: Final = 0.15
 IMAGES: Final = np.random.default_rng(0).integers(0, 256, (32, *SHAPE)).astype(np.float32)
 
 
-class Served:
+class ServedModel:
     """A model of the zoo in a job on one node, and in a bare session here."""
 
     def __init__(self, fleet: LocalFleet, client: Client, zoo_name: str, node: str, *, via: str = "", **keys: Any) -> None:
         """via: the node behind a cut. keys: of the method."""
-        self.name, self.result = f"on-{node}", result_of(zoo_name)
-        self.session = runtime_session(export_source(self.result).whole)
+        self.name, self.result = f"on-{node}", untrained_model_file(zoo_name)
+        self.session = runtime_session(export_source(self.result).full_model_bytes)
         client.ask(PushModel(self.name, stored := upload(client, self.result)))
         poll(client, ReadPush(self.name, stored), lambda pushed: bool(pushed.model))
         spec = {"name": self.name, "method": {"name": "serve", **keys}, "model": {"registry": self.name}, "nodes": {"select": {"names": [node]}}}
         self.job = client.ask(SubmitJob(spec | ({"placement": {"names": [via]}} if via else {}))).job
-        serving = until_answering(client, self.job, lambda text: None, 120.0).serving
+        serving = wait_until_serving(client, self.job, lambda text: None, 120.0).serving
         assert serving is not None
         (self.url,), (self.pid,) = [server.url for server in serving.nodes if server.node == node], fleet.workers_of(node)
         self.start_s = sum(psutil.Process(self.pid).cpu_times()[:2])
 
-    def bare(self, rows: int) -> tuple[list[float], float]:
-        return bare_loop(partial(self.session.run, None, {"input": IMAGES[:rows]}), TURN_S / 2)
+    def run_bare_session(self, rows: int) -> tuple[list[float], float]:
+        return bare_loop(partial(self.session.run, None, {"input": IMAGES[:rows]}), SAMPLE_S / 2)
 
 
 def memory_mb(pid: int) -> dict[str, float]:
@@ -62,14 +62,16 @@ def memory_mb(pid: int) -> dict[str, float]:
     return {"value": int(kib["VmHWM"]) * 1024 / 1e6, "libraries": int(kib["RssFile"]) * 1024 / 1e6}
 
 
-def result_of(zoo_name: str, shape: tuple[int, ...] = SHAPE) -> bytes:
+def untrained_model_file(zoo_name: str, shape: tuple[int, ...] = SHAPE) -> bytes:
     card = ModelCard(job="bench", model={"name": zoo_name}, outputs=10, inputs=Inputs(shape, (0.0,), (255.0,), classes=tuple("0123456789")))
-    weights = first_weights(resolve_model(card.model, shape, card.outputs), seed=0)
-    return bytes(Arrays({name: array.astype(np.float32) for name, array in weights.items()}).encode({CARD: msgspec.json.encode(card).decode()}))
+    weights = initial_weights(resolve_model(card.model, shape, card.outputs), seed=0)
+    return bytes(
+        Arrays({name: array.astype(np.float32) for name, array in weights.items()}).encode({MODEL_CARD_KEY: msgspec.json.encode(card).decode()})
+    )
 
 
 @contextmanager
-def reference(name: str, *arguments: str) -> Iterator[str]:
+def reference_process(name: str, *arguments: str) -> Iterator[str]:
     """The first line of a module of this package, which runs in a process of its own: the URL of a server, or a process id."""
     command = [sys.executable, "-m", f"bench.serving.{name}", *arguments]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:

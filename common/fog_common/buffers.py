@@ -12,13 +12,13 @@ from blake3 import blake3
 
 LARGE_BYTES = 8 << 20
 """Read by `is_large` alone, so that fault campaigns can lower it."""
-MOST_BYTES: Final = 250 << 30
+MAX_BLOB_BYTES: Final = 250 << 30
 """Of a model or a stored file. A transfer numbers at most 2^20 chunks, which have 256 KiB each."""
-PIECE_BYTES: Final = 2 << 20
+CHUNK_BYTES: Final = 2 << 20
 """Bytes of mapped files that are read between two releases of their pages. It is also the usual size of a huge page."""
 
-_mapped: WeakValueDictionary[int, MappedFile] = WeakValueDictionary()
-_read_bytes = 0
+_mapped_files: WeakValueDictionary[int, MappedFile] = WeakValueDictionary()
+_bytes_since_release = 0
 
 
 def is_large(size_bytes: int) -> bool:
@@ -36,59 +36,59 @@ def allocate(size_bytes: int) -> memoryview:
     except (OSError, OverflowError):
         raise MemoryError(f"no memory for {size_bytes} B") from None
     with suppress(AttributeError, OSError, ValueError):
-        memory.madvise(mmap.MADV_HUGEPAGE, PIECE_BYTES)
+        memory.madvise(mmap.MADV_HUGEPAGE, CHUNK_BYTES)
     return memoryview(memory)
 
 
 class MappedFile(mmap.mmap):
     """A file that nobody changes any more."""
 
-    unnamed: IO[bytes] | None = None
+    temporary_file: IO[bytes] | None = None
     """The open file, while it has no name. Giving it one stores the bytes without writing them again."""
 
     def __del__(self) -> None:
-        if self.unnamed is not None:
-            self.unnamed.close()
+        if self.temporary_file is not None:
+            self.temporary_file.close()
 
 
-def map_file(file: IO[bytes], unnamed: bool = False) -> memoryview:
+def map_file(file: IO[bytes], is_temporary: bool = False) -> memoryview:
     """Map a whole file for reading. It may be closed and deleted afterwards; an `unnamed` one belongs to the mapping. OSError if it cannot be mapped."""
     if not file.seek(0, 2):
         return memoryview(b"")
     mapped = MappedFile(file.fileno(), 0, access=mmap.ACCESS_READ)
-    mapped.unnamed = file if unnamed else None
+    mapped.temporary_file = file if is_temporary else None
     if is_large(len(mapped)):
-        _mapped[id(mapped)] = mapped
+        _mapped_files[id(mapped)] = mapped
     return memoryview(mapped)
 
 
-def note_read(size_bytes: int) -> None:
+def record_bytes_read(size_bytes: int) -> None:
     """Tell that a loop has passed so many bytes, which may lie in a mapped file.
 
     A page that was read counts as the process's memory until it is released. It stays in the kernel's cache while there is room, and the next read
     finds it there. All files are released together, because a tensor does not tell in which one it lies.
     """
-    global _read_bytes  # noqa: PLW0603 - a count that two threads lose only delays a release
-    _read_bytes += size_bytes
-    if _read_bytes >= PIECE_BYTES:
-        _read_bytes = 0
-        for reference in _mapped.valuerefs():
+    global _bytes_since_release  # noqa: PLW0603 - a count that two threads lose only delays a release
+    _bytes_since_release += size_bytes
+    if _bytes_since_release >= CHUNK_BYTES:
+        _bytes_since_release = 0
+        for reference in _mapped_files.valuerefs():
             if (mapped := reference()) is not None:
                 with suppress(OSError):  # locked pages
                     mapped.madvise(mmap.MADV_DONTNEED)
 
 
-def pieces(content: bytes | bytearray | memoryview) -> Iterator[memoryview]:
+def iter_chunks(content: bytes | bytearray | memoryview) -> Iterator[memoryview]:
     """Yield the bytes in order, so that only one piece of a mapped file is resident at a time."""
     view = memoryview(content)
-    for at in range(0, len(view), PIECE_BYTES):
-        yield (piece := view[at : at + PIECE_BYTES])
-        note_read(len(piece))
+    for offset in range(0, len(view), CHUNK_BYTES):
+        yield (chunk := view[offset : offset + CHUNK_BYTES])
+        record_bytes_read(len(chunk))
 
 
 def content_digest(content: bytes | bytearray | memoryview) -> str:
     """Return the BLAKE3 of the bytes, in hex digits."""
-    hashed = blake3()
-    for piece in pieces(content):
-        hashed.update(piece)
-    return str(hashed.hexdigest())
+    hasher = blake3()
+    for chunk in iter_chunks(content):
+        hasher.update(chunk)
+    return str(hasher.hexdigest())

@@ -5,7 +5,7 @@ An error's text may quote a row, so it is withheld from a private job unless the
     raise ConfigError(public(f"layer {name} is not supported"))
     raise OpError(Problem(f"label {label} is too large", public="a label is too large"))
 
-The declaration belongs to the text. `problem_of`, `framed` and `joined` keep it; `str` and f-strings drop it, which withholds more.
+The declaration belongs to the text. `problem_of`, `wrap_problem` and `join_problems` keep it; `str` and f-strings drop it, which withholds more.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from typing import Final
 
 from fog_common.errors import FogError, Refused
 
-WITHHELD: Final = "an error whose text may quote private rows"
-SEE_CHECK: Final = "run `fog-agent check` on the node for the details"
+WITHHELD_TEXT: Final = "an error whose text may quote private rows"
+RUN_CHECK_HINT: Final = "run `fog-agent check` on the node for the details"
 PUBLIC_PREFIX: Final = "privacy.dp:"
 """A text that begins with it explains a rule of differential privacy, and must hold nothing from the rows."""
 
@@ -27,7 +27,7 @@ _NUMBER: Final = re.compile(
     r"(?<=\s)(?<!line )(?<!row )(?<!column )(?<!has )(?<!than )(?!(?<=since )1970)[+-]?\.?\d[\d.e+-]*(?![\d.e+-])(?! (?:fields|files|columns))(?![\w/])"
 )
 """One that is neither a place in a file nor a size."""
-_MARKS: Final = " to '.' or ','"
+_DECIMAL_MARK_REMEDY: Final = " to '.' or ','"
 """The end of a remedy whose quotes hold no value."""
 
 
@@ -39,7 +39,7 @@ class Problem(str):
     unsealed: str
     """Quotes no value, but may name a file and a line. It is `public` unless it is given."""
 
-    def __new__(cls, text: str, public: str = WITHHELD, unsealed: str | None = None) -> Problem:
+    def __new__(cls, text: str, public: str = WITHHELD_TEXT, unsealed: str | None = None) -> Problem:
         problem = super().__new__(cls, text)
         problem.public, problem.unsealed = public, public if unsealed is None else unsealed
         return problem
@@ -66,30 +66,30 @@ def problem_of(error: BaseException, *, reads_rows: bool = True) -> Problem:
     """
     if len(error.args) == 1 and isinstance(error.args[0], Problem):
         return error.args[0]
-    text, kind = str(error), type(error).__name__
+    text, type_name = str(error), type(error).__name__
     if not reads_rows or isinstance(error, Refused | ImportError):
         return public(text)
     if isinstance(error, FogError):
         return as_problem(text)
     if isinstance(error, OSError) and (code := errorcode.get(error.errno or 0)):
-        return Problem(text, f"{kind} ({code})")
-    return Problem(text, f"{kind} (out of memory)" if "out of memory" in text or "allocate memory" in text else kind)
+        return Problem(text, f"{type_name} ({code})")
+    return Problem(text, f"{type_name} (out of memory)" if "out of memory" in text or "allocate memory" in text else type_name)
 
 
-def named_problem_of(error: BaseException) -> Problem:
+def problem_with_type_name(error: BaseException) -> Problem:
     """As `problem_of` for an exception that is not ours, with its type before its text."""
     problem = problem_of(error)
     text = f"{type(error).__name__}: {problem}" if problem else type(error).__name__
     return public(text) if problem.public == problem else Problem(text, problem.public)
 
 
-def framed(before: str, text: str, after: str = "") -> Problem:
+def wrap_problem(prefix: str, text: str, suffix: str = "") -> Problem:
     """Put public words around each form of a text."""
     problem = as_problem(text)
-    return Problem(*(f"{before}{form}{after}" for form in (problem, problem.public, problem.unsealed)))
+    return Problem(*(f"{prefix}{form}{suffix}" for form in (problem, problem.public, problem.unsealed)))
 
 
-def joined(texts: Iterable[str]) -> Problem:
+def join_problems(texts: Iterable[str]) -> Problem:
     """Make one sentence of several, in each form."""
     problems = [as_problem(text) for text in texts]
     return Problem("; ".join(problems), "; ".join(each.public for each in problems), "; ".join(each.unsealed for each in problems))
@@ -97,5 +97,5 @@ def joined(texts: Iterable[str]) -> Problem:
 
 def without_values(text: str) -> str:
     """Remove the texts in quotes and the numbers from a reader's message, except for places in a file and sizes."""
-    message = text.removesuffix(_MARKS)
+    message = text.removesuffix(_DECIMAL_MARK_REMEDY)
     return _NUMBER.sub("…", _QUOTED.sub("'…'", message)) + text[len(message) :]

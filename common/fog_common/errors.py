@@ -7,7 +7,7 @@ FogError
 ├── Refused          policy or permission                           (exit 4)
 ├── TimedOut         waiting ended before the thing did             (exit 5)
 ├── JobFailed        the job itself failed                          (exit 1)
-├── OpError          a tensor computation failed; the machine hears `Failed`
+├── OpError          a tensor computation failed; the machine hears `OpFailed`
 └── WireError        a peer sent something we must not act on: counted and dropped, never fatal
     └── TooLarge     a payload over a limit
 """
@@ -65,7 +65,7 @@ class JobFailed(FogError):
 
 
 class OpError(FogError):
-    """A tensor computation could not be done; its task hears `Failed`."""
+    """A tensor computation could not be done; its task hears `OpFailed`."""
 
 
 class WireError(FogError):
@@ -84,7 +84,7 @@ class TooLarge(WireError):
 
     reason = "too_large"
 
-    def __init__(self, size_bytes: int, limit_bytes: int, what: str = "payload", unit: str = " B") -> None:
+    def __init__(self, size_bytes: int, limit_bytes: int, subject: str = "payload", unit: str = " B") -> None:
         """unit: '' for a count."""
-        super().__init__(f"{what} is {size_bytes}{unit}, limit {limit_bytes}{unit}; raise the limit or send less at a time")
+        super().__init__(f"{subject} is {size_bytes}{unit}, limit {limit_bytes}{unit}; raise the limit or send less at a time")
         self.size_bytes, self.limit_bytes = size_bytes, limit_bytes

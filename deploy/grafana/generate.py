@@ -13,8 +13,8 @@ from typing import Final
 
 from panels import Json, bars, dashboard, heatmap, series, stat, table, variable
 
-from fog_common.telemetry.metrics import TRAINING
-from fog_learning.core.method import Headline, Method
+from fog_common.telemetry.metrics import TRAINING_USES
+from fog_learning.core.method import Method, PrimaryMetric
 from fog_learning.core.registry import METHODS
 
 FOLDER: Final = Path(__file__).with_name("dashboards")
@@ -25,7 +25,7 @@ JOB: Final = variable("job", "label_values(fog_job_state, job)", "Job")
 N: Final = '{node=~"$node",site=~"$site"}'
 J: Final = '{job=~"$job"}'
 S: Final = '{site=~"$site"}'
-TRAINED: Final = f'fog_job_energy_joules_total{{job=~"$job",use=~"{"|".join(TRAINING)}"}}'
+TRAINED: Final = f'fog_job_energy_joules_total{{job=~"$job",use=~"{"|".join(TRAINING_USES)}"}}'
 RATE: Final = "[$__rate_interval]"
 NODE_RATE: Final = "[5m]"
 """The counters of an idle node advance only once a minute, or every three minutes on a metered link."""
@@ -51,7 +51,7 @@ UNITS: Final = {"": "short", "s": "s", "J": "joule", "B": "bytes"}
 """Unit of a headline number -> Grafana's."""
 
 
-def headlines(methods: Iterable[Method]) -> tuple[Headline, ...]:
+def headlines(methods: Iterable[Method]) -> tuple[PrimaryMetric, ...]:
     """The numbers of these methods that have a metric of their own, each once."""
     return tuple(dict.fromkeys(each for method in methods for each in method.judged_by() if each.metric))
 
@@ -59,11 +59,11 @@ def headlines(methods: Iterable[Method]) -> tuple[Headline, ...]:
 HEADLINES: Final = headlines(METHODS.values())
 
 
-def unit_of(number: Headline) -> str:
+def unit_of(number: PrimaryMetric) -> str:
     return "percentunit" if number.most == 1 and not number.unit else UNITS[number.unit]
 
 
-def bottom_of(number: Headline) -> float | None:
+def bottom_of(number: PrimaryMetric) -> float | None:
     """A number that grows without a limit may be negative."""
     return None if number.better == "more" and number.most is None else 0
 

@@ -81,8 +81,8 @@ def table(title: str, columns: dict[str, tuple[str, str]], about: str = "", by: 
     A column that is named after a label which its query keeps shows that label, and not the query's value.
     """
     queries = [(query if query.startswith("max by") else f"max by ({by}) ({query})", "") for query, _ in columns.values()]
-    letters = {f"Value #{_letter(index)}": name for index, name in enumerate(columns)}
-    labels = [letter for letter, name in letters.items() if columns[name][0].startswith(f"max by ({by}, {name})")]
+    messages = {f"Value #{_letter(index)}": name for index, name in enumerate(columns)}
+    labels = [message for message, name in messages.items() if columns[name][0].startswith(f"max by ({by}, {name})")]
     units = [
         {"matcher": {"id": "byName", "options": name}, "properties": [{"id": "unit", "value": unit}]} for name, (_, unit) in columns.items() if unit
     ]
@@ -91,7 +91,7 @@ def table(title: str, columns: dict[str, tuple[str, str]], about: str = "", by: 
         "fieldConfig": {"defaults": {}, "overrides": units},
         "transformations": [
             {"id": "joinByField", "options": {"byField": by, "mode": "outer"}},
-            {"id": "organize", "options": {"excludeByName": hidden, "renameByName": {key: letters[key] for key in letters if key not in labels}}},
+            {"id": "organize", "options": {"excludeByName": hidden, "renameByName": {key: messages[key] for key in messages if key not in labels}}},
         ],
     }
     return _panel("table", title, about, 24, 9, queries, extra, NOW | {"format": "table"})

@@ -66,7 +66,7 @@ command(app, "validate", connects=False)(validate.validate)
 command(app, "predict", connects=False)(predict.predict)
 command(app, "replay", connects=False)(replay.replay)
 command(app, "infer")(infer.infer)
-command(app, serving.VERB)(serving.serve)
+command(app, serving.COMMAND_NAME)(serving.serve)
 command(app, "rollout", epilog=rollout.EPILOG)(rollout.rollout)
 command(app, "plan", epilog=plan.EPILOG)(plan.plan)
 command(app, "topology")(topology.topology)
@@ -91,8 +91,8 @@ app.add_typer(broker.app, name="broker")
 app.add_typer(paper.app, name="paper")
 
 
-def _print_version(wanted: bool) -> None:
-    if wanted:
+def _print_version(requested: bool) -> None:
+    if requested:
         typer.echo(f"fogctl {version()}")
         raise typer.Exit
 
@@ -106,37 +106,39 @@ def _options(
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run one command and exit with its code."""
-    standard_streams.complete()
+    standard_streams.ensure_usable()
     sys.exit(run(sys.argv[1:] if arguments is None else list(arguments)))
 
 
 @cache
-def _parser() -> Callable[..., object]:
+def _build_parser() -> Callable[..., object]:
     """Build the parsers of all commands once. Calling `app` would build them for each command that this process runs."""
     return typer.main.get_command(app)
 
 
 def run(arguments: list[str]) -> int:
     """Run one command; returns its exit code. A usage error of typer (a missing argument, an unknown option) is bad input: 2."""
-    for noun in ("methods", "models"):  # `fogctl models` stands for `fogctl models list`
-        if arguments[:1] == [noun] and (len(arguments) == 1 or (arguments[1].startswith("-") and arguments[1] not in ("-h", "--help"))):
+    for group in ("methods", "models"):  # `fogctl models` stands for `fogctl models list`
+        if arguments[:1] == [group] and (len(arguments) == 1 or (arguments[1].startswith("-") and arguments[1] not in ("-h", "--help"))):
             arguments.insert(1, "list")
     try:
-        code = _parser()(arguments, prog_name="fogctl", standalone_mode=False)
+        exit_code = _build_parser()(arguments, prog_name="fogctl", standalone_mode=False)
     except typer.Abort:
         return 130
-    except typer.Exit as end:
-        return end.exit_code
+    except typer.Exit as exit_signal:
+        return exit_signal.exit_code
     except Exception as error:
-        explain = getattr(error, "format_message", None)  # a usage error of typer's parser
-        if explain is None:
+        format_message = getattr(error, "format_message", None)  # a usage error of typer's parser
+        if format_message is None:
             raise
-        message = explain() or "no command given"
+        message = format_message() or "no command given"
         context = getattr(error, "ctx", None)
-        path = context.command_path if context is not None else "fogctl"
-        Output(json="--json" in arguments).error(UsageError(f"{message.rstrip('.')}{' ' if message.endswith('?') else '; '}see `{path} --help`"), 2)
+        command_path = context.command_path if context is not None else "fogctl"
+        Output(json="--json" in arguments).error(
+            UsageError(f"{message.rstrip('.')}{' ' if message.endswith('?') else '; '}see `{command_path} --help`"), 2
+        )
         return 2
-    return code if isinstance(code, int) else 0
+    return exit_code if isinstance(exit_code, int) else 0
 
 
 class UsageError(Exception):

@@ -6,53 +6,55 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from fog_common.wire.api.fleet import Pong
-from fog_common.wire.clocks import AGREE_S, DAY_S, lead_text, utc
-from fog_common.wire.text import listed
+from fog_common.wire.clocks import DAY_S, MAX_CLOCK_SKEW_S, format_clock_skew, format_utc
+from fog_common.wire.text import format_list
 
-HOW: Final = "(`sudo timedatectl set-ntp true`)"
-NAMED: Final = 3
+NTP_HINT: Final = "(`sudo timedatectl set-ntp true`)"
+MAX_NODES_NAMED: Final = 3
 """Nodes that one line names."""
 
 
-class Finding(NamedTuple):
+class ClockFinding(NamedTuple):
     """As a Check of `fogctl doctor`."""
 
     state: str
-    found: str
-    do: str = ""
+    message: str
+    remedy: str = ""
 
 
-def compared(pong: Pong, now: float) -> Iterator[Finding]:
+def compare_clocks(pong: Pong, now: float) -> Iterator[ClockFinding]:
     """now: this machine's Unix time when the answer came. Where it differs from the coordinator's, the nodes decide which one is wrong."""
-    lead_s = pong.now - now
-    with_coordinator = {node for node, node_s in pong.clocks.items() if abs(node_s) <= AGREE_S}
-    with_us = {node for node, node_s in pong.clocks.items() if abs(node_s + lead_s) <= AGREE_S}
-    right_s = 0.0
+    coordinator_offset_s = pong.now - now
+    agree_with_coordinator = {node for node, node_offset_s in pong.clocks.items() if abs(node_offset_s) <= MAX_CLOCK_SKEW_S}
+    agree_with_us = {node for node, node_offset_s in pong.clocks.items() if abs(node_offset_s + coordinator_offset_s) <= MAX_CLOCK_SKEW_S}
+    reference_offset_s = 0.0
     """The clock that is taken for right, minus the coordinator's."""
-    if abs(lead_s) <= AGREE_S:
-        nodes = f" and {_nodes(len(with_coordinator))}" if with_coordinator else ""
-        yield Finding("ok", f"this machine agrees with the coordinator{nodes}")
-    elif len(with_coordinator) > len(with_us):
-        found = (
-            f"this machine's clock is {lead_text(-lead_s)} those of the coordinator and {_nodes(len(with_coordinator))}, which say {utc(pong.now)}"
-        )
-        yield Finding("warning", found, f"set this machine's clock {HOW}, unless {utc(now)} is right; then set the others")
+    if abs(coordinator_offset_s) <= MAX_CLOCK_SKEW_S:
+        nodes_text = f" and {_node_count_text(len(agree_with_coordinator))}" if agree_with_coordinator else ""
+        yield ClockFinding("ok", f"this machine agrees with the coordinator{nodes_text}")
+    elif len(agree_with_coordinator) > len(agree_with_us):
+        message = f"this machine's clock is {format_clock_skew(-coordinator_offset_s)} those of the coordinator and {_node_count_text(len(agree_with_coordinator))}, which say {format_utc(pong.now)}"
+        yield ClockFinding("warning", message, f"set this machine's clock {NTP_HINT}, unless {format_utc(now)} is right; then set the others")
     else:
-        right_s = -lead_s
-        found = f"the coordinator's clock says {utc(pong.now)}, {lead_text(lead_s)} this machine" + (
-            f" and {_nodes(len(with_us))}" if with_us else ""
+        reference_offset_s = -coordinator_offset_s
+        message = f"the coordinator's clock says {format_utc(pong.now)}, {format_clock_skew(coordinator_offset_s)} this machine" + (
+            f" and {_node_count_text(len(agree_with_us))}" if agree_with_us else ""
         )
-        do = f"set {'its clock' if with_us else 'the wrong clock'} {HOW}: certificates follow the coordinator's, which needs no restart"
-        yield Finding("failed" if abs(lead_s) >= DAY_S else "warning", found, do)
-    wrong: dict[str, list[str]] = {}
-    for node, node_s in sorted(pong.clocks.items()):
-        if abs(node_s - right_s) > AGREE_S:
-            wrong.setdefault(lead_text(node_s - right_s), []).append(node)
-    for text, names in wrong.items():
-        named = listed(names, NAMED)
-        found = f"{named}: {text} {'this machine' if right_s else 'the coordinator'}"
-        yield Finding("warning", found, f"set the clock there {HOW}: jobs do not need it, but logs and the check of the broker's certificate do")
+        remedy = (
+            f"set {'its clock' if agree_with_us else 'the wrong clock'} {NTP_HINT}: certificates follow the coordinator's, which needs no restart"
+        )
+        yield ClockFinding("failed" if abs(coordinator_offset_s) >= DAY_S else "warning", message, remedy)
+    nodes_by_offset: dict[str, list[str]] = {}
+    for node, node_offset_s in sorted(pong.clocks.items()):
+        if abs(node_offset_s - reference_offset_s) > MAX_CLOCK_SKEW_S:
+            nodes_by_offset.setdefault(format_clock_skew(node_offset_s - reference_offset_s), []).append(node)
+    for offset_text, names in nodes_by_offset.items():
+        node_list = format_list(names, MAX_NODES_NAMED)
+        message = f"{node_list}: {offset_text} {'this machine' if reference_offset_s else 'the coordinator'}"
+        yield ClockFinding(
+            "warning", message, f"set the clock there {NTP_HINT}: jobs do not need it, but logs and the check of the broker's certificate do"
+        )
 
 
-def _nodes(count: int) -> str:
+def _node_count_text(count: int) -> str:
     return f"{count} node{'' if count == 1 else 's'}"

@@ -7,7 +7,7 @@ from typing import Final
 import typer
 
 from fog_common.errors import FogError
-from fog_common.wire.api.requests import Body, ListJobs, ListModels, ListNodes, Question
+from fog_common.wire.api.requests import ApiRequest, ListJobs, ListModels, ListNodes, ReplyBody
 from fogctl.session import Session
 
 TIMEOUT_S: Final = 2.0
@@ -15,26 +15,26 @@ TIMEOUT_S: Final = 2.0
 
 
 def job_names(ctx: typer.Context) -> list[tuple[str, str]]:
-    body = _answer(ctx, ListJobs())
-    return [(job.job, job.state) for job in body.jobs] if body is not None else []
+    reply = _answer(ctx, ListJobs())
+    return [(job.job, job.state) for job in reply.jobs] if reply is not None else []
 
 
 def node_names(ctx: typer.Context) -> list[tuple[str, str]]:
-    body = _answer(ctx, ListNodes())
-    return [(node.node, node.state) for node in body.nodes] if body is not None else []
+    reply = _answer(ctx, ListNodes())
+    return [(node.node, node.state) for node in reply.nodes] if reply is not None else []
 
 
 def model_names(ctx: typer.Context) -> list[tuple[str, str]]:
     """Names, versions and tags, each with the version that it means."""
-    body, names = _answer(ctx, ListModels()), dict[str, str]()
-    for row in body.versions if body is not None else ():
+    reply, names = _answer(ctx, ListModels()), dict[str, str]()
+    for row in reply.versions if reply is not None else ():
         name = row.model.partition(":")[0]
         for text in (name, row.model, *(f"{name}:{tag}" for tag in row.tags)):
             names.setdefault(text, row.model)
     return list(names.items())
 
 
-def _answer(ctx: typer.Context, question: Question[Body]) -> Body | None:
+def _answer(ctx: typer.Context, question: ApiRequest[ReplyBody]) -> ReplyBody | None:
     """None if the fleet cannot be asked: an error would be printed into the line that is being typed."""
     session = Session(timeout=TIMEOUT_S)
     for key in ("broker", "fleet", "user", "password_file", "config"):

@@ -18,37 +18,37 @@ SetOption = Annotated[
     list[str] | None,
     typer.Option("--set", metavar="KEY=VALUE", help="Override a key of the job file, as in train.lr=0.05. The value is YAML. Repeatable."),
 ]
-AllowOption = Annotated[
+AllowModelOption = Annotated[
     list[str] | None, typer.Option(metavar="MODULE", help="Allow the job to import this Python module here, as its model or environment.")
 ]
 
 
-def job_and_warnings(
-    document: Document, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None, flat: bool = False
+def validate_job(
+    document: Document, *, name: str | None = None, overrides: Sequence[str] | None = None, seed: int | None = None, flat_fleet: bool = False
 ) -> tuple[JobFile, list[str]]:
     """The checked job, and the warnings about keys without effect, which go to standard error. ConfigError names the line, or the option.
 
     sets: `KEY=VALUE`, applied in order, before name and seed. flat: the job is to run on nodes of one tier and one site.
     """
-    from fog_learning.validation.job_reader import job_in
-    from fog_learning.validation.job_warnings import warnings_in
+    from fog_learning.validation.job_reader import job_from_document
+    from fog_learning.validation.job_warnings import collect_warnings
 
-    for text in sets or ():
-        document = document.overridden("--set", *config.assignment(text, "--set"))
+    for text in overrides or ():
+        document = document.with_override("--set", *config.parse_assignment(text, "--set"))
     for key, value in (("name", name), ("seed", seed)):
         if value is not None:
-            document = document.overridden(f"--{key}", key, value)
-    job = job_in(document, fit=True)
-    warnings = warnings_in(document, job, flat)
+            document = document.with_override(f"--{key}", key, value)
+    job = job_from_document(document, require_startable=True)
+    warnings = collect_warnings(document, job, flat_fleet)
     for text in warnings:
         write_note(f"warning: {text}")
     return job, warnings
 
 
-def read_spec(
-    path: Path, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None, flat: bool = False
+def read_job_spec(
+    path: Path, *, name: str | None = None, overrides: Sequence[str] | None = None, seed: int | None = None, flat_fleet: bool = False
 ) -> dict[str, Any]:
     """Read a file as `job_and_warnings` checks it, into the builtins that the coordinator takes."""
     from foglearn.jobfile import read_document
 
-    return job_spec(job_and_warnings(read_document(path), name=name, sets=sets, seed=seed, flat=flat)[0])
+    return job_spec(validate_job(read_document(path), name=name, overrides=overrides, seed=seed, flat_fleet=flat_fleet)[0])

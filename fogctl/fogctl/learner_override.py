@@ -14,7 +14,9 @@ from fog_common.errors import ConfigError
 from fog_learning.job.learner import LearnerSection
 
 
-def mended_learner(result: str, trained: Mapping[str, Any] | UnsetType, project: Path | None, sets: Sequence[str]) -> dict[str, Any]:
+def override_learner(
+    result_name: str, trained_section: Mapping[str, Any] | UnsetType, project: Path | None, overrides: Sequence[str]
+) -> dict[str, Any]:
     """Apply the options of `fogctl model export` to a section.
 
     Args:
@@ -31,30 +33,30 @@ def mended_learner(result: str, trained: Mapping[str, Any] | UnsetType, project:
     """
     from fog_learning.job.export_job import CODE_KEYS
 
-    if trained is UNSET:
-        raise ConfigError(f"{result} is not the result of a Learner; leave out --project and --set learner.…")
-    section, folder = {key: value for key, value in trained.items() if key in CODE_KEYS}, project and project.expanduser()
+    if trained_section is UNSET:
+        raise ConfigError(f"{result_name} is not the result of a Learner; leave out --project and --set learner.…")
+    section, folder = {key: value for key, value in trained_section.items() if key in CODE_KEYS}, project and project.expanduser()
     if folder is not None and folder.is_file():
-        section = _section_of(folder)
+        section = _read_learner_section(folder)
         folder = Path(section.get("project") or folder.parent)
-    document, changeable = config.Document({"learner": section}, ""), [f"learner.{key}" for key in CODE_KEYS if key != "shipped"]
-    for key, value in (config.assignment(text, "--set") for text in sets):
-        if ".".join(key.split(".")[:2]) not in changeable:
-            raise ConfigError(f"--set: {key}: an export can change only {', '.join(changeable)}")
-        document = document.overridden("--set", key, value)
+    document, changeable_keys = config.Document({"learner": section}, ""), [f"learner.{key}" for key in CODE_KEYS if key != "shipped"]
+    for key, value in (config.parse_assignment(text, "--set") for text in overrides):
+        if ".".join(key.split(".")[:2]) not in changeable_keys:
+            raise ConfigError(f"--set: {key}: an export can change only {', '.join(changeable_keys)}")
+        document = document.with_override("--set", key, value)
     section = {key: value for key, value in document.root["learner"].items() if key in CODE_KEYS}
-    checked = config.convert(section, LearnerSection, key="learner")
+    learner_section = config.convert(section, LearnerSection, key="learner")
     if folder is None:
-        if checked.shipped is not None and checked.shipped.entry.partition(" ")[2] != checked.reference:
+        if learner_section.shipped is not None and learner_section.shipped.entry.partition(" ")[2] != learner_section.reference:
             raise ConfigError("--set: the project's signature covers the name of its Learner; give the folder again, with --project")
         return section
-    module = checked.reference.partition(":")[0].partition(".")[0]
+    module = learner_section.reference.partition(":")[0].partition(".")[0]
     if not ((folder / f"{module}.py").is_file() or any((folder / module).glob("*.py"))):
-        raise ConfigError(f"--project: {folder} has no module {module}, which holds the Learner {checked.reference}; give the job's folder")
+        raise ConfigError(f"--project: {folder} has no module {module}, which holds the Learner {learner_section.reference}; give the job's folder")
     return {key: value for key, value in section.items() if key != "shipped"} | {"project": str(folder.resolve())}
 
 
-def _section_of(job_file: Path) -> dict[str, Any]:
+def _read_learner_section(job_file: Path) -> dict[str, Any]:
     from fog_learning.validation.job_reader import load_job
 
     if (learner := load_job(job_file).learner) is UNSET:

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 import fog_learning
 from fog_common.errors import ConfigError
-from fog_common.wire.api.slots import OwnModelShown
+from fog_common.wire.api.slots import PersonalisedModelInfo
 from fog_common.wire.text import printable
 from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile
@@ -23,12 +23,12 @@ from fog_learning.research.environments.opening import open_environment
 from fog_learning.research.environments.settings import UavSettings
 from fog_learning.research.environments.spaces import Spaces
 from fog_learning.research.marl.plan import TeamPlan
-from fogctl.show.output import aligned
+from fogctl.show.output import align_columns
 
 
 class _Status(Struct):
     spec: JobFile
-    own_models: list[OwnModelShown] | None = None
+    own_models: list[PersonalisedModelInfo] | None = None
 
 
 class _Result(Struct):
@@ -37,53 +37,63 @@ class _Result(Struct):
     status: _Status
 
 
-def replayed(result: Path, seeds: Sequence[int], out: Path | None, allowed: Sequence[str]) -> tuple[dict[str, Any], list[str]]:
+def replay_episodes(
+    result_file: Path, seeds: Sequence[int], animation_file: Path | None, allow_models: Sequence[str]
+) -> tuple[dict[str, Any], list[str]]:
     """(data of --json, lines for a person) of one greedy episode for each seed. out: the file for an animation of the first.
 
     ConfigError: not the whole result of a team, or an animation that cannot be made. Refused: code that is not allowed.
     """
-    status = _read(result)
+    status = _read_status(result_file)
     plan = plan_of(status.spec)[1]
     if not isinstance(plan, TeamPlan):
-        raise ConfigError(f"{result}: its job has no agents that act; `fogctl predict` runs its model")
+        raise ConfigError(f"{result_file}: its job has no agents that act; `fogctl predict` runs its model")
     settings = plan.environment
-    if out is not None:
-        check_format(out.suffix)
+    if animation_file is not None:
+        check_format(animation_file.suffix)
         if not isinstance(settings, UavSettings):
             raise ConfigError(f"--out: only uav has an animation, the job's environment is {settings.title}; leave the option out")
-    environment = open_environment(settings, plan.agents, plan.joint, allowed)
-    policy = _policy(result, status, plan, environment.spaces, allowed)
-    sums = play_episodes(environment, policy, seeds)
-    data = {"job": status.spec.name, "episodes": len(seeds), "seed": seeds[0], **sums.numbers(), "returns": sums.returns.tolist()}
+    environment = open_environment(settings, plan.agents, plan.is_joint, allow_models)
+    policy = _load_policy(result_file, status, plan, environment.spaces, allow_models)
+    episode_totals = play_episodes(environment, policy, seeds)
+    data = {
+        "job": status.spec.name,
+        "episodes": len(seeds),
+        "seed": seeds[0],
+        **episode_totals.to_metrics(),
+        "returns": episode_totals.returns.tolist(),
+    }
     rows = [("episodes", f"{len(seeds)} of {settings.title}, from seed {seeds[0]}")]
-    rows.append(("return of the team", f"{data['return']:.4f} (from {sums.returns.min():.4g} to {sums.returns.max():.4g})"))
+    rows.append(("return of the team", f"{data['return']:.4f} (from {episode_totals.returns.min():.4g} to {episode_totals.returns.max():.4g})"))
     rows += [("served fraction", f"{data['served']:.4f}")] if "served" in data else []
-    if out is not None and isinstance(settings, UavSettings):
-        flight = record_flight(settings, plan.agents, policy, seeds[0], plan.joint)
+    if animation_file is not None and isinstance(settings, UavSettings):
+        flight = record_flight(settings, plan.agents, policy, seeds[0], plan.is_joint)
         try:
-            data["animation"] = str(write_flight(flight, printable(f"{status.spec.name}: {plan.mix}, episode of seed {seeds[0]}"), out))
+            data["animation"] = str(write_flight(flight, printable(f"{status.spec.name}: {plan.mix}, episode of seed {seeds[0]}"), animation_file))
         except OSError as error:
-            raise ConfigError(f"--out: {out} cannot be written: {error.strerror}") from None
-        rows.append(("animation", str(out)))
-    return data, aligned(rows)
+            raise ConfigError(f"--out: {animation_file} cannot be written: {error.strerror}") from None
+        rows.append(("animation", str(animation_file)))
+    return data, align_columns(rows)
 
 
-def _read(result: Path) -> _Status:
+def _read_status(result_file: Path) -> _Status:
     try:
-        return msgspec.json.decode(result.read_bytes(), type=_Result).status
+        return msgspec.json.decode(result_file.read_bytes(), type=_Result).status
     except OSError as error:
-        raise ConfigError(f"{result} cannot be read: {error.strerror}") from None
+        raise ConfigError(f"{result_file} cannot be read: {error.strerror}") from None
     except (msgspec.MsgspecError, RecursionError, UnicodeError):
-        raise ConfigError(f"{result} is not the result of a job; give JOB.json as `fogctl job result` wrote it") from None
+        raise ConfigError(f"{result_file} is not the result of a job; give JOB.json as `fogctl job result` wrote it") from None
 
 
-def _policy(result: Path, status: _Status, plan: TeamPlan, spaces: Spaces, allowed: Sequence[str]) -> ActingPolicy:
-    nodes = dict.fromkeys(range(plan.slots), "") if plan.share else {own.slot: own.node for own in status.own_models or () if own.digest}
-    if lacking := [str(slot) for slot in range(plan.slots) if slot not in nodes]:
+def _load_policy(result_file: Path, status: _Status, plan: TeamPlan, spaces: Spaces, allow_models: Sequence[str]) -> ActingPolicy:
+    node_by_slot = (
+        dict.fromkeys(range(plan.slots), "") if plan.share else {model.slot: model.node for model in status.own_models or () if model.digest}
+    )
+    if missing_slots := [str(slot) for slot in range(plan.slots) if slot not in node_by_slot]:
         raise ConfigError(
-            f"{result} lacks the network of agent {', '.join(lacking)}; `fogctl job result` shows why, and a team can only play with all its agents"
+            f"{result_file} lacks the network of agent {', '.join(missing_slots)}; `fogctl job result` shows why, and a team can only play with all its agents"
         )
-    networks = [fog_learning.load(result.with_suffix(".safetensors"), nodes[slot], allowed) for slot in range(plan.slots)]
+    networks = [fog_learning.load(result_file.with_suffix(".safetensors"), node_by_slot[slot], allow_models) for slot in range(plan.slots)]
     if any((network.shape, network.card.outputs) != (spaces.observation, spaces.actions) for network in networks):
-        raise ConfigError(f"the models beside {result} do not fit {plan.environment.title} as it is here; fetch the result again")
+        raise ConfigError(f"the models beside {result_file} do not fit {plan.environment.title} as it is here; fetch the result again")
     return greedy_policy(networks)

@@ -9,53 +9,55 @@ from fog_common import config
 from fog_common.config import Document
 from fog_common.errors import ConfigError
 from fog_learning.job.sections import job_spec
-from fogctl.jobfile import job_and_warnings
+from fogctl.jobfile import validate_job
 
-SELECTORS: Final = {"tier": "tier", "site": "site", "node": "names"}
+SELECT_KEYS: Final = {"tier": "tier", "site": "site", "node": "names"}
 """Key of --on -> key of `nodes.select`."""
 
 
 def serving_spec(
     model: str,
-    on: Sequence[str],
+    selectors: Sequence[str],
     precision: str,
     name: str | None,
-    sets: Sequence[str],
+    overrides: Sequence[str],
     *,
-    via: Sequence[str] = (),
+    helper_selectors: Sequence[str] = (),
     objective: str | None = None,
-    **keys: Any,
+    **method_keys: Any,
 ) -> dict[str, Any]:
     """The job file that the options stand for. keys: of the method, named like their options. ConfigError names the option."""
     from foglearn.submission import serving_job
 
     document = config.Document(serving_job(model), "")
-    document = document.overridden("--precision", "model.precision", precision)
-    for key, value in keys.items():
+    document = document.with_override("--precision", "model.precision", precision)
+    for key, value in method_keys.items():
         if value is not None:
-            document = document.overridden(f"--{key.replace('_', '-')}", f"method.{key}", value)
-    if "=" in (codec := keys.get("activations") or ""):
-        name_of_codec, amount = config.assignment(codec, "--activations")
-        document = document.overridden("--activations", "method.activations", {name_of_codec: amount})
+            document = document.with_override(f"--{key.replace('_', '-')}", f"method.{key}", value)
+    if "=" in (codec := method_keys.get("activations") or ""):
+        codec_name, amount = config.parse_assignment(codec, "--activations")
+        document = document.with_override("--activations", "method.activations", {codec_name: amount})
     if objective is not None:
-        document = document.overridden("--objective", "placement.objective", objective)
-    job, _ = job_and_warnings(with_selection(with_selection(document, on), via, "--via", "placement"), name=name, sets=sets)
+        document = document.with_override("--objective", "placement.objective", objective)
+    job, _ = validate_job(
+        with_node_selection(with_node_selection(document, selectors), helper_selectors, "--via", "placement"), name=name, overrides=overrides
+    )
     return job_spec(job)
 
 
-def with_selection(document: Document, on: Sequence[str], option: str = "--on", section: str = "nodes.select") -> Document:
+def with_node_selection(document: Document, selectors: Sequence[str], option: str = "--on", section: str = "nodes.select") -> Document:
     """The job file with the nodes of the options --on, or of another such option. ConfigError for a wrong one."""
     select: dict[str, Any] = {}
-    for text in on:
+    for text in selectors:
         key, _, values = text.partition("=")
-        if not values or not (key in SELECTORS or key.startswith("label.")):
+        if not values or not (key in SELECT_KEYS or key.startswith("label.")):
             raise ConfigError(f"{option}: expected tier=…, site=…, node=… or label.KEY=…, got {text!r}")
-        if key in SELECTORS:
-            select.setdefault(SELECTORS[key], []).extend(values.split(","))
+        if key in SELECT_KEYS:
+            select.setdefault(SELECT_KEYS[key], []).extend(values.split(","))
         elif select.setdefault("labels", {}).setdefault(key.removeprefix("label."), values) != values:
             raise ConfigError(f"{option}: {key} is given twice, and a node has one value for it; leave one out")
     if {"tier", "names"} <= select.keys():
         raise ConfigError(f"{option}: node= names the nodes, whatever their tier; leave tier= out")
-    for key, chosen in select.items():
-        document = document.overridden(option, f"{section}.{key}", chosen)
+    for key, selected in select.items():
+        document = document.with_override(option, f"{section}.{key}", selected)
     return document

@@ -15,16 +15,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fog_common.cli import json_envelope, standard_streams
-from fog_common.cli.extras import missing_extra
+from fog_common.cli.extras import missing_extra_error
 from fog_common.errors import FogError
-from fog_common.wire.api.requests import Body, Question
+from fog_common.wire.api.requests import ApiRequest, ReplyBody
 from fogctl.show.output import Output
 
 if TYPE_CHECKING:
     from foglearn.client import Client
     from foglearn.settings import Settings
 
-_SHARED: dict[str, Any] = {
+_CONNECTION_OPTIONS: dict[str, Any] = {
     "broker": Annotated[
         str | None, typer.Option(envvar="FOGLEARN_BROKER", metavar="HOST[:PORT]", help="Address of the MQTT broker (default: 127.0.0.1:1883).")
     ],
@@ -39,11 +39,11 @@ _SHARED: dict[str, Any] = {
     ],
     "timeout": Annotated[float, typer.Option(min=0.1, metavar="SECONDS", help="How long to wait for an answer.")],
 }
-_OUTPUT: dict[str, Any] = {
+_OUTPUT_OPTIONS: dict[str, Any] = {
     "json_": Annotated[bool, typer.Option("--json", help="Print one JSON object on standard output, and nothing else.")],
     "debug": Annotated[bool, typer.Option("--debug", help="Show a traceback for errors.")],
 }
-_DEFAULTS: dict[str, Any] = {"timeout": 10.0, "json_": False, "debug": False}
+_OPTION_DEFAULTS: dict[str, Any] = {"timeout": 10.0, "json_": False, "debug": False}
 
 
 @dataclass(slots=True)
@@ -60,9 +60,9 @@ class Session:
 
     def settings(self) -> Settings:
         """Settings of the connection. ConfigError if file, environment or options are wrong."""
-        from foglearn.settings import settings
+        from foglearn.settings import load_settings
 
-        return settings(self.config, broker=self.broker, fleet=self.fleet, user=self.user, password_file=self.password_file)
+        return load_settings(self.config, broker=self.broker, fleet=self.fleet, user=self.user, password_file=self.password_file)
 
     def allow_methods(self) -> None:
         """Let this process load the methods that the settings name. ConfigError if settings or methods are wrong."""
@@ -72,9 +72,9 @@ class Session:
 
     def methods(self) -> Sequence[str]:
         """Names of methods of installed packages that the settings allow. ConfigError if the settings are wrong."""
-        from foglearn.settings import settings
+        from foglearn.settings import load_settings
 
-        return settings(self.config or os.environ.get("FOGLEARN_CONFIG")).methods
+        return load_settings(self.config or os.environ.get("FOGLEARN_CONFIG")).methods
 
     def client(self, watching: bool = False) -> Client:
         """A connection, used as a context manager; entering it raises Unreachable if the broker does not answer.
@@ -92,10 +92,10 @@ class Session:
         client.on_silence = self.out.note if watching else None
         return client
 
-    def ask(self, question: Question[Body]) -> Body:
+    def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody:
         """Connect, ask the coordinator one question, and disconnect."""
         with self.client() as client:
-            return client.ask(question)
+            return client.ask(request)
 
 
 Handler = Callable[..., None]
@@ -107,41 +107,43 @@ def command(app: typer.Typer, name: str | None = None, *, connects: bool = True,
     connects: the command connects to the coordinator, and gets the options of the connection.
     """
 
-    def register(body: Handler) -> Handler:
-        shared = {**(_SHARED if connects else {}), **_OUTPUT}
-        signature = inspect.signature(body, eval_str=True)
-        own = [parameter for parameter in signature.parameters.values() if parameter.annotation is not Session]
+    def register(handler: Handler) -> Handler:
+        shared_options = {**(_CONNECTION_OPTIONS if connects else {}), **_OUTPUT_OPTIONS}
+        signature = inspect.signature(handler, eval_str=True)
+        handler_parameters = [parameter for parameter in signature.parameters.values() if parameter.annotation is not Session]
         kind = inspect.Parameter.KEYWORD_ONLY
-        added = [inspect.Parameter(key, kind, default=_DEFAULTS.get(key), annotation=hint) for key, hint in shared.items()]
+        shared_parameters = [
+            inspect.Parameter(key, kind, default=_OPTION_DEFAULTS.get(key), annotation=annotation) for key, annotation in shared_options.items()
+        ]
 
-        @functools.wraps(body)
+        @functools.wraps(handler)
         def run(**arguments: Any) -> None:
             out = Output(json=arguments.pop("json_"), debug=arguments.pop("debug"))
-            session = Session(out, **{key: arguments.pop(key) for key in shared if key in arguments and key not in _OUTPUT})
-            code = guarded(out, functools.partial(body, session, **arguments))
-            if code:
-                raise typer.Exit(code)
+            session = Session(out, **{key: arguments.pop(key) for key in shared_options if key in arguments and key not in _OUTPUT_OPTIONS})
+            exit_code = run_reporting_errors(out, functools.partial(handler, session, **arguments))
+            if exit_code:
+                raise typer.Exit(exit_code)
 
-        run.__signature__ = signature.replace(parameters=[*(p.replace(kind=kind) for p in own), *added])  # type: ignore[attr-defined]
-        run.__annotations__ = {p.name: p.annotation for p in [*own, *added]}
+        run.__signature__ = signature.replace(parameters=[*(p.replace(kind=kind) for p in handler_parameters), *shared_parameters])  # type: ignore[attr-defined]
+        run.__annotations__ = {p.name: p.annotation for p in [*handler_parameters, *shared_parameters]}
         app.command(name, **options)(run)
-        return body
+        return handler
 
     return register
 
 
-def guarded(out: Output, action: Callable[[], None]) -> int:
+def run_reporting_errors(out: Output, action: Callable[[], None]) -> int:
     """Run `action` and print its error; returns the exit code: 0 ok, 1 failed, 2 bad input, 3 unreachable, 4 refused, 5 timed out, 130 interrupted."""
     try:
         action()
     except FogError as error:
         out.error(error, error.exit_code)
         return error.exit_code
-    except KeyboardInterrupt as stop:
-        out.error(KeyboardInterrupt("interrupted" if not str(stop) else f"interrupted: {stop}"), 130)
+    except KeyboardInterrupt as interrupt:
+        out.error(KeyboardInterrupt("interrupted" if not str(interrupt) else f"interrupted: {interrupt}"), 130)
         return 130
     except BrokenPipeError:  # the reader has closed the pipe, as in `fogctl … | head`
-        standard_streams.silence(1)
+        standard_streams.redirect_to_devnull(1)
         return 0
     except OSError as error:
         out.error(error, 1)
@@ -151,9 +153,9 @@ def guarded(out: Output, action: Callable[[], None]) -> int:
     except Exception as error:
         if out.debug:
             raise
-        if (missing := missing_extra(error)) is not None:
+        if (missing := missing_extra_error(error)) is not None:
             out.error(missing, missing.exit_code)
             return missing.exit_code
-        out.error(json_envelope.fault(error, "fogctl"), 1)
+        out.error(json_envelope.internal_error(error, "fogctl"), 1)
         return 1
     return 0

@@ -8,12 +8,12 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def stoppable() -> Iterator[None]:
+def interrupt_on_signals() -> Iterator[None]:
     """Inside the block SIGTERM and SIGHUP raise KeyboardInterrupt, unless they are ignored, as under nohup. For the main thread."""
-    heard = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) != signal.SIG_IGN]
-    before = {number: signal.signal(number, signal.default_int_handler) for number in heard}
+    handled_signals = [signal_number for signal_number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(signal_number) != signal.SIG_IGN]
+    previous_handlers = {signal_number: signal.signal(signal_number, signal.default_int_handler) for signal_number in handled_signals}
     try:
         yield
     finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+        for signal_number, handler in previous_handlers.items():
+            signal.signal(signal_number, handler)

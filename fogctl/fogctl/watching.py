@@ -7,26 +7,26 @@ from collections.abc import Callable
 
 from fog_common.wire.api.jobs import JobStatus
 from fogctl.show.output import Output
-from fogctl.show.watch import Watch
+from fogctl.show.watch import JobProgressView
 from foglearn import job_polling
 
 
-def follow(
-    client: job_polling.Asks,
+def follow_job(
+    client: job_polling.RequestClient,
     job: str,
     out: Output,
     *,
-    at_most_s: float | None = None,
-    known: JobStatus | None = None,
+    timeout_s: float | None = None,
+    initial_status: JobStatus | None = None,
     on_status: Callable[[JobStatus], None] = lambda status: None,
     clock: Callable[[], float] = time.monotonic,
-    pause: Callable[[float], None] = time.sleep,
+    sleep: Callable[[float], None] = time.sleep,
 ) -> JobStatus:
-    """Show a job until it has ended. known: see Watch. The rest is as in `foglearn.job_polling.follow`."""
-    with Watch(out, known=known) as watch:
+    """Show a job until it has ended. known: see Watch. The rest is as in `foglearn.job_polling.follow_job`."""
+    with JobProgressView(out, initial_status=initial_status) as view:
 
         def show(status: JobStatus) -> None:
-            watch.show(status)
+            view.show(status)
             on_status(status)
 
-        return job_polling.follow(client, job, show, at_most_s=at_most_s, clock=clock, pause=pause)
+        return job_polling.follow_job(client, job, show, timeout_s=timeout_s, clock=clock, sleep=sleep)

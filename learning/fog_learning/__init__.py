@@ -56,10 +56,10 @@ def load(
             cannot be built here, or has another frozen base than in the job.
         Refused: Its module is not allowed.
     """
-    from fog_learning.serving.results.result_file import Supplied, assumptions, learner_card
+    from fog_learning.serving.results.result_file import SuppliedDetails, assumptions, read_learner_card
 
-    supplied = Supplied(str(trained_on), scale, model)
-    if (card := learner_card(Path(path), supplied)) is not None:
+    supplied = SuppliedDetails(str(trained_on), scale, model)
+    if (card := read_learner_card(Path(path), supplied)) is not None:
         from fog_learning.serving.results.learner import load_learner
 
         if node:
@@ -67,7 +67,7 @@ def load(
         return load_learner(Path(path), card, allow_models, project, datasets or {}, weights or {})
     from fog_learning.serving.results import loaded
 
-    opened = loaded.load(path, node, allow_models, supplied, {name: str(file) for name, file in (weights or {}).items()})
-    for text in assumptions(opened.card):
-        warnings.warn(text, stacklevel=2)
-    return opened
+    loaded_model = loaded.load(path, node, allow_models, supplied, {name: str(file) for name, file in (weights or {}).items()})
+    for warning in assumptions(loaded_model.card):
+        warnings.warn(warning, stacklevel=2)
+    return loaded_model

@@ -16,7 +16,7 @@ import random
 from collections import deque
 from collections.abc import Callable
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fog_sim.links import CellModel, LinkModel
 from fog_sim.position_traces import Track
@@ -34,11 +34,11 @@ class Band:
     def __init__(self) -> None:
         self._queues: dict[object, deque[tuple[Callable[[], float], Callable[[], object]]]] = {}
         """Flow -> its frames, the one on air first; a flow without frames is not in it."""
-        self._ends: list[tuple[float, int, object]] = []
-        """Heap of (value of `_had` at which the flow's first frame ends, order, flow)."""
-        self._had = 0.0
+        self._frame_ends: list[tuple[float, int, object]] = []
+        """Heap of (value of `_service_s` at which the flow's first frame ends, order, flow)."""
+        self._service_s = 0.0
         """Seconds of all blocks that a flow active since the start has had."""
-        self._since = 0.0
+        self._updated_at = 0.0
         self._order = 0
         self._timer: Timer | None = None
 
@@ -49,50 +49,50 @@ class Band:
             return
         self._advance(kernel.now)
         self._queues[flow] = deque([(seconds, done)])
-        self._begin(flow)
+        self._begin_frame(flow)
         self._schedule(kernel)
 
     def _advance(self, now: float) -> None:
         if self._queues:
-            self._had += (now - self._since) / len(self._queues)
-        self._since = now
+            self._service_s += (now - self._updated_at) / len(self._queues)
+        self._updated_at = now
 
-    def _begin(self, flow: object) -> None:
+    def _begin_frame(self, flow: object) -> None:
         self._order += 1
         seconds, _ = self._queues[flow][0]
-        heapq.heappush(self._ends, (self._had + seconds(), self._order, flow))
+        heapq.heappush(self._frame_ends, (self._service_s + seconds(), self._order, flow))
 
     def _schedule(self, kernel: Kernel) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        if self._ends:
-            self._timer = kernel.after((self._ends[0][0] - self._had) * len(self._queues), lambda: self._end(kernel))
+        if self._frame_ends:
+            self._timer = kernel.after((self._frame_ends[0][0] - self._service_s) * len(self._queues), lambda: self._end_frame(kernel))
 
-    def _end(self, kernel: Kernel) -> None:
+    def _end_frame(self, kernel: Kernel) -> None:
         self._advance(kernel.now)
-        self._had, _, flow = heapq.heappop(self._ends)
+        self._service_s, _, flow = heapq.heappop(self._frame_ends)
         queue = self._queues[flow]
         _, done = queue.popleft()
         if queue:
-            self._begin(flow)
+            self._begin_frame(flow)
         else:
             del self._queues[flow]
         self._schedule(kernel)
         done()
 
 
-class Allowance(Struct):
+class BlockAllowance(Struct):
     """Bytes that a node may send on a resource block of its own, and their rate."""
 
-    left: int
+    remaining_bytes: int = field(name="left")
     bytes_s: float
-    carried: int = 0
+    carried_bytes: int = field(default=0, name="carried")
 
     def take(self, size: int) -> int:
         """Use it for a frame; returns the bytes that fit."""
-        size = min(size, self.left)
-        self.left -= size
-        self.carried += size
+        size = min(size, self.remaining_bytes)
+        self.remaining_bytes -= size
+        self.carried_bytes += size
         return size
 
 
@@ -116,32 +116,32 @@ class Terminal:
     def __init__(self, cell: Cell, name: str, track: Track | None = None) -> None:
         self.cell, self._track = cell, track
         self._random = random.Random(f"{name}-cell-{cell.seed}")
-        self._from = self._to = self._point()
-        self._left = self._arrives = 0.0
+        self._from = self._to = self._random_point()
+        self._departed_at = self._arrives_at = 0.0
 
-    def _point(self) -> complex:
+    def _random_point(self) -> complex:
         """Uniform in the disc's area: a radius r encloses the fraction (r / radius_m)^2 of it."""
         return cmath.rect(self.cell.model.radius_m * math.sqrt(self._random.random()), self._random.uniform(0.0, math.tau))
 
-    def place(self, now: float) -> complex:
+    def position(self, now: float) -> complex:
         """Metres from the eNB to the east, and to the north as the imaginary part."""
         if self._track is not None:
-            return self._track.place(now)
+            return self._track.position(now)
         speed = self.cell.model.speed_m_s
         if not speed:
             return self._from
-        while now >= self._arrives:
-            self._from, self._to, self._left = self._to, self._point(), self._arrives
-            self._arrives += abs(self._to - self._from) / speed
-        return self._from + (self._to - self._from) * (now - self._left) / (self._arrives - self._left)
+        while now >= self._arrives_at:
+            self._from, self._to, self._departed_at = self._to, self._random_point(), self._arrives_at
+            self._arrives_at += abs(self._to - self._from) / speed
+        return self._from + (self._to - self._from) * (now - self._departed_at) / (self._arrives_at - self._departed_at)
 
     def velocity(self, now: float) -> complex:
         """In metres per second."""
         if self._track is not None:
             return self._track.velocity(now)
-        self.place(now)
-        return (self._to - self._from) / (self._arrives - self._left) if self._arrives else 0j
+        self.position(now)
+        return (self._to - self._from) / (self._arrives_at - self._departed_at) if self._arrives_at else 0j
 
-    def alone(self, now: float) -> LinkModel:
+    def uncontended_link(self, now: float) -> LinkModel:
         """Its link at this time if it had all resource blocks."""
-        return self.cell.model.link(abs(self.place(now)))
+        return self.cell.model.link(abs(self.position(now)))

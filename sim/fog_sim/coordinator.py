@@ -10,165 +10,167 @@ import msgspec
 
 from fog_common.bus.base import BusEvent
 from fog_common.errors import WireError
-from fog_common.files.store import MemoryFiles
-from fog_common.wire.api.json_form import shown
+from fog_common.files.store import MemoryFileStore
+from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.api.requests import Body, Question
+from fog_common.wire.api.requests import ApiRequest, ReplyBody
 from fog_common.wire.control.messages import Reply, Request
 from fog_common.wire.serving.deployment import Export, Signature
 from fog_coordinator.core import Core
 from fog_coordinator.messaging import request_dispatch
-from fog_coordinator.messaging.exchange import Accept, Exchange, Store, Turned, Unsent, filters
+from fog_coordinator.messaging.exchange import AcknowledgeResult, DesiredTooLarge, Exchange, ResultRefused, StoreResult, inbox_filters
 from fog_coordinator.state.credentials import Credentials
-from fog_coordinator.state.effects import Answer, CheckModel, Erase, EraseFiles, JournalRecord, Row, ShareResult, Tell
+from fog_coordinator.state.effects import CheckModel, EraseFiles, EraseResult, JournalRecord, JournalRow, SendReply, SendToNode, ShareResult
 from fog_coordinator.state.timeouts import Rules
 from fog_sim.interfaces import Port
 from fog_sim.links import WIRED
-from fog_sim.model_checker import CHECK_S, STANDIN, STANDIN_SIGNATURE, run_check
+from fog_sim.model_checker import CHECK_S, STANDIN_PREFIX, STANDIN_SIGNATURE, run_check
 from fog_sim.network import Connection, SimBroker
 from fog_sim.virtual_time import Kernel, Wakeup
 
 USER: Final = "operator"
 
 
-class Surroundings(Protocol):
+class CoordinatorWorld(Protocol):
     """The simulation, as the coordinator needs it."""
 
     kernel: Kernel
     broker: SimBroker
     fleet: str
 
-    def trace(self, what: str, node: str, text: str) -> None: ...
+    def trace(self, kind: str, node: str, text: str) -> None: ...
 
 
 class SimCoordinator:
     """Rows, results and files survive kill()."""
 
-    def __init__(self, world: Surroundings, rules: Rules = Rules(), credentials: Credentials = Credentials()) -> None:
+    def __init__(self, world: CoordinatorWorld, rules: Rules = Rules(), credentials: Credentials = Credentials()) -> None:
         self.world = world
         self.rules, self._credentials = rules, credentials
         self.port = Port(WIRED)
         self.rows: dict[str, dict[tuple[str | int, ...], bytes]] = {}
         self.results: dict[str, bytes] = {}
-        self.kept: dict[str, dict[int, bytes]] = {}
+        self.kept_models: dict[str, dict[int, bytes]] = {}
         """Job -> models of earlier rounds."""
-        self.files = MemoryFiles()
+        self.files = MemoryFileStore()
         self.replies: dict[str, Reply] = {}
         self.alive = False
         self.connection: Connection | None = None
         self.core: Core | None = None
         self._exchange: Exchange | None = None
         self._boots = 0
-        self._asked = 0
-        self._alarm = Wakeup(world.kernel, self._timer)
+        self._request_count = 0
+        self._wakeup = Wakeup(world.kernel, self._on_timer)
 
     def boot(self) -> None:
         self._boots += 1
         self.alive = True
         tables = {table: sorted(rows.items()) for table, rows in self.rows.items()}
-        connection = self.connection = Connection(self.world.broker, self.port, self._bus_event)
+        connection = self.connection = Connection(self.world.broker, self.port, self._on_bus_event)
         core = self.core = Core(f"coordinator-{self._boots}", tables, self.rules, files=self.files, credentials=self._credentials)
         self._exchange = Exchange(self.world.fleet, core, self._boots, connection.publish)
-        connection.subscribe(*filters(self.world.fleet))
+        connection.subscribe(*inbox_filters(self.world.fleet))
         connection.start()
 
     def kill(self) -> None:
         if self.alive and self.connection is not None:
             self.alive = False
-            self._alarm.set(None)
+            self._wakeup.set(None)
             self.connection.kill()
 
-    def request(self, verb: str, **arguments: Any) -> Reply:
+    def request(self, command: str, **arguments: Any) -> Reply:
         """As fogctl would, without the wire: the answer comes at once, its body as the JSON that fogctl prints."""
-        reply = self.reply(verb, arguments)
-        return Reply(reply.id, shown(reply.body) if reply.body is not None else {}, reply.exit_code, reply.error)
+        reply = self.reply(command, arguments)
+        return Reply(reply.id, reply_to_json(reply.body) if reply.body is not None else {}, reply.exit_code, reply.error)
 
-    def ask(self, question: Question[Body]) -> Body:
+    def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody:
         """As `request`, for a question that the coordinator does not refuse."""
-        body: Body = self.reply(question.verb, msgspec.to_builtins(question)).body
+        body: ReplyBody = self.reply(request.command, msgspec.to_builtins(request)).body
         return body
 
-    def add_model(self, name: str, content: bytes = STANDIN, signature: Signature = STANDIN_SIGNATURE, **fields: Any) -> ModelVersion:
+    def add_model(self, name: str, content: bytes = STANDIN_PREFIX, signature: Signature = STANDIN_SIGNATURE, **fields: Any) -> ModelVersion:
         """Put a version into the registry, unchecked, with `content` as its float32 export. fields: of ModelVersion."""
         assert self.core is not None
         file = self.files.put(content)
         fields = {"user": USER, "exports": {"float32": Export("float32", file, signature)}, **fields}
         version = self.core.registrar.add(self.world.kernel.now, ModelVersion(name=name, source=file, **fields))
-        self._perform()
+        self._perform_effects()
         return version
 
     def add_export(self, name: str, export: Export, contents: Iterable[bytes], **fields: Any) -> ModelVersion:
         """The same for an export with blocks. contents: of all its files, the whole model first."""
-        whole, *others = contents
+        full_model, *others = contents
         for content in others:
             self.files.put(content)
-        return self.add_model(name, whole, exports={"float32": export}, **fields)
+        return self.add_model(name, full_model, exports={"float32": export}, **fields)
 
-    def _check(self, boots: int, check: CheckModel) -> None:
+    def _run_check(self, boots: int, check: CheckModel) -> None:
         if self.alive and self.core is not None and boots == self._boots:  # the child dies with its parent
             self.core.registrar.on_checked(self.world.kernel.now, run_check(check, self.files))
-            self._perform()
+            self._perform_effects()
 
-    def reply(self, verb: str, arguments: dict[str, Any]) -> Reply:
+    def reply(self, command: str, arguments: dict[str, Any]) -> Reply:
         assert self.core is not None
-        self._asked += 1
-        session = f"s{self._asked}"
-        request_dispatch.answer(self.core, self.world.kernel.now, USER, session, Request(f"r{self._asked}", verb, arguments))
-        self._perform()
+        self._request_count += 1
+        session = f"s{self._request_count}"
+        request_dispatch.handle_request(self.core, self.world.kernel.now, USER, session, Request(f"r{self._request_count}", command, arguments))
+        self._perform_effects()
         return self.replies.pop(session)
 
-    def _bus_event(self, event: BusEvent) -> None:
+    def _on_bus_event(self, event: BusEvent) -> None:
         if not self.alive or self._exchange is None:
             return
         try:
             self._exchange.on_bus(self.world.kernel.now, event)
         except WireError as error:
             self.world.trace("rejected", "coordinator", f"{error.reason}: {error}")
-        self._perform()
+        self._perform_effects()
 
-    def _timer(self) -> None:
+    def _on_timer(self) -> None:
         if self.alive and self._exchange is not None:
             self._exchange.on_timer(self.world.kernel.now)
-            self._perform()
+            self._perform_effects()
 
-    def _perform(self) -> None:
+    def _perform_effects(self) -> None:
         exchange, connection, now = self._exchange, self.connection, self.world.kernel.now
         assert exchange is not None
         assert connection is not None
-        while effects := exchange.take():
+        while effects := exchange.take_effects():
             for effect in effects:
                 match effect:
                     case JournalRecord(rows):
-                        self._write(rows)
-                    case Tell():
-                        for frame in exchange.frames(now, effect):
+                        self._write_rows(rows)
+                    case SendToNode():
+                        for frame in exchange.encode_frames(now, effect):
                             connection.publish(*frame, qos=1)
-                    case Answer(_, session, reply):
+                    case SendReply(_, session, reply):
                         self.replies[session] = reply
-                    case Store(came, files):
+                    case StoreResult(received, files):
                         for file in files:
                             self.files.put(file)
-                        self.results[came.result.job] = bytes(came.weights or b"")
-                        self.kept[came.result.job] = {number: bytes(came.content(blob) or b"") for number, blob in came.kept.items()}
-                        exchange.on_stored(now, came)
+                        self.results[received.result.job] = bytes(received.weights or b"")
+                        self.kept_models[received.result.job] = {
+                            round_number: bytes(received.content(blob) or b"") for round_number, blob in received.kept_models.items()
+                        }
+                        exchange.on_stored(now, received)
                     case CheckModel():
-                        self.world.kernel.after(CHECK_S, partial(self._check, self._boots, effect))
-                    case Erase(job):
+                        self.world.kernel.after(CHECK_S, partial(self._run_check, self._boots, effect))
+                    case EraseResult(job):
                         self.results.pop(job, None)
-                        self.kept.pop(job, None)
+                        self.kept_models.pop(job, None)
                     case EraseFiles() if self.core is not None:
                         self.core.files.erase(now, effect)
-                    case Accept():
+                    case AcknowledgeResult():
                         exchange.on_accepted(effect)
-                    case ShareResult(job, round=number):
-                        self.files.put(self.kept[job][number] if number else self.results[job])
-                    case Turned(job, node, reason):
+                    case ShareResult(job, round=round_number):
+                        self.files.put(self.kept_models[job][round_number] if round_number else self.results[job])
+                    case ResultRefused(job, node, reason):
                         self.world.trace("refused", node, f"result of {job}: {reason}")
-                    case Unsent(node, why):
-                        self.world.trace("unsent", node, why)
-        self._alarm.set(exchange.next_timer() if self.alive else None)
+                    case DesiredTooLarge(node, unsent_reason):
+                        self.world.trace("unsent", node, unsent_reason)
+        self._wakeup.set(exchange.next_timer() if self.alive else None)
 
-    def _write(self, rows: tuple[Row, ...]) -> None:
+    def _write_rows(self, rows: tuple[JournalRow, ...]) -> None:
         for row in rows:
             table = self.rows.setdefault(row.table, {})
             if row.body is None:

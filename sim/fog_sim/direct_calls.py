@@ -12,37 +12,37 @@ from functools import partial
 from random import Random
 from typing import Any, Final
 
-from fog_agent.worker.hosting import grouped
+from fog_agent.worker.hosting import with_model_group
 from fog_common.errors import JobFailed
-from fog_common.privacy.ledger import MemoryLedgers
+from fog_common.privacy.ledger import MemoryLedgerStore
 from fog_common.runtime.checkpoints.task_log import MemoryLog
-from fog_common.runtime.delivery.consent_gate import MayMove
+from fog_common.runtime.delivery.consent_gate import RowPermissions
 from fog_common.runtime.machine import (
     Blob,
+    Broadcast,
     Cancel,
-    Cast,
-    Close,
+    CloseRound,
     Command,
     Delivered,
     Event,
-    Failed,
     Finish,
     Handle,
+    OpCompleted,
+    OpFailed,
     Peer,
-    Ran,
     Ref,
-    Rewind,
+    RollBack,
     RoundRecord,
-    Run,
-    RunOn,
+    RunOp,
+    RunOpOnMessage,
     Send,
+    SetTimer,
     Started,
-    WakeAt,
-    Woke,
+    TimerFired,
 )
 from fog_common.runtime.ref_traversal import map_refs, refs_in
-from fog_common.runtime.refs import BlobTable, Refs
-from fog_common.wire.text import listed
+from fog_common.runtime.refs import BlobTable, RefStore
+from fog_common.wire.text import format_list
 from fog_learning.core.backend import Backend, OpRunner
 from fog_learning.job.sections import JobFile
 from fog_learning.privacy.secrets import NodeSecrets
@@ -50,41 +50,43 @@ from fog_learning.validation.job_reader import resolve_method
 
 OP_S: Final = 0.001
 """Seconds that every op is said to have taken, so that no run depends on this machine's speed."""
-IDLE_ALARMS: Final = 10_000
+MAX_IDLE_TIMERS: Final = 10_000
 """Alarms without a closed round, per task, after which the job counts as stuck."""
-MOST_NAMED: Final = 8
+MAX_NAMED_TASKS: Final = 8
 """Waiting tasks that an error names."""
 
 
 class DirectTasks:
     """peers: all tasks. root: the id of one. backend: has the slots of all. on_close: gets the number of each closed round."""
 
-    def __init__(self, job: JobFile, backend: Backend, peers: Sequence[Peer], root: str, may_move: MayMove, on_close: Callable[[int], None]) -> None:
+    def __init__(
+        self, job: JobFile, backend: Backend, peers: Sequence[Peer], root: str, row_permissions: RowPermissions, on_close: Callable[[int], None]
+    ) -> None:
         self._method, plan = resolve_method(job)
-        self._job, self._backend, self._root, self._may_move, self._on_close = job, backend, root, may_move, on_close
-        self._rows = {row.name: row for row in self._method.ops}
+        self._job, self._backend, self._root, self._row_permissions, self._on_close = job, backend, root, row_permissions, on_close
+        self._op_specs = {op_spec.name: op_spec for op_spec in self._method.ops}
         self._peers = {peer.task: peer for peer in peers}
-        self._of_role: dict[str, list[str]] = defaultdict(list)
+        self._tasks_by_role: dict[str, list[str]] = defaultdict(list)
         for peer in peers:
-            self._of_role[peer.role].append(peer.task)
+            self._tasks_by_role[peer.role].append(peer.task)
         self.machines = {peer.task: self._method.build(job, plan, peer) for peer in peers}
-        self.refs = Refs(backend, BlobTable(), "local")
+        self.refs = RefStore(backend, BlobTable(), "local")
         self.logs: dict[str, MemoryLog] = defaultdict(MemoryLog)
         self._guards: dict[str, OpRunner] = {}
-        if job.privacy.protects:
+        if job.privacy.is_enabled:
             from fog_learning.privacy.guard import PrivacyGuard
 
             slots = sum(peer.slot >= 0 for peer in peers)
             for peer in peers:
                 secrets = NodeSecrets(job.name, Random(f"{job.seed}/{peer.node}/{peer.incarnation}").randbytes)
-                self._guards[peer.task] = PrivacyGuard(job, backend, slots, secrets, self.logs.__getitem__, MemoryLedgers())
-        self.closed: dict[int, RoundRecord] = {}
+                self._guards[peer.task] = PrivacyGuard(job, backend, slots, secrets, self.logs.__getitem__, MemoryLedgerStore())
+        self.closed_rounds: dict[int, RoundRecord] = {}
         started = Started(tuple(peers))
-        self._queue: deque[tuple[str, Event | Run]] = deque((peer.task, started) for peer in peers)
-        self._alarms: dict[str, float] = {}
+        self._queue: deque[tuple[str, Event | RunOp]] = deque((peer.task, started) for peer in peers)
+        self._timers: dict[str, float] = {}
         self._finished: dict[str, Finish] = {}
         self._now = 0.0
-        self._idle_alarms = 0
+        self._idle_timers = 0
         self._failure: str | None = None
         """Of the last op that failed in the present round."""
 
@@ -92,96 +94,99 @@ class DirectTasks:
         """The root's Finish. JobFailed if a task fails or goes back, or if all wait for ever."""
         queue, machines, finished = self._queue, self.machines, self._finished
         while self._root not in finished:
-            task, item = queue.popleft() if queue else self._alarm()
+            task, item = queue.popleft() if queue else self._fire_next_timer()
             if task not in finished:
-                self._perform(task, machines[task].step(self.compute(task, item) if isinstance(item, Run) else item, self._now))
-                if self.refs.grown:
-                    self._sweep()
+                self._perform_commands(task, machines[task].step(self.compute(task, item) if isinstance(item, RunOp) else item, self._now))
+                if self.refs.needs_gc:
+                    self._collect_garbage()
         return finished[self._root]
 
-    def compute(self, task: str, run: Run) -> Ran | Failed:
+    def compute(self, task: str, run: RunOp) -> OpCompleted | OpFailed:
         """Run an op of the task now."""
         refs = self.refs
         try:
-            row = self._rows.get(run.op) or self._method.op(run.op)
+            op_spec = self._op_specs.get(run.op) or self._method.op(run.op)
             inputs = {name: refs.value(task, ref) for name, ref in run.refs.items()}
-            if row.rows:
-                inputs["may_move"] = self._may_move
-            if row.log:
+            if op_spec.rows:
+                inputs["may_move"] = self._row_permissions
+            if op_spec.log:
                 inputs["log"] = self.logs[task]
-            if argued := isinstance(run, RunOn) and run.argument is not None:
+            if has_argument := isinstance(run, RunOpOnMessage) and run.argument is not None:
                 inputs["argument"] = run.argument
-            outputs, numbers = self._guards.get(task, self._backend).run(run.op, task, inputs, grouped(run.numbers, self._peers[task]))
-            made: dict[str, Ref] = {}
+            outputs, metrics = self._guards.get(task, self._backend).run(run.op, task, inputs, with_model_group(run.numbers, self._peers[task]))
+            output_refs: dict[str, Ref] = {}
             for name in {**run.into, **outputs}:
-                if not (argued and name == "result"):
-                    made[name] = handle = run.into.get(name) or refs.invent()
+                if not (has_argument and name == "result"):
+                    output_refs[name] = handle = run.into.get(name) or refs.new_handle()
                     refs.store(task, handle, outputs[name])
         except Exception as error:
             self._failure = f"{run.op}: {error}"
-            return Failed(run.tag, self._failure)
-        refs.spend(run.refs.values())
-        return Ran(run.tag, made, numbers, OP_S, outputs.get("result") if argued else None)
+            return OpFailed(run.tag, self._failure)
+        refs.record_consumed(run.refs.values())
+        return OpCompleted(run.tag, output_refs, metrics, OP_S, outputs.get("result") if has_argument else None)
 
-    def _perform(self, task: str, commands: list[Command]) -> None:
+    def _perform_commands(self, task: str, commands: list[Command]) -> None:
         queue = self._queue
         for command in commands:
-            if isinstance(command, Run):
+            if isinstance(command, RunOp):
                 queue.append((task, command))
                 continue
             match command:
                 case Send() if command.to in self.machines:
-                    queue.append((command.to, Delivered(task, self._fixed(task, command.message, command.once))))
-                case Cast():
-                    event = Delivered(task, self._fixed(task, command.message))
-                    queue.extend((other, event) for other in self._of_role[command.role] if other != task)
+                    queue.append((command.to, Delivered(task, self._snapshot_refs(task, command.message, command.once))))
+                case Broadcast():
+                    event = Delivered(task, self._snapshot_refs(task, command.message))
+                    queue.extend((other, event) for other in self._tasks_by_role[command.role] if other != task)
                 case Cancel(tag):
-                    others = [(to, item) for to, item in queue if not (to == task and isinstance(item, Run) and item.tag == tag)]
+                    others = [(to, item) for to, item in queue if not (to == task and isinstance(item, RunOp) and item.tag == tag)]
                     queue.clear()
                     queue.extend(others)
-                case WakeAt(when):
-                    self._alarms[task] = when
-                case Close(record):
-                    self.closed[record.round], self._idle_alarms, self._failure = record, 0, None
+                case SetTimer(when):
+                    self._timers[task] = when
+                case CloseRound(record):
+                    self.closed_rounds[record.round], self._idle_timers, self._failure = record, 0, None
                     self._on_close(record.round)
-                case Finish(why=why) if why:
-                    raise self._failed(why)
+                case Finish(why=reason) if reason:
+                    raise self._job_failure(reason)
                 case Finish():
                     self._finished[task] = command
-                    self._alarms.pop(task, None)
-                case Rewind(label, why):
-                    raise self._failed(
-                        f"{task} goes back to its checkpoint {label} ({why}), and a local run keeps none; run the job in the simulator"
+                    self._timers.pop(task, None)
+                case RollBack(label, reason):
+                    raise self._job_failure(
+                        f"{task} goes back to its checkpoint {label} ({reason}), and a local run keeps none; run the job in the simulator"
                     )
 
-    def _fixed(self, task: str, message: Any, once: bool = False) -> Any:
+    def _snapshot_refs(self, task: str, message: Any, once: bool = False) -> Any:
         return map_refs(message, partial(self.refs.blob, task, once=once))
 
-    def _alarm(self) -> tuple[str, Event]:
-        self._idle_alarms += 1
-        if not self._alarms or self._idle_alarms > IDLE_ALARMS * len(self.machines):
-            raise self._failed(self._stuck())
-        task = min(self._alarms, key=self._alarms.__getitem__)
-        self._now = max(self._now, self._alarms.pop(task))
-        return task, Woke()
+    def _fire_next_timer(self) -> tuple[str, Event]:
+        self._idle_timers += 1
+        if not self._timers or self._idle_timers > MAX_IDLE_TIMERS * len(self.machines):
+            raise self._job_failure(self._describe_deadlock())
+        task = min(self._timers, key=self._timers.__getitem__)
+        self._now = max(self._now, self._timers.pop(task))
+        return task, TimerFired()
 
-    def _stuck(self) -> str:
-        open_ = [task for task in sorted(self.machines, key=lambda task: task != self._root) if task not in self._finished]
-        waits = [(task, wait) for task in open_ if (wait := self.machines[task].waiting(self._now)) is not None]
-        said = [f"{task} waits for {wait.what}" + (f" ({listed(wait.who, MOST_NAMED)})" if wait.who else "") for task, wait in waits[:MOST_NAMED]]
+    def _describe_deadlock(self) -> str:
+        unfinished = [task for task in sorted(self.machines, key=lambda task: task != self._root) if task not in self._finished]
+        waits = [(task, wait) for task in unfinished if (wait := self.machines[task].waiting(self._now)) is not None]
+        descriptions = [
+            f"{task} waits for {wait.what}" + (f" ({format_list(wait.who, MAX_NAMED_TASKS)})" if wait.who else "")
+            for task, wait in waits[:MAX_NAMED_TASKS]
+        ]
         failure = [f"the last op that failed was {self._failure}"] if self._failure else []
-        return "; ".join(["no task can continue", *(said or ["none reports what it is waiting for"]), *failure])
+        return "; ".join(["no task can continue", *(descriptions or ["none reports what it is waiting for"]), *failure])
 
-    def _failed(self, why: str) -> JobFailed:
-        return JobFailed(f"{self._job.name} failed in round {self.machines[self._root].progress()}: {why}")
+    def _job_failure(self, reason: str) -> JobFailed:
+        return JobFailed(f"{self._job.name} failed in round {self.machines[self._root].progress()}: {reason}")
 
-    def _sweep(self) -> None:
+    def _collect_garbage(self) -> None:
         handles: set[tuple[str, str]] = set()
         digests: set[str] = set()
-        for task, part in (*self.machines.items(), *self._queue, *self._finished.items()):
-            for ref in refs_in(part):
+        for task, owner in (*self.machines.items(), *self._queue, *self._finished.items()):
+            for ref in refs_in(owner):
                 if isinstance(ref, Handle):
                     handles.add((task, ref.name))
                 elif isinstance(ref, Blob):
                     digests.add(ref.digest)
-        self.refs.sweep(handles, digests, len(self._peers))
+        self.refs.drop_unreachable(handles, digests, len(self._peers))

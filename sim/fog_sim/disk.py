@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from fog_common.errors import WireError
-from fog_common.files.store import MemoryFiles
-from fog_common.privacy.ledger import MemoryLedgers
-from fog_common.runtime.checkpoints.index import CheckpointIndex, kept
-from fog_common.runtime.checkpoints.record import Record
+from fog_common.files.store import MemoryFileStore
+from fog_common.privacy.ledger import MemoryLedgerStore
+from fog_common.runtime.checkpoints.index import CheckpointIndex, labels_to_keep
+from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.runtime.checkpoints.task_log import MemoryLog
 from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.control.retained_jobs import JobEnd
@@ -19,15 +19,15 @@ class SimDisk:
 
     def __init__(self) -> None:
         self.incarnations: dict[str, int] = {}
-        self.submitted: dict[str, float] = {}
+        self.submitted_at: dict[str, float] = {}
         self.tables: dict[str, DesiredJob] = {}
-        self.ends: tuple[JobEnd, ...] = ()
+        self.job_ends: tuple[JobEnd, ...] = ()
         self.blobs: dict[str, dict[str, memoryview]] = {}
-        self.records: dict[str, list[tuple[Record, bool]]] = {}
+        self.records: dict[str, list[tuple[CheckpointRecord, bool]]] = {}
         self.logs: dict[str, dict[str, MemoryLog]] = {}
         """By job and task."""
-        self.ledgers = MemoryLedgers()
-        self.files = MemoryFiles()
+        self.ledgers = MemoryLedgerStore()
+        self.files = MemoryFileStore()
         self.models: dict[str, bytes] = {}
         """Job -> the file of the model that stays here."""
 
@@ -37,7 +37,7 @@ class SimDisk:
 
     @full.setter
     def full(self, full: bool) -> None:
-        self.files.capacity_bytes = 0 if full else MemoryFiles().capacity_bytes
+        self.files.capacity_bytes = 0 if full else MemoryFileStore().capacity_bytes
 
     def write_table(self, job: str, table: DesiredJob | None) -> bool:
         """None deletes it. Returns whether the disk has taken that."""
@@ -52,20 +52,20 @@ class SimDisk:
     def write_ends(self, ends: tuple[JobEnd, ...]) -> bool:
         """Returns as `write_table`."""
         if not self.full:
-            self.ends = ends
+            self.job_ends = ends
         return not self.full
 
     def log(self, job: str, task: str) -> MemoryLog:
         return self.logs.setdefault(job, {}).setdefault(task, MemoryLog(lambda: self.full))
 
-    def view(self, job: str) -> JobDisk:
+    def for_job(self, job: str) -> JobDisk:
         return JobDisk(self.blobs.setdefault(job, {}), self.records.setdefault(job, []))
 
 
 class JobDisk:
     """One job's blobs and Saves. Blobs never change, so that the disk shares their bytes with the worker."""
 
-    def __init__(self, blobs: dict[str, memoryview], records: list[tuple[Record, bool]]) -> None:
+    def __init__(self, blobs: dict[str, memoryview], records: list[tuple[CheckpointRecord, bool]]) -> None:
         self.blobs = blobs
         self.records = records
 
@@ -73,22 +73,24 @@ class JobDisk:
         return self.blobs.get(digest)
 
     def load(self) -> CheckpointIndex:
-        shelf = CheckpointIndex()
+        index = CheckpointIndex()
         for record, replica in self.records:
-            shelf.add(record, replica)
-        return shelf
+            index.add(record, replica)
+        return index
 
-    def write(self, record: Record, replica: bool, content: Callable[[str], memoryview | None]) -> None:
+    def write(self, record: CheckpointRecord, replica: bool, read_blob: Callable[[str], memoryview | None]) -> None:
         """As CheckpointStore.write; WireError if a blob is missing."""
         for blob in record.blobs:
             if blob.digest not in self.blobs:
-                held = content(blob.digest)
-                if held is None:
+                data = read_blob(blob.digest)
+                if data is None:
                     raise WireError(f"blob {blob.digest} of {record.task} is gone before its checkpoint", "missing_blob")
-                self.blobs[blob.digest] = held
-        others = [(old, flag) for old, flag in self.records if old.task != record.task]
-        mine = {old.label: (old, flag) for old, flag in self.records if old.task == record.task} | {record.label: (record, replica)}
-        self.records[:] = [*others, *(mine[label] for label in kept(mine, record.label, record.covered))]
+                self.blobs[blob.digest] = data
+        others = [(old, is_replica) for old, is_replica in self.records if old.task != record.task]
+        task_records = {old.label: (old, is_replica) for old, is_replica in self.records if old.task == record.task} | {
+            record.label: (record, replica)
+        }
+        self.records[:] = [*others, *(task_records[label] for label in labels_to_keep(task_records, record.label, record.root_safe_label))]
         needed = {digest for old, _ in self.records for digest in old.digests()}
         for digest in [digest for digest in self.blobs if digest not in needed]:
             del self.blobs[digest]

@@ -20,37 +20,37 @@ class ExactBackend(TorchBackend):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        self._open: dict[bytes, Any] = {}
+        self._unmeasured: dict[bytes, Any] = {}
         """Name of a sketch -> the value behind it, until its error is measured. Members with equal values share an entry; a consensus
         that begins again leaves its values here."""
         self._measured: dict[bytes, Any] = {}
         """The same afterwards, the oldest first."""
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         match op:
-            case "spread" if not int(numbers.get("exact", 0)):
-                names = [self._name(inputs[f"sketch{i}"]) for i in range(len(inputs))]
-                return super().run(op, task, {f"sketch{i}": self._behind(name) for i, name in enumerate(names)}, {**numbers, "exact": 1})
+            case "spread" if not int(params.get("exact", 0)):
+                digests = [self._sketch_digest(inputs[f"sketch{i}"]) for i in range(len(inputs))]
+                return super().run(op, task, {f"sketch{i}": self._full_value(digest) for i, digest in enumerate(digests)}, {**params, "exact": 1})
             case "sketch":
-                outputs, measured = super().run(op, task, inputs, numbers)
-                if not measured["exact"]:
-                    whole = super().run(op, task, inputs, {**numbers, "size": sys.maxsize})[0]["sketch"]
-                    self._open[self._name(outputs["sketch"])] = whole
-                return outputs, measured
-        return super().run(op, task, inputs, numbers)
+                outputs, metrics = super().run(op, task, inputs, params)
+                if not metrics["exact"]:
+                    full_value = super().run(op, task, inputs, {**params, "size": sys.maxsize})[0]["sketch"]
+                    self._unmeasured[self._sketch_digest(outputs["sketch"])] = full_value
+                return outputs, metrics
+        return super().run(op, task, inputs, params)
 
-    def _behind(self, name: bytes) -> Any:
+    def _full_value(self, digest: bytes) -> Any:
         """The value behind a sketch. OpError if it is gone: a bound in its place would look like an exact error."""
-        whole = self._open.pop(name, None) or self._measured.pop(name, None)
-        if whole is None:
+        full_value = self._unmeasured.pop(digest, None) or self._measured.pop(digest, None)
+        if full_value is None:
             raise OpError(
                 "the value behind a sketch is gone, so that the exact consensus error is unknown; raise fog_sim.exact_consensus.MEASURED_BYTES"
             )
-        self._measured[name] = whole
-        most = max(self.roster_size, MEASURED_BYTES // max(1, whole["sketch"].nbytes))
-        while len(self._measured) > most:
+        self._measured[digest] = full_value
+        max_values = max(self.roster_size, MEASURED_BYTES // max(1, full_value["sketch"].nbytes))
+        while len(self._measured) > max_values:
             del self._measured[next(iter(self._measured))]
-        return whole
+        return full_value
 
-    def _name(self, sketch: Any) -> bytes:
+    def _sketch_digest(self, sketch: Any) -> bytes:
         return blake2b(self.encode(sketch), digest_size=16).digest()

@@ -16,7 +16,7 @@ from msgspec import Meta, Struct
 
 from fog_common.config import load
 
-Kind = Literal[
+FaultKind = Literal[
     "kill_worker",  # kill -9 of the node's workers
     "kill_agent",  # kill -9 of the daemon (its workers end with it); started again after `seconds`
     "power_loss",  # all processes of the node end at once, without notice to the broker; back after `seconds`
@@ -34,12 +34,12 @@ Kind = Literal[
     "disk_full",  # Saves fail, and in the simulator fetches of files, for `seconds`
     "cut_site",  # the site `node` has no way to the cloud for `seconds`; needs links with `d2d`
     "clock_ahead",  # the wall clock of the node ("": of the coordinator) is CLOCK_S ahead for `seconds`
-    "clock_behind",  # the same clock is CLOCK_S behind; both have no effect in virtual time, which has no wall clock
+    "clock_behind",  # the same clock is CLOCK_SKEW_S behind; both have no effect in virtual time, which has no wall clock
     "kill_coordinator",  # started again after `seconds`
     "restart_broker",  # away for `seconds`
     "pause",  # fogctl job pause; resumed after `seconds`
 ]
-ON_NODES: Final[tuple[Kind, ...]] = (
+NODE_FAULTS: Final[tuple[FaultKind, ...]] = (
     "kill_worker",
     "kill_agent",
     "power_loss",
@@ -55,10 +55,10 @@ ON_NODES: Final[tuple[Kind, ...]] = (
     "clock_ahead",
     "clock_behind",
 )
-ON_FLEET: Final[tuple[Kind, ...]] = ("kill_coordinator", "restart_broker", "pause")
+FLEET_FAULTS: Final[tuple[FaultKind, ...]] = ("kill_coordinator", "restart_broker", "pause")
 SLOW_LATENCY_S: Final = 0.25
 SLOW_RATE_BYTES_S: Final = 20_000.0
-CLOCK_S: Final = 600.0
+CLOCK_SKEW_S: Final = 600.0
 KEEPALIVE_S: Final = 22.0
 """Silence after which a broker drops a connection: one and a half keepalives (15 s)."""
 
@@ -68,7 +68,7 @@ class Fault(Struct, frozen=True, forbid_unknown_fields=True):
 
     at: Annotated[float, Meta(ge=0)]
     """When the fault happens, in seconds after the job was submitted."""
-    kind: Kind
+    kind: FaultKind
     """What happens. `kill_worker` and `kill_agent` kill those processes. `power_loss` ends all of a node's processes, and `lose_disk` also empties
     its disk. `stop` shuts a node down cleanly, `leave` does so for good, `join` adds a node, `freeze` suspends one, and `drain` drains one. `cut`
     takes a node's link down, `black_hole` does so without either end noticing, and `half_open` so that only the broker notices. `reset` resets the
@@ -99,16 +99,16 @@ def random_schedule(
     *,
     horizon_s: float,
     faults: int,
-    longest_s: float = 30.0,
-    kinds: tuple[Kind, ...] = (),
+    max_duration_s: float = 30.0,
+    kinds: tuple[FaultKind, ...] = (),
     sites: Sequence[str] = (),
 ) -> Schedule:
     """A reproducible schedule of `faults` faults within horizon_s, each at most longest_s long. sites: those that `cut_site` may cut."""
     rng = random.Random(f"faults-{seed}")
-    allowed = kinds or (*ON_NODES, *ON_FLEET)
-    made = []
+    allowed = kinds or (*NODE_FAULTS, *FLEET_FAULTS)
+    drawn_faults = []
     for _ in range(faults):
         kind = rng.choice(allowed)
-        node = rng.choice(sites) if kind == "cut_site" else rng.choice(nodes) if kind in (*ON_NODES, "lose_disk") else ""
-        made.append(Fault(round(rng.uniform(0.0, horizon_s), 3), kind, node, round(rng.uniform(0.5, longest_s), 3)))
-    return Schedule(sorted(made, key=lambda fault: fault.at))
+        node = rng.choice(sites) if kind == "cut_site" else rng.choice(nodes) if kind in (*NODE_FAULTS, "lose_disk") else ""
+        drawn_faults.append(Fault(round(rng.uniform(0.0, horizon_s), 3), kind, node, round(rng.uniform(0.5, max_duration_s), 3)))
+    return Schedule(sorted(drawn_faults, key=lambda fault: fault.at))

@@ -12,12 +12,12 @@ OBJECTS_PER_NODE: Final = 700
 
 
 @contextmanager
-def rare_collections(nodes: int) -> Iterator[None]:
+def scaled_gc_threshold(nodes: int) -> Iterator[None]:
     """Collect as often per node as a live process does. With the usual threshold the collector walks over all nodes again and again, and
     finds nothing: events leave no cycles behind."""
-    usual = gc.get_threshold()
-    gc.set_threshold(max(usual[0], OBJECTS_PER_NODE * nodes), *usual[1:])
+    old_threshold = gc.get_threshold()
+    gc.set_threshold(max(old_threshold[0], OBJECTS_PER_NODE * nodes), *old_threshold[1:])
     try:
         yield
     finally:
-        gc.set_threshold(*usual)
+        gc.set_threshold(*old_threshold)

@@ -11,7 +11,7 @@ from typing import Final, cast
 from fog_common.crypto.cipher import Cipher
 from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.errors import WireError
-from fog_common.identity.interfaces import Holder, HolderKind
+from fog_common.identity.interfaces import CertificateHolder, HolderKind
 from fog_common.wire.types import CipherName
 
 CERTIFICATE_BYTES: Final = 480
@@ -23,45 +23,45 @@ class SeededPrimitives:
     def __init__(self, seed: str) -> None:
         self._random = random.Random(seed)
 
-    def derived(self, secret: bytes, info: bytes) -> bytes:
-        return PRIMITIVES.derived(secret, info)
+    def derive_key(self, secret: bytes, info: bytes) -> bytes:
+        return PRIMITIVES.derive_key(secret, info)
 
     def cipher(self, name: CipherName, key: bytes) -> Cipher:
         return PRIMITIVES.cipher(name, key)
 
-    def random(self, size: int) -> bytes:
+    def random_bytes(self, size: int) -> bytes:
         return self._random.randbytes(size)
 
 
 class SimKeys:
-    """See fog_common.identity.interfaces.Keys."""
+    """See fog_common.identity.interfaces.IdentityKeys."""
 
     def __init__(self, name: str, kind: HolderKind, seed: int) -> None:
         self.certificate = f"{kind} {name}".encode().ljust(CERTIFICATE_BYTES)
-        self.own = self.holder(self.certificate)
+        self.local_holder = self.verify_certificate(self.certificate)
         self.primitives = SeededPrimitives(f"keys-{name}-{seed}")
 
-    def holder(self, certificate: bytes) -> Holder:
+    def verify_certificate(self, certificate: bytes) -> CertificateHolder:
         kind, name = certificate.decode().split()
-        return Holder(name, cast(HolderKind, kind), _hashed(33, name.encode()), 1, math.inf)
+        return CertificateHolder(name, cast(HolderKind, kind), _hash_to_size(33, name.encode()), 1, math.inf)
 
-    def secret(self, purpose: str) -> bytes:
-        return _hashed(32, self.own.public_key, purpose.encode())
+    def derive_secret(self, purpose: str) -> bytes:
+        return _hash_to_size(32, self.local_holder.public_key, purpose.encode())
 
     def sign(self, statement: bytes) -> bytes:
-        return _hashed(SIGNATURE_BYTES, self.own.public_key, statement)
+        return _hash_to_size(SIGNATURE_BYTES, self.local_holder.public_key, statement)
 
-    def is_signed(self, statement: bytes, signature: bytes, by: Holder) -> bool:
-        return signature == _hashed(SIGNATURE_BYTES, by.public_key, statement)
+    def is_valid_signature(self, statement: bytes, signature: bytes, signer: CertificateHolder) -> bool:
+        return signature == _hash_to_size(SIGNATURE_BYTES, signer.public_key, statement)
 
-    def wrap(self, secret: bytes, to: Holder, context: bytes) -> bytes:
-        return _hashed(WRAPPING_BYTES, to.public_key, context, secret) + secret
+    def wrap(self, secret: bytes, recipient: CertificateHolder, context: bytes) -> bytes:
+        return _hash_to_size(WRAPPING_BYTES, recipient.public_key, context, secret) + secret
 
     def unwrap(self, wrapped: bytes, context: bytes) -> bytes:
-        if wrapped != self.wrap(wrapped[WRAPPING_BYTES:], self.own, context):
+        if wrapped != self.wrap(wrapped[WRAPPING_BYTES:], self.local_holder, context):
             raise WireError("the secret was wrapped for another key or purpose, or altered", "wrong_seal")
         return wrapped[WRAPPING_BYTES:]
 
 
-def _hashed(size: int, *parts: bytes) -> bytes:
+def _hash_to_size(size: int, *parts: bytes) -> bytes:
     return hashlib.shake_128(b"".join(parts)).digest(size)

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from fog_common.compat.deprecation import keep_old_names
 from fog_common.config import load
-from fog_common.energy.hardware import LTE, BoardName, Radio, RadioName, radio_of
+from fog_common.energy.hardware import LTE, BoardName, Radio, RadioName, resolve_radio
 from fog_common.errors import ConfigError
 from fog_common.wire.facts import NodeLink
-from fog_learning.job.sections import NotNegative, Positive
+from fog_learning.job.sections import NonNegative, Positive
 
 
 class LinkModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -24,7 +24,7 @@ class LinkModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The rate towards the broker, in bytes per second. The link is full duplex."""
     down_bytes_s: Positive
     """The rate from the broker, in bytes per second."""
-    latency_s: NotNegative
+    latency_s: NonNegative
     """The one-way latency, in seconds."""
     loss: Annotated[float, Meta(ge=0, lt=1)] = 0.0
     """The fraction of QoS 0 messages that are lost, for example through overload or reconnects. This is not packet loss, which TCP hides."""
@@ -33,11 +33,11 @@ class LinkModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     def facts(self) -> NodeLink:
         """The link as an agent measures and configures it."""
-        return NodeLink(rtt_s=2 * self.latency_s, bandwidth_bytes_s=self.up_bytes_s, byte_j=radio_of(self.radio).pair_j / 2)
+        return NodeLink(rtt_s=2 * self.latency_s, bandwidth_bytes_s=self.up_bytes_s, byte_j=resolve_radio(self.radio).end_to_end_j_per_byte / 2)
 
 
 Dbm = Annotated[float, Meta(ge=-200, le=100)]
-FADING: Final = [(math.exp(t / 4), math.exp(t / 4 - math.exp(t / 4)) / 4) for t in range(-160, 17)]
+RAYLEIGH_QUADRATURE: Final = [(math.exp(t / 4), math.exp(t / 4 - math.exp(t / 4)) / 4) for t in range(-160, 17)]
 """(power gain, weight) of a quadrature over Rayleigh fading: the amplitude is Rayleigh, so its square is exponential, here with mean 1.
 Trapezoids over the gain's logarithm."""
 
@@ -109,7 +109,7 @@ class CellModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     expectation: Literal["inside", "outside"] = "inside"
     """Where the mean over fading is taken in the formula for the rate. `inside` uses `log2 E(1 + SINR)`. `outside` uses `E log2(1 + SINR)`, the
     ergodic rate, which is lower."""
-    latency_s: NotNegative = 0.005
+    latency_s: NonNegative = 0.005
     """The one-way latency, in seconds."""
     loss: Annotated[float, Meta(ge=0, lt=1)] = 0.0
     """The fraction of QoS 0 messages that are lost."""
@@ -139,14 +139,14 @@ class CellModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         )
 
     def _bytes_s(self, dbm: float, interference_w: float, distance_m: float) -> float:
-        noise_w = watts(self.noise_dbm_hz) * self.bandwidth_hz / self.blocks
-        sinr = watts(dbm) * max(distance_m, 1.0) ** -self.path_loss / (interference_w + noise_w)
+        noise_w = dbm_to_watts(self.noise_dbm_hz) * self.bandwidth_hz / self.blocks
+        sinr = dbm_to_watts(dbm) * max(distance_m, 1.0) ** -self.path_loss / (interference_w + noise_w)
         inside = self.expectation == "inside"
-        nats = math.log1p(sinr) if inside else sum(weight * math.log1p(sinr * gain) for gain, weight in FADING)
+        nats = math.log1p(sinr) if inside else sum(weight * math.log1p(sinr * gain) for gain, weight in RAYLEIGH_QUADRATURE)
         return self.bandwidth_hz * nats / math.log(2) / 8
 
 
-def watts(dbm: float) -> float:
+def dbm_to_watts(dbm: float) -> float:
     return float(10 ** (dbm / 10 - 3))
 
 
@@ -157,15 +157,15 @@ class NodeModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The sustained speed of training, in FLOP/s."""
     disk_bytes_s: Positive = 20e6
     """The speed of writing to the disk, in bytes per second."""
-    save_s: NotNegative = 0.01
+    save_s: NonNegative = 0.01
     """The seconds that writing a checkpoint takes, in addition to the time for its bytes."""
     board: BoardName | None = None
     """The board whose power figures are used. If it is left out, the board depends on the tier, as it does for a real agent."""
-    idle_w: NotNegative | None = None
+    idle_w: NonNegative | None = None
     """The power at rest, in watts. If it is left out, the board's figure is used."""
-    core_w: NotNegative | None = None
+    core_w: NonNegative | None = None
     """The additional power of one busy core, in watts. A computation keeps one core busy. If it is left out, the board's figure is used."""
-    op_overhead_s: NotNegative = 1e-3
+    op_overhead_s: NonNegative = 1e-3
     """The seconds that each op takes, in addition to the time for its FLOPs."""
 
 
@@ -181,7 +181,7 @@ class MobilityModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """How often a node tells the coordinator of changed links, in seconds. It names those that it expects to last at least as long."""
 
 
-class Station(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class TierModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Models of the nodes of one tier, which replace those of the fleet."""
 
     link: LinkModel | None = None
@@ -205,7 +205,7 @@ class Fleet(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     bridge: LinkModel | None = None
     """The link between a site's broker and the cloud's, which the whole site shares. It needs `d2d`. Messages that leave the site then travel over
     `d2d` and this link instead of the node's own `link`."""
-    tiers: dict[Literal["thing", "edge", "fog", "cloud"], Station] = {}
+    tiers: dict[Literal["thing", "edge", "fog", "cloud"], TierModel] = {}
     """Different links or hardware for the nodes of single tiers."""
     cloud_link: LinkModel | None = None
     """The link from the cloud node and the coordinator to the broker. If it is left out, it carries 1 GB/s with a latency of 0.1 ms."""
@@ -243,7 +243,7 @@ PRESETS: dict[str, Fleet] = {
     "lte": Fleet(link=_LTE, spread=0.4),
     "lte-cell": Fleet(cell=CellModel()),
     # every node has a mobile uplink of its own, and WiFi to its neighbours; fog nodes are wired
-    "fog": Fleet(link=_LTE, d2d=_WIFI, tiers={"fog": Station(link=LAN, d2d=LAN, node=NodeModel(flops=2e10, disk_bytes_s=100e6))}, spread=0.3),
+    "fog": Fleet(link=_LTE, d2d=_WIFI, tiers={"fog": TierModel(link=LAN, d2d=LAN, node=NodeModel(flops=2e10, disk_bytes_s=100e6))}, spread=0.3),
     # sites with a broker of their own that is bridged over one mobile uplink; WiFi inside
     "sites": Fleet(link=_WIFI, d2d=_WIFI, bridge=_LTE, spread=0.3),
     # pedestrians in a cell, with WiFi to those in range
@@ -258,10 +258,10 @@ def fleet(name: str) -> Fleet:
     if name in PRESETS:
         return PRESETS[name]
     if Path(name).is_file():
-        read = load(Path(name), Fleet)
-        if read.mobility is None or read.mobility.trace is None:
-            return read
-        return replace(read, mobility=replace(read.mobility, trace=str(Path(name).parent / Path(read.mobility.trace).expanduser())))
+        loaded = load(Path(name), Fleet)
+        if loaded.mobility is None or loaded.mobility.trace is None:
+            return loaded
+        return replace(loaded, mobility=replace(loaded.mobility, trace=str(Path(name).parent / Path(loaded.mobility.trace).expanduser())))
     raise ConfigError(f"links {name!r}: neither a preset ({', '.join(PRESETS)}) nor a file")
 
 

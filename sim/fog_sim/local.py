@@ -12,28 +12,28 @@ from msgspec import Struct
 
 from fog_common.errors import ConfigError, JobFailed
 from fog_common.runtime.checkpoints.task_log import TaskLog
-from fog_common.runtime.delivery.consent_gate import MayMove
-from fog_common.runtime.machine import Blob, Failed, Finish, Peer, Ref, RoundRecord, Run
+from fog_common.runtime.delivery.consent_gate import RowPermissions
+from fog_common.runtime.machine import Blob, Finish, OpFailed, Peer, Ref, RoundRecord, RunOp
 from fog_common.wire.api.requests import ReadJob
-from fog_common.wire.api.states import ENDED, RUNNING
-from fog_common.wire.control.personalised_models import OwnLack
-from fog_common.wire.data.consent import Sharer
+from fog_common.wire.api.states import ENDED_STATES, RUNNING
+from fog_common.wire.control.personalised_models import MissingModelReason
+from fog_common.wire.data.consent import SharingNode
 from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.registry.result_files import ResultFiles
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_warnings import record_warnings
 from fog_learning.core.backend import Backend
-from fog_learning.core.registry import method_of, own_terms
+from fog_learning.core.registry import method_of, personalised_model_terms
 from fog_learning.job.sections import Budgets, JobFile, job_spec
 from fog_sim.costs import OpenBackend, torch_backend
 from fog_sim.direct_calls import DirectTasks
 from fog_sim.links import PRESETS
-from fog_sim.shape import NodePlace, shape_for
+from fog_sim.shape import NodeSpec, shape_for
 from fog_sim.world import Simulation
 
-NODES: Final = 4
+DEFAULT_NODES: Final = 4
 """Nodes with data of a job that does not say how many."""
-BEGIN_S: Final = 600.0
+START_TIMEOUT_S: Final = 600.0
 """Virtual seconds in which a job must begin."""
 
 
@@ -56,7 +56,7 @@ class LocalRun(Struct, frozen=True):
 
 def run_local(
     job: JobFile,
-    nodes: int | Sequence[NodePlace] | None = None,
+    nodes: int | Sequence[NodeSpec] | None = None,
     backend: OpenBackend = torch_backend,
     on_round: Callable[[int, int], None] = lambda closed, rounds: None,
 ) -> LocalRun:
@@ -68,64 +68,68 @@ def run_local(
     return run_on(fleet_for(job, nodes, backend), job, on_round)
 
 
-def fleet_for(job: JobFile, nodes: int | Sequence[NodePlace] | None, backend: OpenBackend) -> Simulation:
+def fleet_for(job: JobFile, nodes: int | Sequence[NodeSpec] | None, backend: OpenBackend) -> Simulation:
     """A fleet for `run_on`; arguments as of `run_local`."""
-    places = shape_for(job, nodes or job.nodes.count or NODES) if nodes is None or isinstance(nodes, int) else nodes
-    return Simulation(places, PRESETS["lan"], backend)
+    node_specs = shape_for(job, nodes or job.nodes.count or DEFAULT_NODES) if nodes is None or isinstance(nodes, int) else nodes
+    return Simulation(node_specs, PRESETS["lan"], backend)
 
 
 def run_on(world: Simulation, job: JobFile, on_round: Callable[[int, int], None]) -> LocalRun:
     """As `run_local`, for a new fleet, whose clock must not go on afterwards."""
-    placed = _begun(world, job)
-    shared, peers = world.shared(placed.id), [seat.peer() for seat in placed.seats]
-    owners = [peer for peer in peers if peer.slot >= 0]
-    shared.backend.assign({peer.task: peer.slot for peer in owners}, len(placed.roster), placed.inputs)
-    may_move = MayMove(job.privacy.share_samples, {peer.slot: Sharer(peer.node, peer.site) for peer in owners})
-    tasks = DirectTasks(shared.job, shared.backend, peers, placed.root, may_move, lambda closed: on_round(closed, placed.rounds))
+    job_record = _start_job(world, job)
+    shared, peers = world.shared_backend(job_record.id), [assignment.peer() for assignment in job_record.assignments]
+    data_peers = [peer for peer in peers if peer.slot >= 0]
+    shared.backend.assign({peer.task: peer.slot for peer in data_peers}, len(job_record.roster), job_record.inputs)
+    row_permissions = RowPermissions(job.privacy.share_samples, {peer.slot: SharingNode(peer.node, peer.site) for peer in data_peers})
+    tasks = DirectTasks(shared.job, shared.backend, peers, job_record.root, row_permissions, lambda closed: on_round(closed, job_record.rounds))
     finish = tasks.run()
 
-    def value(ref: Ref, task: str = placed.root) -> Any:
-        return tasks.refs.value(task, tasks.refs.whole(task, ref))
+    def value(ref: Ref, task: str = job_record.root) -> Any:
+        return tasks.refs.value(task, tasks.refs.full_model_blob(task, ref))
 
     return LocalRun(
-        history=tuple(record for _, record in sorted(tasks.closed.items())),
+        history=tuple(record for _, record in sorted(tasks.closed_rounds.items())),
         numbers=dict(finish.numbers),
         weights=value(finish.refs["weights"]) if "weights" in finish.refs else None,
-        kept={number: value(ref) for number, ref in tasks.machines[placed.root].kept().items()},
-        own={peer.slot: value(ref, peer.task) for peer in owners if (ref := _own_model(job, tasks, peer, placed.root, finish)) is not None},
+        kept={round_number: value(ref) for round_number, ref in tasks.machines[job_record.root].kept_models().items()},
+        own={
+            peer.slot: value(ref, peer.task)
+            for peer in data_peers
+            if (ref := _personalised_model(job, tasks, peer, job_record.root, finish)) is not None
+        },
         logs=dict(tasks.logs),
         backend=shared.backend,
     )
 
 
-def hand_in(world: Simulation, job: JobFile, run: LocalRun) -> None:
+def submit_result(world: Simulation, job: JobFile, run: LocalRun) -> None:
     """Give the result of `run_on` to the fleet's coordinator, which then answers as for any finished job."""
-    coordinator, terms = world.coordinator, own_terms(job)
+    coordinator, collection_policy = world.coordinator, personalised_model_terms(job)
     assert coordinator.core is not None
 
-    def stored(model: Any) -> StoredFile:
+    def store_model(model: Any) -> StoredFile:
         return coordinator.files.put(bytes(run.backend.encode(model)))
 
-    def own(slot: int) -> Blob | OwnLack:
-        if slot not in run.own or (terms is not None and terms.stays):
+    def personalised_blob(slot: int) -> Blob | MissingModelReason:
+        if slot not in run.own or (collection_policy is not None and collection_policy.stays_on_node):
             return "stays" if slot in run.own else "untrained"
-        file = stored(run.own[slot])
+        file = store_model(run.own[slot])
         return Blob(file.digest, file.size_bytes)
 
-    placed = coordinator.core.book[job.name].job
+    job_record = coordinator.core.job_table[job.name].job
     for text, slots in getattr(run.backend, "warnings", {}).items():
         for slot in slots:
-            record_warnings(placed, placed.roster[slot], [text])
-    weights = None if run.weights is None else stored(run.weights)
-    owners = range(len(placed.roster)) if terms is not None else ()
-    files = ResultFiles(weights if method_of(job).gives_model else None, own={slot: own(slot) for slot in owners})
-    kept = {number: stored(model).digest for number, model in run.kept.items()}
+            record_warnings(job_record, job_record.roster[slot], [text])
+    weights = None if run.weights is None else store_model(run.weights)
+    personalised_slots = range(len(job_record.roster)) if collection_policy is not None else ()
+    files = ResultFiles(weights if method_of(job).gives_model else None, personalised={slot: personalised_blob(slot) for slot in personalised_slots})
+    kept_digests = {round_number: store_model(model).digest for round_number, model in run.kept.items()}
     coordinator.results[job.name] = bytes(coordinator.files.contents[weights.digest]) if weights else b""
-    coordinator.kept[job.name] = {number: bytes(coordinator.files.contents[digest]) for number, digest in kept.items()}
-    coordinator.core.on_result(world.kernel.now, job.name, run.numbers, weights.digest if weights else "", "", run.history, kept, files)
+    coordinator.kept_models[job.name] = {round_number: bytes(coordinator.files.contents[digest]) for round_number, digest in kept_digests.items()}
+    coordinator.core.on_result(world.kernel.now, job.name, run.numbers, weights.digest if weights else "", "", run.history, kept_digests, files)
 
 
-def _begun(world: Simulation, job: JobFile) -> Job:
+def _start_job(world: Simulation, job: JobFile) -> Job:
     """The job as the coordinator has it when it begins; no node has heard of that yet."""
     method = method_of(job)
     if method.serves or method.registered:
@@ -134,20 +138,20 @@ def _begun(world: Simulation, job: JobFile) -> Job:
         raise ConfigError("budgets: a local run has no seconds, bytes or joules; leave the section out, or run the job in the simulator")
     name = world.submit(job_spec(job))
     assert world.coordinator.core is not None
-    placed = world.coordinator.core.book[name].job
-    world.kernel.run(world.kernel.now + BEGIN_S, lambda: placed.state == RUNNING or placed.state in ENDED)
-    if placed.state != RUNNING:
-        raise ConfigError(f"{name}: {'; '.join(placed.problems) or world.coordinator.ask(ReadJob(name)).line}")
-    return placed
+    job_record = world.coordinator.core.job_table[name].job
+    world.kernel.run(world.kernel.now + START_TIMEOUT_S, lambda: job_record.state == RUNNING or job_record.state in ENDED_STATES)
+    if job_record.state != RUNNING:
+        raise ConfigError(f"{name}: {'; '.join(job_record.problems) or world.coordinator.ask(ReadJob(name)).line}")
+    return job_record
 
 
-def _own_model(job: JobFile, tasks: DirectTasks, peer: Peer, root: str, finish: Finish) -> Ref | None:
-    if (terms := own_terms(job)) is None:
+def _personalised_model(job: JobFile, tasks: DirectTasks, peer: Peer, root: str, finish: Finish) -> Ref | None:
+    if (collection_policy := personalised_model_terms(job)) is None:
         return None
-    shared = tasks.refs.blob(root, finish.refs["weights"]) if terms.derived and "weights" in finish.refs else None
-    model = tasks.machines[peer.task].own_model(shared)
-    if not isinstance(model, Run):
+    global_model = tasks.refs.blob(root, finish.refs["weights"]) if collection_policy.derived_from_shared and "weights" in finish.refs else None
+    model = tasks.machines[peer.task].personalised_model(global_model)
+    if not isinstance(model, RunOp):
         return model
-    if isinstance(end := tasks.compute(peer.task, model), Failed):
-        raise JobFailed(f"{job.name}: the personalised model of {peer.task} cannot be built: {end.why}")
-    return end.refs.get("own") or end.refs.get("weights")
+    if isinstance(outcome := tasks.compute(peer.task, model), OpFailed):
+        raise JobFailed(f"{job.name}: the personalised model of {peer.task} cannot be built: {outcome.why}")
+    return outcome.refs.get("own") or outcome.refs.get("weights")

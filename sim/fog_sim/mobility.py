@@ -9,22 +9,22 @@ from typing import Final
 
 from fog_common.errors import ConfigError
 from fog_common.wire.facts import Link
-from fog_common.wire.text import listed, printable
+from fog_common.wire.text import format_list, printable
 from fog_sim.cell import Terminal
 from fog_sim.links import LinkModel, MobilityModel
 from fog_sim.position_traces import Track, load_tracks
 
 FOREVER_S: Final = 86_400.0
-SENSE_S: Final = 0.1
+SENSING_INTERVAL_S: Final = 0.1
 """A task knows its node's contacts as they were at most so long ago."""
 
 
-def contact_s(offset: complex, drift: complex, range_m: float) -> float:
+def contact_duration_s(offset: complex, relative_velocity: complex, range_m: float) -> float:
     """Return the seconds until a node in range, at this offset and relative velocity, is out of it if neither changes its course."""
-    speed, along = abs(drift) ** 2, (offset * drift.conjugate()).real
-    if speed < 1e-18:
+    speed_squared, dot_product = abs(relative_velocity) ** 2, (offset * relative_velocity.conjugate()).real
+    if speed_squared < 1e-18:
         return FOREVER_S
-    return min(FOREVER_S, max(0.0, math.sqrt(along**2 + speed * (range_m**2 - abs(offset) ** 2)) - along) / speed)
+    return min(FOREVER_S, max(0.0, math.sqrt(dot_product**2 + speed_squared * (range_m**2 - abs(offset) ** 2)) - dot_product) / speed_squared)
 
 
 class Mobility:
@@ -33,8 +33,10 @@ class Mobility:
         self.model = model
         self.tracks = load_tracks(Path(model.trace)) if model.trace is not None else {}
         if self.tracks and (missing := [name for name in nodes if name not in self.tracks]):
-            has = printable(listed(sorted(self.tracks), 4), 200)
-            raise ConfigError(f"{model.trace}: no position of {listed(missing, 4)}, only of {has}; add rows, or rename the nodes in the trace")
+            traced_nodes = printable(format_list(sorted(self.tracks), 4), 200)
+            raise ConfigError(
+                f"{model.trace}: no position of {format_list(missing, 4)}, only of {traced_nodes}; add rows, or rename the nodes in the trace"
+            )
         self._movers: dict[str, Terminal | Track] = {}
         self._radios: dict[str, LinkModel] = {}
         self.detour_bytes = 0
@@ -45,23 +47,23 @@ class Mobility:
         if (mover := terminal or self.tracks.get(name)) is not None:
             self._movers[name], self._radios[name] = mover, radio
 
-    def carries(self, sender: str, receiver: str, size_bytes: int, now: float) -> bool:
+    def takes_direct_link(self, sender: str, receiver: str, size_bytes: int, now: float) -> bool:
         """Whether a frame takes the direct link."""
         if sender == receiver or sender not in self._movers or receiver not in self._movers:
             return False
-        direct = abs(self._movers[sender].place(now) - self._movers[receiver].place(now)) <= self.model.range_m
+        direct = abs(self._movers[sender].position(now) - self._movers[receiver].position(now)) <= self.model.range_m
         self.detour_bytes += 0 if direct else size_bytes
         return direct
 
     def contacts(self, name: str, now: float) -> dict[str, float]:
         """Return node in range -> expected seconds, with the node itself."""
-        if (me := self._movers.get(name)) is None:
+        if (node_mover := self._movers.get(name)) is None:
             return {name: FOREVER_S}
-        here, velocity, reach = me.place(now), me.velocity(now), self.model.range_m
+        position, velocity, range_m = node_mover.position(now), node_mover.velocity(now), self.model.range_m
         return {
-            other: contact_s(offset, mover.velocity(now) - velocity, reach)
+            other: contact_duration_s(offset, mover.velocity(now) - velocity, range_m)
             for other, mover in self._movers.items()
-            if abs(offset := mover.place(now) - here) <= reach
+            if abs(offset := mover.position(now) - position) <= range_m
         }
 
     def links(self, name: str, now: float) -> dict[str, Link]:

@@ -14,7 +14,7 @@ from fog_learning.core.model_card import read_card
 
 CHECK_S: Final = 0.5
 """Virtual seconds that a check takes."""
-STANDIN: Final = b"standin"
+STANDIN_PREFIX: Final = b"standin"
 """Beginning of a file that stands in for an ONNX model."""
 STANDIN_SIGNATURE: Final = Signature((TensorSpec("input", "FP32", (-1, 4)),), (TensorSpec("output", "FP32", (-1, 3)),), ("a", "b", "c"))
 
@@ -23,20 +23,20 @@ def run_check(check: CheckModel, store: FileStore) -> CheckOutcome:
     """Put the export's files into the store. There are no limits of memory and time."""
     try:
         content = load_file(store, check.source)
-        if content.startswith(STANDIN) or (check.card is not None and not _has_tensors(content)):
-            return CheckOutcome(check, "sound", check.claimed or Export("float32", check.source, STANDIN_SIGNATURE))
-        return _exported(check, store, content)
+        if content.startswith(STANDIN_PREFIX) or (check.card is not None and not _has_tensors(content)):
+            return CheckOutcome(check, "sound", check.claimed_export or Export("float32", check.source, STANDIN_SIGNATURE))
+        return _export_or_verify(check, store, content)
     except FogError as error:
-        return CheckOutcome(check, "broken", why=str(error))
+        return CheckOutcome(check, "broken", reason=str(error))
     except (ImportError, OSError) as error:
-        return CheckOutcome(check, "unknown", why=str(error))
+        return CheckOutcome(check, "unknown", reason=str(error))
 
 
-def _exported(check: CheckModel, store: FileStore, content: bytes) -> CheckOutcome:
-    from fog_learning.serving.export.source import check_claimed, export_source, is_result
+def _export_or_verify(check: CheckModel, store: FileStore, content: bytes) -> CheckOutcome:
+    from fog_learning.serving.export.source import export_source, is_result, verify_node_export
 
-    if check.claimed is not None:
-        return CheckOutcome(check, "sound", check_claimed(check.claimed, store, content, check.card))
+    if check.claimed_export is not None:
+        return CheckOutcome(check, "sound", verify_node_export(check.claimed_export, store, content, check.card))
     card = read_card("the file", content)[0] if check.card is None and is_result(content) else None
     try:
         files = export_source(content, check.card)

@@ -12,15 +12,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from fog_common.bus.base import BusEvent, Connected, Disconnected, LinkStats, Received, Will
-from fog_common.energy.model import Parts
+from fog_common.energy.model import EnergyBreakdown
 from fog_common.ids import CLOUD_SITE
 from fog_common.wire.topics import ALL_SITES, BULK
 from fog_sim.faults import KEEPALIVE_S, SLOW_LATENCY_S, SLOW_RATE_BYTES_S
-from fog_sim.interfaces import Lane, Port
+from fog_sim.interfaces import NetworkInterface, Port
 from fog_sim.mobility import Mobility
 from fog_sim.virtual_time import Action, Kernel
 
@@ -33,24 +33,27 @@ class FilterTable:
         self._wildcards: dict[int, list[tuple[int, ...]]] = {}
         """Number of levels -> the few sets of places at which such filters have '+'."""
 
-    def add(self, filter_: str, who: Connection) -> None:
-        self._subscribers.setdefault(filter_, {})[who] = None
+    def add(self, filter_: str, connection: Connection) -> None:
+        self._subscribers.setdefault(filter_, {})[connection] = None
         levels = filter_.split("/")
-        places, known = tuple(at for at, level in enumerate(levels) if level == "+"), self._wildcards.setdefault(len(levels), [])
-        if places not in known:
-            known.append(places)
+        wildcard_levels, known_patterns = (
+            tuple(index for index, level in enumerate(levels) if level == "+"),
+            self._wildcards.setdefault(len(levels), []),
+        )
+        if wildcard_levels not in known_patterns:
+            known_patterns.append(wildcard_levels)
 
-    def discard(self, filter_: str, who: Connection) -> None:
-        self._subscribers.get(filter_, {}).pop(who, None)
+    def discard(self, filter_: str, connection: Connection) -> None:
+        self._subscribers.get(filter_, {}).pop(connection, None)
 
     def match(self, topic: str) -> list[Connection]:
         """Connections with a matching filter, each once; those of one filter in the order of subscription."""
         subscribers: dict[Connection, None] = {}
         levels = topic.split("/")
-        for places in self._wildcards.get(len(levels), ()):
+        for wildcard_levels in self._wildcards.get(len(levels), ()):
             pattern = levels.copy()
-            for at in places:
-                pattern[at] = "+"
+            for index in wildcard_levels:
+                pattern[index] = "+"
             if matching := self._subscribers.get("/".join(pattern)):
                 subscribers |= matching
         return list(subscribers)
@@ -64,15 +67,15 @@ class Packet(Struct, frozen=True, gc=False):
     """On a link, with topic and header."""
     plane: str
     """d2d, to, cast, node or ctl."""
-    stays: bool
+    stays_in_site: bool = field(name="stays")
     """The message does not leave the sender's site."""
 
 
-def _packet(topic: str, payload: bytes, retained: bool = False) -> Packet:
+def _make_packet(topic: str, payload: bytes, retained: bool = False) -> Packet:
     parts = topic.split("/", 5)
     plane = parts[3] if len(parts) > 4 else ""
-    stays = plane == "d2d" or (plane == "cast" and parts[4] != ALL_SITES)
-    return Packet(Received(topic, payload, retained), len(payload) + len(topic) + 8, plane, stays)
+    stays_in_site = plane == "d2d" or (plane == "cast" and parts[4] != ALL_SITES)
+    return Packet(Received(topic, payload, retained), len(payload) + len(topic) + 8, plane, stays_in_site)
 
 
 class Carrier(Protocol):
@@ -84,9 +87,9 @@ class Carrier(Protocol):
 
     def closed(self, connection: Connection) -> None: ...
 
-    def send(self, connection: Connection, packet: Packet, arrive: Action) -> None: ...
+    def send(self, connection: Connection, packet: Packet, on_arrival: Action) -> None: ...
 
-    def receive(self, connection: Connection, packet: Packet, arrive: Action) -> None: ...
+    def receive(self, connection: Connection, packet: Packet, on_arrival: Action) -> None: ...
 
     def stats(self, connection: Connection) -> LinkStats: ...
 
@@ -95,10 +98,15 @@ class Connection:
     """One client of the simulated broker; the simulator's `Bus`."""
 
     def __init__(
-        self, broker: SimBroker, port: Port, on_event: Callable[[BusEvent], None], will: Will | None = None, payer: Parts | None = None
+        self,
+        broker: SimBroker,
+        port: Port,
+        on_event: Callable[[BusEvent], None],
+        will: Will | None = None,
+        energy_account: EnergyBreakdown | None = None,
     ) -> None:
         """payer: joules of the process, to which those of its frames are added."""
-        self.payer = payer
+        self.energy_account = energy_account
         self.broker = broker
         self.port = port
         self.on_event = on_event
@@ -135,9 +143,9 @@ class Connection:
         if self.online:
             self.broker.publish(self, topic, bytes(payload), qos, retain)
 
-    def close(self, farewell: Will | None = None) -> None:
-        if farewell is not None:
-            self.publish(farewell.topic, farewell.payload, farewell.qos, farewell.retain)
+    def close(self, final_message: Will | None = None) -> None:
+        if final_message is not None:
+            self.publish(final_message.topic, final_message.payload, final_message.qos, final_message.retain)
         self.open = False
         self.broker.drop(self, "closed", with_will=False)
 
@@ -167,11 +175,11 @@ class SimBroker:
         self.mobility: Mobility | None = None
         """With it there are no brokers at sites, and the local lanes carry the frames between nodes in range."""
         self.frames = 0
-        self.lost = 0
-        self.bridges: dict[str, Lane] = {}
+        self.lost_frames = 0
+        self.bridges: dict[str, NetworkInterface] = {}
         """site -> lane between its broker and the cloud's. Nodes of a site without one have uplinks of their own."""
         self.carriers: dict[Port, Carrier] = {}
-        self.severed: set[str] = set()
+        self.severed_sites: set[str] = set()
         """Sites that are cut off from the cloud, and go on inside."""
         self.bytes: dict[str, dict[str, int]] = {}
         """broker (a site, or `cloud`) -> plane -> payload bytes received."""
@@ -187,9 +195,14 @@ class SimBroker:
         def attempt() -> None:
             if not connection.open or connection.online:
                 return
-            away = not (self.up or connection.port.site in self.bridges)
+            is_broker_down = not (self.up or connection.port.site in self.bridges)
             carrier = self.carriers.get(connection.port)
-            if away or connection.port.cut or self.kernel.now < connection.port.dark_until or (carrier is not None and not carrier.can_connect()):
+            if (
+                is_broker_down
+                or connection.port.is_cut
+                or self.kernel.now < connection.port.black_hole_until
+                or (carrier is not None and not carrier.can_connect())
+            ):
                 self.connect(connection, self._random.uniform(0.2, 2.0))
                 return
             connection.online = True
@@ -207,115 +220,120 @@ class SimBroker:
         self.filters.add(filter_, connection)
         site, retained = connection.port.site, self.retained.get(filter_.count("/"), {})
         for topic in retained if "+" in filter_ else [filter_]:
-            if topic in retained and _matches(filter_, topic) and site not in self.severed:
-                packet = _packet(topic, retained[topic], retained=True)
+            if topic in retained and _matches(filter_, topic) and site not in self.severed_sites:
+                packet = _make_packet(topic, retained[topic], retained=True)
                 if site in self.bridges:
-                    self._cross(site, [connection], packet)
+                    self._send_over_bridge(site, [connection], packet)
                 else:
                     self._deliver(connection, packet)
 
     def publish(self, sender: Connection, topic: str, payload: bytes, qos: int, retain: bool) -> None:
         """Send a message through the sender's link, one or two brokers, and each subscriber's link, in order per connection."""
-        port, packet = sender.port, _packet(topic, payload)
+        port, packet = sender.port, _make_packet(topic, payload)
         if self.mobility is not None:
-            ends = topic.split("/")[5:7] if packet.plane in ("d2d", "to") else None
-            packet = replace(packet, stays=ends is not None and self.mobility.carries(ends[1], ends[0], len(payload), self.kernel.now))
-        lane, of_task = self._lane(port, packet), f"/{BULK}~" in topic
-        if lane is port and port in self.carriers:
+            endpoints = topic.split("/")[5:7] if packet.plane in ("d2d", "to") else None
+            packet = replace(
+                packet,
+                stays_in_site=endpoints is not None and self.mobility.takes_direct_link(endpoints[1], endpoints[0], len(payload), self.kernel.now),
+            )
+        interface, is_task_data = self._interface_for(port, packet), f"/{BULK}~" in topic
+        if interface is port and port in self.carriers:
             self.carriers[port].send(sender, packet, partial(self._accept, sender, sender.session, packet, retain))
-        elif qos == 0 and lane.link.loss and self._random.random() < lane.link.loss:
-            self.lost += 1
-            lane.send(self.kernel, packet.size_bytes, lambda: None, sender.payer, of_task)
+        elif qos == 0 and interface.link.loss and self._random.random() < interface.link.loss:
+            self.lost_frames += 1
+            interface.send(self.kernel, packet.size_bytes, lambda: None, sender.energy_account, is_task_data)
         else:
-            lane.send(self.kernel, packet.size_bytes, partial(self._accept, sender, sender.session, packet, retain), sender.payer, of_task)
+            interface.send(
+                self.kernel, packet.size_bytes, partial(self._accept, sender, sender.session, packet, retain), sender.energy_account, is_task_data
+            )
 
-    def _lane(self, port: Port, packet: Packet) -> Lane:
-        return port.local if port.local is not None and (packet.stays or port.site in self.bridges) else port
+    def _interface_for(self, port: Port, packet: Packet) -> NetworkInterface:
+        return port.local if port.local is not None and (packet.stays_in_site or port.site in self.bridges) else port
 
-    def _accept(self, sender: Connection, session: int, packet: Packet, retain: bool, again: bool = False) -> None:
+    def _accept(self, sender: Connection, session: int, packet: Packet, retain: bool, is_retransmission: bool = False) -> None:
         """A message has passed its sender's link."""
         port = sender.port
-        if again and not (sender.online and sender.session == session):  # TCP repeats the message on its own connection only
+        if is_retransmission and not (sender.online and sender.session == session):  # TCP repeats the message on its own connection only
             return
-        if self.kernel.now < port.dark_until:
-            self.kernel.at(port.dark_until, partial(self._accept, sender, session, packet, retain, again=True))
-        elif port.cut:
+        if self.kernel.now < port.black_hole_until:
+            self.kernel.at(port.black_hole_until, partial(self._accept, sender, session, packet, retain, is_retransmission=True))
+        elif port.is_cut:
             return
-        elif self._lane(port, packet) is port:
-            if self.up and port.site not in self.severed:
+        elif self._interface_for(port, packet) is port:
+            if self.up and port.site not in self.severed_sites:
                 self._route(packet, retain)
         elif self.up or port.site:
-            self._route_inside(port.site, packet, retain)
+            self._route_in_site(port.site, packet, retain)
 
-    def _route_inside(self, site: str, packet: Packet, retain: bool) -> None:
+    def _route_in_site(self, site: str, packet: Packet, retain: bool) -> None:
         """Route a message at the broker of a site."""
-        for connection in self._subscribers(site, packet):
+        for connection in self._receive_and_match(site, packet):
             if connection.port.site == site or self.mobility is not None:
                 self._deliver(connection, packet)
-        if not packet.stays and site not in self.severed:
+        if not packet.stays_in_site and site not in self.severed_sites:
             self.bridges[site].send(self.kernel, packet.size_bytes, lambda: self._route(packet, retain, site) if self.up else None)
 
     def _route(self, packet: Packet, retain: bool, origin: str = "") -> None:
         """Route a message at the cloud's broker. origin: site whose bridge it came through, and whose nodes have it already."""
         if retain:
             self.retained.setdefault(packet.event.topic.count("/"), {})[packet.event.topic] = packet.event.payload
-        beyond: dict[str, list[Connection]] = {}
-        for connection in self._subscribers(CLOUD_SITE, packet):
+        bridged_subscribers: dict[str, list[Connection]] = {}
+        for connection in self._receive_and_match(CLOUD_SITE, packet):
             site = connection.port.site
             if site in self.bridges:
                 if site != origin:
-                    beyond.setdefault(site, []).append(connection)
-            elif site not in self.severed:
+                    bridged_subscribers.setdefault(site, []).append(connection)
+            elif site not in self.severed_sites:
                 self._deliver(connection, packet)
-        for site, connections in beyond.items():
-            if site not in self.severed:
-                self._cross(site, connections, packet)
+        for site, connections in bridged_subscribers.items():
+            if site not in self.severed_sites:
+                self._send_over_bridge(site, connections, packet)
 
-    def _subscribers(self, broker: str, packet: Packet) -> list[Connection]:
+    def _receive_and_match(self, broker: str, packet: Packet) -> list[Connection]:
         """Note that the broker has received a message; returns its subscribers at all brokers."""
         self.frames += 1
         self.on_message(packet.event.topic, packet.event.payload)
-        self._count(broker, packet)
+        self._count_bytes(broker, packet)
         return self.filters.match(packet.event.topic)
 
-    def _cross(self, site: str, connections: list[Connection], packet: Packet) -> None:
+    def _send_over_bridge(self, site: str, connections: list[Connection], packet: Packet) -> None:
         """Send a message down a site's bridge once, then to each of its connections."""
 
-        def arrive() -> None:
-            self._count(site, packet)
+        def on_arrival() -> None:
+            self._count_bytes(site, packet)
             for connection in connections:
                 self._deliver(connection, packet)
 
-        self.bridges[site].receive(self.kernel, packet.size_bytes, arrive)
+        self.bridges[site].receive(self.kernel, packet.size_bytes, on_arrival)
 
     def _deliver(self, connection: Connection, packet: Packet) -> None:
-        arrive = partial(self._hand_over, connection, connection.session, packet.event)
+        on_arrival = partial(self._on_delivered, connection, connection.session, packet.event)
         port = connection.port
-        if (lane := self._lane(port, packet)) is port and port in self.carriers:
-            self.carriers[port].receive(connection, packet, arrive)
+        if (interface := self._interface_for(port, packet)) is port and port in self.carriers:
+            self.carriers[port].receive(connection, packet, on_arrival)
         else:
-            lane.receive(self.kernel, packet.size_bytes, arrive, connection.payer)
+            interface.receive(self.kernel, packet.size_bytes, on_arrival, connection.energy_account)
 
-    def _hand_over(self, connection: Connection, session: int, event: Received) -> None:
+    def _on_delivered(self, connection: Connection, session: int, event: Received) -> None:
         """A message has passed its receiver's link."""
         port = connection.port
-        if self.kernel.now < port.dark_until:
-            self.kernel.at(port.dark_until, partial(self._hand_over, connection, session, event))
-        elif connection.online and connection.session == session and not port.cut:
+        if self.kernel.now < port.black_hole_until:
+            self.kernel.at(port.black_hole_until, partial(self._on_delivered, connection, session, event))
+        elif connection.online and connection.session == session and not port.is_cut:
             connection.on_event(event)
 
-    def _count(self, broker: str, packet: Packet) -> None:
+    def _count_bytes(self, broker: str, packet: Packet) -> None:
         planes = self.bytes.setdefault(broker, {})
         planes[packet.plane] = planes.get(packet.plane, 0) + len(packet.event.payload)
 
-    def drop(self, connection: Connection, why: str, with_will: bool) -> None:
+    def drop(self, connection: Connection, reason: str, with_will: bool) -> None:
         """End a connection for both sides; an open one connects again."""
-        self._forget(connection, with_will)
+        self._close_on_broker(connection, with_will)
         if connection.open:
-            connection.on_event(Disconnected(why))
+            connection.on_event(Disconnected(reason))
             self.connect(connection, self._random.uniform(0.2, 2.0))
 
-    def _forget(self, connection: Connection, with_will: bool) -> None:
+    def _close_on_broker(self, connection: Connection, with_will: bool) -> None:
         was_online, connection.online = connection.online, False
         self.connections.pop(connection, None)
         for filter_ in connection.filters:
@@ -326,41 +344,41 @@ class SimBroker:
             self.publish_will(connection)
 
     def publish_will(self, connection: Connection) -> None:
-        if self.up and connection.will is not None and connection.port.site not in self.severed:
+        if self.up and connection.will is not None and connection.port.site not in self.severed_sites:
             will = connection.will
-            self.kernel.after(0.0, lambda: self._route(_packet(will.topic, will.payload), will.retain))
+            self.kernel.after(0.0, lambda: self._route(_make_packet(will.topic, will.payload), will.retain))
 
-    def restart(self, away_s: float) -> None:
-        """Take the cloud's broker down for `away_s`; it forgets all, including retained messages. Brokers of sites stay up."""
+    def restart(self, downtime_s: float) -> None:
+        """Take the cloud's broker down for `downtime_s`; it forgets all, including retained messages. Brokers of sites stay up."""
         self.up = False
         self.retained.clear()
         for connection in [each for each in self.connections if each.port.site not in self.bridges]:
             self.drop(connection, "broker restarted", with_will=False)
 
-        def back() -> None:
+        def restore() -> None:
             self.up = True
 
-        self.kernel.after(away_s, back)
+        self.kernel.after(downtime_s, restore)
 
     def sever(self, site: str, seconds: float) -> None:
         """Cut a site off from the cloud for a while; messages that would cross are lost, and its own broker goes on."""
-        self.severed.add(site)
-        self.kernel.after(seconds, lambda: self.severed.discard(site))
+        self.severed_sites.add(site)
+        self.kernel.after(seconds, lambda: self.severed_sites.discard(site))
 
     def cut(self, port: Port, seconds: float) -> None:
         """Cut a node's link for a while; both ends of its connections notice at once."""
-        port.cut = True
+        port.is_cut = True
         for connection in [c for c in self.connections if c.port is port]:
             self.drop(connection, "link cut", with_will=True)
 
-        def back() -> None:
-            port.cut = False
+        def restore() -> None:
+            port.is_cut = False
 
-        self.kernel.after(seconds, back)
+        self.kernel.after(seconds, restore)
 
     def black_hole(self, port: Port, seconds: float) -> None:
         """Hold back all frames of a node for a while; the broker drops its connections after their keepalive."""
-        port.dark_until = max(port.dark_until, self.kernel.now + seconds)
+        port.black_hole_until = max(port.black_hole_until, self.kernel.now + seconds)
         if seconds > KEEPALIVE_S:
             for connection, session in [(c, c.session) for c in self.connections if c.port is port]:
                 self.kernel.after(KEEPALIVE_S, lambda c=connection, s=session: self.expire(c, s))  # type: ignore[misc]
@@ -372,24 +390,24 @@ class SimBroker:
     def half_open(self, port: Port, seconds: float) -> None:
         """The broker loses a node's connections and publishes their wills; the node notices later, at the latest by its keepalive."""
         for connection, session in [(c, c.session) for c in self.connections if c.port is port]:
-            self._forget(connection, with_will=True)
-            learn = lambda c=connection, s=session: self.drop(c, "half open", with_will=False) if c.open and c.session == s else None  # noqa: E731
-            self.kernel.after(min(seconds, KEEPALIVE_S), learn)
+            self._close_on_broker(connection, with_will=True)
+            notice_drop = lambda c=connection, s=session: self.drop(c, "half open", with_will=False) if c.open and c.session == s else None  # noqa: E731
+            self.kernel.after(min(seconds, KEEPALIVE_S), notice_drop)
 
     def reset(self, port: Port) -> None:
         for connection in [c for c in self.connections if c.port is port]:
             self.drop(connection, "reset", with_will=True)
 
     def slow(self, port: Port, seconds: float) -> None:
-        link = port.link = replace(port.usual, up_bytes_s=SLOW_RATE_BYTES_S, down_bytes_s=SLOW_RATE_BYTES_S, latency_s=SLOW_LATENCY_S)
+        link = port.link = replace(port.normal_link, up_bytes_s=SLOW_RATE_BYTES_S, down_bytes_s=SLOW_RATE_BYTES_S, latency_s=SLOW_LATENCY_S)
 
-        def back() -> None:
+        def restore() -> None:
             if port.link is link:  # otherwise it was slowed again meanwhile
-                port.link = port.usual
+                port.link = port.normal_link
 
-        self.kernel.after(seconds, back)
+        self.kernel.after(seconds, restore)
 
 
 def _matches(filter_: str, topic: str) -> bool:
-    wanted, levels = filter_.split("/"), topic.split("/")
-    return len(wanted) == len(levels) and all(want in ("+", level) for want, level in zip(wanted, levels, strict=True))
+    filter_levels, levels = filter_.split("/"), topic.split("/")
+    return len(filter_levels) == len(levels) and all(filter_level in ("+", level) for filter_level, level in zip(filter_levels, levels, strict=True))

@@ -13,20 +13,20 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.model_card import read_card
 from fog_learning.job.base_weights import local_name
-from fog_learning.training.backends.base_weights import places
+from fog_learning.training.backends.base_weights import candidate_paths
 from fog_sim.coordinator import SimCoordinator
 
 
-class Parent(Struct, frozen=True):
+class ParentVersion(Struct, frozen=True):
     name: str
     file: Path
     card: ModelCard
 
     @classmethod
-    def find(cls, reference: str) -> Parent:
+    def find(cls, reference: str) -> ParentVersion:
         """Read $FOGLEARN_DATA/NAME.safetensors for `NAME:N`. Raises ConfigError if it is missing, or is not the result of a job."""
         name = local_name(reference)
-        if (file := next((place for place in places(name, {}, os.environ) if place.is_file()), None)) is None:
+        if (file := next((path for path in candidate_paths(name, {}, os.environ) if path.is_file()), None)) is None:
             raise ConfigError(
                 f"retrain.model: a simulation has no registry, so {reference} means $FOGLEARN_DATA/{name}.safetensors, which is missing; "
                 f"put the result there, with `fogctl sim --out` or `fogctl model pull {reference}`"

@@ -16,8 +16,8 @@ from msgspec import Struct
 from fog_common.errors import ConfigError
 
 COLUMNS: Final = ("time_s", "node", "x_m", "y_m")
-MOST_BYTES: Final = 64_000_000
-LARGEST: Final = 1e12
+MAX_TRACE_BYTES: Final = 64_000_000
+MAX_MAGNITUDE: Final = 1e12
 """Of a time or a coordinate."""
 
 
@@ -27,31 +27,31 @@ class Track(Struct, frozen=True):
     times: list[float]
     points: list[complex]
 
-    def place(self, now: float) -> complex:
+    def position(self, now: float) -> complex:
         last = max(0, bisect_right(self.times, now) - 1)
         return self.points[last] + self.velocity(now) * (now - self.times[last])
 
     def velocity(self, now: float) -> complex:
-        at = bisect_right(self.times, now)
-        return (self.points[at] - self.points[at - 1]) / (self.times[at] - self.times[at - 1]) if 0 < at < len(self.times) else 0j
+        index = bisect_right(self.times, now)
+        return (self.points[index] - self.points[index - 1]) / (self.times[index] - self.times[index - 1]) if 0 < index < len(self.times) else 0j
 
 
 def load_tracks(path: Path) -> dict[str, Track]:
     """Return the track of each node, with the earliest time of the file as 0. ConfigError names the file and the line."""
-    text = re.sub(r"(?m)^(#|sep=)[^\r\n]*", "", _text(path)).replace("\N{MINUS SIGN}", "-")
+    text = re.sub(r"(?m)^(#|sep=)[^\r\n]*", "", _read_text(path)).replace("\N{MINUS SIGN}", "-")
     separator = max(",;\t", key=text.lstrip().partition("\n")[0].count)
     reader = csv.reader(io.StringIO(text, newline=""), delimiter=separator, skipinitialspace=True, strict=True)
     rows = ([cell.strip() for cell in row] for row in reader if "".join(row).strip())
     points: dict[str, dict[float, complex]] = {}
     try:
         header = [name.lower() for name in next(rows, COLUMNS)]
-        if wrong := [name for name in COLUMNS if header.count(name) != 1]:
-            raise ValueError(f"expected one column {wrong[0]}; the header must name {', '.join(COLUMNS)}")
+        if bad_columns := [name for name in COLUMNS if header.count(name) != 1]:
+            raise ValueError(f"expected one column {bad_columns[0]}; the header must name {', '.join(COLUMNS)}")
         for row in rows:
             cells = dict(zip(header, row, strict=False))
             if any(row[len(header) :]) or not all(map(cells.get, COLUMNS)):
                 raise ValueError(f"the values do not match the header; give one each for {', '.join(COLUMNS)}")
-            time, x, y = (_number(name, cells[name], separator) for name in ("time_s", "x_m", "y_m"))
+            time, x, y = (_parse_number(name, cells[name], separator) for name in ("time_s", "x_m", "y_m"))
             if points.setdefault(cells["node"], {}).setdefault(round(time, 6), complex(x, y)) != complex(x, y):
                 raise ValueError(f"{cells['node'][:40]!r} is already elsewhere at {time:g} s; remove one of the two rows")
     except (ValueError, csv.Error) as error:
@@ -59,25 +59,28 @@ def load_tracks(path: Path) -> dict[str, Track]:
     if not points:
         raise ConfigError(f"{path}: the trace has no positions; give the header {','.join(COLUMNS)} and a row for each")
     start = min(map(min, points.values()))
-    return {node: Track([time - start for time in sorted(own)], [own[time] for time in sorted(own)]) for node, own in points.items()}
+    return {
+        node: Track([time - start for time in sorted(node_points)], [node_points[time] for time in sorted(node_points)])
+        for node, node_points in points.items()
+    }
 
 
-def _text(path: Path) -> str:
+def _read_text(path: Path) -> str:
     try:
         with path.open("rb") as file:
-            content = file.read(MOST_BYTES + 1)
+            content = file.read(MAX_TRACE_BYTES + 1)
     except OSError as error:
         raise ConfigError(f"{path}: the trace cannot be read ({error.strerror}); correct mobility.trace") from None
-    if len(content) > MOST_BYTES:
+    if len(content) > MAX_TRACE_BYTES:
         raise ConfigError(
-            f"{path}: a trace may have at most {MOST_BYTES // 10**6} MB; keep fewer positions, since the ways between them are filled in"
+            f"{path}: a trace may have at most {MAX_TRACE_BYTES // 10**6} MB; keep fewer positions, since the ways between them are filled in"
         )
-    wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return content.decode("utf-16" if wide else "utf-8-sig", errors="replace")  # the columns that are read are ASCII
+    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")  # the columns that are read are ASCII
 
 
-def _number(column: str, cell: str, separator: str) -> float:
+def _parse_number(column: str, cell: str, separator: str) -> float:
     with suppress(ValueError):
-        if abs(number := float(cell.replace(",", ".") if separator == ";" else cell)) <= LARGEST:
+        if abs(number := float(cell.replace(",", ".") if separator == ";" else cell)) <= MAX_MAGNITUDE:
             return number
-    raise ValueError(f"{column}: expected a number within ±{LARGEST:g}, got {cell[:40]!r}")
+    raise ValueError(f"{column}: expected a number within ±{MAX_MAGNITUDE:g}, got {cell[:40]!r}")

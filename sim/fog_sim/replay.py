@@ -6,15 +6,15 @@ from collections.abc import Sequence
 from typing import Any
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import Handle, Peer, Ref, Run
+from fog_common.runtime.machine import Handle, Peer, Ref, RunOp
 from fog_learning.core.backend import Backend
 from fog_learning.core.registry import plan_of
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.buffered.messages import Base, TurnUpdate
-from fog_learning.protocols.buffered.server import SlotUpdate, advance, strategy_step
+from fog_learning.protocols.buffered.messages import LocalRoundUpdate, ModelVersion
+from fog_learning.protocols.buffered.server import SlotUpdate, advance_op, strategy_op
 from fog_learning.protocols.buffered.trainer import BufferTrainer
-from fog_learning.protocols.star.trainer import AVERAGING
+from fog_learning.protocols.star.trainer import FEDAVG_OPS
 from fog_learning.strategies.commands import ServerStrategy
 
 
@@ -32,32 +32,38 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
     assert job.rounds is not None
     trainer = method.build(job, plan, Peer("trainer", "trainer", 0, "", "", ""))
     assert isinstance(trainer, BufferTrainer)
-    ops, stateful = trainer.ops or AVERAGING, bool(job.learner or plan.layers)  # the shared model of ditto does not depend on the nodes' own
+    ops, stateful = trainer.ops or FEDAVG_OPS, bool(job.learner or plan.layers)  # the shared model of ditto does not depend on the nodes' own
     needed_until = {base: version for version, order in enumerate(orders) for _, _, base in order}
     models = {0: backend.run("init", "", {}, ops.numbers)[0]["weights"]}
     states: dict[int, tuple[int, Any]] = {}  # slot -> (its last turn, its state after it)
-    strategy = ServerStrategy.of(job, plan)
+    strategy = ServerStrategy.for_job(job, plan)
     values: dict[Ref, Any] = {}
 
-    def perform(run: Run) -> dict[str, Ref]:
+    def run_op(run: RunOp) -> dict[str, Ref]:
         outputs = backend.run(run.op, "", {name: values[ref] for name, ref in run.refs.items()}, run.numbers)[0]
         values.update({Handle(f"{run.op}-{name}"): value for name, value in outputs.items()})
         return {name: Handle(f"{run.op}-{name}") for name in outputs}
 
     for version, order in enumerate(orders):
         values[Handle("weights")], arrivals = models[version], list[SlotUpdate]()
-        for slot, turn, base in order:
-            numbers = {**ops.numbers, "slot": slot, "round": turn, "steps": plan.nominal_steps, "prox_mu": plan.prox_mu}
-            last, state = states.get(slot, (0, None))
-            trained, measured = backend.run(ops.train, "", {"weights": models[base], **({} if state is None else {"own": state})}, numbers)
-            if stateful and turn != last + 1 and (state is not None or "own" in trained):
-                raise ConfigError(f"turn {last + 1} of slot {slot} was refused, so the history does not record what it added to the node's state")
-            states[slot] = turn, trained.get("own")
+        for slot, local_round, base in order:
+            params = {**ops.numbers, "slot": slot, "round": local_round, "steps": plan.nominal_steps, "prox_mu": plan.prox_mu}
+            last_local_round, state = states.get(slot, (0, None))
+            trained, metrics = backend.run(ops.train, "", {"weights": models[base], **({} if state is None else {"own": state})}, params)
+            if stateful and local_round != last_local_round + 1 and (state is not None or "own" in trained):
+                raise ConfigError(
+                    f"turn {last_local_round + 1} of slot {slot} was refused, so the history does not record what it added to the node's state"
+                )
+            states[slot] = local_round, trained.get("own")
             change = Handle(f"change{len(arrivals)}")
             values[change] = backend.run("difference", "", {"trained": trained["weights"], "base": models[base]}, {})[0]["change"]
-            arrivals.append(SlotUpdate(slot, TurnUpdate(turn, Base(base, ""), change, int(measured["examples"]))))
-        made = perform(advance(job.averaging, job.rounds.server_lr, version, Handle("weights"), arrivals))
-        new = strategy.stepped(perform(strategy_step(strategy, version, Handle("weights"), made, arrivals))) if strategy else made["weights"]
+            arrivals.append(SlotUpdate(slot, LocalRoundUpdate(local_round, ModelVersion(base, ""), change, int(metrics["examples"]))))
+        output_refs = run_op(advance_op(job.averaging, job.rounds.server_lr, version, Handle("weights"), arrivals))
+        new_weights = (
+            strategy.apply_step_outputs(run_op(strategy_op(strategy, version, Handle("weights"), output_refs, arrivals)))
+            if strategy
+            else output_refs["weights"]
+        )
         models = {base: model for base, model in models.items() if needed_until.get(base, 0) > version}
-        models[version + 1] = values[new]
+        models[version + 1] = values[new_weights]
     return models[len(orders)]

@@ -19,12 +19,12 @@ from fog_common.errors import ConfigError
 from fog_common.ids import TIERS, Id
 from fog_learning.job.sections import JobFile, Layer
 
-HowMany = Annotated[int, Meta(ge=1, le=100_000)]
-CLUSTER = 10
+PositiveCount = Annotated[int, Meta(ge=1, le=100_000)]
+DEFAULT_CLUSTER_SIZE = 10
 """Members of a cluster if the job's topology gives no size."""
 
 
-class NodePlace(Struct, frozen=True):
+class NodeSpec(Struct, frozen=True):
     """One node other than cloud-1, which always exists."""
 
     name: str
@@ -37,9 +37,9 @@ class Group(Struct, frozen=True, forbid_unknown_fields=True):
 
     tier: Literal["thing", "edge", "fog", "cloud"]
     """The tier of the group's nodes. They are named after it, as in `edge-1`."""
-    sites: HowMany | list[Id] = 1
+    sites: PositiveCount | list[Id] = 1
     """The names of the sites, or their number, in which case they are called `site-1`, `site-2` and so on."""
-    per_site: HowMany = 1
+    per_site: PositiveCount = 1
     """The number of the group's nodes at each site."""
 
 
@@ -50,26 +50,26 @@ class Shape(Struct, frozen=True, forbid_unknown_fields=True):
     """The simulated nodes, in groups of one tier each. The node `cloud-1` always exists as well."""
 
 
-def load_shape(path: Path) -> list[NodePlace]:
+def load_shape(path: Path) -> list[NodeSpec]:
     """The nodes of a `--topology` file. ConfigError names file, line and key."""
-    return places(load(path, Shape).groups)
+    return nodes_of_groups(load(path, Shape).groups)
 
 
-def places(groups: Iterable[Group]) -> list[NodePlace]:
+def nodes_of_groups(groups: Iterable[Group]) -> list[NodeSpec]:
     """The nodes of these groups, lowest tier first."""
     sites: dict[str, list[str]] = {}
     for group in groups:
         names = [f"site-{number}" for number in range(1, group.sites + 1)] if isinstance(group.sites, int) else group.sites
         sites.setdefault(group.tier, []).extend(site for site in names for _ in range(group.per_site))
-    return [place for tier in TIERS if tier in sites for place in _named(tier, sites[tier])]
+    return [node for tier in TIERS if tier in sites for node in _name_nodes(tier, sites[tier])]
 
 
-def uniform(nodes: int, tier: str = "edge", site: str = "home") -> list[NodePlace]:
+def flat_fleet(nodes: int, tier: str = "edge", site: str = "home") -> list[NodeSpec]:
     """A flat fleet: node-1, node-2 …"""
-    return [NodePlace(f"node-{index:0{len(str(nodes))}d}", tier, site) for index in range(1, nodes + 1)]
+    return [NodeSpec(f"node-{index:0{len(str(nodes))}d}", tier, site) for index in range(1, nodes + 1)]
 
 
-def shape_for(job: JobFile, nodes: int) -> list[NodePlace]:
+def shape_for(job: JobFile, nodes: int) -> list[NodeSpec]:
     """`nodes` nodes with data, and the inner nodes of the job's topology; without a topology a flat fleet. ConfigError for `parents` that name
     only cloud-1."""
     topology = job.given_topology
@@ -77,48 +77,48 @@ def shape_for(job: JobFile, nodes: int) -> list[NodePlace]:
         return _from_parents(topology.parents, _leaf_tier(job))
     if topology.layers:
         return _from_layers(topology.layers, _leaf_tier(job), nodes)
-    return uniform(nodes)
+    return flat_fleet(nodes)
 
 
 def _leaf_tier(job: JobFile) -> str:
     return min(job.nodes.select.tier, key=TIERS.index, default="edge")
 
 
-def _named(tier: str, sites: list[str]) -> list[NodePlace]:
+def _name_nodes(tier: str, sites: list[str]) -> list[NodeSpec]:
     first = 2 if tier == "cloud" else 1  # cloud-1 always exists
-    return [NodePlace(f"{tier}-{index:0{len(str(len(sites)))}d}", tier, site) for index, site in enumerate(sites, first)]
+    return [NodeSpec(f"{tier}-{index:0{len(str(len(sites)))}d}", tier, site) for index, site in enumerate(sites, first)]
 
 
-def _from_layers(layers: list[Layer], leaf: str, nodes: int) -> list[NodePlace]:
-    size = layers[0].size or CLUSTER
-    many = -(-nodes // size)
-    sites: dict[str, list[str]] = {leaf: [f"site-{1 + index * many // nodes}" for index in range(nodes)]}
-    for number, layer in enumerate(layers):
-        if number:
-            many = -(-many // (layer.size or CLUSTER))
+def _from_layers(layers: list[Layer], leaf_tier: str, nodes: int) -> list[NodeSpec]:
+    size = layers[0].size or DEFAULT_CLUSTER_SIZE
+    cluster_count = -(-nodes // size)
+    sites: dict[str, list[str]] = {leaf_tier: [f"site-{1 + index * cluster_count // nodes}" for index in range(nodes)]}
+    for layer_index, layer in enumerate(layers):
+        if layer_index:
+            cluster_count = -(-cluster_count // (layer.size or DEFAULT_CLUSTER_SIZE))
         if layer.on != "member":
-            where = [f"site-{k}" if not number else f"{layer.on}-site-{k}" for k in range(1, many + 1)]
-            sites.setdefault(layer.on, []).extend(where)
-    return [place for tier in TIERS if tier in sites for place in _named(tier, sites[tier])]
+            layer_sites = [f"site-{k}" if not layer_index else f"{layer.on}-site-{k}" for k in range(1, cluster_count + 1)]
+            sites.setdefault(layer.on, []).extend(layer_sites)
+    return [node for tier in TIERS if tier in sites for node in _name_nodes(tier, sites[tier])]
 
 
-def _from_parents(parents: dict[str, str], leaf: str) -> list[NodePlace]:
+def _from_parents(parents: dict[str, str], leaf_tier: str) -> list[NodeSpec]:
     """Nodes that are no parent have data; the tier of each parent follows its height. A lowest cluster is a site."""
-    inner = set(parents.values())
-    height = dict.fromkeys(parents.keys() - inner, 0)
-    while left := (parents.keys() | inner) - height.keys():
-        for name in sorted(left):
-            below = [child for child, parent in parents.items() if parent == name]
-            if all(child in height for child in below):
-                height[name] = 1 + max(height[child] for child in below)
-    above = TIERS[TIERS.index(leaf) + 1 : -1] or ("fog",)
+    inner_nodes = set(parents.values())
+    height = dict.fromkeys(parents.keys() - inner_nodes, 0)
+    while unresolved := (parents.keys() | inner_nodes) - height.keys():
+        for name in sorted(unresolved):
+            children = [child for child, parent in parents.items() if parent == name]
+            if all(child in height for child in children):
+                height[name] = 1 + max(height[child] for child in children)
+    upper_tiers = TIERS[TIERS.index(leaf_tier) + 1 : -1] or ("fog",)
     nodes = []
     for name in sorted(height, key=lambda name: (height[name], name)):
         if name == "cloud-1":
             continue
-        tall = height[name]
-        site = parents[name] if not tall and parents[name] != "cloud-1" else f"{name}-site"[-32:].lstrip("-") if tall > 1 else name
-        nodes.append(NodePlace(name, above[min(tall, len(above)) - 1] if tall else leaf, site))
+        node_height = height[name]
+        site = parents[name] if not node_height and parents[name] != "cloud-1" else f"{name}-site"[-32:].lstrip("-") if node_height > 1 else name
+        nodes.append(NodeSpec(name, upper_tiers[min(node_height, len(upper_tiers)) - 1] if node_height else leaf_tier, site))
     if not nodes:
         raise ConfigError("topology.parents names no node beside cloud-1; there is nothing to simulate")
     return nodes

@@ -9,7 +9,7 @@ import pytest
 
 from fog_common.bus.base import BrokerConfig
 from foglearn.fleet.broker import Broker
-from support.agents import Agent, Coordinator
+from support.agents import AgentProcess, FakeCoordinator
 
 
 @pytest.fixture
@@ -18,12 +18,12 @@ def address(broker: Broker) -> BrokerConfig:
 
 
 @pytest.fixture
-def coordinator(address: BrokerConfig) -> Iterator[Coordinator]:
-    with Coordinator(address) as coordinator:
+def coordinator(address: BrokerConfig) -> Iterator[FakeCoordinator]:
+    with FakeCoordinator(address) as coordinator:
         yield coordinator
 
 
 @pytest.fixture
-def agent(tmp_path: Path, address: BrokerConfig) -> Iterator[Agent]:
-    with Agent(tmp_path / "pi-1", address) as agent:
+def agent(tmp_path: Path, address: BrokerConfig) -> Iterator[AgentProcess]:
+    with AgentProcess(tmp_path / "pi-1", address) as agent:
         yield agent

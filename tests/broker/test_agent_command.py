@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from support.agents import Agent
+from support.agents import AgentProcess
 
 
 def command(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
@@ -35,7 +35,7 @@ def test_a_wrong_command_line_is_one_line_and_exit_2(arguments):
 
 def test_check_says_what_is_right_and_what_is_not(tmp_path, address, broker):
     front = tmp_path / "front.safetensors"
-    agent = Agent(tmp_path / "a", address, datasets={"machines": str(tmp_path / "none")}, weights={"front": str(front)})
+    agent = AgentProcess(tmp_path / "a", address, datasets={"machines": str(tmp_path / "none")}, weights={"front": str(front)})
     result = command("check", "--config", agent.config, "--json")
     answer = json.loads(result.stdout)
     assert result.returncode == 2 and answer["status"] == "error"
@@ -43,7 +43,7 @@ def test_check_says_what_is_right_and_what_is_not(tmp_path, address, broker):
     front.touch()
     machines = tmp_path / "machines.csv"
     machines.write_text("a,label\n1,0\n2,1,7\n3,1\n")
-    Agent(tmp_path / "a", address, datasets={"machines": str(machines)}, weights={"front": str(front)})
+    AgentProcess(tmp_path / "a", address, datasets={"machines": str(machines)}, weights={"front": str(front)})
     result = command("check", "--config", agent.config)
     assert result.returncode == 2 and f"machines: {machines}, line 3: 3 fields" in result.stderr
     machines.write_text("a,label\n" + "1,0\n2,1\n" * 10)
@@ -52,9 +52,9 @@ def test_check_says_what_is_right_and_what_is_not(tmp_path, address, broker):
     found = json.loads(result.stdout)["data"]
     assert found["broker"].startswith("answers") and found["weights"] == ["front"]
     assert [(each["name"], each["rows"], each["counts"]) for each in found["datasets"]] == [("machines", 16, {"0": 10, "1": 10})]
-    Agent(tmp_path / "a", address, policy={"methods": ["fedavgg"]})
+    AgentProcess(tmp_path / "a", address, policy={"methods": ["fedavgg"]})
     assert "policy.methods: 'fedavgg' is not a learning method of this node, which has" in command("check", "--config", agent.config).stderr
-    Agent(tmp_path / "a", address)
+    AgentProcess(tmp_path / "a", address)
     broker.stop()
     result = command("check", "--config", agent.config)
     assert result.returncode == 3 and "cannot reach" in result.stderr
@@ -62,7 +62,7 @@ def test_check_says_what_is_right_and_what_is_not(tmp_path, address, broker):
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="no systemd here")
 def test_install_writes_a_unit_that_systemd_accepts(tmp_path, address):
-    agent = Agent(tmp_path / "a", address, state_dir=None)
+    agent = AgentProcess(tmp_path / "a", address, state_dir=None)
     root = tmp_path / "root"
     result = command("install", "--config", agent.config, "--prefix", root, "--no-start")
     if result.returncode == 2 and "not visible to a service" in result.stderr:

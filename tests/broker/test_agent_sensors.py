@@ -15,10 +15,10 @@ from fog_common.energy.model import EnergyConfig
 from fog_common.energy.nvml import RETRY_EVERY, Nvml
 from fog_common.energy.reader import NoReading
 from fog_common.wire.control.messages import Announce, Heartbeat
-from support.agents import Agent, gone, job
-from support.boards import battery_tree, jetson_tree, tree
-from support.broker import needs
-from support.sensing import NVML
+from support.agents import AgentProcess, desired_job, wait_for_exit
+from support.boards import battery_tree, jetson_tree, write_tree
+from support.broker import require_program
+from support.sensing import NVML_SOURCE
 
 pytestmark = pytest.mark.slow
 
@@ -44,7 +44,7 @@ CURRENT = "sys/bus/i2c/devices/1-0040/hwmon/hwmon3/curr1_input"
 
 
 def compiled(source: str, path: Path) -> str:
-    needs("gcc", shutil.which("cc"))
+    require_program("gcc", shutil.which("cc"))
     subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-", "-o", path], input=source, text=True, check=True)
     return str(path)
 
@@ -68,33 +68,33 @@ def test_an_orin_works_and_leaves_whatever_its_sensors_do(tmp_path, address, coo
         f"sys/class/thermal/thermal_zone{zone}/{name}": value for zone in range(5) for name, value in (("type", "cpu-thermal"), ("temp", "50000"))
     }
     files = {"sys/firmware/devicetree/base/compatible": "nvidia,tegra234", "powered-off": "1", "never-answers": "1"}
-    root = battery_tree(jetson_tree(tree(tmp_path / "orin", **zones, **files, huge="9" * 400)), "Discharging", capacity="80")
+    root = battery_tree(jetson_tree(write_tree(tmp_path / "orin", **zones, **files, huge="9" * 400)), "Discharging", capacity="80")
     os.mkfifo(root / "fifo")
     for zone, target in enumerate(("powered-off", "fifo", "huge")):
         relink(root / f"sys/class/thermal/thermal_zone{zone}/temp", root / target)
     relink(root / "sys/class/power_supply/BAT0/capacity", root / "never-answers")
     program, drivers = on_board(root), compiled(DRIVERS, tmp_path / "drivers.so")
 
-    with Agent(tmp_path / "a", address, energy={"reader": "auto"}).start(program, LD_PRELOAD=drivers) as agent:
-        beat = coordinator.hear(Heartbeat, lambda beat: "measured" in beat.energy_j and "temperature_celsius" in beat.gauges)
+    with AgentProcess(tmp_path / "a", address, energy={"reader": "auto"}).start(program, LD_PRELOAD=drivers) as agent:
+        beat = coordinator.receive(Heartbeat, lambda beat: "measured" in beat.energy_j and "temperature_celsius" in beat.gauges)
         assert beat.gauges["temperature_celsius"] == 50.0 and "battery_ratio" not in beat.gauges
 
         relink(root / CURRENT, root / "never-answers")
         relink(root / "sys/class/thermal/thermal_zone4/temp", root / "never-answers")
-        profile = coordinator.hear(Announce, lambda announce: len(announce.profile.warnings) == 3).profile
+        profile = coordinator.receive(Announce, lambda announce: len(announce.profile.warnings) == 3).profile
         fall = "modelled, because the sensor ina3221 cannot be read (no answer within 5 s); see `fogctl docs energy`"
         assert profile.energy_source == "modelled" and f"energy is {fall}" in profile.warnings
-        coordinator.want("pi-1", job("digits"))
-        pid = int(coordinator.worker("digits", lambda state: state.phase == "ready").gauges["pid"])
-        assert coordinator.hear(Heartbeat).energy_j["modelled"] > 0
+        coordinator.send_desired("pi-1", desired_job("digits"))
+        pid = int(coordinator.wait_for_worker("digits", lambda state: state.phase == "ready").gauges["pid"])
+        assert coordinator.receive(Heartbeat).energy_j["modelled"] > 0
 
         command = [*program, "check", "--json", "--config", str(agent.config)]
         checked = subprocess.run(command, capture_output=True, check=True, timeout=120, env=os.environ | {"LD_PRELOAD": drivers})
         found = json.loads(checked.stdout)["data"]
         assert found["energy"] == fall and set(found["sensors"].split("; ")) == set(profile.warnings) - {f"energy is {fall}"}
 
-        coordinator.want("pi-1")
-        assert gone(pid)
+        coordinator.send_desired("pi-1")
+        assert wait_for_exit(pid)
         agent.terminate()
         assert agent.wait() == 0
     assert f"WARNING agent pi-1: energy is {fall}" in agent.log.read_text()
@@ -102,18 +102,18 @@ def test_an_orin_works_and_leaves_whatever_its_sensors_do(tmp_path, address, coo
 
 def test_a_pi_5_that_may_not_open_its_pmic_says_so(tmp_path, address, coordinator):
     files = {"sys/firmware/devicetree/base/compatible": "raspberrypi,5-model-b\0brcm,bcm2712", "sys/class/none": "", "sys/bus/none": ""}
-    root = tree(tmp_path / "pi", **files, vcgencmd='#!/bin/sh\necho "Can\'t open device file: /dev/vcio_gencmd"; exit 255')
+    root = write_tree(tmp_path / "pi", **files, vcgencmd='#!/bin/sh\necho "Can\'t open device file: /dev/vcio_gencmd"; exit 255')
     (root / "vcgencmd").chmod(0o755)
-    with Agent(tmp_path / "a", address, energy={"reader": "auto"}).start(on_board(root), PATH=f"{root}:{os.environ['PATH']}"):
-        profile = coordinator.hear(Announce, lambda announce: any("vcio_gencmd" in text for text in announce.profile.warnings)).profile
+    with AgentProcess(tmp_path / "a", address, energy={"reader": "auto"}).start(on_board(root), PATH=f"{root}:{os.environ['PATH']}"):
+        profile = coordinator.receive(Announce, lambda announce: any("vcio_gencmd" in text for text in announce.profile.warnings)).profile
     assert profile.energy_source == "modelled" and profile.warnings[0].startswith("energy is modelled, because the sensor pmic cannot be read")
 
 
 def nvml(folder: Path, energy: str) -> Nvml | None:
     """energy: C, at the start of the function that reads the counter. The library knows no power."""
-    source = NVML.replace('open("/dev/nvidiactl", O_RDWR) < 0', "0").replace("*millijoules = 7;", f"{energy} *millijoules = 7;")
+    source = NVML_SOURCE.replace('open("/dev/nvidiactl", O_RDWR) < 0', "0").replace("*millijoules = 7;", f"{energy} *millijoules = 7;")
     source = f"#include <signal.h>\n#include <unistd.h>\n{source}int nvmlDeviceGetPowerUsage(void *card, unsigned *milliwatts) {{ return 3; }}"
-    return Nvml.found(EnergyConfig(reader="nvml"), Path("/"), compiled(source, folder / "nvml.so"))
+    return Nvml.detect(EnergyConfig(reader="nvml"), Path("/"), compiled(source, folder / "nvml.so"))
 
 
 def test_a_card_without_figures_is_not_found(tmp_path):
@@ -128,7 +128,7 @@ def test_nvidias_library_ends_only_its_own_process(tmp_path, fault, why):
     cards = nvml(tmp_path, energy)
     assert cards.read_joules(0.0) == 0.0 and cards.period_s == 30.0
     broken.touch()
-    assert cards.read_joules(1.0) is None and cards.why == f"NVIDIA's library {why}"
+    assert cards.read_joules(1.0) is None and cards.failure_reason == f"NVIDIA's library {why}"
     with pytest.raises(NoReading, match=why):
         nvml(tmp_path, energy)
     broken.unlink()

@@ -25,17 +25,17 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.identity.keyring import Keyring
 from fog_common.system.ports import free_port
 from fog_common.wire import topics
-from fog_coordinator.security.broker_users import BrokerGuest, BrokerUsers
-from fog_coordinator.security.user_directories import COMMANDS, RESPONSES
+from fog_coordinator.security.broker_users import BrokerUsers, TemporaryUser
+from fog_coordinator.security.user_directories import COMMAND_TOPIC, RESPONSE_TOPIC
 from fog_coordinator.shell.config import load_config as coordinator_config
 from fog_coordinator.state.effects import EffectQueue
 from fogctl import app as fogctl
 from foglearn.client import Client
 from foglearn.fleet import mosquitto
 from foglearn.fleet.broker import Broker, find_mosquitto, start_process
-from foglearn.fleet.broker_folder import Member, write
+from foglearn.fleet.broker_folder import Member, write_fleet_folder
 from foglearn.fleet.site_folder import SITE_FOLDER
-from foglearn.settings import Settings, settings
+from foglearn.settings import Settings, load_settings
 
 pytestmark = pytest.mark.skipif(find_mosquitto() is None, reason="mosquitto is not installed")
 
@@ -57,7 +57,7 @@ def start(folder: Path, port: int) -> Broker:
 def lan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """The folder of a broker that runs as `broker init` says."""
     folder, port = _open_folder(tmp_path_factory.mktemp("lan")), free_port()
-    write(folder, f"127.0.0.1:{port}", "main", MEMBERS, password_port=free_port())
+    write_fleet_folder(folder, f"127.0.0.1:{port}", "main", MEMBERS, password_port=free_port())
     with start(folder, port):
         yield folder
 
@@ -77,7 +77,7 @@ class Someone:
         section = yaml.safe_load((folder / file).read_text())["broker"]
         config = BrokerConfig(**{key: str(folder / value) if key.startswith("tls_") else value for key, value in section.items()} | changes)
         self.events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
-        self.bus = MqttBus(config, "test", self.events.put, backoff=Backoff(first_s=again_s))
+        self.bus = MqttBus(config, "test", self.events.put, backoff=Backoff(initial_s=again_s))
 
     def connect(self, *filters: str) -> BusEvent:
         self.bus.subscribe(*filters)
@@ -125,7 +125,7 @@ def test_a_node_hears_its_inbox_and_casts_and_nothing_else(lan: Path) -> None:
         assert isinstance(pi_2.connect(*topics.inbox_filters("main", "home", "pi-2", "ctl")), Connected)
         assert isinstance(cloud.connect(), Connected)
         to_pi_2 = topics.inbox("main", "home", "pi-2", "cloud-1", "cloud", "ctl")
-        cast = topics.CAST.at(fleet="main", scope="all", group="digits-1~trainer", sender="cloud-1", kind="bulk~digits-1")
+        cast = topics.BROADCAST.format(fleet="main", scope="all", group="digits-1~trainer", sender="cloud-1", kind="bulk~digits-1")
         own = topics.inbox("main", "home", "pi-1", "cloud-1", "cloud", "ctl")
         for topic in (to_pi_2, cast, own):
             cloud.publish(topic)
@@ -136,7 +136,7 @@ def test_a_node_hears_its_inbox_and_casts_and_nothing_else(lan: Path) -> None:
 def test_a_file_reaches_only_the_node_that_it_is_sent_to(lan: Path) -> None:
     with Someone(lan, "agent-pi-1.yaml") as node, Someone(lan, "coordinator.yaml") as coordinator:
         assert isinstance(node.connect("fog/v1/main/#"), Connected)
-        assert isinstance(coordinator.connect(topics.TO.filter(fleet="main", node="coordinator")), Connected)
+        assert isinstance(coordinator.connect(topics.CROSS_SITE.filter(fleet="main", node="coordinator")), Connected)
         peers = [("home", "pi-2", topics.FILES), ("cloud", "operator", topics.files_kind("s1")), ("home", "pi-1", topics.FILES)]
         for site, user, kind in peers:
             node.publish(query := topics.to_coordinator("main", user, kind))
@@ -147,14 +147,14 @@ def test_a_file_reaches_only_the_node_that_it_is_sent_to(lan: Path) -> None:
 
 def test_nobody_writes_in_anothers_name(lan: Path) -> None:
     with Someone(lan, "agent-pi-1.yaml") as victim, Someone(lan, "agent-pi-2.yaml") as liar:
-        assert isinstance(victim.connect(*topics.inbox_filters("main", "home", "pi-1", "ctl"), topics.CAST.filter(fleet="main")), Connected)
+        assert isinstance(victim.connect(*topics.inbox_filters("main", "home", "pi-1", "ctl"), topics.BROADCAST.filter(fleet="main")), Connected)
         assert isinstance(liar.connect(), Connected)
         honest = topics.inbox("main", "home", "pi-1", "pi-2", "home", "ctl")
         for forged in (
             topics.from_coordinator("main", "home", "pi-1"),
             topics.inbox("main", "home", "pi-1", "cloud-1", "cloud", "ctl"),
             topics.inbox("main", "home", "pi-1", "pi-1", "home", "ctl"),
-            topics.CAST.at(fleet="main", scope="all", group="digits-1~trainer", sender="cloud-1", kind="bulk~digits-1"),
+            topics.BROADCAST.format(fleet="main", scope="all", group="digits-1~trainer", sender="cloud-1", kind="bulk~digits-1"),
             honest.replace("/main/", "/other/"),
             honest,
         ):
@@ -172,16 +172,16 @@ def test_the_coordinator_hears_presence_and_operators_and_no_node_asks(lan: Path
         assert isinstance(coordinator.connect(*watched), Connected)
         assert isinstance(node.connect(), Connected)
         assert isinstance(operator.connect(), Connected)
-        node.publish(topics.REQUEST.at(fleet="main", sender="pi-1", kind="request~1"))
-        node.publish(topics.REQUEST.at(fleet="main", sender="operator", kind="request~1"))
-        node.publish(topics.PRESENCE.at(fleet="main", node="pi-2"))
-        mine = topics.PRESENCE.at(fleet="main", node="pi-1")
+        node.publish(topics.REQUEST.format(fleet="main", sender="pi-1", kind="request~1"))
+        node.publish(topics.REQUEST.format(fleet="main", sender="operator", kind="request~1"))
+        node.publish(topics.PRESENCE.format(fleet="main", node="pi-2"))
+        mine = topics.PRESENCE.format(fleet="main", node="pi-1")
         heartbeat = topics.to_coordinator("main", "pi-1")
         node.publish(mine)
         node.publish(heartbeat)
         assert coordinator.heard_until(heartbeat) == [mine, heartbeat]
-        asked = topics.REQUEST.at(fleet="main", sender="operator", kind="request~1")
-        operator.publish(topics.PRESENCE.at(fleet="main", node="pi-1"))
+        asked = topics.REQUEST.format(fleet="main", sender="operator", kind="request~1")
+        operator.publish(topics.PRESENCE.format(fleet="main", node="pi-1"))
         operator.publish(asked)
         assert coordinator.heard_until(asked) == [asked]
 
@@ -190,9 +190,9 @@ def test_a_device_asks_as_itself_and_hears_only_its_replies(lan: Path) -> None:
     with Someone(lan, "device-cam-1.yaml") as device, Someone(lan, "agent-pi-1.yaml") as node, Someone(lan, "coordinator.yaml") as coordinator:
         for someone in (device, node, coordinator):
             assert isinstance(someone.connect("fog/v1/main/#"), Connected)
-        cast = topics.CAST.at(fleet="main", scope="all", group="digits~trainer", sender="pi-1", kind="bulk~digits")
+        cast = topics.BROADCAST.format(fleet="main", scope="all", group="digits~trainer", sender="pi-1", kind="bulk~digits")
         asked, answered = "fog/v1/main/d2d/home/pi-1/cam-1/infer~m", "fog/v1/main/d2d/home/cam-1/pi-1/answer~m"
-        barred = [topics.to_coordinator("main", "cam-1"), topics.PRESENCE.at(fleet="main", node="cam-1"), cast.replace("pi-1", "cam-1")]
+        barred = [topics.to_coordinator("main", "cam-1"), topics.PRESENCE.format(fleet="main", node="cam-1"), cast.replace("pi-1", "cam-1")]
         for topic in (*barred, asked.replace("cam-1", "cam-2"), asked):
             device.publish(topic)
         assert node.heard_until(asked) == [asked]
@@ -209,7 +209,7 @@ def test_a_later_run_keeps_a_device_a_device(tmp_path: Path, capsys: pytest.Capt
     assert "fogctl device add cam-1 --site hall" in capsys.readouterr().out.splitlines()
     assert "user cam-1\ntopic deny" in (folder / "acl").read_text() and (folder / "acl").read_text().count("user cam-1") == 1
     record = (coordinator_config(folder / "coordinator.yaml").nodes or {})["cam-1"]
-    assert (record.site, record.device, record.allowed) == ("hall", True, ("infer",))
+    assert (record.site, record.device, record.effective_rights) == ("hall", True, ("infer",))
     assert [fogctl.run([*init, *more]) for more in (["--node", "cam-1"], ["--device", "pi-1"])] == [2, 2]
     assert capsys.readouterr().err.count("is in use already") == 2
 
@@ -232,9 +232,9 @@ def test_doctor_notices_an_open_broker(capsys: pytest.CaptureFixture[str]) -> No
 
 def test_a_second_run_adds_users_and_changes_no_key(tmp_path: Path) -> None:
     folder, port = _open_folder(tmp_path) / "lan", free_port()
-    write(folder, f"127.0.0.1:{port}", "main", MEMBERS[:3], password_port=free_port())
+    write_fleet_folder(folder, f"127.0.0.1:{port}", "main", MEMBERS[:3], password_port=free_port())
     before = {path.name: path.read_text() for path in folder.glob("*.*")}
-    written = write(folder, f"127.0.0.1:{port}", "main", [*MEMBERS[:2], Member("pi-9", "node", "edge", "home")])
+    written = write_fleet_folder(folder, f"127.0.0.1:{port}", "main", [*MEMBERS[:2], Member("pi-9", "node", "edge", "home")])
     assert [member["name"] for member in written["members"] if member["new"]] == ["pi-9"]
     assert [name for name, text in before.items() if name != "broker.crt" and (folder / name).read_text() != text] == ["coordinator.yaml"]
     earlier, now = (yaml.safe_load(text) for text in (before["coordinator.yaml"], (folder / "coordinator.yaml").read_text()))
@@ -247,14 +247,14 @@ def test_a_second_run_adds_users_and_changes_no_key(tmp_path: Path) -> None:
 
 def test_files_are_their_owners_alone_and_are_good_configurations(tmp_path: Path) -> None:
     folder = _open_folder(tmp_path) / "lan"
-    write(folder, "0.0.0.0", "lab", MEMBERS)
+    write_fleet_folder(folder, "0.0.0.0", "lab", MEMBERS)
     for path in folder.rglob("*"):
         assert stat.S_IMODE(path.stat().st_mode) == (0o700 if path.is_dir() else 0o644 if path.suffix in (".crt", ".crl") else 0o600), path.name
     agent = load_config(folder / "agent-pi-1.yaml")
     assert (agent.node, agent.tier, agent.site, agent.fleet) == ("pi-1", "edge", "home", "lab")
-    assert agent.identity is not None and Keyring.read(agent.identity).own.name == "pi-1" and not agent.broker.insecure
+    assert agent.identity is not None and Keyring.read(agent.identity).local_holder.name == "pi-1" and not agent.broker.insecure
     assert agent.broker.host not in ("0.0.0.0", "")
-    operator = settings(str(folder / "fogctl-operator.yaml"))
+    operator = load_settings(str(folder / "fogctl-operator.yaml"))
     assert (operator.fleet, operator.user, operator.broker.port) == ("lab", "operator", 8883)
 
 
@@ -289,7 +289,7 @@ def test_a_second_run_adds_nobody_who_was_not_named(tmp_path: Path, capsys: pyte
 
 def test_a_folder_of_an_earlier_version_stays_as_open_as_it_was(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = _open_folder(tmp_path) / "lan"
-    write(folder, "127.0.0.1", "main", MEMBERS, plain="open")
+    write_fleet_folder(folder, "127.0.0.1", "main", MEMBERS, plaintext="open")
     file = folder / "coordinator.yaml"
     old = "".join(line for line in file.read_text().splitlines(keepends=True) if line.startswith(("fleet:", "broker:")))
     file.write_text(old)
@@ -341,8 +341,8 @@ def test_mosquitto_passwd_and_we_write_the_same_format(tmp_path: Path) -> None:
     subprocess.run(["mosquitto_passwd", "-c", "-b", str(theirs), "ada", "a password"], check=True, capture_output=True)
     line = mosquitto.parse_password_file(theirs.read_text())["ada"]
     _, version, iterations, salt, _ = line.split("$")
-    assert (version, int(iterations)) == ("7", mosquitto.ITERATIONS)
-    assert mosquitto.hashed("a password", base64.b64decode(salt)) == line
+    assert (version, int(iterations)) == ("7", mosquitto.PBKDF2_ITERATIONS)
+    assert mosquitto.hash_password("a password", base64.b64decode(salt)) == line
 
 
 def test_root_is_told_of_a_folder_that_mosquitto_cannot_enter(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -365,21 +365,21 @@ def test_a_plain_folder_gets_tls_and_locks_nobody_out_before_its_plain_listener_
         return names
 
     everybody = [member.name for member in MEMBERS]
-    write(folder, f"127.0.0.1:{plain}", "main", MEMBERS, plain="open")
+    write_fleet_folder(folder, f"127.0.0.1:{plain}", "main", MEMBERS, plaintext="open")
     file = folder / "coordinator.yaml"
     file.write_text(
         "# a comment\n" + re.sub(r"broker: {(.*)}", lambda m: "broker:\n  keepalive_s: 7\n  " + m[1].replace(", ", "\n  "), file.read_text())
     )
     shutil.copytree(folder, old)
     with pytest.raises(ConfigError, match="nobody has a certificate yet"):
-        write(folder, "127.0.0.1", "main", MEMBERS[:2], plain="close")
-    written = write(folder, f"127.0.0.1:{tls}", "main", MEMBERS[:2], password_port=free_port())
+        write_fleet_folder(folder, "127.0.0.1", "main", MEMBERS[:2], plaintext="close")
+    written = write_fleet_folder(folder, f"127.0.0.1:{tls}", "main", MEMBERS[:2], password_port=free_port())
     assert written["upgraded"] == ["coordinator", "cloud-1", "operator"]
     config = coordinator_config(file)
     assert (config.broker.port, config.broker.keepalive_s, config.broker.insecure, config.dynamic_security) == (tls, 7, True, True)
     with start(folder, tls):
         assert admitted(old) == admitted(folder) == everybody
-    closed = write(folder, "127.0.0.1", "main", MEMBERS[:2], plain="close")
+    closed = write_fleet_folder(folder, "127.0.0.1", "main", MEMBERS[:2], plaintext="close")
     ports = closed["ports"]
     assert closed["unsealed"] == ["agent-cloud-1.yaml"] and load_config(folder / "agent-cloud-1.yaml").broker.insecure
     assert ports == written["ports"] | {"plain": 0}
@@ -391,8 +391,10 @@ def test_a_plain_folder_gets_tls_and_locks_nobody_out_before_its_plain_listener_
 
 def test_a_site_is_bridged_with_the_files_of_its_folder(tmp_path: Path) -> None:
     folder, cloud, site = _open_folder(tmp_path) / "lan", free_port(), free_port()
-    write(folder, f"127.0.0.1:{cloud}", "main", MEMBERS, password_port=free_port(), sites={"home": f"127.0.0.3:{site}"})
-    assert write(folder, "127.0.0.1", "main", MEMBERS[:2])["sites"] == [{"site": "home", "host": "127.0.0.3", "folder": str(folder / "site-home")}]
+    write_fleet_folder(folder, f"127.0.0.1:{cloud}", "main", MEMBERS, password_port=free_port(), sites={"home": f"127.0.0.3:{site}"})
+    assert write_fleet_folder(folder, "127.0.0.1", "main", MEMBERS[:2])["sites"] == [
+        {"site": "home", "host": "127.0.0.3", "folder": str(folder / "site-home")}
+    ]
     there = shutil.copytree(folder / "site-home", tmp_path / "there")
     conf = (there / "mosquitto.conf").read_text().replace(SITE_FOLDER, str(there))
     assert "ca.key" not in os.listdir(there)
@@ -403,7 +405,7 @@ def test_a_site_is_bridged_with_the_files_of_its_folder(tmp_path: Path) -> None:
         Someone(folder, "agent-pi-1.yaml", host="127.0.0.3", port=site) as node,
         Someone(folder, "device-cam-1.yaml", host="127.0.0.3", port=site + 1) as device,
     ):
-        presence, told = topics.PRESENCE.at(fleet="main", node="pi-1"), topics.from_coordinator("main", "home", "pi-1")
+        presence, told = topics.PRESENCE.format(fleet="main", node="pi-1"), topics.from_coordinator("main", "home", "pi-1")
         assert coordinator.connect(presence).refused == node.connect(told).refused == device.connect().refused == ()
         node.bus.publish(presence, b"x", qos=1, retain=True)
         assert coordinator.heard_until(presence) == [presence]
@@ -418,7 +420,7 @@ class Manager(Someone):
         super().__init__(folder, "coordinator.yaml")
         self.out = EffectQueue()
         self.users = BrokerUsers(True, "n", self.out)
-        assert self.connect(RESPONSES) == Connected(2_000_000 - 1024)
+        assert self.connect(RESPONSE_TOPIC) == Connected(2_000_000 - 1024)
         self.users.on_connected()
 
     def settle(self) -> None:
@@ -432,16 +434,16 @@ class Manager(Someone):
 
 def test_a_guest_has_its_own_two_topics_until_it_is_dismissed(lan: Path) -> None:
     asked, answered = topics.to_coordinator("main", "guest", "enrol"), topics.from_coordinator("main", "cloud", "guest", "enrol")
-    cast = topics.CAST.at(fleet="main", scope="all", group="g", sender="coordinator", kind="k")
+    cast = topics.BROADCAST.format(fleet="main", scope="all", group="g", sender="coordinator", kind="k")
     access = {"username": "guest", "password": "secret"}
     with Manager(lan) as manager, Someone(lan, "coordinator.yaml") as coordinator, Someone(lan, "device-cam-1.yaml", **access) as guest:
-        manager.users.invite("guest", BrokerGuest("secret", (asked,), (answered,)))
+        manager.users.add_temporary_user("guest", TemporaryUser("secret", (asked,), (answered,)))
         assert not manager.users.is_confirmed("guest")
         manager.settle()
         assert manager.users.is_confirmed("guest")
         coordinator.connect("fog/#")
-        assert guest.connect(answered, "#", cast, RESPONSES).refused == ("#", cast, RESPONSES)
-        for topic in (topics.to_coordinator("main", "guest"), topics.PRESENCE.at(fleet="main", node="guest"), asked):
+        assert guest.connect(answered, "#", cast, RESPONSE_TOPIC).refused == ("#", cast, RESPONSE_TOPIC)
+        for topic in (topics.to_coordinator("main", "guest"), topics.PRESENCE.format(fleet="main", node="guest"), asked):
             guest.publish(topic)
         assert coordinator.heard_until(asked) == [asked]
         for topic in (cast, answered):
@@ -456,21 +458,21 @@ def test_a_guest_has_its_own_two_topics_until_it_is_dismissed(lan: Path) -> None
 
 def test_a_user_with_a_password_does_not_take_an_access_list_for_a_bar(lan: Path) -> None:
     with Manager(lan) as manager, Someone(lan, "device-cam-1.yaml", username="guest", password="secret") as guest:
-        manager.users.invite("guest", BrokerGuest("secret", (), ()))
+        manager.users.add_temporary_user("guest", TemporaryUser("secret", (), ()))
         manager.settle()
-        assert (event := guest.connect("fog/a")).refused == ("fog/a",) and not event.barred
+        assert (event := guest.connect("fog/a")).refused == ("fog/a",) and not event.all_refused
 
 
 def test_a_node_that_is_refused_every_subscription_tries_again(lan: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fog_common.bus.connection.DEAF_S", 0.0)
+    monkeypatch.setattr("fog_common.bus.connection.ALL_REFUSED_RETRY_S", 0.0)
     with Manager(lan) as manager, Someone(lan, "agent-pi-2.yaml", again_s=0.1) as node:
-        manager.users.bar("pi-2")
+        manager.users.block("pi-2")
         manager.settle()
-        assert node.connect(topics.from_coordinator("main", "home", "pi-2")).barred
-        assert "refuses" in node.events.get(timeout=60).why
+        assert node.connect(topics.from_coordinator("main", "home", "pi-2")).all_refused
+        assert "refuses" in node.events.get(timeout=60).reason
         manager.users.dismiss("pi-2")
         manager.settle()
-        while not isinstance(event := node.events.get(timeout=60), Connected) or event.barred:
+        while not isinstance(event := node.events.get(timeout=60), Connected) or event.all_refused:
             pass
         assert event.refused == ()
 
@@ -481,8 +483,8 @@ def test_a_barred_user_is_kicked_and_has_no_topic_until_the_bar_is_lifted(lan: P
     own = said.replace(user, "pi-1")
     with Manager(lan) as manager, Someone(lan, file) as barred, Someone(lan, "agent-pi-1.yaml") as node:
         assert barred.connect(inbox).refused == node.connect(said, own).refused == ()
-        barred.bus.publish(COMMANDS, b'{"commands": [{"command": "createClient", "username": "intruder"}]}')
-        manager.users.bar(user)
+        barred.bus.publish(COMMAND_TOPIC, b'{"commands": [{"command": "createClient", "username": "intruder"}]}')
+        manager.users.block(user)
         manager.settle()
         assert isinstance(barred.events.get(timeout=10), Disconnected)
         assert "intruder" not in manager.users._marks

@@ -15,22 +15,22 @@ import pytest
 
 import foglearn.fleet.broker as broker_module
 from fog_common.errors import Unreachable
-from foglearn.fleet.broker import Broker, Kind, find_broker, find_mosquitto
-from support.broker import PATIENCE_S, needs
+from foglearn.fleet.broker import Broker, BrokerKind, find_broker, find_mosquitto
+from support.broker import TIMEOUT_S, require_program
 
-KINDS: list[Kind] = ["mosquitto", "embedded"]
+KINDS: list[BrokerKind] = ["mosquitto", "embedded"]
 
 
 @pytest.fixture(params=KINDS)
-def kind(request: pytest.FixtureRequest) -> Kind:
+def kind(request: pytest.FixtureRequest) -> BrokerKind:
     if request.param == "mosquitto":
-        needs("mosquitto", find_mosquitto())
+        require_program("mosquitto", find_mosquitto())
     else:
         pytest.importorskip("amqtt")
     return request.param
 
 
-def test_it_ends_with_its_parent_however_that_dies(kind: Kind) -> None:
+def test_it_ends_with_its_parent_however_that_dies(kind: BrokerKind) -> None:
     program = f"from foglearn.fleet.broker import Broker; b = Broker.start({kind!r}); print(b.pid, flush=True); input()"
     parent = subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     assert parent.stdout is not None
@@ -38,11 +38,11 @@ def test_it_ends_with_its_parent_however_that_dies(kind: Kind) -> None:
     assert child.is_running()
     parent.send_signal(signal.SIGKILL)
     parent.wait()
-    _, alive = psutil.wait_procs([child], timeout=PATIENCE_S)
+    _, alive = psutil.wait_procs([child], timeout=TIMEOUT_S)
     assert not alive
 
 
-def test_it_outlives_the_thread_that_started_it(kind: Kind) -> None:
+def test_it_outlives_the_thread_that_started_it(kind: BrokerKind) -> None:
     started: list[Broker] = []
     thread = threading.Thread(target=lambda: started.append(Broker.start(kind)))
     thread.start()
@@ -52,7 +52,7 @@ def test_it_outlives_the_thread_that_started_it(kind: Kind) -> None:
     assert not broker.running
 
 
-def test_stop_may_be_called_often_and_ends_a_frozen_one(kind: Kind) -> None:
+def test_stop_may_be_called_often_and_ends_a_frozen_one(kind: BrokerKind) -> None:
     broker = Broker.start(kind)
     psutil.Process(broker.pid).suspend()
     broker.stop()
@@ -60,7 +60,7 @@ def test_stop_may_be_called_often_and_ends_a_frozen_one(kind: Kind) -> None:
     assert not broker.running
 
 
-def test_a_port_that_was_taken_meanwhile_is_tried_elsewhere(kind: Kind, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_port_that_was_taken_meanwhile_is_tried_elsewhere(kind: BrokerKind, monkeypatch: pytest.MonkeyPatch) -> None:
     free = broker_module.free_port
     with socket.create_server(("127.0.0.1", 0)) as taken:
         ports = iter([taken.getsockname()[1]])
@@ -70,7 +70,7 @@ def test_a_port_that_was_taken_meanwhile_is_tried_elsewhere(kind: Kind, monkeypa
 
 
 def test_a_port_in_use_is_an_error_that_quotes_the_log(tmp_path: Path) -> None:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         with pytest.raises(Unreachable, match=rf"mosquitto on port {port} ended .* Address already in use"):
@@ -78,7 +78,7 @@ def test_a_port_in_use_is_an_error_that_quotes_the_log(tmp_path: Path) -> None:
 
 
 def test_a_wrong_configuration_is_not_tried_for_ever(tmp_path: Path) -> None:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with pytest.raises(Unreachable, match="no_such_option"):
         Broker.start("mosquitto", config="no_such_option 1", log=tmp_path / "log")
 

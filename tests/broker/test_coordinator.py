@@ -18,19 +18,19 @@ import pytest
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Received, Will
 from fog_common.bus.mqtt import MqttBus
 from fog_common.errors import ConfigError, FogError
-from fog_common.runtime.effects import RESULT, Result
+from fog_common.runtime.effects import RESULT_ADDRESSEE, Result
 from fog_common.runtime.machine import Blob, RoundRecord
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.transfer.endpoint import Endpoint
-from fog_common.transfer.messages import Acked, Address, BlobMeta, Content, PublishFrame
+from fog_common.transfer.messages import Address, BlobMeta, MessageAcked, MessageContent, PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Announce, Desired, Presence, Profile
 from foglearn.client import Client
 from foglearn.fleet.broker import Broker
-from foglearn.result import fetch
+from foglearn.result import fetch_result
 from foglearn.settings import Settings
-from support.stand_ins import SPEC, StandIn
+from support.stand_ins import SPEC, FakeNode
 from support.wire_agents import WireAgent
 
 FLEET = "main"
@@ -58,7 +58,7 @@ class Scene:
         self.process = None
         return code
 
-    def add(self, *nodes: StandIn) -> None:
+    def add(self, *nodes: FakeNode) -> None:
         for node in nodes:
             self.agents[node.name] = WireAgent(self.address, node)
 
@@ -94,7 +94,7 @@ class Scene:
 @pytest.fixture
 def scene(broker: Any, tmp_path: Path) -> Iterator[Scene]:
     scene = Scene(BrokerConfig(host=broker.host, port=broker.port), tmp_path)
-    scene.add(StandIn("cloud-1", "cloud", "cloud"), StandIn("pi-1"), StandIn("pi-2"))
+    scene.add(FakeNode("cloud-1", "cloud", "cloud"), FakeNode("pi-1"), FakeNode("pi-2"))
     try:
         scene.until(lambda body: sum(node["state"] == "online" for node in body["nodes"]) == 3, "node.list")
         yield scene
@@ -102,14 +102,16 @@ def scene(broker: Any, tmp_path: Path) -> Iterator[Scene]:
         scene.close()
 
 
-def result_letter(scene: Scene, content: bytes, digest: str, node: str = "cloud-1", task: str = "server") -> tuple[Endpoint, MemoryBlobs, Content]:
+def result_letter(
+    scene: Scene, content: bytes, digest: str, node: str = "cloud-1", task: str = "server"
+) -> tuple[Endpoint, MemoryBlobs, MessageContent]:
     blobs = MemoryBlobs()
     blobs.put(digest, content)
     agent = scene.agents[node].node
     history = tuple(RoundRecord(number, 1.0, 2, 20, {"accuracy": 0.8}) for number in range(1, SPEC["train"]["rounds"] + 1))
     result = Result("digits", task, {"accuracy": 0.9}, {"weights": Blob(digest, len(content))}, history)
     endpoint = Endpoint(Address(node, agent.site, agent.tier, "bulk~digits"), FLEET, "digits", 1, blobs)
-    return endpoint, blobs, Content(task, RESULT, messages._encoder.encode(result), (BlobMeta(digest, len(content)),))
+    return endpoint, blobs, MessageContent(task, RESULT_ADDRESSEE, messages._encoder.encode(result), (BlobMeta(digest, len(content)),))
 
 
 def exchange(bus: MqttBus, events: queue.SimpleQueue[BusEvent], endpoint: Endpoint, done: Callable[[Any], bool]) -> Any:
@@ -178,7 +180,7 @@ def test_a_will_makes_a_task_leave(scene: Scene):
     view = scene.running()["view"]
     scene.agents["pi-2"].node.up = False
     scene.agents["pi-2"].bus.close(
-        Will(topic=topics.PRESENCE.at(fleet=FLEET, node="pi-2"), payload=messages.encode(scene.agents["pi-2"].node.kill()))
+        Will(topic=topics.PRESENCE.format(fleet=FLEET, node="pi-2"), payload=messages.encode(scene.agents["pi-2"].node.kill()))
     )
     body = scene.until(lambda body: body["view"] > view, job="digits")
     assert "trainer-1 waits for pi-2: its connection ended; offline" in body["line"]
@@ -199,7 +201,7 @@ def test_two_thousand_rounds_are_reported_and_read_over_a_broker_with_small_pack
     with Broker.start("mosquitto", config="max_packet_size 131072", log=tmp_path / "small.log") as broker:
         scene = Scene(BrokerConfig(host=broker.host, port=broker.port), tmp_path)
         try:
-            scene.add(StandIn("cloud-1", "cloud", "cloud"), StandIn("pi-1"), StandIn("pi-2"))
+            scene.add(FakeNode("cloud-1", "cloud", "cloud"), FakeNode("pi-1"), FakeNode("pi-2"))
             scene.until(lambda body: sum(node["state"] == "online" for node in body["nodes"]) == 3, "node.list")
             scene.ask("job.submit", spec={**SPEC, "train": {"rounds": 5000}})
             task = next(task for task in scene.running()["tasks"] if task["role"] == "server")
@@ -219,11 +221,11 @@ def finish(scene: Scene, content: bytes) -> str:
     from blake3 import blake3
 
     digest = blake3(content).hexdigest()
-    endpoint, _, letter = result_letter(scene, content, digest)
+    endpoint, _, message = result_letter(scene, content, digest)
     bus, events = line(scene, "cloud-1", topics.inbox_filters(FLEET, "cloud", "cloud-1", "bulk~digits"))
     endpoint.connected(time.monotonic())
-    endpoint.send(time.monotonic(), Address("coordinator", "cloud", "cloud", "bulk~digits"), letter, "result")
-    exchange(bus, events, endpoint, lambda output: isinstance(output, Acked))
+    endpoint.send(time.monotonic(), Address("coordinator", "cloud", "cloud", "bulk~digits"), message, "result")
+    exchange(bus, events, endpoint, lambda output: isinstance(output, MessageAcked))
     bus.close()
     return digest
 
@@ -239,7 +241,7 @@ def test_the_result_is_stored_and_can_be_fetched(scene: Scene):
     scene.stop(signal.SIGKILL)
     scene.start()  # the journal knows that it is finished, the folder has the weights
     with scene.client() as client:
-        assert fetch(client, "digits", scene.folder / "out")["digest"] == digest
+        assert fetch_result(client, "digits", scene.folder / "out")["digest"] == digest
     assert (scene.folder / "out" / "digits.safetensors").read_bytes() == content
 
 
@@ -255,11 +257,11 @@ def test_bad_messages_are_dropped_and_the_job_goes_on(scene: Scene):
     for payload in (b"", b"\xff" * 100, os.urandom(2000), b"\x91" * 5000, b"\x00" * 1_500_000, messages.encode(Presence("pi-1", "x", False))):
         for topic in (
             inbox,
-            topics.REQUEST.at(fleet=FLEET, sender="mallory", kind="request~1"),
+            topics.REQUEST.format(fleet=FLEET, sender="mallory", kind="request~1"),
             topics.to_coordinator(FLEET, "mallory", "bulk~digits"),
         ):
             bus.publish(topic, payload, qos=1)
-    bus.publish(topics.PRESENCE.at(fleet=FLEET, node="mallory"), messages.encode(Presence("pi-1", scene.agents["pi-1"].node.nonce, False)), qos=1)
+    bus.publish(topics.PRESENCE.format(fleet=FLEET, node="mallory"), messages.encode(Presence("pi-1", scene.agents["pi-1"].node.nonce, False)), qos=1)
     bus.publish(inbox, messages.encode(cloud.heartbeat(0.0)), qos=1)
     bus.publish(inbox, messages.encode(Desired(1, "x")), qos=1)
     bus.publish(inbox, messages.encode(cloud.goodbye()), qos=1)
@@ -267,7 +269,9 @@ def test_bad_messages_are_dropped_and_the_job_goes_on(scene: Scene):
         bus.publish(inbox, messages.encode(Announce("mallory", "n", profile)), qos=1)
     cloud.draining = False
     bus.publish(
-        topics.REQUEST.at(fleet=FLEET, sender="mallory", kind="request~1"), messages.encode(messages.Request("1", "job.status", {"job": 5})), qos=1
+        topics.REQUEST.format(fleet=FLEET, sender="mallory", kind="request~1"),
+        messages.encode(messages.Request("1", "job.status", {"job": 5})),
+        qos=1,
     )
     body = scene.until(lambda body: True, job="digits")
     scene.until(lambda body: all(node["state"] == "online" and not node["draining"] for node in body["nodes"]), "node.list")

@@ -11,8 +11,8 @@ from fog_common.errors import Unreachable
 from foglearn.client import Client
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import LocalFleet
-from support.broker import needs
-from support.crowd import Crowd
+from support.agent_swarm import AgentSwarm
+from support.broker import require_program
 
 SIZE = 200
 PATIENCE_S = 180.0
@@ -28,20 +28,20 @@ def online(client: Client) -> int:
 
 @pytest.mark.slow
 def test_two_hundred_agents_come_back_after_a_broker_restart_and_not_in_step(tmp_path: Path):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with (
         LocalFleet(tmp_path, 0, broker="mosquitto", backend="standin", start_agents=False) as fleet,
         fleet.client(timeout_s=2.0) as client,
-        Crowd(fleet.broker_config, fleet.fleet, SIZE) as crowd,
+        AgentSwarm(fleet.broker_config, fleet.fleet, SIZE) as crowd,
     ):
         crowd.run(lambda: online(client) == SIZE, PATIENCE_S)
         for member in crowd.members:
-            member.announced.clear()
+            member.announced_at.clear()
         fleet.restart_broker()
-        crowd.run(lambda: all(member.announced for member in crowd.members) and online(client) == SIZE, PATIENCE_S)
+        crowd.run(lambda: all(member.announced_at for member in crowd.members) and online(client) == SIZE, PATIENCE_S)
         known = {node["node"] for node in client.request("node.list")["nodes"]}
     assert known == {member.node for member in crowd.members}
-    first = [member.announced[0] for member in crowd.members]
+    first = [member.announced_at[0] for member in crowd.members]
     busiest = max(Counter(int(at / 0.25) for at in first).values())
     assert busiest < SIZE / 3, f"{busiest} of {SIZE} announced within a quarter of a second"
     assert max(first) - min(first) > 1.0

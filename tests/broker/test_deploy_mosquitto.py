@@ -19,9 +19,9 @@ from fog_common.bus.mqtt import MqttBus
 from fog_common.bus.tls import tls_context
 from foglearn.fleet.broker import Broker, find_mosquitto
 from foglearn.fleet.identities import Identities
-from foglearn.fleet.mosquitto import BRIDGED_QUOTAS, NO_USERS, Listeners, bridge, bridge_rights, configuration, find_plugin, hashed
+from foglearn.fleet.mosquitto import BRIDGED_QUOTAS, EMPTY_USERS_JSON, Listeners, bridge_acl, bridge_config, configuration, find_plugin, hash_password
 from foglearn.fleet.site_folder import SITE_FOLDER
-from support.broker import PATIENCE_S, Inbox, needs
+from support.broker import TIMEOUT_S, Inbox, require_program
 
 DEPLOY = Path(__file__).parents[2] / "deploy" / "mosquitto"
 SECRET = "a-password"
@@ -31,7 +31,7 @@ class Fleet:
     """Brokers from the files, and connections to them."""
 
     def __init__(self, folder: Path) -> None:
-        needs("mosquitto", find_mosquitto())
+        require_program("mosquitto", find_mosquitto())
         self.folder, self.brokers, self.buses = folder, list[Broker](), list[MqttBus]()
         self.texts = dict[int, str]()
         """port -> configuration of the broker there."""
@@ -42,11 +42,14 @@ class Fleet:
         port = free_port()
         folder = self.folder / f"{conf}-{port}"
         (folder / "mosquitto").mkdir(parents=True)
-        (folder / "mosquitto/users.json").write_text(NO_USERS)
+        (folder / "mosquitto/users.json").write_text(EMPTY_USERS_JSON)
         (folder / "revoked.crl").write_text(self.identities.authority.revocation_list(()))
-        (folder / "passwords").write_text(f"cam-1:{hashed(SECRET)}\n")
+        (folder / "passwords").write_text(f"cam-1:{hash_password(SECRET)}\n")
         (folder / "acl").write_text((DEPLOY / "acl").read_text() + acl)
-        own = {"broker": self.identities.of("broker", "broker", ["127.0.0.1", own_address()]), "bridge": self.identities.of("bridge_hall", "bridge")}
+        own = {
+            "broker": self.identities.issue("broker", "broker", ["127.0.0.1", own_address()]),
+            "bridge": self.identities.issue("bridge_hall", "bridge"),
+        }
         for name, files in own.items():
             for source, target in ((files.ca, "ca.crt"), (files.certificate, f"{name}.crt"), (files.key, f"{name}.key")):
                 shutil.copy(source, folder / target)
@@ -63,7 +66,7 @@ class Fleet:
             return BrokerConfig(port=broker.port)
         if user == "cam-1":
             return BrokerConfig(own_address(), broker.port, user, SECRET, tls_ca=str(self.identities.ca))
-        files = self.identities.of(user, "node")
+        files = self.identities.issue(user, "node")
         return BrokerConfig(port=broker.port, tls_ca=files.ca, tls_cert=files.certificate, tls_key=files.key)
 
     def restart(self, broker: Broker) -> Broker:
@@ -73,7 +76,7 @@ class Fleet:
 
     def connect(self, broker: Broker, user: str, *filters: str) -> tuple[MqttBus, Inbox]:
         inbox = Inbox()
-        bus = MqttBus(self.access(broker, user), f"{user}-{len(self.buses)}", inbox, backoff=Backoff(first_s=60.0))
+        bus = MqttBus(self.access(broker, user), f"{user}-{len(self.buses)}", inbox, backoff=Backoff(initial_s=60.0))
         self.buses.append(bus)
         bus.subscribe(*filters, qos=1)
         bus.start()
@@ -103,7 +106,7 @@ def test_local_conf_serves_this_machine_only(fleet: Fleet) -> None:
     broker = fleet.start("local.conf")
     bus, inbox = fleet.connect(broker, "", "a")
     bus.publish("a", b"end", 1)
-    assert inbox.until(b"end") == []
+    assert inbox.payloads_before(b"end") == []
     with pytest.raises(OSError):  # noqa: PT011  # refused or unreachable, as the kernel likes
         socket.create_connection((own_address(), broker.port), timeout=2.0)
 
@@ -121,8 +124,8 @@ def test_the_files_are_what_broker_init_writes() -> None:
     for name, written in {
         "lan.conf": configuration(listeners, "/etc/foglearn", "PLUGIN"),
         "cloud.conf": configuration(listeners, "/etc/foglearn", "PLUGIN", BRIDGED_QUOTAS),
-        "site.conf": configuration(listeners, SITE_FOLDER, "") + bridge("SITE", "CLOUD", SITE_FOLDER),
-        "acl.bridge": bridge_rights("+", "SITE", ()),
+        "site.conf": configuration(listeners, SITE_FOLDER, "") + bridge_config("SITE", "CLOUD", SITE_FOLDER),
+        "acl.bridge": bridge_acl("+", "SITE", ()),
     }.items():
         assert settings((DEPLOY / name).read_text()) == settings(written), name
 
@@ -131,10 +134,12 @@ def test_lan_conf_wants_a_password(fleet: Fleet) -> None:
     broker = fleet.start("lan.conf")
     for access in ({}, {"username": "cam-1", "password": "wrong"}, {"username": "pi-2", "password": SECRET}):
         inbox = Inbox()
-        bus = MqttBus(BrokerConfig(own_address(), broker.port, tls_ca=str(fleet.identities.ca), **access), "x", inbox, backoff=Backoff(first_s=60.0))
+        bus = MqttBus(
+            BrokerConfig(own_address(), broker.port, tls_ca=str(fleet.identities.ca), **access), "x", inbox, backoff=Backoff(initial_s=60.0)
+        )
         fleet.buses.append(bus)
         bus.start()
-        assert "check broker.username and broker.password" in inbox.next(Disconnected).why
+        assert "check broker.username and broker.password" in inbox.next(Disconnected).reason
 
 
 AUDITOR = "\nuser auditor\ntopic read #\ntopic write fog/v1/main/#\n"
@@ -173,7 +178,7 @@ def test_who_may_write_what(fleet: Fleet, user: str, allowed: list[str], forbidd
     for topic in [*forbidden, *allowed]:
         bus.publish("fog/v1/main/" + topic, topic.encode(), 1)
     bus.publish(f"fog/v1/main/to/x/x/{user}/end", b"end", 1)
-    assert audit.until(b"end") == [topic.encode() for topic in allowed]
+    assert audit.payloads_before(b"end") == [topic.encode() for topic in allowed]
 
 
 @pytest.mark.parametrize(
@@ -205,7 +210,7 @@ def test_who_may_read_what(fleet: Fleet, user: str, allowed: list[str], forbidde
     for topic in [*forbidden, *allowed]:
         auditor.publish("fog/v1/main/" + topic, topic.encode(), 1)
     auditor.publish(f"fog/v1/main/to/x/{user}/x/end", b"end", 1)
-    assert list(dict.fromkeys(inbox.until(b"end"))) == [topic.encode() for topic in allowed]
+    assert list(dict.fromkeys(inbox.payloads_before(b"end"))) == [topic.encode() for topic in allowed]
 
 
 def test_a_node_sees_when_somebody_says_that_it_is_gone(fleet: Fleet) -> None:
@@ -219,7 +224,7 @@ def test_a_node_sees_when_somebody_says_that_it_is_gone(fleet: Fleet) -> None:
 def test_the_largest_packet_is_told(fleet: Fleet) -> None:
     broker = fleet.start("lan.conf")
     bus, _ = fleet.connect(broker, "pi-1")
-    assert bus.line.max_payload == 2_000_000 - 1024
+    assert bus.state.max_payload == 2_000_000 - 1024
 
 
 # -- quotas --------------------------------------------------------------------------------
@@ -235,7 +240,7 @@ def test_who_opens_too_many_connections_ends_none_of_the_others(fleet: Fleet, co
     inboxes = [fleet.connect(broker, "pi-1")[1] for _ in range(3)]
     refused = Inbox()
     for _ in range(4):  # mosquitto may let one more in than it says
-        fleet.buses.append(MqttBus(fleet.access(broker, "pi-1"), "x", refused, backoff=Backoff(first_s=60.0)))
+        fleet.buses.append(MqttBus(fleet.access(broker, "pi-1"), "x", refused, backoff=Backoff(initial_s=60.0)))
         fleet.buses[-1].start()
     for _ in range(3):
         refused.next(Disconnected)
@@ -254,7 +259,7 @@ def test_an_absent_session_keeps_no_more_than_its_quota(fleet: Fleet, conf: str)
     for _ in range(50):
         sender.publish(topic, bytes(10_000), 1)
     sender.publish(topic, b"end", 1)
-    inbox.until(b"end")
+    inbox.payloads_before(b"end")
     assert 0 < asleep(fleet.access(broker, "pi-1"), topic) <= 11
 
 
@@ -267,7 +272,7 @@ def asleep(access: BrokerConfig, topic: str) -> int:
     client.on_message = lambda *arguments: kept.append(len(arguments[2].payload))
     client.on_subscribe = lambda *arguments: subscribed.append(1)
     client.connect(access.host, access.port)
-    by = time.monotonic() + PATIENCE_S
+    by = time.monotonic() + TIMEOUT_S
     while not client.is_connected() and time.monotonic() < by:
         client.loop(0.1)
     client.subscribe(topic, 1)
@@ -301,7 +306,7 @@ class Bridged:
         self.pi_2, _ = fleet.connect(site, "pi-2")
         # the bridge subscribes before it sends, so when this is above it works both ways
         self.pi_1.publish("fog/v1/main/node/pi-1/presence", b"bridge works", 1, retain=True)
-        self.above.until(b"bridge works")
+        self.above.payloads_before(b"bridge works")
 
     def settle(self) -> tuple[list[str], list[str]]:
         """Topics that passed (the cloud's broker, the site's) up to now, once a marker of each sender has come to everybody."""
@@ -312,7 +317,7 @@ class Bridged:
                 marks.append(f"end of {side}, {qos}".encode())
                 bus.publish(f"fog/v1/main/cast/all/mark/{side if side in users else 'auditor'}/ctl", marks[-1], qos)
         for inbox in (self.above, self.below, self.pi_1_inbox, self.cloud_1_inbox):
-            inbox.all_of(marks)
+            inbox.wait_for_all(marks)
         return topics_of(self.above), topics_of(self.below)
 
 
@@ -383,10 +388,10 @@ def test_a_site_cannot_speak_in_the_coordinators_name(bridged: Bridged) -> None:
 def test_a_device_asks_the_cloud_and_hears_no_cast(fleet: Fleet, bridged: Bridged) -> None:
     device, inbox = fleet.connect(bridged.site, "cam-1", "fog/v1/main/+/hall/cam-1/+/answer~m", "fog/v1/main/cast/#")
     device.publish("fog/v1/main/to/cloud/cloud-1/cam-1/infer~m", b"request")
-    assert bridged.cloud_1_inbox.until(b"request") == []
+    assert bridged.cloud_1_inbox.payloads_before(b"request") == []
     bridged.cloud_1.publish("fog/v1/main/cast/all/job~trainer/cloud-1/bulk~job", b"weights")
     bridged.cloud_1.publish("fog/v1/main/to/hall/cam-1/cloud-1/answer~m", b"answer")
-    assert inbox.until(b"answer") == []
+    assert inbox.payloads_before(b"answer") == []
 
 
 def test_a_large_message_crosses(bridged: Bridged) -> None:
@@ -403,20 +408,20 @@ def test_a_site_goes_on_while_the_clouds_broker_is_down_and_is_bridged_again_aft
         bridged.pi_1.publish(own, b"own %d" % number, 1)
         bridged.pi_1.publish(abroad, b"in vain", 1)
     bridged.pi_1.publish(own, b"end of the outage", 1)
-    heard = bridged.below.until(b"end of the outage")
+    heard = bridged.below.payloads_before(b"end of the outage")
     assert [payload for payload in heard if payload.startswith(b"own")] == [b"own %d" % number for number in range(50)]
 
     again = fleet.restart(bridged.cloud)
     auditor, above = fleet.connect(again, "auditor", "#")
     _, there = fleet.connect(again, "cloud-1", "fog/v1/main/to/cloud/cloud-1/+/+")
-    end = time.monotonic() + PATIENCE_S
+    end = time.monotonic() + TIMEOUT_S
     while b"repeated" not in there.payloads():
         assert time.monotonic() < end, "the bridge did not come back"
         bridged.pi_1.publish(own, b"own, meanwhile", 1)
         bridged.pi_1.publish(abroad, b"repeated", 1)
         time.sleep(0.05)
     bridged.pi_1.publish(abroad, b"end up", 1)
-    above.until(b"end up")
+    above.payloads_before(b"end up")
     auditor.publish("fog/v1/main/to/hall/pi-1/cloud-1/bulk~job", b"and down", 1)
     assert bridged.pi_1_inbox.next(Received, lambda event: event.payload == b"and down")
     assert [event.topic for event in above.seen if isinstance(event, Received) and "/d2d/" in event.topic] == []

@@ -13,7 +13,7 @@ import pytest
 
 from fog_common.bus.base import BrokerConfig
 from fog_common.wire.control.messages import Announce
-from support.agents import FAKE_WORKER, Agent, gone, job
+from support.agents import FAKE_WORKER, AgentProcess, desired_job, wait_for_exit
 
 SPAWNER = """
 import sys
@@ -44,43 +44,45 @@ def spawner(tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
 
 
 @pytest.fixture
-def forking(tmp_path: Path, address: BrokerConfig, spawner: subprocess.Popen[str]) -> Iterator[Agent]:
-    with Agent(tmp_path / "forking", address, spawner=spawner_socket(tmp_path), worker_command=None) as agent:
+def forking(tmp_path: Path, address: BrokerConfig, spawner: subprocess.Popen[str]) -> Iterator[AgentProcess]:
+    with AgentProcess(tmp_path / "forking", address, spawner=spawner_socket(tmp_path), worker_command=None) as agent:
         yield agent
 
 
 def test_a_spawner_forks_workers_and_tells_how_they_ended(coordinator, forking, spawner):
-    coordinator.hear(Announce)
-    coordinator.want("pi-1", job("digits"))
-    first = coordinator.worker("digits", lambda state: state.phase == "ready")
+    coordinator.receive(Announce)
+    coordinator.send_desired("pi-1", desired_job("digits"))
+    first = coordinator.wait_for_worker("digits", lambda state: state.phase == "ready")
     assert Path(f"/proc/{int(first.gauges['pid'])}/stat").read_text().rpartition(")")[2].split()[1] == str(spawner.pid)
     os.kill(int(first.gauges["pid"]), signal.SIGKILL)
-    assert "killed by SIGKILL" in coordinator.worker("digits", lambda state: state.phase == "exited").problems[0]
-    assert coordinator.worker("digits", lambda state: state.phase == "ready").incarnation == 2
-    coordinator.want("pi-1", job("other", do="crash"))
-    assert "exit code 3: out of cheese" in coordinator.worker("other", lambda state: state.phase == "exited").problems[0]
+    assert "killed by SIGKILL" in coordinator.wait_for_worker("digits", lambda state: state.phase == "exited").problems[0]
+    assert coordinator.wait_for_worker("digits", lambda state: state.phase == "ready").incarnation == 2
+    coordinator.send_desired("pi-1", desired_job("other", do="crash"))
+    assert "exit code 3: out of cheese" in coordinator.wait_for_worker("other", lambda state: state.phase == "exited").problems[0]
 
 
 def test_a_killed_daemon_takes_its_forked_worker_along(coordinator, forking, spawner):
-    coordinator.hear(Announce)
-    coordinator.want("pi-1", job("digits", do="deaf"))
-    pid = int(coordinator.worker("digits", lambda state: state.phase == "ready").gauges["pid"])
+    coordinator.receive(Announce)
+    coordinator.send_desired("pi-1", desired_job("digits", do="deaf"))
+    pid = int(coordinator.wait_for_worker("digits", lambda state: state.phase == "ready").gauges["pid"])
     forking.kill()
-    assert gone(pid, patience_s=5) and spawner.poll() is None
+    assert wait_for_exit(pid, timeout_s=5) and spawner.poll() is None
 
 
 def test_a_spawner_ends_with_its_parent_and_takes_the_workers_along(coordinator, forking, spawner):
-    coordinator.hear(Announce)
-    coordinator.want("pi-1", job("digits", do="deaf"))
-    pid = int(coordinator.worker("digits", lambda state: state.phase == "ready").gauges["pid"])
+    coordinator.receive(Announce)
+    coordinator.send_desired("pi-1", desired_job("digits", do="deaf"))
+    pid = int(coordinator.wait_for_worker("digits", lambda state: state.phase == "ready").gauges["pid"])
     spawner.stdin.close()
-    assert spawner.wait(5) == 0 and gone(pid, patience_s=5)
-    assert "cannot start" in coordinator.worker("digits", lambda state: state.phase == "exited" and "spawner" in state.problems[0]).problems[0]
+    assert spawner.wait(5) == 0 and wait_for_exit(pid, timeout_s=5)
+    assert (
+        "cannot start" in coordinator.wait_for_worker("digits", lambda state: state.phase == "exited" and "spawner" in state.problems[0]).problems[0]
+    )
 
 
 def test_a_killed_spawner_takes_the_workers_along(coordinator, forking, spawner):
-    coordinator.hear(Announce)
-    coordinator.want("pi-1", job("digits", do="deaf"))
-    pid = int(coordinator.worker("digits", lambda state: state.phase == "ready").gauges["pid"])
+    coordinator.receive(Announce)
+    coordinator.send_desired("pi-1", desired_job("digits", do="deaf"))
+    pid = int(coordinator.wait_for_worker("digits", lambda state: state.phase == "ready").gauges["pid"])
     spawner.kill()
-    assert gone(pid, patience_s=5)
+    assert wait_for_exit(pid, timeout_s=5)

@@ -19,7 +19,7 @@ def test_a_client_passes_dead_nodes_without_a_word_and_moves_with_its_subscripti
     other, inbox = free_port(), Inbox()
     access = BrokerConfig(port=broker.port, hosts=("127.0.0.1:1", f"127.0.0.1:{other}", "127.0.0.1"))
     assert all(isinstance(first_event(access), Connected) for _ in range(8))
-    with closing(MqttBus(access, "test", inbox, backoff=Backoff(first_s=0.01))) as bus:
+    with closing(MqttBus(access, "test", inbox, backoff=Backoff(initial_s=0.01))) as bus:
         bus.subscribe("a")
         bus.start()
         inbox.next(Connected)
@@ -27,8 +27,8 @@ def test_a_client_passes_dead_nodes_without_a_word_and_moves_with_its_subscripti
             broker.kill()
             inbox.next(Connected)
             bus.publish("a", b"end", 1)
-            assert inbox.until(b"end") == [] and inbox.count(Disconnected) == 1
-    assert "cannot reach" in first_event(access).why
+            assert inbox.payloads_before(b"end") == [] and inbox.count(Disconnected) == 1
+    assert "cannot reach" in first_event(access).reason
 
 
 def test_each_host_is_checked():

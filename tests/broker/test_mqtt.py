@@ -18,12 +18,12 @@ from paho.mqtt.enums import CallbackAPIVersion
 
 from fog_common.bus import connection
 from fog_common.bus.backoff import Backoff
-from fog_common.bus.base import BrokerConfig, Connected, Denied, Disconnected, Received, Will
+from fog_common.bus.base import BrokerConfig, Connected, Disconnected, Received, SubscriptionDenied, Will
 from fog_common.bus.mqtt import MqttBus
-from fog_common.bus.send_queue import MAX_TRIES
+from fog_common.bus.send_queue import MAX_ATTEMPTS
 from fog_common.errors import ConfigError, TooLarge
 from foglearn.fleet.broker import Broker, find_mosquitto
-from support.broker import Inbox, needs
+from support.broker import Inbox, require_program
 
 CHUNK = bytes(256 * 1024)
 TESTS = Path(__file__).parents[1]
@@ -45,7 +45,7 @@ def connect() -> Iterator[Any]:
     ) -> Any:
         inbox = Inbox()
         port = where if isinstance(where, int) else where.port
-        options.setdefault("backoff", Backoff(first_s=0.05, cap_s=0.2, yield_s=0.05))
+        options.setdefault("backoff", Backoff(initial_s=0.05, max_s=0.2, takeover_s=0.05))
         bus = MqttBus(BrokerConfig(port=port, **(config or {})), client_id, inbox, will, **options)
         buses.append(bus)
         bus.subscribe(*filters, qos=1)
@@ -102,7 +102,7 @@ def test_a_process_that_ends_in_order_leaves_no_will(broker: Broker, connect: An
     assert ada.wait() == 0
     bus, _ = connect(broker, "bob")
     bus.publish("said/bob", b"end", 1)
-    assert inbox.until(b"end") == [b"bye"]
+    assert inbox.payloads_before(b"end") == [b"bye"]
 
 
 # -- a broker that goes and comes ----------------------------------------------------------
@@ -118,16 +118,16 @@ def test_kill_9_of_the_broker_and_a_new_one_on_its_port(broker: Broker, connect:
     with Broker.start("mosquitto", port=broker.port, log=tmp_path / "second.log"):
         inbox.next(Connected)
         ada.publish("a/1", b"end", 1)
-        assert inbox.until(b"end") == [b"%d" % number for number in range(20)]
+        assert inbox.payloads_before(b"end") == [b"%d" % number for number in range(20)]
         ada.close()
 
 
 def test_a_start_without_a_broker_connects_when_there_is_one(connect: Any, tmp_path: Path) -> None:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with Broker.start("mosquitto") as first:
         port = first.port
     ada, inbox = connect(port, "ada", "a")
-    assert f"cannot reach 127.0.0.1:{port}" in inbox.next(Disconnected).why
+    assert f"cannot reach 127.0.0.1:{port}" in inbox.next(Disconnected).reason
     ada.publish("a", b"kept", 1)
     with Broker.start("mosquitto", port=port, log=tmp_path / "broker.log"):
         inbox.next(Connected)
@@ -142,22 +142,22 @@ def test_a_longer_keepalive_reconnects_without_a_will_and_counts_as_no_outage(br
     inbox.next(Connected)
     before = ada.stats.sent_bytes
     ada.set_keepalive(50)
-    assert "keepalive of 50 s" in inbox.next(Disconnected).why
+    assert "keepalive of 50 s" in inbox.next(Disconnected).reason
     inbox.next(Connected)
     ada.publish("will", b"end", 1)
-    assert watching.until(b"end") == []
+    assert watching.payloads_before(b"end") == []
     assert ada.stats.reconnections == 0
     assert ada.stats.sent_bytes > before > 0
 
 
 def test_a_capped_bus_delivers_everything_in_order(broker: Broker, connect: Any) -> None:
     ada, inbox = connect(broker, "ada", "a")
-    ada.cap(2_000_000)
+    ada.set_rate_limit(2_000_000)
     inbox.next(Connected)
     payloads = [bytes([number]) * 100_000 for number in range(12)]
     for payload in (*payloads, b"end"):
         ada.publish("a", payload)
-    assert inbox.until(b"end") == payloads
+    assert inbox.payloads_before(b"end") == payloads
 
 
 def test_a_frozen_broker_blocks_nobody_and_is_found_out(broker: Broker, connect: Any) -> None:
@@ -168,11 +168,11 @@ def test_a_frozen_broker_blocks_nobody_and_is_found_out(broker: Broker, connect:
         ada.publish("a", CHUNK)
     assert ada.queued_bytes <= 8 * len(CHUNK)
     assert ada.dropped > 0
-    assert "no answer for" in inbox.next(Disconnected).why
+    assert "no answer for" in inbox.next(Disconnected).reason
     broker_signal(broker, signal.SIGCONT)
     inbox.next(Connected)
     ada.publish("a", b"end", 1)
-    inbox.until(b"end")
+    inbox.payloads_before(b"end")
 
 
 def test_qos_1_bulk_is_bounded_too(broker: Broker, connect: Any) -> None:
@@ -181,7 +181,7 @@ def test_qos_1_bulk_is_bounded_too(broker: Broker, connect: Any) -> None:
     broker_signal(broker, signal.SIGSTOP)
     for _ in range(200):
         ada.publish("a", CHUNK, 1)
-    assert ada.queued_bytes <= (8 + connection.WINDOW) * len(CHUNK)
+    assert ada.queued_bytes <= (8 + connection.MAX_IN_FLIGHT) * len(CHUNK)
     broker_signal(broker, signal.SIGCONT)
 
 
@@ -254,7 +254,7 @@ def test_two_of_one_name_do_not_share_an_id_and_a_stranger_cannot_guess_it(broke
 
 
 def test_the_brokers_own_packet_limit_counts(connect: Any, tmp_path: Path) -> None:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with Broker.start("mosquitto", config="max_packet_size 100000", log=tmp_path / "broker.log") as broker:
         ada, inbox = connect(broker, "ada", "a", first=("a", CHUNK))  # nobody knows the limit yet
         assert inbox.next(Connected) == Connected(100_000 - 1024)
@@ -262,13 +262,13 @@ def test_the_brokers_own_packet_limit_counts(connect: Any, tmp_path: Path) -> No
             ada.publish("a", bytes(100_000), 1)
         ada.publish("a", bytes(98_976), 1)
         ada.publish("a", b"end", 1)
-        assert [len(payload) for payload in inbox.until(b"end")] == [98_976]
+        assert [len(payload) for payload in inbox.payloads_before(b"end")] == [98_976]
         assert (ada.dropped, inbox.count(Disconnected)) == (1, 0)
         ada.close()
 
 
 def test_the_keep_alive_that_the_broker_announces_replaces_ours(connect: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     on_connect, clients = connection.MqttConnection._on_connect, []
 
     def as_paho_2_1(self: connection.MqttConnection, client: paho.Client, *rest: Any) -> None:
@@ -337,11 +337,11 @@ def test_a_message_that_makes_the_broker_hang_up_is_given_up(connect: Any, monke
     grumpy = Grumpy()
     ada, inbox = connect(grumpy.port, "ada")
     ada.publish("a", b"poison", 1)
-    for _ in range(MAX_TRIES):
+    for _ in range(MAX_ATTEMPTS):
         inbox.next(Connected)
         inbox.next(Disconnected)
     inbox.next(Connected)
-    assert (grumpy.publishes, ada.dropped, ada.queued_bytes) == (MAX_TRIES, 1, 0)
+    assert (grumpy.publishes, ada.dropped, ada.queued_bytes) == (MAX_ATTEMPTS, 1, 0)
     ada.close()
     grumpy.close()
 
@@ -351,7 +351,7 @@ def test_refused_subscriptions_are_told_with_the_connection_and_after_it(connect
     ada, inbox = connect(grumpy.port, "ada", "open/a", "secret/a")
     assert inbox.next(Connected).refused == ("secret/a",)
     ada.subscribe("open/b", "secret/b")
-    assert inbox.next(Denied).filters == ("secret/b",)
+    assert inbox.next(SubscriptionDenied).filters == ("secret/b",)
     ada.close()
     grumpy.close()
 
@@ -363,17 +363,17 @@ def test_a_subscription_that_is_refused_for_a_while_is_tried_again(connect: Any)
     assert inbox.next(Connected).refused == ()
     grumpy.late = 0
     ada.subscribe("late/b", "secret/b")
-    assert inbox.next(Denied).filters == ("secret/b",)
+    assert inbox.next(SubscriptionDenied).filters == ("secret/b",)
     assert grumpy.late == 3
     ada.close()
     grumpy.close()
 
 
 def test_a_listener_that_is_no_broker_is_named(connect: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "CONNECT_S", 0.3)
+    monkeypatch.setattr(connection, "CONNECT_TIMEOUT_S", 0.3)
     grumpy = Grumpy(mute=True)
     _, inbox = connect(grumpy.port, "ada")
-    assert "does not answer as an MQTT broker" in inbox.next(Disconnected).why
+    assert "does not answer as an MQTT broker" in inbox.next(Disconnected).reason
     grumpy.close()
 
 
@@ -382,7 +382,7 @@ def test_a_listener_that_is_no_broker_is_named(connect: Any, monkeypatch: pytest
 
 @pytest.fixture
 def guarded(tmp_path: Path) -> Iterator[Broker]:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     passwords, acl = tmp_path / "passwords", tmp_path / "acl"
     passwords.write_text("ada:secret\n")
     passwords.chmod(0o600)
@@ -395,7 +395,7 @@ def guarded(tmp_path: Path) -> Iterator[Broker]:
 
 def test_a_wrong_password_says_so(guarded: Broker, connect: Any) -> None:
     _, inbox = connect(guarded, "ada", config={"username": "ada", "password": "wrong"})
-    assert "check broker.username and broker.password" in inbox.next(Disconnected).why
+    assert "check broker.username and broker.password" in inbox.next(Disconnected).reason
 
 
 def test_the_password_may_be_a_credential(guarded: Broker, connect: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -405,7 +405,7 @@ def test_the_password_may_be_a_credential(guarded: Broker, connect: Any, tmp_pat
     assert inbox.next(Connected).refused == ()
     ada.publish("other/1", b"dropped by the access list", 1)
     ada.publish("own/ada/1", b"end", 1)
-    assert inbox.until(b"end") == []
+    assert inbox.payloads_before(b"end") == []
 
 
 def test_a_missing_password_file_is_an_error_of_the_configuration(tmp_path: Path) -> None:
@@ -428,7 +428,7 @@ def test_messages_that_callers_write_themselves_arrive_whole_and_in_order(broker
         for payload in (*payloads, b"end"):
             bus.queue("x", payload)
             bus.flush(here=True)
-        assert inbox.until(b"end") == payloads
+        assert inbox.payloads_before(b"end") == payloads
 
 
 def test_a_call_after_a_read_runs_on_the_thread_of_the_bus_and_may_publish(broker: Broker, connect: Any) -> None:
@@ -439,7 +439,7 @@ def test_a_call_after_a_read_runs_on_the_thread_of_the_bus_and_may_publish(broke
         if isinstance(event, Connected):
             watcher.publish("in", b"")
         elif isinstance(event, Received):
-            bus.line.after_read(lambda: bus.publish("out", threading.current_thread().name.encode()))
+            bus.state.call_after_read(lambda: bus.publish("out", threading.current_thread().name.encode()))
 
     with closing(bus := MqttBus(BrokerConfig(port=broker.port), "ada", on_event)):
         bus.subscribe("in")

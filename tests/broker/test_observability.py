@@ -18,14 +18,14 @@ from broker.test_coordinator import Scene
 from fog_common.bus.base import BrokerConfig
 from fog_common.bus.mqtt import MqttBus
 from fog_common.system.ports import free_port
-from fog_common.telemetry.metrics import METRICS, SERVING
+from fog_common.telemetry.metrics import METRICS, SERVING_METRICS
 from fog_common.wire import topics
 from fog_common.wire.control.messages import Announce, Heartbeat
 from foglearn.fleet.broker import Broker
-from support.agents import Agent, Coordinator, job
+from support.agents import AgentProcess, FakeCoordinator, desired_job
 from support.broker import Inbox
-from support.few import few
-from support.prometheus import promtool, shipped
+from support.few import tiered_cases
+from support.prometheus import promtool, run_shipped_config
 from support.reports import MeasuringNode
 from support.stand_ins import SPEC
 
@@ -71,7 +71,7 @@ class Watched(Scene):
                 round_at = time.monotonic() + 0.7
                 stranger.publish(topics.to_coordinator("main", "stranger"), b"nonsense")
                 cloud = self.agents["cloud-1"].node
-                if cloud.ready(time.monotonic(), "digits"):
+                if cloud.is_ready(time.monotonic(), "digits"):
                     labels = cloud.disk.setdefault("digits", {}).setdefault("server", [0])
                     labels.append(labels[-1] + 1)
         stranger.close()
@@ -109,22 +109,22 @@ def watched(broker: Broker, tmp_path: Path) -> Iterator[Watched]:
 
 @pytest.mark.slow
 def test_restarts_reset_no_counter_and_a_node_that_left_is_down(watched: Watched, tmp_path: Path):
-    with shipped(tmp_path, watched.port) as server:
+    with run_shipped_config(tmp_path, watched.port) as server:
         energy = 'fog_node_energy_joules_total{node="pi-1"}'
-        server.until(f"rate({energy}[10s])")
+        server.wait_for(f"rate({energy}[10s])")
         before = float(server.query(energy)[0]["value"][1])
         pi = watched.agents["pi-1"].node
-        watched.agents["pi-1"].say(*pi.boot(time.monotonic()))  # a new process of the agent: it counts from zero
-        server.until(f"{energy} > {before} + 5")
+        watched.agents["pi-1"].send(*pi.boot(time.monotonic()))  # a new process of the agent: it counts from zero
+        server.wait_for(f"{energy} > {before} + 5")
         assert float(server.query(f"resets({energy}[1m])")[0]["value"][1]) == 0
         for counter in (metric.name for metric in METRICS if metric.kind == "counter"):
             assert all(float(series["value"][1]) == 0 for series in server.query(f"resets({counter}[1m])")), counter
         assert server.query(f"rate({energy}[30s]) > 0")
         pi2 = watched.agents["pi-2"]
         pi2.node.up = False
-        pi2.say(pi2.node.kill())
-        server.until('fog_node_up{node="pi-2"} == 0')
-        server.until('count({node="pi-2",__name__=~"fog_node_.*|fog_link_.*"}) == 2')  # up and last seen
+        pi2.send(pi2.node.kill())
+        server.wait_for('fog_node_up{node="pi-2"} == 0')
+        server.wait_for('count({node="pi-2",__name__=~"fog_node_.*|fog_link_.*"}) == 2')  # up and last seen
         assert {series["metric"]["__name__"] for series in server.query('{node="pi-2",__name__=~"fog_node_.*|fog_link_.*"}')} == {
             "fog_node_up",
             "fog_node_last_seen_timestamp_seconds",
@@ -143,7 +143,7 @@ def counters(text: str) -> dict[tuple[str, ...], float]:
     }
 
 
-@pytest.mark.parametrize("number", few([signal.SIGKILL, signal.SIGTERM], 1, 1))
+@pytest.mark.parametrize("number", tiered_cases([signal.SIGKILL, signal.SIGTERM], 1, 1))
 @pytest.mark.slow
 def test_a_coordinator_that_comes_back_shows_no_counter_lower_than_before(watched: Watched, number: signal.Signals):
     before = counters(watched.page("/metrics")[1])
@@ -178,7 +178,7 @@ def test_the_page_is_clean_complete_and_on_loopback(watched: Watched):
     absent = {"fog_node_stopped", "fog_job_return", "fog_job_served_ratio"}  # all agents run, and the job is not a team's
     absent |= {metric.name for metric in METRICS if "_epsilon_" in metric.name}  # nor is it private
     absent |= {"fog_clock_lead_seconds", "fog_certificate_end_timestamp_seconds"}  # one clock, and no certificates
-    assert {metric.name.removesuffix("_total") for metric in METRICS if metric not in SERVING} - absent == families.keys()
+    assert {metric.name.removesuffix("_total") for metric in METRICS if metric not in SERVING_METRICS} - absent == families.keys()
     assert watched.page("/nothing")[0] == 404
     import psutil
 
@@ -222,11 +222,11 @@ def test_an_agent_serves_its_own_metrics_and_stays_light(broker: Broker, tmp_pat
     from fog_agent.daemon.worker_processes import resident_bytes
 
     address, port = BrokerConfig(host=broker.host, port=broker.port), free_port()
-    with Coordinator(address) as coordinator, Agent(tmp_path / "a", address, metrics_port=port) as agent:
-        coordinator.hear(Announce)
-        coordinator.want("pi-1", job("digits"))
-        coordinator.worker("digits", lambda state: state.phase == "ready")
-        coordinator.hear(Heartbeat, lambda beat: "rtt_seconds" in beat.gauges and bool(beat.energy_j))
+    with FakeCoordinator(address) as coordinator, AgentProcess(tmp_path / "a", address, metrics_port=port) as agent:
+        coordinator.receive(Announce)
+        coordinator.send_desired("pi-1", desired_job("digits"))
+        coordinator.wait_for_worker("digits", lambda state: state.phase == "ready")
+        coordinator.receive(Heartbeat, lambda beat: "rtt_seconds" in beat.gauges and bool(beat.energy_j))
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as answer:
             text = answer.read()
         checked = promtool("check", "metrics", stdin=text)
@@ -248,6 +248,6 @@ def test_an_agent_whose_port_is_taken_says_so(broker: Broker, tmp_path: Path):
     import socket
 
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        agent = Agent(tmp_path / "a", BrokerConfig(host=broker.host, port=broker.port), metrics_port=taken.getsockname()[1]).start()
+        agent = AgentProcess(tmp_path / "a", BrokerConfig(host=broker.host, port=broker.port), metrics_port=taken.getsockname()[1]).start()
         assert agent.wait() == 2
     assert "metrics_port: cannot listen on" in agent.log.read_text()

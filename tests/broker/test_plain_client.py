@@ -14,7 +14,7 @@ from fog_common.bus.base import BrokerConfig, Connected, Disconnected
 from fog_common.bus.mqtt import MqttBus
 from foglearn.fleet.broker import Broker
 from support.broker import Inbox
-from support.renaming import reimported
+from support.renaming import reimport_renamed
 
 PRIVATE = [("_sock_recv",), ("_sock_send",), ("_loop_rc_handle",), ("_send_pingreq",)]
 
@@ -22,8 +22,8 @@ PRIVATE = [("_sock_recv",), ("_sock_send",), ("_loop_rc_handle",), ("_send_pingr
 @pytest.fixture
 def without(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     def rename(*names: str) -> None:
-        reimported(monkeypatch, paho, *names)
-        monkeypatch.setattr(connection, "client_class", reimported(monkeypatch, paho_client).client_class)
+        reimport_renamed(monkeypatch, paho, *names)
+        monkeypatch.setattr(connection, "client_class", reimport_renamed(monkeypatch, paho_client).client_class)
 
     return rename
 
@@ -38,14 +38,14 @@ def test_messages_arrive_whole_and_in_order_and_a_lost_broker_is_noticed(
 ) -> None:
     without(*names)
     payloads = [bytes(range(256)) * 8192, b"", *(b"%d" % number for number in range(100))]
-    with closing(MqttBus(BrokerConfig(port=broker.port), "plain", inbox := Inbox(), backoff=Backoff(first_s=60.0))) as bus:
+    with closing(MqttBus(BrokerConfig(port=broker.port), "plain", inbox := Inbox(), backoff=Backoff(initial_s=60.0))) as bus:
         bus.subscribe("t", qos=1)
         bus.start()
         inbox.next(Connected)
         for qos in (1, 0):  # in this order no acknowledgement is left to write when the broker stops
             for payload in (*payloads, b"end"):
                 bus.publish("t", payload, qos)
-            assert inbox.until(b"end") == payloads
+            assert inbox.payloads_before(b"end") == payloads
         broker.stop()
-        assert "closed the connection" in inbox.next(Disconnected).why
+        assert "closed the connection" in inbox.next(Disconnected).reason
     assert sum("this paho-mqtt has no" in record.message for record in caplog.records) == 1

@@ -17,7 +17,7 @@ from fog_common.bus.base import BrokerConfig, Connected, Disconnected, Received,
 from fog_common.bus.mqtt import MqttBus
 from foglearn.demo.bad_network import HOST, Proxy, ProxyLink
 from foglearn.fleet.broker import Broker
-from support.broker import PATIENCE_S, Inbox
+from support.broker import TIMEOUT_S, Inbox
 
 
 class Server:
@@ -38,8 +38,8 @@ class Server:
             self._came.put(sock)
 
     def connection(self) -> socket.socket:
-        sock = self._came.get(timeout=PATIENCE_S)
-        sock.settimeout(PATIENCE_S)
+        sock = self._came.get(timeout=TIMEOUT_S)
+        sock.settimeout(TIMEOUT_S)
         return sock
 
     def close(self) -> None:
@@ -72,7 +72,7 @@ def pair(proxy: Proxy, server: Server) -> tuple[ProxyLink, socket.socket, socket
 
 
 def dial(link: ProxyLink) -> socket.socket:
-    return socket.create_connection((HOST, link.port), timeout=PATIENCE_S)
+    return socket.create_connection((HOST, link.port), timeout=TIMEOUT_S)
 
 
 def take(sock: socket.socket, size: int) -> bytes:
@@ -90,7 +90,7 @@ def silent(sock: socket.socket, seconds: float = 0.2) -> bool:
     except TimeoutError:
         return True
     finally:
-        sock.settimeout(PATIENCE_S)
+        sock.settimeout(TIMEOUT_S)
     return False
 
 
@@ -221,7 +221,7 @@ def connect() -> Iterator[Bus]:
 
     def make(port: int, name: str, *filters: str, will: Will | None = None) -> tuple[MqttBus, Inbox]:
         inbox = Inbox()
-        bus = MqttBus(BrokerConfig(port=port), name, inbox, will, backoff=Backoff(first_s=0.05, cap_s=0.2, yield_s=0.05))
+        bus = MqttBus(BrokerConfig(port=port), name, inbox, will, backoff=Backoff(initial_s=0.05, max_s=0.2, takeover_s=0.05))
         made.append(bus)
         bus.subscribe(*filters, qos=1)
         bus.start()
@@ -259,7 +259,7 @@ def test_a_message_that_a_black_hole_held_is_delivered_once(proxy: Proxy, broker
     link.heal()
     assert watching.next(Received).payload == b"late"
     agent.publish("up", b"end", qos=1)
-    assert watching.until(b"end") == []
+    assert watching.payloads_before(b"end") == []
     assert inbox.count(Disconnected) == 0
 
 

@@ -6,13 +6,13 @@ import pytest
 from bench.scale.live import live_fleet
 
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
+from support.broker import require_program
 
 
 @pytest.mark.parametrize("nodes", [20, pytest.param(2500, marks=pytest.mark.slow)])
 @pytest.mark.slow
 def test_a_swarm_starts_a_job_and_outlives_the_coordinator(nodes: int):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with live_fleet(nodes) as live:
         live.seconds_until(live.all_online)
         live.start_job("fedavg")

@@ -17,7 +17,7 @@ from fog_common.bus.base import BrokerConfig, Connected, Disconnected
 from fog_common.bus.mqtt import MqttBus
 from fog_common.errors import ConfigError, Refused
 from fog_common.identity import authority
-from fog_common.identity.certificate_check import checked_certificates
+from fog_common.identity.certificate_check import check_certificates
 from fog_common.identity.config import IdentityConfig
 from fog_common.system.ports import free_port
 from fogctl import app as fogctl
@@ -25,11 +25,11 @@ from foglearn.client import Client
 from foglearn.fleet.broker import Broker, find_mosquitto
 from foglearn.fleet.identities import Identities
 from foglearn.settings import Settings
-from support.broker import Inbox, first_event, needs
+from support.broker import Inbox, first_event, require_program
 
 
 def started(own: IdentityConfig, lines: str = "") -> Broker:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     port = free_port()
     config = f"listener {port} 127.0.0.1\ncafile {own.ca}\ncertfile {own.certificate}\nkeyfile {own.key}\nrequire_certificate true\n{lines}"
     return Broker.start("mosquitto", port, config, listener=False, tls=True)
@@ -46,31 +46,31 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Identities:
 
 @pytest.fixture(scope="module")
 def secure(keys: Identities) -> Iterator[Broker]:
-    with started(keys.of("broker", "broker", ["127.0.0.1"])) as broker:
+    with started(keys.issue("broker", "broker", ["127.0.0.1"])) as broker:
         yield broker
 
 
 def test_messages_of_all_sizes_pass_whole_and_in_order(secure: Broker, keys: Identities) -> None:
     payloads = [bytes([number]) * size for number, size in enumerate([1, 16_370, 16_384, 3, 262_144, 70_000, 1_500_000, 2] * 3)]
-    bus = MqttBus(access(secure, keys.of("pi-1", "node")), "test", inbox := Inbox())
+    bus = MqttBus(access(secure, keys.issue("pi-1", "node")), "test", inbox := Inbox())
     bus.subscribe("a")
     bus.start()
     inbox.next(Connected)
     for payload in (*payloads, b"end"):
         bus.publish("a", payload)
-    assert inbox.until(b"end") == payloads
+    assert inbox.payloads_before(b"end") == payloads
     bus.close()
 
 
 def test_each_refusal_has_its_words_and_ends_fogctl_at_once(secure: Broker, keys: Identities, tmp_path: Path) -> None:
-    good, foreign = access(secure, keys.of("pi-1", "node")), Identities(tmp_path, "other").of("pi-1", "node")
+    good, foreign = access(secure, keys.issue("pi-1", "node")), Identities(tmp_path, "other").issue("pi-1", "node")
     cases = {
         "is not from the CA in": replace(good, tls_ca=foreign.ca),
         "no CA of this system has issued": replace(good, tls_ca="", tls=True),
         "does not name localhost": replace(good, host="localhost"),
         "does not know the CA of the certificate": access(secure, foreign, tls_ca=good.tls_ca),
-        "node-old.crt has expired": access(secure, keys.of("old", "node", valid_s=-60.0)),
-        "not a client certificate": access(secure, keys.of("site", "broker", ["127.0.0.1"])),
+        "node-old.crt has expired": access(secure, keys.issue("old", "node", valid_s=-60.0)),
+        "not a client certificate": access(secure, keys.issue("site", "broker", ["127.0.0.1"])),
         "needs a client certificate": replace(good, tls_cert="", tls_key=""),
     }
     for words, config in cases.items():
@@ -79,38 +79,38 @@ def test_each_refusal_has_its_words_and_ends_fogctl_at_once(secure: Broker, keys
 
 
 def test_a_port_of_the_other_kind_is_named(secure: Broker, keys: Identities) -> None:
-    assert "speaks TLS: name its CA file" in first_event(BrokerConfig(port=secure.port)).why
+    assert "speaks TLS: name its CA file" in first_event(BrokerConfig(port=secure.port)).reason
     with Broker.start("mosquitto") as plain:
-        assert "is broker.port that of a listener with TLS?" in first_event(access(plain, keys.of("pi-1", "node"))).why
+        assert "is broker.port that of a listener with TLS?" in first_event(access(plain, keys.issue("pi-1", "node"))).reason
 
 
 def test_the_cas_of_the_system_are_trusted_on_request(secure: Broker, keys: Identities, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
     monkeypatch.setenv("SSL_CERT_FILE", str(keys.ca))
-    assert isinstance(first_event(access(secure, keys.of("pi-1", "node"), tls_ca="", tls=True)), Connected)
+    assert isinstance(first_event(access(secure, keys.issue("pi-1", "node"), tls_ca="", tls=True)), Connected)
 
 
 def test_dates_count_from_the_time_that_the_clock_is_set(keys: Identities, monkeypatch: pytest.MonkeyPatch) -> None:
     """OpenSSL's clock cannot be set here, so the broker's certificate lies in its future."""
-    node = keys.of("pi-1", "node")
+    node = keys.issue("pi-1", "node")
     monkeypatch.setattr(authority, "VALID_FROM", authority.VALID_FROM.replace(year=time.gmtime().tm_year + 2))
-    with started(keys.of("early", "broker", ["127.0.0.1"])) as broker:
-        assert "is not valid yet by this machine's clock" in first_event(access(broker, node)).why
-        monkeypatch.setattr(tls, "CLOCK_SET_AT", time.time() + 3600)
+    with started(keys.issue("early", "broker", ["127.0.0.1"])) as broker:
+        assert "is not valid yet by this machine's clock" in first_event(access(broker, node)).reason
+        monkeypatch.setattr(tls, "MIN_VALID_CLOCK", time.time() + 3600)
         assert isinstance(first_event(access(broker, node)), Connected)
-        assert "does not name localhost" in first_event(access(broker, node, host="localhost")).why
+        assert "does not name localhost" in first_event(access(broker, node, host="localhost")).reason
 
 
 def test_an_expired_broker_is_refused(keys: Identities) -> None:
-    with started(keys.of("late", "broker", ["127.0.0.1"], valid_s=-60.0)) as broker:
-        assert "has expired by this machine's clock" in first_event(access(broker, keys.of("pi-1", "node"))).why
+    with started(keys.issue("late", "broker", ["127.0.0.1"], valid_s=-60.0)) as broker:
+        assert "has expired by this machine's clock" in first_event(access(broker, keys.issue("pi-1", "node"))).reason
 
 
 def test_the_next_connection_takes_a_renewed_certificate(secure: Broker, keys: Identities) -> None:
-    bus = MqttBus(access(secure, keys.of("pi-2", "node", valid_s=-60.0)), "test", inbox := Inbox(), backoff=Backoff(first_s=0.05, cap_s=0.05))
+    bus = MqttBus(access(secure, keys.issue("pi-2", "node", valid_s=-60.0)), "test", inbox := Inbox(), backoff=Backoff(initial_s=0.05, max_s=0.05))
     bus.start()
-    assert "has expired" in inbox.next(Disconnected).why
-    keys.of("pi-2", "node")
+    assert "has expired" in inbox.next(Disconnected).reason
+    keys.issue("pi-2", "node")
     inbox.next(Connected)
     bus.close()
 
@@ -129,9 +129,9 @@ def test_an_option_does_not_lead_fogctl_into_plain_text(capsys: pytest.CaptureFi
 
 
 def test_the_check_of_certificates_names_the_file(secure: Broker, keys: Identities, tmp_path: Path) -> None:
-    files, old = keys.of("pi-1", "node"), keys.of("old", "node", valid_s=-60.0)
-    assert checked_certificates("pi-1", access(secure, files), files).startswith("of pi-1, valid until 20")
-    assert checked_certificates("pi-1", BrokerConfig(), None) == ""
+    files, old = keys.issue("pi-1", "node"), keys.issue("old", "node", valid_s=-60.0)
+    assert check_certificates("pi-1", access(secure, files), files).startswith("of pi-1, valid until 20")
+    assert check_certificates("pi-1", BrokerConfig(), None) == ""
     Path(shutil.copy(files.key, tmp_path / "open.key")).chmod(0o644)
     for words, user, broker, identity in (
         ("identity.certificate: .* was issued to pi-1, not to pi-2", "pi-2", access(secure, files), files),
@@ -140,4 +140,4 @@ def test_the_check_of_certificates_names_the_file(secure: Broker, keys: Identiti
         ("every user of this machine can read", "pi-1", access(secure, files, tls_key=str(tmp_path / "open.key")), files),
     ):
         with pytest.raises(ConfigError, match=words):
-            checked_certificates(user, broker, identity)
+            check_certificates(user, broker, identity)

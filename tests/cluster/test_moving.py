@@ -4,7 +4,7 @@ import signal
 import subprocess
 
 from bench.cluster import engines
-from bench.cluster.faults import check_downloads, check_whole, job_file
+from bench.cluster.faults import check_downloads, check_job_intact, job_file
 from bench.cluster.fleet import ClusterFleet
 
 import foglearn
@@ -13,7 +13,7 @@ from fog_lab.testbed.tls_fleet import TlsFleet
 
 
 def test_results_versions_and_an_unfinished_job_move_from_mosquitto_and_sqlite():
-    with engines.scratch() as folder:
+    with engines.scratch_folder() as folder:
         with TlsFleet(folder, 2) as single, foglearn.connect(config=folder / "lan/fogctl-operator.yaml", timeout=60) as operator:
             done = operator.submit(job_file(single, "done", 4), changes={"evaluation.keep_every": 2}).wait()
             last, earlier = done.result().digest, foglearn.simulate(job_file(single, "done", 2), local=True).result().digest
@@ -29,4 +29,4 @@ def test_results_versions_and_an_unfinished_job_move_from_mosquitto_and_sqlite()
             assert app._run(["migrate", "--config", str(fleet.coordinator_file("first")), "--state-dir", str(folder / "coordinator")]) == 0
             with fleet, fleet.connect() as operator:
                 assert operator.job("done").result(2).digest == earlier
-                check_downloads(fleet, {"done": last, "unfinished": check_whole(operator.job("unfinished").wait(), file)})
+                check_downloads(fleet, {"done": last, "unfinished": check_job_intact(operator.job("unfinished").wait(), file)})

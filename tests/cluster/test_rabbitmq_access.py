@@ -11,7 +11,7 @@ from fog_coordinator.security.user_directories import ManagementApi
 from fog_coordinator.shell.config import load_config
 from fog_coordinator.shell.rabbitmq import RabbitMQUsers
 from fog_coordinator.state.effects import ChangeUsers, EffectQueue, UserChange
-from foglearn.fleet.broker_folder import write
+from foglearn.fleet.broker_folder import write_fleet_folder
 from foglearn.fleet.identities import Identities
 from support import cli
 
@@ -38,7 +38,7 @@ class Manager(Someone):
         config, self.out = load_config(folder / "coordinator.yaml"), EffectQueue()
         self.api, self.users = RabbitMQUsers(config.broker, config.rabbitmq, "main"), BrokerUsers(True, "n", self.out, ManagementApi())
         for member in shared.MEMBERS[1:]:
-            self.users.admit(member.name, member.kind)
+            self.users.add_member(member.name, member.kind)
         self.users.on_connected()
 
     def settle(self):
@@ -46,17 +46,17 @@ class Manager(Someone):
             self.users.on_timer(now)
             for batch in self.out.take():
                 self.users.on_response(now, self.api.run(batch))
-        assert self.users.next_timer() is None, self.users.troubles(100)
+        assert self.users.next_timer() is None, self.users.problems(100)
 
 
 @pytest.fixture(scope="module")
 def cluster():
-    with engines.scratch() as folder, pytest.MonkeyPatch.context() as patch:
+    with engines.scratch_folder() as folder, pytest.MonkeyPatch.context() as patch:
         patch.setattr(shared, "Someone", Someone)
         patch.setattr(shared, "Manager", Manager)
         hosts = engines.loopback_hosts(3)
-        write(folder / "lan", hosts[0], "main", shared.MEMBERS)  # the fleet began on mosquitto
-        write(folder / "lan", hosts[0], "main", shared.MEMBERS, hosts=hosts)
+        write_fleet_folder(folder / "lan", hosts[0], "main", shared.MEMBERS)  # the fleet began on mosquitto
+        write_fleet_folder(folder / "lan", hosts[0], "main", shared.MEMBERS, hosts=hosts)
         with engines.running(*(nodes := engines.rabbitmq_cluster(folder / "lan", hosts, folder))):
             yield folder / "lan", nodes[1:]
 
@@ -82,10 +82,10 @@ def test_neither_the_default_user_nor_a_name_without_its_certificate_gets_in(lan
 
 def test_an_operator_who_has_left_the_configuration_is_deleted_and_an_administrator_is_never_changed(lan):
     with Manager(lan) as manager:
-        manager.users.admit("ben", "operator")
+        manager.users.add_member("ben", "operator")
         manager.settle()
         listing = manager.api.run(ChangeUsers("b", (UserChange("foglearn_admin", ""),)))
-        assert "ben" in listing.marks and "foglearn_admin" in listing.marks and "not one of the fleet's" in listing.error
+        assert "ben" in listing.markers and "foglearn_admin" in listing.markers and "not one of the fleet's" in listing.error
     with Manager(lan) as manager:
         manager.settle()
         assert "ben" not in manager.users._marks
@@ -106,7 +106,7 @@ def test_a_bar_is_set_while_a_node_is_down_and_outlasts_its_restart(lan, cluster
     node, host = cluster[1][0], load_config(lan / "coordinator.yaml").broker.hosts[0]
     node.kill()
     with Manager(lan) as manager:
-        manager.users.bar("pi-2")
+        manager.users.block("pi-2")
         manager.settle()
     assert f"warn  broker node: the broker {host}" in cli.run(capsys, "doctor", "--config", str(lan / "fogctl-operator.yaml"), "--timeout", "2")[1]
     conf = node.folder / "rabbitmq.conf"
@@ -114,6 +114,6 @@ def test_a_bar_is_set_while_a_node_is_down_and_outlasts_its_restart(lan, cluster
     node.start()
     node.wait()
     with Someone(lan, "agent-pi-2.yaml") as barred:
-        assert barred.connect("fog/v1/main/to/home/pi-2/+/ctl").barred
+        assert barred.connect("fog/v1/main/to/home/pi-2/+/ctl").all_refused
     out = cli.run(capsys, "doctor", "--config", str(lan / "fogctl-operator.yaml"), "--timeout", "3", "--broker", host)[1]
     assert "ok    round trip" in out and "ok    access list" in out and "ok    message size" in out

@@ -12,14 +12,14 @@ from bench.cluster import engines
 from msgspec.structs import replace
 
 from compat.test_fleets import ALL
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.files.store import stored_file
 from fog_coordinator.shell import app
 from fog_coordinator.shell.database import create_engine
 from fog_coordinator.shell.journal import Journal
 from fog_coordinator.shell.lease import Lease, LeaseLost
 from fog_coordinator.shell.object_store import open_store
-from fog_coordinator.state.effects import Row
+from fog_coordinator.state.effects import JournalRow
 from foglearn.fleet.identities import Identities
 from support.recordings import Recording
 
@@ -28,7 +28,7 @@ NUMBERS = itertools.count()
 
 @pytest.fixture(scope="module")
 def servers():
-    with engines.scratch() as folder:
+    with engines.scratch_folder() as folder:
         (database, url), (store, access) = engines.postgresql(folder / "db"), engines.seaweedfs(folder / "s3", Identities(folder, "main"))
         with engines.running(database, store):
             yield url, access
@@ -56,19 +56,19 @@ def run(folder, url, store, *words):
 
 
 def test_a_deposed_leader_writes_no_row_even_if_it_froze_in_a_transaction_and_believes_in_its_lease(url, monkeypatch):
-    monkeypatch.setattr("fog_coordinator.shell.lease.RENEW_S", 3600.0)
+    monkeypatch.setattr("fog_coordinator.shell.lease.RENEW_INTERVAL_S", 3600.0)
     with closing(Lease(url)) as old, closing(Lease(url)) as new:
         assert old.acquire() and not new.acquire()
         old._valid_until = float("inf")
         first = Journal(url, lease=old)
-        first.write((Row("rounds", ("job", 1 << 40), b"before"),), 1.0)
+        first.write((JournalRow("rounds", ("job", 1 << 40), b"before"),), 1.0)
         with pytest.raises(sql.exc.OperationalError), first._transaction() as frozen:  # noqa: PT012
             frozen.exec_driver_sql("DELETE FROM rounds")
             execute(url, "UPDATE lease SET until = now()")
             assert new.acquire()
         second = Journal(url, lease=new)
         with pytest.raises(LeaseLost):
-            first.write((Row("rounds", ("job", 2), b"after"),), 2.0)
+            first.write((JournalRow("rounds", ("job", 2), b"after"),), 2.0)
         assert (second.term, second.load()["rounds"]) == (first.term + 1, [(("job", 1 << 40), b"before")])
     with closing(Lease(url)) as third:
         assert third.acquire()
@@ -79,18 +79,18 @@ def test_the_rows_in_memory_are_those_of_the_database(url):
         assert lease.acquire()
         journal = Journal(url, lease=lease)
         journal.load()
-        journal.write(tuple(Row("rounds", (job, number), b"x") for job in ("ab", "a-c", "a") for number in (10, 2)), 1.0)
-        journal.write((Row("rounds", ("a",), None), Row("rounds", ("ab", 2), None), Row("rounds", ("ab", 10), b"y")), 2.0)
-        assert journal.load(failing=True) == journal.load()
+        journal.write(tuple(JournalRow("rounds", (job, number), b"x") for job in ("ab", "a-c", "a") for number in (10, 2)), 1.0)
+        journal.write((JournalRow("rounds", ("a",), None), JournalRow("rounds", ("ab", 2), None), JournalRow("rounds", ("ab", 10), b"y")), 2.0)
+        assert journal.load(allow_cached=True) == journal.load()
 
 
 def test_migrate_copies_all_or_no_row_and_a_backup_brings_it_back(url, store, tmp_path, capsys):
     (results := tmp_path / "state" / "results").mkdir(parents=True)
     with closing(Journal.in_folder(tmp_path / "state")) as journal:
-        journal.write(tuple(Row("rounds", ("job", number), os.urandom(9)) for number in range(2500)), 7.0)
+        journal.write(tuple(JournalRow("rounds", ("job", number), os.urandom(9)) for number in range(2500)), 7.0)
         rounds = journal.load()["rounds"]
     (results / "job.3.safetensors").write_bytes(b"an earlier round")
-    files = [stored_file(b"an earlier round"), *map(FileFolder.under(tmp_path / "state").put, (os.urandom(20_000_000), b""))]
+    files = [stored_file(b"an earlier round"), *map(FolderFileStore.in_state_dir(tmp_path / "state").put, (os.urandom(20_000_000), b""))]
     assert run(tmp_path, url, replace(store, secret_key="wrong"), "migrate") == 2
     assert [run(tmp_path, url, store, "migrate") for _ in range(2)] == [0, 4], capsys.readouterr()
     assert open_store(store, "main").sizes() == {file.digest: file.size_bytes for file in files}
@@ -99,7 +99,7 @@ def test_migrate_copies_all_or_no_row_and_a_backup_brings_it_back(url, store, tm
     assert app._run(["restore", str(tmp_path / "all.tgz"), "--state-only", "--state-dir", str(tmp_path / "back")]) == 0
     back = Journal.in_folder(tmp_path / "back")
     assert (back.load()["rounds"], back.clock, back.term) == (rounds, 7.0, 2)
-    assert [stored_file(FileFolder.under(tmp_path / "back").path(file.digest).read_bytes()) for file in files] == files
+    assert [stored_file(FolderFileStore.in_state_dir(tmp_path / "back").path(file.digest).read_bytes()) for file in files] == files
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,9 @@ def test_a_wrong_setting_gets_one_sentence_without_the_secret(url, store, tmp_pa
 @pytest.mark.parametrize(("version", "name"), ALL)
 def test_a_state_of_an_earlier_format_is_migrated_whole(url, store, tmp_path, version, name):
     state = Recording(version, name, tmp_path).folder / "coordinator"
-    digests = {stored_file(path.read_bytes()).digest for path in state.glob("results/*.safetensors")} | set(FileFolder.under(state).names())
+    digests = {stored_file(path.read_bytes()).digest for path in state.glob("results/*.safetensors")} | set(
+        FolderFileStore.in_state_dir(state).names()
+    )
     assert run(tmp_path, url, store, "migrate", "--state-dir", str(state)) == 0
     with closing(Journal(url)) as moved, closing(Journal(f"sqlite:///{state}/journal.sqlite")) as original:
         assert moved.load() == original.load() and moved.load()["rounds"]

@@ -9,7 +9,7 @@ import pytest
 import sqlalchemy as sql
 from bench.cluster import costs, faults
 from bench.cluster.engines import wait_until
-from bench.cluster.faults import check_downloads, check_whole, job_file
+from bench.cluster.faults import check_downloads, check_job_intact, job_file
 from bench.cluster.fleet import COORDINATORS, cluster_fleet
 
 from fog_agent import app as agent
@@ -69,8 +69,8 @@ def test_a_frozen_leader_stands_by_when_it_wakes(fleet):
         wait_until(lambda: new.status().round, "a round")
         term, logged = obeyed_term(fleet), len(fleet.log("agent-1"))
         fleet.processes[frozen].send_signal(signal.SIGCONT)
-        check_whole(new.wait(), file)
-        fleet.mend()
+        check_job_intact(new.wait(), file)
+        fleet.restore()
         assert fleet.leader != frozen and (fleet.ping(30).nonce, obeyed_term(fleet), old.status().state) == (nonce, term, "cancelled")
         assert "job=old" not in fleet.log("agent-1")[logged:]
 
@@ -81,17 +81,17 @@ def test_training_goes_on_without_postgresql_and_the_status_says_so(fleet):
         wait_until(lambda: job.status().round, "a round")
         fleet.database.kill()
         wait_until(lambda: any("postgresql://fog:***@" in problem for problem in job.status().problems), "the problem")
-        with costs.connected(fleet.access("agent-1"), "fog/v1/main/cast/+/+/+/+") as (_, events):
+        with costs.connected_bus(fleet.access("agent-1"), "fog/v1/main/cast/+/+/+/+") as (_, events):
             assert len({events.get(timeout=60).payload for _ in range(20)}) > 10  # the models of further rounds
         with pytest.raises(Refused, match="journal"):
             operator.submit(job_file(fleet, "refused", 1))
-        fleet.mend()
-        check_whole(job.wait(), file)
+        fleet.restore()
+        check_job_intact(job.wait(), file)
 
 
 def test_a_database_that_hangs_is_reported_too_and_a_refused_change_stays_refused(fleet):
     with fleet.connect() as operator:
-        for process in (family := fleet.database.family()):
+        for process in (family := fleet.database.process_tree()):
             process.suspend()
         try:
             with pytest.raises(Refused, match="is away"):
@@ -99,7 +99,7 @@ def test_a_database_that_hangs_is_reported_too_and_a_refused_change_stays_refuse
         finally:
             for process in family:
                 process.resume()
-        fleet.mend()
+        fleet.restore()
         assert "refused" not in [job.name for job in operator.jobs()]
 
 
@@ -112,13 +112,13 @@ def test_a_result_waits_for_the_store_and_outlasts_both_coordinators_disks(fleet
         with pytest.raises(FogError, match="the store s3://fog"):
             operator.models.push(weights := earlier.result().save(tmp_path), "pushed")
         assert job.status().state != "finished"
-        fleet.mend()
-        digest = check_whole(job.wait(), file)
+        fleet.restore()
+        digest = check_job_intact(job.wait(), file)
         operator.models.push(weights, "pushed")
         for name in COORDINATORS:
             fleet.kill(name)
             shutil.rmtree(fleet.folder / name)
-        fleet.mend()
+        fleet.restore()
         check_downloads(fleet, {job.name: digest})
         assert operator.models.pull("pushed", tmp_path, onnx=True)[0].stat().st_size
 
@@ -128,7 +128,7 @@ def test_a_coordinator_whose_journal_went_back_goes_above_the_nodes_term(fleet):
         for name in sorted(COORDINATORS, key=fleet.leader.__eq__):  # the standby first, or it would begin a term of its own
             fleet.kill(name, signal.SIGTERM)
         execute(fleet, f"UPDATE meta SET value = '{stored}' WHERE name = 'term'")
-        fleet.mend()
+        fleet.restore()
         wait_until(lambda expected=expected: obeyed_term(fleet) == expected, "the term")
         assert execute(fleet, "SELECT value FROM meta WHERE name = 'term'") == str(expected)
 

@@ -26,7 +26,7 @@ from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.disk import SimDisk
 from fog_sim.links import PRESETS, Fleet
-from fog_sim.shape import NodePlace, shape_for
+from fog_sim.shape import NodeSpec, shape_for
 from fog_sim.world import Simulation
 
 CHECKPOINTS: Final = Path(__file__).with_name("checkpoints")
@@ -214,10 +214,10 @@ def record(name: str) -> Recording:
     nodes = [(place.name, place.tier, place.site) for place in shape_for(job_file, job_file.nodes.count or 3)]
     world = _fleet(nodes, _LINKS.get(name))
     job = world.submit(spec)
-    written: list[tuple[str, saves.Record, bool, Moment]] = []
-    world.on_saved = lambda node, record, replica: written.append((node, record, replica, _moment(world, job)))
+    written: list[tuple[str, saves.CheckpointRecord, bool, Moment]] = []
+    world.on_checkpoint = lambda node, record, replica: written.append((node, record, replica, _moment(world, job)))
     outcome = _finish(world, job)
-    root = world.coordinator.core.book[job].job.root
+    root = world.coordinator.core.job_table[job].job.root
     of_root = {record.label: at for at, (_, record, replica, _) in reversed(list(enumerate(written))) if record.task == root and not replica}
     labels = sorted(label for label in of_root if label > 0)
     closed, following = (of_root[label] for label in labels[(len(labels) - 1) // 2 :][:2])
@@ -226,7 +226,7 @@ def record(name: str) -> Recording:
     cases = {"closed": Case("closed"), "open": Case("open")}
     replicated = {record.task for _, record, replica, _ in written[:following] if replica}
     for node, record, replica, _ in written[:following]:
-        if not replica and record.task in replicated and (record.task == root or record.lean):
+        if not replica and record.task in replicated and (record.task == root or record.replica_machine):
             cases.setdefault(f"{record.role}-replica", Case("open", node))
     recording = Recording(spec, job, nodes, _LINKS.get(name), checkpoints, moments, outcome, cases)
     for case in cases.values():
@@ -237,7 +237,7 @@ def record(name: str) -> Recording:
 
 
 def _fleet(nodes: list[tuple[str, str, str]], links: Section | None) -> Simulation:
-    return Simulation([NodePlace(*node) for node in nodes], PRESETS["lan"] if links is None else msgspec.convert(links, Fleet), _live_backend)
+    return Simulation([NodeSpec(*node) for node in nodes], PRESETS["lan"] if links is None else msgspec.convert(links, Fleet), _live_backend)
 
 
 def _live_backend(job: Any, slots: dict[str, int], roster_size: int) -> Any:
@@ -252,7 +252,7 @@ def _finish(world: Simulation, job: str) -> Outcome:
     status = world.run(job, LIMIT_S)
     assert status["state"] == "finished", f"the job does not finish: {status['line']}"
     result = world.coordinator.results[job]
-    weights = world.shared(job).backend.decode(result) if result else {}
+    weights = world.shared_backend(job).backend.decode(result) if result else {}
     return Outcome(status["history"], {name: np.asarray(value, np.float64).ravel().tolist() for name, value in weights.items()})
 
 
@@ -266,7 +266,7 @@ def _stored(disk: SimDisk, job: str) -> Disk:
     assert not disk.files.contents and not disk.logs, "a recording has no place for files and task logs"
     return Disk(
         dict(disk.incarnations),
-        dict(disk.submitted),
+        dict(disk.submitted_at),
         {name: msgspec.msgpack.encode(table) for name, table in disk.tables.items()},
         [(saves.encode(record), replica) for record, replica in disk.records.get(job, [])],
         {digest: bytes(content) for digest, content in disk.blobs.get(job, {}).items()},
@@ -275,7 +275,7 @@ def _stored(disk: SimDisk, job: str) -> Disk:
 
 def _restored(stored: Disk, job: str) -> SimDisk:
     disk = SimDisk()
-    disk.incarnations, disk.submitted = dict(stored.incarnations), dict(stored.submitted)
+    disk.incarnations, disk.submitted_at = dict(stored.incarnations), dict(stored.submitted)
     disk.tables = {name: msgspec.msgpack.decode(table, type=DesiredJob) for name, table in stored.tables.items()}
     disk.records[job] = [(saves.read(content, "a recorded checkpoint"), replica) for content, replica in stored.checkpoints]
     disk.blobs[job] = {digest: memoryview(content) for digest, content in stored.blobs.items()}

@@ -151,11 +151,9 @@ def agent_options(name: str, node: str, folder: Path) -> dict[str, Any]:
 
 def write_table(folder: Path) -> None:
     """Write the data set `table`, whose columns are not in the order of their names."""
-    dice, lines = random.Random(7), ["temperature,label,humidity,current"]
+    rng, lines = random.Random(7), ["temperature,label,humidity,current"]
     for row in range(150):
-        lines.append(
-            f"{dice.gauss(20 + 5 * (row % 3), 2):.2f},{('ok', 'worn', 'broken')[row % 3]},{dice.gauss(50, 9):.1f},{dice.gauss(row % 2, 1):.2f}"
-        )
+        lines.append(f"{rng.gauss(20 + 5 * (row % 3), 2):.2f},{('ok', 'worn', 'broken')[row % 3]},{rng.gauss(50, 9):.1f},{rng.gauss(row % 2, 1):.2f}")
     (folder / "table").mkdir(parents=True)
     (folder / "table" / "rows.csv").write_text("\n".join(lines) + "\n")
 
@@ -276,11 +274,11 @@ def prepare(name: str, folder: Path) -> None:
         write_photos(folder / "data")
         checkpoint(Path("tiny"), "resnet")
     if name == "dp":
-        from fog_common.privacy.ledger import LedgerFolder
+        from fog_common.privacy.ledger import FolderLedgerStore
 
         for node in NODES[1:]:
             (folder / node / "ledgers").mkdir(parents=True)
-            LedgerFolder(folder / node).create("table")
+            FolderLedgerStore(folder / node).create("table")
 
 
 def run_twice(version: int, name: str, folder: Path, **options: Any) -> bool:
@@ -331,7 +329,7 @@ def record_on_postgresql(version: int, name: str, folder: Path) -> bool:
     """The database is killed with the fleet, and dumped once it has recovered."""
     from bench.cluster import engines
 
-    with engines.scratch() as scratch:
+    with engines.scratch_folder() as scratch:
         database, url = engines.postgresql(scratch / "db")
         (folder / "store").mkdir()
         options = {"coordinator_options": {"journal": url, "store": {"url": str(folder / "store")}}}

@@ -62,7 +62,7 @@ class Reference(ExitStack):
 
     @cached_property
     def _process(self) -> subprocess.Popen[bytes]:
-        prefix = RELEASE.unpacked(self._folder)
+        prefix = RELEASE.unpack(self._folder)
         archive = subprocess.check_output(["git", "-C", ROOT, "archive", RELEASE.commit, *_TEST_CODE])
         subprocess.run(["tar", "-x", "--strip-components=1", "-C", self._folder], input=archive, check=True)
         command = [*prefix, sys.executable, str(Path(__file__).with_name("resume_with_release.py"))]

@@ -23,12 +23,12 @@ from fog_agent.shared.config import AgentConfig
 from fog_common import config
 from fog_common.compat import aliases, deprecation
 from fog_common.compat.aliases import BECAME_PACKAGES, KEYS, MODULES, NAMES, Gone, Kept
-from fog_common.energy.meter import Meter
+from fog_common.energy.meter import EnergyMeter
 from fog_common.errors import ConfigError
 from fog_common.wire.control.peers import Peer
 from fog_common.wire.facts import NodeLink
 from fog_sim.links import Fleet
-from support.surface_imports import resolved
+from support.surface_imports import resolve
 
 LINK = "up_bytes_s: 1e6, down_bytes_s: 1e6, latency_s: 0.01"
 FLOWER = "fog_learning.training.flower."
@@ -98,13 +98,13 @@ def test_every_old_name_gives_its_object_or_says_why_not() -> None:
             continue
         place, instead = row if isinstance(row, Kept) else (row, row)
         with pytest.warns(FutureWarning, match=re.escape(f"{old} is deprecated; use {instead} instead")) as caught:
-            assert getattr(module, name) is resolved(place)
+            assert getattr(module, name) is resolve(place)
         assert caught[0].filename == __file__
 
 
 def test_every_row_of_keys_names_a_present_struct_without_these_keys() -> None:
     for name, keys in KEYS.items():
-        struct = resolved(name)
+        struct = resolve(name)
         assert f"{struct.__module__}.{struct.__qualname__}" == name
         assert not keys.keys() & set(struct.__struct_encode_fields__)
 
@@ -123,8 +123,8 @@ def test_star_imports_and_assignments_reach_the_successor(monkeypatch: pytest.Mo
     names: dict[str, Any] = {}
     exec("from fog_common.machine import *", names)
     assert names["Peer"] is Peer and "refs_in" in names
-    monkeypatch.setattr(importlib.import_module("fog_common.pages"), "PATIENCE_S", 0.5)
-    assert resolved("fog_common.telemetry.pages.PATIENCE_S") == 0.5
+    monkeypatch.setattr(importlib.import_module("fog_common.pages"), "CLIENT_TIMEOUT_S", 0.5)
+    assert resolve("fog_common.telemetry.pages.PATIENCE_S") == 0.5
 
 
 def test_the_row_of_a_package_holds_for_its_modules(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -172,7 +172,7 @@ def test_old_radios_keep_their_joules_per_byte() -> None:
     assert (radios.LTE.send_j, radios.LTE.receive_j) == pytest.approx((8e-9 * (438.39 + 1288.04 / 5.64), 8e-9 * (51.97 + 1288.04 / 12.74)))
     assert radios.WIFI.joules(sent=1e6, received=2e6) == pytest.approx(8e-3 * (1280 + 2 * 940) / 50)
     assert radios.radio((283.17, 132.86), (137.01, 132.86), 20.0, 20.0).pair_j == pytest.approx(radios.OLD_WIFI.pair_j)
-    assert resolved("fog_sim.links.Link")(up_bytes_s=1, down_bytes_s=1, latency_s=0, joules_per_byte=2e-6).facts().byte_j == 2e-6
+    assert resolve("fog_sim.links.Link")(up_bytes_s=1, down_bytes_s=1, latency_s=0, joules_per_byte=2e-6).facts().byte_j == 2e-6
 
 
 @quietly
@@ -180,10 +180,10 @@ def test_the_old_table_of_needs_gives_demands() -> None:
     from fog_learning.core.registry import plan_of
     from fog_learning.models import resolve_model
 
-    needs = resolved("fog_learning.methods.needs.NEEDS")
+    needs = resolve("fog_learning.methods.needs.NEEDS")
     for name in ("fedavg", "centralized", "fcddt"):
-        job = resolved("fog_learning.job.Job")(name="a", method={"name": name}, model={"name": "mlp"})
-        assert needs[name] is resolved(f"fog_learning.methods.needs.{name}")
+        job = resolve("fog_learning.job.Job")(name="a", method={"name": name}, model={"name": "mlp"})
+        assert needs[name] is resolve(f"fog_learning.methods.needs.{name}")
         assert needs[name](job, plan_of(job)[1], resolve_model(job.model, (64,), 10), 4, 100)[0].cycle
 
 
@@ -237,12 +237,12 @@ def test_a_peer_has_the_old_names_of_its_link() -> None:
 def test_an_agent_counts_the_old_joules_per_byte(keys: str, byte_j: float) -> None:
     with pytest.warns(FutureWarning, match=r"a\.yaml:2: energy\.joules_per_byte: this key is deprecated; write `link: ") as caught:
         energy = config.parse(f"node: a\nenergy: {{reader: model, {keys}}}", AgentConfig, "a.yaml").energy
-    meter = Meter(energy)
+    meter = EnergyMeter(energy)
     meter.sample(0.0, 0.0)
     expected = 3.0 * 10 + 1.5 * 2 + byte_j * 3e6
     assert meter.sample(10.0, 2.0, 1e6, 2e6) == {"modelled": pytest.approx(expected)}
     with pytest.warns(FutureWarning):
-        assert resolved("fog_common.energy.model.modelled")(energy, 10.0, 2.0, 1e6, 2e6).total == pytest.approx(expected)
+        assert resolve("fog_common.energy.model.modelled")(energy, 10.0, 2.0, 1e6, 2e6).total == pytest.approx(expected)
     advised = str(caught[0].message).split("`")[1]
     assert config.parse(f"node: a\nenergy: {{reader: model, {advised}}}", AgentConfig).energy == energy
 
@@ -256,7 +256,7 @@ tiers: {{fog: {{d2d: {{{LINK}, joules_per_byte: 1e-6}}, node: {{flops: 1e10, jou
     document = config.compose(text)
     with pytest.warns(FutureWarning) as caught:
         fleet = document.to(Fleet)
-    assert (fleet.link.radio.joules(1e6, 2e6), fleet.tiers["fog"].d2d.radio.joules(1e6, 2e6)) == pytest.approx((6.0, 3.0))
+    assert (fleet.link.radio.transfer_joules(1e6, 2e6), fleet.tiers["fog"].d2d.radio.transfer_joules(1e6, 2e6)) == pytest.approx((6.0, 3.0))
     assert (fleet.node.core_w, fleet.tiers["fog"].node.core_w) == pytest.approx((4.0, 3.0))
     assert len(caught) == 4 and document.root == config.compose(text).root
 

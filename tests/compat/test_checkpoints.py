@@ -12,12 +12,12 @@ from msgspec.msgpack import decode, encode
 from msgspec.structs import replace
 
 from compat.record_checkpoints import CHECKPOINTS, JOBS, Outcome, Recording, difference, kept_rounds, load, resume
-from fog_agent.worker.hosting import current, program_of
+from fog_agent.worker.hosting import migrate_checkpoint, program_of
 from fog_common.runtime.checkpoints import record as saves
 from fog_learning.core.registry import method_of
 from fog_learning.validation.job_reader import job_from
 from support import recordings
-from support.recordings import still_used
+from support.recordings import without_unused_fields
 
 NAMES = sorted(f"{path.parent.name}/{path.stem}" for path in CHECKPOINTS.glob("v*/*.xz"))
 BY_LENGTH = {"fedavg-auto"}
@@ -70,16 +70,16 @@ def test_every_job_has_a_recording():
 def test_every_stored_field_is_read_and_every_awaited_op_exists(name):
     """The decoder skips a field that it does not know, so a renamed field would silently get its default."""
     job = job_from(recorded(name).spec)
-    codebook, ops = saves.Codebook(program_of(job)), {op.name for op in method_of(job).ops}
+    codebook, ops = saves.MethodCodec(program_of(job)), {op.name for op in method_of(job).ops}
     problems = set()
     for content in recorded(name).checkpoints:
-        record = current(job, codebook, saves.read(content, name))
-        rest = codebook.rest(record)
-        for part, read in {"machine": codebook.machine(record), "rest": rest, "kept": codebook.kept(record)}.items():
-            problems.update(losses(still_used(decode(getattr(record, part)), read), decode(encode(read)), f"{record.role}: {part}"))
-        if record.lean:
-            lean = codebook.machine(replace(record, machine=record.lean))
-            problems.update(losses(still_used(decode(record.lean), lean), decode(encode(lean)), f"{record.role}: lean"))
+        record = migrate_checkpoint(job, codebook, saves.read(content, name))
+        rest = codebook.decode_pending_commands(record)
+        for part, read in {"machine": codebook.decode_machine(record), "rest": rest, "kept": codebook.decode_spool(record)}.items():
+            problems.update(losses(without_unused_fields(decode(getattr(record, part)), read), decode(encode(read)), f"{record.role}: {part}"))
+        if record.replica_machine:
+            lean = codebook.decode_machine(replace(record, machine=record.replica_machine))
+            problems.update(losses(without_unused_fields(decode(record.replica_machine), lean), decode(encode(lean)), f"{record.role}: lean"))
         problems.update(f"{record.role} waits for the op {run.op!r}, which is gone" for run in rest if hasattr(run, "op") and run.op not in ops)
     assert not problems, f"{name}: {'; '.join(sorted(problems)[:10])}; {REMEDY}"
 
@@ -110,4 +110,4 @@ def test_the_reference_resumes_both_kinds_of_recordings_on_this_processor(refere
     fleet = recordings.Recording(2, "compressed", tmp_path)
     world = fleet.simulation()
     world.run(fleet.killed, 600.0)
-    assert not recordings.difference({None: world.coordinator.results[fleet.killed]}, reference.end_of(fleet.path, fleet.killed))
+    assert not recordings.describe_difference({None: world.coordinator.results[fleet.killed]}, reference.end_of(fleet.path, fleet.killed))

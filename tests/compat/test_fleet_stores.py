@@ -13,22 +13,22 @@ import pytest
 from msgspec.msgpack import decode, encode
 
 from compat.record_fleets import CAPTURED_ROWS, NODES, SERVED
-from fog_agent.daemon.node.assignment_files import DIGEST_BYTES, ENDS, TERM, AssignmentFiles
+from fog_agent.daemon.node.assignment_files import DIGEST_BYTES, JOB_ENDS_FILE, TERM_FILE, AssignmentFiles
 from fog_agent.shared.capture_config import CapturePolicy
 from fog_agent.shared.capture_store import CaptureStore
 from fog_agent.shared.captured_rows import Feedback
-from fog_agent.worker.monitor.drift_references import DriftWatch
+from fog_agent.worker.monitor.drift_references import DriftMonitor
 from fog_agent.worker.task_log_folder import LogFolder
 from fog_common.privacy.budget import PrivacyBudget
-from fog_common.privacy.ledger import LedgerFolder
+from fog_common.privacy.ledger import FolderLedgerStore
 from fog_coordinator.shell.restore import restore
 from fog_learning.job.drift_settings import Drift
-from fog_learning.privacy.guard import _Trained
+from fog_learning.privacy.guard import _SavedTraining
 from fog_learning.protocols.secure.ops import member
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.training.backends.pretrained_features import FeatureCache
 from fog_learning.training.captured import read_captured
-from support.recordings import KILLED, Recording, lost
+from support.recordings import KILLED, Recording, lost_fields
 
 SERVERS = ("agent-1", "agent-2")
 
@@ -46,28 +46,28 @@ def loop(tmp_path):
 
 @pytest.mark.parametrize("node", NODES[1:])
 def test_the_privacy_ledger_opens_whole(tmp_path, node):
-    ledgers = LedgerFolder(Recording(3, "dp", tmp_path).folder / node)
+    ledgers = FolderLedgerStore(Recording(3, "dp", tmp_path).folder / node)
     _header, *stored = map(json.loads, (tmp_path / node / "ledgers/table.jsonl").read_text().splitlines())
-    assert lost(stored, msgspec.to_builtins(ledgers.read("table"))) == []
+    assert lost_fields(stored, msgspec.to_builtins(ledgers.read("table"))) == []
     (state,) = ledgers.states({"table": PrivacyBudget(epsilon=8)})
     assert state.jobs == 2 and 3 < state.epsilon_spent < 6, "one job has spent its ε of 3, and the other a part of it"
 
 
 def test_the_saved_results_of_private_trainings_open_whole(tmp_path):
     logs = [LogFolder(path) for path in Recording(3, "dp", tmp_path).folder.glob(f"*/jobs/{KILLED}/logs/*-dp")]
-    entries = [log.read(number) for log in logs for number in log.numbers()]
+    entries = [log.read(number) for log in logs for number in log.entry_numbers()]
     assert len(entries) >= len(NODES[1:])
     for content in entries:
-        assert lost(decode(content), decode(encode(decode(content, type=_Trained)))) == []
+        assert lost_fields(decode(content), decode(encode(decode(content, type=_SavedTraining)))) == []
 
 
 def test_the_secrets_of_secure_aggregation_open_whole(tmp_path):
     logs = [LogFolder(path) for path in Recording(3, "secure", tmp_path).folder.glob(f"agent-*/jobs/{KILLED}/logs/*")]
     assert len(logs) == len(NODES[1:])
     for log in logs:
-        stored = log.read(max(number for number in log.numbers() if number % 2 == 0))
-        assert lost(decode(stored), decode(encode(member.load(log)))) == []
-    assert any(member.load(log).held and member.saved_update(log) for log in logs), "a member has masked its update"
+        stored = log.read(max(number for number in log.entry_numbers() if number % 2 == 0))
+        assert lost_fields(decode(stored), decode(encode(member.load_state(log)))) == []
+    assert any(member.load_state(log).held_shares and member.load_masked_update(log) for log in logs), "a member has masked its update"
 
 
 @pytest.mark.parametrize("node", SERVERS)
@@ -80,8 +80,8 @@ def test_the_captured_rows_open_whole(loop, node):
     assert len(stored) == 2 * CAPTURED_ROWS
     for row in stored:
         opened = {**msgspec.to_builtins(rows[row["key"]]), "inputs": decode(encode(inputs[row["key"]])), "seq": row["seq"], "form": facts["form"]}
-        assert lost({**row, "inputs": decode(row["inputs"])}, opened) == []
-    assert lost(json.loads(facts["signature"]), msgspec.to_builtins(store.signature())) == []
+        assert lost_fields({**row, "inputs": decode(row["inputs"])}, opened) == []
+    assert lost_fields(json.loads(facts["signature"]), msgspec.to_builtins(store.signature())) == []
     state = store.state(1)
     assert (state.rows, state.labelled, state.labels_total) == (2 * CAPTURED_ROWS, CAPTURED_ROWS, CAPTURED_ROWS)
 
@@ -93,7 +93,7 @@ def test_the_capture_store_takes_further_rows_and_labels(loop):
     new = msgspec.structs.replace(old, key="new", id="new", row=None)
     store.add([(new, store.inputs([old.key])[old.key])], store.signature(), CapturePolicy(max_days=36_500))
     assert store.erase([old.key]) == 1
-    outcomes = store.label([Feedback(id="new", label="worn"), Feedback(id=old.id, row=old.row, label="worn")])
+    outcomes = store.add_labels([Feedback(id="new", label="worn"), Feedback(id=old.id, row=old.row, label="worn")])
     assert [each.result for each in outcomes] == ["accepted", "expired"]
     assert store.state(1).labelled == CAPTURED_ROWS + 1
 
@@ -102,7 +102,7 @@ def test_the_copy_of_the_rows_on_which_the_job_trains_opens_whole(loop):
     store = CaptureStore(loop.folder / "agent-1", SERVED)
     rows = store.rows("training")[::-1]
     inputs = store.inputs(row.key for row in rows)
-    (x,), y = read_captured(str(store.copy_of(loop.killed)))
+    (x,), y = read_captured(str(store.training_snapshot_path(loop.killed)))
     np.testing.assert_array_equal(x, np.concatenate([tensor_array(inputs[row.key][0]) for row in rows]))
     assert [store.signature().classes[number] for number in y] == [row.label for row in rows]
 
@@ -110,9 +110,9 @@ def test_the_copy_of_the_rows_on_which_the_job_trains_opens_whole(loop):
 @pytest.mark.parametrize("node", SERVERS)
 def test_the_reference_for_drift_opens_whole(loop, node):
     file = loop.folder / node / "jobs/serving/drift.json"
-    watch, stored = DriftWatch(Drift(), file), json.loads(file.read_text())["records"]
+    watch, stored = DriftMonitor(Drift(), file), json.loads(file.read_text())["records"]
     assert stored["1"]["edges"] and stored["1"]["reference"]
-    assert lost(stored, {str(version): msgspec.to_builtins(detector.record) for version, detector in watch._detectors.items()}) == []
+    assert lost_fields(stored, {str(version): msgspec.to_builtins(detector.record) for version, detector in watch._detectors.items()}) == []
     assert watch.state(1).windows == 2
 
 
@@ -123,7 +123,12 @@ def test_the_assignments_of_the_agents_open_whole(tmp_path, name):
         stored = {path.name: decode(path.read_bytes()[DIGEST_BYTES:])["content"] for path in (tmp_path / node / "assignments").iterdir()}
         read = AssignmentFiles(tmp_path / node, "main", node).read()
         assert recording.killed in stored
-        assert lost(stored, decode(encode({ENDS: read.ends, TERM: read.term, **{table.job: table for table in read.tables}})), node) == []
+        assert (
+            lost_fields(
+                stored, decode(encode({JOB_ENDS_FILE: read.job_ends, TERM_FILE: read.term, **{table.job: table for table in read.tables}})), node
+            )
+            == []
+        )
 
 
 def test_the_cached_features_of_a_pretrained_base_open_whole(tmp_path):
@@ -137,6 +142,6 @@ def test_a_backup_is_restored_whole(tmp_path):
     manifest = restore(file, tmp_path / "state", tmp_path / "config")
     with tarfile.open(file) as archive:
         stored = {each.name: archive.extractfile(each).read() for each in archive if not each.isdir()}
-    assert lost(json.loads(stored.pop("backup.json")), msgspec.to_builtins(manifest)) == []
+    assert lost_fields(json.loads(stored.pop("backup.json")), msgspec.to_builtins(manifest)) == []
     assert {"state/journal.sqlite", "state/results/ended.safetensors", "config/coordinator.yaml"} <= stored.keys()
     assert {name: (tmp_path / name).read_bytes() for name in stored} == stored

@@ -20,27 +20,27 @@ from compat.record_fleets import JOBS, NODES, SERVED, agent_options
 from e2e.conftest import PATIENCE_S, Fleet
 from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.shared import hardware_probes
-from fog_agent.worker.hosting import current, program_of
-from fog_common.files.folder import FileFolder
-from fog_common.privacy.ledger import LedgerFolder, spent
+from fog_agent.worker.hosting import migrate_checkpoint, program_of
+from fog_common.files.folder import FolderFileStore
+from fog_common.privacy.ledger import FolderLedgerStore, epsilon_spent
 from fog_common.runtime.checkpoints.closed_rounds import ClosedRounds
-from fog_common.runtime.checkpoints.record import Codebook
-from fog_common.runtime.machine import Peer, Rewound
+from fog_common.runtime.checkpoints.record import MethodCodec
+from fog_common.runtime.machine import Peer, Restored
 from fog_common.transfer.blobs import MemoryBlobs
-from fog_common.wire.api.json_form import shown
+from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.requests import ReadLoops
 from fog_coordinator.registry.version_records import VersionRecord
-from fog_coordinator.restart.unreadable_rows import READERS
+from fog_coordinator.restart.unreadable_rows import DECODERS
 from fog_coordinator.shell.journal import Journal
 from fog_learning.core.registry import METHODS
 from fog_learning.validation.job_reader import job_from
 from fogctl import app
 from foglearn.files import fetch_into
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.job_polling import until_answering, whole_status
-from support.broker import needs
+from foglearn.job_polling import full_status, wait_until_serving
+from support.broker import require_program
 from support.postgresql import postgresql_url
-from support.recordings import ENDED, KILLED, Recording, difference, distance, lost, models_of, still_used
+from support.recordings import ENDED, KILLED, Recording, describe_difference, lost_fields, max_weight_difference, models_of, without_unused_fields
 
 __all__ = ["postgresql_url"]
 
@@ -84,7 +84,7 @@ def assert_journal_opens_whole(recording):
     with closing(sqlite3.connect(recording.folder / "coordinator" / "journal.sqlite")) as database:
         names = [name for (name,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table'")]
         stored = {name: database.execute(f"SELECT * FROM {name}").fetchall() for name in names if name not in ("meta", "lease")}
-    tables, readers = recording.journal[0], {**READERS, "versions": msgspec.json.Decoder(VersionRecord).decode}
+    tables, readers = recording.journal[0], {**DECODERS, "versions": msgspec.json.Decoder(VersionRecord).decode}
     assert stored["jobs"] and stored["rounds"]
     for table, rows in stored.items():
         for *key, body in rows:
@@ -94,34 +94,41 @@ def assert_journal_opens_whole(recording):
                 continue
             moved = MOVED.get(table, ()) if recording.version == 1 else ()
             written = (msgspec.json.encode if body.startswith(b"{") else encode)(readers[table](now))
-            places = lost(plain(body), plain(written), f"{table}{key}")
+            places = lost_fields(plain(body), plain(written), f"{table}{key}")
             assert [place for place in places if not any(field in place for field in moved)] == []
 
 
 def assert_checkpoints_open_whole(recording):
-    job = job_from(recording.job(recording.killed).told_spec)
-    codebook = Codebook(program_of(job))
+    job = job_from(recording.job(recording.killed).worker_spec)
+    codebook = MethodCodec(program_of(job))
     assert recording.checkpoints
     for path, stored in recording.checkpoints.items():
-        assert lost(decode(path.read_bytes()), {"wake_at": None, **decode(encode(stored))}, path.name) == []
-        record = current(job, codebook, stored)
+        assert lost_fields(decode(path.read_bytes()), {"wake_at": None, **decode(encode(stored))}, path.name) == []
+        record = migrate_checkpoint(job, codebook, stored)
         assert record.digests() <= stored.digests()
-        for part, typed in ((record.machine, codebook.machine), (record.rest, codebook.rest), (record.kept, codebook.kept)):
-            assert lost(still_used(decode(part), typed(record)), decode(encode(typed(record))), f"{record.task} {path.name}") == []
+        for part, typed in (
+            (record.machine, codebook.decode_machine),
+            (record.pending_commands, codebook.decode_pending_commands),
+            (record.spool, codebook.decode_spool),
+        ):
+            assert lost_fields(without_unused_fields(decode(part), typed(record)), decode(encode(typed(record))), f"{record.task} {path.name}") == []
         if recording.version == 1:
             history = decode(stored.machine).get("history", [])
-            closed = [*ClosedRounds(MemoryBlobs(), record.rounds).whole(), *(codebook.machine(record).ledger.rated.values() if history else ())]
+            closed = [
+                *ClosedRounds(MemoryBlobs(), record.rounds).all_unacknowledged(),
+                *(codebook.decode_machine(record).ledger.rated.values() if history else ()),
+            ]
             assert [(each.round, each.numbers) for each in closed] == [(each["round"], each["numbers"]) for each in history]
 
 
 @pytest.mark.parametrize(("version", "name"), [(1, "fog-d2d"), (2, "fog-d2d")])
 def test_a_root_waits_for_a_cluster_head_that_starts_after_it(recording):
-    job = job_from(recording.job(KILLED).told_spec)
-    codebook = Codebook(program_of(job))
+    job = job_from(recording.job(KILLED).worker_spec)
+    codebook = MethodCodec(program_of(job))
     stored = max((record for record in recording.checkpoints.values() if record.task == "server"), key=lambda record: record.label)
-    root = codebook.machine(current(job, codebook, stored))
+    root = codebook.decode_machine(migrate_checkpoint(job, codebook, stored))
     roster = (Peer("server", "server", -1, "cloud-1", "", ""), Peer("trainer-2", "trainer", 2, "agent-3", "", "", parent="server"))
-    root.step(Rewound(stored.label, roster), stored.job_now)
+    root.step(Restored(stored.label, roster), stored.job_now)
     assert root.waiting(stored.job_now).who == ("aggregator-1-1", "trainer-2")
 
 
@@ -133,10 +140,14 @@ def test_the_state_files_of_the_agents_open_whole(recording):
         if recording.version >= 3:
             stored = {name: file["content"] for name, file in stored.items()}
         with closing(StateDir(folder)) as state:
-            opened = {"incarnations.json": state.incarnations(), "submitted.json": state.submitted, "speed.json": hardware_probes.saved_speed(folder)}
-            opened["ports.json"] = {job: {"port": state.port(job, 0, ()), "configured": 0} for job in stored.get("ports.json", ())}
+            opened = {
+                "incarnations.json": state.read_incarnations(),
+                "submitted.json": state.submission_times,
+                "speed.json": hardware_probes.saved_speed(folder),
+            }
+            opened["ports.json"] = {job: {"port": state.port_for(job, 0, ()), "configured": 0} for job in stored.get("ports.json", ())}
         assert stored["incarnations.json"][recording.killed] > 0
-        assert lost(stored, msgspec.to_builtins(opened), node) == []
+        assert lost_fields(stored, msgspec.to_builtins(opened), node) == []
 
 
 def assert_went_on(recording, reference, job, status, models):
@@ -150,7 +161,7 @@ def assert_went_on(recording, reference, job, status, models):
     undisturbed = recording.models(recording.job(ENDED))
     assert models and models.keys() == undisturbed.keys()
     if recording.name not in UNREPEATABLE:
-        compare = partial(difference, models)
+        compare = partial(describe_difference, models)
         assert not reference.confirm(compare(undisturbed), recording.path, job.id, compare, job.spec)
 
 
@@ -163,22 +174,22 @@ def assert_same_figures(recording, status):
         said["history"][-1] |= {"bytes": said["bytes"]["total"], "joules": pytest.approx(said["energy_j"]["value"])}
         said["tasks"] = [{**task, "round": said["rounds"]} for task in said["tasks"]]
         said["plan"] = said["plan"] and {**said["plan"], "measured": dict.fromkeys(said["plan"]["measured"], ANY), "error": ANY}
-    assert lost(said, status) == []
+    assert lost_fields(said, status) == []
 
 
 @pytest.mark.parametrize(("version", "name"), [each for each in ALL if each not in ONLY_LIVE])
 def test_the_job_goes_on_in_a_simulated_fleet(recording, reference):
     job, world = recording.job(KILLED), recording.simulation()
-    assert world.coordinator.core.aside == ()
-    assert_same_figures(recording, shown(whole_status(world.coordinator, ENDED)))
+    assert world.coordinator.core.unreadable_rows == ()
+    assert_same_figures(recording, reply_to_json(full_status(world.coordinator, ENDED)))
     world.run(KILLED, 600.0)
-    models = models_of(world.coordinator.core.book[KILLED].job, world.coordinator.results.get(KILLED), world.coordinator.files)
-    assert_went_on(recording, reference, job, shown(whole_status(world.coordinator, KILLED)), models)
+    models = models_of(world.coordinator.core.job_table[KILLED].job, world.coordinator.results.get(KILLED), world.coordinator.files)
+    assert_went_on(recording, reference, job, reply_to_json(full_status(world.coordinator, KILLED)), models)
     if recording.name == "dp":
         for node in NODES[1:]:
-            before, after = LedgerFolder(recording.folder / node).read("table"), world.nodes[node].disk.ledgers.read("table")
+            before, after = FolderLedgerStore(recording.folder / node).read("table"), world.nodes[node].disk.ledgers.read("table")
             own = [entry for entry in after if entry.job == before[-1].job]
-            assert len(after) > len(before) and 2.99 < spent(own, 1e-5) <= 3, "the job has spent its ε once, across the kill"
+            assert len(after) > len(before) and 2.99 < epsilon_spent(own, 1e-5) <= 3, "the job has spent its ε once, across the kill"
 
 
 @pytest.mark.parametrize(("version", "name"), [(3, "fog-compressed"), (3, "fog-auto")])
@@ -190,11 +201,11 @@ def test_the_recorded_trees_have_cluster_heads_and_the_compressed_one_is_of_form
 @pytest.mark.parametrize(("version", "name"), [(1, name) for name in ("fedavg", "centralized", "fcddt", "fog", "gossip")])
 def test_a_job_of_version_1_that_is_cancelled_at_once_leaves_its_model(recording):
     world = recording.simulation()
-    world.kernel.run(world.kernel.now + 10, lambda: all(node.online for node in world.coordinator.core.registry))
+    world.kernel.run(world.kernel.now + 10, lambda: all(node.online for node in world.coordinator.core.node_table))
     assert not world.coordinator.request("job.cancel", job=KILLED, keep=True).exit_code
     status = world.run(KILLED, 600.0)
     assert status["state"] == "cancelled" and 2 <= status["round"] < status["rounds"]
-    assert distance(world.coordinator.results[KILLED], recording.models(recording.job(ENDED))[None]) > 0
+    assert max_weight_difference(world.coordinator.results[KILLED], recording.models(recording.job(ENDED))[None]) > 0
 
 
 @pytest.mark.parametrize(("version", "name"), [each if each in LIVE else pytest.param(*each, marks=pytest.mark.slow) for each in ALL])
@@ -203,15 +214,15 @@ def test_the_job_goes_on_in_a_live_fleet(recording, reference):
     sealed = recording.name == "sealed"
     with live_fleet(recording) as (fleet, client):
         fleet.finished(client, recording.killed, 5 * PATIENCE_S)  # on a busy machine, four workers are slow to import transformers
-        status = shown(whole_status(client, recording.killed))
-        assert_same_figures(recording, shown(whole_status(client, ENDED)))
+        status = reply_to_json(full_status(client, recording.killed))
+        assert_same_figures(recording, reply_to_json(full_status(client, ENDED)))
         assert status["sealed"] == sealed
         address = ["--broker", f"{fleet.broker_config.host}:{fleet.broker_config.port}"]
         if (recording.version, recording.name) == (1, "fedavg"):
             assert app.run(["job", "result", KILLED, "--out", str(recording.folder / "out"), *address]) == 0
             assert fog_learning.load(recording.folder / "out" / f"{KILLED}.safetensors")(torch.zeros(3, 1, 8, 8)).shape == (3, 10)
         if sealed:
-            (server,) = until_answering(client, "serving", lambda text: None, PATIENCE_S).serving.nodes
+            (server,) = wait_until_serving(client, "serving", lambda text: None, PATIENCE_S).serving.nodes
             row = {"name": "input", "datatype": "FP32", "shape": [1, 1, 8, 8], "data": [0.0] * 64}
             with urlopen(f"{server.url}/v2/models/{ENDED}/infer", json.dumps({"inputs": [row]}).encode(), PATIENCE_S) as reply:
                 answer = json.load(reply)
@@ -233,7 +244,7 @@ def assert_cycle_ends(client, job):
 @contextmanager
 def live_fleet(recording, **coordinator_options):
     """Start real processes on the recorded folders, configured as the recorded ones were. Yields the fleet and a client."""
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     patient = {"return_s": 600, "move_after_s": 600}  # on a busy machine no round may close without a node that starts late
     options = {"sealed": recording.name == "sealed", "coordinator_options": patient | coordinator_options}
     trust = {"policy": recording.trusting_policy()} if recording.project() else {}
@@ -253,14 +264,14 @@ def test_the_job_goes_on_with_its_journal_in_postgresql(recording, reference, po
         database.execute((recording.folder / "journal.sql").read_text())
         database.execute("UPDATE lease SET until = now()")  # this machine's clock may be behind that of the recording
     with closing(Journal(postgresql_url)) as journal:
-        assert lost(journal.load(), recording.journal[0]) == []
+        assert lost_fields(journal.load(), recording.journal[0]) == []
     state = recording.folder / "standby"
     shared = {"journal": postgresql_url, "store": {"url": str(recording.folder / "store")}, "state_dir": str(state)}
     with live_fleet(recording, **shared) as (fleet, client):
         fleet.finished(client, KILLED)
-        status = shown(whole_status(client, KILLED))
-        assert_same_figures(recording, shown(whole_status(client, ENDED)))
-        results = FileFolder(recording.folder / "fetched")
+        status = reply_to_json(full_status(client, KILLED))
+        assert_same_figures(recording, reply_to_json(full_status(client, ENDED)))
+        results = FolderFileStore(recording.folder / "fetched")
         for digest in (recording.said["digest"], status["digest"]):
             fetch_into(client, digest, results)
     assert_went_on(recording, reference, recording.job(KILLED), status, {None: results.path(status["digest"]).read_bytes()})

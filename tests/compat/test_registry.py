@@ -20,13 +20,13 @@ import pytest
 
 from fog_common.compat.formats import FORMAT, FormatError
 from fog_common.errors import ConfigError
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.wire.api.models import ModelVersion
 from fog_coordinator.api import models
 from fog_coordinator.core import Core
-from fog_coordinator.registry.registry import MOST_REMOVED
+from fog_coordinator.registry.registry import MAX_TOMBSTONES
 from fog_coordinator.shell.journal import Journal
-from fog_coordinator.state.effects import EraseFiles, JournalRecord, Row
+from fog_coordinator.state.effects import EraseFiles, JournalRecord, JournalRow
 from fog_learning.serving.export.source import export_source
 
 HERE = Path(__file__).parent
@@ -37,11 +37,11 @@ YEAR_S = 3e7
 def coordinator(folder: Path) -> Iterator[Core]:
     """A core on a state folder. On leaving, a year passes, and its rows and deletions reach the disk."""
     with closing(Journal.in_folder(folder)) as journal:
-        core = Core("c", journal.load(), files=FileFolder.under(folder))
+        core = Core("c", journal.load(), files=FolderFileStore.in_state_dir(folder))
         yield core
         for now in (0.0, YEAR_S):
             core.files.sweep(now)
-        for effect in core.take():
+        for effect in core.take_effects():
             if isinstance(effect, JournalRecord):
                 journal.write(effect.rows, 0.0)
             elif isinstance(effect, EraseFiles):
@@ -58,7 +58,7 @@ def restore(name: str, folder: Path) -> dict[tuple[str, int], bytes]:
 
 def write_rows(folder: Path, bodies: dict[tuple[str, int], bytes]) -> None:
     with closing(Journal(f"sqlite:///{folder}/journal.sqlite")) as journal:
-        journal.write(tuple(Row("versions", key, body) for key, body in bodies.items()), 0.0)
+        journal.write(tuple(JournalRow("versions", key, body) for key, body in bodies.items()), 0.0)
 
 
 def records(folder: Path) -> list[dict[Any, bytes]]:
@@ -85,7 +85,7 @@ def assert_holds(found: Any, stored: Any, where: str) -> None:
 def test_records_of_version_2_open_whole_and_stay_as_they_are(name: str, tmp_path: Path):
     bodies = restore(name, tmp_path)
     with coordinator(tmp_path) as core:
-        assert not core.models.troubles()
+        assert not core.models.problems()
         for key, body in bodies.items():
             assert_holds(json.loads(msgspec.json.encode(core.models.get(*key))), json.loads(body)["version"], f"{key[0]}:{key[1]}")
         assert core.models.was_removed("plants", 3)
@@ -97,7 +97,7 @@ def test_records_of_version_2_open_whole_and_stay_as_they_are(name: str, tmp_pat
 @pytest.mark.parametrize("name", ["v2", "v2-0.1.0"])
 def test_a_version_of_version_2_is_exported_and_answers_as_before(name: str, tmp_path: Path):
     restore(name, tmp_path)
-    recorded, files = json.loads((HERE / "results" / name / "answers.json").read_text())["plants.safetensors"], FileFolder.under(tmp_path)
+    recorded, files = json.loads((HERE / "results" / name / "answers.json").read_text())["plants.safetensors"], FolderFileStore.in_state_dir(tmp_path)
     with coordinator(tmp_path) as core:
         version = core.models.resolve("plants:1")
     again = export_source(files.path(version.source.digest).read_bytes(), version.card)
@@ -126,7 +126,7 @@ def test_a_record_of_an_unknown_version_is_refused_and_nothing_of_it_is_lost(whe
         write_rows(tmp_path, {("views", 1): body})
     if where != "row":
         (tmp_path / "files/versions/views.1.json").write_bytes(body)
-    files = FileFolder.under(tmp_path)
+    files = FolderFileStore.in_state_dir(tmp_path)
     files.put(b"named only by the unknown record")
     before, names = [bodies["views", 1] for bodies in records(tmp_path)], set(files.names())
     said = f"the record of model views:1 has format version {mark!r}, and this foglearn reads versions 1 to {FORMAT}"
@@ -136,10 +136,10 @@ def test_a_record_of_an_unknown_version_is_refused_and_nothing_of_it_is_lost(whe
                 core.models.resolve(reference)
         with pytest.raises(FormatError, match=said):
             models.remove(core, "operator", "views:1")
-        assert said in core.models.troubles()[0]
+        assert said in core.models.problems()[0]
         assert core.models.resolve("plants").number == 2
         version = ModelVersion(name="views", source=core.models.resolve("plants").source)
         assert core.models.add(version).number == 2
-        for _ in range(MOST_REMOVED + 2 if (where, mark) == ("both", FORMAT + 1) else 0):
+        for _ in range(MAX_TOMBSTONES + 2 if (where, mark) == ("both", FORMAT + 1) else 0):
             core.models.remove("views", core.models.add(version).number)
     assert ([bodies["views", 1] for bodies in records(tmp_path)], set(files.names())) == (before, names)

@@ -28,11 +28,11 @@ from fog_common.wire.control.messages import Request
 from fog_coordinator.core import Core
 from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.shell.journal import Journal
-from fog_coordinator.shell.result_folder import Results
-from fog_coordinator.state.effects import Answer
+from fog_coordinator.shell.result_folder import ResultFolder
+from fog_coordinator.state.effects import SendReply
 from fog_learning.core import model_card_v1
 from fog_learning.data.base import stratified_split
-from fog_learning.data.inputs_v1 import measured_inputs
+from fog_learning.data.inputs_v1 import measure_v1_inputs
 from fog_learning.models import resolve_model
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.results.loaded import LoadedModel
@@ -69,8 +69,8 @@ def fetched(job: str, folder: Path) -> Path:
     journal = Journal.in_folder(folder)
     core = Core("c", journal.load())
     journal.close()
-    request_dispatch.answer(core, 0.0, "operator", "s", Request("r", "job.result", {"job": job}))
-    (reply,) = (effect.reply for effect in core.take() if isinstance(effect, Answer))
+    request_dispatch.handle_request(core, 0.0, "operator", "s", Request("r", "job.result", {"job": job}))
+    (reply,) = (effect.reply for effect in core.take_effects() if isinstance(effect, SendReply))
     body = msgspec.convert(msgspec.to_builtins(reply.body), JobResult)
     return Path(write_result(body, lambda digest: memoryview((V1 / f"{job}.safetensors").read_bytes()), folder)["weights"])
 
@@ -131,7 +131,7 @@ def test_a_custom_model_is_named_by_the_user(tmp_path: Path, monkeypatch: pytest
     ],
 )
 def test_each_model_of_version_1_is_known_by_its_tensors(model: dict[str, Any]):
-    card = model_card_v1.weights_card("j", resolve_model(model, (3, 32, 32), 6).parameter_shapes())
+    card = model_card_v1.infer_card_from_shapes("j", resolve_model(model, (3, 32, 32), 6).parameter_shapes())
     assert card is not None
     assert (card.model, card.outputs) == (model, 6)
 
@@ -139,7 +139,7 @@ def test_each_model_of_version_1_is_known_by_its_tensors(model: dict[str, Any]):
 @pytest.mark.parametrize(("name", "recorded"), json.loads((V1 / "scales.json").read_text()).items())
 def test_data_is_measured_as_version_1_read_it(name: str, recorded: dict[str, Any]):
     """Ids, a column without a name, two label columns, labels that are sorted as text, and a separate test file."""
-    inputs, classes = measured_inputs(name, DATA / name)
+    inputs, classes = measure_v1_inputs(name, DATA / name)
     np.testing.assert_allclose([inputs.shift, inputs.divide], [recorded["shift"], recorded["divide"]], rtol=1e-9)
     assert classes == recorded["classes"]
     assert [*map(float, inputs.classes)] in ([], [*map(float, recorded["names"])])
@@ -150,7 +150,7 @@ def test_numbers_in_the_names_of_images_do_not_choose_the_held_out_ones(tmp_path
         (tmp_path / "ab"[number // 20]).mkdir(exist_ok=True)
         Image.new("L", (2, 2), number).save(tmp_path / "ab"[number // 20] / f"{number}.png")
     rows = stratified_split(np.arange(20) // 10, 0.2, "split", "pictures")[0]
-    assert measured_inputs("pictures", tmp_path)[0].shift == pytest.approx((10 + rows.mean(),))
+    assert measure_v1_inputs("pictures", tmp_path)[0].shift == pytest.approx((10 + rows.mean(),))
 
 
 def test_a_coordinator_describes_the_results_of_version_1(tmp_path: Path):
@@ -217,7 +217,7 @@ def test_wrong_arguments_are_explained(options: list[str], said: str, capsys: py
 
 def test_a_table_with_tabs_is_measured_like_one_with_commas(tmp_path: Path):
     (tmp_path / "plants.csv").write_text((DATA / "plants/plants.csv").read_text().replace(",", "\t"))
-    assert measured_inputs("plants", tmp_path) == measured_inputs("plants", DATA / "plants")
+    assert measure_v1_inputs("plants", tmp_path) == measure_v1_inputs("plants", DATA / "plants")
 
 
 def test_a_result_of_version_1_is_still_a_file_of_first_weights():
@@ -261,7 +261,9 @@ def test_a_stored_scale_cannot_be_replaced():
 
 
 def newer(file: Path, mark: str = str(FORMAT + 1)) -> bytes:
-    file.write_bytes(content := b"".join(tensors.labelled((V1 / "fedavg.safetensors").read_bytes(), {"foglearn_format": mark, "foglearn": "[]"})))
+    file.write_bytes(
+        content := b"".join(tensors.replace_metadata((V1 / "fedavg.safetensors").read_bytes(), {"foglearn_format": mark, "foglearn": "[]"}))
+    )
     return content
 
 
@@ -302,13 +304,13 @@ def test_job_result_marks_its_files_and_overwrites_no_newer_one(name: str, tmp_p
 
 
 def test_a_coordinator_neither_deletes_nor_overwrites_a_newer_result(tmp_path: Path):
-    results = Results(tmp_path / "results")
+    results = ResultFolder(tmp_path / "results")
     files = {"j.json": json.dumps({"format": FORMAT + 1}).encode(), "j.safetensors": b"last", "j.1.safetensors": b"first"}
     for name, content in files.items():
         (results.folder / name).write_bytes(content)
-    results.forget("j")
-    results.keep("j", 1, b"other")
+    results.delete("j")
+    results.save_round("j", 1, b"other")
     results.save("j", b"other", {})
     assert json.loads((results.folder / "j.json").read_text()) == {"format": FORMAT}
-    results.forget("j")
+    results.delete("j")
     assert {path.name: path.read_bytes() for path in results.folder.rglob("*") if path.is_file()} == files

@@ -16,17 +16,17 @@ pytestmark = pytest.mark.xdist_group("surface")
 
 @cache
 def today(kind: str) -> set[str]:
-    return set(surface.KINDS[kind]())
+    return set(surface.EXTRACTORS[kind]())
 
 
 def shown(lines: list[str]) -> str:
     return "; ".join(lines[:20]) + (f"; and {len(lines) - 20} more" if len(lines) > 20 else "")
 
 
-@pytest.mark.parametrize("kind", surface.KINDS)
+@pytest.mark.parametrize("kind", surface.EXTRACTORS)
 def test_nothing_has_vanished_and_all_is_recorded(kind: str) -> None:
-    recorded = surface.recorded(kind)
-    if gone := surface.vanished(kind, today(kind)):
+    recorded = surface.recorded_lines(kind)
+    if gone := surface.vanished_lines(kind, today(kind)):
         pytest.fail(
             f"gone from {kind}.txt: {shown(gone)}. Programs rely on this; keep it working, see docs/reference/compatibility.md", pytrace=False
         )
@@ -37,7 +37,7 @@ def test_nothing_has_vanished_and_all_is_recorded(kind: str) -> None:
 
 def test_every_command_with_json_has_recorded_keys() -> None:
     commands = {line.removesuffix(" --json") for line in today("commands") if line.endswith(" --json")}
-    covered = {line.partition(":")[0] for line in surface.recorded("json")}
+    covered = {line.partition(":")[0] for line in surface.recorded_lines("json")}
     assert commands - covered == {"fog-coordinator run"}, "run the new command in tests/support/surface_json.py"  # `run` prints only errors
 
 
@@ -48,14 +48,14 @@ def test_a_removed_flag_is_found() -> None:
     cancel = fogctl.commands["job"].commands["cancel"]
     cancel.params = [each for each in cancel.params if each.name != "discard"]
     lost = set(surface.typer_lines("fogctl", typer.main.get_command(app))) - set(surface.typer_lines("fogctl", fogctl))
-    assert surface.vanished("commands", today("commands") - lost) == ["fogctl job cancel --discard"]
+    assert surface.vanished_lines("commands", today("commands") - lost) == ["fogctl job cancel --discard"]
 
 
 def test_recording_only_adds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(surface, "RECORD", tmp_path)
+    monkeypatch.setattr(surface, "RECORD_DIR", tmp_path)
     (tmp_path / "routes.txt").write_text("b\nc\n")
-    assert surface.record("routes", {"a", "c"}) == ["a"]
-    assert surface.recorded("routes") == ["a", "b", "c"]
+    assert surface.add_to_record("routes", {"a", "c"}) == ["a"]
+    assert surface.recorded_lines("routes") == ["a", "b", "c"]
 
 
 @pytest.mark.parametrize(
@@ -73,4 +73,4 @@ def test_recording_only_adds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 )
 def test_a_recorded_call_holds_while_every_old_call_binds(function: object, works: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inspect, "example", function, raising=False)
-    assert (surface_imports.broken("inspect.example(a, b=, *, c=)") == "") == works
+    assert (surface_imports.breakage("inspect.example(a, b=, *, c=)") == "") == works

@@ -14,10 +14,10 @@ from fog_common.bus.base import BrokerConfig, Bus, BusEvent, Connected, Disconne
 from fog_common.bus.mqtt import MqttBus
 from fog_common.errors import TooLarge
 from foglearn.fleet.broker import Broker, find_mosquitto
-from support.broker import Inbox, needs, start_nats
+from support.broker import Inbox, require_program, start_nats
 from support.memory_bus import MemoryBroker, MemoryBus, matches
 
-AT_ONCE = {"first_s": 0.05, "cap_s": 0.2}
+AT_ONCE = {"initial_s": 0.05, "max_s": 0.2}
 
 
 class AnyBus(Bus, Protocol):
@@ -42,7 +42,7 @@ class MemoryRig:
     def __init__(self) -> None:
         self.broker = MemoryBroker(max_payload=self.max_payload)
 
-    def bus(self, client_id: str, on_event: Callable[[BusEvent], None], will: Will | None = None, *, seat: str = "", **options: Any) -> AnyBus:
+    def bus(self, client_id: str, on_event: Callable[[BusEvent], None], will: Will | None = None, *, assignment: str = "", **options: Any) -> AnyBus:
         return MemoryBus(self.broker, client_id, on_event, will, **options)  # its names are seats
 
     def crash(self, bus: MemoryBus) -> None:
@@ -91,7 +91,7 @@ def rig(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Rig]:
         yield MemoryRig()
         return
     if request.param == "mosquitto":
-        needs("mosquitto", find_mosquitto())
+        require_program("mosquitto", find_mosquitto())
     if request.param == "embedded":
         pytest.importorskip("amqtt")
     rig = MqttRig((lambda port: start_nats(tmp_path, port)) if request.param == "nats" else (lambda port: Broker.start(request.param, port, log=log)))
@@ -116,7 +116,7 @@ def test_messages_on_one_topic_arrive_in_order(rig: Rig, qos: int) -> None:
     for number in range(200):
         bob.publish("a/b/c", b"%d" % number, qos)
     bob.publish("a/b/c", b"end", qos)
-    assert inbox.until(b"end") == [b"%d" % number for number in range(200)]
+    assert inbox.payloads_before(b"end") == [b"%d" % number for number in range(200)]
 
 
 def test_bytearray_and_memoryview_are_taken_as_they_are_now(rig: Rig) -> None:
@@ -126,7 +126,7 @@ def test_bytearray_and_memoryview_are_taken_as_they_are_now(rig: Rig) -> None:
     ada.publish("a", memoryview(buffer)[2:5])
     buffer[:] = b"overwritten"
     ada.publish("a", b"end")
-    assert inbox.until(b"end") == [b"0123456789", b"234"]
+    assert inbox.payloads_before(b"end") == [b"0123456789", b"234"]
     assert all(type(payload) is bytes for payload in inbox.payloads())
 
 
@@ -137,21 +137,21 @@ def test_wildcards_choose_what_arrives(rig: Rig) -> None:
     expected = {b"one/1/x", b"many/1", b"many/1/2/3", b"many", b"exact"}
     assert {inbox.next(Received).payload for _ in expected} == expected  # order is promised within a topic only
     ada.publish("exact", b"end", 1)
-    assert inbox.until(b"end") == []
+    assert inbox.payloads_before(b"end") == []
 
 
 def test_a_filter_may_be_added_and_left_while_connected(rig: Rig) -> None:
     ada, inbox = up(rig, "ada", "mark")
     ada.publish("late", b"before", 1)
     ada.publish("mark", b"ready", 1)
-    assert inbox.until(b"ready") == []
+    assert inbox.payloads_before(b"ready") == []
     ada.subscribe("late", qos=1)
     ada.publish("late", b"during", 1)
     assert inbox.next(Received).payload == b"during"
     ada.unsubscribe("late")
     ada.publish("late", b"after", 1)
     ada.publish("mark", b"end", 1)
-    assert inbox.until(b"end") == []
+    assert inbox.payloads_before(b"end") == []
 
 
 def test_what_is_retained_is_told_to_who_comes_later(rig: Rig) -> None:
@@ -159,7 +159,7 @@ def test_what_is_retained_is_told_to_who_comes_later(rig: Rig) -> None:
     ada.publish("state/ada", b"old", 1, retain=True)
     ada.publish("state/ada", b"new", 1, retain=True)
     ada.publish("mark", b"end", 1)
-    inbox.until(b"end")
+    inbox.payloads_before(b"end")
     _, late = up(rig, "bob", "state/ada")
     assert late.next(Received) == Received("state/ada", b"new", True)
 
@@ -173,7 +173,7 @@ def test_the_will_speaks_after_a_crash_and_not_after_a_close(rig: Rig) -> None:
     assert inbox.next(Received) == Received("will/crashed", b"offline")
     bob, _ = up(rig, "bob")
     bob.publish("mark", b"end", 1)
-    assert inbox.until(b"end") == []
+    assert inbox.payloads_before(b"end") == []
 
 
 def test_the_farewell_leaves_before_the_connection_ends(rig: Rig) -> None:
@@ -208,7 +208,7 @@ def test_while_offline_qos_1_is_kept_up_to_a_bound_and_qos_0_is_not(rig: Rig) ->
     rig.start()
     inbox.next(Connected)
     ada.publish("a", b"end", 1)
-    assert inbox.until(b"end") == [b"3", b"4", b"5", b"6", b"7"]
+    assert inbox.payloads_before(b"end") == [b"3", b"4", b"5", b"6", b"7"]
 
 
 def test_what_was_published_before_start_is_kept_too(rig: Rig) -> None:
@@ -219,7 +219,7 @@ def test_what_was_published_before_start_is_kept_too(rig: Rig) -> None:
     ada.start()
     inbox.next(Connected)
     ada.publish("a", b"end", 1)
-    assert inbox.until(b"end") == [b"early"]
+    assert inbox.payloads_before(b"end") == [b"early"]
     ada.close()
 
 
@@ -232,7 +232,7 @@ def test_oversize_is_refused_with_the_numbers_and_harms_nothing(rig: Rig) -> Non
         ada.publish("a", memoryview(bytes(8 * rig.max_payload)).cast("d"), 0)
     ada.publish("a", bytes(rig.max_payload), 1)
     ada.publish("a", b"end", 1)
-    assert [len(payload) for payload in inbox.until(b"end")] == [rig.max_payload]
+    assert [len(payload) for payload in inbox.payloads_before(b"end")] == [rig.max_payload]
 
 
 def test_connected_tells_the_largest_payload(rig: Rig) -> None:
@@ -263,7 +263,7 @@ def test_a_handler_that_raises_ends_nothing(rig: Rig, caplog: pytest.LogCaptureF
     inbox.next(Connected)
     ada.publish("a", b"one", 1)
     ada.publish("a", b"end", 1)
-    assert inbox.until(b"end") == [b"one"]
+    assert inbox.payloads_before(b"end") == [b"one"]
     ada.close()
     assert caplog.text.count("handler failed on") >= 3
 
@@ -302,17 +302,17 @@ def test_a_handler_may_close(rig: Rig) -> None:
     inbox.next(Connected)
     ada.publish("a", b"go", 1)
     assert watcher.next(Received).payload == b"by myself"
-    assert inbox.next(Disconnected).why == "closed"
+    assert inbox.next(Disconnected).reason == "closed"
 
 
 def test_of_two_with_one_seat_the_newer_stays(rig: Rig) -> None:
     _, older = up(rig, "twin", "a", seat="seats/twin")
     newer_bus, newer = up(rig, "twin", "a", seat="seats/twin")
-    assert "'twin'" in older.next(Disconnected).why
+    assert "'twin'" in older.next(Disconnected).reason
     for number in range(200):
         newer_bus.publish("a", b"%d" % number, 1)
     newer_bus.publish("a", b"end", 1)
-    assert len(newer.until(b"end")) == 200
+    assert len(newer.payloads_before(b"end")) == 200
     assert (older.count(Connected), newer.count(Disconnected)) == (1, 0)
 
 

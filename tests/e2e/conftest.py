@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 from fog_common.errors import Unreachable
-from fog_common.wire.api.json_form import shown
-from fog_common.wire.api.states import ENDED
+from fog_common.wire.api.json_form import reply_to_json
+from fog_common.wire.api.states import ENDED_STATES
 from fog_lab.testbed.tls_fleet import TlsFleet
 from foglearn.client import Client
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.job_polling import whole_status
-from support.broker import needs
+from foglearn.job_polling import full_status
+from support.broker import require_program
 
 PATIENCE_S = 60.0
 ASK_S = 0.15
@@ -50,7 +50,7 @@ class Fleet(LocalFleet):
                 return status
             if (progress := (status["state"], status["view"], status["round"])) != newest:
                 end, newest = time.monotonic() + patience_s, progress
-            over = time.monotonic() > end or (status["state"] in ENDED and what != status["state"])
+            over = time.monotonic() > end or (status["state"] in ENDED_STATES and what != status["state"])
             assert not over, f"no {what}: {status['state']}, {status['line']}, {status['problems']}, {status['waits']}"
             time.sleep(ASK_S)
 
@@ -66,7 +66,7 @@ class Fleet(LocalFleet):
         """Its last status, with its whole history."""
         client.request("job.cancel", job=job)
         self.until(client, job, lambda status: status["state"] == "cancelled", "cancelled")
-        return shown(whole_status(client, job))
+        return reply_to_json(full_status(client, job))
 
     def finished(self, client: Client, job: str, patience_s: float = PATIENCE_S) -> dict[str, Any]:
         return self.until(client, job, lambda status: status["state"] == "finished", "finished", patience_s)
@@ -82,7 +82,7 @@ class SecureFleet(Fleet, TlsFleet):
 @pytest.fixture
 def fleet(tmp_path: Path) -> Iterator[Fleet]:
     """Three agents and the cloud's, started; their logs stay in tmp_path."""
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with Fleet(tmp_path, 3, broker="mosquitto", backend="standin", log_level="INFO") as running:
         yield running
 

@@ -11,19 +11,19 @@ import pytest
 from fogctl.session import Session
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import LocalFleet
-from support.anomalies import JOB, pumps, write_pumps
-from support.broker import needs
+from support.anomalies import JOB, pump_readings, write_pumps
+from support.broker import require_program
 from support.cli import data_of, run
-from support.mirror import body, fetch
+from support.echo_server import fetch, request_body
 from support.serving import serve_live
 
 
 @pytest.mark.slow
 def test_the_served_answer_is_that_of_predict(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
-    needs("mosquitto", find_mosquitto())
-    rows = np.concatenate([pumps(20, seed=1), pumps(5, seed=2, broken=True)])
+    require_program("mosquitto", find_mosquitto())
+    rows = np.concatenate([pump_readings(20, seed=1), pump_readings(5, seed=2, broken=True)])
     monkeypatch.chdir(tmp_path)
-    write_pumps(tmp_path / "normal.csv", pumps(1000, seed=0))
+    write_pumps(tmp_path / "normal.csv", pump_readings(1000, seed=0))
     write_pumps(tmp_path / "new.csv", rows)
     job = JOB | {"data": {"name": "pumps", "local": True}, "model": {**JOB["model"], "input_shape": [4]}}
     Path("job.yaml").write_text(json.dumps(job))
@@ -42,7 +42,7 @@ def test_the_served_answer_is_that_of_predict(tmp_path: Path, monkeypatch: pytes
         assert "for 10 % false alarms, from round 4" in fogctl("model show pumps")[1]
         url = next(iter(serve_live(client, "pumps").values()))
         served = data_of(fogctl("infer pumps new.csv --json")[1])
-        status, posted = fetch(url, "/v2/models/pumps/infer", body(name="input", shape=rows.shape, data=rows.tolist()))
+        status, posted = fetch(url, "/v2/models/pumps/infer", request_body(name="input", shape=rows.shape, data=rows.tolist()))
     assert status == 200, posted
     expected = data_of(run(capsys, "predict", "pumps.safetensors", "new.csv", "--json")[1])["answers"]
     assert served["answers"] == [each | {"score": pytest.approx(each["score"], rel=1e-3)} for each in expected]

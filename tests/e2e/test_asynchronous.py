@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import Fleet
-from fog_lab.campaigns.oracles.buffered import miscounted
+from fog_lab.campaigns.oracles.buffered import counting_violations
 from fog_learning.validation.job_reader import job_from
 from fog_sim.replay import replay
 from fog_sim.standins.integers import StandinBackend
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE
-from foglearn.job_polling import whole_status
-from foglearn.result import fetch
+from foglearn.job_polling import full_status
+from foglearn.result import fetch_result
 
 pytestmark = pytest.mark.slow
 
@@ -32,8 +32,8 @@ def test_the_order_of_the_history_gives_the_model_after_the_server_was_killed(fl
     fleet.in_round(client, name, restored["round"] + 30)
     client.request("job.stop", job=name)
     fleet.finished(client, name)
-    status = whole_status(client, name)
+    status = full_status(client, name)
     job, orders = job_from(status.spec), [entry.order for entry in status.history]
-    assert job.rounds is not None and list(miscounted(job.rounds, orders)) == []
+    assert job.rounds is not None and list(counting_violations(job.rounds, orders)) == []
     backend = StandinBackend(job, {}, 3)
-    assert Path(fetch(client, name, tmp_path / "out")["weights"]).read_bytes() == backend.encode(replay(job, backend, orders))
+    assert Path(fetch_result(client, name, tmp_path / "out")["weights"]).read_bytes() == backend.encode(replay(job, backend, orders))

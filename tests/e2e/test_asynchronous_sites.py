@@ -10,14 +10,14 @@ import pytest
 
 from e2e.conftest import Fleet
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.job_polling import whole_status
-from support.broker import needs
+from foglearn.job_polling import full_status
+from support.broker import require_program
 
 pytestmark = pytest.mark.slow
 
 
 def test_each_training_counts_once_after_the_root_and_a_head_were_killed(tmp_path: Path):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with Fleet(tmp_path, 4, backend="standin", sites=2, log_level="INFO") as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 5)
         sections = {"rounds": {"mode": "async", "buffer": 1, "server_lr": 0.5}, "topology": {"layers": [{"on": "member"}]}}
@@ -41,7 +41,7 @@ def test_each_training_counts_once_after_the_root_and_a_head_were_killed(tmp_pat
             )
         client.request("job.stop", job=name)
         fleet.finished(client, name)
-        history = whole_status(client, name).history
+        history = full_status(client, name).history
     trainings = [(slot, base) for entry in history for slot, _, base in entry.order]
     assert len(trainings) == len(set(trainings))
     assert any(base < entry.round - 1 for entry in history for _, _, base in entry.order), "a stale update has counted"

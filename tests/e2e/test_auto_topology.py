@@ -6,14 +6,14 @@ import pytest
 
 from e2e.conftest import Fleet
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
+from support.broker import require_program
 
 NEAR = {"latency_s": 0.001, "bytes_per_s": 1e8}
 
 
 @pytest.mark.slow
 def test_a_new_link_gives_a_running_job_a_new_tree(tmp_path):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with Fleet(tmp_path, 3, broker="mosquitto") as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 4)
         placement = {"objective": "bytes", "hold_s": 2, "roles": {"server": {"tier": ["cloud"]}}}

@@ -4,11 +4,11 @@ import shutil
 import sys
 
 from e2e.conftest import SecureFleet
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_coordinator.shell.app import _run
 from foglearn.files import fetch_into
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
+from support.broker import require_program
 
 
 def described(folder):
@@ -16,10 +16,10 @@ def described(folder):
 
 
 def test_registry_ca_and_history_come_back_and_the_job_goes_on(tmp_path):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     archive, state = str(tmp_path / "fleet.tgz"), tmp_path / "coordinator"
     with SecureFleet(tmp_path, 2, backend="standin") as fleet:
-        own = ["--config", str(fleet.lan / "coordinator.yaml"), "--state-dir", str(state)]
+        own = ["--config", str(fleet.broker_dir / "coordinator.yaml"), "--state-dir", str(state)]
         with fleet.client(60.0) as client:
             fleet.wait_for_nodes(client, 3)
             done = fleet.finished(client, fleet.submit(client, train={"rounds": 3}))
@@ -30,12 +30,12 @@ def test_registry_ca_and_history_come_back_and_the_job_goes_on(tmp_path):
             models, audit = client.request("model.list")["versions"], client.request("audit")["entries"]
             assert _run(["backup", archive, *own]) == 0
         fleet.kill("coordinator")
-        keys = described(fleet.lan)
+        keys = described(fleet.broker_dir)
         shutil.rmtree(state)
-        shutil.rmtree(fleet.lan)
+        shutil.rmtree(fleet.broker_dir)
 
-        assert _run(["restore", archive, "--config-dir", str(fleet.lan), "--state-dir", str(state)]) == 0
-        assert described(fleet.lan) == keys
+        assert _run(["restore", archive, "--config-dir", str(fleet.broker_dir), "--state-dir", str(state)]) == 0
+        assert described(fleet.broker_dir) == keys
         fleet.restart_broker()
         fleet.spawn("coordinator", [sys.executable, "-m", "fog_coordinator.shell.app", "run", *own])
         with fleet.client(60.0) as client:
@@ -44,7 +44,7 @@ def test_registry_ca_and_history_come_back_and_the_job_goes_on(tmp_path):
             assert client.request("job.status", job="toy")["history"] == done["history"]
             assert client.request("node.show", node="agent-1")["labels"] == {"line": "3"}
             assert "BEGIN X509 CRL" in client.request("broker.crl")["pem"]  # signed with the CA's key
-            fetch_into(client, done["digest"], FileFolder(tmp_path / "pulled"))
+            fetch_into(client, done["digest"], FolderFileStore(tmp_path / "pulled"))
             resumed = fleet.whole_round(client, "long", 2)
             client.request("job.stop", job="long")
             history = fleet.finished(client, "long")["history"]

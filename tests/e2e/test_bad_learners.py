@@ -7,7 +7,7 @@ import os
 import psutil
 import pytest
 
-from fog_learning.training.process.parent import MOST_LINES
+from fog_learning.training.process.parent import MAX_LINES_PER_CALL
 from foglearn.fleet.local_fleet import CLOUD_NODE
 from support.learner_jobs import PROJECT, faulty_spec, learner_spec, line_of
 
@@ -57,7 +57,7 @@ def test_bad_code_ends_its_own_job_and_no_other(fleet, how, since, words):
     assert [word for word in ("agent-1", *words) if word not in status["line"]] == [], status["line"]
     ends = [fleet.until(client, job, lambda status: status["state"] == "finished", "finished") for job in (beside, behind)]
     assert ends[0]["digest"] == ends[1]["digest"]
-    assert fleet.worker_log("agent-1", bad).count("spam" * 20) <= 10 * MOST_LINES
+    assert fleet.worker_log("agent-1", bad).count("spam" * 20) <= 10 * MAX_LINES_PER_CALL
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from foglearn.client import Client
 from foglearn.demo.bad_network import Proxy, ProxyLink
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import CLOUD_NODE
-from support.broker import needs
+from support.broker import require_program
 
 from .conftest import SecureFleet
 
@@ -50,7 +50,7 @@ def has_noticed_outage(status: dict[str, Any]) -> bool:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     options = {"return_s": 0.5, "jobs_per_node": 2}
     fleet = SecureFleet(tmp_path_factory.mktemp("fleet"), 2, start_agents=False, coordinator_options=options, log_level="INFO")
     with Proxy() as proxy, fleet, fleet.client() as client:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from bench.chaos.__main__ import Runner
+from bench.chaos.__main__ import CaseRunner
 from bench.chaos.fleet import ChaosFleet
 from bench.chaos.kinds import Case
 
 from fog_sim.faults import Fault, Schedule
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
+from support.broker import require_program
 
 CASES = [
     Case("disks full", 1, 60, Schedule([Fault(0.3, "disk_full", "cloud-1", 2.0), Fault(0.5, "disk_full", "agent-2", 2.0)])),
@@ -27,11 +27,11 @@ CASES = [
 
 @pytest.mark.slow
 def test_schedules_of_several_faults_end_with_the_right_weights(tmp_path: Path):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with ChaosFleet(tmp_path, 3) as fleet, fleet.client(timeout_s=3.0) as client:
         fleet.heal_all(client)
-        runner = Runner(fleet, client)
-        outcomes = [runner.play(case) for case in CASES]
+        runner = CaseRunner(fleet, client)
+        outcomes = [runner.run_case(case) for case in CASES]
     assert {outcome.name: outcome.violations for outcome in outcomes} == {case.name: () for case in CASES}
     assert [outcome.whole for outcome in outcomes[:2]] == [True, True]
     measured = outcomes[0].figures

@@ -5,27 +5,27 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from bench.chaos.serving.model import right_digest
-from bench.chaos.serving.plays import episodes
-from bench.chaos.serving.verdict import SPARED, STRUCK, Call, Episode, Reply, table
+from bench.chaos.serving.model import expected_digest
+from bench.chaos.serving.scenarios import run_episodes
+from bench.chaos.serving.verdict import FAULTY_NODE, HEALTHY_NODE, Episode, Reply, RequestRecord, format_table
 
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
+from support.broker import require_program
 
 FAULTS = ("worker killed", "broker killed", "rollout", "rollback")
 
 
 @pytest.mark.slow
 def test_every_request_gets_its_own_answer_or_an_error_through_kills_and_rollouts(tmp_path: Path):
-    needs("mosquitto", find_mosquitto())
-    played = list(episodes(tmp_path, FAULTS, away_s=0.0, shadowed=5, pause_s=0.03))
-    assert [why for episode in played for why in episode.violations(20.0)] == []  # a loaded machine may wake a client long after its deadline
+    require_program("mosquitto", find_mosquitto())
+    played = list(run_episodes(tmp_path, FAULTS, downtime_s=0.0, canary_requests=5, pause_s=0.03))
+    assert [reason for episode in played for reason in episode.violations(20.0)] == []  # a loaded machine may wake a client long after its deadline
     assert {call.reply.kind for call in played[0].calls} >= {"answer", "closed"}
-    assert {call.reply.version for call in played[-1].calls} >= {1, 2} and "| rollback | 1 |" in table(played)
+    assert {call.reply.version for call in played[-1].calls} >= {1, 2} and "| rollback | 1 |" in format_table(played)
 
 
 def answer(version: int = 1, client: int = 0, of_version: int = 0, computed: bool = False) -> Reply:
-    return Reply("answer", SPARED, version, right_digest(client, 7, of_version or version), computed)
+    return Reply("answer", HEALTHY_NODE, version, expected_digest(client, 7, of_version or version), computed)
 
 
 @pytest.mark.parametrize(
@@ -38,11 +38,11 @@ def answer(version: int = 1, client: int = 0, of_version: int = 0, computed: boo
         ([answer(1), answer(2)], 1, 0, "computed again"),
         ([answer(), answer(computed=True)], 1, 0, "computed again"),
         ([Reply("deadline")], 1, 3, "deadline after 3.00 s"),
-        ([Reply("closed", SPARED)], 1, 0, "closed"),
-        ([Reply("unavailable", SPARED)], 1, 0, "unavailable"),
-        ([Reply("closed", STRUCK)], 11, 0, "closed"),
+        ([Reply("closed", HEALTHY_NODE)], 1, 0, "closed"),
+        ([Reply("unavailable", HEALTHY_NODE)], 1, 0, "unavailable"),
+        ([Reply("closed", FAULTY_NODE)], 11, 0, "closed"),
     ],
 )
 def test_the_verdict_finds_what_must_not_happen(replies: list[Reply], began: float, took_s: float, why: str):
-    (found,) = Episode("fault", 0.0, 10.0, 1, 2, True, [Call(0, 7, began, began + took_s, reply) for reply in replies]).violations(2.0)
+    (found,) = Episode("fault", 0.0, 10.0, 1, 2, True, [RequestRecord(0, 7, began, began + took_s, reply) for reply in replies]).violations(2.0)
     assert why in found

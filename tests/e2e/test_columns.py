@@ -11,9 +11,9 @@ from e2e.conftest import PATIENCE_S, Fleet
 from fog_common.wire.api.requests import ReadModel
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.jobs import Job
-from support.broker import needs
-from support.rooms import LOCAL, RARE, ROOMS, write_rooms
-from support.taps import tapped
+from support.broker import require_program
+from support.rooms import LOCAL_JOB, RARE_ROOM, ROOMS, write_rooms
+from support.taps import record_traffic
 
 pytestmark = pytest.mark.slow
 
@@ -26,13 +26,13 @@ class Housed(Fleet):
 
 
 def test_nodes_with_other_words_train_one_model_and_the_broker_reads_none(tmp_path: Path) -> None:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     for node, rooms in OWN.items():
         write_rooms(tmp_path / f"{node}.csv", rooms)
-    spec = LOCAL | {"train": {"rounds": 200, "lr": 0.5}, "evaluation": {"where": "federated"}, "nodes": {"select": {"names": list(OWN)}}}
+    spec = LOCAL_JOB | {"train": {"rounds": 200, "lr": 0.5}, "evaluation": {"where": "federated"}, "nodes": {"select": {"names": list(OWN)}}}
     with Housed(tmp_path, len(OWN), broker="mosquitto", sealed=True) as fleet, fleet.client(PATIENCE_S) as client:
         fleet.wait_for_nodes(client, len(OWN) + 1, timeout_s=PATIENCE_S)
-        with tapped(fleet.broker_config) as heard:
+        with record_traffic(fleet.broker_config) as heard:
             job = fleet.submit(client, **spec)
             fleet.in_round(client, job, 2)
             client.request("job.pause", job=job)
@@ -52,4 +52,4 @@ def test_nodes_with_other_words_train_one_model_and_the_broker_reads_none(tmp_pa
     assert [model.classes[best] for best in scores.argmax(1)] == ["empty", "empty", "busy"]
     seen = [*(bytes(message.payload) for message in heard), *(log.read_bytes() for log in tmp_path.rglob("*.log"))]
     assert any(b"temperature" in content for content in seen)
-    assert not [word for word in (*ROOMS, RARE, "hall-late") if any(word.encode() in content for content in seen)]
+    assert not [word for word in (*ROOMS, RARE_ROOM, "hall-late") if any(word.encode() in content for content in seen)]

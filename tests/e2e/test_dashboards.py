@@ -14,13 +14,13 @@ from fog_agent.app import main as agent
 from fog_common.bus.base import Connected
 from fog_common.bus.mqtt import MqttBus
 from fog_common.config import read
-from fog_common.telemetry.metrics import METRICS, SERVING
+from fog_common.telemetry.metrics import METRICS, SERVING_METRICS
 from fog_common.wire import topics
-from fogctl.commands.demo import DIGITS
+from fogctl.commands.demo import DEFAULT_JOB_FILE
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import Inbox, needs
-from support.panels import DEPLOY, Asked, load, metric_names, queries
-from support.prometheus import Prometheus, shipped
+from support.broker import Inbox, require_program
+from support.panels import DEPLOY, PanelQuery, load, metric_names, queries
+from support.prometheus import Prometheus, run_shipped_config
 
 pytest.importorskip("torch")
 
@@ -42,7 +42,7 @@ BUDGETS = {"time_s": 3600, "bytes": 10**12, "joules": 1e9, "node_cpu_s": 1e6, "n
 
 
 def job(name: str, **changes: Any) -> dict[str, Any]:
-    spec = {**read(DIGITS).root, "name": name, "budgets": BUDGETS, **changes}
+    spec = {**read(DEFAULT_JOB_FILE).root, "name": name, "budgets": BUDGETS, **changes}
     return {**spec, "train": {**spec["train"], "rounds": 100_000}}
 
 
@@ -56,7 +56,7 @@ def say_nonsense(fleet: Fleet) -> None:
     stranger.close()
 
 
-def without_data(server: Prometheus, wanted: list[Asked], patience_s: float) -> list[Asked]:
+def without_data(server: Prometheus, wanted: list[PanelQuery], patience_s: float) -> list[PanelQuery]:
     """What still has none when the time is up."""
     until = time.monotonic() + patience_s
     while True:
@@ -68,13 +68,13 @@ def without_data(server: Prometheus, wanted: list[Asked], patience_s: float) -> 
 
 @pytest.mark.slow
 def test_every_panel_has_data_of_a_fleet_that_learns(tmp_path: Path):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     options = {"energy": {"reader": "model", "gco2_per_kwh": 380}}
     options |= {"datasets": {"gait": str(tmp_path / "gait")}, "policy": {"privacy_budgets": {"gait": {"epsilon": 8}}}}
     with (
         Fleet(tmp_path, 3, broker="mosquitto", backend="torch", agent_options=options) as fleet,
         fleet.client() as client,
-        shipped(tmp_path, fleet.metrics_port) as server,
+        run_shipped_config(tmp_path, fleet.metrics_port) as server,
     ):
         fleet.wait_for_nodes(client, 4)
         assert agent(["ledger", "--config", str(tmp_path / "agent-1.yaml"), "--create", "gait"]) == 0
@@ -90,7 +90,7 @@ def test_every_panel_has_data_of_a_fleet_that_learns(tmp_path: Path):
         of_sources = [one for one in left if "fog_job_source" in one.expression]
         of_teams = [one for one in left if metric_names(one.expression) & OF_TEAMS]
         assert not without_data(server, [one for one in left if one not in of_sources + of_teams], 25.0)
-        server.until("fog_job_consensus_error")
+        server.wait_for("fog_job_consensus_error")
         seen |= {series["metric"]["__name__"] for series in server.query('{__name__=~"fog_.*"}')}
         third = client.request("job.submit", spec=job("sources", **VIEWS))["job"]
         client.request("job.cancel", job=second)
@@ -103,11 +103,11 @@ def test_every_panel_has_data_of_a_fleet_that_learns(tmp_path: Path):
         assert not without_data(server, of_teams, 25.0)
         seen |= {series["metric"]["__name__"] for series in server.query('{__name__=~"fog_.*"}')}
         names = {name.removesuffix("_bucket") for name in seen}
-        troubles = {"fog_node_stopped", "fog_clock_lead_seconds", "fog_certificate_end_timestamp_seconds"}
-        assert not {metric.name for metric in METRICS if metric not in SERVING} - names - SENSORS - troubles
+        errors = {"fog_node_stopped", "fog_clock_lead_seconds", "fog_certificate_end_timestamp_seconds"}
+        assert not {metric.name for metric in METRICS if metric not in SERVING_METRICS} - names - SENSORS - errors
         for group in yaml.safe_load((DEPLOY / "prometheus" / "recording.yml").read_text())["groups"]:
             for rule in group["rules"]:
-                server.until(rule["record"])
+                server.wait_for(rule["record"])
         planes = {series["metric"]["plane"] for series in server.query('fog_job_bytes_total{job="ring"} > 0')}
         assert "d2d" in planes
         firing = {series["metric"]["alertname"] for series in server.query('ALERTS{alertstate="firing"}')}
@@ -117,7 +117,7 @@ def test_every_panel_has_data_of_a_fleet_that_learns(tmp_path: Path):
 
 @pytest.mark.slow
 def test_single_values_end_with_the_coordinator(tmp_path: Path):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     panels = [panel for panel in load(DEPLOY / "grafana/dashboards/fleet.json")["panels"] if panel["type"] == "stat"]
     targets = {panel["title"]: panel["targets"][0] for panel in panels}
 
@@ -126,15 +126,15 @@ def test_single_values_end_with_the_coordinator(tmp_path: Path):
         expression = targets[title]["expr"].replace("$site", ".*")
         return [each["value"][1] for each in server.query(expression if targets[title].get("instant") else f"last_over_time(({expression})[1h:1s])")]
 
-    with Fleet(tmp_path, 0, broker="mosquitto", backend="standin") as fleet, shipped(tmp_path, fleet.metrics_port) as server:
-        server.until("min_over_time(fog_node_up[3s]) == 1 and count_over_time(fog_node_up[1m]) > 2")
+    with Fleet(tmp_path, 0, broker="mosquitto", backend="standin") as fleet, run_shipped_config(tmp_path, fleet.metrics_port) as server:
+        server.wait_for("min_over_time(fog_node_up[3s]) == 1 and count_over_time(fog_node_up[1m]) > 2")
         assert [shown(title) for title in ("Broker", "Nodes up")] == [["1"], ["1"]]
         fleet.kill("coordinator")
-        server.until("up == 0")
+        server.wait_for("up == 0")
         assert [shown(title) for title in ("Broker", "Nodes up", "Nodes gone", "Jobs running")] == [[]] * 4
         assert shown("Coordinator") == ["0"]
         fleet.start_coordinator()
-        server.until("up == 1")
+        server.wait_for("up == 1")
         assert shown("Coordinator") == ["1"]
 
 

@@ -22,20 +22,20 @@ from fog_common.system.ports import free_port
 from fog_learning.core.torch_weights import Weights, encode
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from support.broker import needs
-from support.commands import PATIENCE_S, Commands
+from support.broker import require_program
+from support.commands import TIMEOUT_S, CommandRunner
 
 ENDLESS = "name: endless\nmethod: {name: fedavg}\nmodel: {name: mlp, hidden: [8]}\ntrain: {rounds: 100000}\n"
 SHORT = "name: short\nmethod: {name: fedavg, local_steps: 5}\nmodel: {name: mlp, hidden: [8]}\ntrain: {rounds: 3, lr: 0.1}\n"
 
 
 @pytest.fixture
-def commands(tmp_path: Path) -> Iterator[Commands]:
-    with Commands(tmp_path) as running:
+def commands(tmp_path: Path) -> Iterator[CommandRunner]:
+    with CommandRunner(tmp_path) as running:
         yield running
 
 
-def test_the_default_demo_says_all_that_its_users_parse(commands: Commands):
+def test_the_default_demo_says_all_that_its_users_parse(commands: CommandRunner):
     code, data = commands.json("fogctl demo --seed 3")
     assert code == 0
     assert {"accuracy", "loss", "rounds", "nodes", "wall_s", "bytes", "energy_j", "broker", "history"} <= set(data)
@@ -60,12 +60,12 @@ def test_the_default_demo_says_all_that_its_users_parse(commands: Commands):
     assert data["history"][-1]["accuracy"] == data["accuracy"]
     walls = [record["wall_s"] for record in data["history"]]
     assert walls == sorted(walls)
-    assert commands.left_after() == []
+    assert commands.leftover_processes() == []
     assert list((commands.home / "tmp").iterdir()) == [], "the demo's folder is still there"
 
 
 @pytest.mark.slow
-def test_the_demo_on_the_embedded_broker_shows_its_rounds_and_a_table(commands: Commands):
+def test_the_demo_on_the_embedded_broker_shows_its_rounds_and_a_table(commands: CommandRunner):
     (commands.home / "short.yaml").write_text(SHORT)
     ended = commands.run("fogctl demo --broker embedded --agents 2 --job short.yaml")
     assert ended.returncode == 0, ended.stderr
@@ -76,11 +76,11 @@ def test_the_demo_on_the_embedded_broker_shows_its_rounds_and_a_table(commands: 
         table
     ), ended.stdout
     assert "(modelled)" in table["energy of training"]
-    assert commands.left_after() == []
+    assert commands.leftover_processes() == []
 
 
 @pytest.mark.slow
-def test_the_demo_runs_among_files_named_like_its_modules_and_in_a_deep_folder(commands: Commands):
+def test_the_demo_runs_among_files_named_like_its_modules_and_in_a_deep_folder(commands: CommandRunner):
     (commands.home / "short.yaml").write_text(SHORT)
     for name in ("random", "queue", "yaml", "torch"):
         (commands.home / f"{name}.py").write_text(f"raise SystemExit('the wrong {name}')\n")
@@ -88,11 +88,11 @@ def test_the_demo_runs_among_files_named_like_its_modules_and_in_a_deep_folder(c
     deep.mkdir()
     commands.environment["TMPDIR"] = str(deep)
     assert commands.json("fogctl demo --agents 1 --job short.yaml")[1]["rounds"] == 3
-    assert commands.left_after() == []
+    assert commands.leftover_processes() == []
 
 
 @pytest.mark.slow
-def test_the_demo_shows_the_text_of_an_error_that_its_agents_withhold(commands: Commands, tmp_path: Path):
+def test_the_demo_shows_the_text_of_an_error_that_its_agents_withhold(commands: CommandRunner, tmp_path: Path):
     code = "import foglearn\ndef learner(context):\n    raise ValueError('too ' + 'wide')\n"
     (tmp_path / "mine.py").write_text(code)
     (tmp_path / "job.yaml").write_text("name: mine\nmethod: {name: fedavg}\nlearner: {import: 'mine:learner'}\nevaluation: {where: none}\n")
@@ -103,76 +103,76 @@ def test_the_demo_shows_the_text_of_an_error_that_its_agents_withhold(commands: 
 
 
 @pytest.mark.slow
-def test_the_demo_names_a_process_that_ended(commands: Commands):
+def test_the_demo_names_a_process_that_ended(commands: CommandRunner):
     demo = begun(commands)
-    spawner = next(process for process in commands.alive() if "fog_agent.worker.spawner" in process.cmdline())
+    spawner = next(process for process in commands.live_processes() if "fog_agent.worker.spawner" in process.cmdline())
     spawner.kill()
-    _, said = demo.communicate(timeout=PATIENCE_S)
+    _, said = demo.communicate(timeout=TIMEOUT_S)
     assert (demo.returncode, said.splitlines()[-1]) == (1, "error: spawner ended: killed by SIGKILL: ready")
-    assert commands.left_after() == []
+    assert commands.leftover_processes() == []
 
 
 @pytest.mark.slow
-def test_the_default_demo_is_as_good_with_other_seeds(commands: Commands):
+def test_the_default_demo_is_as_good_with_other_seeds(commands: CommandRunner):
     reached = [commands.json(f"fogctl demo --seed {seed}")[1]["accuracy"] for seed in range(1, 6)]
     assert min(reached) >= 0.93 and sum(reached) / len(reached) >= 0.95, reached
 
 
 @pytest.mark.slow
-def test_sixteen_agents_start_and_finish(commands: Commands):
+def test_sixteen_agents_start_and_finish(commands: CommandRunner):
     code, data = commands.json("fogctl demo --agents 16")
     assert code == 0
     assert (data["rounds"], data["nodes"]) == (30, 16)
     assert data["accuracy"] >= 0.9
-    assert commands.left_after() == []
+    assert commands.leftover_processes() == []
 
 
-def begun(commands: Commands) -> subprocess.Popen[str]:
+def begun(commands: CommandRunner) -> subprocess.Popen[str]:
     """A demo that never ends by itself, in its second round, with all of its processes."""
     (commands.home / "endless.yaml").write_text(ENDLESS)
     demo = commands.start("fogctl demo --agents 2 --job endless.yaml", stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     assert demo.stdout is not None and demo.stderr is not None
-    guard = threading.Timer(PATIENCE_S, demo.kill)
+    guard = threading.Timer(TIMEOUT_S, demo.kill)
     guard.start()
     if not any(line.startswith("round 2/") for line in demo.stdout):
         raise AssertionError(f"no second round: {demo.stderr.read()}")
     guard.cancel()
     # the demo, broker, coordinator, spawner, three agents, three workers
-    assert len(commands.alive()) >= 10, [process.cmdline() for process in commands.alive()]
+    assert len(commands.live_processes()) >= 10, [process.cmdline() for process in commands.live_processes()]
     return demo
 
 
 @pytest.mark.slow
-def test_ctrl_c_ends_the_demo_and_all_that_it_started(commands: Commands):
+def test_ctrl_c_ends_the_demo_and_all_that_it_started(commands: CommandRunner):
     demo = begun(commands)
     os.killpg(demo.pid, signal.SIGINT)  # a terminal tells the whole group
     _, said = demo.communicate(timeout=30)
     assert demo.returncode == 130
     assert said.splitlines()[-1].startswith("interrupted")
     assert "Traceback" not in said
-    assert commands.left_after(0.5) == []  # gone when it says that it has ended, not some time after
+    assert commands.leftover_processes(0.5) == []  # gone when it says that it has ended, not some time after
     assert list((commands.home / "tmp").iterdir()) == []
 
 
 @pytest.mark.slow
-def test_a_demo_that_is_killed_leaves_nothing_running(commands: Commands):
+def test_a_demo_that_is_killed_leaves_nothing_running(commands: CommandRunner):
     demo = begun(commands)
     demo.kill()
     demo.communicate(timeout=30)
-    assert commands.left_after() == []
+    assert commands.leftover_processes() == []
 
 
 @pytest.fixture(scope="module")
-def uneven(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Commands]:
+def uneven(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CommandRunner]:
     """fogctl beside a fleet with torch whose data set `gears` (labels 0 to 4) agent-2 lacks; agent-1 and the cloud have it."""
     folder = tmp_path_factory.mktemp("uneven")
-    dice = np.random.default_rng(1)
+    rng = np.random.default_rng(1)
     np.savez(
         folder / "gears.npz",
         **{
             f"{kind}_{part}": value
             for part in ("train", "test")
-            for kind, value in (("x", dice.random((50, 6), np.float32)), ("y", np.arange(50) % 5))
+            for kind, value in (("x", rng.random((50, 6), np.float32)), ("y", np.arange(50) % 5))
         },
     )
 
@@ -182,17 +182,17 @@ def uneven(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Commands]:
     class Uneven(LocalFleet):
         def start_agent(self, node: str) -> None:
             files = {"datasets": {"gears": str(folder / "gears.npz")}, "weights": {"worn": str(folder / "worn.safetensors")}}
-            self._options = {} if node == "agent-2" else files
+            self._agent_options = {} if node == "agent-2" else files
             super().start_agent(node)
 
     with Uneven(folder / "fleet", 2) as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 3)
         assert fleet.broker is not None
-        with Commands(folder, {"FOGLEARN_BROKER": f"{fleet.broker.host}:{fleet.broker.port}"}) as commands:
+        with CommandRunner(folder, {"FOGLEARN_BROKER": f"{fleet.broker.host}:{fleet.broker.port}"}) as commands:
             yield commands
 
 
-def refused(commands: Commands, **job: Any) -> dict[str, Any]:
+def refused(commands: CommandRunner, **job: Any) -> dict[str, Any]:
     """The error of a job that the nodes refuse before its first step; nothing of it goes on."""
     name = job["name"]
     (commands.home / f"{name}.yaml").write_text(json.dumps({"method": {"name": "fedavg"}, "train": {"rounds": 5}, **job}))
@@ -209,14 +209,14 @@ MLP = {"name": "mlp", "hidden": [4], "input_shape": [6]}
 
 
 @pytest.mark.slow
-def test_a_data_set_missing_on_a_node_is_said_with_the_nodes_name(uneven: Commands):
+def test_a_data_set_missing_on_a_node_is_said_with_the_nodes_name(uneven: CommandRunner):
     message = refused(uneven, name="lacking", data={"name": "gears"}, model={**MLP, "classes": 5})["message"]
     assert "agent-2" in message and "gears" in message
     assert "agent-1" not in message and CLOUD_NODE not in message
 
 
 @pytest.mark.slow
-def test_a_job_begins_with_weights_that_every_node_has(uneven: Commands):
+def test_a_job_begins_with_weights_that_every_node_has(uneven: CommandRunner):
     model = {**MLP, "classes": 5, "weights": "worn"}
     message = refused(uneven, name="unworn", data={"name": "gears"}, model=model, nodes={"select": {"names": ["agent-1", "agent-2"]}})["message"]
     assert "agent-2: model.weights worn not found" in message and "agent-1:" not in message
@@ -234,7 +234,7 @@ def test_a_job_begins_with_weights_that_every_node_has(uneven: Commands):
 
 
 @pytest.mark.slow
-def test_a_model_that_does_not_fit_the_classes_is_refused(uneven: Commands):
+def test_a_model_that_does_not_fit_the_classes_is_refused(uneven: CommandRunner):
     nodes = {"select": {"names": ["agent-1"]}}
     message = refused(uneven, name="narrow", data={"name": "gears"}, model={**MLP, "classes": 3}, nodes=nodes)["message"]
     assert "labels up to 4" in message and "3 outputs" in message
@@ -243,8 +243,8 @@ def test_a_model_that_does_not_fit_the_classes_is_refused(uneven: Commands):
 
 
 @pytest.mark.slow
-def test_a_network_with_tls_runs_by_the_lines_that_broker_init_prints(commands: Commands):
-    needs("mosquitto", find_mosquitto())
+def test_a_network_with_tls_runs_by_the_lines_that_broker_init_prints(commands: CommandRunner):
+    require_program("mosquitto", find_mosquitto())
     home = commands.home
     for place in (home, *home.parents):  # pytest closes its folders, and a broker started by root runs as mosquitto's own user
         if os.geteuid() == 0 and not place.stat().st_mode & stat.S_IXOTH:
@@ -286,7 +286,7 @@ def test_a_network_with_tls_runs_by_the_lines_that_broker_init_prints(commands: 
     assert commands.json("fogctl node list --config nobody.yaml --timeout 1")[0] == 3  # no TLS, no entry
 
 
-def program(commands: Commands, name: str, script: str) -> None:
+def program(commands: CommandRunner, name: str, script: str) -> None:
     """A program of ours, first in PATH."""
     folder = commands.home / "bin"
     folder.mkdir()

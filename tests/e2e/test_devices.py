@@ -13,11 +13,11 @@ from pathlib import Path
 
 import yaml
 from bench.attacks.fleet import MEMBER, GuardedFleet
-from bench.attacks.someone import PATIENCE_S, Someone
+from bench.attacks.raw_client import TIMEOUT_S, RawMqttClient
 
 from fogctl import app
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
+from support.broker import require_program
 from support.exported import small_result
 from support.paths import ROOT
 from support.serving import serve_live
@@ -31,7 +31,7 @@ def documented(start: str) -> list[str]:
 
 
 def test_a_device_is_added_asks_and_is_revoked(tmp_path: Path):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     subscribed, published = (words[words.index("-t") + 1] for words in map(documented, ("mosquitto_sub", "mosquitto_pub")))
     seven = (ROOT / documented("mosquitto_pub")[-1]).read_bytes()
     with GuardedFleet(tmp_path, start_agents=False, agent_options={"backend": "torch"}) as fleet, fleet.client(120.0) as client:
@@ -46,22 +46,22 @@ def test_a_device_is_added_asks_and_is_revoked(tmp_path: Path):
         assert app.run(["model", "push", str(file), *options]) == 0
         serve_live(client, "digits")
         password = yaml.safe_load((fleet.lan / "device-cam-1.yaml").read_text())["broker"]["password"]
-        with Someone(fleet.broker_config, "cam-1", password, filters=[subscribed]) as device:
+        with RawMqttClient(fleet.broker_config, "cam-1", password, filters=[subscribed]) as device:
 
             def ask(payload: bytes) -> bytes:
-                before = len(device.heard)
-                device.say(published, payload)
-                return device.first("a reply", lambda _: True, before).payload
+                before = len(device.captured)
+                device.publish(published, payload)
+                return device.wait_for_message("a reply", lambda _: True, before).payload
 
             scores = json.loads(ask(seven))["outputs"][0]["data"]
             request = struct.pack("<BBHI", 1, 1, 0, 17) + bytes(json.loads(seven)["inputs"][0]["data"])
             assert ask(request) == struct.pack("<BBHII10f", 1, 0, 200, 17, 1, *scores)
             assert json.loads(ask(b'{"id": "x", "inputs": [7654321]}'))["reason"] == "bad_input"
-            assert len(device.heard) == 3
+            assert len(device.captured) == 3
             assert app.run([*documented("fogctl device revoke")[1:], *options]) == 0
-            until = time.monotonic() + PATIENCE_S
+            until = time.monotonic() + TIMEOUT_S
             while "without the right infer are dropped last=cam-1" not in (log := fleet.worker_log(MEMBER, "s")):
                 assert time.monotonic() < until
-                device.say(published, request)
-                client.pump(time.monotonic() + 0.05)
+                device.publish(published, request)
+                client.process_next_event(time.monotonic() + 0.05)
             assert "7654321" not in log + fleet.log(MEMBER)

@@ -12,7 +12,7 @@ import torch
 from fog_learning import load
 from fog_learning.data.loading import load_dataset
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from support.commands import Commands
+from support.commands import CommandRunner
 from support.paths import ROOT
 
 OWN_FILES = {
@@ -27,7 +27,7 @@ OWN_FILES = {
 
 @pytest.mark.slow
 def test_two_architectures_learn_the_digits_that_their_nodes_lack(tmp_path: Path):
-    with Commands(tmp_path) as commands:
+    with CommandRunner(tmp_path) as commands:
         code, data = commands.json(f"fogctl demo --job {ROOT / 'examples/distill.yaml'} --set train.rounds=5 --out .")
     assert code == 0 and data["accuracy"] > 0.7, "a node has six of ten digits"
     test, models = load_dataset("digits", {}, {}), sorted(tmp_path.glob("distill.nodes/*.safetensors"))
@@ -38,23 +38,23 @@ def test_two_architectures_learn_the_digits_that_their_nodes_lack(tmp_path: Path
 
 @pytest.mark.slow
 def test_nodes_with_files_of_their_own_train_only_once_their_public_rows_are_the_same(tmp_path: Path):
-    dice, centres = np.random.default_rng(0), np.array([[0.0, 4.0], [4.0, 0.0], [-4.0, -4.0]])
+    rng, centres = np.random.default_rng(0), np.array([[0.0, 4.0], [4.0, 0.0], [-4.0, -4.0]])
 
     class Owners(LocalFleet):
         def start_agent(self, node: str) -> None:
             if node != CLOUD_NODE:
                 y = np.arange(90) % 3
-                np.savez(tmp_path / f"{node}.npz", x=centres[y] + dice.normal(size=(90, 2)), y=y)
-                np.save(tmp_path / f"{node}-open.npy", centres[y] + dice.normal(size=(90, 2)))
+                np.savez(tmp_path / f"{node}.npz", x=centres[y] + rng.normal(size=(90, 2)), y=y)
+                np.save(tmp_path / f"{node}-open.npy", centres[y] + rng.normal(size=(90, 2)))
             files = {"blobs": str(tmp_path / f"{node}.npz"), "open": str(tmp_path / f"{node}-open.npy")}
-            self._options = {} if node == CLOUD_NODE else {"datasets": files}
+            self._agent_options = {} if node == CLOUD_NODE else {"datasets": files}
             super().start_agent(node)
 
     (tmp_path / "blobs.yaml").write_text(json.dumps(OWN_FILES))
     with Owners(tmp_path / "fleet", 2) as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 3)
         assert fleet.broker is not None
-        with Commands(tmp_path, {"FOGLEARN_BROKER": f"{fleet.broker.host}:{fleet.broker.port}"}) as commands:
+        with CommandRunner(tmp_path, {"FOGLEARN_BROKER": f"{fleet.broker.host}:{fleet.broker.port}"}) as commands:
             refused = commands.run("fogctl submit blobs.yaml --name unequal --wait --at-most 80")
             assert refused.returncode != 0 and "data.public are not the same" in " ".join((refused.stdout + refused.stderr).split())
             first, second = sorted(tmp_path.glob("*-open.npy"))

@@ -6,11 +6,11 @@ from e2e.conftest import Fleet
 from fog_agent.app import main
 from fog_common.errors import Refused
 from fog_common.wire.api.requests import ReadJob, ReadNode, ReadWorkerLog, SubmitJob
-from fog_common.wire.api.states import ENDED
+from fog_common.wire.api.states import ENDED_STATES
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.job_polling import poll
-from support.broker import needs
-from support.taps import tapped
+from support.broker import require_program
+from support.taps import record_traffic
 
 JOB = {
     "method": {"name": "fedavg"},
@@ -23,10 +23,14 @@ FULL = "line 19, column b: 'canary' is not a number"
 
 
 def test_a_cell_reaches_the_operator_only_sealed_and_only_without_dp(tmp_path, capsys):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     (tmp_path / "ward.csv").write_text("a,b,label\n" + "".join(f"{n},{'canary' if n == 17 else n},{n % 2}\n" for n in range(40)))
     options = {"sealed": True, "start_agents": False, "agent_options": {"datasets": {"ward": str(tmp_path / "ward.csv")}}}
-    with Fleet(tmp_path / "fleet", 2, broker="mosquitto", **options) as fleet, fleet.client(60.0) as client, tapped(fleet.broker_config) as heard:
+    with (
+        Fleet(tmp_path / "fleet", 2, broker="mosquitto", **options) as fleet,
+        fleet.client(60.0) as client,
+        record_traffic(fleet.broker_config) as heard,
+    ):
         fleet.start_agent("agent-1", policy={"privacy_budgets": {"ward": {"epsilon": 4}}})
         fleet.start_agent("agent-2")
         fleet.wait_for_nodes(client, 2)
@@ -34,7 +38,7 @@ def test_a_cell_reaches_the_operator_only_sealed_and_only_without_dp(tmp_path, c
 
         def failure(name, node, **sections):
             spec = JOB | {"name": name, "nodes": {"select": {"names": [node]}}, "placement": {"names": [node]}} | sections
-            return poll(client, ReadJob(client.ask(SubmitJob(spec)).job), lambda status: status.state in ENDED).line
+            return poll(client, ReadJob(client.ask(SubmitJob(spec)).job), lambda status: status.state in ENDED_STATES).line
 
         def log(job, node):
             return poll(client, ReadWorkerLog(job, node), lambda log: bool(log.lines))

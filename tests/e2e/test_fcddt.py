@@ -13,17 +13,17 @@ import pytest
 
 from e2e.conftest import ASK_S
 from fog_common.wire.api.requests import ReadJob
-from fog_common.wire.api.states import ENDED
+from fog_common.wire.api.states import ENDED_STATES
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.validation.job_reader import load_job
-from fogctl.show.watch import summary
+from fogctl.show.watch import summary_rows
 from foglearn.client import Client
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from support import uncut
-from support.broker import needs
-from support.few import few
-from support.uncut import BOUNDS, STEPS, backend_of, job_for, whole, worst
+from support.broker import require_program
+from support.few import tiered_cases
+from support.uncut import STEPS, TOLERANCES, backend_of, job_for, max_relative_error, uncut_losses
 
 NODES = 3
 EXAMPLE = Path(__file__).parents[2] / "examples" / "fcddt.yaml"
@@ -34,13 +34,13 @@ HEADER_BYTES = 400
 
 @pytest.fixture(scope="module")
 def toy(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return uncut.toy(tmp_path_factory.mktemp("toy"))
+    return uncut.write_toy_data(tmp_path_factory.mktemp("toy"))
 
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory: pytest.TempPathFactory, toy: Path) -> Iterator[LocalFleet]:
     """Three agents and the cloud's, whose workers have torch."""
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     folder = tmp_path_factory.mktemp("fleet")
     with LocalFleet(folder, NODES, broker="mosquitto", agent_options={"datasets": {"toy": str(toy)}}, log_level="INFO") as running:
         yield running
@@ -57,7 +57,7 @@ def until(client: Client, job: str, good: Any, what: str) -> dict[str, Any]:
     """The first status for which `good` holds."""
     end = time.monotonic() + PATIENCE_S
     while not good(status := client.request("job.status", job=job)):
-        over = time.monotonic() > end or status["state"] in ENDED
+        over = time.monotonic() > end or status["state"] in ENDED_STATES
         assert not over, f"no {what}: {status['state']}, {status['line']}, {status['problems']}, {status['why']}"
         time.sleep(ASK_S)
     return dict(status)
@@ -83,13 +83,13 @@ def example() -> dict[str, Any]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "cut", "shaped", "optimizer", "dtype"),
-    few([("cnn", 2, True, "adam", "float32"), ("mlp", 1, False, "momentum", "float32"), ("lenet5", 3, False, "sgd", "float64")], 1, 1),
+    tiered_cases([("cnn", 2, True, "adam", "float32"), ("mlp", 1, False, "momentum", "float32"), ("lenet5", 3, False, "sgd", "float64")], 1, 1),
 )
 def test_live_losses_are_those_of_the_uncut_model(client: Client, toy: Path, model: str, cut: int, shaped: bool, optimizer: str, dtype: str) -> None:
     job = job_for(model, optimizer, NODES, dtype, round_steps=1, cut=cut, u_shaped=shaped)
     live = losses(finished(client, submitted(client, job, f"equal-{model}")))
     assert len(live) == STEPS[dtype]
-    assert worst(live, whole(job, backend_of(job, toy, NODES), STEPS[dtype], NODES)) < BOUNDS[dtype]
+    assert max_relative_error(live, uncut_losses(job, backend_of(job, toy, NODES), STEPS[dtype], NODES)) < TOLERANCES[dtype]
 
 
 @pytest.mark.slow
@@ -100,7 +100,7 @@ def test_the_example_learns_digits_with_its_trunk_in_the_cloud(client: Client) -
     step, messages = status["step_bytes"], 3 * NODES + 1
     assert step["formula"] <= step["tensors"] <= 1.05 * step["formula"]
     assert step["measured"] <= 1.05 * step["formula"] + HEADER_BYTES * messages
-    assert "by formula" in dict(summary(client.ask(ReadJob(status["job"]))))["bytes per step"]
+    assert "by formula" in dict(summary_rows(client.ask(ReadJob(status["job"]))))["bytes per step"]
     profiles = [client.request("node.show", node=task["node"])["profile"] for task in status["tasks"]]
     assert all(profile["save_s"] and profile["machine"] for profile in profiles)
     measured = [profile["message_s"] for profile in profiles if profile["message_s"]]  # on a busy machine a worker may run out of time for it

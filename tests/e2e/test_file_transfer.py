@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.files.store import load_file, partial_name
 from fog_common.wire.api.requests import ReadJob, ReadModel, SubmitJob
 from fogctl import app
 from foglearn.demo.bad_network import Proxy
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.job_polling import until_answering
-from support.dense import dense
+from foglearn.job_polling import wait_until_serving
+from support.dense import dense_onnx_model
 from support.serving import serving_job
 
 RATE = 1_000_000
@@ -22,15 +22,15 @@ RATE = 1_000_000
 
 @pytest.mark.slow
 def test_a_fetch_goes_on_after_each_kill(tmp_path: Path):
-    (tmp_path / "m.onnx").write_bytes(dense(40))
+    (tmp_path / "m.onnx").write_bytes(dense_onnx_model(40))
     with (
         Proxy() as proxy,
         LocalFleet(tmp_path, 1, backend="standin", sites=1, bridge_port=lambda site, port: proxy.link(site, "127.0.0.1", port).port) as fleet,
         fleet.client(120.0) as client,
     ):
         fleet.wait_for_nodes(client, 2)
-        assert app.run(["model", "push", str(tmp_path / "m.onnx"), "--broker", client.where]) == 0
-        file, disk = client.ask(ReadModel("m")).version.exports["float32"].whole, FileFolder.under(tmp_path / "agent-1")
+        assert app.run(["model", "push", str(tmp_path / "m.onnx"), "--broker", client.broker_address]) == 0
+        file, disk = client.ask(ReadModel("m")).version.exports["float32"].whole, FolderFileStore.in_state_dir(tmp_path / "agent-1")
         proxy.links["site-1"].shape(rate_bytes_s=RATE)
         client.ask(SubmitJob(serving_job()))
 
@@ -38,7 +38,7 @@ def test_a_fetch_goes_on_after_each_kill(tmp_path: Path):
             limit = client.now() + 120.0
             while not condition():
                 assert client.now() < limit, fleet.log("agent-1")
-                client.pump(client.now() + 0.1)
+                client.process_next_event(client.now() + 0.1)
 
         def progress() -> None:
             before = disk.size(partial_name(file.digest)) or 0
@@ -55,7 +55,7 @@ def test_a_fetch_goes_on_after_each_kill(tmp_path: Path):
         fleet.restart_broker()
         progress()
         proxy.links["site-1"].heal()
-        until_answering(client, "s", lambda text: None, 120.0)
+        wait_until_serving(client, "s", lambda text: None, 120.0)
         assert load_file(disk, file) and disk.names() == [file.digest]
-        assert fleet.taps["site-1"].bytes["to"] < file.size_bytes + 3 * RATE
+        assert fleet.traffic_counters["site-1"].bytes["to"] < file.size_bytes + 3 * RATE
         assert "Traceback" not in fleet.log("agent-1") + fleet.log("coordinator")

@@ -16,34 +16,34 @@ from fog_common.energy.sensors import SENSORS
 from fog_lab.testbed.tls_fleet import TlsFleet
 from foglearn.fleet.broker import find_mosquitto
 from support import filters
-from support.broker import needs
+from support.broker import require_program
 from support.paths import ROOT
-from support.sensing import PROBE, stand_ins
+from support.sensing import PROBE_SCRIPT, write_fake_sensors
 
 AGENT, COORDINATOR = ROOT / "systemd/fog-agent.service", ROOT / "systemd/fog-coordinator.service"
 
 
 @pytest.fixture(autouse=True)
 def namespaces() -> None:
-    needs("systemd", shutil.which("systemd-analyze"))
-    unshare = filters.command()[: filters.command().index(sys.executable)]
+    require_program("systemd", shutil.which("systemd-analyze"))
+    unshare = filters.command_prefix()[: filters.command_prefix().index(sys.executable)]
     if subprocess.run([*unshare, "true"], capture_output=True, check=False).returncode:
         pytest.skip("this user may not make a mount namespace")
 
 
 class FilteredFleet(TlsFleet, Fleet):
     def spawn(self, name: str, command: list[str], **options: Any) -> None:
-        super().spawn(name, [*filters.command(COORDINATOR if name == "coordinator" else AGENT), *command], **options)
+        super().spawn(name, [*filters.command_prefix(COORDINATOR if name == "coordinator" else AGENT), *command], **options)
 
 
 def python(script: str, *units: Path, folder: Path = Path("/")) -> subprocess.CompletedProcess[str]:
     environment = os.environ | {"PATH": f"{folder}/bin:{os.environ['PATH']}", "LD_LIBRARY_PATH": f"{folder}/lib"}
-    command = [*filters.command(*units), sys.executable, "-c", script, str(folder)]
+    command = [*filters.command_prefix(*units), sys.executable, "-c", script, str(folder)]
     return subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
 
 
 def test_torch_trains_a_sealed_round_over_tls(tmp_path: Path) -> None:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with FilteredFleet(tmp_path, 1) as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 2, timeout_s=180.0)
         status = fleet.finished(client, fleet.submit(client, data={"name": "digits"}, train={"rounds": 1}))
@@ -52,10 +52,10 @@ def test_torch_trains_a_sealed_round_over_tls(tmp_path: Path) -> None:
 
 
 def test_each_sensor_is_read_and_those_with_a_device_need_their_drop_in(tmp_path: Path) -> None:
-    needs("gcc", shutil.which("cc"))
-    folder, drop_ins = stand_ins(tmp_path), [ROOT / f"systemd/boards/{name}.conf" for name in ("pi", "nvidia")]
-    assert python(PROBE, AGENT, *drop_ins, folder=folder).stdout.split()[1:] == list(SENSORS)
-    assert set(SENSORS) - set(python(PROBE, AGENT, folder=folder).stdout.split()) == {"pmic", "nvml"}
+    require_program("gcc", shutil.which("cc"))
+    folder, drop_ins = write_fake_sensors(tmp_path), [ROOT / f"systemd/boards/{name}.conf" for name in ("pi", "nvidia")]
+    assert python(PROBE_SCRIPT, AGENT, *drop_ins, folder=folder).stdout.split()[1:] == list(SENSORS)
+    assert set(SENSORS) - set(python(PROBE_SCRIPT, AGENT, folder=folder).stdout.split()) == {"pmic", "nvml"}
 
 
 @pytest.mark.parametrize(

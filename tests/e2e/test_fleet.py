@@ -14,7 +14,7 @@ from fog_common.errors import FogError
 from foglearn.client import Client
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import CLOUD_NODE
-from support.broker import needs
+from support.broker import require_program
 
 LONG = {"train": {"rounds": 100}}
 ENDLESS = {"train": {"rounds": 1_000_000}}
@@ -155,7 +155,7 @@ def test_a_late_agent_waits_for_its_place(fleet: Fleet, client: Client):
 
 @pytest.mark.slow
 def test_a_node_that_was_not_rostered_takes_part_after_a_rostered_one_is_gone_for_good(tmp_path: Path):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     options = {"orphan_after_s": 3.0}
     with Fleet(tmp_path, 3, broker="mosquitto", backend="standin", coordinator_options=options) as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 4)

@@ -14,7 +14,7 @@ import pytest
 
 from fogctl import app as fogctl
 from foglearn.fleet.local_fleet import LocalFleet
-from support.cli import completed
+from support.cli import completions
 
 Run = Callable[..., tuple[int, dict[str, Any]]]
 
@@ -153,7 +153,7 @@ def test_a_job_is_paused_for_another_resumed_and_removed(
         pass
     assert run("job", "pause", "long") == (0, {"job": "long", "state": "paused"})
     fresh = run("submit", file, "--wait", "--at-most", "60")[1]
-    assert (completed(capsys, "job resume lon"), completed(capsys, "node rm cl")) == (["long"], ["cloud-1"])
+    assert (completions(capsys, "job resume lon"), completions(capsys, "node rm cl")) == (["long"], ["cloud-1"])
     assert run("job", "rm", "long", "--yes")[0] == run("node", "rm", "agent-1")[0] == 4
     assert run("job", "resume", "long")[0] == 0
     code, end = run("job", "stop", "long", "--at-most", "60")

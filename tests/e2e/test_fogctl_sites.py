@@ -12,14 +12,14 @@ from fog_lab.papers.fog import fog_vs_fl, grid
 from fog_lab.papers.fog import live as fog_live
 from fogctl import app as fogctl
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
+from support.broker import require_program
 
 PLANES = {"d2d", "to", "cast", "node", "ctl"}
 
 
 def command(capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, Any]:
     """The data of a command with --json that must work."""
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     code = fogctl.run([*arguments, "--json"])
     envelope = json.loads(capsys.readouterr().out)
     assert code == 0, envelope
@@ -42,8 +42,8 @@ def test_the_demo_with_sites_counts_bytes_by_plane_and_broker(capsys: pytest.Cap
 
 @pytest.mark.slow
 def test_an_experiment_has_a_small_live_run(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fog_vs_fl, "QUICK", replace(fog_live.LIVE, most_trainings=1))
-    monkeypatch.setattr(fog_vs_fl, "grid", lambda quick: grid.grid(quick)[:1])
+    monkeypatch.setattr(fog_vs_fl, "QUICK_WORKLOAD", replace(fog_live.LIVE_WORKLOAD, most_trainings=1))
+    monkeypatch.setattr(fog_vs_fl, "grid_points", lambda quick: grid.grid_points(quick)[:1])
     monkeypatch.setattr(fog_live, "ROUNDS", 6)
     data = command(capsys, "paper", "run", "fog-vs-fl", "--quick", "--live")
     live = {row["column"]: row for row in data["rows"] if row["row"].startswith("live")}

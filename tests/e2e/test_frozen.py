@@ -13,7 +13,7 @@ from fog_common.wire.api.states import FAILED, FINISHED
 from fog_learning.core.arrays import Arrays
 from fogctl.app import run
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from foglearn.result import fetch
+from foglearn.result import fetch_result
 
 MODULE = "support.frozen_modules:Tuned"
 JOB = {"name": "tuned", "method": {"name": "fedavg"}, "data": {"name": "digits"}, "train": {"rounds": 3}, "evaluation": {"where": "none"}}
@@ -36,7 +36,7 @@ def test_a_server_without_torch_joins_the_base_of_its_file_to_the_result(tmp_pat
             assert time.monotonic() < until and status.state != FAILED, status.why or status.line
             time.sleep(0.1)
         assert {task.task: task.node for task in status.tasks}["server"] == CLOUD_NODE
-        result = Arrays.decode(Path(fetch(client, job, tmp_path)["weights"]).read_bytes())
+        result = Arrays.decode(Path(fetch_result(client, job, tmp_path)["weights"]).read_bytes())
     before = Arrays.decode(first.read_bytes())
     assert result.keys() == before.keys()
     assert {name for name in result if result[name].tobytes() != before[name].tobytes()} == {"head.weight", "head.bias"}

@@ -18,7 +18,7 @@ import pytest
 
 from fog_common.compat.version import VERSION
 from foglearn.bundled_files import bundled_files
-from support.broker import needs
+from support.broker import require_program
 from support.paths import ROOT
 
 PIP = (sys.executable, "-m", "pip", "--quiet")
@@ -41,7 +41,7 @@ def test_a_new_project_and_an_example_run_outside_the_checkout(source: str, temp
         requirement = str(next(tmp_path.glob("foglearn-*.whl")))
         assert Path(requirement).name.startswith(f"foglearn-{VERSION}-")
     else:
-        needs("git", shutil.which("git"))
+        require_program("git", shutil.which("git"))
         if not (ROOT / ".git").exists():
             pytest.skip("the source is not a git checkout")
         requirement = f"git+{ROOT.as_uri()}@{output('git', 'rev-parse', 'HEAD', cwd=ROOT).strip()}"

@@ -26,14 +26,14 @@ from fog_agent import app as agent
 from fog_agent.shared.config import AgentConfig, load_config
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
-from fog_common.identity.authority import Authority
+from fog_common.identity.authority import CertificateAuthority
 from fog_common.identity.config import IdentityConfig
-from fog_common.identity.enrolment_token import Invitation, invitation_in
+from fog_common.identity.enrolment_token import EnrolmentToken, parse_enrolment_token
 from fog_common.identity.interfaces import HolderKind
 from fog_common.identity.keyring import Keyring
-from fog_common.identity.keys import point_of
+from fog_common.identity.keys import encode_public_key
 from fog_common.ids import COORDINATOR
-from fog_common.sealing.signed_tables import WRAPPING
+from fog_common.sealing.signed_tables import JOB_KEY_CONTEXT
 from fog_common.system import systemd_units
 from fog_common.system.ports import free_port
 from fog_common.wire import topics
@@ -47,8 +47,8 @@ from foglearn.fleet import mosquitto
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import CLOUD_NODE
 from support import cli
-from support.broker import needs
-from support.leaks import leaks, of_files, of_processes, private_keys
+from support.broker import require_program
+from support.leaks import find_leaks, private_keys, process_contents, readable_file_contents
 
 AGENT = [sys.executable, "-m", "fog_agent.app"]
 ENDLESS = {"rounds": 100_000}
@@ -58,12 +58,12 @@ pytestmark = pytest.mark.cold_start  # secrets are looked for in the command lin
 
 
 class Joinable(SecureFleet):
-    def enroll(self, capsys: Capture, *arguments: str) -> list[Invitation]:
-        code, out, err = cli.run(capsys, "enroll", *arguments, "--config", str(self.lan / "fogctl-operator.yaml"), "--timeout", "60")
+    def enroll(self, capsys: Capture, *arguments: str) -> list[EnrolmentToken]:
+        code, out, err = cli.run(capsys, "enroll", *arguments, "--config", str(self.broker_dir / "fogctl-operator.yaml"), "--timeout", "60")
         assert code == 0, err
         commands = [shlex.split(line) for line in out.splitlines()]
         assert all(words[:3] + words[4:] == ["sudo", "fog-agent", "join", "--install"] for words in commands)
-        return [invitation_in(words[3]) for words in commands]
+        return [parse_enrolment_token(words[3]) for words in commands]
 
     def machine(self, name: str, **keys: Any) -> Path:
         """The configuration of a machine that has not joined yet."""
@@ -72,8 +72,8 @@ class Joinable(SecureFleet):
         return path
 
 
-def join(capsys: Capture, line: Invitation, path: Path, *options: str) -> tuple[int, str]:
-    code = agent.main(["join", line.line, "--config", str(path), *options])
+def join(capsys: Capture, line: EnrolmentToken, path: Path, *options: str) -> tuple[int, str]:
+    code = agent.main(["join", line.text, "--config", str(path), *options])
     return code, capsys.readouterr().err
 
 
@@ -84,7 +84,7 @@ def eventually(condition: Callable[[], object], what: str) -> None:
         time.sleep(ASK_S)
 
 
-def guest(fleet: Joinable, line: Invitation) -> BrokerConfig:
+def guest(fleet: Joinable, line: EnrolmentToken) -> BrokerConfig:
     return fleet.password_access(line.key.login, line.key.password)
 
 
@@ -111,14 +111,14 @@ def submitted_with_key(fleet: Joinable, client: Client, node: AgentConfig) -> tu
             event = events.get(timeout=PATIENCE_S)
             match isinstance(event, Received) and messages.decode(event.payload):
                 case Desired(jobs=[DesiredJob(grant=KeyGrant(wrapped=wrapped))]):
-                    return job, Keyring.read(node.identity).unwrap(wrapped, WRAPPING)
+                    return job, Keyring.read(node.identity).unwrap(wrapped, JOB_KEY_CONTEXT)
     finally:
         bus.close()
 
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Joinable, Client]]:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     fleet = Joinable(tmp_path_factory.mktemp("joining"), 0, backend="standin", log_level="DEBUG", broker_lines="log_type all\n")
     with fleet, fleet.client(PATIENCE_S) as client:
         fleet.wait_for_nodes(client, 1)
@@ -131,8 +131,8 @@ def test_a_node_joins_by_its_line_and_trains_and_no_secret_shows(running: tuple[
     path = fleet.machine("pi-1", log_level="DEBUG", metrics_port=(port := free_port()))
     fleet.spawn("join", [*AGENT, "join", "-", "--config", str(path), "--debug"], stdin=subprocess.PIPE)
     joining = fleet.processes.pop("join")
-    places = of_processes([joining.pid])
-    joining.communicate(f"{line.line}\n".encode(), PATIENCE_S)
+    places = process_contents([joining.pid])
+    joining.communicate(f"{line.text}\n".encode(), PATIENCE_S)
     assert joining.returncode == 0, fleet.log("join")
     assert sorted(file.name for file in path.parent.iterdir()) == ["agent-ca.crt", "agent.crt", "agent.key", "agent.yaml"]
     assert stat.S_IMODE(path.with_suffix(".key").stat().st_mode) == 0o600
@@ -147,21 +147,21 @@ def test_a_node_joins_by_its_line_and_trains_and_no_secret_shows(running: tuple[
     secrets = private_keys(fleet.folder) | {"job key": job_key, "secret": line.secret, "unused secret": unused.secret}
     secrets |= {"password": bytes.fromhex(line.key.password), "unused password": bytes.fromhex(unused.key.password)}
     assert {"agent.key", "ca.key", "broker.key", "coordinator.key"} <= secrets.keys()
-    places |= of_processes([fleet.broker.pid, *(process.pid for process in fleet.processes.values())])
+    places |= process_contents([fleet.broker.pid, *(process.pid for process in fleet.processes.values())])
     for url in (fleet.metrics_url, f"http://127.0.0.1:{port}/metrics"):
         with urllib.request.urlopen(url, timeout=PATIENCE_S) as page:
             places[url] = page.read()
     fleet.cancel(client, job)
     for verb, arguments in (("audit", {}), ("job.logs", {"job": job}), ("node.show", {"node": "pi-1"}), ("ping", {})):
         places[verb] = json.dumps(client.request(verb, **arguments)).encode()
-    places |= of_files(fleet.folder)
+    places |= readable_file_contents(fleet.folder)
     assert b"node.join" in places["audit"] and {"broker.log", "coordinator.log", f"pi-1/state/logs/{job}.log"} <= places.keys()
-    assert leaks(secrets, places) == set()
+    assert find_leaks(secrets, places) == set()
 
     path.with_suffix(".key").chmod(0o644)  # the positive control
-    with subprocess.Popen(["sh", "-c", "echo; read _", line.line], stdin=-1, stdout=-1, env={"P": unused.key.password}) as careless:
+    with subprocess.Popen(["sh", "-c", "echo; read _", line.text], stdin=-1, stdout=-1, env={"P": unused.key.password}) as careless:
         assert careless.stdout is not None and careless.stdout.readline()
-        found = leaks(secrets, of_processes([careless.pid]) | of_files(path.parent))
+        found = find_leaks(secrets, process_contents([careless.pid]) | readable_file_contents(path.parent))
     assert found == {("agent.key", "agent.key"), ("secret", f"cmdline of {careless.pid}"), ("unused password", f"environ of {careless.pid}")}
 
 
@@ -169,7 +169,7 @@ def test_a_used_expired_tampered_or_foreign_line_fails_with_its_sentence(running
     fleet, _ = running
     (expired,), (line,) = fleet.enroll(capsys, "late", "--expires", "1s"), fleet.enroll(capsys, "once")
     path = fleet.machine("thief")
-    other_ca = point_of(Authority.new("main").key.public_key())
+    other_ca = encode_public_key(CertificateAuthority.new("main").key.public_key())
     for wrong, words in (
         (replace(line, ca_key=other_ca), "is not the broker of this line's fleet"),
         (replace(line, secret=bytes(16)), "withdrawn or altered"),
@@ -206,10 +206,10 @@ def test_a_join_that_broke_off_is_finished_by_the_same_machine_alone(running: tu
 def test_with_install_the_service_gets_the_three_files(
     running: tuple[Joinable, Client], capsys: Capture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(systemd_units, "HIDDEN", ())  # the environment of the tests may be in a home folder
+    monkeypatch.setattr(systemd_units, "HIDDEN_FOLDERS", ())  # the environment of the tests may be in a home folder
     (line,) = running[0].enroll(capsys, "service")
-    assert agent.main(["join", line.line, "--install", "--prefix", str(tmp_path)]) == 0
-    loaded = (tmp_path / systemd_units.SYSTEMD / "fog-agent.service.d/credentials.conf").read_text()
+    assert agent.main(["join", line.text, "--install", "--prefix", str(tmp_path)]) == 0
+    loaded = (tmp_path / systemd_units.UNIT_DIR / "fog-agent.service.d/credentials.conf").read_text()
     assert re.findall(r":/etc/foglearn/(.*)", loaded) == ["agent-ca.crt", "agent.crt", "agent.key"]
     assert gets_in(load_config(tmp_path / "etc/foglearn/agent.yaml").broker)
 
@@ -219,7 +219,7 @@ def test_a_one_time_user_has_its_own_two_topics_alone(running: tuple[Joinable, C
     line, other = fleet.enroll(capsys, "nosy", "other")
     user, events = line.key.user, queue.SimpleQueue[BusEvent]()
     own = topics.from_coordinator("main", "cloud", user, topics.ENROL)
-    foreign = {"#", own.replace(user, other.key.user), topics.CAST.filter(fleet="main"), topics.from_coordinator("main", "cloud", user)}
+    foreign = {"#", own.replace(user, other.key.user), topics.BROADCAST.filter(fleet="main"), topics.from_coordinator("main", "cloud", user)}
     bus = MqttBus(guest(fleet, line), "nosy", events.put)
     bus.subscribe(own, *foreign, qos=1)
     bus.start()
@@ -237,8 +237,8 @@ def test_a_one_time_user_has_its_own_two_topics_alone(running: tuple[Joinable, C
 def test_a_node_with_a_password_of_its_own_gets_an_identity_and_stays_at_its_broker(running: tuple[Joinable, Client], capsys: Capture) -> None:
     fleet, _ = running
     assert fleet.broker is not None
-    with open(fleet.lan / "passwords", "a") as passwords:
-        passwords.write(mosquitto.password_file({"hosted": mosquitto.hashed("its password")}))
+    with open(fleet.broker_dir / "passwords", "a") as passwords:
+        passwords.write(mosquitto.password_file({"hosted": mosquitto.hash_password("its password")}))
     os.kill(fleet.broker.pid, signal.SIGHUP)
     eventually(lambda: gets_in(fleet.password_access("hosted", "its password")), "new user")
     broker = {"port": fleet.password_port, "tls_ca": str(fleet.identities.ca), "username": "hosted", "password": "its password"}
@@ -246,7 +246,7 @@ def test_a_node_with_a_password_of_its_own_gets_an_identity_and_stays_at_its_bro
     assert join(capsys, replace(line, password_port=0), path) == (0, "")
     config = load_config(path)
     assert yaml.safe_load(path.read_text())["broker"] == broker and config.identity is not None
-    assert Keyring.read(config.identity).own.name == "hosted"
+    assert Keyring.read(config.identity).local_holder.name == "hosted"
 
 
 def test_a_daemon_takes_a_renewal_without_loading_cryptography(running: tuple[Joinable, Client]) -> None:
@@ -265,12 +265,12 @@ class Ending(Joinable):
     short_s = 0.0
 
     def _identity(self, name: str, kind: HolderKind) -> IdentityConfig:
-        return self.identities.of(name, kind, valid_s=self.short_s if name == "agent-1" else 1e8)
+        return self.identities.issue(name, kind, valid_s=self.short_s if name == "agent-1" else 1e8)
 
 
 @pytest.mark.slow
 def test_a_job_runs_through_a_renewal_and_a_restart_of_the_broker_after_the_old_certificate_has_ended(tmp_path: Path) -> None:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     fleet = Ending(tmp_path, 1, backend="standin", log_level="INFO", start_agents=False, coordinator_options={"certificate_days": 1e-6})
     began = time.monotonic()
     with fleet, fleet.client(PATIENCE_S) as client:
@@ -284,7 +284,7 @@ def test_a_job_runs_through_a_renewal_and_a_restart_of_the_broker_after_the_old_
         fleet.kill(COORDINATOR, signal.SIGTERM)
         fleet.start_coordinator(certificate_days=1)  # the certificate is due for renewal only now
         eventually(lambda: (client.ask(ReadNode("agent-1")).certificate_ends_at or 0.0) > ends_at, "renewal")
-        old = replace(fleet.broker_config, tls_cert=str(fleet.lan / "node-agent-1.crt"), tls_key=str(fleet.lan / "node-agent-1.key"))
+        old = replace(fleet.broker_config, tls_cert=str(fleet.broker_dir / "node-agent-1.crt"), tls_key=str(fleet.broker_dir / "node-agent-1.key"))
         eventually(lambda: time.time() > ends_at and not gets_in(old), "end of the old certificate")
         fleet.restart_broker()
         fleet.whole_round(client, job, 1)

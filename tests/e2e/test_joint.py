@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from e2e.conftest import Fleet
-from fog_common.wire.api.json_form import shown
-from fog_lab.campaigns.oracles.base import unlike_one_process
+from fog_common.wire.api.json_form import reply_to_json
+from fog_lab.campaigns.oracles.base import compare_with_one_process
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE
-from foglearn.job_polling import whole_status
+from foglearn.job_polling import full_status
 
 SLOTS = range(3)
 Status = dict[str, Any]
@@ -36,9 +36,9 @@ def stop(fleet: Fleet, client: Client, job: str, method: dict[str, Any]) -> list
     """Slots that are absent in each round of the ended job. Its losses and its model must be those of one process without these slots."""
     client.request("job.stop", job=job)
     fleet.finished(client, job)
-    status = shown(whole_status(client, job))
+    status = reply_to_json(full_status(client, job))
     assert [record["round"] for record in status["history"]] == list(range(1, status["round"] + 1))
-    assert unlike_one_process(status["history"], status["digest"], method, SLOTS) == []
+    assert compare_with_one_process(status["history"], status["digest"], method, SLOTS) == []
     return [record["absent"] for record in status["history"]]
 
 
@@ -91,6 +91,6 @@ def test_with_real_tensors_the_losses_are_those_of_an_undisturbed_run(tmp_path: 
                 fleet.in_round(client, job, 20)
                 kill_workers(fleet, "agent-2")
             fleet.finished(client, job)
-            losses.append([record["loss"] for record in shown(whole_status(client, job))["history"]])
+            losses.append([record["loss"] for record in reply_to_json(full_status(client, job))["history"]])
     assert len(losses[0]) == 60
     assert losses[1] == pytest.approx(losses[0], rel=1e-9)

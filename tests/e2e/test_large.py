@@ -11,7 +11,7 @@ import pytest
 
 from e2e.conftest import Fleet
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
+from support.broker import require_program
 
 LARGE: dict[str, Any] = {
     "name": "large",
@@ -28,7 +28,7 @@ MODEL_BYTES = 4 * (64 * 3900 + 3900 + 3900 * 3900 + 3900 + 3900 * 10 + 10)
 @pytest.mark.parametrize(("broker", "chunk_kib"), [("mosquitto", 256), ("mosquitto", 120), ("embedded", 256), ("embedded", 120)])
 def test_eight_agents_train_64_mb(tmp_path: Path, broker: str, chunk_kib: int, frozen_s: float):
     if broker == "mosquitto":
-        needs("mosquitto", find_mosquitto())
+        require_program("mosquitto", find_mosquitto())
     options = {"chunk_bytes": chunk_kib * 1024, "heartbeat_s": 10.0, "spawner": ""}  # workers are the agents' own children: one can be frozen
     with Fleet(tmp_path, 8, broker=broker, agent_options=options) as fleet, fleet.client(timeout_s=60.0) as client:
         fleet.wait_for_nodes(client, 9)

@@ -19,8 +19,8 @@ from fog_common import buffers
 from fog_sim.faults import Fault
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.result import download_result, fetch
-from support.broker import needs
+from foglearn.result import download_result, fetch_result
+from support.broker import require_program
 
 SERVER, HOLDER, OTHER = "cloud-1", "agent-1", "agent-2"
 SIZE = 4 * 1600 * 1600
@@ -53,7 +53,7 @@ def digest():
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(chaos, "DISK_BYTES", 45 * SIZE)  # each job of this module leaves its checkpoints
         with TrueClocks(tmp_path_factory.mktemp("large"), 2, backend="torch") as fleet, fleet.client(30.0) as client:
@@ -78,7 +78,9 @@ class Job:
             time.sleep(every_s)
 
     def labels(self, node, task="server"):
-        return sorted(int(path.stem) for path in self.fleet.saves_of(self.name, task)[node].glob("*") if path.suffix in (".save", ".replica"))
+        return sorted(
+            int(path.stem) for path in self.fleet.checkpoint_folders(self.name, task)[node].glob("*") if path.suffix in (".save", ".replica")
+        )
 
     def written(self, node):
         with urlopen(self.fleet.metrics_url) as page:
@@ -88,7 +90,7 @@ class Job:
         self.until(lambda: self.status()["state"] in ("finished", "failed"))
         assert [each["updates"] for each in self.status()["history"]] == [2] * JOB["train"]["rounds"]
         with self.fleet.client(30.0) as client:  # one session gets the same file only a few times
-            return fetch(client, self.name, folder)["digest"]
+            return fetch_result(client, self.name, folder)["digest"]
 
 
 def amid_a_model(pid):
@@ -111,7 +113,7 @@ def test_a_fault_in_the_middle_of_a_model_changes_no_bit(running, digest, tmp_pa
     (receiver,) = job.fleet.workers_of(HOLDER if node == HOLDER else SERVER)
     job.until(lambda: amid_a_model(receiver), AT_ONCE_S)
     assert not job.labels(OTHER, "trainer-1")
-    job.fleet.strike(fault, job.client)
+    job.fleet.inject(fault, job.client)
     if kind == "disk_full":
         job.until(lambda: "free some space" in str(job.status()))
     job.fleet.heal(fault, job.client)

@@ -15,10 +15,10 @@ import torch
 import foglearn
 from e2e.conftest import Fleet
 from fog_common.wire.api.requests import SubmitJob
-from fogctl.jobfile import read_spec
-from foglearn.projects import ship
+from fogctl.jobfile import read_job_spec
+from foglearn.projects import ship_projects
 from support import exported_learners
-from support.commands import Commands
+from support.commands import CommandRunner
 
 pytestmark = pytest.mark.slow
 
@@ -42,8 +42,8 @@ def test_a_served_learner_answers_as_its_module(tmp_path: Path):
     body = {"inputs": [{"name": name, "datatype": "INT64", "shape": rows.shape, "data": rows.tolist()} for name, rows in inputs.items()]}
     with Fleet(tmp_path / "fleet", 1) as fleet, fleet.client(60.0) as client:
         fleet.wait_for_nodes(client, 1, 300.0)
-        fleet.finished(client, client.ask(SubmitJob(ship(client, read_spec(project / "job.yaml")))).job)
-        with Commands(tmp_path, {"FOGLEARN_BROKER": f"127.0.0.1:{fleet.broker_config.port}", "COLUMNS": "200"}) as commands:
+        fleet.finished(client, client.ask(SubmitJob(ship_projects(client, read_job_spec(project / "job.yaml")))).job)
+        with CommandRunner(tmp_path, {"FOGLEARN_BROKER": f"127.0.0.1:{fleet.broker_config.port}", "COLUMNS": "200"}) as commands:
 
             def typed(line: str) -> str:
                 ended = commands.run(f"fogctl {line} --timeout 60")

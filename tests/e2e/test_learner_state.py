@@ -16,7 +16,7 @@ from fog_lab.campaigns.oracles import traced_learner
 from foglearn.client import Client
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import CLOUD_NODE
-from support.broker import needs
+from support.broker import require_program
 
 pytestmark = pytest.mark.slow
 ROUNDS = 100
@@ -24,7 +24,7 @@ ROUNDS = 100
 
 @pytest.fixture
 def fleet(tmp_path: Path) -> Iterator[Fleet]:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with Fleet(tmp_path, 2, broker="mosquitto", start_agents=False, agent_options={"spawner": ""}) as running:
         running.start_agent(CLOUD_NODE)
         for node in running.agents:
@@ -33,7 +33,7 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
 
 
 def run(fleet: Fleet, client: Client, keys: dict[str, Any], killed: tuple[str, ...] = ()) -> dict[str, Any]:
-    name = str(client.request("job.submit", spec={**chaos.UNEVALUATED, "train": {"rounds": ROUNDS}, **keys})["job"])
+    name = str(client.request("job.submit", spec={**chaos.UNEVALUATED_LEARNER_JOB, "train": {"rounds": ROUNDS}, **keys})["job"])
     status = fleet.in_round(client, name, 1)
     for node in killed:
         status = fleet.in_round(client, name, status["round"] + 10)
@@ -45,7 +45,7 @@ def run(fleet: Fleet, client: Client, keys: dict[str, Any], killed: tuple[str, .
     return status
 
 
-@pytest.mark.parametrize("keys", [{}, chaos.SPARSE, {"method": {"name": "fog", "mode": "vertical"}}], ids=["star", "compressed", "tree"])
+@pytest.mark.parametrize("keys", [{}, chaos.SPARSE_COMPRESSION, {"method": {"name": "fog", "mode": "vertical"}}], ids=["star", "compressed", "tree"])
 def test_killed_workers_of_a_trainer_and_of_the_server_change_no_bit(fleet: Fleet, keys: dict[str, Any]):
     with fleet.client() as client:
         fleet.wait_for_nodes(client, 3)

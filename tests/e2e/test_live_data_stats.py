@@ -12,21 +12,21 @@ from fog_common.wire.api.requests import ListNodes
 from foglearn import connection
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.job_polling import poll
-from support.broker import needs
-from support.data_stats import odd_fleet
-from support.taps import tapped
+from support.broker import require_program
+from support.data_stats import write_skewed_tables
+from support.taps import record_traffic
 
 
 @pytest.mark.slow
 def test_findings_reach_the_operator_and_no_figure_reaches_the_broker_or_a_log(tmp_path: Path):
-    needs("mosquitto", find_mosquitto())
-    files = list(odd_fleet(tmp_path).values())
+    require_program("mosquitto", find_mosquitto())
+    files = list(write_skewed_tables(tmp_path).values())
     with Fleet(tmp_path / "fleet", 4, broker="mosquitto", backend="standin", sealed=True, start_agents=False, log_level="DEBUG") as fleet:
         for node, file, withhold in zip(fleet.agents, [*files, files[0]], ([], [], [], ["data_stats"]), strict=True):
             fleet.start_agent(node, datasets={"machines": str(file)}, policy={"withhold": withhold})
         with fleet.client(60.0) as client:
             poll(client, ListNodes(), lambda listed: len(listed.nodes) == 4)
-            with tapped(fleet.broker_config) as heard:
+            with record_traffic(fleet.broker_config) as heard:
                 stats = connection.Fleet(client, contextlib.ExitStack()).data_stats("machines")
         found = [(each.kind, *each.nodes) for each in stats.findings]
         assert found == [("refused", "agent-4"), ("missing_values", "agent-2"), ("missing_class", "agent-2"), ("unit", "agent-3")]

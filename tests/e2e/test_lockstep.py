@@ -23,30 +23,30 @@ import pytest
 from msgspec import Meta, Struct, field
 
 from fog_common.runtime.machine import (
-    Cast,
+    Broadcast,
     Command,
     Delivered,
     Event,
     Joined,
     Machine,
+    OpCompleted,
     Peer,
-    Ran,
     Ref,
-    Rewind,
-    Rewound,
+    Restored,
+    RollBack,
     RoundRecord,
-    Run,
-    Save,
+    RunOp,
+    SaveCheckpoint,
     Send,
     Started,
 )
 from fog_learning.core.backend import OpResult
-from fog_learning.core.method import Headline, Method, Role
+from fog_learning.core.method import Method, PrimaryMetric, Role
 from fog_learning.core.op import Op
-from fog_learning.core.round_log import Ledger
+from fog_learning.core.round_log import RoundLog
 from fog_learning.job.sections import Evaluation, JobFile
-from support.extension import offer
-from support.few import few
+from support.extension import install_method
+from support.few import tiered_cases
 
 LINKS: Final = 2
 
@@ -94,29 +94,29 @@ class Link(Machine):
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
             case Started():
-                return [Save(0), Send("chief", At(0, 0))]
-            case Rewound(_, _, why):
-                if why:
-                    self.line = self.back = int(why)
-                return [Send("chief", At(int(why or 0), self.step_))]
+                return [SaveCheckpoint(0), Send("chief", At(0, 0))]
+            case Restored(_, _, reason):
+                if reason:
+                    self.line = self.back = int(reason)
+                return [Send("chief", At(int(reason or 0), self.step_))]
             case Delivered(_, Where(line)) if line >= self.line:
                 self.line = line
                 return [Send("chief", At(line, self.step_))]
             case Delivered(_, Back(line, step)) if line >= self.line and line > self.back:
                 self.line = self.back = line
-                return [Rewind(step, str(line))] if step < self.step_ else [Send("chief", At(line, self.step_))]
+                return [RollBack(step, str(line))] if step < self.step_ else [Send("chief", At(line, self.step_))]
             case Delivered(_, Ask(line, step, value)) if line >= self.line and step == self.step_ + 1:
                 self.line = line
                 refs = {} if self.value is None else {"value": self.value}
-                return [Run("turn", refs, ("turned", line, step), {"by": value + self.number})]
-            case Ran(("turned", int(line), int(step)), refs, numbers) if line == self.line and step == self.step_ + 1:
+                return [RunOp("turn", refs, ("turned", line, step), {"by": value + self.number})]
+            case OpCompleted(("turned", int(line), int(step)), refs, numbers) if line == self.line and step == self.step_ + 1:
                 self.step_, self.value = step, refs["value"]
-                return [Save(step), Send("chief", Done(line, step, int(numbers["value"])))]
+                return [SaveCheckpoint(step), Send("chief", Done(line, step, int(numbers["value"])))]
         return []
 
 
 class Chief(Machine):
-    ledger: Ledger
+    ledger: RoundLog
     step_: int = 0
     value: Ref | None = None
     number: int = 0
@@ -131,9 +131,9 @@ class Chief(Machine):
             return []
         match event:
             case Started(roster):
-                return [Save(0), *self._look(roster)]
-            case Rewound(_, roster, why):
-                self.line = max(self.line, int(why or 0))
+                return [SaveCheckpoint(0), *self._look(roster)]
+            case Restored(_, roster, reason):
+                self.line = max(self.line, int(reason or 0))
                 return self._look(roster)
             case Joined(_, view):
                 self.line = max(self.line, view * 1000)
@@ -147,13 +147,13 @@ class Chief(Machine):
                 self.done[sender] = value
                 if len(self.done) == LINKS:
                     refs = {} if self.value is None else {"value": self.value}
-                    return [Run("turn", refs, ("turned", line, step), {"by": sum(self.done.values())})]
-            case Ran(("turned", int(line), int(step)), refs, numbers) if line == self.line and step == self.step_ + 1:
+                    return [RunOp("turn", refs, ("turned", line, step), {"by": sum(self.done.values())})]
+            case OpCompleted(("turned", int(line), int(step)), refs, numbers) if line == self.line and step == self.step_ + 1:
                 self.step_, self.value, self.number = self.step_ + 1, refs["value"], int(numbers["value"])
                 self.ledger.round = self.step_
                 closed = self.ledger.close(RoundRecord(self.step_, now, LINKS, 0, {"turned": numbers["value"]}))
-                following = self.ledger.finish(self.value) if self.ledger.last else self._ask()
-                return [*closed, Save(self.step_), *following]
+                following = self.ledger.finish(self.value) if self.ledger.is_last_round else self._ask()
+                return [*closed, SaveCheckpoint(self.step_), *following]
         return []
 
     def progress(self) -> int:
@@ -163,26 +163,26 @@ class Chief(Machine):
         """Ask all links where they stand. A new instance of the chief has a later view, so that its lines are higher than those before."""
         self.line = max(self.line, *(peer.since * 1000 for peer in roster if peer.role == "chief"), 0) + 1
         self.at, self.looking = {}, True
-        return [Cast("link", Where(self.line))]
+        return [Broadcast("link", Where(self.line))]
 
     def _agree(self) -> list[Command]:
         first = min(self.at.values())
         if first < self.step_:
-            return [Rewind(first, str(self.line))]
+            return [RollBack(first, str(self.line))]
         if set(self.at.values()) != {self.step_}:
             self.at, self.line = {}, self.line + 1
-            return [Cast("link", Back(self.line, self.step_))]
+            return [Broadcast("link", Back(self.line, self.step_))]
         return self._ask()
 
     def _ask(self) -> list[Command]:
         self.done, self.looking = {}, False
-        return [Cast("link", Ask(self.line, self.step_ + 1, self.number))]
+        return [Broadcast("link", Ask(self.line, self.step_ + 1, self.number))]
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, Plan)
     if peer.role == "chief":
-        return Chief(ledger=Ledger(plan.rounds, Evaluation(where="none")))
+        return Chief(ledger=RoundLog(plan.rounds, Evaluation(where="none")))
     return Link(number=int(peer.task.removeprefix("link-")))
 
 
@@ -227,7 +227,7 @@ TURNS: Final = Method(
     ops=(Op(name="turn", function=f"{__name__}:turn", family="turns"),),
     root="chief",
     build=build,
-    headline=(Headline("turned", "the chief's value"),),
+    headline=(PrimaryMetric("turned", "the chief's value"),),
     rounds=rounds,
     gives_model=False,
     lockstep=True,
@@ -247,31 +247,31 @@ ASK_S: Final = 0.05
 def allowed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     from fog_learning.core.registry import METHODS
 
-    offer(tmp_path / "site", monkeypatch, "turns", Path(__file__), "TURNS")
-    with METHODS.allowed(["turns"]):
+    install_method(tmp_path / "site", monkeypatch, "turns", Path(__file__), "TURNS")
+    with METHODS.allow_temporarily(["turns"]):
         yield
 
 
 @pytest.mark.usefixtures("allowed")
-@pytest.mark.parametrize("seed", few(range(12), 1, 1))
+@pytest.mark.parametrize("seed", tiered_cases(range(12), 1, 1))
 def test_simulated_tasks_go_back_together_and_end_as_if_nothing_had_happened(seed: int):
-    from fog_common.runtime.checkpoints.record import Record
+    from fog_common.runtime.checkpoints.record import CheckpointRecord
     from fog_sim.costs import torch_backend
     from fog_sim.faults import Fault, Schedule
     from fog_sim.links import PRESETS
     from fog_sim.world import Simulation
 
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     world = Simulation(4, PRESETS["lan"], torch_backend, seed=seed)
     newest: dict[tuple[str, str], int] = {}
     back: list[str] = []
 
-    def saved(node: str, record: Record, replica: bool) -> None:
+    def saved(node: str, record: CheckpointRecord, replica: bool) -> None:
         if not replica and record.label < newest.get((node, record.task), -1):
             back.append(f"{record.task} {newest[node, record.task]} -> {record.label}")
         newest[node, record.task] = record.label
 
-    world.on_saved = saved
+    world.on_checkpoint = saved
     nodes = [f"node-{number}" for number in range(1, 5)]
     places = {role: {"names": nodes} for role in ("link", "chief")}
     spec = {
@@ -282,9 +282,9 @@ def test_simulated_tasks_go_back_together_and_end_as_if_nothing_had_happened(see
     }
     world.submit(spec)
     faults = [
-        Fault(at + dice.random(), dice.choice(["kill_worker", "power_loss"]), node, 8.0)  # type: ignore[arg-type]
+        Fault(at + rng.random(), rng.choice(["kill_worker", "power_loss"]), node, 8.0)  # type: ignore[arg-type]
         for at in (2.0, 10.0)
-        for node in dice.sample(nodes, 2)
+        for node in rng.sample(nodes, 2)
     ]
     world.inject(Schedule(faults))
     status = world.run("turns", 900.0)
@@ -294,10 +294,10 @@ def test_simulated_tasks_go_back_together_and_end_as_if_nothing_had_happened(see
 
 
 @pytest.mark.usefixtures("allowed")
-@pytest.mark.parametrize("seed", few(range(200), 10, 40))
+@pytest.mark.parametrize("seed", tiered_cases(range(200), 10, 40))
 def test_in_any_order_of_events_and_crashes_the_values_are_those_of_an_undisturbed_run(seed: int):
     from fog_learning.validation.job_reader import job_from
-    from support.schedules import Faults, Schedule
+    from support.schedules import FaultRates, RandomSchedule
 
     def turn(task: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> tuple[dict[str, Any], dict[str, float]]:
         value = turned(inputs.get("value", 0), int(numbers["by"]))
@@ -307,19 +307,19 @@ def test_in_any_order_of_events_and_crashes_the_values_are_those_of_an_undisturb
         {"name": "turns", "method": {"name": "turns", "rounds": 30}, "model": {"name": "mlp", "hidden": [4], "input_shape": [1], "classes": 2}}, "job"
     )
     peers = tuple(Peer(task, task.split("-")[0], -1, f"node-{task}", "s", "edge") for task in ("chief", "link-0", "link-1"))
-    run = Schedule(job, 0, {"turn": turn}, seed, Faults(crashes=4), peers=peers)
+    run = RandomSchedule(job, 0, {"turn": turn}, seed, FaultRates(crashes=4), peers=peers)
     finish = run.run()
-    assert [int(record.numbers["turned"]) for record in run.seats["chief"].history] == expected(30), finish
+    assert [int(record.numbers["turned"]) for record in run.hosts["chief"].history] == expected(30), finish
 
 
 @pytest.mark.slow  # `fpl` does the same live in test_joint.py
 def test_live_a_link_whose_node_is_killed_goes_on_elsewhere_level_with_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     from foglearn.fleet.broker import find_mosquitto
     from foglearn.fleet.local_fleet import LocalFleet
-    from support.broker import needs
+    from support.broker import require_program
 
-    needs("mosquitto", find_mosquitto())
-    offer(tmp_path / "site", monkeypatch, "turns", Path(__file__), "TURNS")
+    require_program("mosquitto", find_mosquitto())
+    install_method(tmp_path / "site", monkeypatch, "turns", Path(__file__), "TURNS")
     methods = {"methods": ["turns"]}
     with LocalFleet(tmp_path / "fleet", 3, broker="mosquitto", agent_options=methods, coordinator_options=methods) as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 4)

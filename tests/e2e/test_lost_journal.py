@@ -11,16 +11,16 @@ import pytest
 from e2e.conftest import ASK_S, PATIENCE_S, SecureFleet
 from fogctl import app
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
+from support.broker import require_program
 
 TRAIN = {"rounds": 300}
 
 
 @pytest.mark.slow
 def test_a_paused_job_outlives_the_journal_and_a_restart_of_every_node(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with SecureFleet(tmp_path, 2, backend="standin") as fleet:
-        options, nodes = ["--config", str(fleet.lan / "fogctl-operator.yaml"), "--timeout", str(PATIENCE_S)], list(fleet.places())
+        options, nodes = ["--config", str(fleet.broker_dir / "fogctl-operator.yaml"), "--timeout", str(PATIENCE_S)], list(fleet.tiers_and_sites())
         with fleet.client(PATIENCE_S) as client:
             fleet.wait_for_nodes(client, 3)
             digest = fleet.finished(client, fleet.submit(client, train=TRAIN))["digest"]

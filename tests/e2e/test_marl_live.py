@@ -6,16 +6,16 @@ from pathlib import Path
 
 import pytest
 import torch
-from bench.chaos.truth import unlike_team, violations_of_team
-from bench.marl_live import PATIENCE_S, awaited, disturb, more_rounds, nodes_of
+from bench.chaos.truth import team_mismatches, team_violations
+from bench.marl_live import TIMEOUT_S, inject_faults, nodes_by_task, wait_for_status, wait_two_rounds
 
 import fog_learning
 from fog_common.wire.api.requests import ReadJob
-from fogctl.show.watch import details
+from fogctl.show.watch import job_status_lines
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.result import fetch
-from support.broker import needs
+from foglearn.result import fetch_result
+from support.broker import require_program
 
 METHOD = {"name": "marl", "agents": 2, "environment": {"name": "uav", "steps": 8}, "updates": 8, "explore": {"first": 0.5, "last": 0.5}}
 """The exploration does not depend on the number of rounds, so that a stopped job equals a shorter one."""
@@ -24,19 +24,21 @@ SPEC = {"name": "team", "method": METHOD, "model": {"name": "mlp", "hidden": [8]
 
 @pytest.mark.slow
 def test_a_team_goes_on_after_a_kill_and_drains_and_gives_the_network_of_each_agent(tmp_path: Path):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with LocalFleet(tmp_path / "fleet", 2, broker="mosquitto") as fleet, fleet.client() as client:
-        fleet.wait_for_nodes(client, 3, PATIENCE_S)
+        fleet.wait_for_nodes(client, 3, TIMEOUT_S)
         client.request("job.submit", spec=SPEC)
-        calm = disturb(fleet, client, "team")["history"]
+        calm = inject_faults(fleet, client, "team")["history"]
         client.request("node.drain", node="agent-2")
-        moved = awaited(client, "team", "a round without updates", lambda status: not all(record["updates"] for record in status["history"][1:]))
-        assert nodes_of(more_rounds(client, "team", moved))["agent-1"] == "agent-1"
+        moved = wait_for_status(
+            client, "team", "a round without updates", lambda status: not all(record["updates"] for record in status["history"][1:])
+        )
+        assert nodes_by_task(wait_two_rounds(client, "team", moved))["agent-1"] == "agent-1"
         client.request("job.stop", job="team")
-        final = awaited(client, "team", "the end", lambda status: status["state"] == "finished")
-        files, text = fetch(client, "team", tmp_path)["own_models"], "\n".join(details(client.ask(ReadJob("team"))))
-    assert not unlike_team(calm, {**SPEC, "train": {**SPEC["train"], "rounds": len(calm)}})
-    assert not violations_of_team(final, final["round"])
+        final = wait_for_status(client, "team", "the end", lambda status: status["state"] == "finished")
+        files, text = fetch_result(client, "team", tmp_path)["own_models"], "\n".join(job_status_lines(client.ask(ReadJob("team"))))
+    assert not team_mismatches(calm, {**SPEC, "train": {**SPEC["train"], "rounds": len(calm)}})
+    assert not team_violations(final, final["round"])
     assert sum(not record["updates"] for record in final["history"]) == 2  # the first round, and that in which the moved agent had no replay
     first, second = (fog_learning.load(files[name])(torch.ones(1, 6)) for name in ("agent-1", "slot-1"))
     assert first.shape == (1, 5) and not torch.equal(first, second)

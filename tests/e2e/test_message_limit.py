@@ -10,13 +10,13 @@ import pytest
 from e2e.conftest import Fleet
 from fogctl import app as fogctl
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
+from support.broker import require_program
 
 
 @pytest.mark.parametrize("limit", [200_000, pytest.param(20_000, marks=pytest.mark.slow)])
 @pytest.mark.slow
 def test_a_job_ends_behind_a_broker_that_drops_long_messages(limit: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with Fleet(tmp_path, 2, broker="mosquitto", backend="torch", broker_lines=f"message_size_limit {limit}") as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 3)
         job = fleet.submit(client, model={"name": "mlp", "hidden": [4000]}, train={"rounds": 3})

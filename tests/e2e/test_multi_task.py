@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from support.commands import Commands
+from support.commands import CommandRunner
 
 
 @pytest.mark.slow
 def test_the_example_gives_each_node_a_model_and_relates_the_nodes(tmp_path: Path):
-    with Commands(tmp_path) as commands:
+    with CommandRunner(tmp_path) as commands:
         shutil.copy(Path(__file__).parents[2] / "examples" / "multi-task.yaml", tmp_path)
         code, data = commands.json("fogctl demo --agents 2 --job multi-task.yaml")
     assert code == 0 and data["accuracy"] > 0.9

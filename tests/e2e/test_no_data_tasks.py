@@ -19,31 +19,31 @@ import pytest
 from msgspec import Meta, Struct, field
 
 from fog_common.runtime.machine import (
-    Cast,
+    Broadcast,
     Command,
     Delivered,
     Event,
-    Failed,
     Joined,
     Machine,
-    Measure,
+    OpCompleted,
+    OpFailed,
     Peer,
-    Ran,
     Ref,
-    Rewound,
+    ReportMetric,
+    Restored,
     RoundRecord,
-    Run,
-    Save,
+    RunOp,
+    SaveCheckpoint,
     Send,
     Started,
     Waiting,
 )
 from fog_learning.core.backend import OpResult
-from fog_learning.core.method import Headline, Method, Role
+from fog_learning.core.method import Method, PrimaryMetric, Role
 from fog_learning.core.op import Op
-from fog_learning.core.round_log import Ledger
+from fog_learning.core.round_log import RoundLog
 from fog_learning.job.sections import Evaluation, JobFile
-from support.extension import offer
+from support.extension import install_method
 
 PARTS: Final = 2
 
@@ -75,14 +75,14 @@ class Part(Machine):
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
             case Delivered(_, Ask(number)):
-                return [Run("terms", {}, ("terms", number), {"round": number, "part": self.part, "length": self.length})]
-            case Ran(("terms", int(number)), refs):
+                return [RunOp("terms", {}, ("terms", number), {"round": number, "part": self.part, "length": self.length})]
+            case OpCompleted(("terms", int(number)), refs):
                 return [Send("total", Terms(number, self.part, refs["value"]), latest=True)]
         return []
 
 
 class Total(Machine):
-    ledger: Ledger
+    ledger: RoundLog
     values: dict[int, Ref] = field(default_factory=dict)
     """By part, in the open round."""
     adding: bool = False
@@ -95,37 +95,37 @@ class Total(Machine):
         match event:
             case Started():
                 return self._open()
-            case Rewound() | Joined():
-                return [Cast("part", Ask(self.ledger.round), latest=True)]
+            case Restored() | Joined():
+                return [Broadcast("part", Ask(self.ledger.round), latest=True)]
             case Delivered(_, Terms(number, part, value)) if number == self.ledger.round and part not in self.values and not self.adding:
                 self.values[part] = value
                 self.adding = len(self.values) == PARTS
                 refs = {f"value{part}": self.values[part] for part in sorted(self.values)}
-                return [Run("add", refs if self.sum is None else {**refs, "sum": self.sum}, ("added", number))] if self.adding else []
-            case Ran(("added", int(number)), refs, numbers):
+                return [RunOp("add", refs if self.sum is None else {**refs, "sum": self.sum}, ("added", number))] if self.adding else []
+            case OpCompleted(("added", int(number)), refs, numbers):
                 self.sum = refs["sum"]
                 closed = self.ledger.close(RoundRecord(number, now, PARTS, 0, {"gap": numbers["gap"]}))
-                following = self.ledger.finish(self.sum) if self.ledger.last else self._open()
-                return [Measure("gap", numbers["gap"]), *closed, Save(number), *following]
-            case Failed((op, *_), why):
-                return self.ledger.fail(f"{op} failed: {why}")
+                following = self.ledger.finish(self.sum) if self.ledger.is_last_round else self._open()
+                return [ReportMetric("gap", numbers["gap"]), *closed, SaveCheckpoint(number), *following]
+            case OpFailed((op, *_), reason):
+                return self.ledger.fail(f"{op} failed: {reason}")
         return []
 
     def waiting(self, now: float) -> Waiting | None:
         return Waiting("terms", len(self.values), PARTS)
 
     def progress(self) -> int:
-        return self.ledger.shown
+        return self.ledger.displayed_round
 
     def _open(self) -> list[Command]:
         self.values, self.adding = {}, False
-        return [Cast("part", Ask(self.ledger.open()), latest=True)]
+        return [Broadcast("part", Ask(self.ledger.open()), latest=True)]
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, Plan)
     if peer.role == "total":
-        return Total(ledger=Ledger(plan.rounds, Evaluation(where="none")))
+        return Total(ledger=RoundLog(plan.rounds, Evaluation(where="none")))
     return Part(part=int(peer.task.removeprefix("part-")), length=plan.length)
 
 
@@ -173,7 +173,7 @@ SERIES: Final = Method(
     ),
     root="total",
     build=build,
-    headline=(Headline("gap", "distance from the limit", better="less"),),
+    headline=(PrimaryMetric("gap", "distance from the limit", better="less"),),
     rounds=rounds,
     gives_model=False,
 )
@@ -197,11 +197,11 @@ def test_live_a_job_without_data_tasks_is_placed_runs_to_its_result_and_is_shown
     from e2e.conftest import Fleet
     from foglearn.fleet.broker import find_mosquitto
     from foglearn.fleet.local_fleet import CLOUD_NODE
-    from support.broker import needs
-    from support.cli import shown_by_fogctl
+    from support.broker import require_program
+    from support.cli import fogctl_output
 
-    needs("mosquitto", find_mosquitto())
-    offer(tmp_path / "site", monkeypatch, "series", Path(__file__), "SERIES")
+    require_program("mosquitto", find_mosquitto())
+    install_method(tmp_path / "site", monkeypatch, "series", Path(__file__), "SERIES")
     methods = {"methods": ["series"]}
     spec = {
         "name": "basel",
@@ -219,10 +219,10 @@ def test_live_a_job_without_data_tasks_is_placed_runs_to_its_result_and_is_shown
         assert (status["round"], status["rounds"], status["nodes"]) == (ROUNDS, ROUNDS, 0)
         assert [record["round"] for record in status["history"]] == list(range(1, ROUNDS + 1))
         assert status["metrics"]["gap"] == expected()
-        screen = shown_by_fogctl(fleet.broker_config.port, "job", "status", "basel")
+        screen = fogctl_output(fleet.broker_config.port, "job", "status", "basel")
         assert "distance from the limit" in screen and "finished" in screen
         assert all(task in screen for task in places)
-        shown_by_fogctl(fleet.broker_config.port, "job", "result", "basel", "--out", str(tmp_path))
+        fogctl_output(fleet.broker_config.port, "job", "result", "basel", "--out", str(tmp_path))
     from safetensors.torch import load_file
 
     assert math.pi**2 / 6 - load_file(tmp_path / "basel.safetensors")["x"].item() == expected()

@@ -21,15 +21,15 @@ from support.broker import Inbox
 ROUNDS = {"train": {"rounds": 60}}
 
 
-def nonsense(dice: random.Random) -> list[bytes]:
+def nonsense(rng: random.Random) -> list[bytes]:
     """Random, truncated, of an unknown tag, oversize, well-formed but out of place."""
     chunk = frames.encode_chunk(frames.Chunk(32, 7, 1, 0, 1), memoryview(b"x" * 100), zlib.crc32(b"x" * 100))
     stray = messages.encode(Desired(99, "nobody", (DesiredJob("toy", {}, Placement("toy", 9999, "server", (Peer("a", "b", 0, "c", "d", "edge"),))),)))
     return [
         b"",
-        dice.randbytes(1),
-        dice.randbytes(3000),
-        bytes([frames.MESSAGE_MAGIC]) + dice.randbytes(200),
+        rng.randbytes(1),
+        rng.randbytes(3000),
+        bytes([frames.MESSAGE_MAGIC]) + rng.randbytes(200),
         chunk,
         chunk[: len(chunk) // 2],
         chunk[:-1] + b"?",
@@ -49,25 +49,25 @@ def test_a_job_goes_on_through_nonsense_on_every_topic(fleet: Fleet, client: Cli
     stranger.start()
     inbox.next(Connected)
     job = fleet.submit(client, **ROUNDS)
-    dice = random.Random(7)
+    rng = random.Random(7)
     bulk = f"{topics.BULK}~{job}"
     places = [("cloud", "cloud-1"), ("cloud", "coordinator"), *(("home", node) for node in fleet.agents)]
     where = [
-        topic.at(fleet="main", site=site, node=node, sender="agent-1", kind=kind)
-        for topic in (topics.D2D, topics.TO)
+        topic.format(fleet="main", site=site, node=node, sender="agent-1", kind=kind)
+        for topic in (topics.D2D, topics.CROSS_SITE)
         for site, node in places
         for kind in ("ctl", bulk)
     ]
     where += [
-        topics.CAST.at(fleet="main", scope=scope, group=topics.group(job, role), sender="agent-2", kind=bulk)
+        topics.BROADCAST.format(fleet="main", scope=scope, group=topics.broadcast_group(job, role), sender="agent-2", kind=bulk)
         for scope in ("all", "home")
         for role in ("server", "trainer")
     ]
-    where += [topics.PRESENCE.at(fleet="main", node=node) for _, node in places]
-    where += [topics.REQUEST.at(fleet="main", sender="operator", kind="request~x")]
+    where += [topics.PRESENCE.format(fleet="main", node=node) for _, node in places]
+    where += [topics.REQUEST.format(fleet="main", sender="operator", kind="request~x")]
     before = fleet.in_round(client, job, 2)
     for topic in where:
-        for payload in nonsense(dice):
+        for payload in nonsense(rng):
             stranger.publish(topic, payload, qos=1)
     status = fleet.finished(client, job)
     stranger.close()

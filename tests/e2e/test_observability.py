@@ -10,12 +10,12 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from e2e.conftest import Fleet
-from fog_common.telemetry.metrics import METRICS, SERVING
+from fog_common.telemetry.metrics import METRICS, SERVING_METRICS
 from fogctl.app import run
 from foglearn.client import Client
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.result import fetch
-from support.broker import needs
+from foglearn.result import fetch_result
+from support.broker import require_program
 from support.prometheus import promtool
 
 NOT_HERE = {
@@ -51,13 +51,13 @@ def scraped(fleet: Fleet) -> tuple[str, dict[str, dict[tuple[str, ...], float]]]
 
 
 def test_a_running_fleet_shows_every_metric_of_the_list(tmp_path: Path):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     energy = {"reader": "model", "gco2_per_kwh": 380}
     with Fleet(tmp_path, 3, broker="mosquitto", backend="standin", agent_options={"energy": energy}) as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 4)
         job = fleet.submit(client, train={"rounds": 100_000}, budgets={"time_s": 3600, "joules": 1e9})
         fleet.in_round(client, job, 20)
-        wanted = {metric.name for metric in METRICS if metric not in SERVING} - NOT_HERE.keys()
+        wanted = {metric.name for metric in METRICS if metric not in SERVING_METRICS} - NOT_HERE.keys()
         missing: set[str] = wanted
         seen: dict[str, dict[tuple[str, ...], float]] = {}
         for _ in range(200):  # reports come every two seconds; each look waits for an answer of the coordinator
@@ -67,7 +67,7 @@ def test_a_running_fleet_shows_every_metric_of_the_list(tmp_path: Path):
             if not missing:
                 break
             client.request("job.status", job=job)
-            client.pump(_soon())
+            client.process_next_event(_soon())
         assert not missing
         checked = promtool("check", "metrics", stdin=text.encode())
         assert (checked.returncode, checked.stderr) == (0, b"")
@@ -91,7 +91,7 @@ def test_a_budget_ends_the_job_with_the_model_so_far(fleet: Fleet, client: Clien
     assert status["why"].startswith("stopped, it used ") and "of 300,000 B of its bytes budget" in status["why"]
     assert [use["ratio"] >= 1.0 for use in status["budgets"]] == [True]
     with fleet.client() as other:
-        written = fetch(other, job, tmp_path / "result")
+        written = fetch_result(other, job, tmp_path / "result")
     assert written["weights_bytes"] > 0 and written["digest"] == status["digest"] != ""
     again = fleet.finished(client, fleet.submit(client, name="again"))  # the nodes are free
     assert again["round"] == 20
@@ -141,5 +141,5 @@ def test_top_shows_the_fleet(fleet: Fleet, client: Client, capsys: pytest.Captur
 def test_our_bytes_are_those_of_the_broker():
     from bench.observability import byte_counters
 
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     assert byte_counters()["value"] <= 0.02

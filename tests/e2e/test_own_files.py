@@ -13,8 +13,8 @@ import pytest
 
 from fog_learning.data.array_files.sklearn_sets import load_digits
 from foglearn.fleet.local_fleet import LocalFleet
-from support import kinds
-from support.commands import Commands
+from support import mixed_sources
+from support.commands import CommandRunner
 
 DIGITS: dict[str, Any] = {
     "name": "cameras",
@@ -29,19 +29,19 @@ NODES = {"north": "agent-3", "south": "agent-1", "floor": "agent-2"}
 
 
 @contextmanager
-def trained(folder: Path, job: Mapping[str, Any], datasets: Mapping[str, Mapping[str, str]]) -> Iterator[tuple[Commands, dict[str, Any]]]:
+def trained(folder: Path, job: Mapping[str, Any], datasets: Mapping[str, Mapping[str, str]]) -> Iterator[tuple[CommandRunner, dict[str, Any]]]:
     """(commands, status of the finished job). datasets: by node."""
 
     class Owners(LocalFleet):
         def start_agent(self, node: str) -> None:
-            self._options = {"datasets": datasets.get(node, {})}
+            self._agent_options = {"datasets": datasets.get(node, {})}
             super().start_agent(node)
 
     (folder / "job.yaml").write_text(json.dumps(job))
     with Owners(folder / "fleet", len(datasets)) as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, len(datasets) + 1)
         assert fleet.broker is not None
-        with Commands(folder, {"FOGLEARN_BROKER": f"{fleet.broker.host}:{fleet.broker.port}"}) as commands:
+        with CommandRunner(folder, {"FOGLEARN_BROKER": f"{fleet.broker.host}:{fleet.broker.port}"}) as commands:
             code, end = commands.json("fogctl submit job.yaml --wait --at-most 100")
             assert code == 0, end
             yield commands, commands.json(f"fogctl job status {job['name']}")[1]
@@ -65,8 +65,8 @@ def test_each_camera_has_its_own_side_of_the_digits(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_pictures_and_readings_train_one_model(tmp_path: Path) -> None:
-    files = kinds.files(tmp_path)
-    job = kinds.spec(train={"rounds": 15, "batch_size": 24, "optimizer": "adam", "lr": 0.003}, evaluation={"where": "federated"})
+    files = mixed_sources.write_data_sets(tmp_path)
+    job = mixed_sources.spec(train={"rounds": 15, "batch_size": 24, "optimizer": "adam", "lr": 0.003}, evaluation={"where": "federated"})
     views = {"north": {}, "south": {}, "floor": job["data"]["views"]["floor"]}
     job["data"]["views"] = {name: {**view, "node": NODES[name]} for name, view in views.items()}
     owned = {node: "readings" if name == "floor" else "pictures" for name, node in NODES.items()}
@@ -80,4 +80,4 @@ def test_pictures_and_readings_train_one_model(tmp_path: Path) -> None:
         code, answers = commands.json("fogctl predict gate.safetensors north=pictures-asked.npz floor=readings-asked.npz")
     assert code == 0, answers
     assert answers["accuracy"] > 0.7
-    assert answers["rows"] == sum(event % 35 != 0 for event in range(kinds.EVENTS)), "the examples of either file"
+    assert answers["rows"] == sum(event % 35 != 0 for event in range(mixed_sources.EVENT_COUNT)), "the examples of either file"

@@ -11,7 +11,7 @@ import pytest
 from foglearn.client import Client
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from support.broker import needs
+from support.broker import require_program
 
 MODEL: dict[str, Any] = {"name": "cnn", "channels": [16, 64]}
 """So much work behind the first block that computing counts, not the machine's mood."""
@@ -21,7 +21,7 @@ class SlowCloud(LocalFleet):
     """Its cloud node may compute a quarter of the time."""
 
     def start_agent(self, node: str) -> None:
-        self._options = {"duty": 0.25} if node == CLOUD_NODE else {}
+        self._agent_options = {"duty": 0.25} if node == CLOUD_NODE else {}
         super().start_agent(node)
 
 
@@ -39,7 +39,7 @@ def trained(client: Client, name: str, method: dict[str, Any], placement: dict[s
 
 @pytest.mark.slow  # it compares times: with the other long ones, not where a busy machine must not matter
 def test_the_chosen_plan_beats_the_naive_one_on_a_fleet_with_a_slow_cloud(tmp_path: Path):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with SlowCloud(tmp_path, 3, broker="mosquitto") as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 4)
         naive = trained(client, "naive", {"cut": 1}, None)

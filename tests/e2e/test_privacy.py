@@ -9,12 +9,12 @@ import pytest
 
 from e2e.conftest import Fleet
 from fog_agent.app import main
-from fog_common.privacy.ledger import LedgerFolder, spent
+from fog_common.privacy.ledger import FolderLedgerStore, epsilon_spent
 from fog_common.wire.api.requests import FetchResult, ReadJob, ReadModel, ReadNode, SubmitJob
-from fog_common.wire.api.states import ENDED
+from fog_common.wire.api.states import ENDED_STATES
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.job_polling import poll
-from support.broker import needs
+from support.broker import require_program
 
 JOB = {
     "name": "gait",
@@ -28,31 +28,31 @@ JOB = {
 
 @pytest.mark.worker_imports("opacus")
 def test_a_budget_from_its_first_job_to_its_end(tmp_path, capsys):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     rows = np.random.default_rng(0).normal(size=(400, 2))
     (tmp_path / "gait.csv").write_text("a,b,label\n" + "".join(f"{a},{b},{'run' if a > b else 'walk'}\n" for a, b in rows))
     options = {"sealed": True, "start_agents": False, "metrics": True, "agent_options": {"datasets": {"gait": str(tmp_path / "gait.csv")}}}
     with Fleet(tmp_path / "fleet", 3, broker="mosquitto", **options) as fleet, fleet.client(60.0) as client:
-        for node in fleet.places():
+        for node in fleet.tiers_and_sites():
             fleet.start_agent(node, policy={"secure_aggregation": True, "privacy_budgets": {"gait": {"epsilon": 4}}} if node == "agent-1" else {})
         fleet.wait_for_nodes(client, 4)
 
         def ended(job):
-            return poll(client, ReadJob(job), lambda status: status.state in ENDED)
+            return poll(client, ReadJob(job), lambda status: status.state in ENDED_STATES)
 
         assert "ledger is missing" in ended(client.ask(SubmitJob(JOB)).job).line
         assert main(["ledger", "--config", str(fleet.folder / "agent-1.yaml"), "--create", "gait"]) == 0
         assert "gait: ε 0 of 4 spent" in capsys.readouterr().out
 
         job = client.ask(SubmitJob(JOB)).job
-        poll(client, ReadJob(job), lambda status: status.round >= 3 or status.state in ENDED)
+        poll(client, ReadJob(job), lambda status: status.round >= 3 or status.state in ENDED_STATES)
         for pid in (*fleet.workers_of("agent-1"), *fleet.workers_of("cloud-1")):
             os.kill(pid, signal.SIGKILL)
         status = ended(job)
         assert status.state == "finished" and status.metrics["accuracy"] > 0.85 and "loss" not in status.metrics
         assert status.privacy.text == "secure aggregation; ε 3 of 3 spent per row (δ 1e-05)"
         assert client.ask(FetchResult(job)).model.privacy == client.ask(ReadModel(status.version)).version.card.privacy == status.privacy
-        assert 2.999 < spent(LedgerFolder(fleet.folder / "agent-1").read("gait"), 1e-5) <= 3
+        assert 2.999 < epsilon_spent(FolderLedgerStore(fleet.folder / "agent-1").read("gait"), 1e-5) <= 3
 
         assert "has spent ε 3 of its budget of 4" in ended(client.ask(SubmitJob(JOB)).job).line
         node = poll(client, ReadNode("agent-1"), lambda node: node.ledgers[0].epsilon_spent > 2.999)

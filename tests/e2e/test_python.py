@@ -19,7 +19,7 @@ import foglearn
 from fog_lab.testbed.tls_fleet import TlsFleet
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.broker_folder import Member
-from support.broker import needs
+from support.broker import require_program
 from support.home import closed_port, nobody_at_home
 from support.paths import ROOT
 
@@ -91,10 +91,10 @@ def test_the_sweep_runs_on_a_fleet(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_connect_takes_tls_and_the_identity_from_the_settings_of_fogctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with TlsFleet(tmp_path / "fleet", 1, backend="standin") as running, running.client() as client:
         running.wait_for_nodes(client, 2)
-        monkeypatch.setenv("FOGLEARN_CONFIG", str(running.lan / Member("operator", "operator").file))
+        monkeypatch.setenv("FOGLEARN_CONFIG", str(running.broker_dir / Member("operator", "operator").file))
         with foglearn.connect() as fleet:
             job = fleet.submit({"name": "toy", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": 2}}).wait(timeout=120)
             assert job.status().sealed

@@ -12,16 +12,16 @@ import numpy as np
 import pytest
 from bench.attacks.fleet import MEMBER, GuardedFleet
 
-from fog_agent.worker.http.request import JSON_LENGTH
+from fog_agent.worker.http.request import JSON_LENGTH_HEADER
 from fog_common.wire.api.requests import ReadJob
 from fog_learning.serving.inference.messages import InferTensor
 from fogctl import app
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.inference import InferenceClient
 from foglearn.job_polling import poll
-from support.broker import needs
+from support.broker import require_program
+from support.echo_server import fetch, request_body
 from support.exported import small_result
-from support.mirror import body, fetch
 from support.serving import serve_live
 
 INFER = "/v2/models/m/infer"
@@ -30,7 +30,7 @@ ROW = np.array([[1, 2, 3, 4]], "f4")
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with GuardedFleet(tmp_path_factory.mktemp("fleet"), start_agents=False, agent_options={"backend": "torch"}) as fleet:
         fleet.start_agent(MEMBER)
         yield fleet
@@ -50,7 +50,7 @@ def options(fleet) -> list[str]:
 
 
 def outputs(url, rows):
-    status, answer = fetch(url, INFER, body(name="input", shape=rows.shape, data=rows.tolist()))
+    status, answer = fetch(url, INFER, request_body(name="input", shape=rows.shape, data=rows.tolist()))
     assert status == 200, answer
     return {each["name"]: each["data"] for each in answer["outputs"]}
 
@@ -83,15 +83,15 @@ def test_sessions_of_one_user_with_the_same_ids_get_their_own_answers(fleet, url
 
 
 def test_bad_tensors_stop_nothing_and_reach_no_log(fleet, url):
-    lives, head = fleet.lives(), body(name="input", shape=[1, 4], data=None, parameters={"binary_data_size": 16})
+    lives, head = fleet.pids_by_node(), request_body(name="input", shape=[1, 4], data=None, parameters={"binary_data_size": 16})
     for content, headers, words in (
-        (head + np.array([7654321, 0, 0, np.nan], "f4").tobytes(), {JSON_LENGTH: len(head)}, "NaN"),
-        (body(name="input", data=[7654321, 0]), {}, "takes [-1, 4]"),
-        (body(name="input", shape=[1, 4], datatype="INT64", data=[7654321] * 4), {}, "takes FP32"),
+        (head + np.array([7654321, 0, 0, np.nan], "f4").tobytes(), {JSON_LENGTH_HEADER: len(head)}, "NaN"),
+        (request_body(name="input", data=[7654321, 0]), {}, "takes [-1, 4]"),
+        (request_body(name="input", shape=[1, 4], datatype="INT64", data=[7654321] * 4), {}, "takes FP32"),
     ):
         status, answer = fetch(url, INFER, content, headers)
         assert status == 400 and words in answer["error"]
-    assert outputs(url, ROW) and fleet.lives() == lives and "7654321" not in fleet.worker_log(MEMBER, "s") + fleet.log(MEMBER)
+    assert outputs(url, ROW) and fleet.pids_by_node() == lives and "7654321" not in fleet.worker_log(MEMBER, "s") + fleet.log(MEMBER)
 
 
 def test_the_url_outlasts_agent_and_worker(fleet, url):

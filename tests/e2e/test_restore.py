@@ -12,7 +12,7 @@ import pytest
 from e2e.conftest import PATIENCE_S, Fleet
 from fog_common.errors import ConfigError, Unreachable
 from foglearn.client import Client
-from foglearn.result import fetch
+from foglearn.result import fetch_result
 
 pytestmark = pytest.mark.slow
 
@@ -49,4 +49,4 @@ def test_a_job_goes_on_with_a_new_coordinator(fleet: Fleet, client: Client, tmp_
     client.request("job.stop", job=job)
     status = fleet.finished(client, job)
     assert status["round"] > reached
-    assert Path(fetch(client, job, tmp_path / "out")["weights"]).stat().st_size > 0
+    assert Path(fetch_result(client, job, tmp_path / "out")["weights"]).stat().st_size > 0

@@ -16,7 +16,7 @@ import torch
 import fog_learning
 from fog_learning.core.torch_weights import decode
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from support.commands import Commands
+from support.commands import CommandRunner
 from support.paths import ROOT
 
 OFFSETS: Final = {"agent-1": -6.0, "agent-2": 0.0, "agent-3": 6.0}
@@ -40,16 +40,16 @@ def write(file: Path, rows: list[list[Any]], columns: tuple[str, ...]) -> None:
 
 def room(offset: float, seed: int) -> list[list[Any]]:
     """Rows of a room that is called warm from 20 degrees on, with a time stamp in milliseconds."""
-    dice = np.random.default_rng(seed)
-    celsius = 20 + offset + dice.normal(0, 4, 250)
+    rng = np.random.default_rng(seed)
+    celsius = 20 + offset + rng.normal(0, 4, 250)
     return [
-        [1_700_000_000_000 + 60_000 * at, round(float(t), 3), round(float(dice.normal()), 3), "warm" if t > 20 else "cold"]
+        [1_700_000_000_000 + 60_000 * at, round(float(t), 3), round(float(rng.normal()), 3), "warm" if t > 20 else "cold"]
         for at, t in enumerate(celsius)
     ]
 
 
 @pytest.fixture(scope="module")
-def rooms(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Commands]:
+def rooms(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CommandRunner]:
     """fogctl beside a fleet whose nodes have trained on rooms of their own; the cloud rates the model on rows of all rooms."""
     folder = tmp_path_factory.mktemp("rooms")
     columns = (*FEATURES, "label")
@@ -65,8 +65,8 @@ def rooms(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Commands]:
 
     class Rooms(LocalFleet):
         def start_agent(self, node: str) -> None:
-            self._options = {"datasets": {"rooms": str(folder / node)}, "allow_models": ["support.own_models"]}
-            self._options |= {"policy": {"withhold": ["own_model"]}} if node == "agent-3" else {}
+            self._agent_options = {"datasets": {"rooms": str(folder / node)}, "allow_models": ["support.own_models"]}
+            self._agent_options |= {"policy": {"withhold": ["own_model"]}} if node == "agent-3" else {}
             super().start_agent(node)
 
     path = os.pathsep.join([str(ROOT / "tests"), os.environ.get("PYTHONPATH", "")])
@@ -75,7 +75,7 @@ def rooms(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Commands]:
         with Rooms(folder / "fleet", 3) as fleet, fleet.client() as client:
             fleet.wait_for_nodes(client, 4)
             assert fleet.broker is not None
-            with Commands(folder, {"FOGLEARN_BROKER": f"{fleet.broker.host}:{fleet.broker.port}"}) as commands:
+            with CommandRunner(folder, {"FOGLEARN_BROKER": f"{fleet.broker.host}:{fleet.broker.port}"}) as commands:
                 code, end = commands.json("fogctl submit rooms.yaml --wait --at-most 80")
                 assert code == 0, end
                 assert commands.json("fogctl job result rooms --out .")[0] == 0
@@ -96,7 +96,7 @@ def follow(snippet: str, folder: Path, **names: Any) -> dict[str, Any]:
     return names
 
 
-def test_the_documented_lines_give_the_jobs_accuracy_on_raw_rows_of_every_node(rooms: Commands):
+def test_the_documented_lines_give_the_jobs_accuracy_on_raw_rows_of_every_node(rooms: CommandRunner):
     figures = json.loads((rooms.home / "rooms.json").read_text())
     rows, labels = raw(rooms.home, CLOUD_NODE)
     assert len(list(filter(None, SNIPPETS[0].splitlines()))) == 5
@@ -106,7 +106,7 @@ def test_the_documented_lines_give_the_jobs_accuracy_on_raw_rows_of_every_node(r
         assert follow(SNIPPETS[0], rooms.home, rows=rows, labels=labels)["accuracy"] > 0.9, node
 
 
-def test_without_foglearn_the_file_gives_the_same_scores(rooms: Commands):
+def test_without_foglearn_the_file_gives_the_same_scores(rooms: CommandRunner):
     from support.own_models import Gait
 
     rows, labels = raw(rooms.home, CLOUD_NODE)
@@ -115,7 +115,7 @@ def test_without_foglearn_the_file_gives_the_same_scores(rooms: Commands):
     assert (ours - theirs).abs().max() < 1e-5
 
 
-def test_the_result_says_what_its_model_is(rooms: Commands):
+def test_the_result_says_what_its_model_is(rooms: CommandRunner):
     card = json.loads((rooms.home / "rooms.json").read_text())["model"]
     assert (card["job"], card["scale"], card["loss"], card["model"]["import"]) == ("rooms", "shared", "cross_entropy", "support.own_models:Gait")
     assert (card["inputs"]["features"], card["inputs"]["classes"], card["inputs"]["shape"]) == (list(FEATURES), ["cold", "warm"], [3])
@@ -123,14 +123,14 @@ def test_the_result_says_what_its_model_is(rooms: Commands):
     assert {"foglearn", "python", "torch"} <= set(card["versions"])
 
 
-def test_fogctl_predict_gives_the_jobs_accuracy_too(rooms: Commands):
+def test_fogctl_predict_gives_the_jobs_accuracy_too(rooms: CommandRunner):
     figures = json.loads((rooms.home / "rooms.json").read_text())
     code, found = rooms.json(f"fogctl predict rooms.safetensors {CLOUD_NODE}/test.csv --allow-model support.own_models")
     assert code == 0, found
     assert found["accuracy"] == pytest.approx(figures["numbers"]["accuracy"])
 
 
-def test_the_registry_gives_the_same_file_and_takes_it_back(rooms: Commands):
+def test_the_registry_gives_the_same_file_and_takes_it_back(rooms: CommandRunner):
     assert rooms.json("fogctl model pull rooms:1")[0] == 0
     assert (rooms.home / "rooms.v1.safetensors").read_bytes() == (rooms.home / "rooms.safetensors").read_bytes()
     code, pushed = rooms.json("fogctl model push rooms.v1.safetensors --name copy")
@@ -138,7 +138,7 @@ def test_the_registry_gives_the_same_file_and_takes_it_back(rooms: Commands):
 
 
 @pytest.mark.slow
-def test_each_nodes_own_model_has_the_shared_blocks_and_its_scale_and_enters_the_registry(rooms: Commands):
+def test_each_nodes_own_model_has_the_shared_blocks_and_its_scale_and_enters_the_registry(rooms: CommandRunner):
     job = JOB | {"name": "own", "model": {"name": "mlp", "hidden": [8], "input_shape": [3], "classes": 2}, "evaluation": {"where": "federated"}}
     job |= {"method": {**JOB["method"], "layers": ["fc1"]}, "data": {**JOB["data"], "scale": "per_node"}, "train": {**JOB["train"], "rounds": 4}}
     (rooms.home / "own.yaml").write_text(json.dumps(job | {"own_models": {"to": "result"}}))

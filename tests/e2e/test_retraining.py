@@ -9,9 +9,9 @@ import struct
 import msgspec
 import numpy as np
 import pytest
-from bench.attacks.someone import Someone
+from bench.attacks.raw_client import RawMqttClient
 from bench.cluster.engines import wait_until
-from bench.loop.kills import VICTIMS, three_cycles
+from bench.loop.kills import VICTIMS, run_three_cycles
 from PIL import Image
 from playwright.sync_api import expect
 
@@ -21,17 +21,17 @@ from fog_agent.shared.capture_store import CaptureStore
 from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.identity.keyring import Keyring
 from fog_common.sealing.sealer import Sealer, job_key
-from fog_common.sealing.signed_tables import WRAPPING
+from fog_common.sealing.signed_tables import JOB_KEY_CONTEXT
 from fog_common.wire import topics
 from fog_common.wire.control import messages
-from foglearn.demo.retraining_loop import capturing, post_json
+from foglearn.demo.retraining_loop import capture_options, post_json
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
-from support.browser import CHROMIUM, Visitor, chromium
+from support.broker import require_program
+from support.browser import CHROMIUM, BrowserUser, chromium
 from support.cli import run
 from support.example_projects import fogctl
-from support.pretrained import WORDS, checkpoint, encoded, posted, write_photos, write_texts
-from support.taps import tapped
+from support.pretrained import WORDS, checkpoint, encode_image, post, write_photos, write_texts
+from support.taps import record_traffic
 
 slow = pytest.mark.slow
 PATIENCE_S = 400.0
@@ -61,7 +61,7 @@ def make(context):
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     folder, x = tmp_path_factory.mktemp("loop"), np.random.default_rng(0).normal(size=(600, 2))
     for name in ("numbers", "words"):
         (folder / "data" / name).mkdir(parents=True)
@@ -70,7 +70,7 @@ def fleet(tmp_path_factory):
     write_photos(folder / "data/photos")
     write_texts(folder / "data/reports")
     (folder / "token").write_text(TOKEN)
-    options = capturing(*MODELS) | {"http": {"port": 0, "label_token_file": str(folder / "token")}}
+    options = capture_options(*MODELS) | {"http": {"port": 0, "label_token_file": str(folder / "token")}}
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FOGLEARN_DATA", str(folder / "data"))
         with Fleet(folder, 3, broker="mosquitto", sealed=True, agent_options=options) as fleet, fleet.client(120.0) as client:
@@ -117,7 +117,7 @@ def promoted(fleet, name, job, labels=450, **keys):
 
 def opened(fleet, heard):
     """The frames of all jobs, with the keys that a node was sent."""
-    keys, grants = Keyring.read(fleet.identities.of("agent-1", "node")), {}
+    keys, grants = Keyring.read(fleet.identities.issue("agent-1", "node")), {}
     routes = [(topics.parse(each.topic), bytes(each.payload)) for each in heard if "/ctl" in each.topic or "/bulk~" in each.topic]
     for route, payload in routes:
         if (route.target, route.kind) == ("agent-1", "ctl") and isinstance(message := messages.decode(payload), messages.Desired):
@@ -125,12 +125,12 @@ def opened(fleet, heard):
     for route, payload in routes:
         if route.kind.startswith("bulk~"):
             sealer, grant = Sealer(PRIMITIVES, route.target, route.kind, 1), grants[route.kind]
-            sealer.use(job_key(PRIMITIVES, keys.unwrap(grant.wrapped, WRAPPING)), grant.cipher)
+            sealer.set_key(job_key(PRIMITIVES, keys.unwrap(grant.wrapped, JOB_KEY_CONTEXT)), grant.cipher)
             yield route.kind, bytes(sealer.open(0.0, route, payload))
 
 
 def test_a_cycle_improves_the_model_and_a_tap_with_the_keys_finds_no_row(fleet):
-    with tapped(fleet.broker_config) as heard, served(fleet, "parts", NUMBERS) as urls:
+    with record_traffic(fleet.broker_config) as heard, served(fleet, "parts", NUMBERS) as urls:
         rows = labelled_rows(urls)
         promoted(fleet, "parts", NUMBERS)
     frames = list(opened(fleet, heard))
@@ -183,33 +183,33 @@ def test_a_pretrained_head(fleet, name, tmp_path):
     with served(fleet, name, job, nodes="agent-1") as (url,):
         label = ""
         for at in range(100):
-            photo = encoded(Image.fromarray(random.normal((230, 230, 20), 5, (40, 40, 3)).astype(np.uint8)))
+            photo = encode_image(Image.fromarray(random.normal((230, 230, 20), 5, (40, 40, 3)).astype(np.uint8)))
             body = base64.b64encode(photo).decode() if name == "photos" else " ".join(random.choice(WORDS["fault"], 12))
             reply = post_json(f"{url}/infer", {"id": str(at), "inputs": [{"name": "x", "datatype": "BYTES", "shape": [1], "data": [body]}]})
             label = label or min({"photos": {"red", "green"}, "reports": {*WORDS}}[name] - {*reply["outputs"][1]["data"]})
             post_json(f"{url}/feedback", {"id": at, "label": label})
-        assert posted(url.partition("/v2")[0] + "/label/next", b"")[0] == 401
+        assert post(url.partition("/v2")[0] + "/label/next", b"")[0] == 401
         promoted(fleet, name, job, 100, old_rows=0.2)
 
 
 @slow
 def test_labels_by_mqtt_and_on_the_page_and_a_retraining_by_hand(fleet, capsys):
-    needs("chromium", CHROMIUM)
+    require_program("chromium", CHROMIUM)
     typed = lambda *words: fogctl(capsys, *words, "--config", fleet.config)  # noqa: E731
     typed("device", "add", "cam-1")
     with served(fleet, "page", NUMBERS) as urls:
-        with Someone(fleet.broker_config, "cam-1", "", filters=["fog/v1/main/+/home/cam-1/+/answer~page"]) as camera:
+        with RawMqttClient(fleet.broker_config, "cam-1", "", filters=["fog/v1/main/+/home/cam-1/+/answer~page"]) as camera:
 
             def sent(kind, body):
-                before = len(camera.heard)
-                camera.say(f"fog/v1/main/d2d/home/agent-1/cam-1/{kind}~page", json.dumps(body).encode())
-                return json.loads(camera.first("a reply", lambda _: True, before).payload)
+                before = len(camera.captured)
+                camera.publish(f"fog/v1/main/d2d/home/agent-1/cam-1/{kind}~page", json.dumps(body).encode())
+                return json.loads(camera.wait_for_message("a reply", lambda _: True, before).payload)
 
             for id in "12":
                 sent("infer", {"id": id, "inputs": [{"name": "input", "datatype": "FP32", "shape": [1, 2], "data": [0.25, int(id)]}]})
             assert [sent("feedback", body)["status"] for body in ({"id": 1, "label": "good"}, {"id": 3, "label": "good"}, {})] == [200, 404, 400]
         with chromium() as browser:
-            page = (visitor := Visitor(browser, urls[0].partition("/v2")[0] + "/label", 390)).page
+            page = (visitor := BrowserUser(browser, urls[0].partition("/v2")[0] + "/label", 390)).page
             page.get_by_label("Token").fill(TOKEN)
             visitor.button("Open").click()
             expect(page.locator("#example")).to_have_text("a0.25b2")
@@ -218,7 +218,7 @@ def test_labels_by_mqtt_and_on_the_page_and_a_retraining_by_hand(fleet, capsys):
             visitor.button("Back").click()
             visitor.button(MARKUP).click()
             expect(page.get_by_role("status")).to_contain_text("Nothing is left")
-            assert visitor.faults == [] and [row.label for row in CaptureStore(fleet.folder / "agent-1", "page").rows()] == [MARKUP, "good"]
+            assert visitor.errors == [] and [row.label for row in CaptureStore(fleet.folder / "agent-1", "page").rows()] == [MARKUP, "good"]
         labelled_rows(urls)
         fleet.api.submit(NUMBERS | {"name": "page", "retrain": {"model": "page:1"}}).wait(timeout=PATIENCE_S)
         assert typed("rollout", "page:2", "--gate", "labels")["labels"]["only_new"] > 50
@@ -238,14 +238,14 @@ def test_a_disk_that_takes_nothing_stops_the_capture_and_not_the_answers(fleet):
             return (capture := fleet.api.job("serve-full").status().serving.nodes[0].capture) and "check the space" in capture.problem
 
         wait_until(stopped, "a problem", PATIENCE_S)
-        assert posted(f"{url}/feedback", json.dumps({"id": "batch", "row": 0, "label": MARKUP, "replace": True}).encode())[0] == 503
+        assert post(f"{url}/feedback", json.dumps({"id": "batch", "row": 0, "label": MARKUP, "replace": True}).encode())[0] == 503
         assert stopped() and CaptureStore(fleet.folder / "agent-2", "full").state(1).labelled == 150
 
 
 @slow
 def test_training_pauses_for_slow_requests_and_goes_on(fleet):
     fleet.kill("agent-1")
-    fleet.start_agent("agent-1", policy=capturing(*MODELS)["policy"] | {"training": {"max_serving_ms": 0.001}})
+    fleet.start_agent("agent-1", policy=capture_options(*MODELS)["policy"] | {"training": {"max_serving_ms": 0.001}})
     with served(fleet, "busy", NUMBERS, nodes="agent-1"):
         job = fleet.api.submit(NUMBERS | {"name": "yields", "train": {"rounds": 100_000}})
 
@@ -269,6 +269,6 @@ def test_the_demo(capsys):
 
 @slow
 def test_three_cycles_under_kills(tmp_path):
-    result = three_cycles(tmp_path, VICTIMS)
+    result = run_three_cycles(tmp_path, VICTIMS)
     assert result["cycles"] == [(number, number + 1, "promoted") for number in (1, 2, 3)]
     assert (result["versions"], result["trainings"], result["labels"], result["wrong"]) == (4, 4, 6000, 0) and result["answers"] > 100

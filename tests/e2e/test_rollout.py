@@ -13,10 +13,10 @@ import pytest
 from e2e.conftest import PATIENCE_S, Fleet
 from fog_common.system.ports import free_port
 from fog_common.wire.api.requests import ReadJob, ReadLog, ReadRollout
-from fog_common.wire.api.rollouts import SETTLED
+from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES
 from fogctl.app import run
+from support.echo_server import fetch
 from support.exported import small_result
-from support.mirror import fetch
 from support.serving import serve_live
 
 MARKER = 73519.25
@@ -59,15 +59,15 @@ def test_forward_and_back_and_no_input_is_in_a_metric_or_a_log(tmp_path: Path, c
         assert fetch(url, f"/v2/models/{MARKER}/infer", GOOD)[0] == 404
         fogctl("rollout", "m:2", "--no-wait", "--min-requests", "20", "--max-slowdown", "1000")  # times on a shared machine prove nothing
         until = time.monotonic() + 3 * PATIENCE_S
-        while (status := client.ask(ReadRollout())).phase not in SETTLED:
+        while (status := client.ask(ReadRollout())).phase not in ENDED_ROLLOUT_PHASES:
             assert version() in ("1", "2") and time.monotonic() < until, status.line
-            client.pump(time.monotonic() + 0.02)
+            client.process_next_event(time.monotonic() + 0.02)
         assert (status.line, version()) == ("m:2 has replaced m:1", "2")
         assert (fogctl("rollout", "m", "--rollback")["answering"], version()) == ({"1": 1}, "1")
         counted = f'fog_serving_errors_total{{job="s",reason="bad_input"}} {len(BAD)}.0'
         while any(counted not in text for text in [page(fleet.metrics_port), page(own_port)]):
             assert time.monotonic() < until
-            client.pump(time.monotonic() + 0.2)
+            client.process_next_event(time.monotonic() + 0.2)
         texts = [page(fleet.metrics_port), page(own_port), repr(client.ask(ReadLog("s"))), repr(client.ask(ReadJob("s")).serving)]
     assert 'stage="network"' in texts[0] and 'fog_serving_latency_seconds_count{job="s",stage="network"} 0.0' not in texts[0]
     logs = [path.read_text() for path in tmp_path.rglob("*.log")]

@@ -17,7 +17,7 @@ from fog_common.errors import WireError
 from fog_common.wire import topics
 from foglearn.client import Client
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
+from support.broker import require_program
 
 pytestmark = pytest.mark.slow
 
@@ -87,13 +87,13 @@ class Owners(Fleet):
 
     def start_agent(self, node: str) -> None:
         files = {name: str(self.folder / f"{node}-{name}.npz") for name in SETS if node in NODES}
-        self._options = {"datasets": files, "policy": {"datasets": SETS}, "duty": 0.25 if node == NODES[0] else 1.0}
+        self._agent_options = {"datasets": files, "policy": {"datasets": SETS}, "duty": 0.25 if node == NODES[0] else 1.0}
         super().start_agent(node)
 
 
 @pytest.fixture(scope="module")
 def tapped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Owners, Client, RowTap]]:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     folder, random, rows = tmp_path_factory.mktemp("rows"), np.random.default_rng(1), dict[bytes, str]()
     for node in NODES:
         for name in SETS:

@@ -12,21 +12,21 @@ from e2e.conftest import PATIENCE_S, Fleet
 from e2e.test_rows_stay import JOB, KINDS, NODES
 from fog_common.bus.base import Received
 from fog_common.bus.mqtt import MqttBus
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.wire import topics
 from fog_common.wire.api.requests import FetchResult, PushModel, ReadPush
+from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.export.source import export_source
-from fog_learning.serving.export.trial_run import TrialSession
 from foglearn.client import Client
 from foglearn.files import upload
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.inference import InferenceClient
 from foglearn.job_polling import poll
-from support.broker import needs
+from support.broker import require_program
 from support.exported import small_result
 from support.serving import serve_live
-from support.split import SHAPE, picture
-from support.taps import tapped
+from support.split import SHAPE, picture_request
+from support.taps import record_traffic
 
 ROWS: Final = {node: np.random.default_rng(seed).integers(0, 256, (240, 8, 8), dtype=np.uint8) for seed, node in enumerate(NODES)}
 MARK: Final = b"meddled"
@@ -56,7 +56,7 @@ class Switchable(Fleet):
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Switchable]:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     folder = tmp_path_factory.mktemp("sealed")
     for node, rows in ROWS.items():
         np.savez(folder / f"{node}.npz", x=rows, y=np.arange(len(rows)) % 2)
@@ -86,18 +86,18 @@ def meddle(bus: MqttBus, message: Received) -> None:
 
 def weights(fleet: Switchable, client: Client) -> tuple[str, set[tuple[str, str]]]:
     """(digest of a job's result, the ways of its weights). A sealed job is meddled with."""
-    with tapped(fleet.broker_config, *([meddle] if fleet.seals else [])) as heard:
+    with record_traffic(fleet.broker_config, *([meddle] if fleet.seals else [])) as heard:
         job = fleet.submit(client, **JOB | {"name": f"weights-{int(fleet.seals)}", "data": {"name": "own", "local": True}})
         digest = fleet.finished(client, job)["digest"]
     assert not fleet.seals or "last=wrong_seal" in fleet.worker_log("cloud-1", job)
-    result = FileFolder.under(fleet.folder / "coordinator").path(client.ask(FetchResult(job)).digest).read_bytes()
+    result = FolderFileStore.in_state_dir(fleet.folder / "coordinator").path(client.ask(FetchResult(job)).digest).read_bytes()
     return digest, ways(heard, pieces(result))
 
 
 def rows(fleet: Switchable, client: Client) -> set[tuple[str, str]]:
     keys = KINDS["moves"]
     sections = {"name": f"rows-{int(fleet.seals)}", "data": keys["data"] | {"name": "own"}, "privacy": {"share_samples": True}}
-    with tapped(fleet.broker_config) as heard:
+    with record_traffic(fleet.broker_config) as heard:
         status = fleet.finished(client, fleet.submit(client, **JOB | keys | sections))
     assert status["bytes"]["d2d"] > 0
     return ways(heard, (row.tobytes() for each in ROWS.values() for row in each))
@@ -105,15 +105,15 @@ def rows(fleet: Switchable, client: Client) -> set[tuple[str, str]]:
 
 def request(fleet: Switchable, client: Client) -> list[set[tuple[str, str]]]:
     """The ways of the rows, the activations and the scores of a request to a model that is cut."""
-    name, result, asked = f"m-{int(fleet.seals)}", small_result(shape=SHAPE, model={"name": "cnn"}), picture(rows=4)
+    name, result, asked = f"m-{int(fleet.seals)}", small_result(shape=SHAPE, model={"name": "cnn"}), picture_request(rows=4)
     client.ask(PushModel(name, stored := upload(client, result)))
     poll(client, ReadPush(name, stored), lambda pushed: bool(pushed.model))
     method = {"name": "serve", "cut": "c1", "fallback": False}
     serve_live(client, name, name, method=method, nodes={"select": {"names": ["agent-2"]}}, placement={"names": ["cloud-1"]})
-    with tapped(fleet.broker_config) as heard:
+    with record_traffic(fleet.broker_config) as heard:
         _, answer = InferenceClient(client, name).infer(asked.inputs, deadline_s=PATIENCE_S)
     files, (given,) = export_source(result), asked.inputs
-    first = TrialSession(files.contents[files.export.blocks["c1"].digest])
+    first = ProbeSession(files.contents[files.export.blocks["c1"].digest])
     (activations,) = first.run({"input": np.frombuffer(given.data, np.float32).reshape(given.shape)})
     return [ways(heard, samples) for samples in ([bytes(given.data[:64])], pieces(activations.tobytes()), [bytes(answer.outputs[0].data)])]
 

@@ -8,15 +8,15 @@ import pytest
 
 from e2e.conftest import PATIENCE_S, Fleet
 from fog_common.bus.base import Received
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.files.store import load_file, stored_file
 from fog_common.wire.api.requests import FetchResult
 from fogctl import app
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
-from support.dense import dense
+from support.broker import require_program
+from support.dense import dense_onnx_model
 from support.serving import serve_live
-from support.taps import tapped
+from support.taps import record_traffic
 
 pytestmark = pytest.mark.slow
 
@@ -29,14 +29,14 @@ def copies(content: bytes, heard: list[Received]) -> int:
 
 
 def test_the_tap_finds_no_model_unless_members_lack_certificates(tmp_path: Path):
-    needs("mosquitto", find_mosquitto())
-    (tmp_path / "m.onnx").write_bytes(model := dense(1))
+    require_program("mosquitto", find_mosquitto())
+    (tmp_path / "m.onnx").write_bytes(model := dense_onnx_model(1))
 
     def fogctl(*arguments: str, certified: bool = True) -> int:
-        files = fleet.identities.of("operator", "operator")
+        files = fleet.identities.issue("operator", "operator")
         section = f"identity: {{ca: {files.ca}, certificate: {files.certificate}, key: {files.key}}}" if certified else "fleet: main"
         (tmp_path / "fogctl.yaml").write_text(section)
-        return app.run([*arguments, "--config", str(tmp_path / "fogctl.yaml"), "--broker", client.where, "--timeout", "60"])
+        return app.run([*arguments, "--config", str(tmp_path / "fogctl.yaml"), "--broker", client.broker_address, "--timeout", "60"])
 
     def move_all(node: str, certified: bool) -> None:
         out = tmp_path / f"out-{node}"
@@ -44,14 +44,14 @@ def test_the_tap_finds_no_model_unless_members_lack_certificates(tmp_path: Path)
         assert node in serve_live(client, "m", node, nodes={"select": {"names": [node]}})
         assert fogctl("model", "pull", "m", "--out", str(out), certified=certified) == 0
         assert fogctl("job", "result", job, "--out", str(out), certified=certified) == 0
-        assert load_file(FileFolder.under(tmp_path / node), stored_file(model)) == (out / "m.v1.onnx").read_bytes() == model
+        assert load_file(FolderFileStore.in_state_dir(tmp_path / node), stored_file(model)) == (out / "m.v1.onnx").read_bytes() == model
 
     with Fleet(tmp_path, 1, broker="mosquitto", backend="standin", sealed=True) as fleet, fleet.client(PATIENCE_S) as client:
         fleet.wait_for_nodes(client, 2)
         fleet.finished(client, job := fleet.submit(client, train={"rounds": 1}))
         digest = client.ask(FetchResult(job)).digest
-        weights = FileFolder.under(tmp_path / "coordinator").path(digest).read_bytes()
-        with tapped(fleet.broker_config) as heard:
+        weights = FolderFileStore.in_state_dir(tmp_path / "coordinator").path(digest).read_bytes()
+        with record_traffic(fleet.broker_config) as heard:
             move_all("agent-1", certified=True)
             assert fogctl("model", "pull", "m", "--out", str(tmp_path), certified=False) == 4
         assert sum(len(each.payload) for each in heard) > 3 * len(model) and (copies(model, heard), copies(weights, heard)) == (0, 0)
@@ -59,9 +59,9 @@ def test_the_tap_finds_no_model_unless_members_lack_certificates(tmp_path: Path)
 
         client.request("job.cancel", job="agent-1")
         fleet.kill("coordinator")
-        FileFolder.under(tmp_path / "coordinator").delete(stored_file(model).digest)
+        FolderFileStore.in_state_dir(tmp_path / "coordinator").delete(stored_file(model).digest)
         fleet.start_coordinator(broker={"host": fleet.broker_config.host, "port": fleet.broker_config.port, "insecure": True})
         fleet.start_agent("plain", identity=None)
-        with tapped(fleet.broker_config) as heard:
+        with record_traffic(fleet.broker_config) as heard:
             move_all("plain", certified=False)
         assert copies(model, heard) == 3 and copies(weights, heard) >= 1

@@ -12,7 +12,7 @@ import pytest
 
 from e2e.conftest import Fleet
 from support.cli import data_of, run
-from support.shipped import module_file, ran_in
+from support.shipped import importing_pids, module_file
 
 
 @pytest.mark.slow
@@ -35,11 +35,11 @@ def test_from_a_file_to_an_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         monkeypatch.setenv("FOGLEARN_BROKER", f"127.0.0.1:{fleet.broker_config.port}")
         fleet.wait_for_nodes(client, 2, 300.0)
         fogctl("model key --new --key eve.pem")
-        for name, option, why in (("bare", "--unsigned", "is unsigned"), ("eves", "--key eve.pem", "a key that this node does not trust")):
+        for name, option, reason in (("bare", "--unsigned", "is unsigned"), ("eves", "--key eve.pem", "a key that this node does not trust")):
             fogctl(f"model push --module gait.py --factory Net --name {name} {option}")
             (problem,) = fleet.until(client, job("refused", name), lambda status: status["state"] == "failed", "failed")["problems"]
-            assert f"module {name}:1" in problem and why in problem
-        assert not ran_in(tmp_path) and not (tmp_path / "agent-1" / "files" / module.file.digest).exists()
+            assert f"module {name}:1" in problem and reason in problem
+        assert not importing_pids(tmp_path) and not (tmp_path / "agent-1" / "files" / module.file.digest).exists()
 
         fogctl("model push --module gait.py --factory Net")
         for name, method in (("walk", {"name": "fedavg"}), ("cut", {"name": "fcddt", "cut": 1})):
@@ -51,7 +51,7 @@ def test_from_a_file_to_an_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         fleet.wait_for_nodes(client, 3)
         fogctl("serve walk:1 --on node=wary")
         served = fogctl("infer walk rows.json")["answers"]
-        assert ran_in(tmp_path).isdisjoint({os.getpid(), *fleet.workers_of("wary"), *(process.pid for process in fleet.processes.values())})
+        assert importing_pids(tmp_path).isdisjoint({os.getpid(), *fleet.workers_of("wary"), *(process.pid for process in fleet.processes.values())})
         fogctl("model pull walk:1")
         fogctl("model pull gait:1")
     assert run(capsys, "predict", "walk.v1.safetensors", "rows.json")[0] == 4
@@ -109,9 +109,9 @@ def test_the_module_of_a_group_runs_only_on_its_nodes_and_only_if_they_trust_it(
         fleet.wait_for_nodes(client, 3, 300.0)
         assert run(capsys, "model", "push", "--module", "gait.py", "--factory", "Net")[0] == 0
         (problem,) = fleet.until(client, job("agent-1"), lambda status: status["state"] == "failed", "failed")["problems"]
-        assert problem.startswith("agent-1") and "module gait:1" in problem and not ran_in(tmp_path)
+        assert problem.startswith("agent-1") and "module gait:1" in problem and not importing_pids(tmp_path)
         fleet.finished(client, job("trusting"), 300.0)
-        assert len(ran_in(tmp_path)) == 1
+        assert len(importing_pids(tmp_path)) == 1
         assert run(capsys, "job", "result", "trusting")[0] == 0
     predict = ("predict", "trusting.safetensors", "rows.json", "--node")
     assert [run(capsys, *predict, *more)[0] for more in (["agent-1"], ["trusting"], ["trusting", "--allow-model", "gait.py"])] == [0, 4, 0]

@@ -14,7 +14,7 @@ from foglearn.client import Client
 from foglearn.demo.bad_network import Proxy, ProxyLink
 from foglearn.fleet import mosquitto
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
+from support.broker import require_program
 
 DEPLOY = Path(__file__).parents[2] / "deploy" / "mosquitto"
 SITE_1 = {"select": {"site": ["site-1"]}}
@@ -42,7 +42,7 @@ class Sites:
 
 @pytest.fixture
 def sites(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Sites]:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with Proxy() as proxy:
         running = Sites(tmp_path, proxy, getattr(request, "param", "standin"))
         with running.fleet:
@@ -60,7 +60,7 @@ def test_the_demos_bridge_is_that_of_the_template():
     def topics(text: str) -> list[str]:
         return sorted(re.findall(r"^topic .*$", text, re.MULTILINE))
 
-    assert topics(mosquitto.bridge("hall-2", "x:1883")) == topics((DEPLOY / "site.conf").read_text().replace("SITE", "hall-2"))
+    assert topics(mosquitto.bridge_config("hall-2", "x:1883")) == topics((DEPLOY / "site.conf").read_text().replace("SITE", "hall-2"))
 
 
 @pytest.mark.slow
@@ -70,8 +70,8 @@ def test_a_job_over_two_sites_keeps_their_own_traffic_inside(sites: Sites, clien
     heads = {task["node"] for task in status["tasks"] if task["role"] == "aggregator"}
     assert {sites.fleet.site_of(node) for node in heads} == {"site-1", "site-2"}
     assert all(record["slots"] == 4 for record in status["history"])
-    taps = sites.fleet.taps
-    assert {name: tap.strays for name, tap in taps.items()} == {"cloud": 0, "site-1": 0, "site-2": 0}
+    taps = sites.fleet.traffic_counters
+    assert {name: tap.stray_bytes for name, tap in taps.items()} == {"cloud": 0, "site-1": 0, "site-2": 0}
     assert all(taps[site].bytes["d2d"] > 0 for site in ("site-1", "site-2"))
     assert taps["cloud"].bytes["to"] > 0
 
@@ -82,7 +82,7 @@ def test_a_site_gossips_on_while_its_bridge_is_down_and_catches_up(sites: Sites,
     rounds = 150
     job = sites.fleet.submit(client, method={"name": "gossip"}, train={"rounds": rounds}, nodes=SITE_1, evaluation={"every": 50})
     sites.fleet.in_round(client, job, 5)
-    tap = sites.fleet.taps["site-1"]
+    tap = sites.fleet.traffic_counters["site-1"]
     sites.link("site-1").cut()
     before = client.request("job.status", job=job)["round"]
     frames = tap.frames["d2d"]
@@ -93,7 +93,7 @@ def test_a_site_gossips_on_while_its_bridge_is_down_and_catches_up(sites: Sites,
     status = sites.fleet.finished(client, job)
     assert [record["round"] for record in status["history"]] == list(range(1, rounds + 1))
     assert all(record["updates"] == 2 for record in status["history"])
-    assert sum(tap.strays for tap in sites.fleet.taps.values()) == 0
+    assert sum(tap.stray_bytes for tap in sites.fleet.traffic_counters.values()) == 0
 
 
 @pytest.mark.slow

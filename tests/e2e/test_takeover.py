@@ -5,18 +5,18 @@ import contextlib
 import pytest
 from bench.cluster import engines
 from bench.cluster.engines import wait_until
-from bench.cluster.faults import check_downloads, check_whole, job_file
+from bench.cluster.faults import check_downloads, check_job_intact, job_file
 from bench.cluster.fleet import StandbyFleet
 
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
+from support.broker import require_program
 
 
 @contextlib.contextmanager
 def standby_fleet():
-    needs("mosquitto", find_mosquitto())
-    needs("postgresql", engines.find_postgres())
-    with engines.scratch() as folder:
+    require_program("mosquitto", find_mosquitto())
+    require_program("postgresql", engines.find_postgres())
+    with engines.scratch_folder() as folder:
         fleet = StandbyFleet(folder, 2)
         with engines.running(fleet.database), fleet:
             yield fleet
@@ -34,8 +34,8 @@ def test_the_standby_has_every_result_and_finishes_the_running_job_after_the_lea
         taken_over_at = running.status().round
         wait_until(lambda: running.status().round > taken_over_at, "a further round")
         running.stop()
-        digest = check_whole(running, job_file(fleet, "running", len(running.history())), stopped=True)
+        digest = check_job_intact(running, job_file(fleet, "running", len(running.history())), stopped=True)
         check_downloads(fleet, {"done": done, "running": digest})
 
-        fleet.mend()
+        fleet.restore()
         assert fleet.state(killed).startswith("standing by")

@@ -9,21 +9,21 @@ import pytest
 from bench.attacks.fleet import MEMBER, GuardedFleet
 
 from fog_common.wire.data.windows import Windowing
-from fog_learning.data import Columns
-from fog_learning.data.requests.prediction_inputs import load_asked
+from fog_learning.data import LoadOptions
+from fog_learning.data.requests.prediction_inputs import load_prediction_inputs
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
+from support.broker import require_program
+from support.echo_server import fetch, request_body
 from support.example_projects import fogctl
-from support.mirror import body, fetch
 from support.serving import serve_live
-from support.time_series import CUT, write_log
+from support.time_series import WINDOWS, write_log
 
 
 @pytest.mark.slow
 def test_infer_and_http_give_the_answers_of_predict(tmp_path, monkeypatch, capsys):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     log = write_log(tmp_path / "data" / "log" / "log.csv", 100)
-    data = {"name": "log", "label": "flow", "ignore": ["state", "count"], "windows": CUT | {"forecast": 2}}
+    data = {"name": "log", "label": "flow", "ignore": ["state", "count"], "windows": WINDOWS | {"forecast": 2}}
     job = {"name": "m", "method": {"name": "fedavg"}, "model": {"name": "cnn"}, "data": data, "loss": "mse", "train": {"rounds": 2}}
     (tmp_path / "job.yaml").write_text(json.dumps(job))
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path / "data"))
@@ -45,8 +45,10 @@ def test_infer_and_http_give_the_answers_of_predict(tmp_path, monkeypatch, capsy
 
         metadata = fetch(url, "/v2/models/m")[1]
         told = {key: json.loads(value) for key, value in metadata["parameters"].items()}
-        x = load_asked(log, Columns(features=tuple(told["features"]), numbers=True, windows=Windowing(**told["windows"])), (2, 8)).x
-        request = body(name="input", shape=x.shape, datatype=metadata["inputs"][0]["datatype"], data=x.tolist())
+        x = load_prediction_inputs(
+            log, LoadOptions(features=tuple(told["features"]), regression=True, windows=Windowing(**told["windows"])), (2, 8)
+        ).x
+        request = request_body(name="input", shape=x.shape, datatype=metadata["inputs"][0]["datatype"], data=x.tolist())
         status, answer = fetch(url, "/v2/models/m/infer", request)
         assert status == 200, answer
         np.testing.assert_allclose(answer["outputs"][0]["data"], np.ravel(expected), atol=1e-3)

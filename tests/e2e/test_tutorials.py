@@ -8,7 +8,7 @@ import pytest
 
 from support.pages import DOCS, blocks
 from support.paths import ROOT
-from support.tutorials import DEMO, Reader, reader
+from support.tutorials import DEMO, TutorialReader, reader
 
 __all__ = ["reader"]
 
@@ -18,7 +18,7 @@ def assert_a_seven(answer: str) -> None:
     assert body["model_version"] == "1" and body["outputs"][-1]["data"] == ["7"], body
 
 
-def test_the_readme_leads_to_an_answer(reader: Reader):
+def test_the_readme_leads_to_an_answer(reader: TutorialReader):
     reader.follow(*(block for block in blocks(ROOT / "README.md") if block.text.startswith(DEMO)))
     assert_a_seven(reader.output("curl"))
     for url in reader.urls[1:]:
@@ -28,7 +28,7 @@ def test_the_readme_leads_to_an_answer(reader: Reader):
 
 
 @pytest.mark.slow
-def test_the_tutorials_lead_from_a_first_job_to_own_code_that_answers(reader: Reader):
+def test_the_tutorials_lead_from_a_first_job_to_own_code_that_answers(reader: TutorialReader):
     for name in ("first-job", "own-code", "serve-a-model"):
         reader.follow(*blocks(DOCS / "tutorials" / f"{name}.md"))
     assert "finished after 10 of 10 rounds" in reader.output("fogctl submit first.yaml --wait")

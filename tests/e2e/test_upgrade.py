@@ -9,18 +9,18 @@ import sys
 from pathlib import Path
 
 import pytest
-from bench.cluster.engines import scratch, wait_until
-from bench.cluster.faults import repeatedly
+from bench.cluster.engines import scratch_folder, wait_until
+from bench.cluster.faults import poll_in_background
 
 from e2e.conftest import PATIENCE_S, SecureFleet
 from fog_common.compat.version import VERSION
 from fog_common.system.ports import HOST, free_port
-from fog_common.wire.api.json_form import shown
+from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.requests import Ping, ReadJob, ReadNode
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.job_polling import whole_status
-from support.broker import needs
-from support.mirror import fetch
+from foglearn.job_polling import full_status
+from support.broker import require_program
+from support.echo_server import fetch
 from support.paths import ROOT
 from support.releases import COMMANDS, RUN_ALL, last_release
 from support.serving import serve_live
@@ -41,7 +41,7 @@ class MixedFleet(SecureFleet):
     def __init__(self, folder: Path, agents: int) -> None:
         super().__init__(folder, agents, agent_options={"spawner": ""})  # a shared spawner would fork workers of its own version
         self.upgraded = set[str]()
-        self.prefixes = {OLD: LAST.unpacked(folder / "last"), NEW: []}
+        self.prefixes = {OLD: LAST.unpack(folder / "last"), NEW: []}
         self._commands: dict[str, list[str]] = {}
 
     def start_spawner(self) -> None:
@@ -66,13 +66,13 @@ class MixedFleet(SecureFleet):
         return ended.stdout
 
     def fogctl(self, version: str, *commands: str) -> str:
-        options = f"--config {self.lan / 'fogctl-operator.yaml'} --timeout 60"
+        options = f"--config {self.broker_dir / 'fogctl-operator.yaml'} --timeout 60"
         return self.python(version, "-c", RUN_ALL, *(f"{line.format(out=self.folder / 'out')} {options}" for line in commands))
 
     def _start_broker(self, kind: str, port: int = 0):
         port = free_port()
-        nodes = " ".join(f"--node {node}:{tier}:{site}" for node, (tier, site) in self.places().items())
-        self.python(OLD, "-c", RUN_ALL, f"broker init --listen {HOST}:{port} --password-port {free_port()} --out {self.lan} {nodes}")
+        nodes = " ".join(f"--node {node}:{tier}:{site}" for node, (tier, site) in self.tiers_and_sites().items())
+        self.python(OLD, "-c", RUN_ALL, f"broker init --listen {HOST}:{port} --password-port {free_port()} --out {self.broker_dir} {nodes}")
         return super()._start_broker(kind, port)
 
 
@@ -85,8 +85,8 @@ def answer(url: str) -> tuple[str, tuple[float, ...]]:
 
 @pytest.mark.slow
 def test_a_sealed_fleet_of_the_last_release_trains_and_serves_through_each_step():
-    needs("mosquitto", find_mosquitto())
-    with scratch() as folder:  # as root, `broker init` refuses a folder that the user mosquitto cannot reach
+    require_program("mosquitto", find_mosquitto())
+    with scratch_folder() as folder:  # as root, `broker init` refuses a folder that the user mosquitto cannot reach
         upgrade_step_by_step(folder)
 
 
@@ -96,7 +96,7 @@ def upgrade_step_by_step(folder: Path) -> None:
     with fleet, fleet.client(PATIENCE_S) as client:
 
         def check_node_list(fogctl: str, *upgraded: str) -> None:
-            expected = {node: NEW if node in upgraded else OLD for node in fleet.places()}
+            expected = {node: NEW if node in upgraded else OLD for node in fleet.tiers_and_sites()}
             rows = {words[0]: words for line in fleet.fogctl(fogctl, "node list").splitlines() if (words := line.split())}
             assert all({"online", version} <= set(rows[node]) for node, version in expected.items()), rows
 
@@ -114,14 +114,14 @@ def upgrade_step_by_step(folder: Path) -> None:
         def finish(job: str) -> dict:
             client.request("job.stop", job=job)
             fleet.finished(client, job)
-            status = shown(whole_status(client, job))
+            status = reply_to_json(full_status(client, job))
             assert [record["round"] for record in status["history"]] == list(range(1, status["round"] + 1))
             return status
 
         def upgrade(*names: str, during: str) -> None:
             """The other nodes answer every request meanwhile. Afterwards all nodes train and answer again."""
             node = names[-1]
-            with repeatedly(lambda: {answer(url) for other, url in urls.items() if other != node}) as answers:
+            with poll_in_background(lambda: {answer(url) for other, url in urls.items() if other != node}) as answers:
                 fleet.upgrade(*names)
                 wait_until(lambda: (seen := client.ask(ReadNode(node))).state == "online" and seen.version == NEW, f"{node} with {NEW}")
                 fleet.whole_round(client, during, 3)
@@ -158,6 +158,6 @@ def upgrade_step_by_step(folder: Path) -> None:
         begin("later")
         upgrade("agent-2", during="later")
         finish("later")
-        check_node_list(NEW, *fleet.places())
+        check_node_list(NEW, *fleet.tiers_and_sites())
         assert check_commands(NEW) == result
     assert [log.name for log in folder.rglob("*.log") if "Traceback" in log.read_text()] == []

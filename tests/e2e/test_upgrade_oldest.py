@@ -22,8 +22,8 @@ from foglearn.files import upload
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.job_polling import poll
 from foglearn.settings import Settings
-from support.broker import needs
-from support.dense import dense
+from support.broker import require_program
+from support.dense import dense_onnx_model
 from support.releases import COMMANDS, RUN_ALL, release
 from support.serving import serve_live
 
@@ -34,7 +34,7 @@ class MixedFleet(Fleet):
     """Members with `identity=None` run 0.1.0; the others run this one, with a certificate."""
 
     def __enter__(self) -> MixedFleet:
-        self.old = OLD.unpacked(self.folder / "old")
+        self.old = OLD.unpack(self.folder / "old")
         return super().__enter__()
 
     def start_coordinator(self, **options: Any) -> None:
@@ -63,10 +63,10 @@ def on(*nodes: str) -> dict[str, Any]:
 
 @pytest.mark.slow
 def test_both_versions_work_together_until_a_job_is_sealed(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with MixedFleet(tmp_path, 3, broker="mosquitto", backend="standin", sealed=True, start_agents=False) as fleet:
         insecure, both = fleet.address(insecure=True), on("agent-1", "agent-2")
-        settings = Settings(broker=replace(fleet.broker_config, insecure=True), identity=fleet.identities.of("operator", "operator"))
+        settings = Settings(broker=replace(fleet.broker_config, insecure=True), identity=fleet.identities.issue("operator", "operator"))
         fleet.start_agent("cloud-1", identity=None)
         fleet.start_agent("agent-1", identity=None)
         fleet.start_agent("agent-2", broker=insecure)
@@ -76,7 +76,7 @@ def test_both_versions_work_together_until_a_job_is_sealed(tmp_path: Path, capsy
             fleet.wait_for_nodes(client, 4)
             versions = {node.node: node.version for node in client.ask(ListNodes()).nodes}
             assert (client.ask(Ping()).version, versions["agent-1"], versions["agent-2"]) == (OLD.version, OLD.version, VERSION)
-            client.ask(PushModel("m", file := upload(client, dense(1))))
+            client.ask(PushModel("m", file := upload(client, dense_onnx_model(1))))
             first = fleet.finished(client, fleet.submit(client, name="first", nodes=both, train={"rounds": 3}))
             assert [record["updates"] for record in first["history"]] == [2, 2, 2]
             refusing = fleet.until(client, fleet.submit(client, nodes=on("strict")), lambda status: status["state"] == "failed", "failed")

@@ -14,10 +14,10 @@ from playwright.sync_api import expect
 
 import foglearn
 from e2e.conftest import SecureFleet
-from fogctl.show.output import number, size
+from fogctl.show.output import format_bytes, format_number
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
-from support.browser import CHROMIUM, Visitor, chromium
+from support.broker import require_program
+from support.browser import CHROMIUM, BrowserUser, chromium
 from support.cli import JOB, data_of
 
 FOGCTL = str(Path(sys.executable).with_name("fogctl"))
@@ -45,20 +45,20 @@ def started(*words):
 
 @pytest.fixture(scope="module")
 def browser():
-    needs("chromium", CHROMIUM)
+    require_program("chromium", CHROMIUM)
     with chromium() as browser:
         yield browser
 
 
 @pytest.fixture(scope="module")
 def fleet(browser, tmp_path_factory):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     folder = tmp_path_factory.mktemp("web")
     (folder / "parts.csv").write_text("a,b,label\n" + "".join(f"{k % 2 + k / 999},{k % 7},{'good' if k % 2 else MARKUP}\n" for k in range(200)))
     with SecureFleet(folder, 2, agent_options={"datasets": {"parts": str(folder / "parts.csv")}}) as fleet:
         with fleet.client(120.0) as client:
             fleet.wait_for_nodes(client, 3, 240.0)
-        fleet.config = ("--config", str(fleet.lan / "fogctl-operator.yaml"))
+        fleet.config = ("--config", str(fleet.broker_dir / "fogctl-operator.yaml"))
         yield fleet
 
 
@@ -70,10 +70,10 @@ def fogctl(fleet):
 @pytest.fixture
 def visitor(browser, fleet):
     with started("ui", "--write", "--port", 0, *fleet.config) as server:
-        visitor = Visitor(browser, server["ui_link"])
+        visitor = BrowserUser(browser, server["ui_link"])
         yield visitor
         visitor.context.close()
-    assert visitor.faults == []
+    assert visitor.errors == []
 
 
 @pytest.fixture(scope="module")
@@ -94,28 +94,28 @@ def test_submit_watch_pause_resume_and_fetch(visitor, fogctl, tmp_path):
     expect(visitor.button("Submit")).to_be_disabled()
     visitor.plan(job("long", 100_000))
     expect(visitor.row("Plan", "server")).to_contain_text("cloud-1")
-    visitor.act("Submit")
+    visitor.run_action("Submit")
     curve = page.get_by_role("img", name="Bytes so far")
     expect(curve).to_be_visible()
-    assert visitor.act("Pause") == "fogctl job pause long"
-    visitor.sees_state("paused")
+    assert visitor.run_action("Pause") == "fogctl job pause long"
+    visitor.expect_state("paused")
     drawn = curve.get_attribute("aria-label")
-    visitor.act("Resume")
-    visitor.sees_state("running")
+    visitor.run_action("Resume")
+    visitor.expect_state("running")
     expect(curve).not_to_have_attribute("aria-label", drawn)
-    visitor.act("Stop")
-    visitor.sees_state("finished")
+    visitor.run_action("Stop")
+    visitor.expect_state("finished")
 
     status, usage = fogctl("job", "status", "long"), fogctl("topology", "long")["usage"]["agent-1"]
-    expect(visitor.tile("Accuracy")).to_have_text(number(status["metrics"]["accuracy"]))
+    expect(visitor.tile("Accuracy")).to_have_text(format_number(status["metrics"]["accuracy"]))
     expect(visitor.tile("Round")).to_have_text(f"{status['round']} of 100000")
-    expect(visitor.tile("Bytes")).to_have_text(size(status["bytes"]["total"]))
+    expect(visitor.tile("Bytes")).to_have_text(format_bytes(status["bytes"]["total"]))
     expect(visitor.tile("Energy")).to_have_text(f"{status['energy_j']['value']:.1f} J")
     expect(page.locator(".status")).to_have_text(status["line"])
     expect(curve).to_have_attribute("aria-label", f"Bytes so far over {len(status['history'])} rounds")
-    expect(visitor.card("Tree")).to_contain_text(f"↑ {size(usage['up_bytes'])}")
+    expect(visitor.card("Tree")).to_contain_text(f"↑ {format_bytes(usage['up_bytes'])}")
     with page.expect_download() as download:
-        visitor.act("Download")
+        visitor.run_action("Download")
     with zipfile.ZipFile(download.value.path()) as archive:
         archive.extractall(tmp_path)
     assert json.loads((tmp_path / "long.json").read_text())["digest"] == status["digest"]
@@ -126,34 +126,35 @@ def test_submit_watch_pause_resume_and_fetch(visitor, fogctl, tmp_path):
 def test_label_serve_try_roll_out_and_drain(visitor, fleet, fogctl):
     for lr in (0.1, 0.2):
         visitor.plan(job("gate", lr=lr))
-        visitor.act("Submit")
-        visitor.sees_state("finished")
+        visitor.run_action("Submit")
+        visitor.expect_state("finished")
     visitor.open("nodes/agent-2")
-    visitor.act("Label", Labels="line=3")
+    visitor.run_action("Label", Labels="line=3")
     visitor.open("models")
     assert (
-        visitor.act("Serve", visitor.row("Versions", "gate:1"), Nodes="label.line=3") == "fogctl serve gate:1 --on label.line=3 --precision float32"
+        visitor.run_action("Serve", visitor.row("Versions", "gate:1"), Nodes="label.line=3")
+        == "fogctl serve gate:1 --on label.line=3 --precision float32"
     )
     expect(visitor.tile("Answering")).to_have_text("1 node")
     visitor.page.get_by_label("An image").set_input_files(file := str(fleet.folder / "parts.csv"))
-    expect(visitor.card("Try it")).to_contain_text(f"gate:1 on agent-2; accuracy {number(fogctl('infer', 'gate', file)['accuracy'])}")
+    expect(visitor.card("Try it")).to_contain_text(f"gate:1 on agent-2; accuracy {format_number(fogctl('infer', 'gate', file)['accuracy'])}")
     visitor.open("models")
-    visitor.act("Roll out", visitor.row("Versions", "gate:2"))
+    visitor.run_action("Roll out", visitor.row("Versions", "gate:2"))
     expect(visitor.row("Drift of gate", "agent-2")).to_contain_text("learning")
     card = visitor.card("serve-gate")
     expect(card).to_contain_text("0 of 200 shadowed")
     fogctl("infer", "gate", file)
     expect(visitor.row("serve-gate", "agreement")).to_be_visible()
-    visitor.act("Promote", card)
+    visitor.run_action("Promote", card)
     expect(card.locator("header .badge")).to_have_text("done")
     assert fogctl("rollout", "gate")["answering"] == {"2": 1}
-    visitor.act("Roll back", card)
+    visitor.run_action("Roll back", card)
     expect(card.locator("header .badge")).to_have_text("rolled back")
     visitor.open("nodes/agent-2")
-    visitor.act("Drain")
-    visitor.sees_state("draining")
+    visitor.run_action("Drain")
+    visitor.expect_state("draining")
     assert fogctl("node", "show", "agent-2")["draining"]
-    visitor.act("Undrain")
+    visitor.run_action("Undrain")
     visitor.open("audit")
     expect(visitor.row("Requests", "node.drain")).to_have_count(2)
     fogctl("job", "stop", "serve-gate")
@@ -166,7 +167,7 @@ def test_jobs_are_compared(visitor, trained, fogctl):
         visitor.page.get_by_label(f"Compare {name}", exact=True).check()
     visitor.button("Compare").click()
     expect(visitor.row("Settings that differ", "train.lr").get_by_role("cell")).to_have_text(["train.lr", "0.1", "0.2"])
-    expect(visitor.row("Results", "parts-2")).to_contain_text(number(fogctl("job", "status", "parts-2")["metrics"]["loss"]))
+    expect(visitor.row("Results", "parts-2")).to_contain_text(format_number(fogctl("job", "status", "parts-2")["metrics"]["loss"]))
     visitor.page.get_by_label("Horizontal axis").select_option("bytes")
     expect(visitor.page.get_by_role("img", name="Accuracy over 3 and 3 rounds")).to_be_visible()
 
@@ -178,7 +179,7 @@ def test_markup_stays_text(visitor, fleet, trained):
         assert visitor.page.locator("main img").count() == 0
 
     visitor.open("nodes/agent-1")
-    assert shlex.split(visitor.act("Label", Labels=f"note={MARKUP}'$x"))[-1] == f"note={MARKUP}'$x"
+    assert shlex.split(visitor.run_action("Label", Labels=f"note={MARKUP}'$x"))[-1] == f"note={MARKUP}'$x"
     expect(visitor.card("Link")).to_contain_text(re.compile(r"This month\s*[\d.]+ [KM]iB"))
     shows("Profile")
     shows("Data sets")
@@ -227,8 +228,8 @@ def test_the_keyboard_alone_submits_and_polls_keep_the_focus(visitor):
     page.keyboard.press("Escape")
     expect(page.locator("dialog")).to_have_count(0)
     expect(cancel).to_be_focused()
-    visitor.act("Cancel")
-    visitor.sees_state("cancelled")
+    visitor.run_action("Cancel")
+    visitor.expect_state("cancelled")
 
 
 @slow
@@ -248,7 +249,7 @@ def test_every_screen_fits_a_phone(visitor, trained):
 @slow
 def test_a_read_only_page_shows_the_command_and_only_its_own_tabs_get_in(browser, fleet):
     with started("ui", "--port", 0, *fleet.config) as server:
-        visitor, stranger = Visitor(browser, server["ui_link"]), Visitor(browser, server["ui_link"])
+        visitor, stranger = BrowserUser(browser, server["ui_link"]), BrowserUser(browser, server["ui_link"])
         expect(stranger.page.get_by_role("alert")).to_contain_text("used already")
         assert "agent-1" not in stranger.page.content()
         visitor.page = visitor.context.new_page()
@@ -262,7 +263,7 @@ def test_a_read_only_page_shows_the_command_and_only_its_own_tabs_get_in(browser
         expect(stranger.tile("Nodes online")).to_have_text("3 of 3")
         for each in (visitor, stranger):
             each.context.close()
-    assert visitor.faults == []
+    assert visitor.errors == []
 
 
 @slow
@@ -276,7 +277,7 @@ def test_the_page_shows_the_age_of_its_figures_until_a_killed_coordinator_is_bac
     expect(page.locator(".banner")).to_have_count(0)
     fogctl("node", "set", "cloud-1", "--label", "back=yes")
     expect(visitor.row("Nodes", "cloud-1")).to_contain_text("back=yes")
-    visitor.faults[:] = [fault for fault in visitor.faults if "status of 503" not in fault]  # Chromium logs every such response
+    visitor.errors[:] = [fault for fault in visitor.errors if "status of 503" not in fault]  # Chromium logs every such response
 
 
 @slow
@@ -284,27 +285,27 @@ def test_the_page_shows_the_age_of_its_figures_until_a_killed_coordinator_is_bac
 def test_a_simulation_and_the_demo_open_the_page(browser, tmp_path, words):
     (file := tmp_path / "job.yaml").write_text(JOB + "train: {rounds: 2}\n")
     with started(*words, file, "--ui") as run:
-        visitor = Visitor(browser, run["ui_link"])
+        visitor = BrowserUser(browser, run["ui_link"])
         for path in ("", "models", "audit", "nodes/cloud-1", "jobs/digits"):
             visitor.open(path)
-        expect(visitor.tile("Accuracy")).to_have_text(number(run["accuracy"]))
+        expect(visitor.tile("Accuracy")).to_have_text(format_number(run["accuracy"]))
         if run["nodes"] == 20:
             visitor.card("Tree").get_by_text("8 more nodes", exact=True).click()
         expect(visitor.card("Tree").locator("a")).to_have_count(run["nodes"] + 1)
         with visitor.page.expect_download() as download:
-            visitor.act("Download")
+            visitor.run_action("Download")
         assert zipfile.is_zipfile(download.value.path())
         visitor.context.close()
-    assert visitor.faults == []
+    assert visitor.errors == []
 
 
 @pytest.mark.slow
 def test_a_job_shows_what_each_node_has_gained(browser, tmp_path):
     (file := tmp_path / "job.yaml").write_text(JOB + "train: {rounds: 2}\ncontributions: shapley\n")
     with started("sim", file, "--ui") as run:
-        visitor = Visitor(browser, run["ui_link"])
+        visitor = BrowserUser(browser, run["ui_link"])
         visitor.open("jobs/digits")
         for each in run["contributions"]["nodes"]:
             expect(visitor.row("Each node's share", each["node"])).to_contain_text(f"{100 * each['share']:.0f} %")
         visitor.context.close()
-    assert visitor.faults == []
+    assert visitor.errors == []

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from support.commands import Commands
+from support.commands import CommandRunner
 
 
 def test_the_demo_trains_over_the_embedded_broker(tmp_path: Path) -> None:
-    with Commands(tmp_path) as commands:
+    with CommandRunner(tmp_path) as commands:
         code, data = commands.json("fogctl demo --broker embedded --agents 1 --set train.rounds=3")
     assert code == 0 and data["accuracy"] > 0.5 and "embedded" in data["broker"], data

@@ -20,9 +20,9 @@ from fog_lab.testbed.tls_fleet import TlsFleet
 from fog_learning.protocols.offload.movement import planning, solvers
 from fog_learning.protocols.offload.movement.problem import movement_problem
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
-from support.commands import Commands
-from support.mirror import fetch
+from support.broker import require_program
+from support.commands import CommandRunner
+from support.echo_server import fetch
 from support.paths import ROOT, TESTS
 
 Fogctl = Callable[[str], dict[str, Any]]
@@ -44,13 +44,13 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def commands(home: Path) -> Iterator[Commands]:
-    with Commands(home, {**NO_TELEMETRY, "PYTHONPATH": str(TESTS)}) as running:
+def commands(home: Path) -> Iterator[CommandRunner]:
+    with CommandRunner(home, {**NO_TELEMETRY, "PYTHONPATH": str(TESTS)}) as running:
         yield running
 
 
 @pytest.fixture(scope="module")
-def fogctl(commands: Commands) -> Fogctl:
+def fogctl(commands: CommandRunner) -> Fogctl:
     """Run a command that must succeed, and return its data."""
 
     def run(line: str) -> dict[str, Any]:
@@ -62,14 +62,14 @@ def fogctl(commands: Commands) -> Fogctl:
 
 
 @pytest.fixture(scope="module")
-def fleet(home: Path, commands: Commands, fogctl: Fogctl) -> Iterator[TlsFleet]:
+def fleet(home: Path, commands: CommandRunner, fogctl: Fogctl) -> Iterator[TlsFleet]:
     """Two agents and the cloud's, which have trained digits:1."""
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     (home / "fleet").mkdir()
     policy = {"modules": {"keys": [fogctl("model key --new")["key"]]}}
     with TlsFleet(home / "fleet", 2, agent_options={"policy": policy}) as running, running.client(60.0) as client:
         running.wait_for_nodes(client, 3, 120.0)
-        commands.environment["FOGLEARN_CONFIG"] = str(running.lan / "fogctl-operator.yaml")
+        commands.environment["FOGLEARN_CONFIG"] = str(running.broker_dir / "fogctl-operator.yaml")
         fogctl("submit examples/digits.yaml --set train.rounds=10 --wait")
         yield running
 
@@ -79,7 +79,7 @@ def test_a_sealed_job_trains(fleet: TlsFleet, fogctl: Fogctl) -> None:
     assert status["state"] == "finished" and status["sealed"] and status["metrics"]["accuracy"] > 0.9
 
 
-def test_the_model_answers_over_http(fleet: TlsFleet, commands: Commands) -> None:
+def test_the_model_answers_over_http(fleet: TlsFleet, commands: CommandRunner) -> None:
     served = commands.run("fogctl serve digits --on node=agent-1")
     assert served.returncode == 0, served.stdout + served.stderr
     (url,) = re.findall(r"agent-1 +answering +digits:1 +(\S+)", served.stdout)
@@ -147,7 +147,7 @@ def test_agents_learn_in_an_environment(environment: dict[str, str], agents: int
     assert fogctl("sim team.yaml --allow-model support.environments")["rounds"] == 2
 
 
-@pytest.mark.parametrize("solver", [solvers.by_ortools, solvers.by_highs])
+@pytest.mark.parametrize("solver", [solvers.solve_with_ortools, solvers.solve_with_highs])
 def test_each_solver_finds_the_cheapest_plan(solver: solvers.FlowSolver) -> None:
     costs = {"compute_cost": [1.0, 0.25], "transfer_cost": 0.5, "error_cost": 2}
     problem = movement_problem(arrivals=[[4, 0], [2, 1]], links=[(0, 1)], transfer_capacity=3.9, deadline=True, **costs)

@@ -16,7 +16,7 @@ import pytest
 import foglearn
 from e2e.conftest import Fleet
 from fog_common.wire.data.inputs import FlowerStrategy
-from fog_learning.job.flower import checked_arguments
+from fog_learning.job.flower import validate_arguments
 from fog_learning.job.sections import job_spec
 from fog_learning.strategies import flower
 from fog_learning.strategies.base import Update, Updates
@@ -109,7 +109,7 @@ def test_a_built_in_strategy_gives_flowers_weights(on_eight_nodes, expression):
     found = on_eight_nodes[expression]
     assert (found["custom"], found["ignored"], found["sampled"]) == (None, [], 1.0)
     reported = FlowerStrategy(**found["strategy"])
-    strategy = FedAvg() if reported.name == "FedAvg" else getattr(flower, reported.name)(**checked_arguments(reported))
+    strategy = FedAvg() if reported.name == "FedAvg" else getattr(flower, reported.name)(**validate_arguments(reported))
     weights, state = dict(zip("01", UPDATES["first_weights"](), strict=True)), {}
     for number in range(1, ROUNDS + 1):
         trained = (dict(zip("01", UPDATES["trained"](weights.values(), slot, number), strict=True)) for slot in range(NODES))
@@ -160,14 +160,14 @@ def test_a_job_can_start_from_an_earlier_result(tmp_path, monkeypatch):
 
 
 def test_a_live_fleet_runs_the_strategy_and_records_it(tmp_path, on_three_nodes):
-    from foglearn.result import fetch
+    from foglearn.result import fetch_result
     from foglearn.submission import submit
 
     with Fleet(tmp_path, 3) as fleet, fleet.client(60.0) as client:
         fleet.wait_for_nodes(client, 4)
         job = submit(client, job_spec(job_of(started("new.FedAdam()")))).job
         fleet.until(client, job, lambda status: status["state"] == "finished", "finished", 300.0)
-        fetch(client, job, tmp_path)
+        fetch_result(client, job, tmp_path)
     assert_same(foglearn.load(tmp_path / "app.safetensors"), on_three_nodes["new.FedAdam()"])
     assert json.loads((tmp_path / "app.json").read_text())["model"]["strategy"] == "FedAdam(beta_1=0.9, beta_2=0.99, eta=0.1, tau=0.001)"
 

@@ -7,9 +7,9 @@ import pytest
 from bench import pretrained
 from bench.serving.memory import estimates_and_peaks
 
-from support.example_projects import fogctl, operated_fleet
+from support.example_projects import fleet_with_client, fogctl
 from support.pages import DOCS, blocks
-from support.pretrained import posted, served, trained, write_photos, write_texts
+from support.pretrained import post, serve_model, train_and_load, write_photos, write_texts
 from support.real_data import real_data
 from support.tutorials import reader
 
@@ -27,9 +27,9 @@ def test_the_served_answer_is_that_of_the_trained_model_and_its_memory_is_estima
     folder = (write_texts if "bert" in source else write_photos)(tmp_path / "data/set")
     example = "Smoke and a leak, at the pump" if "bert" in source else (folder / "red/red-3.jpg").read_bytes()
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path / "data"))
-    with operated_fleet(tmp_path / "fleet"):
-        model = trained(tmp_path, capsys, "tuned", {"name": "pretrained", "source": source}, {"name": "set"})
-        scores = posted(served(capsys, "tuned"), example.encode() if "bert" in source else example)[1]["outputs"][0]["data"]
+    with fleet_with_client(tmp_path / "fleet"):
+        model = train_and_load(tmp_path, capsys, "tuned", {"name": "pretrained", "source": source}, {"name": "set"})
+        scores = post(serve_model(capsys, "tuned"), example.encode() if "bert" in source else example)[1]["outputs"][0]["data"]
         fogctl(capsys, "model", "pull", "tuned", "--onnx", "--out", tmp_path)
     difference, memory = np.abs(model(example)[0].detach().numpy() - scores).max(), estimates_and_peaks(tmp_path / "tuned.v1.onnx")
     record_property("figures", (difference, memory))

@@ -13,8 +13,8 @@ from typing import Any
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from newest.run import FOLDER
-from support.broker import needs
-from support.commands import Commands
+from support.broker import require_program
+from support.commands import CommandRunner
 
 PATIENCE_S = 600.0
 """The libraries are installed without bytecode, so the first import of each is slow."""
@@ -46,7 +46,7 @@ class RoleFleet(LocalFleet):
         super().spawn(name, [python_of(self._roles[name]), *command[1:]], **options)
 
 
-class Operator(Commands):
+class Operator(CommandRunner):
     """Types commands in a home folder, each with the programs of a role."""
 
     def __init__(self, home: Path) -> None:
@@ -86,7 +86,7 @@ class Operator(Commands):
     @contextmanager
     def fleet(self, coordinator: str, cloud: str, nodes: dict[str, str], **options: Any) -> Iterator[RoleFleet]:
         """Run a fleet, to which fogctl then talks. coordinator, cloud: roles; nodes: the role of each further node, by name."""
-        needs("mosquitto", find_mosquitto())
+        require_program("mosquitto", find_mosquitto())
         with RoleFleet(self.home / "fleet", {"coordinator": coordinator, CLOUD_NODE: cloud, **nodes}, **options) as fleet:
             with fleet.client(60.0) as client:
                 fleet.wait_for_nodes(client, len(nodes) + 1, PATIENCE_S)

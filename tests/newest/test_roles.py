@@ -14,10 +14,10 @@ from PIL import Image
 from fog_coordinator.shell.journal import count_rows
 from newest.bucket import bucket
 from newest.roles import Operator, program
-from support.mirror import fetch
+from support.echo_server import fetch
 from support.paths import ROOT, TESTS
 from support.postgresql import postgresql_url
-from support.pretrained import posted, write_photos, write_texts
+from support.pretrained import post, write_photos, write_texts
 
 __all__ = ["postgresql_url"]
 pytestmark = pytest.mark.cold_start
@@ -84,7 +84,7 @@ class TestAfterTrainingOnATable:
 
     def test_a_serving_node_answers_a_photo(self, operator, data):
         operator.train("parts", ["torch"], model={"name": "cnn", "classes": 3}, data={"name": "photos", "local": True, "image": {"size": 12}})
-        status, answer = posted(f"{operator.serve('parts', 'serve')}/v2/models/parts/infer", (data / "photos/red/red-3.jpg").read_bytes())
+        status, answer = post(f"{operator.serve('parts', 'serve')}/v2/models/parts/infer", (data / "photos/red/red-3.jpg").read_bytes())
         assert status == 200, answer
         assert answer["outputs"][-1]["data"] == ["red"]
 
@@ -145,7 +145,7 @@ class TestPretrainedModels:
         operator.train(kind, ["models"], "models", model={"name": "pretrained", "source": kind, "train": train}, data={"name": data_set})
         weights = operator.fogctl(f"job result {kind} --out .")["weights"]
         expected = json.loads(operator.python(f"import foglearn; print(foglearn.load({weights!r})({example!r})[0].tolist())", "models"))
-        status, answer = posted(f"{operator.serve(kind, server)}/v2/models/{kind}/infer", example.encode() if kind == "bert" else example)
+        status, answer = post(f"{operator.serve(kind, server)}/v2/models/{kind}/infer", example.encode() if kind == "bert" else example)
         assert status == 200, answer
         assert np.allclose(answer["outputs"][0]["data"], expected, atol=1e-3, rtol=0)
 

@@ -14,8 +14,8 @@ import numpy as np
 import pytest
 from bench.attacks.fleet import MEMBER, GuardedFleet
 
-from fog_agent.commands.provider_check import providers_text
-from fog_agent.daemon.worker_processes import children
+from fog_agent.commands.provider_check import check_providers
+from fog_agent.daemon.worker_processes import child_pids
 from fog_common.errors import ConfigError
 from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.serving.deployment import ProviderState
@@ -25,10 +25,10 @@ from fog_learning.validation.job_reader import job_from
 from fogctl import app
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.job_polling import poll
-from support.broker import needs
+from support.broker import require_program
+from support.echo_server import fetch, request_body
 from support.exported import small_result
-from support.mirror import body, fetch
-from support.providers import KINDS, loaded
+from support.providers import KINDS, load_model
 from support.serving import serve_live, serving_job
 
 
@@ -40,16 +40,16 @@ def in_a_process(code: str) -> str:
 @pytest.mark.parametrize("kind", KINDS)
 def test_openvino_gives_the_answers_of_the_cpu(kind: str):
     job = job_from(serving_job())
-    expected = loaded(OnnxBackend(job, {}, 1), kind)()
-    compute = loaded(backend := OnnxBackend(job, {}, 1, providers=None), kind)
+    expected = load_model(OnnxBackend(job, {}, 1), kind)()
+    compute = load_model(backend := OnnxBackend(job, {}, 1, providers=None), kind)
     assert np.abs(compute() - expected).max() <= TOLERANCE["int8" if "int8" in kind else "float32"] * np.abs(expected).max()
     assert backend.providers.state(1) == ProviderState(("openvino",))
 
 
 def test_check_says_what_works():
-    assert providers_text(None) == "openvino, cpu"
+    assert check_providers(None) == "openvino, cpu"
     with pytest.raises(ConfigError, match="providers: cuda does not work: the installed build of ONNX Runtime lacks it"):
-        providers_text(["cuda", "openvino"])
+        check_providers(["cuda", "openvino"])
 
 
 def test_a_silent_fall_to_the_cpu_gives_the_runtimes_reason():
@@ -81,7 +81,7 @@ print(sorted(used - before.get(stat, 0) for stat, used in ticks().items()))
 
 
 def test_a_node_serves_through_it_and_goes_on_when_its_process_is_killed(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     (file := tmp_path / "m.safetensors").write_bytes(small_result())
     (tmp_path / "fleet").mkdir()
     with GuardedFleet(tmp_path / "fleet", start_agents=False, agent_options={"backend": "torch", "providers": ["cuda", "openvino"]}) as fleet:
@@ -92,7 +92,7 @@ def test_a_node_serves_through_it_and_goes_on_when_its_process_is_killed(tmp_pat
             return " ".join(capsys.readouterr().out.split())
 
         def scores() -> list[float]:
-            status, answer = fetch(url, "/v2/models/m/infer", body(name="input", shape=(1, 4), data=[1, 2, 3, 4]))
+            status, answer = fetch(url, "/v2/models/m/infer", request_body(name="input", shape=(1, 4), data=[1, 2, 3, 4]))
             assert status == 200, answer
             return list(answer["outputs"][0]["data"])
 
@@ -110,7 +110,7 @@ def test_a_node_serves_through_it_and_goes_on_when_its_process_is_killed(tmp_pat
             assert said in fogctl("job", "status", "s") and said in fogctl("node", "show", MEMBER)
             assert json.loads(fogctl("node", "show", MEMBER, "--json"))["data"]["workers"][0]["provider"] == "openvino"
             worker, provider = fleet.workers_of(MEMBER)
-            assert children(worker) == [provider]
+            assert child_pids(worker) == [provider]
             os.kill(provider, signal.SIGSEGV)
             assert scores() == pytest.approx(accelerated, abs=1e-5)
             until("cpu")

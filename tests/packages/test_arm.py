@@ -10,7 +10,7 @@ import time
 import pytest
 
 from packages.conftest import SERVER, asked, online
-from support.machines import NATIVE, USER, Lan, base, debs, need_emulation, until
+from support.debian_machines import NATIVE_ARCH, USER, Lan, base_chroot, debs, require_emulation, wait_until
 
 pytestmark = pytest.mark.slow
 CORE = """\
@@ -37,27 +37,27 @@ JOB = {
 
 
 def test_an_arm64_node_without_torch_averages(lan: Lan) -> None:
-    need_emulation()
+    require_emulation()
     python = os.environ.get("BOARD_PYTHON", "3.11")
     (package,) = [file for file in debs("arm64", python) if file.name.startswith("foglearn-agent_")]
-    blank, server = base("arm64", python), lan.boot("server", SERVER, base(NATIVE, "3.11"))
-    server.bring(debs())
-    server.type(f"sudo apt install ./foglearn-*.deb && sudo fogctl broker init --listen {SERVER} --install")
+    blank, server = base_chroot("arm64", python), lan.boot("server", SERVER, base_chroot(NATIVE_ARCH, "3.11"))
+    server.copy_to_home(debs())
+    server.run_as_user(f"sudo apt install ./foglearn-*.deb && sudo fogctl broker init --listen {SERVER} --install")
     (server.root / "home" / USER / "job.yaml").write_text(json.dumps(JOB))
-    line = server.type("fogctl enroll arm-1 --tier cloud --site cloud").strip()
+    line = server.run_as_user("fogctl enroll arm-1 --tier cloud --site cloud").strip()
 
     began = time.monotonic()
     board = lan.boot("arm-1", "10.0.0.11", blank)
     (board.root / "srv/cpuinfo").write_text("".join(map(CORE.format, range(os.cpu_count() or 1))))
     board.run("mount --bind /srv/cpuinfo /proc/cpuinfo")
-    board.bring([package])
+    board.copy_to_home([package])
     board.run(f"apt-get install /home/{USER}/foglearn-agent_*.deb")
     installed_s = time.monotonic() - began
     board.run(line.removeprefix("sudo ").removesuffix(" --install"))
     # Under qemu systemd cannot set up a unit's credentials, so that the agent runs without its unit.
     board.run("systemd-run --property Type=notify fog-agent run --config /etc/foglearn/agent.yaml")
-    until(lambda: "arm-1" in online(server), "arm-1")
-    server.type("fogctl submit job.yaml --wait")
+    wait_until(lambda: "arm-1" in online(server), "arm-1")
+    server.run_as_user("fogctl submit job.yaml --wait")
     total_s = time.monotonic() - began
     sys.stdout.write(
         f"\nemulated arm64, Python {python}: {total_s:.0f} s from the boot to the end of its first job; {installed_s:.0f} s were boot and apt\n"

@@ -14,9 +14,9 @@ import pytest
 
 from fog_common.energy.sensors import SENSORS
 from packages.conftest import SERVER, asked, online
-from support.machines import NATIVE, USER, Lan, Machine, base, debs, until
+from support.debian_machines import NATIVE_ARCH, USER, DebianMachine, Lan, base_chroot, debs, wait_until
 from support.pages import typed_commands
-from support.sensing import DEVICES, PROBE, stand_ins
+from support.sensing import DEVICES, PROBE_SCRIPT, write_fake_sensors
 
 pytestmark = pytest.mark.slow
 BAR_S = 300.0
@@ -25,27 +25,27 @@ JOB = "fogctl submit /usr/share/foglearn/examples/digits.yaml --wait --set train
 
 @dataclass
 class Typed:
-    machines: dict[str, Machine]
+    machines: dict[str, DebianMachine]
     last_board_s: float
     """From the boot of the last board to the end of the job."""
 
 
 @pytest.fixture(scope="module")
 def fleet(lan: Lan) -> Typed:
-    files, blank = debs(), base(NATIVE, "3.11")
-    machines: dict[str, Machine] = {}
+    files, blank = debs(), base_chroot(NATIVE_ARCH, "3.11")
+    machines: dict[str, DebianMachine] = {}
     printed, began = "", 0.0
     for name, line in typed_commands():
         if name not in machines:
             began = time.monotonic()
             machines[name] = lan.boot("server", SERVER, blank) if name == SERVER else lan.boot(name, f"10.0.0.{10 + len(machines)}", blank)
             assert machines[name].call("command -v python3").returncode != 0
-            machines[name].bring(files)
+            machines[name].copy_to_home(files)
         if "'LINE'" in line:
             (key,) = re.findall(rf"'(fog1\.{name}\.[^']+)'", printed)
-            machines[name].type(line.replace("LINE", key))
+            machines[name].run_as_user(line.replace("LINE", key))
         else:
-            printed += machines[name].type(line)
+            printed += machines[name].run_as_user(line)
     return Typed(machines, time.monotonic() - began)
 
 
@@ -67,20 +67,20 @@ def test_the_services_run_unprivileged_under_their_filters_and_keys_are_closed(f
     for machine in fleet.machines.values():
         keys = machine.run("grep -rl 'PRIVATE KEY' /etc/foglearn /home --include '*.key'").split()
         assert keys and machine.run(f"find {' '.join(keys)} -perm /077") == ""
-    server.type("fogctl doctor && fogctl job result digits --out result")
+    server.run_as_user("fogctl doctor && fogctl job result digits --out result")
 
 
 def test_the_server_is_set_up_again_without_losing_its_fleet(fleet: Typed) -> None:
     server = fleet.machines[SERVER]
-    server.type(f"sudo fogctl broker init --listen {SERVER} --install --operator bob:read")
-    until(lambda: len(online(server)) == 4, "return of the nodes")
-    server.type(f"{JOB} again")
+    server.run_as_user(f"sudo fogctl broker init --listen {SERVER} --install --operator bob:read")
+    wait_until(lambda: len(online(server)) == 4, "return of the nodes")
+    server.run_as_user(f"{JOB} again")
 
 
 def test_each_sensor_is_read_under_the_unit(fleet: Typed, tmp_path: Path) -> None:
     board = fleet.machines["pi-1"]
-    shutil.copytree(stand_ins(tmp_path), board.root / "srv/board")
-    (board.root / "srv/board/probe.py").write_text(PROBE)
+    shutil.copytree(write_fake_sensors(tmp_path), board.root / "srv/board")
+    (board.root / "srv/board/probe.py").write_text(PROBE_SCRIPT)
     (board.root / "etc/systemd/system/fog-agent.service.d/sensing.conf").write_text(
         "[Service]\nExecStartPre=/usr/lib/foglearn/bin/python /srv/board/probe.py /\n"
     )
@@ -117,35 +117,35 @@ def test_an_upgrade_keeps_settings_and_torch_and_restarts_the_service(fleet: Typ
     board, server = fleet.machines["pi-2"], fleet.machines[SERVER]
     board.run("echo FOGLEARN_DATA=/srv >> /etc/default/foglearn-agent")
     before = board.property("fog-agent", "MainPID")
-    board.bring([newer(file, tmp_path) for file in debs()])
-    board.type("sudo apt-get install -y --only-upgrade ./foglearn-*.deb")
+    board.copy_to_home([newer(file, tmp_path) for file in debs()])
+    board.run_as_user("sudo apt-get install -y --only-upgrade ./foglearn-*.deb")
     assert board.call("command -v fog-coordinator").returncode != 0
     assert board.run("dpkg-query -Wf '${Version}' foglearn-agent").endswith("+1")
     assert (pid := board.property("fog-agent", "MainPID")) not in {"0", before}
     assert "FOGLEARN_DATA=/srv" in board.run(f"cat /proc/{pid}/environ")
-    until(lambda: len(online(server)) == 4, "return of the board")
-    server.type(f"{JOB} upgraded")
+    wait_until(lambda: len(online(server)) == 4, "return of the board")
+    server.run_as_user(f"{JOB} upgraded")
     assert asked(server, "job status upgraded")["history"][-1]["updates"] == 3
 
 
 def test_a_backup_during_a_job_brings_back_a_wiped_server(fleet: Typed) -> None:
     server = fleet.machines[SERVER]
-    server.type("fogctl submit /usr/share/foglearn/examples/digits.yaml --set train.rounds=100000 --name long")
-    until(lambda: asked(server, "job status long")["history"], "a round")
+    server.run_as_user("fogctl submit /usr/share/foglearn/examples/digits.yaml --set train.rounds=100000 --name long")
+    wait_until(lambda: asked(server, "job status long")["history"], "a round")
     models, history = [each["model"] for each in asked(server, "model list")["versions"]], asked(server, "job status digits")["history"]
-    server.type("sudo fog-coordinator backup fleet.tgz")
+    server.run_as_user("sudo fog-coordinator backup fleet.tgz")
     server.run(
         "systemctl stop fog-coordinator fog-broker; rm -r /etc/foglearn; rm -rf /var/lib/foglearn-coordinator /var/lib/private/foglearn-coordinator"
     )
-    server.type("sudo fog-coordinator restore fleet.tgz")
-    server.type(f"sudo fogctl broker init --listen {SERVER} --install")
-    until(lambda: len(online(server)) == 4, "return of the nodes")
+    server.run_as_user("sudo fog-coordinator restore fleet.tgz")
+    server.run_as_user(f"sudo fogctl broker init --listen {SERVER} --install")
+    wait_until(lambda: len(online(server)) == 4, "return of the nodes")
     assert [each["model"] for each in asked(server, "model list")["versions"]] == models and asked(server, "job status digits")["history"] == history
-    server.type("fogctl job stop long && fogctl job result long --out result && fogctl model pull digits && fogctl enroll pi-9")
-    assert "#code=" in server.type("timeout --preserve-status 20 fogctl ui")
+    server.run_as_user("fogctl job stop long && fogctl job result long --out result && fogctl model pull digits && fogctl enroll pi-9")
+    assert "#code=" in server.run_as_user("timeout --preserve-status 20 fogctl ui")
 
 
-def remains(machine: Machine) -> list[str]:
+def remains(machine: DebianMachine) -> list[str]:
     names = "-name '*foglearn*' -o -name 'fog-*'"
     return sorted(machine.run(f"find /etc /usr /var/lib /var/cache /opt \\( {names} \\) -prune -print").split())
 
@@ -154,9 +154,9 @@ def test_removal_keeps_the_node_and_a_purge_leaves_nothing(fleet: Typed) -> None
     board, server = fleet.machines["pi-3"], fleet.machines[SERVER]
     board.run("apt-get remove foglearn-agent")
     assert board.property("fog-agent", "ActiveState") == "inactive" and "/usr/lib/foglearn" not in remains(board)
-    until(lambda: "pi-3" not in online(server), "end of the board")
+    wait_until(lambda: "pi-3" not in online(server), "end of the board")
     board.run(f"apt-get install /home/{USER}/foglearn-agent_*.deb")
-    until(lambda: "pi-3" in online(server), "return of the board")
+    wait_until(lambda: "pi-3" in online(server), "return of the board")
     board.run("apt-get purge 'foglearn-*'")
     assert remains(board) == []
 

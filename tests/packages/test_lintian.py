@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from support.machines import debs
+from support.debian_machines import debs
 
 pytestmark = pytest.mark.slow
 

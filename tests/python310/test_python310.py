@@ -11,12 +11,12 @@ import numpy as np
 import pytest
 
 from fog_learning.training.backends.learner import LearnerBackend
-from fog_learning.training.captured import CAPTURED, write_captured
+from fog_learning.training.captured import CAPTURED_DATASET_NAME, write_captured
 from fog_learning.validation.job_reader import job_from
 from fog_sim.local import run_local
 from support.learner_jobs import PROJECT, learner_spec
 from support.paths import ROOT
-from support.source import product
+from support.source import product_modules
 
 pytestmark = pytest.mark.skipif(not os.environ.get("FOGLEARN_PYTHON"), reason="make test-python310 installs Python 3.10")
 
@@ -57,7 +57,7 @@ def project(tmp_path):
 
 
 def test_every_module_imports_unless_it_needs_a_library_that_is_not_installed():
-    modules = [name for name in product() if name.startswith(("fog_common", "fog_learning")) and not name.endswith("__main__")]
+    modules = [name for name in product_modules() if name.startswith(("fog_common", "fog_learning")) and not name.endswith("__main__")]
     env = {**os.environ, "PYTHONPATH": os.pathsep.join(str(ROOT / folder) for folder in ("common", "learning", "api"))}
     done = subprocess.run([os.environ["FOGLEARN_PYTHON"], "-c", IMPORT_EACH, "foglearn", *modules], env=env, capture_output=True, check=False)
     assert done.returncode == 0, done.stderr.decode()
@@ -80,7 +80,9 @@ def test_a_job_with_a_learner_and_a_strategy_gives_the_weights_of_the_newer_pyth
 def test_a_learner_reads_captured_rows_and_reports_its_own_versions(project):
     with (file := project / "captured.npz").open("wb") as stream:
         write_captured(stream, [np.full((3, 2), 10, np.uint8)], ["<f4"], [0, 1, 0])
-    backend = LearnerBackend(job_from(learner_spec("mine:Captures")), {"trainer-0": 0}, 1, {CAPTURED: str(file)}, project=project, roles={"trainer"})
+    backend = LearnerBackend(
+        job_from(learner_spec("mine:Captures")), {"trainer-0": 0}, 1, {CAPTURED_DATASET_NAME: str(file)}, project=project, roles={"trainer"}
+    )
     assert backend.preflight() == []
     assert backend.examples.rows == {0: 63}
     assert backend.examples.libraries["python"].startswith("3.10.") and backend.examples.libraries["numpy"].startswith("1.")

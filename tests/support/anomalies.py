@@ -18,11 +18,11 @@ JOB: Final[dict[str, Any]] = {
 }
 
 
-def pumps(rows: int, seed: int, broken: bool = False) -> Any:
+def pump_readings(rows: int, seed: int, broken: bool = False) -> Any:
     """(rows, 4) readings that all follow one load. A broken pump has the flow of the opposite load, which is within its usual range."""
-    random = np.random.default_rng(seed)
-    load = random.choice([-1, 1], rows) * random.uniform(0.5 if broken else 0, 1, rows)
-    readings = np.outer(load, [2, -30 if broken else 30, 1, -1]) + random.normal(0, 0.05, (rows, 4)) * [2, 30, 1, 1]
+    rng = np.random.default_rng(seed)
+    load = rng.choice([-1, 1], rows) * rng.uniform(0.5 if broken else 0, 1, rows)
+    readings = np.outer(load, [2, -30 if broken else 30, 1, -1]) + rng.normal(0, 0.05, (rows, 4)) * [2, 30, 1, 1]
     return (readings + np.array([10, 100, 0, 0])).round(3)
 
 

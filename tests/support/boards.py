@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-VCGENCMD = """ 3V7_WL_SW_A current(0)=0.10000000A
+VCGENCMD_OUTPUT = """ 3V7_WL_SW_A current(0)=0.10000000A
    3V3_SYS_A current(1)=0.20000000A
   VDD_CORE_A current(7)=2.00000000A
  3V7_WL_SW_V volt(8)=3.70000000V
@@ -15,7 +15,7 @@ VCGENCMD = """ 3V7_WL_SW_A current(0)=0.10000000A
 """
 
 
-def tree(root: Path, **files: str) -> Path:
+def write_tree(root: Path, **files: str) -> Path:
     """Files below root; '__' in a name is a '/'."""
     for name, content in files.items():
         path = root / name.replace("__", "/")
@@ -48,9 +48,9 @@ def jetson_tree(root: Path, total_label: str = "VDD_IN") -> Path:
             f"{folder}in{channel}_input": str(millivolts),
             f"{folder}curr{channel}_input": str(milliamps),
         }
-    return tree(root, **files)
+    return write_tree(root, **files)
 
 
 def battery_tree(root: Path, status: str, **files: str) -> Path:
     base = "sys/class/power_supply/BAT0/"
-    return tree(root, **{base + "type": "Battery", base + "status": status}, **{base + name: value for name, value in files.items()})
+    return write_tree(root, **{base + "type": "Battery", base + "status": status}, **{base + name: value for name, value in files.items()})

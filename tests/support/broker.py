@@ -17,12 +17,12 @@ from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected,
 from fog_common.bus.mqtt import MqttBus
 from foglearn.fleet.broker import Broker, find_mosquitto, start_process
 
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 """How long something may take that must come. Reached only when a test fails."""
 E = TypeVar("E", bound=BusEvent)
 
 
-def needs(program: str, path: str | None) -> str:
+def require_program(program: str, path: str | None) -> str:
     """The program's path. Without it: skip on a laptop, fail where CI is set."""
     if path:
         return path
@@ -33,17 +33,17 @@ def needs(program: str, path: str | None) -> str:
 
 
 def nats_server() -> str:
-    return needs("nats-server", shutil.which("nats-server") or shutil.which("nats-server", path="/usr/sbin:/usr/local/bin"))
+    return require_program("nats-server", shutil.which("nats-server") or shutil.which("nats-server", path="/usr/sbin:/usr/local/bin"))
 
 
 def start_nats(folder: Path, port: int = 0) -> Broker:
     """Debian's nats-server with its MQTT listener: 3.1.1 only, and a broker that is not mosquitto."""
     program = nats_server()
-    with socket.create_server(("127.0.0.1", port)) as mqtt, socket.create_server(("127.0.0.1", 0)) as own:
-        port, own_port = mqtt.getsockname()[1], own.getsockname()[1]
+    with socket.create_server(("127.0.0.1", port)) as mqtt, socket.create_server(("127.0.0.1", 0)) as native:
+        port, native_port = mqtt.getsockname()[1], native.getsockname()[1]
     config = folder / "nats.conf"
     config.write_text(
-        f'server_name: fog\nlisten: "127.0.0.1:{own_port}"\njetstream {{ store_dir: "{folder}/jetstream" }}\nmqtt {{ listen: "127.0.0.1:{port}" }}\n'
+        f'server_name: fog\nlisten: "127.0.0.1:{native_port}"\njetstream {{ store_dir: "{folder}/jetstream" }}\nmqtt {{ listen: "127.0.0.1:{port}" }}\n'
     )
     return start_process([program, "-c", str(config)], port, folder / "nats.log", "nats-server")
 
@@ -51,7 +51,7 @@ def start_nats(folder: Path, port: int = 0) -> Broker:
 @pytest.fixture
 def broker(tmp_path: Path) -> Iterator[Broker]:
     """A private mosquitto on a free port; its log is kept in tmp_path."""
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     with Broker.start("mosquitto", log=tmp_path / "mosquitto.log") as running:
         yield running
 
@@ -70,20 +70,20 @@ class Inbox:
         """The next event of that kind for which `where` holds; others on the way are kept in `seen`."""
         while True:
             try:
-                event = self._queue.get(timeout=PATIENCE_S)
+                event = self._queue.get(timeout=TIMEOUT_S)
             except queue.Empty:
-                raise AssertionError(f"no such {kind.__name__} within {PATIENCE_S:.0f} s; before it came {self.seen[-5:]}") from None
+                raise AssertionError(f"no such {kind.__name__} within {TIMEOUT_S:.0f} s; before it came {self.seen[-5:]}") from None
             self.seen.append(event)
             if isinstance(event, kind) and where(event):
                 return event
 
-    def until(self, payload: bytes) -> list[bytes]:
+    def payloads_before(self, payload: bytes) -> list[bytes]:
         """Payloads that came before the one given, in order."""
-        got: list[bytes] = []
-        self.next(Received, lambda event: bool(event.payload == payload or got.append(event.payload)))
-        return got
+        received: list[bytes] = []
+        self.next(Received, lambda event: bool(event.payload == payload or received.append(event.payload)))
+        return received
 
-    def all_of(self, payloads: Collection[bytes]) -> None:
+    def wait_for_all(self, payloads: Collection[bytes]) -> None:
         """Wait until each of these has come, in whatever order."""
         while missing := set(payloads).difference(self.payloads()):
             self.next(Received, lambda event: event.payload in missing)
@@ -101,7 +101,7 @@ class Inbox:
 
 def first_event(config: BrokerConfig) -> BusEvent:
     """The outcome of one attempt to connect."""
-    bus = MqttBus(config, "test", inbox := Inbox(), backoff=Backoff(first_s=60.0))
+    bus = MqttBus(config, "test", inbox := Inbox(), backoff=Backoff(initial_s=60.0))
     bus.start()
     try:
         return inbox.next(Connected | Disconnected)

@@ -6,13 +6,13 @@ from contextlib import contextmanager
 from playwright.sync_api import expect, sync_playwright
 
 CHROMIUM = shutil.which("chromium")
-PATIENCE_MS = 120_000
+TIMEOUT_MS = 120_000
 
 
 @contextmanager
 def chromium():
     """It resolves no name, so nothing leaves loopback."""
-    expect.set_options(timeout=PATIENCE_MS)
+    expect.set_options(timeout=TIMEOUT_MS)
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(
             executable_path=CHROMIUM, args=["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
@@ -21,17 +21,17 @@ def chromium():
         browser.close()
 
 
-class Visitor:
+class BrowserUser:
     def __init__(self, browser, link, width=1440, height=900, **options):
         self.origin = link.partition("#")[0]
-        self.faults = []
+        self.errors = []
         """Console errors, exceptions, alerts and requests to other origins."""
         self.context = browser.new_context(viewport={"width": width, "height": height}, locale="en-GB", **options)
-        self.context.set_default_timeout(PATIENCE_MS)
-        self.context.on("console", lambda message: message.type == "error" and self.faults.append(message.text))
-        self.context.on("weberror", lambda error: self.faults.append(str(error.error)))
-        self.context.on("dialog", lambda dialog: (self.faults.append(dialog.message), dialog.dismiss()))
-        self.context.on("request", lambda request: request.url.removeprefix("blob:").startswith(self.origin) or self.faults.append(request.url))
+        self.context.set_default_timeout(TIMEOUT_MS)
+        self.context.on("console", lambda message: message.type == "error" and self.errors.append(message.text))
+        self.context.on("weberror", lambda error: self.errors.append(str(error.error)))
+        self.context.on("dialog", lambda dialog: (self.errors.append(dialog.message), dialog.dismiss()))
+        self.context.on("request", lambda request: request.url.removeprefix("blob:").startswith(self.origin) or self.errors.append(request.url))
         self.page = self.context.new_page()
         self.page.goto(link)
         expect(self.page.locator("h1")).to_be_visible()
@@ -53,7 +53,7 @@ class Visitor:
     def button(self, name, within=None):
         return (within or self.page).get_by_role("button", name=name, exact=True)
 
-    def act(self, name, within=None, **fields):
+    def run_action(self, name, within=None, **fields):
         """Press a button, fill its dialog by the fields' labels, and confirm. Returns the fogctl line that it showed."""
         self.button(name, within).click()
         dialog = self.page.get_by_role("dialog")
@@ -65,7 +65,7 @@ class Visitor:
         assert not (errors := dialog.get_by_role("alert").all_inner_texts()), errors
         return line
 
-    def sees_state(self, state):
+    def expect_state(self, state):
         expect(self.page.locator(".heading .badge")).to_have_text(state)
 
     def plan(self, text):

@@ -12,12 +12,12 @@ from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected,
 from fog_common.bus.mqtt import MqttBus
 
 
-def show(event: BusEvent) -> None:
+def print_event(event: BusEvent) -> None:
     match event:
         case Connected():
             line = "connected"
-        case Disconnected(why):
-            line = f"disconnected {why}"
+        case Disconnected(reason):
+            line = f"disconnected {reason}"
         case Received(topic, payload):
             line = f"received {topic} {len(payload)} {bytes(payload[:20])!r}"
     sys.stdout.write(line + "\n")
@@ -27,7 +27,7 @@ def show(event: BusEvent) -> None:
 def main() -> None:
     port, client_id, pattern, *rest = sys.argv[1:]
     config = BrokerConfig(port=int(port), keepalive_s=int(rest[0]) if rest else 15)
-    bus = MqttBus(config, client_id, show, Will(topic=f"will/{client_id}", payload=b"offline"), backoff=Backoff(first_s=0.05, cap_s=0.2))
+    bus = MqttBus(config, client_id, print_event, Will(topic=f"will/{client_id}", payload=b"offline"), backoff=Backoff(initial_s=0.05, max_s=0.2))
     bus.subscribe(pattern, qos=1)
     bus.start()
     for line in sys.stdin:

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_common.files.store import MemoryFiles
-from fog_common.runtime.machine import Delivered, Event, Handle, Machine, Peer, Ran, RunOn, Send, Started, WakeAt, Woke
-from fog_common.runtime.serving_events import Deployed, Requested, Respond
+from fog_common.files.store import MemoryFileStore
+from fog_common.runtime.machine import Delivered, Event, Handle, Machine, OpCompleted, Peer, RunOpOnMessage, Send, SetTimer, Started, TimerFired
+from fog_common.runtime.serving_events import Deployed, RequestReceived, Respond
 from fog_common.wire.serving.deployment import Deployment, Export, Release
 from fog_common.wire.serving.split import Hop, NodeSplit, SegmentChain
 from fog_lab.campaigns.split_model import INPUT, StandinBlocks
@@ -31,9 +31,9 @@ def rows_request(seed: int = 0, rows: int = 1, first: float | None = None, **fie
     return InferRequest((InferTensor(INPUT.name, "FP32", values.shape, values.tobytes()),), **fields)
 
 
-def answers(request: InferRequest, reply: object) -> bool:
+def is_correct_answer(request: InferRequest, reply: object) -> bool:
     data, size = request.inputs[0].data, 4 * INPUT.shape[1]
-    scores = b"".join(BLOCKS.trace(data[at : at + size], ())[-1] for at in range(0, len(data), size))
+    scores = b"".join(BLOCKS.trace(data[offset : offset + size], ())[-1] for offset in range(0, len(data), size))
     return isinstance(reply, InferAnswer) and reply.outputs[0].data == scores
 
 
@@ -42,26 +42,26 @@ def peer_of(task: str, incarnation: int = 1) -> Peer:
     return Peer(task, role, 0 if role == "entry" else -1, node, "home", "edge", incarnation, since=incarnation)
 
 
-class HandChain:
+class ManualChain:
     """ENTRY, FIRST and LAST are ready for CHAIN; SPARE is a helper without a part in it."""
 
     def __init__(self, export: Export = BLOCKS.export, **plan: Any) -> None:
         self._job = job_from(serving_job(method={"name": "serve", "cut": "b1,b3", **plan}))
         self._export, self._fallback = export, plan.get("fallback", True)
-        self._backend, self._files = open_backend("standin_sessions", self._job, {}, 1), MemoryFiles()
+        self._backend, self._files = open_backend("standin_sessions", self._job, {}, 1), MemoryFileStore()
         for content in BLOCKS.contents:
             self._files.put(content)
         self._sessions: dict[Any, Any] = {}
-        self._alarms: dict[str, float] = {}
-        self._tickets, self.now = 0, 0.0
+        self._timers: dict[str, float] = {}
+        self._next_request_id, self.now = 0, 0.0
         self.machines: dict[str, Machine] = {}
-        self.letters: list[tuple[str, Send]] = []
+        self.pending_messages: list[tuple[str, Send]] = []
         self.replies: dict[int, Any] = {}
         self.sent: list[Send] = []
         """All letters so far."""
         for task in (ENTRY, FIRST, LAST, SPARE):
             self.start(task)
-        self.flow()
+        self.deliver_all()
 
     def start(self, task: str, incarnation: int = 1) -> None:
         method, plan = resolve_method(self._job)
@@ -70,62 +70,62 @@ class HandChain:
         blocks = tuple(sorted({block for chain in chains for block in chain.blocks_of(task, len(self._export.borders))}))
         release = Release(1, self._export, split=NodeSplit(chains, blocks, blocks))
         self.step(task, Started(tuple(map(peer_of, (ENTRY, FIRST, LAST, SPARE)))))
-        self.step(task, Deployed(Deployment("m", release, task=task, segment=task != ENTRY)))
+        self.step(task, Deployed(Deployment("m", release, task=task, is_helper=task != ENTRY)))
 
     def step(self, task: str, *events: Event) -> list[Any]:
         """The ops of these events end after the last of them. Returns the messages that the task sends."""
-        waiting, before = list(events), len(self.letters)
-        while waiting:
-            for command in self.machines[task].step(waiting.pop(0), self.now):
+        pending_events, first_new = list(events), len(self.pending_messages)
+        while pending_events:
+            for command in self.machines[task].step(pending_events.pop(0), self.now):
                 match command:
-                    case RunOn():
-                        waiting.append(self._run(task, command))
+                    case RunOpOnMessage():
+                        pending_events.append(self._run(task, command))
                     case Send():
-                        self.letters.append((task, command))
+                        self.pending_messages.append((task, command))
                         self.sent.append(command)
-                    case Respond(ticket, reply):
-                        assert ticket not in self.replies
-                        self.replies[ticket] = reply
-                    case WakeAt(at):
-                        self._alarms[task] = at
-        return [send.message for _, send in self.letters[before:]]
+                    case Respond(request_id, reply):
+                        assert request_id not in self.replies
+                        self.replies[request_id] = reply
+                    case SetTimer(at):
+                        self._timers[task] = at
+        return [send.message for _, send in self.pending_messages[first_new:]]
 
-    def ask(self, *requests: InferRequest) -> list[int]:
+    def send_requests(self, *requests: InferRequest) -> list[int]:
         """Returns the keys of their replies. All but the first share a batch."""
-        tickets = list(range(self._tickets, self._tickets + len(requests)))
-        self._tickets += len(requests)
-        self.step(ENTRY, *map(Requested, tickets, requests))
-        return tickets
+        request_ids = list(range(self._next_request_id, self._next_request_id + len(requests)))
+        self._next_request_id += len(requests)
+        self.step(ENTRY, *map(RequestReceived, request_ids, requests))
+        return request_ids
 
-    def flow(self, lost: type | tuple[type, ...] = ()) -> list[Any]:
+    def deliver_all(self, dropped_types: type | tuple[type, ...] = ()) -> list[Any]:
         """Hand on letters until none is left; returns the messages of the types that are lost."""
-        taken = []
-        while self.letters:
-            sender, send = self.letters.pop(0)
-            if isinstance(send.message, lost):
-                taken.append(send.message)
+        dropped = []
+        while self.pending_messages:
+            sender, send = self.pending_messages.pop(0)
+            if isinstance(send.message, dropped_types):
+                dropped.append(send.message)
             elif send.to in self.machines:
                 self.step(send.to, Delivered(sender, send.message))
-        return taken
+        return dropped
 
-    def all(self, requests: Sequence[InferRequest]) -> list[Any]:
-        tickets = self.ask(*requests)
-        self.flow()
-        return [self.replies[ticket] for ticket in tickets]
+    def replies_to(self, requests: Sequence[InferRequest]) -> list[Any]:
+        request_ids = self.send_requests(*requests)
+        self.deliver_all()
+        return [self.replies[request_id] for request_id in request_ids]
 
-    def wait(self, seconds: float, lost: type | tuple[type, ...] = ()) -> None:
+    def wait(self, seconds: float, dropped_types: type | tuple[type, ...] = ()) -> None:
         end = self.now + seconds
-        self.flow(lost)
-        while due := sorted((at, task) for task, at in self._alarms.items() if at <= end):
-            self.now = max(self.now, self._alarms.pop(due[0][1]))
-            self.step(due[0][1], Woke())
-            self.flow(lost)
+        self.deliver_all(dropped_types)
+        while due := sorted((at, task) for task, at in self._timers.items() if at <= end):
+            self.now = max(self.now, self._timers.pop(due[0][1]))
+            self.step(due[0][1], TimerFired())
+            self.deliver_all(dropped_types)
         self.now = end
 
-    def _run(self, task: str, run: RunOn) -> Ran:
+    def _run(self, task: str, run: RunOpOnMessage) -> OpCompleted:
         inputs = {"argument": run.argument, "files": self._files} | {name: self._sessions[ref] for name, ref in run.refs.items()}
         outputs, refs = self._backend.run(run.op, task, inputs, run.numbers)[0], {}
         if "session" in outputs:
             refs["session"] = Handle(f"h{len(self._sessions)}")
             self._sessions[refs["session"]] = outputs["session"]
-        return Ran(run.tag, dict(refs), seconds=0.001, result=outputs.get("result"))
+        return OpCompleted(run.tag, dict(refs), seconds=0.001, result=outputs.get("result"))

@@ -8,7 +8,7 @@ from pathlib import Path
 WORDS = {"fault": ["leak", "noise", "smoke", "crack"], "fine": ["clean", "quiet", "steady", "dry"]}
 
 
-def checkpoint(folder: Path, kind: str, **saving) -> Path:
+def checkpoint(folder: Path, kind: str, **save_options) -> Path:
     """kind: vit, resnet or bert, each with a head of its own as most on the hub have; or dinov3 or vit_mae, which have no classifier class."""
     import torch
     import transformers as t
@@ -17,8 +17,8 @@ def checkpoint(folder: Path, kind: str, **saving) -> Path:
     small = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 32, "initializer_range": 0.2}
     if kind == "bert":
         vocabulary = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", ",", *WORDS["fault"], *WORDS["fine"]]
-        t.BertForMaskedLM(t.BertConfig(vocab_size=len(vocabulary), max_position_embeddings=128, **small)).save_pretrained(folder, **saving)
-        t.BertTokenizer(vocab={word: at for at, word in enumerate(vocabulary)}).save_pretrained(folder)
+        t.BertForMaskedLM(t.BertConfig(vocab_size=len(vocabulary), max_position_embeddings=128, **small)).save_pretrained(folder, **save_options)
+        t.BertTokenizer(vocab={word: index for index, word in enumerate(vocabulary)}).save_pretrained(folder)
         return folder
     if kind == "vit":
         model = t.ViTForImageClassification(t.ViTConfig(image_size=32, patch_size=8, **small))
@@ -32,6 +32,6 @@ def checkpoint(folder: Path, kind: str, **saving) -> Path:
     else:
         model = t.ResNetForImageClassification(t.ResNetConfig(embedding_size=8, hidden_sizes=[16], depths=[1], layer_type="basic"))
         processor = {"feature_extractor_type": "ConvNextFeatureExtractor", "size": 28, "image_mean": [0.4, 0.5, 0.6], "image_std": [0.2, 0.3, 0.4]}
-    model.save_pretrained(folder, **saving)
+    model.save_pretrained(folder, **save_options)
     (folder / "preprocessor_config.json").write_text(json.dumps(processor))
     return folder

@@ -18,20 +18,20 @@ JOB = "name: digits\nmethod: {name: fedavg}\nmodel: {name: mlp}\n"
 def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
     """(exit code, stdout, stderr) of a command in this process."""
     code = fogctl.run(list(arguments))
-    said = capsys.readouterr()
-    return code, said.out, said.err
+    captured = capsys.readouterr()
+    return code, captured.out, captured.err
 
 
-def completed(capsys: pytest.CaptureFixture[str], line: str) -> list[str]:
+def completions(capsys: pytest.CaptureFixture[str], line: str) -> list[str]:
     """The words that bash is offered for the last word after `fogctl`."""
     with pytest.MonkeyPatch.context() as patch:
         for name, value in {"_FOGCTL_COMPLETE": "complete_bash", "COMP_WORDS": f"fogctl {line}", "COMP_CWORD": len(line.split())}.items():
             patch.setenv(name, str(value))
         with pytest.raises(SystemExit):
             fogctl.run([])
-    said = capsys.readouterr()
-    assert not said.err
-    return said.out.split()
+    captured = capsys.readouterr()
+    assert not captured.err
+    return captured.out.split()
 
 
 def error_of(text: str) -> dict[str, Any]:
@@ -48,11 +48,11 @@ def data_of(text: str) -> dict[str, Any]:
     return dict(envelope["data"])
 
 
-def shown_by_fogctl(port: int, *words: str) -> str:
+def fogctl_output(port: int, *arguments: str) -> str:
     """What a command in a process of its own prints. port: of the broker."""
-    command = [sys.executable, "-c", "from fogctl.app import main; raise SystemExit(main())", *words]
-    done = subprocess.run(
+    command = [sys.executable, "-c", "from fogctl.app import main; raise SystemExit(main())", *arguments]
+    result = subprocess.run(
         command, capture_output=True, text=True, check=False, timeout=60, env={**os.environ, "FOGLEARN_BROKER": f"127.0.0.1:{port}"}
     )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    assert result.returncode == 0, result.stderr
+    return result.stdout

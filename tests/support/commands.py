@@ -15,12 +15,12 @@ from typing import Any, Self
 
 import psutil
 
-MARK = "FOGLEARN_TEST_MARK"
-PATIENCE_S = 90.0
+MARKER_VARIABLE = "FOGLEARN_TEST_MARK"
+TIMEOUT_S = 90.0
 """How long a command may take before the test fails."""
 
 
-class Commands:
+class CommandRunner:
     """`with Commands(home) as commands:` runs programs with `home` as home and working folder; what is left at the end is killed.
 
     Every process that comes of them inherits a mark in its environment, so that none hides in another session or under another parent.
@@ -28,19 +28,19 @@ class Commands:
 
     def __init__(self, home: Path, environment: Mapping[str, str] | None = None) -> None:
         self.home = home
-        self.mark = uuid.uuid4().hex
+        self.marker = uuid.uuid4().hex
         clean = {name: value for name, value in os.environ.items() if not name.startswith(("FOGLEARN_", "XDG_"))}
         path = os.pathsep.join([str(Path(sys.executable).parent), clean["PATH"]])
         tmp = home / "tmp"
         tmp.mkdir(exist_ok=True)
         self.environment = {**clean, "PATH": path, "HOME": str(home), "TMPDIR": str(tmp), "PYTHONUNBUFFERED": "1", **(environment or {})}
-        self.environment[MARK] = self.mark
+        self.environment[MARKER_VARIABLE] = self.marker
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        for process in self.alive():
+        for process in self.live_processes():
             process.kill()
 
     def start(self, line: str, home: Path | None = None, **options: Any) -> subprocess.Popen[str]:
@@ -54,7 +54,7 @@ class Commands:
             ["bash", "-c", f"exec {line}"], cwd=home, env=environment, stdin=subprocess.DEVNULL, text=True, start_new_session=True, **options
         )
 
-    def run(self, line: str, patience_s: float = PATIENCE_S) -> subprocess.CompletedProcess[str]:
+    def run(self, line: str, timeout_s: float = TIMEOUT_S) -> subprocess.CompletedProcess[str]:
         """A whole line, `&&` included, to its end."""
         return subprocess.run(
             ["bash", "-c", line],
@@ -63,32 +63,32 @@ class Commands:
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=patience_s,
+            timeout=timeout_s,
             check=False,
         )
 
     def json(self, line: str) -> tuple[int, dict[str, Any]]:
         """(exit code, `data` or `error`) of a command with --json, which says nothing else."""
-        ended = self.run(f"{line} --json")
-        envelope = json.loads(ended.stdout)
-        assert set(envelope) == {"schema_version", "status", "data" if ended.returncode == 0 else "error"}, ended.stdout
-        assert ended.stderr == ""
-        return ended.returncode, envelope["data" if ended.returncode == 0 else "error"]
+        result = self.run(f"{line} --json")
+        envelope = json.loads(result.stdout)
+        assert set(envelope) == {"schema_version", "status", "data" if result.returncode == 0 else "error"}, result.stdout
+        assert result.stderr == ""
+        return result.returncode, envelope["data" if result.returncode == 0 else "error"]
 
-    def alive(self) -> list[psutil.Process]:
+    def live_processes(self) -> list[psutil.Process]:
         """All processes that carry the mark and have not ended."""
         found = []
         for process in psutil.process_iter():
             try:
-                if process.environ().get(MARK) == self.mark and process.status() != psutil.STATUS_ZOMBIE:
+                if process.environ().get(MARKER_VARIABLE) == self.marker and process.status() != psutil.STATUS_ZOMBIE:
                     found.append(process)
             except psutil.Error:  # not ours, or gone meanwhile
                 continue
         return found
 
-    def left_after(self, patience_s: float = 10.0) -> list[str]:
+    def leftover_processes(self, timeout_s: float = 10.0) -> list[str]:
         """Command lines of those that do not end within patience_s."""
-        end = time.monotonic() + patience_s
-        while (alive := self.alive()) and time.monotonic() < end:
+        end = time.monotonic() + timeout_s
+        while (alive := self.live_processes()) and time.monotonic() < end:
             psutil.wait_procs(alive, timeout=0.2)
         return [" ".join(process.cmdline()) for process in alive if process.is_running()]

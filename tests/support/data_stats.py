@@ -11,24 +11,24 @@ import msgspec
 import numpy as np
 
 from fog_common import config
-from fog_common.identity.authority import Authority
+from fog_common.identity.authority import CertificateAuthority
 from fog_common.wire.api.data_stats import DataStats, RelayedStats
 from fog_common.wire.api.requests import ListNodes, ReadDataStats
-from fog_common.wire.data.data_stats import StatsAnswer, StatsOrder, StatsQuery
-from fog_learning.data.stats.answer import answer
+from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery, StatsWorkItem
+from fog_learning.data.stats.answer import answer_stats_query
 from foglearn.client import Signer
 from foglearn.data_stats import data_stats
 from support.identities import keyring
 
 
-def sensors(seed: int, rows: int = 400) -> dict[str, Any]:
+def sensor_columns(seed: int, rows: int = 400) -> dict[str, Any]:
     """The columns of one node."""
-    random = np.random.default_rng(seed)
+    rng = np.random.default_rng(seed)
     return {
-        "temperature": random.normal(21, 3, rows).round(2),
-        "pressure": random.normal(1013, 8, rows).round(1),
-        "mode": random.choice(["manual", "automatic"], rows),
-        "label": random.choice(["idle", "run", "fault"], rows, p=[0.5, 0.35, 0.15]),
+        "temperature": rng.normal(21, 3, rows).round(2),
+        "pressure": rng.normal(1013, 8, rows).round(1),
+        "mode": rng.choice(["manual", "automatic"], rows),
+        "label": rng.choice(["idle", "run", "fault"], rows, p=[0.5, 0.35, 0.15]),
     }
 
 
@@ -38,27 +38,27 @@ def write_table(file: Path, columns: Mapping[str, Any]) -> Path:
     return file
 
 
-def odd_fleet(folder: Path) -> dict[str, Path]:
+def write_skewed_tables(folder: Path) -> dict[str, Path]:
     """Node -> its table. pi-2 has gaps and no faults, and pi-3 measures in Fahrenheit."""
-    tables = {f"pi-{number}": sensors(number) for number in (1, 2, 3)}
+    tables = {f"pi-{number}": sensor_columns(number) for number in (1, 2, 3)}
     tables["pi-2"]["pressure"][:40] = np.nan
     tables["pi-2"]["label"][tables["pi-2"]["label"] == "fault"] = "idle"
     tables["pi-3"]["temperature"] = (tables["pi-3"]["temperature"] * 1.8 + 32).round(2)
     return {node: write_table(folder / f"{node}.csv", columns) for node, columns in tables.items()}
 
 
-class Direct:
+class DirectStatsClient:
     """Stands for the client of operator ada, the coordinator and the agents. Each node has the data set `machines`."""
 
-    def __init__(self, paths: Mapping[str, Path], authority: Authority | None = None, withholding: tuple[str, ...] = ()) -> None:
+    def __init__(self, paths: Mapping[str, Path], authority: CertificateAuthority | None = None, withholding: tuple[str, ...] = ()) -> None:
         self.paths, self.withholding = paths, withholding
         self.keys = {node: keyring(authority, node) for node in paths} if authority else {}
         self.signer = Signer(keyring(authority, "ada", "operator"), "s", insecure=False) if authority else None
-        self.passed: list[StatsQuery | StatsAnswer] = []
-        self.on_way: Callable[[Any], Any] = lambda message: message
+        self.messages: list[StatsQuery | StatsAnswer] = []
+        self.intercept: Callable[[Any], Any] = lambda message: message
         """May change each query and each answer."""
 
-    def __enter__(self) -> Direct:
+    def __enter__(self) -> DirectStatsClient:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -67,12 +67,15 @@ class Direct:
     def now(self) -> float:
         return 0.0
 
-    def ask(self, question: ListNodes | ReadDataStats) -> Any:
-        if isinstance(question, ListNodes):
+    def ask(self, request: ListNodes | ReadDataStats) -> Any:
+        if isinstance(request, ListNodes):
             return SimpleNamespace(nodes=[SimpleNamespace(node=node, datasets=("machines",), revoked=False) for node in self.paths])
-        node, query = question.node, self.on_way(StatsQuery("ada", config.convert(msgspec.to_builtins(question), ReadDataStats).ask))
-        self.passed += [query, found := answer(StatsOrder(node, query, str(self.paths[node]), node in self.withholding), self.keys.get(node))]
-        return RelayedStats(answer=self.on_way(found))
+        node, query = request.node, self.intercept(StatsQuery("ada", config.convert(msgspec.to_builtins(request), ReadDataStats).ask))
+        self.messages += [
+            query,
+            found := answer_stats_query(StatsWorkItem(node, query, str(self.paths[node]), node in self.withholding), self.keys.get(node)),
+        ]
+        return RelayedStats(answer=self.intercept(found))
 
     def stats(self, **options: Any) -> DataStats:
         client: Any = self

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from support.extension import offer
+from support.extension import install_method
 
-TOY = """
+METHOD_SOURCE = """
 from msgspec import Struct
 from fog_common.runtime.machine import Machine
 from fog_learning.core.method import Headline, Method, Role
@@ -31,7 +31,7 @@ METHOD = Method(
 def install_dice(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The package lies in the folder, which this process imports from until the test ends."""
     module = folder / "dice_method.py"
-    module.write_text(TOY)
-    offer(folder / "site", monkeypatch, "dice", module, "METHOD")
+    module.write_text(METHOD_SOURCE)
+    install_method(folder / "site", monkeypatch, "dice", module, "METHOD")
     monkeypatch.delitem(sys.modules, "dice_method", raising=False)
     importlib.invalidate_caches()

@@ -6,12 +6,12 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_agent.shared.pipe_frames import State, WorkerSetup
+from fog_agent.shared.pipe_frames import StateReport, WorkerSetup
 from fog_agent.worker import hosting
 from fog_agent.worker.core import WorkerCore
-from fog_agent.worker.effects import Note, PublishReply, Trace
+from fog_agent.worker.effects import LogException, LogMessage, PublishReply
 from fog_common.bus.base import BrokerConfig, Connected
-from fog_common.files.store import MemoryFiles
+from fog_common.files.store import MemoryFileStore
 from fog_common.runtime.checkpoints.index import CheckpointIndex
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.machine import Peer
@@ -32,62 +32,62 @@ def request(rows: Any = ((1, 2, 3),), **fields: Any) -> InferRequest:
     return InferRequest((InferTensor("x", "FP32", array.shape, array.tobytes()),), **fields)
 
 
-def desired(deployment: Deployment | None, view: int = 1, tasks: tuple[Peer, ...] = (PEER,), **plan: Any) -> DesiredJob:
+def desired_job(deployment: Deployment | None, view: int = 1, tasks: tuple[Peer, ...] = (PEER,), **plan: Any) -> DesiredJob:
     spec = {"name": "digits", "method": {"name": "serve", **plan}, "model": {"registry": "digits:1"}}
-    return DesiredJob("digits", spec, Placement("digits", view, "", tasks), deployment=deployment, light=True)
+    return DesiredJob("digits", spec, Placement("digits", view, "", tasks), deployment=deployment, torch_free=True)
 
 
-class HandWorker:
+class ManualWorker:
     def __init__(self, backend: str = "standin_sessions", **plan: Any) -> None:
-        self.now, self.files, self.tickets = 0.0, MemoryFiles(), 0
-        self.ops: list[Compute] = []
+        self.now, self.files, self.last_request_id = 0.0, MemoryFileStore(), 0
+        self.pending_ops: list[Compute] = []
         self.replies: dict[int, Any] = {}
         self.published: list[PublishReply] = []
         self.notes: list[str] = []
         self.errors: list[Exception] = []
-        self.job = job_from(desired(None, **plan).spec)
+        self.job = job_from(desired_job(None, **plan).spec)
         self.backend = open_backend(backend, self.job, {}, 1)
         self.core = WorkerCore(WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), "", "digits", 1), 0.0)
-        self.core.on_assign(0.0, desired(None, **plan))
-        self.core.on_prepared(0.0, hosting.Prepared(self.job, self.backend, NoDisk(), CheckpointIndex()))
+        self.core.on_assign(0.0, desired_job(None, **plan))
+        self.core.on_prepared(0.0, hosting.PreparedJob(self.job, self.backend, NoDisk(), CheckpointIndex()))
         self.core.on_bus(0.0, Connected())
         assert self.core.host is not None, self.core.problems
         self.host = self.core.host
 
     def release(self, version: int, content: bytes = b"", signature: Signature = SIGNATURE) -> Release:
-        return Release(version, Export("float32", self.files.put(content or b"v%d" % version), signature), present=True)
+        return Release(version, Export("float32", self.files.put(content or b"v%d" % version), signature), is_stored=True)
 
     def deploy(self, active: Release, standby: Release | None = None, load: bool = True, **fields: Any) -> None:
-        self.core.on_assign(self.now, desired(Deployment("digits", active, standby, **fields), self.host.view))
-        self.perform()
-        while load and self.run("load"):
+        self.core.on_assign(self.now, desired_job(Deployment("digits", active, standby, **fields), self.host.view))
+        self.perform_effects()
+        while load and self.run_op("load"):
             pass
 
-    def ask(self, asked: Any) -> int:
+    def send_request(self, infer_request: Any) -> int:
         """Returns the key of its reply."""
-        self.tickets += 1
-        self.core.on_request(self.now, self.tickets, asked)
-        self.perform()
-        return self.tickets
+        self.last_request_id += 1
+        self.core.on_request(self.now, self.last_request_id, infer_request)
+        self.perform_effects()
+        return self.last_request_id
 
-    def reply(self, asked: Any) -> Any:
-        return self.all([asked])[0]
+    def reply_to(self, infer_request: Any) -> Any:
+        return self.replies_to([infer_request])[0]
 
-    def all(self, requests: list[Any]) -> list[Any]:
+    def replies_to(self, requests: list[Any]) -> list[Any]:
         """Replies to requests that come at once."""
-        tickets = [self.ask(each) for each in requests]
-        while self.run():
+        request_ids = [self.send_request(each) for each in requests]
+        while self.run_op():
             pass
-        return [self.replies.pop(ticket) for ticket in tickets]
+        return [self.replies.pop(request_id) for request_id in request_ids]
 
-    def run(self, op: str = "infer", seconds: float = 0.0) -> Compute | None:
+    def run_op(self, op: str = "infer", seconds: float = 0.0) -> Compute | None:
         """End the oldest op of that name, if there is one."""
-        compute = next((each for each in self.ops if each.op == op), None)
+        compute = next((each for each in self.pending_ops if each.op == op), None)
         if compute is not None:
-            self.ops.remove(compute)
+            self.pending_ops.remove(compute)
             self.now += seconds
-            self.core.on_ran(self.now, compute, *hosting.run(self.host, self.job, self.backend, compute, self.files), seconds)
-            self.perform()
+            self.core.on_op_completed(self.now, compute, *hosting.run_op(self.host, self.job, self.backend, compute, self.files), seconds)
+            self.perform_effects()
         return compute
 
     def wait(self, seconds: float) -> None:
@@ -95,24 +95,24 @@ class HandWorker:
         while (at := self.core.next_timer()) <= end:
             self.now = max(self.now, at)
             self.core.on_timer(self.now)
-            self.perform()
+            self.perform_effects()
         self.now = end
 
-    def perform(self) -> None:
+    def perform_effects(self) -> None:
         for effect in self.core.take():
             match effect:
                 case Compute():
-                    self.ops.append(effect)
-                case Respond(ticket, message):
-                    assert ticket not in self.replies
-                    self.replies[ticket] = message
+                    self.pending_ops.append(effect)
+                case Respond(request_id, message):
+                    assert request_id not in self.replies
+                    self.replies[request_id] = message
                 case PublishReply():
                     self.published.append(effect)
-                case Note(text):
+                case LogMessage(text):
                     self.notes.append(text)
-                case State(state):
+                case StateReport(state):
                     self.report = state
-                case Trace(_, error):
+                case LogException(_, error):
                     self.errors.append(error)
 
     @property

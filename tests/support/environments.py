@@ -23,21 +23,21 @@ class Signals:
 
     def reset(self, seeds: Sequence[int]) -> Observed:
         self.signals = np.stack([np.random.default_rng(seed).integers(2, size=(self.spaces.steps + 1, self.spaces.agents)) for seed in seeds], 1)
-        self.now = 0
+        self.step_number = 0
         return self._observed()
 
     def step(self, actions: np.ndarray) -> Stepped:
-        own = (actions == self.signals[self.now]).astype(float)
-        self.now += 1
-        never = np.zeros(len(own), bool)
-        stepped = Stepped(self._observed(), own.sum(1), own, own.copy(), never, never.copy())
-        match self.fault if self.now == self.at else "":
+        agent_rewards = (actions == self.signals[self.step_number]).astype(float)
+        self.step_number += 1
+        never = np.zeros(len(agent_rewards), bool)
+        stepped = Stepped(self._observed(), agent_rewards.sum(1), agent_rewards, agent_rewards.copy(), never, never.copy())
+        match self.fault if self.step_number == self.at else "":
             case "infinity":
                 stepped.own[-1, -1] = np.inf
             case "ends":
                 stepped.terminated[-1] = True
             case "loses an agent":
-                return stepped._replace(own=own[:, :-1])
+                return stepped._replace(own=agent_rewards[:, :-1])
             case "list":
                 return stepped._replace(team=stepped.team.tolist())
             case "flags of numbers":
@@ -53,8 +53,8 @@ class Signals:
         return stepped
 
     def _observed(self) -> Observed:
-        observations = np.eye(2)[self.signals[self.now]]
-        if (self.fault, self.at) == ("nan", self.now):
+        observations = np.eye(2)[self.signals[self.step_number]]
+        if (self.fault, self.at) == ("nan", self.step_number):
             observations[-1, -1, 0] = np.nan
         return Observed(observations, np.ones((len(observations), 1)))
 
@@ -83,9 +83,9 @@ def corridor(fault: str = "") -> object:
 
         def step(self, actions: dict[str, int]) -> tuple[dict, ...]:
             self.cells = {name: min(2, max(0, cell + actions[name])) for name, cell in self.cells.items()}
-            there = {name: cell == 2 for name, cell in self.cells.items()}
-            ends = there if fault == "leaves" else dict.fromkeys(there, all(there.values()))
-            seen = {"left": self.cells["left"]} if fault == "vanishes" else self.cells
-            return seen, {name: float(is_there) for name, is_there in there.items()}, ends, dict.fromkeys(there, False), {}
+            at_goal = {name: cell == 2 for name, cell in self.cells.items()}
+            terminations = at_goal if fault == "leaves" else dict.fromkeys(at_goal, all(at_goal.values()))
+            observations = {"left": self.cells["left"]} if fault == "vanishes" else self.cells
+            return observations, {name: float(is_at_goal) for name, is_at_goal in at_goal.items()}, terminations, dict.fromkeys(at_goal, False), {}
 
     return Corridor()

@@ -12,36 +12,36 @@ import pytest
 from e2e.conftest import Fleet
 from foglearn.client import Client
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
+from support.broker import require_program
 from support.cli import data_of, run
 from support.paths import ROOT
 
 EXAMPLES: Final = ROOT / "examples"
-SLOW_S: Final = 300.0
+SLOW_TIMEOUT_S: Final = 300.0
 """Patience with nodes that import torch on a busy machine."""
 
 
-def fogctl(capsys: pytest.CaptureFixture[str], *words: object) -> dict[str, Any]:
+def fogctl(capsys: pytest.CaptureFixture[str], *arguments: object) -> dict[str, Any]:
     """The data of a command that succeeds."""
-    code, out, err = run(capsys, *map(str, words), "--json")
+    code, out, err = run(capsys, *map(str, arguments), "--json")
     assert code == 0, out + err
     return data_of(out)
 
 
-def sets(*changes: str) -> list[str]:
+def set_options(*changes: str) -> list[str]:
     return [word for change in changes for word in ("--set", change)]
 
 
 @contextlib.contextmanager
-def operated_fleet(folder: Path, forked: bool = False, **agent_options: Any) -> Iterator[tuple[Fleet, Client]]:
+def fleet_with_client(folder: Path, forked: bool = False, **agent_options: Any) -> Iterator[tuple[Fleet, Client]]:
     """Two agents and the cloud's. fogctl talks to them, and signs with the key that they trust.
 
     forked: workers come from the fleet's spawner. Otherwise each agent starts its own.
     """
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     options = agent_options if forked else {"spawner": "", **agent_options}
     with Fleet(folder, 2, broker="mosquitto", agent_options=options) as fleet, fleet.client(60.0) as client, pytest.MonkeyPatch.context() as patch:
         patch.setenv("FOGLEARN_BROKER", f"127.0.0.1:{fleet.broker_config.port}")
         patch.setenv("FOGLEARN_SIGNING_KEY", str(fleet.signing_key))
-        fleet.wait_for_nodes(client, 3, SLOW_S)
+        fleet.wait_for_nodes(client, 3, SLOW_TIMEOUT_S)
         yield fleet, client

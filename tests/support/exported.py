@@ -6,18 +6,18 @@ from typing import Any
 
 import msgspec
 
-from fog_common.wire.api.jobs import CARD, ModelCard
+from fog_common.wire.api.jobs import MODEL_CARD_KEY, ModelCard
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import Arrays
 from fog_learning.models import resolve_model
-from fog_learning.models.initial_weights import first_weights
+from fog_learning.models.initial_weights import initial_weights
 from fog_learning.serving.export.files import ExportFiles
+from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.export.source import export_source
-from fog_learning.serving.export.trial_run import TrialSession
 
 
 def with_card(weights: dict[str, Any], card: ModelCard) -> bytes:
-    return bytes(Arrays(weights).encode({CARD: msgspec.json.encode(card).decode()}))
+    return bytes(Arrays(weights).encode({MODEL_CARD_KEY: msgspec.json.encode(card).decode()}))
 
 
 def small_result(
@@ -26,7 +26,7 @@ def small_result(
     """JOB.safetensors of an untrained model. fields: of the card, such as model={"name": "cnn"}, or scale="per_node" with scales={node: Scale}."""
     inputs = Inputs(shape, (0.5,), (2.0,), classes=classes)
     card = ModelCard(**{"job": "small", "model": {"name": "mlp", "hidden": [8]}, "outputs": len(classes), "inputs": inputs, **fields})
-    weights = first_weights(resolve_model(card.model, shape, card.outputs), seed=seed)
+    weights = initial_weights(resolve_model(card.model, shape, card.outputs), seed=seed)
     return with_card({name: array.astype(dtype) for name, array in weights.items()}, card)
 
 
@@ -35,12 +35,12 @@ def small_export(seed: int = 0, **options: Any) -> ExportFiles:
     return export_source(small_result(seed, **options))
 
 
-def answer(files: ExportFiles, **values: Any) -> Any:
+def run_export(files: ExportFiles, **values: Any) -> Any:
     """The first output for these inputs; the chain of the blocks must give the same bits."""
-    whole = TrialSession(files.whole).run(values)[0]
-    last = whole
+    full_output = ProbeSession(files.full_model_bytes).run(values)[0]
+    block_output = full_output
     for block in files.export.blocks.values():
-        session = TrialSession(files.contents[block.digest])
-        last = values[session.outputs[0].name] = session.run(values)[0]
-    assert last.tobytes() == whole.tobytes()
-    return whole
+        session = ProbeSession(files.contents[block.digest])
+        block_output = values[session.outputs[0].name] = session.run(values)[0]
+    assert block_output.tobytes() == full_output.tobytes()
+    return full_output

@@ -19,15 +19,15 @@ from support.terminal import Terminal
 JOB = {"name": "m", "method": {"name": "fedavg", "local_steps": 30}, "model": {"name": "mlp"}, "train": {"rounds": 2}}
 
 
-class Fleet:
+class ExportFleet:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, allow_models: tuple[str, ...] = ("support.own_models",)) -> None:
         self.world = Simulation(2, PRESETS["lan"], partial(torch_backend, allow_models=allow_models), seed=1)
         self.terminal = Terminal(monkeypatch, 200, self.world)
         self.terminal.client.wait(3.0)
         self.world.kernel.after(600.0, lambda: pytest.fail("a command waits without end"))
 
-    def type(self, command: str, code: int = 0) -> str:
-        self.terminal.type(command, pace_s=0.5, code=code)
+    def run_command(self, command: str, code: int = 0) -> str:
+        self.terminal.run_commands(command, request_delay_s=0.5, code=code)
         return self.terminal.screens[-1][1]
 
     def train(self, **sections: Any) -> None:
@@ -36,7 +36,7 @@ class Fleet:
 
     def push(self, content: bytes) -> None:
         Path("m.safetensors").write_bytes(content)
-        self.type("model push m.safetensors")
+        self.run_command("model push m.safetensors")
 
     @property
     def version(self) -> ModelVersion:

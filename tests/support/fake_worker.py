@@ -1,4 +1,4 @@
-"""A worker without torch: speaks the daemon's pipe and does what the job's spec says under `do`.
+"""A worker without torch: speaks the daemon's pipe and does what the job's spec says under `behaviour`.
 
 ready (default): reports ready and its pid, ends when asked    crash: complains and exits with 3
 refuse: reports problems                                       deaf: reports ready, then hears nothing, not even the end
@@ -13,8 +13,8 @@ import sys
 import threading
 
 from fog_agent.shared import pipe
-from fog_agent.shared.pipe_frames import Assign, State, Stop, WorkerSetup
-from fog_common.wire.byte_counters import Planes
+from fog_agent.shared.pipe_frames import Assign, StateReport, Stop, WorkerSetup
+from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import WorkerState
 
 
@@ -27,28 +27,28 @@ def main(fd: int) -> int:
         if frame is None or isinstance(frame, Stop):
             return 0
         assert isinstance(frame, Assign)
-        do = frame.desired.spec.get("do", "ready")
-        if do == "nonsense":
+        behaviour = frame.desired.spec.get("do", "ready")
+        if behaviour == "nonsense":
             sock.sendall(b"\xff" * 64)
             threading.Event().wait()
-        if do == "crash":
+        if behaviour == "crash":
             sys.stderr.write("first line\nout of cheese\n")
             return 3
-        if do == "abort":
+        if behaviour == "abort":
             os.write(2, b"corrupted size vs. prev_size\n")
             os.abort()
         state = WorkerState(
             setup.job,
             setup.incarnation,
-            "refused" if do == "refuse" else "ready",
+            "refused" if behaviour == "refuse" else "ready",
             view=frame.desired.placement.view,
-            problems=("no data here",) if do == "refuse" else (),
-            sent=Planes(up=1000),
+            problems=("no data here",) if behaviour == "refuse" else (),
+            sent=BytesByPlane(up=1000),
             counters={"cpu_seconds": 1.5},
             gauges={"pid": float(os.getpid())},
         )
-        pipe.send(sock, State(state, urgent=True))
-        if do == "deaf":
+        pipe.send(sock, StateReport(state, urgent=True))
+        if behaviour == "deaf":
             threading.Event().wait()
 
 

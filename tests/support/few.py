@@ -10,16 +10,16 @@ from typing import Any, Final
 
 import pytest
 
-LEFT_OUT: Final = {"check": {"thorough", "slow"}, "test": {"slow"}, "chaos": set()}
+EXCLUDED_MARKS: Final = {"check": {"thorough", "slow"}, "test": {"slow"}, "chaos": set()}
 """Tier -> the marks of the tests that it leaves out."""
-_SHARE: Final = {"check": 0.1, "test": 0.25, "chaos": 1.0}
-_FEWEST_EXAMPLES: Final = 10
+_EXAMPLE_SHARE: Final = {"check": 0.1, "test": 0.25, "chaos": 1.0}
+_MIN_EXAMPLES: Final = 10
 
 tier = "test"
 """The tier that runs; tests/conftest.py sets it from `--tier` before any test is collected."""
 
 
-def few(values: Iterable[Any], count: int, most: int | None = None) -> list[Any]:
+def tiered_cases(values: Iterable[Any], check_count: int, test_count: int | None = None) -> list[Any]:
     """Return the values that the running tier takes, as parameters; a tuple holds the values of several names.
 
     Args:
@@ -28,15 +28,17 @@ def few(values: Iterable[Any], count: int, most: int | None = None) -> list[Any]
         most: How many of them `test` takes; None for all. The others are marked `slow`.
     """
     cases: list[Any] = []
-    for at, value in enumerate(values):
-        marks = ["thorough"] * (at >= count) + ["slow"] * (most is not None and at >= most)
-        if cases and LEFT_OUT[tier].intersection(marks):  # the first case stays to be deselected: pytest reports a test without cases as skipped
+    for index, value in enumerate(values):
+        marks = ["thorough"] * (index >= check_count) + ["slow"] * (test_count is not None and index >= test_count)
+        if cases and EXCLUDED_MARKS[tier].intersection(
+            marks
+        ):  # the first case stays to be deselected: pytest reports a test without cases as skipped
             break
         arguments = value if isinstance(value, tuple) else (value,)
         cases.append(pytest.param(*arguments, marks=[getattr(pytest.mark, mark) for mark in marks]) if marks else value)
     return cases
 
 
-def draws(most: int) -> int:
+def example_count(max_examples: int) -> int:
     """Return how many examples hypothesis draws in the running tier, for a property of which `chaos` draws `most`."""
-    return min(most, max(_FEWEST_EXAMPLES, round(most * _SHARE[tier])))
+    return min(max_examples, max(_MIN_EXAMPLES, round(max_examples * _EXAMPLE_SHARE[tier])))

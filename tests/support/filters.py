@@ -1,5 +1,5 @@
 """The filters of a unit without a manager: `python filters.py UNIT [DROP-IN…] -- COMMAND…` runs a command under the unit's system calls,
-address families and devices. Needs libseccomp, systemd-analyze, and a mount namespace (`command` makes one)."""
+address families and devices. Needs libseccomp, systemd-analyze, and a mount namespace (`command_prefix` makes one)."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-ALWAYS: Final = ("null", "zero", "full", "random", "urandom", "tty")
+DEFAULT_DEVICES: Final = ("null", "zero", "full", "random", "urandom", "tty")
 """Devices that systemd leaves to every service."""
 ALLOW: Final = 0x7FFF0000
 ERRNO: Final = 0x00050000
 EQUAL: Final = 4
 MS_BIND: Final = 4096
 MS_MOVE: Final = 8192
-FAMILIES: Final = 64
+MAX_ADDRESS_FAMILIES: Final = 64
 """More than Linux has."""
 
 
@@ -28,12 +28,12 @@ class Comparison(ctypes.Structure):
     _fields_ = (("argument", ctypes.c_uint), ("operator", ctypes.c_int), ("first", ctypes.c_uint64), ("second", ctypes.c_uint64))
 
 
-def command(*units: Path) -> list[str]:
+def command_prefix(*units: Path) -> list[str]:
     """The words before a command. A device that the unit allows and this machine lacks becomes /dev/null."""
     return ["unshare", "--mount", *([] if os.geteuid() == 0 else ["--map-root-user"]), sys.executable, "-IS", __file__, *map(str, units), "--"]
 
 
-def values(units: Sequence[str], key: str) -> list[str]:
+def unit_values(units: Sequence[str], key: str) -> list[str]:
     return [line.partition("=")[2] for unit in units for line in Path(unit).read_text().splitlines() if line.startswith(f"{key}=")]
 
 
@@ -47,7 +47,7 @@ def system_calls(units: Sequence[str]) -> set[str]:
         return {member for name in names for member in (members(groups[name]) if name.startswith("@") else [name])}
 
     allowed: set[str] = set()
-    for line in values(units, "SystemCallFilter"):
+    for line in unit_values(units, "SystemCallFilter"):
         allowed = allowed - members(line[1:].split()) if line.startswith("~") else allowed | members(line.split())
     return allowed
 
@@ -56,20 +56,20 @@ def filter_calls(units: Sequence[str]) -> None:
     """Two filters, as systemd loads them; libseccomp also sets no_new_privs and bars other architectures."""
     seccomp = ctypes.CDLL("libseccomp.so.2")
     seccomp.seccomp_init.restype = ctypes.c_void_p
-    number = seccomp.seccomp_syscall_resolve_name
+    syscall_number = seccomp.seccomp_syscall_resolve_name
     families = ctypes.c_void_p(seccomp.seccomp_init(ALLOW))
-    allowed = {getattr(socket, name) for line in values(units, "RestrictAddressFamilies") for name in line.split()}
-    for family in set(range(FAMILIES)) - allowed:
-        seccomp.seccomp_rule_add_array(families, ERRNO | errno.EAFNOSUPPORT, number(b"socket"), 1, ctypes.byref(Comparison(0, EQUAL, family)))
-    calls = ctypes.c_void_p(seccomp.seccomp_init(ERRNO | getattr(errno, values(units, "SystemCallErrorNumber")[-1])))
+    allowed = {getattr(socket, name) for line in unit_values(units, "RestrictAddressFamilies") for name in line.split()}
+    for family in set(range(MAX_ADDRESS_FAMILIES)) - allowed:
+        seccomp.seccomp_rule_add_array(families, ERRNO | errno.EAFNOSUPPORT, syscall_number(b"socket"), 1, ctypes.byref(Comparison(0, EQUAL, family)))
+    calls = ctypes.c_void_p(seccomp.seccomp_init(ERRNO | getattr(errno, unit_values(units, "SystemCallErrorNumber")[-1])))
     for name in system_calls(units):
-        seccomp.seccomp_rule_add_array(calls, ALLOW, number(name.encode()), 0, None)
+        seccomp.seccomp_rule_add_array(calls, ALLOW, syscall_number(name.encode()), 0, None)
     assert seccomp.seccomp_load(families) == 0 and seccomp.seccomp_load(calls) == 0
 
 
 def filter_devices(units: Sequence[str]) -> None:
     """Replace /dev by a folder with the allowed devices."""
-    assert values(units, "PrivateDevices")[-1] == "yes" or values(units, "DevicePolicy")[-1] == "closed"
+    assert unit_values(units, "PrivateDevices")[-1] == "yes" or unit_values(units, "DevicePolicy")[-1] == "closed"
     libc = ctypes.CDLL(None, use_errno=True)
 
     def mount(source: str, target: str, flags: int, kind: bytes | None = None) -> None:
@@ -77,16 +77,19 @@ def filter_devices(units: Sequence[str]) -> None:
             raise OSError(ctypes.get_errno(), f"mount {target}")
 
     mount("none", "/mnt", 0, b"tmpfs")
-    for name in (*ALWAYS, *(line.split()[0].removeprefix("/dev/") for line in values(units, "DeviceAllow") if line.startswith("/dev/"))):
+    for name in (
+        *DEFAULT_DEVICES,
+        *(line.split()[0].removeprefix("/dev/") for line in unit_values(units, "DeviceAllow") if line.startswith("/dev/")),
+    ):
         Path("/mnt", name).touch()
-        mount(f"/dev/{name}" if name in ALWAYS else "/dev/null", f"/mnt/{name}", MS_BIND)
+        mount(f"/dev/{name}" if name in DEFAULT_DEVICES else "/dev/null", f"/mnt/{name}", MS_BIND)
     os.mkdir("/mnt/shm")
     os.symlink("/proc/self/fd", "/mnt/fd")
     mount("/mnt", "/dev", MS_MOVE)
 
 
 if __name__ == "__main__":
-    border = sys.argv.index("--")
-    filter_devices(sys.argv[1:border])
-    filter_calls(sys.argv[1:border])
-    os.execvp(sys.argv[border + 1], sys.argv[border + 1 :])
+    separator = sys.argv.index("--")
+    filter_devices(sys.argv[1:separator])
+    filter_calls(sys.argv[1:separator])
+    os.execvp(sys.argv[separator + 1], sys.argv[separator + 1 :])

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Command, Event, Finish, Measure, Peer, Run, Save
+from fog_common.runtime.machine import Command, Event, Finish, Peer, ReportMetric, RunOp, SaveCheckpoint
 from fog_common.wire.facts import NodeLink
 from fog_learning.job.sections import JobFile, Stragglers, Train
-from fog_sim.standins.shares_ops import OPS, SLOTS, examples, gain, shares
-from support.schedules import Faults, Schedule, Seat
+from fog_sim.standins.shares_ops import OPS, SLOTS, examples, expected_shares, training_increment
+from support.schedules import FaultRates, RandomSchedule, TaskHost
 from support.trees import star
 
 
@@ -19,57 +19,59 @@ def job(rounds: int = 3, stragglers: Stragglers = Stragglers(), **method: Any) -
     return JobFile("test", {"name": "fog", **method}, {"name": "mlp"}, train=Train(rounds=rounds), stragglers=stragglers)
 
 
-class Watch:
+class RoundChecker:
     """Checks the weights of every round that the root saves: each slot counted once, in proportion, trained from the round before."""
 
     def __init__(self, tolerance: float = 1e-9) -> None:
         self.tolerance = tolerance
         self.errors: list[float] = []
         self.rounds: dict[int, list[float]] = {0: [0.0] * (1 + SLOTS)}
-        self.included: dict[int, list[int]] = {}
+        self.included_slots: dict[int, list[int]] = {}
         self.means: dict[str, list[Any]] = {}
 
-    def __call__(self, schedule: Schedule, seat: Seat, event: Event, commands: list[Command]) -> None:
+    def __call__(self, schedule: RandomSchedule, host: TaskHost, event: Event, commands: list[Command]) -> None:
         for command in commands:
-            if isinstance(command, Measure) and command.name == "consensus_error":
+            if isinstance(command, ReportMetric) and command.name == "consensus_error":
                 self.errors.append(command.value)
-            if isinstance(command, Run) and command.op in ("mean", "join", "spread"):
-                life = f"{seat.peer.task}/{seat.peer.incarnation}/{seat.machine.head.calling.line}/{command.op}"  # type: ignore[union-attr]
-                assert command.tag not in self.means.setdefault(life, []), "one round was averaged twice"
-                self.means[life].append(command.tag)
-            if isinstance(command, Save) and seat.peer.task == "root" and command.label:
-                self.check(command.label, schedule.contents[schedule._blob(seat, seat.machine.weights).digest], seat.machine)  # type: ignore[union-attr]
+            if isinstance(command, RunOp) and command.op in ("mean", "join", "spread"):
+                instance_key = f"{host.peer.task}/{host.peer.incarnation}/{host.machine.head.call_state.lineage}/{command.op}"  # type: ignore[union-attr]
+                assert command.tag not in self.means.setdefault(instance_key, []), "one round was averaged twice"
+                self.means[instance_key].append(command.tag)
+            if isinstance(command, SaveCheckpoint) and host.peer.task == "root" and command.label:
+                self.check(command.label, schedule.contents[schedule._blob(host, host.machine.weights).digest], host.machine)  # type: ignore[union-attr]
 
-    def check(self, number: int, weights: list[float], root: Any) -> None:
+    def check(self, round_number: int, weights: list[float], root: Any) -> None:
         slots = [slot for slot in range(SLOTS) if abs(weights[1 + slot]) > 1e-4]
-        self.rounds[number], self.included[number] = weights, slots
+        self.rounds[round_number], self.included_slots[round_number] = weights, slots
         if self.tolerance:
-            assert weights[1:] == pytest.approx(shares(slots), abs=self.tolerance)
-            before = self.rounds[number - 1][0]
-            trained = sum(examples(slot) * (0.5 * before + gain(slot)) for slot in slots) / sum(examples(slot) for slot in slots)
+            assert weights[1:] == pytest.approx(expected_shares(slots), abs=self.tolerance)
+            before = self.rounds[round_number - 1][0]
+            trained = sum(examples(slot) * (0.5 * before + training_increment(slot)) for slot in slots) / sum(examples(slot) for slot in slots)
             assert weights[0] == pytest.approx(trained, abs=self.tolerance)
-            record = root.ledger.record(number)
+            record = root.round_log.record(round_number)
             assert record is not None
             assert record.numbers["slots"] == len(slots)
             assert record.examples == sum(examples(slot) for slot in slots)
 
 
-def run(peers: tuple[Peer, ...], spec: JobFile, seed: int = 0, faults: Faults = Faults(), tolerance: float = 1e-9) -> tuple[Schedule, Finish, Watch]:
-    watch = Watch(tolerance)
-    schedule = Schedule(spec, 0, OPS, seed, faults, watch, peers)
-    return schedule, schedule.run(), watch
+def run(
+    peers: tuple[Peer, ...], spec: JobFile, seed: int = 0, faults: FaultRates = FaultRates(), tolerance: float = 1e-9
+) -> tuple[RandomSchedule, Finish, RoundChecker]:
+    checker = RoundChecker(tolerance)
+    schedule = RandomSchedule(spec, 0, OPS, seed, faults, checker, peers)
+    return schedule, schedule.run(), checker
 
 
-def weights_of(schedule: Schedule, finish: Finish) -> list[float]:
+def weights_of(schedule: RandomSchedule, finish: Finish) -> list[float]:
     assert not finish.why, finish.why
     ref = finish.refs["weights"]
     value: list[float] = schedule.contents[ref.digest]  # type: ignore[union-attr]
     return value
 
 
-def linked(bytes_s: float, byte_j: float, rtt_s: float = 0.02, members: int = 4) -> tuple[Peer, ...]:
+def cluster_with_slow_link(bytes_s: float, byte_j: float, rtt_s: float = 0.02, members: int = 4) -> tuple[Peer, ...]:
     """One cluster; the last member's link is as given, the others' are ten times as good."""
     server, *trainers = star(members)
     links = [(10 * bytes_s, byte_j / 10, rtt_s / 10)] * (members - 1) + [(bytes_s, byte_j, rtt_s)]
-    facts = [NodeLink(bandwidth_bytes_s=rate, byte_j=joules, rtt_s=trip) for rate, joules, trip in links]
+    facts = [NodeLink(bandwidth_bytes_s=rate, byte_j=joules, rtt_s=round_trip_s) for rate, joules, round_trip_s in links]
     return server, *(replace(peer, link=link) for peer, link in zip(trainers, facts, strict=True))

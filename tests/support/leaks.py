@@ -18,35 +18,35 @@ def private_keys(folder: Path) -> dict[str, bytes]:
     return {path.name: read_key(str(path), "key").private_numbers().private_value.to_bytes(32) for path in folder.rglob("*.key")}
 
 
-def spellings(secret: bytes) -> Iterator[bytes]:
+def encodings(secret: bytes) -> Iterator[bytes]:
     """The secret as it is, as a number, as Python prints it, and its middle in both base64 alphabets at each of the three offsets."""
     yield from (secret, secret.hex().encode(), secret.hex().upper().encode(), str(int.from_bytes(secret)).encode(), repr(secret)[2:-1].encode())
     for encode in (base64.b64encode, base64.urlsafe_b64encode):
         yield from (encode(secret[skip:])[: (len(secret) - skip) // 3 * 4] for skip in range(3))
 
 
-def of_processes(pids: Iterable[int]) -> dict[str, bytes]:
+def process_contents(pids: Iterable[int]) -> dict[str, bytes]:
     """Arguments and environment of these processes and their descendants."""
-    places = {}
+    contents = {}
     for root in map(psutil.Process, pids):
         for process in (root, *root.children(recursive=True)):
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-                places |= {f"{part} of {process.pid}": Path(f"/proc/{process.pid}/{part}").read_bytes() for part in ("cmdline", "environ")}
-    return places
+                contents |= {f"{part} of {process.pid}": Path(f"/proc/{process.pid}/{part}").read_bytes() for part in ("cmdline", "environ")}
+    return contents
 
 
-def of_files(folder: Path) -> dict[str, bytes]:
+def readable_file_contents(folder: Path) -> dict[str, bytes]:
     """Logs, and files that everybody may read, whatever the modes of their folders."""
-    places = {}
+    contents = {}
     for path in folder.rglob("*"):
         with contextlib.suppress(FileNotFoundError):
             if path.is_file() and (path.suffix == ".log" or path.stat().st_mode & stat.S_IROTH):
-                places[str(path.relative_to(folder))] = path.read_bytes()
-    return places
+                contents[str(path.relative_to(folder))] = path.read_bytes()
+    return contents
 
 
-def leaks(secrets: Mapping[str, bytes], places: Mapping[str, bytes]) -> set[tuple[str, str]]:
+def find_leaks(secrets: Mapping[str, bytes], contents: Mapping[str, bytes]) -> set[tuple[str, str]]:
     """(secret, place) by their names. Line breaks, as in PEM, hide nothing."""
-    texts = {place: content.replace(b"\n", b"") for place, content in places.items()}
-    forms = {name: [form.replace(b"\n", b"") for form in spellings(secret)] for name, secret in secrets.items()}
-    return {(name, place) for name in secrets for place, text in texts.items() if any(form in text for form in forms[name])}
+    texts = {location: content.replace(b"\n", b"") for location, content in contents.items()}
+    forms = {name: [form.replace(b"\n", b"") for form in encodings(secret)] for name, secret in secrets.items()}
+    return {(name, location) for name in secrets for location, text in texts.items() if any(form in text for form in forms[name])}

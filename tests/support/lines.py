@@ -13,25 +13,27 @@ from typing import Any
 @contextmanager
 def lines_by_file(*folders: str) -> Iterator[Counter[str]]:
     """Counts inside the block, for files whose path has one of the folders."""
-    lines, usual = Counter[str](), sys.gettrace()
-    wanted: dict[str, bool] = {}
+    lines, previous_tracer = Counter[str](), sys.gettrace()
+    is_traced: dict[str, bool] = {}
 
     def count(frame: FrameType, *event: Any) -> Any:
         lines[frame.f_code.co_filename] += 1
         return count
 
     def enter(frame: FrameType, *event: Any) -> Any:
-        if (file := frame.f_code.co_filename) not in wanted:
-            wanted[file] = any(folder in file for folder in folders)
-        return count if wanted[file] else None
+        if (file := frame.f_code.co_filename) not in is_traced:
+            is_traced[file] = any(folder in file for folder in folders)
+        return count if is_traced[file] else None
 
     sys.settrace(enter)
     try:
         yield lines
     finally:
-        sys.settrace(usual)
+        sys.settrace(previous_tracer)
 
 
-def grown(few: Counter[str], many: Counter[str], factor: float) -> dict[str, float]:
+def superlinear_files(small_counts: Counter[str], large_counts: Counter[str], factor: float) -> dict[str, float]:
     """File -> its growth per node, where that is above 1.3. factor: between the numbers of nodes."""
-    return {file: many[file] / factor / lines for file, lines in few.items() if lines > 200 and many[file] > 1.3 * factor * lines}
+    return {
+        file: large_counts[file] / factor / lines for file, lines in small_counts.items() if lines > 200 and large_counts[file] > 1.3 * factor * lines
+    }

@@ -10,7 +10,7 @@ import pytest
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import (
-    Cast,
+    Broadcast,
     Command,
     Delivered,
     Event,
@@ -18,28 +18,28 @@ from fog_common.runtime.machine import (
     Joined,
     Left,
     Machine,
+    OpCompleted,
     Peer,
-    Ran,
     Ref,
-    Rewound,
+    Restored,
     RoundRecord,
-    Run,
-    Save,
+    RunOp,
+    SaveCheckpoint,
     Send,
     Started,
 )
-from fog_learning.core.method import Method, OwnKind, Role, ledger_of
-from fog_learning.core.op_table import rows
+from fog_learning.core.method import Method, PersonalisationKind, Role, round_log_of
+from fog_learning.core.op_table import ops_named
 from fog_learning.core.registry import METHODS
-from fog_learning.core.round_log import Ledger
+from fog_learning.core.round_log import RoundLog
 from fog_learning.job.sections import JobFile
-from support.extension import offer
+from support.extension import install_method
 
 STEPS = 3
 
 
 class Plan(Struct, frozen=True, forbid_unknown_fields=True):
-    own: OwnKind = "held"
+    own: PersonalisationKind = "held"
 
 
 class Go(Struct, frozen=True, tag="Go"):
@@ -50,34 +50,34 @@ class Done(Struct, frozen=True, tag="Done"):
     round: int
 
 
-class Counter(Machine):
-    ledger: Ledger
+class RoundCounter(Machine):
+    ledger: RoundLog
     live: set[str] = field(default_factory=set)
     done: set[str] = field(default_factory=set)
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
-            case Started(roster) | Rewound(_, roster):
+            case Started(roster) | Restored(_, roster):
                 self.live = {peer.task for peer in roster if peer.slot >= 0}
-                return [] if self.ledger.over else [Cast("loner", Go(self.ledger.round or self.ledger.open()))]
+                return [] if self.ledger.over else [Broadcast("loner", Go(self.ledger.round or self.ledger.open()))]
             case Joined(peer):
                 self.live.add(peer.task)
                 return [Send(peer.task, Go(self.ledger.round))]
             case Left(peer):
                 self.live.discard(peer.task)
-            case Delivered(sender, Done(number)) if number == self.ledger.round:
+            case Delivered(sender, Done(round_number)) if round_number == self.ledger.round:
                 self.done.add(sender)
         if self.ledger.over or not self.done or self.live - self.done:
             return []
-        self.done, self.ledger.over = set(), self.ledger.last
-        saved = [*self.ledger.close(RoundRecord(self.ledger.round, now)), Save(self.ledger.round)]
-        return [*saved, Finish() if self.ledger.over else Cast("loner", Go(self.ledger.open()))]
+        self.done, self.ledger.over = set(), self.ledger.is_last_round
+        saved = [*self.ledger.close(RoundRecord(self.ledger.round, now)), SaveCheckpoint(self.ledger.round)]
+        return [*saved, Finish() if self.ledger.over else Broadcast("loner", Go(self.ledger.open()))]
 
-    def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
+    def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         return [Finish()]
 
 
-class Loner(Machine):
+class LocalTrainer(Machine):
     slot: int
     derives: bool
     weights: Ref | None = None
@@ -85,31 +85,31 @@ class Loner(Machine):
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
-            case Delivered(_, Go(number)) if number <= self.at:
-                return [Send("counter", Done(number))]
-            case Delivered(_, Go(number)):
-                return [Run("init", {}, ("first", number))] if self.weights is None else [self._train(self.weights, number)]
-            case Ran(("first", int(number)), refs):
-                return [self._train(refs["weights"], number)]
-            case Ran(("trained", int(number)), refs) if number > self.at:
-                self.weights, self.at = refs["weights"], number
-                return [Save(number), Send("counter", Done(number))]
+            case Delivered(_, Go(round_number)) if round_number <= self.at:
+                return [Send("counter", Done(round_number))]
+            case Delivered(_, Go(round_number)):
+                return [RunOp("init", {}, ("first", round_number))] if self.weights is None else [self._train(self.weights, round_number)]
+            case OpCompleted(("first", int(round_number)), refs):
+                return [self._train(refs["weights"], round_number)]
+            case OpCompleted(("trained", int(round_number)), refs) if round_number > self.at:
+                self.weights, self.at = refs["weights"], round_number
+                return [SaveCheckpoint(round_number), Send("counter", Done(round_number))]
         return []
 
-    def _train(self, weights: Ref, number: int) -> Run:
-        return Run("train", {"weights": weights}, ("trained", number), {"slot": self.slot, "round": number, "steps": STEPS})
+    def _train(self, weights: Ref, round_number: int) -> RunOp:
+        return RunOp("train", {"weights": weights}, ("trained", round_number), {"slot": self.slot, "round": round_number, "steps": STEPS})
 
-    def own_model(self, shared: Ref | None) -> Ref | Run | None:
+    def personalised_model(self, shared: Ref | None) -> Ref | RunOp | None:
         """derives: one round more."""
         return self._train(self.weights, self.at + 1) if self.derives and self.weights else self.weights
 
 
 def build(job: JobFile, plan: Any, peer: Peer) -> Machine:
-    return Loner(slot=peer.slot, derives=plan.own == "derived") if peer.slot >= 0 else Counter(ledger=ledger_of(job))
+    return LocalTrainer(slot=peer.slot, derives=plan.takes_local_steps == "derived") if peer.slot >= 0 else RoundCounter(ledger=round_log_of(job))
 
 
-def own(plan: Any) -> OwnKind:
-    kind: OwnKind = plan.own
+def personalised_kind(plan: Any) -> PersonalisationKind:
+    kind: PersonalisationKind = plan.takes_local_steps
     return kind
 
 
@@ -119,25 +119,25 @@ METHOD = Method(
     source="the tests",
     plan=Plan,
     roles=(
-        Role("counter", Counter, "free", talks_to=("loner",), casts_to=("loner",), stateful=True),
-        Role("loner", Loner, "slot", talks_to=("counter",), copies=4),
+        Role("counter", RoundCounter, "free", talks_to=("loner",), casts_to=("loner",), stateful=True),
+        Role("loner", LocalTrainer, "slot", talks_to=("counter",), copies=4),
     ),
     messages=(Go, Done),
-    ops=rows("init", "train"),
+    ops=ops_named("init", "train"),
     root="counter",
     build=build,
     sections=("data", "train", "evaluation"),
     gives_model=False,
     models_differ=True,
-    own=own,
+    own=personalised_kind,
 )
 
 
 @pytest.fixture
 def loners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """The method is allowed in this process."""
-    offer(tmp_path / "offered", monkeypatch, "loners", Path(__file__), "METHOD")
-    with METHODS.allowed(["loners"]):
+    install_method(tmp_path / "offered", monkeypatch, "loners", Path(__file__), "METHOD")
+    with METHODS.allow_temporarily(["loners"]):
         yield
 
 

@@ -8,7 +8,7 @@ from fog_agent.shared.capture_config import CapturePolicy
 from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.worker.monitor.monitor import Monitor
 from fog_common.bus.base import BrokerConfig
-from fog_common.runtime.serving_events import Offering
+from fog_common.runtime.serving_events import ServedVersions
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.requests import ReadLoops, StartLoop
 from fog_common.wire.data.inputs import Inputs
@@ -17,7 +17,7 @@ from fog_common.wire.serving.monitoring import CaptureState, DriftState, LabelCo
 from fog_coordinator.registry import registrar
 from fog_learning.job.drift_settings import Drift
 from fog_learning.serving.inference.arrays import array_tensor
-from fog_learning.serving.inference.request_sample import AnsweredSample
+from fog_learning.serving.inference.request_sample import RequestSample
 from support.operated import spec
 from support.serving import SIGNATURE, ServingWorld, standin_version
 
@@ -32,13 +32,13 @@ class MonitoredNode:
         (folder / "jobs/s").mkdir(parents=True, exist_ok=True)
         policy = CapturePolicy(**{"models": ("m",), "rows_per_minute": 1e6, **capture})
         self.setup = WorkerSetup("pi", "home", "edge", "main", BrokerConfig(), str(folder), "s", 1, withhold=withhold, capture=policy)
-        self.answered, self.version, self.signature, self.deployment, self.sessions = AnsweredSample(4096), 1, signature, None, {}
-        self.monitor = Monitor(self.setup, "m", Drift(every_s=every_s), 1.0, self._look, self.sessions)
+        self.answered, self.version, self.signature, self.deployment, self.sessions = RequestSample(4096), 1, signature, None, {}
+        self.monitor = Monitor(self.setup, "m", Drift(every_s=every_s), 1.0, self._snapshot, self.sessions)
         self.store = self.monitor.store
 
-    def _look(self, most):
-        answered, self.answered = self.answered, AnsweredSample(most, self.answered.serial)
-        return answered, Offering("m", self.version, {self.version: self.signature}), self.deployment
+    def _snapshot(self, max_requests):
+        answered, self.answered = self.answered, RequestSample(max_requests, self.answered.serial)
+        return answered, ServedVersions("m", self.version, {self.version: self.signature}), self.deployment
 
     def answer(self, rows, id="", device="", tick=True):
         x = np.array(rows, np.float32)
@@ -56,17 +56,17 @@ class LoopWorld(ServingWorld):
 
     def __init__(self, patch):
         super().__init__()
-        self.monitors = {f"node-{at}": MonitorState(DriftState(), CaptureState(), BETTER) for at in (1, 2, 3)}
+        self.monitors = {f"node-{index}": MonitorState(DriftState(), CaptureState(), BETTER) for index in (1, 2, 3)}
         card = ModelCard(job="m", model=LOOP["job"]["model"], inputs=Inputs((4,), (0.0,), (1.0,)))
-        version_of, on_state = registrar._version_of, AgentCore.on_worker_state
+        version_of, on_state = registrar._version_from_result, AgentCore.on_worker_state
 
-        def reported(core, job, state, *rest):
+        def with_monitor_state(core, job, state, *rest):
             tasks = (replace(task, serving=replace(task.serving, monitor=self.monitors[core.node])) if task.serving else task for task in state.tasks)
             on_state(core, job, replace(state, tasks=tuple(tasks)), *rest)
 
         first = replace(standin_version(b"first"), format="safetensors", card=card)
-        patch.setattr(AgentCore, "on_worker_state", reported)
-        patch.setattr(registrar, "_version_of", lambda *given: replace(version_of(*given), exports=first.exports, card=card))
+        patch.setattr(AgentCore, "on_worker_state", with_monitor_state)
+        patch.setattr(registrar, "_version_from_result", lambda *arguments: replace(version_of(*arguments), exports=first.exports, card=card))
         self.wait(3.0)
         self.coordinator.files.put(b"first")
         self.serve(self.coordinator.core.models.add(first).ref)
@@ -74,8 +74,8 @@ class LoopWorld(ServingWorld):
     def report(self, *nodes, **fields):
         self.monitors |= {node: replace(self.monitors[node], **fields) for node in nodes or self.monitors}
 
-    def labelled(self, each, accuracy=0.7):
-        self.report(capture=CaptureState(each, 0, each, each // 5, each, min(200, each), accuracy))
+    def report_labels(self, rows_per_node, accuracy=0.7):
+        self.report(capture=CaptureState(rows_per_node, 0, rows_per_node, rows_per_node // 5, rows_per_node, min(200, rows_per_node), accuracy))
 
     def start_loop(self, **keys):
         return self.coordinator.ask(StartLoop("m", LOOP | keys))
@@ -84,6 +84,6 @@ class LoopWorld(ServingWorld):
     def loop(self):
         return self.coordinator.ask(ReadLoops("m")).loops[0]
 
-    def ended(self, number=1):
-        self.until(lambda: self.coordinator.core and len(cycles := self.loop.cycles) >= number and cycles[number - 1].ended_at)
+    def wait_for_cycle(self, number=1):
+        self.wait_until(lambda: self.coordinator.core and len(cycles := self.loop.cycles) >= number and cycles[number - 1].ended_at)
         return self.loop.cycles[number - 1]

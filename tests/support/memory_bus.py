@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 
 from fog_common.bus.base import BusEvent, Connected, Disconnected, LinkStats, OnEvent, Received, Will
-from fog_common.bus.send_queue import MAX_BYTES, MAX_CONTROL, Queued, SendQueue
+from fog_common.bus.send_queue import MAX_CONTROL_MESSAGES, MAX_QUEUED_BYTES, QueuedMessage, SendQueue
 from fog_common.errors import TooLarge
 
 log = logging.getLogger(__name__)
@@ -22,15 +22,15 @@ log = logging.getLogger(__name__)
 
 def matches(pattern: str, topic: str) -> bool:
     """Whether a filter matches a topic (MQTT 5, 4.7): '+' is one level, '#' the level above and all below; neither matches a first '$…'."""
-    wanted, levels = pattern.split("/"), topic.split("/")
-    if topic.startswith("$") and wanted[0] in ("+", "#"):
+    pattern_levels, levels = pattern.split("/"), topic.split("/")
+    if topic.startswith("$") and pattern_levels[0] in ("+", "#"):
         return False
-    for index, level in enumerate(wanted):
+    for index, level in enumerate(pattern_levels):
         if level == "#":
             return True
         if index >= len(levels) or level not in ("+", levels[index]):
             return False
-    return len(wanted) == len(levels)
+    return len(pattern_levels) == len(levels)
 
 
 class MemoryBroker:
@@ -41,7 +41,7 @@ class MemoryBroker:
         self.running = True
         self.retained: dict[str, bytes] = {}
         self._buses: dict[str, MemoryBus] = {}
-        self._away: list[MemoryBus] = []
+        self._disconnected: list[MemoryBus] = []
         self._events: deque[tuple[MemoryBus, BusEvent]] = deque()
         self._delivering = False
 
@@ -54,94 +54,94 @@ class MemoryBroker:
             while self._events and (limit is None or count < limit):
                 bus, event = self._events.popleft()
                 count += 1
-                bus.hand_over(event)
+                bus.dispatch(event)
         finally:
             self._delivering = False
         return count
 
-    def disconnect(self, client_id: str, why: str = "connection lost", back: bool = True) -> None:
+    def disconnect(self, client_id: str, reason: str = "connection lost", reconnect: bool = True) -> None:
         """Cut a client's connection and publish its will. back: the client connects again at once."""
         bus = self._buses.get(client_id)
         if bus is not None:
-            self._part(bus, why)
-            if back:
+            self._drop_connection(bus, reason)
+            if reconnect:
                 self.connect(bus)
-        self._settle()
+        self._deliver_if_automatic()
 
     def stop(self) -> None:
         """End all connections without their wills and forget retained messages, as mosquitto does without persistence."""
         self.running = False
         self.retained.clear()
         for bus in list(self._buses.values()):
-            self._away.append(bus)
-            self._part(bus, "the broker is gone", will=False)
-        self._settle()
+            self._disconnected.append(bus)
+            self._drop_connection(bus, "the broker is gone", will=False)
+        self._deliver_if_automatic()
 
     def start(self) -> None:
         self.running = True
-        away, self._away = self._away, []
-        for bus in away:
+        disconnected, self._disconnected = self._disconnected, []
+        for bus in disconnected:
             self.connect(bus)
-        self._settle()
+        self._deliver_if_automatic()
 
     # -- called by connections -------------------------------------------------------------
 
     def connect(self, bus: MemoryBus) -> None:
         if not self.running:
-            self._away.append(bus)
+            self._disconnected.append(bus)
             return
         older = self._buses.get(bus.client_id)
         if older is not None and older is not bus:
-            self._part(older, f"another client took over the id {bus.client_id!r}: do two nodes have the same name?")
+            self._drop_connection(older, f"another client took over the id {bus.client_id!r}: do two nodes have the same name?")
         self._buses[bus.client_id] = bus
         bus.max_payload = self.max_payload
-        self._post(bus, Connected(self.max_payload))
+        self._enqueue(bus, Connected(self.max_payload))
         for pattern in bus.filters:
-            self.recall(bus, pattern)
-        bus.up = True
+            self.send_retained(bus, pattern)
+        bus.is_connected = True
         bus.flush()
-        self._settle()
+        self._deliver_if_automatic()
 
-    def recall(self, bus: MemoryBus, pattern: str) -> None:
+    def send_retained(self, bus: MemoryBus, pattern: str) -> None:
         """Send the retained messages to a new subscription."""
         for topic, payload in self.retained.items():
             if matches(pattern, topic):
-                self._post(bus, Received(topic, payload, True))
-        self._settle()
+                self._enqueue(bus, Received(topic, payload, True))
+        self._deliver_if_automatic()
 
-    def route(self, sender: str, letter: Queued) -> None:
-        if letter.retain:
-            if letter.payload:
-                self.retained[letter.topic] = bytes(letter.payload)
+    def route(self, sender: str, message: QueuedMessage) -> None:
+        if message.retain:
+            if message.payload:
+                self.retained[message.topic] = bytes(message.payload)
             else:
-                self.retained.pop(letter.topic, None)
-        if self.drop is not None and self.drop(sender, letter.topic):
+                self.retained.pop(message.topic, None)
+        if self.drop is not None and self.drop(sender, message.topic):
             return
         for bus in list(self._buses.values()):
-            if any(matches(pattern, letter.topic) for pattern in bus.filters):
-                self._post(bus, Received(letter.topic, bytes(letter.payload)))
-        self._settle()
+            if any(matches(pattern, message.topic) for pattern in bus.filters):
+                self._enqueue(bus, Received(message.topic, bytes(message.payload)))
+        self._deliver_if_automatic()
 
-    def leave(self, bus: MemoryBus, in_order: bool) -> None:
-        if bus in self._away:
-            self._away.remove(bus)
+    def leave(self, bus: MemoryBus, graceful: bool) -> None:
+        if bus in self._disconnected:
+            self._disconnected.remove(bus)
         if self._buses.get(bus.client_id) is bus:
-            self._part(bus, "closed", will=not in_order)
-        self._settle()
+            self._drop_connection(bus, "closed", will=not graceful)
+        self._deliver_if_automatic()
 
     # -- within ----------------------------------------------------------------------------
 
-    def _part(self, bus: MemoryBus, why: str, will: bool = True) -> None:
+    def _drop_connection(self, bus: MemoryBus, reason: str, will: bool = True) -> None:
         del self._buses[bus.client_id]
-        bus.up = False
-        self._post(bus, Disconnected(why))
+        bus.is_connected = False
+        self._enqueue(bus, Disconnected(reason))
         if will and bus.will is not None:
-            self.route(bus.client_id, Queued(bus.will.topic, bus.will.payload, bus.will.qos, bus.will.retain))
+            self.route(bus.client_id, QueuedMessage(bus.will.topic, bus.will.payload, bus.will.qos, bus.will.retain))
 
-    def _post(self, bus: MemoryBus, event: BusEvent) -> None:
+    def _enqueue(self, bus: MemoryBus, event: BusEvent) -> None:
         self._events.append((bus, event))
 
-    def _settle(self) -> None:
+    def _deliver_if_automatic(self) -> None:
         if not self._manual and not self._delivering:
             self.deliver()
 
@@ -156,12 +156,12 @@ class MemoryBus:
         on_event: OnEvent,
         will: Will | None = None,
         *,
-        max_control: int = MAX_CONTROL,
-        max_bytes: int = MAX_BYTES,
+        max_control: int = MAX_CONTROL_MESSAGES,
+        max_bytes: int = MAX_QUEUED_BYTES,
     ) -> None:
         self.client_id, self.will = client_id, will
         self.filters: dict[str, int] = {}
-        self.up = False
+        self.is_connected = False
         self.max_payload = broker.max_payload
         self._broker, self._on_event = broker, on_event
         self._queue = SendQueue(max_control, max_bytes)
@@ -169,7 +169,7 @@ class MemoryBus:
 
     @property
     def queued_bytes(self) -> int:
-        return self._queue.bytes
+        return self._queue.queued_bytes
 
     @property
     def dropped(self) -> int:
@@ -188,14 +188,14 @@ class MemoryBus:
         """There is no link to keep alive."""
 
     def subscribe(self, *filters: str, qos: int = 0) -> None:
-        for one in filters:
-            self.filters[one] = qos
-            if self.up:
-                self._broker.recall(self, one)
+        for pattern in filters:
+            self.filters[pattern] = qos
+            if self.is_connected:
+                self._broker.send_retained(self, pattern)
 
     def unsubscribe(self, *filters: str) -> None:
-        for one in filters:
-            self.filters.pop(one, None)
+        for pattern in filters:
+            self.filters.pop(pattern, None)
 
     def publish(self, topic: str, payload: bytes | bytearray | memoryview, qos: int = 0, retain: bool = False) -> None:
         if not topic or "+" in topic or "#" in topic:
@@ -203,30 +203,30 @@ class MemoryBus:
         size = payload.nbytes if isinstance(payload, memoryview) else len(payload)
         if self.max_payload and size > self.max_payload:
             raise TooLarge(size, self.max_payload, f"message on {topic}")
-        self._queue.put(Queued(topic, bytes(payload), qos, retain), self.up)
+        self._queue.put(QueuedMessage(topic, bytes(payload), qos, retain), self.is_connected)
         self.flush()
 
-    def close(self, farewell: Will | None = None) -> None:
+    def close(self, final_message: Will | None = None) -> None:
         if self._state != "closed":
             started, self._state = self._state == "started", "closed"
             if started:
-                if farewell is not None and self.up:
-                    self.publish(farewell.topic, farewell.payload, farewell.qos, farewell.retain)
-                self._broker.leave(self, in_order=True)
+                if final_message is not None and self.is_connected:
+                    self.publish(final_message.topic, final_message.payload, final_message.qos, final_message.retain)
+                self._broker.leave(self, graceful=True)
 
     def abandon(self) -> None:
         """End as in a crash: the broker publishes the will."""
         if self._state != "closed":
             self._state = "closed"
-            self._broker.leave(self, in_order=False)
+            self._broker.leave(self, graceful=False)
 
     # -- called by the broker --------------------------------------------------------------
 
     def flush(self) -> None:
-        while self.up and (letter := self._queue.take(1)) is not None:
-            self._broker.route(self.client_id, letter)
+        while self.is_connected and (message := self._queue.take(1)) is not None:
+            self._broker.route(self.client_id, message)
 
-    def hand_over(self, event: BusEvent) -> None:
+    def dispatch(self, event: BusEvent) -> None:
         try:
             self._on_event(event)
         except Exception:  # as on the wire: a handler cannot break the connection

@@ -8,15 +8,17 @@ from support.shares import shares_backend
 TWO_GROUPS = {1: [(0, 0)], 2: [(0, 10)], 3: [(0, 20)], 4: [(0, 1000)], 5: [(0, 1010)], 6: [(0, 1020)]}
 
 
-def on_a_line(folder, ways, backend=shares_backend, **options):
+def fleet_on_a_line(folder, tracks, backend=shares_backend, **options):
     """ways: number of a node -> (seconds, metres east). The range is 50 m."""
     trace = folder / "trace.csv"
-    trace.write_text("time_s,node,x_m,y_m\n" + "".join(f"{at},node-{node},{x},0\n" for node, way in ways.items() for at, x in way))
+    trace.write_text("time_s,node,x_m,y_m\n" + "".join(f"{time_s},node-{node},{x},0\n" for node, track in tracks.items() for time_s, x in track))
     mobility = MobilityModel(range_m=50.0, trace=str(trace), report_s=1.0)
-    return Simulation(len(ways), Fleet(link=chaos.SLOW.link, d2d=chaos.SITES.d2d, node=chaos.QUICK.node, mobility=mobility), backend, **options)
+    return Simulation(
+        len(tracks), Fleet(link=chaos.SLOW.link, d2d=chaos.SITES.d2d, node=chaos.FAST_FLEET.node, mobility=mobility), backend, **options
+    )
 
 
-def finished(world, job):
+def run_to_finish(world, job):
     status = world.run(job if isinstance(job, str) else world.submit(job), 600.0)
     assert status["state"] == "finished", status["line"]
     return status

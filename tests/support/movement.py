@@ -12,40 +12,42 @@ from fog_learning.protocols.offload.movement.problem import ErrorCost, MovementP
 
 def random_problem(seed: int, error: ErrorCost, limits: bool = True) -> MovementProblem:
     """Up to 5 nodes and 4 intervals. limits: capacities, nodes and links that come and go, points that may not be discarded or were carried over."""
-    dice = np.random.default_rng(seed)
-    nodes, intervals = int(dice.integers(1, 6)), int(dice.integers(1, 5))
+    rng = np.random.default_rng(seed)
+    nodes, intervals = int(rng.integers(1, 6)), int(rng.integers(1, 5))
     pairs = list(itertools.product(range(nodes), repeat=2))
-    links = [pair for pair in pairs if dice.random() < 0.6]
-    dice.shuffle(links)
+    links = [pair for pair in pairs if rng.random() < 0.6]
+    rng.shuffle(links)
 
     def absent(costs: np.ndarray, share: float) -> np.ndarray:
-        return np.where(dice.random(costs.shape) < share * limits, np.inf, costs)
+        return np.where(rng.random(costs.shape) < share * limits, np.inf, costs)
 
-    errors = dice.uniform(0, 1.5, (intervals + 1, nodes)) * (1 if error == "linear" else dice.choice([1, 10, 100]))
-    kept = dice.random(errors.shape) < 0.1 * limits
-    compute = absent(dice.uniform(0, 1, (intervals + 1, nodes)), 0.1)
+    errors = rng.uniform(0, 1.5, (intervals + 1, nodes)) * (1 if error == "linear" else rng.choice([1, 10, 100]))
+    must_keep = rng.random(errors.shape) < 0.1 * limits
+    compute = absent(rng.uniform(0, 1, (intervals + 1, nodes)), 0.1)
     return movement_problem(
-        dice.integers(0, 12, (intervals, nodes)) * (dice.random((intervals, nodes)) < 0.8),
+        rng.integers(0, 12, (intervals, nodes)) * (rng.random((intervals, nodes)) < 0.8),
         links,
         compute_cost=compute,
-        transfer_cost=absent(dice.uniform(0, 0.3, (intervals, len(links))), 0.1),
-        error_cost=np.where(kept & (error == "linear"), np.inf, errors),
-        compute_capacity=dice.uniform(0, 30, (intervals + 1, nodes)) if limits else np.inf,
-        transfer_capacity=dice.uniform(0, 8, (intervals, len(links))) if limits else np.inf,
+        transfer_cost=absent(rng.uniform(0, 0.3, (intervals, len(links))), 0.1),
+        error_cost=np.where(must_keep & (error == "linear"), np.inf, errors),
+        compute_capacity=rng.uniform(0, 30, (intervals + 1, nodes)) if limits else np.inf,
+        transfer_capacity=rng.uniform(0, 8, (intervals, len(links))) if limits else np.inf,
         error=error,
-        carried=dice.integers(0, 4, nodes) * limits * np.isfinite(compute[0]),
-        deadline=bool(limits and dice.random() < 0.2),
+        carried=rng.integers(0, 4, nodes) * limits * np.isfinite(compute[0]),
+        deadline=bool(limits and rng.random() < 0.2),
     )
 
 
-def check(problem: MovementProblem, plan: MovementPlan) -> None:
+def check_plan(problem: MovementProblem, plan: MovementPlan) -> None:
     """Whole points, none lost, none twice, all capacities kept, and the costs of the plan are those of its points."""
     for points in (plan.kept, plan.moved, plan.discarded, plan.processed):
         assert points.dtype == np.int64 and (points >= 0).all()
     assert (plan.moved <= problem.transfer_capacity).all()
     for t, i in np.ndindex(*problem.compute_cost.shape):
-        came = (problem.carried[i] if t == 0 else plan.moved[t - 1, problem.receivers == i].sum()) + (plan.kept[t, i] if t < problem.intervals else 0)
-        assert plan.processed[t, i] == came <= max(problem.compute_capacity[t, i], problem.carried[i] if t == 0 else 0)
+        received = (problem.carried[i] if t == 0 else plan.moved[t - 1, problem.receivers == i].sum()) + (
+            plan.kept[t, i] if t < problem.intervals else 0
+        )
+        assert plan.processed[t, i] == received <= max(problem.compute_capacity[t, i], problem.carried[i] if t == 0 else 0)
     for t, i in np.ndindex(*problem.arrivals.shape):
         assert plan.kept[t, i] + plan.moved[t, problem.senders == i].sum() + plan.discarded[t, i] == problem.arrivals[t, i]
     with np.errstate(invalid="ignore"):
@@ -53,33 +55,33 @@ def check(problem: MovementProblem, plan: MovementPlan) -> None:
         assert np.isclose(plan.transfer_cost, np.nansum(problem.transfer_cost * plan.moved))
 
 
-def least_cost(problem: MovementProblem) -> float | None:
+def min_cost(problem: MovementProblem) -> float | None:
     """Of the linear program over kept, moved, discarded and processed points; None if no plan is possible. The curve of error: sqrt is exact: it has
     a variable for each point that a node processes."""
     costs: list[float] = []
-    most: list[float] = []
+    upper_bounds: list[float] = []
 
     def variable(cost: float, limit: float) -> int:
         costs.append(cost if np.isfinite(cost) else 0.0)
-        most.append(limit if np.isfinite(cost) else 0.0)
+        upper_bounds.append(limit if np.isfinite(cost) else 0.0)
         return len(costs) - 1
 
     fixed, rows, amounts = 0.0, [], []
-    spread = problem.error == "sqrt"
+    is_sqrt_error = problem.error == "sqrt"
     processed: dict[tuple[int, int], list[tuple[int, float]]] = {}
     for t, i in np.ndindex(*problem.compute_cost.shape):
-        f, c, before = problem.error_cost[t, i], problem.compute_cost[t, i], int(problem.carried[i]) if t == 0 else 0
-        room = max(0, int(problem.compute_capacity[t, i]) - before)
-        fixed += (c * before if before else 0.0) + (f / np.sqrt(before + 1) if spread else 0.0)
-        if spread:
-            units = range(before, before + min(room, int(problem.arrivals.sum())))
+        f, c, carried = problem.error_cost[t, i], problem.compute_cost[t, i], int(problem.carried[i]) if t == 0 else 0
+        capacity = max(0, int(problem.compute_capacity[t, i]) - carried)
+        fixed += (c * carried if carried else 0.0) + (f / np.sqrt(carried + 1) if is_sqrt_error else 0.0)
+        if is_sqrt_error:
+            units = range(carried, carried + min(capacity, int(problem.arrivals.sum())))
             processed[t, i] = [(variable(c + f / np.sqrt(g + 2) - f / np.sqrt(g + 1), 1), -1.0) for g in units]
         else:
-            processed[t, i] = [(variable(c, room), -1.0)]
+            processed[t, i] = [(variable(c, capacity), -1.0)]
     for t, i in np.ndindex(*problem.arrivals.shape):
         keep = variable(0, np.inf)
         processed[t, i].append((keep, 1.0))
-        parts = [(keep, 1.0), (variable(0.0 if spread else problem.error_cost[t, i], np.inf), 1.0)]
+        parts = [(keep, 1.0), (variable(0.0 if is_sqrt_error else problem.error_cost[t, i], np.inf), 1.0)]
         for link in np.flatnonzero(problem.senders == i):
             parts.append((variable(problem.transfer_cost[t, link], float(problem.transfer_capacity[t, link])), 1.0))
             processed[t + 1, int(problem.receivers[link])].append((parts[-1][0], 1.0))
@@ -92,5 +94,5 @@ def least_cost(problem: MovementProblem) -> float | None:
         for column, factor in parts:
             matrix[number, column] = factor
     options = {"dual_feasibility_tolerance": 1e-10, "primal_feasibility_tolerance": 1e-10}
-    found = linprog(costs, A_eq=matrix, b_eq=amounts, bounds=[(0, limit) for limit in most], method="highs", options=options)
-    return fixed + found.fun if found.status == 0 else None
+    solution = linprog(costs, A_eq=matrix, b_eq=amounts, bounds=[(0, limit) for limit in upper_bounds], method="highs", options=options)
+    return fixed + solution.fun if solution.status == 0 else None

@@ -7,8 +7,8 @@ from typing import Any
 
 from fog_lab.campaigns import chaos
 from fog_sim.costs import OpenBackend, standin_backend
-from fog_sim.faults import Fault, Kind, Schedule
-from fog_sim.shape import uniform
+from fog_sim.faults import Fault, FaultKind, Schedule
+from fog_sim.shape import flat_fleet
 from fog_sim.world import Simulation
 
 
@@ -16,17 +16,17 @@ def spec(name: str = "a", rounds: int = 8, **sections: Any) -> dict[str, Any]:
     return {**chaos.JOB, "name": name, "train": {"rounds": rounds}, **sections}
 
 
-class Operated(Simulation):
+class OperatedFleet(Simulation):
     def __init__(self, nodes: int = 3, backend: OpenBackend = standin_backend, sealed: bool = False) -> None:
-        super().__init__((*uniform(nodes), chaos.CLOUD_2), chaos.SLOW, backend, seed=1, sealed=sealed)
+        super().__init__((*flat_fleet(nodes), chaos.CLOUD_2), chaos.SLOW, backend, seed=1, sealed=sealed)
 
-    def do(self, verb: str, **arguments: Any) -> Any:
-        reply = self.coordinator.request(verb, **arguments)
+    def request(self, command: str, **arguments: Any) -> Any:
+        reply = self.coordinator.request(command, **arguments)
         assert not reply.exit_code, reply.error
         return reply.body
 
-    def refused(self, verb: str, **arguments: Any) -> str:
-        reply = self.coordinator.request(verb, **arguments)
+    def expect_refusal(self, command: str, **arguments: Any) -> str:
+        reply = self.coordinator.request(command, **arguments)
         assert reply.exit_code == 4
         return reply.error
 
@@ -34,30 +34,30 @@ class Operated(Simulation):
         self.kernel.run(self.kernel.now + seconds)
         assert self.coordinator.core is not None and self.coordinator.core.validate_state() == []
 
-    def until(self, condition: Callable[[], object]) -> None:
+    def wait_until(self, condition: Callable[[], object]) -> None:
         limit = self.kernel.now + 200.0
         while not condition():
             self.wait(0.25)
             assert self.kernel.now < limit
 
-    def begin(self, job: dict[str, Any]) -> Operated:
+    def start_job(self, job: dict[str, Any]) -> OperatedFleet:
         """Submit a job, and let it close three rounds."""
         name = self.submit(job)
-        self.until(lambda: len(self.status(name)["history"]) >= 3)
+        self.wait_until(lambda: len(self.status(name)["history"]) >= 3)
         return self
 
-    def strike(self, kind: Kind, node: str = "", seconds: float = 1.0) -> None:
+    def inject_fault(self, kind: FaultKind, node: str = "", seconds: float = 1.0) -> None:
         self.inject(Schedule([Fault(0.0, kind, node, seconds)]))
         self.wait(2.0)
 
-    def finished(self, job: str = "a") -> dict[str, Any]:
+    def run_to_finish(self, job: str = "a") -> dict[str, Any]:
         status = self.run(job, 300.0)
         assert status["state"] == "finished", status["line"]
         return status
 
-    def holders(self, job: str = "a") -> list[str]:
+    def checkpoint_holders(self, job: str = "a") -> list[str]:
         """Nodes with Saves of the job."""
         return [name for name, node in self.nodes.items() if node.disk.records.get(job)]
 
     def log(self, job: str = "a") -> list[str]:
-        return [event["text"] for event in self.do("job.logs", job=job, lines=500)["events"]]
+        return [event["text"] for event in self.request("job.logs", job=job, lines=500)["events"]]

@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 DASHBOARDS = sorted((DEPLOY / "grafana" / "dashboards").glob("*.json"))
-FILLED = {"$__rate_interval": "15s", "$__range": "1m", "$node": ".*", "$site": ".*", "$job": ".*", "$metric": ".*"}
+VARIABLE_VALUES = {"$__rate_interval": "15s", "$__range": "1m", "$node": ".*", "$site": ".*", "$job": ".*", "$metric": ".*"}
 
 
-class Asked(NamedTuple):
+class PanelQuery(NamedTuple):
     dashboard: str
     panel: str
     expression: str
@@ -24,14 +24,14 @@ def load(path: Path) -> dict[str, Any]:
     return body
 
 
-def queries() -> Iterator[Asked]:
+def queries() -> Iterator[PanelQuery]:
     for path in DASHBOARDS:
         for panel in load(path)["panels"]:
             for target in panel["targets"]:
                 expression = target["expr"]
-                for name, value in FILLED.items():
+                for name, value in VARIABLE_VALUES.items():
                     expression = expression.replace(name, value)
-                yield Asked(path.stem, panel["title"], expression)
+                yield PanelQuery(path.stem, panel["title"], expression)
 
 
 def metric_names(expression: str) -> set[str]:

@@ -10,20 +10,20 @@ import pytest
 import torch
 
 from fog_common.wire import tensors
-from fog_common.wire.api.jobs import CARD, ModelCard
+from fog_common.wire.api.jobs import MODEL_CARD_KEY, ModelCard
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.torch_weights import Weights, encode
 from fog_learning.models import resolve_model
-from fog_learning.models.build import build
+from fog_learning.models.build import build_module
 from support.cli import data_of, error_of, run
 
-WARM = Inputs((2,), (1e8, 0.0), (1.0, 1.0), features=("at", "noise"), classes=("cold", "warm"))
+WARM_COLD_INPUTS = Inputs((2,), (1e8, 0.0), (1.0, 1.0), features=("at", "noise"), classes=("cold", "warm"))
 
 
-def result(folder: Path, inputs: Inputs = WARM, outputs: int = 2, **card: Any) -> str:
+def write_result(folder: Path, inputs: Inputs = WARM_COLD_INPUTS, outputs: int = 2, **card: Any) -> str:
     """A model whose second output (of one: the only) rises with the first input, or the brightness of a picture."""
     model = {"name": "mlp", "hidden": [1]}
-    module = build(resolve_model(model, inputs.shape, outputs))
+    module = build_module(resolve_model(model, inputs.shape, outputs))
     weights = Weights({name: torch.zeros_like(tensor) for name, tensor in module.state_dict().items()})
     weights["fc1.linear.weight"][0, 0] = 1.0
     weights["fc1.linear.bias"] += 10
@@ -31,17 +31,17 @@ def result(folder: Path, inputs: Inputs = WARM, outputs: int = 2, **card: Any) -
     weights["head.linear.bias"][-1] = -10.0
     text = msgspec.json.encode(ModelCard(job="j", model=model, outputs=outputs, inputs=inputs, **card)).decode()
     file = folder / "j.safetensors"
-    file.write_bytes(b"".join(tensors.labelled(encode(weights), {CARD: text})))
+    file.write_bytes(b"".join(tensors.replace_metadata(encode(weights), {MODEL_CARD_KEY: text})))
     return str(file)
 
 
-def asked(capsys: pytest.CaptureFixture[str], *words: str | Path) -> dict[str, Any]:
-    code, said, _ = run(capsys, "predict", *map(str, words), "--json")
-    assert code == 0, said
-    return data_of(said)
+def predict(capsys: pytest.CaptureFixture[str], *arguments: str | Path) -> dict[str, Any]:
+    code, output, _ = run(capsys, "predict", *map(str, arguments), "--json")
+    assert code == 0, output
+    return data_of(output)
 
 
-def refused(capsys: pytest.CaptureFixture[str], *words: str | Path) -> str:
-    code, said, _ = run(capsys, "predict", *map(str, words), "--json")
-    assert code == 2, said
-    return str(error_of(said)["message"])
+def predict_error(capsys: pytest.CaptureFixture[str], *arguments: str | Path) -> str:
+    code, output, _ = run(capsys, "predict", *map(str, arguments), "--json")
+    assert code == 2, output
+    return str(error_of(output)["message"])

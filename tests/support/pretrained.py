@@ -24,59 +24,59 @@ COLOURS = {"blue": (40, 60, 200), "green": (40, 190, 60), "red": (210, 50, 40)}
 SIZES = ((64, 48), (48, 64), (33, 33), (320, 240))
 
 
-def write_photos(folder: Path, each: int = 10, seed: int = 0) -> Path:
-    random = np.random.RandomState(seed)
+def write_photos(folder: Path, per_class: int = 10, seed: int = 0) -> Path:
+    rng = np.random.RandomState(seed)
     for name, colour in COLOURS.items():
         (folder / name).mkdir(parents=True)
-        for at in range(each):
-            pixels = (colour + random.randint(-40, 40, (8, 8, 3))).astype(np.uint8)
-            Image.fromarray(pixels).resize(SIZES[at % len(SIZES)]).save(folder / name / f"{name}-{at}.jpg")
+        for index in range(per_class):
+            pixels = (colour + rng.randint(-40, 40, (8, 8, 3))).astype(np.uint8)
+            Image.fromarray(pixels).resize(SIZES[index % len(SIZES)]).save(folder / name / f"{name}-{index}.jpg")
     return folder
 
 
 def write_texts(folder: Path, rows: int = 60, column: str = "report") -> Path:
-    random = np.random.RandomState(0)
+    rng = np.random.RandomState(0)
     folder.mkdir(parents=True)
     with (folder / "reports.csv").open("w", newline="") as file:
         writer = csv.writer(file)
         writer.writerow(["hour", column, "label"])
-        for at in range(rows):
-            label = list(WORDS)[at % 2]
-            writer.writerow([at, (", " if at % 5 else "\n").join(random.choice(WORDS[label], random.randint(3, 7))), label])
+        for index in range(rows):
+            label = list(WORDS)[index % 2]
+            writer.writerow([index, (", " if index % 5 else "\n").join(rng.choice(WORDS[label], rng.randint(3, 7))), label])
     return folder
 
 
-def posted(url: str, body: bytes, kind: str = "") -> tuple[int, dict]:
+def post(url: str, body: bytes, kind: str = "") -> tuple[int, dict]:
     with closing(HTTPConnection(urlsplit(url).netloc, timeout=60)) as connection:
         connection.request("POST", urlsplit(url).path, body, {"Content-Type": kind})
         response = connection.getresponse()
         return response.status, json.load(response)
 
 
-def encoded(image: Image.Image, kind: str = "JPEG", **options) -> bytes:
+def encode_image(image: Image.Image, kind: str = "JPEG", **options) -> bytes:
     image.save(file := io.BytesIO(), kind, **options)
     return file.getvalue()
 
 
 def bad_images() -> dict[str, tuple[bytes, str]]:
     """Name -> (content, the start of what is said of it)."""
-    small = encoded(Image.new("L", (1, 1)), "PNG")
+    small = encode_image(Image.new("L", (1, 1)), "PNG")
     header = b"IHDR" + struct.pack(">II", 9000, 9000) + small[24:29]
     return {
-        "half.jpg": (encoded(Image.radial_gradient("L"))[:-900], "is truncated"),
+        "half.jpg": (encode_image(Image.radial_gradient("L"))[:-900], "is truncated"),
         "bomb.png": (small[:12] + header + struct.pack(">I", zlib.crc32(header)) + small[33:], "has 9000 x 9000 pixels"),
         "phone.heic": (b"\0\0\0\x18ftypheic\0\0\0\0mif1heic", "is HEIC"),
         "empty.jpg": (b"", "is empty"),
     }
 
 
-def trained(folder, capsys, name, model, data):
+def train_and_load(folder, capsys, name, model, data):
     job = {"name": name, "method": {"name": "fedavg"}, "model": model, "data": data, "train": {"rounds": 3}, "evaluation": {"where": "federated"}}
     (folder / "job.yaml").write_text(json.dumps(job))
     assert fogctl(capsys, "submit", folder / "job.yaml", "--wait")["metrics"]["accuracy"] > 0.7
     return foglearn.load(fogctl(capsys, "job", "result", name, "--out", folder)["weights"])
 
 
-def served(capsys, name, *options):
+def serve_model(capsys, name, *options):
     nodes = fogctl(capsys, "serve", name, "--on", "node=agent-1", *options)["serving"]["nodes"]
     return f"{next(each['url'] for each in nodes if each['url'])}/v2/models/{name}/infer"

@@ -17,14 +17,14 @@ from typing import Any
 import yaml
 
 from fog_common.system.ports import free_port
-from support.broker import needs
+from support.broker import require_program
 from support.panels import DEPLOY
 
-PATIENCE_S = 40.0
+TIMEOUT_S = 40.0
 
 
 def promtool(*arguments: str, stdin: bytes | None = None) -> subprocess.CompletedProcess[bytes]:
-    program = needs("prometheus", shutil.which("promtool"))
+    program = require_program("prometheus", shutil.which("promtool"))
     return subprocess.run([program, *arguments], input=stdin, capture_output=True, check=False, timeout=60)
 
 
@@ -40,27 +40,29 @@ class Prometheus:
                 body = json.load(answer)
         except urllib.error.HTTPError as error:
             raise AssertionError(f"{expression}: {error.read().decode()}") from None
-        found: list[dict[str, Any]] = body["data"]["result"]
-        return found
+        series: list[dict[str, Any]] = body["data"]["result"]
+        return series
 
-    def until(self, expression: str, good: Callable[[list[dict[str, Any]]], bool] = bool, patience_s: float = PATIENCE_S) -> list[dict[str, Any]]:
+    def wait_for(
+        self, expression: str, predicate: Callable[[list[dict[str, Any]]], bool] = bool, timeout_s: float = TIMEOUT_S
+    ) -> list[dict[str, Any]]:
         """Asked again until the answer is good; by default until there is one."""
-        end = time.monotonic() + patience_s
+        end = time.monotonic() + timeout_s
         while True:
             try:
-                found = self.query(expression)
+                series = self.query(expression)
             except OSError:  # it is starting
-                found = []
-            if found and good(found):
-                return found
-            assert time.monotonic() < end, f"not within {patience_s:g} s: {expression} gave {found[:3]}"
+                series = []
+            if series and predicate(series):
+                return series
+            assert time.monotonic() < end, f"not within {timeout_s:g} s: {expression} gave {series[:3]}"
             time.sleep(0.1)  # between two questions; nothing is assumed about what happened meanwhile
 
 
 @contextmanager
-def running(folder: Path, config: str) -> Iterator[Prometheus]:
+def run_prometheus(folder: Path, config: str) -> Iterator[Prometheus]:
     """Prometheus with this configuration, on a free port, its data in `folder`."""
-    program = needs("prometheus", shutil.which("prometheus"))
+    program = require_program("prometheus", shutil.which("prometheus"))
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "prometheus.yml").write_text(config)
     port = free_port()
@@ -75,7 +77,7 @@ def running(folder: Path, config: str) -> Iterator[Prometheus]:
         process = subprocess.Popen(command, stdout=log, stderr=log)
     try:
         server = Prometheus(port)
-        end = time.monotonic() + PATIENCE_S
+        end = time.monotonic() + TIMEOUT_S
         while True:
             assert process.poll() is None, (folder / "prometheus.log").read_text()[-2000:]
             try:
@@ -90,10 +92,10 @@ def running(folder: Path, config: str) -> Iterator[Prometheus]:
         process.wait(10)
 
 
-def shipped(folder: Path, port: int) -> AbstractContextManager[Prometheus]:
+def run_shipped_config(folder: Path, port: int) -> AbstractContextManager[Prometheus]:
     """The shipped configuration and rules, but for times and the target, a coordinator's pages on this machine."""
     config = yaml.safe_load((DEPLOY / "prometheus" / "prometheus.yml").read_text())
     config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
     config["rule_files"] = [str(DEPLOY / "prometheus" / name) for name in config["rule_files"]]
     config["scrape_configs"][0]["static_configs"] = [{"targets": [f"127.0.0.1:{port}"]}]
-    return running(folder / "prometheus", yaml.safe_dump(config))
+    return run_prometheus(folder / "prometheus", yaml.safe_dump(config))

@@ -7,12 +7,12 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_common.files.store import MemoryFiles
+from fog_common.files.store import MemoryFileStore
 from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import EarlyExit, Release
-from fog_learning.serving.export.files import model_files
+from fog_learning.serving.export.files import build_export_files
 from fog_learning.serving.export.precision import with_float16, with_int8
-from fog_learning.serving.export.result import result_model
+from fog_learning.serving.export.result import build_result_model
 from fog_learning.serving.runtime.backend import SessionBackend
 from support.exported import small_result
 
@@ -21,42 +21,42 @@ ROWS: Final = np.random.default_rng(1).uniform(0, 16, (5, *SHAPE)).astype(np.flo
 KINDS: Final = ("whole", "float16", "int8", "segment", "int8 segment", "exits", "own scale", "own scale segment")
 
 
-class Local:
+class InProcessProvider:
     """In place of a ProviderProcess and of its graph. opened: file -> (feed -> outputs)."""
 
-    def __init__(self, opened: Callable[[bytes], Callable[[dict[str, Any]], Any]], process: Local | None = None) -> None:
-        self._opened, self.process, self.why, self.requests = opened, process or self, None, 0
+    def __init__(self, open_session: Callable[[bytes], Callable[[dict[str, Any]], Any]], process: InProcessProvider | None = None) -> None:
+        self._open_session, self.process, self.reason, self.requests = open_session, process or self, None, 0
 
-    def graph(self) -> Local | None:
-        return None if self.why else Local(self._opened, self)
+    def graph(self) -> InProcessProvider | None:
+        return None if self.reason else InProcessProvider(self._open_session, self)
 
     def load(self, content: bytes) -> None:
-        self._run = self._opened(content)
+        self._run = self._open_session(content)
 
     def run(self, outputs: list[str], feed: dict[str, Any], awaited: Any = None) -> Any:
         self.process.requests += awaited is not None
         return self._run(feed)
 
 
-def loaded(backend: SessionBackend, kind: str) -> Callable[[], Any]:
+def load_model(backend: SessionBackend, kind: str) -> Callable[[], Any]:
     """Load a small CNN as version 1, and wait for its provider. The result computes ROWS."""
     scale = Scale((1.0,), (3.0,)) if "own scale" in kind else None
     card: dict[str, Any] = {"scale": "per_node", "scales": {"a": scale}} if scale else {}
-    model = result_model(
+    model = build_result_model(
         small_result(shape=SHAPE, model={"name": "cnn", "channels": [4, 4], "hidden": 8, "exits": ["c1"] * (kind == "exits")}, **card)
     )
     if "int8" in kind:
-        files = model_files(with_int8(model, [{"input": ROWS}]), "int8")
+        files = build_export_files(with_int8(model, [{"input": ROWS}]), "int8")
     else:
-        files = model_files(with_float16(model), "float16") if kind == "float16" else model_files(model)
-    store = MemoryFiles()
+        files = build_export_files(with_float16(model), "float16") if kind == "float16" else build_export_files(model)
+    store = MemoryFileStore()
     for content in files.contents.values():
         store.put(content)
     release = Release(1, files.export, scale, exits=(EarlyExit("c1", 0.999),) * (kind == "exits"))
     end = 2 if "segment" in kind else len(files.export.blocks) if kind == "exits" else 0
-    numbers = {"max_batch": 8, "run_bytes": 0, "first": 0, "end": end}
-    made, _ = backend.run("load_blocks" if end else "load", "t", {"argument": release, "files": store}, numbers)
-    assert made["result"] == ""
-    backend.providers.settle()
-    session = made["session"]
+    params = {"max_batch": 8, "run_bytes": 0, "first": 0, "end": end}
+    outputs, _ = backend.run("load_blocks" if end else "load", "t", {"argument": release, "files": store}, params)
+    assert outputs["result"] == ""
+    backend.providers.wait_until_idle()
+    session = outputs["session"]
     return (lambda: session.advance(ROWS).open) if "segment" in kind else lambda: session.run({"input": ROWS})[0]

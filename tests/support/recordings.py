@@ -18,28 +18,28 @@ from compat.record_fleets import FLEETS, NODES, killed_job, write_photos, write_
 from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.shared.policy import Policy
 from fog_agent.worker.checkpoint_store import CheckpointStore
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.files.project_archive import unpack
 from fog_common.files.store import FileStore
-from fog_common.privacy.ledger import LedgerFolder
+from fog_common.privacy.ledger import FolderLedgerStore
 from fog_common.runtime.checkpoints import record
 from fog_common.runtime.machine import Blob
 from fog_common.wire.files.projects import ShippedProject, job_learner_files
 from fog_coordinator.shell.journal import Journal
 from fog_coordinator.shell.restore import restore
-from fog_coordinator.state.effects import Tables
+from fog_coordinator.state.effects import JournalTables
 from fog_coordinator.state.jobs.job import Job, decode_job
 from fog_coordinator.state.nodes.node import decode_node
-from fog_learning.core.arrays import Arrays, widened
-from fog_learning.job.base_weights import pinned_base
+from fog_learning.core.arrays import Arrays, to_float64
+from fog_learning.job.base_weights import pinned_base_files
 from fog_learning.protocols.star.server import Server
-from fog_learning.protocols.star.tally import Tally
+from fog_learning.protocols.star.tally import RoundTally
 from fog_learning.protocols.star.trainer import Trainer
 from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import model_costs, torch_backend
 from fog_sim.disk import SimDisk
 from fog_sim.links import fleet
-from fog_sim.shape import NodePlace
+from fog_sim.shape import NodeSpec
 from fog_sim.world import Simulation
 
 KILLED, ENDED = "killed", "ended"
@@ -64,7 +64,7 @@ class Recording:
             restore(folder / "backup.tgz", folder / "coordinator", None)
         if name == "postgresql":
             load_dump((folder / "journal.sql").read_text(), folder / "coordinator" / "journal.sqlite")
-        self.said = json.loads((folder / "ended.json").read_text())
+        self.ended_status = json.loads((folder / "ended.json").read_text())
         """The status of `ended`, as the coordinator of that commit gave it."""
         self.checkpoints = {path: record.read(path.read_bytes(), str(path)) for path in self.checkpoint_files()}
 
@@ -78,7 +78,7 @@ class Recording:
         return nodes
 
     @cached_property
-    def journal(self) -> tuple[Tables, float]:
+    def journal(self) -> tuple[JournalTables, float]:
         """Its tables and its clock, as of the first use. That converts the file."""
         with closing(Journal.in_folder(self.folder / "coordinator")) as journal:
             return journal.load(), journal.clock
@@ -88,13 +88,13 @@ class Recording:
 
     def models(self, job: Job) -> dict[int | None, bytes]:
         """The result of an ended job in the coordinator's folder, as of `models_of`."""
-        files = FileFolder.under(self.folder / "coordinator")
-        places = (self.folder / "coordinator" / "results" / f"{job.id}.safetensors", files.folder / job.digest)
-        return models_of(job, next((path.read_bytes() for path in places if path.is_file()), b""), files)
+        files = FolderFileStore.in_state_dir(self.folder / "coordinator")
+        paths = (self.folder / "coordinator" / "results" / f"{job.id}.safetensors", files.folder / job.digest)
+        return models_of(job, next((path.read_bytes() for path in paths if path.is_file()), b""), files)
 
     def simulation(self) -> Simulation:
         """A simulated fleet whose disks hold what today's readers make of the folders, a minute after the kill."""
-        world = Simulation([NodePlace(node, "edge", "home") for node in NODES[1:]], fleet("wifi"), self._open_backend)
+        world = Simulation([NodeSpec(node, "edge", "home") for node in NODES[1:]], fleet("wifi"), self._open_backend)
         world.kernel.run(1.0)
         world.coordinator.kill()
         for node in world.nodes.values():
@@ -114,17 +114,17 @@ class Recording:
 
     def _fill_disk(self, disk: SimDisk, folder: Path) -> None:
         with closing(StateDir(folder)) as state:
-            disk.incarnations, disk.submitted = state.incarnations(), state.submitted
+            disk.incarnations, disk.submitted_at = state.read_incarnations(), state.submission_times
         _copy_files(folder, disk.files)
-        for entry in LedgerFolder(folder).read("table") or ():
+        for entry in FolderLedgerStore(folder).read("table") or ():
             disk.ledgers.append("table", entry)
         store = CheckpointStore(folder, self.killed)
         index = store.load()
-        for task in sorted({*index.own(), *dict(index.replicas())}):
+        for task in sorted({*index.local_tasks(), *dict(index.replicas())}):
             for label in index.labels(task):
-                disk.view(self.killed).write(index.newest(task, label), task not in index.own(), store.read)
+                disk.for_job(self.killed).write(index.newest(task, label), task not in index.local_tasks(), store.read)
         for task in (path.name for path in store.folder.glob("logs/*")):
-            for number in store.log(task).numbers():
+            for number in store.log(task).entry_numbers():
                 disk.log(self.killed, task).append(number, store.log(task).read(number))
 
     def _open_backend(self, job, slots, roster_size):
@@ -132,19 +132,19 @@ class Recording:
 
         The simulator's own backend measures consensus errors from values that it has seen, and it has seen none of a recording.
         """
-        files = FileFolder.under(self.folder / "coordinator")
+        files = FolderFileStore.in_state_dir(self.folder / "coordinator")
         if job.learner:
             shipped, project = self.project(), self.folder / "project"
             unpack(shipped, files.path(shipped.file.digest), project)
             sections = {name: replace(section, project=str(project)) for name in ("learner", "strategy") if (section := getattr(job, name))}
             return torch_backend(replace(job, **sections), slots, roster_size)
-        bases = {reference: str(files.path(file.digest)) for reference, file in pinned_base(job.model).items()}
+        bases = {reference: str(files.path(file.digest)) for reference, file in pinned_base_files(job.model).items()}
         backend = TorchBackend(job, slots, roster_size, weights=bases, device="cpu", threads=1, evaluates=True)
         return backend, model_costs(job, backend.models.spec, 0, roster_size)
 
     def project(self) -> ShippedProject | None:
         """The code of the job's Learner, and of its Strategy if it has one."""
-        return job_learner_files(self.job(self.killed).told_spec).shipped
+        return job_learner_files(self.job(self.killed).worker_spec).shipped
 
     def trusting_policy(self) -> dict[str, Any]:
         """The section `policy` of an agent that trusts the key with which the project was signed."""
@@ -161,44 +161,44 @@ def load_dump(dump: str, file: Path) -> None:
 
 
 def _copy_files(state_dir: Path, target: FileStore) -> None:
-    files = FileFolder.under(state_dir)
+    files = FolderFileStore.in_state_dir(state_dir)
     for name in files.names():
         target.put(files.path(name).read_bytes())
 
 
 def models_of(job: Job, shared: bytes, files: FileStore) -> dict[int | None, bytes]:
     """Slot -> the model of its node, and None -> the shared model, as far as the result has them."""
-    own = {slot: files.read(model.digest, 0, model.size) for slot, model in job.own.items() if isinstance(model, Blob)}
-    return {**own, None: shared} if shared else own
+    personalised = {slot: files.read(model.digest, 0, model.size) for slot, model in job.personalised_models.items() if isinstance(model, Blob)}
+    return {**personalised, None: shared} if shared else personalised
 
 
-def distance(one: bytes, other: bytes) -> float:
+def max_weight_difference(one: bytes, other: bytes) -> float:
     """The largest difference between the weights of two results, which must have the same tensors."""
     first, second = Arrays.decode(one), Arrays.decode(other)
     assert {name: (each.dtype, each.shape) for name, each in first.items()} == {name: (each.dtype, each.shape) for name, each in second.items()}
-    return float(np.max([np.abs(widened(first[name]) - widened(second[name])).max() for name in first]))
+    return float(np.max([np.abs(to_float64(first[name]) - to_float64(second[name])).max() for name in first]))
 
 
-def difference(models: dict[int | None, bytes], wanted: dict[int | None, bytes]) -> str:
+def describe_difference(models: dict[int | None, bytes], expected: dict[int | None, bytes]) -> str:
     """Say how two results of `models_of` differ by more than rounding; '' if they do not."""
-    largest = np.max([distance(models[slot], wanted[slot]) for slot in wanted])
+    largest = np.max([max_weight_difference(models[slot], expected[slot]) for slot in expected])
     return "" if largest <= TOLERANCE else f"a weight differs by {largest:.3g}"
 
 
-def lost(stored, opened, where=""):
+def lost_fields(stored, opened, where=""):
     """The places at which `opened` lacks something of `stored`, or has another value. Both are builtins; `opened` may have more keys."""
     if isinstance(stored, dict) and isinstance(opened, dict):
-        return [place for key, value in stored.items() for place in lost(value, opened.get(key, msgspec.UNSET), f"{where}.{key}")]
+        return [problem for key, value in stored.items() for problem in lost_fields(value, opened.get(key, msgspec.UNSET), f"{where}.{key}")]
     if isinstance(stored, list | tuple) and isinstance(opened, list | tuple) and len(stored) == len(opened):
-        return [place for at, pair in enumerate(zip(stored, opened, strict=True)) for place in lost(*pair, f"{where}[{at}]")]
+        return [problem for index, pair in enumerate(zip(stored, opened, strict=True)) for problem in lost_fields(*pair, f"{where}[{index}]")]
     return [] if stored == opened else [f"{where}: {stored!r:.60} became {opened!r:.60}"]
 
 
-def still_used(stored: Any, read: object) -> Any:
+def without_unused_fields(stored: Any, machine: object) -> Any:
     """Leave out the fields that a star's machines may drop: `eras` and `stock` of jobs whose rows stay, and those that became the server's Tally.
 
     A checkpoint lies between two rounds, so a stored tally is never used.
     """
-    if not isinstance(read, Server | Trainer):
+    if not isinstance(machine, Server | Trainer):
         return stored
-    return {name: value for name, value in stored.items() if name not in Tally.__struct_fields__ and (name not in ("eras", "stock") or value)}
+    return {name: value for name, value in stored.items() if name not in RoundTally.__struct_fields__ and (name not in ("eras", "stock") or value)}

@@ -37,7 +37,7 @@ class PastRelease(NamedTuple):
     version: str
     commit: str
 
-    def unpacked(self, folder: Path) -> list[str]:
+    def unpack(self, folder: Path) -> list[str]:
         """Returns the words to put before a Python command, so that it runs this version. Skips without the history."""
         if not (ROOT / ".git").exists() or _git("rev-parse", "--is-shallow-repository").strip() == b"true":
             pytest.skip(f"version {self.version} is built from commit {self.commit}, and this is not a clone with the whole history")

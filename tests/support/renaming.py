@@ -10,7 +10,7 @@ from types import ModuleType
 import pytest
 
 
-def reimported(monkeypatch: pytest.MonkeyPatch, module: ModuleType, *renamed: str) -> ModuleType:
+def reimport_renamed(monkeypatch: pytest.MonkeyPatch, module: ModuleType, *renamed: str) -> ModuleType:
     """Run a module's source again with these names changed, and let imports find the copy until the test ends."""
     assert module.__file__ is not None
     source, copy = Path(module.__file__).read_text(encoding="utf-8"), ModuleType(module.__name__)

@@ -8,11 +8,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Waiting
-from fog_common.telemetry.metrics import USES, joules, refused
-from fog_common.wire.byte_counters import Planes
-from fog_common.wire.control.link_report import DOWNLOADED, LINK_RECEIVED, LINK_SENT, LinkReport
+from fog_common.telemetry.metrics import ENERGY_USES, joules_counter, refused_counter
+from fog_common.wire.byte_counters import BytesByPlane
+from fog_common.wire.control.link_report import DOWNLOADED_COUNTER, LINK_RECEIVED_COUNTER, LINK_SENT_COUNTER, LinkReport
 from fog_common.wire.control.messages import Heartbeat, Profile, WorkerState
-from support.stand_ins import StandIn
+from support.stand_ins import FakeNode
 
 GAUGES = {
     "cpu_ratio": 0.42,
@@ -45,11 +45,11 @@ def counters(seconds: float, source: str = "measured") -> dict[str, float]:
         "data_received_bytes": seconds * 1500,
         "ctl_sent_bytes": seconds * 100,
         "ctl_received_bytes": seconds * 60,
-        **{joules(source, use): seconds * share for use, share in zip(USES, (0.5, 2.0, 0.25, 0.125, 0.5), strict=True)},
+        **{joules_counter(source, use): seconds * share for use, share in zip(ENERGY_USES, (0.5, 2.0, 0.25, 0.125, 0.5), strict=True)},
     }
 
 
-def beat(node: str, seconds: float, *workers: WorkerState, nonce: str = "n1", source: str = "measured", **changes: Any) -> Heartbeat:
+def full_heartbeat(node: str, seconds: float, *workers: WorkerState, nonce: str = "n1", source: str = "measured", **changes: Any) -> Heartbeat:
     values: dict[str, Any] = {
         "gauges": GAUGES,
         "counters": counters(seconds, source) | ({"disk_written_bytes": seconds * 1000} if workers else {}),
@@ -61,15 +61,15 @@ def beat(node: str, seconds: float, *workers: WorkerState, nonce: str = "n1", so
     return Heartbeat(node=node, nonce=nonce, workers=workers, **values)
 
 
-def measuring(worker: WorkerState, seconds: float) -> WorkerState:
+def with_all_metrics(worker: WorkerState, seconds: float) -> WorkerState:
     """The same worker with everything that a worker can measure, after so many seconds."""
     names = ("received_messages_up", "received_messages_down", "received_messages_d2d", "received_messages_cast")
     sent = tuple(name.replace("received", "sent") for name in names)
     plane = int(seconds * 10_000)
     return replace(
         worker,
-        sent=Planes(up=plane, down=plane * 2, d2d=plane * 3, cast=plane * 4),
-        received=Planes(up=plane, down=plane * 2, d2d=plane * 3, cast=plane * 4),
+        sent=BytesByPlane(up=plane, down=plane * 2, d2d=plane * 3, cast=plane * 4),
+        received=BytesByPlane(up=plane, down=plane * 2, d2d=plane * 3, cast=plane * 4),
         ideal_bytes=plane * 9,
         counters={
             "ack_seconds_le_0.01": seconds * 5,
@@ -89,13 +89,13 @@ def measuring(worker: WorkerState, seconds: float) -> WorkerState:
             "repaired_chunks": float(int(seconds)),
             "rejected_stale_view_total": float(int(seconds / 2)),
             "restored_total": 1.0,
-            refused("late", "updates"): float(int(seconds / 3)),
-            refused("late", "rows"): 1e6,
+            refused_counter("late", "updates"): float(int(seconds / 3)),
+            refused_counter("late", "rows"): 1e6,
             "repeated_letters": 9.0,
             "cpu_seconds": seconds * 0.7,
-            LINK_SENT: plane * 11.0,
-            LINK_RECEIVED: plane * 10.5,
-            DOWNLOADED: 5000.0,
+            LINK_SENT_COUNTER: plane * 11.0,
+            LINK_RECEIVED_COUNTER: plane * 10.5,
+            DOWNLOADED_COUNTER: 5000.0,
         },
         gauges={
             "rss_bytes": 1.3e8,
@@ -112,21 +112,23 @@ def measuring(worker: WorkerState, seconds: float) -> WorkerState:
 
 
 @dataclass
-class MeasuringNode(StandIn):
+class MeasuringNode(FakeNode):
     """A stand-in node that has every sensor, and whose workers measure everything."""
 
     counted_from: float | None = None
     """When its workers began to count; None: when it booted."""
 
     def heartbeat(self, now: float) -> Heartbeat:
-        said = super().heartbeat(now)
-        full = beat(self.name, said.uptime_s, *said.workers, nonce=said.nonce)
-        began = self.born if self.counted_from is None else self.counted_from
-        workers = tuple(_at_work(measuring(worker, now - began)) if worker.phase == "ready" else worker for worker in said.workers)
-        return replace(said, workers=workers, gauges=full.gauges, counters=full.counters, energy_j=full.energy_j, link=full.link)
+        base_heartbeat = super().heartbeat(now)
+        full = full_heartbeat(self.name, base_heartbeat.uptime_s, *base_heartbeat.workers, nonce=base_heartbeat.nonce)
+        started_at = self.booted_at if self.counted_from is None else self.counted_from
+        workers = tuple(
+            _with_progress(with_all_metrics(worker, now - started_at)) if worker.phase == "ready" else worker for worker in base_heartbeat.workers
+        )
+        return replace(base_heartbeat, workers=workers, gauges=full.gauges, counters=full.counters, energy_j=full.energy_j, link=full.link)
 
 
-def _at_work(worker: WorkerState) -> WorkerState:
+def _with_progress(worker: WorkerState) -> WorkerState:
     """Its root waits for one of two updates, and its rounds have a loss and the worth of a source."""
     tasks = []
     for state in worker.tasks:

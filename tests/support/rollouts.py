@@ -7,7 +7,7 @@ from typing import Any
 
 from fog_common.files.store import stored_file
 from fog_common.wire.api.requests import ReadRollout
-from fog_common.wire.api.rollouts import SETTLED, RolloutStatus
+from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES, RolloutStatus
 from fog_coordinator.core import Core
 from fog_learning.serving.inference.messages import InferAnswer, InferReply
 from support.serving import REQUEST, ServingWorld
@@ -15,31 +15,31 @@ from support.serving import REQUEST, ServingWorld
 NODES = ("node-1", "node-2", "node-3")
 
 
-def everywhere(version: int) -> dict[str, int]:
+def on_all_nodes(version: int) -> dict[str, int]:
     return dict.fromkeys(NODES, version)
 
 
 class RolloutWorld(ServingWorld):
     """The job `s` serves `m:1` on NODES."""
 
-    def __init__(self, *busy: str) -> None:
+    def __init__(self, *busy_nodes: str) -> None:
         super().__init__()
         for node in self.nodes.values():
             node.slowness = 0.01
-        self.busy = busy
+        self.busy_nodes = busy_nodes
         """Nodes that get four requests a second."""
         self.replies = Counter[int | None]()
         """Of these requests, by the version that answered; None: no answer."""
         self.serve()
-        self._ask()
+        self._send_requests()
         self.wait(6.0)
 
-    def _ask(self) -> None:
-        for node in self.busy:
-            self.nodes[node].ask("s", REQUEST, self._count)
-        self.kernel.after(0.25, self._ask)
+    def _send_requests(self) -> None:
+        for node in self.busy_nodes:
+            self.nodes[node].send_request("s", REQUEST, self._count_reply)
+        self.kernel.after(0.25, self._send_requests)
 
-    def _count(self, reply: InferReply | None) -> None:
+    def _count_reply(self, reply: InferReply | None) -> None:
         self.replies[reply.version if isinstance(reply, InferAnswer) else None] += 1
 
     @property
@@ -52,19 +52,19 @@ class RolloutWorld(ServingWorld):
         return self.coordinator.ask(ReadRollout())
 
     def roll_out(self, content: bytes = b"second", **policy: Any) -> RolloutWorld:
-        self.do("rollout.start", job="s", model=self.add_model(content), policy={"min_requests": 20, **policy})
+        self.request("rollout.start", job="s", model=self.add_model(content), policy={"min_requests": 20, **policy})
         return self
 
-    def lose(self, content: bytes) -> None:
+    def delete_file(self, content: bytes) -> None:
         """Delete a version's file everywhere, once the nodes have dropped it."""
         self.wait(5.0)
         for files in (self.coordinator.files, *(node.disk.files for node in self.nodes.values())):
             files.delete(stored_file(content).digest)
 
     def steer(self, action: str) -> RolloutWorld:
-        self.do("rollout.steer", job="s", action=action)
+        self.request("rollout.steer", job="s", action=action)
         return self
 
-    def settled(self) -> RolloutStatus:
-        self.until(lambda: self.rollout.phase in SETTLED)
+    def wait_until_settled(self) -> RolloutStatus:
+        self.wait_until(lambda: self.rollout.phase in ENDED_ROLLOUT_PHASES)
         return self.rollout

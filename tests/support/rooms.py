@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 ROOMS: Final = ("attic-east", "cellar-west", "kitchen-north")
-RARE: Final = "study-of-ada"
+RARE_ROOM: Final = "study-of-ada"
 JOB: Final[dict[str, Any]] = {
     "name": "a",
     "data": {"name": "rooms", "missing": "mean"},
@@ -15,14 +15,14 @@ JOB: Final[dict[str, Any]] = {
     "method": {"name": "fedavg", "local_steps": 4},
     "train": {"rounds": 6, "lr": 0.5},
 }
-LOCAL: Final = JOB | {"data": JOB["data"] | {"local": True}, "model": JOB["model"] | {"input_shape": [4], "classes": 2}}
+LOCAL_JOB: Final = JOB | {"data": JOB["data"] | {"local": True}, "model": JOB["model"] | {"input_shape": [4], "classes": 2}}
 
 
 def write_rooms(file: Path, rooms: Sequence[str] = ROOMS, rows: int = 90) -> Path:
     """The last of `rooms` is busy. RARE stands in 9 rows, and every seventh row lacks its temperature."""
     lines = ["at,open,room,temperature,label"]
     for row in range(rows):
-        room, temperature = RARE if row < 9 else rooms[row % len(rooms)], "" if row % 7 == 0 else 15 + row % 11
+        room, temperature = RARE_ROOM if row < 9 else rooms[row % len(rooms)], "" if row % 7 == 0 else 15 + row % 11
         lines.append(
             f"2024-03-{1 + row % 28:02} {row % 24:02}:00,{'yes' if row % 5 else 'no'},{room},{temperature},{'busy' if room == rooms[-1] else 'empty'}"
         )

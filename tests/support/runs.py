@@ -12,15 +12,15 @@ from pathlib import Path
 from msgspec import Struct
 
 from fog_common.errors import ConfigError
-from fog_lab.papers.base import ExperimentSettings, Outcome, TableRow
-from fog_sim.runs.progress import advance
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, TableRow
+from fog_sim.runs.progress import report_progress
 
 
-class Dice(Struct, frozen=True):
+class RandomRun(Struct, frozen=True):
     scale: float = 1.0
 
-    def roll(self, seed: int) -> tuple[float, dict[int, float]]:
-        advance(0.5)
+    def draw(self, seed: int) -> tuple[float, dict[int, float]]:
+        report_progress(0.5)
         return self.scale * random.Random(seed).random(), {seed: float("inf")}
 
 
@@ -37,19 +37,19 @@ def die() -> int:
 
 
 def stall() -> None:
-    advance(0.25)
+    report_progress(0.25)
     threading.Event().wait()
 
 
-def counted(diary: str, seed: int) -> float:
+def logged_run(log_file: str, seed: int) -> float:
     """Notes its seed in a file. The third call of all gets SIGTERM."""
-    with open(diary, "a") as file:
+    with open(log_file, "a") as file:
         file.write(str(seed))
-    if len(Path(diary).read_text()) == 3:
+    if len(Path(log_file).read_text()) == 3:
         signal.raise_signal(signal.SIGTERM)
     return seed / 3
 
 
-def stopped_once(diary: Path, settings: ExperimentSettings) -> Outcome:
-    values = settings.by_seed({"thirds": partial(counted, str(diary))}, settings.repeat(full=4))["thirds"]
-    return Outcome(rows=[TableRow(row="thirds", column=str(seed), ours=value) for seed, value in enumerate(values)])
+def stopped_once(log_file: Path, settings: ExperimentSettings) -> ExperimentOutcome:
+    values = settings.run_per_seed({"thirds": partial(logged_run, str(log_file))}, settings.seed_range(full=4))["thirds"]
+    return ExperimentOutcome(rows=[TableRow(row="thirds", column=str(seed), ours=value) for seed, value in enumerate(values)])

@@ -18,39 +18,39 @@ from typing import Any
 import msgspec
 
 from fog_common.errors import OpError
-from fog_common.runtime.checkpoints.index import kept
-from fog_common.runtime.checkpoints.record import Codebook, Program
+from fog_common.runtime.checkpoints.index import labels_to_keep
+from fog_common.runtime.checkpoints.record import MethodCodec, Program
 from fog_common.runtime.machine import (
     Blob,
+    Broadcast,
     Cancel,
-    Cast,
-    Close,
+    CloseRound,
     Command,
     Delivered,
     Event,
-    Failed,
     Finish,
     Handle,
     Joined,
     Left,
-    Measure,
+    OpCompleted,
+    OpFailed,
     Peer,
-    Ran,
     Ref,
-    Rewind,
-    Rewound,
-    Run,
-    Save,
+    ReportMetric,
+    Restored,
+    RollBack,
+    RunOp,
+    SaveCheckpoint,
     Send,
+    SetTimer,
     Started,
-    WakeAt,
-    Woke,
+    TimerFired,
 )
 from fog_common.runtime.ref_traversal import map_refs, refs_in
-from fog_common.telemetry.metrics import refused
+from fog_common.telemetry.metrics import refused_counter
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import resolve_method
-from support.seats import Faults, Letter, Seat
+from support.task_hosts import FaultRates, InFlightMessage, TaskHost
 
 Op = Callable[[str, dict[str, Any], dict[str, Any]], tuple[dict[str, Any], dict[str, float]]]
 """(task, inputs, numbers) -> (outputs, numbers). OpError fails it."""
@@ -60,7 +60,7 @@ class Stuck(AssertionError):
     """Nothing can happen any more, and the root does not say what it waits for."""
 
 
-class Schedule:
+class RandomSchedule:
     """One run. watch(task, event, commands, now) is called after every step of every machine."""
 
     def __init__(
@@ -69,397 +69,408 @@ class Schedule:
         data_tasks: int,
         ops: dict[str, Op],
         seed: int,
-        faults: Faults = Faults(),
-        watch: Callable[[Schedule, Seat, Event, list[Command]], None] = lambda *_: None,
+        faults: FaultRates = FaultRates(),
+        on_step: Callable[[RandomSchedule, TaskHost, Event, list[Command]], None] = lambda *_: None,
         peers: tuple[Peer, ...] = (),
     ) -> None:
         """peers: the tasks of a job with a tree; without, one of each role and `data_tasks` of the one with data."""
-        self.job, self.ops, self.faults, self.watch = job, ops, faults, watch
-        self.random = random.Random(seed)
+        self.job, self.ops, self.faults, self.on_step = job, ops, faults, on_step
+        self.rng = random.Random(seed)
         self.now = 0.0
         self.method, self.plan = resolve_method(job)
-        self.codebook = Codebook(Program({role.name: role.machine for role in self.method.roles}, self.method.messages))
-        self.letters: list[Letter] = []
+        self.codebook = MethodCodec(Program({role.name: role.machine for role in self.method.roles}, self.method.messages))
+        self.messages: list[InFlightMessage] = []
         self.contents: dict[str, Any] = {}
         self.view = 1
         self.incarnations = 0
         self.root_saved = -1
         self.crashes, self.leaves = faults.crashes, faults.leaves
-        self.returning: list[tuple[float, str]] = []
-        self.actions = 0
+        self.pending_returns: list[tuple[float, str]] = []
+        self.action_count = 0
         self.sent: dict[str, int] = {}
         self.measured: dict[str, float] = {}
-        self.seats: dict[str, Seat] = {}
+        self.hosts: dict[str, TaskHost] = {}
         for peer in peers:
-            self.seats[peer.task] = Seat(peer)
+            self.hosts[peer.task] = TaskHost(peer)
         for role in self.method.roles if not peers else ():
             names = [f"{role.name}-{slot}" for slot in range(data_tasks)] if role.bound == "slot" else [role.name]
             for slot, name in enumerate(names):
-                self.seats[name] = Seat(Peer(name, role.name, slot if role.bound == "slot" else -1, f"node-{name}", "site", "edge"))
-        self.root = next(name for name, seat in self.seats.items() if seat.peer.role == self.method.root)
-        for name in sorted(self.seats):
+                self.hosts[name] = TaskHost(Peer(name, role.name, slot if role.bound == "slot" else -1, f"node-{name}", "site", "edge"))
+        self.root = next(name for name, host in self.hosts.items() if host.peer.role == self.method.root)
+        for name in sorted(self.hosts):
             if name in faults.absent:
-                self.returning.append((self.random.expovariate(0.05), name))
+                self.pending_returns.append((self.rng.expovariate(0.05), name))
             else:
-                self._place(self.seats[name])
-        for name in sorted(self.seats):
-            if self.seats[name].peer.live:
-                self._open(self.seats[name])
+                self._new_incarnation(self.hosts[name])
+        for name in sorted(self.hosts):
+            if self.hosts[name].peer.live:
+                self._start_machine(self.hosts[name])
 
     # -- running ---------------------------------------------------------------------------
 
     def run(self, limit: int = 200_000) -> Finish:
         """Until the root has finished. Stuck if it never can, AssertionError if it takes more than `limit` actions."""
-        while self.seats[self.root].finished is None:
-            assert self.actions < limit, f"no end after {limit} actions: {self.describe()}"
-            self.act()
-        finish = self.seats[self.root].finished
+        while self.hosts[self.root].finished is None:
+            assert self.action_count < limit, f"no end after {limit} actions: {self.describe()}"
+            self.take_action()
+        finish = self.hosts[self.root].finished
         assert finish is not None
         return finish
 
-    def act(self) -> None:
-        self.actions += 1
-        self.now += self.random.expovariate(10.0)
-        self._fault()
-        choices = self._choices()
+    def take_action(self) -> None:
+        self.action_count += 1
+        self.now += self.rng.expovariate(10.0)
+        self._inject_faults()
+        choices = self._enabled_actions()
         if choices:
-            self.random.choice(choices)()
+            self.rng.choice(choices)()
             return
-        times = [seat.zero + seat.wake_at for seat in self.seats.values() if seat.machine and seat.wake_at is not None and not seat.finished]
-        times += [at for at, _ in self.returning]
-        times += [letter.due for letter in self.letters if letter.due > self.now]
+        times = [
+            host.clock_origin + host.timer_at for host in self.hosts.values() if host.machine and host.timer_at is not None and not host.finished
+        ]
+        times += [at for at, _ in self.pending_returns]
+        times += [in_flight.due_at for in_flight in self.messages if in_flight.due_at > self.now]
         if times:
             self.now = max(self.now, min(times) + 1e-6)
-            for seat in self.seats.values():
-                seat.wake_lost = False  # all is quiet: a wake-up that got lost comes after all
+            for host in self.hosts.values():
+                host.timer_lost = False  # all is quiet: a wake-up that got lost comes after all
             return
-        root = self.seats[self.root]
+        root = self.hosts[self.root]
         waiting = root.machine.waiting(self.now) if root.machine else None
         raise Stuck(self.describe() + f"\nroot waits for {waiting}")
 
     def describe(self) -> str:
-        lines = [f"t={self.now:.2f} view={self.view} letters={[(x.sender, x.to, type(x.message).__name__, x.view) for x in self.letters]}"]
+        lines = [f"t={self.now:.2f} view={self.view} letters={[(x.sender, x.to, type(x.message).__name__, x.view) for x in self.messages]}"]
         lines += [
-            f"{name}: view={seat.view} wake={seat.wake_at} ops={[run.tag for run in seat.ops]} {seat.machine}" for name, seat in self.seats.items()
+            f"{name}: view={host.view} wake={host.timer_at} ops={[run.tag for run in host.ops]} {host.machine}" for name, host in self.hosts.items()
         ]
         return "\n".join(lines)
 
-    def _choices(self) -> list[Callable[[], None]]:
-        choices: list[Callable[[], None]] = [lambda letter=letter: self._deliver(letter) for letter in self.letters if self._deliverable(letter)]
-        for seat in self.seats.values():
-            if seat.machine is None:
+    def _enabled_actions(self) -> list[Callable[[], None]]:
+        choices: list[Callable[[], None]] = [
+            lambda in_flight=in_flight: self._deliver(in_flight) for in_flight in self.messages if self._is_deliverable(in_flight)
+        ]
+        for host in self.hosts.values():
+            if host.machine is None:
                 continue
-            if seat.ops:
-                choices.append(lambda seat=seat: self._compute(seat))
-            if seat.saving:
-                choices.append(lambda seat=seat: self._persist(seat))
-            if seat.changes:
-                choices.append(lambda seat=seat: self._change(seat))
-            if seat.wake_at is not None and not seat.wake_lost and self.now >= seat.zero + seat.wake_at:
-                choices.append(lambda seat=seat: self._wake(seat))
+            if host.ops:
+                choices.append(lambda host=host: self._compute(host))
+            if host.pending_checkpoints:
+                choices.append(lambda host=host: self._persist(host))
+            if host.view_changes:
+                choices.append(lambda host=host: self._apply_view_change(host))
+            if host.timer_at is not None and not host.timer_lost and self.now >= host.clock_origin + host.timer_at:
+                choices.append(lambda host=host: self._fire_timer(host))
         return choices
 
-    def _wake(self, seat: Seat) -> None:
-        if self.random.random() < self.faults.lost_wake:
-            seat.wake_lost = True
+    def _fire_timer(self, host: TaskHost) -> None:
+        if self.rng.random() < self.faults.lost_timer:
+            host.timer_lost = True
             return
-        seat.wake_at = None
-        self._step(seat, Woke())
+        host.timer_at = None
+        self._step(host, TimerFired())
 
     # -- faults ----------------------------------------------------------------------------
 
-    def _fault(self) -> None:
-        for entry in [entry for entry in self.returning if entry[0] <= self.now]:
-            self.returning.remove(entry)
-            self._return(entry[1])
-        up = [name for name in sorted(self.seats) if self.seats[name].peer.live and name not in self.faults.spare]
-        if self.crashes and up and self.random.random() < 0.03:
+    def _inject_faults(self) -> None:
+        for entry in [entry for entry in self.pending_returns if entry[0] <= self.now]:
+            self.pending_returns.remove(entry)
+            self._rejoin(entry[1])
+        live_tasks = [name for name in sorted(self.hosts) if self.hosts[name].peer.live and name not in self.faults.never_killed]
+        if self.crashes and live_tasks and self.rng.random() < 0.03:
             self.crashes -= 1
-            name = self.random.choice(up)
-            if self.random.random() < 0.5:
+            name = self.rng.choice(live_tasks)
+            if self.rng.random() < 0.5:
                 self._kill(name, publish=True)
-                self.returning.append((self.now + self.random.expovariate(0.3), name))
+                self.pending_returns.append((self.now + self.rng.expovariate(0.3), name))
             else:  # back before anybody noticed
                 old = self._kill(name, publish=False)
-                self._return(name, gone=(old,))
-        data = [name for name in up if self.seats[name].peer.slot >= 0]
-        if self.leaves and len(data) > 1 and self.random.random() < 0.02:
+                self._rejoin(name, gone=(old,))
+        data_tasks = [name for name in live_tasks if self.hosts[name].peer.slot >= 0]
+        if self.leaves and len(data_tasks) > 1 and self.rng.random() < 0.02:
             self.leaves -= 1
-            self._kill(self.random.choice(data), publish=True)
-        if self.random.random() < self.faults.early_wake:
-            seat = self.seats[self.random.choice(sorted(self.seats))]
-            if seat.machine is not None and not seat.finished:
-                self._step(seat, Woke())
+            self._kill(self.rng.choice(data_tasks), publish=True)
+        if self.rng.random() < self.faults.early_timer:
+            host = self.hosts[self.rng.choice(sorted(self.hosts))]
+            if host.machine is not None and not host.finished:
+                self._step(host, TimerFired())
 
     def _kill(self, name: str, publish: bool) -> Peer:
-        seat = self.seats[name]
-        old = seat.peer
-        for letter in self.letters:
-            if letter.sender == name and letter.view is None:
-                letter.view = seat.view
-        self.letters = [letter for letter in self.letters if letter.view is None or self.random.random() < 0.5]
-        self._drop(seat)
-        seat.peer = msgspec.structs.replace(old, incarnation=0)
+        host = self.hosts[name]
+        old = host.peer
+        for in_flight in self.messages:
+            if in_flight.sender == name and in_flight.view is None:
+                in_flight.view = host.view
+        self.messages = [in_flight for in_flight in self.messages if in_flight.view is None or self.rng.random() < 0.5]
+        self._clear_memory(host)
+        host.peer = msgspec.structs.replace(old, incarnation=0)
         if publish:
             self.view += 1
-            self._publish(gone=(old,), come=(), but=name)
+            self._publish_view(gone=(old,), joined=(), except_task=name)
         return old
 
-    def _drop(self, seat: Seat) -> None:
-        seat.machine, seat.wake_at, seat.wake_lost, seat.back = None, None, False, None
-        for queue in (seat.ops, seat.changes, seat.saving, seat.held, seat.kept):
+    def _clear_memory(self, host: TaskHost) -> None:
+        host.machine, host.timer_at, host.timer_lost, host.pending_rollback = None, None, False, None
+        for queue in (host.ops, host.view_changes, host.pending_checkpoints, host.held_commands, host.spooled_sends):
             queue.clear()
-        seat.saves = (0, 0)
-        seat.values.clear()
+        host.checkpoint_counts = (0, 0)
+        host.values.clear()
 
-    def _go_back(self, seat: Seat, back: Rewind) -> None:
-        """As Placer.go_back; the disk forgets at once."""
-        name = seat.peer.task
-        seat.records = [record for record in (*seat.records, *seat.saving) if record.label <= back.label]
-        self.letters = [letter for letter in self.letters if letter.sender != name or letter.view is not None]
-        self._drop(seat)
+    def _roll_back(self, host: TaskHost, rollback: RollBack) -> None:
+        """As PlacementHandler.roll_back; the disk forgets at once."""
+        name = host.peer.task
+        host.records = [record for record in (*host.records, *host.pending_checkpoints) if record.label <= rollback.label]
+        self.messages = [in_flight for in_flight in self.messages if in_flight.sender != name or in_flight.view is not None]
+        self._clear_memory(host)
         if name == self.root:
-            self.root_saved = seat.records[-1].label if seat.records else -1
-        self._open(seat, back.why)
+            self.root_saved = host.records[-1].label if host.records else -1
+        self._start_machine(host, rollback.why)
 
-    def _return(self, name: str, gone: tuple[Peer, ...] = ()) -> None:
-        seat = self.seats[name]
+    def _rejoin(self, name: str, gone: tuple[Peer, ...] = ()) -> None:
+        host = self.hosts[name]
         self.view += 1
-        self._place(seat)
-        self._publish(gone, (seat.peer,), but=name)
-        self._open(seat)
+        self._new_incarnation(host)
+        self._publish_view(gone, (host.peer,), except_task=name)
+        self._start_machine(host)
 
-    def _place(self, seat: Seat) -> None:
+    def _new_incarnation(self, host: TaskHost) -> None:
         self.incarnations += 1
-        seat.peer = msgspec.structs.replace(seat.peer, incarnation=self.incarnations, since=self.view)
+        host.peer = msgspec.structs.replace(host.peer, incarnation=self.incarnations, since=self.view)
 
-    def _publish(self, gone: tuple[Peer, ...], come: tuple[Peer, ...], but: str) -> None:
-        for name, seat in self.seats.items():
-            if name != but and seat.machine is not None:
-                seat.changes.append((self.view, gone, come))
+    def _publish_view(self, gone: tuple[Peer, ...], joined: tuple[Peer, ...], except_task: str) -> None:
+        for name, host in self.hosts.items():
+            if name != except_task and host.machine is not None:
+                host.view_changes.append((self.view, gone, joined))
 
     def _roster(self) -> tuple[Peer, ...]:
-        return tuple(seat.peer for seat in self.seats.values() if seat.peer.live)
+        return tuple(host.peer for host in self.hosts.values() if host.peer.live)
 
-    def _open(self, seat: Seat, why: str = "") -> None:
-        seat.view = self.view
-        seat.lives += 1
-        if not seat.records:
-            seat.zero = self.now if seat.lives == 1 else seat.zero
-            seat.machine, seat.history = self.method.build(self.job, self.plan, seat.peer), []
-            self._step(seat, Started(self._roster()))
+    def _start_machine(self, host: TaskHost, reason: str = "") -> None:
+        host.view = self.view
+        host.start_count += 1
+        if not host.records:
+            host.clock_origin = self.now if host.start_count == 1 else host.clock_origin
+            host.machine, host.history = self.method.build(self.job, self.plan, host.peer), []
+            self._step(host, Started(self._roster()))
             return
-        record = seat.records[-1]
-        seat.history = list(seat.histories[record.label])
-        seat.machine = self.codebook.machine(record)
-        seat.zero, seat.wake_at = self.now - record.job_now, record.wake_at
-        seat.blobs = {blob.digest for old in seat.records for blob in old.blobs}
-        for send in self.codebook.kept(record):
-            self._send(seat, send)
-        self._perform(seat, self.codebook.rest(record))
-        if seat.back is not None:
-            self._go_back(seat, seat.back)
+        record = host.records[-1]
+        host.history = list(host.histories[record.label])
+        host.machine = self.codebook.decode_machine(record)
+        host.clock_origin, host.timer_at = self.now - record.job_now, record.wake_at
+        host.blobs = {blob.digest for old in host.records for blob in old.blobs}
+        for send in self.codebook.decode_spool(record):
+            self._send(host, send)
+        self._perform(host, self.codebook.decode_pending_commands(record))
+        if host.pending_rollback is not None:
+            self._roll_back(host, host.pending_rollback)
             return
-        self._step(seat, Rewound(record.label, self._roster(), why))
+        self._step(host, Restored(record.label, self._roster(), reason))
 
-    def _change(self, seat: Seat) -> None:
-        view, gone, come = seat.changes.popleft()
-        seat.view = view
+    def _apply_view_change(self, host: TaskHost) -> None:
+        view, gone, joined = host.view_changes.popleft()
+        host.view = view
         names = {peer.task for peer in gone}
-        self.letters = [letter for letter in self.letters if letter.sender != seat.peer.task or letter.view is not None or letter.to not in names]
+        self.messages = [
+            in_flight for in_flight in self.messages if in_flight.sender != host.peer.task or in_flight.view is not None or in_flight.to not in names
+        ]
         for peer in gone:
-            self._step(seat, Left(peer, view=view))
-        for peer in come:
-            self._step(seat, Joined(peer, view))
-        arrived = {peer.task for peer in come}
-        held = [map_refs(command, lambda ref: self._blob(seat, ref)) for _, command in seat.held]
-        for send in list(seat.kept):
-            if send.to in arrived and send not in held:
-                self._send(seat, send)
+            self._step(host, Left(peer, view=view))
+        for peer in joined:
+            self._step(host, Joined(peer, view))
+        arrived = {peer.task for peer in joined}
+        held_commands = [map_refs(command, lambda ref: self._blob(host, ref)) for _, command in host.held_commands]
+        for send in list(host.spooled_sends):
+            if send.to in arrived and send not in held_commands:
+                self._send(host, send)
 
     # -- letters ---------------------------------------------------------------------------
 
-    def _deliverable(self, letter: Letter) -> bool:
-        receiver, sender = self.seats[letter.to], self.seats[letter.sender]
+    def _is_deliverable(self, in_flight: InFlightMessage) -> bool:
+        receiver, sender = self.hosts[in_flight.to], self.hosts[in_flight.sender]
         if receiver.machine is None or receiver.finished:
             return False
-        if letter.due > self.now and not {ref.digest for ref in refs_in(letter.message) if isinstance(ref, Blob)} <= receiver.blobs:
+        if in_flight.due_at > self.now and not {ref.digest for ref in refs_in(in_flight.message) if isinstance(ref, Blob)} <= receiver.blobs:
             return False
-        return receiver.view == (sender.view if letter.view is None else letter.view)
+        return receiver.view == (sender.view if in_flight.view is None else in_flight.view)
 
-    def _deliver(self, letter: Letter) -> None:
-        if self.random.random() >= self.faults.duplicate:
-            self.letters.remove(letter)
-        seat = self.seats[letter.to]
-        message = self.codebook.decode_message(self.codebook.encode_message(letter.message))
-        seat.blobs |= {ref.digest for ref in refs_in(message) if isinstance(ref, Blob)}
-        self._step(seat, Delivered(letter.sender, message))
+    def _deliver(self, in_flight: InFlightMessage) -> None:
+        if self.rng.random() >= self.faults.duplicate:
+            self.messages.remove(in_flight)
+        host = self.hosts[in_flight.to]
+        message = self.codebook.decode_message(self.codebook.encode_message(in_flight.message))
+        host.blobs |= {ref.digest for ref in refs_in(message) if isinstance(ref, Blob)}
+        self._step(host, Delivered(in_flight.sender, message))
 
-    def _post(self, seat: Seat, to: str, message: Any, latest: bool, defer_s: float = 0.0) -> None:
+    def _enqueue(self, host: TaskHost, to: str, message: Any, latest: bool, defer_s: float = 0.0) -> None:
         self.sent[type(message).__name__] = self.sent.get(type(message).__name__, 0) + 1
-        name = seat.peer.task
+        name = host.peer.task
         if latest:
             kind = type(message)
-            self.letters = [x for x in self.letters if not (x.sender == name and x.to == to and type(x.message) is kind and x.view is None)]
-        self.letters.append(Letter(name, seat.peer.incarnation, to, message, latest, due=self.now + defer_s))
+            self.messages = [x for x in self.messages if not (x.sender == name and x.to == to and type(x.message) is kind and x.view is None)]
+        self.messages.append(InFlightMessage(name, host.peer.incarnation, to, message, latest, due_at=self.now + defer_s))
 
-    def _known_live(self, seat: Seat) -> list[Peer]:
+    def _known_live_peers(self, host: TaskHost) -> list[Peer]:
         """The live tasks as this seat's table has them."""
         live = {peer.task: peer for peer in self._roster()}
-        for _, gone, come in reversed(seat.changes):
-            for peer in come:
+        for _, gone, joined in reversed(host.view_changes):
+            for peer in joined:
                 live.pop(peer.task, None)
             for peer in gone:
                 live[peer.task] = peer
         return [live[name] for name in sorted(live)]
 
-    def _send(self, seat: Seat, send: Send) -> None:
-        fixed: Send = map_refs(send, lambda ref: self._blob(seat, ref))
-        if fixed.keep is not None:
-            if fixed.keep <= self.root_saved:
+    def _send(self, host: TaskHost, send: Send) -> None:
+        frozen: Send = map_refs(send, lambda ref: self._blob(host, ref))
+        if frozen.keep is not None:
+            if frozen.keep <= self.root_saved:
                 return
-            if fixed not in seat.kept:
-                seat.kept.append(fixed)
-        if any(peer.task == fixed.to for peer in self._known_live(seat)):
-            self._post(seat, fixed.to, fixed.message, fixed.latest, fixed.defer_s)
+            if frozen not in host.spooled_sends:
+                host.spooled_sends.append(frozen)
+        if any(peer.task == frozen.to for peer in self._known_live_peers(host)):
+            self._enqueue(host, frozen.to, frozen.message, frozen.latest, frozen.defer_s)
 
-    def _blob(self, seat: Seat, ref: Ref) -> Blob:
+    def _blob(self, host: TaskHost, ref: Ref) -> Blob:
         if isinstance(ref, Blob):
-            assert ref.digest in seat.blobs, f"{seat.peer.task} names a blob that it let go"
+            assert ref.digest in host.blobs, f"{host.peer.task} names a blob that it let go"
             return ref
-        if ref.name not in seat.values:
-            raise OpError(f"{seat.peer.task}: handle {ref.name!r} has no value")
-        content = json.dumps(seat.values[ref.name], sort_keys=True)
+        if ref.name not in host.values:
+            raise OpError(f"{host.peer.task}: handle {ref.name!r} has no value")
+        content = json.dumps(host.values[ref.name], sort_keys=True)
         blob = Blob(blake2s(content.encode()).hexdigest(), len(content))
-        self.contents[blob.digest] = seat.values[ref.name]
-        seat.blobs.add(blob.digest)
+        self.contents[blob.digest] = host.values[ref.name]
+        host.blobs.add(blob.digest)
         return blob
 
     # -- ops, saves ------------------------------------------------------------------------
 
-    def _compute(self, seat: Seat) -> None:
-        run = seat.ops[0]
+    def _compute(self, host: TaskHost) -> None:
+        run = host.ops[0]
         try:
             inputs = {}
             for name, ref in run.refs.items():
                 if isinstance(ref, Blob):
-                    assert ref.digest in seat.blobs, f"{seat.peer.task}: {run.op} needs a blob that was let go"
+                    assert ref.digest in host.blobs, f"{host.peer.task}: {run.op} needs a blob that was let go"
                     inputs[name] = self.contents[ref.digest]
-                elif ref.name in seat.values:
-                    inputs[name] = seat.values[ref.name]
-            outputs, numbers = self.ops[run.op](seat.peer.task, inputs, dict(run.numbers))
+                elif ref.name in host.values:
+                    inputs[name] = host.values[ref.name]
+            outputs, metrics = self.ops[run.op](host.peer.task, inputs, dict(run.numbers))
         except OpError as error:
-            seat.ops.popleft()
-            self._step(seat, Failed(run.tag, str(error)))
+            host.ops.popleft()
+            self._step(host, OpFailed(run.tag, str(error)))
             return
         refs: dict[str, Ref] = {}
         for name, value in outputs.items():
-            handle = run.into.get(name) or Handle(f"h{self.actions}-{name}")
-            seat.values[handle.name] = json.loads(json.dumps(value))
+            handle = run.into.get(name) or Handle(f"h{self.action_count}-{name}")
+            host.values[handle.name] = json.loads(json.dumps(value))
             refs[name] = handle
-        seat.ops.popleft()
-        self._step(seat, Ran(run.tag, refs, numbers))
+        host.ops.popleft()
+        self._step(host, OpCompleted(run.tag, refs, metrics))
 
-    def _save(self, seat: Seat, label: int, rest: list[Command]) -> None:
+    def _take_checkpoint(self, host: TaskHost, label: int, remaining_commands: list[Command]) -> None:
         def if_known(ref: Ref) -> Ref:
-            return ref if isinstance(ref, Handle) and ref.name not in seat.values else self._blob(seat, ref)
+            return ref if isinstance(ref, Handle) and ref.name not in host.values else self._blob(host, ref)
 
-        assert seat.machine is not None
-        machine = map_refs(seat.machine, lambda ref: self._blob(seat, ref))
+        assert host.machine is not None
+        machine = map_refs(host.machine, lambda ref: self._blob(host, ref))
         commands = [
-            msgspec.structs.replace(map_refs(later, if_known), into=later.into) if isinstance(later, Run) else map_refs(later, if_known)
-            for later in rest
+            msgspec.structs.replace(map_refs(later, if_known), into=later.into) if isinstance(later, RunOp) else map_refs(later, if_known)
+            for later in remaining_commands
         ]
-        now = self.now - seat.zero
-        record = self.codebook.encode_record(seat.peer.task, seat.peer.role, label, now, machine, commands, list(seat.kept), seat.wake_at)
-        seat.saving.append(record)
-        seat.histories[label] = list(seat.history)
-        seat.saves = (seat.saves[0] + 1, seat.saves[1])
+        now = self.now - host.clock_origin
+        record = self.codebook.encode_record(host.peer.task, host.peer.role, label, now, machine, commands, list(host.spooled_sends), host.timer_at)
+        host.pending_checkpoints.append(record)
+        host.histories[label] = list(host.history)
+        host.checkpoint_counts = (host.checkpoint_counts[0] + 1, host.checkpoint_counts[1])
 
-    def _persist(self, seat: Seat) -> None:
-        record = seat.saving.popleft()
-        records = {old.label: old for old in (*seat.records, record)}
-        seat.records = [records[label] for label in kept(records, record.label, self.root_saved if self.method.lockstep else None)]
-        seat.saves = (seat.saves[0], seat.saves[1] + 1)
-        if seat.peer.task == self.root:
+    def _persist(self, host: TaskHost) -> None:
+        record = host.pending_checkpoints.popleft()
+        records = {old.label: old for old in (*host.records, record)}
+        host.records = [records[label] for label in labels_to_keep(records, record.label, self.root_saved if self.method.lockstep else None)]
+        host.checkpoint_counts = (host.checkpoint_counts[0], host.checkpoint_counts[1] + 1)
+        if host.peer.task == self.root:
             self.root_saved = max(self.root_saved, record.label)
-            for other in self.seats.values():
-                other.kept = [send for send in other.kept if send.keep is not None and send.keep > self.root_saved]
-        held, seat.held = seat.held, []
+            for other in self.hosts.values():
+                other.spooled_sends = [send for send in other.spooled_sends if send.keep is not None and send.keep > self.root_saved]
+        held, host.held_commands = host.held_commands, []
         for number, command in held:
-            if number <= seat.saves[1]:
-                self._leave(seat, command)
+            if number <= host.checkpoint_counts[1]:
+                self._release_command(host, command)
             else:
-                seat.held.append((number, command))
-        self._sweep(seat)
+                host.held_commands.append((number, command))
+        self._collect_garbage(host)
 
-    def _leave(self, seat: Seat, command: Command) -> None:
+    def _release_command(self, host: TaskHost, command: Command) -> None:
         match command:
             case Send():
-                self._send(seat, command)
-            case Cast(role, message, latest):
-                fixed = map_refs(message, lambda ref: self._blob(seat, ref))
-                for peer in self._known_live(seat):
-                    if peer.role == role and peer.task != seat.peer.task:
-                        self._post(seat, peer.task, fixed, latest)
+                self._send(host, command)
+            case Broadcast(role, message, latest):
+                frozen = map_refs(message, lambda ref: self._blob(host, ref))
+                for peer in self._known_live_peers(host):
+                    if peer.role == role and peer.task != host.peer.task:
+                        self._enqueue(host, peer.task, frozen, latest)
             case Finish():
                 for ref in command.refs.values():
-                    self._blob(seat, ref)
-                seat.finished = map_refs(command, lambda ref: self._blob(seat, ref))
+                    self._blob(host, ref)
+                host.finished = map_refs(command, lambda ref: self._blob(host, ref))
 
     # -- steps -----------------------------------------------------------------------------
 
-    def _step(self, seat: Seat, event: Event) -> None:
-        machine = seat.machine
-        if machine is None or seat.finished:
+    def _step(self, host: TaskHost, event: Event) -> None:
+        machine = host.machine
+        if machine is None or host.finished:
             return
-        at = self.now - seat.zero
-        twin = msgspec.msgpack.decode(msgspec.msgpack.encode(machine), type=type(machine)) if self.random.random() < 0.2 else None
-        commands = machine.step(event, at)
-        if twin is not None:
-            assert twin.step(event, at) == commands, f"{seat.peer.task}: a decoded machine answers {event} differently"
-            assert msgspec.msgpack.encode(twin) == msgspec.msgpack.encode(machine)
-        machine.waiting(at)
-        self._perform(seat, commands)
-        self.watch(self, seat, event, commands)
-        if seat.back is not None:
-            self._go_back(seat, seat.back)
-        self._sweep(seat)
+        job_time = self.now - host.clock_origin
+        decoded_copy = msgspec.msgpack.decode(msgspec.msgpack.encode(machine), type=type(machine)) if self.rng.random() < 0.2 else None
+        commands = machine.step(event, job_time)
+        if decoded_copy is not None:
+            assert decoded_copy.step(event, job_time) == commands, f"{host.peer.task}: a decoded machine answers {event} differently"
+            assert msgspec.msgpack.encode(decoded_copy) == msgspec.msgpack.encode(machine)
+        machine.waiting(job_time)
+        self._perform(host, commands)
+        self.on_step(self, host, event, commands)
+        if host.pending_rollback is not None:
+            self._roll_back(host, host.pending_rollback)
+        self._collect_garbage(host)
 
-    def _perform(self, seat: Seat, commands: list[Command]) -> None:
+    def _perform(self, host: TaskHost, commands: list[Command]) -> None:
         for index, command in enumerate(commands):
             match command:
-                case Send() | Cast() | Finish():
+                case Send() | Broadcast() | Finish():
                     if isinstance(command, Send) and command.keep is not None:
-                        kept = map_refs(command, lambda ref: self._blob(seat, ref))
-                        if kept not in seat.kept and command.keep > self.root_saved:
-                            seat.kept.append(kept)
-                    if seat.saves[0] > seat.saves[1]:
-                        seat.held.append((seat.saves[0], command))
+                        spooled = map_refs(command, lambda ref: self._blob(host, ref))
+                        if spooled not in host.spooled_sends and command.keep > self.root_saved:
+                            host.spooled_sends.append(spooled)
+                    if host.checkpoint_counts[0] > host.checkpoint_counts[1]:
+                        host.held_commands.append((host.checkpoint_counts[0], command))
                     else:
-                        self._leave(seat, command)
-                case Run():
-                    seat.ops.append(command)
+                        self._release_command(host, command)
+                case RunOp():
+                    host.ops.append(command)
                 case Cancel(tag):
-                    seat.ops = deque(run for run in seat.ops if run.tag != tag)
-                case WakeAt(when):
-                    seat.wake_at, seat.wake_lost = when, False
-                case Save(label):
-                    self._save(seat, label, commands[index + 1 :])
-                case Rewind():
-                    seat.back = command
+                    host.ops = deque(run for run in host.ops if run.tag != tag)
+                case SetTimer(when):
+                    host.timer_at, host.timer_lost = when, False
+                case SaveCheckpoint(label):
+                    self._take_checkpoint(host, label, commands[index + 1 :])
+                case RollBack():
+                    host.pending_rollback = command
                     return
-                case Close(record):
-                    seat.history = [*(old for old in seat.history if old.round < record.round), record]
-                case Measure(name, value, reason):
-                    name = refused(reason, name) if reason else name
+                case CloseRound(record):
+                    host.history = [*(old for old in host.history if old.round < record.round), record]
+                case ReportMetric(name, value, reason):
+                    name = refused_counter(reason, name) if reason else name
                     self.measured[name] = self.measured.get(name, 0.0) + value
 
-    def _sweep(self, seat: Seat) -> None:
-        parts: list[Any] = [seat.machine, seat.kept, [command for _, command in seat.held], [[run.refs, run.into] for run in seat.ops]]
+    def _collect_garbage(self, host: TaskHost) -> None:
+        parts: list[Any] = [
+            host.machine,
+            host.spooled_sends,
+            [command for _, command in host.held_commands],
+            [[run.refs, run.into] for run in host.ops],
+        ]
         reachable = list(refs_in(parts))
         handles = {ref.name for ref in reachable if isinstance(ref, Handle)}
-        seat.values = {name: value for name, value in seat.values.items() if name in handles}
+        host.values = {name: value for name, value in host.values.items() if name in handles}
         digests = {ref.digest for ref in reachable if isinstance(ref, Blob)}
-        digests |= {blob.digest for record in [*seat.records, *seat.saving] for blob in record.blobs}
-        seat.blobs &= digests
+        digests |= {blob.digest for record in [*host.records, *host.pending_checkpoints] for blob in record.blobs}
+        host.blobs &= digests

@@ -9,9 +9,9 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from support.boards import VCGENCMD, battery_tree, jetson_tree, rapl_tree
+from support.boards import VCGENCMD_OUTPUT, battery_tree, jetson_tree, rapl_tree
 
-PROBE: Final = """
+PROBE_SCRIPT: Final = """
 import sys
 from pathlib import Path
 from fog_common.energy.model import EnergyConfig
@@ -21,7 +21,7 @@ print("sensors:", *(sensor.name for sensor in sensors if sensor and sensor.read_
 """
 """Python; its argument is a folder in place of the root."""
 DEVICES: Final = ("/dev/vcio_gencmd", "/dev/nvidiactl")
-NVML: Final = """
+NVML_SOURCE: Final = """
 #include <fcntl.h>
 int nvmlInit_v2(void) { return open("/dev/nvidiactl", O_RDWR) < 0; }
 int nvmlDeviceGetCount_v2(unsigned *count) { *count = 1; return 0; }
@@ -30,12 +30,12 @@ int nvmlDeviceGetTotalEnergyConsumption(void *card, unsigned long long *millijou
 """
 
 
-def stand_ins(folder: Path) -> Path:
+def write_fake_sensors(folder: Path) -> Path:
     """Write sys/, bin/vcgencmd and lib/libnvidia-ml.so.1 into a folder. Needs cc."""
     battery_tree(jetson_tree(rapl_tree(folder, 1)), "Discharging", energy_now="5000000")
     for part in ("bin", "lib"):
         (folder / part).mkdir()
-    (folder / "bin/vcgencmd").write_text(f"#!/bin/sh -e\ntest -c {DEVICES[0]}\nexec 3<>{DEVICES[0]}\necho '{VCGENCMD}'\n")
+    (folder / "bin/vcgencmd").write_text(f"#!/bin/sh -e\ntest -c {DEVICES[0]}\nexec 3<>{DEVICES[0]}\necho '{VCGENCMD_OUTPUT}'\n")
     (folder / "bin/vcgencmd").chmod(0o755)
-    subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-", "-o", folder / "lib/libnvidia-ml.so.1"], input=NVML, text=True, check=True)
+    subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-", "-o", folder / "lib/libnvidia-ml.so.1"], input=NVML_SOURCE, text=True, check=True)
     return folder

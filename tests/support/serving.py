@@ -10,12 +10,12 @@ from msgspec import UNSET
 from fog_common.files.store import stored_file
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.requests import ReadJob, SubmitJob
-from fog_common.wire.api.serving import ServerShown, ServingShown
+from fog_common.wire.api.serving import ServingInfo, ServingNodeInfo
 from fog_common.wire.serving.deployment import Export, Signature, TensorSpec
 from fog_learning.serving.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor
 from foglearn.client import Client
-from foglearn.job_polling import until_answering
-from support.operated import Operated
+from foglearn.job_polling import wait_until_serving
+from support.operated import OperatedFleet
 
 SIGNATURE = Signature((TensorSpec("input", "FP32", (-1, 4)),), (TensorSpec("output", "FP32", (-1, 3)),), classes=("a", "b", "c"))
 REQUEST = InferRequest((InferTensor("input", "FP32", (1, 4), struct.pack("<4f", 1, 2, 3, 4)),))
@@ -35,7 +35,7 @@ def standin_version(
     )
 
 
-class ServingWorld(Operated):
+class ServingWorld(OperatedFleet):
     """`ServingWorld().serve()`: the job `s` serves `m:1` on node-1 to node-3."""
 
     def add_model(self, content: bytes = b"first", name: str = "m", **fields: Any) -> str:
@@ -47,25 +47,25 @@ class ServingWorld(Operated):
     def serve(self, model: str = "", name: str = "s", **sections: Any) -> ServingWorld:
         """Submit a job, and wait until none of its nodes is starting. model: '' adds one."""
         job = self.submit(serving_job(model or self.add_model(), name, **sections))
-        self.until(lambda: (servers := self.servers(job).values()) and all(server.state != "starting" for server in servers))
+        self.wait_until(lambda: (servers := self.servers(job).values()) and all(server.state != "starting" for server in servers))
         return self
 
-    def shown(self, job: str = "s") -> ServingShown:
+    def serving_status(self, job: str = "s") -> ServingInfo:
         serving = self.coordinator.ask(ReadJob(job)).serving
         assert serving is not None
         return serving
 
-    def servers(self, job: str = "s") -> dict[str, ServerShown]:
-        return {server.node: server for server in self.shown(job).nodes}
+    def servers(self, job: str = "s") -> dict[str, ServingNodeInfo]:
+        return {server.node: server for server in self.serving_status(job).nodes}
 
     def infer(self, node: str, request: InferRequest = REQUEST, job: str = "s") -> InferReply | None:
         """As over HTTP on the node; None: no connection."""
         replies: list[InferReply | None] = []
-        self.nodes[node].ask(job, request, replies.append)
+        self.nodes[node].send_request(job, request, replies.append)
         self.kernel.run(self.kernel.now + 100.0, lambda: bool(replies))
         return replies[0]
 
-    def answering(self, job: str = "s") -> dict[str, int]:
+    def answering_versions(self, job: str = "s") -> dict[str, int]:
         """Node -> the version that answers a request there now."""
         return {node: reply.version for node in self.nodes if isinstance(reply := self.infer(node, job=job), InferAnswer)}
 
@@ -73,6 +73,6 @@ class ServingWorld(Operated):
 def serve_live(client: Client, model: str, name: str = "s", **sections: Any) -> dict[str, str]:
     """Serve a model of a live fleet's registry; returns node -> URL of those that answer."""
     job = client.ask(SubmitJob(serving_job(model, name, **sections))).job
-    serving = until_answering(client, job, lambda text: None, 300.0).serving
+    serving = wait_until_serving(client, job, lambda text: None, 300.0).serving
     assert serving is not None
     return {server.node: server.url for server in serving.nodes if server.version}

@@ -37,13 +37,13 @@ class Net(nn.Module):
 """
 
 
-def module_file(folder: Path, more: str = "") -> tuple[Path, ShippedModule]:
+def module_file(folder: Path, extra_source: str = "") -> tuple[Path, ShippedModule]:
     """gait.py, and the unsigned module gait:1. more: further lines."""
-    path, source = folder / "gait.py", (SOURCE.format(folder=folder) + more).encode()
+    path, source = folder / "gait.py", (SOURCE.format(folder=folder) + extra_source).encode()
     path.write_bytes(source)
     return path, ShippedModule(name="gait", version=1, factory="Net", file=StoredFile(blake3(source).hexdigest(), len(source)))
 
 
-def ran_in(folder: Path) -> set[int]:
+def importing_pids(folder: Path) -> set[int]:
     """Ids of the processes that have run the module of this folder."""
-    return {int(mark.name.removeprefix("ran-")) for mark in folder.glob("ran-*")}
+    return {int(marker.name.removeprefix("ran-")) for marker in folder.glob("ran-*")}

@@ -37,20 +37,20 @@ class Module:
 
 
 @cache
-def product() -> dict[str, Module]:
+def product_modules() -> dict[str, Module]:
     """Dotted name -> module, for each file of these packages."""
     modules = {}
     for folder, package in PACKAGES.items():
         for file in sorted((ROOT / folder / package).rglob("*.py")):
-            inside = file.relative_to(ROOT / folder).with_suffix("")
-            name = ".".join(inside.parts[:-1] if inside.name == "__init__" else inside.parts)
+            relative_path = file.relative_to(ROOT / folder).with_suffix("")
+            name = ".".join(relative_path.parts[:-1] if relative_path.name == "__init__" else relative_path.parts)
             text = file.read_text(encoding="utf-8")
             modules[name] = Module(name, str(file.relative_to(ROOT)), text)
     return modules
 
 
 @cache
-def deployment() -> dict[str, Module]:
+def deploy_modules() -> dict[str, Module]:
     """Dotted name -> module, for each script of the folder deploy/."""
     paths = sorted((ROOT / "deploy").rglob("*.py"))
     texts = {str(path.relative_to(ROOT)): path.read_text(encoding="utf-8") for path in paths}
@@ -60,12 +60,12 @@ def deployment() -> dict[str, Module]:
 @cache
 def imports(name: str) -> set[tuple[str, int]]:
     """(name of the imported module, line) for each import of the product anywhere in the module: TYPE_CHECKING blocks and functions included."""
-    return set(imported(product()[name].tree))
+    return set(imports_in(product_modules()[name].tree))
 
 
-def imported(tree: ast.Module) -> Iterator[tuple[str, int]]:
+def imports_in(tree: ast.Module) -> Iterator[tuple[str, int]]:
     """As `imports`, for any syntax tree."""
-    names = product()
+    names = product_modules()
     for node in statements(tree):
         if isinstance(node, ast.Import):
             yield from ((alias.name, node.lineno) for alias in node.names if alias.name in names)
@@ -83,7 +83,7 @@ def statements(node: ast.AST) -> Iterator[ast.AST]:
             yield from statements(inner)
 
 
-def circles(edges: dict[str, set[str]]) -> list[list[str]]:
+def find_cycles(edges: dict[str, set[str]]) -> list[list[str]]:
     """The strongly connected components of more than one node, each sorted (Tarjan, 1972)."""
     index: dict[str, int] = {}
     low: dict[str, int] = {}

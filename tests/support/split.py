@@ -7,13 +7,13 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_common.wire.api.serving import CutShown
+from fog_common.wire.api.serving import ModelSplitInfo
 from fog_learning.serving.export.files import ExportFiles
-from fog_learning.serving.export.trial_run import TrialSession
+from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor
 from fog_sim.costs import torch_backend
-from fog_sim.links import Fleet, LinkModel, NodeModel, Station
-from fog_sim.shape import NodePlace
+from fog_sim.links import Fleet, LinkModel, NodeModel, TierModel
+from fog_sim.shape import NodeSpec
 from fog_sim.world import Simulation
 from support.exported import small_export
 from support.serving import ServingWorld, serving_job
@@ -25,10 +25,10 @@ FLEET: Final = Fleet(
     link=FAST,
     node=NodeModel(flops=1e8, op_overhead_s=1e-5),
     cloud=NodeModel(flops=1e10, op_overhead_s=1e-5),
-    tiers={"thing": Station(node=NodeModel(flops=1e7, op_overhead_s=1e-5))},
+    tiers={"thing": TierModel(node=NodeModel(flops=1e7, op_overhead_s=1e-5))},
 )
 """`cnn` takes 41 ms on the device."""
-PLACES: Final = (NodePlace("pi-1", "thing", "home"), NodePlace("edge-1", "edge", "home"))
+NODES: Final = (NodeSpec("pi-1", "thing", "home"), NodeSpec("edge-1", "edge", "home"))
 
 
 @cache
@@ -36,32 +36,32 @@ def cnn(seed: int = 0) -> ExportFiles:
     return small_export(seed, shape=SHAPE, model={"name": "cnn"})
 
 
-def picture(seed: int = 0, rows: int = 1, **fields: Any) -> InferRequest:
+def picture_request(seed: int = 0, rows: int = 1, **fields: Any) -> InferRequest:
     values = np.random.default_rng(seed).integers(0, 256, (rows, *SHAPE)).astype(np.float32)
     return InferRequest((InferTensor("input", "FP32", values.shape, values.tobytes()),), **fields)
 
 
 @cache
-def _whole(seed: int) -> TrialSession:
-    return TrialSession(cnn(seed).whole)
+def _full_model_session(seed: int) -> ProbeSession:
+    return ProbeSession(cnn(seed).full_model_bytes)
 
 
-def is_right(request: InferRequest, reply: InferReply | None) -> bool:
+def is_correct_answer(request: InferRequest, reply: InferReply | None) -> bool:
     """Whether the reply is the answer of the whole model; version N is `cnn(N - 1)`."""
     if not isinstance(reply, InferAnswer):
         return False
-    (given,), (output,) = request.inputs, reply.outputs
-    expected = _whole(reply.version - 1).run({"input": np.frombuffer(given.data, np.float32).reshape(given.shape)})[0]
+    (input_tensor,), (output,) = request.inputs, reply.outputs
+    expected = _full_model_session(reply.version - 1).run({"input": np.frombuffer(input_tensor.data, np.float32).reshape(input_tensor.shape)})[0]
     return output.shape == expected.shape and np.allclose(np.frombuffer(output.data, np.float32), expected.ravel(), 1e-5, 1e-5)
 
 
 class SplitWorld(ServingWorld):
     """`SplitWorld().split("c1")`: the job `s` serves `m:1` on the things."""
 
-    def __init__(self, places: tuple[NodePlace, ...] = PLACES, fleet: Fleet = FLEET) -> None:
-        Simulation.__init__(self, places, fleet, torch_backend, seed=1)
+    def __init__(self, nodes: tuple[NodeSpec, ...] = NODES, fleet: Fleet = FLEET) -> None:
+        Simulation.__init__(self, nodes, fleet, torch_backend, seed=1)
         self.replies: list[tuple[InferRequest, InferReply | None]] = []
-        self._asking = 0
+        self._request_count = 0
 
     def add_export(self, files: ExportFiles) -> str:
         return self.coordinator.add_export("m", files.export, files.contents.values()).ref
@@ -78,30 +78,30 @@ class SplitWorld(ServingWorld):
 
     def settle(self) -> SplitWorld:
         things = [name for name, node in self.nodes.items() if node.profile.tier == "thing"]
-        self.until(lambda: all(self.cut(name).settled for name in things))
+        self.wait_until(lambda: all(self.cut(name).settled for name in things))
         return self
 
-    def cut(self, node: str = "pi-1") -> CutShown:
+    def cut(self, node: str = "pi-1") -> ModelSplitInfo:
         server = self.servers().get(node)
-        return server.cut if server is not None and server.cut is not None else CutShown()
+        return server.cut if server is not None and server.cut is not None else ModelSplitInfo()
 
-    def load(self, clients: int = 2, pause_s: float = 0.3, node: str = "pi-1") -> None:
+    def start_clients(self, clients: int = 2, pause_s: float = 0.3, node: str = "pi-1") -> None:
         """Closed-loop clients with requests of one to three rows, from now on."""
 
-        def ask() -> None:
-            self._asking += 1
-            request = picture(self._asking, 1 + self._asking % 3)
-            self.nodes[node].ask("s", request, lambda reply: ended(request, reply))
+        def send_request() -> None:
+            self._request_count += 1
+            request = picture_request(self._request_count, 1 + self._request_count % 3)
+            self.nodes[node].send_request("s", request, lambda reply: on_reply(request, reply))
 
-        def ended(request: InferRequest, reply: InferReply | None) -> None:
+        def on_reply(request: InferRequest, reply: InferReply | None) -> None:
             self.replies.append((request, reply))
-            self.kernel.after(pause_s, ask)
+            self.kernel.after(pause_s, send_request)
 
         for _ in range(clients):
-            ask()
+            send_request()
 
-    def wrong(self) -> list[InferReply | None]:
+    def take_wrong_replies(self) -> list[InferReply | None]:
         """The replies since the last call that are not right answers; there must have been replies."""
         replies, self.replies = self.replies, []
         assert replies
-        return [reply for request, reply in replies if not is_right(request, reply)]
+        return [reply for request, reply in replies if not is_correct_answer(request, reply)]

@@ -10,12 +10,12 @@ import msgspec
 
 from fog_common.errors import WireError
 from fog_common.runtime.machine import RoundRecord
-from fog_common.wire.api.json_form import shown
-from fog_common.wire.api.requests import Body, Question
-from fog_common.wire.byte_counters import Planes
+from fog_common.wire.api.json_form import reply_to_json
+from fog_common.wire.api.requests import ApiRequest, ReplyBody
+from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import (
     Announce,
-    Control,
+    ControlMessage,
     Desired,
     DesiredJob,
     Goodbye,
@@ -30,13 +30,13 @@ from fog_common.wire.control.messages import (
     TaskState,
     WorkerState,
 )
-from fog_common.wire.control.table_delta import expanded
-from fog_common.wire.types import LARGEST
+from fog_common.wire.control.table_delta import expand_table
+from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_coordinator.core import Core
 from fog_coordinator.messaging import request_dispatch
-from fog_coordinator.state.effects import Answer, Effect, JournalRecord, ShareResult, Tables, Tell
+from fog_coordinator.state.effects import Effect, JournalRecord, JournalTables, SendReply, SendToNode, ShareResult
 from fog_coordinator.state.jobs.job import decode_job
-from fog_coordinator.state.jobs.job_table import Check
+from fog_coordinator.state.jobs.job_table import JobChecker
 from fog_coordinator.state.timeouts import Rules
 
 SPEC: dict[str, Any] = {"name": "digits", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": 6}}
@@ -44,7 +44,7 @@ BOOT_S = 0.5
 
 
 @dataclass
-class StandIn:
+class FakeNode:
     """One node: its agent, and workers that only say what they would do. Saves on its disk survive kill()."""
 
     name: str
@@ -55,15 +55,15 @@ class StandIn:
     busy: bool = False
     """Its tasks are at something all the time."""
     up: bool = False
-    boots: int = 0
-    born: float = 0.0
-    desired: int = 0
+    boot_count: int = 0
+    booted_at: float = 0.0
+    desired_number: int = 0
     draining: bool = False
     released: bool = False
     jobs: dict[str, DesiredJob] = field(default_factory=dict)
     started: dict[str, tuple[int, float]] = field(default_factory=dict)
     """job -> (incarnation of its worker, when it began)"""
-    began: dict[tuple[str, int], dict[str, int]] = field(default_factory=dict)
+    task_views: dict[tuple[str, int], dict[str, int]] = field(default_factory=dict)
     """(job, incarnation of its worker) -> task -> view since which it runs there"""
     incarnations: dict[str, int] = field(default_factory=dict)
     disk: dict[str, dict[str, list[int]]] = field(default_factory=dict)
@@ -73,7 +73,7 @@ class StandIn:
 
     @property
     def nonce(self) -> str:
-        return f"{self.name}-{self.boots}"
+        return f"{self.name}-{self.boot_count}"
 
     @property
     def profile(self) -> Profile:
@@ -81,9 +81,9 @@ class StandIn:
             tier=self.tier, site=self.site, cores=4, memory_bytes=1 << 30, memory_free_bytes=1 << 29, torch=True, onnx=True, privacy="real"
         )
 
-    def boot(self, now: float) -> list[Control]:
-        self.up, self.born, self.desired = True, now, 0
-        self.boots += 1
+    def boot(self, now: float) -> list[ControlMessage]:
+        self.up, self.booted_at, self.desired_number = True, now, 0
+        self.boot_count += 1
         self.draining = self.released = False
         self.jobs, self.started, self.coordinator = {}, {}, ""
         return [Presence(self.name, self.nonce, True), Announce(self.name, self.nonce, self.profile), self.heartbeat(now)]
@@ -97,7 +97,7 @@ class StandIn:
         self.draining = True
         return Goodbye(self.name, self.nonce)
 
-    def hear(self, now: float, message: Control) -> list[Control]:
+    def receive(self, now: float, message: ControlMessage) -> list[ControlMessage]:
         if not self.up:
             return []
         if isinstance(message, Identify):
@@ -107,95 +107,99 @@ class StandIn:
             return []
         if message.nonce != self.coordinator:
             self.old_coordinators.append(self.coordinator)
-            self.coordinator, self.desired = message.nonce, 0
-        if message.number < self.desired:
+            self.coordinator, self.desired_number = message.nonce, 0
+        if message.number < self.desired_number:
             return []
         try:
-            told = {job.job: expanded(job, self.jobs.get(job.job)) for job in message.jobs}
+            received_jobs = {job.job: expand_table(job, self.jobs.get(job.job)) for job in message.jobs}
         except WireError:
             return []
-        self.desired = message.number
-        self.released = message.release
-        wanted = {name: self.jobs[name] for name in message.untouched if name in self.jobs} | told
-        for name in [name for name in self.jobs if name not in wanted]:
+        self.desired_number = message.number
+        self.released = message.drain_done
+        desired_jobs = {name: self.jobs[name] for name in message.untouched_jobs if name in self.jobs} | received_jobs
+        for name in [name for name in self.jobs if name not in desired_jobs]:
             del self.jobs[name]
             self.started.pop(name, None)
-        for name, job in wanted.items():
-            known = self.jobs.get(name)
-            if known is None or job.placement.view >= known.placement.view:
+        for name, job in desired_jobs.items():
+            current = self.jobs.get(name)
+            if current is None or job.placement.view >= current.placement.view:
                 self.jobs[name] = job
-            if self.started.get(name, (0, 0.0))[0] <= job.stale and not self.draining:
+            if self.started.get(name, (0, 0.0))[0] <= job.stale_incarnation and not self.draining:
                 self.restart_worker(now, name)
         return [self.heartbeat(now)]
 
     def restart_worker(self, now: float, job: str) -> None:
-        self.incarnations[job] = min(max(self.incarnations.get(job, 0) + 1, self.jobs[job].floor), LARGEST)  # the decoder passes no larger one
+        self.incarnations[job] = min(
+            max(self.incarnations.get(job, 0) + 1, self.jobs[job].min_incarnation), MAX_SAFE_INTEGER
+        )  # the decoder passes no larger one
         self.started[job] = (self.incarnations[job], now)
 
-    def ready(self, now: float, job: str) -> bool:
+    def is_ready(self, now: float, job: str) -> bool:
         return self.up and job in self.started and now - self.started[job][1] >= BOOT_S and job not in self.problems
 
     def tasks(self, job: str) -> list[str]:
         """Tasks that run here now, also those that the table counts as gone: they may be live again unchanged."""
         incarnation = self.started[job][0]
-        here = [peer for peer in self.jobs[job].placement.tasks if peer.node == self.name]
-        began = self.began.setdefault((job, incarnation), {})
-        began |= {peer.task: peer.since for peer in here if peer.incarnation == incarnation}
-        return [peer.task for peer in here if peer.incarnation == incarnation or (not peer.live and began.get(peer.task) == peer.since)]
+        local_peers = [peer for peer in self.jobs[job].placement.tasks if peer.node == self.name]
+        task_views = self.task_views.setdefault((job, incarnation), {})
+        task_views |= {peer.task: peer.since for peer in local_peers if peer.incarnation == incarnation}
+        return [peer.task for peer in local_peers if peer.incarnation == incarnation or (not peer.live and task_views.get(peer.task) == peer.since)]
 
     def heartbeat(self, now: float) -> Heartbeat:
         workers = []
-        for name, (incarnation, began) in self.started.items():
-            if now - began < BOOT_S:
+        for name, (incarnation, started_at) in self.started.items():
+            if now - started_at < BOOT_S:
                 workers.append(WorkerState(name, incarnation, "starting"))
             elif name in self.problems:
                 workers.append(WorkerState(name, incarnation, "refused", problems=self.problems[name]))
             else:
                 workers.append(self._worker(name, incarnation))
-        return Heartbeat(self.name, self.nonce, self.desired, tuple(workers), draining=self.draining, uptime_s=now - self.born)
+        return Heartbeat(self.name, self.nonce, self.desired_number, tuple(workers), draining=self.draining, uptime_s=now - self.booted_at)
 
     def _worker(self, name: str, incarnation: int) -> WorkerState:
         desired, disk = self.jobs[name], self.disk.setdefault(name, {})
-        placement, here = desired.placement, self.tasks(name)
+        placement, local_tasks = desired.placement, self.tasks(name)
         states, replicas = [], []
-        for task in here:
+        for task in local_tasks:
             labels = disk.get(task, [])
             peer = next(peer for peer in placement.tasks if peer.task == task)
             history: tuple[RoundRecord, ...] = ()
             if task == placement.root:
-                rounds = range(desired.history_seen + 1, (labels[-1] if labels else 0) + 1)
+                rounds = range(desired.stored_rounds + 1, (labels[-1] if labels else 0) + 1)
                 history = tuple(RoundRecord(n, closed_at=float(n), updates=1, examples=10, numbers={"accuracy": n / 100}) for n in rounds)
             states.append(TaskState(task, peer.since, tuple(labels[-2:]), round=(labels[-1] if labels else 0) + 1, history=history, busy=self.busy))
         for task, labels in disk.items():
-            if task not in here and labels:
+            if task not in local_tasks and labels:
                 replicas.append(ReplicaState(task, tuple(labels[-2:])))
-        sent = Planes(up=100 * sum(len(labels) for labels in disk.values()))
-        return WorkerState(name, incarnation, "ready", placement.view, (), tuple(states), tuple(replicas), sent=sent, partial=placement.partial)
+        sent = BytesByPlane(up=100 * sum(len(labels) for labels in disk.values()))
+        return WorkerState(name, incarnation, "ready", placement.view, (), tuple(states), tuple(replicas), sent=sent, partial_table=placement.partial)
 
 
-class World:
+class CoordinatorWorld:
     """Nodes, one core, its journal, and messages on their way. `now` moves only in run() and step()."""
 
-    def __init__(self, *nodes: StandIn, rules: Rules = Rules(), seed: int = 0, check: Check | None = None, boot: bool = True, **trust: Any) -> None:
+    def __init__(
+        self, *nodes: FakeNode, rules: Rules = Rules(), seed: int = 0, check: JobChecker | None = None, boot: bool = True, **trust: Any
+    ) -> None:
         """trust: nodes and operators, see Core."""
         self.rules, self.check, self.trust = rules, check, trust
-        self.random = random.Random(seed)
+        self.rng = random.Random(seed)
         self.now = 0.0
         self.nodes = {node.name: node for node in nodes}
-        self.rows: dict[str, dict[tuple[str | int, ...], bytes]] = {}
-        self.flying: list[tuple[float, str, Control]] = []
+        self.journal_rows: dict[str, dict[tuple[str | int, ...], bytes]] = {}
+        self.in_flight: list[tuple[float, str, ControlMessage]] = []
         """(when it arrives, node or '' for the core, message)"""
         self.delay_s = 0.01
-        self.told: list[tuple[str, Placement]] = []
+        self.sent_placements: list[tuple[str, Placement]] = []
         self.effects: list[Effect] = []
         self.replies: list[Reply] = []
         self.results: list[ShareResult] = []
-        self.starts = 0
+        self.start_count = 0
         self.core: Core | None = None
-        self.cut_after: int | None = None
+        self.crash_after: int | None = None
         """The coordinator dies after so many more effects."""
-        self._beat_at = 0.0
-        self._asked = 0
+        self._next_heartbeat_at = 0.0
+        self._request_count = 0
         self.start_core()
         if boot:
             for node in nodes:
@@ -204,91 +208,93 @@ class World:
     # -- the coordinator ---------------------------------------------------------------------
 
     @property
-    def tables(self) -> Tables:
-        return {table: sorted(rows.items()) for table, rows in self.rows.items()}
+    def tables(self) -> JournalTables:
+        return {table: sorted(rows.items()) for table, rows in self.journal_rows.items()}
 
     def start_core(self) -> None:
-        self.starts += 1
-        self.core = Core(f"c{self.starts}", self.tables, self.rules, self.check, **self.trust)
+        self.start_count += 1
+        self.core = Core(f"c{self.start_count}", self.tables, self.rules, self.check, **self.trust)
         self.core.on_connected(self.now)
         for node in self.nodes.values():  # retained
-            if node.boots:
+            if node.boot_count:
                 self.core.on_presence(self.now, Presence(node.name, node.nonce, node.up))
-        self.perform()
+        self.perform_effects()
 
     def kill_core(self) -> None:
         self.core = None
 
-    def perform(self) -> None:
+    def perform_effects(self) -> None:
         """Effects in order, as a shell would; the journal is durable at each Record, the rest may be lost."""
         if self.core is None:
             return
-        for effect in self.core.take():
-            if self.cut_after is not None:
-                self.cut_after -= 1
-                if self.cut_after < 0:
-                    self.cut_after = None
+        for effect in self.core.take_effects():
+            if self.crash_after is not None:
+                self.crash_after -= 1
+                if self.crash_after < 0:
+                    self.crash_after = None
                     self.kill_core()
                     return
             self.effects.append(effect)
             match effect:
                 case JournalRecord(rows):
                     for row in rows:
-                        table = self.rows.setdefault(row.table, {})
+                        table = self.journal_rows.setdefault(row.table, {})
                         if row.body is None:
                             for key in [key for key in table if key[: len(row.key)] == row.key]:
                                 del table[key]
                         else:
                             table[row.key] = row.body
-                case Tell(node, _, message):
-                    self.check_tell(node, message)
+                case SendToNode(node, _, message):
+                    self.check_sent_message(node, message)
                     if node in self.nodes:
-                        self.fly(node, message)
-                case Answer(_, _, reply):
+                        self.send(node, message)
+                case SendReply(_, _, reply):
                     self.replies.append(reply)
                 case ShareResult():
                     self.results.append(effect)
 
-    def check_tell(self, node: str, message: Control) -> None:
+    def check_sent_message(self, node: str, message: ControlMessage) -> None:
         """Nobody hears of a view that is not in the journal."""
         if isinstance(message, Desired):
             for job in message.jobs:
-                row = decode_job(self.rows["jobs"][job.job,])
+                row = decode_job(self.journal_rows["jobs"][job.job,])
                 assert job.placement.view <= row.view, f"{node} hears of view {job.placement.view}, the journal has {row.view}"
-                self.told.append((node, job.placement))
+                self.sent_placements.append((node, job.placement))
 
-    def ask(self, verb: str, **arguments: Any) -> Reply:
+    def ask(self, command: str, **arguments: Any) -> Reply:
         """The reply, its body as the JSON that fogctl prints."""
-        reply = self._answer(verb, arguments)
-        return Reply(reply.id, shown(reply.body) if reply.body is not None else {}, reply.exit_code, reply.error)
+        reply = self._answer(command, arguments)
+        return Reply(reply.id, reply_to_json(reply.body) if reply.body is not None else {}, reply.exit_code, reply.error)
 
-    def look(self, question: Question[Body]) -> Body:
+    def query(self, request: ApiRequest[ReplyBody]) -> ReplyBody:
         """The answer to a question that is not refused, as fogctl decodes it."""
-        reply = self._answer(question.verb, msgspec.to_builtins(question))
+        reply = self._answer(request.command, msgspec.to_builtins(request))
         assert not reply.exit_code, reply.error
-        return msgspec.msgpack.decode(msgspec.msgpack.encode(reply.body), type=question.body)  # type: ignore[return-value]
+        return msgspec.msgpack.decode(msgspec.msgpack.encode(reply.body), type=request.reply_type)  # type: ignore[return-value]
 
-    def _answer(self, verb: str, arguments: dict[str, Any]) -> Reply:
+    def _answer(self, command: str, arguments: dict[str, Any]) -> Reply:
         assert self.core is not None
-        self._asked += 1
-        request_dispatch.answer(self.core, self.now, "operator", f"s{self._asked}", Request(f"r{self._asked}", verb, arguments))
-        cut, self.cut_after = self.cut_after, None
-        self.perform()
-        self.cut_after = cut
+        self._request_count += 1
+        request_dispatch.handle_request(
+            self.core, self.now, "operator", f"s{self._request_count}", Request(f"r{self._request_count}", command, arguments)
+        )
+        crash_after, self.crash_after = self.crash_after, None
+        self.perform_effects()
+        self.crash_after = crash_after
         return self.replies[-1]
 
-    def body(self, verb: str, **arguments: Any) -> dict[str, Any]:
-        reply = self.ask(verb, **arguments)
+    def reply_body(self, command: str, **arguments: Any) -> dict[str, Any]:
+        reply = self.ask(command, **arguments)
         assert not reply.exit_code, reply.error
         return reply.body
 
     def submit(self, **changes: Any) -> str:
-        return str(self.body("job.submit", spec={**SPEC, **changes})["job"])
+        return str(self.reply_body("job.submit", spec={**SPEC, **changes})["job"])
 
     def status(self, job: str = "digits") -> dict[str, Any]:
-        return self.body("job.status", job=job)
+        return self.reply_body("job.status", job=job)
 
-    def live(self, job: str = "digits") -> dict[str, str]:
+    def live_tasks(self, job: str = "digits") -> dict[str, str]:
         """task -> node, of the live ones in the table."""
         return {task["task"]: task["node"] for task in self.status(job)["tasks"] if task["live"]}
 
@@ -296,13 +302,13 @@ class World:
 
     def boot(self, name: str) -> None:
         for message in self.nodes[name].boot(self.now):
-            self.fly("", message)
+            self.send("", message)
 
     def kill(self, name: str, will_after_s: float = 0.1) -> None:
-        self.flying.append((self.now + will_after_s, "", self.nodes[name].kill()))
+        self.in_flight.append((self.now + will_after_s, "", self.nodes[name].kill()))
 
-    def fly(self, to: str, message: Control) -> None:
-        self.flying.append((self.now + self.delay_s * self.random.uniform(0.5, 1.5), to, message))
+    def send(self, to: str, message: ControlMessage) -> None:
+        self.in_flight.append((self.now + self.delay_s * self.rng.uniform(0.5, 1.5), to, message))
 
     # -- time --------------------------------------------------------------------------------
 
@@ -313,28 +319,28 @@ class World:
 
     def step(self, tick_s: float = 0.05) -> None:
         self.now = round(self.now + tick_s, 6)
-        due = sorted((item for item in self.flying if item[0] <= self.now), key=lambda item: item[0])
-        self.flying = [item for item in self.flying if item[0] > self.now]
+        due = sorted((item for item in self.in_flight if item[0] <= self.now), key=lambda item: item[0])
+        self.in_flight = [item for item in self.in_flight if item[0] > self.now]
         for _, to, message in due:
             self.deliver(to, message)
         for node in self.nodes.values():
-            for job, (_, began) in node.started.items():
-                if node.up and began + BOOT_S <= self.now < began + BOOT_S + tick_s and job in node.jobs:
-                    self.fly("", node.heartbeat(self.now))
-        if self.now >= self._beat_at:
-            self._beat_at = self.now + 1.0
+            for job, (_, started_at) in node.started.items():
+                if node.up and started_at + BOOT_S <= self.now < started_at + BOOT_S + tick_s and job in node.jobs:
+                    self.send("", node.heartbeat(self.now))
+        if self.now >= self._next_heartbeat_at:
+            self._next_heartbeat_at = self.now + 1.0
             for node in self.nodes.values():
                 if node.up:
-                    self.fly("", node.heartbeat(self.now))
+                    self.send("", node.heartbeat(self.now))
         if self.core is not None and (at := self.core.next_timer()) is not None and at <= self.now:
             self.core.on_timer(self.now)
-            self.perform()
+            self.perform_effects()
 
-    def deliver(self, to: str, message: Control) -> None:
+    def deliver(self, to: str, message: ControlMessage) -> None:
         if to:
             node = self.nodes[to]
-            for answer in node.hear(self.now, message):
-                self.fly("", answer)
+            for answer in node.receive(self.now, message):
+                self.send("", answer)
             if node.up and node.draining and node.released:
                 self.kill(to, 0.0)
             return
@@ -349,14 +355,14 @@ class World:
                 self.core.on_heartbeat(self.now, message)
             case Goodbye():
                 self.core.on_goodbye(self.now, message)
-        self.perform()
+        self.perform_effects()
 
     # -- training ----------------------------------------------------------------------------
 
     def train(self, job: str = "digits", until: int = 6) -> None:
         """One round: the root saves, its buddy gets a copy; after the last one the result comes."""
         for node in self.nodes.values():
-            if job not in node.jobs or not node.ready(self.now, job):
+            if job not in node.jobs or not node.is_ready(self.now, job):
                 continue
             placement = node.jobs[job].placement
             if placement.root not in node.tasks(job):
@@ -368,14 +374,14 @@ class World:
                 if not other.up:
                     continue
                 disk.extend(other.disk.get(job, {}).get(placement.root, []))
-            number = (disk[-1] if disk else 0) + 1
-            if number > until:
-                if self.core is not None and self.core.expects(job, placement.root, node.name) is None:
+            round_number = (disk[-1] if disk else 0) + 1
+            if round_number > until:
+                if self.core is not None and self.core.result_refusal(job, placement.root, node.name) is None:
                     self.core.on_result(self.now, job, {"accuracy": 0.9}, "d" * 64)
-                    self.perform()
+                    self.perform_effects()
                 continue
-            disk.append(number)
-            buddy = self.nodes.get(placement.buddies.get(placement.root, ""))
-            if buddy is not None and buddy.ready(self.now, job):
-                buddy.disk.setdefault(job, {})[placement.root] = list(disk)
-            self.fly("", node.heartbeat(self.now))
+            disk.append(round_number)
+            replica_holder = self.nodes.get(placement.buddies.get(placement.root, ""))
+            if replica_holder is not None and replica_holder.is_ready(self.now, job):
+                replica_holder.disk.setdefault(job, {})[placement.root] = list(disk)
+            self.send("", node.heartbeat(self.now))

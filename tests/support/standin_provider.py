@@ -13,7 +13,7 @@ CRASH, HANG, REFUSE = -1.0, -2.0, -3.0
 FAULTS: Final = {b"crash": CRASH, b"hang": HANG, b"refuse": REFUSE}
 
 
-def _suffer(fault: float | None) -> None:
+def _trigger_fault(fault: float | None) -> None:
     if fault == CRASH:
         os.kill(os.getpid(), signal.SIGSEGV)
     if fault == HANG:
@@ -22,14 +22,14 @@ def _suffer(fault: float | None) -> None:
         raise RuntimeError("secret 4711")
 
 
-class Doubling:
+class DoublingSession:
     def __init__(self, content: bytes, provider: str, threads: int) -> None:
-        _suffer(FAULTS.get(content))
+        _trigger_fault(FAULTS.get(content))
 
     def run(self, outputs: list[str], feed: dict[str, Any]) -> list[Any]:
-        _suffer(float(feed["x"].flat[0]))
+        _trigger_fault(float(feed["x"].flat[0]))
         return [2 * feed["x"]]
 
 
 if __name__ == "__main__":
-    serve(Doubling)
+    serve(DoublingSession)

@@ -6,15 +6,18 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from fog_common.wire.api.jobs import Energy, Figure, JobStatus, RoundShown, SentBytes, WaitShown
+from fog_common.wire.api.jobs import Energy, JobStatus, MetricInfo, RoundInfo, SentBytes, WaitInfo
 
-FIGURES: Final = (Figure(name="accuracy", title="accuracy on held-out data"), Figure(name="loss", title="training loss", better="less"))
+PRIMARY_METRICS: Final = (
+    MetricInfo(name="accuracy", title="accuracy on held-out data"),
+    MetricInfo(name="loss", title="training loss", better="less"),
+)
 
 
 def status_of(state: str, rounds: int, **changes: Any) -> JobStatus:
     """Of a job of three rounds, `rounds` of them closed."""
     history = tuple(
-        RoundShown(round=n, wall_s=n * 1.5, updates=4, examples=400, bytes=n * 2048, round_bytes=2048, numbers={"accuracy": 0.9, "loss": 0.5})
+        RoundInfo(round=n, wall_s=n * 1.5, updates=4, examples=400, bytes=n * 2048, round_bytes=2048, numbers={"accuracy": 0.9, "loss": 0.5})
         for n in range(1, rounds + 1)
     )
     status = JobStatus(
@@ -30,7 +33,7 @@ def status_of(state: str, rounds: int, **changes: Any) -> JobStatus:
         started_at=1.0,
         ended_at=None,
         why="",
-        headline=FIGURES,
+        headline=PRIMARY_METRICS,
         now=9.0,
         view=1,
         user="operator",
@@ -53,5 +56,5 @@ def status_of(state: str, rounds: int, **changes: Any) -> JobStatus:
     return replace(status, **changes)
 
 
-def wait_for(what: str, since_s: float, until_s: float | None = None) -> WaitShown:
-    return WaitShown(what=what, who=("pi-3",), since=1.0, until=None if until_s is None else 9.0 + until_s, since_s=since_s, until_s=until_s)
+def wait_status(what: str, since_s: float, until_s: float | None = None) -> WaitInfo:
+    return WaitInfo(what=what, who=("pi-3",), since=1.0, until=None if until_s is None else 9.0 + until_s, since_s=since_s, until_s=until_s)

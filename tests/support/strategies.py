@@ -18,7 +18,7 @@ from support.paths import ROOT
 
 PACKAGE: Final = ROOT / "examples/strategies"
 SEED: Final = 7
-DERIVED: Final = """\
+DERIVED_SOURCE: Final = """\
 from scaffold import ScaffoldLearner
 
 
@@ -33,20 +33,20 @@ class Telling(ScaffoldLearner):
 """
 
 
-def derived(folder: Path, name: str) -> dict[str, str]:
+def derived_learner(folder: Path, name: str) -> dict[str, str]:
     """The section of the example's Learner in a project of its own: `Sgd` has no control variates, and `Telling` reports who trained."""
     (project := folder / "derived").mkdir(exist_ok=True)
     (project / "scaffold.py").write_text((PACKAGE / "scaffold.py").read_text())
-    (project / "derived.py").write_text(DERIVED)
+    (project / "derived.py").write_text(DERIVED_SOURCE)
     return {"import": f"derived:{name}", "project": str(project)}
 
 
 def install(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Leave the package as `pip install` would, for the children of this process."""
-    points = tomllib.loads((PACKAGE / "pyproject.toml").read_text())["project"]["entry-points"]["foglearn.strategies"]
+    entry_points = tomllib.loads((PACKAGE / "pyproject.toml").read_text())["project"]["entry-points"]["foglearn.strategies"]
     (info := folder / "example_strategies-1.0.dist-info").mkdir(parents=True)
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: example-strategies\nVersion: 1.0\n")
-    (info / "entry_points.txt").write_text("[foglearn.strategies]\n" + "".join(f"{name} = {target}\n" for name, target in points.items()))
+    (info / "entry_points.txt").write_text("[foglearn.strategies]\n" + "".join(f"{name} = {target}\n" for name, target in entry_points.items()))
     for module in PACKAGE.glob("*.py"):
         (folder / module.name).write_text(module.read_text())
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")])))
@@ -63,34 +63,34 @@ def as_matrix(weights: Arrays) -> Any:
     return np.column_stack([weights["weight"], weights["bias"]])
 
 
-def _local_steps(x: Any, slot: int, number: int, correction: Any) -> Any:
+def _local_steps(x: Any, slot: int, round_number: int, correction: Any) -> Any:
     """Ten steps of 0.1 on the example's data, in float64."""
-    random = np.random.default_rng([SEED, slot])
-    labels = (slot + random.integers(2, size=250)) % 4
-    rows = np.column_stack([2 * np.eye(4, 8)[labels] + random.normal(size=(250, 8)), np.ones(250)])
-    for batch in np.random.default_rng(round_seed(SEED, slot, number)).integers(200, size=(10, 32)):
+    rng = np.random.default_rng([SEED, slot])
+    labels = (slot + rng.integers(2, size=250)) % 4
+    rows = np.column_stack([2 * np.eye(4, 8)[labels] + rng.normal(size=(250, 8)), np.ones(250)])
+    for batch in np.random.default_rng(round_seed(SEED, slot, round_number)).integers(200, size=(10, 32)):
         odds = np.exp(x @ rows[batch].T)
         x = x - 0.1 * ((odds / odds.sum(0) - np.eye(4)[:, labels[batch]]) @ rows[batch] / 32 + correction)
     return x
 
 
-def plain_scaffold(slots: int, rounds: Sequence[Sequence[int]], server_lr: float = 1.0) -> Any:
+def reference_scaffold(slots: int, rounds: Sequence[Sequence[int]], server_lr: float = 1.0) -> Any:
     """Algorithm 1 of Karimireddy et al. with option II. rounds: the slots that train in each."""
-    x, own = np.zeros((4, 9)), np.zeros((slots, 4, 9))
-    for number, chosen in enumerate(rounds, 1):
-        c = own.mean(0)  # which the server's running sum equals
-        ys = {slot: _local_steps(x, slot, number, c - own[slot]) for slot in chosen}
+    x, client_variates = np.zeros((4, 9)), np.zeros((slots, 4, 9))
+    for round_number, chosen in enumerate(rounds, 1):
+        c = client_variates.mean(0)  # which the server's running sum equals
+        ys = {slot: _local_steps(x, slot, round_number, c - client_variates[slot]) for slot in chosen}
         for slot, y in ys.items():
-            own[slot] += (x - y) / (10 * 0.1) - c
+            client_variates[slot] += (x - y) / (10 * 0.1) - c
         x = x + server_lr * np.mean([y - x for y in ys.values()], axis=0)
     return x
 
 
-def plain_fedadagrad(slots: int, rounds: int, lr: float, beta1: float, tau: float) -> Any:
+def reference_fedadagrad(slots: int, rounds: int, lr: float, beta1: float, tau: float) -> Any:
     """Algorithm 2 of Reddi et al., over the Learner `Sgd`."""
     x, m, v = np.zeros((4, 9)), 0.0, tau**2
-    for number in range(1, rounds + 1):
-        delta = np.mean([_local_steps(x, slot, number, 0.0) - x for slot in range(slots)], axis=0)
+    for round_number in range(1, rounds + 1):
+        delta = np.mean([_local_steps(x, slot, round_number, 0.0) - x for slot in range(slots)], axis=0)
         m, v = beta1 * m + (1 - beta1) * delta, v + delta**2
         x = x + lr * m / (np.sqrt(v) + tau)
     return x

@@ -18,7 +18,7 @@ import typer
 from support import surface_imports, surface_json
 from support.paths import TESTS
 
-RECORD: Final = TESTS / "compat" / "surface"
+RECORD_DIR: Final = TESTS / "compat" / "surface"
 COMMAND: Final = "PYTHONPATH=tests .venv/bin/python -m support.surface"
 
 
@@ -27,16 +27,16 @@ def typer_lines(name: str, command: Any, parent: Any = None) -> Iterator[str]:
     context = command.context_class(command, parent=parent, **command.context_settings)
     yield name
     parameters = command.get_params(context)
-    for place, argument in enumerate((each for each in parameters if each.param_type_name == "argument"), 1):
-        yield from _argument(name, place, optional=not argument.required, many=argument.nargs == -1)
+    for position, argument in enumerate((each for each in parameters if each.param_type_name == "argument"), 1):
+        yield from _argument_lines(name, position, optional=not argument.required, many=argument.nargs == -1)
     for option in (each for each in parameters if each.param_type_name == "option"):
         for flag in (*option.opts, *option.secondary_opts):
             yield f"{name} {flag}" if option.is_flag else f"{name} {flag} VALUE"
-        yield from [f"{name} {option.opts[0]} VALUE (repeated)"] if option.multiple else []
+        yield from [f"{name} {option.opts[0]} VALUE (repeated)"] if option.round_multiple else []
         yield from (f"{name} {option.opts[0]}={choice}" for choice in _choices(option))
         yield from (f"{name} ${variable}" for variable in ([option.envvar] if isinstance(option.envvar, str) else option.envvar or ()))
-    for word, below in getattr(command, "commands", {}).items():
-        yield from typer_lines(f"{name} {word}", below, context)
+    for subcommand_name, subcommand in getattr(command, "commands", {}).items():
+        yield from typer_lines(f"{name} {subcommand_name}", subcommand, context)
 
 
 def _choices(option: Any) -> list[str]:
@@ -49,23 +49,25 @@ def _choices(option: Any) -> list[str]:
 def argparse_lines(name: str, parser: argparse.ArgumentParser) -> Iterator[str]:
     """As `typer_lines`."""
     yield name
-    for place, action in enumerate((each for each in parser._actions if not each.option_strings), 1):
+    for position, action in enumerate((each for each in parser._actions if not each.option_strings), 1):
         if isinstance(action, argparse._SubParsersAction):
-            yield from (line for word, below in action.choices.items() for line in argparse_lines(f"{name} {word}", below))
+            yield from (
+                line for subcommand_name, subcommand in action.choices.items() for line in argparse_lines(f"{name} {subcommand_name}", subcommand)
+            )
         else:
-            yield from _argument(name, place, optional=not action.required, many=action.nargs in ("*", "+"))
+            yield from _argument_lines(name, position, optional=not action.required, many=action.nargs in ("*", "+"))
     for action in parser._actions:
         for flag in action.option_strings:
             yield f"{name} {flag}" if action.nargs == 0 else f"{name} {flag} VALUE"
             yield from (f"{name} {flag}={choice}" for choice in action.choices or ())
 
 
-def _argument(name: str, place: int, optional: bool, many: bool) -> list[str]:
-    return [f"{name} <{place}>", *[f"{name} <{place}> (optional)"] * optional, *[f"{name} <{place}> (repeated)"] * many]
+def _argument_lines(name: str, position: int, optional: bool, many: bool) -> list[str]:
+    return [f"{name} <{position}>", *[f"{name} <{position}> (optional)"] * optional, *[f"{name} <{position}> (repeated)"] * many]
 
 
 def commands() -> Iterator[str]:
-    from fog_agent.app import _parser
+    from fog_agent.app import _build_parser
     from fog_coordinator.shell.app import app as coordinator
     from fog_lab.papers import EXPERIMENTS
     from fog_sim.links import PRESETS
@@ -73,31 +75,31 @@ def commands() -> Iterator[str]:
 
     yield from typer_lines("fogctl", typer.main.get_command(fogctl))
     yield from typer_lines("fog-coordinator", typer.main.get_command(coordinator))
-    yield from argparse_lines("fog-agent", _parser())
+    yield from argparse_lines("fog-agent", _build_parser())
     yield from (f"fogctl sim --links={name}" for name in PRESETS)
     yield from (f"fogctl paper run {name}" for name in EXPERIMENTS)
 
 
-def key_lines(path: str, kind: kinds.Type, old_keys: dict[str, Any], inside: tuple[type, ...] = ()) -> Iterator[str]:
+def key_lines(path: str, kind: kinds.Type, old_keys: dict[str, Any], enclosing: tuple[type, ...] = ()) -> Iterator[str]:
     """The keys and enumerated values below `path`. old_keys: struct -> its deprecated keys."""
     match kind:
-        case kinds.StructType() if kind.cls not in inside:
+        case kinds.StructType() if kind.cls not in enclosing:
             if kind.tag_field is not None:
                 path = f"{path}[{kind.tag}]"
                 yield path
             yield from (f"{path}.{key}" for key in old_keys.get(f"{kind.cls.__module__}.{kind.cls.__qualname__}", ()))
             for field in kind.fields:
                 yield f"{path}.{field.encode_name}"
-                yield from key_lines(f"{path}.{field.encode_name}", field.type, old_keys, (*inside, kind.cls))
+                yield from key_lines(f"{path}.{field.encode_name}", field.type, old_keys, (*enclosing, kind.cls))
         case kinds.DictType():
             yield from (f"{path}.{key}" for key in getattr(kind.key_type, "values", ()))
-            yield from key_lines(f"{path}.*", kind.value_type, old_keys, inside)
+            yield from key_lines(f"{path}.*", kind.value_type, old_keys, enclosing)
         case kinds.CollectionType():
-            yield from key_lines(f"{path}[]", kind.item_type, old_keys, inside)
+            yield from key_lines(f"{path}[]", kind.item_type, old_keys, enclosing)
         case kinds.UnionType():
-            yield from (line for option in kind.types for line in key_lines(path, option, old_keys, inside))
+            yield from (line for option in kind.types for line in key_lines(path, option, old_keys, enclosing))
         case kinds.Metadata():
-            yield from key_lines(path, kind.type, old_keys, inside)
+            yield from key_lines(path, kind.type, old_keys, enclosing)
         case kinds.LiteralType():
             yield from (f"{path}={value}" for value in kind.values)
         case kinds.EnumType():
@@ -116,13 +118,13 @@ def job_keys() -> Iterator[str]:
     from fog_learning.job.objectives import OBJECTIVES
     from fog_learning.job.registry_model import RegisteredModel
     from fog_learning.job.sections import JobFile
-    from fog_learning.models import MODELS, NAMED, check_model
+    from fog_learning.models import MODELS, NON_ZOO_MODELS, check_model
     from fog_learning.models.exits import ExitKeys
 
-    named = {f"method[{name}]": METHODS[name].plan for name in METHODS if METHODS._targets[name].startswith("fog_learning.")}
-    named |= {f"model[{name}]": entry.parameters for name, entry in (MODELS | NAMED).items()}
-    yield from named
-    yield from _keys({"": JobFile, "model": ExitKeys, **named})
+    sections = {f"method[{name}]": METHODS[name].plan for name in METHODS if METHODS._targets[name].startswith("fog_learning.")}
+    sections |= {f"model[{name}]": entry.parameters for name, entry in (MODELS | NON_ZOO_MODELS).items()}
+    yield from sections
+    yield from _keys({"": JobFile, "model": ExitKeys, **sections})
     yield from _keys({"model": RegisteredModel})
     yield from (f"placement.objective={name}" for name in OBJECTIVES)
     # These keys have no struct.
@@ -134,7 +136,7 @@ def job_keys() -> Iterator[str]:
 def configuration_keys() -> Iterator[str]:
     from fog_agent.shared.config import AgentConfig
     from fog_common.compat.aliases import JOULES_PER_BYTE
-    from fog_common.energy.model import WITHOUT_SENSOR, EnergyConfig
+    from fog_common.energy.model import READERS_WITHOUT_SENSOR, EnergyConfig
     from fog_common.energy.sensors import SENSORS
     from fog_common.wire.api.retraining import LoopFile
     from fog_coordinator.shell.config import CoordinatorConfig
@@ -145,7 +147,7 @@ def configuration_keys() -> Iterator[str]:
 
     files = {"agent": AgentConfig, "coordinator": CoordinatorConfig, "fogctl": Settings, "links": Fleet, "topology": Shape, "faults": Schedule}
     yield from _keys({f"{name} ": struct for name, struct in (files | {"loop": LoopFile}).items()})
-    yield from (f"agent energy.reader={name}" for name in (EnergyConfig().reader, *WITHOUT_SENSOR, *SENSORS))
+    yield from (f"agent energy.reader={name}" for name in (EnergyConfig().reader, *READERS_WITHOUT_SENSOR, *SENSORS))
     yield from (f"agent energy.joules_per_byte.{link}" for link in JOULES_PER_BYTE)
 
 
@@ -154,14 +156,14 @@ def routes() -> Iterator[str]:
     from fog_agent.shared.http_config import HttpConfig
     from fog_agent.worker.http.routes import ENDPOINTS, InferenceApp
     from fog_coordinator.shell import metrics_page as coordinator
-    from fogctl.web.operations import OPERATIONS, PREFIX
+    from fogctl.web.operations import API_PREFIX, OPERATIONS
 
-    with mock.patch.object(agent, "Pages") as of_agent, mock.patch.object(coordinator, "Pages") as of_coordinator:
-        agent.serve(mock.Mock(), mock.Mock())
-        coordinator.Scrapes(mock.Mock()).serve("127.0.0.1", 0)
-    yield from (f"agent GET {path}" for path in of_agent.call_args.args[2])
-    yield from (f"coordinator GET {path}" for path in of_coordinator.call_args.args[2])
-    yield from (f"ui {method} {PREFIX}{name}" for name, operation in OPERATIONS.items() for method in operation.methods)
+    with mock.patch.object(agent, "PageServer") as agent_pages, mock.patch.object(coordinator, "PageServer") as coordinator_pages:
+        agent.serve_metrics(mock.Mock(), mock.Mock())
+        coordinator.MetricsPages(mock.Mock()).serve("127.0.0.1", 0)
+    yield from (f"agent GET {path}" for path in agent_pages.call_args.args[2])
+    yield from (f"coordinator GET {path}" for path in coordinator_pages.call_args.args[2])
+    yield from (f"ui {method} {API_PREFIX}{name}" for name, operation in OPERATIONS.items() for method in operation.methods)
     with mock.patch("fog_agent.worker.http.routes.bearer_token", return_value=b"t"):
         serving = InferenceApp(mock.Mock(), HttpConfig())
     for path in ENDPOINTS:  # the refusal of another method names those that the path takes
@@ -183,7 +185,7 @@ def metrics() -> Iterator[str]:
         yield from (f"{metric.name}{{{label}}}" for label in metric.labels)
 
 
-KINDS: Final[dict[str, Callable[[], Iterator[str]]]] = {
+EXTRACTORS: Final[dict[str, Callable[[], Iterator[str]]]] = {
     "commands": commands,
     "configuration": configuration_keys,
     "imports": surface_imports.imports,
@@ -195,24 +197,24 @@ KINDS: Final[dict[str, Callable[[], Iterator[str]]]] = {
 """File of the record -> the lines of today's programs."""
 
 
-def recorded(kind: str) -> list[str]:
-    return (RECORD / f"{kind}.txt").read_text(encoding="utf-8").splitlines()
+def recorded_lines(kind: str) -> list[str]:
+    return (RECORD_DIR / f"{kind}.txt").read_text(encoding="utf-8").splitlines()
 
 
-def vanished(kind: str, today: set[str]) -> list[str]:
+def vanished_lines(kind: str, current_lines: set[str]) -> list[str]:
     """The recorded lines that no longer hold. An import holds as long as it works, whether or not the docs still name it."""
-    missing = [line for line in recorded(kind) if line not in today]
-    return [f"{line} ({why})" for line in missing if (why := surface_imports.broken(line))] if kind == "imports" else missing
+    missing = [line for line in recorded_lines(kind) if line not in current_lines]
+    return [f"{line} ({reason})" for line in missing if (reason := surface_imports.breakage(line))] if kind == "imports" else missing
 
 
-def record(kind: str, lines: set[str]) -> list[str]:
+def add_to_record(kind: str, lines: set[str]) -> list[str]:
     """Add lines to the record; returns those that are new."""
-    before = set(recorded(kind))
-    (RECORD / f"{kind}.txt").write_text("".join(f"{line}\n" for line in sorted(before | lines)), encoding="utf-8")
+    before = set(recorded_lines(kind))
+    (RECORD_DIR / f"{kind}.txt").write_text("".join(f"{line}\n" for line in sorted(before | lines)), encoding="utf-8")
     return sorted(lines - before)
 
 
 if __name__ == "__main__":
-    for name, extract in KINDS.items():
-        for added in record(name, set(extract())):
+    for name, extract in EXTRACTORS.items():
+        for added in add_to_record(name, set(extract())):
             print(f"{name}: + {added}")  # noqa: T201

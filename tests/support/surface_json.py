@@ -23,9 +23,9 @@ import msgspec.inspect as kinds
 import pytest
 from msgspec import Struct
 
-_CHOSEN: Final = re.compile(r"(node|pi|cloud|site|agent|hall)-\d+|\d+|[abc]|.*[/ ].*|ack_seconds_le_.*")
+_DATA_KEY: Final = re.compile(r"(node|pi|cloud|site|agent|hall)-\d+|\d+|[abc]|.*[/ ].*|ack_seconds_le_.*")
 """Keys that are data: names of nodes, sites and classes, and counters that a run may or may not have."""
-_BESIDE: Final = ("history[].numbers", "jobs[].recent")
+_FLATTENED_FIELDS: Final = ("history[].numbers", "jobs[].recent")
 """Fields whose entries are printed beside their siblings (`fog_common.wire.api.json_form`)."""
 _JOB: Final = "model: {name: mlp}\ndata: {name: digits}\ntrain: {rounds: 2}\n"
 FILES: Final = {
@@ -57,30 +57,30 @@ FILES: Final = {
 def value_keys(value: Any, path: str = "") -> Iterator[str]:
     if isinstance(value, dict):
         for key, item in value.items():
-            yield (below := f"{path}.{'*' if _CHOSEN.fullmatch(key) else key}".removeprefix("."))
-            yield from value_keys(item, below)
+            yield (child_path := f"{path}.{'*' if _DATA_KEY.fullmatch(key) else key}".removeprefix("."))
+            yield from value_keys(item, child_path)
     elif isinstance(value, list):
         yield from (key for item in value for key in value_keys(item, f"{path}[]"))
 
 
-def type_keys(kind: kinds.Type, path: str = "", inside: tuple[type, ...] = ()) -> Iterator[str]:
+def type_keys(kind: kinds.Type, path: str = "", enclosing: tuple[type, ...] = ()) -> Iterator[str]:
     match kind:
-        case kinds.StructType(array_like=False) if kind.cls not in inside:
+        case kinds.StructType(array_like=False) if kind.cls not in enclosing:
             for field in kind.fields:
-                if not (below := f"{path}.{field.encode_name}".removeprefix(".")).endswith(_BESIDE):
-                    yield below
-                    yield from type_keys(field.type, below, (*inside, kind.cls))
+                if not (child_path := f"{path}.{field.encode_name}".removeprefix(".")).endswith(_FLATTENED_FIELDS):
+                    yield child_path
+                    yield from type_keys(field.type, child_path, (*enclosing, kind.cls))
         case kinds.DictType():
-            yield from type_keys(kind.value_type, f"{path}.*", inside)
+            yield from type_keys(kind.value_type, f"{path}.*", enclosing)
         case kinds.CollectionType():
-            yield from type_keys(kind.item_type, f"{path}[]", inside)
+            yield from type_keys(kind.item_type, f"{path}[]", enclosing)
         case kinds.UnionType():
-            yield from (key for option in kind.types for key in type_keys(option, path, inside))
+            yield from (key for option in kind.types for key in type_keys(option, path, enclosing))
         case kinds.Metadata():
-            yield from type_keys(kind.type, path, inside)
+            yield from type_keys(kind.type, path, enclosing)
 
 
-class Operator:
+class KeyCollector:
     """Types commands, and collects their keys under the command's name."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
@@ -99,27 +99,27 @@ class Operator:
         patch.setattr(Output, "result", watched)
         patch.setattr(Session, "client", lambda *_, **__: self.client)
         patch.setattr("foglearn.job_polling.POLL_S", 0.0)
-        patch.setattr("fogctl.commands.top._wait", lambda client, seconds: client.wait(6.0))
+        patch.setattr("fogctl.commands.top._pump_for", lambda client, seconds: client.wait(6.0))
 
     def connect(self, world: Any) -> None:
         from support.terminal import SimClient
 
         self.client = SimClient(world)
-        self.client.pace_s = 1.0
+        self.client.request_delay_s = 1.0
 
-    def type(self, *commands: str, deep: bool = True, like: Any = None) -> None:
+    def run_commands(self, *commands: str, deep: bool = True, struct_type: Any = None) -> None:
         """deep: False keeps the outer keys only, of an answer that another command has whole. like: the struct from which the answer is made."""
         from fogctl import app
 
         for command in commands:
             words, self._printed = shlex.split(command), None
             group = words[0] in {each.name for each in app.app.registered_groups}
-            data = self.data(lambda words=words: app.run([*words, "--json"]), command)
-            struct = type(self._printed) if isinstance(self._printed, Struct) else like
+            data = self.run_for_data(lambda words=words: app.run([*words, "--json"]), command)
+            struct = type(self._printed) if isinstance(self._printed, Struct) else struct_type
             keys = {*value_keys(data), *(type_keys(kinds.type_info(struct)) if struct else ())}
             self.add(" ".join(["fogctl", *words[: 1 + group]]), {key for key in keys if deep or "." not in key})
 
-    def data(self, run: Callable[[], int], what: str) -> Any:
+    def run_for_data(self, run: Callable[[], int], what: str) -> Any:
         with redirect_stdout(io.StringIO()) as out, redirect_stderr(io.StringIO()):
             code = run()
         assert code == 0, f"`{what}` ended with {code}: {out.getvalue()}"
@@ -132,157 +132,160 @@ class Operator:
 
 
 def _backend(job: Any, slots: dict[str, int], roster_size: int, **_: Any) -> Any:
-    from fog_coordinator.planning.planner import model_of
+    from fog_coordinator.planning.planner import model_spec_of
     from fog_sim.costs import model_costs
     from fog_sim.standins.integers import StandinBackend
 
-    spec = model_of(job)
+    spec = model_spec_of(job)
     return StandinBackend(job, slots, roster_size, size=spec.parameters // 2), model_costs(job, spec, 359, roster_size)
 
 
-def training(operator: Operator) -> None:
+def run_training_commands(collector: KeyCollector) -> None:
     from fog_common.telemetry.metrics import NODE_COUNTERS, NODE_GAUGES
-    from fog_common.wire.api.fleet import Top
+    from fog_common.wire.api.fleet import FleetOverview
     from fog_common.wire.api.jobs import JobResult
     from fog_common.wire.api.logs import WorkerLog
-    from support.operated import Operated
+    from support.operated import OperatedFleet
 
-    patch = operator.patch
-    operator.connect(world := Operated(backend=_backend))
+    patch = collector.patch
+    collector.connect(world := OperatedFleet(backend=_backend))
     world.wait(3.0)
-    patch.setattr("fogctl.commands.logs._fetched", lambda *_: WorkerLog(job="digits", node="node-1", lines=("a line",)))
+    patch.setattr("fogctl.commands.logs._fetch_worker_log", lambda *_: WorkerLog(job="digits", node="node-1", lines=("a line",)))
     patch.setattr("foglearn.result.described", lambda content, card: (content,))  # stand-in weights are no safetensors
-    patch.setattr("fogctl.show.plot.draw", lambda status, out: None)
-    patch.setattr("fogctl.loggers.base.require", lambda extra: None)
+    patch.setattr("fogctl.show.plot.save_plot", lambda status, out: None)
+    patch.setattr("fogctl.loggers.base.require_library", lambda extra: None)
     patch.setattr("fogctl.loggers.tensorboard.TensorBoardLogger", lambda *_: mock.Mock(place="logs", newest=2))
-    patch.setattr("foglearn.data_stats._holders", lambda *_: ["node-1"])
-    operator.type("data stats digits")
-    operator.type("topology", "topology fog.yaml", "plan digits.yaml", "plan cut.yaml", "plan fog.yaml")
-    operator.type("submit digits.yaml --wait", "job watch digits", deep=False)
-    operator.type(
+    patch.setattr("foglearn.data_stats._nodes_to_ask", lambda *_: ["node-1"])
+    collector.run_commands("data stats digits")
+    collector.run_commands("topology", "topology fog.yaml", "plan digits.yaml", "plan cut.yaml", "plan fog.yaml")
+    collector.run_commands("submit digits.yaml --wait", "job watch digits", deep=False)
+    collector.run_commands(
         "job status digits", "job history digits", "job history digits --tensorboard logs", "job nodes digits", "job plot digits --out x.png"
     )
-    operator.type("job result digits", "job logs digits", "job logs digits --node node-1")
+    collector.run_commands("job result digits", "job logs digits", "job logs digits --node node-1")
     file = {*value_keys(json.loads(Path("digits.json").read_text())), *type_keys(kinds.type_info(JobResult))}
-    operator.add("JOB.json", {key for key in file if not re.match(r"status\.\w+\W", key)})
-    operator.type("submit digits.yaml --name valued --set contributions=shapley --wait", deep=False)
-    operator.type("job contributions valued")
-    operator.type("submit digits.yaml --name long --set train.rounds=1000")
-    world.until(lambda: len(world.status("long")["history"]) >= 2)
-    operator.type("top --once", like=Top)
-    operator.type("job status long", "job list", "node list", "node show node-1", "topology long", "topology --out tree.dot")
+    collector.add("JOB.json", {key for key in file if not re.match(r"status\.\w+\W", key)})
+    collector.run_commands("submit digits.yaml --name valued --set contributions=shapley --wait", deep=False)
+    collector.run_commands("job contributions valued")
+    collector.run_commands("submit digits.yaml --name long --set train.rounds=1000")
+    world.wait_until(lambda: len(world.status("long")["history"]) >= 2)
+    collector.run_commands("top --once", struct_type=FleetOverview)
+    collector.run_commands("job status long", "job list", "node list", "node show node-1", "topology long", "topology --out tree.dot")
     live = {*(f"gauges.{name}" for name in NODE_GAUGES), *(f"counters.{name}" for name in NODE_COUNTERS)}  # only a real agent measures them
-    operator.add("fogctl node show", live)
-    operator.type("job pause long", "job resume long")
-    operator.type("job stop long", deep=False)
-    operator.type("job compare digits long")
-    operator.type("submit fog.yaml --set train.rounds=1000", "job cancel fog --yes", "job rm long --yes")
-    operator.type("model list", "model show digits", "model pull digits", "model tag digits:1 stable")
-    operator.type("model push gate.onnx", "model export digits --precision float32", deep=False)
-    operator.type("model rm gate:1 --yes", "model key --new --key ada.pem")
-    operator.type("model push --module gait.py --factory Net --key ada.pem")
+    collector.add("fogctl node show", live)
+    collector.run_commands("job pause long", "job resume long")
+    collector.run_commands("job stop long", deep=False)
+    collector.run_commands("job compare digits long")
+    collector.run_commands("submit fog.yaml --set train.rounds=1000", "job cancel fog --yes", "job rm long --yes")
+    collector.run_commands("model list", "model show digits", "model pull digits", "model tag digits:1 stable")
+    collector.run_commands("model push gate.onnx", "model export digits --precision float32", deep=False)
+    collector.run_commands("model rm gate:1 --yes", "model key --new --key ada.pem")
+    collector.run_commands("model push --module gait.py --factory Net --key ada.pem")
     world.nodes["node-2"].stop()
     world.wait(10.0)
-    operator.type("node drain node-1", "node set node-3 --tier edge --site hall-2", "node rm node-2", "node revoke node-3", "audit")
+    collector.run_commands("node drain node-1", "node set node-3 --tier edge --site hall-2", "node rm node-2", "node revoke node-3", "audit")
 
 
-def serving(operator: Operator) -> None:
+def run_serving_commands(collector: KeyCollector) -> None:
     from support.serving import ServingWorld
 
-    operator.connect(world := ServingWorld())
+    collector.connect(world := ServingWorld())
     world.wait(3.0)
     world.add_model()
-    operator.type("serve m --on tier=edge", deep=False)
-    operator.type("infer m rows.csv", "rollout m", "device add cam-1 --site hall-1", "device list", "device revoke cam-1")
-    operator.type("job nodes serve-m", deep=False)
-    operator.patch.setattr("fogctl.web.server.WebServer.wait", lambda server: None)
-    operator.type("ui --port 0")
+    collector.run_commands("serve m --on tier=edge", deep=False)
+    collector.run_commands("infer m rows.csv", "rollout m", "device add cam-1 --site hall-1", "device list", "device revoke cam-1")
+    collector.run_commands("job nodes serve-m", deep=False)
+    collector.patch.setattr("fogctl.web.server.WebServer.wait", lambda server: None)
+    collector.run_commands("ui --port 0")
 
 
-def certificates(operator: Operator) -> None:
+def run_certificate_commands(collector: KeyCollector) -> None:
     """A simulated coordinator has no CA, so its answers are given."""
-    from fog_common.wire.api.requests import ReadRevoked
+    from fog_common.wire.api.requests import ReadRevocationList
 
-    ticket = SimpleNamespace(node="pi-1", tier="edge", site="home", made_at=0.0, expires_at=0.0)
-    revoked = ReadRevoked.body(pem="", nodes=(), unknown=())
-    operator.client = nullcontext(SimpleNamespace(ask=lambda question: revoked))
-    operator.patch.setattr(
-        "fogctl.commands.enroll.invite", lambda *_: (SimpleNamespace(tickets=[ticket], password_port=1), [SimpleNamespace(line="line")])
+    token = SimpleNamespace(node="pi-1", tier="edge", site="home", made_at=0.0, expires_at=0.0)
+    revoked = ReadRevocationList.reply_type(pem="", nodes=(), unknown=())
+    collector.client = nullcontext(SimpleNamespace(ask=lambda request: revoked))
+    collector.patch.setattr(
+        "fogctl.commands.enroll.issue_enrolment_tokens",
+        lambda *_: (SimpleNamespace(tickets=[token], password_port=1), [SimpleNamespace(text="line")]),
     )
-    operator.patch.setattr("fogctl.commands.broker._enterable", lambda folder: None)
-    operator.type("enroll pi-1", "broker crl revoked.crl", "broker init --listen 127.0.0.1 --out broker --node pi-1 --device cam-1")
+    collector.patch.setattr("fogctl.commands.broker._check_mosquitto_can_enter", lambda folder: None)
+    collector.run_commands("enroll pi-1", "broker crl revoked.crl", "broker init --listen 127.0.0.1 --out broker --node pi-1 --device cam-1")
 
 
-def learning(operator: Operator) -> None:
+def run_torch_commands(collector: KeyCollector) -> None:
     """The commands that need torch."""
-    operator.type("sim own.yaml --nodes 2 --out own", "sim plain.yaml --nodes 2 --local --out plain")
-    operator.type("predict plain/plain.safetensors digit.json", "models init digits.yaml first.safetensors")
-    operator.patch.setattr("fogctl.marl_replay._policy", lambda *_: lambda seen: (0 * seen[..., 0]).astype(int))
-    operator.type("replay team.json --episodes 1 --out team.svg")
+    collector.run_commands("sim own.yaml --nodes 2 --out own", "sim plain.yaml --nodes 2 --local --out plain")
+    collector.run_commands("predict plain/plain.safetensors digit.json", "models init digits.yaml first.safetensors")
+    collector.patch.setattr("fogctl.marl_replay._load_policy", lambda *_: lambda seen: (0 * seen[..., 0]).astype(int))
+    collector.run_commands("replay team.json --episodes 1 --out team.svg")
 
 
-def looping(operator: Operator) -> None:
+def run_loop_commands(collector: KeyCollector) -> None:
     """`loop demo` starts no fleet."""
     from fog_agent import app as agent
     from foglearn.demo.retraining_loop import Accuracies, DemoResult
     from support.loops import LOOP, LoopWorld, MonitoredNode
 
-    operator.connect(LoopWorld(operator.patch))
+    collector.connect(LoopWorld(collector.patch))
     Path("loop.yaml").write_text(json.dumps(LOOP))
-    operator.patch.setattr(
+    collector.patch.setattr(
         "foglearn.demo.retraining_loop.run_loop_demo", lambda *_: DemoResult("digits", 1, 1, 1, Accuracies(0, 0), Accuracies(0, 0))
     )
-    operator.type("loop start loop.yaml", "loop status", "loop stop m", "loop demo")
+    collector.run_commands("loop start loop.yaml", "loop status", "loop stop m", "loop demo")
     MonitoredNode(Path.cwd()).answer([[1, 0, 0, 0]], "a")
     Path("node.yaml").write_text("{node: pi, state_dir: .}")
     Path("labels.csv").write_text("id,label\na,a\nb,a\n")
     for words in ("", "m", "m --labels labels.csv", "m --erase a"):
-        data = operator.data(partial(agent.main, f"capture {words} --config node.yaml --json".split()), "fog-agent capture")
-        operator.add("fog-agent capture", set(value_keys(data)))
+        data = collector.run_for_data(partial(agent.main, f"capture {words} --config node.yaml --json".split()), "fog-agent capture")
+        collector.add("fog-agent capture", set(value_keys(data)))
 
 
-def simulated(operator: Operator) -> None:
+def run_simulation_commands(collector: KeyCollector) -> None:
     """`demo` gets a simulated fleet in place of its processes."""
-    from support.operated import Operated
+    from support.operated import OperatedFleet
 
-    operator.patch.setattr("fog_sim.costs.torch_backend", _backend)
-    operator.patch.setattr("fogctl.web.server.WebServer.wait", lambda server: None)
-    operator.type("sim fog.yaml --links sites --ui")
+    collector.patch.setattr("fog_sim.costs.torch_backend", _backend)
+    collector.patch.setattr("fogctl.web.server.WebServer.wait", lambda server: None)
+    collector.run_commands("sim fog.yaml --links sites --ui")
     Path("cell.yaml").write_text("cell: {scheduler: {blocks: 2}}\n")
-    operator.type("sim digits.yaml --nodes 3 --links cell.yaml --set participation.grants=true --set participation.count=2")
-    operator.type("sim digits.yaml --nodes 2 --seeds 2", deep=False)
-    operator.type("sweep digits.yaml --nodes 2 --grid train.lr=0.01,0.1")
-    operator.connect(world := Operated(backend=_backend))
+    collector.run_commands("sim digits.yaml --nodes 3 --links cell.yaml --set participation.grants=true --set participation.count=2")
+    collector.run_commands("sim digits.yaml --nodes 2 --seeds 2", deep=False)
+    collector.run_commands("sweep digits.yaml --nodes 2 --grid train.lr=0.01,0.1")
+    collector.connect(world := OperatedFleet(backend=_backend))
     world.wait(3.0)
     fleet = mock.MagicMock(site_brokers={}, taps={"cloud": SimpleNamespace(bytes={"to": 1}, strays=0)})
     fleet.broker.name = "simulated"
     fleet.places.return_value = {name: ("edge", "home") for name in world.nodes}
-    fleet.patient_client.return_value = operator.client
+    fleet.patient_client.return_value = collector.client
     fleet.check.side_effect = KeyboardInterrupt
-    operator.patch.setattr("foglearn.demo.unequal_fleet.UnequalFleet", lambda *_, **__: fleet)
-    operator.patch.setattr("foglearn.result.described", lambda content, card: (content,))
-    operator.type("demo --job digits.yaml --unequal --stay --ui --out demo")
+    collector.patch.setattr("foglearn.demo.unequal_fleet.UnequalFleet", lambda *_, **__: fleet)
+    collector.patch.setattr("foglearn.result.with_model_card", lambda content, card: (content,))
+    collector.run_commands("demo --job digits.yaml --unequal --stay --ui --out demo")
 
 
-def local(operator: Operator) -> None:
+def run_local_commands(collector: KeyCollector) -> None:
     """Commands without a coordinator. Nothing connects, and no experiment runs."""
     from fog_agent import app as agent
     from fog_coordinator.shell import app as coordinator
-    from fog_lab.papers.base import Experiment, Outcome, ResultTable, TableRow
+    from fog_lab.papers.base import Experiment, ExperimentOutcome, ResultTable, TableRow
     from fogctl import app as fogctl
     from fogctl.commands.doctor import Check
 
-    patch = operator.patch
-    outcome = Outcome(rows=[TableRow(row="a", column="b", paper=1.0, ours=2.0, std=0.5, unit="ms")], tables=[ResultTable("t", ["a"], [["1"]])])
+    patch = collector.patch
+    outcome = ExperimentOutcome(
+        rows=[TableRow(row="a", column="b", paper=1.0, ours=2.0, std=0.5, unit="ms")], tables=[ResultTable("t", ["a"], [["1"]])]
+    )
     patch.setattr(Experiment, "run", lambda *_: outcome)
-    patch.setattr("fogctl.commands.doctor.machine", lambda: [Check("python", "ok", "3")])
-    patch.setattr("fogctl.commands.doctor.fleet", lambda _: [])
-    patch.setattr("fog_agent.commands.check._broker", lambda _: "answers")
+    patch.setattr("fogctl.commands.doctor.check_machine", lambda: [Check("python", "ok", "3")])
+    patch.setattr("fogctl.commands.doctor.check_fleet", lambda _: [])
+    patch.setattr("fog_agent.commands.check._check_broker", lambda _: "answers")
     patch.setattr("fog_coordinator.shell.migrate_to_postgresql.is_postgresql", lambda _: True)
     patch.setattr("fog_coordinator.shell.migrate_to_postgresql.Lease", MagicMock())
     Path("shared.yaml").write_text(f"journal: sqlite:///shared.sqlite\nstore: {{url: {Path.cwd()}}}\n")
-    operator.type("validate digits.yaml", "methods list", "methods show fedavg", "models list", "models show lenet5", "doctor")
-    operator.type("examples bundled", "docs", "docs tls", "new mine --template sklearn", "paper list", "paper run fcddt-table4")
+    collector.run_commands("validate digits.yaml", "methods list", "methods show fedavg", "models list", "models show lenet5", "doctor")
+    collector.run_commands("examples bundled", "docs", "docs tls", "new mine --template sklearn", "paper list", "paper run fcddt-table4")
     for name, run in {
         "fog-agent check": lambda: agent.main(["check", "--config", "agent.yaml", "--json"]),
         "fog-agent ledger": lambda: agent.main(["ledger", "--config", "budget.yaml", "--create", "gait", "--json"]),
@@ -291,14 +294,22 @@ def local(operator: Operator) -> None:
         "fog-coordinator migrate": lambda: coordinator._run(["migrate", "--config", "shared.yaml", "--state-dir", "coordinator", "--json"]),
         "fog-coordinator restore": lambda: coordinator._run(["restore", "fleet.tgz", "--state-dir", "restored", "--state-only", "--json"]),
     }.items():
-        operator.add(name, set(value_keys(operator.data(run, name))))
+        collector.add(name, set(value_keys(collector.run_for_data(run, name))))
     with redirect_stdout(io.StringIO()) as out:
         fogctl.run(["validate", "missing.yaml", "--json"])
-    operator.add("envelope", set(value_keys(json.loads(out.getvalue()))))
+    collector.add("envelope", set(value_keys(json.loads(out.getvalue()))))
 
 
 def json_keys() -> Iterator[str]:
-    for scene in (training, serving, looping, certificates, learning, simulated, local):
+    for scenario in (
+        run_training_commands,
+        run_serving_commands,
+        run_loop_commands,
+        run_certificate_commands,
+        run_torch_commands,
+        run_simulation_commands,
+        run_local_commands,
+    ):
         with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
             patch.chdir(folder)
             for variable in ("XDG_CACHE_HOME", "XDG_CONFIG_HOME"):
@@ -307,5 +318,5 @@ def json_keys() -> Iterator[str]:
                 patch.delenv(variable, raising=False)
             for name, content in FILES.items():
                 Path(name).write_text(content)
-            scene(operator := Operator(patch))
-        yield from operator.lines
+            scenario(collector := KeyCollector(patch))
+        yield from collector.lines

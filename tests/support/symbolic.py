@@ -14,37 +14,37 @@ def job(rounds: int = 3, evaluation: Evaluation = Evaluation(), model: dict[str,
     return JobFile("test", {"name": "fcddt", "round_steps": 4, **method}, model or {"name": "cnn"}, train=Train(rounds=rounds), evaluation=evaluation)
 
 
-def ops(own: bool = False, frozen: bool = False) -> dict[str, Op]:
-    def forward(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
-        rows = {"slot": numbers["slot"], "step": numbers["step"], "local": inputs["local"]["at"]}
+def symbolic_ops(local_fronts: bool = False, frozen: bool = False) -> dict[str, Op]:
+    def forward(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
+        rows = {"slot": params["slot"], "step": params["step"], "local": inputs["local"]["at"]}
         graph = {} if frozen else {"graph": {**rows, "used": False}}
-        return {"rows": rows, **graph}, {"examples": 10 + numbers["slot"]}
+        return {"rows": rows, **graph}, {"examples": 10 + params["slot"]}
 
-    def meet(inputs: Value) -> tuple[int, list[int]]:
+    def check_rows(inputs: Value) -> tuple[int, list[int]]:
         rows = [inputs[name] for name in sorted(inputs) if name.startswith("rows")]
         steps, slots = {row["step"] for row in rows}, [row["slot"] for row in rows]
         assert len(steps) == 1, "rows of different steps met"
         assert len(slots) == len(set(slots))
         step = steps.pop()
-        if not own and not frozen:
+        if not local_fronts and not frozen:
             assert all(row["local"] == step - 1 for row in rows), "rows were made with other weights than the trunk has"
         assert inputs["trunk"]["log"][-1:] in ([], [[step - 1, inputs["trunk"]["log"][-1][1] if inputs["trunk"]["log"] else 0]])
         return step, slots
 
-    def trunk_step(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
-        step, slots = meet(inputs)
+    def trunk_step(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
+        step, slots = check_rows(inputs)
         cuts = {} if frozen else {f"cut{slot}": {"slot": slot, "step": step} for slot in slots}
         return {**cuts, "grads": [step, sorted(slots)]}, {"loss": 1.0 / step}
 
-    def trunk_forward(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
-        step, slots = meet(inputs)
+    def trunk_forward(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
+        step, slots = check_rows(inputs)
         return {**{f"features{slot}": {"slot": slot, "step": step} for slot in slots}, "graph": [step, sorted(slots)]}, {}
 
-    def front_head(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
-        assert inputs["features"] == {"slot": numbers["slot"], "step": numbers["step"]}
-        return {"heads": inputs["features"], "tail": [numbers["slot"], numbers["step"]]}, {"loss": 0.1}
+    def front_head(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
+        assert inputs["features"] == {"slot": params["slot"], "step": params["step"]}
+        return {"heads": inputs["features"], "tail": [params["slot"], params["step"]]}, {"loss": 0.1}
 
-    def trunk_backward(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
+    def trunk_backward(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
         step, slots = inputs["graph"]
         heads = [inputs[name] for name in sorted(inputs) if name.startswith("heads")]
         assert sorted(head["slot"] for head in heads) == slots
@@ -57,49 +57,49 @@ def ops(own: bool = False, frozen: bool = False) -> dict[str, Op]:
         assert inputs.get("tail", [cut["slot"], cut["step"]]) == [cut["slot"], cut["step"]]
         return cut["slot"], cut["step"]
 
-    def front_backward(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
-        slot, step = check_cut(inputs, numbers["slot"])
+    def front_backward(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
+        slot, step = check_cut(inputs, params["slot"])
         return {"gradient": [slot, step]}, {}
 
-    def front_step(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
-        slot, step = check_cut(inputs, numbers["slot"])
+    def front_step(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
+        slot, step = check_cut(inputs, params["slot"])
         taken = inputs["local"].get("taken", [])
         assert all(earlier < step for earlier in taken), "a step was taken twice"
         assert inputs.get("opt", 0) == len(taken), "the optimiser is not the one of these weights"
         return {"local": {"at": inputs["local"]["at"], "taken": [*taken, step], "slot": slot}, "opt": len(taken) + 1}, {}
 
-    def split_apply(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
+    def split_apply(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
         assert inputs.get("opt", 0) == inputs["local"]["at"]
         gradients = sorted(inputs[name] for name in inputs if name.startswith("gradient"))
         return {"local": {"at": inputs["local"]["at"] + 1}, "opt": [inputs["local"]["at"], gradients]}, {}
 
-    def trunk_gradients(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
+    def trunk_gradients(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
         parts = [inputs[name] for name in inputs if name.startswith("grads")]
-        (step,), slots = {step for step, _ in parts}, sorted(slot for _, some in parts for slot in some)
+        (step,), slots = {step for step, _ in parts}, sorted(slot for _, part_slots in parts for slot in part_slots)
         return {"grads": [step, slots]}, {}
 
-    def trunk_update(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
-        step, slots = trunk_gradients(task, inputs, numbers)[0]["grads"]
+    def trunk_update(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
+        step, slots = trunk_gradients(task, inputs, params)[0]["grads"]
         log = inputs["trunk"]["log"]
         assert len(slots) == len(set(slots))
         assert step == len(log) + 1, f"step {step} was applied after {log}"
-        if own or frozen:
+        if local_fronts or frozen:
             assert inputs.get("opt", 0) == len(log)
         else:
             assert inputs["opt"] == [len(log), [[slot, step] for slot in slots]], "a gradient is missing, or of another step"
         return {"trunk": {"log": [*log, [step, slots]]}, "opt": step}, {}
 
-    def split_mean(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
+    def split_mean(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
         parts = [inputs[name] for name in sorted(inputs)]
         assert len({part["at"] for part in parts}) == 1, "weights of different intervals were averaged"
         assert len({part["slot"] for part in parts}) == len(parts)
         for part in parts:
-            assert numbers[f"examples{part['slot']}"] == len(part["taken"]) * (10 + part["slot"])
+            assert params[f"examples{part['slot']}"] == len(part["taken"]) * (10 + part["slot"])
         return {"local": {"at": max(part["taken"][-1] for part in parts)}}, {}
 
-    def front_evaluate(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
+    def front_evaluate(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
         """Slot k has k + 1 batches. The accuracy tells after how many steps the trunk was evaluated."""
-        slot, batch, seen = numbers["slot"], numbers["batch"], inputs.get("outputs", [])
+        slot, batch, seen = params["slot"], params["batch"], inputs.get("outputs", [])
         if batch:
             assert inputs["features"]["rows"] == [slot, batch - 1, inputs["local"]["at"]], "the outputs belong to other rows"
             seen = [*seen, inputs["features"]["steps"]]
@@ -107,13 +107,13 @@ def ops(own: bool = False, frozen: bool = False) -> dict[str, Op]:
         if batch <= slot:
             return {"rows": [slot, batch, inputs["local"]["at"]], "outputs": seen}, {}
         (steps,) = set(seen)
-        assert own or frozen or steps == inputs["local"]["at"], "front and trunk are of different steps"
+        assert local_fronts or frozen or steps == inputs["local"]["at"], "front and trunk are of different steps"
         return {"outputs": []}, {"accuracy": steps / 100, "loss": 0.5, "examples": float(batch)}
 
     return {
         "front_evaluate": front_evaluate,
-        "trunk_evaluate": lambda task, inputs, numbers: ({"features": {"rows": inputs["rows"], "steps": len(inputs["trunk"]["log"])}}, {}),
-        "split_init": lambda task, inputs, numbers: ({"local": {"at": 0}, "trunk": {"log": []}}, {}),
+        "trunk_evaluate": lambda task, inputs, params: ({"features": {"rows": inputs["rows"], "steps": len(inputs["trunk"]["log"])}}, {}),
+        "split_init": lambda task, inputs, params: ({"local": {"at": 0}, "trunk": {"log": []}}, {}),
         "front_forward": forward,
         "trunk_step": trunk_step,
         "trunk_forward": trunk_forward,
@@ -125,6 +125,6 @@ def ops(own: bool = False, frozen: bool = False) -> dict[str, Op]:
         "trunk_update": trunk_update,
         "split_apply": split_apply,
         "split_mean": split_mean,
-        "split_join": lambda task, inputs, numbers: ({"weights": {**inputs["trunk"], **inputs["local"]}}, {}),
-        "evaluate": lambda task, inputs, numbers: ({}, {"accuracy": len(inputs["weights"]["log"]) / 100, "loss": 0.5}),
+        "split_join": lambda task, inputs, params: ({"weights": {**inputs["trunk"], **inputs["local"]}}, {}),
+        "evaluate": lambda task, inputs, params: ({}, {"accuracy": len(inputs["weights"]["log"]) / 100, "loss": 0.5}),
     }

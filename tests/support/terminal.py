@@ -17,7 +17,7 @@ import pytest
 from fog_common.bus.base import Received
 from fog_common.ids import CLOUD_SITE
 from fog_common.wire import topics
-from fog_common.wire.api.requests import Body, Question
+from fog_common.wire.api.requests import ApiRequest, ReplyBody
 from fog_sim.coordinator import USER
 from fog_sim.interfaces import Port
 from fog_sim.links import WIRED
@@ -42,18 +42,18 @@ class SimClient:
     """Asks the simulated coordinator; each question takes `pace_s` virtual seconds."""
 
     def __init__(self, world: Simulation, session: str = "00000000000a") -> None:
-        self.world, self.pace_s = world, 0.0
+        self.world, self.request_delay_s = world, 0.0
         self.user, self.session, self.settings = USER, session, Settings(fleet=world.fleet)
         self.on_file: Callable[[bytes], None] = lambda payload: None
         self.on_bulk: Callable[[topics.Route, bytes], None] = lambda route, payload: None
         self.bulk_kind, self.timeout_s, self.max_payload = f"bulk~{session}", 10.0, 0
         self.signer = None
-        self._came: list[Received] = []
+        self._received: list[Received] = []
 
     @cached_property
     def connection(self) -> Connection:
         """For frames; questions go past the broker."""
-        connection = Connection(self.world.broker, Port(WIRED), lambda event: self._came.append(event) if isinstance(event, Received) else None)
+        connection = Connection(self.world.broker, Port(WIRED), lambda event: self._received.append(event) if isinstance(event, Received) else None)
         connection.subscribe(topics.from_coordinator(self.world.fleet, CLOUD_SITE, self.user, topics.files_kind(self.session)))
         connection.subscribe(*topics.inbox_filters(self.world.fleet, CLOUD_SITE, self.user, self.bulk_kind))
         connection.start()
@@ -67,10 +67,10 @@ class SimClient:
         self.connection.publish(topic, payload)
 
     def pump(self, until: float) -> None:
-        if self.connection.open and not self._came:
-            self.world.kernel.run(until, lambda: bool(self._came))
-        if self._came:
-            event = self._came.pop(0)
+        if self.connection.open and not self._received:
+            self.world.kernel.run(until, lambda: bool(self._received))
+        if self._received:
+            event = self._received.pop(0)
             if (route := topics.parse(event.topic)).kind == self.bulk_kind:
                 self.on_bulk(route, event.payload)
             else:
@@ -82,9 +82,9 @@ class SimClient:
     def __exit__(self, *error: object) -> None:
         pass
 
-    def ask(self, question: Question[Body], *_: Any, **__: Any) -> Body:
-        self.wait(self.pace_s)
-        body: Body = reply_body(self.world.coordinator.reply(question.verb, msgspec.to_builtins(question)))
+    def ask(self, request: ApiRequest[ReplyBody], *_: Any, **__: Any) -> ReplyBody:
+        self.wait(self.request_delay_s)
+        body: ReplyBody = reply_body(self.world.coordinator.reply(request.command, msgspec.to_builtins(request)))
         return body
 
     def wait(self, seconds: float) -> None:
@@ -107,14 +107,14 @@ class Terminal:
         monkeypatch.setattr(time, "localtime", time.gmtime)
         monkeypatch.setattr(Session, "client", lambda *_, **__: self.client)
         monkeypatch.setattr("foglearn.job_polling.POLL_S", 0.0)
-        monkeypatch.setattr("fogctl.commands.top._wait", lambda client, seconds: client.wait(6.0))
+        monkeypatch.setattr("fogctl.commands.top._pump_for", lambda client, seconds: client.wait(6.0))
 
-    def type(self, *commands: str, pace_s: float = 0.0, code: int = 0) -> None:
+    def run_commands(self, *commands: str, request_delay_s: float = 0.0, code: int = 0) -> None:
         """Run commands that end with this exit code. Standard error is kept if they fail; otherwise it has only notes on progress."""
-        self.client.pace_s = pace_s
+        self.client.request_delay_s = request_delay_s
         for command in commands:
             with redirect_stdout(_Tty()) as out, redirect_stderr(_Tty()) as err:
-                ended = app.run(shlex.split(command))
-            assert ended == code, (command, err.getvalue())
+                exit_code = app.run(shlex.split(command))
+            assert exit_code == code, (command, err.getvalue())
             lines = [line.rstrip() for text in (out.getvalue(), err.getvalue() if code else "") for line in _COLOUR.sub("", text).splitlines()]
             self.screens.append((command, "\n".join(lines)))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 
-CUT = {"length": 8, "step": 3, "time": "time", "group": "pump"}
+WINDOWS = {"length": 8, "step": 3, "time": "time", "group": "pump"}
 """Its `data.windows`."""
 
 
@@ -14,8 +14,8 @@ def write_log(file: Path, rows: int = 800) -> Path:
     """Two interleaved pumps that swing at different rates. `count` tells the rows apart."""
     file.parent.mkdir(parents=True, exist_ok=True)
     lines = [
-        f"{np.datetime64('2026-03-01T00:00:00') + at}Z,{pump},{500 + 20 * np.sin(at * rate):.3f},{at % 7 == 0},{first + at},{state}"
-        for at in range(rows)
+        f"{np.datetime64('2026-03-01T00:00:00') + second}Z,{pump},{500 + 20 * np.sin(second * rate):.3f},{second % 7 == 0},{first + second},{state}"
+        for second in range(rows)
         for pump, rate, first, state in (("p1", 0.3, 0, "calm"), ("p2", 1.7, 1000, "worn"))
     ]
     file.write_text("\n".join(["time,pump,flow,valve,count,state", *lines]) + "\n")

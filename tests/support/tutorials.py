@@ -13,26 +13,26 @@ from pathlib import Path
 import pytest
 
 import foglearn
-from support.broker import needs
-from support.commands import PATIENCE_S, Commands
+from support.broker import require_program
+from support.commands import TIMEOUT_S, CommandRunner
 from support.pages import Block
 
 DEMO = "make demo ARGS=--stay"
 
 
-class Reader:
+class TutorialReader:
     """Does what the blocks of a page say, with the demo's values in place of PORT, FILE and URL. `printed` has each command's output."""
 
-    def __init__(self, commands: Commands) -> None:
+    def __init__(self, commands: CommandRunner) -> None:
         self.commands, self.printed = commands, dict[str, str]()
         self.demo: subprocess.Popen[str] | None = None
         self._exports: dict[str, str] = {}
 
-    def follow(self, *read: Block) -> None:
-        for block in read:
+    def follow(self, *blocks: Block) -> None:
+        for block in blocks:
             if block.language == "sh":
                 for line in block.text.splitlines():
-                    self._type(line.partition("#")[0].strip())
+                    self._run_line(line.partition("#")[0].strip())
             elif block.language == "python":
                 printed = self.run(f"python -c {shlex.quote(block.text)}")
                 assert printed.splitlines() == re.findall(r"print\(.*\)  # (.*)", block.text)
@@ -43,7 +43,7 @@ class Reader:
         for name in self._exports:
             del self.commands.environment[name]
 
-    def _type(self, line: str) -> None:
+    def _run_line(self, line: str) -> None:
         if line.startswith("export FOGLEARN_DATA="):
             self.commands.environment["FOGLEARN_DATA"] = line.partition("=")[2].replace("$PWD", str(self.commands.home))
         elif line == DEMO or line.startswith("fogctl demo --stay"):
@@ -58,12 +58,12 @@ class Reader:
             self.printed[line] = self.run(line.replace("URL", self.urls[0]) if "URL" in line else line)
 
     def run(self, line: str) -> str:
-        ended = self.commands.run(line, patience_s=600)
-        assert ended.returncode == 0, f"{line}\n{ended.stdout}{ended.stderr}"
-        return ended.stdout
+        result = self.commands.run(line, timeout_s=600)
+        assert result.returncode == 0, f"{line}\n{result.stdout}{result.stderr}"
+        return result.stdout
 
-    def output(self, beginning: str) -> str:
-        return next(printed for line, printed in self.printed.items() if line.startswith(beginning))
+    def output(self, prefix: str) -> str:
+        return next(printed for line, printed in self.printed.items() if line.startswith(prefix))
 
     @property
     def urls(self) -> list[str]:
@@ -71,11 +71,11 @@ class Reader:
 
 
 @pytest.fixture
-def reader(tmp_path: Path) -> Iterator[Reader]:
-    needs("curl", shutil.which("curl"))
+def reader(tmp_path: Path) -> Iterator[TutorialReader]:
+    require_program("curl", shutil.which("curl"))
     foglearn.write_examples(tmp_path)
-    with Commands(tmp_path, {"no_proxy": "127.0.0.1"}) as commands:
-        yield (reader := Reader(commands))
+    with CommandRunner(tmp_path, {"no_proxy": "127.0.0.1"}) as commands:
+        yield (reader := TutorialReader(commands))
         reader.demo.send_signal(signal.SIGINT)
-        reader.demo.communicate(timeout=PATIENCE_S)
-        assert reader.demo.returncode == 0 and commands.left_after() == [] and not list((tmp_path / "tmp").glob("foglearn-demo-*"))
+        reader.demo.communicate(timeout=TIMEOUT_S)
+        assert reader.demo.returncode == 0 and commands.leftover_processes() == [] and not list((tmp_path / "tmp").glob("foglearn-demo-*"))

@@ -14,7 +14,7 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from fog_learning.job.sections import Data, Evaluation, JobFile, Partition, Train
-from fog_learning.models.build import build
+from fog_learning.models.build import build_module
 from fog_learning.training.backends.torch import TorchBackend
 
 MODELS: Final[dict[str, tuple[dict[str, Any], int]]] = {
@@ -29,7 +29,7 @@ OPTIMIZERS: Final[dict[str, dict[str, Any]]] = {
     "adam": {"optimizer": "adam", "lr": 0.002},
 }
 FLOAT32_RATES: Final = {"sgd": 0.02, "momentum": 0.005, "adam": 1e-4}
-BOUNDS: Final = {"float32": 1e-5, "float64": 1e-9}
+TOLERANCES: Final = {"float32": 1e-5, "float64": 1e-9}
 """Largest relative distance of a loss from the whole model's."""
 STEPS: Final = {"float32": 50, "float64": 200}
 SEEDS: Final = {1: 1, 2: 11, 3: 10, 4: 0, 5: 1}
@@ -37,12 +37,12 @@ SEEDS: Final = {1: 1, 2: 11, 3: 10, 4: 0, 5: 1}
 BATCH: Final = 24
 
 
-def toy(folder: Path) -> Path:
+def write_toy_data(folder: Path) -> Path:
     """180 images of 12x12 in 4 classes that a model can learn, with noise enough that the loss stays away from 0."""
-    random = np.random.RandomState(5)
+    rng = np.random.RandomState(5)
     y = np.arange(180) % 4
-    means = random.uniform(60, 190, (4, 1, 12, 12))
-    x = np.clip(means[y] + random.normal(0, 90, (180, 1, 12, 12)), 0, 255).astype(np.uint8)
+    means = rng.uniform(60, 190, (4, 1, 12, 12))
+    x = np.clip(means[y] + rng.normal(0, 90, (180, 1, 12, 12)), 0, 255).astype(np.uint8)
     path = folder / "toy.npz"
     np.savez(path, x_train=x[:140], y_train=y[:140], x_test=x[140:], y_test=y[140:])
     return path
@@ -69,13 +69,13 @@ def backend_of(job: JobFile, toy: Path, nodes: int) -> TorchBackend:
     return TorchBackend(job, {f"front-{slot}": slot for slot in range(nodes)} | {"trunk": -1}, nodes, {"toy": str(toy)}, env={})
 
 
-def sizes_of(backend: TorchBackend, nodes: int, step: int = 0) -> list[int]:
-    return [len(backend.batches.at(slot, step)[1]) for slot in range(nodes)]
+def batch_sizes(backend: TorchBackend, nodes: int, step: int = 0) -> list[int]:
+    return [len(backend.batches.batch_at(slot, step)[1]) for slot in range(nodes)]
 
 
-def whole(job: JobFile, backend: TorchBackend, steps: int, nodes: int, frozen: tuple[str, ...] = ()) -> list[float]:
+def uncut_losses(job: JobFile, backend: TorchBackend, steps: int, nodes: int, frozen: tuple[str, ...] = ()) -> list[float]:
     """The losses of torch's own optimiser on the uncut model. frozen: beginnings of the names that stay."""
-    module = build(backend.models.spec, seed=job.seed, dtype=backend.dtype)
+    module = build_module(backend.models.spec, seed=job.seed, dtype=backend.dtype)
     for name, parameter in module.named_parameters():
         parameter.requires_grad_(not name.startswith(frozen or ("-",)))
     train = job.train
@@ -86,7 +86,7 @@ def whole(job: JobFile, backend: TorchBackend, steps: int, nodes: int, frozen: t
     )
     losses = []
     for step in range(steps):
-        batches = [backend.batches.at(slot, step) for slot in range(nodes)]
+        batches = [backend.batches.batch_at(slot, step) for slot in range(nodes)]
         loss = cross_entropy(module(torch.cat([x for x, _ in batches])), torch.cat([y for _, y in batches]))
         optimizer.zero_grad()
         loss.backward()
@@ -95,6 +95,6 @@ def whole(job: JobFile, backend: TorchBackend, steps: int, nodes: int, frozen: t
     return losses
 
 
-def worst(cut: list[float], uncut: list[float]) -> float:
+def max_relative_error(cut: list[float], uncut: list[float]) -> float:
     """The largest relative distance."""
     return max(abs(a - b) / abs(b) for a, b in zip(cut, uncut, strict=True))

@@ -24,18 +24,18 @@ import threading
 from functools import cache, partial
 from importlib import import_module
 
-from fog_agent.shared.spawner_connection import Forked
+from fog_agent.shared.spawner_connection import ForkedProcess
 from fog_agent.worker.spawner import Spawner, warm_up
-from fog_common.system.child_process import environment
+from fog_common.system.child_process import child_environment
 
 SPAWNER = "fog_agent.worker.spawner"
-LATER_IMPORTS = {
+LAZY_IMPORTS = {
     "fog_agent.app": ("fog_common.bus.mqtt",),
     "fog_coordinator.shell.app": ("fog_coordinator.shell.leadership", "sqlalchemy.dialects.sqlite"),
     SPAWNER: (),
 }
 """Program -> modules that it imports once it runs."""
-READ_AT_START = ("PYTHON", "LD_")
+STARTUP_VARIABLES = ("PYTHON", "LD_")
 """Prefixes of the variables that a running interpreter no longer reads."""
 
 
@@ -47,13 +47,13 @@ def warm_starts(worker_imports=()):
     """
     from foglearn.fleet.local_fleet import LocalFleet  # not at the top, since a warm process runs this file
 
-    cold_spawn, cold_forks_workers = LocalFleet.spawn, LocalFleet._forks_workers
+    cold_spawn, cold_forks_workers = LocalFleet.spawn, LocalFleet._uses_spawner
 
     def spawn(fleet, name, command, **options):
-        if command[:2] != [sys.executable, "-m"] or command[2] not in LATER_IMPORTS or options not in ({}, {"stdin": subprocess.PIPE}):
+        if command[:2] != [sys.executable, "-m"] or command[2] not in LAZY_IMPORTS or options not in ({}, {"stdin": subprocess.PIPE}):
             cold_spawn(fleet, name, command, **options)
             return
-        env, imports = environment(OMP_NUM_THREADS="1", PYTHONUNBUFFERED="1"), worker_imports if command[2] == SPAWNER else ()
+        env, imports = child_environment(OMP_NUM_THREADS="1", PYTHONUNBUFFERED="1"), worker_imports if command[2] == SPAWNER else ()
         with (fleet.folder / f"{name}.log").open("ab") as log:
             fleet.processes[name] = WarmProcess(command, env, imports, log.fileno())
 
@@ -61,11 +61,11 @@ def warm_starts(worker_imports=()):
         """A warm spawner costs nothing, so it also pays for workers without torch."""
         return type(fleet).spawn is spawn or cold_forks_workers(fleet)
 
-    LocalFleet.spawn, LocalFleet._forks_workers = spawn, forks_workers
+    LocalFleet.spawn, LocalFleet._uses_spawner = spawn, forks_workers
     try:
         yield
     finally:
-        LocalFleet.spawn, LocalFleet._forks_workers = cold_spawn, cold_forks_workers
+        LocalFleet.spawn, LocalFleet._uses_spawner = cold_spawn, cold_forks_workers
 
 
 class WarmProcess:
@@ -73,10 +73,10 @@ class WarmProcess:
 
     def __init__(self, command, env, imports, log_fd):
         self.args, self.returncode = command, None
-        path = _warm_process(command[2], frozenset(item for item in env.items() if item[0].startswith(READ_AT_START)))
-        self.stdin, theirs = socket.socketpair()
-        with theirs:
-            forked = Forked(path, theirs, log_fd)
+        path = _warm_process(command[2], frozenset(item for item in env.items() if item[0].startswith(STARTUP_VARIABLES)))
+        self.stdin, child_end = socket.socketpair()
+        with child_end:
+            forked = ForkedProcess(path, child_end, log_fd)
         self.pid = forked.pid
         self.stdin.sendall(json.dumps({"argv": command[2:], "env": env, "cwd": os.getcwd(), "imports": imports}).encode() + b"\n")
         self._waiter = threading.Thread(target=lambda: setattr(self, "returncode", forked.wait()), daemon=True)
@@ -110,12 +110,12 @@ def _warm_process(program, variables):
     process = subprocess.Popen([sys.executable, __file__, program, path], env=env, start_new_session=True, text=True, **pipes)
     atexit.register(folder.cleanup)
     atexit.register(process.communicate)
-    said = []
+    output_lines = []
     for line in process.stdout:
         if line == "ready\n":
             return path
-        said.append(line)
-    raise OSError(f"{program} cannot be imported: {''.join(said)}")
+        output_lines.append(line)
+    raise OSError(f"{program} cannot be imported: {''.join(output_lines)}")
 
 
 def _run(set_by_imports, fd):
@@ -142,7 +142,7 @@ def _import_all(modules):
 
 def _serve(program, path):
     inherited = set(os.environ)
-    _import_all([program, *LATER_IMPORTS[program]])
+    _import_all([program, *LAZY_IMPORTS[program]])
     if program == SPAWNER:
         warm_up()
     set_by_imports = {name: value for name, value in os.environ.items() if name not in inherited}

@@ -18,8 +18,8 @@ def wav(samples, rate=16_000, bits=16, *, floats=False, extensible=False, size=N
     if floats:
         data = values.astype(f"<f{width}").tobytes()
     else:
-        whole = np.round(values * 2 ** (bits - 1)).astype("<i8") + (128 if bits == 8 else 0)
-        data = whole.reshape(-1, 1).view(np.uint8)[:, :width].tobytes()
+        integers = np.round(values * 2 ** (bits - 1)).astype("<i8") + (128 if bits == 8 else 0)
+        data = integers.reshape(-1, 1).view(np.uint8)[:, :width].tobytes()
     tag = tag or (3 if floats else 1)
     header = struct.pack("<HHIIHH", 0xFFFE if extensible else tag, channels, rate, rate * channels * width % 2**32, channels * width, bits)
     if extensible:

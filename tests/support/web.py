@@ -5,14 +5,14 @@ import json
 from contextlib import closing, contextmanager
 
 from fogctl.web.gateway import ClientPool
-from fogctl.web.operations import PREFIX, About
+from fogctl.web.operations import API_PREFIX, About
 from fogctl.web.server import WebServer
 from support.operated import spec
 from support.serving import ServingWorld
 from support.terminal import SimClient
 
 
-class Api:
+class WebApiClient:
     def __init__(self, server, world=None):
         self.server, self.world = server, world
 
@@ -21,7 +21,7 @@ class Api:
         headers = {"Authorization": f"Bearer {self.server.access.token}"} | {name.replace("_", "-"): value for name, value in headers.items()}
         with closing(http.client.HTTPConnection("127.0.0.1", self.server.port, timeout=120)) as connection:
             content = json.dumps(body) if isinstance(body, dict) else body
-            connection.request(method, path if path[0] == "/" else PREFIX + path, content, {k: v for k, v in headers.items() if v is not None})
+            connection.request(method, path if path[0] == "/" else API_PREFIX + path, content, {k: v for k, v in headers.items() if v is not None})
             response = connection.getresponse()
             self.headers, raw = response.headers, response.read()
         return response.status, json.loads(raw) if self.headers["content-type"] == "application/json" else raw
@@ -36,11 +36,11 @@ def busy_world():
     """The job `a` has finished, and `s` serves `m:1`."""
     world = ServingWorld()
     world.submit(spec())
-    world.finished()
+    world.run_to_finish()
     return world.serve()
 
 
 @contextmanager
-def serving(world, write=True):
+def web_server(world, write=True):
     with WebServer(ClientPool(lambda: SimClient(world)), About("main", "operator", write)) as server:
-        yield Api(server, world)
+        yield WebApiClient(server, world)

@@ -13,7 +13,7 @@ from fog_common.wire import topics
 from fog_common.wire.control import messages
 from fog_common.wire.control.fragments import ControlCodec
 from fog_common.wire.control.messages import Presence
-from support.stand_ins import StandIn
+from support.stand_ins import FakeNode
 
 FLEET = "main"
 
@@ -21,27 +21,27 @@ FLEET = "main"
 class WireAgent:
     """A stand-in with a connection of its own. pump() does what has come; nothing happens in between."""
 
-    def __init__(self, address: BrokerConfig, node: StandIn) -> None:
+    def __init__(self, address: BrokerConfig, node: FakeNode) -> None:
         self.node = node
         self._address = address
-        self._beat_at = 0.0
+        self._next_heartbeat_at = 0.0
         self.connect()
 
     def connect(self) -> None:
-        self.codec = ControlCodec(f"{self.node.name}-{self.node.boots + 1}")
+        self.codec = ControlCodec(f"{self.node.name}-{self.node.boot_count + 1}")
         self.events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
-        presence = topics.PRESENCE.at(fleet=FLEET, node=self.node.name)
-        will = Will(topic=presence, payload=messages.encode(Presence(self.node.name, f"{self.node.name}-{self.node.boots + 1}", False)))
+        presence = topics.PRESENCE.format(fleet=FLEET, node=self.node.name)
+        will = Will(topic=presence, payload=messages.encode(Presence(self.node.name, f"{self.node.name}-{self.node.boot_count + 1}", False)))
         self.bus = MqttBus(self._address, f"{self.node.name}_agent", self.events.put, will=will)
         self.bus.subscribe(*topics.inbox_filters(FLEET, self.node.site, self.node.name, topics.CONTROL), qos=1)
         self.bus.start()
 
-    def say(self, *said: Any) -> None:
-        for message in said:
+    def send(self, *outgoing: Any) -> None:
+        for message in outgoing:
             if isinstance(message, Presence):
-                self.bus.publish(topics.PRESENCE.at(fleet=FLEET, node=self.node.name), messages.encode(message), qos=1, retain=True)
+                self.bus.publish(topics.PRESENCE.format(fleet=FLEET, node=self.node.name), messages.encode(message), qos=1, retain=True)
             else:
-                for payload in self.codec.payloads(message):
+                for payload in self.codec.encode(message):
                     self.bus.publish(topics.to_coordinator(FLEET, self.node.name), payload, qos=1)
 
     def pump(self) -> None:
@@ -50,12 +50,12 @@ class WireAgent:
             while True:
                 match self.events.get_nowait():
                     case Connected(max_payload):
-                        self.codec.connected(max_payload)
-                        self.say(*self.node.boot(now))
+                        self.codec.on_connected(max_payload)
+                        self.send(*self.node.boot(now))
                     case Received(topic, payload):
                         route = topics.parse(topic)
-                        if (message := self.codec.message(route.sender, route.kind, payload)) is not None:
-                            self.say(*self.node.hear(now, message))
-        if self.node.up and now >= self._beat_at:
-            self._beat_at = now + 0.3
-            self.say(self.node.heartbeat(now))
+                        if (message := self.codec.decode(route.sender, route.kind, payload)) is not None:
+                            self.send(*self.node.receive(now, message))
+        if self.node.up and now >= self._next_heartbeat_at:
+            self._next_heartbeat_at = now + 0.3
+            self.send(self.node.heartbeat(now))

@@ -6,16 +6,16 @@ from typing import Final
 
 from tools.reference import cli, configuration, features, job_file, metrics
 
-NOTE: Final = "This page is generated from the code by `make docs`."
+GENERATED_NOTE: Final = "This page is generated from the code by `make docs`."
 
 
 def pages() -> dict[str, str]:
     """Return the text of each page by its file name in docs/reference."""
-    made = {
+    blocks_by_page = {
         "job-file.md": job_file.page(),
         "configuration.md": configuration.page(),
         "cli.md": cli.page(),
         "features.md": features.page(),
         "metrics.md": metrics.page(),
     }
-    return {name: "\n\n".join([*filter(None, blocks), NOTE]) + "\n" for name, blocks in made.items()}
+    return {name: "\n\n".join([*filter(None, blocks), GENERATED_NOTE]) + "\n" for name, blocks in blocks_by_page.items()}

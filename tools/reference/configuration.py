@@ -14,7 +14,7 @@ from fog_sim.faults import Schedule
 from fog_sim.links import Fleet
 from fog_sim.shape import Shape
 from foglearn.settings import Settings
-from tools.reference.keys import keys, table
+from tools.reference.keys import key_table, walk_keys
 
 INTRODUCTION: Final = """# Configuration
 
@@ -36,5 +36,5 @@ FILES: Final[dict[str, tuple[type[Struct], str]]] = {
 
 def page() -> Iterator[str]:
     yield INTRODUCTION
-    for name, (struct, place) in FILES.items():
-        yield from (f"## {name}", place, table(keys(struct)))
+    for name, (struct, description) in FILES.items():
+        yield from (f"## {name}", description, key_table(walk_keys(struct)))

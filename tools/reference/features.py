@@ -21,44 +21,44 @@ INTRODUCTION: Final = """# Methods and features
 Each cell is the answer of `fogctl validate` for a small job with that method and that one feature. The [method's page](../methods/index.md) says
 which forms of a feature it has. Some features also [exclude each other](#conflicts).
 `marl` learns from an environment instead of a data set, and has none of these."""
-CONFLICTS: Final = """## Conflicts
+CONFLICTS_INTRODUCTION: Final = """## Conflicts
 
 `fogctl validate` refuses a job that has a feature together with one of the settings in its table. Some rows hold only for certain values, or beside
 a further key. A conflict is listed under one of its two features. A [method](../methods/index.md) may have further limits."""
 
-_JOB: Final[Spec] = {"name": "pair", "model": {"name": "mlp", "hidden": [16, 16]}, "data": {"name": "digits"}, "nodes": {"count": 6}}
-_PERSONALISED: Final[Spec] = {"evaluation": {"where": "federated"}}
-_SOURCES: Final[Spec] = {"data": {"views": {"left": "none", "right": "none"}}, "nodes": {"count": 2}}
-_MODULE: Final[Spec] = {"name": None, "hidden": None, "import": "mine:Net"}
-_SHARING: Final[Spec] = {"privacy": {"share_samples": True}}
-_NEEDS: Final[dict[str, Spec]] = {
-    "centralized": _SHARING,
+_BASE_JOB: Final[Spec] = {"name": "pair", "model": {"name": "mlp", "hidden": [16, 16]}, "data": {"name": "digits"}, "nodes": {"count": 6}}
+_FEDERATED_EVALUATION: Final[Spec] = {"evaluation": {"where": "federated"}}
+_TWO_SOURCES: Final[Spec] = {"data": {"views": {"left": "none", "right": "none"}}, "nodes": {"count": 2}}
+_CUSTOM_MODULE: Final[Spec] = {"name": None, "hidden": None, "import": "mine:Net"}
+_SAMPLE_SHARING: Final[Spec] = {"privacy": {"share_samples": True}}
+_METHOD_REQUIREMENTS: Final[dict[str, Spec]] = {
+    "centralized": _SAMPLE_SHARING,
     "distill": {"method": {"variant": "fedmd"}, "data": {"public": {"rows": 100}}},
-    "ditto": _PERSONALISED,
+    "ditto": _FEDERATED_EVALUATION,
     "fcddt": {"method": {"cut": 1}},
-    "fedper": _PERSONALISED,
-    "fmtl": _PERSONALISED,
+    "fedper": _FEDERATED_EVALUATION,
+    "fmtl": _FEDERATED_EVALUATION,
     "fog": {"method": {"mode": "vertical"}},
-    "fpl": _SOURCES,
-    "network_aware": {"method": {"local_steps": 1}, "data": {"arrive": {"intervals": 3}}, "train": {"rounds": 3}, **_SHARING},
-    "per_fedavg": _PERSONALISED,
-    "split": _SOURCES,
+    "fpl": _TWO_SOURCES,
+    "network_aware": {"method": {"local_steps": 1}, "data": {"arrive": {"intervals": 3}}, "train": {"rounds": 3}, **_SAMPLE_SHARING},
+    "per_fedavg": _FEDERATED_EVALUATION,
+    "split": _TWO_SOURCES,
 }
-"""What a job of each method needs beside `_JOB`."""
-_INSTEAD: Final[dict[tuple[str, str], Spec]] = {
+"""What a job of each method needs beside `_BASE_JOB`."""
+_FEATURE_OVERRIDES: Final[dict[tuple[str, str], Spec]] = {
     ("distill", "Robust rule"): {"aggregation": {"rule": "median"}},
-    ("fedper", "Custom module"): {"model": _MODULE, "method": {"head": ["head"]}},
-    ("fpl", "Federated evaluation"): {"data": {"local": True}, **_PERSONALISED},
-    ("split", "Federated evaluation"): {"data": {"local": True}, **_PERSONALISED},
+    ("fedper", "Custom module"): {"model": _CUSTOM_MODULE, "method": {"head": ["head"]}},
+    ("fpl", "Federated evaluation"): {"data": {"local": True}, **_FEDERATED_EVALUATION},
+    ("split", "Federated evaluation"): {"data": {"local": True}, **_FEDERATED_EVALUATION},
     **{(name, "Automatic codec"): {"compression": {"up": "auto", "down": "float16"}} for name in ("ditto", "fedper", "per_fedavg")},
 }
 """The form in which a method has a feature, where that is not the one of FEATURES."""
 _LEARNER: Final[Spec] = {"learner": {"import": "mine:Mine"}, "model": None, "data": None}
 FEATURES: Final[dict[str, Spec]] = {
     "Learner": _LEARNER,
-    "Custom module": {"model": _MODULE},
+    "Custom module": {"model": _CUSTOM_MODULE},
     "Regression": {"loss": "mse", "data": {"name": "diabetes"}},
-    "Federated evaluation": _PERSONALISED,
+    "Federated evaluation": _FEDERATED_EVALUATION,
     "Server optimiser": {"method": {"server_optimizer": "adam"}},
     "Own strategy": {"strategy": {"import": "mine:Mine"}},
     "Robust rule": {"aggregation": {"rule": "clipped", "clip": 1.0}},
@@ -70,54 +70,59 @@ FEATURES: Final[dict[str, Spec]] = {
 """Column -> what a job with the feature changes; None removes a key."""
 
 
-def _merged(spec: Spec, changes: Spec) -> Spec:
-    both = {key: _merged(spec.get(key, {}), value) if isinstance(value, dict) else value for key, value in changes.items()}
-    return {key: value for key, value in (spec | both).items() if value is not None}
+def _deep_merge(spec: Spec, changes: Spec) -> Spec:
+    merged_changes = {key: _deep_merge(spec.get(key, {}), value) if isinstance(value, dict) else value for key, value in changes.items()}
+    return {key: value for key, value in (spec | merged_changes).items() if value is not None}
 
 
-def refusal(method: str, changes: Spec) -> str:
+def validation_error(method: str, changes: Spec) -> str:
     """Return why a small job of this method with these changes is refused; '' if it is not."""
     try:
-        check_startable(job_from(_merged(_merged({**_JOB, "method": {"name": method}}, _NEEDS.get(method, {})), changes)))
+        check_startable(job_from(_deep_merge(_deep_merge({**_BASE_JOB, "method": {"name": method}}, _METHOD_REQUIREMENTS.get(method, {})), changes)))
     except ConfigError as error:
         return str(error)
     return ""
 
 
-def refusals() -> dict[str, dict[str, str]]:
+def validation_errors() -> dict[str, dict[str, str]]:
     """Return method -> column -> the refusal, or '', for all methods that train on a data set."""
     names = [name for name in METHODS if METHODS[name].rates_model]
-    return {name: {column: refusal(name, _INSTEAD.get((name, column), changes)) for column, changes in FEATURES.items()} for name in names}
+    return {
+        name: {column: validation_error(name, _FEATURE_OVERRIDES.get((name, column), changes)) for column, changes in FEATURES.items()}
+        for name in names
+    }
 
 
 def page() -> Iterator[str]:
-    found = refusals()
+    errors_by_method = validation_errors()
     yield INTRODUCTION
-    yield markdown.table(("Method", *FEATURES), [(f"`{name}`", *("no" if why else "yes" for why in row.values())) for name, row in found.items()])
+    yield markdown.table(
+        ("Method", *FEATURES), [(f"`{name}`", *("no" if error else "yes" for error in row.values())) for name, row in errors_by_method.items()]
+    )
     yield "## Reasons"
     reasons: dict[tuple[str, str], list[str]] = {}
-    for name, row in found.items():
-        for column, why in row.items():
-            if why:
-                reason = why.partition(": ")[2].rpartition("; ")[0].replace(f"method {name} ", "It ", 1)
+    for name, row in errors_by_method.items():
+        for column, error in row.items():
+            if error:
+                reason = error.partition(": ")[2].rpartition("; ")[0].replace(f"method {name} ", "It ", 1)
                 reasons.setdefault((name, reason), []).append(column.lower().replace("learner", "Learner"))
-    rows = [(f"`{name}`", ", ".join(columns), markdown.text(f"{why[:1].upper()}{why[1:]}.")) for (name, why), columns in reasons.items()]
+    rows = [(f"`{name}`", ", ".join(columns), markdown.escape_text(f"{error[:1].upper()}{error[1:]}.")) for (name, error), columns in reasons.items()]
     yield markdown.table(("Method", "Lacks", "Reason"), rows)
-    yield from _conflicts()
+    yield from _conflict_sections()
 
 
-def _conflicts() -> Iterator[str]:
-    yield CONFLICTS
+def _conflict_sections() -> Iterator[str]:
+    yield CONFLICTS_INTRODUCTION
     settings: dict[str, dict[str, list[str]]] = {}  # title -> reason -> settings
     for feature in table.FEATURES:
         for conflict in feature.conflicts:
-            settings.setdefault(feature.title, {}).setdefault(_reason(conflict), []).append(f"`{conflict.setting}`")
+            settings.setdefault(feature.title, {}).setdefault(_conflict_reason(conflict), []).append(f"`{conflict.setting}`")
     for title, by_reason in sorted(settings.items()):
         yield f"### {title}"
-        yield markdown.table(("Conflicts with", "Reason"), [(", ".join(each), reason) for reason, each in by_reason.items()])
+        yield markdown.table(("Conflicts with", "Reason"), [(", ".join(conflicting), reason) for reason, conflicting in by_reason.items()])
 
 
-def _reason(conflict: Conflict) -> str:
+def _conflict_reason(conflict: Conflict) -> str:
     """Return the reason for any job, without a remedy that only says to remove something."""
     reason = re.sub(r"; remove (it|the key|the section|one of the two)$", "", conflict.reason)
-    return markdown.text(re.sub(r"(method )?\$method", "the method", reason).replace("$rule", "a robust rule"))
+    return markdown.escape_text(re.sub(r"(method )?\$method", "the method", reason).replace("$rule", "a robust rule"))

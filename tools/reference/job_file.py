@@ -9,10 +9,10 @@ from typing import Final
 from fog_learning.core.registry import METHODS
 from fog_learning.job.registry_model import RegisteredModel
 from fog_learning.job.sections import JobFile
-from fog_learning.models import MODELS, NAMED
+from fog_learning.models import MODELS, NON_ZOO_MODELS
 from fog_learning.models.exits import ExitKeys
 from tools.reference import markdown
-from tools.reference.keys import Key, keys, table
+from tools.reference.keys import Key, key_table, walk_keys
 
 INTRODUCTION: Final = """# Job file
 
@@ -26,43 +26,45 @@ Otherwise the file is strict: an unknown key or an impossible value is refused w
 
 def page() -> Iterator[str]:
     yield INTRODUCTION
-    for section, (head, *below) in ((name, list(rows)) for name, rows in groupby(keys(JobFile), _section)):
+    for section, (section_key, *nested_keys) in ((name, list(rows)) for name, rows in groupby(walk_keys(JobFile), _top_level_section)):
         yield f"## {section}"
-        yield table([head, *(_model_keys() if section == "model" else below)])
-        yield from _methods() if section == "method" else _models() if section == "model" else ()
+        yield key_table([section_key, *(_model_keys() if section == "model" else nested_keys)])
+        yield from _method_sections() if section == "method" else _model_sections() if section == "model" else ()
 
 
-def _section(key: Key) -> str:
+def _top_level_section(key: Key) -> str:
     return key.path.partition(".")[0].partition("[")[0]
 
 
 def _model_keys() -> Iterator[Key]:
-    yield from keys(ExitKeys, "model.")
-    yield from (key._replace(default="") if key.default == "required" else key for key in keys(RegisteredModel, "model."))
+    yield from walk_keys(ExitKeys, "model.")
+    yield from (key._replace(default="") if key.default == "required" else key for key in walk_keys(RegisteredModel, "model."))
 
 
-def _methods() -> Iterator[str]:
+def _method_sections() -> Iterator[str]:
     """Yield a section for each method, fedavg first. The keys that a method shares with fedavg are only named."""
-    shared = list(keys(METHODS["fedavg"].plan))
+    fedavg_keys = list(walk_keys(METHODS["fedavg"].plan))
     for name in sorted(METHODS, key=lambda name: (name != "fedavg", name)):
         method = METHODS[name]
         if not method.plan.__module__.startswith("fog_learning."):  # a plug-in that is installed here
             continue
         yield f"### method: {name}"
         sections = ", ".join(f"[`{section}`](#{section.partition('.')[0]})" for section in method.sections)
-        yield f"{_sentence(method.title)} Source: {markdown.text(method.source)}." + (f" It supports the sections {sections}." if sections else "")
-        rows = list(keys(method.plan))
-        same = [key for key in rows if key in shared and name != "fedavg"]
-        yield table(key for key in rows if key not in same)
-        yield f"As in [`fedavg`](#method-fedavg): {', '.join(f'`{key.path}`' for key in same)}." if same else ""
+        yield f"{_as_sentence(method.title)} Source: {markdown.escape_text(method.source)}." + (
+            f" It supports the sections {sections}." if sections else ""
+        )
+        rows = list(walk_keys(method.plan))
+        inherited_keys = [key for key in rows if key in fedavg_keys and name != "fedavg"]
+        yield key_table(key for key in rows if key not in inherited_keys)
+        yield f"As in [`fedavg`](#method-fedavg): {', '.join(f'`{key.path}`' for key in inherited_keys)}." if inherited_keys else ""
 
 
-def _models() -> Iterator[str]:
-    for name, entry in (MODELS | NAMED).items():
+def _model_sections() -> Iterator[str]:
+    for name, entry in (MODELS | NON_ZOO_MODELS).items():
         yield f"### model: {name}"
-        yield _sentence(entry.title)
-        yield table(key for key in keys(entry.parameters) if not key.path.startswith("base."))
+        yield _as_sentence(entry.title)
+        yield key_table(key for key in walk_keys(entry.parameters) if not key.path.startswith("base."))
 
 
-def _sentence(title: str) -> str:
-    return markdown.text(f"{title[0].upper()}{title[1:].rstrip('.')}.")
+def _as_sentence(title: str) -> str:
+    return markdown.escape_text(f"{title[0].upper()}{title[1:].rstrip('.')}.")

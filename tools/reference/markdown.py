@@ -6,18 +6,18 @@ import re
 from collections.abc import Iterable, Sequence
 
 
-def text(words: str) -> str:
+def escape_text(text: str) -> str:
     """Return one line in which only code spans are markup."""
-    parts = re.split(r"(`[^`]*`)", " ".join(words.split()))
+    parts = re.split(r"(`[^`]*`)", " ".join(text.split()))
     return "".join(part if part.startswith("`") else re.sub(r"([*\[\]])", r"\\\1", part).replace("<", "&lt;") for part in parts)
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Return a table, or '' without rows."""
-    lines = ["| " + " | ".join(map(_cell, row)) + " |" for row in rows]
+    lines = ["| " + " | ".join(map(_escape_cell, row)) + " |" for row in rows]
     return "\n".join([f"| {' | '.join(columns)} |", "|---" * len(columns) + "|", *lines]) if lines else ""
 
 
-def _cell(cell: str) -> str:
+def _escape_cell(cell: str) -> str:
     """Escape the bars. MkDocs would show the backslash inside a code span, so the span is closed around each bar."""
-    return "`".join(part.replace("|", "`\\|`" if number % 2 else "\\|") for number, part in enumerate(cell.split("`")))
+    return "`".join(part.replace("|", "`\\|`" if index % 2 else "\\|") for index, part in enumerate(cell.split("`")))

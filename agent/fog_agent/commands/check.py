@@ -13,72 +13,76 @@ from typing import Any, Final
 
 import msgspec
 
-from fog_agent.commands.provider_check import providers_text
-from fog_agent.daemon.certificate.renewer import renewed
-from fog_agent.daemon.node.dataset_contents import opened
-from fog_agent.daemon.node.gauges import Gauges
+from fog_agent.commands.provider_check import check_providers
+from fog_agent.daemon.certificate.renewer import with_renewed_certificate
+from fog_agent.daemon.node.dataset_contents import inspect_datasets
+from fog_agent.daemon.node.gauges import NodeSampler
 from fog_agent.daemon.node.privacy_ledgers import check_budgets
 from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.shared import hardware_probes
 from fog_agent.shared.config import AgentConfig, datasets, state_dir
-from fog_agent.shared.withheld_errors import WithheldError, recorded
-from fog_agent.worker.http.access import PortInUse, bearer_token, listen, server_context, server_url, why_off
+from fog_agent.shared.withheld_errors import WithheldError, read_withheld_errors
+from fog_agent.worker.http.access import PortInUse, bearer_token, disabled_reason, listen, server_tls_context, server_url
 from fog_common.bus.base import BusEvent, Connected, Disconnected
 from fog_common.bus.mqtt import MqttBus
 from fog_common.cli import json_envelope
 from fog_common.energy.reader import ON_MAINS
 from fog_common.errors import ConfigError, FogError, Refused, Unreachable
-from fog_common.system.guarded_calls import STUCK_S
+from fog_common.system.guarded_calls import STUCK_TIMEOUT_S
 from fog_common.wire import topics
-from fog_common.wire.data.contents import Contents
+from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.text import printable
 
-CONNECT_S: Final = 10.0
-SERVICE_STATE: Final = Path("/var/lib/foglearn-agent")
+CONNECT_TIMEOUT_S: Final = 10.0
+SERVICE_STATE_DIR: Final = Path("/var/lib/foglearn-agent")
 """State folder of the unit, whose certificate may be newer than the configured one."""
-NO_INBOX: Final = "correct its access list, unless the node is revoked (`fogctl node list`)"
+INBOX_REFUSED_HINT: Final = "correct its access list, unless the node is revoked (`fogctl node list`)"
 
 
-def check(config: AgentConfig, as_json: bool = False, questions: Sequence[str] = ()) -> int:
+def check(config: AgentConfig, as_json: bool = False, config_problems: Sequence[str] = ()) -> int:
     """Print the results; returns 0, or the exit code of the first problem (2 configuration, 3 broker, 4 refused).
 
     questions: what the configuration's file leaves open, each of which is a problem.
     """
     results: dict[str, Any] = {"node": config.node, "tier": config.tier, "site": config.site}
-    problems: list[FogError] = [ConfigError(text) for text in questions]
-    gauges, measured = sampled(config)
-    for name, look in (
-        ("state_dir", _folder),
-        ("datasets", lambda config: _datasets(config, problems)),
-        ("weights", _weights),
-        ("workers", _workers),
-        ("providers", lambda config: providers_text(config.providers)),
-        ("energy", lambda config: energy_source(config, gauges)),
-        ("sensors", lambda config: _sensors(config, gauges, measured)),
-        ("policy", lambda config: _policy(config, gauges)),
-        ("http", _http),
-        ("identity", _identity),
-        ("broker", _broker),
+    problems: list[FogError] = [ConfigError(text) for text in config_problems]
+    sampler, readings = take_first_sample(config)
+    for name, run_check in (
+        ("state_dir", _check_state_dir),
+        ("datasets", lambda config: _check_datasets(config, problems)),
+        ("weights", _check_weights),
+        ("workers", _check_workers),
+        ("providers", lambda config: check_providers(config.providers)),
+        ("energy", lambda config: check_energy_source(config, sampler)),
+        ("sensors", lambda config: _describe_sensors(config, sampler, readings)),
+        ("policy", lambda config: _check_policy(config, sampler)),
+        ("http", _check_http),
+        ("identity", _check_identity),
+        ("broker", _check_broker),
         ("errors", _withheld_errors),
     ):
         try:
-            results[name] = look(config)
+            results[name] = run_check(config)
         except FogError as error:
             problems.append(error)
     if as_json:
-        worst = type(problems[0])("; ".join(map(str, problems))) if problems else None
-        print(json_envelope.failed(worst, worst.exit_code) if worst else json_envelope.ok(msgspec.to_builtins(results)))  # noqa: T201
+        combined_error = type(problems[0])("; ".join(map(str, problems))) if problems else None
+        if combined_error:
+            document = json_envelope.error_json(combined_error, combined_error.exit_code)
+        else:
+            document = json_envelope.success_json(msgspec.to_builtins(results))
+        print(document)  # noqa: T201
     else:
         for key, value in results.items():
-            lines = [each.text for each in value if isinstance(each, Contents | WithheldError)] if isinstance(value, list) else [str(value)]
-            shown = [printable(line) for line in lines] or [printable(", ".join(value)) or "none"]
-            print(f"{key:<10} {f'{chr(10):<12}'.join(shown)}")  # noqa: T201
+            lines = [each.text for each in value if isinstance(each, DatasetContents | WithheldError)] if isinstance(value, list) else [str(value)]
+            printable_lines = [printable(line) for line in lines] or [printable(", ".join(value)) or "none"]
+            print(f"{key:<10} {f'{chr(10):<12}'.join(printable_lines)}")  # noqa: T201
         for problem in problems:
             os.write(2, f"fog-agent: {problem}\n".encode())
     return problems[0].exit_code if problems else 0
 
 
-def _folder(config: AgentConfig) -> str:
+def _check_state_dir(config: AgentConfig) -> str:
     folder = state_dir(config)
     try:
         StateDir(folder).close()
@@ -88,24 +92,24 @@ def _folder(config: AgentConfig) -> str:
     return f"{folder}, free space unknown" if free is None else f"{folder}, {free / 1e9:.1f} GB free"
 
 
-def _datasets(config: AgentConfig, problems: list[FogError]) -> list[Contents]:
+def _check_datasets(config: AgentConfig, problems: list[FogError]) -> list[DatasetContents]:
     """What the node's data sets hold. A configured one that cannot be read is a problem; $FOGLEARN_DATA may hold other folders, too."""
     missing = [f"{name} ({path})" for name, path in datasets(config).items() if not Path(path).exists()]
     if missing:
         raise ConfigError(f"datasets: not found: {', '.join(missing)}; correct the paths")
-    found = opened(datasets(config))
-    problems += [ConfigError(f"datasets: {each.text}") for each in found if each.problem and not each.open and each.name in config.datasets]
-    return found
+    contents = inspect_datasets(datasets(config))
+    problems += [ConfigError(f"datasets: {each.text}") for each in contents if each.problem and not each.open and each.name in config.datasets]
+    return contents
 
 
-def _weights(config: AgentConfig) -> list[str]:
+def _check_weights(config: AgentConfig) -> list[str]:
     missing = [f"{name} ({path})" for name, path in config.weights.items() if not Path(path).expanduser().is_file()]
     if missing:
         raise ConfigError(f"weights: not found: {', '.join(missing)}; correct the paths")
     return sorted(config.weights)
 
 
-def _workers(config: AgentConfig) -> str:
+def _check_workers(config: AgentConfig) -> str:
     total, _ = hardware_probes.memory_bytes()
     if config.memory_mb * 1_000_000 > total > 0:
         raise ConfigError(f"memory_mb: {config.memory_mb} MB is more than the {total // 1000000} MB of this machine")
@@ -128,14 +132,14 @@ def _workers(config: AgentConfig) -> str:
     return f"{config.max_workers} at a time, backend {config.backend}" + (", forked from a warm spawner" if config.warm_spawner else "")
 
 
-def _policy(config: AgentConfig, gauges: Gauges) -> str:
+def _check_policy(config: AgentConfig, sampler: NodeSampler) -> str:
     if config.policy.methods:
         from fog_learning.core.registry import METHODS
 
-        known = sorted({*METHODS, *config.methods})
-        if unknown := [name for name in config.policy.methods if name not in (*known, "stats")]:
-            raise ConfigError(f"policy.methods: {unknown[0]!r} is not a learning method of this node, which has {', '.join(known)}")
-    if config.policy.day.joules is not None and not gauges.meter.source:
+        known_methods = sorted({*METHODS, *config.methods})
+        if unknown := [name for name in config.policy.methods if name not in (*known_methods, "stats")]:
+            raise ConfigError(f"policy.methods: {unknown[0]!r} is not a learning method of this node, which has {', '.join(known_methods)}")
+    if config.policy.day.joules is not None and not sampler.meter.source:
         raise ConfigError(
             "policy.day.joules: the energy of this node is unknown, so the limit would never be reached; set energy.idle_w, or remove the limit"
         )
@@ -143,13 +147,13 @@ def _policy(config: AgentConfig, gauges: Gauges) -> str:
     return config.policy.text
 
 
-def _http(config: AgentConfig) -> str:
+def _check_http(config: AgentConfig) -> str:
     """A port in use is only named: this node's own worker may have it, or the node may never serve."""
     http = config.http
-    if why := why_off(http):
-        return f"models answer over the broker only: {why}"
+    if reason := disabled_reason(http):
+        return f"models answer over the broker only: {reason}"
     bearer_token(http, "label_token_file")
-    token, tls = bearer_token(http), server_context(http)
+    token, tls = bearer_token(http), server_tls_context(http)
     text = server_url(http, http.port) if http.port else f"a free port of {http.host}"
     text += ", for this machine only" if not token else ", with a token" if tls else ", with a token that is sent unencrypted without tls_cert"
     try:
@@ -159,81 +163,83 @@ def _http(config: AgentConfig) -> str:
     return text
 
 
-def sampled(config: AgentConfig, root: Path = Path("/")) -> tuple[Gauges, dict[str, float]]:
+def take_first_sample(config: AgentConfig, root: Path = Path("/")) -> tuple[NodeSampler, dict[str, float]]:
     """The daemon's gauges, and the figures of their first sample. Unlike the daemon, this waits until a sensor has answered or is stuck."""
-    gauges = Gauges.of(config, state_dir(config), STUCK_S, root)
+    sampler = NodeSampler.from_config(config, state_dir(config), STUCK_TIMEOUT_S, root)
     if config.metrics:
-        return gauges, gauges.sample(time.monotonic(), {}).gauges
-    return gauges, {} if (level := gauges.battery()) is None else {"battery_ratio": level}
+        return sampler, sampler.sample(time.monotonic(), {}).gauges
+    return sampler, {} if (level := sampler.battery()) is None else {"battery_ratio": level}
 
 
-def energy_source(config: AgentConfig, gauges: Gauges) -> str:
-    """Like `Meter.source`, 'unknown' without one, and why a sensor does not measure. ConfigError if that is the configured sensor."""
-    meter, name = gauges.meter, config.energy.reader
-    if (why := meter.silent.get(name, ON_MAINS)) != ON_MAINS:
-        raise ConfigError(f"energy.reader: this machine has no readable {name} ({why}); use auto or model, or give this user the right to read it")
-    resting = ", while the battery is not discharging" if ON_MAINS in meter.silent.values() else ""
-    return meter.warning.removeprefix("energy is ") if meter.warning else f"{meter.source or 'unknown'}{resting}"
+def check_energy_source(config: AgentConfig, sampler: NodeSampler) -> str:
+    """Like `EnergyMeter.source`, 'unknown' without one, and why a sensor does not measure. ConfigError if that is the configured sensor."""
+    meter, name = sampler.meter, config.energy.reader
+    if (reason := meter.sensor_failures.get(name, ON_MAINS)) != ON_MAINS:
+        raise ConfigError(f"energy.reader: this machine has no readable {name} ({reason}); use auto or model, or give this user the right to read it")
+    mains_note = ", while the battery is not discharging" if ON_MAINS in meter.sensor_failures.values() else ""
+    return meter.warning.removeprefix("energy is ") if meter.warning else f"{meter.source or 'unknown'}{mains_note}"
 
 
-def _sensors(config: AgentConfig, gauges: Gauges, measured: dict[str, float]) -> str:
+def _describe_sensors(config: AgentConfig, sampler: NodeSampler, readings: dict[str, float]) -> str:
     """A sensor that fails is only named, because the agent runs without it."""
-    forms = {"temperature_celsius": "temperature {:.0f} °C", "battery_ratio": "battery {:.0%}"}
-    found = [form.format(measured[name]) for name, form in forms.items() if name in measured]
-    found += [text for subject, text in gauges.warnings.items() if text and subject != "energy"]
-    return "; ".join(found) or ("none for temperature or battery" if config.metrics else "off (`metrics: false`)")
+    templates = {"temperature_celsius": "temperature {:.0f} °C", "battery_ratio": "battery {:.0%}"}
+    parts = [template.format(readings[name]) for name, template in templates.items() if name in readings]
+    parts += [text for subject, text in sampler.warnings.items() if text and subject != "energy"]
+    return "; ".join(parts) or ("none for temperature or battery" if config.metrics else "off (`metrics: false`)")
 
 
 def _withheld_errors(config: AgentConfig) -> list[WithheldError]:
     """The full texts of errors that jobs could not report. They are past, and so no problem of this check."""
-    folders = {state_dir(config)} if config.state_dir else {state_dir(config), SERVICE_STATE}
-    found = []
+    folders = {state_dir(config)} if config.state_dir else {state_dir(config), SERVICE_STATE_DIR}
+    errors = []
     for folder in sorted(folders):
         try:
-            found += recorded(folder)
+            errors += read_withheld_errors(folder)
         except ConfigError as error:
             os.write(2, f"fog-agent: {error}\n".encode())
-    return found
+    return errors
 
 
-def _current(config: AgentConfig) -> AgentConfig:
+def _with_newest_certificate(config: AgentConfig) -> AgentConfig:
     """With the newest certificate."""
-    return renewed(renewed(config, state_dir(config)), SERVICE_STATE)
+    return with_renewed_certificate(with_renewed_certificate(config, state_dir(config)), SERVICE_STATE_DIR)
 
 
-def _identity(config: AgentConfig) -> str:
-    from fog_common.identity.certificate_check import checked_certificates
+def _check_identity(config: AgentConfig) -> str:
+    from fog_common.identity.certificate_check import check_certificates
 
-    config = _current(config)
-    line = checked_certificates(config.node, config.broker, config.identity)
+    config = _with_newest_certificate(config)
+    line = check_certificates(config.node, config.broker, config.identity)
     return f"certificate {line}" if config.identity is not None else "none: this node cannot take part in sealed jobs"
 
 
-def _broker(config: AgentConfig) -> str:
+def _check_broker(config: AgentConfig) -> str:
     """Connect as this node and subscribe to its own inbox, which checks name, password and access list."""
     events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
-    config = _current(config)
+    config = _with_newest_certificate(config)
     bus = MqttBus(config.broker, f"{config.node}_check", events.put)
     bus.subscribe(*topics.inbox_filters(config.fleet, config.site, config.node, topics.CONTROL), qos=1)
-    where, began = config.broker.where, time.monotonic()
+    address, started_at = config.broker.address_text, time.monotonic()
     bus.start()
     try:
-        event = events.get(timeout=CONNECT_S)
+        event = events.get(timeout=CONNECT_TIMEOUT_S)
     except queue.Empty:
-        raise Unreachable(f"cannot reach the broker at {where}: no answer within {CONNECT_S:g} s") from None
+        raise Unreachable(f"cannot reach the broker at {address}: no answer within {CONNECT_TIMEOUT_S:g} s") from None
     finally:
         bus.close()
     match event:
         case Connected(_, ()):
-            return f"answers at {where} {'with' if config.broker.has_tls else 'without'} TLS after {1000 * (time.monotonic() - began):.0f} ms"
-        case Connected(_, refused):
-            raise Refused(f"the broker at {where} refuses {config.broker.login} its inbox ({', '.join(refused)}); {NO_INBOX}")
-        case Disconnected(why, True):
-            raise Refused(why)
-        case Disconnected(why):
-            raise Unreachable(why if where in why else f"cannot reach the broker at {where}: {why}")
+            return f"answers at {address} {'with' if config.broker.has_tls else 'without'} TLS after {1000 * (time.monotonic() - started_at):.0f} ms"
+        case Connected(_, refused_filters):
+            raise Refused(
+                f"the broker at {address} refuses {config.broker.login_text} its inbox ({', '.join(refused_filters)}); {INBOX_REFUSED_HINT}"
+            )
+        case Disconnected(reason, True):
+            raise Refused(reason)
+        case Disconnected(reason):
+            raise Unreachable(reason if address in reason else f"cannot reach the broker at {address}: {reason}")
         case _:
-            raise Unreachable(f"the broker at {where} behaves unexpectedly")
+            raise Unreachable(f"the broker at {address} behaves unexpectedly")
 
 
 def _is_socket(path: str) -> bool:

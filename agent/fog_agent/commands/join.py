@@ -14,128 +14,130 @@ from pathlib import Path
 from typing import Any, Final
 
 from fog_agent.commands import install
-from fog_agent.commands.enrolment import Asking, check_valid, one_time_broker
+from fog_agent.commands.enrolment import EnrolmentClient, check_not_expired, one_time_broker
 from fog_agent.shared.config import AgentConfig
 from fog_common import config
-from fog_common.config.editing import keys_in, replaced
+from fog_common.config.editing import parse_mapping, replace_keys
 from fog_common.config.reader import MAX_BYTES
 from fog_common.errors import ConfigError, Refused
-from fog_common.identity.enrolment_token import Invitation
-from fog_common.identity.keys import PrivateKey, certificate_text, key_text, new_key, read_key
-from fog_common.identity.pem_files import located
+from fog_common.identity.enrolment_token import EnrolmentToken
+from fog_common.identity.keys import PrivateKey, certificate_pem, generate_key, private_key_pem, read_key
+from fog_common.identity.pem_files import resolve_pem_paths
 from fog_common.ids import CLOUD_SITE
 from fog_common.system.bounded_reads import read_at_most
-from fog_common.system.credentials import write_whole
-from fog_common.system.systemd_units import SYSTEMD
+from fog_common.system.credentials import write_text_atomically
+from fog_common.system.systemd_units import UNIT_DIR
 from fog_common.wire.security.enrolment import EnrolAnswer
 
 PASSWORD_KEYS: Final = ("username", "password", "password_file")
 
 
-def join(invitation: Invitation, path: Path, keep_broker: bool = False, prefix: Path | None = None) -> EnrolAnswer:
+def join(token: EnrolmentToken, path: Path, keep_broker: bool = False, prefix: Path | None = None) -> EnrolAnswer:
     """Spend the line; write the configuration at `path`, and key and certificates beside it. ConfigError, Refused, Unreachable.
 
     keep_broker: ask, and stay, at the broker that the file names. prefix: root of the file system in which the service is to be installed
     afterwards, which is tried before the line is spent.
     """
     logging.getLogger().addHandler(logging.NullHandler())  # errors of the bus are told once, below
-    keep_broker = keep_broker or not invitation.password_port
-    text = _present_text(path)
-    keys = keys_in(text, str(path))
-    present = _present(invitation, path, config.compose(text, str(path)) if keys else config.Document({}, str(path)), keep_broker)
+    keep_broker = keep_broker or not token.password_port
+    text = _read_existing_text(path)
+    keys = parse_mapping(text, str(path))
+    existing_config = _existing_config(token, path, config.compose(text, str(path)) if keys else config.Document({}, str(path)), keep_broker)
     if prefix is not None:
-        _check_service(present, path, prefix)
+        _check_installable(existing_config, path, prefix)
     with contextlib.ExitStack() as stack:
         if keep_broker:
-            broker, user, site = present.broker, invitation.node, present.site
+            broker, user, site = existing_config.broker, token.node, existing_config.site
         else:
-            broker, user, site = stack.enter_context(one_time_broker(invitation)), invitation.key.user, CLOUD_SITE
-        draft = path.absolute().with_name(f"{path.stem}.key.{invitation.key.user}")
-        is_new, key = not os.path.exists(draft), _drafted_key(draft)
-        asking = stack.enter_context(Asking(invitation, key, broker, user, site))
+            broker, user, site = stack.enter_context(one_time_broker(token)), token.key.user, CLOUD_SITE
+        pending_key_path = path.absolute().with_name(f"{path.stem}.key.{token.key.user}")
+        is_new, key = not os.path.exists(pending_key_path), _load_or_create_key(pending_key_path)
+        client = stack.enter_context(EnrolmentClient(token, key, broker, user, site))
         try:
-            answer = asking.answer()
+            answer = client.request_certificate()
         except Refused:
             if is_new:  # otherwise an earlier try may have spent the line for it
-                draft.unlink()
+                pending_key_path.unlink()
             raise
-        check_valid(invitation, answer, time.time())  # the draft stays, because the line is spent for it
-        _store(path, key, answer, replaced(text, _settings(invitation, answer, path.stem, keys.get("broker") or {}, keep_broker)))
-        asking.confirm()
+        check_not_expired(token, answer, time.time())  # the draft stays, because the line is spent for it
+        _write_enrolment_files(
+            path, key, answer, replace_keys(text, _enrolled_settings(token, answer, path.stem, keys.get("broker") or {}, keep_broker))
+        )
+        client.confirm_stored()
     return answer
 
 
-def _present_text(path: Path) -> str:
-    with _files(path):
+def _read_existing_text(path: Path) -> str:
+    with _translate_file_errors(path):
         try:
-            return re.sub(r"\r\n?", "\n", config.decoded(read_at_most(path, MAX_BYTES), str(path)))
+            return re.sub(r"\r\n?", "\n", config.decode_text(read_at_most(path, MAX_BYTES), str(path)))
         except FileNotFoundError:
             return ""
 
 
-def _present(invitation: Invitation, path: Path, document: config.Document, keep_broker: bool) -> AgentConfig:
+def _existing_config(token: EnrolmentToken, path: Path, document: config.Document, keep_broker: bool) -> AgentConfig:
     """The configuration before the node joins. ConfigError if it is wrong, or that of another node."""
     keys = document.root
-    for key, wanted in (("node", invitation.node), ("fleet", invitation.fleet)):
-        if (found := document.written.get((key,), keys.get(key, wanted))) != wanted:
+    for key, expected in (("node", token.node), ("fleet", token.fleet)):
+        if (found := document.number_literals.get((key,), keys.get(key, expected))) != expected:
             raise ConfigError(
-                f"{path} belongs to {key} {found!r}, but the line is for {wanted!r}; use this machine's line, or remove `{key}:` from the file"
+                f"{path} belongs to {key} {found!r}, but the line is for {expected!r}; use this machine's line, or remove `{key}:` from the file"
             )
     if keep_broker and not keys.get("broker"):
         raise ConfigError(f"{path}: broker: the node needs its own user to enrol; set host, port, tls_ca, username and password_file there first")
-    return located(replace(document, root={**keys, "node": invitation.node}).to(AgentConfig), path)
+    return resolve_pem_paths(replace(document, root={**keys, "node": token.node}).to(AgentConfig), path)
 
 
-def _check_service(present: AgentConfig, path: Path, prefix: Path) -> None:
+def _check_installable(existing_config: AgentConfig, path: Path, prefix: Path) -> None:
     """ConfigError or Refused if `fog-agent install` would fail."""
     if os.path.exists(path):
-        install.planned(present, path, prefix)
+        install.plan_files(existing_config, path, prefix)
     else:
-        install.UNIT.itself(prefix)
-    units = prefix.absolute() / SYSTEMD
-    if not os.access(next(folder for folder in (units, *units.parents) if os.path.exists(folder)), os.W_OK):
-        raise Refused(f"may not write to {units}; run it with sudo, or without --install")
+        install.UNIT.plan_unit_file(prefix)
+    units_folder = prefix.absolute() / UNIT_DIR
+    if not os.access(next(folder for folder in (units_folder, *units_folder.parents) if os.path.exists(folder)), os.W_OK):
+        raise Refused(f"may not write to {units_folder}; run it with sudo, or without --install")
 
 
-def _drafted_key(draft: Path) -> PrivateKey:
+def _load_or_create_key(pending_key_path: Path) -> PrivateKey:
     """The key for this line, which is on disk before the line is spent, so that a second try asks with the same one."""
-    with _files(draft):
-        if not draft.exists():
-            draft.parent.mkdir(parents=True, exist_ok=True)
-            write_whole(draft, key_text(new_key()), secret=True)
-    return read_key(str(draft), "the key of an earlier attempt")
+    with _translate_file_errors(pending_key_path):
+        if not pending_key_path.exists():
+            pending_key_path.parent.mkdir(parents=True, exist_ok=True)
+            write_text_atomically(pending_key_path, private_key_pem(generate_key()), secret=True)
+    return read_key(str(pending_key_path), "the key of an earlier attempt")
 
 
-def _names(stem: str) -> dict[str, str]:
+def _identity_file_names(stem: str) -> dict[str, str]:
     """The section `identity`."""
     return {"ca": f"{stem}-ca.crt", "certificate": f"{stem}.crt", "key": f"{stem}.key"}
 
 
-def _settings(invitation: Invitation, answer: EnrolAnswer, stem: str, broker: dict[str, Any], keep_broker: bool) -> dict[str, Any]:
+def _enrolled_settings(token: EnrolmentToken, answer: EnrolAnswer, stem: str, broker: dict[str, Any], keep_broker: bool) -> dict[str, Any]:
     """The keys that enrolment decides. broker: the present section."""
-    names = _names(stem)
+    names = _identity_file_names(stem)
     if not keep_broker:
         broker = {key: value for key, value in broker.items() if key not in (*PASSWORD_KEYS, "host", "hosts")}
-        broker |= {"hosts": invitation.host.split(",")} if "," in invitation.host else {"host": invitation.host}
-        broker |= {"port": invitation.port, "tls_ca": names["ca"], "tls_cert": names["certificate"], "tls_key": names["key"]}
+        broker |= {"hosts": token.host.split(",")} if "," in token.host else {"host": token.host}
+        broker |= {"port": token.port, "tls_ca": names["ca"], "tls_cert": names["certificate"], "tls_key": names["key"]}
     if answer.insecure:
         broker = {**broker, "insecure": True}
-    return {"node": invitation.node, "tier": answer.tier, "site": answer.site, "fleet": invitation.fleet, "broker": broker, "identity": names}
+    return {"node": token.node, "tier": answer.tier, "site": answer.site, "fleet": token.fleet, "broker": broker, "identity": names}
 
 
-def _store(path: Path, key: PrivateKey, answer: EnrolAnswer, text: str) -> None:
-    names = _names(path.stem)
-    with _files(path):
-        write_whole(path.with_name(names["ca"]), certificate_text(answer.ca), secret=False)
-        write_whole(path.with_name(names["certificate"]), certificate_text(answer.certificate), secret=False)
-        write_whole(path.with_name(names["key"]), key_text(key), secret=True)
-        write_whole(path, text, secret=True)
-        for draft in path.parent.glob(f"{glob.escape(names['key'])}.enrol_*"):
-            draft.unlink()
+def _write_enrolment_files(path: Path, key: PrivateKey, answer: EnrolAnswer, text: str) -> None:
+    names = _identity_file_names(path.stem)
+    with _translate_file_errors(path):
+        write_text_atomically(path.with_name(names["ca"]), certificate_pem(answer.ca), secret=False)
+        write_text_atomically(path.with_name(names["certificate"]), certificate_pem(answer.certificate), secret=False)
+        write_text_atomically(path.with_name(names["key"]), private_key_pem(key), secret=True)
+        write_text_atomically(path, text, secret=True)
+        for pending_key_path in path.parent.glob(f"{glob.escape(names['key'])}.enrol_*"):
+            pending_key_path.unlink()
 
 
 @contextlib.contextmanager
-def _files(path: Path) -> Iterator[None]:
+def _translate_file_errors(path: Path) -> Iterator[None]:
     """Errors of the files in the folder of `path`, as sentences."""
     try:
         yield

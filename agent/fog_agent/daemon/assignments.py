@@ -12,116 +12,118 @@ from typing import Final
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from fog_agent.daemon.effects import Effect, StoreEnds, StoreTable
+from fog_agent.daemon.effects import Effect, StoreJobEnds, StoreTable
 from fog_common.wire.control.messages import Desired, DesiredJob
-from fog_common.wire.control.retained_jobs import MOST_ENDS, HeldJob, JobEnd
+from fog_common.wire.control.retained_jobs import MAX_JOB_ENDS, JobEnd, RetainedJob
 from fog_common.wire.serving.deployment import Release
 from fog_common.wire.serving.devices import DeviceTable
 
-AGAIN_S: Final = 30.0
+WRITE_RETRY_S: Final = 30.0
 """Time after which a write that has failed is tried again."""
 
 
-class Stored(Struct, frozen=True):
+class StoredAssignments(Struct, frozen=True):
     """What an agent finds on its disk."""
 
     tables: tuple[DesiredJob, ...] = ()
-    ends: tuple[JobEnd, ...] = ()
+    job_ends: tuple[JobEnd, ...] = ()
     term: int = 0
 
 
-def takes_requests(table: DesiredJob) -> bool:
+def is_serving_entry(table: DesiredJob) -> bool:
     """Whether the node answers for this job, which it can do without any other node."""
-    return table.deployment is not None and not table.deployment.segment and table.pause is UNSET
+    return table.deployment is not None and not table.deployment.is_helper and table.pause is UNSET
 
 
-class Assignments:
-    def __init__(self, effects: list[Effect], has: Callable[[Release], bool]) -> None:
+class AssignmentTracker:
+    def __init__(self, effects: list[Effect], has_release_files: Callable[[Release], bool]) -> None:
         """effects: list to which effects are appended. has: whether the node has the files of a version."""
         self.tables: dict[str, DesiredJob] = {}
         """By job, without the agent's marks of the files."""
-        self.ends: tuple[JobEnd, ...] = ()
+        self.job_ends: tuple[JobEnd, ...] = ()
         self.retry_at: float | None = None
-        self._effects, self._has = effects, has
-        self._waiting: dict[str, DesiredJob] = {}
+        self._effects, self._has_release_files = effects, has_release_files
+        self._awaiting_model: dict[str, DesiredJob] = {}
         """Tables whose model is still being fetched."""
-        self._unwritten: set[str] = set()
+        self._failed_writes: set[str] = set()
         """Jobs whose last write has failed; '' stands for the ends."""
 
-    def restore(self, stored: Stored) -> None:
+    def restore(self, stored: StoredAssignments) -> None:
         self.tables = {table.job: table for table in stored.tables}
-        self.ends = stored.ends
-        self._drop_ended((end.job, end.submitted_at) for end in self.ends)
+        self.job_ends = stored.job_ends
+        self._drop_ended((end.job, end.submitted_at) for end in self.job_ends)
 
-    def held(self, running: Collection[str]) -> tuple[HeldJob, ...]:
+    def retained_jobs(self, running_jobs: Collection[str]) -> tuple[RetainedJob, ...]:
         """The stored tables of all other jobs than these."""
-        others = (table for name, table in self.tables.items() if name not in running)
-        return tuple(HeldJob(each.job, each.submitted_at, each.placement.view, each.placement.partial, each.seal) for each in others)
+        other_tables = (table for name, table in self.tables.items() if name not in running_jobs)
+        return tuple(RetainedJob(table.job, table.submitted_at, table.placement.view, table.placement.partial, table.mac) for table in other_tables)
 
-    def fallback(self, job: str) -> DesiredJob | None:
+    def fallback_table(self, job: str) -> DesiredJob | None:
         """The stored table of a job whose newest one names a model that is not here yet; otherwise None."""
-        return self.tables[job] if job in self._waiting else None
+        return self.tables[job] if job in self._awaiting_model else None
 
     def on_desired(self, desired: Desired, tables: Collection[DesiredJob], devices: DeviceTable, draining: bool) -> None:
         """tables: those of the Desired, with all their rows. draining: the agent shuts down, so the coordinator takes all jobs from it."""
-        living = {(table.job, table.submitted_at) for table in tables}  # also after their end, if the journal is an older one
-        standing = (end for end in self.ends if (end.job, end.submitted_at) not in living)
-        known = {(end.job, end.submitted_at): end for end in (*standing, *desired.ended)}
-        if (newest := tuple(known.values())[-MOST_ENDS:]) != self.ends:
-            self.ends = newest
-            self._effects.append(StoreEnds(newest))
-        self._drop_ended([*((end.job, end.submitted_at) for end in desired.ended), *desired.removed.items()])
-        self._keep(tables)
-        serving = {job: table for job, table in (self.tables | self._waiting).items() if takes_requests(table)}
-        self._keep([replace(table, devices=devices) for job, table in serving.items() if job in desired.untouched])
-        staying = {*(table.job for table in tables), *desired.untouched}
-        self.drop(job for job in serving if job in desired.paused and job not in staying)  # or it would serve after a restart
+        live_jobs = {(table.job, table.submitted_at) for table in tables}  # also after their end, if the journal is an older one
+        valid_ends = (end for end in self.job_ends if (end.job, end.submitted_at) not in live_jobs)
+        ends_by_job = {(end.job, end.submitted_at): end for end in (*valid_ends, *desired.ended_jobs)}
+        if (newest_ends := tuple(ends_by_job.values())[-MAX_JOB_ENDS:]) != self.job_ends:
+            self.job_ends = newest_ends
+            self._effects.append(StoreJobEnds(newest_ends))
+        self._drop_ended([*((end.job, end.submitted_at) for end in desired.ended_jobs), *desired.removed_jobs.items()])
+        self._store_tables(tables)
+        serving_tables = {job: table for job, table in (self.tables | self._awaiting_model).items() if is_serving_entry(table)}
+        self._store_tables([replace(table, devices=devices) for job, table in serving_tables.items() if job in desired.untouched_jobs])
+        assigned_jobs = {*(table.job for table in tables), *desired.untouched_jobs}
+        self.drop(job for job in serving_tables if job in desired.paused_jobs and job not in assigned_jobs)  # or it would serve after a restart
         if not draining:
-            self.drop(job for job in self.tables if job not in staying and job not in desired.paused)
+            self.drop(job for job in self.tables if job not in assigned_jobs and job not in desired.paused_jobs)
 
-    def on_files(self) -> None:
-        self._keep(list(self._waiting.values()))
+    def on_files_changed(self) -> None:
+        self._store_tables(list(self._awaiting_model.values()))
 
     def drop(self, jobs: Iterable[str]) -> None:
         for job in list(jobs):
             del self.tables[job]
-            self._waiting.pop(job, None)
+            self._awaiting_model.pop(job, None)
             self._effects.append(StoreTable(job, None))
 
     def on_written(self, job: str, written: bool, now: float) -> None:
-        """The outcome of a StoreTable, or with the job '' of a StoreEnds."""
-        (self._unwritten.discard if written else self._unwritten.add)(job)
-        self.retry_at = (self.retry_at or now + AGAIN_S) if self._unwritten else None
+        """The outcome of a StoreTable, or with the job '' of a StoreJobEnds."""
+        (self._failed_writes.discard if written else self._failed_writes.add)(job)
+        self.retry_at = (self.retry_at or now + WRITE_RETRY_S) if self._failed_writes else None
 
     def on_timer(self, now: float) -> None:
         if self.retry_at is not None and now >= self.retry_at:
-            self.retry_at = now + AGAIN_S
-            self._effects += [StoreTable(job, self.tables.get(job)) if job else StoreEnds(self.ends) for job in sorted(self._unwritten)]
+            self.retry_at = now + WRITE_RETRY_S
+            self._effects += [StoreTable(job, self.tables.get(job)) if job else StoreJobEnds(self.job_ends) for job in sorted(self._failed_writes)]
 
-    def _keep(self, tables: Iterable[DesiredJob]) -> None:
-        for told in tables:
-            self._waiting.pop(told.job, None)
-            table, before = told, self.tables.get(told.job)
-            if before is not None and self._would_be_dark(told, before):
-                self._waiting[told.job], table = told, replace(before, devices=told.devices)
-            if before is None or _gist(before) != _gist(table):
+    def _store_tables(self, tables: Iterable[DesiredJob]) -> None:
+        for received_table in tables:
+            self._awaiting_model.pop(received_table.job, None)
+            table, stored_table = received_table, self.tables.get(received_table.job)
+            if stored_table is not None and self._would_stop_serving(received_table, stored_table):
+                self._awaiting_model[received_table.job], table = received_table, replace(stored_table, devices=received_table.devices)
+            if stored_table is None or _stable_fields(stored_table) != _stable_fields(table):
                 self.tables[table.job] = table
                 self._effects.append(StoreTable(table.job, table))
 
     def _drop_ended(self, jobs: Iterable[tuple[str, float]]) -> None:
         """jobs: (name, time of submission)."""
-        self.drop({job: None for job, at in jobs if job in self.tables and self.tables[job].submitted_at == at})
+        self.drop({job: None for job, submitted_at in jobs if job in self.tables and self.tables[job].submitted_at == submitted_at})
 
-    def _would_be_dark(self, table: DesiredJob, before: DesiredJob) -> bool:
+    def _would_stop_serving(self, table: DesiredJob, stored_table: DesiredJob) -> bool:
         """Whether the table needs files that are not here, and that the stored one does without."""
-        if table.submitted_at != before.submitted_at or not (takes_requests(table) and takes_requests(before)):
+        if table.submitted_at != stored_table.submitted_at or not (is_serving_entry(table) and is_serving_entry(stored_table)):
             return False
-        new, old = table.deployment, before.deployment
+        new, old = table.deployment, stored_table.deployment
         assert new is not None and old is not None
-        usable = (new.active, new.standby) if new.falls_back and new.standby is not None else (new.active,)
-        return not any(release.files == old.active.files or self._has(release) for release in usable)
+        usable_releases = (new.active, new.standby) if new.falls_back and new.standby is not None else (new.active,)
+        return not any(release.files == old.active.files or self._has_release_files(release) for release in usable_releases)
 
 
-def _gist(table: DesiredJob) -> tuple[object, ...]:
+def _stable_fields(table: DesiredJob) -> tuple[object, ...]:
     """A table without the fields that change while the job stays as it is. The wrapped key counts, because the node may have a new key."""
-    return replace(table, floor=0, stale=0, history_seen=0, age_s=0.0, memory_bytes=0, grant=None), table.grant and table.grant.wrapped
+    return replace(
+        table, min_incarnation=0, stale_incarnation=0, stored_rounds=0, age_s=0.0, memory_bytes=0, grant=None
+    ), table.grant and table.grant.wrapped

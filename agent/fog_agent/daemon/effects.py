@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fog_common.wire.control.logs import LogQuery
-from fog_common.wire.control.messages import Control, DesiredJob, Presence, Probe
+from fog_common.wire.control.messages import ControlMessage, DesiredJob, Presence, Probe
 from fog_common.wire.control.retained_jobs import JobEnd
 from fog_common.wire.data.data_stats import StatsQuery
 
@@ -16,7 +16,7 @@ class SaveIncarnation(Struct, frozen=True, tag=True):
     job: str
     incarnation: int
     submitted_at: float = 0.0
-    needed: bool = True
+    required: bool = field(default=True, name="needed")
     """False: the worker starts even if the disk refuses."""
 
 
@@ -28,7 +28,7 @@ class StoreTable(Struct, frozen=True, tag=True):
     """None: delete it."""
 
 
-class StoreEnds(Struct, frozen=True, tag=True):
+class StoreJobEnds(Struct, frozen=True, tag=True):
     """Replace the stored ends of jobs; the outcome comes as on_stored('', …)."""
 
     ends: tuple[JobEnd, ...]
@@ -45,7 +45,7 @@ class StartWorker(Struct, frozen=True, tag=True):
 
     job: str
     incarnation: int
-    light: bool = False
+    torch_free: bool = field(default=False, name="light")
     """It needs no torch."""
 
 
@@ -68,19 +68,19 @@ class KillWorker(Struct, frozen=True, tag=True):
     job: str
 
 
-class Forget(Struct, frozen=True, tag=True):
+class DeleteJobFiles(Struct, frozen=True, tag=True):
     """Remove the Saves, blobs and log of a job, and write down the core's incarnations."""
 
     job: str
 
 
-class Speak(Struct, frozen=True, tag=True):
+class SendControl(Struct, frozen=True, tag=True):
     """A control message to the coordinator."""
 
-    message: Control
+    message: ControlMessage
 
 
-class ShowPresence(Struct, frozen=True, tag=True):
+class PublishPresence(Struct, frozen=True, tag=True):
     """Publish the presence, retained, on the node's topic."""
 
     presence: Presence
@@ -98,7 +98,7 @@ class SendFileFrame(Struct, frozen=True, tag=True):
     payload: bytes
 
 
-class UnsealPieces(Struct, frozen=True, tag=True):
+class UnsealChunks(Struct, frozen=True, tag=True):
     """Have the spool of a stored file opened; the end comes as on_unsealed(digest, …)."""
 
     digest: str
@@ -111,19 +111,19 @@ class SendLog(Struct, frozen=True, tag=True):
     running: bool
 
 
-class MeasureData(Struct, frozen=True, tag=True):
+class MeasureDataset(Struct, frozen=True, tag=True):
     """Have a data set measured; the answer comes as stats.on_measured(…)."""
 
     query: StatsQuery
 
 
-class Renew(Struct, frozen=True, tag=True):
+class RenewCertificate(Struct, frozen=True, tag=True):
     """Check a certificate that the coordinator has sent, and use it from the next connection on."""
 
     certificate: bytes
 
 
-class Say(Struct, frozen=True, tag=True):
+class Log(Struct, frozen=True, tag=True):
     """One fact for the log."""
 
     text: str
@@ -137,21 +137,21 @@ class Exit(Struct, frozen=True, tag=True):
 Effect = (
     SaveIncarnation
     | StoreTable
-    | StoreEnds
+    | StoreJobEnds
     | StoreTerm
     | StartWorker
     | AssignWorker
     | StopWorker
     | KillWorker
-    | Forget
-    | Speak
-    | ShowPresence
+    | DeleteJobFiles
+    | SendControl
+    | PublishPresence
     | ProbeLink
     | SendFileFrame
-    | UnsealPieces
+    | UnsealChunks
     | SendLog
-    | MeasureData
-    | Renew
-    | Say
+    | MeasureDataset
+    | RenewCertificate
+    | Log
     | Exit
 )

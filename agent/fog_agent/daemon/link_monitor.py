@@ -5,50 +5,50 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from fog_agent.daemon.transfer_progress import TransferWatch, longest
+from fog_agent.daemon.transfer_progress import TransferTracker, largest_remaining
 from fog_agent.shared.policy import Policy
-from fog_agent.shared.traffic_budget import TrafficCount
+from fog_agent.shared.traffic_budget import TrafficCounter
 from fog_common.bus.base import LinkStats
-from fog_common.wire.control.link_report import ABSENCE_LENGTH, LinkReport, TransferState
+from fog_common.wire.control.link_report import MAX_ABSENCE_LENGTH, LinkReport, TransferState
 from fog_common.wire.text import printable
 
-AGENT: Final = ""
+AGENT_CONNECTION: Final = ""
 """Names the agent's own connection, where others have the name of their job."""
-RECENT_S: Final = 3600.0
+RECENT_OUTAGE_S: Final = 3600.0
 
 
 class LinkMonitor:
     def __init__(self, policy: Policy) -> None:
-        self.count = TrafficCount(policy.month)
-        self.absence = ""
+        self.traffic_counter = TrafficCounter(policy.month)
+        self.absence_reason = ""
         """See LinkReport."""
         self._policy = policy
-        self._recent_until: float | None = None
+        self._outage_recent_until: float | None = None
         """Set while the last outage counts as recent."""
         self._stats: dict[str, LinkStats] = {}
-        self._watches: dict[str, TransferWatch] = {}
+        self._transfer_trackers: dict[str, TransferTracker] = {}
         self._up_bytes_per_s: float | None = None
         self._down_bytes_per_s: float | None = None
 
     def on_stats(self, now: float, source: str, stats: LinkStats, transfers: Iterable[TransferState]) -> None:
         """Record the present state of a connection. source: a job, or AGENT."""
-        last, self._stats[source] = self._stats.get(source, LinkStats()), stats
-        self.count.add(max(0, stats.sent_bytes + stats.received_bytes - last.sent_bytes - last.received_bytes))
-        if stats.up_bytes_per_s not in (None, last.up_bytes_per_s):
+        previous, self._stats[source] = self._stats.get(source, LinkStats()), stats
+        self.traffic_counter.add(max(0, stats.sent_bytes + stats.received_bytes - previous.sent_bytes - previous.received_bytes))
+        if stats.up_bytes_per_s not in (None, previous.up_bytes_per_s):
             self._up_bytes_per_s = stats.up_bytes_per_s
-        if stats.down_bytes_per_s not in (None, last.down_bytes_per_s):
+        if stats.down_bytes_per_s not in (None, previous.down_bytes_per_s):
             self._down_bytes_per_s = stats.down_bytes_per_s
-        if source == AGENT and stats.reconnections > last.reconnections:
-            self.absence = printable(f"its link to the broker was down for {stats.outage_s:.0f} s ({stats.outage_reason})", ABSENCE_LENGTH)
-            self._recent_until = now + RECENT_S
-        elif self._recent_until is not None and now >= self._recent_until:
-            self._recent_until = None
-        self._watches.setdefault(source, TransferWatch()).update(now, transfers)
+        if source == AGENT_CONNECTION and stats.reconnections > previous.reconnections:
+            self.absence_reason = printable(f"its link to the broker was down for {stats.outage_s:.0f} s ({stats.outage_reason})", MAX_ABSENCE_LENGTH)
+            self._outage_recent_until = now + RECENT_OUTAGE_S
+        elif self._outage_recent_until is not None and now >= self._outage_recent_until:
+            self._outage_recent_until = None
+        self._transfer_trackers.setdefault(source, TransferTracker()).update(now, transfers)
 
     def on_worker_ended(self, job: str) -> None:
         """Its bytes stay counted, and the job's next worker begins at 0."""
         self._stats.pop(job, None)
-        self._watches.pop(job, None)
+        self._transfer_trackers.pop(job, None)
 
     @property
     def bandwidth_bytes_per_s(self) -> float | None:
@@ -56,29 +56,29 @@ class LinkMonitor:
         up, down = self._up_bytes_per_s, self._down_bytes_per_s
         return 2 / (1 / up + 1 / down) if up and down else up
 
-    def still_s(self, now: float) -> float:
+    def longest_stall_s(self, now: float) -> float:
         """Return the longest time for which a transfer has made no progress."""
-        return max((watch.still_s(now) for watch in self._watches.values()), default=0.0)
+        return max((tracker.longest_stall_s(now) for tracker in self._transfer_trackers.values()), default=0.0)
 
     def transfers(self, now: float) -> tuple[TransferState, ...]:
-        return longest(state for watch in self._watches.values() for state in watch.states(now))
+        return largest_remaining(state for tracker in self._transfer_trackers.values() for state in tracker.states(now))
 
     def report(self, metered: bool, transfers: tuple[TransferState, ...] = ()) -> LinkReport | None:
         """None until the agent's connection has been looked at."""
-        if (own := self._stats.get(AGENT)) is None:
+        if (agent_stats := self._stats.get(AGENT_CONNECTION)) is None:
             return None
-        traffic, counted = self.count.traffic, own.sent_bytes > 0  # only Linux counts
+        traffic, has_byte_counts = self.traffic_counter.traffic, agent_stats.sent_bytes > 0  # only Linux counts
         return LinkReport(
             metered=metered,
-            day_bytes=traffic.day_bytes if counted else None,
-            month_bytes=traffic.month_bytes if counted else None,
+            day_bytes=traffic.day_bytes if has_byte_counts else None,
+            month_bytes=traffic.month_bytes if has_byte_counts else None,
             max_month_bytes=self._policy.month.bytes,
             max_bytes_per_s=self._policy.max_bytes_per_s,
             up_bytes_per_s=self._up_bytes_per_s,
             down_bytes_per_s=self._down_bytes_per_s,
-            rtt_s=own.rtt_s,
-            reconnections=own.reconnections,
-            recent_outage_s=None if self._recent_until is None else own.outage_s,
-            absence=self.absence,
+            rtt_s=agent_stats.rtt_s,
+            reconnections=agent_stats.reconnections,
+            recent_outage_s=None if self._outage_recent_until is None else agent_stats.outage_s,
+            absence=self.absence_reason,
             transfers=transfers,
         )

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from fog_agent.daemon.core import AgentCore
 from fog_agent.shared.config import AgentConfig
-from fog_common.telemetry.exposition import CONTENT_TYPE, Exposition
-from fog_common.telemetry.http_server import Page, Pages
-from fog_common.telemetry.inference_counters import REQUESTS, add_requests
-from fog_common.telemetry.metrics import Samples, add_link, add_node, add_worker
+from fog_common.telemetry.exposition import CONTENT_TYPE, CachedExposition
+from fog_common.telemetry.http_server import Page, PageServer
+from fog_common.telemetry.inference_counters import REQUESTS_COUNTER, add_request_samples
+from fog_common.telemetry.metrics import Samples, add_link_samples, add_node_samples, add_worker_samples
 
 HOST = "127.0.0.1"
 
 
-def serve(config: AgentConfig, core: AgentCore) -> Pages:
+def serve_metrics(config: AgentConfig, core: AgentCore) -> PageServer:
     """Serve /metrics and /healthz. ConfigError if the port is not free. Only reads values that the daemon's thread replaces as a whole."""
-    exposition = Exposition(lambda: samples_of(config, core))
+    exposition = CachedExposition(lambda: collect_samples(config, core))
     pages = {"/metrics": lambda: Page(200, exposition.text(), CONTENT_TYPE), "/healthz": lambda: Page(200, b"ok\n")}
-    return Pages(HOST, config.metrics_port, pages, "metrics_port")
+    return PageServer(HOST, config.metrics_port, pages, "metrics_port")
 
 
-def samples_of(config: AgentConfig, core: AgentCore) -> Samples:
+def collect_samples(config: AgentConfig, core: AgentCore) -> Samples:
     """Samples of the node and its running workers."""
     sample, samples = core.sample, Samples()
     samples["fog_build_info"] = [((core.profile.version or "unknown",), 1.0)]
@@ -27,15 +27,15 @@ def samples_of(config: AgentConfig, core: AgentCore) -> Samples:
     gauges = dict(sample.gauges)
     if core.rtt_s is not None:
         gauges["rtt_seconds"] = core.rtt_s
-    states = [slot.state for slot in list(core.slots.values()) if slot.running and slot.state is not None]
+    states = [supervised.state for supervised in list(core.jobs.values()) if supervised.running and supervised.state is not None]
     for state in states:
-        add_worker(samples, state.job, config.node, state.gauges)
-        if REQUESTS in state.counters:
-            add_requests(samples, state.job, state.counters, {config.node: state.counters[REQUESTS]})
+        add_worker_samples(samples, state.job, config.node, state.gauges)
+        if REQUESTS_COUNTER in state.counters:
+            add_request_samples(samples, state.job, state.counters, {config.node: state.counters[REQUESTS_COUNTER]})
     if core.profile.bandwidth_bytes_s is not None:
         gauges["bandwidth_bytes_per_second"] = core.profile.bandwidth_bytes_s
     elif bandwidths := [state.gauges["bandwidth_bytes_per_second"] for state in states if "bandwidth_bytes_per_second" in state.gauges]:
         gauges["bandwidth_bytes_per_second"] = max(bandwidths)
-    add_node(samples, config.node, config.site, gauges, sample.counters)
-    add_link(samples, config.node, config.site, core.link.report(core.metered))
+    add_node_samples(samples, config.node, config.site, gauges, sample.counters)
+    add_link_samples(samples, config.node, config.site, core.link.report(core.metered))
     return samples

@@ -12,44 +12,44 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_agent.daemon import effects as do
-from fog_agent.daemon.certificate.renewer import Renewed, Renewer
+from fog_agent.daemon.certificate.renewer import CertificateRenewer, RenewalFinished
 from fog_agent.daemon.core import AgentCore
-from fog_agent.daemon.messaging import AgentExchange, Spoken
+from fog_agent.daemon.messaging import AgentMessaging, PublishEffect
 from fog_agent.daemon.node.assignment_files import AssignmentFiles
-from fog_agent.daemon.node.data_stats import measure_later
-from fog_agent.daemon.node.dataset_contents import Opened
-from fog_agent.daemon.node.gauges import Gauges
-from fog_agent.daemon.node.privacy_ledgers import LedgerWatch
+from fog_agent.daemon.node.data_stats import measure_in_background
+from fog_agent.daemon.node.dataset_contents import DatasetsInspected
+from fog_agent.daemon.node.gauges import NodeSampler
+from fog_agent.daemon.node.privacy_ledgers import PrivacyLedgerReader
 from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.daemon.node.traffic_file import TrafficFile
-from fog_agent.daemon.node.unsealing import Unsealed, unseal_later
+from fog_agent.daemon.node.unsealing import UnsealingFinished, unseal_in_background
 from fog_agent.daemon.node.worker_logs import LogFile
-from fog_agent.daemon.supervisor import CANNOT_START
-from fog_agent.daemon.worker_processes import Ended, Reported, WorkerEvent, Workers
+from fog_agent.daemon.supervisor import EXIT_CANNOT_START
+from fog_agent.daemon.worker_processes import WorkerEvent, WorkerExited, WorkerProcesses, WorkerReported
 from fog_agent.shared.capture_config import stored_models
 from fog_agent.shared.config import AgentConfig
 from fog_agent.shared.http_config import HttpConfig
-from fog_agent.shared.pipe_frames import LinkTerms
+from fog_agent.shared.pipe_frames import LinkLimits
 from fog_agent.shared.traffic_budget import Date
-from fog_agent.shared.training_policy import Governor
+from fog_agent.shared.training_policy import TrainingThrottler
 from fog_common.bus.base import Bus, BusEvent, Connected, Disconnected, Received
 from fog_common.errors import WireError
-from fog_common.system.inbox import Inbox, StopAsked
-from fog_common.system.log_throttle import Repeats
-from fog_common.system.systemd_notify import Pulse, notify
+from fog_common.system.inbox import Inbox, StopRequested
+from fog_common.system.log_throttle import LogThrottle
+from fog_common.system.systemd_notify import WatchdogNotifier, notify
 from fog_common.wire.control.messages import Heartbeat, Profile
 from fog_common.wire.data.data_stats import StatsAnswer
 
 log = logging.getLogger(__name__)
 
-LONGEST_SLEEP_S: Final = 60.0
-EXPIRE_S: Final = 3600.0
+MAX_SLEEP_S: Final = 60.0
+CAPTURE_EXPIRY_INTERVAL_S: Final = 3600.0
 """Between two looks for captured rows that are too old."""
-FRESH_S: Final = 0.2
+MAX_SAMPLE_AGE_S: Final = 0.2
 """A heartbeat carries samples that are at most this old, even if many urgent ones follow each other."""
 
 
-Item = BusEvent | WorkerEvent | Opened | StatsAnswer | Unsealed | Renewed | StopAsked
+DaemonEvent = BusEvent | WorkerEvent | DatasetsInspected | StatsAnswer | UnsealingFinished | RenewalFinished | StopRequested
 
 
 class Daemon:
@@ -60,246 +60,248 @@ class Daemon:
         config: AgentConfig,
         *,
         core: AgentCore,
-        exchange: AgentExchange,
-        inbox: Inbox[Item],
+        messaging: AgentMessaging,
+        inbox: Inbox[DaemonEvent],
         bus: Bus,
-        state: StateDir,
-        workers: Workers,
-        gauges: Gauges,
-        profile: Callable[[], Profile],
+        state_dir: StateDir,
+        workers: WorkerProcesses,
+        sampler: NodeSampler,
+        measure_profile: Callable[[], Profile],
     ) -> None:
-        self._config, self._core, self._exchange, self._inbox, self._bus = config, core, exchange, inbox, bus
-        self._state, self._workers, self._gauges, self._profile = state, workers, gauges, profile
-        self._assignments = AssignmentFiles(state.folder, config.fleet, config.node)
-        self._ledgers = LedgerWatch(config, state.folder)
-        self._traffic_file = TrafficFile(state.folder)
-        core.link.count.traffic, core.link.absence = self._traffic_file.traffic, self._traffic_file.absence
-        self._link_terms = LinkTerms()
-        self._left = False
-        self._sample_at = self._sampled_at = self._expire_at = 0.0
-        self._governor = Governor(config.policy.training)
-        self._pulse = Pulse()
-        self._status = ""
-        self._rejected, self._unmeasured = Repeats(), Repeats()
-        self._renewer = Renewer(config.identity, inbox.put)
+        self._config, self._core, self._messaging, self._inbox, self._bus = config, core, messaging, inbox, bus
+        self._state_dir, self._workers, self._sampler, self._measure_profile = state_dir, workers, sampler, measure_profile
+        self._assignment_files = AssignmentFiles(state_dir.folder, config.fleet, config.node)
+        self._privacy_ledgers = PrivacyLedgerReader(config, state_dir.folder)
+        self._traffic_file = TrafficFile(state_dir.folder)
+        core.link.traffic_counter.traffic, core.link.absence_reason = self._traffic_file.traffic, self._traffic_file.absence_reason
+        self._link_limits = LinkLimits()
+        self._exit_requested = False
+        self._next_sample_at = self._last_sample_at = self._next_expiry_at = 0.0
+        self._throttler = TrainingThrottler(config.policy.training)
+        self._watchdog = WatchdogNotifier()
+        self._systemd_status = ""
+        self._rejection_log_throttle, self._sample_error_log_throttle = LogThrottle(), LogThrottle()
+        self._renewer = CertificateRenewer(config.identity, inbox.put)
 
     def run(self) -> int:
         """Until SIGTERM and the end of the drain. 0."""
         config = self._config
         self._measure_link(time.monotonic())
-        self._core.on_start(self._assignments.read(), time.monotonic())
-        self._keep_link_terms()
-        self._bus.subscribe(*self._exchange.filters, qos=1)
+        self._core.on_start(self._assignment_files.read(), time.monotonic())
+        self._apply_link_limits()
+        self._bus.subscribe(*self._messaging.topic_filters, qos=1)
         self._bus.start()
         notify("READY=1", "STATUS=connecting")
         log.info("started node=%s tier=%s site=%s pid=%d", config.node, config.tier, config.site, os.getpid())
         try:
-            while not self._left:
-                item = self._inbox.next(self._wake_at() - time.monotonic())
+            while not self._exit_requested:
+                event = self._inbox.next(self._next_wake_at() - time.monotonic())
                 now = time.monotonic()
-                if item is not None:
-                    self._handle(item, now)
-                at = self._core.next_timer()
-                due = at is not None and at <= now
-                self._keep_house(now, due)
-                if due:
+                if event is not None:
+                    self._handle_event(event, now)
+                timer_at = self._core.next_timer()
+                timer_due = timer_at is not None and timer_at <= now
+                self._run_housekeeping(now, timer_due)
+                if timer_due:
                     self._core.on_timer(now)
-                self._perform(now)
+                self._perform_effects(now)
         finally:
             self._workers.kill_all()
-            self._bus.close(self._exchange.farewell)
+            self._bus.close(self._messaging.last_will)
             self._measure_link(time.monotonic())
-            self._traffic_file.save(self._core.link.count.traffic, stopped=self._left)
-            self._state.close()
+            self._traffic_file.save(self._core.link.traffic_counter.traffic, clean_shutdown=self._exit_requested)
+            self._state_dir.close()
         log.info("stopped node=%s", config.node)
         return 0
 
     # -- in ----------------------------------------------------------------------------------
 
-    def _handle(self, item: Item, now: float) -> None:
-        match item:
-            case Connected(_, refused):
-                log.info("connected broker=%s", self._config.broker.where)
-                if refused:
-                    log.error("this node receives nothing from the coordinator: the broker refuses %s; correct its access list", ", ".join(refused))
-                self._core.on_profile(self._profile())
+    def _handle_event(self, event: DaemonEvent, now: float) -> None:
+        match event:
+            case Connected(_, refused_filters):
+                log.info("connected broker=%s", self._config.broker.address_text)
+                if refused_filters:
+                    log.error(
+                        "this node receives nothing from the coordinator: the broker refuses %s; correct its access list", ", ".join(refused_filters)
+                    )
+                self._core.on_profile(self._measure_profile())
                 self._measure_link(now)
-                self._exchange.on_bus(now, item)
+                self._messaging.on_bus_event(now, event)
             case Disconnected():
-                self._exchange.on_bus(now, item)
+                self._messaging.on_bus_event(now, event)
             case Received():
-                self._receive(item, now)
-            case Reported(job, state, urgent, link, transfers):
-                if self._config.metrics and self._gauges.on_worker(state):
-                    self._sample_at = now
-                self._governor.on_worker(now, state)
+                self._receive(event, now)
+            case WorkerReported(job, state, urgent, link, transfers):
+                if self._config.metrics and self._sampler.on_worker_state(state):
+                    self._next_sample_at = now
+                self._throttler.on_worker_state(now, state)
                 self._core.on_worker_state(job, state, urgent, now)
-                self._core.on_worker_link(job, link, transfers, now)
-            case Ended(job, incarnation, code, hint):
-                self._workers.ended(job)
-                self._sample_at = now  # the next heartbeat is the last one that counts for the job
-                self._core.on_worker_exited(job, incarnation, code, now, hint)
-            case Opened(contents):
-                self._core.on_contents(contents, now)
+                self._core.on_worker_link_stats(job, link, transfers, now)
+            case WorkerExited(job, incarnation, exit_code, hint):
+                self._workers.on_exited(job)
+                self._next_sample_at = now  # the next heartbeat is the last one that counts for the job
+                self._core.on_worker_exited(job, incarnation, exit_code, now, hint)
+            case DatasetsInspected(contents):
+                self._core.on_dataset_contents(contents, now)
             case StatsAnswer():
-                self._core.stats.on_measured(item)
-            case Unsealed(digest, why):
-                self._core.on_unsealed(digest, why, now)
-            case Renewed(None):
+                self._core.stats_queries.on_measured(event)
+            case UnsealingFinished(digest, reason):
+                self._core.on_unsealed(digest, reason, now)
+            case RenewalFinished(None):
                 log.info("certificate renewed")
-                self._core.on_renewed(self._profile(), now)
-            case Renewed(problem):
+                self._core.announce_profile(self._measure_profile(), now)
+            case RenewalFinished(problem):
                 log.warning("a renewed certificate is not used: %s", problem)
-            case StopAsked():
+            case StopRequested():
                 notify("STOPPING=1")
                 self._core.on_stop(now)
 
     def _receive(self, event: Received, now: float) -> None:
-        self._gauges.count("ctl_received_bytes", len(event.payload))
+        self._sampler.increment("ctl_received_bytes", len(event.payload))
         try:
-            self._exchange.on_bus(now, event)
+            self._messaging.on_bus_event(now, event)
         except WireError as error:
             self._reject(event, error.reason, error)
         except Exception as error:  # a fault in one message must not end the daemon, and its workers with it
             self._reject(event, "fault", error)
 
     def _reject(self, event: Received, reason: str, error: Exception) -> None:
-        self._gauges.count(f"rejected_{reason}")
+        self._sampler.increment(f"rejected_{reason}")
         sender = event.topic.split("/")[-2:-1]
-        count, told = self._rejected.add(*sender, reason)
-        if told:
-            fault = None if isinstance(error, WireError) else error  # ours, with the way to it
-            log.warning("message rejected topic=%s count=%d reason=%s", event.topic[:120], count, error, exc_info=fault)
+        count, should_log = self._rejection_log_throttle.add(*sender, reason)
+        if should_log:
+            unexpected_error = None if isinstance(error, WireError) else error  # ours, with the way to it
+            log.warning("message rejected topic=%s count=%d reason=%s", event.topic[:120], count, error, exc_info=unexpected_error)
 
     # -- time --------------------------------------------------------------------------------
 
-    def _wake_at(self) -> float:
-        times = (time.monotonic() + LONGEST_SLEEP_S, self._core.next_timer(), self._sample_at, self._pulse.next_at)
+    def _next_wake_at(self) -> float:
+        times = (time.monotonic() + MAX_SLEEP_S, self._core.next_timer(), self._next_sample_at, self._watchdog.next_at)
         return min(time for time in times if time is not None)
 
-    def _keep_house(self, now: float, due: bool) -> None:
+    def _run_housekeeping(self, now: float, timer_due: bool) -> None:
         """Measure, feed systemd's watchdog, say how we are. Being offline is healthy. due: a heartbeat may be next, it shall be fresh."""
-        if now >= self._sample_at or (due and now >= self._sampled_at + FRESH_S):
-            self._sampled_at = now
-            measures, limited = self._config.metrics, self._config.memory_mb > 0
-            resident = self._workers.resident_bytes() if measures or limited else {}
-            if measures:
-                self._measure(now, resident)
+        if now >= self._next_sample_at or (timer_due and now >= self._last_sample_at + MAX_SAMPLE_AGE_S):
+            self._last_sample_at = now
+            metrics_enabled, has_memory_limit = self._config.metrics, self._config.memory_mb > 0
+            rss_by_job = self._workers.resident_bytes() if metrics_enabled or has_memory_limit else {}
+            if metrics_enabled:
+                self._measure_node(now, rss_by_job)
             self._measure_link(now)
-            self._core.on_memory(resident, now)
-            self._core.ledgers = self._ledgers.states()
-            self._core.on_warning("disk", self._state.trouble(), now)
-            local, gauges = time.localtime(), self._core.sample.gauges
-            self._workers.throttle(self._governor.throttle(now, 60 * local.tm_hour + local.tm_min, gauges))
-            self._core.on_warning("training", self._governor.warning(gauges), now)
-            often = 1.0 if resident and limited else self._config.heartbeat_s
-            self._sample_at = now + (min(often, self._gauges.meter.period_s) if measures else often)
-        if now >= self._expire_at:
-            self._expire_at = now + EXPIRE_S
-            if stored_models(self._state.folder):
+            self._core.on_memory(rss_by_job, now)
+            self._core.privacy_ledgers = self._privacy_ledgers.states()
+            self._core.on_warning("disk", self._state_dir.disk_full_warning(), now)
+            local_time, gauges = time.localtime(), self._core.sample.gauges
+            self._workers.throttle(self._throttler.decide_throttle(now, 60 * local_time.tm_hour + local_time.tm_min, gauges))
+            self._core.on_warning("training", self._throttler.missing_sensor_warning(gauges), now)
+            interval_s = 1.0 if rss_by_job and has_memory_limit else self._config.heartbeat_s
+            self._next_sample_at = now + (min(interval_s, self._sampler.meter.period_s) if metrics_enabled else interval_s)
+        if now >= self._next_expiry_at:
+            self._next_expiry_at = now + CAPTURE_EXPIRY_INTERVAL_S
+            if stored_models(self._state_dir.folder):
                 from fog_agent.shared.capture_store import expire_stores
 
-                threading.Thread(target=expire_stores, args=(self._state.folder,), name="expire", daemon=True).start()
-        self._pulse.beat(now)
-        running = sum(slot.running for slot in self._core.slots.values())
-        where = "connected" if self._core.connected else "offline"
-        status = f"STATUS={'draining' if self._core.draining else where}, {running} worker(s), {len(self._core.slots)} job(s)"
-        if status != self._status:
-            self._status = status
+                threading.Thread(target=expire_stores, args=(self._state_dir.folder,), name="expire", daemon=True).start()
+        self._watchdog.notify_if_due(now)
+        running_workers = sum(supervised.running for supervised in self._core.jobs.values())
+        connection_status = "connected" if self._core.connected else "offline"
+        status = f"STATUS={'draining' if self._core.draining else connection_status}, {running_workers} worker(s), {len(self._core.jobs)} job(s)"
+        if status != self._systemd_status:
+            self._systemd_status = status
             notify(status)
 
     def _measure_link(self, now: float) -> None:
-        self._core.on_link(self._bus.stats, Date(*time.localtime()[:3]), now)
-        self._traffic_file.save_if_due(now, self._core.link.count.traffic)
+        self._core.on_link_stats(self._bus.stats, Date(*time.localtime()[:3]), now)
+        self._traffic_file.save_if_due(now, self._core.link.traffic_counter.traffic)
 
-    def _measure(self, now: float, resident: dict[str, int]) -> None:
-        core, gauges = self._core, self._gauges
+    def _measure_node(self, now: float, rss_by_job: dict[str, int]) -> None:
+        core, sampler = self._core, self._sampler
         try:
-            core.on_measured(gauges.sample(now, resident))
+            core.on_sample(sampler.sample(now, rss_by_job))
         except Exception:  # a fault in measuring must not end the daemon, and its workers with it
-            if self._unmeasured.add()[1]:
+            if self._sample_error_log_throttle.add()[1]:
                 log.exception("the node cannot be measured; heartbeats repeat the last figures")
-        for subject, text in gauges.warnings.items():
+        for subject, text in sampler.warnings.items():
             core.on_warning(subject, text, now)
-        if (source := gauges.meter.source) != core.profile.energy_source:
+        if (source := sampler.meter.source) != core.profile.energy_source:
             log.info("energy source is %s, was %s", source or "unknown", core.profile.energy_source or "unknown")
-            core.on_renewed(replace(core.profile, energy_source=source), now)
+            core.announce_profile(replace(core.profile, energy_source=source), now)
 
     # -- out ---------------------------------------------------------------------------------
 
-    def _keep_link_terms(self) -> None:
-        if (terms := self._core.link_terms) != self._link_terms:
-            self._link_terms = terms
-            self._bus.set_keepalive(terms.keepalive_s(self._config.broker))
-            self._workers.set_link(terms)
+    def _apply_link_limits(self) -> None:
+        if (limits := self._core.link_limits) != self._link_limits:
+            self._link_limits = limits
+            self._bus.set_keepalive(limits.keepalive_s(self._config.broker))
+            self._workers.set_link_limits(limits)
 
-    def _perform(self, now: float) -> None:
-        self._keep_link_terms()
-        unsaved: set[str] = set()
-        while effects := self._core.take():
+    def _perform_effects(self, now: float) -> None:
+        self._apply_link_limits()
+        unsaved_jobs: set[str] = set()
+        while effects := self._core.take_effects():
             for effect in effects:
                 match effect:
                     case do.SaveIncarnation(job, incarnation):
-                        if (why := self._save_incarnations(effect)) and effect.needed:
-                            unsaved.add(job)
-                            self._core.on_worker_exited(job, incarnation, CANNOT_START, now, why)
+                        if (reason := self._save_incarnations(effect)) and effect.required:
+                            unsaved_jobs.add(job)
+                            self._core.on_worker_exited(job, incarnation, EXIT_CANNOT_START, now, reason)
                     case do.StoreTable(job, table):
-                        self._core.on_stored(job, self._assignments.write_table(job, table), now)
+                        self._core.on_stored(job, self._assignment_files.write_table(job, table), now)
                     case do.StoreTerm(term):
-                        self._assignments.write_term(term)
-                    case do.StoreEnds(ends):
-                        self._core.on_stored("", self._assignments.write_ends(ends), now)
-                    case do.StartWorker(job, incarnation, light):
-                        if job not in unsaved:
-                            self._workers.start(job, incarnation, light, self._http(job))
+                        self._assignment_files.write_term(term)
+                    case do.StoreJobEnds(ends):
+                        self._core.on_stored("", self._assignment_files.write_job_ends(ends), now)
+                    case do.StartWorker(job, incarnation, torch_free):
+                        if job not in unsaved_jobs:
+                            self._workers.start(job, incarnation, torch_free, self._http_config_for(job))
                     case do.AssignWorker(job, desired):
                         self._workers.assign(job, desired)
                     case do.StopWorker(job):
                         self._workers.stop(job)
                     case do.KillWorker(job):
                         self._workers.kill(job)
-                    case do.Forget(job):
-                        self._state.forget(job)
+                    case do.DeleteJobFiles(job):
+                        self._state_dir.delete_job_files(job)
                         self._save_incarnations()
-                    case do.Speak() | do.ShowPresence() | do.ProbeLink() | do.SendFileFrame():
+                    case do.SendControl() | do.PublishPresence() | do.ProbeLink() | do.SendFileFrame():
                         self._publish(effect)
-                    case do.UnsealPieces(digest) if self._config.identity is not None:
-                        unseal_later(self._config.identity, self._state.folder, digest, self._inbox.put)
+                    case do.UnsealChunks(digest) if self._config.identity is not None:
+                        unseal_in_background(self._config.identity, self._state_dir.folder, digest, self._inbox.put)
                     case do.SendLog(query, running):
-                        file, allowed = LogFile(self._state.folder, query.job), bool(self._config.policy.logs)
-                        self._publish(do.Speak(file.piece(self._config.node, query, running, even_private=allowed)))
-                    case do.MeasureData(asked):
-                        measure_later(self._config, asked, self._inbox.put)
-                    case do.Renew(certificate):
-                        self._renewer.offer(certificate)
-                    case do.Say(text, warning):
+                        log_file, share_private = LogFile(self._state_dir.folder, query.job), bool(self._config.policy.logs)
+                        self._publish(do.SendControl(log_file.read_chunk(self._config.node, query, running, share_private=share_private)))
+                    case do.MeasureDataset(stats_query):
+                        measure_in_background(self._config, stats_query, self._inbox.put)
+                    case do.RenewCertificate(certificate):
+                        self._renewer.start_renewal(certificate)
+                    case do.Log(text, warning):
                         log.log(logging.WARNING if warning else logging.INFO, "%s", text)
                     case do.Exit():
-                        self._left = True
+                        self._exit_requested = True
 
-    def _http(self, job: str) -> HttpConfig | None:
+    def _http_config_for(self, job: str) -> HttpConfig | None:
         """The `http:` section with the job's own port; None for a job that takes no requests here."""
-        told = {slot.job: slot.desired.deployment for slot in self._core.slots.values() if slot.desired is not None}
-        wanted = [name for name, deployment in told.items() if deployment is not None and not deployment.segment]
+        deployments = {supervised.job: supervised.desired.deployment for supervised in self._core.jobs.values() if supervised.desired is not None}
+        serving_jobs = [name for name, deployment in deployments.items() if deployment is not None and not deployment.is_helper]
         http = self._config.http
-        return replace(http, port=self._state.port(job, http.port, wanted)) if job in wanted else None
+        return replace(http, port=self._state_dir.port_for(job, http.port, serving_jobs)) if job in serving_jobs else None
 
-    def _save_incarnations(self, start: do.SaveIncarnation | None = None) -> str | None:
+    def _save_incarnations(self, effect: do.SaveIncarnation | None = None) -> str | None:
         try:
-            if start is not None:
-                self._state.claim(start.job, start.submitted_at)
-            self._state.save_incarnations(self._core.incarnations)
+            if effect is not None:
+                self._state_dir.claim_job_folder(effect.job, effect.submitted_at)
+            self._state_dir.save_incarnations(self._core.incarnations)
         except OSError as error:
             return f"cannot write to the agent's state folder: {error.strerror or error}"
         return None
 
-    def _publish(self, effect: Spoken) -> None:
-        if isinstance(effect, do.Speak) and isinstance(effect.message, Heartbeat):
-            effect = do.Speak(replace(effect.message, clock=max(0.0, time.time())))
+    def _publish(self, effect: PublishEffect) -> None:
+        if isinstance(effect, do.SendControl) and isinstance(effect.message, Heartbeat):
+            effect = do.SendControl(replace(effect.message, clock=max(0.0, time.time())))
         try:
-            for message in self._exchange.messages(effect):
+            for message in self._messaging.messages_for(effect):
                 self._bus.publish(*message)
-                self._gauges.count("ctl_sent_bytes", len(message.payload))
+                self._sampler.increment("ctl_sent_bytes", len(message.payload))
         except WireError as error:
-            kind = type(effect.message if isinstance(effect, do.Speak) else effect).__name__
+            kind = type(effect.message if isinstance(effect, do.SendControl) else effect).__name__
             log.error("message not sent kind=%s error=%s", kind, error)

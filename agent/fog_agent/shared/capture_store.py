@@ -23,18 +23,18 @@ from fog_agent.shared.captured_rows import CapturedRow, Feedback, LabelOutcome, 
 from fog_common.compat.formats import check_format
 from fog_common.errors import FogError
 from fog_common.wire.serving.deployment import Signature
-from fog_common.wire.serving.monitoring import MOST_JUDGED, CaptureState
-from fog_learning.data.labels import word
-from fog_learning.data.requests.served_columns import some_names
+from fog_common.wire.serving.monitoring import MAX_ACCURACY_ROWS, CaptureState
+from fog_learning.data.labels import normalise_label
+from fog_learning.data.requests.served_columns import format_names
 from fog_learning.serving.inference.messages import InferTensor, InferTensors
 
 STORE_FORMAT: Final = 1
-SPARE_BYTES: Final = 50_000_000
+MIN_FREE_DISK_BYTES: Final = 50_000_000
 """Of the disk, which the capture leaves to checkpoints, models and labels."""
 HELD_OUT_EVERY: Final = 5
-LABELLED_SHARE: Final = 0.75
+MAX_LABELLED_SHARE: Final = 0.75
 """Of a full store, so that new rows always find room."""
-GONE_PER_MB: Final = 500
+TOMBSTONES_PER_MB: Final = 500
 """Ids of erased rows that are remembered."""
 _SCHEMA: Final = (
     "CREATE TABLE facts (signature BLOB, form TEXT, max_days REAL, max_mb INT, labels_total INT)",
@@ -49,15 +49,15 @@ _SCHEMA: Final = (
     "CREATE TRIGGER remember AFTER DELETE ON rows BEGIN INSERT INTO gone VALUES (old.key, old.device, old.id, old.row); END",
     f"PRAGMA user_version = {STORE_FORMAT}",
 )
-_CURRENT: Final = "form = (SELECT form FROM facts)"
+_HAS_CURRENT_INPUTS: Final = "form = (SELECT form FROM facts)"
 """Rows of a version with other inputs are not used."""
-_LABELLED: Final = f"label IS NOT NULL AND {_CURRENT}"
-_NAMED: Final = "key = :id OR (id = :id AND device = :device AND (row IS :row OR (row IS NULL AND :row = 0)))"
+_IS_LABELLED: Final = f"label IS NOT NULL AND {_HAS_CURRENT_INPUTS}"
+_MATCHES_ID: Final = "key = :id OR (id = :id AND device = :device AND (row IS :row OR (row IS NULL AND :row = 0)))"
 _SELECTIONS: Final = {
     "all": "1",
-    "unlabelled": f"label IS NULL AND {_CURRENT}",
-    "held_out": f"{_LABELLED} AND use = 'held_out'",
-    "training": f"{_LABELLED} AND use != 'held_out'",
+    "unlabelled": f"label IS NULL AND {_HAS_CURRENT_INPUTS}",
+    "held_out": f"{_IS_LABELLED} AND use = 'held_out'",
+    "training": f"{_IS_LABELLED} AND use != 'held_out'",
 }
 
 
@@ -65,7 +65,7 @@ class StoreError(FogError):
     """The file cannot be used now, and is unchanged."""
 
 
-_FIELDS: Final = ", ".join(CapturedRow.__struct_fields__)
+_ROW_COLUMNS: Final = ", ".join(CapturedRow.__struct_fields__)
 
 
 class CaptureStore:
@@ -76,93 +76,95 @@ class CaptureStore:
 
     def add(self, rows: Sequence[tuple[CapturedRow, InferTensors]], signature: Signature, policy: CapturePolicy) -> None:
         """Keep rows, and erase the oldest beyond the size. A hash of its inputs holds a random row out, so that its copies are held out, too."""
-        if shutil.disk_usage(self.state_dir).free < SPARE_BYTES:
-            raise StoreError(f"its disk has less than {SPARE_BYTES // 10**6} MB free; make room")
-        units = (signature.declared.units,) if signature.declared else ()
-        form = blake3(msgspec.json.encode((signature.inputs, signature.features, *units))).hexdigest(8)
+        if shutil.disk_usage(self.state_dir).free < MIN_FREE_DISK_BYTES:
+            raise StoreError(f"its disk has less than {MIN_FREE_DISK_BYTES // 10**6} MB free; make room")
+        units = (signature.declared_input.units,) if signature.declared_input else ()
+        input_digest = blake3(msgspec.json.encode((signature.inputs, signature.features, *units))).hexdigest(8)
         with self._open(create=True) as database:
-            facts = (msgspec.json.encode(signature), form, policy.max_days, policy.max_mb)
-            database.execute("UPDATE facts SET signature = ?, form = ?, max_days = ?, max_mb = ?", facts)
+            metadata = (msgspec.json.encode(signature), input_digest, policy.max_days, policy.max_mb)
+            database.execute("UPDATE facts SET signature = ?, form = ?, max_days = ?, max_mb = ?", metadata)
             for row, inputs in rows:
                 content = msgspec.msgpack.encode(inputs)
                 if len(content) > policy.max_mb * 100_000:
                     raise StoreError(f"one example has {len(content) / 1e6:.2g} MB, over a tenth of the store; raise policy.capture.max_mb")
-                held = row.use == "random" and int.from_bytes(blake3(content).digest(4)) % HELD_OUT_EVERY == 0
-                values = (*msgspec.structs.astuple(replace(row, use="held_out") if held else row), form, content)
-                database.execute(f"INSERT INTO rows ({_FIELDS}, form, inputs) VALUES ({', '.join('?' * len(values))})", values)
-                if _size(database) > policy.max_mb * 1_000_000:
-                    _shrink(database, policy.max_mb * 1_000_000)
+                is_held_out = row.use == "random" and int.from_bytes(blake3(content).digest(4)) % HELD_OUT_EVERY == 0
+                values = (*msgspec.structs.astuple(replace(row, use="held_out") if is_held_out else row), input_digest, content)
+                database.execute(f"INSERT INTO rows ({_ROW_COLUMNS}, form, inputs) VALUES ({', '.join('?' * len(values))})", values)
+                if _used_bytes(database) > policy.max_mb * 1_000_000:
+                    _evict_oldest(database, policy.max_mb * 1_000_000)
 
     def release_ids(self, ids: Mapping[str, Sequence[str]]) -> None:
         """Take these ids, by device, from their rows. New requests have them, whose labels must not reach the old rows."""
         with self._open() as database:
-            for device, own in ids.items():
-                values = (device, msgspec.json.encode(own).decode())
+            for device, request_ids in ids.items():
+                values = (device, msgspec.json.encode(request_ids).decode())
                 database.execute("UPDATE rows SET id = NULL WHERE device = ? AND id IN (SELECT value FROM json_each(?))", values)
 
-    def label(self, given: Iterable[Feedback], sender: str = "") -> list[LabelOutcome]:
+    def add_labels(self, feedback: Iterable[Feedback], sender: str = "") -> list[LabelOutcome]:
         """Store the labels that fit; they are durable on return. sender: the device that gives them."""
         with self._open() as database:
-            classes = signature.classes if (signature := _signature(database)) else ()
-            spellings = {word(name).casefold(): name for name in classes} | {name: name for name in classes}
-            return [_label(database, each, sender, classes, spellings) for each in given]
+            classes = signature.classes if (signature := _read_signature(database)) else ()
+            class_by_spelling = {normalise_label(name).casefold(): name for name in classes} | {name: name for name in classes}
+            return [_apply_label(database, item, sender, classes, class_by_spelling) for item in feedback]
 
     def signature(self) -> Signature | None:
         """Of the version that has answered the newest row."""
         with self._open() as database:
-            return _signature(database)
+            return _read_signature(database)
 
-    def rows(self, selection: str = "all", most: int = -1) -> list[CapturedRow]:
+    def rows(self, selection: str = "all", limit: int = -1) -> list[CapturedRow]:
         """Return the newest first. selection: all, unlabelled, or the labelled ones that are held_out or for training."""
         with self._open() as database:
-            found = database.execute(f"SELECT {_FIELDS} FROM rows WHERE {_SELECTIONS[selection]} ORDER BY seq DESC LIMIT ?", (most,))
-            return [CapturedRow(*row) for row in found]
+            cursor = database.execute(f"SELECT {_ROW_COLUMNS} FROM rows WHERE {_SELECTIONS[selection]} ORDER BY seq DESC LIMIT ?", (limit,))
+            return [CapturedRow(*row) for row in cursor]
 
     def inputs(self, keys: Iterable[str]) -> dict[str, InferTensors]:
         """Return those of the rows that are still there."""
         with self._open() as database:
-            found = (row for key in keys for row in database.execute("SELECT key, inputs FROM rows WHERE key = ?", (key,)))
-            return {key: msgspec.msgpack.decode(content, type=tuple[InferTensor, ...]) for key, content in found}
+            rows = (row for key in keys for row in database.execute("SELECT key, inputs FROM rows WHERE key = ?", (key,)))
+            return {key: msgspec.msgpack.decode(content, type=tuple[InferTensor, ...]) for key, content in rows}
 
     def state(self, version: int) -> CaptureState:
         """version: whose accuracy is wanted. Rows that were kept for being unsure do not count for it, since they are the harder ones."""
         with self._open() as database:
-            rows, total = database.execute("SELECT (SELECT count(*) FROM rows), labels_total FROM facts").fetchone()
-            labelled, held_out = database.execute(f"SELECT count(*), total(use = 'held_out') FROM rows WHERE {_LABELLED}").fetchone()
-            newest = f"SELECT answer = label AS good FROM rows WHERE {_LABELLED} AND use != 'unsure' AND version = ? ORDER BY seq DESC LIMIT ?"
-            judged, accuracy = database.execute(f"SELECT count(*), avg(good) FROM ({newest})", (version, MOST_JUDGED)).fetchone()
-            return CaptureState(rows, _size(database) if rows else 0, labelled, int(held_out), total, judged, accuracy)
+            rows, labels_total = database.execute("SELECT (SELECT count(*) FROM rows), labels_total FROM facts").fetchone()
+            labelled, held_out = database.execute(f"SELECT count(*), total(use = 'held_out') FROM rows WHERE {_IS_LABELLED}").fetchone()
+            newest_query = (
+                f"SELECT answer = label AS good FROM rows WHERE {_IS_LABELLED} AND use != 'unsure' AND version = ? ORDER BY seq DESC LIMIT ?"
+            )
+            scored_count, accuracy = database.execute(f"SELECT count(*), avg(good) FROM ({newest_query})", (version, MAX_ACCURACY_ROWS)).fetchone()
+            return CaptureState(rows, _used_bytes(database) if rows else 0, labelled, int(held_out), labels_total, scored_count, accuracy)
 
     def expire(self) -> None:
         """Erase what is too old, as every call does, and the trainers' copies that hold any of it."""
         with self._open() as database:
             (max_days,) = database.execute("SELECT max_days FROM facts").fetchone()
-            for copy in self._copies():
-                if copy.stat().st_mtime < time.time() - max_days * 86_400:
-                    copy.unlink()
+            for snapshot in self._training_snapshots():
+                if snapshot.stat().st_mtime < time.time() - max_days * 86_400:
+                    snapshot.unlink()
 
     def erase(self, ids: Sequence[str]) -> int:
         """Erase the rows with these keys or ids of requests, and all trainers' copies. Returns the number of rows."""
         with self._open() as database:
             count = sum(database.execute("DELETE FROM rows WHERE key = :id OR id = :id", {"id": short_id(each)}).rowcount for each in ids)
-            for copy in self._copies() if count else ():
-                copy.unlink()
+            for snapshot in self._training_snapshots() if count else ():
+                snapshot.unlink()
             return count
 
     def erase_all(self) -> None:
         """Delete the files without reading them, so that a damaged store goes, too."""
         try:
-            for file in (*self.file.parent.glob(f"{self.file.name}*"), *self._copies()):
+            for file in (*self.file.parent.glob(f"{self.file.name}*"), *self._training_snapshots()):
                 file.unlink(missing_ok=True)
         except OSError as error:
             raise StoreError(f"{error.filename} cannot be deleted: {error.strerror}") from None
 
-    def copy_of(self, job: str) -> Path:
+    def training_snapshot_path(self, job: str) -> Path:
         """Where a job keeps the rows on which it trains. The file has the time of its oldest row."""
         return self.state_dir / "jobs" / job / f"captured-{self.model}.npz"
 
-    def _copies(self) -> list[Path]:
-        return list(self.state_dir.glob(f"jobs/*/{self.copy_of('').name}*"))
+    def _training_snapshots(self) -> list[Path]:
+        return list(self.state_dir.glob(f"jobs/*/{self.training_snapshot_path('').name}*"))
 
     @contextmanager
     def _open(self, create: bool = False) -> Iterator[sqlite3.Connection]:
@@ -174,9 +176,9 @@ class CaptureStore:
             with closing(sqlite3.connect(self.file if self.file.exists() else ":memory:", timeout=30, isolation_level=None)) as database:
                 database.execute("PRAGMA secure_delete = ON")
                 database.execute("BEGIN IMMEDIATE")
-                if found := database.execute("PRAGMA user_version").fetchone()[0]:
-                    check_format(str(self.file), found, STORE_FORMAT)
-                for statement in () if found else _SCHEMA:
+                if format_version := database.execute("PRAGMA user_version").fetchone()[0]:
+                    check_format(str(self.file), format_version, STORE_FORMAT)
+                for statement in () if format_version else _SCHEMA:
                     database.execute(statement)
                 database.execute("DELETE FROM rows WHERE at < ? - 86400 * (SELECT max_days FROM facts)", (time.time(),))
                 yield database
@@ -200,44 +202,48 @@ def expire_stores(state_dir: Path) -> None:
             logging.getLogger(__name__).warning("%s", error)
 
 
-def _signature(database: sqlite3.Connection) -> Signature | None:
+def _read_signature(database: sqlite3.Connection) -> Signature | None:
     (content,) = database.execute("SELECT signature FROM facts").fetchone()
     return None if content is None else msgspec.json.decode(content, type=Signature)
 
 
-def _size(database: sqlite3.Connection) -> int:
+def _used_bytes(database: sqlite3.Connection) -> int:
     pages, free, page_bytes = (int(database.execute(f"PRAGMA {name}").fetchone()[0]) for name in ("page_count", "freelist_count", "page_size"))
     return (pages - free) * page_bytes
 
 
-def _shrink(database: sqlite3.Connection, max_bytes: int) -> None:
+def _evict_oldest(database: sqlite3.Connection, max_bytes: int) -> None:
     while True:
-        database.execute("DELETE FROM gone WHERE rowid <= (SELECT max(rowid) FROM gone) - ? * (SELECT max_mb FROM facts)", (GONE_PER_MB,))
-        if _size(database) <= max_bytes:
+        database.execute("DELETE FROM gone WHERE rowid <= (SELECT max(rowid) FROM gone) - ? * (SELECT max_mb FROM facts)", (TOMBSTONES_PER_MB,))
+        if _used_bytes(database) <= max_bytes:
             return
         rows, labelled = database.execute("SELECT (SELECT count(*) FROM rows), count(*) FROM rows WHERE label IS NOT NULL").fetchone()
-        oldest = "SELECT seq FROM rows WHERE (label IS NOT NULL) = ? ORDER BY seq LIMIT ?"
-        if not database.execute(f"DELETE FROM rows WHERE seq IN ({oldest})", (labelled > LABELLED_SHARE * rows, 1 + rows // 100)).rowcount:
+        oldest_query = "SELECT seq FROM rows WHERE (label IS NOT NULL) = ? ORDER BY seq LIMIT ?"
+        if not database.execute(f"DELETE FROM rows WHERE seq IN ({oldest_query})", (labelled > MAX_LABELLED_SHARE * rows, 1 + rows // 100)).rowcount:
             return
 
 
-def _label(database: sqlite3.Connection, given: Feedback, sender: str, classes: Sequence[str], spellings: Mapping[str, str]) -> LabelOutcome:
-    label = spellings.get(str(given.label)) or spellings.get(word(str(given.label)).casefold())
+def _apply_label(
+    database: sqlite3.Connection, feedback: Feedback, sender: str, classes: Sequence[str], class_by_spelling: Mapping[str, str]
+) -> LabelOutcome:
+    label = class_by_spelling.get(str(feedback.label)) or class_by_spelling.get(normalise_label(str(feedback.label)).casefold())
     if classes and label is None:
-        return LabelOutcome.of(given, "unknown_class", f"the model has no class {str(given.label)[:80]!r}, only {some_names(classes)}")
-    named = {"id": short_id(str(given.id)), "row": given.row, "device": sender if given.device is None else given.device}
-    found = database.execute(f"SELECT seq, label FROM rows WHERE {_NAMED}", named).fetchone()
-    if found is None:
-        if database.execute(f"SELECT 1 FROM gone WHERE {_NAMED}", named).fetchone():
-            return LabelOutcome.of(given, "expired", "this example has left the store; label sooner, or raise max_days or max_mb of policy.capture")
-        if given.row is None and database.execute("SELECT 1 FROM rows WHERE id = :id AND device = :device", named).fetchone():
-            return LabelOutcome.of(given, "unknown_id", "this request had several examples; say which one with `row`, counted from 0")
-        return LabelOutcome.of(given, "unknown_id", "this node has captured no such example; it keeps only some (policy.capture.rows_per_minute)")
-    seq, earlier = found
-    if earlier == label:
-        return LabelOutcome.of(given, "repeated")
-    if earlier is not None and not given.replace:
-        return LabelOutcome.of(given, "conflict", f"this example has the label {earlier!r} already; `replace` corrects it")
+        return LabelOutcome.of(feedback, "unknown_class", f"the model has no class {str(feedback.label)[:80]!r}, only {format_names(classes)}")
+    query_params = {"id": short_id(str(feedback.id)), "row": feedback.row, "device": sender if feedback.device is None else feedback.device}
+    matched_row = database.execute(f"SELECT seq, label FROM rows WHERE {_MATCHES_ID}", query_params).fetchone()
+    if matched_row is None:
+        if database.execute(f"SELECT 1 FROM gone WHERE {_MATCHES_ID}", query_params).fetchone():
+            return LabelOutcome.of(
+                feedback, "expired", "this example has left the store; label sooner, or raise max_days or max_mb of policy.capture"
+            )
+        if feedback.row is None and database.execute("SELECT 1 FROM rows WHERE id = :id AND device = :device", query_params).fetchone():
+            return LabelOutcome.of(feedback, "unknown_id", "this request had several examples; say which one with `row`, counted from 0")
+        return LabelOutcome.of(feedback, "unknown_id", "this node has captured no such example; it keeps only some (policy.capture.rows_per_minute)")
+    seq, previous_label = matched_row
+    if previous_label == label:
+        return LabelOutcome.of(feedback, "repeated")
+    if previous_label is not None and not feedback.replace:
+        return LabelOutcome.of(feedback, "conflict", f"this example has the label {previous_label!r} already; `replace` corrects it")
     database.execute("UPDATE rows SET label = ? WHERE seq = ?", (label, seq))
     database.execute("UPDATE facts SET labels_total = labels_total + 1")
-    return LabelOutcome.of(given, "accepted")
+    return LabelOutcome.of(feedback, "accepted")

@@ -7,17 +7,24 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-from fog_common.wire.types import Whole
+from fog_common.wire.types import NonNegativeInt
 
-ID_CHARS: Final = 128
+MAX_ID_CHARS: Final = 128
 """Longest id of an InferRequest. The protocol allows any string."""
 LabelResult = Literal["accepted", "repeated", "unknown_class", "unknown_id", "conflict", "expired"]
-STATUS: Final[dict[LabelResult, int]] = {"accepted": 200, "repeated": 200, "unknown_class": 422, "unknown_id": 404, "conflict": 409, "expired": 410}
+HTTP_STATUS_BY_RESULT: Final[dict[LabelResult, int]] = {
+    "accepted": 200,
+    "repeated": 200,
+    "unknown_class": 422,
+    "unknown_id": 404,
+    "conflict": 409,
+    "expired": 410,
+}
 
 
 def short_id(id: str) -> str:
     """The id by which the worker recognises a retry, and a label finds its row."""
-    return id if len(id) <= ID_CHARS else sha256(id.encode()).hexdigest()
+    return id if len(id) <= MAX_ID_CHARS else sha256(id.encode()).hexdigest()
 
 
 class CapturedRow(Struct, frozen=True):
@@ -41,7 +48,7 @@ class Feedback(Struct, frozen=True, forbid_unknown_fields=True):
     id: str | int
     """Of the request, or the key that the store has given the row."""
     label: str | bool | int | float
-    row: Whole | None = None
+    row: NonNegativeInt | None = None
     """Its place in a request with several, from 0."""
     device: str | None = None
     """That has sent the request over MQTT; None: the sender of the label."""
@@ -56,4 +63,4 @@ class LabelOutcome(Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def of(cls, feedback: Feedback, result: LabelResult, error: str = "") -> LabelOutcome:
-        return cls(feedback.id, STATUS[result], result, error)
+        return cls(feedback.id, HTTP_STATUS_BY_RESULT[result], result, error)

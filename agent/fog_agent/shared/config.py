@@ -22,18 +22,18 @@ from fog_agent.shared.http_config import HttpConfig
 from fog_agent.shared.policy import Policy
 from fog_common.bus.base import BrokerConfig
 from fog_common.config import read
-from fog_common.config.empty_keys import openings
+from fog_common.config.empty_keys import empty_key_warnings
 from fog_common.energy.model import EnergyConfig
 from fog_common.energy.sensors import check_reader
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
-from fog_common.identity.pem_files import located
+from fog_common.identity.pem_files import resolve_pem_paths
 from fog_common.ids import Id
 from fog_common.wire.control.link_report import LinkKind
 from fog_common.wire.facts import Link
 from fog_common.wire.serving.deployment import Provider
 
-Module = Annotated[
+AllowedModule = Annotated[
     str,
     Meta(
         pattern=r"^[A-Za-z_][\w.]*(:[A-Za-z_]\w*)?(@[0-9a-f]{64})?\Z",
@@ -41,14 +41,14 @@ Module = Annotated[
     ),
 ]
 Seconds = Annotated[float, Meta(gt=0, le=86_400)]
-_LIST: Final = ("allows all", "List those that are allowed, write `[]` to allow none, or remove the key to allow all")
-_CIRCLE: Final = ("adds no restriction", "Name `sites` or `nodes`, write `{}` to allow nobody, or remove the key")
-_NUMBER: Final = ("sets no limit", "Give a number, or remove the key")
-OPENINGS: Final = {
-    **{f"policy.{key}": _LIST for key in ("operators", "jobs", "methods")},
-    **{f"policy.{key}": _CIRCLE for key in ("rows_to", "rows_from", "activations_to", "datasets.*.rows_to", "datasets.*.rows_from")},
-    **{f"policy.{key}": _NUMBER for key in ("day.bytes", "day.joules", "day.hours", "month.bytes", "max_kbit")},
-    "policy.secure_aggregation.max_row_share": _NUMBER,
+_EMPTY_LIST_HINT: Final = ("allows all", "List those that are allowed, write `[]` to allow none, or remove the key to allow all")
+_EMPTY_ALLOW_LIST_HINT: Final = ("adds no restriction", "Name `sites` or `nodes`, write `{}` to allow nobody, or remove the key")
+_EMPTY_LIMIT_HINT: Final = ("sets no limit", "Give a number, or remove the key")
+PERMISSIVE_IF_EMPTY: Final = {
+    **{f"policy.{key}": _EMPTY_LIST_HINT for key in ("operators", "jobs", "methods")},
+    **{f"policy.{key}": _EMPTY_ALLOW_LIST_HINT for key in ("rows_to", "rows_from", "activations_to", "datasets.*.rows_to", "datasets.*.rows_from")},
+    **{f"policy.{key}": _EMPTY_LIMIT_HINT for key in ("day.bytes", "day.joules", "day.hours", "month.bytes", "max_kbit")},
+    "policy.secure_aggregation.max_row_share": _EMPTY_LIMIT_HINT,
     "policy.logs": ("shows the logs of jobs without differential privacy", "Write `true` or `false`, or remove the key"),
     "identity": ("accepts jobs that are not sealed", "Name `ca`, `certificate` and `key`, or remove the key"),
 }
@@ -83,7 +83,7 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     weights: dict[Id, str] = {}
     """Initial weights that a job may name in `model.weights`, as a map from name to safetensors file. Every `NAME.safetensors` in
     `$FOGLEARN_DATA` is available too. All nodes of a job need the same file, because any of them may have to run the server."""
-    allow_models: tuple[Module, ...] = ()
+    allow_models: tuple[AllowedModule, ...] = ()
     """The custom models, environments, Learners and Strategies that a job may import on this node. `pkg.mod:Factory` allows one, and `pkg.mod`
     allows all that the module itself defines. Append `@` and the SHA-256 of the file to end the permission when the file changes.
 
@@ -177,7 +177,7 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
             raise ValueError("metrics_port: there is nothing to serve with `metrics: false`; leave one of them out")
         if not self.metrics and self.policy.day.joules is not None:
             raise ValueError("policy.day.joules: energy is not measured with `metrics: false`; leave one of them out")
-        if not self.metrics and self.policy.training.measures:
+        if not self.metrics and self.policy.training.needs_metrics:
             raise ValueError("policy.training: heat, battery and latency are not measured with `metrics: false`; leave one of them out")
         if self.spawner and self.worker_command:
             raise ValueError("worker_command: cannot be combined with `spawner`, which forks its own workers")
@@ -196,27 +196,27 @@ def load_config(path: str | Path) -> AgentConfig:
 def read_config(path: str | Path) -> tuple[AgentConfig, dict[str, str]]:
     """As load_config, with a question for each key of OPENINGS that has no value."""
     document = read(path)
-    return located(document.to(AgentConfig), path), openings(document, OPENINGS)
+    return resolve_pem_paths(document.to(AgentConfig), path), empty_key_warnings(document, PERMISSIVE_IF_EMPTY)
 
 
-def text_path(path: str | Path, what: str) -> Path:
+def require_utf8_path(path: str | Path, key: str) -> Path:
     """A path that messages can carry. what: its place in the configuration or the environment, for the ConfigError about a name that is not
     UTF-8."""
     try:
         os.fspath(path).encode()
     except UnicodeEncodeError:
-        raise ConfigError(f"{what}: the name {str(os.fsencode(path))[1:]} is not UTF-8; rename the folder or choose another") from None
+        raise ConfigError(f"{key}: the name {str(os.fsencode(path))[1:]} is not UTF-8; rename the folder or choose another") from None
     return Path(path)
 
 
 def state_dir(config: AgentConfig, environ: Mapping[str, str] = os.environ) -> Path:
     """Folder of this agent's state, which may not exist yet. ConfigError for a name that is not UTF-8."""
     if config.state_dir:
-        return text_path(Path(config.state_dir).expanduser(), "state_dir")
-    if unit := environ.get("STATE_DIRECTORY"):
-        return text_path(unit.split(":")[0], "STATE_DIRECTORY")
+        return require_utf8_path(Path(config.state_dir).expanduser(), "state_dir")
+    if systemd_dirs := environ.get("STATE_DIRECTORY"):
+        return require_utf8_path(systemd_dirs.split(":")[0], "STATE_DIRECTORY")
     home = environ.get("XDG_STATE_HOME") or os.path.join(environ.get("HOME", "/"), ".local", "state")
-    return text_path(Path(home) / "foglearn" / config.node, "state_dir")
+    return require_utf8_path(Path(home) / "foglearn" / config.node, "state_dir")
 
 
 def datasets(config: AgentConfig, environ: Mapping[str, str] = os.environ) -> dict[str, str]:
@@ -229,5 +229,5 @@ def datasets(config: AgentConfig, environ: Mapping[str, str] = os.environ) -> di
         except OSError:
             folders = {}
         for path in folders.values():
-            text_path(path, "FOGLEARN_DATA")
+            require_utf8_path(path, "FOGLEARN_DATA")
     return {**folders, **{name: str(Path(path).expanduser()) for name, path in config.datasets.items()}}

@@ -17,12 +17,12 @@ from fog_agent.shared.state_files import encode_state, read_state
 from fog_common.compat.version import version
 from fog_common.crypto.aes_support import has_aes
 from fog_common.energy.battery import battery_folder
-from fog_common.identity.pem_files import certificate_in
-from fog_common.system.sysfs import number, text, whole
-from fog_common.telemetry.node_speed import Speed, speed_facts
+from fog_common.identity.pem_files import read_certificate_der
+from fog_common.system.sysfs import parse_int, read_int, read_string
+from fog_common.telemetry.node_speed import NodeSpeed, speed_facts
 from fog_common.wire.control.messages import Profile
-from fog_common.wire.types import LARGEST
-from fog_common.wire.versions import OLDEST_PEER
+from fog_common.wire.types import MAX_SAFE_INTEGER
+from fog_common.wire.versions import MIN_PEER_VERSION
 
 if TYPE_CHECKING:  # a worker starts sooner without it
     from fog_agent.shared.config import AgentConfig
@@ -31,17 +31,17 @@ SPEED_FILE: Final = "speed.json"
 LIBRARIES: Final = ("torch", "numpy", "onnxruntime")
 
 
-def profile(
+def measure_profile(
     config: AgentConfig, folder: Path, datasets: Iterable[str], energy_source: str, root: Path = Path("/"), battery: float | None = None
 ) -> Profile:
     """The node's profile. FLOP/s come from an earlier worker, if there was one; round trip and bandwidth follow later, from the bus.
 
-    It reads no sensor: energy_source and battery are those of `Gauges`.
+    It reads no sensor: energy_source and battery are those of `NodeSampler`.
     """
-    known = saved_speed(folder)
+    speed = saved_speed(folder)
     total, free = memory_bytes(root)
     limit = config.memory_mb * 1_000_000
-    power = config.energy.model(config.tier)
+    power = config.energy.power_model(config.tier)
     return Profile(
         tier=config.tier,
         site=config.site,
@@ -55,8 +55,8 @@ def profile(
         arch=platform.machine(),
         python=platform.python_version(),
         version=version(),
-        oldest_peer=OLDEST_PEER,
-        libraries={name: found for name in LIBRARIES if (found := version(name))},
+        oldest_peer=MIN_PEER_VERSION,
+        libraries={name: library_version for name in LIBRARIES if (library_version := version(name))},
         torch=can_train(config),
         onnx=can_serve(config),
         aes=has_aes(root),
@@ -67,36 +67,36 @@ def profile(
         links=dict(config.links),
         rows=config.policy.rows,
         insecure=config.broker.insecure,
-        certificate=certificate_in(config.identity.certificate, "identity.certificate") if config.identity is not None else b"",
-        **(msgspec.structs.asdict(known) if known else {}),
+        certificate=read_certificate_der(config.identity.certificate, "identity.certificate") if config.identity is not None else b"",
+        **(msgspec.structs.asdict(speed) if speed else {}),
         machine=machine_id(root) if config.shares_machine else "",
         idle_w=None if config.energy.idle_w is None else power.board.idle_w,
         core_w=power.board.core_w,
-        byte_j=power.radio.pair_j / 2,
+        byte_j=power.radio.end_to_end_j_per_byte / 2,
     )
 
 
 def machine_id(root: Path = Path("/")) -> str:
     """A name that all agents under one running kernel have in common; '' if unknown."""
-    return (text(root / "proc/sys/kernel/random/boot_id") or "")[:8]
+    return (read_string(root / "proc/sys/kernel/random/boot_id") or "")[:8]
 
 
-def saved_speed(folder: Path) -> Speed | None:
+def saved_speed(folder: Path) -> NodeSpeed | None:
     """Speed measured by the last worker on this node; None without one, or if the file is damaged."""
-    return read_state(folder / SPEED_FILE, Speed)
+    return read_state(folder / SPEED_FILE, NodeSpeed)
 
 
-def save_speed(folder: Path, speed: Speed) -> None:
+def save_speed(folder: Path, speed: NodeSpeed) -> None:
     """Keep the speed for the next start of the agent, without an fsync; figures that it lacks stay. OSError if the disk is full."""
     speed = msgspec.structs.replace(saved_speed(folder) or speed, **speed_facts(speed.gauges()))
-    fresh = folder / f"{SPEED_FILE}.{os.getpid()}"
-    fresh.write_bytes(encode_state(speed))
-    os.replace(fresh, folder / SPEED_FILE)
+    temporary = folder / f"{SPEED_FILE}.{os.getpid()}"
+    temporary.write_bytes(encode_state(speed))
+    os.replace(temporary, folder / SPEED_FILE)
 
 
 def cpu_quota(root: Path = Path("/")) -> float | None:
     """Largest number of cores that our control group may use; None without a limit."""
-    quota, period = map(whole, (text(_group_folder(root) / "cpu.max") or "").partition(" ")[::2])
+    quota, period = map(parse_int, (read_string(_cgroup_folder(root) / "cpu.max") or "").partition(" ")[::2])
     return quota / period if quota and period and min(quota, period) > 0 else None
 
 
@@ -118,16 +118,16 @@ def cores() -> int:
 def memory_bytes(root: Path = Path("/")) -> tuple[int, int]:
     """(total, available) bytes, the smaller of the machine's and the control group's; (0, 0) = unknown."""
     sizes: dict[str, int] = {}
-    if (lines := text(root / "proc/meminfo")) is None:
-        return _memory_elsewhere() if root == Path("/") and sys.platform != "linux" else (0, 0)
+    if (lines := read_string(root / "proc/meminfo")) is None:
+        return _memory_from_psutil() if root == Path("/") and sys.platform != "linux" else (0, 0)
     for line in lines.splitlines():
         key, _, rest = line.partition(":")
-        if key in {"MemTotal", "MemAvailable"} and 0 <= (size := (whole(rest.removesuffix("kB")) or 0) * 1024) <= LARGEST:
+        if key in {"MemTotal", "MemAvailable"} and 0 <= (size := (parse_int(rest.removesuffix("kB")) or 0) * 1024) <= MAX_SAFE_INTEGER:
             sizes[key] = size
     total = sizes.get("MemTotal", 0)
     free = min(total, sizes.get("MemAvailable", 0))
-    group = _group_folder(root)
-    limit, used = number(group / "memory.max"), number(group / "memory.current")
+    cgroup = _cgroup_folder(root)
+    limit, used = read_int(cgroup / "memory.max"), read_int(cgroup / "memory.current")
     if limit is not None and 0 <= limit < total:
         total, free = limit, min(free, max(0, limit - max(0, used or 0)))
     return total, free
@@ -159,21 +159,21 @@ def _is_mmc(device: Path) -> bool:
 def battery_level(root: Path = Path("/")) -> float | None:
     """Charge from 0 to 1; None without a battery. It may block."""
     folder = battery_folder(root)
-    percent = None if folder is None else number(folder / "capacity")
+    percent = None if folder is None else read_int(folder / "capacity")
     return min(1.0, percent / 100) if percent is not None and 0 <= percent <= 110 else None  # a worn gauge shows a little over 100
 
 
 def temperature_c(root: Path = Path("/")) -> float | None:
     """Temperature of the processor in °C: the hottest thermal zone that names it, otherwise the hottest of all; None without a zone. It may block."""
-    named: list[float] = []
-    others: list[float] = []
+    cpu_readings: list[float] = []
+    other_readings: list[float] = []
     for zone in sorted((root / "sys/class/thermal").glob("thermal_zone*")):
-        reading = number(zone / "temp")
+        reading = read_int(zone / "temp")
         if reading is None or not -40_000 < reading < 150_000:
             continue
-        kind = (text(zone / "type") or "").lower()
-        (named if any(word in kind for word in ("cpu", "pkg", "soc", "core")) else others).append(reading / 1000)
-    return max(named or others, default=None)
+        zone_type = (read_string(zone / "type") or "").lower()
+        (cpu_readings if any(word in zone_type for word in ("cpu", "pkg", "soc", "core")) else other_readings).append(reading / 1000)
+    return max(cpu_readings or other_readings, default=None)
 
 
 def cpu_ratio(before: tuple[float, float] | None, after: tuple[float, float] | None) -> float | None:
@@ -185,20 +185,20 @@ def cpu_ratio(before: tuple[float, float] | None, after: tuple[float, float] | N
 
 def cpu_times(root: Path = Path("/")) -> tuple[float, float] | None:
     """(busy, all) clock ticks of all cores since boot."""
-    parts = (text(root / "proc/stat") or "").partition("\n")[0].split()[1:9]  # user … steal; guest is within user
-    ticks = [tick for tick in map(whole, parts) if tick is not None]
+    parts = (read_string(root / "proc/stat") or "").partition("\n")[0].split()[1:9]  # user … steal; guest is within user
+    ticks = [tick for tick in map(parse_int, parts) if tick is not None]
     return (sum(ticks) - ticks[3] - ticks[4], sum(ticks)) if len(ticks) == 8 else None  # idle, iowait
 
 
-def _group_folder(root: Path) -> Path:
+def _cgroup_folder(root: Path) -> Path:
     """Our control group (v2)."""
-    for line in (text(root / "proc/self/cgroup") or "").splitlines():
+    for line in (read_string(root / "proc/self/cgroup") or "").splitlines():
         if line.startswith("0::"):
             return root / "sys/fs/cgroup" / line[3:].lstrip("/")
     return root / "sys/fs/cgroup"
 
 
-def _memory_elsewhere() -> tuple[int, int]:
+def _memory_from_psutil() -> tuple[int, int]:
     import psutil  # only without /proc, because it takes 1.5 MB
 
     memory = psutil.virtual_memory()

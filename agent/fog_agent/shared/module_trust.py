@@ -6,19 +6,21 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from fog_common.crypto.code_signing import is_signed
-from fog_common.wire.files.modules import PUBLIC_KEY, ShippedModule
+from fog_common.crypto.code_signing import has_valid_signature
+from fog_common.wire.files.modules import PUBLIC_KEY_PATTERN, ShippedModule
 from fog_common.wire.files.projects import ShippedProject
 
-KeyLine = Annotated[str, Meta(pattern=rf"^{PUBLIC_KEY}( .*)?\Z", description="a line 'ssh-ed25519 AAAA…', as `fogctl model key` prints it")]
+PublicKeyLine = Annotated[
+    str, Meta(pattern=rf"^{PUBLIC_KEY_PATTERN}( .*)?\Z", description="a line 'ssh-ed25519 AAAA…', as `fogctl model key` prints it")
+]
 FileDigest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z", description="all 64 hex digits of a digest, as `fogctl model show` prints it")]
-WHERE: Final = "policy.modules in its agent's configuration"
+CONFIG_HINT: Final = "policy.modules in its agent's configuration"
 
 
 class ModuleTrust(Struct, frozen=True, forbid_unknown_fields=True):
     """Nothing is trusted by default."""
 
-    keys: tuple[KeyLine, ...] = ()
+    keys: tuple[PublicKeyLine, ...] = ()
     """Trusted public keys as `fogctl model key` prints them, each with an optional comment. Any project or module that one of them has signed may
     run."""
     digests: tuple[FileDigest, ...] = ()
@@ -32,10 +34,10 @@ class ModuleTrust(Struct, frozen=True, forbid_unknown_fields=True):
         if module.file.digest in self.digests:
             return None
         if not module.key:
-            return f"module {module.title} is unsigned, and this node does not trust its digest ({WHERE})"
+            return f"module {module.title} is unsigned, and this node does not trust its digest ({CONFIG_HINT})"
         if not any(line.startswith(module.key) for line in self.keys):
-            return f"module {module.title} is signed by a key that this node does not trust, {module.key} ({WHERE})"
-        if verify and not is_signed(module):
+            return f"module {module.title} is signed by a key that this node does not trust, {module.key} ({CONFIG_HINT})"
+        if verify and not has_valid_signature(module):
             return f"module {module.title} does not match its signature: file, name or factory were altered after signing; push it again"
         return None
 
@@ -44,9 +46,9 @@ class ModuleTrust(Struct, frozen=True, forbid_unknown_fields=True):
         if project.digest in self.digests:
             return None
         if not project.key:
-            return f"project {project.title} is unsigned; submit it signed, or add {project.digest} to the node's digests ({WHERE})"
+            return f"project {project.title} is unsigned; submit it signed, or add {project.digest} to the node's digests ({CONFIG_HINT})"
         if not any(line.startswith(project.key) for line in self.keys):
-            return f"project {project.title} is signed by a key that this node does not trust; add {project.key} to its keys ({WHERE})"
-        if verify and not is_signed(project):
+            return f"project {project.title} is signed by a key that this node does not trust; add {project.key} to its keys ({CONFIG_HINT})"
+        if verify and not has_valid_signature(project):
             return f"project {project.title} does not match its signature: code or entry point were altered after signing; submit it again"
         return None

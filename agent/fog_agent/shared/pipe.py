@@ -16,30 +16,30 @@ MAX_FRAME_BYTES: Final = 64 * 1024 * 1024
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Frame)
-_LENGTH = struct.Struct("<I")
+_LENGTH_PREFIX = struct.Struct("<I")
 
 
 def send(sock: socket.socket, frame: Frame) -> None:
     payload: Any = _encoder.encode(frame)
-    sock.sendall(_LENGTH.pack(len(payload)) + payload)
+    sock.sendall(_LENGTH_PREFIX.pack(len(payload)) + payload)
 
 
 def receive(sock: socket.socket) -> Frame | None:
     """The next frame; None at the end of the stream. Blocks. WireError for bytes that are not a frame."""
-    head = _exactly(sock, _LENGTH.size)
-    if head is None:
+    header = _receive_exactly(sock, _LENGTH_PREFIX.size)
+    if header is None:
         return None
-    (size,) = _LENGTH.unpack(head)
+    (size,) = _LENGTH_PREFIX.unpack(header)
     if size > MAX_FRAME_BYTES:
         raise TooLarge(size, MAX_FRAME_BYTES, "frame")
-    body = _exactly(sock, size)
+    body = _receive_exactly(sock, size)
     try:
         return None if body is None else _decoder.decode(body)
     except msgspec.MsgspecError as error:
         raise WireError(f"frame: {error}") from None
 
 
-def _exactly(sock: socket.socket, size: int) -> bytes | None:
+def _receive_exactly(sock: socket.socket, size: int) -> bytes | None:
     parts = bytearray()
     while len(parts) < size:
         try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fog_agent.shared.capture_config import CapturePolicy
 from fog_agent.shared.http_config import HttpConfig
@@ -18,7 +18,7 @@ from fog_common.wire.control.messages import DesiredJob, WorkerState
 from fog_common.wire.data.consent import RowPolicies, Statistic
 
 METERED_KEEPALIVE_S: Final = 60
-UNFIT: Final = 4
+EXIT_NEEDS_FULL_WORKER: Final = 4
 """Exit code of a light worker that cannot run a task which came later."""
 
 
@@ -55,7 +55,7 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     """Other agents run on this machine."""
     metrics: bool = True
     """Count and measure for the reports; false: only bytes and requests, and the speed for placement."""
-    power: PowerModel = EnergyConfig().model("edge")
+    power: PowerModel = EnergyConfig().power_model("edge")
     log_level: str = "INFO"
     http: HttpConfig | None = None
     """With the job's own port; None for a job that does not serve."""
@@ -78,10 +78,10 @@ class Throttle(Struct, frozen=True, tag="throttle"):
     """Daemon -> worker: train for this share of the time only."""
 
     duty: float = 1.0
-    why: str = ""
+    reason: str = field(default="", name="why")
 
 
-class LinkTerms(Struct, frozen=True, tag="link"):
+class LinkLimits(Struct, frozen=True, tag="link"):
     """Daemon -> worker: how it may use the link."""
 
     metered: bool = False
@@ -97,7 +97,7 @@ class Stop(Struct, frozen=True, tag="stop"):
     """Daemon -> worker: end now. The state on disk stays."""
 
 
-class State(Struct, frozen=True, tag="state"):
+class StateReport(Struct, frozen=True, tag="state"):
     """Worker -> daemon: a report. Sent on every change worth a heartbeat, and periodically. urgent: the daemon passes it on at once."""
 
     state: WorkerState
@@ -107,4 +107,4 @@ class State(Struct, frozen=True, tag="state"):
     transfers: tuple[TransferState, ...] = ()
 
 
-Frame = WorkerSetup | Assign | Throttle | LinkTerms | Stop | State
+Frame = WorkerSetup | Assign | Throttle | LinkLimits | Stop | StateReport

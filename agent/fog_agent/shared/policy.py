@@ -37,23 +37,23 @@ from fog_common.errors import ConfigError
 from fog_common.ids import Id
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.wire.control.messages import DesiredJob
-from fog_common.wire.control.peers import groups_on
-from fog_common.wire.data.consent import RowPolicies, RowPolicy, RowTerms, Sharer, Statistic, request_refusal, row_refusal
+from fog_common.wire.control.peers import model_groups_on
+from fog_common.wire.data.consent import RowPolicies, RowPolicy, RowTerms, SharingNode, Statistic, request_refusal, row_refusal
 from fog_common.wire.files.modules import pinned_modules
-from fog_common.wire.files.projects import STRATEGY_BARRED, job_projects
+from fog_common.wire.files.projects import STRATEGY_NOT_ALLOWED, job_projects
 from fog_common.wire.text import printable
 
-Pattern = Annotated[str, Meta(pattern=r"^[a-z0-9*-]{1,32}\Z", description="a job name, in which * matches any characters")]
-Most = Annotated[float, Meta(gt=0, le=1e18)]
-HEADS: Final = "policy in its agent's configuration"
+JobNamePattern = Annotated[str, Meta(pattern=r"^[a-z0-9*-]{1,32}\Z", description="a job name, in which * matches any characters")]
+PositiveLimit = Annotated[float, Meta(gt=0, le=1e18)]
+CONFIG_HINT: Final = "policy in its agent's configuration"
 
 
 class DayLimits(Struct, frozen=True, forbid_unknown_fields=True):
     """Limits on what the workers of this node may use in 24 hours."""
 
-    bytes: Most | None = None
+    bytes: PositiveLimit | None = None
     """The payload in bytes that the workers may send and receive, including the files that are fetched for them. `null` means no limit."""
-    joules: Most | None = None
+    joules: PositiveLimit | None = None
     """The energy in joules that the node may use while a worker runs. It needs an energy sensor or model. `null` means no limit."""
     hours: Annotated[float, Meta(gt=0, le=24)] | None = None
     """The hours during which a worker may run. `null` means no limit."""
@@ -68,7 +68,7 @@ class SecureAggregationPolicy(Struct, frozen=True, forbid_unknown_fields=True):
 class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True):
     operators: tuple[Id, ...] | None = None
     """The users whose jobs may run here. `null` allows all."""
-    jobs: tuple[Pattern, ...] | None = None
+    jobs: tuple[JobNamePattern, ...] | None = None
     """The names of the jobs that may run here, in which `*` matches any characters. `null` allows all. `fogctl data stats` counts as a
     job named `stats`."""
     methods: tuple[str, ...] | None = None
@@ -114,25 +114,25 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
 
     def refusal(self, node: str, desired: DesiredJob) -> str | None:
         """The first reason for which the job may not run on this node as it is placed now; None if it may."""
-        if why := self._name_refusal(desired.user, desired.job, _section(desired.spec, "method").get("name")):
-            return why
-        if why := self._module_refusal(node, desired) or self._chain_refusal(node, desired) or self._privacy_refusal(node, desired):
-            return why
+        if reason := self._name_refusal(desired.user, desired.job, _section(desired.spec, "method").get("name")):
+            return reason
+        if reason := self._module_refusal(node, desired) or self._chain_refusal(node, desired) or self._privacy_refusal(node, desired):
+            return reason
         return self._row_refusal(node, desired) if self.rows != RowPolicies() and _section(desired.spec, "privacy").get("share_samples") else None
 
     def stats_refusal(self, user: str, data: str = "") -> str | None:
         """Why the user gets no statistics of the node's data sets; None if it does. The query counts as a job whose name and method are `stats`."""
         if data in self.privacy_budgets:
-            return f"data set {data} has a privacy budget, and statistics would get no noise ({HEADS})"
-        return f"this node withholds data_stats ({HEADS})" if "data_stats" in self.withhold else self._name_refusal(user, "stats", "stats")
+            return f"data set {data} has a privacy budget, and statistics would get no noise ({CONFIG_HINT})"
+        return f"this node withholds data_stats ({CONFIG_HINT})" if "data_stats" in self.withhold else self._name_refusal(user, "stats", "stats")
 
     def _name_refusal(self, user: str, job: str, method: object) -> str | None:
         if self.operators is not None and user not in self.operators:
-            return f"this node accepts no jobs from {printable(user or 'unknown', 64)} (operators: {_list(self.operators)}; {HEADS})"
+            return f"this node accepts no jobs from {printable(user or 'unknown', 64)} (operators: {_format_names(self.operators)}; {CONFIG_HINT})"
         if self.jobs is not None and not any(fnmatchcase(job, pattern) for pattern in self.jobs):
-            return f"this node accepts only jobs named {_list(self.jobs)} ({HEADS})"
+            return f"this node accepts only jobs named {_format_names(self.jobs)} ({CONFIG_HINT})"
         if self.methods is not None and method not in self.methods:
-            return f"this node accepts only jobs with the methods {_list(self.methods)} ({HEADS})"
+            return f"this node accepts only jobs with the methods {_format_names(self.methods)} ({CONFIG_HINT})"
         return None
 
     def _module_refusal(self, node: str, desired: DesiredJob) -> str | None:
@@ -141,11 +141,11 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         except ConfigError as error:
             return str(error)
         for section, code in projects.items():
-            project = code.shipped if code.needed_by(roles_on(desired, node)) else None
-            if project is not None and (why := self.modules.project_refusal(project, verify=False)):
-                return f"{STRATEGY_BARRED}: {why}" if section == "strategy" else why
-        needed = (modules[group] for group in groups_on(desired.placement.tasks, node) if group in modules)
-        return next((why for module in needed if (why := self.modules.refusal(module, verify=False))), None)
+            project = code.shipped if code.is_needed_by(roles_on(desired, node)) else None
+            if project is not None and (reason := self.modules.project_refusal(project, verify=False)):
+                return f"{STRATEGY_NOT_ALLOWED}: {reason}" if section == "strategy" else reason
+        needed_modules = (modules[group] for group in model_groups_on(desired.placement.tasks, node) if group in modules)
+        return next((reason for module in needed_modules if (reason := self.modules.refusal(module, verify=False))), None)
 
     def _privacy_refusal(self, node: str, desired: DesiredJob) -> str | None:
         """The worker compares the job with what is left of a budget, once it knows the number of rows."""
@@ -153,19 +153,19 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         privacy, data, model = (_section(spec, name) for name in ("privacy", "data", "model"))
         trains = "registry" not in model and any(peer.slot >= 0 for peer in tasks)
         if self.secure_aggregation and trains and privacy.get("secure_aggregation", False) is False:
-            return f"this node trains only with secure aggregation; add `privacy: {{secure_aggregation: true}}` to the job ({HEADS})"
+            return f"this node trains only with secure aggregation; add `privacy: {{secure_aggregation: true}}` to the job ({CONFIG_HINT})"
         if not self.privacy_budgets or desired.deployment is not None:
             return None
-        views = [_section(holder, "views") for holder in (data, _section(spec, "method"))]
-        named = [
+        views = [_section(section, "views") for section in (data, _section(spec, "method"))]
+        dataset_names = [
             data.get("name", "digits"),
             _section(data, "public").get("name"),
             *(_section(each, name).get("data") for each in views for name in each),
         ]
-        runs_code = "learner" in spec or _section(model, "card").get("learner")
-        if trains and "retrain" in spec and not runs_code and named[0] not in self.privacy_budgets:
-            return f"captured examples count against a privacy budget here; set data.name to one of {_list((*self.privacy_budgets,))} ({HEADS})"
-        if (name := next((name for name in self.privacy_budgets if runs_code or name in named), None)) is None:
+        runs_learner = "learner" in spec or _section(model, "card").get("learner")
+        if trains and "retrain" in spec and not runs_learner and dataset_names[0] not in self.privacy_budgets:
+            return f"captured examples count against a privacy budget here; set data.name to one of {_format_names((*self.privacy_budgets,))} ({CONFIG_HINT})"
+        if (name := next((name for name in self.privacy_budgets if runs_learner or name in dataset_names), None)) is None:
             return None
         evaluation, remedy = _section(spec, "evaluation"), None
         evaluates = any(peer.role == "rater" or (peer.task == desired.placement.root and evaluation.get("by", "root") == "root") for peer in tasks)
@@ -173,24 +173,26 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             remedy = "an export measures rows without noise, so choose another node"
         elif not (dp := _section(privacy, "dp")) or dp.get("unit", "row") != "row":
             remedy = "train with `privacy: {dp: {epsilon: …}}`, per row"
-        elif not (runs_code or data.get("local")):
+        elif not (runs_learner or data.get("local")):
             remedy = "set data.local: true, because a partition lets one row move others"
         elif evaluates and evaluation.get("where", "central") == "central":
             remedy = "a central evaluation has no noise, so place it on another node, or set `evaluation: {where: federated}`"
-        return None if remedy is None else f"data set {name} has a privacy budget ({HEADS}); {remedy}"
+        return None if remedy is None else f"data set {name} has a privacy budget ({CONFIG_HINT}); {remedy}"
 
     def _chain_refusal(self, node: str, desired: DesiredJob) -> str | None:
         """Why requests may not take the way that the coordinator has chosen for them. It knows the policy, and chooses no such way."""
         if desired.deployment is None or self.rows == RowPolicies():
             return None
-        own = self.with_right(True)
-        sharers = {peer.task: Sharer(peer.node, peer.site, own if peer.node == node else RowTerms()) for peer in desired.placement.tasks}
+        local_terms = self.to_terms(True)
+        sharing_nodes = {
+            peer.task: SharingNode(peer.node, peer.site, local_terms if peer.node == node else RowTerms()) for peer in desired.placement.tasks
+        }
         chains = [chain for release in desired.deployment.releases if release.split is not None for chain in release.split.chains]
-        own_entry = next((peer.task for peer in desired.placement.tasks if peer.node == node and peer.role != "segment"), "")
+        local_entry = next((peer.task for peer in desired.placement.tasks if peer.node == node and peer.role != "segment"), "")
         for chain, hop in [(each, hop) for each in chains for hop in each.hops]:  # an entry takes any chain that it is told, whatever its name
-            entry, receiver = sharers.get(own_entry or chain.entry, Sharer("", "")), sharers.get(hop.task, Sharer("", ""))
-            if why := request_refusal(entry, self.rows if entry.node == node else RowPolicies(), receiver, inputs=hop.first == 0):
-                return f"{'activations' if hop.first else 'inputs'} of {entry.node or chain.entry} may not go to {receiver.node or hop.task}: {why}"
+            entry, receiver = sharing_nodes.get(local_entry or chain.entry, SharingNode("", "")), sharing_nodes.get(hop.task, SharingNode("", ""))
+            if reason := request_refusal(entry, self.rows if entry.node == node else RowPolicies(), receiver, sends_raw_inputs=hop.first_block == 0):
+                return f"{'activations' if hop.first_block else 'inputs'} of {entry.node or chain.entry} may not go to {receiver.node or hop.task}: {reason}"
         return None
 
     def _row_refusal(self, node: str, desired: DesiredJob) -> str | None:
@@ -198,18 +200,18 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         from fog_learning.job.sections import Data
 
         data = msgspec.convert(_section(desired.spec, "data"), Data)
-        if data.moves:
+        if data.may_move_rows:
             return None
-        own = self.of(data.name)
-        places = dict(_places(desired))
+        local_policy = self.for_dataset(data.name)
+        site_by_node = dict(_node_sites(desired))
 
-        def sharer(name: str) -> Sharer:
-            return Sharer(name, places.get(name, ""), own.with_right(True) if name == node else RowTerms())
+        def sharing_node(name: str) -> SharingNode:
+            return SharingNode(name, site_by_node.get(name, ""), local_policy.to_terms(True) if name == node else RowTerms())
 
-        owners = dict.fromkeys(peer.node for peer in desired.placement.tasks if peer.slot >= 0)
-        for sender, receiver in ((sender, receiver) for receiver in _gather(desired) for sender in owners if node in (sender, receiver)):
-            if why := row_refusal(True, sharer(sender), sharer(receiver)):
-                return f"samples of {sender} may not go to {receiver}: {why}"
+        data_nodes = dict.fromkeys(peer.node for peer in desired.placement.tasks if peer.slot >= 0)
+        for sender, receiver in ((sender, receiver) for receiver in _row_receivers(desired) for sender in data_nodes if node in (sender, receiver)):
+            if reason := row_refusal(True, sharing_node(sender), sharing_node(receiver)):
+                return f"samples of {sender} may not go to {receiver}: {reason}"
         return None
 
     @property
@@ -228,20 +230,23 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     @property
     def text(self) -> str:
         """All of it, for a person."""
-        said = [f"{name} {_list(value)}" for name in ("operators", "jobs", "methods") if (value := getattr(self, name)) is not None]
-        said += [*_circles(self), *(f"{text} for {name}" for name, own in self.datasets.items() for text in _circles(own))]
-        said += [f"{value:g} {name} a day" for name in DayLimits.__struct_fields__ if (value := getattr(self.day, name)) is not None]
-        said += [f"{self.month.bytes / 1e6:g} MB a month"] if self.month.bytes else []
-        said += [f"{self.max_kbit:g} kbit/s for training and downloads"] if self.max_kbit else []
-        said += [f"withholds {_list(self.withhold)}"] if self.withhold else []
-        said += ["trains only with secure aggregation"] if self.secure_aggregation else []
-        said += [f"at most {100 * self.max_row_share:g}% of a sum's rows"] if self.max_row_share else []
-        said += [f"a budget of ε {budget.epsilon:g} for {name}" for name, budget in self.privacy_budgets.items()]
-        said += [f"captures requests to {_list(self.capture.models)}"] if self.capture.models else []
-        said += ["training yields"] * (self.training != TrainingPolicy())
+        parts = [f"{name} {_format_names(value)}" for name in ("operators", "jobs", "methods") if (value := getattr(self, name)) is not None]
+        parts += [
+            *_describe_allow_lists(self),
+            *(f"{text} for {name}" for name, dataset_policy in self.datasets.items() for text in _describe_allow_lists(dataset_policy)),
+        ]
+        parts += [f"{value:g} {name} a day" for name in DayLimits.__struct_fields__ if (value := getattr(self.day, name)) is not None]
+        parts += [f"{self.month.bytes / 1e6:g} MB a month"] if self.month.bytes else []
+        parts += [f"{self.max_kbit:g} kbit/s for training and downloads"] if self.max_kbit else []
+        parts += [f"withholds {_format_names(self.withhold)}"] if self.withhold else []
+        parts += ["trains only with secure aggregation"] if self.secure_aggregation else []
+        parts += [f"at most {100 * self.max_row_share:g}% of a sum's rows"] if self.max_row_share else []
+        parts += [f"a budget of ε {budget.epsilon:g} for {name}" for name, budget in self.privacy_budgets.items()]
+        parts += [f"captures requests to {_format_names(self.capture.models)}"] if self.capture.models else []
+        parts += ["training yields"] * (self.training != TrainingPolicy())
         keys, digests = len(self.modules.keys), len(self.modules.digests)
         trusted = [f"modules of {keys} key(s) and {digests} digest(s)"] if keys or digests else []
-        return "; ".join([*(said or ["all jobs of the coordinator"]), *trusted])
+        return "; ".join([*(parts or ["all jobs of the coordinator"]), *trusted])
 
 
 def is_private(job: DesiredJob, budgets: Collection[str]) -> bool:
@@ -257,24 +262,30 @@ def roles_on(desired: DesiredJob, node: str) -> set[str]:
 def with_needed_files(desired: DesiredJob, node: str) -> DesiredJob:
     """Return the job without the projects and weights of code that no task on this node runs. The policy has accepted the job."""
     projects, roles = job_projects(desired.spec).values(), roles_on(desired, node)
-    needed = {file for code in projects if code.needed_by(roles) for file in code.files}  # a Learner and a Strategy may share an archive
-    needless = {file for code in projects for file in code.files} - needed
-    return replace(desired, files=tuple(file for file in desired.files if file not in needless)) if needless else desired
+    needed = {file for code in projects if code.is_needed_by(roles) for file in code.files}  # a Learner and a Strategy may share an archive
+    unneeded = {file for code in projects for file in code.files} - needed
+    return replace(desired, files=tuple(file for file in desired.files if file not in unneeded)) if unneeded else desired
 
 
-def _circles(policy: RowPolicy) -> list[str]:
-    circles = (("rows_to", policy.rows_to), ("rows_from", policy.rows_from), ("activations_to", getattr(policy, "activations_to", None)))
-    return [f"{name} {_list((*(f'site {site}' for site in circle.sites), *circle.nodes))}" for name, circle in circles if circle is not None]
+def _describe_allow_lists(policy: RowPolicy) -> list[str]:
+    allow_lists = (("rows_to", policy.rows_to), ("rows_from", policy.rows_from), ("activations_to", getattr(policy, "activations_to", None)))
+    return [
+        f"{name} {_format_names((*(f'site {site}' for site in allow_list.sites), *allow_list.nodes))}"
+        for name, allow_list in allow_lists
+        if allow_list is not None
+    ]
 
 
-def _gather(desired: DesiredJob) -> tuple[str, ...]:
+def _row_receivers(desired: DesiredJob) -> tuple[str, ...]:
     """Nodes that hold rows of others if the job shares samples: those of its tasks without a data slot, and those that keep copies of their Saves."""
     table = desired.placement
-    free = {peer.task: peer.node for peer in table.tasks if peer.slot < 0}
-    return tuple(dict.fromkeys([*free.values(), *(keeper for task, keeper in table.buddies.items() if task in free)]))
+    slotless_tasks = {peer.task: peer.node for peer in table.tasks if peer.slot < 0}
+    return tuple(
+        dict.fromkeys([*slotless_tasks.values(), *(replica_holder for task, replica_holder in table.buddies.items() if task in slotless_tasks)])
+    )
 
 
-def _places(desired: DesiredJob) -> Iterator[tuple[str, str]]:
+def _node_sites(desired: DesiredJob) -> Iterator[tuple[str, str]]:
     """(node, site)"""
     yield from ((node, site) for node, (site, _) in desired.placement.places.items())
     yield from ((peer.node, peer.site) for peer in desired.placement.tasks)
@@ -285,5 +296,5 @@ def _section(spec: dict[str, Any], name: str) -> dict[str, Any]:
     return section if isinstance(section, dict) else {}
 
 
-def _list(names: tuple[str, ...]) -> str:
+def _format_names(names: tuple[str, ...]) -> str:
     return ", ".join(names) or "none"

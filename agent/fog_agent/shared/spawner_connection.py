@@ -15,59 +15,59 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-ANSWER: Final = struct.Struct("<cq")
+REPLY_FORMAT: Final = struct.Struct("<cq")
 """Kind and number: b'P' pid, b'X' exit code (minus the signal)."""
-REQUEST: Final = b"fork"
+FORK_REQUEST: Final = b"fork"
 START_TIMEOUT_S: Final = 60.0
 """Longest wait for an answer: a spawner on a small board imports torch first."""
-APPEAR_S: Final = 2.0
+SOCKET_WAIT_S: Final = 2.0
 """Longest wait for the spawner's socket, because the spawner may start at the same moment as the agent."""
 
 
-class Forked:
+class ForkedProcess:
     """See fog_agent.daemon.worker_processes.Process. OSError if the spawner is not there or does not answer."""
 
     def __init__(self, path: str, sock: socket.socket, log_fd: int) -> None:
-        self._line = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self._line.settimeout(START_TIMEOUT_S)
+        self._connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        self._connection.settimeout(START_TIMEOUT_S)
         try:
-            _connect(self._line, path)
-            socket.send_fds(self._line, [REQUEST], [sock.fileno(), log_fd])
-            kind, self.pid = self._answer()
+            _connect(self._connection, path)
+            socket.send_fds(self._connection, [FORK_REQUEST], [sock.fileno(), log_fd])
+            kind, self.pid = self._read_reply()
         except OSError as error:
-            self._line.close()
+            self._connection.close()
             raise OSError(f"spawner at {path}: {error.strerror or error}") from None
         if kind != b"P":
-            self._line.close()
+            self._connection.close()
             raise OSError(f"spawner at {path} could not fork")
-        self._line.settimeout(None)
+        self._connection.settimeout(None)
 
     def wait(self) -> int:
         """Exit status, or minus the signal; -SIGKILL if the spawner is gone, because its workers end with it."""
         try:
-            return self._answer()[1]
+            return self._read_reply()[1]
         except OSError:
             return -signal.SIGKILL
         finally:
-            self._line.close()
+            self._connection.close()
 
     def kill(self) -> None:
         """Kill the worker by closing our side; its pid may belong to another process by now."""
-        self._line.shutdown(socket.SHUT_WR)
+        self._connection.shutdown(socket.SHUT_WR)
 
-    def _answer(self) -> tuple[bytes, int]:
-        answer = b""
-        while len(answer) < ANSWER.size:
-            part = self._line.recv(ANSWER.size - len(answer))
+    def _read_reply(self) -> tuple[bytes, int]:
+        reply = b""
+        while len(reply) < REPLY_FORMAT.size:
+            part = self._connection.recv(REPLY_FORMAT.size - len(reply))
             if not part:
                 raise ConnectionError("closed the connection")
-            answer += part
-        kind, number = ANSWER.unpack(answer)
-        return kind, number
+            reply += part
+        kind, value = REPLY_FORMAT.unpack(reply)
+        return kind, value
 
 
 @contextlib.contextmanager
-def address(path: str) -> Iterator[str]:
+def short_socket_address(path: str) -> Iterator[str]:
     """A name for the socket at `path` that fits into a socket's address (108 bytes on Linux), however long the folder's name is."""
     folder, name = os.path.split(path)
     if not os.path.isdir("/proc/self/fd"):
@@ -80,14 +80,14 @@ def address(path: str) -> Iterator[str]:
         os.close(fd)
 
 
-def _connect(line: socket.socket, path: str) -> None:
-    end = time.monotonic() + APPEAR_S
+def _connect(connection: socket.socket, path: str) -> None:
+    deadline = time.monotonic() + SOCKET_WAIT_S
     while True:
         try:
-            with address(path) as short:
-                line.connect(short)
+            with short_socket_address(path) as short_address:
+                connection.connect(short_address)
             return
         except (FileNotFoundError, ConnectionRefusedError):
-            if time.monotonic() >= end:
+            if time.monotonic() >= deadline:
                 raise
             time.sleep(0.05)

@@ -17,13 +17,13 @@ from fog_common.compat.formats import FORMAT, check_format
 
 log = logging.getLogger(__name__)
 
-_MARK: Final = "format_version"
+_VERSION_KEY: Final = "format_version"
 T = TypeVar("T")
 
 
 def encode_state(content: object) -> bytes:
     """Return the bytes of a state file with this content."""
-    return msgspec.json.encode({_MARK: FORMAT, "content": content})
+    return msgspec.json.encode({_VERSION_KEY: FORMAT, "content": content})
 
 
 def read_state(path: Path, type: type[T]) -> T | None:
@@ -37,8 +37,8 @@ def read_state(path: Path, type: type[T]) -> T | None:
     """
     try:
         stored = msgspec.json.decode(path.read_bytes())
-        if isinstance(stored, dict) and _MARK in stored:
-            check_format(str(path), stored[_MARK])
+        if isinstance(stored, dict) and _VERSION_KEY in stored:
+            check_format(str(path), stored[_VERSION_KEY])
             stored = stored.get("content")
         return msgspec.convert(stored, type)
     except FileNotFoundError:

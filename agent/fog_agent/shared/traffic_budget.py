@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
 
@@ -25,7 +25,7 @@ class MonthLimits(Struct, frozen=True, forbid_unknown_fields=True):
     first_day: Annotated[int, Meta(ge=1, le=28)] = 1
     """The day on which the month begins, in the node's local time. Use the day on which the SIM card's allowance renews."""
 
-    def renewal(self, date: Date) -> Date:
+    def next_reset_date(self, date: Date) -> Date:
         """Return the first day of the month after that of this date."""
         year, month = divmod(12 * date.year + date.month - (date.day < self.first_day), 12)
         return Date(year, month + 1, self.first_day)
@@ -37,11 +37,11 @@ class Traffic(Struct, frozen=True):
     day: Date = Date()
     day_bytes: Annotated[int, Meta(ge=0, le=1 << 52)] = 0
     month_bytes: Annotated[int, Meta(ge=0, le=1 << 52)] = 0
-    abandoned: Date | None = None
+    date_before_clock_jump: Date | None = field(default=None, name="abandoned")
     """The date from which the clock has jumped back into an earlier month."""
 
 
-class TrafficCount:
+class TrafficCounter:
     def __init__(self, limits: MonthLimits) -> None:
         self.traffic = Traffic()
         self._limits = limits
@@ -55,12 +55,12 @@ class TrafficCount:
 
         A board without a real-time clock boots with an old date. So neither a jump back resets a count, nor the jump that corrects it.
         """
-        traffic, renewal = self.traffic, self._limits.renewal
-        same_month = renewal(today) == renewal(traffic.day)
+        traffic, next_reset_date = self.traffic, self._limits.next_reset_date
+        same_month = next_reset_date(today) == next_reset_date(traffic.day)
         if today < traffic.day:
-            self.traffic = replace(traffic, day=today, abandoned=traffic.abandoned if same_month else traffic.day)
-        elif traffic.abandoned is not None and renewal(today) == renewal(traffic.abandoned):
-            self.traffic = Traffic(today, traffic.day_bytes if today == traffic.abandoned else 0, traffic.month_bytes)
+            self.traffic = replace(traffic, day=today, date_before_clock_jump=traffic.date_before_clock_jump if same_month else traffic.day)
+        elif traffic.date_before_clock_jump is not None and next_reset_date(today) == next_reset_date(traffic.date_before_clock_jump):
+            self.traffic = Traffic(today, traffic.day_bytes if today == traffic.date_before_clock_jump else 0, traffic.month_bytes)
         elif today > traffic.day:
             self.traffic = replace(traffic, day=today, day_bytes=0) if same_month else Traffic(today)
 
@@ -70,8 +70,8 @@ class TrafficCount:
         limit = self._limits.bytes
         if limit is None or self.traffic.month_bytes < limit:
             return None
-        renews = self._limits.renewal(self.traffic.day)
+        reset_date = self._limits.next_reset_date(self.traffic.day)
         return (
-            f"this node has used its monthly limit of {limit / 1e6:g} MB, so it neither trains nor downloads until {renews}; "
+            f"this node has used its monthly limit of {limit / 1e6:g} MB, so it neither trains nor downloads until {reset_date}; "
             "to go on sooner, raise policy.month.bytes in its agent's configuration and restart the agent"
         )

@@ -10,17 +10,23 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 
 from fog_agent.shared.pipe_frames import Throttle
-from fog_common.telemetry.inference_counters import BUCKETS, SECONDS
+from fog_common.telemetry.inference_counters import BUCKET_COUNTERS, SECONDS_COUNTERS
 from fog_common.wire.control.messages import WorkerState
 
-COOLER_CELSIUS: Final = 5.0
-FULLER: Final = 0.05
-CALM_S: Final = 30.0
+TEMPERATURE_HYSTERESIS_C: Final = 5.0
+BATTERY_HYSTERESIS: Final = 0.05
+LATENCY_COOLDOWN_S: Final = 30.0
 """Margins by which a limit must be met again, so that training does not begin and end with every sample."""
-LEAST_REQUESTS: Final = 5
+MIN_LATENCY_SAMPLES: Final = 5
 """Of which a mean latency is taken."""
-_TIME: Final = r"(([01]?[0-9]|2[0-3]):[0-5][0-9]|24:00)"
-Hours = Annotated[str, Meta(pattern=rf"^({_TIME} ?- ?{_TIME}(, ?{_TIME} ?- ?{_TIME})*)?\Z", description="times of the day, such as 22:00-06:00")]
+_TIME_PATTERN: Final = r"(([01]?[0-9]|2[0-3]):[0-5][0-9]|24:00)"
+Hours = Annotated[
+    str,
+    Meta(
+        pattern=rf"^({_TIME_PATTERN} ?- ?{_TIME_PATTERN}(, ?{_TIME_PATTERN} ?- ?{_TIME_PATTERN})*)?\Z",
+        description="times of the day, such as 22:00-06:00",
+    ),
+]
 
 
 class TrainingPolicy(Struct, frozen=True, forbid_unknown_fields=True):
@@ -36,52 +42,58 @@ class TrainingPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     """The fraction of the time in which training still computes while it yields. `0` pauses it."""
 
     @property
-    def measures(self) -> bool:
+    def needs_metrics(self) -> bool:
         return bool(self.max_celsius or self.min_battery or self.max_serving_ms)
 
-    def allows(self, minute: int) -> bool:
+    def is_within_hours(self, minute_of_day: int) -> bool:
         """minute: of the day."""
-        marks = [60 * int(hour) + int(rest) for hour, rest in re.findall(r"(\d+):(\d+)", self.hours)]
-        return not marks or any(
-            (minute - first) % 1440 < ((last - first) % 1440 or 1440) for first, last in zip(marks[::2], marks[1::2], strict=True)
+        boundaries = [60 * int(hour) + int(minutes) for hour, minutes in re.findall(r"(\d+):(\d+)", self.hours)]
+        return not boundaries or any(
+            (minute_of_day - start) % 1440 < ((end - start) % 1440 or 1440) for start, end in zip(boundaries[::2], boundaries[1::2], strict=True)
         )
 
 
-class Governor:
+class TrainingThrottler:
     def __init__(self, policy: TrainingPolicy) -> None:
         self._policy = policy
-        self._hot = self._low = False
-        self._slow_until = -math.inf
-        self._served: dict[str, tuple[float, float]] = {}
+        self._too_hot = self._battery_low = False
+        self._high_latency_until = -math.inf
+        self._last_request_totals: dict[str, tuple[float, float]] = {}
         """Job -> (answers, their seconds) at the last mean."""
 
-    def on_worker(self, now: float, state: WorkerState) -> None:
-        if not self._policy.max_serving_ms or SECONDS["compute"] not in state.counters:
+    def on_worker_state(self, now: float, state: WorkerState) -> None:
+        if not self._policy.max_serving_ms or SECONDS_COUNTERS["compute"] not in state.counters:
             return
-        answers, seconds = (sum(state.counters.get(name, 0.0) for name in names) for names in (BUCKETS["compute"], SECONDS.values()))
-        before, before_s = last if (last := self._served.get(state.job, (0.0, 0.0)))[0] <= answers else (0.0, 0.0)
-        if answers - before >= LEAST_REQUESTS:
-            self._served[state.job] = answers, seconds
-            if 1000 * (seconds - before_s) / (answers - before) > self._policy.max_serving_ms:
-                self._slow_until = now + CALM_S
+        request_count, total_s = (
+            sum(state.counters.get(name, 0.0) for name in names) for names in (BUCKET_COUNTERS["compute"], SECONDS_COUNTERS.values())
+        )
+        previous_count, previous_s = last if (last := self._last_request_totals.get(state.job, (0.0, 0.0)))[0] <= request_count else (0.0, 0.0)
+        if request_count - previous_count >= MIN_LATENCY_SAMPLES:
+            self._last_request_totals[state.job] = request_count, total_s
+            if 1000 * (total_s - previous_s) / (request_count - previous_count) > self._policy.max_serving_ms:
+                self._high_latency_until = now + LATENCY_COOLDOWN_S
 
-    def throttle(self, now: float, minute: int, gauges: Mapping[str, float]) -> Throttle:
+    def decide_throttle(self, now: float, minute_of_day: int, gauges: Mapping[str, float]) -> Throttle:
         """Its reason has no measured figure, so that it changes only with the decision."""
         policy = self._policy
-        self._hot = bool(policy.max_celsius) and gauges.get("temperature_celsius", -math.inf) > policy.max_celsius - COOLER_CELSIUS * self._hot
-        self._low = gauges.get("battery_ratio", math.inf) < policy.min_battery + FULLER * self._low
+        self._too_hot = (
+            bool(policy.max_celsius) and gauges.get("temperature_celsius", -math.inf) > policy.max_celsius - TEMPERATURE_HYSTERESIS_C * self._too_hot
+        )
+        self._battery_low = gauges.get("battery_ratio", math.inf) < policy.min_battery + BATTERY_HYSTERESIS * self._battery_low
         reasons = {
-            f"the node got hotter than {policy.max_celsius:g} °C": self._hot,
-            f"its battery fell below {policy.min_battery:.0%}": self._low,
-            f"its hours are {policy.hours}": not policy.allows(minute),
-            f"requests took longer than {policy.max_serving_ms:g} ms": now < self._slow_until,
+            f"the node got hotter than {policy.max_celsius:g} °C": self._too_hot,
+            f"its battery fell below {policy.min_battery:.0%}": self._battery_low,
+            f"its hours are {policy.hours}": not policy.is_within_hours(minute_of_day),
+            f"requests took longer than {policy.max_serving_ms:g} ms": now < self._high_latency_until,
         }
-        if not (why := " and ".join(text for text, holds in reasons.items() if holds)):
+        if not (reason := " and ".join(text for text, applies in reasons.items() if applies)):
             return Throttle()
-        what = f"slowed to {policy.duty:.0%}" if policy.duty else "paused"
-        return Throttle(policy.duty, f"training is {what}, because {why} (policy.training in its agent's configuration)")
+        action = f"slowed to {policy.duty:.0%}" if policy.duty else "paused"
+        return Throttle(policy.duty, f"training is {action}, because {reason} (policy.training in its agent's configuration)")
 
-    def warning(self, gauges: Mapping[str, float]) -> str | None:
+    def missing_sensor_warning(self, gauges: Mapping[str, float]) -> str | None:
         sensors = {"max_celsius": "temperature_celsius", "min_battery": "battery_ratio"}
-        blind = [key for key, gauge in sensors.items() if getattr(self._policy, key) and gauge not in gauges]
-        return f"policy.training cannot apply {' and '.join(blind)}, because the node has no such sensor" if blind else None
+        keys_without_sensor = [key for key, gauge in sensors.items() if getattr(self._policy, key) and gauge not in gauges]
+        return (
+            f"policy.training cannot apply {' and '.join(keys_without_sensor)}, because the node has no such sensor" if keys_without_sensor else None
+        )

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Struct
 
 from fog_common.errors import ConfigError
-from fog_common.wire.clocks import utc
+from fog_common.wire.clocks import format_utc
 from fog_common.wire.text import printable
 
 FOLDER: Final = "errors"
@@ -27,22 +27,22 @@ class WithheldError(Struct, frozen=True):
 
     @property
     def text(self) -> str:
-        return f"job {self.job}, {utc(self.at)}: {self.error}"
+        return f"job {self.job}, {format_utc(self.at)}: {self.error}"
 
 
 def record(state_dir: Path, job: str, error: str) -> None:
     """Keep the error, with the newest ones of the newest jobs. On a full disk it is lost. Only one process at a time may write for a job."""
-    folder, new = state_dir / FOLDER, WithheldError(job, time.time(), printable(error))
+    folder, new_error = state_dir / FOLDER, WithheldError(job, time.time(), printable(error))
     with contextlib.suppress(OSError):
         folder.mkdir(mode=0o700, exist_ok=True)
         file = folder / f"{job}.json"
-        earlier = [each for each in _read(file) if each.error != new.error]
-        file.write_bytes(msgspec.json.encode([*earlier, new][-MAX_PER_JOB:]))
-        for old in sorted(folder.iterdir(), key=lambda each: each.stat().st_mtime_ns)[:-MAX_JOBS]:
-            old.unlink()
+        earlier = [each for each in _read(file) if each.error != new_error.error]
+        file.write_bytes(msgspec.json.encode([*earlier, new_error][-MAX_PER_JOB:]))
+        for old_file in sorted(folder.iterdir(), key=lambda each: each.stat().st_mtime_ns)[:-MAX_JOBS]:
+            old_file.unlink()
 
 
-def recorded(state_dir: Path) -> list[WithheldError]:
+def read_withheld_errors(state_dir: Path) -> list[WithheldError]:
     """Return the errors that are kept, the newest first. ConfigError if this user may not read them."""
     try:
         found = [each for file in (state_dir / FOLDER).iterdir() for each in _read(file)]

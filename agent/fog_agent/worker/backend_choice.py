@@ -12,63 +12,63 @@ from typing import Any
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_agent.shared.pipe_frames import UNFIT, WorkerSetup
+from fog_agent.shared.pipe_frames import EXIT_NEEDS_FULL_WORKER, WorkerSetup
 from fog_agent.shared.policy import roles_on
 from fog_agent.worker.hosting import slots_of
 from fog_common.disclosure import as_problem
 from fog_common.errors import Refused
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.files.project_archive import unpack
 from fog_common.wire.control.messages import DesiredJob, TaskState, WorkerState
-from fog_common.wire.control.peers import groups_on
+from fog_common.wire.control.peers import model_groups_on
 from fog_common.wire.files.modules import pinned_modules
-from fog_common.wire.files.projects import STRATEGY_BARRED, ShippedProject, job_learner_files, job_strategy_files
+from fog_common.wire.files.projects import STRATEGY_NOT_ALLOWED, ShippedProject, job_learner_files, job_strategy_files
 from fog_common.wire.serving.deployment import MeasuredMemory
 from fog_learning.core.backend import Backend, open_backend
 from fog_learning.core.registry import method_of
-from fog_learning.features.retraining import captured_conflict
-from fog_learning.job.base_weights import local_name, pinned_base
+from fog_learning.features.retraining import captured_rows_conflict
+from fog_learning.job.base_weights import local_name, pinned_base_files
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import JobFile
-from fog_learning.models import is_allowed
-from fog_learning.models.user_code import admit_module
+from fog_learning.models import is_factory_allowed
+from fog_learning.models.user_code import trust_module
 
 log = logging.getLogger(__name__)
 
 
-def first_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
+def open_initial_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
     """Before its preflight. ConfigError without a library or a file that it needs. Refused: shipped code that may not run here."""
     for group, module in pinned_modules(desired.spec).items():
-        if not (why := setup.modules.refusal(module)):  # a task with this model may come later
-            admit_module(module, FileFolder.under(Path(setup.state_dir)).path(module.file.digest))
-        elif group in groups_on(desired.placement.tasks, setup.node):
-            raise Refused(why)
+        if not (reason := setup.modules.refusal(module)):  # a task with this model may come later
+            trust_module(module, FolderFileStore.in_state_dir(Path(setup.state_dir)).path(module.file.digest))
+        elif group in model_groups_on(desired.placement.tasks, setup.node):
+            raise Refused(reason)
     gc.disable()  # imports make many objects, and all of them stay
     try:
-        return _with_strategy(_chosen(setup, job, desired), setup, job, desired)
+        return _with_strategy(_choose_backend(setup, job, desired), setup, job, desired)
     finally:
         gc.freeze()
         gc.enable()
 
 
-def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
+def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
     slots = slots_of(desired, setup.node)
-    files = FileFolder.under(Path(setup.state_dir))
-    bases = {reference: str(files.path(file.digest)) for reference, file in pinned_base(job.model).items()}
-    options: dict[str, Any] = {"paths": setup.datasets, "weights": setup.weights | bases, "allow_models": setup.allow_models}
+    files = FolderFileStore.in_state_dir(Path(setup.state_dir))
+    base_weight_paths = {reference: str(files.path(file.digest)) for reference, file in pinned_base_files(job.model).items()}
+    options: dict[str, Any] = {"paths": setup.datasets, "weights": setup.weights | base_weight_paths, "allow_models": setup.allow_models}
     if job.models and setup.backend == "torch":
-        options["groups"] = groups_on(desired.placement.tasks, setup.node)
+        options["groups"] = model_groups_on(desired.placement.tasks, setup.node)
     if is_pretrained(job.model) and setup.backend == "torch":
         options["feature_cache"] = Path(setup.state_dir) / "features.sqlite"
-    parent = {job.retrain.model: str(files.path(job.retrain.source.digest))} if job.retrain and job.retrain.source else {}
+    parent_weight_paths = {job.retrain.model: str(files.path(job.retrain.source.digest))} if job.retrain and job.retrain.source else {}
     if job.retrain and setup.backend == "torch":
-        from fog_agent.worker.monitor.training_snapshot import frozen_copy
-        from fog_learning.training.captured import CAPTURED
+        from fog_agent.worker.monitor.training_snapshot import training_snapshot_path
+        from fog_learning.training.captured import CAPTURED_DATASET_NAME
 
-        if slots[0] and captured_conflict(job) is None:
-            options["paths"] = setup.datasets | {CAPTURED: str(frozen_copy(setup, job.retrain.name))}
+        if slots[0] and captured_rows_conflict(job) is None:
+            options["paths"] = setup.datasets | {CAPTURED_DATASET_NAME: str(training_snapshot_path(setup, job.retrain.name))}
         options |= {} if job.learner else {"inherited": desired.inputs}
-    if desired.light:
+    if desired.torch_free:
         os.environ.setdefault("NUMPY_MADVISE_HUGEPAGE", "0")  # huge pages in the heap make memory resident that nothing uses
     if method_of(job).serves:
         return open_backend(
@@ -76,38 +76,41 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
         )
     if method_of(job).gives_exports:
         options |= _learner_options(setup, job, desired)
-        return open_backend("exports", job, *slots, **options | {"weights": options["weights"] | bases})
+        return open_backend("exports", job, *slots, **options | {"weights": options["weights"] | base_weight_paths})
     if job.learner is not UNSET and setup.backend == "torch":
-        roles, options["on_unfit"] = roles_on(desired, setup.node), _end
+        roles, options["on_unfit"] = roles_on(desired, setup.node), _exit_as_unfit
         if not roles.isdisjoint(method_of(job).learner_roles(job)):
             options |= _learner_options(setup, job, desired)
         elif job.learner.shipped is not None or job.learner.weight_files:
-            options |= {"allow_models": (), "on_unfit": lambda why: _end("it needs the Learner's files, so a new worker starts with them")}
-        options["weights"] |= parent
+            options |= {
+                "allow_models": (),
+                "on_unfit": lambda reason: _exit_as_unfit("it needs the Learner's files, so a new worker starts with them"),
+            }
+        options["weights"] |= parent_weight_paths
         options |= {"try_export": True, "memory_bytes": setup.memory_bytes}
         return open_backend("learner", job, *slots, roles=roles, trial=desired.inputs is None, **options)
-    if desired.light and setup.backend == "torch" and find_spec("numpy") is not None:
+    if desired.torch_free and setup.backend == "torch" and find_spec("numpy") is not None:
         from fog_learning.training.backends.numpy import PlainBackend
 
-        plain = PlainBackend(job, *slots, on_unfit=_end, **options)
-        if plain.knows_model or find_spec("torch") is None:
-            return plain
+        numpy_backend = PlainBackend(job, *slots, on_unfit=_exit_as_unfit, **options)
+        if numpy_backend.knows_model or find_spec("torch") is None:
+            return numpy_backend
     return open_backend(setup.backend, job, *slots, **options)
 
 
 def _learner_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> dict[str, Any]:
     """The options `weights` and `project` of a backend that runs a Learner. Only a trusted archive becomes the project, never a path in the job."""
-    files, pinned = FileFolder.under(Path(setup.state_dir)), job_learner_files(desired.spec)
-    bases = {local_name(reference): str(files.path(file.digest).absolute()) for reference, file in pinned.weight_files.items()}
+    files, learner_files = FolderFileStore.in_state_dir(Path(setup.state_dir)), job_learner_files(desired.spec)
+    base_weight_paths = {local_name(reference): str(files.path(file.digest).absolute()) for reference, file in learner_files.weight_files.items()}
     folder = None
-    if (project := pinned.shipped) is not None:
-        folder = _unpacked(setup, project, "project")
-    elif job.learner is not UNSET and job.learner.project and not is_allowed(job.learner.reference, setup.allow_models):
+    if (project := learner_files.shipped) is not None:
+        folder = _unpack_project(setup, project, "project")
+    elif job.learner is not UNSET and job.learner.project and not is_factory_allowed(job.learner.reference, setup.allow_models):
         raise Refused(
             f"learner {job.learner.reference}: its project folder was not shipped, and a node does not import from paths that a job names; "
             "submit the job with `fogctl submit`"
         )
-    return {"weights": setup.weights | bases, "project": folder}
+    return {"weights": setup.weights | base_weight_paths, "project": folder}
 
 
 def _with_strategy(backend: Backend, setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
@@ -118,21 +121,23 @@ def _with_strategy(backend: Backend, setup: WorkerSetup, job: JobFile, desired: 
 
     slots = slots_of(desired, setup.node)[1]
     if method_of(job).root not in roles_on(desired, setup.node):
-        return with_strategy(backend, job, slots, None, on_unfit=lambda: _end("it needs the job's strategy, so a new worker starts with it"))
+        return with_strategy(
+            backend, job, slots, None, on_unfit=lambda: _exit_as_unfit("it needs the job's strategy, so a new worker starts with it")
+        )
     project = job_strategy_files(desired.spec).shipped
     try:
-        folder = None if project is None else _unpacked(setup, project, "strategy")
+        folder = None if project is None else _unpack_project(setup, project, "strategy")
     except Refused as error:
-        raise Refused(f"{STRATEGY_BARRED}: {error}") from None
-    return with_strategy(backend, job, slots, StrategyProcess(job, folder, setup.allow_models), trial=desired.inputs is None)
+        raise Refused(f"{STRATEGY_NOT_ALLOWED}: {error}") from None
+    return with_strategy(backend, job, slots, StrategyProcess(job, folder, setup.allow_models), dry_run=desired.inputs is None)
 
 
-def _unpacked(setup: WorkerSetup, project: ShippedProject, name: str) -> Path:
+def _unpack_project(setup: WorkerSetup, project: ShippedProject, name: str) -> Path:
     """Unpack a project into the job's folder of that name. Refused unless the node trusts it."""
-    if why := setup.modules.project_refusal(project):
-        raise Refused(why)
+    if reason := setup.modules.project_refusal(project):
+        raise Refused(reason)
     folder = Path(setup.state_dir).absolute() / "jobs" / setup.job / name
-    unpack(project, FileFolder.under(Path(setup.state_dir)).path(project.file.digest), folder)
+    unpack(project, FolderFileStore.in_state_dir(Path(setup.state_dir)).path(project.file.digest), folder)
     return folder
 
 
@@ -141,18 +146,22 @@ def with_providers(state: WorkerState, backend: Backend) -> WorkerState:
     if (providers := getattr(backend, "providers", None)) is None:
         return state
 
-    opened = getattr(backend, "opened", [])
-    memory = MeasuredMemory(opened[0], peak, getattr(backend, "most_rows", 0)) if len(opened) == 1 and (peak := _peak_bytes()) else UNSET
+    opened_versions = getattr(backend, "opened_versions", [])
+    memory = (
+        MeasuredMemory(opened_versions[0], peak_bytes, getattr(backend, "peak_rows", 0))
+        if len(opened_versions) == 1 and (peak_bytes := _peak_rss_bytes())
+        else UNSET
+    )
 
-    def told(task: TaskState) -> TaskState:
-        if task.serving is None or not task.serving.loaded:
+    def with_provider_state(task: TaskState) -> TaskState:
+        if task.serving is None or not task.serving.loaded_versions:
             return task
-        return replace(task, serving=replace(task.serving, provider=providers.state(task.serving.answering), memory=memory))
+        return replace(task, serving=replace(task.serving, provider=providers.state(task.serving.active_version), memory=memory))
 
-    return replace(state, tasks=tuple(map(told, state.tasks)))
+    return replace(state, tasks=tuple(map(with_provider_state, state.tasks)))
 
 
-def _peak_bytes() -> int:
+def _peak_rss_bytes() -> int:
     """Of this process; 0 without /proc. `getrusage` would count that of the parent, too."""
     try:
         return int(Path("/proc/self/status").read_bytes().partition(b"VmHWM:")[2].split()[0]) * 1024
@@ -160,7 +169,7 @@ def _peak_bytes() -> int:
         return 0
 
 
-def _end(why: str) -> None:
+def _exit_as_unfit(reason: str) -> None:
     """End the worker, since a failed op would end the job. The next one refuses in its preflight, and the coordinator moves the task on."""
-    log.error("cannot run a task that moved here: %s", as_problem(why).unsealed)  # the agent may report this line
-    os._exit(UNFIT)
+    log.error("cannot run a task that moved here: %s", as_problem(reason).unsealed)  # the agent may report this line
+    os._exit(EXIT_NEEDS_FULL_WORKER)

@@ -33,73 +33,75 @@ from fog_common.buffers import MappedFile, content_digest, map_file
 from fog_common.errors import WireError
 from fog_common.files.spill_to_disk import spare_disk_bytes
 from fog_common.runtime.checkpoints import record as checkpoints
-from fog_common.runtime.checkpoints.index import CheckpointIndex, kept
-from fog_common.runtime.checkpoints.record import Record
+from fog_common.runtime.checkpoints.index import CheckpointIndex, labels_to_keep
+from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.runtime.effects import Persist
 from fog_common.runtime.machine import Blob
 
-Content = Callable[[str], memoryview | None]
+BlobReader = Callable[[str], memoryview | None]
 """digest -> bytes of a blob that the worker holds in memory."""
 
 
-class Saved(Struct, frozen=True):
+class CheckpointWritten(Struct, frozen=True):
     """The Save is durable after `seconds` of writing."""
 
     persist: Persist
     seconds: float
 
 
-class SaveRefused(Struct, frozen=True):
+class CheckpointWriteFailed(Struct, frozen=True):
     """The disk refused the Save; the older Saves are unchanged. why: text of the OSError."""
 
-    why: str
+    reason: str
 
 
-class SaveUnfit(Struct, frozen=True):
+class CheckpointInvalid(Struct, frozen=True):
     """Something is wrong with the Save itself: another try would end as this one. why: for a person."""
 
     persist: Persist
-    why: str
+    reason: str
 
 
 class CheckpointThread:
-    """put() and close() from any thread; every put ends as one Saved, SaveRefused or SaveUnfit, and no Save ends the thread."""
+    """put() and close() from any thread; every put ends as one Saved, CheckpointWriteFailed or CheckpointInvalid, and no Save ends the thread."""
 
-    def __init__(self, store: CheckpointStore, content: Content, on_end: Callable[[Saved | SaveRefused | SaveUnfit], None]) -> None:
-        self._store, self._content, self._on_end = store, content, on_end
-        self._waiting: queue.SimpleQueue[Persist | None] = queue.SimpleQueue()
+    def __init__(
+        self, store: CheckpointStore, read_blob: BlobReader, on_end: Callable[[CheckpointWritten | CheckpointWriteFailed | CheckpointInvalid], None]
+    ) -> None:
+        self._store, self._read_blob, self._on_end = store, read_blob, on_end
+        self._queue: queue.SimpleQueue[Persist | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="disk", daemon=True)
 
     def start(self) -> None:
         self._thread.start()
 
     def put(self, persist: Persist) -> None:
-        self._waiting.put(persist)
+        self._queue.put(persist)
 
     def close(self, wait: bool = False) -> None:
         """End the thread after the Saves that wait."""
-        self._waiting.put(None)
+        self._queue.put(None)
         if wait:
             self._thread.join()
 
     def _run(self) -> None:
-        while (persist := self._waiting.get()) is not None:
-            began = time.perf_counter()
+        while (persist := self._queue.get()) is not None:
+            started_at = time.perf_counter()
             try:
-                self._store.write(persist.record, persist.replica, self._content)
+                self._store.write(persist.record, persist.replica, self._read_blob)
             except OSError as error:
-                self._on_end(SaveRefused(str(error)))
+                self._on_end(CheckpointWriteFailed(str(error)))
             except Exception as error:
-                self._on_end(SaveUnfit(persist, str(error) or type(error).__name__))
+                self._on_end(CheckpointInvalid(persist, str(error) or type(error).__name__))
             else:
-                self._on_end(Saved(persist, time.perf_counter() - began))
+                self._on_end(CheckpointWritten(persist, time.perf_counter() - started_at))
 
 
 log = logging.getLogger(__name__)
 
-_BLOB: Final = re.compile(r"[0-9a-f]{64}")
-_RECORD: Final = re.compile(r"(-1|[0-9]+)\.(?:save|replica)")
-_TASK: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,95}")
+_BLOB_NAME: Final = re.compile(r"[0-9a-f]{64}")
+_RECORD_NAME: Final = re.compile(r"(-1|[0-9]+)\.(?:save|replica)")
+_TASK_ID: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,95}")
 
 
 class CheckpointStore:
@@ -107,16 +109,18 @@ class CheckpointStore:
 
     def __init__(self, state_dir: str | Path, job: str) -> None:
         self.folder = Path(state_dir) / "jobs" / job
-        self._blobs = self.folder / "blobs"
-        self._saves = self.folder / "saves"
-        self._blob_files = DurableFolder(self._blobs)
+        self._blobs_dir = self.folder / "blobs"
+        self._checkpoints_dir = self.folder / "saves"
+        self._blob_files = DurableFolder(self._blobs_dir)
         self._record_files: dict[str, DurableFolder] = {}  # by task
         self._logs: dict[str, LogFolder] = {}  # by task
-        self._saves.mkdir(parents=True, exist_ok=True)
-        self._on_disk: dict[tuple[str, str], set[str]] = {}  # (task, record file) -> digests of its blobs; used by the disk thread after load()
-        self._right: set[str] = set()  # blobs whose bytes this process has written or compared with their name
-        self._mapped: set[str] = set()  # blobs that were read: their files are never written again
-        self._mapping = threading.Lock()
+        self._checkpoints_dir.mkdir(parents=True, exist_ok=True)
+        self._digests_by_record: dict[
+            tuple[str, str], set[str]
+        ] = {}  # (task, record file) -> digests of its blobs; used by the disk thread after load()
+        self._verified_blobs: set[str] = set()  # blobs whose bytes this process has written or compared with their name
+        self._mapped_blobs: set[str] = set()  # blobs that were read: their files are never written again
+        self._mapping_lock = threading.Lock()
 
     @property
     def written_bytes(self) -> int:
@@ -125,18 +129,18 @@ class CheckpointStore:
 
     def read(self, digest: str) -> memoryview | None:
         """The bytes of a durable blob, mapped; None without them."""
-        if not _BLOB.fullmatch(digest):
+        if not _BLOB_NAME.fullmatch(digest):
             return None
         try:
-            with self._mapping, open(f"{self._blobs}/{digest}", "rb") as file:
-                self._mapped.add(digest)
+            with self._mapping_lock, open(f"{self._blobs_dir}/{digest}", "rb") as file:
+                self._mapped_blobs.add(digest)
                 return map_file(file)
         except OSError:
             return None
 
     def log(self, task: str) -> LogFolder:
         """The log of a task, for the thread of the ops. WireError for an id that cannot name a folder."""
-        if not _TASK.fullmatch(task):
+        if not _TASK_ID.fullmatch(task):
             raise WireError(f"task {task[:100]!r} cannot name a folder")
         if task not in self._logs:
             self._logs[task] = LogFolder(self.folder / "logs" / task)
@@ -148,11 +152,13 @@ class CheckpointStore:
         Raises:
             FormatError: A record has a newer or unknown version. Nothing on the disk has changed then.
         """
-        found = {path: self._record(path) for path in sorted(self._saves.glob("*/*")) if path.suffix in {".save", ".replica"}}
-        for path in [*self._saves.glob("*/*.part"), *self._saves.glob("*/*.spare")]:
+        records_by_path = {
+            path: self._read_record(path) for path in sorted(self._checkpoints_dir.glob("*/*")) if path.suffix in {".save", ".replica"}
+        }
+        for path in [*self._checkpoints_dir.glob("*/*.part"), *self._checkpoints_dir.glob("*/*.spare")]:
             path.unlink(missing_ok=True)
-        records: list[tuple[int, bool, Path, Record]] = []
-        for path, record in found.items():
+        records: list[tuple[int, bool, Path, CheckpointRecord]] = []
+        for path, record in records_by_path.items():
             if record is None:
                 log.warning("checkpoint unreadable, set aside path=%s", path)
                 path.replace(f"{path}.damaged")
@@ -160,14 +166,14 @@ class CheckpointStore:
                 records.append((record.label, path.suffix == ".save", path, record))
             else:
                 path.unlink(missing_ok=True)
-        shelf = CheckpointIndex()
-        for _, own, path, record in sorted(records, key=lambda item: item[:2]):
-            shelf.add(record, replica=not own)
-            self._on_disk[record.task, path.name] = record.digests()
-        self._collect()
-        return shelf
+        checkpoint_index = CheckpointIndex()
+        for _, is_local, path, record in sorted(records, key=lambda item: item[:2]):
+            checkpoint_index.add(record, replica=not is_local)
+            self._digests_by_record[record.task, path.name] = record.digests()
+        self._remove_unreferenced_blobs()
+        return checkpoint_index
 
-    def _record(self, path: Path) -> Record | None:
+    def _read_record(self, path: Path) -> CheckpointRecord | None:
         """None if the file is damaged."""
         try:
             record = checkpoints.read(path.read_bytes(), f"the checkpoint {path}")
@@ -175,100 +181,100 @@ class CheckpointStore:
             return None
         return record if (record.task, str(record.label)) == (path.parent.name, path.stem) else None
 
-    def _has_blobs(self, record: Record) -> bool:
+    def _has_blobs(self, record: CheckpointRecord) -> bool:
         try:
-            return all((self._blobs / blob.digest).stat().st_size == blob.size for blob in record.blobs)
+            return all((self._blobs_dir / blob.digest).stat().st_size == blob.size for blob in record.blobs)
         except OSError:
             return False
 
-    def write(self, record: Record, replica: bool, content: Callable[[str], memoryview | None]) -> None:
+    def write(self, record: CheckpointRecord, replica: bool, read_blob: Callable[[str], memoryview | None]) -> None:
         """Make the record and its blobs durable. content: bytes by digest.
 
         OSError (disk full, …) or WireError (a blob is missing, or has another size or hash than the record says) leave the older Saves unchanged.
         """
-        checkpoints.check_names(record)
-        if not _TASK.fullmatch(record.task) or record.label < -1:
+        checkpoints.check_blob_names(record)
+        if not _TASK_ID.fullmatch(record.task) or record.label < -1:
             raise WireError(f"checkpoint {record.label} of {record.task[:100]!r} cannot name a file")
         if record.task not in self._record_files:
-            self._record_files[record.task] = DurableFolder(self._saves / record.task)
-        records, final = self._record_files[record.task], f"{record.label}{'.replica' if replica else '.save'}"
-        missing = {blob.digest: _bytes_of(record, blob, content) for blob in record.blobs if not self._has(blob, replica)}
+            self._record_files[record.task] = DurableFolder(self._checkpoints_dir / record.task)
+        record_folder, record_name = self._record_files[record.task], f"{record.label}{'.replica' if replica else '.save'}"
+        missing_blobs = {blob.digest: _blob_bytes(record, blob, read_blob) for blob in record.blobs if not self._has_blob(blob, replica)}
         try:
             if replica:
-                self._check_room(sum(len(each) for each in missing.values() if not isinstance(each.obj, MappedFile)))
-            for digest, bytes_ in missing.items():
-                if isinstance(bytes_.obj, MappedFile):  # that very file may get the name
-                    self._mapped.add(digest)
-                self._blob_files.write(digest, bytes_)
-            records.write(final, checkpoints.encode(record))
+                self._check_free_space(sum(len(each) for each in missing_blobs.values() if not isinstance(each.obj, MappedFile)))
+            for digest, data in missing_blobs.items():
+                if isinstance(data.obj, MappedFile):  # that very file may get the name
+                    self._mapped_blobs.add(digest)
+                self._blob_files.write(digest, data)
+            record_folder.write(record_name, checkpoints.encode(record))
         except OSError:
-            self._collect()
+            self._remove_unreferenced_blobs()
             for folder in (self._blob_files, *self._record_files.values()):
                 folder.drop_spares()
             raise
-        self._on_disk[record.task, final] = record.digests()
-        if missing:
+        self._digests_by_record[record.task, record_name] = record.digests()
+        if missing_blobs:
             self._blob_files.sync()
-        records.sync()
-        self._right |= record.digests()
-        labels = {name: int(match[1]) for name in records.names() if (match := _RECORD.fullmatch(name))}
-        stay = kept(labels.values(), record.label, record.covered)
+        record_folder.sync()
+        self._verified_blobs |= record.digests()
+        labels = {name: int(match[1]) for name in record_folder.names() if (match := _RECORD_NAME.fullmatch(name))}
+        kept_labels = labels_to_keep(labels.values(), record.label, record.root_safe_label)
         for name, label in labels.items():
-            if name != final and (label not in stay or label == record.label):
-                records.retire(name)
-                self._on_disk.pop((record.task, name), None)
-        self._collect()
+            if name != record_name and (label not in kept_labels or label == record.label):
+                record_folder.recycle(name)
+                self._digests_by_record.pop((record.task, name), None)
+        self._remove_unreferenced_blobs()
 
-    def _check_room(self, size_bytes: int) -> None:
+    def _check_free_space(self, size_bytes: int) -> None:
         """OSError if a copy of so many bytes would leave too little of the disk to this node's own Saves."""
-        if size_bytes > spare_disk_bytes(self._blobs):
+        if size_bytes > spare_disk_bytes(self._blobs_dir):
             raise OSError(
                 errno.ENOSPC, f"no room for a replica of {size_bytes >> 20} MB: the remaining space is reserved for this node's own checkpoints"
             )
 
-    def _has(self, blob: Blob, replica: bool) -> bool:
+    def _has_blob(self, blob: Blob, replica: bool) -> bool:
         """Whether the blob is on the disk as its name says. The bytes are read for copies only, and once."""
-        path = f"{self._blobs}/{blob.digest}"
+        path = f"{self._blobs_dir}/{blob.digest}"
         try:
             if not os.path.isfile(path) or os.path.getsize(path) != blob.size:
                 return False
         except FileNotFoundError:
             return False
-        if replica and blob.digest not in self._right:
-            found = self.read(blob.digest)
-            return found is not None and content_digest(found) == blob.digest
+        if replica and blob.digest not in self._verified_blobs:
+            stored = self.read(blob.digest)
+            return stored is not None and content_digest(stored) == blob.digest
         return True
 
-    def _collect(self) -> None:
+    def _remove_unreferenced_blobs(self) -> None:
         """Remove blobs that no Save names."""
-        needed = {digest for digests in self._on_disk.values() for digest in digests}
+        referenced = {digest for digests in self._digests_by_record.values() for digest in digests}
         for name in self._blob_files.names():
-            if name not in needed:
-                with self._mapping:
-                    if name in self._right and name not in self._mapped:
-                        self._blob_files.retire(name)
+            if name not in referenced:
+                with self._mapping_lock:
+                    if name in self._verified_blobs and name not in self._mapped_blobs:
+                        self._blob_files.recycle(name)
                     else:
                         self._blob_files.remove(name)
-                    self._mapped.discard(name)
-                self._right.discard(name)
+                    self._mapped_blobs.discard(name)
+                self._verified_blobs.discard(name)
 
 
-def save_seconds(folder: Path) -> float | None:
+def measure_checkpoint_seconds(folder: Path) -> float | None:
     """Fixed cost of a durable Save on the disk of this folder: the fastest of a few with one small blob. None if the disk refuses them."""
     times = []
     with suppress(OSError), TemporaryDirectory(dir=folder) as scratch:
         store = CheckpointStore(scratch, "trial")
         for label in range(6):
-            record = Record("trial", "trial", label, 0.0, b"", b"", b"", (Blob(f"{label:064x}", 1),))
-            began = time.perf_counter()
+            record = CheckpointRecord("trial", "trial", label, 0.0, b"", b"", b"", (Blob(f"{label:064x}", 1),))
+            started_at = time.perf_counter()
             store.write(record, False, lambda _: memoryview(b"0"))
-            times.append(time.perf_counter() - began)
+            times.append(time.perf_counter() - started_at)
     return min(times, default=None)
 
 
-def _bytes_of(record: Record, blob: Blob, content: Callable[[str], memoryview | None]) -> memoryview:
-    bytes_ = content(blob.digest)
-    if bytes_ is None or len(bytes_) != blob.size:
-        have = "is not in memory" if bytes_ is None else f"has {len(bytes_)} B instead of {blob.size}"
-        raise WireError(f"blob {blob.digest[:12]} of {record.task}'s checkpoint {record.label} {have}", "missing_blob")
-    return bytes_
+def _blob_bytes(record: CheckpointRecord, blob: Blob, read_blob: Callable[[str], memoryview | None]) -> memoryview:
+    data = read_blob(blob.digest)
+    if data is None or len(data) != blob.size:
+        problem = "is not in memory" if data is None else f"has {len(data)} B instead of {blob.size}"
+        raise WireError(f"blob {blob.digest[:12]} of {record.task}'s checkpoint {record.label} {problem}", "missing_blob")
+    return data

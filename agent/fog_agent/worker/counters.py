@@ -6,15 +6,15 @@ import math
 from collections.abc import Callable, Mapping
 from sys import intern
 
-from fog_common.energy.model import Parts
-from fog_common.runtime.checkpoints.record import Record
+from fog_common.energy.model import EnergyBreakdown
+from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.host.host import Host
-from fog_common.telemetry.inference_counters import COUNTS
+from fog_common.telemetry.inference_counters import ALWAYS_REPORTED_COUNTERS
 from fog_common.transfer.messages import PublishFrame
-from fog_common.wire.byte_counters import SAVED, SENT_AS, ByteUse
-from fog_common.wire.control.usage import Mark, Usage
-from fog_common.wire.types import FEW
+from fog_common.wire.byte_counters import CHECKPOINT_BYTES_COUNTER, SENT_COUNTER_BY_USE, ByteUse
+from fog_common.wire.control.usage import Usage, UsageSnapshot
+from fog_common.wire.types import MAX_ITEMS
 from fog_learning.core.op import Op
 
 
@@ -22,7 +22,7 @@ class UsageCounter:
     """Bytes and computing count for the round in which the worker's tasks are. Receiving counts for the round of the next op, because the
     model of a round arrives before a task knows of the round."""
 
-    def __init__(self, joules: Callable[[], Parts]) -> None:
+    def __init__(self, joules: Callable[[], EnergyBreakdown]) -> None:
         """joules: modelled joules of the worker's process so far."""
         self._joules = joules
         self._round = 0
@@ -31,19 +31,19 @@ class UsageCounter:
         self._preparing_j = 0.0
         self._received_j = 0.0
         """Joules of receiving up to the last op."""
-        self._marks: list[Mark] = []
-        self._reported = 0
+        self._snapshots: list[UsageSnapshot] = []
+        self._reported_count = 0
 
-    def enter(self, round_: int | None, closed: int = 0) -> None:
-        """Note the round of the tasks; None without a task. Tasks that know no round yet (0) count for the one after those that are `closed`."""
-        if round_ is None or (round_ or closed + 1) == self._round:
+    def enter_round(self, round_number: int | None, closed_rounds: int = 0) -> None:
+        """Note the round of the tasks; None without a task. Tasks that know no round yet (0) count for the one after those that are `closed_rounds`."""
+        if round_number is None or (round_number or closed_rounds + 1) == self._round:
             return
         joules = self._joules()
         if self._round:
-            self._marks.append(self._mark(joules))
+            self._snapshots.append(self._snapshot(joules))
         else:
             self._preparing_j = joules.compute
-        self._round = round_ or closed + 1
+        self._round = round_number or closed_rounds + 1
 
     def on_sent(self, size_bytes: int) -> None:
         self._sent_bytes += size_bytes
@@ -56,82 +56,82 @@ class UsageCounter:
         joules = self._joules()
         if not self._round:
             return Usage(preparing_j=joules.compute)
-        marks, first = (*self._marks, self._mark(joules)), self._reported
-        self._marks, self._reported = [], first + len(self._marks)
-        return Usage(marks, first, self._preparing_j, joules.work - self._preparing_j).newest(FEW)
+        snapshots, first_index = (*self._snapshots, self._snapshot(joules)), self._reported_count
+        self._snapshots, self._reported_count = [], first_index + len(self._snapshots)
+        return Usage(snapshots, first_index, self._preparing_j, joules.work - self._preparing_j).keep_newest(MAX_ITEMS)
 
-    def _mark(self, joules: Parts) -> Mark:
-        return Mark(self._round, self._sent_bytes, joules.compute - self._preparing_j + joules.send + self._received_j)
+    def _snapshot(self, joules: EnergyBreakdown) -> UsageSnapshot:
+        return UsageSnapshot(self._round, self._sent_bytes, joules.compute - self._preparing_j + joules.send + self._received_j)
 
 
-class WorkerFigures:
-    def __init__(self, wanted: bool) -> None:
+class WorkerMetrics:
+    def __init__(self, enabled: bool) -> None:
         """wanted: False for a worker that neither counts nor measures."""
         self.roles: dict[str, str] = {}
         """task -> role, as placed here."""
-        self.ops = 0
+        self.pending_ops = 0
         """Number of ops that were begun or wait."""
-        self._wanted = wanted
+        self._enabled = enabled
         self._counters: dict[str, float] = {}
         self._step_s: float | None = None
         """Seconds of one training step, by the last op that trained."""
-        self.sent_bytes = dict.fromkeys(SENT_AS, 0)
+        self.sent_bytes = dict.fromkeys(SENT_COUNTER_BY_USE, 0)
         """By use."""
-        self._on_disk: dict[str, set[str]] = {}
+        self._last_checkpoint_blobs: dict[str, set[str]] = {}
         """Task -> blobs of its last Save, which the next one does not write again."""
 
-    def add(self, name: str, by: float) -> None:
-        if self._wanted:
-            self._counters[intern(name)] = self._counters.get(name, 0) + by
+    def add(self, name: str, amount: float) -> None:
+        if self._enabled:
+            self._counters[intern(name)] = self._counters.get(name, 0) + amount
 
-    def sent(self, frame: PublishFrame) -> None:
+    def record_sent(self, frame: PublishFrame) -> None:
         self.add(f"sent_messages_{frame.plane}", 1)
-        rest: ByteUse = "headers" if frame.use in ("payload", "joiners") else frame.use
+        overhead_use: ByteUse = "headers" if frame.use in ("payload", "joiners") else frame.use
         self.sent_bytes[frame.use] += frame.blob_bytes
-        self.sent_bytes[rest] += len(frame.payload) - frame.blob_bytes
+        self.sent_bytes[overhead_use] += len(frame.payload) - frame.blob_bytes
 
-    def saved(self, record: Record, seconds: float) -> None:
+    def record_checkpoint(self, record: CheckpointRecord, seconds: float) -> None:
         """A Save, or the copy of one, is on the disk."""
-        before = self._on_disk.get(record.task, ())
-        self._on_disk[record.task] = record.digests()
-        self.add(SAVED, len(record.machine) + sum(blob.size for blob in record.blobs if blob.digest not in before))
+        previous_blobs = self._last_checkpoint_blobs.get(record.task, ())
+        self._last_checkpoint_blobs[record.task] = record.digests()
+        self.add(CHECKPOINT_BYTES_COUNTER, len(record.machine) + sum(blob.size for blob in record.blobs if blob.digest not in previous_blobs))
         self.add("save_seconds", seconds)
         self.add("saves", 1)
 
-    def ran(self, compute: Compute, row: Op | None, seconds: float, numbers: Mapping[str, float] | None = None) -> None:
+    def record_op(self, compute: Compute, op: Op | None, seconds: float, metrics: Mapping[str, float] | None = None) -> None:
         """An op is done. row: None if the method does not name it. numbers: those that it gave; with `train.local_epochs` only they tell its steps."""
         self.add("op_seconds", seconds)
         self.add(f"op_{compute.op}_seconds", seconds)
         if (role := self.roles.get(compute.task)) is not None:
             self.add(f"role_{role}_seconds", seconds)
-        taken = {"steps": numbers["steps"]} if numbers and "steps" in numbers else {}
-        if row is not None and (steps := row.steps({**compute.numbers, **taken})) > 0:
+        reported_steps = {"steps": metrics["steps"]} if metrics and "steps" in metrics else {}
+        if op is not None and (steps := op.steps({**compute.params, **reported_steps})) > 0:
             self._step_s = seconds / steps
 
-    def report(self, host: Host | None, added: Mapping[str, float]) -> tuple[dict[str, float], dict[str, float]]:
+    def report(self, host: Host | None, extra_counters: Mapping[str, float]) -> tuple[dict[str, float], dict[str, float]]:
         """(counters, gauges) of the worker, its host and its endpoint. added: counts that add to those of the host."""
         if host is None:
-            return _finite(self._counters), {}
-        if not self._wanted:
-            counts = {name: host.counters.get(name, 0.0) + added.get(name, 0.0) for name in sorted(COUNTS)}
+            return _finite_only(self._counters), {}
+        if not self._enabled:
+            counts = {name: host.counters.get(name, 0.0) + extra_counters.get(name, 0.0) for name in sorted(ALWAYS_REPORTED_COUNTERS)}
             return {name: count for name, count in counts.items() if count}, {}
-        gauges = {**host.measured, "spool_bytes": float(host.kept_bytes), "ops_queued": float(max(0, self.ops - 1))}
-        if host.mail.acks.bandwidth_bytes_per_second is not None:
-            gauges["bandwidth_bytes_per_second"] = host.mail.acks.bandwidth_bytes_per_second
+        gauges = {**host.reported_metrics, "spool_bytes": float(host.spooled_bytes), "ops_queued": float(max(0, self.pending_ops - 1))}
+        if host.outbox.ack_timer.bandwidth_bytes_per_second is not None:
+            gauges["bandwidth_bytes_per_second"] = host.outbox.ack_timer.bandwidth_bytes_per_second
         if self._step_s is not None:
             gauges["step_seconds"] = self._step_s
         counters = {
             **self._counters,
-            **{SENT_AS[use]: float(count) for use, count in self.sent_bytes.items() if count},
+            **{SENT_COUNTER_BY_USE[use]: float(count) for use, count in self.sent_bytes.items() if count},
             **host.counters,
-            **host.mail.acks.counters,
+            **host.outbox.ack_timer.counters,
             **{f"rejected_{reason}_total": float(n) for reason, n in host.endpoint.rejected.items()},
             **{name: float(n) for name, n in host.endpoint.counters.items()},
         }
-        counters |= {name: counters.get(name, 0.0) + count for name, count in added.items()}
-        return _finite(counters), _finite(gauges)
+        counters |= {name: counters.get(name, 0.0) + count for name, count in extra_counters.items()}
+        return _finite_only(counters), _finite_only(gauges)
 
 
-def _finite(figures: Mapping[str, float]) -> dict[str, float]:
+def _finite_only(values: Mapping[str, float]) -> dict[str, float]:
     """Without those that are NaN or infinite, as the loss of a model that diverges: absent means unknown."""
-    return {name: value for name, value in figures.items() if math.isfinite(value)}
+    return {name: value for name, value in values.items() if math.isfinite(value)}

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from fog_agent.shared.pipe_frames import State
-from fog_common.runtime.effects import Compute, Persist, Withdraw
+from fog_agent.shared.pipe_frames import StateReport
+from fog_common.runtime.effects import Compute, Persist, WithdrawCompute
 from fog_common.runtime.serving_events import Respond
 from fog_common.transfer.messages import PublishFrame
 from fog_common.wire.control.messages import DesiredJob
 
 
-class Prepare(Struct, frozen=True):
+class PrepareBackend(Struct, frozen=True):
     """Build the job's backend and run its preflight; ends as on_prepared or on_refused."""
 
     desired: DesiredJob
@@ -31,7 +31,7 @@ class Unsubscribe(Struct, frozen=True):
     filters: tuple[str, ...]
 
 
-class Reslot(Struct, frozen=True):
+class AssignSlots(Struct, frozen=True):
     """Tell the backend the data slots of this table and the job's inputs, before the ops that follow."""
 
     desired: DesiredJob
@@ -41,27 +41,27 @@ class PublishReply(PublishFrame, frozen=True):
     """The reply to a device. No window bounds these, so a shell whose connection is congested drops them."""
 
 
-class TakeLabels(Struct, frozen=True):
+class SubmitLabels(Struct, frozen=True):
     """A device's message with labels; ends as on_labelled."""
 
     device: str
     payload: bytes
 
 
-class Note(Struct, frozen=True):
+class LogMessage(Struct, frozen=True):
     """One fact for the log."""
 
     text: str
     warning: bool = False
 
 
-class Withhold(Struct, frozen=True):
+class RecordWithheldError(Struct, frozen=True):
     """Keep the full text of an error on the node, for `fog-agent check`."""
 
     text: str
 
 
-class Trace(Struct, frozen=True):
+class LogException(Struct, frozen=True):
     """An error of this program, for the log."""
 
     text: str
@@ -69,19 +69,19 @@ class Trace(Struct, frozen=True):
 
 
 Effect = (
-    Prepare
+    PrepareBackend
     | Connect
     | Subscribe
     | Unsubscribe
-    | Reslot
-    | Note
-    | Withhold
-    | Trace
-    | State
+    | AssignSlots
+    | LogMessage
+    | RecordWithheldError
+    | LogException
+    | StateReport
     | PublishFrame
     | Compute
-    | Withdraw
+    | WithdrawCompute
     | Persist
     | Respond
-    | TakeLabels
+    | SubmitLabels
 )

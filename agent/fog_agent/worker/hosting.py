@@ -10,90 +10,90 @@ from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
 from fog_agent.shared.pipe_frames import WorkerSetup
-from fog_agent.worker.effects import Note
+from fog_agent.worker.effects import LogMessage
 from fog_common.compat.formats import CHECKPOINT_FORMAT, FORMAT
-from fog_common.disclosure import framed, problem_of
+from fog_common.disclosure import problem_of, wrap_problem
 from fog_common.errors import FogError, OpError, WireError
 from fog_common.files.store import FileStore
 from fog_common.ids import TIERS
 from fog_common.runtime.checkpoints.index import CheckpointIndex
-from fog_common.runtime.checkpoints.record import Codebook, Program, Record, unknown_version
+from fog_common.runtime.checkpoints.record import CheckpointRecord, MethodCodec, Program, unknown_version_error
 from fog_common.runtime.checkpoints.task_log import TaskLog
-from fog_common.runtime.delivery.consent_gate import RowGate
+from fog_common.runtime.delivery.consent_gate import RowConsentGate
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.host.host import Host
-from fog_common.runtime.machine import Numbers, OpNumbers, Peer
-from fog_common.runtime.personalised_models import MESSAGES, OwnTerms
-from fog_common.runtime.refs import BlobTable, Disk, Refs
+from fog_common.runtime.machine import Metrics, OpParams, Peer
+from fog_common.runtime.personalised_models import COLLECTION_MESSAGES, CollectionPolicy
+from fog_common.runtime.refs import BlobTable, Disk, RefStore
 from fog_common.sealing.sealer import Sealer
-from fog_common.transfer.blobs import Space
+from fog_common.transfer.blobs import LargeBlobSpace
 from fog_common.transfer.endpoint import Endpoint
 from fog_common.transfer.messages import Address, TransferLimits
 from fog_common.wire import topics
 from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.data.consent import Statistic
-from fog_common.wire.data.inputs import ExampleSet
-from fog_common.wire.security.privacy import Noise
+from fog_common.wire.data.inputs import ExampleSummary
+from fog_common.wire.security.privacy import NoiseSetting
 from fog_common.wire.text import printable
-from fog_common.wire.types import FEW
+from fog_common.wire.types import MAX_ITEMS
 from fog_learning.core.backend import Backend, OpResult, OpRunner
-from fog_learning.core.class_counts import COUNT, is_class_count
+from fog_learning.core.class_counts import COUNT_PREFIX, is_class_count
 from fog_learning.core.method import Role
-from fog_learning.core.op import CONSUME, Op
-from fog_learning.core.registry import method_of, own_terms
+from fog_learning.core.op import CONSUME_PARAM, Op
+from fog_learning.core.registry import method_of, personalised_model_terms
 from fog_learning.job.sections import JobFile
-from fog_learning.models.groups import GROUP
+from fog_learning.models.groups import MODEL_GROUP_PARAM
 from fog_learning.validation.job_reader import resolve_method
 
 
-class Guard(Protocol):
+class NoiseReporter(Protocol):
     """What a report needs of `fog_learning.privacy.guard.PrivacyGuard`."""
 
-    noise: tuple[Noise, ...]
+    noise: tuple[NoiseSetting, ...]
 
 
-class Prepared(Struct, frozen=True):
+class PreparedJob(Struct, frozen=True):
     """Parts that a shell builds for a job, from which the core opens the host."""
 
     job: JobFile
     backend: Backend
     """After its preflight."""
     disk: Disk
-    shelf: CheckpointIndex
-    speed: dict[str, float] = {}
+    checkpoint_index: CheckpointIndex
+    speed_gauges: dict[str, float] = {}
     """The node's measured speed, as gauges (fog_common.telemetry.node_speed)."""
-    space: Space | None = None
-    guard: Guard | None = None
+    space: LargeBlobSpace | None = None
+    guard: NoiseReporter | None = None
 
     @property
-    def dp_noise(self) -> tuple[Noise, ...] | UnsetType:
+    def dp_noise(self) -> tuple[NoiseSetting, ...] | UnsetType:
         """See WorkerState.dp_noise."""
-        return self.guard.noise if self.guard and self.job.privacy.dp and len(self.guard.noise) <= FEW else UNSET
+        return self.guard.noise if self.guard and self.job.privacy.dp and len(self.guard.noise) <= MAX_ITEMS else UNSET
 
     @property
     def frozen(self) -> str | UnsetType:
-        """See WorkerState.frozen."""
+        """See WorkerState.frozen_digest."""
         return getattr(self.backend, "frozen", UNSET)
 
 
 @lru_cache(maxsize=16)
-def _program(
+def _cached_program(
     roles: tuple[Role, ...],
     messages: tuple[type[Struct], ...],
     lockstep: bool,
     serves: bool,
-    own: OwnTerms | None,
-    version: int,
+    collection_policy: CollectionPolicy | None,
+    checkpoint_format: int,
     *,
     compressed: bool,
-    every_s: float,
+    checkpoint_every_s: float,
     replicate_first: bool,
 ) -> Program:
     """One for all hosts of a simulated fleet."""
     machines = {role.name: role.machine for role in roles}
-    gathering = frozenset(role.name for role in roles if role.light and role.stateful and not lockstep)
-    saves_calls = "server" in gathering and not (compressed or every_s)
-    messages += () if own is None else MESSAGES
+    aggregating_roles = frozenset(role.name for role in roles if role.light and role.stateful and not lockstep)
+    saves_calls = "server" in aggregating_roles and not (compressed or checkpoint_every_s)
+    messages += () if collection_policy is None else COLLECTION_MESSAGES
     return Program(
         machines,
         messages,
@@ -101,11 +101,11 @@ def _program(
         {role.name: role.casts_to for role in roles},
         lockstep,
         serves,
-        own,
-        version,
-        gathering,
+        collection_policy,
+        checkpoint_format,
+        aggregating_roles,
         saves_calls,
-        every_s=every_s,
+        checkpoint_interval_s=checkpoint_every_s,
         replicate_first=replicate_first,
     )
 
@@ -113,56 +113,56 @@ def _program(
 def program_of(job: JobFile, withhold: tuple[Statistic, ...] = ()) -> Program:
     """Return the part of the job's method that a host needs. withhold: as in the node's policy."""
     method = method_of(job)
-    own = None if (terms := own_terms(job)) is None else replace(terms, withheld="own_model" in withhold)
-    reshaped = job.compression is not None and (job.rounds is not None or method.name == "fog")  # see fog_learning.migrations
-    return _program(
+    collection_policy = None if (policy := personalised_model_terms(job)) is None else replace(policy, withheld="own_model" in withhold)
+    needs_newer_format = job.compression is not None and (job.rounds is not None or method.name == "fog")  # see fog_learning.migrations
+    return _cached_program(
         method.roles,
         method.messages,
         method.lockstep,
         method.serves,
-        own,
-        CHECKPOINT_FORMAT if reshaped else FORMAT,
+        collection_policy,
+        CHECKPOINT_FORMAT if needs_newer_format else FORMAT,
         compressed=job.compression is not None,
-        every_s=job.checkpoint_every_s,
-        replicate_first=job.privacy.final_rounds,
+        checkpoint_every_s=job.checkpoint_every_s,
+        replicate_first=job.privacy.forbids_repeated_rounds,
     )
 
 
-def current(job: JobFile, codebook: Codebook, record: Record) -> Record:
+def migrate_checkpoint(job: JobFile, codebook: MethodCodec, record: CheckpointRecord) -> CheckpointRecord:
     """Return a checkpoint from the disk in the present format. FormatError if the method cannot go on from it."""
     try:
         if record.format < codebook.format:
-            from fog_learning.migrations import converted  # imports five methods, which few workers need
+            from fog_learning.migrations import convert_checkpoint  # imports five methods, which few workers need
 
-            record = converted(record, job, codebook)
+            record = convert_checkpoint(record, job, codebook)
         codebook.check(record)
     except WireError as error:
-        raise unknown_version(f"the checkpoint of {record.task} on this node", error) from None
+        raise unknown_version_error(f"the checkpoint of {record.task} on this node", error) from None
     return record
 
 
-def open_host(setup: WorkerSetup, desired: DesiredJob, prepared: Prepared, sealer: Sealer | None) -> Host:
+def open_host(setup: WorkerSetup, desired: DesiredJob, prepared: PreparedJob, sealer: Sealer | None) -> Host:
     """Build the job's host on this node. ConfigError if the method does not take the job, or cannot go on from a checkpoint on the disk."""
     job, name = prepared.job, desired.job
     method, plan = resolve_method(job)
     program = program_of(job, setup.withhold)
-    prepared.shelf.convert(partial(current, job, Codebook(program)))
-    me = Address(setup.node, setup.site, setup.tier, f"{topics.BULK}~{name}")
+    prepared.checkpoint_index.convert(partial(migrate_checkpoint, job, MethodCodec(program)))
+    address = Address(setup.node, setup.site, setup.tier, f"{topics.BULK}~{name}")
     blobs = BlobTable(prepared.disk)
-    peers = max(desired.placement.slots + 1, len(desired.placement.tasks))
-    limits = TransferLimits(chunk_bytes=setup.chunk_bytes, window_chunks=max(2, min(32, 900 // peers)))
+    peer_count = max(desired.placement.slots + 1, len(desired.placement.tasks))
+    limits = TransferLimits(chunk_bytes=setup.chunk_bytes, window_chunks=max(2, min(32, 900 // peer_count)))
     if setup.memory_bytes:  # one peer may fill half of it with messages
-        limits, program = replace(limits, peer_bytes=setup.memory_bytes // 2), replace(program, replica_bytes=setup.memory_bytes)
+        limits, program = replace(limits, peer_bytes=setup.memory_bytes // 2), replace(program, max_replica_bytes=setup.memory_bytes)
     return Host(
-        me,
+        address,
         job=name,
         incarnation=setup.incarnation,
         program=program,
         build=lambda peer: method.build(job, plan, peer),
-        refs=Refs(prepared.backend, blobs, f"{setup.node}-{setup.incarnation}"),
-        endpoint=Endpoint(me, setup.fleet, name, setup.incarnation, blobs, limits, sealer=sealer, space=prepared.space),
-        shelf=prepared.shelf,
-        gate=RowGate(setup.node, job.privacy.share_samples, setup.rows.of(job.data.name)),
+        refs=RefStore(prepared.backend, blobs, f"{setup.node}-{setup.incarnation}"),
+        endpoint=Endpoint(address, setup.fleet, name, setup.incarnation, blobs, limits, sealer=sealer, space=prepared.space),
+        shelf=prepared.checkpoint_index,
+        gate=RowConsentGate(setup.node, job.privacy.share_samples, setup.rows.for_dataset(job.data.name)),
     )
 
 
@@ -183,35 +183,37 @@ def plane_of(route: topics.Route, host: Host, tier: str) -> str:
     """The plane of a received frame; between sites it is `up` if the sender's tier is not above this node's."""
     if route.plane in {"d2d", "cast"}:
         return route.plane
-    sender = "thing" if route.kind.startswith((topics.infer_kind(""), topics.feedback_kind(""))) else host.table.tier_of(route.sender)
-    return "up" if TIERS.index(tier) >= TIERS.index(sender) else "down"
+    sender_tier = "thing" if route.kind.startswith((topics.infer_kind(""), topics.feedback_kind(""))) else host.table.tier_of(route.sender)
+    return "up" if TIERS.index(tier) >= TIERS.index(sender_tier) else "down"
 
 
-def blame(host: Host, node: str, why: str | None) -> list[Note]:
+def dropped_frame_warnings(host: Host, node: str, reason: str | None) -> list[LogMessage]:
     """A line of the log about frames of that node that are dropped: at the 8th, 16th, 32nd … why: of this frame; None if it was taken."""
-    count = host.endpoint.blamed.get(node, 0)
-    if not why or count < 8 or count.bit_count() > 1:
+    count = host.endpoint.rejected_by_node.get(node, 0)
+    if not reason or count < 8 or count.bit_count() > 1:
         return []
-    return [Note(f"frames are refused node={printable(node, 80)} last={why} so_far={count}", warning=True)]
+    return [LogMessage(f"frames are refused node={printable(node, 80)} last={reason} so_far={count}", warning=True)]
 
 
 def slots_of(desired: DesiredJob, node: str) -> tuple[dict[str, int], int]:
     """(task -> slot of the node's data tasks, number of slots in the job's roster)."""
-    owners = [peer for peer in desired.placement.tasks if peer.slot >= 0]
-    return {peer.task: peer.slot for peer in owners if peer.node == node}, desired.placement.slots or len({peer.slot for peer in owners})
+    slot_holders = [peer for peer in desired.placement.tasks if peer.slot >= 0]
+    return {peer.task: peer.slot for peer in slot_holders if peer.node == node}, desired.placement.slots or len({peer.slot for peer in slot_holders})
 
 
-def disclosed(examples: ExampleSet | None, setup: WorkerSetup, desired: DesiredJob | None) -> ExampleSet | None:
+def disclosable_examples(examples: ExampleSummary | None, setup: WorkerSetup, desired: DesiredJob | None) -> ExampleSummary | None:
     """The examples with the rows of the node's own slots (simulated nodes share a backend), and their class counts unless its policy withholds them."""
     if examples is None:
         return None
-    own = () if desired is None else slots_of(desired, setup.node)[0].values()
-    told = () if "class_counts" in setup.withhold else own
-    sets = (examples, *examples.others)
-    counts = {slot: each.counts[slot] for each in sets for slot in told if slot in each.counts}
-    first, *others = (replace(each, counts={}, rows={slot: each.rows[slot] for slot in own if slot in each.rows}) for each in sets)
-    declarations = {slot: digest for slot, digest in (examples.declarations or {}).items() if slot in own}
-    return replace(first, counts=counts, others=tuple(others), declarations=declarations or UNSET)
+    local_slots = () if desired is None else slots_of(desired, setup.node)[0].values()
+    disclosed_slots = () if "class_counts" in setup.withhold else local_slots
+    example_sets = (examples, *examples.other_datasets)
+    counts = {slot: each.class_counts[slot] for each in example_sets for slot in disclosed_slots if slot in each.class_counts}
+    first, *others = (
+        replace(each, class_counts={}, rows={slot: each.rows[slot] for slot in local_slots if slot in each.rows}) for each in example_sets
+    )
+    declarations = {slot: digest for slot, digest in (examples.declarations or {}).items() if slot in local_slots}
+    return replace(first, class_counts=counts, other_datasets=tuple(others), declarations=declarations or UNSET)
 
 
 def warnings_of(backend: Backend, setup: WorkerSetup, desired: DesiredJob) -> list[str]:
@@ -219,31 +221,31 @@ def warnings_of(backend: Backend, setup: WorkerSetup, desired: DesiredJob) -> li
     warnings: dict[str, set[int]] = getattr(backend, "warnings", {})
     if not warnings or setup.backend != "simulated":
         return list(warnings)
-    own = slots_of(desired, setup.node)[0].values()
-    return [text for text, slots in warnings.items() if not slots.isdisjoint(own)]
+    local_slots = slots_of(desired, setup.node)[0].values()
+    return [text for text, slots in warnings.items() if not slots.isdisjoint(local_slots)]
 
 
-def disclosed_numbers(numbers: Numbers, row: Op | None, setup: WorkerSetup) -> Numbers:
+def disclosable_metrics(metrics: Metrics, op: Op | None, setup: WorkerSetup) -> Metrics:
     """The numbers of an op, without those that the node's policy withholds."""
-    if row is None or row.tells is None:
-        return numbers
-    if row.tells in setup.withhold:
+    if op is None or op.tells is None:
+        return metrics
+    if op.tells in setup.withhold:
         return {}
-    if row.tells == "rating" and "class_counts" in setup.withhold:
-        return {name: value for name, value in numbers.items() if not is_class_count(name.removeprefix(COUNT))}
-    return numbers
+    if op.tells == "rating" and "class_counts" in setup.withhold:
+        return {name: value for name, value in metrics.items() if not is_class_count(name.removeprefix(COUNT_PREFIX))}
+    return metrics
 
 
-def numbers_of(host: Host, compute: Compute) -> dict[str, Any]:
+def op_params(host: Host, compute: Compute) -> dict[str, Any]:
     """The numbers of an op, with the group of its task."""
-    return grouped(compute.numbers, host.table.peers.get(compute.task))
+    return with_model_group(compute.params, host.table.peers.get(compute.task))
 
 
-def grouped(numbers: OpNumbers, peer: Peer | None) -> dict[str, Any]:
-    return {**numbers, GROUP: peer.model} if peer is not None and peer.model else dict(numbers)
+def with_model_group(params: OpParams, peer: Peer | None) -> dict[str, Any]:
+    return {**params, MODEL_GROUP_PARAM: peer.model} if peer is not None and peer.model else dict(params)
 
 
-def run(
+def run_op(
     host: Host,
     job: JobFile,
     backend: OpRunner,
@@ -259,22 +261,22 @@ def run(
     """
     reads_rows = True
     try:
-        row = method_of(job).op(compute.op)  # a backend may know ops that the method does not name
-        reads_rows = row.rows or not (row.engine == "plain" or row.secrets)
+        op = method_of(job).op(compute.op)  # a backend may know ops that the method does not name
+        reads_rows = op.rows or not (op.engine == "plain" or op.secrets)
         inputs = {name: host.refs.value(compute.task, ref, compute.epoch) for name, ref in compute.refs.items()}
-        if on_begun is not None and CONSUME in compute.numbers:
+        if on_begun is not None and CONSUME_PARAM in compute.params:
             on_begun(compute)
-        if row.rows:
-            inputs["may_move"] = host.may_move()
-        if row.files:
+        if op.rows:
+            inputs["may_move"] = host.row_permissions()
+        if op.files:
             inputs["files"] = files
-        if row.log:
+        if op.log:
             inputs["log"] = logs and logs(compute.task)
         if compute.argument is not None:
             inputs["argument"] = compute.argument
-        outputs, numbers = backend.run(compute.op, compute.task, inputs, numbers_of(host, compute))
+        outputs, metrics = backend.run(compute.op, compute.task, inputs, op_params(host, compute))
         for name, handle in compute.into.items():
             host.refs.store(compute.task, handle, outputs[name], compute.epoch)
     except Exception as error:
-        raise OpError(framed(f"{compute.op}: ", problem_of(error, reads_rows=reads_rows))) from error
-    return outputs, numbers
+        raise OpError(wrap_problem(f"{compute.op}: ", problem_of(error, reads_rows=reads_rows))) from error
+    return outputs, metrics

@@ -4,41 +4,41 @@ from __future__ import annotations
 
 from typing import Final
 
-from fog_agent.worker.effects import Note
+from fog_agent.worker.effects import LogMessage
 from fog_common.wire.control.messages import TaskState, WorkerState
 
-QUIET_S: Final = 10.0
+MIN_LOG_INTERVAL_S: Final = 10.0
 """Least time between two lines on the round of a task, and between two sets of problems."""
 
 
-class LogLines:
+class ProgressLog:
     def __init__(self) -> None:
-        self._tasks: dict[str, tuple[TaskState, float]] = {}
+        self._last_logged: dict[str, tuple[TaskState, float]] = {}
         """Task -> (its state, the time) at its last line."""
         self._problems: tuple[str, ...] = ()
-        self._problems_at = -QUIET_S
+        self._problems_logged_at = -MIN_LOG_INTERVAL_S
         self._started = False
 
-    def notes(self, now: float, state: WorkerState) -> list[Note]:
+    def messages_for(self, now: float, state: WorkerState) -> list[LogMessage]:
         """The news of a report."""
-        tasks = {task.task: task for task in state.tasks if task.since}
-        notes = [Note(f"{name} no longer runs here") for name in self._tasks if name not in tasks]
+        tasks = {task.task: task for task in state.tasks if task.since_view}
+        messages = [LogMessage(f"{name} no longer runs here") for name in self._last_logged if name not in tasks]
         if not self._started and state.phase == "ready" and "cpu_seconds" in state.counters:
             self._started = True
-            notes.append(Note(f"started cpu_s={state.counters['cpu_seconds']:.3f}"))
-        self._tasks = {name: last for name, last in self._tasks.items() if name in tasks}
+            messages.append(LogMessage(f"started cpu_s={state.counters['cpu_seconds']:.3f}"))
+        self._last_logged = {name: last for name, last in self._last_logged.items() if name in tasks}
         for name, task in tasks.items():
-            old, at = self._tasks.get(name, (None, now))
-            if task.finished and (old is None or not old.finished):
-                notes.append(Note(f"{name} failed: {task.why}", warning=True) if task.why else Note(f"{name} has finished"))
-            elif old is None:
-                notes.append(Note(f"{name} starts"))
-            elif task.round != old.round and now >= at + QUIET_S:
-                notes.append(Note(f"{name} is in round {task.round}"))
+            previous, logged_at = self._last_logged.get(name, (None, now))
+            if task.finished and (previous is None or not previous.finished):
+                messages.append(LogMessage(f"{name} failed: {task.reason}", warning=True) if task.reason else LogMessage(f"{name} has finished"))
+            elif previous is None:
+                messages.append(LogMessage(f"{name} starts"))
+            elif task.round != previous.round and now >= logged_at + MIN_LOG_INTERVAL_S:
+                messages.append(LogMessage(f"{name} is in round {task.round}"))
             else:
                 continue
-            self._tasks[name] = task, now
-        if state.problems != self._problems and now >= self._problems_at + QUIET_S:
-            notes += [Note(problem, warning=True) for problem in state.problems if problem not in self._problems]
-            self._problems, self._problems_at = state.problems, now
-        return notes
+            self._last_logged[name] = task, now
+        if state.problems != self._problems and now >= self._problems_logged_at + MIN_LOG_INTERVAL_S:
+            messages += [LogMessage(problem, warning=True) for problem in state.problems if problem not in self._problems]
+            self._problems, self._problems_logged_at = state.problems, now
+        return messages

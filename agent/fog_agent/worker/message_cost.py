@@ -15,49 +15,49 @@ from itertools import islice, pairwise
 from statistics import median
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fog_common.bus.base import Bus, BusEvent, Connected, OnEvent, Received
 from fog_common.runtime.checkpoints.index import CheckpointIndex
 from fog_common.runtime.checkpoints.record import Program
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.host.host import Host
-from fog_common.runtime.machine import Command, Delivered, Event, Machine, Peer, Ran, Ref, Run, Send, Started
-from fog_common.runtime.refs import BlobTable, Refs
+from fog_common.runtime.machine import Command, Delivered, Event, Machine, OpCompleted, Peer, Ref, RunOp, Send, Started
+from fog_common.runtime.refs import BlobTable, RefStore
 from fog_common.transfer.endpoint import Endpoint
 from fog_common.transfer.messages import Address, PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.control.messages import DesiredJob, Placement
 
-MESSAGES: Final = 12
+PROBE_MESSAGES: Final = 12
 BLOB_BYTES: Final = 64
-BUDGET_S: Final = 1.0
+TIMEOUT_S: Final = 1.0
 """Longest wait for the connection and all messages; a slow link carries fewer."""
-_NAME: Final = "rally"
+_PROBE_NAME: Final = "rally"
 """Of the fleet, the site, the job, the role and the op."""
-_OTHER: Final = {"ping": "pong", "pong": "ping"}
+_PEER_OF: Final = {"ping": "pong", "pong": "ping"}
 _Inbox = queue.SimpleQueue[BusEvent | Compute]
 
 
-class _Ball(Struct, frozen=True, tag="Ball"):
+class _ProbeMessage(Struct, frozen=True, tag="Ball"):
     blob: Ref
 
 
-class _Player(Machine):
-    other: str
+class _EchoMachine(Machine):
+    peer_task: str = field(name="other")
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
-            case Started() if self.other == "pong":
-                return [Run(_NAME, {}, ())]
-            case Delivered(message=_Ball(blob)):
-                return [Run(_NAME, {"blob": blob}, ())]
-            case Ran(refs=refs):
-                return [Send(self.other, _Ball(refs["blob"]))]
+            case Started() if self.peer_task == "pong":
+                return [RunOp(_PROBE_NAME, {}, ())]
+            case Delivered(message=_ProbeMessage(blob)):
+                return [RunOp(_PROBE_NAME, {"blob": blob}, ())]
+            case OpCompleted(refs=refs):
+                return [Send(self.peer_task, _ProbeMessage(refs["blob"]))]
         return []
 
 
-class _Bytes:
+class _BytesCodec:
     def encode(self, value: bytes) -> bytes:
         return value
 
@@ -65,58 +65,58 @@ class _Bytes:
         return bytes(content)
 
 
-def message_seconds(
-    connect: Callable[[OnEvent], Bus], topic: str, clock: Callable[[], float] = time.process_time, budget_s: float = BUDGET_S
+def measure_message_seconds(
+    connect: Callable[[OnEvent], Bus], topic: str, clock: Callable[[], float] = time.process_time, timeout_s: float = TIMEOUT_S
 ) -> float | None:
     """Processor seconds of one message in its sender and its receiver together, the median of up to MESSAGES; None if none arrived in time.
 
     topic: on which this node reaches itself; the name of a host is appended to its last level.
     """
     inbox: _Inbox = queue.SimpleQueue()
-    with closing(connect(inbox.put)) as bus, ThreadPoolExecutor(1, "rally") as ops:
-        bus.subscribe(*(topic + name for name in _OTHER))
+    with closing(connect(inbox.put)) as bus, ThreadPoolExecutor(1, "rally") as executor:
+        bus.subscribe(*(topic + name for name in _PEER_OF))
         bus.start()
-        times = [clock() for _ in islice(_play(bus, topic, inbox, ops, time.monotonic() + budget_s), MESSAGES + 1)]
+        times = [clock() for _ in islice(_exchange_messages(bus, topic, inbox, executor, time.monotonic() + timeout_s), PROBE_MESSAGES + 1)]
     return median(after - before for before, after in pairwise(times)) if len(times) > 1 else None
 
 
-def _play(bus: Bus, topic: str, inbox: _Inbox, ops: ThreadPoolExecutor, until: float) -> Iterator[None]:
+def _exchange_messages(bus: Bus, topic: str, inbox: _Inbox, executor: ThreadPoolExecutor, deadline: float) -> Iterator[None]:
     """Yield at the end of each op, until the time is up or the connection fails."""
-    hosts, count = {name: _host(name) for name in _OTHER}, 0
-    while (left_s := until - time.monotonic()) > 0:
+    hosts, count = {name: _open_probe_host(name) for name in _PEER_OF}, 0
+    while (remaining_s := deadline - time.monotonic()) > 0:
         try:
-            event = inbox.get(timeout=left_s)
+            event = inbox.get(timeout=remaining_s)
         except queue.Empty:
             return
         if isinstance(event, Compute):
             yield
             count += 1
-            hosts[event.task].on_ran(0.0, event, {"blob": count.to_bytes(BLOB_BYTES)}, {})
+            hosts[event.task].on_op_completed(0.0, event, {"blob": count.to_bytes(BLOB_BYTES)}, {})
         elif isinstance(event, Received):
             if (name := event.topic.removeprefix(topic)) in hosts:  # some brokers deliver more than the filters match
-                hosts[name].on_frame(0.0, topics.Route("d2d", _NAME, name, _OTHER[name], hosts[name].me.kind), event.payload)
+                hosts[name].on_frame(0.0, topics.Route("d2d", _PROBE_NAME, name, _PEER_OF[name], hosts[name].me.kind), event.payload)
         elif not isinstance(event, Connected) or event.refused:
             return
         for name, host in hosts.items():
-            for effect in host.take():
+            for effect in host.take_effects():
                 if isinstance(effect, PublishFrame):
-                    bus.publish(topic + _OTHER[name], effect.payload)
+                    bus.publish(topic + _PEER_OF[name], effect.payload)
                 elif isinstance(effect, Compute):
-                    ops.submit(inbox.put, effect)
+                    executor.submit(inbox.put, effect)
 
 
-def _host(node: str) -> Host:
-    me, blobs = Address(node, _NAME, "edge", f"{topics.BULK}~{_NAME}"), BlobTable()
+def _open_probe_host(node: str) -> Host:
+    address, blobs = Address(node, _PROBE_NAME, "edge", f"{topics.BULK}~{_PROBE_NAME}"), BlobTable()
     host = Host(
-        me,
-        job=_NAME,
+        address,
+        job=_PROBE_NAME,
         incarnation=1,
-        program=Program({_NAME: _Player}, (_Ball,)),
-        build=lambda peer: _Player(other=_OTHER[peer.task]),
-        refs=Refs(_Bytes(), blobs, node),
-        endpoint=Endpoint(me, _NAME, _NAME, 1, blobs),
+        program=Program({_PROBE_NAME: _EchoMachine}, (_ProbeMessage,)),
+        build=lambda peer: _EchoMachine(peer_task=_PEER_OF[peer.task]),
+        refs=RefStore(_BytesCodec(), blobs, node),
+        endpoint=Endpoint(address, _PROBE_NAME, _PROBE_NAME, 1, blobs),
         shelf=CheckpointIndex(),
     )
-    peers = tuple(Peer(name, _NAME, -1, name, _NAME, "edge", incarnation=1, since=1) for name in _OTHER)
-    host.on_placement(0.0, DesiredJob(_NAME, {}, Placement(_NAME, 1, "ping", peers)))
+    peers = tuple(Peer(name, _PROBE_NAME, -1, name, _PROBE_NAME, "edge", incarnation=1, since=1) for name in _PEER_OF)
+    host.on_placement(0.0, DesiredJob(_PROBE_NAME, {}, Placement(_PROBE_NAME, 1, "ping", peers)))
     return host

@@ -11,20 +11,20 @@ from msgspec import Struct
 from fog_common.runtime.effects import Compute
 
 
-class OpDone(Struct, frozen=True):
+class OpSucceeded(Struct, frozen=True):
     """An op ended. seconds: its duration."""
 
     compute: Compute
     outputs: dict[str, Any]
-    numbers: dict[str, float]
+    metrics: dict[str, float]
     seconds: float
 
 
-class OpFailed(Struct, frozen=True):
+class OpErrored(Struct, frozen=True):
     """An op raised an error. why: its text."""
 
     compute: Compute
-    why: str
+    reason: str
 
 
 class OpQueue:
@@ -49,10 +49,10 @@ class OpQueue:
     def withdraw(self, serial: int) -> Compute | None:
         """The op with this serial, which now never runs; None if it has begun."""
         with self._changed:
-            unbegun = next((compute for compute in self._waiting if compute.serial == serial), None)
-            if unbegun is not None:
-                self._waiting.remove(unbegun)
-            return unbegun
+            withdrawn = next((compute for compute in self._waiting if compute.serial == serial), None)
+            if withdrawn is not None:
+                self._waiting.remove(withdrawn)
+            return withdrawn
 
     def close(self) -> None:
         """End the queue and drop the waiting ops."""

@@ -8,23 +8,23 @@ from typing import Final
 from fog_common.runtime.serving_events import Respond
 from fog_learning.serving.inference.messages import InferRefusal, InferReply
 
-NO_TASK: Final = InferRefusal("not_ready", "this node is not serving now; try again later, or ask another one")
+NOT_SERVING_REFUSAL: Final = InferRefusal("not_ready", "this node is not serving now; try again later, or ask another one")
 
 
-class Tickets:
+class PendingRequests:
     def __init__(self) -> None:
-        self._open: dict[int, Callable[[InferReply], object]] = {}
-        self._last = 0
+        self._callbacks: dict[int, Callable[[InferReply], object]] = {}
+        self._last_request_id = 0
 
-    def issue(self, on_reply: Callable[[InferReply], object]) -> int:
-        self._last += 1
-        self._open[self._last] = on_reply
-        return self._last
+    def register(self, on_reply: Callable[[InferReply], object]) -> int:
+        self._last_request_id += 1
+        self._callbacks[self._last_request_id] = on_reply
+        return self._last_request_id
 
-    def redeem(self, respond: Respond) -> None:
-        self._open.pop(respond.ticket)(respond.message or NO_TASK)
+    def resolve(self, respond: Respond) -> None:
+        self._callbacks.pop(respond.request_id)(respond.message or NOT_SERVING_REFUSAL)
 
     def refuse_all(self) -> None:
         """The worker has ended."""
-        for ticket in list(self._open):
-            self.redeem(Respond(ticket, None))
+        for request_id in list(self._callbacks):
+            self.resolve(Respond(request_id, None))

@@ -8,7 +8,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from fog_agent.shared.pipe_frames import WorkerSetup
-from fog_common.disclosure import framed, problem_of
+from fog_common.disclosure import problem_of, wrap_problem
 from fog_common.errors import OpError
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.host.host import Host
@@ -17,7 +17,7 @@ from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.control.personalised_models import owner_names
 from fog_learning.core.backend import Backend, OpResult
 from fog_learning.job.sections import JobFile
-from fog_learning.models.groups import job_of
+from fog_learning.models.groups import job_for_group
 
 
 def write_model(setup: WorkerSetup, name: str, content: bytes) -> None:
@@ -33,21 +33,23 @@ def write_model(setup: WorkerSetup, name: str, content: bytes) -> None:
     write_durably(folder / f"{name}.safetensors", content)
 
 
-def keep(host: Host, job: JobFile, backend: Backend, desired: DesiredJob | None, compute: Compute, write: Callable[[str, bytes], None]) -> OpResult:
+def store_personalised_model(
+    host: Host, job: JobFile, backend: Backend, desired: DesiredJob | None, compute: Compute, write: Callable[[str, bytes], None]
+) -> OpResult:
     """The op KEEP. write: makes the file durable, under the name JOB, or JOB.slot-N for a further slot of the node. OpError, whatever went wrong."""
-    from fog_learning.core.model_card import job_card, own_file
-    from fog_learning.data.scaling import scale_of
+    from fog_learning.core.model_card import job_card, pack_personalised_model
+    from fog_learning.data.scaling import scale_from_moments
 
     try:
         assert desired is not None
         node, peer = host.me.node, host.table.peers[compute.task]
         contents = {name: backend.encode(host.refs.value(compute.task, ref)) for name, ref in compute.refs.items()}
-        card = job_card(desired.job, job, None if backend.classes is None else backend.classes.outputs, desired.inputs)
+        card = job_card(desired.job, job, None if backend.classes is None else backend.classes.output_count, desired.inputs)
         if backend.examples is not None and backend.examples.moments is not None:
-            card = replace(card, scales={node: scale_of(backend.examples.moments)})
+            card = replace(card, scales={node: scale_from_moments(backend.examples.moments)})
         owner = owner_names({each.slot: node for each in host.table.peers.values() if each.node == node and each.slot >= 0})[peer.slot]
         name = desired.job if owner == node else f"{desired.job}.{owner}"
-        write(name, own_file(card, node, job_of(job, peer.model or "").model, contents["own"], contents.get("shared")))
+        write(name, pack_personalised_model(card, node, job_for_group(job, peer.model or "").model, contents["own"], contents.get("shared")))
     except Exception as error:
-        raise OpError(framed("the node's personalised model cannot be stored: ", problem_of(error, reads_rows=False))) from error
+        raise OpError(wrap_problem("the node's personalised model cannot be stored: ", problem_of(error, reads_rows=False))) from error
     return {}, {}

@@ -22,41 +22,41 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from fog_agent.shared.spawner_connection import ANSWER, REQUEST, address
-from fog_common.system.die_with_parent import die_with_parent, go_first
+from fog_agent.shared.spawner_connection import FORK_REQUEST, REPLY_FORMAT, short_socket_address
+from fog_common.system.die_with_parent import die_with_parent, raise_oom_score
 
 
 class Spawner:
     """One listening socket, one connection per worker, one child per connection."""
 
     def __init__(self, path: str, work: Callable[[int], int], parent_fd: int) -> None:
-        self._work = work
+        self._worker_main = work
         self._path = path
         self._pid = os.getpid()
         self._selector = selectors.DefaultSelector()
-        self._children: dict[int, socket.socket] = {}
-        self._pids: dict[socket.socket, int] = {}
+        self._connection_by_pid: dict[int, socket.socket] = {}
+        self._pid_by_connection: dict[socket.socket, int] = {}
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path)
-        before = os.umask(0o077)  # only this user may connect
+        previous_umask = os.umask(0o077)  # only this user may connect
         try:
-            with address(path) as short:
-                self._listener.bind(short)
+            with short_socket_address(path) as short_path:
+                self._listener.bind(short_path)
         finally:
-            os.umask(before)
+            os.umask(previous_umask)
         self._listener.listen(256)
         self._listener.setblocking(False)
-        self._alarm, wake = socket.socketpair()
-        self._alarm.setblocking(False)
-        wake.setblocking(False)
-        self._wake = wake
-        signal.set_wakeup_fd(wake.fileno(), warn_on_full_buffer=False)
-        signal.signal(signal.SIGCHLD, lambda number, frame: None)
-        signal.signal(signal.SIGTERM, lambda number, frame: None)
+        self._signal_reader, signal_writer = socket.socketpair()
+        self._signal_reader.setblocking(False)
+        signal_writer.setblocking(False)
+        self._signal_writer = signal_writer
+        signal.set_wakeup_fd(signal_writer.fileno(), warn_on_full_buffer=False)
+        signal.signal(signal.SIGCHLD, lambda signal_number, frame: None)
+        signal.signal(signal.SIGTERM, lambda signal_number, frame: None)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         self._selector.register(self._listener, selectors.EVENT_READ)
-        self._selector.register(self._alarm, selectors.EVENT_READ)
+        self._selector.register(self._signal_reader, selectors.EVENT_READ)
         self._selector.register(parent_fd, selectors.EVENT_READ)
         self._parent_fd = parent_fd
 
@@ -67,79 +67,79 @@ class Spawner:
                 for key, _ in self._selector.select():
                     if key.fileobj is self._listener:
                         self._accept()
-                    elif key.fileobj is self._alarm:
-                        if signal.SIGTERM in self._alarm.recv(4096):
+                    elif key.fileobj is self._signal_reader:
+                        if signal.SIGTERM in self._signal_reader.recv(4096):
                             return
-                        self._reap()
+                        self._reap_children()
                     elif key.fileobj == self._parent_fd:
                         if not os.read(self._parent_fd, 4096):
                             return
                     elif isinstance(key.fileobj, socket.socket) and key.fileobj.fileno() >= 0:
-                        self._hear(key.fileobj)
+                        self._on_readable(key.fileobj)
         finally:
             signal.set_wakeup_fd(-1)
-            for pid in self._children:
+            for pid in self._connection_by_pid:
                 _kill(pid)
             with contextlib.suppress(OSError):
                 os.unlink(self._path)
 
     def _accept(self) -> None:
         with contextlib.suppress(BlockingIOError):
-            line, _ = self._listener.accept()
-            line.setblocking(True)
-            self._selector.register(line, selectors.EVENT_READ)
+            connection, _ = self._listener.accept()
+            connection.setblocking(True)
+            self._selector.register(connection, selectors.EVENT_READ)
 
-    def _hear(self, line: socket.socket) -> None:
+    def _on_readable(self, connection: socket.socket) -> None:
         """Take a request, or the end of a connection."""
         try:
-            request, fds, _, _ = socket.recv_fds(line, 64, 2)
+            request, fds, _, _ = socket.recv_fds(connection, 64, 2)
         except OSError:
             request, fds = b"", []
-        if request == REQUEST and len(fds) == 2 and line not in self._pids:
-            self._fork(line, *fds)
-        elif (pid := self._pids.get(line)) is not None:  # the daemon is gone, or kills the worker
-            self._selector.unregister(line)
+        if request == FORK_REQUEST and len(fds) == 2 and connection not in self._pid_by_connection:
+            self._fork(connection, *fds)
+        elif (pid := self._pid_by_connection.get(connection)) is not None:  # the daemon is gone, or kills the worker
+            self._selector.unregister(connection)
             _kill(pid)
         else:
-            self._drop(line)
+            self._close_connection(connection)
         for fd in fds:
             os.close(fd)
 
-    def _fork(self, line: socket.socket, sock_fd: int, log_fd: int) -> None:
+    def _fork(self, connection: socket.socket, sock_fd: int, log_fd: int) -> None:
         try:
             pid = os.fork()
         except OSError as error:
             print(f"cannot fork: {error}", file=sys.stderr)  # noqa: T201
-            self._drop(line)
+            self._close_connection(connection)
             return
         if pid == 0:
-            self._be_worker(sock_fd, log_fd)
-        self._children[pid], self._pids[line] = line, pid
+            self._run_child(sock_fd, log_fd)
+        self._connection_by_pid[pid], self._pid_by_connection[connection] = connection, pid
         with contextlib.suppress(OSError):
-            line.sendall(ANSWER.pack(b"P", pid))
+            connection.sendall(REPLY_FORMAT.pack(b"P", pid))
 
-    def _be_worker(self, sock_fd: int, log_fd: int) -> None:
+    def _run_child(self, sock_fd: int, log_fd: int) -> None:
         """Run the worker in the child; never returns."""
         code = 1
         try:
             die_with_parent(self._pid)
-            go_first()
+            raise_oom_score()
             os.setsid()
             signal.set_wakeup_fd(-1)
-            for number in (signal.SIGCHLD, signal.SIGTERM):
-                signal.signal(number, signal.SIG_DFL)
+            for signal_number in (signal.SIGCHLD, signal.SIGTERM):
+                signal.signal(signal_number, signal.SIG_DFL)
             self._selector.close()
-            for sock in (self._listener, self._alarm, self._wake, *self._pids):
+            for sock in (self._listener, self._signal_reader, self._signal_writer, *self._pid_by_connection):
                 sock.close()
-            nothing = os.open(os.devnull, os.O_RDONLY)
-            os.dup2(nothing, 0)
+            devnull_fd = os.open(os.devnull, os.O_RDONLY)
+            os.dup2(devnull_fd, 0)
             os.dup2(log_fd, 1)
             os.dup2(log_fd, 2)
-            for fd in {nothing, log_fd} - {0, 1, 2}:
+            for fd in {devnull_fd, log_fd} - {0, 1, 2}:
                 os.close(fd)
-            code = self._work(sock_fd)
-        except SystemExit as end:
-            code = end.code if isinstance(end.code, int) else 1
+            code = self._worker_main(sock_fd)
+        except SystemExit as exit_request:
+            code = exit_request.code if isinstance(exit_request.code, int) else 1
         except BaseException:
             traceback.print_exc()
         finally:
@@ -147,7 +147,7 @@ class Spawner:
                 sys.stderr.flush()
             os._exit(code)
 
-    def _reap(self) -> None:
+    def _reap_children(self) -> None:
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
@@ -155,17 +155,17 @@ class Spawner:
                 return
             if pid == 0:
                 return
-            line = self._children.pop(pid, None)
-            if line is not None:
-                del self._pids[line]
+            connection = self._connection_by_pid.pop(pid, None)
+            if connection is not None:
+                del self._pid_by_connection[connection]
                 with contextlib.suppress(OSError):
-                    line.sendall(ANSWER.pack(b"X", os.waitstatus_to_exitcode(status)))
-                self._drop(line)
+                    connection.sendall(REPLY_FORMAT.pack(b"X", os.waitstatus_to_exitcode(status)))
+                self._close_connection(connection)
 
-    def _drop(self, line: socket.socket) -> None:
+    def _close_connection(self, connection: socket.socket) -> None:
         with contextlib.suppress(KeyError, ValueError):
-            self._selector.unregister(line)
-        line.close()
+            self._selector.unregister(connection)
+        connection.close()
 
 
 def warm_up() -> None:
@@ -180,7 +180,7 @@ def warm_up() -> None:
         torch.set_num_threads(1)
         for module in ("backends.torch", "backends.speed", "ops"):
             importlib.import_module(f"fog_learning.training.{module}")
-        importlib.import_module("fog_learning.core.registry").METHODS.load()
+        importlib.import_module("fog_learning.core.registry").METHODS.load_all()
     gc.collect()
     gc.freeze()  # otherwise the collector touches, and so copies, every shared page
     gc.enable()
@@ -191,7 +191,7 @@ def _kill(pid: int) -> None:
         os.kill(pid, signal.SIGKILL)
 
 
-def _work(fd: int) -> int:
+def _run_worker(fd: int) -> int:
     from fog_agent.worker import threads as worker
 
     return worker.main(fd)
@@ -201,7 +201,7 @@ def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m fog_agent.worker.spawner", description="Forks workers for the agents of one machine.")
     parser.add_argument("--socket", required=True, type=Path, help="Unix socket to listen on")
     arguments: Any = parser.parse_args(argv)
-    spawner = Spawner(str(arguments.socket), _work, sys.stdin.fileno())  # it listens already: an early client waits in the backlog
+    spawner = Spawner(str(arguments.socket), _run_worker, sys.stdin.fileno())  # it listens already: an early client waits in the backlog
     warm_up()
     print("ready", flush=True)  # noqa: T201 - the parent waits for this line
     try:

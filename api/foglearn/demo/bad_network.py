@@ -24,13 +24,13 @@ from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
 log = logging.getLogger(__name__)
 
 HOST: Final = "127.0.0.1"
-PIECE_BYTES: Final = 16 * 1024
+CHUNK_BYTES: Final = 16 * 1024
 """Bytes read at a time, and so the largest piece that a slow link sends at once."""
-SMALL_PIECE_BYTES: Final = 1024
-AHEAD_PIECES: Final = 16
+SMALL_CHUNK_BYTES: Final = 1024
+MAX_QUEUED_CHUNKS: Final = 16
 """Pieces that a link holds per direction of a connection before it stops reading, as a socket does."""
-CONNECT_S: Final = 5.0
-RESET: Final = struct.pack("ii", 1, 0)
+CONNECT_TIMEOUT_S: Final = 5.0
+LINGER_RESET: Final = struct.pack("ii", 1, 0)
 """SO_LINGER that makes close() send RST."""
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -67,23 +67,23 @@ class Proxy:
 
         small_buffers: the link takes only a few kB ahead of its rate, so that a backlog stays in the sender's socket, as on a real link.
         """
-        link = ProxyLink(self, name, host, port, SMALL_PIECE_BYTES if small_buffers else PIECE_BYTES)
+        link = ProxyLink(self, name, host, port, SMALL_CHUNK_BYTES if small_buffers else CHUNK_BYTES)
         self.call(link.start())
         self.links[name] = link
         return link
 
-    def call(self, what: Coroutine[Any, Any, T]) -> T:
+    def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the proxy's loop; returns its result."""
-        return asyncio.run_coroutine_threadsafe(what, self._loop).result()
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
 
-def _on_loop(change: Callable[Concatenate[ProxyLink, P], None]) -> Callable[Concatenate[ProxyLink, P], None]:
+def _on_loop(method: Callable[Concatenate[ProxyLink, P], None]) -> Callable[Concatenate[ProxyLink, P], None]:
     """Let any thread call a method of a link: it runs on the proxy's loop, and returns when it is done."""
 
-    @functools.wraps(change)
+    @functools.wraps(method)
     def call(link: ProxyLink, /, *arguments: P.args, **options: P.kwargs) -> None:
         async def run() -> None:
-            change(link, *arguments, **options)
+            method(link, *arguments, **options)
 
         link.proxy.call(run())
 
@@ -93,8 +93,8 @@ def _on_loop(change: Callable[Concatenate[ProxyLink, P], None]) -> Callable[Conc
 class ProxyLink:
     """One listening port and the connections through it. Made by Proxy.link."""
 
-    def __init__(self, proxy: Proxy, name: str, host: str, target: int, piece_bytes: int = PIECE_BYTES) -> None:
-        self.name, self.host, self.target = name, host, target
+    def __init__(self, proxy: Proxy, name: str, host: str, target_port: int, chunk_bytes: int = CHUNK_BYTES) -> None:
+        self.name, self.host, self.target_port = name, host, target_port
         self.port = 0
         self.up = ProxyLane()
         """The direction to the broker."""
@@ -102,19 +102,19 @@ class ProxyLink:
         self.accepted = 0
         """Number of connections so far."""
         self.proxy = proxy
-        self._pairs: dict[Pair, None] = {}
+        self._connections: dict[ProxiedConnection, None] = {}
         self._server: asyncio.Server | None = None
         self._refusing = False
-        self._piece_bytes = piece_bytes
+        self._chunk_bytes = chunk_bytes
         self._drop_at_bytes: int | None = None
 
     @property
     def is_black_hole(self) -> bool:
-        return not (self.up.passable.is_set() or self.down.passable.is_set())
+        return not (self.up.unblocked.is_set() or self.down.unblocked.is_set())
 
     @property
     def connections(self) -> int:
-        return len(self._pairs)
+        return len(self._connections)
 
     # -- faults, from any thread ---------------------------------------------------------------
 
@@ -148,13 +148,13 @@ class ProxyLink:
     @_on_loop
     def black_hole(self) -> None:
         """Stop all bytes without notice to either end. They arrive after heal(), in order, as TCP repeats them."""
-        self._hold()
+        self._block_traffic()
 
     @_on_loop
     def half_open(self) -> None:
         """End each open connection for the broker, which publishes the will; the agent learns of it only at heal(). New connections work."""
-        for pair in self._pairs:
-            pair.drop_broker()
+        for connection in self._connections:
+            connection.drop_broker()
 
     @_on_loop
     def heal(self) -> None:
@@ -162,64 +162,64 @@ class ProxyLink:
         self._refusing = False
         for lane in (self.up, self.down):
             lane.latency_s = lane.rate_bytes_s = 0.0
-            lane.passable.set()
-        for pair in [pair for pair in self._pairs if pair.half or pair.broker is None]:
-            pair.reset()
+            lane.unblocked.set()
+        for connection in [connection for connection in self._connections if connection.is_half_open or connection.broker is None]:
+            connection.reset()
 
     # -- on the loop -----------------------------------------------------------------------------
 
     async def start(self) -> None:
         for lane in (self.up, self.down):
-            lane.passable.set()
-        self._server = await asyncio.start_server(self._accept, HOST, 0, limit=self._piece_bytes)
-        if self._piece_bytes < PIECE_BYTES:
-            self._server.sockets[0].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 * self._piece_bytes)
+            lane.unblocked.set()
+        self._server = await asyncio.start_server(self._accept, HOST, 0, limit=self._chunk_bytes)
+        if self._chunk_bytes < CHUNK_BYTES:
+            self._server.sockets[0].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 * self._chunk_bytes)
         self.port = int(self._server.sockets[0].getsockname()[1])
 
     async def stop(self) -> None:
         if self._server is not None:
             self._server.close()
         for lane in (self.up, self.down):
-            lane.passable.set()
+            lane.unblocked.set()
         self._reset_all()
-        while self._pairs:
+        while self._connections:
             await asyncio.sleep(0.005)
 
-    def _hold(self) -> None:
+    def _block_traffic(self) -> None:
         for lane in (self.up, self.down):
-            lane.passable.clear()
+            lane.unblocked.clear()
 
-    def _on_passed(self) -> None:
+    def _on_forwarded(self) -> None:
         if self._drop_at_bytes is not None and self.up.bytes + self.down.bytes >= self._drop_at_bytes:
             self._drop_at_bytes = None
-            self._hold()
+            self._block_traffic()
             self._reset_all()
 
     def _reset_all(self) -> None:
-        for pair in list(self._pairs):
-            pair.reset()
+        for connection in list(self._connections):
+            connection.reset()
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.accepted += 1
-        pair = Pair(reader, writer, self._piece_bytes, self._on_passed)
-        self._pairs[pair] = None
+        connection = ProxiedConnection(reader, writer, self._chunk_bytes, self._on_forwarded)
+        self._connections[connection] = None
         try:
             if self._refusing:
                 return
-            await self.up.passable.wait()  # the kernel has answered the SYN already; then there is silence, as in a black hole
-            if pair.dead:
+            await self.up.unblocked.wait()  # the kernel has answered the SYN already; then there is silence, as in a black hole
+            if connection.is_closed:
                 return
-            target = asyncio.open_connection(self.host, self.target, limit=self._piece_bytes)
-            pair.broker = await asyncio.wait_for(target, CONNECT_S)
-            if pair.dead:  # a fault came during the connect
-                _abort(pair.broker[1])
+            connecting = asyncio.open_connection(self.host, self.target_port, limit=self._chunk_bytes)
+            connection.broker = await asyncio.wait_for(connecting, CONNECT_TIMEOUT_S)
+            if connection.is_closed:  # a fault came during the connect
+                _abort(connection.broker[1])
                 return
-            await pair.run(self.up, self.down)
+            await connection.run(self.up, self.down)
         except OSError as error:
             log.debug("link %s: %s", self.name, error)
         finally:
-            pair.reset()
-            self._pairs.pop(pair, None)
+            connection.reset()
+            self._connections.pop(connection, None)
 
 
 class ProxyLane:
@@ -228,12 +228,12 @@ class ProxyLane:
     def __init__(self) -> None:
         self.latency_s = 0.0
         self.rate_bytes_s = 0.0
-        self.passable = asyncio.Event()
+        self.unblocked = asyncio.Event()
         self.bytes = 0
         """Bytes passed so far."""
         self._free_at = 0.0
 
-    def due(self, size: int, now: float) -> float:
+    def schedule_delivery(self, size: int, now: float) -> float:
         """Time at which the last of `size` bytes that are sent now is at the other end."""
         if self.rate_bytes_s:
             self._free_at = max(self._free_at, now) + size / self.rate_bytes_s
@@ -242,15 +242,15 @@ class ProxyLane:
         return max(self._free_at, now) + self.latency_s
 
 
-class Pair:
+class ProxiedConnection:
     """A connection of an agent, and the proxy's own to the broker for it."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, piece_bytes: int, on_passed: Callable[[], None]) -> None:
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, chunk_bytes: int, on_forwarded: Callable[[], None]) -> None:
         self.agent = (reader, writer)
-        self._piece_bytes, self._on_passed = piece_bytes, on_passed
+        self._chunk_bytes, self._on_forwarded = chunk_bytes, on_forwarded
         self.broker: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
-        self.dead = False
-        self.half = False
+        self.is_closed = False
+        self.is_half_open = False
         self._ended = asyncio.Event()
 
     async def run(self, up: ProxyLane, down: ProxyLane) -> None:
@@ -261,12 +261,12 @@ class Pair:
         ended = asyncio.ensure_future(self._ended.wait())
         try:
             await asyncio.wait([*pumps, ended], return_when=asyncio.FIRST_COMPLETED)
-            if self.half:  # the agent stays connected until heal(), even if a pump has ended
+            if self.is_half_open:  # the agent stays connected until heal(), even if a pump has ended
                 await self._ended.wait()
-            elif not self.dead:
+            elif not self.is_closed:
                 for _, writer in (self.agent, self.broker):
                     writer.close()  # an orderly end is passed on
-                self.dead = True
+                self.is_closed = True
         finally:
             for task in (*pumps, ended):
                 task.cancel()
@@ -274,8 +274,8 @@ class Pair:
 
     def reset(self) -> None:
         """Send a RST to both ends. Idempotent."""
-        if not self.dead:
-            self.dead = True
+        if not self.is_closed:
+            self.is_closed = True
             for end in (self.agent, self.broker):
                 if end is not None:
                     _abort(end[1])
@@ -283,35 +283,35 @@ class Pair:
 
     def drop_broker(self) -> None:
         """Send a RST to the broker alone."""
-        if self.dead or self.broker is None:
+        if self.is_closed or self.broker is None:
             return
-        self.half = True
+        self.is_half_open = True
         _abort(self.broker[1])
 
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, lane: ProxyLane) -> None:
         """Pass one direction on: read, wait for the lane, write; ends after the reader's end, once all bytes are delivered."""
         loop = asyncio.get_running_loop()
-        line: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(maxsize=AHEAD_PIECES)
+        in_flight: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(maxsize=MAX_QUEUED_CHUNKS)
 
         async def deliver() -> None:
             while True:
-                due, piece = await line.get()
-                if (left := due - loop.time()) > 0:
-                    await asyncio.sleep(left)
-                await lane.passable.wait()
-                if not piece:
+                deliver_at, chunk = await in_flight.get()
+                if (remaining_s := deliver_at - loop.time()) > 0:
+                    await asyncio.sleep(remaining_s)
+                await lane.unblocked.wait()
+                if not chunk:
                     return
-                lane.bytes += len(piece)
-                if not self.half:  # with one end gone the other's bytes are lost
-                    writer.write(piece)
+                lane.bytes += len(chunk)
+                if not self.is_half_open:  # with one end gone the other's bytes are lost
+                    writer.write(chunk)
                     await writer.drain()
-                self._on_passed()
+                self._on_forwarded()
 
         delivery = asyncio.ensure_future(deliver())
         try:
-            while piece := await reader.read(self._piece_bytes):
-                await line.put((lane.due(len(piece), loop.time()), piece))
-            await line.put((lane.due(0, loop.time()), b""))
+            while chunk := await reader.read(self._chunk_bytes):
+                await in_flight.put((lane.schedule_delivery(len(chunk), loop.time()), chunk))
+            await in_flight.put((lane.schedule_delivery(0, loop.time()), b""))
             await delivery
         finally:
             delivery.cancel()
@@ -323,5 +323,5 @@ def _abort(writer: asyncio.StreamWriter) -> None:
     """Close with RST instead of FIN; buffered bytes are dropped."""
     sock = writer.get_extra_info("socket")
     with contextlib.suppress(OSError):
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, LINGER_RESET)
     writer.transport.abort()

@@ -15,28 +15,28 @@ import msgspec
 import numpy as np
 from msgspec import Struct
 
-from fog_agent.worker.monitor.feedback import MOST_LABELS
+from fog_agent.worker.monitor.feedback import MAX_LABELS
 from fog_common.config import Document
 from fog_common.errors import JobFailed
-from fog_common.files.store import MemoryFiles, load_file
+from fog_common.files.store import MemoryFileStore, load_file
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.requests import ReadJob, ReadLoops, ReadModel
-from fog_common.wire.api.retraining import UNDER_WAY, Cycle, LoopList
-from fog_common.wire.api.serving import ServerShown
-from fog_common.wire.api.states import ENDED
+from fog_common.wire.api.retraining import ACTIVE_CYCLE_PHASES, Cycle, LoopList
+from fog_common.wire.api.serving import ServingNodeInfo
+from fog_common.wire.api.states import ENDED_STATES
 from fog_learning.core.arrays import Array
 from fog_learning.data import Dataset, NoData
 from fog_learning.data.loading import load_dataset
 from foglearn.client import Client
 from foglearn.files import fetch_into
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.job_polling import checked_end, poll
+from foglearn.job_polling import poll, require_finished
 from foglearn.jobfile import checked_spec
 from foglearn.loops import read_loop, submit_loop
 from foglearn.submission import serving_job, start_serving, submit
 
-LABELS: Final = 2000
-WINDOW: Final = 500
+LABELS_PER_CYCLE: Final = 2000
+WINDOW_ROWS: Final = 500
 REQUEST_ROWS: Final = 250
 
 
@@ -55,7 +55,7 @@ def post_json(url: str, body: Any) -> Any:
     return msgspec.json.decode(content)
 
 
-def shifted(images: Array, right: int, down: int = 0) -> Array:
+def shift_images(images: Array, right: int, down: int = 0) -> Array:
     return np.roll(images, (down, right), (-2, -1))
 
 
@@ -66,7 +66,7 @@ def demo_data() -> Dataset:
         return load_dataset("digits", {}, {})
 
 
-def capturing(*models: str) -> dict[str, Any]:
+def capture_options(*models: str) -> dict[str, Any]:
     """Options of agents that keep every row."""
     return {"policy": {"capture": {"models": models, "rows_per_minute": 100_000}}}
 
@@ -76,10 +76,10 @@ class ShiftScenario:
 
     def __init__(self, client: Client, data: Dataset, seed: int = 0, model: str = "") -> None:
         self.client, self.data, self.model = client, data, model or data.name
-        self.pixels = 2 if data.name == "mnist" else 1
-        self.random = np.random.default_rng(seed)
+        self.shift_pixels = 2 if data.name == "mnist" else 1
+        self.rng = np.random.default_rng(seed)
         self.job = ""
-        self.training: dict[str, Any] = {
+        self.training_job: dict[str, Any] = {
             "method": {"name": "fedavg", "local_steps": 40},
             "model": {"name": "mlp", "hidden": [128]},
             "data": {"name": data.name},
@@ -88,76 +88,76 @@ class ShiftScenario:
         }
 
     def train_and_serve(self) -> None:
-        job = submit(self.client, checked_spec(self.training, self.model)).job
-        checked_end(poll(self.client, ReadJob(job), lambda status: status.state in ENDED))
+        job = submit(self.client, checked_spec(self.training_job, self.model)).job
+        require_finished(poll(self.client, ReadJob(job), lambda status: status.state in ENDED_STATES))
         self.job = start_serving(self.client, checked_spec(serving_job(self.model), changes={"method.drift.every_s": 0})).job
-        self.servers()
+        self.wait_for_servers()
 
-    def start_loop(self, labels: int = LABELS, **trigger: float) -> None:
-        file = {"model": self.model, "job": self.training, "trigger": {"labels": labels, "rest_s": 0, **trigger}, "gate": {"promote": "auto"}}
+    def start_loop(self, labels: int = LABELS_PER_CYCLE, **trigger: float) -> None:
+        file = {"model": self.model, "job": self.training_job, "trigger": {"labels": labels, "rest_s": 0, **trigger}, "gate": {"promote": "auto"}}
         submit_loop(self.client, read_loop(Document(file, "")))
 
-    def servers(self, windows: int = 0) -> tuple[ServerShown, ...]:
+    def wait_for_servers(self, windows: int = 0) -> tuple[ServingNodeInfo, ...]:
         """Wait until all nodes answer and capture, and have counted so many windows."""
 
-        def ready(status: JobStatus) -> bool:
+        def is_ready(status: JobStatus) -> bool:
             nodes = status.serving.nodes if status.serving else ()
-            if why := next((each.note or (each.capture and each.capture.problem) for each in nodes if _is_hindered(each)), ""):
-                raise JobFailed(why)
+            if reason := next((each.note or (each.capture and each.capture.problem) for each in nodes if _is_unusable(each)), ""):
+                raise JobFailed(reason)
             return bool(nodes) and all(each.capture and each.drift and each.drift.windows >= windows for each in nodes)
 
-        serving = poll(self.client, ReadJob(self.job), ready).serving
+        serving = poll(self.client, ReadJob(self.job), is_ready).serving
         assert serving is not None
         return serving.nodes
 
-    def ask(self, url: str, images: Array, id: str = "") -> tuple[int, Array]:
+    def infer(self, url: str, images: Array, id: str = "") -> tuple[int, Array]:
         """Return the version that has answered, and its scores."""
         tensor = {"name": "input", "datatype": "FP32", "shape": images.shape, "data": images.ravel().tolist()}
         reply = post_json(f"{url}/v2/models/{self.model}/infer", {"id": id, "inputs": [tensor]})
         return int(reply["model_version"]), np.reshape(reply["outputs"][0]["data"], (len(images), -1))
 
-    def stream(self, url: str, count: int, right: int, down: int = 0) -> list[dict[str, Any]]:
+    def send_images(self, url: str, count: int, right: int, down: int = 0) -> list[dict[str, Any]]:
         """Send images, and return the feedback that would label them."""
         feedback = []
-        for first in range(0, count, REQUEST_ROWS):
-            rows, id = self.random.integers(len(self.data.train_y), size=min(REQUEST_ROWS, count - first)), self.random.bytes(8).hex()
-            self.ask(url, shifted(self.data.train_x[rows], right, down), id)
-            feedback += [{"id": id, "row": at, "label": label} for at, label in enumerate(self.data.train_y[rows].tolist())]
+        for start in range(0, count, REQUEST_ROWS):
+            rows, id = self.rng.integers(len(self.data.train_y), size=min(REQUEST_ROWS, count - start)), self.rng.bytes(8).hex()
+            self.infer(url, shift_images(self.data.train_x[rows], right, down), id)
+            feedback += [{"id": id, "row": index, "label": label} for index, label in enumerate(self.data.train_y[rows].tolist())]
         return feedback
 
-    def label(self, url: str, feedback: list[dict[str, Any]]) -> int:
+    def send_labels(self, url: str, feedback: list[dict[str, Any]]) -> int:
         """Return how many labels the node has taken."""
         replies = (
-            post_json(f"{url}/v2/models/{self.model}/feedback", feedback[at : at + MOST_LABELS]) for at in range(0, len(feedback), MOST_LABELS)
+            post_json(f"{url}/v2/models/{self.model}/feedback", feedback[index : index + MAX_LABELS]) for index in range(0, len(feedback), MAX_LABELS)
         )
         return sum(each["status"] == 200 for reply in replies for each in reply["results"])
 
     def accuracy(self, version: int, right: int, down: int = 0) -> float:
         """Of a version's ONNX file, here. As requests, the test images would count for drift."""
-        return float((self.scores(version, shifted(self.data.test_x, right, down)).argmax(1) == self.data.test_y).mean())
+        return float((self.scores(version, shift_images(self.data.test_x, right, down)).argmax(1) == self.data.test_y).mean())
 
     def scores(self, version: int, images: Array) -> Array:
         from fog_learning.serving.inference.onnx_sessions import runtime_session
 
         file = self.client.ask(ReadModel(f"{self.model}:{version}")).version.exports["float32"].whole
-        fetch_into(self.client, file.digest, store := MemoryFiles())
+        fetch_into(self.client, file.digest, store := MemoryFileStore())
         return np.asarray(runtime_session(load_file(store, file)).run(None, {"input": images.astype(np.float32)})[0])
 
-    def cycle(self, number: int, on_phase: Callable[[Cycle], None] = lambda cycle: None) -> Cycle:
+    def wait_for_cycle(self, cycle_number: int, on_phase: Callable[[Cycle], None] = lambda cycle: None) -> Cycle:
         """Wait for the end of a cycle."""
-        seen = set()
+        seen_phases = set()
 
-        def ended(reply: LoopList) -> bool:
-            for cycle in reply.loops[0].cycles[number - 1 : number]:
-                if cycle.phase not in seen:
-                    seen.add(cycle.phase)
+        def has_ended(reply: LoopList) -> bool:
+            for cycle in reply.loops[0].cycles[cycle_number - 1 : cycle_number]:
+                if cycle.phase not in seen_phases:
+                    seen_phases.add(cycle.phase)
                     on_phase(cycle)
-            return bool(seen.difference(UNDER_WAY))
+            return bool(seen_phases.difference(ACTIVE_CYCLE_PHASES))
 
-        return poll(self.client, ReadLoops(self.model), ended).loops[0].cycles[number - 1]
+        return poll(self.client, ReadLoops(self.model), has_ended).loops[0].cycles[cycle_number - 1]
 
 
-def _is_hindered(server: ServerShown) -> bool:
+def _is_unusable(server: ServingNodeInfo) -> bool:
     return server.state == "answering" and (not server.url or bool(server.capture and server.capture.problem))
 
 
@@ -175,37 +175,45 @@ class DemoResult(Struct, frozen=True):
     after: Accuracies
 
 
-def run_loop_demo(folder: Path, agents: int, seed: int, note: Callable[[str], None]) -> DemoResult:
+def run_loop_demo(folder: Path, agents: int, seed: int, log: Callable[[str], None]) -> DemoResult:
     """JobFailed if a process ends or no version is promoted."""
     data = demo_data()
     if data.name != "mnist":
-        note("MNIST is not in $FOGLEARN_DATA/mnist, so this uses the built-in digits of 8x8 pixels")
-    with LocalFleet(folder, agents, agent_options=capturing(data.name)) as fleet, fleet.patient_client(note) as client:
-        fleet.wait_for_nodes(client, agents + 1, math.inf, note)
+        log("MNIST is not in $FOGLEARN_DATA/mnist, so this uses the built-in digits of 8x8 pixels")
+    with LocalFleet(folder, agents, agent_options=capture_options(data.name)) as fleet, fleet.client_without_timeout(log) as client:
+        fleet.wait_for_nodes(client, agents + 1, math.inf, log)
         scenario = ShiftScenario(client, data, seed)
-        note(f"training {data.name}:1, and serving it on {agents} nodes")
+        log(f"training {data.name}:1, and serving it on {agents} nodes")
         scenario.train_and_serve()
         scenario.start_loop(accuracy_below=0.9)
-        servers, steady, windows = scenario.servers(), 5, 0
-        for window in range(1, steady + 1):
+        servers, steady_windows, windows = scenario.wait_for_servers(), 5, 0
+        for window in range(1, steady_windows + 1):
             for server in servers:
-                scenario.stream(server.url, WINDOW, 0)
-            servers = scenario.servers(window)
-        note(f"{steady} windows of {WINDOW} images on each node: {_drift(servers)}")
+                scenario.send_images(server.url, WINDOW_ROWS, 0)
+            servers = scenario.wait_for_servers(window)
+        log(f"{steady_windows} windows of {WINDOW_ROWS} images on each node: {_format_drift(servers)}")
         while windows < 10 and not all(each.drift and each.drift.state == "drifting" for each in servers):
             for server in servers:
-                scenario.stream(server.url, WINDOW, scenario.pixels)
-            servers = scenario.servers(steady + (windows := windows + 1))
-            note(f"window {windows} after a shift of {scenario.pixels} px: {_drift(servers)}")
-        labels = sum(scenario.label(each.url, scenario.stream(each.url, math.ceil(LABELS / agents), scenario.pixels)) for each in servers)
-        note(f"{labels} labels have arrived on the nodes")
-        cycle = scenario.cycle(1, lambda now: note(f"{now.phase}: {now.outcome or (f'{data.name}:{now.version}' if now.version else now.reason)}"))
+                scenario.send_images(server.url, WINDOW_ROWS, scenario.shift_pixels)
+            servers = scenario.wait_for_servers(steady_windows + (windows := windows + 1))
+            log(f"window {windows} after a shift of {scenario.shift_pixels} px: {_format_drift(servers)}")
+        labels = sum(
+            scenario.send_labels(each.url, scenario.send_images(each.url, math.ceil(LABELS_PER_CYCLE / agents), scenario.shift_pixels))
+            for each in servers
+        )
+        log(f"{labels} labels have arrived on the nodes")
+        cycle = scenario.wait_for_cycle(
+            1,
+            lambda current_cycle: log(
+                f"{current_cycle.phase}: {current_cycle.outcome or (f'{data.name}:{current_cycle.version}' if current_cycle.version else current_cycle.reason)}"
+            ),
+        )
         if cycle.phase != "promoted":
             raise JobFailed(cycle.outcome)
-        before, after = (Accuracies(scenario.accuracy(each, scenario.pixels), scenario.accuracy(each, 0)) for each in (1, cycle.version))
+        before, after = (Accuracies(scenario.accuracy(each, scenario.shift_pixels), scenario.accuracy(each, 0)) for each in (1, cycle.version))
     return DemoResult(data.name, agents, windows, labels, before, after)
 
 
-def _drift(servers: Sequence[ServerShown]) -> str:
+def _format_drift(servers: Sequence[ServingNodeInfo]) -> str:
     states = [each.drift for each in servers if each.drift]
     return f"distance up to {max(each.distance for each in states):.2f}, drift on {sum(each.state == 'drifting' for each in states)} nodes"

@@ -8,13 +8,13 @@ from typing import Any, Final, Self
 from foglearn.demo.bad_network import Proxy
 from foglearn.fleet.local_fleet import LocalFleet
 
-SLOW, FAR = "agent-1", "agent-2"
-DUTY: Final = 0.25
+SLOW_NODE, BAD_LINK_NODE = "agent-1", "agent-2"
+DUTY_CYCLE: Final = 0.25
 """Part of the time in which the slow node computes."""
 LATENCY_S: Final = 0.02
 RATE_BYTES_S: Final = 1e6
 """Each way, of the bad link, as the latency."""
-WORDS: Final = f"{SLOW} computes {1 / DUTY:.0f} times slower; the link of {FAR}: {RATE_BYTES_S / 1e6:g} MB/s, {LATENCY_S * 1000:g} ms each way"
+DESCRIPTION: Final = f"{SLOW_NODE} computes {1 / DUTY_CYCLE:.0f} times slower; the link of {BAD_LINK_NODE}: {RATE_BYTES_S / 1e6:g} MB/s, {LATENCY_S * 1000:g} ms each way"
 
 
 class UnequalFleet(LocalFleet):
@@ -32,12 +32,12 @@ class UnequalFleet(LocalFleet):
         super().close()
         self._proxy.close()
 
-    def _write(self, name: str, config: dict[str, Any]) -> Path:
-        if name == SLOW:
-            config = {**config, "duty": DUTY}
-        if name == FAR:
-            at = config["broker"]
-            link = self._proxy.link(name, at["host"], at["port"])
+    def _write_config(self, name: str, config: dict[str, Any]) -> Path:
+        if name == SLOW_NODE:
+            config = {**config, "duty": DUTY_CYCLE}
+        if name == BAD_LINK_NODE:
+            broker = config["broker"]
+            link = self._proxy.link(name, broker["host"], broker["port"])
             link.shape(LATENCY_S, RATE_BYTES_S)
             config = {**config, "broker": {"host": "127.0.0.1", "port": link.port}}
-        return super()._write(name, config)
+        return super()._write_config(name, config)

@@ -28,14 +28,14 @@ from typing import Final, Literal
 import psutil
 
 from fog_common.errors import Unreachable
-from fog_common.system.child_process import environment
+from fog_common.system.child_process import child_environment
 from fog_common.system.logs import last_lines
 from fog_common.system.ports import HOST, free_port
 from foglearn.fleet import apparmor
 from foglearn.fleet.mosquitto import QUOTAS
 
-Kind = Literal["mosquitto", "embedded"]
-READY_S: Final = 120.0
+BrokerKind = Literal["mosquitto", "embedded"]
+READY_TIMEOUT_S: Final = 120.0
 """Longest wait for a broker whose process lives: a loaded small board takes long to import the embedded one."""
 PORT_TRIES: Final = 5
 # MQTT 3.1.1, clean session, keepalive 10 s, client id "ready"; the CONNACK begins with 0x20
@@ -48,7 +48,7 @@ def find_mosquitto() -> str | None:
     return shutil.which("mosquitto") or shutil.which("mosquitto", path="/usr/sbin:/usr/local/sbin:/opt/homebrew/sbin")
 
 
-def find_broker() -> Kind:
+def find_broker() -> BrokerKind:
     """The best broker that can be started here. Unreachable, with a hint what to install, without one."""
     if find_mosquitto():
         return "mosquitto"
@@ -63,18 +63,18 @@ class Broker:
 
     host: str
     port: int
-    kind: Kind | str
+    kind: BrokerKind | str
     name: str
     """Program and port, for a person."""
     log: Path | None
     _process: subprocess.Popen[bytes]
     _folder: tempfile.TemporaryDirectory[str] | None = field(default=None)
-    fallback: str = ""
+    fallback_notice: str = ""
     """Why this is the embedded broker although mosquitto is installed, for a person; '' otherwise."""
 
     @classmethod
     def start(
-        cls, kind: Kind | None = None, port: int = 0, config: str = "", log: Path | None = None, listener: bool = True, tls: bool = False
+        cls, kind: BrokerKind | None = None, port: int = 0, config: str = "", log: Path | None = None, listener: bool = True, tls: bool = False
     ) -> Broker:
         """Start a broker and wait until it is ready. Unreachable, with the end of its log, if it does not answer.
 
@@ -86,30 +86,30 @@ class Broker:
         if kind is None:
             kind = find_broker()
             if kind == "mosquitto" and not config:
-                return cls._either(port, log)
+                return cls._start_with_fallback(port, log)
         folder = tempfile.TemporaryDirectory(prefix="fog-broker-")
         for attempt in range(PORT_TRIES):
-            chosen = port or free_port()
-            command = _command(kind, chosen, config, Path(folder.name), listener)
+            chosen_port = port or free_port()
+            command = _broker_command(kind, chosen_port, config, Path(folder.name), listener)
             process = _spawn(command, log)
-            if why := _wait_ready(process, chosen, tls):
-                _end(process)
-                if port or attempt == PORT_TRIES - 1 or "ended" not in why:
+            if reason := _wait_ready(process, chosen_port, tls):
+                _stop_process(process)
+                if port or attempt == PORT_TRIES - 1 or "ended" not in reason:
                     folder.cleanup()
-                    raise Unreachable(f"{kind} on port {chosen} {why}{_tail(log)}{_confinement(kind, why)}")
+                    raise Unreachable(f"{kind} on port {chosen_port} {reason}{_format_log_tail(log)}{_apparmor_hint(kind, reason)}")
                 continue  # another process took the port meanwhile
-            return cls(HOST, chosen, kind, f"{kind} on {HOST}:{chosen}", log, process, folder)
+            return cls(HOST, chosen_port, kind, f"{kind} on {HOST}:{chosen_port}", log, process, folder)
         raise AssertionError("unreachable")
 
     @classmethod
-    def _either(cls, port: int, log: Path | None) -> Broker:
+    def _start_with_fallback(cls, port: int, log: Path | None) -> Broker:
         try:
             return cls.start("mosquitto", port, log=log)
         except Unreachable as error:
             if not find_spec("amqtt"):
                 raise Unreachable(f"{error}; the extra `demo` has a broker that needs no mosquitto (pip install 'foglearn[demo]')") from None
             broker = cls.start("embedded", port, log=log)
-            broker.fallback = f"using the embedded broker, because {error}"
+            broker.fallback_notice = f"using the embedded broker, because {error}"
             return broker
 
     @property
@@ -121,13 +121,13 @@ class Broker:
         return self._process.poll() is None
 
     @property
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         """'; its log ends with: …'; '' without a log."""
-        return _tail(self.log)
+        return _format_log_tail(self.log)
 
     def stop(self) -> None:
         """End the broker in order, by force after two seconds."""
-        _end(self._process)
+        _stop_process(self._process)
         if self._folder is not None:
             self._folder.cleanup()
             self._folder = None
@@ -148,13 +148,13 @@ class Broker:
 def start_process(command: list[str], port: int, log: Path | None = None, name: str = "broker", tls: bool = False) -> Broker:
     """Start any other MQTT broker as a child, which is ready with a CONNACK and ends with its parent. tls, Unreachable: as of Broker.start."""
     process = _spawn(command, log)
-    if why := _wait_ready(process, port, tls):
-        _end(process)
-        raise Unreachable(f"{name} on port {port} {why}{_tail(log)}{_confinement(name, why)}")
+    if reason := _wait_ready(process, port, tls):
+        _stop_process(process)
+        raise Unreachable(f"{name} on port {port} {reason}{_format_log_tail(log)}{_apparmor_hint(name, reason)}")
     return Broker(HOST, port, name, f"{name} on {HOST}:{port}", log, process)
 
 
-def _command(kind: Kind, port: int, config: str, folder: Path, listener: bool) -> list[str]:
+def _broker_command(kind: BrokerKind, port: int, config: str, folder: Path, listener: bool) -> list[str]:
     if kind == "embedded":
         return [sys.executable, "-m", "foglearn.fleet.embedded_broker", str(port)]
     program = find_mosquitto()
@@ -181,9 +181,9 @@ def _spawn(command: list[str], log: Path | None) -> subprocess.Popen[bytes]:
     """
     started = threading.Event()
     result: list[subprocess.Popen[bytes] | OSError] = []
-    before = _die_with(os.getpid())
+    preexec = _parent_death_hook(os.getpid())
 
-    def hold() -> None:
+    def start_and_wait() -> None:
         try:
             with contextlib.ExitStack() as stack:
                 out = stack.enter_context(open(log, "ab")) if log else subprocess.DEVNULL
@@ -193,8 +193,8 @@ def _spawn(command: list[str], log: Path | None) -> subprocess.Popen[bytes]:
                     stdin=subprocess.DEVNULL,
                     stdout=out,
                     stderr=subprocess.STDOUT,
-                    env=environment(),
-                    preexec_fn=before,  # noqa: PLW1509
+                    env=child_environment(),
+                    preexec_fn=preexec,  # noqa: PLW1509
                 )
         except OSError as error:
             result.append(error)
@@ -204,48 +204,48 @@ def _spawn(command: list[str], log: Path | None) -> subprocess.Popen[bytes]:
         started.set()
         process.wait()
 
-    threading.Thread(target=hold, name=f"holds {Path(command[0]).name}", daemon=True).start()
+    threading.Thread(target=start_and_wait, name=f"holds {Path(command[0]).name}", daemon=True).start()
     started.wait()
     if isinstance(result[0], OSError):
         raise Unreachable(f"cannot start {command[0]}: {result[0]}")
     return result[0]
 
 
-def _die_with(parent: int) -> Callable[[], None] | None:
+def _parent_death_hook(parent: int) -> Callable[[], None] | None:
     if not sys.platform.startswith("linux"):
         return None
     prctl = ctypes.CDLL(None).prctl  # looked up before the fork
 
-    def before() -> None:
+    def preexec() -> None:
         prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
         if os.getppid() != parent:  # the parent died before the call
             os._exit(1)
 
-    return before
+    return preexec
 
 
 def _wait_ready(process: subprocess.Popen[bytes], port: int, tls: bool = False) -> str | None:
     """Wait until the broker is ready; returns the problem, or None."""
-    give_up = time.monotonic() + READY_S
-    while time.monotonic() < give_up:
+    deadline = time.monotonic() + READY_TIMEOUT_S
+    while time.monotonic() < deadline:
         if process.poll() is not None:
             return f"ended with code {process.returncode} before it was ready"
-        if _listens(process.pid, port) and (tls or _answers(port)):
+        if _is_listening(process.pid, port) and (tls or _answers_connect(port)):
             return None
         time.sleep(0.002)  # another process cannot be waited for, only polled
-    return f"did not answer within {READY_S:.0f} s"
+    return f"did not answer within {READY_TIMEOUT_S:.0f} s"
 
 
-def _listens(pid: int, port: int) -> bool:
+def _is_listening(pid: int, port: int) -> bool:
     """Whether the child itself, and not another process, listens on the port."""
     try:
         connections = psutil.Process(pid).net_connections(kind="tcp")
     except psutil.Error:
         return False
-    return any(one.status == psutil.CONN_LISTEN and one.laddr.port == port for one in connections)
+    return any(connection.status == psutil.CONN_LISTEN and connection.laddr.port == port for connection in connections)
 
 
-def _answers(port: int) -> bool:
+def _answers_connect(port: int) -> bool:
     try:
         with socket.create_connection((HOST, port), timeout=2.0) as sock:
             sock.sendall(_CONNECT)
@@ -256,7 +256,7 @@ def _answers(port: int) -> bool:
     return answer[:1] == b"\x20"  # a refusal (5: not authorised) is an answer, too
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
+def _stop_process(process: subprocess.Popen[bytes]) -> None:
     if process.poll() is not None:
         return
     process.send_signal(signal.SIGCONT)  # a frozen process cannot end
@@ -268,14 +268,14 @@ def _end(process: subprocess.Popen[bytes]) -> None:
         process.wait()
 
 
-def _confinement(program: str, why: str) -> str:
+def _apparmor_hint(program: str, reason: str) -> str:
     """The likely cause of mosquitto's early end, and its remedy. The log cannot tell, because AppArmor may close that to mosquitto, too."""
-    if program != "mosquitto" or "ended" not in why or (profile := apparmor.profile()) is None:
+    if program != "mosquitto" or "ended" not in reason or (profile := apparmor.find_profile()) is None:
         return ""
     rule = apparmor.temporary_rule(Path(tempfile.gettempdir()).resolve())
-    return "" if profile.has([rule]) else f"; AppArmor confines mosquitto: to let it read temporary files, add `{rule}` {profile.remedy}"
+    return "" if profile.has_rules([rule]) else f"; AppArmor confines mosquitto: to let it read temporary files, add `{rule}` {profile.remedy}"
 
 
-def _tail(log: Path | None) -> str:
+def _format_log_tail(log: Path | None) -> str:
     lines = " | ".join(dict.fromkeys(last_lines(log, 5).split(" | "))) if log is not None else ""  # each try may say the same
     return f"; its log ends with: {lines}" if lines else ""

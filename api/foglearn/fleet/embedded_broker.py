@@ -25,25 +25,25 @@ class EmbeddedBroker(amqtt_broker.Broker):  # type: ignore[misc]
     """amqtt with one change: the newer of two clients with one id wins (amqtt leaves the older one connected without messages)."""
 
     async def _delete_session(self, client_id: str) -> None:
-        older = self._sessions.get(client_id)
-        if older is not None:
+        previous_session = self._sessions.get(client_id)
+        if previous_session is not None:
             with contextlib.suppress(Exception):  # the older connection may be ending already
-                await older[1].handle_connection_closed()
+                await previous_session[1].handle_connection_closed()
         await super()._delete_session(client_id)
 
 
 _read_payload = ConnectPayload.from_stream.__func__
 
 
-async def _payload(cls: Any, reader: Any, fixed: Any, head: Any) -> Any:
+async def _read_connect_payload(cls: Any, reader: Any, fixed_header: Any, variable_header: Any) -> Any:
     """Refuse an MQTT 5 CONNECT at once; amqtt reads it as 3.1.1 and waits for bytes that never come."""
-    if head is not None and head.proto_level != MQTT_311:
+    if variable_header is not None and variable_header.proto_level != MQTT_311:
         return cls(client_id="refused")
-    return await _read_payload(cls, reader, fixed, head)
+    return await _read_payload(cls, reader, fixed_header, variable_header)
 
 
 async def serve(port: int) -> None:
-    ConnectPayload.from_stream = classmethod(_payload)
+    ConnectPayload.from_stream = classmethod(_read_connect_payload)
     broker = EmbeddedBroker(
         {
             "listeners": {"default": {"type": "tcp", "bind": f"127.0.0.1:{port}"}},
@@ -53,8 +53,8 @@ async def serve(port: int) -> None:
     done = asyncio.Event()
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(lambda _, context: logging.getLogger(__name__).debug("%s", context.get("message")))
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, done.set)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, done.set)
     await broker.start()
     gc.freeze()
     await done.wait()

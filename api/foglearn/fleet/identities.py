@@ -9,22 +9,22 @@ from typing import Final
 
 from cryptography import x509
 
-from fog_common.bus.tls import CLOCK_SET_AT
+from fog_common.bus.tls import MIN_VALID_CLOCK
 from fog_common.errors import ConfigError
-from fog_common.identity.authority import Authority
+from fog_common.identity.authority import CertificateAuthority
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.interfaces import HolderKind
-from fog_common.identity.keys import certificate_text, key_text, new_key, point_of, read_certificate, read_key
-from fog_common.system.credentials import write_whole
+from fog_common.identity.keys import certificate_pem, encode_public_key, generate_key, private_key_pem, read_certificate, read_key
+from fog_common.system.credentials import write_text_atomically
 
 CA_FILE: Final = "ca.crt"
 CA_KEY_FILE: Final = "ca.key"
-VALID_S: Final = 10 * 365 * 86_400
+VALIDITY_S: Final = 10 * 365 * 86_400
 
 
 def check_clock() -> None:
     """ConfigError if a new certificate would end before it begins."""
-    if time.time() < CLOCK_SET_AT:
+    if time.time() < MIN_VALID_CLOCK:
         raise ConfigError("this machine's clock is before 2000; set it, because the expiry dates of certificates depend on it")
 
 
@@ -35,10 +35,10 @@ class Identities:
         self.folder, self.ca, self.ca_key = folder, folder / CA_FILE, folder / CA_KEY_FILE
         if not self.ca.exists():
             folder.mkdir(parents=True, exist_ok=True)
-            authority = Authority.new(fleet)
-            write_whole(self.ca_key, key_text(authority.key), secret=True)
-            write_whole(self.ca, certificate_text(authority.certificate), secret=False)
-        self.authority = Authority.read(str(self.ca), str(self.ca_key))
+            authority = CertificateAuthority.new(fleet)
+            write_text_atomically(self.ca_key, private_key_pem(authority.key), secret=True)
+            write_text_atomically(self.ca, certificate_pem(authority.certificate), secret=False)
+        self.authority = CertificateAuthority.read(str(self.ca), str(self.ca_key))
 
     def hosts_of(self, broker: str) -> list[str]:
         """Names and addresses in a broker's certificate; [] without one."""
@@ -48,14 +48,16 @@ class Identities:
         names = read_certificate(str(file), "the broker's certificate").extensions.get_extension_for_class(x509.SubjectAlternativeName)
         return [str(name.value) for name in names.value]
 
-    def of(self, name: str, kind: HolderKind, hosts: Sequence[str] = (), valid_s: float = VALID_S) -> IdentityConfig:
-        """Write a new certificate, for the key that the name has or a new one. hosts: see Authority.issue."""
+    def issue(self, name: str, kind: HolderKind, hosts: Sequence[str] = (), valid_s: float = VALIDITY_S) -> IdentityConfig:
+        """Write a new certificate, for the key that the name has or a new one. hosts: see CertificateAuthority.issue."""
         key_file, certificate_file = self._file(name, kind, "key"), self._file(name, kind, "crt")
         if not key_file.exists():
-            write_whole(key_file, key_text(new_key()), secret=True)
-        point = point_of(read_key(str(key_file), f"key of {name}").public_key())
-        write_whole(certificate_file, certificate_text(self.authority.issue(name, kind, point, time.time() + valid_s, hosts)), secret=False)
+            write_text_atomically(key_file, private_key_pem(generate_key()), secret=True)
+        public_point = encode_public_key(read_key(str(key_file), f"key of {name}").public_key())
+        write_text_atomically(
+            certificate_file, certificate_pem(self.authority.issue(name, kind, public_point, time.time() + valid_s, hosts)), secret=False
+        )
         return IdentityConfig(str(self.ca), str(certificate_file), str(key_file))
 
-    def _file(self, name: str, kind: HolderKind, ending: str) -> Path:
-        return self.folder / (f"{kind}.{ending}" if name == kind else f"{kind}-{name}.{ending}")
+    def _file(self, name: str, kind: HolderKind, suffix: str) -> Path:
+        return self.folder / (f"{kind}.{suffix}" if name == kind else f"{kind}-{name}.{suffix}")

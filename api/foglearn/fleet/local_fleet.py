@@ -25,13 +25,13 @@ import psutil
 from fog_agent.daemon.supervised_job import exit_reason
 from fog_common.bus.base import BrokerConfig
 from fog_common.cli.extras import require_extra
-from fog_common.crypto.code_signing import public_line
+from fog_common.crypto.code_signing import public_key_line
 from fog_common.errors import ConfigError, JobFailed, TimedOut, Unreachable
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.interfaces import HolderKind
 from fog_common.ids import CLOUD_SITE, COORDINATOR, is_id
-from fog_common.system.child_process import environment
-from fog_common.system.die_with_parent import tethered
+from fog_common.system.child_process import child_environment
+from fog_common.system.die_with_parent import command_tied_to_parent
 from fog_common.system.logs import last_lines
 from fog_common.system.ports import free_port
 from fog_common.wire.api.requests import ListNodes
@@ -39,19 +39,19 @@ from fog_common.wire.api.states import ONLINE
 from foglearn.client import Client
 from foglearn.fleet import mosquitto
 from foglearn.fleet.broker import Broker
-from foglearn.fleet.byte_tap import Tap
 from foglearn.fleet.identities import Identities
+from foglearn.fleet.traffic_counter import TrafficCounter
 from foglearn.keys import read_key, write_new_key
 from foglearn.settings import Settings
 
 CLOUD_NODE: Final = "cloud-1"
-LAST_LINES: Final = 3
+LOG_TAIL_LINES: Final = 3
 """Lines of its log that are told of a process that ended by itself."""
-OWN_FILES: Final = 20
+BROKER_BASE_OPEN_FILES: Final = 20
 """Files that a broker has open, and a few connections, beside two connections of each agent: its own and its worker's."""
-LEAST_FREE_BYTES: Final = 1_000_000
+MIN_FREE_BYTES: Final = 1_000_000
 """Free space below which a disk counts as full."""
-NOTE_S: Final = 10.0
+LOG_INTERVAL_S: Final = 10.0
 """Seconds between two notes about a slow start."""
 
 
@@ -89,7 +89,7 @@ class LocalFleet:
         self._broker_kind = broker
         self._broker_lines = broker_lines
         self._backend = backend
-        self._options = dict(agent_options or {})
+        self._agent_options = dict(agent_options or {})
         self._coordinator_options = dict(coordinator_options or {})
         self._log_level = log_level
         self._start_agents = start_agents
@@ -98,7 +98,7 @@ class LocalFleet:
         self.sites = [f"site-{number}" for number in range(1, sites + 1)]
         self._bridge_port = bridge_port
         self.site_brokers: dict[str, Broker] = {}
-        self.taps: dict[str, Tap] = {}
+        self.traffic_counters: dict[str, TrafficCounter] = {}
         """broker (a site, or `cloud`) -> its tap; only with sites."""
         self.identities = Identities(folder / "keys", fleet) if sealed else None
         self.signing_key = folder / "signing.pem"
@@ -107,14 +107,14 @@ class LocalFleet:
 
     def __enter__(self) -> Self:
         require_extra("demo", "sqlalchemy", purpose="a fleet on this machine")
-        allow_files(2 * (len(self.agents) + 1) + OWN_FILES)
+        raise_open_file_limit(2 * (len(self.agents) + 1) + BROKER_BASE_OPEN_FILES)
         self.folder.mkdir(parents=True, exist_ok=True)
         if not self.signing_key.exists():
             write_new_key(self.signing_key)
         try:
             self.broker = self._start_broker("mosquitto" if self.sites else self._broker_kind)
             self._start_sites()
-            if self._forks_workers():
+            if self._uses_spawner():
                 self.start_spawner()
             self.start_coordinator()
             if self._start_agents:
@@ -134,9 +134,9 @@ class LocalFleet:
             self.kill(name)
         if "spawner" in self.processes:
             self.kill("spawner")
-        for tap in self.taps.values():
-            tap.close()
-        self.taps.clear()
+        for counter in self.traffic_counters.values():
+            counter.close()
+        self.traffic_counters.clear()
         for broker in self.site_brokers.values():
             broker.stop()
         self.site_brokers.clear()
@@ -160,19 +160,19 @@ class LocalFleet:
     def tier_of(self, node: str) -> str:
         return "cloud" if node == CLOUD_NODE else "edge"
 
-    def places(self) -> dict[str, tuple[str, str]]:
+    def tiers_and_sites(self) -> dict[str, tuple[str, str]]:
         """node -> (tier, site) of every node, started or not."""
         return {node: (self.tier_of(node), self.site_of(node)) for node in (CLOUD_NODE, *self.agents)}
 
     def _start_sites(self) -> None:
-        at = self.broker_config
+        cloud_broker = self.broker_config
         if not self.sites:
             return
-        self.taps[CLOUD_SITE] = Tap(self.fleet, at, CLOUD_SITE)
+        self.traffic_counters[CLOUD_SITE] = TrafficCounter(self.fleet, cloud_broker, CLOUD_SITE)
         for site in self.sites:
-            config = mosquitto.bridge(site, f"{at.host}:{self._bridge_port(site, at.port)}")
+            config = mosquitto.bridge_config(site, f"{cloud_broker.host}:{self._bridge_port(site, cloud_broker.port)}")
             self.site_brokers[site] = broker = Broker.start("mosquitto", config=config, log=self.folder / f"broker-{site}.log")
-            self.taps[site] = Tap(self.fleet, BrokerConfig(host=broker.host, port=broker.port), site)
+            self.traffic_counters[site] = TrafficCounter(self.fleet, BrokerConfig(host=broker.host, port=broker.port), site)
 
     def restart_broker(self) -> None:
         """End the (cloud's) broker as a power cut does, if it runs, and start it again on its port."""
@@ -184,23 +184,23 @@ class LocalFleet:
 
     def _start_broker(self, kind: str, port: int = 0) -> Broker:
         """The (cloud's) broker. kind: auto, mosquitto or embedded; port: 0 = a free one."""
-        chosen: Any = None if kind == "auto" else kind
-        return Broker.start(chosen, port, self._broker_lines, log=self.folder / "broker.log")
+        broker_kind: Any = None if kind == "auto" else kind
+        return Broker.start(broker_kind, port, self._broker_lines, log=self.folder / "broker.log")
 
     def client(self, timeout_s: float = 10.0) -> Client:
         return Client(self._settings, timeout_s=timeout_s)
 
-    def patient_client(self, note: Callable[[str], None]) -> Client:
+    def client_without_timeout(self, log: Callable[[str], None]) -> Client:
         """A client that waits for as long as every process of the fleet lives, however slow the machine is. JobFailed names one that ended.
         note: told now and then that the coordinator is silent."""
-        notes = _Notes(note)
+        throttled_log = _ThrottledLog(log)
 
-        def look(silent_s: float) -> None:
-            self.check()
-            if silent_s >= NOTE_S:
-                notes.say(f"no answer from the coordinator for {silent_s:.0f} s; its process is still running{self._disk()}")
+        def watchdog(silent_s: float) -> None:
+            self.check_alive()
+            if silent_s >= LOG_INTERVAL_S:
+                throttled_log.log(f"no answer from the coordinator for {silent_s:.0f} s; its process is still running{self._disk_full_hint()}")
 
-        return Client(self._settings, timeout_s=math.inf, look=look)
+        return Client(self._settings, timeout_s=math.inf, watchdog=watchdog)
 
     @property
     def _settings(self) -> Settings:
@@ -208,7 +208,7 @@ class LocalFleet:
         return Settings(fleet=self.fleet, broker=self.broker_config, identity=identity, signing_key=str(self.signing_key))
 
     def _identity(self, name: str, kind: HolderKind) -> IdentityConfig | None:
-        return self.identities.of(name, kind) if self.identities is not None else None
+        return self.identities.issue(name, kind) if self.identities is not None else None
 
     def start_coordinator(self, **options: Any) -> None:
         """options: keys of its configuration, for this start."""
@@ -223,9 +223,11 @@ class LocalFleet:
             **self._coordinator_options,
             **options,
         }
-        self.spawn("coordinator", [sys.executable, "-m", "fog_coordinator.shell.app", "run", "--config", str(self._write("coordinator", config))])
+        self.spawn(
+            "coordinator", [sys.executable, "-m", "fog_coordinator.shell.app", "run", "--config", str(self._write_config("coordinator", config))]
+        )
 
-    def _forks_workers(self) -> bool:
+    def _uses_spawner(self) -> bool:
         """Whether the fleet has a spawner. It pays only for workers that import torch."""
         return self._backend == "torch"
 
@@ -251,14 +253,14 @@ class LocalFleet:
             "http": {"port": 0},
             "energy": {"reader": "model"},  # each agent would count the whole machine's meter
         }
-        if self._forks_workers():
+        if self._uses_spawner():
             config["spawner"] = str(self._spawner_socket)
         if data := os.environ.get("FOGLEARN_DATA"):  # NAME/agent-1 stands for that node's own disk
-            own = [folder for folder in Path(data).expanduser().absolute().glob(f"*/{node}") if is_id(folder.parent.name)]
-            config["datasets"] = {folder.parent.name: str(folder) for folder in own}
-        config |= self._options | options
-        config["policy"] = {"modules": {"keys": [public_line(read_key(self.signing_key))]}, **msgspec.to_builtins(config.get("policy", {}))}
-        self.spawn(node, [sys.executable, "-m", "fog_agent.app", "run", "--config", str(self._write(node, config))])
+            node_folders = [folder for folder in Path(data).expanduser().absolute().glob(f"*/{node}") if is_id(folder.parent.name)]
+            config["datasets"] = {folder.parent.name: str(folder) for folder in node_folders}
+        config |= self._agent_options | options
+        config["policy"] = {"modules": {"keys": [public_key_line(read_key(self.signing_key))]}, **msgspec.to_builtins(config.get("policy", {}))}
+        self.spawn(node, [sys.executable, "-m", "fog_agent.app", "run", "--config", str(self._write_config(node, config))])
 
     @property
     def metrics_url(self) -> str:
@@ -270,10 +272,10 @@ class LocalFleet:
 
     def _broker_section(self, site: str = CLOUD_SITE) -> dict[str, Any]:
         """The `broker` section for a site: its own broker, otherwise the cloud's."""
-        at = self.site_brokers.get(site) or self.broker_config
-        return {"host": at.host, "port": at.port}
+        broker = self.site_brokers.get(site) or self.broker_config
+        return {"host": broker.host, "port": broker.port}
 
-    def _write(self, name: str, config: dict[str, Any]) -> Path:
+    def _write_config(self, name: str, config: dict[str, Any]) -> Path:
         path = self.folder / f"{name}.yaml"
         path.write_text(json.dumps(msgspec.to_builtins(config), indent=1) + "\n")  # JSON is YAML
         return path
@@ -281,9 +283,11 @@ class LocalFleet:
     # -- processes -------------------------------------------------------------------------
 
     def spawn(self, name: str, command: list[str], stdin: int = subprocess.DEVNULL) -> None:
-        env = environment(OMP_NUM_THREADS="1", PYTHONUNBUFFERED="1")
+        env = child_environment(OMP_NUM_THREADS="1", PYTHONUNBUFFERED="1")
         with open(self.folder / f"{name}.log", "ab") as log:
-            self.processes[name] = subprocess.Popen(tethered(*command), stdin=stdin, stdout=log, stderr=log, env=env, start_new_session=True)
+            self.processes[name] = subprocess.Popen(
+                command_tied_to_parent(*command), stdin=stdin, stdout=log, stderr=log, env=env, start_new_session=True
+            )
 
     def kill(self, name: str, signum: int = signal.SIGKILL, wait_s: float = 10.0) -> None:
         process = self.processes.pop(name)
@@ -302,12 +306,12 @@ class LocalFleet:
         """Process ids of the node's workers: children of its daemon except the short ones, and forks of the spawner that hold its files."""
         pids: list[int] = []
         with contextlib.suppress(psutil.NoSuchProcess):
-            pids += [child.pid for child in psutil.Process(self.processes[node].pid).children(recursive=True) if not _is_short(child)]
+            pids += [child.pid for child in psutil.Process(self.processes[node].pid).children(recursive=True) if not _is_short_lived(child)]
         if "spawner" in self.processes:
-            own = f"{self.folder / node}{os.sep}"
+            state_prefix = f"{self.folder / node}{os.sep}"
             with contextlib.suppress(psutil.NoSuchProcess):
                 forks = psutil.Process(self.processes["spawner"].pid).children(recursive=True)
-                pids += [fork.pid for fork in forks if any(file.path.startswith(own) for file in _open_files(fork))]
+                pids += [fork.pid for fork in forks if any(file.path.startswith(state_prefix) for file in _open_files(fork))]
         return pids
 
     def log(self, name: str) -> str:
@@ -320,43 +324,43 @@ class LocalFleet:
 
     # -- waiting ---------------------------------------------------------------------------
 
-    def check(self) -> None:
+    def check_alive(self) -> None:
         """JobFailed if a process of the fleet has ended by itself, with its name, the way of its end and the last lines of its log."""
         for name, process in self.processes.items():
             if (code := process.poll()) is not None:
-                raise JobFailed(f"{name} ended: {exit_reason(code, last_lines(self.folder / f'{name}.log', LAST_LINES))}{self._disk()}")
+                raise JobFailed(f"{name} ended: {exit_reason(code, last_lines(self.folder / f'{name}.log', LOG_TAIL_LINES))}{self._disk_full_hint()}")
         for broker in (self.broker, *self.site_brokers.values()):
             if broker is not None and not broker.running:
-                raise JobFailed(f"{broker.name} ended{broker.last_words}{self._disk()}")
+                raise JobFailed(f"{broker.name} ended{broker.log_tail}{self._disk_full_hint()}")
 
-    def _disk(self) -> str:
+    def _disk_full_hint(self) -> str:
         """The words for a full disk, on which a process can write neither state nor log; '' while there is room."""
-        return f"; there is no room left on the disk of {self.folder}" if shutil.disk_usage(self.folder).free < LEAST_FREE_BYTES else ""
+        return f"; there is no room left on the disk of {self.folder}" if shutil.disk_usage(self.folder).free < MIN_FREE_BYTES else ""
 
     def wait_for_nodes(self, client: Client, count: int, timeout_s: float = 60.0, note: Callable[[str], None] = lambda text: None) -> None:
         """Wait until `count` nodes are online, and the spawner forks workers. TimedOut names missing nodes, JobFailed a process that ended;
         Unreachable says that the coordinator does not answer. note: told now and then what is missing."""
-        until, notes = time.monotonic() + timeout_s, _Notes(note)
+        deadline, throttled_log = time.monotonic() + timeout_s, _ThrottledLog(note)
         while True:
-            silence, online = None, set[str]()
+            unreachable_error, online = None, set[str]()
             try:
                 online = {node.node for node in client.ask(ListNodes()).nodes if node.state == ONLINE}
             except Unreachable as error:  # on a slow machine the coordinator may still be starting
-                silence = error
-            forks = "spawner" not in self.processes or "ready" in self.log("spawner").splitlines()
-            if len(online) >= count and forks:
+                unreachable_error = error
+            is_spawner_ready = "spawner" not in self.processes or "ready" in self.log("spawner").splitlines()
+            if len(online) >= count and is_spawner_ready:
                 return
-            self.check()
-            missing = ", ".join([*sorted({CLOUD_NODE, *self.agents} - online), *([] if forks else ["spawner, which imports torch"])])
-            if time.monotonic() > until:
-                if silence is not None:
-                    raise silence
+            self.check_alive()
+            missing = ", ".join([*sorted({CLOUD_NODE, *self.agents} - online), *([] if is_spawner_ready else ["spawner, which imports torch"])])
+            if time.monotonic() > deadline:
+                if unreachable_error is not None:
+                    raise unreachable_error
                 raise TimedOut(f"{len(online)} of {count} nodes are online after {timeout_s:.0f} s; missing: {missing}")
-            notes.say(f"still starting: {missing}{self._disk()}")
+            throttled_log.log(f"still starting: {missing}{self._disk_full_hint()}")
             time.sleep(0.1)
 
 
-def allow_files(count: int) -> None:
+def raise_open_file_limit(count: int) -> None:
     """Let this process and its children have so many files open. ConfigError if this user may not have as many."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= count:
@@ -366,19 +370,19 @@ def allow_files(count: int) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (count, hard))
 
 
-class _Notes:
-    """Notes for a person, one every NOTE_S at most, and none before that time."""
+class _ThrottledLog:
+    """Notes for a person, one every LOG_INTERVAL_S at most, and none before that time."""
 
-    def __init__(self, note: Callable[[str], None]) -> None:
-        self._note, self._due_at = note, time.monotonic() + NOTE_S
+    def __init__(self, log: Callable[[str], None]) -> None:
+        self._log, self._next_log_at = log, time.monotonic() + LOG_INTERVAL_S
 
-    def say(self, text: str) -> None:
-        if (now := time.monotonic()) >= self._due_at:
-            self._due_at = now + NOTE_S
-            self._note(text)
+    def log(self, text: str) -> None:
+        if (now := time.monotonic()) >= self._next_log_at:
+            self._next_log_at = now + LOG_INTERVAL_S
+            self._log(text)
 
 
-def _is_short(process: psutil.Process) -> bool:
+def _is_short_lived(process: psutil.Process) -> bool:
     """Whether a child of a daemon reads a data set, opens sealed pieces, or has just ended."""
     try:
         return not {"fog_learning.data.contents", "fog_agent.daemon.node.unsealing"}.isdisjoint(process.cmdline())

@@ -16,9 +16,9 @@ from typing import Final, NamedTuple, Self
 from fog_common.errors import ConfigError
 from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.wire import topics
-from fog_coordinator.security.user_directories import COMMANDS, RESPONSES
+from fog_coordinator.security.user_directories import COMMAND_TOPIC, RESPONSE_TOPIC
 
-ITERATIONS: Final = 101
+PBKDF2_ITERATIONS: Final = 101
 """Number of iterations of mosquitto_passwd; 192 random bits need no more."""
 QUOTAS: Final = """\
 # The queue of one slow or absent subscriber. Senders keep less than this in flight to it.
@@ -39,10 +39,10 @@ max_inflight_messages 100
 CRL_FILE: Final = "revoked.crl"
 PLAIN_PORT: Final = 1883
 TLS_PORT: Final = 8883
-OWN_FOLDER: Final = "mosquitto"
+STATE_FOLDER: Final = "mosquitto"
 """The only folder in which the broker writes."""
 USERS_FILE: Final = "users.json"
-NO_USERS: Final = """\
+EMPTY_USERS_JSON: Final = """\
 {"defaultACLAccess": {"publishClientSend": false, "publishClientReceive": false, "subscribe": false, "unsubscribe": true},
  "clients": [], "groups": [], "roles": []}
 """
@@ -61,7 +61,7 @@ class Listeners(NamedTuple):
     plain: int = 0
 
     @classmethod
-    def of(cls, conf: str) -> Self:
+    def from_conf(cls, conf: str) -> Self:
         """Those of a mosquitto.conf."""
         host, ports = "", {}
         for block in re.split(r"^listener ", conf, flags=re.MULTILINE)[1:]:
@@ -78,15 +78,15 @@ def find_plugin(program: str | None) -> str:
     return str(next((path for path in paths if path.exists()), paths[-2 * len(folders)]))
 
 
-def password() -> str:
+def new_password() -> str:
     return secrets.token_urlsafe(24)
 
 
-def hashed(password: str, salt: bytes | None = None) -> str:
+def hash_password(password: str, salt: bytes | None = None) -> str:
     """The password in the form of mosquitto ≥ 2: `$7$iterations$salt$hash`, PBKDF2 with SHA-512."""
     salt = secrets.token_bytes(12) if salt is None else salt
-    digest = hashlib.pbkdf2_hmac("sha512", password.encode(), salt, ITERATIONS)
-    return f"$7${ITERATIONS}${base64.b64encode(salt).decode()}${base64.b64encode(digest).decode()}"
+    digest = hashlib.pbkdf2_hmac("sha512", password.encode(), salt, PBKDF2_ITERATIONS)
+    return f"$7${PBKDF2_ITERATIONS}${base64.b64encode(salt).decode()}${base64.b64encode(digest).decode()}"
 
 
 def parse_password_file(text: str) -> dict[str, str]:
@@ -99,7 +99,7 @@ def password_file(users: dict[str, str]) -> str:
     return "".join(f"{user}:{hash}\n" for user, hash in users.items())
 
 
-def listen_address(text: str) -> tuple[str, int]:
+def parse_listen_address(text: str) -> tuple[str, int]:
     """'10.0.0.5', '10.0.0.5:1884', '[::]:1883', 'broker.local' -> (host, port or 0). ConfigError otherwise."""
     match = re.fullmatch(r"\[([0-9A-Fa-f:.%\w]+)\](?::(\d+))?|([^:\s]+)(?::(\d+))?", text.strip())
     host, port = ("", "") if match is None else (match[1] or match[3], match[2] or match[4])
@@ -117,7 +117,7 @@ def listen_address(text: str) -> tuple[str, int]:
     return host, int(port or 0)
 
 
-def reachable(host: str) -> str:
+def reachable_address(host: str) -> str:
     """The address that other machines use: `host`, or for a wildcard this machine's address on its default route."""
     try:
         wildcard = ipaddress.ip_address(host).is_unspecified
@@ -155,13 +155,15 @@ listener {listeners.passwords} {listeners.host}
     with_plugin = f"""\
 # The coordinator makes one-time users here, and bars revoked nodes.
 plugin {plugin}
-plugin_opt_config_file {folder}/{OWN_FOLDER}/{USERS_FILE}
+plugin_opt_config_file {folder}/{STATE_FOLDER}/{USERS_FILE}
 
 """
-    plain = f"# Plain text: the network can read passwords and messages.\nlistener {listeners.plain} {listeners.host}\nmax_connections 1000\n\n"
+    plaintext_listener = (
+        f"# Plain text: the network can read passwords and messages.\nlistener {listeners.plain} {listeners.host}\nmax_connections 1000\n\n"
+    )
     return f"""\
 # A broker for foglearn. Start: mosquitto -c <this file>. After adding operators or devices: kill -HUP <its pid>.
-{with_tls + (with_plugin if plugin else "") if listeners.certificates else ""}{plain if listeners.plain else ""}allow_anonymous false
+{with_tls + (with_plugin if plugin else "") if listeners.certificates else ""}{plaintext_listener if listeners.plain else ""}allow_anonymous false
 password_file {folder}/passwords
 acl_file {folder}/acl
 # No state needs to survive a restart: nodes announce themselves again, and messages on their way are repaired end to end.
@@ -177,7 +179,7 @@ log_type notice
 """
 
 
-def bridge(site: str, cloud: str, folder: str = "") -> str:
+def bridge_config(site: str, cloud: str, folder: str = "") -> str:
     """Lines that bridge a site's broker to the cloud's at `cloud` (host:port): deploy/mosquitto/site.conf without users. The id is random:
     who knew it could keep the site away.
 
@@ -206,7 +208,7 @@ def bridge_user(site: str) -> str:
     return f"bridge_{site}"
 
 
-def bridge_rights(fleet: str, site: str, sites: Sequence[str]) -> str:
+def bridge_acl(fleet: str, site: str, sites: Sequence[str]) -> str:
     """Lines of the cloud's access list, as deploy/mosquitto/acl.bridge. A bridge speaks for all users of its site, whose broker has checked them."""
     root, targets = f"{topics.PREFIX}/{fleet}", [CLOUD_SITE, *(other for other in sites if other != site)]
     rules = [rule for target in targets for rule in (f"write {root}/to/{target}/#", f"deny {root}/to/{target}/+/{COORDINATOR}/#")]
@@ -219,22 +221,22 @@ def access_list(fleet: str, operators: Sequence[str], devices: Sequence[str] = (
 
     A user that the list does not name is a node. A device has no part in casts and presence, and does not reach the coordinator.
     """
-    sent = [topic.filter(fleet=fleet, sender="%u") for topic in (topics.D2D, topics.TO, topics.CAST)]
-    inbox = [topic.filter(fleet=fleet, node="%u") for topic in (topics.D2D, topics.TO)]
+    outbound_topics = [topic.filter(fleet=fleet, sender="%u") for topic in (topics.D2D, topics.CROSS_SITE, topics.BROADCAST)]
+    inbox = [topic.filter(fleet=fleet, node="%u") for topic in (topics.D2D, topics.CROSS_SITE)]
     lines = [
         "# All users: write only as oneself, read one's own inbox.",
-        *(f"pattern write {topic}" for topic in sent),
+        *(f"pattern write {topic}" for topic in outbound_topics),
         *(f"pattern read {topic}" for topic in inbox),
-        f"pattern readwrite {topics.PRESENCE.at(fleet=fleet, node='%u')}",
+        f"pattern readwrite {topics.PRESENCE.format(fleet=fleet, node='%u')}",
         "# mosquitto warns that this pattern names no user; it is meant for all nodes.",
-        f"pattern read {topics.CAST.filter(fleet=fleet)}",
+        f"pattern read {topics.BROADCAST.filter(fleet=fleet)}",
         "",
         "# The coordinator: reads presence and the requests of operators, and changes the broker's users.",
         "user coordinator",
         f"topic read {topics.PRESENCE.filter(fleet=fleet)}",
         f"topic read {topics.REQUEST.filter(fleet=fleet)}",
-        f"topic write {COMMANDS}",
-        f"topic read {RESPONSES}",
+        f"topic write {COMMAND_TOPIC}",
+        f"topic read {RESPONSE_TOPIC}",
     ]
     for operator in operators:
         lines += [
@@ -242,9 +244,13 @@ def access_list(fleet: str, operators: Sequence[str], devices: Sequence[str] = (
             "# An operator: may send requests to the coordinator.",
             f"user {operator}",
             f"topic write {topics.REQUEST.filter(fleet=fleet, sender=operator)}",
-            f"topic deny {topics.CAST.filter(fleet=fleet)}",
+            f"topic deny {topics.BROADCAST.filter(fleet=fleet)}",
         ]
-    barred = [topics.CAST.filter(fleet=fleet), topics.PRESENCE.filter(fleet=fleet), topics.TO.filter(fleet=fleet, node=COORDINATOR)]
+    denied_topics = [
+        topics.BROADCAST.filter(fleet=fleet),
+        topics.PRESENCE.filter(fleet=fleet),
+        topics.CROSS_SITE.filter(fleet=fleet, node=COORDINATOR),
+    ]
     for device in devices:
-        lines += ["", f"user {device}", *(f"topic deny {topic}" for topic in barred)]
+        lines += ["", f"user {device}", *(f"topic deny {topic}" for topic in denied_topics)]
     return "\n".join(lines) + "\n"

@@ -13,20 +13,20 @@ from typing import Final
 
 from fog_common.errors import ConfigError
 from fog_common.ids import COORDINATOR
-from fog_common.system.credentials import write_whole
+from fog_common.system.credentials import write_text_atomically
 from fog_coordinator.shell.config import RabbitMQConfig
-from fog_coordinator.shell.rabbitmq import RESOURCES, topic_permissions
+from fog_coordinator.shell.rabbitmq import RESOURCE_PERMISSIONS, topic_permissions
 from foglearn.fleet.identities import Identities
-from foglearn.fleet.mosquitto import Listeners, listen_address
+from foglearn.fleet.mosquitto import Listeners, parse_listen_address
 
 ETC: Final = "/etc/rabbitmq"
 """Where a node's folder belongs on its machine."""
 COOKIE_FILE: Final = "erlang.cookie"
 
 
-def cluster(text: str) -> tuple[list[str], int]:
+def parse_cluster(text: str) -> tuple[list[str], int]:
     """'a,b,c' or 'a:8883,b,c' -> (hosts, their port or 0). ConfigError for hosts that cannot form a cluster."""
-    addresses = [listen_address(each) for each in text.split(",")]
+    addresses = [parse_listen_address(each) for each in text.split(",")]
     hosts, ports = [host for host, _ in addresses], {port for _, port in addresses if port}
     if len(set(hosts)) < len(hosts) or len(ports) > 1 or len(hosts) > 16:
         raise ConfigError(f"--rabbitmq {text}: name each machine once, 16 at most; they all listen on the same port")
@@ -37,7 +37,7 @@ def cluster(text: str) -> tuple[list[str], int]:
     return hosts, max(ports, default=0)
 
 
-def hashed(user: str, password: str) -> str:
+def hash_password(user: str, password: str) -> str:
     """The password in RabbitMQ's form: four bytes of salt, then SHA-256 of salt and password.
 
     The passwords are random, so the salt need not be. A new hash in each run would make the coordinator disconnect every device.
@@ -46,33 +46,35 @@ def hashed(user: str, password: str) -> str:
     return base64.b64encode(salt + hashlib.sha256(salt + password.encode()).digest()).decode()
 
 
-def path(folder: Path, host: str) -> Path:
+def node_folder(folder: Path, host: str) -> Path:
     return folder / f"rabbitmq-{host}"
 
 
-def write(identities: Identities, fleet: str, hosts: Sequence[str], listeners: Listeners, admin: RabbitMQConfig, aliases: Sequence[str]) -> None:
+def write_node_folders(
+    identities: Identities, fleet: str, hosts: Sequence[str], listeners: Listeners, admin: RabbitMQConfig, aliases: Sequence[str]
+) -> None:
     """Write the folders. aliases: further names for the certificate, which all nodes share."""
-    keys = identities.of("broker", "broker", list(dict.fromkeys([*hosts, *aliases, *identities.hosts_of("broker")])))
+    keys = identities.issue("broker", "broker", list(dict.fromkeys([*hosts, *aliases, *identities.hosts_of("broker")])))
     cookie = next((file.read_text() for file in identities.folder.glob(f"rabbitmq-*/{COOKIE_FILE}")), secrets.token_hex(24))
-    shared = {Path(file).name: Path(file).read_text() for file in (keys.ca, keys.certificate, keys.key)}
-    shared |= {COOKIE_FILE: cookie, "definitions.json": definitions(fleet, admin)}
+    shared_files = {Path(file).name: Path(file).read_text() for file in (keys.ca, keys.certificate, keys.key)}
+    shared_files |= {COOKIE_FILE: cookie, "definitions.json": definitions(fleet, admin)}
     for host in hosts:
-        (folder := path(identities.folder, host)).mkdir(mode=0o700, exist_ok=True)
-        for name, text in (shared | configuration(host, hosts, listeners, admin.port)).items():
-            write_whole(folder / name, text, secret=True)
+        (folder := node_folder(identities.folder, host)).mkdir(mode=0o700, exist_ok=True)
+        for name, text in (shared_files | configuration(host, hosts, listeners, admin.port)).items():
+            write_text_atomically(folder / name, text, secret=True)
 
 
 def definitions(fleet: str, admin: RabbitMQConfig) -> str:
     """A node imports these at every start, which would undo a revocation. So they hold only the coordinator, which creates all other users."""
-    own = {"user": COORDINATOR, "vhost": "/"}
+    coordinator_scope = {"user": COORDINATOR, "vhost": "/"}
     content = {
         "vhosts": [{"name": "/"}],
         "users": [
-            {"name": admin.username, "password_hash": hashed(admin.username, admin.password), "tags": ["administrator"]},
+            {"name": admin.username, "password_hash": hash_password(admin.username, admin.password), "tags": ["administrator"]},
             {"name": COORDINATOR, "password_hash": "", "tags": []},
         ],
-        "permissions": [own | RESOURCES],
-        "topic_permissions": [own | topic_permissions(fleet, "coordinator")],
+        "permissions": [coordinator_scope | RESOURCE_PERMISSIONS],
+        "topic_permissions": [coordinator_scope | topic_permissions(fleet, "coordinator")],
         "policies": [
             {
                 "name": "foglearn",
@@ -92,7 +94,7 @@ def configuration(host: str, hosts: Sequence[str], listeners: Listeners, managem
         address = str(ipaddress.ip_address(host))
     except ValueError:
         address = "0.0.0.0"
-    peers = "".join(f"cluster_formation.classic_config.nodes.{number} = {_node(each)}\n" for number, each in enumerate(hosts, 1))
+    peers = "".join(f"cluster_formation.classic_config.nodes.{number} = {_erlang_node_name(each)}\n" for number, each in enumerate(hosts, 1))
     tls = "{0}.cacertfile = {1}/ca.crt\n{0}.certfile = {1}/broker.crt\n{0}.keyfile = {1}/broker.key\n{0}.verify = verify_peer"
     conf = f"""\
 # One node of a RabbitMQ 4 cluster for foglearn, as `fogctl broker init --rabbitmq` writes it.
@@ -134,21 +136,21 @@ management_agent.disable_metrics_collector = true
 """
     arguments = f"-proto_dist inet_tls -ssl_dist_optfile {ETC}/inter_node_tls.config"
     environment = f"""\
-NODENAME={_node(host)}
+NODENAME={_erlang_node_name(host)}
 USE_LONGNAME={str("." in host).lower()}
 SERVER_ADDITIONAL_ERL_ARGS="{arguments}"
 CTL_ERL_ARGS="{arguments}"
 """
-    between = f"""\
+    inter_node_tls = f"""\
 %% Between the nodes, a client verifies the server's certificate, and then proves that it knows the Erlang cookie.
 %% With Erlang's small default buffer, large messages cost several times as much CPU.
 [{{server, [{{certfile, "{ETC}/broker.crt"}}, {{keyfile, "{ETC}/broker.key"}}, {{verify, verify_none}}, {{buffer, 262144}}]}},
  {{client, [{{cacertfile, "{ETC}/ca.crt"}}, {{verify, verify_peer}}, {{buffer, 262144}}]}}].
 """
     plugins = "[rabbitmq_management,rabbitmq_mqtt].\n"
-    return {"rabbitmq.conf": conf, "rabbitmq-env.conf": environment, "inter_node_tls.config": between, "enabled_plugins": plugins}
+    return {"rabbitmq.conf": conf, "rabbitmq-env.conf": environment, "inter_node_tls.config": inter_node_tls, "enabled_plugins": plugins}
 
 
-def _node(host: str) -> str:
+def _erlang_node_name(host: str) -> str:
     """The part before the @ differs too, so that several nodes can share a machine and its port mapper."""
     return f"fog-{host.replace('.', '-')}@{host}"

@@ -10,17 +10,17 @@ from typing import Final
 from fog_agent.commands import install as agent
 from fog_agent.shared.config import load_config
 from fog_common.errors import ConfigError, Refused
-from fog_common.identity.pem_files import NAMED_KEYS
-from fog_common.system.credentials import write_whole
-from fog_common.system.systemd_units import ETC, Unit, named_files, present
+from fog_common.identity.pem_files import PEM_CONFIG_KEYS
+from fog_common.system.credentials import write_text_atomically
+from fog_common.system.systemd_units import CONFIG_DIR, SystemdUnit, read_if_present, referenced_files
 from fog_coordinator.shell import install as coordinator
 from foglearn.fleet import apparmor
 from foglearn.fleet.mosquitto import find_plugin
 from foglearn.settings import config_home
 
 ROOT: Final = Path("/")
-FOLDER: Final = ROOT / ETC
-BROKER: Final = Unit("fog-broker")
+FOLDER: Final = ROOT / CONFIG_DIR
+BROKER: Final = SystemdUnit("fog-broker")
 MOSQUITTO: Final = Path("/usr/sbin/mosquitto")
 """The program that the broker's unit names."""
 
@@ -36,53 +36,57 @@ def check_machine(folder: Path) -> None:
     if not MOSQUITTO.exists():
         raise ConfigError(f"--install: {MOSQUITTO} does not exist; apt install mosquitto")
     for unit in (coordinator.UNIT, agent.UNIT):
-        unit.itself(ROOT)
-    if (profile := apparmor.profile()) is not None:
-        profile.check(_rules())
+        unit.plan_unit_file(ROOT)
+    if (profile := apparmor.find_profile()) is not None:
+        profile.check(_apparmor_rules())
 
 
 def start_services(cloud_file: Path) -> list[str]:
     """Install the three services and start them anew; returns lines for the user. cloud_file: the agent's, unless this machine has one."""
     FOLDER.chmod(0o755)  # mosquitto's user enters it, whatever the umask.
-    own = FOLDER / "agent.yaml"
-    if not own.exists():
-        own.unlink(missing_ok=True)
-        own.symlink_to(cloud_file.name)  # A later run changes the file under its first name.
-    config = load_config(own)
-    plans = {BROKER: BROKER.itself(ROOT), coordinator.UNIT: coordinator.planned(FOLDER / "coordinator.yaml"), agent.UNIT: agent.planned(config, own)}
+    agent_file = FOLDER / "agent.yaml"
+    if not agent_file.exists():
+        agent_file.unlink(missing_ok=True)
+        agent_file.symlink_to(cloud_file.name)  # A later run changes the file under its first name.
+    config = load_config(agent_file)
+    unit_files = {
+        BROKER: BROKER.plan_unit_file(ROOT),
+        coordinator.UNIT: coordinator.plan_service_files(FOLDER / "coordinator.yaml"),
+        agent.UNIT: agent.plan_files(config, agent_file),
+    }
     lines = []
-    if (profile := apparmor.profile()) is not None:
-        profile.allow(_rules())
+    if (profile := apparmor.find_profile()) is not None:
+        profile.allow(_apparmor_rules())
         # In the unit's own mount namespace AppArmor may refuse systemd's socket as a "disconnected path", and the start would time out.
-        plans[BROKER] |= BROKER.drop_in("apparmor", ["Type=exec"])
-        lines.append(f"AppArmor confines mosquitto; {profile.additions} lets it use its files in {FOLDER}")
-    for unit, files in plans.items():
+        unit_files[BROKER] |= BROKER.plan_drop_in("apparmor", ["Type=exec"])
+        lines.append(f"AppArmor confines mosquitto; {profile.local_rules_file} lets it use its files in {FOLDER}")
+    for unit, files in unit_files.items():
         unit.write(files, ROOT)
-    return [*lines, *(unit.start() for unit in plans), f"the agent of this machine is the node {config.node}"]
+    return [*lines, *(unit.start() for unit in unit_files), f"the agent of this machine is the node {config.node}"]
 
 
-def _rules() -> list[str]:
+def _apparmor_rules() -> list[str]:
     return apparmor.fleet_rules(FOLDER, find_plugin(str(MOSQUITTO)))
 
 
-def equip_caller(operator_file: Path) -> str:
+def install_operator_files(operator_file: Path) -> str:
     """Give an operator's files to the user who called sudo; returns a line. The user's configuration for another fleet stays."""
     user = pwd.getpwuid(int(os.environ.get("SUDO_UID", os.geteuid())))
     folder = Path(user.pw_dir, ".config/foglearn") if "SUDO_UID" in os.environ else config_home()
-    files = {name: operator_file.with_name(name).read_text(encoding="utf-8") for name in named_files(operator_file, NAMED_KEYS)}
+    files = {name: operator_file.with_name(name).read_text(encoding="utf-8") for name in referenced_files(operator_file, PEM_CONFIG_KEYS)}
     config, text = folder / "fogctl.yaml", operator_file.read_text(encoding="utf-8")
-    marks = files or {config.name: text}  # Without keys only the text tells the fleet.
-    if config.exists() and any(present(folder / name) != content for name, content in marks.items()):
+    identifying_files = files or {config.name: text}  # Without keys only the text tells the fleet.
+    if config.exists() and any(read_if_present(folder / name) != content for name, content in identifying_files.items()):
         return f"{config} belongs to another fleet or operator, and was kept; for this fleet: sudo fogctl --config {operator_file} …"
     root_ids = os.geteuid(), os.getegid()
     os.setegid(user.pw_gid)
     os.seteuid(user.pw_uid)  # Links in a user's folder must not lead root's writes elsewhere.
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        if present(config) not in {None, text}:
+        if read_if_present(config) not in {None, text}:
             config.replace(config.with_suffix(".yaml.old"))
         for name, content in (files | {config.name: text}).items():
-            write_whole(folder / name, content, secret=True)
+            write_text_atomically(folder / name, content, secret=True)
     except OSError as error:
         raise ConfigError(f"the services run, but {folder} cannot be written: {error.strerror}; correct that, and run this again") from None
     finally:

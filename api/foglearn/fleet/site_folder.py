@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from fog_common.errors import ConfigError
-from fog_common.system.credentials import write_whole
+from fog_common.system.credentials import write_text_atomically
 from foglearn.fleet import mosquitto
 from foglearn.fleet.identities import CA_FILE, Identities
 from foglearn.fleet.mosquitto import Listeners
@@ -15,36 +15,36 @@ SITE_FOLDER: Final = "/etc/foglearn/site"
 """Their place on the site's machine."""
 
 
-def path(folder: Path, site: str) -> Path:
+def site_path(folder: Path, site: str) -> Path:
     return folder / f"site-{site}"
 
 
 def sites_in(folder: Path) -> dict[str, Listeners]:
     """Sites of earlier runs."""
     return {
-        conf.parent.name.removeprefix("site-"): Listeners.of(conf.read_text(encoding="utf-8"))
+        conf.parent.name.removeprefix("site-"): Listeners.from_conf(conf.read_text(encoding="utf-8"))
         for conf in sorted(folder.glob("site-*/mosquitto.conf"))
     }
 
 
-def listeners_at(text: str) -> Listeners:
+def parse_site_listeners(text: str) -> Listeners:
     """ConfigError unless the text is an address by which the site's nodes can reach their broker."""
-    host, port = mosquitto.listen_address(text)
-    if mosquitto.reachable(host) != host or port == 65_535:
+    host, port = mosquitto.parse_listen_address(text)
+    if mosquitto.reachable_address(host) != host or port == 65_535:
         raise ConfigError(f"--site: {text!r} must be the address of the site's broker, with room for a second port after its own")
     return Listeners(host, port or mosquitto.TLS_PORT, (port or mosquitto.TLS_PORT) + 1)
 
 
-def write(identities: Identities, site: str, listeners: Listeners, cloud: str, rights: str, passwords: dict[str, str]) -> None:
+def write_site_folder(identities: Identities, site: str, listeners: Listeners, cloud: str, acl: str, passwords: dict[str, str]) -> None:
     """cloud: host:port of the broker above. rights: the access list. passwords: device -> hash."""
-    own = path(identities.folder, site)
-    own.mkdir(mode=0o700, exist_ok=True)
-    broker, bridge = identities.of(f"site_{site}", "broker", [listeners.host]), identities.of(mosquitto.bridge_user(site), "bridge")
+    folder = site_path(identities.folder, site)
+    folder.mkdir(mode=0o700, exist_ok=True)
+    broker, bridge = identities.issue(f"site_{site}", "broker", [listeners.host]), identities.issue(mosquitto.bridge_user(site), "bridge")
     copies = {CA_FILE: identities.ca, mosquitto.CRL_FILE: identities.folder / mosquitto.CRL_FILE}
     for name, files in (("broker", broker), ("bridge", bridge)):
         copies |= {f"{name}.crt": Path(files.certificate), f"{name}.key": Path(files.key)}
     texts = {name: source.read_text(encoding="utf-8") for name, source in copies.items()}
-    texts |= {"acl": rights, "passwords": mosquitto.password_file(passwords)}
-    texts["mosquitto.conf"] = mosquitto.configuration(listeners, SITE_FOLDER, "") + "\n" + mosquitto.bridge(site, cloud, SITE_FOLDER)
+    texts |= {"acl": acl, "passwords": mosquitto.password_file(passwords)}
+    texts["mosquitto.conf"] = mosquitto.configuration(listeners, SITE_FOLDER, "") + "\n" + mosquitto.bridge_config(site, cloud, SITE_FOLDER)
     for name, text in texts.items():
-        write_whole(own / name, text, secret=True)
+        write_text_atomically(folder / name, text, secret=True)

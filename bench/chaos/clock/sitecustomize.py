@@ -9,11 +9,11 @@ from __future__ import annotations
 import os
 import time
 
-_real, _real_ns = time.time, time.time_ns
+_real_time, _real_time_ns = time.time, time.time_ns
 _path = os.environ.get("FOG_CLOCK", "")
 
 
-def _shift() -> float:
+def _shift_s() -> float:
     try:
         with open(_path) as file:
             return float(file.read() or 0)
@@ -22,5 +22,5 @@ def _shift() -> float:
 
 
 if _path:
-    time.time = lambda: _real() + _shift()
-    time.time_ns = lambda: _real_ns() + int(_shift() * 1e9)
+    time.time = lambda: _real_time() + _shift_s()
+    time.time_ns = lambda: _real_time_ns() + int(_shift_s() * 1e9)

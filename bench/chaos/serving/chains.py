@@ -6,9 +6,9 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Any, ClassVar, Final
 
+from bench.chaos.serving.harness import ServingHarness
 from bench.chaos.serving.model import NAME
-from bench.chaos.serving.stage import Stage
-from bench.chaos.serving.verdict import STRUCK
+from bench.chaos.serving.verdict import FAULTY_NODE
 from fog_common.wire.api.requests import ReadJob, SubmitJob
 from foglearn.demo.bad_network import Proxy, ProxyLink
 
@@ -17,7 +17,7 @@ SLOW_LINK_S: Final = 0.05
 """One way."""
 
 
-class ChainStage(Stage):
+class ChainHarness(ServingHarness):
     """Three segments. The entries share three helpers, of which a chain needs two."""
 
     AGENTS = 5
@@ -29,7 +29,7 @@ class ChainStage(Stage):
         spec = {"name": NAME, "method": {"name": "serve", **self.METHOD}, "model": {"registry": model}, "nodes": {"select": {"names": entries}}}
         self.client.ask(SubmitJob(spec | {"placement": {"names": helpers, **self.PLACEMENT}}))
 
-    def strike_helper(self, hop: int, strike: Callable[[Stage, str], None]) -> None:
+    def inject_on_helper(self, hop: int, strike: Callable[[ServingHarness, str], None]) -> None:
         """hop: its place in the chain of STRUCK, from 1."""
         view = self.client.ask(ReadJob(NAME)).view
         node = self._chain()[hop]
@@ -41,10 +41,10 @@ class ChainStage(Stage):
     def _chain(self) -> list[str]:
         """The nodes that compute the requests of STRUCK."""
         serving = self.client.ask(ReadJob(NAME)).serving
-        ways = [server.cut.taken for server in (serving.nodes if serving else ()) if server.node == STRUCK and server.cut is not None]
-        return [part.rpartition(" on ")[2] for way in ways for part in way.split(", ")]
+        paths = [server.cut.taken for server in (serving.nodes if serving else ()) if server.node == FAULTY_NODE and server.cut is not None]
+        return [part.rpartition(" on ")[2] for path in paths for part in path.split(", ")]
 
-    def _not_serving(self) -> str:
+    def _not_serving_reason(self) -> str:
         status = self.client.ask(ReadJob(NAME))
         servers = status.serving.nodes if status.serving else ()
         entries = sum(each.state == "answering" and each.version == self._version and bool(each.cut and each.cut.settled) for each in servers)
@@ -52,28 +52,28 @@ class ChainStage(Stage):
         return "" if (entries, entries + helpers) == (len(self.ports), self.AGENTS) else f"job: {status.line}: {servers}"
 
 
-class LoneChainStage(ChainStage):
+class NoFallbackChainHarness(ChainHarness):
     """The same without the fallback, and so without a canary."""
 
-    METHOD = ChainStage.METHOD | {"fallback": False}
+    METHOD = ChainHarness.METHOD | {"fallback": False}
 
     def serve(self) -> None:
         self._policy["canary"] = 0.0
         super().serve()
 
 
-class MovingStage(ChainStage):
+class AutoCutHarness(ChainHarness):
     """`cut: auto` with one helper and short times. STRUCK computes slowly, and reaches the broker through the fault proxy."""
 
     AGENTS = 3
     METHOD: ClassVar[dict[str, Any]] = {"cut": "auto", "probe_s": 1}
     PLACEMENT: ClassVar[dict[str, Any]] = {"hold_s": 1}
 
-    def recut(self) -> None:
+    def force_new_cut(self) -> None:
         """Its link gets slow, so that STRUCK takes all blocks; or fast again, so that it gives them away."""
-        alone = self._chain() == [STRUCK]
-        self._link.shape(latency_s=0.0 if alone else SLOW_LINK_S)
-        self.wait(lambda: (self._chain() == [STRUCK]) == alone and "the cut does not move")
+        was_uncut = self._chain() == [FAULTY_NODE]
+        self._link.shape(latency_s=0.0 if was_uncut else SLOW_LINK_S)
+        self.wait(lambda: (self._chain() == [FAULTY_NODE]) == was_uncut and "the cut does not move")
 
     def close(self) -> None:
         self._proxy.close()
@@ -84,9 +84,9 @@ class MovingStage(ChainStage):
 
     @cached_property
     def _link(self) -> ProxyLink:
-        return self._proxy.link(STRUCK, self.fleet.broker_config.host, self.fleet.broker_config.port)
+        return self._proxy.link(FAULTY_NODE, self.fleet.broker_config.host, self.fleet.broker_config.port)
 
     def _start(self, node: str, **options: object) -> None:
-        if node == STRUCK:
+        if node == FAULTY_NODE:
             options |= {"duty": SLOW_DUTY, "broker": {"host": self._link.host, "port": self._link.port}}
         super()._start(node, **options)

@@ -9,7 +9,7 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from fog_common.wire.api.jobs import CARD, ModelCard
+from fog_common.wire.api.jobs import MODEL_CARD_KEY, ModelCard
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import Arrays
 from fog_learning.models import resolve_model
@@ -19,28 +19,28 @@ WIDTH: Final = 4
 Rows = NDArray[np.float32]
 
 
-def result_file(version: int, contrary: bool = False) -> bytes:
+def result_file(version: int, inverted: bool = False) -> bytes:
     """As a job would write it, with the blocks fc1, fc2 and head. All versions choose the same class, except a contrary one.
 
     Each block adds a part of the fraction, so that a block that is left out, repeated or of another version shows.
     """
     inputs = Inputs((WIDTH,), (0.0,), (1.0,), classes=tuple("abcd"))
     card = ModelCard(job=NAME, model={"name": "mlp", "hidden": [WIDTH, WIDTH]}, outputs=WIDTH, inputs=inputs)
-    same, eighth = np.eye(WIDTH), np.full(WIDTH, version / 8192)
-    values = same, eighth, same, 2 * eighth, -same if contrary else same, 5 * eighth
+    identity, bias_step = np.eye(WIDTH), np.full(WIDTH, version / 8192)
+    values = identity, bias_step, identity, 2 * bias_step, -identity if inverted else identity, 5 * bias_step
     names = resolve_model(card.model, inputs.shape, WIDTH).parameter_shapes()
     weights = {name: value.astype(np.float32) for name, value in zip(names, values, strict=True)}
-    return bytes(Arrays(weights).encode({CARD: msgspec.json.encode(card).decode()}))
+    return bytes(Arrays(weights).encode({MODEL_CARD_KEY: msgspec.json.encode(card).decode()}))
 
 
-def rows_of(client: int, number: int) -> Rows:
+def request_rows(client: int, request_number: int) -> Rows:
     """(1 to 3, WIDTH); no two requests have a row in common."""
-    return np.array([(client, *divmod(number, 1024), row) for row in range(1 + number % 3)], np.float32)
+    return np.array([(client, *divmod(request_number, 1024), row) for row in range(1 + request_number % 3)], np.float32)
 
 
 def digest_of(values: bytes) -> str:
     return str(blake3(values).hexdigest())
 
 
-def right_digest(client: int, number: int, version: int) -> str:
-    return digest_of((rows_of(client, number) + np.float32(version / 1024)).tobytes())
+def expected_digest(client: int, request_number: int, version: int) -> str:
+    return digest_of((request_rows(client, request_number) + np.float32(version / 1024)).tobytes())

@@ -10,32 +10,32 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-from bench.chaos.serving.model import right_digest
+from bench.chaos.serving.model import expected_digest
 
-STRUCK, SPARED = "agent-1", "agent-2"
-WAYS: Final = ("HTTP, that node", "HTTP, other node", "broker, that node", "broker, any node")
+FAULTY_NODE, HEALTHY_NODE = "agent-1", "agent-2"
+ROUTES: Final = ("HTTP, that node", "HTTP, other node", "broker, that node", "broker, any node")
 """Client n takes way n % 4. Faults of a node hit STRUCK."""
-Ending = Literal["answer", "deadline", "unavailable", "closed", "wrong"]
+ReplyKind = Literal["answer", "deadline", "unavailable", "closed", "wrong"]
 """unavailable (503) and closed are right only for a node whose worker is replaced. wrong: any other end, and silence."""
 
 
 class Reply(Struct, frozen=True):
-    kind: Ending
+    kind: ReplyKind
     node: str = ""
     version: int = 0
     digest: str = ""
     computed: bool = False
     """The node says that it has not remembered the answer; HTTP does not tell."""
-    why: str = ""
+    reason: str = ""
 
 
-class Call(Struct, frozen=True):
+class RequestRecord(Struct, frozen=True):
     """number: of the client's request, and its id; a repeat has the same."""
 
     client: int
-    number: int
-    began: float
-    ended: float
+    request_number: int
+    sent_at: float
+    ended_at: float
     reply: Reply
 
 
@@ -43,59 +43,66 @@ class Episode(Struct, frozen=True):
     """One fault with the calls that ended during it, in that order. over: when the fleet was whole again."""
 
     fault: str
-    began: float
-    over: float
-    old: int
-    new: int
+    started_at: float
+    recovered_at: float
+    old_version: int
+    new_version: int
     """The versions that are to answer before and after."""
-    ends_entry: bool
+    kills_entry: bool
     """The worker on STRUCK ends."""
-    calls: Sequence[Call]
+    calls: Sequence[RequestRecord]
 
-    def violations(self, limit_s: float) -> Iterator[str]:
+    def violations(self, max_latency_s: float) -> Iterator[str]:
         """limit_s: longest time of a call."""
         answered: dict[tuple[int, int, str], Reply] = {}
         for call in self.calls:
-            reply, key = call.reply, (call.client, call.number, call.reply.node)
-            if why := self._violation(call, answered.get(key), limit_s):
-                yield f"{self.fault}: request {call.number} of client {call.client} ({WAYS[call.client % len(WAYS)]}): {why}"
+            reply, key = call.reply, (call.client, call.request_number, call.reply.node)
+            if reason := self._violation(call, answered.get(key), max_latency_s):
+                yield f"{self.fault}: request {call.request_number} of client {call.client} ({ROUTES[call.client % len(ROUTES)]}): {reason}"
             if reply.kind == "answer":
                 answered[key] = reply
 
-    def _violation(self, call: Call, earlier: Reply | None, limit_s: float) -> str:
+    def _violation(self, call: RequestRecord, earlier_reply: Reply | None, max_latency_s: float) -> str:
         reply = call.reply
-        gone = self.ends_entry and reply.node == STRUCK
-        if call.ended - call.began > limit_s:
-            return f"{reply.kind} after {call.ended - call.began:.2f} s {reply.why}"
-        if reply.kind == "wrong" or (reply.kind in ("closed", "unavailable") and not (gone and call.began < self.over)):
-            return f"{reply.kind}: {reply.why}"
+        worker_was_killed = self.kills_entry and reply.node == FAULTY_NODE
+        if call.ended_at - call.sent_at > max_latency_s:
+            return f"{reply.kind} after {call.ended_at - call.sent_at:.2f} s {reply.reason}"
+        if reply.kind == "wrong" or (reply.kind in ("closed", "unavailable") and not (worker_was_killed and call.sent_at < self.recovered_at)):
+            return f"{reply.kind}: {reply.reason}"
         if reply.kind != "answer":
             return ""
-        if reply.digest != right_digest(call.client, call.number, reply.version):
+        if reply.digest != expected_digest(call.client, call.request_number, reply.version):
             return f"not the answer of version {reply.version} to these rows"
-        if earlier is not None and not gone:
-            return "a repeat was computed again" if reply.computed or reply.digest != earlier.digest else ""
-        return "" if reply.version == self.new or (reply.version == self.old and call.began < self.over) else f"version {reply.version} answered"
+        if earlier_reply is not None and not worker_was_killed:
+            return "a repeat was computed again" if reply.computed or reply.digest != earlier_reply.digest else ""
+        return (
+            ""
+            if reply.version == self.new_version or (reply.version == self.old_version and call.sent_at < self.recovered_at)
+            else f"version {reply.version} answered"
+        )
 
-    def gap_s(self, way: int) -> float:
+    def longest_gap_s(self, route: int) -> float:
         """Longest time for which a client of this way had no answer."""
         times: dict[int, list[float]] = {}
         for call in self.calls:
-            if call.client % len(WAYS) == way and call.reply.kind == "answer" and call.ended > self.began:
-                times.setdefault(call.client, [self.began]).append(call.ended)
+            if call.client % len(ROUTES) == route and call.reply.kind == "answer" and call.ended_at > self.started_at:
+                times.setdefault(call.client, [self.started_at]).append(call.ended_at)
         return max(after - before for each in times.values() for before, after in pairwise(each))
 
 
-def table(episodes: Sequence[Episode]) -> str:
+def format_table(episodes: Sequence[Episode]) -> str:
     """Markdown, for docs/results/serving.md: median / worst seconds."""
-    lines = [f"| fault | times | until it is over | {' | '.join(WAYS)} | errors | closed |", "|---" * (5 + len(WAYS)) + "|"]
+    lines = [f"| fault | times | until it is over | {' | '.join(ROUTES)} | errors | closed |", "|---" * (5 + len(ROUTES)) + "|"]
     for fault in dict.fromkeys(episode.fault for episode in episodes):
-        some = [episode for episode in episodes if episode.fault == fault]
-        columns = [[each.over - each.began for each in some], *([each.gap_s(way) for each in some] for way in range(len(WAYS)))]
+        matching = [episode for episode in episodes if episode.fault == fault]
+        columns = [
+            [each.recovered_at - each.started_at for each in matching],
+            *([each.longest_gap_s(route) for each in matching] for route in range(len(ROUTES))),
+        ]
         seconds = " | ".join(f"{statistics.median(column):.2f} / {max(column):.2f}" for column in columns)
-        kinds = Counter(call.reply.kind for each in some for call in each.calls)
-        lines.append(f"| {fault} | {len(some)} | {seconds} | {kinds['deadline'] + kinds['unavailable']} | {kinds['closed']} |")
+        kinds = Counter(call.reply.kind for each in matching for call in each.calls)
+        lines.append(f"| {fault} | {len(matching)} | {seconds} | {kinds['deadline'] + kinds['unavailable']} | {kinds['closed']} |")
     calls = [call for episode in episodes for call in episode.calls]
-    repeats = len(calls) - len({(call.client, call.number) for call in calls})
-    slowest = max(call.ended - call.began for call in calls)
+    repeats = len(calls) - len({(call.client, call.request_number) for call in calls})
+    slowest = max(call.ended_at - call.sent_at for call in calls)
     return "\n".join([*lines, "", f"{len(calls)} requests, {repeats} of them repeats; the slowest ended after {slowest:.2f} s."])

@@ -49,7 +49,7 @@ class Workload:
         return Path(self.folder, "model.npz")
 
     @property
-    def _tally(self) -> Path:
+    def _round_count_file(self) -> Path:
         """One byte for each closed round."""
         return Path(self.folder, "closed")
 
@@ -62,8 +62,8 @@ class Workload:
         draft = self.model_file.with_name("draft.npz")
         np.savez(draft, allow_pickle=False, **weights)
         draft.replace(self.model_file)
-        with self._tally.open("ab") as file:
+        with self._round_count_file.open("ab") as file:
             file.write(b".")
 
     def closed_rounds(self) -> int:
-        return self._tally.stat().st_size if self._tally.exists() else 0
+        return self._round_count_file.stat().st_size if self._round_count_file.exists() else 0

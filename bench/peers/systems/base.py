@@ -30,7 +30,7 @@ class System(ABC):
         self.enrol()
         for slot, node in enumerate(self.nodes):
             self.deployment.start(node, node, *ON_NODES, *self.node_command(slot), **{SLOT_VARIABLE: str(slot), "HOME": str(self.folder / node)})
-        self.deployment.wait("the nodes to join", self.joined)
+        self.deployment.wait("the nodes to join", self.have_nodes_joined)
 
     def encryption(self) -> str:
         """The TLS version and cipher of the port that the nodes use. Failed if it has no TLS, or if a node uses another port."""
@@ -61,7 +61,7 @@ class System(ABC):
         """The daemon of a node."""
 
     @abstractmethod
-    def joined(self) -> bool:
+    def have_nodes_joined(self) -> bool:
         """Whether all nodes can take a job."""
 
     @abstractmethod

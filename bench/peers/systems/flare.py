@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench.peers.deployment import SERVER
-from bench.peers.network import SERVER_ADDRESS, listens
+from bench.peers.network import SERVER_ADDRESS, is_listening
 from bench.peers.systems.base import PORT, System
 
 ADMIN: Final = "admin@example.org"
@@ -42,13 +42,13 @@ class Flare(System):
 
     def start_server(self) -> None:
         self.deployment.start(SERVER, SERVER, *self._daemon(SERVER))
-        self.deployment.wait("the server to listen", lambda: listens(PORT) and self.deployment.logged(SERVER, "Server started"))
+        self.deployment.wait("the server to listen", lambda: is_listening(PORT) and self.deployment.has_logged(SERVER, "Server started"))
 
     def node_command(self, slot: int) -> list[str | Path]:
         return self._daemon(self.nodes[slot])
 
-    def joined(self) -> bool:
-        return all(self.deployment.logged(node, "Successfully registered") for node in self.nodes)
+    def have_nodes_joined(self) -> bool:
+        return all(self.deployment.has_logged(node, "Successfully registered") for node in self.nodes)
 
     def submit(self) -> None:
         self._admin("submit", self.folder / "bench")
@@ -62,5 +62,5 @@ class Flare(System):
     def _daemon(self, name: str) -> list[str | Path]:
         return ["bash", self._kit(name) / "startup/sub_start.sh", "--once"]
 
-    def _admin(self, verb: str, *arguments: Path) -> str:
-        return self.deployment.run(verb, "python", "-m", "bench.peers.apps.flare_admin", self._kit(ADMIN), verb, *arguments)
+    def _admin(self, command_name: str, *arguments: Path) -> str:
+        return self.deployment.run(command_name, "python", "-m", "bench.peers.apps.flare_admin", self._kit(ADMIN), command_name, *arguments)

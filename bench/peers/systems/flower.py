@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.peers.deployment import SERVER, Failed
-from bench.peers.network import SERVER_ADDRESS, listens
+from bench.peers.network import SERVER_ADDRESS, is_listening
 from bench.peers.systems.base import PORT, System
 from foglearn.fleet.identities import Identities
 
@@ -40,7 +40,7 @@ class Flower(System):
 
     def configure(self) -> None:
         # Flower leaves it to the operator to make a CA and the SuperLink's certificate.
-        self._tls = Identities(self.folder, "bench").of("superlink", "broker", [SERVER_ADDRESS])
+        self._tls = Identities(self.folder, "bench").issue("superlink", "broker", [SERVER_ADDRESS])
         connection = CONNECTION.format(ca=self.ca_file())
         for file, text in ((self.folder / "app/pyproject.toml", APP), (self.folder / ".flwr/config.toml", connection)):
             file.parent.mkdir()
@@ -55,13 +55,13 @@ class Flower(System):
         tls = [f"--ssl-ca-certfile={self._tls.ca}", f"--ssl-certfile={self._tls.certificate}", f"--ssl-keyfile={self._tls.key}"]
         options = [*tls, f"--host={SERVER_ADDRESS}", f"--port={PORT}", "--disable-runtime-dependency-installation"]
         self.deployment.start(SERVER, "superlink", "flower-superlink", *options, "--database", self.folder / "state.db")
-        self.deployment.wait("the SuperLink to listen", lambda: listens(PORT))
+        self.deployment.wait("the SuperLink to listen", lambda: is_listening(PORT))
 
     def node_command(self, slot: int) -> list[str | Path]:
         return ["flower-supernode", f"--root-certificates={self.ca_file()}", f"--superlink={SERVER_ADDRESS}:{PORT}", f"--port={PORT + 1 + slot}"]
 
-    def joined(self) -> bool:
-        return all(self.deployment.logged(node, text) for node in self.nodes for text in ("SuperNode ID", "Starting Flower SuperExec"))
+    def have_nodes_joined(self) -> bool:
+        return all(self.deployment.has_logged(node, text) for node in self.nodes for text in ("SuperNode ID", "Starting Flower SuperExec"))
 
     def submit(self) -> None:
         answer = json.loads(self.deployment.run("submit", "flwr", "run", "app", "--format=json"))

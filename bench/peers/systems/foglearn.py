@@ -12,15 +12,15 @@ from safetensors.numpy import load_file
 
 from bench.peers.apps.workload import Arrays, Workload
 from bench.peers.deployment import SERVER, Failed
-from bench.peers.network import ON_NODES, SERVER_ADDRESS, listens
+from bench.peers.network import ON_NODES, SERVER_ADDRESS, is_listening
 from bench.peers.systems.base import PORT, System
 from bench.peers.workloads import SEED
 from fog_common.errors import Unreachable
 from fog_common.wire.api.requests import ListNodes, ReadJob
-from fog_common.wire.api.states import ENDED, FAILED, ONLINE
+from fog_common.wire.api.states import ENDED_STATES, FAILED, ONLINE
 from foglearn.client import Client
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.settings import settings
+from foglearn.settings import load_settings
 
 JOB: Final = "bench"
 OPERATOR: Final = "fogctl-operator.yaml"
@@ -74,14 +74,14 @@ class Foglearn(System):
         if (mosquitto := find_mosquitto()) is None:
             raise Failed("mosquitto is not installed (Debian: apt install mosquitto)")
         self.deployment.start(SERVER, "broker", *AS_USER, mosquitto, "-c", "mosquitto.conf")
-        self.deployment.wait("the broker to listen", lambda: listens(PORT))
+        self.deployment.wait("the broker to listen", lambda: is_listening(PORT))
         self.deployment.start(SERVER, "coordinator", "fog-coordinator", "run", "--config", "coordinator.yaml")
         self.deployment.start(SERVER, "cloud-1", "fog-agent", "run", "--config", "agent-cloud-1.yaml")
 
     def node_command(self, slot: int) -> list[str | Path]:
         return ["fog-agent", "run", "--config", f"agent-{self.nodes[slot]}.yaml"]
 
-    def joined(self) -> bool:
+    def have_nodes_joined(self) -> bool:
         with contextlib.suppress(Unreachable):
             return sum(node.state == ONLINE for node in self._client.ask(ListNodes()).nodes) > len(self.nodes)
         return False
@@ -105,11 +105,11 @@ class Foglearn(System):
         return self._closed
 
     def model(self) -> Arrays:
-        self.deployment.wait("the job to end", lambda: self.job_state() in ENDED)
+        self.deployment.wait("the job to end", lambda: self.job_state() in ENDED_STATES)
         self.deployment.run("result", "fogctl", "job", "result", JOB, "--out", "result", "--config", OPERATOR)
         return dict(load_file(self.folder / "result" / f"{JOB}.safetensors"))
 
     @cached_property
     def _client(self) -> Client:
         """The operator's connection, which lasts as long as the trial's process."""
-        return Client(settings(str(self.folder / OPERATOR))).__enter__()
+        return Client(load_settings(str(self.folder / OPERATOR))).__enter__()

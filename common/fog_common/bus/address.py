@@ -8,8 +8,8 @@ from typing import Final
 from fog_common.errors import ConfigError
 from fog_common.urls import without_password
 
-PLAIN: Final = ("", "mqtt", "tcp")
-TLS: Final = ("mqtts", "ssl", "tls")
+PLAIN_SCHEMES: Final = ("", "mqtt", "tcp")
+TLS_SCHEMES: Final = ("mqtts", "ssl", "tls")
 _ADDRESS: Final = re.compile(
     r"(?:(?P<scheme>\w+)://)?"
     r"(?:\[(?P<bracketed>[0-9A-Fa-f:.]+(?:%\w+)?)\]|(?P<name>[\w.-]+)|(?P<bare>[0-9A-Fa-f]*:[0-9A-Fa-f.]*:[0-9A-Fa-f:.]*(?:%\w+)?))"
@@ -17,41 +17,43 @@ _ADDRESS: Final = re.compile(
 )
 
 
-def address(text: str, tls: bool = False) -> tuple[str, int]:
+def parse_address(text: str, tls: bool = False) -> tuple[str, int]:
     """'host', 'host:port', '[::1]:port', 'mqtt://host:port' -> (host, port). ConfigError for anything else. tls: the configuration has it."""
-    found = _parts(text)
-    if found is not None and found[0] in TLS:
-        raise ConfigError(f"--broker {text!r}: TLS needs the broker's CA file; {_keys(*found)} belong under `broker:` in a configuration file")
-    if found is None or found[0] not in PLAIN:
+    parts = _split_address(text)
+    if parts is not None and parts[0] in TLS_SCHEMES:
+        raise ConfigError(
+            f"--broker {text!r}: TLS needs the broker's CA file; {_format_config_keys(*parts)} belong under `broker:` in a configuration file"
+        )
+    if parts is None or parts[0] not in PLAIN_SCHEMES:
         raise ConfigError(f"--broker {without_password(text)!r} is not an address; expected HOST or HOST:PORT, such as 192.168.1.10:1883")
-    return found[1], found[2] or (8883 if tls else 1883)
+    return parts[1], parts[2] or (8883 if tls else 1883)
 
 
-def endpoint(text: str, port: int) -> tuple[str, int]:
+def parse_endpoint(text: str, port: int) -> tuple[str, int]:
     """'host' or 'host:port' -> (host, its port or else `port`). ValueError for anything else."""
-    if (found := _parts(text)) is None or found[0]:
+    if (parts := _split_address(text)) is None or parts[0]:
         raise ValueError(f"hosts: expected HOST or HOST:PORT, such as 192.168.1.10, got {without_password(text)!r}")
-    return found[1], found[2] or port
+    return parts[1], parts[2] or port
 
 
-def misplaced(host: str) -> str | None:
+def host_problem(host: str) -> str | None:
     """Why `broker.host` is not a name or an address alone, with what to write instead; None if it is."""
-    found = _parts(host)
-    if found is None or found[0] not in (*PLAIN, *TLS):
+    parts = _split_address(host)
+    if parts is None or parts[0] not in (*PLAIN_SCHEMES, *TLS_SCHEMES):
         return f"expected a name or an address, such as 192.168.1.10, got {without_password(host)!r}"
-    return None if found[1] == host else f"expected a name or an address alone, got {host!r}; write {_keys(*found)}"
+    return None if parts[1] == host else f"expected a name or an address alone, got {host!r}; write {_format_config_keys(*parts)}"
 
 
-def _parts(text: str) -> tuple[str, str, int] | None:
+def _split_address(text: str) -> tuple[str, str, int] | None:
     """(scheme, host, port); '' and 0 for what is not there. None if the text is not an address."""
-    found = _ADDRESS.fullmatch(text)
-    if found is None or (found["port"] is not None and not 1 <= int(found["port"]) <= 65535):
+    match = _ADDRESS.fullmatch(text)
+    if match is None or (match["port"] is not None and not 1 <= int(match["port"]) <= 65535):
         return None
-    return (found["scheme"] or "").lower(), found["bracketed"] or found["name"] or found["bare"], int(found["port"] or 0)
+    return (match["scheme"] or "").lower(), match["bracketed"] or match["name"] or match["bare"], int(match["port"] or 0)
 
 
-def _keys(scheme: str, host: str, port: int) -> str:
+def _format_config_keys(scheme: str, host: str, port: int) -> str:
     """The address as keys of the `broker:` section."""
     quoted = f'"{host}"' if ":" in host else host
-    port = port or (8883 if scheme in TLS else 0)
-    return ", ".join([f"host: {quoted}", *([f"port: {port}"] if port else []), *(["tls_ca: FILE"] if scheme in TLS else [])])
+    port = port or (8883 if scheme in TLS_SCHEMES else 0)
+    return ", ".join([f"host: {quoted}", *([f"port: {port}"] if port else []), *(["tls_ca: FILE"] if scheme in TLS_SCHEMES else [])])

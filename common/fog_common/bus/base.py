@@ -9,7 +9,7 @@ from typing import Annotated, Protocol
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from fog_common.bus.address import endpoint, misplaced
+from fog_common.bus.address import host_problem, parse_endpoint
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,13 +19,13 @@ class Connected:
     max_payload: int = 0
     refused: tuple[str, ...] = ()
     """Filters that the broker's access list refuses: no message arrives on them."""
-    barred: bool = False
+    all_refused: bool = False
     """The access list refuses every filter to a certificate, as it does for a revoked node. Only MQTT 5 tells this from a broker that is not ready."""
 
 
 @dataclass(frozen=True, slots=True)
 class Disconnected:
-    why: str
+    reason: str
     refused: bool = False
     """A password or a certificate was not accepted, so that the next attempt will fail, too."""
     revoked: bool = False
@@ -33,7 +33,7 @@ class Disconnected:
 
 
 @dataclass(frozen=True, slots=True)
-class Denied:
+class SubscriptionDenied:
     """The broker refused filters on an open connection: no message arrives on them."""
 
     filters: tuple[str, ...]
@@ -46,7 +46,7 @@ class Received:
     retain: bool = False
 
 
-BusEvent = Connected | Denied | Disconnected | Received
+BusEvent = Connected | SubscriptionDenied | Disconnected | Received
 
 
 class LinkStats(Struct, frozen=True):
@@ -103,7 +103,7 @@ class Bus(Protocol):
         """
         ...
 
-    def close(self, farewell: Will | None = None) -> None:
+    def close(self, final_message: Will | None = None) -> None:
         """Publish `farewell` if connected, disconnect so that no will is published, end the thread. Idempotent."""
         ...
 
@@ -150,10 +150,10 @@ class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def endpoints(self) -> list[BrokerConfig]:
         """The access to each node of the cluster, or to the single broker."""
-        return [replace(self, host=host, port=port, hosts=()) for host, port in (endpoint(each, self.port) for each in self.hosts)] or [self]
+        return [replace(self, host=host, port=port, hosts=()) for host, port in (parse_endpoint(each, self.port) for each in self.hosts)] or [self]
 
     @property
-    def where(self) -> str:
+    def address_text(self) -> str:
         return ", ".join(f"{each.host}:{each.port}" for each in self.endpoints)
 
     @property
@@ -161,7 +161,7 @@ class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
         return self.tls or bool(self.tls_ca)
 
     @property
-    def login(self) -> str:
+    def login_text(self) -> str:
         """The credential by which the broker knows this client, for a person."""
         if self.tls_cert and not self.username:
             return f"the certificate {self.tls_cert}"
@@ -169,12 +169,12 @@ class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
 
     def __repr__(self) -> str:
         """Without the password: what is printed may end in a log."""
-        return f"{type(self).__name__}({self.username or self.tls_cert or 'nobody'} at {self.where})"
+        return f"{type(self).__name__}({self.username or self.tls_cert or 'nobody'} at {self.address_text})"
 
     def __post_init__(self) -> None:
-        if why := misplaced(self.host):
-            raise ValueError(f"host: {why}")
+        if reason := host_problem(self.host):
+            raise ValueError(f"host: {reason}")
         for each in self.hosts:
-            endpoint(each, self.port)
+            parse_endpoint(each, self.port)
         if self.tls_cert and not self.has_tls:
             raise ValueError("tls_cert: it needs TLS; name the broker's CA (tls_ca), or set `tls: true`")

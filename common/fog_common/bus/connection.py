@@ -23,39 +23,48 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
-from fog_common.bus.access import MQTT_MAX_PAYLOAD, password, payload_limit
-from fog_common.bus.backoff import Ending
-from fog_common.bus.base import BrokerConfig, Connected, Denied, Received, Will
+from fog_common.bus.access import MQTT_MAX_PAYLOAD, payload_limit, read_password
+from fog_common.bus.backoff import EndKind
+from fog_common.bus.base import BrokerConfig, Connected, Received, SubscriptionDenied, Will
 from fog_common.bus.keepalive import MAX_IDLE_S, Keepalive, NatTimeout
-from fog_common.bus.paho_client import CONNECT_S, LONGEST_READ, PahoClient, PlainClient, client_class, drained_close, limit_unsent, opened
-from fog_common.bus.send_queue import Queued
-from fog_common.bus.shared_state import BusLine, SoleSeat
+from fog_common.bus.paho_client import (
+    CONNECT_TIMEOUT_S,
+    MAX_READ_BYTES,
+    PahoClient,
+    PlainClient,
+    client_class,
+    drain_before_close,
+    limit_unsent,
+    set_no_delay,
+)
+from fog_common.bus.send_queue import QueuedMessage
+from fog_common.bus.shared_state import BusState, ConnectionClaim
 from fog_common.bus.subscriptions import Subscriptions
 from fog_common.bus.tcp_info import TcpInfo, tcp_info
-from fog_common.bus.tls import check_plain_text, refusal, says_revoked, speaks_tls, tls_context
+from fog_common.bus.tls import certificate_refusal, check_plain_text, is_revocation_alert, speaks_tls, tls_context
 from fog_common.errors import ConfigError
 
 log = logging.getLogger(__name__)
 
-MAX_INCOMING: Final = 8 * 1024 * 1024
+MAX_INCOMING_BYTES: Final = 8 * 1024 * 1024
 """Largest packet that is accepted, in bytes; an MQTT 5 broker is told this limit and keeps larger packets."""
-WINDOW: Final = 32
+MAX_IN_FLIGHT: Final = 32
 """QoS 1 messages that may be unacknowledged; fewer if the broker's limit is lower."""
 FILTERS_PER_PACKET: Final = 8
-AHEAD_S: Final = 0.5
+SEND_AHEAD_S: Final = 0.5
 """What the link sends in this time is given to paho at once, and half as much may wait in the kernel. The rest stays in our queue, where control
 messages overtake it."""
-MIN_AHEAD_BYTES: Final = 32 * 1024
-MAX_AHEAD_BYTES: Final = 512 * 1024
+MIN_SEND_AHEAD_BYTES: Final = 32 * 1024
+MAX_SEND_AHEAD_BYTES: Final = 512 * 1024
 READ_BATCH: Final = 8
 """Reads between two looks at the messages that wait to be sent."""
-TICK_MS: Final = 1000
+POLL_TIMEOUT_MS: Final = 1000
 """Longest wait between two checks of the keepalive."""
-CHECK_S: Final = 0.25
+CHECK_INTERVAL_S: Final = 0.25
 """Shortest time between them."""
-CLOSE_S: Final = 2.0
+CLOSE_TIMEOUT_S: Final = 2.0
 """Time that close() gives the queue to drain."""
-DEAF_S: Final = 30.0
+ALL_REFUSED_RETRY_S: Final = 30.0
 """Time after which a connection whose subscriptions were all refused is made anew, because the access list may have been corrected."""
 
 V5, V311 = MQTTProtocolVersion.MQTTv5, MQTTProtocolVersion.MQTTv311
@@ -64,13 +73,13 @@ V5, V311 = MQTTProtocolVersion.MQTTv5, MQTTProtocolVersion.MQTTv311
 class ConnectionEnd(NamedTuple):
     """The end of a connection. version: the broker probably does not speak this version of MQTT. credentials: see Disconnected.refused."""
 
-    ending: Ending
-    why: str
-    version: bool = False
-    credentials: bool = False
+    kind: EndKind
+    reason: str
+    version_refused: bool = False
+    credentials_refused: bool = False
     revoked: bool = False
     """See Disconnected.revoked."""
-    login: bool = False
+    login_refused: bool = False
     """The user was refused, as it will be by the other nodes of a cluster; RabbitMQ takes 3 s for each refusal."""
     planned: bool = False
     """This side has disconnected in order to connect anew at once."""
@@ -84,94 +93,94 @@ class ConnectionOptions:
     name: str
     """Beginning of the client id."""
     will: Will | None
-    seat: SoleSeat | None
-    gather_s: float = 0.0
+    claim: ConnectionClaim | None
+    batch_delay_s: float = 0.0
     """Pause after a read that needs no answer, so that a stream of small messages is read in batches. A message to send ends it."""
     client_id: str = field(init=False)
     password: str | None = field(init=False)
     keepalive_s: int = field(init=False)
     """At first that of `config`."""
-    nat: NatTimeout = field(default_factory=NatTimeout)
+    nat_timeout: NatTimeout = field(default_factory=NatTimeout)
 
     def __post_init__(self) -> None:
         self.keepalive_s = self.config.keepalive_s
-        self.renew_id()
+        self.renew_client_id()
         check_plain_text(self.config)
-        self.password = password(self.config)
+        self.password = read_password(self.config)
         tls_context(self.config)
 
-    def renew_id(self) -> None:
+    def renew_client_id(self) -> None:
         """Connect under another id from now on."""
         self.client_id = f"{self.name}-{secrets.token_hex(8)}"
 
 
 @dataclass(slots=True)
-class Leave:
+class CloseRequest:
     """The wish to close the connection for good."""
 
-    asked: threading.Event = field(default_factory=threading.Event)
-    farewell: Will | None = None
+    requested: threading.Event = field(default_factory=threading.Event)
+    final_message: Will | None = None
     """The last message."""
 
 
 class MqttConnection:
-    """One connection, from the attempt to its end. Runs on the bus's thread only, except for `send_here`."""
+    """One connection, from the attempt to its end. Runs on the bus's thread only, except for `try_send_inline`."""
 
     def __init__(
         self,
         options: ConnectionOptions,
-        line: BusLine,
-        leave: Leave,
+        state: BusState,
+        close_request: CloseRequest,
         version: MQTTProtocolVersion,
         endpoint: BrokerConfig,
-        reach_s: float | None,
+        tcp_timeout_s: float | None,
         idle_before_s: float,
     ) -> None:
         """endpoint: the broker, or one node of its cluster. reach_s: a shorter timeout of TCP. idle_before_s: that of the connection that has just failed."""
         self._idle_before_s = idle_before_s
-        self._config, self._reach_s = endpoint, reach_s
-        self._options, self._line, self._leave, self.version = options, line, leave, version
-        self.answered_connect = False
-        self.up_at = 0.0
+        self._config, self._tcp_timeout_s = endpoint, tcp_timeout_s
+        self._options, self._state, self._close_request, self.version = options, state, close_request, version
+        self.connack_received = False
+        self.connected_at = 0.0
         self._end: ConnectionEnd | None = None
-        self._reason = "no reason given"
-        self._window = WINDOW
+        self._disconnect_reason = "no reason given"
+        self._window = MAX_IN_FLIGHT
         self._subscriptions = Subscriptions()
-        self._deaf = False
-        self._unacknowledged: deque[tuple[paho.MQTTMessageInfo, Queued]] = deque()
-        self._close_by = 0.0
-        self._where = self._config.where
-        self._asked_keepalive_s = options.keepalive_s
+        self._all_refused = False
+        self._unacknowledged: deque[tuple[paho.MQTTMessageInfo, QueuedMessage]] = deque()
+        self._close_deadline = 0.0
+        self._address = self._config.address_text
+        self._requested_keepalive_s = options.keepalive_s
         self._broker_keepalive_s: int | None = None
         """Set if the broker has announced one."""
-        self.keepalive = Keepalive(time.monotonic(), MAX_IDLE_S, CONNECT_S)
-        self._ahead_bytes = MAX_AHEAD_BYTES
-        self._client = self._make()
-        self._turn = threading.Lock()
+        self.keepalive = Keepalive(time.monotonic(), MAX_IDLE_S, CONNECT_TIMEOUT_S)
+        self._send_ahead_bytes = MAX_SEND_AHEAD_BYTES
+        self._client = self._create_client()
+        self._io_lock = threading.Lock()
         """The bus's thread holds it except while it polls."""
-        self._turn.acquire()
+        self._io_lock.acquire()
 
-    def send_here(self) -> bool:
+    def try_send_inline(self) -> bool:
         """Write the waiting messages on the calling thread, if the bus's thread polls. False: that thread has work left, and must be woken."""
-        if not self._turn.acquire(blocking=False):
+        if not self._io_lock.acquire(blocking=False):
             return False
         try:
             client = self._client
-            if not self.up_at or client.socket() is None or client.want_write():
+            if not self.connected_at or client.socket() is None or client.want_write():
                 return False
-            return not (self._feed() or client.want_write() or client.socket() is None or self._line.up_throttle.bytes_per_s)
+            return not (self._send_queued() or client.want_write() or client.socket() is None or self._state.up_throttle.bytes_per_s)
         finally:
-            self._turn.release()
+            self._io_lock.release()
 
-    def unacknowledged(self) -> list[Queued]:
+    def unacknowledged(self) -> list[QueuedMessage]:
         return [queued for _, queued in self._unacknowledged]
 
     @property
-    def hung_up(self) -> bool:
+    def closed_by_broker(self) -> bool:
         """Whether the broker closed the connection."""
-        return self._client.hung_up
+        return self._client.closed_by_broker
 
-    def _make(self) -> PlainClient:
+    def _create_client(self) -> PlainClient:
         options, config = self._options, self._config
         client = client_class()(
             CallbackAPIVersion.VERSION2,
@@ -185,13 +194,13 @@ class MqttConnection:
             client.username_pw_set(config.username, options.password)
         if (will := options.will) is not None:
             client.will_set(will.topic, will.payload, will.qos, will.retain)
-        client.connect_timeout = self._reach_s or CONNECT_S
+        client.connect_timeout = self._tcp_timeout_s or CONNECT_TIMEOUT_S
         client.on_connect = self._on_connect
         client.on_disconnect = self._on_disconnect
         client.on_message = self._on_message
         client.on_publish = self._on_publish
         client.on_subscribe = self._on_subscribe
-        client.on_socket_open = opened
+        client.on_socket_open = set_no_delay
         client.on_socket_close = self._on_socket_close
         client.on_socket_register_write = lambda *_: None  # otherwise publish() writes at once, within paho's own calls
         return client
@@ -202,263 +211,281 @@ class MqttConnection:
         properties = None
         if self.version == V5:
             properties = Properties(PacketTypes.CONNECT)  # type: ignore[no-untyped-call]
-            properties.MaximumPacketSize = MAX_INCOMING
+            properties.MaximumPacketSize = MAX_INCOMING_BYTES
         try:
             if (context := tls_context(config)) is not None:
                 client.tls_set_context(context)
-            client.connect_async(config.host, config.port, self._asked_keepalive_s, clean_start=True, properties=properties)
+            client.connect_async(config.host, config.port, self._requested_keepalive_s, clean_start=True, properties=properties)
             client.reconnect()
         except ConfigError as error:
-            return ConnectionEnd("refused", str(error), credentials=True)
+            return ConnectionEnd("refused", str(error), credentials_refused=True)
         except (OSError, ValueError) as error:
-            if words := refusal(error, config):
-                return ConnectionEnd("refused", f"{self._where} {words}", credentials=True)
+            if refusal_text := certificate_refusal(error, config):
+                return ConnectionEnd("refused", f"{self._address} {refusal_text}", credentials_refused=True)
             if config.has_tls and isinstance(error, ssl.SSLError | ConnectionResetError):
-                why = getattr(error, "reason", None) or error.strerror
-                return ConnectionEnd("refused", f"{self._where} ends the TLS handshake ({why}); is broker.port that of a listener with TLS?")
-            no_link = not client.reached and isinstance(error, OSError) and error.errno not in (errno.ECONNREFUSED, errno.ECONNRESET)
-            return ConnectionEnd("no_link" if no_link else "unreachable", f"cannot reach {self._where}: {getattr(error, 'strerror', None) or error}")
+                reason = getattr(error, "reason", None) or error.strerror
+                return ConnectionEnd("refused", f"{self._address} ends the TLS handshake ({reason}); is broker.port that of a listener with TLS?")
+            no_link = not client.tcp_connected and isinstance(error, OSError) and error.errno not in (errno.ECONNREFUSED, errno.ECONNRESET)
+            return ConnectionEnd(
+                "no_link" if no_link else "unreachable", f"cannot reach {self._address}: {getattr(error, 'strerror', None) or error}"
+            )
         try:
-            limit_unsent(client.socket(), self._ahead_bytes // 2)
-            return self._loop(time.monotonic() + CONNECT_S)
+            limit_unsent(client.socket(), self._send_ahead_bytes // 2)
+            return self._poll_loop(time.monotonic() + CONNECT_TIMEOUT_S)
         finally:
             if (sock := client.socket()) is not None:
-                self._measure(time.monotonic(), sock)
+                self._sample_link(time.monotonic(), sock)
                 sock.close()
-            self._line.meter.closed()
+            self._state.meter.on_closed()
 
-    def _loop(self, connack_by: float) -> ConnectionEnd | None:
-        bell, client = self._line.bell, self._client
-        poll, polled, check_at = select.poll(), -1, 0.0
-        poll.register(bell, select.POLLIN)
+    def _poll_loop(self, connack_deadline: float) -> ConnectionEnd | None:
+        waker, client = self._state.waker, self._client
+        poll, polled_fd, next_check_at = select.poll(), -1, 0.0
+        poll.register(waker, select.POLLIN)
         while True:
             now = time.monotonic()
-            if self._leave.asked.is_set() and self._closed(now):
+            if self._close_request.requested.is_set() and self._try_close(now):
                 return None
-            if self.answered_connect and self._end is None:
-                self._renew()
-            if self._deaf and now >= self.up_at + DEAF_S:
-                self._ended(ConnectionEnd("lost", f"{self._where} refuses {self._config.login} every subscription"))
-            if now >= check_at:
-                self._check(now)
-                check_at = now + CHECK_S
+            if self.connack_received and self._end is None:
+                self._sync_subscriptions()
+            if self._all_refused and now >= self.connected_at + ALL_REFUSED_RETRY_S:
+                self._record_end(ConnectionEnd("lost", f"{self._address} refuses {self._config.login_text} every subscription"))
+            if now >= next_check_at:
+                self._check_link(now)
+                next_check_at = now + CHECK_INTERVAL_S
             if client.want_write():
                 client.loop_write()
-            more = self.up_at > 0 and not client.want_write() and self._feed()
+            has_sendable = self.connected_at > 0 and not client.want_write() and self._send_queued()
             sock = client.socket()
             if sock is None or self._end is not None:
-                return self._end or self._lost()
-            if not self.answered_connect and now >= connack_by:
-                return self._unanswered("accepts connections but does not answer as an MQTT broker")
-            waiting = client.want_write()
-            if polled != sock.fileno():
-                polled = sock.fileno()
-                poll.register(polled, select.POLLIN)
-            read_pause_s, write_pause_s = self._line.down_throttle.wait_s(now), self._line.up_throttle.wait_s(now)
-            poll.modify(polled, (0 if read_pause_s else select.POLLIN) | (select.POLLOUT if waiting else 0))
+                return self._end or self._explain_loss()
+            if not self.connack_received and now >= connack_deadline:
+                return self._explain_missing_connack("accepts connections but does not answer as an MQTT broker")
+            write_pending = client.want_write()
+            if polled_fd != sock.fileno():
+                polled_fd = sock.fileno()
+                poll.register(polled_fd, select.POLLIN)
+            read_pause_s, write_pause_s = self._state.down_throttle.wait_s(now), self._state.up_throttle.wait_s(now)
+            poll.modify(polled_fd, (0 if read_pause_s else select.POLLIN) | (select.POLLOUT if write_pending else 0))
             buffered = not read_pause_s and isinstance(sock, ssl.SSLSocket) and sock.pending() > 0
-            gathers = not read_pause_s and client.gather()
-            timeout_ms: float = 0 if buffered or more else TICK_MS if self.up_at else TICK_MS // 10
+            awaits_full_packet = not read_pause_s and client.set_read_low_water()
+            timeout_ms: float = 0 if buffered or has_sendable else POLL_TIMEOUT_MS if self.connected_at else POLL_TIMEOUT_MS // 10
             if read_pause_s or write_pause_s:
                 timeout_ms = min(timeout_ms, *(1000 * pause_s for pause_s in (read_pause_s, write_pause_s) if pause_s))
-            self._turn.release()
+            self._io_lock.release()
             try:
                 ready = dict(poll.poll(timeout_ms))
             finally:
-                self._turn.acquire()
+                self._io_lock.acquire()
             if client.socket() is None:
                 continue
-            if bell.fileno() in ready:
-                bell.answer()
-            if buffered or gathers or ready.get(polled, 0) & ~select.POLLOUT:  # on a slow link, a part of a packet shows that it lives
+            if waker.fileno() in ready:
+                waker.clear()
+            if buffered or awaits_full_packet or ready.get(polled_fd, 0) & ~select.POLLOUT:  # on a slow link, a part of a packet shows that it lives
                 self._read()
-                if self._options.gather_s and self.up_at and not (client.want_write() or client.amid_packet or self._line.queued_bytes):
-                    bell.wait(self._options.gather_s)
+                if (
+                    self._options.batch_delay_s
+                    and self.connected_at
+                    and not (client.want_write() or client.has_partial_packet or self._state.queued_bytes)
+                ):
+                    waker.wait(self._options.batch_delay_s)
 
-    def _check(self, now: float) -> None:
+    def _check_link(self, now: float) -> None:
         """Measure the link, fit the buffers to its rate, and ping or give up if that is due."""
         client, options = self._client, self._options
         if (sock := client.socket()) is None:
             return
-        info = self._measure(now, sock)
-        if (bytes_per_s := self._line.meter.stats.up_bytes_per_s) is not None:
-            ahead_bytes = min(MAX_AHEAD_BYTES, max(MIN_AHEAD_BYTES, int(bytes_per_s * AHEAD_S)))
-            if ahead_bytes != self._ahead_bytes:
-                self._ahead_bytes = ahead_bytes
-                limit_unsent(sock, ahead_bytes // 2)
+        info = self._sample_link(now, sock)
+        if (bytes_per_s := self._state.meter.stats.up_bytes_per_s) is not None:
+            send_ahead_bytes = min(MAX_SEND_AHEAD_BYTES, max(MIN_SEND_AHEAD_BYTES, int(bytes_per_s * SEND_AHEAD_S)))
+            if send_ahead_bytes != self._send_ahead_bytes:
+                self._send_ahead_bytes = send_ahead_bytes
+                limit_unsent(sock, send_ahead_bytes // 2)
         if not isinstance(client, PahoClient):
             client.loop_misc()
             return
-        if not self.answered_connect:
+        if not self.connack_received:
             return
-        if options.keepalive_s > self._asked_keepalive_s and self._broker_keepalive_s is None and self._drained():
+        if options.keepalive_s > self._requested_keepalive_s and self._broker_keepalive_s is None and self._is_drained():
             # The broker would end a connection that is silent for longer than it was told.
-            self._ended(ConnectionEnd("lost", f"connecting anew with a keepalive of {options.keepalive_s} s", planned=True))
+            self._record_end(ConnectionEnd("lost", f"connecting anew with a keepalive of {options.keepalive_s} s", planned=True))
             self._disconnect()
             return
-        self.keepalive.interval_s = min(self._keepalive_s or MAX_IDLE_S, options.nat.max_idle_s(now))
-        verdict = self.keepalive.check(now, info, client.amid_packet)
+        self.keepalive.interval_s = min(self._keepalive_s or MAX_IDLE_S, options.nat_timeout.max_idle_s(now))
+        verdict = self.keepalive.check(now, info, client.has_partial_packet)
         if verdict == "ping":
             client.ping()
         elif verdict == "dead":
-            self._ended(ConnectionEnd("lost", f"connection to {self._where} lost: no answer for {now - self.keepalive.alive_at:.0f} s"))
+            self._record_end(ConnectionEnd("lost", f"connection to {self._address} lost: no answer for {now - self.keepalive.alive_at:.0f} s"))
 
     @property
     def _keepalive_s(self) -> int:
-        return min(self._asked_keepalive_s, self._options.keepalive_s) if self._broker_keepalive_s is None else self._broker_keepalive_s
+        return min(self._requested_keepalive_s, self._options.keepalive_s) if self._broker_keepalive_s is None else self._broker_keepalive_s
 
-    def _measure(self, now: float, sock: Any) -> TcpInfo | None:
-        line, client = self._line, self._client
+    def _sample_link(self, now: float, sock: Any) -> TcpInfo | None:
+        state, client = self._state, self._client
         if (info := tcp_info(sock)) is not None:
-            receiving = isinstance(client, PahoClient) and client.amid_packet and line.down_throttle.bytes_per_s is None
-            line.meter.sample(now, info, receiving)
+            receiving = isinstance(client, PahoClient) and client.has_partial_packet and state.down_throttle.bytes_per_s is None
+            state.meter.sample(now, info, receiving)
         return info
 
     def _read(self) -> None:
-        client, throttle = self._client, self._line.down_throttle
-        bytes_per_s, before = throttle.bytes_per_s, client.read_bytes
+        client, throttle = self._client, self._state.down_throttle
+        bytes_per_s, read_bytes_before = throttle.bytes_per_s, client.read_bytes
         try:
             if bytes_per_s:
-                client.read(self._on_received, min(LONGEST_READ, max(1024, int(bytes_per_s * CHECK_S))))
+                client.read(self._on_received, min(MAX_READ_BYTES, max(1024, int(bytes_per_s * CHECK_INTERVAL_S))))
             else:
                 for _ in range(READ_BATCH):
                     if not client.read(self._on_received):
                         break
         finally:
-            self._line.end_read()
-        if client.read_bytes > before:
+            self._state.run_after_read_callbacks()
+        if client.read_bytes > read_bytes_before:
             now = time.monotonic()
-            self.keepalive.received(now)
-            throttle.spend(now, client.read_bytes - before)
+            self.keepalive.record_received(now)
+            throttle.consume(now, client.read_bytes - read_bytes_before)
         while self._unacknowledged and self._unacknowledged[0][0].rc == 0 and self._unacknowledged[0][0].is_published():
             _, queued = self._unacknowledged.popleft()
-            self._line.acknowledged(queued)
+            self._state.on_acknowledged(queued)
 
-    def _lost(self) -> ConnectionEnd:
+    def _explain_loss(self) -> ConnectionEnd:
         """The end of a connection that the broker closed without a reason (mosquitto 2.0 gives none even under MQTT 5)."""
-        if words := refusal(self._client.fault, self._config):
+        if refusal_text := certificate_refusal(self._client.last_error, self._config):
             # only here, after the handshake: anybody on the way could forge an alert during it
-            return ConnectionEnd("refused", f"{self._where} {words}", credentials=True, revoked=says_revoked(self._client.fault))
-        if not self.answered_connect:
-            return self._unanswered("closed the connection instead of answering")
-        if not self._client.hung_up:
-            return ConnectionEnd("lost", f"connection to {self._where} lost: {self._client.fault or self._reason}")
-        return ConnectionEnd("lost", f"{self._where} closed the connection")
+            return ConnectionEnd(
+                "refused", f"{self._address} {refusal_text}", credentials_refused=True, revoked=is_revocation_alert(self._client.last_error)
+            )
+        if not self.connack_received:
+            return self._explain_missing_connack("closed the connection instead of answering")
+        if not self._client.closed_by_broker:
+            return ConnectionEnd("lost", f"connection to {self._address} lost: {self._client.last_error or self._disconnect_reason}")
+        return ConnectionEnd("lost", f"{self._address} closed the connection")
 
-    def _unanswered(self, what: str) -> ConnectionEnd:
+    def _explain_missing_connack(self, symptom: str) -> ConnectionEnd:
         """The end of a connection without a CONNACK."""
-        if not self._config.has_tls and speaks_tls(self._config, CONNECT_S / 4):
+        if not self._config.has_tls and speaks_tls(self._config, CONNECT_TIMEOUT_S / 4):
             hint = "speaks TLS: name its CA file (broker.tls_ca), or the port of its listener without TLS"
-            return ConnectionEnd("refused", f"{self._where} {hint}")
-        return ConnectionEnd("refused", f"{self._where} {what}", True)
+            return ConnectionEnd("refused", f"{self._address} {hint}")
+        return ConnectionEnd("refused", f"{self._address} {symptom}", True)
 
-    def _ended(self, end: ConnectionEnd) -> None:
+    def _record_end(self, end: ConnectionEnd) -> None:
         """Keep the first reason."""
         self._end = self._end or end
 
-    def _renew(self) -> None:
+    def _sync_subscriptions(self) -> None:
         """Send the changes of subscriptions; emit Connected when all are confirmed."""
-        line, client, subscriptions = self._line, self._client, self._subscriptions
-        line.again(subscriptions.due(time.monotonic()))
-        while batch := line.changes(FILTERS_PER_PACKET):
+        state, client, subscriptions = self._state, self._client, self._subscriptions
+        state.retry_subscriptions(subscriptions.take_due_retries(time.monotonic()))
+        while batch := state.take_subscription_changes(FILTERS_PER_PACKET):
             if batch[0][1] is None:
                 client.unsubscribe([name for name, _ in batch])
             else:
-                _, mid = client.subscribe([(name, qos) for name, qos in batch if qos is not None])
-                if mid is not None:
-                    subscriptions.sent(mid, batch)
-        if subscriptions.settled and not self.up_at:
-            line.opened()
-            self.up_at = time.monotonic()
-            self._measure(self.up_at, client.socket())
-            line.meter.connected(self.up_at)
-            if (seat := self._options.seat) is not None:
-                line.publish(seat.topic, seat.claim, 1, False)
-            refused = tuple(name for name in subscriptions.refused if seat is None or name != seat.topic)
-            self._deaf = subscriptions.barred
-            barred = self._deaf and bool(self._config.tls_cert)  # a barred password is refused at the login
-            line.emit(Connected(0 if line.max_payload == MQTT_MAX_PAYLOAD else line.max_payload, refused, barred))
+                _, packet_id = client.subscribe([(name, qos) for name, qos in batch if qos is not None])
+                if packet_id is not None:
+                    subscriptions.record_sent(packet_id, batch)
+        if subscriptions.is_settled and not self.connected_at:
+            state.on_connected()
+            self.connected_at = time.monotonic()
+            self._sample_link(self.connected_at, client.socket())
+            state.meter.on_connected(self.connected_at)
+            if (claim := self._options.claim) is not None:
+                state.publish(claim.topic, claim.token, 1, False)
+            refused = tuple(name for name in subscriptions.refused if claim is None or name != claim.topic)
+            self._all_refused = subscriptions.all_refused
+            all_refused = self._all_refused and bool(self._config.tls_cert)  # a barred password is refused at the login
+            state.emit(Connected(0 if state.max_payload == MQTT_MAX_PAYLOAD else state.max_payload, refused, all_refused))
 
-    def _feed(self) -> bool:
-        """Hand messages to paho, as many as AHEAD_S and the cap allow, and write them. True if more could be sent at once."""
-        line, client, ahead = self._line, self._client, 0
-        throttle, now = line.up_throttle, time.monotonic()
-        while ahead < self._ahead_bytes and (queued := line.take(self._window - len(self._unacknowledged), not throttle.wait_s(now))) is not None:
-            if len(queued.payload) > line.max_payload:  # queued before the broker announced its limit
-                line.forget(queued, f"over the broker's limit of {line.max_payload} B")
+    def _send_queued(self) -> bool:
+        """Hand messages to paho, as many as SEND_AHEAD_S and the cap allow, and write them. True if more could be sent at once."""
+        state, client, batch_bytes = self._state, self._client, 0
+        throttle, now = state.up_throttle, time.monotonic()
+        while (
+            batch_bytes < self._send_ahead_bytes
+            and (queued := state.take_message(self._window - len(self._unacknowledged), not throttle.wait_s(now))) is not None
+        ):
+            if len(queued.payload) > state.max_payload:  # queued before the broker announced its limit
+                state.drop_message(queued, f"over the broker's limit of {state.max_payload} B")
                 continue
-            ahead += len(queued.payload) + 64
+            batch_bytes += len(queued.payload) + 64
             if not queued.qos:
-                throttle.spend(now, len(queued.topic) + len(queued.payload))
-                client.publish_once(queued.topic, queued.payload, queued.retain)
+                throttle.consume(now, len(queued.topic) + len(queued.payload))
+                client.publish_qos0(queued.topic, queued.payload, queued.retain)
                 continue
             info = client.publish(queued.topic, queued.payload, queued.qos, queued.retain)
             while info.rc == MQTTErrorCode.MQTT_ERR_QUEUE_SIZE:  # the next packet id is still in use
                 info = client.publish(queued.topic, queued.payload, queued.qos, queued.retain)
             self._unacknowledged.append((info, queued))
-        if ahead:
-            self.keepalive.sent(now)
+        if batch_bytes:
+            self.keepalive.record_sent(now)
             client.loop_write()
-        return not client.want_write() and line.more(self._window - len(self._unacknowledged), not throttle.wait_s(now))
+        return not client.want_write() and state.has_sendable(self._window - len(self._unacknowledged), not throttle.wait_s(now))
 
-    def _closed(self, now: float) -> bool:
+    def _try_close(self, now: float) -> bool:
         """Drain the queue, publish the farewell, disconnect. True when that is done, or its time is up."""
-        line, farewell = self._line, self._leave.farewell
-        if not self._close_by:
-            self._close_by = now + CLOSE_S
-            if farewell is not None and self.up_at:
-                line.publish(farewell.topic, farewell.payload, farewell.qos, farewell.retain)
-        if not self.up_at or self._drained():
+        state, final_message = self._state, self._close_request.final_message
+        if not self._close_deadline:
+            self._close_deadline = now + CLOSE_TIMEOUT_S
+            if final_message is not None and self.connected_at:
+                state.publish(final_message.topic, final_message.payload, final_message.qos, final_message.retain)
+        if not self.connected_at or self._is_drained():
             self._disconnect()
             return True
-        return now >= self._close_by  # if the farewell does not arrive, the broker publishes the will
+        return now >= self._close_deadline  # if the farewell does not arrive, the broker publishes the will
 
-    def _drained(self) -> bool:
-        return not self._line.more(1) and not self._unacknowledged and not self._client.want_write()
+    def _is_drained(self) -> bool:
+        return not self._state.has_sendable(1) and not self._unacknowledged and not self._client.want_write()
 
     def _disconnect(self) -> None:
         """Say DISCONNECT, so that the broker publishes no will."""
         client = self._client
-        client.on_socket_close = drained_close
-        if self.answered_connect and (sock := client.socket()) is not None:
-            self._measure(time.monotonic(), sock)
+        client.on_socket_close = drain_before_close
+        if self.connack_received and (sock := client.socket()) is not None:
+            self._sample_link(time.monotonic(), sock)
             client.disconnect()
             client.loop_write()
 
     # -- paho's callbacks: none may raise --------------------------------------------------
 
     def _on_connect(self, client: paho.Client, userdata: Any, flags: Any, reason: ReasonCode, properties: Properties | None) -> None:
-        options, line = self._options, self._line
+        options, state = self._options, self._state
         if reason.is_failure:
             if str(reason) == "Unsupported protocol version":
-                self._ended(ConnectionEnd("refused", f"{self._where} refuses {'MQTT 5' if self.version == V5 else 'MQTT 3.1.1'}", True))
+                self._record_end(ConnectionEnd("refused", f"{self._address} refuses {'MQTT 5' if self.version == V5 else 'MQTT 3.1.1'}", True))
             else:
                 denied = str(reason) in ("Not authorized", "Bad user name or password")
                 hint = "; check broker.username and broker.password" if denied and not self._config.tls_cert else ""
-                self._ended(ConnectionEnd("refused", f"{self._where} refuses {self._config.login}: {reason}{hint}", credentials=denied, login=denied))
+                self._record_end(
+                    ConnectionEnd(
+                        "refused",
+                        f"{self._address} refuses {self._config.login_text}: {reason}{hint}",
+                        credentials_refused=denied,
+                        login_refused=denied,
+                    )
+                )
             return
-        self.answered_connect = True
-        if options.seat is not None:
-            options.seat.opened()
-        options.nat.reconnected_at_once(time.monotonic(), self._idle_before_s)
+        self.connack_received = True
+        if options.claim is not None:
+            options.claim.on_connected()
+        options.nat_timeout.record_quick_reconnect(time.monotonic(), self._idle_before_s)
         self._broker_keepalive_s = getattr(properties, "ServerKeepAlive", None)
         self._client.adopt_keepalive(self._keepalive_s)
         self.keepalive = Keepalive(time.monotonic(), self._keepalive_s or MAX_IDLE_S, self._keepalive_s or MAX_IDLE_S)
-        self._window = max(1, min(WINDOW, getattr(properties, "ReceiveMaximum", WINDOW)))
-        line.max_payload = payload_limit(self._config, getattr(properties, "MaximumPacketSize", None))
-        line.renew()
+        self._window = max(1, min(MAX_IN_FLIGHT, getattr(properties, "ReceiveMaximum", MAX_IN_FLIGHT)))
+        state.max_payload = payload_limit(self._config, getattr(properties, "MaximumPacketSize", None))
+        state.resubscribe_all()
 
     def _on_socket_close(self, client: paho.Client, userdata: Any, sock: Any) -> None:
-        self._measure(time.monotonic(), sock)
+        self._sample_link(time.monotonic(), sock)
 
-    def _on_subscribe(self, client: paho.Client, userdata: Any, mid: int, reasons: list[ReasonCode], properties: Any) -> None:
+    def _on_subscribe(self, client: paho.Client, userdata: Any, packet_id: int, reasons: list[ReasonCode], properties: Any) -> None:
         refusals = [str(reason) == "Not authorized" if reason.is_failure else None for reason in reasons]
-        refused = self._subscriptions.answered(mid, refusals, time.monotonic())
+        refused = self._subscriptions.record_suback(packet_id, refusals, time.monotonic())
         for name in refused:
-            log.error("the broker refuses %s the subscription %s; check its access list", self._config.login, name)
-        if refused and self.up_at:  # before that, Connected carries the refused filters
-            self._line.emit(Denied(tuple(refused)))
-        self._renew()  # Connected precedes the retained messages of the same read
+            log.error("the broker refuses %s the subscription %s; check its access list", self._config.login_text, name)
+        if refused and self.connected_at:  # before that, Connected carries the refused filters
+            self._state.emit(SubscriptionDenied(tuple(refused)))
+        self._sync_subscriptions()  # Connected precedes the retained messages of the same read
 
     def _on_message(self, client: paho.Client, userdata: Any, message: paho.MQTTMessage) -> None:
         try:
@@ -469,16 +496,16 @@ class MqttConnection:
         self._on_received(Received(topic, bytes(message.payload), message.retain))
 
     def _on_received(self, message: Received) -> None:
-        if (seat := self._options.seat) is not None and message.topic == seat.topic:
-            if seat.lost_to(message.payload):
-                twin = f"another {self._options.name!r} has connected, and the newer one stays; give each machine a name of its own"
-                self._ended(ConnectionEnd("taken_over", f"{self._where}: {twin}"))
+        if (claim := self._options.claim) is not None and message.topic == claim.topic:
+            if claim.is_superseded_by(message.payload):
+                explanation = f"another {self._options.name!r} has connected, and the newer one stays; give each machine a name of its own"
+                self._record_end(ConnectionEnd("taken_over", f"{self._address}: {explanation}"))
             return
-        self._line.emit(message)
+        self._state.emit(message)
 
-    def _on_publish(self, client: paho.Client, userdata: Any, mid: int, reason: ReasonCode, properties: Any) -> None:
+    def _on_publish(self, client: paho.Client, userdata: Any, packet_id: int, reason: ReasonCode, properties: Any) -> None:
         if reason.is_failure:
-            topic = next((queued.topic for info, queued in self._unacknowledged if info.mid == mid), "?")
+            topic = next((queued.topic for info, queued in self._unacknowledged if info.mid == packet_id), "?")
             if str(reason) == "Not authorized":
                 log.error("the broker refuses the message on %s: %s; check its access list", topic, reason)
             else:
@@ -486,7 +513,7 @@ class MqttConnection:
 
     def _on_disconnect(self, client: paho.Client, userdata: Any, flags: Any, reason: ReasonCode, properties: Any) -> None:
         if getattr(flags, "is_disconnect_packet_from_server", False):
-            self._client.hung_up = True
-            self._ended(ConnectionEnd("lost", f"{self._where} closed the connection: {reason}"))
+            self._client.closed_by_broker = True
+            self._record_end(ConnectionEnd("lost", f"{self._address} closed the connection: {reason}"))
         else:
-            self._reason = str(reason)
+            self._disconnect_reason = str(reason)

@@ -15,15 +15,15 @@ MAX_IDLE_S: Final = 50.0
 """Longest silence, whatever the keepalive is: some NATs forget a connection after 60 s, and the broker's messages then no longer arrive."""
 STALLED_READ_S: Final = 4.0
 """Silence in the middle of a message after which a ping tests the link."""
-MIN_STUCK_S: Final = 8.0
-MAX_STUCK_S: Final = 60.0
-STUCK_ROUND_TRIPS: Final = 16
+MIN_ACK_TIMEOUT_S: Final = 8.0
+MAX_ACK_TIMEOUT_S: Final = 60.0
+ACK_TIMEOUT_ROUND_TRIPS: Final = 16
 """Round trips without any acknowledgement after which the link counts as down, within the two bounds above. TCP retries about three times by then."""
 SUSPECT_IDLE_S: Final = 20.0
 """A connection that fails at its first packet after so long a silence may have been forgotten by a NAT."""
 NAT_MEMORY_S: Final = 86_400.0
 
-Verdict = Literal["alive", "ping", "dead"]
+KeepaliveAction = Literal["alive", "ping", "dead"]
 
 
 class Keepalive:
@@ -32,66 +32,66 @@ class Keepalive:
     interval_s: silence after which it pings. patience_s: least time that the broker gets to answer.
     """
 
-    def __init__(self, now: float, interval_s: float, patience_s: float) -> None:
-        self.interval_s, self._patience_s = interval_s, patience_s
+    def __init__(self, now: float, interval_s: float, timeout_s: float) -> None:
+        self.interval_s, self._timeout_s = interval_s, timeout_s
         self.alive_at = now
         """Time of the last sign of life."""
         self.idle_before_s = 0.0
         """The silence before the packets that now wait for an answer; 0 if none does."""
         self._received_at = self._sent_at = now
         self._pinged_at: float | None = None
-        self._stuck_since: float | None = None
-        self._last = TcpInfo()
+        self._unacked_since: float | None = None
+        self._last_sample = TcpInfo()
 
-    def received(self, now: float) -> None:
+    def record_received(self, now: float) -> None:
         self._received_at = self.alive_at = now
         self._pinged_at, self.idle_before_s = None, 0.0
 
-    def sent(self, now: float) -> None:
+    def record_sent(self, now: float) -> None:
         self.idle_before_s = self.idle_before_s or now - max(self._sent_at, self._received_at)
         self._sent_at = now
 
-    def check(self, now: float, info: TcpInfo | None, receiving: bool) -> Verdict:
+    def check(self, now: float, info: TcpInfo | None, receiving: bool) -> KeepaliveAction:
         """Return what to do now; after "ping" the caller must send one. receiving: a message has partly arrived."""
-        stuck_s = MIN_STUCK_S
+        ack_timeout_s = MIN_ACK_TIMEOUT_S
         if info is not None:
-            stuck_s = min(MAX_STUCK_S, max(MIN_STUCK_S, STUCK_ROUND_TRIPS * info.rtt_s))
-            self._follow(now, info)
-        if self._stuck_since is not None and now - max(self._stuck_since, self._received_at) >= stuck_s:
+            ack_timeout_s = min(MAX_ACK_TIMEOUT_S, max(MIN_ACK_TIMEOUT_S, ACK_TIMEOUT_ROUND_TRIPS * info.rtt_s))
+            self._track_acks(now, info)
+        if self._unacked_since is not None and now - max(self._unacked_since, self._received_at) >= ack_timeout_s:
             return "dead"
         if self._pinged_at is not None:
-            patience_s = max(self._patience_s, stuck_s if stuck_s > MIN_STUCK_S else 0.0)
-            return "dead" if now - self._pinged_at >= patience_s else "alive"
+            timeout_s = max(self._timeout_s, ack_timeout_s if ack_timeout_s > MIN_ACK_TIMEOUT_S else 0.0)
+            return "dead" if now - self._pinged_at >= timeout_s else "alive"
         silence_s = min(self.interval_s, STALLED_READ_S) if receiving else self.interval_s
         if now - self._received_at >= silence_s or now - self._sent_at >= self.interval_s:
-            self.sent(now)
+            self.record_sent(now)
             self._pinged_at = now
             return "ping"
         return "alive"
 
-    def _follow(self, now: float, info: TcpInfo) -> None:
-        if info.acked_bytes > self._last.acked_bytes:
-            self.alive_at, self._stuck_since, self.idle_before_s = now, None, 0.0
+    def _track_acks(self, now: float, info: TcpInfo) -> None:
+        if info.acked_bytes > self._last_sample.acked_bytes:
+            self.alive_at, self._unacked_since, self.idle_before_s = now, None, 0.0
             # Only a backlog excuses a late answer: the kernel of a frozen broker still acknowledges small messages.
-            if self._pinged_at is not None and (info.unsent_bytes or self._last.unsent_bytes):
+            if self._pinged_at is not None and (info.unsent_bytes or self._last_sample.unsent_bytes):
                 self._pinged_at = now
         if not info.unacked_packets:
-            self._stuck_since = None
-        elif self._stuck_since is None:
-            self._stuck_since = now
-        self._last = info
+            self._unacked_since = None
+        elif self._unacked_since is None:
+            self._unacked_since = now
+        self._last_sample = info
 
 
 class NatTimeout:
     """Learns that a NAT on the way forgets silent connections sooner than MAX_IDLE_S, and keeps that for a day."""
 
     def __init__(self) -> None:
-        self._idle_s, self._until = MAX_IDLE_S, 0.0
+        self._idle_s, self._expires_at = MAX_IDLE_S, 0.0
 
     def max_idle_s(self, now: float) -> float:
-        return self._idle_s if now < self._until else MAX_IDLE_S
+        return self._idle_s if now < self._expires_at else MAX_IDLE_S
 
-    def reconnected_at_once(self, now: float, idle_before_s: float) -> None:
+    def record_quick_reconnect(self, now: float, idle_before_s: float) -> None:
         """A connection failed after this silence, but the next one stood at the first attempt, so the link itself was up."""
         if idle_before_s >= SUSPECT_IDLE_S:
-            self._idle_s, self._until = min(self.max_idle_s(now), idle_before_s / 2), now + NAT_MEMORY_S
+            self._idle_s, self._expires_at = min(self.max_idle_s(now), idle_before_s / 2), now + NAT_MEMORY_S

@@ -19,16 +19,16 @@ from typing import Final
 from fog_common.bus.access import payload_limit
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, Disconnected, LinkStats, OnEvent, Will
-from fog_common.bus.connection import CLOSE_S, V5, V311, ConnectionEnd, ConnectionOptions, Leave, MqttConnection
-from fog_common.bus.paho_client import CONNECT_S
-from fog_common.bus.send_queue import MAX_BYTES, MAX_CONTROL, SendQueue
-from fog_common.bus.shared_state import BusLine, SoleSeat
+from fog_common.bus.connection import CLOSE_TIMEOUT_S, V5, V311, CloseRequest, ConnectionEnd, ConnectionOptions, MqttConnection
+from fog_common.bus.paho_client import CONNECT_TIMEOUT_S
+from fog_common.bus.send_queue import MAX_CONTROL_MESSAGES, MAX_QUEUED_BYTES, SendQueue
+from fog_common.bus.shared_state import BusState, ConnectionClaim
 
 log = logging.getLogger(__name__)
 
-FAILOVER_S: Final = 2.0
+FAILOVER_TIMEOUT_S: Final = 2.0
 """Time that a node of a cluster gets to accept TCP before the next is tried. If none does, each gets the full time: the link may be slow."""
-RETRY_S: Final = 3.5
+RETRY_TIMEOUT_S: Final = 3.5
 """Time that TCP gets while the link is down. The kernel repeats a SYN after 1, 3 and 7 s, so a longer attempt would be slow to notice the link's
 return. Every fourth attempt still gets the full time."""
 LOG_EVERY_S: Final = 60.0
@@ -38,7 +38,7 @@ LOG_EVERY_S: Final = 60.0
 class MqttBus:
     """See fog_common.bus.base.Bus. ConfigError from the constructor, as of ConnectionOptions.
 
-    name: begins the client id, for people who read the broker's log. seat: topic of a SoleSeat, for a program of which one may be connected.
+    name: begins the client id, for people who read the broker's log. seat: topic of a ConnectionClaim, for a program of which one may be connected.
     gather_s: see ConnectionOptions.
     """
 
@@ -49,22 +49,24 @@ class MqttBus:
         on_event: OnEvent,
         will: Will | None = None,
         *,
-        seat: str = "",
-        gather_s: float = 0.0,
+        claim_topic: str = "",
+        batch_delay_s: float = 0.0,
         backoff: Backoff | None = None,
-        max_control: int = MAX_CONTROL,
-        max_bytes: int = MAX_BYTES,
+        max_control_messages: int = MAX_CONTROL_MESSAGES,
+        max_bytes: int = MAX_QUEUED_BYTES,
     ) -> None:
-        self._options = ConnectionOptions(config, name, will, SoleSeat(seat, secrets.token_hex(16)) if seat else None, gather_s)
-        self.line = BusLine(on_event, SendQueue(max_control, max_bytes), payload_limit(config))
-        self.leave = Leave()
+        self._options = ConnectionOptions(
+            config, name, will, ConnectionClaim(claim_topic, secrets.token_hex(16)) if claim_topic else None, batch_delay_s
+        )
+        self.state = BusState(on_event, SendQueue(max_control_messages, max_bytes), payload_limit(config))
+        self.close_request = CloseRequest()
         self._backoff = backoff or Backoff()
         self._thread = threading.Thread(target=self._run, name=f"mqtt {name}", daemon=True)
         self._closing_lock = threading.Lock()
         self._started = False
         self._connection: MqttConnection | None = None
-        if seat:
-            self.subscribe(seat, qos=1)
+        if claim_topic:
+            self.subscribe(claim_topic, qos=1)
 
     @property
     def client_id(self) -> str:
@@ -73,117 +75,121 @@ class MqttBus:
     @property
     def queued_bytes(self) -> int:
         """Payload bytes that wait to be sent, or to be acknowledged (QoS 1)."""
-        return self.line.queued_bytes
+        return self.state.queued_bytes
 
     @property
     def dropped(self) -> int:
         """Messages dropped instead of sent."""
-        return self.line.dropped
+        return self.state.dropped
 
     @property
     def stats(self) -> LinkStats:
-        return self.line.meter.stats
+        return self.state.meter.stats
 
     def set_keepalive(self, seconds: int) -> None:
         self._options.keepalive_s = seconds
-        self.line.bell.ring()
+        self.state.waker.wake()
 
-    def cap(self, bytes_per_s: float | None) -> None:
+    def set_rate_limit(self, bytes_per_s: float | None) -> None:
         """Send and receive at most so many IP bytes a second each; None lifts the cap. Messages with QoS 1 are sent regardless."""
-        self.line.up_throttle.bytes_per_s = self.line.down_throttle.bytes_per_s = bytes_per_s
-        self.line.bell.ring()
+        self.state.up_throttle.bytes_per_s = self.state.down_throttle.bytes_per_s = bytes_per_s
+        self.state.waker.wake()
 
     def start(self) -> None:
-        if not self._started and not self.leave.asked.is_set():
+        if not self._started and not self.close_request.requested.is_set():
             self._started = True
             self._thread.start()
 
     def subscribe(self, *filters: str, qos: int = 0) -> None:
-        self.line.subscribe(filters, qos)
+        self.state.subscribe(filters, qos)
 
     def unsubscribe(self, *filters: str) -> None:
-        self.line.unsubscribe(filters)
+        self.state.unsubscribe(filters)
 
     def publish(self, topic: str, payload: bytes | bytearray | memoryview, qos: int = 0, retain: bool = False) -> None:
         """See Bus.publish. ValueError also for a topic over 512 characters."""
-        self.line.publish(topic, payload, qos, retain)
+        self.state.publish(topic, payload, qos, retain)
         self.flush()
 
-    def queue(self, topic: str, payload: bytes | bytearray, copy: bool = True) -> None:
+    def enqueue(self, topic: str, payload: bytes | bytearray, copy: bool = True) -> None:
         """As `publish` with QoS 0, but the message may wait for `flush`: several of them wake the bus's thread once."""
-        self.line.publish(topic, payload, 0, False, copy)
+        self.state.publish(topic, payload, 0, False, copy)
 
-    def flush(self, here: bool = False) -> None:
+    def flush(self, inline: bool = False) -> None:
         """here: write on this thread as far as that needs no waiting; waking the bus's thread takes longer than a small message."""
         if threading.get_ident() == self._thread.ident:  # that thread looks at the queue after each handler
             return
-        if not (here and self._connection is not None and self._connection.send_here()):
-            self.line.bell.ring()
+        if not (inline and self._connection is not None and self._connection.try_send_inline()):
+            self.state.waker.wake()
 
-    def close(self, farewell: Will | None = None) -> None:
+    def close(self, final_message: Will | None = None) -> None:
         with self._closing_lock:
-            if not self.leave.asked.is_set():
-                self.leave.farewell = farewell
-                self.leave.asked.set()
+            if not self.close_request.requested.is_set():
+                self.close_request.final_message = final_message
+                self.close_request.requested.set()
                 if not self._started:
-                    self.line.bell.close()
-        self.line.bell.ring()
+                    self.state.waker.close()
+        self.state.waker.wake()
         if self._started and threading.current_thread() is not self._thread:
-            self._thread.join(CLOSE_S + CONNECT_S)
+            self._thread.join(CLOSE_TIMEOUT_S + CONNECT_TIMEOUT_S)
 
     def _run(self) -> None:
-        version, up = V5, False
+        version, was_connected = V5, False
         endpoints = deque(self._options.config.endpoints)
         endpoints.rotate(secrets.randbelow(len(endpoints)))
         failures: list[ConnectionEnd] = []  # of the endpoints that were tried since the last wait
-        hurried = len(endpoints) > 1
-        unanswered, log_at = 0, 0.0  # rounds of attempts in a row that found no link
-        stood_s = 0.0
+        fast_failover = len(endpoints) > 1
+        no_link_count, next_log_at = 0, 0.0  # rounds of attempts in a row that found no link
+        uptime_s = 0.0
         idle_before_s = 0.0  # the silence after which the last connection failed
-        while not self.leave.asked.is_set():
-            reach_s = FAILOVER_S if hurried else RETRY_S if unanswered % 4 != 3 and (unanswered or stood_s) else None
-            connection = self._connection = MqttConnection(self._options, self.line, self.leave, version, endpoints[0], reach_s, idle_before_s)
+        while not self.close_request.requested.is_set():
+            tcp_timeout_s = (
+                FAILOVER_TIMEOUT_S if fast_failover else RETRY_TIMEOUT_S if no_link_count % 4 != 3 and (no_link_count or uptime_s) else None
+            )
+            connection = self._connection = MqttConnection(
+                self._options, self.state, self.close_request, version, endpoints[0], tcp_timeout_s, idle_before_s
+            )
             try:
                 end = connection.run()
             except Exception as error:  # a bug, here or in paho, must not end the thread
                 log.exception("connection failed in an unexpected way")
                 end = ConnectionEnd("lost", f"unexpected {type(error).__name__}: {error}")
-            up = connection.up_at > 0
-            self.line.lost(connection.unacknowledged())
-            if end is None or self.leave.asked.is_set():
+            was_connected = connection.connected_at > 0
+            self.state.on_connection_lost(connection.unacknowledged())
+            if end is None or self.close_request.requested.is_set():
                 break
             if end.planned:
-                self.line.emit(Disconnected(end.why))
-                up, idle_before_s = False, 0.0
+                self.state.emit(Disconnected(end.reason))
+                was_connected, idle_before_s = False, 0.0
                 continue
-            idle_before_s = connection.keepalive.idle_before_s if up else 0.0
-            if up:
-                self.line.meter.lost(connection.keepalive.alive_at, end.why)
-            if end.version and version == V5:
-                log.info("no MQTT 5 here (%s), trying 3.1.1", end.why)
+            idle_before_s = connection.keepalive.idle_before_s if was_connected else 0.0
+            if was_connected:
+                self.state.meter.on_connection_lost(connection.keepalive.alive_at, end.reason)
+            if end.version_refused and version == V5:
+                log.info("no MQTT 5 here (%s), trying 3.1.1", end.reason)
                 version = V311
                 continue
-            if not connection.answered_connect:
+            if not connection.connack_received:
                 version = V5  # the broker may be another one by now
-            if connection.hung_up:  # perhaps another client presented this id
-                self._options.renew_id()
+            if connection.closed_by_broker:  # perhaps another client presented this id
+                self._options.renew_client_id()
             endpoints.rotate()
-            if not up:
+            if not was_connected:
                 failures.append(end)
-                if len(failures) < len(endpoints) and not end.login:
-                    log.info("%s; trying the next node of the broker", end.why)
+                if len(failures) < len(endpoints) and not end.login_refused:
+                    log.info("%s; trying the next node of the broker", end.reason)
                     continue
-                end = max(failures, key=lambda each: (each.revoked, each.credentials, each.ending == "refused"))
-            failures, hurried = [], up and len(endpoints) > 1
-            stood_s, up = time.monotonic() - connection.up_at if up else 0.0, False
-            wait_s = self._backoff.wait_s(end.ending, stood_s)
-            unanswered = unanswered + 1 if end.ending == "no_link" else 0
-            if unanswered <= 1 or time.monotonic() >= log_at:
-                log_at = time.monotonic() + LOG_EVERY_S
-                what = f"connection lost after {stood_s:.0f} s" if stood_s else "no connection"
-                log.warning("%s: %s; next attempt in %.1f s", what, end.why, wait_s)
-            self.line.emit(Disconnected(end.why, end.credentials, end.revoked))
-            self.leave.asked.wait(wait_s)
-        if up:
-            self.line.emit(Disconnected("closed"))
-        self.line.bell.close()
+                end = max(failures, key=lambda each: (each.revoked, each.credentials_refused, each.kind == "refused"))
+            failures, fast_failover = [], was_connected and len(endpoints) > 1
+            uptime_s, was_connected = time.monotonic() - connection.connected_at if was_connected else 0.0, False
+            wait_s = self._backoff.wait_s(end.kind, uptime_s)
+            no_link_count = no_link_count + 1 if end.kind == "no_link" else 0
+            if no_link_count <= 1 or time.monotonic() >= next_log_at:
+                next_log_at = time.monotonic() + LOG_EVERY_S
+                summary = f"connection lost after {uptime_s:.0f} s" if uptime_s else "no connection"
+                log.warning("%s: %s; next attempt in %.1f s", summary, end.reason, wait_s)
+            self.state.emit(Disconnected(end.reason, end.credentials_refused, end.revoked))
+            self.close_request.requested.wait(wait_s)
+        if was_connected:
+            self.state.emit(Disconnected("closed"))
+        self.state.waker.close()

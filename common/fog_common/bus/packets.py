@@ -15,14 +15,14 @@ PUBLISH: Final = 0x30
 """First byte of a PUBLISH with QoS 0; its lowest bit is the retain flag."""
 
 
-def publish_head(topic: str, size_bytes: int, retain: bool, v5: bool) -> bytes:
+def publish_header(topic: str, size_bytes: int, retain: bool, v5: bool) -> bytes:
     """The bytes in front of a payload of this size. v5: MQTT 5 instead of 3.1.1."""
-    name = topic.encode()
-    head, left = [PUBLISH | retain], 2 + len(name) + v5 + size_bytes
-    while left > 127:
-        head.append(left & 127 | 128)
-        left >>= 7
-    return bytes((*head, left, *divmod(len(name), 256))) + name + bytes(v5)
+    topic_bytes = topic.encode()
+    header, remaining_length = [PUBLISH | retain], 2 + len(topic_bytes) + v5 + size_bytes
+    while remaining_length > 127:
+        header.append(remaining_length & 127 | 128)
+        remaining_length >>= 7
+    return bytes((*header, remaining_length, *divmod(len(topic_bytes), 256))) + topic_bytes + bytes(v5)
 
 
 class PacketReader:
@@ -30,49 +30,49 @@ class PacketReader:
 
     def __init__(self, v5: bool) -> None:
         self._v5 = v5
-        self._head = b""
+        self._partial_header = b""
         """Beginning of a packet that is too short to tell its kind."""
-        self._message: tuple[str, bool] | None = None
+        self._topic_and_retain: tuple[str, bool] | None = None
         """(topic, retain) if the pieces are a payload; None if they are a whole packet."""
-        self._pieces: list[memoryview] = []
-        self.missing = 0
+        self._chunks: list[memoryview] = []
+        self.missing_bytes = 0
         """Bytes that the begun packet lacks; 0 if its length is not known yet."""
 
     def feed(self, data: bytes) -> list[Received | bytes]:
         """The messages and other packets that these bytes complete, in order. WireError for a length of more than four bytes."""
-        view, self._head = memoryview(self._head + data), b""
+        view, self._partial_header = memoryview(self._partial_header + data), b""
         packets: list[Received | bytes] = []
         while view:
-            if not self.missing:
+            if not self.missing_bytes:
                 try:
-                    view = view[self._begin(view) :]
+                    view = view[self._parse_header(view) :]
                 except IndexError:
-                    self._head = bytes(view)
+                    self._partial_header = bytes(view)
                     break
-            piece, view = view[: self.missing], view[self.missing :]
-            self._pieces.append(piece)
-            self.missing -= len(piece)
-            if not self.missing:
-                whole, self._pieces = b"".join(self._pieces), []
-                packets.append(whole if self._message is None else Received(self._message[0], whole, self._message[1]))
+            chunk, view = view[: self.missing_bytes], view[self.missing_bytes :]
+            self._chunks.append(chunk)
+            self.missing_bytes -= len(chunk)
+            if not self.missing_bytes:
+                content, self._chunks = b"".join(self._chunks), []
+                packets.append(content if self._topic_and_retain is None else Received(self._topic_and_retain[0], content, self._topic_and_retain[1]))
         return packets
 
-    def _begin(self, view: memoryview) -> int:
+    def _parse_header(self, view: memoryview) -> int:
         """Read the head of a packet; returns where its pieces begin. IndexError if the head is not complete."""
         length = 0
-        for at in range(1, 5):
-            length |= (view[at] & 127) << 7 * (at - 1)
-            if view[at] < 128:
+        for offset in range(1, 5):
+            length |= (view[offset] & 127) << 7 * (offset - 1)
+            if view[offset] < 128:
                 break
         else:
             raise WireError("the length of an MQTT packet has more than four bytes")
-        end, start, self._message = at + 1 + length, 0, None
+        end, start, self._topic_and_retain = offset + 1 + length, 0, None
         if view[0] & ~1 == PUBLISH and length > 2:
-            behind = at + 3 + (view[at + 1] << 8 | view[at + 2])
-            if at + 3 < behind <= end - self._v5:
-                last = view[behind + self._v5 - 1]  # under MQTT 5 the length of the properties
-                topic = bytes(view[at + 3 : behind])
-                if topic.isascii() and not (self._v5 and last):
-                    start, self._message = behind + self._v5, (topic.decode(), bool(view[0] & 1))
-        self.missing = end - start
+            topic_end = offset + 3 + (view[offset + 1] << 8 | view[offset + 2])
+            if offset + 3 < topic_end <= end - self._v5:
+                properties_length = view[topic_end + self._v5 - 1]  # under MQTT 5 the length of the properties
+                topic = bytes(view[offset + 3 : topic_end])
+                if topic.isascii() and not (self._v5 and properties_length):
+                    start, self._topic_and_retain = topic_end + self._v5, (topic.decode(), bool(view[0] & 1))
+        self.missing_bytes = end - start
         return start

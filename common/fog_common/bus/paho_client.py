@@ -20,19 +20,19 @@ import paho.mqtt.client as paho
 from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode
 
 from fog_common.bus.base import Received
-from fog_common.bus.packets import PacketReader, publish_head
+from fog_common.bus.packets import PacketReader, publish_header
 from fog_common.errors import WireError
 
 log = logging.getLogger(__name__)
 
-CONNECT_S: Final = 10.0
+CONNECT_TIMEOUT_S: Final = 10.0
 """Timeout of TCP, TLS and CONNACK, each."""
-READ_BYTES: Final = 64 * 1024
+READ_AHEAD_BYTES: Final = 64 * 1024
 """Bytes that one read takes beyond the end of the begun packet."""
-LONGEST_READ: Final = 1 << 20
-RECORD_BYTES: Final = 16 * 1024
+MAX_READ_BYTES: Final = 1 << 20
+TLS_RECORD_BYTES: Final = 16 * 1024
 """Most that one TLS record holds."""
-GATHERED: Final = 512
+MAX_WRITE_BUFFERS: Final = 512
 """Buffers in one write; Linux takes 1 024."""
 _TCP_NOTSENT_LOWAT: Final[int | None] = getattr(socket, "TCP_NOTSENT_LOWAT", None)
 _TCP_CORK: Final[int | None] = getattr(socket, "TCP_CORK", None)
@@ -41,16 +41,16 @@ _TCP_CORK: Final[int | None] = getattr(socket, "TCP_CORK", None)
 class PlainClient(paho.Client):
     """paho reads and writes every packet. It copies payloads several times, and does not report the error that ended a connection."""
 
-    hung_up = False
+    closed_by_broker = False
     """The broker closed the connection; paho reports only that it is lost."""
-    fault: OSError | WireError | None = None
-    reached = False
+    last_error: OSError | WireError | None = None
+    tcp_connected = False
     """TCP has connected, and the TLS handshake has begun."""
     read_bytes = 0
     """Bytes read so far; 0 if paho reads."""
 
     @property
-    def amid_packet(self) -> bool:
+    def has_partial_packet(self) -> bool:
         """Whether reading should go on without a pause."""
         if (sock := self.socket()) is None:
             return False
@@ -58,22 +58,22 @@ class PlainClient(paho.Client):
         poll.register(sock, select.POLLIN)
         return (isinstance(sock, ssl.SSLSocket) and sock.pending() > 0) or bool(poll.poll(0))
 
-    def read(self, on_received: Callable[[Received], None], max_bytes: int = LONGEST_READ) -> bool:
+    def read(self, on_received: Callable[[Received], None], max_bytes: int = MAX_READ_BYTES) -> bool:
         """Read from the socket; all messages go to `on_message`. True if more bytes may wait."""
         if self.loop_read() == MQTTErrorCode.MQTT_ERR_CONN_LOST:
-            self.hung_up = True
-        return self.amid_packet
+            self.closed_by_broker = True
+        return self.has_partial_packet
 
-    def publish_once(self, topic: str, payload: bytes | bytearray, retain: bool) -> None:
+    def publish_qos0(self, topic: str, payload: bytes | bytearray, retain: bool) -> None:
         """Queue a message with QoS 0, behind all packets that wait."""
         self.publish(topic, payload, 0, retain)
 
     def _ssl_wrap_socket(self, tcp_sock: socket.socket) -> ssl.SSLSocket:
         """TCP may have a short timeout, but a broker that is busy with a whole fleet's handshakes gets the full time."""
-        self.reached, self._connect_timeout = True, CONNECT_S
+        self.tcp_connected, self._connect_timeout = True, CONNECT_TIMEOUT_S
         return super()._ssl_wrap_socket(tcp_sock)
 
-    def gather(self) -> bool:
+    def set_read_low_water(self) -> bool:
         """Before a poll: let the socket count as readable only when most of the begun packet is there. True if it does so now."""
         return False
 
@@ -90,60 +90,60 @@ class PahoClient(PlainClient):
         super().__init__(*arguments, **options)
         self._v5 = self.protocol == paho.MQTTv5
         self._reader = PacketReader(self._v5)
-        self._for_paho = io.BytesIO()
+        self._paho_input = io.BytesIO()
         self._low_water = 1
         self._unsent: list[bytes | bytearray | memoryview] = []
         """Heads and payloads; they are older than all packets that wait in paho."""
 
     @property
-    def amid_packet(self) -> bool:
-        return self._reader.missing > 0
+    def has_partial_packet(self) -> bool:
+        return self._reader.missing_bytes > 0
 
     def ping(self) -> None:
         self._send_pingreq()
 
-    def read(self, on_received: Callable[[Received], None], max_bytes: int = LONGEST_READ) -> bool:
+    def read(self, on_received: Callable[[Received], None], max_bytes: int = MAX_READ_BYTES) -> bool:
         """Read from the socket once, and handle the complete packets. True if more bytes may wait."""
-        wanted = min(self._reader.missing + READ_BYTES, max_bytes)
+        read_size = min(self._reader.missing_bytes + READ_AHEAD_BYTES, max_bytes)
         try:
-            data = _records(sock, wanted) if isinstance(sock := self.socket(), ssl.SSLSocket) else super()._sock_recv(wanted)
+            data = _read_tls_records(sock, read_size) if isinstance(sock := self.socket(), ssl.SSLSocket) else super()._sock_recv(read_size)
             packets = self._reader.feed(data)
         except BlockingIOError:
             return False
         except (OSError, WireError) as error:
-            self._lose(error)
+            self._fail_connection(error)
             return False
         if not data:
-            self.hung_up = True
-            self._lose(None)
+            self.closed_by_broker = True
+            self._fail_connection(None)
         self.read_bytes += len(data)
         for packet in packets:
             if isinstance(packet, Received):
                 on_received(packet)
                 continue
-            self._for_paho = io.BytesIO(packet)
+            self._paho_input = io.BytesIO(packet)
             self.loop_read()
             if self.socket() is None:
                 return False
-        return len(data) == wanted
+        return len(data) == read_size
 
-    def publish_once(self, topic: str, payload: bytes | bytearray, retain: bool) -> None:
+    def publish_qos0(self, topic: str, payload: bytes | bytearray, retain: bool) -> None:
         """Queue a message with QoS 0, behind all packets that wait."""
         if super().want_write():
             self.publish(topic, payload, 0, retain)
         elif isinstance(self.socket(), ssl.SSLSocket):  # it writes one buffer at a time, so the head is joined with the first record's worth
-            head, view = publish_head(topic, len(payload), retain, self._v5), memoryview(payload)
-            self._unsent += filter(None, (head + view[: RECORD_BYTES - len(head)], view[RECORD_BYTES - len(head) :]))
+            header, view = publish_header(topic, len(payload), retain, self._v5), memoryview(payload)
+            self._unsent += filter(None, (header + view[: TLS_RECORD_BYTES - len(header)], view[TLS_RECORD_BYTES - len(header) :]))
         else:
-            self._unsent += publish_head(topic, len(payload), retain, self._v5), payload
+            self._unsent += publish_header(topic, len(payload), retain, self._v5), payload
 
-    def gather(self) -> bool:
+    def set_read_low_water(self) -> bool:
         """Waking for each segment costs more than reading it. TLS may have taken a record from the socket already, so that is not waited for."""
-        wanted = max(1, min(self._reader.missing, LONGEST_READ) - RECORD_BYTES)
-        if wanted != self._low_water and isinstance(sock := self.socket(), socket.socket):
+        low_water = max(1, min(self._reader.missing_bytes, MAX_READ_BYTES) - TLS_RECORD_BYTES)
+        if low_water != self._low_water and isinstance(sock := self.socket(), socket.socket):
             with contextlib.suppress(OSError):
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, wanted)
-                self._low_water = wanted
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, low_water)
+                self._low_water = low_water
         return self._low_water > 1
 
     def want_write(self) -> bool:
@@ -152,23 +152,23 @@ class PahoClient(PlainClient):
     def loop_write(self) -> MQTTErrorCode:
         """TLS writes each record by itself; corked, they leave in whole segments, which costs both ends less."""
         sock = self.socket()
-        if _TCP_CORK is None or not isinstance(sock, ssl.SSLSocket) or not any(len(each) > RECORD_BYTES for each in self._unsent):
-            return self._write()
-        _cork(sock, _TCP_CORK, True)
+        if _TCP_CORK is None or not isinstance(sock, ssl.SSLSocket) or not any(len(each) > TLS_RECORD_BYTES for each in self._unsent):
+            return self._write_unsent()
+        _set_cork(sock, _TCP_CORK, True)
         try:
-            return self._write()
+            return self._write_unsent()
         finally:
-            _cork(sock, _TCP_CORK, False)
+            _set_cork(sock, _TCP_CORK, False)
 
-    def _write(self) -> MQTTErrorCode:
+    def _write_unsent(self) -> MQTTErrorCode:
         unsent, sock = self._unsent, self.socket()
         while unsent and sock is not None:
             try:
-                sent = sock.sendmsg(unsent[:GATHERED]) if type(sock) is socket.socket else sock.send(unsent[0])  # type: ignore[arg-type]
+                sent = sock.sendmsg(unsent[:MAX_WRITE_BUFFERS]) if type(sock) is socket.socket else sock.send(unsent[0])  # type: ignore[arg-type]
             except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
                 return MQTTErrorCode.MQTT_ERR_SUCCESS
             except OSError as error:
-                return self._lose(error)
+                return self._fail_connection(error)
             while unsent and sent >= len(unsent[0]):
                 sent -= len(unsent.pop(0))
             if sent:
@@ -176,7 +176,7 @@ class PahoClient(PlainClient):
         return super().loop_write() if super().want_write() else MQTTErrorCode.MQTT_ERR_SUCCESS
 
     def _sock_recv(self, bufsize: int) -> bytes:
-        if data := self._for_paho.read(bufsize):
+        if data := self._paho_input.read(bufsize):
             return data
         raise BlockingIOError
 
@@ -190,11 +190,11 @@ class PahoClient(PlainClient):
             try:
                 super()._sock_recv(1)
             except OSError as error:
-                self.fault = error if isinstance(error, ssl.SSLError) else self.fault
+                self.last_error = error if isinstance(error, ssl.SSLError) else self.last_error
             raise
 
-    def _lose(self, fault: OSError | WireError | None) -> MQTTErrorCode:
-        self.fault = fault
+    def _fail_connection(self, error: OSError | WireError | None) -> MQTTErrorCode:
+        self.last_error = error
         return self._loop_rc_handle(MQTTErrorCode.MQTT_ERR_CONN_LOST)
 
 
@@ -211,18 +211,18 @@ def client_class() -> type[PlainClient]:
     return PahoClient
 
 
-def _cork(sock: socket.socket, option: int, on: bool) -> None:
+def _set_cork(sock: socket.socket, option: int, enabled: bool) -> None:
     with contextlib.suppress(OSError):  # a write may have closed the socket
-        sock.setsockopt(socket.IPPROTO_TCP, option, on)
+        sock.setsockopt(socket.IPPROTO_TCP, option, enabled)
 
 
-def _records(sock: ssl.SSLSocket, wanted: int) -> bytes:
+def _read_tls_records(sock: ssl.SSLSocket, remaining_bytes: int) -> bytes:
     """As `recv`, but of all TLS records that have arrived: one `recv` gives one record. BlockingIOError if there is none."""
     records: list[bytes] = []
     try:
-        while wanted and (record := sock.read(min(wanted, RECORD_BYTES))):
+        while remaining_bytes and (record := sock.read(min(remaining_bytes, TLS_RECORD_BYTES))):
             records.append(record)
-            wanted -= len(record)
+            remaining_bytes -= len(record)
     except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
         if not records:
             raise BlockingIOError from None
@@ -232,7 +232,7 @@ def _records(sock: ssl.SSLSocket, wanted: int) -> bytes:
     return b"".join(records)
 
 
-def opened(client: paho.Client, userdata: Any, sock: Any) -> None:
+def set_no_delay(client: paho.Client, userdata: Any, sock: Any) -> None:
     """on_socket_open: small messages leave at once."""
     try:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -247,14 +247,14 @@ def limit_unsent(sock: Any, size_bytes: int) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size_bytes)
 
 
-def drained_close(client: paho.Client, userdata: Any, sock: Any) -> None:
+def drain_before_close(client: paho.Client, userdata: Any, sock: Any) -> None:
     """on_socket_close: read the remaining bytes, because unread ones would turn the close into a reset, and the broker might miss the DISCONNECT."""
     try:
         sock.setblocking(True)
         sock.settimeout(0.2)
         sock.shutdown(socket.SHUT_WR)
-        until = time.monotonic() + 0.5
-        while sock.recv(65536) and time.monotonic() < until:
+        deadline = time.monotonic() + 0.5
+        while sock.recv(65536) and time.monotonic() < deadline:
             pass
     except OSError:
         pass

@@ -11,32 +11,32 @@ from typing import Final
 
 from msgspec import Struct
 
-MAX_CONTROL: Final = 1000
+MAX_CONTROL_MESSAGES: Final = 1000
 """QoS 1 messages that are kept; the oldest is dropped first."""
-MAX_BYTES: Final = 256 * 1024 * 1024
+MAX_QUEUED_BYTES: Final = 256 * 1024 * 1024
 """Payload bytes of both kinds that are kept. Only a sender that ignores `queued_bytes` reaches the bound."""
-MAX_TRIES: Final = 5
+MAX_ATTEMPTS: Final = 5
 """Connections on which a QoS 1 message is tried: one that makes the broker hang up must not be sent for ever."""
 
 
-class Queued(Struct, eq=False):
+class QueuedMessage(Struct, eq=False):
     """One publish on its way."""
 
     topic: str
     payload: bytes | bytearray
     qos: int = 0
     retain: bool = False
-    tries: int = 0
+    attempts: int = 0
 
 
 class SendQueue:
     """A queue for each QoS. Not thread-safe: the owner locks."""
 
-    def __init__(self, max_control: int = MAX_CONTROL, max_bytes: int = MAX_BYTES) -> None:
-        self._max_control, self._max_bytes = max_control, max_bytes
-        self._control: deque[Queued] = deque()
-        self._bulk: deque[Queued] = deque()
-        self.bytes = 0
+    def __init__(self, max_control_messages: int = MAX_CONTROL_MESSAGES, max_bytes: int = MAX_QUEUED_BYTES) -> None:
+        self._max_control_messages, self._max_bytes = max_control_messages, max_bytes
+        self._control: deque[QueuedMessage] = deque()
+        self._bulk: deque[QueuedMessage] = deque()
+        self.queued_bytes = 0
         """Waiting payload bytes."""
         self.dropped = 0
         """Messages dropped so far: offline, over a bound, or tried too often."""
@@ -44,55 +44,55 @@ class SendQueue:
     def __len__(self) -> int:
         return len(self._control) + len(self._bulk)
 
-    def put(self, letter: Queued, connected: bool) -> None:
+    def put(self, message: QueuedMessage, connected: bool) -> None:
         """Queue a message. Without a connection a QoS 0 message is dropped; over a bound the oldest is, bulk before control."""
-        if letter.qos == 0 and not connected:
+        if message.qos == 0 and not connected:
             self.dropped += 1
             return
-        (self._control if letter.qos else self._bulk).append(letter)
-        self.bytes += len(letter.payload)
-        self._keep_bounds()
+        (self._control if message.qos else self._bulk).append(message)
+        self.queued_bytes += len(message.payload)
+        self._enforce_limits()
 
-    def take(self, window: int, bulk: bool = True) -> Queued | None:
+    def take(self, window: int, allow_bulk: bool = True) -> QueuedMessage | None:
         """The next message to send, or None. window: QoS 1 messages that may still be sent before an acknowledgement. bulk: QoS 0 may go."""
         if self._control and window > 0:
             queue = self._control
-        elif self._bulk and bulk:
+        elif self._bulk and allow_bulk:
             queue = self._bulk
         else:
             return None
-        letter = queue.popleft()
-        self.bytes -= len(letter.payload)
-        return letter
+        message = queue.popleft()
+        self.queued_bytes -= len(message.payload)
+        return message
 
-    def ready(self, window: int, bulk: bool = True) -> bool:
+    def has_sendable(self, window: int, allow_bulk: bool = True) -> bool:
         """Whether take() would return a message."""
-        return (bulk and bool(self._bulk)) or (bool(self._control) and window > 0)
+        return (allow_bulk and bool(self._bulk)) or (bool(self._control) and window > 0)
 
-    def put_back(self, unacknowledged: Iterable[Queued]) -> list[Queued]:
+    def requeue(self, unacknowledged: Iterable[QueuedMessage]) -> list[QueuedMessage]:
         """After a lost connection: put unacknowledged QoS 1 messages to the front, in their order. Returns those that are given up."""
-        given_up: list[Queued] = []
-        kept: list[Queued] = []
-        for letter in unacknowledged:
-            letter.tries += 1
-            (given_up if letter.tries >= MAX_TRIES else kept).append(letter)
-        self._control.extendleft(reversed(kept))
-        self.bytes += sum(len(letter.payload) for letter in kept)
-        self.dropped += len(given_up)
-        self._keep_bounds()
-        return given_up
+        abandoned: list[QueuedMessage] = []
+        requeued: list[QueuedMessage] = []
+        for message in unacknowledged:
+            message.attempts += 1
+            (abandoned if message.attempts >= MAX_ATTEMPTS else requeued).append(message)
+        self._control.extendleft(reversed(requeued))
+        self.queued_bytes += sum(len(message.payload) for message in requeued)
+        self.dropped += len(abandoned)
+        self._enforce_limits()
+        return abandoned
 
     def drop_bulk(self) -> None:
         """Drop all QoS 0 messages, because the connection is gone."""
         while self._bulk:
-            self._drop(self._bulk)
+            self._drop_oldest(self._bulk)
 
-    def _keep_bounds(self) -> None:
-        while len(self._control) > self._max_control:
-            self._drop(self._control)
-        while self.bytes > self._max_bytes and len(self) > 1:
-            self._drop(self._bulk or self._control)
+    def _enforce_limits(self) -> None:
+        while len(self._control) > self._max_control_messages:
+            self._drop_oldest(self._control)
+        while self.queued_bytes > self._max_bytes and len(self) > 1:
+            self._drop_oldest(self._bulk or self._control)
 
-    def _drop(self, queue: deque[Queued]) -> None:
-        self.bytes -= len(queue.popleft().payload)
+    def _drop_oldest(self, queue: deque[QueuedMessage]) -> None:
+        self.queued_bytes -= len(queue.popleft().payload)
         self.dropped += 1

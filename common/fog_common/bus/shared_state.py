@@ -13,13 +13,13 @@ from typing import Final
 
 from fog_common.bus.base import BusEvent, OnEvent
 from fog_common.bus.link_meter import LinkMeter
-from fog_common.bus.send_queue import Queued, SendQueue
-from fog_common.bus.subscriptions import Change
+from fog_common.bus.send_queue import QueuedMessage, SendQueue
+from fog_common.bus.subscriptions import SubscriptionChange
 from fog_common.bus.throttle import Throttle
 from fog_common.errors import TooLarge
 
 
-class SoleSeat:
+class ConnectionClaim:
     """A seat for one connection at a time: of two machines with one name the newer stays.
 
     Client ids are random, so that nobody can end a connection by presenting its id; the broker therefore does not notice two machines with one
@@ -29,71 +29,71 @@ class SoleSeat:
     """
 
     def __init__(self, topic: str, token: str) -> None:
-        self.topic, self.claim = topic, token.encode()
-        self._seated = False
+        self.topic, self.token = topic, token.encode()
+        self._confirmed = False
 
-    def opened(self) -> None:
+    def on_connected(self) -> None:
         """A new connection: what was claimed before its own claim comes back is older."""
-        self._seated = False
+        self._confirmed = False
 
-    def lost_to(self, payload: bytes) -> bool:
+    def is_superseded_by(self, payload: bytes) -> bool:
         """Take a claim in the broker's order; whether it is that of a newer connection."""
-        if payload == self.claim:
-            self._seated = True
+        if payload == self.token:
+            self._confirmed = True
             return False
-        return self._seated
+        return self._confirmed
 
 
-class Bell:
+class Waker:
     """A bell wakes a thread that polls its file descriptor. Any thread may ring; one thread answers."""
 
     def __init__(self) -> None:
-        self._hear, self._hammer = socket.socketpair()
-        self._hear.setblocking(False)
-        self._hammer.setblocking(False)
-        self._rung = False
+        self._reader, self._writer = socket.socketpair()
+        self._reader.setblocking(False)
+        self._writer.setblocking(False)
+        self._wake_pending = False
 
     def fileno(self) -> int:
-        return self._hear.fileno()
+        return self._reader.fileno()
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         """Wake the polling thread. The caller writes its work before it rings; one byte is enough until the answer."""
-        if not self._rung:
-            self._rung = True
+        if not self._wake_pending:
+            self._wake_pending = True
             with contextlib.suppress(OSError):  # closed meanwhile
-                self._hammer.send(b"r")
+                self._writer.send(b"r")
 
     def wait(self, timeout_s: float) -> None:
         """Until the bell rings; the ring stays unanswered."""
         poll = select.poll()
-        poll.register(self._hear, select.POLLIN)
+        poll.register(self._reader, select.POLLIN)
         poll.poll(1000 * timeout_s)
 
-    def answer(self) -> None:
+    def clear(self) -> None:
         """Empty the socket, then allow the next ring. The thread looks for work only after this, so that no ring in between is lost."""
         with contextlib.suppress(BlockingIOError):
-            self._hear.recv(4096)
-        self._rung = False
+            self._reader.recv(4096)
+        self._wake_pending = False
 
     def close(self) -> None:
-        self._hear.close()
-        self._hammer.close()
+        self._reader.close()
+        self._writer.close()
 
 
 log = logging.getLogger(__name__)
-MAX_TOPIC: Final = 512
+MAX_TOPIC_LENGTH: Final = 512
 
 
-class BusLine:
+class BusState:
     def __init__(self, on_event: OnEvent, queue: SendQueue, max_payload: int) -> None:
         self._on_event, self._queue = on_event, queue
         self._lock = threading.Lock()
         self._filters: dict[str, int] = {}
-        self._changes: deque[Change] = deque()
-        self._up = False
-        self._handed_bytes = 0
-        self._calls: list[Callable[[], None]] = []
-        self.bell = Bell()
+        self._subscription_changes: deque[SubscriptionChange] = deque()
+        self._connected = False
+        self._in_flight_bytes = 0
+        self._after_read_callbacks: list[Callable[[], None]] = []
+        self.waker = Waker()
         self.max_payload = max_payload
         self.meter = LinkMeter()
         self.up_throttle, self.down_throttle = Throttle(), Throttle()
@@ -102,34 +102,34 @@ class BusLine:
 
     def subscribe(self, filters: Iterable[str], qos: int) -> None:
         with self._lock:
-            for one in filters:
-                self._filters[one] = qos
-                self._changes.append((one, qos))
-        self.bell.ring()
+            for topic_filter in filters:
+                self._filters[topic_filter] = qos
+                self._subscription_changes.append((topic_filter, qos))
+        self.waker.wake()
 
     def unsubscribe(self, filters: Iterable[str]) -> None:
         with self._lock:
-            self._changes.extend((one, None) for one in filters if self._filters.pop(one, None) is not None)
-        self.bell.ring()
+            self._subscription_changes.extend((topic_filter, None) for topic_filter in filters if self._filters.pop(topic_filter, None) is not None)
+        self.waker.wake()
 
     def publish(self, topic: str, payload: bytes | bytearray | memoryview, qos: int, retain: bool, copy: bool = True) -> None:
         """Queue a message; the caller rings. TooLarge, or ValueError if the topic cannot be published on; nothing is queued then.
 
         copy: False if the caller never changes the payload again.
         """
-        if not topic or "+" in topic or "#" in topic or len(topic) > MAX_TOPIC:
+        if not topic or "+" in topic or "#" in topic or len(topic) > MAX_TOPIC_LENGTH:
             raise ValueError(f"not a topic to publish on: {topic[:80]!r}")
         size = payload.nbytes if isinstance(payload, memoryview) else len(payload)
         if size > self.max_payload:
             raise TooLarge(size, self.max_payload, f"message on {topic}")
-        message = Queued(topic, bytes(payload) if copy or isinstance(payload, memoryview) else payload, qos, retain)
+        message = QueuedMessage(topic, bytes(payload) if copy or isinstance(payload, memoryview) else payload, qos, retain)
         with self._lock:
-            self._queue.put(message, self._up)
+            self._queue.put(message, self._connected)
 
     @property
     def queued_bytes(self) -> int:
         """Payload bytes that wait to be sent, or to be acknowledged (QoS 1)."""
-        return self._queue.bytes + self._handed_bytes
+        return self._queue.queued_bytes + self._in_flight_bytes
 
     @property
     def dropped(self) -> int:
@@ -137,70 +137,74 @@ class BusLine:
 
     # -- the thread ------------------------------------------------------------------------
 
-    def renew(self) -> None:
+    def resubscribe_all(self) -> None:
         """Subscribe to all filters again, because a new connection has no subscriptions."""
         with self._lock:
-            self._changes.clear()
-            self._changes.extend(self._filters.items())
+            self._subscription_changes.clear()
+            self._subscription_changes.extend(self._filters.items())
 
-    def again(self, changes: Iterable[Change]) -> None:
+    def retry_subscriptions(self, changes: Iterable[SubscriptionChange]) -> None:
         """Send subscriptions again that are still wanted."""
         with self._lock:
-            self._changes.extend(change for change in changes if change[0] in self._filters)
+            self._subscription_changes.extend(change for change in changes if change[0] in self._filters)
 
-    def changes(self, limit: int) -> list[Change]:
+    def take_subscription_changes(self, limit: int) -> list[SubscriptionChange]:
         """The next changes of one kind (all to add, or all to leave), at most `limit`."""
-        batch: list[Change] = []
+        batch: list[SubscriptionChange] = []
         with self._lock:
-            while self._changes and len(batch) < limit and (not batch or (self._changes[0][1] is None) == (batch[0][1] is None)):
-                batch.append(self._changes.popleft())
+            while (
+                self._subscription_changes
+                and len(batch) < limit
+                and (not batch or (self._subscription_changes[0][1] is None) == (batch[0][1] is None))
+            ):
+                batch.append(self._subscription_changes.popleft())
         return batch
 
-    def take(self, window: int, bulk: bool = True) -> Queued | None:
+    def take_message(self, window: int, allow_bulk: bool = True) -> QueuedMessage | None:
         """The next message to send. None while a change waits, so that a subscription precedes messages published after it."""
         with self._lock:
-            message = None if self._changes else self._queue.take(window, bulk)
+            message = None if self._subscription_changes else self._queue.take(window, allow_bulk)
             if message is not None and message.qos:
-                self._handed_bytes += len(message.payload)
+                self._in_flight_bytes += len(message.payload)
             return message
 
-    def more(self, window: int, bulk: bool = True) -> bool:
+    def has_sendable(self, window: int, allow_bulk: bool = True) -> bool:
         """Whether a change or a message could be sent at once."""
         with self._lock:
-            return bool(self._changes) or self._queue.ready(window, bulk)
+            return bool(self._subscription_changes) or self._queue.has_sendable(window, allow_bulk)
 
-    def acknowledged(self, message: Queued) -> None:
-        self._handed_bytes -= len(message.payload)
+    def on_acknowledged(self, message: QueuedMessage) -> None:
+        self._in_flight_bytes -= len(message.payload)
 
-    def opened(self) -> None:
+    def on_connected(self) -> None:
         with self._lock:
-            self._up = True
+            self._connected = True
 
-    def lost(self, unacknowledged: list[Queued]) -> None:
+    def on_connection_lost(self, unacknowledged: list[QueuedMessage]) -> None:
         """Keep QoS 1 messages for the next connection and drop the others."""
         with self._lock:
-            self._up = False
-            given_up = self._queue.put_back(unacknowledged)
+            self._connected = False
+            abandoned = self._queue.requeue(unacknowledged)
             self._queue.drop_bulk()
-            self._handed_bytes = 0
-        for message in given_up:
+            self._in_flight_bytes = 0
+        for message in abandoned:
             log.error("gave up a message that no connection survived topic=%s size=%d", message.topic, len(message.payload))
 
-    def forget(self, message: Queued, why: str) -> None:
+    def drop_message(self, message: QueuedMessage, reason: str) -> None:
         with self._lock:
             self._queue.dropped += 1
             if message.qos:
-                self._handed_bytes -= len(message.payload)
-        log.error("dropped a message: %s topic=%s size=%d", why, message.topic, len(message.payload))
+                self._in_flight_bytes -= len(message.payload)
+        log.error("dropped a message: %s topic=%s size=%d", reason, message.topic, len(message.payload))
 
-    def after_read(self, call: Callable[[], None]) -> None:
+    def call_after_read(self, callback: Callable[[], None]) -> None:
         """For the handler of a message: call this once the other messages of the read are handled, and before their answers are sent."""
-        self._calls.append(call)
+        self._after_read_callbacks.append(callback)
 
-    def end_read(self) -> None:
-        while self._calls:
+    def run_after_read_callbacks(self) -> None:
+        while self._after_read_callbacks:
             try:
-                self._calls.pop(0)()
+                self._after_read_callbacks.pop(0)()
             except Exception:
                 log.exception("handler failed after a read")
 

@@ -10,9 +10,9 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
-Change = tuple[str, int | None]
+SubscriptionChange = tuple[str, int | None]
 """(filter, QoS to subscribe with, or None to unsubscribe)."""
-AGAIN_S: Final = (0.25, 0.5, 1.0, 2.0)
+RETRY_DELAYS_S: Final = (0.25, 0.5, 1.0, 2.0)
 """Seconds until each further try of a refused subscription."""
 
 
@@ -20,48 +20,48 @@ class Subscriptions:
     def __init__(self) -> None:
         self.refused: list[str] = []
         """Filters that the broker refuses for good."""
-        self.due_at = math.inf
+        self.next_retry_at = math.inf
         """Time of the next try."""
-        self._not_authorised: set[bool] = set()
+        self._final_refusal_flags: set[bool] = set()
         """For each answer, whether it was a final refusal."""
-        self._sent: dict[int, list[Change]] = {}
-        self._again: list[Change] = []
-        self._tries: dict[str, int] = {}
+        self._awaiting_suback: dict[int, list[SubscriptionChange]] = {}
+        self._pending_retries: list[SubscriptionChange] = []
+        self._attempts: dict[str, int] = {}
 
     @property
-    def settled(self) -> bool:
+    def is_settled(self) -> bool:
         """Whether every subscription is confirmed or refused for good."""
-        return not self._sent and not self._again
+        return not self._awaiting_suback and not self._pending_retries
 
     @property
-    def barred(self) -> bool:
+    def all_refused(self) -> bool:
         """Whether the access list has refused every subscription."""
-        return self._not_authorised == {True}
+        return self._final_refusal_flags == {True}
 
-    def sent(self, packet: int, changes: list[Change]) -> None:
+    def record_sent(self, packet_id: int, changes: list[SubscriptionChange]) -> None:
         """A SUBSCRIBE left. packet: its number."""
-        self._sent[packet] = changes
+        self._awaiting_suback[packet_id] = changes
 
-    def answered(self, packet: int, refusals: Sequence[bool | None], now: float) -> list[str]:
+    def record_suback(self, packet_id: int, refusals: Sequence[bool | None], now: float) -> list[str]:
         """The broker answered. refusals: for each filter None if it is confirmed, else whether the refusal is final. Returns the filters that are
         refused for good now."""
-        gone = []
-        for change, final in zip(self._sent.pop(packet, []), refusals, strict=False):
-            self._not_authorised.add(bool(final))
-            if final is None:
+        newly_refused = []
+        for change, is_final in zip(self._awaiting_suback.pop(packet_id, []), refusals, strict=False):
+            self._final_refusal_flags.add(bool(is_final))
+            if is_final is None:
                 continue
-            tries = self._tries[change[0]] = self._tries.get(change[0], 0) + 1
-            if final or tries > len(AGAIN_S):
-                gone.append(change[0])
+            attempts = self._attempts[change[0]] = self._attempts.get(change[0], 0) + 1
+            if is_final or attempts > len(RETRY_DELAYS_S):
+                newly_refused.append(change[0])
             else:
-                self._again.append(change)
-                self.due_at = min(self.due_at, now + AGAIN_S[tries - 1])
-        self.refused += gone
-        return gone
+                self._pending_retries.append(change)
+                self.next_retry_at = min(self.next_retry_at, now + RETRY_DELAYS_S[attempts - 1])
+        self.refused += newly_refused
+        return newly_refused
 
-    def due(self, now: float) -> list[Change]:
+    def take_due_retries(self, now: float) -> list[SubscriptionChange]:
         """Subscriptions to try again now."""
-        if now < self.due_at:
+        if now < self.next_retry_at:
             return []
-        again, self._again, self.due_at = self._again, [], math.inf
-        return again
+        retries, self._pending_retries, self.next_retry_at = self._pending_retries, [], math.inf
+        return retries

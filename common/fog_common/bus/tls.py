@@ -12,14 +12,14 @@ from typing import Final
 from fog_common.bus.base import BrokerConfig
 from fog_common.errors import ConfigError
 
-CLOCK_SET_AT: Final = 946_684_800.0
+MIN_VALID_CLOCK: Final = 946_684_800.0
 """Unix time of 2000-01-01, from which certificates are valid; an earlier clock has not been set."""
 _NO_CHECK_TIME: Final = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which `ssl` has no name."""
-_NOT_YET_VALID, _EXPIRED, _OTHER_NAME, _OTHER_ADDRESS = 9, 10, 62, 64
+_NOT_YET_VALID, _EXPIRED, _HOSTNAME_MISMATCH, _IP_ADDRESS_MISMATCH = 9, 10, 62, 64
 _UNKNOWN_ISSUER: Final = (2, 7, 18, 19, 20, 21)
 """OpenSSL's codes X509_V_ERR_…, as those above."""
-_ALERTS: Final = {
+_ALERT_TEXTS: Final = {
     "ALERT_CERTIFICATE_EXPIRED": "reports that the certificate {certificate} has expired; check the broker's clock, or get a new one (`fogctl enroll`)",
     "ALERT_CERTIFICATE_REVOKED": "reports that the certificate {certificate} is revoked; join again under a new name (`fogctl enroll`)",
     "ALERT_UNKNOWN_CA": "does not know the CA of the certificate {certificate}; it belongs to another fleet",
@@ -33,7 +33,7 @@ def check_plain_text(config: BrokerConfig) -> None:
     """ConfigError for a connection without TLS beyond loopback that the configuration does not allow."""
     if not (config.has_tls or config.insecure or all(is_loopback(each.host) for each in config.endpoints)):
         raise ConfigError(
-            f"broker: {config.where} would be reached in plain text, which the network can read and change; use TLS (see `fogctl "
+            f"broker: {config.address_text} would be reached in plain text, which the network can read and change; use TLS (see `fogctl "
             "docs tls`), or allow it with `insecure: true` under `broker:` in the configuration file"
         )
 
@@ -52,10 +52,10 @@ def tls_context(config: BrokerConfig) -> ssl.SSLContext | None:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the file may hold the broker's own certificate
-    if time.time() < CLOCK_SET_AT:
+    if time.time() < MIN_VALID_CLOCK:
         context.verify_flags |= _NO_CHECK_TIME
     try:
-        _trust(context, config.tls_ca)
+        _load_trusted_cas(context, config.tls_ca)
     except OSError as error:
         raise ConfigError(f"broker.tls_ca: cannot read {config.tls_ca} as a CA file: {error}") from None
     if config.tls_cert:
@@ -66,7 +66,7 @@ def tls_context(config: BrokerConfig) -> ssl.SSLContext | None:
     return context
 
 
-def _trust(context: ssl.SSLContext, ca: str) -> None:
+def _load_trusted_cas(context: ssl.SSLContext, ca: str) -> None:
     """Of the system's folder OpenSSL reads only the CA that it needs, whereas the system's bundle stays in memory whole."""
     if ca:
         context.load_verify_locations(Path(ca).expanduser())
@@ -76,27 +76,27 @@ def _trust(context: ssl.SSLContext, ca: str) -> None:
         context.load_default_certs()
 
 
-def refusal(error: BaseException | None, config: BrokerConfig) -> str | None:
+def certificate_refusal(error: BaseException | None, config: BrokerConfig) -> str | None:
     """Why one side does not accept the other's certificate, as a sentence without its subject, the broker; None for all other errors."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"has a certificate that {_flaw(error, config)}"
+        return f"has a certificate that {_describe_verify_error(error, config)}"
     reason = getattr(error, "reason", None) or ""
-    words = next((words for alert, words in _ALERTS.items() if str(reason).endswith(alert)), None)
-    return None if words is None else words.format(certificate=config.tls_cert)
+    message = next((message for alert, message in _ALERT_TEXTS.items() if str(reason).endswith(alert)), None)
+    return None if message is None else message.format(certificate=config.tls_cert)
 
 
-def says_revoked(error: BaseException | None) -> bool:
+def is_revocation_alert(error: BaseException | None) -> bool:
     """Whether the error is the other side's alert that this side's certificate is revoked."""
     return str(getattr(error, "reason", "")).endswith("ALERT_CERTIFICATE_REVOKED")
 
 
-def _flaw(error: ssl.SSLCertVerificationError, config: BrokerConfig) -> str:
+def _describe_verify_error(error: ssl.SSLCertVerificationError, config: BrokerConfig) -> str:
     code, today = error.verify_code, time.strftime("%Y-%m-%d")
     if code in _UNKNOWN_ISSUER and config.tls_ca:
         return f"is not from the CA in {config.tls_ca}; it is the broker of another fleet, or its CA was replaced"
     if code in _UNKNOWN_ISSUER:
         return "no CA of this system has issued; name its CA's file (broker.tls_ca)"
-    if code in (_OTHER_NAME, _OTHER_ADDRESS):
+    if code in (_HOSTNAME_MISMATCH, _IP_ADDRESS_MISMATCH):
         return f"does not name {config.host}; use a name that it has, or add this one (`fogctl broker init --address {config.host}`)"
     if code == _EXPIRED:
         return f"has expired by this machine's clock ({today}); set the clock, or renew it (`fogctl broker init`)"
@@ -105,12 +105,12 @@ def _flaw(error: ssl.SSLCertVerificationError, config: BrokerConfig) -> str:
     return f"is not valid: {error.verify_message}"
 
 
-def speaks_tls(config: BrokerConfig, patience_s: float) -> bool:
+def speaks_tls(config: BrokerConfig, timeout_s: float) -> bool:
     """Whether the broker's port answers a TLS handshake. patience_s: for each step of it."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # nothing is sent over this connection
     try:
-        with socket.create_connection((config.host, config.port), patience_s) as plain, context.wrap_socket(plain):
+        with socket.create_connection((config.host, config.port), timeout_s) as tcp_socket, context.wrap_socket(tcp_socket):
             return True
     except OSError:
         return False

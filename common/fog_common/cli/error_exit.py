@@ -7,32 +7,32 @@ import traceback
 from collections.abc import Sequence
 
 from fog_common.cli import json_envelope
-from fog_common.cli.extras import missing_extra
+from fog_common.cli.extras import missing_extra_error
 from fog_common.errors import ConfigError, FogError
 from fog_common.wire.text import printable
 
 
-def failed(error: Exception, given: Sequence[str], program: str, label: str) -> int:
+def report_error(error: Exception, argv: Sequence[str], program: str, prefix: str) -> int:
     """Say the error; its exit code (1 for a fault of the program). given: the command line, of which --debug and --json count. label: begins
     the line on standard error."""
-    if "--debug" in given:
+    if "--debug" in argv:
         traceback.print_exception(error)
-    error = missing_extra(error) or error
+    error = missing_extra_error(error) or error
     code = error.exit_code if isinstance(error, FogError) else 1
-    shown = error if isinstance(error, FogError) else json_envelope.fault(error, program)
-    if "--json" in given:
-        sys.stdout.write(json_envelope.failed(shown, code) + "\n")
+    displayed_error = error if isinstance(error, FogError) else json_envelope.internal_error(error, program)
+    if "--json" in argv:
+        sys.stdout.write(json_envelope.error_json(displayed_error, code) + "\n")
     else:
-        sys.stderr.write(f"{label}: {printable(json_envelope.one_line(shown))}\n")
+        sys.stderr.write(f"{prefix}: {printable(json_envelope.one_line(displayed_error))}\n")
     return code
 
 
-def usage(error: Exception, program: str) -> ConfigError | None:
+def usage_error(error: Exception, program: str) -> ConfigError | None:
     """A mistake on the command line as the parser of typer found it, with the help to look at; None for any other error."""
-    explain = getattr(error, "format_message", None)
-    if explain is None:
+    format_message = getattr(error, "format_message", None)
+    if format_message is None:
         return None
     context = getattr(error, "ctx", None)
     path = context.command_path if context is not None else program
-    message = (explain() or "no command given").rstrip(".")
+    message = (format_message() or "no command given").rstrip(".")
     return ConfigError(f"{message}{' ' if message.endswith('?') else '; '}see `{path} --help`")

@@ -7,7 +7,7 @@ from typing import Final
 
 from fog_common.errors import ConfigError
 
-EXTRA_OF: Final = {
+EXTRA_BY_LIBRARY: Final = {
     "amqtt": "demo",
     "gymnasium": "rl",
     "httptools": "serve",
@@ -54,19 +54,19 @@ def require_extra(extra: str, *libraries: str, purpose: str) -> None:
         ConfigError: One of them is missing.
     """
     if missing := [name for name in libraries if find_spec(name) is None]:
-        raise _not_installed(purpose, missing, extra)
+        raise _not_installed_error(purpose, missing, extra)
 
 
-def missing_extra(error: Exception) -> ConfigError | None:
+def missing_extra_error(error: Exception) -> ConfigError | None:
     """Turn the failed import of an optional library into an error that names its extra. Return None for any other error."""
     if not isinstance(error, ModuleNotFoundError):
         return None
     library = (error.name or "").partition(".")[0]
-    if library not in EXTRA_OF or find_spec(library) is not None:
+    if library not in EXTRA_BY_LIBRARY or find_spec(library) is not None:
         return None
-    return _not_installed("this command", [library], EXTRA_OF[library])
+    return _not_installed_error("this command", [library], EXTRA_BY_LIBRARY[library])
 
 
-def _not_installed(purpose: str, libraries: list[str], extra: str) -> ConfigError:
+def _not_installed_error(purpose: str, libraries: list[str], extra: str) -> ConfigError:
     verb = "is" if len(libraries) == 1 else "are"
     return ConfigError(f"{purpose} needs {', '.join(libraries)}, which {verb} not installed: pip install 'foglearn[{extra}]'")

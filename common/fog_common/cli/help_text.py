@@ -16,13 +16,13 @@ class ProgramGroup(TyperGroup):
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         command = super().get_command(ctx, cmd_name)
-        for each in () if command is None else _tree(command):
-            _hide_flag_types(each, ctx)
+        for subcommand in () if command is None else _all_commands(command):
+            _hide_flag_types(subcommand, ctx)
         return command
 
 
-def _tree(command: Any) -> list[Any]:
-    return [command, *(each for child in getattr(command, "commands", {}).values() for each in _tree(child))]
+def _all_commands(command: Any) -> list[Any]:
+    return [command, *(each for child in getattr(command, "commands", {}).values() for each in _all_commands(child))]
 
 
 def _hide_flag_types(command: Any, context: Any) -> None:

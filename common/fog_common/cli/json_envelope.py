@@ -14,16 +14,16 @@ from typing import Any, Final
 SCHEMA_VERSION: Final = 1
 
 
-def ok(data: Any) -> str:
-    return json.dumps(wrapped(finite(data)), default=str)
+def success_json(data: Any) -> str:
+    return json.dumps(success_envelope(replace_non_finite(data)), default=str)
 
 
-def wrapped(data: Any) -> dict[str, Any]:
+def success_envelope(data: Any) -> dict[str, Any]:
     return {"schema_version": SCHEMA_VERSION, "status": "ok", "data": data}
 
 
-def failed(error: BaseException, exit_code: int) -> str:
-    body = {"kind": type(error).__name__, "message": one_line(error), "exit_code": exit_code, **finite(getattr(error, "details", {}))}
+def error_json(error: BaseException, exit_code: int) -> str:
+    body = {"kind": type(error).__name__, "message": one_line(error), "exit_code": exit_code, **replace_non_finite(getattr(error, "details", {}))}
     return json.dumps({"schema_version": SCHEMA_VERSION, "status": "error", "error": body}, default=str)
 
 
@@ -31,19 +31,19 @@ def one_line(error: BaseException) -> str:
     return " ".join(str(error).split()) or type(error).__name__
 
 
-def fault(error: Exception, program: str) -> RuntimeError:
+def internal_error(error: Exception, program: str) -> RuntimeError:
     """Our own mistake, for people who did not make it: what, and where, without a traceback."""
-    last = traceback.extract_tb(error.__traceback__)[-1:]
-    where = "".join(f" in {frame.filename.rpartition('/')[2]}:{frame.lineno}" for frame in last)
-    return RuntimeError(f"{type(error).__name__}: {one_line(error)} (internal error in {program}{where}; --debug shows the traceback)")
+    last_frames = traceback.extract_tb(error.__traceback__)[-1:]
+    location = "".join(f" in {frame.filename.rpartition('/')[2]}:{frame.lineno}" for frame in last_frames)
+    return RuntimeError(f"{type(error).__name__}: {one_line(error)} (internal error in {program}{location}; --debug shows the traceback)")
 
 
-def finite(value: Any) -> Any:
+def replace_non_finite(value: Any) -> Any:
     """NaN and infinity are not JSON: null."""
     if isinstance(value, float) and not math.isfinite(value):
         return None
     if isinstance(value, dict):
-        return {str(key): finite(item) for key, item in value.items()}
+        return {str(key): replace_non_finite(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [finite(item) for item in value]
+        return [replace_non_finite(item) for item in value]
     return value

@@ -7,12 +7,12 @@ import os
 import sys
 
 
-def complete() -> None:
+def ensure_usable() -> None:
     """Make all three streams usable. A stream that is closed leads to /dev/null, before another file takes its number; a character that the
     encoding of a stream lacks comes out escaped."""
-    for number in range(3):
+    for fd in range(3):
         try:
-            os.fstat(number)
+            os.fstat(fd)
         except OSError:
             os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)  # the lowest free number is this one
     sys.stdin = sys.stdin or open(os.devnull)  # noqa: SIM115 - for the life of the process
@@ -23,8 +23,8 @@ def complete() -> None:
             stream.reconfigure(errors="backslashreplace")
 
 
-def silence(number: int) -> None:
+def redirect_to_devnull(fd: int) -> None:
     """Lead a stream whose reader is gone to /dev/null, so that nothing fails by it any more. number: 1 standard output, 2 standard error."""
-    nothing = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nothing, number)
-    os.close(nothing)
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, fd)
+    os.close(devnull)

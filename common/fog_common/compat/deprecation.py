@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import sys
 import warnings
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
-from types import CodeType, ModuleType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
 PACKAGES: Final = ("fog_common.", "fog_learning.", "fog_agent.", "fog_coordinator.", "fog_sim.", "fog_lab.", "foglearn.", "fogctl.")
@@ -42,40 +42,80 @@ def keep_old_names(module: str) -> None:
     def find(name: str) -> Any:
         folders = vars(sys.modules[module]).get("__path__")
         if folders and PathFinder.find_spec(f"{module}.{name}", folders):  # `from package import module` asks for the attribute first
-            raise _unknown(module, name)
-        return _old_name(module, name)
+            raise _attribute_error(module, name)
+        return _resolve_old_name(module, name)
 
     vars(sys.modules[module])["__getattr__"] = find
 
 
-def _unknown(module: str, name: str) -> AttributeError:
+def keep_old_members(cls: Any, names: Mapping[str, str], keywords: Mapping[str, str]) -> None:
+    """Keep the old names of a class's methods and properties working, both in calls and in the overrides of subclasses.
+
+    Args:
+        cls: The class, which already has its members under their new names.
+        names: Maps each old member name to the new one.
+        keywords: Maps the old parameter names of these methods to the new ones.
+    """
+    for old, new in names.items():
+        setattr(cls, old, _forwarding_member(cls, old, new, keywords))
+
+    def adopt_old_overrides(subclass: Any, /, **options: Any) -> None:
+        super(cls, subclass).__init_subclass__(**options)
+        for old, new in names.items():
+            member = getattr(subclass, old)  # a mixin may define it, too
+            is_override = isinstance(member, FunctionType | property) and member is not vars(cls)[old]
+            is_inherited = any(issubclass(base, cls) and getattr(base, old) is member for base in subclass.__bases__)
+            if is_override and not is_inherited and new not in vars(subclass):
+                warn(f"{cls.__name__}.{old}", f"{cls.__name__}.{new}")
+                setattr(subclass, new, member)
+
+    cls.__init_subclass__ = classmethod(adopt_old_overrides)
+
+
+def _forwarding_member(cls: type, old: str, new: str, keywords: Mapping[str, str]) -> Any:
+    """Return a method or property that warns of the name `old`, and then acts as the member `new`."""
+
+    def forward(self: Any, /, *arguments: Any, **options: Any) -> Any:
+        warn(f"{cls.__name__}.{old}", f"{cls.__name__}.{new}")
+        # An override under the old name gets here through super(). It must reach the code that it overrides, and not itself.
+        owner = next(base for base in type(self).__mro__ if getattr(base, old, None) is member)
+        target = getattr(owner, new)
+        if isinstance(target, property):
+            return target.__get__(self)
+        return target(self, *arguments, **{keywords.get(name, name): value for name, value in options.items()})
+
+    member = property(forward) if isinstance(getattr(cls, new), property) else forward
+    return member
+
+
+def _attribute_error(module: str, name: str) -> AttributeError:
     return AttributeError(f"module {module!r} has no attribute {name!r}")
 
 
-def _old_name(module: str, name: str, successor: ModuleType | None = None) -> Any:
+def _resolve_old_name(module: str, name: str, successor: ModuleType | None = None) -> Any:
     """The object that `module.name` stands for. ImportError if it is gone for good, AttributeError if it is unknown."""
     if name.startswith("__"):
-        raise _unknown(module, name)
+        raise _attribute_error(module, name)
     from fog_common.compat.aliases import BECAME_PACKAGES, MODULES, NAMES, Gone, Kept
 
     old = f"{module}.{name}"
     if old in MODULES:
         return import_module(old)
-    row = NAMES.get(old)
-    if row is None and module in BECAME_PACKAGES and hasattr(import_module(BECAME_PACKAGES[module]), name):
-        row = f"{BECAME_PACKAGES[module]}.{name}"
-    if row is None:
+    alias = NAMES.get(old)
+    if alias is None and module in BECAME_PACKAGES and hasattr(import_module(BECAME_PACKAGES[module]), name):
+        alias = f"{BECAME_PACKAGES[module]}.{name}"
+    if alias is None:
         if successor is None:
-            raise _unknown(module, name)
+            raise _attribute_error(module, name)
         found = getattr(successor, name)
         is_submodule = isinstance(found, ModuleType) and found.__name__ == f"{successor.__name__}.{name}"
         return import_module(old) if is_submodule else found  # only the old module has the old names
-    if isinstance(row, Gone):  # `from … import` would replace the message of an AttributeError
-        raise ImportError(f"{old} no longer exists: {row.advice}")
-    place, instead = row if isinstance(row, Kept) else (row, row)
-    warn(old, instead, stacklevel=3)
-    home, _, attribute = place.rpartition(".")
-    return getattr(import_module(home), attribute)
+    if isinstance(alias, Gone):  # `from … import` would replace the message of an AttributeError
+        raise ImportError(f"{old} no longer exists: {alias.advice}")
+    target, replacement = alias if isinstance(alias, Kept) else (alias, alias)
+    warn(old, replacement, stacklevel=3)
+    target_module, _, attribute = target.rpartition(".")
+    return getattr(import_module(target_module), attribute)
 
 
 class _OldModule(ModuleType):
@@ -86,7 +126,7 @@ class _OldModule(ModuleType):
     def __getattr__(self, name: str) -> Any:
         if name == "__all__":
             return [each for each in dir(self) if not each.startswith("_")]
-        return _old_name(self.__name__, name, self.__successor__)
+        return _resolve_old_name(self.__name__, name, self.__successor__)
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name.startswith("__") or isinstance(value, _OldModule):  # set by the import system
@@ -106,20 +146,20 @@ class _OldModule(ModuleType):
 
 class _Loader:
     def __init__(self, new: str) -> None:
-        self._new = new
+        self._new_name = new
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         module = _OldModule(spec.name)
-        module.__successor__ = import_module(self._new)
+        module.__successor__ = import_module(self._new_name)
         return module
 
     def exec_module(self, module: ModuleType) -> None:
-        warn(module.__name__, self._new)
+        warn(module.__name__, self._new_name)
 
     def get_code(self, name: str) -> CodeType:
         """Return what `python -m OLD` runs."""
-        warn_operator(f"python -m {name} is deprecated; use python -m {self._new} instead")
-        return compile(f"import runpy; runpy.run_module({self._new!r}, run_name='__main__', alter_sys=True)", name, "exec")
+        warn_operator(f"python -m {name} is deprecated; use python -m {self._new_name} instead")
+        return compile(f"import runpy; runpy.run_module({self._new_name!r}, run_name='__main__', alter_sys=True)", name, "exec")
 
 
 class _Finder:
@@ -134,8 +174,8 @@ class _Finder:
         if old is None:
             return None
         new = MODULES[old] + name.removeprefix(old)
-        if (found := find_spec(new)) is None:
+        if (new_spec := find_spec(new)) is None:
             return None
         loader: Any = _Loader(new)
-        is_package = found.submodule_search_locations is not None or any(each.startswith(f"{name}.") for each in MODULES)
-        return ModuleSpec(name, loader, origin=found.origin, is_package=is_package)
+        is_package = new_spec.submodule_search_locations is not None or any(each.startswith(f"{name}.") for each in MODULES)
+        return ModuleSpec(name, loader, origin=new_spec.origin, is_package=is_package)

@@ -32,7 +32,7 @@ class FormatError(ConfigError):
     """Stored data has a format version that this release cannot read. Whoever catches it leaves the data as it is."""
 
 
-def check_format(what: str, found: object, newest: int = FORMAT) -> int:
+def check_format(description: str, version: object, max_version: int = FORMAT) -> int:
     """Check the version that a stored record names.
 
     Args:
@@ -46,27 +46,27 @@ def check_format(what: str, found: object, newest: int = FORMAT) -> int:
     Raises:
         FormatError: The version is newer than that, or is no version at all.
     """
-    if type(found) is not int or not 1 <= found <= newest:
+    if type(version) is not int or not 1 <= version <= max_version:
         raise FormatError(
-            f"{what} has format version {found!r:.40}, and this foglearn reads versions 1 to {newest}. "
+            f"{description} has format version {version!r:.40}, and this foglearn reads versions 1 to {max_version}. "
             "It is left as it is; open it with the release that wrote it, or a later one"
         )
-    return found
+    return version
 
 
-class _Marked(msgspec.Struct):
+class _FormatHeader(msgspec.Struct):
     format: Any = msgspec.UNSET
 
 
-def check_json_format(what: str, text: bytes) -> None:
+def check_json_format(description: str, text: bytes) -> None:
     """Check the key `format` of a JSON record before its other keys are read. A text without that key passes, as does one that is no JSON object.
 
     Raises:
         FormatError: As of `check_format`.
     """
     try:
-        found = msgspec.json.decode(text, type=_Marked).format
+        version = msgspec.json.decode(text, type=_FormatHeader).format
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return
-    if found is not msgspec.UNSET:
-        check_format(what, found)
+    if version is not msgspec.UNSET:
+        check_format(description, version)

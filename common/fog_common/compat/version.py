@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-_DECLARED: Final = "0.3.0.dev0"
+_DECLARED_VERSION: Final = "0.3.0.dev0"
 """The version of a release, or that of the next one with `.dev0`."""
 
 
@@ -25,35 +25,35 @@ def version(package: str = "foglearn") -> str:
         return ""
 
 
-def version_at(packages: Path, declared: str = _DECLARED) -> str:
+def version_at(packages_dir: Path, declared_version: str = _DECLARED_VERSION) -> str:
     """Return the version of the foglearn in a folder. Between releases it ends with the commit, as in `0.3.0.dev0+g1a2b3c4d`.
 
     Args:
         packages: The folder that holds `fog_common`: `site-packages`, or `common` in a checkout.
         declared: The version that the source names.
     """
-    if ".dev" not in declared:
-        return declared
-    if installed := next(packages.glob(f"foglearn-{declared}+*.dist-info"), None):
-        return installed.stem.removeprefix("foglearn-")
-    commit = _checked_out_commit(packages.parent) if packages.name == "common" else None
-    return f"{declared}+g{commit[:8]}" if commit else declared
+    if ".dev" not in declared_version:
+        return declared_version
+    if dist_info := next(packages_dir.glob(f"foglearn-{declared_version}+*.dist-info"), None):
+        return dist_info.stem.removeprefix("foglearn-")
+    commit = _checked_out_commit(packages_dir.parent) if packages_dir.name == "common" else None
+    return f"{declared_version}+g{commit[:8]}" if commit else declared_version
 
 
 def _checked_out_commit(checkout: Path) -> str | None:
     """Read the commit from git's files, since a service may have no git, or may not own the checkout."""
     git = checkout / ".git"
-    if link := _read(git):  # in a worktree or a submodule, `.git` is a file that names the folder
+    if link := _read_or_empty(git):  # in a worktree or a submodule, `.git` is a file that names the folder
         git = checkout / link.removeprefix("gitdir: ")
-    head = _read(git / "HEAD")
+    head = _read_or_empty(git / "HEAD")
     if head.startswith("ref: "):
-        branch, shared = head.removeprefix("ref: "), git / _read(git / "commondir")
-        packed = [line.split()[0] for line in _read(shared / "packed-refs").splitlines() if line.endswith(f" {branch}")]
-        head = _read(shared / branch) or "".join(packed)
+        branch, common_dir = head.removeprefix("ref: "), git / _read_or_empty(git / "commondir")
+        packed_commits = [line.split()[0] for line in _read_or_empty(common_dir / "packed-refs").splitlines() if line.endswith(f" {branch}")]
+        head = _read_or_empty(common_dir / branch) or "".join(packed_commits)
     return head if re.fullmatch(r"[0-9a-f]{40,64}", head) else None
 
 
-def _read(file: Path) -> str:
+def _read_or_empty(file: Path) -> str:
     try:
         return file.read_text(encoding="utf-8", errors="replace").strip()
     except OSError:

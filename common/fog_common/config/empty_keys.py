@@ -9,17 +9,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from fnmatch import fnmatchcase
 
-from fog_common.config import Document, dotted
+from fog_common.config import Document, format_key_path
 
 
-def openings(document: Document, meanings: Mapping[str, tuple[str, str]]) -> dict[str, str]:
+def empty_key_warnings(document: Document, meanings: Mapping[str, tuple[str, str]]) -> dict[str, str]:
     """Dotted key -> a question for a person, with file and line, for each of these keys that has no value in the file.
 
     meanings: dotted key, in which `*` stands for a name -> (what it does without a value, what to write instead).
     """
     return {
-        dotted(path): str(document.error(path, f"this key has no value, which {effect}; what is meant? {choices}"))
-        for path in document.blank
+        format_key_path(path): str(document.error(path, f"this key has no value, which {effect}; what is meant? {choices}"))
+        for path in document.blank_keys
         for pattern, (effect, choices) in meanings.items()
-        if fnmatchcase(dotted(path), pattern)
+        if fnmatchcase(format_key_path(path), pattern)
     }

@@ -11,18 +11,18 @@ from itertools import pairwise
 
 def field_docs(struct: type) -> dict[str, str]:
     """Return the description of each field as one line, inherited fields included. Fields without one, or without source, are left out."""
-    return {name: text for kind in reversed(struct.__mro__) for name, text in _own_docs(kind).items()}
+    return {name: text for struct_class in reversed(struct.__mro__) for name, text in _declared_field_docs(struct_class).items()}
 
 
 @cache
-def _own_docs(kind: type) -> dict[str, str]:
+def _declared_field_docs(struct_class: type) -> dict[str, str]:
     try:
-        (definition,) = ast.parse(textwrap.dedent(inspect.getsource(kind))).body
+        (definition,) = ast.parse(textwrap.dedent(inspect.getsource(struct_class))).body
     except (OSError, TypeError, SyntaxError, ValueError):
         return {}
     texts = {}
-    for field, after in pairwise(definition.body if isinstance(definition, ast.ClassDef) else []):
-        match field, after:
+    for field, next_statement in pairwise(definition.body if isinstance(definition, ast.ClassDef) else []):
+        match field, next_statement:
             case ast.AnnAssign(target=ast.Name(name)), ast.Expr(ast.Constant(str(text))):
                 texts[name] = " ".join(text.split())
     return texts

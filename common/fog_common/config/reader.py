@@ -25,7 +25,7 @@ from typing import Any, Final, NoReturn, TypeVar
 import msgspec
 
 from fog_common.compat.deprecation import warn_operator
-from fog_common.config.validation import Path, problems, respelt, sections, shown
+from fog_common.config.validation import KeyPath, coerce_scalars, find_problems, format_value, iter_sections
 from fog_common.errors import ConfigError, raise_first
 
 T = TypeVar("T")
@@ -33,17 +33,17 @@ T = TypeVar("T")
 MAX_BYTES: Final = 256 * 1024
 MAX_DEPTH: Final = 24
 """Levels of a file."""
-DEEPEST: Final = MAX_DEPTH + 4
+MAX_VALUE_DEPTH: Final = MAX_DEPTH + 4
 """Levels of builtins that came in another way: a file may be a part of them."""
-MAX_OTHERS: Final = 20
+MAX_EXTRA_ERRORS: Final = 20
 """Further problems that the error of a conversion carries."""
 _INT = re.compile(r"[-+]?(0|[1-9][0-9]*)")
 _FLOAT = re.compile(r"[-+]?(\.[0-9]+|[0-9]+\.[0-9]*)([eE][-+]?[0-9]+)?|[-+]?[0-9]+[eE][-+]?[0-9]+")
 _NOT_FINITE = re.compile(r"[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)")
-_PASTED = re.compile(r"^[ \xa0-]*([\w.-]+:\xa0+)?", re.MULTILINE)
+_NO_BREAK_INDENT = re.compile(r"^[ \xa0-]*([\w.-]+:\xa0+)?", re.MULTILINE)
 """Where text that was copied from a web page has no-break spaces, which YAML takes for letters."""
-_WORDS: Final[dict[str, Any]] = {"": None, "~": None, "null": None, "Null": None, "NULL": None}
-_WORDS.update({"true": True, "True": True, "TRUE": True, "false": False, "False": False, "FALSE": False})
+_KEYWORD_VALUES: Final[dict[str, Any]] = {"": None, "~": None, "null": None, "Null": None, "NULL": None}
+_KEYWORD_VALUES.update({"true": True, "True": True, "TRUE": True, "false": False, "False": False, "FALSE": False})
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,40 +52,42 @@ class Document:
 
     root: dict[str, Any]
     source: str
-    lines: dict[Path, int] = field(default_factory=dict)
-    options: dict[Path, str] = field(default_factory=dict)
+    lines: dict[KeyPath, int] = field(default_factory=dict)
+    override_options: dict[KeyPath, str] = field(default_factory=dict)
     """Key -> the option of the command line that gave its value in place of the file."""
-    blank: tuple[Path, ...] = ()
+    blank_keys: tuple[KeyPath, ...] = ()
     """Keys behind which the file has nothing, or only empty quotes."""
-    written: dict[Path, str] = field(default_factory=dict)
+    number_literals: dict[KeyPath, str] = field(default_factory=dict)
     """Key -> the text of its number."""
 
-    def overridden(self, option: str, key: str, value: Any) -> Document:
+    def with_override(self, option: str, key: str, value: Any) -> Document:
         """The document with another value at a key such as `model.hidden[0]`; missing sections are added. option: named in errors about the key.
 
         ConfigError if the text is not a key, or leads through a single value or beyond the end of a list.
         """
-        path = _undotted(key)
+        path = _parse_key_path(key)
         if not path or len(path) > MAX_DEPTH:
-            raise ConfigError(f"{option}: {shown(key)} is not a key; write it like train.lr or model.hidden[0]")
+            raise ConfigError(f"{option}: {format_value(key)} is not a key; write it like train.lr or model.hidden[0]")
         root = copy.deepcopy(self.root)
         section: Any = root
         for depth, part in enumerate(path):
-            fits = isinstance(section, list) and part < len(section) if isinstance(part, int) else isinstance(section, dict)
-            if not fits:
-                raise ConfigError(_one_line(f"{option}: {key}: the file has no such place in {dotted(path[:depth])}; set that as a whole"))
+            can_descend = isinstance(section, list) and part < len(section) if isinstance(part, int) else isinstance(section, dict)
+            if not can_descend:
+                raise ConfigError(
+                    _escape_unprintable(f"{option}: {key}: the file has no such place in {format_key_path(path[:depth])}; set that as a whole")
+                )
             if depth == len(path) - 1:
                 section[part] = value
             elif isinstance(section, dict) and section.get(part) is None:
                 section[part] = {}
             section = section[part]
-        added = next((path[:length] for length in range(1, len(path)) if path[:length] not in self.lines), path)
-        written = {place: text for place, text in self.written.items() if place[: len(path)] != path}
+        first_added_path = next((path[:length] for length in range(1, len(path)) if path[:length] not in self.lines), path)
+        number_literals = {key_path: text for key_path, text in self.number_literals.items() if key_path[: len(path)] != path}
         if type(value) is int:
-            written[path] = str(value)
-        return Document(root, self.source, self.lines, {**self.options, added: option}, self.blank, written)
+            number_literals[path] = str(value)
+        return Document(root, self.source, self.lines, {**self.override_options, first_added_path: option}, self.blank_keys, number_literals)
 
-    def without(self, path: Path) -> Document:
+    def without_key(self, path: KeyPath) -> Document:
         """The document without that key, if it has it. Lines and options stay, so that errors about other keys read as before."""
         root = copy.deepcopy(self.root)
         section: Any = root
@@ -95,34 +97,34 @@ class Document:
             section.pop(path[-1], None)
         return replace(self, root=root)
 
-    def error(self, path: Path, text: str) -> ConfigError:
+    def error(self, path: KeyPath, text: str) -> ConfigError:
         """An error `file:line: key: text`, with the line of the nearest enclosing key that is in the file."""
-        key = f"{dotted(path)}: " if path else ""
-        error = ConfigError(_one_line(f"{self._place(path)}{key}{text}"))
+        key = f"{format_key_path(path)}: " if path else ""
+        error = ConfigError(_escape_unprintable(f"{self._location_prefix(path)}{key}{text}"))
         error.key = path
         return error
 
-    def located(self, error: ConfigError) -> ConfigError:
+    def add_location(self, error: ConfigError) -> ConfigError:
         """The error with the file, and with the line if its text begins with a key of this document (`model.hidden must …`)."""
         text = str(error)
-        if self.source and text.startswith(tuple(f"{place}:" for place in (self.source, *self.options.values()))):
+        if self.source and text.startswith(tuple(f"{location}:" for location in (self.source, *self.override_options.values()))):
             return error
         key = re.match(r"[A-Za-z_][\w-]*(\[\d+\]|\.[\w-]+)*", text)
-        path = error.key or (_undotted(key[0]) if key else ())
-        place = self._place(path) if path and path[0] in self.root else f"{self.source}: "
-        located = ConfigError(f"{place}{text}") if self.source else error
-        located.key, located.others = path, tuple(map(self.located, error.others))
-        return located
+        path = error.key or (_parse_key_path(key[0]) if key else ())
+        location = self._location_prefix(path) if path and path[0] in self.root else f"{self.source}: "
+        located_error = ConfigError(f"{location}{text}") if self.source else error
+        located_error.key, located_error.others = path, tuple(map(self.add_location, error.others))
+        return located_error
 
-    def _place(self, path: Path) -> str:
+    def _location_prefix(self, path: KeyPath) -> str:
         """'job.yaml:7: ', or '--set: ' for a key that an option gave."""
-        for key, option in reversed(self.options.items()):
+        for key, option in reversed(self.override_options.items()):
             if path[: len(key)] == key:
                 return f"{option}: "
         line = self.line(path)
         return "" if not self.source else f"{self.source}: " if line is None else f"{self.source}:{line}: "
 
-    def line(self, path: Path) -> int | None:
+    def line(self, path: KeyPath) -> int | None:
         """The line of a key, or of the nearest enclosing one that is in the file."""
         while path and path not in self.lines:
             path = path[:-1]
@@ -130,7 +132,7 @@ class Document:
 
     def to(self, type: type[T]) -> T:
         """The document as a `type`; ConfigError with file, line and key."""
-        return _converted(self, self.root, type, ())
+        return _convert_value(self, self.root, type, ())
 
 
 def load(path: str | FilePath, type: type[T]) -> T:
@@ -146,7 +148,7 @@ def parse(text: str, type: type[T], source: str = "text") -> T:
 def convert(value: Any, type: type[T], source: str = "", key: str = "") -> T:
     """Builtins (a section, an argument, a decoded message) as a `type`, as strictly as a file. key: prefix of the keys in a ConfigError."""
     prefix = tuple(key.split(".")) if key else ()
-    return _converted(Document({}, source), value, type, prefix)
+    return _convert_value(Document({}, source), value, type, prefix)
 
 
 def read(path: str | FilePath) -> Document:
@@ -158,20 +160,20 @@ def read(path: str | FilePath) -> Document:
         raise ConfigError(f"{path}: cannot read: {error.strerror or error}") from None
     if len(raw) > MAX_BYTES:
         raise ConfigError(f"{path}: larger than {MAX_BYTES // 1024} KiB, the limit of a configuration file")
-    return compose(decoded(raw, str(path)), str(path))
+    return compose(decode_text(raw, str(path)), str(path))
 
 
-def decoded(raw: bytes | bytearray, source: str) -> str:
+def decode_text(raw: bytes | bytearray, source: str) -> str:
     """The text of a file in UTF-8, UTF-16 or Windows-1252. ConfigError for other bytes."""
-    wide = "utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else {0: "utf-16-be", 1: "utf-16-le"}.get(raw[:2].find(0))
+    utf16_encoding = "utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else {0: "utf-16-be", 1: "utf-16-le"}.get(raw[:2].find(0))
     try:
-        return raw.decode(wide or "utf-8-sig")
+        return raw.decode(utf16_encoding or "utf-8-sig")
     except UnicodeDecodeError as error:
-        if not wide and raw.decode(errors="ignore").isascii():  # with a character of UTF-8 in it, the file is a mix of two encodings
+        if not utf16_encoding and raw.decode(errors="ignore").isascii():  # with a character of UTF-8 in it, the file is a mix of two encodings
             with contextlib.suppress(UnicodeDecodeError):
                 return raw.decode("cp1252")
         line, byte = error.object[: error.start].count(10) + 1, error.object[error.start]
-        raise ConfigError(f"{source}:{line}: not UTF-{16 if wide else 8} text (byte {byte:#04x}); save the file as UTF-8") from None
+        raise ConfigError(f"{source}:{line}: not UTF-{16 if utf16_encoding else 8} text (byte {byte:#04x}); save the file as UTF-8") from None
 
 
 def compose(text: str, source: str = "text") -> Document:
@@ -181,18 +183,18 @@ def compose(text: str, source: str = "text") -> Document:
     return _Composer(source).compose(text)
 
 
-def assignment(text: str, option: str) -> tuple[str, Any]:
+def parse_assignment(text: str, option: str) -> tuple[str, Any]:
     """(key, value) of `KEY=VALUE`; the value is read as in a file. ConfigError names the option."""
     key, _, value = text.partition("=")
-    if not _undotted(key) or not value.strip() or not value.isprintable():
-        raise ConfigError(f"{option}: expected KEY=VALUE, like train.lr=0.05, got {shown(text)}")
+    if not _parse_key_path(key) or not value.strip() or not value.isprintable():
+        raise ConfigError(f"{option}: expected KEY=VALUE, like train.lr=0.05, got {format_value(text)}")
     try:
         return key, compose(f"{key}: {value}", option).root[key]
     except ConfigError as error:
         raise ConfigError(f"{option}: {key}: {str(error).partition(': ')[2].removeprefix(f'{key}: ')}") from None
 
 
-def dotted(path: Path) -> str:
+def format_key_path(path: KeyPath) -> str:
     """('nodes', 'names', 2) -> 'nodes.names[2]'."""
     text = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in path)
     return text.removeprefix(".")
@@ -206,17 +208,17 @@ class _Composer:
 
     def __init__(self, source: str) -> None:
         self.source = source
-        self.lines: dict[Path, int] = {}
-        self.blank: list[Path] = []
-        self.written: dict[Path, str] = {}
+        self.lines: dict[KeyPath, int] = {}
+        self.blank_keys: list[KeyPath] = []
+        self.number_literals: dict[KeyPath, str] = {}
 
     def compose(self, text: str) -> Document:
         import yaml  # a worker reads no file, and is smaller without it
 
         try:
-            text = _PASTED.sub(lambda found: found[0].replace("\xa0", " "), text)
+            text = _NO_BREAK_INDENT.sub(lambda match: match[0].replace("\xa0", " "), text)
             events = yaml.parse(text, Loader=yaml.SafeLoader)
-            root = self._document(events)
+            root = self._read_document(events)
         except yaml.MarkedYAMLError as error:
             mark = error.problem_mark or error.context_mark
             hint = "; indent with spaces, not tabs" if "character '\\t'" in str(error.problem) else ""
@@ -226,89 +228,89 @@ class _Composer:
             raise ConfigError(f"{self.source}:{line}: not text: character {error.character!r} is not allowed") from None
         except (yaml.YAMLError, ValueError, OverflowError) as error:
             raise ConfigError(f"{self.source}: not YAML: {' '.join(str(error).split())[:200]}") from None
-        return Document(root, self.source, self.lines, blank=tuple(self.blank), written=self.written)
+        return Document(root, self.source, self.lines, blank_keys=tuple(self.blank_keys), number_literals=self.number_literals)
 
-    def _document(self, events: Iterator[Any]) -> dict[str, Any]:
+    def _read_document(self, events: Iterator[Any]) -> dict[str, Any]:
         import yaml
 
         root: Any = None
-        documents = 0
+        document_count = 0
         for event in events:
             if isinstance(event, yaml.DocumentStartEvent):
-                documents += 1
-                if documents > 1:
+                document_count += 1
+                if document_count > 1:
                     raise self._error(event.start_mark, "a second document begins here; only one is allowed")
                 first = next(events)
                 if not isinstance(first, yaml.MappingStartEvent):
-                    self._plain(first)
-                    if self._kind(first) == "nothing":
+                    self._require_plain_data(first)
+                    if self._describe_event(first) == "nothing":
                         break
-                    raise self._error(first.start_mark, f"expected a mapping (key: value), got {self._kind(first)}")
-                root = self._value(first, events, ())
+                    raise self._error(first.start_mark, f"expected a mapping (key: value), got {self._describe_event(first)}")
+                root = self._read_value(first, events, ())
         if root is None:
             raise ConfigError(f"{self.source}: the file is empty; expected a mapping (key: value)")
         return root  # type: ignore[no-any-return]
 
-    def _value(self, event: Any, events: Iterator[Any], path: Path) -> Any:
+    def _read_value(self, event: Any, events: Iterator[Any], path: KeyPath) -> Any:
         import yaml
 
-        self._plain(event)
+        self._require_plain_data(event)
         self.lines.setdefault(path, event.start_mark.line + 1)
         if len(path) > MAX_DEPTH:
             raise self._error(event.start_mark, f"nested deeper than {MAX_DEPTH} levels")
         if isinstance(event, yaml.ScalarEvent):
-            return self._scalar(event, path)
+            return self._read_scalar(event, path)
         if isinstance(event, yaml.SequenceStartEvent):
             items: list[Any] = []
             while not isinstance(event := next(events), yaml.SequenceEndEvent):
-                items.append(self._value(event, events, (*path, len(items))))
+                items.append(self._read_value(event, events, (*path, len(items))))
             return items
         mapping: dict[str, Any] = {}
         while not isinstance(event := next(events), yaml.MappingEndEvent):
-            key = self._key(event)
-            inner = (*path, key)
+            key = self._read_key(event)
+            child_path = (*path, key)
             if key in mapping:
-                raise self._error(event.start_mark, f"{dotted(inner)}: key given twice, first on line {self.lines[inner]}")
-            self.lines[inner] = event.start_mark.line + 1
-            mapping[key] = self._value(next(events), events, inner)
+                raise self._error(event.start_mark, f"{format_key_path(child_path)}: key given twice, first on line {self.lines[child_path]}")
+            self.lines[child_path] = event.start_mark.line + 1
+            mapping[key] = self._read_value(next(events), events, child_path)
         return mapping
 
-    def _key(self, event: Any) -> str:
+    def _read_key(self, event: Any) -> str:
         import yaml
 
-        self._plain(event)
+        self._require_plain_data(event)
         if not isinstance(event, yaml.ScalarEvent):
-            raise self._error(event.start_mark, f"a key must be text, got {self._kind(event)}")
+            raise self._error(event.start_mark, f"a key must be text, got {self._describe_event(event)}")
         if event.value == "<<" and event.implicit[0]:
             raise self._error(event.start_mark, "merge keys (<<) are not allowed; write the values out")
         return str(event.value)
 
-    def _scalar(self, event: Any, path: Path) -> Any:
+    def _read_scalar(self, event: Any, path: KeyPath) -> Any:
         text = event.value
         if not text:
-            self.blank.append(path)
+            self.blank_keys.append(path)
         if not event.implicit[0]:  # quoted: text, unless the key takes only numbers
             if len(text) < 19 and (_INT.fullmatch(text) or _FLOAT.fullmatch(text)):
-                self.written[path] = text
+                self.number_literals[path] = text
             return text
-        if text in _WORDS:
-            return _WORDS[text]
+        if text in _KEYWORD_VALUES:
+            return _KEYWORD_VALUES[text]
         if _INT.fullmatch(text):
             if len(text) > 20 or not -(2**63) <= int(text) < 2**63:
-                raise self._error(event.start_mark, f"{dotted(path)}: integer of more than 64 bits")
-            self.written[path] = text
+                raise self._error(event.start_mark, f"{format_key_path(path)}: integer of more than 64 bits")
+            self.number_literals[path] = text
             return int(text)
         if _FLOAT.fullmatch(text):
             value = float(text)
             if not math.isfinite(value):
-                raise self._error(event.start_mark, f"{dotted(path)}: expected a finite number, got {text}")
-            self.written[path] = text
+                raise self._error(event.start_mark, f"{format_key_path(path)}: expected a finite number, got {text}")
+            self.number_literals[path] = text
             return value
         if _NOT_FINITE.fullmatch(text):
-            raise self._error(event.start_mark, f"{dotted(path)}: expected a finite number, got {text}")
+            raise self._error(event.start_mark, f"{format_key_path(path)}: expected a finite number, got {text}")
         return text
 
-    def _plain(self, event: Any) -> None:
+    def _require_plain_data(self, event: Any) -> None:
         """Refuse aliases, anchors and tags. Their text is not shown: it may be a password without quotes."""
         import yaml
 
@@ -320,102 +322,102 @@ class _Composer:
             raise self._error(event.start_mark, "tags (!…) are not allowed; write the value in quotes")
 
     @staticmethod
-    def _kind(event: Any) -> str:
+    def _describe_event(event: Any) -> str:
         import yaml
 
         if isinstance(event, yaml.ScalarEvent):
-            return "nothing" if event.implicit[0] and event.value in ("", "~", "null") else f"the text {shown(event.value)}"
+            return "nothing" if event.implicit[0] and event.value in ("", "~", "null") else f"the text {format_value(event.value)}"
         return "a list" if isinstance(event, yaml.SequenceStartEvent) else "a mapping"
 
     def _error(self, mark: Any, text: str) -> ConfigError:
         line = f":{mark.line + 1}" if mark is not None else ""
-        return ConfigError(_one_line(f"{self.source}{line}: {text}"))
+        return ConfigError(_escape_unprintable(f"{self.source}{line}: {text}"))
 
 
 # -- builtins to types ---------------------------------------------------------------------
 
 
-def _converted(document: Document, value: Any, type: type[T], path: Path) -> T:
-    if (deep := _too_deep(value)) is not None:
-        raise document.error((*path, *deep), f"nested deeper than {DEEPEST} levels")
-    if any(problems(value, type, path)):
-        value = respelt(_without_old_keys(document, value, type, path), type, document.written, path)
-        raise_first([document.error(where, text) for where, text in islice(problems(value, type, path), MAX_OTHERS + 1)])
+def _convert_value(document: Document, value: Any, type: type[T], path: KeyPath) -> T:
+    if (too_deep_path := _find_too_deep_path(value)) is not None:
+        raise document.error((*path, *too_deep_path), f"nested deeper than {MAX_VALUE_DEPTH} levels")
+    if any(find_problems(value, type, path)):
+        value = coerce_scalars(_rewrite_deprecated_keys(document, value, type, path), type, document.number_literals, path)
+        raise_first([document.error(problem_path, text) for problem_path, text in islice(find_problems(value, type, path), MAX_EXTRA_ERRORS + 1)])
     try:
         return msgspec.convert(value, type)
     except msgspec.ValidationError as error:  # raised by a __post_init__, or by a type that problems() does not check
-        text, _, at = str(error).rpartition(" - at `$")
-        inner = tuple(part for part in at.rstrip("`").split(".") if part) if text else ()
-        own = _undotted(text.partition(": ")[0]) if ": " in text else ()
-        if own:  # the text of the check begins with its key: 'alpha: …'
-            _fail(document, (*path, *inner, *own), text.partition(": ")[2])
-        _fail(document, (*path, *inner), text or str(error))
+        text, _, error_location = str(error).rpartition(" - at `$")
+        inner_path = tuple(part for part in error_location.rstrip("`").split(".") if part) if text else ()
+        message_path = _parse_key_path(text.partition(": ")[0]) if ": " in text else ()
+        if message_path:  # the text of the check begins with its key: 'alpha: …'
+            _fail(document, (*path, *inner_path, *message_path), text.partition(": ")[2])
+        _fail(document, (*path, *inner_path), text or str(error))
     except ConfigError as error:
-        raise document.located(error) from None
+        raise document.add_location(error) from None
 
 
-def _without_old_keys(document: Document, value: Any, type: Any, path: Path) -> Any:
+def _rewrite_deprecated_keys(document: Document, value: Any, type: Any, path: KeyPath) -> Any:
     """A copy of the value with today's keys in place of deprecated ones. Warns of each; ConfigError for one that cannot be rewritten."""
     from fog_common.compat.aliases import KEYS
 
-    value = _copied(value)
-    for place, struct, section in sections(value, type, path):
+    value = _copy_containers(value)
+    for section_path, struct, section in iter_sections(value, type, path):
         for key, rewrite in KEYS.get(struct, {}).items():
             if key not in section:
                 continue
             if isinstance(rewrite, str) and rewrite in section:
-                _fail(document, (*place, key), f"{rewrite} replaces this deprecated key; remove one of the two")
+                _fail(document, (*section_path, key), f"{rewrite} replaces this deprecated key; remove one of the two")
             try:
-                new = {rewrite: section.pop(key)} if isinstance(rewrite, str) else rewrite(section.pop(key), section)
+                new_keys = {rewrite: section.pop(key)} if isinstance(rewrite, str) else rewrite(section.pop(key), section)
             except ValueError as error:
-                _fail(document, (*place, key), str(error))
-            section.update(new)
-            instead = rewrite if isinstance(rewrite, str) else ", ".join(f"{name}: {_flow(item)}" for name, item in new.items())
-            warn_operator(str(document.error((*place, key), f"this key is deprecated; write `{instead}` instead")))
+                _fail(document, (*section_path, key), str(error))
+            section.update(new_keys)
+            replacement = rewrite if isinstance(rewrite, str) else ", ".join(f"{name}: {_to_flow_yaml(item)}" for name, item in new_keys.items())
+            warn_operator(str(document.error((*section_path, key), f"this key is deprecated; write `{replacement}` instead")))
     return value
 
 
-def _copied(value: Any) -> Any:
+def _copy_containers(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: _copied(item) for key, item in value.items()}
+        return {key: _copy_containers(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        items = [_copied(item) for item in value]
+        items = [_copy_containers(item) for item in value]
         return items if isinstance(value, list) else tuple(items)
     return value
 
 
-def _flow(value: Any) -> str:
+def _to_flow_yaml(value: Any) -> str:
     """The value as YAML on one line."""
     if isinstance(value, dict):
-        return "{" + ", ".join(f"{key}: {_flow(item)}" for key, item in value.items()) + "}"
+        return "{" + ", ".join(f"{key}: {_to_flow_yaml(item)}" for key, item in value.items()) + "}"
     return f"{value:.12g}" if isinstance(value, float) else msgspec.json.encode(value).decode()
 
 
-def _too_deep(value: Any) -> Path | None:
+def _find_too_deep_path(value: Any) -> KeyPath | None:
     """The first two levels of a place below DEEPEST; None if there is none. Without recursion, as the value may come from anybody."""
-    level: list[tuple[Path, Any]] = [((), value)]
-    for _ in range(DEEPEST + 1):
-        below: list[tuple[Path, Any]] = []
+    level: list[tuple[KeyPath, Any]] = [((), value)]
+    for _ in range(MAX_VALUE_DEPTH + 1):
+        next_level: list[tuple[KeyPath, Any]] = []
         for path, part in level:
-            inner = part.items() if isinstance(part, dict) else enumerate(part) if isinstance(part, list | tuple) else ()
-            below += [((*path, key if isinstance(key, int) else str(key)) if len(path) < 2 else path, item) for key, item in inner]
-        if not below:
+            children = part.items() if isinstance(part, dict) else enumerate(part) if isinstance(part, list | tuple) else ()
+            next_level += [((*path, key if isinstance(key, int) else str(key)) if len(path) < 2 else path, item) for key, item in children]
+        if not next_level:
             return None
-        level = below
+        level = next_level
     return level[0][0]
 
 
-def _fail(document: Document, path: Path, text: str) -> NoReturn:
+def _fail(document: Document, path: KeyPath, text: str) -> NoReturn:
     raise document.error(path, text) from None
 
 
-def _one_line(text: str) -> str:
+def _escape_unprintable(text: str) -> str:
     """The text with line breaks and control characters escaped, so that a hostile file cannot steer the terminal."""
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
 
 
-def _undotted(head: str) -> Path:
+def _parse_key_path(text: str) -> KeyPath:
     """'nodes.names[2]' -> ('nodes', 'names', 2); () if the text is not a key."""
-    if not re.fullmatch(r"[A-Za-z_][\w-]*(\[\d+\]|\.[\w-]+)*", head):
+    if not re.fullmatch(r"[A-Za-z_][\w-]*(\[\d+\]|\.[\w-]+)*", text):
         return ()
-    return tuple(int(part) if part.isdigit() else part for part in re.findall(r"[\w-]+", head))
+    return tuple(int(part) if part.isdigit() else part for part in re.findall(r"[\w-]+", text))

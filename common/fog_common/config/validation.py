@@ -14,212 +14,224 @@ from msgspec.structs import replace
 
 from fog_common.urls import without_password
 
-Path = tuple[str | int, ...]
+KeyPath = tuple[str | int, ...]
 """Place of a value: mapping keys and list indices from the root."""
-_SECRET = re.compile("password|secret")
+_SECRET_KEY_PATTERN = re.compile("password|secret")
 """In the names of keys whose values no error shows."""
-_SWITCHES = {"on": True, "yes": True, "off": False, "no": False}
+_BOOLEAN_WORDS = {"on": True, "yes": True, "off": False, "no": False}
 
 
-def problems(value: Any, type: Any, path: Path = ()) -> Iterator[tuple[Path, str]]:
+def find_problems(value: Any, type: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, str]]:
     """(place, text) of each part of a value of builtins that does not fit the type, in the order of the file.
 
     path: place of the value itself. A value without problems may still fail to construct, e.g. in a __post_init__.
     """
-    return _problems(value, _kind(type), path)
+    return _find_problems(value, _type_info(type), path)
 
 
-def sections(value: Any, type: Any, path: Path = ()) -> Iterator[tuple[Path, str, dict[str, Any]]]:
+def iter_sections(value: Any, type: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, str, dict[str, Any]]]:
     """(place, full name of the struct, mapping) of each mapping that stands for a struct. The caller may change one before it is entered."""
-    return _sections(value, _kind(type), path)
+    return _iter_sections(value, _type_info(type), path)
 
 
-def respelt(value: Any, type: Any, written: Mapping[Path, str], path: Path = ()) -> Any:
+def coerce_scalars(value: Any, type: Any, number_literals: Mapping[KeyPath, str], path: KeyPath = ()) -> Any:
     """A copy of the value in which `on`, `off`, `yes` and `no` are booleans, numbers are text, and numbers in quotes are numbers,
     wherever the type takes only that.
 
     written: place -> the text of each number in the file, since 1.10 is another name than 1.1.
     """
-    return _respelt(value, _kind(type), written, path)
+    return _coerce_scalars(value, _type_info(type), number_literals, path)
 
 
-def suggest(found: str, allowed: list[str], what: str = "key") -> str:
+def unknown_name_message(name: str, allowed: list[str], noun: str = "key") -> str:
     """'unknown key, did you mean 'rounds'? allowed: …' in one line, for a name that is not allowed."""
-    close = difflib.get_close_matches(found, allowed, n=1, cutoff=0.6)
-    hint = f", did you mean {close[0]!r}?" if close else "; "
-    return f"unknown {what}{hint}{' ' if close else ''}allowed: {', '.join(sorted(allowed)) or 'none'}"
+    close_matches = difflib.get_close_matches(name, allowed, n=1, cutoff=0.6)
+    hint = f", did you mean {close_matches[0]!r}?" if close_matches else "; "
+    return f"unknown {noun}{hint}{' ' if close_matches else ''}allowed: {', '.join(sorted(allowed)) or 'none'}"
 
 
-def describe(type: Any) -> str:
+def describe_type(type: Any) -> str:
     """The values that a type allows, in plain words: 'an integer ≥ 1'."""
-    return _words(_kind(type))
+    return _describe_type_info(_type_info(type))
 
 
 @cache
-def _kind(type: Any) -> kinds.Type:
+def _type_info(type: Any) -> kinds.Type:
     """msgspec reads a type's annotations anew at every call, which takes longer than the check of a value."""
     return kinds.type_info(type)
 
 
-def _problems(value: Any, kind: kinds.Type, path: Path) -> Iterator[tuple[Path, str]]:
-    match kind:
+def _find_problems(value: Any, type_info: kinds.Type, path: KeyPath) -> Iterator[tuple[KeyPath, str]]:
+    match type_info:
         case kinds.StructType(array_like=False, tag_field=None):
             if not isinstance(value, Mapping):
-                yield path, f"expected {_words(kind)}, got {_got(path, value)}"
+                yield path, f"expected {_describe_type_info(type_info)}, got {_format_redacted_value(path, value)}"
                 return
-            fields = {entry.encode_name: entry for entry in kind.fields}
+            fields = {field.encode_name: field for field in type_info.fields}
             for key, item in value.items():
                 if key in fields:
-                    yield from _problems(item, fields[key].type, (*path, key))
-                elif kind.forbid_unknown_fields:
-                    yield (*path, str(key)), suggest(str(key), list(fields))
-            for name, entry in fields.items():
-                if entry.required and name not in value:
-                    yield path, f"key {name!r} is missing; expected {_words(entry.type)}"
+                    yield from _find_problems(item, fields[key].type, (*path, key))
+                elif type_info.forbid_unknown_fields:
+                    yield (*path, str(key)), unknown_name_message(str(key), list(fields))
+            for name, field in fields.items():
+                if field.required and name not in value:
+                    yield path, f"key {name!r} is missing; expected {_describe_type_info(field.type)}"
         case kinds.DictType():
             if not isinstance(value, Mapping):
-                yield path, f"expected {_words(kind)}, got {_got(path, value)}"
+                yield path, f"expected {_describe_type_info(type_info)}, got {_format_redacted_value(path, value)}"
                 return
             for key, item in value.items():
-                if not _fits(key, kind.key_type):
-                    yield (*path, str(key)), f"as a key, expected {_words(kind.key_type)}"
-                yield from _problems(item, kind.value_type, (*path, str(key)))
+                if not _matches_type(key, type_info.key_type):
+                    yield (*path, str(key)), f"as a key, expected {_describe_type_info(type_info.key_type)}"
+                yield from _find_problems(item, type_info.value_type, (*path, str(key)))
         case kinds.ListType() | kinds.VarTupleType() | kinds.SetType() | kinds.FrozenSetType():
             size = len(value) if isinstance(value, list | tuple) else -1
-            if size < (kind.min_length or 0) or (kind.max_length is not None and size > kind.max_length):
-                yield path, f"expected {_words(kind)}, got {_got(path, value)}"
+            if size < (type_info.min_length or 0) or (type_info.max_length is not None and size > type_info.max_length):
+                yield path, f"expected {_describe_type_info(type_info)}, got {_format_redacted_value(path, value)}"
                 return
             for index, item in enumerate(value):
-                yield from _problems(item, kind.item_type, (*path, index))
-        case kinds.UnionType() if tagged := _tagged(kind):
-            yield from _of_tagged(value, tagged, path)
+                yield from _find_problems(item, type_info.item_type, (*path, index))
+        case kinds.UnionType() if structs_by_tag := _structs_by_tag(type_info):
+            yield from _tagged_union_problems(value, structs_by_tag, path)
         case kinds.UnionType():
-            tries = [list(_problems(value, option, path)) for option in kind.types]
-            if all(tries):
+            problems_by_option = [list(_find_problems(value, option, path)) for option in type_info.types]
+            if all(problems_by_option):
                 # the right kind of value, with a problem inside or a key missing
-                deep = [tried for tried in tries if tried[0][0] != path or tried[0][1].startswith("key ")]
-                yield from deep[0] if len(deep) == 1 else [(path, f"expected {_words(kind)}, got {_got(path, value)}")]
+                nested_problems = [
+                    option_problems
+                    for option_problems in problems_by_option
+                    if option_problems[0][0] != path or option_problems[0][1].startswith("key ")
+                ]
+                yield from (
+                    nested_problems[0]
+                    if len(nested_problems) == 1
+                    else [(path, f"expected {_describe_type_info(type_info)}, got {_format_redacted_value(path, value)}")]
+                )
         case kinds.AnyType():
-            yield from _not_finite(value, path)
-        case kinds.Metadata() if not isinstance(kind.type, kinds.StrType | kinds.IntType | kinds.FloatType):
-            yield from _problems(value, kind.type, path)
+            yield from _non_finite_problems(value, path)
+        case kinds.Metadata() if not isinstance(type_info.type, kinds.StrType | kinds.IntType | kinds.FloatType):
+            yield from _find_problems(value, type_info.type, path)
         case _:
-            if not _fits(value, kind):
-                yield path, f"expected {_words(kind)}, got {_got(path, value)}"
+            if not _matches_type(value, type_info):
+                yield path, f"expected {_describe_type_info(type_info)}, got {_format_redacted_value(path, value)}"
 
 
-def _respelt(value: Any, kind: kinds.Type, written: Mapping[Path, str], path: Path) -> Any:
-    match kind, value:
+def _coerce_scalars(value: Any, type_info: kinds.Type, number_literals: Mapping[KeyPath, str], path: KeyPath) -> Any:
+    match type_info, value:
         case kinds.BoolType(), str():
-            return _SWITCHES.get(value.lower(), value)
-        case kinds.IntType() | kinds.FloatType(), str() if path in written:
+            return _BOOLEAN_WORDS.get(value.lower(), value)
+        case kinds.IntType() | kinds.FloatType(), str() if path in number_literals:
             return int(value) if value.lstrip("+-").isdecimal() else float(value)
         case kinds.StrType(), int() | float():
-            return written.get(path, value)
-        case kinds.StructType(), dict() if kind.tag_field is None or value.get(kind.tag_field) == kind.tag:
-            fields = {entry.encode_name: entry.type for entry in kind.fields}
-            return {key: _respelt(item, fields[key], written, (*path, key)) if key in fields else item for key, item in value.items()}
+            return number_literals.get(path, value)
+        case kinds.StructType(), dict() if type_info.tag_field is None or value.get(type_info.tag_field) == type_info.tag:
+            fields = {field.encode_name: field.type for field in type_info.fields}
+            return {key: _coerce_scalars(item, fields[key], number_literals, (*path, key)) if key in fields else item for key, item in value.items()}
         case kinds.DictType(), dict():
-            return {key: _respelt(item, kind.value_type, written, (*path, str(key))) for key, item in value.items()}
+            return {key: _coerce_scalars(item, type_info.value_type, number_literals, (*path, str(key))) for key, item in value.items()}
         case kinds.CollectionType(), list() | tuple():
-            return [_respelt(item, kind.item_type, written, (*path, index)) for index, item in enumerate(value)]
-        case kinds.UnionType(), _ if any(_problems(value, kind, path)):
-            if isinstance(value, int | float) and any(isinstance(option, kinds.IntType | kinds.FloatType) for option in kind.types):
+            return [_coerce_scalars(item, type_info.item_type, number_literals, (*path, index)) for index, item in enumerate(value)]
+        case kinds.UnionType(), _ if any(_find_problems(value, type_info, path)):
+            if isinstance(value, int | float) and any(isinstance(option, kinds.IntType | kinds.FloatType) for option in type_info.types):
                 return value  # a number out of range
-            return next((other for option in kind.types if (other := _respelt(value, option, written, path)) != value), value)
+            return next((coerced for option in type_info.types if (coerced := _coerce_scalars(value, option, number_literals, path)) != value), value)
         case kinds.Metadata(), _:
-            return _respelt(value, kind.type, written, path)
+            return _coerce_scalars(value, type_info.type, number_literals, path)
         case _:
             return value
 
 
-def _sections(value: Any, kind: kinds.Type, path: Path) -> Iterator[tuple[Path, str, dict[str, Any]]]:
-    match kind, value:
-        case kinds.StructType(), dict() if kind.tag_field is None or value.get(kind.tag_field) == kind.tag:
-            yield path, f"{kind.cls.__module__}.{kind.cls.__qualname__}", value
-            for entry in kind.fields:
-                yield from _sections(value.get(entry.encode_name), entry.type, (*path, entry.encode_name))
+def _iter_sections(value: Any, type_info: kinds.Type, path: KeyPath) -> Iterator[tuple[KeyPath, str, dict[str, Any]]]:
+    match type_info, value:
+        case kinds.StructType(), dict() if type_info.tag_field is None or value.get(type_info.tag_field) == type_info.tag:
+            yield path, f"{type_info.cls.__module__}.{type_info.cls.__qualname__}", value
+            for field in type_info.fields:
+                yield from _iter_sections(value.get(field.encode_name), field.type, (*path, field.encode_name))
         case kinds.DictType(), dict():
             for key, item in value.items():
-                yield from _sections(item, kind.value_type, (*path, str(key)))
+                yield from _iter_sections(item, type_info.value_type, (*path, str(key)))
         case kinds.CollectionType(), list() | tuple():
             for index, item in enumerate(value):
-                yield from _sections(item, kind.item_type, (*path, index))
+                yield from _iter_sections(item, type_info.item_type, (*path, index))
         case kinds.UnionType(), _:
-            for option in kind.types:
-                yield from _sections(value, option, path)
+            for option in type_info.types:
+                yield from _iter_sections(value, option, path)
         case kinds.Metadata(), _:
-            yield from _sections(value, kind.type, path)
+            yield from _iter_sections(value, type_info.type, path)
         case _:
             pass
 
 
-def _tagged(kind: kinds.UnionType) -> dict[str, kinds.StructType]:
+def _structs_by_tag(type_info: kinds.UnionType) -> dict[str, kinds.StructType]:
     """The union's structs by their tags; none if it has other types too."""
-    tagged = {option.tag: option for option in kind.types if isinstance(option, kinds.StructType) and isinstance(option.tag, str)}
-    return tagged if len(tagged) == len(kind.types) else {}
+    structs_by_tag = {option.tag: option for option in type_info.types if isinstance(option, kinds.StructType) and isinstance(option.tag, str)}
+    return structs_by_tag if len(structs_by_tag) == len(type_info.types) else {}
 
 
-def _of_tagged(value: Any, tagged: dict[str, kinds.StructType], path: Path) -> Iterator[tuple[Path, str]]:
-    key = str(next(iter(tagged.values())).tag_field)
+def _tagged_union_problems(value: Any, structs_by_tag: dict[str, kinds.StructType], path: KeyPath) -> Iterator[tuple[KeyPath, str]]:
+    tag_field = str(next(iter(structs_by_tag.values())).tag_field)
     if not isinstance(value, Mapping):
-        yield path, f"expected a mapping with the key {key!r}, got {_got(path, value)}"
+        yield path, f"expected a mapping with the key {tag_field!r}, got {_format_redacted_value(path, value)}"
         return
     rest = dict(value)
-    tag = rest.pop(key, None)
+    tag = rest.pop(tag_field, None)
     if tag is None:
-        yield path, f"key {key!r} is missing; expected one of {', '.join(sorted(tagged))}"
-    elif not isinstance(tag, str) or tag not in tagged:
-        yield (*path, key), suggest(str(tag), list(tagged), key)
+        yield path, f"key {tag_field!r} is missing; expected one of {', '.join(sorted(structs_by_tag))}"
+    elif not isinstance(tag, str) or tag not in structs_by_tag:
+        yield (*path, tag_field), unknown_name_message(str(tag), list(structs_by_tag), tag_field)
     else:
-        yield from _problems(rest, replace(tagged[tag], tag_field=None), path)
+        yield from _find_problems(rest, replace(structs_by_tag[tag], tag_field=None), path)
 
 
-def _not_finite(value: Any, path: Path) -> Iterator[tuple[Path, str]]:
+def _non_finite_problems(value: Any, path: KeyPath) -> Iterator[tuple[KeyPath, str]]:
     if isinstance(value, float) and not math.isfinite(value):
         yield path, f"expected a finite number, got {value}"
     elif isinstance(value, Mapping):
         for key, item in value.items():
-            yield from _not_finite(item, (*path, str(key)))
+            yield from _non_finite_problems(item, (*path, str(key)))
     elif isinstance(value, list | tuple):
         for index, item in enumerate(value):
-            yield from _not_finite(item, (*path, index))
+            yield from _non_finite_problems(item, (*path, index))
 
 
-def _fits(value: Any, kind: kinds.Type) -> bool:
-    match kind:
+def _matches_type(value: Any, type_info: kinds.Type) -> bool:
+    match type_info:
         case kinds.IntType():
-            return isinstance(value, int) and not isinstance(value, bool) and _within(value, kind)
+            return isinstance(value, int) and not isinstance(value, bool) and _is_within_bounds(value, type_info)
         case kinds.FloatType():
-            return isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value) and _within(value, kind)
+            return isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value) and _is_within_bounds(value, type_info)
         case kinds.BoolType():
             return isinstance(value, bool)
         case kinds.NoneType():
             return value is None
         case kinds.LiteralType():
-            return any(value == option and type(value) is type(option) for option in kind.values)
+            return any(value == option and type(value) is type(option) for option in type_info.values)
         case kinds.StrType():
-            if not isinstance(value, str) or len(value) < (kind.min_length or 0) or (kind.max_length is not None and len(value) > kind.max_length):
+            if (
+                not isinstance(value, str)
+                or len(value) < (type_info.min_length or 0)
+                or (type_info.max_length is not None and len(value) > type_info.max_length)
+            ):
                 return False
-            return kind.pattern is None or re.search(kind.pattern, value) is not None
+            return type_info.pattern is None or re.search(type_info.pattern, value) is not None
         case kinds.Metadata():
-            return _fits(value, kind.type)
+            return _matches_type(value, type_info.type)
         case _:
             return True  # msgspec.convert checks it
 
 
-def _within(value: float, kind: kinds.IntType | kinds.FloatType) -> bool:
-    above = (kind.gt is None or value > kind.gt) and (kind.ge is None or value >= kind.ge)
-    below = (kind.lt is None or value < kind.lt) and (kind.le is None or value <= kind.le)
-    return above and below and (kind.multiple_of is None or value % kind.multiple_of == 0)
+def _is_within_bounds(value: float, type_info: kinds.IntType | kinds.FloatType) -> bool:
+    meets_lower_bound = (type_info.gt is None or value > type_info.gt) and (type_info.ge is None or value >= type_info.ge)
+    meets_upper_bound = (type_info.lt is None or value < type_info.lt) and (type_info.le is None or value <= type_info.le)
+    return meets_lower_bound and meets_upper_bound and (type_info.multiple_of is None or value % type_info.multiple_of == 0)
 
 
-def _words(kind: kinds.Type) -> str:
+def _describe_type_info(type_info: kinds.Type) -> str:
     """A type in plain words, with its range."""
-    match kind:
+    match type_info:
         case kinds.IntType() | kinds.FloatType():
-            name = "an integer" if isinstance(kind, kinds.IntType) else "a number"
-            bounds = [(">", kind.gt), ("≥", kind.ge), ("<", kind.lt), ("≤", kind.le)]
+            name = "an integer" if isinstance(type_info, kinds.IntType) else "a number"
+            bounds = [(">", type_info.gt), ("≥", type_info.ge), ("<", type_info.lt), ("≤", type_info.le)]
             return " ".join([name, " and ".join(f"{sign} {bound}" for sign, bound in bounds if bound is not None)]).strip()
         case kinds.BoolType():
             return "true or false"
@@ -228,39 +240,39 @@ def _words(kind: kinds.Type) -> str:
         case kinds.LiteralType(values=[only]):
             return str(only)
         case kinds.LiteralType():
-            return f"one of {', '.join(str(option) for option in kind.values)}"
+            return f"one of {', '.join(str(option) for option in type_info.values)}"
         case kinds.StrType():
-            if kind.pattern is not None:
+            if type_info.pattern is not None:
                 return (
                     "1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit"
-                    if "a-z0-9-]{0,31}" in kind.pattern
-                    else f"text like {kind.pattern}"
+                    if "a-z0-9-]{0,31}" in type_info.pattern
+                    else f"text like {type_info.pattern}"
                 )
-            return "text that is not empty" if kind.min_length else "text"
+            return "text that is not empty" if type_info.min_length else "text"
         case kinds.ListType() | kinds.VarTupleType() | kinds.SetType() | kinds.FrozenSetType():
-            items = _words(kind.item_type)
+            items = _describe_type_info(type_info.item_type)
             inner = "values" if items == "a value" else f"({items})"
-            return f"a list of {kind.min_length} or more {inner}" if kind.min_length else f"a list of {inner}"
+            return f"a list of {type_info.min_length} or more {inner}" if type_info.min_length else f"a list of {inner}"
         case kinds.StructType() | kinds.DictType():
             return "a mapping (key: value)"
         case kinds.UnionType():
-            return " or ".join(dict.fromkeys(_words(option) for option in kind.types))
+            return " or ".join(dict.fromkeys(_describe_type_info(option) for option in type_info.types))
         case kinds.Metadata():
-            description = (kind.extra_json_schema or {}).get("description")
-            return str(description) if description else _words(kind.type)
+            description = (type_info.extra_json_schema or {}).get("description")
+            return str(description) if description else _describe_type_info(type_info.type)
         case _:
             return "a value"
 
 
-def _got(path: Path, value: Any) -> str:
+def _format_redacted_value(path: KeyPath, value: Any) -> str:
     """A wrong value as an error shows it: never one that is a secret, because errors end in logs."""
     name = next((part for part in reversed(path) if isinstance(part, str)), "")
     if isinstance(value, str) and (name == "broker" or "://" in value):
         value = without_password(value)
-    return "a value that is not shown; put it in quotes" if _SECRET.search(name) and value is not None else shown(value)
+    return "a value that is not shown; put it in quotes" if _SECRET_KEY_PATTERN.search(name) and value is not None else format_value(value)
 
 
-def shown(value: Any) -> str:
+def format_value(value: Any) -> str:
     """A value as an error shows it: at most 60 characters on one line."""
     if isinstance(value, Mapping):
         return "a mapping"

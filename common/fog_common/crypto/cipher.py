@@ -15,30 +15,30 @@ NONCE_BYTES: Final = 12
 TAG_BYTES: Final = 16
 
 
-def cipher_for(aes: Iterable[bool]) -> CipherName:
-    """The cipher between processors, of which `aes` says whether each has instructions for AES (NodeFacts.aes)."""
-    return "aes-gcm" if all(aes) else "chacha20-poly1305"
+def choose_cipher(aes_support: Iterable[bool]) -> CipherName:
+    """The cipher between processors, of which `aes_support` says whether each has instructions for AES (NodeFacts.aes)."""
+    return "aes-gcm" if all(aes_support) else "chacha20-poly1305"
 
 
 class Cipher(Protocol):
     """One key. The caller never seals twice with one nonce."""
 
-    def seal_into(self, nonce: bytes, plain: Buffer, associated: bytes, into: bytearray | memoryview) -> None:
-        """into: TAG_BYTES longer than `plain`."""
+    def seal_into(self, nonce: bytes, plaintext: Buffer, associated_data: bytes, output: bytearray | memoryview) -> None:
+        """into: TAG_BYTES longer than `plaintext`."""
         ...
 
-    def open(self, nonce: bytes, sealed: Buffer, associated: bytes) -> bytes:
+    def open(self, nonce: bytes, ciphertext: Buffer, associated_data: bytes) -> bytes:
         """WireError (wrong_seal) unless key, nonce, associated data and bytes are those of the sender."""
         ...
 
 
 class Primitives(Protocol):
-    def derived(self, secret: bytes, info: bytes) -> bytes:
+    def derive_key(self, secret: bytes, info: bytes) -> bytes:
         """KEY_BYTES by HKDF with SHA-256 (RFC 5869)."""
         ...
 
     def cipher(self, name: CipherName, key: bytes) -> Cipher: ...
 
-    def random(self, size: int) -> bytes:
+    def random_bytes(self, size: int) -> bytes:
         """Bytes that no other call gives, in this or any other process."""
         ...

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 Code = TypeVar("Code", ShippedModule, ShippedProject)
 
 
-def new_key() -> bytes:
+def generate_key_pem() -> bytes:
     """The file of a new private key: PKCS #8 in PEM, without a passphrase."""
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
@@ -24,22 +24,22 @@ def new_key() -> bytes:
     return Ed25519PrivateKey.generate().private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
-def private_key(content: bytes, passphrase: Callable[[], str] = str) -> Ed25519PrivateKey:
+def load_private_key(content: bytes, passphrase: Callable[[], str] = str) -> Ed25519PrivateKey:
     """The key in a file of OpenSSL (PKCS #8) or OpenSSH. passphrase: is asked if the key is encrypted. ValueError says why there is no key."""
     from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
     from cryptography.hazmat.primitives.serialization import load_pem_private_key, load_ssh_private_key
 
     load = load_ssh_private_key if b"OPENSSH PRIVATE KEY" in content else load_pem_private_key
-    why = "it is not a private key in the format of OpenSSL (PEM) or OpenSSH"
+    reason = "it is not a private key in the format of OpenSSL (PEM) or OpenSSH"
     try:
         try:
             key = load(content, None)
         except TypeError:  # it is encrypted
-            why = "its passphrase is wrong or missing"
+            reason = "its passphrase is wrong or missing"
             key = load(content, passphrase().encode())
     except (TypeError, ValueError):
-        raise ValueError(why) from None
+        raise ValueError(reason) from None
     except UnsupportedAlgorithm as error:
         raise ValueError(str(error)) from None
     if not isinstance(key, Ed25519PrivateKey):
@@ -47,18 +47,18 @@ def private_key(content: bytes, passphrase: Callable[[], str] = str) -> Ed25519P
     return key
 
 
-def public_line(key: Ed25519PrivateKey) -> str:
+def public_key_line(key: Ed25519PrivateKey) -> str:
     """'ssh-ed25519 AAAA…', for an agent's policy."""
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
     return key.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()
 
 
-def signed(module: Code, key: Ed25519PrivateKey) -> Code:
-    return replace(module, key=public_line(key), signature=key.sign(module.statement).hex())
+def sign_code(module: Code, key: Ed25519PrivateKey) -> Code:
+    return replace(module, key=public_key_line(key), signature=key.sign(module.signed_bytes).hex())
 
 
-def is_signed(module: ShippedModule | ShippedProject) -> bool:
+def has_valid_signature(module: ShippedModule | ShippedProject) -> bool:
     """Whether the key that the module or project names has signed its statement."""
     from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
@@ -68,7 +68,7 @@ def is_signed(module: ShippedModule | ShippedProject) -> bool:
         key = load_ssh_public_key(module.key.encode())
         if not isinstance(key, Ed25519PublicKey):
             return False
-        key.verify(bytes.fromhex(module.signature), module.statement)
+        key.verify(bytes.fromhex(module.signature), module.signed_bytes)
     except (InvalidSignature, ValueError):
         return False
     return True

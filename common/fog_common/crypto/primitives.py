@@ -22,24 +22,24 @@ class _Cipher:
     def __init__(self, name: CipherName, key: bytes) -> None:
         self._aead = AESGCM(key) if name == "aes-gcm" else ChaCha20Poly1305(key)
 
-    def seal_into(self, nonce: bytes, plain: Buffer, associated: bytes, into: bytearray | memoryview) -> None:
-        self._aead.encrypt_into(nonce, plain, associated, into)
+    def seal_into(self, nonce: bytes, plaintext: Buffer, associated_data: bytes, output: bytearray | memoryview) -> None:
+        self._aead.encrypt_into(nonce, plaintext, associated_data, output)
 
-    def open(self, nonce: bytes, sealed: Buffer, associated: bytes) -> bytes:
+    def open(self, nonce: bytes, ciphertext: Buffer, associated_data: bytes) -> bytes:
         try:
-            return self._aead.decrypt(nonce, sealed, associated)
+            return self._aead.decrypt(nonce, ciphertext, associated_data)
         except InvalidTag:
             raise WireError("the bytes were altered, or sealed with another key", "wrong_seal") from None
 
 
 class _Primitives:
-    def derived(self, secret: bytes, info: bytes) -> bytes:
+    def derive_key(self, secret: bytes, info: bytes) -> bytes:
         return HKDF(hashes.SHA256(), KEY_BYTES, salt=None, info=info).derive(secret)
 
     def cipher(self, name: CipherName, key: bytes) -> Cipher:
         return _Cipher(name, key)
 
-    def random(self, size: int) -> bytes:
+    def random_bytes(self, size: int) -> bytes:
         return os.urandom(size)
 
 

@@ -8,23 +8,25 @@ from msgspec import Struct
 
 from fog_common.compat.aliases import JOULES_PER_BYTE
 from fog_common.energy import hardware
-from fog_common.energy.model import EnergyConfig, Parts, Positive
+from fog_common.energy.model import EnergyBreakdown, EnergyConfig, NonNegative
 
 
 class JoulesPerByte(Struct, frozen=True, forbid_unknown_fields=True):
     """Energy of one byte, sent or received, by link type."""
 
-    lan: Positive = JOULES_PER_BYTE["lan"]
-    wifi: Positive = JOULES_PER_BYTE["wifi"]
-    lte: Positive = JOULES_PER_BYTE["lte"]
+    lan: NonNegative = JOULES_PER_BYTE["lan"]
+    wifi: NonNegative = JOULES_PER_BYTE["wifi"]
+    lte: NonNegative = JOULES_PER_BYTE["lte"]
 
 
-def modelled(config: EnergyConfig, seconds: float, cpu_seconds: float, sent_bytes: float, received_bytes: float) -> Parts | None:
+def modelled(config: EnergyConfig, seconds: float, cpu_seconds: float, sent_bytes: float, received_bytes: float) -> EnergyBreakdown | None:
     """Return the joules of an edge node over a time span; None if its idle power is unknown."""
     if config.idle_w is None:
         return None
-    model = config.model("edge")
-    return model.work(max(cpu_seconds, 0.0), max(sent_bytes, 0.0), max(received_bytes, 0.0)) + Parts(idle=model.board.idle_w * max(seconds, 0.0))
+    model = config.power_model("edge")
+    return model.work_energy(max(cpu_seconds, 0.0), max(sent_bytes, 0.0), max(received_bytes, 0.0)) + EnergyBreakdown(
+        idle=model.board.idle_w * max(seconds, 0.0)
+    )
 
 
 class Radio(Struct, frozen=True):
@@ -48,11 +50,11 @@ def radio(send_mw: tuple[float, float], receive_mw: tuple[float, float], send_mb
     """Return the radio that takes (mW per Mbit/s, mW) in each direction, at these rates."""
     send_j = (send_mw[0] + send_mw[1] / send_mbit_s) * hardware.MW_PER_MBIT_S
     receive_j = (receive_mw[0] + receive_mw[1] / receive_mbit_s) * hardware.MW_PER_MBIT_S
-    return Radio(send_j, receive_j, send_mbit_s * hardware.MBIT, receive_mbit_s * hardware.MBIT)
+    return Radio(send_j, receive_j, send_mbit_s * hardware.BYTES_PER_MBIT, receive_mbit_s * hardware.BYTES_PER_MBIT)
 
 
 def _without_states(new: hardware.Radio) -> Radio:
-    return Radio(new.sending(1), new.receiving(1), new.send_bytes_s, new.receive_bytes_s)
+    return Radio(new.send_joules(1), new.receive_joules(1), new.send_bytes_s, new.receive_bytes_s)
 
 
 LTE: Final = _without_states(hardware.LTE)

@@ -5,43 +5,49 @@ from __future__ import annotations
 import math
 from functools import partial
 
-from fog_common.energy.reader import IMPLAUSIBLE, MOST_W, NO_READING, NoReading, Reader
-from fog_common.system.guarded_calls import Errand
+from fog_common.energy.reader import IMPLAUSIBLE, MAX_PLAUSIBLE_W, NO_READING, EnergyReader, NoReading
+from fog_common.system.guarded_calls import GuardedCaller
 
 
-class Guarded:
-    """Reads in an `Errand`. The reading of a slow sensor counts at the next call, and one that fails or is stuck is unknown."""
+class GuardedReader:
+    """Reads in an `GuardedCaller`. The reading of a slow sensor counts at the next call, and one that fails or is stuck is unknown."""
 
-    def __init__(self, reader: Reader, wait_s: float) -> None:
+    def __init__(self, reader: EnergyReader, wait_s: float) -> None:
         self.name, self.source, self.covers, self.period_s = reader.name, reader.source, reader.covers, reader.period_s
-        self.held = False
-        self.why: str | None = None
-        self.late = False
+        self.interval_open = False
+        self.failure_reason: str | None = None
+        self.answered_late = False
         """The total was asked for at an earlier call, and is that of the time then."""
-        self.asked = False
+        self.started_reading = False
         """The last call began a reading."""
         self._reader = reader
-        self._errand: Errand[float] = Errand(reader.name, wait_s)
-        self._last: tuple[float, float] | None = None
+        self._caller: GuardedCaller[float] = GuardedCaller(reader.name, wait_s)
+        self._last_reading: tuple[float, float] | None = None
         """Time and total of the last reading that ended an interval; only the errand's thread uses it."""
-        self._total: float | None = None
+        self._total_j: float | None = None
 
     def read_joules(self, now: float) -> float | None:
-        self.asked = self._errand.start(partial(self._read, now))
-        if (answer := self._errand.answer()) is None:
+        self.started_reading = self._caller.start(partial(self._read, now))
+        if (result := self._caller.take_result()) is None:
             # Cards only add to the board, so they catch up later; two readers that hold in turn would never let an interval end.
-            self.held = self.covers != "cards"
+            self.interval_open = self.covers != "cards"
         else:
-            self._total, self.why, self.held = answer.value, answer.failure, answer.value is not None and self._reader.held
-        self.late = not self.asked and answer is not None and answer.value is not None
-        return self._total
+            self._total_j, self.failure_reason, self.interval_open = (
+                result.value,
+                result.failure,
+                result.value is not None and self._reader.interval_open,
+            )
+        self.answered_late = not self.started_reading and result is not None and result.value is not None
+        return self._total_j
 
     def _read(self, now: float) -> float:
-        last, self._last = self._last, None
+        last_reading, self._last_reading = self._last_reading, None
         total = self._reader.read_joules(now)
         if total is None:
-            raise NoReading(self._reader.why or NO_READING)
-        if not math.isfinite(total) or (last is not None and not 0 <= total - last[1] <= MOST_W * (now - last[0] + 1.0)):
+            raise NoReading(self._reader.failure_reason or NO_READING)
+        if not math.isfinite(total) or (
+            last_reading is not None and not 0 <= total - last_reading[1] <= MAX_PLAUSIBLE_W * (now - last_reading[0] + 1.0)
+        ):
             raise NoReading(IMPLAUSIBLE)
-        self._last = last if self._reader.held and last is not None else (now, total)
+        self._last_reading = last_reading if self._reader.interval_open and last_reading is not None else (now, total)
         return total

@@ -6,11 +6,11 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from fog_common.wire.types import Amount
+from fog_common.wire.types import NonNegativeFloat
 
-MBIT: Final = 125_000.0
+BYTES_PER_MBIT: Final = 125_000.0
 """Bytes of a megabit."""
-MW_PER_MBIT_S: Final = 1e-3 / MBIT
+MW_PER_MBIT_S: Final = 1e-3 / BYTES_PER_MBIT
 """Joules per byte of a milliwatt per Mbit/s."""
 
 
@@ -25,39 +25,39 @@ class Board(Struct, frozen=True):
 class Radio(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Power of a network interface, beside that of its board. States: asleep (no power), connected while bytes move, then the tail."""
 
-    send_j: Amount = 0.0
+    send_j: NonNegativeFloat = 0.0
     """The joules per byte sent, in addition to `connected_w`."""
-    receive_j: Amount = 0.0
+    receive_j: NonNegativeFloat = 0.0
     """The joules per byte received, in addition to `connected_w`."""
-    connected_w: Amount = 0.0
+    connected_w: NonNegativeFloat = 0.0
     """The power in watts while the radio sends or receives."""
-    tail_w: Amount = 0.0
+    tail_w: NonNegativeFloat = 0.0
     """The power in watts while the radio stays awake after a transfer."""
-    tail_s: Amount = 0.0
+    tail_s: NonNegativeFloat = 0.0
     """How many seconds the radio stays awake after its last byte."""
-    promotion_j: Amount = 0.0
+    promotion_j: NonNegativeFloat = 0.0
     """The joules needed to wake the radio up."""
     send_bytes_s: Annotated[float, Meta(ge=1, le=1e15)] = 100e6
     """The typical sending rate in bytes per second. It gives the time on air where that is not known."""
     receive_bytes_s: Annotated[float, Meta(ge=1, le=1e15)] = 100e6
     """The typical receiving rate in bytes per second."""
 
-    def sending(self, size_bytes: float, seconds: float | None = None) -> float:
+    def send_joules(self, size_bytes: float, seconds: float | None = None) -> float:
         """Joules of sending, without the tail. seconds: on air; None: at the usual rate."""
         return size_bytes * self.send_j + self.connected_w * (size_bytes / self.send_bytes_s if seconds is None else seconds)
 
-    def receiving(self, size_bytes: float, seconds: float | None = None) -> float:
+    def receive_joules(self, size_bytes: float, seconds: float | None = None) -> float:
         """Joules of receiving, as of `sending`."""
         return size_bytes * self.receive_j + self.connected_w * (size_bytes / self.receive_bytes_s if seconds is None else seconds)
 
-    def joules(self, sent_bytes: float, received_bytes: float) -> float:
+    def transfer_joules(self, sent_bytes: float, received_bytes: float) -> float:
         """Joules of both directions at the usual rates, without the tail."""
-        return self.sending(sent_bytes) + self.receiving(received_bytes)
+        return self.send_joules(sent_bytes) + self.receive_joules(received_bytes)
 
     @property
-    def pair_j(self) -> float:
+    def end_to_end_j_per_byte(self) -> float:
         """Joules of a byte that one device sends and another receives."""
-        return self.joules(1, 1)
+        return self.transfer_joules(1, 1)
 
 
 BoardName = Literal["pi5", "pi4", "server"]
@@ -77,8 +77,8 @@ LTE: Final = Radio(
     tail_w=1.06,
     tail_s=11.576,
     promotion_j=0.49,
-    send_bytes_s=5.64 * MBIT,
-    receive_bytes_s=12.74 * MBIT,
+    send_bytes_s=5.64 * BYTES_PER_MBIT,
+    receive_bytes_s=12.74 * BYTES_PER_MBIT,
 )
 """Huang et al., A Close Examination of Performance and Power Characteristics of 4G LTE Networks, MobiSys 2012, tables 3 and 4, with the median
 rates measured there. The promotion is the 12.76 J of a single packet without its tail."""
@@ -89,18 +89,18 @@ OLD_WIFI: Final = Radio(
     tail_w=0.1193,
     tail_s=0.238,
     promotion_j=0.1244 * 0.079,
-    send_bytes_s=20 * MBIT,
-    receive_bytes_s=20 * MBIT,
+    send_bytes_s=20 * BYTES_PER_MBIT,
+    receive_bytes_s=20 * BYTES_PER_MBIT,
 )
 """WiFi of the phone in Huang et al., tables 3 and 4; the rate is assumed."""
 WIFI: Final = Radio(
-    send_j=(1.28 - 0.94) / (50 * MBIT),
+    send_j=(1.28 - 0.94) / (50 * BYTES_PER_MBIT),
     connected_w=0.94,
     tail_w=OLD_WIFI.tail_w,
     tail_s=OLD_WIFI.tail_s,
     promotion_j=OLD_WIFI.promotion_j,
-    send_bytes_s=50 * MBIT,
-    receive_bytes_s=50 * MBIT,
+    send_bytes_s=50 * BYTES_PER_MBIT,
+    receive_bytes_s=50 * BYTES_PER_MBIT,
 )
 """Halperin et al., Demystifying 802.11n Power Consumption, HotPower 2010: one antenna, 1.28 W sending, 0.94 W receiving; at 50 Mbit/s of payload
 (MCS 7, frames aggregated). Tail and promotion are those of OLD_WIFI."""
@@ -111,12 +111,12 @@ RadioName = Literal["lan", "wifi", "old_wifi", "lte"]
 RADIOS: Final[dict[RadioName, Radio]] = {"lan": ETHERNET, "wifi": WIFI, "old_wifi": OLD_WIFI, "lte": LTE}
 
 
-def board_of(name: BoardName | None, tier: str, idle_w: float | None = None, core_w: float | None = None) -> Board:
+def resolve_board(name: BoardName | None, tier: str, idle_w: float | None = None, core_w: float | None = None) -> Board:
     """A board of the table with the given watts in place of its own. Without a name: a server in the cloud, a Raspberry Pi 5 elsewhere."""
     board = BOARDS[name or ("server" if tier == "cloud" else "pi5")]
     return Board(board.idle_w if idle_w is None else idle_w, board.core_w if core_w is None else core_w)
 
 
-def radio_of(radio: RadioName | Radio) -> Radio:
+def resolve_radio(radio: RadioName | Radio) -> Radio:
     """The radio that a file names or describes."""
     return RADIOS[radio] if isinstance(radio, str) else radio

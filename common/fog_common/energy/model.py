@@ -9,12 +9,12 @@ from msgspec import Meta, Struct
 from msgspec.structs import astuple
 
 from fog_common.compat.deprecation import keep_old_names
-from fog_common.energy.hardware import Board, BoardName, Radio, RadioName, board_of, radio_of
+from fog_common.energy.hardware import Board, BoardName, Radio, RadioName, resolve_board, resolve_radio
 
-Positive = Annotated[float, Meta(ge=0)]
+NonNegative = Annotated[float, Meta(ge=0)]
 
 JOULES_PER_KWH: Final = 3.6e6
-WITHOUT_SENSOR: Final = ("model", "none")
+READERS_WITHOUT_SENSOR: Final = ("model", "none")
 """Values of `energy.reader` that read no sensor."""
 
 
@@ -45,25 +45,25 @@ class EnergyConfig(Struct, frozen=True, forbid_unknown_fields=True):
     board: BoardName | None = None
     """The board that supplies the energy model's defaults for `idle_w` and `core_w`. `null` means `server` for the tier `cloud`, and `pi5`
     otherwise."""
-    idle_w: Positive | Literal["board"] | None = "board"
+    idle_w: NonNegative | Literal["board"] | None = "board"
     """The node's idle power in watts, for the energy model. `board` takes the value from the key `board`. With `null` nothing is modelled."""
-    core_w: Positive | Literal["board"] = "board"
+    core_w: NonNegative | Literal["board"] = "board"
     """The additional watts of one busy core, for the energy model. `board` takes the value from the key `board`."""
     link: RadioName | Radio = "lan"
     """The node's network interface in the energy model, given by name or as a section with its own figures."""
     pmic: PmicFit = PmicFit()
     """The correction for the reader `pmic`, which does not see what is connected to the 5 V supply. The defaults are the fit from
     github.com/jfikar/RPi5-power."""
-    gco2_per_kwh: Positive | None = None
+    gco2_per_kwh: NonNegative | None = None
     """The carbon intensity of the node's electricity, in grams of CO₂ per kWh. With `null` no emissions are reported."""
 
-    def model(self, tier: str) -> PowerModel:
+    def power_model(self, tier: str) -> PowerModel:
         """The model of a node of this tier; an unknown `idle_w` is the board's here."""
         idle_w, core_w = (None if isinstance(watts, str) else watts for watts in (self.idle_w, self.core_w))
-        return PowerModel(board_of(self.board, tier, idle_w, core_w), radio_of(self.link))
+        return PowerModel(resolve_board(self.board, tier, idle_w, core_w), resolve_radio(self.link))
 
 
-class Parts(Struct):
+class EnergyBreakdown(Struct):
     """Joules by use. compute, send, receive: of workers. idle: the board at rest, and the agent itself. tail: the radio between transfers."""
 
     idle: float = 0.0
@@ -80,16 +80,16 @@ class Parts(Struct):
     def total(self) -> float:
         return self.idle + self.work + self.tail
 
-    def __add__(self, other: Parts) -> Parts:
-        return Parts(*map(add, astuple(self), astuple(other)))
+    def __add__(self, other: EnergyBreakdown) -> EnergyBreakdown:
+        return EnergyBreakdown(*map(add, astuple(self), astuple(other)))
 
-    def fitted(self, measured_j: float) -> Parts:
+    def scale_to_measurement(self, measured_j: float) -> EnergyBreakdown:
         """A sensor's joules by use: idle and tail as modelled, as far as they reach; all above them is work, in the model's proportions."""
-        rest_j = min(measured_j, self.idle + self.tail)
-        rest = rest_j / (self.idle + self.tail) if rest_j else 0.0
-        work = self if self.work else Parts(compute=1.0)
-        compute, send, receive = ((measured_j - rest_j) * (part / work.work) for part in (work.compute, work.send, work.receive))
-        return Parts(self.idle * rest, compute, send, receive, self.tail * rest)
+        idle_and_tail_j = min(measured_j, self.idle + self.tail)
+        idle_scale = idle_and_tail_j / (self.idle + self.tail) if idle_and_tail_j else 0.0
+        work = self if self.work else EnergyBreakdown(compute=1.0)
+        compute, send, receive = ((measured_j - idle_and_tail_j) * (part / work.work) for part in (work.compute, work.send, work.receive))
+        return EnergyBreakdown(self.idle * idle_scale, compute, send, receive, self.tail * idle_scale)
 
 
 class PowerModel(Struct, frozen=True):
@@ -98,9 +98,11 @@ class PowerModel(Struct, frozen=True):
     board: Board
     radio: Radio
 
-    def work(self, cpu_seconds: float, sent_bytes: float, received_bytes: float) -> Parts:
+    def work_energy(self, cpu_seconds: float, sent_bytes: float, received_bytes: float) -> EnergyBreakdown:
         """Joules of a process, beside those of the node at rest."""
-        return Parts(compute=self.board.core_w * cpu_seconds, send=self.radio.sending(sent_bytes), receive=self.radio.receiving(received_bytes))
+        return EnergyBreakdown(
+            compute=self.board.core_w * cpu_seconds, send=self.radio.send_joules(sent_bytes), receive=self.radio.receive_joules(received_bytes)
+        )
 
 
 def carbon_g(joules: float, gco2_per_kwh: float | None) -> float | None:

@@ -14,12 +14,12 @@ from typing import Final
 
 from fog_common.compat.backports import Self
 from fog_common.energy.model import EnergyConfig
-from fog_common.energy.reader import Covers, Integral, NoReading
+from fog_common.energy.reader import NoReading, PowerIntegrator, SensorCoverage
 from fog_common.system.board import has_nvidia_driver
-from fog_common.system.child_process import environment
+from fog_common.system.child_process import child_environment
 
 LIBRARY: Final = "libnvidia-ml.so.1"
-CALL_S: Final = 30
+CALL_TIMEOUT_S: Final = 30
 """The child ends if the library keeps it for longer."""
 RETRY_EVERY: Final = 12
 """Readings for one start of a child that keeps ending."""
@@ -29,57 +29,60 @@ UNKNOWN: Final = "unknown"
 class Nvml:
     """All graphics cards of the node. The child answers a line with the time by a line with the joules since its start, or UNKNOWN."""
 
-    name, source, period_s, held = "nvml", "measured", 1.0, False
-    why: str | None = None
-    covers: Covers = "cards"
+    name, source, period_s, interval_open = "nvml", "measured", 1.0, False
+    failure_reason: str | None = None
+    covers: SensorCoverage = "cards"
 
     def __init__(self, library: str) -> None:
-        self._library, self._misses = library, 0
-        self._start()
+        self._library, self._failure_count = library, 0
+        self._start_child()
 
     @classmethod
-    def found(cls, config: EnergyConfig, root: Path, library: str = LIBRARY) -> Self | None:
+    def detect(cls, config: EnergyConfig, root: Path, library: str = LIBRARY) -> Self | None:
         """The library speaks of this machine, so that it is opened only on the real root. WSL has the library without the driver."""
         if root != Path("/") or not (config.reader == "nvml" or has_nvidia_driver() or os.path.exists("/dev/dxg")):
             return None
         nvml = cls(library)
-        if not nvml._ended:
+        if not nvml._child_exited:
             return nvml
         if nvml._child.returncode:
-            raise NoReading(nvml.why)
+            raise NoReading(nvml.failure_reason)
         return None
 
     def read_joules(self, now: float) -> float | None:
-        if self._ended:
-            self._misses += 1
-            if self._misses % RETRY_EVERY == 0:
-                self._start()
+        if self._child_exited:
+            self._failure_count += 1
+            if self._failure_count % RETRY_EVERY == 0:
+                self._start_child()
             return None  # also after a start, from which the total begins anew
         assert self._child.stdin is not None
         with contextlib.suppress(BrokenPipeError):
             self._child.stdin.write(f"{now}\n".encode())
-        return self._number()
+        return self._read_reply()
 
-    def _start(self) -> None:
+    def _start_child(self) -> None:
         command = [sys.executable, "-m", __name__, self._library]
         self._child = subprocess.Popen(
-            command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, env=environment()
+            command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, env=child_environment()
         )
-        self._ended, self.why = False, None
-        self._end = weakref.finalize(self, _end, self._child)
-        self.period_s = self._number() or self.period_s
+        self._child_exited, self.failure_reason = False, None
+        self._finaliser = weakref.finalize(self, _kill_child, self._child)
+        self.period_s = self._read_reply() or self.period_s
 
-    def _number(self) -> float | None:
+    def _read_reply(self) -> float | None:
         assert self._child.stdout is not None
         if line := self._child.stdout.readline(100).decode().strip():
             return None if line == UNKNOWN else float(line)
         code = self._child.wait()
-        self._end()
-        self._ended, self.why = True, "NVIDIA's library hangs" if code == -signal.SIGALRM else "NVIDIA's library crashes" if code else None
+        self._finaliser()
+        self._child_exited, self.failure_reason = (
+            True,
+            "NVIDIA's library hangs" if code == -signal.SIGALRM else "NVIDIA's library crashes" if code else None,
+        )
         return None
 
 
-def _end(child: subprocess.Popen[bytes]) -> None:
+def _kill_child(child: subprocess.Popen[bytes]) -> None:
     child.kill()
     for pipe in (child.stdin, child.stdout):
         assert pipe is not None
@@ -88,72 +91,72 @@ def _end(child: subprocess.Popen[bytes]) -> None:
         child.wait(0.1)
 
 
-class Cards:
+class NvmlDevices:
     """The cards in the child: their energy counter (mJ) where all have one, else their power integrated."""
 
-    def __init__(self, library: ctypes.CDLL, cards: list[ctypes.c_void_p]) -> None:
-        self._library, self._cards = library, cards
-        self._first = [self._energy(card) for card in cards]
-        self._power = Integral(self._watts)
-        self.period_s = 1.0 if None in self._first else 30.0
+    def __init__(self, library: ctypes.CDLL, devices: list[ctypes.c_void_p]) -> None:
+        self._library, self._devices = library, devices
+        self._initial_joules = [self._read_energy(device) for device in devices]
+        self._power_integrator = PowerIntegrator(self._read_watts)
+        self.period_s = 1.0 if None in self._initial_joules else 30.0
 
     @classmethod
-    def opened(cls, library: str) -> Self | None:
+    def open(cls, library: str) -> Self | None:
         """None without a card that gives a reading. On a Jetson Orin the library lists a card, and supports neither figure."""
         try:
             nvml = ctypes.CDLL(library)
             count = ctypes.c_uint(0)
             if nvml.nvmlInit_v2() or nvml.nvmlDeviceGetCount_v2(ctypes.byref(count)):
                 return None
-            cards = [ctypes.c_void_p() for _ in range(min(count.value, 256))]
-            cards = [card for i, card in enumerate(cards) if nvml.nvmlDeviceGetHandleByIndex_v2(ctypes.c_uint(i), ctypes.byref(card)) == 0]
-            cards = [card for card in cards if cls(nvml, [card]).read_joules(0.0) is not None]
+            devices = [ctypes.c_void_p() for _ in range(min(count.value, 256))]
+            devices = [device for i, device in enumerate(devices) if nvml.nvmlDeviceGetHandleByIndex_v2(ctypes.c_uint(i), ctypes.byref(device)) == 0]
+            devices = [device for device in devices if cls(nvml, [device]).read_joules(0.0) is not None]
         except (OSError, AttributeError):
             return None
-        return cls(nvml, cards) if cards else None
+        return cls(nvml, devices) if devices else None
 
     def read_joules(self, now: float) -> float | None:
         if self.period_s == 1.0:
-            return self._power.read_joules(now)
+            return self._power_integrator.read_joules(now)
         total = 0.0
-        for card, first in zip(self._cards, self._first, strict=True):
-            reading = self._energy(card)
-            if reading is None or first is None:
+        for device, initial_j in zip(self._devices, self._initial_joules, strict=True):
+            reading = self._read_energy(device)
+            if reading is None or initial_j is None:
                 return None
-            total += reading - first
+            total += reading - initial_j
         return total
 
-    def _energy(self, card: ctypes.c_void_p) -> float | None:
+    def _read_energy(self, device: ctypes.c_void_p) -> float | None:
         value = ctypes.c_ulonglong(0)
-        return value.value / 1e3 if self._library.nvmlDeviceGetTotalEnergyConsumption(card, ctypes.byref(value)) == 0 else None
+        return value.value / 1e3 if self._library.nvmlDeviceGetTotalEnergyConsumption(device, ctypes.byref(value)) == 0 else None
 
-    def _watts(self) -> float | None:
+    def _read_watts(self) -> float | None:
         total = 0.0
-        for card in self._cards:
+        for device in self._devices:
             value = ctypes.c_uint(0)
-            if self._library.nvmlDeviceGetPowerUsage(card, ctypes.byref(value)):
+            if self._library.nvmlDeviceGetPowerUsage(device, ctypes.byref(value)):
                 return None
             total += value.value / 1e3
         return total
 
 
-def _answer(library: str) -> None:
+def _run_child(library: str) -> None:
     """The child: print the period, then a reading for each line. It ends with its input, or by the alarm within the library."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the agent, which may drain first
-    answers = os.dup(1)
+    reply_fd = os.dup(1)
     os.dup2(2, 1)  # the library may print
-    signal.alarm(CALL_S)
-    if (cards := Cards.opened(library)) is None:
+    signal.alarm(CALL_TIMEOUT_S)
+    if (devices := NvmlDevices.open(library)) is None:
         return
-    os.write(answers, f"{cards.period_s}\n".encode())
+    os.write(reply_fd, f"{devices.period_s}\n".encode())
     signal.alarm(0)
     for line in sys.stdin:
-        signal.alarm(CALL_S)
-        joules = cards.read_joules(float(line))
+        signal.alarm(CALL_TIMEOUT_S)
+        joules = devices.read_joules(float(line))
         signal.alarm(0)
-        os.write(answers, f"{UNKNOWN if joules is None else joules}\n".encode())
+        os.write(reply_fd, f"{UNKNOWN if joules is None else joules}\n".encode())
 
 
 if __name__ == "__main__":
-    _answer(sys.argv[1])
+    _run_child(sys.argv[1])
     os._exit(0)  # without the library's own handlers

@@ -11,7 +11,7 @@ from typing import Final
 
 from fog_common.compat.backports import Self
 from fog_common.energy.model import EnergyConfig, PmicFit
-from fog_common.energy.reader import Integral, NoReading
+from fog_common.energy.reader import NoReading, PowerIntegrator
 from fog_common.system.board import is_pi5
 
 _RAIL = re.compile(r"^\s*(\w+)_([AV])\s+(?:current|volt)\(\d+\)=(\d+(?:\.\d+)?)[AV]\s*$", re.MULTILINE)
@@ -19,58 +19,58 @@ RETRY_EVERY: Final = 12
 """Readings for one start of a program that keeps failing."""
 
 
-class Pmic(Integral):
+class Pmic(PowerIntegrator):
     """Watts of a Raspberry Pi 5, fitted. After repeated failures the program is started only now and then."""
 
     name, source, period_s = "pmic", "fitted", 5.0
 
     def __init__(self, fit: PmicFit, run: Callable[[], str]) -> None:
-        super().__init__(self.watts)
-        self._fit, self._run, self._misses = fit, run, 0
+        super().__init__(self.read_watts)
+        self._fit, self._run_command, self._failure_count = fit, run, 0
         self._failure: str | None = None
 
     @classmethod
-    def found(cls, config: EnergyConfig, root: Path, run: Callable[[], str] | None = None) -> Self | None:
+    def detect(cls, config: EnergyConfig, root: Path, run: Callable[[], str] | None = None) -> Self | None:
         """run: replaces the program in tests; the program itself is looked for only on the real root."""
         try:
             if run is None and not (root == Path("/") and shutil.which("vcgencmd")):
                 raise NoReading("vcgencmd is not installed")
-            return cls(config.pmic, run or run_vcgencmd).tried()
+            return cls(config.pmic, run or run_vcgencmd).probe()
         except NoReading:
             if is_pi5(root):  # earlier models have the program, but no such PMIC
                 raise
             return None
 
-    def watts(self) -> float | None:
-        if self._misses < 3 or self._misses % RETRY_EVERY == 0:
+    def read_watts(self) -> float | None:
+        if self._failure_count < 3 or self._failure_count % RETRY_EVERY == 0:
             try:
-                rails, self._failure = rails_watts(self._run()), "vcgencmd prints no rails"
+                rails, self._failure = total_rail_watts(self._run_command()), "vcgencmd prints no rails"
             except OSError as error:
                 rails, self._failure = None, f"vcgencmd fails: {error}"
             if rails is not None:
-                self._misses = 0
+                self._failure_count = 0
                 return self._fit.slope * rails + self._fit.offset_w
-        self._misses, self.why = self._misses + 1, self._failure
+        self._failure_count, self.failure_reason = self._failure_count + 1, self._failure
         return None
 
 
-def rails_watts(text: str) -> float | None:
+def total_rail_watts(text: str) -> float | None:
     """Sum of V x A over the rails that have both, from the output of `vcgencmd pmic_read_adc`; None if there are none."""
     rails: dict[str, dict[str, float]] = {}
     for rail, kind, value in _RAIL.findall(text):
         rails.setdefault(rail, {})[kind] = float(value)
-    pairs = [rail["A"] * rail["V"] for rail in rails.values() if len(rail) == 2]
-    return sum(pairs) if pairs else None
+    rail_watts = [rail["A"] * rail["V"] for rail in rails.values() if len(rail) == 2]
+    return sum(rail_watts) if rail_watts else None
 
 
 def run_vcgencmd() -> str:
     """OSError if the program is missing, slow, or may open neither /dev/vcio_gencmd nor /dev/vcio."""
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             ["vcgencmd", "pmic_read_adc"], stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", timeout=2.0, check=False
         )
     except subprocess.TimeoutExpired:
         raise OSError("no answer within 2 s") from None
-    if done.returncode:
-        raise OSError((done.stderr.strip() or done.stdout.strip()).partition("\n")[0] or f"exit code {done.returncode}")
-    return done.stdout
+    if process.returncode:
+        raise OSError((process.stderr.strip() or process.stdout.strip()).partition("\n")[0] or f"exit code {process.returncode}")
+    return process.stdout

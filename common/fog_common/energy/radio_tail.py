@@ -5,25 +5,25 @@ from __future__ import annotations
 from fog_common.energy.hardware import Radio
 
 
-class Tail:
+class RadioTail:
     """One radio over time. Times are seconds of one clock, and `now` never falls."""
 
     def __init__(self, radio: Radio) -> None:
         self._radio = radio
         self._joules = 0.0
-        self._quiet_from: float | None = None
+        self._last_transfer_end: float | None = None
         """End of the last transfer; None before the first."""
 
-    def connected(self, now: float, until: float) -> None:
+    def record_transfer(self, now: float, until: float) -> None:
         """Bytes move from now until then."""
-        quiet_from, radio = self._quiet_from, self._radio
+        last_transfer_end, radio = self._last_transfer_end, self._radio
         if not (radio.tail_w or radio.promotion_j):
             return
-        asleep = quiet_from is None or now > quiet_from + radio.tail_s
+        asleep = last_transfer_end is None or now > last_transfer_end + radio.tail_s
         self._joules = self.joules(now) + (radio.promotion_j if asleep else 0.0)
-        self._quiet_from = until if quiet_from is None else max(until, quiet_from)
+        self._last_transfer_end = until if last_transfer_end is None else max(until, last_transfer_end)
 
     def joules(self, now: float) -> float:
         """Joules of all tails and promotions so far."""
-        quiet_s = 0.0 if self._quiet_from is None else max(0.0, now - self._quiet_from)
+        quiet_s = 0.0 if self._last_transfer_end is None else max(0.0, now - self._last_transfer_end)
         return self._joules + self._radio.tail_w * min(quiet_s, self._radio.tail_s)

@@ -1,4 +1,4 @@
-"""The contract of a sensor: joules since the reader was made, or None. `Integral` makes joules of watts.
+"""The contract of a sensor: joules since the reader was made, or None. `PowerIntegrator` makes joules of watts.
 
 None means unknown for now (a sensor failed, a battery is charging), never zero.
 """
@@ -13,12 +13,12 @@ from fog_common.compat.backports import Self
 from fog_common.energy.model import EnergyConfig
 from fog_common.errors import FogError
 
-Covers = Literal["node", "board", "cards"]
+SensorCoverage = Literal["node", "board", "cards"]
 """node: all of it, graphics cards included. board: the node without its cards. cards: the graphics cards only."""
 
 MAX_GAP_S: Final = 120.0
 """A power sensor that was not read for so long says nothing about the time between."""
-MOST_W: Final = 20_000.0
+MAX_PLAUSIBLE_W: Final = 20_000.0
 """No node draws more."""
 NO_READING: Final = "it gives no reading"
 IMPLAUSIBLE: Final = "its readings are implausible"
@@ -30,63 +30,63 @@ class NoReading(FogError):
     """The machine has the sensor, but it cannot be read. The message says why."""
 
 
-class Reader(Protocol):
+class EnergyReader(Protocol):
     name: str
     source: str
     """The kind of truth: measured, or fitted (a correction from the literature)."""
-    covers: Covers
+    covers: SensorCoverage
     period_s: float
     """Read at least this often: 1 s for a sensor of watts."""
-    held: bool
+    interval_open: bool
     """The last reading says nothing about the time since the one before: the interval goes on until the next."""
-    why: str | None
+    failure_reason: str | None
     """Why the last reading was None, for a person; None if the reason is not known."""
 
     def read_joules(self, now: float) -> float | None: ...
 
 
-class Sensor(Reader, Protocol):
+class Sensor(EnergyReader, Protocol):
     """A kind of reader that can be looked for: a row of the registry. Its name is the value of `energy.reader`."""
 
     @classmethod
-    def found(cls, config: EnergyConfig, root: Path) -> Self | None:
+    def detect(cls, config: EnergyConfig, root: Path) -> Self | None:
         """The reader of this machine, once it has given a reading; None if the machine has no such sensor. root: holds /sys; tests use a folder.
 
         NoReading if the sensor is there and should be readable, but is not.
         """
 
 
-class Integral:
+class PowerIntegrator:
     """Joules from a sensor of watts: trapezoids between readings. A gap (no reading, or too long ago) is not bridged."""
 
     name = "integral"
     source = "measured"
-    covers: Covers = "node"
+    covers: SensorCoverage = "node"
     period_s = 1.0
-    held = False
-    why: str | None = None
+    interval_open = False
+    failure_reason: str | None = None
 
-    def __init__(self, watts: Callable[[], float | None]) -> None:
-        self._watts = watts
+    def __init__(self, read_watts: Callable[[], float | None]) -> None:
+        self._read_watts = read_watts
         self._joules = 0.0
-        self._last: tuple[float, float] | None = None
+        self._last_reading: tuple[float, float] | None = None
 
-    def tried(self) -> Self:
+    def probe(self) -> Self:
         """This reader, if it gives a reading; NoReading if not. The reading counts for nothing."""
-        total, self._last = self.read_joules(0.0), None
+        total, self._last_reading = self.read_joules(0.0), None
         if total is None:
-            raise NoReading(self.why or NO_READING)
+            raise NoReading(self.failure_reason or NO_READING)
         return self
 
     def read_joules(self, now: float) -> float | None:
-        last, self._last, self.why = self._last, None, None
-        watts = self._watts()
+        last_reading, self._last_reading, self.failure_reason = self._last_reading, None, None
+        watts = self._read_watts()
         if watts is None:
             return None
-        if not 0 <= watts <= MOST_W:
-            self.why = IMPLAUSIBLE
+        if not 0 <= watts <= MAX_PLAUSIBLE_W:
+            self.failure_reason = IMPLAUSIBLE
             return None
-        if last is not None and 0 <= now - last[0] <= MAX_GAP_S:
-            self._joules += (now - last[0]) * (watts + last[1]) / 2
-        self._last = (now, watts)
+        if last_reading is not None and 0 <= now - last_reading[0] <= MAX_GAP_S:
+            self._joules += (now - last_reading[0]) * (watts + last_reading[1]) / 2
+        self._last_reading = (now, watts)
         return self._joules

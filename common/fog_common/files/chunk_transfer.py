@@ -9,21 +9,24 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from fog_common.files.sealed_chunks import PARCEL_BYTES
+from fog_common.files.sealed_chunks import MAX_ENVELOPE_OVERHEAD_BYTES
 from fog_common.files.store import stored_file
 from fog_common.ids import CLOUD_SITE
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.transfer.endpoint import Endpoint
-from fog_common.transfer.messages import Address, Arrived, BlobMeta, Content, PublishFrame, TransferLimits
+from fog_common.transfer.messages import Address, BlobMeta, MessageArrived, MessageContent, PublishFrame, TransferLimits
 from fog_common.wire import topics
-from fog_common.wire.control.fragments import smallest
-from fog_common.wire.files.chunks import MAX_QUERY_BYTES, MOST_PIECE_BYTES, PieceQuery
+from fog_common.wire.control.fragments import min_known_limit
+from fog_common.wire.files.chunks import MAX_CHUNK_BYTES, MAX_QUERY_BYTES, ChunkQuery
 
 _PEER: Final = Address("peer", CLOUD_SITE, "cloud", topics.FILES)
-_ME: Final = replace(_PEER, node="me")
-_ROUTE: Final = topics.Route("to", CLOUD_SITE, _ME.node, _PEER.node, topics.FILES)
+_LOCAL: Final = replace(_PEER, node="me")
+_ROUTE: Final = topics.Route("to", CLOUD_SITE, _LOCAL.node, _PEER.node, topics.FILES)
 _LIMITS: Final = TransferLimits(
-    max_letter_bytes=MAX_QUERY_BYTES, max_blob_bytes=MOST_PIECE_BYTES + PARCEL_BYTES, peer_bytes=2 * MOST_PIECE_BYTES, guest_bytes=0
+    max_body_bytes=MAX_QUERY_BYTES,
+    max_blob_bytes=MAX_CHUNK_BYTES + MAX_ENVELOPE_OVERHEAD_BYTES,
+    peer_bytes=2 * MAX_CHUNK_BYTES,
+    unknown_sender_bytes=0,
 )
 
 
@@ -32,40 +35,40 @@ def next_serial(now: float, last: int) -> int:
     return max(last + 1, int(now * 1e6))
 
 
-class WholePiece(NamedTuple):
+class ReceivedChunk(NamedTuple):
     content: memoryview
     sealed: bool
 
 
-class OutgoingPiece:
-    def __init__(self, now: float, query: PieceQuery, content: bytes, incarnation: int, payload_bytes: int, sealed: bool) -> None:
+class OutgoingChunk:
+    def __init__(self, now: float, query: ChunkQuery, content: bytes, incarnation: int, max_payload_bytes: int, sealed: bool) -> None:
         """payload_bytes: longest message that the sender's broker passes on; 0 = of any length."""
         self.query, self.size_bytes = query, len(content)
-        self.heard_at = now
+        self.last_received_at = now
         self.sent_bytes = 0
         """Of all frames, repairs included."""
         blobs, digest = MemoryBlobs(), stored_file(content).digest
         blobs.put(digest, content)
-        limits = _LIMITS.within(smallest(_LIMITS.chunk_bytes, payload_bytes, query.payload_bytes))
-        self._endpoint = Endpoint(_ME, topics.FILES, topics.FILES, incarnation, blobs, limits)
-        self._endpoint.send(now, _PEER, Content("", "", _body(query, sealed), (BlobMeta(digest, len(content)),)), query.ticket)
+        limits = _LIMITS.for_max_payload(min_known_limit(_LIMITS.chunk_bytes, max_payload_bytes, query.max_payload_bytes))
+        self._endpoint = Endpoint(_LOCAL, topics.FILES, topics.FILES, incarnation, blobs, limits)
+        self._endpoint.send(now, _PEER, MessageContent("", "", _message_body(query, sealed), (BlobMeta(digest, len(content)),)), query.request_id)
         self._blobs = blobs
 
     @property
-    def answered(self) -> bool:
-        return not self._endpoint.has(self.query.ticket)
+    def is_acknowledged(self) -> bool:
+        return not self._endpoint.is_pending(self.query.request_id)
 
     def on_frame(self, now: float, payload: bytes) -> None:
         if not self._endpoint.on_frame(now, _ROUTE, payload):
-            self.heard_at = now
+            self.last_received_at = now
 
-    def on_repeated(self, now: float) -> None:
+    def on_repeated_query(self, now: float) -> None:
         """The receiver asks again: find out which frames it lacks."""
-        self.heard_at = now
+        self.last_received_at = now
         self._endpoint.connected(now)
 
-    def take(self) -> list[bytes]:
-        frames = _frames(self._endpoint)
+    def take_frames(self) -> list[bytes]:
+        frames = _take_frames(self._endpoint)
         self.sent_bytes += sum(map(len, frames))
         return frames
 
@@ -75,36 +78,36 @@ class OutgoingPiece:
         self._blobs.clear()
 
 
-class IncomingPiece:
-    def __init__(self, now: float, query: PieceQuery) -> None:
+class IncomingChunk:
+    def __init__(self, now: float, query: ChunkQuery) -> None:
         self.query = query
-        self.asked_at = self.progress_at = now
+        self.requested_at = self.progress_at = now
         self._blobs = MemoryBlobs()
-        self._endpoint = Endpoint(_ME, topics.FILES, topics.FILES, query.ticket, self._blobs, _LIMITS, {_PEER.node: _PEER}.get)
+        self._endpoint = Endpoint(_LOCAL, topics.FILES, topics.FILES, query.request_id, self._blobs, _LIMITS, {_PEER.node: _PEER}.get)
 
-    def on_frame(self, now: float, payload: bytes) -> WholePiece | None:
+    def on_frame(self, now: float, payload: bytes) -> ReceivedChunk | None:
         """The piece, if this frame completes it."""
-        endpoint, piece = self._endpoint, None
-        before = endpoint.received(_PEER.node)
+        endpoint, chunk = self._endpoint, None
+        received_before = endpoint.received_bytes(_PEER.node)
         endpoint.on_frame(now, _ROUTE, payload)
-        if endpoint.received(_PEER.node) > before:
+        if endpoint.received_bytes(_PEER.node) > received_before:
             self.progress_at = now
-        for letter in (output.letter for output in endpoint.arrivals() if isinstance(output, Arrived)):
-            endpoint.accept(letter)
-            blobs, sealed = letter.content.blobs, letter.content.body == _body(self.query, True)
-            longest = self.query.length + (PARCEL_BYTES if sealed else 0)
-            if letter.content.body == _body(self.query, sealed) and len(blobs) == 1 and 0 < blobs[0].size <= longest:
-                piece = WholePiece(self._blobs[blobs[0].digest], sealed)
+        for message in (output.message for output in endpoint.take_arrivals() if isinstance(output, MessageArrived)):
+            endpoint.accept(message)
+            blobs, sealed = message.content.blobs, message.content.body == _message_body(self.query, True)
+            max_bytes = self.query.length + (MAX_ENVELOPE_OVERHEAD_BYTES if sealed else 0)
+            if message.content.body == _message_body(self.query, sealed) and len(blobs) == 1 and 0 < blobs[0].size <= max_bytes:
+                chunk = ReceivedChunk(self._blobs[blobs[0].digest], sealed)
         self._blobs.clear()
-        return piece
+        return chunk
 
-    def take(self) -> list[bytes]:
-        return _frames(self._endpoint)
-
-
-def _body(query: PieceQuery, sealed: bool) -> bytes:
-    return (b"%d sealed" if sealed else b"%d") % query.ticket
+    def take_frames(self) -> list[bytes]:
+        return _take_frames(self._endpoint)
 
 
-def _frames(endpoint: Endpoint) -> list[bytes]:
+def _message_body(query: ChunkQuery, sealed: bool) -> bytes:
+    return (b"%d sealed" if sealed else b"%d") % query.request_id
+
+
+def _take_frames(endpoint: Endpoint) -> list[bytes]:
     return [bytes(output.payload) for output in endpoint.take() if isinstance(output, PublishFrame)]

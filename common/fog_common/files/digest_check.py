@@ -6,7 +6,7 @@ from typing import Final
 
 from blake3 import blake3
 
-from fog_common.files.store import FileStore, digest_in
+from fog_common.files.store import FileStore, digest_from_name
 
 STEP_BYTES: Final = 2 << 20
 
@@ -25,4 +25,4 @@ class DigestCheck:
             return False
         self._hash.update(content)
         self.read_bytes += len(content)
-        return None if len(content) == STEP_BYTES else self._hash.hexdigest() == digest_in(self.name)
+        return None if len(content) == STEP_BYTES else self._hash.hexdigest() == digest_from_name(self.name)

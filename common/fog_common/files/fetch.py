@@ -10,30 +10,30 @@ from __future__ import annotations
 from typing import Final
 
 from fog_common.errors import WireError
-from fog_common.files.chunk_transfer import IncomingPiece, WholePiece, next_serial
+from fog_common.files.chunk_transfer import IncomingChunk, ReceivedChunk, next_serial
 from fog_common.files.digest_check import DigestCheck
-from fog_common.files.sealed_chunks import REFUSED_PIECE, SPOOL_BYTES, PieceTerms, spool, spool_name
-from fog_common.files.store import DISK_FULL, FileStore, lack_of_room, partial_name, unwritable
+from fog_common.files.sealed_chunks import REFUSED_CHUNK_MESSAGE, SPOOL_THRESHOLD_BYTES, ChunkPolicy, spool_chunk, spool_name
+from fog_common.files.store import DISK_FULL, FileStore, describe_write_error, disk_space_error, partial_name
 from fog_common.wire.files import chunks
-from fog_common.wire.files.chunks import LEAST_PIECE_BYTES, MOST_PIECE_BYTES, NoPiece, PieceLack, PieceQuery
+from fog_common.wire.files.chunks import MAX_CHUNK_BYTES, MIN_CHUNK_BYTES, ChunkQuery, ChunkRefusal, ChunkRefusalReason
 from fog_common.wire.serving.deployment import StoredFile
 
-FIRST_PIECE_BYTES: Final = 64 << 10
-PIECE_S: Final = 1.0
+FIRST_CHUNK_BYTES: Final = 64 << 10
+TARGET_CHUNK_S: Final = 1.0
 """Time that a piece should take: control messages on the same connection wait behind it."""
-PIECE_ROUND_TRIPS: Final = 16
-MAX_PIECE_S: Final = 10.0
+CHUNK_ROUND_TRIPS: Final = 16
+MAX_CHUNK_S: Final = 10.0
 """The link is idle for a round trip between two pieces, so on a far link a piece takes longer, up to this."""
-BROKEN_PIECE_S: Final = 2.0
+UNSTABLE_LINK_CHUNK_S: Final = 2.0
 """The same once the link has broken, which costs the piece that is on its way."""
 IP_OVERHEAD: Final = 1.05
 """IP bytes for each byte of a piece."""
-REPEAT_S: Final = 2.0
-"""Time without new bytes after which the query is repeated; it grows with the silence up to REPEAT_MAX_S."""
-REPEAT_MAX_S: Final = 10.0
-STALL_S: Final = 20.0
+RETRY_S: Final = 2.0
+"""Time without new bytes after which the query is repeated; it grows with the silence up to MAX_RETRY_S."""
+MAX_RETRY_S: Final = 10.0
+STALL_TIMEOUT_S: Final = 20.0
 """Time without new bytes after which the shortest piece is asked for instead; doubled each time, for a link that is only slow."""
-LACKS: Final[dict[PieceLack, str]] = {
+REFUSAL_MESSAGES: Final[dict[ChunkRefusalReason, str]] = {
     "missing": "it is missing on the disk of {}",
     "damaged": "it is damaged on the disk of {}",
     "too_often": "{} has sent it too often in the last few minutes",
@@ -42,7 +42,7 @@ LACKS: Final[dict[PieceLack, str]] = {
 
 
 class FileFetch:
-    """Publish what `take()` returns to the sender; call `on_timer` when `next_timer()` is reached. It ends `done`, or with `why`."""
+    """Publish what `take_frames()` returns to the sender; call `on_timer` when `next_timer()` is reached. It ends `done`, or with `error`."""
 
     def __init__(
         self,
@@ -51,198 +51,198 @@ class FileFetch:
         file: StoredFile,
         sender: str = "the coordinator",
         check_first: bool = False,
-        terms: PieceTerms = PieceTerms(),
+        policy: ChunkPolicy = ChunkPolicy(),
     ) -> None:
-        """sender: as `why` names it. check_first: the file should be there, so that its absence counts as damage."""
-        self._store, self.file, self._sender, self._terms = store, file, sender, terms
-        self._partial = partial_name(file.digest)
-        self.payload_bytes = 0
-        """As in PieceQuery; set by the owner."""
+        """sender: as `error` names it. check_first: the file should be there, so that its absence counts as damage."""
+        self._store, self.file, self._sender, self._policy = store, file, sender, policy
+        self._partial_name = partial_name(file.digest)
+        self.max_payload_bytes = 0
+        """As in ChunkQuery; set by the owner."""
         self.rtt_s = 0.0
         self.max_bytes_per_s: float | None = None
         """The link's round trip, and a cap on the mean rate; set by the owner."""
         self.stalled = False
         """The last piece did not come, and a short one is asked for instead."""
-        self.have_bytes = 0
-        self.came_bytes = 0
+        self.stored_bytes = 0
+        self.received_bytes = 0
         """In this try."""
         self.progress_at = now
         """When bytes last came, or were checked."""
         self.done = False
-        self.why: str | None = None
+        self.error: str | None = None
         self.disk_full = False
         self.found_damaged = False
         """A file of this name was there, did not match, and is deleted."""
-        self.awaits_opening = False
-        """Nothing goes on until the owner has had the spool opened, and calls `on_opened`."""
-        self._spooled_bytes, self._max_piece_s = 0, MAX_PIECE_S
-        self._check = DigestCheck(store, file.digest) if check_first or store.size(file.digest) is not None else None
-        self._piece: IncomingPiece | None = None
-        self._length, self._ticket, self._stall_s = FIRST_PIECE_BYTES, 0, STALL_S
-        self._due = self._ask_at = now
+        self.awaits_unsealing = False
+        """Nothing goes on until the owner has had the spool opened, and calls `on_unsealed`."""
+        self._spooled_bytes, self._max_chunk_s = 0, MAX_CHUNK_S
+        self._digest_check = DigestCheck(store, file.digest) if check_first or store.size(file.digest) is not None else None
+        self._chunk: IncomingChunk | None = None
+        self._chunk_bytes, self._request_id, self._stall_timeout_s = FIRST_CHUNK_BYTES, 0, STALL_TIMEOUT_S
+        self._next_timer_at = self._next_request_at = now
         """Times of the next timer, and from which the cap allows the next piece."""
-        self._out: list[bytes] = []
+        self._outbox: list[bytes] = []
 
     @property
     def ended(self) -> bool:
-        return self.done or bool(self.why)
+        return self.done or bool(self.error)
 
     @property
-    def awaits_piece(self) -> bool:
-        return self._piece is not None
+    def awaits_chunk(self) -> bool:
+        return self._chunk is not None
 
-    def take(self) -> list[bytes]:
-        payloads, self._out = self._out, []
+    def take_frames(self) -> list[bytes]:
+        payloads, self._outbox = self._outbox, []
         return payloads
 
     def next_timer(self) -> float | None:
-        return None if self.ended or self.awaits_opening else self._due
+        return None if self.ended or self.awaits_unsealing else self._next_timer_at
 
     def on_connected(self, now: float) -> None:
         """Ask again at once. The time without a connection does not count as a stall."""
-        self._due = self.progress_at = now
-        if self._piece is None:
+        self._next_timer_at = self.progress_at = now
+        if self._chunk is None:
             return
-        self._piece.progress_at = now
-        if (piece_s := self._piece_s) > BROKEN_PIECE_S:
-            self._piece, self._length = None, max(LEAST_PIECE_BYTES, int(self._length * BROKEN_PIECE_S / piece_s))
-            self._max_piece_s = BROKEN_PIECE_S
+        self._chunk.progress_at = now
+        if (chunk_s := self._target_chunk_s) > UNSTABLE_LINK_CHUNK_S:
+            self._chunk, self._chunk_bytes = None, max(MIN_CHUNK_BYTES, int(self._chunk_bytes * UNSTABLE_LINK_CHUNK_S / chunk_s))
+            self._max_chunk_s = UNSTABLE_LINK_CHUNK_S
 
     def on_timer(self, now: float) -> None:
-        if self.ended or self.awaits_opening or now < self._due:
+        if self.ended or self.awaits_unsealing or now < self._next_timer_at:
             return
         try:
-            if self._check is not None:
-                self._check_on(now, self._check)
-            elif self._piece is None:
-                self._begin(now)
-            elif now >= self._piece.progress_at + self._stall_s or self._piece.query.payload_bytes != self.payload_bytes:
-                self._length, self._stall_s, self.stalled = LEAST_PIECE_BYTES, 2 * self._stall_s, True
-                self._go_on(now)
+            if self._digest_check is not None:
+                self._continue_digest_check(now, self._digest_check)
+            elif self._chunk is None:
+                self._start_or_resume(now)
+            elif now >= self._chunk.progress_at + self._stall_timeout_s or self._chunk.query.max_payload_bytes != self.max_payload_bytes:
+                self._chunk_bytes, self._stall_timeout_s, self.stalled = MIN_CHUNK_BYTES, 2 * self._stall_timeout_s, True
+                self._advance(now)
             else:
-                self._ask(now, self._piece)
+                self._send_query(now, self._chunk)
         except OSError as error:
-            self._unwritable(error)
+            self._fail_on_write_error(error)
 
     def on_frame(self, now: float, payload: bytes) -> None:
         """Any payload of the sender. WireError for a malformed message."""
-        piece, message = self._piece, chunks.decode(payload)
-        if piece is None or self.ended:
+        chunk, message = self._chunk, chunks.decode(payload)
+        if chunk is None or self.ended:
             return
         if message is not None:
-            if isinstance(message, NoPiece) and message.ticket == piece.query.ticket:
-                self.why = LACKS[message.lack].format(self._sender)
+            if isinstance(message, ChunkRefusal) and message.request_id == chunk.query.request_id:
+                self.error = REFUSAL_MESSAGES[message.reason].format(self._sender)
             return
-        whole = piece.on_frame(now, payload)
-        self._out += piece.take()
-        if whole is not None or piece.progress_at > max(self.progress_at, piece.asked_at):
-            self.progress_at, self._due = now, now + REPEAT_S
-        if whole is not None:
-            self.came_bytes += len(whole.content)
-            self._size_next(len(whole.content), now - piece.asked_at)
+        received_chunk = chunk.on_frame(now, payload)
+        self._outbox += chunk.take_frames()
+        if received_chunk is not None or chunk.progress_at > max(self.progress_at, chunk.requested_at):
+            self.progress_at, self._next_timer_at = now, now + RETRY_S
+        if received_chunk is not None:
+            self.received_bytes += len(received_chunk.content)
+            self._adapt_chunk_size(len(received_chunk.content), now - chunk.requested_at)
             if self.max_bytes_per_s:
-                self._ask_at = piece.asked_at + IP_OVERHEAD * len(whole.content) / self.max_bytes_per_s
+                self._next_request_at = chunk.requested_at + IP_OVERHEAD * len(received_chunk.content) / self.max_bytes_per_s
             try:
-                if self._has_room():  # others write to the same disk
-                    self._keep(piece.query.offset, whole)
-                    self._go_on(now)
+                if self._check_disk_space():  # others write to the same disk
+                    self._store_chunk(chunk.query.offset, received_chunk)
+                    self._advance(now)
             except WireError as error:
-                self.why = REFUSED_PIECE.format(error)
+                self.error = REFUSED_CHUNK_MESSAGE.format(error)
             except OSError as error:
-                self._unwritable(error)
+                self._fail_on_write_error(error)
 
-    def on_opened(self, now: float, why: str | None) -> None:
+    def on_unsealed(self, now: float, error: str | None) -> None:
         """The spool's content is in the partial file. why: the reason if a part of it is not, otherwise None."""
         self._store.delete(spool_name(self.file.digest))
-        self.have_bytes = self._store.size(self._partial) or 0
-        self.awaits_opening, self._spooled_bytes, self.why, self.progress_at, self._due = False, 0, why, now, now
+        self.stored_bytes = self._store.size(self._partial_name) or 0
+        self.awaits_unsealing, self._spooled_bytes, self.error, self.progress_at, self._next_timer_at = False, 0, error, now, now
 
     @property
-    def _piece_s(self) -> float:
-        return min(self._max_piece_s, max(PIECE_S, PIECE_ROUND_TRIPS * self.rtt_s))
+    def _target_chunk_s(self) -> float:
+        return min(self._max_chunk_s, max(TARGET_CHUNK_S, CHUNK_ROUND_TRIPS * self.rtt_s))
 
-    def _size_next(self, size_bytes: int, seconds: float) -> None:
+    def _adapt_chunk_size(self, size_bytes: int, seconds: float) -> None:
         """Fit the next piece to the rate at which this one came."""
         bytes_per_s = size_bytes / max(seconds - self.rtt_s, seconds / 2, 1e-6)
-        growth = 4 * self._piece_s / PIECE_S
-        self._length = int(max(LEAST_PIECE_BYTES, min(bytes_per_s * self._piece_s, growth * self._length, MOST_PIECE_BYTES)))
-        self._stall_s, self.stalled = STALL_S, False
+        max_growth = 4 * self._target_chunk_s / TARGET_CHUNK_S
+        self._chunk_bytes = int(max(MIN_CHUNK_BYTES, min(bytes_per_s * self._target_chunk_s, max_growth * self._chunk_bytes, MAX_CHUNK_BYTES)))
+        self._stall_timeout_s, self.stalled = STALL_TIMEOUT_S, False
 
-    def _keep(self, offset: int, piece: WholePiece) -> None:
+    def _store_chunk(self, offset: int, chunk: ReceivedChunk) -> None:
         """WireError for a piece that does not meet the terms."""
-        terms, digest = self._terms, self.file.digest
-        if not piece.sealed:
-            if not terms.plain or self._spooled_bytes:
+        policy, digest = self._policy, self.file.digest
+        if not chunk.sealed:
+            if not policy.allow_plaintext or self._spooled_bytes:
                 raise WireError(f"it is not sealed; while {self._sender} does not seal, the receiver needs `insecure: true` under `broker:`")
-            self._store.append(self._partial, piece.content)
-        elif terms.opener is not None:
-            self._store.append(self._partial, terms.opener(digest, offset, piece.content))
-        elif terms.spools:
-            self._spooled_bytes += spool(self._store, digest, offset, piece.content)
+            self._store.append(self._partial_name, chunk.content)
+        elif policy.opener is not None:
+            self._store.append(self._partial_name, policy.opener(digest, offset, chunk.content))
+        elif policy.spool_sealed:
+            self._spooled_bytes += spool_chunk(self._store, digest, offset, chunk.content)
         else:
             raise WireError("it is sealed, and the receiver's configuration has no `identity:`")
 
-    def _begin(self, now: float) -> None:
+    def _start_or_resume(self, now: float) -> None:
         """Begin, or go on after a pause."""
-        self.have_bytes = (self._store.size(self._partial) or 0) + self._spooled_bytes
-        if not self._has_room():
+        self.stored_bytes = (self._store.size(self._partial_name) or 0) + self._spooled_bytes
+        if not self._check_disk_space():
             return
-        if self._terms.spools and not self._spooled_bytes and self._store.size(spool_name(self.file.digest)) is not None:
-            self.awaits_opening = True
+        if self._policy.spool_sealed and not self._spooled_bytes and self._store.size(spool_name(self.file.digest)) is not None:
+            self.awaits_unsealing = True
             return
         if not self.file.size_bytes:
-            self._store.append(self._partial, b"")
-        self._go_on(now)
+            self._store.append(self._partial_name, b"")
+        self._advance(now)
 
-    def _has_room(self) -> bool:
+    def _check_disk_space(self) -> bool:
         """Whether the rest of the file fits, beside a spool that is being opened; if not, the try ends."""
-        rest = self.file.size_bytes - self.have_bytes
-        twice = min(rest + self._spooled_bytes, SPOOL_BYTES + MOST_PIECE_BYTES) if self._terms.spools else 0
-        self.why = lack_of_room(self._store, rest + twice)
-        self.disk_full = bool(self.why)
+        remaining_bytes = self.file.size_bytes - self.stored_bytes
+        spool_overlap_bytes = min(remaining_bytes + self._spooled_bytes, SPOOL_THRESHOLD_BYTES + MAX_CHUNK_BYTES) if self._policy.spool_sealed else 0
+        self.error = disk_space_error(self._store, remaining_bytes + spool_overlap_bytes)
+        self.disk_full = bool(self.error)
         return not self.disk_full
 
-    def _go_on(self, now: float) -> None:
+    def _advance(self, now: float) -> None:
         """Ask for the next piece, or wait for the spool's opening, or begin the check."""
-        self.have_bytes = (self._store.size(self._partial) or 0) + self._spooled_bytes
-        if self._spooled_bytes >= SPOOL_BYTES or (self._spooled_bytes and self.have_bytes >= self.file.size_bytes):
-            self._piece, self.awaits_opening = None, True
+        self.stored_bytes = (self._store.size(self._partial_name) or 0) + self._spooled_bytes
+        if self._spooled_bytes >= SPOOL_THRESHOLD_BYTES or (self._spooled_bytes and self.stored_bytes >= self.file.size_bytes):
+            self._chunk, self.awaits_unsealing = None, True
             return
-        if self.have_bytes >= self.file.size_bytes:
-            self._piece, self._check, self._due = None, DigestCheck(self._store, self._partial), now
+        if self.stored_bytes >= self.file.size_bytes:
+            self._chunk, self._digest_check, self._next_timer_at = None, DigestCheck(self._store, self._partial_name), now
             return
-        if now < self._ask_at:
-            self._piece, self._due = None, self._ask_at
+        if now < self._next_request_at:
+            self._chunk, self._next_timer_at = None, self._next_request_at
             return
         if self.max_bytes_per_s:
-            self._length = max(LEAST_PIECE_BYTES, min(self._length, int(self.max_bytes_per_s * self._piece_s)))
-        self._ticket = next_serial(now, self._ticket)
-        self._piece = IncomingPiece(now, PieceQuery(self._ticket, self.file.digest, self.have_bytes, self._length, self.payload_bytes))
-        self._ask(now, self._piece)
+            self._chunk_bytes = max(MIN_CHUNK_BYTES, min(self._chunk_bytes, int(self.max_bytes_per_s * self._target_chunk_s)))
+        self._request_id = next_serial(now, self._request_id)
+        self._chunk = IncomingChunk(now, ChunkQuery(self._request_id, self.file.digest, self.stored_bytes, self._chunk_bytes, self.max_payload_bytes))
+        self._send_query(now, self._chunk)
 
-    def _ask(self, now: float, piece: IncomingPiece) -> None:
-        self._out.append(chunks.encode(piece.query))
-        self._due = now + min(max(REPEAT_S, (now - self.progress_at) / 2), REPEAT_MAX_S)
+    def _send_query(self, now: float, chunk: IncomingChunk) -> None:
+        self._outbox.append(chunks.encode(chunk.query))
+        self._next_timer_at = now + min(max(RETRY_S, (now - self.progress_at) / 2), MAX_RETRY_S)
 
-    def _check_on(self, now: float, check: DigestCheck) -> None:
+    def _continue_digest_check(self, now: float, check: DigestCheck) -> None:
         matches, self.progress_at = check.step(), now
         if matches is None:
             return
-        self._check = None
+        self._digest_check = None
         if not matches:
             self._store.delete(check.name)
-            self.have_bytes = 0
-            if check.name == self._partial:
-                self.why = "the received bytes do not match its digest"
+            self.stored_bytes = 0
+            if check.name == self._partial_name:
+                self.error = "the received bytes do not match its digest"
             else:
                 self.found_damaged = True
         elif check.read_bytes != self.file.size_bytes:
-            self.why = f"it has {check.read_bytes} B, not {self.file.size_bytes} B"
+            self.error = f"it has {check.read_bytes} B, not {self.file.size_bytes} B"
         else:
-            if check.name == self._partial:
-                self._store.rename(self._partial, self.file.digest)
-            self.done, self.have_bytes = True, self.file.size_bytes
+            if check.name == self._partial_name:
+                self._store.rename(self._partial_name, self.file.digest)
+            self.done, self.stored_bytes = True, self.file.size_bytes
 
-    def _unwritable(self, error: OSError) -> None:
-        self.why = unwritable(error)
-        self.disk_full = self.why == DISK_FULL
+    def _fail_on_write_error(self, error: OSError) -> None:
+        self.error = describe_write_error(error)
+        self.disk_full = self.error == DISK_FULL

@@ -9,22 +9,22 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from fog_common.buffers import pieces
+from fog_common.buffers import iter_chunks
 from fog_common.files.store import stored_file
-from fog_common.system.durable_files import adopt, sync_folder
+from fog_common.system.durable_files import link_mapped_file, sync_folder
 from fog_common.wire.serving.deployment import StoredFile
 
 _NAME: Final = re.compile(r"[0-9a-f]{64}(\.[a-z0-9]+)?")
 
 
-class FileFolder:
+class FolderFileStore:
     """The folder is made by the first write. Any process or thread may read and `put`; files with other names are left alone."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
 
     @classmethod
-    def under(cls, state_dir: Path) -> FileFolder:
+    def in_state_dir(cls, state_dir: Path) -> FolderFileStore:
         return cls(state_dir / "files")
 
     def path(self, name: str) -> Path:
@@ -34,12 +34,12 @@ class FileFolder:
         return self.folder / name
 
     def names(self) -> list[str]:
-        times = {}
+        modified_ns = {}
         with contextlib.suppress(OSError):
             for name in filter(_NAME.fullmatch, os.listdir(self.folder)):
                 with contextlib.suppress(OSError):
-                    times[name] = self.path(name).stat().st_mtime_ns
-        return sorted(times, key=times.__getitem__)
+                    modified_ns[name] = self.path(name).stat().st_mtime_ns
+        return sorted(modified_ns, key=modified_ns.__getitem__)
 
     def size(self, name: str) -> int | None:
         try:
@@ -54,25 +54,25 @@ class FileFolder:
 
     def put(self, content: bytes | memoryview) -> StoredFile:
         file = stored_file(content)
-        draft = f"{file.digest}.{os.urandom(4).hex()}"
+        temp_name = f"{file.digest}.{os.urandom(4).hex()}"
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
-            if not adopt(content, self.path(draft)):
-                self.append(draft, content)
-            self.rename(draft, file.digest)
+            if not link_mapped_file(content, self.path(temp_name)):
+                self.append(temp_name, content)
+            self.rename(temp_name, file.digest)
         finally:
-            self.delete(draft)
+            self.delete(temp_name)
         return file
 
     def append(self, name: str, content: bytes | memoryview) -> None:
         self.folder.mkdir(parents=True, exist_ok=True)
         with open(self.path(name), "ab") as file:
-            file.writelines(pieces(content))
+            file.writelines(iter_chunks(content))
             file.flush()
             os.fsync(file.fileno())
 
-    def rename(self, name: str, to: str) -> None:
-        os.replace(self.path(name), self.path(to))
+    def rename(self, name: str, new_name: str) -> None:
+        os.replace(self.path(name), self.path(new_name))
         sync_folder(self.folder)
 
     def touch(self, name: str) -> None:

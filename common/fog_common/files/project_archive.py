@@ -46,7 +46,7 @@ def unpack(project: ShippedProject, archive: Path, folder: Path) -> None:
             content = stream.read(project.file.size_bytes + 1)
         if stored_file(content) != project.file:
             raise ValueError(f"{archive} is altered or another file")
-        files = _members(content)
+        files = _read_members(content)
         if folder.exists():
             shutil.rmtree(folder)
         folder.mkdir(parents=True, mode=0o700)
@@ -57,7 +57,7 @@ def unpack(project: ShippedProject, archive: Path, folder: Path) -> None:
         raise Refused(f"project {project.title} cannot be unpacked: {error}; submit the job again") from None
 
 
-def _members(content: bytes) -> dict[str, bytes]:
+def _read_members(content: bytes) -> dict[str, bytes]:
     with zipfile.ZipFile(io.BytesIO(content)) as archive:
         members = archive.infolist()
         if len(members) > MAX_PROJECT_FILES or sum(max(each.file_size, each.compress_size) for each in members) > MAX_PROJECT_BYTES:

@@ -10,70 +10,72 @@ from collections.abc import Callable, Hashable
 from typing import Final
 
 from fog_common.errors import WireError
-from fog_common.files.chunk_transfer import OutgoingPiece, next_serial
-from fog_common.files.sealed_chunks import PieceSeal
+from fog_common.files.chunk_transfer import OutgoingChunk, next_serial
+from fog_common.files.sealed_chunks import ChunkSealer
 from fog_common.wire.files import chunks
-from fog_common.wire.files.chunks import NoPiece, PieceLack, PieceQuery
+from fog_common.wire.files.chunks import ChunkQuery, ChunkRefusal, ChunkRefusalReason
 
-ROOM_BYTES: Final = 32 << 20
-"""Of all pieces on their way, besides SHARE_BYTES for each receiver."""
-SHARE_BYTES: Final = 32 << 10
-IDLE_S: Final = 60.0
+MAX_IN_FLIGHT_BYTES: Final = 32 << 20
+"""Of all pieces on their way, besides MIN_SHARE_BYTES for each receiver."""
+MIN_SHARE_BYTES: Final = 32 << 10
+IDLE_TIMEOUT_S: Final = 60.0
 """Silence of a receiver after which its piece is dropped."""
-MOST_REPEATS: Final = 4
+MAX_RESEND_FACTOR: Final = 4
 """A piece is dropped when its frames add up to so many times its length: false reports of losses must not keep the link busy."""
 
-ReadPiece = Callable[[str, int, int], bytes | PieceLack]
+ReadChunk = Callable[[str, int, int], bytes | ChunkRefusalReason]
 """(digest, offset, length) -> the bytes, or why not. WireError if the receiver may not ask for that file."""
 
 
-class PieceSender:
+class ChunkSender:
     def __init__(self) -> None:
-        self.held_bytes = 0
-        self._pieces: dict[Hashable, OutgoingPiece] = {}
+        self.in_flight_bytes = 0
+        self._chunks: dict[Hashable, OutgoingChunk] = {}
         self._incarnation = 0
 
     def on_frame(
-        self, now: float, receiver: Hashable, payload: bytes, read: ReadPiece, payload_bytes: int = 0, seal: PieceSeal | None = None
+        self, now: float, receiver: Hashable, payload: bytes, read: ReadChunk, max_payload_bytes: int = 0, sealer: ChunkSealer | None = None
     ) -> list[bytes]:
-        """The payloads that answer one of a receiver. payload_bytes: see OutgoingPiece. seal: None sends plain text.
+        """The payloads that answer one of a receiver. payload_bytes: see OutgoingChunk. seal: None sends plain text.
 
         WireError for a message that is dropped.
         """
-        message, piece = chunks.decode(payload), self._pieces.get(receiver)
-        if isinstance(message, NoPiece):
+        message, chunk = chunks.decode(payload), self._chunks.get(receiver)
+        if isinstance(message, ChunkRefusal):
             raise WireError("an answer to no query", "not_allowed")
         if message is None:
-            if piece is None:
+            if chunk is None:
                 return []
-            piece.on_frame(now, payload)
-        elif piece is not None and piece.query == message:
-            piece.on_repeated(now)
+            chunk.on_frame(now, payload)
+        elif chunk is not None and chunk.query == message:
+            chunk.on_repeated_query(now)
         else:
-            return self._begin(now, receiver, message, read, payload_bytes, seal)
-        frames = piece.take()
-        if piece.answered or piece.sent_bytes > MOST_REPEATS * max(piece.size_bytes, SHARE_BYTES):
-            self._drop(receiver)
+            return self._start_chunk(now, receiver, message, read, max_payload_bytes, sealer)
+        frames = chunk.take_frames()
+        if chunk.is_acknowledged or chunk.sent_bytes > MAX_RESEND_FACTOR * max(chunk.size_bytes, MIN_SHARE_BYTES):
+            self._drop_chunk(receiver)
         return frames
 
     def drop_idle(self, now: float) -> None:
-        for receiver in [receiver for receiver, piece in self._pieces.items() if now >= piece.heard_at + IDLE_S]:
-            self._drop(receiver)
+        for receiver in [receiver for receiver, chunk in self._chunks.items() if now >= chunk.last_received_at + IDLE_TIMEOUT_S]:
+            self._drop_chunk(receiver)
 
-    def _begin(self, now: float, receiver: Hashable, query: PieceQuery, read: ReadPiece, payload_bytes: int, seal: PieceSeal | None) -> list[bytes]:
-        self._drop(receiver)
-        share = min(ROOM_BYTES // (len(self._pieces) + 1), (ROOM_BYTES - self.held_bytes) // 4)
-        content = read(query.digest, query.offset, min(query.length, max(SHARE_BYTES, share)))
+    def _start_chunk(
+        self, now: float, receiver: Hashable, query: ChunkQuery, read: ReadChunk, max_payload_bytes: int, sealer: ChunkSealer | None
+    ) -> list[bytes]:
+        self._drop_chunk(receiver)
+        share_bytes = min(MAX_IN_FLIGHT_BYTES // (len(self._chunks) + 1), (MAX_IN_FLIGHT_BYTES - self.in_flight_bytes) // 4)
+        content = read(query.digest, query.offset, min(query.length, max(MIN_SHARE_BYTES, share_bytes)))
         if isinstance(content, str) or not content:
-            return [chunks.encode(NoPiece(query.ticket, content if isinstance(content, str) else "damaged"))]
-        if seal is not None:
-            content = seal(query.digest, query.offset, content)
+            return [chunks.encode(ChunkRefusal(query.request_id, content if isinstance(content, str) else "damaged"))]
+        if sealer is not None:
+            content = sealer(query.digest, query.offset, content)
         self._incarnation = next_serial(now, self._incarnation)
-        piece = self._pieces[receiver] = OutgoingPiece(now, query, content, self._incarnation, payload_bytes, seal is not None)
-        self.held_bytes += piece.size_bytes
-        return piece.take()
+        chunk = self._chunks[receiver] = OutgoingChunk(now, query, content, self._incarnation, max_payload_bytes, sealer is not None)
+        self.in_flight_bytes += chunk.size_bytes
+        return chunk.take_frames()
 
-    def _drop(self, receiver: Hashable) -> None:
-        if (piece := self._pieces.pop(receiver, None)) is not None:
-            self.held_bytes -= piece.size_bytes
-            piece.close()
+    def _drop_chunk(self, receiver: Hashable) -> None:
+        if (chunk := self._chunks.pop(receiver, None)) is not None:
+            self.in_flight_bytes -= chunk.size_bytes
+            chunk.close()

@@ -14,14 +14,14 @@ from typing import IO, Final
 from weakref import WeakSet
 
 from fog_common.buffers import allocate, map_file
-from fog_common.system.heap import recycle
-from fog_common.transfer.blobs import Purpose, Sink
+from fog_common.system.heap import allocate_recycled
+from fog_common.transfer.blobs import BlobPurpose, BlobSink
 
 RESERVED_BYTES: Final = 256 << 20
 """Room on the disk that other nodes' bytes leave free; on small disks a twentieth."""
 WORKING_COPIES: Final = 3
 """Memory that stays free for the work on a blob, in its sizes: a sum in float64, and the mean."""
-FORGET_S: Final = 120.0
+REFUSAL_EXPIRY_S: Final = 120.0
 """A sender that still waits asks again within this time."""
 SYNC_BYTES: Final = 32 << 20
 
@@ -33,59 +33,64 @@ def spare_disk_bytes(folder: Path) -> int:
 
 
 class SpillFolder:
-    """A `fog_common.transfer.blobs.Space` on the disk of a folder. For one thread at a time."""
+    """A `fog_common.transfer.blobs.LargeBlobSpace` on the disk of a folder. For one thread at a time."""
 
     def __init__(
-        self, folder: Path, spare_memory: Callable[[], int] = lambda: 0, spares_disk: bool = False, syncs: bool = False, overflow_bytes: int = 2 << 30
+        self,
+        folder: Path,
+        available_memory: Callable[[], int] = lambda: 0,
+        prefer_memory: bool = False,
+        sync_writes: bool = False,
+        overflow_bytes: int = 2 << 30,
     ) -> None:
         """spare_memory: bytes that the process may still take. spares_disk: blobs that only wait do so in memory, while there is plenty.
         syncs: files go to the disk as they arrive, so that storing one does not stop the caller for long.
         overflow_bytes: one message up to this size may always lie in memory, so that a full disk stops nothing that needs no file.
         """
-        self.folder, self.syncs = folder, syncs
-        self._spare_memory, self._spares_disk, self._overflow_bytes = spare_memory, spares_disk, overflow_bytes
-        self._arriving: WeakSet[_Arrival] = WeakSet()
-        self.overflow: WeakSet[object] = WeakSet()
+        self.folder, self.sync_writes = folder, sync_writes
+        self._available_memory, self._prefer_memory, self._overflow_bytes = available_memory, prefer_memory, overflow_bytes
+        self._open_sinks: WeakSet[_SpillSink] = WeakSet()
+        self.overflow_buffers: WeakSet[object] = WeakSet()
         """Buffers in memory that stand for a file."""
         self.written_bytes = 0
-        self._refused: tuple[float, int, Purpose] = (-math.inf, 0, "use")
+        self._last_refusal: tuple[float, int, BlobPurpose] = (-math.inf, 0, "use")
         """(time, size, purpose) of the last message without room."""
 
     @property
     def problem(self) -> str | None:
-        at, size_bytes, purpose = self._refused
-        if time.monotonic() > at + FORGET_S or self._fits(size_bytes, purpose):
+        refused_at, size_bytes, purpose = self._last_refusal
+        if time.monotonic() > refused_at + REFUSAL_EXPIRY_S or self._fits(size_bytes, purpose):
             return None
         return f"no room in {self.folder} for a model of {size_bytes / 1e6:.0f} MB, which waits at its sender; free some space, and the job will continue"
 
-    def has_room(self, size_bytes: int, purpose: Purpose) -> bool:
+    def has_capacity(self, size_bytes: int, purpose: BlobPurpose) -> bool:
         fits = self._fits(size_bytes, purpose)
-        self._refused = (-math.inf if fits else time.monotonic(), size_bytes, purpose)
+        self._last_refusal = (-math.inf if fits else time.monotonic(), size_bytes, purpose)
         return fits
 
-    def open(self, size_bytes: int, purpose: Purpose) -> Sink:
-        in_memory = purpose == "use" or (purpose == "wait" and self._spares_disk and self._fits_memory(size_bytes, 0.5))
-        arrival = _Arrival(self, size_bytes, purpose, None if in_memory or not self._fits_disk(size_bytes, purpose) else self._file())
-        self._arriving.add(arrival)
-        return arrival
+    def open(self, size_bytes: int, purpose: BlobPurpose) -> BlobSink:
+        in_memory = purpose == "use" or (purpose == "wait" and self._prefer_memory and self._fits_memory(size_bytes, 0.5))
+        sink = _SpillSink(self, size_bytes, purpose, None if in_memory or not self._fits_disk(size_bytes, purpose) else self._open_unnamed_file())
+        self._open_sinks.add(sink)
+        return sink
 
-    def _fits(self, size_bytes: int, purpose: Purpose) -> bool:
-        alone = not self.overflow and size_bytes <= self._overflow_bytes
-        return purpose == "use" or alone or self._fits_disk(size_bytes, purpose) or self._fits_memory(size_bytes, 1.0)
+    def _fits(self, size_bytes: int, purpose: BlobPurpose) -> bool:
+        fits_as_overflow = not self.overflow_buffers and size_bytes <= self._overflow_bytes
+        return purpose == "use" or fits_as_overflow or self._fits_disk(size_bytes, purpose) or self._fits_memory(size_bytes, 1.0)
 
-    def _fits_disk(self, size_bytes: int, purpose: Purpose) -> bool:
+    def _fits_disk(self, size_bytes: int, purpose: BlobPurpose) -> bool:
         """Updates leave room for the checkpoint that is made of them."""
-        promised = sum(each.missing_bytes for each in self._arriving if each.file is not None)
+        reserved_bytes = sum(sink.missing_bytes for sink in self._open_sinks if sink.file is not None)
         try:
-            return promised + size_bytes * (2 if purpose == "wait" else 1) <= spare_disk_bytes(self.folder)
+            return reserved_bytes + size_bytes * (2 if purpose == "wait" else 1) <= spare_disk_bytes(self.folder)
         except OSError:
             return False
 
-    def _fits_memory(self, size_bytes: int, share: float) -> bool:
-        promised = sum(each.missing_bytes for each in self._arriving if each.file is None)
-        return promised + (1 + WORKING_COPIES) * size_bytes <= share * self._spare_memory()
+    def _fits_memory(self, size_bytes: int, fraction: float) -> bool:
+        reserved_bytes = sum(sink.missing_bytes for sink in self._open_sinks if sink.file is None)
+        return reserved_bytes + (1 + WORKING_COPIES) * size_bytes <= fraction * self._available_memory()
 
-    def _file(self) -> IO[bytes] | None:
+    def _open_unnamed_file(self) -> IO[bytes] | None:
         """None if none can be made. One of `tempfile` cannot get a name later, so it is the second choice."""
         try:
             try:
@@ -96,14 +101,14 @@ class SpillFolder:
             return None
 
 
-class _Arrival:
+class _SpillSink:
     """One blob on its way in. It goes on in memory if its file fails."""
 
-    def __init__(self, space: SpillFolder, size_bytes: int, purpose: Purpose, file: IO[bytes] | None) -> None:
+    def __init__(self, space: SpillFolder, size_bytes: int, purpose: BlobPurpose, file: IO[bytes] | None) -> None:
         self._space, self._size, self._purpose, self.file = space, size_bytes, purpose, file
         self.missing_bytes = size_bytes
         if file is None:
-            self._to_memory()
+            self._move_to_memory()
 
     def __del__(self) -> None:
         if self.file is not None:
@@ -115,10 +120,10 @@ class _Arrival:
             with suppress(OSError):
                 if os.pwrite(self.file.fileno(), content, offset) == len(content):
                     self._space.written_bytes += len(content)
-                    if self._space.syncs and self.missing_bytes % SYNC_BYTES < len(content):
+                    if self._space.sync_writes and self.missing_bytes % SYNC_BYTES < len(content):
                         os.fsync(self.file.fileno())
                     return
-            self._to_memory()
+            self._move_to_memory()
         self._memory[offset : offset + len(content)] = content
 
     def read(self, offset: int, length: int) -> memoryview:
@@ -127,17 +132,17 @@ class _Arrival:
     def content(self) -> memoryview:
         if self.file is not None:
             try:
-                self._memory, self.file = map_file(self.file, unnamed=True), None
+                self._memory, self.file = map_file(self.file, is_temporary=True), None
             except OSError:
-                self._to_memory()
+                self._move_to_memory()
         return self._memory.toreadonly()
 
-    def _to_memory(self) -> None:
-        self._memory = rest = (recycle if self._purpose == "use" else allocate)(self._size)
+    def _move_to_memory(self) -> None:
+        self._memory = unfilled = (allocate_recycled if self._purpose == "use" else allocate)(self._size)
         if self._purpose != "use":
-            self._space.overflow.add(rest.obj)
+            self._space.overflow_buffers.add(unfilled.obj)
         if self.file is not None:
-            while rest and (count := os.preadv(self.file.fileno(), [rest], self._size - len(rest))):
-                rest = rest[count:]
+            while unfilled and (count := os.preadv(self.file.fileno(), [unfilled], self._size - len(unfilled))):
+                unfilled = unfilled[count:]
             self.file.close()
             self.file = None

@@ -9,7 +9,7 @@ from fog_common.buffers import content_digest
 from fog_common.errors import FogError
 from fog_common.wire.serving.deployment import StoredFile
 
-SPARE_BYTES: Final = 32_000_000
+MIN_FREE_BYTES: Final = 32_000_000
 """Room on the disk that is left to journal, Saves and logs."""
 DISK_FULL: Final = "the disk is full"
 
@@ -36,7 +36,7 @@ class FileStore(Protocol):
     def append(self, name: str, content: bytes | memoryview) -> None:
         """Extend or begin a file, durably."""
 
-    def rename(self, name: str, to: str) -> None: ...
+    def rename(self, name: str, new_name: str) -> None: ...
 
     def touch(self, name: str) -> None:
         """Make the file, if it is there, the last of `names`."""
@@ -47,13 +47,13 @@ class FileStore(Protocol):
     def free_bytes(self) -> int: ...
 
 
-def lack_of_room(store: FileStore, size_bytes: int) -> str | None:
-    """Why so many more bytes may not be written, for a person; None if they leave SPARE_BYTES free."""
-    needed, free = size_bytes + SPARE_BYTES, store.free_bytes()
+def disk_space_error(store: FileStore, size_bytes: int) -> str | None:
+    """Why so many more bytes may not be written, for a person; None if they leave MIN_FREE_BYTES free."""
+    needed, free = size_bytes + MIN_FREE_BYTES, store.free_bytes()
     return f"{DISK_FULL}: {needed / 1000000.0:.0f} MB must be free, but only {free / 1000000.0:.0f} MB are" if needed > free else None
 
 
-def unwritable(error: OSError) -> str:
+def describe_write_error(error: OSError) -> str:
     """Why a write has failed, for a person."""
     return DISK_FULL if error.errno in (errno.ENOSPC, errno.EDQUOT) else f"it cannot be written: {error.strerror or error}"
 
@@ -62,7 +62,7 @@ def partial_name(digest: str) -> str:
     return f"{digest}.part"
 
 
-def digest_in(name: str) -> str:
+def digest_from_name(name: str) -> str:
     return name.partition(".")[0]
 
 
@@ -82,7 +82,7 @@ def load_file(store: FileStore, file: StoredFile) -> bytes:
     return content
 
 
-class MemoryFiles:
+class MemoryFileStore:
     """A FileStore in a dict. capacity_bytes: size of its disk."""
 
     def __init__(self, capacity_bytes: int = 1 << 50) -> None:
@@ -101,18 +101,18 @@ class MemoryFiles:
         return bytes(memoryview(self.contents[name])[offset : offset + length])
 
     def put(self, content: bytes | memoryview) -> StoredFile:
-        self._need(len(content))
+        self._require_space(len(content))
         file = stored_file(content)
         self.contents[file.digest] = bytes(content)
         return file
 
     def append(self, name: str, content: bytes | memoryview) -> None:
-        self._need(len(content))
+        self._require_space(len(content))
         self.contents.setdefault(name, bytearray())
         self.contents[name] += content
 
-    def rename(self, name: str, to: str) -> None:
-        self.contents[to] = self.contents.pop(name)
+    def rename(self, name: str, new_name: str) -> None:
+        self.contents[new_name] = self.contents.pop(name)
 
     def touch(self, name: str) -> None:
         if name in self.contents:
@@ -124,6 +124,6 @@ class MemoryFiles:
     def free_bytes(self) -> int:
         return max(0, self.capacity_bytes - sum(map(len, self.contents.values())))
 
-    def _need(self, size_bytes: int) -> None:
+    def _require_space(self, size_bytes: int) -> None:
         if size_bytes > self.free_bytes():
             raise OSError(errno.ENOSPC, "No space left on device")

@@ -15,15 +15,15 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from fog_common.compat.backports import Self
 from fog_common.errors import ConfigError
 from fog_common.identity.interfaces import HolderKind
-from fog_common.identity.keys import PrivateKey, new_key, public_key_of, read_certificate, read_key
+from fog_common.identity.keys import PrivateKey, decode_public_key, generate_key, read_certificate, read_key
 
 VALID_FROM: Final = datetime(2000, 1, 1, tzinfo=timezone.utc)
 """Of every certificate: a board whose clock is behind still accepts it."""
-NO_END: Final = datetime(9999, 12, 31, 23, 59, 59, tzinfo=timezone.utc)
+NEVER_EXPIRES: Final = datetime(9999, 12, 31, 23, 59, 59, tzinfo=timezone.utc)
 """Of the CA's own certificate (RFC 5280, section 4.1.2.5)."""
 
 
-class Authority:
+class CertificateAuthority:
     """See fog_common.identity.interfaces.Issuer."""
 
     def __init__(self, key: PrivateKey, ca: x509.Certificate) -> None:
@@ -31,10 +31,10 @@ class Authority:
 
     @classmethod
     def new(cls, fleet: str) -> Self:
-        key = new_key()
-        name = _name(f"foglearn CA of {fleet}", x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest.hex()[:16])
-        draft = _draft(name, name, key.public_key(), NO_END, signs_certificates=True)
-        return cls(key, draft.sign(key, hashes.SHA256()))
+        key = generate_key()
+        name = _x509_name(f"foglearn CA of {fleet}", x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest.hex()[:16])
+        builder = _certificate_builder(name, name, key.public_key(), NEVER_EXPIRES, is_ca=True)
+        return cls(key, builder.sign(key, hashes.SHA256()))
 
     @classmethod
     def read(cls, ca_path: str, key_path: str) -> Self:
@@ -51,43 +51,43 @@ class Authority:
 
     def issue(self, name: str, kind: HolderKind, public_key: bytes, expires_at: float, hosts: Sequence[str] = ()) -> bytes:
         """See Issuer.issue. hosts: names and addresses of a broker, the only kind that may be a TLS server."""
-        use = ExtendedKeyUsageOID.SERVER_AUTH if kind == "broker" else ExtendedKeyUsageOID.CLIENT_AUTH
-        until = max(datetime.fromtimestamp(expires_at, timezone.utc), VALID_FROM)  # a clock that was never set gives an expired certificate
-        draft = _draft(_name(name, kind), self.ca.subject, public_key_of(public_key), until)
-        draft = draft.add_extension(x509.ExtendedKeyUsage([use]), critical=False)
-        draft = draft.add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False)
+        key_usage = ExtendedKeyUsageOID.SERVER_AUTH if kind == "broker" else ExtendedKeyUsageOID.CLIENT_AUTH
+        valid_until = max(datetime.fromtimestamp(expires_at, timezone.utc), VALID_FROM)  # a clock that was never set gives an expired certificate
+        builder = _certificate_builder(_x509_name(name, kind), self.ca.subject, decode_public_key(public_key), valid_until)
+        builder = builder.add_extension(x509.ExtendedKeyUsage([key_usage]), critical=False)
+        builder = builder.add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False)
         if hosts:
-            draft = draft.add_extension(x509.SubjectAlternativeName(map(_host, hosts)), critical=False)
-        return draft.sign(self.key, hashes.SHA256()).public_bytes(serialization.Encoding.DER)
+            builder = builder.add_extension(x509.SubjectAlternativeName(map(_alternative_name, hosts)), critical=False)
+        return builder.sign(self.key, hashes.SHA256()).public_bytes(serialization.Encoding.DER)
 
     def revocation_list(self, serials: Iterable[int]) -> str:
         """See Issuer.revocation_list. A broker refuses all clients once its list has run out."""
         entries = [x509.RevokedCertificateBuilder(serial, VALID_FROM).build() for serial in serials]
-        draft = x509.CertificateRevocationListBuilder(self.ca.subject, VALID_FROM, NO_END, [], entries)
-        draft = draft.add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False)
-        draft = draft.add_extension(x509.CRLNumber(len(entries)), critical=False)
-        return draft.sign(self.key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()
+        builder = x509.CertificateRevocationListBuilder(self.ca.subject, VALID_FROM, NEVER_EXPIRES, [], entries)
+        builder = builder.add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False)
+        builder = builder.add_extension(x509.CRLNumber(len(entries)), critical=False)
+        return builder.sign(self.key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()
 
 
-def _name(common: str, unit: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, unit), x509.NameAttribute(NameOID.COMMON_NAME, common)])
+def _x509_name(common_name: str, unit: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, unit), x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
-def _host(host: str) -> x509.GeneralName:
+def _alternative_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host.partition("%")[0]))
     except ValueError:
         return x509.DNSName(host)
 
 
-def _draft(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, until: datetime, signs_certificates: bool = False
+def _certificate_builder(
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, valid_until: datetime, is_ca: bool = False
 ) -> x509.CertificateBuilder:
     usage = x509.KeyUsage(
         digital_signature=True,
-        key_agreement=not signs_certificates,
-        key_cert_sign=signs_certificates,
-        crl_sign=signs_certificates,
+        key_agreement=not is_ca,
+        key_cert_sign=is_ca,
+        crl_sign=is_ca,
         content_commitment=False,
         key_encipherment=False,
         data_encipherment=False,
@@ -95,8 +95,8 @@ def _draft(
         decipher_only=False,
     )
     return (
-        x509.CertificateBuilder(issuer, subject, key, x509.random_serial_number(), VALID_FROM, until)
-        .add_extension(x509.BasicConstraints(ca=signs_certificates, path_length=0 if signs_certificates else None), critical=True)
+        x509.CertificateBuilder(issuer, subject, key, x509.random_serial_number(), VALID_FROM, valid_until)
+        .add_extension(x509.BasicConstraints(ca=is_ca, path_length=0 if is_ca else None), critical=True)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )

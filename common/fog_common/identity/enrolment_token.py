@@ -16,7 +16,7 @@ from fog_common.ids import Id
 
 FORMAT: Final = "fog1"
 SECRET_BYTES: Final = 16
-CHECK_BYTES: Final = 4
+CHECKSUM_BYTES: Final = 4
 USER_PREFIX: Final = "enrol_"
 """An id has no underscore, so no node or operator has such a name."""
 
@@ -30,7 +30,7 @@ class OneTimeKey:
     @property
     def user(self) -> str:
         """The name in topics."""
-        return USER_PREFIX + self._of(b"user").hex()[:16]
+        return USER_PREFIX + self._derive(b"user").hex()[:16]
 
     @property
     def login(self) -> str:
@@ -39,19 +39,19 @@ class OneTimeKey:
 
     @property
     def password(self) -> str:
-        return self._of(b"password").hex()
+        return self._derive(b"password").hex()
 
-    def mark(self, statement: bytes) -> bytes:
-        return hmac.digest(self._of(b"marks"), statement, "sha256")
+    def compute_mac(self, statement: bytes) -> bytes:
+        return hmac.digest(self._derive(b"marks"), statement, "sha256")
 
-    def has_marked(self, statement: bytes, mark: bytes) -> bool:
-        return hmac.compare_digest(self.mark(statement), mark)
+    def is_valid_mac(self, statement: bytes, mac: bytes) -> bool:
+        return hmac.compare_digest(self.compute_mac(statement), mac)
 
-    def _of(self, purpose: bytes) -> bytes:
+    def _derive(self, purpose: bytes) -> bytes:
         return hmac.digest(self.secret, b"foglearn enrol " + purpose, "sha256")
 
 
-class Invitation(Struct, frozen=True, array_like=True):
+class EnrolmentToken(Struct, frozen=True, array_like=True):
     """The content of a line."""
 
     node: Id
@@ -77,30 +77,30 @@ class Invitation(Struct, frozen=True, array_like=True):
         return OneTimeKey(self.secret)
 
     @property
-    def line(self) -> str:
+    def text(self) -> str:
         """Letters, digits and `.-_`. The node's name stands in front, for people."""
         body = msgspec.msgpack.encode(msgspec.structs.astuple(self)[1:])
-        return f"{FORMAT}.{self.node}.{base64.urlsafe_b64encode(body + _check(self.node, body)).decode().rstrip('=')}"
+        return f"{FORMAT}.{self.node}.{base64.urlsafe_b64encode(body + _checksum(self.node, body)).decode().rstrip('=')}"
 
 
-def invitation_in(line: str) -> Invitation:
+def parse_enrolment_token(line: str) -> EnrolmentToken:
     """ConfigError, which never quotes the line, unless it is whole. White space from a terminal's line breaks does not count."""
     line = "".join(line.split())
-    kind, _, rest = line.partition(".")
-    if kind != FORMAT:
+    prefix, _, rest = line.partition(".")
+    if prefix != FORMAT:
         raise ConfigError(
             f"this is not a line from this version of `fogctl enroll`, whose lines begin with `{FORMAT}.`; give only the part in quotes"
         )
-    node, _, text = rest.partition(".")
+    node, _, encoded_body = rest.partition(".")
     try:
-        body = base64.urlsafe_b64decode(text + "==")[:-CHECK_BYTES]
-        invitation = msgspec.convert([node, *msgspec.msgpack.decode(body, type=list)], Invitation)
-        if invitation.line == line:
-            return invitation
+        body = base64.urlsafe_b64decode(encoded_body + "==")[:-CHECKSUM_BYTES]
+        token = msgspec.convert([node, *msgspec.msgpack.decode(body, type=list)], EnrolmentToken)
+        if token.text == line:
+            return token
     except (ValueError, RecursionError, msgspec.MsgspecError):
         pass
     raise ConfigError("the line is damaged: a character is wrong or missing; copy the whole line again")
 
 
-def _check(node: str, body: bytes) -> bytes:
-    return hashlib.sha256(node.encode() + body).digest()[:CHECK_BYTES]
+def _checksum(node: str, body: bytes) -> bytes:
+    return hashlib.sha256(node.encode() + body).digest()[:CHECKSUM_BYTES]

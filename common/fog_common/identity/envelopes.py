@@ -8,30 +8,30 @@ import msgspec
 from blake3 import blake3
 
 from fog_common.errors import WireError
-from fog_common.identity.interfaces import Holder, HolderKind, Keys
-from fog_common.wire.security.signatures import SealedParcel
+from fog_common.identity.interfaces import CertificateHolder, HolderKind, IdentityKeys
+from fog_common.wire.security.signatures import SealedEnvelope
 
-WRAP_BYTES: Final = 49
-"""By which `SealedParcel.wrapped` is longer than its content."""
+WRAP_OVERHEAD_BYTES: Final = 49
+"""By which `SealedEnvelope.wrapped` is longer than its content."""
 
 
-def packed(keys: Keys, to: Holder, purpose: tuple[str | int, ...], content: bytes) -> SealedParcel:
+def seal_envelope(keys: IdentityKeys, recipient: CertificateHolder, purpose: tuple[str | int, ...], content: bytes) -> SealedEnvelope:
     """Each parcel has a key of its own, so that no nonce can repeat. purpose: the receiver must name the same."""
-    context = msgspec.msgpack.encode((keys.own.public_key, *purpose))
-    wrapped = keys.wrap(content, to, context)
-    return SealedParcel(keys.certificate, keys.sign(_statement(to, context, wrapped)), wrapped)
+    context = msgspec.msgpack.encode((keys.local_holder.public_key, *purpose))
+    wrapped = keys.wrap(content, recipient, context)
+    return SealedEnvelope(keys.certificate, keys.sign(_bytes_to_sign(recipient, context, wrapped)), wrapped)
 
 
-def unpacked(keys: Keys, parcel: SealedParcel, purpose: tuple[str | int, ...], sender: tuple[str, HolderKind]) -> bytes:
+def open_envelope(keys: IdentityKeys, envelope: SealedEnvelope, purpose: tuple[str | int, ...], sender: tuple[str, HolderKind]) -> bytes:
     """The content. sender: name and kind. WireError unless that sender has packed it for these keys and this purpose."""
-    holder = keys.holder(parcel.certificate)
-    if (holder.name, holder.kind) != sender:
-        raise WireError(f"it is signed by {holder.kind} {holder.name}, not by {sender[0]}", "wrong_seal")
-    context = msgspec.msgpack.encode((holder.public_key, *purpose))
-    if not keys.is_signed(_statement(keys.own, context, parcel.wrapped), parcel.signature, holder):
+    signer = keys.verify_certificate(envelope.certificate)
+    if (signer.name, signer.kind) != sender:
+        raise WireError(f"it is signed by {signer.kind} {signer.name}, not by {sender[0]}", "wrong_seal")
+    context = msgspec.msgpack.encode((signer.public_key, *purpose))
+    if not keys.is_valid_signature(_bytes_to_sign(keys.local_holder, context, envelope.wrapped), envelope.signature, signer):
         raise WireError("it was altered on its way, or is meant for another key", "wrong_seal")
-    return keys.unwrap(parcel.wrapped, context)
+    return keys.unwrap(envelope.wrapped, context)
 
 
-def _statement(to: Holder, context: bytes, wrapped: bytes) -> bytes:
-    return b"foglearn parcel: " + msgspec.msgpack.encode((to.public_key, context, blake3(wrapped).digest()))
+def _bytes_to_sign(recipient: CertificateHolder, context: bytes, wrapped: bytes) -> bytes:
+    return b"foglearn parcel: " + msgspec.msgpack.encode((recipient.public_key, context, blake3(wrapped).digest()))

@@ -12,7 +12,7 @@ from fog_common.crypto.cipher import Primitives
 HolderKind = Literal["coordinator", "broker", "bridge", "node", "operator", "device"]
 
 
-class Holder(Struct, frozen=True):
+class CertificateHolder(Struct, frozen=True):
     """The content of a certificate of the fleet's CA."""
 
     name: str
@@ -25,11 +25,11 @@ class Holder(Struct, frozen=True):
     """Unix time."""
 
 
-class Keys(Protocol):
+class IdentityKeys(Protocol):
     """The private key of one holder, and the fleet's CA."""
 
     @property
-    def own(self) -> Holder: ...
+    def local_holder(self) -> CertificateHolder: ...
 
     @property
     def certificate(self) -> bytes:
@@ -41,11 +41,11 @@ class Keys(Protocol):
         """The ciphers for keys that were unwrapped."""
         ...
 
-    def holder(self, certificate: bytes) -> Holder:
+    def verify_certificate(self, certificate: bytes) -> CertificateHolder:
         """The content of a DER certificate, expired or not. WireError unless the fleet's CA has signed it."""
         ...
 
-    def secret(self, purpose: str) -> bytes:
+    def derive_secret(self, purpose: str) -> bytes:
         """32 bytes that follow from the private key and the purpose."""
         ...
 
@@ -53,9 +53,9 @@ class Keys(Protocol):
         """statement: begins with words that no other kind of statement begins with."""
         ...
 
-    def is_signed(self, statement: bytes, signature: bytes, by: Holder) -> bool: ...
+    def is_valid_signature(self, statement: bytes, signature: bytes, signer: CertificateHolder) -> bool: ...
 
-    def wrap(self, secret: bytes, to: Holder, context: bytes) -> bytes:
+    def wrap(self, secret: bytes, recipient: CertificateHolder, context: bytes) -> bytes:
         """The secret in a form that only that holder opens, with the same context; 49 bytes longer. It does not prove its sender."""
         ...
 

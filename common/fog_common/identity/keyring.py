@@ -15,18 +15,18 @@ from fog_common.compat.backports import Self
 from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.errors import ConfigError, WireError
 from fog_common.identity.config import IdentityConfig
-from fog_common.identity.interfaces import Holder, HolderKind
-from fog_common.identity.keys import PrivateKey, new_key, point_of, public_key_of, read_certificate, read_key
-from fog_common.identity.pem_files import certificate_in
+from fog_common.identity.interfaces import CertificateHolder, HolderKind
+from fog_common.identity.keys import PrivateKey, decode_public_key, encode_public_key, generate_key, read_certificate, read_key
+from fog_common.identity.pem_files import read_certificate_der
 
 POINT_BYTES: Final = 33
-_SIGNATURE: Final = ec.ECDSA(hashes.SHA256())
-_ONLY_NONCE: Final = bytes(12)
+_SIGNATURE_ALGORITHM: Final = ec.ECDSA(hashes.SHA256())
+_ZERO_NONCE: Final = bytes(12)
 """A wrapping key is used once."""
 
 
-def holder_of(certificate: bytes, ca: x509.Certificate) -> Holder:
-    """See Keys.holder."""
+def verify_certificate(certificate: bytes, ca: x509.Certificate) -> CertificateHolder:
+    """See IdentityKeys.verify_certificate."""
     try:
         parsed = x509.load_der_x509_certificate(certificate)
         parsed.verify_directly_issued_by(ca)
@@ -36,35 +36,37 @@ def holder_of(certificate: bytes, ca: x509.Certificate) -> Holder:
         raise WireError("the certificate was not issued by this fleet's CA", "foreign_certificate") from None
     if kind.value not in get_args(HolderKind) or not isinstance(key, ec.EllipticCurvePublicKey):
         raise WireError("the certificate does not belong to a member of the fleet", "foreign_certificate")
-    return Holder(str(name.value), cast(HolderKind, kind.value), point_of(key), parsed.serial_number, parsed.not_valid_after_utc.timestamp())
+    return CertificateHolder(
+        str(name.value), cast(HolderKind, kind.value), encode_public_key(key), parsed.serial_number, parsed.not_valid_after_utc.timestamp()
+    )
 
 
-def signed_kind(certificate: bytes, ca_key: bytes) -> str:
+def verified_holder_kind(certificate: bytes, ca_key: bytes) -> str:
     """The kind of the holder of a DER certificate, if the CA with this public key has signed it; '' otherwise."""
     try:
         parsed = x509.load_der_x509_certificate(certificate)
-        public_key_of(ca_key).verify(parsed.signature, parsed.tbs_certificate_bytes, _SIGNATURE)
+        decode_public_key(ca_key).verify(parsed.signature, parsed.tbs_certificate_bytes, _SIGNATURE_ALGORITHM)
         (kind,) = parsed.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
     except (ValueError, InvalidSignature, WireError, x509.InvalidVersion):
         return ""
     return str(kind.value)
 
 
-def signature_of(key: PrivateKey, statement: bytes) -> bytes:
-    """See Keys.sign."""
-    return key.sign(statement, _SIGNATURE)
+def sign_statement(key: PrivateKey, statement: bytes) -> bytes:
+    """See IdentityKeys.sign."""
+    return key.sign(statement, _SIGNATURE_ALGORITHM)
 
 
 class Keyring:
-    """See fog_common.identity.interfaces.Keys. Wrapping is ECIES: ECDH with a key for this one secret, HKDF, ChaCha20-Poly1305."""
+    """See fog_common.identity.interfaces.IdentityKeys. Wrapping is ECIES: ECDH with a key for this one secret, HKDF, ChaCha20-Poly1305."""
 
     primitives = PRIMITIVES
 
     def __init__(self, key: PrivateKey, certificate: bytes, ca: x509.Certificate) -> None:
         """WireError if the certificate is not that of this key and CA."""
         self._key, self._ca, self.certificate = key, ca, certificate
-        self.own = self.holder(certificate)
-        if self.own.public_key != point_of(key.public_key()):
+        self.local_holder = self.verify_certificate(certificate)
+        if self.local_holder.public_key != encode_public_key(key.public_key()):
             raise WireError("the certificate belongs to another key", "bad_key")
 
     @classmethod
@@ -72,43 +74,43 @@ class Keyring:
         """ConfigError if a file cannot be read, or the three do not belong together."""
         key, ca = read_key(config.key, "identity.key"), read_certificate(config.ca, "identity.ca")
         try:
-            return cls(key, certificate_in(config.certificate, "identity.certificate"), ca)
+            return cls(key, read_certificate_der(config.certificate, "identity.certificate"), ca)
         except WireError as error:
             raise ConfigError(f"identity.certificate: {config.certificate}: {error}") from None
 
     @property
     def ca_key(self) -> bytes:
-        """The CA's public key, as Holder.public_key."""
-        return point_of(cast(ec.EllipticCurvePublicKey, self._ca.public_key()))
+        """The CA's public key, as CertificateHolder.public_key."""
+        return encode_public_key(cast(ec.EllipticCurvePublicKey, self._ca.public_key()))
 
-    def holder(self, certificate: bytes) -> Holder:
-        return holder_of(certificate, self._ca)
+    def verify_certificate(self, certificate: bytes) -> CertificateHolder:
+        return verify_certificate(certificate, self._ca)
 
-    def secret(self, purpose: str) -> bytes:
-        return PRIMITIVES.derived(self._key.private_numbers().private_value.to_bytes(32), b"foglearn secret: " + purpose.encode())
+    def derive_secret(self, purpose: str) -> bytes:
+        return PRIMITIVES.derive_key(self._key.private_numbers().private_value.to_bytes(32), b"foglearn secret: " + purpose.encode())
 
     def sign(self, statement: bytes) -> bytes:
-        return signature_of(self._key, statement)
+        return sign_statement(self._key, statement)
 
-    def is_signed(self, statement: bytes, signature: bytes, by: Holder) -> bool:
+    def is_valid_signature(self, statement: bytes, signature: bytes, signer: CertificateHolder) -> bool:
         try:
-            public_key_of(by.public_key).verify(signature, statement, _SIGNATURE)
+            decode_public_key(signer.public_key).verify(signature, statement, _SIGNATURE_ALGORITHM)
         except InvalidSignature:
             return False
         return True
 
-    def wrap(self, secret: bytes, to: Holder, context: bytes) -> bytes:
-        ephemeral = new_key()
-        point = point_of(ephemeral.public_key())
-        return point + _cipher(ephemeral, to.public_key, point + to.public_key).encrypt(_ONLY_NONCE, secret, context)
+    def wrap(self, secret: bytes, recipient: CertificateHolder, context: bytes) -> bytes:
+        ephemeral = generate_key()
+        point = encode_public_key(ephemeral.public_key())
+        return point + _wrapping_cipher(ephemeral, recipient.public_key, point + recipient.public_key).encrypt(_ZERO_NONCE, secret, context)
 
     def unwrap(self, wrapped: bytes, context: bytes) -> bytes:
         point = wrapped[:POINT_BYTES]
         try:
-            return _cipher(self._key, point, point + self.own.public_key).decrypt(_ONLY_NONCE, wrapped[POINT_BYTES:], context)
+            return _wrapping_cipher(self._key, point, point + self.local_holder.public_key).decrypt(_ZERO_NONCE, wrapped[POINT_BYTES:], context)
         except InvalidTag:
             raise WireError("the secret was wrapped for another key or purpose, or altered", "wrong_seal") from None
 
 
-def _cipher(key: PrivateKey, other: bytes, both: bytes) -> ChaCha20Poly1305:
-    return ChaCha20Poly1305(PRIMITIVES.derived(key.exchange(ec.ECDH(), public_key_of(other)), b"foglearn wrap: " + both))
+def _wrapping_cipher(key: PrivateKey, peer_public_key: bytes, both_public_keys: bytes) -> ChaCha20Poly1305:
+    return ChaCha20Poly1305(PRIMITIVES.derive_key(key.exchange(ec.ECDH(), decode_public_key(peer_public_key)), b"foglearn wrap: " + both_public_keys))

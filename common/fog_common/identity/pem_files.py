@@ -11,29 +11,29 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.system.credentials import beside, credential
+from fog_common.system.credentials import read_credential, resolve_config_path
 
 C = TypeVar("C", bound=Struct)
-FILE_KEYS: Final = {"broker": ("tls_ca", "tls_cert", "tls_key"), "identity": ("ca", "certificate", "key")}
+PEM_KEYS_BY_SECTION: Final = {"broker": ("tls_ca", "tls_cert", "tls_key"), "identity": ("ca", "certificate", "key")}
 """Section -> its keys that name certificates and keys."""
-NAMED_KEYS: Final = tuple(f"{section}.{key}" for section, keys in FILE_KEYS.items() for key in keys)
+PEM_CONFIG_KEYS: Final = tuple(f"{section}.{key}" for section, keys in PEM_KEYS_BY_SECTION.items() for key in keys)
 _PEM: Final = re.compile(r"-----BEGIN CERTIFICATE-----([A-Za-z0-9+/=\s]+)-----END CERTIFICATE-----")
 
 
-def located(config: C, path: str | Path) -> C:
-    """A configuration with whole paths for its FILE_KEYS. path: of the configuration's file."""
-    sections: dict[str, Any] = {name: section for name in FILE_KEYS if (section := getattr(config, name)) is not None}
+def resolve_pem_paths(config: C, path: str | Path) -> C:
+    """A configuration with whole paths for its PEM_KEYS_BY_SECTION. path: of the configuration's file."""
+    sections: dict[str, Any] = {name: section for name in PEM_KEYS_BY_SECTION if (section := getattr(config, name)) is not None}
     for name, section in sections.items():
-        sections[name] = replace(section, **{key: beside(Path(path).parent, getattr(section, key)) for key in FILE_KEYS[name]})
+        sections[name] = replace(section, **{key: resolve_config_path(Path(path).parent, getattr(section, key)) for key in PEM_KEYS_BY_SECTION[name]})
     return replace(config, **sections)
 
 
-def certificate_in(path: str, key: str) -> bytes:
+def read_certificate_der(path: str, config_key: str) -> bytes:
     """The first certificate of a PEM file, as DER and unchecked. ConfigError, which names the configuration's `key`, without one."""
-    block = _PEM.search(credential(path, key))
+    block = _PEM.search(read_credential(path, config_key))
     try:
         if block is not None:
             return binascii.a2b_base64(block[1])
     except binascii.Error:
         pass
-    raise ConfigError(f"{key}: {path} holds no certificate in PEM format")
+    raise ConfigError(f"{config_key}: {path} holds no certificate in PEM format")

@@ -16,48 +16,55 @@ ORDERS: Final = range(2, 257)
 
 
 class Charge(NamedTuple):
-    """Steps that each take a row with probability `rate`, and add noise of `sigma` times the clipping norm."""
+    """Steps that each take a row with probability `sample_rate`, and add noise of `sigma` times the clipping norm."""
 
     sigma: float
-    rate: float
+    sample_rate: float
     steps: int
 
 
 @lru_cache(maxsize=4096)
-def step_rdp(sigma: float, rate: float, order: int) -> float:
+def step_rdp(sigma: float, sample_rate: float, order: int) -> float:
     """Return the RDP of one step at this order."""
-    if rate >= 1.0:
+    if sample_rate >= 1.0:
         return order / (2 * sigma**2)
     terms = [
-        lgamma(order + 1) - lgamma(k + 1) - lgamma(order - k + 1) + k * log(rate) + (order - k) * log1p(-rate) + (k * k - k) / (2 * sigma**2)
+        lgamma(order + 1)
+        - lgamma(k + 1)
+        - lgamma(order - k + 1)
+        + k * log(sample_rate)
+        + (order - k) * log1p(-sample_rate)
+        + (k * k - k) / (2 * sigma**2)
         for k in range(order + 1)
     ]
     largest = max(terms)
     return max(0.0, largest + log(fsum(exp(term - largest) for term in terms))) / (order - 1)
 
 
-def epsilon(charges: Iterable[Charge], delta: float) -> float:
+def compute_epsilon(charges: Iterable[Charge], delta: float) -> float:
     """Return the ε of all these steps together."""
     steps: Counter[tuple[float, float]] = Counter()
     for charge in charges:
-        steps[charge.sigma, charge.rate] += charge.steps
+        steps[charge.sigma, charge.sample_rate] += charge.steps
     if not steps.total():
         return 0.0
     best = inf
     for order in ORDERS:
-        rdp = fsum(count * step_rdp(sigma, rate, order) for (sigma, rate), count in steps.items())
-        floor = rdp + log1p(-1 / order) - log(order) / (order - 1)
-        if floor > best:  # it only grows with the order
+        rdp = fsum(count * step_rdp(sigma, sample_rate, order) for (sigma, sample_rate), count in steps.items())
+        lower_bound = rdp + log1p(-1 / order) - log(order) / (order - 1)
+        if lower_bound > best:  # it only grows with the order
             break
-        best = min(best, floor - log(delta) / (order - 1))
+        best = min(best, lower_bound - log(delta) / (order - 1))
     return max(0.0, best)
 
 
 @lru_cache(maxsize=256)
-def noise_multiplier(target: float, delta: float, rate: float, steps: int, others: tuple[Charge, ...] = ()) -> float:
-    """Return the smallest σ, to six digits, with which so many steps and the `others` together stay within (target, delta)."""
+def noise_multiplier(target_epsilon: float, delta: float, sample_rate: float, steps: int, other_charges: tuple[Charge, ...] = ()) -> float:
+    """Return the smallest σ, to six digits, with which so many steps and the `other_charges` together stay within (target, delta)."""
     low, high = 1e-3, 1e9
     while high > low * (1 + 1e-6):
         middle = sqrt(low * high) if high < 1e9 else min(4 * low, sqrt(low * high))  # from below, where few orders count
-        low, high = (low, middle) if epsilon([Charge(middle, rate, steps), *others], delta) <= target else (middle, high)
+        low, high = (
+            (low, middle) if compute_epsilon([Charge(middle, sample_rate, steps), *other_charges], delta) <= target_epsilon else (middle, high)
+        )
     return high

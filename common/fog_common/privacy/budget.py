@@ -6,7 +6,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-DELTA: Final = 1e-5
+DEFAULT_DELTA: Final = 1e-5
 
 Epsilon = Annotated[float, Meta(ge=0.1, le=1e6)]
 Delta = Annotated[float, Meta(ge=1e-12, le=0.01)]
@@ -17,5 +17,5 @@ class PrivacyBudget(Struct, frozen=True, forbid_unknown_fields=True):
 
     epsilon: Epsilon
     """The limit on the privacy loss ε of each row."""
-    delta: Delta = DELTA
+    delta: Delta = DEFAULT_DELTA
     """The δ at which ε is computed."""

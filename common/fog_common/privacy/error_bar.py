@@ -7,7 +7,7 @@ from typing import Final
 
 ERROR_BAR: Final = "accuracy_error_bar"
 """Beside `accuracy` among the metrics of a round or result: half the width of the 95 % interval of its noise."""
-MEANING: Final = "95 % interval of the privacy noise; it leaves out the sampling error of the held-out rows"
+ERROR_BAR_EXPLANATION: Final = "95 % interval of the privacy noise; it leaves out the sampling error of the held-out rows"
 
 
 def error_bar_text(name: str, metrics: Mapping[str, float | None]) -> str:
@@ -16,6 +16,6 @@ def error_bar_text(name: str, metrics: Mapping[str, float | None]) -> str:
     return "" if error_bar is None else f" ± {error_bar:.4f}"
 
 
-def metric_names(names: Iterable[str], metrics: Container[str]) -> list[str]:
+def names_with_error_bar(names: Iterable[str], metrics: Container[str]) -> list[str]:
     """Return these names, and that of the error bar if the metrics have one."""
     return [*names, ERROR_BAR] if ERROR_BAR in metrics else [*names]

@@ -1,6 +1,6 @@
 """A node's record of the privacy that was spent: `ledgers/DATA.jsonl` in its state folder, outside all jobs. Entries are never removed.
 
-The first line names the format, and each further one is an `Entry`.
+The first line names the format, and each further one is an `LedgerEntry`.
 """
 
 from __future__ import annotations
@@ -16,29 +16,30 @@ from urllib.parse import quote, unquote
 import msgspec
 from msgspec import Meta, Struct
 
+from fog_common.compat.deprecation import keep_old_names
 from fog_common.errors import FogError, Refused
-from fog_common.privacy.accountant import Charge, epsilon
-from fog_common.privacy.budget import DELTA, PrivacyBudget
+from fog_common.privacy.accountant import Charge, compute_epsilon
+from fog_common.privacy.budget import DEFAULT_DELTA, PrivacyBudget
 from fog_common.system.durable_files import sync_folder, write_durably
-from fog_common.wire.security.privacy import LedgerState, Unit
-from fog_common.wire.types import FEW, LARGEST, Whole
+from fog_common.wire.security.privacy import PrivacyLedgerState, Unit
+from fog_common.wire.types import MAX_ITEMS, MAX_SAFE_INTEGER, NonNegativeInt
 
 HEADER: Final = {"foglearn_ledger": 1}
 
 Purpose = Literal["training", "evaluation", "final_evaluation"]
 
 
-class Entry(Struct, frozen=True, omit_defaults=True):
+class LedgerEntry(Struct, frozen=True, omit_defaults=True):
     """One training or evaluation."""
 
     job: str
     """Its name and the time of its submission."""
-    round: Whole
+    round: NonNegativeInt
     """0 for an evaluation."""
     unit: Unit
     sigma: Annotated[float, Meta(ge=1e-3, le=1e9)]
     rate: Annotated[float, Meta(gt=0, le=1)]
-    steps: Annotated[int, Meta(ge=1, le=LARGEST)]
+    steps: Annotated[int, Meta(ge=1, le=MAX_SAFE_INTEGER)]
     purpose: Purpose = "training"
 
     @property
@@ -46,127 +47,137 @@ class Entry(Struct, frozen=True, omit_defaults=True):
         return Charge(self.sigma, self.rate, self.steps)
 
 
-_decoder: Final = msgspec.json.Decoder(Entry)
+_decoder: Final = msgspec.json.Decoder(LedgerEntry)
 
 
-def spent(entries: Iterable[Entry], delta: float) -> float:
-    return epsilon((each.charge for each in entries), delta)
+def epsilon_spent(entries: Iterable[LedgerEntry], delta: float) -> float:
+    return compute_epsilon((each.charge for each in entries), delta)
 
 
-class Ledgers(Protocol):
+class LedgerStore(Protocol):
     """Those of one node, by data set."""
 
     def locked(self) -> AbstractContextManager[object]:
         """Keep other workers from adding entries."""
         ...
 
-    def read(self, data: str) -> list[Entry] | None:
+    def read(self, dataset: str) -> list[LedgerEntry] | None:
         """None if there is no ledger. Refused if it is damaged."""
         ...
 
-    def append(self, data: str, entry: Entry) -> None:
+    def append(self, dataset: str, entry: LedgerEntry) -> None:
         """Add an entry durably, to a new ledger if there is none. OSError if the disk refuses."""
         ...
 
 
-def missing(data: str) -> str:
+def missing_ledger_message(dataset: str) -> str:
     return (
-        f"data set {data} has a privacy budget, but its ledger is missing; restore it from a backup, or if nothing was spent yet, "
-        f"run `fog-agent ledger --config FILE --create {data}` on the node"
+        f"data set {dataset} has a privacy budget, but its ledger is missing; restore it from a backup, or if nothing was spent yet, "
+        f"run `fog-agent ledger --config FILE --create {dataset}` on the node"
     )
 
 
-class MemoryLedgers:
+class MemoryLedgerStore:
     def __init__(self) -> None:
-        self.entries: dict[str, list[Entry]] = {}
+        self.entries: dict[str, list[LedgerEntry]] = {}
 
     def locked(self) -> AbstractContextManager[object]:
         return nullcontext()
 
-    def read(self, data: str) -> list[Entry] | None:
-        return self.entries.get(data)
+    def read(self, dataset: str) -> list[LedgerEntry] | None:
+        return self.entries.get(dataset)
 
-    def append(self, data: str, entry: Entry) -> None:
-        self.entries[data] = [*self.entries.get(data, ()), entry]
+    def append(self, dataset: str, entry: LedgerEntry) -> None:
+        self.entries[dataset] = [*self.entries.get(dataset, ()), entry]
 
 
-class LedgerFolder:
+class FolderLedgerStore:
     def __init__(self, state_dir: Path) -> None:
         self.folder = state_dir / "ledgers"
 
-    def path(self, data: str) -> Path:
-        return self.folder / f"{quote(data, safe='')}.jsonl"
+    def path(self, dataset: str) -> Path:
+        return self.folder / f"{quote(dataset, safe='')}.jsonl"
 
     @contextmanager
     def locked(self) -> Iterator[None]:
         self.folder.mkdir(exist_ok=True)
-        folder = os.open(self.folder, os.O_RDONLY)
+        folder_fd = os.open(self.folder, os.O_RDONLY)
         try:
-            fcntl.flock(folder, fcntl.LOCK_EX)
+            fcntl.flock(folder_fd, fcntl.LOCK_EX)
             yield
         finally:
-            os.close(folder)
+            os.close(folder_fd)
 
-    def create(self, data: str) -> bool:
+    def create(self, dataset: str) -> bool:
         """Begin an empty ledger; False if there is one. The caller holds the lock."""
-        if self.path(data).exists():
+        if self.path(dataset).exists():
             return False
-        write_durably(self.path(data), msgspec.json.encode(HEADER) + b"\n")
+        write_durably(self.path(dataset), msgspec.json.encode(HEADER) + b"\n")
         sync_folder(self.folder.parent)
         return True
 
-    def read(self, data: str) -> list[Entry] | None:
-        path = self.path(data)
+    def read(self, dataset: str) -> list[LedgerEntry] | None:
+        path = self.path(dataset)
         try:
-            lines = _whole_lines(path.read_bytes()).removeprefix(b"\xef\xbb\xbf").splitlines()
+            lines = _drop_torn_line(path.read_bytes()).removeprefix(b"\xef\xbb\xbf").splitlines()
         except FileNotFoundError:
             return None
         except OSError as error:
             raise Refused(f"the privacy ledger {path} cannot be read: {error.strerror}; give it to the agent's user") from None
-        entries, number = [], 1
+        entries, line_number = [], 1
         try:
             if not lines or msgspec.json.decode(lines[0]) != HEADER:
                 raise ValueError
-            for number, line in enumerate(lines[1:], 2):  # noqa: B007 - the error names it
+            for line_number, line in enumerate(lines[1:], 2):  # noqa: B007 - the error names it
                 entries += [_decoder.decode(line)] if line.strip() else []
         except (msgspec.MsgspecError, ValueError, RecursionError):
             raise Refused(
-                f"line {number} of the privacy ledger {path} is damaged, or of a newer foglearn; repair it from a backup, or upgrade"
+                f"line {line_number} of the privacy ledger {path} is damaged, or of a newer foglearn; repair it from a backup, or upgrade"
             ) from None
         return entries
 
-    def append(self, data: str, entry: Entry) -> None:
-        self.create(data)
-        with open(self.path(data), "r+b") as file:
-            whole = _whole_lines(file.read())
-            file.seek(len(whole))
+    def append(self, dataset: str, entry: LedgerEntry) -> None:
+        self.create(dataset)
+        with open(self.path(dataset), "r+b") as file:
+            complete_lines = _drop_torn_line(file.read())
+            file.seek(len(complete_lines))
             file.truncate()
-            file.write(b"\n" * (not whole.endswith(b"\n")) + msgspec.json.encode(entry) + b"\n")
+            file.write(b"\n" * (not complete_lines.endswith(b"\n")) + msgspec.json.encode(entry) + b"\n")
             file.flush()
             os.fsync(file.fileno())
 
-    def states(self, budgets: Mapping[str, PrivacyBudget]) -> tuple[LedgerState, ...]:
+    def states(self, budgets: Mapping[str, PrivacyBudget]) -> tuple[PrivacyLedgerState, ...]:
         """Sum up each ledger, and name those that a budget lacks."""
-        states: list[LedgerState] = []
-        for data in sorted({*budgets, *(unquote(path.stem) for path in self.folder.glob("*.jsonl"))}):
-            limit, delta = (budgets[data].epsilon, budgets[data].delta) if data in budgets else (None, DELTA)
+        states: list[PrivacyLedgerState] = []
+        for dataset in sorted({*budgets, *(unquote(path.stem) for path in self.folder.glob("*.jsonl"))}):
+            limit, delta = (budgets[dataset].epsilon, budgets[dataset].delta) if dataset in budgets else (None, DEFAULT_DELTA)
             try:
-                if (entries := self.read(data)) is None:
-                    raise Refused(missing(data))
+                if (entries := self.read(dataset)) is None:
+                    raise Refused(missing_ledger_message(dataset))
             except FogError as error:
-                states.append(LedgerState(data, "row", 0.0, delta, 0, limit, str(error)))
+                states.append(PrivacyLedgerState(dataset, "row", 0.0, delta, 0, limit, str(error)))
                 continue
-            units: dict[Unit, list[Entry]] = {"row": []} if limit or not entries else {}
+            entries_by_unit: dict[Unit, list[LedgerEntry]] = {"row": []} if limit or not entries else {}
             for entry in entries:
-                units.setdefault(entry.unit, []).append(entry)
-            for unit, own in units.items():
+                entries_by_unit.setdefault(entry.unit, []).append(entry)
+            for unit, unit_entries in entries_by_unit.items():
                 states.append(
-                    LedgerState(data, unit, min(spent(own, delta), LARGEST), delta, len({each.job for each in own}), limit if unit == "row" else None)
+                    PrivacyLedgerState(
+                        dataset,
+                        unit,
+                        min(epsilon_spent(unit_entries, delta), MAX_SAFE_INTEGER),
+                        delta,
+                        len({each.job for each in unit_entries}),
+                        limit if unit == "row" else None,
+                    )
                 )
-        return tuple(states[:FEW])
+        return tuple(states[:MAX_ITEMS])
 
 
-def _whole_lines(content: bytes) -> bytes:
+def _drop_torn_line(content: bytes) -> bytes:
     """Drop a last line that a crash has torn. It was never synced, so its training never began."""
     before, newline, last = content.rpartition(b"\n")
     return content if b"}" in last else before + newline
+
+
+keep_old_names(__name__)

@@ -5,18 +5,18 @@ from __future__ import annotations
 from typing import Annotated, Any, Final
 
 import msgspec
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
-from fog_common.runtime.checkpoints.record import Record, check_names
-from fog_common.runtime.machine import Blob, Handle, Numbers, Ref, RoundRecord, Tag
+from fog_common.runtime.checkpoints.record import CheckpointRecord, check_blob_names
+from fog_common.runtime.machine import Blob, Handle, Metrics, Ref, RoundRecord, Tag
 from fog_common.runtime.serving_events import Respond
 from fog_common.transfer.messages import PublishFrame
-from fog_common.wire.control.personalised_models import OwnLack
-from fog_common.wire.types import FEW, MANY, Label, SlotNumber, Task, Text, Word, decoded
+from fog_common.wire.control.personalised_models import MissingModelReason
+from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, CheckpointLabel, ShortStr, SlotNumber, Task, Text, decode_checked
 
-HOST: Final = "@host"
+HOST_ADDRESSEE: Final = "@host"
 """Addressee of letters between hosts (replicas of Saves)."""
-RESULT: Final = "@coordinator"
+RESULT_ADDRESSEE: Final = "@coordinator"
 """Addressee of a job's result."""
 
 # -- effects -------------------------------------------------------------------------------
@@ -32,14 +32,14 @@ class Compute(Struct, frozen=True):
     tag: Tag
     op: str
     refs: dict[str, Ref]
-    numbers: dict[str, float | int | str]
+    params: dict[str, float | int | str] = field(name="numbers")
     into: dict[str, Handle]
     argument: Any = None
-    aside: bool = False
-    """Both as in RunOn."""
+    concurrent: bool = field(default=False, name="aside")
+    """Both as in RunOpOnMessage."""
 
 
-class Withdraw(Struct, frozen=True):
+class WithdrawCompute(Struct, frozen=True):
     """Drop a Compute that has not begun and report it by `on_withdrawn`; one that has begun ends as usual."""
 
     serial: int
@@ -49,31 +49,31 @@ class Persist(Struct, frozen=True):
     """Write a Save to the disk. replica: the record belongs to a task of another node and is only kept here. again: a task went back to it, so that
     it is no new work."""
 
-    record: Record
+    record: CheckpointRecord
     replica: bool = False
-    again: bool = False
+    is_rewrite: bool = field(default=False, name="again")
 
 
-class Listen(Struct, frozen=True):
+class SubscribeBroadcasts(Struct, frozen=True):
     """Receive these casts of the job, and no others: (role to which they go, node that publishes them; '' = any node)."""
 
-    casts: tuple[tuple[str, str], ...]
+    broadcasts: tuple[tuple[str, str], ...]
 
 
-class Changed(Struct, frozen=True):
+class ReportChanged(Struct, frozen=True):
     """The worker's report changed. urgent: send it now, rather than with the next one that is due."""
 
     urgent: bool
 
 
-class Raised(Struct, frozen=True):
+class LogError(Struct, frozen=True):
     """An error in this program, for the log. It cost what `where` names, and nothing else."""
 
     where: str
     error: Exception
 
 
-Effect = PublishFrame | Compute | Withdraw | Persist | Listen | Changed | Raised | Respond
+Effect = PublishFrame | Compute | WithdrawCompute | Persist | SubscribeBroadcasts | ReportChanged | LogError | Respond
 
 
 # -- letters between hosts -----------------------------------------------------------------
@@ -82,18 +82,18 @@ Effect = PublishFrame | Compute | Withdraw | Persist | Listen | Changed | Raised
 class Replica(Struct, frozen=True, tag="Replica", omit_defaults=True):
     """A Save for a buddy to keep, or the answer to a Fetch. more: the sender has newer ones."""
 
-    record: Record
+    record: CheckpointRecord
     more: bool = False
-    base: Label = -1
-    packed: bytes = b""
-    """The Save as its difference to the receiver's copy with the label `base` (fog_common.runtime.replicas.deltas); `record` only names it then."""
+    base_label: CheckpointLabel = field(default=-1, name="base")
+    delta: bytes = field(default=b"", name="packed")
+    """The Save as its difference to the receiver's copy with the label `base_label` (fog_common.runtime.replicas.deltas); `record` only names it then."""
 
 
 class Fetch(Struct, frozen=True, tag="Fetch", omit_defaults=True):
     """Request for the receiver's newest Save of a task. after: for the oldest above this label, if there is one."""
 
     task: Task
-    after: Label | None = None
+    after: CheckpointLabel | None = None
 
 
 class Missing(Struct, frozen=True, tag="Missing"):
@@ -102,7 +102,7 @@ class Missing(Struct, frozen=True, tag="Missing"):
     task: Task
 
 
-class Tidings(Struct, frozen=True, tag="Tidings"):
+class SafeLabelNotice(Struct, frozen=True, tag="Tidings"):
     """To a node that has had no other letter for long: every letter carries the root's newest safe Save. task: that root."""
 
     task: Task
@@ -111,31 +111,33 @@ class Tidings(Struct, frozen=True, tag="Tidings"):
 class Result(Struct, frozen=True, tag="Result"):
     """Root's host -> coordinator: the job is done. refs: the result's blobs by name, which travel with the letter."""
 
-    job: Word
+    job: ShortStr
     task: Task
-    numbers: Numbers
-    refs: Annotated[dict[Word, Blob], Meta(max_length=FEW)]
+    metrics: Metrics = field(name="numbers")
+    refs: Annotated[dict[ShortStr, Blob], Meta(max_length=MAX_ITEMS)]
     history: Annotated[tuple[RoundRecord, ...], Meta(max_length=1 << 20)] = ()
     """Rounds that the coordinator has not acknowledged."""
-    why: Text = ""
+    reason: Text = field(default="", name="why")
     """Reason of a failed job; '' if it succeeded."""
-    own: Annotated[dict[SlotNumber, Blob | OwnLack], Meta(max_length=MANY)] | UnsetType = UNSET
+    personalised_models: Annotated[dict[SlotNumber, Blob | MissingModelReason], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = field(
+        default=UNSET, name="own"
+    )
     """Slot -> its node's own model, which travels with the letter too, or why it has none."""
 
 
-HostMessage = Replica | Fetch | Missing | Tidings
+HostMessage = Replica | Fetch | Missing | SafeLabelNotice
 _decoder: msgspec.msgpack.Decoder[HostMessage] = msgspec.msgpack.Decoder(HostMessage)
 _result_decoder = msgspec.msgpack.Decoder(Result)
 
 
 def decode_host_message(body: bytes) -> HostMessage:
     """WireError if the body is not a letter between hosts."""
-    message = decoded(_decoder, body, "message between hosts")
+    message = decode_checked(_decoder, body, "message between hosts")
     if isinstance(message, Replica):
-        check_names(message.record)
+        check_blob_names(message.record)
     return message
 
 
 def decode_result(body: bytes) -> Result:
     """WireError if the body is not a Result."""
-    return decoded(_result_decoder, body, "result of a job")
+    return decode_checked(_result_decoder, body, "result of a job")

@@ -12,9 +12,9 @@ import sys
 from collections.abc import Iterator
 from typing import Any, Final, Literal, NamedTuple
 
-from fog_common.runtime.effects import Fetch, Missing, Replica, Result, Tidings
+from fog_common.runtime.effects import Fetch, Missing, Replica, Result, SafeLabelNotice
 from fog_common.transfer.frames import Ack, Chunk, Offer, StateProbe
-from fog_common.wire.control.logs import LogPiece, LogQuery
+from fog_common.wire.control.logs import LogChunk, LogQuery
 from fog_common.wire.control.messages import (
     Announce,
     Desired,
@@ -29,99 +29,99 @@ from fog_common.wire.control.messages import (
     Request,
 )
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery
-from fog_common.wire.files.chunks import NoPiece, PieceQuery
+from fog_common.wire.files.chunks import ChunkQuery, ChunkRefusal
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest, Renewal
 
 Party = Literal["node", "coordinator", "operator", "host"]
 """A node: its agent. A host: the worker of a job on a node."""
 
 
-class Speech(NamedTuple):
+class MessageRule(NamedTuple):
     """speaker, hearer: parties, or `all`; who: the condition on the speaker; effect: all that the message can do."""
 
     message: type[Any]
-    speaker: Party | Literal["all"]
-    who: str
-    hearer: Party | Literal["all"]
+    sender: Party | Literal["all"]
+    condition: str
+    receiver: Party | Literal["all"]
     effect: str
 
 
 RULES: Final = (
-    Speech(Presence, "node", "about itself", "coordinator", "the node counts as online or gone"),
-    Speech(
+    MessageRule(Presence, "node", "about itself", "coordinator", "the node counts as online or gone"),
+    MessageRule(
         Announce,
         "node",
         "about itself",
         "coordinator",
         "facts of the node for placement; jobs that a lost coordinator takes over, if their seal is right",
     ),
-    Speech(Heartbeat, "node", "about itself", "coordinator", "state of its own tasks; of the job's history only if it runs the root"),
-    Speech(HeartbeatDelta, "node", "about itself", "coordinator", "as the `Heartbeat` that it holds; without one, the node stays online"),
-    Speech(Goodbye, "node", "about itself", "coordinator", "its tasks move away"),
-    Speech(
+    MessageRule(Heartbeat, "node", "about itself", "coordinator", "state of its own tasks; of the job's history only if it runs the root"),
+    MessageRule(HeartbeatDelta, "node", "about itself", "coordinator", "as the `Heartbeat` that it holds; without one, the node stays online"),
+    MessageRule(Goodbye, "node", "about itself", "coordinator", "its tasks move away"),
+    MessageRule(
         Desired,
         "coordinator",
         "",
         "node",
         "jobs that run on the node; all others stop; the files of removed jobs are deleted; which devices may ask; the key of a sealed job, in a table that the coordinator has signed",
     ),
-    Speech(Identify, "coordinator", "", "node", "the node announces itself again"),
-    Speech(Probe, "node", "to itself", "node", "its link is measured"),
-    Speech(LogQuery, "coordinator", "", "node", "the node sends a piece of a worker's log, if its policy allows"),
-    Speech(LogPiece, "node", "that was asked", "coordinator", "printable lines for the operator who asked"),
-    Speech(StatsQuery, "coordinator", "", "node", "the node measures a data set and seals the figures for the operator, if its policy allows"),
-    Speech(StatsAnswer, "node", "that was asked", "coordinator", "its own figures go to the operator who asked"),
-    Speech(EnrolRequest, "node", "with a one-time key, or that key's user", "coordinator", "the first public key gets the node's certificate"),
-    Speech(EnrolAnswer, "coordinator", "", "node", "`fog-agent join` stores the certificate, if the one-time key has marked the answer"),
-    Speech(Renewal, "coordinator", "", "node", "the node uses the certificate, if it is of the same CA, name and key, and ends later"),
-    Speech(
+    MessageRule(Identify, "coordinator", "", "node", "the node announces itself again"),
+    MessageRule(Probe, "node", "to itself", "node", "its link is measured"),
+    MessageRule(LogQuery, "coordinator", "", "node", "the node sends a piece of a worker's log, if its policy allows"),
+    MessageRule(LogChunk, "node", "that was asked", "coordinator", "printable lines for the operator who asked"),
+    MessageRule(StatsQuery, "coordinator", "", "node", "the node measures a data set and seals the figures for the operator, if its policy allows"),
+    MessageRule(StatsAnswer, "node", "that was asked", "coordinator", "its own figures go to the operator who asked"),
+    MessageRule(EnrolRequest, "node", "with a one-time key, or that key's user", "coordinator", "the first public key gets the node's certificate"),
+    MessageRule(EnrolAnswer, "coordinator", "", "node", "`fog-agent join` stores the certificate, if the one-time key has marked the answer"),
+    MessageRule(Renewal, "coordinator", "", "node", "the node uses the certificate, if it is of the same CA, name and key, and ends later"),
+    MessageRule(
         Request,
         "operator",
         "with the right to that verb; in a sealed fleet, with its signature for changes and files",
         "coordinator",
         "what the verb does",
     ),
-    Speech(Reply, "coordinator", "", "operator", "the answer to a request of that session"),
-    Speech(MessagePart, "all", "as for the whole message", "all", "none before the last part"),
-    Speech(
-        PieceQuery,
+    MessageRule(Reply, "coordinator", "", "operator", "the answer to a request of that session"),
+    MessageRule(MessagePart, "all", "as for the whole message", "all", "none before the last part"),
+    MessageRule(
+        ChunkQuery,
         "node",
         "whose last `Desired` names the file; an operator after `file.open`",
         "coordinator",
         "a piece of that file is sent; in an upload the coordinator asks the operator",
     ),
-    Speech(NoPiece, "all", "who was asked for a piece", "all", "this try to fetch the file fails"),
-    Speech(Offer, "host", "of a node that the job's table names", "host", "a message; its blobs are taken in, within the node's budget"),
-    Speech(Chunk, "host", "that offered the blob", "host", "a piece of that blob"),
-    Speech(StateProbe, "host", "of a node that the job's table names", "host", "an acknowledgement of a bounded length"),
-    Speech(Ack, "host", "to which something was sent", "host", "messages to that node count as delivered, or are sent again"),
-    Speech(
+    MessageRule(ChunkRefusal, "all", "who was asked for a piece", "all", "this try to fetch the file fails"),
+    MessageRule(Offer, "host", "of a node that the job's table names", "host", "a message; its blobs are taken in, within the node's budget"),
+    MessageRule(Chunk, "host", "that offered the blob", "host", "a piece of that blob"),
+    MessageRule(StateProbe, "host", "of a node that the job's table names", "host", "an acknowledgement of a bounded length"),
+    MessageRule(Ack, "host", "to which something was sent", "host", "messages to that node count as delivered, or are sent again"),
+    MessageRule(
         Replica,
         "host",
         "that runs the task",
         "host",
         "a replica of the task's checkpoint is kept, if the table makes the receiver its replica holder",
     ),
-    Speech(Fetch, "host", "to which the table gives the task", "host", "the task's latest checkpoint is sent there"),
-    Speech(Missing, "host", "that was asked", "host", "the next replica holder is asked"),
-    Speech(
-        Tidings,
+    MessageRule(Fetch, "host", "to which the table gives the task", "host", "the task's latest checkpoint is sent there"),
+    MessageRule(Missing, "host", "that was asked", "host", "the next replica holder is asked"),
+    MessageRule(
+        SafeLabelNotice,
         "host",
         "of a node that the job's table names",
         "host",
         "none; its envelope says which checkpoint of the root is safe, as every message does, and counts from the nodes above",
     ),
-    Speech(Result, "host", "that runs the job's root", "coordinator", "the job ends with this model, if it fits the job and its history"),
+    MessageRule(Result, "host", "that runs the job's root", "coordinator", "the job ends with this model, if it fits the job and its history"),
 )
 
 
-def lines() -> Iterator[str]:
+def markdown_lines() -> Iterator[str]:
     """The table in Markdown."""
     yield "| message | who may send it | to | effect |"
     yield "|---|---|---|---|"
     for rule in RULES:
-        yield f"| `{rule.message.__name__}` | {' '.join(filter(None, (rule.speaker, rule.who)))} | {rule.hearer} | {rule.effect} |"
+        yield f"| `{rule.message.__name__}` | {' '.join(filter(None, (rule.sender, rule.condition)))} | {rule.receiver} | {rule.effect} |"
 
 
 if __name__ == "__main__":
-    sys.stdout.write("\n".join(lines()) + "\n")
+    sys.stdout.write("\n".join(markdown_lines()) + "\n")

@@ -15,195 +15,205 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
     Blob,
-    Cast,
+    Broadcast,
     Command,
     Delivered,
     Event,
-    Failed,
     Finish,
     Joined,
     Left,
     Machine,
+    OpCompleted,
+    OpFailed,
     Peer,
-    Ran,
     Ref,
-    Run,
+    RunOp,
     Send,
+    SetTimer,
     Started,
     Waiting,
-    WakeAt,
 )
 from fog_common.transfer.frames import is_hash
-from fog_common.wire.control.personalised_models import OwnLack
+from fog_common.wire.control.personalised_models import MissingModelReason
 
-GRACE_S: Final = 10.0
+RESTART_GRACE_S: Final = 10.0
 """Wait for a task that is not live, since a worker that restarts is back within this time."""
-KEEP: Final = "keep_own_model"
+KEEP_MODEL_OP: Final = "keep_own_model"
 """The op, of no method, that writes `own` over `shared` to the node's disk."""
-_TAG: Final = "own model"
+_OP_TAG: Final = "own model"
 
 
-class OwnTerms(Struct, frozen=True):
+class CollectionPolicy(Struct, frozen=True):
     """How a job collects. Each host has them from the job's spec, so that no root can fetch a model that is to stay."""
 
     role: str
     """Of the tasks that have the models."""
-    derived: bool
+    derived_from_shared: bool
     """A task makes its model of the result's weights."""
-    overlays: bool
+    overlays_shared: bool
     """The result's weights are a model, and give the tensors that an own one lacks."""
-    stays: bool
+    stays_on_node: bool
     wait_s: float
-    most_bytes: int
+    max_total_bytes: int
     """Of all models together."""
     withheld: bool = False
     """The model of this host's node stays, whatever the job says."""
 
 
-class Handing(Struct, frozen=True):
+class CollectionMessage(Struct, frozen=True):
     """Base of messages whose bytes count as the job's result."""
 
 
-class OwnWanted(Handing, frozen=True, tag="OwnWanted"):
+class PersonalisedModelRequest(CollectionMessage, frozen=True, tag="OwnWanted"):
     """Root -> tasks with data, at least once. shared: the result's weights, if a node needs them."""
 
     shared: Ref | None = None
 
 
-class OwnModel(Handing, frozen=True, tag="OwnModel"):
+class PersonalisedModelReply(CollectionMessage, frozen=True, tag="OwnModel"):
     """The answer: a model, or why it does not come. The first one of a slot counts."""
 
     model: Ref | Literal["stays", "untrained", "failed", "lacks_shared"]
     """lacks_shared: the node's owner keeps the model at home, and the question is to come again with the shared weights."""
 
 
-MESSAGES: Final = (OwnWanted, OwnModel)
+COLLECTION_MESSAGES: Final = (PersonalisedModelRequest, PersonalisedModelReply)
 
 
-class Collector(Struct):
-    terms: OwnTerms
+class ModelCollector(Struct):
+    policy: CollectionPolicy
     finish: Finish
     """Of the root's machine."""
-    since: float
-    owed: dict[str, int]
+    started_at: float
+    pending_slots: dict[str, int]
     """Task -> slot, of those that have not answered."""
-    away: set[str]
+    offline_tasks: set[str]
     """Those of them that are not live."""
     left_at: float
     """Time at which the last of these left."""
-    models: dict[int, Blob | OwnLack] = field(default_factory=dict)
+    models: dict[int, Blob | MissingModelReason] = field(default_factory=dict)
     """By slot; of all slots once the Finish is returned."""
-    sizes: list[tuple[int, int]] = field(default_factory=list)
+    size_heap: list[tuple[int, int]] = field(default_factory=list)
     """Heap of (-bytes, slot) of the models that are held."""
-    held_bytes: int = 0
-    served: set[str] = field(default_factory=set)
+    collected_bytes: int = 0
+    sent_shared_to: set[str] = field(default_factory=set)
     """Tasks that have got the shared weights at their request."""
-    alarm: float | None = None
-    over: bool = False
+    timer_at: float | None = None
+    finished: bool = False
 
     @classmethod
-    def of(cls, terms: OwnTerms, finish: Finish, peers: Iterable[Peer], now: float) -> Collector:
+    def of(cls, policy: CollectionPolicy, finish: Finish, peers: Iterable[Peer], now: float) -> ModelCollector:
         """peers: of the table, live or not. The first event must be Started."""
-        owners = [peer for peer in peers if peer.role == terms.role]
-        return cls(terms, finish, now, {peer.task: peer.slot for peer in owners}, {peer.task for peer in owners if not peer.live}, now)
+        owners = [peer for peer in peers if peer.role == policy.role]
+        return cls(policy, finish, now, {peer.task: peer.slot for peer in owners}, {peer.task for peer in owners if not peer.live}, now)
 
     def step(self, event: Event, now: float) -> list[Command]:
-        if self.over:
+        if self.finished:
             return []
         commands: list[Command] = []
         match event:
             case Started():
-                commands.append(Cast(self.terms.role, self._wanted()))
-            case Joined(peer) if peer.task in self.owed:
-                self.away.discard(peer.task)
-                commands.append(Send(peer.task, self._wanted(peer.task), latest=True))
-            case Left(peer, False) if peer.task in self.owed:
-                self.away.add(peer.task)
+                commands.append(Broadcast(self.policy.role, self._build_request()))
+            case Joined(peer) if peer.task in self.pending_slots:
+                self.offline_tasks.discard(peer.task)
+                commands.append(Send(peer.task, self._build_request(peer.task), latest=True))
+            case Left(peer, False) if peer.task in self.pending_slots:
+                self.offline_tasks.add(peer.task)
                 self.left_at = now
-            case Delivered(sender, OwnModel("lacks_shared")) if sender in self.owed and sender not in self.served:
-                self.served.add(sender)
-                commands.append(Send(sender, self._wanted(sender), latest=True))
-            case Delivered(sender, OwnModel(model)) if sender in self.owed and model != "lacks_shared":
-                self.away.discard(sender)
-                self._take(self.owed.pop(sender), model)
-        if not self.owed or now >= self._until():
-            self.over = True
-            self.models |= {slot: "away" if task in self.away else "silent" for task, slot in self.owed.items()}
+            case Delivered(sender, PersonalisedModelReply("lacks_shared")) if sender in self.pending_slots and sender not in self.sent_shared_to:
+                self.sent_shared_to.add(sender)
+                commands.append(Send(sender, self._build_request(sender), latest=True))
+            case Delivered(sender, PersonalisedModelReply(model)) if sender in self.pending_slots and model != "lacks_shared":
+                self.offline_tasks.discard(sender)
+                self._add_model(self.pending_slots.pop(sender), model)
+        if not self.pending_slots or now >= self._deadline():
+            self.finished = True
+            self.models |= {slot: "away" if task in self.offline_tasks else "silent" for task, slot in self.pending_slots.items()}
             return [self.finish]
-        if self.alarm != self._until():
-            self.alarm = self._until()
-            commands.append(WakeAt(self.alarm))
+        if self.timer_at != self._deadline():
+            self.timer_at = self._deadline()
+            commands.append(SetTimer(self.timer_at))
         return commands
 
     def waiting(self, now: float) -> Waiting:
-        have = len(self.models)
-        return Waiting("the nodes' personalised models", have, have + len(self.owed), tuple(self.owed), self.since, self._until(), "finishes")
+        received = len(self.models)
+        return Waiting(
+            "the nodes' personalised models",
+            received,
+            received + len(self.pending_slots),
+            tuple(self.pending_slots),
+            self.started_at,
+            self._deadline(),
+            "finishes",
+        )
 
-    def _wanted(self, task: str = "") -> OwnWanted:
-        needed = self.terms.derived or (self.terms.stays and self.terms.overlays) or task in self.served
-        return OwnWanted(self.finish.refs.get("weights") if needed else None)
+    def _build_request(self, task: str = "") -> PersonalisedModelRequest:
+        needs_shared = self.policy.derived_from_shared or (self.policy.stays_on_node and self.policy.overlays_shared) or task in self.sent_shared_to
+        return PersonalisedModelRequest(self.finish.refs.get("weights") if needs_shared else None)
 
-    def _until(self) -> float:
-        latest = self.since + self.terms.wait_s
-        return min(latest, self.left_at + GRACE_S) if len(self.away) == len(self.owed) else latest
+    def _deadline(self) -> float:
+        latest = self.started_at + self.policy.wait_s
+        return min(latest, self.left_at + RESTART_GRACE_S) if len(self.offline_tasks) == len(self.pending_slots) else latest
 
-    def _take(self, slot: int, model: Ref | OwnLack) -> None:
+    def _add_model(self, slot: int, model: Ref | MissingModelReason) -> None:
         """The largest models go first, so that no node can push out those of the others."""
         if isinstance(model, str):
             self.models[slot] = model
-        elif self.terms.stays or not (isinstance(model, Blob) and is_hash(model.digest)):
+        elif self.policy.stays_on_node or not (isinstance(model, Blob) and is_hash(model.digest)):
             self.models[slot] = "unfit"
         else:
             self.models[slot] = model
-            self.held_bytes += model.size
-            heappush(self.sizes, (-model.size, slot))
-        while self.held_bytes > self.terms.most_bytes:
-            size, largest = heappop(self.sizes)
-            self.models[largest], self.held_bytes = "too_large", self.held_bytes + size
+            self.collected_bytes += model.size
+            heappush(self.size_heap, (-model.size, slot))
+        while self.collected_bytes > self.policy.max_total_bytes:
+            size, largest = heappop(self.size_heap)
+            self.models[largest], self.collected_bytes = "too_large", self.collected_bytes + size
 
 
-class Giver(Struct):
+class ModelProvider(Struct):
     """The part of a task with data. It makes one model at a time, for the newest question."""
 
-    terms: OwnTerms
-    wanted: OwnWanted | None = None
-    asked: int = 0
+    policy: CollectionPolicy
+    request: PersonalisedModelRequest | None = None
+    request_count: int = 0
     """Questions so far, of which the number is in the tags."""
 
     def step(self, machine: Machine, root: str, event: Event) -> list[Command] | None:
         """None for an event that is the machine's."""
         match event:
-            case Delivered(sender, OwnWanted() as wanted) if sender == root:
-                busy, self.wanted, self.asked = self.wanted is not None, wanted, self.asked + 1
-                return [] if busy else self._begin(machine, root)
-            case Delivered(_, Handing()):
+            case Delivered(sender, PersonalisedModelRequest() as request) if sender == root:
+                busy, self.request, self.request_count = self.request is not None, request, self.request_count + 1
+                return [] if busy else self._prepare_model(machine, root)
+            case Delivered(_, CollectionMessage()):
                 return []
-            case Ran((str(tag), _, asked)) | Failed((str(tag), _, asked)) if tag == _TAG and asked != self.asked:
-                return self._begin(machine, root)
-            case Ran((str(tag), "made", _), refs) if tag == _TAG:
-                return self._give(root, refs.get("own") or refs.get("weights"))
-            case Ran((str(tag), _, _)) | Failed((str(tag), _, _)) if tag == _TAG:
-                return self._answer(root, OwnModel("stays" if isinstance(event, Ran) else "failed"))
+            case OpCompleted((str(tag), _, request_number)) | OpFailed((str(tag), _, request_number)) if (
+                tag == _OP_TAG and request_number != self.request_count
+            ):
+                return self._prepare_model(machine, root)
+            case OpCompleted((str(tag), "made", _), refs) if tag == _OP_TAG:
+                return self._send_or_keep(root, refs.get("own") or refs.get("weights"))
+            case OpCompleted((str(tag), _, _)) | OpFailed((str(tag), _, _)) if tag == _OP_TAG:
+                return self._reply(root, PersonalisedModelReply("stays" if isinstance(event, OpCompleted) else "failed"))
         return None
 
     @property
-    def _stays(self) -> bool:
-        return self.terms.stays or self.terms.withheld
+    def _stays_on_node(self) -> bool:
+        return self.policy.stays_on_node or self.policy.withheld
 
-    def _begin(self, machine: Machine, root: str) -> list[Command]:
-        assert self.wanted is not None
-        if (self.terms.derived or self._stays) and self.terms.overlays and self.wanted.shared is None:
-            return self._answer(root, OwnModel("lacks_shared"))
-        model = machine.own_model(self.wanted.shared if self.terms.derived else None)
-        return [replace(model, tag=(_TAG, "made", self.asked))] if isinstance(model, Run) else self._give(root, model)
+    def _prepare_model(self, machine: Machine, root: str) -> list[Command]:
+        assert self.request is not None
+        if (self.policy.derived_from_shared or self._stays_on_node) and self.policy.overlays_shared and self.request.shared is None:
+            return self._reply(root, PersonalisedModelReply("lacks_shared"))
+        model = machine.personalised_model(self.request.shared if self.policy.derived_from_shared else None)
+        return [replace(model, tag=(_OP_TAG, "made", self.request_count))] if isinstance(model, RunOp) else self._send_or_keep(root, model)
 
-    def _give(self, root: str, model: Ref | None) -> list[Command]:
-        assert self.wanted is not None
-        if model is None or not self._stays:
-            return self._answer(root, OwnModel(model or "untrained"))
-        shared = {"shared": self.wanted.shared} if self.terms.overlays and self.wanted.shared is not None else {}
-        return [Run(KEEP, {"own": model, **shared}, (_TAG, "kept", self.asked))]
+    def _send_or_keep(self, root: str, model: Ref | None) -> list[Command]:
+        assert self.request is not None
+        if model is None or not self._stays_on_node:
+            return self._reply(root, PersonalisedModelReply(model or "untrained"))
+        shared = {"shared": self.request.shared} if self.policy.overlays_shared and self.request.shared is not None else {}
+        return [RunOp(KEEP_MODEL_OP, {"own": model, **shared}, (_OP_TAG, "kept", self.request_count))]
 
-    def _answer(self, root: str, answer: OwnModel) -> list[Command]:
-        self.wanted = None
-        return [Send(root, answer, latest=True)]
+    def _reply(self, root: str, reply: PersonalisedModelReply) -> list[Command]:
+        self.request = None
+        return [Send(root, reply, latest=True)]

@@ -17,7 +17,7 @@ from fog_common.wire.facts import NodeLink
 T = TypeVar("T")
 
 
-_ATOMS = frozenset({int, float, str, bytes, bool, type(None), Slots, Peer, NodeLink, RoundRecord, Waiting})
+_REF_FREE_TYPES = frozenset({int, float, str, bytes, bool, type(None), Slots, Peer, NodeLink, RoundRecord, Waiting})
 """Types that hold no refs: most parts of a machine's state."""
 
 
@@ -28,13 +28,13 @@ def _holds_refs(annotation: Any) -> bool:
         return _holds_refs(parts[0])
     if origin in (Union, UnionType, list, tuple, dict):
         return any(_holds_refs(part) for part in parts if not isinstance(part, EllipsisType))
-    return origin is not Literal and annotation not in _ATOMS
+    return origin is not Literal and annotation not in _REF_FREE_TYPES
 
 
 @cache
-def _fields(kind: type) -> tuple[str, ...]:
+def _ref_fields(kind: type) -> tuple[str, ...]:
     """Fields of a struct that may hold refs, by their declared types; () for any other class."""
-    if not issubclass(kind, Struct) or kind in _ATOMS:
+    if not issubclass(kind, Struct) or kind in _REF_FREE_TYPES:
         return ()
     try:
         return tuple(field.name for field in msgspec.structs.fields(kind) if _holds_refs(field.type))
@@ -44,21 +44,21 @@ def _fields(kind: type) -> tuple[str, ...]:
 
 def refs_in(value: Any) -> list[Ref]:
     """Every Blob and Handle reachable from a struct, mapping or sequence."""
-    refs, open_ = [], [value]
-    while open_:
-        part = open_.pop()
+    refs, stack = [], [value]
+    while stack:
+        part = stack.pop()
         kind: type = type(part)
-        if kind in _ATOMS:
+        if kind in _REF_FREE_TYPES:
             continue
         if kind is Blob or kind is Handle:
             refs.append(part)
         elif kind is list or kind is tuple:
-            open_ += part
+            stack += part
         elif kind is dict:
-            open_ += part.values()
+            stack += part.values()
         else:
-            for name in _fields(kind):
-                open_.append(getattr(part, name))
+            for name in _ref_fields(kind):
+                stack.append(getattr(part, name))
     return refs
 
 
@@ -66,23 +66,23 @@ def map_refs(value: T, change: Callable[[Ref], Ref]) -> T:
     """A copy of `value` with every ref replaced by change(ref). Parts without refs are shared, not copied."""
     result: Any = value
     kind: type = type(value)
-    if kind in _ATOMS:
+    if kind in _REF_FREE_TYPES:
         return value
     if kind is Blob or kind is Handle:
         result = change(result)
     elif kind is list or kind is tuple:
-        parts = [item if type(item) in _ATOMS else map_refs(item, change) for item in result]
+        parts = [item if type(item) in _REF_FREE_TYPES else map_refs(item, change) for item in result]
         if any(new is not old for new, old in zip(parts, result, strict=True)):
             result = parts if kind is list else tuple(parts)
     elif kind is dict:
-        items = {key: item if type(item) in _ATOMS else map_refs(item, change) for key, item in result.items()}
+        items = {key: item if type(item) in _REF_FREE_TYPES else map_refs(item, change) for key, item in result.items()}
         if any(items[key] is not old for key, old in result.items()):
             result = items
     else:
         changed = {}
-        for name in _fields(kind):
+        for name in _ref_fields(kind):
             old = getattr(value, name)
-            if type(old) not in _ATOMS and (new := map_refs(old, change)) is not old:
+            if type(old) not in _REF_FREE_TYPES and (new := map_refs(old, change)) is not old:
                 changed[name] = new
         if changed:
             result = msgspec.structs.replace(result, **changed)

@@ -21,7 +21,7 @@ class Codec(Protocol):
 
 
 @runtime_checkable
-class Completing(Protocol):
+class CompletingCodec(Protocol):
     """A codec whose weights differ from the job's result: they lack a frozen base that all nodes have, or carry a strategy's arrays."""
 
     def complete(self, content: bytes | bytearray | memoryview) -> bytearray | memoryview | None:
@@ -50,15 +50,15 @@ class BlobTable(Blobs):
         """Bytes in memory."""
 
     def get(self, digest: str) -> memoryview | None:
-        held = self._memory.get(digest)
-        return held if held is not None else self._disk.read(digest)
+        in_memory = self._memory.get(digest)
+        return in_memory if in_memory is not None else self._disk.read(digest)
 
     def put(self, digest: str, content: bytes | bytearray | memoryview) -> None:
         if digest not in self._memory:
             self._memory[digest] = memoryview(content).toreadonly()
             self.size_bytes += len(content)
 
-    def hold(self, blobs: Iterable[Blob]) -> bool:
+    def pin(self, blobs: Iterable[Blob]) -> bool:
         """Map blobs into memory until the next keep_only, so that they outlive their files; False if one is missing."""
         for blob in blobs:
             content = self.get(blob.digest)
@@ -96,7 +96,7 @@ def refuse_transient(refs: Iterable[Ref], task: str) -> None:
             raise OpError(f"handle {ref.name!r} of {task} is transient and cannot be sent; let an op give its content as another output")
 
 
-class Refs:
+class RefStore:
     """The refs of one host. A handle belongs to one task. Op threads call `store`, the host's thread everything else."""
 
     def __init__(self, codec: Codec, blobs: BlobTable, one_time_prefix: str) -> None:
@@ -106,26 +106,26 @@ class Refs:
         self._encoded: dict[tuple[str, str], Blob] = {}
         self._transient: dict[tuple[str, str], tuple[int, Any]] = {}  # -> (epoch of the task, value)
         self._prefix = one_time_prefix
-        self._one_time = 0
-        self._invented = 0
-        self._swept = (0, 0)  # entries and bytes left by the last sweep
-        self._spent_bytes = 0  # of blobs that were made, or that ops have read, since then
+        self._one_time_count = 0
+        self._handle_count = 0
+        self._size_after_gc = (0, 0)  # entries and bytes left by the last sweep
+        self._garbage_estimate_bytes = 0  # of blobs that were made, or that ops have read, since then
 
     @property
-    def grown(self) -> bool:
+    def needs_gc(self) -> bool:
         """Whether enough entries or bytes arrived or were used up since the last sweep to be worth a walk over all tasks."""
-        entries, size = self._swept
-        if self._spent_bytes > (2 << 20) + (32 << 10) * entries:
+        entries, size = self._size_after_gc
+        if self._garbage_estimate_bytes > (2 << 20) + (32 << 10) * entries:
             return True
         return len(self._values) + len(self.blobs) > 2 * entries + 8 or self.blobs.size_bytes > 1.5 * size + (8 << 20)
 
-    def spend(self, refs: Iterable[Ref]) -> None:
+    def record_consumed(self, refs: Iterable[Ref]) -> None:
         """An op on these refs has ended, so their bytes may be needed no more."""
-        self._spent_bytes += sum(ref.size for ref in refs if isinstance(ref, Blob))
+        self._garbage_estimate_bytes += sum(ref.size for ref in refs if isinstance(ref, Blob))
 
-    def invent(self) -> Handle:
-        self._invented += 1
-        return Handle(f"h{self._invented}")
+    def new_handle(self) -> Handle:
+        self._handle_count += 1
+        return Handle(f"h{self._handle_count}")
 
     def store(self, task: str, handle: Handle, value: Any, epoch: int = 0) -> None:
         """Keep an op's output. A handle that is stored again (updated in place) loses its encoded bytes.
@@ -142,8 +142,8 @@ class Refs:
         """Value of a ref for an op; None for a handle without a value yet. OpError if the blob's bytes are missing."""
         if isinstance(ref, Handle):
             if ref.transient:
-                made_in, value = self._transient.get((task, ref.name), (epoch, None))
-                return value if made_in == epoch else None
+                stored_epoch, value = self._transient.get((task, ref.name), (epoch, None))
+                return value if stored_epoch == epoch else None
             return self._values.get((task, ref.name))
         content = self.blobs.get(ref.digest)
         if content is None:
@@ -153,42 +153,42 @@ class Refs:
     def blob(self, task: str, ref: Ref, once: bool = False) -> Blob:
         """The ref as immutable bytes, encoded at most once. once: named by a number instead of a hash. OpError for a handle without a value."""
         if isinstance(ref, Blob):
-            return ref if once or is_hash(ref.digest) else self._lasting(ref)
+            return ref if once or is_hash(ref.digest) else self._to_hashed_blob(ref)
         key = (task, ref.name)
-        known = self._encoded.get(key)
-        if known is not None and (once or not known.digest.startswith("~")):
-            return known
+        cached = self._encoded.get(key)
+        if cached is not None and (once or not cached.digest.startswith("~")):
+            return cached
         if key not in self._values:
             refuse_transient([ref], task)
             raise OpError(f"handle {ref.name!r} of {task} has no value yet; wait for the op that makes it")
         content = self._codec.encode(self._values[key])
         if once:
-            self._one_time += 1
-            digest = f"~{self._prefix}-{self._one_time}"
+            self._one_time_count += 1
+            digest = f"~{self._prefix}-{self._one_time_count}"
         else:
             digest = content_digest(content)
         blob = Blob(digest, len(content))
         self.blobs.put(digest, content)
         self._encoded[key] = blob
-        self._spent_bytes += blob.size  # it usually replaces an older one
+        self._garbage_estimate_bytes += blob.size  # it usually replaces an older one
         return blob
 
-    def whole(self, task: str, ref: Ref) -> Blob:
-        """As `blob`, for a model of the job's result: see `Completing`."""
+    def full_model_blob(self, task: str, ref: Ref) -> Blob:
+        """As `blob`, for a model of the job's result: see `CompletingCodec`."""
         blob = self.blob(task, ref)
-        if not isinstance(self._codec, Completing):
+        if not isinstance(self._codec, CompletingCodec):
             return blob
-        if (given := self.blobs.get(blob.digest)) is None or (content := self._codec.complete(given)) is None:
+        if (encoded := self.blobs.get(blob.digest)) is None or (content := self._codec.complete(encoded)) is None:
             return blob
         blob = Blob(content_digest(content), len(content))
         self.blobs.put(blob.digest, content)
         return blob
 
-    def _lasting(self, once: Blob) -> Blob:
+    def _to_hashed_blob(self, one_time_blob: Blob) -> Blob:
         """Bytes that another host sent once, under the name by which they may be stored and passed on."""
-        content = self.blobs.get(once.digest)
+        content = self.blobs.get(one_time_blob.digest)
         if content is None:
-            raise OpError(f"blob {once.digest[:40]} ({once.size} B) is not here")
+            raise OpError(f"blob {one_time_blob.digest[:40]} ({one_time_blob.size} B) is not here")
         blob = Blob(content_digest(content), len(content))
         self.blobs.put(blob.digest, content)
         return blob
@@ -207,7 +207,7 @@ class Refs:
             self._values.pop(key, None)
             self._encoded.pop(key, None)
 
-    def sweep(self, handles: set[tuple[str, str]], digests: set[str], peers: int = 0) -> None:
+    def drop_unreachable(self, handles: set[tuple[str, str]], digests: set[str], peer_count: int = 0) -> None:
         """Drop all values but those of `handles`, (task, name), and all blobs in memory but those of `digests` and `handles`.
 
         peers: tasks of the host's table. A walk takes longer with each, so that the next one waits for more entries.
@@ -217,8 +217,8 @@ class Refs:
             self._encoded.pop(key, None)
         live = digests | {self._encoded[key].digest for key in handles if key in self._encoded}
         self.blobs.keep_only(live)
-        self._spent_bytes = 0
-        self._swept = (len(self._values) + len(self.blobs) + peers // 8, self.blobs.size_bytes)
+        self._garbage_estimate_bytes = 0
+        self._size_after_gc = (len(self._values) + len(self.blobs) + peer_count // 8, self.blobs.size_bytes)
 
     def __len__(self) -> int:
         return len(self._values)

@@ -9,15 +9,15 @@ import msgspec
 from msgspec import Meta
 
 from fog_common.errors import WireError
-from fog_common.identity.envelopes import packed, unpacked
-from fog_common.identity.interfaces import Holder, Keys
-from fog_common.sealing.vocabulary import JobName
-from fog_common.wire.security.signatures import SealedParcel
+from fog_common.identity.envelopes import open_envelope, seal_envelope
+from fog_common.identity.interfaces import CertificateHolder, IdentityKeys
+from fog_common.sealing.vocabulary import JobIdentity
+from fog_common.wire.security.signatures import SealedEnvelope
 
 MAX_ERRORS: Final = 5
 MAX_LENGTH: Final = 1000
 """Characters of one text."""
-REFERENCE: Final = re.compile(r" \(error \d{10}\)")
+REFERENCE_PATTERN: Final = re.compile(r" \(error \d{10}\)")
 """Ends the text that travels in the clear, so that no two errors have the same one."""
 
 _Text = Annotated[str, Meta(max_length=MAX_LENGTH)]
@@ -25,25 +25,25 @@ ErrorDetails = Annotated[dict[_Text, _Text], Meta(max_length=MAX_ERRORS)]
 """The text that travels in the clear -> the full text."""
 
 
-def new_reference(keys: Keys) -> str:
+def new_reference(keys: IdentityKeys) -> str:
     """Return a REFERENCE. It is random, because a digest of the text would let the broker test guesses."""
-    return f" (error {int.from_bytes(keys.primitives.random(4)):010d})"
+    return f" (error {int.from_bytes(keys.primitives.random_bytes(4)):010d})"
 
 
-def sealed_details(keys: Keys, coordinator: Holder, job: JobName, details: ErrorDetails) -> SealedParcel:
-    return packed(keys, coordinator, _purpose(job), msgspec.msgpack.encode(details))
+def seal_error_details(keys: IdentityKeys, coordinator: CertificateHolder, job: JobIdentity, details: ErrorDetails) -> SealedEnvelope:
+    return seal_envelope(keys, coordinator, _purpose(job), msgspec.msgpack.encode(details))
 
 
-def opened_details(keys: Keys, node: str, job: JobName, parcel: SealedParcel) -> ErrorDetails:
-    """Undo `sealed_details`. WireError unless that node has sealed them for this job, and each short text has a reference."""
+def open_error_details(keys: IdentityKeys, node: str, job: JobIdentity, envelope: SealedEnvelope) -> ErrorDetails:
+    """Undo `seal_error_details`. WireError unless that node has sealed them for this job, and each short text has a reference."""
     try:
-        details: ErrorDetails = msgspec.msgpack.decode(unpacked(keys, parcel, _purpose(job), (node, "node")), type=ErrorDetails)
+        details: ErrorDetails = msgspec.msgpack.decode(open_envelope(keys, envelope, _purpose(job), (node, "node")), type=ErrorDetails)
     except (msgspec.MsgspecError, UnicodeError):
         raise WireError("the details of its errors cannot be read") from None
-    if not all(REFERENCE.search(text) for text in details):
+    if not all(REFERENCE_PATTERN.search(text) for text in details):
         raise WireError("the details of its errors lack a reference")
     return details
 
 
-def _purpose(job: JobName) -> tuple[str, ...]:
+def _purpose(job: JobIdentity) -> tuple[str, ...]:
     return "error details", job[0], repr(float(job[1]))

@@ -19,19 +19,19 @@ from msgspec import Struct
 from fog_common.crypto.cipher import NONCE_BYTES, TAG_BYTES, Cipher, Primitives
 from fog_common.errors import WireError
 from fog_common.wire.tensors import Buffer
-from fog_common.wire.topics import SESSION_MARK, Route
+from fog_common.wire.topics import SESSION_SEPARATOR, Route
 from fog_common.wire.types import CipherName
 
 MAGIC: Final = 0xF9
-HEAD: Final = struct.Struct("<BB4s12sQQQ")
-SEAL_BYTES: Final = HEAD.size + TAG_BYTES
+HEADER: Final = struct.Struct("<BB4s12sQQQ")
+SEAL_OVERHEAD_BYTES: Final = HEADER.size + TAG_BYTES
 """Bytes that a seal adds to a frame."""
 SALT_BYTES: Final = 12
 BYTES_PER_SALT: Final = 1 << 36
 """Bytes after which the sender takes another subkey, well within the limits of AES-GCM."""
-SUBKEYS: Final = 2048
+MAX_CACHED_SUBKEYS: Final = 2048
 """Subkeys that are kept; the oldest one is derived again if it is needed."""
-KEYS: Final = 64
+MAX_KNOWN_KEYS: Final = 64
 """Keys whose names are remembered."""
 UNKNOWN_KEY: Final = "unknown_key"
 OLD_KEY: Final = "old_key"
@@ -41,26 +41,26 @@ _CIPHERS: Final[tuple[CipherName, ...]] = get_args(CipherName)
 class FrameKey(Struct, frozen=True):
     """A job's key, or the key of one of its ingress users."""
 
-    name: bytes
+    key_id: bytes
     """4 bytes that tell nothing of the secret."""
     secret: bytes
 
     def __repr__(self) -> str:
-        return f"FrameKey({self.name.hex()})"
+        return f"FrameKey({self.key_id.hex()})"
 
 
 def job_key(primitives: Primitives, secret: bytes) -> FrameKey:
-    return FrameKey(primitives.derived(secret, b"foglearn name of a key")[:4], secret)
+    return FrameKey(primitives.derive_key(secret, b"foglearn name of a key")[:4], secret)
 
 
 def user_key(primitives: Primitives, key: FrameKey, user: str) -> FrameKey:
     """The key of an ingress user, which opens only frames from and to that user."""
-    return FrameKey(key.name, primitives.derived(key.secret, b"foglearn ingress: " + user.encode()))
+    return FrameKey(key.key_id, primitives.derive_key(key.secret, b"foglearn ingress: " + user.encode()))
 
 
-def view_in(payload: Buffer) -> int:
+def view_from_header(payload: Buffer) -> int:
     """The view of which the head of a sealed frame tells, unchecked."""
-    return int(HEAD.unpack_from(payload)[5])
+    return int(HEADER.unpack_from(payload)[5])
 
 
 class Sealer:
@@ -68,88 +68,95 @@ class Sealer:
 
     def __init__(self, primitives: Primitives, name: str, kind: str, incarnation: int) -> None:
         """name: of the node, or `USER~SESSION`; the keys of a session are those of its user. kind: of the endpoint's inbox."""
-        self._primitives, self._name, self._kind, self._incarnation = primitives, name, kind, incarnation
-        self._user, _, session = name.partition(SESSION_MARK)
+        self._primitives, self._name, self._inbox_kind, self._incarnation = primitives, name, kind, incarnation
+        self._user, _, session = name.partition(SESSION_SEPARATOR)
         self._has_job_key = not session
-        self._sending: tuple[FrameKey, int] | None = None
+        self._sending_key: tuple[FrameKey, int] | None = None
         """(key, number of the cipher)."""
-        self._heard: dict[bytes, tuple[FrameKey, float]] = {}
+        self._known_keys: dict[bytes, tuple[FrameKey, float]] = {}
         """Name -> (key, time until which frames under it count)."""
         self._subkeys: dict[tuple[object, ...], Cipher] = {}
         self._counter = count()
         self._salt, self._sealed_bytes = b"", 0
-        self.draw_salt()
+        self.renew_salt()
 
-    def use(self, key: FrameKey, cipher: CipherName, earlier_until: float = -math.inf) -> None:
+    def set_key(self, key: FrameKey, cipher: CipherName, old_key_valid_until: float = -math.inf) -> None:
         """Seal with this key from now on, unless it was replaced before. earlier_until: time until which the key that it replaces is heard."""
-        present = self._sending[0] if self._sending is not None else key
-        if key != present:
-            if key.name in self._heard:
+        current_key = self._sending_key[0] if self._sending_key is not None else key
+        if key != current_key:
+            if key.key_id in self._known_keys:
                 return
-            self._heard[present.name] = (present, earlier_until)
-        self._sending, self._heard[key.name] = (key, _CIPHERS.index(cipher)), (key, math.inf)
-        if len(self._heard) > KEYS:
-            del self._heard[next(iter(self._heard))]
+            self._known_keys[current_key.key_id] = (current_key, old_key_valid_until)
+        self._sending_key, self._known_keys[key.key_id] = (key, _CIPHERS.index(cipher)), (key, math.inf)
+        if len(self._known_keys) > MAX_KNOWN_KEYS:
+            del self._known_keys[next(iter(self._known_keys))]
 
     @property
     def has_key(self) -> bool:
-        return self._sending is not None
+        return self._sending_key is not None
 
-    def draw_salt(self) -> None:
-        self._salt, self._sealed_bytes = self._primitives.random(SALT_BYTES), 0
+    def renew_salt(self) -> None:
+        self._salt, self._sealed_bytes = self._primitives.random_bytes(SALT_BYTES), 0
 
     def seal(self, topic: str, frame: Buffer, view: int) -> bytearray:
         """The payload for a topic. Needs a key."""
-        assert self._sending is not None
+        assert self._sending_key is not None
         if self._sealed_bytes >= BYTES_PER_SALT:
-            self.draw_salt()
+            self.renew_salt()
         self._sealed_bytes += len(frame)
-        (key, cipher), (levels, target, kind), number = self._sending, _taken_apart(topic), next(self._counter)
-        names = (key.name, cipher, target if self._has_job_key and kind != self._kind else "", self._name, self._incarnation, self._salt)
-        subkey = self._subkeys.get(names) or self._keep(names, self._derived(key, *names[1:]))
-        head = HEAD.pack(MAGIC, cipher, key.name, self._salt, self._incarnation, view, number)
-        payload = bytearray(len(frame) + SEAL_BYTES)
-        payload[: HEAD.size] = head
-        subkey.seal_into(number.to_bytes(NONCE_BYTES), frame, head + levels, memoryview(payload)[HEAD.size :])
+        (key, cipher_index), (topic_suffix, target, kind), counter = self._sending_key, _split_topic(topic), next(self._counter)
+        cache_key = (
+            key.key_id,
+            cipher_index,
+            target if self._has_job_key and kind != self._inbox_kind else "",
+            self._name,
+            self._incarnation,
+            self._salt,
+        )
+        subkey = self._subkeys.get(cache_key) or self._cache_subkey(cache_key, self._derive_subkey(key, *cache_key[1:]))
+        header = HEADER.pack(MAGIC, cipher_index, key.key_id, self._salt, self._incarnation, view, counter)
+        payload = bytearray(len(frame) + SEAL_OVERHEAD_BYTES)
+        payload[: HEADER.size] = header
+        subkey.seal_into(counter.to_bytes(NONCE_BYTES), frame, header + topic_suffix, memoryview(payload)[HEADER.size :])
         return payload
 
     def open(self, now: float, route: Route, payload: Buffer) -> bytes:
         """The frame inside. route: with `USER~SESSION` as the sender of a session. WireError: unsealed, unknown_key, old_key, wrong_seal."""
-        if len(payload) < SEAL_BYTES or payload[0] != MAGIC:
+        if len(payload) < SEAL_OVERHEAD_BYTES or payload[0] != MAGIC:
             raise WireError("the frame has no seal", "unsealed")
-        _, cipher, name, salt, incarnation, _, number = HEAD.unpack_from(payload)
-        if cipher >= len(_CIPHERS) or route.kind != self._kind or (route.plane != "cast" and route.target != self._user):
+        _, cipher_index, key_id, salt, incarnation, _, counter = HEADER.unpack_from(payload)
+        if cipher_index >= len(_CIPHERS) or route.kind != self._inbox_kind or (route.plane != "cast" and route.target != self._user):
             raise WireError("the frame is sealed for another receiver, or with an unknown cipher", "wrong_seal")
-        if name not in self._heard:
+        if key_id not in self._known_keys:
             raise WireError("the frame is sealed with a key that is not here", UNKNOWN_KEY)
-        key, until = self._heard[name]
-        if now > until:
+        key, valid_until = self._known_keys[key_id]
+        if now > valid_until:
             raise WireError("the frame is sealed with a key that was replaced", OLD_KEY)
-        sender, _, session = route.sender.partition(SESSION_MARK)
-        names = (name, cipher, sender if self._has_job_key and session else "", route.sender, incarnation, salt)
-        known, whole = self._subkeys.get(names), memoryview(payload)
-        subkey = known or self._derived(key, *names[1:])
-        levels = f"{route.plane}/{route.scope}/{route.target}/{sender}/{route.kind}".encode()
-        frame = subkey.open(number.to_bytes(NONCE_BYTES), whole[HEAD.size :], bytes(whole[: HEAD.size]) + levels)
-        if known is None:  # only now, so that forged heads displace no subkey
-            self._keep(names, subkey)
+        sender, _, session = route.sender.partition(SESSION_SEPARATOR)
+        cache_key = (key_id, cipher_index, sender if self._has_job_key and session else "", route.sender, incarnation, salt)
+        cached_subkey, payload_view = self._subkeys.get(cache_key), memoryview(payload)
+        subkey = cached_subkey or self._derive_subkey(key, *cache_key[1:])
+        topic_suffix = f"{route.plane}/{route.scope}/{route.target}/{sender}/{route.kind}".encode()
+        frame = subkey.open(counter.to_bytes(NONCE_BYTES), payload_view[HEADER.size :], bytes(payload_view[: HEADER.size]) + topic_suffix)
+        if cached_subkey is None:  # only now, so that forged heads displace no subkey
+            self._cache_subkey(cache_key, subkey)
         return frame
 
-    def _derived(self, key: FrameKey, cipher: int, user: str, sender: str, incarnation: int, salt: bytes) -> Cipher:
+    def _derive_subkey(self, key: FrameKey, cipher_index: int, user: str, sender: str, incarnation: int, salt: bytes) -> Cipher:
         """user: the ingress user whose key counts in place of the job's; '' for none."""
         secret = (user_key(self._primitives, key, user) if user else key).secret
-        info = b"foglearn frames: " + struct.pack("<BQ", cipher, incarnation) + salt + sender.encode()
-        return self._primitives.cipher(_CIPHERS[cipher], self._primitives.derived(secret, info))
+        info = b"foglearn frames: " + struct.pack("<BQ", cipher_index, incarnation) + salt + sender.encode()
+        return self._primitives.cipher(_CIPHERS[cipher_index], self._primitives.derive_key(secret, info))
 
-    def _keep(self, names: tuple[object, ...], subkey: Cipher) -> Cipher:
-        if len(self._subkeys) >= SUBKEYS:
+    def _cache_subkey(self, cache_key: tuple[object, ...], subkey: Cipher) -> Cipher:
+        if len(self._subkeys) >= MAX_CACHED_SUBKEYS:
             del self._subkeys[next(iter(self._subkeys))]
-        self._subkeys[names] = subkey
+        self._subkeys[cache_key] = subkey
         return subkey
 
 
-@lru_cache(maxsize=SUBKEYS)
-def _taken_apart(topic: str) -> tuple[bytes, str, str]:
+@lru_cache(maxsize=MAX_CACHED_SUBKEYS)
+def _split_topic(topic: str) -> tuple[bytes, str, str]:
     """(the levels behind the fleet, the receiver or the group, the kind)."""
-    levels = topic.split("/")[3:]
-    return "/".join(levels).encode(), levels[2], levels[4]
+    segments = topic.split("/")[3:]
+    return "/".join(segments).encode(), segments[2], segments[4]

@@ -11,108 +11,108 @@ from msgspec.structs import replace
 
 from fog_common.crypto.cipher import KEY_BYTES, NONCE_BYTES, TAG_BYTES, Primitives
 from fog_common.errors import WireError
-from fog_common.identity.envelopes import packed, unpacked
-from fog_common.identity.interfaces import Holder, Keys
-from fog_common.wire.data.inputs import ExampleSet, Inputs
-from fog_common.wire.types import CipherName, Words
+from fog_common.identity.envelopes import open_envelope, seal_envelope
+from fog_common.identity.interfaces import CertificateHolder, IdentityKeys
+from fog_common.wire.data.inputs import ExampleSummary, Inputs
+from fog_common.wire.types import CipherName, ShortStrs
 
-Vocabulary = tuple[Words, ...]
+Vocabulary = tuple[ShortStrs, ...]
 """The words of each column; () for a column of another kind."""
-JobName = tuple[str, float]
+JobIdentity = tuple[str, float]
 """(id, submitted_at)"""
-MOST_WORDS: Final = 1000
-"""In all columns together, as is MOST_BYTES."""
-MOST_BYTES: Final = 32_000
-LONGEST_WORD: Final = 128
-KEY_WRAPPING: Final = b"foglearn key of a vocabulary"
+MAX_WORDS: Final = 1000
+"""In all columns together, as is MAX_VOCABULARY_BYTES."""
+MAX_VOCABULARY_BYTES: Final = 32_000
+MAX_WORD_LENGTH: Final = 128
+VOCABULARY_KEY_CONTEXT: Final = b"foglearn key of a vocabulary"
 _CIPHER: Final[CipherName] = "chacha20-poly1305"
-_Described = TypeVar("_Described", ExampleSet, Inputs)
+_Schema = TypeVar("_Schema", ExampleSummary, Inputs)
 
 
-def words_of(described: ExampleSet | Inputs) -> Vocabulary:
-    return tuple(column.words for column in described.columns or ())
+def vocabulary_of(schema: ExampleSummary | Inputs) -> Vocabulary:
+    return tuple(column.words for column in schema.columns or ())
 
 
-def with_words(described: _Described, words: Vocabulary | None) -> _Described:
+def with_vocabulary(schema: _Schema, words: Vocabulary | None) -> _Schema:
     """Put these words into the columns; None takes them out."""
-    if described.columns is UNSET:
-        return described
-    every = zip(described.columns, words or ((),) * len(described.columns), strict=True)
-    return replace(described, columns=tuple(replace(column, words=own) for column, own in every), vocabulary=UNSET)
+    if schema.columns is UNSET:
+        return schema
+    columns_with_words = zip(schema.columns, words or ((),) * len(schema.columns), strict=True)
+    return replace(schema, columns=tuple(replace(column, words=column_words) for column, column_words in columns_with_words), vocabulary=UNSET)
 
 
-def excess(words: Vocabulary) -> str | None:
+def vocabulary_limit_error(words: Vocabulary) -> str | None:
     """Say how a vocabulary is beyond the limits, without naming a word; None if it is within them."""
-    every = [word for column in words for word in column]
-    if len(every) > MOST_WORDS:
-        return f"{len(every)} words, and a job takes at most {MOST_WORDS}"
-    if (longest := max(map(len, every), default=0)) > LONGEST_WORD:
-        return f"a word of {longest} characters, and a job takes at most {LONGEST_WORD}"
-    size = sum(len(word.encode()) for word in every)
-    return f"{size} bytes of words, and a job takes at most {MOST_BYTES}" if size > MOST_BYTES else None
+    all_words = [word for column in words for word in column]
+    if len(all_words) > MAX_WORDS:
+        return f"{len(all_words)} words, and a job takes at most {MAX_WORDS}"
+    if (longest := max(map(len, all_words), default=0)) > MAX_WORD_LENGTH:
+        return f"a word of {longest} characters, and a job takes at most {MAX_WORD_LENGTH}"
+    size = sum(len(word.encode()) for word in all_words)
+    return f"{size} bytes of words, and a job takes at most {MAX_VOCABULARY_BYTES}" if size > MAX_VOCABULARY_BYTES else None
 
 
-def check_words(described: ExampleSet | Inputs, words: Vocabulary) -> None:
+def check_vocabulary(schema: ExampleSummary | Inputs, words: Vocabulary) -> None:
     """Raise WireError unless words from another node can be those of these columns."""
-    kinds = [column.kind for column in described.columns or ()]
-    if len(words) != len(kinds) or any(own and kind != "word" for kind, own in zip(kinds, words, strict=True)):
+    kinds = [column.kind for column in schema.columns or ()]
+    if len(words) != len(kinds) or any(column_words and kind != "word" for kind, column_words in zip(kinds, words, strict=True)):
         raise WireError("its words are not those of its columns")
-    if any(len(set(own)) < len(own) or "" in own for own in words):
+    if any(len(set(column_words)) < len(column_words) or "" in column_words for column_words in words):
         raise WireError("one of its words is empty or repeated")
-    if why := excess(words):
-        raise WireError(f"it has {why}")
+    if reason := vocabulary_limit_error(words):
+        raise WireError(f"it has {reason}")
 
 
 # -- from a node to the coordinator ------------------------------------------------------------
 
 
-def sealed_examples(keys: Keys, coordinator: Holder, job: JobName, examples: ExampleSet) -> ExampleSet:
+def seal_example_vocabulary(keys: IdentityKeys, coordinator: CertificateHolder, job: JobIdentity, examples: ExampleSummary) -> ExampleSummary:
     """Move the words into a parcel for the coordinator."""
-    parcel = packed(keys, coordinator, _purpose(job), msgspec.msgpack.encode(words_of(examples)))
-    return replace(with_words(examples, None), vocabulary=parcel)
+    envelope = seal_envelope(keys, coordinator, _purpose(job), msgspec.msgpack.encode(vocabulary_of(examples)))
+    return replace(with_vocabulary(examples, None), vocabulary=envelope)
 
 
-def opened_words(keys: Keys, node: str, job: JobName, examples: ExampleSet) -> Vocabulary:
-    """Open and check the words of `sealed_examples`. WireError unless that node has sealed them for this job."""
+def open_example_vocabulary(keys: IdentityKeys, node: str, job: JobIdentity, examples: ExampleSummary) -> Vocabulary:
+    """Open and check the words of `seal_example_vocabulary`. WireError unless that node has sealed them for this job."""
     if examples.vocabulary is UNSET:
         raise WireError("its words are not sealed", "wrong_seal")
-    return _decoded(examples, unpacked(keys, examples.vocabulary, _purpose(job), (node, "node")))
+    return _decode_vocabulary(examples, open_envelope(keys, examples.vocabulary, _purpose(job), (node, "node")))
 
 
 # -- from the coordinator to the nodes ---------------------------------------------------------
 
 
-def vocabulary_key(keys: Keys, job: JobName) -> bytes:
+def vocabulary_key(keys: IdentityKeys, job: JobIdentity) -> bytes:
     """Derive the key from the coordinator's own, so that a coordinator without its journal still opens the tables that nodes return."""
-    return keys.secret(" ".join(_purpose(job)))
+    return keys.derive_secret(" ".join(_purpose(job)))
 
 
-def sealed_inputs(primitives: Primitives, key: bytes, inputs: Inputs) -> Inputs:
+def seal_input_vocabulary(primitives: Primitives, key: bytes, inputs: Inputs) -> Inputs:
     """Encrypt the words. The nonce follows from them, so the same words give the same table in every process of the coordinator."""
-    plain = msgspec.msgpack.encode(words_of(inputs))
-    nonce, sealed = blake3(plain, key=primitives.derived(key, b"nonce")).digest()[:NONCE_BYTES], bytearray(len(plain) + TAG_BYTES)
-    primitives.cipher(_CIPHER, key).seal_into(nonce, plain, b"", sealed)
-    return replace(with_words(inputs, None), vocabulary=nonce + bytes(sealed))
+    plaintext = msgspec.msgpack.encode(vocabulary_of(inputs))
+    nonce, ciphertext = blake3(plaintext, key=primitives.derive_key(key, b"nonce")).digest()[:NONCE_BYTES], bytearray(len(plaintext) + TAG_BYTES)
+    primitives.cipher(_CIPHER, key).seal_into(nonce, plaintext, b"", ciphertext)
+    return replace(with_vocabulary(inputs, None), vocabulary=nonce + bytes(ciphertext))
 
 
-def opened_inputs(primitives: Primitives, key: bytes, inputs: Inputs) -> Inputs:
-    """Undo `sealed_inputs`. WireError for another key, and for words that do not fit."""
+def open_input_vocabulary(primitives: Primitives, key: bytes, inputs: Inputs) -> Inputs:
+    """Undo `seal_input_vocabulary`. WireError for another key, and for words that do not fit."""
     if inputs.vocabulary is UNSET:
         return inputs
     if len(key) != KEY_BYTES or len(inputs.vocabulary) < NONCE_BYTES + TAG_BYTES:
         raise WireError("its vocabulary cannot be opened", "wrong_seal")
-    plain = primitives.cipher(_CIPHER, key).open(inputs.vocabulary[:NONCE_BYTES], inputs.vocabulary[NONCE_BYTES:], b"")
-    return with_words(inputs, _decoded(inputs, plain))
+    plaintext = primitives.cipher(_CIPHER, key).open(inputs.vocabulary[:NONCE_BYTES], inputs.vocabulary[NONCE_BYTES:], b"")
+    return with_vocabulary(inputs, _decode_vocabulary(inputs, plaintext))
 
 
-def _purpose(job: JobName) -> tuple[str, ...]:
+def _purpose(job: JobIdentity) -> tuple[str, ...]:
     return "vocabulary", job[0], repr(float(job[1]))
 
 
-def _decoded(described: ExampleSet | Inputs, content: bytes) -> Vocabulary:
+def _decode_vocabulary(schema: ExampleSummary | Inputs, content: bytes) -> Vocabulary:
     try:
         words = msgspec.msgpack.decode(content, type=Vocabulary)
     except (msgspec.MsgspecError, UnicodeError):
         raise WireError("its words cannot be read") from None
-    check_words(described, words)
+    check_vocabulary(schema, words)
     return words

@@ -5,35 +5,35 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from fog_common.system.sysfs import text
+from fog_common.system.sysfs import read_string
 
 
 def is_pi5(root: Path = Path("/")) -> bool:
     """A Raspberry Pi 5, or another board with its processor."""
-    return "brcm,bcm2712" in _compatible(root)
+    return "brcm,bcm2712" in _device_tree_compatible(root)
 
 
 def is_jetson(root: Path = Path("/")) -> bool:
-    return "nvidia,tegra" in _compatible(root) or os.path.exists(root / "etc/nv_tegra_release")
+    return "nvidia,tegra" in _device_tree_compatible(root) or os.path.exists(root / "etc/nv_tegra_release")
 
 
 def has_nvidia_driver(root: Path = Path("/")) -> bool:
     """Whether the driver of NVIDIA's cards is loaded. Recent Jetsons have it, too."""
-    return any(os.path.exists(root / sign) for sign in ("dev/nvidiactl", "proc/driver/nvidia/version"))
+    return any(os.path.exists(root / path) for path in ("dev/nvidiactl", "proc/driver/nvidia/version"))
 
 
-def unused_gpu(cuda_build: bool, root: Path = Path("/")) -> str | None:
+def unused_gpu_warning(cuda_build: bool, root: Path = Path("/")) -> str | None:
     """A warning for `device: auto` that has ended on the CPU; None on a machine without a GPU. cuda_build: torch was built with CUDA."""
     if not (is_jetson(root) or has_nvidia_driver(root)):
         return None
-    why = (
+    reason = (
         "torch cannot open it; run `fog-agent install` again, and check that the driver fits this torch"
         if cuda_build
         else "its torch is built without CUDA; install one that is built with it"
     )
-    return f"nodes.device is auto and this job computes on the CPU: this node has an NVIDIA GPU, but {why} (see `fogctl docs boards`)"
+    return f"nodes.device is auto and this job computes on the CPU: this node has an NVIDIA GPU, but {reason} (see `fogctl docs boards`)"
 
 
-def _compatible(root: Path) -> str:
+def _device_tree_compatible(root: Path) -> str:
     """The names of board and processor in the device tree."""
-    return text(root / "sys/firmware/devicetree/base/compatible") or ""
+    return read_string(root / "sys/firmware/devicetree/base/compatible") or ""

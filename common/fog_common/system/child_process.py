@@ -6,30 +6,30 @@ import os
 import threading
 import time
 
-_children_s = [0.0]
-_thread = threading.local()
+_children_cpu_s = [0.0]
+_thread_local = threading.local()
 
 
-def environment(**more: str) -> dict[str, str]:
+def child_environment(**extra_variables: str) -> dict[str, str]:
     """This process's environment, for a child. The child's modules come from the installation and from PYTHONPATH: `python -m` alone would
     look into the working folder first, where a user's random.py or torch.py may lie."""
-    return {**os.environ, "PYTHONSAFEPATH": "1", **more}
+    return {**os.environ, "PYTHONSAFEPATH": "1", **extra_variables}
 
 
-def add_cpu(seconds: float) -> None:
+def add_child_cpu_time(seconds: float) -> None:
     """Count CPU time that a child has reported. The kernel adds it only when the child has ended."""
-    _children_s[0] += seconds
-    _thread.children_s = children_time() + seconds
+    _children_cpu_s[0] += seconds
+    _thread_local.children_s = children_time() + seconds
 
 
 def children_time() -> float:
     """The CPU seconds that children have reported to this thread."""
-    return getattr(_thread, "children_s", 0.0)
+    return getattr(_thread_local, "children_s", 0.0)
 
 
 def process_time() -> float:
     """The CPU seconds of this process and of the children that work for it."""
-    return time.process_time() + _children_s[0]
+    return time.process_time() + _children_cpu_s[0]
 
 
 def resident_bytes(pid: int) -> int:

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from fog_common.errors import ConfigError
-from fog_common.system.bounded_reads import MOST_SECRET_BYTES, read_text
+from fog_common.system.bounded_reads import MAX_SECRET_BYTES, read_text
 from fog_common.system.durable_files import sync_folder
 
 
@@ -15,27 +15,27 @@ def credential_path(name: str) -> Path:
     return Path(os.environ.get("CREDENTIALS_DIRECTORY", "")) / Path(name).expanduser()
 
 
-def credential(name: str, key: str) -> str:
-    """The file's text without its line end. ConfigError, which names the configuration's `key`, if it cannot be read."""
+def read_credential(name: str, config_key: str) -> str:
+    """The file's text without its line end. ConfigError, which names the configuration's `config_key`, if it cannot be read."""
     path = credential_path(name)
     try:
-        return read_text(path, MOST_SECRET_BYTES).strip("\r\n")
+        return read_text(path, MAX_SECRET_BYTES).strip("\r\n")
     except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{key}: cannot read {path}: {error}") from None
+        raise ConfigError(f"{config_key}: cannot read {path}: {error}") from None
 
 
-def beside(folder: Path, name: str) -> str:
+def resolve_config_path(folder: Path, name: str) -> str:
     """The whole path of a file that a configuration in `folder` names; '' stays ''. Credentials of a service share a folder with its configuration."""
     return str(folder.absolute() / Path(name).expanduser()) if name else ""
 
 
-def write_whole(path: Path, text: str, secret: bool) -> None:
+def write_text_atomically(path: Path, text: str, secret: bool) -> None:
     """Write a file durably, whole or not at all. secret: only its owner may read it. OSError."""
-    draft = path.with_name(path.name + ".new")
-    draft.unlink(missing_ok=True)
-    with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if secret else 0o644), "w", encoding="utf-8") as file:
+    temp_path = path.with_name(path.name + ".new")
+    temp_path.unlink(missing_ok=True)
+    with os.fdopen(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if secret else 0o644), "w", encoding="utf-8") as file:
         file.write(text)
         file.flush()
         os.fsync(file.fileno())
-    draft.replace(path)
+    temp_path.replace(path)
     sync_folder(path.parent)

@@ -17,20 +17,20 @@ import sys
 _PR_SET_PDEATHSIG = 1
 
 
-def tethered(*command: str) -> list[str]:
+def command_tied_to_parent(*command: str) -> list[str]:
     """Return a command that runs `command` tied to this process. The tether needs only the standard library, so it skips `site`."""
     return [sys.executable, "-IS", __file__, str(os.getpid()), *command]
 
 
-def die_with_parent(parent: int) -> None:
-    """Tie this process to its parent, also over exec. Exits at once if `parent` is not its parent (any more)."""
+def die_with_parent(parent_pid: int) -> None:
+    """Tie this process to its parent, also over exec. Exits at once if `parent_pid` is not its parent (any more)."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    if os.getppid() != parent:  # the parent died before the call
+    if os.getppid() != parent_pid:  # the parent died before the call
         os._exit(1)
 
 
-def go_first() -> None:
+def raise_oom_score() -> None:
     """Let the kernel kill this child, and not its parent, when memory runs out."""
     with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
         file.write("500")
@@ -38,7 +38,7 @@ def go_first() -> None:
 
 if __name__ == "__main__":
     die_with_parent(int(sys.argv[1]))
-    go_first()
+    raise_oom_score()
     try:
         os.execvp(sys.argv[2], sys.argv[2:])
     except OSError as error:

@@ -7,8 +7,8 @@ import os
 from pathlib import Path
 from typing import Final
 
-NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT)
-FULL_BYTES: Final = 1_000_000
+DISK_FULL_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT)
+FULL_THRESHOLD_BYTES: Final = 1_000_000
 """A disk with less room counts as full."""
 
 
@@ -21,5 +21,5 @@ def is_full(folder: Path) -> bool:
             continue
         except OSError:
             break
-        return (disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < FULL_BYTES) or (disk.f_files > 0 and disk.f_favail == 0)
+        return (disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < FULL_THRESHOLD_BYTES) or (disk.f_files > 0 and disk.f_favail == 0)
     return False

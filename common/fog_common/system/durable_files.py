@@ -6,32 +6,32 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from fog_common.buffers import MappedFile, pieces
+from fog_common.buffers import MappedFile, iter_chunks
 
 
 def write_durably(path: Path, content: bytes | memoryview) -> None:
     """Replace a file, whole or not at all; the names in its folder are durable afterwards. OSError if the disk is full."""
-    fresh = path.with_name(f".{path.name}.new")
+    temp_path = path.with_name(f".{path.name}.new")
     try:
-        if not adopt(content, fresh):
-            with open(fresh, "wb") as file:
-                file.writelines(pieces(content))
+        if not link_mapped_file(content, temp_path):
+            with open(temp_path, "wb") as file:
+                file.writelines(iter_chunks(content))
                 file.flush()
                 os.fsync(file.fileno())
-        os.replace(fresh, path)
+        os.replace(temp_path, path)
     except OSError:
         with suppress(OSError):
-            fresh.unlink()  # it would keep the last room of a full disk
+            temp_path.unlink()  # it would keep the last room of a full disk
         raise
     sync_folder(path.parent)
 
 
-def adopt(content: bytes | memoryview, path: Path, mode: int | None = None) -> bool:
+def link_mapped_file(content: bytes | memoryview, path: Path, mode: int | None = None) -> bool:
     """Give this name to the unnamed file that `content` maps, once its bytes are durable. False if the caller has to write them instead."""
     mapped = memoryview(content).obj
-    if not isinstance(mapped, MappedFile) or mapped.unnamed is None or len(mapped) != len(content):
+    if not isinstance(mapped, MappedFile) or mapped.temporary_file is None or len(mapped) != len(content):
         return False
-    file, mapped.unnamed = mapped.unnamed, None  # one try, because a second fsync would not report the error of the first
+    file, mapped.temporary_file = mapped.temporary_file, None  # one try, because a second fsync would not report the error of the first
     with suppress(OSError), file:
         if mode is not None:
             os.fchmod(file.fileno(), mode)
@@ -48,8 +48,8 @@ def adopt(content: bytes | memoryview, path: Path, mode: int | None = None) -> b
 
 def sync_folder(path: Path | str) -> None:
     """Make the names in a folder durable."""
-    folder = os.open(path, os.O_RDONLY)
+    folder_fd = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(folder)
+        os.fsync(folder_fd)
     finally:
-        os.close(folder)
+        os.close(folder_fd)

@@ -10,15 +10,15 @@ from weakref import finalize
 
 from fog_common.buffers import allocate
 
-MAPPED_BYTES: Final = 32 << 20
+MMAP_THRESHOLD_BYTES: Final = 32 << 20
 """Buffers from this size on are still returned as soon as they are freed."""
-KEPT_BYTES: Final = 64 << 20
+TRIM_THRESHOLD_BYTES: Final = 64 << 20
 """Free memory that stays at the end of a heap. Both are the highest values to which glibc raises them by itself."""
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8
 
-_spare: deque[memoryview] = deque(maxlen=1)
+_spare_buffer: deque[memoryview] = deque(maxlen=1)
 
 
 def keep_freed_memory() -> None:
@@ -30,8 +30,8 @@ def keep_freed_memory() -> None:
     Call before any thread starts: all share one heap, so that each reuses what another has freed. Does nothing without glibc.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is not None and mallopt(_M_MMAP_THRESHOLD, MAPPED_BYTES):  # a system with 32 bits may refuse
-        mallopt(_M_TRIM_THRESHOLD, KEPT_BYTES)
+    if mallopt is not None and mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES):  # a system with 32 bits may refuse
+        mallopt(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
         mallopt(_M_ARENA_MAX, 1)
 
 
@@ -41,21 +41,21 @@ def return_freed_memory() -> None:
         trim(0)
 
 
-def recycle(size_bytes: int) -> memoryview:
+def allocate_recycled(size_bytes: int) -> memoryview:
     """As `allocate`, with any content, for a caller that writes every byte.
 
     The last such buffer that was freed is kept as a spare, and used again if it has about this size: the kernel would have to clear new pages.
     """
     memory, slack = memoryview(b""), size_bytes // 16
     with suppress(IndexError):
-        memory = _spare.pop()
+        memory = _spare_buffer.pop()
     if not size_bytes <= len(memory) <= size_bytes + 2 * slack:
         memory = allocate(size_bytes + slack)
     lease = (ctypes.c_char * size_bytes).from_buffer(memory)
-    finalize(lease, _spare.append, memory)  # every view keeps the lease alive
+    finalize(lease, _spare_buffer.append, memory)  # every view keeps the lease alive
     return memoryview(lease).cast("B")
 
 
-def release_spare() -> None:
-    """Free the spare of `recycle`, before work that takes its memory elsewhere."""
-    _spare.clear()
+def release_spare_buffer() -> None:
+    """Free the spare of `allocate_recycled`, before work that takes its memory elsewhere."""
+    _spare_buffer.clear()

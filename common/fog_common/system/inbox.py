@@ -12,7 +12,7 @@ from msgspec import Struct
 Item = TypeVar("Item")
 
 
-class StopAsked(Struct, frozen=True):
+class StopRequested(Struct, frozen=True):
     """SIGTERM, SIGINT."""
 
 
@@ -31,7 +31,7 @@ class Inbox(Generic[Item]):
             return None
 
 
-def stop_on_signals(put: Callable[[StopAsked], None]) -> None:
-    """SIGTERM and SIGINT become a StopAsked, from now on. Main thread only."""
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: put(StopAsked()))
+def stop_on_signals(put: Callable[[StopRequested], None]) -> None:
+    """SIGTERM and SIGINT become a StopRequested, from now on. Main thread only."""
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signal_number, lambda *_: put(StopRequested()))

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Final
 
-MOST: Final = 1000
+MAX_KEYS: Final = 1000
 """Different things that are counted; after that the counts begin anew."""
 
 
-class Repeats:
+class LogThrottle:
     def __init__(self) -> None:
         self._counts: dict[Hashable, int] = {}
 
-    def add(self, *what: Hashable) -> tuple[int, bool]:
+    def add(self, *key: Hashable) -> tuple[int, bool]:
         """(number of times so far, whether to tell it this time)."""
-        if len(self._counts) >= MOST and what not in self._counts:
+        if len(self._counts) >= MAX_KEYS and key not in self._counts:
             self._counts.clear()
-        count = self._counts[what] = self._counts.get(what, 0) + 1
+        count = self._counts[key] = self._counts.get(key, 0) + 1
         return count, count & (count - 1) == 0

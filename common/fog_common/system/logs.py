@@ -14,33 +14,33 @@ import traceback
 from pathlib import Path
 from typing import Final, TextIO
 
-from fog_common.system.log_throttle import Repeats
+from fog_common.system.log_throttle import LogThrottle
 from fog_common.wire.text import printable
 
-STAMP: Final = "%(asctime)s "
+TIMESTAMP_FORMAT: Final = "%(asctime)s "
 """2026-03-01 12:00:00,123, local time."""
 TAIL_BYTES: Final = 4096
 """Length of the end of a log in which its last lines are looked for."""
-TRACE_LINES: Final = 40
+MAX_TRACEBACK_LINES: Final = 40
 """Of a traceback: the first ones and the last."""
-_STAMPED: Final = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3} ")
+_TIMESTAMP_PREFIX: Final = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3} ")
 
 
 def log_to_stderr(level: str, name: str, stream: TextIO | None = None) -> None:
     """Log from `level` on to `stream` (standard error). name: the process, as it stands in every line: 'agent pi-1'."""
     stream = sys.stderr if stream is None else stream
-    stamp = "" if stamped_by_journal(stream) else STAMP
+    timestamp = "" if is_systemd_journal(stream) else TIMESTAMP_FORMAT
     handler = logging.StreamHandler(stream)
-    handler.setFormatter(PlainLines(f"{stamp}%(levelname)s {name.replace('%', '%%')}: %(message)s"))
+    handler.setFormatter(SafeLineFormatter(f"{timestamp}%(levelname)s {name.replace('%', '%%')}: %(message)s"))
     logging.basicConfig(level=level, handlers=[handler], force=True)
 
 
-class PlainLines(logging.Formatter):
+class SafeLineFormatter(logging.Formatter):
     """Messages of one printable line. The traceback of one fault comes whole at the 1st, 2nd, 4th, 8th … time, otherwise as its last line."""
 
     def __init__(self, format: str) -> None:
         super().__init__(format)
-        self._faults = Repeats()
+        self._traceback_throttle = LogThrottle()
 
     def format(self, record: logging.LogRecord) -> str:
         record.message = printable(record.getMessage())
@@ -50,20 +50,22 @@ class PlainLines(logging.Formatter):
         error = record.exc_info[1] if record.exc_info else None
         if error is None:
             return text
-        place = error.__traceback__
-        while place is not None and place.tb_next is not None:
-            place = place.tb_next
-        count, told = self._faults.add(record.pathname, place.tb_lineno if place is not None else record.lineno, type(error).__name__)
+        innermost = error.__traceback__
+        while innermost is not None and innermost.tb_next is not None:
+            innermost = innermost.tb_next
+        count, show_traceback = self._traceback_throttle.add(
+            record.pathname, innermost.tb_lineno if innermost is not None else record.lineno, type(error).__name__
+        )
         lines = "".join(traceback.format_exception(error)).splitlines()
-        if not told:
+        if not show_traceback:
             return f"{text}: {printable(lines[-1], 300)} (for the {count}th time)"
-        if len(lines) > TRACE_LINES:
-            half = TRACE_LINES // 2
-            lines = [*lines[:half], f"… {len(lines) - TRACE_LINES} lines left out …", *lines[-half:]]
+        if len(lines) > MAX_TRACEBACK_LINES:
+            half = MAX_TRACEBACK_LINES // 2
+            lines = [*lines[:half], f"… {len(lines) - MAX_TRACEBACK_LINES} lines left out …", *lines[-half:]]
         return "\n".join([text, *(f"  {printable(line, 300)}" for line in lines)])
 
 
-def stamped_by_journal(stream: TextIO) -> bool:
+def is_systemd_journal(stream: TextIO) -> bool:
     """True if the stream is the one that systemd joined to its journal: $JOURNAL_STREAM names its device and inode. A child process
     inherits the variable, but may write to a file of its own."""
     try:
@@ -73,22 +75,22 @@ def stamped_by_journal(stream: TextIO) -> bool:
     return os.environ.get("JOURNAL_STREAM", "") == f"{status.st_dev}:{status.st_ino}"
 
 
-def with_stamp(line: str) -> str:
+def with_timestamp(line: str) -> str:
     """The line behind the present time, unless it has a time stamp."""
-    return line if _STAMPED.match(line) else f"{logging.Formatter().formatTime(logging.makeLogRecord({}))} {line}"
+    return line if _TIMESTAMP_PREFIX.match(line) else f"{logging.Formatter().formatTime(logging.makeLogRecord({}))} {line}"
 
 
-def without_stamp(line: str) -> str:
+def without_timestamp(line: str) -> str:
     """A line of such a log, its time stamp removed."""
-    return _STAMPED.sub("", line)
+    return _TIMESTAMP_PREFIX.sub("", line)
 
 
-def last_lines(path: Path, most: int) -> str:
-    """The last lines of a log that are not empty, at most `most`, without time stamps: 'one | two'; '' if there are none."""
+def last_lines(path: Path, max_lines: int) -> str:
+    """The last lines of a log that are not empty, at most `max_lines`, without time stamps: 'one | two'; '' if there are none."""
     try:
         with open(path, "rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES))
-            lines = [text for line in file.read().decode(errors="replace").split("\n") if (text := without_stamp(line.strip()))]
+            lines = [text for line in file.read().decode(errors="replace").split("\n") if (text := without_timestamp(line.strip()))]
     except OSError:
         return ""
-    return " | ".join(printable(line, 300) for line in lines[-most:])
+    return " | ".join(printable(line, 300) for line in lines[-max_lines:])

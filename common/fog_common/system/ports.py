@@ -9,20 +9,20 @@ from pathlib import Path
 from typing import Final
 
 HOST: Final = "127.0.0.1"
-LOWEST: Final = 10_000
-TRIES: Final = 100
-OUTGOING: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
+MIN_PORT: Final = 10_000
+MAX_ATTEMPTS: Final = 100
+EPHEMERAL_RANGE_FILE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
 """First and last port that Linux gives to outgoing connections."""
 
 
 def free_port() -> int:
     """A free TCP port of 127.0.0.1, below those of outgoing connections, because one of these could take it before the server starts."""
     try:
-        above = int(OUTGOING.read_text().split()[0])
+        first_ephemeral_port = int(EPHEMERAL_RANGE_FILE.read_text().split()[0])
     except (OSError, ValueError, IndexError):
-        above = 32_768
-    for _ in range(TRIES if above > LOWEST else 0):
-        port = random.randrange(LOWEST, above)
+        first_ephemeral_port = 32_768
+    for _ in range(MAX_ATTEMPTS if first_ephemeral_port > MIN_PORT else 0):
+        port = random.randrange(MIN_PORT, first_ephemeral_port)
         with contextlib.suppress(OSError), socket.create_server((HOST, port)):
             return port
     with socket.create_server((HOST, 0)) as probe:

@@ -21,7 +21,7 @@ def notify(*states: str) -> bool:
     return True
 
 
-def watchdog_s() -> float | None:
+def watchdog_interval_s() -> float | None:
     """Seconds between WATCHDOG=1 messages (a third of systemd's limit); None without a watchdog."""
     limit_us, pid = os.environ.get("WATCHDOG_USEC", ""), os.environ.get("WATCHDOG_PID", "")
     if not limit_us.isdigit() or int(limit_us) == 0 or (pid and pid != str(os.getpid())):
@@ -29,20 +29,20 @@ def watchdog_s() -> float | None:
     return int(limit_us) / 3e6
 
 
-class Pulse:
+class WatchdogNotifier:
     """WATCHDOG=1 as often as systemd wants it; nothing where nobody watches."""
 
     def __init__(self) -> None:
-        self._every_s = watchdog_s()
-        self._at = 0.0
+        self._interval_s = watchdog_interval_s()
+        self._due_at = 0.0
 
     @property
     def next_at(self) -> float | None:
         """When beat() is due, in the owner's seconds; None: never."""
-        return None if self._every_s is None else self._at
+        return None if self._interval_s is None else self._due_at
 
-    def beat(self, now: float) -> None:
+    def notify_if_due(self, now: float) -> None:
         """Call at next_at, or at any other time."""
-        if self._every_s is not None and now >= self._at:
-            self._at = now + self._every_s
+        if self._interval_s is not None and now >= self._due_at:
+            self._due_at = now + self._interval_s
             notify("WATCHDOG=1")

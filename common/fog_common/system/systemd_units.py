@@ -13,134 +13,142 @@ from typing import Final
 import yaml
 
 from fog_common.errors import ConfigError, Refused
-from fog_common.system.credentials import write_whole
+from fog_common.system.credentials import write_text_atomically
 
-ETC: Final = Path("etc/foglearn")
-SYSTEMD: Final = Path("etc/systemd/system")
-PACKAGED: Final = Path("usr/lib/systemd/system")
-HIDDEN: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
+CONFIG_DIR: Final = Path("etc/foglearn")
+UNIT_DIR: Final = Path("etc/systemd/system")
+PACKAGED_UNIT_DIR: Final = Path("usr/lib/systemd/system")
+HIDDEN_FOLDERS: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
 """Folders that ProtectHome and PrivateTmp hide from a service."""
-MARK: Final = "# Written by foglearn's `install`, which replaces it; use `systemctl edit` for your own settings.\n"
-PUBLIC: Final = ("ca", "cert", "certificate")
+GENERATED_HEADER: Final = "# Written by foglearn's `install`, which replaces it; use `systemctl edit` for your own settings.\n"
+CERTIFICATE_KEY_SUFFIXES: Final = ("ca", "cert", "certificate")
 """Endings of the keys that name certificates."""
-OLDEST_SYSTEMD: Final = 247
+MIN_SYSTEMD_VERSION: Final = 247
 """The first with LoadCredential. An older one ignores the line, and starts the program without its configuration."""
 
 
 @dataclass(frozen=True, slots=True)
-class Unit:
+class SystemdUnit:
     """The service of the program `name`. Paths in its plans are below a prefix, the root of the file system."""
 
     name: str
 
     @property
-    def file(self) -> str:
+    def file_name(self) -> str:
         return f"{self.name}.service"
 
-    def drop_in(self, name: str, lines: Iterable[str]) -> dict[Path, str]:
+    def plan_drop_in(self, name: str, lines: Iterable[str]) -> dict[Path, str]:
         """The plan of one drop-in; empty without lines."""
         text = "".join(f"{line}\n" for line in lines)
-        return {SYSTEMD / f"{self.file}.d/{name}.conf": f"{MARK}[Service]\n{text}"} if text else {}
+        return {UNIT_DIR / f"{self.file_name}.d/{name}.conf": f"{GENERATED_HEADER}[Service]\n{text}"} if text else {}
 
-    def itself(self, prefix: Path) -> dict[Path, str]:
+    def plan_unit_file(self, prefix: Path) -> dict[Path, str]:
         """The plan of the unit, for the program of this environment; empty if a package has the same. ConfigError if systemd is too old for it."""
-        if prefix == Path("/") and (found := _systemd_version()) is not None and found < OLDEST_SYSTEMD:
+        if prefix == Path("/") and (version := _systemd_version()) is not None and version < MIN_SYSTEMD_VERSION:
             raise ConfigError(
-                f"this machine has systemd {found}, and {self.file} needs {OLDEST_SYSTEMD} or newer to receive its configuration; "
+                f"this machine has systemd {version}, and {self.file_name} needs {MIN_SYSTEMD_VERSION} or newer to receive its configuration; "
                 "upgrade the system, or start the program your own way (see `fogctl docs install`)"
             )
-        text, default = templates()[self.file], f"/opt/foglearn/bin/{self.name}"
-        text = text.replace(default, str(self._program())) if default in text else text
-        packaged = present(prefix / PACKAGED / self.file) == text and not (prefix / SYSTEMD / self.file).exists()
-        return {} if packaged else {SYSTEMD / self.file: text}
+        text, default = unit_templates()[self.file_name], f"/opt/foglearn/bin/{self.name}"
+        text = text.replace(default, str(self._program_path())) if default in text else text
+        matches_package = read_if_present(prefix / PACKAGED_UNIT_DIR / self.file_name) == text and not (prefix / UNIT_DIR / self.file_name).exists()
+        return {} if matches_package else {UNIT_DIR / self.file_name: text}
 
-    def planned(self, config_path: Path, keys: Iterable[str], prefix: Path) -> dict[Path, str]:
+    def plan_files(self, config_path: Path, keys: Iterable[str], prefix: Path) -> dict[Path, str]:
         """Path -> content of the unit, the configuration, and the files that it names under `keys` (`section.key`), which become credentials.
 
         ConfigError if the service could not read one, or one would replace a file of another service.
         """
-        config, text = ETC / f"{self.name.removeprefix('fog-')}.yaml", _text(config_path)
-        names = named_files(config_path, keys)
-        files = {ETC / name: _text(config_path.parent / name) for name in names}
+        config, text = CONFIG_DIR / f"{self.name.removeprefix('fog-')}.yaml", _read_text(config_path)
+        names = referenced_files(config_path, keys)
+        files = {CONFIG_DIR / name: _read_text(config_path.parent / name) for name in names}
         for path, content in files.items():
-            if present(prefix / path) not in {None, content} and (other := self._other_user(path, prefix)):
-                raise ConfigError(f"{config_path}: {other} has another /{path}; rename {path.name} here")
-        loaded = self.drop_in("credentials", (f"LoadCredential={name}:/{ETC / name}" for name in names))
-        return {**self.itself(prefix), **files, **loaded, config: text}
+            if read_if_present(prefix / path) not in {None, content} and (other_service := self._other_service_using(path, prefix)):
+                raise ConfigError(f"{config_path}: {other_service} has another /{path}; rename {path.name} here")
+        credentials_drop_in = self.plan_drop_in("credentials", (f"LoadCredential={name}:/{CONFIG_DIR / name}" for name in names))
+        return {**self.plan_unit_file(prefix), **files, **credentials_drop_in, config: text}
 
     def write(self, files: Mapping[Path, str], prefix: Path) -> list[str]:
         """Write a plan and delete the drop-ins of earlier ones; returns a line for each file. Refused without the right to write."""
         lines = []
         for path, content in files.items():
-            if path.parent == SYSTEMD / f"{self.file}.d" and (found := present(prefix / path)) and not found.startswith(MARK):
-                _write(old := prefix / f"{path}.old", found, secret=True)
-                lines.append(f"kept the earlier {path.name} as {old}, which has no effect; add your own settings with `systemctl edit {self.name}`")
-            certificate = "BEGIN CERTIFICATE" in content and "PRIVATE KEY" not in content
-            _write(prefix / path, content, secret=path.parent == ETC and not certificate)
-        for path in (prefix / SYSTEMD / f"{self.file}.d").glob("*.conf"):
-            if path.relative_to(prefix) not in files and (present(path) or "").startswith(MARK):
+            if (
+                path.parent == UNIT_DIR / f"{self.file_name}.d"
+                and (existing := read_if_present(prefix / path))
+                and not existing.startswith(GENERATED_HEADER)
+            ):
+                _write_if_changed(backup_path := prefix / f"{path}.old", existing, secret=True)
+                lines.append(
+                    f"kept the earlier {path.name} as {backup_path}, which has no effect; add your own settings with `systemctl edit {self.name}`"
+                )
+            is_certificate = "BEGIN CERTIFICATE" in content and "PRIVATE KEY" not in content
+            _write_if_changed(prefix / path, content, secret=path.parent == CONFIG_DIR and not is_certificate)
+        for path in (prefix / UNIT_DIR / f"{self.file_name}.d").glob("*.conf"):
+            if path.relative_to(prefix) not in files and (read_if_present(path) or "").startswith(GENERATED_HEADER):
                 path.unlink()
         return [*lines, *(f"wrote {prefix / path}" for path in files)]
 
     def start(self) -> str:
         """Enable the service and start it anew; returns a line. Refused if it does not start, ConfigError without systemd."""
         _systemctl("daemon-reload")
-        _systemctl("enable", self.file)
-        _systemctl("restart", self.file)
-        return f"{self.file} is enabled and runs; see `systemctl status {self.name}` and `journalctl -u {self.name}`"
+        _systemctl("enable", self.file_name)
+        _systemctl("restart", self.file_name)
+        return f"{self.file_name} is enabled and runs; see `systemctl status {self.name}` and `journalctl -u {self.name}`"
 
     def install(self, files: Mapping[Path, str], prefix: Path, start: bool, show: bool) -> str:
         """Write a plan and start the service, or only `show` the plan, without the secrets; returns the text for the user."""
         if show:
-            return "\n".join(f"# {prefix / path}\n{'(a copy)' if path.parent == ETC else content}" for path, content in files.items())
+            return "\n".join(f"# {prefix / path}\n{'(a copy)' if path.parent == CONFIG_DIR else content}" for path, content in files.items())
         lines = self.write(files, prefix)
-        later = f"next: systemctl daemon-reload && systemctl enable --now {self.file}"
-        return "\n".join([*lines, self.start() if start and prefix == Path("/") else later])
+        next_step_hint = f"next: systemctl daemon-reload && systemctl enable --now {self.file_name}"
+        return "\n".join([*lines, self.start() if start and prefix == Path("/") else next_step_hint])
 
-    def _program(self) -> Path:
+    def _program_path(self) -> Path:
         program = Path(sys.executable).parent / self.name
         if not program.exists():
             raise ConfigError(f"{program} does not exist; install foglearn into the environment of {sys.executable}")
-        if hidden(program):
+        if is_hidden_from_services(program):
             raise ConfigError(
                 f"{program} is not visible to a service (ProtectHome); install the Debian package, or make an environment in /opt/foglearn "
                 "(see `fogctl docs install`)"
             )
         return program
 
-    def _other_user(self, path: Path, prefix: Path) -> str:
+    def _other_service_using(self, path: Path, prefix: Path) -> str:
         """Another service that loads the file; '' without one."""
-        lists = [file for file in (prefix / SYSTEMD).glob("fog-*.service.d/credentials.conf") if file.parent.stem != self.file]
-        return next((file.parent.stem for file in lists if f":/{path}\n" in _text(file)), "")
+        credential_files = [file for file in (prefix / UNIT_DIR).glob("fog-*.service.d/credentials.conf") if file.parent.stem != self.file_name]
+        return next((file.parent.stem for file in credential_files if f":/{path}\n" in _read_text(file)), "")
 
 
-def named_files(config_path: Path, keys: Iterable[str]) -> list[str]:
+def referenced_files(config_path: Path, keys: Iterable[str]) -> list[str]:
     """Names of the files beside a valid configuration that it names under `keys`. ConfigError for a file elsewhere, but for a certificate that
     all may read."""
-    document, names = yaml.safe_load(_text(config_path)) or {}, set()
+    document, names = yaml.safe_load(_read_text(config_path)) or {}, set()
     for key in keys:
-        section, _, last = key.rpartition(".")
-        name = ((document.get(section) or {}) if section else document).get(last) or ""
+        section, _, leaf_key = key.rpartition(".")
+        name = ((document.get(section) or {}) if section else document).get(leaf_key) or ""
         if Path(name).name == name:
             names.add(name)
-        elif not (key.endswith(PUBLIC) and Path(name).is_absolute() and not hidden(Path(name))):
-            raise ConfigError(f"{config_path}: {key}: for a service put the file beside this one and write the bare name; it is copied to /{ETC}")
+        elif not (key.endswith(CERTIFICATE_KEY_SUFFIXES) and Path(name).is_absolute() and not is_hidden_from_services(Path(name))):
+            raise ConfigError(
+                f"{config_path}: {key}: for a service put the file beside this one and write the bare name; it is copied to /{CONFIG_DIR}"
+            )
     return sorted(names - {""})
 
 
-def hidden(path: Path) -> bool:
-    return any(path.is_relative_to(folder) for folder in HIDDEN)
+def is_hidden_from_services(path: Path) -> bool:
+    return any(path.is_relative_to(folder) for folder in HIDDEN_FOLDERS)
 
 
-def templates() -> dict[str, str]:
+def unit_templates() -> dict[str, str]:
     """Path -> text of the files in systemd/ of the source tree, or in share/foglearn/systemd of the environment. ConfigError without them."""
     for folder in (Path(__file__).parents[3] / "systemd", Path(sys.prefix) / "share/foglearn/systemd"):
         if any(folder.glob("fog-*.service")):
-            return {str(path.relative_to(folder)): _text(path) for path in folder.rglob("*.*")}
+            return {str(path.relative_to(folder)): _read_text(path) for path in folder.rglob("*.*")}
     raise ConfigError("the systemd units are not part of this installation; install the wheel, or run from a source tree")
 
 
-def present(path: Path) -> str | None:
+def read_if_present(path: Path) -> str | None:
     """None if the file is missing, or closed to this user."""
     try:
         return path.read_text(encoding="utf-8", errors="replace")
@@ -148,7 +156,7 @@ def present(path: Path) -> str | None:
         return None
 
 
-def _text(path: Path) -> str:
+def _read_text(path: Path) -> str:
     try:
         return path.read_text(encoding="utf-8")
     except OSError as error:
@@ -157,11 +165,11 @@ def _text(path: Path) -> str:
         raise ConfigError(f"{path}: cannot read: not text in UTF-8") from None
 
 
-def _write(path: Path, content: str, secret: bool) -> None:
+def _write_if_changed(path: Path, content: str, secret: bool) -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        if present(path) != content or (secret and path.stat().st_mode & 0o077):
-            write_whole(path, content, secret)
+        if read_if_present(path) != content or (secret and path.stat().st_mode & 0o077):
+            write_text_atomically(path, content, secret)
     except PermissionError:
         raise Refused(f"may not write {path}; run it with sudo, or see what it would do with --print") from None
     except OSError as error:
@@ -171,10 +179,10 @@ def _write(path: Path, content: str, secret: bool) -> None:
 def _systemd_version() -> int | None:
     """None without systemd."""
     try:
-        printed = subprocess.run(["systemctl", "--version"], check=False, capture_output=True, text=True).stdout
+        output = subprocess.run(["systemctl", "--version"], check=False, capture_output=True, text=True).stdout
     except OSError:
         return None
-    return int(found[1]) if (found := re.match(r"systemd (\d+)", printed)) else None
+    return int(match[1]) if (match := re.match(r"systemd (\d+)", output)) else None
 
 
 def _systemctl(*arguments: str) -> None:

@@ -9,41 +9,41 @@ from typing import Any, Final, NamedTuple
 
 from fog_common.errors import ConfigError
 
-PATIENCE_S: Final = 10.0
+CLIENT_TIMEOUT_S: Final = 10.0
 """A reader that sends or takes nothing for so long is let go."""
-TEXT: Final = "text/plain; charset=utf-8"
+TEXT_CONTENT_TYPE: Final = "text/plain; charset=utf-8"
 
 
 class Page(NamedTuple):
     status: int
     body: bytes
-    content_type: str = TEXT
+    content_type: str = TEXT_CONTENT_TYPE
 
 
-class Pages:
+class PageServer:
     """Serves from the moment it is made. pages: path -> what makes the page, called on a thread of the request."""
 
-    def __init__(self, host: str, port: int, pages: Mapping[str, Callable[[], Page]], key: str) -> None:
+    def __init__(self, host: str, port: int, pages: Mapping[str, Callable[[], Page]], config_key: str) -> None:
         """port: 0 takes a free one, see `port`. key: of the configuration, for the ConfigError if the port cannot be had."""
 
         class Handler(BaseHTTPRequestHandler):
-            timeout = PATIENCE_S
+            timeout = CLIENT_TIMEOUT_S
             protocol_version = "HTTP/1.1"
 
             def do_GET(self) -> None:
-                self._answer(True)
+                self._respond(True)
 
             def do_HEAD(self) -> None:
-                self._answer(False)
+                self._respond(False)
 
-            def _answer(self, whole: bool) -> None:
-                make = pages.get(self.path.split("?", 1)[0])
-                page = Page(404, f"there are {', '.join(pages)}\n".encode()) if make is None else make()
+            def _respond(self, include_body: bool) -> None:
+                render_page = pages.get(self.path.split("?", 1)[0])
+                page = Page(404, f"there are {', '.join(pages)}\n".encode()) if render_page is None else render_page()
                 self.send_response(page.status)
                 self.send_header("Content-Type", page.content_type)
                 self.send_header("Content-Length", str(len(page.body)))
                 self.end_headers()
-                if whole:
+                if include_body:
                     self.wfile.write(page.body)
 
             def version_string(self) -> str:
@@ -55,7 +55,9 @@ class Pages:
         try:
             self._server = _Server((host, port), Handler)
         except (OSError, OverflowError) as error:
-            raise ConfigError(f"{key}: cannot listen on {host}:{port}: {getattr(error, 'strerror', None) or error}; choose another port") from None
+            raise ConfigError(
+                f"{config_key}: cannot listen on {host}:{port}: {getattr(error, 'strerror', None) or error}; choose another port"
+            ) from None
         self.port: int = self._server.server_address[1]
         self._thread = threading.Thread(target=self._server.serve_forever, kwargs={"poll_interval": 0.1}, name="pages", daemon=True)
         self._thread.start()

@@ -14,7 +14,8 @@ from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct
 
-from fog_common.wire.byte_counters import WRITTEN
+from fog_common.compat.deprecation import keep_old_names
+from fog_common.wire.byte_counters import DISK_WRITTEN_COUNTER
 from fog_common.wire.control.link_report import LinkReport
 
 Value = float
@@ -33,15 +34,15 @@ class Metric(Struct, frozen=True):
     """A gauge of jobs whose value is a `Measure` of the same name without `fog_job_`: the largest of all workers, or that of the root's."""
 
 
-_NODE = ("node", "site")
-_WORKER = ("job", "node")
+_NODE_LABELS = ("node", "site")
+_WORKER_LABELS = ("job", "node")
 
-SERVING: Final = (
+SERVING_METRICS: Final = (
     Metric(
         "fog_serving_requests_total",
         "counter",
         "Inference requests that have ended with an answer or an error. Shadowed copies do not count.",
-        _WORKER,
+        _WORKER_LABELS,
     ),
     Metric("fog_serving_errors_total", "counter", "Inference requests that ended with an error, by reason.", ("job", "reason")),
     Metric(
@@ -62,7 +63,7 @@ SERVING: Final = (
         "fog_serving_version",
         "gauge",
         "Version of the model that the node serves. A node that is cut off is absent, although it may still answer.",
-        (*_WORKER, "model"),
+        (*_WORKER_LABELS, "model"),
     ),
     Metric("fog_serving_answering_nodes", "gauge", "Nodes that send heartbeats and have a version ready to answer.", ("job",)),
     Metric(
@@ -137,56 +138,56 @@ METRICS: Final = (
         "fog_data_epsilon_spent",
         "gauge",
         "The ε that all jobs together have spent of a node's data set. `unit` is `row` or `node`.",
-        (*_NODE, "data", "unit"),
+        (*_NODE_LABELS, "data", "unit"),
     ),
-    Metric("fog_data_epsilon_budget", "gauge", "The limit on that ε in the node's policy.", (*_NODE, "data", "unit")),
+    Metric("fog_data_epsilon_budget", "gauge", "The limit on that ε in the node's policy.", (*_NODE_LABELS, "data", "unit")),
     # -- nodes: at most 26 series each, and one more once they have written checkpoints ----
-    Metric("fog_node_up", "gauge", "1 while the node sends heartbeats, and 0 once it has left or missed three of them.", _NODE),
-    Metric("fog_node_stopped", "gauge", "1 while the node is offline because its agent was shut down cleanly. Otherwise absent.", _NODE),
-    Metric("fog_node_last_seen_timestamp_seconds", "gauge", "Unix time of the node's last message, by the coordinator's clock.", _NODE),
-    Metric("fog_node_cpu_ratio", "gauge", "CPU load over all cores of the node, from 0 to 1.", _NODE),
-    Metric("fog_node_memory_used_bytes", "gauge", "Memory in use on the node.", _NODE),
-    Metric("fog_node_memory_free_bytes", "gauge", "Memory available on the node.", _NODE),
-    Metric("fog_node_disk_free_bytes", "gauge", "Free disk space in the agent's state folder.", _NODE),
+    Metric("fog_node_up", "gauge", "1 while the node sends heartbeats, and 0 once it has left or missed three of them.", _NODE_LABELS),
+    Metric("fog_node_stopped", "gauge", "1 while the node is offline because its agent was shut down cleanly. Otherwise absent.", _NODE_LABELS),
+    Metric("fog_node_last_seen_timestamp_seconds", "gauge", "Unix time of the node's last message, by the coordinator's clock.", _NODE_LABELS),
+    Metric("fog_node_cpu_ratio", "gauge", "CPU load over all cores of the node, from 0 to 1.", _NODE_LABELS),
+    Metric("fog_node_memory_used_bytes", "gauge", "Memory in use on the node.", _NODE_LABELS),
+    Metric("fog_node_memory_free_bytes", "gauge", "Memory available on the node.", _NODE_LABELS),
+    Metric("fog_node_disk_free_bytes", "gauge", "Free disk space in the agent's state folder.", _NODE_LABELS),
     Metric(
         "fog_node_disk_written_bytes_total",
         "counter",
         "Bytes that the node's workers have written for checkpoints, replicas and waiting updates.",
-        _NODE,
+        _NODE_LABELS,
     ),
-    Metric("fog_node_temperature_celsius", "gauge", "Temperature of the node's hottest sensor.", _NODE),
-    Metric("fog_node_battery_ratio", "gauge", "Battery charge, from 0 to 1.", _NODE),
-    Metric("fog_node_agent_resident_bytes", "gauge", "Resident memory of the agent, without its workers.", _NODE),
-    Metric("fog_node_power_watts", "gauge", "Mean power of the node since its previous heartbeat.", _NODE),
+    Metric("fog_node_temperature_celsius", "gauge", "Temperature of the node's hottest sensor.", _NODE_LABELS),
+    Metric("fog_node_battery_ratio", "gauge", "Battery charge, from 0 to 1.", _NODE_LABELS),
+    Metric("fog_node_agent_resident_bytes", "gauge", "Resident memory of the agent, without its workers.", _NODE_LABELS),
+    Metric("fog_node_power_watts", "gauge", "Mean power of the node since its previous heartbeat.", _NODE_LABELS),
     Metric(
         "fog_node_energy_joules_total",
         "counter",
         "Energy used by the node. `source` is `measured`, `fitted` (a sensor with a correction) or `modelled`. `use` is `idle` (including "
         "the radio's tail), `compute`, `send`, `receive`, or `unknown` without an energy model.",
-        (*_NODE, "source", "use"),
+        (*_NODE_LABELS, "source", "use"),
     ),
     Metric(
         "fog_node_bytes_total",
         "counter",
         "Payload sent and received by the node. `plane` is `ctl` for the agent's control messages, and `data` for all its workers.",
-        (*_NODE, "plane", "direction"),
+        (*_NODE_LABELS, "plane", "direction"),
     ),
-    Metric("fog_link_day_bytes", "gauge", "IP bytes that the node's agent and workers have sent and received since its midnight.", _NODE),
-    Metric("fog_link_month_bytes", "gauge", "The same since the first day of its month.", _NODE),
-    Metric("fog_link_month_limit_bytes", "gauge", "The limit on those bytes in the node's policy. Absent without one.", _NODE),
-    Metric("fog_link_reconnections", "gauge", "Times that the agent has lost its broker and reached it again since it started.", _NODE),
+    Metric("fog_link_day_bytes", "gauge", "IP bytes that the node's agent and workers have sent and received since its midnight.", _NODE_LABELS),
+    Metric("fog_link_month_bytes", "gauge", "The same since the first day of its month.", _NODE_LABELS),
+    Metric("fog_link_month_limit_bytes", "gauge", "The limit on those bytes in the node's policy. Absent without one.", _NODE_LABELS),
+    Metric("fog_link_reconnections", "gauge", "Times that the agent has lost its broker and reached it again since it started.", _NODE_LABELS),
     Metric(
         "fog_link_rate_bytes_per_second",
         "gauge",
         "Rate of the node's link in one direction, as measured when a transfer last filled it.",
-        (*_NODE, "direction"),
+        (*_NODE_LABELS, "direction"),
     ),
-    Metric("fog_link_rtt_seconds", "gauge", "Round-trip time between the node and its broker.", _NODE),
+    Metric("fog_link_rtt_seconds", "gauge", "Round-trip time between the node and its broker.", _NODE_LABELS),
     Metric(
         "fog_link_bandwidth_bytes_per_second",
         "gauge",
         "Bandwidth between the node and its broker, as placement uses it: from the agent's probe, and later from large transfers.",
-        _NODE,
+        _NODE_LABELS,
     ),
     Metric(
         "fog_site_carbon_grams_total",
@@ -311,49 +312,52 @@ METRICS: Final = (
         ("job", "budget"),
     ),
     # -- workers: one job on one node ------------------------------------------------------
-    Metric("fog_task_round", "gauge", "Current round of the node's task with this role.", (*_WORKER, "role")),
+    Metric("fog_task_round", "gauge", "Current round of the node's task with this role.", (*_WORKER_LABELS, "role")),
     Metric(
         "fog_worker_awaited",
         "gauge",
         "1 while the current round is waiting for a task on this node although others have answered, otherwise 0.",
-        _WORKER,
+        _WORKER_LABELS,
     ),
     Metric(
-        "fog_worker_spool_bytes", "gauge", "Bytes of the updates that the worker keeps because no checkpoint of the root includes them yet.", _WORKER
+        "fog_worker_spool_bytes",
+        "gauge",
+        "Bytes of the updates that the worker keeps because no checkpoint of the root includes them yet.",
+        _WORKER_LABELS,
     ),
-    Metric("fog_worker_queued_ops", "gauge", "Computations waiting in the worker's queue.", _WORKER),
-    Metric("fog_worker_resident_bytes", "gauge", "Resident memory of the worker.", _WORKER),
-    Metric("fog_worker_step_seconds", "gauge", "Time for which the node computes in one training step.", _WORKER),
-    *SERVING,
+    Metric("fog_worker_queued_ops", "gauge", "Computations waiting in the worker's queue.", _WORKER_LABELS),
+    Metric("fog_worker_resident_bytes", "gauge", "Resident memory of the worker.", _WORKER_LABELS),
+    Metric("fog_worker_step_seconds", "gauge", "Time for which the node computes in one training step.", _WORKER_LABELS),
+    *SERVING_METRICS,
 )
-BY_NAME: Final = {metric.name: metric for metric in METRICS}
+METRICS_BY_NAME: Final = {metric.name: metric for metric in METRICS}
 
 # -- histograms ----------------------------------------------------------------------------
 
-ACK_LE: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
-ROUND_LE: Final = (0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 900.0, 3600.0)
-ACK_SUM: Final = "ack_seconds"
+ACK_BUCKET_BOUNDS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
+ROUND_BUCKET_BOUNDS: Final = (0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 900.0, 3600.0)
+ACK_SUM_COUNTER: Final = "ack_seconds"
 
 
-def bucket(bounds: tuple[float, ...], value: float) -> int:
+def bucket_index(bounds: tuple[float, ...], value: float) -> int:
     """Index of the smallest bound that is >= value; len(bounds) for more than all."""
     return bisect_left(bounds, value)
 
 
 def ack_counter(value: float) -> str:
     """The counter of a worker that grows by one for an acknowledgement after `value` seconds. Each holds its own bucket only."""
-    return ACK_COUNTERS[bucket(ACK_LE, value)]
+    return ACK_COUNTERS[bucket_index(ACK_BUCKET_BOUNDS, value)]
 
 
-ACK_COUNTERS: Final = tuple(f"ack_seconds_le_{bound:g}" for bound in (*ACK_LE, math.inf))
+ACK_COUNTERS: Final = tuple(f"ack_seconds_le_{bound:g}" for bound in (*ACK_BUCKET_BOUNDS, math.inf))
 
 # -- counters of workers -------------------------------------------------------------------
 
-Reason = Literal["late", "repeated", "bad", "troubled"]
+RefusalReason = Literal["late", "repeated", "bad", "troubled"]
 """Reason for which an update, or a part of one, does not count."""
 
 
-def refused(reason: str, name: str = "") -> str:
+def refused_counter(reason: str, name: str = "") -> str:
     """The counter of a worker for things called `name` that do not count; without a name: the beginning of all counters of that reason."""
     return f"refused/{reason}/{name}"
 
@@ -370,17 +374,17 @@ def codec_gauge(codec: str, reason: str) -> str:
 
 PLANES: Final = ("up", "down", "d2d", "cast")
 DIRECTIONS: Final = ("sent", "received")
-PREPARE: Final = "prepare"
+PREPARE_USE: Final = "prepare"
 """Use of a job's joules before its tasks run."""
-USES: Final = ("idle", "compute", "send", "receive", "tail")
-UNDIVIDED: Final = "unknown"
+ENERGY_USES: Final = ("idle", "compute", "send", "receive", "tail")
+UNKNOWN_USE: Final = "unknown"
 """Use of joules that an agent without an energy model cannot divide."""
-TRAINING: Final = ("compute", "send", "receive", UNDIVIDED)
+TRAINING_USES: Final = ("compute", "send", "receive", UNKNOWN_USE)
 """Uses whose sum is a job's energy."""
-SOURCES: Final = ("measured", "fitted", "modelled")
+ENERGY_SOURCES: Final = ("measured", "fitted", "modelled")
 
 
-def joules(source: str, use: str) -> str:
+def joules_counter(source: str, use: str) -> str:
     """The counter of an agent."""
     return f"joules/{source}/{use}"
 
@@ -400,18 +404,18 @@ NODE_GAUGES: Final = {
     "bandwidth_bytes_per_second": "fog_link_bandwidth_bytes_per_second",
 }
 NODE_COUNTERS: Final[dict[str, tuple[str, tuple[str, ...]]]] = {
-    WRITTEN: ("fog_node_disk_written_bytes_total", ()),
+    DISK_WRITTEN_COUNTER: ("fog_node_disk_written_bytes_total", ()),
     **{f"{plane}_{direction}_bytes": ("fog_node_bytes_total", (plane, direction)) for plane in ("ctl", "data") for direction in DIRECTIONS},
     **{
-        joules(source, use): ("fog_node_energy_joules_total", (source, "idle" if use == "tail" else use))
-        for source in SOURCES
-        for use in (*USES, UNDIVIDED)
+        joules_counter(source, use): ("fog_node_energy_joules_total", (source, "idle" if use == "tail" else use))
+        for source in ENERGY_SOURCES
+        for use in (*ENERGY_USES, UNKNOWN_USE)
     },
 }
 """Counter of a node -> (metric, its last labels). The tail counts as idle, so that a node has few series."""
 
 
-def add_node(samples: Samples, node: str, site: str, gauges: Mapping[str, float], totals: Mapping[str, float]) -> None:
+def add_node_samples(samples: Samples, node: str, site: str, gauges: Mapping[str, float], totals: Mapping[str, float]) -> None:
     """Samples of a node's own measurements. totals: its counters."""
     labels = (node, site)
     for name, metric in NODE_GAUGES.items():
@@ -421,11 +425,11 @@ def add_node(samples: Samples, node: str, site: str, gauges: Mapping[str, float]
     for name, value in totals.items():
         if (series := NODE_COUNTERS.get(name)) is not None:
             sums[series] = sums.get(series, 0.0) + value
-    for (metric, last), value in sums.items():
-        samples.setdefault(metric, []).append((labels + last, value))
+    for (metric, extra_labels), value in sums.items():
+        samples.setdefault(metric, []).append((labels + extra_labels, value))
 
 
-def add_link(samples: Samples, node: str, site: str, link: LinkReport | None) -> None:
+def add_link_samples(samples: Samples, node: str, site: str, link: LinkReport | None) -> None:
     """Add the samples of what a node has measured of its link."""
     if link is None:
         return
@@ -449,7 +453,7 @@ WORKER_GAUGES: Final = {
 }
 
 
-def add_worker(samples: Samples, job: str, node: str, gauges: Mapping[str, float]) -> None:
+def add_worker_samples(samples: Samples, job: str, node: str, gauges: Mapping[str, float]) -> None:
     for name, metric in WORKER_GAUGES.items():
         if (value := gauges.get(name)) is not None:
             samples.setdefault(metric, []).append(((job, node), value))
@@ -459,33 +463,36 @@ def add_histogram(
     samples: Samples, name: str, bounds: tuple[float, ...], counts: Iterable[float], total: float, labels: tuple[str, ...] = ()
 ) -> None:
     """counts: observations of each bucket (not cumulative), one more than bounds; total: the sum of all observed values."""
-    reached, buckets = 0.0, samples.setdefault(f"{name}_bucket", [])
+    cumulative_count, buckets = 0.0, samples.setdefault(f"{name}_bucket", [])
     for bound, count in zip((*bounds, math.inf), counts, strict=True):
-        reached += count
-        buckets.append(((*labels, "+Inf" if bound == math.inf else f"{bound:g}"), reached))
+        cumulative_count += count
+        buckets.append(((*labels, "+Inf" if bound == math.inf else f"{bound:g}"), cumulative_count))
     samples.setdefault(f"{name}_sum", []).append((labels, total))
-    samples.setdefault(f"{name}_count", []).append((labels, reached))
+    samples.setdefault(f"{name}_count", []).append((labels, cumulative_count))
 
 
 # -- series --------------------------------------------------------------------------------
 
 
-class Part(NamedTuple):
+class SeriesSpec(NamedTuple):
     """A name that a query can ask for, and its labels in order."""
 
     name: str
     labels: tuple[str, ...]
 
 
-def parts(metric: Metric) -> Iterator[Part]:
+def series_specs(metric: Metric) -> Iterator[SeriesSpec]:
     if metric.kind == "histogram":
-        yield Part(f"{metric.name}_bucket", (*metric.labels, "le"))
-        yield Part(f"{metric.name}_sum", metric.labels)
-        yield Part(f"{metric.name}_count", metric.labels)
+        yield SeriesSpec(f"{metric.name}_bucket", (*metric.labels, "le"))
+        yield SeriesSpec(f"{metric.name}_sum", metric.labels)
+        yield SeriesSpec(f"{metric.name}_count", metric.labels)
     else:
-        yield Part(metric.name, metric.labels)
+        yield SeriesSpec(metric.name, metric.labels)
 
 
 def series_names() -> list[str]:
     """Every name that a query can ask for, sorted: the golden list."""
-    return sorted(part.name for metric in METRICS for part in parts(metric))
+    return sorted(spec.name for metric in METRICS for spec in series_specs(metric))
+
+
+keep_old_names(__name__)

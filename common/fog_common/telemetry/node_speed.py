@@ -17,7 +17,7 @@ SPEED_GAUGES: Final = {
 """Field of Speed and of NodeFacts -> gauge of a worker that has measured it."""
 
 
-class Speed(Struct, frozen=True):
+class NodeSpeed(Struct, frozen=True):
     """Measurements of a preflight, for placement; fog_common.wire.facts.NodeFacts describes the fields. None: not measured."""
 
     flops: float | None = None
@@ -27,11 +27,11 @@ class Speed(Struct, frozen=True):
     save_s: float | None = None
 
     def gauges(self) -> dict[str, float]:
-        return {gauge: figure for name, gauge in SPEED_GAUGES.items() if (figure := getattr(self, name)) is not None}
+        return {gauge: value for name, gauge in SPEED_GAUGES.items() if (value := getattr(self, name)) is not None}
 
-    def slowed(self, share: float) -> Speed:
+    def with_cpu_share(self, share: float) -> NodeSpeed:
         """The speed of a node whose ops get this share of a core."""
-        return Speed(
+        return NodeSpeed(
             self.flops and self.flops * share,
             self.op_s and self.op_s / share,
             self.forward_flops and self.forward_flops * share,

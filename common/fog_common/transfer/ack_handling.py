@@ -6,146 +6,152 @@ import math
 
 from fog_common.errors import WireError
 from fog_common.transfer import frames
-from fog_common.transfer.frames import Ack, BlobState, LetterState
-from fog_common.transfer.messages import STALE_VIEW, Acked, LetterRefused
+from fog_common.transfer.frames import Ack, BlobState, MessageState
+from fog_common.transfer.messages import STALE_VIEW, MessageAcked, MessageRefused
 from fog_common.transfer.number_sets import mask_of
 from fog_common.transfer.outbox import Outbox
-from fog_common.transfer.outgoing import Flow, PeerLine, Sending
+from fog_common.transfer.outgoing import BlobFlow, OutgoingMessage, PeerConnection
 
 
-def apply(outbox: Outbox, now: float, line: PeerLine, ack: Ack) -> None:
+def apply_ack(outbox: Outbox, now: float, connection: PeerConnection, ack: Ack) -> None:
     """Apply an acknowledgement to the outbox. WireError if it names chunks that do not exist; the outbox stays unchanged then."""
-    masks = _masks(line, ack)
-    fresh = ack.number > line.last_ack
-    if fresh:
-        line.last_ack, line.grant = ack.number, max(1, ack.grant)
-        line.memory.down_bytes_per_s = ack.down_bytes_per_s
-    line.probing = False
-    outbox.ready[line.peer] = line
-    echoed = fresh and ack.echo == line.probe > 0
+    masks = _received_masks(connection, ack)
+    is_newest_ack = ack.number > connection.last_ack
+    if is_newest_ack:
+        connection.last_ack, connection.granted_window = ack.number, max(1, ack.granted_window)
+        connection.peer_info.down_bytes_per_s = ack.down_bytes_per_s
+    connection.probing = False
+    outbox.ready_connections[connection.peer] = connection
+    echoed = is_newest_ack and ack.last_probe == connection.last_probe > 0
     # The peer has seen, or lost, all frames up to the probe that it echoes. What it says of later ones is no news.
-    edge = asked = line.probe_serials.get(ack.echo, 0) if fresh else 0
-    unknown: set[int] = set()
-    for flow, blob, mask in masks:
-        if blob.status == frames.UNKNOWN:
-            unknown.add(blob.number)
+    acked_serial = probed_serial = connection.probe_serials.get(ack.last_probe, 0) if is_newest_ack else 0
+    unknown_blobs: set[int] = set()
+    for flow, blob_state, mask in masks:
+        if blob_state.status == frames.UNKNOWN:
+            unknown_blobs.add(blob_state.number)
             continue
-        if blob.status == frames.ELSEWHERE:
+        if blob_state.status == frames.FROM_OTHER_SENDER:
             flow.defer_again(now)
-        answered = fresh and flow.hint and _answers_offer(ack, flow)
-        newest = _blob(now, line, flow, mask, fresh, answered, line.probe_marks.get(blob.number, 0) if echoed else 0)
-        if blob.status != frames.DONE or blob.count:  # otherwise its chunks, and all before them, may still be on the way
-            edge = max(edge, newest)
-    for state in ack.letters:
-        sending = line.letters.get((state.stream, state.seq))
-        if sending is not None:
-            if state.status != frames.UNKNOWN and sending.offers == 1:  # otherwise this may answer an earlier offer (Karn's rule)
-                edge = max(edge, line.unanswered.get(sending.id, 0))
-            if state.status == frames.UNKNOWN and sending.offered_serial > asked:
+        answered = is_newest_ack and flow.ask_first and _answers_offer(ack, flow)
+        newest_serial = _apply_blob_state(
+            now, connection, flow, mask, is_newest_ack, answered, connection.probe_positions.get(blob_state.number, 0) if echoed else 0
+        )
+        if blob_state.status != frames.DONE or blob_state.contiguous_chunks:  # otherwise its chunks, and all before them, may still be on the way
+            acked_serial = max(acked_serial, newest_serial)
+    for state in ack.messages:
+        message = connection.messages.get((state.stream, state.seq))
+        if message is not None:
+            if state.status != frames.UNKNOWN and message.offer_count == 1:  # otherwise this may answer an earlier offer (Karn's rule)
+                acked_serial = max(acked_serial, connection.unanswered_offers.get(message.id, 0))
+            if state.status == frames.UNKNOWN and message.offered_serial > probed_serial:
                 continue
-            _letter(outbox, now, sending, state, fresh, unknown)
-            if state.status == frames.KNOWN and sending.offered_serial <= asked and _lost_new_cut(sending, unknown):
-                outbox.requeue(sending)
-    line.edge = max(line.edge, edge)
-    if line.edge and not ack.more:
-        _drop_lost(outbox, line, line.edge)
-        line.edge = 0
-    outbox.fit(line)
-    for name in {sending.cast.id: None for sending in line.letters.values() if sending.cast is not None}:
-        outbox.casting[name] = outbox.casts[name]
+            _apply_message_state(outbox, now, message, state, is_newest_ack, unknown_blobs)
+            if state.status == frames.KNOWN and message.offered_serial <= probed_serial and _missed_rechunked_offer(message, unknown_blobs):
+                outbox.requeue(message)
+    connection.acked_serial = max(connection.acked_serial, acked_serial)
+    if connection.acked_serial and not ack.more:
+        _resend_lost(outbox, connection, connection.acked_serial)
+        connection.acked_serial = 0
+    outbox.fit_chunks_to_link(connection)
+    for broadcast_id in {message.broadcast.id: None for message in connection.messages.values() if message.broadcast is not None}:
+        outbox.ready_broadcasts[broadcast_id] = outbox.broadcasts[broadcast_id]
 
 
-def _answers_offer(ack: Ack, flow: Flow) -> bool:
+def _answers_offer(ack: Ack, flow: BlobFlow) -> bool:
     """Whether the peer has seen an offer of this flow. An earlier Ack would lack chunks of a cancelled letter that were still on their way."""
-    known = {(state.stream, state.seq) for state in ack.letters if state.status == frames.KNOWN}
-    return any((sending.known or sending.id in known) and flow in sending.flows for sending in flow.line.letters.values())
+    known_ids = {(state.stream, state.seq) for state in ack.messages if state.status == frames.KNOWN}
+    return any((message.offer_received or message.id in known_ids) and flow in message.flows for message in flow.connection.messages.values())
 
 
-def _lost_new_cut(sending: Sending, unknown: set[int]) -> bool:
+def _missed_rechunked_offer(message: OutgoingMessage, unknown_blobs: set[int]) -> bool:
     """Whether the peer knows the letter only from an offer before its blobs were cut anew."""
-    return sending.id not in sending.line.offers and any(flow.parcel.number in unknown and not flow.done for flow in sending.flows)
+    return message.id not in message.connection.pending_offers and any(flow.blob.number in unknown_blobs and not flow.done for flow in message.flows)
 
 
-def _masks(line: PeerLine, ack: Ack) -> list[tuple[Flow, BlobState, int]]:
+def _received_masks(connection: PeerConnection, ack: Ack) -> list[tuple[BlobFlow, BlobState, int]]:
     masks = []
     for state in ack.blobs:
-        flow = line.numbers.get(state.number)
+        flow = connection.flows_by_number.get(state.number)
         if flow is not None:
-            full = flow.parcel.full
-            if state.count > flow.parcel.count or len(state.beyond) > flow.parcel.count // 8 + 1:
-                raise WireError(f"{line.to.node} has {state.count} chunks of {flow.parcel.count}")
-            mask = full if state.status == frames.DONE else mask_of(state.count, state.beyond)
-            if mask & ~full:
-                raise WireError(f"{line.to.node} has chunks behind the {flow.parcel.count} of blob {flow.parcel.digest[:12]}")
-            masks.append((flow, state, mask | flow.received if state.status == frames.CUT else mask))
+            full_mask = flow.blob.full_mask
+            if state.contiguous_chunks > flow.blob.chunk_count or len(state.bitmap) > flow.blob.chunk_count // 8 + 1:
+                raise WireError(f"{connection.to.node} has {state.contiguous_chunks} chunks of {flow.blob.chunk_count}")
+            mask = full_mask if state.status == frames.DONE else mask_of(state.contiguous_chunks, state.bitmap)
+            if mask & ~full_mask:
+                raise WireError(f"{connection.to.node} has chunks behind the {flow.blob.chunk_count} of blob {flow.blob.digest[:12]}")
+            masks.append((flow, state, mask | flow.received_mask if state.status == frames.TRUNCATED else mask))
     return masks
 
 
-def _blob(now: float, line: PeerLine, flow: Flow, mask: int, fresh: bool, answered: bool, mark: int) -> int:
-    """Apply the state of one blob; returns the newest acknowledged serial. answered: the flow was waiting for this. mark: see PeerLine.probe_marks."""
-    if mask & ~flow.received or answered:
-        flow.heard = now
-    newest = flow.learn(mask, fresh)
+def _apply_blob_state(
+    now: float, connection: PeerConnection, flow: BlobFlow, mask: int, is_newest_ack: bool, answered: bool, probe_position: int
+) -> int:
+    """Apply the state of one blob; returns the newest acknowledged serial. answered: the flow was waiting for this. mark: see PeerConnection.probe_positions."""
+    if mask & ~flow.received_mask or answered:
+        flow.last_progress_at = now
+    newest_serial = flow.record_received(mask, is_newest_ack)
     if flow.done:
-        line.memory.hold(flow.parcel.digest)
-    elif answered and now >= flow.until:
-        flow.hint, flow.until = False, 0.0
-        line.memory.held.pop(flow.parcel.digest, None)
-        if flow.passing is not None:
-            flow.miss(flow.parcel.full & ~mask)
-    if flow.passing is not None and not flow.passing.passed:
-        flow.passing.learned(flow, mark)
-    line.wake(flow)
-    return newest
+        connection.peer_info.remember_blob(flow.blob.digest)
+    elif answered and now >= flow.deferred_until:
+        flow.ask_first, flow.deferred_until = False, 0.0
+        connection.peer_info.known_blobs.pop(flow.blob.digest, None)
+        if flow.broadcast_pass is not None:
+            flow.schedule_resend(flow.blob.full_mask & ~mask)
+    if flow.broadcast_pass is not None and not flow.broadcast_pass.all_sent:
+        flow.broadcast_pass.on_report(flow, probe_position)
+    connection.schedule(flow)
+    return newest_serial
 
 
-def _letter(outbox: Outbox, now: float, sending: Sending, state: LetterState, fresh: bool, unknown: set[int]) -> None:
-    line = sending.line
+def _apply_message_state(
+    outbox: Outbox, now: float, message: OutgoingMessage, state: MessageState, is_newest_ack: bool, unknown_blobs: set[int]
+) -> None:
+    connection = message.connection
     match state.status:
         case frames.DONE:
-            outbox.outputs.append(Acked(sending.key, line.to.node))
-            outbox.forget(sending, held=True)
+            outbox.outputs.append(MessageAcked(message.key, connection.to.node))
+            outbox.forget(message, delivered=True)
         case frames.REFUSED if state.reason != STALE_VIEW:
-            outbox.outputs.append(LetterRefused(sending.key, line.to.node, state.reason))
-            outbox.forget(sending)
+            outbox.outputs.append(MessageRefused(message.key, connection.to.node, state.reason))
+            outbox.forget(message)
         case frames.REFUSED if state.view < outbox.view:
-            newer = sending.id in line.unanswered and sending.offered_view > state.view
-            if sending.id not in line.offers and not newer:
-                outbox.requeue(sending)
+            has_newer_offer = message.id in connection.unanswered_offers and message.offered_view > state.view
+            if message.id not in connection.pending_offers and not has_newer_offer:
+                outbox.requeue(message)
         case frames.REFUSED:
-            line.unanswered.pop(sending.id, None)
-            line.offers.pop(sending.id, None)
-            if sending.refused_view != state.view:
-                sending.refused_view, sending.due = state.view, math.inf
-                outbox.outputs.append(LetterRefused(sending.key, line.to.node, state.reason))
+            connection.unanswered_offers.pop(message.id, None)
+            connection.pending_offers.pop(message.id, None)
+            if message.refused_view != state.view:
+                message.refused_view, message.probe_at = state.view, math.inf
+                outbox.outputs.append(MessageRefused(message.key, connection.to.node, state.reason))
         case frames.KNOWN:
-            line.unanswered.pop(sending.id, None)
-            if not sending.known:
-                sending.known, sending.wait = True, 0.0
-                outbox.arm(line, sending, max([now + outbox.limits.stall_s, *(flow.until for flow in sending.flows)]))
+            connection.unanswered_offers.pop(message.id, None)
+            if not message.offer_received:
+                message.offer_received, message.backoff_s = True, 0.0
+                outbox.set_deadline(connection, message, max([now + outbox.limits.stall_s, *(flow.deferred_until for flow in message.flows)]))
         case frames.BUSY:
-            line.unanswered.pop(sending.id, None)
-            sending.known = False
-            sending.wait = min(outbox.limits.stall_max_s, max(outbox.limits.stall_s, 2 * sending.wait))
-            outbox.arm(line, sending, now + sending.wait)
-            for flow in sending.flows:
-                if flow.users == 1 and flow.passing is None:
-                    flow.restart(hint=True)
-        case frames.UNKNOWN | frames.LOST if fresh and sending.id not in line.offers:
-            outbox.requeue(sending)
-            for flow in sending.flows:
-                if flow.parcel.number in unknown:
-                    outbox.restart(flow)
+            connection.unanswered_offers.pop(message.id, None)
+            message.offer_received = False
+            message.backoff_s = min(outbox.limits.stall_max_s, max(outbox.limits.stall_s, 2 * message.backoff_s))
+            outbox.set_deadline(connection, message, now + message.backoff_s)
+            for flow in message.flows:
+                if flow.ref_count == 1 and flow.broadcast_pass is None:
+                    flow.restart(ask_first=True)
+        case frames.UNKNOWN | frames.LOST if is_newest_ack and message.id not in connection.pending_offers:
+            outbox.requeue(message)
+            for flow in message.flows:
+                if flow.blob.number in unknown_blobs:
+                    outbox.restart_flow(flow)
 
 
-def _drop_lost(outbox: Outbox, line: PeerLine, edge: int) -> None:
-    """Resend unacknowledged frames up to serial `edge`: frames arrive in order, so these are lost."""
-    for flow in line.flows.values():
+def _resend_lost(outbox: Outbox, connection: PeerConnection, acked_serial: int) -> None:
+    """Resend unacknowledged frames up to serial `acked_serial`: frames arrive in order, so these are lost."""
+    for flow in connection.flows.values():
         if flow.outstanding:
-            flow.drop_lost(edge)
-            if flow.resend:
-                line.wake(flow)
-    for name, serial in list(line.unanswered.items()):
-        if serial > edge:
+            flow.resend_lost(acked_serial)
+            if flow.resend_queue:
+                connection.schedule(flow)
+    for message_id, serial in list(connection.unanswered_offers.items()):
+        if serial > acked_serial:
             break
-        outbox.requeue(line.letters[name])
+        outbox.requeue(connection.messages[message_id])

@@ -15,11 +15,11 @@ class Blobs(Protocol):
     def __contains__(self, digest: object) -> bool: ...
 
 
-Purpose = Literal["use", "wait", "store"]
+BlobPurpose = Literal["use", "wait", "store"]
 """What becomes of a blob: an op uses it at once; it waits among those of many senders; or it will be stored on the disk anyway."""
 
 
-class Sink(Protocol):
+class BlobSink(Protocol):
     """Takes the bytes of one blob in any order, as a rule each once. Dropping it frees them."""
 
     def write(self, offset: int, content: memoryview) -> None: ...
@@ -31,7 +31,7 @@ class Sink(Protocol):
         ...
 
 
-class Space(Protocol):
+class LargeBlobSpace(Protocol):
     """Room for large blobs on their way in. Without one, they are joined on the heap like the small ones."""
 
     @property
@@ -39,9 +39,9 @@ class Space(Protocol):
         """Why a message has to wait at its sender, for a person; None if none does."""
         ...
 
-    def has_room(self, size_bytes: int, purpose: Purpose) -> bool: ...
+    def has_capacity(self, size_bytes: int, purpose: BlobPurpose) -> bool: ...
 
-    def open(self, size_bytes: int, purpose: Purpose) -> Sink:
+    def open(self, size_bytes: int, purpose: BlobPurpose) -> BlobSink:
         """MemoryError without room."""
         ...
 

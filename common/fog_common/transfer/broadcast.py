@@ -7,263 +7,263 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from fog_common.transfer.frame_sizes import window_frames
-from fog_common.transfer.number_sets import bits
-from fog_common.transfer.outgoing import Flow, LetterId, Parcel, Sending, Stream
+from fog_common.transfer.number_sets import set_bits
+from fog_common.transfer.outgoing import BlobFlow, MessageId, OutgoingBlob, OutgoingMessage, Stream
 from fog_common.wire.byte_counters import ByteUse
 
-PACE: Final = 0.75
+QUORUM_FRACTION: Final = 0.75
 """Fraction of the peers that must keep up; at least one peer."""
 
-FAR_BEHIND: Final = 1 << 16
+FAR_BEHIND_FRAMES: Final = 1 << 16
 """More frames than any window holds."""
 
-Lag = Callable[[str], int | None]
+LagFunction = Callable[[str], int | None]
 """Peer -> frames by which it is behind; None for a peer that does not count."""
 
 
-class CastPace:
-    """While a frame waits, only peers with news are looked at again (`review`), so that an Ack costs the same in a group of any size."""
+class QuorumPacer:
+    """While a frame waits, only peers with news are looked at again (`recheck`), so that an Ack costs the same in a group of any size."""
 
-    __slots__ = ("_abreast", "_counted", "_window")
+    __slots__ = ("_caught_up", "_counted", "_window")
 
     def __init__(self) -> None:
         self._counted: set[str] = set()
         """Empty unless a frame waits."""
-        self._abreast: set[str] = set()
+        self._caught_up: set[str] = set()
         self._window = 0
 
-    def waits(self, window: int) -> bool:
+    def is_blocked(self, window: int) -> bool:
         """Whether the last answer of `allows` was no, and still holds."""
-        return window == self._window and bool(self._counted) and len(self._abreast) < max(1, int(PACE * len(self._counted)))
+        return window == self._window and bool(self._counted) and len(self._caught_up) < max(1, int(QUORUM_FRACTION * len(self._counted)))
 
-    def allows(self, peers: Iterable[str], lag: Lag, window: int) -> bool:
+    def allows(self, peers: Iterable[str], lag: LagFunction, window: int) -> bool:
         """Whether the quorum is less than `window` frames behind; False if no peer counts."""
-        if self.waits(window):
+        if self.is_blocked(window):
             return False
-        self._counted, self._abreast, self._window = set(), set(), window
-        self._note(peers, lag)
-        if not self._counted or self.waits(window):
+        self._counted, self._caught_up, self._window = set(), set(), window
+        self._update_peers(peers, lag)
+        if not self._counted or self.is_blocked(window):
             return False
-        self._counted, self._abreast = set(), set()
+        self._counted, self._caught_up = set(), set()
         return True
 
-    def review(self, peers: Iterable[str], lag: Lag) -> None:
+    def recheck(self, peers: Iterable[str], lag: LagFunction) -> None:
         """These peers may have caught up, or may count no more."""
         if self._counted:
-            self._note(peers, lag)
+            self._update_peers(peers, lag)
 
-    def _note(self, peers: Iterable[str], lag: Lag) -> None:
+    def _update_peers(self, peers: Iterable[str], lag: LagFunction) -> None:
         for peer in peers:
             self._counted.discard(peer)
-            self._abreast.discard(peer)
-            if (behind := lag(peer)) is not None:
+            self._caught_up.discard(peer)
+            if (frames_behind := lag(peer)) is not None:
                 self._counted.add(peer)
-                if behind < self._window:
-                    self._abreast.add(peer)
+                if frames_behind < self._window:
+                    self._caught_up.add(peer)
 
 
-GATHER: Final = 0.125
+LOSS_GATHER_FRACTION: Final = 0.125
 """Fraction of the stall time for which reports of losses are gathered before chunks go out again."""
 
 
-class Pass:
+class BroadcastPass:
     """A parcel of a cast: every chunk goes to all once, then those that many peers miss go again."""
 
-    __slots__ = ("_pace", "again", "cast", "flows", "next", "parcel")
+    __slots__ = ("_pacer", "blob", "broadcast", "flows", "next_index", "repair_queue")
 
-    def __init__(self, cast: Casting, parcel: Parcel) -> None:
-        self.cast, self.parcel = cast, parcel
-        self.flows: dict[str, Flow] = {}
-        self.next = 0
-        self.again: deque[int] = deque()
-        self._pace = CastPace()
+    def __init__(self, broadcast: OutgoingBroadcast, blob: OutgoingBlob) -> None:
+        self.broadcast, self.blob = broadcast, blob
+        self.flows: dict[str, BlobFlow] = {}
+        self.next_index = 0
+        self.repair_queue: deque[int] = deque()
+        self._pacer = QuorumPacer()
 
     @property
-    def passed(self) -> bool:
+    def all_sent(self) -> bool:
         """Whether every chunk went out once; from then on each flow counts its own losses."""
-        return self.next >= self.parcel.count
+        return self.next_index >= self.blob.chunk_count
 
-    def join(self, flow: Flow) -> None:
-        flow.passing = self
-        flow.next = self.parcel.count
-        self.flows[flow.line.peer] = flow
+    def join(self, flow: BlobFlow) -> None:
+        flow.broadcast_pass = self
+        flow.next_index = self.blob.chunk_count
+        self.flows[flow.connection.peer] = flow
 
-    def leave(self, flow: Flow) -> None:
+    def leave(self, flow: BlobFlow) -> None:
         """Serve the flow alone from now on."""
-        if self.flows.pop(flow.line.peer, None) is not None:
-            self.review((flow.line.peer,))
-            flow.passing = None
-            lost, flow.lost = flow.lost, 0
-            if not self.passed:
-                flow.next = self.next
-                for index in bits(((1 << self.next) - 1) & ~(flow.received | lost)):
-                    flow.sent(index)
-            flow.miss(lost)
-            flow.line.wake(flow)
+        if self.flows.pop(flow.connection.peer, None) is not None:
+            self.recheck((flow.connection.peer,))
+            flow.broadcast_pass = None
+            lost, flow.lost_mask = flow.lost_mask, 0
+            if not self.all_sent:
+                flow.next_index = self.next_index
+                for index in set_bits(((1 << self.next_index) - 1) & ~(flow.received_mask | lost)):
+                    flow.record_sent(index)
+            flow.schedule_resend(lost)
+            flow.connection.schedule(flow)
 
-    def missed(self) -> None:
-        self.cast.gather()
+    def on_loss(self) -> None:
+        self.broadcast.record_loss()
 
-    def learned(self, flow: Flow, edge: int) -> None:
+    def on_report(self, flow: BlobFlow, lost_below: int) -> None:
         """A report came during the pass. edge: chunks below it that the peer does not have are lost."""
-        edge = max(edge, flow.received.bit_length() - 1)
-        flow.lost |= ((1 << max(0, min(edge, self.next))) - 1) & ~flow.received
+        lost_below = max(lost_below, flow.received_mask.bit_length() - 1)
+        flow.lost_mask |= ((1 << max(0, min(lost_below, self.next_index))) - 1) & ~flow.received_mask
 
-    def following(self, window: int) -> int | None:
+    def next_chunk(self, window: int) -> int | None:
         """Index of the chunk to cast now, or None."""
-        if self.passed and not self.again:
+        if self.all_sent and not self.repair_queue:
             return None
-        if self.passed:
-            return self._again(window)
-        if not self._pace.allows(self.flows, self._lag, window):
+        if self.all_sent:
+            return self._next_repair_chunk(window)
+        if not self._pacer.allows(self.flows, self._lag, window):
             return None
-        index = self.next
-        self.next += 1
-        if self.passed:
+        index = self.next_index
+        self.next_index += 1
+        if self.all_sent:
             for flow in self.flows.values():
-                for left in bits(self.parcel.full & ~(flow.received | flow.lost)):
-                    flow.sent(left)
-            if any(flow.lost for flow in self.flows.values()):
-                self.cast.gather()
+                for unacked_index in set_bits(self.blob.full_mask & ~(flow.received_mask | flow.lost_mask)):
+                    flow.record_sent(unacked_index)
+            if any(flow.lost_mask for flow in self.flows.values()):
+                self.broadcast.record_loss()
         return index
 
-    def review(self, peers: Collection[str]) -> None:
-        self._pace.review(peers, self._lag)
+    def recheck(self, peers: Collection[str]) -> None:
+        self._pacer.recheck(peers, self._lag)
 
     def _lag(self, peer: str) -> int | None:
         """Frames by which the peer is behind, if it answers and needs the next chunk."""
         flow = self.flows.get(peer)
-        if flow is None or flow.done or flow.line.probing:
+        if flow is None or flow.done or flow.connection.probing:
             return None
-        if not self.passed:
-            behind = self.next - (flow.received | flow.lost).bit_count()
-        elif self.again and not flow.received >> self.again[0] & 1:
-            behind = flow.line.in_flight
+        if not self.all_sent:
+            frames_behind = self.next_index - (flow.received_mask | flow.lost_mask).bit_count()
+        elif self.repair_queue and not flow.received_mask >> self.repair_queue[0] & 1:
+            frames_behind = flow.connection.in_flight
         else:
             return None
-        takes = window_frames(flow.line.memory.down_bytes_per_s, self.parcel.chunk, FAR_BEHIND)
-        return behind if behind < takes else FAR_BEHIND
+        peer_window = window_frames(flow.connection.peer_info.down_bytes_per_s, self.blob.chunk_bytes, FAR_BEHIND_FRAMES)
+        return frames_behind if frames_behind < peer_window else FAR_BEHIND_FRAMES
 
-    def _again(self, window: int) -> int | None:
-        while self.again and not self._pace.waits(window):
-            index = self.again[0]
-            takers = [flow for flow in self.flows.values() if not flow.received >> index & 1]
-            if takers and not self._pace.allows(self.flows, self._lag, window):
+    def _next_repair_chunk(self, window: int) -> int | None:
+        while self.repair_queue and not self._pacer.is_blocked(window):
+            index = self.repair_queue[0]
+            lacking_flows = [flow for flow in self.flows.values() if not flow.received_mask >> index & 1]
+            if lacking_flows and not self._pacer.allows(self.flows, self._lag, window):
                 return None
-            self.again.popleft()
-            if takers:
-                for flow in takers:
-                    flow.resend.pop(index, None)
-                    flow.sent(index)
+            self.repair_queue.popleft()
+            if lacking_flows:
+                for flow in lacking_flows:
+                    flow.resend_queue.pop(index, None)
+                    flow.record_sent(index)
                 return index
         return None
 
-    def decide(self, threshold: int) -> int:
+    def plan_repairs(self, threshold: int) -> int:
         """Cast chunks again that at least `threshold` peers miss, send the others alone. Returns the number of chunks to cast again."""
         misses: dict[int, int] = {}
         for flow in self.flows.values():
-            for index in bits(flow.lost):
+            for index in set_bits(flow.lost_mask):
                 misses[index] = misses.get(index, 0) + 1
-        common = 0
+        rebroadcast_mask = 0
         for index, count in sorted(misses.items()):
             if count >= threshold:
-                common |= 1 << index
-                if index not in self.again:
-                    self.again.append(index)
+                rebroadcast_mask |= 1 << index
+                if index not in self.repair_queue:
+                    self.repair_queue.append(index)
         for flow in self.flows.values():
-            alone, flow.lost = flow.lost & ~common, 0
-            for index in bits(alone):
-                flow.resend[index] = None
-            if alone:
-                flow.line.wake(flow)
-        return common.bit_count()
+            unicast_mask, flow.lost_mask = flow.lost_mask & ~rebroadcast_mask, 0
+            for index in set_bits(unicast_mask):
+                flow.resend_queue[index] = None
+            if unicast_mask:
+                flow.connection.schedule(flow)
+        return rebroadcast_mask.bit_count()
 
 
-class Casting:
+class OutgoingBroadcast:
     """A letter to a group. The line of each member has a Sending with the same id."""
 
     __slots__ = (
-        "_pace",
-        "deadline",
+        "_pacer",
+        "blobs",
+        "has_losses",
+        "has_overflow",
         "id",
+        "initial_member_count",
         "inline",
-        "long",
         "members",
-        "missing",
-        "offer",
-        "parcels",
+        "offer_due",
         "passes",
-        "size",
+        "peers_missing_offer",
+        "repair_at",
         "stream",
         "topic",
-        "undecided",
         "use",
     )
 
-    def __init__(self, id_: LetterId, stream: Stream, topic: str, parcels: tuple[Parcel, ...], use: ByteUse, size: int) -> None:
+    def __init__(self, id_: MessageId, stream: Stream, topic: str, blobs: tuple[OutgoingBlob, ...], use: ByteUse, member_count: int) -> None:
         """size: members at the beginning. All of them receive what is cast again, even after they have left."""
-        self.size = size
-        self.id, self.stream, self.topic, self.parcels, self.use = id_, stream, topic, parcels, use
-        self.members: dict[str, Sending] = {}
-        self.missing: dict[str, None] = {}
+        self.initial_member_count = member_count
+        self.id, self.stream, self.topic, self.blobs, self.use = id_, stream, topic, blobs, use
+        self.members: dict[str, OutgoingMessage] = {}
+        self.peers_missing_offer: dict[str, None] = {}
         """Peers that need the letter's frame again."""
-        self.passes: list[Pass] = []
-        self.offer = True
+        self.passes: list[BroadcastPass] = []
+        self.offer_due = True
         """The letter's frame has to be cast."""
-        self.inline = self.long = False
-        self.undecided = False
-        self.deadline: float | None = None
-        self._pace = CastPace()
+        self.inline = self.has_overflow = False
+        self.has_losses = False
+        self.repair_at: float | None = None
+        self._pacer = QuorumPacer()
 
-    def gather(self) -> None:
+    def record_loss(self) -> None:
         """Losses were reported: decide soon between another cast and single repairs."""
-        self.undecided = True
+        self.has_losses = True
 
-    def lack(self, peer: str) -> None:
-        self.missing[peer] = None
-        self.gather()
+    def record_missing_offer(self, peer: str) -> None:
+        self.peers_missing_offer[peer] = None
+        self.record_loss()
 
     @property
-    def threshold(self) -> int:
-        return max(2, (self.size + 1) // 2)
+    def rebroadcast_threshold(self) -> int:
+        return max(2, (self.initial_member_count + 1) // 2)
 
-    def ready(self, window: int) -> bool:
+    def may_offer(self, window: int) -> bool:
         """Whether the letter's frame may go out: the quorum has fewer than `window` unanswered letters."""
-        if self._pace.allows(self.members, self._lag, window):
+        if self._pacer.allows(self.members, self._lag, window):
             return True
-        silent = not self._pace.waits(window)  # then all members count
-        return silent and CastPace().allows(self.members, lambda peer: len(self.members[peer].line.unanswered), window)
+        all_silent = not self._pacer.is_blocked(window)  # then all members count
+        return all_silent and QuorumPacer().allows(self.members, lambda peer: len(self.members[peer].connection.unanswered_offers), window)
 
-    def review(self, peers: Collection[str]) -> None:
+    def recheck(self, peers: Collection[str]) -> None:
         """The lines of these peers have changed."""
-        self._pace.review(peers, self._lag)
-        for one in self.passes:
-            one.review(peers)
+        self._pacer.recheck(peers, self._lag)
+        for broadcast_pass in self.passes:
+            broadcast_pass.recheck(peers)
 
     def _lag(self, peer: str) -> int | None:
-        sending = self.members.get(peer)
-        return None if sending is None or sending.line.probing else len(sending.line.unanswered)
+        message = self.members.get(peer)
+        return None if message is None or message.connection.probing else len(message.connection.unanswered_offers)
 
     def leave(self, peer: str) -> None:
         self.members.pop(peer, None)
-        self.missing.pop(peer, None)
-        self.review((peer,))
+        self.peers_missing_offer.pop(peer, None)
+        self.recheck((peer,))
         if not self.members:
             self.passes = []  # in a cycle, the parcels would stay until the garbage collector runs
 
-    def decide(self) -> int:
+    def plan_repairs(self) -> int:
         """Decide after the gathering; returns the number of frames to cast again."""
-        self.undecided, self.deadline = False, None
-        again = 0
-        if len(self.missing) >= self.threshold:
-            self.offer = True
-            again += 1
+        self.has_losses, self.repair_at = False, None
+        rebroadcast_count = 0
+        if len(self.peers_missing_offer) >= self.rebroadcast_threshold:
+            self.offer_due = True
+            rebroadcast_count += 1
         else:
-            for peer in self.missing:
-                sending = self.members[peer]
-                sending.line.offers[sending.id] = sending
-        self.missing.clear()
-        for one in self.passes:
-            if one.passed:  # otherwise the end of the pass decides
-                again += one.decide(self.threshold)
-        return again
+            for peer in self.peers_missing_offer:
+                message = self.members[peer]
+                message.connection.pending_offers[message.id] = message
+        self.peers_missing_offer.clear()
+        for broadcast_pass in self.passes:
+            if broadcast_pass.all_sent:  # otherwise the end of the pass decides
+                rebroadcast_count += broadcast_pass.plan_repairs(self.rebroadcast_threshold)
+        return rebroadcast_count

@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec import Struct
 
-FRAME_S: Final = 1.0
+MAX_FRAME_S: Final = 1.0
 """Longest time that one frame should take."""
 MIN_FRAME_BYTES: Final = 8 * 1024
 """Below this, headers would take more than a few per cent."""
@@ -18,13 +18,13 @@ WINDOW_S: Final = 8.0
 MIN_WINDOW: Final = 2
 FAST_BYTES_PER_S: Final = 1 << 20
 """From this rate on, the largest frames and the full window fit."""
-MISFIT: Final = 3
+RECHUNK_FACTOR: Final = 3
 """Factor by which a blob's chunks may differ from the fitting size before it is cut anew."""
 MAX_FITTED_CHUNKS: Final = 1 << 16
 """A slow link never cuts a blob into more chunks than this."""
-FAR_S: Final = 0.02
+WAN_RTT_S: Final = 0.02
 """A round trip that no local network has."""
-FAR_BYTES_PER_S: Final = 64 * 1024
+ASSUMED_WAN_BYTES_PER_S: Final = 64 * 1024
 """The rate that such a link is taken to have until it is measured."""
 
 
@@ -37,22 +37,22 @@ class LinkRates(Struct, frozen=True):
     @classmethod
     def of(cls, up: float | None, down: float | None, rtt_s: float | None, cap: float | None = None) -> LinkRates:
         """Make them from measurements; None: not measured. cap: a limit on both directions."""
-        guess = FAR_BYTES_PER_S if rtt_s is not None and rtt_s >= FAR_S else 0
-        rates = (slower(int(up or guess), int(cap or 0)), slower(int(down or 0), int(cap or 0)))
+        guess = ASSUMED_WAN_BYTES_PER_S if rtt_s is not None and rtt_s >= WAN_RTT_S else 0
+        rates = (slower_rate(int(up or guess), int(cap or 0)), slower_rate(int(down or 0), int(cap or 0)))
         return cls(*(rate if rate < FAST_BYTES_PER_S else 0 for rate in rates))
 
 
-def slower(one: int, other: int) -> int:
+def slower_rate(first: int, second: int) -> int:
     """The lower of two rates, of which 0 is the highest."""
-    return min(one, other) if one and other else one or other
+    return min(first, second) if first and second else first or second
 
 
 def frame_bytes(bytes_per_s: int, max_bytes: int, blob_bytes: int = 0) -> int:
     """Return `max_bytes`, or the smaller power of two that fits the rate and a blob of this size."""
     if not bytes_per_s:
         return max_bytes
-    fitting = max(MIN_FRAME_BYTES, int(bytes_per_s * FRAME_S), 2 * blob_bytes // MAX_FITTED_CHUNKS)
-    return min(max_bytes, 1 << (fitting.bit_length() - 1))
+    fitting_bytes = max(MIN_FRAME_BYTES, int(bytes_per_s * MAX_FRAME_S), 2 * blob_bytes // MAX_FITTED_CHUNKS)
+    return min(max_bytes, 1 << (fitting_bytes.bit_length() - 1))
 
 
 def window_frames(bytes_per_s: int, size_bytes: int, max_frames: int) -> int:

@@ -25,13 +25,13 @@ from msgspec import Meta, Struct
 
 from fog_common.errors import TooLarge, WireError
 from fog_common.transfer.crc import crc32
-from fog_common.transfer.messages import LEAST_CHUNK, ONE_TIME, REST, TransferLimits
-from fog_common.wire.types import Digest, Label, Whole, Word, decoded
+from fog_common.transfer.messages import MIN_CHUNK_BYTES, ONE_TIME_PREFIX, OVERFLOW_PREFIX, TransferLimits
+from fog_common.wire.types import CheckpointLabel, Digest, NonNegativeInt, ShortStr, decode_checked
 
 VERSION: Final = 2
 MESSAGE_MAGIC: Final = 0xF6
 CHUNK_MAGIC: Final = 0xF7
-MAX_PARTS: Final = 256
+MAX_MANIFEST_ENTRIES: Final = 256
 """Largest number of parts in the manifest of one letter; further blobs travel in its last part."""
 MAX_BLOBS: Final = 1 << 14
 """Largest number of blobs of one letter, those in its last part included."""
@@ -40,60 +40,60 @@ MAX_CHUNKS: Final = 1 << 20
 MAX_STATES: Final = 1024
 """Largest number of letters, and of blobs, in one probe or Ack."""
 
-_MESSAGE_HEAD = struct.Struct("<BBHI")  # magic, version, 0, crc32
-_CHUNK_HEAD = struct.Struct("<BBHQIII")  # magic, version, window, incarnation, number, index, count; then the crc32
+_MESSAGE_HEADER = struct.Struct("<BBHI")  # magic, version, 0, crc32
+_CHUNK_HEADER = struct.Struct("<BBHQIII")  # magic, version, window, incarnation, number, index, count; then the crc32
 _CRC = struct.Struct("<I")
-CHUNK_HEAD_BYTES: Final = _CHUNK_HEAD.size + _CRC.size
-_CRC_AT: Final = _CHUNK_HEAD.size
-LEAST_SLICE: Final = LEAST_CHUNK - CHUNK_HEAD_BYTES
+CHUNK_HEADER_BYTES: Final = _CHUNK_HEADER.size + _CRC.size
+_CRC_OFFSET: Final = _CHUNK_HEADER.size
+MIN_CHUNK_CONTENT_BYTES: Final = MIN_CHUNK_BYTES - CHUNK_HEADER_BYTES
 """Bytes of the smallest chunks into which a blob is cut; the last one may be shorter."""
 
-Small = Annotated[int, Meta(ge=0, le=(1 << 32) - 1)]
+UInt32 = Annotated[int, Meta(ge=0, le=(1 << 32) - 1)]
 StreamName = Annotated[str, Meta(max_length=160)]
 """Name of a stream of letters: '' for letters to one node, `scope/role` for casts."""
 
 
-class BlobPart(Struct, frozen=True, array_like=True):
+class ManifestEntry(Struct, frozen=True, array_like=True):
     """A blob in a manifest. size: bytes; number: its name in chunk heads, 0 if its bytes are in the offer; chunk: bytes of each chunk."""
 
     digest: Digest
-    size: Whole
-    number: Small = 0
-    chunk: Small = 0
+    size: NonNegativeInt
+    number: UInt32 = 0
+    chunk_bytes: UInt32 = 0
 
     @property
-    def count(self) -> int:
-        return -(-self.size // self.chunk)
+    def chunk_count(self) -> int:
+        return -(-self.size // self.chunk_bytes)
 
 
 class Offer(Struct, frozen=True, array_like=True, tag="offer"):
     """A letter with the manifest of its blobs; see the module text. incarnation: of the sender's endpoint, as in every frame."""
 
-    incarnation: Whole
-    view: Whole
-    root_saved: Label
+    incarnation: NonNegativeInt
+    view: NonNegativeInt
+    root_safe_label: CheckpointLabel
     stream: StreamName
-    seq: Whole
-    base: Whole
+    seq: NonNegativeInt
+    base: NonNegativeInt
     """No letter of this stream below `base` is outstanding."""
-    sender: Word
-    to: Word
+    sender: ShortStr
+    to: ShortStr
     body: bytes
-    parts: Annotated[tuple[BlobPart, ...], Meta(max_length=MAX_PARTS)] = ()
-    inline: Annotated[tuple[memoryview, ...], Meta(max_length=MAX_PARTS)] = ()
+    manifest: Annotated[tuple[ManifestEntry, ...], Meta(max_length=MAX_MANIFEST_ENTRIES)] = ()
+    inline: Annotated[tuple[memoryview, ...], Meta(max_length=MAX_MANIFEST_ENTRIES)] = ()
     """Bytes of the parts with number 0, in their order."""
-    long: bool = False
+    has_overflow: bool = False
     """The last part is the letter's Rest, and `body` is empty."""
-    ask: bool = False
+    ask_first: bool = False
     """The sender pushes no chunk before the receiver has reported those that it has."""
-    window: Small = 32
-    rewinds: Whole = 0
+    window: UInt32 = 32
+    rollbacks: NonNegativeInt = 0
     """Times that the root has gone back; see Letter."""
-    lag: Whole = 0
+    view_lag: NonNegativeInt = 0
     """Views by which the receiver's table may be older than `view`, because they changed none of its rows."""
 
 
-class Rest(Struct, frozen=True, array_like=True):
+class Overflow(Struct, frozen=True, array_like=True):
     """The last part of a letter that is too long for a frame: its body, and the blobs (name, bytes) that its manifest has no room for."""
 
     body: bytes
@@ -103,13 +103,13 @@ class Rest(Struct, frozen=True, array_like=True):
 class StateProbe(Struct, frozen=True, array_like=True, tag="probe"):
     """Request for the state of letters, (stream, seq), and of blobs, by number; bases: of each stream."""
 
-    incarnation: Whole
-    view: Whole
-    number: Whole
-    bases: Annotated[tuple[tuple[StreamName, Whole], ...], Meta(max_length=MAX_STATES)]
-    letters: Annotated[tuple[tuple[StreamName, Whole], ...], Meta(max_length=MAX_STATES)]
-    blobs: Annotated[tuple[Small, ...], Meta(max_length=MAX_STATES)]
-    window: Small = 32
+    incarnation: NonNegativeInt
+    view: NonNegativeInt
+    number: NonNegativeInt
+    bases: Annotated[tuple[tuple[StreamName, NonNegativeInt], ...], Meta(max_length=MAX_STATES)]
+    messages: Annotated[tuple[tuple[StreamName, NonNegativeInt], ...], Meta(max_length=MAX_STATES)]
+    blobs: Annotated[tuple[UInt32, ...], Meta(max_length=MAX_STATES)]
+    window: UInt32 = 32
 
 
 UNKNOWN: Final = 0
@@ -120,21 +120,21 @@ DONE: Final = 2
 REFUSED: Final = 3
 BUSY: Final = 4
 """A letter is dropped for want of room; the sender offers it again later."""
-CUT: Final = 5
+TRUNCATED: Final = 5
 """A blob is partly received, and its bitmap had no room for all chunks: the receiver may have more than it says."""
 LOST: Final = 6
 """A letter is dropped, because its sender was not in the receiver's table for a while; the sender offers it again at once."""
-ELSEWHERE: Final = 7
+FROM_OTHER_SENDER: Final = 7
 """Nothing of a blob has come from this sender, but more has come from another since the last Ack. Only a receiver on a slow link says so."""
 
 
-class LetterState(Struct, frozen=True, array_like=True):
+class MessageState(Struct, frozen=True, array_like=True):
     stream: StreamName
-    seq: Whole
-    status: Small
-    view: Whole = 0
+    seq: NonNegativeInt
+    status: UInt32
+    view: NonNegativeInt = 0
     """View of the offer that was refused."""
-    reason: Word = ""
+    reason: ShortStr = ""
 
 
 class BlobState(Struct, frozen=True, array_like=True):
@@ -143,34 +143,34 @@ class BlobState(Struct, frozen=True, array_like=True):
     A blob that is DONE with count 0 has come another way, and shows nothing about this sender's frames.
     """
 
-    number: Small
-    status: Small
-    count: Small = 0
-    beyond: Annotated[bytes, Meta(max_length=MAX_CHUNKS // 8)] = b""
+    number: UInt32
+    status: UInt32
+    contiguous_chunks: UInt32 = 0
+    bitmap: Annotated[bytes, Meta(max_length=MAX_CHUNKS // 8)] = b""
 
 
 class Ack(Struct, frozen=True, array_like=True, tag="ack"):
     """State of letters and blobs at a receiver. Acks are numbered; one older than another that came before is not fresh."""
 
-    incarnation: Whole
-    of: Whole
+    incarnation: NonNegativeInt
+    sender_incarnation: NonNegativeInt
     """Incarnation of the sender's endpoint; 0 in an Ack that says only `reconnected`, to a peer from which nothing has come so far."""
-    number: Whole
-    echo: Whole
+    number: NonNegativeInt
+    last_probe: NonNegativeInt
     """Number of the last probe received; 0 = none."""
-    grant: Small
+    granted_window: UInt32
     """Frames that may be on the way to this receiver."""
-    letters: Annotated[tuple[LetterState, ...], Meta(max_length=MAX_STATES)] = ()
+    messages: Annotated[tuple[MessageState, ...], Meta(max_length=MAX_STATES)] = ()
     blobs: Annotated[tuple[BlobState, ...], Meta(max_length=MAX_STATES)] = ()
     more: bool = False
     """The next Ack goes on: only with it can the sender tell which frames are lost."""
-    down_bytes_per_s: Whole = 0
+    down_bytes_per_s: NonNegativeInt = 0
     """Rate of the receiver's link, if that is slow. Releases up to 0.2.0 neither send nor read this field and the next."""
     reconnected: bool = False
     """The receiver's connection is back, so frames to it may be lost."""
 
 
-Message = Offer | StateProbe | Ack
+FrameMessage = Offer | StateProbe | Ack
 Payload = bytes | bytearray | memoryview
 
 
@@ -180,36 +180,36 @@ class Chunk(NamedTuple):
     window: int
     incarnation: int
     number: int
-    place: int
-    total: int
+    chunk_index: int
+    chunk_count: int
 
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
-_rest_decoder = msgspec.msgpack.Decoder(Rest)
-_EMPTY_HEAD = bytes(_MESSAGE_HEAD.size)
+_decoder: msgspec.msgpack.Decoder[FrameMessage] = msgspec.msgpack.Decoder(FrameMessage)
+_overflow_decoder = msgspec.msgpack.Decoder(Overflow)
+_EMPTY_HEADER = bytes(_MESSAGE_HEADER.size)
 
 
-def encode(message: Message, sealed: bool = False) -> bytearray:
-    frame = bytearray(_EMPTY_HEAD)
-    fields: Message | tuple[object, ...] = message
+def encode(message: FrameMessage, sealed: bool = False) -> bytearray:
+    frame = bytearray(_EMPTY_HEADER)
+    fields: FrameMessage | tuple[object, ...] = message
     if isinstance(message, Ack) and not (message.down_bytes_per_s or message.reconnected):
         fields = ("ack", *msgspec.structs.astuple(message)[:-2])  # most Acks have nothing to say of the link
-    _encoder.encode_into(fields, frame, len(_EMPTY_HEAD))
-    _MESSAGE_HEAD.pack_into(frame, 0, MESSAGE_MAGIC, VERSION, 0, 0 if sealed else crc32(memoryview(frame)[_MESSAGE_HEAD.size :]))
+    _encoder.encode_into(fields, frame, len(_EMPTY_HEADER))
+    _MESSAGE_HEADER.pack_into(frame, 0, MESSAGE_MAGIC, VERSION, 0, 0 if sealed else crc32(memoryview(frame)[_MESSAGE_HEADER.size :]))
     return frame
 
 
-def decode(payload: Payload, limit_bytes: int, sealed: bool = False) -> Message:
+def decode(payload: Payload, limit_bytes: int, sealed: bool = False) -> FrameMessage:
     """The message in a frame other than a chunk. WireError: malformed, unknown_version, wrong_crc, unknown_tag, too_large."""
     if len(payload) > limit_bytes:
         raise TooLarge(len(payload), limit_bytes, "message frame")
-    if len(payload) < _MESSAGE_HEAD.size or payload[0] != MESSAGE_MAGIC:
+    if len(payload) < _MESSAGE_HEADER.size or payload[0] != MESSAGE_MAGIC:
         raise WireError(f"not a frame: {len(payload)} B")
-    _, version, _, crc = _MESSAGE_HEAD.unpack_from(payload)
+    _, version, _, crc = _MESSAGE_HEADER.unpack_from(payload)
     if version != VERSION:
         raise WireError(f"frame version {version}, this program speaks {VERSION}; update the older one", "unknown_version")
-    content = memoryview(payload)[_MESSAGE_HEAD.size :]
+    content = memoryview(payload)[_MESSAGE_HEADER.size :]
     if not sealed and crc32(content) != crc:
         raise WireError("frame does not match its crc", "wrong_crc")
     try:
@@ -220,22 +220,22 @@ def decode(payload: Payload, limit_bytes: int, sealed: bool = False) -> Message:
         raise WireError(f"frame: {error}") from None
 
 
-def encode_rest(body: bytes, blobs: Iterable[tuple[str, memoryview]]) -> memoryview:
+def encode_overflow(body: bytes, blobs: Iterable[tuple[str, memoryview]]) -> memoryview:
     """The content of a letter's last part. blobs: (name, bytes)."""
-    return memoryview(_encoder.encode(Rest(body, tuple(blobs))))
+    return memoryview(_encoder.encode(Overflow(body, tuple(blobs))))
 
 
-def decode_rest(content: memoryview, max_letter_bytes: int) -> Rest:
+def decode_overflow(content: memoryview, max_body_bytes: int) -> Overflow:
     """The last part of a letter. WireError if it cannot be read, or a blob in it does not match its name."""
-    rest = decoded(_rest_decoder, content, "last part of a message")
-    if len(rest.body) > max_letter_bytes:
-        raise TooLarge(len(rest.body), max_letter_bytes, "letter")
-    for name, blob in rest.blobs:
+    overflow = decode_checked(_overflow_decoder, content, "last part of a message")
+    if len(overflow.body) > max_body_bytes:
+        raise TooLarge(len(overflow.body), max_body_bytes, "letter")
+    for name, blob in overflow.blobs:
         check_blob(name, blob)
-    return rest
+    return overflow
 
 
-def check_name(name: str, sender: str) -> None:
+def check_blob_name(name: str, sender: str) -> None:
     """WireError for a name that is no hash and not of the sender's own, `~{node}-{incarnation}-{number}`: it could stand for another node's bytes."""
     if not is_hash(name) and name[1:].rsplit("-", 2)[0] != sender:
         raise WireError(f"{sender} may not name a blob {name!r}", "foreign_name")
@@ -249,38 +249,38 @@ def check_blob(name: str, content: memoryview) -> None:
 
 def check_offer(offer: Offer, sender: str, limits: TransferLimits) -> None:
     """WireError for a manifest that contradicts itself or a limit; called before any allocation. sender: the node that the broker names."""
-    if len(offer.body) > limits.max_letter_bytes:
-        raise TooLarge(len(offer.body), limits.max_letter_bytes, "letter")
+    if len(offer.body) > limits.max_body_bytes:
+        raise TooLarge(len(offer.body), limits.max_body_bytes, "letter")
     if offer.base > offer.seq:
         raise WireError(f"message {offer.seq} of stream {offer.stream!r} with base {offer.base}")
-    if offer.long and not offer.parts:
+    if offer.has_overflow and not offer.manifest:
         raise WireError("a long message without its body")
-    inside = 0
+    inline_count = 0
     names = set()
-    for part in offer.parts:
-        limit = limits.max_blob_bytes + (limits.max_letter_bytes if offer.long and part is offer.parts[-1] else 0)
-        if part.size > limit:
-            raise TooLarge(part.size, limit, "blob")
-        if part.digest in names:
-            raise WireError(f"blob {part.digest[:12]} is named twice")
-        names.add(part.digest)
-        if not (offer.long and part is offer.parts[-1]):
-            check_name(part.digest, sender)
-        elif not part.digest.startswith(REST):
-            raise WireError(f"the last part of a long message is named {part.digest[:12]}")
-        if part.number == 0:
-            if inside >= len(offer.inline) or len(offer.inline[inside]) != part.size:
-                raise WireError(f"blob {part.digest[:12]} of {part.size} B is not in its message")
-            inside += 1
-        elif part.size == 0 or part.chunk < LEAST_SLICE or part.count > MAX_CHUNKS:
-            raise WireError(f"blob {part.digest[:12]} of {part.size} B in chunks of {part.chunk} B")
-    if inside != len(offer.inline):
+    for entry in offer.manifest:
+        limit = limits.max_blob_bytes + (limits.max_body_bytes if offer.has_overflow and entry is offer.manifest[-1] else 0)
+        if entry.size > limit:
+            raise TooLarge(entry.size, limit, "blob")
+        if entry.digest in names:
+            raise WireError(f"blob {entry.digest[:12]} is named twice")
+        names.add(entry.digest)
+        if not (offer.has_overflow and entry is offer.manifest[-1]):
+            check_blob_name(entry.digest, sender)
+        elif not entry.digest.startswith(OVERFLOW_PREFIX):
+            raise WireError(f"the last part of a long message is named {entry.digest[:12]}")
+        if entry.number == 0:
+            if inline_count >= len(offer.inline) or len(offer.inline[inline_count]) != entry.size:
+                raise WireError(f"blob {entry.digest[:12]} of {entry.size} B is not in its message")
+            inline_count += 1
+        elif entry.size == 0 or entry.chunk_bytes < MIN_CHUNK_CONTENT_BYTES or entry.chunk_count > MAX_CHUNKS:
+            raise WireError(f"blob {entry.digest[:12]} of {entry.size} B in chunks of {entry.chunk_bytes} B")
+    if inline_count != len(offer.inline):
         raise WireError("more bytes inside a message than its manifest names")
 
 
-def inside(offer: Offer) -> dict[str, memoryview]:
+def inline_blobs(offer: Offer) -> dict[str, memoryview]:
     """The blobs inside a checked offer, by digest; as copies, or a small one would keep the whole frame. WireError if a hash does not match."""
-    names = [part.digest for part in offer.parts if part.number == 0]
+    names = [entry.digest for entry in offer.manifest if entry.number == 0]
     blobs = {name: memoryview(bytes(content)) for name, content in zip(names, offer.inline, strict=True)}
     for name, content in blobs.items():
         check_blob(name, content)
@@ -288,29 +288,29 @@ def inside(offer: Offer) -> dict[str, memoryview]:
 
 
 def is_hash(digest: str) -> bool:
-    return not digest.startswith(ONE_TIME)
+    return not digest.startswith(ONE_TIME_PREFIX)
 
 
 def encode_chunk(chunk: Chunk, content: memoryview, crc: int | None) -> bytes:
     """The frame of one chunk, the only copy of its bytes on the way out. crc: crc32 of the content; None inside a seal."""
-    head = _CHUNK_HEAD.pack(CHUNK_MAGIC, VERSION, *chunk)
-    return b"".join((head, _CRC.pack(0 if crc is None else crc32(head, crc)), content))
+    header = _CHUNK_HEADER.pack(CHUNK_MAGIC, VERSION, *chunk)
+    return b"".join((header, _CRC.pack(0 if crc is None else crc32(header, crc)), content))
 
 
 def decode_chunk(payload: Payload) -> Chunk:
     """The head of a chunk frame. WireError if it is malformed; the crc is checked later, by chunk_content, if the chunk is needed."""
-    if len(payload) <= CHUNK_HEAD_BYTES:
+    if len(payload) <= CHUNK_HEADER_BYTES:
         raise WireError(f"a chunk frame of {len(payload)} B")
-    _, version, window, incarnation, number, place, total = _CHUNK_HEAD.unpack_from(payload)
+    _, version, window, incarnation, number, chunk_index, chunk_count = _CHUNK_HEADER.unpack_from(payload)
     if version != VERSION:
         raise WireError(f"chunk version {version}, this program speaks {VERSION}; update the older one", "unknown_version")
-    return Chunk(window, incarnation, number, place, total)
+    return Chunk(window, incarnation, number, chunk_index, chunk_count)
 
 
 def chunk_content(payload: Payload, sealed: bool = False) -> memoryview:
     """The bytes of a chunk frame. WireError if the crc does not match."""
     view = memoryview(payload)
-    content = view[CHUNK_HEAD_BYTES:]
-    if not sealed and crc32(view[:_CRC_AT], crc32(content)) != _CRC.unpack_from(payload, _CRC_AT)[0]:
+    content = view[CHUNK_HEADER_BYTES:]
+    if not sealed and crc32(view[:_CRC_OFFSET], crc32(content)) != _CRC.unpack_from(payload, _CRC_OFFSET)[0]:
         raise WireError("chunk does not match its crc", "wrong_crc")
     return content

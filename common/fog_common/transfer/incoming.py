@@ -6,81 +6,81 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_common.transfer.assembly import Assembly
-from fog_common.transfer.frames import BUSY, CUT, DONE, ELSEWHERE, KNOWN, LOST, REFUSED, UNKNOWN, BlobState, LetterState, Offer
-from fog_common.transfer.messages import Address, BlobMeta, Content, Letter
-from fog_common.transfer.number_sets import Ranges, beyond_bytes
-from fog_common.transfer.resumable_blobs import Leftovers
+from fog_common.transfer.assembly import BlobAssembly
+from fog_common.transfer.frames import BUSY, DONE, FROM_OTHER_SENDER, KNOWN, LOST, REFUSED, TRUNCATED, UNKNOWN, BlobState, MessageState, Offer
+from fog_common.transfer.messages import Address, BlobMeta, MessageContent, ReceivedMessage
+from fog_common.transfer.number_sets import RangeSet, encode_bitmap
+from fog_common.transfer.resumable_blobs import ResumableBlobs
 from fog_common.wire.topics import Route
 
-MAX_LETTERS: Final = 1024
+MAX_PENDING_MESSAGES: Final = 1024
 """Largest number of letters of one peer that wait for their blobs or the host."""
 MAX_ASSEMBLIES: Final = 256
 MAX_STREAMS: Final = 32
 """Largest number of streams of one peer: one to this node, and two for each role that hears its casts."""
-REMEMBERED: Final = 8192
+MAX_REMEMBERED_MESSAGES: Final = 8192
 """Entries in the memory of one peer's letters. With more, its next letters wait until it has none older than these."""
-FINISHED: Final = 1024
+MAX_REMEMBERED_BLOBS: Final = 1024
 """Numbers of complete blobs that are remembered per peer."""
-BITMAP_BYTES: Final = 4096
+MAX_BITMAP_BYTES: Final = 4096
 """Room for bitmaps in all Acks to one peer at one time: an answer is never much longer than what it answers."""
 
 
-def offered(route: Route, address: Address, offer: Offer) -> Letter:
+def message_from_offer(route: Route, address: Address, offer: Offer) -> ReceivedMessage:
     """The letter of an offer. address: of its sender."""
-    parts = offer.parts[:-1] if offer.long else offer.parts
-    content = Content(offer.sender, offer.to, offer.body, tuple(BlobMeta(part.digest, part.size) for part in parts))
+    entries = offer.manifest[:-1] if offer.has_overflow else offer.manifest
+    content = MessageContent(offer.sender, offer.to, offer.body, tuple(BlobMeta(entry.digest, entry.size) for entry in entries))
     id_ = (address.kind, offer.stream, offer.seq)
-    return Letter(content, offer.view, offer.incarnation, offer.root_saved, route.sender, id_, offer.rewinds, offer.lag)
+    return ReceivedMessage(content, offer.view, offer.incarnation, offer.root_safe_label, route.sender, id_, offer.rollbacks, offer.view_lag)
 
 
-class PendingLetter:
+class PendingMessage:
     """A letter that waits for blobs."""
 
-    __slots__ = ("bytes", "chunked", "content", "letter", "missing", "rest", "touched")
+    __slots__ = ("chunked_digests", "held_bytes", "last_active_at", "message", "missing_digests", "overflow_digest", "received_blobs")
 
-    def __init__(self, letter: Letter, offer: Offer, now: float) -> None:
-        self.content: dict[str, memoryview] = {}
+    def __init__(self, message: ReceivedMessage, offer: Offer, now: float) -> None:
+        self.received_blobs: dict[str, memoryview] = {}
         """Received bytes by digest, kept even if the host's table drops them meanwhile."""
-        self.missing: dict[str, None] = {}
-        self.bytes = len(offer.body)
+        self.missing_digests: dict[str, None] = {}
+        self.held_bytes = len(offer.body)
         """Received bytes that stay because of this letter."""
-        self.take(letter, offer, now)
+        self.update(message, offer, now)
 
-    def take(self, letter: Letter, offer: Offer, now: float) -> None:
+    def update(self, message: ReceivedMessage, offer: Offer, now: float) -> None:
         """The letter as its newest offer has it."""
-        self.letter, self.touched = letter, now
-        self.chunked = [part.digest for part in offer.parts if part.number]
-        self.rest = offer.parts[-1].digest if offer.long else ""
+        self.message, self.last_active_at = message, now
+        self.chunked_digests = [entry.digest for entry in offer.manifest if entry.number]
+        self.overflow_digest = offer.manifest[-1].digest if offer.has_overflow else ""
         """Name of the letter's last part, if that holds its body."""
 
     def chunked_blobs(self) -> dict[str, memoryview]:
         """The complete blobs that do not travel inside the offer."""
-        return {digest: self.content[digest] for digest in self.chunked if digest in self.content}
+        return {digest: self.received_blobs[digest] for digest in self.chunked_digests if digest in self.received_blobs}
 
 
-class LetterRefusal(Struct, frozen=True):
+class Refusal(Struct, frozen=True):
     view: int
     reason: str
 
 
-class Memory:
+class StreamState:
     """State of the letters of one stream, from its base on. Its size is bounded by the letters that the sender keeps open."""
 
-    __slots__ = ("accepted", "base", "parked", "parked_blobs", "refused", "waiting")
+    __slots__ = ("accepted", "base", "parked", "parked_blobs", "pending", "refused")
 
     def __init__(self) -> None:
         self.base = 0
-        self.accepted = Ranges()
-        self.refused: dict[int, LetterRefusal] = {}
+        self.accepted = RangeSet()
+        self.refused: dict[int, Refusal] = {}
         self.parked: dict[int, int] = {}
         """Letters that the host has not decided about -> received bytes that stay because of them."""
         self.parked_blobs: dict[int, dict[str, memoryview]] = {}
         """Their blobs that came in chunks."""
-        self.waiting: dict[int, PendingLetter] = {}
+        self.pending: dict[int, PendingMessage] = {}
 
     def __len__(self) -> int:
-        return len(self.accepted) + len(self.refused) + len(self.parked) + len(self.waiting)
+        return len(self.accepted) + len(self.refused) + len(self.parked) + len(self.pending)
 
     def raise_base(self, base: int) -> list[int]:
         """Forget letters below `base`, which the sender does not keep. Returns those that wait for blobs."""
@@ -92,208 +92,208 @@ class Memory:
             del self.refused[seq]
         for seq in [seq for seq in self.parked if seq < base]:
             del self.parked[seq], self.parked_blobs[seq]
-        return [seq for seq in self.waiting if seq < base]
+        return [seq for seq in self.pending if seq < base]
 
 
-class Underway:
+class IncomingBlobIndex:
     """Index of the blobs on their way in, which the sources of one endpoint keep."""
 
     __slots__ = ("by_digest", "sources")
 
     def __init__(self) -> None:
-        self.sources: set[Source] = set()
+        self.sources: set[IncomingPeer] = set()
         """Sources with a blob on its way."""
-        self.by_digest: dict[str, dict[Source, None]] = {}
+        self.by_digest: dict[str, dict[IncomingPeer, None]] = {}
 
 
-class Source:
+class IncomingPeer:
     """One peer as a sender."""
 
     __slots__ = (
-        "_underway",
+        "_blob_index",
+        "ack_due",
         "address",
         "assemblies",
-        "busy",
+        "busy_messages",
         "by_digest",
-        "count",
+        "changed_blobs",
+        "changed_messages",
         "credit_bytes",
-        "dirty",
-        "echo",
-        "finished",
-        "flush",
+        "finished_blobs",
+        "frames_since_ack",
         "incarnation",
-        "leftovers",
-        "lost",
-        "news",
+        "last_grants",
+        "last_probe",
+        "lost_messages",
         "plane",
-        "received",
+        "received_bytes",
         "reconnected",
+        "resumable_blobs",
         "streams",
-        "told",
         "topic",
         "window",
     )
 
-    def __init__(self, address: Address, incarnation: int, topic: str, plane: str, underway: Underway) -> None:
-        self._underway = underway
+    def __init__(self, address: Address, incarnation: int, topic: str, plane: str, blob_index: IncomingBlobIndex) -> None:
+        self._blob_index = blob_index
         self.address, self.incarnation, self.topic, self.plane = address, incarnation, topic, plane
         self.credit_bytes = 0
         """Size of its last complete blob, until the next one begins: so much memory that one may take in advance."""
-        self.streams: dict[str, Memory] = {}
-        self.assemblies: dict[int, Assembly] = {}
-        self.by_digest: dict[str, Assembly] = {}
-        self.leftovers = Leftovers()
-        self.finished: dict[int, int] = {}
-        """Number of a complete blob -> see `done`."""
-        self.news: dict[tuple[str, int], None] = {}
-        self.dirty: dict[int, None] = {}
-        self.busy: dict[tuple[str, int], None] = {}
-        self.lost: dict[tuple[str, int], None] = {}
-        self.count = 0
+        self.streams: dict[str, StreamState] = {}
+        self.assemblies: dict[int, BlobAssembly] = {}
+        self.by_digest: dict[str, BlobAssembly] = {}
+        self.resumable_blobs = ResumableBlobs()
+        self.finished_blobs: dict[int, int] = {}
+        """Number of a complete blob -> see `mark_blob_done`."""
+        self.changed_messages: dict[tuple[str, int], None] = {}
+        self.changed_blobs: dict[int, None] = {}
+        self.busy_messages: dict[tuple[str, int], None] = {}
+        self.lost_messages: dict[tuple[str, int], None] = {}
+        self.frames_since_ack = 0
         """Frames since the last ack."""
-        self.flush = False
+        self.ack_due = False
         self.reconnected = False
         """The next Ack tells that our connection is back."""
-        self.received = 0
+        self.received_bytes = 0
         """Bytes of new chunks."""
-        self.echo = 0
-        self.told = (1 << 16, 1 << 16)
+        self.last_probe = 0
+        self.last_grants = (1 << 16, 1 << 16)
         """The last two grants; the sender may use either."""
         self.window = 2
 
-    def no_room(self, offer: Offer, new: bool, limit_bytes: int) -> str | None:
+    def refusal_reason(self, offer: Offer, is_new: bool, limit_bytes: int) -> str | None:
         """Why a letter is not taken now ("full"), or never ("too_large"). new: the offer is the first of this letter."""
-        parts = [part for part in offer.parts if part.number and part.digest not in self.by_digest]
-        size = sum(part.size for part in parts) + (len(offer.body) + sum(map(len, offer.inline)) if new else 0)
-        remembered = undecided = held = 0
-        for memory in self.streams.values():
-            remembered += len(memory)
-            if memory.waiting or memory.parked:
-                undecided += len(memory.waiting) + len(memory.parked)
-                held += sum(memory.parked.values()) + sum(waiting.bytes for waiting in memory.waiting.values())
+        entries = [entry for entry in offer.manifest if entry.number and entry.digest not in self.by_digest]
+        size = sum(entry.size for entry in entries) + (len(offer.body) + sum(map(len, offer.inline)) if is_new else 0)
+        remembered = undecided = held_bytes = 0
+        for stream_state in self.streams.values():
+            remembered += len(stream_state)
+            if stream_state.pending or stream_state.parked:
+                undecided += len(stream_state.pending) + len(stream_state.parked)
+                held_bytes += sum(stream_state.parked.values()) + sum(pending.held_bytes for pending in stream_state.pending.values())
         for assembly in self.assemblies.values():
-            held += assembly.size
-        if new and remembered >= REMEMBERED:  # first, because refusals are remembered, too
+            held_bytes += assembly.size
+        if is_new and remembered >= MAX_REMEMBERED_MESSAGES:  # first, because refusals are remembered, too
             return "full"
         if size > limit_bytes:
             return "too_large"
-        if parts and len(self.assemblies) + len(parts) > MAX_ASSEMBLIES:
+        if entries and len(self.assemblies) + len(entries) > MAX_ASSEMBLIES:
             return "full"
-        if new and undecided >= MAX_LETTERS:
+        if is_new and undecided >= MAX_PENDING_MESSAGES:
             return "full"
-        return "full" if size and held + size > limit_bytes else None
+        return "full" if size and held_bytes + size > limit_bytes else None
 
-    def heard(self) -> None:
+    def count_frame(self) -> None:
         """Count a frame; an Ack is due every half window."""
-        self.count += 1
-        self.flush = self.flush or self.half_full
+        self.frames_since_ack += 1
+        self.ack_due = self.ack_due or self.window_half_full
 
     @property
-    def half_full(self) -> bool:
-        return self.count >= max(1, min(self.window, *self.told) // 2)
+    def window_half_full(self) -> bool:
+        return self.frames_since_ack >= max(1, min(self.window, *self.last_grants) // 2)
 
-    def begin(self, assembly: Assembly) -> None:
+    def add_assembly(self, assembly: BlobAssembly) -> None:
         """Wait for the chunks of a blob."""
         self.assemblies[assembly.number] = self.by_digest[assembly.digest] = assembly
-        self.finished.pop(assembly.number, None)
-        self._underway.sources.add(self)
-        self._underway.by_digest.setdefault(assembly.digest, {})[self] = None
+        self.finished_blobs.pop(assembly.number, None)
+        self._blob_index.sources.add(self)
+        self._blob_index.by_digest.setdefault(assembly.digest, {})[self] = None
 
-    def finish(self, assembly: Assembly) -> None:
+    def remove_assembly(self, assembly: BlobAssembly) -> None:
         """Remove a blob whose bytes are complete, or that no letter needs."""
         self.assemblies.pop(assembly.number, None)
         if self.by_digest.get(assembly.digest) is assembly:
             del self.by_digest[assembly.digest]
-            del self._underway.by_digest[assembly.digest][self]
-            if not self._underway.by_digest[assembly.digest]:
-                del self._underway.by_digest[assembly.digest]
+            del self._blob_index.by_digest[assembly.digest][self]
+            if not self._blob_index.by_digest[assembly.digest]:
+                del self._blob_index.by_digest[assembly.digest]
         if not self.assemblies:
-            self._underway.sources.discard(self)
+            self._blob_index.sources.discard(self)
 
     def close(self) -> None:
         """The endpoint forgets this source."""
         for assembly in [*self.assemblies.values(), *self.by_digest.values()]:
-            self.finish(assembly)
-        self.leftovers.clear()
+            self.remove_assembly(assembly)
+        self.resumable_blobs.clear()
 
-    def done(self, number: int, chunks: int = 0) -> None:
+    def mark_blob_done(self, number: int, chunks: int = 0) -> None:
         """A blob is complete. chunks: from which it was assembled; 0 if it has come another way."""
-        self.finished.pop(number, None)
-        self.finished[number] = chunks
-        self.dirty[number] = None
-        if len(self.finished) > FINISHED:
-            del self.finished[next(iter(self.finished))]
+        self.finished_blobs.pop(number, None)
+        self.finished_blobs[number] = chunks
+        self.changed_blobs[number] = None
+        if len(self.finished_blobs) > MAX_REMEMBERED_BLOBS:
+            del self.finished_blobs[next(iter(self.finished_blobs))]
 
-    def drop(self, stream: str, seq: int) -> None:
+    def drop_message(self, stream: str, seq: int) -> None:
         """Drop a letter that waits for blobs. What has arrived of them is left over, unless another letter names it."""
-        waiting = self.streams[stream].waiting.pop(seq, None)
-        if waiting is None:
+        pending = self.streams[stream].pending.pop(seq, None)
+        if pending is None:
             return
-        for digest in waiting.missing:
-            self.release((stream, seq), digest)
-        for digest, content in waiting.chunked_blobs().items():
-            self.leftovers.keep(digest, content)
+        for digest in pending.missing_digests:
+            self.release_blob((stream, seq), digest)
+        for digest, content in pending.chunked_blobs().items():
+            self.resumable_blobs.keep(digest, content)
 
-    def shed(self) -> None:
+    def drop_pending_messages(self) -> None:
         """Drop all letters that wait for blobs, and tell the peer if it comes back. What was accepted stays known."""
-        self.dirty.update(dict.fromkeys(self.assemblies))
-        self.lost |= {(stream, seq): None for stream, memory in self.streams.items() for seq in memory.waiting}
-        for name in self.lost:
-            self.news[name] = None
-            self.drop(*name)
-        self.flush = False
+        self.changed_blobs.update(dict.fromkeys(self.assemblies))
+        self.lost_messages |= {(stream, seq): None for stream, stream_state in self.streams.items() for seq in stream_state.pending}
+        for message_id in self.lost_messages:
+            self.changed_messages[message_id] = None
+            self.drop_message(*message_id)
+        self.ack_due = False
 
-    def release(self, letter: tuple[str, int], digest: str) -> None:
+    def release_blob(self, message_id: tuple[str, int], digest: str) -> None:
         """Stop waiting for a blob if no letter but this one, (stream, number), names it."""
         assembly = self.by_digest.get(digest)
         if assembly is not None:
-            assembly.letters.pop(letter, None)
-            if not assembly.letters:
-                self.finish(assembly)
-                self.leftovers.keep(digest, assembly)
+            assembly.waiting_messages.pop(message_id, None)
+            if not assembly.waiting_messages:
+                self.remove_assembly(assembly)
+                self.resumable_blobs.keep(digest, assembly)
 
-    def letter_state(self, stream: str, seq: int) -> LetterState:
-        memory = self.streams.get(stream)
-        if memory is not None:
-            if seq in memory.accepted:
-                return LetterState(stream, seq, DONE)
-            if seq in memory.refused:
-                return LetterState(stream, seq, REFUSED, memory.refused[seq].view, memory.refused[seq].reason)
-            if seq in memory.parked or seq in memory.waiting:
-                return LetterState(stream, seq, KNOWN)
-        return LetterState(stream, seq, BUSY if (stream, seq) in self.busy else LOST if (stream, seq) in self.lost else UNKNOWN)
+    def message_state(self, stream: str, seq: int) -> MessageState:
+        stream_state = self.streams.get(stream)
+        if stream_state is not None:
+            if seq in stream_state.accepted:
+                return MessageState(stream, seq, DONE)
+            if seq in stream_state.refused:
+                return MessageState(stream, seq, REFUSED, stream_state.refused[seq].view, stream_state.refused[seq].reason)
+            if seq in stream_state.parked or seq in stream_state.pending:
+                return MessageState(stream, seq, KNOWN)
+        return MessageState(stream, seq, BUSY if (stream, seq) in self.busy_messages else LOST if (stream, seq) in self.lost_messages else UNKNOWN)
 
-    def blob_state(self, number: int, room: int) -> BlobState:
+    def blob_state(self, number: int, max_bitmap_bytes: int) -> BlobState:
         """room: for the bitmap, in bytes."""
         assembly = self.assemblies.get(number)
         if assembly is not None:
-            beyond, whole = beyond_bytes(assembly.prefix, assembly.beyond, room)
-            return BlobState(number, KNOWN if whole else CUT, assembly.prefix, beyond)
-        return BlobState(number, DONE, self.finished[number]) if number in self.finished else BlobState(number, UNKNOWN)
+            bitmap, is_complete = encode_bitmap(assembly.contiguous_chunks, assembly.out_of_order, max_bitmap_bytes)
+            return BlobState(number, KNOWN if is_complete else TRUNCATED, assembly.contiguous_chunks, bitmap)
+        return BlobState(number, DONE, self.finished_blobs[number]) if number in self.finished_blobs else BlobState(number, UNKNOWN)
 
-    def _moves_elsewhere(self, number: int) -> bool:
+    def _other_sender_progressed(self, number: int) -> bool:
         assembly = self.assemblies.get(number)
-        if assembly is None or assembly.held_bytes:
+        if assembly is None or assembly.received_bytes:
             return False
-        before = assembly.elsewhere_bytes
-        senders = self._underway.by_digest.get(assembly.digest, ())
-        assembly.elsewhere_bytes = max([before, *(source.by_digest[assembly.digest].held_bytes for source in senders)])
-        return assembly.elsewhere_bytes > before
+        bytes_before = assembly.other_sender_bytes
+        senders = self._blob_index.by_digest.get(assembly.digest, ())
+        assembly.other_sender_bytes = max([bytes_before, *(source.by_digest[assembly.digest].received_bytes for source in senders)])
+        return assembly.other_sender_bytes > bytes_before
 
-    def states(self, longest: int, link_is_slow: bool) -> tuple[tuple[LetterState, ...], tuple[BlobState, ...]]:
+    def take_ack_states(self, max_bitmap_bytes: int, link_is_slow: bool) -> tuple[tuple[MessageState, ...], tuple[BlobState, ...]]:
         """States for an Ack: of changed letters, and of changed and all unfinished blobs, so that the sender learns of every lost chunk.
 
         longest: bytes of a bitmap that fits into a frame.
         """
-        letters = tuple(self.letter_state(*name) for name in self.news)
-        blobs, room = [], BITMAP_BYTES
-        for number in {**self.dirty, **dict.fromkeys(self.assemblies)}:
-            elsewhere = link_is_slow and self._moves_elsewhere(number)
-            blobs.append(BlobState(number, ELSEWHERE) if elsewhere else self.blob_state(number, min(room, longest)))
-            room -= len(blobs[-1].beyond)
-        self.news.clear()
-        self.dirty.clear()
-        self.busy.clear()
-        self.lost.clear()
-        self.count, self.flush = 0, False
-        return letters, tuple(blobs)
+        messages = tuple(self.message_state(*message_id) for message_id in self.changed_messages)
+        blobs, free_bytes = [], MAX_BITMAP_BYTES
+        for number in {**self.changed_blobs, **dict.fromkeys(self.assemblies)}:
+            from_other_sender = link_is_slow and self._other_sender_progressed(number)
+            blobs.append(BlobState(number, FROM_OTHER_SENDER) if from_other_sender else self.blob_state(number, min(free_bytes, max_bitmap_bytes)))
+            free_bytes -= len(blobs[-1].bitmap)
+        self.changed_messages.clear()
+        self.changed_blobs.clear()
+        self.busy_messages.clear()
+        self.lost_messages.clear()
+        self.frames_since_ack, self.ack_due = 0, False
+        return messages, tuple(blobs)

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
-from fog_common.buffers import MOST_BYTES
+from fog_common.buffers import MAX_BLOB_BYTES
 from fog_common.errors import ConfigError
 from fog_common.wire.byte_counters import ByteUse
 
-ONE_TIME: Final = "~"
+ONE_TIME_PREFIX: Final = "~"
 """First character of a blob name other than a hash: the bytes are checked by the crc or seal of each chunk, not as a whole."""
-REST: Final = "~~"
+OVERFLOW_PREFIX: Final = "~~"
 """First characters of the name of a letter's last part (frames.Rest), which is never stored."""
 
 STALE_VIEW: Final = "stale_view"
@@ -30,7 +30,7 @@ class Address(Struct, frozen=True):
     kind: str
 
 
-LEAST_CHUNK: Final = 1024
+MIN_CHUNK_BYTES: Final = 1024
 """Bytes of the shortest frame that carries a letter, whatever a broker says."""
 
 
@@ -41,12 +41,12 @@ class TransferLimits(Struct, frozen=True, kw_only=True):
     """Largest frame that the broker takes, including the header."""
     inline_bytes: int = 64 * 1024
     """Largest sum of a letter's blobs that travels inside the letter's frame."""
-    max_letter_bytes: int = 64 << 20
+    max_body_bytes: int = field(default=64 << 20, name="max_letter_bytes")
     """Largest body of a letter, without its blobs."""
-    max_blob_bytes: int = MOST_BYTES
+    max_blob_bytes: int = MAX_BLOB_BYTES
     peer_bytes: int = 16 << 30
     """Largest sum of the letters and blobs that one peer has on the way to this endpoint; further letters of it wait."""
-    guest_bytes: int = 36 << 20
+    unknown_sender_bytes: int = field(default=36 << 20, name="guest_bytes")
     """Room for frames of nodes that only a newer table may name, for all of them; one node has a quarter of it. 0: no such node is waited for."""
     window_chunks: int = 32
     """Largest number of unacknowledged frames on the way to one receiver."""
@@ -61,8 +61,8 @@ class TransferLimits(Struct, frozen=True, kw_only=True):
     """Bytes that a seal adds to each frame beyond `chunk_bytes`. Not 0: frames have no crc."""
 
     def __post_init__(self) -> None:
-        if self.chunk_bytes < LEAST_CHUNK:
-            raise ConfigError(f"chunk_bytes must be at least {LEAST_CHUNK}, got {self.chunk_bytes}")
+        if self.chunk_bytes < MIN_CHUNK_BYTES:
+            raise ConfigError(f"chunk_bytes must be at least {MIN_CHUNK_BYTES}, got {self.chunk_bytes}")
         if not 2 <= self.window_chunks <= 65_535:
             raise ConfigError(f"window_chunks must be 2 to 65535, got {self.window_chunks}")
         if self.stall_s <= 0 or self.stall_max_s < self.stall_s:
@@ -72,9 +72,9 @@ class TransferLimits(Struct, frozen=True, kw_only=True):
     def sealed(self) -> bool:
         return self.seal_bytes > 0
 
-    def within(self, payload_bytes: int) -> TransferLimits:
+    def for_max_payload(self, payload_bytes: int) -> TransferLimits:
         """These limits for brokers that pass on messages of at most so many bytes; 0 = of any length."""
-        chunk = max(LEAST_CHUNK, (payload_bytes or TransferLimits().chunk_bytes) - self.seal_bytes)
+        chunk = max(MIN_CHUNK_BYTES, (payload_bytes or TransferLimits().chunk_bytes) - self.seal_bytes)
         return replace(self, chunk_bytes=chunk, inline_bytes=min(TransferLimits().inline_bytes, chunk // 2))
 
 
@@ -86,7 +86,7 @@ class BlobMeta(Struct, frozen=True, array_like=True):
     """Bytes."""
 
 
-class Content(Struct, frozen=True):
+class MessageContent(Struct, frozen=True):
     """Message of a task or host. to: a task, the role of a cast, or `@host`."""
 
     sender: str
@@ -99,18 +99,18 @@ class Content(Struct, frozen=True):
     """Bytes of the body that count as those of blobs do; 0 in a received letter."""
 
 
-class Letter(Struct, frozen=True):
+class ReceivedMessage(Struct, frozen=True):
     """A received letter. view, incarnation, root_saved, rewinds: those of the sender's host when it offered the letter."""
 
-    content: Content
+    content: MessageContent
     view: int
     incarnation: int
-    root_saved: int
+    root_safe_label: int = field(name="root_saved")
     node: str
     id: tuple[str, str, int]
     """(kind of the sender's inbox, stream, number in the stream): with node and incarnation the letter's name."""
-    rewinds: int = 0
-    lag: int = 0
+    rollbacks: int = field(default=0, name="rewinds")
+    view_lag: int = field(default=0, name="lag")
     """As in Offer."""
 
 
@@ -125,7 +125,7 @@ class PublishFrame(Struct, frozen=True):
     """Bytes of blobs in the frame, which count for `use`; so does the rest, unless the frame carries a task's message."""
 
 
-class Transfer(Struct, frozen=True):
+class TransferProgress(Struct, frozen=True):
     """The progress of all large messages to one node, or from it."""
 
     node: str
@@ -134,20 +134,20 @@ class Transfer(Struct, frozen=True):
     size_bytes: int
 
 
-class Arrived(Struct, frozen=True):
+class MessageArrived(Struct, frozen=True):
     """A letter whose blobs are all in the table. The letter stays parked until the host calls accept() or refuse()."""
 
-    letter: Letter
+    message: ReceivedMessage
 
 
-class Acked(Struct, frozen=True):
+class MessageAcked(Struct, frozen=True):
     """The host of `node` accepted the letter."""
 
     key: Hashable
     node: str
 
 
-class LetterRefused(Struct, frozen=True):
+class MessageRefused(Struct, frozen=True):
     """The host of `node` refused the letter. After `stale_view` the endpoint keeps the letter for the next view, otherwise it forgets it."""
 
     key: Hashable
@@ -155,4 +155,4 @@ class LetterRefused(Struct, frozen=True):
     reason: str
 
 
-Output = PublishFrame | Arrived | Acked | LetterRefused
+EndpointOutput = PublishFrame | MessageArrived | MessageAcked | MessageRefused

@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Collection, Iterator
 
 
-def bits(mask: int) -> Iterator[int]:
+def set_bits(mask: int) -> Iterator[int]:
     """Positions of the set bits, ascending."""
     while mask:
         low = mask & -mask
@@ -14,27 +14,27 @@ def bits(mask: int) -> Iterator[int]:
         mask ^= low
 
 
-def beyond_bytes(first: int, indexes: Collection[int], room: int) -> tuple[bytes, bool]:
+def encode_bitmap(first: int, indexes: Collection[int], max_bytes: int) -> tuple[bytes, bool]:
     """Indexes (all >= first) as a little-endian bitmap whose bit 0 stands for `first`, and whether all are in it. room: its largest size, in bytes."""
-    end = first + 8 * room
-    if len(indexes) <= 8 * room:
-        within = [index - first for index in indexes if index < end]
+    end = first + 8 * max_bytes
+    if len(indexes) <= 8 * max_bytes:
+        offsets = [index - first for index in indexes if index < end]
     else:
-        within = [index - first for index in range(first, end) if index in indexes]
-    if not within:
+        offsets = [index - first for index in range(first, end) if index in indexes]
+    if not offsets:
         return b"", not indexes
-    found = bytearray(max(within) // 8 + 1)
-    for at in within:
-        found[at >> 3] |= 1 << (at & 7)
-    return bytes(found), len(within) == len(indexes)
+    bitmap = bytearray(max(offsets) // 8 + 1)
+    for offset in offsets:
+        bitmap[offset >> 3] |= 1 << (offset & 7)
+    return bytes(bitmap), len(offsets) == len(indexes)
 
 
-def mask_of(first: int, beyond: bytes) -> int:
+def mask_of(first: int, bitmap: bytes) -> int:
     """Bit mask of all indexes below `first` and those in the bitmap that beyond_bytes made."""
-    return ((1 << first) - 1) | (int.from_bytes(beyond, "little") << first)
+    return ((1 << first) - 1) | (int.from_bytes(bitmap, "little") << first)
 
 
-class Ranges:
+class RangeSet:
     """A set of whole numbers kept as ranges, so that its memory grows with the gaps and not with the members."""
 
     __slots__ = ("_ends", "_starts")
@@ -44,25 +44,25 @@ class Ranges:
         self._ends: list[int] = []  # exclusive
 
     def __contains__(self, number: int) -> bool:
-        at = bisect_right(self._starts, number) - 1
-        return at >= 0 and number < self._ends[at]
+        index = bisect_right(self._starts, number) - 1
+        return index >= 0 and number < self._ends[index]
 
     def add(self, number: int) -> None:
-        at = bisect_right(self._starts, number) - 1
-        if at >= 0 and number < self._ends[at]:
+        index = bisect_right(self._starts, number) - 1
+        if index >= 0 and number < self._ends[index]:
             return
-        after = at + 1 < len(self._starts) and self._starts[at + 1] == number + 1
-        if at >= 0 and self._ends[at] == number:
-            if after:
-                self._ends[at] = self._ends.pop(at + 1)
-                self._starts.pop(at + 1)
+        joins_next = index + 1 < len(self._starts) and self._starts[index + 1] == number + 1
+        if index >= 0 and self._ends[index] == number:
+            if joins_next:
+                self._ends[index] = self._ends.pop(index + 1)
+                self._starts.pop(index + 1)
             else:
-                self._ends[at] += 1
-        elif after:
-            self._starts[at + 1] = number
+                self._ends[index] += 1
+        elif joins_next:
+            self._starts[index + 1] = number
         else:
-            self._starts.insert(at + 1, number)
-            self._ends.insert(at + 1, number + 1)
+            self._starts.insert(index + 1, number)
+            self._ends.insert(index + 1, number + 1)
 
     def drop_below(self, number: int) -> None:
         while self._ends and self._ends[0] <= number:

@@ -11,16 +11,16 @@ from fog_common.buffers import is_large
 from fog_common.errors import FogError, TooLarge
 from fog_common.transfer import frames
 from fog_common.transfer.blobs import Blobs
-from fog_common.transfer.broadcast import Casting
-from fog_common.transfer.frame_sizes import MISFIT, WINDOW_S, frame_bytes, slower
-from fog_common.transfer.messages import REST, Address, Content, Output, TransferLimits
-from fog_common.transfer.outgoing import Flow, Parcel, PeerLine, PeerMemory, Sending, Stream
+from fog_common.transfer.broadcast import OutgoingBroadcast
+from fog_common.transfer.frame_sizes import RECHUNK_FACTOR, WINDOW_S, frame_bytes, slower_rate
+from fog_common.transfer.messages import OVERFLOW_PREFIX, Address, EndpointOutput, MessageContent, TransferLimits
+from fog_common.transfer.outgoing import BlobFlow, OutgoingBlob, OutgoingMessage, PeerConnection, PeerInfo, Stream
 
-HEAD_BYTES: Final = 1024
+OFFER_HEADER_BYTES: Final = 1024
 """Room in an offer's frame for the fields beside body and manifest."""
-PART_BYTES: Final = 192
+MANIFEST_ENTRY_BYTES: Final = 192
 """Room in an offer's frame for an entry of the manifest; a name may have 128 characters."""
-LEAST_PARTS: Final = 4
+MIN_MANIFEST_ENTRIES: Final = 4
 """Entries that a manifest has room for in the smallest frame."""
 
 
@@ -30,33 +30,33 @@ def no_lag(node: str) -> int:
 
 class Outbox:
     def __init__(
-        self, blobs: Blobs, limits: TransferLimits, counters: dict[str, int], incarnation: int, way: Callable[[Address], tuple[str, str]]
+        self, blob_table: Blobs, limits: TransferLimits, counters: dict[str, int], incarnation: int, route_to: Callable[[Address], tuple[str, str]]
     ) -> None:
-        self._blobs, self.limits, self.counters, self.incarnation, self._way = blobs, limits, counters, incarnation, way
-        self.outputs: list[Output] = []
+        self._blob_table, self.limits, self.counters, self.incarnation, self._route_to = blob_table, limits, counters, incarnation, route_to
+        self.outputs: list[EndpointOutput] = []
         self.view = 0
         self.lag_of: Callable[[str], int] = no_lag
-        self.root_saved = -1
-        self.rewinds = 0
+        self.root_safe_label = -1
+        self.rollbacks = 0
         self.up_bytes_per_s = 0
         """Of this node's link; 0: fast."""
-        self.lines: dict[str, PeerLine] = {}
-        self.casts: dict[tuple[str, int], Casting] = {}
-        self.keys: dict[Hashable, dict[tuple[str, tuple[str, int]], Sending]] = {}
-        self.parcels: dict[str, Parcel] = {}
-        self.ready: dict[str, PeerLine] = {}
+        self.connections: dict[str, PeerConnection] = {}
+        self.broadcasts: dict[tuple[str, int], OutgoingBroadcast] = {}
+        self.messages_by_key: dict[Hashable, dict[tuple[str, tuple[str, int]], OutgoingMessage]] = {}
+        self.blobs: dict[str, OutgoingBlob] = {}
+        self.ready_connections: dict[str, PeerConnection] = {}
         """Lines that may have frames to send."""
-        self.casting: dict[tuple[str, int], Casting] = {}
+        self.ready_broadcasts: dict[tuple[str, int], OutgoingBroadcast] = {}
         """Casts that may have frames to send."""
-        self.soonest = math.inf
+        self.next_deadline = math.inf
         """Lower bound of the next due timer."""
         self._deadlines: list[tuple[float, str]] = []
         """Heap of (deadline, peer); an entry counts while the peer's line has this deadline."""
         self._streams: dict[str, Stream] = {}
-        self._peers: dict[str, PeerMemory] = {}
+        self._peers: dict[str, PeerInfo] = {}
         self._last_number = 0
-        self._rests = 0
-        self.freed = False
+        self._overflow_count = 0
+        self.freed_large_blob = False
         """See Endpoint.take_freed."""
 
     def count(self, name: str, by: int = 1) -> None:
@@ -64,19 +64,19 @@ class Outbox:
 
     # -- in --------------------------------------------------------------------------------
 
-    def line(self, to: Address) -> PeerLine:
-        line = self.lines.get(to.node)
-        if line is None or line.to != to:
-            old = line
-            line = PeerLine(to, *self._way(to), self.stream(to.node), self.memory(to.node))
+    def connection_to(self, to: Address) -> PeerConnection:
+        connection = self.connections.get(to.node)
+        if connection is None or connection.to != to:
+            old = connection
+            connection = PeerConnection(to, *self._route_to(to), self.stream(to.node), self.peer_info(to.node))
             if old is not None:  # the peer moved to another site: the next frames go there
-                old.to, old.topic, old.plane = line.to, line.topic, line.plane
+                old.to, old.topic, old.plane = connection.to, connection.topic, connection.plane
                 return old
-            self.lines[to.node] = line
-        return line
+            self.connections[to.node] = connection
+        return connection
 
-    def memory(self, node: str) -> PeerMemory:
-        return self._peers.setdefault(node, PeerMemory())
+    def peer_info(self, node: str) -> PeerInfo:
+        return self._peers.setdefault(node, PeerInfo())
 
     def stream(self, name: str) -> Stream:
         """The stream of a node, or of a cast's `scope/role`. It outlives its line, so that no number comes twice under one incarnation."""
@@ -86,302 +86,306 @@ class Outbox:
         self._streams.pop(name, None)
         self._peers.pop(name, None)
 
-    def pack(self, content: Content) -> tuple[tuple[Parcel, ...], bool]:
+    def pack(self, content: MessageContent) -> tuple[tuple[OutgoingBlob, ...], bool]:
         """The parcels of a letter, and whether the last one is its rest. FogError if a blob is missing, TooLarge over a limit."""
-        if len(content.body) > self.limits.max_letter_bytes:
-            raise TooLarge(len(content.body), self.limits.max_letter_bytes, "letter")
+        if len(content.body) > self.limits.max_body_bytes:
+            raise TooLarge(len(content.body), self.limits.max_body_bytes, "letter")
         if len(content.blobs) > frames.MAX_BLOBS:
             raise TooLarge(len(content.blobs), frames.MAX_BLOBS, "number of blobs of a message", unit="")
         contents: dict[str, memoryview] = {}
-        limit = min(self.limits.max_blob_bytes, frames.MAX_CHUNKS * (self.limits.chunk_bytes - frames.CHUNK_HEAD_BYTES))
+        limit = min(self.limits.max_blob_bytes, frames.MAX_CHUNKS * (self.limits.chunk_bytes - frames.CHUNK_HEADER_BYTES))
         for meta in content.blobs:
             if meta.size > limit:
                 raise TooLarge(meta.size, limit, "blob")
-            known = self.parcels.get(meta.digest)
-            held = known.content if known is not None else self._blobs.get(meta.digest)
-            if held is None or len(held) != meta.size:
+            existing = self.blobs.get(meta.digest)
+            blob_content = existing.content if existing is not None else self._blob_table.get(meta.digest)
+            if blob_content is None or len(blob_content) != meta.size:
                 raise FogError(f"blob {meta.digest[:12]} of {meta.size} B is not here: it cannot be sent to {content.to}")
-            contents[meta.digest] = held
-        joined = self._joined(content)
-        if (size := sum(len(contents[digest]) for digest in joined or ())) > limit:
-            raise TooLarge(size, limit, f"sum of the {len(joined or ())} smallest blobs")
-        parcels = [self._parcel(digest, view) for digest, view in contents.items() if joined is None or digest not in joined]
-        if joined is not None:
-            parcels.append(self._rest(content, joined, contents))
-        return tuple(parcels), joined is not None
+            contents[meta.digest] = blob_content
+        overflow_digests = self._overflow_digests(content)
+        if (size := sum(len(contents[digest]) for digest in overflow_digests or ())) > limit:
+            raise TooLarge(size, limit, f"sum of the {len(overflow_digests or ())} smallest blobs")
+        blobs = [self._acquire_blob(digest, view) for digest, view in contents.items() if overflow_digests is None or digest not in overflow_digests]
+        if overflow_digests is not None:
+            blobs.append(self._build_overflow(content, overflow_digests, contents))
+        return tuple(blobs), overflow_digests is not None
 
-    def _parcel(self, digest: str, content: memoryview) -> Parcel:
-        parcel = self.parcels.get(digest)
-        if parcel is None:
+    def _acquire_blob(self, digest: str, content: memoryview) -> OutgoingBlob:
+        blob = self.blobs.get(digest)
+        if blob is None:
             chunk_bytes = frame_bytes(self.up_bytes_per_s, self.limits.chunk_bytes, content.nbytes)
-            parcel = Parcel(digest, content.cast("B") if content.format != "B" else content, self._number(), chunk_bytes)
-            self.parcels[digest] = parcel
-        parcel.users += 1
-        return parcel
+            blob = OutgoingBlob(digest, content.cast("B") if content.format != "B" else content, self._next_blob_number(), chunk_bytes)
+            self.blobs[digest] = blob
+        blob.ref_count += 1
+        return blob
 
-    def _number(self) -> int:
+    def _next_blob_number(self) -> int:
         self._last_number = self._last_number % ((1 << 32) - 1) + 1
         return self._last_number
 
-    def release(self, parcels: Iterable[Parcel]) -> None:
-        for parcel in parcels:
-            parcel.users -= 1
-            if parcel.users == 0:
-                self.parcels.pop(parcel.digest, None)
-                self.freed |= is_large(parcel.size)
+    def release(self, blobs: Iterable[OutgoingBlob]) -> None:
+        for blob in blobs:
+            blob.ref_count -= 1
+            if blob.ref_count == 0:
+                self.blobs.pop(blob.digest, None)
+                self.freed_large_blob |= is_large(blob.size)
 
-    def inline(self, content: Content, parcels: tuple[Parcel, ...], long: bool, down_bytes_per_s: int = 0) -> bool:
+    def fits_inline(self, content: MessageContent, blobs: tuple[OutgoingBlob, ...], has_overflow: bool, down_bytes_per_s: int = 0) -> bool:
         """Whether the blobs travel inside the letter's frame. down_bytes_per_s: of its receiver."""
-        total = sum(parcel.size for parcel in parcels)
-        room = self.limits.chunk_bytes - HEAD_BYTES - len(content.body) - PART_BYTES * len(parcels)
-        return not long and total <= frame_bytes(slower(self.up_bytes_per_s, down_bytes_per_s), self.limits.inline_bytes) and total <= room
+        total = sum(blob.size for blob in blobs)
+        free_bytes = self.limits.chunk_bytes - OFFER_HEADER_BYTES - len(content.body) - MANIFEST_ENTRY_BYTES * len(blobs)
+        return (
+            not has_overflow
+            and total <= frame_bytes(slower_rate(self.up_bytes_per_s, down_bytes_per_s), self.limits.inline_bytes)
+            and total <= free_bytes
+        )
 
-    def add(self, sending: Sending) -> None:
+    def add(self, message: OutgoingMessage) -> None:
         """Add a letter to its line, with the flows of its parcels."""
-        line = sending.line
-        line.letters[sending.id] = sending
-        self.keys.setdefault(sending.key, {})[line.peer, sending.id] = sending
-        if not sending.inline:
-            for parcel in sending.parcels:
-                self._carry(sending, parcel)
+        connection = message.connection
+        connection.messages[message.id] = message
+        self.messages_by_key.setdefault(message.key, {})[connection.peer, message.id] = message
+        if not message.inline:
+            for blob in message.blobs:
+                self._attach_flow(message, blob)
 
     # -- out -------------------------------------------------------------------------------
 
-    def forget(self, sending: Sending, held: bool = False) -> None:
+    def forget(self, message: OutgoingMessage, delivered: bool = False) -> None:
         """Remove a letter that is done or obsolete. held: the peer has its blobs."""
-        line, name = sending.line, sending.id
-        line.letters.pop(name, None)
-        line.offers.pop(name, None)
-        line.unanswered.pop(name, None)
-        for flow in sending.flows:
-            flow.users -= 1
-            if held:
-                line.memory.hold(flow.parcel.digest)
-            if flow.users == 0:
-                line.drop_flow(flow)
-            elif flow.passing is not None and flow.passing.cast is sending.cast:
-                flow.passing.leave(flow)  # other letters still need the flow, which is served alone from now on
-        sending.flows = []
-        if (mine := self.keys.get(sending.key)) is not None:
-            mine.pop((line.peer, name), None)
-            if not mine:
-                del self.keys[sending.key]
-        self.ready[line.peer] = line
-        if sending.cast is not None:
-            cast = self.casts[sending.cast.id]
-            cast.leave(line.peer)
-            self.casting[cast.id] = cast
-            if cast.members:
+        connection, message_id = message.connection, message.id
+        connection.messages.pop(message_id, None)
+        connection.pending_offers.pop(message_id, None)
+        connection.unanswered_offers.pop(message_id, None)
+        for flow in message.flows:
+            flow.ref_count -= 1
+            if delivered:
+                connection.peer_info.remember_blob(flow.blob.digest)
+            if flow.ref_count == 0:
+                connection.drop_flow(flow)
+            elif flow.broadcast_pass is not None and flow.broadcast_pass.broadcast is message.broadcast:
+                flow.broadcast_pass.leave(flow)  # other letters still need the flow, which is served alone from now on
+        message.flows = []
+        if (same_key := self.messages_by_key.get(message.key)) is not None:
+            same_key.pop((connection.peer, message_id), None)
+            if not same_key:
+                del self.messages_by_key[message.key]
+        self.ready_connections[connection.peer] = connection
+        if message.broadcast is not None:
+            broadcast = self.broadcasts[message.broadcast.id]
+            broadcast.leave(connection.peer)
+            self.ready_broadcasts[broadcast.id] = broadcast
+            if broadcast.members:
                 return
-            self.casts.pop(cast.id, None)
-            self.casting.pop(cast.id, None)
-        sending.stream.open.pop(name[1], None)
-        self.release(sending.parcels)
+            self.broadcasts.pop(broadcast.id, None)
+            self.ready_broadcasts.pop(broadcast.id, None)
+        message.stream.open_seqs.pop(message_id[1], None)
+        self.release(message.blobs)
 
     # -- again -----------------------------------------------------------------------------
 
-    def requeue(self, sending: Sending) -> None:
+    def requeue(self, message: OutgoingMessage) -> None:
         """Send the letter's frame again, alone or as a new cast if many members need it."""
-        line = sending.line
-        line.unanswered.pop(sending.id, None)
-        sending.known, sending.refused_view, sending.due = False, None, math.inf
+        connection = message.connection
+        connection.unanswered_offers.pop(message.id, None)
+        message.offer_received, message.refused_view, message.probe_at = False, None, math.inf
         self.count("repeated_letters")
-        if sending.cast is not None:
-            if not sending.cast.offer:
-                sending.cast.lack(line.peer)
-            self.casting[sending.cast.id] = self.casts[sending.cast.id]
+        if message.broadcast is not None:
+            if not message.broadcast.offer_due:
+                message.broadcast.record_missing_offer(connection.peer)
+            self.ready_broadcasts[message.broadcast.id] = self.broadcasts[message.broadcast.id]
         else:
-            line.offers[sending.id] = sending
-        self.ready[line.peer] = line
+            connection.pending_offers[message.id] = message
+        self.ready_connections[connection.peer] = connection
 
-    def restart(self, flow: Flow) -> None:
+    def restart_flow(self, flow: BlobFlow) -> None:
         """Send a blob again, because the peer does not know its number. It may still have the bytes, so it is asked first."""
-        if flow.passing is not None and not flow.received:
-            flow.nothing_there()
+        if flow.broadcast_pass is not None and not flow.received_mask:
+            flow.mark_nothing_received()
             return
-        if flow.passing is not None:
-            flow.passing.leave(flow)
-        flow.restart(hint=True)
+        if flow.broadcast_pass is not None:
+            flow.broadcast_pass.leave(flow)
+        flow.restart(ask_first=True)
 
-    def restart_line(self, line: PeerLine) -> None:
+    def restart_connection(self, connection: PeerConnection) -> None:
         """Send all letters and blobs of a line again, because the peer is a new process."""
-        for flow in line.flows.values():
-            if flow.passing is not None:
-                flow.passing.leave(flow)
-            flow.restart(hint=False)
-        line.memory.held.clear()
-        line.unanswered.clear()
-        line.grant, line.last_ack, line.probing = 1 << 16, 0, False
-        for sending in line.letters.values():
-            if sending.refused_view is None and (sending.cast is None or not sending.cast.offer):
-                sending.known, sending.due = False, math.inf
-                line.offers[sending.id] = sending
-        self.ready[line.peer] = line
+        for flow in connection.flows.values():
+            if flow.broadcast_pass is not None:
+                flow.broadcast_pass.leave(flow)
+            flow.restart(ask_first=False)
+        connection.peer_info.known_blobs.clear()
+        connection.unanswered_offers.clear()
+        connection.granted_window, connection.last_ack, connection.probing = 1 << 16, 0, False
+        for message in connection.messages.values():
+            if message.refused_view is None and (message.broadcast is None or not message.broadcast.offer_due):
+                message.offer_received, message.probe_at = False, math.inf
+                connection.pending_offers[message.id] = message
+        self.ready_connections[connection.peer] = connection
 
-    def arm(self, line: PeerLine, sending: Sending, due: float) -> None:
-        sending.due = due
-        if due < line.deadline:
-            line.deadline = due
-            self.watch(line)
+    def set_deadline(self, connection: PeerConnection, message: OutgoingMessage, due: float) -> None:
+        message.probe_at = due
+        if due < connection.deadline:
+            connection.deadline = due
+            self.push_deadline(connection)
 
-    def watch(self, line: PeerLine) -> None:
+    def push_deadline(self, connection: PeerConnection) -> None:
         """The line has a new deadline."""
-        if line.deadline < math.inf:
-            heapq.heappush(self._deadlines, (line.deadline, line.peer))
-            self.soonest = min(self.soonest, line.deadline)
+        if connection.deadline < math.inf:
+            heapq.heappush(self._deadlines, (connection.deadline, connection.peer))
+            self.next_deadline = min(self.next_deadline, connection.deadline)
 
-    def overdue(self, now: float) -> list[PeerLine]:
-        """Lines whose deadline is reached, to be watched anew; `soonest` becomes the first deadline of the others."""
-        lines = {}
+    def take_overdue(self, now: float) -> list[PeerConnection]:
+        """Lines whose deadline is reached, to be watched anew; `next_deadline` becomes the first deadline of the others."""
+        connections = {}
         while self._deadlines and self._deadlines[0][0] <= now:
             deadline, peer = heapq.heappop(self._deadlines)
-            if (line := self.lines.get(peer)) is not None and line.deadline == deadline:
-                lines[peer] = line
-        self.soonest = self._deadlines[0][0] if self._deadlines else math.inf
-        return list(lines.values())
+            if (connection := self.connections.get(peer)) is not None and connection.deadline == deadline:
+                connections[peer] = connection
+        self.next_deadline = self._deadlines[0][0] if self._deadlines else math.inf
+        return list(connections.values())
 
     # -- other sizes -----------------------------------------------------------------------
 
-    def fit(self, line: PeerLine) -> None:
+    def fit_chunks_to_link(self, connection: PeerConnection) -> None:
         """Cut the line's blobs anew if their chunks are far from the size that its link calls for."""
-        bytes_per_s = slower(self.up_bytes_per_s, line.memory.down_bytes_per_s)
-        for flow in list(line.flows.values()):
-            parcel = flow.parcel
-            fitting = frame_bytes(bytes_per_s, self.limits.chunk_bytes, parcel.size)
-            too_large = min(parcel.chunk, parcel.size) > MISFIT * fitting and not flow.done
-            too_small = MISFIT * parcel.chunk < fitting and flow.bytes_left > 8 * fitting and self._is_last(flow)
-            if too_large and self._others_go_first(flow):
-                flow.hint = flow.hint or flow.passing is None  # it waits, and the answer to a later probe finds the others done
-            elif (too_large or too_small) and not self._stays_cast(flow):
-                self._recut(parcel, fitting)
+        bytes_per_s = slower_rate(self.up_bytes_per_s, connection.peer_info.down_bytes_per_s)
+        for flow in list(connection.flows.values()):
+            blob = flow.blob
+            fitting_bytes = frame_bytes(bytes_per_s, self.limits.chunk_bytes, blob.size)
+            too_large = min(blob.chunk_bytes, blob.size) > RECHUNK_FACTOR * fitting_bytes and not flow.done
+            too_small = RECHUNK_FACTOR * blob.chunk_bytes < fitting_bytes and flow.bytes_left > 8 * fitting_bytes and self._is_last_receiver(flow)
+            if too_large and self._has_faster_receivers(flow):
+                flow.ask_first = flow.ask_first or flow.broadcast_pass is None  # it waits, and the answer to a later probe finds the others done
+            elif (too_large or too_small) and not self._should_stay_broadcast(flow):
+                self._rechunk(blob, fitting_bytes)
 
-    def fit_inline(self, sending: Sending) -> None:
+    def fit_inline(self, message: OutgoingMessage) -> None:
         """Before a letter is offered: take its blobs out of the frame, if the link has turned out too slow for that frame."""
-        down_bytes_per_s = sending.line.memory.down_bytes_per_s
+        down_bytes_per_s = message.connection.peer_info.down_bytes_per_s
         slow = self.up_bytes_per_s or down_bytes_per_s
-        if slow and sending.inline and not self.inline(sending.content, sending.parcels, sending.long, down_bytes_per_s):
-            sending.inline = False
-            for parcel in sending.parcels:
-                self._carry(sending, parcel)
+        if slow and message.inline and not self.fits_inline(message.content, message.blobs, message.has_overflow, down_bytes_per_s):
+            message.inline = False
+            for blob in message.blobs:
+                self._attach_flow(message, blob)
 
-    def _is_last(self, flow: Flow) -> bool:
+    def _is_last_receiver(self, flow: BlobFlow) -> bool:
         """Whether no other peer, which may need the small chunks, is still receiving the blob."""
-        others = (line.flows.get(flow.parcel.digest) for line in self.lines.values() if line is not flow.line)
+        others = (connection.flows.get(flow.blob.digest) for connection in self.connections.values() if connection is not flow.connection)
         return all(other is None or other.done for other in others)
 
-    def _others_go_first(self, flow: Flow) -> bool:
+    def _has_faster_receivers(self, flow: BlobFlow) -> bool:
         """Whether peers for which the present chunks are fine are receiving the blob. They finish soon, and should not get small chunks each."""
-        for line in self.lines.values():
-            other = line.flows.get(flow.parcel.digest)
-            if other is None or other.done or line.probing or not (other.outstanding or other.passing):
+        for connection in self.connections.values():
+            other = connection.flows.get(flow.blob.digest)
+            if other is None or other.done or connection.probing or not (other.outstanding or other.broadcast_pass):
                 continue
-            bytes_per_s = slower(self.up_bytes_per_s, line.memory.down_bytes_per_s)
-            if flow.parcel.chunk <= MISFIT * frame_bytes(bytes_per_s, self.limits.chunk_bytes, flow.parcel.size):
+            bytes_per_s = slower_rate(self.up_bytes_per_s, connection.peer_info.down_bytes_per_s)
+            if flow.blob.chunk_bytes <= RECHUNK_FACTOR * frame_bytes(bytes_per_s, self.limits.chunk_bytes, flow.blob.size):
                 return True
         return False
 
-    def _stays_cast(self, flow: Flow) -> bool:
+    def _should_stay_broadcast(self, flow: BlobFlow) -> bool:
         """A blob that is cut anew goes to each receiver separately. On a slow uplink that is the greater evil, unless single chunks take too long."""
-        shared = flow.passing is not None and len(flow.passing.flows) > 1
+        shared = flow.broadcast_pass is not None and len(flow.broadcast_pass.flows) > 1
         if not (shared and self.up_bytes_per_s):
             return False
-        return flow.parcel.chunk <= WINDOW_S * slower(self.up_bytes_per_s, flow.line.memory.down_bytes_per_s)
+        return flow.blob.chunk_bytes <= WINDOW_S * slower_rate(self.up_bytes_per_s, flow.connection.peer_info.down_bytes_per_s)
 
-    def _recut(self, parcel: Parcel, chunk_bytes: int) -> None:
+    def _rechunk(self, blob: OutgoingBlob, chunk_bytes: int) -> None:
         """Cut a blob anew for all its receivers, and offer their letters again. Chunks that are on their way arrive before those offers."""
-        flows = [(flow, flow.done) for line in self.lines.values() if (flow := line.flows.get(parcel.digest)) is not None]
+        flows = [(flow, flow.done) for connection in self.connections.values() if (flow := connection.flows.get(blob.digest)) is not None]
         for flow, _ in flows:
-            if flow.passing is not None:
-                flow.passing.leave(flow)
-            del flow.line.numbers[parcel.number]
-        for cast in self.casts.values():
-            cast.passes = [one for one in cast.passes if one.parcel is not parcel]
-        old_chunk = parcel.chunk
-        parcel.cut(self._number(), chunk_bytes)
+            if flow.broadcast_pass is not None:
+                flow.broadcast_pass.leave(flow)
+            del flow.connection.flows_by_number[blob.number]
+        for broadcast in self.broadcasts.values():
+            broadcast.passes = [broadcast_pass for broadcast_pass in broadcast.passes if broadcast_pass.blob is not blob]
+        old_chunk_bytes = blob.chunk_bytes
+        blob.set_chunking(self._next_blob_number(), chunk_bytes)
         for flow, was_done in flows:
-            flow.line.numbers[parcel.number] = flow
-            flow.recut(old_chunk, was_done)
-            for sending in flow.line.letters.values():
-                if not was_done and flow in sending.flows:
-                    self._offer_again(sending)
+            flow.connection.flows_by_number[blob.number] = flow
+            flow.rechunk(old_chunk_bytes, was_done)
+            for message in flow.connection.messages.values():
+                if not was_done and flow in message.flows:
+                    self._offer_again(message)
 
-    def _offer_again(self, sending: Sending) -> None:
+    def _offer_again(self, message: OutgoingMessage) -> None:
         """The manifest of a letter has changed. One that was not offered yet, or waits for a newer view, will have the new one anyway."""
-        if sending.due < math.inf and sending.refused_view is None:
-            sending.known, sending.due = False, math.inf
-            sending.line.unanswered.pop(sending.id, None)
-            sending.line.offers[sending.id] = sending
-        self.ready[sending.line.peer] = sending.line
+        if message.probe_at < math.inf and message.refused_view is None:
+            message.offer_received, message.probe_at = False, math.inf
+            message.connection.unanswered_offers.pop(message.id, None)
+            message.connection.pending_offers[message.id] = message
+        self.ready_connections[message.connection.peer] = message.connection
 
-    def cut_anew(self, limits: TransferLimits) -> None:
+    def set_limits(self, limits: TransferLimits) -> None:
         """Take new limits; parcels whose chunks exceed them are cut into smaller ones, under new numbers."""
         smaller = limits.chunk_bytes < self.limits.chunk_bytes
         self.limits = limits
         if not smaller:
             return
-        for cast in self.casts.values():
-            for one in cast.passes:
-                for flow in list(one.flows.values()):
-                    one.leave(flow)
-            cast.passes = []
-        for parcel in self.parcels.values():
-            parcel.cut(self._number(), limits.chunk_bytes)
-        for line in self.lines.values():
-            line.numbers = {flow.parcel.number: flow for flow in line.flows.values()}
-            for flow in line.flows.values():
-                flow.restart(hint=True)
-        alone = [sending for line in self.lines.values() for sending in line.letters.values() if sending.cast is None]
-        for group in [[sending] for sending in alone] + [list(cast.members.values()) for cast in self.casts.values()]:
+        for broadcast in self.broadcasts.values():
+            for broadcast_pass in broadcast.passes:
+                for flow in list(broadcast_pass.flows.values()):
+                    broadcast_pass.leave(flow)
+            broadcast.passes = []
+        for blob in self.blobs.values():
+            blob.set_chunking(self._next_blob_number(), limits.chunk_bytes)
+        for connection in self.connections.values():
+            connection.flows_by_number = {flow.blob.number: flow for flow in connection.flows.values()}
+            for flow in connection.flows.values():
+                flow.restart(ask_first=True)
+        unicasts = [message for connection in self.connections.values() for message in connection.messages.values() if message.broadcast is None]
+        for group in [[message] for message in unicasts] + [list(broadcast.members.values()) for broadcast in self.broadcasts.values()]:
             self._refit(group)
 
-    def _refit(self, group: list[Sending]) -> None:
+    def _refit(self, group: list[OutgoingMessage]) -> None:
         """Fit one letter, to all its receivers, into smaller limits."""
-        content, old, parcels, long = group[0].content, group[0].parcels, group[0].parcels, group[0].long
-        new: tuple[Parcel, ...] = ()
-        joined = self._joined(content)
-        if joined is not None and (not long or any(parcel.digest in joined for parcel in old)):
-            contents = {parcel.digest: parcel.content for parcel in old}
-            if long:
-                contents |= dict(frames.decode_rest(old[-1].content, self.limits.max_letter_bytes).blobs)
-            new = (self._rest(content, joined, contents),)
-            parcels = tuple(parcel for parcel in (old[:-1] if long else old) if parcel.digest not in joined) + new
-            long = True
-        inline = group[0].inline and self.inline(content, parcels, long)
-        for sending in group:
-            fresh = parcels if sending.inline and not inline else new
-            sending.parcels, sending.long, sending.inline = parcels, long, inline
-            for parcel in fresh:
-                self._carry(sending, parcel)
-            for flow in [flow for flow in sending.flows if flow.parcel not in parcels]:
-                sending.flows.remove(flow)
-                flow.users -= 1
-                if flow.users == 0:
-                    flow.line.drop_flow(flow)
-            self._offer_again(sending)
-            if sending.cast is not None:
-                sending.cast.parcels, sending.cast.long, sending.cast.inline = parcels, long, inline
-        self.release(parcel for parcel in old if parcel not in parcels)
+        content, old_blobs, blobs, has_overflow = group[0].content, group[0].blobs, group[0].blobs, group[0].has_overflow
+        new_overflow: tuple[OutgoingBlob, ...] = ()
+        overflow_digests = self._overflow_digests(content)
+        if overflow_digests is not None and (not has_overflow or any(blob.digest in overflow_digests for blob in old_blobs)):
+            contents = {blob.digest: blob.content for blob in old_blobs}
+            if has_overflow:
+                contents |= dict(frames.decode_overflow(old_blobs[-1].content, self.limits.max_body_bytes).blobs)
+            new_overflow = (self._build_overflow(content, overflow_digests, contents),)
+            blobs = tuple(blob for blob in (old_blobs[:-1] if has_overflow else old_blobs) if blob.digest not in overflow_digests) + new_overflow
+            has_overflow = True
+        inline = group[0].inline and self.fits_inline(content, blobs, has_overflow)
+        for message in group:
+            needing_flows = blobs if message.inline and not inline else new_overflow
+            message.blobs, message.has_overflow, message.inline = blobs, has_overflow, inline
+            for blob in needing_flows:
+                self._attach_flow(message, blob)
+            for flow in [flow for flow in message.flows if flow.blob not in blobs]:
+                message.flows.remove(flow)
+                flow.ref_count -= 1
+                if flow.ref_count == 0:
+                    flow.connection.drop_flow(flow)
+            self._offer_again(message)
+            if message.broadcast is not None:
+                message.broadcast.blobs, message.broadcast.has_overflow, message.broadcast.inline = blobs, has_overflow, inline
+        self.release(blob for blob in old_blobs if blob not in blobs)
 
-    def _joined(self, content: Content) -> set[str] | None:
+    def _overflow_digests(self, content: MessageContent) -> set[str] | None:
         """Names of the blobs that share the letter's last part with its body: the smallest, as many as the manifest has no room for.
 
         None if the letter needs no such part, because body and manifest fit into a frame.
         """
         sizes = {meta.digest: meta.size for meta in content.blobs}
-        room = self.limits.chunk_bytes - HEAD_BYTES
-        entries = min(frames.MAX_PARTS, max(LEAST_PARTS, room // PART_BYTES))
-        if len(sizes) <= entries and len(content.body) + PART_BYTES * len(sizes) <= room:
+        free_bytes = self.limits.chunk_bytes - OFFER_HEADER_BYTES
+        entries = min(frames.MAX_MANIFEST_ENTRIES, max(MIN_MANIFEST_ENTRIES, free_bytes // MANIFEST_ENTRY_BYTES))
+        if len(sizes) <= entries and len(content.body) + MANIFEST_ENTRY_BYTES * len(sizes) <= free_bytes:
             return None
         return set(sorted(sizes, key=sizes.__getitem__)[: max(0, len(sizes) + 1 - entries)])
 
-    def _rest(self, content: Content, joined: set[str], contents: dict[str, memoryview]) -> Parcel:
-        self._rests += 1
-        blobs = [(digest, held) for digest, held in contents.items() if digest in joined]
-        return self._parcel(f"{REST}{self.incarnation}-{self._rests}", frames.encode_rest(content.body, blobs))
+    def _build_overflow(self, content: MessageContent, overflow_digests: set[str], contents: dict[str, memoryview]) -> OutgoingBlob:
+        self._overflow_count += 1
+        overflow_blobs = [(digest, blob_content) for digest, blob_content in contents.items() if digest in overflow_digests]
+        return self._acquire_blob(f"{OVERFLOW_PREFIX}{self.incarnation}-{self._overflow_count}", frames.encode_overflow(content.body, overflow_blobs))
 
-    def _carry(self, sending: Sending, parcel: Parcel) -> None:
-        if parcel.size:
-            flow = sending.line.flow(parcel)
-            flow.use = flow.use if flow.users else sending.content.use
-            flow.users += 1
-            sending.flows.append(flow)
+    def _attach_flow(self, message: OutgoingMessage, blob: OutgoingBlob) -> None:
+        if blob.size:
+            flow = message.connection.flow_for(blob)
+            flow.use = flow.use if flow.ref_count else message.content.use
+            flow.ref_count += 1
+            message.flows.append(flow)

@@ -6,444 +6,458 @@ import math
 from collections.abc import Hashable, Iterator
 from typing import Final, Protocol
 
-from fog_common.buffers import note_read
+from fog_common.buffers import record_bytes_read
 from fog_common.transfer.crc import crc32
-from fog_common.transfer.frame_sizes import slower, window_frames
-from fog_common.transfer.frames import CHUNK_HEAD_BYTES, BlobPart, Chunk, encode_chunk
-from fog_common.transfer.messages import Address, Content, TransferLimits
-from fog_common.transfer.number_sets import bits
+from fog_common.transfer.frame_sizes import slower_rate, window_frames
+from fog_common.transfer.frames import CHUNK_HEADER_BYTES, Chunk, ManifestEntry, encode_chunk
+from fog_common.transfer.messages import Address, MessageContent, TransferLimits
+from fog_common.transfer.number_sets import set_bits
 from fog_common.wire.byte_counters import ByteUse
 
-HELD: Final = 256
+MAX_KNOWN_BLOBS: Final = 256
 """Names of blobs remembered per peer as held there, whole or in part."""
-PROBES: Final = 64
+MAX_OPEN_PROBES: Final = 64
 """Probes per peer whose answers still count."""
 MAX_DEFERRALS: Final = 32
 GOLDEN_RATIO: Final = 1.6180339887
-LetterId = tuple[str, int]
+MessageId = tuple[str, int]
 
 
 class Stream:
     """Numbers of letters; the receiver forgets letters below `base`. probes: number of the last probe; the receiver echoes the highest."""
 
-    __slots__ = ("last", "open", "probes")
+    __slots__ = ("last_probe", "last_seq", "open_seqs")
 
     def __init__(self) -> None:
-        self.last = self.probes = 0
-        self.open: dict[int, None] = {}
+        self.last_seq = self.last_probe = 0
+        self.open_seqs: dict[int, None] = {}
 
-    def number(self) -> int:
-        self.last += 1
-        self.open[self.last] = None
-        return self.last
+    def next_seq(self) -> int:
+        self.last_seq += 1
+        self.open_seqs[self.last_seq] = None
+        return self.last_seq
 
     @property
     def base(self) -> int:
-        return next(iter(self.open), self.last + 1)
+        return next(iter(self.open_seqs), self.last_seq + 1)
 
 
-class PeerMemory:
+class PeerInfo:
     """What is known of a peer. It outlives the line, so that a peer that returns is asked what it has, and its link need not be learned again."""
 
-    __slots__ = ("down_bytes_per_s", "has_returned", "held")
+    __slots__ = ("down_bytes_per_s", "has_returned", "known_blobs")
 
     def __init__(self) -> None:
-        self.held: dict[str, None] = {}
+        self.known_blobs: dict[str, None] = {}
         self.down_bytes_per_s = 0
         """0: fast."""
         self.has_returned = False
         """The peer has been away, so it may have got a blob by another way than this host believes."""
 
-    def hold(self, digest: str) -> None:
-        self.held.pop(digest, None)
-        self.held[digest] = None
-        if len(self.held) > HELD:
-            del self.held[next(iter(self.held))]
+    def remember_blob(self, digest: str) -> None:
+        self.known_blobs.pop(digest, None)
+        self.known_blobs[digest] = None
+        if len(self.known_blobs) > MAX_KNOWN_BLOBS:
+            del self.known_blobs[next(iter(self.known_blobs))]
 
 
-class Parcel:
+class OutgoingBlob:
     """A blob in transit, shared by all flows that carry it. Its bytes stay until the last letter that names it is done."""
 
-    __slots__ = ("_crcs", "_frame", "_key", "chunk", "content", "count", "digest", "full", "number", "size", "users")
+    __slots__ = (
+        "_cached_frame",
+        "_cached_key",
+        "_crcs",
+        "chunk_bytes",
+        "chunk_count",
+        "content",
+        "digest",
+        "full_mask",
+        "number",
+        "ref_count",
+        "size",
+    )
 
     def __init__(self, digest: str, content: memoryview, number: int, chunk_bytes: int) -> None:
-        self.digest, self.content, self.size, self.users = digest, content, len(content), 0
-        self.cut(number, chunk_bytes)
+        self.digest, self.content, self.size, self.ref_count = digest, content, len(content), 0
+        self.set_chunking(number, chunk_bytes)
 
-    def cut(self, number: int, chunk_bytes: int) -> None:
+    def set_chunking(self, number: int, chunk_bytes: int) -> None:
         """Cut into chunks, each in a frame of at most `chunk_bytes`; a new size needs a new number, because its chunks differ."""
         self.number = number
-        self.chunk = chunk_bytes - CHUNK_HEAD_BYTES
-        self.count = -(-self.size // self.chunk)
-        self.full = (1 << self.count) - 1
-        self._key, self._frame = (-1, 0), b""
+        self.chunk_bytes = chunk_bytes - CHUNK_HEADER_BYTES
+        self.chunk_count = -(-self.size // self.chunk_bytes)
+        self.full_mask = (1 << self.chunk_count) - 1
+        self._cached_key, self._cached_frame = (-1, 0), b""
         self._crcs: dict[int, int] = {}
 
-    def part(self) -> BlobPart:
-        return BlobPart(self.digest, self.size, self.number, self.chunk)
+    def manifest_entry(self) -> ManifestEntry:
+        return ManifestEntry(self.digest, self.size, self.number, self.chunk_bytes)
 
     def frame(self, index: int, limits: TransferLimits, incarnation: int, window: int) -> bytes:
         """The frame of a chunk. The last one is kept, because several receivers of a blob are often served in turn.
 
         window: the receiver acknowledges after half as many frames.
         """
-        if (index, window) != self._key:
-            at = index * self.chunk
-            head = Chunk(window, incarnation, self.number, index, self.count)
-            content = self.content[at : at + self.chunk]
+        if (index, window) != self._cached_key:
+            offset = index * self.chunk_bytes
+            header = Chunk(window, incarnation, self.number, index, self.chunk_count)
+            content = self.content[offset : offset + self.chunk_bytes]
             crc = self._crcs.get(index)
             if crc is None and not limits.sealed:
                 crc = self._crcs[index] = crc32(content)
-            self._key, self._frame = (index, window), encode_chunk(head, content, crc)
-            note_read(len(content))
-        return self._frame
+            self._cached_key, self._cached_frame = (index, window), encode_chunk(header, content, crc)
+            record_bytes_read(len(content))
+        return self._cached_frame
 
 
-class Passing(Protocol):
+class BroadcastPassLike(Protocol):
     """The pass of a cast that serves a flow (`broadcast.Pass`)."""
 
-    next: int
+    next_index: int
     """Index of the next chunk that goes to all."""
-    flows: dict[str, Flow]
+    flows: dict[str, BlobFlow]
 
     @property
-    def cast(self) -> object: ...
+    def broadcast(self) -> object: ...
 
     @property
-    def passed(self) -> bool: ...
+    def all_sent(self) -> bool: ...
 
-    def leave(self, flow: Flow) -> None: ...
+    def leave(self, flow: BlobFlow) -> None: ...
 
-    def missed(self) -> None: ...
+    def on_loss(self) -> None: ...
 
-    def learned(self, flow: Flow, edge: int) -> None: ...
+    def on_report(self, flow: BlobFlow, lost_below: int) -> None: ...
 
 
-class CastLetter(Protocol):
+class BroadcastLike(Protocol):
     """The cast to which a letter to one peer belongs (`broadcast.Casting`)."""
 
-    id: LetterId
-    offer: bool
-    parcels: tuple[Parcel, ...]
-    long: bool
+    id: MessageId
+    offer_due: bool
+    blobs: tuple[OutgoingBlob, ...]
+    has_overflow: bool
     inline: bool
 
-    def lack(self, peer: str) -> None: ...
+    def record_missing_offer(self, peer: str) -> None: ...
 
 
-class Flow:
+class BlobFlow:
     """A parcel on its way to one peer: chunks received, chunks on the way, chunks to send again."""
 
     __slots__ = (
         "_defer_s",
-        "_last_until",
-        "heard",
-        "hint",
-        "line",
-        "lost",
-        "next",
+        "_max_deferred_until",
+        "ask_first",
+        "blob",
+        "broadcast_pass",
+        "connection",
+        "deferred_until",
+        "last_progress_at",
+        "lost_mask",
+        "next_index",
         "outstanding",
-        "parcel",
-        "passing",
         "queued",
-        "received",
-        "resend",
-        "until",
+        "received_mask",
+        "ref_count",
+        "resend_queue",
         "use",
-        "users",
     )
 
-    def __init__(self, line: PeerLine, parcel: Parcel) -> None:
-        self.line, self.parcel, self.users = line, parcel, 0
+    def __init__(self, connection: PeerConnection, blob: OutgoingBlob) -> None:
+        self.connection, self.blob, self.ref_count = connection, blob, 0
         self.use: ByteUse = "payload"
         """That of the first letter that needs the flow."""
         self.outstanding: dict[int, int] = {}  # chunk -> serial, in the order of sending
-        self.passing: Passing | None = None
+        self.broadcast_pass: BroadcastPassLike | None = None
         self.queued = False
-        self.heard = -math.inf
-        self.until = 0.0
+        self.last_progress_at = -math.inf
+        self.deferred_until = 0.0
         """Time until which another node may bring the blob to the peer, so that no chunk is pushed."""
-        self._defer_s = self._last_until = 0.0
-        self.restart(hint=False)
+        self._defer_s = self._max_deferred_until = 0.0
+        self.restart(ask_first=False)
 
     def defer(self, now: float, defer_s: float) -> None:
         """Leave the blob to another node for so long."""
-        self.until, self.hint = now + defer_s, True
-        self._defer_s, self._last_until = defer_s, now + MAX_DEFERRALS * defer_s
+        self.deferred_until, self.ask_first = now + defer_s, True
+        self._defer_s, self._max_deferred_until = defer_s, now + MAX_DEFERRALS * defer_s
 
     def defer_again(self, now: float) -> None:
         """Give that node its time anew, because it is making progress or the peer was away; but not for ever."""
-        if self.until:
-            self.until = min(now + self._defer_s, self._last_until)
+        if self.deferred_until:
+            self.deferred_until = min(now + self._defer_s, self._max_deferred_until)
 
-    def restart(self, hint: bool) -> None:
+    def restart(self, ask_first: bool) -> None:
         """Begin again with the first chunk. hint: push no chunk before the peer has reported those that it has."""
-        self.line.on_the_way -= len(self.outstanding)
+        self.connection.chunks_in_flight -= len(self.outstanding)
         self.outstanding.clear()
-        self.received = 0
-        self.resend: dict[int, None] = {}
-        self.next = 0
-        self.hint = hint or self.until > 0.0
-        self.lost = 0
+        self.received_mask = 0
+        self.resend_queue: dict[int, None] = {}
+        self.next_index = 0
+        self.ask_first = ask_first or self.deferred_until > 0.0
+        self.lost_mask = 0
         """Mask of chunks to cast again or send alone, once the reports of all peers are gathered."""
 
-    def recut(self, old_chunk: int, was_done: bool) -> None:
+    def rechunk(self, old_chunk_bytes: int, was_done: bool) -> None:
         """The parcel has been cut anew. The peer keeps its bytes up to the first gap, and is asked before more are sent."""
-        gapless = (~self.received & (self.received + 1)).bit_length() - 1
-        self.restart(hint=not was_done)
-        self.received = self.parcel.full if was_done else (1 << (gapless * old_chunk // self.parcel.chunk)) - 1
+        contiguous_chunks = (~self.received_mask & (self.received_mask + 1)).bit_length() - 1
+        self.restart(ask_first=not was_done)
+        self.received_mask = self.blob.full_mask if was_done else (1 << (contiguous_chunks * old_chunk_bytes // self.blob.chunk_bytes)) - 1
 
-    def nothing_there(self) -> None:
+    def mark_nothing_received(self) -> None:
         """The peer has nothing of a parcel that is being cast."""
-        assert self.passing is not None
-        self.hint = False
-        self.learn(0, fresh=True)
-        if self.passing.passed:
-            self.drop_lost(self.line.serial)
-            self.resend.clear()
-            self.miss(self.parcel.full)
+        assert self.broadcast_pass is not None
+        self.ask_first = False
+        self.record_received(0, is_newest_ack=True)
+        if self.broadcast_pass.all_sent:
+            self.resend_lost(self.connection.serial)
+            self.resend_queue.clear()
+            self.schedule_resend(self.blob.full_mask)
         else:
-            self.passing.learned(self, self.passing.next)
+            self.broadcast_pass.on_report(self, self.broadcast_pass.next_index)
 
     @property
     def done(self) -> bool:
-        return self.received == self.parcel.full
+        return self.received_mask == self.blob.full_mask
 
     @property
     def bytes_left(self) -> int:
-        return max(0, self.parcel.size - self.received.bit_count() * self.parcel.chunk)
+        return max(0, self.blob.size - self.received_mask.bit_count() * self.blob.chunk_bytes)
 
-    def following(self) -> int | None:
+    def next_chunk(self) -> int | None:
         """Index of the chunk to send now, or None."""
-        if self.hint:
+        if self.ask_first:
             return None
-        while self.resend:
-            index = next(iter(self.resend))
-            del self.resend[index]
-            if not self.received >> index & 1:
-                self.line.repaired += 1
+        while self.resend_queue:
+            index = next(iter(self.resend_queue))
+            del self.resend_queue[index]
+            if not self.received_mask >> index & 1:
+                self.connection.resent_chunks += 1
                 return index
-        while self.next < self.parcel.count:
-            index = self.next
-            self.next += 1
-            if not self.received >> index & 1:
+        while self.next_index < self.blob.chunk_count:
+            index = self.next_index
+            self.next_index += 1
+            if not self.received_mask >> index & 1:
                 return index
         return None
 
-    def sent(self, index: int) -> None:
+    def record_sent(self, index: int) -> None:
         if self.outstanding.pop(index, None) is None:
-            self.line.on_the_way += 1
-        self.line.serial += 1
-        self.outstanding[index] = self.line.serial
+            self.connection.chunks_in_flight += 1
+        self.connection.serial += 1
+        self.outstanding[index] = self.connection.serial
 
-    def learn(self, mask: int, fresh: bool) -> int:
+    def record_received(self, mask: int, is_newest_ack: bool) -> int:
         """Note the chunks that the peer has. Returns the newest serial that this acknowledges, or 0. fresh: no newer ack came before."""
-        if not fresh:
-            mask |= self.received
-        came, gone = mask & ~self.received, self.received & ~mask
-        self.received = mask
-        newest = 0
-        for index in bits(came):
+        if not is_newest_ack:
+            mask |= self.received_mask
+        newly_received, forgotten = mask & ~self.received_mask, self.received_mask & ~mask
+        self.received_mask = mask
+        newest_serial = 0
+        for index in set_bits(newly_received):
             serial = self.outstanding.pop(index, None)
             if serial is not None:
-                self.line.on_the_way -= 1
-                newest = max(newest, serial)
-            self.resend.pop(index, None)
-        self.lost &= ~mask
-        if gone:
-            self.miss(gone)
-        return newest
+                self.connection.chunks_in_flight -= 1
+                newest_serial = max(newest_serial, serial)
+            self.resend_queue.pop(index, None)
+        self.lost_mask &= ~mask
+        if forgotten:
+            self.schedule_resend(forgotten)
+        return newest_serial
 
-    def miss(self, mask: int) -> None:
+    def schedule_resend(self, mask: int) -> None:
         """Send chunks again that the peer does not have and that are not on the way."""
-        if self.passing is not None:
-            self.lost |= mask
-            self.passing.missed()
+        if self.broadcast_pass is not None:
+            self.lost_mask |= mask
+            self.broadcast_pass.on_loss()
             return
-        for index in bits(mask):
-            if index < self.next:
-                self.resend[index] = None
+        for index in set_bits(mask):
+            if index < self.next_index:
+                self.resend_queue[index] = None
 
-    def drop_lost(self, edge: int) -> None:
+    def resend_lost(self, acked_serial: int) -> None:
         """Send unacknowledged chunks up to serial `edge` again, because they are lost."""
         lost = 0
         for index, serial in self.outstanding.items():
-            if serial > edge:
+            if serial > acked_serial:
                 break
             lost |= 1 << index
-        for index in bits(lost):
+        for index in set_bits(lost):
             del self.outstanding[index]
-        self.line.on_the_way -= lost.bit_count()
+        self.connection.chunks_in_flight -= lost.bit_count()
         if lost:
-            self.miss(lost)
+            self.schedule_resend(lost)
 
 
-class Sending:
+class OutgoingMessage:
     """One letter to one peer."""
 
     __slots__ = (
-        "cast",
+        "backoff_s",
+        "blobs",
+        "broadcast",
+        "connection",
         "content",
-        "due",
         "flows",
+        "has_overflow",
         "id",
         "inline",
         "key",
-        "known",
-        "line",
-        "long",
+        "offer_count",
+        "offer_received",
         "offered_serial",
         "offered_view",
-        "offers",
-        "parcels",
+        "probe_at",
         "refused_view",
         "stream",
-        "wait",
     )
 
-    def __init__(self, line: PeerLine, stream: Stream, id_: LetterId, key: Hashable, content: Content, parcels: tuple[Parcel, ...]) -> None:
-        self.line, self.stream, self.id, self.key, self.content, self.parcels = line, stream, id_, key, content, parcels
-        self.long = False
+    def __init__(
+        self, connection: PeerConnection, stream: Stream, id_: MessageId, key: Hashable, content: MessageContent, blobs: tuple[OutgoingBlob, ...]
+    ) -> None:
+        self.connection, self.stream, self.id, self.key, self.content, self.blobs = connection, stream, id_, key, content, blobs
+        self.has_overflow = False
         """The last parcel is the body, which is too long for a frame."""
-        self.cast: CastLetter | None = None
+        self.broadcast: BroadcastLike | None = None
         self.inline = False
-        self.flows: list[Flow] = []
-        self.known = False
+        self.flows: list[BlobFlow] = []
+        self.offer_received = False
         """The peer has the letter's frame."""
         self.offered_serial = self.offered_view = 0
-        self.offers = 0
+        self.offer_count = 0
         """Times that the letter has been offered."""
         self.refused_view: int | None = None
-        self.due = math.inf
-        self.wait = 0.0
+        self.probe_at = math.inf
+        self.backoff_s = 0.0
 
     @property
     def frame_bytes(self) -> int:
         """Bytes of the body and the blobs inside the letter's own frame."""
-        return 0 if self.long else len(self.content.body) + (sum(parcel.size for parcel in self.parcels) if self.inline else 0)
+        return 0 if self.has_overflow else len(self.content.body) + (sum(blob.size for blob in self.blobs) if self.inline else 0)
 
 
-class PeerLine:
+class PeerConnection:
     """Letters and flows to one peer, and its window."""
 
     __slots__ = (
+        "acked_serial",
+        "chunks_in_flight",
         "deadline",
-        "edge",
         "flows",
-        "grant",
+        "flows_by_number",
+        "granted_window",
         "incarnation",
         "last_ack",
-        "letters",
-        "memory",
-        "numbers",
-        "offers",
-        "on_the_way",
+        "last_probe",
+        "messages",
         "peer",
+        "peer_info",
+        "pending_offers",
         "plane",
-        "probe",
-        "probe_marks",
+        "probe_positions",
         "probe_serials",
         "probing",
-        "repaired",
-        "ring",
+        "ready_flows",
+        "resent_chunks",
         "serial",
         "stream",
         "to",
         "topic",
-        "unanswered",
+        "unanswered_offers",
     )
 
-    def __init__(self, to: Address, topic: str, plane: str, stream: Stream, memory: PeerMemory) -> None:
-        self.to, self.topic, self.plane, self.stream, self.memory = to, topic, plane, stream, memory
+    def __init__(self, to: Address, topic: str, plane: str, stream: Stream, peer_info: PeerInfo) -> None:
+        self.to, self.topic, self.plane, self.stream, self.peer_info = to, topic, plane, stream, peer_info
         self.peer = to.node
         self.incarnation: int | None = None
-        self.letters: dict[LetterId, Sending] = {}
-        self.offers: dict[LetterId, Sending] = {}
-        self.unanswered: dict[LetterId, int] = {}  # letter -> serial of its offer, in the order of sending
-        self.flows: dict[str, Flow] = {}
-        self.numbers: dict[int, Flow] = {}
-        self.ring: list[Flow] = []
-        self.on_the_way = 0
+        self.messages: dict[MessageId, OutgoingMessage] = {}
+        self.pending_offers: dict[MessageId, OutgoingMessage] = {}
+        self.unanswered_offers: dict[MessageId, int] = {}  # letter -> serial of its offer, in the order of sending
+        self.flows: dict[str, BlobFlow] = {}
+        self.flows_by_number: dict[int, BlobFlow] = {}
+        self.ready_flows: list[BlobFlow] = []
+        self.chunks_in_flight = 0
         self.serial = 0
-        self.grant = 1 << 16
-        self.probe = self.last_ack = 0
+        self.granted_window = 1 << 16
+        self.last_probe = self.last_ack = 0
         self.probe_serials: dict[int, int] = {}
         """Number of a recent probe -> serial of the last frame before it. On a slow link several probes are on their way at once."""
-        self.edge = 0
+        self.acked_serial = 0
         """Newest serial that the peer acknowledged in an Ack with more to come."""
-        self.probe_marks: dict[int, int] = {}
+        self.probe_positions: dict[int, int] = {}
         """Number of a parcel in a pass -> first chunk that had not been cast when the probe was sent."""
         self.probing = False
         """The peer was probed and has not answered yet."""
         self.deadline = math.inf
-        self.repaired = 0
+        self.resent_chunks = 0
 
     @property
     def in_flight(self) -> int:
         """Frames that the peer has not acknowledged."""
-        return self.on_the_way + len(self.unanswered)
+        return self.chunks_in_flight + len(self.unanswered_offers)
 
     def chunk_window(self, up_bytes_per_s: int, max_frames: int) -> int:
         """Chunks that may be on their way, by the slower of this node's uplink and the peer's downlink."""
-        bytes_per_s = slower(up_bytes_per_s, self.memory.down_bytes_per_s)
+        bytes_per_s = slower_rate(up_bytes_per_s, self.peer_info.down_bytes_per_s)
         if not bytes_per_s:
             return max_frames
-        largest = max((min(flow.parcel.chunk, flow.parcel.size) for flow in self.flows.values() if not flow.done), default=1)
+        largest = max((min(flow.blob.chunk_bytes, flow.blob.size) for flow in self.flows.values() if not flow.done), default=1)
         return window_frames(bytes_per_s, largest, max_frames)
 
-    def probed(self) -> None:
+    def begin_probe(self) -> None:
         """Number a new probe."""
-        self.probe = self.stream.probes = self.stream.probes + 1
+        self.last_probe = self.stream.last_probe = self.stream.last_probe + 1
         self.probing = True
-        self.probe_serials[self.probe] = self.serial
-        self.probe_serials.pop(self.probe - PROBES, None)
+        self.probe_serials[self.last_probe] = self.serial
+        self.probe_serials.pop(self.last_probe - MAX_OPEN_PROBES, None)
 
-    def flow(self, parcel: Parcel) -> Flow:
+    def flow_for(self, blob: OutgoingBlob) -> BlobFlow:
         """The parcel's flow, new if need be. A blob that the peer probably holds is asked for, not pushed."""
-        flow = self.flows.get(parcel.digest)
+        flow = self.flows.get(blob.digest)
         if flow is None:
-            flow = self.flows[parcel.digest] = self.numbers[parcel.number] = Flow(self, parcel)
-            flow.hint = parcel.digest in self.memory.held
+            flow = self.flows[blob.digest] = self.flows_by_number[blob.number] = BlobFlow(self, blob)
+            flow.ask_first = blob.digest in self.peer_info.known_blobs
         return flow
 
-    def drop_flow(self, flow: Flow) -> None:
-        if flow.passing is not None:
-            flow.passing.leave(flow)
-        if flow.received or flow.next or flow.hint:
-            self.memory.hold(flow.parcel.digest)
-        flow.restart(hint=True)
-        self.flows.pop(flow.parcel.digest, None)
-        self.numbers.pop(flow.parcel.number, None)
+    def drop_flow(self, flow: BlobFlow) -> None:
+        if flow.broadcast_pass is not None:
+            flow.broadcast_pass.leave(flow)
+        if flow.received_mask or flow.next_index or flow.ask_first:
+            self.peer_info.remember_blob(flow.blob.digest)
+        flow.restart(ask_first=True)
+        self.flows.pop(flow.blob.digest, None)
+        self.flows_by_number.pop(flow.blob.number, None)
 
-    def wake(self, flow: Flow) -> None:
+    def schedule(self, flow: BlobFlow) -> None:
         if not flow.queued:
             flow.queued = True
-            self.ring.append(flow)
+            self.ready_flows.append(flow)
 
-    def next_chunk(self) -> tuple[Flow, int] | None:
+    def next_chunk(self) -> tuple[BlobFlow, int] | None:
         """The next chunk to send, from the flows in turn; None if there is none."""
-        while self.ring:
-            flow = self.ring.pop(0)
-            index = flow.following()
+        while self.ready_flows:
+            flow = self.ready_flows.pop(0)
+            index = flow.next_chunk()
             if index is None:
                 flow.queued = False
                 continue
-            self.ring.append(flow)
+            self.ready_flows.append(flow)
             return flow, index
         return None
 
-    def quiet(self, now: float, stall_s: float, stall_max_s: float) -> Iterator[Sending]:
+    def take_stalled(self, now: float, stall_s: float, stall_max_s: float) -> Iterator[OutgoingMessage]:
         """Letters whose peer is silent for too long; each then waits twice as long."""
         self.deadline = math.inf
-        for sending in self.letters.values():
-            if sending.due <= now:
-                heard = max((flow.heard for flow in sending.flows), default=-math.inf)
-                if heard + stall_s > now:
-                    sending.due, sending.wait = heard + stall_s, stall_s
+        for message in self.messages.values():
+            if message.probe_at <= now:
+                last_progress_at = max((flow.last_progress_at for flow in message.flows), default=-math.inf)
+                if last_progress_at + stall_s > now:
+                    message.probe_at, message.backoff_s = last_progress_at + stall_s, stall_s
                 else:
-                    sending.wait = min(stall_max_s, max(stall_s, 2 * sending.wait))
+                    message.backoff_s = min(stall_max_s, max(stall_s, 2 * message.backoff_s))
                     # Probes at a fixed interval could all fall into the outages of a link that flaps at a fixed period.
-                    share = 1 - 0.4 * (self.probe * GOLDEN_RATIO % 1) if sending.wait == stall_max_s else 1
-                    sending.due = now + share * sending.wait
-                    yield sending
-            self.deadline = min(self.deadline, sending.due)
+                    jitter = 1 - 0.4 * (self.last_probe * GOLDEN_RATIO % 1) if message.backoff_s == stall_max_s else 1
+                    message.probe_at = now + jitter * message.backoff_s
+                    yield message
+            self.deadline = min(self.deadline, message.probe_at)

@@ -9,329 +9,364 @@ from collections.abc import Callable, Hashable, Sequence
 from fog_common.errors import WireError
 from fog_common.transfer import ack_handling, frames
 from fog_common.transfer.blobs import Blobs
-from fog_common.transfer.broadcast import GATHER, Casting, Pass
-from fog_common.transfer.frame_sizes import WINDOW_S, slower, window_frames
-from fog_common.transfer.frames import CHUNK_HEAD_BYTES, MAX_STATES, Ack, BlobPart, Offer, StateProbe
-from fog_common.transfer.messages import Address, Content, PublishFrame, TransferLimits
+from fog_common.transfer.broadcast import LOSS_GATHER_FRACTION, BroadcastPass, OutgoingBroadcast
+from fog_common.transfer.frame_sizes import WINDOW_S, slower_rate, window_frames
+from fog_common.transfer.frames import CHUNK_HEADER_BYTES, MAX_STATES, Ack, ManifestEntry, Offer, StateProbe
+from fog_common.transfer.messages import Address, MessageContent, PublishFrame, TransferLimits
 from fog_common.transfer.outbox import Outbox
-from fog_common.transfer.outgoing import Parcel, PeerLine, Sending
+from fog_common.transfer.outgoing import OutgoingBlob, OutgoingMessage, PeerConnection
 
-PROBED = 512
+MAX_PROBED_MESSAGES = 512
 """Largest number of letters in one probe."""
-SLOW_STALL = 3
+SLOW_LINK_STALL_FACTOR = 3
 """Factor on `stall_s` for a slow link, on which Acks are seconds apart."""
 
 
 class Sender:
     def __init__(
-        self, incarnation: int, blobs: Blobs, limits: TransferLimits, counters: dict[str, int], way: Callable[[Address], tuple[str, str]]
+        self, incarnation: int, blobs: Blobs, limits: TransferLimits, counters: dict[str, int], route_to: Callable[[Address], tuple[str, str]]
     ) -> None:
         self._incarnation = incarnation
-        self.outbox = Outbox(blobs, limits, counters, incarnation, way)
+        self.outbox = Outbox(blobs, limits, counters, incarnation, route_to)
         self._online = True
 
     # -- the host --------------------------------------------------------------------------
 
-    def send(self, now: float, to: Address, content: Content, key: Hashable, defer_s: float) -> None:
-        parcels, long = self.outbox.pack(content)
-        line = self.outbox.line(to)
-        sending = Sending(line, line.stream, ("", line.stream.number()), key, content, parcels)
-        sending.long, sending.inline = long, defer_s <= 0.0 and self.outbox.inline(content, parcels, long, line.memory.down_bytes_per_s)
-        self.outbox.add(sending)
-        for flow in sending.flows:
+    def send(self, now: float, to: Address, content: MessageContent, key: Hashable, defer_s: float) -> None:
+        blobs, has_overflow = self.outbox.pack(content)
+        connection = self.outbox.connection_to(to)
+        message = OutgoingMessage(connection, connection.stream, ("", connection.stream.next_seq()), key, content, blobs)
+        message.has_overflow, message.inline = (
+            has_overflow,
+            defer_s <= 0.0 and self.outbox.fits_inline(content, blobs, has_overflow, connection.peer_info.down_bytes_per_s),
+        )
+        self.outbox.add(message)
+        for flow in message.flows:
             if defer_s <= 0.0:
-                flow.until = 0.0
-                flow.hint = flow.hint or (flow.users == 1 and self._asks_first(line, flow.parcel))
-            elif flow.users == 1 and frames.is_hash(flow.parcel.digest):  # otherwise an earlier letter carries it already
+                flow.deferred_until = 0.0
+                flow.ask_first = flow.ask_first or (flow.ref_count == 1 and self._should_ask_first(connection, flow.blob))
+            elif flow.ref_count == 1 and frames.is_hash(flow.blob.digest):  # otherwise an earlier letter carries it already
                 flow.defer(now, defer_s)
-        line.offers[sending.id] = sending
-        self.outbox.ready[line.peer] = line
+        connection.pending_offers[message.id] = message
+        self.outbox.ready_connections[connection.peer] = connection
 
-    def _asks_first(self, line: PeerLine, parcel: Parcel) -> bool:
+    def _should_ask_first(self, connection: PeerConnection, blob: OutgoingBlob) -> bool:
         """Whether a round trip is worth it, to learn whether the peer has the blob from a cast or from another node."""
-        bytes_per_s = slower(self.outbox.up_bytes_per_s, line.memory.down_bytes_per_s)
-        return frames.is_hash(parcel.digest) and (line.memory.has_returned or 0 < bytes_per_s * WINDOW_S < parcel.size)
+        bytes_per_s = slower_rate(self.outbox.up_bytes_per_s, connection.peer_info.down_bytes_per_s)
+        return frames.is_hash(blob.digest) and (connection.peer_info.has_returned or 0 < bytes_per_s * WINDOW_S < blob.size)
 
-    def cast(self, topic: str, stream_name: str, members: Sequence[Address], content: Content, key: Hashable) -> None:
+    def broadcast(self, topic: str, stream_name: str, members: Sequence[Address], content: MessageContent, key: Hashable) -> None:
         if not members:
             return
         outbox = self.outbox
-        parcels, long = outbox.pack(content)
+        blobs, has_overflow = outbox.pack(content)
         stream = outbox.stream(stream_name)
-        cast = Casting((stream_name, stream.number()), stream, topic, parcels, content.use, len(members))
-        slowest = min(filter(None, (outbox.line(to).memory.down_bytes_per_s for to in members)), default=0)
-        cast.long, cast.inline = long, outbox.inline(content, parcels, long, slowest)
-        passes = {parcel.digest: Pass(cast, parcel) for parcel in parcels if parcel.size and not cast.inline}
+        broadcast = OutgoingBroadcast((stream_name, stream.next_seq()), stream, topic, blobs, content.use, len(members))
+        slowest = min(filter(None, (outbox.connection_to(to).peer_info.down_bytes_per_s for to in members)), default=0)
+        broadcast.has_overflow, broadcast.inline = has_overflow, outbox.fits_inline(content, blobs, has_overflow, slowest)
+        passes = {blob.digest: BroadcastPass(broadcast, blob) for blob in blobs if blob.size and not broadcast.inline}
         for to in members:
-            line = outbox.line(to)
-            sending = Sending(line, stream, cast.id, key, content, parcels)
-            sending.cast, sending.long, sending.inline = cast, long, cast.inline
-            outbox.add(sending)
-            cast.members[line.peer] = sending
-            for flow in sending.flows:
-                if flow.users == 1:  # otherwise an earlier letter carries it already
-                    passes[flow.parcel.digest].join(flow)
-        for one in passes.values():
-            if one.flows:
-                cast.passes.append(one)
-                if all(flow.hint for flow in one.flows.values()):
-                    one.next = one.parcel.count  # all members probably hold the blob: ask first
+            connection = outbox.connection_to(to)
+            message = OutgoingMessage(connection, stream, broadcast.id, key, content, blobs)
+            message.broadcast, message.has_overflow, message.inline = broadcast, has_overflow, broadcast.inline
+            outbox.add(message)
+            broadcast.members[connection.peer] = message
+            for flow in message.flows:
+                if flow.ref_count == 1:  # otherwise an earlier letter carries it already
+                    passes[flow.blob.digest].join(flow)
+        for broadcast_pass in passes.values():
+            if broadcast_pass.flows:
+                broadcast.passes.append(broadcast_pass)
+                if all(flow.ask_first for flow in broadcast_pass.flows.values()):
+                    broadcast_pass.next_index = broadcast_pass.blob.chunk_count  # all members probably hold the blob: ask first
                 else:
-                    for flow in one.flows.values():
-                        flow.hint = False
-        outbox.casts[cast.id] = outbox.casting[cast.id] = cast
+                    for flow in broadcast_pass.flows.values():
+                        flow.ask_first = False
+        outbox.broadcasts[broadcast.id] = outbox.ready_broadcasts[broadcast.id] = broadcast
 
     def cancel(self, key: Hashable) -> None:
-        for sending in list(self.outbox.keys.get(key, {}).values()):
-            self.outbox.forget(sending)
+        for message in list(self.outbox.messages_by_key.get(key, {}).values()):
+            self.outbox.forget(message)
 
     def forget_peer(self, node: str) -> None:
-        if (line := self.outbox.lines.get(node)) is not None:
-            for sending in list(line.letters.values()):
-                self.outbox.forget(sending)
-            del self.outbox.lines[node]
-            self.outbox.ready.pop(node, None)
+        if (connection := self.outbox.connections.get(node)) is not None:
+            for message in list(connection.messages.values()):
+                self.outbox.forget(message)
+            del self.outbox.connections[node]
+            self.outbox.ready_connections.pop(node, None)
 
-    def stamp(self, view: int, root_saved: int, rewinds: int) -> None:
+    def set_header(self, view: int, root_safe_label: int, rollbacks: int) -> None:
         outbox = self.outbox
-        newer = view > outbox.view
-        outbox.view, outbox.root_saved, outbox.rewinds = view, root_saved, rewinds
-        for line in outbox.lines.values():
-            for sending in list(line.letters.values()):
-                if sending.refused_view is not None and sending.refused_view < outbox.view:
-                    outbox.requeue(sending)
-            if newer and self._online and line.unanswered:  # a peer whose table did not name this node was silent; it may have a newer one now
-                self._ask(line, [line.letters[name] for name in line.unanswered])
+        is_newer_view = view > outbox.view
+        outbox.view, outbox.root_safe_label, outbox.rollbacks = view, root_safe_label, rollbacks
+        for connection in outbox.connections.values():
+            for message in list(connection.messages.values()):
+                if message.refused_view is not None and message.refused_view < outbox.view:
+                    outbox.requeue(message)
+            if (
+                is_newer_view and self._online and connection.unanswered_offers
+            ):  # a peer whose table did not name this node was silent; it may have a newer one now
+                self._send_probe(connection, [connection.messages[message_id] for message_id in connection.unanswered_offers])
 
     def connected(self, now: float) -> None:
         """Probe the receivers of all offered letters, because frames on the way may be lost."""
         self._online = True
-        for line in self.outbox.lines.values():
-            self._ask_at_once(now, line)
+        for connection in self.outbox.connections.values():
+            self._probe_now(now, connection)
 
-    def _ask_at_once(self, now: float, line: PeerLine) -> None:
-        asked = [sending for sending in line.letters.values() if sending.due < math.inf]
-        for sending in asked:
-            sending.wait = self.outbox.limits.stall_s
-            self.outbox.arm(line, sending, now + sending.wait)
-        if asked:
-            self._ask(line, asked)
+    def _probe_now(self, now: float, connection: PeerConnection) -> None:
+        offered = [message for message in connection.messages.values() if message.probe_at < math.inf]
+        for message in offered:
+            message.backoff_s = self.outbox.limits.stall_s
+            self.outbox.set_deadline(connection, message, now + message.backoff_s)
+        if offered:
+            self._send_probe(connection, offered)
 
     def disconnected(self) -> None:
         self._online = False
 
     # -- frames and time -------------------------------------------------------------------
 
-    def hear(self, node: str, incarnation: int) -> PeerLine | None:
+    def record_incarnation(self, node: str, incarnation: int) -> PeerConnection | None:
         """Note the incarnation of a peer; a newer one restarts its line. None for an unknown peer; WireError for an older incarnation."""
-        line = self.outbox.lines.get(node)
-        if line is None:
+        connection = self.outbox.connections.get(node)
+        if connection is None:
             return None
-        if line.incarnation is None:
-            line.incarnation = incarnation
-        elif incarnation < line.incarnation:
-            raise WireError(f"frame of {node}'s incarnation {incarnation}, {line.incarnation} is known", "dead_incarnation")
-        elif incarnation > line.incarnation:
-            line.incarnation = incarnation
-            self.outbox.restart_line(line)
-        return line
+        if connection.incarnation is None:
+            connection.incarnation = incarnation
+        elif incarnation < connection.incarnation:
+            raise WireError(f"frame of {node}'s incarnation {incarnation}, {connection.incarnation} is known", "dead_incarnation")
+        elif incarnation > connection.incarnation:
+            connection.incarnation = incarnation
+            self.outbox.restart_connection(connection)
+        return connection
 
     def on_ack(self, now: float, node: str, ack: Ack) -> None:
         """WireError for an Ack to another incarnation, or one that contradicts the outbox."""
-        greets = ack.of == 0 and ack.reconnected
-        if ack.of != self._incarnation and not greets:
-            raise WireError(f"{node} answers our incarnation {ack.of}, this is {self._incarnation}", "dead_incarnation")
-        line = self.hear(node, ack.incarnation)
-        if line is not None:
-            for flow in line.flows.values() if ack.reconnected else ():
+        is_reconnect_notice = ack.sender_incarnation == 0 and ack.reconnected
+        if ack.sender_incarnation != self._incarnation and not is_reconnect_notice:
+            raise WireError(f"{node} answers our incarnation {ack.sender_incarnation}, this is {self._incarnation}", "dead_incarnation")
+        connection = self.record_incarnation(node, ack.incarnation)
+        if connection is not None:
+            for flow in connection.flows.values() if ack.reconnected else ():
                 flow.defer_again(now)
-            if not greets:
-                ack_handling.apply(self.outbox, now, line, ack)
-            line.memory.has_returned |= ack.reconnected
+            if not is_reconnect_notice:
+                ack_handling.apply_ack(self.outbox, now, connection, ack)
+            connection.peer_info.has_returned |= ack.reconnected
             if ack.reconnected and self._online:
-                self._ask_at_once(now, line)
+                self._probe_now(now, connection)
 
     def next_timer(self) -> float:
-        return self.outbox.soonest if self._online else math.inf
+        return self.outbox.next_deadline if self._online else math.inf
 
     def on_timer(self, now: float) -> None:
         outbox = self.outbox
-        if not self._online or now < outbox.soonest:
+        if not self._online or now < outbox.next_deadline:
             return
-        for line in outbox.overdue(now):
-            slow = outbox.up_bytes_per_s or line.memory.down_bytes_per_s
-            stall_s = min(outbox.limits.stall_max_s, outbox.limits.stall_s * (SLOW_STALL if slow else 1))
-            if quiet := list(line.quiet(now, stall_s, outbox.limits.stall_max_s)):
-                self._ask(line, quiet)
-            outbox.watch(line)
-        for cast in outbox.casts.values():
-            if cast.deadline is not None and cast.deadline <= now:
-                self._decide(cast)
-            if cast.deadline is not None:
-                outbox.soonest = min(outbox.soonest, cast.deadline)
+        for connection in outbox.take_overdue(now):
+            slow = outbox.up_bytes_per_s or connection.peer_info.down_bytes_per_s
+            stall_s = min(outbox.limits.stall_max_s, outbox.limits.stall_s * (SLOW_LINK_STALL_FACTOR if slow else 1))
+            if stalled := list(connection.take_stalled(now, stall_s, outbox.limits.stall_max_s)):
+                self._send_probe(connection, stalled)
+            outbox.push_deadline(connection)
+        for broadcast in outbox.broadcasts.values():
+            if broadcast.repair_at is not None and broadcast.repair_at <= now:
+                self._plan_repairs(broadcast)
+            if broadcast.repair_at is not None:
+                outbox.next_deadline = min(outbox.next_deadline, broadcast.repair_at)
 
-    def _ask(self, line: PeerLine, letters: list[Sending]) -> None:
+    def _send_probe(self, connection: PeerConnection, messages: list[OutgoingMessage]) -> None:
         """Ask for the state of these letters, of as many as a frame has room for."""
         outbox = self.outbox
-        letters = letters[:PROBED]
-        line.probed()
-        frame = self._probe(line, letters)
-        while len(frame) > outbox.limits.chunk_bytes and len(letters) > 1:
-            letters = letters[: len(letters) // 2]
-            frame = self._probe(line, letters)
-        outbox.outputs.append(PublishFrame(line.topic, frame, line.plane))
+        messages = messages[:MAX_PROBED_MESSAGES]
+        connection.begin_probe()
+        frame = self._encode_probe(connection, messages)
+        while len(frame) > outbox.limits.chunk_bytes and len(messages) > 1:
+            messages = messages[: len(messages) // 2]
+            frame = self._encode_probe(connection, messages)
+        outbox.outputs.append(PublishFrame(connection.topic, frame, connection.plane))
         outbox.count("probes")
-        for cast in outbox.casts.values():
-            cast.review((line.peer,))
-        for sending in letters:
-            if sending.cast is not None:
-                outbox.casting[sending.cast.id] = outbox.casts[sending.cast.id]  # the other members do not wait for this one
+        for broadcast in outbox.broadcasts.values():
+            broadcast.recheck((connection.peer,))
+        for message in messages:
+            if message.broadcast is not None:
+                outbox.ready_broadcasts[message.broadcast.id] = outbox.broadcasts[message.broadcast.id]  # the other members do not wait for this one
 
-    def _probe(self, line: PeerLine, letters: list[Sending]) -> bytearray:
-        flows = {flow.parcel.number: flow for sending in letters for flow in sending.flows}
-        numbers = tuple(flows)[: min(MAX_STATES, self.outbox.limits.chunk_bytes // 16)]
-        line.probe_marks = {number: flow.passing.next for number in numbers if (flow := flows[number]).passing is not None}
-        bases = tuple({sending.id[0]: sending.stream.base for sending in letters}.items())
-        names = tuple(sending.id for sending in letters)
+    def _encode_probe(self, connection: PeerConnection, messages: list[OutgoingMessage]) -> bytearray:
+        flows = {flow.blob.number: flow for message in messages for flow in message.flows}
+        blob_numbers = tuple(flows)[: min(MAX_STATES, self.outbox.limits.chunk_bytes // 16)]
+        connection.probe_positions = {
+            number: flow.broadcast_pass.next_index for number in blob_numbers if (flow := flows[number]).broadcast_pass is not None
+        }
+        bases = tuple({message.id[0]: message.stream.base for message in messages}.items())
+        message_ids = tuple(message.id for message in messages)
         limits = self.outbox.limits
-        return frames.encode(StateProbe(self._incarnation, self.outbox.view, line.probe, bases, names, numbers, limits.window_chunks), limits.sealed)
+        return frames.encode(
+            StateProbe(self._incarnation, self.outbox.view, connection.last_probe, bases, message_ids, blob_numbers, limits.window_chunks),
+            limits.sealed,
+        )
 
     # -- out -------------------------------------------------------------------------------
 
     @property
     def busy(self) -> bool:
         """Whether there may be frames to send now."""
-        return self._online and bool(self.outbox.ready or self.outbox.casting)
+        return self._online and bool(self.outbox.ready_connections or self.outbox.ready_broadcasts)
 
-    def pump(self, now: float) -> None:
+    def send_frames(self, now: float) -> None:
         """Send as far as the windows allow: letters first, then chunks of all flows in turn."""
         while self.busy:
-            self._pump(now)
+            self._send_ready(now)
 
-    def _pump(self, now: float) -> None:
+    def _send_ready(self, now: float) -> None:
         outbox = self.outbox
         window = outbox.limits.window_chunks
-        for cast in outbox.casts.values():
-            cast.review(outbox.ready)
-        casting, outbox.casting = outbox.casting, {}
-        for cast in casting.values():
-            self._gather(now, cast)
-            if cast.offer and cast.ready(window):
-                self._cast_offer(now, cast)
-        ring: deque[PeerLine | Pass] = deque()
-        ready, outbox.ready = outbox.ready, {}
-        for line in ready.values():
-            while line.offers and (line.in_flight < min(window, line.grant) or not line.unanswered):  # chunks never block letters
-                self._offer(now, line, next(iter(line.offers.values())))
-            if line.ring:
-                ring.append(line)
-        ring.extend(one for cast in casting.values() if not cast.offer for one in cast.passes)
-        while ring:
-            item = ring.popleft()
-            if self._line_chunk(item) if isinstance(item, PeerLine) else self._pass_chunk(item):
-                ring.append(item)
-        for line in ready.values():
-            if line.repaired:
-                outbox.count("repaired_chunks", line.repaired)
-                line.repaired = 0
-        for cast in casting.values():
-            self._gather(now, cast)  # a pass has ended with losses
+        for broadcast in outbox.broadcasts.values():
+            broadcast.recheck(outbox.ready_connections)
+        ready_broadcasts, outbox.ready_broadcasts = outbox.ready_broadcasts, {}
+        for broadcast in ready_broadcasts.values():
+            self._schedule_repairs(now, broadcast)
+            if broadcast.offer_due and broadcast.may_offer(window):
+                self._broadcast_offer(now, broadcast)
+        round_robin: deque[PeerConnection | BroadcastPass] = deque()
+        ready_connections, outbox.ready_connections = outbox.ready_connections, {}
+        for connection in ready_connections.values():
+            while connection.pending_offers and (
+                connection.in_flight < min(window, connection.granted_window) or not connection.unanswered_offers
+            ):  # chunks never block letters
+                self._send_offer(now, connection, next(iter(connection.pending_offers.values())))
+            if connection.ready_flows:
+                round_robin.append(connection)
+        round_robin.extend(
+            broadcast_pass for broadcast in ready_broadcasts.values() if not broadcast.offer_due for broadcast_pass in broadcast.passes
+        )
+        while round_robin:
+            item = round_robin.popleft()
+            if self._send_unicast_chunk(item) if isinstance(item, PeerConnection) else self._send_broadcast_chunk(item):
+                round_robin.append(item)
+        for connection in ready_connections.values():
+            if connection.resent_chunks:
+                outbox.count("repaired_chunks", connection.resent_chunks)
+                connection.resent_chunks = 0
+        for broadcast in ready_broadcasts.values():
+            self._schedule_repairs(now, broadcast)  # a pass has ended with losses
 
-    def _line_chunk(self, line: PeerLine) -> bool:
+    def _send_unicast_chunk(self, connection: PeerConnection) -> bool:
         limits = self.outbox.limits
-        window = line.chunk_window(self.outbox.up_bytes_per_s, limits.window_chunks)
-        if line.in_flight >= min(limits.window_chunks, line.grant) or line.on_the_way >= window or (found := line.next_chunk()) is None:
+        window = connection.chunk_window(self.outbox.up_bytes_per_s, limits.window_chunks)
+        if (
+            connection.in_flight >= min(limits.window_chunks, connection.granted_window)
+            or connection.chunks_in_flight >= window
+            or (found := connection.next_chunk()) is None
+        ):
             return False
         flow, index = found
-        flow.sent(index)
-        frame = flow.parcel.frame(index, limits, self._incarnation, window)
-        self.outbox.outputs.append(PublishFrame(line.topic, frame, line.plane, flow.use, len(frame) - CHUNK_HEAD_BYTES))
+        flow.record_sent(index)
+        frame = flow.blob.frame(index, limits, self._incarnation, window)
+        self.outbox.outputs.append(PublishFrame(connection.topic, frame, connection.plane, flow.use, len(frame) - CHUNK_HEADER_BYTES))
         return True
 
-    def _pass_chunk(self, one: Pass) -> bool:
+    def _send_broadcast_chunk(self, broadcast_pass: BroadcastPass) -> bool:
         limits = self.outbox.limits
-        window = window_frames(self.outbox.up_bytes_per_s, one.parcel.chunk, limits.window_chunks)
-        index = one.following(window)
+        window = window_frames(self.outbox.up_bytes_per_s, broadcast_pass.blob.chunk_bytes, limits.window_chunks)
+        index = broadcast_pass.next_chunk(window)
         if index is None:
             return False
-        frame = one.parcel.frame(index, limits, self._incarnation, window)
-        self.outbox.outputs.append(PublishFrame(one.cast.topic, frame, "cast", one.cast.use, len(frame) - CHUNK_HEAD_BYTES))
+        frame = broadcast_pass.blob.frame(index, limits, self._incarnation, window)
+        self.outbox.outputs.append(
+            PublishFrame(broadcast_pass.broadcast.topic, frame, "cast", broadcast_pass.broadcast.use, len(frame) - CHUNK_HEADER_BYTES)
+        )
         return True
 
-    def _gather(self, now: float, cast: Casting) -> None:
+    def _schedule_repairs(self, now: float, broadcast: OutgoingBroadcast) -> None:
         """After a reported loss, wait a little for reports of the other members, if there are enough of them for another cast."""
-        if cast.undecided and cast.deadline is None:
-            if len(cast.members) < cast.threshold:
-                self._decide(cast)
+        if broadcast.has_losses and broadcast.repair_at is None:
+            if len(broadcast.members) < broadcast.rebroadcast_threshold:
+                self._plan_repairs(broadcast)
             else:
-                cast.deadline = now + GATHER * self.outbox.limits.stall_s
-                self.outbox.soonest = min(self.outbox.soonest, cast.deadline)
+                broadcast.repair_at = now + LOSS_GATHER_FRACTION * self.outbox.limits.stall_s
+                self.outbox.next_deadline = min(self.outbox.next_deadline, broadcast.repair_at)
 
-    def _decide(self, cast: Casting) -> None:
-        if again := cast.decide():
-            self.outbox.count("casts_repaired", again)
-        self.outbox.casting[cast.id] = cast
-        for sending in cast.members.values():
-            self.outbox.ready[sending.line.peer] = sending.line
+    def _plan_repairs(self, broadcast: OutgoingBroadcast) -> None:
+        if rebroadcast_count := broadcast.plan_repairs():
+            self.outbox.count("casts_repaired", rebroadcast_count)
+        self.outbox.ready_broadcasts[broadcast.id] = broadcast
+        for message in broadcast.members.values():
+            self.outbox.ready_connections[message.connection.peer] = message.connection
 
-    def _offer(self, now: float, line: PeerLine, sending: Sending) -> None:
-        del line.offers[sending.id]
-        self.outbox.fit_inline(sending)
-        self._offered(now, sending)
-        ask = any(flow.hint for flow in sending.flows)
-        frame = self._frame(sending.content, sending.id, sending.stream.base, sending.parcels, sending.inline, sending.long, ask, line.to.node)
-        self.outbox.outputs.append(PublishFrame(line.topic, frame, line.plane, sending.content.use, _inside(sending)))
+    def _send_offer(self, now: float, connection: PeerConnection, message: OutgoingMessage) -> None:
+        del connection.pending_offers[message.id]
+        self.outbox.fit_inline(message)
+        self._record_offer(now, message)
+        ask_first = any(flow.ask_first for flow in message.flows)
+        frame = self._encode_offer(
+            message.content, message.id, message.stream.base, message.blobs, message.inline, message.has_overflow, ask_first, connection.to.node
+        )
+        self.outbox.outputs.append(PublishFrame(connection.topic, frame, connection.plane, message.content.use, _inline_tensor_bytes(message)))
 
-    def _offered(self, now: float, sending: Sending) -> None:
-        line = sending.line
-        line.serial += 1
-        line.unanswered.pop(sending.id, None)
-        line.unanswered[sending.id] = line.serial
-        sending.refused_view, sending.offered_view, sending.offered_serial = None, self.outbox.view, line.serial
-        sending.offers += 1
-        sending.wait = max(sending.wait, self.outbox.limits.stall_s)
-        self.outbox.arm(line, sending, now + sending.wait)
-        for flow in sending.flows:
-            line.wake(flow)
+    def _record_offer(self, now: float, message: OutgoingMessage) -> None:
+        connection = message.connection
+        connection.serial += 1
+        connection.unanswered_offers.pop(message.id, None)
+        connection.unanswered_offers[message.id] = connection.serial
+        message.refused_view, message.offered_view, message.offered_serial = None, self.outbox.view, connection.serial
+        message.offer_count += 1
+        message.backoff_s = max(message.backoff_s, self.outbox.limits.stall_s)
+        self.outbox.set_deadline(connection, message, now + message.backoff_s)
+        for flow in message.flows:
+            connection.schedule(flow)
 
-    def _cast_offer(self, now: float, cast: Casting) -> None:
-        cast.offer = False
-        cast.missing.clear()
-        for sending in cast.members.values():
-            if not sending.known and sending.refused_view is None:
-                self._offered(now, sending)
-                self.outbox.ready[sending.line.peer] = sending.line
-        first = next(iter(cast.members.values()))
-        ask = any(flow.hint for sending in cast.members.values() for flow in sending.flows)
-        frame = self._frame(first.content, cast.id, cast.stream.base, cast.parcels, cast.inline, cast.long, ask)
-        self.outbox.outputs.append(PublishFrame(cast.topic, frame, "cast", cast.use, _inside(first)))
+    def _broadcast_offer(self, now: float, broadcast: OutgoingBroadcast) -> None:
+        broadcast.offer_due = False
+        broadcast.peers_missing_offer.clear()
+        for message in broadcast.members.values():
+            if not message.offer_received and message.refused_view is None:
+                self._record_offer(now, message)
+                self.outbox.ready_connections[message.connection.peer] = message.connection
+        first = next(iter(broadcast.members.values()))
+        ask_first = any(flow.ask_first for message in broadcast.members.values() for flow in message.flows)
+        frame = self._encode_offer(
+            first.content, broadcast.id, broadcast.stream.base, broadcast.blobs, broadcast.inline, broadcast.has_overflow, ask_first
+        )
+        self.outbox.outputs.append(PublishFrame(broadcast.topic, frame, "cast", broadcast.use, _inline_tensor_bytes(first)))
 
-    def _frame(
-        self, content: Content, name: tuple[str, int], base: int, parcels: tuple[Parcel, ...], inline: bool, long: bool, ask: bool, node: str = ""
+    def _encode_offer(
+        self,
+        content: MessageContent,
+        message_id: tuple[str, int],
+        base: int,
+        blobs: tuple[OutgoingBlob, ...],
+        inline: bool,
+        has_overflow: bool,
+        ask_first: bool,
+        node: str = "",
     ) -> bytearray:
         outbox = self.outbox
-        bare = [inline or not parcel.size for parcel in parcels]
+        inline_flags = [inline or not blob.size for blob in blobs]
         offer = Offer(
             incarnation=self._incarnation,
             view=outbox.view,
-            root_saved=outbox.root_saved,
-            stream=name[0],
-            seq=name[1],
+            root_safe_label=outbox.root_safe_label,
+            stream=message_id[0],
+            seq=message_id[1],
             base=base,
             sender=content.sender,
             to=content.to,
-            body=b"" if long else content.body,
-            parts=tuple(BlobPart(parcel.digest, parcel.size) if here else parcel.part() for parcel, here in zip(parcels, bare, strict=True)),
-            inline=tuple(parcel.content for parcel, here in zip(parcels, bare, strict=True) if here),
-            long=long,
-            ask=ask,
+            body=b"" if has_overflow else content.body,
+            manifest=tuple(
+                ManifestEntry(blob.digest, blob.size) if is_inline else blob.manifest_entry()
+                for blob, is_inline in zip(blobs, inline_flags, strict=True)
+            ),
+            inline=tuple(blob.content for blob, is_inline in zip(blobs, inline_flags, strict=True) if is_inline),
+            has_overflow=has_overflow,
+            ask_first=ask_first,
             window=outbox.limits.window_chunks,
-            rewinds=outbox.rewinds,
-            lag=outbox.lag_of(node),
+            rollbacks=outbox.rollbacks,
+            view_lag=outbox.lag_of(node),
         )
         return frames.encode(offer, outbox.limits.sealed)
 
 
-def _inside(sending: Sending) -> int:
+def _inline_tensor_bytes(message: OutgoingMessage) -> int:
     """Bytes of the tensors that travel inside the letter's offer. The body of a long letter is one of its parcels."""
-    return (sum(parcel.size for parcel in sending.parcels) if sending.inline else 0) + (0 if sending.long else sending.content.tensor_bytes)
+    return (sum(blob.size for blob in message.blobs) if message.inline else 0) + (0 if message.has_overflow else message.content.tensor_bytes)

@@ -9,61 +9,61 @@ from typing import Final
 from fog_common.transfer.frames import Payload
 from fog_common.wire.topics import Route
 
-FRAME_BYTES: Final = 512
+FRAME_OVERHEAD_BYTES: Final = 512
 """What a kept frame costs beside its bytes."""
 
 
-class Guest:
+class UnknownSender:
     """One such node. Its oldest chunk goes first: the newest one shows its sender, with the first Ack, that those before it are lost."""
 
-    __slots__ = ("bytes", "chunks", "letters", "view")
+    __slots__ = ("chunks", "messages", "size_bytes", "view")
 
     def __init__(self) -> None:
         self.view = 0
         """Newest view of which its frames tell."""
-        self.letters: deque[tuple[Route, Payload]] = deque()
+        self.messages: deque[tuple[Route, Payload]] = deque()
         self.chunks: deque[tuple[Route, Payload]] = deque()
-        self.bytes = 0
+        self.size_bytes = 0
 
-    def add(self, route: Route, payload: Payload, chunk: bool) -> None:
-        (self.chunks if chunk else self.letters).append((route, payload))
-        self.bytes += len(payload) + FRAME_BYTES
+    def add(self, route: Route, payload: Payload, is_chunk: bool) -> None:
+        (self.chunks if is_chunk else self.messages).append((route, payload))
+        self.size_bytes += len(payload) + FRAME_OVERHEAD_BYTES
 
-    def lose(self) -> int:
+    def drop_frame(self) -> int:
         """Drop a frame; returns the bytes that are free now."""
-        _, payload = (self.chunks if len(self.chunks) > 1 or not self.letters else self.letters).popleft()
-        self.bytes -= len(payload) + FRAME_BYTES
-        return len(payload) + FRAME_BYTES
+        _, payload = (self.chunks if len(self.chunks) > 1 or not self.messages else self.messages).popleft()
+        self.size_bytes -= len(payload) + FRAME_OVERHEAD_BYTES
+        return len(payload) + FRAME_OVERHEAD_BYTES
 
 
-class Guests:
+class UnknownSenderBuffer:
     """A node may fill a quarter of the room. When all is full, the node with the most bytes loses frames."""
 
     def __init__(self) -> None:
-        self._nodes: dict[str, Guest] = {}
-        self.bytes = 0
+        self._nodes: dict[str, UnknownSender] = {}
+        self.size_bytes = 0
 
-    def keep(self, route: Route, payload: Payload, view: int | None, room: int) -> bool:
+    def keep(self, route: Route, payload: Payload, view: int | None, max_bytes: int) -> bool:
         """Keep a frame; view: of an offer or a probe, None for a chunk. False for a chunk of a node that has offered nothing, and without room."""
-        guest = self._nodes.get(route.sender)
-        if (view is None and guest is None) or len(payload) + FRAME_BYTES > room // 4:
+        sender = self._nodes.get(route.sender)
+        if (view is None and sender is None) or len(payload) + FRAME_OVERHEAD_BYTES > max_bytes // 4:
             return False
-        if guest is None:
-            guest = self._nodes[route.sender] = Guest()
-        guest.view = max(guest.view, view or 0)
-        guest.add(route, payload, chunk=view is None)
-        self.bytes += len(payload) + FRAME_BYTES
-        while guest.bytes > room // 4:
-            self.bytes -= guest.lose()
-        while self.bytes > room:
-            fair = guest.bytes * len(self._nodes) > self.bytes  # then no search is needed
-            self._lose(route.sender if fair else max(self._nodes, key=lambda node: self._nodes[node].bytes))
+        if sender is None:
+            sender = self._nodes[route.sender] = UnknownSender()
+        sender.view = max(sender.view, view or 0)
+        sender.add(route, payload, is_chunk=view is None)
+        self.size_bytes += len(payload) + FRAME_OVERHEAD_BYTES
+        while sender.size_bytes > max_bytes // 4:
+            self.size_bytes -= sender.drop_frame()
+        while self.size_bytes > max_bytes:
+            exceeds_fair_share = sender.size_bytes * len(self._nodes) > self.size_bytes  # then no search is needed
+            self._drop_frame(route.sender if exceeds_fair_share else max(self._nodes, key=lambda node: self._nodes[node].size_bytes))
         return True
 
-    def _lose(self, node: str) -> None:
-        guest = self._nodes[node]
-        self.bytes -= guest.lose()
-        if not guest.bytes:
+    def _drop_frame(self, node: str) -> None:
+        sender = self._nodes[node]
+        self.size_bytes -= sender.drop_frame()
+        if not sender.size_bytes:
             del self._nodes[node]
 
     def __iter__(self) -> Iterator[str]:
@@ -71,11 +71,11 @@ class Guests:
 
     def take(self, node: str) -> list[tuple[Route, Payload]]:
         """The frames of a node, letters first. They are kept no longer."""
-        guest = self._nodes.pop(node)
-        self.bytes -= guest.bytes
-        return [*guest.letters, *guest.chunks]
+        sender = self._nodes.pop(node)
+        self.size_bytes -= sender.size_bytes
+        return [*sender.messages, *sender.chunks]
 
-    def drop_reached(self, view: int) -> None:
+    def drop_up_to_view(self, view: int) -> None:
         """Drop the frames of nodes that the table of the view of which they tell does not name."""
-        for node in [node for node, guest in self._nodes.items() if guest.view <= view]:
+        for node in [node for node, sender in self._nodes.items() if sender.view <= view]:
             self.take(node)

@@ -7,26 +7,26 @@ from typing import Final, Literal, get_args
 import msgspec
 from msgspec import Struct
 
-from fog_common.wire.types import LARGEST, Whole
+from fog_common.wire.types import MAX_SAFE_INTEGER, NonNegativeInt
 
 ByteUse = Literal["payload", "joiners", "headers", "acks", "copies", "result"]
-"""Each byte that a worker sends has one use; `fog_common.wire.api.jobs.ByteParts` explains them."""
-SENT_AS: Final[dict[ByteUse, str]] = {use: f"sent_{use}" for use in get_args(ByteUse)}
+"""Each byte that a worker sends has one use; `fog_common.wire.api.jobs.BytesByUse` explains them."""
+SENT_COUNTER_BY_USE: Final[dict[ByteUse, str]] = {use: f"sent_{use}" for use in get_args(ByteUse)}
 """Use -> the worker's counter of its bytes."""
-WRITTEN: Final = "disk_written_bytes"
+DISK_WRITTEN_COUNTER: Final = "disk_written_bytes"
 """Counter of a worker and of its node: bytes of checkpoints, replicas and waiting updates that went into files."""
-SAVED: Final = "saved_bytes"
+CHECKPOINT_BYTES_COUNTER: Final = "saved_bytes"
 """The worker's counter of the bytes of its Saves, and of the copies that it keeps."""
 
 
-class Planes(Struct, frozen=True):
+class BytesByPlane(Struct, frozen=True):
     """Payload bytes by plane since the process began."""
 
-    up: Whole = 0
-    down: Whole = 0
-    d2d: Whole = 0
-    cast: Whole = 0
-    ctl: Whole = 0
+    up: NonNegativeInt = 0
+    down: NonNegativeInt = 0
+    d2d: NonNegativeInt = 0
+    cast: NonNegativeInt = 0
+    ctl: NonNegativeInt = 0
 
     @property
     def payload(self) -> int:
@@ -38,6 +38,6 @@ class Planes(Struct, frozen=True):
         """Bytes of all planes, control included."""
         return self.payload + self.ctl
 
-    def __add__(self, other: Planes) -> Planes:
+    def __add__(self, other: BytesByPlane) -> BytesByPlane:
         pairs = zip(msgspec.structs.astuple(self), msgspec.structs.astuple(other), strict=True)
-        return Planes(*(min(one + more, LARGEST) for one, more in pairs))
+        return BytesByPlane(*(min(left + right, MAX_SAFE_INTEGER) for left, right in pairs))

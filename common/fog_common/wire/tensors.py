@@ -18,17 +18,17 @@ import msgspec
 from blake3 import blake3
 from msgspec import Struct
 
-from fog_common.buffers import MOST_BYTES, allocate, is_large
+from fog_common.buffers import MAX_BLOB_BYTES, allocate, is_large
 from fog_common.errors import TooLarge, WireError
 
 ITEM_BYTES: Final = {"F64": 8, "F32": 4, "F16": 2, "BF16": 2, "I64": 8, "I32": 4, "I16": 2, "I8": 1, "U64": 8, "U32": 4, "U16": 2, "U8": 1, "BOOL": 1}
 MAX_HEADER_BYTES: Final = 4_000_000
 MAX_TENSORS: Final = 65_536
 MAX_DIMENSIONS: Final = 16
-METADATA: Final = "__metadata__"
-_LENGTH = struct.Struct("<Q")
-_ALIGN = 8
-_REMEMBERED_BYTES = 32 << 10
+METADATA_KEY: Final = "__metadata__"
+_HEADER_LENGTH = struct.Struct("<Q")
+_ALIGNMENT_BYTES = 8
+_MAX_CACHED_HEADER_BYTES = 32 << 10
 """Longest header whose check is remembered: every update of a model has the same one."""
 
 Buffer = bytes | bytearray | memoryview
@@ -43,7 +43,7 @@ class Tensor(NamedTuple):
     buffer: memoryview
 
 
-class _Entry(Struct, forbid_unknown_fields=True):
+class _HeaderEntry(Struct, forbid_unknown_fields=True):
     dtype: str
     shape: list[int]
     data_offsets: tuple[int, int]
@@ -63,12 +63,12 @@ def size_bytes(dtype: str, shape: Iterable[int]) -> int:
 
 def pack(entries: Iterable[tuple[str, str, Iterable[int], Buffer]], metadata: dict[str, str] | None = None) -> bytearray:
     """Tensors as one blob, in the given order. entries: (name, dtype, shape, raw bytes), each copied once. ValueError if one does not fit its shape."""
-    views = [(name, dtype, list(shape), _bytes(buffer)) for name, dtype, shape, buffer in entries]
-    head, sizes = _head((entry[:3] for entry in views), metadata)
+    views = [(name, dtype, list(shape), _byte_view(buffer)) for name, dtype, shape, buffer in entries]
+    header_bytes, sizes = _build_header((entry[:3] for entry in views), metadata)
     for (name, dtype, shape, view), size in zip(views, sizes, strict=True):
         if size != len(view):
             raise ValueError(f"tensor {name!r}: {dtype} {shape} is {size} B, its buffer has {len(view)} B")
-    return bytearray().join((head, *(entry[3] for entry in views)))
+    return bytearray().join((header_bytes, *(entry[3] for entry in views)))
 
 
 def zeros(entries: Iterable[tuple[str, str, Iterable[int]]], allocator: Callable[[int], memoryview] = allocate) -> bytearray | memoryview:
@@ -76,74 +76,76 @@ def zeros(entries: Iterable[tuple[str, str, Iterable[int]]], allocator: Callable
 
     allocator: gives a large blob its memory, and so its first values.
     """
-    head, sizes = _head(entries, None)
-    size = len(head) + sum(sizes)
+    header_bytes, sizes = _build_header(entries, None)
+    size = len(header_bytes) + sum(sizes)
     blob = allocator(size) if is_large(size) else bytearray(size)
-    blob[: len(head)] = head
+    blob[: len(header_bytes)] = header_bytes
     return blob
 
 
-def _head(entries: Iterable[tuple[str, str, Iterable[int]]], metadata: dict[str, str] | None) -> tuple[bytes, list[int]]:
+def _build_header(entries: Iterable[tuple[str, str, Iterable[int]]], metadata: dict[str, str] | None) -> tuple[bytes, list[int]]:
     """(all that stands before the buffers, bytes of each buffer)."""
-    header: dict[str, Any] = {} if metadata is None else {METADATA: metadata}
+    header: dict[str, Any] = {} if metadata is None else {METADATA_KEY: metadata}
     sizes, end = [], 0
     for name, dtype, lengths in entries:
         shape = list(lengths)
-        if name in header or name == METADATA:
+        if name in header or name == METADATA_KEY:
             raise ValueError(f"tensor {name!r} is named twice or has a reserved name")
         if dtype not in ITEM_BYTES:
             raise ValueError(f"tensor {name!r} has dtype {dtype!r}; allowed: {', '.join(ITEM_BYTES)}")
         sizes.append(size_bytes(dtype, shape))
         header[name] = {"dtype": dtype, "shape": shape, "data_offsets": [end, end + sizes[-1]]}
         end += sizes[-1]
-    return _encoded(header), sizes
+    return _encode_header(header), sizes
 
 
-def _encoded(header: dict[str, Any]) -> bytes:
+def _encode_header(header: dict[str, Any]) -> bytes:
     """The header behind its length, padded so that the buffers are aligned."""
-    text = msgspec.json.encode(header)
-    text += b" " * (-len(text) % _ALIGN)
-    return _LENGTH.pack(len(text)) + text
+    header_json = msgspec.json.encode(header)
+    header_json += b" " * (-len(header_json) % _ALIGNMENT_BYTES)
+    return _HEADER_LENGTH.pack(len(header_json)) + header_json
 
 
 def unpack(buffer: Buffer) -> list[Tensor]:
     """The tensors of a blob, as views into it, ordered by their place in it. WireError (TooLarge) for whatever is not right:
     header length, JSON, dtype, shape times item size against the offsets, gaps, overlaps, names that come twice."""
-    view = _bytes(buffer)
-    text = _header_text(view)
-    data = view[_LENGTH.size + len(text) :]
-    places = (_places if len(text) <= _REMEMBERED_BYTES else _places.__wrapped__)(text, len(data))
-    return [Tensor(name, dtype, shape, data[place]) for name, dtype, shape, place in places]
+    view = _byte_view(buffer)
+    header_json = _read_header_json(view)
+    data = view[_HEADER_LENGTH.size + len(header_json) :]
+    slices = (_tensor_slices if len(header_json) <= _MAX_CACHED_HEADER_BYTES else _tensor_slices.__wrapped__)(header_json, len(data))
+    return [Tensor(name, dtype, shape, data[data_slice]) for name, dtype, shape, data_slice in slices]
 
 
 @lru_cache(maxsize=16)
-def _places(text: bytes, data_bytes: int) -> tuple[tuple[str, str, tuple[int, ...], slice], ...]:
+def _tensor_slices(header_json: bytes, data_bytes: int) -> tuple[tuple[str, str, tuple[int, ...], slice], ...]:
     """(name, dtype, shape, place) of the tensors of a header with so many bytes behind it."""
-    header = _decoded(text)
-    entries: list[tuple[int, int, str, _Entry]] = []
-    _metadata(header)
+    header = _decode_header(header_json)
+    entries: list[tuple[int, int, str, _HeaderEntry]] = []
+    _parse_metadata(header)
     for name, value in header.items():
-        if name == METADATA:
+        if name == METADATA_KEY:
             continue
-        entry = _entry(name, value)
+        entry = _parse_entry(name, value)
         if len(entry.shape) > MAX_DIMENSIONS:
             raise TooLarge(len(entry.shape), MAX_DIMENSIONS, f"number of dimensions of tensor {name[:40]!r}", unit="")
-        first, last = entry.data_offsets
-        if first < 0 or last < first or last > data_bytes:
-            raise WireError(f"tensor {name[:40]!r} lies at {first}..{last} of {data_bytes} B", "offsets")
-        if size_bytes(entry.dtype, entry.shape) != last - first:
+        start, stop = entry.data_offsets
+        if start < 0 or stop < start or stop > data_bytes:
+            raise WireError(f"tensor {name[:40]!r} lies at {start}..{stop} of {data_bytes} B", "offsets")
+        if size_bytes(entry.dtype, entry.shape) != stop - start:
             size = size_bytes(entry.dtype, entry.shape)
-            raise WireError(f"tensor {name[:40]!r}: {entry.dtype} {entry.shape} is {size} B, its place has {last - first} B", "shape")
-        entries.append((first, last, name, entry))
+            raise WireError(f"tensor {name[:40]!r}: {entry.dtype} {entry.shape} is {size} B, its place has {stop - start} B", "shape")
+        entries.append((start, stop, name, entry))
     entries.sort(key=lambda entry: entry[:2])
-    end = 0
-    for first, last, name, _ in entries:
-        if first != end:
-            raise WireError(f"tensor {name[:40]!r} begins at {first}, the one before ends at {end}", "overlap" if first < end else "gap")
-        end = last
-    if end != data_bytes:
-        raise WireError(f"{data_bytes - end} B behind the last tensor", "gap")
-    return tuple((name, entry.dtype, tuple(entry.shape), slice(first, last)) for first, last, name, entry in entries)
+    previous_stop = 0
+    for start, stop, name, _ in entries:
+        if start != previous_stop:
+            raise WireError(
+                f"tensor {name[:40]!r} begins at {start}, the one before ends at {previous_stop}", "overlap" if start < previous_stop else "gap"
+            )
+        previous_stop = stop
+    if previous_stop != data_bytes:
+        raise WireError(f"{data_bytes - previous_stop} B behind the last tensor", "gap")
+    return tuple((name, entry.dtype, tuple(entry.shape), slice(start, stop)) for start, stop, name, entry in entries)
 
 
 def layout(tensors: Iterable[tuple[str, str, Iterable[int]]]) -> str:
@@ -156,27 +158,27 @@ def layout_of(buffer: Buffer) -> str:
     return layout((tensor.name, tensor.dtype, tensor.shape) for tensor in unpack(buffer))
 
 
-def _bytes(buffer: Buffer) -> memoryview:
+def _byte_view(buffer: Buffer) -> memoryview:
     view = memoryview(buffer)
     return view.cast("B") if view.nbytes else memoryview(b"")
 
 
-def _header_text(view: memoryview) -> bytes:
-    if len(view) > MOST_BYTES:
-        raise TooLarge(len(view), MOST_BYTES, "tensor blob")
-    if len(view) < _LENGTH.size:
+def _read_header_json(view: memoryview) -> bytes:
+    if len(view) > MAX_BLOB_BYTES:
+        raise TooLarge(len(view), MAX_BLOB_BYTES, "tensor blob")
+    if len(view) < _HEADER_LENGTH.size:
         raise WireError(f"{len(view)} B are no tensor blob: the header's length alone has 8 B", "truncated")
-    (length,) = _LENGTH.unpack_from(view)
+    (length,) = _HEADER_LENGTH.unpack_from(view)
     if length > MAX_HEADER_BYTES:
         raise TooLarge(length, MAX_HEADER_BYTES, "tensor header")
-    if length > len(view) - _LENGTH.size:
+    if length > len(view) - _HEADER_LENGTH.size:
         raise WireError(f"tensor header of {length} B in a blob of {len(view)} B", "truncated")
-    return bytes(view[_LENGTH.size : _LENGTH.size + length])
+    return bytes(view[_HEADER_LENGTH.size : _HEADER_LENGTH.size + length])
 
 
-def _decoded(text: bytes) -> dict[str, Any]:
+def _decode_header(header_json: bytes) -> dict[str, Any]:
     try:
-        header = json.loads(str(text, "utf-8", "replace"), object_pairs_hook=_pairs)
+        header = json.loads(str(header_json, "utf-8", "replace"), object_pairs_hook=_dict_without_duplicates)
     except (ValueError, RecursionError) as error:
         raise WireError(f"tensor header: {error}") from None
     if not isinstance(header, dict):
@@ -186,35 +188,35 @@ def _decoded(text: bytes) -> dict[str, Any]:
     return header
 
 
-def _pairs(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _dict_without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """A JSON object whose names are all different: decoders that keep the last one would hide the others."""
-    found = dict(pairs)
-    if len(found) != len(pairs):
+    json_object = dict(pairs)
+    if len(json_object) != len(pairs):
         raise WireError("a name comes twice in a tensor header", "duplicate_name")
-    return found
+    return json_object
 
 
-def _metadata(header: dict[str, Any]) -> dict[str, str]:
+def _parse_metadata(header: dict[str, Any]) -> dict[str, str]:
     try:
-        return msgspec.convert(header.get(METADATA, {}), dict[str, str])
+        return msgspec.convert(header.get(METADATA_KEY, {}), dict[str, str])
     except msgspec.ValidationError as error:
         raise WireError(f"tensor metadata: {error}") from None
 
 
-def _entry(name: str, value: Any) -> _Entry:
+def _parse_entry(name: str, value: Any) -> _HeaderEntry:
     try:
-        return msgspec.convert(value, _Entry)
+        return msgspec.convert(value, _HeaderEntry)
     except msgspec.ValidationError as error:
         raise WireError(f"tensor {name[:40]!r}: {error}") from None
 
 
 def metadata(buffer: Buffer) -> dict[str, str]:
     """The metadata of a blob. WireError as of unpack()."""
-    return _metadata(_decoded(_header_text(_bytes(buffer))))
+    return _parse_metadata(_decode_header(_read_header_json(_byte_view(buffer))))
 
 
-def labelled(buffer: Buffer, metadata: dict[str, str]) -> tuple[bytes, memoryview]:
+def replace_metadata(buffer: Buffer, metadata: dict[str, str]) -> tuple[bytes, memoryview]:
     """(header, buffers) of the same tensors with other metadata; written one after the other they are a file. WireError as of unpack()."""
-    view = _bytes(buffer)
-    text = _header_text(view)
-    return _encoded({**_decoded(text), METADATA: metadata}), view[_LENGTH.size + len(text) :]
+    view = _byte_view(buffer)
+    header_json = _read_header_json(view)
+    return _encode_header({**_decode_header(header_json), METADATA_KEY: metadata}), view[_HEADER_LENGTH.size + len(header_json) :]

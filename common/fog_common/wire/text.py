@@ -7,33 +7,35 @@ import unicodedata
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-LONGEST: Final = 2000
-_SPACES: Final = str.maketrans("\n\r\t\v\f", "     ")
-_HIDDEN: Final = frozenset({"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"})
+MAX_TEXT_LENGTH: Final = 2000
+_WHITESPACE_TO_SPACE: Final = str.maketrans("\n\r\t\v\f", "     ")
+_UNPRINTABLE_CATEGORIES: Final = frozenset({"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"})
 """Categories of characters that move the cursor, change the order of letters, begin a line, or show nothing."""
 
 
-def printable(text: str, longest: int = LONGEST) -> str:
-    """One line of visible characters, cut behind `longest`; what is hidden becomes '�'."""
-    if len(text) <= longest and text.isascii() and text.isprintable():
+def printable(text: str, max_length: int = MAX_TEXT_LENGTH) -> str:
+    """One line of visible characters, cut behind `max_length`; what is hidden becomes '�'."""
+    if len(text) <= max_length and text.isascii() and text.isprintable():
         return text
-    cut = text if len(text) <= longest else text[: longest - 1] + "…"
-    return "".join("�" if unicodedata.category(letter) in _HIDDEN else letter for letter in cut.translate(_SPACES))
+    truncated = text if len(text) <= max_length else text[: max_length - 1] + "…"
+    return "".join(
+        "�" if unicodedata.category(character) in _UNPRINTABLE_CATEGORIES else character for character in truncated.translate(_WHITESPACE_TO_SPACE)
+    )
 
 
-def gist(text: str) -> str:
+def mask_paths_and_numbers(text: str) -> str:
     """A worker's words without paths and numbers, by which one mistake reads differently on each node."""
     return re.sub(r"(?<![\w/])/[^\s,;:]+|(?<![\w.-])\d[\d.,]*", "#", text)
 
 
-def listed(names: Sequence[str], most: int = 5) -> str:
+def format_list(names: Sequence[str], max_names: int = 5) -> str:
     """'pi-1, pi-2 and 10 more'."""
-    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
+    return ", ".join(names[:max_names]) + (f" and {len(names) - max_names} more" if len(names) > max_names else "")
 
 
-def by_text(remarks: Iterable[tuple[str, str]], most: int = 3) -> list[str]:
+def group_nodes_by_text(node_texts: Iterable[tuple[str, str]], max_names: int = 3) -> list[str]:
     """Return 'pi-1, pi-2: TEXT' for each distinct text. remarks: (node, text)."""
-    nodes: dict[str, list[str]] = {}
-    for node, text in remarks:
-        nodes.setdefault(text, []).append(node)
-    return [f"{listed(names, most)}: {text}" for text, names in nodes.items()]
+    nodes_by_text: dict[str, list[str]] = {}
+    for node, text in node_texts:
+        nodes_by_text.setdefault(text, []).append(node)
+    return [f"{format_list(names, max_names)}: {text}" for text, names in nodes_by_text.items()]

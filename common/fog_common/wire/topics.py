@@ -25,10 +25,10 @@ class Topic:
 
     template: str
 
-    def at(self, **parts: str) -> str:
+    def format(self, **parts: str) -> str:
         """The topic with its levels filled in. ValueError for a part that is not a topic level."""
-        if bad := [part for part in parts.values() if not part or "+" in part or "#" in part or "/" in part]:
-            raise ValueError(f"not a topic level: {bad[0]!r}")
+        if invalid_parts := [part for part in parts.values() if not part or "+" in part or "#" in part or "/" in part]:
+            raise ValueError(f"not a topic level: {invalid_parts[0]!r}")
         return self.template.format(**parts)
 
     def filter(self, **parts: str) -> str:
@@ -38,9 +38,9 @@ class Topic:
 
 D2D = Topic(PREFIX + "/{fleet}/d2d/{site}/{node}/{sender}/{kind}")
 """To a node of the sender's own site: never bridged."""
-TO = Topic(PREFIX + "/{fleet}/to/{site}/{node}/{sender}/{kind}")
+CROSS_SITE = Topic(PREFIX + "/{fleet}/to/{site}/{node}/{sender}/{kind}")
 """To a node of another site, or the coordinator: bridged."""
-CAST = Topic(PREFIX + "/{fleet}/cast/{scope}/{group}/{sender}/{kind}")
+BROADCAST = Topic(PREFIX + "/{fleet}/cast/{scope}/{group}/{sender}/{kind}")
 """One to a group ({job}~{role}), published once. scope: a site (never bridged) or `all` (bridged)."""
 PRESENCE = Topic(PREFIX + "/{fleet}/node/{node}/presence")
 REQUEST = Topic(PREFIX + "/{fleet}/ctl/{sender}/{kind}")
@@ -51,7 +51,7 @@ FILES: Final = "files"
 CONTROL: Final = "ctl"
 ENROL: Final = "enrol"
 ALL_SITES: Final = "all"
-SESSION_MARK: Final = "~"
+SESSION_SEPARATOR: Final = "~"
 """Between user and session in the name of a peer (fog_common.runtime.delivery.ingress_sessions); topics have the user alone."""
 
 
@@ -81,16 +81,16 @@ def parse(topic: str) -> Route:
 
 def inbox(fleet: str, site: str, node: str, sender: str, sender_site: str, kind: str) -> str:
     """The topic on which `sender` reaches `node`: d2d inside a site (the cloud is a site too), else, and for the coordinator, `to`."""
-    topic = D2D if site == sender_site and COORDINATOR not in (node, sender) else TO
-    return topic.at(fleet=fleet, site=site, node=node, sender=sender, kind=kind)
+    topic = D2D if site == sender_site and COORDINATOR not in (node, sender) else CROSS_SITE
+    return topic.format(fleet=fleet, site=site, node=node, sender=sender, kind=kind)
 
 
 def to_coordinator(fleet: str, sender: str, kind: str = CONTROL) -> str:
-    return TO.at(fleet=fleet, site=CLOUD_SITE, node=COORDINATOR, sender=sender, kind=kind)
+    return CROSS_SITE.format(fleet=fleet, site=CLOUD_SITE, node=COORDINATOR, sender=sender, kind=kind)
 
 
 def from_coordinator(fleet: str, site: str, node: str, kind: str = CONTROL) -> str:
-    return TO.at(fleet=fleet, site=site, node=node, sender=COORDINATOR, kind=kind)
+    return CROSS_SITE.format(fleet=fleet, site=site, node=node, sender=COORDINATOR, kind=kind)
 
 
 def files_kind(session: str = "") -> str:
@@ -115,25 +115,27 @@ def answer_filter(fleet: str, site: str, user: str, model: str) -> str:
     return f"{PREFIX}/{fleet}/+/{site}/{user}/+/{answer_kind(model)}"
 
 
-def seat(fleet: str, user: str) -> str:
+def connection_claim(fleet: str, user: str) -> str:
     """Where the program of this user of which only one may be connected claims its place (fog_common.bus.shared_state)."""
-    return D2D.at(fleet=fleet, site=ALL_SITES, node=user, sender=user, kind="seat")
+    return D2D.format(fleet=fleet, site=ALL_SITES, node=user, sender=user, kind="seat")
 
 
-def rally(fleet: str, site: str, node: str, job: str) -> str:
+def message_cost_probe(fleet: str, site: str, node: str, job: str) -> str:
     """Where a job's worker sends messages to itself to measure their cost (fog_agent.worker.message_cost)."""
-    return D2D.at(fleet=fleet, site=site, node=node, sender=node, kind=f"rally~{job}~")
+    return D2D.format(fleet=fleet, site=site, node=node, sender=node, kind=f"rally~{job}~")
 
 
-def group(job: str, role: str) -> str:
+def broadcast_group(job: str, role: str) -> str:
     return f"{job}~{role}"
 
 
 def inbox_filters(fleet: str, site: str, node: str, kind: str) -> list[str]:
     """Filters of a node's inbox of one kind."""
-    return [topic.filter(fleet=fleet, site=site, node=node, kind=kind) for topic in (D2D, TO)]
+    return [topic.filter(fleet=fleet, site=site, node=node, kind=kind) for topic in (D2D, CROSS_SITE)]
 
 
-def cast_filters(fleet: str, site: str, job: str, role: str, kind: str, sender: str = "") -> list[str]:
+def broadcast_filters(fleet: str, site: str, job: str, role: str, kind: str, sender: str = "") -> list[str]:
     """Filters of the casts to a role. sender: the node that publishes them; '' = any."""
-    return [CAST.filter(fleet=fleet, scope=scope, group=group(job, role), sender=sender or "+", kind=kind) for scope in (site, ALL_SITES)]
+    return [
+        BROADCAST.filter(fleet=fleet, scope=scope, group=broadcast_group(job, role), sender=sender or "+", kind=kind) for scope in (site, ALL_SITES)
+    ]

@@ -15,16 +15,16 @@ from fog_common.errors import WireError
 
 T = TypeVar("T")
 
-LARGEST: Final = 1 << 53
+MAX_SAFE_INTEGER: Final = 1 << 53
 """Up to here integers and floats are the same numbers in every language and database."""
 
-Whole = Annotated[int, Meta(ge=0, le=LARGEST)]
+NonNegativeInt = Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)]
 """A count, a label, a view, an incarnation, a number of bytes."""
 Round = Annotated[int, Meta(ge=0, le=1 << 40)]
 """A round or step. Those that follow one that a peer told are in the range of Whole, too."""
 SlotNumber = Annotated[int, Meta(ge=0, lt=10_000)]
 """A slot of a job's roster. Sets of slots are kept as bits, so that a large number would be a long string of them."""
-Label = Annotated[int, Meta(ge=-1, le=LARGEST)]
+CheckpointLabel = Annotated[int, Meta(ge=-1, le=MAX_SAFE_INTEGER)]
 """The label of a Save; -1: none."""
 Finite = Annotated[float, Meta(ge=-1e300, le=1e300)]
 """Neither NaN nor infinite."""
@@ -32,7 +32,7 @@ Moment = Annotated[float, Meta(ge=-1e100, le=1e100)]
 """A mean, of which sums of squares over all rows are finite, too."""
 AnyFloat = Annotated[float, Meta(description="a measurement, which may be NaN or infinite")]
 """Only for what a model gives: its reader has to look. Everything else is Finite."""
-Amount = Annotated[float, Meta(ge=0, le=LARGEST)]
+NonNegativeFloat = Annotated[float, Meta(ge=0, le=MAX_SAFE_INTEGER)]
 """Seconds, bytes, joules, FLOP/s … of which none is negative."""
 Ratio = Annotated[float, Meta(ge=0, le=1)]
 
@@ -40,7 +40,7 @@ Digest = Annotated[str, Meta(pattern=r"^([0-9a-f]{64}|~[!-.0-~]{0,127})\Z")]
 """A blob's name: BLAKE3 in 64 hex digits, or `~…` for bytes that are sent once. Without '/', as it becomes the name of a file."""
 Hash = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 """The name of a blob that may be stored: BLAKE3 in 64 hex digits."""
-Integer = Annotated[int, Meta(ge=-LARGEST, le=LARGEST)]
+Integer = Annotated[int, Meta(ge=-MAX_SAFE_INTEGER, le=MAX_SAFE_INTEGER)]
 Task = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9_-]{0,95}\Z")]
 """The id of a task: a role and a number. It becomes the name of a folder."""
 Tier = Annotated[str, Meta(pattern=r"^(thing|edge|fog|cloud)\Z", description="one of thing, edge, fog, cloud")]
@@ -55,37 +55,37 @@ CipherName = Literal["aes-gcm", "chacha20-poly1305"]
 ShortBytes = Annotated[bytes, Meta(max_length=256)]
 """A public key, a signature, a mark or a wrapped key."""
 
-Word = Annotated[str, Meta(max_length=128)]
+ShortStr = Annotated[str, Meta(max_length=128)]
 """A name or a version."""
 Text = Annotated[str, Meta(max_length=64_000)]
 """Sentences for a person; `fog_common.wire.text.printable` comes before a terminal, a log or a metric."""
 
-FEW: Final = 1000
+MAX_ITEMS: Final = 1000
 """Most things of a kind that one process tells of itself: data sets, counters, jobs, problems."""
-MANY: Final = 100_000
+MAX_FLEET_ITEMS: Final = 100_000
 """Most things of a kind in a fleet or a table: nodes, tasks, columns, classes."""
-Words = Annotated[tuple[Word, ...], Meta(max_length=FEW)]
-Texts = Annotated[tuple[Text, ...], Meta(max_length=FEW)]
-Names = Annotated[tuple[Text, ...], Meta(max_length=MANY)]
+ShortStrs = Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_ITEMS)]
+Texts = Annotated[tuple[Text, ...], Meta(max_length=MAX_ITEMS)]
+Names = Annotated[tuple[Text, ...], Meta(max_length=MAX_FLEET_ITEMS)]
 """Columns or classes, as people wrote them."""
-Dims = Annotated[tuple[Whole, ...], Meta(max_length=32)]
-Wholes = Annotated[tuple[Whole, ...], Meta(max_length=MANY)]
-Order = Annotated[tuple[tuple[SlotNumber, Round, Round], ...], Meta(max_length=FEW)]
+Dims = Annotated[tuple[NonNegativeInt, ...], Meta(max_length=32)]
+NonNegativeInts = Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_FLEET_ITEMS)]
+ArrivalOrder = Annotated[tuple[tuple[SlotNumber, Round, Round], ...], Meta(max_length=MAX_ITEMS)]
 """The updates of an asynchronous round as they arrived: (slot, its turn, round whose model the training began with; 0: the first weights)."""
-SaveLabels = Annotated[tuple[Label, ...], Meta(max_length=FEW)]
+CheckpointLabels = Annotated[tuple[CheckpointLabel, ...], Meta(max_length=MAX_ITEMS)]
 """Of Saves."""
-GaugeValues = Annotated[dict[Word, Finite], Meta(max_length=FEW)]
-NamedSums = Annotated[dict[Word, Amount], Meta(max_length=FEW)]
+GaugeValues = Annotated[dict[ShortStr, Finite], Meta(max_length=MAX_ITEMS)]
+CounterValues = Annotated[dict[ShortStr, NonNegativeFloat], Meta(max_length=MAX_ITEMS)]
 """Counters of one process, by name."""
-AllSums = Annotated[dict[Text, Annotated[float, Meta(ge=0, le=1e300)]], Meta(max_length=MANY)]
+FleetCounters = Annotated[dict[Text, Annotated[float, Meta(ge=0, le=1e300)]], Meta(max_length=MAX_FLEET_ITEMS)]
 """Sums over many processes, by name."""
-Builtins = Annotated[dict[str, Any], Meta(max_length=FEW)]
+Builtins = Annotated[dict[str, Any], Meta(max_length=MAX_ITEMS)]
 """A section of a file, decoded; fog_common.config checks what is in it."""
 
 
-def decoded(decoder: Decoder[T], content: bytes | bytearray | memoryview, what: str) -> T:
-    """Decode bytes from another node. WireError, whose text begins with `what`, if they do not fit the decoder's type."""
+def decode_checked(decoder: Decoder[T], content: bytes | bytearray | memoryview, subject: str) -> T:
+    """Decode bytes from another node. WireError, whose text begins with `subject`, if they do not fit the decoder's type."""
     try:
         return decoder.decode(content)
     except (MsgspecError, ValueError, RecursionError) as error:
-        raise WireError(f"{what}: {error}") from None
+        raise WireError(f"{subject}: {error}") from None

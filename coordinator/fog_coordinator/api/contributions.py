@@ -5,33 +5,33 @@ from __future__ import annotations
 from msgspec import UNSET, UnsetType
 
 from fog_common.wire.api.contributions import ContributionReport, NodeContribution
-from fog_coordinator.api.usage import by_node
+from fog_coordinator.api.usage import usage_by_node
 from fog_coordinator.core import Core
-from fog_coordinator.state.jobs.job_table import Entry
-from fog_learning.features.contributions import valued_metric
+from fog_coordinator.state.jobs.job_table import JobEntry
+from fog_learning.features.contributions import contribution_metric
 
 
-def contributions(core: Core, entry: Entry) -> ContributionReport | UnsetType:
+def contribution_report(core: Core, entry: JobEntry) -> ContributionReport | UnsetType:
     """UNSET unless the job asks for them. The gain of a slot goes to the node that has it now."""
     job = entry.job
     if "contributions" not in job.spec or (section := entry.file.valuation) is None:
         return UNSET
-    slots: dict[str, list[tuple[float, int, int]]] = {}
+    gains_by_node: dict[str, list[tuple[float, int, int]]] = {}
     for slot, node in enumerate(job.roster if entry.history.gains else ()):
-        slots.setdefault(node, []).append(entry.history.gains.get(slot, (0.0, 0, 0)))
-    gains, usage = {node: sum(gain for gain, _, _ in own) for node, own in slots.items()}, by_node(core, job)
-    whole = sum(max(0.0, gain) for gain in gains.values())
+        gains_by_node.setdefault(node, []).append(entry.history.gains.get(slot, (0.0, 0, 0)))
+    gains, usage = {node: sum(gain for gain, _, _ in slot_gains) for node, slot_gains in gains_by_node.items()}, usage_by_node(core, job)
+    total_gain = sum(max(0.0, gain) for gain in gains.values())
     nodes = tuple(
         NodeContribution(
             node=node,
             gain=gains[node],
-            share=gains[node] / whole if whole > 1e-30 else None,
-            rounds=max(rounds for _, rounds, _ in slots[node]),
-            pooled_rounds=max(pooled for _, _, pooled in slots[node]),
+            share=gains[node] / total_gain if total_gain > 1e-30 else None,
+            rounds=max(rounds for _, rounds, _ in gains_by_node[node]),
+            pooled_rounds=max(pooled for _, _, pooled in gains_by_node[node]),
             sent_bytes=usage[node].sent_bytes if node in usage else 0,
             received_bytes=usage[node].received_bytes if node in usage else 0,
             joules=job.node_joules.get(node),
         )
-        for node in sorted(slots, key=lambda node: (-gains[node], node))
+        for node in sorted(gains_by_node, key=lambda node: (-gains[node], node))
     )
-    return ContributionReport(by=section.by, metric=valued_metric(entry.file).title, nodes=nodes)
+    return ContributionReport(by=section.by, metric=contribution_metric(entry.file).title, nodes=nodes)

@@ -7,68 +7,68 @@ from typing import Final
 import msgspec
 
 from fog_common.errors import ConfigError, Refused
-from fog_common.sealing.vocabulary import words_of
-from fog_common.wire.api.jobs import JobNow, Submitted
+from fog_common.sealing.vocabulary import vocabulary_of
+from fog_common.wire.api.jobs import JobStateReply, JobSubmitted
 from fog_common.wire.api.requests import SubmitJob
-from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, FINISHED, PAUSED
+from fog_common.wire.api.states import CANCELLED, ENDED_STATES, FAILED, FINISHED, PAUSED
 from fog_common.wire.data.inputs import Inputs
-from fog_common.wire.security.privacy import NO_RDP
+from fog_common.wire.security.privacy import ZERO_RDP
 from fog_coordinator.api import job_status
 from fog_coordinator.api.models import check_owner
 from fog_coordinator.core import Core
-from fog_coordinator.jobs.version_pinning import inherited_base, inherited_inputs, pin, unpinned
+from fog_coordinator.jobs.version_pinning import inherited_base, inherited_inputs, pin_versions, unpinned_spec
 from fog_coordinator.planning import planner
 from fog_coordinator.registry.lineage import inherited_account
 from fog_coordinator.registry.projects import check_files
-from fog_coordinator.serving.lifecycle import check_service
+from fog_coordinator.serving.lifecycle import check_serving_job
 from fog_coordinator.state.jobs.job import Job, new_job
-from fog_learning.job.flower import as_submitted
+from fog_learning.job.flower import without_added_strategy
 from fog_learning.job.sections import job_spec
 
 MAX_SPEC_BYTES: Final = 64 * 1024
-MAX_WAITING: Final = 1000
+MAX_UNENDED_JOBS: Final = 1000
 """Jobs that have not ended; more are refused."""
 
 
-def submit(core: Core, now: float, user: str, id: str, question: SubmitJob) -> Submitted:
-    if len(question.token) > 64:
-        raise ConfigError(f"token: {len(question.token)} characters, at most 64")
-    token = f"{user}/{question.token}" if question.token else f"{user}/request/{id}"  # a request that came twice is one
-    if len(msgspec.msgpack.encode(question.spec)) > MAX_SPEC_BYTES:
+def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJob) -> JobSubmitted:
+    if len(request.token) > 64:
+        raise ConfigError(f"token: {len(request.token)} characters, at most 64")
+    token = f"{user}/{request.token}" if request.token else f"{user}/request/{request_id}"  # a request that came twice is one
+    if len(msgspec.msgpack.encode(request.spec)) > MAX_SPEC_BYTES:
         raise ConfigError(f"spec: larger than {MAX_SPEC_BYTES // 1024} KiB: too large for a job file")
-    file, method = core.check(question.spec)
-    planner.check(file, method)
-    for job in core.book.jobs:
+    file, method = core.check_job(request.spec)
+    planner.check_plannable(file, method)
+    for job in core.job_table.jobs:
         if job.token == token:
-            if as_submitted(unpinned(job.spec)) != as_submitted(unpinned(job_spec(file))):
+            if without_added_strategy(unpinned_spec(job.spec)) != without_added_strategy(unpinned_spec(job_spec(file))):
                 raise ConfigError(f"token: it was used for another job ({job.id}); choose a new one")
-            return Submitted(job=job.id, state=job_status.shown_state(core, job), repeated=True)
-    file, files = pin(file, method, core.models)
+            return JobSubmitted(job=job.id, state=job_status.displayed_state(core, job), repeated=True)
+    file, files = pin_versions(file, method, core.models)
     check_files(job_spec(file), core.files)
     if method.serves:
-        check_service(file, core.book, core.models, core.registry)
-    live = next((job for job in core.book.jobs if job.name == file.name and job.state not in ENDED), None)
-    if live is not None:
-        raise Refused(f"a job named {file.name!r} is {live.state.replace('_', ' ')}; cancel it, wait for its end, or choose another name")
-    if sum(job.state not in ENDED for job in core.book.jobs) >= MAX_WAITING:
-        raise Refused(f"{MAX_WAITING} jobs have not ended yet; cancel some first")
+        check_serving_job(file, core.job_table, core.models, core.node_table)
+    same_name_job = next((job for job in core.job_table.jobs if job.name == file.name and job.state not in ENDED_STATES), None)
+    if same_name_job is not None:
+        raise Refused(f"a job named {file.name!r} is {same_name_job.state.replace('_', ' ')}; cancel it, wait for its end, or choose another name")
+    if sum(job.state not in ENDED_STATES for job in core.job_table.jobs) >= MAX_UNENDED_JOBS:
+        raise Refused(f"{MAX_UNENDED_JOBS} jobs have not ended yet; cancel some first")
     job = new_job(file, method, job_spec(file), id=_free_id(core, file.name, user), user=user, token=token, submitted_at=now)
     job.files = files
-    job.heed(file, method)
+    job.apply_job_file(file, method)
     job.inputs = inherited_inputs(file, core.models)
-    job.weights = inherited_base(file, core.models)
-    job.inherited = inherited_account(job.spec, core.models)
+    job.initial_weights_digest = inherited_base(file, core.models)
+    job.inherited_privacy = inherited_account(job.spec, core.models)
     if file.privacy.dp:
-        job.rdp = NO_RDP
-    if method.gives_exports and job.pinned is not None and (version := core.models.get(*job.pinned)) is not None:
+        job.rdp = ZERO_RDP
+    if method.gives_exports and job.pinned_model is not None and (version := core.models.get(*job.pinned_model)) is not None:
         check_owner(core, user, version.ref, version.user)
-        if version.card is not None and version.card.inputs is not None and any(words_of(inputs := version.card.inputs)):
+        if version.card is not None and version.card.inputs is not None and any(vocabulary_of(inputs := version.card.inputs)):
             job.inputs = Inputs(inputs.shape, columns=inputs.columns)  # the way on which the words reach the node sealed
-    earlier = core.book.get(job.id)
-    if earlier is not None:
-        core.remove_job(now, earlier.job)
+    replaced_entry = core.job_table.get(job.id)
+    if replaced_entry is not None:
+        core.remove_job(now, replaced_entry.job)
     core.add_job(now, job)
-    return Submitted(job=job.id, state=job.state, repeated=False, replaced=earlier is not None)
+    return JobSubmitted(job=job.id, state=job.state, repeated=False, replaced=replaced_entry is not None)
 
 
 def _free_id(core: Core, name: str, user: str) -> str:
@@ -76,63 +76,67 @@ def _free_id(core: Core, name: str, user: str) -> str:
 
     A job that only nodes know has its name too: they would delete its checkpoints.
     """
-    id, number = name, 1
-    while core.adoption.holders(id) or (id in core.book and not _is_failed_try(core, core.book[id].job, name, user)):
+    job_id, number = name, 1
+    while core.adoption.nodes_with_job(job_id) or (job_id in core.job_table and not _is_failed_attempt(core, core.job_table[job_id].job, name, user)):
         number += 1
         suffix = f"-{number}"
-        id = name[: 32 - len(suffix)] + suffix
-    return id
+        job_id = name[: 32 - len(suffix)] + suffix
+    return job_id
 
 
-def _is_failed_try(core: Core, job: Job, name: str, user: str) -> bool:
+def _is_failed_attempt(core: Core, job: Job, name: str, user: str) -> bool:
     """Whether the job ended without a round and without a model, so that only its log is lost with it."""
-    empty = not (job.digest or job.own_digests) and not core.book[job.id].history.newest and not (job.serves and job.started_at is not None)
-    return empty and (job.name, job.user) == (name, user) and job_status.shown_state(core, job) in (FAILED, CANCELLED)
+    produced_nothing = (
+        not (job.digest or job.personalised_digests)
+        and not core.job_table[job.id].history.newest_round
+        and not (job.serves and job.started_at is not None)
+    )
+    return produced_nothing and (job.name, job.user) == (name, user) and job_status.displayed_state(core, job) in (FAILED, CANCELLED)
 
 
-def stop(core: Core, now: float, job: Job) -> JobNow:
-    if job.state in ENDED and not job.stop:
+def stop(core: Core, now: float, job: Job) -> JobStateReply:
+    if job.state in ENDED_STATES and not job.stop_reason:
         raise Refused(f"{job.id} is {job.state} already; nothing to stop")
-    if job.state not in ENDED and not (job.under_way or job.serves):
+    if job.state not in ENDED_STATES and not (job.under_way or job.serves):
         raise Refused(f"{job.id} is {job.state.replace('_', ' ')} and has no model yet; `fogctl job cancel {job.id}` ends it")
-    if not job.stop:  # a repeated stop is the same stop
+    if not job.stop_reason:  # a repeated stop is the same stop
         core.stop(now, job)
-    return JobNow(job=job.id, state=job.state)
+    return JobStateReply(job=job.id, state=job.state)
 
 
-def cancel(core: Core, now: float, job: Job, keep: bool) -> JobNow:
+def cancel(core: Core, now: float, job: Job, keep_model: bool) -> JobStateReply:
     if job.state in {FINISHED, FAILED}:
         raise Refused(f"{job.id} is {job.state} already; nothing to cancel")
-    if job.state not in ENDED:  # a repeated cancel is the same cancel
-        core.cancel(now, job, keep)
-    return JobNow(job=job.id, state=job.state)
+    if job.state not in ENDED_STATES:  # a repeated cancel is the same cancel
+        core.cancel(now, job, keep_model)
+    return JobStateReply(job=job.id, state=job.state)
 
 
-def pause(core: Core, now: float, user: str, job: Job) -> JobNow:
-    if job.state in ENDED:
+def pause(core: Core, now: float, user: str, job: Job) -> JobStateReply:
+    if job.state in ENDED_STATES:
         raise Refused(f"{job.id} is {job.state} already; nothing to pause")
-    if job.stop:
-        raise Refused(f"{job.id} is about to end ({job.stop}); nothing to pause")
+    if job.stop_reason:
+        raise Refused(f"{job.id} is about to end ({job.stop_reason}); nothing to pause")
     if job.state != PAUSED:
         core.pause(now, job, user)
-    return JobNow(job=job.id, state=job.state)
+    return JobStateReply(job=job.id, state=job.state)
 
 
-def resume(core: Core, now: float, user: str, job: Job) -> JobNow:
-    if job.state in ENDED:
+def resume(core: Core, now: float, user: str, job: Job) -> JobStateReply:
+    if job.state in ENDED_STATES:
         raise Refused(f"{job.id} is {job.state} already; nothing to resume")
     if job.state == PAUSED:
         core.resume(now, job, f"resumed by {user}")
-    return JobNow(job=job.id, state=job.state)
+    return JobStateReply(job=job.id, state=job.state)
 
 
-def remove(core: Core, now: float, job: Job, discard: str) -> None:
+def remove(core: Core, now: float, job: Job, discard_digest: str) -> None:
     """discard: see RemoveJob."""
-    if (state := job_status.shown_state(core, job)) not in ENDED:
+    if (state := job_status.displayed_state(core, job)) not in ENDED_STATES:
         raise Refused(f"{job.id} is {state.replace('_', ' ')}; end it first: `fogctl job cancel {job.id}`")
-    if (job.digest or next(iter(job.own_digests), "")) not in ("", discard):
+    if (job.digest or next(iter(job.personalised_digests), "")) not in ("", discard_digest):
         version = core.models.get(job.name, job.registered_as)
-        fate = "be lost" if version is None else f"stay only as {version.ref} in the registry"
-        raise Refused(f"{job.id} has a model, which would {fate}; `fogctl job result {job.id}` fetches it, --yes removes the job")
+        consequence = "be lost" if version is None else f"stay only as {version.ref} in the registry"
+        raise Refused(f"{job.id} has a model, which would {consequence}; `fogctl job result {job.id}` fetches it, --yes removes the job")
     core.remove_job(now, job)
-    core.files.release(now, (job.digest, *job.kept.values(), *job.own_digests))
+    core.files.release(now, (job.digest, *job.kept_digests.values(), *job.personalised_digests))

@@ -12,122 +12,131 @@ from msgspec import UNSET, UnsetType
 from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import RoundRecord
-from fog_common.transfer.number_sets import bits
-from fog_common.wire.api.class_metrics import ClassMetrics, ClassShown
-from fog_common.wire.api.jobs import ByteParts, Figure, JobStatus, JobSummary, RoundShown, SentBytes, TaskShown, WaitShown
+from fog_common.transfer.number_sets import set_bits
+from fog_common.wire.api.class_metrics import ClassInfo, ClassMetrics
+from fog_common.wire.api.jobs import BytesByUse, JobStatus, JobSummary, MetricInfo, RoundInfo, SentBytes, TaskInfo, WaitInfo
 from fog_common.wire.api.plans import StepBytes
-from fog_common.wire.api.states import ENDED, FAILED, PAUSED, PLACED, QUEUED, RUNNING, WAITING
-from fog_common.wire.byte_counters import SAVED, SENT_AS
+from fog_common.wire.api.states import ENDED_STATES, FAILED, PAUSED, PLACED_STATES, QUEUED, RUNNING, WAITING
+from fog_common.wire.byte_counters import CHECKPOINT_BYTES_COUNTER, SENT_COUNTER_BY_USE
 from fog_common.wire.control.messages import WorkerState
 from fog_coordinator.api import plans
-from fog_coordinator.api.contributions import contributions
+from fog_coordinator.api.contributions import contribution_report
 from fog_coordinator.api.link_traffic import link_bytes, transfers
-from fog_coordinator.api.nodes import ago
-from fog_coordinator.api.primary_metrics import absent_metrics, figures
-from fog_coordinator.api.row_movement import rows_moved
+from fog_coordinator.api.nodes import format_elapsed
+from fog_coordinator.api.primary_metrics import missing_metric_problems, primary_metric_infos
+from fog_coordinator.api.row_movement import row_movement_report
 from fog_coordinator.api.secure_aggregation import secure_aggregation_problems
-from fog_coordinator.api.serving_status import abridged, serving_line, serving_shown
-from fog_coordinator.api.slots import data_slots, evaluated_peer, node_ratings, own_models, peer_models, slot_pairs
-from fog_coordinator.api.source_values import sources
-from fog_coordinator.api.usage import RoundSums, by_round
-from fog_coordinator.api.waits import Said, root_state, waits
+from fog_coordinator.api.serving_status import abridge_serving_info, serving_info, serving_line
+from fog_coordinator.api.slots import data_slots, evaluated_peer, node_evaluations, peer_models, personalised_models, slot_pairs
+from fog_coordinator.api.source_values import source_infos
+from fog_coordinator.api.usage import RoundSums, usage_by_round
+from fog_coordinator.api.waits import JobWait, job_waits, root_state
 from fog_coordinator.core import Core
 from fog_coordinator.jobs import budgets
-from fog_coordinator.placement.row_consent import rows_stay
-from fog_coordinator.placement.tree import heads_with_data
-from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.placement.row_consent import row_move_refusals
+from fog_coordinator.placement.tree import heads_with_data_warning
+from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.history import ClosedRound
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.jobs.job_table import Entry
+from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.jobs.job_warnings import warning_lines
 from fog_coordinator.state.jobs.privacy_spent import job_privacy
 from fog_coordinator.state.jobs.worker_reports import worker_of, workers_of
-from fog_coordinator.state.problem_texts import mistakes
-from fog_coordinator.telemetry.missing_updates import idle_lines
-from fog_learning.core.class_counts import class_totals, confusion, consistent, counts_of, in_one_form
-from fog_learning.core.evaluation_sums import credible
-from fog_learning.core.job_metrics import COUNTED_ROUND
-from fog_learning.core.source_contributions import GAIN, by_slot, without_parts
+from fog_coordinator.state.problem_texts import merge_similar_problems
+from fog_coordinator.telemetry.missing_updates import missing_update_lines
+from fog_learning.core.class_counts import are_counts_consistent, canonical_class_counts, class_totals, confusion_matrix, extract_counts
+from fog_learning.core.evaluation_sums import is_plausible
+from fog_learning.core.job_metrics import CLASS_COUNTS_ROUND
+from fog_learning.core.source_contributions import GAIN_PREFIX, metrics_by_slot, without_breakdowns
 from fog_learning.features.differential_privacy import few_nodes_warning
 from fog_learning.job.sections import Budgets
-from fog_learning.validation.job_warnings import warnings_of_tasks
+from fog_learning.validation.job_warnings import flat_tree_warnings
 
 
 def class_metrics(job: Job) -> ClassMetrics | UnsetType:
     """Return UNSET unless the job has ended with counts of classes that are credible."""
-    counts, number = counts_of(job.numbers), job.numbers.get(COUNTED_ROUND, 0.0)
-    if not credible(number, 1, job.rounds) or not consistent(counts) or not (totals := class_totals(counts)):
+    counts, round_number = extract_counts(job.metrics), job.metrics.get(CLASS_COUNTS_ROUND, 0.0)
+    if not is_plausible(round_number, 1, job.rounds) or not are_counts_consistent(counts) or not (totals := class_totals(counts)):
         return UNSET
     names = dict(enumerate(job.inputs.classes if job.inputs is not None else ()))
     classes = tuple(
-        ClassShown(label=k, name=names.get(k, str(k))[:64], examples=int(each.labels), recall=each.recall, precision=each.precision, f1=each.f1)
-        for k, each in totals.items()
+        ClassInfo(
+            label=k,
+            name=names.get(k, str(k))[:64],
+            examples=int(class_total.labels),
+            recall=class_total.recall,
+            precision=class_total.precision,
+            f1=class_total.f1,
+        )
+        for k, class_total in totals.items()
     )
-    cells = confusion(in_one_form(counts))
+    cells = confusion_matrix(canonical_class_counts(counts))
     matrix = tuple(tuple(int(cells.get((true, predicted), 0)) for predicted in totals) for true in totals) if cells else ()
-    return ClassMetrics(round=int(number), classes=classes, confusion=matrix)
+    return ClassMetrics(round=int(round_number), classes=classes, confusion=matrix)
 
 
 MAX_ROUNDS = 2000
 """Rounds of the history in one reply; ask again with `after` for more."""
-MAX_ORDER = 50_000
+MAX_ARRIVALS = 50_000
 """Updates of asynchronous rounds in one reply."""
-MAX_ABSENT = 30
+MAX_ABSENT_SLOTS = 30
 """Slots that a round names in a reply."""
-LINGER_S = 300.0
+SHOW_ENDED_FOR_S = 300.0
 """Seconds for which an ended job is shown beside those that run."""
 
 
 # -- jobs ----------------------------------------------------------------------------------
 
 
-def named_job(core: Core, name: str) -> Job:
-    if name not in core.book:
-        raise ConfigError(f"job {name!r}: {config.suggest(name, sorted(core.book.names), 'job') if len(core.book) else 'there are no jobs yet'}")
-    return core.book[name].job
+def require_job(core: Core, name: str) -> Job:
+    if name not in core.job_table:
+        raise ConfigError(
+            f"job {name!r}: {config.unknown_name_message(name, sorted(core.job_table.names), 'job') if len(core.job_table) else 'there are no jobs yet'}"
+        )
+    return core.job_table[name].job
 
 
-def summary(core: Core, now: float, job: Job, whole: bool = False) -> JobSummary:
+def summary(core: Core, now: float, job: Job, with_all_nodes: bool = False) -> JobSummary:
     """whole: with all nodes of a serving job."""
-    serving = serving_shown(core, job)
+    serving = serving_info(core, job)
     return JobSummary(
         job=job.id,
         name=job.name,
         method=job.method,
-        state=shown_state(core, job),
-        line=line(core, now, job) if serving is None else serving_line(job, serving),
-        serving=serving if whole or serving is None else abridged(serving),
+        state=displayed_state(core, job),
+        line=status_line(core, now, job) if serving is None else serving_line(job, serving),
+        serving=serving if with_all_nodes or serving is None else abridge_serving_info(serving),
         round=current_round(core, job),
         rounds=job.rounds,
         nodes=len(job.roster),
         submitted_at=job.submitted_at,
         started_at=job.started_at,
         ended_at=job.ended_at,
-        paused_s=job.stood_s(job.ended_at if job.ended_at is not None else now),
-        why=job.why,
-        headline=figures(core.book[job.id]),
+        paused_s=job.total_paused_s(job.ended_at if job.ended_at is not None else now),
+        why=job.reason,
+        headline=primary_metric_infos(core.job_table[job.id]),
     )
 
 
-def shown_state(core: Core, job: Job) -> str:
+def displayed_state(core: Core, job: Job) -> str:
     """A job whose workers are just ending is shown as running: its figures are not complete."""
-    return RUNNING if job.id in core.ending else job.state
+    return RUNNING if job.id in core.ending_jobs else job.state
 
 
 def is_recent(job: Job, now: float) -> bool:
     """Whether figures of the job are still shown beside those of the fleet."""
-    return job.state not in ENDED or job.ended_at is None or now - job.ended_at < LINGER_S
+    return job.state not in ENDED_STATES or job.ended_at is None or now - job.ended_at < SHOW_ENDED_FOR_S
 
 
-def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
-    entry, sent = core.book[job.id], job.sent()
-    records = [item.record for item in entry.history.after(0)]
-    short = summary(core, now, job, whole=True)
-    slots = dict(sorted((seat.slot, seat.node) for seat in job.seats if seat.slot >= 0))
-    averaged = peer_models(job, slots)
-    sums, owners = by_round(core, job), () if job.serves else data_slots(entry)
+def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
+    entry, sent = core.job_table[job.id], job.sent_bytes()
+    records = [closed_round.record for closed_round in entry.history.rounds_after(0)]
+    job_summary = summary(core, now, job, with_all_nodes=True)
+    nodes_by_slot = dict(sorted((assignment.slot, assignment.node) for assignment in job.assignments if assignment.slot >= 0))
+    averaged_peers = peer_models(job, nodes_by_slot)
+    sums, slot_infos = usage_by_round(core, job), () if job.serves else data_slots(entry)
     return JobStatus(
-        **msgspec.structs.asdict(short),
+        **msgspec.structs.asdict(job_summary),
         now=now,
         view=job.view,
         user=job.user,
@@ -137,67 +146,82 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         refused=job.refused,
         problems=(
             *job.problems,
-            *idle_lines(entry),
+            *missing_update_lines(entry),
             *secure_aggregation_problems(entry),
-            *absent_metrics(entry),
+            *missing_metric_problems(entry),
             *_keys_without_effect(core, job),
-            *_troubles(core, job),
+            *_worker_problems(core, job),
         ),
-        waits=tuple(_wait(said, now) for said in waits(core, now, job)),
-        watching=tuple(name for name in job.watching if (node := core.registry.get(name)) and node.online) if job.state in PLACED else (),
-        tasks=_tasks(core, job),
-        history=tuple(_round(item, sums[item.record.round], short.headline, slots) for item in _page(entry.history.after(after))),
-        metrics=without_parts(job.numbers) if averaged else _metrics(job, records),  # no figure of one peer's model may pass for the result's
+        waits=tuple(_wait_info(wait, now) for wait in job_waits(core, now, job)),
+        watching=tuple(name for name in job.standby_nodes if (node := core.node_table.get(name)) and node.online)
+        if job.state in PLACED_STATES
+        else (),
+        tasks=_task_infos(core, job),
+        history=tuple(
+            _round_info(closed_round, sums[closed_round.record.round], job_summary.headline, nodes_by_slot)
+            for closed_round in _first_page(entry.history.rounds_after(after_round))
+        ),
+        metrics=without_breakdowns(job.metrics)
+        if averaged_peers
+        else _latest_metrics(job, records),  # no figure of one peer's model may pass for the result's
         bytes=SentBytes(up=sent.up, down=sent.down, d2d=sent.d2d, cast=sent.cast, ctl=sent.ctl, total=sent.payload, ideal=job.ideal_bytes()),
-        byte_parts=_byte_parts(entry, records),
+        byte_parts=_bytes_by_use(entry, records),
         link_bytes=link_bytes(core, job),
         transfers=transfers(core, job),
         warnings=warning_lines(job),
         energy_j=job.energy(),
-        slots_move=any(seat.roams for seat in job.seats),
+        slots_move=any(assignment.dataless_slot for assignment in job.assignments),
         step_bytes=_step_bytes(entry, records),
-        plan=plans.report(job, entry.history, sums),
-        sources=sources(entry),
-        contributions=contributions(core, entry),
-        slots=owners,
-        by_node=node_ratings(entry, owners),
-        own_models=own_models(job),
+        plan=plans.plan_report(job, entry.history, sums),
+        sources=source_infos(entry),
+        contributions=contribution_report(core, entry),
+        slots=slot_infos,
+        by_node=node_evaluations(entry, slot_infos),
+        own_models=personalised_models(job),
         pairs=slot_pairs(entry),
         class_metrics=class_metrics(job),
-        peer_models=averaged,
+        peer_models=averaged_peers,
         spec=job.spec,
-        budgets=tuple(use.body() for use in uses(core, job, now)),
-        buddies=dict(job.buddies),
+        budgets=tuple(usage.to_api() for usage in budget_usages(core, job, now)),
+        buddies=dict(job.replica_holders),
         digest=job.digest,
         version=version.ref if (version := core.models.get(job.name, job.registered_as)) is not None else "",
         module=job.module,
-        heads_with_data=heads_with_data(job) or "",
-        rows_stay=rows_stay(job, core.registry) if job.state in PLACED else (),
-        rows_moved=rows_moved(job, records),
+        heads_with_data=heads_with_data_warning(job) or "",
+        rows_stay=row_move_refusals(job, core.node_table) if job.state in PLACED_STATES else (),
+        rows_moved=row_movement_report(job, records),
     )
 
 
-def _byte_parts(entry: Entry, records: Sequence[RoundRecord]) -> ByteParts:
+def _bytes_by_use(entry: JobEntry, records: Sequence[RoundRecord]) -> BytesByUse:
     job = entry.job
-    parts: dict[str, int] = {use: int(entry.tally.sums.get(name, 0.0)) for use, name in SENT_AS.items()}
+    parts: dict[str, int] = {use: int(entry.worker_counters.sums.get(name, 0.0)) for use, name in SENT_COUNTER_BY_USE.items()}
     try:
         dense = plans.dense_bytes(job, entry.file, records)
     except ConfigError:
         dense = None
-    return ByteParts(**parts, unknown=max(0, job.sent().payload - sum(parts.values())), saved=int(entry.tally.sums.get(SAVED, 0.0)), dense=dense)
+    return BytesByUse(
+        **parts,
+        unknown=max(0, job.sent_bytes().payload - sum(parts.values())),
+        saved=int(entry.worker_counters.sums.get(CHECKPOINT_BYTES_COUNTER, 0.0)),
+        dense=dense,
+    )
 
 
 def _keys_without_effect(core: Core, job: Job) -> list[str]:
     try:
         if job.started_at is None:
             return []
-        file = core.book[job.id].file
-        return [*warnings_of_tasks(file, {seat.role for seat in job.seats}), *map(": ".join, few_nodes_warning(file, len(job.roster)).items())]
+        file = core.job_table[job.id].file
+        return [
+            *flat_tree_warnings(file, {assignment.role for assignment in job.assignments}),
+            *map(": ".join, few_nodes_warning(file, len(job.roster)).items()),
+        ]
     except ConfigError:
         return []
 
 
-def _step_bytes(entry: Entry, records: Sequence[RoundRecord]) -> StepBytes | None:
+def _step_bytes(entry: JobEntry, records: Sequence[RoundRecord]) -> StepBytes | None:
     try:
         file = entry.file
     except ConfigError:
@@ -207,144 +231,154 @@ def _step_bytes(entry: Entry, records: Sequence[RoundRecord]) -> StepBytes | Non
 
 def current_round(core: Core, job: Job) -> int:
     """The round that is open, or the last one that was closed."""
-    newest = core.book[job.id].last_round
+    newest_round = core.job_table[job.id].last_round
     state = root_state(core, job)
-    return newest if state is None or job.state != RUNNING else max(newest, state[0].round)
+    return newest_round if state is None or job.state != RUNNING else max(newest_round, state[0].round)
 
 
-def line(core: Core, now: float, job: Job) -> str:
+def status_line(core: Core, now: float, job: Job) -> str:
     """One sentence: where the job is and what it waits for."""
-    if job.id in core.ending:
-        return waits(core, now, job)[0].what
-    if job.state in ENDED:
-        history = core.book[job.id].history
-        rounds = f" after {history.newest} of {job.rounds} rounds" if job.rounds else ""
-        idle = [] if job.state == FAILED else idle_lines(core.book[job.id])
-        why = "; ".join(text for text in (job.why, *idle) if text)
-        if (rest := why.removeprefix(f"{job.state} ")) != why:
-            return f"{job.state}{rounds}, {rest}"  # cancelled after 3 of 9 rounds, by its user
-        return f"{job.state}{rounds}{f': {why}' if why else ''}"
+    if job.id in core.ending_jobs:
+        return job_waits(core, now, job)[0].text
+    if job.state in ENDED_STATES:
+        history = core.job_table[job.id].history
+        rounds = f" after {history.newest_round} of {job.rounds} rounds" if job.rounds else ""
+        missing_lines = [] if job.state == FAILED else missing_update_lines(core.job_table[job.id])
+        reason = "; ".join(text for text in (job.reason, *missing_lines) if text)
+        if (reason_suffix := reason.removeprefix(f"{job.state} ")) != reason:
+            return f"{job.state}{rounds}, {reason_suffix}"  # cancelled after 3 of 9 rounds, by its user
+        return f"{job.state}{rounds}{f': {reason}' if reason else ''}"
     if job.state == PAUSED:
-        return f"{job.why} after {current_round(core, job)} of {job.rounds} rounds; `fogctl job resume {job.id}` resumes it"
-    found = waits(core, now, job)
+        return f"{job.reason} after {current_round(core, job)} of {job.rounds} rounds; `fogctl job resume {job.id}` resumes it"
+    current_waits = job_waits(core, now, job)
     if job.state in {WAITING, QUEUED}:
-        return found[0].what
-    texts = [_sentence(wait, now) for wait in found if not wait.minor]
+        return current_waits[0].text
+    texts = [_format_wait(wait, now) for wait in current_waits if not wait.minor]
     if job.state == RUNNING:
-        head = f"round {current_round(core, job)}: " if job.rounds else ""
-        return head + ("; ".join(texts) if texts else "computing")
+        prefix = f"round {current_round(core, job)}: " if job.rounds else ""
+        return prefix + ("; ".join(texts) if texts else "computing")
     return "; ".join(texts) or job.state
 
 
-def _sentence(wait: Said, now: float) -> str:
+def _format_wait(wait: JobWait, now: float) -> str:
     if wait.until is None:
-        return wait.what + ago(now, wait.since)
-    return f"{wait.what} {max(0.0, wait.until - now):.0f} s at the latest"
+        return wait.text + format_elapsed(now, wait.since)
+    return f"{wait.text} {max(0.0, wait.until - now):.0f} s at the latest"
 
 
-def _wait(said: Said, now: float) -> WaitShown:
-    return WaitShown(
-        what=said.what,
-        who=said.who,
-        since=said.since,
-        until=said.until,
-        since_s=max(0.0, now - said.since),
-        until_s=None if said.until is None else max(0.0, said.until - now),
-        minor=said.minor,
+def _wait_info(wait: JobWait, now: float) -> WaitInfo:
+    return WaitInfo(
+        what=wait.text,
+        who=wait.nodes,
+        since=wait.since,
+        until=wait.until,
+        since_s=max(0.0, now - wait.since),
+        until_s=None if wait.until is None else max(0.0, wait.until - now),
+        minor=wait.minor,
     )
 
 
-def _troubles(core: Core, job: Job) -> list[str]:
+def _worker_problems(core: Core, job: Job) -> list[str]:
     """Problems that workers report while they run (a full disk), the same one of several nodes once."""
-    if job.state in ENDED:
+    if job.state in ENDED_STATES:
         return []
-    found: list[tuple[str, str]] = []
-    for name, worker in workers_of(job, core.registry).items():
+    problems: list[tuple[str, str]] = []
+    for name, worker in workers_of(job, core.node_table).items():
         if worker.phase != "exited" and worker.waited_s is None:
-            found += [(name, text) for text in worker.problems if f"{name}: {text}" not in job.problems]
-    return mistakes(found)
+            problems += [(name, text) for text in worker.problems if f"{name}: {text}" not in job.problems]
+    return merge_similar_problems(problems)
 
 
-def _tasks(core: Core, job: Job) -> tuple[TaskShown, ...]:
-    history = core.book[job.id].history
-    last = _last_rounds(history.after(0), [seat.slot for seat in job.seats if seat.slot >= 0])
-    return tuple(task_shown(core, job, seat, last.get(seat.slot, 0) if seat.slot >= 0 else history.newest) for seat in job.seats)
+def _task_infos(core: Core, job: Job) -> tuple[TaskInfo, ...]:
+    history = core.job_table[job.id].history
+    last_rounds = _last_rounds(history.rounds_after(0), [assignment.slot for assignment in job.assignments if assignment.slot >= 0])
+    return tuple(
+        task_info(core, job, assignment, last_rounds.get(assignment.slot, 0) if assignment.slot >= 0 else history.newest_round)
+        for assignment in job.assignments
+    )
 
 
 def _last_rounds(rounds: Sequence[ClosedRound], slots: Sequence[int]) -> dict[int, int]:
     """Slot -> the last closed round in which it counted; a round that names no slots counts for all."""
-    last: dict[int, int] = {}
-    left = sum(1 << slot for slot in set(slots))
-    for item in reversed(rounds):
-        counted = left & int.from_bytes(item.record.slots, "little") if item.record.slots else left
-        left ^= counted
-        while counted:
-            slot = counted.bit_length() - 1
-            last[slot], counted = item.record.round, counted ^ (1 << slot)
-        if not left:
+    last_rounds: dict[int, int] = {}
+    remaining_mask = sum(1 << slot for slot in set(slots))
+    for closed_round in reversed(rounds):
+        counted_mask = remaining_mask & int.from_bytes(closed_round.record.slots, "little") if closed_round.record.slots else remaining_mask
+        remaining_mask ^= counted_mask
+        while counted_mask:
+            slot = counted_mask.bit_length() - 1
+            last_rounds[slot], counted_mask = closed_round.record.round, counted_mask ^ (1 << slot)
+        if not remaining_mask:
             break
-    return last
+    return last_rounds
 
 
-def task_shown(core: Core, job: Job, seat: Seat, last_round: int) -> TaskShown:
+def task_info(core: Core, job: Job, assignment: Assignment, last_round: int) -> TaskInfo:
     """last_round: shown for a task that reports none, because it has ended, starts again, or its node is away."""
-    worker: WorkerState | None = None if job.state in ENDED else worker_of(job, core.registry.get(seat.node))
-    state = next((state for state in worker.tasks if state.task == seat.task), None) if worker is not None else None
-    return TaskShown(
-        task=seat.task,
-        role=seat.role,
-        slot=seat.slot,
-        parent=seat.parent,
-        node=seat.node,
-        site=seat.site,
-        tier=seat.tier,
-        live=seat.incarnation > 0 and job.state not in ENDED,
-        incarnation=seat.incarnation,
-        since=seat.since,
+    worker: WorkerState | None = None if job.state in ENDED_STATES else worker_of(job, core.node_table.get(assignment.node))
+    state = next((state for state in worker.tasks if state.task == assignment.task), None) if worker is not None else None
+    return TaskInfo(
+        task=assignment.task,
+        role=assignment.role,
+        slot=assignment.slot,
+        parent=assignment.parent,
+        node=assignment.node,
+        site=assignment.site,
+        tier=assignment.tier,
+        live=assignment.incarnation > 0 and job.state not in ENDED_STATES,
+        incarnation=assignment.incarnation,
+        since=assignment.live_since_view,
         round=state.round if state is not None and state.round else last_round,
-        labels=state.labels if state is not None else (),
-        note=state.note if state is not None else "",
+        labels=state.checkpoint_labels if state is not None else (),
+        note=state.status_note if state is not None else "",
         phase=worker.phase if worker is not None else "",
         rss_bytes=worker.gauges.get("rss_bytes") if worker is not None else None,
     )
 
 
-def _page(rounds: list[ClosedRound]) -> list[ClosedRound]:
+def _first_page(rounds: list[ClosedRound]) -> list[ClosedRound]:
     """The first of these rounds that fit into one reply."""
     first = rounds[:MAX_ROUNDS]
-    return first[: bisect_right(list(accumulate(len(item.record.order) + len(by_slot(item.record.numbers, GAIN)) for item in first)), MAX_ORDER)]
+    return first[
+        : bisect_right(
+            list(
+                accumulate(len(closed_round.record.order) + len(metrics_by_slot(closed_round.record.numbers, GAIN_PREFIX)) for closed_round in first)
+            ),
+            MAX_ARRIVALS,
+        )
+    ]
 
 
-def _round(item: ClosedRound, sums: RoundSums, figures: tuple[Figure, ...], slots: dict[int, str]) -> RoundShown:
+def _round_info(closed_round: ClosedRound, sums: RoundSums, primary_metrics: tuple[MetricInfo, ...], nodes_by_slot: dict[int, str]) -> RoundInfo:
     """slots: of the whole job, in order, with their nodes."""
-    record = item.record
-    return RoundShown(
+    record = closed_round.record
+    return RoundInfo(
         round=record.round,
         wall_s=record.closed_at,
         updates=record.updates,
         examples=record.examples,
         **msgspec.structs.asdict(sums),
-        absent=() if record.updates == len(slots) else tuple(islice(_absent(record, slots), MAX_ABSENT)),
+        absent=() if record.updates == len(nodes_by_slot) else tuple(islice(_absent_slots(record, nodes_by_slot), MAX_ABSENT_SLOTS)),
         order=record.order,
-        numbers={**dict.fromkeys((figure.name for figure in figures), None), **without_parts(record.numbers)},
-        evaluated_peer=evaluated_peer(record, slots),
-        gains=tuple(sorted(by_slot(record.numbers, GAIN).items())) or UNSET,
+        numbers={**dict.fromkeys((metric.name for metric in primary_metrics), None), **without_breakdowns(record.numbers)},
+        evaluated_peer=evaluated_peer(record, nodes_by_slot),
+        gains=tuple(sorted(metrics_by_slot(record.numbers, GAIN_PREFIX).items())) or UNSET,
     )
 
 
-def _absent(record: RoundRecord, slots: dict[int, str]) -> Iterator[int]:
+def _absent_slots(record: RoundRecord, nodes_by_slot: dict[int, str]) -> Iterator[int]:
     """The slots that a round neither counted nor left out, without a step for each of the others."""
-    width = next(reversed(slots), 0) // 8 + 1 if record.slots else 0
-    rest = (1 << 8 * width) - 1 & ~int.from_bytes(record.slots[:width], "little") & ~int.from_bytes(record.unchosen[:width], "little")
-    return (slot for slot in bits(rest) if slot in slots)
+    width = next(reversed(nodes_by_slot), 0) // 8 + 1 if record.slots else 0
+    absent_mask = (1 << 8 * width) - 1 & ~int.from_bytes(record.slots[:width], "little") & ~int.from_bytes(record.unchosen[:width], "little")
+    return (slot for slot in set_bits(absent_mask) if slot in nodes_by_slot)
 
 
-def _metrics(job: Job, records: Sequence[RoundRecord]) -> dict[str, float]:
-    last: dict[str, float] = {}
+def _latest_metrics(job: Job, records: Sequence[RoundRecord]) -> dict[str, float]:
+    latest: dict[str, float] = {}
     for record in records:
-        last.update(record.numbers)
-    return without_parts({**last, **job.numbers})
+        latest.update(record.numbers)
+    return without_breakdowns({**latest, **job.metrics})
 
 
-def uses(core: Core, job: Job, now: float) -> list[budgets.Use]:
-    return budgets.uses(job, msgspec.convert(job.spec.get("budgets", {}), Budgets), core.book[job.id].tally, now)
+def budget_usages(core: Core, job: Job, now: float) -> list[budgets.BudgetUsage]:
+    return budgets.budget_usages(job, msgspec.convert(job.spec.get("budgets", {}), Budgets), core.job_table[job.id].worker_counters, now)

@@ -8,25 +8,35 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, FogError, Refused
-from fog_common.wire.api.models import LATEST, ModelDetails, ModelList, ModelRemoved, ModelRow, ModelTagged, ModelVersion, Pushed, split_reference
+from fog_common.wire.api.models import (
+    LATEST,
+    ModelDetails,
+    ModelList,
+    ModelPushed,
+    ModelRemoved,
+    ModelRow,
+    ModelTagged,
+    ModelVersion,
+    split_reference,
+)
 from fog_common.wire.api.requests import PushModel, PushModule, PushWeights, ReadModel, ReadPush, TagModel
 from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.core import Core
 from fog_coordinator.registry.lineage import with_version_privacy
-from fog_coordinator.registry.registry import NoExport
+from fog_coordinator.registry.registry import MissingExport
 from fog_coordinator.registry.shipped_modules import check_model_name
 from fog_coordinator.registry.version_uses import model_uses
 from fog_coordinator.state.effects import CheckModel
 
-MOST_TAGS: Final = 16
+MAX_TAGS_PER_VERSION: Final = 16
 """Of a version."""
-MOST_PUSHES: Final = 8
+MAX_PENDING_PUSHES: Final = 8
 """Files of one operator that wait for their check."""
 
 
-def listed(core: Core, now: float, name: str) -> ModelList:
+def list_models(core: Core, now: float, name: str) -> ModelList:
     versions = core.models.versions(core.models.resolve(name).name) if name else list(core.models)
-    uses = model_uses(core.book, core.registry, core.models)
+    uses = model_uses(core.job_table, core.node_table, core.models)
     rows = (
         ModelRow(
             model=version.ref,
@@ -46,60 +56,60 @@ def listed(core: Core, now: float, name: str) -> ModelList:
     return ModelList(now=now, versions=tuple(rows))
 
 
-def details(core: Core, now: float, question: ReadModel) -> ModelDetails:
-    version = core.models.resolve(question.model)
-    if question.wanted is not None and isinstance(export := core.models.export(version, question.wanted), NoExport) and not export.pending:
-        raise FogError(export.why)
+def model_details(core: Core, now: float, request: ReadModel) -> ModelDetails:
+    version = core.models.resolve(request.model)
+    if request.wanted is not None and isinstance(export := core.models.export(version, request.wanted), MissingExport) and not export.pending:
+        raise FogError(export.reason)
     return ModelDetails(
         now=now,
         version=with_version_privacy(version, core.models),
-        uses=model_uses(core.book, core.registry, core.models).get(version.ref, ()),
-        pending=core.models.pending(version),
+        uses=model_uses(core.job_table, core.node_table, core.models).get(version.ref, ()),
+        pending=core.models.pending_exports(version),
         missing=tuple(sorted({file.digest for file in version.files if not core.files.has(file)})),
     )
 
 
-def _pushed_as(core: Core, check: CheckModel) -> Pushed | None:
+def _find_pushed_version(core: Core, check: CheckModel) -> ModelPushed | None:
     if (version := next((each for each in core.models.versions(check.name) if each.source == check.source), None)) is None:
         return None
-    return Pushed(model=version.ref, notes=version.exports["float32"].notes if "float32" in version.exports else UNSET)
+    return ModelPushed(model=version.ref, notes=version.exports["float32"].notes if "float32" in version.exports else UNSET)
 
 
-def push(core: Core, user: str, question: PushModel) -> Pushed:
-    checks, check = core.models.checks, CheckModel(question.model, 0, question.file, user=user)
+def push(core: Core, user: str, request: PushModel) -> ModelPushed:
+    checks, check = core.models.checks, CheckModel(request.model, 0, request.file, user=user)
     _check_uploaded(core, check.source)
     check_model_name(core.models, check.name)
-    if (pushed := _pushed_as(core, check)) is not None:
+    if (pushed := _find_pushed_version(core, check)) is not None:
         return replace(pushed, repeated=True)
-    if not checks.has(check) and sum(other.user == check.user for other in checks) >= MOST_PUSHES:
-        raise Refused(f"{MOST_PUSHES} files of {check.user} wait for their check; push again when they are done")
+    if not checks.has(check) and sum(other.user == check.user for other in checks) >= MAX_PENDING_PUSHES:
+        raise Refused(f"{MAX_PENDING_PUSHES} files of {check.user} wait for their check; push again when they are done")
     checks.add(check)
-    return Pushed(model="")
+    return ModelPushed(model="")
 
 
-def push_state(core: Core, question: ReadPush) -> Pushed:
-    check = CheckModel(question.model, 0, question.file)
-    if (pushed := _pushed_as(core, check)) is not None or core.models.checks.has(check):
-        return pushed or Pushed(model="")
-    raise ConfigError(f"no version of {check.name} was made: {core.models.checks.failure(check) or 'push the file again to learn why'}")
+def push_state(core: Core, request: ReadPush) -> ModelPushed:
+    check = CheckModel(request.model, 0, request.file)
+    if (pushed := _find_pushed_version(core, check)) is not None or core.models.checks.has(check):
+        return pushed or ModelPushed(model="")
+    raise ConfigError(f"no version of {check.name} was made: {core.models.checks.recent_failure(check) or 'push the file again to learn why'}")
 
 
-def set_tag(core: Core, user: str, question: TagModel) -> ModelTagged:
-    version, tag = core.models.resolve(question.model), question.tag
+def set_tag(core: Core, user: str, request: TagModel) -> ModelTagged:
+    version, tag = core.models.resolve(request.model), request.tag
     if tag == LATEST:
         raise ConfigError(f"the tag {LATEST} always means the newest version; choose another")
-    holder = next((other for other in core.models.versions(version.name) if tag in other.tags and other is not version), None)
-    if holder is not None and question.remove:
-        raise ConfigError(f"{holder.ref} has the tag {tag}, not {version.ref}")
-    for changed in filter(None, (version, holder)):
-        check_owner(core, user, changed.ref, changed.user)
-    tags = tuple(sorted({*version.tags} - {tag} if question.remove else {*version.tags, tag}))
-    if len(tags) > MOST_TAGS:
-        raise Refused(f"{version.ref} has {MOST_TAGS} tags already; remove one first")
-    if holder is not None:
-        core.models.set_tags(holder, tuple(other for other in holder.tags if other != tag))
+    tagged_version = next((other for other in core.models.versions(version.name) if tag in other.tags and other is not version), None)
+    if tagged_version is not None and request.remove:
+        raise ConfigError(f"{tagged_version.ref} has the tag {tag}, not {version.ref}")
+    for changed_version in filter(None, (version, tagged_version)):
+        check_owner(core, user, changed_version.ref, changed_version.user)
+    tags = tuple(sorted({*version.tags} - {tag} if request.remove else {*version.tags, tag}))
+    if len(tags) > MAX_TAGS_PER_VERSION:
+        raise Refused(f"{version.ref} has {MAX_TAGS_PER_VERSION} tags already; remove one first")
+    if tagged_version is not None:
+        core.models.set_tags(tagged_version, tuple(other for other in tagged_version.tags if other != tag))
     core.models.set_tags(version, tags)
-    return ModelTagged(model=version.ref, tags=tags, moved_from=holder.ref if holder is not None else "")
+    return ModelTagged(model=version.ref, tags=tags, moved_from=tagged_version.ref if tagged_version is not None else "")
 
 
 def remove(core: Core, user: str, ref: str) -> ModelRemoved:
@@ -110,7 +120,7 @@ def remove(core: Core, user: str, ref: str) -> ModelRemoved:
         return ModelRemoved(model=ref)
     version = None if (name, number) in core.models.unreadable else core.models.resolve(ref)
     check_owner(core, user, ref, version.user if version is not None else "")
-    if uses := model_uses(core.book, core.registry, core.models).get(ref):
+    if uses := model_uses(core.job_table, core.node_table, core.models).get(ref):
         raise Refused(f"{ref} is {' and '.join(use.text for use in uses)}; remove it when nothing needs it")
     if version is not None and version.tags:
         raise Refused(f"{ref} is tagged {', '.join(version.tags)}; first `fogctl model tag {ref} {version.tags[0]} --remove`")
@@ -118,27 +128,27 @@ def remove(core: Core, user: str, ref: str) -> ModelRemoved:
     return ModelRemoved(model=ref)
 
 
-def push_module(core: Core, now: float, user: str, question: PushModule) -> Pushed:
-    module, name = question.module, question.model
+def push_module(core: Core, now: float, user: str, request: PushModule) -> ModelPushed:
+    module, name = request.module, request.model
     if module.name != name:
         raise ConfigError(f"module: it is signed as {module.name!r}, not as {name!r}")
     _check_uploaded(core, module.file)
     versions = core.models.versions(name)
-    coming = [*(entry.job.name for entry in core.book.live if entry.method.gives_model), *(check.name for check in core.models.checks)]
-    if name in coming or any(version.module is None for version in versions):
+    upcoming_names = [*(entry.job.name for entry in core.job_table.live if entry.method.gives_model), *(check.name for check in core.models.checks)]
+    if name in upcoming_names or any(version.module is None for version in versions):
         raise ConfigError(f"{name!r} is the name of a trained model, and a module needs a name of its own; choose another (--name)")
     if versions and versions[-1].module == replace(module, version=versions[-1].number):
-        return Pushed(model=versions[-1].ref, repeated=True)
-    return Pushed(model=core.registrar.add(now, ModelVersion(name=name, source=module.file, format="py", user=user, module=module)).ref)
+        return ModelPushed(model=versions[-1].ref, repeated=True)
+    return ModelPushed(model=core.registrar.add(now, ModelVersion(name=name, source=module.file, format="py", user=user, module=module)).ref)
 
 
-def push_weights(core: Core, now: float, user: str, question: PushWeights) -> Pushed:
-    _check_uploaded(core, question.file)
-    check_model_name(core.models, question.model)
-    if same := next((version for version in core.models.versions(question.model) if version.source == question.file), None):
-        return Pushed(model=same.ref, repeated=True)
-    base = ModelVersion(name=question.model, source=question.file, user=user, is_base=True, provenance=question.provenance)
-    return Pushed(model=core.registrar.add(now, base).ref)
+def push_weights(core: Core, now: float, user: str, request: PushWeights) -> ModelPushed:
+    _check_uploaded(core, request.file)
+    check_model_name(core.models, request.model)
+    if existing := next((version for version in core.models.versions(request.model) if version.source == request.file), None):
+        return ModelPushed(model=existing.ref, repeated=True)
+    base = ModelVersion(name=request.model, source=request.file, user=user, is_base=True, provenance=request.provenance)
+    return ModelPushed(model=core.registrar.add(now, base).ref)
 
 
 def _check_uploaded(core: Core, file: StoredFile) -> None:

@@ -9,64 +9,78 @@ from typing import Final
 from msgspec import UNSET
 
 from fog_common.errors import ConfigError
-from fog_common.wire.api.jobs import Figure
+from fog_common.wire.api.jobs import MetricInfo
 from fog_coordinator.api.secure_aggregation import METRIC_RULE
-from fog_coordinator.state.jobs.history import History
-from fog_coordinator.state.jobs.job_table import Entry
-from fog_learning.core.class_counts import TRAIN
-from fog_learning.core.method import Headline
+from fog_coordinator.state.jobs.history import RoundHistory
+from fog_coordinator.state.jobs.job_table import JobEntry
+from fog_learning.core.class_counts import TRAIN_PREFIX
+from fog_learning.core.method import PrimaryMetric
 
-LOOK_BACK: Final = 100
+LOOK_BACK_ROUNDS: Final = 100
 """Rounds in which the last value of a number is looked for."""
 
 
-def headline(entry: Entry) -> tuple[Headline, ...]:
+def primary_metrics_of(entry: JobEntry) -> tuple[PrimaryMetric, ...]:
     """The method's, with the job's metrics; () for an ended job of another version, of which only the spec is kept.
 
     A Learner need not return what its job does not name, so such a number counts only once a round has it.
     """
     try:
-        file, found = entry.file, entry.method.headline_of(entry.file)
+        file, method_metrics = entry.file, entry.method.headline_of(entry.file)
     except ConfigError:
         return ()
     if file.learner is UNSET:
-        return found
-    named = len(file.learner.metrics)
-    return (*found[:named], *(figure for figure in found[named:] if figure.name in entry.history.names)) or found[-1:]
+        return method_metrics
+    named_count = len(file.learner.metrics)
+    return (
+        *method_metrics[:named_count],
+        *(primary_metric for primary_metric in method_metrics[named_count:] if primary_metric.name in entry.history.metric_names),
+    ) or method_metrics[-1:]
 
 
-def absent_metrics(entry: Entry) -> list[str]:
+def missing_metric_problems(entry: JobEntry) -> list[str]:
     """Return a sentence for each metric that the job names and that no round has, although a round should have it by now."""
-    if not headline(entry) or (learner := entry.file.learner) is UNSET:
+    if not primary_metrics_of(entry) or (learner := entry.file.learner) is UNSET:
         return []
-    lines, evaluated = [], min(entry.file.evaluation.every, entry.job.rounds)
-    for (name, metric), figure in zip(learner.goals.items(), headline(entry), strict=False):
-        training = name.startswith(TRAIN)
-        if figure.name not in entry.history.names and entry.history.newest > (0 if training else min(evaluated, entry.job.rounds - 1)):
-            why = "its formula divides by zero, or reads a name that no node returns" if metric.formula else "no node has returned it"
-            why += f", or too few have ({METRIC_RULE})" if entry.file.privacy.secure else ""
-            lines.append(f"learner.metrics: {name} has no value in any round: {why}; check the Learner's {'train' if training else 'evaluate'}")
+    lines, first_evaluated_round = [], min(entry.file.evaluation.every, entry.job.rounds)
+    for (name, metric), primary_metric in zip(learner.resolved_metrics.items(), primary_metrics_of(entry), strict=False):
+        is_training_metric = name.startswith(TRAIN_PREFIX)
+        if primary_metric.name not in entry.history.metric_names and entry.history.newest_round > (
+            0 if is_training_metric else min(first_evaluated_round, entry.job.rounds - 1)
+        ):
+            reason = "its formula divides by zero, or reads a name that no node returns" if metric.formula else "no node has returned it"
+            reason += f", or too few have ({METRIC_RULE})" if entry.file.privacy.secure else ""
+            lines.append(
+                f"learner.metrics: {name} has no value in any round: {reason}; check the Learner's {'train' if is_training_metric else 'evaluate'}"
+            )
     return lines
 
 
-def figures(entry: Entry) -> tuple[Figure, ...]:
+def primary_metric_infos(entry: JobEntry) -> tuple[MetricInfo, ...]:
     """The headline as clients are told of it."""
-    return tuple(Figure(name=each.name, title=each.title, unit=each.unit, better=each.better, most=each.most) for each in headline(entry))
+    return tuple(
+        MetricInfo(name=metric.name, title=metric.title, unit=metric.unit, better=metric.better, most=metric.most)
+        for metric in primary_metrics_of(entry)
+    )
 
 
-def last_number(history: History, name: str) -> float | None:
-    """The number's last value; None if the last LOOK_BACK rounds have none."""
-    for number in range(history.newest, max(-1, history.newest - LOOK_BACK), -1):
-        item = history.rounds.get(number)
-        if item is not None and item.record.numbers.get(name) is not None:
-            return item.record.numbers[name]
+def last_metric_value(history: RoundHistory, name: str) -> float | None:
+    """The number's last value; None if the last LOOK_BACK_ROUNDS rounds have none."""
+    for round_number in range(history.newest_round, max(-1, history.newest_round - LOOK_BACK_ROUNDS), -1):
+        closed_round = history.rounds.get(round_number)
+        if closed_round is not None and closed_round.record.numbers.get(name) is not None:
+            return closed_round.record.numbers[name]
     return None
 
 
-def best_round(entry: Entry, among: Collection[int] | None) -> int | None:
+def best_round(entry: JobEntry, candidate_rounds: Collection[int] | None) -> int | None:
     """The first round with the best value of the most important number; None if it was never measured. among: rounds that count; None: all."""
-    if not (figures := headline(entry)):
+    if not (primary_metrics := primary_metrics_of(entry)):
         return None
-    records = (item.record for item in entry.history.after(0) if among is None or item.record.round in among)
-    values = {record.round: value for record in records if isfinite(value := record.numbers.get(figures[0].name, nan))}
-    return (max if figures[0].better == "more" else min)(values, key=values.__getitem__, default=None)
+    records = (
+        closed_round.record
+        for closed_round in entry.history.rounds_after(0)
+        if candidate_rounds is None or closed_round.record.round in candidate_rounds
+    )
+    values = {record.round: value for record in records if isfinite(value := record.numbers.get(primary_metrics[0].name, nan))}
+    return (max if primary_metrics[0].better == "more" else min)(values, key=values.__getitem__, default=None)

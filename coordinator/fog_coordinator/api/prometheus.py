@@ -14,53 +14,53 @@ from typing import Final, get_args
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import RoundRecord
-from fog_common.telemetry.inference_counters import add_requests
+from fog_common.telemetry.inference_counters import add_request_samples
 from fog_common.telemetry.metrics import (
+    ACK_BUCKET_BOUNDS,
     ACK_COUNTERS,
-    ACK_LE,
-    ACK_SUM,
+    ACK_SUM_COUNTER,
     DIRECTIONS,
+    ENERGY_SOURCES,
     METRICS,
     PLANES,
-    PREPARE,
-    ROUND_LE,
-    SOURCES,
-    TRAINING,
+    PREPARE_USE,
+    ROUND_BUCKET_BOUNDS,
+    TRAINING_USES,
     CodecReason,
-    Reason,
+    RefusalReason,
     Samples,
     add_histogram,
-    add_link,
-    add_node,
-    add_worker,
-    bucket,
+    add_link_samples,
+    add_node_samples,
+    add_worker_samples,
+    bucket_index,
     codec_gauge,
-    refused,
+    refused_counter,
 )
-from fog_common.wire.api.states import ENDED, JOB_STATES, NODE_STATES
-from fog_common.wire.clocks import AGREE_S
-from fog_common.wire.control.link_report import DOWNLOADED, LINK_RECEIVED, LINK_SENT
+from fog_common.wire.api.states import ENDED_STATES, JOB_STATES, NODE_STATES
+from fog_common.wire.clocks import MAX_CLOCK_SKEW_S
+from fog_common.wire.control.link_report import DOWNLOADED_COUNTER, LINK_RECEIVED_COUNTER, LINK_SENT_COUNTER
 from fog_common.wire.control.messages import TaskState
 from fog_common.wire.serving.monitoring import MonitorState
 from fog_coordinator.api import job_status, plans
-from fog_coordinator.api.nodes import clock_lead_s
-from fog_coordinator.api.primary_metrics import headline, last_number
-from fog_coordinator.api.source_values import sources
+from fog_coordinator.api.nodes import clock_skew_s
+from fog_coordinator.api.primary_metrics import last_metric_value, primary_metrics_of
+from fog_coordinator.api.source_values import source_infos
 from fog_coordinator.core import Core
-from fog_coordinator.state.jobs.history import History
+from fog_coordinator.state.jobs.history import RoundHistory
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.jobs.job_table import Entry
+from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.jobs.privacy_spent import job_privacy
 from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_coordinator.state.jobs.worker_reports import READY, workers_of
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.nodes.node_table import Registry
-from fog_learning.compression.auto.ladder import ROUNDS
+from fog_coordinator.state.nodes.node_table import NodeTable
+from fog_learning.compression.auto.cost_model import ROUNDS_BY_SCHEME
 from fog_learning.core.method import ACCURACY
 from fog_learning.core.op import Op
 
 
-def add_serving(samples: Samples, entry: Entry, registry: Registry, fresh: set[str]) -> None:
+def add_serving(samples: Samples, entry: JobEntry, node_table: NodeTable, reporting_nodes: set[str]) -> None:
     """fresh: the nodes that have reported lately."""
     job, serving = entry.job, entry.job.serving
     if serving is None:
@@ -69,11 +69,11 @@ def add_serving(samples: Samples, entry: Entry, registry: Registry, fresh: set[s
     def add(metric: str, value: float, *labels: str) -> None:
         samples.setdefault(metric, []).append(((job.id, *labels), float(value)))
 
-    add_requests(samples, job.id, entry.kept.sums, entry.kept.requests)
-    states = {node: serving_state(job, registry.get(node)) for node in sorted(fresh.intersection(job.roster))}
-    answering = {node: state.answering for node, state in states.items() if state is not None and state.answering}
-    add("fog_serving_answering_nodes", len(answering))
-    for node, version in answering.items():
+    add_request_samples(samples, job.id, entry.persisted_counters.sums, entry.persisted_counters.requests)
+    states = {node: serving_state(job, node_table.get(node)) for node in sorted(reporting_nodes.intersection(job.roster))}
+    served_versions = {node: state.active_version for node, state in states.items() if state is not None and state.active_version}
+    add("fog_serving_answering_nodes", len(served_versions))
+    for node, version in served_versions.items():
         add("fog_serving_version", version, node, serving.model)
         monitor = ((state := states[node]) and state.monitor) or MonitorState()
         if monitor.drift and monitor.drift.state != "learning":
@@ -87,47 +87,47 @@ def add_serving(samples: Samples, entry: Entry, registry: Registry, fresh: set[s
     for labels, joules in _request_joules(entry).items():
         add("fog_serving_request_joules", joules, *labels)
     if (rollout := serving.rollout) is not None:
-        add("fog_rollout_state", 1, str(rollout.new), rollout.phase)
-        add("fog_rollout_stuck_nodes", sum(bool(trial.why) for trial in rollout.behind.values()))
-        add("fog_rollout_shadowed_requests", rollout.counts.requests)
-        if rollout.counts.requests:
-            add("fog_rollout_agreement_ratio", rollout.counts.agreed / rollout.counts.requests)
+        add("fog_rollout_state", 1, str(rollout.new_version), rollout.phase)
+        add("fog_rollout_stuck_nodes", sum(bool(transition.reason) for transition in rollout.lagging.values()))
+        add("fog_rollout_shadowed_requests", rollout.shadow_counts.requests)
+        if rollout.shadow_counts.requests:
+            add("fog_rollout_agreement_ratio", rollout.shadow_counts.agreed / rollout.shadow_counts.requests)
 
 
-def _request_joules(entry: Entry) -> dict[tuple[str, str], float]:
+def _request_joules(entry: JobEntry) -> dict[tuple[str, str], float]:
     """(source, work or idle) -> joules over the requests of the nodes that know their energy; {} without such a request."""
-    requests = sum(count for node, count in entry.kept.requests.items() if node in entry.job.node_joules)
+    requests = sum(count for node, count in entry.persisted_counters.requests.items() if node in entry.job.node_joules)
     means: dict[tuple[str, str], float] = {}
-    for key, joules in entry.kept.energy_by.items():
+    for key, joules in entry.persisted_counters.energy_by.items():
         _, source, use = key.split("/")
-        if requests >= 1 and use != PREPARE:
-            labels = (source, "work" if use in TRAINING else "idle")
+        if requests >= 1 and use != PREPARE_USE:
+            labels = (source, "work" if use in TRAINING_USES else "idle")
             means[labels] = means.get(labels, 0.0) + joules / requests
     return means
 
 
-MISSED: Final = 3
+MAX_MISSED_REPORTS: Final = 3
 """Reports after which a node's measurements are no longer shown."""
-MOST_LEDGERS: Final = 16
+MAX_LEDGERS_PER_NODE: Final = 16
 """Of one node, that get series."""
-MEASURED: Final = tuple(metric for metric in METRICS if metric.measured)
+WORKER_GAUGE_METRICS: Final = tuple(metric for metric in METRICS if metric.measured)
 
 
-class Exporter:
+class MetricsExporter:
     """collect() is called by the owner of the core. The sums of ended and forgotten jobs stay in the fleet's histograms."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._rounds = [0.0] * (len(ROUND_LE) + 1)
-        self._rounds_s = 0.0
-        self._timed: dict[int, int] = {}
+        self._round_buckets = [0.0] * (len(ROUND_BUCKET_BOUNDS) + 1)
+        self._round_sum_s = 0.0
+        self._last_timed_round: dict[int, int] = {}
         """Job.order, which a later job of the same name does not share -> newest round that is in the histogram"""
-        self._acks: dict[int, dict[str, float]] = {}
+        self._acks_by_job: dict[int, dict[str, float]] = {}
         """Job.order -> its acknowledgements, as last seen"""
-        self._acks_past: dict[str, float] = {}
-        self._carbon: dict[str, dict[str, float]] = {}
+        self._removed_job_acks: dict[str, float] = {}
+        self._carbon_by_node: dict[str, dict[str, float]] = {}
         """node -> its grams under its site, as last seen"""
-        self._carbon_past: dict[str, float] = {}
+        self._removed_node_carbon: dict[str, float] = {}
         """site -> grams of removed nodes, without which the site's sum would fall"""
 
     def collect(self, now: float, *, connected: bool, rejected: Mapping[str, int], traffic: Mapping[str, int] | None = None) -> Samples:
@@ -135,62 +135,72 @@ class Exporter:
         core, samples = self._core, Samples()
         samples["fog_build_info"] = [((core.version or "unknown",), 1.0)]
         samples["fog_broker_up"] = [((), float(connected))]
-        samples["fog_coordinator_clock_timestamp_seconds"] = [((), core.wall.at(now))]
+        samples["fog_coordinator_clock_timestamp_seconds"] = [((), core.wall_clock.unix_time(now))]
         samples["fog_coordinator_storage_up"] = [((), float(not core.storage_problems))]
         with suppress(OSError):
             samples["fog_coordinator_disk_free_bytes"] = [((), float(core.files.store.free_bytes()))]
         if core.started_at is not None:
-            samples["fog_coordinator_start_timestamp_seconds"] = [((), core.wall.at(core.started_at))]
+            samples["fog_coordinator_start_timestamp_seconds"] = [((), core.wall_clock.unix_time(core.started_at))]
         samples["fog_coordinator_rejected_messages_total"] = [((reason,), float(count)) for reason, count in sorted(rejected.items())]
         samples["fog_coordinator_bytes_total"] = [((direction,), float(count)) for direction, count in (traffic or {}).items()]
-        nodes = list(core.registry)
+        nodes = list(core.node_table)
         samples["fog_nodes"] = [((state,), float(sum(node.state == state for node in nodes))) for state in NODE_STATES]
-        samples["fog_jobs"] = [((state,), float(sum(job_status.shown_state(core, job) == state for job in core.book.jobs))) for state in JOB_STATES]
-        fresh = {node.node for node in nodes if self._fresh(now, node)}
-        self._nodes(samples, nodes, fresh)
-        self._certificates_and_clocks(samples, now, nodes)
-        for job in core.book.jobs:
+        samples["fog_jobs"] = [
+            ((state,), float(sum(job_status.displayed_state(core, job) == state for job in core.job_table.jobs))) for state in JOB_STATES
+        ]
+        reporting_nodes = {node.node for node in nodes if self._has_recent_report(now, node)}
+        self._add_nodes(samples, nodes, reporting_nodes)
+        self._add_certificates_and_clocks(samples, now, nodes)
+        for job in core.job_table.jobs:
             if job_status.is_recent(job, now):
-                self._job(samples, now, job, fresh)
-        self._histograms(samples)
+                self._add_job(samples, now, job, reporting_nodes)
+        self._add_histograms(samples)
         return samples
 
-    def _fresh(self, now: float, node: Node) -> bool:
+    def _has_recent_report(self, now: float, node: Node) -> bool:
         rules = self._core.rules
-        return node.reported_at > 0.0 and now - node.spoke_at <= MISSED * (rules.slow_heartbeat_s if node.slow else rules.heartbeat_s)
+        return node.last_heartbeat_at > 0.0 and now - node.last_message_at <= MAX_MISSED_REPORTS * (
+            rules.slow_heartbeat_s if node.slow_heartbeats else rules.heartbeat_s
+        )
 
     # -- nodes -----------------------------------------------------------------------------
 
-    def _certificates_and_clocks(self, samples: Samples, now: float, nodes: list[Node]) -> None:
+    def _add_certificates_and_clocks(self, samples: Samples, now: float, nodes: list[Node]) -> None:
         """A healthy node gets no series."""
         core = self._core
-        overdue_at = core.wall.at(now) + core.rules.certificate_s / 4
-        holders = [node.holder for node in nodes if node.holder is not None and node.holder.expires_at < overdue_at and not node.revoked]
-        for holder in holders + ([core.credentials.keys.own] if core.credentials.keys is not None else []):
-            samples.setdefault("fog_certificate_end_timestamp_seconds", []).append(((holder.name,), holder.expires_at))
+        overdue_at = core.wall_clock.unix_time(now) + core.rules.certificate_s / 4
+        certificate_holders = [
+            node.certificate_holder
+            for node in nodes
+            if node.certificate_holder is not None and node.certificate_holder.expires_at < overdue_at and not node.revoked
+        ]
+        for certificate_holder in certificate_holders + ([core.credentials.keys.local_holder] if core.credentials.keys is not None else []):
+            samples.setdefault("fog_certificate_end_timestamp_seconds", []).append(((certificate_holder.name,), certificate_holder.expires_at))
         for node in nodes:
-            if abs(lead_s := clock_lead_s(core, node) or 0.0) > AGREE_S:
-                samples.setdefault("fog_clock_lead_seconds", []).append(((node.node,), lead_s))
+            if abs(skew_s := clock_skew_s(core, node) or 0.0) > MAX_CLOCK_SKEW_S:
+                samples.setdefault("fog_clock_lead_seconds", []).append(((node.node,), skew_s))
 
-    def _nodes(self, samples: Samples, nodes: list[Node], fresh: set[str]) -> None:
-        up, seen = samples.setdefault("fog_node_up", []), samples.setdefault("fog_node_last_seen_timestamp_seconds", [])
-        for name in sorted(self._carbon.keys() - {node.node for node in nodes}):
-            _add(self._carbon_past, self._carbon.pop(name))
-        carbon = dict(self._carbon_past)
+    def _add_nodes(self, samples: Samples, nodes: list[Node], reporting_nodes: set[str]) -> None:
+        up_samples, last_seen_samples = samples.setdefault("fog_node_up", []), samples.setdefault("fog_node_last_seen_timestamp_seconds", [])
+        for name in sorted(self._carbon_by_node.keys() - {node.node for node in nodes}):
+            _add_counts(self._removed_node_carbon, self._carbon_by_node.pop(name))
+        carbon = dict(self._removed_node_carbon)
         for node in nodes:
             labels = (node.node, node.profile.site)
-            up.append((labels, float(node.online and node.node in fresh)))
+            up_samples.append((labels, float(node.online and node.node in reporting_nodes)))
             if node.stopped or node.revoked:
                 samples.setdefault("fog_node_stopped", []).append((labels, 1.0))
-            if node.spoke_at:
-                seen.append((labels, self._core.wall.at(node.spoke_at)))
-            if grams := node.kept.get("carbon_g"):
-                self._carbon[node.node] = {node.profile.site: grams}
-                _add(carbon, self._carbon[node.node])
-            if node.node in fresh:
-                add_node(samples, *labels, node.measured, node.kept)
-                add_link(samples, *labels, node.link)
-                for key, ledger in list({(each.data[:64], each.unit): each for each in node.ledgers if not each.problem}.items())[:MOST_LEDGERS]:
+            if node.last_message_at:
+                last_seen_samples.append((labels, self._core.wall_clock.unix_time(node.last_message_at)))
+            if grams := node.persisted_totals.get("carbon_g"):
+                self._carbon_by_node[node.node] = {node.profile.site: grams}
+                _add_counts(carbon, self._carbon_by_node[node.node])
+            if node.node in reporting_nodes:
+                add_node_samples(samples, *labels, node.measurements, node.persisted_totals)
+                add_link_samples(samples, *labels, node.link)
+                for key, ledger in list({(each.data[:64], each.unit): each for each in node.privacy_ledgers if not each.problem}.items())[
+                    :MAX_LEDGERS_PER_NODE
+                ]:
                     for metric, value in (("fog_data_epsilon_spent", ledger.epsilon_spent), ("fog_data_epsilon_budget", ledger.budget)):
                         if value is not None:
                             samples.setdefault(metric, []).append(((*labels, *key), value))
@@ -198,143 +208,151 @@ class Exporter:
 
     # -- jobs ------------------------------------------------------------------------------
 
-    def _job(self, samples: Samples, now: float, job: Job, fresh: set[str]) -> None:
+    def _add_job(self, samples: Samples, now: float, job: Job, reporting_nodes: set[str]) -> None:
         core = self._core
-        history = core.book[job.id].history
+        history = core.job_table[job.id].history
 
         def add(metric: str, value: float | None, *labels: str) -> None:
             if value is not None:
                 samples.setdefault(metric, []).append(((job.id, *labels), value))
 
-        add("fog_job_state", 1.0, job_status.shown_state(core, job))
+        add("fog_job_state", 1.0, job_status.displayed_state(core, job))
         add("fog_job_view", float(job.view))
         add("fog_job_wall_seconds", job.wall_s(now) if job.started_at is not None else None)
-        newest = history.rounds.get(history.newest)
+        newest_round = history.rounds.get(history.newest_round)
         if job.serves:  # without rounds it cannot stall
-            add_serving(samples, core.book[job.id], core.registry, fresh)
+            add_serving(samples, core.job_table[job.id], core.node_table, reporting_nodes)
         else:
             add("fog_job_round", float(job_status.current_round(core, job)))
             add("fog_job_rounds", float(job.rounds))
-            shown_at = max(job.since, newest.at if newest is not None else 0.0)
-            unshown_s = job.spec.get("checkpoint", {}).get("every_s", 0.0)  # rounds that wait for their checkpoint are no stall
-            add("fog_job_progress_timestamp_seconds", core.wall.at(max(shown_at, min(now, shown_at + unshown_s))))
-        if newest is not None:
-            before = history.rounds.get(history.newest - 1)
-            add("fog_job_round_seconds", duration(newest.record, before.record if before is not None else None))
+            progress_at = max(job.since, newest_round.received_at if newest_round is not None else 0.0)
+            checkpoint_interval_s = job.spec.get("checkpoint", {}).get("every_s", 0.0)  # rounds that wait for their checkpoint are no stall
+            add("fog_job_progress_timestamp_seconds", core.wall_clock.unix_time(max(progress_at, min(now, progress_at + checkpoint_interval_s))))
+        if newest_round is not None:
+            previous = history.rounds.get(history.newest_round - 1)
+            add("fog_job_round_seconds", round_duration_s(newest_round.record, previous.record if previous is not None else None))
         if job.plan is not None:
             add("fog_job_predicted_step_seconds", job.plan.seconds)
-            add("fog_job_step_seconds", measured.step_s if (measured := plans.measure(job, history)) is not None else None)
-        for figure in headline(core.book[job.id]):
-            value = last_number(history, figure.name)
-            add("fog_job_headline", value, figure.name)
-            if figure.metric and not (figure.metric == ACCURACY.metric and value is not None and value > 1):  # a Learner's may be in percent
-                add(figure.metric, value)
-        for each in sources(core.book[job.id]):
-            add("fog_job_source_adds", each.adds, each.name)
-            add("fog_job_source_share", each.share, each.name)
-        kept = core.book[job.id].kept
-        sums = kept.sums
+            add("fog_job_step_seconds", measured.step_s if (measured := plans.measure_step_costs(job, history)) is not None else None)
+        for primary_metric in primary_metrics_of(core.job_table[job.id]):
+            value = last_metric_value(history, primary_metric.name)
+            add("fog_job_headline", value, primary_metric.name)
+            if primary_metric.metric and not (
+                primary_metric.metric == ACCURACY.metric and value is not None and value > 1
+            ):  # a Learner's may be in percent
+                add(primary_metric.metric, value)
+        for contribution in source_infos(core.job_table[job.id]):
+            add("fog_job_source_adds", contribution.adds, contribution.name)
+            add("fog_job_source_share", contribution.share, contribution.name)
+        persisted = core.job_table[job.id].persisted_counters
+        sums = persisted.sums
         for plane in PLANES:
             for direction in DIRECTIONS:
-                count = float(getattr(kept.sent, plane)) if direction == "sent" else sums.get(f"received_bytes/{plane}", 0.0)
+                count = float(getattr(persisted.sent, plane)) if direction == "sent" else sums.get(f"received_bytes/{plane}", 0.0)
                 if count:
                     add("fog_job_bytes_total", count, plane, direction)
                 add("fog_job_messages_total", sums.get(f"{direction}_messages_{plane}"), plane, direction)
-        for direction, counter in (("sent", LINK_SENT), ("received", LINK_RECEIVED), ("downloaded", DOWNLOADED)):
+        for direction, counter in (("sent", LINK_SENT_COUNTER), ("received", LINK_RECEIVED_COUNTER), ("downloaded", DOWNLOADED_COUNTER)):
             add("fog_job_link_bytes_total", sums.get(counter), direction)
-        add("fog_job_ideal_bytes_total", float(kept.ideal_bytes))
-        add("fog_job_repaired_chunks_total", _summed(sums, "repaired_"))
-        add("fog_job_rejected_letters_total", _summed(sums, "rejected_"))
+        add("fog_job_ideal_bytes_total", float(persisted.ideal_bytes))
+        add("fog_job_repaired_chunks_total", _sum_with_prefix(sums, "repaired_"))
+        add("fog_job_rejected_letters_total", _sum_with_prefix(sums, "rejected_"))
         add("fog_job_restored_tasks_total", sums.get("restored_total", 0.0))
-        for reason in get_args(Reason):
-            add("fog_job_refused_updates_total", _summed(sums, refused(reason)), reason)
-        for family, seconds in op_seconds(sums, _rows(core.book[job.id])).items():
+        for reason in get_args(RefusalReason):
+            add("fog_job_refused_updates_total", _sum_with_prefix(sums, refused_counter(reason)), reason)
+        for family, seconds in op_seconds(sums, _method_ops(core.job_table[job.id])).items():
             add("fog_job_op_seconds_total", seconds, family)
-        for key, joules in kept.energy_by.items():
+        for key, joules in persisted.energy_by.items():
             role, source, use = key.split("/")
-            if source in SOURCES:
+            if source in ENERGY_SOURCES:
                 add("fog_job_energy_joules_total", joules, role, source, use)
-        if privacy := job_privacy(core.book[job.id]):
+        if privacy := job_privacy(core.job_table[job.id]):
             add("fog_job_epsilon_spent", privacy.epsilon_spent)
             add("fog_job_epsilon_limit", privacy.epsilon)
-        for budget in job_status.uses(core, job, now):
+        for budget in job_status.budget_usages(core, job, now):
             add("fog_job_budget_used_ratio", budget.ratio if budget.used is not None else None, budget.budget)
-        if job.state not in ENDED:
-            self._workers(samples, job, fresh)
+        if job.state not in ENDED_STATES:
+            self._add_workers(samples, job, reporting_nodes)
 
-    def _workers(self, samples: Samples, job: Job, fresh: set[str]) -> None:
+    def _add_workers(self, samples: Samples, job: Job, reporting_nodes: set[str]) -> None:
         root: TaskState | None = None
-        home = ""
+        root_node = ""
         rounds: dict[tuple[str, str], int] = {}
-        workers = {name: worker for name, worker in workers_of(job, self._core.registry, job.participants() & fresh).items() if worker.phase == READY}
+        workers = {
+            name: worker
+            for name, worker in workers_of(job, self._core.node_table, job.participants() & reporting_nodes).items()
+            if worker.phase == READY
+        }
         for name, worker in workers.items():
-            add_worker(samples, job.id, name, worker.gauges)
+            add_worker_samples(samples, job.id, name, worker.gauges)
         if job.serves:
             return
-        states = {(name, state.task): state for name, worker in workers.items() for state in worker.tasks if state.since}
-        for seat in job.seats:
-            state = states.get((seat.node, seat.task))
+        states = {(name, state.task): state for name, worker in workers.items() for state in worker.tasks if state.since_view}
+        for assignment in job.assignments:
+            state = states.get((assignment.node, assignment.task))
             if state is None:
                 continue
-            rounds[seat.node, seat.role] = max(state.round, rounds.get((seat.node, seat.role), 0))
-            if seat.task == job.root:
-                root, home = state, seat.node
-        samples.setdefault("fog_task_round", []).extend(((job.id, node, role), float(number)) for (node, role), number in rounds.items())
-        for metric in MEASURED:
+            rounds[assignment.node, assignment.role] = max(state.round, rounds.get((assignment.node, assignment.role), 0))
+            if assignment.task == job.root:
+                root, root_node = state, assignment.node
+        samples.setdefault("fog_task_round", []).extend(((job.id, node, role), float(round_number)) for (node, role), round_number in rounds.items())
+        for metric in WORKER_GAUGE_METRICS:
             name = metric.name.removeprefix("fog_job_")
-            among = workers.values() if metric.measured == "most" else [workers[home]] if home else []
-            if values := [worker.gauges[name] for worker in among if name in worker.gauges]:
+            source_workers = workers.values() if metric.measured == "most" else [workers[root_node]] if root_node else []
+            if values := [worker.gauges[name] for worker in source_workers if name in worker.gauges]:
                 samples.setdefault(metric.name, []).append(((job.id,), max(values)))
         if root is not None:
-            for codec, reason in product(map(str, ROUNDS), get_args(CodecReason)):
-                if nodes := workers[home].gauges.get(codec_gauge(codec, reason)):
+            for codec, reason in product(map(str, ROUNDS_BY_SCHEME), get_args(CodecReason)):
+                if nodes := workers[root_node].gauges.get(codec_gauge(codec, reason)):
                     samples.setdefault("fog_job_codec_nodes", []).append(((job.id, codec, reason), nodes))
-            waits = root.waiting
-            who = set(waits.who) if waits is not None and waits.have else set()
-            samples.setdefault("fog_job_stragglers", []).append(((job.id,), float(len(who))))
-            places = {seat.node for seat in job.seats if seat.task != job.root}
-            late = {seat.node for seat in job.seats if seat.task in who}
-            samples.setdefault("fog_worker_awaited", []).extend(((job.id, node), float(node in late)) for node in sorted(places & fresh))
+            root_wait = root.waiting
+            awaited_tasks = set(root_wait.who) if root_wait is not None and root_wait.have else set()
+            samples.setdefault("fog_job_stragglers", []).append(((job.id,), float(len(awaited_tasks))))
+            non_root_nodes = {assignment.node for assignment in job.assignments if assignment.task != job.root}
+            awaited_nodes = {assignment.node for assignment in job.assignments if assignment.task in awaited_tasks}
+            samples.setdefault("fog_worker_awaited", []).extend(
+                ((job.id, node), float(node in awaited_nodes)) for node in sorted(non_root_nodes & reporting_nodes)
+            )
 
     # -- the whole fleet -------------------------------------------------------------------
 
-    def _histograms(self, samples: Samples) -> None:
-        for entry in self._core.book:
-            self._time(entry.job.order, entry.history)
-        for order in sorted(self._acks.keys() - {job.order for job in self._core.book.jobs}):
-            _add(self._acks_past, self._acks.pop(order))
-            self._timed.pop(order, None)
-        total = dict(self._acks_past)
-        for entry in self._core.book:
-            sums = entry.kept.sums
-            self._acks[entry.job.order] = {counter: sums[counter] for counter in (*ACK_COUNTERS, ACK_SUM) if counter in sums}
-            _add(total, self._acks[entry.job.order])
+    def _add_histograms(self, samples: Samples) -> None:
+        for entry in self._core.job_table:
+            self._observe_round_durations(entry.job.order, entry.history)
+        for order in sorted(self._acks_by_job.keys() - {job.order for job in self._core.job_table.jobs}):
+            _add_counts(self._removed_job_acks, self._acks_by_job.pop(order))
+            self._last_timed_round.pop(order, None)
+        total = dict(self._removed_job_acks)
+        for entry in self._core.job_table:
+            sums = entry.persisted_counters.sums
+            self._acks_by_job[entry.job.order] = {counter: sums[counter] for counter in (*ACK_COUNTERS, ACK_SUM_COUNTER) if counter in sums}
+            _add_counts(total, self._acks_by_job[entry.job.order])
         counts = [total.get(counter, 0.0) for counter in ACK_COUNTERS]
-        add_histogram(samples, "fog_ack_round_trip_seconds", ACK_LE, counts, total.get(ACK_SUM, 0.0))
-        add_histogram(samples, "fog_round_duration_seconds", ROUND_LE, self._rounds, self._rounds_s)
+        add_histogram(samples, "fog_ack_round_trip_seconds", ACK_BUCKET_BOUNDS, counts, total.get(ACK_SUM_COUNTER, 0.0))
+        add_histogram(samples, "fog_round_duration_seconds", ROUND_BUCKET_BOUNDS, self._round_buckets, self._round_sum_s)
 
-    def _time(self, order: int, history: History) -> None:
+    def _observe_round_durations(self, order: int, history: RoundHistory) -> None:
         """Rounds that are new since the last look. One that is closed again after a fall-back counts once."""
-        last = self._timed.get(order, 0)
-        if history.newest <= last:
+        last_timed = self._last_timed_round.get(order, 0)
+        if history.newest_round <= last_timed:
             return
-        for number in sorted(number for number in history.rounds if number > last):
-            before = history.rounds.get(number - 1)
-            seconds = duration(history.rounds[number].record, before.record if before is not None else None)
+        for round_number in sorted(round_number for round_number in history.rounds if round_number > last_timed):
+            previous = history.rounds.get(round_number - 1)
+            seconds = round_duration_s(history.rounds[round_number].record, previous.record if previous is not None else None)
             if seconds is not None:
-                self._rounds[bucket(ROUND_LE, seconds)] += 1.0
-                self._rounds_s += seconds
-        self._timed[order] = history.newest
+                self._round_buckets[bucket_index(ROUND_BUCKET_BOUNDS, seconds)] += 1.0
+                self._round_sum_s += seconds
+        self._last_timed_round[order] = history.newest_round
 
 
-def duration(record: RoundRecord, before: RoundRecord | None) -> float | None:
+def round_duration_s(record: RoundRecord, previous: RoundRecord | None) -> float | None:
     """Seconds of job time between the ends of two rounds, the first one's since the beginning; None if the one before is not known."""
-    if before is None:
+    if previous is None:
         return record.closed_at if record.round <= 1 else None
-    return max(0.0, record.closed_at - before.closed_at)
+    return max(0.0, record.closed_at - previous.closed_at)
 
 
-def _rows(entry: Entry) -> tuple[Op, ...]:
+def _method_ops(entry: JobEntry) -> tuple[Op, ...]:
     """Ops of the job's method; () for an ended job whose file this version cannot read."""
     try:
         return entry.method.ops
@@ -342,21 +360,21 @@ def _rows(entry: Entry) -> tuple[Op, ...]:
         return ()
 
 
-def op_seconds(sums: Mapping[str, float], rows: Iterable[Op]) -> dict[str, float]:
+def op_seconds(sums: Mapping[str, float], ops: Iterable[Op]) -> dict[str, float]:
     """Seconds by family of ops, from counters `op_NAME_seconds`. rows: of the job's method; ops without a row are `other`."""
-    families = {row.name: row.family for row in rows}
-    found: dict[str, float] = {}
+    families = {op.name: op.family for op in ops}
+    seconds_by_family: dict[str, float] = {}
     for name, seconds in sums.items():
         if name.startswith("op_") and name.endswith("_seconds") and name != "op_seconds":
             family = families.get(name[len("op_") : -len("_seconds")], "other")
-            found[family] = found.get(family, 0.0) + seconds
-    return found
+            seconds_by_family[family] = seconds_by_family.get(family, 0.0) + seconds
+    return seconds_by_family
 
 
-def _summed(sums: Mapping[str, float], prefix: str) -> float:
+def _sum_with_prefix(sums: Mapping[str, float], prefix: str) -> float:
     return sum(value for name, value in sums.items() if name.startswith(prefix))
 
 
-def _add(total: dict[str, float], counts: Mapping[str, float]) -> None:
+def _add_counts(total: dict[str, float], counts: Mapping[str, float]) -> None:
     for name, value in counts.items():
         total[name] = total.get(name, 0.0) + value

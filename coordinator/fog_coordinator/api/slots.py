@@ -11,107 +11,138 @@ from statistics import median
 from msgspec import UNSET, UnsetType
 
 from fog_common.runtime.machine import RoundRecord
-from fog_common.wire.api.slots import AdaptedRating, EvaluatedPeer, NodeRatings, OwnModelShown, PairsShown, PeerModelShown, SlotRounds, SlotShown
-from fog_common.wire.control.pair_matrix import pair_matrix
+from fog_common.wire.api.slots import (
+    AdaptedEvaluation,
+    EvaluatedPeer,
+    NodeEvaluations,
+    PairMatrixInfo,
+    PeerModelInfo,
+    PersonalisedModelInfo,
+    SlotInfo,
+    SlotRounds,
+)
+from fog_common.wire.control.pair_matrix import unpack_pair_matrix
 from fog_common.wire.control.personalised_models import owner_names
-from fog_coordinator.api.primary_metrics import headline
-from fog_coordinator.state.jobs.history import History, times_named
+from fog_coordinator.api.primary_metrics import primary_metrics_of
+from fog_coordinator.state.jobs.history import RoundHistory, count_slot_occurrences
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.jobs.job_table import Entry
-from fog_learning.core.class_counts import LARGEST
-from fog_learning.core.evaluation_sums import OWN, credible
-from fog_learning.protocols.rounds.adapted_metrics import adapted_name
-from fog_learning.protocols.rounds.result_origin import one_peer, parts_of
+from fog_coordinator.state.jobs.job_table import JobEntry
+from fog_learning.core.class_counts import MAX_METRIC_VALUE
+from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX, is_plausible
+from fog_learning.protocols.rounds.adapted_metrics import adapted_metric_name
+from fog_learning.protocols.rounds.result_origin import decode_peer_parts, decode_single_peer
 
 
-def data_slots(entry: Entry) -> tuple[SlotShown, ...]:
+def data_slots(entry: JobEntry) -> tuple[SlotInfo, ...]:
     """In the order of the roster."""
-    job, history, judged = entry.job, entry.history, headline(entry)
-    seats = {seat.slot: seat for seat in job.seats if seat.slot >= 0}
-    rounds, names = _rounds(history, seats), dict(enumerate(job.inputs.classes if job.inputs is not None else ()))
-    most = judged[0].most if judged and judged[0].most is not None else LARGEST
-    least = -LARGEST if judged and entry.file.learner is not UNSET else 0.0
-    adaptation = entry.file.adaptation if judged else None  # without a headline the job file may be one that this version cannot read
+    job, history, primary_metrics = entry.job, entry.history, primary_metrics_of(entry)
+    assignments = {assignment.slot: assignment for assignment in job.assignments if assignment.slot >= 0}
+    rounds, class_names = _participation_by_slot(history, assignments), dict(enumerate(job.inputs.classes if job.inputs is not None else ()))
+    max_value = primary_metrics[0].most if primary_metrics and primary_metrics[0].most is not None else MAX_METRIC_VALUE
+    min_value = -MAX_METRIC_VALUE if primary_metrics and entry.file.learner is not UNSET else 0.0
+    adaptation = entry.file.adaptation if primary_metrics else None  # without a headline the job file may be one that this version cannot read
     steps, held_out = ((), 0) if adaptation is None else (adaptation.steps, adaptation.held_out)
-    last = history.rounds[history.newest].record.numbers if history.newest in history.rounds else {}
+    last_metrics = history.rounds[history.newest_round].record.numbers if history.newest_round in history.rounds else {}
     slots = []
-    for slot, seat in sorted(seats.items()):
-        rated = history.rated.get(slot)
-        rating = None if rated is None else history.rounds[rated].record.numbers.get(f"{OWN}{slot}")
-        if not credible(rating, least, most):
-            rated = rating = None
-        counts = seat.class_counts if sum(seat.class_counts) == seat.examples else ()
-        classes = {names.get(label, str(label))[:64]: count for label, count in enumerate(counts) if count}
-        adapted = tuple(AdaptedRating(each, last[name]) for each in steps if credible(last.get(name := adapted_name(each, slot)), 0.0, most))
+    for slot, assignment in sorted(assignments.items()):
+        evaluated_round = history.last_evaluated_round.get(slot)
+        evaluation = None if evaluated_round is None else history.rounds[evaluated_round].record.numbers.get(f"{PER_SLOT_PREFIX}{slot}")
+        if not is_plausible(evaluation, min_value, max_value):
+            evaluated_round = evaluation = None
+        counts = assignment.class_counts if sum(assignment.class_counts) == assignment.examples else ()
+        classes = {class_names.get(label, str(label))[:64]: count for label, count in enumerate(counts) if count}
+        adapted = tuple(
+            AdaptedEvaluation(step_count, last_metrics[name])
+            for step_count in steps
+            if is_plausible(last_metrics.get(name := adapted_metric_name(step_count, slot)), 0.0, max_value)
+        )
         slots.append(
-            SlotShown(
+            SlotInfo(
                 slot=slot,
-                node=seat.node,
-                rows=seat.examples or None,
+                node=assignment.node,
+                rows=assignment.examples or None,
                 classes=classes,
                 rounds=rounds.get(slot),
-                rating=rating,
-                rated_round=rated,
+                rating=evaluation,
+                rated_round=evaluated_round,
                 held_out=slot < held_out,
                 adapted=adapted,
-                model=seat.model or "",
+                model=assignment.model or "",
             )
         )
     return tuple(slots)
 
 
-def node_ratings(entry: Entry, slots: Sequence[SlotShown]) -> NodeRatings | None:
+def node_evaluations(entry: JobEntry, slots: Sequence[SlotInfo]) -> NodeEvaluations | None:
     """None without a rating of a single node."""
-    ratings = {slot.node: slot.rating for slot in slots if slot.rating is not None}
-    if not ratings or not (judged := headline(entry)):
+    evaluations = {slot.node: slot.rating for slot in slots if slot.rating is not None}
+    if not evaluations or not (primary_metrics := primary_metrics_of(entry)):
         return None
-    ranked = sorted(ratings, key=ratings.__getitem__, reverse=judged[0].better == "less")
-    worst, best, nodes = ranked[0], ranked[-1], {node: ratings[node] for node in ranked}
-    return NodeRatings(
-        name=judged[0].name, worst=ratings[worst], worst_node=worst, median=median(ratings.values()), best=ratings[best], best_node=best, nodes=nodes
+    ranked = sorted(evaluations, key=evaluations.__getitem__, reverse=primary_metrics[0].better == "less")
+    worst, best, nodes = ranked[0], ranked[-1], {node: evaluations[node] for node in ranked}
+    return NodeEvaluations(
+        name=primary_metrics[0].name,
+        worst=evaluations[worst],
+        worst_node=worst,
+        median=median(evaluations.values()),
+        best=evaluations[best],
+        best_node=best,
+        nodes=nodes,
     )
 
 
-def own_models(job: Job) -> tuple[OwnModelShown, ...]:
-    names = owner_names({slot: job.roster[slot] for slot in job.own})
+def personalised_models(job: Job) -> tuple[PersonalisedModelInfo, ...]:
+    names = owner_names({slot: job.roster[slot] for slot in job.personalised_models})
     return tuple(
-        OwnModelShown(slot=slot, node=names[slot], lack=model)
+        PersonalisedModelInfo(slot=slot, node=names[slot], lack=model)
         if isinstance(model, str)
-        else OwnModelShown(slot=slot, node=names[slot], digest=model.digest)
-        for slot, model in job.own.items()
+        else PersonalisedModelInfo(slot=slot, node=names[slot], digest=model.digest)
+        for slot, model in job.personalised_models.items()
     )
 
 
-def peer_models(job: Job, nodes: Mapping[int, str]) -> tuple[PeerModelShown, ...] | UnsetType:
+def peer_models(job: Job, nodes: Mapping[int, str]) -> tuple[PeerModelInfo, ...] | UnsetType:
     """UNSET unless the result is the mean of the peers' models. nodes: by slot."""
-    return tuple(PeerModelShown(slot=slot, node=nodes[slot], part=part) for slot, part in parts_of(job.numbers, nodes).items()) or UNSET
+    return tuple(PeerModelInfo(slot=slot, node=nodes[slot], part=part) for slot, part in decode_peer_parts(job.metrics, nodes).items()) or UNSET
 
 
 def evaluated_peer(record: RoundRecord, nodes: Mapping[int, str]) -> EvaluatedPeer | UnsetType:
     """UNSET unless the round has evaluated one peer's model. nodes: by slot."""
-    found = one_peer(record.numbers)
-    return UNSET if found is None or found[0] not in nodes else EvaluatedPeer(slot=found[0], node=nodes[found[0]], round=found[1])
+    peer_and_round = decode_single_peer(record.numbers)
+    return (
+        UNSET
+        if peer_and_round is None or peer_and_round[0] not in nodes
+        else EvaluatedPeer(slot=peer_and_round[0], node=nodes[peer_and_round[0]], round=peer_and_round[1])
+    )
 
 
-def slot_pairs(entry: Entry) -> PairsShown | None:
+def slot_pairs(entry: JobEntry) -> PairMatrixInfo | None:
     """None unless the job's method and one of its rounds tell them."""
-    number = entry.history.paired
-    if not number or not headline(entry) or not entry.method.pairs:
+    round_number = entry.history.last_pairwise_round
+    if not round_number or not primary_metrics_of(entry) or not entry.method.pairs:
         return None
-    values, nodes = pair_matrix(entry.history.rounds[number].record.pairs), {seat.slot: seat.node for seat in entry.job.seats}
+    values, nodes = (
+        unpack_pair_matrix(entry.history.rounds[round_number].record.pairs),
+        {assignment.slot: assignment.node for assignment in entry.job.assignments},
+    )
     if not values or len(values) > max(nodes, default=0) + 1:
         return None
     names = tuple(nodes.get(slot) or f"slot-{slot}" for slot in range(len(values)))
-    return PairsShown(title=entry.method.pairs, round=number, nodes=names, values=values)
+    return PairMatrixInfo(title=entry.method.pairs, round=round_number, nodes=names, values=values)
 
 
-def _rounds(history: History, slots: Collection[int]) -> dict[int, SlotRounds]:
+def _participation_by_slot(history: RoundHistory, slots: Collection[int]) -> dict[int, SlotRounds]:
     """{} if no round tells whose data its model has."""
-    records = [item.record for item in history.rounds.values() if item.record.slots]
+    records = [closed_round.record for closed_round in history.rounds.values() if closed_round.record.slots]
     if not records:
         return {}
-    counted, unchosen = times_named((each.slots for each in records), slots), times_named((each.unchosen for each in records), slots)
+    counted_rounds, unsampled_rounds = (
+        count_slot_occurrences((record.slots for record in records), slots),
+        count_slot_occurrences((record.unchosen for record in records), slots),
+    )
     return {
-        slot: SlotRounds(counted=times, unchosen=unchosen[slot], missed=max(0, len(records) - times - unchosen[slot]), share=times / len(records))
-        for slot, times in counted.items()
+        slot: SlotRounds(
+            counted=count, unchosen=unsampled_rounds[slot], missed=max(0, len(records) - count - unsampled_rounds[slot]), share=count / len(records)
+        )
+        for slot, count in counted_rounds.items()
     }

@@ -6,55 +6,55 @@ The root of the job tells the numbers: one that cannot be counts as unknown, and
 from __future__ import annotations
 
 from fog_common.errors import ConfigError
-from fog_common.wire.api.jobs import SourceShown
+from fog_common.wire.api.jobs import SourceInfo
 from fog_common.wire.control.slots import Slots
-from fog_coordinator.api.primary_metrics import headline
-from fog_coordinator.state.jobs.job_table import Entry
-from fog_learning.core.class_counts import LARGEST
-from fog_learning.core.evaluation_sums import credible
-from fog_learning.core.source_contributions import ADDS, SHARE
+from fog_coordinator.api.primary_metrics import primary_metrics_of
+from fog_coordinator.state.jobs.job_table import JobEntry
+from fog_learning.core.class_counts import MAX_METRIC_VALUE
+from fog_learning.core.evaluation_sums import is_plausible
+from fog_learning.core.source_contributions import ADDED_VALUE_PREFIX, SHARE_PREFIX
 
 
-def sources(entry: Entry) -> tuple[SourceShown, ...]:
+def source_infos(entry: JobEntry) -> tuple[SourceInfo, ...]:
     """In the order of their slots; () for a job whose rounds do not say what its sources are worth."""
     job, history = entry.job, entry.history
-    seats = {seat.slot: seat for seat in job.seats if seat.slot >= 0}
-    if not history.weighed.keys() & seats.keys():
+    assignments = {assignment.slot: assignment for assignment in job.assignments if assignment.slot >= 0}
+    if not history.last_contribution_round.keys() & assignments.keys():
         return ()
-    names, judged = _names(entry), headline(entry)
-    most = judged[0].most if judged and judged[0].most is not None else LARGEST
-    total, sent, slots = job.metering.payload, job.metering.by_node, history.rounds[history.newest].record.slots
-    served: dict[str, set[str]] = {}
-    for task, node in (*((seat.task, seat.node) for seat in job.seats), *job.buddies.items()):
-        served.setdefault(node, set()).add(task)
-    found = []
-    for slot, seat in sorted(seats.items()):
-        measured = history.weighed.get(slot)
-        numbers = history.rounds[measured].record.numbers if measured is not None else {}
-        adds, share = numbers.get(f"{ADDS}{slot}"), numbers.get(f"{SHARE}{slot}")
-        moved = sent.get(seat.node, 0.0) + entry.tally.received(seat.node)
-        found.append(
-            SourceShown(
+    names, primary_metrics = _view_names(entry), primary_metrics_of(entry)
+    max_value = primary_metrics[0].most if primary_metrics and primary_metrics[0].most is not None else MAX_METRIC_VALUE
+    total_bytes, sent_by_node, present_slots = job.traffic.payload_bytes, job.traffic.by_node, history.rounds[history.newest_round].record.slots
+    tasks_by_node: dict[str, set[str]] = {}
+    for task, node in (*((assignment.task, assignment.node) for assignment in job.assignments), *job.replica_holders.items()):
+        tasks_by_node.setdefault(node, set()).add(task)
+    infos = []
+    for slot, assignment in sorted(assignments.items()):
+        measured_round = history.last_contribution_round.get(slot)
+        metrics = history.rounds[measured_round].record.numbers if measured_round is not None else {}
+        added_value, share = metrics.get(f"{ADDED_VALUE_PREFIX}{slot}"), metrics.get(f"{SHARE_PREFIX}{slot}")
+        transferred_bytes = sent_by_node.get(assignment.node, 0.0) + entry.worker_counters.received_bytes(assignment.node)
+        infos.append(
+            SourceInfo(
                 name=names.get(slot, f"source-{slot}"),
-                node=seat.node,
-                round=measured,
-                adds=adds if credible(adds, -most, most) else None,
-                share=share if credible(share, 0.0, 1.0) else None,
-                bytes_ratio=min(1.0, moved / total) if total else None,
-                serves=tuple(sorted(served[seat.node] - {seat.task})),
-                present=Slots.in_bits(slot, slots) if slots else None,
+                node=assignment.node,
+                round=measured_round,
+                adds=added_value if is_plausible(added_value, -max_value, max_value) else None,
+                share=share if is_plausible(share, 0.0, 1.0) else None,
+                bytes_ratio=min(1.0, transferred_bytes / total_bytes) if total_bytes else None,
+                serves=tuple(sorted(tasks_by_node[assignment.node] - {assignment.task})),
+                present=Slots.in_bits(slot, present_slots) if present_slots else None,
             )
         )
-    return tuple(found)
+    return tuple(infos)
 
 
-def extremes(entry: Entry) -> tuple[SourceShown, ...]:
+def best_and_worst_source(entry: JobEntry) -> tuple[SourceInfo, ...]:
     """The source that adds most and the one that adds least; () where fewer than two are measured."""
-    known = sorted((source.adds, source.name, source) for source in sources(entry) if source.adds is not None)
-    return (known[-1][2], known[0][2]) if len(known) > 1 else ()
+    ranked = sorted((source.adds, source.name, source) for source in source_infos(entry) if source.adds is not None)
+    return (ranked[-1][2], ranked[0][2]) if len(ranked) > 1 else ()
 
 
-def _names(entry: Entry) -> dict[int, str]:
+def _view_names(entry: JobEntry) -> dict[int, str]:
     """slot -> name of its view."""
     try:
         return dict(enumerate(entry.file.data.views))

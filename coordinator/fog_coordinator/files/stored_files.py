@@ -8,12 +8,12 @@ from typing import Final, NamedTuple, Protocol
 
 from fog_common.errors import FogError, WireError
 from fog_common.files.digest_check import DigestCheck
-from fog_common.files.sealed_chunks import PieceOpener, PieceSeal, PieceTerms
-from fog_common.files.sender import PieceSender
-from fog_common.files.store import FileStore, digest_in
-from fog_common.identity.interfaces import Holder
+from fog_common.files.sealed_chunks import ChunkOpener, ChunkPolicy, ChunkSealer
+from fog_common.files.sender import ChunkSender
+from fog_common.files.store import FileStore, digest_from_name
+from fog_common.identity.interfaces import CertificateHolder
 from fog_common.wire.api.files import UploadState
-from fog_common.wire.files.chunks import PieceLack
+from fog_common.wire.files.chunks import ChunkRefusalReason
 from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.files.uploads import FilePeer, Uploads
 from fog_coordinator.security.rate_limit import RateLimit
@@ -25,15 +25,15 @@ class FileGrant(NamedTuple):
     """The coordinator's files that one peer may read."""
 
     digests: Collection[str] = ()
-    holder: Holder | None = None
+    certificate_holder: CertificateHolder | None = None
     """Of the peer's certificate, for which the pieces are sealed."""
     unsealed: Collection[str] = ()
     """Those of the digests that a job names which began unsealed: they go to a node without a certificate, too."""
 
 
-BYTES_PER_S: Final = 100_000_000
+MAX_SCRUB_BYTES_PER_S: Final = 100_000_000
 """Mean rate at which one file is read again and again, at most."""
-LEAST_PAUSE_S: Final = 1.0
+MIN_SCRUB_PAUSE_S: Final = 1.0
 
 
 class Scrubber:
@@ -43,12 +43,12 @@ class Scrubber:
         self._store = store
         self.damaged: set[str] = set()
         self._checks: dict[str, DigestCheck] = {}
-        self._again_at: dict[str, float] = {}
+        self._next_check_at: dict[str, float] = {}
         self._now = 0.0
 
-    def look_at(self, now: float, digest: str) -> None:
+    def start_check(self, now: float, digest: str) -> None:
         """Begin a check, unless the last one is recent. That of a small file ends at once."""
-        if digest not in self._checks and now >= self._again_at.get(digest, now):
+        if digest not in self._checks and now >= self._next_check_at.get(digest, now):
             self._checks[digest] = DigestCheck(self._store, digest)
             self._step(now, digest)
 
@@ -56,7 +56,7 @@ class Scrubber:
         """The file was deleted or replaced."""
         self.damaged.discard(digest)
         self._checks.pop(digest, None)
-        self._again_at.pop(digest, None)
+        self._next_check_at.pop(digest, None)
 
     def next_timer(self) -> float | None:
         return self._now if self._checks else None
@@ -69,26 +69,26 @@ class Scrubber:
         self._now, check = now, self._checks[digest]
         if (matches := check.step()) is not None:
             self.forget(digest)
-            self._again_at[digest] = now + max(LEAST_PAUSE_S, check.read_bytes / BYTES_PER_S)
+            self._next_check_at[digest] = now + max(MIN_SCRUB_PAUSE_S, check.read_bytes / MAX_SCRUB_BYTES_PER_S)
             if not matches:
                 self.damaged.add(digest)
 
 
-SWEEP_S: Final = 60.0
-UNCLAIMED_S: Final = 3600.0
+SWEEP_INTERVAL_S: Final = 60.0
+UNCLAIMED_TTL_S: Final = 3600.0
 """Time after which a new file goes that nothing claims and nobody reads."""
-ORPHAN_S: Final = 7 * 86_400.0
+ORPHAN_TTL_S: Final = 7 * 86_400.0
 """The same for a file that is there at the start: the journal may be lost, and come back from a backup."""
-MOST_READERS: Final = 100
+MAX_READERS: Final = 100
 """Sessions of operators that may read at a time; one that is forgotten asks again."""
-COPIES: Final = 8
-"""Times that a peer is sent a file at once; later once in COPY_EVERY_S."""
-COPY_EVERY_S: Final = 60.0
-NOT_NAMED: Final = "file_not_named"
+MAX_DOWNLOAD_BURST: Final = 8
+"""Times that a peer is sent a file at once; later once in DOWNLOAD_REFILL_S."""
+DOWNLOAD_REFILL_S: Final = 60.0
+FILE_NOT_NAMED: Final = "file_not_named"
 """Reason for which a query is dropped. Honest nodes meet it, too, while a new Desired is on its way."""
 
 
-class Sharing(Protocol):
+class SharedStoreStatus(Protocol):
     """The state of the store that coordinators share; see fog_coordinator.shell.shared_files."""
 
     problem: str | None
@@ -97,21 +97,23 @@ class Sharing(Protocol):
     def is_shared(self, digest: str) -> bool: ...
 
 
-class Holdings:
+class StoredFiles:
     """The stored files: serves them to those who may read them, takes uploads, and deletes what nothing claims."""
 
-    def __init__(self, store: FileStore, named: Callable[[str], FileGrant], out: EffectQueue, credentials: Credentials = Credentials()) -> None:
+    def __init__(
+        self, store: FileStore, grant_of: Callable[[str], FileGrant], effects: EffectQueue, credentials: Credentials = Credentials()
+    ) -> None:
         """named: node -> the files that its last Desired names."""
-        self.store, self._named, self._out, self._credentials = store, named, out, credentials
+        self.store, self._grant_of, self._effects, self._credentials = store, grant_of, effects, credentials
         self.claims: list[Callable[[], Iterable[str]]] = []
         """Each gives digests of files that must stay."""
-        self.sharing: Sharing | None = None
-        self.sender = PieceSender()
+        self.shared_store: SharedStoreStatus | None = None
+        self.sender = ChunkSender()
         self.uploads = Uploads(store)
         self._scrubber = Scrubber(store)
         self._readers: dict[FilePeer, FileGrant] = {}
-        self._ration = RateLimit(COPIES, 1 / COPY_EVERY_S)
-        self._expires: dict[str, float] = {}
+        self._rate_limit = RateLimit(MAX_DOWNLOAD_BURST, 1 / DOWNLOAD_REFILL_S)
+        self._expires_at: dict[str, float] = {}
         """Digest -> time from which the file goes unless it is claimed."""
         self._sweep_at: float | None = None
 
@@ -122,58 +124,58 @@ class Holdings:
     @property
     def problem(self) -> str | None:
         """Why no file can be added now; None if one can."""
-        problem = self.sharing.problem if self.sharing is not None else None
+        problem = self.shared_store.problem if self.shared_store is not None else None
         return f"{problem}; until then jobs keep running, and their results wait" if problem else None
 
-    def troubles(self) -> list[str]:
+    def damage_reports(self) -> list[str]:
         """For a person."""
-        uncopied = self.sharing.damaged if self.sharing is not None else ()
+        damaged_shared = self.shared_store.damaged if self.shared_store is not None else ()
         return [
             f"files/{digest} in the coordinator's state folder is damaged: restore it from a backup" for digest in sorted(self._scrubber.damaged)
         ] + [
             f"file {digest} is damaged in the store or in the state folder, and the other lacks it: restore it from a backup"
-            for digest in sorted(uncopied)
+            for digest in sorted(damaged_shared)
         ]
 
     # -- operators ---------------------------------------------------------------------------
 
-    def open(self, peer: FilePeer, digest: str, operator: Holder | None) -> StoredFile:
+    def open(self, peer: FilePeer, digest: str, operator: CertificateHolder | None) -> StoredFile:
         """Let a session read a file. operator: of the certificate that has signed the request. FogError if that is not here."""
         size = self.store.size(digest)
         if size is None:
             raise FogError(f"file {digest[:12]} is missing on the disk of the coordinator" + (f", and {self.problem}" if self.problem else ""))
         self._readers.pop(peer, None)
         self._readers[peer] = FileGrant((digest,), operator)
-        if len(self._readers) > MOST_READERS:
+        if len(self._readers) > MAX_READERS:
             del self._readers[next(iter(self._readers))]
         return StoredFile(digest, size)
 
-    def receive(self, now: float, peer: FilePeer, file: StoredFile, operator: Holder | None) -> UploadState:
+    def receive(self, now: float, peer: FilePeer, file: StoredFile, operator: CertificateHolder | None) -> UploadState:
         """Fetch a file from a session. operator: as for `open`. Errors as of Uploads.begin."""
         keys = self._credentials.keys
-        opener = PieceOpener(keys, (operator.name, operator.kind)) if keys is not None and operator is not None else None
-        self.uploads.begin(now, peer, file, PieceTerms(plain=opener is None and not self._credentials.seals, opener=opener))
-        self._expires[file.digest] = now + UNCLAIMED_S
+        opener = ChunkOpener(keys, (operator.name, operator.kind)) if keys is not None and operator is not None else None
+        self.uploads.begin(now, peer, file, ChunkPolicy(allow_plaintext=opener is None and not self._credentials.seals_jobs, opener=opener))
+        self._expires_at[file.digest] = now + UNCLAIMED_TTL_S
         return UploadState(state="receiving")
 
     def upload_state(self, now: float, peer: FilePeer, digest: str) -> UploadState:
         """A file counts as stored once a standby could serve it, too."""
         state = self.uploads.state(now, peer, digest)
-        if state.state != "stored" or self.sharing is None or self.sharing.is_shared(digest):
+        if state.state != "stored" or self.shared_store is None or self.shared_store.is_shared(digest):
             return state
-        why = self.sharing.problem
-        return UploadState(state="failed" if why else "receiving", have_bytes=state.have_bytes, why=why or "")
+        reason = self.shared_store.problem
+        return UploadState(state="failed" if reason else "receiving", have_bytes=state.have_bytes, why=reason or "")
 
     def release(self, now: float, digests: Iterable[str]) -> None:
         """These files go with the next sweep, unless they are claimed."""
-        self._expires |= dict.fromkeys(digests, now)
+        self._expires_at |= dict.fromkeys(digests, now)
 
     # -- events ------------------------------------------------------------------------------
 
     def on_frame(self, now: float, peer: FilePeer, payload: bytes, payload_bytes: int) -> list[bytes]:
-        """A payload of a peer that reads; as PieceSender.on_frame."""
-        grant, keys = self._readers.get(peer, FileGrant()) if peer.session else self._named(peer.user), self._credentials.keys
-        seal = PieceSeal(keys, grant.holder) if keys is not None and grant.holder is not None else None
+        """A payload of a peer that reads; as ChunkSender.on_frame."""
+        grant, keys = self._readers.get(peer, FileGrant()) if peer.session else self._grant_of(peer.user), self._credentials.keys
+        seal = ChunkSealer(keys, grant.certificate_holder) if keys is not None and grant.certificate_holder is not None else None
         return self.sender.on_frame(now, peer, payload, partial(self._read, now, peer, grant), payload_bytes, seal)
 
     def next_timer(self) -> float | None:
@@ -184,53 +186,53 @@ class Holdings:
         self._scrubber.on_timer(now)
         for digest in self.uploads.on_timer(now):
             self._scrubber.forget(digest)
-            self._expires[digest] = now + UNCLAIMED_S
+            self._expires_at[digest] = now + UNCLAIMED_TTL_S
         if self._sweep_at is None or now >= self._sweep_at:
             self.sender.drop_idle(now)
             self.sweep(now)
-            self._sweep_at = now + SWEEP_S
+            self._sweep_at = now + SWEEP_INTERVAL_S
 
     def sweep(self, now: float) -> None:
         """Claims may have changed. A file that was claimed at the last sweep and is no longer goes now."""
-        lifetime_s = ORPHAN_S if self._sweep_at is None else UNCLAIMED_S
+        lifetime_s = ORPHAN_TTL_S if self._sweep_at is None else UNCLAIMED_TTL_S
         names = self.store.names()
-        digests, claimed = {*map(digest_in, names)}, self._claimed() if names else set[str]()
-        self._expires = {digest: now if digest in claimed else self._expires.get(digest, now + lifetime_s) for digest in digests}
-        self.uploads.still_unclaimed(digests - claimed)
-        if expired := self._expired(now, names, claimed):
-            self._out.emit(EraseFiles(expired))
+        digests, claimed = {*map(digest_from_name, names)}, self._claimed_digests() if names else set[str]()
+        self._expires_at = {digest: now if digest in claimed else self._expires_at.get(digest, now + lifetime_s) for digest in digests}
+        self.uploads.retain_unclaimed(digests - claimed)
+        if expired := self._expired_names(now, names, claimed):
+            self._effects.emit(EraseFiles(expired))
 
     def erase(self, now: float, effect: EraseFiles) -> None:
         """Performs the effect. A file that was claimed or uploaded while the effect waited stays."""
-        for name in self._expired(now, effect.names, self._claimed()):
+        for name in self._expired_names(now, effect.names, self._claimed_digests()):
             self.store.delete(name)
             self._scrubber.forget(name)
-            self._expires.pop(name, None)
+            self._expires_at.pop(name, None)
 
     # -- inside ------------------------------------------------------------------------------
 
-    def _claimed(self) -> set[str]:
+    def _claimed_digests(self) -> set[str]:
         return {digest for claim in self.claims for digest in claim()}
 
-    def _expired(self, now: float, names: Iterable[str], claimed: set[str]) -> tuple[str, ...]:
-        due = {digest for digest, at in self._expires.items() if now >= at} - claimed - self.uploads.under_way()
-        return tuple(name for name in names if digest_in(name) in due)
+    def _expired_names(self, now: float, names: Iterable[str], claimed: set[str]) -> tuple[str, ...]:
+        due = {digest for digest, expires_at in self._expires_at.items() if now >= expires_at} - claimed - self.uploads.active_digests()
+        return tuple(name for name in names if digest_from_name(name) in due)
 
-    def _read(self, now: float, peer: FilePeer, grant: FileGrant, digest: str, offset: int, length: int) -> bytes | PieceLack:
+    def _read(self, now: float, peer: FilePeer, grant: FileGrant, digest: str, offset: int, length: int) -> bytes | ChunkRefusalReason:
         if digest not in grant.digests:
-            raise WireError(f"{peer.user} asks for file {digest[:12]}, which it may not fetch", NOT_NAMED)
-        if self._credentials.seals and grant.holder is None and digest not in grant.unsealed:
+            raise WireError(f"{peer.user} asks for file {digest[:12]}, which it may not fetch", FILE_NOT_NAMED)
+        if self._credentials.seals_jobs and grant.certificate_holder is None and digest not in grant.unsealed:
             return "sealed_only"
         size = self.store.size(digest)
         if size is None:
             return "missing"
-        if now < self._expires.get(digest, now) < now + UNCLAIMED_S:
-            self._expires[digest] = now + UNCLAIMED_S
+        if now < self._expires_at.get(digest, now) < now + UNCLAIMED_TTL_S:
+            self._expires_at[digest] = now + UNCLAIMED_TTL_S
         if offset == 0 or digest in self._scrubber.damaged:
-            self._scrubber.look_at(now, digest)
+            self._scrubber.start_check(now, digest)
         if digest in self._scrubber.damaged or offset >= size:
             return "damaged"
-        if not self._ration.take(now, *peer, digest, amount=min(length, size - offset) / size):
+        if not self._rate_limit.try_acquire(now, *peer, digest, amount=min(length, size - offset) / size):
             return "too_often"
         try:
             return self.store.read(digest, offset, length)

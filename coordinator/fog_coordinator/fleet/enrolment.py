@@ -6,57 +6,57 @@ from collections.abc import Callable
 from typing import Final
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, Refused, WireError
 from fog_common.identity.enrolment_token import SECRET_BYTES, OneTimeKey
-from fog_common.identity.interfaces import Holder, Issuer, Keys
+from fog_common.identity.interfaces import CertificateHolder, IdentityKeys, Issuer
 from fog_common.ids import CLOUD_SITE, COORDINATOR, Id
 from fog_common.wire import topics
 from fog_common.wire.api.access_control import NodeRecord
-from fog_common.wire.api.enrolment import TicketList, TicketShown
+from fog_common.wire.api.enrolment import EnrolmentTokenInfo, EnrolmentTokenList
 from fog_common.wire.api.requests import EnrolNodes
-from fog_common.wire.clocks import utc
+from fog_common.wire.clocks import format_utc
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRefusal, EnrolRequest, Renewal
-from fog_common.wire.types import Finite, ShortBytes, Text, Tier, Word
+from fog_common.wire.types import Finite, ShortBytes, ShortStr, Text, Tier
 from fog_coordinator.fleet.fleet_state import FleetState
-from fog_coordinator.security.audit import Audit
+from fog_coordinator.security.audit import AuditTrail
 from fog_coordinator.security.operators import Operators
-from fog_coordinator.state.effects import BrokerGuest, Row, Tables, Tell
+from fog_coordinator.state.effects import JournalRow, JournalTables, SendToNode, TemporaryUser
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.wall_clock import WallClock
 
-REMEMBERED_S: Final = 86_400.0
+TOKEN_RETENTION_S: Final = 86_400.0
 """Time after its expiry for which a ticket stays, so that a late node hears why it is refused."""
-OFFER_S: Final = 600.0
+MAX_RENEWAL_INTERVAL_S: Final = 600.0
 """Longest time between two renewals for a node that does not take them."""
 
 
-class EnrolTicket(Struct, frozen=True):
+class EnrolmentToken(Struct, frozen=True):
     """A node's one-time key as the journal has it, without its secret. A node has at most one."""
 
     node: Id
     tier: Tier
     site: Id
-    token: Word
+    request_token: ShortStr = field(name="token")
     """Of the operator's question, which may come again."""
     salt: Text
     """The secret follows from this and the coordinator's private key."""
-    made_at: Finite
+    created_at: Finite = field(name="made_at")
     expires_at: Finite
     used_by: ShortBytes = b""
     """The public key for which it was spent."""
     closed: bool = False
     """The node has stored its certificate, or the time is over: the broker needs no user for it."""
-    offset_s: Finite = 0.0
+    clock_offset_s: Finite = field(default=0.0, name="offset_s")
     """The wall clock minus the times above, when they were set."""
 
-    def row(self) -> Row:
-        return Row("tickets", (self.node,), msgspec.msgpack.encode(self))
+    def row(self) -> JournalRow:
+        return JournalRow("tickets", (self.node,), msgspec.msgpack.encode(self))
 
 
-decode_ticket = msgspec.msgpack.Decoder(EnrolTicket).decode
+decode_enrolment_token = msgspec.msgpack.Decoder(EnrolmentToken).decode
 
 
 class Enrolments:
@@ -65,28 +65,30 @@ class Enrolments:
     def __init__(
         self,
         fleet_state: FleetState,
-        tables: Tables,
-        audit: Audit,
+        tables: JournalTables,
+        audit: AuditTrail,
         operators: Operators,
-        admit: Callable[[float, str, NodeRecord], None],
-        wall: WallClock,
+        admit_node: Callable[[float, str, NodeRecord], None],
+        wall_clock: WallClock,
     ) -> None:
-        """admit: as Core.admit."""
-        self._fleet_state, self._audit, self._operators, self._admit = fleet_state, audit, operators, admit
-        self._wall = wall
-        self._tickets = {ticket.node: self._aged(ticket) for ticket in (decode_ticket(body) for _, body in tables.get("tickets", []))}
+        """admit: as Core.admit_node."""
+        self._fleet_state, self._audit, self._operators, self._admit_node = fleet_state, audit, operators, admit_node
+        self._wall_clock = wall_clock
+        self._tokens = {
+            token.node: self._adjust_for_downtime(token) for token in (decode_enrolment_token(body) for _, body in tables.get("tickets", []))
+        }
         if fleet_state.credentials.issuer is None:
-            self._tickets.clear()
-        for ticket in self._tickets.values():
-            if not ticket.closed:
-                self._invite(ticket)
+            self._tokens.clear()
+        for token in self._tokens.values():
+            if not token.closed:
+                self._create_broker_user(token)
 
     def __contains__(self, node: object) -> bool:
-        return node in self._tickets
+        return node in self._tokens
 
     # -- operators ---------------------------------------------------------------------------
 
-    def enrol(self, now: float, operator: Holder | None, question: EnrolNodes) -> TicketList:
+    def enrol(self, now: float, operator: CertificateHolder | None, request: EnrolNodes) -> EnrolmentTokenList:
         """A ticket for all of the nodes or for none; the same token gets the same ones again. ConfigError, Refused.
 
         operator: the signer of the question, for whom the reply is sealed.
@@ -97,59 +99,64 @@ class Enrolments:
             raise Refused(
                 "the lines are secret, and are sent only to a fogctl with `identity:` in its configuration; `fogctl broker init` writes one"
             )
-        names = tuple(dict.fromkeys(question.nodes))
-        new = [name for name in names if name not in self._tickets or self._tickets[name].token != question.token]
-        for ticket in [self._drafted(now, operator.name, name, question) for name in new]:
-            self.withdraw(ticket.node)
-            self._put(ticket)
-            self._invite(ticket)
-        shown = tuple(
-            TicketShown(
-                node=ticket.node,
-                tier=ticket.tier,
-                site=ticket.site,
-                secret=self._key(ticket).secret,
-                made_at=ticket.made_at,
-                expires_at=ticket.expires_at,
+        names = tuple(dict.fromkeys(request.nodes))
+        new_names = [name for name in names if name not in self._tokens or self._tokens[name].request_token != request.token]
+        for token in [self._new_token(now, operator.name, name, request) for name in new_names]:
+            self.withdraw_token(token.node)
+            self._store_token(token)
+            self._create_broker_user(token)
+        token_infos = tuple(
+            EnrolmentTokenInfo(
+                node=token.node,
+                tier=token.tier,
+                site=token.site,
+                secret=self._one_time_key(token).secret,
+                made_at=token.created_at,
+                expires_at=token.expires_at,
             )
-            for ticket in (self._tickets[name] for name in names)
+            for token in (self._tokens[name] for name in names)
         )
         users = self._fleet_state.broker_users
-        listed = TicketList(tickets=shown, password_port=0, certificate_ends_at=self._end(now))
+        token_list = EnrolmentTokenList(tickets=token_infos, password_port=0, certificate_ends_at=self._certificate_expiry(now))
         if not users.managed:
-            return listed
-        is_ready = all(users.is_confirmed(self._key(self._tickets[name]).login) for name in names)
-        pending = "" if is_ready else "; ".join(users.troubles(now)) or "the broker has not confirmed the one-time users"
-        return replace(listed, password_port=self._fleet_state.credentials.password_port, pending=pending)
+            return token_list
+        is_ready = all(users.is_confirmed(self._one_time_key(self._tokens[name]).login) for name in names)
+        pending = "" if is_ready else "; ".join(users.problems(now)) or "the broker has not confirmed the one-time users"
+        return replace(token_list, password_port=self._fleet_state.credentials.password_port, pending=pending)
 
-    def withdraw(self, node: str) -> None:
+    def withdraw_token(self, node: str) -> None:
         """The node's line, if it has one, does not work any more."""
-        if (ticket := self._tickets.pop(node, None)) is not None:
-            self._fleet_state.out.write(Row("tickets", (node,), None))
-            self._dismiss(ticket)
+        if (token := self._tokens.pop(node, None)) is not None:
+            self._fleet_state.effects.write(JournalRow("tickets", (node,), None))
+            self._delete_broker_user(token)
 
-    def _drafted(self, now: float, user: str, name: str, question: EnrolNodes) -> EnrolTicket:
-        registry = self._fleet_state.registry
+    def _new_token(self, now: float, user: str, name: str, request: EnrolNodes) -> EnrolmentToken:
+        node_table = self._fleet_state.node_table
         if name == user:
             raise ConfigError(f"{name!r} is the user of an operator; a node needs a name of its own")
-        if why := self._bar(name):
-            raise Refused(why)
-        node = registry.get(name)
-        if not question.replace and (name in registry.keys or (node is not None and node.holder is not None)):
+        if reason := self._name_refusal(name):
+            raise Refused(reason)
+        node = node_table.get(name)
+        if not request.replace and (name in node_table.public_keys or (node is not None and node.certificate_holder is not None)):
             raise Refused(f"{name} has a key already; with --replace, that key becomes invalid once the new line is used")
-        known = registry.records.get(name) or (node.profile if node is not None else NodeRecord("edge", "home"))
-        salt = f"{name} {now!r} {question.token}"  # with the time, a token that is used again never brings back an old line
-        tier, site = question.tier or known.tier, question.site or known.site
-        return EnrolTicket(name, tier, site, question.token, salt, now, now + question.expires_s, offset_s=self._wall.offset_s)
+        defaults = node_table.records.get(name) or (node.profile if node is not None else NodeRecord("edge", "home"))
+        salt = f"{name} {now!r} {request.token}"  # with the time, a token that is used again never brings back an old line
+        tier, site = request.tier or defaults.tier, request.site or defaults.site
+        return EnrolmentToken(name, tier, site, request.token, salt, now, now + request.expires_s, clock_offset_s=self._wall_clock.offset_s)
 
-    def _aged(self, ticket: EnrolTicket) -> EnrolTicket:
+    def _adjust_for_downtime(self, token: EnrolmentToken) -> EnrolmentToken:
         """A ticket of an earlier process. While `now` is ahead of the wall clock it stands still between processes; that time counts too."""
-        unseen_s = max(0.0, self._wall.offset_s - ticket.offset_s)
-        return replace(ticket, made_at=ticket.made_at - unseen_s, expires_at=ticket.expires_at - unseen_s, offset_s=ticket.offset_s + unseen_s)
+        downtime_s = max(0.0, self._wall_clock.offset_s - token.clock_offset_s)
+        return replace(
+            token,
+            created_at=token.created_at - downtime_s,
+            expires_at=token.expires_at - downtime_s,
+            clock_offset_s=token.clock_offset_s + downtime_s,
+        )
 
-    def _bar(self, name: str) -> str | None:
+    def _name_refusal(self, name: str) -> str | None:
         """Why no node may have this name; None if one may."""
-        record = self._fleet_state.registry.records.get(name)
+        record = self._fleet_state.node_table.records.get(name)
         if name == COORDINATOR or name in self._operators or (record is not None and record.device):
             return f"{name!r} is the user of an operator, a device or the coordinator; a node needs a name of its own"
         return self._fleet_state.revocations.refusal(name)
@@ -160,118 +167,137 @@ class Enrolments:
         """WireError unless the sender is the one-time user or the node itself."""
         if sender not in (request.user, request.node):
             raise WireError(f"the enrolment of {request.node!r} came from {sender!r}", "wrong_sender")
-        ticket = self._tickets.get(request.node)
-        if ticket is None or self._key(ticket).user != request.user:
+        token = self._tokens.get(request.node)
+        if token is None or self._one_time_key(token).user != request.user:
             answer = EnrolAnswer(request.public_key, "unknown")
-        elif (refusal := self._refusal(now, ticket, request)) is not None:
-            self._audit.refused(now, ticket.node, "node.join", ticket.node, refusal)
+        elif (refusal := self._refusal(now, token, request)) is not None:
+            self._audit.record_refusal(now, token.node, "node.join", token.node, refusal)
             answer = EnrolAnswer(request.public_key, refusal)
-        elif request.stored:
-            self._close(ticket)
+        elif request.certificate_stored:
+            self._close_token(token)
             return
         else:
-            answer = self._spend(now, ticket, request.public_key)
-        self._fleet_state.out.emit(Tell(sender, request.site, answer, topics.ENROL))
+            answer = self._redeem_token(now, token, request.public_key)
+        self._fleet_state.effects.emit(SendToNode(sender, request.site, answer, topics.ENROL))
 
-    def _refusal(self, now: float, ticket: EnrolTicket, request: EnrolRequest) -> EnrolRefusal | None:
+    def _refusal(self, now: float, token: EnrolmentToken, request: EnrolRequest) -> EnrolRefusal | None:
         keys, _ = self._authority
-        if not self._key(ticket).has_marked(request.statement, request.mark):
+        if not self._one_time_key(token).is_valid_mac(request.signed_bytes, request.mac):
             return "altered"
-        if not keys.is_signed(request.statement, request.signature, Holder(ticket.node, "node", request.public_key, 0, now)):
+        if not keys.is_valid_signature(request.signed_bytes, request.signature, CertificateHolder(token.node, "node", request.public_key, 0, now)):
             return "altered"
-        if ticket.used_by not in (b"", request.public_key):
+        if token.used_by not in (b"", request.public_key):
             return "used"
-        if now >= ticket.expires_at:
+        if now >= token.expires_at:
             return "expired"
-        return "barred" if self._bar(ticket.node) else None
+        return "barred" if self._name_refusal(token.node) else None
 
-    def _spend(self, now: float, ticket: EnrolTicket, public_key: bytes) -> EnrolAnswer:
+    def _redeem_token(self, now: float, token: EnrolmentToken, public_key: bytes) -> EnrolAnswer:
         """The rows are written before the answer is emitted, so that a crash cannot give the ticket to a second key."""
-        fleet_state, name = self._fleet_state, ticket.node
-        certificate = self._issued(now, name, public_key)
-        if not ticket.used_by:
-            self._put(replace(ticket, used_by=public_key))
-            fleet_state.out.write(fleet_state.registry.enrol(name, public_key))
-            old = fleet_state.registry.records.get(name)
-            self._admit(now, name, NodeRecord(ticket.tier, ticket.site, old.rights if old is not None else None))
-            self._audit.changed(now, name, ticket.token, "node.join", f"{name} key={public_key.hex()[:16]}")
-            fleet_state.tell_changed(now)
+        fleet_state, name = self._fleet_state, token.node
+        certificate = self._issue_certificate(now, name, public_key)
+        if not token.used_by:
+            self._store_token(replace(token, used_by=public_key))
+            fleet_state.effects.write(fleet_state.node_table.enrol(name, public_key))
+            old_record = fleet_state.node_table.records.get(name)
+            self._admit_node(now, name, NodeRecord(token.tier, token.site, old_record.rights if old_record is not None else None))
+            self._audit.record_change(now, name, token.request_token, "node.join", f"{name} key={public_key.hex()[:16]}")
+            fleet_state.send_changed_desired(now)
         answer = EnrolAnswer(
-            public_key, None, certificate, self._authority[1].certificate, ticket.tier, ticket.site, not fleet_state.credentials.seals
+            public_key, None, certificate, self._authority[1].certificate, token.tier, token.site, not fleet_state.credentials.seals_jobs
         )
-        return replace(answer, mark=self._key(ticket).mark(answer.statement))
+        return replace(answer, mac=self._one_time_key(token).compute_mac(answer.signed_bytes))
 
-    def renew(self, now: float, node: Node) -> None:
+    def renew_certificate(self, now: float, node: Node) -> None:
         """Send a new certificate for the same key if less than half of a lifetime is left of the announced one."""
-        fleet_state, holder, lifetime_s = self._fleet_state, node.holder, self._fleet_state.rules.certificate_s
-        if holder is None or not 0 < holder.expires_at - self._wall.at(now) < lifetime_s / 2 or now < node.renew_at:
+        fleet_state, certificate_holder, lifetime_s = self._fleet_state, node.certificate_holder, self._fleet_state.rules.certificate_s
+        if (
+            certificate_holder is None
+            or not 0 < certificate_holder.expires_at - self._wall_clock.unix_time(now) < lifetime_s / 2
+            or now < node.renew_at
+        ):
             return
-        if fleet_state.credentials.issuer is not None and not self._bar(node.node) and not fleet_state.registry.records.lack(node.node):
-            node.renew_at = now + min(OFFER_S, lifetime_s / 10)
-            fleet_state.out.emit(Tell(node.node, node.announced[1] or node.profile.site, Renewal(self._issued(now, node.node, holder.public_key))))
+        if (
+            fleet_state.credentials.issuer is not None
+            and not self._name_refusal(node.node)
+            and not fleet_state.node_table.records.exclusion_reason(node.node)
+        ):
+            node.renew_at = now + min(MAX_RENEWAL_INTERVAL_S, lifetime_s / 10)
+            fleet_state.effects.emit(
+                SendToNode(
+                    node.node,
+                    node.announced_location[1] or node.profile.site,
+                    Renewal(self._issue_certificate(now, node.node, certificate_holder.public_key)),
+                )
+            )
 
-    def troubles(self, now: float, node: Node) -> list[str]:
+    def problems(self, now: float, node: Node) -> list[str]:
         """Faults of the node's certificate, and ways for the broker to bypass it, as sentences for a person."""
-        is_open = node.profile.insecure and node.holder is not None and self._fleet_state.credentials.seals
+        accepts_unsealed = node.profile.insecure and node.certificate_holder is not None and self._fleet_state.credentials.seals_jobs
         downgrade = (
             "would accept jobs that are not sealed; remove `insecure: true` from its agent.yaml once its older jobs have ended, and restart it"
         )
-        return [*self._certificate_troubles(now, node), *([downgrade] if is_open else [])]
+        return [*self._certificate_problems(now, node), *([downgrade] if accepts_unsealed else [])]
 
-    def _certificate_troubles(self, now: float, node: Node) -> list[str]:
+    def _certificate_problems(self, now: float, node: Node) -> list[str]:
         remedy = f"`fogctl enroll {node.node} --replace` makes a line for a new one"
-        if node.holder is None:
+        if node.certificate_holder is None:
             is_foreign = bool(node.profile.certificate) and self._fleet_state.credentials.keys is not None
-            why = "its certificate belongs to another fleet, or not to the key that was enrolled last"
-            return [f"{why}; restart its agent if it has just joined, otherwise {remedy}"] if is_foreign else []
-        if (left_s := node.holder.expires_at - self._wall.at(now)) <= 0:
-            today = utc(self._wall.at(now)).partition(" ")[0]
+            reason = "its certificate belongs to another fleet, or not to the key that was enrolled last"
+            return [f"{reason}; restart its agent if it has just joined, otherwise {remedy}"] if is_foreign else []
+        if (remaining_s := node.certificate_holder.expires_at - self._wall_clock.unix_time(now)) <= 0:
+            today = format_utc(self._wall_clock.unix_time(now)).partition(" ")[0]
             return [f"its certificate has expired, and can no longer be renewed; {remedy}, unless the coordinator's date, {today}, is wrong"]
-        if left_s < self._fleet_state.rules.certificate_s / 4:
-            return [f"its certificate expires in {left_s / 86400:.1f} days; renewal needs the node online, and `ca_key:` at the coordinator"]
+        if remaining_s < self._fleet_state.rules.certificate_s / 4:
+            return [f"its certificate expires in {remaining_s / 86400:.1f} days; renewal needs the node online, and `ca_key:` at the coordinator"]
         return []
 
     def sweep(self, now: float) -> None:
-        for ticket in [ticket for ticket in self._tickets.values() if now >= ticket.expires_at]:
-            self._close(ticket)
-            if now >= ticket.expires_at + REMEMBERED_S:
-                self.withdraw(ticket.node)
+        for token in [token for token in self._tokens.values() if now >= token.expires_at]:
+            self._close_token(token)
+            if now >= token.expires_at + TOKEN_RETENTION_S:
+                self.withdraw_token(token.node)
 
     # -- inside ------------------------------------------------------------------------------
 
     @property
-    def _authority(self) -> tuple[Keys, Issuer]:
+    def _authority(self) -> tuple[IdentityKeys, Issuer]:
         credentials = self._fleet_state.credentials
         assert credentials.keys is not None and credentials.issuer is not None, "there are no tickets without a CA"
         return credentials.keys, credentials.issuer
 
-    def _key(self, ticket: EnrolTicket) -> OneTimeKey:
-        return OneTimeKey(self._authority[0].secret(f"enrolment {ticket.salt}")[:SECRET_BYTES])
+    def _one_time_key(self, token: EnrolmentToken) -> OneTimeKey:
+        return OneTimeKey(self._authority[0].derive_secret(f"enrolment {token.salt}")[:SECRET_BYTES])
 
-    def _end(self, now: float) -> float:
+    def _certificate_expiry(self, now: float) -> float:
         """Unix time at which a new certificate ends."""
-        return self._wall.at(now) + self._fleet_state.rules.certificate_s
+        return self._wall_clock.unix_time(now) + self._fleet_state.rules.certificate_s
 
-    def _issued(self, now: float, name: str, public_key: bytes) -> bytes:
+    def _issue_certificate(self, now: float, name: str, public_key: bytes) -> bytes:
         keys, issuer = self._authority
-        certificate = issuer.issue(name, "node", public_key, self._end(now))
-        self._fleet_state.revocations.issued(keys.holder(certificate))
+        certificate = issuer.issue(name, "node", public_key, self._certificate_expiry(now))
+        self._fleet_state.revocations.record_certificate(keys.verify_certificate(certificate))
         return certificate
 
-    def _put(self, ticket: EnrolTicket) -> None:
-        self._tickets[ticket.node] = ticket
-        self._fleet_state.out.write(ticket.row())
+    def _store_token(self, token: EnrolmentToken) -> None:
+        self._tokens[token.node] = token
+        self._fleet_state.effects.write(token.row())
 
-    def _close(self, ticket: EnrolTicket) -> None:
-        if not ticket.closed:
-            self._put(replace(ticket, closed=True))
-            self._dismiss(ticket)
+    def _close_token(self, token: EnrolmentToken) -> None:
+        if not token.closed:
+            self._store_token(replace(token, closed=True))
+            self._delete_broker_user(token)
 
-    def _invite(self, ticket: EnrolTicket) -> None:
-        key, fleet = self._key(ticket), self._fleet_state.credentials.fleet
-        writes, reads = topics.to_coordinator(fleet, key.user, topics.ENROL), topics.from_coordinator(fleet, CLOUD_SITE, key.user, topics.ENROL)
-        self._fleet_state.broker_users.admit(ticket.node, "node")  # its certificate then works at once
-        self._fleet_state.broker_users.invite(key.login, BrokerGuest(key.password, writes=(writes,), reads=(reads,)))
+    def _create_broker_user(self, token: EnrolmentToken) -> None:
+        key, fleet = self._one_time_key(token), self._fleet_state.credentials.fleet
+        publish_topic, subscribe_topic = (
+            topics.to_coordinator(fleet, key.user, topics.ENROL),
+            topics.from_coordinator(fleet, CLOUD_SITE, key.user, topics.ENROL),
+        )
+        self._fleet_state.broker_users.add_member(token.node, "node")  # its certificate then works at once
+        self._fleet_state.broker_users.add_temporary_user(
+            key.login, TemporaryUser(key.password, publish_topics=(publish_topic,), subscribe_topics=(subscribe_topic,))
+        )
 
-    def _dismiss(self, ticket: EnrolTicket) -> None:
-        self._fleet_state.broker_users.dismiss(self._key(ticket).login)
+    def _delete_broker_user(self, token: EnrolmentToken) -> None:
+        self._fleet_state.broker_users.remove(self._one_time_key(token).login)

@@ -26,52 +26,52 @@ TaskGroup = tuple[Literal["all", "public", "node", "task", "role", "cluster"], s
 ALL: Final[TaskGroup] = ("all", "")
 PUBLIC: Final[TaskGroup] = ("public", "")
 """Rows that every node of the job knows."""
-WHOLE: Final = frozenset({ALL})
+FULL_TABLE: Final = frozenset({ALL})
 
 
-class Contacts:
+class TableVisibility:
     """The groups of one table, and those that each of its nodes needs. Time and memory are linear in the table."""
 
-    def __init__(self, table: Placement, file: JobFile, method: Method, witnesses: int, pairs: Mapping[str, Collection[str]] = {}) -> None:
+    def __init__(self, table: Placement, file: JobFile, method: Method, witnesses: int, serving_partners: Mapping[str, Collection[str]] = {}) -> None:
         """witnesses: nodes beside the root's that get the whole table without needing it. pairs: of a serving job, task -> its partners."""
-        self._table, self._pairs = table, pairs if method.serves else None
-        self._shares = bool(file.privacy.share_samples)
-        self._clustered = {role.name for role in method.roles if role.clustered and not role.casts_to}
-        self._partners = {
+        self._table, self._serving_partners = table, serving_partners if method.serves else None
+        self._shares_samples = bool(file.privacy.share_samples)
+        self._clustered_roles = {role.name for role in method.roles if role.clustered and not role.casts_to}
+        self._partner_roles = {
             role.name: {other.name for other in method.roles if other.name in role.talks_to or role.name in other.talks_to} for role in method.roles
         }
         self.members: dict[TaskGroup, list[int]] = {}
         """Group -> indices of its rows in the table."""
-        needs: dict[str, set[TaskGroup]] = {}
+        groups_by_node: dict[str, set[TaskGroup]] = {}
         for index, peer in enumerate(table.tasks):
             for group in self.groups_of(peer):
                 self.members.setdefault(group, []).append(index)
-            needs.setdefault(peer.node, set()).update([ALL] if file.data.moves else self._needed_by(peer))
-            if buddy := table.buddies.get(peer.task):
-                needs[peer.node].add(("node", buddy))
-                needs.setdefault(buddy, {PUBLIC}).add(ALL if self._gathers(peer) else ("node", peer.node))
+            groups_by_node.setdefault(peer.node, set()).update([ALL] if file.data.may_move_rows else self._needed_by(peer))
+            if replica_holder := table.buddies.get(peer.task):
+                groups_by_node[peer.node].add(("node", replica_holder))
+                groups_by_node.setdefault(replica_holder, {PUBLIC}).add(ALL if self._is_public(peer) else ("node", peer.node))
         for node in self._witnesses()[: 0 if method.serves else witnesses]:
-            needs[node].add(ALL)
-        self.needs = {node: WHOLE if ALL in groups else frozenset(groups) for node, groups in needs.items() if node}
+            groups_by_node[node].add(ALL)
+        self.groups_by_node = {node: FULL_TABLE if ALL in groups else frozenset(groups) for node, groups in groups_by_node.items() if node}
         """Node -> its groups. Nodes of one cluster or crew have equal sets, and so share a table."""
 
     def groups_of(self, peer: Peer) -> Iterator[TaskGroup]:
         """The groups to which a row belongs."""
         yield from (ALL, ("node", peer.node), ("task", peer.task), ("role", peer.role))
-        if peer.role in self._clustered:
+        if peer.role in self._clustered_roles:
             yield "cluster", peer.parent or self._table.root
-        if self._gathers(peer) or peer.task in self._table.fetch:
+        if self._is_public(peer) or peer.task in self._table.fetch:
             yield PUBLIC
 
     def _needed_by(self, peer: Peer) -> set[TaskGroup]:
-        if self._pairs is not None:
-            return {PUBLIC, *(("task", task) for task in (peer.task, *self._pairs.get(peer.task, ())))}
-        if self._gathers(peer) or peer.layer > 1 or peer.task in self._table.fetch:
+        if self._serving_partners is not None:
+            return {PUBLIC, *(("task", task) for task in (peer.task, *self._serving_partners.get(peer.task, ())))}
+        if self._is_public(peer) or peer.layer > 1 or peer.task in self._table.fetch:
             return {ALL}
-        partners = self._partners[peer.role]
+        partners = self._partner_roles[peer.role]
         groups: set[TaskGroup] = {PUBLIC}
-        if peer.role in self._clustered:
-            partners, head = partners - self._clustered, peer.parent or self._table.root
+        if peer.role in self._clustered_roles:
+            partners, head = partners - self._clustered_roles, peer.parent or self._table.root
             groups |= {("task", head), ("cluster", head)}
             if peer.slot < 0:
                 groups.add(("cluster", peer.task))
@@ -80,12 +80,12 @@ class Contacts:
         groups.update(("role", role) for role in partners)
         return groups
 
-    def _gathers(self, peer: Peer) -> bool:
+    def _is_public(self, peer: Peer) -> bool:
         """Whether a task has to do with all nodes: the root, and any task without data if rows may come to it (fog_agent.shared.policy)."""
-        return peer.task == self._table.root or (self._shares and peer.slot < 0)
+        return peer.task == self._table.root or (self._shares_samples and peer.slot < 0)
 
     def _witnesses(self) -> list[str]:
         """Nodes beside the root's in the table's order, those with a live task first."""
         tasks = self._table.tasks
-        home = next((peer.node for peer in tasks if peer.task == self._table.root), "")
-        return list(dict.fromkeys(peer.node for peer in sorted(tasks, key=lambda peer: not peer.live) if peer.node not in ("", home)))
+        root_node = next((peer.node for peer in tasks if peer.task == self._table.root), "")
+        return list(dict.fromkeys(peer.node for peer in sorted(tasks, key=lambda peer: not peer.live) if peer.node not in ("", root_node)))

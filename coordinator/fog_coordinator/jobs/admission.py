@@ -9,264 +9,311 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.wire.api.states import PREPARING, QUEUED, WAITING
-from fog_common.wire.text import listed
+from fog_common.wire.text import format_list
 from fog_coordinator.placement import by_cost, node_selection, tree
-from fog_coordinator.placement.auto_tree import first_tree
+from fog_coordinator.placement.auto_tree import assign_first_tree
 from fog_coordinator.placement.eligible import (
     TaskNeeds,
-    barred,
-    eligible,
-    most_alike,
-    occupied,
+    capability_refusal,
+    certificate_refusal,
+    constraints_of,
+    eligible_nodes,
+    max_tasks_that_fit,
+    memory_needs_by_role,
+    memory_refusal,
+    memory_shortage,
+    occupied_nodes,
     refusals,
-    role_needs,
-    short,
-    short_of_memory,
-    slot_task,
-    unable,
-    uncertified,
-    where_of,
+    rights_refusal,
+    slot_task_needs,
 )
-from fog_coordinator.placement.model_groups import group_on, ungrouped
+from fog_coordinator.placement.model_groups import group_for_slot, grouping_problem
 from fog_coordinator.planning import planner
 from fog_coordinator.planning.free_tasks import FreeTask, free_tasks, worker_bytes
-from fog_coordinator.serving.members import first_seats
-from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.serving.members import assign_first_nodes
+from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job, new_job
 from fog_coordinator.state.jobs.job_table import JobTable
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.nodes.node_table import Registry
-from fog_coordinator.state.problem_texts import merged
-from fog_coordinator.state.serving.served import Serving
+from fog_coordinator.state.nodes.node_table import NodeTable
+from fog_coordinator.state.problem_texts import merge_problems
+from fog_coordinator.state.serving.served import ServingJobState
 from fog_coordinator.state.timeouts import Rules
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of
-from fog_learning.features.contributions import too_many_to_value
+from fog_learning.features.contributions import too_many_nodes_reason
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.validation.job_reader import job_from
 
-MOST_NAMED: Final = 20
+MAX_NAMED_NODES: Final = 20
 """Nodes that a line names."""
 
 
-def checked(spec: Mapping[str, Any]) -> tuple[JobFile, Method]:
+def parse_job_spec(spec: Mapping[str, Any]) -> tuple[JobFile, Method]:
     """The job file and its method. ConfigError if this program cannot run it."""
     job = job_from(spec)
     return job, method_of(job)
 
 
-def admit(now: float, book: JobTable, registry: Registry, rules: Rules) -> Iterator[tuple[Job, str]]:
+def admit_waiting_jobs(now: float, job_table: JobTable, node_table: NodeTable, rules: Rules) -> Iterator[tuple[Job, str]]:
     """Start the jobs that can start, in the order of submission; a waiting job keeps its claim on the nodes that it needs.
 
     Yields each job whose state or reason has changed, with a line for its log.
     """
-    waiting = [entry for entry in book if entry.job.state in {WAITING, QUEUED} and not entry.job.serves]
-    taken = dict(occupied(book.jobs, rules)) if waiting else {}
+    waiting = [entry for entry in job_table if entry.job.state in {WAITING, QUEUED} and not entry.job.serves]
+    busy_nodes = dict(occupied_nodes(job_table.jobs, rules)) if waiting else {}
     for entry in sorted(waiting, key=lambda entry: entry.job.order):
         job, file, method = entry.job, entry.file, entry.method
-        state, why = job.state, job.why
-        if job.seats:  # a resumed job returns to the nodes that have its Saves
-            blocked = [node for seat in job.seats for node in (seat.node, seat.fetch) if node in taken]
-            job.state, job.why = (QUEUED, _busy(blocked, taken)) if blocked else (PREPARING, "")
-            if job.adopted and (strangers := unadmitted(registry, (seat.node for seat in job.seats))):
-                job.state, job.why = WAITING, f"{listed(strangers)} must be admitted again (`fogctl node set`), or revoked"
-        elif job.roster or chosen_slots(job, file, method, registry, taken):
-            job.state, reason = place(job, file, method, registry, taken)
-            job.why = reason or ""
-        for node in [*job.roster, *(seat.node for seat in job.seats)]:
-            taken.setdefault(node, job.id)
-        if (job.state, job.why) != (state, why):
-            job.since = now if job.state != state else job.since
-            yield job, placed(job) if job.state == PREPARING else f"{job.state.replace('_', ' ')}: {job.why}"
+        old_state, old_reason = job.state, job.reason
+        if job.assignments:  # a resumed job returns to the nodes that have its Saves
+            blocked = [node for assignment in job.assignments for node in (assignment.node, assignment.checkpoint_source) if node in busy_nodes]
+            job.state, job.reason = (QUEUED, _describe_busy(blocked, busy_nodes)) if blocked else (PREPARING, "")
+            if job.adopted and (unadmitted_names := unadmitted_nodes(node_table, (assignment.node for assignment in job.assignments))):
+                job.state, job.reason = WAITING, f"{format_list(unadmitted_names)} must be admitted again (`fogctl node set`), or revoked"
+        elif job.roster or choose_slots(job, file, method, node_table, busy_nodes):
+            job.state, reason = place_tasks(job, file, method, node_table, busy_nodes)
+            job.reason = reason or ""
+        for node in [*job.roster, *(assignment.node for assignment in job.assignments)]:
+            busy_nodes.setdefault(node, job.id)
+        if (job.state, job.reason) != (old_state, old_reason):
+            job.since = now if job.state != old_state else job.since
+            yield job, describe_placement(job) if job.state == PREPARING else f"{job.state.replace('_', ' ')}: {job.reason}"
 
 
-def unadmitted(registry: Registry, names: Iterable[str]) -> list[str]:
+def unadmitted_nodes(node_table: NodeTable, names: Iterable[str]) -> list[str]:
     """Those of the nodes that are online and have no record, as after the loss of the journal."""
-    return sorted(name for name in set(names) if registry.records.is_unadmitted(name) and (node := registry.get(name)) is not None and node.online)
+    return sorted(
+        name for name in set(names) if node_table.records.is_unadmitted(name) and (node := node_table.get(name)) is not None and node.online
+    )
 
 
-def chosen_slots(job: Job, file: JobFile, method: Method, registry: Registry, taken: Mapping[str, str]) -> bool:
+def choose_slots(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> bool:
     """Give the job its slots, from nodes that may take one and nodes that it names. False: `job.why` says what is missing."""
-    job.heed(file, method)
+    job.apply_job_file(file, method)
     if not any(role.bound == "slot" for role in method.roles):
-        job.why = ""
+        job.reason = ""
         return True
-    matching, task = node_selection.matching(file.nodes, registry), slot_task(file, method)
-    against = {node.node: refusals(node, task, job, {}) for node in matching}
-    job.roster, why = node_selection.roster(file.nodes, [node for node in matching if file.nodes.select.names or not against[node.node]], taken)
-    job.why = why or ""
+    matching, task = node_selection.matching_nodes(file.nodes, node_table), slot_task_needs(file, method)
+    refusals_by_node = {node.node: refusals(node, task, job, {}) for node in matching}
+    job.roster, problem = node_selection.choose_roster(
+        file.nodes, [node for node in matching if file.nodes.select.names or not refusals_by_node[node.node]], busy_nodes
+    )
+    job.reason = problem or ""
     if not job.roster:
-        full = [name for name, reasons in against.items() if reasons and all(reason.kind == "memory" for reason in reasons)]
-        shut = merged((name, reason.text) for name, reasons in against.items() for reason in reasons if reason.kind in ("record", "torch"))
-        job.why = short_of_memory(task, job, registry, full) or "; ".join([job.why, *shut])
+        out_of_memory = [name for name, reasons in refusals_by_node.items() if reasons and all(reason.kind == "memory" for reason in reasons)]
+        exclusions = merge_problems(
+            (name, reason.text) for name, reasons in refusals_by_node.items() for reason in reasons if reason.kind in ("record", "torch")
+        )
+        job.reason = memory_shortage(task, job, node_table, out_of_memory) or "; ".join([job.reason, *exclusions])
     return bool(job.roster)
 
 
-def trial(file: JobFile, method: Method, registry: Registry, slots: Sequence[str] = (), serving: Serving | None = None) -> Job:
+def dry_run(file: JobFile, method: Method, node_table: NodeTable, slots: Sequence[str] = (), serving: ServingJobState | None = None) -> Job:
     """The job as it would be placed now if no other job were there; without seats, `why` says what is missing. slots: nodes that it has already."""
     job = new_job(file, method, job_spec(file), id="plan", user="", token="", submitted_at=0.0)
-    job.roster, job.serving, job.sealed = list(slots), serving, registry.seals
+    job.roster, job.serving, job.sealed = list(slots), serving, node_table.seals_jobs
     if method.serves:
-        job.heed(file, method)
-        job.why = first_seats(job, file, method, registry, ()) or ""
-    elif job.roster or chosen_slots(job, file, method, registry, {}):
-        job.why = place(job, file, method, registry, {})[1] or ""
+        job.apply_job_file(file, method)
+        job.reason = assign_first_nodes(job, file, method, node_table, ()) or ""
+    elif job.roster or choose_slots(job, file, method, node_table, {}):
+        job.reason = place_tasks(job, file, method, node_table, {})[1] or ""
     return job
 
 
-def placed(job: Job) -> str:
+def describe_placement(job: Job) -> str:
     """'preparing: server on cloud-1; data on pi-1, pi-2'."""
-    cloud = [f"{seat.task} on {seat.node}" for seat in job.seats if seat.slot < 0]
-    owner = next((seat.role for seat in job.seats if seat.roams), "data")
-    cut = [job.plan.title.split(",")[0]] if job.plan is not None and job.settled else []
-    data = [f"{owner} on {listed(job.roster, MOST_NAMED)}"] if job.roster else []
-    groups = {seat.node: seat.model for seat in job.seats if seat.model}
-    models = [f"model {name} on {listed([node for node in groups if groups[node] == name], MOST_NAMED)}" for name in dict.fromkeys(groups.values())]
-    return "preparing: " + "; ".join([*cut, *cloud, *data, *models])
-
-
-def place(job: Job, file: JobFile, method: Method, registry: Registry, taken: Mapping[str, str]) -> tuple[str, str | None]:
-    """Give all tasks seats if their nodes are free; returns (the job's new state, its reason to wait or None). taken: node -> job that has it."""
-    known = {node.node: node for node in registry}
-    job.heed(file, method)
-    if why := not_admitted(job, registry):
-        return WAITING, why
-    if why := ungrouped(file, job.roster, known):
-        job.roster = []  # nodes that join may fill the group
-        return WAITING, why
-    if file.contributions and (reason := too_many_to_value(file, len(job.roster))):
-        return WAITING, f"contributions: {reason}"
-    tasks, needs = free_tasks(file, method), role_needs(file, method)
-    named = tree.named_root(file.given_topology, known)
-    layers = [role for role in method.roles if role.bound == "tree"]
-    if why := _unfit_root(job, file, method, known, taken, named):
-        return WAITING, why
-    open_to, wanted = _open(job, file, method, tasks, registry, taken, named)
-    blocked = [*(node for node in job.roster if node in taken), *wanted]
-    if blocked:
-        return QUEUED, _busy(blocked, taken)
-    free = [task.role.name for task in tasks]
-    may = [
-        known[name]
-        for name in (named, *job.roster)
-        if name in known and not any(barred(known[name], role, "free", job) or unable(known[name], role, job) for role in free)
+    slotless_tasks = [f"{assignment.task} on {assignment.node}" for assignment in job.assignments if assignment.slot < 0]
+    owner = next((assignment.role for assignment in job.assignments if assignment.dataless_slot), "data")
+    cut = [job.plan.title.split(",")[0]] if job.plan is not None and job.planned_settings else []
+    data = [f"{owner} on {format_list(job.roster, MAX_NAMED_NODES)}"] if job.roster else []
+    groups = {assignment.node: assignment.model for assignment in job.assignments if assignment.model}
+    models = [
+        f"model {name} on {format_list([node for node in groups if groups[node] == name], MAX_NAMED_NODES)}"
+        for name in dict.fromkeys(groups.values())
     ]
-    last_resort = next(iter(may), None)
-    if last_resort is None and not all(open_to.values()):
-        role = next(task.role.name for task in tasks if not open_to[task.task])
-        bars = merged((node.node, bar.text) for node in registry if (bar := barred(node, role, "free", job) or unable(node, role, job)) is not None)
-        return WAITING, "; ".join([f"no node is online that could run {role}", *bars])
-    chosen = by_cost.choose(file, method, tasks, job.roster, known, open_to, needs, last_resort)
-    if chosen.why:
-        return QUEUED, chosen.why
-    groups = {name: group_on(file, slot, name, known.get(name)) for slot, name in enumerate(job.roster)}
+    return "preparing: " + "; ".join([*cut, *slotless_tasks, *data, *models])
+
+
+def place_tasks(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> tuple[str, str | None]:
+    """Give all tasks seats if their nodes are free; returns (the job's new state, its reason to wait or None). taken: node -> job that has it."""
+    nodes_by_name = {node.node: node for node in node_table}
+    job.apply_job_file(file, method)
+    if problem := exclusion_reasons(job, node_table):
+        return WAITING, problem
+    if problem := grouping_problem(file, job.roster, nodes_by_name):
+        job.roster = []  # nodes that join may fill the group
+        return WAITING, problem
+    if file.contributions and (reason := too_many_nodes_reason(file, len(job.roster))):
+        return WAITING, f"contributions: {reason}"
+    tasks, memory_needs = free_tasks(file, method), memory_needs_by_role(file, method)
+    named_root = tree.named_root(file.given_topology, nodes_by_name)
+    head_roles = [role for role in method.roles if role.bound == "tree"]
+    if problem := _root_refusal(job, file, method, nodes_by_name, busy_nodes, named_root):
+        return WAITING, problem
+    candidates, awaited_nodes = _candidates_by_task(job, file, method, tasks, node_table, busy_nodes, named_root)
+    blocked = [*(node for node in job.roster if node in busy_nodes), *awaited_nodes]
+    if blocked:
+        return QUEUED, _describe_busy(blocked, busy_nodes)
+    free_roles = [task.role.name for task in tasks]
+    fallback_nodes = [
+        nodes_by_name[name]
+        for name in (named_root, *job.roster)
+        if name in nodes_by_name
+        and not any(
+            rights_refusal(nodes_by_name[name], role, "free", job) or capability_refusal(nodes_by_name[name], role, job) for role in free_roles
+        )
+    ]
+    last_resort = next(iter(fallback_nodes), None)
+    if last_resort is None and not all(candidates.values()):
+        role = next(task.role.name for task in tasks if not candidates[task.task])
+        refusal_lines = merge_problems(
+            (node.node, refusal.text)
+            for node in node_table
+            if (refusal := rights_refusal(node, role, "free", job) or capability_refusal(node, role, job)) is not None
+        )
+        return WAITING, "; ".join([f"no node is online that could run {role}", *refusal_lines])
+    choice = by_cost.choose_placement(file, method, tasks, job.roster, nodes_by_name, candidates, memory_needs, last_resort)
+    if choice.reason:
+        return QUEUED, choice.reason
+    groups = {name: group_for_slot(file, slot, name, nodes_by_name.get(name)) for slot, name in enumerate(job.roster)}
     for group in dict.fromkeys(groups.values()):
-        slot = slot_task(file, method, group)
-        full = [name for name in job.roster if groups[name] == group and name in known and short(known[name], slot, job) is not None]
-        if lack := short_of_memory(slot, job, registry, full):
-            return QUEUED, lack
-    seats = node_selection.seats(method, tasks, job.roster, known, chosen.nodes)
-    for seat in seats:
-        seat.model = UNSET if seat.movable else groups[seat.node] or UNSET
-    if layers and file.topology != "auto":
-        root = next((seat for seat in seats if seat.role == method.root), None)
-        need = worker_bytes(needs.get(role.name, 0) for role in layers)
-        heads = TaskNeeds(layers[0].name, "tree", need, where_of(file, layers[0].name))
-        state, why, branches = _branches(job, file, registry, taken, heads, root.node if root is not None else "", held(seats, needs))
-        if why:
-            return state, why
-        seats = tree.grow(seats, layers, branches, known, root.task if root is not None else method.root)
-    job.plan, job.runner_up = chosen.plan, chosen.runner_up
-    job.settled = dict(chosen.plan.settings) if chosen.plan is not None and planner.is_automatic(file) else {}
-    job.needs = {**needs, **(chosen.plan.memory if chosen.plan is not None else {})}
-    mark_heirs(seats, file, method)
-    job.seats = seats
+        slot = slot_task_needs(file, method, group)
+        out_of_memory = [
+            name
+            for name in job.roster
+            if groups[name] == group and name in nodes_by_name and memory_refusal(nodes_by_name[name], slot, job) is not None
+        ]
+        if shortage := memory_shortage(slot, job, node_table, out_of_memory):
+            return QUEUED, shortage
+    assignments = node_selection.build_assignments(method, tasks, job.roster, nodes_by_name, choice.nodes)
+    for assignment in assignments:
+        assignment.model = UNSET if assignment.movable else groups[assignment.node] or UNSET
+    if head_roles and file.topology != "auto":
+        root = next((assignment for assignment in assignments if assignment.role == method.root), None)
+        needed_bytes = worker_bytes(memory_needs.get(role.name, 0) for role in head_roles)
+        head_needs = TaskNeeds(head_roles[0].name, "tree", needed_bytes, constraints_of(file, head_roles[0].name))
+        state, problem, tree_plan = _plan_tree(
+            job, file, node_table, busy_nodes, head_needs, root.node if root is not None else "", memory_by_node(assignments, memory_needs)
+        )
+        if problem:
+            return state, problem
+        assignments = tree.add_tree_assignments(assignments, head_roles, tree_plan, nodes_by_name, root.task if root is not None else method.root)
+    job.plan, job.runner_up = choice.plan, choice.runner_up
+    job.planned_settings = dict(choice.plan.settings) if choice.plan is not None and planner.is_automatic(file) else {}
+    job.memory_needs = {**memory_needs, **(choice.plan.memory if choice.plan is not None else {})}
+    mark_inheritable_tasks(assignments, file, method)
+    job.assignments = assignments
     if file.topology == "auto":
-        first_tree(job, file, registry, taken)
+        assign_first_tree(job, file, node_table, busy_nodes)
     return PREPARING, None
 
 
-def not_admitted(job: Job, registry: Registry) -> str | None:
+def exclusion_reasons(job: Job, node_table: NodeTable) -> str | None:
     """Why nodes with data that the job names, seen or not, may not take part; None if all may."""
 
-    def against(name: str) -> str | None:
-        if (node := registry.get(name)) is None:
-            return registry.records.lack(name)
-        return node.shut or (lack.text if (lack := uncertified(node, job)) else None)
+    def exclusion_reason(name: str) -> str | None:
+        if (node := node_table.get(name)) is None:
+            return node_table.records.exclusion_reason(name)
+        return node.exclusion_reason or (refusal.text if (refusal := certificate_refusal(node, job)) else None)
 
-    return "; ".join(merged((name, why) for name in job.roster if (why := against(name)))) or None
+    return "; ".join(merge_problems((name, reason) for name in job.roster if (reason := exclusion_reason(name)))) or None
 
 
-def mark_heirs(seats: Sequence[Seat], file: JobFile, method: Method) -> None:
+def mark_inheritable_tasks(assignments: Sequence[Assignment], file: JobFile, method: Method) -> None:
     """Mark the tasks of slots that another node may take over."""
     heritable = {role.name for role in method.roles if role.heritable and not file.models}
-    for seat in seats:
-        seat.roams = seat.role in heritable and not method.reads_data
+    for assignment in assignments:
+        assignment.dataless_slot = assignment.role in heritable and not method.reads_data
         # Every node can read and train every slot's part of a data set that is not local.
-        seat.heir = seat.role in heritable and not seat.roams and bool(file.privacy.share_samples) and not file.data.local
+        assignment.inheritable = (
+            assignment.role in heritable and not assignment.dataless_slot and bool(file.privacy.share_samples) and not file.data.local
+        )
 
 
-def _unfit_root(job: Job, file: JobFile, method: Method, known: Mapping[str, Node], taken: Mapping[str, str], named: str) -> str | None:
+def _root_refusal(
+    job: Job, file: JobFile, method: Method, nodes_by_name: Mapping[str, Node], busy_nodes: Mapping[str, str], named_root: str
+) -> str | None:
     """Why the node that the user wants for the root cannot take it; None if it can, is only busy, or none is named. Its memory: see by_cost."""
-    task = TaskNeeds(method.root, "free", where=where_of(file, method.root))
-    reasons = refusals(known[named], task, job, taken) if named else ()
-    why = merged((named, reason.text) for reason in reasons if reason.kind != "busy")
-    return f"topology.parents: {'; '.join(why)}" if why else None
+    task = TaskNeeds(method.root, "free", constraints=constraints_of(file, method.root))
+    reasons = refusals(nodes_by_name[named_root], task, job, busy_nodes) if named_root else ()
+    problems = merge_problems((named_root, reason.text) for reason in reasons if reason.kind != "busy")
+    return f"topology.parents: {'; '.join(problems)}" if problems else None
 
 
-def _open(
-    job: Job, file: JobFile, method: Method, tasks: Sequence[FreeTask], registry: Registry, taken: Mapping[str, str], named: str
+def _candidates_by_task(
+    job: Job, file: JobFile, method: Method, tasks: Sequence[FreeTask], node_table: NodeTable, busy_nodes: Mapping[str, str], named_root: str
 ) -> tuple[dict[str, list[Node]], list[str]]:
     """(task -> nodes that may take it now, busy nodes that are worth waiting for). named: the node that the job names for the root; '' for any."""
-    open_to: dict[str, list[Node]] = {}
-    wanted: list[str] = []
+    candidates: dict[str, list[Node]] = {}
+    awaited_nodes: list[str] = []
     for task in tasks:
-        asked = TaskNeeds(task.role.name, "free", where=where_of(file, task.role.name))  # by_cost checks the memory, which depends on the cut
-        fit = eligible((node for node in registry if task.role.name != method.root or named in ("", node.node)), asked, job, {})
-        open_to[task.task] = [node for node in fit if node.node not in taken]
+        task_needs = TaskNeeds(
+            task.role.name, "free", constraints=constraints_of(file, task.role.name)
+        )  # by_cost checks the memory, which depends on the cut
+        fitting_nodes = eligible_nodes(
+            (node for node in node_table if task.role.name != method.root or named_root in ("", node.node)), task_needs, job, {}
+        )
+        candidates[task.task] = [node for node in fitting_nodes if node.node not in busy_nodes]
         if file.placement is None:
-            best, now = node_selection.best(fit, job.roster), node_selection.best(open_to[task.task], job.roster)
-            if best is not None and best.profile.tier == "cloud" and (now is None or now.profile.tier != "cloud"):
-                wanted.append(best.node)  # a better node, only busy
-    return open_to, wanted
+            best, best_available = node_selection.best_node(fitting_nodes, job.roster), node_selection.best_node(candidates[task.task], job.roster)
+            if best is not None and best.profile.tier == "cloud" and (best_available is None or best_available.profile.tier != "cloud"):
+                awaited_nodes.append(best.node)  # a better node, only busy
+    return candidates, awaited_nodes
 
 
-def _branches(
-    job: Job, file: JobFile, registry: Registry, taken: Mapping[str, str], task: TaskNeeds, root: str, others: Mapping[str, Sequence[int]]
+def _plan_tree(
+    job: Job,
+    file: JobFile,
+    node_table: NodeTable,
+    busy_nodes: Mapping[str, str],
+    task: TaskNeeds,
+    root: str,
+    other_task_bytes: Mapping[str, Sequence[int]],
 ) -> tuple[str, str | None, tree.Tree]:
     """(state, reason to wait or None, the tree). task: needs of a head. others: node -> bytes of each task of the job there."""
-    known = {node.node: node for node in registry}
-    asked = {name: replace(task, need=worker_bytes([*others.get(name, ()), task.need]) if task.need else 0) for name in known}
-    against = {name: refusals(node, asked[name], job, taken) for name, node in known.items()}
-    fit = [name for name, reasons in against.items() if not reasons]
-    limits = {name: most for name in fit if (most := most_alike(known[name], others.get(name, ()), task.need)) is not None}
-    branches = tree.plan(file.given_topology, job.roster, known, fit, root, limits)
-    if busy := [head.node for head in branches.heads if head.node in taken]:
-        return QUEUED, _busy(busy, taken), branches
+    nodes_by_name = {node.node: node for node in node_table}
+    needs_by_node = {
+        name: replace(task, memory_bytes=worker_bytes([*other_task_bytes.get(name, ()), task.memory_bytes]) if task.memory_bytes else 0)
+        for name in nodes_by_name
+    }
+    refusals_by_node = {name: refusals(node, needs_by_node[name], job, busy_nodes) for name, node in nodes_by_name.items()}
+    eligible_nodes = [name for name, reasons in refusals_by_node.items() if not reasons]
+    limits = {
+        name: max_heads
+        for name in eligible_nodes
+        if (max_heads := max_tasks_that_fit(nodes_by_name[name], other_task_bytes.get(name, ()), task.memory_bytes)) is not None
+    }
+    tree_plan = tree.plan_tree(file.given_topology, job.roster, nodes_by_name, eligible_nodes, root, limits)
+    if busy := [head.node for head in tree_plan.heads if head.node in busy_nodes]:
+        return QUEUED, _describe_busy(busy, busy_nodes), tree_plan
     if file.given_topology.parents:
-        unfit = {head.node: against.get(head.node) or refusals(known.get(head.node), task, job, taken) for head in branches.heads}
-        why = merged((name, reason.text) for name, reasons in unfit.items() for reason in reasons)
-        return (WAITING, f"topology.parents: {'; '.join(why)}", branches) if why else (PREPARING, None, branches)
-    if not branches.lacking:
-        return PREPARING, None, branches
-    tier, owners = branches.lacking.on, set(job.roster)
-    asked_for = [name for name, node in known.items() if name != root and (name in owners if tier == tree.MEMBER else node.profile.tier == tier)]
-    unfit = {name: against[name] for name in asked_for}
-    if busy := [name for name, reasons in unfit.items() if reasons and all(reason.kind == "busy" for reason in reasons)]:
-        return QUEUED, _busy(busy, taken), branches
+        refused = {
+            head.node: refusals_by_node.get(head.node) or refusals(nodes_by_name.get(head.node), task, job, busy_nodes) for head in tree_plan.heads
+        }
+        problems = merge_problems((name, reason.text) for name, reasons in refused.items() for reason in reasons)
+        return (WAITING, f"topology.parents: {'; '.join(problems)}", tree_plan) if problems else (PREPARING, None, tree_plan)
+    if not tree_plan.shortage:
+        return PREPARING, None, tree_plan
+    tier, owners = tree_plan.shortage.head_tier, set(job.roster)
+    candidates = [
+        name for name, node in nodes_by_name.items() if name != root and (name in owners if tier == tree.MEMBER else node.profile.tier == tier)
+    ]
+    refused = {name: refusals_by_node[name] for name in candidates}
+    if busy := [name for name, reasons in refused.items() if reasons and all(reason.kind == "busy" for reason in reasons)]:
+        return QUEUED, _describe_busy(busy, busy_nodes), tree_plan
     if not file.nodes.select.names:
         job.roster = []  # nodes that join may make the layer possible
-    why = merged((name, reason.text) for name, reasons in unfit.items() for reason in reasons)
-    return WAITING, f"topology.{branches.lacking.text}{' (' + '; '.join(why) + ')' if why else ''}", branches
+    problems = merge_problems((name, reason.text) for name, reasons in refused.items() for reason in reasons)
+    return WAITING, f"topology.{tree_plan.shortage.text}{' (' + '; '.join(problems) + ')' if problems else ''}", tree_plan
 
 
-def held(seats: Sequence[Seat], needs: Mapping[str, int]) -> dict[str, list[int]]:
-    """Node -> bytes of a worker for each task there, 0 = unknown. needs: as Job.needs."""
-    found: dict[str, list[int]] = {}
-    for seat in seats:
-        found.setdefault(seat.node, []).append(needs.get(seat.kind, 0))
-    return found
+def memory_by_node(assignments: Sequence[Assignment], memory_needs: Mapping[str, int]) -> dict[str, list[int]]:
+    """Node -> bytes of a worker for each task there, 0 = unknown. needs: as Job.memory_needs."""
+    bytes_by_node: dict[str, list[int]] = {}
+    for assignment in assignments:
+        bytes_by_node.setdefault(assignment.node, []).append(memory_needs.get(assignment.memory_key, 0))
+    return bytes_by_node
 
 
-def _busy(nodes: Sequence[str], taken: Mapping[str, str]) -> str:
-    return f"{listed(list(dict.fromkeys(nodes)), MOST_NAMED)} busy with {', '.join(sorted({taken[node] for node in nodes}))}"
+def _describe_busy(nodes: Sequence[str], busy_nodes: Mapping[str, str]) -> str:
+    return f"{format_list(list(dict.fromkeys(nodes)), MAX_NAMED_NODES)} busy with {', '.join(sorted({busy_nodes[node] for node in nodes}))}"

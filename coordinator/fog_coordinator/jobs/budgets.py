@@ -11,19 +11,19 @@ from msgspec import Struct
 from fog_common.wire.api.jobs import BudgetUse
 from fog_common.wire.api.states import RUNNING
 from fog_coordinator.fleet.fleet_state import FleetState
-from fog_coordinator.state.counters import Tally
+from fog_coordinator.state.counters import WorkerCounters
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.jobs.job_table import Entry
+from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_learning.job.sections import Budgets
 
-WARN_AT: Final = 0.8
+WARNING_RATIO: Final = 0.8
 NO_BUDGETS: Final = Budgets()
-MOST_TIMES: Final = 10.0
+OUTLIER_FACTOR: Final = 10.0
 """A node with data that says that it used so many times as much as is usual decides no budget of the job."""
 _UNITS: Final = {"time": "s", "bytes": "B", "joules": "J", "node_cpu": "s", "node_bytes": "B", "node_joules": "J"}
 
 
-class Use(Struct, frozen=True):
+class BudgetUsage(Struct, frozen=True):
     """Use of one budget of a job, or of one of its nodes. used: None while unknown (no node of the job knows its energy)."""
 
     budget: str
@@ -48,86 +48,94 @@ class Use(Struct, frozen=True):
         """Name of the budget and its node; the job warns once for each."""
         return f"{self.budget}/{self.node}" if self.node else self.budget
 
-    def body(self) -> BudgetUse:
+    def to_api(self) -> BudgetUse:
         return BudgetUse(budget=self.budget, used=self.used, limit=self.limit, ratio=None if self.used is None else self.ratio, node=self.node)
 
 
-def spend(now: float, entry: Entry, fleet_state: FleetState, *reporters: str) -> None:
-    """Warn when WARN_AT of a budget is used; when all of it is, ask the root for its present model. reporters: nodes with new figures."""
+def enforce_budgets(now: float, entry: JobEntry, fleet_state: FleetState, *reporters: str) -> None:
+    """Warn when WARNING_RATIO of a budget is used; when all of it is, ask the root for its present model. reporters: nodes with new figures."""
     job = entry.job
-    if job.state != RUNNING or job.stop or entry.file.budgets == NO_BUDGETS:
+    if job.state != RUNNING or job.stop_reason or entry.file.budgets == NO_BUDGETS:
         return
-    for use in nearly_spent(job, entry.file.budgets, entry.tally, now, reporters):
-        if use.ratio >= 1.0 and (node := lone_spender(job, use)):
-            job.spender = node
+    for usage in nearly_spent_budgets(job, entry.file.budgets, entry.worker_counters, now, reporters):
+        if usage.ratio >= 1.0 and (node := find_overspending_node(job, usage)):
+            job.overspending_node = node
             fleet_state.log(
-                now, job, f"{node} is removed from the job, which continues: according to this node's reports alone, the job used {use.text}"
+                now, job, f"{node} is removed from the job, which continues: according to this node's reports alone, the job used {usage.text}"
             )
-            fleet_state.write(job)
-            fleet_state.touch(now, job)
+            fleet_state.write_job(job)
+            fleet_state.schedule_reconcile(now, job)
             return
-        if use.ratio >= 1.0:
-            fleet_state.stop(now, job, f"stopped, it used {use.text}")
+        if usage.ratio >= 1.0:
+            fleet_state.stop_job(now, job, f"stopped, it used {usage.text}")
             return
-        if use.name not in job.warned:
-            job.warned.add(use.name)
-            fleet_state.log(now, job, f"warning: it used {use.text}; at 100 % it stops")
-            fleet_state.write_soon(now, job)
+        if usage.name not in job.warned:
+            job.warned.add(usage.name)
+            fleet_state.log(now, job, f"warning: it used {usage.text}; at 100 % it stops")
+            fleet_state.write_job_soon(now, job)
 
 
-def uses(job: Job, budgets: Budgets, tally: Tally, now: float) -> list[Use]:
+def budget_usages(job: Job, budgets: Budgets, worker_counters: WorkerCounters, now: float) -> list[BudgetUsage]:
     """Use of all budgets of the job; for a budget of single nodes, that of the node with the highest use."""
-    spent = _of_job(job, budgets, now)
-    for budget, limit, by_node in _of_nodes(job, budgets, tally, {*tally.nodes(), *job.metering.by_node, *job.node_joules}):
+    usages = _job_usages(job, budgets, now)
+    for budget, limit, by_node in _node_usages(job, budgets, worker_counters, {*worker_counters.nodes(), *job.traffic.by_node, *job.node_joules}):
         node = max(by_node, key=lambda name: (by_node[name], name), default="")
-        spent.append(Use(budget, by_node.get(node), limit, node))
-    return spent
+        usages.append(BudgetUsage(budget, by_node.get(node), limit, node))
+    return usages
 
 
-def _of_job(job: Job, budgets: Budgets, now: float) -> list[Use]:
-    spent: list[Use] = []
+def _job_usages(job: Job, budgets: Budgets, now: float) -> list[BudgetUsage]:
+    usages: list[BudgetUsage] = []
     if budgets.time_s is not None:
-        spent.append(Use("time", job.wall_s(now), budgets.time_s))
+        usages.append(BudgetUsage("time", job.wall_s(now), budgets.time_s))
     if budgets.bytes is not None:
-        spent.append(Use("bytes", job.metering.payload - job.metering.by_node.get(job.spender, 0.0), float(budgets.bytes)))
+        usages.append(BudgetUsage("bytes", job.traffic.payload_bytes - job.traffic.by_node.get(job.overspending_node, 0.0), float(budgets.bytes)))
     if budgets.joules is not None:
-        joules = sum(job.energy_j.values()) - job.node_joules.get(job.spender, 0.0) if job.energy_j else None
-        spent.append(Use("joules", joules, budgets.joules))
-    return spent
+        joules = sum(job.energy_j.values()) - job.node_joules.get(job.overspending_node, 0.0) if job.energy_j else None
+        usages.append(BudgetUsage("joules", joules, budgets.joules))
+    return usages
 
 
-def nearly_spent(job: Job, budgets: Budgets, tally: Tally, now: float, nodes: Collection[str]) -> list[Use]:
-    """Budgets of the job and of these nodes of which WARN_AT is used."""
-    spent = _of_job(job, budgets, now)
-    spent += [Use(budget, used, limit, node) for budget, limit, by_node in _of_nodes(job, budgets, tally, nodes) for node, used in by_node.items()]
-    return [use for use in spent if use.ratio >= WARN_AT]
+def nearly_spent_budgets(job: Job, budgets: Budgets, worker_counters: WorkerCounters, now: float, nodes: Collection[str]) -> list[BudgetUsage]:
+    """Budgets of the job and of these nodes of which WARNING_RATIO is used."""
+    usages = _job_usages(job, budgets, now)
+    usages += [
+        BudgetUsage(budget, used, limit, node)
+        for budget, limit, by_node in _node_usages(job, budgets, worker_counters, nodes)
+        for node, used in by_node.items()
+    ]
+    return [usage for usage in usages if usage.ratio >= WARNING_RATIO]
 
 
-def lone_spender(job: Job, use: Use) -> str:
+def find_overspending_node(job: Job, usage: BudgetUsage) -> str:
     """The node with data whose word alone says that a budget is used up, if the job can go on without it; '' = the job has to stop.
 
     One node may leave a job in this way: of two that say so, one is right.
     """
-    owners = {seat.node for seat in job.seats if seat.slot >= 0} - {seat.node for seat in job.seats if seat.movable}
-    if job.spender or job.lockstep or len(owners) < 3:
+    data_nodes = {assignment.node for assignment in job.assignments if assignment.slot >= 0} - {
+        assignment.node for assignment in job.assignments if assignment.movable
+    }
+    if job.overspending_node or job.lockstep or len(data_nodes) < 3:
         return ""
-    if use.node:
-        return use.node if use.node in owners else ""
-    by_node = job.metering.by_node if use.budget == "bytes" else job.node_joules if use.budget == "joules" else {}
-    known = sorted((by_node[name], name) for name in owners if name in by_node)  # not every node knows its energy
-    if len(known) < 3:
+    if usage.node:
+        return usage.node if usage.node in data_nodes else ""
+    by_node = job.traffic.by_node if usage.budget == "bytes" else job.node_joules if usage.budget == "joules" else {}
+    ranked_usage = sorted((by_node[name], name) for name in data_nodes if name in by_node)  # not every node knows its energy
+    if len(ranked_usage) < 3:
         return ""
-    *others, (most, name) = known
-    return name if most > MOST_TIMES * median(used for used, _ in others) else ""
+    *others, (highest, name) = ranked_usage
+    return name if highest > OUTLIER_FACTOR * median(used for used, _ in others) else ""
 
 
-def _of_nodes(job: Job, budgets: Budgets, tally: Tally, nodes: Collection[str]) -> Iterator[tuple[str, float, dict[str, float]]]:
+def _node_usages(
+    job: Job, budgets: Budgets, worker_counters: WorkerCounters, nodes: Collection[str]
+) -> Iterator[tuple[str, float, dict[str, float]]]:
     """(budget, limit, node -> its use, where known) of each of the job's budgets of single nodes."""
     kinds: tuple[tuple[str, float | None, Callable[[str], float | None]], ...] = (
-        ("node_cpu", budgets.node_cpu_s, lambda node: tally.of(node, "cpu_seconds")),
-        ("node_bytes", budgets.node_bytes, job.metering.by_node.get),
+        ("node_cpu", budgets.node_cpu_s, lambda node: worker_counters.node_total(node, "cpu_seconds")),
+        ("node_bytes", budgets.node_bytes, job.traffic.by_node.get),
         ("node_joules", budgets.node_joules, job.node_joules.get),
     )
-    for budget, limit, use_of in kinds:
+    for budget, limit, usage_of in kinds:
         if limit is not None:
-            yield budget, float(limit), {node: used for node in nodes if node != job.spender and (used := use_of(node)) is not None}
+            yield budget, float(limit), {node: used for node in nodes if node != job.overspending_node and (used := usage_of(node)) is not None}

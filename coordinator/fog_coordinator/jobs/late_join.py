@@ -9,82 +9,88 @@ from msgspec import UNSET
 from fog_common.wire.api.states import OFFLINE
 from fog_coordinator.moves.moves import take_over
 from fog_coordinator.placement import node_selection, tree
-from fog_coordinator.placement.eligible import eligible, short, slot_task
-from fog_coordinator.placement.model_groups import group_on
-from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.placement.eligible import eligible_nodes, memory_refusal, slot_task_needs
+from fog_coordinator.placement.model_groups import group_for_slot
+from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.jobs.job_table import Entry
+from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.timeouts import Rules
 
 
-def free_slots(entry: Entry, registry: Registry, rules: Rules, now: float) -> list[int]:
+def free_slots(entry: JobEntry, node_table: NodeTable, rules: Rules, now: float) -> list[int]:
     """Slots whose node never came or is gone for long, in order. A slot whose node owns its data stays, once its task has run;
     one without data moves by itself."""
     if entry.file.nodes.select.names or entry.job.serves:
         return []
-    gone = [
-        seat
-        for seat in entry.watched
-        if not seat.movable
-        and ((node := registry.get(seat.node)) is None or (node.state == OFFLINE and now - node.lost_since >= rules.orphan_after_s))
+    abandoned = [
+        assignment
+        for assignment in entry.watched_assignments
+        if not assignment.movable
+        and ((node := node_table.get(assignment.node)) is None or (node.state == OFFLINE and now - node.lost_since >= rules.orphan_after_s))
     ]
-    return sorted({seat.slot for seat in gone} - {seat.slot for seat in gone if seat.ran and entry.file.data.local})
+    return sorted(
+        {assignment.slot for assignment in abandoned} - {assignment.slot for assignment in abandoned if assignment.has_run and entry.file.data.local}
+    )
 
 
-def _seats(job: Job, slot: int) -> list[Seat]:
-    return [seat for seat in job.seating.on(job.roster[slot]) if seat.slot == slot]
+def _slot_assignments(job: Job, slot: int) -> list[Assignment]:
+    return [assignment for assignment in job.assignment_index.on_node(job.roster[slot]) if assignment.slot == slot]
 
 
 def has_slot(job: Job, node: str) -> bool:
-    return any(seat.slot >= 0 for seat in job.seating.on(node))
+    return any(assignment.slot >= 0 for assignment in job.assignment_index.on_node(node))
 
 
-def newcomers(entry: Entry, nodes: Iterable[Node], taken: Mapping[str, str]) -> list[Node]:
+def eligible_newcomers(entry: JobEntry, nodes: Iterable[Node], busy_nodes: Mapping[str, str]) -> list[Node]:
     """Those of the nodes that are eligible and have no slot of the job. taken: node -> job that has it."""
-    others = [node for node in node_selection.matching(entry.file.nodes, nodes) if not has_slot(entry.job, node.node)]
-    return eligible(others, slot_task(entry.file, entry.method), entry.job, taken) if others else []
+    others = [node for node in node_selection.matching_nodes(entry.file.nodes, nodes) if not has_slot(entry.job, node.node)]
+    return eligible_nodes(others, slot_task_needs(entry.file, entry.method), entry.job, busy_nodes) if others else []
 
 
-def join(entry: Entry, newcomer: Node, free: list[int], registry: Registry) -> str:
-    """Give a node the first free slot for whose model it has room, and take that out of `free`; without one, a new slot if nodes own their data and the method allows it.
+def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_table: NodeTable) -> str:
+    """Give a node the first free slot for whose model it has room, and take that out of `open_slots`; without one, a new slot if nodes own their data and the method allows it.
 
     Returns a line for the log, '' without a slot; the caller raises the view.
     """
     job, file, method = entry.job, entry.file, entry.method
-    group = group_on(file, len(job.roster), newcomer.node, newcomer)
+    group = group_for_slot(file, len(job.roster), newcomer.node, newcomer)
 
-    def has_room(group: str) -> bool:
-        return file.models is None or short(newcomer, slot_task(file, method, group), job) is None
+    def has_capacity(group: str) -> bool:
+        return file.models is None or memory_refusal(newcomer, slot_task_needs(file, method, group), job) is None
 
-    slot = next((slot for slot in free if has_room(_seats(job, slot)[0].model or "")), None)
+    slot = next((slot for slot in open_slots if has_capacity(_slot_assignments(job, slot)[0].model or "")), None)
     if slot is not None:
-        free.remove(slot)
-        seats = _seats(job, slot)
-        ran = any(seat.ran for seat in seats)
-        text = f"{newcomer.node} takes slot {slot} of {job.roster[slot]}, which {'is gone for good' if ran else 'never came'}"
-    elif file.data.local and file.nodes.count is None and not (file.nodes.select.names or method.branches) and has_room(group):
+        open_slots.remove(slot)
+        assignments = _slot_assignments(job, slot)
+        has_run = any(assignment.has_run for assignment in assignments)
+        text = f"{newcomer.node} takes slot {slot} of {job.roster[slot]}, which {'is gone for good' if has_run else 'never came'}"
+    elif file.data.local and file.nodes.count is None and not (file.nodes.select.names or method.branches) and has_capacity(group):
         slot = len(job.roster)
         text = f"{newcomer.node} joins with its own data, slot {slot}"
         job.roster.append(newcomer.node)
-        seats = [
-            node_selection.data_seat(role.name, slot, newcomer.node, newcomer, role.stateful, "") for role in method.roles if role.bound == "slot"
+        assignments = [
+            node_selection.data_assignment(role.name, slot, newcomer.node, newcomer, role.stateful, "")
+            for role in method.roles
+            if role.bound == "slot"
         ]
-        for seat in sorted(seats, key=lambda seat: seat.role):
-            seat.model = group or UNSET
-            job.seating.append(seat)
+        for assignment in sorted(assignments, key=lambda assignment: assignment.role):
+            assignment.model = group or UNSET
+            job.assignment_index.append(assignment)
     else:
         return ""
-    job.watching = [name for name in job.watching if name != newcomer.node]
-    above = file.given_topology.parents.get(newcomer.node, "")
-    head = next((seat.task for seat in job.seating.in_order(job.seating.on(above)) if seat.home[0]), "")
+    job.standby_nodes = [name for name in job.standby_nodes if name != newcomer.node]
+    parent_node = file.given_topology.parents.get(newcomer.node, "")
+    head = next(
+        (assignment.task for assignment in job.assignment_index.in_order(job.assignment_index.on_node(parent_node)) if assignment.home[0]), ""
+    )
     if not any(role.bound == "tree" for role in method.roles):
         head = job.root
-    for seat in seats:
-        take_over(job, seat, newcomer, registry)
-        if job.tree is not UNSET:  # only a new tree changes a parent
-            seat.parent = seat.parent or job.root
-        elif seat.task != job.root:
-            seat.parent = head or tree.cluster_of(job, newcomer.profile.site, newcomer.profile.tier, job.root)
+    for assignment in assignments:
+        take_over(job, assignment, newcomer, node_table)
+        if job.tree_view is not UNSET:  # only a new tree changes a parent
+            assignment.parent = assignment.parent or job.root
+        elif assignment.task != job.root:
+            assignment.parent = head or tree.parent_for_new_node(job, newcomer.profile.site, newcomer.profile.tier, job.root)
     return text

@@ -6,65 +6,70 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fog_common.wire.api.states import PLACED
+from fog_common.wire.api.states import PLACED_STATES
 from fog_common.wire.control.messages import Desired
 from fog_coordinator.fleet.fleet_state import FleetState
-from fog_coordinator.jobs.reconcile import Settling
+from fog_coordinator.jobs.reconcile import Reconciler
 from fog_coordinator.jobs.watchdog import Watchdog
-from fog_coordinator.moves.recovery import newest
-from fog_coordinator.serving.members import review
-from fog_coordinator.state.effects import Tell
+from fog_coordinator.moves.recovery import newest_holder
+from fog_coordinator.serving.members import update_members
+from fog_coordinator.state.effects import SendToNode
 from fog_coordinator.state.jobs.job import Job
 
-LAST_WORD: Final = Desired(0, "", revoked=True)
+REVOKED_DESIRED: Final = Desired(0, "", revoked=True)
 """What a revoked node is told, so that an honest one stops. An agent takes it for the word of a later coordinator process, and so
 ignores any Desired that is still on its way."""
 
 
 def revoke(now: float, name: str, operator: str, fleet_state: FleetState, watchdog: Watchdog) -> None:
     """The node loses all rights and counts as gone for long. Its jobs have new tables on return, and nothing that it has saved is used."""
-    registry = fleet_state.registry
+    node_table = fleet_state.node_table
     fleet_state.revocations.revoke(name, operator)
-    if (record := registry.records.get(name)) is not None:
-        fleet_state.record(name, replace(record, rights=()))
-    if (node := registry.get(name)) is not None:
-        if node.holder is not None:
-            fleet_state.revocations.issued(node.holder)
-        fleet_state.out.emit(Tell(name, node.profile.site, LAST_WORD))
-        registry.shut_out(now, node)
-        fleet_state.out.write(node.row())
-        watchdog.node_changed(now, node)
-    for entry in list(fleet_state.book.live):
+    if (record := node_table.records.get(name)) is not None:
+        fleet_state.set_node_record(name, replace(record, rights=()))
+    if (node := node_table.get(name)) is not None:
+        if node.certificate_holder is not None:
+            fleet_state.revocations.record_certificate(node.certificate_holder)
+        fleet_state.effects.emit(SendToNode(name, node.profile.site, REVOKED_DESIRED))
+        node_table.mark_revoked(now, node)
+        fleet_state.effects.write(node.row())
+        watchdog.on_node_changed(now, node)
+    for entry in list(fleet_state.job_table.live):
         job = entry.job
         involved, view = job.involves(name), job.view
         if involved:
             fleet_state.log(now, job, f"{name} was revoked by {operator}")
-        _forget_saves(now, job, name, fleet_state)
+        _forget_checkpoints(now, job, name, fleet_state)
         if involved and job.serves:
-            review(now, entry, registry.besides(job.roster), fleet_state)
+            update_members(now, entry, node_table.all_except(job.roster), fleet_state)
         if involved:
-            entry.unsettled = None
-            Settling(fleet_state).settle(now, job, [name])
-        if involved and job.state in PLACED and job.view == view > 0:
+            entry.unsettled_assignments = None
+            Reconciler(fleet_state).reconcile(now, job, [name])
+        if involved and job.state in PLACED_STATES and job.view == view > 0:
             fleet_state.raise_view(now, job, f"the other nodes refuse {name} from now on")
-        fleet_state.write(job)
-    fleet_state.tell_changed(now)
+        fleet_state.write_job(job)
+    fleet_state.send_changed_desired(now)
 
 
-def _forget_saves(now: float, job: Job, name: str, fleet_state: FleetState) -> None:
+def _forget_checkpoints(now: float, job: Job, name: str, fleet_state: FleetState) -> None:
     """A task that fetches its Save from the node asks the node with the newest other one, or begins anew."""
-    for places in job.saves.values():
-        places.pop(name, None)
-    job.buddies = {task: buddy for task, buddy in job.buddies.items() if buddy != name}
-    for seat in job.seats:
-        if seat.fetch != name:
+    for labels_by_node in job.checkpoints.values():
+        labels_by_node.pop(name, None)
+    job.replica_holders = {task: replica_holder for task, replica_holder in job.replica_holders.items() if replica_holder != name}
+    for assignment in job.assignments:
+        if assignment.checkpoint_source != name:
             continue
-        seat.fetch = ""
-        if not seat.fetched:
-            source = newest({node: labels[-1] for node, labels in job.saves.get(seat.task, {}).items() if labels})
-            seat.fetch, seat.last = source if source != seat.node else "", ("", seat.last[1])  # a new instance: the host asks again
+        assignment.checkpoint_source = ""
+        if not assignment.checkpoint_fetched:
+            source = newest_holder({node: labels[-1] for node, labels in job.checkpoints.get(assignment.task, {}).items() if labels})
+            assignment.checkpoint_source, assignment.last_instance = (
+                source if source != assignment.node else "",
+                ("", assignment.last_instance[1]),
+            )  # a new instance: the host asks again
             fleet_state.log(
-                now, job, f"{seat.task} {f'is restored from {source}' if source else 'restarts from scratch'}: its latest checkpoint is on {name}"
+                now,
+                job,
+                f"{assignment.task} {f'is restored from {source}' if source else 'restarts from scratch'}: its latest checkpoint is on {name}",
             )
-        seat.fetched = False
-        job.seating.note(seat)
+        assignment.checkpoint_fetched = False
+        job.assignment_index.reindex(assignment)

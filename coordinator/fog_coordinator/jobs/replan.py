@@ -8,75 +8,85 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_coordinator.placement import by_cost
-from fog_coordinator.placement.eligible import eligible, task_of
+from fog_coordinator.placement.eligible import eligible_nodes, needs_of_task
 from fog_coordinator.planning import planner
-from fog_coordinator.preflight.learners import learner_blocks, note_memory
+from fog_coordinator.preflight.learners import learner_blocks, record_memory_needs
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import workers_of
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
-from fog_learning.models import is_own
+from fog_learning.models import is_custom_model
 
 
-def replan(job: Job, file: JobFile, method: Method, registry: Registry, taken: Mapping[str, str]) -> str:
+def replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> str:
     """Replace the plan if another one is clearly better by the workers' measurements; returns a line for the log, '' if the plan stays.
 
     A job with a user's own module or Learner gets its first plan here, because the workers have measured it by now.
     """
     if file.learner is UNSET or job.replanned:
-        return _replan(job, file, method, registry, taken)
-    job.blocks = learner_blocks(job, file, registry)
-    lines = (_replan(job, file, method, registry, taken), note_memory(job, file, method, registry))
+        return _replan(job, file, method, node_table, busy_nodes)
+    job.blocks = learner_blocks(job, file, node_table)
+    lines = (_replan(job, file, method, node_table, busy_nodes), record_memory_needs(job, file, method, node_table))
     job.replanned = True
     return "; ".join(filter(None, reversed(lines)))
 
 
-def _replan(job: Job, file: JobFile, method: Method, registry: Registry, taken: Mapping[str, str]) -> str:
-    if not job.blocks and is_own(file.model):
-        job.blocks = next((worker.blocks for worker in workers_of(job, registry).values() if worker.blocks), ())
+def _replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> str:
+    if not job.blocks and is_custom_model(file.model):
+        job.blocks = next((worker.blocks for worker in workers_of(job, node_table).values() if worker.blocks), ())
     if job.replanned or (job.plan is None and not planner.can_plan(file, job.blocks)):
         return ""
     job.replanned = True
-    known = {node.node: node for node in registry}
-    standing, better = by_cost.again(file, method, job, known, _open(job, registry, taken))
-    job.plan = standing or job.plan
-    if standing is not None and job.blocks:  # only now is the size of the model known
-        job.needs = {**job.needs, **standing.memory}
-    if standing is None or better is None:
-        if standing is not None and job.runner_up is not None and job.runner_up.value < standing.value:
+    nodes_by_name = {node.node: node for node in node_table}
+    current_plan, better_plan = by_cost.replan_before_start(file, method, job, nodes_by_name, _candidates_by_task(job, node_table, busy_nodes))
+    job.plan = current_plan or job.plan
+    if current_plan is not None and job.blocks:  # only now is the size of the model known
+        job.memory_needs = {**job.memory_needs, **current_plan.memory}
+    if current_plan is None or better_plan is None:
+        if current_plan is not None and job.runner_up is not None and job.runner_up.objective_value < current_plan.objective_value:
             job.runner_up = None  # its price is from before the measurements
         return ""
-    job.runner_up, job.plan = standing, better
-    if job.settled and better.settings != job.settled:  # keys that the job file fixes are not in `settled`
-        job.settled = dict(better.settings)
-        job.stale = {name: worker.incarnation for name, worker in workers_of(job, registry).items()}
-    job.needs = {**job.needs, **better.memory}
-    for seat in job.seats:
-        node = known.get(better.places.get(seat.task, ""))
-        if seat.bound == "free" and node is not None:
-            seat.node, seat.site, seat.tier = node.node, node.profile.site, node.profile.tier
-            job.seating.note(seat)
-    return f"measured: a step takes {standing.seconds * 1000:.1f} ms with {standing.title}; better: {better.title}, {better.seconds * 1000:.1f} ms"
+    job.runner_up, job.plan = current_plan, better_plan
+    if job.planned_settings and better_plan.settings != job.planned_settings:  # keys that the job file fixes are not in `planned_settings`
+        job.planned_settings = dict(better_plan.settings)
+        job.stale_incarnations = {name: worker.incarnation for name, worker in workers_of(job, node_table).items()}
+    job.memory_needs = {**job.memory_needs, **better_plan.memory}
+    for assignment in job.assignments:
+        node = nodes_by_name.get(better_plan.node_by_task.get(assignment.task, ""))
+        if assignment.binding == "free" and node is not None:
+            assignment.node, assignment.site, assignment.tier = node.node, node.profile.site, node.profile.tier
+            job.assignment_index.reindex(assignment)
+    return f"measured: a step takes {current_plan.seconds * 1000:.1f} ms with {current_plan.title}; better: {better_plan.title}, {better_plan.seconds * 1000:.1f} ms"
 
 
-def relocate(now: float, job: Job, file: JobFile, method: Method, registry: Registry, taken: Mapping[str, str]) -> str:
+def relocate(now: float, job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> str:
     """Mark tasks to move to a place that has been better for long enough; returns a line for the log, '' if none moves."""
-    seats = [seat for seat in job.seats if seat.bound == "free"]
-    if not seats or file.placement is None or not planner.can_plan(file, job.blocks):
+    assignments = [assignment for assignment in job.assignments if assignment.binding == "free"]
+    if not assignments or file.placement is None or not planner.can_plan(file, job.blocks):
         return ""
-    if any(not seat.incarnation or seat.successor or seat.wanted for seat in seats):
+    if any(not assignment.incarnation or assignment.successor or assignment.preferred_node for assignment in assignments):
         return ""
-    known = {node.node: node for node in registry}
-    if job.plan is not None and any(job.plan.places.get(seat.task) != seat.node for seat in seats):  # a task has moved: predict again
-        job.plan = by_cost.priced(file, method, job, known) or job.plan
-    moving = by_cost.elsewhere(now, file, method, job, known, _open(job, registry, taken))
-    for seat in seats:
-        seat.wanted = moving.get(seat.task, "")
-    return "; ".join(f"{seat.task} would be better off on {seat.wanted}: it moves there" for seat in seats if seat.wanted)
+    nodes_by_name = {node.node: node for node in node_table}
+    if job.plan is not None and any(
+        job.plan.node_by_task.get(assignment.task) != assignment.node for assignment in assignments
+    ):  # a task has moved: predict again
+        job.plan = by_cost.current_plan(file, method, job, nodes_by_name) or job.plan
+    moves = by_cost.moves_while_running(now, file, method, job, nodes_by_name, _candidates_by_task(job, node_table, busy_nodes))
+    for assignment in assignments:
+        assignment.preferred_node = moves.get(assignment.task, "")
+    return "; ".join(
+        f"{assignment.task} would be better off on {assignment.preferred_node}: it moves there"
+        for assignment in assignments
+        if assignment.preferred_node
+    )
 
 
-def _open(job: Job, registry: Registry, taken: Mapping[str, str]) -> dict[str, list[Node]]:
+def _candidates_by_task(job: Job, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> dict[str, list[Node]]:
     """Free task -> nodes that may take it, without regard to memory, which the plan counts."""
-    return {seat.task: eligible(registry, replace(task_of(job, seat), need=0), job, taken) for seat in job.seats if seat.bound == "free"}
+    return {
+        assignment.task: eligible_nodes(node_table, replace(needs_of_task(job, assignment), memory_bytes=0), job, busy_nodes)
+        for assignment in job.assignments
+        if assignment.binding == "free"
+    }

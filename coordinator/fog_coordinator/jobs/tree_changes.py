@@ -7,43 +7,45 @@ from typing import Final
 from msgspec import UNSET
 
 from fog_common.wire.api.states import RUNNING
-from fog_common.wire.text import listed
+from fog_common.wire.text import format_list
 from fog_coordinator.fleet.fleet_state import FleetState
-from fog_coordinator.placement.auto_tree import best_tree, seat_tree
-from fog_coordinator.state.jobs.job_table import Entry
-from fog_learning.job.sections import Placing
+from fog_coordinator.placement.auto_tree import assign_tree, best_tree
+from fog_coordinator.state.jobs.job_table import JobEntry
+from fog_learning.job.sections import PlacementSection
 
 NEW_TREE: Final = "new tree"
 """Begins its line in the job's log."""
-LOOKS: Final = 4
+SEARCHES_PER_HOLD: Final = 4
 """Searches in `placement.hold_s`, and at most one a second."""
 
 
-def regroup(now: float, entry: Entry, fleet_state: FleetState) -> None:
+def change_tree_if_cheaper(now: float, entry: JobEntry, fleet_state: FleetState) -> None:
     """Change the tree if another has been clearly cheaper for long enough, and the rounds that are left repay one repeated round.
 
     The caller settles the table.
     """
-    job, registry = entry.job, fleet_state.registry
-    if job.tree is UNSET or job.state != RUNNING or job.stop or now < entry.regroup_at:
+    job, node_table = entry.job, fleet_state.node_table
+    if job.tree_view is UNSET or job.state != RUNNING or job.stop_reason or now < entry.next_tree_search_at:
         return
-    left = job.rounds - entry.history.newest
-    if left < 2 or any(not seat.incarnation or seat.successor or seat.wanted for seat in job.seating.free):
+    rounds_left = job.rounds - entry.history.newest_round
+    if rounds_left < 2 or any(
+        not assignment.incarnation or assignment.successor or assignment.preferred_node for assignment in job.assignment_index.without_slot
+    ):
         return
-    rules = entry.file.placement or Placing()
-    margin, hold_s = rules.steadiness()
-    entry.regroup_at = now + max(1.0, hold_s / LOOKS)
-    parents, price, standing = best_tree(job, entry.file, registry, fleet_state.busy_beside(job))
+    placement = entry.file.placement or PlacementSection()
+    margin, hold_s = placement.hysteresis()
+    entry.next_tree_search_at = now + max(1.0, hold_s / SEARCHES_PER_HOLD)
+    parents, best_cost, current_cost = best_tree(job, entry.file, node_table, fleet_state.occupied_by_others(job))
     # among nodes that move the best tree is another each time, so what must last is that the standing one is poor
-    if not job.steady.ready(now, standing, price, "another tree", margin=max(margin, 1 / left), hold_s=hold_s):
+    if not job.hysteresis.should_switch(now, current_cost, best_cost, "another tree", margin=max(margin, 1 / rounds_left), hold_s=hold_s):
         return
-    seat_tree(job, parents, registry)
-    root, place = job.seating.by_task[job.root], next(iter(parents))
-    root.wanted = "" if place == root.node else place
-    job.tree = job.view = job.view + 1
-    entry.index()
-    heads = sorted(seat.node for seat in job.seats if seat.bound == "tree")
-    shape = f"heads on {listed(heads, 8)}" if heads else "a star"
-    gain = f", {100 * (1 - price / standing):.0f} % cheaper by {rules.objective}" if standing else ""
-    fleet_state.log(now, job, f"{NEW_TREE} after round {entry.history.newest}: {shape}{gain}")
-    fleet_state.write(job)
+    assign_tree(job, parents, node_table)
+    root, root_node = job.assignment_index.by_task[job.root], next(iter(parents))
+    root.preferred_node = "" if root_node == root.node else root_node
+    job.tree_view = job.view = job.view + 1
+    entry.invalidate_index()
+    heads = sorted(assignment.node for assignment in job.assignments if assignment.binding == "tree")
+    shape = f"heads on {format_list(heads, 8)}" if heads else "a star"
+    gain = f", {100 * (1 - best_cost / current_cost):.0f} % cheaper by {placement.objective}" if current_cost else ""
+    fleet_state.log(now, job, f"{NEW_TREE} after round {entry.history.newest_round}: {shape}{gain}")
+    fleet_state.write_job(job)

@@ -13,57 +13,57 @@ from typing import Final
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, Received
+from fog_common.bus.base import BusEvent, Connected, Disconnected, Received, SubscriptionDenied
 from fog_common.errors import TooLarge, WireError
 from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.sealing.sealer import Sealer
-from fog_common.transfer.blobs import Space
+from fog_common.transfer.blobs import LargeBlobSpace
 from fog_common.wire import topics
 from fog_common.wire.control import heartbeat_delta
-from fog_common.wire.control.fragments import MAX_MESSAGE_BYTES, ControlCodec, smallest
-from fog_common.wire.control.logs import LogPiece
-from fog_common.wire.control.messages import Announce, Control, Desired, Goodbye, Heartbeat, HeartbeatDelta, Presence, Reply, Request
+from fog_common.wire.control.fragments import MAX_MESSAGE_BYTES, ControlCodec, min_known_limit
+from fog_common.wire.control.logs import LogChunk
+from fog_common.wire.control.messages import Announce, ControlMessage, Desired, Goodbye, Heartbeat, HeartbeatDelta, Presence, Reply, Request
 from fog_common.wire.data.data_stats import StatsAnswer
 from fog_common.wire.security.enrolment import EnrolRequest
 from fog_coordinator.core import Core
-from fog_coordinator.files.stored_files import NOT_NAMED
+from fog_coordinator.files.stored_files import FILE_NOT_NAMED
 from fog_coordinator.files.uploads import FilePeer
-from fog_coordinator.jobs.node_revocation import LAST_WORD
-from fog_coordinator.jobs.personalised_results import believed_models
+from fog_coordinator.jobs.node_revocation import REVOKED_DESIRED
+from fog_coordinator.jobs.personalised_results import validate_personalised_models
 from fog_coordinator.messaging import request_dispatch
-from fog_coordinator.messaging.result_intake import Came, ResultIntake
+from fog_coordinator.messaging.result_intake import ReceivedResult, ResultIntake
 from fog_coordinator.registry.result_files import ResultFiles, result_files
 from fog_coordinator.retraining.controller import step_loops
 from fog_coordinator.security import user_directories
-from fog_coordinator.security.job_keys import key_holder
+from fog_coordinator.security.job_keys import key_recipient
 from fog_coordinator.security.rate_limit import RateLimit
-from fog_coordinator.state.effects import Answer, Erase, Tell
 from fog_coordinator.state.effects import Effect as CoreEffect
-from fog_coordinator.state.nodes.unknown_nodes import Strangers
+from fog_coordinator.state.effects import EraseResult, SendReply, SendToNode
+from fog_coordinator.state.nodes.unknown_nodes import UnknownNodes
 
-BYTES_AT_ONCE: Final = 2 * MAX_MESSAGE_BYTES
+CONTROL_BURST_BYTES: Final = 2 * MAX_MESSAGE_BYTES
 """Control messages that a user may send at once. To read 15 MB of them takes the coordinator about a second."""
-BYTES_PER_S: Final = 1_000_000
+CONTROL_BYTES_PER_S: Final = 1_000_000
 """And later."""
 
 
-class Store(Struct, frozen=True):
+class StoreResult(Struct, frozen=True):
     """Make the result durable, then call on_stored; performed at once, not behind records that wait for the journal."""
 
-    came: Came
+    received: ReceivedResult
     files: tuple[memoryview, ...] = ()
     """Those of its blobs that belong into the store of files."""
 
 
-class Accept(Struct, frozen=True):
+class AcknowledgeResult(Struct, frozen=True):
     """Call on_accepted, after the records before this effect are durable."""
 
-    came: Came
+    received: ReceivedResult
     refusal: str | None = None
     """If set, the answer is a refusal for this reason. It waits too, because the state that it follows from is lost if a write fails."""
 
 
-class Turned(Struct, frozen=True):
+class ResultRefused(Struct, frozen=True):
     """A result was refused; the node keeps it no longer."""
 
     job: str
@@ -71,91 +71,95 @@ class Turned(Struct, frozen=True):
     reason: str
 
 
-class Unsent(Struct, frozen=True):
+class DesiredTooLarge(Struct, frozen=True):
     """The Desired of a node is too large to send; emitted once per content."""
 
     node: str
-    why: str
+    reason: str
 
 
-Effect = CoreEffect | Store | Accept | Turned | Unsent
+Effect = CoreEffect | StoreResult | AcknowledgeResult | ResultRefused | DesiredTooLarge
 
 
-def filters(fleet: str) -> tuple[str, ...]:
+def inbox_filters(fleet: str) -> tuple[str, ...]:
     """Topic filters of the coordinator's inbox."""
-    return topics.TO.filter(fleet=fleet, site=CLOUD_SITE, node=COORDINATOR), topics.PRESENCE.filter(fleet=fleet), topics.REQUEST.filter(fleet=fleet)
+    return (
+        topics.CROSS_SITE.filter(fleet=fleet, site=CLOUD_SITE, node=COORDINATOR),
+        topics.PRESENCE.filter(fleet=fleet),
+        topics.REQUEST.filter(fleet=fleet),
+    )
 
 
 class Exchange:
     """Owns the letters; the core belongs to the shell."""
 
-    def __init__(self, fleet: str, core: Core, boots: int, publish: Callable[[str, bytes], None], space: Space | None = None) -> None:
+    def __init__(self, fleet: str, core: Core, incarnation: int, publish: Callable[[str, bytes], None], space: LargeBlobSpace | None = None) -> None:
         """boots: grows with every start of the coordinator. publish: takes every frame of letters, as (topic, payload), for QoS 0."""
         self._core = core
         self._fleet = fleet
         self._publish = publish
-        self._codec = ControlCodec(f"coordinator-{boots}")
-        self._ration = RateLimit(BYTES_AT_ONCE, BYTES_PER_S)
+        self._codec = ControlCodec(f"coordinator-{incarnation}")
+        self._rate_limit = RateLimit(CONTROL_BURST_BYTES, CONTROL_BYTES_PER_S)
         self._max_payload = 0
         """Largest payload that the broker announces, in bytes; 0 = unknown."""
-        self._file_limit = (0.0, 0)
-        """(time until which it holds, `_longest` for frames of files)."""
-        self._letters = ResultIntake(fleet, boots, publish, self._place_of, self._sealer_of, space)
-        self._revoked = Strangers(core.rules.resend_s)
+        self._cached_payload_limit = (0.0, 0)
+        """(time until which it holds, `_payload_limit` for frames of files)."""
+        self._result_intake = ResultIntake(fleet, incarnation, publish, self._root_site_and_tier, self._sealer_of, space)
+        self._notified_revoked = UnknownNodes(core.rules.resend_s)
         """Revoked nodes that were told so lately."""
-        self._out: list[Effect] = []
-        self._asked: tuple[str, str, str] | None = None
+        self._effects: list[Effect] = []
+        self._current_request: tuple[str, str, str] | None = None
         """(user, session, id) of the request that is being answered."""
 
     # -- out ---------------------------------------------------------------------------------
 
-    def take(self) -> list[Effect]:
+    def take_effects(self) -> list[Effect]:
         """Effects to perform now, in order."""
-        self._collect()
-        effects, self._out = self._out, []
+        self._collect_core_effects()
+        effects, self._effects = self._effects, []
         return effects
 
-    def drop(self, why: str) -> Answer | None:
+    def discard_effects(self, reason: str) -> SendReply | None:
         """Forget the effects of a handler that raised; returns the answer to the request that it had in hand, if it had one."""
-        self._core.take()
-        self._out = []
-        asked, self._asked = self._asked, None
-        return Answer(*asked[:2], Reply(asked[2], exit_code=1, error=why)) if asked is not None else None
+        self._core.take_effects()
+        self._effects = []
+        current_request, self._current_request = self._current_request, None
+        return SendReply(*current_request[:2], Reply(current_request[2], exit_code=1, error=reason)) if current_request is not None else None
 
-    def frames(self, now: float, effect: Tell | Answer) -> list[tuple[str, bytes]]:
+    def encode_frames(self, now: float, effect: SendToNode | SendReply) -> list[tuple[str, bytes]]:
         """(topic, payload) pairs of a control message, for QoS 1, in this order. Of a message that is too large: the error instead of an
         answer; for a node nothing, and the core knows why."""
-        if isinstance(effect, Answer):
-            self._codec.connected(self._longest)
-            topic = topics.TO.at(fleet=self._fleet, site=CLOUD_SITE, node=effect.user, sender=COORDINATOR, kind=f"reply~{effect.session}")
+        if isinstance(effect, SendReply):
+            self._codec.on_connected(self._payload_limit)
+            topic = topics.CROSS_SITE.format(fleet=self._fleet, site=CLOUD_SITE, node=effect.user, sender=COORDINATOR, kind=f"reply~{effect.session}")
             try:
-                payloads = self._codec.payloads(effect.reply)
+                payloads = self._codec.encode(effect.reply)
             except TooLarge as error:
                 text = f"the answer is {error.size_bytes} B, more than the {error.limit_bytes} B of a message: ask for less"
-                payloads = self._codec.payloads(Reply(effect.reply.id, exit_code=1, error=text))
+                payloads = self._codec.encode(Reply(effect.reply.id, exit_code=1, error=text))
             return [(topic, payload) for payload in payloads]
         topic = topics.from_coordinator(self._fleet, effect.site, effect.node, effect.kind)
-        node = self._core.registry.get(effect.node)
-        self._codec.connected(smallest(self._max_payload, node.profile.payload_bytes if node is not None else 0))
+        node = self._core.node_table.get(effect.node)
+        self._codec.on_connected(min_known_limit(self._max_payload, node.profile.payload_bytes if node is not None else 0))
         message = effect.message
         if isinstance(message, Desired) and not message.revoked:
             link = "metered" if node is not None and node.metered else "normal"
-            message = replace(message, term=self._core.term.told(effect.node) or UNSET, link=link)
+            message = replace(message, term=self._core.term.term_for(effect.node) or UNSET, link=link)
         try:
-            return [(topic, payload) for payload in self._codec.payloads(message)]
+            return [(topic, payload) for payload in self._codec.encode(message)]
         except TooLarge as error:
-            if (why := self._core.on_unsent(now, effect.node, error.size_bytes, error.limit_bytes)) is not None:
-                self._out.append(Unsent(effect.node, why))
+            if (reason := self._core.on_unsent(now, effect.node, error.size_bytes, error.limit_bytes)) is not None:
+                self._effects.append(DesiredTooLarge(effect.node, reason))
             return []
 
     @property
-    def _longest(self) -> int:
+    def _payload_limit(self) -> int:
         """Longest message that passes all brokers, in bytes; 0 = of any length, as far as is known."""
-        return smallest(self._max_payload, *(node.profile.payload_bytes for node in self._core.registry))
+        return min_known_limit(self._max_payload, *(node.profile.payload_bytes for node in self._core.node_table))
 
     def next_timer(self) -> float | None:
         """None: only another event can change anything."""
-        times = (self._core.next_timer(), self._letters.next_timer(), self._core.broker_users.next_timer())
+        times = (self._core.next_timer(), self._result_intake.next_timer(), self._core.broker_users.next_timer())
         return min((time for time in times if time is not None), default=None)
 
     # -- in ----------------------------------------------------------------------------------
@@ -163,182 +167,186 @@ class Exchange:
     def on_bus(self, now: float, event: BusEvent) -> None:
         """WireError for a message that is dropped; its `reason` says why."""
         match event:
-            case Connected(max_payload, refused):
+            case Connected(max_payload, denied_filters):
                 self._max_payload = max_payload
-                self._core.denied = refused
+                self._core.denied_subscriptions = denied_filters
                 self._core.on_connected(now)
                 self._core.broker_users.on_connected()
-                self._letters.connected(now)
-            case Denied(refused):
-                self._core.denied = (*self._core.denied, *refused)
+                self._result_intake.on_connected(now)
+            case SubscriptionDenied(denied_filters):
+                self._core.denied_subscriptions = (*self._core.denied_subscriptions, *denied_filters)
             case Disconnected():
                 self._core.on_disconnected(now)
                 self._core.broker_users.on_disconnected()
-                self._letters.disconnected(now)
-            case Received(user_directories.RESPONSES, payload):
+                self._result_intake.on_disconnected(now)
+            case Received(user_directories.RESPONSE_TOPIC, payload):
                 self._core.on_broker_users(now, payload)
             case Received(topic, payload):
                 route = topics.parse(topic)
                 if route.sender in self._core.revocations:
-                    for site in self._revoked.ask(now, route.sender, self._core.registry):
-                        self._out.append(Tell(route.sender, site, LAST_WORD))
+                    for site in self._notified_revoked.sites_to_ask(now, route.sender, self._core.node_table):
+                        self._effects.append(SendToNode(route.sender, site, REVOKED_DESIRED))
                     raise WireError(f"{route.sender!r} is revoked", "revoked")
                 try:
                     self._receive(now, route, payload)
                 except WireError as error:
-                    if error.reason != NOT_NAMED:
-                        self._core.senders.refuse(route.sender, error.reason)
+                    if error.reason != FILE_NOT_NAMED:
+                        self._core.refused_senders.record_refusal(route.sender, error.reason)
                     raise
 
     def on_timer(self, now: float) -> None:
         self._core.broker_users.on_timer(now)
-        at = self._core.next_timer()
-        if at is not None and at <= now:
-            if self._core.files.uploads.under_way():
-                self._core.files.uploads.payload_bytes = self._longest
+        due_at = self._core.next_timer()
+        if due_at is not None and due_at <= now:
+            if self._core.files.uploads.active_digests():
+                self._core.files.uploads.payload_bytes = self._payload_limit
             step_loops(self._core, now)
             self._core.on_timer(now)
-            self._send_files(self._core.files.uploads.take())
-        at = self._letters.next_timer()
-        if at is not None and at <= now:
-            for came in self._letters.on_timer(now):
-                self.on_result(now, came)
+            self._send_files(self._core.files.uploads.take_outgoing())
+        due_at = self._result_intake.next_timer()
+        if due_at is not None and due_at <= now:
+            for received in self._result_intake.on_timer(now):
+                self.on_result(now, received)
 
-    def on_result(self, now: float, came: Came) -> None:
+    def on_result(self, now: float, received: ReceivedResult) -> None:
         """A result arrived; called again for one that the shell could not store."""
-        result, node = came.result, came.letter.node
-        why = "revoked" if node in self._core.revocations else self._core.expects(result.job, result.task, node)
-        if why is None and (misfit := self._misfit(now, came)):
-            self._out.append(Turned(result.job, node, misfit))
-            self._answer(came, "unfit")
-        elif why is None:
-            contents = came.contents
-            self._out.append(Store(came, tuple(contents[digest] for digest in self._files_of(came).digests)))
-        elif why:
-            self._out.append(Turned(result.job, node, why))
-            self._answer(came, why)
+        result, node = received.result, received.message.node
+        reason = "revoked" if node in self._core.revocations else self._core.result_refusal(result.job, result.task, node)
+        if reason is None and (problem := self._validate_result(now, received)):
+            self._effects.append(ResultRefused(result.job, node, problem))
+            self._queue_acknowledgement(received, "unfit")
+        elif reason is None:
+            contents = received.contents
+            self._effects.append(StoreResult(received, tuple(contents[digest] for digest in self._files_of(received).digests)))
+        elif reason:
+            self._effects.append(ResultRefused(result.job, node, reason))
+            self._queue_acknowledgement(received, reason)
         else:
-            self._answer(came)  # stored already: the acknowledgement was lost
+            self._queue_acknowledgement(received)  # stored already: the acknowledgement was lost
 
-    def on_stored(self, now: float, came: Came) -> None:
+    def on_stored(self, now: float, received: ReceivedResult) -> None:
         """The result is durable."""
-        result = came.result
-        kept = {number: blob.digest for number, blob in came.kept.items()}
-        self._core.on_result(now, result.job, result.numbers, came.digest, result.why, result.history, kept, self._files_of(came))
-        self._answer(came)
+        result = received.result
+        kept_digests = {round_number: blob.digest for round_number, blob in received.kept_models.items()}
+        self._core.on_result(now, result.job, result.metrics, received.digest, result.reason, result.history, kept_digests, self._files_of(received))
+        self._queue_acknowledgement(received)
 
-    def on_accepted(self, effect: Accept) -> None:
+    def on_accepted(self, effect: AcknowledgeResult) -> None:
         """The core's records are durable: the node may forget the result."""
         if effect.refusal:
-            effect.came.refuse(effect.refusal)
+            effect.received.refuse(effect.refusal)
         else:
-            effect.came.accept()
-        self._letters.pump()
+            effect.received.accept()
+        self._result_intake.flush()
 
     # -- inside ------------------------------------------------------------------------------
 
-    def _answer(self, came: Came, refusal: str | None = None) -> None:
-        self._collect()
-        self._out.append(Accept(came, refusal))
+    def _queue_acknowledgement(self, received: ReceivedResult, refusal: str | None = None) -> None:
+        self._collect_core_effects()
+        self._effects.append(AcknowledgeResult(received, refusal))
 
-    def _collect(self) -> None:
-        for effect in self._core.take():
-            if isinstance(effect, Erase):
-                self._letters.forget(effect.job)
-            if isinstance(effect, Answer):
-                self._out.append(replace(effect, reply=self._core.callers.sealed(effect.user, effect.session, effect.reply)))
+    def _collect_core_effects(self) -> None:
+        for effect in self._core.take_effects():
+            if isinstance(effect, EraseResult):
+                self._result_intake.forget(effect.job)
+            if isinstance(effect, SendReply):
+                self._effects.append(replace(effect, reply=self._core.callers.seal_reply(effect.user, effect.session, effect.reply)))
             else:
-                self._out.append(effect)
+                self._effects.append(effect)
 
-    def _files_of(self, came: Came) -> ResultFiles:
-        entry, result, contents = self._core.book[came.result.job], came.result, came.contents
-        own = {} if result.why else believed_models(entry, result.own or {}, came.weights, contents)
-        return replace(result_files(entry.method, result, came.digest, contents), own=own)
+    def _files_of(self, received: ReceivedResult) -> ResultFiles:
+        entry, result, contents = self._core.job_table[received.result.job], received.result, received.contents
+        personalised = {} if result.reason else validate_personalised_models(entry, result.personalised_models or {}, received.weights, contents)
+        return replace(result_files(entry.method, result, received.digest, contents), personalised=personalised)
 
-    def _misfit(self, now: float, came: Came) -> str | None:
+    def _validate_result(self, now: float, received: ReceivedResult) -> str | None:
         try:
-            self._files_of(came)
+            self._files_of(received)
         except WireError as error:
-            return self._core.misfit(now, came.result, {}, str(error))
-        return self._core.misfit(now, came.result, {0: came.weights, **{number: came.content(blob) for number, blob in came.kept.items()}})
+            return self._core.validate_result(now, received.result, {}, str(error))
+        return self._core.validate_result(
+            now,
+            received.result,
+            {0: received.weights, **{round_number: received.content(blob) for round_number, blob in received.kept_models.items()}},
+        )
 
-    def _place_of(self, job: str, node: str) -> tuple[str, str] | None:
+    def _root_site_and_tier(self, job: str, node: str) -> tuple[str, str] | None:
         """(site, tier) of the node that has the job's root, which alone may hand in a result; None for any other."""
-        entry, known = self._core.book.get(job), self._core.registry.get(node)
-        root = entry.job.seat(entry.job.root) if entry is not None else None
-        if known is None or root is None or root.node != node or (entry is not None and entry.job.sealed and key_holder(known) is None):
+        entry, known_node = self._core.job_table.get(job), self._core.node_table.get(node)
+        root = entry.job.assignment_of(entry.job.root) if entry is not None else None
+        if known_node is None or root is None or root.node != node or (entry is not None and entry.job.sealed and key_recipient(known_node) is None):
             return None
-        return known.profile.site, known.profile.tier
+        return known_node.profile.site, known_node.profile.tier
 
     def _sealer_of(self, name: str) -> Sealer | None:
-        job = self._core.book[name].job
+        job = self._core.job_table[name].job
         return self._core.job_keys.sealer(job) if job.sealed else None
 
     def _receive(self, now: float, route: topics.Route, payload: bytes) -> None:
         core = self._core
-        if core.senders.is_quarantined(now, route.sender):
+        if core.refused_senders.is_quarantined(now, route.sender):
             raise WireError(f"{route.sender!r} is in quarantine: its messages caused internal errors", "quarantined")
         if route.kind.startswith(f"{topics.BULK}~"):
-            self._letter(now, route, payload)
+            self._on_result_frame(now, route, payload)
             return
         kind, _, session = route.kind.partition("~")
         if kind == topics.FILES and core.files.uploads.on_frame(now, FilePeer(route.sender, session), payload):
-            self._send_files(core.files.uploads.take())
+            self._send_files(core.files.uploads.take_outgoing())
             return
-        if not self._ration.take(now, route.sender, amount=len(payload)):
-            raise WireError(f"{route.sender!r} sends more than {BYTES_PER_S // 1_000_000} MB of control messages a second", "too_many_bytes")
+        if not self._rate_limit.try_acquire(now, route.sender, amount=len(payload)):
+            raise WireError(f"{route.sender!r} sends more than {CONTROL_BYTES_PER_S // 1_000_000} MB of control messages a second", "too_many_bytes")
         if kind == topics.FILES:
             self._serve_file(now, FilePeer(route.sender, session), payload)
         else:
-            self._control(now, route, payload)
+            self._on_control_frame(now, route, payload)
 
-    def _letter(self, now: float, route: topics.Route, payload: bytes) -> None:
-        for came in self._letters.on_frame(now, route, payload):
-            self.on_result(now, came)
+    def _on_result_frame(self, now: float, route: topics.Route, payload: bytes) -> None:
+        for received in self._result_intake.on_frame(now, route, payload):
+            self.on_result(now, received)
 
     def _serve_file(self, now: float, peer: FilePeer, payload: bytes) -> None:
-        if now >= self._file_limit[0]:
-            self._file_limit = (now + 1.0, self._longest)  # not for each frame: it looks at all nodes
-        self._send_files([(peer, frame) for frame in self._core.files.on_frame(now, peer, payload, self._file_limit[1])])
+        if now >= self._cached_payload_limit[0]:
+            self._cached_payload_limit = (now + 1.0, self._payload_limit)  # not for each frame: it looks at all nodes
+        self._send_files([(peer, frame) for frame in self._core.files.on_frame(now, peer, payload, self._cached_payload_limit[1])])
 
     def _send_files(self, frames: list[tuple[FilePeer, bytes]]) -> None:
         for peer, payload in frames:
-            node = self._core.registry.get(peer.user)
+            node = self._core.node_table.get(peer.user)
             site = node.profile.site if node is not None else CLOUD_SITE
             self._publish(topics.from_coordinator(self._fleet, site, peer.user, topics.files_kind(peer.session)), payload)
 
-    def _control(self, now: float, route: topics.Route, payload: bytes) -> None:
+    def _on_control_frame(self, now: float, route: topics.Route, payload: bytes) -> None:
         core = self._core
-        message = self._codec.message(route.sender, f"{route.plane} {route.kind}", payload)
+        message = self._codec.decode(route.sender, f"{route.plane} {route.kind}", payload)
         if message is None:
             return
         if isinstance(message, Request):
             if route.plane != "ctl" or not route.kind.startswith("request~"):
                 raise WireError("a request outside the operators' topic", "not_allowed")
             user, session = route.sender, route.kind.removeprefix("request~")
-            if (reply := core.callers.screen(now, user, session, message)) is not None:
-                core.answer(now, user, session, reply)
+            if (reply := core.callers.authenticate(now, user, session, message)) is not None:
+                core.send_reply(now, user, session, reply)
                 return
-            self._asked = (user, session, message.id)
-            request_dispatch.answer(core, now, user, session, message)
-            self._asked = None
+            self._current_request = (user, session, message.id)
+            request_dispatch.handle_request(core, now, user, session, message)
+            self._current_request = None
             return
-        if (node := core.registry.get(route.sender)) is not None:
+        if (node := core.node_table.get(route.sender)) is not None:
             if isinstance(message, HeartbeatDelta) and message.data:
-                message = heartbeat_delta.expanded(message, node.keyframe) or message
+                message = heartbeat_delta.expand_heartbeat(message, node.keyframe) or message
             elif isinstance(message, Heartbeat) and len(payload) <= heartbeat_delta.MAX_KEYFRAME_BYTES:
                 node.keyframe = bytes(payload)
-        if isinstance(message, Presence | Announce | Heartbeat | Goodbye | LogPiece | StatsAnswer) and (
+        if isinstance(message, Presence | Announce | Heartbeat | Goodbye | LogChunk | StatsAnswer) and (
             message.node != route.sender or message.node == COORDINATOR
         ):
             raise WireError(f"{type(message).__name__} of {message.node!r} came from {route.sender!r}", "wrong_sender")
-        if isinstance(message, Heartbeat) and message.term and not core.registry.records.lack(message.node):
-            core.term.heard(now, message.node, message.term)
-            if message.term < core.term.told(message.node):  # the number that it confirms is one of an earlier term
-                message = replace(message, desired=0)
-        self._hear(now, route, message)
+        if isinstance(message, Heartbeat) and message.term and not core.node_table.records.exclusion_reason(message.node):
+            core.term.on_claim(now, message.node, message.term)
+            if message.term < core.term.term_for(message.node):  # the number that it confirms is one of an earlier term
+                message = replace(message, desired_number=0)
+        self._dispatch_node_message(now, route, message)
 
-    def _hear(self, now: float, route: topics.Route, message: Control) -> None:
+    def _dispatch_node_message(self, now: float, route: topics.Route, message: ControlMessage) -> None:
         core = self._core
         match message:
             case Presence() if route.plane == "node":
@@ -351,8 +359,8 @@ class Exchange:
                 core.on_delta(now, route.sender, message)
             case Goodbye() if route.kind == topics.CONTROL:
                 core.on_goodbye(now, message)
-            case LogPiece() if route.kind == topics.CONTROL:
-                core.log_relay.on_piece(message)
+            case LogChunk() if route.kind == topics.CONTROL:
+                core.log_relay.on_chunk(message)
             case StatsAnswer() if route.kind == topics.CONTROL:
                 core.stats_relay.on_answer(now, message)
             case EnrolRequest() if route.kind == topics.ENROL:

@@ -9,80 +9,83 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from fog_common.bus.base import BusEvent, Connected, Disconnected
-from fog_common.transfer.blobs import Space
+from fog_common.transfer.blobs import LargeBlobSpace
 from fog_common.wire import topics
 from fog_common.wire.control.logs import LogQuery
-from fog_common.wire.control.messages import Announce, Control, Goodbye, Heartbeat, HeartbeatDelta, Identify, Presence
+from fog_common.wire.control.messages import Announce, ControlMessage, Goodbye, Heartbeat, HeartbeatDelta, Identify, Presence
 from fog_common.wire.data.data_stats import StatsQuery
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest
 from fog_coordinator.core import Core
 from fog_coordinator.messaging.exchange import Effect, Exchange
-from fog_coordinator.state.effects import Answer, ShareResult, Tell
-from fog_coordinator.state.nodes.unknown_nodes import Strangers
+from fog_coordinator.state.effects import SendReply, SendToNode, ShareResult
+from fog_coordinator.state.nodes.unknown_nodes import UnknownNodes
 
 
 class ReadOnlyExchange(Exchange):
     """Answers requests that only read and follows which nodes are online, and drops every other effect."""
 
-    def __init__(self, fleet: str, core: Core, boots: int, publish: Callable[[str, bytes], None], space: Space | None = None) -> None:
-        super().__init__(fleet, core, boots, publish, space)
-        self._strangers = Strangers(core.rules.resend_s)
-        self._sweep_at: float | None = None
+    def __init__(self, fleet: str, core: Core, incarnation: int, publish: Callable[[str, bytes], None], space: LargeBlobSpace | None = None) -> None:
+        super().__init__(fleet, core, incarnation, publish, space)
+        self._unknown_nodes = UnknownNodes(core.rules.resend_s)
+        self._next_sweep_at: float | None = None
         """None while the bus is down, when silence does not count."""
 
-    def take(self) -> list[Effect]:
-        return [effect for effect in super().take() if _promises_nothing(effect)]
+    def take_effects(self) -> list[Effect]:
+        return [effect for effect in super().take_effects() if _is_read_only_effect(effect)]
 
     def next_timer(self) -> float | None:
-        return self._sweep_at
+        return self._next_sweep_at
 
     def on_timer(self, now: float) -> None:
-        if self._sweep_at is not None and now >= self._sweep_at:
-            self._sweep_at = now + self._core.rules.sweep_s
-            self._core.registry.silent(now)
+        if self._next_sweep_at is not None and now >= self._next_sweep_at:
+            self._next_sweep_at = now + self._core.rules.sweep_s
+            self._core.node_table.expire_silent_nodes(now)
 
     def on_bus(self, now: float, event: BusEvent) -> None:
         super().on_bus(now, event)
         if isinstance(event, Connected):
-            self._sweep_at = now
+            self._next_sweep_at = now
             self._core.broker_users.on_disconnected()
-            for node in self._core.registry:
+            for node in self._core.node_table:
                 if not node.revoked:
-                    self._identify(now, node.node)
+                    self._request_announcement(now, node.node)
         elif isinstance(event, Disconnected):
-            self._sweep_at = None
+            self._next_sweep_at = None
 
-    def _letter(self, now: float, route: topics.Route, payload: bytes) -> None:
+    def _on_result_frame(self, now: float, route: topics.Route, payload: bytes) -> None:
         """A result stays with its node."""
 
-    def _hear(self, now: float, route: topics.Route, message: Control) -> None:
-        registry = self._core.registry
+    def _dispatch_node_message(self, now: float, route: topics.Route, message: ControlMessage) -> None:
+        node_table = self._core.node_table
         match message:
             case Presence() if route.plane == "node":
-                registry.presence(now, message)
+                node_table.on_presence(now, message)
             case Announce() if route.kind == topics.CONTROL:
-                registry.announce(now, message)
+                node_table.on_announce(now, message)
             case Heartbeat() if route.kind == topics.CONTROL:
-                if (node := registry.heartbeat(now, message)) is not None:
+                if (node := node_table.on_heartbeat(now, message)) is not None:
                     node.workers = {worker.job: worker for worker in message.workers}
-                elif not registry.known(message):
-                    self._identify(now, message.node, message.site)
+                elif not node_table.is_current_connection(message):
+                    self._request_announcement(now, message.node, message.site)
             case HeartbeatDelta() if route.kind == topics.CONTROL:
-                if not registry.alive(now, route.sender) or message.data:
-                    self._identify(now, route.sender, message.site)
+                if not node_table.mark_alive(now, route.sender) or message.data:
+                    self._request_announcement(now, route.sender, message.site)
             case Goodbye() if route.kind == topics.CONTROL:
                 pass  # the next heartbeat says it too
             case EnrolRequest() if route.kind == topics.ENROL:
-                if not message.stored:
-                    self._out.append(Tell(route.sender, message.site, EnrolAnswer(message.public_key, "cannot_store"), topics.ENROL))
+                if not message.certificate_stored:
+                    self._effects.append(SendToNode(route.sender, message.site, EnrolAnswer(message.public_key, "cannot_store"), topics.ENROL))
             case _:
-                super()._hear(now, route, message)
+                super()._dispatch_node_message(now, route, message)
 
-    def _identify(self, now: float, name: str, site: str = "") -> None:
-        self._out += [Tell(name, place, Identify()) for place in self._strangers.ask(now, name, self._core.registry, site)]
+    def _request_announcement(self, now: float, name: str, site: str = "") -> None:
+        self._effects += [
+            SendToNode(name, candidate_site, Identify())
+            for candidate_site in self._unknown_nodes.sites_to_ask(now, name, self._core.node_table, site)
+        ]
 
 
-def _promises_nothing(effect: Effect) -> bool:
-    return isinstance(effect, Answer | ShareResult) or (
-        isinstance(effect, Tell) and isinstance(effect.message, Identify | LogQuery | StatsQuery | EnrolAnswer)
+def _is_read_only_effect(effect: Effect) -> bool:
+    return isinstance(effect, SendReply | ShareResult) or (
+        isinstance(effect, SendToNode) and isinstance(effect.message, Identify | LogQuery | StatsQuery | EnrolAnswer)
     )

@@ -11,11 +11,13 @@ from fog_common import config
 from fog_common.errors import ConfigError, FogError, Refused
 from fog_common.wire.api.access_control import AuditLog, NodeRevoked
 from fog_common.wire.api.fleet import NodeList, NodeRemoved
-from fog_common.wire.api.jobs import JobList, JobNow, JobRemoved, JobResult, Submitted
+from fog_common.wire.api.jobs import JobList, JobRemoved, JobResult, JobStateReply, JobSubmitted
 from fog_common.wire.api.requests import (
-    QUESTIONS,
+    API_REQUESTS,
     AddDevices,
+    ApiRequest,
     CancelJob,
+    ControlRollout,
     DrainNode,
     EnrolNodes,
     FetchResult,
@@ -32,7 +34,6 @@ from fog_common.wire.api.requests import (
     PushModule,
     PushWeights,
     PutFile,
-    Question,
     ReadAudit,
     ReadDataStats,
     ReadJob,
@@ -41,7 +42,7 @@ from fog_common.wire.api.requests import (
     ReadModel,
     ReadNode,
     ReadPush,
-    ReadRevoked,
+    ReadRevocationList,
     ReadRollout,
     ReadTop,
     ReadTree,
@@ -56,22 +57,21 @@ from fog_common.wire.api.requests import (
     SetNode,
     StartLoop,
     StartRollout,
-    SteerRollout,
     StopJob,
     StopLoop,
     SubmitJob,
     TagModel,
 )
-from fog_common.wire.api.states import CANCELLED, ENDED
+from fog_common.wire.api.states import CANCELLED, ENDED_STATES
 from fog_common.wire.control.messages import Reply, Request
 from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.api import devices, job_commands, job_status, models, node_commands, plans
 from fog_coordinator.api.job_results import job_result
-from fog_coordinator.api.job_status import named_job
+from fog_coordinator.api.job_status import require_job
 from fog_coordinator.api.logs import job_log, worker_log
-from fog_coordinator.api.nodes import named_node, node_details, node_summary
+from fog_coordinator.api.nodes import node_details, node_summary, require_node
 from fog_coordinator.api.overview import overview, ping
-from fog_coordinator.api.rollouts import read_rollout, start_rollout, steer_rollout
+from fog_coordinator.api.rollouts import control_rollout, read_rollout, start_rollout
 from fog_coordinator.api.topology import read_tree
 from fog_coordinator.core import Core
 from fog_coordinator.files.uploads import FilePeer
@@ -80,57 +80,63 @@ from fog_coordinator.security import audit
 from fog_coordinator.state.effects import ShareResult
 from fog_coordinator.state.wall_clock import WallClock
 
-PRESENT: Final = frozenset({"now", "since", "until", "made_at", "expires_at"})
+RELATIVE_TIME_FIELDS: Final = frozenset({"now", "since", "until", "made_at", "expires_at"})
 """Fields that are read as a distance from the reply's `now`."""
-PAST: Final = frozenset({"at", "submitted_at", "started_at", "ended_at", "created_at"})
+EVENT_TIME_FIELDS: Final = frozenset({"at", "submitted_at", "started_at", "ended_at", "created_at"})
 """Fields that date an event."""
-_REPLIES: Final = "fog_common.wire.api."
+_REPLY_MODULE_PREFIX: Final = "fog_common.wire.api."
 """Structs of other modules come from nodes, and have their times."""
 
 
-def dated(body: Struct, wall: WallClock, now: float) -> Struct:
-    def turned(name: str, value: Any) -> Any:
+def with_unix_times(body: Struct, wall_clock: WallClock, now: float) -> Struct:
+    def convert_times(name: str, value: Any) -> Any:
         if isinstance(value, float) and value:  # 0 stands for unknown
-            return wall.at(value) if name in PRESENT else wall.date(now, value) if name in PAST else value
+            return (
+                wall_clock.unix_time(value)
+                if name in RELATIVE_TIME_FIELDS
+                else wall_clock.unix_time_of_event(now, value)
+                if name in EVENT_TIME_FIELDS
+                else value
+            )
         if isinstance(value, tuple) and value and isinstance(value[0], Struct) and name != "history":  # rounds are many, and in job time
-            return tuple(turned(name, each) for each in value)
-        if isinstance(value, Struct) and type(value).__module__.startswith(_REPLIES):
-            return replace(value, **{field: turned(field, getattr(value, field)) for field in value.__struct_fields__})
+            return tuple(convert_times(name, each) for each in value)
+        if isinstance(value, Struct) and type(value).__module__.startswith(_REPLY_MODULE_PREFIX):
+            return replace(value, **{field: convert_times(field, getattr(value, field)) for field in value.__struct_fields__})
         return value
 
-    shown: Struct = body if wall.is_plain else turned("", body)
-    return shown
+    converted: Struct = body if wall_clock.has_no_offset else convert_times("", body)
+    return converted
 
 
 # -- verbs ---------------------------------------------------------------------------------
 
 
-def answer(core: Core, now: float, user: str, session: str, request: Request) -> None:
+def handle_request(core: Core, now: float, user: str, session: str, request: Request) -> None:
     """Do what a session of a user asks for; the core's effects hold the reply. Raises nothing for what a user sent."""
-    core.begin(now)
-    reply, result = _answered(core, now, user, request)
-    core.answer(now, user, session, reply, result)
+    core.ensure_started(now)
+    reply, result = _build_reply(core, now, user, request)
+    core.send_reply(now, user, session, reply, result)
 
 
-def _answered(core: Core, now: float, user: str, request: Request) -> tuple[Reply, ShareResult | None]:
+def _build_reply(core: Core, now: float, user: str, request: Request) -> tuple[Reply, ShareResult | None]:
     """(the reply, the weights that it names)."""
-    kind = QUESTIONS.get(request.verb)
+    request_type = API_REQUESTS.get(request.command)
     try:
-        _admit(core, user, request)
-        if kind is None:
-            raise ConfigError(f"unknown request {request.verb!r}; this coordinator knows {', '.join(QUESTIONS)}")
-        core.storage.check(kind)
-        question = config.convert(request.arguments, kind)
-        body = dated(_body(core, now, user, request.id, question), core.wall, now)
+        _authorise(core, user, request)
+        if request_type is None:
+            raise ConfigError(f"unknown request {request.command!r}; this coordinator knows {', '.join(API_REQUESTS)}")
+        core.disk_status.check_request(request_type)
+        api_request = config.convert(request.arguments, request_type)
+        body = with_unix_times(_dispatch(core, now, user, request.id, api_request), core.wall_clock, now)
     except FogError as error:
-        if core.storage.writable and (isinstance(error, Forbidden) or (kind is not None and kind.needs != "read")):
-            verb = request.verb if kind is not None else "unknown"  # names that a user makes up would push out the other entries
-            core.audit.refused(now, user, verb, _subject(request), str(error))
+        if core.disk_status.writable and (isinstance(error, Forbidden) or (request_type is not None and request_type.required_role != "read")):
+            command = request.command if request_type is not None else "unknown"  # names that a user makes up would push out the other entries
+            core.audit.record_refusal(now, user, command, _audit_subject(request), str(error))
         return Reply(request.id, exit_code=error.exit_code, error=str(error)), None
-    if question.needs != "read" and not (isinstance(body, NodeRevoked) and body.repeated):
-        subject = body.job if isinstance(body, Submitted) else _subject(request)  # a name that was used before gets a number
-        id = question.token if isinstance(question, EnrolNodes) else request.id  # fogctl asks until the broker has the users
-        core.audit.changed(now, user, id, request.verb, subject)
+    if api_request.required_role != "read" and not (isinstance(body, NodeRevoked) and body.repeated):
+        subject = body.job if isinstance(body, JobSubmitted) else _audit_subject(request)  # a name that was used before gets a number
+        request_id = api_request.token if isinstance(api_request, EnrolNodes) else request.id  # fogctl asks until the broker has the users
+        core.audit.record_change(now, user, request_id, request.command, subject)
         core.files.sweep(now)
     return Reply(request.id, body), ShareResult(body.job, body.digest, body.round) if isinstance(body, JobResult) and body.digest else None
 
@@ -139,152 +145,152 @@ class Forbidden(Refused):
     """The user may not ask for that."""
 
 
-def _admit(core: Core, user: str, request: Request) -> None:
+def _authorise(core: Core, user: str, request: Request) -> None:
     """Forbidden if this user may not ask for that. What the arguments are worth is asked later: a stranger learns nothing from it."""
-    if core.registry.get(user) is not None or user in core.registry.records:
+    if core.node_table.get(user) is not None or user in core.node_table.records:
         raise Forbidden(
             f"{user!r} is a node, and nodes may not send requests to the coordinator: use an operator's user (`fogctl broker init --operator NAME`)"
         )
-    kind, owner = QUESTIONS.get(request.verb), None
-    owned = kind is not None and (kind.needs == "submit" or kind is ReadWorkerLog)
-    if owned and (entry := core.book.get(str(request.arguments.get("job")))) is not None:
+    request_type, owner = API_REQUESTS.get(request.command), None
+    is_owner_only = request_type is not None and (request_type.required_role == "submit" or request_type is ReadWorkerLog)
+    if is_owner_only and (entry := core.job_table.get(str(request.arguments.get("job")))) is not None:
         owner = entry.job.user
-    needs = "submit" if kind is ReadDataStats else kind.needs if kind is not None else "read"
-    if kind is CancelJob and owner is None and core.adoption.holders(str(request.arguments.get("job"))):
-        needs = "admin"  # it may be anybody's
-    if why := core.operators.refusal(user, request.verb, needs, owner):
-        raise Forbidden(why)
+    required_role = "submit" if request_type is ReadDataStats else request_type.required_role if request_type is not None else "read"
+    if request_type is CancelJob and owner is None and core.adoption.nodes_with_job(str(request.arguments.get("job"))):
+        required_role = "admin"  # it may be anybody's
+    if reason := core.operators.refusal(user, request.command, required_role, owner):
+        raise Forbidden(reason)
 
 
-def _subject(request: Request) -> str:
+def _audit_subject(request: Request) -> str:
     """What a request is about, for the audit log: 'digits', 'pi-1 tier=fog'."""
-    said = {name: value for name, value in request.arguments.items() if value and name not in ("spec", "token", "session")}
-    if isinstance(module := said.pop("module", None), dict):
-        said |= {name: module.get(name) for name in ("file", "factory")}
-    if isinstance(file := said.get("file"), dict):
-        said["file"] = str(file.get("digest"))[:12]
-    if isinstance(labels := said.get("labels"), dict):
-        said["labels"] = [f"{key}={value}" for key, value in labels.items()]
-    if "discard" in said:
-        said["discard"] = "model"  # its digest would fill the line
-    subject = said.pop("job", "") or said.pop("node", "") or said.pop("model", "") or str(said.pop("digest", ""))[:12]
-    if isinstance(said.get("nodes"), list | tuple) and not subject:
-        subject = ",".join(map(str, said.pop("nodes")))
+    arguments = {name: value for name, value in request.arguments.items() if value and name not in ("spec", "token", "session")}
+    if isinstance(module := arguments.pop("module", None), dict):
+        arguments |= {name: module.get(name) for name in ("file", "factory")}
+    if isinstance(file := arguments.get("file"), dict):
+        arguments["file"] = str(file.get("digest"))[:12]
+    if isinstance(labels := arguments.get("labels"), dict):
+        arguments["labels"] = [f"{key}={value}" for key, value in labels.items()]
+    if "discard" in arguments:
+        arguments["discard"] = "model"  # its digest would fill the line
+    subject = arguments.pop("job", "") or arguments.pop("node", "") or arguments.pop("model", "") or str(arguments.pop("digest", ""))[:12]
+    if isinstance(arguments.get("nodes"), list | tuple) and not subject:
+        subject = ",".join(map(str, arguments.pop("nodes")))
     if isinstance(spec := request.arguments.get("spec"), dict):
         subject = spec.get("name", subject)
     return " ".join(
-        [str(subject), *(f"{name}={','.join(map(str, value)) if isinstance(value, list | tuple) else value}" for name, value in said.items())]
+        [str(subject), *(f"{name}={','.join(map(str, value)) if isinstance(value, list | tuple) else value}" for name, value in arguments.items())]
     )
 
 
-def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -> Struct:
+def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRequest[Any]) -> Struct:
     """The reply's body. id: of the request."""
-    match question:
+    match request:
         case Ping():
             return ping(core, now, user)
         case SubmitJob():
-            return job_commands.submit(core, now, user, id, question)
+            return job_commands.submit(core, now, user, request_id, request)
         case PlanJob():
-            return plans.dry_run(core, now, question.spec)
+            return plans.dry_run(core, now, request.spec)
         case ListJobs():
-            jobs = sorted(core.book.jobs, key=lambda job: -job.order)
-            listed = tuple(job_status.summary(core, now, job) for job in jobs if not (question.active and job.state in ENDED))
-            return JobList(now=now, jobs=listed)
+            jobs = sorted(core.job_table.jobs, key=lambda job: -job.order)
+            summaries = tuple(job_status.summary(core, now, job) for job in jobs if not (request.active and job.state in ENDED_STATES))
+            return JobList(now=now, jobs=summaries)
         case ReadJob():
-            status = job_status.status(core, now, named_job(core, question.job), question.after)
-            if core.storage_problems and status.state not in ENDED:
+            status = job_status.status(core, now, require_job(core, request.job), request.after)
+            if core.storage_problems and status.state not in ENDED_STATES:
                 return replace(status, problems=(*core.storage_problems, *status.problems))
             return status
-        case CancelJob(keep=False) if core.adoption.dismiss(question.job):
-            return JobNow(job=question.job, state=CANCELLED)
+        case CancelJob(keep=False) if core.adoption.discard_job(request.job):
+            return JobStateReply(job=request.job, state=CANCELLED)
         case CancelJob():
-            return job_commands.cancel(core, now, named_job(core, question.job), question.keep)
+            return job_commands.cancel(core, now, require_job(core, request.job), request.keep)
         case StopJob():
-            return job_commands.stop(core, now, named_job(core, question.job))
+            return job_commands.stop(core, now, require_job(core, request.job))
         case PauseJob():
-            return job_commands.pause(core, now, user, named_job(core, question.job))
+            return job_commands.pause(core, now, user, require_job(core, request.job))
         case ResumeJob():
-            return job_commands.resume(core, now, user, named_job(core, question.job))
+            return job_commands.resume(core, now, user, require_job(core, request.job))
         case RemoveJob():
-            if not core.audit.is_done(user, id, question.verb):
-                job_commands.remove(core, now, named_job(core, question.job), question.discard)
-            return JobRemoved(job=question.job)
+            if not core.audit.is_repeat(user, request_id, request.command):
+                job_commands.remove(core, now, require_job(core, request.job), request.discard)
+            return JobRemoved(job=request.job)
         case ReadLog():
-            return job_log(core, now, named_job(core, question.job), question)
+            return job_log(core, now, require_job(core, request.job), request)
         case ReadWorkerLog():
-            return worker_log(core, now, user, named_job(core, question.job), named_node(core, question.node), question)
+            return worker_log(core, now, user, require_job(core, request.job), require_node(core, request.node), request)
         case ReadDataStats():
-            return core.stats_relay.fetch(now, user, named_node(core, question.node), question.ask)
+            return core.stats_relay.fetch(now, user, require_node(core, request.node), request.ask)
         case FetchResult():
-            return job_result(core, now, named_job(core, question.job), question.round)
+            return job_result(core, now, require_job(core, request.job), request.round)
         case OpenFile():
-            return core.files.open(FilePeer(user, question.session), question.digest, core.callers.holder(user, id))
+            return core.files.open(FilePeer(user, request.session), request.digest, core.callers.signer_of(user, request_id))
         case PutFile():
-            file = StoredFile(question.digest, question.size_bytes)
-            return core.files.receive(now, FilePeer(user, question.session), file, core.callers.holder(user, id))
+            file = StoredFile(request.digest, request.size_bytes)
+            return core.files.receive(now, FilePeer(user, request.session), file, core.callers.signer_of(user, request_id))
         case ReadUpload():
-            return core.files.upload_state(now, FilePeer(user, question.session), question.digest)
+            return core.files.upload_state(now, FilePeer(user, request.session), request.digest)
         case ListModels():
-            return models.listed(core, now, question.model)
+            return models.list_models(core, now, request.model)
         case ReadModel():
-            return models.details(core, now, question)
+            return models.model_details(core, now, request)
         case PushModel():
-            return models.push(core, user, question)
+            return models.push(core, user, request)
         case PushModule():
-            return models.push_module(core, now, user, question)
+            return models.push_module(core, now, user, request)
         case PushWeights():
-            return models.push_weights(core, now, user, question)
+            return models.push_weights(core, now, user, request)
         case ReadPush():
-            return models.push_state(core, question)
+            return models.push_state(core, request)
         case TagModel():
-            return models.set_tag(core, user, question)
+            return models.set_tag(core, user, request)
         case RemoveModel():
-            return models.remove(core, user, question.model)
+            return models.remove(core, user, request.model)
         case OpenInference():
-            return core.ingress.open(now, user, question, core.callers.holder(user, id))
+            return core.ingress.open_route(now, user, request, core.callers.signer_of(user, request_id))
         case ListNodes():
-            return NodeList(now=now, nodes=tuple(node_summary(core, now, node) for node in core.registry))
+            return NodeList(now=now, nodes=tuple(node_summary(core, now, node) for node in core.node_table))
         case ReadTop():
             return overview(core, now)
         case ReadNode():
-            return node_details(core, now, named_node(core, question.node))
+            return node_details(core, now, require_node(core, request.node))
         case DrainNode():
-            return node_commands.drain(core, now, question)
+            return node_commands.drain(core, now, request)
         case SetNode():
-            return node_commands.set_record(core, now, user, question)
+            return node_commands.set_record(core, now, user, request)
         case RemoveNode():
-            if not core.audit.is_done(user, id, question.verb):
-                node_commands.remove(core, now, question.node)
-            return NodeRemoved(node=question.node, admitted=not core.registry.records.lack(question.node))
+            if not core.audit.is_repeat(user, request_id, request.command):
+                node_commands.remove(core, now, request.node)
+            return NodeRemoved(node=request.node, admitted=not core.node_table.records.exclusion_reason(request.node))
         case EnrolNodes():
-            return core.enrolments.enrol(now, core.callers.holder(user, id), question)
+            return core.enrolments.enrol(now, core.callers.signer_of(user, request_id), request)
         case RevokeNode():
-            return node_commands.revoke_node(core, now, user, question.node)
-        case ReadRevoked():
+            return node_commands.revoke_node(core, now, user, request.node)
+        case ReadRevocationList():
             return node_commands.revocation_list(core)
         case ListDevices():
             return devices.list_devices(core)
         case AddDevices():
-            return devices.add_devices(core, now, user, question)
+            return devices.add_devices(core, now, user, request)
         case RevokeDevices():
-            return devices.revoke_devices(core, now, question)
+            return devices.revoke_devices(core, now, request)
         case ReadAudit():
-            if not 1 <= question.lines <= audit.LONGEST:
-                raise ConfigError(f"lines: expected 1 to {audit.LONGEST}, got {question.lines}")
-            return AuditLog(now=now, entries=core.audit.last(question.lines))
+            if not 1 <= request.lines <= audit.MAX_ENTRIES:
+                raise ConfigError(f"lines: expected 1 to {audit.MAX_ENTRIES}, got {request.lines}")
+            return AuditLog(now=now, entries=core.audit.last_entries(request.lines))
         case ReadRollout():
-            return read_rollout(core, now, question)
+            return read_rollout(core, now, request)
         case StartRollout():
-            return start_rollout(core, now, user, id, question)
-        case SteerRollout():
-            return steer_rollout(core, now, user, id, question)
+            return start_rollout(core, now, user, request_id, request)
+        case ControlRollout():
+            return control_rollout(core, now, user, request_id, request)
         case StartLoop():
-            return start_loop(core, now, user, question)
+            return start_loop(core, now, user, request)
         case ReadLoops():
-            return read_loops(core, now, question.model)
+            return read_loops(core, now, request.model)
         case StopLoop():
-            return stop_loop(core, now, user, question.model)
+            return stop_loop(core, now, user, request.model)
         case ReadTree():
-            return read_tree(core, now, question)
+            return read_tree(core, now, request)
         case _:
-            raise ConfigError(f"unknown request {question.verb!r}")
+            raise ConfigError(f"unknown request {request.command!r}")

@@ -2,7 +2,7 @@
 
 A task with data waits for its node. Any other task moves: in order (its node drains; the successor's worker is prepared first), or
 to a copy of its newest Save when its node is gone for `move_after_s`. If all copies are gone it waits for its node; if none was
-ever made, it begins anew elsewhere after `orphan_after_s`. The task of a slot without data (`Seat.roams`) is such another task (ADR 51).
+ever made, it begins anew elsewhere after `orphan_after_s`. The task of a slot without data (`Assignment.dataless_slot`) is such another task (ADR 51).
 """
 
 from __future__ import annotations
@@ -13,206 +13,235 @@ from collections.abc import Iterable, Mapping
 from msgspec import UNSET
 
 from fog_common.wire.api.states import OFFLINE, RUNNING
-from fog_common.wire.files.projects import STRATEGY_BARRED
-from fog_coordinator.moves.live_workers import finishes
-from fog_coordinator.moves.recovery import holders, inherited_at, newest, recovery
+from fog_common.wire.files.projects import STRATEGY_NOT_ALLOWED
+from fog_coordinator.moves.live_workers import is_finishing_round
+from fog_coordinator.moves.recovery import available_replicas, newest_holder, plan_recovery, takeover_time
 from fog_coordinator.placement import tree
-from fog_coordinator.placement.eligible import barred, eligible, is_there, note_refusal, refusals, refused, task_of
-from fog_coordinator.placement.node_selection import best
-from fog_coordinator.preflight.consistency import misfit
-from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.placement.eligible import eligible_nodes, is_available, needs_of_task, record_refusal, refusals, rights_refusal, worker_refusal
+from fog_coordinator.placement.node_selection import best_node
+from fog_coordinator.preflight.consistency import late_worker_problem
+from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import READY, worker_of
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.timeouts import Rules
 
 # -- places --------------------------------------------------------------------------------
 
 
-def move(now: float, job: Job, registry: Registry, rules: Rules, busy: Mapping[str, str], seats: Iterable[Seat]) -> list[str]:
+def move_tasks(now: float, job: Job, node_table: NodeTable, rules: Rules, busy: Mapping[str, str], assignments: Iterable[Assignment]) -> list[str]:
     """Give new places to those of the seats that need them; returns lines for the log. busy: node -> another job that has it."""
-    done: list[str] = []
-    for seat in seats:
-        node = registry.get(seat.node)
+    log_lines: list[str] = []
+    for assignment in assignments:
+        node = node_table.get(assignment.node)
         if node is not None and node.revoked:
-            seat.away_since = node.lost_since
+            assignment.away_since = node.lost_since
         elif node is None or node.state == OFFLINE:
-            seat.away_since = seat.away_since if seat.away_since is not None else (node.since if node else now)
+            assignment.away_since = assignment.away_since if assignment.away_since is not None else (node.since if node else now)
         else:
-            seat.away_since = None
-            if (seat.site, seat.tier) != (node.profile.site, node.profile.tier):
-                moved = seat.site != node.profile.site
-                seat.site, seat.tier = node.profile.site, node.profile.tier
-                if moved and seat.slot >= 0:
-                    done += _rehome(job, seat)
-                    if node.held or seat.gone_since is not None:
-                        seat.incarnation = 0  # an instance does not continue at another site
+            assignment.away_since = None
+            if (assignment.site, assignment.tier) != (node.profile.site, node.profile.tier):
+                moved = assignment.site != node.profile.site
+                assignment.site, assignment.tier = node.profile.site, node.profile.tier
+                if moved and assignment.slot >= 0:
+                    log_lines += _reassign_parent(job, assignment)
+                    if node.awaits_heartbeat or assignment.gone_since is not None:
+                        assignment.incarnation = 0  # an instance does not continue at another site
         if job.serves:  # a segment does not move: its entries get other chains
             continue
-        if not seat.movable:
-            if seat.heir:
-                done += _hand_over(now, job, seat, registry, rules)
-            if seat.heir and seat.fetch and not seat.fetched:
-                done += _other_source(now, job, seat, registry, rules)
+        if not assignment.movable:
+            if assignment.inheritable:
+                log_lines += _hand_over_slot(now, job, assignment, node_table, rules)
+            if assignment.inheritable and assignment.checkpoint_source and not assignment.checkpoint_fetched:
+                log_lines += _switch_checkpoint_source(now, job, assignment, node_table, rules)
             continue
-        for place in (node, registry.get(seat.successor)):
-            if place is not None and job.state == RUNNING:
-                note_refusal(place, job)
-        if seat.away_since is not None:
-            seat.successor = ""
-            done += _recover(now, job, seat, registry, rules, busy)
-        elif node is not None and job.state == RUNNING and not node.held and refused(node, job):
-            done += _recover(now, job, seat, registry, rules, busy)
-        elif node is not None and (node.leaving or barred(node, seat.role, seat.bound, job) or _is_wanted(job, seat, registry, busy)):
-            done += _drain(job, seat, registry, busy)
+        for candidate in (node, node_table.get(assignment.successor)):
+            if candidate is not None and job.state == RUNNING:
+                record_refusal(candidate, job)
+        if assignment.away_since is not None:
+            assignment.successor = ""
+            log_lines += _recover(now, job, assignment, node_table, rules, busy)
+        elif node is not None and job.state == RUNNING and not node.awaits_heartbeat and worker_refusal(node, job):
+            log_lines += _recover(now, job, assignment, node_table, rules, busy)
+        elif node is not None and (
+            node.leaving or rights_refusal(node, assignment.role, assignment.binding, job) or _check_preferred_node(job, assignment, node_table, busy)
+        ):
+            log_lines += _drain(job, assignment, node_table, busy)
         else:
-            seat.successor = ""
-        if seat.fetch and not seat.fetched:
-            done += _other_source(now, job, seat, registry, rules)
-    return done
+            assignment.successor = ""
+        if assignment.checkpoint_source and not assignment.checkpoint_fetched:
+            log_lines += _switch_checkpoint_source(now, job, assignment, node_table, rules)
+    return log_lines
 
 
-def place_root_elsewhere(job: Job, registry: Registry, busy: Mapping[str, str]) -> str:
+def place_root_elsewhere(job: Job, node_table: NodeTable, busy: Mapping[str, str]) -> str:
     """Before a job begins, take its root from a node that may not run its strategy; returns a line for the log, or '' if the root stays.
 
     Only nodes of the same tier without other tasks of the job are asked, each once.
     """
-    seat = job.seat(job.root)
-    node = registry.get(seat.node) if seat is not None and seat.movable else None
-    if seat is None or node is None or (why := refused(node, job)) is None or not why.text.startswith(STRATEGY_BARRED):
+    assignment = job.assignment_of(job.root)
+    node = node_table.get(assignment.node) if assignment is not None and assignment.movable else None
+    if assignment is None or node is None or (refusal := worker_refusal(node, job)) is None or not refusal.text.startswith(STRATEGY_NOT_ALLOWED):
         return ""
-    taken = {other.node for other in job.seats if other is not seat}
-    peers = (other for other in registry if other.profile.tier == node.profile.tier and other.node not in taken)
-    target = best(eligible(peers, task_of(job, seat), job, busy), (), "", seat.site)
-    if target is None or node.node in taken:
+    task_nodes = {other.node for other in job.assignments if other is not assignment}
+    peers = (other for other in node_table if other.profile.tier == node.profile.tier and other.node not in task_nodes)
+    target = best_node(eligible_nodes(peers, needs_of_task(job, assignment), job, busy), (), "", assignment.site)
+    if target is None or node.node in task_nodes:
         return ""
-    note_refusal(node, job)
-    _place(job, seat, target, "")
-    return f"{seat.task} is placed on {target.node}: {node.node} may not run the job's strategy"
+    record_refusal(node, job)
+    _assign_to_node(job, assignment, target, "")
+    return f"{assignment.task} is placed on {target.node}: {node.node} may not run the job's strategy"
 
 
-def _rehome(job: Job, seat: Seat) -> list[str]:
+def _reassign_parent(job: Job, assignment: Assignment) -> list[str]:
     """Give a node with data that is at another site now a parent there, unless the job names its parent or forms its own tree."""
-    if not any(other.home[0] for other in job.seats) or job.tree is not UNSET or tree.given(job).parents:
+    if not any(other.home[0] for other in job.assignments) or job.tree_view is not UNSET or tree.configured_topology(job).parents:
         return []
-    before, seat.parent = seat.parent, ""
-    seat.parent = tree.cluster_of(job, seat.site, seat.tier, job.root)
-    return [f"{seat.node} is at {seat.site} now: {seat.task} belongs to {seat.parent}"] if seat.parent != before else []
+    old_parent, assignment.parent = assignment.parent, ""
+    assignment.parent = tree.parent_for_new_node(job, assignment.site, assignment.tier, job.root)
+    return (
+        [f"{assignment.node} is at {assignment.site} now: {assignment.task} belongs to {assignment.parent}"]
+        if assignment.parent != old_parent
+        else []
+    )
 
 
-def _hand_over(now: float, job: Job, seat: Seat, registry: Registry, rules: Rules) -> list[str]:
+def _hand_over_slot(now: float, job: Job, assignment: Assignment, node_table: NodeTable, rules: Rules) -> list[str]:
     """Give the slot of a node that leaves or is gone for good to a peer of its site, with the newest Save if one can be fetched."""
-    node = registry.get(seat.node)
-    leaves = node is not None and node.online and node.leaving
-    if leaves and finishes(now, job, seat, node, rules):
+    node = node_table.get(assignment.node)
+    is_leaving = node is not None and node.online and node.leaving
+    if is_leaving and is_finishing_round(now, job, assignment, node, rules):
         return []
-    taken_at = inherited_at(seat, seat.away_since, rules) if seat.away_since is not None else None
-    if not leaves and (taken_at is None or now < taken_at):
+    takeover_at = takeover_time(assignment, assignment.away_since, rules) if assignment.away_since is not None else None
+    if not is_leaving and (takeover_at is None or now < takeover_at):
         return []
-    neighbours = (other for other in job.seats if other.role == seat.role and other.site == seat.site and other.node != seat.node)
+    neighbours = (
+        other for other in job.assignments if other.role == assignment.role and other.site == assignment.site and other.node != assignment.node
+    )
     load = Counter(other.node for other in neighbours if other.incarnation)
-    peers = eligible((peer for name in sorted(load) if (peer := registry.get(name)) is not None), task_of(job, seat), job, {})
+    peers = eligible_nodes((peer for name in sorted(load) if (peer := node_table.get(name)) is not None), needs_of_task(job, assignment), job, {})
     if not peers:
         return []
-    target = min(peers, key=lambda peer: (load[peer.node], tree.connected(peer)))
-    source = seat.node if leaves else newest(holders(job, seat.task, registry, but=seat.node))
-    text = f"{seat.task} moves from {seat.node}, which {'leaves' if leaves else 'is gone'}, to its neighbour {target.node}, with its samples"
-    _place(job, seat, target, source)
+    target = min(peers, key=lambda peer: (load[peer.node], tree.connectivity_sort_key(peer)))
+    source = assignment.node if is_leaving else newest_holder(available_replicas(job, assignment.task, node_table, exclude=assignment.node))
+    text = f"{assignment.task} moves from {assignment.node}, which {'leaves' if is_leaving else 'is gone'}, to its neighbour {target.node}, with its samples"
+    _assign_to_node(job, assignment, target, source)
     return [text]
 
 
-def _is_wanted(job: Job, seat: Seat, registry: Registry, busy: Mapping[str, str]) -> bool:
+def _check_preferred_node(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mapping[str, str]) -> bool:
     """Whether placement has found a better node that can still take the task."""
-    node = registry.get(seat.wanted) if seat.wanted else None
-    if node is None or node.node == seat.node or refusals(node, task_of(job, seat), job, busy):
-        seat.wanted = ""
-    return bool(seat.wanted)
+    node = node_table.get(assignment.preferred_node) if assignment.preferred_node else None
+    if node is None or node.node == assignment.node or refusals(node, needs_of_task(job, assignment), job, busy):
+        assignment.preferred_node = ""
+    return bool(assignment.preferred_node)
 
 
-def _target(job: Job, seat: Seat, registry: Registry, busy: Mapping[str, str], holder: str) -> Node | None:
+def _choose_target(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mapping[str, str], replica_holder: str) -> Node | None:
     """New node of a task that must leave its node; None without one. holder: node with a copy of its Saves."""
-    candidates = eligible((node for node in registry if node.node != seat.node), task_of(job, seat), job, busy)
-    if wanted := [node for node in candidates if node.node == seat.wanted]:
-        return wanted[0]
-    if seat.roams:
-        return min(candidates, key=lambda node: _crowding(job, seat, node), default=None)
-    return tree.successor(job, seat, candidates, holder) if seat.home[0] else best(candidates, job.roster, holder, seat.site)
+    candidates = eligible_nodes((node for node in node_table if node.node != assignment.node), needs_of_task(job, assignment), job, busy)
+    if preferred := [node for node in candidates if node.node == assignment.preferred_node]:
+        return preferred[0]
+    if assignment.dataless_slot:
+        return min(candidates, key=lambda node: _load_sort_key(job, assignment, node), default=None)
+    return (
+        tree.choose_successor(job, assignment, candidates, replica_holder)
+        if assignment.home[0]
+        else best_node(candidates, job.roster, replica_holder, assignment.site)
+    )
 
 
-def _crowding(job: Job, seat: Seat, node: Node) -> tuple[int, int, bool, str]:
+def _load_sort_key(job: Job, assignment: Assignment, node: Node) -> tuple[int, int, bool, str]:
     """Sorts the best node for a slot first: the fewest slots of the job, the fewest tasks, the site of the seat. Tasks on their way count."""
-    others = [other for other in job.seating.naming(node.node) if (other.successor or other.node) == node.node]
-    return sum(other.slot >= 0 for other in others), len(others), node.profile.site != seat.site, node.node
+    others = [other for other in job.assignment_index.involving(node.node) if (other.successor or other.node) == node.node]
+    return sum(other.slot >= 0 for other in others), len(others), node.profile.site != assignment.site, node.node
 
 
-def _recover(now: float, job: Job, seat: Seat, registry: Registry, rules: Rules, busy: Mapping[str, str]) -> list[str]:
+def _recover(now: float, job: Job, assignment: Assignment, node_table: NodeTable, rules: Rules, busy: Mapping[str, str]) -> list[str]:
     """Move a task whose node is gone or cannot run it."""
-    way = recovery(job, seat, seat.away_since if seat.away_since is not None else now, registry, rules)
-    if way.at is None or (seat.away_since is not None and now < way.at):
+    recovery_plan = plan_recovery(job, assignment, assignment.away_since if assignment.away_since is not None else now, node_table, rules)
+    if recovery_plan.due_at is None or (assignment.away_since is not None and now < recovery_plan.due_at):
         return []
-    target = _target(job, seat, registry, busy, way.source)
+    target = _choose_target(job, assignment, node_table, busy, recovery_plan.source)
     if target is None:
         return []
-    text = f"{seat.task} moves from {seat.node}, which {'is gone' if seat.away_since is not None else 'refuses it'}, to {target.node}"
-    _place(job, seat, target, way.source)
-    return [text + (f", from checkpoint {way.label} on {way.source}" if way.source else ", from the beginning" if seat.ran else "")]
+    text = (
+        f"{assignment.task} moves from {assignment.node}, which {'is gone' if assignment.away_since is not None else 'refuses it'}, to {target.node}"
+    )
+    _assign_to_node(job, assignment, target, recovery_plan.source)
+    return [
+        text
+        + (
+            f", from checkpoint {recovery_plan.label} on {recovery_plan.source}"
+            if recovery_plan.source
+            else ", from the beginning"
+            if assignment.has_run
+            else ""
+        )
+    ]
 
 
-def _drain(job: Job, seat: Seat, registry: Registry, busy: Mapping[str, str]) -> list[str]:
+def _drain(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mapping[str, str]) -> list[str]:
     """Prepare a successor for a task whose node drains, and move the task when the successor's worker is ready."""
-    node = registry.get(seat.node)
-    bar = barred(node, seat.role, seat.bound, job) if node is not None and not node.leaving else None
-    why = f"{seat.node} {bar.text}" if bar is not None else f"{seat.wanted} is better placed" if seat.wanted else f"{seat.node} is draining"
-    successor = registry.get(seat.successor) if seat.successor else None
-    if successor is None or not is_there(successor) or refused(successor, job):
-        seat.successor = ""
-        target = _target(job, seat, registry, busy, job.buddies.get(seat.task, ""))
+    node = node_table.get(assignment.node)
+    refusal = rights_refusal(node, assignment.role, assignment.binding, job) if node is not None and not node.leaving else None
+    reason = (
+        f"{assignment.node} {refusal.text}"
+        if refusal is not None
+        else f"{assignment.preferred_node} is better placed"
+        if assignment.preferred_node
+        else f"{assignment.node} is draining"
+    )
+    successor = node_table.get(assignment.successor) if assignment.successor else None
+    if successor is None or not is_available(successor) or worker_refusal(successor, job):
+        assignment.successor = ""
+        target = _choose_target(job, assignment, node_table, busy, job.replica_holders.get(assignment.task, ""))
         if target is None:
             return []
-        if not seat.ran:
-            text = f"{seat.task} is placed on {target.node}: {why}"
-            _place(job, seat, target, "")
+        if not assignment.has_run:
+            text = f"{assignment.task} is placed on {target.node}: {reason}"
+            _assign_to_node(job, assignment, target, "")
             return [text]
-        seat.successor = target.node
-        job.seating.note(seat)
+        assignment.successor = target.node
+        job.assignment_index.reindex(assignment)
         successor = target
-        done = [f"{why}: {target.node} is prepared to take {seat.task}"]
+        log_lines = [f"{reason}: {target.node} is prepared to take {assignment.task}"]
     else:
-        done = []
+        log_lines = []
     worker = worker_of(job, successor)
-    if worker is not None and worker.phase == READY and not misfit(job, worker) and not successor.held:
-        done.append(f"{seat.task} moves from {seat.node} to {successor.node}: {why}")
-        _place(job, seat, successor, seat.node)
-    return done
+    if worker is not None and worker.phase == READY and not late_worker_problem(job, worker) and not successor.awaits_heartbeat:
+        log_lines.append(f"{assignment.task} moves from {assignment.node} to {successor.node}: {reason}")
+        _assign_to_node(job, assignment, successor, assignment.node)
+    return log_lines
 
 
-def _other_source(now: float, job: Job, seat: Seat, registry: Registry, rules: Rules) -> list[str]:
+def _switch_checkpoint_source(now: float, job: Job, assignment: Assignment, node_table: NodeTable, rules: Rules) -> list[str]:
     """Ask another node for the Save, if the one that was asked is gone."""
-    source = registry.get(seat.fetch)
+    source = node_table.get(assignment.checkpoint_source)
     if source is not None and (source.state != OFFLINE or now - source.since < rules.move_after_s):
         return []
-    copies = holders(job, seat.task, registry, but=seat.fetch)
-    if not copies and not seat.home[0] and not seat.heir:
+    replicas = available_replicas(job, assignment.task, node_table, exclude=assignment.checkpoint_source)
+    if not replicas and not assignment.home[0] and not assignment.inheritable:
         return []
-    name = newest(copies)
-    seat.fetch = name if name != seat.node else ""
-    job.seating.note(seat)
-    seat.last = ("", seat.last[1])  # a new instance: the host asks again
-    how = f"asks {name} for its replica" if name else "restarts from scratch"
-    return [f"{seat.task} {how}: the node with its latest checkpoint is gone"]
+    name = newest_holder(replicas)
+    assignment.checkpoint_source = name if name != assignment.node else ""
+    job.assignment_index.reindex(assignment)
+    assignment.last_instance = ("", assignment.last_instance[1])  # a new instance: the host asks again
+    action = f"asks {name} for its replica" if name else "restarts from scratch"
+    return [f"{assignment.task} {action}: the node with its latest checkpoint is gone"]
 
 
-def _place(job: Job, seat: Seat, node: Node, source: str) -> None:
+def _assign_to_node(job: Job, assignment: Assignment, node: Node, source: str) -> None:
     """source: the node with the task's newest checkpoint; '' if there is none."""
-    seat.node, seat.site, seat.tier = node.node, node.profile.site, node.profile.tier
-    seat.incarnation, seat.successor, seat.wanted, seat.away_since, seat.gone_since = 0, "", "", None, None
-    seat.fetch, seat.fetched = "" if source == node.node else source, False
-    if seat.slot >= 0:
-        job.roster[seat.slot] = node.node
-    job.seating.note(seat)
+    assignment.node, assignment.site, assignment.tier = node.node, node.profile.site, node.profile.tier
+    assignment.incarnation, assignment.successor, assignment.preferred_node, assignment.away_since, assignment.gone_since = 0, "", "", None, None
+    assignment.checkpoint_source, assignment.checkpoint_fetched = "" if source == node.node else source, False
+    if assignment.slot >= 0:
+        job.roster[assignment.slot] = node.node
+    job.assignment_index.reindex(assignment)
 
 
-def take_over(job: Job, seat: Seat, node: Node, registry: Registry) -> None:
+def take_over(job: Job, assignment: Assignment, node: Node, node_table: NodeTable) -> None:
     """Give a task of a node that is gone for good to another node, with a copy of the newest Save if there is one."""
-    _place(job, seat, node, newest(holders(job, seat.task, registry, but=seat.node)))
+    _assign_to_node(job, assignment, node, newest_holder(available_replicas(job, assignment.task, node_table, exclude=assignment.node)))

@@ -7,80 +7,99 @@ from collections.abc import Mapping, Sequence
 from fog_common.wire.api.states import PREPARING
 from fog_common.wire.facts import NodeLink
 from fog_common.wire.text import printable
-from fog_coordinator.moves.live_workers import goes_on, leaves_in, still_live, why_not_live
-from fog_coordinator.moves.moves import move
-from fog_coordinator.moves.recovery import NOTHING, holders, newest, newest_label
-from fog_coordinator.moves.replica_holders import choose_buddies
+from fog_coordinator.moves.live_workers import incarnation_with_grace, not_live_reason, round_at_drain, runs_last_instance
+from fog_coordinator.moves.moves import move_tasks
+from fog_coordinator.moves.recovery import NO_CHECKPOINT, available_replicas, newest_holder, newest_label
+from fog_coordinator.moves.replica_holders import update_replica_holders
 from fog_coordinator.placement.row_consent import row_terms
-from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.timeouts import Rules
 
 
-def settle(now: float, job: Job, registry: Registry, rules: Rules, busy: Mapping[str, str], seats: Sequence[Seat]) -> tuple[bool, list[str]]:
+def update_table(
+    now: float, job: Job, node_table: NodeTable, rules: Rules, busy: Mapping[str, str], assignments: Sequence[Assignment]
+) -> tuple[bool, list[str]]:
     """Bring the job's table up to date; returns (whether its view was raised, lines for the log).
 
     busy: node -> another job that has it. seats: those that may have to change; all others are at rest.
     """
-    before = {seat.task: seat.peer() for seat in seats}, job.buddies, job.ingress_told, job.terms
-    for seat in seats:
-        seat.leaves_in = leaves_in(job, seat, registry.get(seat.node))
-    done = move(now, job, registry, rules, busy, seats)
-    for seat in seats:
-        seat.incarnation = 0 if job.state == PREPARING else still_live(now, job, seat, registry.get(seat.node), rules)
-        if seat.incarnation and goes_on(job, seat, registry.get(seat.node)):
-            seat.last = (seat.node, seat.incarnation)
-    choose_buddies(now, job, registry, rules)
-    job.terms = row_terms(job, registry)
-    anew = any(seat.incarnation and (seat.node, seat.incarnation) != seat.last for seat in seats)  # a live task asks another node for its Save
-    if job.view and not anew and before == ({seat.task: seat.peer() for seat in seats}, job.buddies, job.ingress, job.terms):
-        return False, done
+    old_table = {assignment.task: assignment.peer() for assignment in assignments}, job.replica_holders, job.published_ingress, job.row_terms
+    for assignment in assignments:
+        assignment.drain_round = round_at_drain(job, assignment, node_table.get(assignment.node))
+    log_lines = move_tasks(now, job, node_table, rules, busy, assignments)
+    for assignment in assignments:
+        assignment.incarnation = 0 if job.state == PREPARING else incarnation_with_grace(now, job, assignment, node_table.get(assignment.node), rules)
+        if assignment.incarnation and runs_last_instance(job, assignment, node_table.get(assignment.node)):
+            assignment.last_instance = (assignment.node, assignment.incarnation)
+    update_replica_holders(now, job, node_table, rules)
+    job.row_terms = row_terms(job, node_table)
+    has_new_instance = any(
+        assignment.incarnation and (assignment.node, assignment.incarnation) != assignment.last_instance for assignment in assignments
+    )  # a live task asks another node for its Save
+    if (
+        job.view
+        and not has_new_instance
+        and old_table == ({assignment.task: assignment.peer() for assignment in assignments}, job.replica_holders, job.ingress, job.row_terms)
+    ):
+        return False, log_lines
     job.view += 1
-    job.ingress_told = dict(job.ingress)
-    again: set[str] = set()
-    for seat in seats:
-        if seat.fetched:
-            seat.fetch, seat.fetched = "", False
-        if seat.incarnation:
-            seat.why_left = ""
-        old = before[0].get(seat.task)
-        if seat.incarnation and (seat.node, seat.incarnation) != seat.last:
-            done.append(f"{seat.task} {'restarts' if seat.ran else 'starts'} on {seat.node}")
-            if seat.ran:
-                again.add(seat.node)
-                done += _after_lost_disk(job, seat, registry)
-            seat.since, seat.last, seat.live_at = job.view, (seat.node, seat.incarnation), now
-            node = registry.get(seat.node)
-            seat.live_link = NodeLink.of(node.profile) if node is not None else NodeLink()
+    job.published_ingress = dict(job.ingress)
+    restarted_nodes: set[str] = set()
+    for assignment in assignments:
+        if assignment.checkpoint_fetched:
+            assignment.checkpoint_source, assignment.checkpoint_fetched = "", False
+        if assignment.incarnation:
+            assignment.left_reason = ""
+        old_peer = old_table[0].get(assignment.task)
+        if assignment.incarnation and (assignment.node, assignment.incarnation) != assignment.last_instance:
+            log_lines.append(f"{assignment.task} {'restarts' if assignment.has_run else 'starts'} on {assignment.node}")
+            if assignment.has_run:
+                restarted_nodes.add(assignment.node)
+                log_lines += _fetch_root_replica(job, assignment, node_table)
+            assignment.live_since_view, assignment.last_instance, assignment.live_at = job.view, (assignment.node, assignment.incarnation), now
+            node = node_table.get(assignment.node)
+            assignment.live_link = NodeLink.of(node.profile) if node is not None else NodeLink()
             worker = node.workers.get(job.id) if node is not None else None
             if worker is not None and worker.examples is not None:
-                seat.examples = seat.examples or worker.examples.rows.get(seat.slot, 0)
-                seat.empty = worker.examples.rows.get(seat.slot) == 0 and "learner" in job.spec
-                seat.class_counts = worker.examples.counts.get(seat.slot, ())
-        elif seat.incarnation and old is not None and not old.live:
-            again.add(seat.node)
-            done.append(f"{seat.task} is back on {seat.node}{_absence(now, registry.get(seat.node), rules)}")
-        elif not seat.incarnation and old is not None and old.live:
-            seat.why_left = f"it moves to {seat.node}" if seat.node != old.node else why_not_live(now, job, seat, registry.get(seat.node))
-            done.append(f"{seat.task} left {old.node}: {seat.why_left}")
-    for name in again:
-        if (node := registry.get(name)) is not None:
-            node.returned(now)
-    return True, done
+                assignment.examples = assignment.examples or worker.examples.rows.get(assignment.slot, 0)
+                assignment.has_no_examples = worker.examples.rows.get(assignment.slot) == 0 and "learner" in job.spec
+                assignment.class_counts = worker.examples.class_counts.get(assignment.slot, ())
+        elif assignment.incarnation and old_peer is not None and not old_peer.live:
+            restarted_nodes.add(assignment.node)
+            log_lines.append(f"{assignment.task} is back on {assignment.node}{_absence_suffix(now, node_table.get(assignment.node), rules)}")
+        elif not assignment.incarnation and old_peer is not None and old_peer.live:
+            assignment.left_reason = (
+                f"it moves to {assignment.node}"
+                if assignment.node != old_peer.node
+                else not_live_reason(now, job, assignment, node_table.get(assignment.node))
+            )
+            log_lines.append(f"{assignment.task} left {old_peer.node}: {assignment.left_reason}")
+    for name in restarted_nodes:
+        if (node := node_table.get(name)) is not None:
+            node.record_restart(now)
+    return True, log_lines
 
 
-def _absence(now: float, node: Node | None, rules: Rules) -> str:
+def _absence_suffix(now: float, node: Node | None, rules: Rules) -> str:
     """Why a node that has just returned was away, as the end of a line; '' if it has not said."""
-    said = node.link.absence if node is not None and node.link is not None and now - node.since < rules.silent_s else ""
-    return said and f": {printable(said)}"
+    reason = node.link.absence if node is not None and node.link is not None and now - node.since < rules.offline_after_s else ""
+    return reason and f": {printable(reason)}"
 
 
-def _after_lost_disk(job: Job, seat: Seat, registry: Registry) -> list[str]:
+def _fetch_root_replica(job: Job, assignment: Assignment, node_table: NodeTable) -> list[str]:
     """A root that starts again on a node without its Saves fetches the newest copy."""
-    if seat.task != job.root or seat.fetch or newest_label(job, seat) != NOTHING:
+    if assignment.task != job.root or assignment.checkpoint_source or newest_label(job, assignment) != NO_CHECKPOINT:
         return []
-    seat.fetch, seat.fetched = newest(holders(job, seat.task, registry, but=seat.node)), False
-    job.seating.note(seat)
-    return [f"{seat.task} asks {seat.fetch} for its checkpoint: {seat.node} has none"] if seat.fetch else []
+    assignment.checkpoint_source, assignment.checkpoint_fetched = (
+        newest_holder(available_replicas(job, assignment.task, node_table, exclude=assignment.node)),
+        False,
+    )
+    job.assignment_index.reindex(assignment)
+    return (
+        [f"{assignment.task} asks {assignment.checkpoint_source} for its checkpoint: {assignment.node} has none"]
+        if assignment.checkpoint_source
+        else []
+    )

@@ -11,277 +11,300 @@ from typing import Final, Literal
 
 import msgspec
 from blake3 import blake3
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.access_control import Right
-from fog_common.wire.api.states import OFFLINE, ONLINE, PLACED
+from fog_common.wire.api.states import OFFLINE, ONLINE, PLACED_STATES
 from fog_common.wire.control.messages import Profile, WorkerState
-from fog_common.wire.versions import cannot_seal, cannot_serve_strings
-from fog_coordinator.placement.disk_space import free_disk_bytes, root_bytes
+from fog_common.wire.versions import sealing_refusal, string_serving_refusal
+from fog_coordinator.placement.disk_space import free_disk_bytes, root_disk_bytes
 from fog_coordinator.planning import planner
 from fog_coordinator.planning.free_tasks import worker_bytes
-from fog_coordinator.preflight.consistency import misfit
-from fog_coordinator.state.jobs.assignments import Seat, kind_of
-from fog_coordinator.state.jobs.job import Job, Refuser
+from fog_coordinator.preflight.consistency import late_worker_problem
+from fog_coordinator.state.jobs.assignments import Assignment, memory_key_of
+from fog_coordinator.state.jobs.job import Job, WorkerRefusal
 from fog_coordinator.state.jobs.worker_reports import READY, REFUSED, worker_of
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.nodes.node_table import Registry
-from fog_coordinator.state.problem_texts import cut
+from fog_coordinator.state.nodes.node_table import NodeTable
+from fog_coordinator.state.problem_texts import truncate_text
 from fog_coordinator.state.serving.served import ServedVersion
 from fog_coordinator.state.timeouts import Rules
-from fog_learning.core.costs.demands import LIGHT_BYTES, WORKER_BYTES
+from fog_learning.core.costs.demands import TORCH_FREE_WORKER_BYTES, WORKER_BYTES
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of
-from fog_learning.job.node_profile import Place
-from fog_learning.job.sections import JobFile, Nodes, Placing, Where
-from fog_learning.models.groups import job_of
+from fog_learning.job.node_profile import NodeProfile
+from fog_learning.job.sections import JobFile, NodeConstraints, Nodes, PlacementSection
+from fog_learning.models.groups import job_for_group
 
 
-def most_alike(node: Node, others: Sequence[int], need: int) -> int | None:
+def max_tasks_that_fit(node: Node, other_task_bytes: Sequence[int], needed_bytes: int) -> int | None:
     """Number of tasks of one kind that fit on the node in one worker; None: any number. others: needs of the job's other tasks there; need:
     bytes of a worker for one task of the kind alone, 0 = unknown."""
-    free = node.free_bytes
-    if free is None or not need:
+    free_bytes = node.free_bytes
+    if free_bytes is None or not needed_bytes:
         return None
-    first = worker_bytes([*others, need])
-    if first > free:
+    first_task_bytes = worker_bytes([*other_task_bytes, needed_bytes])
+    if first_task_bytes > free_bytes:
         return 0
-    more = worker_bytes([*others, need, need]) - first
-    return 1 + (free - first) // more if more > 0 else None
+    extra_task_bytes = worker_bytes([*other_task_bytes, needed_bytes, needed_bytes]) - first_task_bytes
+    return 1 + (free_bytes - first_task_bytes) // extra_task_bytes if extra_task_bytes > 0 else None
 
 
-def described(rules: Where) -> str:
+def describe_constraints(constraints: NodeConstraints) -> str:
     """'of tier fog, with label gpu=yes': what `placement` asks for, for a person."""
-    parts = [f"named {', '.join(rules.names)}"] if rules.names else []
-    parts += [f"of tier {' or '.join(rules.tier)}"] if rules.tier else []
-    parts += [f"of site {' or '.join(rules.site)}"] if rules.site else []
-    parts += [f"with label {key}={wanted}" for key, wanted in rules.labels.items()]
+    parts = [f"named {', '.join(constraints.names)}"] if constraints.names else []
+    parts += [f"of tier {' or '.join(constraints.tier)}"] if constraints.tier else []
+    parts += [f"of site {' or '.join(constraints.site)}"] if constraints.site else []
+    parts += [f"with label {key}={required}" for key, required in constraints.labels.items()]
     return ", ".join(parts) or "of any kind"
 
 
-Kind = Literal[
+RefusalKind = Literal[
     "unseen", "offline", "leaving", "unheard", "busy", "record", "torch", "onnx", "scale", "constraint", "memory", "disk", "refused", "data"
 ]
-Bound = Literal["slot", "free", "tree"]
+TaskBinding = Literal["slot", "free", "tree"]
 
 
 class Refusal(Struct, frozen=True):
     """One reason why a node does not take a task."""
 
-    kind: Kind
+    kind: RefusalKind
     text: str
     """For a person, without the node's name: 'offline: its connection ended'."""
 
 
-UNHEARD: Final = Refusal("unheard", "not seen yet")
+NOT_SEEN_YET: Final = Refusal("unheard", "not seen yet")
 
 
 class TaskNeeds(Struct, frozen=True):
     """Requirements of a task on its node."""
 
     role: str
-    bound: Bound
-    need: int = 0
+    binding: TaskBinding = field(name="bound")
+    memory_bytes: int = field(default=0, name="need")
     """Bytes of memory; 0 = unknown, or decided elsewhere."""
-    where: Where | None = None
+    constraints: NodeConstraints | None = field(default=None, name="where")
     """free, tree: what the job's `placement` section says of the role; None: it has none. A slot that moves: `nodes.select`."""
     task: str = ""
     """Its id, if it is placed already: its own need does not count twice."""
-    promised: int = 0
+    promised_bytes: int = field(default=0, name="promised")
     """Bytes that are free on the node, and that workers of other jobs are about to take."""
 
 
-def task_of(job: Job, seat: Seat) -> TaskNeeds:
+def needs_of_task(job: Job, assignment: Assignment) -> TaskNeeds:
     """A placed task. Its memory is what placement counted with."""
-    section = job.spec.get("placement") if seat.bound != "slot" else None
-    where = msgspec.convert(section, Placing).of(seat.role, seat.role == job.rating) if section is not None else None
-    if seat.roams:
+    section = job.spec.get("placement") if assignment.binding != "slot" else None
+    constraints = (
+        msgspec.convert(section, PlacementSection).constraints_for(assignment.role, assignment.role == job.evaluator_role)
+        if section is not None
+        else None
+    )
+    if assignment.dataless_slot:
         select = msgspec.convert(job.spec.get("nodes", {}), Nodes).select
-        where = Where(tier=[] if select.names else select.tier, site=select.site, names=select.names, labels=select.labels or {})
-    return TaskNeeds(seat.role, seat.bound, job.needs.get(seat.kind, 0), where, seat.task)
+        constraints = NodeConstraints(tier=[] if select.names else select.tier, site=select.site, names=select.names, labels=select.labels or {})
+    return TaskNeeds(assignment.role, assignment.binding, job.memory_needs.get(assignment.memory_key, 0), constraints, assignment.task)
 
 
-def where_of(file: JobFile, role: str) -> Where | None:
+def constraints_of(file: JobFile, role: str) -> NodeConstraints | None:
     """Conditions of the job file for the tasks of a role; None: no conditions."""
     if file.placement is None:
         return None
-    return file.placement.of(role, any(each.rates and each.name == role for each in method_of(file).roles))
+    return file.placement.constraints_for(role, any(method_role.rates and method_role.name == role for method_role in method_of(file).roles))
 
 
 # -- the answer ----------------------------------------------------------------------------
 
 
-def absent(node: Node | None) -> Refusal | None:
+def absence_refusal(node: Node | None) -> Refusal | None:
     """Why a node takes nothing at all now; None: it is online and does not leave."""
     if node is None:
         return Refusal("unseen", "never seen")
     if node.state == OFFLINE:
-        return Refusal("offline", f"offline: {node.why}")
+        return Refusal("offline", f"offline: {node.reason}")
     if node.leaving:
         return Refusal("leaving", "draining")
-    return None if node.state == ONLINE else UNHEARD
+    return None if node.state == ONLINE else NOT_SEEN_YET
 
 
-def is_there(node: Node | None) -> bool:
-    return absent(node) is None
+def is_available(node: Node | None) -> bool:
+    return absence_refusal(node) is None
 
 
-def refusals(node: Node | None, task: TaskNeeds, job: Job, busy: Mapping[str, str]) -> tuple[Refusal, ...]:
+def refusals(node: Node | None, task: TaskNeeds, job: Job, busy_nodes: Mapping[str, str]) -> tuple[Refusal, ...]:
     """Why the node cannot take the task of the job; () = it can. busy: node -> job that has it."""
-    gone = absent(node)
-    if node is None or gone is not None:
-        return (gone,) if gone is not None else ()
-    return tuple(reason for reason in _reasons(node, task, job, busy) if reason is not None)
+    absence = absence_refusal(node)
+    if node is None or absence is not None:
+        return (absence,) if absence is not None else ()
+    return tuple(reason for reason in _run_checks(node, task, job, busy_nodes) if reason is not None)
 
 
-def eligible(nodes: Iterable[Node], task: TaskNeeds, job: Job, busy: Mapping[str, str]) -> list[Node]:
+def eligible_nodes(nodes: Iterable[Node], task: TaskNeeds, job: Job, busy_nodes: Mapping[str, str]) -> list[Node]:
     """Nodes without a refusal, in the order given."""
-    return [node for node in nodes if not refusals(node, task, job, busy)]
+    return [node for node in nodes if not refusals(node, task, job, busy_nodes)]
 
 
-def _reasons(node: Node, task: TaskNeeds, job: Job, busy: Mapping[str, str]) -> Iterator[Refusal | None]:
-    if node.node in busy:
-        yield Refusal("busy", f"busy with {busy[node.node]}")
-    yield barred(node, task.role, task.bound, job)
-    yield unable(node, task.role, job)
+def _run_checks(node: Node, task: TaskNeeds, job: Job, busy_nodes: Mapping[str, str]) -> Iterator[Refusal | None]:
+    if node.node in busy_nodes:
+        yield Refusal("busy", f"busy with {busy_nodes[node.node]}")
+    yield rights_refusal(node, task.role, task.binding, job)
+    yield capability_refusal(node, task.role, job)
     if node.link is not None and node.link.month_used_up and not job.serves:
         yield Refusal("constraint", "has used up its bytes of the month (policy.month in its agent's configuration)")
-    if task.where is not None and not admits(task.where, node):
-        yield Refusal("constraint", f"not {described(task.where)} ({'nodes.select' if task.bound == 'slot' else 'placement'})")
-    yield short(node, task, job)
-    yield refused(node, job)
+    if task.constraints is not None and not meets_constraints(task.constraints, node):
+        yield Refusal("constraint", f"not {describe_constraints(task.constraints)} ({'nodes.select' if task.binding == 'slot' else 'placement'})")
+    yield memory_refusal(node, task, job)
+    yield worker_refusal(node, job)
 
 
-def barred(node: Node, role: str, bound: Bound, job: Job) -> Refusal | None:
+def rights_refusal(node: Node, role: str, binding: TaskBinding, job: Job) -> Refusal | None:
     """The operators' record of the node does not allow a task of this role there."""
-    if node.shut:
-        return Refusal("record", node.shut)
-    if (lack := uncertified(node, job)) is not None:
-        return lack
-    wanted: list[Right] = [] if bound == "slot" else ["head" if bound == "tree" else "aggregate"]
-    lacking = node.lacks([*wanted, *_insight(job, role)])
-    return Refusal("record", f"has no right to {' and '.join(lacking)} (`fogctl node set`)") if lacking else None
+    if node.exclusion_reason:
+        return Refusal("record", node.exclusion_reason)
+    if (refusal := certificate_refusal(node, job)) is not None:
+        return refusal
+    required_rights: list[Right] = [] if binding == "slot" else ["head" if binding == "tree" else "aggregate"]
+    missing_rights = node.missing_rights([*required_rights, *_sample_rights(job, role)])
+    return Refusal("record", f"has no right to {' and '.join(missing_rights)} (`fogctl node set`)") if missing_rights else None
 
 
-def uncertified(node: Node, job: Job) -> Refusal | None:
+def certificate_refusal(node: Node, job: Job) -> Refusal | None:
     """The job is sealed, and its key cannot be wrapped for the node."""
-    if not job.sealed or node.holder is not None:
+    if not job.sealed or node.certificate_holder is not None:
         return None
     text = "has no certificate that the coordinator accepts, and the job is sealed; `fogctl enroll NODE` gives it one"
-    return Refusal("record", cannot_seal(node.profile.version) or text)
+    return Refusal("record", sealing_refusal(node.profile.version) or text)
 
 
-def unable(node: Node, role: str, job: Job) -> Refusal | None:
+def capability_refusal(node: Node, role: str, job: Job) -> Refusal | None:
     """The node lacks a library, room on its disk, the data or its scale, and a task of this role needs it."""
     if job.serves and not node.profile.onnx:
         return Refusal("onnx", "has no onnxruntime; install foglearn with the extra `serve` there, and restart its agent")
-    if job.serving is not None and role not in job.insight and (unsuited := _unsuited(node, job.serving.active)) is not None:
-        return unsuited
-    if not node.profile.torch and role not in job.light:
+    if (
+        job.serving is not None
+        and role not in job.sample_receiving_roles
+        and (incompatibility := _compatibility_refusal(node, job.serving.active)) is not None
+    ):
+        return incompatibility
+    if not node.profile.torch and role not in job.torch_free_roles:
         return Refusal("torch", f"has no torch, which {role} needs")
-    if role == job.root_role and (cramped := _short_of_disk(node, job)) is not None:
-        return cramped
-    return Refusal("constraint", "has none of the job's data") if job.rating and role == job.rating and node.node not in job.roster else None
+    if role == job.root_role and (disk_refusal := _disk_refusal(node, job)) is not None:
+        return disk_refusal
+    return (
+        Refusal("constraint", "has none of the job's data")
+        if job.evaluator_role and role == job.evaluator_role and node.node not in job.roster
+        else None
+    )
 
 
-def _short_of_disk(node: Node, job: Job) -> Refusal | None:
+def _disk_refusal(node: Node, job: Job) -> Refusal | None:
     """A node that has the root's checkpoints has spent the room already."""
-    free = free_disk_bytes(node)
-    if free is None or node.node in job.saves.get(job.root, {}) or (need := root_bytes(node, job)) <= free:
+    free_bytes = free_disk_bytes(node)
+    if free_bytes is None or node.node in job.checkpoints.get(job.root, {}) or (needed_bytes := root_disk_bytes(node, job)) <= free_bytes:
         return None
-    return Refusal("disk", f"{need / 1e6:.0f} MB of disk needed, {free / 1e6:.0f} MB free")
+    return Refusal("disk", f"{needed_bytes / 1e6:.0f} MB of disk needed, {free_bytes / 1e6:.0f} MB free")
 
 
-def unfit_for(node: Node, served: ServedVersion, job: Job) -> Refusal | None:
+def version_refusal(node: Node, served: ServedVersion, job: Job) -> Refusal | None:
     """A node of a serving job cannot load this version beside the one that answers."""
     memory = job.serving.memory.get(node.node) if job.serving is not None else None
     rows = (memory.max_batch if memory else 0) or job.max_batch
-    kept = job.serving.active.export.session_bytes(rows) if job.serving is not None else 0
-    need = served.export.session_bytes(rows) - kept
-    cut = job.serving is not None and job.serving.is_cut  # the node gets what fits
-    return _unsuited(node, served) or (None if node.free_bytes is None or cut else _too_little(need, node.free_bytes))
+    active_bytes = job.serving.active.export.session_bytes(rows) if job.serving is not None else 0
+    needed_bytes = served.export.session_bytes(rows) - active_bytes
+    is_split = job.serving is not None and job.serving.is_cut  # the node gets what fits
+    return _compatibility_refusal(node, served) or (
+        None if node.free_bytes is None or is_split else _refuse_if_too_little(needed_bytes, node.free_bytes)
+    )
 
 
-def _unsuited(node: Node, served: ServedVersion) -> Refusal | None:
-    if served.export.signature.has_strings and (why := cannot_serve_strings(node.profile.version)):
-        return Refusal("onnx", why)
+def _compatibility_refusal(node: Node, served: ServedVersion) -> Refusal | None:
+    if served.export.signature.has_strings and (reason := string_serving_refusal(node.profile.version)):
+        return Refusal("onnx", reason)
     text = f"version {served.version} was trained with data.scale: per_node, and has no input scaling for this node"
-    return None if served.fits(node.node) else Refusal("scale", text)
+    return None if served.has_scale_for(node.node) else Refusal("scale", text)
 
 
-def keeps_copies(node: Node | None, role: str, job: Job) -> bool:
+def may_hold_replicas(node: Node | None, role: str, job: Job) -> bool:
     """Whether the node may keep copies of the Saves of a task of this role."""
-    return node is not None and not node.shut and uncertified(node, job) is None and not node.lacks(["hold_copies", *_insight(job, role)])
+    return (
+        node is not None
+        and not node.exclusion_reason
+        and certificate_refusal(node, job) is None
+        and not node.missing_rights(["hold_copies", *_sample_rights(job, role)])
+    )
 
 
-def _insight(job: Job, role: str) -> list[Right]:
-    return ["see_samples"] if role in job.insight else []
+def _sample_rights(job: Job, role: str) -> list[Right]:
+    return ["see_samples"] if role in job.sample_receiving_roles else []
 
 
-def admits(where: Where, node: Node) -> bool:
+def meets_constraints(constraints: NodeConstraints, node: Node) -> bool:
     """Whether the `placement` section, or `nodes.select` for a slot that moves, allows the node."""
-    return where.admits(node.node, node.profile.tier, node.profile.site, node.labels)
+    return constraints.admits(node.node, node.profile.tier, node.profile.site, node.labels)
 
 
-def short(node: Node, task: TaskNeeds, job: Job) -> Refusal | None:
+def memory_refusal(node: Node, task: TaskNeeds, job: Job) -> Refusal | None:
     """Too little free memory for the task and for other tasks of the job that are on their way there; unknown memory is taken for enough.
 
     A worker of the job that runs there has its interpreter, and the memory of its live tasks, already.
     """
-    free = node.free_bytes
-    if not task.need or free is None:
+    free_bytes = node.free_bytes
+    if not task.memory_bytes or free_bytes is None:
         return None
-    coming = [
-        job.needs.get(seat.kind, 0)
-        for seat in job.seating.naming(node.node)
-        if seat.task != task.task and (seat.successor == node.node or (seat.node == node.node and not seat.incarnation))
+    incoming_task_bytes = [
+        job.memory_needs.get(assignment.memory_key, 0)
+        for assignment in job.assignment_index.involving(node.node)
+        if assignment.task != task.task and (assignment.successor == node.node or (assignment.node == node.node and not assignment.incarnation))
     ]
-    there = 0
+    running_bytes = 0
     if worker_of(job, node) is not None:
-        there = LIGHT_BYTES if job.is_light(node.node, [seat.role for seat in job.seating.on(node.node)]) else WORKER_BYTES
-    need = worker_bytes([*coming, task.need, *([there] if there else [])]) - there
-    return _too_little(need, max(0, free - task.promised))
+        running_bytes = (
+            TORCH_FREE_WORKER_BYTES
+            if job.is_torch_free(node.node, [assignment.role for assignment in job.assignment_index.on_node(node.node)])
+            else WORKER_BYTES
+        )
+    needed_bytes = worker_bytes([*incoming_task_bytes, task.memory_bytes, *([running_bytes] if running_bytes else [])]) - running_bytes
+    return _refuse_if_too_little(needed_bytes, max(0, free_bytes - task.promised_bytes))
 
 
-def _too_little(need: int, free: int) -> Refusal | None:
-    return Refusal("memory", f"{need / 1e6:.0f} MB needed, {free / 1e6:.0f} MB free") if need > free else None
+def _refuse_if_too_little(needed_bytes: int, free_bytes: int) -> Refusal | None:
+    return Refusal("memory", f"{needed_bytes / 1e6:.0f} MB needed, {free_bytes / 1e6:.0f} MB free") if needed_bytes > free_bytes else None
 
 
 # -- what workers found --------------------------------------------------------------------
 
 
-def refused(node: Node, job: Job) -> Refusal | None:
+def worker_refusal(node: Node, job: Job) -> Refusal | None:
     """The job's worker there has found that it cannot take part as it is, or found so when it was asked last."""
     worker = worker_of(job, node)
     if worker is not None and worker.phase == REFUSED:
         return Refusal("refused", "; ".join(worker.problems) or "refused without a reason")
-    if worker is not None and (why := misfit(job, worker)):
-        return Refusal("data", why)
-    before = job.refusers.get(node.node)
-    if before is not None and not _changed(before, node, worker):
-        return Refusal("refused", before.text)
+    if worker is not None and (reason := late_worker_problem(job, worker)):
+        return Refusal("data", reason)
+    old_refusal = job.worker_refusals.get(node.node)
+    if old_refusal is not None and not _has_changed_since(old_refusal, node, worker):
+        return Refusal("refused", old_refusal.text)
     return None
 
 
-def note_refusal(node: Node, job: Job) -> None:
+def record_refusal(node: Node, job: Job) -> None:
     """Remember a refusal beyond the life of the worker that found it; forget it once a newer worker is ready."""
-    worker, found = worker_of(job, node), refused(node, job)
+    worker, refusal = worker_of(job, node), worker_refusal(node, job)
     if worker is None:
         return
-    if found is not None:
-        job.refusers[node.node] = Refuser(worker.incarnation, node.nonce, _made_of(node.profile), cut(found.text))
+    if refusal is not None:
+        job.worker_refusals[node.node] = WorkerRefusal(worker.incarnation, node.nonce, _profile_digest(node.profile), truncate_text(refusal.text))
     elif worker.phase == READY:
-        job.refusers.pop(node.node, None)
+        job.worker_refusals.pop(node.node, None)
 
 
-def _changed(before: Refuser, node: Node, worker: WorkerState | None) -> bool:
+def _has_changed_since(old_refusal: WorkerRefusal, node: Node, worker: WorkerState | None) -> bool:
     """The node may have been mended: another connection, another profile, or a newer worker. Each is asked once."""
-    newer = worker is not None and worker.incarnation > before.incarnation
-    return newer or node.nonce != before.nonce or _made_of(node.profile) != before.profile
+    has_newer_worker = worker is not None and worker.incarnation > old_refusal.incarnation
+    return has_newer_worker or node.nonce != old_refusal.nonce or _profile_digest(node.profile) != old_refusal.profile_digest
 
 
-def _made_of(profile: Profile) -> str:
+def _profile_digest(profile: Profile) -> str:
     """Digest of the parts of a profile that only a repair changes; measured figures are left out."""
     names = ("tier", "site", "cores", "memory_bytes", "arch", "python", "version", "libraries", "torch", "onnx", "datasets", "labels")
     return str(blake3(msgspec.json.encode({name: getattr(profile, name) for name in names}, order="sorted")).hexdigest())
@@ -290,27 +313,27 @@ def _made_of(profile: Profile) -> str:
 # -- busy nodes ----------------------------------------------------------------------------
 
 
-def occupied(jobs: Iterable[Job], rules: Rules, but: str = "") -> Mapping[str, str]:
+def occupied_nodes(jobs: Iterable[Job], rules: Rules, exclude_job: str = "") -> Mapping[str, str]:
     """Nodes that have as many workers as they may -> a job that has one there. A node is looked up when it is asked for.
 
-    Serving jobs do not count: they take memory only (Node.reserved).
+    Serving jobs do not count: they take memory only (Node.reserved_bytes).
     """
-    return _Occupied([job for job in jobs if job.state in PLACED and job.id != but and not job.serves], rules.jobs_per_node)
+    return _OccupiedNodes([job for job in jobs if job.state in PLACED_STATES and job.id != exclude_job and not job.serves], rules.jobs_per_node)
 
 
-class _Occupied(Mapping[str, str]):
-    def __init__(self, jobs: list[Job], most: int) -> None:
-        self._jobs, self._most = jobs, most
+class _OccupiedNodes(Mapping[str, str]):
+    def __init__(self, jobs: list[Job], max_jobs: int) -> None:
+        self._jobs, self._max_jobs = jobs, max_jobs
 
     def __getitem__(self, node: str) -> str:
         names = [job.id for job in self._jobs if job.involves(node)]
-        if len(names) < self._most:
+        if len(names) < self._max_jobs:
             raise KeyError(node)
         return names[-1]
 
     def __iter__(self) -> Iterator[str]:
         workers = Counter(node for job in self._jobs for node in job.participants())
-        return iter(sorted(node for node, count in workers.items() if count >= self._most))
+        return iter(sorted(node for node, count in workers.items() if count >= self._max_jobs))
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
@@ -319,37 +342,41 @@ class _Occupied(Mapping[str, str]):
 # -- memory --------------------------------------------------------------------------------
 
 
-def role_needs(file: JobFile, method: Method) -> dict[str, int]:
-    """Seat.kind -> bytes of its worker before anything is placed, of the way that needs least; a kind that is not named here is unknown."""
-    return {kind_of(role, group): need for group in ("", *(file.models or ())) for role, need in _needs(job_of(file, group), method).items()}
+def memory_needs_by_role(file: JobFile, method: Method) -> dict[str, int]:
+    """Assignment.memory_key -> bytes of its worker before anything is placed, of the way that needs least; a kind that is not named here is unknown."""
+    return {
+        memory_key_of(role, group): needed_bytes
+        for group in ("", *(file.models or ()))
+        for role, needed_bytes in _role_memory_bytes(job_for_group(file, group), method).items()
+    }
 
 
-def _needs(file: JobFile, method: Method) -> dict[str, int]:
-    if told := planner.told_memory(file, method):
-        return told
+def _role_memory_bytes(file: JobFile, method: Method) -> dict[str, int]:
+    if declared_bytes := planner.declared_memory(file, method):
+        return declared_bytes
     if method.demands is None:
-        return planner.memory_of(file, method)
+        return planner.estimate_memory(file, method)
     if not planner.can_plan(file):
         return {}
     try:
-        options = planner.ways(file, max(1, len(file.nodes.select.names)))
+        options = planner.requirement_options(file, max(1, len(file.nodes.select.names)))
     except ConfigError:
         return {}
     return {role.name: min(option.memory[role.name] for option in options) for role in method.roles if all(role.name in o.memory for o in options)}
 
 
-def slot_task(file: JobFile, method: Method, group: str | None = None) -> TaskNeeds:
+def slot_task_needs(file: JobFile, method: Method, group: str | None = None) -> TaskNeeds:
     """The data tasks of a slot, which share a worker, by the name of the one that needs most memory. group: of its model; None: the smallest."""
     if group is None:
-        return min((slot_task(file, method, each) for each in ("", *(file.models or ()))), key=lambda task: task.need)
+        return min((slot_task_needs(file, method, group_name) for group_name in ("", *(file.models or ()))), key=lambda task: task.memory_bytes)
     roles = [role.name for role in method.roles if role.bound == "slot"]
-    needs = _needs(job_of(file, group), method)
+    needs = _role_memory_bytes(job_for_group(file, group), method)
     return TaskNeeds(max(roles, key=lambda name: needs.get(name, 0), default=""), "slot", worker_bytes(needs.get(name, 0) for name in roles))
 
 
-def short_of_memory(task: TaskNeeds, job: Job, registry: Registry, names: Collection[str]) -> str | None:
+def memory_shortage(task: TaskNeeds, job: Job, node_table: NodeTable, names: Collection[str]) -> str | None:
     """Why none of these nodes has room for the task, with the numbers; None if one has, or nothing is known."""
-    found = [node for name in sorted(names) if (node := registry.get(name)) is not None]
-    if not found or any(short(node, task, job) is None for node in found):
+    nodes = [node for name in sorted(names) if (node := node_table.get(name)) is not None]
+    if not nodes or any(memory_refusal(node, task, job) is None for node in nodes):
         return None
-    return planner.short_of_memory(task.role, task.need, [Place(node.node, node.facts) for node in found])
+    return planner.describe_memory_shortage(task.role, task.memory_bytes, [NodeProfile(node.node, node.facts) for node in nodes])

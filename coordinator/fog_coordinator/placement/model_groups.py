@@ -4,27 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from fog_common.wire.text import listed
+from fog_common.wire.text import format_list
 from fog_coordinator.state.nodes.node import Node
 from fog_learning.job.sections import JobFile
-from fog_learning.models.groups import group_of
+from fog_learning.models.groups import model_group_of
 
 
-def group_on(file: JobFile, slot: int, name: str, node: Node | None) -> str:
+def group_for_slot(file: JobFile, slot: int, name: str, node: Node | None) -> str:
     """The group of a new slot on this node; '' for the job's model. node: None if it was never seen."""
     if node is None:
-        return group_of(file, slot, name, "", "", {})
-    return group_of(file, slot, name, node.profile.tier, node.profile.site, node.labels)
+        return model_group_of(file, slot, name, "", "", {})
+    return model_group_of(file, slot, name, node.profile.tier, node.profile.site, node.labels)
 
 
-def ungrouped(file: JobFile, roster: Sequence[str], known: Mapping[str, Node]) -> str | None:
+def grouping_problem(file: JobFile, roster: Sequence[str], nodes_by_name: Mapping[str, Node]) -> str | None:
     """Why the models cannot be given to these nodes; None if they can."""
     if file.models is None:
         return None
-    asking = [name for name, group in file.models.items() if group.select.tier or group.select.site or group.select.labels]
-    if asking and (unseen := [name for name in roster if name not in known]):
-        return f"models.{asking[0]}.select needs tier, site and labels of {listed(unseen)}, which the coordinator has never seen"
-    used = {group_on(file, slot, name, known.get(name)) for slot, name in enumerate(roster)}
-    if empty := next((name for name in file.models if name not in used), ""):
-        return f"models.{empty}.select selects none of the job's nodes ({listed(roster)}), or only those of an earlier group"
+    groups_needing_profiles = [name for name, group in file.models.items() if group.select.tier or group.select.site or group.select.labels]
+    if groups_needing_profiles and (unseen := [name for name in roster if name not in nodes_by_name]):
+        return (
+            f"models.{groups_needing_profiles[0]}.select needs tier, site and labels of {format_list(unseen)}, which the coordinator has never seen"
+        )
+    used_groups = {group_for_slot(file, slot, name, nodes_by_name.get(name)) for slot, name in enumerate(roster)}
+    if empty_group := next((name for name in file.models if name not in used_groups), ""):
+        return f"models.{empty_group}.select selects none of the job's nodes ({format_list(roster)}), or only those of an earlier group"
     return None

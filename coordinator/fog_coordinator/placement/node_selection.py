@@ -10,13 +10,13 @@ from typing import Any
 
 from fog_common.ids import TIERS
 from fog_coordinator.planning.free_tasks import FreeTask
-from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.method import Method
 from fog_learning.job.sections import Nodes
 
 
-def matching(nodes: Nodes, fleet: Iterable[Node]) -> list[Node]:
+def matching_nodes(nodes: Nodes, fleet: Iterable[Node]) -> list[Node]:
     """Known nodes that the job's `nodes.select` admits, in order of their names."""
     select, names = nodes.select, set(nodes.select.names)
     return [
@@ -28,19 +28,19 @@ def matching(nodes: Nodes, fleet: Iterable[Node]) -> list[Node]:
     ]
 
 
-def roster(nodes: Nodes, usable: Sequence[Node], busy: Collection[str]) -> tuple[list[str], str | None]:
+def choose_roster(nodes: Nodes, usable: Sequence[Node], busy_nodes: Collection[str]) -> tuple[list[str], str | None]:
     """(node of each slot, None), or ([], what is missing). usable: nodes that match `nodes` and may take a slot. Named ones need not be known."""
     if nodes.select.names and nodes.count is None:
         return list(nodes.select.names), None
     if nodes.count is None:
-        return ([node.node for node in usable], None) if usable else ([], f"no node online that is {described(nodes)}")
+        return ([node.node for node in usable], None) if usable else ([], f"no node online that is {describe_selector(nodes)}")
     if len(usable) < nodes.count:
-        return [], f"{len(usable)} of {nodes.count} nodes that are {described(nodes)}"
-    chosen = sorted(usable, key=lambda node: (not node.online, node.node in busy, node.node))
+        return [], f"{len(usable)} of {nodes.count} nodes that are {describe_selector(nodes)}"
+    chosen = sorted(usable, key=lambda node: (not node.online, node.node in busy_nodes, node.node))
     return sorted(node.node for node in chosen[: nodes.count]), None
 
 
-def described(nodes: Nodes) -> str:
+def describe_selector(nodes: Nodes) -> str:
     """'of tier thing or edge, of site hall-2': what nodes.select asks for, for a person."""
     select = nodes.select
     parts = [f"named {', '.join(select.names)}"] if select.names else [f"of tier {' or '.join(select.tier)}"] if select.tier else []
@@ -50,14 +50,16 @@ def described(nodes: Nodes) -> str:
     return ", ".join(parts) or "of any kind"
 
 
-def best(candidates: Iterable[Node], data_nodes: Collection[str], holder: str = "", site: str = "") -> Node | None:
-    """The node for a free task: of `site` (where it is now), then by `rank`. None if there is no candidate."""
+def best_node(candidates: Iterable[Node], data_nodes: Collection[str], replica_holder: str = "", site: str = "") -> Node | None:
+    """The node for a free task: of `site` (where it is now), then by `node_sort_key`. None if there is no candidate."""
     data_nodes = set(data_nodes)
-    return min(candidates, key=lambda node: (bool(site) and node.profile.site != site, *rank(node, data_nodes, holder)), default=None)
+    return min(
+        candidates, key=lambda node: (bool(site) and node.profile.site != site, *node_sort_key(node, data_nodes, replica_holder)), default=None
+    )
 
 
-def rank(node: Node, data_nodes: Collection[str], holder: str = "", tasks: int = 0) -> tuple[Any, ...]:
-    """Sorts the best node for a free task first: tier cloud, then nodes without data, the mightiest tier, torch, `holder` (it has the task's
+def node_sort_key(node: Node, data_nodes: Collection[str], replica_holder: str = "", task_count: int = 0) -> tuple[Any, ...]:
+    """Sorts the best node for a free task first: tier cloud, then nodes without data, the mightiest tier, torch, `replica_holder` (it has the task's
     newest Save), the fewest free tasks of the job, most free memory."""
     profile = node.profile
     return (
@@ -65,37 +67,41 @@ def rank(node: Node, data_nodes: Collection[str], holder: str = "", tasks: int =
         node.node in data_nodes,
         -TIERS.index(profile.tier) if profile.tier in TIERS else 0,
         not profile.torch,
-        node.node != holder,
-        tasks,
+        node.node != replica_holder,
+        task_count,
         -profile.memory_free_bytes,
         node.node,
     )
 
 
-def seats(method: Method, tasks: Sequence[FreeTask], nodes: list[str], profiles: Mapping[str, Node], places: Mapping[str, Node]) -> list[Seat]:
+def build_assignments(
+    method: Method, tasks: Sequence[FreeTask], nodes: list[str], nodes_by_name: Mapping[str, Node], node_by_task: Mapping[str, Node]
+) -> list[Assignment]:
     """One seat per task; tasks: the free ones, places: their nodes. Ids of data tasks: role-slot. Those of the tree: placement.tree."""
-    result: list[Seat] = []
+    result: list[Assignment] = []
     root = next(role for role in method.roles if role.name == method.root)
     root_task = f"{root.name}-0" if root.bound == "slot" else next((task.task for task in tasks if task.role.name == root.name), root.name)
     for role in method.roles:
         if role.bound == "slot":
             for slot, name in enumerate(nodes):
-                result.append(data_seat(role.name, slot, name, profiles.get(name), role.stateful, root_task))
+                result.append(data_assignment(role.name, slot, name, nodes_by_name.get(name), role.stateful, root_task))
     for task in tasks:
-        node, role = places[task.task], task.role
-        result.append(Seat(task.task, role.name, -1, node.node, node.profile.site, node.profile.tier, role.stateful, root_task, index=task.index))
-    for seat in result:
-        if seat.task == root_task:
-            seat.parent = ""
-    return sorted(result, key=lambda seat: (seat.slot, seat.role, seat.index))
+        node, role = node_by_task[task.task], task.role
+        result.append(
+            Assignment(task.task, role.name, -1, node.node, node.profile.site, node.profile.tier, role.stateful, root_task, index=task.index)
+        )
+    for assignment in result:
+        if assignment.task == root_task:
+            assignment.parent = ""
+    return sorted(result, key=lambda assignment: (assignment.slot, assignment.role, assignment.index))
 
 
-def data_task(role: str, slot: int) -> str:
+def data_task_id(role: str, slot: int) -> str:
     """Id of the task of a role that is bound to slots."""
     return f"{role}-{slot}"
 
 
-def data_seat(role: str, slot: int, node: str, known: Node | None, stateful: bool, parent: str) -> Seat:
+def data_assignment(role: str, slot: int, node: str, known_node: Node | None, stateful: bool, parent: str) -> Assignment:
     """A node that was never seen gets the first tier and site that it announces."""
-    site, tier = (known.profile.site, known.profile.tier) if known else ("home", "edge")
-    return Seat(data_task(role, slot), role, slot, node, site, tier, stateful=stateful, parent=parent)
+    site, tier = (known_node.profile.site, known_node.profile.tier) if known_node else ("home", "edge")
+    return Assignment(data_task_id(role, slot), role, slot, node, site, tier, stateful=stateful, parent=parent)

@@ -17,7 +17,7 @@ from typing import Any, Final
 from msgspec import Struct, convert
 
 from fog_common.ids import CLOUD_SITE, TIERS
-from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.method import Role
@@ -40,10 +40,10 @@ class Head(Struct):
     """Index in Tree.heads."""
 
 
-class LackingNodes(Struct, frozen=True):
+class LayerShortage(Struct, frozen=True):
     """A layer of `topology.layers` that the fleet cannot satisfy."""
 
-    on: str
+    head_tier: str
     """Tier of its heads, or MEMBER; '': not the heads are missing."""
     text: str
     """'layers[1]: 0 nodes of tier fog may head its clusters, 1 is needed'."""
@@ -53,20 +53,20 @@ class Tree(Struct):
     heads: list[Head]
     parents: list[int]
     """Of each roster slot: index in heads, or ROOT."""
-    lacking: LackingNodes | None = None
+    shortage: LayerShortage | None = None
     """The first layer that is not possible."""
-    limits: dict[str, int] = {}
+    max_clusters: dict[str, int] = {}
     """Node -> most clusters that it has room to head; a node that is not named here has room for any number."""
-    headless: int = 0
+    headless_clusters: int = 0
     """Clusters that no node has room to head: their members hang one layer higher."""
 
-    def has_room(self, node: Node) -> bool:
+    def can_head_another(self, node: Node) -> bool:
         """Whether the node may head one more cluster."""
-        most = self.limits.get(node.node)
-        return most is None or len(self.heads) < most or sum(head.node == node.node for head in self.heads) < most
+        limit = self.max_clusters.get(node.node)
+        return limit is None or len(self.heads) < limit or sum(head.node == node.node for head in self.heads) < limit
 
 
-class _Unit(Struct):
+class _Member(Struct):
     """A roster slot, or the head of a cluster further down: what a layer makes clusters of."""
 
     node: str
@@ -75,7 +75,7 @@ class _Unit(Struct):
     head: int = -1
 
 
-def connected(node: Node) -> tuple[Any, ...]:
+def connectivity_sort_key(node: Node) -> tuple[Any, ...]:
     """Sorts the best connected first: rate, then round trip, then mains power, memory, name. What was not measured comes last."""
     profile = node.profile
     rtt = profile.rtt_s if profile.rtt_s is not None else float("inf")
@@ -85,131 +85,142 @@ def connected(node: Node) -> tuple[Any, ...]:
 # -- a new tree ----------------------------------------------------------------------------
 
 
-def plan(
+def plan_tree(
     topology: Topology,
     roster: Sequence[str],
     nodes: Mapping[str, Node],
     usable: Collection[str],
     root: str,
-    limits: Mapping[str, int] = {},
+    max_clusters: Mapping[str, int] = {},
 ) -> Tree:
     """nodes: all that are known. usable: names of those that may head a cluster. root: the node of the job's root task. limits: see Tree.
 
-    The heads of `topology.parents` are those named there, whatever `usable` and `limits` say.
+    The heads of `topology.parents` are those named there, whatever `usable` and `max_clusters` say.
     """
     if topology.parents:
-        return _named(topology.parents, roster, nodes, root)
-    tree = Tree([], [ROOT] * len(roster), limits=dict(limits))
-    units = [_Unit(name, nodes[name].profile.site if name in nodes else "home", slot=slot) for slot, name in enumerate(roster)]
-    fit = [nodes[name] for name in sorted(usable) if name in nodes and name != root]
-    layers = topology.layers if topology.layers is not None else _announced(roster, nodes, fit)
-    for number, layer in enumerate(layers, 1):
+        return _tree_from_parents(topology.parents, roster, nodes, root)
+    tree = Tree([], [ROOT] * len(roster), max_clusters=dict(max_clusters))
+    pending_members = [_Member(name, nodes[name].profile.site if name in nodes else "home", slot=slot) for slot, name in enumerate(roster)]
+    candidates = [nodes[name] for name in sorted(usable) if name in nodes and name != root]
+    layers = topology.layers if topology.layers is not None else _layers_from_tiers(roster, nodes, candidates)
+    for layer_number, layer in enumerate(layers, 1):
         if topology.layers is not None:
-            tree.lacking = _lacking(units, layer, number, fit)
-            if tree.lacking is not None:
+            tree.shortage = _layer_shortage(pending_members, layer, layer_number, candidates)
+            if tree.shortage is not None:
                 return tree
-        units = _cluster(tree, units, layer, number, fit)
-        if topology.layers is not None and tree.headless:
-            made = sum(head.layer == number for head in tree.heads)
-            tree.lacking = LackingNodes(layer.on, f"layers[{number - 1}]: {made} of {made + tree.headless} clusters have a head that has room")
+        pending_members = _build_layer(tree, pending_members, layer, layer_number, candidates)
+        if topology.layers is not None and tree.headless_clusters:
+            head_count = sum(head.layer == layer_number for head in tree.heads)
+            tree.shortage = LayerShortage(
+                layer.on, f"layers[{layer_number - 1}]: {head_count} of {head_count + tree.headless_clusters} clusters have a head that has room"
+            )
             return tree
-    if topology.layers is None and len({unit.site for unit in units}) > 1:
-        _per_site(tree, units, fit, len(layers) + 1)
+    if topology.layers is None and len({member.site for member in pending_members}) > 1:
+        _add_site_heads(tree, pending_members, candidates, len(layers) + 1)
     return tree
 
 
-def _announced(roster: Sequence[str], nodes: Mapping[str, Node], fit: Iterable[Node]) -> list[Layer]:
+def _layers_from_tiers(roster: Sequence[str], nodes: Mapping[str, Node], candidates: Iterable[Node]) -> list[Layer]:
     """A layer for each tier above the lowest that owns data."""
-    lowest = min((rank(nodes[name].profile.tier) for name in roster if name in nodes), default=0)
-    here = {node.profile.tier for node in fit}
-    return [Layer(on=tier) for tier in ("edge", "fog") if tier in here and rank(tier) > lowest]
+    lowest_data_tier = min((tier_rank(nodes[name].profile.tier) for name in roster if name in nodes), default=0)
+    available_tiers = {node.profile.tier for node in candidates}
+    return [Layer(on=tier) for tier in ("edge", "fog") if tier in available_tiers and tier_rank(tier) > lowest_data_tier]
 
 
-def rank(tier: str) -> int:
+def tier_rank(tier: str) -> int:
     return TIERS.index(tier) if tier in TIERS else 0
 
 
-def _lacking(units: Sequence[_Unit], layer: Layer, number: int, fit: Sequence[Node]) -> LackingNodes | None:
+def _layer_shortage(pending_members: Sequence[_Member], layer: Layer, layer_number: int, candidates: Sequence[Node]) -> LayerShortage | None:
     """Why a layer that the job asks for has no cluster; None: it has one."""
-    name = f"layers[{number - 1}]"
-    if len(units) < 2:
-        return LackingNodes("", f"{name}: {len(units)} member{'' if len(units) == 1 else 's'}, 2 are needed for a cluster")
-    own = {unit.node for unit in units}
-    if layer.on == MEMBER and not any(node.node in own for node in fit):
-        return LackingNodes(MEMBER, f"{name}: 0 of {len(own)} members may head a cluster, 1 is needed")
-    if layer.on != MEMBER and not any(node.profile.tier == layer.on for node in fit):
-        return LackingNodes(layer.on, f"{name}: 0 nodes of tier {layer.on} may head its clusters, 1 is needed")
+    name = f"layers[{layer_number - 1}]"
+    if len(pending_members) < 2:
+        return LayerShortage("", f"{name}: {len(pending_members)} member{'' if len(pending_members) == 1 else 's'}, 2 are needed for a cluster")
+    member_nodes = {member.node for member in pending_members}
+    if layer.on == MEMBER and not any(node.node in member_nodes for node in candidates):
+        return LayerShortage(MEMBER, f"{name}: 0 of {len(member_nodes)} members may head a cluster, 1 is needed")
+    if layer.on != MEMBER and not any(node.profile.tier == layer.on for node in candidates):
+        return LayerShortage(layer.on, f"{name}: 0 nodes of tier {layer.on} may head its clusters, 1 is needed")
     return None
 
 
-def _cluster(tree: Tree, units: list[_Unit], layer: Layer, number: int, fit: Sequence[Node]) -> list[_Unit]:
+def _build_layer(tree: Tree, pending_members: list[_Member], layer: Layer, layer_number: int, candidates: Sequence[Node]) -> list[_Member]:
     """One layer: the units that remain for the next one."""
-    heads = sorted((node for node in fit if node.profile.tier == layer.on), key=connected)
-    above: list[_Unit] = []
-    alone: list[_Unit] = []
-    taken: dict[str, int] = {}
-    for site in sorted({unit.site for unit in units}):
-        group = [unit for unit in units if unit.site == site]
-        local = [node for node in heads if node.profile.site == site]
-        if len(group) > 1 and (local or number == 1 or not heads):  # the lowest clusters are those of sites, wherever their heads are
-            above += _head(tree, group, layer, number, local or heads, bool(local), fit, taken)
+    heads = sorted((node for node in candidates if node.profile.tier == layer.on), key=connectivity_sort_key)
+    next_layer: list[_Member] = []
+    unclustered: list[_Member] = []
+    clusters_headed: dict[str, int] = {}
+    for site in sorted({member.site for member in pending_members}):
+        group = [member for member in pending_members if member.site == site]
+        local_heads = [node for node in heads if node.profile.site == site]
+        if len(group) > 1 and (local_heads or layer_number == 1 or not heads):  # the lowest clusters are those of sites, wherever their heads are
+            next_layer += _form_clusters(tree, group, layer, layer_number, local_heads or heads, bool(local_heads), candidates, clusters_headed)
         else:
-            alone += group
-    if heads and len(alone) > 1:  # without a head at their site: they meet elsewhere
-        above += _head(tree, alone, layer, number, heads, True, fit, taken)
+            unclustered += group
+    if heads and len(unclustered) > 1:  # without a head at their site: they meet elsewhere
+        next_layer += _form_clusters(tree, unclustered, layer, layer_number, heads, True, candidates, clusters_headed)
     else:
-        above += alone
-    return above
+        next_layer += unclustered
+    return next_layer
 
 
-def _head(
-    tree: Tree, units: list[_Unit], layer: Layer, number: int, heads: Sequence[Node], spread: bool, fit: Sequence[Node], taken: dict[str, int]
-) -> list[_Unit]:
+def _form_clusters(
+    tree: Tree,
+    pending_members: list[_Member],
+    layer: Layer,
+    layer_number: int,
+    heads: Sequence[Node],
+    use_all_heads: bool,
+    candidates: Sequence[Node],
+    clusters_headed: dict[str, int],
+) -> list[_Member]:
     """Clusters of these units. spread: over all heads, when the layer gives no size; else they stay one cluster."""
-    many = -(-len(units) // layer.size) if layer.size else max(1, min(len(heads), len(units) // 2)) if spread and heads else 1
-    found = []
-    for members in _even(units, many):
+    cluster_count = (
+        -(-len(pending_members) // layer.size) if layer.size else max(1, min(len(heads), len(pending_members) // 2)) if use_all_heads and heads else 1
+    )
+    next_layer = []
+    for members in _split_evenly(pending_members, cluster_count):
         if len(members) < 2:
-            found += members
+            next_layer += members
             continue
-        own = {unit.node for unit in members}
-        choice = [node for node in heads or (node for node in fit if node.node in own) if tree.has_room(node)]
-        if not choice:
-            tree.headless += 1
-            found += members
+        member_nodes = {member.node for member in members}
+        possible_heads = [node for node in heads or (node for node in candidates if node.node in member_nodes) if tree.can_head_another(node)]
+        if not possible_heads:
+            tree.headless_clusters += 1
+            next_layer += members
             continue
-        node = min(choice, key=lambda each: (taken.get(each.node, 0), connected(each)))
-        taken[node.node] = taken.get(node.node, 0) + 1
-        found.append(_put(tree, members, node, number))
-    return found
+        node = min(possible_heads, key=lambda candidate: (clusters_headed.get(candidate.node, 0), connectivity_sort_key(candidate)))
+        clusters_headed[node.node] = clusters_headed.get(node.node, 0) + 1
+        next_layer.append(_add_head(tree, members, node, layer_number))
+    return next_layer
 
 
-def _put(tree: Tree, members: Iterable[_Unit], node: Node, number: int) -> _Unit:
+def _add_head(tree: Tree, members: Iterable[_Member], node: Node, layer_number: int) -> _Member:
     index = len(tree.heads)
-    tree.heads.append(Head(node.node, number, (node.profile.site, node.profile.tier)))
-    for unit in members:
-        if unit.slot >= 0:
-            tree.parents[unit.slot] = index
+    tree.heads.append(Head(node.node, layer_number, (node.profile.site, node.profile.tier)))
+    for member in members:
+        if member.slot >= 0:
+            tree.parents[member.slot] = index
         else:
-            tree.heads[unit.head].parent = index
-    return _Unit(node.node, node.profile.site, head=index)
+            tree.heads[member.head].parent = index
+    return _Member(node.node, node.profile.site, head=index)
 
 
-def _per_site(tree: Tree, units: list[_Unit], fit: Sequence[Node], number: int) -> None:
+def _add_site_heads(tree: Tree, pending_members: list[_Member], candidates: Sequence[Node], layer_number: int) -> None:
     """The members of each site meet at the best connected of them."""
-    for site in sorted({unit.site for unit in units} - {CLOUD_SITE}):
-        members = [unit for unit in units if unit.site == site]
-        own = {unit.node for unit in members}
-        choice = [node for node in fit if node.node in own and tree.has_room(node)]
-        if len(members) > 1 and choice:
-            _put(tree, members, min(choice, key=connected), number)
+    for site in sorted({member.site for member in pending_members} - {CLOUD_SITE}):
+        members = [member for member in pending_members if member.site == site]
+        member_nodes = {member.node for member in members}
+        possible_heads = [node for node in candidates if node.node in member_nodes and tree.can_head_another(node)]
+        if len(members) > 1 and possible_heads:
+            _add_head(tree, members, min(possible_heads, key=connectivity_sort_key), layer_number)
 
 
-def _even(units: list[_Unit], many: int) -> list[list[_Unit]]:
-    """Cut into `many` runs whose sizes differ by at most one."""
-    size, longer = divmod(len(units), many)
-    cuts = [i * size + min(i, longer) for i in range(many + 1)]
-    return [units[a:b] for a, b in itertools.pairwise(cuts)]
+def _split_evenly(pending_members: list[_Member], cluster_count: int) -> list[list[_Member]]:
+    """Cut into `cluster_count` runs whose sizes differ by at most one."""
+    size, remainder = divmod(len(pending_members), cluster_count)
+    boundaries = [i * size + min(i, remainder) for i in range(cluster_count + 1)]
+    return [pending_members[a:b] for a, b in itertools.pairwise(boundaries)]
 
 
 # -- a tree with names ---------------------------------------------------------------------
@@ -217,100 +228,119 @@ def _even(units: list[_Unit], many: int) -> list[list[_Unit]]:
 
 def named_root(topology: Topology, nodes: Mapping[str, Node]) -> str:
     """The node on which the user wants the root: the one cloud node at the top of `parents`; '' if it is not said."""
-    tops = sorted(set(topology.parents.values()) - topology.parents.keys())
-    clouds = [name for name in tops if name in nodes and nodes[name].profile.tier == "cloud"]
-    return clouds[0] if len(tops) == 1 and clouds else ""
+    top_nodes = sorted(set(topology.parents.values()) - topology.parents.keys())
+    clouds = [name for name in top_nodes if name in nodes and nodes[name].profile.tier == "cloud"]
+    return clouds[0] if len(top_nodes) == 1 and clouds else ""
 
 
-def _named(parents: Mapping[str, str], roster: Sequence[str], nodes: Mapping[str, Node], root: str) -> Tree:
+def _tree_from_parents(parents: Mapping[str, str], roster: Sequence[str], nodes: Mapping[str, Node], root: str) -> Tree:
     """A node named as a parent heads a cluster if a node with data is below; a data node that heads a cluster belongs to it."""
-    inner = set(parents.values()) - {root}
-    above = {name: name if name in inner else parents.get(name, root) for name in roster}
+    heads_in_tree = set(parents.values()) - {root}
+    head_of = {name: name if name in heads_in_tree else parents.get(name, root) for name in roster}
     depth: dict[str, int] = {}
     for name in roster:
-        head, height = above[name], 1
-        while head in inner:
+        head, height = head_of[name], 1
+        while head in heads_in_tree:
             depth[head] = max(depth.get(head, 0), height)
             head, height = parents.get(head, root), height + 1
     order = sorted(depth, key=lambda name: (depth[name], name))
-    index = {name: number for number, name in enumerate(order)}
+    index = {name: position for position, name in enumerate(order)}
     heads = []
     for name in order:
-        known = nodes.get(name)
-        home = (known.profile.site, known.profile.tier) if known else ("home", "edge")
+        known_node = nodes.get(name)
+        home = (known_node.profile.site, known_node.profile.tier) if known_node else ("home", "edge")
         heads.append(Head(name, depth[name], home, index.get(parents.get(name, root), ROOT)))
-    return Tree(heads, [index.get(above[name], ROOT) for name in roster])
+    return Tree(heads, [index.get(head_of[name], ROOT) for name in roster])
 
 
 # -- seats ---------------------------------------------------------------------------------
 
 
-def grow(seats: list[Seat], roles: Sequence[Role], tree: Tree, nodes: Mapping[str, Node], root_task: str) -> list[Seat]:
+def add_tree_assignments(
+    assignments: list[Assignment], roles: Sequence[Role], tree: Tree, nodes: Mapping[str, Node], root_task: str
+) -> list[Assignment]:
     """The job's seats with those of its tree: a task of every layer role on every head, and everybody's parent."""
     ids: list[str] = []
     count: dict[int, int] = {}
     for head in tree.heads:
         count[head.layer] = count.get(head.layer, 0) + 1
         ids.append(f"{head.layer}-{count[head.layer]}")
-    names = [f"{roles[0].name}-{each}" for each in ids]
+    names = [f"{roles[0].name}-{head_id}" for head_id in ids]
 
     def task(index: int) -> str:
         return names[index] if index != ROOT else root_task
 
-    for seat in seats:
-        if seat.slot >= 0:
-            seat.parent = task(tree.parents[seat.slot])
-    for number, head in enumerate(tree.heads):
+    for assignment in assignments:
+        if assignment.slot >= 0:
+            assignment.parent = task(tree.parents[assignment.slot])
+    for head_index, head in enumerate(tree.heads):
         site, tier = (nodes[head.node].profile.site, nodes[head.node].profile.tier) if head.node in nodes else head.home
         for role in roles:
-            seat = Seat(f"{role.name}-{ids[number]}", role.name, -1, head.node, site, tier, stateful=role.stateful, parent=task(head.parent))
-            seat.home, seat.layer = head.home, head.layer
-            seats.append(seat)
-    return sorted(seats, key=lambda seat: (seat.slot, seat.role))
+            assignment = Assignment(
+                f"{role.name}-{ids[head_index]}", role.name, -1, head.node, site, tier, stateful=role.stateful, parent=task(head.parent)
+            )
+            assignment.home, assignment.layer = head.home, head.layer
+            assignments.append(assignment)
+    return sorted(assignments, key=lambda assignment: (assignment.slot, assignment.role))
 
 
-def given(job: Job) -> Topology:
+def configured_topology(job: Job) -> Topology:
     """As JobFile.given_topology."""
     section = job.spec.get("topology")
     return convert(section, Topology) if isinstance(section, dict) else Topology()
 
 
-def heads_with_data(job: Job) -> str | None:
+def heads_with_data_warning(job: Job) -> str | None:
     """A sentence about nodes that the job names by their tier as heads, and that its `nodes.select` gives data too; None without any."""
-    named = {layer.on for layer in given(job).layers or ()}
-    owners = {seat.node: seat.tier for seat in job.seats if seat.slot >= 0}
-    heads = {seat.node: seat.tier for seat in job.seats if seat.bound == "tree" and seat.tier in named and seat.node in owners}
+    head_tiers = {layer.on for layer in configured_topology(job).layers or ()}
+    data_node_tiers = {assignment.node: assignment.tier for assignment in job.assignments if assignment.slot >= 0}
+    heads = {
+        assignment.node: assignment.tier
+        for assignment in job.assignments
+        if assignment.binding == "tree" and assignment.tier in head_tiers and assignment.node in data_node_tiers
+    }
     if not heads:
         return None
-    others = ", ".join(sorted(set(owners.values()) - named, key=rank))
-    advice = f"; `nodes: {{select: {{tier: [{others}]}}}}` leaves them out" if others else ""
-    return f"the heads of tier {' and '.join(sorted(set(heads.values())))} also have data and train ({len(heads)} of {len(owners)} nodes){advice}"
+    other_tiers = ", ".join(sorted(set(data_node_tiers.values()) - head_tiers, key=tier_rank))
+    advice = f"; `nodes: {{select: {{tier: [{other_tiers}]}}}}` leaves them out" if other_tiers else ""
+    return f"the heads of tier {' and '.join(sorted(set(heads.values())))} also have data and train ({len(heads)} of {len(data_node_tiers)} nodes){advice}"
 
 
-def cluster_of(job: Job, site: str, tier: str, root_task: str) -> str:
+def parent_for_new_node(job: Job, site: str, tier: str, root_task: str) -> str:
     """The task to which a data node that comes to this site belongs: that of most data nodes of its site and tier, else a head at its
     site, else the root."""
     count: dict[tuple[bool, str], int] = {}
-    inner = {seat.task for seat in job.seats if seat.home[0]}
-    for seat in job.seats:
-        if seat.slot >= 0 and seat.site == site and seat.parent in inner:
-            key = (seat.tier == tier, seat.parent)
+    heads_in_tree = {assignment.task for assignment in job.assignments if assignment.home[0]}
+    for assignment in job.assignments:
+        if assignment.slot >= 0 and assignment.site == site and assignment.parent in heads_in_tree:
+            key = (assignment.tier == tier, assignment.parent)
             count[key] = count.get(key, 0) + 1
     if count:
         return min(count, key=lambda key: (not key[0], -count[key], key[1]))[1]
-    local = sorted(seat.task for seat in job.seats if seat.home[0] == site and any(other.parent == seat.task for other in job.seats))
-    return local[0] if local else root_task
+    local_heads = sorted(
+        assignment.task
+        for assignment in job.assignments
+        if assignment.home[0] == site and any(other.parent == assignment.task for other in job.assignments)
+    )
+    return local_heads[0] if local_heads else root_task
 
 
-def successor(job: Job, seat: Seat, candidates: Iterable[Node], holder: str) -> Node | None:
+def choose_successor(job: Job, assignment: Assignment, candidates: Iterable[Node], replica_holder: str) -> Node | None:
     """The node that takes a head's task over: of its own site and tier first, then of its site, then of its tier; not one that heads
-    another cluster if it can be avoided; `holder` (it has the newest Save), then the best connected."""
-    heads = {other.node for other in job.seats if other.home[0] and other.task != seat.task}
-    site, tier = seat.home
+    another cluster if it can be avoided; `replica_holder` (it has the newest Save), then the best connected."""
+    heads = {other.node for other in job.assignments if other.home[0] and other.task != assignment.task}
+    site, tier = assignment.home
 
-    def order(node: Node) -> tuple[Any, ...]:
+    def sort_key(node: Node) -> tuple[Any, ...]:
         profile = node.profile
-        cloud = profile.tier == "cloud" and tier != "cloud"  # where everything else failed
-        return (cloud, profile.site != site, profile.tier != tier, node.node in heads, node.node != holder, connected(node))
+        is_cloud_fallback = profile.tier == "cloud" and tier != "cloud"  # where everything else failed
+        return (
+            is_cloud_fallback,
+            profile.site != site,
+            profile.tier != tier,
+            node.node in heads,
+            node.node != replica_holder,
+            connectivity_sort_key(node),
+        )
 
-    return min(candidates, key=order, default=None)
+    return min(candidates, key=sort_key, default=None)

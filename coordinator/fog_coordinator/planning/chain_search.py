@@ -23,36 +23,41 @@ class Segment(Struct, Generic[P], frozen=True):
     """Blocks first..last-1 on a place of this stage."""
 
     stage: int
-    place: P
-    first: int
-    last: int
+    location: P
+    start: int
+    stop: int
 
 
-class Way(Struct, Generic[P], frozen=True):
+class PricedChain(Struct, Generic[P], frozen=True):
     price: float
     segments: tuple[Segment[P], ...]
 
 
-Price = Callable[[Segment[P], Segment[P] | None], float | None]
+PriceFunction = Callable[[Segment[P], Segment[P] | None], float | None]
 """(segment, the one before it) -> what it adds, transfer from the one before included; None: not possible. Of the one before only
 stage, place and last may be asked: its first block is not decided yet."""
 
 
-def best_chains(blocks: int, stages: Sequence[Sequence[P]], price: Price[P], *, keep: int = 1) -> list[Way[P]]:
+def best_chains(blocks: int, stages: Sequence[Sequence[P]], price: PriceFunction[P], *, keep: int = 1) -> list[PricedChain[P]]:
     """The `keep` cheapest ways to place all blocks, cheapest first; [] if there is none."""
     # ways that end with stage s: (blocks placed, place) -> the cheapest; each is closed, so a later stage may follow any earlier one
-    ends: list[dict[tuple[int, P], list[Way[P]]]] = []
-    for stage, places in enumerate(stages):
-        here: dict[tuple[int, P], list[Way[P]]] = {}
-        for place, last in product(places, range(1, blocks + 1)):
-            first = Segment(stage, place, 0, last)
-            found = [] if (alone := price(first, None)) is None else [Way(alone, (first,))]
-            for earlier in reversed(ends):
-                for (placed, _), ways in earlier.items():
-                    if placed < last and (extra := price(segment := Segment(stage, place, placed, last), ways[0].segments[-1])) is not None:
-                        found += [Way(way.price + extra, (*way.segments, segment)) for way in ways]
-            if found:
-                here[last, place] = sorted(found, key=lambda way: way.price)[:keep]
-        ends.append(here)
-    done = [way for end in ends for (placed, _), ways in end.items() if placed == blocks for way in ways]
-    return sorted(done, key=lambda way: way.price)[:keep]
+    chains_by_stage: list[dict[tuple[int, P], list[PricedChain[P]]]] = []
+    for stage, locations in enumerate(stages):
+        stage_chains: dict[tuple[int, P], list[PricedChain[P]]] = {}
+        for location, stop in product(locations, range(1, blocks + 1)):
+            first_segment = Segment(stage, location, 0, stop)
+            chains = [] if (first_price := price(first_segment, None)) is None else [PricedChain(first_price, (first_segment,))]
+            for earlier_stage in reversed(chains_by_stage):
+                for (placed_blocks, _), prefixes in earlier_stage.items():
+                    if (
+                        placed_blocks < stop
+                        and (added_price := price(segment := Segment(stage, location, placed_blocks, stop), prefixes[0].segments[-1])) is not None
+                    ):
+                        chains += [PricedChain(chain.price + added_price, (*chain.segments, segment)) for chain in prefixes]
+            if chains:
+                stage_chains[stop, location] = sorted(chains, key=lambda chain: chain.price)[:keep]
+        chains_by_stage.append(stage_chains)
+    complete_chains = [
+        chain for stage_end in chains_by_stage for (placed_blocks, _), prefixes in stage_end.items() if placed_blocks == blocks for chain in prefixes
+    ]
+    return sorted(complete_chains, key=lambda chain: chain.price)[:keep]

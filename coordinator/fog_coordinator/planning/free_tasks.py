@@ -12,7 +12,7 @@ from fog_learning.core.method import Method, Role
 from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile
 
-MOST_ASSIGNMENTS: Final = 1024
+MAX_EXACT_ASSIGNMENTS: Final = 1024
 """So many assignments of several free tasks are all looked at."""
 
 
@@ -27,12 +27,12 @@ class FreeTask(Struct, frozen=True):
 
 def free_tasks(file: JobFile, method: Method) -> tuple[FreeTask, ...]:
     """In the order of the method's roles."""
-    found: list[FreeTask] = []
+    tasks: list[FreeTask] = []
     for role in method.roles:
         if role.bound == "free":
             count = role.count if isinstance(role.count, int) else role.count(file, plan_of(file)[1])
-            found += [FreeTask(role, index, role.name if count == 1 else f"{role.name}-{index}") for index in range(count)]
-    return tuple(found)
+            tasks += [FreeTask(role, index, role.name if count == 1 else f"{role.name}-{index}") for index in range(count)]
+    return tuple(tasks)
 
 
 def worker_bytes(needs: Iterable[int]) -> int:
@@ -40,9 +40,9 @@ def worker_bytes(needs: Iterable[int]) -> int:
 
     needs: bytes of a worker for each task alone; 0 = unknown: beside a task whose need is known it counts as an interpreter.
     """
-    each = list(needs)
-    if not any(each):
+    task_bytes = list(needs)
+    if not any(task_bytes):
         return 0
-    full = [need or WORKER_BYTES for need in each]
-    shared = [interpreter_bytes(need) for need in full]
-    return sum(full) - sum(shared) + max(shared)
+    assumed_bytes = [needed_bytes or WORKER_BYTES for needed_bytes in task_bytes]
+    shared_bytes = [interpreter_bytes(needed_bytes) for needed_bytes in assumed_bytes]
+    return sum(assumed_bytes) - sum(shared_bytes) + max(shared_bytes)

@@ -9,7 +9,9 @@ T = TypeVar("T")
 P = TypeVar("P")
 
 
-def greedy(tasks: Sequence[tuple[T, float]], places: Mapping[T, Sequence[P]], price: Callable[[dict[T, P]], float | None]) -> dict[T, P] | None:
+def assign_greedily(
+    tasks: Sequence[tuple[T, float]], candidates: Mapping[T, Sequence[P]], price: Callable[[dict[T, P]], float | None]
+) -> dict[T, P] | None:
     """A place for every task, or None if one finds none.
 
     tasks: (task, how demanding); the most demanding is placed first, each where it costs least beside those that stand. price: of a partial
@@ -18,37 +20,39 @@ def greedy(tasks: Sequence[tuple[T, float]], places: Mapping[T, Sequence[P]], pr
     """
     chosen: dict[T, P] = {}
     for task, _ in sorted(tasks, key=lambda item: -item[1]):
-        priced = [(cost, index) for index, place in enumerate(places[task]) if (cost := price({**chosen, task: place})) is not None]
-        if not priced:
+        prices = [(cost, index) for index, candidate in enumerate(candidates[task]) if (cost := price({**chosen, task: candidate})) is not None]
+        if not prices:
             return None
-        chosen[task] = places[task][min(priced)[1]]
+        chosen[task] = candidates[task][min(prices)[1]]
     return chosen
 
 
-def room_for_all(tasks: Sequence[T], places: Mapping[T, Sequence[P]], fits: Callable[[dict[T, P]], bool], most: int) -> dict[T, P] | None:
+def find_feasible_assignment(
+    tasks: Sequence[T], candidates: Mapping[T, Sequence[P]], fits: Callable[[dict[T, P]], bool], max_steps: int
+) -> dict[T, P] | None:
     """A place for every task, the earlier places of a task preferred, by depth-first search over partial assignments; None if there is none.
 
-    fits: of a partial assignment; where it is False, more tasks do not make it True. The search gives up after `most` partial assignments:
+    fits: of a partial assignment; where it is False, more tasks do not make it True. The search gives up after `max_steps` partial assignments:
     it is exact where there are at most most / 2 whole ones. Tasks with few places go first, then in the order of `tasks`.
     """
-    order = sorted(tasks, key=lambda task: len(places[task]))
+    order = sorted(tasks, key=lambda task: len(candidates[task]))
     chosen: dict[T, P] = {}
-    depths = [iter(places[order[0]])]
-    tried = -len(order)
-    while depths:
-        task = order[len(depths) - 1]
+    stack = [iter(candidates[order[0]])]
+    steps = -len(order)
+    while stack:
+        task = order[len(stack) - 1]
         chosen.pop(task, None)
-        for place in depths[-1]:
-            tried += 1
-            if tried > most:
+        for candidate in stack[-1]:
+            steps += 1
+            if steps > max_steps:
                 return None
-            if fits({**chosen, task: place}):
-                chosen[task] = place
+            if fits({**chosen, task: candidate}):
+                chosen[task] = candidate
                 break
         if task not in chosen:
-            depths.pop()
+            stack.pop()
         elif len(chosen) == len(order):
             return chosen
         else:
-            depths.append(iter(places[order[len(depths)]]))
+            stack.append(iter(candidates[order[len(stack)]]))
     return None

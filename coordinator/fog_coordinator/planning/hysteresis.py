@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fog_common.wire.types import Finite, Text
 
@@ -10,24 +10,24 @@ from fog_common.wire.types import Finite, Text
 class Hysteresis(Struct):
     """A better plan of one job, and since when it is better. Its name tells it from other plans."""
 
-    better: Text = ""
-    since: Finite = 0.0
+    better_plan: Text = field(default="", name="better")
+    better_since: Finite = field(default=0.0, name="since")
 
-    def ready(self, now: float, current: float | None, best: float, name: str, *, margin: float, hold_s: float) -> bool:
+    def should_switch(self, now: float, current: float | None, best: float, name: str, *, margin: float, hold_s: float) -> bool:
         """Whether to change to the plan `name` now. current, best: what is to be small, of the plan that stands and of the best one.
 
         current None: the plan that stands is not possible any more; then it changes at once. The time begins anew when another plan
         is best or the win is within the margin, so two plans that take turns never move anything.
         """
         if current is None:
-            self.better = ""
+            self.better_plan = ""
             return True
         if best >= current * (1.0 - margin):
-            self.better = ""
+            self.better_plan = ""
             return False
-        if name != self.better:
-            self.better, self.since = name, now
-        if now - self.since < hold_s:
+        if name != self.better_plan:
+            self.better_plan, self.better_since = name, now
+        if now - self.better_since < hold_s:
             return False
-        self.better = ""
+        self.better_plan = ""
         return True

@@ -14,381 +14,400 @@ from itertools import product, zip_longest
 from math import prod
 from typing import Annotated, Final
 
-from msgspec import UNSET, Meta, Struct
+from msgspec import UNSET, Meta, Struct, field
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.ids import Id
 from fog_common.wire.control.preflight_findings import BlockReport
-from fog_common.wire.text import listed
-from fog_common.wire.types import FEW, MANY, AnyFloat, Builtins, Names, Task, Text, Whole, Word
-from fog_coordinator.planning.free_tasks import MOST_ASSIGNMENTS, FreeTask, free_tasks, worker_bytes
-from fog_coordinator.planning.greedy import greedy, room_for_all
-from fog_coordinator.planning.training_cost import links_of, messaging_s, step_cost, value
-from fog_learning.core.costs.demands import Demands, role_bytes
-from fog_learning.core.costs.large_models import large_bytes
+from fog_common.wire.text import format_list
+from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, AnyFloat, Builtins, Names, NonNegativeInt, ShortStr, Task, Text
+from fog_coordinator.planning.free_tasks import MAX_EXACT_ASSIGNMENTS, FreeTask, free_tasks, worker_bytes
+from fog_coordinator.planning.greedy import assign_greedily, find_feasible_assignment
+from fog_coordinator.planning.training_cost import links_of, messaging_s, objective_value, step_cost
+from fog_learning.core.costs.demands import Requirements, role_memory_bytes
+from fog_learning.core.costs.large_models import large_model_bytes
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of
 from fog_learning.data.known import known_shape, known_test_examples
-from fog_learning.job.node_profile import Place
+from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.objectives import OBJECTIVES, Cost
-from fog_learning.job.sections import JobFile, Placing
-from fog_learning.models import BlockFacts, ModelSpec, is_own, model_name, resolve_model
+from fog_learning.job.sections import JobFile, PlacementSection
+from fog_learning.models import BlockFacts, ModelSpec, is_custom_model, model_name, resolve_model
 from fog_learning.validation.job_reader import resolve_method
 from fog_learning.validation.startable import check_placement
 
-MOST_PRICED: Final = 4096
+MAX_PRICING_EFFORT: Final = 4096
 """Candidates times (data nodes + BASE): about 50 ms of the coordinator's time for a model of four blocks."""
-BASE: Final = 10
+BASE_PRICING_EFFORT: Final = 10
 """Fixed effort of a price, in data nodes."""
-FEWEST: Final = 8
+MIN_SHORTLIST: Final = 8
 
 
-def shortlist(candidates: Sequence[Place], owners: Collection[str], objective: str, data_nodes: int) -> list[Place]:
+def shortlist(candidates: Sequence[NodeProfile], data_node_names: Collection[str], objective: str, data_node_count: int) -> list[NodeProfile]:
     """Which nodes are priced when there are too many to price all of them.
 
-    A step's price looks at every data node and grows with candidates x data nodes x cuts. Up to MOST_PRICED all candidates are priced and the
+    A step's price looks at every data node and grows with candidates x data nodes x cuts. Up to MAX_PRICING_EFFORT all candidates are priced and the
     choice is exact; beyond, a few leaders of everything that can make a node the best choice are: not exact, but never blind to what the objective
     asks for.
 
     candidates: all that fit, in any order. owners: nodes with data, whose own bytes stay at home. The result is in order of names.
     """
-    most = max(FEWEST, MOST_PRICED // (data_nodes + BASE))
-    every = sorted(candidates, key=lambda place: place.node)
-    if len(every) <= most:
-        return every
-    at_home = [place for place in every if place.node in owners]
-    elsewhere = [place for place in every if place.node not in owners]
-    kept: dict[str, Place] = {}
+    max_candidates = max(MIN_SHORTLIST, MAX_PRICING_EFFORT // (data_node_count + BASE_PRICING_EFFORT))
+    by_name = sorted(candidates, key=lambda profile: profile.node)
+    if len(by_name) <= max_candidates:
+        return by_name
+    with_data = [profile for profile in by_name if profile.node in data_node_names]
+    without_data = [profile for profile in by_name if profile.node not in data_node_names]
+    shortlisted: dict[str, NodeProfile] = {}
     # the first by each measure in turns, those of nodes with data beside those of the others
-    for turn in zip_longest(*(sorted(group, key=leader) for leader in OBJECTIVES[objective].leaders for group in (at_home, elsewhere))):
-        for place in turn:
-            if place is not None and len(kept) < most:
-                kept[place.node] = place
-        if len(kept) == most:
+    for same_rank in zip_longest(
+        *(sorted(group, key=sort_key) for sort_key in OBJECTIVES[objective].shortlist_keys for group in (with_data, without_data))
+    ):
+        for profile in same_rank:
+            if profile is not None and len(shortlisted) < max_candidates:
+                shortlisted[profile.node] = profile
+        if len(shortlisted) == max_candidates:
             break
-    return sorted(kept.values(), key=lambda place: place.node)
+    return sorted(shortlisted.values(), key=lambda profile: profile.node)
 
 
-Told = Sequence[BlockReport]
+BlockReports = Sequence[BlockReport]
 
 
-class Plan(Struct, frozen=True):
+class PlacementPlan(Struct, frozen=True):
     """One way to run a job. Seconds, joules and bytes are of one training step, and modelled."""
 
     title: Text
     """'cut after c1, trunk on cloud-1'."""
     settings: Builtins = {}
     """Keys of the job's `method` section that the plan fixes."""
-    places: Annotated[dict[Task, Id], Meta(max_length=MANY)] = {}
+    node_by_task: Annotated[dict[Task, Id], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="places")
     """Task id -> node, of the free tasks."""
-    memory: Annotated[dict[Word, Whole], Meta(max_length=FEW)] = {}
+    memory: Annotated[dict[ShortStr, NonNegativeInt], Meta(max_length=MAX_ITEMS)] = {}
     """role -> bytes of its worker."""
     seconds: AnyFloat = 0.0
     joules: AnyFloat = 0.0
     bytes: AnyFloat = 0.0
-    value: AnyFloat = 0.0
+    objective_value: AnyFloat = field(default=0.0, name="value")
     """Cost under the job's objective; smaller is better."""
-    parts: Annotated[tuple[tuple[Text, AnyFloat], ...], Meta(max_length=FEW)] = ()
+    phase_seconds: Annotated[tuple[tuple[Text, AnyFloat], ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="parts")
     """Seconds by phase."""
-    round_steps: Whole = 1
-    guessed: Names = ()
+    round_steps: NonNegativeInt = 1
+    unmeasured: Names = field(default=(), name="guessed")
     """Figures that were not measured: 'pi-1: flops'."""
-    assumed: Names = ()
+    assumed_energy: Names = field(default=(), name="assumed")
     """Watts and joules that nobody has configured: '3 W at rest: pi-1, pi-2'."""
     messaging_s: AnyFloat = 0.0
     """Of `seconds`, the fixed costs of the messages."""
 
 
-class Planned(Struct, frozen=True):
-    plans: tuple[Plan, ...] = ()
+class PlanningResult(Struct, frozen=True):
+    plans: tuple[PlacementPlan, ...] = ()
     """The best first."""
-    why: str | None = None
+    reason: str | None = None
     """Why there is none."""
 
 
-def can_plan(file: JobFile, told: Told = ()) -> bool:
+def can_plan(file: JobFile, block_reports: BlockReports = ()) -> bool:
     """told: what a worker has found out about a user's own module, whose costs nobody knows before."""
-    return method_of(file).demands is not None and (not is_measured(file) or bool(told))
+    return method_of(file).demands is not None and (not needs_measurement(file) or bool(block_reports))
 
 
-def is_measured(file: JobFile) -> bool:
+def needs_measurement(file: JobFile) -> bool:
     """Whether only the workers can tell what the job's model costs."""
-    return is_own(file.model) or file.learner is not UNSET
+    return is_custom_model(file.model) or file.learner is not UNSET
 
 
 def is_automatic(file: JobFile) -> bool:
     """Whether placement has something to choose."""
-    return file.placement is not None or _cut_is_open(file)
+    return file.placement is not None or _is_cut_automatic(file)
 
 
-def _cut_is_open(file: JobFile) -> bool:
+def _is_cut_automatic(file: JobFile) -> bool:
     """Whether the job leaves to placement where the model is cut."""
     segments = method_of(file).segments
-    return segments is not None and segments.is_open(file)
+    return segments is not None and segments.is_cut_automatic(file)
 
 
-def check(file: JobFile, method: Method) -> None:
+def check_plannable(file: JobFile, method: Method) -> None:
     """ConfigError if the job asks for a choice that cannot be made."""
     check_placement(file, method)
-    if _cut_is_open(file):
-        ways(file, 1)
+    if _is_cut_automatic(file):
+        requirement_options(file, 1)
 
 
-def ways(file: JobFile, slots: int, told: Told = ()) -> tuple[Demands, ...]:
+def requirement_options(file: JobFile, slots: int, block_reports: BlockReports = ()) -> tuple[Requirements, ...]:
     """ConfigError if the shape of the data is not known here, or the model cannot be cut."""
     method, plan = resolve_method(file)
     if method.demands is None:
         raise ConfigError(f"the costs of method {method.name} are not known")
-    options = method.demands(file, plan, model_of(file, told), slots, test_examples(file))
+    options = method.demands(file, plan, model_spec_of(file, block_reports), slots, count_test_examples(file))
     if file.learner is not UNSET:  # its steps are unknown, so a round counts as one
         options = tuple(replace(option, steps=1) for option in options)
-    asked = told_memory(file, method)
-    return tuple(replace(option, memory=asked) for option in options) if asked else options
+    declared_bytes = declared_memory(file, method)
+    return tuple(replace(option, memory=declared_bytes) for option in options) if declared_bytes else options
 
 
-def told_memory(file: JobFile, method: Method) -> dict[str, int]:
+def declared_memory(file: JobFile, method: Method) -> dict[str, int]:
     """role -> bytes of its worker, as the job file says for all; {} if it does not."""
     return {} if file.resources.memory_mb is None else {role.name: file.resources.memory_mb * 1_000_000 for role in method.roles}
 
 
-def memory_of(file: JobFile, method: Method) -> dict[str, int]:
+def estimate_memory(file: JobFile, method: Method) -> dict[str, int]:
     """role -> bytes of its worker by `Role.copies`, for a method without demands; {} if the model's size is not known here."""
     try:
-        spec = model_of(file)
+        spec = model_spec_of(file)
     except ConfigError:
         return {}
-    light = method.light_roles(file)
+    torch_free_roles = method.light_roles(file)
     return {
-        role.name: role_bytes(
+        role.name: role_memory_bytes(
             file,
             spec,
-            role.large_copies(file, spec) if role.large_copies and large_bytes(file, spec) else role.copies,
+            role.large_copies(file, spec) if role.large_copies and large_model_bytes(file, spec) else role.copies,
             role.bound == "slot",
-            role.name in light,
+            role.name in torch_free_roles,
         )
         for role in method.roles
         if role.copies and spec.blocks
     }
 
 
-def model_of(file: JobFile, told: Told = ()) -> ModelSpec:
+def model_spec_of(file: JobFile, block_reports: BlockReports = ()) -> ModelSpec:
     if file.learner is not UNSET:
-        blocks = tuple(BlockFacts(each.name, (), (), each.parameters, 4 * each.parameters, each.flops, 0) for each in told)
+        blocks = tuple(BlockFacts(block.name, (), (), block.parameters, 4 * block.parameters, block.flops, 0) for block in block_reports)
         return ModelSpec(file.learner.reference, (), 0, factory=file.learner.reference, told=blocks)
-    shape, classes = known_shape(file.data.name, file.regression, file.data.view(file.data.plain)) or (None, 1 if file.regression else None)
-    if not is_own(file.model) or not told:
+    shape, classes = known_shape(file.data.name, file.regression, file.data.view(file.data.default_view_slot)) or (
+        None,
+        1 if file.regression else None,
+    )
+    if not is_custom_model(file.model) or not block_reports:
         return resolve_model(file.model, shape, classes)
-    outputs = file.model.get("classes") or classes or prod(told[-1].output_shape)
-    size = 8 if file.train.dtype == "float64" else 4
+    outputs = file.model.get("classes") or classes or prod(block_reports[-1].output_shape)
+    value_bytes = 8 if file.train.dtype == "float64" else 4
     facts = tuple(
         BlockFacts(
-            each.name,
-            each.input_shape,
-            each.output_shape,
-            each.parameters,
-            each.parameters * size,
-            each.flops,
-            prod(each.output_shape) * size,
-            each.frozen or 0,
+            block.name,
+            block.input_shape,
+            block.output_shape,
+            block.parameters,
+            block.parameters * value_bytes,
+            block.flops,
+            prod(block.output_shape) * value_bytes,
+            block.frozen_parameters or 0,
         )
-        for each in told
+        for block in block_reports
     )
-    return ModelSpec(model_name(file.model), told[0].input_shape, outputs, factory=model_name(file.model), told=facts)
+    return ModelSpec(model_name(file.model), block_reports[0].input_shape, outputs, factory=model_name(file.model), told=facts)
 
 
-def test_examples(file: JobFile) -> int:
+def count_test_examples(file: JobFile) -> int:
     count = known_test_examples(file.data.name) if method_of(file).reads_data and file.learner is UNSET else 0
     return min(count, file.data.test_limit or count) * max(1, len(file.data.views))
 
 
-def plans(
+def best_plans(
     file: JobFile,
     method: Method,
-    roster: Sequence[Place],
-    candidates: Sequence[Place],
+    roster: Sequence[NodeProfile],
+    candidates: Sequence[NodeProfile],
     keep: int = 2,
-    told: Told = (),
-    only: Mapping[str, Collection[str]] | None = None,
-) -> Planned:
+    block_reports: BlockReports = (),
+    allowed_nodes: Mapping[str, Collection[str]] | None = None,
+) -> PlanningResult:
     """roster: places of the data slots. candidates: where free tasks may be, any number of them. only: task -> names of those it may be on;
     a task that is not named there may be on any."""
     try:
-        options = ways(file, len(roster), told)
+        options = requirement_options(file, len(roster), block_reports)
     except ConfigError as error:
-        return Planned(why=str(error))
+        return PlanningResult(reason=str(error))
     tasks = free_tasks(file, method)
-    data = tuple(role.name for role in method.roles if role.bound == "slot")
-    if not tasks or not candidates or (data and not roster):
-        return Planned(why=f"no node could run {tasks[0].task}" if tasks else "nothing is to be placed")
-    table = _Table(file.placement or Placing(), options, data, tasks, tuple(roster), tuple(candidates), only or {})
-    found = table.several(keep) if len(tasks) > 1 else table.single(keep)
-    return Planned(tuple(found), None if found else table.memory_sentence())
+    data_roles = tuple(role.name for role in method.roles if role.bound == "slot")
+    if not tasks or not candidates or (data_roles and not roster):
+        return PlanningResult(reason=f"no node could run {tasks[0].task}" if tasks else "nothing is to be placed")
+    search = _PlanSearch(file.placement or PlacementSection(), options, data_roles, tasks, tuple(roster), tuple(candidates), allowed_nodes or {})
+    found_plans = search.plans_for_many_tasks(keep) if len(tasks) > 1 else search.plans_for_one_task(keep)
+    return PlanningResult(tuple(found_plans), None if found_plans else search.describe_shortage())
 
 
-class _Table:
+class _PlanSearch:
     """The prices of one job."""
 
     def __init__(
         self,
-        rules: Placing,
-        options: Sequence[Demands],
-        data: tuple[str, ...],
+        placement: PlacementSection,
+        options: Sequence[Requirements],
+        data_roles: tuple[str, ...],
         tasks: tuple[FreeTask, ...],
-        roster: tuple[Place, ...],
-        everywhere: tuple[Place, ...],
-        only: Mapping[str, Collection[str]],
+        roster: tuple[NodeProfile, ...],
+        all_candidates: tuple[NodeProfile, ...],
+        allowed_nodes: Mapping[str, Collection[str]],
     ) -> None:
         """everywhere: all candidates, also those without room."""
-        self.rules, self.options, self.data, self.tasks = rules, options, data, tasks
-        self.roster, self.everywhere = roster, everywhere
-        self.links = links_of((*roster, *everywhere))
-        self.owners = {place.node for place in roster}
-        self.open: dict[str, list[Place]] = {}
+        self.placement, self.options, self.data_roles, self.tasks = placement, options, data_roles, tasks
+        self.roster, self.all_candidates = roster, all_candidates
+        self.links = links_of((*roster, *all_candidates))
+        self.data_nodes = {profile.node for profile in roster}
+        self.candidates_by_task: dict[str, list[NodeProfile]] = {}
         for task in tasks:
-            allowed = [place for place in everywhere if task.task not in only or place.node in only[task.task]]
-            roomy = [place for place in allowed if any(self._has_room(option, {task.task: place}) for option in options)]
-            self.open[task.task] = shortlist(roomy, self.owners, rules.objective, len(roster))
+            allowed = [profile for profile in all_candidates if task.task not in allowed_nodes or profile.node in allowed_nodes[task.task]]
+            fitting = [profile for profile in allowed if any(self._fits_memory(option, {task.task: profile}) for option in options)]
+            self.candidates_by_task[task.task] = shortlist(fitting, self.data_nodes, placement.objective, len(roster))
 
-    def single(self, keep: int) -> list[Plan]:
+    def plans_for_one_task(self, keep: int) -> list[PlacementPlan]:
         """One free task: each place with each cut of the model. Among equal prices the earlier place wins, then the earlier cut."""
         cuts = {option.blocks: option for option in self.options if option.blocks}
         options = self.options[:1] if self.options[0].blocks is None else [cuts[blocks] for blocks in sorted(cuts)]
-        task, options = self.tasks[0].task, list(filter(self._fronts_fit, options))
-        ways = ((option, {task: place}) for place in self.open[task] for option in options)
-        priced = [(price, option, places) for option, places in ways if (price := self._price(option, places)) is not None]
+        task, options = self.tasks[0].task, list(filter(self._data_tasks_fit, options))
+        combinations = ((option, {task: profile}) for profile in self.candidates_by_task[task] for option in options)
+        priced = [(price, option, assignment) for option, assignment in combinations if (price := self._price(option, assignment)) is not None]
         priced.sort(key=lambda item: item[0])
-        return [self._plan(option, places) for _, option, places in priced[:keep]]
+        return [self._build_plan(option, assignment) for _, option, assignment in priced[:keep]]
 
-    def several(self, keep: int) -> list[Plan]:
+    def plans_for_many_tasks(self, keep: int) -> list[PlacementPlan]:
         """Of each way to run the method: every assignment of few, else the greedy one and those that differ from it in one task at a time."""
-        priced: list[tuple[float, int, tuple[str, ...], dict[str, Place]]] = []
-        for number, option in enumerate(self.options):
-            if not self._fronts_fit(option):
+        priced: list[tuple[float, int, tuple[str, ...], dict[str, NodeProfile]]] = []
+        for option_index, option in enumerate(self.options):
+            if not self._data_tasks_fit(option):
                 continue
-            seen: dict[tuple[str, ...], tuple[float, dict[str, Place]]] = {}
-            for places in self._assignments(option, seen):
-                self._see(option, places, seen)
-            priced += [(price, number, names, places) for names, (price, places) in seen.items()]
+            prices: dict[tuple[str, ...], tuple[float, dict[str, NodeProfile]]] = {}
+            for assignment in self._assignments_to_price(option, prices):
+                self._record_price(option, assignment, prices)
+            priced += [(price, option_index, names, assignment) for names, (price, assignment) in prices.items()]
         priced.sort(key=lambda item: item[:3])
-        return [self._plan(self.options[number], places) for _, number, _, places in priced[:keep]]
+        return [self._build_plan(self.options[option_index], assignment) for _, option_index, _, assignment in priced[:keep]]
 
-    def _assignments(self, option: Demands, seen: Mapping[tuple[str, ...], tuple[float, dict[str, Place]]]) -> Iterator[dict[str, Place]]:
+    def _assignments_to_price(
+        self, option: Requirements, prices: Mapping[tuple[str, ...], tuple[float, dict[str, NodeProfile]]]
+    ) -> Iterator[dict[str, NodeProfile]]:
         """Assignments worth a price. seen: assignments that have one; the search goes on from the best of them."""
         names = [task.task for task in self.tasks]
-        if prod(len(self.open[name]) for name in names) <= MOST_ASSIGNMENTS:
-            yield from (dict(zip(names, places, strict=True)) for places in product(*(self.open[name] for name in names)))
+        if prod(len(self.candidates_by_task[name]) for name in names) <= MAX_EXACT_ASSIGNMENTS:
+            yield from (dict(zip(names, assignment, strict=True)) for assignment in product(*(self.candidates_by_task[name] for name in names)))
             return
-        demanding = [(task.task, self._work(option, task.role.name)) for task in self.tasks]
-        standing = greedy(demanding, self.open, lambda places: self._price(option, places))
-        if standing is None:
+        task_flops = [(task.task, self._role_flops(option, task.role.name)) for task in self.tasks]
+        current = assign_greedily(task_flops, self.candidates_by_task, lambda assignment: self._price(option, assignment))
+        if current is None:
             largest = sorted(self.tasks, key=lambda task: -option.memory.get(task.role.name, 0))
-            fits = partial(self._has_room, option)
-            standing = room_for_all([task.task for task in largest], self.open, fits, 2 * MOST_ASSIGNMENTS)
-        value: float | None = None
-        while standing is not None:
-            standing = {name: standing[name] for name in names}
-            yield standing
+            fits = partial(self._fits_memory, option)
+            current = find_feasible_assignment([task.task for task in largest], self.candidates_by_task, fits, 2 * MAX_EXACT_ASSIGNMENTS)
+        best_price: float | None = None
+        while current is not None:
+            current = {name: current[name] for name in names}
+            yield current
             for name in names:
-                yield from ({**standing, name: place} for place in self.open[name])
-            best = min(seen.values(), key=lambda item: item[0], default=None)
-            if best is None or (value is not None and best[0] >= value):
+                yield from ({**current, name: profile} for profile in self.candidates_by_task[name])
+            best = min(prices.values(), key=lambda item: item[0], default=None)
+            if best is None or (best_price is not None and best[0] >= best_price):
                 return
-            value, standing = best
+            best_price, current = best
 
-    def _see(self, option: Demands, places: dict[str, Place], seen: dict[tuple[str, ...], tuple[float, dict[str, Place]]]) -> None:
-        key = tuple(place.node for place in places.values())
-        if key not in seen and (price := self._price(option, places)) is not None:
-            seen[key] = price, places
+    def _record_price(
+        self, option: Requirements, assignment: dict[str, NodeProfile], prices: dict[tuple[str, ...], tuple[float, dict[str, NodeProfile]]]
+    ) -> None:
+        key = tuple(profile.node for profile in assignment.values())
+        if key not in prices and (price := self._price(option, assignment)) is not None:
+            prices[key] = price, assignment
 
-    def _work(self, option: Demands, role: str) -> float:
+    def _role_flops(self, option: Requirements, role: str) -> float:
         return sum(phase.flops * phase.often for phase in (*option.cycle, *option.beside, *option.round) if phase.role == role)
 
-    def _cost(self, option: Demands, places: Mapping[str, Place]) -> Cost:
-        return step_cost(option, self._where(places), self.links)
+    def _cost(self, option: Requirements, assignment: Mapping[str, NodeProfile]) -> Cost:
+        return step_cost(option, self._profiles_by_role(assignment), self.links)
 
-    def _where(self, places: Mapping[str, Place]) -> dict[str, Sequence[Place]]:
+    def _profiles_by_role(self, assignment: Mapping[str, NodeProfile]) -> dict[str, Sequence[NodeProfile]]:
         """places: of all free tasks, or of some, while others are not placed yet."""
-        where: dict[str, Sequence[Place]] = dict.fromkeys(self.data, self.roster)
+        profiles_by_role: dict[str, Sequence[NodeProfile]] = dict.fromkeys(self.data_roles, self.roster)
         for role in dict.fromkeys(task.role.name for task in self.tasks):
-            where[role] = [places[task.task] for task in self.tasks if task.role.name == role and task.task in places]
-        return where
+            profiles_by_role[role] = [assignment[task.task] for task in self.tasks if task.role.name == role and task.task in assignment]
+        return profiles_by_role
 
-    def _price(self, option: Demands, places: Mapping[str, Place]) -> float | None:
-        return value(self._cost(option, places), self.rules) if self._has_room(option, places) else None
+    def _price(self, option: Requirements, assignment: Mapping[str, NodeProfile]) -> float | None:
+        return objective_value(self._cost(option, assignment), self.placement) if self._fits_memory(option, assignment) else None
 
-    def _has_room(self, option: Demands, places: Mapping[str, Place]) -> bool:
-        nodes = {place.node: place for place in places.values()}
-        return all(place.memory_bytes is None or self._need(option, places, place) <= place.memory_bytes for place in nodes.values())
+    def _fits_memory(self, option: Requirements, assignment: Mapping[str, NodeProfile]) -> bool:
+        nodes = {profile.node: profile for profile in assignment.values()}
+        return all(
+            profile.memory_bytes is None or self._needed_bytes(option, assignment, profile) <= profile.memory_bytes for profile in nodes.values()
+        )
 
-    def _need(self, option: Demands, places: Mapping[str, Place], place: Place) -> int:
+    def _needed_bytes(self, option: Requirements, assignment: Mapping[str, NodeProfile], profile: NodeProfile) -> int:
         """Bytes of the worker on a place with the free tasks that are to be there."""
-        needs = [option.memory.get(task.role.name, 0) for task in self.tasks if task.task in places and places[task.task].node == place.node]
-        if place.node in self.owners:  # one worker for all tasks
-            needs.append(self._front(option)[1])
+        needs = [
+            option.memory.get(task.role.name, 0) for task in self.tasks if task.task in assignment and assignment[task.task].node == profile.node
+        ]
+        if profile.node in self.data_nodes:  # one worker for all tasks
+            needs.append(self._data_worker_need(option)[1])
         return worker_bytes(needs)
 
-    def _fronts_fit(self, option: Demands) -> bool:
-        _, need = self._front(option)
-        return all(place.memory_bytes is None or need <= place.memory_bytes for place in self.roster)
+    def _data_tasks_fit(self, option: Requirements) -> bool:
+        _, needed_bytes = self._data_worker_need(option)
+        return all(profile.memory_bytes is None or needed_bytes <= profile.memory_bytes for profile in self.roster)
 
-    def _front(self, option: Demands) -> tuple[str, int]:
+    def _data_worker_need(self, option: Requirements) -> tuple[str, int]:
         """(the data role that needs most, bytes of a worker with all data tasks of a slot)."""
-        role = max(self.data, key=lambda role: option.memory.get(role, 0), default="")
-        return role, worker_bytes(option.memory.get(role, 0) for role in self.data)
+        role = max(self.data_roles, key=lambda role: option.memory.get(role, 0), default="")
+        return role, worker_bytes(option.memory.get(role, 0) for role in self.data_roles)
 
-    def _plan(self, option: Demands, places: Mapping[str, Place]) -> Plan:
-        cost = self._cost(option, places)
-        where = {item.node: item for item in (*places.values(), *self.roster)}
-        return Plan(
-            title=", ".join(filter(None, (option.title, *(f"{task} on {place.node}" for task, place in places.items())))),
+    def _build_plan(self, option: Requirements, assignment: Mapping[str, NodeProfile]) -> PlacementPlan:
+        cost = self._cost(option, assignment)
+        profiles_by_node = {node_profile.node: node_profile for node_profile in (*assignment.values(), *self.roster)}
+        return PlacementPlan(
+            title=", ".join(filter(None, (option.title, *(f"{task} on {profile.node}" for task, profile in assignment.items())))),
             settings=dict(option.settings),
-            places={task: place.node for task, place in places.items()},
+            node_by_task={task: profile.node for task, profile in assignment.items()},
             memory=dict(option.memory),
             seconds=cost.seconds,
             joules=cost.joules,
             bytes=cost.bytes,
-            value=value(cost, self.rules),
-            parts=cost.parts,
-            messaging_s=messaging_s(option, self._where(places), self.links),
+            objective_value=objective_value(cost, self.placement),
+            phase_seconds=cost.phase_seconds,
+            messaging_s=messaging_s(option, self._profiles_by_role(assignment), self.links),
             round_steps=option.round_steps,
-            guessed=tuple(f"{name}: {', '.join(item.guessed)}" for name, item in sorted(where.items()) if item.guessed),
-            assumed=_assumed([item for _, item in sorted(where.items())]),
+            unmeasured=tuple(
+                f"{name}: {', '.join(node_profile.unmeasured_fields)}"
+                for name, node_profile in sorted(profiles_by_node.items())
+                if node_profile.unmeasured_fields
+            ),
+            assumed_energy=_describe_assumed_energy([node_profile for _, node_profile in sorted(profiles_by_node.items())]),
         )
 
-    def memory_sentence(self) -> str:
+    def describe_shortage(self) -> str:
         """Why nothing fits, with the numbers: '{task} needs 900 MB, largest free is 512 MB on pi-1'."""
-        options = [option for option in self.options if self._fronts_fit(option)]
+        options = [option for option in self.options if self._data_tasks_fit(option)]
         if not options:
-            role, need = min(((self._front(option)) for option in self.options), key=lambda item: item[1])
-            return short_of_memory(role, need, [place for place in self.roster if place.memory_bytes is not None and place.memory_bytes < need])
-        tight = [task for task in self.tasks if not self.open[task.task]]
-        task = (tight or self.tasks)[0]
+            role, needed_bytes = min(((self._data_worker_need(option)) for option in self.options), key=lambda item: item[1])
+            return describe_memory_shortage(
+                role, needed_bytes, [profile for profile in self.roster if profile.memory_bytes is not None and profile.memory_bytes < needed_bytes]
+            )
+        unplaceable = [task for task in self.tasks if not self.candidates_by_task[task.task]]
+        task = (unplaceable or self.tasks)[0]
         option = min(options, key=lambda option: option.memory.get(task.role.name, 0))
-        largest = max(self.everywhere, key=_free)
-        if not tight and len(self.tasks) > 1:
-            need = worker_bytes(option.memory.get(each.role.name, 0) for each in self.tasks)
-            return short_of_memory(", ".join(each.task for each in self.tasks) + " together", need, [largest])
-        return short_of_memory(task.task, self._need(option, {task.task: largest}, largest), [largest])
+        largest = max(self.all_candidates, key=_free_memory_sort_key)
+        if not unplaceable and len(self.tasks) > 1:
+            needed_bytes = worker_bytes(option.memory.get(each.role.name, 0) for each in self.tasks)
+            return describe_memory_shortage(", ".join(each.task for each in self.tasks) + " together", needed_bytes, [largest])
+        return describe_memory_shortage(task.task, self._needed_bytes(option, {task.task: largest}, largest), [largest])
 
 
-def short_of_memory(what: str, need: int, places: Sequence[Place]) -> str:
-    largest = max(places, key=_free)
-    return f"{what} needs {need / 1e6:.0f} MB, largest free is {(largest.memory_bytes or 0) / 1e6:.0f} MB on {largest.node}"
+def describe_memory_shortage(task_name: str, needed_bytes: int, profiles: Sequence[NodeProfile]) -> str:
+    largest = max(profiles, key=_free_memory_sort_key)
+    return f"{task_name} needs {needed_bytes / 1e6:.0f} MB, largest free is {(largest.memory_bytes or 0) / 1e6:.0f} MB on {largest.node}"
 
 
-UNITS: Final = {"idle_w": "W idle", "core_w": "W more while computing", "byte_j": "J per byte"}
+ENERGY_UNITS: Final = {"idle_w": "W idle", "core_w": "W more while computing", "byte_j": "J per byte"}
 
 
-def _assumed(places: Sequence[Place]) -> tuple[str, ...]:
+def _describe_assumed_energy(profiles: Sequence[NodeProfile]) -> tuple[str, ...]:
     """Nodes with the same figure together."""
     nodes: dict[str, list[str]] = {}
-    for name, unit in UNITS.items():
-        for place in places:
-            if name in place.assumed:
-                nodes.setdefault(f"{getattr(place, name):g} {unit}", []).append(place.node)
-    return tuple(f"{figure}: {listed(names, 6)}" for figure, names in nodes.items())
+    for name, unit in ENERGY_UNITS.items():
+        for profile in profiles:
+            if name in profile.assumed_energy_fields:
+                nodes.setdefault(f"{getattr(profile, name):g} {unit}", []).append(profile.node)
+    return tuple(f"{assumption}: {format_list(names, 6)}" for assumption, names in nodes.items())
 
 
-def _free(place: Place) -> tuple[int, str]:
-    return place.memory_bytes or 0, place.node
+def _free_memory_sort_key(profile: NodeProfile) -> tuple[int, str]:
+    return profile.memory_bytes or 0, profile.node

@@ -6,17 +6,17 @@ from msgspec import UNSET
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.inputs import FlowerStrategy
-from fog_common.wire.text import listed
+from fog_common.wire.text import format_list
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.jobs.job_table import Entry
+from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.jobs.worker_reports import workers_of
-from fog_coordinator.state.nodes.node_table import Registry
-from fog_learning.job.flower import call_text, checked_arguments, strategy_text
+from fog_coordinator.state.nodes.node_table import NodeTable
+from fog_learning.job.flower import describe_strategy, format_call, validate_arguments
 from fog_learning.job.sections import job_spec
 from fog_learning.validation.flower_app import with_flower_strategy
 
 
-def take_flower_strategy(entry: Entry, registry: Registry) -> str | None:
+def apply_flower_strategy(entry: JobEntry, node_table: NodeTable) -> str | None:
     """Add the strategy that the nodes report to a job that is about to begin, and have its workers replaced.
 
     Returns:
@@ -26,7 +26,7 @@ def take_flower_strategy(entry: Entry, registry: Registry) -> str | None:
         ConfigError: The nodes disagree, or report a strategy that cannot run.
     """
     job, file = entry.job, entry.file
-    if file.learner is UNSET or not file.learner.flower or (strategy := _agreed(job, registry)) is None:
+    if file.learner is UNSET or not file.learner.flower or (strategy := _agreed_strategy(job, node_table)) is None:
         return None
     try:
         amended = with_flower_strategy(file, strategy)
@@ -35,23 +35,23 @@ def take_flower_strategy(entry: Entry, registry: Registry) -> str | None:
     if amended is None:
         return None
     entry.replace_spec(job_spec(amended))
-    job.stale = {name: worker.incarnation for name, worker in workers_of(job, registry).items()}
-    return f"the workers start again with the ServerApp's strategy, {strategy_text(amended)}"
+    job.stale_incarnations = {name: worker.incarnation for name, worker in workers_of(job, node_table).items()}
+    return f"the workers start again with the ServerApp's strategy, {describe_strategy(amended)}"
 
 
-def strategy_note(entry: Entry) -> str:
+def strategy_suffix(entry: JobEntry) -> str:
     """Return the end of the line with which a job begins."""
-    return f", with the strategy {strategy_text(entry.file)}" if entry.file.learner and entry.file.learner.flower else ""
+    return f", with the strategy {describe_strategy(entry.file)}" if entry.file.learner and entry.file.learner.flower else ""
 
 
-def _agreed(job: Job, registry: Registry) -> FlowerStrategy | None:
+def _agreed_strategy(job: Job, node_table: NodeTable) -> FlowerStrategy | None:
     """Nodes that do not run the app, and older ones, report none."""
     groups: list[tuple[FlowerStrategy, list[str]]] = []
-    for name, worker in workers_of(job, registry).items():
+    for name, worker in workers_of(job, node_table).items():
         if worker.examples is None or (strategy := worker.examples.flower) is UNSET:
             continue
         try:
-            checked_arguments(strategy)
+            validate_arguments(strategy)
         except ConfigError as error:
             raise ConfigError(f"{name}: {error}") from None
         if (nodes := next((nodes for other, nodes in groups if other == strategy), None)) is None:
@@ -59,6 +59,6 @@ def _agreed(job: Job, registry: Registry) -> FlowerStrategy | None:
         else:
             nodes.append(name)
     if len(groups) > 1:
-        each = "; ".join(f"{call_text(strategy.name, strategy.arguments)} on {listed(nodes, 4)}" for strategy, nodes in groups[:4])
-        raise ConfigError(f"the ServerApp builds different strategies on the nodes: {each}; let it depend on the run config alone")
+        details = "; ".join(f"{format_call(strategy.name, strategy.arguments)} on {format_list(nodes, 4)}" for strategy, nodes in groups[:4])
+        raise ConfigError(f"the ServerApp builds different strategies on the nodes: {details}; let it depend on the run config alone")
     return groups[0][0] if groups else None

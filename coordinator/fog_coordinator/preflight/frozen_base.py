@@ -9,42 +9,42 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.wire.control.messages import WorkerState
-from fog_common.wire.text import listed
+from fog_common.wire.text import format_list
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import READY, workers_of
-from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.nodes.node_table import NodeTable
 
-SAME_BASE = "write the initial weights with `fogctl models init` and name that file in model.weights"
+SAME_BASE_REMEDY = "write the initial weights with `fogctl models init` and name that file in model.weights"
 
 
-def agree_on_base(job: Job, registry: Registry) -> str:
+def agree_on_base(job: Job, node_table: NodeTable) -> str:
     """Mark a job that is about to begin, if all its ready workers have the same frozen base. Returns a line for the job's log, or ''."""
     nodes: dict[str, list[str]] = {}
-    for name, worker in workers_of(job, registry).items():
+    for name, worker in workers_of(job, node_table).items():
         if worker.phase == READY:
-            nodes.setdefault(worker.frozen or "", []).append(name)
+            nodes.setdefault(worker.frozen_digest or "", []).append(name)
     if job.inputs is None or not any(nodes):
         return ""
     if "" in nodes:
         return (
-            f"whole models are sent, because no frozen base is known on {listed(nodes[''], 4)}; upgrade foglearn there, and if model.weights "
+            f"whole models are sent, because no frozen base is known on {format_list(nodes[''], 4)}; upgrade foglearn there, and if model.weights "
             "is a file of `fogctl models init`, write it again"
         )
     if len(nodes) > 1:
-        bases = "; ".join(f"{digest} on {listed(names, 4)}" for digest, names in list(nodes.items())[:4])
-        return f"whole models are sent, because the nodes' frozen bases differ ({bases}); to send only what is trained, {SAME_BASE}"
+        bases = "; ".join(f"{digest} on {format_list(names, 4)}" for digest, names in list(nodes.items())[:4])
+        return f"whole models are sent, because the nodes' frozen bases differ ({bases}); to send only what is trained, {SAME_BASE_REMEDY}"
     (digest,) = nodes
     job.inputs = replace(job.inputs, frozen=digest)
     return f"the frozen base {digest} is the same on all nodes: only the trained weights are sent"
 
 
-def other_base(job: Job, worker: WorkerState) -> str | None:
+def base_mismatch(job: Job, worker: WorkerState) -> str | None:
     """Return why a worker that joined late lacks the job's frozen base, or None if it has it."""
-    if job.inputs is None or job.inputs.frozen is UNSET or worker.frozen == job.inputs.frozen:
+    if job.inputs is None or job.inputs.frozen is UNSET or worker.frozen_digest == job.inputs.frozen:
         return None
     if job.spec["method"].get("layers"):  # such a job leaves nothing out, and has the digest only for its result
         return None
     return (
-        f"its frozen base is {worker.frozen or 'unknown'}, but the job began with {job.inputs.frozen}; give it the same foglearn, module and "
-        f"files and restart its agent. If it is another kind of processor, {SAME_BASE}, then submit again"
+        f"its frozen base is {worker.frozen_digest or 'unknown'}, but the job began with {job.inputs.frozen}; give it the same foglearn, module and "
+        f"files and restart its agent. If it is another kind of processor, {SAME_BASE_REMEDY}, then submit again"
     )

@@ -8,17 +8,17 @@ from typing import Literal
 from msgspec import Struct
 
 from fog_common.wire.api.states import OFFLINE
-from fog_coordinator.preflight.consistency import misfit, unequal
+from fog_coordinator.preflight.consistency import consistency_problem, late_worker_problem
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import READY, REFUSED, worker_of
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.nodes.node_table import Registry
-from fog_coordinator.state.problem_texts import mistakes
+from fog_coordinator.state.nodes.node_table import NodeTable
+from fog_coordinator.state.problem_texts import merge_similar_problems
 from fog_coordinator.state.timeouts import Rules
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.rounds.quorum_and_deadline import needed
+from fog_learning.protocols.rounds.quorum_and_deadline import quorum_size
 
-Lack = Literal[
+WaitReason = Literal[
     "absent",  # the node was never seen, is offline or drains
     "unheard",  # no heartbeat of the node came yet
     "start",  # the worker is not started yet
@@ -28,23 +28,23 @@ Lack = Literal[
 ]
 
 
-class Pending(Struct, frozen=True):
+class PendingNode(Struct, frozen=True):
     """A node for whose answer a job waits."""
 
     node: str
-    lack: Lack
+    wait_reason: WaitReason
     since: float
 
     @property
     def online(self) -> bool:
         """Whether the node will answer by itself."""
-        return self.lack != "absent"
+        return self.wait_reason != "absent"
 
 
-def lacking(job: Job, node: Node) -> Lack | None:
+def wait_reason_of(job: Job, node: Node) -> WaitReason | None:
     """Why the job's worker on a node that is not offline cannot begin; None: it can."""
     worker = worker_of(job, node)
-    if node.held:
+    if node.awaits_heartbeat:
         return "unheard"
     if worker is None:
         return "start"
@@ -52,44 +52,44 @@ def lacking(job: Job, node: Node) -> Lack | None:
         return "anew"
     if worker.phase == REFUSED:
         return "refused"
-    return None if worker.phase == READY and not misfit(job, worker) else "worker"
+    return None if worker.phase == READY and not late_worker_problem(job, worker) else "worker"
 
 
-def preflight(job: Job, registry: Registry) -> tuple[list[Pending], list[str]]:
+def preflight(job: Job, node_table: NodeTable) -> tuple[list[PendingNode], list[str]]:
     """(nodes whose worker has not answered yet, problems of workers as lines for a person)."""
-    pending: list[Pending] = []
+    pending: list[PendingNode] = []
     refusals: list[tuple[str, str]] = []
     for name in sorted(job.participants()):
-        node = registry.get(name)
+        node = node_table.get(name)
         if node is None or node.state == OFFLINE or node.leaving:
-            pending.append(Pending(name, "absent", node.since if node is not None and not node.online else job.since))
+            pending.append(PendingNode(name, "absent", node.since if node is not None and not node.online else job.since))
             continue
-        lack = lacking(job, node)
-        if lack == "refused":
+        wait_reason = wait_reason_of(job, node)
+        if wait_reason == "refused":
             refusals += [(name, text) for text in node.workers[job.id].problems or ("refused without a reason",)]
-        elif lack is not None:
-            pending.append(Pending(name, lack, node.since if lack == "unheard" else job.since))
-    problems = mistakes(refusals)
-    if not pending and not problems and (clash := unequal(job, registry)):
-        problems.append(clash)
+        elif wait_reason is not None:
+            pending.append(PendingNode(name, wait_reason, node.since if wait_reason == "unheard" else job.since))
+    problems = merge_similar_problems(refusals)
+    if not pending and not problems and (mismatch := consistency_problem(job, node_table)):
+        problems.append(mismatch)
     return pending, problems
 
 
-def deserted(job: Job, registry: Registry) -> str | None:
+def all_workers_failed_reason(job: Job, node_table: NodeTable) -> str | None:
     """Why a running job cannot go on: the agents of all nodes with data have given its workers up. None while one of them has not."""
     reasons: list[tuple[str, str]] = []
-    for seat in job.seats:
-        if seat.movable:
+    for assignment in job.assignments:
+        if assignment.movable:
             continue
-        node = registry.get(seat.node)
+        node = node_table.get(assignment.node)
         worker = worker_of(job, node)
         if node is None or not node.online or worker is None or not worker.given_up:
             return None
         reasons += [(node.node, text) for text in worker.problems]
-    return "; ".join(mistakes(reasons)) or None
+    return "; ".join(merge_similar_problems(reasons)) or None
 
 
-def missing(now: float, job: Job, file: JobFile, pending: Iterable[Pending], rules: Rules) -> tuple[str, ...] | None:
+def skippable_nodes(now: float, job: Job, file: JobFile, pending: Iterable[PendingNode], rules: Rules) -> tuple[str, ...] | None:
     """Nodes without which the job begins: with a quorum below 1, nodes that only own data, if they are absent or have not become ready for
     long. None: the job waits."""
     absent = list(pending)
@@ -99,9 +99,9 @@ def missing(now: float, job: Job, file: JobFile, pending: Iterable[Pending], rul
     needs_all = (
         file.stragglers.quorum >= 1.0
         or any(item.online and now - item.since < rules.prepare_s for item in absent)
-        or any(seat.movable and seat.node in names for seat in job.seats)
+        or any(assignment.movable and assignment.node in names for assignment in job.assignments)
     )
     passed = sum(name not in names for name in job.roster)
-    if needs_all or not names <= {*job.roster} or passed < needed(file.stragglers.quorum, len(job.roster)):
+    if needs_all or not names <= {*job.roster} or passed < quorum_size(file.stragglers.quorum, len(job.roster)):
         return None
     return tuple(sorted(names))

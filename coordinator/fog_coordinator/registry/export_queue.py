@@ -11,11 +11,11 @@ from msgspec import Struct
 
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.serving.deployment import Export
-from fog_coordinator.state.effects import CheckModel, EffectQueue, Row, Tables
+from fog_coordinator.state.effects import CheckModel, EffectQueue, JournalRow, JournalTables
 
 RETRY_S: Final = 5.0
 """Time for which a failure of this machine is the answer; then a new wish starts a new attempt."""
-MOST_FAILURES: Final = 100
+MAX_REMEMBERED_FAILURES: Final = 100
 
 
 class CheckOutcome(Struct, frozen=True):
@@ -26,14 +26,14 @@ class CheckOutcome(Struct, frozen=True):
     """None also for the sound result of a user's own module."""
     card: ModelCard | None = None
     """Of a pushed result."""
-    why: str = ""
+    reason: str = ""
 
 
 class CheckQueue:
     """The checks that wait or run, in order, and the reasons of those that have failed lately."""
 
-    def __init__(self, tables: Tables, out: EffectQueue) -> None:
-        self._out = out
+    def __init__(self, tables: JournalTables, effects: EffectQueue) -> None:
+        self._effects = effects
         self._checks = {int(key[0]): msgspec.json.decode(body, type=CheckModel) for key, body in tables.get("checks", [])}
         self._failures: dict[tuple[str, int, str], tuple[str, float]] = {}
         """CheckModel.subject -> (reason, time until which it holds). Not in the journal: another installation may succeed."""
@@ -47,9 +47,9 @@ class CheckQueue:
         return next(iter(self), None)
 
     def has(self, check: CheckModel) -> bool:
-        return any((other.subject, other.claimed) == (check.subject, check.claimed) for other in self)
+        return any((other.subject, other.claimed_export) == (check.subject, check.claimed_export) for other in self)
 
-    def failure(self, check: CheckModel) -> str | None:
+    def recent_failure(self, check: CheckModel) -> str | None:
         """Why the same check has just failed; None if it has not."""
         return self._failures.get(check.subject, (None, 0.0))[0]
 
@@ -59,25 +59,25 @@ class CheckQueue:
             return
         number = max(self._checks, default=0) + 1
         self._checks[number] = check
-        self._out.write(Row("checks", (number,), msgspec.json.encode(check)))
+        self._effects.write(JournalRow("checks", (number,), msgspec.json.encode(check)))
 
     def finish(self, now: float, outcome: CheckOutcome) -> None:
         """The running check has ended."""
         number = next(iter(self._checks))
         check = self._checks.pop(number)
         self._started = False
-        self._out.write(Row("checks", (number,), None))
+        self._effects.write(JournalRow("checks", (number,), None))
         self._failures.pop(check.subject, None)
-        if outcome.verdict != "sound" and check.claimed is None:
-            self._failures[check.subject] = (outcome.why, now + RETRY_S if outcome.verdict == "unknown" and check.number else inf)
-            if len(self._failures) > MOST_FAILURES:
+        if outcome.verdict != "sound" and check.claimed_export is None:
+            self._failures[check.subject] = (outcome.reason, now + RETRY_S if outcome.verdict == "unknown" and check.number else inf)
+            if len(self._failures) > MAX_REMEMBERED_FAILURES:
                 del self._failures[next(iter(self._failures))]
 
-    def start(self) -> None:
+    def start_next(self) -> None:
         """Run the first check, unless it runs. Call it between events, because an effect ends the journal's transaction."""
         if self._checks and not self._started:
             self._started = True
-            self._out.emit(next(iter(self)))
+            self._effects.emit(next(iter(self)))
 
     def on_timer(self, now: float) -> None:
         self._failures = {subject: failure for subject, failure in self._failures.items() if now < failure[1]}

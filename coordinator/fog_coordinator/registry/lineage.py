@@ -14,12 +14,12 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from fog_common.privacy.composition import combined
+from fog_common.privacy.composition import combine_accounts
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.security.privacy import JobPrivacy, LineageAccount
 from fog_common.wire.text import printable
 from fog_coordinator.registry.registry import ModelRegistry
-from fog_coordinator.state.jobs.privacy_spent import own_account, with_lineage
+from fog_coordinator.state.jobs.privacy_spent import single_job_account, with_lineage
 
 
 class _Parent(NamedTuple):
@@ -35,25 +35,25 @@ def inherited_account(spec: Mapping[str, Any], models: ModelRegistry) -> Lineage
     parents, counted = deque(_parents(spec)), set[str]()
     while parents:
         parent = parents.popleft()
-        name, version = printable(parent.reference, 64), _find(parent, models)
+        name, version = printable(parent.reference, 64), _find_version(parent, models)
         if ":" not in parent.reference or (version is not None and version.card is None):
             accounts.append(LineageAccount(public=(name,)))
         elif version is None:
             accounts.append(LineageAccount(unprotected=(f"{name} (not in the registry)",)))
         elif version.ref not in counted:
             assert version.card is not None
-            card, older = version.card, list(_parents(_spec_of(version)))
+            card, grandparents = version.card, list(_parents(_spec_of(version)))
             counted.add(version.ref)
-            accounts.append(card.lineage or own_account(card.privacy))
+            accounts.append(card.lineage or single_job_account(card.privacy))
             if card.lineage:  # it includes these, which a loop's job may name again in each cycle
-                counted.update(found.ref for each in older if (found := _find(each, models)) is not None)
+                counted.update(found.ref for grandparent in grandparents if (found := _find_version(grandparent, models)) is not None)
             else:
-                parents.extend(older)
+                parents.extend(grandparents)
             if not (card.privacy and card.privacy.unit):
                 accounts.append(LineageAccount(unprotected=(f"{name} (trained without DP)",)))
             elif card.privacy.simulated:
                 accounts.append(LineageAccount(unprotected=(f"{name} (simulated)",)))
-    return combined(*accounts) if accounts else UNSET
+    return combine_accounts(*accounts) if accounts else UNSET
 
 
 def version_privacy(version: ModelVersion, models: ModelRegistry) -> JobPrivacy | UnsetType:
@@ -62,7 +62,7 @@ def version_privacy(version: ModelVersion, models: ModelRegistry) -> JobPrivacy 
         return UNSET
     if card.lineage or not (inherited := inherited_account(_spec_of(version), models)):
         return card.privacy
-    return with_lineage(card.privacy, combined(inherited, own_account(card.privacy)))
+    return with_lineage(card.privacy, combine_accounts(inherited, single_job_account(card.privacy)))
 
 
 def with_version_privacy(version: ModelVersion, models: ModelRegistry) -> ModelVersion:
@@ -82,12 +82,12 @@ def _parents(spec: Mapping[str, Any]) -> Iterator[_Parent]:
         yield _Parent(retrain["model"], retrain.get("source"))
     if model.get("weights"):
         yield _Parent(str(model["weights"]), model.get("weights_file", {}))
-    named, files = learner.get("weights") or (), learner.get("weight_files")
-    for reference in map(str, named if isinstance(named, list | tuple) else [named]):
+    references, files = learner.get("weights") or (), learner.get("weight_files")
+    for reference in map(str, references if isinstance(references, list | tuple) else [references]):
         yield _Parent(reference, files.get(reference, {}) if isinstance(files, dict) else {})
 
 
-def _find(parent: _Parent, models: ModelRegistry) -> ModelVersion | None:
+def _find_version(parent: _Parent, models: ModelRegistry) -> ModelVersion | None:
     name, _, number = parent.reference.partition(":")
     version = models.get(name, int(number)) if number.isdecimal() and len(number) < 10 else None
     return version if version is not None and parent.file in (None, msgspec.to_builtins(version.source)) else None

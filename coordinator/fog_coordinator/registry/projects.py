@@ -11,52 +11,54 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.files.projects import LearnerFiles, job_learner_files, job_projects
 from fog_common.wire.serving.deployment import StoredFile
-from fog_coordinator.files.stored_files import Holdings
+from fog_coordinator.files.stored_files import StoredFiles
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.state.jobs.job_table import JobTable
-from fog_learning.job.base_weights import pinned_base
+from fog_learning.job.base_weights import pinned_base_files
 from fog_learning.job.pretrained import is_pretrained
 
 
-def check_files(spec: Mapping[str, Any], files: Holdings) -> None:
+def check_files(spec: Mapping[str, Any], files: StoredFiles) -> None:
     """Raise ConfigError unless the projects and the base weights of a new job are here."""
-    for section, code in job_projects(spec).items():
-        if code.shipped is not None and not files.has(code.shipped.file):
-            raise ConfigError(f"{section}: the coordinator does not have project {code.shipped.title}; submit a job file from the project's folder")
-    if lost := next((name for name, file in job_bases(spec).items() if not files.has(file)), ""):
-        raise ConfigError(f"weights: the coordinator does not have the file of {lost}; push it again")
+    for section, project in job_projects(spec).items():
+        if project.shipped is not None and not files.has(project.shipped.file):
+            raise ConfigError(
+                f"{section}: the coordinator does not have project {project.shipped.title}; submit a job file from the project's folder"
+            )
+    if missing := next((name for name, file in job_base_weights(spec).items() if not files.has(file)), ""):
+        raise ConfigError(f"weights: the coordinator does not have the file of {missing}; push it again")
 
 
-def project_digests(book: JobTable, models: ModelRegistry) -> Iterator[str]:
+def project_digests(job_table: JobTable, models: ModelRegistry) -> Iterator[str]:
     """List the archives that stay: those of results and their exports, and of jobs until they are removed, so that a second try uploads nothing."""
-    mended = ({"learner": section} for version in models for section in (version.exported_with or {}).values())
-    specs = (*(job.spec for job in book.jobs), *mended)
-    projects = (*(code for spec in specs for code in _of_job(spec).values()), *map(_of_result, models))
-    return (code.shipped.file.digest for code in projects if code.shipped is not None)
+    export_specs = ({"learner": section} for version in models for section in (version.exported_with or {}).values())
+    specs = (*(job.spec for job in job_table.jobs), *export_specs)
+    projects = (*(project for spec in specs for project in _job_projects_or_empty(spec).values()), *map(_result_learner_files, models))
+    return (project.shipped.file.digest for project in projects if project.shipped is not None)
 
 
-def job_bases(spec: Mapping[str, Any]) -> dict[str, StoredFile]:
+def job_base_weights(spec: Mapping[str, Any]) -> dict[str, StoredFile]:
     """Return the base weights that a submitted job reads, by `NAME:N`."""
     try:
-        return pinned_base(spec.get("model", {})) | job_learner_files(spec).weight_files
+        return pinned_base_files(spec.get("model", {})) | job_learner_files(spec).weight_files
     except ConfigError:
         return {}
 
 
-def result_bases(version: ModelVersion) -> list[str]:
+def result_base_weights(version: ModelVersion) -> list[str]:
     """List `NAME:N` of the base weights that a result needs, because it holds only what was trained."""
     card = version.card
-    partial = [str(card.model.get("weights"))] if card is not None and card.seed is not UNSET and "weights_file" in card.model else []
+    base_references = [str(card.model.get("weights"))] if card is not None and card.seed is not UNSET and "weights_file" in card.model else []
     if card is not None and is_pretrained(card.model):
-        partial.append(str(card.model.get("source")))
-    return [name for name in (*partial, *_of_result(version).weight_files) if name != version.ref]
+        base_references.append(str(card.model.get("source")))
+    return [name for name in (*base_references, *_result_learner_files(version).weight_files) if name != version.ref]
 
 
-def _of_result(version: ModelVersion) -> LearnerFiles:
-    return _of_job({"learner": version.card and version.card.learner}).get("learner", LearnerFiles())
+def _result_learner_files(version: ModelVersion) -> LearnerFiles:
+    return _job_projects_or_empty({"learner": version.card and version.card.learner}).get("learner", LearnerFiles())
 
 
-def _of_job(spec: Mapping[str, Any]) -> dict[str, LearnerFiles]:
+def _job_projects_or_empty(spec: Mapping[str, Any]) -> dict[str, LearnerFiles]:
     try:
         return job_projects(spec)
     except ConfigError:  # the card of a pushed file, or a job that a node has brought back, may hold anything

@@ -14,23 +14,23 @@ from fog_common.wire.api.models import ModelVersion, Provenance, files_of
 from fog_common.wire.api.requests import PushModel, RemoveModel
 from fog_common.wire.serving.deployment import Export, StoredFile
 from fog_common.wire.text import printable
-from fog_coordinator.files.stored_files import Holdings
+from fog_coordinator.files.stored_files import StoredFiles
 from fog_coordinator.registry.export_queue import CheckOutcome
 from fog_coordinator.registry.lineage import inherited_account
-from fog_coordinator.registry.model_card import card
-from fog_coordinator.registry.registry import ModelRegistry, check_of, needs_torch
+from fog_coordinator.registry.model_card import build_model_card
+from fog_coordinator.registry.registry import ModelRegistry, export_check_for, needs_torch
 from fog_coordinator.registry.result_files import ResultFiles
 from fog_coordinator.registry.version_uses import model_uses
-from fog_coordinator.security.audit import Audit
+from fog_coordinator.security.audit import AuditTrail
 from fog_coordinator.security.operators import Operators
 from fog_coordinator.state.effects import EffectQueue
-from fog_coordinator.state.jobs.job_table import Entry, JobTable
-from fog_coordinator.state.nodes.node_table import Registry
-from fog_learning.core.source_contributions import without_parts
+from fog_coordinator.state.jobs.job_table import JobEntry, JobTable
+from fog_coordinator.state.nodes.node_table import NodeTable
+from fog_learning.core.source_contributions import without_breakdowns
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.registry_model import registered_model
 
-ADOPTION_S: Final = 300.0
+ADOPTION_GRACE_S: Final = 300.0
 """Time after a start in which the versions from before it stay: nodes may still bring a job that the journal lacks, and that serves one."""
 DATA_KEYS: Final = (
     "name",
@@ -58,48 +58,52 @@ class Registrar:
     def __init__(
         self,
         models: ModelRegistry,
-        book: JobTable,
-        nodes: Registry,
-        files: Holdings,
-        audit: Audit,
+        job_table: JobTable,
+        nodes: NodeTable,
+        files: StoredFiles,
+        audit: AuditTrail,
         operators: Operators,
-        out: EffectQueue,
+        effects: EffectQueue,
         *,
-        keep: int | None,
+        keep_versions: int | None,
         on_export: Callable[[float], None],
     ) -> None:
         """keep: see Rules.keep; None keeps all versions. on_export: called with the time when an export was made or has failed."""
-        self._models, self._book, self._nodes, self._files = models, book, nodes, files
-        self._audit, self._operators, self._out = audit, operators, out
-        self._keep, self._on_export = keep, on_export
-        self._spared = {version.ref for version in models}
-        self._spared_until: float | None = None
-        files.claims.append(self._digests)
-        for job in book.jobs:  # those of older releases have no account
-            job.inherited = job.inherited or inherited_account(job.spec, models)
+        self._models, self._job_table, self._nodes, self._files = models, job_table, nodes, files
+        self._audit, self._operators, self._effects = audit, operators, effects
+        self._keep_versions, self._on_export = keep_versions, on_export
+        self._protected_refs = {version.ref for version in models}
+        self._protected_until: float | None = None
+        files.claims.append(self._needed_digests)
+        for job in job_table.jobs:  # those of older releases have no account
+            job.inherited_privacy = job.inherited_privacy or inherited_account(job.spec, models)
 
     def add(self, now: float, version: ModelVersion) -> ModelVersion:
         """Give a version its number, and remove those that it pushes out."""
-        served = [number for job in self._book.jobs for name, number in job.model_versions() if name == version.name]
+        served = [number for job in self._job_table.jobs for name, number in job.model_versions() if name == version.name]
         version = self._models.add(replace(version, created_at=now), after=max(served, default=0))
-        if self._keep is not None:
-            self._prune(now, version, self._keep)
+        if self._keep_versions is not None:
+            self._prune(now, version, self._keep_versions)
         return version
 
-    def on_result(self, now: float, entry: Entry, files: ResultFiles) -> None:
+    def on_result(self, now: float, entry: JobEntry, files: ResultFiles) -> None:
         """The files are stored. No effect is emitted, so that the rows share one transaction with the end of the job."""
         job = entry.job
         if files.model is not None:
-            version = self.add(now, replace(_version_of(entry, files.model), provenance=self._base_provenance(entry)))
+            version = self.add(now, replace(_version_from_result(entry, files.model), provenance=self._base_provenance(entry)))
             job.registered_as = version.number
-            self._out.write(entry.log.add(now, f"its model is {version.ref} in the registry"))
-        job.own = files.own
-        if job.own_digests:
-            self._out.write(entry.log.add(now, f"its result has the personalised models of {len(job.own_digests)} of {len(job.own)} nodes"))
+            self._effects.write(entry.log.add(now, f"its model is {version.ref} in the registry"))
+        job.personalised_models = files.personalised
+        if job.personalised_digests:
+            self._effects.write(
+                entry.log.add(
+                    now, f"its result has the personalised models of {len(job.personalised_digests)} of {len(job.personalised_models)} nodes"
+                )
+            )
         for export in files.exports:
             job.digest = ""  # the list of exports is not a model
-            if job.pinned is not None and (exported := self._models.get(*job.pinned)) is not None:
-                self._take_export(exported, export, entry)
+            if job.pinned_model is not None and (exported := self._models.get(*job.pinned_model)) is not None:
+                self._accept_export(exported, export, entry)
 
     def on_checked(self, now: float, outcome: CheckOutcome) -> None:
         """The child process has ended."""
@@ -107,33 +111,33 @@ class Registrar:
         if check != self._models.checks.running:
             return  # a core before this one has asked for it
         if outcome.export is not None and not all(map(self._files.has, files_of(outcome.export))):
-            outcome = CheckOutcome(check, "unknown", why="one of its files is missing or damaged on the disk of the coordinator; try again")
+            outcome = CheckOutcome(check, "unknown", reason="one of its files is missing or damaged on the disk of the coordinator; try again")
         self._models.checks.finish(now, outcome)
         if not check.number:
             self._on_pushed(now, outcome)
         elif (version := self._models.get(check.name, check.number)) is not None:
-            self._models.set_export(version, check.precision, outcome.export or outcome.why, check.card)
+            self._models.set_export(version, check.precision, outcome.export or outcome.reason, check.card)
             self._on_export(now)
 
     def on_timer(self, now: float) -> None:
         self._models.checks.on_timer(now)
-        self._spared_until = self._spared_until or now + ADOPTION_S
-        if now >= self._spared_until:
-            self._spared.clear()
+        self._protected_until = self._protected_until or now + ADOPTION_GRACE_S
+        if now >= self._protected_until:
+            self._protected_refs.clear()
 
-    def _base_provenance(self, entry: Entry) -> Provenance | UnsetType:
+    def _base_provenance(self, entry: JobEntry) -> Provenance | UnsetType:
         if (section := pretrained_of(entry.file.model)) is None:
             return UNSET
         return next((version.provenance for version in self._models if version.source == section.pinned.file), UNSET)
 
-    def _take_export(self, version: ModelVersion, export: Export, entry: Entry) -> None:
+    def _accept_export(self, version: ModelVersion, export: Export, entry: JobEntry) -> None:
         user = entry.job.user
         if export.precision == "float32" and not needs_torch(version) and export.exit_table is None:
             self._models.export(version, "float32")  # the coordinator can write this one, so it takes no node's word for it
         elif not self._operators.may_change(user, version.user):
             self._models.set_export(version, export.precision, f"operator {user!r} may export its own versions only")
         else:
-            self._models.checks.add(replace(check_of(version, export), card=_exporting_card(version, entry)))
+            self._models.checks.add(replace(export_check_for(version, export), card=_card_for_export(version, entry)))
 
     def _on_pushed(self, now: float, outcome: CheckOutcome) -> None:
         check = outcome.check
@@ -148,43 +152,45 @@ class Registrar:
             )
             self.add(now, version)
         else:
-            self._audit.refused(now, check.user, PushModel.verb, check.name, outcome.why)
+            self._audit.record_refusal(now, check.user, PushModel.command, check.name, outcome.reason)
 
-    def _prune(self, now: float, newest: ModelVersion, keep: int) -> None:
+    def _prune(self, now: float, newest: ModelVersion, keep_versions: int) -> None:
         """Each operator's versions count apart, or one could delete those of another by pushing."""
-        used = model_uses(self._book, self._nodes, self._models)
-        own = [version for version in self._models.versions(newest.name) if version.user == newest.user]
-        for version in own[:-keep]:
-            if not (version.tags or version.ref in used or version.ref in self._spared):
+        uses = model_uses(self._job_table, self._nodes, self._models)
+        user_versions = [version for version in self._models.versions(newest.name) if version.user == newest.user]
+        for version in user_versions[:-keep_versions]:
+            if not (version.tags or version.ref in uses or version.ref in self._protected_refs):
                 self._models.remove(version.name, version.number)
-                self._audit.changed(now, COORDINATOR, "", RemoveModel.verb, f"{version.ref} keep={keep}")
+                self._audit.record_change(now, COORDINATOR, "", RemoveModel.command, f"{version.ref} keep={keep_versions}")
 
-    def _digests(self) -> Iterator[str]:
+    def _needed_digests(self) -> Iterator[str]:
         """Of the files that must stay. A record that cannot be read may name any file."""
         if self._models.unreadable:
             yield from self._files.store.names()
         yield from (file.digest for version in self._models for file in version.files)
-        for job in (entry.job for entry in self._book.live):  # the version's export may have been replaced since
-            served = (file for held in job.serving.held for file in files_of(held.export)) if job.serving is not None else ()
+        for job in (entry.job for entry in self._job_table.live):  # the version's export may have been replaced since
+            served = (
+                (file for served_version in job.serving.all_versions for file in files_of(served_version.export)) if job.serving is not None else ()
+            )
             yield from (file.digest for file in (*job.files, *served))
-        yield from (digest for job in self._book.jobs for digest in job.own_digests)
+        yield from (digest for job in self._job_table.jobs for digest in job.personalised_digests)
         for check in self._models.checks:
-            yield from (file.digest for file in (check.source, *(files_of(check.claimed) if check.claimed else ())))
+            yield from (file.digest for file in (check.source, *(files_of(check.claimed_export) if check.claimed_export else ())))
 
 
-def _exporting_card(version: ModelVersion, entry: Entry) -> ModelCard | None:
+def _card_for_export(version: ModelVersion, entry: JobEntry) -> ModelCard | None:
     """The version's card, with the Learner that this job has run."""
-    wanted = registered_model(entry.file)
-    if version.card is None or wanted is None or wanted.card is None:
+    requested = registered_model(entry.file)
+    if version.card is None or requested is None or requested.card is None:
         return version.card
-    return replace(version.card, learner=wanted.card.learner)
+    return replace(version.card, learner=requested.card.learner)
 
 
-def _version_of(entry: Entry, source: StoredFile) -> ModelVersion:
+def _version_from_result(entry: JobEntry, source: StoredFile) -> ModelVersion:
     job, retrain = entry.job, entry.file.retrain
-    numbers, reads_data = without_parts(job.numbers), entry.method.reads_data and entry.file.learner is UNSET
+    metrics, reads_data = without_breakdowns(job.metrics), entry.method.reads_data and entry.file.learner is UNSET
     reads_data &= not retrain or retrain.old_rows > 0
-    headline = {figure.name: numbers[figure.name] for figure in entry.method.headline_of(entry.file) if figure.name in numbers}
+    primary_metrics = {metric.name: metrics[metric.name] for metric in entry.method.headline_of(entry.file) if metric.name in metrics}
     return ModelVersion(
         name=job.name,
         source=source,
@@ -194,9 +200,9 @@ def _version_of(entry: Entry, source: StoredFile) -> ModelVersion:
         data=entry.file.data.name if reads_data else "",
         data_keys={key: value for key, value in job.spec.get("data", {}).items() if key in DATA_KEYS and reads_data},
         seed=entry.file.seed,
-        rounds=entry.history.newest,
-        metrics=headline | numbers,
-        card=card(entry),
+        rounds=entry.history.newest_round,
+        metrics=primary_metrics | metrics,
+        card=build_model_card(entry),
         parent=retrain.model if retrain else UNSET,
         reason=printable(retrain.reason, 500) if retrain else UNSET,
     )

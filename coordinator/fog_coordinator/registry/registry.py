@@ -15,54 +15,54 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import LATEST, ModelVersion, split_reference
 from fog_common.wire.serving.deployment import Export, Precision
 from fog_coordinator.registry.export_queue import CheckQueue
-from fog_coordinator.registry.version_records import VersionRecord, loaded_records, record_row
-from fog_coordinator.state.effects import CheckModel, EffectQueue, Tables
-from fog_learning.models import MODELS, needs_node
+from fog_coordinator.registry.version_records import VersionRecord, load_records, record_row
+from fog_coordinator.state.effects import CheckModel, EffectQueue, JournalTables
+from fog_learning.models import MODELS, needs_torch_to_export
 
-MOST_REMOVED: Final = 100
+MAX_TOMBSTONES: Final = 100
 """Records of removed versions that a name keeps, so that an older journal does not bring them back."""
 
 
-class NoExport(Struct, frozen=True):
+class MissingExport(Struct, frozen=True):
     """Why a version lacks an export, and what to do, for a person."""
 
-    why: str
+    reason: str
     pending: bool = False
     """It is being written or checked; jobs are looked at again when that ends."""
 
 
-def only_code(version: ModelVersion) -> str:
+def module_only_message(version: ModelVersion) -> str:
     return f"{version.ref} is a module without weights; train it first, by a job with `model: {{module: {version.ref}}}`"
 
 
-def only_weights(version: ModelVersion) -> str:
+def weights_only_message(version: ModelVersion) -> str:
     return f"{version.ref} is base weights without a model; a job uses them with `weights: {version.ref}` in its section `model` or `learner`"
 
 
 def needs_torch(version: ModelVersion) -> bool:
     """Whether only a node can export it."""
-    return version.card is not None and (needs_node(version.card.model) or version.card.learner is not UNSET)
+    return version.card is not None and (needs_torch_to_export(version.card.model) or version.card.learner is not UNSET)
 
 
-def check_of(version: ModelVersion, claimed: Export | None = None) -> CheckModel:
-    return CheckModel(version.name, version.number, version.source, version.card, claimed)
+def export_check_for(version: ModelVersion, claimed_export: Export | None = None) -> CheckModel:
+    return CheckModel(version.name, version.number, version.source, version.card, claimed_export)
 
 
 class ModelRegistry:
     """All versions of all models. Each change is written to the journal."""
 
-    def __init__(self, tables: Tables, out: EffectQueue) -> None:
-        self._out = out
-        self.checks = CheckQueue(tables, out)
+    def __init__(self, tables: JournalTables, effects: EffectQueue) -> None:
+        self._effects = effects
+        self.checks = CheckQueue(tables, effects)
         self._records: dict[str, dict[int, VersionRecord]] = {}
         self.unreadable: dict[tuple[str, int], FormatError | None] = {}
         """(name, number) of versions whose record has an unknown format version (the error) or is damaged (None); it is left as it is."""
-        for name, number, record, differs in loaded_records(tables):
+        for name, number, record, copies_differ in load_records(tables):
             self._records.setdefault(name, {})[number] = record if isinstance(record, VersionRecord) else VersionRecord(0, None)
             if not isinstance(record, VersionRecord):
                 self.unreadable[name, number] = record
-            elif differs:
-                out.write(record_row(name, number, record))
+            elif copies_differ:
+                effects.write(record_row(name, number, record))
 
     def __iter__(self) -> Iterator[ModelVersion]:
         return (version for name in self._records for version in self.versions(name))
@@ -76,105 +76,107 @@ class ModelRegistry:
         return record.version if record is not None else None
 
     def was_removed(self, name: str, number: int) -> bool:
-        return number <= self._last(name) and self.get(name, number) is None and (name, number) not in self.unreadable
+        return number <= self._last_number(name) and self.get(name, number) is None and (name, number) not in self.unreadable
 
     def resolve(self, reference: str) -> ModelVersion:
         """The version that `NAME[:N|:TAG]` names now. ConfigError, which says what there is."""
-        name, which = split_reference(reference)
+        name, selector = split_reference(reference)
         versions = self.versions(name)
-        lost_tag = isinstance(which, str) and which != LATEST and not any(which in version.tags for version in versions)
+        is_unknown_tag = isinstance(selector, str) and selector != LATEST and not any(selector in version.tags for version in versions)
         for model, number in sorted(self.unreadable):
-            if model == name and (which == number or lost_tag or (which == LATEST and all(version.number < number for version in versions))):
-                raise ConfigError(self._why_unreadable(name, number))
+            if model == name and (
+                selector == number or is_unknown_tag or (selector == LATEST and all(version.number < number for version in versions))
+            ):
+                raise ConfigError(self._unreadable_reason(name, number))
         if not versions and name in MODELS:
             raise ConfigError(f"{name} is an architecture (`fogctl models show {name}`); trained models have their job's name (`fogctl model list`)")
         if not versions:
             names = sorted({version.name for version in self})
-            none = "the registry is empty; a finished job or `fogctl model push` adds a version"
-            raise ConfigError(f"model {name!r}: {config.suggest(name, names, 'model') if names else none}")
+            empty_message = "the registry is empty; a finished job or `fogctl model push` adds a version"
+            raise ConfigError(f"model {name!r}: {config.unknown_name_message(name, names, 'model') if names else empty_message}")
         for version in reversed(versions):
-            if which in (LATEST, version.number, *version.tags):
+            if selector in (LATEST, version.number, *version.tags):
                 return version
-        there = ", ".join(str(each) for version in versions for each in (version.number, *version.tags))
-        raise ConfigError(f"model {name!r} has no {'version' if isinstance(which, int) else 'tag'} {which}; it has {there}")
+        available = ", ".join(str(each) for version in versions for each in (version.number, *version.tags))
+        raise ConfigError(f"model {name!r} has no {'version' if isinstance(selector, int) else 'tag'} {selector}; it has {available}")
 
-    def export(self, version: ModelVersion, precision: Precision, start: bool = True) -> Export | NoExport:
+    def export(self, version: ModelVersion, precision: Precision, start: bool = True) -> Export | MissingExport:
         """The version's export, or why there is none. start: float32 is written if nobody has wanted it before."""
         if precision in version.exports:
             return version.exports[precision]
-        pending = NoExport(f"the coordinator is preparing the {precision} export of {version.ref}", pending=True)
-        if precision in self.pending(version):
+        pending = MissingExport(f"the coordinator is preparing the {precision} export of {version.ref}", pending=True)
+        if precision in self.pending_exports(version):
             return pending
         if version.module is not None:
-            return NoExport(only_code(version))
+            return MissingExport(module_only_message(version))
         if version.is_base:
-            return NoExport(only_weights(version))
+            return MissingExport(weights_only_message(version))
         if version.format == "onnx":
-            return NoExport(f"{version.ref} was pushed as ONNX and runs as it is; leave out the precision")
+            return MissingExport(f"{version.ref} was pushed as ONNX and runs as it is; leave out the precision")
         if precision != "float32" or needs_torch(version):
             failed = f" (the last one was refused: {version.failed[precision]})" if precision in version.failed else ""
-            return NoExport(
+            return MissingExport(
                 f"{version.ref} has no {precision} export{failed}; `fogctl model export {version.ref} --precision {precision}` makes it on a node"
             )
-        if why := self.checks.failure(check_of(version)):
-            return NoExport(f"{version.ref} cannot be exported: {why}")
+        if reason := self.checks.recent_failure(export_check_for(version)):
+            return MissingExport(f"{version.ref} cannot be exported: {reason}")
         if start:
-            self.checks.add(check_of(version))
+            self.checks.add(export_check_for(version))
         return pending
 
-    def pending(self, version: ModelVersion) -> tuple[Precision, ...]:
+    def pending_exports(self, version: ModelVersion) -> tuple[Precision, ...]:
         """Its exports that are being written or checked."""
         return tuple(check.precision for check in self.checks if (check.name, check.number) == (version.name, version.number))
 
-    def troubles(self) -> list[str]:
+    def problems(self) -> list[str]:
         """For a person."""
-        return [f"{self._why_unreadable(*key)}; until then no stored file is deleted" for key in sorted(self.unreadable)]
+        return [f"{self._unreadable_reason(*key)}; until then no stored file is deleted" for key in sorted(self.unreadable)]
 
     # -- changes -----------------------------------------------------------------------------
 
     def add(self, version: ModelVersion, after: int = 0) -> ModelVersion:
         """The version with the next number of its name. after: a number that is known to be taken."""
-        version = replace(version, number=max(self._last(version.name), after) + 1)
+        version = replace(version, number=max(self._last_number(version.name), after) + 1)
         if version.module is not None:
             version = replace(version, module=replace(version.module, version=version.number))
-        self._put(version.name, version.number, version)
+        self._write_record(version.name, version.number, version)
         return version
 
     def set_tags(self, version: ModelVersion, tags: tuple[str, ...]) -> None:
-        self._put(version.name, version.number, replace(version, tags=tags))
+        self._write_record(version.name, version.number, replace(version, tags=tags))
 
     def set_export(self, version: ModelVersion, precision: Precision, outcome: Export | str, card: ModelCard | None = None) -> None:
         """outcome: an export that has been checked, or why the attempt has failed; an earlier export then stays. card: with which it was made."""
         if isinstance(outcome, str):
             version = replace(version, failed={**version.failed, precision: outcome})
         else:
-            failed = {other: why for other, why in version.failed.items() if other != precision}
+            failed = {other: reason for other, reason in version.failed.items() if other != precision}
             version = replace(version, exports={**version.exports, precision: outcome}, failed=failed)
-            mended = {other: section for other, section in (version.exported_with or {}).items() if other != precision}
+            learner_overrides = {other: section for other, section in (version.exported_with or {}).items() if other != precision}
             if card is not None and card.learner and version.card is not None and card.learner != version.card.learner:
-                mended[precision] = card.learner
-            version = replace(version, exported_with=mended or UNSET)
-        self._put(version.name, version.number, version)
+                learner_overrides[precision] = card.learner
+            version = replace(version, exported_with=learner_overrides or UNSET)
+        self._write_record(version.name, version.number, version)
 
     def remove(self, name: str, number: int) -> None:
         """Its files go once nothing else names them. FormatError for a record of an unknown format version."""
         if self.unreadable.get((name, number)) is not None:
-            raise FormatError(self._why_unreadable(name, number))
-        for old in [other for other in self._records[name] if self.was_removed(name, other)][:-MOST_REMOVED]:
+            raise FormatError(self._unreadable_reason(name, number))
+        for old in [other for other in self._records[name] if self.was_removed(name, other)][:-MAX_TOMBSTONES]:
             del self._records[name][old]
-            self._out.write(record_row(name, old, None))
+            self._effects.write(record_row(name, old, None))
         self.unreadable.pop((name, number), None)
-        self._put(name, number, None)
+        self._write_record(name, number, None)
 
-    def _last(self, name: str) -> int:
+    def _last_number(self, name: str) -> int:
         return next(reversed(self._records.get(name, {})), 0)
 
-    def _put(self, name: str, number: int, version: ModelVersion | None) -> None:
+    def _write_record(self, name: str, number: int, version: ModelVersion | None) -> None:
         records = self._records.setdefault(name, {})
         records[number] = VersionRecord(records[number].revision + 1 if number in records else 1, version)
-        self._out.write(record_row(name, number, records[number]))
+        self._effects.write(record_row(name, number, records[number]))
 
-    def _why_unreadable(self, name: str, number: int) -> str:
+    def _unreadable_reason(self, name: str, number: int) -> str:
         if (error := self.unreadable[name, number]) is not None:
             return str(error)
         return (

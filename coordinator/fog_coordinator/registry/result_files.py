@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from typing import Final
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fog_common.errors import WireError
 from fog_common.runtime.effects import Result
 from fog_common.runtime.machine import Blob
 from fog_common.wire.api.models import files_of
-from fog_common.wire.control.personalised_models import OwnLack
+from fog_common.wire.control.personalised_models import MissingModelReason
 from fog_common.wire.serving.deployment import Export, StoredFile
 from fog_learning.core.method import EXPORTS, Method
 
@@ -24,34 +24,38 @@ class ResultFiles(Struct, frozen=True):
     model: StoredFile | None = None
     exports: tuple[Export, ...] = ()
     """As the node describes them; not checked yet."""
-    own: dict[int, Blob | OwnLack] = {}
+    personalised: dict[int, Blob | MissingModelReason] = field(default={}, name="own")
     """Slot -> its node's own model, or why it has none."""
 
     @property
     def digests(self) -> list[str]:
-        own = {model.digest for model in self.own.values() if isinstance(model, Blob)}
-        return sorted({file.digest for export in self.exports for file in files_of(export)} | ({self.model.digest} if self.model else set()) | own)
+        personalised_digests = {model.digest for model in self.personalised.values() if isinstance(model, Blob)}
+        return sorted(
+            {file.digest for export in self.exports for file in files_of(export)}
+            | ({self.model.digest} if self.model else set())
+            | personalised_digests
+        )
 
 
 def result_files(method: Method, result: Result, weights: str, contents: Mapping[str, memoryview]) -> ResultFiles:
     """weights: digest of the result's model, or ''. contents: digest -> bytes that came with it. WireError if the result is to be refused."""
     if any(blob.digest.startswith("~") for blob in result.refs.values()):
         raise WireError("one of its files has no digest")
-    if result.why:
+    if result.reason:
         return ResultFiles()
     if method.gives_exports:
-        return ResultFiles(exports=_exports(result, contents))
+        return ResultFiles(exports=_decode_exports(result, contents))
     return ResultFiles(StoredFile(weights, len(contents[weights])) if method.gives_model and weights in contents else None)
 
 
-def _exports(result: Result, contents: Mapping[str, memoryview]) -> tuple[Export, ...]:
+def _decode_exports(result: Result, contents: Mapping[str, memoryview]) -> tuple[Export, ...]:
     if not result.refs:  # the job was stopped before it had any
         return ()
-    listed = contents.get(result.refs[EXPORTS].digest) if EXPORTS in result.refs else None
-    if listed is None or len(listed) > MAX_DESCRIPTION_BYTES:
+    export_list = contents.get(result.refs[EXPORTS].digest) if EXPORTS in result.refs else None
+    if export_list is None or len(export_list) > MAX_DESCRIPTION_BYTES:
         raise WireError(f"its list of exports is missing, or longer than {MAX_DESCRIPTION_BYTES} B")
     try:
-        exports = msgspec.json.decode(listed, type=tuple[Export, ...])
+        exports = msgspec.json.decode(export_list, type=tuple[Export, ...])
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise WireError(f"its list of exports cannot be read: {str(error)[:200]}") from None
     if len({export.precision for export in exports}) < len(exports):

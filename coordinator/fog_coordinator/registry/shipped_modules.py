@@ -7,7 +7,7 @@ from fog_common.wire.files.modules import ShippedModule
 from fog_coordinator.registry.registry import ModelRegistry
 
 
-def named_module(models: ModelRegistry, reference: str) -> ShippedModule:
+def resolve_module(models: ModelRegistry, reference: str) -> ShippedModule:
     """The module that `NAME[:N|:TAG]` names now. ConfigError if there is none."""
     try:
         version = models.resolve(reference)
@@ -18,13 +18,13 @@ def named_module(models: ModelRegistry, reference: str) -> ShippedModule:
     return version.module
 
 
-def held_module(models: ModelRegistry, wanted: ShippedModule) -> ShippedModule:
+def find_registered_module(models: ModelRegistry, requested: ShippedModule) -> ShippedModule:
     """The newest module of that name with the same code, which may have been signed again. ConfigError if there is none."""
-    for version in reversed(models.versions(wanted.name)):
-        if version.module is not None and version.module.code == wanted.code:
+    for version in reversed(models.versions(requested.name)):
+        if version.module is not None and version.module.code_identity == requested.code_identity:
             return version.module
     raise ConfigError(
-        f"module {wanted.title} is not in the registry; add it: fogctl model push --module FILE.py --factory {wanted.factory} --name {wanted.name}"
+        f"module {requested.title} is not in the registry; add it: fogctl model push --module FILE.py --factory {requested.factory} --name {requested.name}"
     )
 
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from fog_common.compat.formats import FORMAT, FormatError, check_json_format
 from fog_common.wire.api.models import ModelVersion
-from fog_coordinator.state.effects import Row, Tables
+from fog_coordinator.state.effects import JournalRow, JournalTables
 
 VERSION_ROWS: Final = "versions"
 VERSION_COPIES: Final = "version_copies"
@@ -29,11 +29,11 @@ class VersionRecord(Struct, frozen=True):
     format: int = FORMAT
 
 
-def record_row(name: str, number: int, record: VersionRecord | None) -> Row:
-    return Row(VERSION_ROWS, (name, number), None if record is None else msgspec.json.encode(record))
+def record_row(name: str, number: int, record: VersionRecord | None) -> JournalRow:
+    return JournalRow(VERSION_ROWS, (name, number), None if record is None else msgspec.json.encode(record))
 
 
-def loaded_records(tables: Tables) -> Iterator[tuple[str, int, VersionRecord | FormatError | None, bool]]:
+def load_records(tables: JournalTables) -> Iterator[tuple[str, int, VersionRecord | FormatError | None, bool]]:
     """(name, number, the newer of row and copy, whether the two differ), in order. The record is None if neither can be read.
 
     It is the error if either has an unknown format version: the other one may be out of date, and must not replace it.
@@ -43,14 +43,14 @@ def loaded_records(tables: Tables) -> Iterator[tuple[str, int, VersionRecord | F
     for key in sorted({*rows, *copies}):
         name, number, bodies = str(key[0]), int(key[1]), dict.fromkeys([rows.get(key, b""), copies.get(key, b"")])
         try:
-            records = [record for body in bodies if (record := _decoded(body, f"{name}:{number}")) is not None]
+            records = [record for body in bodies if (record := _decode_record(body, f"{name}:{number}")) is not None]
         except FormatError as error:
             yield name, number, error, False
         else:
             yield name, number, max(records, key=lambda record: record.revision, default=None), len(bodies) > 1
 
 
-def _decoded(body: bytes, ref: str) -> VersionRecord | None:
+def _decode_record(body: bytes, ref: str) -> VersionRecord | None:
     check_json_format(f"the record of model {ref}", body)
     try:
         record = msgspec.json.decode(body, type=VersionRecord)

@@ -4,34 +4,34 @@ from __future__ import annotations
 
 from fog_common.wire.api.models import ModelUse, UsePurpose
 from fog_common.wire.files.modules import pinned_modules
-from fog_coordinator.registry.projects import job_bases, result_bases
+from fog_coordinator.registry.projects import job_base_weights, result_base_weights
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobTable
 from fog_coordinator.state.jobs.serving_reports import serving_state
-from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.nodes.node_table import NodeTable
 
 
-def model_uses(book: JobTable, nodes: Registry, models: ModelRegistry) -> dict[str, tuple[ModelUse, ...]]:
+def model_uses(job_table: JobTable, nodes: NodeTable, models: ModelRegistry) -> dict[str, tuple[ModelUse, ...]]:
     """`NAME:N` -> its uses by jobs that have not ended and, of a module or of base weights, by versions that were trained with it."""
     uses: dict[str, tuple[ModelUse, ...]] = {}
-    for job in (entry.job for entry in book.live):
+    for job in (entry.job for entry in job_table.live):
         for name, number in sorted(job.model_versions()):
-            states = {seat.node: serving_state(job, nodes.get(seat.node)) for seat in job.seats}
-            answering = tuple(sorted(node for node, state in states.items() if state is not None and state.answering == number))
-            uses[f"{name}:{number}"] = (*uses.get(f"{name}:{number}", ()), ModelUse(job=job.id, purpose=_purpose(job, number), nodes=answering))
-        for code in pinned_modules(job.spec).values():
-            uses[code.reference] = (*uses.get(code.reference, ()), ModelUse(job=job.id, purpose="code"))
-        for base in job_bases(job.spec):
+            states = {assignment.node: serving_state(job, nodes.get(assignment.node)) for assignment in job.assignments}
+            serving_nodes = tuple(sorted(node for node, state in states.items() if state is not None and state.active_version == number))
+            uses[f"{name}:{number}"] = (*uses.get(f"{name}:{number}", ()), ModelUse(job=job.id, purpose=_purpose(job, number), nodes=serving_nodes))
+        for module_pin in pinned_modules(job.spec).values():
+            uses[module_pin.reference] = (*uses.get(module_pin.reference, ()), ModelUse(job=job.id, purpose="code"))
+        for base in job_base_weights(job.spec):
             uses[base] = (*uses.get(base, ()), ModelUse(job=job.id, purpose="input"))
-    trained: dict[tuple[str, ...], list[ModelUse]] = {}
+    uses_by_module: dict[tuple[str, ...], list[ModelUse]] = {}
     for version in models:
-        for base in result_bases(version):
+        for base in result_base_weights(version):
             uses[base] = (*uses.get(base, ()), ModelUse(model=version.ref, purpose="input"))
         if (module := version.trained_module) is not None:
-            trained.setdefault((module.name, *module.code), []).append(ModelUse(model=version.ref, purpose="code"))
+            uses_by_module.setdefault((module.name, *module.code_identity), []).append(ModelUse(model=version.ref, purpose="code"))
     for version in models:
-        if version.module is not None and (users := trained.get((version.name, *version.module.code))):
+        if version.module is not None and (users := uses_by_module.get((version.name, *version.module.code_identity))):
             uses[version.ref] = (*uses.get(version.ref, ()), *users)
     return uses
 
@@ -40,6 +40,6 @@ def _purpose(job: Job, number: int) -> UsePurpose:
     if not job.serves:
         return "input"
     rollout = job.serving.rollout if job.serving is not None else None
-    if rollout is None or number == rollout.stable:
+    if rollout is None or number == rollout.stable_version:
         return "deployed"
-    return "candidate" if number == rollout.new else "way_back"
+    return "candidate" if number == rollout.new_version else "way_back"

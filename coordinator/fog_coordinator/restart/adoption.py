@@ -1,9 +1,9 @@
 """Jobs of which nodes know more than the coordinator, because its state was lost or replaced by an older copy. Pure.
 
-Such a job goes on as it is (`Desired.untouched`). The coordinator asks a node for the job's table, and takes it over once every node with a
+Such a job goes on as it is (`Desired.untouched_jobs`). The coordinator asks a node for the job's table, and takes it over once every node with a
 live task was heard of, so that no task seems lost; nodes that are away hold this up no longer than `silent_s` after the start.
 
-Few nodes have the whole table (ADR 23). If none of them shows it within SHOW_S, the part that another node shows replaces those rows of the older
+Few nodes have the whole table (ADR 23). If none of them shows it within TABLE_TIMEOUT_S, the part that another node shows replaces those rows of the older
 table that is here; a job that is unknown here waits for one of them.
 
 Nodes store their tables, so a job without workers is taken over too, as a paused one. They also keep the ends of their jobs, and one end
@@ -24,48 +24,48 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, WireError
 from fog_common.runtime.machine import Peer
-from fog_common.wire.api.states import CANCELLED, ENDED, PAUSED, PREPARING, RUNNING, UNKNOWN
+from fog_common.wire.api.states import CANCELLED, ENDED_STATES, PAUSED, PREPARING, RUNNING, UNKNOWN
 from fog_common.wire.control.messages import DesiredJob, Identify, Placement
-from fog_common.wire.control.retained_jobs import JobEnd, Pause
-from fog_common.wire.text import listed
+from fog_common.wire.control.retained_jobs import JobEnd, PauseRecord
+from fog_common.wire.text import format_list
 from fog_coordinator.fleet.fleet_state import FleetState
-from fog_coordinator.jobs.admission import mark_heirs, unadmitted
-from fog_coordinator.jobs.pausing import halt, resume
-from fog_coordinator.placement.eligible import role_needs
+from fog_coordinator.jobs.admission import mark_inheritable_tasks, unadmitted_nodes
+from fog_coordinator.jobs.pausing import mark_paused, resume
+from fog_coordinator.placement.eligible import memory_needs_by_role
 from fog_coordinator.planning.free_tasks import free_tasks
-from fog_coordinator.preflight.consistency import agree
-from fog_coordinator.preflight.vocabulary import note_layout
+from fog_coordinator.preflight.consistency import fix_shared_facts
+from fog_coordinator.preflight.vocabulary import recompute_layout
 from fog_coordinator.registry.lineage import inherited_account
-from fog_coordinator.restart.serving_adoption import adopt_cuts, adopted_serving
-from fog_coordinator.serving.members import add_seat, drop_seats
-from fog_coordinator.serving.segment_nodes import restore_rooms
-from fog_coordinator.serving.versions import cutting_of, restore_scales
-from fog_coordinator.state.effects import Tell
-from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.restart.serving_adoption import adopt_cuts, adopt_serving_state
+from fog_coordinator.serving.members import add_assignment, drop_assignments
+from fog_coordinator.serving.segment_nodes import restore_capacities
+from fog_coordinator.serving.versions import new_split_state, restore_scales
+from fog_coordinator.state.effects import SendToNode
+from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job, new_job
-from fog_coordinator.state.jobs.job_table import Entry
-from fog_coordinator.state.jobs.worker_reports import READY, note_saves
+from fog_coordinator.state.jobs.job_table import JobEntry
+from fog_coordinator.state.jobs.worker_reports import READY, record_checkpoints
 from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
 
-SHOW_S: Final = 10.0
+TABLE_TIMEOUT_S: Final = 10.0
 """Time in which a node shows a newer table that it claims to know."""
-MOST: Final = 10_000
+MAX_REMEMBERED: Final = 10_000
 """Names that are remembered, as nodes can make them up."""
-UNATTENDED: Final = "paused by the coordinator, which found no worker of it"
+NO_WORKER_REASON: Final = "paused by the coordinator, which found no worker of it"
 K = TypeVar("K")
 V = TypeVar("V")
 
 
 @dataclass(slots=True)
-class _Showing:
+class _PendingTables:
     """Tables of one serving job that wait for those of the other nodes which they name."""
 
     since: float
     submitted_at: float
     tables: dict[str, DesiredJob] = field(default_factory=dict)
-    awaited: set[str] = field(default_factory=set)
+    awaited_nodes: set[str] = field(default_factory=set)
 
 
 class Adoption:
@@ -73,294 +73,315 @@ class Adoption:
 
     def __init__(self, fleet_state: FleetState) -> None:
         self._fleet_state = fleet_state
-        self._asked: dict[tuple[str, bool], float] = {}
+        self._last_asked_at: dict[tuple[str, bool], float] = {}
         """(job, whether the node has only a part of its table) -> time of the last question for that; `job/node` if it serves."""
-        self._part_since: dict[str, float] = {}
+        self._partial_since: dict[str, float] = {}
         """Job -> time since which nodes show parts of a newer table, and none the whole."""
-        self._since: dict[tuple[str, str], float] = {}
+        self._first_asked_at: dict[tuple[str, str], float] = {}
         """(node, job) -> time of the first question for it since the node last showed it."""
-        self._showings: dict[str, _Showing] = {}
-        self.strange: dict[str, str] = {}
+        self._pending_tables: dict[str, _PendingTables] = {}
+        self.unadoptable: dict[str, str] = {}
         """Job that cannot be taken over -> reason, for a person."""
 
-    def ask(self, now: float, node: Node) -> None:
+    def request_tables(self, now: float, node: Node) -> None:
         """Ask the node for the tables of jobs of which it knows more, one node at a time; of a job that serves, every node."""
-        book, rules = self._fleet_state.book, self._fleet_state.rules
+        job_table, rules = self._fleet_state.job_table, self._fleet_state.rules
         for worker in node.workers.values():
-            if worker.phase == READY and (entry := book.get(worker.job)) is not None and 0 < worker.view <= entry.job.view:
-                entry.abreast.add(node.node)
-        jobs, claims = [], self._fleet_state.desk.claims(node)
-        for job in self._fleet_state.desk.untouched(node):
-            serves = job in self._showings or (job in book and book[job].job.serves)
-            question = (f"{job}/{node.node}" if serves else job, claims[job].partial)
-            if now - self._asked.get(question, float("-inf")) < rules.resend_s:
+            if worker.phase == READY and (entry := job_table.get(worker.job)) is not None and 0 < worker.view <= entry.job.view:
+                entry.up_to_date_nodes.add(node.node)
+        jobs, reported_jobs = [], self._fleet_state.desired_state.reported_jobs(node)
+        for job in self._fleet_state.desired_state.jobs_to_adopt(node):
+            serves = job in self._pending_tables or (job in job_table and job_table[job].job.serves)
+            request_key = (f"{job}/{node.node}" if serves else job, reported_jobs[job].partial_table)
+            if now - self._last_asked_at.get(request_key, float("-inf")) < rules.resend_s:
                 continue
             jobs.append(job)
-            _note(self._asked, question, now)
-            if (entry := book.get(job)) is None:
+            _remember(self._last_asked_at, request_key, now)
+            if (entry := job_table.get(job)) is None:
                 continue
-            if (since := self._since.get((node.node, job))) is None:
-                _note(self._since, (node.node, job), now)
-            elif now - since > SHOW_S:
-                entry.doubted.add(node.node)  # the job does not wait for it any more
+            if (since := self._first_asked_at.get((node.node, job))) is None:
+                _remember(self._first_asked_at, (node.node, job), now)
+            elif now - since > TABLE_TIMEOUT_S:
+                entry.distrusted_nodes.add(node.node)  # the job does not wait for it any more
         if jobs:
-            self._fleet_state.out.emit(Tell(node.node, node.profile.site, Identify(tuple(jobs))))
+            self._fleet_state.effects.emit(SendToNode(node.node, node.profile.site, Identify(tuple(jobs))))
 
-    def take_ends(self, now: float, ends: Iterable[JobEnd]) -> None:
+    def on_job_ends(self, now: float, ends: Iterable[JobEnd]) -> None:
         """Take in the ends that a node keeps. What the journal says of a job stands, unless that came from a node too."""
         fleet_state = self._fleet_state
         for end in ends:
-            entry = fleet_state.book.get(end.job)
+            entry = fleet_state.job_table.get(end.job)
             job = entry.job if entry is not None and entry.job.submitted_at == end.submitted_at else None
-            heeded = (end.job, end.submitted_at) not in fleet_state.desk.ended if job is None else job.adopted and job.state not in ENDED
-            if not heeded or not fleet_state.desk.seal.has_made(end):
+            is_relevant = (
+                (end.job, end.submitted_at) not in fleet_state.desired_state.ended_jobs
+                if job is None
+                else job.adopted and job.state not in ENDED_STATES
+            )
+            if not is_relevant or not fleet_state.desired_state.table_mac.verify_job_end(end):
                 continue
             if job is None:
-                _note(fleet_state.desk.ended, (end.job, end.submitted_at), None)
+                _remember(fleet_state.desired_state.ended_jobs, (end.job, end.submitted_at), None)
             else:
-                fleet_state.end(now, job, CANCELLED, "it had ended before the journal was lost, and was taken over from a node that had missed that")
+                fleet_state.end_job(
+                    now, job, CANCELLED, "it had ended before the journal was lost, and was taken over from a node that had missed that"
+                )
 
-    def holders(self, name: str) -> list[Node]:
+    def nodes_with_job(self, name: str) -> list[Node]:
         """Nodes that run or hold a job that is not taken over."""
-        if name in self._fleet_state.book:
+        if name in self._fleet_state.job_table:
             return []
-        return [node for node in self._fleet_state.registry if name in self._fleet_state.desk.untouched(node)]
+        return [node for node in self._fleet_state.node_table if name in self._fleet_state.desired_state.jobs_to_adopt(node)]
 
-    def dismiss(self, name: str) -> bool:
+    def discard_job(self, name: str) -> bool:
         """End a job that nodes have and that is not taken over; False if there is none."""
-        desk, nodes = self._fleet_state.desk, self.holders(name)
+        desired_state, nodes = self._fleet_state.desired_state, self.nodes_with_job(name)
         for node in nodes:
-            _note(desk.ended, (name, desk.claims(node)[name].submitted_at), None)
-            desk.changed(node.node)
+            _remember(desired_state.ended_jobs, (name, desired_state.reported_jobs(node)[name].submitted_at), None)
+            desired_state.mark_changed(node.node)
         return bool(nodes)
 
-    def take(self, now: float, node: Node, tables: Iterable[DesiredJob], patient: bool) -> None:
+    def on_tables(self, now: float, node: Node, tables: Iterable[DesiredJob], in_grace_period: bool) -> None:
         """Take over tables that this node was asked for. patient: nodes that were not heard of yet may still come."""
         fleet_state = self._fleet_state
         for table in tables:
-            entry = fleet_state.book.get(table.job)
-            fits = fleet_state.desk.seal.fits(table)
-            if fits and entry is not None and table.placement.view > entry.job.view:
-                entry.doubted.discard(node.node)
-                self._since.pop((node.node, table.job), None)
-            if table.job not in fleet_state.desk.untouched(node):
+            entry = fleet_state.job_table.get(table.job)
+            is_authentic = fleet_state.desired_state.table_mac.verify(table)
+            if is_authentic and entry is not None and table.placement.view > entry.job.view:
+                entry.distrusted_nodes.discard(node.node)
+                self._first_asked_at.pop((node.node, table.job), None)
+            if table.job not in fleet_state.desired_state.jobs_to_adopt(node):
                 continue
-            if fits and entry is not None and entry.job.state in ENDED:
-                if table.submitted_at <= entry.job.submitted_at or table.job in fleet_state.ending:
+            if is_authentic and entry is not None and entry.job.state in ENDED_STATES:
+                if table.submitted_at <= entry.job.submitted_at or table.job in fleet_state.ending_jobs:
                     continue
-                fleet_state.remove(entry.job)  # this state is older than the removal that freed the name
-                fleet_state.book.forgotten.discard(table.job)
+                fleet_state.remove_job(entry.job)  # this state is older than the removal that freed the name
+                fleet_state.job_table.forgotten.discard(table.job)
                 entry = None
             live = (peer.node for peer in table.placement.tasks if peer.live)
-            if not fits:
-                why = "its table was not made by this coordinator; the one that made it had another password at the broker, or ran another version"
-                _note(self.strange, table.job, why)
-            elif entry is None and fleet_state.book.is_older(table.submitted_at, fleet_state.rules.keep_jobs):
-                fleet_state.book.forgotten.add(table.job)
-                fleet_state.desk.changed(node.node)
+            if not is_authentic:
+                reason = "its table was not made by this coordinator; the one that made it had another password at the broker, or ran another version"
+                _remember(self.unadoptable, table.job, reason)
+            elif entry is None and fleet_state.job_table.would_be_pruned(table.submitted_at, fleet_state.rules.keep_jobs):
+                fleet_state.job_table.forgotten.add(table.job)
+                fleet_state.desired_state.mark_changed(node.node)
             elif entry is not None and entry.job.submitted_at != table.submitted_at:  # an earlier job of this name: its worker ends
                 entry.job.view = max(entry.job.view, table.placement.view)
                 fleet_state.raise_view(now, entry.job, f"{node.node} still ran an earlier job of this name")
-                if fleet_state.desk.claims(node)[table.job].view > entry.job.view:
-                    entry.doubted.add(node.node)
-            elif not (idle := self._is_idle(table)) and (strangers := unadmitted(fleet_state.registry, live)):
-                _note(self.strange, table.job, f"it is taken over when an operator has admitted or revoked {listed(strangers)}")
-                self._since.pop((node.node, table.job), None)
-            elif table.deployment is not None and not idle:
-                self._take_row(now, node, table)
+                if fleet_state.desired_state.reported_jobs(node)[table.job].view > entry.job.view:
+                    entry.distrusted_nodes.add(node.node)
+            elif not (should_pause := self._should_pause(table)) and (unadmitted_names := unadmitted_nodes(fleet_state.node_table, live)):
+                _remember(self.unadoptable, table.job, f"it is taken over when an operator has admitted or revoked {format_list(unadmitted_names)}")
+                self._first_asked_at.pop((node.node, table.job), None)
+            elif table.deployment is not None and not should_pause:
+                self._on_serving_table(now, node, table)
             elif entry is not None and table.placement.view <= entry.job.view:  # an old table: what the node says of its view is not true
-                entry.doubted.add(node.node)
+                entry.distrusted_nodes.add(node.node)
             elif table.placement.partial and table.deployment is None:
-                self._take_part(now, node, table, patient)
-            elif not patient or self._all_heard(table, idle):
+                self._on_partial_table(now, node, table, in_grace_period)
+            elif not in_grace_period or self._have_all_reported(table, should_pause):
                 self._adopt(now, node.node, table)
 
-    def _is_idle(self, table: DesiredJob) -> bool:
+    def _should_pause(self, table: DesiredJob) -> bool:
         """Whether the job is to be paused. Without a worker it may have been paused or stopped while this node was away, so a person decides.
 
         A job that serves runs on: its entries answer by their stored tables, also if they are away and only a helper shows its own.
         """
         if table.pause is not UNSET:
             return True
-        entry = self._fleet_state.book.get(table.job)
+        entry = self._fleet_state.job_table.get(table.job)
         if table.deployment is not None or table.placement.stop or (entry is not None and entry.job.state != PAUSED):
             return False
-        return not any(node.online and not node.held and table.job in node.workers for node in self._fleet_state.registry)
+        return not any(node.online and not node.awaits_heartbeat and table.job in node.workers for node in self._fleet_state.node_table)
 
-    def _take_part(self, now: float, node: Node, table: DesiredJob, patient: bool) -> None:
+    def _on_partial_table(self, now: float, node: Node, table: DesiredJob, in_grace_period: bool) -> None:
         """A node has shown a part of a newer table: it counts once the whole does not come."""
-        fleet_state, part = self._fleet_state, table.placement
-        _note(self._part_since, table.job, self._part_since.get(table.job, now))
-        if patient or now - self._part_since[table.job] <= SHOW_S:
+        fleet_state, partial_table = self._fleet_state, table.placement
+        _remember(self._partial_since, table.job, self._partial_since.get(table.job, now))
+        if in_grace_period or now - self._partial_since[table.job] <= TABLE_TIMEOUT_S:
             return
-        entry = fleet_state.book.get(table.job)
-        if entry is not None and entry.job.seats and (whole := _merged(fleet_state.desk.placement(entry.job), part)) is not None:
-            self._adopt(now, node.node, replace(table, placement=whole))
+        entry = fleet_state.job_table.get(table.job)
+        if (
+            entry is not None
+            and entry.job.assignments
+            and (full_table := _merge_tables(fleet_state.desired_state.placement(entry.job), partial_table)) is not None
+        ):
+            self._adopt(now, node.node, replace(table, placement=full_table))
             return
-        keepers = [*(peer.node for peer in part.tasks if peer.task == part.root), *filter(None, [part.buddies.get(part.root)])]
-        _note(self.strange, table.job, f"it is taken over when {' or '.join(keepers)} is back with its table and its model")
+        full_table_nodes = [
+            *(peer.node for peer in partial_table.tasks if peer.task == partial_table.root),
+            *filter(None, [partial_table.buddies.get(partial_table.root)]),
+        ]
+        _remember(self.unadoptable, table.job, f"it is taken over when {' or '.join(full_table_nodes)} is back with its table and its model")
         if entry is not None:
-            entry.doubted.add(node.node)
+            entry.distrusted_nodes.add(node.node)
 
-    def _take_row(self, now: float, node: Node, table: DesiredJob) -> None:
+    def _on_serving_table(self, now: float, node: Node, table: DesiredJob) -> None:
         """A node has shown its part of a serving job."""
-        fleet_state, entry = self._fleet_state, self._fleet_state.book.get(table.job)
-        news = entry is None or table.placement.view > entry.job.view or fleet_state.desk.lacks_seat(entry.job, node.node)
-        if not news or [peer.node for peer in _own_rows(table)] != [node.node]:
+        fleet_state, entry = self._fleet_state, self._fleet_state.job_table.get(table.job)
+        is_newer = entry is None or table.placement.view > entry.job.view or fleet_state.desired_state.lacks_assignment(entry.job, node.node)
+        if not is_newer or [peer.node for peer in _receiver_rows(table)] != [node.node]:
             if entry is not None:
-                entry.doubted.add(node.node)
+                entry.distrusted_nodes.add(node.node)
             return
-        self._since.pop((node.node, table.job), None)
-        if not (tables := self._together(now, node, table)):
+        self._first_asked_at.pop((node.node, table.job), None)
+        if not (tables := self._collect_tables(now, node, table)):
             return
         several = len(tables) > 1
         if entry is None or entry.job.state != RUNNING:
-            first = min(tables, key=lambda name: _authority(tables[name]))
+            first = min(tables, key=lambda name: _authority_sort_key(tables[name]))
             self._adopt(now, first, tables.pop(first))
-        if tables and (entry := fleet_state.book.get(table.job)) is not None:
-            entry.shown |= tables
-            fleet_state.touch(now, entry.job)
+        if tables and (entry := fleet_state.job_table.get(table.job)) is not None:
+            entry.received_tables |= tables
+            fleet_state.schedule_reconcile(now, entry.job)
             if several:  # no Desired may leave in between
-                self.gather(now, entry)
+                self.adopt_serving_tables(now, entry)
 
-    def _together(self, now: float, node: Node, table: DesiredJob) -> dict[str, DesiredJob]:
-        """Node -> table, of all that were shown, once the nodes that they name have shown theirs or SHOW_S are over; until then {}."""
-        showing = self._showings.get(table.job)
-        if showing is None or showing.submitted_at != table.submitted_at:
-            showing = self._showings[table.job] = _Showing(now, table.submitted_at)
-        first = not showing.tables
-        showing.tables[node.node] = table
-        showing.awaited.update(peer.node for peer in table.placement.tasks if peer.live and peer.node not in showing.tables)
-        showing.awaited.discard(node.node)
-        if now - showing.since <= SHOW_S and any(self._may_show(name, table.job) for name in showing.awaited):
-            for other in self.holders(table.job) if first else ():  # their next heartbeats may come after SHOW_S
+    def _collect_tables(self, now: float, node: Node, table: DesiredJob) -> dict[str, DesiredJob]:
+        """Node -> table, of all that were shown, once the nodes that they name have shown theirs or TABLE_TIMEOUT_S are over; until then {}."""
+        pending = self._pending_tables.get(table.job)
+        if pending is None or pending.submitted_at != table.submitted_at:
+            pending = self._pending_tables[table.job] = _PendingTables(now, table.submitted_at)
+        is_first = not pending.tables
+        pending.tables[node.node] = table
+        pending.awaited_nodes.update(peer.node for peer in table.placement.tasks if peer.live and peer.node not in pending.tables)
+        pending.awaited_nodes.discard(node.node)
+        if now - pending.since <= TABLE_TIMEOUT_S and any(self._may_send_table(name, table.job) for name in pending.awaited_nodes):
+            for other in self.nodes_with_job(table.job) if is_first else ():  # their next heartbeats may come after TABLE_TIMEOUT_S
                 if other.online and other is not node:
-                    self.ask(now, other)
+                    self.request_tables(now, other)
             return {}
-        return self._showings.pop(table.job).tables
+        return self._pending_tables.pop(table.job).tables
 
-    def _may_show(self, name: str, job: str) -> bool:
-        node = self._fleet_state.registry.get(name)
-        return node is None or node.state == UNKNOWN or (node.online and (node.held or job in self._fleet_state.desk.untouched(node)))
+    def _may_send_table(self, name: str, job: str) -> bool:
+        node = self._fleet_state.node_table.get(name)
+        return (
+            node is None
+            or node.state == UNKNOWN
+            or (node.online and (node.awaits_heartbeat or job in self._fleet_state.desired_state.jobs_to_adopt(node)))
+        )
 
-    def gather(self, now: float, entry: Entry) -> None:
+    def adopt_serving_tables(self, now: float, entry: JobEntry) -> None:
         """Take over the rows that nodes of a serving job have shown, all at once."""
-        shown, entry.shown = entry.shown, {}
-        if shown and entry.job.state == RUNNING:
-            for table in sorted(shown.values(), key=_authority):
-                _seat_row(now, entry.job, table, entry.file, entry.method)
+        received_tables, entry.received_tables = entry.received_tables, {}
+        if received_tables and entry.job.state == RUNNING:
+            for table in sorted(received_tables.values(), key=_authority_sort_key):
+                _adopt_serving_row(now, entry.job, table, entry.file, entry.method)
             restore_scales(entry.job.serving, self._fleet_state.models)
-            restore_rooms(entry.job, self._fleet_state.registry)
-            self._fleet_state.log(now, entry.job, f"taken over from {listed(sorted(shown))}")
-            if any(table.deployment is not None and table.deployment.active.split is not None for table in shown.values()):
+            restore_capacities(entry.job, self._fleet_state.node_table)
+            self._fleet_state.log(now, entry.job, f"taken over from {format_list(sorted(received_tables))}")
+            if any(table.deployment is not None and table.deployment.active.split is not None for table in received_tables.values()):
                 entry.job.view += 1  # helpers and entries have more rows, which a host reads only under a new view
-            self._fleet_state.desk.forget_tables(entry.job)
-            self._fleet_state.index(now, entry.job)
-            self._fleet_state.write(entry.job)
+            self._fleet_state.desired_state.forget_tables(entry.job)
+            self._fleet_state.reindex_job(now, entry.job)
+            self._fleet_state.write_job(entry.job)
 
-    def unknown(self, node: Node) -> list[str]:
+    def describe_unknown_jobs(self, node: Node) -> list[str]:
         """Jobs that the coordinator does not know and a node runs or holds, one line each, for a person."""
-        jobs = [job for job in self._fleet_state.desk.untouched(node) if job not in self._fleet_state.book] if node.online else []
+        jobs = [job for job in self._fleet_state.desired_state.jobs_to_adopt(node) if job not in self._fleet_state.job_table] if node.online else []
         lines = {job: f"{'runs' if job in node.workers else 'holds'} {job}, which this coordinator does not know" for job in jobs}
         return [
-            f"{line}: {self.strange[job]}; `fogctl job cancel {job} --discard` ends it" if job in self.strange else f"{line} yet"
+            f"{line}: {self.unadoptable[job]}; `fogctl job cancel {job} --discard` ends it" if job in self.unadoptable else f"{line} yet"
             for job, line in lines.items()
         ]
 
-    def _all_heard(self, table: DesiredJob, idle: bool) -> bool:
+    def _have_all_reported(self, table: DesiredJob, should_pause: bool) -> bool:
         """Whether every node with a live task of the table has said what it runs; of an idle job, every node with a task."""
-        nodes = [self._fleet_state.registry.get(peer.node) for peer in table.placement.tasks if peer.live or idle]
-        return all(node is not None and node.online and not node.held for node in nodes)
+        nodes = [self._fleet_state.node_table.get(peer.node) for peer in table.placement.tasks if peer.live or should_pause]
+        return all(node is not None and node.online and not node.awaits_heartbeat for node in nodes)
 
     def _adopt(self, now: float, node: str, table: DesiredJob) -> None:
         fleet_state, name = self._fleet_state, table.job
         try:
-            file, method = fleet_state.check(table.spec)
+            file, method = fleet_state.check_job(table.spec)
         except ConfigError as error:
-            _note(self.strange, name, f"this version cannot read its job file: {error}")
+            _remember(self.unadoptable, name, f"this version cannot read its job file: {error}")
             return
         try:
-            table = replace(table, inputs=fleet_state.desk.keys.opened(table))
+            table = replace(table, inputs=fleet_state.desired_state.job_keys.decrypt_inputs(table))
         except WireError:
-            _note(self.strange, name, "its vocabulary was sealed by a coordinator with another key")
+            _remember(self.unadoptable, name, "its vocabulary was sealed by a coordinator with another key")
             return
-        self.strange.pop(name, None)
-        self._part_since.pop(name, None)
-        entry, idle = fleet_state.book.get(name), self._is_idle(table)
+        self.unadoptable.pop(name, None)
+        self._partial_since.pop(name, None)
+        entry, should_pause = fleet_state.job_table.get(name), self._should_pause(table)
         if entry is None:
-            entry = fleet_state.book.add(_job_from_table(now, table, file, method))
-            entry.job.inherited = inherited_account(table.spec, fleet_state.models)
+            entry = fleet_state.job_table.add(_job_from_table(now, table, file, method))
+            entry.job.inherited_privacy = inherited_account(table.spec, fleet_state.models)
             fleet_state.log(now, entry.job, f"taken over from {node}: this coordinator did not know it")
         else:
             fleet_state.log(now, entry.job, f"placement taken over from {node}: this coordinator had an older one")
         job = entry.job
-        asked = job.stop  # by a person or a budget, while the newer table was not here yet
-        seat_tasks(now, job, table, file, method)
+        stop_reason = job.stop_reason  # by a person or a budget, while the newer table was not here yet
+        adopt_assignments(now, job, table, file, method)
         restore_scales(job.serving, fleet_state.models)
-        restore_rooms(job, fleet_state.registry)
-        job.tops[node] = max(job.tops.get(node, 0), table.floor)
-        if idle:
-            _pause(now, job, Pause(age_s=job.age_s(now)) if table.pause is UNSET else table.pause, fleet_state)
-        entry.index()
-        for other in fleet_state.registry:
+        restore_capacities(job, fleet_state.node_table)
+        job.max_incarnations[node] = max(job.max_incarnations.get(node, 0), table.min_incarnation)
+        if should_pause:
+            _pause(now, job, PauseRecord(age_s=job.age_s(now)) if table.pause is UNSET else table.pause, fleet_state)
+        entry.invalidate_index()
+        for other in fleet_state.node_table:
             if other.online and name in other.workers:
-                note_saves(entry, other.node, None, other.workers[name])
-        agree(job, fleet_state.registry)
-        note_layout(entry)
-        fleet_state.desk.forget_tables(job)
-        fleet_state.index(now, job)
-        fleet_state.write(job)
-        fleet_state.touch(now, job)
-        if asked and job.under_way:
-            fleet_state.stop(now, job, asked)
+                record_checkpoints(entry, other.node, None, other.workers[name])
+        fix_shared_facts(job, fleet_state.node_table)
+        recompute_layout(entry)
+        fleet_state.desired_state.forget_tables(job)
+        fleet_state.reindex_job(now, job)
+        fleet_state.write_job(job)
+        fleet_state.schedule_reconcile(now, job)
+        if stop_reason and job.under_way:
+            fleet_state.stop_job(now, job, stop_reason)
             if job.state == PAUSED:
                 resume(now, job, fleet_state, "resumed to deliver its model")
-        fleet_state.admit_soon(now)
+        fleet_state.schedule_admission(now)
         if job.serving is not None:
             self._end_superseded(now, job.serving.model)
 
     def _end_superseded(self, now: float, model: str) -> None:
         """A model has one serving job at a time, so all but the last had ended when that was submitted."""
-        jobs = [entry.job for entry in self._fleet_state.book.live if entry.job.serves and entry.job.pinned and entry.job.pinned[0] == model]
+        jobs = [
+            entry.job
+            for entry in self._fleet_state.job_table.live
+            if entry.job.serves and entry.job.pinned_model and entry.job.pinned_model[0] == model
+        ]
         jobs.sort(key=lambda job: job.submitted_at)
         for job in jobs[:-1]:
-            self._fleet_state.stop(now, job, f"the later job {jobs[-1].id} serves {model}")
+            self._fleet_state.stop_job(now, job, f"the later job {jobs[-1].id} serves {model}")
 
 
-def _note(known: dict[K, V], key: K, value: V) -> None:
+def _remember(cache: dict[K, V], key: K, value: V) -> None:
     """Remember something of a name, the last MOST of them."""
-    known.pop(key, None)
-    known[key] = value
-    if len(known) > MOST:
-        del known[next(iter(known))]
+    cache.pop(key, None)
+    cache[key] = value
+    if len(cache) > MAX_REMEMBERED:
+        del cache[next(iter(cache))]
 
 
-def _pause(now: float, job: Job, pause: Pause, fleet_state: FleetState) -> None:
+def _pause(now: float, job: Job, pause: PauseRecord, fleet_state: FleetState) -> None:
     """Pause a job that has just got its table. The view stays, so that any later table of a node still counts."""
     if job.under_way:
         job.started_at, job.paused_s = now - pause.age_s, 0.0
-    job.tops |= {node: max(top, job.tops.get(node, 0)) for node, top in pause.stale.items()}
-    for task, places in pause.saves.items():
-        job.saves[task] = {node: labels for node, labels in places.items() if node not in fleet_state.revocations}
-        for node in job.saves[task]:
-            job.saved_on.setdefault(node, set()).add(task)
+    job.max_incarnations |= {node: max(incarnation, job.max_incarnations.get(node, 0)) for node, incarnation in pause.stale_incarnations.items()}
+    for task, labels_by_node in pause.checkpoints.items():
+        job.checkpoints[task] = {node: labels for node, labels in labels_by_node.items() if node not in fleet_state.revocations}
+        for node in job.checkpoints[task]:
+            job.checkpointed_tasks.setdefault(node, set()).add(task)
     job.adopted_round = pause.round
-    halt(now, job, pause.why or UNATTENDED)
-    fleet_state.log(now, job, job.why)
+    mark_paused(now, job, pause.reason or NO_WORKER_REASON)
+    fleet_state.log(now, job, job.reason)
 
 
-def _authority(table: DesiredJob) -> tuple[int, bool]:
+def _authority_sort_key(table: DesiredJob) -> tuple[int, bool]:
     """Sorts first the table that says which version a job serves: the newest, and a helper's before that of an entry, which may be on trial."""
-    return -table.placement.view, table.deployment is None or not table.deployment.segment
+    return -table.placement.view, table.deployment is None or not table.deployment.is_helper
 
 
-def _merged(old: Placement, part: Placement) -> Placement | None:
+def _merge_tables(old: Placement, partial_table: Placement) -> Placement | None:
     """A whole table out of an older one and a part of a newer one, under a view of its own; None if a slot in between is in neither."""
-    rows = {peer.task: peer for peer in (*old.tasks, *part.tasks)}
+    rows = {peer.task: peer for peer in (*old.tasks, *partial_table.tasks)}
     slots = {peer.slot for peer in rows.values() if peer.slot >= 0}
     if slots != set(range(len(slots))):
         return None
-    return replace(part, view=part.view + 1, tasks=tuple(rows.values()), buddies=old.buddies | part.buddies, partial=False)
+    return replace(partial_table, view=partial_table.view + 1, tasks=tuple(rows.values()), buddies=old.buddies | partial_table.buddies, partial=False)
 
 
 def _job_from_table(now: float, table: DesiredJob, file: JobFile, method: Method) -> Job:
@@ -372,67 +393,71 @@ def _job_from_table(now: float, table: DesiredJob, file: JobFile, method: Method
     return job
 
 
-def seat_tasks(now: float, job: Job, table: DesiredJob, file: JobFile, method: Method) -> None:
+def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, method: Method) -> None:
     """Give the job the table's tasks, as if this coordinator had placed them."""
-    told = table.placement
-    live = method.serves or any(peer.live for peer in told.tasks)
+    placement = table.placement
+    live = method.serves or any(peer.live for peer in placement.tasks)
     if job.state != RUNNING:
-        begun = live or table.pause is not UNSET or any(peer.since for peer in told.tasks)
-        job.state, job.since, job.why = (RUNNING if live else PREPARING), now, ""
+        begun = live or table.pause is not UNSET or any(peer.since for peer in placement.tasks)
+        job.state, job.since, job.reason = (RUNNING if live else PREPARING), now, ""
         job.started_at = now - table.age_s if begun else None
         job.paused_at, job.paused_s = (now if begun and not live else None), 0.0
     index = {task.task: task.index for task in free_tasks(file, method)}
-    job.spec, job.settled, job.needs = table.spec, {}, dict(role_needs(file, method))
+    job.spec, job.planned_settings, job.memory_needs = table.spec, {}, dict(memory_needs_by_role(file, method))
     job.adopted, job.files = True, table.files
-    job.heed(file, method)
+    job.apply_job_file(file, method)
     if job.serves:
-        drop_seats(job, [seat.node for seat in job.seats])  # the other nodes show their rows themselves
-        job.tops = {}
-        _seat_row(now, job, table, file, method)
+        drop_assignments(job, [assignment.node for assignment in job.assignments])  # the other nodes show their rows themselves
+        job.max_incarnations = {}
+        _adopt_serving_row(now, job, table, file, method)
         return
-    job.seats = [_seat(now, peer, method, told.fetch, index) for peer in told.tasks]
-    mark_heirs(job.seats, file, method)
-    nodes = {peer.slot: peer.node for peer in told.tasks if peer.slot >= 0}
+    job.assignments = [_assignment_from_peer(now, peer, method, placement.fetch, index) for peer in placement.tasks]
+    mark_inheritable_tasks(job.assignments, file, method)
+    nodes = {peer.slot: peer.node for peer in placement.tasks if peer.slot >= 0}
     job.roster = [nodes[slot] for slot in sorted(nodes)]
-    job.view, job.buddies, job.terms, job.stop = told.view, dict(told.buddies), dict(told.terms), told.stop
-    job.tree = told.tree
-    for seat in job.seats if told.tree is not UNSET else ():
-        seat.stateful &= seat.bound != "tree"  # as in auto_tree.seat_tree
-    job.ingress, job.ingress_told, job.inputs = dict(told.ingress), dict(told.ingress), table.inputs
-    job.note_workers()
+    job.view, job.replica_holders, job.row_terms, job.stop_reason = placement.view, dict(placement.buddies), dict(placement.terms), placement.stop
+    job.tree_view = placement.tree
+    for assignment in job.assignments if placement.tree is not UNSET else ():
+        assignment.stateful &= assignment.binding != "tree"  # as in auto_tree.seat_tree
+    job.ingress, job.published_ingress, job.inputs = dict(placement.ingress), dict(placement.ingress), table.inputs
+    job.record_incarnations()
 
 
-def _own_rows(table: DesiredJob) -> list[Peer]:
+def _receiver_rows(table: DesiredJob) -> list[Peer]:
     """Of a serving job: the row of the node that the table was made for."""
     assert table.deployment is not None
     return [peer for peer in table.placement.tasks if peer.task == table.deployment.task]
 
 
-def _seat_row(now: float, job: Job, table: DesiredJob, file: JobFile, method: Method) -> None:
+def _adopt_serving_row(now: float, job: Job, table: DesiredJob, file: JobFile, method: Method) -> None:
     """Give a serving job the task of a node's table; with an entry also its helpers and its chains."""
     assert table.deployment is not None
-    (peer,), shown = _own_rows(table), table.deployment
-    cutting = (job.serving.cutting if job.serving is not None else None) or cutting_of(file)
-    job.serving = adopted_serving(now, job, peer.node, shown, table.placement.view)
-    job.serving.cutting, seat = cutting, _seat(now, peer, method, {}, {})
-    if (known := job.seat(peer.task)) is None:
-        if job.seating.on(peer.node):  # in another role, by an older table
-            drop_seats(job, [peer.node])
-        add_seat(job, seat)
+    (peer,), deployment = _receiver_rows(table), table.deployment
+    split_state = (job.serving.split_state if job.serving is not None else None) or new_split_state(file)
+    job.serving = adopt_serving_state(now, job, peer.node, deployment, table.placement.view)
+    job.serving.split_state, assignment = split_state, _assignment_from_peer(now, peer, method, {}, {})
+    if (existing := job.assignment_of(peer.task)) is None:
+        if job.assignment_index.on_node(peer.node):  # in another role, by an older table
+            drop_assignments(job, [peer.node])
+        add_assignment(job, assignment)
     else:
-        known.incarnation, known.since, known.last = seat.incarnation, seat.since, seat.last
+        existing.incarnation, existing.live_since_view, existing.last_instance = (
+            assignment.incarnation,
+            assignment.live_since_view,
+            assignment.last_instance,
+        )
     job.adopted, job.view = True, max(job.view, table.placement.view)
-    job.tops[peer.node] = max(job.tops.get(peer.node, 0), peer.incarnation)
-    if cutting is not None and cutting.plan.is_cut and not shown.segment:
-        for helper in (row for row in table.placement.tasks if row.task in shown.links and not job.seating.on(row.node)):
-            add_seat(job, _seat(now, helper, method, {}, {}))
-        adopt_cuts(now, job, cutting, shown)
+    job.max_incarnations[peer.node] = max(job.max_incarnations.get(peer.node, 0), peer.incarnation)
+    if split_state is not None and split_state.plan.is_cut and not deployment.is_helper:
+        for helper in (row for row in table.placement.tasks if row.task in deployment.links and not job.assignment_index.on_node(row.node)):
+            add_assignment(job, _assignment_from_peer(now, helper, method, {}, {}))
+        adopt_cuts(now, job, split_state, deployment)
 
 
-def _seat(now: float, peer: Peer, method: Method, fetch: Mapping[str, str], index: Mapping[str, int]) -> Seat:
+def _assignment_from_peer(now: float, peer: Peer, method: Method, checkpoint_sources: Mapping[str, str], index: Mapping[str, int]) -> Assignment:
     """A head counts as at home where it is; a task that is not live counts as one that ran, until its node says more (moves.live_workers.goes_on)."""
     role = method.role(peer.role)
-    return Seat(
+    return Assignment(
         task=peer.task,
         role=peer.role,
         slot=peer.slot,
@@ -445,9 +470,9 @@ def _seat(now: float, peer: Peer, method: Method, fetch: Mapping[str, str], inde
         layer=peer.layer,
         index=index.get(peer.task, 0),
         incarnation=peer.incarnation,
-        since=peer.since,
-        last=(peer.node, peer.incarnation) if peer.live else ("", int(peer.since > 0)),
-        fetch=fetch.get(peer.task, ""),
+        live_since_view=peer.since,
+        last_instance=(peer.node, peer.incarnation) if peer.live else ("", int(peer.since > 0)),
+        checkpoint_source=checkpoint_sources.get(peer.task, ""),
         live_link=peer.link,
         examples=peer.examples,
         model=peer.model,

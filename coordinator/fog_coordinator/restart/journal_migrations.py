@@ -10,68 +10,70 @@ from typing import Any
 
 import msgspec
 
-from fog_common.wire.api.states import ENDED
-from fog_coordinator.state.effects import Row, Tables
+from fog_common.wire.api.states import ENDED_STATES
+from fog_coordinator.state.effects import JournalRow, JournalTables
 from fog_coordinator.state.jobs.history import ClosedRound
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.jobs.usage import PAGE, UsageRow, UsageSpan
-from fog_learning.data.known import known
+from fog_coordinator.state.jobs.usage import SPANS_PER_PAGE, UsageRow, UsageSpan
+from fog_learning.data.known import find_known_dataset
 
 
-def converted(tables: Tables) -> list[Row]:
+def migrate_rows(tables: JournalTables) -> list[JournalRow]:
     """Return the rows to write so that an unmarked journal has the present format. A row that cannot be read is left as it is."""
     rounds: dict[str, list[dict[str, Any]]] = {}
     for (name, *_), body in tables.get("rounds", []):
-        if "bytes" in (stored := _fields(body)):
+        if "bytes" in (stored := _decode_fields(body)):
             rounds.setdefault(str(name), []).append(stored)
-    rows: list[Row] = []
+    rows: list[JournalRow] = []
     for _, body in tables.get("jobs", []):
-        if "top" in (stored := _fields(body)):
+        if "top" in (stored := _decode_fields(body)):
             try:
-                job = _job(stored)
-                rows += [job.row(), *_history(job, rounds.get(job.id, []))]
+                job = _migrate_job(stored)
+                rows += [job.row(), *_migrate_history(job, rounds.get(job.id, []))]
             except (msgspec.MsgspecError, LookupError, TypeError, ValueError):
                 continue
     return rows
 
 
-def _fields(body: bytes) -> dict[str, Any]:
+def _decode_fields(body: bytes) -> dict[str, Any]:
     try:
         return msgspec.msgpack.decode(body, type=dict[str, Any])
     except msgspec.MsgspecError:
         return {}
 
 
-def _job(stored: dict[str, Any]) -> Job:
+def _migrate_job(stored: dict[str, Any]) -> Job:
     """`unfit` is dropped, since such a node refuses again when it is asked. No method of version 1 used `rewind`."""
-    for seat in stored["seats"]:
-        seat["live_link"] = {name: value or None for name, value in zip(("bandwidth_bytes_s", "rtt_s", "byte_j"), seat["link"], strict=True)}
+    for assignment in stored["seats"]:
+        assignment["live_link"] = {
+            name: value or None for name, value in zip(("bandwidth_bytes_s", "rtt_s", "byte_j"), assignment["link"], strict=True)
+        }
     job = msgspec.convert(stored, Job)
-    job.tops = dict.fromkeys(sorted(job.visited()), stored["top"])
-    job.whole_energy = job.state in ENDED
+    job.max_incarnations = dict.fromkeys(sorted(job.nodes_with_files()), stored["top"])
+    job.legacy_energy_total = job.state in ENDED_STATES
     if job.under_way:  # the model has learned from the rows as version 1 read and scaled them
         data = job.spec["data"]
         data["columns"] = "as_written"
-        if data["local"] and ((entry := known(data["name"])) is None or entry.scale is None):
+        if data["local"] and ((entry := find_known_dataset(data["name"])) is None or entry.scale is None):
             data["scale"] = "per_node"
     return job
 
 
-def _history(job: Job, rounds: list[dict[str, Any]]) -> list[Row]:
+def _migrate_history(job: Job, rounds: list[dict[str, Any]]) -> list[JournalRow]:
     """A round of version 1 held the job's bytes and joules so far. Their growth from round to round goes to the table `usage`."""
     spans: list[UsageSpan] = []
-    rows: list[Row] = []
-    sent, joules, all_j = 0, 0.0, fsum(job.energy_j.values())
-    share = (job.energy().value or 0.0) / all_j if all_j else 0.0
+    rows: list[JournalRow] = []
+    sent, joules, total_j = 0, 0.0, fsum(job.energy_j.values())
+    share = (job.energy().value or 0.0) / total_j if total_j else 0.0
     for stored in rounds:
-        item = msgspec.convert(stored, ClosedRound)
-        number, before = item.record.round, (sent, joules)
+        closed_round = msgspec.convert(stored, ClosedRound)
+        number, before = closed_round.record.round, (sent, joules)
         sent, joules = max(sent, stored["bytes"]), max(joules, stored["joules"] or 0.0)
         spans.append(UsageSpan(number, number, sent - before[0], (joules - before[1]) * share))
-        rows.append(Row("rounds", (job.id, number), msgspec.msgpack.encode(item)))
+        rows.append(JournalRow("rounds", (job.id, number), msgspec.msgpack.encode(closed_round)))
     if not spans:
         return []
-    following = spans[-1].last + 1
-    spans.append(UsageSpan(following, following, max(0, job.sent().payload - sent), max(0.0, all_j - joules) * share))
-    pages = [UsageRow(joules=all_j * share), *(UsageRow(spans[first : first + PAGE]) for first in range(0, len(spans), PAGE))]
-    return [*rows, *(Row("usage", (job.id, number), msgspec.msgpack.encode(page)) for number, page in enumerate(pages))]
+    next_round = spans[-1].last + 1
+    spans.append(UsageSpan(next_round, next_round, max(0, job.sent_bytes().payload - sent), max(0.0, total_j - joules) * share))
+    pages = [UsageRow(joules=total_j * share), *(UsageRow(spans[first : first + SPANS_PER_PAGE]) for first in range(0, len(spans), SPANS_PER_PAGE))]
+    return [*rows, *(JournalRow("usage", (job.id, number), msgspec.msgpack.encode(page)) for number, page in enumerate(pages))]

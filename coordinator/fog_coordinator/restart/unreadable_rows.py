@@ -7,11 +7,11 @@ from typing import Any, Final
 
 import msgspec
 
-from fog_coordinator.fleet.enrolment import decode_ticket
+from fog_coordinator.fleet.enrolment import decode_enrolment_token
 from fog_coordinator.security.audit import decode_entry
-from fog_coordinator.security.revocations import decode_name
-from fog_coordinator.state.counters import decode_tally
-from fog_coordinator.state.effects import CheckModel, Tables
+from fog_coordinator.security.revocations import decode_certificate_row
+from fog_coordinator.state.counters import decode_worker_counters
+from fog_coordinator.state.effects import CheckModel, JournalTables
 from fog_coordinator.state.jobs.history import decode_line, decode_round
 from fog_coordinator.state.jobs.job import decode_job
 from fog_coordinator.state.jobs.usage import decode_usage
@@ -19,38 +19,38 @@ from fog_coordinator.state.nodes.node import decode_node
 from fog_coordinator.state.nodes.operator_records import decode_labels, decode_record
 from fog_coordinator.state.retraining import decode_loop
 
-READERS: Final[Mapping[str, Callable[[bytes], Any]]] = {
+DECODERS: Final[Mapping[str, Callable[[bytes], Any]]] = {
     "nodes": decode_node,
     "jobs": decode_job,
     "rounds": decode_round,
     "log": decode_line,
-    "counts": decode_tally,
+    "counts": decode_worker_counters,
     "usage": decode_usage,
     "records": decode_record,
     "labels": decode_labels,
     "loops": decode_loop,
-    "standings": decode_name,
-    "tickets": decode_ticket,
+    "standings": decode_certificate_row,
+    "tickets": decode_enrolment_token,
     "audit": decode_entry,
     "checks": msgspec.json.Decoder(CheckModel).decode,
 }
-LONGEST_WHY: Final = 200
+MAX_REASON_CHARS: Final = 200
 
 
-def readable(tables: Tables) -> tuple[Tables, tuple[str, ...]]:
+def drop_unreadable_rows(tables: JournalTables) -> tuple[JournalTables, tuple[str, ...]]:
     """(the tables without rows that cannot be read, one line for each table with such rows). The rows stay in the journal."""
-    kept, lines = dict(tables), []
-    for name, read in READERS.items():
+    readable_tables, lines = dict(tables), []
+    for name, decode in DECODERS.items():
         bad: list[tuple[str, str]] = []
         rows = []
         for key, body in tables.get(name, []):
             try:
-                read(body)
+                decode(body)
             except Exception as error:  # whatever is wrong with one row, the others are read
-                bad.append(("/".join(map(str, key)), str(error)[:LONGEST_WHY]))
+                bad.append(("/".join(map(str, key)), str(error)[:MAX_REASON_CHARS]))
             else:
                 rows.append((key, body))
         if bad:
-            kept[name] = rows
+            readable_tables[name] = rows
             lines.append(f"the journal's table {name} has {len(bad)} rows that cannot be read and are left out; the first, {bad[0][0]}: {bad[0][1]}")
-    return kept, tuple(lines)
+    return readable_tables, tuple(lines)

@@ -14,33 +14,33 @@ from fog_common.errors import FogError, JobFailed
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.requests import StartRollout, SubmitJob
 from fog_common.wire.api.retraining import Cycle, CyclePhase, LoopFile
-from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, FINISHED, RUNNING
+from fog_common.wire.api.states import CANCELLED, ENDED_STATES, FAILED, FINISHED, RUNNING
 from fog_common.wire.serving.deployment import Precision
 from fog_coordinator.api import job_commands, job_status
 from fog_coordinator.api.models import check_owner
 from fog_coordinator.api.rollouts import start_rollout
 from fog_coordinator.core import Core
 from fog_coordinator.placement import node_selection
-from fog_coordinator.registry.registry import NoExport, needs_torch
-from fog_coordinator.retraining.labels import FleetLabels, is_due
+from fog_coordinator.registry.registry import MissingExport, needs_torch
+from fog_coordinator.retraining.labels import FleetLabels, check_triggers
 from fog_coordinator.serving.rollout_candidate import check_label_gate
 from fog_coordinator.serving.rollout_controller import NODES_PER_S
 from fog_coordinator.serving.rollout_text import rollout_advice, rollout_line
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.problem_texts import cut
+from fog_coordinator.state.problem_texts import truncate_text
 from fog_coordinator.state.retraining import Loop
 from fog_coordinator.state.serving.rollout import Rollout
-from fog_learning.job.export_job import export_file
+from fog_learning.job.export_job import export_job_spec
 from fog_learning.job.sections import Nodes
 
-STEP_S: Final = 0.5
+STEP_INTERVAL_S: Final = 0.5
 
 
 def step_loops(core: Core, now: float) -> None:
     table = core.loops
-    if now < table.step_at or core.started_at is None or not core.storage.writable:
+    if now < table.next_step_at or core.started_at is None or not core.disk_status.writable:
         return
-    table.step_at = now + max(STEP_S, len(core.registry) / NODES_PER_S)
+    table.next_step_at = now + max(STEP_INTERVAL_S, len(core.node_table) / NODES_PER_S)
     for loop in list(table.by_model.values()):
         if not loop.stopped:
             step_loop(core, now, loop)
@@ -48,149 +48,157 @@ def step_loops(core: Core, now: float) -> None:
 
 def step_loop(core: Core, now: float, loop: Loop) -> None:
     try:
-        line = _advance(core, now, loop, loop.cycle) if loop.cycle else _watch(core, now, loop)
+        status_line = _advance_cycle(core, now, loop, loop.current_cycle) if loop.current_cycle else _start_cycle_if_due(core, now, loop)
     except FogError as error:
-        line = str(error)
-        if loop.cycle:
-            end_cycle(core, now, loop, "failed", line)
-    core.loops.lines[loop.file.model] = line
+        status_line = str(error)
+        if loop.current_cycle:
+            end_cycle(core, now, loop, "failed", status_line)
+    core.loops.wait_reasons[loop.file.model] = status_line
 
 
 def serving_job_of(core: Core, model: str) -> Job | None:
-    return next((entry.job for entry in core.book.live if entry.job.serving is not None and entry.job.serving.model == model), None)
+    return next((entry.job for entry in core.job_table.live if entry.job.serving is not None and entry.job.serving.model == model), None)
 
 
 def end_cycle(core: Core, now: float, loop: Loop, phase: CyclePhase, outcome: str) -> str:
     """End the cycle and whatever still runs for it. The labels of one that has failed or was stopped stay new."""
     for step in ("train", "export"):
-        if (job := _job(core, loop, step)) is not None and job.state not in ENDED:
+        if (job := _find_job(core, loop, step)) is not None and job.state not in ENDED_STATES:
             core.cancel(now, job)
-    if (served := serving_job_of(core, loop.file.model)) and (rollout := _rollout(served, loop)) and not rollout.settled:
-        with core.director.changing(now, served):
-            rollout.go_back(cut(outcome))
-    loop.used, loop.using, loop.running = loop.used | (loop.using if phase in ("promoted", "rejected") else {}), {}, None
-    _change(core, loop, phase=phase, ended_at=now, outcome=cut(outcome))
+    if (serving_job := serving_job_of(core, loop.file.model)) and (rollout := _find_rollout(serving_job, loop)) and not rollout.settled:
+        with core.rollout_controller.edit_rollout(now, serving_job):
+            rollout.roll_back(truncate_text(outcome))
+    loop.used_label_counts, loop.pending_label_counts, loop.cycle_file = (
+        loop.used_label_counts | (loop.pending_label_counts if phase in ("promoted", "rejected") else {}),
+        {},
+        None,
+    )
+    _update_cycle(core, loop, phase=phase, ended_at=now, outcome=truncate_text(outcome))
     return outcome
 
 
-def _watch(core: Core, now: float, loop: Loop) -> str:
-    file, served = loop.file, serving_job_of(core, loop.file.model)
-    if served is None or served.serving is None or served.state != RUNNING:
+def _start_cycle_if_due(core: Core, now: float, loop: Loop) -> str:
+    file, serving_job = loop.file, serving_job_of(core, loop.file.model)
+    if serving_job is None or serving_job.serving is None or serving_job.state != RUNNING:
         return f"waits for a running job that serves {file.model}"
-    if why := core.operators.refusal(loop.user, SubmitJob.verb, "submit"):
-        return why
-    check_label_gate(served.serving)
-    labels = FleetLabels.of(served, core.registry)
-    if erased := [name for name, each in labels.captures.items() if not each.problem and each.labels_total < loop.used.get(name, 0)]:
-        loop.used |= dict.fromkeys(erased, 0)
+    if reason := core.operators.refusal(loop.user, SubmitJob.command, "submit"):
+        return reason
+    check_label_gate(serving_job.serving)
+    labels = FleetLabels.from_reports(serving_job, core.node_table)
+    if reset_nodes := [
+        name for name, capture in labels.captures.items() if not capture.problem and capture.labels_total < loop.used_label_counts.get(name, 0)
+    ]:
+        loop.used_label_counts |= dict.fromkeys(reset_nodes, 0)
         core.loops.write(loop)
-    due, why = is_due(now, loop, labels)
+    due, reason = check_triggers(now, loop, labels)
     if not due:
-        return why
-    if served.serving.rollout is not None and not served.serving.rollout.settled:
-        return f"waits for the rollout of {file.model}:{served.serving.rollout.new}"
-    if other := next((entry.job for entry in core.book.live if entry.job.name == file.model), None):
-        return f"waits for the end of job {other.id}, which has the model's name"
-    if now < (core.started_at or 0.0) + core.rules.silent_s and any(node.held for node in core.registry):
+        return reason
+    if serving_job.serving.rollout is not None and not serving_job.serving.rollout.settled:
+        return f"waits for the rollout of {file.model}:{serving_job.serving.rollout.new_version}"
+    if same_name_job := next((entry.job for entry in core.job_table.live if entry.job.name == file.model), None):
+        return f"waits for the end of job {same_name_job.id}, which has the model's name"
+    if now < (core.started_at or 0.0) + core.rules.offline_after_s and any(node.awaits_heartbeat for node in core.node_table):
         return "waits for the first reports of the nodes"
-    if not (nodes := _trainers(core, file, labels)):
+    if not (nodes := _training_nodes(core, file, labels)):
         return "none of the nodes that job.nodes.select admits has labelled examples"
-    number = loop.cycles[-1].number + 1 if loop.cycles else 1
-    loop.cycles.append(cycle := Cycle(number=number, started_at=now, parent=served.serving.active.version, reason=why))
-    loop.using = {name: each.labels_total for name, each in labels.captures.items()}
-    loop.running = replace(file, job={**file.job, "nodes": {**file.job.get("nodes", {}), "select": {"names": nodes}, "count": None}})
+    cycle_number = loop.cycles[-1].number + 1 if loop.cycles else 1
+    loop.cycles.append(cycle := Cycle(number=cycle_number, started_at=now, parent=serving_job.serving.active.version, reason=reason))
+    loop.pending_label_counts = {name: capture.labels_total for name, capture in labels.captures.items()}
+    loop.cycle_file = replace(file, job={**file.job, "nodes": {**file.job.get("nodes", {}), "select": {"names": nodes}, "count": None}})
     core.loops.write(loop)
-    core.audit.changed(now, loop.user, loop.token("begin"), "loop.cycle", f"{file.model} cycle={number}")
-    return _advance(core, now, loop, cycle)
+    core.audit.record_change(now, loop.user, loop.token("begin"), "loop.cycle", f"{file.model} cycle={cycle_number}")
+    return _advance_cycle(core, now, loop, cycle)
 
 
-def _trainers(core: Core, file: LoopFile, labels: FleetLabels) -> list[str]:
+def _training_nodes(core: Core, file: LoopFile, labels: FleetLabels) -> list[str]:
     """Nodes without labels take part with their old rows, so that the model keeps what it knows of them."""
     nodes, captures = msgspec.convert(file.job.get("nodes", {}), Nodes), labels.captures
     names = (
         [*captures]
         if nodes.select == Nodes().select
-        else [node.node for node in node_selection.matching(nodes, core.registry) if node.node in captures]
+        else [node.node for node in node_selection.matching_nodes(nodes, core.node_table) if node.node in captures]
     )
     labelled = [name for name in names if captures[name].labelled > captures[name].held_out]
     return names if labelled and file.old_rows else labelled
 
 
-def _advance(core: Core, now: float, loop: Loop, cycle: Cycle) -> str:
-    file, served = loop.running or loop.file, serving_job_of(core, loop.file.model)
+def _advance_cycle(core: Core, now: float, loop: Loop, cycle: Cycle) -> str:
+    file, serving_job = loop.cycle_file or loop.file, serving_job_of(core, loop.file.model)
     if cycle.phase != "gating" and now > cycle.started_at + file.timeout_s:
-        raise JobFailed(f"it took longer than timeout_s; {core.loops.lines.get(file.model, cycle.phase)}")
+        raise JobFailed(f"it took longer than timeout_s; {core.loops.wait_reasons.get(file.model, cycle.phase)}")
     if cycle.phase == "training":
-        return _train(core, now, loop, cycle, file)
-    if served is None or (serving := served.serving) is None or served.state != RUNNING:
+        return _advance_training(core, now, loop, cycle, file)
+    if serving_job is None or (serving := serving_job.serving) is None or serving_job.state != RUNNING:
         return f"{file.model}:{cycle.version} waits for a running job that serves {file.model}"
-    if (rollout := _rollout(served, loop)) is not None:
-        line = rollout_line(file.model, rollout)
+    if (rollout := _find_rollout(serving_job, loop)) is not None:
+        status_line = rollout_line(file.model, rollout)
         if rollout.settled:
-            return end_cycle(core, now, loop, "promoted" if rollout.phase == "done" else "rejected" if rollout.rejected else "failed", line)
-        return "; ".join(filter(None, (line, rollout_advice(file.model, rollout) if rollout.stalled else "")))
-    if (active := serving.active.version) != cycle.parent:
-        return end_cycle(core, now, loop, "promoted" if active == cycle.version else "stopped", f"an operator has chosen {file.model}:{active}")
+            return end_cycle(core, now, loop, "promoted" if rollout.phase == "done" else "rejected" if rollout.rejected else "failed", status_line)
+        return "; ".join(filter(None, (status_line, rollout_advice(file.model, rollout) if rollout.stalled else "")))
+    if (active_version := serving.active.version) != cycle.parent:
+        return end_cycle(
+            core, now, loop, "promoted" if active_version == cycle.version else "stopped", f"an operator has chosen {file.model}:{active_version}"
+        )
     version = core.models.resolve(f"{file.model}:{cycle.version}")
-    if waiting := _export(core, now, loop, version, serving.active.export.precision):
-        return waiting
+    if wait_reason := _advance_export(core, now, loop, version, serving.active.export.precision):
+        return wait_reason
     if serving.rollout is not None and not serving.rollout.settled:
-        return f"{version.ref} waits for the rollout of {file.model}:{serving.rollout.new}"
-    check_owner(core, loop.user, served.id, served.user)
-    _change(core, loop, phase="gating")
+        return f"{version.ref} waits for the rollout of {file.model}:{serving.rollout.new_version}"
+    check_owner(core, loop.user, serving_job.id, serving_job.user)
+    _update_cycle(core, loop, phase="gating")
     policy = {"canary": 1.0, "labels": msgspec.to_builtins(file.gate)}
-    return start_rollout(core, now, loop.user, loop.token("gate"), StartRollout(served.id, version.ref, policy)).line
+    return start_rollout(core, now, loop.user, loop.token("gate"), StartRollout(serving_job.id, version.ref, policy)).line
 
 
-def _train(core: Core, now: float, loop: Loop, cycle: Cycle, file: LoopFile) -> str:
+def _advance_training(core: Core, now: float, loop: Loop, cycle: Cycle, file: LoopFile) -> str:
     spec = file.cycle_job(f"{file.model}:{cycle.parent}", f"cycle {cycle.number} of its loop: {cycle.reason}")
-    job = _submitted(core, now, loop, "train", spec)
+    job = _find_or_submit_job(core, now, loop, "train", spec)
     if cycle.job != job.id:
-        _change(core, loop, job=job.id)
+        _update_cycle(core, loop, job=job.id)
     if job.state == CANCELLED:
         return end_cycle(core, now, loop, "rejected", f"job {job.id} was cancelled")
-    line = _job_line(core, now, job)
+    status_line = _job_line(core, now, job)
     if job.state == FINISHED:
-        _change(core, loop, phase="exporting", version=job.registered_as)
-    return line
+        _update_cycle(core, loop, phase="exporting", version=job.registered_as)
+    return status_line
 
 
-def _export(core: Core, now: float, loop: Loop, version: ModelVersion, precision: Precision) -> str | None:
+def _advance_export(core: Core, now: float, loop: Loop, version: ModelVersion, precision: Precision) -> str | None:
     """Return what the export waits for; None once it is there."""
     export = core.models.export(version, precision)
-    if not isinstance(export, NoExport) or export.pending:
-        return export.why if isinstance(export, NoExport) else None
+    if not isinstance(export, MissingExport) or export.pending:
+        return export.reason if isinstance(export, MissingExport) else None
     if precision == "float32" and not needs_torch(version):
-        raise JobFailed(export.why)
-    spec = export_file(version, precision)
-    spec["nodes"]["select"] = (loop.running or loop.file).job["nodes"]["select"]
-    job = _submitted(core, now, loop, "export", spec)
+        raise JobFailed(export.reason)
+    spec = export_job_spec(version, precision)
+    spec["nodes"]["select"] = (loop.cycle_file or loop.file).job["nodes"]["select"]
+    job = _find_or_submit_job(core, now, loop, "export", spec)
     if job.state == FINISHED:
-        raise JobFailed(export.why)
+        raise JobFailed(export.reason)
     return _job_line(core, now, job)
 
 
 def _job_line(core: Core, now: float, job: Job) -> str:
     """JobFailed if it has."""
     if job.state in (FAILED, CANCELLED):
-        raise JobFailed(f"job {job.id}: {job.why or job.state}")
+        raise JobFailed(f"job {job.id}: {job.reason or job.state}")
     return f"job {job.id}: {job_status.summary(core, now, job).line}"
 
 
-def _submitted(core: Core, now: float, loop: Loop, step: str, spec: dict[str, Any]) -> Job:
-    return _job(core, loop, step) or core.book[job_commands.submit(core, now, loop.user, "", SubmitJob(spec, loop.token(step))).job].job
+def _find_or_submit_job(core: Core, now: float, loop: Loop, step: str, spec: dict[str, Any]) -> Job:
+    return _find_job(core, loop, step) or core.job_table[job_commands.submit(core, now, loop.user, "", SubmitJob(spec, loop.token(step))).job].job
 
 
-def _job(core: Core, loop: Loop, step: str) -> Job | None:
+def _find_job(core: Core, loop: Loop, step: str) -> Job | None:
     token = f"{loop.user}/{loop.token(step)}"
-    return next((job for job in core.book.jobs if job.token == token), None)
+    return next((job for job in core.job_table.jobs if job.token == token), None)
 
 
-def _rollout(served: Job, loop: Loop) -> Rollout | None:
-    rollout = served.serving.rollout if served.serving else None
-    return rollout if rollout is not None and rollout.request == loop.token("gate") else None
+def _find_rollout(serving_job: Job, loop: Loop) -> Rollout | None:
+    rollout = serving_job.serving.rollout if serving_job.serving else None
+    return rollout if rollout is not None and rollout.request_id == loop.token("gate") else None
 
 
-def _change(core: Core, loop: Loop, **fields: Any) -> None:
+def _update_cycle(core: Core, loop: Loop, **fields: Any) -> None:
     loop.cycles[-1] = replace(loop.cycles[-1], **fields)
     core.loops.write(loop)

@@ -1,7 +1,7 @@
 """The users that the coordinator wants at the broker: members, guests with a password, and barred users. Pure.
 
 Level-triggered: each batch of commands ends with a list of the broker's users, and the next batch mends the differences to the wishes. Wishes are
-not in the journal; their owners repeat them when a core is built. A bar ends only by `dismiss`, so that a lost journal lifts none.
+not in the journal; their owners repeat them when a core is built. A bar ends only by `remove`, so that a lost journal lifts none.
 """
 
 from __future__ import annotations
@@ -11,126 +11,130 @@ from itertools import islice
 from typing import Final, Literal
 
 from fog_coordinator.security.user_directories import DynamicSecurity, UserDirectory, UserListing
-from fog_coordinator.state.effects import BARRED, GUEST, MEMBER, BrokerGuest, EffectQueue, UserChange
+from fog_coordinator.state.effects import BLOCKED_MARKER, MEMBER_PREFIX, TEMPORARY_USER_PREFIX, EffectQueue, TemporaryUser, UserChange
 
-AGAIN_S: Final = 2.0
+RETRY_S: Final = 2.0
 """Time after which a batch without its effect is repeated."""
-LATE_S: Final = 10.0
+WARN_AFTER_S: Final = 10.0
 """Time without a confirmation after which people are told."""
 
 
 class BrokerUsers:
     """managed: the coordinator may change them; otherwise nothing is sent, and nothing is confirmed. nonce: of this core."""
 
-    def __init__(self, managed: bool, nonce: str, out: EffectQueue, directory: UserDirectory | None = None) -> None:
+    def __init__(self, managed: bool, nonce: str, effects: EffectQueue, directory: UserDirectory | None = None) -> None:
         self.managed = managed
         self._directory = directory or DynamicSecurity()
         self._members: dict[str, str] = {}
-        self._nonce, self._out = nonce, out
-        self._guests: dict[str, BrokerGuest] = {}
-        self._wanted: dict[str, str] = {}
+        self._nonce, self._effects = nonce, effects
+        self._temporary_users: dict[str, TemporaryUser] = {}
+        self._desired_markers: dict[str, str] = {}
         """User -> mark of its entry at the broker; '': no entry."""
-        self._marks: dict[str, str] | None = None
+        self._broker_markers: dict[str, str] | None = None
         """User -> mark, by the broker's last list; None: unknown."""
         self._connected = False
-        self._batches = 0
-        self._waits = False
+        self._batch_count = 0
+        self._awaits_response = False
         """The last batch has no answer yet."""
-        self._changed: list[str] = []
+        self._batch_users: list[str] = []
         """Users of the last batch."""
         self._due_at: float | None = None
-        self._behind_since: float | None = None
+        self._unconfirmed_since: float | None = None
         self._error: str | None = None
 
-    def admit(self, user: str, kind: Literal["node", "device", "operator"]) -> None:
+    def add_member(self, user: str, kind: Literal["node", "device", "operator"]) -> None:
         """Give the user the topics of its kind, if this broker needs to be told. It lifts no bar."""
         if self._directory.needs_members:
-            self._members[user] = MEMBER + kind
-            if not self._waits:
+            self._members[user] = MEMBER_PREFIX + kind
+            if not self._awaits_response:
                 self._due_at = 0.0
 
-    def invite(self, user: str, guest: BrokerGuest) -> None:
-        self._want(user, guest.mark)
-        self._guests[user] = guest
+    def add_temporary_user(self, user: str, temporary_user: TemporaryUser) -> None:
+        self._set_desired_marker(user, temporary_user.marker)
+        self._temporary_users[user] = temporary_user
 
-    def bar(self, user: str) -> None:
+    def block(self, user: str) -> None:
         """End the user's connections, and refuse it every topic, whatever its password or certificate."""
-        self._want(user, BARRED)
+        self._set_desired_marker(user, BLOCKED_MARKER)
 
-    def dismiss(self, user: str) -> None:
+    def remove(self, user: str) -> None:
         """Delete a guest, which ends its connections; or lift a bar."""
-        self._want(user, "")
+        self._set_desired_marker(user, "")
 
     def is_confirmed(self, user: str) -> bool:
         """Whether the broker has the user as it was last wished."""
-        return self._marks is not None and user not in self._changed and self._marks.get(user, "") == self._goal(user)
+        return self._broker_markers is not None and user not in self._batch_users and self._broker_markers.get(user, "") == self._target_marker(user)
 
-    def earlier_bars(self) -> list[str]:
+    def untracked_blocked_users(self) -> list[str]:
         """Users that the broker bars, and for which this core has no wish."""
-        return [user for user, mark in (self._marks or {}).items() if mark == BARRED and user not in self._wanted]
+        return [user for user, marker in (self._broker_markers or {}).items() if marker == BLOCKED_MARKER and user not in self._desired_markers]
 
-    def troubles(self, now: float) -> list[str]:
-        if self._behind_since is None or now < self._behind_since + LATE_S:
+    def problems(self, now: float) -> list[str]:
+        if self._unconfirmed_since is None or now < self._unconfirmed_since + WARN_AFTER_S:
             return []
         return [f"the broker does not accept changes to its users ({self._error or 'no answer'}): {self._directory.remedy}"]
 
     def on_connected(self) -> None:
-        self._connected, self._marks, self._waits, self._due_at = True, None, False, 0.0
+        self._connected, self._broker_markers, self._awaits_response, self._due_at = True, None, False, 0.0
 
     def on_disconnected(self) -> None:
-        self._connected, self._marks, self._behind_since = False, None, None
+        self._connected, self._broker_markers, self._unconfirmed_since = False, None, None
 
     def next_timer(self) -> float | None:
         return self._due_at if self.managed and self._connected else None
 
     def on_timer(self, now: float) -> None:
         """Send the next batch, if one is due."""
-        if (at := self.next_timer()) is None or now < at:
+        if (due_at := self.next_timer()) is None or now < due_at:
             return
-        if self._waits:
-            self._marks = None  # the batch may have had its effect
-        self._changed = list(islice(self._differing(), self._directory.batch_size))
-        if self._marks is not None and not self._changed:
-            self._due_at = self._behind_since = None
+        if self._awaits_response:
+            self._broker_markers = None  # the batch may have had its effect
+        self._batch_users = list(islice(self._users_to_change(), self._directory.batch_size))
+        if self._broker_markers is not None and not self._batch_users:
+            self._due_at = self._unconfirmed_since = None
             return
-        self._batches += 1
-        self._waits, self._due_at = True, now + self._directory.patience_s
-        if self._behind_since is None:
-            self._behind_since = now
-        changes = tuple(UserChange(user, self._goal(user), self._guests.get(user)) for user in self._changed)
-        self._out.emit(self._directory.request(self._batch, changes))
+        self._batch_count += 1
+        self._awaits_response, self._due_at = True, now + self._directory.timeout_s
+        if self._unconfirmed_since is None:
+            self._unconfirmed_since = now
+        changes = tuple(UserChange(user, self._target_marker(user), self._temporary_users.get(user)) for user in self._batch_users)
+        self._effects.emit(self._directory.request(self._batch_id, changes))
 
     def on_response(self, now: float, payload: bytes | UserListing) -> None:
         """Answers to other batches are ignored. Bytes are a message of mosquitto's plugin; WireError if they are not."""
-        listing = payload if isinstance(payload, UserListing) else DynamicSecurity.listing(payload)
-        if not self._waits or listing.batch != self._batch:
+        listing = payload if isinstance(payload, UserListing) else DynamicSecurity.parse_listing(payload)
+        if not self._awaits_response or listing.batch != self._batch_id:
             return
-        marks = self._marks = listing.marks
-        self._wanted = {user: mark for user, mark in self._wanted.items() if mark or marks is None or user in marks}
-        changed, self._changed, self._waits = self._changed, [], False
-        if marks is None or (listing.error and not all(map(self.is_confirmed, changed))):
-            self._error, self._due_at = listing.error, now + AGAIN_S
+        markers = self._broker_markers = listing.markers
+        self._desired_markers = {user: marker for user, marker in self._desired_markers.items() if marker or markers is None or user in markers}
+        batch_users, self._batch_users, self._awaits_response = self._batch_users, [], False
+        if markers is None or (listing.error and not all(map(self.is_confirmed, batch_users))):
+            self._error, self._due_at = listing.error, now + RETRY_S
         else:
-            self._error, self._behind_since, self._due_at = None, None, now
+            self._error, self._unconfirmed_since, self._due_at = None, None, now
 
     @property
-    def _batch(self) -> str:
-        return f"{self._nonce}-{self._batches}"
+    def _batch_id(self) -> str:
+        return f"{self._nonce}-{self._batch_count}"
 
-    def _want(self, user: str, mark: str) -> None:
-        self._guests.pop(user, None)
+    def _set_desired_marker(self, user: str, marker: str) -> None:
+        self._temporary_users.pop(user, None)
         if self.managed:
-            self._wanted[user] = mark
-            if not self._waits:
+            self._desired_markers[user] = marker
+            if not self._awaits_response:
                 self._due_at = 0.0
 
-    def _goal(self, user: str) -> str:
+    def _target_marker(self, user: str) -> str:
         """The mark that the user should have. Guests and operators that nobody wishes for go; all others stay, in case the journal was lost."""
-        if user in self._wanted:
-            return self._wanted[user] or self._members.get(user, "")
-        mark = (self._marks or {}).get(user, "")
-        return mark if mark == BARRED else self._members.get(user, "" if mark.startswith((GUEST, f"{MEMBER}operator")) else mark)
+        if user in self._desired_markers:
+            return self._desired_markers[user] or self._members.get(user, "")
+        marker = (self._broker_markers or {}).get(user, "")
+        return (
+            marker
+            if marker == BLOCKED_MARKER
+            else self._members.get(user, "" if marker.startswith((TEMPORARY_USER_PREFIX, f"{MEMBER_PREFIX}operator")) else marker)
+        )
 
-    def _differing(self) -> Iterator[str]:
-        if (marks := self._marks) is not None:
-            yield from (user for user in self._wanted | self._members | marks if marks.get(user, "") != self._goal(user))
+    def _users_to_change(self) -> Iterator[str]:
+        if (markers := self._broker_markers) is not None:
+            yield from (user for user in self._desired_markers | self._members | markers if markers.get(user, "") != self._target_marker(user))

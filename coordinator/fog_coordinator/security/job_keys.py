@@ -12,13 +12,20 @@ from dataclasses import dataclass, field
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_common.crypto.cipher import cipher_for
+from fog_common.crypto.cipher import choose_cipher
 from fog_common.errors import WireError
-from fog_common.identity.interfaces import Holder, Keys
+from fog_common.identity.interfaces import CertificateHolder, IdentityKeys
 from fog_common.ids import COORDINATOR
 from fog_common.sealing.sealer import FrameKey, Sealer, job_key, user_key
-from fog_common.sealing.signed_tables import USER_WRAPPING, WRAPPING, statement
-from fog_common.sealing.vocabulary import KEY_WRAPPING, opened_inputs, sealed_inputs, vocabulary_key, with_words, words_of
+from fog_common.sealing.signed_tables import JOB_KEY_CONTEXT, USER_KEY_CONTEXT, grant_bytes_to_sign
+from fog_common.sealing.vocabulary import (
+    VOCABULARY_KEY_CONTEXT,
+    open_input_vocabulary,
+    seal_input_vocabulary,
+    vocabulary_key,
+    vocabulary_of,
+    with_vocabulary,
+)
 from fog_common.wire import topics
 from fog_common.wire.api.inference import IngressKey
 from fog_common.wire.control.messages import DesiredJob
@@ -29,9 +36,9 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
 
 
-def key_holder(node: Node | None) -> Holder | None:
+def key_recipient(node: Node | None) -> CertificateHolder | None:
     """The certificate for which a job's key may be wrapped; None: the node gets no key."""
-    return None if node is None or node.shut else node.holder
+    return None if node is None or node.exclusion_reason else node.certificate_holder
 
 
 @dataclass(slots=True)
@@ -41,87 +48,97 @@ class KeyEpoch:
     number: int
     key: FrameKey
     cipher: CipherName = "chacha20-poly1305"
-    members: dict[str, Holder] = field(default_factory=dict)
-    wrapped: dict[str, bytes] = field(default_factory=dict)
+    members: dict[str, CertificateHolder] = field(default_factory=dict)
+    wrapped_keys: dict[str, bytes] = field(default_factory=dict)
     """Member -> the key for it, once it was told."""
     vocabulary_keys: dict[str, bytes] = field(default_factory=dict)
-    """As `wrapped`, of the key of the job's vocabulary."""
-    told_view: int = -1
+    """As `wrapped_keys`, of the key of the job's vocabulary."""
+    last_granted_view: int = -1
     """Newest view of the job under which a member was told."""
 
 
 class JobKeys:
     """The current key of each sealed job, and its wrapped copies for the job's nodes."""
 
-    def __init__(self, nonce: str, keys: Keys | None) -> None:
+    def __init__(self, nonce: str, keys: IdentityKeys | None) -> None:
         """nonce: of this process. keys: without them no node has a holder, and so no job has members."""
         self._nonce, self._keys = nonce, keys
         self._epochs: dict[str, KeyEpoch] = {}
         self._sealers: dict[str, Sealer] = {}
-        self._made = 0
+        self._epoch_count = 0
 
-    def of(self, job: Job) -> KeyEpoch | None:
+    def epoch_of(self, job: Job) -> KeyEpoch | None:
         """None for a job that is not sealed, or has had no nodes in this process."""
         return self._epochs.get(job.id)
 
-    def note_members(self, job: Job, nodes: Collection[Node]) -> list[str]:
-        """These nodes belong to the job from now on, and each has a `key_holder`. Returns the lost members, because of which the key is new."""
-        members = {node.node: holder for node in nodes if (holder := key_holder(node)) is not None}
-        before = self._epochs.get(job.id)
-        lost = [] if before is None else sorted(name for name, holder in before.members.items() if not _is_same(holder, members.get(name)))
+    def set_members(self, job: Job, nodes: Collection[Node]) -> list[str]:
+        """These nodes belong to the job from now on, and each has a `key_recipient`. Returns the lost members, because of which the key is new."""
+        members = {node.node: certificate_holder for node in nodes if (certificate_holder := key_recipient(node)) is not None}
+        previous = self._epochs.get(job.id)
+        lost_members = (
+            []
+            if previous is None
+            else sorted(
+                name for name, certificate_holder in previous.members.items() if not _has_same_public_key(certificate_holder, members.get(name))
+            )
+        )
         if self._keys is None:
             return []
-        epoch = self._epochs[job.id] = self._new(job, self._keys) if before is None or lost else before
-        epoch.members, epoch.cipher = members, cipher_for(node.profile.aes for node in nodes)
-        self._sealer(job, self._keys).use(epoch.key, epoch.cipher)
-        return lost
+        epoch = self._epochs[job.id] = self._new_epoch(job, self._keys) if previous is None or lost_members else previous
+        epoch.members, epoch.cipher = members, choose_cipher(node.profile.aes for node in nodes)
+        self._sealer(job, self._keys).set_key(epoch.key, epoch.cipher)
+        return lost_members
 
     def is_outdated(self, job: Job, name: str, node: Node | None) -> bool:
         """Whether a node of the job has got or lost the right to its key since the members were noted."""
-        epoch = self.of(job)
-        return not _is_same(epoch.members.get(name) if epoch is not None else None, key_holder(node))
+        epoch = self.epoch_of(job)
+        return not _has_same_public_key(epoch.members.get(name) if epoch is not None else None, key_recipient(node))
 
     def grant(self, job: Job, node: str, challenge: str) -> KeyGrant:
         """The key for a member, unsigned."""
         assert self._keys is not None
         epoch = self._epochs[job.id]
-        if node not in epoch.wrapped:
-            epoch.wrapped[node] = self._keys.wrap(epoch.key.secret, epoch.members[node], WRAPPING)
-        epoch.told_view = job.view
-        if node not in epoch.vocabulary_keys and job.inputs is not None and any(words_of(job.inputs)):
-            epoch.vocabulary_keys[node] = self._keys.wrap(vocabulary_key(self._keys, (job.id, job.submitted_at)), epoch.members[node], KEY_WRAPPING)
-        return KeyGrant(epoch.cipher, epoch.wrapped[node], self._keys.certificate, challenge, vocabulary_key=epoch.vocabulary_keys.get(node, UNSET))
+        if node not in epoch.wrapped_keys:
+            epoch.wrapped_keys[node] = self._keys.wrap(epoch.key.secret, epoch.members[node], JOB_KEY_CONTEXT)
+        epoch.last_granted_view = job.view
+        if node not in epoch.vocabulary_keys and job.inputs is not None and any(vocabulary_of(job.inputs)):
+            epoch.vocabulary_keys[node] = self._keys.wrap(
+                vocabulary_key(self._keys, (job.id, job.submitted_at)), epoch.members[node], VOCABULARY_KEY_CONTEXT
+            )
+        return KeyGrant(
+            epoch.cipher, epoch.wrapped_keys[node], self._keys.certificate, challenge, vocabulary_key=epoch.vocabulary_keys.get(node, UNSET)
+        )
 
-    def told_inputs(self, job: Job) -> Inputs | None:
+    def inputs_for_table(self, job: Job) -> Inputs | None:
         """The job's inputs for its tables, in which the words of a sealed job are encrypted."""
-        if not job.sealed or job.inputs is None or not any(words_of(job.inputs)):
+        if not job.sealed or job.inputs is None or not any(vocabulary_of(job.inputs)):
             return job.inputs
         if self._keys is None:
-            return with_words(job.inputs, None)
-        return sealed_inputs(self._keys.primitives, vocabulary_key(self._keys, (job.id, job.submitted_at)), job.inputs)
+            return with_vocabulary(job.inputs, None)
+        return seal_input_vocabulary(self._keys.primitives, vocabulary_key(self._keys, (job.id, job.submitted_at)), job.inputs)
 
-    def opened(self, table: DesiredJob) -> Inputs | None:
-        """Undo `told_inputs`. WireError unless a coordinator with this private key has made the table."""
+    def decrypt_inputs(self, table: DesiredJob) -> Inputs | None:
+        """Undo `inputs_for_table`. WireError unless a coordinator with this private key has made the table."""
         if table.inputs is None or table.inputs.vocabulary is UNSET:
             return table.inputs
         if self._keys is None:
             raise WireError("the coordinator has no identity", "wrong_seal")
-        return opened_inputs(self._keys.primitives, vocabulary_key(self._keys, (table.job, table.submitted_at)), table.inputs)
+        return open_input_vocabulary(self._keys.primitives, vocabulary_key(self._keys, (table.job, table.submitted_at)), table.inputs)
 
-    def signed(self, table: DesiredJob, digest: bytes, node: str, grant: KeyGrant) -> KeyGrant:
+    def sign_grant(self, table: DesiredJob, digest: bytes, node: str, grant: KeyGrant) -> KeyGrant:
         """digest: of the table's terms."""
         assert self._keys is not None
-        return replace(grant, signature=self._keys.sign(statement(digest, table, node, grant)))
+        return replace(grant, signature=self._keys.sign(grant_bytes_to_sign(digest, table, node, grant)))
 
-    def name_of(self, job: Job) -> str:
+    def key_name(self, job: Job) -> str:
         """As in InferenceTarget.key."""
-        return self._epochs[job.id].key.name.hex() if job.id in self._epochs else ""
+        return self._epochs[job.id].key.key_id.hex() if job.id in self._epochs else ""
 
-    def of_user(self, job: Job, user: Holder) -> IngressKey:
+    def ingress_key(self, job: Job, user: CertificateHolder) -> IngressKey:
         """The key of an ingress user of a job that has members."""
         assert self._keys is not None
         epoch = self._epochs[job.id]
-        return IngressKey(epoch.cipher, self._keys.wrap(user_key(self._keys.primitives, epoch.key, user.name).secret, user, USER_WRAPPING))
+        return IngressKey(epoch.cipher, self._keys.wrap(user_key(self._keys.primitives, epoch.key, user.name).secret, user, USER_KEY_CONTEXT))
 
     def sealer(self, job: Job) -> Sealer | None:
         """The coordinator's own, for the job's result; None if it has no identity."""
@@ -131,16 +148,19 @@ class JobKeys:
         self._epochs.pop(job.id, None)
         self._sealers.pop(job.id, None)
 
-    def _new(self, job: Job, keys: Keys) -> KeyEpoch:
-        self._made += 1
-        return KeyEpoch(self._made, job_key(keys.primitives, keys.secret(f"key {self._made} of process {self._nonce}: {job.id} {job.submitted_at}")))
+    def _new_epoch(self, job: Job, keys: IdentityKeys) -> KeyEpoch:
+        self._epoch_count += 1
+        return KeyEpoch(
+            self._epoch_count,
+            job_key(keys.primitives, keys.derive_secret(f"key {self._epoch_count} of process {self._nonce}: {job.id} {job.submitted_at}")),
+        )
 
-    def _sealer(self, job: Job, keys: Keys) -> Sealer:
+    def _sealer(self, job: Job, keys: IdentityKeys) -> Sealer:
         if job.id not in self._sealers:
             self._sealers[job.id] = Sealer(keys.primitives, COORDINATOR, f"{topics.BULK}~{job.id}", 0)
         return self._sealers[job.id]
 
 
-def _is_same(one: Holder | None, other: Holder | None) -> bool:
+def _has_same_public_key(one: CertificateHolder | None, other: CertificateHolder | None) -> bool:
     """A renewed certificate of the same key is the same."""
     return (one and one.public_key) == (other and other.public_key)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from fog_common.wire.api.access_control import ROLES, OperatorRole
+from fog_common.wire.api.access_control import OPERATOR_ROLES, OperatorRole
 
 
 class Operators:
     def __init__(self, roles: Mapping[str, OperatorRole] | None) -> None:
         """roles: of the configuration, by user; None: it has no `operators:`, and every operator may do all."""
-        self.open = roles is None
+        self.is_unrestricted = roles is None
         self._roles = dict(roles or {})
 
     def __contains__(self, user: object) -> bool:
@@ -18,24 +18,24 @@ class Operators:
 
     def role(self, user: str) -> str:
         """'' for a user who is no operator."""
-        return "admin" if self.open else self._roles.get(user, "")
+        return "admin" if self.is_unrestricted else self._roles.get(user, "")
 
     def may_change(self, user: str, owner: str) -> bool:
         """Whether an operator who may submit may change a job or a model of this owner."""
-        return self.open or user == owner or self._roles.get(user) == "admin"
+        return self.is_unrestricted or user == owner or self._roles.get(user) == "admin"
 
-    def refusal(self, user: str, verb: str, needs: OperatorRole, owner: str | None = None) -> str | None:
+    def refusal(self, user: str, command: str, required_role: OperatorRole, owner: str | None = None) -> str | None:
         """Why this user may not ask for that, for a person; None if it may. owner: the job's user, if the verb is only for that user and admins."""
-        if self.open:
+        if self.is_unrestricted:
             return None
         role = self._roles.get(user)
         if role is None:
             return f"user {user!r} is not an operator of this fleet; an admin can add it to `operators:` of the coordinator's configuration"
-        if ROLES.index(role) < ROLES.index(needs):
-            return f"{verb} needs the role {needs}; operator {user!r} has {role}"
+        if OPERATOR_ROLES.index(role) < OPERATOR_ROLES.index(required_role):
+            return f"{command} needs the role {required_role}; operator {user!r} has {role}"
         if owner is not None and not self.may_change(user, owner):
             return (
-                f"{verb}: the job belongs to {owner or 'an unknown operator'}; operator {user!r} may "
-                f"{'request this for' if needs == 'read' else 'change'} its own jobs only"
+                f"{command}: the job belongs to {owner or 'an unknown operator'}; operator {user!r} may "
+                f"{'request this for' if required_role == 'read' else 'change'} its own jobs only"
             )
         return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
-MOST: Final = 10_000
+MAX_KEYS: Final = 10_000
 """Keys that are remembered; beyond it the one that was quiet for longest is forgotten."""
 
 
@@ -15,15 +15,15 @@ class RateLimit:
     def __init__(self, burst: float, rate: float) -> None:
         self._burst = burst
         self._rate = rate
-        self._left: OrderedDict[tuple[str, ...], tuple[float, float]] = OrderedDict()
+        self._buckets: OrderedDict[tuple[str, ...], tuple[float, float]] = OrderedDict()
         """key -> (what was left, at this time)"""
 
-    def take(self, now: float, *key: str, amount: float = 1.0) -> bool:
+    def try_acquire(self, now: float, *key: str, amount: float = 1.0) -> bool:
         """Whether the allowance of the key covers the amount, which is then used up."""
-        left, at = self._left.pop(key, (self._burst, now))
-        left = min(self._burst, left + (now - at) * self._rate)
-        covered = left >= amount
-        self._left[key] = (left - amount if covered else left, now)
-        if len(self._left) > MOST:
-            self._left.popitem(last=False)
-        return covered
+        tokens, updated_at = self._buckets.pop(key, (self._burst, now))
+        tokens = min(self._burst, tokens + (now - updated_at) * self._rate)
+        is_allowed = tokens >= amount
+        self._buckets[key] = (tokens - amount if is_allowed else tokens, now)
+        if len(self._buckets) > MAX_KEYS:
+            self._buckets.popitem(last=False)
+        return is_allowed

@@ -6,65 +6,67 @@ from typing import Final
 
 from msgspec import Struct
 
-MOST: Final = 4096
+MAX_SENDERS: Final = 4096
 """Users that are remembered; beyond it the one that was quiet for longest is forgotten."""
-FAULTS: Final = 3
+QUARANTINE_AFTER_FAULTS: Final = 3
 """Faults of the coordinator while it handled messages of one user, from which on it hears the user no more for QUARANTINE_S."""
 QUARANTINE_S: Final = 600.0
 
 
-class Standing(Struct):
+class SenderRecord(Struct):
     """What was refused of one user of the broker."""
 
-    refused: int = 0
-    reason: str = ""
+    refused_count: int = 0
+    last_reason: str = ""
     """Of the last refusal."""
     faults: int = 0
-    until: float = 0.0
+    quarantined_until: float = 0.0
     """Time at which its quarantine ends."""
 
 
-class Senders:
+class RefusedSenders:
     """By the name that the broker has authenticated."""
 
     def __init__(self) -> None:
-        self._senders: dict[str, Standing] = {}
+        self._senders: dict[str, SenderRecord] = {}
 
-    def refuse(self, name: str, reason: str) -> None:
-        sender = self._at(name)
-        sender.refused += 1
-        sender.reason = reason
+    def record_refusal(self, name: str, reason: str) -> None:
+        sender = self._get_or_create(name)
+        sender.refused_count += 1
+        sender.last_reason = reason
 
-    def fault(self, now: float, name: str) -> bool:
+    def record_fault(self, now: float, name: str) -> bool:
         """A message of this user hit a fault; returns whether its quarantine begins."""
-        self.refuse(name, "internal")
-        sender = self._at(name)
+        self.record_refusal(name, "internal")
+        sender = self._get_or_create(name)
         sender.faults += 1
-        if sender.faults < FAULTS:
+        if sender.faults < QUARANTINE_AFTER_FAULTS:
             return False
-        sender.faults, sender.until = 0, now + QUARANTINE_S
+        sender.faults, sender.quarantined_until = 0, now + QUARANTINE_S
         return True
 
     def is_quarantined(self, now: float, name: str) -> bool:
         sender = self._senders.get(name)
-        return sender is not None and now < sender.until
+        return sender is not None and now < sender.quarantined_until
 
-    def trouble(self, now: float, name: str) -> str | None:
+    def problem_of(self, now: float, name: str) -> str | None:
         """What was refused of a user, as a sentence for a person; None if nothing was."""
         sender = self._senders.get(name)
         if sender is None:
             return None
-        if now < sender.until:
-            return f"is ignored for another {sender.until - now:.0f} s: its messages caused internal errors in the coordinator, see its log"
-        return f"{sender.refused} of its messages were refused, the last one as {sender.reason}"
+        if now < sender.quarantined_until:
+            return (
+                f"is ignored for another {sender.quarantined_until - now:.0f} s: its messages caused internal errors in the coordinator, see its log"
+            )
+        return f"{sender.refused_count} of its messages were refused, the last one as {sender.last_reason}"
 
-    def troubles(self, now: float) -> list[tuple[str, str]]:
+    def problems(self, now: float) -> list[tuple[str, str]]:
         """(user, sentence) by name."""
-        return [(name, text) for name in sorted(self._senders) if (text := self.trouble(now, name)) is not None]
+        return [(name, text) for name in sorted(self._senders) if (text := self.problem_of(now, name)) is not None]
 
-    def _at(self, name: str) -> Standing:
-        sender = self._senders.pop(name, None) or Standing()
+    def _get_or_create(self, name: str) -> SenderRecord:
+        sender = self._senders.pop(name, None) or SenderRecord()
         self._senders[name] = sender  # the newest is the last
-        if len(self._senders) > MOST:
+        if len(self._senders) > MAX_SENDERS:
             del self._senders[next(iter(self._senders))]
         return sender

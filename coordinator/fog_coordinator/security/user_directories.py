@@ -9,20 +9,20 @@ import msgspec
 from msgspec import Struct
 
 from fog_common.errors import WireError
-from fog_coordinator.state.effects import BARRED, GUEST, ChangeUsers, Effect, TellBroker, UserChange
+from fog_coordinator.state.effects import BLOCKED_MARKER, TEMPORARY_USER_PREFIX, ChangeUsers, Effect, SendToBroker, UserChange
 
-COMMANDS: Final = "$CONTROL/dynamic-security/v1"
-RESPONSES: Final = f"{COMMANDS}/response"
+COMMAND_TOPIC: Final = "$CONTROL/dynamic-security/v1"
+RESPONSE_TOPIC: Final = f"{COMMAND_TOPIC}/response"
 USERS_PER_BATCH: Final = 20
 """mosquitto writes its whole file after each command, and moves no message meanwhile."""
-_RIGHTS: Final = ("publishClientSend", "publishClientReceive", "subscribePattern")
+_ACL_TYPES: Final = ("publishClientSend", "publishClientReceive", "subscribePattern")
 
 
 class UserListing(Struct, frozen=True):
     """The broker's answer to a batch of changes."""
 
     batch: str
-    marks: dict[str, str] | None
+    markers: dict[str, str] | None
     """User -> its mark, as in UserChange; None: the users could not be listed."""
     error: str | None = None
 
@@ -31,7 +31,7 @@ class UserDirectory(Protocol):
     needs_members: bool
     """Whether a certificate or a device's password counts only if the coordinator has created its user."""
     batch_size: int
-    patience_s: float
+    timeout_s: float
     """Time after which a batch without an answer is repeated."""
     remedy: str
 
@@ -42,7 +42,7 @@ class UserDirectory(Protocol):
 class ManagementApi:
     """RabbitMQ. fog_coordinator.shell.rabbitmq makes the calls, and answers even if they fail."""
 
-    needs_members, batch_size, patience_s = True, 50, 120.0
+    needs_members, batch_size, timeout_s = True, 50, 120.0
     remedy = "check that most of its nodes are up, and `rabbitmq:` in the coordinator's configuration"
 
     def request(self, batch: str, changes: tuple[UserChange, ...]) -> Effect:
@@ -52,16 +52,16 @@ class ManagementApi:
 class DynamicSecurity:
     """mosquitto's plugin."""
 
-    needs_members, batch_size, patience_s = False, USERS_PER_BATCH, 2.0
+    needs_members, batch_size, timeout_s = False, USERS_PER_BATCH, 2.0
     remedy = "start it with the files of `fogctl broker init`, or set `dynamic_security: false`"
 
     def request(self, batch: str, changes: tuple[UserChange, ...]) -> Effect:
         commands = [command for change in changes for command in _commands(change)]
         commands.append({"command": "listClients", "verbose": True, "correlationData": batch})
-        return TellBroker(COMMANDS, msgspec.json.encode({"commands": commands}))
+        return SendToBroker(COMMAND_TOPIC, msgspec.json.encode({"commands": commands}))
 
     @staticmethod
-    def listing(payload: bytes) -> UserListing:
+    def parse_listing(payload: bytes) -> UserListing:
         """Read a message on RESPONSES. WireError for bytes that are not an answer."""
         try:
             responses = msgspec.json.decode(payload, type=_Responses).responses
@@ -69,9 +69,11 @@ class DynamicSecurity:
             raise WireError(f"not an answer of the broker's plugin: {error}", "bad_broker_answer") from None
         if not responses or (listing := responses[-1].data) is None:
             return UserListing("", None)
-        marks = {client.username: client.textname if client.disabled == (client.textname == BARRED) else "?" for client in listing.clients}
-        errors = [each.error for each in responses if each.error and each.command.startswith("create") and "exists" not in each.error]
-        return UserListing(responses[-1].correlation_data, marks, ascii(errors[0][:100]) if errors else None)
+        markers = {client.username: client.textname if client.disabled == (client.textname == BLOCKED_MARKER) else "?" for client in listing.clients}
+        errors = [
+            response.error for response in responses if response.error and response.command.startswith("create") and "exists" not in response.error
+        ]
+        return UserListing(responses[-1].correlation_data, markers, ascii(errors[0][:100]) if errors else None)
 
 
 class _Client(Struct):
@@ -97,22 +99,26 @@ class _Responses(Struct):
 
 def _commands(change: UserChange) -> Iterator[dict[str, Any]]:
     """Commands that replace the user's entry; the broker handles no other message between them."""
-    user, own_role = change.user, GUEST + change.user
+    user, user_role = change.user, TEMPORARY_USER_PREFIX + change.user
     yield {"command": "deleteClient", "username": user}
-    yield {"command": "deleteRole", "rolename": own_role}
-    client = {"command": "createClient", "username": user, "textname": change.mark}
-    if (guest := change.guest) is not None:
-        yield _role(own_role, guest.writes, guest.reads)
-        yield {**client, "password": guest.password, "roles": [{"rolename": own_role}]}
-    elif change.mark:
-        yield _role(BARRED, (), ())
-        yield {**client, "roles": [{"rolename": BARRED}]}
+    yield {"command": "deleteRole", "rolename": user_role}
+    client = {"command": "createClient", "username": user, "textname": change.marker}
+    if (temporary_user := change.temporary_user) is not None:
+        yield _create_role_command(user_role, temporary_user.publish_topics, temporary_user.subscribe_topics)
+        yield {**client, "password": temporary_user.password, "roles": [{"rolename": user_role}]}
+    elif change.marker:
+        yield _create_role_command(BLOCKED_MARKER, (), ())
+        yield {**client, "roles": [{"rolename": BLOCKED_MARKER}]}
         yield {"command": "disableClient", "username": user}
 
 
-def _role(name: str, writes: tuple[str, ...], reads: tuple[str, ...]) -> dict[str, Any]:
+def _create_role_command(name: str, publish_topics: tuple[str, ...], subscribe_topics: tuple[str, ...]) -> dict[str, Any]:
     """A role that refuses all other topics, because the plugin leaves a topic without a rule to the access list."""
-    allowed = [(right, topic) for right, topics in zip(_RIGHTS, (writes, reads, reads), strict=True) for topic in topics]
-    rules = [{"acltype": right, "topic": topic, "priority": 1, "allow": True} for right, topic in allowed]
-    rules += [{"acltype": right, "topic": "#", "priority": 0, "allow": False} for right in _RIGHTS]
+    allowed = [
+        (acl_type, topic)
+        for acl_type, topics in zip(_ACL_TYPES, (publish_topics, subscribe_topics, subscribe_topics), strict=True)
+        for topic in topics
+    ]
+    rules = [{"acltype": acl_type, "topic": topic, "priority": 1, "allow": True} for acl_type, topic in allowed]
+    rules += [{"acltype": acl_type, "topic": "#", "priority": 0, "allow": False} for acl_type in _ACL_TYPES]
     return {"command": "createRole", "rolename": name, "acls": rules}

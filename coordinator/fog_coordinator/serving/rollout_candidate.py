@@ -11,82 +11,88 @@ from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.rollouts import RolloutPolicy
 from fog_common.wire.data.media import DeclaredImage
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
-from fog_common.wire.text import listed, printable
-from fog_coordinator.placement.eligible import is_there, unfit_for
+from fog_common.wire.text import format_list, printable
+from fog_coordinator.placement.eligible import is_available, version_refusal
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.serving.versions import served_version
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.nodes.node_table import Registry
-from fog_coordinator.state.problem_texts import merged
-from fog_coordinator.state.serving.served import ServedVersion, Serving
-from fog_learning.serving.inference.checks import why_no_labels
+from fog_coordinator.state.nodes.node_table import NodeTable
+from fog_coordinator.state.problem_texts import merge_problems
+from fog_coordinator.state.serving.served import ServedVersion, ServingJobState
+from fog_learning.serving.inference.checks import labelling_problem
 
 
-def checked_candidate(job: Job, version: ModelVersion, policy: RolloutPolicy, models: ModelRegistry, registry: Registry) -> ServedVersion | None:
+def validate_candidate(job: Job, version: ModelVersion, policy: RolloutPolicy, models: ModelRegistry, node_table: NodeTable) -> ServedVersion | None:
     """The version in the job's precision; None while its export is pending. Refused if it has none, would break clients, or does not fit a node."""
     assert job.serving is not None
     active = job.serving.active
     if policy.labels:
         check_label_gate(job.serving)
-    if (served := served_version(models, version, active.export.precision, job.serving.cutting)) is None:
+    if (served := served_version(models, version, active.export.precision, job.serving.split_state)) is None:
         return None
-    if not policy.breaking and (changes := "; ".join(_changes(active.export.signature, served.export.signature))):
+    if not policy.breaking and (changes := "; ".join(_breaking_changes(active.export.signature, served.export.signature))):
         raise Refused(
             f"{version.ref} would break clients of {version.name}:{active.version}: {printable(changes, 1000)}; if they are ready for that, "
             "pass --breaking"
         )
-    if policy.canary and (cutting := job.serving.cutting) is not None and cutting.plan.is_cut:
-        entries = [seat for seat in job.seats if seat.slot >= 0 and is_there(registry.get(seat.node))]
-        keeps = cutting.plan.fallback
-        if lacking := [seat.node for seat in entries if not (keeps and all(cutting.holds_all(seat.task, each.export) for each in (active, served)))]:
-            raise Refused(f"a canary compares both versions on one node, and {listed(lacking)} would not have all their blocks; pass --canary 0%")
-    nodes = (node for node in map(registry.get, job.roster) if node is not None and is_there(node))
-    if unfit := merged((node.node, reason.text) for node in nodes if (reason := unfit_for(node, served, job)) is not None):
-        raise Refused(f"{version.ref} cannot run on {'; '.join(unfit[:3])}; `fogctl node drain NODE` leaves a node out")
+    if policy.canary and (split_state := job.serving.split_state) is not None and split_state.plan.is_cut:
+        entries = [assignment for assignment in job.assignments if assignment.slot >= 0 and is_available(node_table.get(assignment.node))]
+        has_fallback = split_state.plan.fallback
+        if incomplete_entries := [
+            assignment.node
+            for assignment in entries
+            if not (has_fallback and all(split_state.fits_all_blocks(assignment.task, each.export) for each in (active, served)))
+        ]:
+            raise Refused(
+                f"a canary compares both versions on one node, and {format_list(incomplete_entries)} would not have all their blocks; pass --canary 0%"
+            )
+    nodes = (node for node in map(node_table.get, job.roster) if node is not None and is_available(node))
+    if refusal_lines := merge_problems((node.node, reason.text) for node in nodes if (reason := version_refusal(node, served, job)) is not None):
+        raise Refused(f"{version.ref} cannot run on {'; '.join(refusal_lines[:3])}; `fogctl node drain NODE` leaves a node out")
     return served
 
 
-def check_label_gate(serving: Serving) -> None:
+def check_label_gate(serving: ServingJobState) -> None:
     """Refused if the job's nodes cannot compare two versions on labels."""
-    if why := why_no_labels(serving.active.export.signature):
-        raise Refused(f"{serving.model}: {why}")
-    if serving.cutting is not None:
+    if reason := labelling_problem(serving.active.export.signature):
+        raise Refused(f"{serving.model}: {reason}")
+    if serving.split_state is not None:
         raise Refused(f"the gate on labels needs the whole model on each node; serve {serving.model} without a cut and without exits")
 
 
-def _changes(old: Signature, new: Signature) -> Iterator[str]:
+def _breaking_changes(old: Signature, new: Signature) -> Iterator[str]:
     """Names that one version does not know are not a change."""
     if (old.any_image and not new.any_image) or (old.text and not new.text) or (old.sound and not new.sound):
         yield f"it takes no {'image files' if old.any_image else 'WAV files' if old.sound else 'text'}"
-    elif old.takes_files and (old_units := _units(old)) != (new_units := _units(new)):
+    elif old.takes_files and (old_units := _input_units(old)) != (new_units := _input_units(new)):
         yield f"its tensors hold {new_units}, not {old_units}"
     if old.windows and new.windows:
-        same_cut = replace(new.windows, step=old.windows.step, skips_missing=old.windows.skips_missing).fits(old.windows)
-        if not same_cut or (old.windows.forecast and old.windows.label != new.windows.label):
+        same_windows = replace(new.windows, step=old.windows.step, skips_missing=old.windows.skips_missing).is_compatible_with(old.windows)
+        if not same_windows or (old.windows.forecast and old.windows.label != new.windows.label):
             yield f"its windows have {new.windows}, not {old.windows}"
     for kind, before, after in (
-        ("input", _described(old.inputs), _described(new.inputs)),
-        ("output", _described(old.outputs), _described(new.outputs)),
+        ("input", _describe_tensors(old.inputs), _describe_tensors(new.inputs)),
+        ("output", _describe_tensors(old.outputs), _describe_tensors(new.outputs)),
         ("class", old.classes, new.classes),
         ("feature", old.features, new.features),
     ):
         if before and after and len(before) != len(after):
-            yield f"its {kind} list is {listed(after)}, not {listed(before)}"
+            yield f"its {kind} list is {format_list(after)}, not {format_list(before)}"
         elif before and after and before != after:
             index = next(index for index, name in enumerate(before) if name != after[index])
             yield f"its {kind} {index} is {after[index]!r}, not {before[index]!r}"
-    was = {column.name: column for column in old.columns or map(ServedColumn, old.features)}
+    old_columns = {column.name: column for column in old.columns or map(ServedColumn, old.features)}
     for column in new.columns or map(ServedColumn, new.features):
-        if (known := was.get(column.name, column)).kind != column.kind:
-            yield f"its column {column.name!r} takes a {column.kind}, not a {known.kind}"
-        elif known.optional and not column.optional:
+        if (old_column := old_columns.get(column.name, column)).kind != column.kind:
+            yield f"its column {column.name!r} takes a {column.kind}, not a {old_column.kind}"
+        elif old_column.optional and not column.optional:
             yield f"its column {column.name!r} may not be missing"
 
 
-def _units(signature: Signature) -> str:
+def _input_units(signature: Signature) -> str:
     """Of a model that takes files. Without a declaration it takes plain pixels."""
-    return (signature.declared or DeclaredImage((1, 1))).units
+    return (signature.declared_input or DeclaredImage((1, 1))).units
 
 
-def _described(specs: Sequence[TensorSpec]) -> tuple[str, ...]:
+def _describe_tensors(specs: Sequence[TensorSpec]) -> tuple[str, ...]:
     return tuple(f"{spec.name} {spec.datatype} {list(spec.shape)}" for spec in specs)

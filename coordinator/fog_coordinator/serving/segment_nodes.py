@@ -13,115 +13,135 @@ from itertools import chain, zip_longest
 from typing import Final
 
 from fog_common.ids import TIERS
-from fog_common.wire.data.consent import Sharer, request_refusal
-from fog_common.wire.types import LARGEST
+from fog_common.wire.data.consent import SharingNode, request_refusal
+from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_coordinator.placement import node_selection
-from fog_coordinator.placement.eligible import TaskNeeds, admits, barred, described, is_there, refusals, where_of
-from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.placement.eligible import (
+    TaskNeeds,
+    constraints_of,
+    describe_constraints,
+    is_available,
+    meets_constraints,
+    refusals,
+    rights_refusal,
+)
+from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.nodes.node_table import Registry
-from fog_coordinator.state.problem_texts import merged
-from fog_learning.core.costs.demands import SERVING_BYTES
+from fog_coordinator.state.nodes.node_table import NodeTable
+from fog_coordinator.state.problem_texts import merge_problems
+from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.core.method import Method
-from fog_learning.job.node_profile import Place
-from fog_learning.job.sections import JobFile, Where
+from fog_learning.job.node_profile import NodeProfile
+from fog_learning.job.sections import JobFile, NodeConstraints
 
-FOR_ALL_SITES: Final = TIERS[-2:]
-NAMED: Final = 3
+CROSS_SITE_TIERS: Final = TIERS[-2:]
+MAX_NAMED_REASONS: Final = 3
 """Reasons that one sentence names."""
 
 
-def room_on(job: Job, node: Node) -> int:
+def block_capacity_bytes(job: Job, node: Node) -> int:
     """Bytes that a worker of the job could use for blocks there."""
-    if (told := job.spec["resources"]["memory_mb"]) is not None:
-        return max(0, min(LARGEST, int(told) * 1_000_000 - SERVING_BYTES))
-    return LARGEST if node.free_bytes is None else max(0, min(LARGEST, node.free_bytes + node.reserved.get(job.id, 0) - SERVING_BYTES))
+    if (declared_mb := job.spec["resources"]["memory_mb"]) is not None:
+        return max(0, min(MAX_SAFE_INTEGER, int(declared_mb) * 1_000_000 - SERVING_WORKER_BYTES))
+    return (
+        MAX_SAFE_INTEGER
+        if node.free_bytes is None
+        else max(0, min(MAX_SAFE_INTEGER, node.free_bytes + node.reserved_bytes.get(job.id, 0) - SERVING_WORKER_BYTES))
+    )
 
 
-def restore_rooms(job: Job, registry: Registry) -> None:
+def restore_capacities(job: Job, node_table: NodeTable) -> None:
     """Of the tasks that were taken over from nodes: without a room, an entry would be told to drop its fallback."""
-    if job.serving is not None and (cutting := job.serving.cutting) is not None and cutting.plan.is_cut:
-        for seat in job.seats:
-            if seat.task not in cutting.rooms and (node := registry.get(seat.node)) is not None:
-                cutting.rooms[seat.task] = room_on(job, node)
-        cutting.changed()
+    if job.serving is not None and (split_state := job.serving.split_state) is not None and split_state.plan.is_cut:
+        for assignment in job.assignments:
+            if assignment.task not in split_state.capacities and (node := node_table.get(assignment.node)) is not None:
+                split_state.capacities[assignment.task] = block_capacity_bytes(job, node)
+        split_state.invalidate_index()
 
 
 class HelperPool:
     """The nodes that could help, as of the time when it was made."""
 
-    def __init__(self, job: Job, file: JobFile, method: Method, registry: Registry) -> None:
-        self._job, self._registry = job, registry
+    def __init__(self, job: Job, file: JobFile, method: Method, node_table: NodeTable) -> None:
+        self._job, self._node_table = job, node_table
         self._role = next(role.name for role in method.roles if role.bound == "free")
-        self._where = where = where_of(file, self._role) or Where()
-        self._named = bool(where.tier or where.site or where.names or where.labels)
-        self.entries = {node.node for node in node_selection.matching(file.nodes, registry)}.union(job.roster)
+        self._constraints = constraints = constraints_of(file, self._role) or NodeConstraints()
+        self._has_constraints = bool(constraints.tier or constraints.site or constraints.names or constraints.labels)
+        self.entries = {node.node for node in node_selection.matching_nodes(file.nodes, node_table)}.union(job.roster)
         """Nodes that the job selects."""
         self._nodes: dict[tuple[str, str], list[Node]] = {}
         """By (tier, site); the site is '' for nodes that help any."""
-        for node in registry:
-            if node.node not in self.entries and admits(where, node):
+        for node in node_table:
+            if node.node not in self.entries and meets_constraints(constraints, node):
                 tier = node.profile.tier
-                self._nodes.setdefault((tier, "" if self._named or tier in FOR_ALL_SITES else node.profile.site), []).append(node)
-        cutting = job.serving.cutting if job.serving is not None else None
-        self.users = Counter(helper for cuts in (cutting.entries.values() if cutting is not None else ()) for helper in cuts.helpers)
+                self._nodes.setdefault((tier, "" if self._has_constraints or tier in CROSS_SITE_TIERS else node.profile.site), []).append(node)
+        split_state = job.serving.split_state if job.serving is not None else None
+        self.entry_counts = Counter(helper for cuts in (split_state.entries.values() if split_state is not None else ()) for helper in cuts.helpers)
         """Task -> entries that have it among their helpers."""
 
-    def task_on(self, node: Node) -> str:
+    def task_id_on(self, node: Node) -> str:
         return f"{self._role}-{node.node}"
 
-    def new_seat(self, node: Node) -> Seat:
-        return Seat(self.task_on(node), self._role, -1, node.node, node.profile.site, node.profile.tier)
+    def new_assignment(self, node: Node) -> Assignment:
+        return Assignment(self.task_id_on(node), self._role, -1, node.node, node.profile.site, node.profile.tier)
 
-    def shortlist(self, entry: Node, present: Collection[str], most: int) -> list[Node]:
+    def shortlist(self, entry: Node, current_helpers: Collection[str], max_helpers: int) -> list[Node]:
         """present: tasks that are its helpers now; they stay unless a node of its own site or of a further tier comes."""
 
-        def rank(node: Node) -> tuple[bool, bool, int, float, str]:
-            task = self.task_on(node)
-            return node.profile.site != entry.profile.site, task not in present, self.users[task], -Place(node.node, node.profile).flops, node.node
+        def sort_key(node: Node) -> tuple[bool, bool, int, float, str]:
+            task = self.task_id_on(node)
+            return (
+                node.profile.site != entry.profile.site,
+                task not in current_helpers,
+                self.entry_counts[task],
+                -NodeProfile(node.node, node.profile).flops,
+                node.node,
+            )
 
-        tiers = [nsmallest(most, (node for node in nodes if not self.refusal(entry, node)), key=rank) for nodes in self._tiers(entry)]
-        return [node for node in chain.from_iterable(zip_longest(*tiers)) if node is not None][:most]
+        tiers = [
+            nsmallest(max_helpers, (node for node in nodes if not self.refusal(entry, node)), key=sort_key) for nodes in self._nodes_by_tier(entry)
+        ]
+        return [node for node in chain.from_iterable(zip_longest(*tiers)) if node is not None][:max_helpers]
 
     def refusal(self, entry: Node, node: Node) -> str | None:
         """Why the node does not help the entry now; None if it does."""
-        seats = self._job.seating.on(node.node)
-        if self._registry.get(node.node) is not node or any(seat.slot >= 0 for seat in seats):  # since the pool was made
+        assignments = self._job.assignment_index.on_node(node.node)
+        if self._node_table.get(node.node) is not node or any(assignment.slot >= 0 for assignment in assignments):  # since the pool was made
             return "has left the fleet, or is an entry"
-        if why := self.misplaced(entry, node):
-            return why
-        need = 0 if seats else SERVING_BYTES
-        if reasons := refusals(node, TaskNeeds(self._role, "free", need, self._where), self._job, {}):
+        if reason := self.topology_refusal(entry, node):
+            return reason
+        needed_bytes = 0 if assignments else SERVING_WORKER_BYTES
+        if reasons := refusals(node, TaskNeeds(self._role, "free", needed_bytes, self._constraints), self._job, {}):
             return reasons[0].text
-        return self.forbids(entry, node, inputs=True) and self.forbids(entry, node, inputs=False)
+        return self.policy_refusal(entry, node, inputs=True) and self.policy_refusal(entry, node, inputs=False)
 
-    def misplaced(self, entry: Node, node: Node) -> str | None:
+    def topology_refusal(self, entry: Node, node: Node) -> str | None:
         """Why a helper is not one for this entry any more, after `node set` on one of the two; None if it is."""
         if node.node in self.entries:
             return "is selected as an entry"
-        tier, near = node.profile.tier, node.profile.site == entry.profile.site
-        if self._named or (TIERS.index(tier) > TIERS.index(entry.profile.tier) and (near or tier in FOR_ALL_SITES)):
+        tier, same_site = node.profile.tier, node.profile.site == entry.profile.site
+        if self._has_constraints or (TIERS.index(tier) > TIERS.index(entry.profile.tier) and (same_site or tier in CROSS_SITE_TIERS)):
             return None
         return "is not of a higher tier than the entry, or is in another site"
 
-    def forbids(self, entry: Node, node: Node, inputs: bool) -> str | None:
+    def policy_refusal(self, entry: Node, node: Node, inputs: bool) -> str | None:
         """Why the node may not see the entry's inputs, or its activations, whether or not it is there; None if it may."""
-        if (bar := barred(node, self._role, "free", self._job)) is not None:
-            return bar.text
-        if not admits(self._where, node):
-            return f"not {described(self._where)} (placement)"
-        receiver = Sharer(node.node, node.profile.site, node.profile.rows.with_right(True))
-        return request_refusal(Sharer(entry.node, entry.profile.site), entry.profile.rows, receiver, inputs)
+        if (refusal := rights_refusal(node, self._role, "free", self._job)) is not None:
+            return refusal.text
+        if not meets_constraints(self._constraints, node):
+            return f"not {describe_constraints(self._constraints)} (placement)"
+        receiver = SharingNode(node.node, node.profile.site, node.profile.rows.to_terms(True))
+        return request_refusal(SharingNode(entry.node, entry.profile.site), entry.profile.rows, receiver, inputs)
 
-    def why_few(self, entry: Node) -> str:
+    def shortage_reason(self, entry: Node) -> str:
         """Why the entry has no more helpers, for a person."""
-        nodes = sorted((node for nodes in self._tiers(entry) for node in nodes), key=lambda node: not is_there(node))
-        if reasons := merged((node.node, why) for node in nodes if (why := self.refusal(entry, node))):
-            return "; ".join(reasons[:NAMED])
-        wanted = described(self._where) if self._named else f"of a higher tier than {entry.profile.tier}"
-        return f"no {'further ' * bool(nodes)}node is known that is {wanted}, and is not an entry itself"
+        nodes = sorted((node for nodes in self._nodes_by_tier(entry) for node in nodes), key=lambda node: not is_available(node))
+        if reasons := merge_problems((node.node, reason) for node in nodes if (reason := self.refusal(entry, node))):
+            return "; ".join(reasons[:MAX_NAMED_REASONS])
+        requirement = describe_constraints(self._constraints) if self._has_constraints else f"of a higher tier than {entry.profile.tier}"
+        return f"no {'further ' * bool(nodes)}node is known that is {requirement}, and is not an entry itself"
 
-    def _tiers(self, entry: Node) -> list[list[Node]]:
-        tiers = TIERS if self._named else TIERS[TIERS.index(entry.profile.tier) + 1 :]
+    def _nodes_by_tier(self, entry: Node) -> list[list[Node]]:
+        tiers = TIERS if self._has_constraints else TIERS[TIERS.index(entry.profile.tier) + 1 :]
         return [[*self._nodes.get((tier, entry.profile.site), ()), *self._nodes.get((tier, ""), ())] for tier in tiers]

@@ -16,214 +16,241 @@ from fog_common.ids import TIERS
 from fog_common.wire.serving.deployment import Export
 from fog_common.wire.serving.split import SegmentChain, SplitState
 from fog_common.wire.text import printable
-from fog_common.wire.types import LARGEST
-from fog_coordinator.planning.inference_cost import ChainPrices, Seated
-from fog_coordinator.serving.segment_nodes import HelperPool, room_on
-from fog_coordinator.state.jobs.assignments import Seat
+from fog_common.wire.types import MAX_SAFE_INTEGER
+from fog_coordinator.planning.inference_cost import ChainCostModel, ServingTask
+from fog_coordinator.serving.segment_nodes import HelperPool, block_capacity_bytes
+from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.serving_reports import failed_versions, serving_state
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.nodes.node_table import Registry
-from fog_coordinator.state.problem_texts import merged
+from fog_coordinator.state.nodes.node_table import NodeTable
+from fog_coordinator.state.problem_texts import merge_problems
 from fog_coordinator.state.serving.served import ServedVersion
-from fog_coordinator.state.serving.splits import MOST_OLDER, CutChoice, EntryCuts, HelperFailure
-from fog_learning.job.node_profile import Place
-from fog_learning.job.sections import Placing
+from fog_coordinator.state.serving.splits import MAX_OLDER_CHAINS, CutChoice, EntryCuts, HelperFailure
+from fog_learning.job.node_profile import NodeProfile
+from fog_learning.job.sections import PlacementSection
 from fog_learning.serving.inference.split_settings import AUTO
 
-MEASURE_S: Final = 60.0
+MAX_MEASUREMENT_WAIT_S: Final = 60.0
 """Longest wait of a first chain for measurements."""
 RETRY_S: Final = 30.0
-STARTING: Final = "its worker does not run yet"
-UNREPORTED: Final = SplitState()
+STARTING_REASON: Final = "its worker does not run yet"
+EMPTY_REPORT: Final = SplitState()
 
 
-def chain_text(job: Job, chain: SegmentChain, export: Export) -> str:
+def describe_chain(job: Job, chain: SegmentChain, export: Export) -> str:
     """'c1 on pi-1, c2 to head on cloud-1'."""
     names, parts = list(export.borders), []
     for task in chain.tasks:
-        if (blocks := chain.blocks_of(task, len(names))) and (seat := job.seat(task)) is not None:
+        if (blocks := chain.blocks_of(task, len(names))) and (assignment := job.assignment_of(task)) is not None:
             span = "all blocks" if len(blocks) == len(names) else " to ".join(dict.fromkeys((names[blocks[0]], names[blocks[-1]])))
-            parts.append(f"{span} on {seat.node}")
+            parts.append(f"{span} on {assignment.node}")
     return ", ".join(parts)
 
 
 class CutChooser:
     """One look at one entry, whose node is there."""
 
-    def __init__(self, now: float, job: Job, seat: Seat, *, registry: Registry, pool: HelperPool, rules: Placing, busy: Mapping[str, float]) -> None:
+    def __init__(
+        self,
+        now: float,
+        job: Job,
+        assignment: Assignment,
+        *,
+        node_table: NodeTable,
+        pool: HelperPool,
+        placement: PlacementSection,
+        utilisation: Mapping[str, float],
+    ) -> None:
         """busy: segment -> share of the time in which it computes for other entries."""
-        node = registry.get(seat.node)
-        assert job.serving is not None and job.serving.cutting is not None and node is not None
-        self._now, self._job, self._task, self._node = now, job, seat.task, node
-        self._serving, self._cutting = job.serving, job.serving.cutting
-        self._registry, self._pool, self._rules, self._busy = registry, pool, rules, busy
-        self._cuts = self._cutting.entries.setdefault(seat.task, EntryCuts())
-        self.lines: list[str] = []
+        node = node_table.get(assignment.node)
+        assert job.serving is not None and job.serving.split_state is not None and node is not None
+        self._now, self._job, self._task, self._node = now, job, assignment.task, node
+        self._serving, self._split_state = job.serving, job.serving.split_state
+        self._node_table, self._pool, self._placement, self._utilisation = node_table, pool, placement, utilisation
+        self._cuts = self._split_state.entries.setdefault(assignment.task, EntryCuts())
+        self.log_lines: list[str] = []
         """For the job's log."""
         self.compute_s: dict[str, float] = {}
         """Task -> seconds for which a row of the entry keeps it busy."""
 
-    def look(self) -> bool:
+    def update_cuts(self) -> bool:
         """Returns whether any node must be told something else. New helpers get their seats."""
-        cuts, serving, before = self._cuts, self._serving, self._told()
-        shortlist = self._shortlist()
-        for task in (task for task in (self._task, *cuts.helpers, *shortlist) if task not in self._cutting.rooms):
-            self._cutting.rooms[task] = room_on(self._job, self._node_of(task))
-        told = serving.versions_of(self._node.node)
-        held = {served.version: served for served in serving.held}
-        for version in dict.fromkeys([*told, *cuts.versions]):
+        cuts, serving, old_state = self._cuts, self._serving, self._published_state()
+        shortlist = self._assign_shortlist()
+        for task in (task for task in (self._task, *cuts.helpers, *shortlist) if task not in self._split_state.capacities):
+            self._split_state.capacities[task] = block_capacity_bytes(self._job, self._node_of(task))
+        assigned_versions = serving.versions_of(self._node.node)
+        served_versions = {served.version: served for served in serving.all_versions}
+        for version in dict.fromkeys([*assigned_versions, *cuts.versions]):
             choice = cuts.versions.setdefault(version, CutChoice(self._now))
-            if version in told:
-                self._choose(choice, held[version], shortlist)
+            if version in assigned_versions:
+                self._choose_chain(choice, served_versions[version], shortlist)
             else:
-                self._replace(choice, None)
+                self._replace_chain(choice, None)
             report = self._report(self._task)
-            used = {*report.taken, *report.draining} if version in held else set()
-            choice.older = [chain for chain in choice.older if chain.key in used and chain != choice.chain and not self._forbids(chain)]
-            del choice.older[:-MOST_OLDER]
-            if version not in told and not choice.older:
+            used_chain_keys = {*report.active_chains, *report.draining_chains} if version in served_versions else set()
+            choice.older_chains = [
+                chain for chain in choice.older_chains if chain.key in used_chain_keys and chain != choice.chain and not self._policy_refusal(chain)
+            ]
+            del choice.older_chains[:-MAX_OLDER_CHAINS]
+            if version not in assigned_versions and not choice.older_chains:
                 del cuts.versions[version]
         in_use = {hop.task for choice in cuts.versions.values() for chain in choice.chains for hop in chain.hops}
-        self._pool.users.subtract(cuts.helpers)
-        cuts.helpers = self._in_order({*shortlist, *in_use})
-        self._pool.users.update(cuts.helpers)
-        return before != self._told()
+        self._pool.entry_counts.subtract(cuts.helpers)
+        cuts.helpers = self._sort_by_tier({*shortlist, *in_use})
+        self._pool.entry_counts.update(cuts.helpers)
+        return old_state != self._published_state()
 
-    def _told(self) -> object:
-        versions = {version: (list(choice.chains), choice.why, choice.measured, choice.failed_in) for version, choice in self._cuts.versions.items()}
-        return len(self._cutting.rooms), list(self._cuts.helpers), versions
+    def _published_state(self) -> object:
+        versions = {
+            version: (list(choice.chains), choice.reason, choice.measured, choice.failed_attempt) for version, choice in self._cuts.versions.items()
+        }
+        return len(self._split_state.capacities), list(self._cuts.helpers), versions
 
-    def _shortlist(self) -> list[str]:
-        pool, nodes = self._pool, self._pool.shortlist(self._node, self._cuts.helpers, self._cutting.plan.helpers)
+    def _assign_shortlist(self) -> list[str]:
+        pool, nodes = self._pool, self._pool.shortlist(self._node, self._cuts.helpers, self._split_state.plan.helpers)
         for node in nodes:
-            if not self._job.seating.on(node.node):
-                self._job.seating.append(pool.new_seat(node))
-        return [pool.task_on(node) for node in nodes]
+            if not self._job.assignment_index.on_node(node.node):
+                self._job.assignment_index.append(pool.new_assignment(node))
+        return [pool.task_id_on(node) for node in nodes]
 
-    def _choose(self, choice: CutChoice, served: ServedVersion, shortlist: list[str]) -> None:
-        present, alone = choice.chain, SegmentChain(self._task, served.version)
-        tasks = self._in_order({*shortlist, *(present.tasks[1:] if present is not None else ())})
-        troubles = {task: why for task in tasks if (why := self._trouble(task, served))}
-        prices = self._prices(served, [task for task in tasks if task not in troubles])
-        best, broken = prices.best(), None if present is None else self._forbids(present) or self._named(present, troubles)
-        measured = choice.measured or self._now >= choice.since + MEASURE_S or self._is_measured(served, shortlist)
-        if present is None or broken:
-            if not measured and self._cutting.plan.cut == AUTO and self._cutting.holds_all(self._task, served.export):
-                best = alone
-            if best is None and present is not None and self._may_return(present, served):
+    def _choose_chain(self, choice: CutChoice, served: ServedVersion, shortlist: list[str]) -> None:
+        current, entry_only = choice.chain, SegmentChain(self._task, served.version)
+        tasks = self._sort_by_tier({*shortlist, *(current.tasks[1:] if current is not None else ())})
+        problems = {task: reason for task in tasks if (reason := self._helper_problem(task, served))}
+        cost_model = self._cost_model(served, [task for task in tasks if task not in problems])
+        best, broken_reason = (
+            cost_model.best_chain(),
+            None if current is None else self._policy_refusal(current) or self._first_problem(current, problems),
+        )
+        measured = choice.measured or self._now >= choice.first_chosen_at + MAX_MEASUREMENT_WAIT_S or self._is_measured(served, shortlist)
+        if current is None or broken_reason:
+            if not measured and self._split_state.plan.cut == AUTO and self._split_state.fits_all_blocks(self._task, served.export):
+                best = entry_only
+            if best is None and current is not None and self._may_recover(current, served):
                 return
-            self._change(choice, served, best, broken)
-            choice.why = "" if best is not None else printable(self._why_none(tasks, troubles), 1000)
-            choice.waits = STARTING in troubles.values()
-            failed = best is None and not choice.waits and any(self._failure(task, served.version) for task in troubles)
-            choice.failed_in = self._serving.attempt if failed else None
-            choice.since = self._now if best is None else choice.since
+            self._change_chain(choice, served, best, broken_reason)
+            choice.reason = "" if best is not None else printable(self._no_chain_reason(tasks, problems), 1000)
+            choice.awaits_helper = STARTING_REASON in problems.values()
+            failed = best is None and not choice.awaits_helper and any(self._load_failure(task, served.version) for task in problems)
+            choice.failed_attempt = self._serving.attempt if failed else None
+            choice.first_chosen_at = self._now if best is None else choice.first_chosen_at
         elif best is not None and measured:
-            margin, hold_s = self._rules.steadiness(serves=True) if choice.measured else (0.0, 0.0)
-            was, would = prices.price(present), prices.price(best)
-            if choice.steady.ready(self._now, was, would, "another", margin=margin, hold_s=hold_s):
-                self._change(choice, served, best, f"{1 - would / was:.0%} better by the measurements")
+            margin, hold_s = self._placement.hysteresis(serves=True) if choice.measured else (0.0, 0.0)
+            current_price, best_price = cost_model.price(current), cost_model.price(best)
+            if choice.hysteresis.should_switch(self._now, current_price, best_price, "another", margin=margin, hold_s=hold_s):
+                self._change_chain(choice, served, best, f"{1 - best_price / current_price:.0%} better by the measurements")
         choice.measured = measured and (choice.measured or choice.chain is not None)
         if choice.chain is not None:
-            cost = prices.cost(choice.chain)
-            choice.predicted = min(cost.seconds, LARGEST), min(cost.joules, LARGEST), min(cost.bytes, LARGEST)
-            self.compute_s = self.compute_s or prices.compute_s(choice.chain)
+            cost = cost_model.cost(choice.chain)
+            choice.predicted = min(cost.seconds, MAX_SAFE_INTEGER), min(cost.joules, MAX_SAFE_INTEGER), min(cost.bytes, MAX_SAFE_INTEGER)
+            self.compute_s = self.compute_s or cost_model.compute_s(choice.chain)
 
-    def _change(self, choice: CutChoice, served: ServedVersion, chain: SegmentChain | None, why: str | None) -> None:
+    def _change_chain(self, choice: CutChoice, served: ServedVersion, chain: SegmentChain | None, reason: str | None) -> None:
         if chain != choice.chain:
-            way = "has no chain" if chain is None else f"runs {chain_text(self._job, chain, served.export)}"
-            self.lines.append(f"{self._serving.model}:{served.version} of {self._node.node} {way}{f': {why}' if why else ''}")
-            self._replace(choice, chain)
+            description = "has no chain" if chain is None else f"runs {describe_chain(self._job, chain, served.export)}"
+            self.log_lines.append(f"{self._serving.model}:{served.version} of {self._node.node} {description}{f': {reason}' if reason else ''}")
+            self._replace_chain(choice, chain)
             if chain is None:
-                choice.older = []
+                choice.older_chains = []
 
-    def _replace(self, choice: CutChoice, chain: SegmentChain | None) -> None:
-        choice.older, choice.chain, choice.predicted, choice.steady.better = choice.chains, chain, None, ""
+    def _replace_chain(self, choice: CutChoice, chain: SegmentChain | None) -> None:
+        choice.older_chains, choice.chain, choice.predicted, choice.hysteresis.better_plan = choice.chains, chain, None, ""
 
-    def _prices(self, served: ServedVersion, helpers: list[str]) -> ChainPrices:
+    def _cost_model(self, served: ServedVersion, helpers: list[str]) -> ChainCostModel:
         byte_inputs = self._report(self._task).byte_inputs
         if byte_inputs is None:  # pictures are usually stored so
             byte_inputs = len(served.export.signature.inputs[0].shape) > 2 and not served.export.signature.windows
-        tasks = [self._seated(task, served.version) for task in (self._task, *helpers)]
-        return ChainPrices(served.version, served.export, served.exits, tasks, plan=self._cutting.plan, rules=self._rules, byte_inputs=byte_inputs)
+        tasks = [self._serving_task(task, served.version) for task in (self._task, *helpers)]
+        return ChainCostModel(
+            served.version, served.export, served.exits, tasks, plan=self._split_state.plan, placement=self._placement, byte_inputs=byte_inputs
+        )
 
-    def _seated(self, task: str, version: int) -> Seated:
+    def _serving_task(self, task: str, version: int) -> ServingTask:
         node, report = self._node_of(task), self._report(task)
-        inputs, activations = (node is self._node or not self._pool.forbids(self._node, node, each) for each in (True, False))
-        return Seated(
+        inputs, activations = (node is self._node or not self._pool.policy_refusal(self._node, node, each) for each in (True, False))
+        return ServingTask(
             task,
-            Place(node.node, node.facts),
-            self._cutting.rooms.get(task, 0),
+            NodeProfile(node.node, node.facts),
+            self._split_state.capacities.get(task, 0),
             report.block_s.get(version, {}),
             report.links,
             node.gauges.get("battery_ratio", node.profile.battery),
-            self._busy.get(task, 0.0),
+            self._utilisation.get(task, 0.0),
             inputs,
             activations,
         )
 
     def _is_measured(self, served: ServedVersion, helpers: list[str]) -> bool:
         """Whether all tasks have timed the blocks that they were given, and the ways to those behind them."""
-        cutting, tasks = self._cutting, [self._task, *self._in_order(set(helpers))]
+        split_state, tasks = self._split_state, [self._task, *self._sort_by_tier(set(helpers))]
         if not set(helpers).issubset(self._cuts.helpers):
             return False
         for index, task in enumerate(tasks):
-            split, report = (cutting.of_segment if index else cutting.of_entry)(task, served.version, served.export), self._report(task)
-            timed = report.block_s.get(served.version)
-            if timed is None or not timed.keys() >= set(split.blocks) or not report.links.keys() >= set(tasks[index + 1 :]):
+            split, report = (split_state.segment_split if index else split_state.entry_split)(task, served.version, served.export), self._report(task)
+            profiled_s = report.block_s.get(served.version)
+            if profiled_s is None or not profiled_s.keys() >= set(split.blocks) or not report.links.keys() >= set(tasks[index + 1 :]):
                 return False
         return bool(self._cuts.versions[served.version].chain) or len(tasks) > 1
 
-    def _trouble(self, task: str, served: ServedVersion) -> str | None:
+    def _helper_problem(self, task: str, served: ServedVersion) -> str | None:
         """Why a segment cannot be used for the version now; None if it can."""
-        node, seat = self._node_of(task), self._job.seat(task)
-        if why := self._pool.refusal(self._node, node) or self._failure(task, served.version):
-            return why
+        node, assignment = self._node_of(task), self._job.assignment_of(task)
+        if reason := self._pool.refusal(self._node, node) or self._load_failure(task, served.version):
+            return reason
         ended = (worker := node.workers.get(self._job.id)) is not None and worker.phase == "exited"
-        return None if seat is not None and seat.incarnation else "its worker has ended" if ended else STARTING
+        return None if assignment is not None and assignment.incarnation else "its worker has ended" if ended else STARTING_REASON
 
-    def _failure(self, task: str, version: int) -> str | None:
+    def _load_failure(self, task: str, version: int) -> str | None:
         """Why a segment cannot get or load the version, by its report or by a recent one; None if it can."""
-        node, seat, failures = self._node_of(task), self._job.seat(task), self._cutting.failures
-        state, trial = serving_state(self._job, node), (self._serving.attempt, 0 if seat is None else seat.incarnation)
-        if state is not None and state.attempt == trial[0] and (why := failed_versions(self._job, node).get(version)) is not None:
-            failures[task, version] = HelperFailure(why or "no reason given", self._now + RETRY_S, trial)
+        node, assignment, failures = self._node_of(task), self._job.assignment_of(task), self._split_state.failures
+        state, attempt_key = serving_state(self._job, node), (self._serving.attempt, 0 if assignment is None else assignment.incarnation)
+        if state is not None and state.attempt == attempt_key[0] and (reason := failed_versions(self._job, node).get(version)) is not None:
+            failures[task, version] = HelperFailure(reason or "no reason given", self._now + RETRY_S, attempt_key)
         failure = failures.get((task, version))
-        return failure.why if failure is not None and failure.trial == trial and self._now < failure.until else None
+        return failure.reason if failure is not None and failure.attempt_key == attempt_key and self._now < failure.retry_at else None
 
-    def _may_return(self, chain: SegmentChain, served: ServedVersion) -> bool:
+    def _may_recover(self, chain: SegmentChain, served: ServedVersion) -> bool:
         """Whether a broken chain is only waiting for a node or a worker."""
         nodes = {task: self._node_of(task) for task in chain.tasks[1:]}
-        going = any(node.leaving or self._pool.misplaced(self._node, node) for node in nodes.values())
-        return not (going or self._forbids(chain) or any(self._failure(task, served.version) for task in nodes))
+        is_leaving = any(node.leaving or self._pool.topology_refusal(self._node, node) for node in nodes.values())
+        return not (is_leaving or self._policy_refusal(chain) or any(self._load_failure(task, served.version) for task in nodes))
 
-    def _forbids(self, chain: SegmentChain) -> str | None:
-        return self._named(chain, {hop.task: self._pool.forbids(self._node, self._node_of(hop.task), hop.first == 0) for hop in chain.hops})
+    def _policy_refusal(self, chain: SegmentChain) -> str | None:
+        return self._first_problem(
+            chain, {hop.task: self._pool.policy_refusal(self._node, self._node_of(hop.task), hop.first_block == 0) for hop in chain.hops}
+        )
 
-    def _named(self, chain: SegmentChain, troubles: Mapping[str, str | None]) -> str | None:
-        return next((f"{self._node_of(task).node}: {printable(why, 300)}" for task in chain.tasks if (why := troubles.get(task))), None)
+    def _first_problem(self, chain: SegmentChain, problems: Mapping[str, str | None]) -> str | None:
+        return next((f"{self._node_of(task).node}: {printable(reason, 300)}" for task in chain.tasks if (reason := problems.get(task))), None)
 
-    def _why_none(self, tasks: list[str], troubles: Mapping[str, str]) -> str:
-        plan, reasons = self._cutting.plan, merged((self._node_of(task).node, why) for task, why in troubles.items())
+    def _no_chain_reason(self, tasks: list[str], problems: Mapping[str, str]) -> str:
+        plan, reasons = self._split_state.plan, merge_problems((self._node_of(task).node, reason) for task, reason in problems.items())
         needed = max(1, len(plan.cuts))
-        if len(tasks) - len(troubles) < needed:
-            reasons += [self._pool.why_few(self._node)] * (len(tasks) < needed)
+        if len(tasks) - len(problems) < needed:
+            reasons += [self._pool.shortage_reason(self._node)] * (len(tasks) < needed)
             return f"the cut needs {needed} node{'s' * (needed > 1)} behind the entry: {'; '.join(reasons)}"
-        rooms = [(self._node_of(task).node, room) for task in (self._task, *tasks) if (room := self._cutting.rooms.get(task, 0)) < LARGEST]
-        reasons += merged((node, f"{room / 2e6:.0f} MB for blocks") for node, room in rooms)
-        closed = ((node, self._pool.forbids(self._node, node, inputs)) for node in map(self._node_of, tasks) for inputs in (True, False))
-        return f"no cut fits the memory and the policies of the nodes: {'; '.join(reasons + merged((n.node, why) for n, why in closed if why))}"
+        capacities = [
+            (self._node_of(task).node, capacity)
+            for task in (self._task, *tasks)
+            if (capacity := self._split_state.capacities.get(task, 0)) < MAX_SAFE_INTEGER
+        ]
+        reasons += merge_problems((node, f"{capacity / 2e6:.0f} MB for blocks") for node, capacity in capacities)
+        policy_refusals = (
+            (node, self._pool.policy_refusal(self._node, node, inputs)) for node in map(self._node_of, tasks) for inputs in (True, False)
+        )
+        return f"no cut fits the memory and the policies of the nodes: {'; '.join(reasons + merge_problems((n.node, reason) for n, reason in policy_refusals if reason))}"
 
-    def _in_order(self, tasks: set[str]) -> list[str]:
+    def _sort_by_tier(self, tasks: set[str]) -> list[str]:
         return sorted(tasks, key=lambda task: (TIERS.index(self._node_of(task).profile.tier), task))
 
     def _node_of(self, task: str) -> Node:
-        seat = self._job.seat(task)
-        node = self._registry.get(seat.node) if seat is not None else None
+        assignment = self._job.assignment_of(task)
+        node = self._node_table.get(assignment.node) if assignment is not None else None
         assert node is not None, task
         return node
 
     def _report(self, task: str) -> SplitState:
         state = serving_state(self._job, self._node_of(task))
-        return UNREPORTED if state is None or state.split is None else state.split
+        return EMPTY_REPORT if state is None or state.split is None else state.split

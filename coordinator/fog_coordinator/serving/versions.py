@@ -5,51 +5,51 @@ from __future__ import annotations
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.serving.deployment import EarlyExit, Export, Precision
-from fog_coordinator.registry.registry import ModelRegistry, NoExport
-from fog_coordinator.state.serving.served import ServedVersion, Serving
-from fog_coordinator.state.serving.splits import Cutting
+from fog_coordinator.registry.registry import MissingExport, ModelRegistry
+from fog_coordinator.state.serving.served import ServedVersion, ServingJobState
+from fog_coordinator.state.serving.splits import SplitState
 from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile
-from fog_learning.serving.exits.choice import chosen_exits
+from fog_learning.serving.exits.choice import choose_exits
 from fog_learning.serving.inference.split_settings import CutKeys
 
 
-def restore_scales(serving: Serving | None, models: ModelRegistry) -> None:
+def restore_scales(serving: ServingJobState | None, models: ModelRegistry) -> None:
     """A version that was taken over from nodes has only their scales; the registry may still know the others."""
     if serving is None:
         return
-    for served in serving.held:
+    for served in serving.all_versions:
         version = models.get(serving.model, served.version) if served.export.signature.own_scale else None
         if version is not None and version.card is not None and served.export in version.exports.values():
             served.scales.update(version.card.scales)
 
 
-def cutting_of(file: JobFile) -> Cutting | None:
+def new_split_state(file: JobFile) -> SplitState | None:
     """Of a new job."""
     plan = plan_of(file)[1]
-    if not isinstance(plan, CutKeys) or not plan.by_blocks:
+    if not isinstance(plan, CutKeys) or not plan.runs_by_blocks:
         return None
-    return Cutting(CutKeys(**{key: getattr(plan, key) for key in CutKeys.__struct_fields__}))
+    return SplitState(CutKeys(**{key: getattr(plan, key) for key in CutKeys.__struct_fields__}))
 
 
 def served_version(
-    models: ModelRegistry, version: ModelVersion, precision: Precision, cutting: Cutting | None, start: bool = True
+    models: ModelRegistry, version: ModelVersion, precision: Precision, split_state: SplitState | None, start: bool = True
 ) -> ServedVersion | None:
     """None while its export is pending; Refused if none will come, or it has not the job's cut or exits. start: see ModelRegistry.export."""
     export = models.export(version, precision, start)
-    if isinstance(export, NoExport):
+    if isinstance(export, MissingExport):
         if export.pending:
             return None
-        raise Refused(export.why)
+        raise Refused(export.reason)
     scales = version.card.scales if version.card is not None and export.signature.own_scale else {}
     try:
-        return ServedVersion(version.number, export, scales, exits=() if cutting is None else _exits(export, cutting.plan))
+        return ServedVersion(version.number, export, scales, exits=() if split_state is None else _choose_exits(export, split_state.plan))
     except ConfigError as error:
         raise Refused(f"{version.ref}: {str(error).replace('MODEL', version.ref)}") from None
 
 
-def _exits(export: Export, plan: CutKeys) -> tuple[EarlyExit, ...]:
+def _choose_exits(export: Export, plan: CutKeys) -> tuple[EarlyExit, ...]:
     if export.signature.text:
         raise ConfigError("a model that takes text runs whole on each node; leave out the cut and the exits")
-    plan.firsts(export)
-    return () if plan.exit_blocks == () else chosen_exits(export, plan.exit_blocks, plan.exit_loss / 100)
+    plan.segment_starts(export)
+    return () if plan.exit_blocks == () else choose_exits(export, plan.exit_blocks, plan.exit_loss / 100)

@@ -16,7 +16,7 @@ from typing import Annotated, Any, Final
 import typer
 from msgspec.structs import asdict, replace
 
-from fog_common.bus.address import address
+from fog_common.bus.address import parse_address
 from fog_common.bus.tls import check_plain_text, tls_context
 from fog_common.cli import error_exit, json_envelope, standard_streams
 from fog_common.cli.extras import require_extra
@@ -24,11 +24,11 @@ from fog_common.cli.help_text import ProgramGroup
 from fog_common.compat.deprecation import keep_old_names
 from fog_common.compat.version import version
 from fog_common.errors import ConfigError, Refused
-from fog_common.ids import checked_id
+from fog_common.ids import validate_id
 from fog_common.system.inbox import stop_on_signals
 from fog_common.system.logs import log_to_stderr
 from fog_coordinator.shell.config import CoordinatorConfig, load_config, read_config, state_dir
-from fog_coordinator.shell.object_store import open_store, trouble
+from fog_coordinator.shell.object_store import describe_store_error, open_store
 from fog_coordinator.state.credentials import Credentials
 from fog_learning.core.registry import METHODS
 
@@ -52,8 +52,8 @@ Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON on 
 Debug = Annotated[bool, typer.Option("--debug", help="Show a traceback for errors, and log in more detail.")]
 
 
-def _print_version(wanted: bool) -> None:
-    if wanted:
+def _print_version(requested: bool) -> None:
+    if requested:
         typer.echo(f"fog-coordinator {version()}")
         raise typer.Exit
 
@@ -72,7 +72,7 @@ def run(config: File = None, broker: Broker = None, fleet: Fleet = None, state: 
     Running jobs continue while the coordinator is down, and it takes them over again when it starts.
     If another coordinator leads with the same journal in PostgreSQL, this one stands by.
     """
-    raise typer.Exit(serve(*_settings(config, broker, fleet, state, debug)))
+    raise typer.Exit(serve(*_load_settings(config, broker, fleet, state, debug)))
 
 
 @app.command()
@@ -81,21 +81,23 @@ def check(config: File = None, broker: Broker = None, fleet: Fleet = None, state
 
     Exit codes: 0 ok, 2 bad configuration, 4 another coordinator uses the state folder.
     """
-    settings, questions = _settings(config, broker, fleet, state, debug)
-    if questions:
-        raise ConfigError("; ".join(questions))
+    settings, warnings = _load_settings(config, broker, fleet, state, debug)
+    if warnings:
+        raise ConfigError("; ".join(warnings))
     METHODS.allow(settings.methods)
-    _credentials(settings)
+    _load_credentials(settings)
     check_plain_text(settings.broker)
     tls_context(settings.broker)
     folder = state_dir(settings)
-    with _locked(folder):
-        rows = _checked_rows(settings, folder)
-    broker_at, nodes, jobs = settings.broker.where, rows["nodes"], rows["jobs"]
+    with _lock_folder(folder):
+        rows = _check_and_count_rows(settings, folder)
+    broker_address, nodes, jobs = settings.broker.address_text, rows["nodes"], rows["jobs"]
     if json:
-        typer.echo(json_envelope.ok({"fleet": settings.fleet, "broker": broker_at, "state_dir": str(folder), "nodes": nodes, "jobs": jobs}))
+        typer.echo(
+            json_envelope.success_json({"fleet": settings.fleet, "broker": broker_address, "state_dir": str(folder), "nodes": nodes, "jobs": jobs})
+        )
     else:
-        typer.echo(f"ok: fleet {settings.fleet}, broker {broker_at}, state in {folder}")
+        typer.echo(f"ok: fleet {settings.fleet}, broker {broker_address}, state in {folder}")
         typer.echo(f"    {nodes} nodes, {jobs} jobs in the journal")
     raise typer.Exit(0)
 
@@ -109,11 +111,11 @@ def install(
     debug: Debug = False,
 ) -> None:
     """Install the systemd unit, the configuration and its keys, then enable and start the service."""
-    from fog_coordinator.shell.install import UNIT, planned
+    from fog_coordinator.shell.install import UNIT, plan_service_files
 
     require_extra("coordinator", "sqlalchemy", purpose="the service")
-    files = planned(config, prefix)
-    _credentials(load_config(config))
+    files = plan_service_files(config, prefix)
+    _load_credentials(load_config(config))
     typer.echo(UNIT.install(files, prefix, not no_start, show))
 
 
@@ -128,11 +130,11 @@ def backup(
     """Write the journal, results, registry, configuration and keys to one file. The coordinator may keep running."""
     from fog_coordinator.shell.backup import back_up
 
-    settings, config, folder = _installed(config, state, debug)
+    settings, config, folder = _installed_settings(config, state, debug)
     manifest = back_up(file, settings, config, folder)
     data = {"file": str(file), "size_bytes": file.stat().st_size, **asdict(manifest)}
     hint = "keep it secret, and on another machine" if config else "it lacks the configuration and its keys; pass --config to include them"
-    typer.echo(json_envelope.ok(data) if json else f"wrote {file}, {manifest.text}\n{hint}")
+    typer.echo(json_envelope.success_json(data) if json else f"wrote {file}, {manifest.summary}\n{hint}")
 
 
 @app.command()
@@ -151,11 +153,11 @@ def restore(
     from fog_coordinator.shell import restore as restoring
 
     folder = None if state_only else config_dir
-    with _locked(state.resolve()):
+    with _lock_folder(state.resolve()):
         manifest = restoring.restore(file, state, folder)
     steps = restoring.remaining_steps(manifest, state, folder)
-    lines = [f"restored {manifest.text}", f"state in {state}" + (f", configuration in {folder}" if folder and manifest.config else ""), *steps]
-    typer.echo(json_envelope.ok({**asdict(manifest), "state_dir": str(state), "steps": steps}) if json else "\n".join(lines))
+    lines = [f"restored {manifest.summary}", f"state in {state}" + (f", configuration in {folder}" if folder and manifest.config else ""), *steps]
+    typer.echo(json_envelope.success_json({**asdict(manifest), "state_dir": str(state), "steps": steps}) if json else "\n".join(lines))
 
 
 @app.command()
@@ -172,70 +174,74 @@ def migrate(
     from fog_coordinator.shell import migrate_to_postgresql as migrating
     from fog_coordinator.shell.journal import JOURNAL_FILE
 
-    settings, _, folder = _installed(config, state, debug)
+    settings, _, folder = _installed_settings(config, state, debug)
     migrating.check_source(settings, folder)
-    with _locked(folder):
+    with _lock_folder(folder):
         counts = migrating.migrate(settings, folder)
     copied = ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in counts.items())
     typer.echo(
-        json_envelope.ok(counts) if json else f"copied {copied}\nstart the coordinator, then its standby; {folder / JOURNAL_FILE} is no longer used"
+        json_envelope.success_json(counts)
+        if json
+        else f"copied {copied}\nstart the coordinator, then its standby; {folder / JOURNAL_FILE} is no longer used"
     )
 
 
 def serve(config: CoordinatorConfig, questions: Sequence[str] = ()) -> int:
     """The service, until SIGTERM. questions: what the configuration's file leaves open, for the log."""
-    from fog_coordinator.shell.leadership import Process
+    from fog_coordinator.shell.leadership import CoordinatorProcess
 
     log_to_stderr(config.log_level, "coordinator")
     for text in questions:
         log.warning("%s", text)
     METHODS.allow(config.methods)
     folder = state_dir(config)
-    with _locked(folder):
-        process = Process(config, _credentials(config), folder)
+    with _lock_folder(folder):
+        process = CoordinatorProcess(config, _load_credentials(config), folder)
         stop_on_signals(process.stop)
         return process.run()
 
 
-def _installed(config: Path | None, state: Path | None, debug: bool) -> tuple[CoordinatorConfig, Path | None, Path]:
+def _installed_settings(config: Path | None, state: Path | None, debug: bool) -> tuple[CoordinatorConfig, Path | None, Path]:
     """(settings, their file, state folder); those of this machine's service unless others are named."""
     if config is None and state in (None, SERVICE_STATE) and os.path.exists(SERVICE_CONFIG):
         config = SERVICE_CONFIG
-    settings = _settings(config, None, None, state, debug)[0]
+    settings = _load_settings(config, None, None, state, debug)[0]
     is_service = config is not None and config.resolve() == SERVICE_CONFIG.resolve() and not settings.state_dir
     return settings, config, SERVICE_STATE if is_service else state_dir(settings)
 
 
-def _settings(config: Path | None, broker: str | None, fleet: str | None, state: Path | None, debug: bool) -> tuple[CoordinatorConfig, list[str]]:
+def _load_settings(
+    config: Path | None, broker: str | None, fleet: str | None, state: Path | None, debug: bool
+) -> tuple[CoordinatorConfig, list[str]]:
     """Options over the file over the defaults, and the questions that the file leaves open."""
-    found, questions = read_config(config) if config is not None else (CoordinatorConfig(), [])
+    settings, warnings = read_config(config) if config is not None else (CoordinatorConfig(), [])
     if broker is not None:
-        host, port = address(broker, found.broker.has_tls)
-        found = replace(found, broker=replace(found.broker, host=host, port=port, hosts=()))
+        host, port = parse_address(broker, settings.broker.has_tls)
+        settings = replace(settings, broker=replace(settings.broker, host=host, port=port, hosts=()))
     if fleet is not None:
-        found = replace(found, fleet=checked_id(fleet, "--fleet"))
+        settings = replace(settings, fleet=validate_id(fleet, "--fleet"))
     if state is not None:
-        found = replace(found, state_dir=str(state))
-    if config is not None and found.broker.password_file and not Path(found.broker.password_file).is_absolute():
-        beside = config.parent / found.broker.password_file
-        if beside.exists():
-            found = replace(found, broker=replace(found.broker, password_file=str(beside)))
-    return replace(found, log_level="DEBUG") if debug else found, questions
+        settings = replace(settings, state_dir=str(state))
+    if config is not None and settings.broker.password_file and not Path(settings.broker.password_file).is_absolute():
+        password_path = config.parent / settings.broker.password_file
+        if password_path.exists():
+            settings = replace(settings, broker=replace(settings.broker, password_file=str(password_path)))
+    return replace(settings, log_level="DEBUG") if debug else settings, warnings
 
 
-def _credentials(config: CoordinatorConfig) -> Credentials:
+def _load_credentials(config: CoordinatorConfig) -> Credentials:
     """ConfigError if the files cannot be read, or are not those of the coordinator."""
     if config.identity is None:
         return Credentials(insecure=config.broker.insecure, dynamic_security=config.dynamic_security, rabbitmq=bool(config.rabbitmq))
-    from fog_common.identity.authority import Authority
+    from fog_common.identity.authority import CertificateAuthority
     from fog_common.identity.keyring import Keyring
 
     keys = Keyring.read(config.identity)
-    if keys.own.kind != "coordinator":
+    if keys.local_holder.kind != "coordinator":
         raise ConfigError(
-            f"identity.certificate: {config.identity.certificate} belongs to the {keys.own.kind} {keys.own.name}, not to the coordinator"
+            f"identity.certificate: {config.identity.certificate} belongs to the {keys.local_holder.kind} {keys.local_holder.name}, not to the coordinator"
         )
-    issuer = Authority.read(config.identity.ca, config.ca_key) if config.ca_key else None
+    issuer = CertificateAuthority.read(config.identity.ca, config.ca_key) if config.ca_key else None
     return Credentials(
         keys,
         issuer,
@@ -247,7 +253,7 @@ def _credentials(config: CoordinatorConfig) -> Credentials:
     )
 
 
-def _checked_rows(config: CoordinatorConfig, folder: Path) -> dict[str, int]:
+def _check_and_count_rows(config: CoordinatorConfig, folder: Path) -> dict[str, int]:
     """The journal's rows by table. ConfigError if it or the store cannot be used."""
     from fog_coordinator.shell.database import is_postgresql
     from fog_coordinator.shell.journal import count_rows
@@ -258,7 +264,7 @@ def _checked_rows(config: CoordinatorConfig, folder: Path) -> dict[str, int]:
         try:
             store.sizes()
         except OSError as error:
-            raise ConfigError(trouble(store, error)) from None
+            raise ConfigError(describe_store_error(store, error)) from None
     if is_postgresql(config.journal):
         return count_rows(config.journal)
     journal = open_journal(config, folder)
@@ -267,7 +273,7 @@ def _checked_rows(config: CoordinatorConfig, folder: Path) -> dict[str, int]:
     return {name: len(rows) for name, rows in journal.load().items()}
 
 
-def _locked(folder: Path) -> Any:
+def _lock_folder(folder: Path) -> Any:
     """The folder, held against a second coordinator while the file that is returned is open."""
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o750)
@@ -284,19 +290,19 @@ def _locked(folder: Path) -> Any:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run one command and exit with its code."""
-    standard_streams.complete()
+    standard_streams.ensure_usable()
     sys.exit(_run(sys.argv[1:] if arguments is None else list(arguments)))
 
 
-def _run(given: list[str]) -> int:
+def _run(arguments: list[str]) -> int:
     try:
-        code = app(given, prog_name="fog-coordinator", standalone_mode=False)
-    except typer.Exit as end:
-        return end.exit_code
+        code = app(arguments, prog_name="fog-coordinator", standalone_mode=False)
+    except typer.Exit as exit_request:
+        return exit_request.exit_code
     except typer.Abort:
         return 130
     except Exception as error:
-        return error_exit.failed(error_exit.usage(error, "fog-coordinator") or error, given, "fog-coordinator", "error")
+        return error_exit.report_error(error_exit.usage_error(error, "fog-coordinator") or error, arguments, "fog-coordinator", "error")
     return code if isinstance(code, int) else 0
 
 

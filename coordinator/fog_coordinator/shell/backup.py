@@ -18,16 +18,16 @@ import msgspec
 
 from fog_common.compat.version import VERSION
 from fog_common.errors import ConfigError, FogError
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.system.durable_files import sync_folder
 from fog_coordinator.shell.config import CoordinatorConfig
-from fog_coordinator.shell.install import CREDENTIALS
+from fog_coordinator.shell.install import CREDENTIAL_KEYS
 from fog_coordinator.shell.journal import JOURNAL_FILE, VERSIONS, copy_journal
-from fog_coordinator.shell.object_store import download, open_store, trouble
+from fog_coordinator.shell.object_store import describe_store_error, download, open_store
 
 BACKUP_FORMAT: Final = 1
 MANIFEST: Final = "backup.json"
-TRIES: Final = 5
+MAX_ATTEMPTS: Final = 5
 _UNFINISHED: Final = re.compile(r"\..*|[0-9a-f]{64}\.\w+")
 """Names of files that are still being written."""
 
@@ -50,7 +50,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """Name in `config/` -> original path, of the files that it names outside its own folder."""
 
     @property
-    def text(self) -> str:
+    def summary(self) -> str:
         ca = "with" if self.has_ca_key else "without"
         return f"fleet {self.fleet}: {self.nodes} nodes, {self.jobs} jobs, {self.model_versions} model versions, {ca} the CA's key"
 
@@ -64,34 +64,36 @@ def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, sta
             raise ConfigError(f"{state} holds no journal; pass the coordinator's --config or --state-dir")
         if not file.parent.is_dir():
             raise ConfigError(f"{file.parent} is not a folder; create it first")
-        settings, elsewhere = _config_files(config, config_file.absolute(), state) if config_file is not None else ({}, {})
-        for _ in range(TRIES):
+        config_files, external_files = _config_files(config, config_file.absolute(), state) if config_file is not None else ({}, {})
+        for _ in range(MAX_ATTEMPTS):
             with tempfile.TemporaryDirectory(prefix=".backup-", dir=file.parent) as name:
-                scratch, stored = Path(name), _stored(state)
-                rows = copy_journal(config.journal or f"sqlite:///{state / JOURNAL_FILE}", scratch / JOURNAL_FILE)
-                if _stored(state) != stored:
+                scratch, stored_files = Path(name), _stored_files(state)
+                row_counts = copy_journal(config.journal or f"sqlite:///{state / JOURNAL_FILE}", scratch / JOURNAL_FILE)
+                if _stored_files(state) != stored_files:
                     continue
                 manifest = Manifest(
                     version=VERSION,
                     fleet=config.fleet,
-                    nodes=rows["nodes"],
-                    jobs=rows["jobs"],
-                    model_versions=rows[VERSIONS.name],
+                    nodes=row_counts["nodes"],
+                    jobs=row_counts["jobs"],
+                    model_versions=row_counts[VERSIONS.name],
                     has_ca_key=bool(config.ca_key),
                     config=config_file.name if config_file is not None else "",
                     state_dir=config.state_dir,
                     journal_url=bool(config.journal),
-                    elsewhere=elsewhere,
+                    elsewhere=external_files,
                 )
                 (scratch / MANIFEST).write_bytes(msgspec.json.encode(manifest))
                 members = {MANIFEST: scratch / MANIFEST, f"state/{JOURNAL_FILE}": scratch / JOURNAL_FILE}
-                members |= {f"state/{path.relative_to(state)}": path for path in stored} | {f"config/{key}": path for key, path in settings.items()}
-                members |= _only_shared(config, {path.name for path in stored}, FileFolder.under(scratch))
+                members |= {f"state/{path.relative_to(state)}": path for path in stored_files} | {
+                    f"config/{key}": path for key, path in config_files.items()
+                }
+                members |= _download_shared_only_files(config, {path.name for path in stored_files}, FolderFileStore.in_state_dir(scratch))
                 try:
-                    _pack(scratch / "draft", members)
+                    _write_archive(scratch / "draft", members)
                 except FileNotFoundError:
                     continue
-                if stored.items() <= _stored(state).items():
+                if stored_files.items() <= _stored_files(state).items():
                     (scratch / "draft").rename(file)
                     sync_folder(file.parent)
                     return manifest
@@ -99,27 +101,27 @@ def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, sta
         remedy = "; run it with sudo" if isinstance(error, PermissionError) else ""
         raise ConfigError(f"no backup was written: {error.filename or file}: {error.strerror or error}{remedy}") from None
     raise FogError(
-        f"no backup was written: results or models in {state} changed during each of {TRIES} tries; try again, or stop the coordinator first"
+        f"no backup was written: results or models in {state} changed during each of {MAX_ATTEMPTS} tries; try again, or stop the coordinator first"
     )
 
 
-def _only_shared(config: CoordinatorConfig, here: set[str], scratch: FileFolder) -> dict[str, Path]:
+def _download_shared_only_files(config: CoordinatorConfig, local_names: set[str], scratch: FolderFileStore) -> dict[str, Path]:
     """Fetch the files of the shared store that this machine has not copied yet; returns them as members."""
     if config.store is None:
         return {}
     store = open_store(config.store, config.fleet)
     try:
         for digest, size_bytes in store.sizes().items():
-            if digest not in here and not download(store, digest, size_bytes, scratch):
+            if digest not in local_names and not download(store, digest, size_bytes, scratch):
                 raise OSError(f"its file {digest} is damaged")
     except OSError as error:
-        raise ConfigError(f"no backup was written: {trouble(store, error)}") from None
+        raise ConfigError(f"no backup was written: {describe_store_error(store, error)}") from None
     return {f"state/files/{digest}": scratch.path(digest) for digest in scratch.names()}
 
 
-def _stored(state: Path) -> dict[Path, int]:
+def _stored_files(state: Path) -> dict[Path, int]:
     """The finished results and files of the registry, each with its inode, which changes when it is replaced."""
-    found, folders = {}, [folder for folder in (state / "files", state / "results") if folder.exists()]
+    inodes, folders = {}, [folder for folder in (state / "files", state / "results") if folder.exists()]
     for folder in folders:
         for entry in os.scandir(folder):
             if _UNFINISHED.fullmatch(entry.name):
@@ -127,38 +129,38 @@ def _stored(state: Path) -> dict[Path, int]:
             if entry.is_dir():
                 folders.append(Path(entry))
             else:
-                found[Path(entry)] = entry.inode()
-    return found
+                inodes[Path(entry)] = entry.inode()
+    return inodes
 
 
 def _config_files(config: CoordinatorConfig, file: Path, state: Path) -> tuple[dict[str, Path], dict[str, str]]:
     """(name in `config/` -> path, Manifest.elsewhere): the configuration, the files that it names, and the rest of a folder of `broker init`."""
     folder, paths = Path(os.path.abspath(file.parent)), [file]
     if (folder / "mosquitto.conf").is_file() or any(folder.glob("rabbitmq-*/rabbitmq.conf")):
-        near = [path for pattern in ("[!.]*", "[!.]*/[!.]*") for path in sorted(folder.glob(pattern)) if path.is_file() or path.is_dir()]
-        paths += [path for path in near if not path.resolve().is_relative_to(state.resolve()) and path.suffix not in (".tgz", ".gz")]
-    files, elsewhere = {os.path.relpath(path, folder): path for path in paths}, dict[str, str]()
-    for key in CREDENTIALS:
-        if getattr(config, key.partition(".")[0]) is None or not (named := attrgetter(key)(config)):
+        nearby_paths = [path for pattern in ("[!.]*", "[!.]*/[!.]*") for path in sorted(folder.glob(pattern)) if path.is_file() or path.is_dir()]
+        paths += [path for path in nearby_paths if not path.resolve().is_relative_to(state.resolve()) and path.suffix not in (".tgz", ".gz")]
+    files, external_files = {os.path.relpath(path, folder): path for path in paths}, dict[str, str]()
+    for key in CREDENTIAL_KEYS:
+        if getattr(config, key.partition(".")[0]) is None or not (configured_path := attrgetter(key)(config)):
             continue
-        path = Path(os.path.abspath(named))
+        path = Path(os.path.abspath(configured_path))
         if not path.is_file():
             raise ConfigError(f"{file}: {key}: {path} is missing, so no backup was written")
         if path.is_relative_to(folder):
             files[str(path.relative_to(folder))] = path
-        elif str(path) not in elsewhere.values():
-            files[f"elsewhere/{key}"], elsewhere[f"elsewhere/{key}"] = path, str(path)
-    return files, elsewhere
+        elif str(path) not in external_files.values():
+            files[f"elsewhere/{key}"], external_files[f"elsewhere/{key}"] = path, str(path)
+    return files, external_files
 
 
-def _pack(file: Path, members: dict[str, Path]) -> None:
+def _write_archive(file: Path, members: dict[str, Path]) -> None:
     """Links between members stay links: results share their bytes with the registry, and agent.yaml may stand for a file beside it."""
     with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as stream:
         with tarfile.open(fileobj=stream, mode="w:gz", compresslevel=1) as archive:
             for name, path in members.items():
-                sibling = (
+                is_sibling_link = (
                     path.is_symlink() and path.is_file() and "/" not in os.readlink(path) and str(Path(name).parent / os.readlink(path)) in members
                 )
-                archive.add(path if sibling else path.resolve(), name, recursive=False)
+                archive.add(path if is_sibling_link else path.resolve(), name, recursive=False)
         stream.flush()
         os.fsync(stream.fileno())

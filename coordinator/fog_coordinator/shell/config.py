@@ -18,18 +18,18 @@ from msgspec.structs import replace
 
 from fog_common.bus.base import BrokerConfig
 from fog_common.config import read
-from fog_common.config.empty_keys import openings
+from fog_common.config.empty_keys import empty_key_warnings
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
-from fog_common.identity.pem_files import located
+from fog_common.identity.pem_files import resolve_pem_paths
 from fog_common.ids import Id
-from fog_common.system.credentials import beside
+from fog_common.system.credentials import resolve_config_path
 from fog_common.urls import without_password
 from fog_common.wire.api.access_control import NodeRecord, OperatorRole
 from fog_coordinator.state.timeouts import Rules
 
 Seconds = Annotated[float, Meta(gt=0, le=86_400)]
-OPENINGS: Final = {
+PERMISSIVE_IF_EMPTY: Final = {
     "nodes": ("admits every node", "List the nodes, write `{}` to admit only those that you enrol or set, or remove the key to admit all"),
     "operators": ("makes every operator an admin", "List them with their roles, or remove the key to let all do everything"),
     "nodes.*.rights": ("gives the node the rights of its tier", "List its rights, write `[]` to give it none, or remove the key"),
@@ -179,23 +179,25 @@ def load_config(path: str | Path) -> CoordinatorConfig:
 def read_config(path: str | Path) -> tuple[CoordinatorConfig, list[str]]:
     """As load_config, with a question for each key of OPENINGS that has no value."""
     document = read(path)
-    config = located(document.to(CoordinatorConfig), path)
-    if both := sorted((config.nodes or {}).keys() & (config.operators or {}).keys()):
-        raise ConfigError(f"{path}: operators: {both[0]!r} is a node, too; give the operator a user of its own")
+    config = resolve_pem_paths(document.to(CoordinatorConfig), path)
+    if conflicting := sorted((config.nodes or {}).keys() & (config.operators or {}).keys()):
+        raise ConfigError(f"{path}: operators: {conflicting[0]!r} is a node, too; give the operator a user of its own")
     if config.ca_key and config.identity is None:
         raise ConfigError(f"{path}: ca_key: it needs the section `identity`, which names the CA's certificate")
     if config.rabbitmq is not None and not (config.operators and config.broker.has_tls):
         raise ConfigError(f"{path}: rabbitmq: it needs TLS under `broker:`, and `operators:`, whose users it creates")
     if config.store is not None:
-        config = replace(config, store=replace(config.store, tls_ca=beside(Path(path).parent, config.store.tls_ca)))
-    return replace(config, ca_key=beside(Path(path).parent, config.ca_key)), list(openings(document, OPENINGS).values())
+        config = replace(config, store=replace(config.store, tls_ca=resolve_config_path(Path(path).parent, config.store.tls_ca)))
+    return replace(config, ca_key=resolve_config_path(Path(path).parent, config.ca_key)), list(
+        empty_key_warnings(document, PERMISSIVE_IF_EMPTY).values()
+    )
 
 
 def state_dir(config: CoordinatorConfig, environ: Mapping[str, str] = os.environ) -> Path:
     """Where the coordinator keeps its state; not created here."""
     if config.state_dir:
         return Path(config.state_dir).expanduser()
-    if unit := environ.get("STATE_DIRECTORY"):
-        return Path(unit.split(":")[0])
+    if systemd_state_dirs := environ.get("STATE_DIRECTORY"):
+        return Path(systemd_state_dirs.split(":")[0])
     home = environ.get("XDG_STATE_HOME") or os.path.join(environ.get("HOME", "/"), ".local", "state")
     return Path(home) / "foglearn" / "coordinator"

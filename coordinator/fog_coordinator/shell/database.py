@@ -9,10 +9,10 @@ import sqlalchemy as sql
 from sqlalchemy.exc import SQLAlchemyError
 
 from fog_common.errors import ConfigError
-from fog_common.system.redaction import redacted
+from fog_common.system.redaction import redact_url_secrets
 from fog_common.urls import without_password
 
-UNUSABLE: Final = (SQLAlchemyError, ImportError, ValueError, TypeError)
+DATABASE_ERRORS: Final = (SQLAlchemyError, ImportError, ValueError, TypeError)
 """What a wrong URL, a missing driver or an absent server raises."""
 _TIMEOUTS: Final = {"connect_timeout": "2", "tcp_user_timeout": "4000", "keepalives_idle": "2", "keepalives_interval": "1"}
 """Of libpq, which would otherwise wait minutes for a machine that has lost its power."""
@@ -36,9 +36,11 @@ def create_engine(url: str, name: str = "foglearn", **options: Any) -> sql.Engin
     return sql.create_engine(parsed.set(query={**_TIMEOUTS, **parsed.query, "application_name": name}), **options)
 
 
-def reason(error: Exception, url: str) -> str:
-    return " ".join(redacted(str(getattr(error, "orig", None) or error), url).split("\n", maxsplit=1)[0].split())
+def describe_error(error: Exception, url: str) -> str:
+    return " ".join(redact_url_secrets(str(getattr(error, "orig", None) or error), url).split("\n", maxsplit=1)[0].split())
 
 
-def unusable(error: Exception, url: str) -> ConfigError:
-    return ConfigError(f"journal {without_password(url)}: {reason(error, url)}; check the database, and `journal` in the coordinator's configuration")
+def unusable_journal_error(error: Exception, url: str) -> ConfigError:
+    return ConfigError(
+        f"journal {without_password(url)}: {describe_error(error, url)}; check the database, and `journal` in the coordinator's configuration"
+    )

@@ -7,15 +7,15 @@ from typing import Final
 
 from fog_common.bus.tls import check_plain_text
 from fog_common.errors import ConfigError
-from fog_common.identity.pem_files import NAMED_KEYS
-from fog_common.system.systemd_units import ETC, Unit, present
+from fog_common.identity.pem_files import PEM_CONFIG_KEYS
+from fog_common.system.systemd_units import CONFIG_DIR, SystemdUnit, read_if_present
 from fog_coordinator.shell.config import load_config
 
-UNIT: Final = Unit("fog-coordinator")
-CREDENTIALS: Final = (*NAMED_KEYS, "broker.password_file", "ca_key", "store.tls_ca")
+UNIT: Final = SystemdUnit("fog-coordinator")
+CREDENTIAL_KEYS: Final = (*PEM_CONFIG_KEYS, "broker.password_file", "ca_key", "store.tls_ca")
 
 
-def planned(config_path: Path, prefix: Path = Path("/")) -> dict[Path, str]:
+def plan_service_files(config_path: Path, prefix: Path = Path("/")) -> dict[Path, str]:
     """Path below the prefix -> content of each file. ConfigError for a configuration that cannot run as a service, or has another CA than the
     installed one."""
     config = load_config(config_path)
@@ -24,8 +24,8 @@ def planned(config_path: Path, prefix: Path = Path("/")) -> dict[Path, str]:
         raise ConfigError(f"{config_path}: state_dir: leave it out for a service, systemd gives it /var/lib/foglearn-coordinator")
     if 0 < config.metrics.port < 1024:
         raise ConfigError(f"{config_path}: metrics.port: the service may not open ports below 1024; choose a higher one")
-    files = UNIT.planned(config_path, CREDENTIALS, prefix)
-    key = ETC / Path(config.ca_key).name
-    if config.ca_key and present(prefix / key) not in {None, files[key]}:
-        raise ConfigError(f"{config_path}: ca_key: {prefix / key} is the key of another CA, and would be lost; move it away first")
+    files = UNIT.plan_files(config_path, CREDENTIAL_KEYS, prefix)
+    ca_key_path = CONFIG_DIR / Path(config.ca_key).name
+    if config.ca_key and read_if_present(prefix / ca_key_path) not in {None, files[ca_key_path]}:
+        raise ConfigError(f"{config_path}: ca_key: {prefix / ca_key_path} is the key of another CA, and would be lost; move it away first")
     return files

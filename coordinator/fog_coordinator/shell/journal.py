@@ -16,14 +16,14 @@ from sqlalchemy.exc import OperationalError, SQLAlchemyError
 from fog_common.compat.formats import FORMAT, check_format
 from fog_common.errors import ConfigError, FogError
 from fog_common.system.disk_full import is_full
-from fog_common.system.redaction import redacted
+from fog_common.system.redaction import redact_url_secrets
 from fog_common.urls import without_password
 from fog_coordinator.registry.version_records import VERSION_COPIES, VERSION_ROWS
 from fog_coordinator.restart import journal_migrations
-from fog_coordinator.shell.database import UNUSABLE, create_engine, reason, unusable
-from fog_coordinator.shell.lease import RENEW_S, Lease
+from fog_coordinator.shell.database import DATABASE_ERRORS, create_engine, describe_error, unusable_journal_error
+from fog_coordinator.shell.lease import RENEW_INTERVAL_S, Lease
 from fog_coordinator.shell.version_copies import VersionCopies
-from fog_coordinator.state.effects import Row, Tables
+from fog_coordinator.state.effects import JournalRow, JournalTables
 
 JOURNAL_FILE: Final = "journal.sqlite"
 _metadata = sql.MetaData()
@@ -33,38 +33,38 @@ def _table(name: str, *keys: sql.Column[Any]) -> sql.Table:
     return sql.Table(name, _metadata, *keys, sql.Column("body", sql.LargeBinary, nullable=False))
 
 
-def _text(name: str) -> sql.Column[Any]:
+def _text_key(name: str) -> sql.Column[Any]:
     return sql.Column(name, sql.String(128), primary_key=True)
 
 
-def _integer(name: str) -> sql.Column[Any]:
+def _integer_key(name: str) -> sql.Column[Any]:
     return sql.Column(name, sql.BigInteger().with_variant(sql.Integer, "sqlite"), primary_key=True, autoincrement=False)
 
 
-NODES = _table("nodes", _text("node"))
-JOBS = _table("jobs", _text("job"))
-ROUNDS = _table("rounds", _text("job"), _integer("round"))
-LOG = _table("log", _text("job"), _integer("number"))
-COUNTS = _table("counts", _text("job"))
-USAGE = _table("usage", _text("job"), _integer("page"))
-RECORDS = _table("records", _text("node"))
-LOOPS = _table("loops", _text("model"))
-LABELS = _table("labels", _text("node"))
-STANDINGS = _table("standings", _text("name"))
-TICKETS = _table("tickets", _text("node"))
-KEYS = _table("keys", _text("node"))
-AUDIT = _table("audit", _integer("number"))
-VERSIONS = _table(VERSION_ROWS, _text("model"), _integer("number"))
-CHECKS = _table("checks", _integer("number"))
+NODES = _table("nodes", _text_key("node"))
+JOBS = _table("jobs", _text_key("job"))
+ROUNDS = _table("rounds", _text_key("job"), _integer_key("round"))
+LOG = _table("log", _text_key("job"), _integer_key("number"))
+COUNTS = _table("counts", _text_key("job"))
+USAGE = _table("usage", _text_key("job"), _integer_key("page"))
+RECORDS = _table("records", _text_key("node"))
+LOOPS = _table("loops", _text_key("model"))
+LABELS = _table("labels", _text_key("node"))
+STANDINGS = _table("standings", _text_key("name"))
+TICKETS = _table("tickets", _text_key("node"))
+KEYS = _table("keys", _text_key("node"))
+AUDIT = _table("audit", _integer_key("number"))
+VERSIONS = _table(VERSION_ROWS, _text_key("model"), _integer_key("number"))
+CHECKS = _table("checks", _integer_key("number"))
 TABLES: Final = {
     table.name: table
     for table in (NODES, JOBS, ROUNDS, LOG, COUNTS, USAGE, RECORDS, LABELS, STANDINGS, TICKETS, KEYS, AUDIT, VERSIONS, CHECKS, LOOPS)
 }
-_META = sql.Table("meta", _metadata, _text("name"), sql.Column("value", sql.String(128), nullable=False))
-_BALLAST = _table("ballast", _integer("number"))
+_META = sql.Table("meta", _metadata, _text_key("name"), sql.Column("value", sql.String(128), nullable=False))
+_PROBE_TABLE = _table("ballast", _integer_key("number"))
 """Holds a row only while `Journal.probe` runs."""
-BALLAST_BYTES: Final = 256 * 1024
-_OFFSET: Final = "offset from "
+PROBE_BYTES: Final = 256 * 1024
+_OFFSET_PREFIX: Final = "offset from "
 """Begins the name of a row of _META, which goes on with the coordinator's time."""
 
 
@@ -75,61 +75,61 @@ class JournalError(FogError):
 class Journal:
     """One writer. boots: how often a coordinator began with it. clock: the latest time that was ever recorded in it. offsets: see WallClock."""
 
-    def __init__(self, url: str, copies: VersionCopies | None = None, lease: Lease | None = None) -> None:
+    def __init__(self, url: str, version_copies: VersionCopies | None = None, lease: Lease | None = None) -> None:
         """url: of SQLAlchemy. An older journal is converted in one transaction. ConfigError if it cannot be opened, FormatError if it is newer.
 
         lease: that this coordinator holds. Every transaction that writes checks it, and raises LeaseLost.
         """
         self.lease = lease
-        self._abandoned = 0
+        self._abandoned_writes = 0
         self._writer = ThreadPoolExecutor(1, "journal")
-        self._committed: dict[str, dict[tuple[str | int, ...], bytes]] = {}
+        self._cached_rows: dict[str, dict[tuple[str | int, ...], bytes]] = {}
         """The rows of a journal on a server, from which questions are answered while that is away."""
-        self._copies, self._url, self._shown = copies, url, without_password(url)
-        self._unwritten: dict[str, str] = {}
-        self._refused_bytes, self.clock = 0, 0.0
+        self._version_copies, self._url, self._display_url = version_copies, url, without_password(url)
+        self._pending_meta: dict[str, str] = {}
+        self._failed_write_bytes, self.clock = 0, 0.0
         self.problem: str | None = None
         """Set if the disk was too full to note this start. The journal can only be read until `probe` succeeds."""
         try:
             self._engine: Engine = create_engine(url) if lease is None else create_engine(url, lease.name, pool_pre_ping=True)
             if self._engine.dialect.name == "sqlite":
-                sql.event.listen(self._engine, "connect", _durable)
+                sql.event.listen(self._engine, "connect", _make_sqlite_durable)
             try:
-                self._begin()
+                self._initialise()
             except SQLAlchemyError as error:
-                if not self._is_full(error):
+                if not self._is_disk_full(error):
                     raise
-                self.problem = str(self._error(error, "written"))
-                with self._reading() as connection:
+                self.problem = str(self._journal_error(error, "written"))
+                with self._read_connection() as connection:
                     self._read_meta(connection)
-        except UNUSABLE as error:
+        except DATABASE_ERRORS as error:
             if lease is not None and isinstance(error, OperationalError):  # the database was there a moment ago
-                raise self._error(error, "opened") from None
+                raise self._journal_error(error, "opened") from None
             remedy = "free some space on its disk" if self.problem else "check state_dir (or `journal`) of the coordinator's configuration"
-            raise ConfigError(f"journal {self._shown}: {reason(error, url)}; {remedy}") from None
+            raise ConfigError(f"journal {self._display_url}: {describe_error(error, url)}; {remedy}") from None
 
     @classmethod
     def in_folder(cls, folder: Path) -> Journal:
         return cls(f"sqlite:///{folder / JOURNAL_FILE}", VersionCopies(folder))
 
-    def load(self, failing: bool = False) -> Tables:
+    def load(self, allow_cached: bool = False) -> JournalTables:
         """JournalError if that is not possible now. failing: nothing will be decided from the rows, so a server need not be asked."""
-        if failing and self._committed:
-            return {name: sorted(rows.items()) for name, rows in self._committed.items()}
-        if self.problem and self._version < FORMAT:
+        if allow_cached and self._cached_rows:
+            return {name: sorted(rows.items()) for name, rows in self._cached_rows.items()}
+        if self.problem and self._format_version < FORMAT:
             raise JournalError(self.problem)
         try:
-            with self._reading() as connection:
+            with self._read_connection() as connection:
                 tables = _load(connection)
         except SQLAlchemyError as error:
-            raise self._error(error, "read") from None
+            raise self._journal_error(error, "read") from None
         if self.lease is not None:
-            self._committed = {name: dict(rows) for name, rows in tables.items()}
-        if self._copies is not None:
-            tables[VERSION_COPIES] = self._copies.load()
+            self._cached_rows = {name: dict(rows) for name, rows in tables.items()}
+        if self._version_copies is not None:
+            tables[VERSION_COPIES] = self._version_copies.load()
         return tables
 
-    def write(self, rows: tuple[Row, ...], clock: float) -> None:
+    def write(self, rows: tuple[JournalRow, ...], clock: float) -> None:
         """All of them or none; durable when it returns. JournalError if that is not possible now.
 
         A failure costs the caller its core, so a write is tried twice: a server may have closed the connection since the last one, or have
@@ -141,26 +141,26 @@ class Journal:
             except SQLAlchemyError:
                 self._while_leased(lambda: self._commit(rows, clock))
         except SQLAlchemyError as error:
-            self._refused_bytes = sum(len(row.body or b"") for row in rows)
-            raise self._error(error, "written") from None
-        self.clock, self._unwritten = max(clock, self.clock), {}
-        for row in rows if self._committed else ():
-            known = self._committed[row.table]
+            self._failed_write_bytes = sum(len(row.body or b"") for row in rows)
+            raise self._journal_error(error, "written") from None
+        self.clock, self._pending_meta = max(clock, self.clock), {}
+        for row in rows if self._cached_rows else ():
+            cached_table = self._cached_rows[row.table]
             if row.body is not None:
-                known[row.key] = row.body
-            elif known.pop(row.key, None) is None:
-                self._committed[row.table] = {key: body for key, body in known.items() if key[: len(row.key)] != row.key}
-        if self._copies is not None:
-            self._copies.write(rows)
+                cached_table[row.key] = row.body
+            elif cached_table.pop(row.key, None) is None:
+                self._cached_rows[row.table] = {key: body for key, body in cached_table.items() if key[: len(row.key)] != row.key}
+        if self._version_copies is not None:
+            self._version_copies.write(rows)
 
-    def note_term(self, term: int) -> None:
+    def set_term(self, term: int) -> None:
         """A higher term, which is stored with the next rows."""
-        self._unwritten["term"] = str(term)
+        self._pending_meta["term"] = str(term)
 
-    def note_offset(self, began: float, offset_s: float) -> None:
-        """The wall clock minus the coordinator's time, for all times from `began` on. It is stored with the next rows."""
-        if offset_s != self.offsets.get(max(self.offsets, default=began), 0.0):
-            self.offsets[began], self._unwritten[f"{_OFFSET}{began!r}"] = offset_s, repr(offset_s)
+    def set_clock_offset(self, started_at: float, offset_s: float) -> None:
+        """The wall clock minus the coordinator's time, for all times from `started_at` on. It is stored with the next rows."""
+        if offset_s != self.offsets.get(max(self.offsets, default=started_at), 0.0):
+            self.offsets[started_at], self._pending_meta[f"{_OFFSET_PREFIX}{started_at!r}"] = offset_s, repr(offset_s)
 
     def probe(self) -> None:
         """JournalError unless there is room for more than the last write that failed. Changes no row."""
@@ -169,15 +169,15 @@ class Journal:
     def _probe(self) -> None:
         try:
             if self.problem:
-                self._begin()
+                self._initialise()
                 self.problem = None
             with self._transaction() as connection:
-                connection.execute(sql.delete(_BALLAST))
-                connection.execute(sql.insert(_BALLAST).values(number=0, body=b"\xff" * (BALLAST_BYTES + self._refused_bytes)))
+                connection.execute(sql.delete(_PROBE_TABLE))
+                connection.execute(sql.insert(_PROBE_TABLE).values(number=0, body=b"\xff" * (PROBE_BYTES + self._failed_write_bytes)))
             with self._transaction() as connection:
-                connection.execute(sql.delete(_BALLAST))
+                connection.execute(sql.delete(_PROBE_TABLE))
         except SQLAlchemyError as error:
-            raise self._error(error, "written") from None
+            raise self._journal_error(error, "written") from None
 
     def close(self) -> None:
         self._writer.shutdown(wait=False)
@@ -190,10 +190,10 @@ class Journal:
         self._check_lease()
         future = self._writer.submit(write)
         try:
-            while not wait([future], RENEW_S).done:
+            while not wait([future], RENEW_INTERVAL_S).done:
                 self._check_lease()
         except JournalError:
-            self._abandoned += 1
+            self._abandoned_writes += 1
             raise
         return future.result()
 
@@ -203,79 +203,83 @@ class Journal:
 
     @contextlib.contextmanager
     def _transaction(self) -> Iterator[Connection]:
-        abandoned = self._abandoned
+        abandoned = self._abandoned_writes
         with self._engine.begin() as connection:
             if self.lease is not None:
                 self.lease.fence(connection)
             yield connection
-            if abandoned != self._abandoned:
+            if abandoned != self._abandoned_writes:
                 raise JournalError("the change has been refused meanwhile")
 
-    def _commit(self, rows: tuple[Row, ...], clock: float) -> None:
+    def _commit(self, rows: tuple[JournalRow, ...], clock: float) -> None:
         with self._transaction() as connection:
             _write(connection, rows)
-            for name, value in {**self._unwritten, "clock": repr(max(clock, self.clock))}.items():
-                _set(connection, name, value)
+            for name, value in {**self._pending_meta, "clock": repr(max(clock, self.clock))}.items():
+                _set_meta(connection, name, value)
 
-    def _begin(self) -> None:
+    def _initialise(self) -> None:
         with self._transaction() as connection:
             self._read_meta(connection)
             _metadata.create_all(connection)
-            if self._version < FORMAT:  # versions 1 and 2 both wrote the mark 1
-                _write(connection, journal_migrations.converted(_load(connection)))
-            _set(connection, "format", str(FORMAT))
-            _set(connection, "boots", str(self.boots))
-            _set(connection, "term", str(self.term))
+            if self._format_version < FORMAT:  # versions 1 and 2 both wrote the mark 1
+                _write(connection, journal_migrations.migrate_rows(_load(connection)))
+            _set_meta(connection, "format", str(FORMAT))
+            _set_meta(connection, "boots", str(self.start_count))
+            _set_meta(connection, "term", str(self.term))
 
     def _read_meta(self, connection: Connection) -> None:
-        begun = sql.inspect(connection).has_table(_META.name)
-        meta = {row.name: row.value for row in connection.execute(sql.select(_META))} if begun else {}
-        mark = meta.get("format", str(FORMAT))
-        self._version = check_format(f"the journal {self._shown}", int(mark) if mark.isdecimal() else mark)
-        self.boots = int(meta.get("boots", "0")) + 1
+        has_meta_table = sql.inspect(connection).has_table(_META.name)
+        meta = {row.name: row.value for row in connection.execute(sql.select(_META))} if has_meta_table else {}
+        stored_format = meta.get("format", str(FORMAT))
+        self._format_version = check_format(f"the journal {self._display_url}", int(stored_format) if stored_format.isdecimal() else stored_format)
+        self.start_count = int(meta.get("boots", "0")) + 1
         self.term = int(meta.get("term", "0")) + 1
         self.clock = float(meta.get("clock", "0"))
         self.offsets = {
-            float(name.removeprefix(_OFFSET)): float(value) for name, value in (meta | self._unwritten).items() if name.startswith(_OFFSET)
+            float(name.removeprefix(_OFFSET_PREFIX)): float(value)
+            for name, value in (meta | self._pending_meta).items()
+            if name.startswith(_OFFSET_PREFIX)
         }
 
     @contextlib.contextmanager
-    def _reading(self) -> Iterator[Connection]:
+    def _read_connection(self) -> Iterator[Connection]:
         """SQLite needs room for the index of its write-ahead log even to read, unless one connection has the file to itself."""
-        alone = bool(self.problem) and self._file is not None
-        if alone:
+        is_exclusive = bool(self.problem) and self._sqlite_path is not None
+        if is_exclusive:
             self._engine.dispose()
-        with (sql.create_engine(self._url, poolclass=sql.NullPool) if alone else self._engine).connect() as connection:
-            if alone:
+        with (sql.create_engine(self._url, poolclass=sql.NullPool) if is_exclusive else self._engine).connect() as connection:
+            if is_exclusive:
                 connection.exec_driver_sql("PRAGMA locking_mode=EXCLUSIVE")
             yield connection
 
     @property
-    def _file(self) -> Path | None:
+    def _sqlite_path(self) -> Path | None:
         """None for a database on a server."""
         name = self._engine.url.database
         return Path(name) if name and self._engine.dialect.name == "sqlite" else None
 
-    def _is_full(self, error: SQLAlchemyError) -> bool:
+    def _is_disk_full(self, error: SQLAlchemyError) -> bool:
         """SQLite reports some failures to grow a file as an I/O error."""
-        why = reason(error, self._url)
-        return "disk is full" in why or "No space left" in why or (self._file is not None and is_full(self._file.parent))
+        reason = describe_error(error, self._url)
+        return "disk is full" in reason or "No space left" in reason or (self._sqlite_path is not None and is_full(self._sqlite_path.parent))
 
-    def _error(self, error: SQLAlchemyError, done: str) -> JournalError:
-        journal = f"the coordinator's journal {self._file or self._shown}"
-        if self._is_full(error):
+    def _journal_error(self, error: SQLAlchemyError, action: str) -> JournalError:
+        journal = f"the coordinator's journal {self._sqlite_path or self._display_url}"
+        if self._is_disk_full(error):
             return JournalError(f"the disk of {journal} is full; free some space there")
-        return JournalError(f"{journal} cannot be {done} ({reason(error, self._url)}); repair its disk or database")
+        return JournalError(f"{journal} cannot be {action} ({describe_error(error, self._url)}); repair its disk or database")
 
 
 def count_rows(url: str) -> dict[str, int]:
     """The number of rows by table. Writes nothing, so a leader may run. ConfigError if the journal cannot be read."""
     try:
         with create_engine(url, poolclass=sql.NullPool).connect() as connection:
-            present, count = sql.inspect(connection).get_table_names(), sql.select(sql.func.count())
-            return {name: connection.execute(count.select_from(table)).scalar_one() if name in present else 0 for name, table in TABLES.items()}
-    except UNUSABLE as error:
-        raise unusable(error, url) from None
+            existing_tables, count = sql.inspect(connection).get_table_names(), sql.select(sql.func.count())
+            return {
+                name: connection.execute(count.select_from(table)).scalar_one() if name in existing_tables else 0 for name, table in TABLES.items()
+            }
+    except DATABASE_ERRORS as error:
+        raise unusable_journal_error(error, url) from None
 
 
 def copy_journal(url: str, file: Path | str) -> dict[str, int]:
@@ -283,55 +287,57 @@ def copy_journal(url: str, file: Path | str) -> dict[str, int]:
 
     Nothing is converted. Returns the number of rows by table. JournalError if that fails, FormatError if the journal is newer.
     """
-    counts, to = {}, file if isinstance(file, str) else f"sqlite:///{file}"
+    counts, target_url = {}, file if isinstance(file, str) else f"sqlite:///{file}"
     try:
-        source, target = (create_engine(each, poolclass=sql.NullPool) for each in (url, to))
-        with source.connect() as reading, target.begin() as writing:
+        source, target = (create_engine(each, poolclass=sql.NullPool) for each in (url, target_url))
+        with source.connect() as source_connection, target.begin() as target_connection:
             if source.dialect.name == "sqlite":
-                reading.exec_driver_sql("BEGIN")  # its driver begins no transaction for reading
+                source_connection.exec_driver_sql("BEGIN")  # its driver begins no transaction for reading
             else:
-                reading.execution_options(isolation_level="REPEATABLE READ")
-            mark = reading.scalar(sql.select(_META.c.value).where(_META.c.name == "format")) or str(FORMAT)
-            check_format(f"the journal {without_password(url)}", int(mark) if mark.isdecimal() else mark)
-            _metadata.create_all(writing)
-            writing.execute(sql.delete(_META))
+                source_connection.execution_options(isolation_level="REPEATABLE READ")
+            stored_format = source_connection.scalar(sql.select(_META.c.value).where(_META.c.name == "format")) or str(FORMAT)
+            check_format(f"the journal {without_password(url)}", int(stored_format) if stored_format.isdecimal() else stored_format)
+            _metadata.create_all(target_connection)
+            target_connection.execute(sql.delete(_META))
             for table in (_META, *TABLES.values()):
                 counts[table.name] = 0
-                if sql.inspect(reading).has_table(table.name):
-                    for rows in reading.execute(sql.select(table)).mappings().partitions(1000):
-                        writing.execute(sql.insert(table), [dict(row) for row in rows])
+                if sql.inspect(source_connection).has_table(table.name):
+                    for rows in source_connection.execute(sql.select(table)).mappings().partitions(1000):
+                        target_connection.execute(sql.insert(table), [dict(row) for row in rows])
                         counts[table.name] += len(rows)
     except (SQLAlchemyError, ImportError, ValueError) as error:
-        raise JournalError(f"the journal {without_password(url)} cannot be copied: {redacted(reason(error, url), to)}") from None
+        raise JournalError(
+            f"the journal {without_password(url)} cannot be copied: {redact_url_secrets(describe_error(error, url), target_url)}"
+        ) from None
     return counts
 
 
-def _load(connection: Connection) -> Tables:
-    tables: Tables = {}
-    present = sql.inspect(connection).get_table_names()  # on a full disk, an older journal has not got the newer tables
+def _load(connection: Connection) -> JournalTables:
+    tables: JournalTables = {}
+    existing_tables = sql.inspect(connection).get_table_names()  # on a full disk, an older journal has not got the newer tables
     for name, table in TABLES.items():
-        rows = connection.execute(sql.select(table)) if name not in (LABELS.name, LOOPS.name) or name in present else ()
+        rows = connection.execute(sql.select(table)) if name not in (LABELS.name, LOOPS.name) or name in existing_tables else ()
         tables[name] = sorted((tuple(row[:-1]), bytes(row[-1])) for row in rows)  # a server would sort by its locale
     return tables
 
 
-def _write(connection: Connection, rows: Iterable[Row]) -> None:
-    for (name, length, removed), group in itertools.groupby(rows, key=lambda row: (row.table, len(row.key), row.body is None)):
-        table, alike = TABLES[name], list(group)
-        keys = list(table.primary_key.columns)[:length]
+def _write(connection: Connection, rows: Iterable[JournalRow]) -> None:
+    for (name, key_length, is_deletion), group in itertools.groupby(rows, key=lambda row: (row.table, len(row.key), row.body is None)):
+        table, group_rows = TABLES[name], list(group)
+        keys = list(table.primary_key.columns)[:key_length]
         names = [*(key.name for key in keys), "body"]
-        values = [dict(zip(names, (*row.key, row.body), strict=True)) for row in alike]
+        values = [dict(zip(names, (*row.key, row.body), strict=True)) for row in group_rows]
         connection.execute(sql.delete(table).where(*(key == sql.bindparam(key.name) for key in keys)), values)
-        if not removed:
+        if not is_deletion:
             connection.execute(sql.insert(table), values)
 
 
-def _set(connection: Connection, name: str, value: str) -> None:
+def _set_meta(connection: Connection, name: str, value: str) -> None:
     connection.execute(sql.delete(_META).where(_META.c.name == name))
     connection.execute(sql.insert(_META).values(name=name, value=value))
 
 
-def _durable(connection: Any, _: Any) -> None:
+def _make_sqlite_durable(connection: Any, _: Any) -> None:
     """A view that was told must be in the file after a power cut: write-ahead log, synced at every commit."""
     cursor = connection.cursor()
     cursor.execute("PRAGMA journal_mode=WAL")

@@ -9,36 +9,36 @@ import time
 from pathlib import Path
 from typing import Final
 
-from fog_common.bus.access import password
+from fog_common.bus.access import read_password
 from fog_common.bus.mqtt import MqttBus
 from fog_common.compat.version import version
 from fog_common.errors import ConfigError
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.ids import COORDINATOR
-from fog_common.system.inbox import Inbox, StopAsked
-from fog_common.system.systemd_notify import Pulse, notify
+from fog_common.system.inbox import Inbox, StopRequested
+from fog_common.system.systemd_notify import WatchdogNotifier, notify
 from fog_common.wire import topics
-from fog_common.wire.types import MANY
+from fog_common.wire.types import MAX_FLEET_ITEMS
 from fog_coordinator.core import Core
 from fog_coordinator.shell.config import CoordinatorConfig
 from fog_coordinator.shell.database import is_postgresql
 from fog_coordinator.shell.journal import Journal, JournalError
 from fog_coordinator.shell.lease import Lease, LeaseLost
-from fog_coordinator.shell.metrics_page import Look, LookAsked, Scrapes
-from fog_coordinator.shell.model_checker import Checker
+from fog_coordinator.shell.metrics_page import MetricsPages, ScrapeRequest, ScrapeResult
+from fog_coordinator.shell.model_checker import ModelChecker
 from fog_coordinator.shell.object_store import open_store
 from fog_coordinator.shell.rabbitmq import RabbitMQUsers
-from fog_coordinator.shell.result_folder import Results
-from fog_coordinator.shell.service import Clock, Item, Service
+from fog_coordinator.shell.result_folder import ResultFolder
+from fog_coordinator.shell.service import Clock, InboxItem, Service
 from fog_coordinator.shell.shared_files import SharedFiles
 from fog_coordinator.shell.version_copies import VersionCopies
 from fog_coordinator.state.credentials import Credentials
-from fog_coordinator.state.effects import Tables
+from fog_coordinator.state.effects import JournalTables
 from fog_coordinator.state.wall_clock import WallClock
 
 log = logging.getLogger(__name__)
 
-GATHER_S: Final = 0.02
+BATCH_DELAY_S: Final = 0.02
 """Heartbeats within this time are read together: waking up for one costs more than handling it."""
 POLL_S: Final = 0.25
 """Between two attempts of a standby to take the lease."""
@@ -48,78 +48,78 @@ def open_journal(config: CoordinatorConfig, folder: Path, lease: Lease | None = 
     return Journal(config.journal, VersionCopies(folder), lease) if config.journal else Journal.in_folder(folder)
 
 
-class Process:
+class CoordinatorProcess:
     """Holds what outlives a change of leader, such as the stores and the metrics pages, and runs a Service while it leads."""
 
     def __init__(self, config: CoordinatorConfig, credentials: Credentials, folder: Path) -> None:
         """folder: of the state, which the caller has locked."""
         self._config, self._credentials, self._folder = config, credentials, folder
-        self._inbox: Inbox[Item] = Inbox()
+        self._inbox: Inbox[InboxItem] = Inbox()
         self._stopping = False
         self._lease = Lease(config.journal) if is_postgresql(config.journal) else None
-        self._results = Results(folder / "results")
-        self._shared = SharedFiles(folder, open_store(config.store, config.fleet), self._leads) if config.store is not None else None
-        self._users = RabbitMQUsers(config.broker, config.rabbitmq, config.fleet, self._leads) if config.rabbitmq is not None else None
-        self._checker = Checker(folder, self._inbox.put, shared=self._shared)
+        self._results = ResultFolder(folder / "results")
+        self._shared_files = SharedFiles(folder, open_store(config.store, config.fleet), self._is_leader) if config.store is not None else None
+        self._rabbitmq_users = RabbitMQUsers(config.broker, config.rabbitmq, config.fleet, self._is_leader) if config.rabbitmq is not None else None
+        self._checker = ModelChecker(folder, self._inbox.put, shared_files=self._shared_files)
 
-    def stop(self, asked: StopAsked) -> None:
+    def stop(self, stop_request: StopRequested) -> None:
         self._stopping = True
-        self._inbox.put(asked)
+        self._inbox.put(stop_request)
 
     def run(self) -> int:
         """Until `stop`. Without PostgreSQL there is no lease, and the process leads at once."""
         metrics = self._config.metrics
-        with contextlib.closing(Scrapes(self._inbox.put).serve(metrics.host, metrics.port)) if metrics.port else contextlib.nullcontext():
-            if self._shared is not None:
-                self._results.share_all()
-                self._shared.start(self._inbox.put)
+        with contextlib.closing(MetricsPages(self._inbox.put).serve(metrics.host, metrics.port)) if metrics.port else contextlib.nullcontext():
+            if self._shared_files is not None:
+                self._results.link_all_into_store()
+                self._shared_files.start(self._inbox.put)
             if self._lease is None:
                 return self._lead()
-            leads = self._lease.acquire()  # only at the start does a database that cannot be used end the process
+            is_leader = self._lease.acquire()  # only at the start does a database that cannot be used end the process
             while True:
                 with contextlib.closing(self._lease):
                     try:
-                        return self._lead() if leads or self._stand_by(self._lease) else 0
+                        return self._lead() if is_leader or self._stand_by(self._lease) else 0
                     except (LeaseLost, JournalError) as error:
                         log.warning("%s; this one no longer leads", error)
-                self._lease, leads = Lease(self._config.journal), False
+                self._lease, is_leader = Lease(self._config.journal), False
 
-    def _leads(self) -> bool:
+    def _is_leader(self) -> bool:
         return self._lease is None or self._lease.is_held()
 
     def _stand_by(self, lease: Lease) -> bool:
         """Wait for the lease, off the broker. False: the process is to stop."""
         notify("READY=1")
-        pulse, state, due_at = Pulse(), "standing by", time.monotonic() + POLL_S
-        lack = "" if self._shared is not None else "; without `store`, this one will lack its results and models"
+        watchdog, state, due_at = WatchdogNotifier(), "standing by", time.monotonic() + POLL_S
+        store_warning = "" if self._shared_files is not None else "; without `store`, this one will lack its results and models"
         while not self._stopping:
-            if isinstance(item := self._inbox.next(due_at - time.monotonic()), LookAsked):
-                item.answer(Look({}, (state,)))
-            pulse.beat(now := time.monotonic())
+            if isinstance(item := self._inbox.next(due_at - time.monotonic()), ScrapeRequest):
+                item.answer(ScrapeResult({}, (state,)))
+            watchdog.notify_if_due(now := time.monotonic())
             if now >= due_at and not self._stopping:
                 try:
                     if lease.acquire():
                         return True
-                    news = f"standing by: the coordinator on {lease.leader} leads{lack}"
+                    new_state = f"standing by: the coordinator on {lease.leader} leads{store_warning}"
                 except ConfigError as error:
-                    news = f"standing by: {error}"
-                if news != state:
-                    log.warning("%s", news)
-                    notify(f"STATUS={news}")
-                state, due_at = news, time.monotonic() + POLL_S
+                    new_state = f"standing by: {error}"
+                if new_state != state:
+                    log.warning("%s", new_state)
+                    notify(f"STATUS={new_state}")
+                state, due_at = new_state, time.monotonic() + POLL_S
         return False
 
     def _lead(self) -> int:
-        config, credentials, shared = self._config, self._credentials, self._shared
-        if shared is not None:
-            shared.catch_up()
+        config, credentials, shared_files = self._config, self._credentials, self._shared_files
+        if shared_files is not None:
+            shared_files.catch_up()
         journal = open_journal(config, self._folder, self._lease)
         clock = Clock(journal.clock)
-        wall = WallClock(clock(), journal.offsets)
-        wall.follow(clock.offset_s())
-        secret = credentials.keys.secret("tables").hex() if credentials.keys is not None else password(config.broker) or ""
+        wall_clock = WallClock(clock(), journal.offsets)
+        wall_clock.update_offset(clock.offset_s())
+        secret = credentials.keys.derive_secret("tables").hex() if credentials.keys is not None else read_password(config.broker) or ""
 
-        def begin(tables: Tables) -> Core:
+        def make_core(tables: JournalTables) -> Core:
             core = Core(
                 secrets.token_hex(6),
                 tables,
@@ -128,31 +128,45 @@ class Process:
                 secret=secret,
                 nodes=config.nodes,
                 operators=config.operators,
-                files=shared or FileFolder.under(self._folder),
+                files=shared_files or FolderFileStore.in_state_dir(self._folder),
                 credentials=credentials,
-                wall=wall,
+                wall=wall_clock,
             )
-            core.files.sharing = shared
-            core.files.claims.append(lambda: self._results.claims(core.book, shared is not None))
+            core.files.shared_store = shared_files
+            core.files.claims.append(lambda: self._results.claimed_digests(core.job_table, shared_files is not None))
             return core
 
-        core = begin({} if journal.problem else journal.load())  # the service then reads what it can
+        core = make_core({} if journal.problem else journal.load())  # the service then reads what it can
         # With a lease there is no seat: a deposed leader that reconnects would push the new one off the broker.
-        seat = topics.seat(config.fleet, COORDINATOR) if self._lease is None else ""
+        claim_topic = topics.connection_claim(config.fleet, COORDINATOR) if self._lease is None else ""
         # The queue holds a message for every node, as a new view may need.
-        bus = MqttBus(config.broker, f"{config.fleet}_{COORDINATOR}", self._inbox.put, seat=seat, max_control=MANY, gather_s=GATHER_S)
-        log.info("started fleet=%s broker=%s state=%s jobs=%d term=%d", config.fleet, config.broker.where, self._folder, len(core.book), journal.term)
+        bus = MqttBus(
+            config.broker,
+            f"{config.fleet}_{COORDINATOR}",
+            self._inbox.put,
+            claim_topic=claim_topic,
+            max_control_messages=MAX_FLEET_ITEMS,
+            batch_delay_s=BATCH_DELAY_S,
+        )
+        log.info(
+            "started fleet=%s broker=%s state=%s jobs=%d term=%d",
+            config.fleet,
+            config.broker.address_text,
+            self._folder,
+            len(core.job_table),
+            journal.term,
+        )
         return Service(
             config.fleet,
             core=core,
-            begin=begin,
+            make_core=make_core,
             journal=journal,
             results=self._results,
-            check=self._checker.submit,
+            start_model_check=self._checker.submit,
             bus=bus,
             inbox=self._inbox,
             clock=clock,
             offset_s=clock.offset_s,
-            scraped=bool(config.metrics.port),
-            users=self._users,
+            serves_metrics=bool(config.metrics.port),
+            rabbitmq_users=self._rabbitmq_users,
         ).run()

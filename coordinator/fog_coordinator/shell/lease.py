@@ -17,10 +17,10 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from fog_common.errors import Refused
 from fog_common.urls import without_password
-from fog_coordinator.shell.database import UNUSABLE, create_engine, reason, unusable
+from fog_coordinator.shell.database import DATABASE_ERRORS, create_engine, describe_error, unusable_journal_error
 
 LEASE_S: Final = 5.0
-RENEW_S: Final = 1.0
+RENEW_INTERVAL_S: Final = 1.0
 _LEASE: Final = sql.Table(
     "lease",
     sql.MetaData(),
@@ -47,19 +47,19 @@ class Lease:
         """The machine that held the lease at the last `acquire`."""
         self._url, self._valid_until, self._lost = url, 0.0, False
         self._error: str | None = None
-        self._tried, self._closed = threading.Condition(), threading.Event()
-        self._thread = threading.Thread(target=self._keep, name="lease", daemon=True)
+        self._renewal_attempted, self._closed = threading.Condition(), threading.Event()
+        self._thread = threading.Thread(target=self._renew_until_closed, name="lease", daemon=True)
         try:
             self._engine = create_engine(url, self.name, isolation_level="AUTOCOMMIT", pool_pre_ping=True)
-        except UNUSABLE as error:
-            raise unusable(error, url) from None
+        except DATABASE_ERRORS as error:
+            raise unusable_journal_error(error, url) from None
 
     def acquire(self) -> bool:
         """Take the lease if it is free, and renew it from then on. ConfigError if the database cannot be used."""
         try:
             with self._engine.connect() as connection:
                 if not sql.inspect(connection).has_table(_LEASE.name):
-                    _create(connection)
+                    _create_lease_table(connection)
                 holder, expired = connection.execute(sql.select(_LEASE.c.holder, _LEASE.c.until < _NOW)).one()
                 self.leader = holder.rpartition(" ")[0]
                 if not expired:
@@ -69,8 +69,8 @@ class Lease:
                     connection.execute(sql.text(f"SELECT pg_terminate_backend(pid) FROM {sessions}"), {"holder": holder})
                 if not self._extend(connection, _LEASE.c.until < _NOW):
                     return False
-        except UNUSABLE as error:
-            raise unusable(error, self._url) from None
+        except DATABASE_ERRORS as error:
+            raise unusable_journal_error(error, self._url) from None
         self._thread.start()
         return True
 
@@ -79,8 +79,8 @@ class Lease:
 
     def problem(self) -> str | None:
         """Why this coordinator may not act; None if it may. After a pause of the process it waits for the database's verdict. LeaseLost."""
-        with self._tried:
-            if not self._tried.wait_for(lambda: self.is_held() or self._lost or self._error, 3 * RENEW_S):
+        with self._renewal_attempted:
+            if not self._renewal_attempted.wait_for(lambda: self.is_held() or self._lost or self._error, 3 * RENEW_INTERVAL_S):
                 self._error = "no answer"
         if self._lost:
             raise LeaseLost
@@ -105,28 +105,28 @@ class Lease:
         self._engine.dispose()
 
     def _extend(self, connection: sql.Connection, condition: sql.ColumnElement[bool], seconds: float = LEASE_S) -> bool:
-        asked_at = time.monotonic()
+        requested_at = time.monotonic()
         if not connection.execute(sql.update(_LEASE).where(condition).values(holder=self.name, until=_NOW + timedelta(seconds=seconds))).rowcount:
             return False
-        self._valid_until = asked_at + seconds
+        self._valid_until = requested_at + seconds
         return True
 
-    def _keep(self) -> None:
+    def _renew_until_closed(self) -> None:
         closed = False
         while not closed:
-            closed = self._closed.wait(RENEW_S)
+            closed = self._closed.wait(RENEW_INTERVAL_S)
             try:
                 with self._engine.connect() as connection:
                     if not self._extend(connection, _LEASE.c.holder == self.name, 0.0 if closed else LEASE_S):
                         self._lost = True
                 self._error = None
             except SQLAlchemyError as error:
-                self._error = reason(error, self._url)
-            with self._tried:
-                self._tried.notify_all()
+                self._error = describe_error(error, self._url)
+            with self._renewal_attempted:
+                self._renewal_attempted.notify_all()
 
 
-def _create(connection: sql.Connection) -> None:
+def _create_lease_table(connection: sql.Connection) -> None:
     """One statement, since two coordinators may start at once."""
     table = sql.schema.CreateTable(_LEASE, if_not_exists=True).compile(connection)
     row = "INSERT INTO lease SELECT 'nobody', '-infinity' WHERE NOT EXISTS (SELECT FROM lease)"

@@ -10,54 +10,54 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_common.telemetry.exposition import CONTENT_TYPE, Exposition
-from fog_common.telemetry.http_server import Page, Pages
+from fog_common.telemetry.exposition import CONTENT_TYPE, CachedExposition
+from fog_common.telemetry.http_server import Page, PageServer
 from fog_common.telemetry.metrics import Samples
 
 log = logging.getLogger(__name__)
 
-ANSWER_S: Final = 10.0
+ANSWER_TIMEOUT_S: Final = 10.0
 """The owner of the core must answer within this time, or the coordinator is not healthy."""
 
 
-class Look(Struct, frozen=True):
+class ScrapeResult(Struct, frozen=True):
     """The answer of the thread that owns the core."""
 
     samples: Samples
     problems: tuple[str, ...]
     """Why the coordinator cannot do its work now; () = it is ready."""
-    failed: str | None = None
+    error: str | None = None
     """Why there are no samples; None if nothing has failed."""
 
 
-class LookAsked:
+class ScrapeRequest:
     """An item of the coordinator's inbox. One answer, from the owner's thread."""
 
-    def __init__(self, samples: bool) -> None:
+    def __init__(self, with_samples: bool) -> None:
         """samples: whether they are wanted, beside the question whether all is well."""
-        self.samples = samples
-        self._reply: queue.SimpleQueue[Look] = queue.SimpleQueue()
+        self.with_samples = with_samples
+        self._reply: queue.SimpleQueue[ScrapeResult] = queue.SimpleQueue()
 
-    def answer(self, look: Look) -> None:
-        self._reply.put(look)
+    def answer(self, result: ScrapeResult) -> None:
+        self._reply.put(result)
 
-    def wait(self) -> Look | None:
+    def wait(self) -> ScrapeResult | None:
         try:
-            return self._reply.get(timeout=ANSWER_S)
+            return self._reply.get(timeout=ANSWER_TIMEOUT_S)
         except queue.Empty:
             return None
 
 
-class Scrapes:
+class MetricsPages:
     """The three pages. ask: puts into the inbox."""
 
-    def __init__(self, ask: Callable[[LookAsked], None]) -> None:
-        self._ask = ask
-        self._exposition = Exposition(self._samples)
+    def __init__(self, submit: Callable[[ScrapeRequest], None]) -> None:
+        self._submit = submit
+        self._exposition = CachedExposition(self._collect_samples)
 
-    def serve(self, host: str, port: int) -> Pages:
+    def serve(self, host: str, port: int) -> PageServer:
         """ConfigError if the port cannot be had."""
-        return Pages(host, port, {"/metrics": self.metrics, "/healthz": self.healthz, "/readyz": self.readyz}, "metrics")
+        return PageServer(host, port, {"/metrics": self.metrics, "/healthz": self.healthz, "/readyz": self.readyz}, "metrics")
 
     def metrics(self) -> Page:
         gc.disable()  # the samples are many short-lived tuples, for which the collector would walk through the whole state
@@ -73,27 +73,27 @@ class Scrapes:
 
     def healthz(self) -> Page:
         """Is the process alive and its loop running?"""
-        return _STUCK if self._look(samples=False) is None else Page(200, b"ok\n")
+        return _UNRESPONSIVE_PAGE if self._scrape(with_samples=False) is None else Page(200, b"ok\n")
 
     def readyz(self) -> Page:
         """Can it do its work: broker and journal?"""
-        look = self._look(samples=False)
-        if look is None:
-            return _STUCK
-        return Page(503, ("\n".join(look.problems) + "\n").encode()) if look.problems else Page(200, b"ready\n")
+        result = self._scrape(with_samples=False)
+        if result is None:
+            return _UNRESPONSIVE_PAGE
+        return Page(503, ("\n".join(result.problems) + "\n").encode()) if result.problems else Page(200, b"ready\n")
 
-    def _samples(self) -> Samples:
-        look = self._look(samples=True)
-        if look is None:
-            raise _NoAnswer(_STUCK)
-        if look.failed:
-            raise _NoAnswer(Page(500, f"{look.failed}\n".encode()))
-        return look.samples
+    def _collect_samples(self) -> Samples:
+        result = self._scrape(with_samples=True)
+        if result is None:
+            raise _NoAnswer(_UNRESPONSIVE_PAGE)
+        if result.error:
+            raise _NoAnswer(Page(500, f"{result.error}\n".encode()))
+        return result.samples
 
-    def _look(self, samples: bool) -> Look | None:
-        asked = LookAsked(samples)
-        self._ask(asked)
-        return asked.wait()
+    def _scrape(self, with_samples: bool) -> ScrapeResult | None:
+        request = ScrapeRequest(with_samples)
+        self._submit(request)
+        return request.wait()
 
 
 class _NoAnswer(Exception):
@@ -104,4 +104,4 @@ class _NoAnswer(Exception):
         self.page = page
 
 
-_STUCK: Final = Page(503, f"the coordinator has not answered for {ANSWER_S:.0f} s\n".encode())
+_UNRESPONSIVE_PAGE: Final = Page(503, f"the coordinator has not answered for {ANSWER_TIMEOUT_S:.0f} s\n".encode())

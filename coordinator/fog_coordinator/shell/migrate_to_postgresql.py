@@ -11,8 +11,8 @@ from fog_coordinator.shell.config import CoordinatorConfig
 from fog_coordinator.shell.database import is_postgresql
 from fog_coordinator.shell.journal import JOURNAL_FILE, VERSIONS, copy_journal, count_rows
 from fog_coordinator.shell.lease import Lease
-from fog_coordinator.shell.object_store import is_digest, open_store, trouble
-from fog_coordinator.shell.result_folder import Results
+from fog_coordinator.shell.object_store import describe_store_error, is_digest, open_store
+from fog_coordinator.shell.result_folder import ResultFolder
 from fog_coordinator.shell.shared_files import SharedFiles
 
 
@@ -35,14 +35,14 @@ def migrate(config: CoordinatorConfig, state: Path) -> dict[str, int]:
             )
         files = SharedFiles(state, store, lease.is_held)
         try:
-            Results(state / "results").share_all()
+            ResultFolder(state / "results").link_all_into_store()
             files.refresh()
             files.push(digests := list(filter(is_digest, files.names())))
         except OSError as error:
-            raise ConfigError(trouble(store, error)) from None
+            raise ConfigError(describe_store_error(store, error)) from None
         if files.damaged:
             raise FogError(
                 f"{files.path(min(files.damaged))} is damaged, so the journal was not copied; restore the file from a backup, or delete it"
             )
-        rows = copy_journal(f"sqlite:///{state / JOURNAL_FILE}", config.journal)
-    return {"nodes": rows["nodes"], "jobs": rows["jobs"], "model_versions": rows[VERSIONS.name], "files": len(digests)}
+        row_counts = copy_journal(f"sqlite:///{state / JOURNAL_FILE}", config.journal)
+    return {"nodes": row_counts["nodes"], "jobs": row_counts["jobs"], "model_versions": row_counts[VERSIONS.name], "files": len(digests)}

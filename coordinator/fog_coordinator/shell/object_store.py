@@ -14,16 +14,16 @@ from urllib.parse import urlsplit
 
 from blake3 import blake3
 
-from fog_common.bus.address import endpoint
+from fog_common.bus.address import parse_endpoint
 from fog_common.bus.tls import is_loopback
 from fog_common.errors import ConfigError
-from fog_common.files.folder import FileFolder
-from fog_common.identity.pem_files import certificate_in
-from fog_common.system.credentials import credential
+from fog_common.files.folder import FolderFileStore
+from fog_common.identity.pem_files import read_certificate_der
+from fog_common.system.credentials import read_credential
 from fog_common.urls import without_password
 from fog_coordinator.shell.config import StoreConfig
 
-STEP_BYTES: Final = 8 << 20
+CHUNK_BYTES: Final = 8 << 20
 is_digest: Final = re.compile(r"[0-9a-f]{64}").fullmatch
 _S3_ERRORS: Final = {
     "NoSuchBucket": "the bucket does not exist",
@@ -63,28 +63,28 @@ def open_store(config: StoreConfig, fleet: str) -> ObjectStore:
     return S3Store(config, url[1], f"{(url[2] or '').strip('/')}/{fleet}".lstrip("/"))
 
 
-def trouble(store: ObjectStore, error: OSError) -> str:
+def describe_store_error(store: ObjectStore, error: OSError) -> str:
     return f"the store {store.name} cannot be used ({error.strerror or error}); check it, and `store` in the coordinator's configuration"
 
 
-def download(store: ObjectStore, digest: str, size_bytes: int, folder: FileFolder) -> bool:
+def download(store: ObjectStore, digest: str, size_bytes: int, folder: FolderFileStore) -> bool:
     """Copy a file into the folder; False if its bytes do not match its digest. OSError."""
-    draft, hasher = f"{digest}.{os.urandom(4).hex()}", blake3()
+    temp_name, hasher = f"{digest}.{os.urandom(4).hex()}", blake3()
     try:
-        folder.append(draft, b"")
-        for offset in range(0, size_bytes, STEP_BYTES):
-            hasher.update(piece := store.read(digest, offset, min(STEP_BYTES, size_bytes - offset)))
-            folder.append(draft, piece)
+        folder.append(temp_name, b"")
+        for offset in range(0, size_bytes, CHUNK_BYTES):
+            hasher.update(chunk := store.read(digest, offset, min(CHUNK_BYTES, size_bytes - offset)))
+            folder.append(temp_name, chunk)
         if intact := hasher.hexdigest() == digest:
-            folder.rename(draft, digest)
+            folder.rename(temp_name, digest)
         return intact
     finally:
-        folder.delete(draft)
+        folder.delete(temp_name)
 
 
 class FolderStore:
     def __init__(self, root: Path, fleet: str) -> None:
-        self.name, self._files = str(root), FileFolder(root / fleet)
+        self.name, self._files = str(root), FolderFileStore(root / fleet)
 
     def sizes(self) -> dict[str, int]:
         self._make_folder()
@@ -95,15 +95,15 @@ class FolderStore:
 
     def write(self, digest: str, source: Path) -> None:
         self._make_folder()
-        draft = f"{digest}.{os.urandom(4).hex()}"
+        temp_name = f"{digest}.{os.urandom(4).hex()}"
         try:
             with source.open("rb") as file:
-                self._files.append(draft, b"")
-                while piece := file.read(STEP_BYTES):
-                    self._files.append(draft, piece)
-            self._files.rename(draft, digest)
+                self._files.append(temp_name, b"")
+                while chunk := file.read(CHUNK_BYTES):
+                    self._files.append(temp_name, chunk)
+            self._files.rename(temp_name, digest)
         finally:
-            self._files.delete(draft)
+            self._files.delete(temp_name)
 
     def delete(self, digest: str) -> None:
         self._files.path(digest).unlink(missing_ok=True)
@@ -119,19 +119,19 @@ class FolderStore:
 
 class S3Store:
     def __init__(self, config: StoreConfig, bucket: str, prefix: str) -> None:
-        _check(config)
+        _check_s3_config(config)
         try:
             import obstore.store
         except ImportError:
             raise ConfigError("store: an S3 store needs `pip install 'foglearn[cluster]'`") from None
         self.name = f"{config.url} at {config.endpoint}"
-        client: Any = {"allow_http": config.endpoint.startswith("http:"), "connect_timeout": "2s"}
+        client_options: Any = {"allow_http": config.endpoint.startswith("http:"), "connect_timeout": "2s"}
         if config.tls_ca:
-            certificate_in(config.tls_ca, "store.tls_ca")
-            client["root_certificate"] = credential(config.tls_ca, "store.tls_ca")
+            read_certificate_der(config.tls_ca, "store.tls_ca")
+            client_options["root_certificate"] = read_credential(config.tls_ca, "store.tls_ca")
         try:
             with _as_os_error():
-                self._quick, self._patient = (
+                self._short_timeout_client, self._upload_client = (
                     obstore.store.S3Store(
                         bucket,
                         prefix=prefix,
@@ -139,32 +139,34 @@ class S3Store:
                         region=config.region,
                         access_key_id=config.access_key.strip(),
                         secret_access_key=config.secret_key.strip(),
-                        client_options=client | timeouts,
+                        client_options=client_options | timeouts,
                         retry_config={"max_retries": 1, "retry_timeout": timedelta(seconds=1)},
                     )
                     for timeouts in ({"read_timeout": "3s"}, {"timeout": "120s"})
                 )
         except OSError as error:
-            raise ConfigError(trouble(self, error)) from None
+            raise ConfigError(describe_store_error(self, error)) from None
 
     def sizes(self) -> dict[str, int]:
         with _as_os_error():
-            return {each["path"]: each["size"] for page in self._quick.list(chunk_size=1000) for each in page if is_digest(each["path"])}
+            return {
+                each["path"]: each["size"] for page in self._short_timeout_client.list(chunk_size=1000) for each in page if is_digest(each["path"])
+            }
 
     def read(self, digest: str, offset: int, length: int) -> bytes:
         with _as_os_error():
-            return bytes(self._quick.get_range(digest, start=offset, length=length))
+            return bytes(self._short_timeout_client.get_range(digest, start=offset, length=length))
 
     def write(self, digest: str, source: Path) -> None:
         with _as_os_error():
-            self._patient.put(digest, source, max_concurrency=4)
+            self._upload_client.put(digest, source, max_concurrency=4)
 
     def delete(self, digest: str) -> None:
         with _as_os_error():
-            self._quick.delete(digest)
+            self._short_timeout_client.delete(digest)
 
 
-def _check(config: StoreConfig) -> None:
+def _check_s3_config(config: StoreConfig) -> None:
     """obstore panics at a malformed address or header."""
     if not (config.endpoint and config.access_key and config.secret_key):
         raise ConfigError("store: an S3 store needs endpoint, access_key and secret_key")
@@ -172,7 +174,7 @@ def _check(config: StoreConfig) -> None:
         raise ConfigError("store: access_key and region are single words in ASCII; look for a space or a line break in them")
     url = re.fullmatch(r"https?://([\w.:\[\]-]+)(/[\w./-]*)?", config.endpoint, re.ASCII)
     try:
-        host = endpoint(url[1] if url else "", 0)[0]
+        host = parse_endpoint(url[1] if url else "", 0)[0]
         if ":" in host or host.rpartition(".")[2].isdecimal():
             ipaddress.ip_address(urlsplit(config.endpoint).hostname or "")
     except ValueError:
@@ -189,5 +191,5 @@ def _as_os_error() -> Iterator[None]:
     except Exception as error:
         text = str(error)
         status = re.search(r"status code: (\d{3}[ A-Za-z]*)", text)
-        unknown = f"it answers {status[1]}" if status else "no answer as from an S3 service"
-        raise OSError(next((words for code, words in _S3_ERRORS.items() if code in text), unknown)) from None
+        fallback_message = f"it answers {status[1]}" if status else "no answer as from an S3 service"
+        raise OSError(next((message for code, message in _S3_ERRORS.items() if code in text), fallback_message)) from None

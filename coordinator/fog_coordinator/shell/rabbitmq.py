@@ -21,37 +21,37 @@ from urllib.parse import quote
 import msgspec
 
 from fog_common.bus.base import BrokerConfig
-from fog_common.bus.tls import refusal, tls_context
+from fog_common.bus.tls import certificate_refusal, tls_context
 from fog_common.errors import FogError, Refused, Unreachable
 from fog_common.ids import COORDINATOR
 from fog_common.wire import topics
 from fog_coordinator.security.user_directories import UserListing
 from fog_coordinator.shell.config import RabbitMQConfig
-from fog_coordinator.state.effects import BARRED, MEMBER, ChangeUsers, UserChange
+from fog_coordinator.state.effects import BLOCKED_MARKER, MEMBER_PREFIX, ChangeUsers, UserChange
 
 log = logging.getLogger(__name__)
 
 TIMEOUT_S: Final = 3.0
-RESOURCES: Final = {"configure": "^mqtt-subscription-", **dict.fromkeys(("write", "read"), r"^(mqtt-subscription-|amq\.topic$)")}
+RESOURCE_PERMISSIONS: Final = {"configure": "^mqtt-subscription-", **dict.fromkeys(("write", "read"), r"^(mqtt-subscription-|amq\.topic$)")}
 """The queues and the exchange that the MQTT plugin uses for a client."""
 
 
 def topic_permissions(fleet: str, kind: str) -> dict[str, str]:
     """The rights of a node, a device, an operator or the coordinator: each writes only as itself, and reads its own inbox."""
-    me = "{username}"
-    writes, reads = [f"(d2d|to)/+/+/{me}/+"], [rf"(d2d|to|\*)/+/{me}/(#|+/+)"]
+    username = "{username}"
+    write_patterns, read_patterns = [f"(d2d|to)/+/+/{username}/+"], [rf"(d2d|to|\*)/+/{username}/(#|+/+)"]
     if kind == "device":
-        writes = [f"(d2d|to)/+/(?!{COORDINATOR}/)+/{me}/+"]
+        write_patterns = [f"(d2d|to)/+/(?!{COORDINATOR}/)+/{username}/+"]
     elif kind == "operator":
-        writes += [f"ctl/{me}/+"]
+        write_patterns += [f"ctl/{username}/+"]
     else:
-        writes += [f"cast/+/+/{me}/+", f"node/{me}/presence"]
-        reads += ["cast/+/+/+/+", *(["node/+/presence", "ctl/+/+"] if kind == "coordinator" else [f"node/{me}/presence"])]
-    return _permissions(*([f"{topics.PREFIX}/{fleet}/({'|'.join(rules)})".replace("+", "[^.#]+")] for rules in (writes, reads)))
+        write_patterns += [f"cast/+/+/{username}/+", f"node/{username}/presence"]
+        read_patterns += ["cast/+/+/+/+", *(["node/+/presence", "ctl/+/+"] if kind == "coordinator" else [f"node/{username}/presence"])]
+    return _permissions(*([f"{topics.PREFIX}/{fleet}/({'|'.join(rules)})".replace("+", "[^.#]+")] for rules in (write_patterns, read_patterns)))
 
 
-def _permissions(writes: Iterable[str], reads: Iterable[str]) -> dict[str, str]:
-    write, read = (rf"^({'|'.join(patterns) or '(?!)'})\z".replace("/", r"\.") for patterns in (writes, reads))
+def _permissions(write_patterns: Iterable[str], read_patterns: Iterable[str]) -> dict[str, str]:
+    write, read = (rf"^({'|'.join(patterns) or '(?!)'})\z".replace("/", r"\.") for patterns in (write_patterns, read_patterns))
     return {"exchange": "amq.topic", "write": write, "read": read}
 
 
@@ -63,89 +63,96 @@ class _User(msgspec.Struct):
 
 
 class RabbitMQUsers:
-    def __init__(self, broker: BrokerConfig, config: RabbitMQConfig, fleet: str, leads: Callable[[], bool] = lambda: True) -> None:
+    def __init__(self, broker: BrokerConfig, config: RabbitMQConfig, fleet: str, is_leader: Callable[[], bool] = lambda: True) -> None:
         """leads: whether this coordinator may still change anything."""
-        self._endpoints, self._config, self._fleet, self._leads = deque(broker.endpoints), config, fleet, leads
+        self._endpoints, self._config, self._fleet, self._is_leader = deque(broker.endpoints), config, fleet, is_leader
         self._users: dict[str, _User] = {}
         self._batches: queue.SimpleQueue[tuple[ChangeUsers, Callable[[UserListing], None]]] = queue.SimpleQueue()
-        self._thread = threading.Thread(target=self._work, name="broker users", daemon=True)
+        self._thread = threading.Thread(target=self._run_batches, name="broker users", daemon=True)
 
-    def submit(self, batch: ChangeUsers, done: Callable[[UserListing], None]) -> None:
-        """Perform a batch on the thread, which then calls `done`."""
-        self._batches.put((batch, done))
+    def submit(self, batch: ChangeUsers, on_done: Callable[[UserListing], None]) -> None:
+        """Perform a batch on the thread, which then calls `on_done`."""
+        self._batches.put((batch, on_done))
         if self._thread.ident is None:
             self._thread.start()
 
     def run(self, batch: ChangeUsers) -> UserListing:
         """Perform a batch at the first node that answers. Raises nothing."""
-        why = None
+        reason = None
         for _ in range(len(self._endpoints)):
             broker, port = self._endpoints[0], self._config.port
             try:
                 with contextlib.closing(http.client.HTTPSConnection(broker.host, port, timeout=TIMEOUT_S, context=tls_context(broker))) as api:
-                    errors = [error for change in batch.changes if (error := self._change(api, change))]
-                    self._users = {user.name: user for user in msgspec.json.decode(self._call(api, "GET", "users"), type=list[_User])}
-                return UserListing(batch.batch, {name: self._mark(user) for name, user in self._users.items()}, "; ".join(errors[:3]) or None)
+                    errors = [error for change in batch.changes if (error := self._apply_change(api, change))]
+                    self._users = {user.name: user for user in msgspec.json.decode(self._request(api, "GET", "users"), type=list[_User])}
+                return UserListing(batch.batch, {name: self._marker_of(user) for name, user in self._users.items()}, "; ".join(errors[:3]) or None)
             except (OSError, http.client.HTTPException, msgspec.DecodeError, FogError) as error:
-                words = str(error) if isinstance(error, FogError) else refusal(error, broker) or f"cannot be reached: {error}"
-                why = f"RabbitMQ's management API at {broker.host}:{port} {words}"
+                detail = str(error) if isinstance(error, FogError) else certificate_refusal(error, broker) or f"cannot be reached: {error}"
+                reason = f"RabbitMQ's management API at {broker.host}:{port} {detail}"
                 if isinstance(error, Refused):
                     break
             self._endpoints.rotate()
-        return UserListing(batch.batch, None, why)
+        return UserListing(batch.batch, None, reason)
 
-    def _work(self) -> None:
-        logged = None
+    def _run_batches(self) -> None:
+        last_logged_error = None
         while True:
-            batch, done = self._batches.get()
+            batch, on_done = self._batches.get()
             listing = self.run(batch)
-            if listing.error not in (None, logged):  # operators may have no user yet with which to ask
+            if listing.error not in (None, last_logged_error):  # operators may have no user yet with which to ask
                 log.error("%s", listing.error)
-            logged = listing.error
-            done(listing)
+            last_logged_error = listing.error
+            on_done(listing)
 
-    def _mark(self, user: _User) -> str:
+    def _marker_of(self, user: _User) -> str:
         """A bar counts whatever the password; another user whose password differs from the configured one is written again."""
-        mark = " ".join(user.tags).replace("_", " ")
-        return mark if mark == BARRED or self._config.password_hashes.get(user.name, user.password_hash) == user.password_hash else "?"
+        marker = " ".join(user.tags).replace("_", " ")
+        return marker if marker == BLOCKED_MARKER or self._config.password_hashes.get(user.name, user.password_hash) == user.password_hash else "?"
 
-    def _change(self, api: http.client.HTTPSConnection, change: UserChange) -> str | None:
+    def _apply_change(self, api: http.client.HTTPSConnection, change: UserChange) -> str | None:
         """Returns why the user is left alone; None once it is changed. The mark is written last, so that an interrupted change is repeated."""
-        name, guest, old = quote(change.user, safe=""), change.guest, self._users.get(change.user, _User(""))
-        if any(not tag.startswith("foglearn") for tag in old.tags):
-            return f"RabbitMQ's user {change.user!r} has the tag {old.tags[0]!r}, so it is not one of the fleet's"
-        login = {"password_hash": old.password_hash, "hashing_algorithm": old.hashing_algorithm or "rabbit_password_hashing_sha256"}
+        name, temporary_user, old_user = quote(change.user, safe=""), change.temporary_user, self._users.get(change.user, _User(""))
+        if any(not tag.startswith("foglearn") for tag in old_user.tags):
+            return f"RabbitMQ's user {change.user!r} has the tag {old_user.tags[0]!r}, so it is not one of the fleet's"
+        login = {"password_hash": old_user.password_hash, "hashing_algorithm": old_user.hashing_algorithm or "rabbit_password_hashing_sha256"}
         if change.user in self._config.password_hashes:
             login = {"password_hash": self._config.password_hashes[change.user]}
-        if guest is not None:
-            login, rights = {"password": guest.password}, _permissions(map(re.escape, guest.writes), map(re.escape, guest.reads))
+        if temporary_user is not None:
+            login, rights = (
+                {"password": temporary_user.password},
+                _permissions(map(re.escape, temporary_user.publish_topics), map(re.escape, temporary_user.subscribe_topics)),
+            )
         else:
-            rights = _permissions((), ()) if change.mark in ("", BARRED) else topic_permissions(self._fleet, change.mark.removeprefix(MEMBER))
-        if not old.name:
-            self._call(api, "PUT", f"users/{name}", {**login, "tags": ""})
-        self._call(api, "PUT", f"topic-permissions/%2F/{name}", rights)
-        if not change.mark or (change.mark == BARRED and login["password_hash"]):
-            self._call(api, "DELETE", f"permissions/%2F/{name}")
+            rights = (
+                _permissions((), ())
+                if change.marker in ("", BLOCKED_MARKER)
+                else topic_permissions(self._fleet, change.marker.removeprefix(MEMBER_PREFIX))
+            )
+        if not old_user.name:
+            self._request(api, "PUT", f"users/{name}", {**login, "tags": ""})
+        self._request(api, "PUT", f"topic-permissions/%2F/{name}", rights)
+        if not change.marker or (change.marker == BLOCKED_MARKER and login["password_hash"]):
+            self._request(api, "DELETE", f"permissions/%2F/{name}")
         else:  # a barred node still connects, and learns from its refused subscriptions that it must stop serving
-            self._call(api, "PUT", f"permissions/%2F/{name}", RESOURCES)
-        if old.name:  # a connection keeps its subscriptions, and caches its rights
-            self._call(api, "DELETE", f"connections/username/{name}")
-        if change.mark:
-            self._call(api, "PUT", f"users/{name}", {**login, "tags": change.mark.replace(" ", "_")})
+            self._request(api, "PUT", f"permissions/%2F/{name}", RESOURCE_PERMISSIONS)
+        if old_user.name:  # a connection keeps its subscriptions, and caches its rights
+            self._request(api, "DELETE", f"connections/username/{name}")
+        if change.marker:
+            self._request(api, "PUT", f"users/{name}", {**login, "tags": change.marker.replace(" ", "_")})
         else:
-            self._call(api, "DELETE", f"users/{name}")
+            self._request(api, "DELETE", f"users/{name}")
         return None
 
-    def _call(self, api: http.client.HTTPSConnection, method: str, path: str, body: object = None) -> bytes:
-        if not self._leads():
+    def _request(self, api: http.client.HTTPSConnection, method: str, path: str, body: object = None) -> bytes:
+        if not self._is_leader():
             raise Refused("is left alone, because this coordinator does not hold the lease")
         login = base64.b64encode(f"{self._config.username}:{self._config.password}".encode()).decode()
         headers = {"Authorization": f"Basic {login}", "Content-Type": "application/json"}
         api.request(method, f"/api/{path}", None if body is None else msgspec.json.encode(body), headers)
-        answer = api.getresponse()
-        content = answer.read()
-        if answer.status in (401, 403):
+        response = api.getresponse()
+        content = response.read()
+        if response.status in (401, 403):
             raise Refused(f"refuses user {self._config.username!r}; check rabbitmq.username and rabbitmq.password")
-        if answer.status >= 300 and (method, answer.status) != ("DELETE", 404):
-            raise Unreachable(f"answers {method} {path} with status {answer.status}")
+        if response.status >= 300 and (method, response.status) != ("DELETE", 404):
+            raise Unreachable(f"answers {method} {path} with status {response.status}")
         return content

@@ -31,21 +31,21 @@ def restore(file: Path, state: Path, config: Path | None) -> Manifest:
         raise Refused(f"{state} holds a journal already; move the folder's contents away first, or pass another --state-dir")
     try:
         with gzip.open(file) as stream, tarfile.open(fileobj=stream, mode="r|") as archive, ExitStack() as stack:
-            manifest = _manifest(file, archive)
+            manifest = _read_manifest(file, archive)
             folders = {"state": state} | ({"config": config} if config is not None and manifest.config else {})
-            staged = {}
+            staging_folders = {}
             for part, folder in folders.items():
                 folder.mkdir(parents=True, exist_ok=True)
-                staged[part] = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=".restore-", dir=folder)))
-            _unpack(archive, staged)
+                staging_folders[part] = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=".restore-", dir=folder)))
+            _unpack(archive, staging_folders)
             while stream.read(1 << 20):  # gzip compares its checksum at the end
                 pass
-            if not (staged["state"] / JOURNAL_FILE).is_file():
+            if not (staging_folders["state"] / JOURNAL_FILE).is_file():
                 raise tarfile.ReadError("it has no journal")
             if os.geteuid() == 0:  # systemd corrects the owners of a state folder's files only if that of the folder is wrong
-                for path in staged["state"].rglob("*"):
+                for path in staging_folders["state"].rglob("*"):
                     os.lchown(path, state.stat().st_uid, state.stat().st_gid)
-            moves = [move for part, folder in folders.items() for move in _moves(staged[part], folder)]
+            moves = [move for part, folder in folders.items() for move in _plan_moves(staging_folders[part], folder)]
             for source, target in sorted(moves, key=lambda move: move[1].name == JOURNAL_FILE):  # last, so that a broken restore can be repeated
                 source.rename(target)
                 sync_folder(target.parent)
@@ -69,7 +69,7 @@ def remaining_steps(manifest: Manifest, state: Path, config: Path | None) -> lis
     return steps
 
 
-def _manifest(file: Path, archive: tarfile.TarFile) -> Manifest:
+def _read_manifest(file: Path, archive: tarfile.TarFile) -> Manifest:
     first = archive.next()
     if first is None or first.name != MANIFEST or not first.isfile() or first.size > 1 << 20:
         raise tarfile.ReadError(f"it does not begin with {MANIFEST}")
@@ -78,16 +78,16 @@ def _manifest(file: Path, archive: tarfile.TarFile) -> Manifest:
     return msgspec.convert(fields, Manifest)
 
 
-def _unpack(archive: tarfile.TarFile, staged: dict[str, Path]) -> None:
+def _unpack(archive: tarfile.TarFile, staging_folders: dict[str, Path]) -> None:
     """Debian 12's Python has no extraction filters, so this writes only the kinds of members that a backup has, inside their folders."""
     files: dict[str, Path] = {}
     while (member := archive.next()) is not None:
-        part, *below = member.name.split("/")
-        if part not in ("state", "config") or not below or {"", ".", ".."} & {*below}:
+        part, *subpath = member.name.split("/")
+        if part not in ("state", "config") or not subpath or {"", ".", ".."} & {*subpath}:
             raise tarfile.ReadError(f"it has the member {member.name[:80]!r}")
-        if part not in staged:
+        if part not in staging_folders:
             continue
-        path = staged[part].joinpath(*below)
+        path = staging_folders[part].joinpath(*subpath)
         path.parent.mkdir(parents=True, exist_ok=True)
         if member.issym() and "/" not in member.linkname and member.linkname != "..":
             path.symlink_to(member.linkname)
@@ -119,12 +119,12 @@ def _write(content: IO[bytes], path: Path) -> None:
         os.fsync(file.fileno())
 
 
-def _moves(source: Path, target: Path) -> list[tuple[Path, Path]]:
+def _plan_moves(source: Path, target: Path) -> list[tuple[Path, Path]]:
     """The renames that merge a staged file or folder into its place. Refused if a file there differs."""
     if not os.path.lexists(target):
         return [(source, target)]
     if source.is_dir() and not source.is_symlink() and target.is_dir():
-        return [move for path in sorted(source.iterdir()) for move in _moves(path, target / path.name)]
+        return [move for path in sorted(source.iterdir()) for move in _plan_moves(path, target / path.name)]
     if target.is_file() and filecmp.cmp(source, target, shallow=False):
         return []
     raise Refused(

@@ -10,42 +10,42 @@ from typing import Final
 
 from fog_common.system.durable_files import write_durably
 from fog_coordinator.registry.version_records import VERSION_ROWS
-from fog_coordinator.state.effects import Row
+from fog_coordinator.state.effects import JournalRow
 
 log = logging.getLogger(__name__)
 
-_NAME: Final = re.compile(r"([a-z0-9][a-z0-9-]{0,31})\.([1-9][0-9]{0,8})\.json")
+_FILENAME_PATTERN: Final = re.compile(r"([a-z0-9][a-z0-9-]{0,31})\.([1-9][0-9]{0,8})\.json")
 
 
 class VersionCopies:
     def __init__(self, state_dir: Path) -> None:
         self.folder = state_dir / "files" / "versions"
-        self._unwritten: dict[str, bytes | None] = {}
+        self._pending_writes: dict[str, bytes | None] = {}
         self._failing = False
 
     def load(self) -> list[tuple[tuple[str | int, ...], bytes]]:
         """As rows of the journal; the body of a file that cannot be read is empty. OSError if the folder cannot be listed."""
         paths = sorted(self.folder.iterdir()) if self.folder.is_dir() else []
-        return [((match[1], int(match[2])), _content(path)) for path in paths if (match := _NAME.fullmatch(path.name))]
+        return [((match[1], int(match[2])), _read_or_empty(path)) for path in paths if (match := _FILENAME_PATTERN.fullmatch(path.name))]
 
-    def write(self, rows: Iterable[Row]) -> None:
+    def write(self, rows: Iterable[JournalRow]) -> None:
         """rows: which the journal has committed. A copy that the disk refuses is tried again with the next rows, and after a restart."""
-        self._unwritten |= {f"{row.key[0]}.{row.key[1]}.json": row.body for row in rows if row.table == VERSION_ROWS}
+        self._pending_writes |= {f"{row.key[0]}.{row.key[1]}.json": row.body for row in rows if row.table == VERSION_ROWS}
         try:
-            for name, body in list(self._unwritten.items()):
+            for name, body in list(self._pending_writes.items()):
                 self.folder.mkdir(parents=True, exist_ok=True)
                 if body is None:
                     (self.folder / name).unlink(missing_ok=True)
                 else:
                     write_durably(self.folder / name, body)
-                del self._unwritten[name]
+                del self._pending_writes[name]
         except OSError as error:
             if not self._failing:
                 log.error("the copy of a version's record cannot be written, trying again error=%s", error)
-        self._failing = bool(self._unwritten)
+        self._failing = bool(self._pending_writes)
 
 
-def _content(path: Path) -> bytes:
+def _read_or_empty(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError:

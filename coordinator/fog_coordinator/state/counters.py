@@ -11,15 +11,15 @@ from math import inf
 from typing import Annotated, Final
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 from fog_common.ids import Id
 from fog_common.telemetry.metrics import PLANES
 from fog_common.wire.control.messages import WorkerState
-from fog_common.wire.types import MANY, AllSums, Amount, Finite, NamedSums, Whole, Word
-from fog_coordinator.state.effects import Row
+from fog_common.wire.types import MAX_FLEET_ITEMS, CounterValues, Finite, FleetCounters, NonNegativeFloat, NonNegativeInt, ShortStr
+from fog_coordinator.state.effects import JournalRow
 
-MAX_NAMES: Final = 200
+MAX_COUNTERS_PER_PROCESS: Final = 200
 """Largest number of counters of one process, so that no peer fills our memory."""
 
 
@@ -27,125 +27,128 @@ MAX_SUMS: Final = 2000
 """Largest number of names in a sum over processes: each new one may make up others."""
 
 
-def _grow(sums: dict[str, float], growth: Mapping[str, float]) -> None:
-    for name, by in growth.items():
+def _add_to_sums(sums: dict[str, float], growth: Mapping[str, float]) -> None:
+    for name, amount in growth.items():
         if name in sums:
-            sums[name] += by
+            sums[name] += amount
         elif len(sums) < MAX_SUMS:
-            sums[name] = by
+            sums[name] = amount
 
 
-class Totals(Struct):
+class CounterTotals(Struct):
     """Counters of successive processes in one place: a node's agent, a job's worker on a node."""
 
-    process: Word = ""
+    process: ShortStr = ""
     """Name of the process that counts now; '' before the first."""
-    base: AllSums = {}
-    last: NamedSums = {}
-    at: Finite = 0.0
+    base: FleetCounters = {}
+    last_values: CounterValues = field(default={}, name="last")
+    updated_at: Finite = field(default=0.0, name="at")
     """Time at which values were taken last; 0: unknown."""
 
     def update(self, process: str, values: Mapping[str, float]) -> dict[str, float]:
         """Take over the counters of a process; returns the growth of each sum."""
-        if len(values) > MAX_NAMES:
-            values = dict(list(values.items())[:MAX_NAMES])
+        if len(values) > MAX_COUNTERS_PER_PROCESS:
+            values = dict(list(values.items())[:MAX_COUNTERS_PER_PROCESS])
         if process != self.process:
-            _grow(self.base, self.last)
-            self.process, self.last = process, {}
-        grown: dict[str, float] = {}
-        last = self.last
+            _add_to_sums(self.base, self.last_values)
+            self.process, self.last_values = process, {}
+        growth: dict[str, float] = {}
+        last_values = self.last_values
         for name, value in values.items():
-            before = last.get(name, 0.0)
-            if before < value < inf or (value == before and name not in last):  # a counter that falls is wrong: the old value stays
-                last[name], grown[name] = value, value - before
-        return grown
+            previous = last_values.get(name, 0.0)
+            if previous < value < inf or (value == previous and name not in last_values):  # a counter that falls is wrong: the old value stays
+                last_values[name], growth[name] = value, value - previous
+        return growth
 
     def sums(self) -> dict[str, float]:
         if not self.base:
-            return self.last
-        return {name: self.base.get(name, 0.0) + self.last.get(name, 0.0) for name in (*self.last, *(self.base.keys() - self.last.keys()))}
+            return self.last_values
+        return {
+            name: self.base.get(name, 0.0) + self.last_values.get(name, 0.0)
+            for name in (*self.last_values, *(self.base.keys() - self.last_values.keys()))
+        }
 
 
-class Reading(Struct, frozen=True):
+class EnergyReading(Struct, frozen=True):
     """Counters of a node and its worker of a job at a heartbeat, with which the next heartbeat is compared."""
 
-    process: Word
+    process: ShortStr
     """Nonce of the node's agent."""
-    joules: NamedSums
+    joules: CounterValues
     """Joules by source."""
-    uses: NamedSums
+    joules_by_use: CounterValues = field(name="uses")
     """Joules by `joules/SOURCE/USE`."""
-    incarnation: Whole
+    incarnation: NonNegativeInt
     """Incarnation of the worker."""
-    work: tuple[Amount, Amount, Amount]
+    work: tuple[NonNegativeFloat, NonNegativeFloat, NonNegativeFloat]
     """(CPU seconds, bytes sent, bytes received) of the worker."""
-    roles: NamedSums
+    role_seconds: CounterValues = field(name="roles")
     """Seconds of computing by role."""
-    modelled: tuple[Amount, Amount] = (0.0, 0.0)
+    modelled_joules: tuple[NonNegativeFloat, NonNegativeFloat] = field(default=(0.0, 0.0), name="modelled")
     """(preparing, training): the worker's joules by its own model."""
-    at: Finite = 0.0
+    taken_at: Finite = field(default=0.0, name="at")
     """Time of the heartbeat."""
 
 
-class Tally:
+class WorkerCounters:
     """Sums of the counters of all workers of a job."""
 
     def __init__(self, body: bytes | None = None) -> None:
         """body: of `row()`, from the journal."""
-        kept = decode_tally(body) if body is not None else TallyRow()
-        self.sums: dict[str, float] = kept.sums
-        self._workers: dict[str, Totals] = kept.workers
+        stored = decode_worker_counters(body) if body is not None else WorkerCountersRow()
+        self.sums: dict[str, float] = stored.sums
+        self._workers: dict[str, CounterTotals] = stored.workers
 
     def update(self, now: float, node: str, incarnation: int, counters: Mapping[str, float]) -> None:
-        """counters: of a worker, see `flat`."""
-        totals = self._workers.setdefault(node, Totals())
-        totals.at = now
-        _grow(self.sums, totals.update(str(incarnation), counters))
+        """counters: of a worker, see `flatten_counters`."""
+        totals = self._workers.setdefault(node, CounterTotals())
+        totals.updated_at = now
+        _add_to_sums(self.sums, totals.update(str(incarnation), counters))
 
-    def last(self, node: str, process: str) -> tuple[dict[str, float], float]:
+    def last_values(self, node: str, process: str) -> tuple[dict[str, float], float]:
         """(last values of this worker, the time at which values of the node were taken last); ({}, 0.0) if nothing is known."""
         totals = self._workers.get(node)
         if totals is None:
             return {}, 0.0
-        return totals.last if totals.process == process else {}, totals.at
+        return totals.last_values if totals.process == process else {}, totals.updated_at
 
-    def knows(self, node: str) -> bool:
+    def has_node(self, node: str) -> bool:
         """Whether the node has ever run a worker of the job."""
         return node in self._workers
 
-    def of(self, node: str, name: str) -> float | None:
+    def node_total(self, node: str, name: str) -> float | None:
         """Sum of one counter over all workers of a node; None without this node."""
-        return self.on(node).get(name)
+        return self.node_totals(node).get(name)
 
-    def on(self, node: str) -> dict[str, float]:
+    def node_totals(self, node: str) -> dict[str, float]:
         """Sums over all workers of a node."""
         return self._workers[node].sums() if node in self._workers else {}
 
-    def received(self, node: str) -> float:
+    def received_bytes(self, node: str) -> float:
         """Payload bytes on all planes that came to the workers of a node."""
-        sums = self.on(node)
+        sums = self.node_totals(node)
         return sum(sums.get(f"received_bytes/{plane}", 0.0) for plane in PLANES)
 
     def nodes(self) -> list[str]:
         return sorted(self._workers)
 
-    def row(self, job: str) -> Row:
+    def row(self, job: str) -> JournalRow:
         """The journal's row of the tally; sums that were shown never fall after a restart."""
-        return Row("counts", (job,), msgspec.msgpack.encode(TallyRow(self.sums, self._workers)))
+        return JournalRow("counts", (job,), msgspec.msgpack.encode(WorkerCountersRow(self.sums, self._workers)))
 
 
-class TallyRow(Struct):
+class WorkerCountersRow(Struct):
     """Row of a tally in the journal."""
 
-    sums: AllSums = {}
-    workers: Annotated[dict[Id, Totals], Meta(max_length=MANY)] = {}
+    sums: FleetCounters = {}
+    workers: Annotated[dict[Id, CounterTotals], Meta(max_length=MAX_FLEET_ITEMS)] = {}
     """node -> its workers, one after another."""
 
 
-decode_tally = msgspec.msgpack.Decoder(TallyRow).decode
+decode_worker_counters = msgspec.msgpack.Decoder(WorkerCountersRow).decode
 
 
-def flat(worker: WorkerState) -> dict[str, float]:
+def flatten_counters(worker: WorkerState) -> dict[str, float]:
     """A worker's counters and received bytes under one set of names."""
     counters = dict(worker.counters)
     for plane in PLANES:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from fog_common.errors import WireError
-from fog_common.identity.interfaces import Holder, HolderKind, Issuer, Keys
+from fog_common.identity.interfaces import CertificateHolder, HolderKind, IdentityKeys, Issuer
 
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    keys: Keys | None = None
+    keys: IdentityKeys | None = None
     """None: the configuration has no `identity:`."""
     issuer: Issuer | None = None
     """None: it has no `ca_key:`."""
@@ -26,16 +26,16 @@ class Credentials:
     """The broker is RabbitMQ, whose users the coordinator creates."""
 
     @property
-    def seals(self) -> bool:
+    def seals_jobs(self) -> bool:
         """Whether new jobs are sealed."""
         return self.keys is not None and not self.insecure
 
-    def holder(self, certificate: bytes, name: str, kind: HolderKind) -> Holder | None:
+    def verify_certificate(self, certificate: bytes, name: str, kind: HolderKind) -> CertificateHolder | None:
         """The content of a certificate that a user has shown; None unless the fleet's CA has issued it to that user as that kind."""
         if self.keys is None or not certificate:
             return None
         try:
-            holder = self.keys.holder(certificate)
+            certificate_holder = self.keys.verify_certificate(certificate)
         except WireError:
             return None
-        return holder if (holder.name, holder.kind) == (name, kind) else None
+        return certificate_holder if (certificate_holder.name, certificate_holder.kind) == (name, kind) else None

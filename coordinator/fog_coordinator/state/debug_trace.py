@@ -11,39 +11,39 @@ from msgspec import Struct
 from fog_coordinator.state.jobs.history import LogLine
 from fog_coordinator.state.nodes.node import Node
 
-STIMULI: Final = 1000
+MAX_EVENTS: Final = 1000
 """Number of stimuli that are remembered."""
-LONGEST: Final = 500
+MAX_TEXT_CHARS: Final = 500
 """Characters of what one of them says."""
 
 
-class Stimulus(Struct, frozen=True):
+class TraceEvent(Struct, frozen=True):
     """One event of the core. node, job: '' if the event concerns none."""
 
-    at: float
-    what: str
+    time: float
+    kind: str
     node: str = ""
     job: str = ""
     text: str = ""
 
     def line(self) -> str:
-        return f"{self.at:12.3f}  " + " ".join(part for part in (self.what, self.node, self.job, self.text) if part)
+        return f"{self.time:12.3f}  " + " ".join(part for part in (self.kind, self.node, self.job, self.text) if part)
 
 
-class Story:
+class DebugTrace:
     """The last STIMULI stimuli, without heartbeats that bring no news of a worker."""
 
     def __init__(self) -> None:
-        self._stimuli: deque[Stimulus] = deque(maxlen=STIMULI)
+        self._events: deque[TraceEvent] = deque(maxlen=MAX_EVENTS)
 
-    def add(self, at: float, what: str, node: str = "", job: str = "", text: str = "") -> None:
-        self._stimuli.append(Stimulus(at, what, node, job, text[:LONGEST]))
+    def add(self, now: float, kind: str, node: str = "", job: str = "", text: str = "") -> None:
+        self._events.append(TraceEvent(now, kind, node, job, text[:MAX_TEXT_CHARS]))
 
-    def of(self, job: str, nodes: Collection[str], events: Iterable[LogLine]) -> list[str]:
+    def lines_for(self, job: str, nodes: Collection[str], log_lines: Iterable[LogLine]) -> list[str]:
         """Stimuli of the job, of the given nodes and of neither, and the events of the job's log between them, in order of time."""
-        lines = [(each.at, each.line()) for each in self._stimuli if each.job == job or (not each.job and (each.node in nodes or not each.node))]
-        oldest = self._stimuli[0].at if self._stimuli else float("-inf")
-        lines += [(event.at, f"{event.at:12.3f}    -> {event.text}") for event in events if event.at >= oldest]
+        lines = [(each.time, each.line()) for each in self._events if each.job == job or (not each.job and (each.node in nodes or not each.node))]
+        oldest = self._events[0].time if self._events else float("-inf")
+        lines += [(log_line.logged_at, f"{log_line.logged_at:12.3f}    -> {log_line.text}") for log_line in log_lines if log_line.logged_at >= oldest]
         return [line for _, line in sorted(lines, key=lambda pair: pair[0])]
 
 

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from fog_common.errors import Refused
-from fog_common.wire.api.requests import OpenInference, Ping, Question
+from fog_common.wire.api.requests import ApiRequest, OpenInference, Ping
 
 
 @dataclass(frozen=True, slots=True)
-class Storage:
+class DiskStatus:
     """Set by the shell."""
 
     problem: str | None = None
@@ -20,7 +20,11 @@ class Storage:
     readable: bool = True
     """False: the core has not got the journal's rows, and knows no job."""
 
-    def check(self, kind: type[Question[Any]]) -> None:
+    def check_request(self, request_type: type[ApiRequest[Any]]) -> None:
         """Refused if such a question cannot be answered now. Admitting a user to inference changes a job's table."""
-        if not self.writable and kind is not Ping and (kind.needs != "read" or kind is OpenInference or not self.readable):
-            raise Refused(f"{kind.verb} was not done: {self.problem}")
+        if (
+            not self.writable
+            and request_type is not Ping
+            and (request_type.required_role != "read" or request_type is OpenInference or not self.readable)
+        ):
+            raise Refused(f"{request_type.command} was not done: {self.problem}")

@@ -7,20 +7,20 @@ from collections.abc import Iterable
 from typing import Final
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.control.messages import Control, Reply
+from fog_common.wire.control.messages import ControlMessage, Reply
 from fog_common.wire.serving.deployment import Export, Precision, StoredFile
 from fog_common.wire.topics import CONTROL
 
-BARRED: Final = "foglearn barred"
-GUEST: Final = "foglearn guest "
-MEMBER: Final = "foglearn "
+BLOCKED_MARKER: Final = "foglearn barred"
+TEMPORARY_USER_PREFIX: Final = "foglearn guest "
+MEMBER_PREFIX: Final = "foglearn "
 """Marks of users at the broker; see UserChange."""
 
 
-class Row(Struct, frozen=True):
+class JournalRow(Struct, frozen=True):
     """One row of the journal. key: the table's key columns; body: msgpack; None deletes every row whose key begins with `key`."""
 
     table: str
@@ -31,12 +31,12 @@ class Row(Struct, frozen=True):
 class JournalRecord(Struct, frozen=True):
     """Rows to make durable in one transaction before the next effect; later records may share it."""
 
-    rows: tuple[Row, ...]
+    rows: tuple[JournalRow, ...]
 
 
-def one_transaction(records: Iterable[JournalRecord]) -> tuple[Row, ...]:
+def merge_records(records: Iterable[JournalRecord]) -> tuple[JournalRow, ...]:
     """Rows with the effect of these records one after another, each key once."""
-    rows: dict[tuple[str, tuple[str | int, ...]], Row] = {}
+    rows: dict[tuple[str, tuple[str | int, ...]], JournalRow] = {}
     for record in records:
         for row in record.rows:
             rows.pop((row.table, row.key), None)  # the row goes behind a deletion that came between
@@ -44,17 +44,17 @@ def one_transaction(records: Iterable[JournalRecord]) -> tuple[Row, ...]:
     return tuple(rows.values())
 
 
-class Tell(Struct, frozen=True):
+class SendToNode(Struct, frozen=True):
     """A control message to the agent of a node."""
 
     node: str
     site: str
-    message: Control
+    message: ControlMessage
     kind: str = CONTROL
     """Of the inbox."""
 
 
-class Answer(Struct, frozen=True):
+class SendReply(Struct, frozen=True):
     """The reply to a request of one session of a user."""
 
     user: str
@@ -62,7 +62,7 @@ class Answer(Struct, frozen=True):
     reply: Reply
 
 
-class TellBroker(Struct, frozen=True):
+class SendToBroker(Struct, frozen=True):
     """Commands for the broker itself, to publish with QoS 0."""
 
     topic: str
@@ -73,27 +73,27 @@ class TellBroker(Struct, frozen=True):
         return f"TellBroker({self.topic})"
 
 
-class BrokerGuest(Struct, frozen=True):
+class TemporaryUser(Struct, frozen=True):
     """A user with a password and these topics alone."""
 
     password: str
-    writes: tuple[str, ...]
-    reads: tuple[str, ...]
+    publish_topics: tuple[str, ...] = field(name="writes")
+    subscribe_topics: tuple[str, ...] = field(name="reads")
 
     def __repr__(self) -> str:
         """Without the password."""
-        return f"BrokerGuest({self.writes}, {self.reads})"
+        return f"BrokerGuest({self.publish_topics}, {self.subscribe_topics})"
 
     @property
-    def mark(self) -> str:
-        return GUEST + hashlib.sha256(msgspec.json.encode(self)).hexdigest()[:16]
+    def marker(self) -> str:
+        return TEMPORARY_USER_PREFIX + hashlib.sha256(msgspec.json.encode(self)).hexdigest()[:16]
 
 
 class UserChange(Struct, frozen=True):
     user: str
-    mark: str
+    marker: str
     """What the user is to be: GUEST and a hash, BARRED, or MEMBER and its kind; '' deletes it."""
-    guest: BrokerGuest | None = None
+    temporary_user: TemporaryUser | None = None
 
 
 class ChangeUsers(Struct, frozen=True):
@@ -112,14 +112,14 @@ class ShareResult(Struct, frozen=True):
     """Earlier round whose weights are meant; 0: the result's."""
 
 
-class Erase(Struct, frozen=True):
+class EraseResult(Struct, frozen=True):
     """Delete the stored result of a job that is not remembered any more."""
 
     job: str
 
 
 class EraseFiles(Struct, frozen=True):
-    """Call Holdings.erase: nothing in the journal needs these stored files any more."""
+    """Call StoredFiles.erase: nothing in the journal needs these stored files any more."""
 
     names: tuple[str, ...]
 
@@ -132,7 +132,7 @@ class CheckModel(Struct, frozen=True):
     """Of the version; 0: `user` has pushed the file, which becomes a version if it passes."""
     source: StoredFile
     card: ModelCard | None = None
-    claimed: Export | None = None
+    claimed_export: Export | None = field(default=None, name="claimed")
     """An export that a node has made."""
     user: str = ""
 
@@ -142,12 +142,12 @@ class CheckModel(Struct, frozen=True):
 
     @property
     def precision(self) -> Precision:
-        return "float32" if self.claimed is None else self.claimed.precision
+        return "float32" if self.claimed_export is None else self.claimed_export.precision
 
 
-Effect = JournalRecord | CheckModel | EraseFiles | Tell | TellBroker | ChangeUsers | Answer | ShareResult | Erase
+Effect = JournalRecord | CheckModel | EraseFiles | SendToNode | SendToBroker | ChangeUsers | SendReply | ShareResult | EraseResult
 
-Tables = dict[str, list[tuple[tuple[str | int, ...], bytes]]]
+JournalTables = dict[str, list[tuple[tuple[str | int, ...], bytes]]]
 """A loaded journal: table -> rows (key, body), sorted by key."""
 
 
@@ -156,9 +156,9 @@ class EffectQueue:
 
     def __init__(self) -> None:
         self._effects: list[Effect] = []
-        self._rows: dict[tuple[str, tuple[str | int, ...]], Row] = {}
+        self._rows: dict[tuple[str, tuple[str | int, ...]], JournalRow] = {}
 
-    def write(self, *rows: Row) -> None:
+    def write(self, *rows: JournalRow) -> None:
         for row in rows:
             self._rows[row.table, row.key] = row
 

@@ -6,39 +6,39 @@ from typing import Final
 
 import msgspec
 from blake3 import blake3
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fog_common.compat.formats import check_format
 from fog_common.ids import Id
-from fog_common.wire.api.retraining import UNDER_WAY, Cycle, LoopFile
+from fog_common.wire.api.retraining import ACTIVE_CYCLE_PHASES, Cycle, LoopFile
 from fog_common.wire.files.projects import job_projects
-from fog_common.wire.types import Finite, Whole, Word
-from fog_coordinator.state.effects import EffectQueue, Row, Tables
+from fog_common.wire.types import Finite, NonNegativeInt, ShortStr
+from fog_coordinator.state.effects import EffectQueue, JournalRow, JournalTables
 
 LOOP_FORMAT: Final = 1
-KEPT_CYCLES: Final = 20
+MAX_KEPT_CYCLES: Final = 20
 
 
 class Loop(Struct):
     """One model's retraining loop, with its last cycles."""
 
     file: LoopFile
-    user: Word
+    user: ShortStr
     started_at: Finite
     stopped: bool = False
     cycles: list[Cycle] = []
-    used: dict[Id, Whole] = {}
+    used_label_counts: dict[Id, NonNegativeInt] = field(default={}, name="used")
     """Node -> its `labels_total` at the start of the last cycle that did not fail."""
-    using: dict[Id, Whole] = {}
+    pending_label_counts: dict[Id, NonNegativeInt] = field(default={}, name="using")
     """The same for the nodes of the cycle under way."""
-    running: LoopFile | None = None
+    cycle_file: LoopFile | None = field(default=None, name="running")
     """The file with which that cycle began."""
     format: int = LOOP_FORMAT
 
     @property
-    def cycle(self) -> Cycle | None:
+    def current_cycle(self) -> Cycle | None:
         """The one under way."""
-        return self.cycles[-1] if self.cycles and self.cycles[-1].phase in UNDER_WAY else None
+        return self.cycles[-1] if self.cycles and self.cycles[-1].phase in ACTIVE_CYCLE_PHASES else None
 
     def token(self, step: str) -> str:
         """By which the newest cycle finds its jobs and its rollout again, so that none is begun twice."""
@@ -52,17 +52,17 @@ def decode_loop(body: bytes) -> Loop:
 
 
 class LoopTable:
-    def __init__(self, tables: Tables, out: EffectQueue) -> None:
-        self._out = out
+    def __init__(self, tables: JournalTables, effects: EffectQueue) -> None:
+        self._effects = effects
         self.by_model = {loop.file.model: loop for loop in (decode_loop(body) for _, body in tables.get("loops", []))}
-        self.lines: dict[str, str] = {}
+        self.wait_reasons: dict[str, str] = {}
         """Model -> what its loop waited for at the last step."""
-        self.step_at = 0.0
+        self.next_step_at = 0.0
 
     def write(self, loop: Loop) -> None:
-        del loop.cycles[:-KEPT_CYCLES]
+        del loop.cycles[:-MAX_KEPT_CYCLES]
         self.by_model[loop.file.model] = loop
-        self._out.write(Row("loops", (loop.file.model,), msgspec.json.encode(loop)))
+        self._effects.write(JournalRow("loops", (loop.file.model,), msgspec.json.encode(loop)))
 
     def digests(self) -> list[str]:
         """Of the projects that later cycles will run."""

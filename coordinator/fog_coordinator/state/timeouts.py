@@ -36,7 +36,7 @@ class Rules(Struct, frozen=True):
     cancel_s: float = 60.0
     """Longest wait of a cancelled job for the root to stop; the transfer of the model has no limit."""
     close_s: float = 2.0
-    """Longest wait of a finished job for the last figures of its workers; more for a large job, see `closing_s`."""
+    """Longest wait of a finished job for the last figures of its workers; more for a large job, see `final_report_wait_s`."""
     jobs_per_node: int = 1
     """Workers of a node at a time; further jobs wait in the queue."""
     keep_jobs: int = 200
@@ -51,7 +51,7 @@ class Rules(Struct, frozen=True):
     """A table with more rows travels as a compressed delta."""
 
     @property
-    def silent_s(self) -> float:
+    def offline_after_s(self) -> float:
         """Silence after which a node is offline."""
         return 3 * self.heartbeat_s + self.grace_s
 
@@ -61,13 +61,13 @@ class Rules(Struct, frozen=True):
         return max(self.heartbeat_s, SLOW_HEARTBEAT_S)
 
     @property
-    def slow_silent_s(self) -> float:
+    def slow_offline_after_s(self) -> float:
         return 3 * self.slow_heartbeat_s + self.grace_s
 
-    def gathering_s(self, nodes: int) -> float:
+    def coalesce_delay_s(self, nodes: int) -> float:
         """Time for which changes are gathered before a look at so many nodes."""
         return max(self.coalesce_s, nodes * self.pace_s)
 
-    def closing_s(self, nodes: int) -> float:
+    def final_report_wait_s(self, nodes: int) -> float:
         """Longest wait of an ended job for the last figures of so many workers."""
         return max(self.close_s, 20 * nodes * self.pace_s)

@@ -16,153 +16,157 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fog_common.telemetry.metrics import PREPARE, SOURCES, TRAINING, UNDIVIDED, USES, joules
+from fog_common.telemetry.metrics import ENERGY_SOURCES, ENERGY_USES, PREPARE_USE, TRAINING_USES, UNKNOWN_USE, joules_counter
 from fog_common.wire.api.states import PREPARING, RUNNING
-from fog_common.wire.byte_counters import Planes
+from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import Heartbeat, WorkerState
-from fog_common.wire.types import LARGEST
-from fog_coordinator.state.counters import Reading
+from fog_common.wire.types import MAX_SAFE_INTEGER
+from fog_coordinator.state.counters import EnergyReading
 from fog_coordinator.state.jobs.job import Job
 
 NO_ROLE: Final = "none"
 """Role of a worker that only keeps copies."""
-MOST_W: Final = 20_000.0
-_COUNTERS: Final = {source: {joules(source, use): use for use in (*USES, UNDIVIDED)} for source in SOURCES}
-_WORK: Final = {"compute": 0, "send": 1, "receive": 2}
-"""Use -> index of the number in Reading.work by which it is divided."""
+MAX_PLAUSIBLE_W: Final = 20_000.0
+_COUNTERS: Final = {source: {joules_counter(source, use): use for use in (*ENERGY_USES, UNKNOWN_USE)} for source in ENERGY_SOURCES}
+_WORK_INDEX: Final = {"compute": 0, "send": 1, "receive": 2}
+"""Use -> index of the number in EnergyReading.work by which it is divided."""
 
 
-def share_energy(at: float, jobs: list[Job], beat: Heartbeat, last: Reading | None = None, seconds: float = inf) -> Reading:
+def share_energy(
+    heartbeat_at: float, jobs: list[Job], heartbeat: Heartbeat, last_reading: EnergyReading | None = None, seconds: float = inf
+) -> EnergyReading:
     """Charge jobs for the joules since the last heartbeat, and return the node's reading at this one.
 
     at: its time. jobs: those with a worker on the node; a job whose worker is new there pays from the last heartbeat on. last: the reading
-    returned for the last heartbeat; without one a new job pays from now on. seconds: since then, at most; no machine uses more than MOST_W.
+    returned for the last heartbeat; without one a new job pays from now on. seconds: since then, at most; no machine uses more than MAX_PLAUSIBLE_W.
     """
-    of_node = _node_reading(at, beat)
+    node_reading = _node_reading(heartbeat_at, heartbeat)
     if not jobs:
-        return of_node
-    workers = {worker.job: worker for worker in beat.workers}
-    old = {job.id: job.readings.get(beat.node) for job in jobs}
-    new = {job.id: _with_worker(of_node, workers[job.id]) for job in jobs}
-    parts = _parts({job.id: _worked(old[job.id], new[job.id]) for job in jobs}) if len(jobs) > 1 else {}
+        return node_reading
+    workers = {worker.job: worker for worker in heartbeat.workers}
+    old_readings = {job.id: job.energy_readings.get(heartbeat.node) for job in jobs}
+    new_readings = {job.id: _with_worker(node_reading, workers[job.id]) for job in jobs}
+    work_shares = _work_shares({job.id: _work_between(old_readings[job.id], new_readings[job.id]) for job in jobs}) if len(jobs) > 1 else {}
     for job in jobs:
-        before, now = old[job.id], new[job.id]
-        job.readings[beat.node] = now
-        before = before or last
+        before, current = old_readings[job.id], new_readings[job.id]
+        job.energy_readings[heartbeat.node] = current
+        before = before or last_reading
         if before is None or not before.joules:
             continue
-        part = parts.get(job.id, {})
-        roles = sorted({seat.role for seat in job.seating.on(beat.node)}) or [NO_ROLE]
-        computed = evenly = dict.fromkeys(roles, 1 / len(roles))
+        job_shares = work_shares.get(job.id, {})
+        roles = sorted({assignment.role for assignment in job.assignment_index.on_node(heartbeat.node)}) or [NO_ROLE]
+        compute_shares = even_shares = dict.fromkeys(roles, 1 / len(roles))
         if len(roles) > 1:
-            spent = _grown(before.roles, now.roles, _same_worker(before, now))
-            computed = _normed({role: seconds for role, seconds in spent.items() if role in roles}) or evenly
-        for source, grew in _grown(before.joules, now.joules, before.process == now.process).items():
-            if grew > MOST_W * (seconds + 1.0):
+            role_seconds = _growth(before.role_seconds, current.role_seconds, _is_same_worker(before, current))
+            compute_shares = _normalise({role: seconds for role, seconds in role_seconds.items() if role in roles}) or even_shares
+        for source, growth in _growth(before.joules, current.joules, before.process == current.process).items():
+            if growth > MAX_PLAUSIBLE_W * (seconds + 1.0):
                 continue  # not true: as unknown
-            used = {use: grew * ratio * part.get(use, 1 / len(jobs)) for use, ratio in _by_use(source, before, now).items()}
-            used = _by_phase(job, used, before, now)
-            whole = fsum(used.values())
-            job.energy_j[source] = job.energy_j.get(source, 0.0) + whole
-            job.node_joules[beat.node] = job.node_joules.get(beat.node, 0.0) + whole
-            for use, mine in used.items():
-                for role, share in (computed if use == "compute" else evenly).items():
+            joules_by_use = {
+                use: growth * ratio * job_shares.get(use, 1 / len(jobs)) for use, ratio in _shares_by_use(source, before, current).items()
+            }
+            joules_by_use = _split_off_preparation(job, joules_by_use, before, current)
+            total_j = fsum(joules_by_use.values())
+            job.energy_j[source] = job.energy_j.get(source, 0.0) + total_j
+            job.node_joules[heartbeat.node] = job.node_joules.get(heartbeat.node, 0.0) + total_j
+            for use, use_j in joules_by_use.items():
+                for role, share in (compute_shares if use == "compute" else even_shares).items():
                     key = f"{role}/{source}/{use}"
-                    job.energy_by[key] = job.energy_by.get(key, 0.0) + mine * share
-    return of_node
+                    job.energy_breakdown[key] = job.energy_breakdown.get(key, 0.0) + use_j * share
+    return node_reading
 
 
-def forget_readings(jobs: Iterable[Job], beat: Heartbeat) -> None:
+def forget_readings(jobs: Iterable[Job], heartbeat: Heartbeat) -> None:
     """Forget the readings of jobs without a worker on the node, which do not pay until they have one again."""
-    working = {worker.job for worker in beat.workers}
+    jobs_with_worker = {worker.job for worker in heartbeat.workers}
     for job in jobs:
-        if job.readings and job.id not in working:
-            job.readings.pop(beat.node, None)
+        if job.energy_readings and job.id not in jobs_with_worker:
+            job.energy_readings.pop(heartbeat.node, None)
 
 
-def _parts(work: Mapping[str, tuple[float, ...]]) -> dict[str, dict[str, float]]:
+def _work_shares(work: Mapping[str, tuple[float, ...]]) -> dict[str, dict[str, float]]:
     """Job -> use -> its part of the node's work of this kind, if there was any."""
     total = [sum(kind) for kind in zip(*work.values(), strict=True)]
-    return {job: {use: own[index] / total[index] for use, index in _WORK.items() if total[index] > 0} for job, own in work.items()}
+    return {job: {use: job_work[index] / total[index] for use, index in _WORK_INDEX.items() if total[index] > 0} for job, job_work in work.items()}
 
 
-def _node_reading(at: float, beat: Heartbeat) -> Reading:
-    return Reading(
-        process=beat.nonce,
-        joules={source: value for source, value in beat.energy_j.items() if source in SOURCES and 0 <= value < inf},
-        uses={name: value for name, value in beat.counters.items() if name.startswith("joules/") and 0 <= value < inf},
+def _node_reading(heartbeat_at: float, heartbeat: Heartbeat) -> EnergyReading:
+    return EnergyReading(
+        process=heartbeat.nonce,
+        joules={source: value for source, value in heartbeat.energy_j.items() if source in ENERGY_SOURCES and 0 <= value < inf},
+        joules_by_use={name: value for name, value in heartbeat.counters.items() if name.startswith("joules/") and 0 <= value < inf},
         incarnation=0,
         work=(0.0, 0.0, 0.0),
-        roles={},
-        at=at,
+        role_seconds={},
+        taken_at=heartbeat_at,
     )
 
 
-def _with_worker(of_node: Reading, worker: WorkerState) -> Reading:
+def _with_worker(node_reading: EnergyReading, worker: WorkerState) -> EnergyReading:
     return replace(
-        of_node,
+        node_reading,
         incarnation=worker.incarnation,
-        work=(worker.counters.get("cpu_seconds", 0.0), _bytes(worker.sent), _bytes(worker.received)),
-        roles={name[len("role_") : -len("_seconds")]: value for name, value in worker.counters.items() if name.startswith("role_")},
-        modelled=(worker.usage.preparing_j, worker.usage.training_j),
+        work=(worker.counters.get("cpu_seconds", 0.0), _total_bytes(worker.sent), _total_bytes(worker.received)),
+        role_seconds={name[len("role_") : -len("_seconds")]: value for name, value in worker.counters.items() if name.startswith("role_")},
+        modelled_joules=(worker.usage.preparing_j, worker.usage.training_j),
     )
 
 
-def _by_phase(job: Job, used: dict[str, float], old: Reading, new: Reading) -> dict[str, float]:
+def _split_off_preparation(job: Job, joules_by_use: dict[str, float], old: EnergyReading, new: EnergyReading) -> dict[str, float]:
     """The job's joules between two readings by use, with those of preparing set apart."""
-    before = old.modelled if _same_worker(old, new) else (0.0, 0.0)
-    if job.state == RUNNING and max(job.since, job.submitted_at) <= old.at and new.modelled[0] <= before[0]:
-        return used
-    preparing, training = (max(0.0, after - earlier) for earlier, after in zip(before, new.modelled, strict=True))
-    waited, ran = _times(job, old.at, new.at)
+    before = old.modelled_joules if _is_same_worker(old, new) else (0.0, 0.0)
+    if job.state == RUNNING and max(job.since, job.submitted_at) <= old.taken_at and new.modelled_joules[0] <= before[0]:
+        return joules_by_use
+    preparing, training = (max(0.0, after - earlier) for earlier, after in zip(before, new.modelled_joules, strict=True))
+    preparing_fraction, running_fraction = _phase_fractions(job, old.taken_at, new.taken_at)
     ratio = preparing / (preparing + training) if preparing + training else float(job.state == PREPARING)
-    left_j = ratio * fsum(used.get(use, 0.0) for use in TRAINING)
-    parts = {use: part * ran for use, part in used.items() if use not in TRAINING}
-    if prepared_j := left_j + waited * fsum(used[use] for use in parts):
-        parts[PREPARE] = prepared_j
-    for use in (use for use in TRAINING if use in used):  # preparing is mostly computing, which comes first
-        parts[use], left_j = max(0.0, used[use] - left_j), max(0.0, left_j - used[use])
+    remaining_j = ratio * fsum(joules_by_use.get(use, 0.0) for use in TRAINING_USES)
+    parts = {use: part * running_fraction for use, part in joules_by_use.items() if use not in TRAINING_USES}
+    if prepared_j := remaining_j + preparing_fraction * fsum(joules_by_use[use] for use in parts):
+        parts[PREPARE_USE] = prepared_j
+    for use in (use for use in TRAINING_USES if use in joules_by_use):  # preparing is mostly computing, which comes first
+        parts[use], remaining_j = max(0.0, joules_by_use[use] - remaining_j), max(0.0, remaining_j - joules_by_use[use])
     return parts
 
 
-def _times(job: Job, start: float, end: float) -> tuple[float, float]:
+def _phase_fractions(job: Job, start: float, end: float) -> tuple[float, float]:
     """Parts of a time in which the job was being prepared, and in which it ran; 0 to 1."""
 
-    def after(moment: float) -> float:
+    def fraction_after(moment: float) -> float:
         return 1.0 if moment <= start else 0.0 if moment >= end else (end - moment) / (end - start)
 
     if job.state == PREPARING:
-        return after(job.since), 0.0
+        return fraction_after(job.since), 0.0
     if job.state == RUNNING:
-        return after(job.submitted_at) - after(max(job.since, job.submitted_at)), after(job.since)
-    return 0.0, 1.0 - after(job.since)
+        return fraction_after(job.submitted_at) - fraction_after(max(job.since, job.submitted_at)), fraction_after(job.since)
+    return 0.0, 1.0 - fraction_after(job.since)
 
 
-def _bytes(planes: Planes) -> float:
-    return float(min(planes.with_control, LARGEST))
+def _total_bytes(planes: BytesByPlane) -> float:
+    return float(min(planes.with_control, MAX_SAFE_INTEGER))
 
 
-def _same_worker(old: Reading, new: Reading) -> bool:
+def _is_same_worker(old: EnergyReading, new: EnergyReading) -> bool:
     return old.incarnation == new.incarnation
 
 
-def _worked(old: Reading | None, new: Reading) -> tuple[float, ...]:
-    if old is None or not _same_worker(old, new):
+def _work_between(old: EnergyReading | None, new: EnergyReading) -> tuple[float, ...]:
+    if old is None or not _is_same_worker(old, new):
         return new.work
     return tuple(max(0.0, after - before) for before, after in zip(old.work, new.work, strict=True))
 
 
-def _grown(old: Mapping[str, float], new: Mapping[str, float], same: bool) -> dict[str, float]:
+def _growth(old: Mapping[str, float], new: Mapping[str, float], is_same_process: bool) -> dict[str, float]:
     """Growth of sums. same: both are of one process; a sum that fell, or of another process, began at 0."""
-    return {name: value - old.get(name, 0.0) if same and value >= old.get(name, 0.0) else value for name, value in new.items()}
+    return {name: value - old.get(name, 0.0) if is_same_process and value >= old.get(name, 0.0) else value for name, value in new.items()}
 
 
-def _by_use(source: str, old: Reading, new: Reading) -> dict[str, float]:
+def _shares_by_use(source: str, old: EnergyReading, new: EnergyReading) -> dict[str, float]:
     """Use -> its part of the joules of this source, 0 to 1; undivided if the agent reports no uses."""
-    grew = _grown(old.uses, new.uses, old.process == new.process)
-    return _normed({use: grew[name] for name, use in _COUNTERS[source].items() if name in grew}) or {UNDIVIDED: 1.0}
+    growth = _growth(old.joules_by_use, new.joules_by_use, old.process == new.process)
+    return _normalise({use: growth[name] for name, use in _COUNTERS[source].items() if name in growth}) or {UNKNOWN_USE: 1.0}
 
 
-def _normed(parts: Mapping[str, float]) -> dict[str, float]:
+def _normalise(parts: Mapping[str, float]) -> dict[str, float]:
     total = sum(parts.values())
     return {name: value / total for name, value in parts.items() if value > 0} if total > 0 else {}

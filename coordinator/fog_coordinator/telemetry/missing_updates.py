@@ -10,101 +10,117 @@ from msgspec import Struct
 
 from fog_common.wire.api.states import FAILED, FINISHED
 from fog_common.wire.control.messages import WorkerState
-from fog_common.wire.control.op_failures import OpFault
-from fog_common.wire.text import listed
+from fog_common.wire.control.op_failures import OpFailure
+from fog_common.wire.text import format_list
 from fog_coordinator.fleet.fleet_state import FleetState
-from fog_coordinator.state.jobs.job import WorkerEnds
-from fog_coordinator.state.jobs.job_table import Entry
-from fog_coordinator.state.problem_texts import cut, grouped
-from fog_learning.protocols.rounds.quorum_and_deadline import needed
+from fog_coordinator.state.jobs.job import WorkerCrashes
+from fog_coordinator.state.jobs.job_table import JobEntry
+from fog_coordinator.state.problem_texts import group_similar, truncate_text
+from fog_learning.protocols.rounds.quorum_and_deadline import quorum_size
 
-CRASH_LOOP: Final = 2
+CRASH_LOOP_THRESHOLD: Final = 2
 """Ends of a node's workers, without lasting work between, from which on they are no accident."""
-MOST_WORKERS: Final = 16
+MAX_FAULTS_PER_TASK: Final = 16
 """Workers of a task whose faults are remembered."""
-SILENT: Final = 3
+MIN_SILENT_ROUNDS: Final = 3
 """Rounds without an update of a node from which on it is named; fewer, if the job has fewer."""
 
 
-class Idle(Struct, frozen=True):
-    """A node that gave nothing in `rounds` of the `due` rounds in which it should have. why: the reason of the last one."""
+class MissingUpdates(Struct, frozen=True):
+    """A node that gave nothing in `rounds` of the `expected_rounds` rounds in which it should have. why: the reason of the last one."""
 
     node: str
-    rounds: int
-    due: int
-    why: str
-    always: bool
+    missed_rounds: int
+    expected_rounds: int
+    reason: str
+    never_contributed: bool
     """It fails, and never gave anything."""
-    newest: bool = False
+    in_latest_rounds: bool = False
     """These are the newest rounds."""
 
 
-def note_faults(entry: Entry, node: str, worker: WorkerState) -> list[str]:
+def record_faults(entry: JobEntry, node: str, worker: WorkerState) -> list[str]:
     """Take over the faults that a worker reports of its tasks with data; returns the reasons of tasks that fail for the first time."""
-    new, job, seats = [], entry.job, entry.seats
+    new_reasons, job, assignments = [], entry.job, entry.assignments
     for state in worker.tasks:
         key = f"{state.task}/{worker.incarnation}"
-        if state.fault is None:
+        if state.op_failure is None:
             job.faults.pop(key, None)
-        elif (seat := seats.get(state.task)) is not None and seat.slot >= 0 and seat.node == node:
+        elif (assignment := assignments.get(state.task)) is not None and assignment.slot >= 0 and assignment.node == node:
             if key not in job.faults:
-                new.append(state.fault.why)
+                new_reasons.append(state.op_failure.reason)
                 earlier = [other for other in job.faults if other.rpartition("/")[0] == state.task]
-                for other in earlier[: 1 - MOST_WORKERS]:
+                for other in earlier[: 1 - MAX_FAULTS_PER_TASK]:
                     del job.faults[other]
-            job.faults[key] = state.fault
-    return new
+            job.faults[key] = state.op_failure
+    return new_reasons
 
 
-def note_end(entry: Entry, node: str, worker: WorkerState, why: str) -> int:
+def record_crash(entry: JobEntry, node: str, worker: WorkerState, reason: str) -> int:
     """Count a worker that ended by itself; returns the number of such ends in a row, or 0 if this one is counted already."""
-    ends = entry.job.ends.get(node) or WorkerEnds(since=entry.history.newest)
-    if ends.incarnation == worker.incarnation:
+    crashes = entry.job.worker_crashes.get(node) or WorkerCrashes(since_round=entry.history.newest_round)
+    if crashes.incarnation == worker.incarnation:
         return 0
-    why = cut(why if worker.given_up else f"its worker ended: {why}")
-    entry.job.ends[node] = WorkerEnds(ends.since, ends.times + 1, worker.incarnation, why)
-    return ends.times + 1
+    reason = truncate_text(reason if worker.given_up else f"its worker ended: {reason}")
+    entry.job.worker_crashes[node] = WorkerCrashes(crashes.since_round, crashes.count + 1, worker.incarnation, reason)
+    return crashes.count + 1
 
 
-def idle(entry: Entry) -> Iterator[Idle]:
+def find_missing_updates(entry: JobEntry) -> Iterator[MissingUpdates]:
     """Nodes that gave nothing in some rounds, in the order of their slots."""
     job, history = entry.job, entry.history
     if not job.rounds:
         return
-    of_task: dict[str, list[OpFault]] = {}
+    faults_by_task: dict[str, list[OpFailure]] = {}
     for key, fault in job.faults.items():
-        of_task.setdefault(key.rpartition("/")[0], []).append(fault)
-    silent = history.silent(seat.slot for seat in job.seats if seat.slot >= 0 and not seat.empty)
-    seats = [seat for seat in job.seats if seat.slot >= 0 and (seat.node in job.ends or seat.task in of_task or seat.slot in silent)]
-    due_of = history.due([seat.slot for seat in seats])
-    for seat in seats:
-        ends, due = job.ends.get(seat.node), due_of[seat.slot]
-        if ends is not None and ends.times >= CRASH_LOOP and (rounds := history.due([seat.slot], ends.since)[seat.slot]) > 0:
-            yield Idle(seat.node, rounds, due, ends.why, always=not ends.since)
-        elif faults := of_task.get(seat.task):
-            rounds = min(sum(fault.rounds for fault in faults), max(1, due))
-            yield Idle(seat.node, rounds, due, faults[-1].why, all(fault.always for fault in faults) and rounds >= due - 1)
-        elif (rounds := silent.get(seat.slot, 0)) >= min(SILENT, job.rounds):
-            why = seat.why_left or "its update came too late or was refused"
-            yield Idle(seat.node, rounds, due, why, always=False, newest=rounds < due)
+        faults_by_task.setdefault(key.rpartition("/")[0], []).append(fault)
+    silent_slots = history.silent_slots(assignment.slot for assignment in job.assignments if assignment.slot >= 0 and not assignment.has_no_examples)
+    assignments = [
+        assignment
+        for assignment in job.assignments
+        if assignment.slot >= 0 and (assignment.node in job.worker_crashes or assignment.task in faults_by_task or assignment.slot in silent_slots)
+    ]
+    expected_by_slot = history.expected_rounds([assignment.slot for assignment in assignments])
+    for assignment in assignments:
+        crashes, expected_rounds = job.worker_crashes.get(assignment.node), expected_by_slot[assignment.slot]
+        if (
+            crashes is not None
+            and crashes.count >= CRASH_LOOP_THRESHOLD
+            and (rounds := history.expected_rounds([assignment.slot], crashes.since_round)[assignment.slot]) > 0
+        ):
+            yield MissingUpdates(assignment.node, rounds, expected_rounds, crashes.reason, never_contributed=not crashes.since_round)
+        elif faults := faults_by_task.get(assignment.task):
+            rounds = min(sum(fault.rounds for fault in faults), max(1, expected_rounds))
+            yield MissingUpdates(
+                assignment.node,
+                rounds,
+                expected_rounds,
+                faults[-1].reason,
+                all(fault.never_succeeded for fault in faults) and rounds >= expected_rounds - 1,
+            )
+        elif (rounds := silent_slots.get(assignment.slot, 0)) >= min(MIN_SILENT_ROUNDS, job.rounds):
+            reason = assignment.left_reason or "its update came too late or was refused"
+            yield MissingUpdates(assignment.node, rounds, expected_rounds, reason, never_contributed=False, in_latest_rounds=rounds < expected_rounds)
 
 
-def idle_lines(entry: Entry) -> list[str]:
+def missing_update_lines(entry: JobEntry) -> list[str]:
     """'agent-2 gave nothing in 4 of 4 rounds: …', one line for all nodes of which the same is true."""
-    lacks: list[tuple[str, str]] = []
-    for each in idle(entry):
-        rounds = f"{'the last ' if each.newest else ''}{each.rounds} of {max(1, each.due)} rounds"
-        rounds += " in which it was expected" if each.due < entry.history.newest else ""
-        lacks.append((each.node, f"contributed nothing in {rounds}: {each.why}"))
-    return [f"{listed(list(group.nodes))} {group.text}" for group in grouped(lacks)]
+    problems: list[tuple[str, str]] = []
+    for missing in find_missing_updates(entry):
+        rounds = f"{'the last ' if missing.in_latest_rounds else ''}{missing.missed_rounds} of {max(1, missing.expected_rounds)} rounds"
+        rounds += " in which it was expected" if missing.expected_rounds < entry.history.newest_round else ""
+        problems.append((missing.node, f"contributed nothing in {rounds}: {missing.reason}"))
+    return [f"{format_list(list(group.nodes))} {group.text}" for group in group_similar(problems)]
 
 
-def judge(now: float, entry: Entry, fleet_state: FleetState) -> None:
+def fail_if_quorum_missed(now: float, entry: JobEntry, fleet_state: FleetState) -> None:
     """Fail a finished job to which more nodes gave nothing in any round than its quorum allows to be missing. Its model stays."""
     job = entry.job
     if job.state != FINISHED:
         return
     slots = len(job.roster)
-    spare = max(0, slots - needed(entry.file.stragglers.quorum, slots))
-    if (job.ends or len(job.faults) > spare) and sum(each.always for each in idle(entry)) > spare:
-        fleet_state.end(now, job, FAILED, "; ".join([*([job.why] if job.why else []), *idle_lines(entry)]))
+    allowed_missing = max(0, slots - quorum_size(entry.file.stragglers.quorum, slots))
+    if (job.worker_crashes or len(job.faults) > allowed_missing) and sum(
+        missing.never_contributed for missing in find_missing_updates(entry)
+    ) > allowed_missing:
+        fleet_state.end_job(now, job, FAILED, "; ".join([*([job.reason] if job.reason else []), *missing_update_lines(entry)]))

@@ -11,51 +11,51 @@ from msgspec import Struct
 
 from fog_common.wire.api.data_stats import RelayedStats
 from fog_common.wire.api.states import OFFLINE
-from fog_common.wire.data.data_stats import StatsAnswer, StatsAsk, StatsQuery
+from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery, StatsRequest
 from fog_coordinator.security.rate_limit import RateLimit
-from fog_coordinator.state.effects import EffectQueue, Tell
+from fog_coordinator.state.effects import EffectQueue, SendToNode
 from fog_coordinator.state.nodes.node import Node
 
-MOST_OPEN: Final = 128
+MAX_OPEN_QUERIES: Final = 128
 """Open queries; beyond it the one that was not asked for longest is forgotten."""
-AGAIN_S: Final = 2.0
+RESEND_AFTER_S: Final = 2.0
 """Time after which a query is sent again. A node that is at work says so each time."""
-SILENT_S: Final = 10.0
+ANSWER_TIMEOUT_S: Final = 10.0
 """Time without a word of the node after which the operator is told."""
 
 
-class OpenStats(Struct):
-    heard_at: float
-    due_at: float
+class OpenStatsQuery(Struct):
+    last_seen_at: float
+    resend_at: float
     answer: StatsAnswer | None = None
 
 
 class StatsRelay:
-    def __init__(self, out: EffectQueue) -> None:
-        self._out = out
-        self._open: dict[tuple[str, str, str], OpenStats] = {}
+    def __init__(self, effects: EffectQueue) -> None:
+        self._effects = effects
+        self._open_queries: dict[tuple[str, str, str], OpenStatsQuery] = {}
         """By user, node and ticket."""
-        self._ration = RateLimit(8.0, 4.0)
+        self._rate_limit = RateLimit(8.0, 4.0)
 
-    def fetch(self, now: float, user: str, node: Node, ask: StatsAsk) -> RelayedStats:
-        key = (user, node.node, ask.ticket)
-        asked = self._open.pop(key, None) or OpenStats(now, now)
-        if asked.answer is not None:
-            return RelayedStats(answer=asked.answer)
+    def fetch(self, now: float, user: str, node: Node, request: StatsRequest) -> RelayedStats:
+        key = (user, node.node, request.ticket)
+        open_query = self._open_queries.pop(key, None) or OpenStatsQuery(now, now)
+        if open_query.answer is not None:
+            return RelayedStats(answer=open_query.answer)
         if node.state == OFFLINE:
-            return RelayedStats(absent=f"offline ({node.why})" if node.why else "offline")
-        if now >= asked.heard_at + SILENT_S:
+            return RelayedStats(absent=f"offline ({node.reason})" if node.reason else "offline")
+        if now >= open_query.last_seen_at + ANSWER_TIMEOUT_S:
             return RelayedStats(absent="no answer; the agent is cut off, or too old to give statistics")
-        self._open[key] = asked
-        if len(self._open) > MOST_OPEN:
-            del self._open[next(iter(self._open))]
-        if now >= asked.due_at and self._ration.take(now, node.node):
-            asked.due_at = now + AGAIN_S
-            self._out.emit(Tell(node.node, node.profile.site, StatsQuery(user, ask)))
+        self._open_queries[key] = open_query
+        if len(self._open_queries) > MAX_OPEN_QUERIES:
+            del self._open_queries[next(iter(self._open_queries))]
+        if now >= open_query.resend_at and self._rate_limit.try_acquire(now, node.node):
+            open_query.resend_at = now + RESEND_AFTER_S
+            self._effects.emit(SendToNode(node.node, node.profile.site, StatsQuery(user, request)))
         return RelayedStats()
 
     def on_answer(self, now: float, answer: StatsAnswer) -> None:
         """answer: its `node` is its sender."""
-        for (_, node, ticket), asked in self._open.items():
-            if (node, ticket) == (answer.node, answer.ticket) and asked.answer is None:
-                asked.heard_at, asked.answer = now, answer if answer.final else None
+        for (_, node, request_id), open_query in self._open_queries.items():
+            if (node, request_id) == (answer.node, answer.ticket) and open_query.answer is None:
+                open_query.last_seen_at, open_query.answer = now, answer if answer.is_final else None

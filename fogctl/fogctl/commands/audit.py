@@ -8,20 +8,20 @@ import typer
 
 from fog_common.wire.api.requests import ReadAudit
 from fogctl.session import Session
-from fogctl.show.output import moment
+from fogctl.show.output import format_timestamp
 
 
 def audit(session: Session, lines: Annotated[int, typer.Option(min=1, max=5000, help="Number of recent entries to show.")] = 100) -> None:
     """Show the audit log of requests that changed something or were refused, oldest first."""
-    body = session.ask(ReadAudit(lines))
+    reply = session.ask(ReadAudit(lines))
     rows = [
         (
-            moment(entry.at),
+            format_timestamp(entry.at),
             entry.user,
             entry.verb,
             entry.what or "-",
             entry.outcome + (f" ({entry.times} times)" if entry.times > 1 else ""),
         )
-        for entry in body.entries
+        for entry in reply.entries
     ]
-    session.out.table(body, ("time", "user", "asked for", "of", "outcome"), rows, "nothing was changed yet")
+    session.out.table(reply, ("time", "user", "asked for", "of", "outcome"), rows, "nothing was changed yet")

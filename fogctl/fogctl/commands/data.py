@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from fog_common.errors import ConfigError
-from fog_common.wire.data.data_stats import LEAST_COUNT, MIN_ROWS
+from fog_common.wire.data.data_stats import MIN_REPORTED_COUNT, MIN_ROWS
 from fogctl.session import Session, command
 
 app = typer.Typer(no_args_is_help=True, help="Look at the nodes' data sets. No row leaves a node.")
@@ -23,7 +23,7 @@ def stats(
     format: Annotated[
         list[str] | None, typer.Option("--format", metavar="KEY=VALUE", help="A key of `data.format` in a job file, such as skip_rows=2. Repeatable.")
     ] = None,
-    min_rows: Annotated[int, typer.Option(min=LEAST_COUNT, help="A node with fewer rows gives no statistics.")] = MIN_ROWS,
+    min_rows: Annotated[int, typer.Option(min=MIN_REPORTED_COUNT, help="A node with fewer rows gives no statistics.")] = MIN_ROWS,
     wait: Annotated[float, typer.Option(metavar="SECONDS", help="Time that a node gets to read its files, in each of the two rounds.")] = 300.0,
 ) -> None:
     """Show rows, missing values, classes and histograms of a data set over all nodes, and what stands out.
@@ -33,13 +33,15 @@ def stats(
     from fogctl.show.data_stats import column_lines, stats_lines
     from foglearn.data_stats import data_stats
 
-    written = dict(map(_format_key, format or ()))
+    table_format = dict(map(_parse_format_option, format or ()))
     with session.client() as client:
-        found = data_stats(client, name, label=label, nodes=node or (), min_rows=min_rows, format=written, wait_s=wait, note=session.out.note)
-    session.out.result(found, column_lines(found, column) if column else stats_lines(found))
+        statistics = data_stats(
+            client, name, label=label, nodes=node or (), min_rows=min_rows, format=table_format, wait_s=wait, log=session.out.note
+        )
+    session.out.result(statistics, column_lines(statistics, column) if column else stats_lines(statistics))
 
 
-def _format_key(text: str) -> tuple[str, Any]:
+def _parse_format_option(text: str) -> tuple[str, Any]:
     """Not by YAML, in which most separators mean something."""
     key, equals, value = text.partition("=")
     if not equals:

@@ -15,27 +15,27 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from fog_common.cli.extras import require_extra
-from fog_common.disclosure import SEE_CHECK
+from fog_common.disclosure import RUN_CHECK_HINT
 from fog_common.errors import ConfigError, FogError
-from fog_common.privacy.error_bar import metric_names
+from fog_common.privacy.error_bar import names_with_error_bar
 from fog_common.wire.api.jobs import JobStatus
-from fog_common.wire.api.json_form import shown
-from fogctl.commands.serving import VERB
-from fogctl.commands.ui import WriteOption, opened, require_server
-from fogctl.jobfile import AllowOption, NameOption, SetOption, read_spec
+from fog_common.wire.api.json_form import reply_to_json
+from fogctl.commands.serving import COMMAND_NAME
+from fogctl.commands.ui import WriteOption, require_web_packages, start_web_server
+from fogctl.jobfile import AllowModelOption, NameOption, SetOption, read_job_spec
 from fogctl.session import Session
-from fogctl.show.output import aligned, size
-from fogctl.stopping import stoppable
+from fogctl.show.output import align_columns, format_bytes
+from fogctl.stopping import interrupt_on_signals
 from foglearn.bundled_files import examples_folder
-from foglearn.job_polling import checked_end
+from foglearn.job_polling import require_finished
 
 if TYPE_CHECKING:
     from fogctl.web.server import WebServer
     from foglearn.fleet.local_fleet import LocalFleet
 
-DIGITS: Final = examples_folder() / "digits.yaml"
+DEFAULT_JOB_FILE: Final = examples_folder() / "digits.yaml"
 """The default job."""
-FOG: Final = examples_folder() / "fog.yaml"
+DEFAULT_SITES_JOB_FILE: Final = examples_folder() / "fog.yaml"
 """The default job with --sites."""
 
 
@@ -61,40 +61,43 @@ def demo(
     stay: Annotated[bool, typer.Option("--stay", help="Keep the fleet running until Ctrl-C, so that you can try other commands on it.")] = False,
     ui: Annotated[bool, typer.Option("--ui", help="Show the fleet in a browser while it trains. Implies --stay.")] = False,
     write: WriteOption = False,
-    allow_model: AllowOption = None,
+    allow_model: AllowModelOption = None,
 ) -> None:
     """Train with several agents on this machine, through a real MQTT broker."""
-    from fog_agent.shared.config import text_path
+    from fog_agent.shared.config import require_utf8_path
     from fog_learning.core.registry import method_of
     from fog_learning.validation.job_reader import job_from
-    from fogctl.show.result_files import written_lines
-    from foglearn.jobfile import refuse_registered, without_labels
-    from foglearn.result import check_folder, fetch
+    from fogctl.show.result_files import result_file_lines
+    from foglearn.jobfile import refuse_registry_models, without_labels
+    from foglearn.result import check_folder, fetch_result
 
     if broker not in {"auto", "mosquitto", "embedded"}:
         raise ConfigError(f"--broker: expected auto, mosquitto or embedded, got {broker!r}")
     if write and not ui:
         raise ConfigError("--write is for the web page; add --ui")
     if ui:
-        require_server()
+        require_web_packages()
     check_folder((out or Path()).expanduser())
-    text_path(tempfile.gettempdir(), "TMPDIR")
+    require_utf8_path(tempfile.gettempdir(), "TMPDIR")
     folder = Path(tempfile.mkdtemp(prefix="foglearn-demo-"))
     try:
         session.allow_methods()
-        spec = without_labels(read_spec(job or (FOG if sites else DIGITS), name=name, sets=sets, seed=seed))
-        refuse_registered(spec)
+        spec = without_labels(read_job_spec(job or (DEFAULT_SITES_JOB_FILE if sites else DEFAULT_JOB_FILE), name=name, overrides=sets, seed=seed))
+        refuse_registry_models(spec)
         require_extra("demo", "sqlalchemy", "numpy" if spec.get("learner") else "torch", purpose="the demo")
-        count = agents or spec["nodes"]["count"] or 4
-        with stoppable(), run_demo(session, folder, spec, count, broker, sites, details, unequal, allow_model or (), ui, write) as ran:
-            fleet, data, lines = ran
+        agent_count = agents or spec["nodes"]["count"] or 4
+        with (
+            interrupt_on_signals(),
+            run_demo(session, folder, spec, agent_count, broker, sites, details, unequal, allow_model or (), ui, write) as demo_run,
+        ):
+            fleet, data, lines = demo_run
             if out is not None:
-                with fleet.patient_client(session.out.note) as client:
-                    data["result"] = fetch(client, data["job"], out.expanduser())
-                lines += written_lines(data["result"])
+                with fleet.client_without_timeout(session.out.note) as client:
+                    data["result"] = fetch_result(client, data["job"], out.expanduser())
+                lines += result_file_lines(data["result"])
             lines += [f"kept in {folder}"] if keep else []
             if stay or ui:
-                _stay(session, fleet, spec["name"] if method_of(job_from(spec)).gives_model else "", data, lines)
+                _keep_fleet_running(session, fleet, spec["name"] if method_of(job_from(spec)).gives_model else "", data, lines)
                 return
         session.out.result(data, lines)
     finally:
@@ -102,15 +105,18 @@ def demo(
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def _stay(session: Session, fleet: LocalFleet, model: str, data: dict[str, Any], lines: list[str]) -> None:
+def _keep_fleet_running(session: Session, fleet: LocalFleet, model: str, data: dict[str, Any], lines: list[str]) -> None:
     """Print the result, and wait for a signal. model: '' if the job gives none to the registry. JobFailed if a process of the fleet ends."""
     address = f"{fleet.broker_config.host}:{fleet.broker_config.port}"
-    commands = [f"  export FOGLEARN_BROKER={address}", f"  fogctl {VERB} {model} --on tier=edge" if model else f"  fogctl job result {data['job']}"]
+    commands = [
+        f"  export FOGLEARN_BROKER={address}",
+        f"  fogctl {COMMAND_NAME} {model} --on tier=edge" if model else f"  fogctl job result {data['job']}",
+    ]
     commands += ["to submit your own training code there, also:", f"  export FOGLEARN_SIGNING_KEY={shlex.quote(str(fleet.signing_key))}"]
     with contextlib.suppress(KeyboardInterrupt):
         session.out.result({**data, "broker_address": address}, [*lines, "", "the fleet runs until Ctrl-C; in another terminal:", *commands])
         while True:
-            fleet.check()
+            fleet.check_alive()
             time.sleep(1.0)
 
 
@@ -124,130 +130,136 @@ def run_demo(
     sites: int = 0,
     details: bool = False,
     unequal: bool = False,
-    allowed: Sequence[str] = (),
+    allow_models: Sequence[str] = (),
     ui: bool = False,
     write: bool = False,
 ) -> Iterator[tuple[LocalFleet, dict[str, Any], list[str]]]:
     """Run a job on a local fleet; gives (the fleet, data for --json, closing table for a person). JobFailed with the job's reason, ConfigError for a
     job or options that the fleet cannot serve."""
     from fog_learning.job.base_weights import with_local_weights
-    from fog_learning.models.groups import check_fleet
+    from fog_learning.models.groups import check_groups_match_fleet
     from fog_learning.validation.job_reader import job_from
     from fogctl.show.watch import summary_lines
-    from fogctl.watching import follow
-    from foglearn.demo.unequal_fleet import WORDS, UnequalFleet
+    from fogctl.watching import follow_job
+    from foglearn.demo.unequal_fleet import DESCRIPTION, UnequalFleet
     from foglearn.fleet.local_fleet import LocalFleet
     from foglearn.submission import submit
 
     out = session.out
-    began = time.monotonic()
+    started_at = time.monotonic()
     if sites > agents or (sites and broker == "embedded"):
         raise ConfigError(f"--sites {sites}: at least one agent for each, and mosquitto as the broker (the embedded one does not support bridges)")
-    methods = {"methods": list(session.methods())}
+    method_options = {"methods": list(session.methods())}
     if unequal and agents < 3:
         raise ConfigError(f"--unequal: expected 3 agents or more, got {agents}")
-    options = methods | {"allow_models": list(allowed)}
-    fleet = (UnequalFleet if unequal else LocalFleet)(folder, agents, broker=broker, sites=sites, agent_options=options, coordinator_options=methods)
-    check_nodes(spec, fleet.places())
-    check_fleet(job_from(spec), fleet.places())
+    agent_options = method_options | {"allow_models": list(allow_models)}
+    fleet = (UnequalFleet if unequal else LocalFleet)(
+        folder, agents, broker=broker, sites=sites, agent_options=agent_options, coordinator_options=method_options
+    )
+    check_node_selection(spec, fleet.tiers_and_sites())
+    check_groups_match_fleet(job_from(spec), fleet.tiers_and_sites())
     with fleet, contextlib.ExitStack() as stack:
         assert fleet.broker is not None
-        if fleet.broker.fallback:
-            out.note(fleet.broker.fallback)
+        if fleet.broker.fallback_notice:
+            out.note(fleet.broker.fallback_notice)
         out.note(f"broker {fleet.broker.name}; coordinator; 1 cloud agent, {agents} agents; {fleet.metrics_url}")
         if unequal:
-            out.note(WORDS)
-        for site, own in fleet.site_brokers.items():
-            out.note(f"{site}: broker {own.name}, bridged to it; {', '.join(name for name in fleet.agents if fleet.site_of(name) == site)}")
-        with fleet.patient_client(out.note) as client:
+            out.note(DESCRIPTION)
+        for site, site_broker in fleet.site_brokers.items():
+            out.note(f"{site}: broker {site_broker.name}, bridged to it; {', '.join(name for name in fleet.agents if fleet.site_of(name) == site)}")
+        with fleet.client_without_timeout(out.note) as client:
             fleet.wait_for_nodes(client, agents + 1, math.inf, out.note)
-            page = stack.enter_context(_page(session, fleet, client.user, write)) if ui else None
-            name = submit(client, with_local_weights(spec), note=out.note).job
-            status = follow(client, name, out)
+            web_server = stack.enter_context(_serve_web_page(session, fleet, client.user, write)) if ui else None
+            name = submit(client, with_local_weights(spec), log=out.note).job
+            status = follow_job(client, name, out)
             try:
-                checked_end(status)
+                require_finished(status)
             except FogError as error:
-                raise _with_details(error, fleet) from None
-        label = fleet.broker.name
-        passed = {name: dict(tap.bytes) for name, tap in fleet.taps.items()}
-        strays = sum(tap.strays for tap in fleet.taps.values())
-        data = summary(status, label, agents)
-        data["total_s"] = round(time.monotonic() - began, 3)
-        lines = ["", *summary_lines(status, details, ("broker", label)), *broker_lines(passed)]
-        if passed:
-            data |= {"broker_bytes": passed, "stray_bytes": strays}
-            lines.append(f"{strays} bytes of a site's own traffic (d2d, broadcasts within the site) were seen at another broker")
-        if page is not None:
-            data["ui_link"] = page.link
-            lines += ["", f"web page: {page.link}"]
+                raise _with_withheld_details(error, fleet) from None
+        broker_name = fleet.broker.name
+        broker_bytes = {name: dict(tap.bytes) for name, tap in fleet.traffic_counters.items()}
+        stray_bytes = sum(tap.stray_bytes for tap in fleet.traffic_counters.values())
+        data = summary_json(status, broker_name, agents)
+        data["total_s"] = round(time.monotonic() - started_at, 3)
+        lines = ["", *summary_lines(status, details, ("broker", broker_name)), *broker_traffic_lines(broker_bytes)]
+        if broker_bytes:
+            data |= {"broker_bytes": broker_bytes, "stray_bytes": stray_bytes}
+            lines.append(f"{stray_bytes} bytes of a site's own traffic (d2d, broadcasts within the site) were seen at another broker")
+        if web_server is not None:
+            data["ui_link"] = web_server.link
+            lines += ["", f"web page: {web_server.link}"]
         yield fleet, data, lines
 
 
-def _with_details(error: FogError, fleet: LocalFleet) -> FogError:
+def _with_withheld_details(error: FogError, fleet: LocalFleet) -> FogError:
     """Put what the agents have withheld in place of the advice to ask them. They run on this machine, and their folders are about to go."""
-    from fog_agent.shared.withheld_errors import recorded
+    from fog_agent.shared.withheld_errors import read_withheld_errors
 
-    details = dict.fromkeys(each.error for node in fleet.places() for each in recorded(fleet.folder / node))
-    if SEE_CHECK not in str(error) or not details:
+    details = dict.fromkeys(record.error for node in fleet.tiers_and_sites() for record in read_withheld_errors(fleet.folder / node))
+    if RUN_CHECK_HINT not in str(error) or not details:
         return error
-    return type(error)(f"{str(error).replace(f'; {SEE_CHECK}', '')}; in full: {'; '.join(details)}")
+    return type(error)(f"{str(error).replace(f'; {RUN_CHECK_HINT}', '')}; in full: {'; '.join(details)}")
 
 
 @contextlib.contextmanager
-def _page(session: Session, fleet: LocalFleet, user: str, write: bool) -> Iterator[WebServer]:
+def _serve_web_page(session: Session, fleet: LocalFleet, user: str, write: bool) -> Iterator[WebServer]:
     from fogctl.web.gateway import ClientPool
     from fogctl.web.operations import About
 
-    with contextlib.closing(ClientPool(fleet.client)) as pool, opened(session, pool, About(fleet.fleet, user, write)) as server:
+    with contextlib.closing(ClientPool(fleet.client)) as pool, start_web_server(session, pool, About(fleet.fleet, user, write)) as server:
         session.out.note(f"web page: {server.link}")
         yield server
 
 
-def check_nodes(spec: dict[str, Any], places: dict[str, tuple[str, str]]) -> None:
+def check_node_selection(spec: dict[str, Any], node_locations: dict[str, tuple[str, str]]) -> None:
     """ConfigError for a job whose `nodes` the demo's fleet can never provide. places: node -> (tier, site)."""
     nodes = spec["nodes"]
     names, tiers, sites, count = nodes["select"]["names"], nodes["select"]["tier"], nodes["select"]["site"], nodes["count"]
-    there = ", ".join(f"{name} ({tier}, {site})" for name, (tier, site) in places.items())
-    if unknown := sorted(set(names) - places.keys()):
-        raise ConfigError(f"nodes.select.names: the demo has no {', '.join(unknown)}; it has {there}")
-    fit = [name for name, (tier, site) in places.items() if (name in names if names else not tiers or tier in tiers) and (not sites or site in sites)]
-    if not fit:
-        raise ConfigError(f"nodes.select: the demo has no such node; it has {there}")
-    if count is not None and count > len(fit):
-        raise ConfigError(f"nodes.count: {count} nodes wanted, the demo has {len(fit)} that fit; pass --agents {count}")
+    available_text = ", ".join(f"{name} ({tier}, {site})" for name, (tier, site) in node_locations.items())
+    if unknown := sorted(set(names) - node_locations.keys()):
+        raise ConfigError(f"nodes.select.names: the demo has no {', '.join(unknown)}; it has {available_text}")
+    matching_nodes = [
+        name
+        for name, (tier, site) in node_locations.items()
+        if (name in names if names else not tiers or tier in tiers) and (not sites or site in sites)
+    ]
+    if not matching_nodes:
+        raise ConfigError(f"nodes.select: the demo has no such node; it has {available_text}")
+    if count is not None and count > len(matching_nodes):
+        raise ConfigError(f"nodes.count: {count} nodes wanted, the demo has {len(matching_nodes)} that fit; pass --agents {count}")
 
 
-def broker_lines(counts: dict[str, dict[str, int]]) -> list[str]:
+def broker_traffic_lines(bytes_by_broker: dict[str, dict[str, int]]) -> list[str]:
     """Payload bytes through each broker, by plane, as lines for a person; [] for a single broker."""
-    if len(counts) < 2:
+    if len(bytes_by_broker) < 2:
         return []
     planes = ("d2d", "to", "cast", "node", "ctl")
-    names = sorted(counts, key=lambda name: (name != "cloud", name))
-    rows = [("bytes through", *planes), *((name, *(size(counts[name].get(plane, 0)) for plane in planes)) for name in names)]
-    return ["", *aligned(rows if len(rows) <= 14 else [*rows[:12], (f"… {len(rows) - 12} more", *("" for _ in planes))])]
+    names = sorted(bytes_by_broker, key=lambda name: (name != "cloud", name))
+    rows = [("bytes through", *planes), *((name, *(format_bytes(bytes_by_broker[name].get(plane, 0)) for plane in planes)) for name in names)]
+    return ["", *align_columns(rows if len(rows) <= 14 else [*rows[:12], (f"… {len(rows) - 12} more", *("" for _ in planes))])]
 
 
-def summary(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
+def summary_json(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
     """Data of `fogctl demo --json` and `fogctl sim --json`, whose shape is stable, from a job's STATUS."""
-    names = metric_names((figure.name for figure in status.headline), status.metrics)
-    fields = ("wall_s", "bytes", "joules", "round_bytes", "round_joules", "counted")
+    reported_metrics = names_with_error_bar((metric.name for metric in status.headline), status.metrics)
+    cost_fields = ("wall_s", "bytes", "joules", "round_bytes", "round_joules", "counted")
     history = [
-        {"round": entry.round, **{name: entry.numbers.get(name) for name in names}, **{name: getattr(entry, name) for name in fields}}
+        {"round": entry.round, **{name: entry.numbers.get(name) for name in reported_metrics}, **{name: getattr(entry, name) for name in cost_fields}}
         for entry in status.history
     ]
-    body = shown(status)
+    status_json = reply_to_json(status)
     return {
         "job": status.job,
-        **{name: status.metrics.get(name) for name in names},
+        **{name: status.metrics.get(name) for name in reported_metrics},
         "rounds": status.round,
         "nodes": nodes,
         "wall_s": status.wall_s,
-        "bytes": {plane: body["bytes"][plane] for plane in ("up", "down", "cast", "d2d", "ideal")},
-        "byte_parts": body["byte_parts"],
-        "step_bytes": body["step_bytes"],
-        "energy_j": body["energy_j"],
-        "sources": body["sources"],
-        **{key: body[key] for key in ("by_node", "own_models", "pairs", "class_metrics") if body.get(key)},
+        "bytes": {plane: status_json["bytes"][plane] for plane in ("up", "down", "cast", "d2d", "ideal")},
+        "byte_parts": status_json["byte_parts"],
+        "step_bytes": status_json["step_bytes"],
+        "energy_j": status_json["energy_j"],
+        "sources": status_json["sources"],
+        **{key: status_json[key] for key in ("by_node", "own_models", "pairs", "class_metrics") if status_json.get(key)},
         "broker": broker,
         "history": history,
     }

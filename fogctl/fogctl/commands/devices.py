@@ -7,64 +7,70 @@ from typing import Annotated
 
 import typer
 
-from fog_common.ids import checked_id
+from fog_common.ids import validate_id
 from fog_common.wire import topics
 from fog_common.wire.api.devices import DeviceList
 from fog_common.wire.api.requests import AddDevices, ListDevices, RevokeDevices
 from fogctl.session import Session, command
 
 app = typer.Typer(no_args_is_help=True, help="Manage devices, which send requests to served models as plain MQTT messages.")
-DeviceNames = Annotated[list[str], typer.Argument(metavar="NAME...", help="User names of the devices at the broker.")]
+DeviceNamesArgument = Annotated[list[str], typer.Argument(metavar="NAME...", help="User names of the devices at the broker.")]
 
 
 @command(app, "add")
 def add(
     session: Session,
-    names: DeviceNames,
+    names: DeviceNamesArgument,
     site: Annotated[str, typer.Option("--site", metavar="SITE", help="Site of the devices. Replies go to their inboxes at this site.")] = "home",
 ) -> None:
     """Give devices the right `infer`.
 
     Each device also needs a user at the broker, which `fogctl broker init --device NAME` creates.
     """
-    question = AddDevices(_checked(names), checked_id(site, "--site"))
+    request = AddDevices(_validate_names(names), validate_id(site, "--site"))
     with session.client() as client:
-        body, fleet = client.ask(question), client.settings.fleet
-    user = names[0] if len(body.devices) == 1 else "NAME"
-    session.out.result(body, [f"{_named(body)}: may send requests, at site {site}", *topic_lines(fleet, user, site), *_unreached(body)], wrap=False)
+        reply, fleet = client.ask(request), client.settings.fleet
+    user = names[0] if len(reply.devices) == 1 else "NAME"
+    session.out.result(
+        reply,
+        [f"{_device_names_text(reply)}: may send requests, at site {site}", *topic_lines(fleet, user, site), *_offline_lines(reply)],
+        wrap=False,
+    )
 
 
 @command(app, "revoke")
-def revoke(session: Session, names: DeviceNames) -> None:
+def revoke(session: Session, names: DeviceNamesArgument) -> None:
     """Take the right `infer` away from devices.
 
     A broker that was set up by `fogctl broker init` also blocks them until `fogctl device add` is run again.
     """
-    body = session.ask(RevokeDevices(_checked(names)))
-    session.out.result(body, [f"{_named(body)}: revoked", *_unreached(body)])
+    reply = session.ask(RevokeDevices(_validate_names(names)))
+    session.out.result(reply, [f"{_device_names_text(reply)}: revoked", *_offline_lines(reply)])
 
 
 @command(app, "list")
 def list_(session: Session) -> None:
     """List all devices, and the nodes that have the right `infer`."""
-    body = session.ask(ListDevices())
-    rows = [(each.name, each.site, "node" if each.node else "device", "yes" if each.infer else "revoked") for each in body.devices]
-    session.out.table(body, ("name", "site", "kind", "may send requests"), rows, "no devices yet: `fogctl device add NAME --site SITE`")
+    reply = session.ask(ListDevices())
+    rows = [(device.name, device.site, "node" if device.node else "device", "yes" if device.infer else "revoked") for device in reply.devices]
+    session.out.table(reply, ("name", "site", "kind", "may send requests"), rows, "no devices yet: `fogctl device add NAME --site SITE`")
 
 
 def topic_lines(fleet: str, user: str, site: str) -> list[str]:
     """The topics of a device, for a person."""
-    near, far = (topics.inbox(fleet, there, "NODE", user, site, topics.infer_kind("MODEL")) for there in (site, "SITE"))
-    return [f"  subscribe  {topics.answer_filter(fleet, site, user, 'MODEL')}", f"  publish    {near}", f"  other site {far}"]
+    same_site_topic, other_site_topic = (
+        topics.inbox(fleet, node_site, "NODE", user, site, topics.infer_kind("MODEL")) for node_site in (site, "SITE")
+    )
+    return [f"  subscribe  {topics.answer_filter(fleet, site, user, 'MODEL')}", f"  publish    {same_site_topic}", f"  other site {other_site_topic}"]
 
 
-def _checked(names: Sequence[str]) -> tuple[str, ...]:
-    return tuple(checked_id(name, "device") for name in names)
+def _validate_names(names: Sequence[str]) -> tuple[str, ...]:
+    return tuple(validate_id(name, "device") for name in names)
 
 
-def _named(body: DeviceList) -> str:
-    return ", ".join(each.name for each in body.devices) if len(body.devices) <= 5 else f"{len(body.devices)} devices"
+def _device_names_text(reply: DeviceList) -> str:
+    return ", ".join(device.name for device in reply.devices) if len(reply.devices) <= 5 else f"{len(reply.devices)} devices"
 
 
-def _unreached(body: DeviceList) -> list[str]:
-    return [f"offline, and updated when they return: {', '.join(body.unreached)}"] if body.unreached else []
+def _offline_lines(reply: DeviceList) -> list[str]:
+    return [f"offline, and updated when they return: {', '.join(reply.unreached)}"] if reply.unreached else []

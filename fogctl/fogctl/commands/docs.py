@@ -18,12 +18,12 @@ def docs(
 
     files = manual.pages()
     if page is None:
-        rows = [(name, manual.title(file)) for name, file in files.items()]
+        rows = [(name, manual.page_title(file)) for name, file in files.items()]
         session.out.table({"pages": [{"page": name, "title": title} for name, title in rows]}, ("page", "title"), rows, "no pages are installed")
         return
-    name = manual.find(page)
+    name = manual.find_page(page)
     text = files[name].read_text(encoding="utf-8")
-    if session.out.live:
+    if session.out.is_interactive:
         from rich.console import Console
         from rich.markdown import Markdown
 

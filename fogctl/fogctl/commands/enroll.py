@@ -11,20 +11,20 @@ import typer
 
 from fog_common import config
 from fog_common.errors import ConfigError, Refused, TimedOut
-from fog_common.ids import checked_id
-from fog_common.wire.api.enrolment import TicketList
-from fog_common.wire.api.requests import LONGEST_TICKET_S, EnrolNodes
-from fog_common.wire.clocks import AGREE_S, lead_text, utc
+from fog_common.ids import validate_id
+from fog_common.wire.api.enrolment import EnrolmentTokenList
+from fog_common.wire.api.requests import MAX_TOKEN_LIFETIME_S, EnrolNodes
+from fog_common.wire.clocks import MAX_CLOCK_SKEW_S, format_clock_skew, format_utc
 from fog_common.wire.types import Tier
 from fogctl.session import Session
-from fogctl.show.output import duration
+from fogctl.show.output import format_duration
 
 if TYPE_CHECKING:
-    from fog_common.identity.enrolment_token import Invitation
+    from fog_common.identity.enrolment_token import EnrolmentToken
     from foglearn.client import Client
 
-UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
-ASK_S: Final = 0.1
+SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+POLL_INTERVAL_S: Final = 0.1
 """Between two questions whether the broker has the one-time users."""
 
 
@@ -49,70 +49,72 @@ def enroll(
 
     Each line works once. Keep it secret until it has been used.
     """
-    from fog_common.bus.address import misplaced
+    from fog_common.bus.address import host_problem
 
-    if address and (why := misplaced(address)):
-        raise ConfigError(f"--address: {why.partition(';')[0]}")
-    question = EnrolNodes(
-        tuple(checked_id(name, "node") for name in nodes),
+    if address and (reason := host_problem(address)):
+        raise ConfigError(f"--address: {reason.partition(';')[0]}")
+    request = EnrolNodes(
+        tuple(validate_id(name, "node") for name in nodes),
         secrets.token_hex(8),
         tier=config.convert(tier, Tier, key="--tier") if tier else None,
-        site=site and checked_id(site, "--site"),
-        expires_s=_seconds(expires),
+        site=site and validate_id(site, "--site"),
+        expires_s=_parse_expiry_s(expires),
         replace=replace,
     )
     with session.client() as client:
-        body, invitations = invite(client, question, address)
-    shown = [
-        {"node": ticket.node, "tier": ticket.tier, "site": ticket.site, "line": invitation.line, "expires_at": ticket.expires_at}
-        for ticket, invitation in zip(body.tickets, invitations, strict=True)
+        reply, tokens = issue_enrolment_tokens(client, request, address)
+    join_entries = [
+        {"node": issued.node, "tier": issued.tier, "site": issued.site, "line": token.text, "expires_at": issued.expires_at}
+        for issued, token in zip(reply.tickets, tokens, strict=True)
     ]
-    session.out.result({"lines": shown}, [f"sudo fog-agent join '{invitation.line}' --install" for invitation in invitations], wrap=False)
-    places = ", ".join(dict.fromkeys(f"tier {ticket.tier} at site {ticket.site}" for ticket in body.tickets))
-    session.out.note(f"{places}; a line works once, within {duration(question.expires_s)}, and must stay secret until then")
-    if body.tickets and abs(lead_s := max(ticket.made_at for ticket in body.tickets) - time.time()) > AGREE_S:
-        session.out.note(f"the coordinator's clock is {lead_text(lead_s)} this machine's, and certificates follow it; run `fogctl doctor`")
-    if not body.password_port:
+    session.out.result({"lines": join_entries}, [f"sudo fog-agent join '{token.text}' --install" for token in tokens], wrap=False)
+    locations = ", ".join(dict.fromkeys(f"tier {issued.tier} at site {issued.site}" for issued in reply.tickets))
+    session.out.note(f"{locations}; a line works once, within {format_duration(request.expires_s)}, and must stay secret until then")
+    if reply.tickets and abs(clock_offset_s := max(issued.made_at for issued in reply.tickets) - time.time()) > MAX_CLOCK_SKEW_S:
+        session.out.note(
+            f"the coordinator's clock is {format_clock_skew(clock_offset_s)} this machine's, and certificates follow it; run `fogctl doctor`"
+        )
+    if not reply.password_port:
         session.out.note("the coordinator cannot create users at this broker: each node needs its own user under `broker:` in its agent.yaml first")
 
 
-def invite(client: Client, question: EnrolNodes, host: str = "") -> tuple[TicketList, list[Invitation]]:
+def issue_enrolment_tokens(client: Client, request: EnrolNodes, host: str = "") -> tuple[EnrolmentTokenList, list[EnrolmentToken]]:
     """The tickets, once they work, and their lines. host: '' = that of the client's broker. ConfigError, Refused, TimedOut."""
-    from fog_common.identity.enrolment_token import Invitation
+    from fog_common.identity.enrolment_token import EnrolmentToken
     from fog_common.identity.keyring import Keyring
 
     settings, deadline = client.settings, time.monotonic() + client.timeout_s
     if settings.identity is None:
         raise ConfigError("fogctl's configuration has no `identity:`, for which the lines are sealed; `fogctl broker init` writes one")
     ca_key = Keyring.read(settings.identity).ca_key
-    while (body := client.ask(question)).pending:
+    while (reply := client.ask(request)).pending:
         if time.monotonic() >= deadline:
-            raise TimedOut(f"no line works yet: {body.pending}")
-        time.sleep(ASK_S)
-    if body.certificate_ends_at is not None and body.certificate_ends_at <= (now := time.time()):
+            raise TimedOut(f"no line works yet: {reply.pending}")
+        time.sleep(POLL_INTERVAL_S)
+    if reply.certificate_ends_at is not None and reply.certificate_ends_at <= (now := time.time()):
         raise Refused(
-            f"the coordinator would issue certificates that ended on {utc(body.certificate_ends_at)}, and this machine's clock says {utc(now)}; "
+            f"the coordinator would issue certificates that ended on {format_utc(reply.certificate_ends_at)}, and this machine's clock says {format_utc(now)}; "
             "set the wrong clock (`fogctl doctor` compares them), and enrol again"
         )
     endpoints = settings.broker.endpoints
-    return body, [
-        Invitation(
-            ticket.node,
+    return reply, [
+        EnrolmentToken(
+            issued.node,
             settings.fleet,
-            host or ",".join(each.host for each in endpoints if each.port == endpoints[0].port),
+            host or ",".join(endpoint.host for endpoint in endpoints if endpoint.port == endpoints[0].port),
             endpoints[0].port,
-            body.password_port,
+            reply.password_port,
             ca_key,
-            ticket.secret,
-            int(ticket.made_at),
-            int(ticket.expires_at),
+            issued.secret,
+            int(issued.made_at),
+            int(issued.expires_at),
         )
-        for ticket in body.tickets
+        for issued in reply.tickets
     ]
 
 
-def _seconds(text: str) -> float:
-    parts = re.fullmatch(r"(\d{1,7})([smhd])", text)
-    if parts is None or not 0 < (seconds := int(parts[1]) * UNITS_S[parts[2]]) <= LONGEST_TICKET_S:
-        raise ConfigError(f"--expires: expected a time of up to {LONGEST_TICKET_S // 86_400}d, such as 90s, 10m, 1h or 7d, got {text!r}")
+def _parse_expiry_s(text: str) -> float:
+    match = re.fullmatch(r"(\d{1,7})([smhd])", text)
+    if match is None or not 0 < (seconds := int(match[1]) * SECONDS_PER_UNIT[match[2]]) <= MAX_TOKEN_LIFETIME_S:
+        raise ConfigError(f"--expires: expected a time of up to {MAX_TOKEN_LIFETIME_S // 86_400}d, such as 90s, 10m, 1h or 7d, got {text!r}")
     return seconds

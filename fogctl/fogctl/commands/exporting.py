@@ -11,20 +11,20 @@ import typer
 from msgspec import UNSET
 
 from fog_common import config
-from fog_common.config import suggest
+from fog_common.config import unknown_name_message
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.requests import ListJobs, ReadModel
-from fog_common.wire.api.states import ENDED
+from fog_common.wire.api.states import ENDED_STATES
 from fog_common.wire.serving.deployment import Precision
 from fog_learning.job.learner import LearnerSection
 from fog_learning.job.sections import job_spec
-from fogctl.commands.jobs import AtMost
+from fogctl.commands.jobs import AtMostOption
 from fogctl.commands.key import KeyOption
 from fogctl.completion import model_names
-from fogctl.jobfile import SetOption, job_and_warnings
-from fogctl.learner_override import mended_learner
-from fogctl.serving_job import with_selection
+from fogctl.jobfile import SetOption, validate_job
+from fogctl.learner_override import override_learner
+from fogctl.serving_job import with_node_selection
 from fogctl.session import Session
 from fogctl.show.output import write_note
 from fogctl.show.versions import version_lines
@@ -33,7 +33,7 @@ from foglearn.job_polling import poll
 if TYPE_CHECKING:
     from foglearn.client import Client
 
-VERB: Final = "export"
+COMMAND_NAME: Final = "export"
 """Also the name of the method whose job file the command writes."""
 PRECISIONS: Final[tuple[Precision, ...]] = get_args(Precision)
 
@@ -59,7 +59,7 @@ def export(
         ),
     ] = None,
     sets: SetOption = None,
-    at_most: AtMost = None,
+    at_most: AtMostOption = None,
     project: Annotated[
         Path | None,
         typer.Option(
@@ -74,85 +74,95 @@ def export(
 
     The export runs on a node that has the model's data. For a Learner, --set also changes learner.import and learner.arguments.
     """
-    from fog_learning.models import needs_node
-    from fog_learning.serving.export.plan import NO_INT8
+    from fog_learning.models import needs_torch_to_export
+    from fog_learning.serving.export.plan import NO_INT8_MESSAGE
     from foglearn.exporting import run_export
-    from foglearn.projects import ship
+    from foglearn.projects import ship_projects
 
     if unknown := [each for each in precision or () if each not in PRECISIONS]:
-        raise ConfigError(f"--precision: {unknown[0]!r}: {suggest(unknown[0], list(PRECISIONS), 'precision')}")
+        raise ConfigError(f"--precision: {unknown[0]!r}: {unknown_name_message(unknown[0], list(PRECISIONS), 'precision')}")
     if model.endswith(".safetensors"):
         if on or key or unsigned:
             raise ConfigError("a file is exported on this machine; leave out --on, --key and --unsigned")
         _export_file(session, Path(model).expanduser(), project, sets or (), precision or ["float32"])
         return
-    learner_sets = [text for text in sets or () if text.startswith(("learner.", "learner="))]
-    sets = [text for text in sets or () if text not in learner_sets]
+    learner_overrides = [text for text in sets or () if text.startswith(("learner.", "learner="))]
+    sets = [text for text in sets or () if text not in learner_overrides]
     with session.client() as client:
         version = client.ask(ReadModel(model)).version
         if version.card is None:
             raise ConfigError(f"{version.ref} is not the result of a job, so it has no other precisions")
-        learner = version.card.learner is not UNSET
-        if learner and "int8" in (precision or ()):
-            raise ConfigError(f"--precision: {NO_INT8}")
-        own, heads = learner or needs_node(version.card.model), bool(version.card.model.get("exits"))
-        complete = [name for name, each in version.exports.items() if each.exit_table is not None or not heads]
-        possible = [each for each in PRECISIONS if not (learner and each == "int8")]
-        wanted = [each for each in possible if (each in precision if precision else each not in complete)]
-        mended = None
-        if project is not None or learner_sets:
-            section = mended_learner(version.ref, version.exporting_learner, project, learner_sets)
-            mended = ship(client, {"learner": section}, key, unsigned, session.out.note)["learner"]
+        has_learner = version.card.learner is not UNSET
+        if has_learner and "int8" in (precision or ()):
+            raise ConfigError(f"--precision: {NO_INT8_MESSAGE}")
+        exported_on_node, has_side_heads = has_learner or needs_torch_to_export(version.card.model), bool(version.card.model.get("exits"))
+        already_exported = [name for name, each in version.exports.items() if each.exit_table is not None or not has_side_heads]
+        supported_precisions = [each for each in PRECISIONS if not (has_learner and each == "int8")]
+        to_export = [each for each in supported_precisions if (each in precision if precision else each not in already_exported)]
+        learner_override = None
+        if project is not None or learner_overrides:
+            section = override_learner(version.ref, version.exporting_learner, project, learner_overrides)
+            learner_override = ship_projects(client, {"learner": section}, key, unsigned, session.out.note)["learner"]
             if not precision:  # or the older exports would answer otherwise
-                wanted = [each for each in possible if each == "float32" or each in version.exports]
-        specs = {each: _spec(client, version, each, on or (), sets, mended) for each in wanted if own or heads or each != "float32"}
-        if not own:  # the coordinator writes it, or says why no node can
+                to_export = [each for each in supported_precisions if each == "float32" or each in version.exports]
+        specs = {
+            each: _export_job_spec(client, version, each, on or (), sets, learner_override)
+            for each in to_export
+            if exported_on_node or has_side_heads or each != "float32"
+        }
+        if not exported_on_node:  # the coordinator writes it, or says why no node can
             poll(client, ReadModel(version.ref, "float32"), lambda details: "float32" in details.version.exports)
         for spec in specs.values():
             run_export(client, spec, session.out.note, at_most)
-        body = client.ask(ReadModel(version.ref))
-        for job in client.ask(ListJobs()).jobs if mended is not None else ():
-            if job.serving is not None and job.state not in ENDED and (job.serving.model, job.serving.version) == (version.name, version.number):
+        reply = client.ask(ReadModel(version.ref))
+        for job in client.ask(ListJobs()).jobs if learner_override is not None else ():
+            if (
+                job.serving is not None
+                and job.state not in ENDED_STATES
+                and (job.serving.model, job.serving.version) == (version.name, version.number)
+            ):
                 write_note(f"warning: {job.job} still serves the earlier file; run `fogctl job stop {job.job}`, and `fogctl serve {version.ref}`")
-    session.out.result(body, version_lines(body))
+    session.out.result(reply, version_lines(reply))
 
 
-def _export_file(session: Session, path: Path, project: Path | None, sets: Sequence[str], precisions: Sequence[str]) -> None:
+def _export_file(session: Session, path: Path, project: Path | None, overrides: Sequence[str], precisions: Sequence[str]) -> None:
     """Write the result of a Learner as ONNX, beside it."""
-    from fog_learning.serving.export.plan import NO_INT8
-    from fog_learning.serving.results.result_file import learner_card
-    from foglearn.result import write_whole
+    from fog_learning.serving.export.plan import NO_INT8_MESSAGE
+    from fog_learning.serving.results.result_file import read_learner_card
+    from foglearn.result import write_atomically
 
     if not path.is_file():
         raise ConfigError(f"{path}: there is no such file")
-    if (card := learner_card(path)) is None:
+    if (card := read_learner_card(path)) is None:
         raise ConfigError(f"{path} is not the result of a Learner; `fogctl model push` it, and export that version")
     if project is None:
         raise ConfigError("the export runs the Learner's code on this machine; name its folder with --project")
     if "int8" in precisions:
-        raise ConfigError(f"--precision: {NO_INT8}")
-    if lacking := [name for name in ("onnx", "onnxruntime") if find_spec(name) is None]:
-        raise ConfigError(f"the export needs {', '.join(lacking)}: pip install 'foglearn[export-torch]', or [export-sklearn]")
+        raise ConfigError(f"--precision: {NO_INT8_MESSAGE}")
+    if missing_packages := [name for name in ("onnx", "onnxruntime") if find_spec(name) is None]:
+        raise ConfigError(f"the export needs {', '.join(missing_packages)}: pip install 'foglearn[export-torch]', or [export-sklearn]")
     from fog_learning.serving.export.local import export_result
 
-    section, written = config.convert(mended_learner(str(path), card.learner, project, sets), LearnerSection), []
+    section, written_files = config.convert(override_learner(str(path), card.learner, project, overrides), LearnerSection), []
     for precision in (each for each in PRECISIONS if each in precisions):
         files = export_result(path, section, precision)
-        written.append(target := path.with_suffix(".onnx" if precision == "float32" else f".{precision}.onnx"))
-        write_whole(target, files.whole)
+        written_files.append(target := path.with_suffix(".onnx" if precision == "float32" else f".{precision}.onnx"))
+        write_atomically(target, files.full_model_bytes)
         for text in files.export.notes or ():
             session.out.note(f"warning: {text}")
-    session.out.result({"files": [*map(str, written)]}, [f"wrote {each}; `fogctl model push {each}` adds it to the registry" for each in written])
+    session.out.result(
+        {"files": [*map(str, written_files)]}, [f"wrote {each}; `fogctl model push {each}` adds it to the registry" for each in written_files]
+    )
 
 
-def _spec(
-    client: Client, version: ModelVersion, precision: Precision, on: Sequence[str], sets: Sequence[str], learner: dict[str, Any] | None
+def _export_job_spec(
+    client: Client, version: ModelVersion, precision: Precision, selectors: Sequence[str], overrides: Sequence[str], learner: dict[str, Any] | None
 ) -> dict[str, Any]:
     """The job file for one precision. learner: replaces that of the version. ConfigError names the option."""
     from foglearn.exporting import export_job
 
-    file = export_job(client, version, precision, not on, any(text.startswith(("data.name=", "data=")) for text in sets))
+    job_file = export_job(client, version, precision, not selectors, any(text.startswith(("data.name=", "data=")) for text in overrides))
     if learner is not None:
-        file["model"]["learner"] = learner
-    job, _ = job_and_warnings(with_selection(config.Document(file, ""), on), sets=sets)
+        job_file["model"]["learner"] = learner
+    job, _ = validate_job(with_node_selection(config.Document(job_file, ""), selectors), overrides=overrides)
     return job_spec(job)

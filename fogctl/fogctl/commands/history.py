@@ -11,12 +11,12 @@ import typer
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.jobs import JobStatus
-from fog_common.wire.api.json_form import shown_round
-from fogctl.commands.jobs import Name
+from fog_common.wire.api.json_form import round_to_json
+from fogctl.commands.jobs import JobArgument
 from fogctl.session import Session
-from fogctl.show.output import write
+from fogctl.show.output import write_line
 from fogctl.show.servers import server_lines
-from foglearn.job_polling import brief, with_rounds
+from foglearn.job_polling import brief_status, training_status
 
 if TYPE_CHECKING:
     from fogctl.loggers.base import RoundLogger
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 def history(
     session: Session,
-    job: Name,
+    job: JobArgument,
     csv: Annotated[bool, typer.Option("--csv", help="Print CSV with all metrics at full precision.")] = False,
     order: Annotated[bool, typer.Option("--order", help="List the updates of asynchronous rounds in the order of their arrival.")] = False,
     tensorboard: Annotated[Path | None, typer.Option(metavar="DIR", help="Log to this TensorBoard folder (needs the extra `tensorboard`).")] = None,
@@ -34,60 +34,60 @@ def history(
     follow: Annotated[bool, typer.Option("--follow", help="Keep logging until the job ends.")] = False,
 ) -> None:
     """Show the completed rounds of a job as a table or CSV, or log them to TensorBoard or MLflow."""
-    from fogctl.show.history import csv_lines, history_lines, order_lines
+    from fogctl.show.history import arrival_order_lines, csv_lines, history_lines
 
-    logs = tensorboard is not None or mlflow is not None
-    if csv and (logs or session.out.json):
+    uses_tracker = tensorboard is not None or mlflow is not None
+    if csv and (uses_tracker or session.out.json):
         raise ConfigError("--csv cannot be combined with --json, --tensorboard or --mlflow; use a command for each")
-    if order and (csv or logs):
+    if order and (csv or uses_tracker):
         raise ConfigError("--order cannot be combined with --csv, --tensorboard or --mlflow; --json prints the order as data")
-    if logs:
-        _log(session, job, tensorboard, mlflow, follow)
+    if uses_tracker:
+        _log_to_trackers(session, job, tensorboard, mlflow, follow)
         return
     if follow:
         raise ConfigError(f"--follow needs --tensorboard or --mlflow; `fogctl job watch {job}` shows the rounds as they complete")
     with session.client() as client:
-        status = with_rounds(client, job)
+        status = training_status(client, job)
     if csv:
         for line in csv_lines(status):
-            write(line)
+            write_line(line)
     else:
-        rounds = [shown_round(entry) for entry in status.history]
-        lines = order_lines(status) if order else history_lines(status)
+        rounds = [round_to_json(entry) for entry in status.history]
+        lines = arrival_order_lines(status) if order else history_lines(status)
         session.out.result({"job": job, "energy_source": status.energy_j.source, "history": rounds}, lines)
 
 
-def _log(session: Session, job: str, logdir: Path | None, uri: str | None, follows: bool) -> None:
-    from fogctl.loggers.base import require
-    from fogctl.watching import follow
+def _log_to_trackers(session: Session, job: str, logdir: Path | None, uri: str | None, should_follow: bool) -> None:
+    from fogctl.loggers.base import require_library
+    from fogctl.watching import follow_job
 
-    for extra, place in (("tensorboard", logdir), ("mlflow", uri)):
-        if place is not None:
-            require(extra)
+    for extra, destination in (("tensorboard", logdir), ("mlflow", uri)):
+        if destination is not None:
+            require_library(extra)
     loggers: list[RoundLogger] = []
 
-    def add(logger: RoundLogger) -> None:
+    def add_logger(logger: RoundLogger) -> None:
         loggers.append(logger)
         stack.callback(lambda: logger.close(status))
 
-    def log(newer: JobStatus) -> None:
+    def log_status(new_status: JobStatus) -> None:
         for logger in loggers:
-            logger.log(newer)
+            logger.log(new_status)
 
-    with session.client(watching=follows) as client, ExitStack() as stack:
-        status = with_rounds(client, job)
+    with session.client(watching=should_follow) as client, ExitStack() as stack:
+        status = training_status(client, job)
         if uri is not None:
             from fogctl.loggers.mlflow import MlflowLogger
 
-            add(MlflowLogger(uri, status))
+            add_logger(MlflowLogger(uri, status))
         if logdir is not None:
             from fogctl.loggers.tensorboard import TensorBoardLogger
 
-            add(TensorBoardLogger(logdir.expanduser(), status))
-        if follows:
-            status = follow(client, job, session.out, known=status, on_status=log)
-        log(status)
-    runs = [{"place": logger.place, "rounds": logger.newest} for logger in loggers]
+            add_logger(TensorBoardLogger(logdir.expanduser(), status))
+        if should_follow:
+            status = follow_job(client, job, session.out, initial_status=status, on_status=log_status)
+        log_status(status)
+    runs = [{"place": logger.location, "rounds": logger.last_logged_round} for logger in loggers]
     session.out.result({"job": job, "state": status.state, "runs": runs}, [f"{job}: {run['rounds']} rounds in {run['place']}" for run in runs])
 
 
@@ -100,38 +100,40 @@ def compare(
     ] = None,
 ) -> None:
     """Compare jobs: their results, their costs at equal quality, and the keys in which their files differ."""
-    from fogctl.show.comparison import compared, comparison_lines
+    from fogctl.show.comparison import compare_jobs, comparison_lines
 
     if len(set(jobs)) < 2:
         raise ConfigError("name two or more different jobs; `fogctl job list` shows them")
     with session.client() as client:
-        comparison = compared([with_rounds(client, job) for job in dict.fromkeys(jobs)], target)
+        comparison = compare_jobs([training_status(client, job) for job in dict.fromkeys(jobs)], target)
     session.out.result(comparison, comparison_lines(comparison))
 
 
-def contributions(session: Session, job: Name, csv: Annotated[bool, typer.Option("--csv", help="Print CSV at full precision.")] = False) -> None:
+def contributions(
+    session: Session, job: JobArgument, csv: Annotated[bool, typer.Option("--csv", help="Print CSV at full precision.")] = False
+) -> None:
     """Show each node's share of what the model has gained, beside the bytes and joules that it has spent."""
     from fogctl.show.contributions import contribution_csv, contribution_lines
 
     if csv and session.out.json:
         raise ConfigError("--csv cannot be combined with --json; use a command for each")
     with session.client() as client:
-        report = brief(client, job).contributions
+        report = brief_status(client, job).contributions
     if not report:
         raise Refused(f"{job} does not value its nodes; submit it with `contributions: shapley`")
     if csv:
         for line in contribution_csv(report):
-            write(line)
+            write_line(line)
     else:
         session.out.result({"job": job, **msgspec.to_builtins(report)}, contribution_lines(report))
 
 
-def nodes(session: Session, job: Name) -> None:
+def nodes(session: Session, job: JobArgument) -> None:
     """Show a job's nodes with data: their share of the rounds, the accuracy on their data, and their classes."""
     from fogctl.show.slots import slot_lines
 
     with session.client() as client:
-        status = brief(client, job)
+        status = brief_status(client, job)
     if (serving := status.serving) is not None:
         session.out.result({"job": job, "serving": msgspec.to_builtins(serving)}, server_lines(serving) or [status.line])
         return

@@ -12,7 +12,7 @@ from fogctl.commands.predict import FormatOption
 from fogctl.session import Session
 from fogctl.show.answers import answer_lines
 
-ID_LENGTH: Final = 100
+MAX_ID_LENGTH: Final = 100
 
 
 def infer(
@@ -39,14 +39,16 @@ def infer(
     format: FormatOption = None,
 ) -> None:
     """Send the samples in a file to a served model, and print its predictions."""
-    if len(id) > ID_LENGTH or not id.isprintable():
-        raise ConfigError(f"--id: expected at most {ID_LENGTH} printable characters")
+    if len(id) > MAX_ID_LENGTH or not id.isprintable():
+        raise ConfigError(f"--id: expected at most {MAX_ID_LENGTH} printable characters")
     if find_spec("numpy") is None:
         raise ConfigError("reading samples needs numpy, and for images pillow: pip install numpy pillow")
-    from fogctl.prediction.served_answers import ask_served
+    from fogctl.prediction.served_answers import query_served_model
 
     with session.client() as client:
-        found = ask_served(client, model, files, node, id, deadline or session.timeout, format or ())
-    for note in found["notes"]:
+        predictions = query_served_model(client, model, files, node, id, deadline or session.timeout, format or ())
+    for note in predictions["notes"]:
         session.out.note(note)
-    session.out.result(found, [*answer_lines(found), f"answered by {found['model']}:{found['version']} on {', '.join(found['nodes'])}"])
+    session.out.result(
+        predictions, [*answer_lines(predictions), f"answered by {predictions['model']}:{predictions['version']} on {', '.join(predictions['nodes'])}"]
+    )

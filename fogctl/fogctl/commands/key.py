@@ -27,5 +27,5 @@ def key_(session: Session, key: KeyOption = None, new: Annotated[bool, typer.Opt
     if new:
         write_new_key(path)
         session.out.note(f"wrote {path}; keep it secret: whoever has it can run code on the nodes that trust this public key")
-    line = code_signing.public_line(read_key(path))
+    line = code_signing.public_key_line(read_key(path))
     session.out.result({"file": str(path), "key": line}, [line], wrap=False)

@@ -12,26 +12,26 @@ from fog_common.errors import ConfigError, TimedOut
 from fog_common.wire.api.jobs import JobEvent
 from fog_common.wire.api.logs import WorkerLog
 from fog_common.wire.api.requests import ReadLog, ReadWorkerLog
-from fogctl.commands.jobs import Name
+from fogctl.commands.jobs import JobArgument
 from fogctl.session import Session
-from fogctl.show.output import Output, moment, write, write_wrapped
+from fogctl.show.output import Output, format_timestamp, write_line, write_wrapped
 from foglearn import job_polling
-from foglearn.job_polling import Asks, insist
+from foglearn.job_polling import RequestClient, ask_with_retry
 
-MOST_LINES: Final = 500
-FETCH_S: Final = 0.1
+MAX_LINES: Final = 500
+FETCH_RETRY_S: Final = 0.1
 """Pause before the coordinator is asked again whether a node has answered."""
 
 
 def logs(
     session: Session,
-    job: Name,
+    job: JobArgument,
     node: Annotated[
         str | None,
         typer.Option("--node", metavar="NODE", help="Show the log of the job's worker on this node. Only the job's owner and admins may read it."),
     ] = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines until the job ends.")] = False,
-    lines: Annotated[int, typer.Option(min=1, max=MOST_LINES, help="Number of recent lines to show.")] = 100,
+    lines: Annotated[int, typer.Option(min=1, max=MAX_LINES, help="Number of recent lines to show.")] = 100,
 ) -> None:
     """Show the events of a job, or the log of one of its workers, oldest first."""
     out = session.out
@@ -43,23 +43,23 @@ def logs(
                 if node is None:
                     follow_events(client, ReadLog(job, lines), out)
                 else:
-                    follow_worker(client, ReadWorkerLog(job, node, lines), out)
+                    follow_worker_log(client, ReadWorkerLog(job, node, lines), out)
         elif node is None:
             events = client.ask(ReadLog(job, lines))
             out.result(events, [_event_line(event) for event in events.events] or [f"{job}: nothing yet"])
         else:
-            log = _fetched(client, ReadWorkerLog(job, node, lines), session.timeout)
+            log = _fetch_worker_log(client, ReadWorkerLog(job, node, lines), session.timeout)
             out.result(log, log.lines or [f"{node} has no log of {job}: no worker has written yet, or the job ended over an hour ago"])
 
 
-def follow_events(client: Asks, question: ReadLog, out: Output) -> None:
+def follow_events(client: RequestClient, request: ReadLog, out: Output) -> None:
     """Print the events of a job until it has ended."""
     while True:
-        log = insist(client, question)
+        log = ask_with_retry(client, request)
         if log.events:
-            if 0 <= question.after < log.events[0].number - 1:
+            if 0 <= request.after < log.events[0].number - 1:
                 out.note("some events are missing here: they came too fast")
-            question = ReadLog(question.job, MOST_LINES, log.events[-1].number)
+            request = ReadLog(request.job, MAX_LINES, log.events[-1].number)
         for event in log.events:
             write_wrapped(_event_line(event))
         if log.ended:
@@ -67,37 +67,37 @@ def follow_events(client: Asks, question: ReadLog, out: Output) -> None:
         time.sleep(job_polling.POLL_S)
 
 
-def follow_worker(client: Asks, question: ReadWorkerLog, out: Output) -> None:
+def follow_worker_log(client: RequestClient, request: ReadWorkerLog, out: Output) -> None:
     """Print a worker's log until job and worker have ended. TimedOut if the job has ended and the node is absent."""
-    absent = ""
+    last_absence_reason = ""
     while True:
-        log = insist(client, question)
+        log = ask_with_retry(client, request)
         if log.absent and log.ended:
-            raise _unread(log)
-        if log.absent not in ("", absent):
+            raise _log_unavailable_error(log)
+        if log.absent not in ("", last_absence_reason):
             out.note(f"{log.absent}; waiting for it")
         if log.gap:
             out.note(f"some lines are missing here: {log.node} has rotated its log")
         for line in log.lines:
-            write(line)
+            write_line(line)
         if log.ended:
             return
-        absent, question = log.absent, ReadWorkerLog(question.job, question.node, question.lines, log.end or question.after)
-        time.sleep(FETCH_S if log.lines else job_polling.POLL_S)
+        last_absence_reason, request = log.absent, ReadWorkerLog(request.job, request.node, request.lines, log.end or request.after)
+        time.sleep(FETCH_RETRY_S if log.lines else job_polling.POLL_S)
 
 
-def _fetched(client: Asks, question: ReadWorkerLog, timeout_s: float) -> WorkerLog:
+def _fetch_worker_log(client: RequestClient, request: ReadWorkerLog, timeout_s: float) -> WorkerLog:
     deadline = time.monotonic() + timeout_s
-    while (log := client.ask(question)).end is None:
+    while (log := client.ask(request)).end is None:
         if log.absent or time.monotonic() >= deadline:
-            raise _unread(log)
-        time.sleep(FETCH_S)
+            raise _log_unavailable_error(log)
+        time.sleep(FETCH_RETRY_S)
     return log
 
 
-def _unread(log: WorkerLog) -> TimedOut:
+def _log_unavailable_error(log: WorkerLog) -> TimedOut:
     return TimedOut(f"{log.absent or f'{log.node} does not answer'}; the log is logs/{log.job}.log in its agent's state folder")
 
 
 def _event_line(event: JobEvent) -> str:
-    return f"{moment(event.at)}  {event.text}"
+    return f"{format_timestamp(event.at)}  {event.text}"

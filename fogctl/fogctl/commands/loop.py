@@ -13,11 +13,11 @@ from fog_common.wire.api.requests import ReadLoops, StopLoop
 from fog_common.wire.api.retraining import LoopStatus
 from fogctl.commands.key import KeyOption
 from fogctl.session import Session, command
-from fogctl.show.output import listing, moment, write_note
-from fogctl.stopping import stoppable
+from fogctl.show.output import format_table, format_timestamp, write_note
+from fogctl.stopping import interrupt_on_signals
 
 app = typer.Typer(no_args_is_help=True, help="Retrain a served model on the examples that its nodes capture and people label.")
-CYCLES_SHOWN: Final = 5
+MAX_CYCLES_SHOWN: Final = 5
 
 
 @command(app, "start")
@@ -34,22 +34,22 @@ def start(
     session.allow_methods()
     loop = read_loop(read_document(file), lambda text: write_note(f"warning: {text}"))
     with session.client() as client:
-        body = submit_loop(client, loop, key, unsigned, session.out.note)
-    session.out.result(body, _lines(body))
+        reply = submit_loop(client, loop, key, unsigned, session.out.note)
+    session.out.result(reply, _loop_status_lines(reply))
 
 
 @command(app, "status")
 def status(session: Session, model: Annotated[str, typer.Argument(metavar="MODEL", help="Only the loop of this model.")] = "") -> None:
     """Show what each loop does or waits for, and its last cycles."""
-    body = session.ask(ReadLoops(model))
-    session.out.result(body, [line for loop in body.loops for line in _lines(loop)] or ["no model has a loop; see `fogctl docs loop`"])
+    reply = session.ask(ReadLoops(model))
+    session.out.result(reply, [line for loop in reply.loops for line in _loop_status_lines(loop)] or ["no model has a loop; see `fogctl docs loop`"])
 
 
 @command(app, "stop")
 def stop(session: Session, model: Annotated[str, typer.Argument(metavar="MODEL", help="The model whose loop stops.")]) -> None:
     """Stop a loop, and end its cycle if one is under way. Serving and capture go on."""
-    body = session.ask(StopLoop(model))
-    session.out.result(body, _lines(body))
+    reply = session.ask(StopLoop(model))
+    session.out.result(reply, _loop_status_lines(reply))
 
 
 @command(app, "demo", connects=False)
@@ -65,19 +65,19 @@ def demo(
     require_extra("demo", "sqlalchemy", "torch", "sklearn", "onnx", "onnxruntime", "starlette", "uvicorn", "httptools", purpose="the demo")
     from foglearn.demo.retraining_loop import run_loop_demo
 
-    with stoppable(), tempfile.TemporaryDirectory(prefix="foglearn-demo-", ignore_cleanup_errors=True) as folder:
+    with interrupt_on_signals(), tempfile.TemporaryDirectory(prefix="foglearn-demo-", ignore_cleanup_errors=True) as folder:
         data = run_loop_demo(Path(folder), agents, seed, session.out.note)
-    rows = [(f"{kind} images", *(f"{getattr(each, kind):.3f}" for each in (data.before, data.after))) for kind in ("shifted", "old")]
-    session.out.result(data, ["", *listing(("test accuracy", "before", "after"), rows)])
+    rows = [(f"{kind} images", *(f"{getattr(accuracies, kind):.3f}" for accuracies in (data.before, data.after))) for kind in ("shifted", "old")]
+    session.out.result(data, ["", *format_table(("test accuracy", "before", "after"), rows)])
 
 
-def _lines(loop: LoopStatus) -> list[str]:
+def _loop_status_lines(loop: LoopStatus) -> list[str]:
     lines = [f"{loop.model}: {loop.state}; {loop.line}"]
     if loop.accuracy is not None:
         lines.append(f"  accuracy of the served version: {loop.accuracy:.3f}")
     if loop.privacy:
         lines.append(f"  privacy of the served version: {loop.privacy.text}")
-    for cycle in loop.cycles[-CYCLES_SHOWN:]:
-        lines.append(f"  cycle {cycle.number}, {moment(cycle.started_at)}, from {loop.model}:{cycle.parent}: {cycle.reason}")
+    for cycle in loop.cycles[-MAX_CYCLES_SHOWN:]:
+        lines.append(f"  cycle {cycle.number}, {format_timestamp(cycle.started_at)}, from {loop.model}:{cycle.parent}: {cycle.reason}")
         lines.append(f"    {cycle.phase}{cycle.outcome and ': '}{cycle.outcome}")
     return lines

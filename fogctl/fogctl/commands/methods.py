@@ -7,10 +7,10 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from fog_common.config import describe
+from fog_common.config import describe_type
 from fog_common.errors import ConfigError
 from fogctl.session import Session, command
-from fogctl.show.output import aligned, literal
+from fogctl.show.output import align_columns, format_literal
 
 app = typer.Typer(no_args_is_help=False, invoke_without_command=True, help="List and describe the learning methods.")
 
@@ -33,29 +33,40 @@ def show(session: Session, name: Annotated[str, typer.Argument(metavar="NAME", h
 
     session.allow_methods()
     if name not in METHODS:
-        raise ConfigError(METHODS.refusal(name))
+        raise ConfigError(METHODS.refusal_message(name))
     method = METHODS[name]
-    keys = _keys(method.plan)
+    keys = _describe_plan_keys(method.plan)
     roles = [
-        {"name": role.name, "bound": role.bound, "where": _WHERE[role.bound], "stateful": role.stateful, "talks_to": list(role.talks_to)}
+        {
+            "name": role.name,
+            "bound": role.bound,
+            "where": _LEGACY_WHERE_BY_BOUND[role.bound],
+            "stateful": role.stateful,
+            "talks_to": list(role.talks_to),
+        }
         for role in method.roles
     ]
-    headline = [msgspec.to_builtins(each) for each in method.judged_by()]
+    primary_metrics = [msgspec.to_builtins(metric) for metric in method.judged_by()]
     data = {"name": name, "title": method.title, "source": method.source, "root": method.root, "roles": roles, "keys": keys}
-    data |= {"sections": list(method.sections), "headline": headline}
-    places = _PLACES | ({} if method.reads_data else {"slot": _SERVING["slot"]})
+    data |= {"sections": list(method.sections), "headline": primary_metrics}
+    placement_texts = _TRAINING_PLACEMENT_TEXTS | ({} if method.reads_data else {"slot": _SERVING_PLACEMENT_TEXTS["slot"]})
     lines = [f"{name}: {method.title}", f"  {method.source}", "", "roles"]
     lines += [
         "  " + line
-        for line in aligned(
+        for line in align_columns(
             [
-                (role.name, _SERVING[role.bound] if method.serves else places[role.bound] + ", the root" * (role.name == method.root))
+                (
+                    role.name,
+                    _SERVING_PLACEMENT_TEXTS[role.bound]
+                    if method.serves
+                    else placement_texts[role.bound] + ", the root" * (role.name == method.root),
+                )
                 for role in method.roles
             ]
         )
     ]
-    lines += ["", "main metrics"] if headline else []
-    lines += [f"  {each.title}{f', in {each.unit}' if each.unit else ''}: {each.better} is better" for each in method.judged_by()]
+    lines += ["", "main metrics"] if primary_metrics else []
+    lines += [f"  {metric.title}{f', in {metric.unit}' if metric.unit else ''}: {metric.better} is better" for metric in method.judged_by()]
     lines += ["", "sections of the job file that it reads", "  " + (", ".join(method.sections) or "none")]
     lines += ["", "keys of the `method` section"]
     for key in keys:
@@ -63,25 +74,25 @@ def show(session: Session, name: Annotated[str, typer.Argument(metavar="NAME", h
     session.out.result(data, lines if keys else [*lines, "  none"])
 
 
-_WHERE = {"slot": "data", "free": "cloud", "tree": "layer"}
+_LEGACY_WHERE_BY_BOUND = {"slot": "data", "free": "cloud", "tree": "layer"}
 """`bound` in the words of the older key `where`, which programs still read."""
-_PLACES = {"slot": "on every node with data", "free": "where placement puts it", "tree": "on the inner nodes of the job's tree"}
-_SERVING = {"slot": "on every chosen node", "free": "with a cut: on the nodes that help them"}
+_TRAINING_PLACEMENT_TEXTS = {"slot": "on every node with data", "free": "where placement puts it", "tree": "on the inner nodes of the job's tree"}
+_SERVING_PLACEMENT_TEXTS = {"slot": "on every chosen node", "free": "with a cut: on the nodes that help them"}
 
 
-def _keys(plan: Any) -> list[dict[str, str]]:
+def _describe_plan_keys(plan: Any) -> list[dict[str, str]]:
     """The fields of a plan, each with the docstring below it."""
     from fog_common.config.field_docs import field_docs
 
-    about = field_docs(plan)
+    descriptions = field_docs(plan)
     return [
         {
             "key": field.name,
-            "type": describe(field.type),
+            "type": describe_type(field.type),
             "default": "(needed)"
             if field.required
-            else literal(field.default if field.default is not msgspec.NODEFAULT else field.default_factory()),
-            "about": about.get(field.name, ""),
+            else format_literal(field.default if field.default is not msgspec.NODEFAULT else field.default_factory()),
+            "about": descriptions.get(field.name, ""),
         }
         for field in msgspec.structs.fields(plan)
     ]

@@ -12,7 +12,7 @@ import typer
 from fog_common import config
 from fog_common.errors import ConfigError
 from fogctl.session import Session, command
-from fogctl.show.output import literal, size
+from fogctl.show.output import format_bytes, format_literal
 
 if TYPE_CHECKING:
     from fog_learning.models import BlockFacts, ModelSpec
@@ -27,9 +27,9 @@ app = typer.Typer(
 @command(app, "list", connects=False)
 def list_(session: Session) -> None:
     """List the models that a job file can name."""
-    from fog_learning.models import MODELS, NAMED
+    from fog_learning.models import MODELS, NON_ZOO_MODELS
 
-    rows = [(name, entry.title, _parameters(entry.parameters)) for name, entry in sorted((MODELS | NAMED).items())]
+    rows = [(name, entry.title, _parameter_defaults_text(entry.parameters)) for name, entry in sorted((MODELS | NON_ZOO_MODELS).items())]
     data = [{"name": name, "title": title, "parameters": parameters} for name, title, parameters in rows]
     session.out.table({"models": data}, ("name", "what", "parameters (default)"), rows, "no models")
 
@@ -52,37 +52,39 @@ def show(
     ] = None,
 ) -> None:
     """Show each block of a model with its output shape, parameters, forward FLOPs and activation bytes per example."""
-    from fog_learning.models import MODELS, NAMED, resolve_model
+    from fog_learning.models import MODELS, NON_ZOO_MODELS, resolve_model
 
-    if name in NAMED:
+    if name in NON_ZOO_MODELS:
         raise ConfigError(f"model {name} has no blocks to show, since its source decides them; see `fogctl docs {name}`")
-    own = ":" in name
-    section = {"import": name, "arguments": _settings(set_ or [])} if own else {"name": name, **_settings(set_ or [])}
-    spec = resolve_model(section, _shape(input_) if input_ is not None else MODELS[name].example if name in MODELS else (1, 28, 28), classes)
-    blocks, impossible = _own_facts(spec) if own else (spec.facts(), {})
+    is_custom = ":" in name
+    section = {"import": name, "arguments": _parse_settings(set_ or [])} if is_custom else {"name": name, **_parse_settings(set_ or [])}
+    spec = resolve_model(
+        section, _parse_shape(input_) if input_ is not None else MODELS[name].example_shape if name in MODELS else (1, 28, 28), classes
+    )
+    blocks, no_cut_reasons = _custom_model_facts(spec) if is_custom else (spec.facts(), {})
     blocks += tuple(head.spec.facts()[0] for head in spec.exits)
     parameters, flops = sum(block.parameters for block in blocks), sum(block.flops for block in blocks)
     rows = [
         (
             block.name,
-            _times(block.output_shape) or "-",
+            _format_shape(block.output_shape) or "-",
             f"{block.parameters:,}",
-            size(block.parameter_bytes),
-            "-" if block.name in impossible else f"{block.flops:,}",
-            "no cut after it" if block.name in impossible else size(block.activation_bytes),
+            format_bytes(block.parameter_bytes),
+            "-" if block.name in no_cut_reasons else f"{block.flops:,}",
+            "no cut after it" if block.name in no_cut_reasons else format_bytes(block.activation_bytes),
         )
         for block in blocks
     ]
-    total = sum(block.parameter_bytes for block in blocks)
-    rows.append(("total", "", f"{parameters:,}", size(total), f"{flops:,}", ""))
-    for block, why in impossible.items():
-        session.out.note(f"after {block}: {why}")
+    parameter_bytes = sum(block.parameter_bytes for block in blocks)
+    rows.append(("total", "", f"{parameters:,}", format_bytes(parameter_bytes), f"{flops:,}", ""))
+    for block, reason in no_cut_reasons.items():
+        session.out.note(f"after {block}: {reason}")
     data = {
         "name": name,
         "input_shape": spec.input_shape,
         "classes": classes,
         "parameters": parameters,
-        "parameter_bytes": total,
+        "parameter_bytes": parameter_bytes,
         "flops": flops,
         "blocks": [
             {
@@ -92,7 +94,7 @@ def show(
                 "parameter_bytes": block.parameter_bytes,
                 "flops": block.flops,
                 "activation_bytes": block.activation_bytes,
-                "no_cut": impossible.get(block.name, ""),
+                "no_cut": no_cut_reasons.get(block.name, ""),
             }
             for block in blocks
         ],
@@ -111,45 +113,45 @@ def init(
 
     If model.weights names this file, a node without torch can aggregate a custom model.
     """
-    from fog_learning.models import is_allowed
+    from fog_learning.models import is_factory_allowed
     from fog_learning.validation.job_reader import load_job
 
     job = load_job(file)
     if "registry" in job.model:
         raise ConfigError(f"the job takes a trained model; `fogctl model pull {job.model['registry']}` fetches its weights")
-    if "import" in job.model and not is_allowed(job.model["import"], allow_model or ()):
+    if "import" in job.model and not is_factory_allowed(job.model["import"], allow_model or ()):
         raise ConfigError(f"the job runs the code of {job.model['import']}; if you trust it, pass --allow-model {job.model['import']}")
     if "" not in sys.path:
         sys.path.append("")  # last, so that a torch.py there is not taken for torch
     try:
-        from fog_learning.training.backends.base_weights import whole_file
+        from fog_learning.training.backends.base_weights import encode_full_model
         from fog_learning.training.backends.torch import TorchBackend
     except ImportError as error:
         raise ConfigError(f"creating the initial weights needs torch here: {error}") from None
     backend = TorchBackend(job, {}, 1, allow_models=allow_model or (), device="cpu")
-    content = whole_file(backend.first_arrays(), backend.untrained, backend.models.frozen_names())
+    content = encode_full_model(backend.initial_arrays(), backend.untrained_tensors, backend.models.frozen_names())
     try:
-        with to.expanduser().open("xb") as new:
-            new.write(content)
+        with to.expanduser().open("xb") as stream:
+            stream.write(content)
     except OSError as error:
         raise ConfigError(f"cannot write {to}: {error.strerror}") from None
-    line = f"wrote {to} ({size(len(content))}); put it on every node of the job, and name it in model.weights"
+    line = f"wrote {to} ({format_bytes(len(content))}); put it on every node of the job, and name it in model.weights"
     session.out.result({"file": str(to), "size_bytes": len(content)}, [line])
 
 
-def _own_facts(spec: ModelSpec) -> tuple[tuple[BlockFacts, ...], dict[str, str]]:
+def _custom_model_facts(spec: ModelSpec) -> tuple[tuple[BlockFacts, ...], dict[str, str]]:
     """Facts of a user's own module, which may also lie in the folder in which the command runs. ConfigError without torch."""
     if "" not in sys.path:
         sys.path.append("")  # last, so that a torch.py there is not taken for torch
     try:
-        from fog_learning.models.build import build
-        from fog_learning.models.module_cuts import facts
+        from fog_learning.models.build import build_module
+        from fog_learning.models.module_cuts import measure_blocks
     except ImportError as error:
         raise ConfigError(f"{spec.factory}: showing a custom model needs torch here: {error}") from None
-    return facts(build(spec), spec.input_shape)
+    return measure_blocks(build_module(spec), spec.input_shape)
 
 
-def _shape(text: str) -> tuple[int, ...]:
+def _parse_shape(text: str) -> tuple[int, ...]:
     """'1x28x28' -> (1, 28, 28)."""
     parts = text.lower().split("x")
     if not 1 <= len(parts) <= 3 or not all(part.isascii() and part.isdigit() and 0 < int(part) < 100_000 for part in parts):
@@ -157,7 +159,7 @@ def _shape(text: str) -> tuple[int, ...]:
     return tuple(int(part) for part in parts)
 
 
-def _settings(pairs: list[str]) -> dict[str, Any]:
+def _parse_settings(pairs: list[str]) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for pair in pairs:
         key, equals, value = pair.partition("=")
@@ -167,13 +169,13 @@ def _settings(pairs: list[str]) -> dict[str, Any]:
     return values
 
 
-def _parameters(type: Any) -> str:
+def _parameter_defaults_text(struct_type: Any) -> str:
     return " ".join(
-        f"{field.name}={'(required)' if field.required else literal(field.default if field.default is not msgspec.NODEFAULT else field.default_factory())}"
-        for field in msgspec.structs.fields(type)
+        f"{field.name}={'(required)' if field.required else format_literal(field.default if field.default is not msgspec.NODEFAULT else field.default_factory())}"
+        for field in msgspec.structs.fields(struct_type)
         if field.name != "base"  # set when the job is submitted
     )
 
 
-def _times(shape: tuple[int, ...]) -> str:
+def _format_shape(shape: tuple[int, ...]) -> str:
     return "x".join(map(str, shape))

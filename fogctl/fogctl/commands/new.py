@@ -23,14 +23,14 @@ class Template(StrEnum):
     TABLE = "table"
 
 
-SOURCES: Final = {
+TEMPLATE_FILES: Final = {
     Template.TORCH: ("photos", "federated.py", "sample.py"),
     Template.LORA: ("lora", "lora.py"),
     Template.SKLEARN: ("sklearn", "linear.py"),
     Template.TABLE: ("table", "table.py", "sample.csv"),
 }
 """The example's folder, the training code, and further files beside job.yaml."""
-PACKAGES: Final = {
+TEMPLATE_PACKAGES: Final = {
     Template.TORCH: "torch pillow",
     Template.LORA: "torch transformers peft",
     Template.SKLEARN: "scikit-learn",
@@ -49,17 +49,17 @@ def new(
     """Create a project for your own training code. It runs unchanged on sample data."""
     import yaml
 
-    folder, (example, *names) = folder.expanduser(), SOURCES[template]
+    folder, (example, *names) = folder.expanduser(), TEMPLATE_FILES[template]
     files = {name: (examples_folder() / example / name).read_text(encoding="utf-8") for name in ("job.yaml", *names)}
     job_name = re.sub(r"[^a-z0-9]+", "-", folder.absolute().name.lower()).strip("-")[:32] or example
     files["job.yaml"] = files["job.yaml"].replace(f"\nname: {example}\n", "\n" + yaml.safe_dump({"name": job_name}))
-    _write(folder, files)
-    job = shlex.quote(str(folder / "job.yaml"))
+    _write_project(folder, files)
+    job_path = shlex.quote(str(folder / "job.yaml"))
     lines = [
         f"wrote {', '.join(files)} to {folder}",
-        f"it needs these packages wherever it trains: {PACKAGES[template]}",
-        f"try it on this machine:  fogctl sim {job}",
-        f"run it on your fleet:    fogctl submit {job}",
+        f"it needs these packages wherever it trains: {TEMPLATE_PACKAGES[template]}",
+        f"try it on this machine:  fogctl sim {job_path}",
+        f"run it on your fleet:    fogctl submit {job_path}",
         "  (nodes run only code whose key they trust: see `fogctl model key --help`)",
         f"then make it yours: the code is in {names[0]},",
         "and `data` in job.yaml replaces the sample data",
@@ -67,7 +67,7 @@ def new(
     session.out.result({"folder": str(folder), "template": template.value, "files": list(files)}, lines, wrap=False)
 
 
-def _write(folder: Path, files: dict[str, str]) -> None:
+def _write_project(folder: Path, files: dict[str, str]) -> None:
     """Write all files or none, and replace nothing."""
     written: list[Path] = []
     try:

@@ -14,16 +14,16 @@ import typer
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.wire.api.json_form import shown
+from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.requests import SubmitJob
 from fogctl.session import Session, command
-from fogctl.show.output import whole_table
+from fogctl.show.output import format_full_table
 from fogctl.show.progress import ProgressView
-from fogctl.stopping import stoppable
-from foglearn.job_polling import checked_end
+from fogctl.stopping import interrupt_on_signals
+from foglearn.job_polling import require_finished
 
 if TYPE_CHECKING:
-    from fog_lab.papers import Experiment, ExperimentSettings, Outcome
+    from fog_lab.papers import Experiment, ExperimentOutcome, ExperimentSettings
     from fog_sim.runs.progress import RunsProgress
 
 app = typer.Typer(no_args_is_help=True, help="Reproduce the experiments of the papers, and compare the results with theirs.")
@@ -34,9 +34,15 @@ def list_(session: Session) -> None:
     """List the experiments and the data sets that they need."""
     from fog_lab.papers import EXPERIMENTS
 
-    every = list(EXPERIMENTS.values())
-    data = [{"name": one.name, "title": one.title, "source": one.source, "data": [list(group) for group in one.data]} for one in every]
-    rows = [(one.name, one.title, one.source, ", ".join(group[0] for group in one.data) or "none") for one in every]
+    experiments = list(EXPERIMENTS.values())
+    data = [
+        {"name": experiment.name, "title": experiment.title, "source": experiment.source, "data": [list(group) for group in experiment.data]}
+        for experiment in experiments
+    ]
+    rows = [
+        (experiment.name, experiment.title, experiment.source, ", ".join(group[0] for group in experiment.data) or "none")
+        for experiment in experiments
+    ]
     session.out.table({"experiments": data}, ("name", "what", "source", "data"), rows, "no experiments", ("source",))
 
 
@@ -71,30 +77,37 @@ def run(
 
     If the command is interrupted, it keeps its finished runs, and the same command resumes from them.
     """
-    from fog_lab.papers import ExperimentSettings, data_places, experiment
+    from fog_lab.papers import ExperimentSettings, data_paths, find_experiment
     from fog_sim.runs.pool import RunPool
     from fog_sim.runs.runner import Runner
     from fog_sim.runs.store import PACKAGES, RunStore, cache_folder, package_folders
 
-    chosen = [experiment(name) for name in names]
-    settings = ExperimentSettings(quick=quick, seeds=seeds, say=session.out.note, live=partial(_on_a_fleet, session) if live else None)
-    for one in chosen:
-        one.check(settings)
+    experiments = [find_experiment(name) for name in names]
+    settings = ExperimentSettings(quick=quick, seeds=seeds, log=session.out.note, run_live=partial(_run_on_local_fleet, session) if live else None)
+    for selected in experiments:
+        selected.check_settings(settings)
     if gif:
-        _check_gif(chosen)
+        _check_gif_option(experiments)
     flags = {"--quick": quick, "--gif": gif, f"--seeds {seeds}": seeds, "--live": live, f"--parallel {parallel}": parallel > 1}
-    typed = " ".join(["fogctl paper run", *names, *(flag for flag, given in flags.items() if given)])
+    command_line = " ".join(["fogctl paper run", *names, *(flag for flag, is_set in flags.items() if is_set)])
     folder = out or cache_folder("paper")
     try:
-        store = RunStore(folder / ".runs", data_places(settings.env), package_folders((*PACKAGES, "fog_lab")))
+        store = RunStore(folder / ".runs", data_paths(settings.env), package_folders((*PACKAGES, "fog_lab")))
     except OSError as error:
         raise ConfigError(f"results cannot be kept in {folder}: {error.strerror}; name another folder with --out") from None
     reports: list[dict[str, Any]] = []
-    with stoppable(), closing(RunPool(parallel)) if parallel > 1 else nullcontext() as pool:
+    with interrupt_on_signals(), closing(RunPool(parallel)) if parallel > 1 else nullcontext() as pool:
         settings = replace(settings, runner=Runner(store, pool, fresh))
-        for one in chosen:
-            outcome, data = _perform(session, one, settings, typed, folder)
-            lines = _report(session, one, outcome, data, out or (Path(one.name) if one.pictures or (gif and one.animated) else None), gif)
+        for selected in experiments:
+            outcome, data = _run_experiment(session, selected, settings, command_line, folder)
+            lines = _render_report(
+                session,
+                selected,
+                outcome,
+                data,
+                out or (Path(selected.name) if selected.always_writes_plots or (gif and selected.has_animations) else None),
+                gif,
+            )
             if not session.out.json:
                 session.out.result(data, ["", *lines] if reports else lines)
             reports.append(data)
@@ -102,83 +115,89 @@ def run(
     store.discard(settings.runner.finished)
 
 
-def _check_gif(chosen: list[Experiment]) -> None:
+def _check_gif_option(experiments: list[Experiment]) -> None:
     """ConfigError before anything runs."""
     from fog_lab.papers import EXPERIMENTS
     from fog_learning.research.environments.animation.files import check_format
 
-    if not any(one.animated for one in chosen):
-        animated = ", ".join(name for name, one in EXPERIMENTS.items() if one.animated)
-        raise ConfigError(f"--gif: {chosen[0].name} has no animation; experiments with one: {animated}")
+    if not any(experiment.has_animations for experiment in experiments):
+        animated = ", ".join(name for name, experiment in EXPERIMENTS.items() if experiment.has_animations)
+        raise ConfigError(f"--gif: {experiments[0].name} has no animation; experiments with one: {animated}")
     check_format(".gif")
 
 
-def _perform(session: Session, one: Experiment, settings: ExperimentSettings, typed: str, folder: Path) -> tuple[Outcome, dict[str, Any]]:
+def _run_experiment(
+    session: Session, experiment: Experiment, settings: ExperimentSettings, command_line: str, folder: Path
+) -> tuple[ExperimentOutcome, dict[str, Any]]:
     """Run one experiment; (its outcome, its report as JSON). If it is stopped or fails, its finished runs are written to `folder`."""
     from fog_lab.papers import report
 
     runner = settings.runner
-    began, earlier = time.monotonic(), len(runner.finished)
+    started_at, earlier_run_count = time.monotonic(), len(runner.finished)
     try:
         with ProgressView() as view:
-            runner.on_progress = partial(_show, view, one.name)
-            outcome = one.run(settings)
+            runner.on_progress = partial(_show_progress, view, experiment.name)
+            outcome = experiment.run(settings)
     except BaseException as error:
-        if runs := list(runner.finished.values())[earlier:]:
-            file = report.write_partial(folder, one, typed, runs)
-            kept = f"the finished runs ({len(runs)}) are in {file}; the same command resumes from them, unless it has --fresh"
+        if runs := list(runner.finished.values())[earlier_run_count:]:
+            file = report.write_partial(folder, experiment, command_line, runs)
+            resume_hint = f"the finished runs ({len(runs)}) are in {file}; the same command resumes from them, unless it has --fresh"
             if isinstance(error, KeyboardInterrupt):
-                raise KeyboardInterrupt(kept) from None
-            session.out.note(kept)
+                raise KeyboardInterrupt(resume_hint) from None
+            session.out.note(resume_hint)
         raise
-    report.partial_file(folder, one).unlink(missing_ok=True)
-    date, runs = time.strftime("%Y-%m-%d", time.gmtime()), list(runner.finished.values())[earlier:]
-    return outcome, report.as_json(one, outcome, quick=settings.quick, took_s=time.monotonic() - began, command=typed, date=date, runs=runs)
+    report.partial_file(folder, experiment).unlink(missing_ok=True)
+    date, runs = time.strftime("%Y-%m-%d", time.gmtime()), list(runner.finished.values())[earlier_run_count:]
+    return outcome, report.as_json(
+        experiment, outcome, quick=settings.quick, took_s=time.monotonic() - started_at, command=command_line, date=date, runs=runs
+    )
 
 
-def _show(view: ProgressView, name: str, runs: RunsProgress) -> None:
-    count = f"{runs.finished} of {runs.total} runs" + (f", {runs.reused} from before" if runs.reused else "")
-    running = "".join(label for label, _ in runs.running[:1]) + (f" and {len(runs.running) - 1} more" if len(runs.running) > 1 else "")
-    view.show(f"{name}, {runs.title}" if runs.title else name, runs.fraction, count, running)
+def _show_progress(view: ProgressView, name: str, progress: RunsProgress) -> None:
+    count = f"{progress.finished} of {progress.total} runs" + (f", {progress.reused} from before" if progress.reused else "")
+    running = "".join(label for label, _ in progress.running[:1]) + (f" and {len(progress.running) - 1} more" if len(progress.running) > 1 else "")
+    view.show(f"{name}, {progress.title}" if progress.title else name, progress.fraction, count, running)
 
 
-def _report(session: Session, one: Experiment, outcome: Outcome, data: dict[str, Any], out: Path | None, gif: bool) -> list[str]:
+def _render_report(
+    session: Session, experiment: Experiment, outcome: ExperimentOutcome, data: dict[str, Any], out: Path | None, gif: bool
+) -> list[str]:
     """The report as lines for a person. With `out` its files are written there, and added to `data`."""
     from fog_lab.papers import report
 
     lines = [
-        f"{one.name}: {data['title']} ({data['source']})",
+        f"{experiment.name}: {data['title']} ({data['source']})",
         "",
-        *whole_table(("row", "column", "paper", "ours", "unit", "note"), report.row_cells(outcome.rows)),
+        *format_full_table(("row", "column", "paper", "ours", "unit", "note"), report.row_cells(outcome.rows)),
     ]
     for table in outcome.tables:
-        lines += ["", table.title, *whole_table(table.columns, table.rows)]
+        lines += ["", table.title, *format_full_table(table.columns, table.rows)]
     lines += ["", "setting: " + ", ".join(f"{key} {value}" for key, value in outcome.setting.items())]
     for title, sentences in (("findings", outcome.findings), ("simulated", outcome.simulated), ("assumptions", outcome.assumptions)):
         lines += ["", title, *(f"- {sentence}" for sentence in sentences)] if sentences else []
     if out is not None:
-        files, why = report.write(out, one, outcome, data, gif)
+        files, no_plots_reason = report.write_report(out, experiment, outcome, data, gif)
         data["files"] = [str(file) for file in files]
         lines += ["", *(f"wrote {file}" for file in files)]
-        if why:
-            data["no_plots"] = why
-            session.out.note(why)
+        if no_plots_reason:
+            data["no_plots"] = no_plots_reason
+            session.out.note(no_plots_reason)
     return lines
 
 
-def _on_a_fleet(session: Session, spec: dict[str, Any], agents: int, sites: int) -> dict[str, Any]:
+def _run_on_local_fleet(session: Session, spec: dict[str, Any], agents: int, sites: int) -> dict[str, Any]:
     """Run a job on a local fleet; returns its STATUS at the end, with `broker_bytes` and `stray_bytes` as in `fogctl demo --json`. JobFailed with
     the job's reason."""
-    from fogctl.watching import follow
+    from fogctl.watching import follow_job
     from foglearn.fleet.local_fleet import LocalFleet
 
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-live-") as folder,
         LocalFleet(Path(folder), agents, sites=sites) as fleet,
-        fleet.patient_client(session.out.note) as client,
+        fleet.client_without_timeout(session.out.note) as client,
     ):
         fleet.wait_for_nodes(client, agents + 1, math.inf, session.out.note)
-        status = follow(client, client.ask(SubmitJob(spec)).job, session.out)
-        checked_end(status)
-        passed = {name: dict(tap.bytes) for name, tap in fleet.taps.items()}
-        return {**shown(status), "broker_bytes": passed, "stray_bytes": sum(tap.strays for tap in fleet.taps.values())}
+        status = follow_job(client, client.ask(SubmitJob(spec)).job, session.out)
+        require_finished(status)
+        broker_bytes = {name: dict(tap.bytes) for name, tap in fleet.traffic_counters.items()}
+        return {**reply_to_json(status), "broker_bytes": broker_bytes, "stray_bytes": sum(tap.stray_bytes for tap in fleet.traffic_counters.values())}

@@ -11,7 +11,7 @@ import typer
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
-from fogctl.commands.v1_result_options import ModelOption, ScaleOption, TrainedOnOption, supplied
+from fogctl.commands.v1_result_options import ModelOption, ScaleOption, TrainedOnOption, parse_v1_options
 from fogctl.session import Session
 from fogctl.show.answers import answer_lines
 
@@ -50,10 +50,10 @@ def predict(
     format: FormatOption = None,
 ) -> None:
     """Run the model of a finished job on the samples in a file, on this machine."""
-    from fog_learning.serving.results.result_file import learner_card
+    from fog_learning.serving.results.result_file import read_learner_card
 
     path = result.expanduser()
-    card = None if path.suffix == ".onnx" else learner_card(path)
+    card = None if path.suffix == ".onnx" else read_learner_card(path)
     if card is not None and project is None and not allow_model:
         raise ConfigError(
             f"{result} is the result of a Learner, and only your code knows how a file becomes its inputs; give its folder with --project. "
@@ -64,30 +64,34 @@ def predict(
     if card is not None or path.suffix == ".onnx":
         if node or trained_on or scale or model:
             raise ConfigError("--node, --trained-on, --scale and --model do not apply to a Learner's result or an ONNX file; leave them out")
-        found = _as_served(path, card, project, allow_model or (), files, format or ())
+        predictions = _predict_as_served(path, card, project, allow_model or (), files, format or ())
     else:
         if find_spec("torch") is None:
             raise ConfigError("running a model needs torch: pip install 'foglearn[torch]'")
-        from fogctl.prediction.answers import answers
-        from fogctl.prediction.request_rows import table_format, with_input
+        from fogctl.prediction.answers import predict_from_result
+        from fogctl.prediction.request_rows import parse_table_format, predict_with_stdin
 
-        given = supplied(trained_on, scale, model)
-        found = with_input(files, lambda words: answers(path, words, node, allow_model or (), given, table_format(format or ())))
-    for note in found["notes"]:
+        v1_metadata = parse_v1_options(trained_on, scale, model)
+        predictions = predict_with_stdin(
+            files, lambda file_args: predict_from_result(path, file_args, node, allow_model or (), v1_metadata, parse_table_format(format or ()))
+        )
+    for note in predictions["notes"]:
         session.out.note(note)
-    session.out.result(found, answer_lines(found))
+    session.out.result(predictions, answer_lines(predictions))
 
 
-def _as_served(
+def _predict_as_served(
     path: Path, card: ModelCard | None, project: Path | None, allow_models: Sequence[str], files: Sequence[str], format: Sequence[str]
 ) -> dict[str, Any]:
     """The data of --json, from the model as a node would serve it. card: of a Learner's result; None for an ONNX file."""
-    from fogctl.prediction.local_model import learner_model, onnx_model
-    from fogctl.prediction.request_rows import table_format, with_input
+    from fogctl.prediction.local_model import load_learner_model, load_onnx_model
+    from fogctl.prediction.request_rows import parse_table_format, predict_with_stdin
     from fogctl.prediction.served_answers import served_answers
 
-    local = onnx_model(path) if card is None else learner_model(path, card, project and project.expanduser(), allow_models)
-    about = {"result": str(path), "file": " ".join(files)}
-    found = with_input(files, lambda words: about | served_answers(local, words, "", 0.0, table_format(format)))
-    found["notes"][:0] = local.notes
-    return {key: value for key, value in found.items() if key not in ("model", "version", "nodes", "id")}
+    local_model = load_onnx_model(path) if card is None else load_learner_model(path, card, project and project.expanduser(), allow_models)
+    source_info = {"result": str(path), "file": " ".join(files)}
+    predictions = predict_with_stdin(
+        files, lambda file_args: source_info | served_answers(local_model, file_args, "", 0.0, parse_table_format(format))
+    )
+    predictions["notes"][:0] = local_model.notes
+    return {key: value for key, value in predictions.items() if key not in ("model", "version", "nodes", "id")}

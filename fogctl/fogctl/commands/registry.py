@@ -8,17 +8,17 @@ from typing import Annotated, Any, get_args
 
 import typer
 
-from fog_common.config import assignment
+from fog_common.config import parse_assignment
 from fog_common.errors import ConfigError
 from fog_common.wire.api.requests import ListModels, ReadModel, RemoveModel
 from fog_common.wire.serving.deployment import Precision
 from fog_common.wire.text import printable
-from fogctl.commands.exporting import VERB, export
+from fogctl.commands.exporting import COMMAND_NAME, export
 from fogctl.commands.key import KeyOption, key_
-from fogctl.commands.v1_result_options import ModelOption, ScaleOption, TrainedOnOption, supplied
+from fogctl.commands.v1_result_options import ModelOption, ScaleOption, TrainedOnOption, parse_v1_options
 from fogctl.completion import model_names, node_names
 from fogctl.session import Session, command
-from fogctl.show.versions import COLUMNS, version_cells, version_lines
+from fogctl.show.versions import VERSION_COLUMNS, version_cells, version_lines
 
 app = typer.Typer(no_args_is_help=True, help="Manage the versions of trained models in the registry. For architectures, see `fogctl models`.")
 ModelArgument = Annotated[str, typer.Argument(metavar="MODEL", help="NAME:N, NAME:TAG, or NAME for the latest version.", autocompletion=model_names)]
@@ -86,7 +86,7 @@ def push(
     from foglearn.declaration import Declaration
 
     file = file.expanduser()
-    declaration = Declaration(_keys("--image", image), _keys("--sound", sound), _classes(classes))
+    declaration = Declaration(_parse_key_values("--image", image), _parse_key_values("--sound", sound), _parse_classes(classes))
     declaration.check_file(file)
     if (trained_on or scale or model) and (module or file.suffix != ".safetensors"):
         raise ConfigError("--trained-on, --scale and --model describe a .safetensors file of format version 1; leave them out")
@@ -97,19 +97,19 @@ def push(
         return
     if factory or key or unsigned or file.suffix == ".py":
         raise ConfigError("code is pushed as `fogctl model push --module FILE.py --factory NAME`; other files take no --factory, --key or --unsigned")
-    if weights or (not (trained_on or scale or model) and registry.is_base(file)):
+    if weights or (not (trained_on or scale or model) and registry.is_plain_weights(file)):
         _push_weights(session, file, registry.model_name(file, name))
         return
-    source = registry.model_source(file, supplied(trained_on, scale, model) if file.suffix == ".safetensors" else None, session.out.note)
-    name, source = registry.model_name(file, name), declaration.written(file, source)
+    source = registry.model_source(file, parse_v1_options(trained_on, scale, model) if file.suffix == ".safetensors" else None, session.out.note)
+    name, source = registry.model_name(file, name), declaration.apply_to(file, source)
     with session.client() as client:
-        body = registry.push_model(client, name, source, lambda: session.out.note(f"the coordinator is checking {file.name}"))
-        body = declaration.confirmed(client, body)
-    notes = [printable(text, 500) for text in body.notes or ()]
-    session.out.result(body, [f"{file.name} is {body.model}{' already' if body.repeated else ''}", *notes])
+        reply = registry.push_model(client, name, source, lambda: session.out.note(f"the coordinator is checking {file.name}"))
+        reply = declaration.note_if_ignored(client, reply)
+    notes = [printable(text, 500) for text in reply.notes or ()]
+    session.out.result(reply, [f"{file.name} is {reply.model}{' already' if reply.repeated else ''}", *notes])
 
 
-def _keys(option: str, settings: list[str] | None) -> dict[str, Any] | None:
+def _parse_key_values(option: str, settings: list[str] | None) -> dict[str, Any] | None:
     """The keys of a repeated KEY=VALUE. A list needs no brackets, which a shell may take for a pattern."""
     if not settings:
         return None
@@ -120,27 +120,29 @@ def _keys(option: str, settings: list[str] | None) -> dict[str, Any] | None:
             raise ConfigError(f"{option}: give one KEY=VALUE at a time, as in {option} {key}=… {option} …")
         if not value:
             raise ConfigError(f"{option}: expected KEY=VALUE, got {printable(setting, 60)!r}; `fogctl docs photos-and-sound` lists the keys")
-        keys[key] = assignment(f"{key}=[{value.strip('[]()')}]" if "," in value else setting, option)[1]
+        keys[key] = parse_assignment(f"{key}=[{value.strip('[]()')}]" if "," in value else setting, option)[1]
     return keys
 
 
-def _classes(text: str) -> list[str] | dict[str, list[str]] | None:
+def _parse_classes(text: str) -> list[str] | dict[str, list[str]] | None:
     if not text:
         return None
-    names_output = "=" in text.partition(",")[0]
-    output, _, listed = text.partition("=") if names_output else ("", "", text)
-    names = [name.strip() for name in listed.split(",")]
+    has_output_name = "=" in text.partition(",")[0]
+    output, _, class_list = text.partition("=") if has_output_name else ("", "", text)
+    names = [name.strip() for name in class_list.split(",")]
     return {output: names} if output else names
 
 
 def _push_weights(session: Session, file: Path, name: str) -> None:
-    from foglearn.registry import check_base, push_weights
+    from foglearn.registry import check_weights_file, push_weights
 
-    check_base(file)
+    check_weights_file(file)
     with session.client() as client:
-        body = push_weights(client, name, file)
-    again = " already" if body.repeated else ""
-    session.out.result(body, [f"{file.name} is {body.model}{again}, as weights without a model; use it in a job with `weights: {body.model}`"])
+        reply = push_weights(client, name, file)
+    repeated_remark = " already" if reply.repeated else ""
+    session.out.result(
+        reply, [f"{file.name} is {reply.model}{repeated_remark}, as weights without a model; use it in a job with `weights: {reply.model}`"]
+    )
 
 
 def _push_module(session: Session, file: Path, name: str, factory: str, key: Path | None, unsigned: bool) -> None:
@@ -151,13 +153,13 @@ def _push_module(session: Session, file: Path, name: str, factory: str, key: Pat
         key = key_path(session.settings().signing_key)
     module, source = signed_module(file, name, factory, key, unsigned)
     with session.client() as client:
-        body = push_module(client, module, source)
+        reply = push_module(client, module, source)
     lines = [
-        f"{file.name} is {body.model}{' already' if body.repeated else ''}; use it in a job with `model: {{module: {body.model}}}`",
+        f"{file.name} is {reply.model}{' already' if reply.repeated else ''}; use it in a job with `model: {{module: {reply.model}}}`",
         f"it runs on the nodes that list this under policy.modules.{'digests' if unsigned else 'keys'}:",
         module.key or module.file.digest,
     ]
-    session.out.result(body, lines)
+    session.out.result(reply, lines)
 
 
 @command(app, "list")
@@ -166,22 +168,22 @@ def list_(
     name: Annotated[str, typer.Argument(metavar="[NAME]", help="List only the versions of this model.", autocompletion=model_names)] = "",
 ) -> None:
     """List all versions, newest first for each model."""
-    body = session.ask(ListModels(name))
-    empty = "no versions: a finished job adds one, or `fogctl model push FILE`"
-    session.out.table(body, COLUMNS, [*map(version_cells, body.versions)], empty, ("digest", "size", "exports", "from"))
+    reply = session.ask(ListModels(name))
+    empty_text = "no versions: a finished job adds one, or `fogctl model push FILE`"
+    session.out.table(reply, VERSION_COLUMNS, [*map(version_cells, reply.versions)], empty_text, ("digest", "size", "exports", "from"))
 
 
 @command(app, "show")
 def show(session: Session, model: ModelArgument) -> None:
     """Show a version's origin, its exports, and where it is deployed."""
-    body = session.ask(ReadModel(model))
-    session.out.result(body, version_lines(body))
+    reply = session.ask(ReadModel(model))
+    session.out.result(reply, version_lines(reply))
 
 
 command(app, "pull")(pull)
 command(app, "push")(push)
 command(app, "key", connects=False)(key_)
-command(app, VERB)(export)
+command(app, COMMAND_NAME)(export)
 
 
 @command(app, "tag")
@@ -195,9 +197,9 @@ def tag_(
     from foglearn.registry import set_tag
 
     with session.client() as client:
-        body = set_tag(client, model, tag, remove)
-    tags = f"is tagged {', '.join(body.tags)}" if body.tags else "has no tag"
-    session.out.result(body, [f"{body.model} {tags}" + (f"; {tag} was on {body.moved_from}" if body.moved_from else "")])
+        reply = set_tag(client, model, tag, remove)
+    tags = f"is tagged {', '.join(reply.tags)}" if reply.tags else "has no tag"
+    session.out.result(reply, [f"{reply.model} {tags}" + (f"; {tag} was on {reply.moved_from}" if reply.moved_from else "")])
 
 
 @command(app, "rm")
@@ -209,5 +211,5 @@ def remove_(
     """Delete a version and its exports, unless it is tagged or still in use."""
     if not yes and not session.out.json and sys.stdin.isatty():
         typer.confirm(f"Delete {model} from the registry?", abort=True, err=True)
-    body = session.ask(RemoveModel(model))
-    session.out.result(body, [f"{body.model} is removed"])
+    reply = session.ask(RemoveModel(model))
+    session.out.result(reply, [f"{reply.model} is removed"])

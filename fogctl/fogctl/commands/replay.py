@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from fog_common.errors import ConfigError
-from fogctl.jobfile import AllowOption
+from fogctl.jobfile import AllowModelOption
 from fogctl.session import Session
 
 
@@ -21,11 +21,11 @@ def replay(
     ] = None,
     episodes: Annotated[int, typer.Option("--episodes", min=1, max=1024, metavar="K", help="Number of episodes. Each uses the next seed.")] = 100,
     seed: Annotated[int, typer.Option("--seed", min=0, max=2**31 - 1025, help="Seed of the first episode.")] = 0,
-    allow_model: AllowOption = None,
+    allow_model: AllowModelOption = None,
 ) -> None:
     """Run new episodes on this machine with the policies that a multi-agent job has trained."""
     if find_spec("torch") is None:
         raise ConfigError("the agents need torch to act: pip install 'foglearn[torch]'")
-    from fogctl.marl_replay import replayed
+    from fogctl.marl_replay import replay_episodes
 
-    session.out.result(*replayed(result.expanduser(), range(seed, seed + episodes), out and out.expanduser(), allow_model or ()))
+    session.out.result(*replay_episodes(result.expanduser(), range(seed, seed + episodes), out and out.expanduser(), allow_model or ()))

@@ -10,27 +10,27 @@ import typer
 
 from fog_common import config
 from fog_common.errors import ConfigError, JobFailed, TimedOut
-from fog_common.wire.api.requests import ReadRollout, StartRollout, SteerRollout
-from fog_common.wire.api.rollouts import SETTLED, LabelGate, RolloutPolicy, RolloutStatus
+from fog_common.wire.api.requests import ControlRollout, ReadRollout, StartRollout
+from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES, LabelGate, RolloutPolicy, RolloutStatus
 from fog_common.wire.serving.deployment import Precision
 from fogctl.completion import job_names
 from fogctl.session import Session
-from fogctl.show.layout import wrapped
-from fogctl.show.output import Output, listing, screen_width
+from fogctl.show.layout import wrap_line
+from fogctl.show.output import Output, format_table, screen_width
 from foglearn import job_polling
-from foglearn.job_polling import Asks, brief
+from foglearn.job_polling import RequestClient, brief_status
 
 EPILOG: Final = "Exit codes: 0 done, 1 rolled back automatically or incomplete, 5 still in progress (for example, too few requests)."
-USUAL: Final = RolloutPolicy()
-NOTE_S: Final = 2.0
+DEFAULT_POLICY: Final = RolloutPolicy()
+PROGRESS_INTERVAL_S: Final = 2.0
 """Time between two notes on one phase."""
-MOST_NODES: Final = 10
+MAX_LAGGING_NODES_SHOWN: Final = 10
 """Nodes that are behind and get a line."""
 
 
-def _gate(metavar: str, text: str, usual: float, **limits: Any) -> Any:
-    shown = f"{usual * 100:g}%" if metavar == "N%" else f"{usual:g}"
-    return typer.Option(metavar=metavar, help=f"{text} (default: {shown}).", rich_help_panel="Canary and gates", **limits)
+def _gate_option(metavar: str, text: str, default: float, **limits: Any) -> Any:
+    default_text = f"{default * 100:g}%" if metavar == "N%" else f"{default:g}"
+    return typer.Option(metavar=metavar, help=f"{text} (default: {default_text}).", rich_help_panel="Canary and gates", **limits)
 
 
 def rollout(
@@ -38,16 +38,22 @@ def rollout(
     model: Annotated[str, typer.Argument(metavar="NAME[:N|:TAG]", help="With a version, roll it out. Without one, show the last rollout.")] = "",
     job: Annotated[str, typer.Option("--job", metavar="JOB", help="Name the serving job instead of the model.", autocompletion=job_names)] = "",
     canary: Annotated[
-        str | None, _gate("N%", "Share of the nodes that try it first, at least one; 0% skips canaries and gates", USUAL.canary)
+        str | None, _gate_option("N%", "Share of the nodes that try it first, at least one; 0% skips canaries and gates", DEFAULT_POLICY.canary)
     ] = None,
-    min_requests: Annotated[int | None, _gate("N", "Shadowed requests needed before the gates decide", USUAL.min_requests, min=1)] = None,
-    min_agreement: Annotated[str | None, _gate("N%", "Share of the answers that must agree with the old version", USUAL.min_agreement)] = None,
+    min_requests: Annotated[
+        int | None, _gate_option("N", "Shadowed requests needed before the gates decide", DEFAULT_POLICY.min_requests, min=1)
+    ] = None,
+    min_agreement: Annotated[
+        str | None, _gate_option("N%", "Share of the answers that must agree with the old version", DEFAULT_POLICY.min_agreement)
+    ] = None,
     max_slowdown: Annotated[
-        float | None, _gate("FACTOR", "Highest ratio of the new version's p95 latency to the old one's", USUAL.max_slowdown, min=0.01)
+        float | None, _gate_option("FACTOR", "Highest ratio of the new version's p95 latency to the old one's", DEFAULT_POLICY.max_slowdown, min=0.01)
     ] = None,
-    max_more_errors: Annotated[str | None, _gate("N%", "Largest increase of the error rate over the old version", USUAL.max_more_errors)] = None,
+    max_more_errors: Annotated[
+        str | None, _gate_option("N%", "Largest increase of the error rate over the old version", DEFAULT_POLICY.max_more_errors)
+    ] = None,
     load_timeout: Annotated[
-        float | None, _gate("SECONDS", "Time allowed for a node to fetch and load the new version", USUAL.load_timeout_s, min=1)
+        float | None, _gate_option("SECONDS", "Time allowed for a node to fetch and load the new version", DEFAULT_POLICY.load_timeout_s, min=1)
     ] = None,
     breaking: Annotated[
         bool, typer.Option("--breaking", help="Allow different inputs, outputs or classes. Canaries cannot compare such versions.")
@@ -68,57 +74,59 @@ def rollout(
         ),
     ] = "agreement",
     min_labels: Annotated[
-        int | None, _gate("N", "With --gate labels, held-out labels needed before it decides", LabelGate().min_labels, min=5)
+        int | None, _gate_option("N", "With --gate labels, held-out labels needed before it decides", LabelGate().min_labels, min=5)
     ] = None,
-    significance: Annotated[str | None, _gate("N%", "With --gate labels, the level of the sign test", LabelGate().significance)] = None,
+    significance: Annotated[str | None, _gate_option("N%", "With --gate labels, the level of the sign test", LabelGate().significance)] = None,
 ) -> None:
     """Replace a served version, first on canary nodes and then on all, or roll back."""
     from foglearn.exporting import ensure_export
 
     options = {
-        "canary": _ratio("--canary", "0" if breaking and canary is None else canary),
+        "canary": _parse_percent("--canary", "0" if breaking and canary is None else canary),
         "min_requests": min_requests,
-        "min_agreement": _ratio("--min-agreement", min_agreement),
+        "min_agreement": _parse_percent("--min-agreement", min_agreement),
         "max_slowdown": max_slowdown,
-        "max_more_errors": _ratio("--max-more-errors", max_more_errors),
+        "max_more_errors": _parse_percent("--max-more-errors", max_more_errors),
         "load_timeout_s": load_timeout,
         "breaking": breaking or None,
     }
-    policy = _with_gate(gate, _given(options), _given({"min_labels": min_labels, "significance": _ratio("--significance", significance)}))
+    policy = _with_gate(
+        gate, _without_none(options), _without_none({"min_labels": min_labels, "significance": _parse_percent("--significance", significance)})
+    )
     config.convert(policy, RolloutPolicy)
-    name, starts, _ = model.partition(":")
-    if (changes := bool(starts) + promote + abort + rollback) > 1:
+    name, has_version, _ = model.partition(":")
+    if (action_count := bool(has_version) + promote + abort + rollback) > 1:
         raise ConfigError(f"give only one of {name or 'NAME'}:N, --promote, --abort and --rollback; the last three take the name without a version")
-    if policy and not starts:
+    if policy and not has_version:
         raise ConfigError(f"name the version to roll out: {name or 'NAME'}:N or {name or 'NAME'}:latest")
     with session.client(watching=True) as client:
         status = client.ask(ReadRollout(job, name))
-        if starts:
-            if (serving := brief(client, status.job).serving) is not None:
+        if has_version:
+            if (serving := brief_status(client, status.job).serving) is not None:
                 ensure_export(client, model, cast(Precision, serving.precision), session.out.note, at_most)
             status = client.ask(StartRollout(status.job, model, policy))
-        elif changes:
-            status = client.ask(SteerRollout(status.job, "promote" if promote else "abort" if abort else "rollback"))
-        if wait or (wait is None and (changes or at_most is not None)):
-            status = _follow(client, status, session.out, at_most)
+        elif action_count:
+            status = client.ask(ControlRollout(status.job, "promote" if promote else "abort" if abort else "rollback"))
+        if wait or (wait is None and (action_count or at_most is not None)):
+            status = _follow_rollout(client, status, session.out, at_most)
             if status.phase == "rolled_back" and (status.not_rolled_back or not (abort or rollback)):
-                raise JobFailed(_sentence(status))
-    session.out.result(status, _lines(status))
+                raise JobFailed(_status_with_advice(status))
+    session.out.result(status, _rollout_status_lines(status))
 
 
-def _given(options: dict[str, Any]) -> dict[str, Any]:
+def _without_none(options: dict[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in options.items() if value is not None}
 
 
-def _with_gate(gate: str, policy: dict[str, Any], labels: dict[str, Any]) -> dict[str, Any]:
+def _with_gate(gate: str, policy: dict[str, Any], label_options: dict[str, Any]) -> dict[str, Any]:
     if gate not in ("agreement", "labels"):
         raise ConfigError(f"--gate: expected agreement or labels, got {gate!r}")
-    if idle := sorted(labels if gate == "agreement" else policy.keys() - {"canary", "load_timeout_s"}):
-        raise ConfigError(f"--{idle[0].replace('_', '-')} does not go with --gate {gate}; leave it out, or choose the other gate")
-    return policy if gate == "agreement" else {"canary": 1.0, **policy, "labels": {**labels, "promote": "auto"}}
+    if inapplicable_keys := sorted(label_options if gate == "agreement" else policy.keys() - {"canary", "load_timeout_s"}):
+        raise ConfigError(f"--{inapplicable_keys[0].replace('_', '-')} does not go with --gate {gate}; leave it out, or choose the other gate")
+    return policy if gate == "agreement" else {"canary": 1.0, **policy, "labels": {**label_options, "promote": "auto"}}
 
 
-def _ratio(option: str, text: str | None) -> float | None:
+def _parse_percent(option: str, text: str | None) -> float | None:
     """'10%' -> 0.1. The sign is required, as 1 could be one node, 1 % or all."""
     if text is None:
         return None
@@ -131,37 +139,43 @@ def _ratio(option: str, text: str | None) -> float | None:
     return percent / 100
 
 
-def _follow(client: Asks, status: RolloutStatus, out: Output, at_most_s: float | None) -> RolloutStatus:
+def _follow_rollout(client: RequestClient, status: RolloutStatus, out: Output, timeout_s: float | None) -> RolloutStatus:
     """The status of the rollout's end. TimedOut after at_most_s; without that, once it waits for something that may never come."""
-    first, noted = status, None
+    initial_status, last_printed = status, None
     try:
-        while status.phase not in (None, *SETTLED):
-            if status.stalled if at_most_s is None else status.now - first.now >= at_most_s:
-                raise TimedOut(_sentence(status))
-            if noted is None or noted.phase != status.phase or (noted.line != status.line and status.now - noted.now >= NOTE_S):
-                noted = status
-                for line in wrapped(status.line, screen_width()):
+        while status.phase not in (None, *ENDED_ROLLOUT_PHASES):
+            if status.stalled if timeout_s is None else status.now - initial_status.now >= timeout_s:
+                raise TimedOut(_status_with_advice(status))
+            if (
+                last_printed is None
+                or last_printed.phase != status.phase
+                or (last_printed.line != status.line and status.now - last_printed.now >= PROGRESS_INTERVAL_S)
+            ):
+                last_printed = status
+                for line in wrap_line(status.line, screen_width()):
                     out.note(line)
             time.sleep(job_polling.POLL_S)
-            status = job_polling.insist(client, ReadRollout(first.job))
-            if status.started_at != first.started_at:
-                raise JobFailed(f"another rollout has followed that of {first.model}:{first.new}; `fogctl job logs {first.job}` shows how it ended")
+            status = job_polling.ask_with_retry(client, ReadRollout(initial_status.job))
+            if status.started_at != initial_status.started_at:
+                raise JobFailed(
+                    f"another rollout has followed that of {initial_status.model}:{initial_status.new}; `fogctl job logs {initial_status.job}` shows how it ended"
+                )
     except KeyboardInterrupt:
-        raise KeyboardInterrupt(f"the rollout continues; `fogctl rollout --job {first.job}` shows it, and --abort undoes it") from None
+        raise KeyboardInterrupt(f"the rollout continues; `fogctl rollout --job {initial_status.job}` shows it, and --abort undoes it") from None
     return status
 
 
-def _sentence(status: RolloutStatus) -> str:
+def _status_with_advice(status: RolloutStatus) -> str:
     return f"{status.line}; {status.advice}" if status.advice else status.line
 
 
-def _lines(status: RolloutStatus) -> list[str]:
+def _rollout_status_lines(status: RolloutStatus) -> list[str]:
     lines = [status.line]
-    if rows := [(each.gate, each.measured, each.needed, "yes" if each.passed else "no") for each in status.gates]:
-        lines += listing(("gate", "measured", "needed", "passed"), rows, indent="  ")
+    if rows := [(gate.gate, gate.measured, gate.needed, "yes" if gate.passed else "no") for gate in status.gates]:
+        lines += format_table(("gate", "measured", "needed", "passed"), rows, indent="  ")
     lines += [f"{status.model}:{version} answers on {count} node{'s' * (count != 1)}" for version, count in status.answering.items()]
-    behind = sorted(status.behind.items(), key=lambda late: not late[1])
-    lines += [f"{node} {why or 'has yet to catch up'}" for node, why in behind[:MOST_NODES]]
-    if len(behind) > MOST_NODES:
-        lines.append(f"{len(behind) - MOST_NODES} more nodes are behind")
+    lagging_nodes = sorted(status.behind.items(), key=lambda entry: not entry[1])
+    lines += [f"{node} {reason or 'has yet to catch up'}" for node, reason in lagging_nodes[:MAX_LAGGING_NODES_SHOWN]]
+    if len(lagging_nodes) > MAX_LAGGING_NODES_SHOWN:
+        lines.append(f"{len(lagging_nodes) - MAX_LAGGING_NODES_SHOWN} more nodes are behind")
     return [*lines, status.advice] if status.advice else lines

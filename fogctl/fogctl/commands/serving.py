@@ -6,12 +6,12 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from fogctl.commands.jobs import AtMost, show_answering
+from fogctl.commands.jobs import AtMostOption, show_serving_progress
 from fogctl.jobfile import SetOption
 from fogctl.serving_job import serving_spec
 from fogctl.session import Session
 
-VERB: Final = "serve"
+COMMAND_NAME: Final = "serve"
 """Also the name of the method whose job file the command writes."""
 
 
@@ -52,9 +52,9 @@ def serve(
     exit_loss: Annotated[
         float | None, typer.Option(metavar="POINTS", help="Percentage points of accuracy that early exits may cost (default: 0.5).")
     ] = None,
-    name: Annotated[str | None, typer.Option("--name", metavar="NAME", help=f"Name of the job (default: {VERB}-NAME).")] = None,
+    name: Annotated[str | None, typer.Option("--name", metavar="NAME", help=f"Name of the job (default: {COMMAND_NAME}-NAME).")] = None,
     sets: SetOption = None,
-    at_most: AtMost = None,
+    at_most: AtMostOption = None,
 ) -> None:
     """Serve a model on nodes until `fogctl job stop` ends the job.
 
@@ -62,7 +62,7 @@ def serve(
     """
     from foglearn.submission import start_serving
 
-    keys: dict[str, Any] = {"cut": cut, "activations": activations, "exits": exits, "exit_loss": exit_loss}
-    spec = serving_spec(model, on or (), precision, name, sets or (), via=via or (), objective=objective, **keys)
+    method_keys: dict[str, Any] = {"cut": cut, "activations": activations, "exits": exits, "exit_loss": exit_loss}
+    spec = serving_spec(model, on or (), precision, name, sets or (), helper_selectors=via or (), objective=objective, **method_keys)
     with session.client() as client:
-        show_answering(session, client, start_serving(client, spec, session.out.note, at_most).job, at_most)
+        show_serving_progress(session, client, start_serving(client, spec, session.out.note, at_most).job, at_most)

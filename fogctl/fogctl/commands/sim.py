@@ -14,34 +14,43 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.privacy.error_bar import metric_names
+from fog_common.privacy.error_bar import names_with_error_bar
 from fog_common.wire.api.jobs import JobStatus
-from fog_common.wire.api.json_form import shown
+from fog_common.wire.api.json_form import reply_to_json
 from fog_learning.job.sections import MAX_NODES
 from fog_learning.training.process.terminal import breakpoints_allowed
-from fogctl.commands.demo import broker_lines, summary
-from fogctl.commands.ui import opened, require_server
-from fogctl.jobfile import AllowOption, NameOption, SetOption, read_spec
+from fogctl.commands.demo import broker_traffic_lines, summary_json
+from fogctl.commands.ui import require_web_packages, start_web_server
+from fogctl.jobfile import AllowModelOption, NameOption, SetOption, read_job_spec
 from fogctl.session import Session
-from fogctl.show.output import aligned, duration, figure_text, label, listing, metric_text, size, write_note
+from fogctl.show.output import (
+    align_columns,
+    format_bytes,
+    format_duration,
+    format_metric,
+    format_metric_value,
+    format_table,
+    metric_label,
+    write_note,
+)
 from fogctl.show.progress import ProgressView
-from fogctl.show.radio import radio_cells, radio_data, radio_lines
-from fogctl.stopping import stoppable
-from foglearn.job_warnings import NewWarnings
+from fogctl.show.radio import radio_cells, radio_json, radio_lines
+from fogctl.stopping import interrupt_on_signals
+from foglearn.job_warnings import WarningDeduplicator
 
 if TYPE_CHECKING:
     from fog_sim.world import Simulation
     from foglearn.simulation import SimSetting
 
 
-class Level(StrEnum):
+class LinkLevel(StrEnum):
     """Unit that a simulated link carries at a time."""
 
     CHUNK = "chunk"
     MESSAGE = "message"
 
 
-LINKS: Final = "wifi"
+DEFAULT_LINKS: Final = "wifi"
 
 
 class SimResult(Struct, frozen=True):
@@ -76,15 +85,15 @@ def sim(
             metavar="NAME|FILE",
             help="Model of the links: lan, wifi, lte, lte-cell, fog, sites, mobile, or a YAML file that describes links and nodes.",
         ),
-    ] = LINKS,
+    ] = DEFAULT_LINKS,
     level: Annotated[
-        Level,
+        LinkLevel,
         typer.Option(
             "--level",
             help="With chunk, messages travel in frames of 256 KiB as in a real fleet. With message, each is one frame, which is faster "
             "for large models on many nodes.",
         ),
-    ] = Level.CHUNK,
+    ] = LinkLevel.CHUNK,
     faults: Annotated[Path | None, typer.Option("--faults", metavar="FILE", help="YAML file with a schedule of faults to inject.")] = None,
     trace: Annotated[Path | None, typer.Option("--trace", metavar="FILE", help="Write the event log to this file, one JSON object per line.")] = None,
     out: Annotated[Path | None, typer.Option("--out", metavar="DIR", help="Write the result to this folder, as `fogctl job result` does.")] = None,
@@ -104,7 +113,7 @@ def sim(
     ] = 1,
     limit: Annotated[float, typer.Option("--limit", min=1, metavar="SECONDS", help="Give up after this many simulated seconds.")] = 86_400.0,
     ui: Annotated[bool, typer.Option("--ui", help="Show the finished run in a browser, until Ctrl-C.")] = False,
-    allow_model: AllowOption = None,
+    allow_model: AllowModelOption = None,
 ) -> None:
     """Simulate a job on modelled machines and links.
 
@@ -119,97 +128,97 @@ def sim(
         raise ConfigError("--out writes the result of one run; leave out --seeds")
     if parallel > 1 and seeds == 1:
         raise ConfigError("--parallel runs seeds side by side, one simulation uses one core; add --seeds K")
-    if local and (faults or trace or links != LINKS or level != Level.CHUNK):
+    if local and (faults or trace or links != DEFAULT_LINKS or level != LinkLevel.CHUNK):
         raise ConfigError("--local has no links, faults or event log; leave it out, or leave out --links, --level, --faults and --trace")
     if ui and (seeds > 1 or local):
         raise ConfigError("--ui shows one run with its links; leave out --seeds and --local")
     if ui:
-        require_server()
+        require_web_packages()
     session.allow_methods()
-    spec = read_spec(job, name=name, sets=sets, flat=not topology)
+    spec = read_job_spec(job, name=name, overrides=sets, flat_fleet=not topology)
     check_folder((out or Path()).expanduser())
     setting = SimSetting(spec, nodes, str(topology or ""), links, level.value, str(faults or ""), seed, limit, tuple(allow_model or ()), local)
     worlds: list[Simulation] = []
-    with stoppable(), ProgressView() as view, open(trace, "w", encoding="utf-8") if trace else contextlib.nullcontext() as file:
-        show = partial(view.show, spec["name"])
+    with interrupt_on_signals(), ProgressView() as view, open(trace, "w", encoding="utf-8") if trace else contextlib.nullcontext() as trace_file:
+        show_progress = partial(view.show, spec["name"])
         with breakpoints_allowed(view.paused):
             results = (
-                [_simulate(setting, show, file, out, worlds.append, lambda text: write_note(f"warning: {text}"))]
+                [_simulate(setting, show_progress, trace_file, out, worlds.append, lambda text: write_note(f"warning: {text}"))]
                 if seeds == 1
-                else _by_seed(setting, tuple(session.methods()), seeds, parallel, show)
+                else _simulate_seeds(setting, tuple(session.methods()), seeds, parallel, show_progress)
             )
-    head = "in one process, without links:" if local else f"simulated, with links {links} at level {level}:"
+    heading = "in one process, without links:" if local else f"simulated, with links {links} at level {level}:"
     if ui:
-        _show_page(session, worlds[0], results[0].data, [head, *results[0].lines])
+        _serve_web_page(session, worlds[0], results[0].data, [heading, *results[0].lines])
     elif seeds == 1:
-        session.out.result(results[0].data, [head, *results[0].lines])
+        session.out.result(results[0].data, [heading, *results[0].lines])
     else:
-        table = listing(list(results[0].cells), [list(result.cells.values()) for result in results], spare=("event log",))
-        for warning in NewWarnings().among(dict.fromkeys(text for result in results for text in result.data.get("warnings", ()))):
+        table = format_table(list(results[0].cells), [list(result.cells.values()) for result in results], optional_columns=("event log",))
+        for warning in WarningDeduplicator().new_in_lines(dict.fromkeys(text for result in results for text in result.data.get("warnings", ()))):
             write_note(f"warning: {warning}")
         problems = [f"problem with seed {seed + k}: {text}" for k, result in enumerate(results) for text in result.data.get("problems", ())]
-        session.out.result({"runs": [result.data for result in results]}, [head, *table, *problems])
+        session.out.result({"runs": [result.data for result in results]}, [heading, *table, *problems])
 
 
-def _show_page(session: Session, world: Simulation, data: dict[str, Any], lines: list[str]) -> None:
+def _serve_web_page(session: Session, world: Simulation, data: dict[str, Any], lines: list[str]) -> None:
     from fog_sim.coordinator import USER
     from fogctl.web.gateway import SimulatedGateway
     from fogctl.web.operations import About
 
-    about = About(world.fleet, USER, simulated=True)
-    with stoppable(), opened(session, SimulatedGateway(world), about) as server, contextlib.suppress(KeyboardInterrupt):
+    server_info = About(world.fleet, USER, simulated=True)
+    with interrupt_on_signals(), start_web_server(session, SimulatedGateway(world), server_info) as server, contextlib.suppress(KeyboardInterrupt):
         session.out.result({**data, "ui_link": server.link}, [*lines, "", "the web page runs until Ctrl-C:", server.link])
         server.wait()
 
 
-def _by_seed(setting: SimSetting, methods: tuple[str, ...], seeds: int, parallel: int, show: Callable[..., None]) -> list[SimResult]:
+def _simulate_seeds(setting: SimSetting, methods: tuple[str, ...], seeds: int, parallel: int, show_progress: Callable[..., None]) -> list[SimResult]:
     from fog_sim.runs.pool import RunPool
     from fog_sim.runs.runner import Runner
 
     settings = [replace(setting, seed=setting.seed + k, spec={**setting.spec, "seed": setting.spec["seed"] + k}) for k in range(seeds)]
     with contextlib.closing(RunPool(parallel)) if parallel > 1 else contextlib.nullcontext() as pool:
         runner = Runner(pool=pool)
-        runner.on_progress = lambda progress: show(progress.fraction, f"{progress.finished} of {progress.total} runs")
-        return runner.results("", [(f"seed {each.seed}", partial(_run, each, methods)) for each in settings])
+        runner.on_progress = lambda progress: show_progress(progress.fraction, f"{progress.finished} of {progress.total} runs")
+        return runner.results("", [(f"seed {seed_setting.seed}", partial(_simulate_one_seed, seed_setting, methods)) for seed_setting in settings])
 
 
-def _run(setting: Any, methods: tuple[str, ...]) -> SimResult:
+def _simulate_one_seed(setting: Any, methods: tuple[str, ...]) -> SimResult:
     """setting: a SimSetting. The runner evaluates these annotations, and that name is not imported at start-up."""
     from fog_learning.core.registry import METHODS
-    from fog_sim.runs.progress import advance
+    from fog_sim.runs.progress import report_progress
 
     METHODS.allow(methods)
-    return _simulate(setting, lambda fraction, *texts: advance(fraction))
+    return _simulate(setting, lambda fraction, *texts: report_progress(fraction))
 
 
 def _simulate(
     setting: SimSetting,
-    show: Callable[..., None],
+    show_progress: Callable[..., None],
     trace: TextIO | None = None,
     out: Path | None = None,
-    keep: Callable[[Simulation], None] = lambda world: None,
+    on_finished: Callable[[Simulation], None] = lambda world: None,
     warn: Callable[[str], None] = lambda text: None,
 ) -> SimResult:
     """Run the job, and write its result to `out`. show: gets the fraction done and texts about it. Errors as of `foglearn.simulate`."""
     from fog_coordinator.state.jobs.job_warnings import warning_lines
     from fogctl.show.contributions import contribution_lines
-    from fogctl.show.result_files import written_lines
+    from fogctl.show.result_files import result_file_lines
     from foglearn.result import write_result
     from foglearn.simulation import run_simulation, simulated_results
 
-    new_warnings = NewWarnings()
+    new_warnings = WarningDeduplicator()
 
-    def progress(world: Simulation, closed: int, rounds: int, ended: bool = False) -> None:
-        if (core := world.coordinator.core) is not None and (entry := core.book.get(setting.spec["name"])) and entry.job.started_at is not None:
-            for warning in new_warnings.among(warning_lines(entry.job)):
+    def on_progress(world: Simulation, closed_rounds: int, rounds: int, ended: bool = False) -> None:
+        if (core := world.coordinator.core) is not None and (entry := core.job_table.get(setting.spec["name"])) and entry.job.started_at is not None:
+            for warning in new_warnings.new_in_lines(warning_lines(entry.job)):
                 warn(warning)
-        simulated = () if setting.local else (f"{duration(world.kernel.now)} simulated",)
-        show(1.0 if ended else min(closed / max(1, rounds), 0.999), f"round {closed} of {rounds}", *simulated)
+        simulated = () if setting.local else (f"{format_duration(world.kernel.now)} simulated",)
+        show_progress(1.0 if ended else min(closed_rounds / max(1, rounds), 0.999), f"round {closed_rounds} of {rounds}", *simulated)
 
-    world, status, real_s = run_simulation(setting, progress, trace, lambda: show(0.0, "the nodes start"))
-    progress(world, status.round, status.rounds, ended=True)
-    keep(world)
-    result = (_local if setting.local else _result)(setting, world, status, real_s)
+    world, status, real_s = run_simulation(setting, on_progress, trace, lambda: show_progress(0.0, "the nodes start"))
+    on_progress(world, status.round, status.rounds, ended=True)
+    on_finished(world)
+    result = (_local_result if setting.local else _simulated_result)(setting, world, status, real_s)
     if status.problems:
         result.data["problems"] = list(status.problems)
         result.lines.extend(f"problem: {problem}" for problem in status.problems)
@@ -217,15 +226,15 @@ def _simulate(
         result.data["warnings"] = list(status.warnings)
     result.lines.extend(_tree_lines(world, status.job))
     if status.contributions:
-        result.data.setdefault("contributions", shown(status.contributions))
+        result.data.setdefault("contributions", reply_to_json(status.contributions))
         result.lines.extend(["", *contribution_lines(status.contributions)])
     if out is not None:
-        bodies, read = simulated_results(world, status.job)
-        result.data["result"] = write_result(bodies[""], read, out.expanduser())
-        result.lines.extend(written_lines(result.data["result"]))
-        for key in filter(str.isdecimal, bodies):
-            best = " (the best round)" if "best" in bodies and bodies["best"].round == int(key) else ""
-            result.lines.append(f"{write_result(bodies[key], read, out.expanduser())['weights']}{best}")
+        replies, read_file = simulated_results(world, status.job)
+        result.data["result"] = write_result(replies[""], read_file, out.expanduser())
+        result.lines.extend(result_file_lines(result.data["result"]))
+        for key in filter(str.isdecimal, replies):
+            best_remark = " (the best round)" if "best" in replies and replies["best"].round == int(key) else ""
+            result.lines.append(f"{write_result(replies[key], read_file, out.expanduser())['weights']}{best_remark}")
     return result
 
 
@@ -235,54 +244,54 @@ def _tree_lines(world: Simulation, job: str) -> list[str]:
     from fog_coordinator.placement.auto_tree import explain_tree
 
     assert world.coordinator.core is not None
-    entry = world.coordinator.core.book[job]
+    entry = world.coordinator.core.job_table[job]
     changes = [line.text for line in entry.log.lines if line.text.startswith(NEW_TREE)]
-    lines = [*changes[-5:], *explain_tree(entry.job, entry.file, world.coordinator.core.registry)]
+    lines = [*changes[-5:], *explain_tree(entry.job, entry.file, world.coordinator.core.node_table)]
     return ["", *lines] if lines else []
 
 
-def _local(setting: SimSetting, world: Simulation, status: JobStatus, real_s: float) -> SimResult:
-    from fogctl.show.classes import class_lines
+def _local_result(setting: SimSetting, world: Simulation, status: JobStatus, real_s: float) -> SimResult:
+    from fogctl.show.classes import class_metric_lines
     from fogctl.show.heat_map import heat_map_lines
-    from fogctl.show.watch import learning_rows
+    from fogctl.show.watch import model_quality_rows
 
-    names = metric_names((figure.name for figure in status.headline), status.metrics)
-    data: dict[str, Any] = {"job": status.job, **{name: status.metrics.get(name) for name in names}}
+    reported_metrics = names_with_error_bar((metric.name for metric in status.headline), status.metrics)
+    data: dict[str, Any] = {"job": status.job, **{name: status.metrics.get(name) for name in reported_metrics}}
     data |= {"rounds": status.round, "nodes": len(world.nodes) - 1, "local": True, "real_s": round(real_s, 3), "job_seed": setting.spec["seed"]}
     data["history"] = [{"round": entry.round, **entry.numbers} for entry in status.history]
-    data |= {"class_metrics": shown(status.class_metrics)} if status.class_metrics else {}
-    rows = [*learning_rows(status, details=False), ("rounds", f"{status.round} of {status.rounds}"), ("real time", duration(real_s))]
-    lines = [*aligned(rows), *heat_map_lines(status.pairs), *class_lines(status.class_metrics)]
+    data |= {"class_metrics": reply_to_json(status.class_metrics)} if status.class_metrics else {}
+    rows = [*model_quality_rows(status, details=False), ("rounds", f"{status.round} of {status.rounds}"), ("real time", format_duration(real_s))]
+    lines = [*align_columns(rows), *heat_map_lines(status.pairs), *class_metric_lines(status.class_metrics)]
     return SimResult(data, lines, {"job seed": str(setting.spec["seed"]), **_learning_cells(status)})
 
 
 def _learning_cells(status: JobStatus) -> dict[str, str]:
-    cells = {label(figure): metric_text(status.metrics, figure) for figure in status.headline}
-    return cells | ({"worst node": figure_text(status.by_node.worst, status.headline[0].unit)} if status.by_node else {})
+    cells = {metric_label(metric): format_metric(status.metrics, metric) for metric in status.headline}
+    return cells | ({"worst node": format_metric_value(status.by_node.worst, status.headline[0].unit)} if status.by_node else {})
 
 
-def _result(setting: SimSetting, world: Simulation, status: JobStatus, real_s: float) -> SimResult:
+def _simulated_result(setting: SimSetting, world: Simulation, status: JobStatus, real_s: float) -> SimResult:
     from fogctl.show.watch import summary_lines
 
     events, digest = world.kernel.events, world.digest.hexdigest()
-    data = summary(status, "simulated", len(world.nodes) - 1)
+    data = summary_json(status, "simulated", len(world.nodes) - 1)
     data |= {"broker_bytes": world.broker.bytes, "simulated": True, "events": events, "real_s": round(real_s, 3), "log_digest": digest}
     data |= {"links": setting.links, "level": setting.level, "seed": setting.seed, "job_seed": setting.spec["seed"]}
-    closing = summary_lines(replace(status, version=""))  # the registry ends with the simulation
+    summary_table = summary_lines(replace(status, version=""))  # the registry ends with the simulation
     radio = world.radio_report(status.job)
     if radio is not None:
-        data["radio"] = radio_data(radio)
-        closing += radio_lines(radio)
+        data["radio"] = radio_json(radio)
+        summary_table += radio_lines(radio)
     if (mobility := world.broker.mobility) is not None:
         data["detour_bytes"] = mobility.detour_bytes
-        closing.append(f"{size(mobility.detour_bytes)} went over the uplinks between nodes out of each other's range")
-    lines = [*closing, *broker_lines(world.broker.bytes), f"{events} events in {real_s:.1f} s of real time; event log {digest}"]
+        summary_table.append(f"{format_bytes(mobility.detour_bytes)} went over the uplinks between nodes out of each other's range")
+    lines = [*summary_table, *broker_traffic_lines(world.broker.bytes), f"{events} events in {real_s:.1f} s of real time; event log {digest}"]
     cells = {
         "seed": str(setting.seed),
         "job seed": str(setting.spec["seed"]),
         **_learning_cells(status),
-        "time": duration(status.wall_s),
-        "bytes": size(status.bytes.total),
+        "time": format_duration(status.wall_s),
+        "bytes": format_bytes(status.bytes.total),
         **({} if radio is None else radio_cells(radio)),
         "event log": digest,
     }

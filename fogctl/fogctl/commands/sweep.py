@@ -12,13 +12,13 @@ import typer
 
 from fog_common import config
 from fog_common.errors import ConfigError, JobFailed
-from fog_common.wire.api.json_form import shown
+from fog_common.wire.api.json_form import reply_to_json
 from fog_learning.job.sections import MAX_NODES
-from fogctl.jobfile import AllowOption, SetOption
+from fogctl.jobfile import AllowModelOption, SetOption
 from fogctl.session import Session
-from fogctl.show.output import duration, figure_text, label, listing, size
+from fogctl.show.output import format_bytes, format_duration, format_metric_value, format_table, metric_label
 from fogctl.show.progress import ProgressView
-from fogctl.stopping import stoppable
+from fogctl.stopping import interrupt_on_signals
 
 if TYPE_CHECKING:
     from foglearn.sweeps import SweepRun
@@ -39,7 +39,7 @@ def sweep(
     topology: Annotated[str, typer.Option(metavar="FILE", help="YAML file that lists the simulated nodes, as in `fogctl sim`.")] = "",
     links: Annotated[str, typer.Option(metavar="NAME|FILE", help="Model of the simulated links, as in `fogctl sim`.")] = "wifi",
     local: Annotated[bool, typer.Option("--local", help="Only train, without simulating links, times and bytes. It is faster.")] = False,
-    allow_model: AllowOption = None,
+    allow_model: AllowModelOption = None,
 ) -> None:
     """Run a job for every combination of some values, and print a table of the results.
 
@@ -47,29 +47,29 @@ def sweep(
     """
     from foglearn import sweeps
 
-    axes = dict(map(_axis, grid or ()))
+    axes = dict(map(_parse_grid_axis, grid or ()))
     if len(axes) < len(grid or ()):
         raise ConfigError("--grid names a key twice; list all its values at once, like train.lr=0.01,0.1")
     if live and (nodes or topology or local or allow_model or links != "wifi"):
         raise ConfigError("--live uses your fleet; leave out --nodes, --topology, --links, --local and --allow-model")
-    changes = dict(config.assignment(text, "--set") for text in sets or ())
-    with stoppable(), ProgressView() as view, warnings.catch_warnings():
+    overrides = dict(config.parse_assignment(text, "--set") for text in sets or ())
+    with interrupt_on_signals(), ProgressView() as view, warnings.catch_warnings():
         warnings.showwarning = lambda message, *_, **__: session.out.note(f"warning: {message}")
 
-        def progress(finished: int, total: int) -> None:
+        def on_progress(finished: int, total: int) -> None:
             view.show(job.stem, finished / total, f"{finished} of {total} runs")
 
         if live:
             session.allow_methods()
-            points = sweeps.grid_points(job, axes, seeds, changes)
+            points = sweeps.grid_points(job, axes, seeds, overrides)
             with session.client() as client:
-                runs = sweeps.sweep_on_fleet(client, points, parallel, fresh, progress)
+                runs = sweeps.sweep_on_fleet(client, points, parallel, fresh, on_progress)
         else:
             runs = sweeps.sweep(
                 job,
                 axes,
                 seeds,
-                changes=changes,
+                changes=overrides,
                 parallel=parallel,
                 fresh=fresh,
                 nodes=nodes,
@@ -78,48 +78,53 @@ def sweep(
                 local=local,
                 allow_models=allow_model or (),
                 methods=session.methods(),
-                progress=progress,
+                progress=on_progress,
             )
     if all(run.error for run in runs):
         raise JobFailed(f"no run has finished; the first: {runs[0].error}")
-    session.out.result({"runs": [shown(run) for run in runs]}, _lines(runs, seeds))
+    session.out.result({"runs": [reply_to_json(run) for run in runs]}, _results_table(runs, seeds))
 
 
-def _axis(text: str) -> tuple[str, list[Any]]:
+def _parse_grid_axis(text: str) -> tuple[str, list[Any]]:
     """The values are read as a YAML list, so each may be a list itself: model.hidden=[32],[64,32]."""
     key, _, values = text.partition("=")
     if not (key and values.strip()):
         raise ConfigError(f"--grid: expected KEY=A,B, like train.lr=0.01,0.1, got {text[:100]!r}")
-    return config.assignment(f"{key}=[{values}]", "--grid")
+    return config.parse_assignment(f"{key}=[{values}]", "--grid")
 
 
-def _lines(runs: list[SweepRun], seeds: int) -> list[str]:
+def _results_table(runs: list[SweepRun], seeds: int) -> list[str]:
     """A row for each combination, with means over its seeds."""
-    figures = list({figure.name: figure for run in runs for figure in run.headline}.values())
+    metrics = list({metric.name: metric for run in runs for metric in run.headline}.values())
     rows, scores = [], {}
-    for at in range(0, len(runs), seeds):
-        finished = [run for run in runs[at : at + seeds] if not run.error]
-        row = {key: _text(value) for key, value in runs[at].values.items()} | {"runs": f"{len(finished)} of {seeds}"}
-        for figure in figures:
-            if values := [run.metrics[figure.name] for run in finished if figure.name in run.metrics]:
-                row[label(figure)] = " ± ".join(figure_text(each, figure.unit) for each in [fmean(values), *([stdev(values)] if values[1:] else [])])
-                if figure is figures[0] and len(values) == seeds:
-                    scores[_named(runs[at])] = fmean(values) * (1 if figure.better == "more" else -1)
+    for start in range(0, len(runs), seeds):
+        finished = [run for run in runs[start : start + seeds] if not run.error]
+        row = {key: _format_value(value) for key, value in runs[start].values.items()} | {"runs": f"{len(finished)} of {seeds}"}
+        for metric in metrics:
+            if values := [run.metrics[metric.name] for run in finished if metric.name in run.metrics]:
+                row[metric_label(metric)] = " ± ".join(
+                    format_metric_value(statistic, metric.unit) for statistic in [fmean(values), *([stdev(values)] if values[1:] else [])]
+                )
+                if metric is metrics[0] and len(values) == seeds:
+                    scores[_combination_text(runs[start])] = fmean(values) * (1 if metric.better == "more" else -1)
         if finished and finished[0].wall_s is not None:
-            row |= {"time": duration(fmean(run.wall_s or 0 for run in finished)), "bytes": size(fmean(run.sent_bytes or 0 for run in finished))}
-        rows.append(row | ({"first job": runs[at].job} if runs[at].job else {}))
+            row |= {
+                "time": format_duration(fmean(run.wall_s or 0 for run in finished)),
+                "bytes": format_bytes(fmean(run.sent_bytes or 0 for run in finished)),
+            }
+        rows.append(row | ({"first job": runs[start].job} if runs[start].job else {}))
     columns = list(dict.fromkeys(name for row in sorted(rows, key=len, reverse=True) for name in row))
-    lines = listing(columns, [[row.get(name, "-") for name in columns] for row in rows])
+    lines = format_table(columns, [[row.get(name, "-") for name in columns] for row in rows])
     if len(scores) > 1:
-        lines += [f"best {label(figures[0])}: {max(scores, key=scores.__getitem__)}"]
+        lines += [f"best {metric_label(metrics[0])}: {max(scores, key=scores.__getitem__)}"]
     if resumed := sum(run.resumed for run in runs):
         lines += [f"{resumed} of {len(runs)} runs are from an earlier sweep; --fresh repeats them"]
-    return lines + [f"failed: {_named(run)} seed={run.seed}: {run.error}" for run in runs if run.error]
+    return lines + [f"failed: {_combination_text(run)} seed={run.seed}: {run.error}" for run in runs if run.error]
 
 
-def _named(run: SweepRun) -> str:
-    return " ".join(f"{key}={_text(value)}" for key, value in run.values.items())
+def _combination_text(run: SweepRun) -> str:
+    return " ".join(f"{key}={_format_value(value)}" for key, value in run.values.items())
 
 
-def _text(value: object) -> str:
+def _format_value(value: object) -> str:
     return value if isinstance(value, str) else json.dumps(value)

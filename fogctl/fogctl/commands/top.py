@@ -10,15 +10,15 @@ import typer
 from msgspec import Struct
 
 from fog_common.errors import Unreachable
-from fog_common.wire.api.fleet import Top, TopJob, TopNode
-from fog_common.wire.api.json_form import shown
+from fog_common.wire.api.fleet import FleetOverview, OverviewJob, OverviewNode
+from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.requests import ReadTop
 from fog_common.wire.api.states import FAILED, OFFLINE, ONLINE, RUNNING, UNKNOWN
 from fogctl.session import Session
-from fogctl.show.layout import PROSE, wrapped
-from fogctl.show.output import label, listing, metric_text, rounds_text, screen_width, size, state_text, visible
+from fogctl.show.layout import MIN_PROSE_WIDTH, wrap_line
+from fogctl.show.output import format_bytes, format_metric, format_table, metric_label, node_state_text, rounds_text, safe_rich_text, screen_width
 from fogctl.show.servers import server_lines
-from fogctl.show.sources import extremes_text
+from fogctl.show.sources import source_gains_text
 from fogctl.show.usage import joules_text
 
 if TYPE_CHECKING:
@@ -27,17 +27,17 @@ if TYPE_CHECKING:
     from foglearn.client import Client
 
 PLANES: Final = ("up", "down", "d2d", "cast")
-_LABELS: Final = {"cast": "broadcast"}
-Rates = dict[str, float | None]
+_PLANE_LABELS: Final = {"cast": "broadcast"}
+ByteRates = dict[str, float | None]
 """plane -> payload bytes/s; None: unknown."""
-BARS: Final = "▁▂▃▄▅▆▇█"
-SPARK: Final = 12
+SPARKLINE_BARS: Final = "▁▂▃▄▅▆▇█"
+SPARKLINE_WIDTH: Final = 12
 """Largest number of rounds of a headline number in a line of bars."""
 NODE_COLUMNS: Final = ("node", "state", "site", "tier", "CPU", "memory", "temp", "battery", "power", "round trip", "link", "jobs")
-NODE_SPARE: Final = ("tier", "link", "round trip", "site", "temp", "battery")
+NODE_OPTIONAL_COLUMNS: Final = ("tier", "link", "round trip", "site", "temp", "battery")
 JOB_COLUMNS: Final = ("job", "state", "round", "result", "trend, low..high", "sending", "energy so far", "budget used")
-JOB_SPARE: Final = ("sending", "energy so far", "budget used")
-STYLES: Final = {OFFLINE: "red", UNKNOWN: "dim", FAILED: "red"}
+JOB_OPTIONAL_COLUMNS: Final = ("sending", "energy so far", "budget used")
+STATE_STYLES: Final = {OFFLINE: "red", UNKNOWN: "dim", FAILED: "red"}
 
 
 def top(
@@ -47,93 +47,96 @@ def top(
 ) -> None:
     """Show nodes, jobs and traffic live, until Ctrl-C."""
     with session.client() as client:
-        first = client.ask(ReadTop())
-        if once or not session.out.live:
-            _wait(client, min(interval, 1.0))
-            screen = with_rates(client.ask(ReadTop()), first)
-            session.out.result(as_json(screen), lines(screen))
+        first_reply = client.ask(ReadTop())
+        if once or not session.out.is_interactive:
+            _pump_for(client, min(interval, 1.0))
+            snapshot = snapshot_with_rates(client.ask(ReadTop()), first_reply)
+            session.out.result(as_json(snapshot), plain_lines(snapshot))
             return
-        _live(client, first, interval)
+        _refresh_until_interrupted(client, first_reply, interval)
 
 
-def _live(client: Client, body: Top, interval: float) -> None:
+def _refresh_until_interrupted(client: Client, reply: FleetOverview, interval: float) -> None:
     from rich.live import Live
 
-    screen, trouble = with_rates(body, None), None
+    snapshot, stale_reason = snapshot_with_rates(reply, None), None
     try:
-        with Live(picture(screen, trouble), screen=True, auto_refresh=False) as live:
+        with Live(render(snapshot, stale_reason), screen=True, auto_refresh=False) as live:
             while True:
-                live.update(picture(screen, trouble), refresh=True)
-                _wait(client, interval)
+                live.update(render(snapshot, stale_reason), refresh=True)
+                _pump_for(client, interval)
                 try:
-                    fresh, trouble = client.ask(ReadTop()), None
+                    new_reply, stale_reason = client.ask(ReadTop()), None
                 except Unreachable as error:  # the coordinator may restart: the last figures stay on the screen
-                    trouble = f"{error}; trying again"
+                    stale_reason = f"{error}; trying again"
                     continue
-                screen, body = with_rates(fresh, body), fresh
+                snapshot, reply = snapshot_with_rates(new_reply, reply), new_reply
     except KeyboardInterrupt:
         return
 
 
-def _wait(client: Client, seconds: float) -> None:
-    until = time.monotonic() + seconds
-    while time.monotonic() < until:
-        client.pump(until)
+def _pump_for(client: Client, seconds: float) -> None:
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
+        client.process_next_event(deadline)
 
 
 # -- figures -------------------------------------------------------------------------------
 
 
-class Screen(Struct, frozen=True):
+class FleetSnapshot(Struct, frozen=True):
     """The fleet and its rates by plane since the last request. rates: of all jobs; of_job: job -> its rates."""
 
-    body: Top
-    rates: Rates
-    of_job: dict[str, Rates]
+    body: FleetOverview
+    rates: ByteRates
+    of_job: dict[str, ByteRates]
 
 
-def with_rates(body: Top, before: Top | None) -> Screen:
+def snapshot_with_rates(reply: FleetOverview, previous_reply: FleetOverview | None) -> FleetSnapshot:
     """The screen of a reply. Rates are unknown without an earlier reply, and for a new job."""
-    old = {job.job: job for job in before.jobs} if before is not None else {}
-    seconds = body.now - before.now if before is not None else 0.0
-    total: Rates = dict.fromkeys(PLANES, None if before is None else 0.0)
-    of_job: dict[str, Rates] = {}
-    for job in body.jobs:
-        past = old.get(job.job)
-        rates: Rates = dict.fromkeys(PLANES)
-        if past is not None and seconds > 0:
-            rates = {plane: max(0, getattr(job.bytes, plane) - getattr(past.bytes, plane)) / seconds for plane in PLANES}
+    previous_jobs = {job.job: job for job in previous_reply.jobs} if previous_reply is not None else {}
+    elapsed_s = reply.now - previous_reply.now if previous_reply is not None else 0.0
+    total: ByteRates = dict.fromkeys(PLANES, None if previous_reply is None else 0.0)
+    rates_by_job: dict[str, ByteRates] = {}
+    for job in reply.jobs:
+        previous_job = previous_jobs.get(job.job)
+        rates: ByteRates = dict.fromkeys(PLANES)
+        if previous_job is not None and elapsed_s > 0:
+            rates = {plane: max(0, getattr(job.bytes, plane) - getattr(previous_job.bytes, plane)) / elapsed_s for plane in PLANES}
             total = {plane: (total[plane] or 0.0) + (rates[plane] or 0.0) for plane in PLANES}
-        of_job[job.job] = rates
-    return Screen(body, total, of_job)
+        rates_by_job[job.job] = rates
+    return FleetSnapshot(reply, total, rates_by_job)
 
 
-def as_json(screen: Screen) -> dict[str, Any]:
+def as_json(snapshot: FleetSnapshot) -> dict[str, Any]:
     """The reply with `rates` of all jobs and of each job."""
-    body = shown(screen.body)
-    jobs = [{**job, "rates": screen.of_job[job["job"]]} for job in body["jobs"]]
-    return {**body, "jobs": jobs, "rates": screen.rates}
+    reply_json = reply_to_json(snapshot.body)
+    jobs = [{**job, "rates": snapshot.of_job[job["job"]]} for job in reply_json["jobs"]]
+    return {**reply_json, "jobs": jobs, "rates": snapshot.rates}
 
 
-def sparkline(values: Sequence[float | None], width: int = SPARK) -> str:
+def sparkline(values: Sequence[float | None], width: int = SPARKLINE_WIDTH) -> str:
     """'▁▅█ 0.5..0.9': the last values as bars, then those of the lowest and the highest bar. A dot stands for an unknown value."""
-    shown = values[-width:]
-    known = [value for value in shown if value is not None]
-    if not known:
+    recent_values = values[-width:]
+    known_values = [value for value in recent_values if value is not None]
+    if not known_values:
         return ""
-    low, span = min(known), max(known) - min(known)
-    bars = "".join("·" if value is None else BARS[round((value - low) / span * (len(BARS) - 1)) if span else len(BARS) // 2] for value in shown)
-    digits = next((digits for digits in range(3, 7) if f"{low:.{digits}g}" != f"{max(known):.{digits}g}"), 3)
-    line = f"{bars} {low:.{digits}g}..{max(known):.{digits}g}"
-    return line if len(line) <= PROSE else sparkline(values, width - 1)  # a longer cell could lose its scale
+    low, span = min(known_values), max(known_values) - min(known_values)
+    bars = "".join(
+        "·" if value is None else SPARKLINE_BARS[round((value - low) / span * (len(SPARKLINE_BARS) - 1)) if span else len(SPARKLINE_BARS) // 2]
+        for value in recent_values
+    )
+    digits = next((digits for digits in range(3, 7) if f"{low:.{digits}g}" != f"{max(known_values):.{digits}g}"), 3)
+    line = f"{bars} {low:.{digits}g}..{max(known_values):.{digits}g}"
+    return line if len(line) <= MIN_PROSE_WIDTH else sparkline(values, width - 1)  # a longer cell could lose its scale
 
 
-def _rate(value: float | None) -> str:
-    return "-" if value is None else f"{size(value)}/s"
+def _format_rate(value: float | None) -> str:
+    return "-" if value is None else f"{format_bytes(value)}/s"
 
 
-def head(screen: Screen) -> list[str]:
-    nodes, jobs = screen.body.nodes, screen.body.jobs
+def header_lines(snapshot: FleetSnapshot) -> list[str]:
+    nodes, jobs = snapshot.body.nodes, snapshot.body.jobs
     watts = [node.power_watts for node in nodes if node.power_watts is not None]
     running = sum(job.state == RUNNING for job in jobs)
     parts = [
@@ -141,89 +144,94 @@ def head(screen: Screen) -> list[str]:
         f"{running} {'job' if running == 1 else 'jobs'} running",
         f"power {sum(watts):.1f} W" if watts else "power unknown",
     ]
-    return ["   ".join(parts), "traffic: " + "   ".join(f"{_LABELS.get(plane, plane)} {_rate(screen.rates[plane])}" for plane in PLANES)]
+    return [
+        "   ".join(parts),
+        "traffic: " + "   ".join(f"{_PLANE_LABELS.get(plane, plane)} {_format_rate(snapshot.rates[plane])}" for plane in PLANES),
+    ]
 
 
-def node_row(node: TopNode) -> tuple[str, ...]:
-    def text(value: float | None, form: str, factor: float = 1.0) -> str:
-        return "-" if value is None else form.format(value * factor)
+def node_row(node: OverviewNode) -> tuple[str, ...]:
+    def format_cell(value: float | None, template: str, factor: float = 1.0) -> str:
+        return "-" if value is None else template.format(value * factor)
 
     return (
         node.node,
-        state_text(node.state, node.draining, node.stopped, node.revoked),
+        node_state_text(node.state, node.draining, node.stopped, node.revoked),
         node.site,
         node.tier,
-        text(node.cpu_ratio, "{:.0f} %", 100),
-        size(node.memory_used_bytes),
-        text(node.temperature_celsius, "{:.0f} °C"),
-        text(node.battery_ratio, "{:.0f} %", 100),
-        text(node.power_watts, "{:.1f} W"),
-        text(node.rtt_seconds, "{:.1f} ms", 1000),
-        _rate(node.bandwidth_bytes_per_second),
+        format_cell(node.cpu_ratio, "{:.0f} %", 100),
+        format_bytes(node.memory_used_bytes),
+        format_cell(node.temperature_celsius, "{:.0f} °C"),
+        format_cell(node.battery_ratio, "{:.0f} %", 100),
+        format_cell(node.power_watts, "{:.1f} W"),
+        format_cell(node.rtt_seconds, "{:.1f} ms", 1000),
+        _format_rate(node.bandwidth_bytes_per_second),
         ", ".join(node.jobs) or "-",
     )
 
 
-def job_row(job: TopJob, rates: Rates) -> tuple[str, ...]:
-    figure = job.headline[0] if job.headline else None
-    values = job.recent.get(figure.name, ()) if figure is not None else ()
-    newest = {name: value for name, recent in job.recent.items() for value in recent if value is not None}
-    known = [rate for rate in rates.values() if rate is not None]
-    spent = max(job.budgets, key=lambda use: use.ratio or 0.0, default=None)
+def job_row(job: OverviewJob, rates: ByteRates) -> tuple[str, ...]:
+    metric = job.headline[0] if job.headline else None
+    values = job.recent.get(metric.name, ()) if metric is not None else ()
+    latest_metrics = {name: value for name, recent in job.recent.items() for value in recent if value is not None}
+    known_rates = [rate for rate in rates.values() if rate is not None]
+    most_used_budget = max(job.budgets, key=lambda budget: budget.ratio or 0.0, default=None)
     energy = job.energy_j
     return (
         job.job,
         job.state.replace("_", " "),
         rounds_text(job),
-        "-" if figure is None or figure.name not in newest else f"{label(figure)} {metric_text(newest, figure)}",
+        "-" if metric is None or metric.name not in latest_metrics else f"{metric_label(metric)} {format_metric(latest_metrics, metric)}",
         sparkline(values),
-        _rate(sum(known) if known else None),
+        _format_rate(sum(known_rates) if known_rates else None),
         "-" if energy.value is None else f"{joules_text(energy.value)} {energy.source}",
-        "-" if spent is None or spent.ratio is None else f"{spent.ratio:.0%} of {spent.budget}",
+        "-" if most_used_budget is None or most_used_budget.ratio is None else f"{most_used_budget.ratio:.0%} of {most_used_budget.budget}",
     )
 
 
-def job_note(job: TopJob) -> str:
+def job_note(job: OverviewJob) -> str:
     """What the job waits for or how it ended, and its best and worst source."""
-    return "; ".join(text for text in (job.line, extremes_text(job.sources, job.headline)) if text)
+    return "; ".join(text for text in (job.line, source_gains_text(job.sources, job.headline)) if text)
 
 
 # -- output --------------------------------------------------------------------------------
 
 
-def lines(screen: Screen) -> list[str]:
+def plain_lines(snapshot: FleetSnapshot) -> list[str]:
     """The screen as plain text."""
-    return [line for line, _ in _styled(screen)]
+    return [line for line, _ in _styled_lines(snapshot)]
 
 
-def picture(screen: Screen, trouble: str | None = None) -> RenderableType:
+def render(snapshot: FleetSnapshot, stale_reason: str | None = None) -> RenderableType:
     """The screen in colour. trouble: why its figures are old."""
     from rich.console import Group
 
-    return Group(*(visible(part, style) for line, style in _styled(screen, trouble) for part in wrapped(line, screen_width())))
+    return Group(*(safe_rich_text(part, style) for line, style in _styled_lines(snapshot, stale_reason) for part in wrap_line(line, screen_width())))
 
 
-def _styled(screen: Screen, trouble: str | None = None) -> Iterator[tuple[str, str]]:
+def _styled_lines(snapshot: FleetSnapshot, stale_reason: str | None = None) -> Iterator[tuple[str, str]]:
     """(line, its style)."""
-    body = screen.body
-    yield from ((line, "bold") for line in head(screen))
-    if trouble:
-        yield trouble, "red"
-    if body.nodes:
-        yield from _by_state(listing(NODE_COLUMNS, [node_row(node) for node in body.nodes], NODE_SPARE), body.nodes)
-    if body.jobs:
-        yield from _by_state(listing(JOB_COLUMNS, [job_row(job, screen.of_job[job.job]) for job in body.jobs], JOB_SPARE), body.jobs)
-    if body.jobs_hidden:
-        yield f"and {body.jobs_hidden} more jobs", "dim"
-    if notes := [f"{job.job}: {text}" for job in body.jobs if (text := job_note(job))]:
+    reply = snapshot.body
+    yield from ((line, "bold") for line in header_lines(snapshot))
+    if stale_reason:
+        yield stale_reason, "red"
+    if reply.nodes:
+        yield from _style_rows_by_state(format_table(NODE_COLUMNS, [node_row(node) for node in reply.nodes], NODE_OPTIONAL_COLUMNS), reply.nodes)
+    if reply.jobs:
+        yield from _style_rows_by_state(
+            format_table(JOB_COLUMNS, [job_row(job, snapshot.of_job[job.job]) for job in reply.jobs], JOB_OPTIONAL_COLUMNS), reply.jobs
+        )
+    if reply.jobs_hidden:
+        yield f"and {reply.jobs_hidden} more jobs", "dim"
+    if notes := [f"{job.job}: {text}" for job in reply.jobs if (text := job_note(job))]:
         yield from ((line, "") for line in ("", *notes))
-    for job in body.jobs:
+    for job in reply.jobs:
         if job.serving is not None and job.serving.nodes:
-            head_line, *rows = server_lines(job.serving)
-            yield from (("", ""), (head_line, "dim"), *((row, "") for row in rows))
+            header, *rows = server_lines(job.serving)
+            yield from (("", ""), (header, "dim"), *((row, "") for row in rows))
 
 
-def _by_state(table: Sequence[str], items: Sequence[TopNode | TopJob]) -> Iterator[tuple[str, str]]:
+def _style_rows_by_state(table: Sequence[str], items: Sequence[OverviewNode | OverviewJob]) -> Iterator[tuple[str, str]]:
     yield "", ""
-    styles = ("dim" if isinstance(item, TopNode) and (item.stopped or item.revoked) else STYLES.get(item.state, "") for item in items)
+    styles = ("dim" if isinstance(item, OverviewNode) and (item.stopped or item.revoked) else STATE_STYLES.get(item.state, "") for item in items)
     yield from zip(table, ("dim", *styles, "dim"), strict=False)

@@ -8,9 +8,9 @@ from typing import Annotated
 import typer
 
 from fog_common.errors import ConfigError
-from fog_common.wire.api.json_form import shown
+from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.requests import ReadTree
-from fogctl.jobfile import read_spec
+from fogctl.jobfile import read_job_spec
 from fogctl.session import Session
 
 
@@ -24,19 +24,19 @@ def topology(
 
     if out is not None and out.suffix not in {".svg", ".dot"}:
         raise ConfigError(f"--out {out}: the name must end in .svg or .dot")
-    body = session.ask(_asked(job))
-    title = f"job {body.job}" if body.job else "fleet"
+    reply = session.ask(_tree_request(job))
+    title = f"job {reply.job}" if reply.job else "fleet"
     if out is not None:
-        out.write_text((draw.svg if out.suffix == ".svg" else draw.dot)(body.nodes, title), encoding="utf-8")
-        session.out.result({**shown(body), "file": str(out)}, [f"{title}: {len(body.nodes)} entries drawn in {out}"])
+        out.write_text((draw.render_svg if out.suffix == ".svg" else draw.render_dot)(reply.nodes, title), encoding="utf-8")
+        session.out.result({**reply_to_json(reply), "file": str(out)}, [f"{title}: {len(reply.nodes)} entries drawn in {out}"])
     else:
-        session.out.result(body, [*draw.text(body.nodes), *body.explanation] or ["no node matches; `fogctl node list` shows all nodes"])
+        session.out.result(reply, [*draw.render_text(reply.nodes), *reply.explanation] or ["no node matches; `fogctl node list` shows all nodes"])
 
 
-def _asked(job: str | None) -> ReadTree:
+def _tree_request(job: str | None) -> ReadTree:
     """The request: for a job file, if the argument is a file or has the suffix of one; otherwise for a job, or the fleet."""
     if job is None:
         return ReadTree()
     if Path(job).suffix in {".yaml", ".yml", ".json"} or Path(job).is_file():
-        return ReadTree(spec=read_spec(Path(job)))
+        return ReadTree(spec=read_job_spec(Path(job)))
     return ReadTree(job)

@@ -16,12 +16,12 @@ import typer
 from fog_common.errors import ConfigError
 from fog_common.wire.api.requests import Ping
 from fogctl.session import Session
-from fogctl.stopping import stoppable
+from fogctl.stopping import interrupt_on_signals
 
 if TYPE_CHECKING:
     from fogctl.web.gateway import Gateway
     from fogctl.web.operations import About
-    from fogctl.web.server import Listen, WebServer
+    from fogctl.web.server import ListenOptions, WebServer
 
 WriteOption = Annotated[bool, typer.Option("--write", help="Let the web page change the fleet. Otherwise it is read-only.")]
 
@@ -40,16 +40,16 @@ def ui(
 
     Everyone who has the token acts as your user, with your role.
     """
-    require_server()
+    require_web_packages()
     from fogctl.web.gateway import ClientPool
     from fogctl.web.operations import About
-    from fogctl.web.server import Listen
+    from fogctl.web.server import ListenOptions
 
-    listen, settings = Listen(host, port, token_file, tls_cert, tls_key), session.settings()
+    listen_options, settings = ListenOptions(host, port, token_file, tls_cert, tls_key), session.settings()
     session.allow_methods()
-    with stoppable(), contextlib.closing(ClientPool(session.client)) as pool:
+    with interrupt_on_signals(), contextlib.closing(ClientPool(session.client)) as pool:
         role = pool.ask(Ping()).role
-        with opened(session, pool, About(settings.fleet, settings.user, write), listen, not no_browser) as server:
+        with start_web_server(session, pool, About(settings.fleet, settings.user, write), listen_options, not no_browser) as server:
             mode = f"with the role {role or 'that it has'}" if write else "read-only (--write allows changes)"
             lines = [f"fleet {settings.fleet} as {settings.user}, {mode}; Ctrl-C ends the server", server.link]
             with contextlib.suppress(KeyboardInterrupt):
@@ -57,20 +57,24 @@ def ui(
                 server.wait()
 
 
-def require_server() -> None:
+def require_web_packages() -> None:
     if not (find_spec("starlette") and find_spec("uvicorn")):
         raise ConfigError("the web page needs starlette and uvicorn: pip install 'foglearn[ui]'")
 
 
 @contextlib.contextmanager
-def opened(session: Session, gateway: Gateway, about: About, listen: Listen | None = None, browser: bool = True) -> Iterator[WebServer]:
+def start_web_server(
+    session: Session, gateway: Gateway, server_info: About, listen_options: ListenOptions | None = None, open_browser: bool = True
+) -> Iterator[WebServer]:
     """Run the server, by default on a free port, and show its page if a person sits at a desktop."""
     import webbrowser
 
-    from fogctl.web.server import Listen, WebServer
+    from fogctl.web.server import ListenOptions, WebServer
 
-    with WebServer(gateway, about, listen or Listen(), lambda link: session.out.note(f"a browser has signed in; the next link is {link}")) as server:
+    with WebServer(
+        gateway, server_info, listen_options or ListenOptions(), lambda link: session.out.note(f"a browser has signed in; the next link is {link}")
+    ) as server:
         has_desktop = sys.platform == "darwin" or os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
-        if browser and has_desktop and sys.stdout.isatty() and not session.out.json:
+        if open_browser and has_desktop and sys.stdout.isatty() and not session.out.json:
             threading.Thread(target=webbrowser.open, args=(server.link,), daemon=True).start()  # some browsers return only when they are closed
         yield server

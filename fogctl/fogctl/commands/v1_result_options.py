@@ -10,7 +10,7 @@ from fog_common import config
 from fog_common.errors import ConfigError
 
 if TYPE_CHECKING:
-    from fog_learning.serving.results.result_file import Supplied
+    from fog_learning.serving.results.result_file import SuppliedDetails
 
 TrainedOnOption = Annotated[
     str,
@@ -36,12 +36,12 @@ ModelOption = Annotated[
 ]
 
 
-def supplied(trained_on: str, scale: str, model: str) -> Supplied:
+def parse_v1_options(trained_on: str, scale: str, model: str) -> SuppliedDetails:
     """Parse the three options. Raises ConfigError, which names the option."""
-    from fog_learning.serving.results.result_file import Supplied
+    from fog_learning.serving.results.result_file import SuppliedDetails
 
-    numbers = config.assignment(f"scale={scale}", "--scale")[1] if scale else None
-    section = config.assignment(f"model={model}", "--model")[1] if model else None
-    if model and not isinstance(section, dict):
+    scale_values = config.parse_assignment(f"scale={scale}", "--scale")[1] if scale else None
+    model_section = config.parse_assignment(f"model={model}", "--model")[1] if model else None
+    if model and not isinstance(model_section, dict):
         raise ConfigError(f"--model: expected keys as in a job file, such as '{{input_shape: [1, 8, 8]}}', got {model[:40]!r}")
-    return Supplied(trained_on, numbers if isinstance(numbers, dict) else scale or None, section)
+    return SuppliedDetails(trained_on, scale_values if isinstance(scale_values, dict) else scale or None, model_section)

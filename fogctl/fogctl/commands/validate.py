@@ -10,7 +10,7 @@ from msgspec import UNSET
 
 from fog_common.config import Document
 from fog_learning.job.sections import job_spec
-from fogctl.jobfile import NameOption, SetOption, job_and_warnings
+from fogctl.jobfile import NameOption, SetOption, validate_job
 from fogctl.session import Session
 
 
@@ -30,18 +30,18 @@ def validate(
     if "job" in (document := read_document(file)).root and "method" not in document.root and not (name or sets):
         _validate_loop(session, document)
         return
-    job, warnings = job_and_warnings(document, name=name, sets=sets)
-    shares = f"{len(job.data.views)} views of" if job.data.views else f"{job.data.partition.kind} partition of"
-    where = "each node's own" if job.data.local else shares
-    sizes = f"{'x'.join(map(str, job.model.get('input_shape', ())))} inputs and {job.model.get('classes')} outputs"
-    subject = f"{where} {job.data.name}" if method_of(job).reads_data else sizes
-    line = f"{file}: ok: {job.name}, {job.method['name']} over {model_name(job.model)}, {subject}, {rounds_of(job)} rounds"
+    job, warnings = validate_job(document, name=name, overrides=sets)
+    partition_text = f"{len(job.data.views)} views of" if job.data.views else f"{job.data.partition.kind} partition of"
+    data_origin = "each node's own" if job.data.local else partition_text
+    shape_text = f"{'x'.join(map(str, job.model.get('input_shape', ())))} inputs and {job.model.get('classes')} outputs"
+    data_text = f"{data_origin} {job.data.name}" if method_of(job).reads_data else shape_text
+    line = f"{file}: ok: {job.name}, {job.method['name']} over {model_name(job.model)}, {data_text}, {rounds_of(job)} rounds"
     if job.learner is not UNSET:
-        code = f"in {job.learner.project}" if job.learner.project else "not beside the job file, so the nodes must have it installed"
-        line = f"{file}: ok: {job.name}, {job.method['name']} over {job.learner.reference} ({code}), {rounds_of(job)} rounds"
+        code_location = f"in {job.learner.project}" if job.learner.project else "not beside the job file, so the nodes must have it installed"
+        line = f"{file}: ok: {job.name}, {job.method['name']} over {job.learner.reference} ({code_location}), {rounds_of(job)} rounds"
     if job.strategy is not UNSET:
-        code = f"in {job.strategy.project}" if job.strategy.project else "the node that aggregates must have it installed"
-        line += f", strategy {job.strategy.title} ({code})"
+        code_location = f"in {job.strategy.project}" if job.strategy.project else "the node that aggregates must have it installed"
+        line += f", strategy {job.strategy.title} ({code_location})"
     if "registry" in job.model:
         line = f"{file}: ok: {job.name}, {job.method['name']} {job.model['registry']}; `fogctl plan` also asks the registry and the nodes"
     session.out.result({"file": str(file), "job": job_spec(job), "warnings": warnings}, [line])

@@ -11,18 +11,18 @@ from typing import NamedTuple
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import JobStatus
-from fogctl.show.history import numbers_of
+from fogctl.show.history import round_metrics
 
 
 class Scalar(NamedTuple):
     name: str
     value: float
     round: int
-    at: float
+    timestamp: float
     """Seconds since 1970."""
 
 
-def require(extra: str) -> None:
+def require_library(extra: str) -> None:
     """ConfigError if the library is missing; library, extra and option have the same name."""
     if find_spec(extra) is None:
         raise ConfigError(f'--{extra} needs its library: pip install "foglearn[{extra}]"')
@@ -36,18 +36,20 @@ def run_name(status: JobStatus) -> str:
 class RoundLogger(ABC):
     """One run of a tracking tool. place: where it is, for a person. newest: the last round that it has."""
 
-    def __init__(self, place: str, newest: int) -> None:
-        self.place, self.newest = place, newest
+    def __init__(self, location: str, last_logged_round: int) -> None:
+        self.location, self.last_logged_round = location, last_logged_round
 
     def log(self, status: JobStatus) -> None:
         """Write the new rounds of a status, up to the first whose bytes are still to be reported."""
-        rounds = list(takewhile(lambda entry: entry.counted != "pending", (entry for entry in status.history if entry.round > self.newest)))
-        if not rounds:
+        new_rounds = list(
+            takewhile(lambda entry: entry.counted != "pending", (entry for entry in status.history if entry.round > self.last_logged_round))
+        )
+        if not new_rounds:
             return
-        began = status.started_at or status.submitted_at
-        known = ((entry, name, value) for entry in rounds for name, value in numbers_of(entry).items() if value is not None)
-        self.write([Scalar(name, value, entry.round, min(began + entry.wall_s, status.now)) for entry, name, value in known])
-        self.newest = rounds[-1].round
+        started_at = status.started_at or status.submitted_at
+        values = ((entry, name, value) for entry in new_rounds for name, value in round_metrics(entry).items() if value is not None)
+        self.write([Scalar(name, value, entry.round, min(started_at + entry.wall_s, status.now)) for entry, name, value in values])
+        self.last_logged_round = new_rounds[-1].round
 
     @abstractmethod
     def write(self, scalars: Sequence[Scalar]) -> None: ...

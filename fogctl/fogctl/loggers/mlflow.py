@@ -13,36 +13,36 @@ from mlflow.entities import Metric, Param
 from mlflow.exceptions import MlflowException
 
 from fog_common.errors import FogError
-from fog_common.system.redaction import redacted
+from fog_common.system.redaction import redact_url_secrets
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.states import CANCELLED, FAILED, FINISHED
 from fogctl.loggers.base import RoundLogger, Scalar, run_name
-from fogctl.show.comparison import settings_of
+from fogctl.show.comparison import flatten_settings
 
-ENDS: Final = {FINISHED: "FINISHED", FAILED: "FAILED", CANCELLED: "KILLED"}
-RUN, NEWEST, ENERGY = "foglearn.run", "foglearn.round", "foglearn.energy_source"
+RUN_STATUS_BY_STATE: Final = {FINISHED: "FINISHED", FAILED: "FAILED", CANCELLED: "KILLED"}
+RUN_TAG, LAST_ROUND_TAG, ENERGY_SOURCE_TAG = "foglearn.run", "foglearn.round", "foglearn.energy_source"
 """Tags: the job, its last round that was written, and how its joules are known."""
 
 
 @contextmanager
-def _explained(uri: str) -> Iterator[None]:
+def _redacted_errors(uri: str) -> Iterator[None]:
     """Turn any error of MLflow or of a database's driver into a FogError. Neither it nor their logs hold a password of the URI."""
-    make = logging.getLogRecordFactory()
+    original_factory = logging.getLogRecordFactory()
 
-    def record(*arguments: Any, **options: Any) -> logging.LogRecord:
-        made = make(*arguments, **options)
-        made.msg, made.args, made.exc_info = redacted(logging.Formatter().format(made), uri), None, None
-        made.exc_text = made.stack_info = None
-        return made
+    def redacting_factory(*arguments: Any, **options: Any) -> logging.LogRecord:
+        log_record = original_factory(*arguments, **options)
+        log_record.msg, log_record.args, log_record.exc_info = redact_url_secrets(logging.Formatter().format(log_record), uri), None, None
+        log_record.exc_text = log_record.stack_info = None
+        return log_record
 
-    logging.setLogRecordFactory(record)
+    logging.setLogRecordFactory(redacting_factory)
     try:
         yield
     except Exception as error:
-        why = error.message if isinstance(error, MlflowException) else f"{type(error).__name__}: {error}"
-        raise FogError(f"--mlflow: {redacted(why, uri)}") from None
+        reason = error.message if isinstance(error, MlflowException) else f"{type(error).__name__}: {error}"
+        raise FogError(f"--mlflow: {redact_url_secrets(reason, uri)}") from None
     finally:
-        logging.setLogRecordFactory(make)
+        logging.setLogRecordFactory(original_factory)
 
 
 class MlflowLogger(RoundLogger):
@@ -51,23 +51,27 @@ class MlflowLogger(RoundLogger):
     def __init__(self, uri: str, status: JobStatus) -> None:
         self._uri = uri
         os.environ.setdefault("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "2")  # by default a wrong address costs minutes of silence
-        with _explained(uri):
-            client, title, name = MlflowClient(uri), os.environ.get("MLFLOW_EXPERIMENT_NAME", "foglearn"), run_name(status)
-            known = client.get_experiment_by_name(title)
-            experiment = client.create_experiment(title) if known is None else known.experiment_id
-            runs = client.search_runs([experiment], f"tags.`{RUN}` = '{name}'", max_results=1)
-            run = runs[0] if runs else client.create_run(experiment, int(1000 * status.submitted_at), {RUN: name}, status.job)
-            self._client, self._run = client, run.info.run_id
-            client.log_batch(self._run, params=[Param(key, value) for key, value in settings_of(status.spec).items() if key not in run.data.params])
-        super().__init__(f"MLflow run {self._run} of experiment {title}", int(run.data.tags.get(NEWEST, 0)))
+        with _redacted_errors(uri):
+            client, experiment_name, name = MlflowClient(uri), os.environ.get("MLFLOW_EXPERIMENT_NAME", "foglearn"), run_name(status)
+            existing = client.get_experiment_by_name(experiment_name)
+            experiment_id = client.create_experiment(experiment_name) if existing is None else existing.experiment_id
+            runs = client.search_runs([experiment_id], f"tags.`{RUN_TAG}` = '{name}'", max_results=1)
+            run = runs[0] if runs else client.create_run(experiment_id, int(1000 * status.submitted_at), {RUN_TAG: name}, status.job)
+            self._client, self._run_id = client, run.info.run_id
+            client.log_batch(
+                self._run_id, params=[Param(key, value) for key, value in flatten_settings(status.spec).items() if key not in run.data.params]
+            )
+        super().__init__(f"MLflow run {self._run_id} of experiment {experiment_name}", int(run.data.tags.get(LAST_ROUND_TAG, 0)))
 
     def write(self, scalars: Sequence[Scalar]) -> None:
-        with _explained(self._uri):
-            self._client.log_batch(self._run, [Metric(each.name, each.value, int(1000 * each.at), each.round) for each in scalars])
-            self._client.set_tag(self._run, NEWEST, scalars[-1].round)
+        with _redacted_errors(self._uri):
+            self._client.log_batch(
+                self._run_id, [Metric(scalar.name, scalar.value, int(1000 * scalar.timestamp), scalar.round) for scalar in scalars]
+            )
+            self._client.set_tag(self._run_id, LAST_ROUND_TAG, scalars[-1].round)
 
     def close(self, status: JobStatus) -> None:
-        with _explained(self._uri):
-            self._client.set_tag(self._run, ENERGY, status.energy_j.source or "unknown")
-            if status.state in ENDS:
-                self._client.set_terminated(self._run, ENDS[status.state], int(1000 * (status.ended_at or status.now)))
+        with _redacted_errors(self._uri):
+            self._client.set_tag(self._run_id, ENERGY_SOURCE_TAG, status.energy_j.source or "unknown")
+            if status.state in RUN_STATUS_BY_STATE:
+                self._client.set_terminated(self._run_id, RUN_STATUS_BY_STATE[status.state], int(1000 * (status.ended_at or status.now)))

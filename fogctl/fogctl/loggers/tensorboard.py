@@ -27,8 +27,8 @@ class TensorBoardLogger(RoundLogger):
         super().__init__(str(folder), max(steps, default=0))
 
     def write(self, scalars: Sequence[Scalar]) -> None:
-        for each in scalars:
-            self._writer.add_scalar(each.name, each.value, each.round, wall_time=each.at)
+        for scalar in scalars:
+            self._writer.add_scalar(scalar.name, scalar.value, scalar.round, wall_time=scalar.timestamp)
         self._writer.flush()
 
     def close(self, status: JobStatus) -> None:

@@ -12,108 +12,117 @@ import torch
 
 from fog_common.errors import ConfigError
 from fog_learning.core.arrays import Array
-from fog_learning.data import Columns
-from fog_learning.data.arrays import for_torch, holds
-from fog_learning.data.requests.prediction_inputs import Asked, load_asked, matched
+from fog_learning.data import LoadOptions
+from fog_learning.data.arrays import fits_float32, to_torch_compatible
+from fog_learning.data.requests.prediction_inputs import PredictionInputs, align_sources, load_prediction_inputs
 from fog_learning.data.tables.files import table_suffix
 from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.results.loaded import LoadedModel, load
-from fog_learning.serving.results.result_file import Supplied, assumptions
-from fogctl.prediction.media_rows import asked_media
-from fogctl.prediction.raw_rows import posted_rows, served_form
-from fogctl.prediction.request_rows import WHOLE, anomaly_answers, fitting_rows, posted_request, row_answers, source_files
+from fog_learning.serving.results.result_file import SuppliedDetails, assumptions
+from fogctl.prediction.media_rows import load_media_samples
+from fogctl.prediction.raw_rows import rows_from_request, served_signature
+from fogctl.prediction.request_rows import ALL_SOURCES, anomaly_answers, load_rows_of_shape, parse_source_files, read_request_file, row_answers
 
-BATCH: Final = 512
-MEDIA_BATCH: Final = 8
+BATCH_SIZE: Final = 512
+MEDIA_BATCH_SIZE: Final = 8
 
 
-def answers(
-    result: Path,
-    words: Sequence[str],
+def predict_from_result(
+    result_file: Path,
+    file_args: Sequence[str],
     node: str = "",
     allow_models: Collection[str] = (),
-    supplied: Supplied = Supplied(),
+    v1_metadata: SuppliedDetails = SuppliedDetails(),
     format: TableFormat = TableFormat(),
 ) -> dict[str, Any]:
-    """The data of --json: `answers`, one per row, and `accuracy` (of a regression `rmse`), null without labels.
+    """The data of --json: `predict_from_result`, one per row, and `accuracy` (of a regression `rmse`), null without labels.
 
     result: JOB.safetensors. words: a file with rows; or, for a model over several sources, a file for each: NAME=FILE. ConfigError if the
     model cannot be loaded here, or the rows do not fit it. `notes` also say what a result of format version 1 never stored.
     """
-    model = load(result, node, allow_models, supplied)
-    places = source_files(words, model.sources)
-    every = {name: _asked(place, model, name, format) for name, place in places.items()}
-    files = {f"{name}={place}" if name else str(place): every[name] for name, place in places.items()}
-    asked, rows = matched(files)
-    notes = [*assumptions(model.card), *asked.notes]
-    if model.card.version1 and not model.features and any(map(table_suffix, places.values())):
-        notes.append(f"{result} stores no column names, so they are taken in the order of the file, which must be that of the training data")
-    if model.card.version1 and not (model.card.inputs and model.card.inputs.classes) and not all(map(str.isdecimal, filter(None, asked.labels))):
-        notes.append(f"{result} stores no class names, so the answers are their numbers, in alphabetical order; --trained-on gives the names")
-        asked = replace(asked, labels=())
-    outputs = _outputs(model, {name: each.x for name, each in every.items()}, dict(zip(every, rows, strict=True)))
-    asked, about = replace(asked, notes=tuple(notes)), {"result": str(result), "file": " ".join(files)}
+    model = load(result_file, node, allow_models, v1_metadata)
+    paths = parse_source_files(file_args, model.sources)
+    samples_by_source = {name: _load_samples(path, model, name, format) for name, path in paths.items()}
+    samples_by_file = {f"{name}={path}" if name else str(path): samples_by_source[name] for name, path in paths.items()}
+    samples, row_indices = align_sources(samples_by_file)
+    notes = [*assumptions(model.card), *samples.notes]
+    if model.card.version1 and not model.features and any(map(table_suffix, paths.values())):
+        notes.append(f"{result_file} stores no column names, so they are taken in the order of the file, which must be that of the training data")
+    if model.card.version1 and not (model.card.inputs and model.card.inputs.classes) and not all(map(str.isdecimal, filter(None, samples.labels))):
+        notes.append(f"{result_file} stores no class names, so the answers are their numbers, in alphabetical order; --trained-on gives the names")
+        samples = replace(samples, labels=())
+    outputs = _run_model(model, {name: each.x for name, each in samples_by_source.items()}, dict(zip(samples_by_source, row_indices, strict=True)))
+    samples, source_info = replace(samples, notes=tuple(notes)), {"result": str(result_file), "file": " ".join(samples_by_file)}
     if model.threshold is not None:
-        return about | anomaly_answers(asked, outputs.numpy(), model.is_anomaly(outputs).numpy())
-    return about | row_answers(asked, outputs.numpy(), model.classes)
+        return source_info | anomaly_answers(samples, outputs.numpy(), model.is_anomaly(outputs).numpy())
+    return source_info | row_answers(samples, outputs.numpy(), model.classes)
 
 
-def _asked(place: Path, model: LoadedModel, source: str, format: TableFormat) -> Asked:
-    shape, features = (model.shape, model.features) if source == WHOLE else (model.sources[source].shape, model.sources[source].features)
-    inputs = model.card.inputs if source == WHOLE else model.sources[source]
-    raw = (inputs and inputs.columns) or ()
-    form = served_form(features, shape, raw)
-    if (request := posted_request(place, form)) is not None:
-        if raw:
-            return _finite(place, posted_rows(place, request.inputs, request.by_name, form, raw))
-        posted = request.inputs
-        tensor = next((each for each in posted if each.name == source), posted[0] if len(posted) == 1 else None)
+def _load_samples(path: Path, model: LoadedModel, source: str, format: TableFormat) -> PredictionInputs:
+    shape, features = (model.shape, model.features) if source == ALL_SOURCES else (model.sources[source].shape, model.sources[source].features)
+    inputs = model.card.inputs if source == ALL_SOURCES else model.sources[source]
+    raw_columns = (inputs and inputs.columns) or ()
+    signature = served_signature(features, shape, raw_columns)
+    if (request := read_request_file(path, signature)) is not None:
+        if raw_columns:
+            return _require_finite(path, rows_from_request(path, request.inputs, request.has_named_columns, signature, raw_columns))
+        request_tensors = request.inputs
+        tensor = next((each for each in request_tensors if each.name == source), request_tensors[0] if len(request_tensors) == 1 else None)
         if tensor is None:
-            raise ConfigError(f"{place} is a request with {len(posted)} inputs; give one FILE with one input, or NAME=FILE for each source")
+            raise ConfigError(f"{path} is a request with {len(request_tensors)} inputs; give one FILE with one input, or NAME=FILE for each source")
         if tensor.shape[1:] != shape or not tensor.shape[0]:
             raise ConfigError(
-                f"{place} has an input of shape {list(tensor.shape)}, but {source or 'the model'} takes one or more samples of shape {shape}"
+                f"{path} has an input of shape {list(tensor.shape)}, but {source or 'the model'} takes one or more samples of shape {shape}"
             )
-        return _finite(place, Asked(for_torch(place, tensor_array(tensor).copy()), (), order=() if request.by_name else features))
-    columns = Columns(
+        return _require_finite(
+            path,
+            PredictionInputs(
+                to_torch_compatible(path, tensor_array(tensor).copy()), (), assumed_column_order=() if request.has_named_columns else features
+            ),
+        )
+    load_options = LoadOptions(
         model.card.label,
         features,
         format=format,
-        numbers=not model.classes,
-        by_place=bool(model.card.version1),
+        regression=not model.classes,
+        by_position=bool(model.card.version1),
         windows=(inputs and inputs.windows) or None,
     )
-    columns = columns if model.threshold is None else replace(columns, numbers=False, labelled=False)
-    if not model.sources and (media := asked_media(place, columns, model.image, model.text)):
+    load_options = load_options if model.threshold is None else replace(load_options, regression=False, labelled=False)
+    if not model.sources and (media := load_media_samples(path, load_options, model.image, model.text)):
         return media
-    columns = replace(columns, image_input=inputs.image) if inputs and inputs.image and inputs.image.shape == shape else columns
+    load_options = replace(load_options, image_input=inputs.image) if inputs and inputs.image and inputs.image.shape == shape else load_options
     if model.card.version1 and model.card.model.get("name") == "mlp" and len(shape) == 1:  # the weights give only the number of values
-        asked = load_asked(place, columns, shape)
-        if asked.x[0].size == shape[0]:
-            return _finite(place, replace(asked, x=asked.x.reshape(-1, *shape)))
-    return _finite(place, fitting_rows(place, columns, shape, source, raw))
+        samples = load_prediction_inputs(path, load_options, shape)
+        if samples.x[0].size == shape[0]:
+            return _require_finite(path, replace(samples, x=samples.x.reshape(-1, *shape)))
+    return _require_finite(path, load_rows_of_shape(path, load_options, shape, source, raw_columns))
 
 
-def _finite(place: Path, asked: Asked) -> Asked:
-    if not holds(asked.x):
-        raise ConfigError(f"{place} has NaN, infinity, or a value beyond float32; correct or remove its row")
-    return asked
+def _require_finite(path: Path, samples: PredictionInputs) -> PredictionInputs:
+    if not fits_float32(samples.x):
+        raise ConfigError(f"{path} has NaN, infinity, or a value beyond float32; correct or remove its row")
+    return samples
 
 
-def _outputs(model: LoadedModel, x: Mapping[str, Array], rows: Mapping[str, Array]) -> torch.Tensor:
+def _run_model(model: LoadedModel, x: Mapping[str, Array], row_indices: Mapping[str, Array]) -> torch.Tensor:
     """(examples, outputs) of the model. x: by source. rows: each example's row there, -1 for none."""
-    if WHOLE in x and x[WHOLE].dtype == object:
-        examples = x[WHOLE][rows[WHOLE]].tolist()
+    if ALL_SOURCES in x and x[ALL_SOURCES].dtype == object:
+        examples = x[ALL_SOURCES][row_indices[ALL_SOURCES]].tolist()
         with torch.no_grad():
-            return torch.cat([model(examples[first : first + MEDIA_BATCH]) for first in range(0, len(examples), MEDIA_BATCH)])
-    there = np.stack([each >= 0 for each in rows.values()], axis=1)
+            return torch.cat([model(examples[start : start + MEDIA_BATCH_SIZE]) for start in range(0, len(examples), MEDIA_BATCH_SIZE)])
+    has_source = np.stack([each >= 0 for each in row_indices.values()], axis=1)
     order, outputs = [], []
     with torch.no_grad():
-        for sources in np.unique(there, axis=0):
-            alike = np.flatnonzero((there == sources).all(axis=1))
-            for first in range(0, len(alike), BATCH):
-                order.append(alike[first : first + BATCH])
-                part = {name: torch.from_numpy(x[name][rows[name][order[-1]]]) for name, sees in zip(rows, sources, strict=True) if sees}
-                outputs.append(model(part.get(WHOLE, part)))
+        for source_mask in np.unique(has_source, axis=0):
+            group_indices = np.flatnonzero((has_source == source_mask).all(axis=1))
+            for start in range(0, len(group_indices), BATCH_SIZE):
+                order.append(group_indices[start : start + BATCH_SIZE])
+                batch = {
+                    name: torch.from_numpy(x[name][row_indices[name][order[-1]]])
+                    for name, is_present in zip(row_indices, source_mask, strict=True)
+                    if is_present
+                }
+                outputs.append(model(batch.get(ALL_SOURCES, batch)))
     return torch.cat(outputs)[np.concatenate(order).argsort()]

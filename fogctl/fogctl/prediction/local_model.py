@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from fog_common.errors import ConfigError, JobFailed, OpError
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.serving.deployment import MAX_BATCH, Release, Signature
+from fog_common.wire.serving.deployment import DEFAULT_MAX_BATCH, Release, Signature
 from fog_learning.serving.inference.checks import request_problem
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferRequest, InferTensor
 
@@ -33,26 +33,26 @@ class LocalModel:
         self.route, self.signature, self.notes = _Route(name), files.export.signature, files.export.notes or ()
         if self.signature.text:
             raise ConfigError(f"{name} is the export of a text model; give the job's .safetensors file")
-        self._session = ModelSession(CpuGraph(runtime_session(files.whole)), Release(1, files.export), MAX_BATCH)
+        self._session = ModelSession(CpuGraph(runtime_session(files.full_model_bytes)), Release(1, files.export), DEFAULT_MAX_BATCH)
 
     def signature_of(self, version: int) -> Signature:
         return self.signature
 
     def infer(self, inputs: Sequence[InferTensor], id: str = "", deadline_s: float = 0.0, version: int = 0) -> tuple[str, InferAnswer]:
         """Raises ConfigError for inputs that the model does not take, and JobFailed if it fails on them."""
-        from fog_learning.serving.runtime.model_ops import computed
+        from fog_learning.serving.runtime.model_ops import run_requests
 
         if problem := request_problem(InferRequest(tuple(inputs)), self.signature):
             raise ConfigError(problem)
-        outputs = computed(self._session, [tuple(inputs)], self._session.begin(1))[0]
+        outputs = run_requests(self._session, [tuple(inputs)], self._session.begin_batch(1))[0]
         if isinstance(outputs, InferRefusal):
-            raise (JobFailed if outputs.reason == "failed" else ConfigError)(outputs.why)
+            raise (JobFailed if outputs.reason == "failed" else ConfigError)(outputs.detail)
         return "", InferAnswer(outputs, 1)
 
 
-def onnx_model(file: Path) -> LocalModel:
+def load_onnx_model(file: Path) -> LocalModel:
     """Raises ConfigError if the file cannot be read or served."""
-    _need_onnx()
+    _require_onnx()
     from fog_learning.serving.export.source import export_source
     from foglearn.registry import model_source
 
@@ -63,13 +63,13 @@ def onnx_model(file: Path) -> LocalModel:
         raise ConfigError(f"{file} cannot be read: {error.strerror}") from None
 
 
-def learner_model(result: Path, card: ModelCard, project: Path | None, allow_models: Sequence[str]) -> LocalModel:
+def load_learner_model(result: Path, card: ModelCard, project: Path | None, allow_models: Sequence[str]) -> LocalModel:
     """Export the result with the Learner's code, which runs in a process of its own. Raises ConfigError, or Refused if it may not run."""
-    _need_onnx()
+    _require_onnx()
     from fog_learning.core.arrays import Arrays
-    from fog_learning.core.model_card import check_base
+    from fog_learning.core.model_card import check_base_digest
     from fog_learning.job.registry_model import card_learner
-    from fog_learning.serving.export.learner import exported_files, written_by
+    from fog_learning.serving.export.learner import write_and_check_export, write_in_process
     from fog_learning.training.process.parent import LearnerProcess
 
     section = card_learner(card)
@@ -78,12 +78,12 @@ def learner_model(result: Path, card: ModelCard, project: Path | None, allow_mod
         raise ConfigError(f"--project: {project} is not a folder; give the one that holds the code of {section.reference}")
     with closing(LearnerProcess(section, project=project and project.resolve(), allow_models=allow_models, seed=card.seed or 0)) as process:
         try:
-            check_base(str(result), card, process.call_function("fog_learning.training.learner:describe", {})[1]["base"])
-            return LocalModel(str(result), exported_files(partial(written_by, process, Arrays.decode(result.read_bytes()))))
+            check_base_digest(str(result), card, process.call_function("fog_learning.training.learner:describe", {})[1]["base"])
+            return LocalModel(str(result), write_and_check_export(partial(write_in_process, process, Arrays.decode(result.read_bytes()))))
         except OpError as error:
             raise ConfigError(f"{result}: {error}") from None
 
 
-def _need_onnx() -> None:
+def _require_onnx() -> None:
     if not (find_spec("onnx") and find_spec("onnxruntime")):
         raise ConfigError("running this model needs onnx and onnxruntime: pip install 'foglearn[export]'")

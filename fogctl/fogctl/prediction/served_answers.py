@@ -10,69 +10,89 @@ from typing import Any
 import numpy as np
 
 from fog_common.errors import ConfigError
-from fog_common.wire.data.anomalies import ANOMALY, SCORE
+from fog_common.wire.data.anomalies import ANOMALY_OUTPUT, SCORE_OUTPUT
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_learning.core.arrays import Array
-from fog_learning.data import Columns
+from fog_learning.data import LoadOptions
 from fog_learning.data.images.folders import IMAGE_SUFFIXES
-from fog_learning.data.requests.prediction_inputs import Asked, matched
+from fog_learning.data.requests.prediction_inputs import PredictionInputs, align_sources
 from fog_learning.data.requests.served_columns import column_inputs, inputs_are_columns
 from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.checks import HOW_TO_DECLARE, is_media, request_problem
-from fog_learning.serving.inference.messages import InferRequest, unpacked_bytes, unpacked_texts
-from fogctl.prediction.media_rows import asked_media
-from fogctl.prediction.raw_rows import rows_by_input, served_rows, takes_raw_rows
-from fogctl.prediction.request_rows import WHOLE, anomaly_answers, fitting_rows, posted_request, row_answers, source_files, table_format, with_input
-from fogctl.prediction.sound_rows import SOUND_SUFFIXES, asked_sounds
+from fog_learning.serving.inference.messages import InferRequest, unpack_bytes, unpack_texts
+from fogctl.prediction.media_rows import load_media_samples
+from fogctl.prediction.raw_rows import load_raw_rows, load_rows_by_input, takes_raw_rows
+from fogctl.prediction.request_rows import (
+    ALL_SOURCES,
+    anomaly_answers,
+    load_rows_of_shape,
+    parse_source_files,
+    parse_table_format,
+    predict_with_stdin,
+    read_request_file,
+    row_answers,
+)
+from fogctl.prediction.sound_rows import SOUND_SUFFIXES, load_sound_samples
 from foglearn.client import Client
 from foglearn.inference import InferenceClient
-from foglearn.prediction import ServedModel, cast, predict
+from foglearn.prediction import ServedModel, cast_to_input_type, predict
 
 
-def ask_served(client: Client, model: str, files: Sequence[str], node: str, id: str, deadline_s: float, format: Sequence[str] = ()) -> dict[str, Any]:
+def query_served_model(
+    client: Client, model: str, files: Sequence[str], node: str, id: str, deadline_s: float, format: Sequence[str] = ()
+) -> dict[str, Any]:
     """Ask a served model about the rows of these files, and return the data of `fogctl infer --json`."""
-    served = InferenceClient(client, model, node=node)
-    if served.signature.own_scale and not node:
+    inference_client = InferenceClient(client, model, node=node)
+    if inference_client.signature.own_scale and not node:
         raise ConfigError(
             f"{model} scales its inputs differently on each node (data.scale: per_node); pass --node to name the node that these samples come from"
         )
-    return with_input(files, lambda words: served_answers(served, words, id, deadline_s, table_format(format)), served.signature.text or None)
+    return predict_with_stdin(
+        files,
+        lambda file_args: served_answers(inference_client, file_args, id, deadline_s, parse_table_format(format)),
+        inference_client.signature.text or None,
+    )
 
 
-def served_answers(model: ServedModel, words: Sequence[str], id: str, deadline_s: float, format: TableFormat = TableFormat()) -> dict[str, Any]:
+def served_answers(model: ServedModel, file_args: Sequence[str], id: str, deadline_s: float, format: TableFormat = TableFormat()) -> dict[str, Any]:
     """The data of --json: that of `row_answers` for the first output, all `outputs`, and which version and nodes gave them.
 
     words: FILE, or NAME=FILE for each input. deadline_s: of each request. ConfigError if the rows do not fit; errors of `infer`.
     """
-    asked, arrays = _read(words, model.signature, format)
-    found = predict(model, arrays, id, deadline_s)
-    first = found.output
-    if first.shape[:1] != (len(asked.names),):  # not one answer for each row
-        asked, first = Asked(asked.x, ("all",), notes=asked.notes, order=asked.order), first[None]
-    varies = first.size > 0 and isinstance(first.flat[0], np.ndarray)  # in length, from row to row
-    first = first.reshape(len(first), first.size // len(first))
-    if asked.targets is not None and asked.targets.size != first.size:  # classes of a model that does not name them
-        asked = dataclasses.replace(asked, targets=None)
-    classes, names = found.classes, found.labels
-    if found.signature and (label := found.signature.label):
-        classes, names = classes or label.values, names or [str(value) for value in first.ravel().tolist()]
-        if not {*asked.labels} <= {"", *classes}:  # a file may have the model's own labels in place of their names
-            asked = dataclasses.replace(asked, labels=tuple(label.names(asked.labels, classes)))
-    told = (names, found.probabilities) if names and len(names) == len(first) else None
-    if found.signature and _finds_anomalies(found.signature) and len(found.output) == len(asked.names):
-        answers = anomaly_answers(asked, found.outputs[SCORE], found.outputs[ANOMALY])
+    samples, arrays = _load_inputs(file_args, model.signature, format)
+    prediction = predict(model, arrays, id, deadline_s)
+    first_output = prediction.output
+    if first_output.shape[:1] != (len(samples.names),):  # not one answer for each row
+        samples, first_output = (
+            PredictionInputs(samples.x, ("all",), notes=samples.notes, assumed_column_order=samples.assumed_column_order),
+            first_output[None],
+        )
+    is_ragged = first_output.size > 0 and isinstance(first_output.flat[0], np.ndarray)  # in length, from row to row
+    first_output = first_output.reshape(len(first_output), first_output.size // len(first_output))
+    if samples.targets is not None and samples.targets.size != first_output.size:  # classes of a model that does not name them
+        samples = dataclasses.replace(samples, targets=None)
+    classes, predicted_classes = prediction.classes, prediction.labels
+    if prediction.signature and (label := prediction.signature.label):
+        classes, predicted_classes = classes or label.values, predicted_classes or [str(value) for value in first_output.ravel().tolist()]
+        if not {*samples.labels} <= {"", *classes}:  # a file may have the model's own labels in place of their names
+            samples = dataclasses.replace(samples, labels=tuple(label.class_names(samples.labels, classes)))
+    model_classification = (
+        (predicted_classes, prediction.probabilities) if predicted_classes and len(predicted_classes) == len(first_output) else None
+    )
+    if prediction.signature and _is_anomaly_detector(prediction.signature) and len(prediction.output) == len(samples.names):
+        answers = anomaly_answers(samples, prediction.outputs[SCORE_OUTPUT], prediction.outputs[ANOMALY_OUTPUT])
     else:
-        answers = row_answers(asked, first, classes if told else (), told)
-    for each in answers["answers"] if varies else ():
-        each["answer"] = each["answer"].ravel().tolist()
+        answers = row_answers(samples, first_output, classes if model_classification else (), model_classification)
+    for answer in answers["answers"] if is_ragged else ():
+        answer["answer"] = answer["answer"].ravel().tolist()
     return {
-        "model": found.model,
-        "version": found.version,
-        "nodes": list(found.nodes),
-        "id": found.id,
+        "model": prediction.model,
+        "version": prediction.version,
+        "nodes": list(prediction.nodes),
+        "id": prediction.id,
         **answers,
-        "outputs": {name: _as_lists(values) for name, values in found.outputs.items()},
+        "outputs": {name: _as_lists(values) for name, values in prediction.outputs.items()},
     }
 
 
@@ -82,79 +102,82 @@ def _as_lists(values: Array) -> Any:
     return values.tolist()
 
 
-def _finds_anomalies(signature: Signature) -> bool:
-    return [(spec.name, spec.datatype, spec.shape) for spec in signature.outputs] == [(SCORE, "FP64", (-1,)), (ANOMALY, "BOOL", (-1,))]
+def _is_anomaly_detector(signature: Signature) -> bool:
+    return [(spec.name, spec.datatype, spec.shape) for spec in signature.outputs] == [(SCORE_OUTPUT, "FP64", (-1,)), (ANOMALY_OUTPUT, "BOOL", (-1,))]
 
 
-def _read(words: Sequence[str], signature: Signature, format: TableFormat) -> tuple[Asked, list[Array]]:
+def _load_inputs(file_args: Sequence[str], signature: Signature, format: TableFormat) -> tuple[PredictionInputs, list[Array]]:
     """(names and labels of the rows, the array of each input)."""
     specs = signature.inputs
-    raw = takes_raw_rows(signature)
-    places = source_files(words, [spec.name for spec in specs] if len(specs) > 1 and not raw else ())
-    if WHOLE in places and (posted := _posted(places[WHOLE], signature)):
-        return matched({WHOLE: posted[0]})[0], posted[1]
-    columns = Columns(numbers=not (signature.classes or signature.label or _finds_anomalies(signature)), format=format)
-    if WHOLE in places and (media := _media(places[WHOLE], columns, signature)):
-        return matched({WHOLE: media})[0], [media.x]
-    if raw or (WHOLE in places and inputs_are_columns(signature)):
-        columns = Columns(features=signature.features, numbers=not (signature.classes or signature.label), format=format)
-        asked, arrays = (served_rows if raw else rows_by_input)(places[WHOLE], columns, signature)
-        return matched({WHOLE: asked})[0], arrays
-    if len(places) != len(specs):
+    has_raw_rows = takes_raw_rows(signature)
+    paths = parse_source_files(file_args, [spec.name for spec in specs] if len(specs) > 1 and not has_raw_rows else ())
+    if ALL_SOURCES in paths and (from_request := _load_request_file(paths[ALL_SOURCES], signature)):
+        return align_sources({ALL_SOURCES: from_request[0]})[0], from_request[1]
+    load_options = LoadOptions(regression=not (signature.classes or signature.label or _is_anomaly_detector(signature)), format=format)
+    if ALL_SOURCES in paths and (media := _load_media(paths[ALL_SOURCES], load_options, signature)):
+        return align_sources({ALL_SOURCES: media})[0], [media.x]
+    if has_raw_rows or (ALL_SOURCES in paths and inputs_are_columns(signature)):
+        load_options = LoadOptions(features=signature.features, regression=not (signature.classes or signature.label), format=format)
+        samples, arrays = (load_raw_rows if has_raw_rows else load_rows_by_input)(paths[ALL_SOURCES], load_options, signature)
+        return align_sources({ALL_SOURCES: samples})[0], arrays
+    if len(paths) != len(specs):
         raise ConfigError(f"the model takes a file for each input: {' '.join(f'{spec.name}=FILE' for spec in specs)}")
-    files = {}
+    samples_by_file = {}
     for spec in specs:
-        source = spec.name if len(specs) > 1 else WHOLE
-        columns = Columns(
+        source = spec.name if len(specs) > 1 else ALL_SOURCES
+        load_options = LoadOptions(
             features=signature.features if spec is specs[0] else (),
-            numbers=not (signature.classes or signature.label),
-            by_place=True,
+            regression=not (signature.classes or signature.label),
+            by_position=True,
             format=format,
             windows=signature.windows or None,
         )
-        columns = dataclasses.replace(columns, numbers=False, labelled=False) if _finds_anomalies(signature) else columns
-        files[f"{source}={places[source]}".removeprefix("=")] = _tensor_rows(places[source], columns, spec, source)
-    asked, rows = matched(files)
-    for file, own in zip(files, rows, strict=True):
-        if own.min() < 0:
-            raise ConfigError(f"{file} has no row {asked.names[own.argmin()]}; a served model needs all its inputs")
-    return asked, [cast(file, files[file].x[own], spec) for file, own, spec in zip(files, rows, specs, strict=True)]
+        load_options = dataclasses.replace(load_options, regression=False, labelled=False) if _is_anomaly_detector(signature) else load_options
+        samples_by_file[f"{source}={paths[source]}".removeprefix("=")] = _load_tensor_rows(paths[source], load_options, spec, source)
+    samples, row_indices = align_sources(samples_by_file)
+    for file, file_rows in zip(samples_by_file, row_indices, strict=True):
+        if file_rows.min() < 0:
+            raise ConfigError(f"{file} has no row {samples.names[file_rows.argmin()]}; a served model needs all its inputs")
+    return samples, [
+        cast_to_input_type(file, samples_by_file[file].x[file_rows], spec)
+        for file, file_rows, spec in zip(samples_by_file, row_indices, specs, strict=True)
+    ]
 
 
-def _media(place: Path, columns: Columns, signature: Signature) -> Asked | None:
+def _load_media(path: Path, load_options: LoadOptions, signature: Signature) -> PredictionInputs | None:
     """The files or texts of a model that takes such; None if the place holds numbers. ConfigError for files of the wrong kind."""
-    suffix = place.suffix.lower()
+    suffix = path.suffix.lower()
     if suffix in SOUND_SUFFIXES and not signature.sound:
-        takes = f"{signature.media_noun}s" if signature.takes_media else f"numbers; {HOW_TO_DECLARE}"
-        raise ConfigError(f"{place} is a recording, but the model takes {takes}")
+        expected_input = f"{signature.media_noun}s" if signature.takes_media else f"numbers; {HOW_TO_DECLARE}"
+        raise ConfigError(f"{path} is a recording, but the model takes {expected_input}")
     if not signature.sound:
-        return asked_media(place, columns, signature.any_image, signature.text or None)
+        return load_media_samples(path, load_options, signature.any_image, signature.text or None)
     if suffix in IMAGE_SUFFIXES:
-        raise ConfigError(f"{place} is an image, but the model takes WAV files")
-    return asked_sounds(place, signature.sound)
+        raise ConfigError(f"{path} is an image, but the model takes WAV files")
+    return load_sound_samples(path, signature.sound)
 
 
-def _tensor_rows(place: Path, columns: Columns, spec: TensorSpec, source: str) -> Asked:
-    """As `fitting_rows`. Images for a model that declares none must have its size, and are not scaled; an error or a note says so."""
-    if not (place.is_dir() or place.suffix.lower() in IMAGE_SUFFIXES):
-        return fitting_rows(place, columns, spec.shape[1:], source)
+def _load_tensor_rows(path: Path, load_options: LoadOptions, spec: TensorSpec, source: str) -> PredictionInputs:
+    """As `load_rows_of_shape`. Images for a model that declares none must have its size, and are not scaled; an error or a note says so."""
+    if not (path.is_dir() or path.suffix.lower() in IMAGE_SUFFIXES):
+        return load_rows_of_shape(path, load_options, spec.shape[1:], source)
     try:
-        asked = fitting_rows(place, columns, spec.shape[1:], source)
+        samples = load_rows_of_shape(path, load_options, spec.shape[1:], source)
     except ConfigError as error:
-        raise ConfigError(f"{error}; {HOW_TO_DECLARE}" if place.exists() else str(error)) from None
+        raise ConfigError(f"{error}; {HOW_TO_DECLARE}" if path.exists() else str(error)) from None
     note = "the model declares no image, so it got the pixels unscaled; if it needs a scale, see `fogctl docs photos-and-sound`"
-    return dataclasses.replace(asked, notes=(*asked.notes, note)) if spec.datatype.startswith("FP") else asked
+    return dataclasses.replace(samples, notes=(*samples.notes, note)) if spec.datatype.startswith("FP") else samples
 
 
-def _posted(file: Path, signature: Signature) -> tuple[Asked, list[Array]] | None:
-    """As `_read`, for a file that holds the body of an HTTP request; None for any other file."""
-    if (request := posted_request(file, signature)) is None:
+def _load_request_file(file: Path, signature: Signature) -> tuple[PredictionInputs, list[Array]] | None:
+    """As `_load_inputs`, for a file that holds the body of an HTTP request; None for any other file."""
+    if (request := read_request_file(file, signature)) is None:
         return None
     if problem := request_problem(InferRequest(request.inputs), signature):
         raise ConfigError(f"{file}: {problem}")
     if is_media(request.inputs, signature):
-        examples = np.array((unpacked_bytes if signature.takes_files else unpacked_texts)(request.inputs[0].data, request.inputs[0].shape[0]), object)
-        return Asked(examples, ()), [examples]
+        examples = np.array((unpack_bytes if signature.takes_files else unpack_texts)(request.inputs[0].data, request.inputs[0].shape[0]), object)
+        return PredictionInputs(examples, ()), [examples]
     arrays = [tensor_array(tensor) for spec in signature.inputs for tensor in request.inputs if tensor.name == spec.name]
-    order = () if request.by_name else tuple(column.name for _, columns in column_inputs(signature) for column in columns)
-    return Asked(np.atleast_1d(arrays[0]), (), order=order), arrays
+    order = () if request.has_named_columns else tuple(column.name for _, columns in column_inputs(signature) for column in columns)
+    return PredictionInputs(np.atleast_1d(arrays[0]), (), assumed_column_order=order), arrays

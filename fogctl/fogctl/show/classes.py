@@ -9,38 +9,40 @@ import msgspec
 from msgspec import UnsetType
 
 from fog_common.wire.api.class_metrics import ClassMetrics
-from fogctl.show.output import aligned, listing, number, screen_width
+from fogctl.show.output import align_columns, format_number, format_table, screen_width
 
-MOST_ROWS: Final = 30
+MAX_CLASSES_SHOWN: Final = 30
 """Classes in the table; of more, those with the lowest recall are shown."""
 MARGIN: Final = 2
 
 
-def class_lines(metrics: ClassMetrics | Mapping[str, Any] | UnsetType | None) -> list[str]:
+def class_metric_lines(metrics: ClassMetrics | Mapping[str, Any] | UnsetType | None) -> list[str]:
     """Return both tables for a status's `class_metrics` or its JSON; [] without any."""
     if not metrics:
         return []
-    known = metrics if isinstance(metrics, ClassMetrics) else msgspec.convert(metrics, ClassMetrics)
-    classes, head = known.classes, f"classes in the evaluation of round {known.round}"
-    if len(classes) > MOST_ROWS:
-        classes = tuple(sorted(classes, key=lambda each: (each.recall is None, each.recall))[:MOST_ROWS])
-        head += f", the {MOST_ROWS} of {len(known.classes)} with the lowest recall (--json has all)"
-    rows = [(each.name, str(each.examples), number(each.recall), number(each.precision), number(each.f1)) for each in classes]
-    return ["", f"{head}:", *listing(("class", "examples", "recall", "precision", "f1"), rows), *_matrix_lines(known)]
+    class_metrics = metrics if isinstance(metrics, ClassMetrics) else msgspec.convert(metrics, ClassMetrics)
+    classes, heading = class_metrics.classes, f"classes in the evaluation of round {class_metrics.round}"
+    if len(classes) > MAX_CLASSES_SHOWN:
+        classes = tuple(sorted(classes, key=lambda entry: (entry.recall is None, entry.recall))[:MAX_CLASSES_SHOWN])
+        heading += f", the {MAX_CLASSES_SHOWN} of {len(class_metrics.classes)} with the lowest recall (--json has all)"
+    rows = [
+        (entry.name, str(entry.examples), format_number(entry.recall), format_number(entry.precision), format_number(entry.f1)) for entry in classes
+    ]
+    return ["", f"{heading}:", *format_table(("class", "examples", "recall", "precision", "f1"), rows), *_confusion_matrix_lines(class_metrics)]
 
 
-def _matrix_lines(metrics: ClassMetrics) -> list[str]:
+def _confusion_matrix_lines(metrics: ClassMetrics) -> list[str]:
     """Columns have the names of the classes if the screen has room, otherwise their numbers."""
     if not metrics.confusion:
         return []
-    names, labels = [each.name for each in metrics.classes], [str(each.label) for each in metrics.classes]
-    numbered = [label if label == name else f"{label} {name}" for label, name in zip(labels, names, strict=True)]
-    for columns, rows in ((names, names), (labels, numbered)):
+    names, labels = [entry.name for entry in metrics.classes], [str(entry.label) for entry in metrics.classes]
+    numbered_names = [label if label == name else f"{label} {name}" for label, name in zip(labels, names, strict=True)]
+    for columns, rows in ((names, names), (labels, numbered_names)):
         widths = [max(len(title), *(len(str(count)) for count in column)) for title, *column in zip(columns, *metrics.confusion, strict=True)]
         table = [
             (title, *(str(cell).rjust(width) for cell, width in zip(cells, widths, strict=True)))
             for title, cells in (("", columns), *zip(rows, metrics.confusion, strict=True))
         ]
-        if len((lines := aligned(table))[0]) + MARGIN <= screen_width():
+        if len((lines := align_columns(table))[0]) + MARGIN <= screen_width():
             return ["", "confusion matrix (rows: true class, columns: predicted):", *lines]
     return ["", "confusion matrix: too wide for this screen; `| cat` or --json shows it"]

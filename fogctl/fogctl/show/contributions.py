@@ -7,9 +7,9 @@ from typing import Final
 from msgspec.structs import astuple
 
 from fog_common.wire.api.contributions import ContributionReport, NodeContribution
-from fogctl.show.output import listing, size
+from fogctl.show.output import format_bytes, format_table
 
-RULES: Final = {"shapley": "Shapley values", "leave_one_out": "leave-one-out"}
+RULE_TITLES: Final = {"shapley": "Shapley values", "leave_one_out": "leave-one-out"}
 
 
 def contribution_lines(report: ContributionReport) -> list[str]:
@@ -17,20 +17,20 @@ def contribution_lines(report: ContributionReport) -> list[str]:
         return ["no round has been valued yet"]
     rows = [
         (
-            each.node,
-            f"{'~' * bool(each.pooled_rounds)}{each.gain:+.4g}",
-            "-" if each.share is None else f"{100 * each.share:.1f} %",
-            str(each.rounds),
-            size(each.sent_bytes),
-            size(each.received_bytes),
-            "-" if each.joules is None else f"{each.joules:.1f}",
+            contribution.node,
+            f"{'~' * bool(contribution.pooled_rounds)}{contribution.gain:+.4g}",
+            "-" if contribution.share is None else f"{100 * contribution.share:.1f} %",
+            str(contribution.rounds),
+            format_bytes(contribution.sent_bytes),
+            format_bytes(contribution.received_bytes),
+            "-" if contribution.joules is None else f"{contribution.joules:.1f}",
         )
-        for each in report.nodes
+        for contribution in report.nodes
     ]
-    pooled = ["~ the members of a cluster share its value by their examples"] * any(each.pooled_rounds for each in report.nodes)
-    table = listing(("node", "gain", "share", "rounds", "sent", "received", "J, with idle"), rows)
+    pooled_note = ["~ the members of a cluster share its value by their examples"] * any(contribution.pooled_rounds for contribution in report.nodes)
+    table = format_table(("node", "gain", "share", "rounds", "sent", "received", "J, with idle"), rows)
     caveat = ["a node that does not train can get a large share; see `fogctl docs contributions`"] * (report.by == "shapley")
-    return [f"how much each node has improved the {report.metric}, by {RULES.get(report.by, report.by)}", *table, *caveat, *pooled]
+    return [f"how much each node has improved the {report.metric}, by {RULE_TITLES.get(report.by, report.by)}", *table, *caveat, *pooled_note]
 
 
 def contribution_csv(report: ContributionReport) -> list[str]:

@@ -4,29 +4,29 @@ from __future__ import annotations
 
 from typing import Final
 
-from fog_common.cli.heat_map import grouped, value_range
-from fog_common.wire.api.slots import PairsShown
+from fog_common.cli.heat_map import order_by_clustering, value_range
+from fog_common.wire.api.slots import PairMatrixInfo
 from fogctl.show.output import screen_width
 
 SHADES: Final = "·░▒▓█"
-MOST_ROWS: Final = 64
+MAX_ROWS: Final = 64
 MARGIN: Final = 4
 """Characters of a line beside name and cells."""
 
 
-def heat_map_lines(pairs: PairsShown | None) -> list[str]:
+def heat_map_lines(pairs: PairMatrixInfo | None) -> list[str]:
     """[] for a job without pairs. The shades divide the range of the numbers evenly."""
     if pairs is None:
         return []
-    head, named = f"{pairs.title}, round {pairs.round}", max(map(len, pairs.nodes))
-    width = min(2, (screen_width() - named - MARGIN) // len(pairs.nodes))
-    if width < 1 or len(pairs.nodes) > MOST_ROWS:
-        return [f"{head}: too many for this screen; see `fogctl job plot`, or --json"]
-    shown, (low, high) = grouped(pairs), value_range(pairs)
+    heading, name_width = f"{pairs.title}, round {pairs.round}", max(map(len, pairs.nodes))
+    cell_width = min(2, (screen_width() - name_width - MARGIN) // len(pairs.nodes))
+    if cell_width < 1 or len(pairs.nodes) > MAX_ROWS:
+        return [f"{heading}: too many for this screen; see `fogctl job plot`, or --json"]
+    grouped_pairs, (low, high) = order_by_clustering(pairs), value_range(pairs)
 
     def shade(value: float) -> str:
         return SHADES[min(len(SHADES) - 1, int(len(SHADES) * (value - low) / (high - low)))] if high > low else SHADES[len(SHADES) // 2]
 
-    cells = ["".join(("\\" if a == b else shade(value)) * width for b, value in enumerate(row)) for a, row in enumerate(shown.values)]
-    rows = [f"{node.ljust(named)}  {line}" for node, line in zip(shown.nodes, cells, strict=True)]
-    return [f"{head}:", *rows, f"{low:.2f} {SHADES} {high:.2f}; columns in the order of the rows"]
+    cells = ["".join(("\\" if a == b else shade(value)) * cell_width for b, value in enumerate(row)) for a, row in enumerate(grouped_pairs.values)]
+    rows = [f"{node.ljust(name_width)}  {line}" for node, line in zip(grouped_pairs.nodes, cells, strict=True)]
+    return [f"{heading}:", *rows, f"{low:.2f} {SHADES} {high:.2f}; columns in the order of the rows"]

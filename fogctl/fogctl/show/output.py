@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from fog_common.cli import json_envelope, standard_streams
-from fog_common.privacy.error_bar import ERROR_BAR, MEANING, error_bar_text
-from fog_common.wire.api.jobs import Figure, JobSummary
-from fog_common.wire.api.json_form import shown
+from fog_common.privacy.error_bar import ERROR_BAR, ERROR_BAR_EXPLANATION, error_bar_text
+from fog_common.wire.api.jobs import JobSummary, MetricInfo
+from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.states import ONLINE
 from fog_common.wire.text import printable
-from fogctl.show.layout import Cells, blocks, fitted, wrapped
+from fogctl.show.layout import Cells, fit_table, split_table, wrap_line
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -36,7 +36,7 @@ class Output:
     debug: bool = False
 
     @property
-    def live(self) -> bool:
+    def is_interactive(self) -> bool:
         """Whether stdout is a terminal, on which progress may be refreshed."""
         return not self.json and sys.stdout.isatty()
 
@@ -46,14 +46,14 @@ class Output:
         wrap: False for lines that are copied into a shell.
         """
         if self.json:
-            write(json_envelope.ok(shown(data) if isinstance(data, Struct) else data))
+            write_line(json_envelope.success_json(reply_to_json(data) if isinstance(data, Struct) else data))
             return
         for line in lines:
-            (write_wrapped if wrap else write)(line)
+            (write_wrapped if wrap else write_line)(line)
 
-    def table(self, data: Any, columns: Sequence[str], rows: Cells, empty: str, spare: Sequence[str] = ()) -> None:
-        """Print the result as a list with one line per row. empty: text without rows. spare: see `listing`."""
-        self.result(data, listing(columns, rows, spare) if rows and not self.json else [empty])
+    def table(self, data: Any, columns: Sequence[str], rows: Cells, empty_text: str, optional_columns: Sequence[str] = ()) -> None:
+        """Print the result as a list with one line per row. empty: text without rows. spare: see `format_table`."""
+        self.result(data, format_table(columns, rows, optional_columns) if rows and not self.json else [empty_text])
 
     def note(self, text: str) -> None:
         """Print a note on progress, which is not part of the result and is left out with --json."""
@@ -66,7 +66,7 @@ class Output:
             for line in "".join(traceback.format_exception(error)).splitlines():
                 write_note(line)
         if self.json:
-            write(json_envelope.failed(error, exit_code))
+            write_line(json_envelope.error_json(error, exit_code))
         elif isinstance(error, KeyboardInterrupt):  # a stop that the user asked for
             write_note(json_envelope.one_line(error))
         else:
@@ -74,7 +74,7 @@ class Output:
                 write_note(f"error: {problem}")
 
 
-def visible(text: str, style: str = "") -> Text:
+def safe_rich_text(text: str, style: str = "") -> Text:
     """Text for rich, which itself lets escape sequences pass."""
     from rich.text import Text
 
@@ -86,32 +86,32 @@ def screen_width() -> int:
     return shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
 
 
-def listing(columns: Sequence[str], rows: Cells, spare: Sequence[str] = (), indent: str = "") -> list[str]:
+def format_table(columns: Sequence[str], rows: Cells, optional_columns: Sequence[str] = (), indent: str = "") -> list[str]:
     """A head line and one line per row, within the terminal's width; a last line names the columns that had no room.
 
     spare: columns that a narrow terminal does without, the least important first.
     """
-    table, hidden = fitted([columns, *rows], screen_width() - len(indent), spare)
-    note = [f"(no room for {', '.join(hidden)}; `| cat` shows all)"] if hidden else []
-    return [indent + line for line in (*aligned(table), *note)]
+    table, hidden_columns = fit_table([columns, *rows], screen_width() - len(indent), optional_columns)
+    note = [f"(no room for {', '.join(hidden_columns)}; `| cat` shows all)"] if hidden_columns else []
+    return [indent + line for line in (*align_columns(table), *note)]
 
 
-def whole_table(columns: Sequence[str], rows: Cells) -> list[str]:
+def format_full_table(columns: Sequence[str], rows: Cells) -> list[str]:
     """A table of results: columns without room on the terminal follow below, with the first columns again."""
-    return [line for block in blocks([columns, *rows], screen_width()) for line in ("", *aligned(block))][1:]
+    return [line for block in split_table([columns, *rows], screen_width()) for line in ("", *align_columns(block))][1:]
 
 
-def aligned(rows: Sequence[Sequence[str]]) -> list[str]:
+def align_columns(rows: Sequence[Sequence[str]]) -> list[str]:
     """Columns padded to their widest cell, two spaces apart."""
     widths = [max(len(row[i]) for row in rows) for i in range(len(rows[0]))]
     return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
 
 
-def size(count: float | None) -> str:
+def format_bytes(byte_count: float | None) -> str:
     """1536 -> '1.5 KiB'; '-' if unknown."""
-    if count is None:
+    if byte_count is None:
         return "-"
-    value, unit = float(count), "B"
+    value, unit = float(byte_count), "B"
     for unit in ("B", "KiB", "MiB", "GiB", "TiB"):
         if abs(value) < 1024 or unit == "TiB":
             break
@@ -119,7 +119,7 @@ def size(count: float | None) -> str:
     return f"{value:.0f} B" if unit == "B" else f"{value:.1f} {unit}"
 
 
-def duration(seconds: float | None) -> str:
+def format_duration(seconds: float | None) -> str:
     """75 -> '1 min 15 s'; '-' if unknown."""
     if seconds is None:
         return "-"
@@ -130,12 +130,12 @@ def duration(seconds: float | None) -> str:
     return f"{hours} h {minutes} min" if hours else f"{minutes} min {rest} s"
 
 
-def moment(at: float) -> str:
+def format_timestamp(timestamp: float) -> str:
     """Seconds since 1970 as local time: '2026-03-01 12:00:00'."""
-    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at))
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(timestamp))
 
 
-def state_text(state: str, draining: bool, stopped: bool = False, revoked: bool = False) -> str:
+def node_state_text(state: str, draining: bool, stopped: bool = False, revoked: bool = False) -> str:
     """A node's state in a table: 'draining' for a node that is online and leaves, 'stopped' for one that went offline in order."""
     if stopped or revoked:
         return "revoked" if revoked else "stopped"
@@ -147,55 +147,55 @@ def rounds_text(job: JobSummary) -> str:
     return f"{job.round}/{job.rounds}" if job.rounds else "-"
 
 
-def literal(value: Any) -> str:
+def format_literal(value: Any) -> str:
     """A value in the notation of a job file."""
     return value if isinstance(value, str) and value else json.dumps(value, default=str, ensure_ascii=False)
 
 
-def number(value: float | None, digits: int = 4) -> str:
+def format_number(value: float | None, digits: int = 4) -> str:
     return "-" if value is None else f"{value:.{digits}f}"
 
 
-def figure_text(value: float | None, unit: str) -> str:
+def format_metric_value(value: float | None, unit: str) -> str:
     """A headline number: '0.9125', '1.5 KiB' (B), '1 min 15 s' (s), '12.0 J'; '-' if unknown."""
     if value is None or not unit:
-        return number(value)
-    return size(value) if unit == "B" else duration(value) if unit == "s" else f"{value:.4g} {unit}"
+        return format_number(value)
+    return format_bytes(value) if unit == "B" else format_duration(value) if unit == "s" else f"{value:.4g} {unit}"
 
 
-def metric_text(metrics: Mapping[str, float | None], figure: Figure) -> str:
-    """One of these metrics as `figure_text` gives it, with its error bar if it has one: '0.9125 ± 0.0080'."""
-    return figure_text(metrics.get(figure.name), figure.unit) + error_bar_text(figure.name, metrics)
+def format_metric(metrics: Mapping[str, float | None], metric: MetricInfo) -> str:
+    """One of these metrics as `format_metric_value` gives it, with its error bar if it has one: '0.9125 ± 0.0080'."""
+    return format_metric_value(metrics.get(metric.name), metric.unit) + error_bar_text(metric.name, metrics)
 
 
-def named_metrics(metrics: Mapping[str, float]) -> list[str]:
+def format_named_metrics(metrics: Mapping[str, float]) -> list[str]:
     """Each metric after its name: 'accuracy 0.9125 ± 0.0080'."""
-    return [f"{name} {number(value)}{error_bar_text(name, metrics)}" for name, value in metrics.items() if name != ERROR_BAR]
+    return [f"{name} {format_number(value)}{error_bar_text(name, metrics)}" for name, value in metrics.items() if name != ERROR_BAR]
 
 
 def error_bar_rows(metrics: Mapping[str, float]) -> list[tuple[str, str]]:
     """The row of a table that explains the error bar among these metrics; [] without one."""
-    return [("error bar", MEANING)] if ERROR_BAR in metrics else []
+    return [("error bar", ERROR_BAR_EXPLANATION)] if ERROR_BAR in metrics else []
 
 
-def label(figure: Figure) -> str:
+def metric_label(metric: MetricInfo) -> str:
     """Short label of a number: its name if its title begins with it ('accuracy'), otherwise the title ('training loss')."""
-    return figure.name if figure.title.startswith(figure.name) else figure.title
+    return metric.name if metric.title.startswith(metric.name) else metric.title
 
 
-def step_time(seconds: float) -> str:
+def format_step_time(seconds: float) -> str:
     return f"{seconds * 1000:.1f} ms" if seconds < 1 else f"{seconds:.2f} s"
 
 
-def write(line: str) -> None:
+def write_line(line: str) -> None:
     """Print one line to standard output. JSON passes unchanged: its escapes are printable."""
     print(printable(line, len(line)), flush=True)  # noqa: T201
 
 
 def write_wrapped(line: str) -> None:
     """Print a line for a person, broken between words where the terminal is too narrow."""
-    for part in wrapped(line, screen_width()):
-        write(part)
+    for part in wrap_line(line, screen_width()):
+        write_line(part)
 
 
 def write_note(line: str) -> None:
@@ -203,4 +203,4 @@ def write_note(line: str) -> None:
     try:
         print(printable(line, len(line)), file=sys.stderr, flush=True)  # noqa: T201
     except BrokenPipeError:
-        standard_streams.silence(2)
+        standard_streams.redirect_to_devnull(2)

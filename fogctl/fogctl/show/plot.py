@@ -15,15 +15,15 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure as Picture
 
-MOST_AXES: Final = 4
+MAX_METRICS_PER_CHART: Final = 4
 """Headline numbers in one chart; more are drawn in pairs, one chart below the other."""
-KINDS: Final = (".png", ".svg", ".pdf")
+IMAGE_SUFFIXES: Final = (".png", ".svg", ".pdf")
 
 
-def checked(out: Path) -> Path:
+def validate_plot_path(out: Path) -> Path:
     """The file, checked before any request. ConfigError if it cannot be written as a picture, or matplotlib is missing."""
-    if out.suffix.lower() not in KINDS:
-        raise ConfigError(f"--out {out}: the file name must end in {', '.join(KINDS)}")
+    if out.suffix.lower() not in IMAGE_SUFFIXES:
+        raise ConfigError(f"--out {out}: the file name must end in {', '.join(IMAGE_SUFFIXES)}")
     if not out.parent.is_dir():
         raise ConfigError(f"--out {out}: the folder {out.parent} does not exist")
     if find_spec("matplotlib") is None:
@@ -31,72 +31,76 @@ def checked(out: Path) -> Path:
     return out
 
 
-def columns(status: JobStatus) -> dict[str, list[float | None]]:
+def series_by_name(status: JobStatus) -> dict[str, list[float | None]]:
     """Figures of each round by name, including the headline numbers; None if unknown. Bytes and joules are those of the round itself."""
     history = status.history
     return {
-        **{figure.name: [entry.numbers.get(figure.name) for entry in history] for figure in status.headline},
+        **{metric.name: [entry.numbers.get(metric.name) for entry in history] for metric in status.headline},
         "round": [float(entry.round) for entry in history],
         "bytes": [None if entry.counted == "pending" else float(entry.round_bytes) for entry in history],
         "joules": [None if entry.counted == "pending" else entry.round_joules for entry in history],
     }
 
 
-def lowest(values: list[float | None]) -> float:
+def axis_lower_limit(values: list[float | None]) -> float:
     """Lower end of an axis whose upper end is known: 0, or the smallest value if that is less."""
     return min([0.0, *(value for value in values if value is not None)])
 
 
-def draw(status: JobStatus, out: Path) -> None:
+def save_plot(status: JobStatus, out: Path) -> None:
     """Write the picture. Refused for a job that has closed no round yet."""
-    picture(status).savefig(out)
+    build_figure(status).savefig(out)
 
 
-def picture(status: JobStatus) -> Picture:
-    """The picture, its first axes those of the first headline number. Refused as of `draw`."""
+def build_figure(status: JobStatus) -> Picture:
+    """The picture, its first axes those of the first headline number. Refused as of `save_plot`."""
     if not status.history:
         raise Refused(f"{status.job} has completed no round yet: {status.line}")
     from matplotlib.figure import Figure  # pyplot would need a display and global state
 
-    figures = columns(status)
-    shown = [each for index, each in enumerate(status.headline) if not index or any(value is not None for value in figures[each.name])]
-    groups = [shown] if len(shown) <= MOST_AXES else [shown[first : first + 2] for first in range(0, len(shown), 2)]
+    series = series_by_name(status)
+    shown_metrics = [metric for index, metric in enumerate(status.headline) if not index or any(value is not None for value in series[metric.name])]
+    groups = (
+        [shown_metrics]
+        if len(shown_metrics) <= MAX_METRICS_PER_CHART
+        else [shown_metrics[first : first + 2] for first in range(0, len(shown_metrics), 2)]
+    )
     figure = Figure(figsize=(16 if status.pairs else 8, 8 / 3 * (len(groups) + 2)), layout="constrained")
     figure.suptitle(f"{status.job}: {status.method}, {status.line}")
-    halves = figure.add_gridspec(1, 2 if status.pairs else 1)
-    *learning, traffic, power = cast("Sequence[Axes]", halves[0].subgridspec(len(groups) + 2, 1).subplots(sharex=True))
+    grid = figure.add_gridspec(1, 2 if status.pairs else 1)
+    *metric_charts, traffic_axes, energy_axes = cast("Sequence[Axes]", grid[0].subgridspec(len(groups) + 2, 1).subplots(sharex=True))
 
-    def line(axes: Axes, name: str, style: str, label: str, scale: float = 1.0) -> bool:
-        points = [(x, y * scale) for x, y in zip(figures["round"], figures[name], strict=True) if x is not None and y is not None]
+    def plot_series(axes: Axes, name: str, style: str, label: str, scale: float = 1.0) -> bool:
+        points = [(x, y * scale) for x, y in zip(series["round"], series[name], strict=True) if x is not None and y is not None]
         if points:
             axes.plot(*zip(*points, strict=True), style, label=label)
         return bool(points)
 
-    for chart, group in zip(learning, groups, strict=True):
+    for chart, group in zip(metric_charts, groups, strict=True):
         handles = []
-        for axes, (index, figure_) in zip(_axes(chart, len(group)), enumerate(group), strict=True):
-            text = f"{figure_.title} ({figure_.unit})" if figure_.unit else figure_.title
-            if line(axes, figure_.name, f"C{index}{'o-' if index == 0 else '.--'}", text):
+        for axes, (index, metric) in zip(_twin_axes(chart, len(group)), enumerate(group), strict=True):
+            text = f"{metric.title} ({metric.unit})" if metric.unit else metric.title
+            if plot_series(axes, metric.name, f"C{index}{'o-' if index == 0 else '.--'}", text):
                 handles += axes.get_legend_handles_labels()[0]
             axes.set_ylabel(text)
-            if figure_.most is not None:
-                axes.set_ylim(lowest(figures[figure_.name]), figure_.most)
+            if metric.most is not None:
+                axes.set_ylim(axis_lower_limit(series[metric.name]), metric.most)
         if handles:
             chart.legend(handles=handles)
-    spread = ",\nspread where reports were lost" if any(entry.counted == "spread" for entry in status.history) else ""
-    line(traffic, "bytes", ".-", "bytes", 1e-6)
-    traffic.set_ylabel(f"MB per round, all planes{spread}")
-    measured = line(power, "joules", "C2.-", "joules")
-    power.set_ylabel(f"J of training per round\n({status.energy_j.source}){spread}" if measured else "energy unknown")
-    power.set_xlabel("round")
-    for axes in (*learning, traffic, power):
+    lost_reports_remark = ",\nspread where reports were lost" if any(entry.counted == "spread" for entry in status.history) else ""
+    plot_series(traffic_axes, "bytes", ".-", "bytes", 1e-6)
+    traffic_axes.set_ylabel(f"MB per round, all planes{lost_reports_remark}")
+    has_energy = plot_series(energy_axes, "joules", "C2.-", "joules")
+    energy_axes.set_ylabel(f"J of training per round\n({status.energy_j.source}){lost_reports_remark}" if has_energy else "energy unknown")
+    energy_axes.set_xlabel("round")
+    for axes in (*metric_charts, traffic_axes, energy_axes):
         axes.grid(alpha=0.3)
     if status.pairs:
-        draw_pairs(figure.add_subplot(halves[1]), status.pairs)
+        draw_pairs(figure.add_subplot(grid[1]), status.pairs)
     return figure
 
 
-def _axes(first: Axes, count: int) -> list[Axes]:
+def _twin_axes(first: Axes, count: int) -> list[Axes]:
     """One y axis for each headline number over the same rounds; axes after the second are drawn further to the right."""
     all_axes = [first, *(first.twinx() for _ in range(count - 1))][:count]
     for index, axes in enumerate(all_axes[2:], start=1):

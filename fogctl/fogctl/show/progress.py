@@ -17,51 +17,51 @@ from typing import TYPE_CHECKING, Final, Self
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fogctl.show.output import duration, visible, write_note
+from fogctl.show.output import format_duration, safe_rich_text, write_note
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
     from rich.live import Live
 
 TICK_S: Final = 0.25
-LINE_S: Final = (5.0, 60.0)
+LINE_INTERVAL_RANGE_S: Final = (5.0, 60.0)
 """Shortest and longest time between two plain lines; in between it is a tenth of the time so far."""
-MEASURED_S: Final = 1.0
+MIN_ESTIMATE_WINDOW_S: Final = 1.0
 """Time over which the pace is measured before there is an estimate."""
 BAR_COLUMNS: Final = 20
 
 
-class WorkDone(Struct, frozen=True):
+class WorkProgress(Struct, frozen=True):
     """How far one piece of work is. Times are seconds of a monotonic clock."""
 
     title: str
-    began: float
+    started_at: float
     fraction: float
     count: str = ""
     """'round 5 of 20'."""
     detail: str = ""
-    first: tuple[float, float] | None = None
+    first_advance: tuple[float, float] | None = None
     """(time, fraction) of the first advance. The pace counts from there, without start-up and without work that was resumed."""
 
-    def advanced(self, now: float, fraction: float, count: str, detail: str) -> WorkDone:
-        first = self.first or ((now, fraction) if fraction > self.fraction else None)
-        return replace(self, fraction=fraction, count=count, detail=detail, first=first)
+    def with_progress(self, now: float, fraction: float, count: str, detail: str) -> WorkProgress:
+        first_advance = self.first_advance or ((now, fraction) if fraction > self.fraction else None)
+        return replace(self, fraction=fraction, count=count, detail=detail, first_advance=first_advance)
 
-    def left_s(self, now: float) -> float | None:
+    def remaining_s(self, now: float) -> float | None:
         """Seconds until the end at the mean pace so far; None while the pace is unknown, and at the end."""
-        if self.first is None or now - self.first[0] < MEASURED_S or not self.first[1] < self.fraction < 1:
+        if self.first_advance is None or now - self.first_advance[0] < MIN_ESTIMATE_WINDOW_S or not self.first_advance[1] < self.fraction < 1:
             return None
-        return (now - self.first[0]) * (1 - self.fraction) / (self.fraction - self.first[1])
+        return (now - self.first_advance[0]) * (1 - self.fraction) / (self.fraction - self.first_advance[1])
 
-    def times(self, now: float) -> str:
+    def timing_text(self, now: float) -> str:
         """'12 s so far, about 36 s left'."""
-        spent, left = _rounded(now - self.began), self.left_s(now)
+        elapsed, remaining_s = _format_rounded_duration(now - self.started_at), self.remaining_s(now)
         if self.fraction >= 1:
-            return f"took {spent}"
-        return f"{spent} so far" if left is None else f"{spent} so far, about {_rounded(max(1.0, left))} left"
+            return f"took {elapsed}"
+        return f"{elapsed} so far" if remaining_s is None else f"{elapsed} so far, about {_format_rounded_duration(max(1.0, remaining_s))} left"
 
     def line(self, now: float) -> str:
-        return f"{self.title}: {self.count}, {self.times(now)}" + (f" ({self.detail})" if self.detail else "")
+        return f"{self.title}: {self.count}, {self.timing_text(now)}" + (f" ({self.detail})" if self.detail else "")
 
 
 class ProgressView:
@@ -69,12 +69,12 @@ class ProgressView:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._work: WorkDone | None = None
+        self._work: WorkProgress | None = None
         self._live: Live | None = None
-        self._line_at = 0.0
+        self._next_line_at = 0.0
         self._closed = threading.Event()
-        self._ticking = threading.Lock()
-        self._ticker = threading.Thread(target=self._run, name="progress", daemon=True)
+        self._tick_lock = threading.Lock()
+        self._ticker = threading.Thread(target=self._tick_loop, name="progress", daemon=True)
 
     def __enter__(self) -> Self:
         if sys.stderr.isatty():
@@ -95,19 +95,19 @@ class ProgressView:
 
     def show(self, title: str, fraction: float, count: str, detail: str = "") -> None:
         """fraction: 0 to 1. Another title, or progress after the end, begins a new piece of work; its beginning and its end show at once."""
-        now, old = self._clock(), self._work
-        if old is None or old.title != title or fraction < 1 <= old.fraction:
-            self._draw(now, work := WorkDone(title, now, fraction, count, detail))
+        now, previous = self._clock(), self._work
+        if previous is None or previous.title != title or fraction < 1 <= previous.fraction:
+            self._draw(now, work := WorkProgress(title, now, fraction, count, detail))
         else:
-            work = old.advanced(now, fraction, count, detail)
-            if old.fraction < 1 <= fraction:
+            work = previous.with_progress(now, fraction, count, detail)
+            if previous.fraction < 1 <= fraction:
                 self._draw(now, work)
         self._work = work
 
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Leave the terminal to somebody else during the block."""
-        with self._ticking:
+        with self._tick_lock:
             if self._live is not None:
                 self._live.update("")
                 self._live.stop()
@@ -120,32 +120,32 @@ class ProgressView:
     def tick(self) -> None:
         """Refresh the bar, or print a plain line if one is due."""
         now, work = self._clock(), self._work
-        if work is not None and work.fraction < 1 and (self._live is not None or now >= self._line_at):
+        if work is not None and work.fraction < 1 and (self._live is not None or now >= self._next_line_at):
             self._draw(now, work)
 
-    def _run(self) -> None:
+    def _tick_loop(self) -> None:
         while not self._closed.wait(TICK_S):
-            with self._ticking:
+            with self._tick_lock:
                 self.tick()
 
-    def _draw(self, now: float, work: WorkDone) -> None:
+    def _draw(self, now: float, work: WorkProgress) -> None:
         if self._live is not None:
-            self._live.update(_bar(work, now, self._live.console.width) if work.fraction < 1 else "", refresh=True)
+            self._live.update(_render_bar(work, now, self._live.console.width) if work.fraction < 1 else "", refresh=True)
         if self._live is None or work.fraction >= 1:
-            self._line_at = now + min(max(LINE_S[0], (now - work.began) / 10), LINE_S[1])
+            self._next_line_at = now + min(max(LINE_INTERVAL_RANGE_S[0], (now - work.started_at) / 10), LINE_INTERVAL_RANGE_S[1])
             write_note(work.line(now))
 
 
-def _bar(work: WorkDone, now: float, width: int) -> RenderableType:
+def _render_bar(work: WorkProgress, now: float, width: int) -> RenderableType:
     from rich.console import Group
     from rich.progress_bar import ProgressBar
     from rich.table import Table
 
     row = Table.grid(padding=(0, 2))
-    row.add_row(ProgressBar(total=1, completed=work.fraction, width=BAR_COLUMNS), f"{int(100 * work.fraction)} %", work.times(now))
-    head = f"{work.title}: {work.count}" + (f"; {work.detail}" if work.detail else "")
-    return Group(visible(shorten(head, max(width, BAR_COLUMNS), placeholder=" …")), row)
+    row.add_row(ProgressBar(total=1, completed=work.fraction, width=BAR_COLUMNS), f"{int(100 * work.fraction)} %", work.timing_text(now))
+    heading = f"{work.title}: {work.count}" + (f"; {work.detail}" if work.detail else "")
+    return Group(safe_rich_text(shorten(heading, max(width, BAR_COLUMNS), placeholder=" …")), row)
 
 
-def _rounded(seconds: float) -> str:
-    return f"{seconds:.0f} s" if seconds < 60 else duration(seconds)
+def _format_rounded_duration(seconds: float) -> str:
+    return f"{seconds:.0f} s" if seconds < 60 else format_duration(seconds)

@@ -9,26 +9,27 @@ from math import prod
 from typing import Final
 from urllib.parse import urlsplit
 
-from fog_common.wire.api.serving import ServerShown, ServingShown
+from fog_common.wire.api.serving import ServingInfo, ServingNodeInfo
 from fog_common.wire.serving.deployment import Signature
-from fog_common.wire.text import by_text
-from fog_learning.data.requests.served_columns import column_order
-from fogctl.show.output import listing
+from fog_common.wire.text import group_nodes_by_text
+from fog_learning.data.requests.served_columns import describe_column_order
+from fogctl.show.output import format_table
 from foglearn.job_polling import server_notes
 
-MOST_WRITTEN: Final = 64
+MAX_INLINE_VALUES: Final = 64
 """Values of an input that a command line spells out."""
-MOST_VALUES: Final = 20_000
+MAX_ARGUMENT_VALUES: Final = 20_000
 """Values that surely fit into one argument of a command."""
 LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
 
 
-def server_lines(serving: ServingShown, indent: str = "") -> list[str]:
+def server_lines(serving: ServingInfo, indent: str = "") -> list[str]:
     """A table of the nodes, and their notes below it; [] without nodes."""
     rows = [
-        (each.node, each.state, f"{serving.model}:{each.version}" if each.version else "-", each.url or "-", *_counts(each)) for each in serving.nodes
+        (server.node, server.state, f"{serving.model}:{server.version}" if server.version else "-", server.url or "-", *_request_count_cells(server))
+        for server in serving.nodes
     ]
-    table = listing(("node", "state", "version", "URL", "requests", "errors"), rows, ("errors",), indent) if rows else []
+    table = format_table(("node", "state", "version", "URL", "requests", "errors"), rows, ("errors",), indent) if rows else []
     more = [f"and {serving.nodes_hidden} more nodes"] if serving.nodes_hidden else []
     return [
         *table,
@@ -36,17 +37,17 @@ def server_lines(serving: ServingShown, indent: str = "") -> list[str]:
     ]
 
 
-def _counts(server: ServerShown) -> tuple[str, str]:
+def _request_count_cells(server: ServingNodeInfo) -> tuple[str, str]:
     """A helper takes no requests: 0 would say that it has no work."""
     return ("-", "-") if server.state == "helping" else (str(server.requests), str(server.errors))
 
 
-def monitor_lines(serving: ServingShown) -> list[str]:
+def monitor_lines(serving: ServingInfo) -> list[str]:
     """Drift and labels, of the nodes that have any to tell."""
-    return by_text((server.node, text) for server in serving.nodes if (text := "; ".join(_monitored(server))))
+    return group_nodes_by_text((server.node, text) for server in serving.nodes if (text := "; ".join(_monitor_facts(server))))
 
 
-def _monitored(server: ServerShown) -> Iterator[str]:
+def _monitor_facts(server: ServingNodeInfo) -> Iterator[str]:
     if (drift := server.drift) and drift.windows:
         yield {
             "learning": f"learns its reference for drift, {drift.windows} window(s) so far",
@@ -61,19 +62,20 @@ def _monitored(server: ServerShown) -> Iterator[str]:
             yield f"captures nothing: {capture.problem}"
 
 
-def provider_lines(serving: ServingShown) -> list[str]:
+def provider_lines(serving: ServingInfo) -> list[str]:
     """'pi-1, pi-2: provider cpu', each text once."""
-    return by_text((server.node, provider_text(server.provider, server.provider_note)) for server in serving.nodes if server.provider)
+    return group_nodes_by_text((server.node, provider_text(server.provider, server.provider_note)) for server in serving.nodes if server.provider)
 
 
 def provider_text(provider: str, note: str) -> str:
     return f"provider {provider} ({note})" if note else f"provider {provider}"
 
 
-def cut_lines(serving: ServingShown) -> list[str]:
+def cut_lines(serving: ServingInfo) -> list[str]:
     """The exits of the job, and a line for each entry that runs blocks."""
     lines = [
-        f"exit after {each.block}: from a confidence of {each.threshold:.4g}, for {each.share:.0%} of the held-out samples" for each in serving.exits
+        f"exit after {early_exit.block}: from a confidence of {early_exit.threshold:.4g}, for {early_exit.share:.0%} of the held-out samples"
+        for early_exit in serving.exits
     ]
     for node, cut in ((server.node, server.cut) for server in serving.nodes if server.cut is not None):
         parts = [cut.taken or "no chain"]
@@ -87,36 +89,44 @@ def cut_lines(serving: ServingShown) -> list[str]:
     return lines
 
 
-_MEDIA: Final = {"image": ("a JPEG or PNG file", "@photo.jpg"), "recording": ("a WAV file", "@recording.wav"), "text": ("a text", "'your text'")}
+_MEDIA_EXAMPLES: Final = {
+    "image": ("a JPEG or PNG file", "@photo.jpg"),
+    "recording": ("a WAV file", "@recording.wav"),
+    "text": ("a text", "'your text'"),
+}
 
 
-def asking_lines(serving: ServingShown) -> list[str]:
+def example_request_lines(serving: ServingInfo) -> list[str]:
     """How to get a first answer. The indented lines are for a shell."""
-    order = column_order(serving.signature) if serving.signature is not None else ""
+    order = describe_column_order(serving.signature) if serving.signature is not None else ""
     lines = [f"columns, in the order in which values without names are taken: {order}"] if order else []
     lines += ["from anywhere, over the broker:", f"  fogctl infer {serving.model} FILE"]
     server = next((server for server in serving.nodes if server.url), None)
     if server is None or serving.signature is None:
         return lines
-    token = "" if urlsplit(server.url).hostname in LOOPBACK else ' -H "Authorization: Bearer $TOKEN"'
-    model, body = f"{server.url}/v2/models/{serving.model}", _zeros(serving.signature)
+    auth_option = "" if urlsplit(server.url).hostname in LOOPBACK else ' -H "Authorization: Bearer $TOKEN"'
+    model_url, body = f"{server.url}/v2/models/{serving.model}", _zero_request_body(serving.signature)
     if serving.signature.takes_media:
-        what, sent = _MEDIA[serving.signature.media_noun]
-        return [*lines, f"on {server.node}, with {what}:", f"  curl {shlex.quote(f'{model}/infer')}{token} --data-binary {sent}"]
+        media_description, curl_data = _MEDIA_EXAMPLES[serving.signature.media_noun]
+        return [
+            *lines,
+            f"on {server.node}, with {media_description}:",
+            f"  curl {shlex.quote(f'{model_url}/infer')}{auth_option} --data-binary {curl_data}",
+        ]
     if not body:
-        return [*lines, f"on {server.node}, the model's inputs and outputs:", f"  curl {shlex.quote(model)}{token}"]
-    return [*lines, f"on {server.node}, with a sample of zeros:", f"  curl {shlex.quote(f'{model}/infer')}{token} -d {body}"]
+        return [*lines, f"on {server.node}, the model's inputs and outputs:", f"  curl {shlex.quote(model_url)}{auth_option}"]
+    return [*lines, f"on {server.node}, with a sample of zeros:", f"  curl {shlex.quote(f'{model_url}/infer')}{auth_option} -d {body}"]
 
 
-def _zeros(signature: Signature) -> str:
+def _zero_request_body(signature: Signature) -> str:
     """A request as one word of a shell; '' for inputs that are too large for that, or cannot be JSON."""
-    words, values = [], 0
+    input_jsons, value_count = [], 0
     for spec in signature.inputs:
         shape, zero = [abs(length) for length in spec.shape], {"BOOL": "false", "BYTES": '"0"'}.get(spec.datatype, "0")
-        values += (count := prod(shape))
-        if values > MOST_VALUES or spec.datatype == "FP16":
+        value_count += (count := prod(shape))
+        if value_count > MAX_ARGUMENT_VALUES or spec.datatype == "FP16":
             return ""
-        head = json.dumps({"name": spec.name, "datatype": spec.datatype, "shape": shape}, separators=(",", ":"))[:-1].replace("'", r"\u0027")
-        data = ",".join([zero] * count) if count <= MOST_WRITTEN else f"'$(yes {shlex.quote(zero)} | head -n {count} | paste -sd, -)'"
-        words.append(f'{head},"data":[{data}]}}')
-    return "'" + f'{{"inputs":[{",".join(words)}]}}' + "'"
+        json_prefix = json.dumps({"name": spec.name, "datatype": spec.datatype, "shape": shape}, separators=(",", ":"))[:-1].replace("'", r"\u0027")
+        data = ",".join([zero] * count) if count <= MAX_INLINE_VALUES else f"'$(yes {shlex.quote(zero)} | head -n {count} | paste -sd, -)'"
+        input_jsons.append(f'{json_prefix},"data":[{data}]}}')
+    return "'" + f'{{"inputs":[{",".join(input_jsons)}]}}' + "'"

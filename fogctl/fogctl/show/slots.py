@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from statistics import fmean
 from typing import Final
 
-from fog_common.wire.api.jobs import JobStatus, RoundShown
-from fog_common.wire.api.slots import SlotShown
-from fog_common.wire.control.personalised_models import LACKS
-from fog_common.wire.text import by_text
-from fogctl.show.output import figure_text, label, listing
+from fog_common.wire.api.jobs import JobStatus, RoundInfo
+from fog_common.wire.api.slots import SlotInfo
+from fog_common.wire.control.personalised_models import MISSING_MODEL_TEXTS
+from fog_common.wire.text import group_nodes_by_text
+from fogctl.show.output import format_metric_value, format_table, metric_label
 
-NAMED: Final = 8
-LEFT_OUT: Final = {
+MAX_NODES_NAMED: Final = 8
+PEER_EXCLUSION_REASONS: Final = {
     "away": "the node was offline",
     "silent": "it did not arrive within method.wait_s",
     "refused": "it does not fit the job's model, or is not finite",
@@ -26,7 +26,7 @@ def slot_lines(status: JobStatus) -> list[str]:
     """The table of `fogctl job nodes`, without columns that are unknown for all nodes."""
     if not status.slots:
         return [f"{status.job} has no nodes with data: {status.line}"]
-    cells = [_cells(status, slot) for slot in status.slots]
+    cells = [_slot_cells(status, slot) for slot in status.slots]
     columns = [name for name in cells[0] if any(row[name] is not None for row in cells)]
     rows = [["-" if row[name] is None else str(row[name]) for name in columns] for row in cells]
     if "of round" in columns or "slot" in columns:
@@ -35,23 +35,23 @@ def slot_lines(status: JobStatus) -> list[str]:
         notes = ["a job with privacy.dp shows no accuracy of a single node"]
     else:
         notes = ["no node has evaluated the model on its own data; set `evaluation.where: federated` (see `fogctl docs manage-jobs`)"]
-    return [*listing(columns, rows, ("of round", "not chosen", "rows")), *notes, *_adapted_lines(status)]
+    return [*format_table(columns, rows, ("of round", "not chosen", "rows")), *notes, *_adaptation_table(status)]
 
 
-def _adapted_lines(status: JobStatus) -> list[str]:
+def _adaptation_table(status: JobStatus) -> list[str]:
     steps = sorted({each.steps for slot in status.slots for each in slot.adapted})
     if not steps:
         return []
-    figure, rows = status.headline[0], []
+    metric, rows = status.headline[0], []
     for slot in status.slots:
-        ratings = {each.steps: figure_text(each.rating, figure.unit) for each in slot.adapted}
-        rows.append([slot.node, "no" if slot.held_out else "yes", *(ratings.get(count, "-") for count in steps)])
-    return ["", f"{label(figure)} by number of adaptation steps:", *listing(["node", "trained", *map(str, steps)], rows)]
+        evaluations = {each.steps: format_metric_value(each.rating, metric.unit) for each in slot.adapted}
+        rows.append([slot.node, "no" if slot.held_out else "yes", *(evaluations.get(count, "-") for count in steps)])
+    return ["", f"{metric_label(metric)} by number of adaptation steps:", *format_table(["node", "trained", *map(str, steps)], rows)]
 
 
-def _cells(status: JobStatus, slot: SlotShown) -> dict[str, object]:
+def _slot_cells(status: JobStatus, slot: SlotInfo) -> dict[str, object]:
     rounds = slot.rounds
-    largest = sorted(slot.classes.items(), key=lambda pair: -pair[1])
+    classes_by_size = sorted(slot.classes.items(), key=lambda pair: -pair[1])
     return {
         "node": slot.node,
         "slot": slot.slot if status.slots_move else None,
@@ -61,9 +61,9 @@ def _cells(status: JobStatus, slot: SlotShown) -> dict[str, object]:
         "share": rounds and f"{100 * rounds.share:.0f} %",
         "not chosen": rounds.unchosen if rounds and status.spec.get("participation") else None,
         "missed": rounds and rounds.missed,
-        **{label(figure): None if slot.rating is None else figure_text(slot.rating, figure.unit) for figure in status.headline[:1]},
+        **{metric_label(metric): None if slot.rating is None else format_metric_value(slot.rating, metric.unit) for metric in status.headline[:1]},
         "of round": slot.rated_round,
-        "class:rows": " ".join(f"{name}:{count}" for name, count in largest) or None,
+        "class:rows": " ".join(f"{name}:{count}" for name, count in classes_by_size) or None,
     }
 
 
@@ -72,43 +72,43 @@ def adaptation_rows(status: JobStatus) -> list[tuple[str, str]]:
     steps, rows = sorted({each.steps for slot in status.slots for each in slot.adapted}), []
     for held_out, kind in ((False, "trained"), (True, "held-out")):
         if nodes := [slot.adapted for slot in status.slots if slot.held_out == held_out and len(slot.adapted) == len(steps) > 0]:
-            means = [figure_text(fmean(each.rating for each in column), status.headline[0].unit) for column in zip(*nodes, strict=True)]
+            means = [format_metric_value(fmean(each.rating for each in column), status.headline[0].unit) for column in zip(*nodes, strict=True)]
             rows.append((f"{len(nodes)} {kind} node{'s' * (len(nodes) > 1)}", ", ".join(means)))
-    return [("adaptation", f"mean {label(status.headline[0])} after {', '.join(map(str, steps))} steps"), *rows] if rows else []
+    return [("adaptation", f"mean {metric_label(status.headline[0])} after {', '.join(map(str, steps))} steps"), *rows] if rows else []
 
 
-def node_rows(status: JobStatus) -> list[tuple[str, str]]:
+def per_node_summary_rows(status: JobStatus) -> list[tuple[str, str]]:
     """Rows for the summary: the ratings of single nodes, and their own models."""
     rows = []
-    if (rated := status.by_node) is not None and len(rated.nodes) > 1:
-        figure = status.headline[0]
-        worst, middle, best = (figure_text(value, figure.unit) for value in (rated.worst, rated.median, rated.best))
-        rows.append((f"{label(figure)} by node", f"worst {worst} ({rated.worst_node}), median {middle}, best {best} ({rated.best_node})"))
-    if there := sum(bool(model.digest) for model in status.own_models):
-        rows.append(("personalised models", f"of {there} of {len(status.own_models)} nodes in the result"))
-    lacks = {model.node: LACKS[model.lack] for model in status.own_models if model.lack is not None}
-    return [*rows, *(("not in the result", f"the model of {text}") for text in by_reason(lacks))]
+    if (by_node := status.by_node) is not None and len(by_node.nodes) > 1:
+        metric = status.headline[0]
+        worst, median, best = (format_metric_value(value, metric.unit) for value in (by_node.worst, by_node.median, by_node.best))
+        rows.append((f"{metric_label(metric)} by node", f"worst {worst} ({by_node.worst_node}), median {median}, best {best} ({by_node.best_node})"))
+    if included_count := sum(bool(model.digest) for model in status.own_models):
+        rows.append(("personalised models", f"of {included_count} of {len(status.own_models)} nodes in the result"))
+    missing_reasons = {model.node: MISSING_MODEL_TEXTS[model.lack] for model in status.own_models if model.lack is not None}
+    return [*rows, *(("not in the result", f"the model of {text}") for text in group_nodes_by_reason(missing_reasons))]
 
 
-def peer_rows(status: JobStatus) -> list[tuple[str, str]]:
+def peer_summary_rows(status: JobStatus) -> list[tuple[str, str]]:
     """Rows for the summary that say whose models the figures are of, where each peer has its own."""
     if not status.peer_models:
         newest = next((entry for entry in reversed(status.history) if entry.evaluated_peer), None)
-        return [("evaluated", evaluated_text(newest))] if newest else []
-    lacks = {model.node: LEFT_OUT[model.part] for model in status.peer_models if model.part != "averaged"}
-    held = sum(model.part == "averaged" for model in status.peer_models)
-    mean = f"the mean of the last models of {held} of {len(status.peer_models)} peers, weighted by examples"
-    return [("result", mean), *(("not in the result", f"the model of {text}") for text in by_reason(lacks))]
+        return [("evaluated", evaluated_peer_text(newest))] if newest else []
+    missing_reasons = {model.node: PEER_EXCLUSION_REASONS[model.part] for model in status.peer_models if model.part != "averaged"}
+    averaged_count = sum(model.part == "averaged" for model in status.peer_models)
+    mean_text = f"the mean of the last models of {averaged_count} of {len(status.peer_models)} peers, weighted by examples"
+    return [("result", mean_text), *(("not in the result", f"the model of {text}") for text in group_nodes_by_reason(missing_reasons))]
 
 
-def evaluated_text(entry: RoundShown) -> str:
+def evaluated_peer_text(entry: RoundInfo) -> str:
     """'the model of pi-2 after round 6'; '' unless the round has evaluated a single peer's model."""
     return f"the model of {peer.node} after round {peer.round}" if (peer := entry.evaluated_peer) else ""
 
 
-def by_reason(reasons: Mapping[str, str]) -> list[str]:
+def group_nodes_by_reason(reasons: Mapping[str, str]) -> list[str]:
     """'pi-1, pi-2: REASON' for each reason. reasons: by node."""
-    return by_text(reasons.items(), NAMED)
+    return group_nodes_by_text(reasons.items(), MAX_NODES_NAMED)
 
 
 def participation_rows(status: JobStatus) -> list[tuple[str, str]]:
@@ -116,5 +116,5 @@ def participation_rows(status: JobStatus) -> list[tuple[str, str]]:
     rounds = [slot.rounds for slot in status.slots if slot.rounds is not None and not slot.held_out]
     if not any(each.unchosen for each in rounds):
         return []
-    span = dict.fromkeys(f"{100 * end(each.share for each in rounds):.0f}" for end in (min, max))
-    return [("participation", f"each node in {' to '.join(span)} % of the rounds")]
+    share_range = dict.fromkeys(f"{100 * extreme(each.share for each in rounds):.0f}" for extreme in (min, max))
+    return [("participation", f"each node in {' to '.join(share_range)} % of the rounds")]

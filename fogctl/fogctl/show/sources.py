@@ -5,32 +5,32 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from fog_common.wire.api.jobs import Figure, SourceShown
-from fogctl.show.output import figure_text, label
+from fog_common.wire.api.jobs import MetricInfo, SourceInfo
+from fogctl.show.output import format_metric_value, metric_label
 
-SHOWN: Final = 12
+MAX_SOURCES_SHOWN: Final = 12
 """Sources in a table; of more, those that add most and those that add least."""
 
 
-def gain(adds: float, figure: Figure) -> str:
+def gain_text(gain: float, metric: MetricInfo) -> str:
     """'adds 0.3 points' to a ratio, 'improves rmse by 0.0123' for any other number."""
-    if figure.most == 1 and not figure.unit:
-        return f"adds {round(100 * adds, 1) + 0.0:.1f} points"  # + 0.0: not -0.0
-    return f"improves {label(figure)} by {figure_text(adds, figure.unit) if figure.unit else f'{adds:.4g}'}"
+    if metric.most == 1 and not metric.unit:
+        return f"adds {round(100 * gain, 1) + 0.0:.1f} points"  # + 0.0: not -0.0
+    return f"improves {metric_label(metric)} by {format_metric_value(gain, metric.unit) if metric.unit else f'{gain:.4g}'}"
 
 
-def source_rows(sources: Sequence[SourceShown], headline: Sequence[Figure], details: bool = True) -> list[tuple[str, str]]:
+def source_rows(sources: Sequence[SourceInfo], primary_metrics: Sequence[MetricInfo], details: bool = True) -> list[tuple[str, str]]:
     """('source camera-4', 'adds 0.3 points, costs 21 % of the bytes'), the one that adds most first. details: include weight, node and round."""
-    order = sorted(sources, key=lambda source: (source.adds is None, -(source.adds or 0.0)))
-    rows = [(f"source {source.name}", _worth(source, headline, details)) for source in order]
-    if (more := len(rows) - SHOWN) > 0:
-        half = SHOWN // 2
+    ranked_sources = sorted(sources, key=lambda source: (source.adds is None, -(source.adds or 0.0)))
+    rows = [(f"source {source.name}", _contribution_text(source, primary_metrics, details)) for source in ranked_sources]
+    if (more := len(rows) - MAX_SOURCES_SHOWN) > 0:
+        half = MAX_SOURCES_SHOWN // 2
         return [*rows[:half], (f"{more} more sources", "--json names them"), *rows[-half:]]
     return rows
 
 
-def _worth(source: SourceShown, headline: Sequence[Figure], details: bool) -> str:
-    parts = [gain(source.adds, headline[0]) if source.adds is not None and headline else "contribution unknown"]
+def _contribution_text(source: SourceInfo, primary_metrics: Sequence[MetricInfo], details: bool) -> str:
+    parts = [gain_text(source.adds, primary_metrics[0]) if source.adds is not None and primary_metrics else "contribution unknown"]
     if source.bytes_ratio is not None:
         parts.append(f"costs {'at most ' if source.serves else ''}{100 * source.bytes_ratio:.0f} % of the bytes")
     if source.share is not None and details:
@@ -39,10 +39,12 @@ def _worth(source: SourceShown, headline: Sequence[Figure], details: bool) -> st
         parts.append("not in the last round")
     if not details:
         return ", ".join(parts)
-    where = f"{source.node}, which serves {', '.join(source.serves)}, too" if source.serves else source.node
-    return f"{', '.join(parts)} ({where}{f'; round {source.round}' if source.round is not None else ''})"
+    location = f"{source.node}, which serves {', '.join(source.serves)}, too" if source.serves else source.node
+    return f"{', '.join(parts)} ({location}{f'; round {source.round}' if source.round is not None else ''})"
 
 
-def extremes_text(sources: Sequence[SourceShown], headline: Sequence[Figure]) -> str:
+def source_gains_text(sources: Sequence[SourceInfo], primary_metrics: Sequence[MetricInfo]) -> str:
     """'blurred adds 4.2 points, cropped adds 0.3 points'; '' without sources."""
-    return ", ".join(f"{source.name} {gain(source.adds, headline[0])}" for source in sources if source.adds is not None and headline)
+    return ", ".join(
+        f"{source.name} {gain_text(source.adds, primary_metrics[0])}" for source in sources if source.adds is not None and primary_metrics
+    )

@@ -26,32 +26,32 @@ def value_lines(values: Any) -> list[str]:
     if not prod(shape):
         return ["none"]
     if len(shape) <= 2 and prod(shape[-1:]) <= MAX_COLUMNS:
-        rows = values if len(shape) == 2 else [[*_flat(values)]]
+        rows = values if len(shape) == 2 else [[*_flatten(values)]]
         more = [f"… and {len(rows) - MAX_LINES} more"] if len(rows) > MAX_LINES else []
-        return [", ".join(map(_text, row)) for row in rows[:MAX_LINES]] + more
-    flat = [*_flat(values)]
+        return [", ".join(map(_format_value, row)) for row in rows[:MAX_LINES]] + more
+    flat = [*_flatten(values)]
     if len(flat) <= MAX_COLUMNS:
-        return [", ".join(map(_text, flat))]
-    numbers = [value for value in flat if not isinstance(value, str) and isfinite(value)]
-    extremes = f" (min {_text(min(numbers))}, max {_text(max(numbers))})" if numbers else ""
-    return [f"{', '.join(map(_text, flat[:4]))}, …{extremes}"]
+        return [", ".join(map(_format_value, flat))]
+    finite_values = [value for value in flat if not isinstance(value, str) and isfinite(value)]
+    range_text = f" (min {_format_value(min(finite_values))}, max {_format_value(max(finite_values))})" if finite_values else ""
+    return [f"{', '.join(map(_format_value, flat[:4]))}, …{range_text}"]
 
 
 def is_shortened(lines: list[str]) -> bool:
     return "…" in lines[-1]
 
 
-def _flat(values: Any) -> Iterator[Any]:
+def _flatten(values: Any) -> Iterator[Any]:
     if not isinstance(values, list):
         yield values
     elif values and isinstance(values[0], list):
         for inner in values:
-            yield from _flat(inner)
+            yield from _flatten(inner)
     else:
         yield from values
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, float):
         return f"{value:.5g}"
     return printable(value, 60) if isinstance(value, str) else str(value).lower()

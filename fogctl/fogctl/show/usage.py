@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from fog_common.wire.api.jobs import ByteParts, Energy, RoundShown
-from fogctl.show.output import size
+from fog_common.wire.api.jobs import BytesByUse, Energy, RoundInfo
+from fogctl.show.output import format_bytes
 
 
-def marked(entry: RoundShown, text: str) -> str:
+def mark_if_inexact(entry: RoundInfo, text: str) -> str:
     """Bytes or joules of a round: '…' until all nodes have reported them, '~1.2 MB' where reports were lost."""
     return {"exact": text, "spread": f"~{text}", "pending": "…"}[entry.counted]
 
 
-def bytes_so_far(entry: RoundShown) -> str:
+def bytes_so_far(entry: RoundInfo) -> str:
     """Bytes up to and with a round."""
-    return marked(entry, size(entry.bytes))
+    return mark_if_inexact(entry, format_bytes(entry.bytes))
 
 
-def part_rows(parts: ByteParts, total: int) -> list[tuple[str, str]]:
+def byte_breakdown_rows(parts: BytesByUse, total: int) -> list[tuple[str, str]]:
     """Rows of a job's summary below its bytes in all: their uses, the Saves, the saving."""
     uses = {
         "payload": parts.payload,
@@ -27,11 +27,11 @@ def part_rows(parts: ByteParts, total: int) -> list[tuple[str, str]]:
         "result": parts.result,
         "use not reported": parts.unknown,
     }
-    rows = [(f"  {use}", size(count)) for use, count in uses.items() if count] if parts.unknown < total else []
-    rows += [("checkpoints on disks", size(parts.saved))] if parts.saved else []
+    rows = [(f"  {use}", format_bytes(count)) for use, count in uses.items() if count] if parts.unknown < total else []
+    rows += [("checkpoints on disks", format_bytes(parts.saved))] if parts.saved else []
     if parts.dense and parts.payload and not parts.unknown:
         ratios = f"{parts.dense / (parts.payload + parts.joiners):.1f} times in tensors, {parts.dense / total:.1f} times in all"
-        rows.append(("saving", f"{ratios} (uncompressed: {size(parts.dense)} by formula)"))
+        rows.append(("saving", f"{ratios} (uncompressed: {format_bytes(parts.dense)} by formula)"))
     return rows
 
 
@@ -40,7 +40,7 @@ def joules_text(joules: float | None) -> str:
     return "-" if joules is None else f"{joules:.3g} J" if joules < 10 else f"{joules:.1f} J"
 
 
-def energy_rows(energy: Energy, work: str = "training") -> list[tuple[str, str]]:
+def energy_rows(energy: Energy, activity: str = "training") -> list[tuple[str, str]]:
     """Rows of a job's summary: the energy of its work, then the other uses."""
     if energy.value is None:
         return [("energy", "unknown")]
@@ -48,5 +48,5 @@ def energy_rows(energy: Energy, work: str = "training") -> list[tuple[str, str]]
     if energy.idle is None:  # a job of format version 1
         return [("energy", f"{joules_text(energy.value)} ({source}, with the idle power)")]
     uses = {"preparing": energy.preparing, "idle": energy.idle, "radio tail": energy.tail}
-    others = ", ".join(f"{joules_text(joules)} {use}" for use, joules in uses.items() if joules)
-    return [(f"energy of {work}", f"{joules_text(energy.value)} ({source})"), *([("other energy", others)] if others else [])]
+    other_uses_text = ", ".join(f"{joules_text(joules)} {use}" for use, joules in uses.items() if joules)
+    return [(f"energy of {activity}", f"{joules_text(energy.value)} ({source})"), *([("other energy", other_uses_text)] if other_uses_text else [])]

@@ -13,13 +13,13 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelDetails, ModelRow, ModelVersion
 from fog_common.wire.files.projects import pinned_project
 from fog_common.wire.serving.deployment import Export, Signature, TensorSpec
-from fog_common.wire.text import listed, printable
-from fog_learning.data.requests.served_columns import column_order, some_names
-from fogctl.show.output import aligned, error_bar_rows, listing, moment, named_metrics, number, size
+from fog_common.wire.text import format_list, printable
+from fog_learning.data.requests.served_columns import describe_column_order, format_names
+from fogctl.show.output import align_columns, error_bar_rows, format_bytes, format_named_metrics, format_number, format_table, format_timestamp
 
-COLUMNS: Final = ("model", "tags", "from", "result", "size", "exports", "used by", "created", "digest")
-NAMES_SHOWN: Final = 12
-SHOWN_LOSS: Final = 0.005
+VERSION_COLUMNS: Final = ("model", "tags", "from", "result", "size", "exports", "used by", "created", "digest")
+MAX_NAMES_SHOWN: Final = 12
+EXAMPLE_ACCURACY_LOSS: Final = 0.005
 """Of accuracy, for the example of a model's exits."""
 
 
@@ -29,11 +29,11 @@ def version_cells(row: ModelRow) -> tuple[str, ...]:
         row.model,
         ",".join(row.tags) or "-",
         f"job {row.job}" if row.job else "module" if row.format == "py" else "push",
-        next(iter(named_metrics(row.metrics)), "-"),
-        size(row.source.size_bytes),
+        next(iter(format_named_metrics(row.metrics)), "-"),
+        format_bytes(row.source.size_bytes),
         ",".join(row.exports) or "-",
         ", ".join(use.job or use.model for use in row.uses) or "-",
-        moment(row.created_at)[:-3],
+        format_timestamp(row.created_at)[:-3],
         row.source.digest[:12],
     )
 
@@ -42,47 +42,50 @@ def version_lines(details: ModelDetails) -> Iterator[str]:
     """The lines of `model show`."""
     version = details.version
     yield version.ref + (f" ({', '.join(version.tags)})" if version.tags else "")
-    uses = [("in use", use.text + (f"; answers on {_some(use.nodes)}" if use.nodes else "")) for use in details.uses]
-    yield from (f"  {line}" for line in aligned([row for row in (*_facts(version), *(uses or [("in use", "no")])) if row[1]]))
-    if exports := [(name, size(each.whole.size_bytes), str(len(each.blocks) or "-"), _lost(each)) for name, each in version.exports.items()]:
+    uses = [("in use", use.text + (f"; answers on {_format_names(use.nodes)}" if use.nodes else "")) for use in details.uses]
+    yield from (f"  {line}" for line in align_columns([row for row in (*_version_facts(version), *(uses or [("in use", "no")])) if row[1]]))
+    if exports := [
+        (name, format_bytes(export.whole.size_bytes), str(len(export.blocks) or "-"), _precision_loss_text(export))
+        for name, export in version.exports.items()
+    ]:
         yield ""
-        yield from listing(("export", "size", "blocks", "lost against float32"), exports, ("blocks",), "  ")
-    yield from (f"  {name}: {_exits(version.ref, each)}" for name, each in version.exports.items() if each.exits)
-    yield from (f"  {name}: exported with {_mended(section)}" for name, section in (version.exported_with or {}).items())
+        yield from format_table(("export", "size", "blocks", "lost against float32"), exports, ("blocks",), "  ")
+    yield from (f"  {name}: {_early_exits_text(version.ref, export)}" for name, export in version.exports.items() if export.exits)
+    yield from (f"  {name}: exported with {_learner_override_text(section)}" for name, section in (version.exported_with or {}).items())
     yield from (f"  {precision}: the coordinator is preparing it" for precision in details.pending)
-    yield from (f"  {precision} failed: {why}" for precision, why in version.failed.items() if precision not in details.pending)
+    yield from (f"  {precision} failed: {reason}" for precision, reason in version.failed.items() if precision not in details.pending)
     yield from (f"  problem: file {digest[:12]} is missing or damaged at the coordinator; restore it from a backup" for digest in details.missing)
 
 
-def _facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
-    yield "created", moment(version.created_at) + (f" by {version.user}" if version.user else "")
+def _version_facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
+    yield "created", format_timestamp(version.created_at) + (f" by {version.user}" if version.user else "")
     yield "from", f"job {version.job}: {version.method}, after round {version.rounds}" if version.job else "a push"
     yield "parent", version.parent or ""
     yield "reason", version.reason or ""
     if version.provenance is not UNSET:
-        of_base = "" if version.is_base else "base's "
-        yield f"{of_base}source", version.provenance.source_text
-        yield f"{of_base}licence", version.provenance.licence_text
-    yield "file", f"{version.format}, {size(version.source.size_bytes)}"
+        base_prefix = "" if version.is_base else "base's "
+        yield f"{base_prefix}source", version.provenance.source_text
+        yield f"{base_prefix}licence", version.provenance.licence_text
+    yield "file", f"{version.format}, {format_bytes(version.source.size_bytes)}"
     yield "digest", version.source.digest
     if version.module is not None:
         yield "factory", version.module.factory
         yield "key", version.module.key or "none: it is unsigned"
     yield "module", module.title if (module := version.trained_module) is not None else ""
     yield "data", version.data
-    yield "metrics", ", ".join(named_metrics(version.metrics))
+    yield "metrics", ", ".join(format_named_metrics(version.metrics))
     yield from error_bar_rows(version.metrics)
     if version.card is not None:
         yield from _card_facts(version.card)
     if (export := next(iter(version.exports.values()), None)) is not None:
-        yield "classes", _some(export.signature.classes) if version.card is None else ""
-        yield "inputs", _tensors(export.signature.inputs)
+        yield "classes", _format_names(export.signature.classes) if version.card is None else ""
+        yield "inputs", _tensor_specs_text(export.signature.inputs)
         yield from _column_facts(export.signature)
         yield from _media_facts(export.signature)
-        yield "outputs", _tensors(export.signature.outputs)
+        yield "outputs", _tensor_specs_text(export.signature.outputs)
         yield from (("note", printable(note, 500)) for note in dict.fromkeys(note for each in version.exports.values() for note in each.notes or ()))
     elif version.card is not None:
-        yield "columns", some_names(version.card.inputs.features) if version.card.inputs is not None else ""
+        yield "columns", format_names(version.card.inputs.features) if version.card.inputs is not None else ""
         yield "windows", str(version.card.inputs.windows or "") if version.card.inputs is not None else ""
         yield "exports", "none yet"
 
@@ -96,12 +99,12 @@ def _media_facts(signature: Signature) -> Iterator[tuple[str, str]]:
 
 
 def _column_facts(signature: Signature) -> Iterator[tuple[str, str]]:
-    yield "columns", column_order(signature)
+    yield "columns", describe_column_order(signature)
     yield "windows", str(signature.windows or "")
     columns = signature.columns or ()
     for kind in ("boolean", "time"):
-        yield f"{kind}s", some_names([column.name for column in columns if column.kind == kind])
-    yield "optional", some_names([column.name for column in columns if column.optional])
+        yield f"{kind}s", format_names([column.name for column in columns if column.kind == kind])
+    yield "optional", format_names([column.name for column in columns if column.optional])
 
 
 def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
@@ -114,49 +117,49 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
         shared = card.inputs.shared if card.inputs is not None else UNSET
         yield "holds", "" if shared is UNSET else f"the {shared.values} values that the nodes shared"
         yield "frozen base", f"{card.base_digest[:16]}, not in the file" if card.base_digest else ""
-        yield "trained with", _some([f"{name} {version.replace(', ', ' or ')}" for name, version in card.versions.items()])
+        yield "trained with", _format_names([f"{name} {version.replace(', ', ' or ')}" for name, version in card.versions.items()])
         return
     yield "model", "" if "module" in card.model else model_name(card.model)
-    named = card.inputs.classes if card.inputs is not None else ()
-    yield "classes", _some(named) or (f"0 to {card.outputs - 1}" if card.outputs and card.loss == "cross_entropy" else "")
+    class_names = card.inputs.classes if card.inputs is not None else ()
+    yield "classes", _format_names(class_names) or (f"0 to {card.outputs - 1}" if card.outputs and card.loss == "cross_entropy" else "")
     if (threshold := card.threshold) is not UNSET:
-        yield "threshold", f"{number(threshold.score)}, for {100 * threshold.false_alarms:g} % false alarms, from round {threshold.round}"
+        yield "threshold", f"{format_number(threshold.score)}, for {100 * threshold.false_alarms:g} % false alarms, from round {threshold.round}"
     scale = card.scale
     if card.version1 and scale == "shared":
         scale = "never stored" + (f"; assumed from the usual files of {card.version1.name}" if card.inputs is not None else "")
-    yield "scaling", scale + (f", known for {_some(list(card.scales))}" if card.scales else "")
+    yield "scaling", scale + (f", known for {_format_names(list(card.scales))}" if card.scales else "")
 
 
-def _mended(section: Mapping[str, Any]) -> str:
+def _learner_override_text(section: Mapping[str, Any]) -> str:
     """The Learner of an export, with its project's digest and its arguments."""
     code = project.title if (project := pinned_project(section)) else section.get("import") or section.get("flower")
     arguments = f", arguments {json.dumps(section['arguments'])}" if section.get("arguments") else ""
     return printable(f"{code}{arguments}", 500)
 
 
-def _tensors(specs: Sequence[TensorSpec]) -> str:
-    return _some([f"{spec.name} {spec.datatype} {list(spec.shape)}" for spec in specs])
+def _tensor_specs_text(specs: Sequence[TensorSpec]) -> str:
+    return _format_names([f"{spec.name} {spec.datatype} {list(spec.shape)}" for spec in specs])
 
 
-def _lost(export: Export) -> str:
-    figures = (f"accuracy {100 * value:.2f} points" if name == "accuracy" else f"{name} {value:.3g}" for name, value in export.lost.items())
-    rows = f" on {export.held_out_rows} samples" if export.held_out_rows else ""
-    return ", ".join(figures) + rows or ("-" if export.precision == "float32" else "not measured")
+def _precision_loss_text(export: Export) -> str:
+    losses = (f"accuracy {100 * value:.2f} points" if name == "accuracy" else f"{name} {value:.3g}" for name, value in export.lost.items())
+    sample_text = f" on {export.held_out_rows} samples" if export.held_out_rows else ""
+    return ", ".join(losses) + sample_text or ("-" if export.precision == "float32" else "not measured")
 
 
-def _exits(ref: str, export: Export) -> str:
-    from fog_learning.serving.exits.choice import chosen_exits
+def _early_exits_text(ref: str, export: Export) -> str:
+    from fog_learning.serving.exits.choice import choose_exits
 
-    heads = f"side heads after {', '.join(export.exits)}"
+    heads_text = f"side heads after {', '.join(export.exits)}"
     if export.exit_table is None:
-        return f"{heads}, without thresholds; `fogctl model export {ref} --precision {export.precision}` measures them"
+        return f"{heads_text}, without thresholds; `fogctl model export {ref} --precision {export.precision}` measures them"
     try:
-        exits = chosen_exits(export, None, SHOWN_LOSS)
+        exits = choose_exits(export, None, EXAMPLE_ACCURACY_LOSS)
     except ConfigError as error:
-        return f"{heads}; {error}"
-    shares = ", ".join(f"{100 * each.share:.1f} % after {each.block}" for each in exits)
-    return f"at threshold {exits[0].threshold:g} (at most {100 * SHOWN_LOSS:g} points lost), {export.exit_table.rows} held-out samples exit: {shares}"
+        return f"{heads_text}; {error}"
+    shares = ", ".join(f"{100 * early_exit.share:.1f} % after {early_exit.block}" for early_exit in exits)
+    return f"at threshold {exits[0].threshold:g} (at most {100 * EXAMPLE_ACCURACY_LOSS:g} points lost), {export.exit_table.rows} held-out samples exit: {shares}"
 
 
-def _some(names: Sequence[str]) -> str:
-    return listed(names, NAMES_SHOWN)
+def _format_names(names: Sequence[str]) -> str:
+    return format_list(names, MAX_NAMES_SHOWN)

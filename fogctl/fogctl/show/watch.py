@@ -10,59 +10,72 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final, Self
 
-from fog_common.wire.api.jobs import JobStatus, RoundShown, TaskShown, WaitShown
+from fog_common.wire.api.jobs import JobStatus, RoundInfo, TaskInfo, WaitInfo
 from fog_common.wire.api.plans import PlanReport, StepBytes
-from fog_common.wire.api.serving import ServingShown
-from fog_common.wire.api.states import ENDED, FAILED, FINISHED, PAUSED, PREPARING, QUEUED, RUNNING, WAITING
-from fog_common.wire.text import gist
-from fogctl.show.classes import class_lines
+from fog_common.wire.api.serving import ServingInfo
+from fog_common.wire.api.states import ENDED_STATES, FAILED, FINISHED, PAUSED, PREPARING, QUEUED, RUNNING, WAITING
+from fog_common.wire.text import mask_paths_and_numbers
+from fogctl.show.classes import class_metric_lines
 from fogctl.show.heat_map import heat_map_lines
-from fogctl.show.history import ONE_PEER, unnamed_figures
+from fogctl.show.history import SINGLE_PEER_NOTE, extra_learner_metrics
 from fogctl.show.links import link_rows, transfer_lines
-from fogctl.show.output import Output, aligned, duration, error_bar_rows, label, listing, metric_text, size, step_time, visible, write, write_note
-from fogctl.show.row_movement import moved_rows
+from fogctl.show.output import (
+    Output,
+    align_columns,
+    error_bar_rows,
+    format_bytes,
+    format_duration,
+    format_metric,
+    format_step_time,
+    format_table,
+    metric_label,
+    safe_rich_text,
+    write_line,
+    write_note,
+)
+from fogctl.show.row_movement import movement_summary_rows
 from fogctl.show.servers import server_lines
-from fogctl.show.slots import adaptation_rows, evaluated_text, node_rows, participation_rows, peer_rows
+from fogctl.show.slots import adaptation_rows, evaluated_peer_text, participation_rows, peer_summary_rows, per_node_summary_rows
 from fogctl.show.sources import source_rows
-from fogctl.show.usage import bytes_so_far, energy_rows, joules_text, part_rows
-from foglearn.job_warnings import NewWarnings
+from fogctl.show.usage import byte_breakdown_rows, bytes_so_far, energy_rows, joules_text
+from foglearn.job_warnings import WarningDeduplicator
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
     from rich.live import Live
 
-BEGINNINGS: Final = {WAITING: "waiting for nodes", QUEUED: "queued", PREPARING: "workers start", RUNNING: "training begins"}
-COLUMNS_SHOWN: Final = 6
+STATE_MESSAGES: Final = {WAITING: "waiting for nodes", QUEUED: "queued", PREPARING: "workers start", RUNNING: "training begins"}
+MAX_METRICS_SHOWN: Final = 6
 """Headline numbers in the refreshed view."""
-ROUNDS_SHOWN: Final = 8
-WAITS_SHOWN: Final = 6
-SLOW_S: Final = 3.0
+MAX_ROUNDS_SHOWN: Final = 8
+MAX_WAITS_SHOWN: Final = 6
+SLOW_WAIT_S: Final = 3.0
 """Length of a wait from which the plain lines mention it."""
-TRANSFERS_EVERY_S: Final = 30.0
+TRANSFER_LINE_INTERVAL_S: Final = 30.0
 """Time between two plain lines on the progress of transfers."""
-_SECONDS = re.compile(r"\b\d+(\.\d+)? (s|min|h)\b")
+_DURATION_PATTERN = re.compile(r"\b\d+(\.\d+)? (s|min|h)\b")
 
 
-class Watch:
+class JobProgressView:
     """Shows the statuses of one job as they come, or none with --json."""
 
-    def __init__(self, out: Output, known: JobStatus | None = None) -> None:
+    def __init__(self, out: Output, initial_status: JobStatus | None = None) -> None:
         """known: a status after which the plain lines begin."""
         self.out = out
         self._live: Live | None = None
-        self._history: list[RoundShown] = []
-        self._pending: list[RoundShown] = []
+        self._history: list[RoundInfo] = []
+        self._pending_rounds: list[RoundInfo] = []
         """Rounds after those of `_history`, whose bytes are not complete yet."""
-        self._state = known.state if known is not None else ""
-        self._told = known.round if known is not None else 0
-        self._said = ""
-        self._problems: set[str] = set()
+        self._state = initial_status.state if initial_status is not None else ""
+        self._skip_through_round = initial_status.round if initial_status is not None else 0
+        self._last_printed_key = ""
+        self._printed_problems: set[str] = set()
         """The gist of those that were printed."""
-        self._warnings = NewWarnings()
-        self._transfers_at: float | None = None
+        self._warnings = WarningDeduplicator()
+        self._transfers_printed_at: float | None = None
 
     def __enter__(self) -> Self:
-        if self.out.live:
+        if self.out.is_interactive:
             from rich.live import Live
 
             self._live = Live(refresh_per_second=8, transient=False)
@@ -80,154 +93,169 @@ class Watch:
 
     def show(self, status: JobStatus) -> None:
         """Show a status, whose history may be whole or hold only new rounds."""
-        new = [entry for entry in status.history if entry.round > self.last_round]
-        self._pending = [entry for entry in new if entry.counted == "pending"]
-        new = [entry for entry in new if entry.counted != "pending"]
-        self._history += new
-        for warning in self._warnings.of(status):
+        new_rounds = [entry for entry in status.history if entry.round > self.last_round]
+        self._pending_rounds = [entry for entry in new_rounds if entry.counted == "pending"]
+        new_rounds = [entry for entry in new_rounds if entry.counted != "pending"]
+        self._history += new_rounds
+        for warning in self._warnings.new_in_status(status):
             write_note(f"warning: {warning}")
         if self.out.json:
             return
         if self._live is not None:
-            self._live.update(self.picture(status))
+            self._live.update(self.render(status))
             return
-        self._say_transfers(status)
+        self._print_transfers(status)
         if status.serving is not None:
-            self._say_serving(status, status.serving)
+            self._print_serving_changes(status, status.serving)
             return
-        changed, self._state = status.state != self._state, status.state
-        if changed and self._state not in ENDED:
-            write("training resumes" if self._state == RUNNING and status.paused_s else BEGINNINGS.get(self._state, self._state))
-        for entry in new:
-            if entry.round > self._told:
-                write(_round_line(entry, status))
-        if self._state not in ENDED:
-            self._say_waits(status)
-            self._say_problems(status)
+        state_changed, self._state = status.state != self._state, status.state
+        if state_changed and self._state not in ENDED_STATES:
+            write_line("training resumes" if self._state == RUNNING and status.paused_s else STATE_MESSAGES.get(self._state, self._state))
+        for entry in new_rounds:
+            if entry.round > self._skip_through_round:
+                write_line(_round_line(entry, status))
+        if self._state not in ENDED_STATES:
+            self._print_slow_waits(status)
+            self._print_new_problems(status)
         elif self._state == FINISHED:  # any other end is printed as an error
-            write(status.line)
+            write_line(status.line)
             for line in problem_lines(status):
-                write(line)
+                write_line(line)
 
-    def _say_problems(self, status: JobStatus) -> None:
+    def _print_new_problems(self, status: JobStatus) -> None:
         """Print each problem once, however its figures change."""
-        for problem in _untold(status, [wait.what for wait in status.waits]):
-            if gist(problem) not in self._problems:
-                self._problems.add(gist(problem))
-                write(f"problem: {problem}")
+        for problem in _unmentioned_problems(status, [wait.what for wait in status.waits]):
+            if mask_paths_and_numbers(problem) not in self._printed_problems:
+                self._printed_problems.add(mask_paths_and_numbers(problem))
+                write_line(f"problem: {problem}")
 
-    def _say_transfers(self, status: JobStatus) -> None:
-        if status.transfers and (self._transfers_at is None or status.now >= self._transfers_at + TRANSFERS_EVERY_S):
-            self._transfers_at = status.now
-            write("; ".join(transfer_lines(status)))
+    def _print_transfers(self, status: JobStatus) -> None:
+        if status.transfers and (self._transfers_printed_at is None or status.now >= self._transfers_printed_at + TRANSFER_LINE_INTERVAL_S):
+            self._transfers_printed_at = status.now
+            write_line("; ".join(transfer_lines(status)))
 
-    def _say_serving(self, status: JobStatus, serving: ServingShown) -> None:
+    def _print_serving_changes(self, status: JobStatus, serving: ServingInfo) -> None:
         """Print the job's line when a node changes; further requests alone do not count."""
-        facts = repr((status.state, status.why, [(server.node, server.state, server.version) for server in serving.nodes]))
-        if facts != self._said and (status.state == FINISHED or status.state not in ENDED):
-            write(status.line)
-        self._said = facts
+        change_key = repr((status.state, status.why, [(server.node, server.state, server.version) for server in serving.nodes]))
+        if change_key != self._last_printed_key and (status.state == FINISHED or status.state not in ENDED_STATES):
+            write_line(status.line)
+        self._last_printed_key = change_key
 
-    def _say_waits(self, status: JobStatus) -> None:
+    def _print_slow_waits(self, status: JobStatus) -> None:
         """Print the slow waits when their words change; other seconds alone do not count."""
-        slow = [wait for wait in status.waits if not wait.minor and wait.since_s >= SLOW_S]
-        text = _waits_line(slow)
-        words = _SECONDS.sub("", text)
-        if text and words != self._said:
-            write(text)
-        self._said = words
+        slow_waits = [wait for wait in status.waits if not wait.minor and wait.since_s >= SLOW_WAIT_S]
+        text = _waits_line(slow_waits)
+        change_key = _DURATION_PATTERN.sub("", text)
+        if text and change_key != self._last_printed_key:
+            write_line(text)
+        self._last_printed_key = change_key
 
-    def picture(self, status: JobStatus) -> RenderableType:
+    def render(self, status: JobStatus) -> RenderableType:
         """The refreshed view: the job's progress, its last rounds, its waits."""
         from rich.console import Group
         from rich.progress_bar import ProgressBar
         from rich.table import Table
 
         if status.serving is not None:
-            return Group(*map(visible, [f"{status.job}: {status.line}", *server_lines(status.serving), *transfer_lines(status)]))
-        head = Table.grid(padding=(0, 2))
-        head.add_row(
-            visible(f"{status.job} {status.method}", style="bold"),
+            return Group(*map(safe_rich_text, [f"{status.job}: {status.line}", *server_lines(status.serving), *transfer_lines(status)]))
+        heading = Table.grid(padding=(0, 2))
+        heading.add_row(
+            safe_rich_text(f"{status.job} {status.method}", style="bold"),
             ProgressBar(total=max(1, status.rounds), completed=min(status.round, status.rounds), width=20),
-            visible(f"round {status.round}/{status.rounds}"),
-            visible(f"time {duration(status.wall_s)}"),
-            visible(f"sent {size((status.link_bytes.sent if status.link_bytes else None) or status.bytes.total)}"),
+            safe_rich_text(f"round {status.round}/{status.rounds}"),
+            safe_rich_text(f"time {format_duration(status.wall_s)}"),
+            safe_rich_text(f"sent {format_bytes((status.link_bytes.sent if status.link_bytes else None) or status.bytes.total)}"),
         )
         table = Table(box=None, pad_edge=False, header_style="dim")
-        for column in ("round", *map(label, status.headline[:COLUMNS_SHOWN]), "updates", "bytes so far", "time so far"):
+        for column in ("round", *map(metric_label, status.headline[:MAX_METRICS_SHOWN]), "updates", "bytes so far", "time so far"):
             table.add_column(column, justify="right")
-        for entry in [*self._history[-ROUNDS_SHOWN:], *self._pending][-ROUNDS_SHOWN:]:
-            figures = (metric_text(entry.numbers, figure) for figure in status.headline[:COLUMNS_SHOWN])
-            table.add_row(str(entry.round), *figures, str(entry.updates), bytes_so_far(entry), duration(entry.wall_s))
-        parts: list[RenderableType] = [head]
+        for entry in [*self._history[-MAX_ROUNDS_SHOWN:], *self._pending_rounds][-MAX_ROUNDS_SHOWN:]:
+            metric_texts = (format_metric(entry.numbers, metric) for metric in status.headline[:MAX_METRICS_SHOWN])
+            table.add_row(str(entry.round), *metric_texts, str(entry.updates), bytes_so_far(entry), format_duration(entry.wall_s))
+        parts: list[RenderableType] = [heading]
         if table.rows:
             parts.append(table)
-        if any(entry.evaluated_peer for entry in self._history[-ROUNDS_SHOWN:]):
-            parts.append(visible(ONE_PEER, style="dim"))
+        if any(entry.evaluated_peer for entry in self._history[-MAX_ROUNDS_SHOWN:]):
+            parts.append(safe_rich_text(SINGLE_PEER_NOTE, style="dim"))
         if status.state == FAILED:  # the error that follows has the reason
             return Group(*parts)
-        parts += [visible(_wait_line(wait), style="yellow") for wait in status.waits[:WAITS_SHOWN]]
-        if (more := len(status.waits) - WAITS_SHOWN) > 0:
-            parts.append(visible(f"and {more} more", style="yellow"))
-        parts += map(visible, transfer_lines(status))
-        parts += [visible(problem, style="red") for problem in _untold(status, [wait.what for wait in status.waits[:WAITS_SHOWN]])]
+        parts += [safe_rich_text(_wait_line(wait), style="yellow") for wait in status.waits[:MAX_WAITS_SHOWN]]
+        if (more := len(status.waits) - MAX_WAITS_SHOWN) > 0:
+            parts.append(safe_rich_text(f"and {more} more", style="yellow"))
+        parts += map(safe_rich_text, transfer_lines(status))
+        parts += [
+            safe_rich_text(problem, style="red") for problem in _unmentioned_problems(status, [wait.what for wait in status.waits[:MAX_WAITS_SHOWN]])
+        ]
         if not status.waits:
-            parts.append(visible(status.line, style="dim"))
+            parts.append(safe_rich_text(status.line, style="dim"))
         return Group(*parts)
 
 
-def learning_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
-    """The rows of `summary` that say how good the model is."""
-    unnamed = [] if status.spec.get("learner", {}).get("metrics") else unnamed_figures(status)
-    known = [figure for figure in (*status.headline, *unnamed) if status.metrics.get(figure.name) is not None]
-    rows = [(figure.title, metric_text(status.metrics, figure)) for figure in known]
+def model_quality_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
+    """The rows of `summary_rows` that say how good the model is."""
+    extra_metrics = [] if status.spec.get("learner", {}).get("metrics") else extra_learner_metrics(status)
+    measured_metrics = [metric for metric in (*status.headline, *extra_metrics) if status.metrics.get(metric.name) is not None]
+    rows = [(metric.title, format_metric(status.metrics, metric)) for metric in measured_metrics]
     rows += error_bar_rows(status.metrics)
-    return [*rows, *peer_rows(status), *node_rows(status), *source_rows(status.sources, status.headline, details), *adaptation_rows(status)]
+    return [
+        *rows,
+        *peer_summary_rows(status),
+        *per_node_summary_rows(status),
+        *source_rows(status.sources, status.headline, details),
+        *adaptation_rows(status),
+    ]
 
 
-def summary(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
+def summary_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
     """Figures of a job as (name, text) pairs for a table. details: include predictions, bytes by formula and by the paper's count, places of sources."""
-    sent = status.bytes
-    rows = learning_rows(status, details)
+    sent_bytes = status.bytes
+    rows = model_quality_rows(status, details)
     if (serving := status.serving) is not None:
         rows += [("model", f"{serving.model}:{serving.version}, {serving.precision}"), ("requests", f"{serving.requests}, {serving.errors} failed")]
     elif status.rounds:
         rows.append(("rounds", f"{status.round} of {status.rounds}"))
-    helping = sum(server.state == "helping" for server in status.serving.nodes) if status.serving is not None else 0
-    rows += [("nodes", f"{status.nodes}, and {helping} helping" if helping else str(status.nodes)), ("wall time", duration(status.wall_s))]
+    helper_count = sum(server.state == "helping" for server in status.serving.nodes) if status.serving is not None else 0
+    rows += [
+        ("nodes", f"{status.nodes}, and {helper_count} helping" if helper_count else str(status.nodes)),
+        ("wall time", format_duration(status.wall_s)),
+    ]
     rows += [("messages", "sealed")] if status.sealed else []
     rows += [("privacy", status.privacy.text)] if status.privacy else []
     rows += [("module", status.module.title)] if status.module else []
     rows += [("model in the registry", status.version)] if status.version else []
     rows += [("note", status.heads_with_data)] if status.heads_with_data else []
     rows += participation_rows(status)
-    rows += moved_rows(status.rows_moved)
+    rows += movement_summary_rows(status.rows_moved)
     if details:
-        rows += predicted_lines(status.plan)
+        rows += prediction_rows(status.plan)
     rows += [("transfer", line) for line in transfer_lines(status)]
     rows += link_rows(status.link_bytes) if status.link_bytes else []
-    by_plane = {"up": sent.up, "down": sent.down, "d2d": sent.d2d, "broadcast": sent.cast}
-    rows += [(f"bytes {plane}", size(count)) for plane, count in by_plane.items() if count]
-    ratio = f" ({sent.total / sent.ideal:.3f} times the tensors alone)" if sent.ideal and details else ""
-    rows.append(("bytes in all", size(sent.total) + (" of queued messages" if status.link_bytes and status.link_bytes.sent else "") + ratio))
+    by_plane = {"up": sent_bytes.up, "down": sent_bytes.down, "d2d": sent_bytes.d2d, "broadcast": sent_bytes.cast}
+    rows += [(f"bytes {plane}", format_bytes(count)) for plane, count in by_plane.items() if count]
+    ratio = f" ({sent_bytes.total / sent_bytes.ideal:.3f} times the tensors alone)" if sent_bytes.ideal and details else ""
+    rows.append(
+        ("bytes in all", format_bytes(sent_bytes.total) + (" of queued messages" if status.link_bytes and status.link_bytes.sent else "") + ratio)
+    )
     if details or status.byte_parts.dense:
-        rows += part_rows(status.byte_parts, sent.total)
+        rows += byte_breakdown_rows(status.byte_parts, sent_bytes.total)
     if (step := status.step_bytes) is not None and (details or step.compared):
-        rows += _step_bytes(step, status.wall_s)
-    for use in status.budgets:
-        amount = joules_text if "joules" in use.budget else size if "bytes" in use.budget else duration
-        used = "unknown" if use.used is None else f"{amount(use.used)} of {amount(use.limit)} ({use.ratio or 0.0:.0%})"
-        rows.append((f"budget {use.budget}", f"{used}, including preparation and idle time" if "joules" in use.budget and use.used else used))
+        rows += _step_bytes_rows(step, status.wall_s)
+    for budget in status.budgets:
+        format_amount = joules_text if "joules" in budget.budget else format_bytes if "bytes" in budget.budget else format_duration
+        used = "unknown" if budget.used is None else f"{format_amount(budget.used)} of {format_amount(budget.limit)} ({budget.ratio or 0.0:.0%})"
+        rows.append(
+            (f"budget {budget.budget}", f"{used}, including preparation and idle time" if "joules" in budget.budget and budget.used else used)
+        )
     return [*rows, *energy_rows(status.energy_j, "serving" if status.serving else "training")]
 
 
-def predicted_lines(plan: PlanReport | None) -> list[tuple[str, str]]:
+def prediction_rows(plan: PlanReport | None) -> list[tuple[str, str]]:
     """The plan, and '14.0 ms measured, 12.3 ms predicted (-12 %)'; no percentage for a step that is mostly the fixed costs of messages."""
     if plan is None:
         return []
-    text = f"{step_time(plan.predicted.step_s)} predicted"
+    text = f"{format_step_time(plan.predicted.step_s)} predicted"
     if plan.measured is not None:
-        text = f"{step_time(plan.measured.step_s)} measured, {text}"
+        text = f"{format_step_time(plan.measured.step_s)} measured, {text}"
     if plan.predicted.dominated_by_messaging:
         text += ", dominated by messaging"
     elif plan.error is not None:
@@ -235,40 +263,40 @@ def predicted_lines(plan: PlanReport | None) -> list[tuple[str, str]]:
     return [("plan", plan.predicted.title), ("time per step", text)]
 
 
-def _step_bytes(step: StepBytes, wall_s: float) -> list[tuple[str, str]]:
+def _step_bytes_rows(step: StepBytes, wall_s: float) -> list[tuple[str, str]]:
     """('bytes per step', '81.0 kB measured, 74.5 kB by formula, +8.7 % (tensors alone +2.2 %)'), and the comparisons."""
-    formula = f"{size(step.formula)} by formula"
+    text = f"{format_bytes(step.formula)} by formula"
     if step.measured is not None:
-        formula = f"{size(step.measured)} measured, {formula}"
+        text = f"{format_bytes(step.measured)} measured, {text}"
     if step.error is not None and step.tensors is not None:
-        formula += f", {100 * step.error:+.1f} % (tensors alone {100 * (step.tensors / step.formula - 1):+.1f} %)"
-    formula += "" if step.paper is None else f"; the source paper's formula gives {size(step.paper)}"
-    pace = [(f"{step.step}s", f"{step.steps:.0f}, {step.steps / wall_s:.1f} per second")] if step.compared and wall_s else []
-    compared = [(f"  {title}", f"{size(sent)} by formula") for title, sent in step.compared.items()]
-    return [*pace, (f"bytes per {step.step}", formula), *compared]
+        text += f", {100 * step.error:+.1f} % (tensors alone {100 * (step.tensors / step.formula - 1):+.1f} %)"
+    text += "" if step.paper is None else f"; the source paper's formula gives {format_bytes(step.paper)}"
+    step_rate_rows = [(f"{step.step}s", f"{step.steps:.0f}, {step.steps / wall_s:.1f} per second")] if step.compared and wall_s else []
+    comparison_rows = [(f"  {title}", f"{format_bytes(sent_bytes)} by formula") for title, sent_bytes in step.compared.items()]
+    return [*step_rate_rows, (f"bytes per {step.step}", text), *comparison_rows]
 
 
-def summary_lines(status: JobStatus, details: bool = True, *more: tuple[str, str]) -> list[str]:
+def summary_lines(status: JobStatus, details: bool = True, *extra_rows: tuple[str, str]) -> list[str]:
     """The closing table of a job. more: further rows."""
-    return [*aligned([*summary(status, details), *more]), *heat_map_lines(status.pairs), *class_lines(status.class_metrics)]
+    return [*align_columns([*summary_rows(status, details), *extra_rows]), *heat_map_lines(status.pairs), *class_metric_lines(status.class_metrics)]
 
 
-def details(status: JobStatus) -> Iterator[str]:
+def job_status_lines(status: JobStatus) -> Iterator[str]:
     """The lines of `job status`."""
     if status.serving is not None:
         yield f"{status.job} ({status.method}): {status.line}"
         yield from (f"  {line}" for line in (*(_wait_line(wait) for wait in status.waits if wait.who), *summary_lines(status)))
         yield from ("", *server_lines(status.serving, "  ")) if status.serving.nodes else ()
         return
-    said = "; ".join(status.problems)
-    if status.state in ENDED or not status.waits:
-        head = status.line.removesuffix(f": {said}") if said else status.line
+    problems_text = "; ".join(status.problems)
+    if status.state in ENDED_STATES or not status.waits:
+        heading = status.line.removesuffix(f": {problems_text}") if problems_text else status.line
     else:
-        head = f"running, round {status.round}" if status.state == RUNNING else BEGINNINGS[status.state]
-    yield f"{status.job} ({status.method}): {head}"
+        heading = f"running, round {status.round}" if status.state == RUNNING else STATE_MESSAGES[status.state]
+    yield f"{status.job} ({status.method}): {heading}"
     for wait in status.waits:
-        yield f"  {_wait_line(wait).removeprefix(f'{head}: ')}"
-    for problem in _untold(status, [head, *(wait.what for wait in status.waits)]):
+        yield f"  {_wait_line(wait).removeprefix(f'{heading}: ')}"
+    for problem in _unmentioned_problems(status, [heading, *(wait.what for wait in status.waits)]):
         yield f"  problem: {problem}"
     yield from (f"  warning: {warning}" for warning in status.warnings)
     if status.watching:
@@ -277,50 +305,57 @@ def details(status: JobStatus) -> Iterator[str]:
     if status.tasks:
         columns = ("task", "role", "node", "tier", "site", "state", "round", "memory")
         rows = [
-            (task.task, task.role, task.node, task.tier, task.site, _task_state(task, status), str(task.round), size(task.rss_bytes))
+            (task.task, task.role, task.node, task.tier, task.site, _task_state(task, status), str(task.round), format_bytes(task.rss_bytes))
             for task in status.tasks
         ]
         yield ""
-        yield from listing(columns, rows, ("role", "tier", "site"), "  ")
+        yield from format_table(columns, rows, ("role", "tier", "site"), "  ")
         yield from (f"  {task.task}: {task.note}" for task in status.tasks if task.note)
 
 
 def problem_lines(status: JobStatus) -> list[str]:
     """The problems of an ended job that its own line does not name."""
-    return [f"problem: {problem}" for problem in _untold(status, [status.line])]
+    return [f"problem: {problem}" for problem in _unmentioned_problems(status, [status.line])]
 
 
-def _untold(status: JobStatus, shown: Sequence[str]) -> list[str]:
+def _unmentioned_problems(status: JobStatus, shown_lines: Sequence[str]) -> list[str]:
     """The problems, each 'NODES: CAUSE (REMARK)', whose cause is in none of the lines that are shown."""
-    told = gist("\n".join(shown))
-    return [problem for problem in status.problems if gist(problem.split(": ", 1)[-1].partition(" (on ")[0]) not in told]
+    shown_gist = mask_paths_and_numbers("\n".join(shown_lines))
+    return [problem for problem in status.problems if mask_paths_and_numbers(problem.split(": ", 1)[-1].partition(" (on ")[0]) not in shown_gist]
 
 
-def _task_state(task: TaskShown, status: JobStatus) -> str:
-    if status.state in ENDED:
+def _task_state(task: TaskInfo, status: JobStatus) -> str:
+    if status.state in ENDED_STATES:
         return "ended"
     if status.state in (PAUSED, QUEUED):
         return status.state
     return "live" if task.live else task.phase or "not there yet"
 
 
-def _round_line(entry: RoundShown, status: JobStatus) -> str:
-    figures = [f"{label(figure)} {metric_text(entry.numbers, figure)}" for figure in status.headline if entry.numbers.get(figure.name) is not None]
-    figures += [f"(evaluated {evaluated_text(entry)})"] if entry.evaluated_peer else []
+def _round_line(entry: RoundInfo, status: JobStatus) -> str:
+    metric_texts = [
+        f"{metric_label(metric)} {format_metric(entry.numbers, metric)}" for metric in status.headline if entry.numbers.get(metric.name) is not None
+    ]
+    metric_texts += [f"(evaluated {evaluated_peer_text(entry)})"] if entry.evaluated_peer else []
     return "  ".join(
-        [f"round {entry.round}/{status.rounds}", *figures, f"{entry.updates} updates", f"so far {bytes_so_far(entry)}, {duration(entry.wall_s)}"]
+        [
+            f"round {entry.round}/{status.rounds}",
+            *metric_texts,
+            f"{entry.updates} updates",
+            f"so far {bytes_so_far(entry)}, {format_duration(entry.wall_s)}",
+        ]
     )
 
 
-def _wait_line(wait: WaitShown) -> str:
+def _wait_line(wait: WaitInfo) -> str:
     """A wait with its length so far and the time left: '3 of 4 updates, closes in 12 s at the latest (for 4 s so far)'."""
-    lasts = "" if wait.since_s < 1 else f"for {wait.since_s:.0f} s" if wait.since_s < 60 else f"for {duration(wait.since_s)}"
+    elapsed_text = "" if wait.since_s < 1 else f"for {wait.since_s:.0f} s" if wait.since_s < 60 else f"for {format_duration(wait.since_s)}"
     if wait.until_s is None:
-        return f"{wait.what} {lasts}".rstrip()
-    left = f"{wait.what}{' ' if wait.what.endswith(' in') else ', '}{max(0.0, wait.until_s):.0f} s at the latest"
-    return f"{left} ({lasts} so far)" if lasts else left
+        return f"{wait.what} {elapsed_text}".rstrip()
+    deadline_text = f"{wait.what}{' ' if wait.what.endswith(' in') else ', '}{max(0.0, wait.until_s):.0f} s at the latest"
+    return f"{deadline_text} ({elapsed_text} so far)" if elapsed_text else deadline_text
 
 
-def _waits_line(waits: Sequence[WaitShown], most: int = 3) -> str:
+def _waits_line(waits: Sequence[WaitInfo], max_shown: int = 3) -> str:
     lines = [_wait_line(wait) for wait in waits]
-    return "; ".join([*lines[:most], *([f"and {len(lines) - most} more"] if len(lines) > most else [])])
+    return "; ".join([*lines[:max_shown], *([f"and {len(lines) - max_shown} more"] if len(lines) > max_shown else [])])

@@ -15,30 +15,30 @@ LOOPBACK_NAMES: Final = ("localhost", "127.0.0.1", "::1")
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::[0-9]{1,5})?")
 
 
-class Access:
-    def __init__(self, token: str = "", names: Iterable[str] = (), on_login: Callable[[], None] = lambda: None) -> None:
+class AccessControl:
+    def __init__(self, token: str = "", host_names: Iterable[str] = (), on_login: Callable[[], None] = lambda: None) -> None:
         """token: '' makes a random one, and a code for it. names: of this server, beside loopback. on_login: called once there is a new code."""
         self.token = token or secrets.token_urlsafe(32)
-        self.code = "" if token else secrets.token_urlsafe(16)
-        self._names = {name.lower() for name in (*LOOPBACK_NAMES, *names)}
+        self.login_code = "" if token else secrets.token_urlsafe(16)
+        self._host_names = {name.lower() for name in (*LOOPBACK_NAMES, *host_names)}
         self._on_login = on_login
 
-    def knows_host(self, header: str) -> bool:
+    def is_allowed_host(self, header: str) -> bool:
         """A foreign name that resolves to this machine is DNS rebinding. The port is free, because an SSH tunnel changes it."""
-        if (found := _HOST.fullmatch(header.lower())) is None:
+        if (match := _HOST.fullmatch(header.lower())) is None:
             return False
-        name = found[1] or found[2]
-        return name in self._names or f"*.{name.partition('.')[2]}" in self._names
+        name = match[1] or match[2]
+        return name in self._host_names or f"*.{name.partition('.')[2]}" in self._host_names
 
-    def admits(self, authorization: str) -> bool:
+    def is_authorised(self, authorization: str) -> bool:
         scheme, _, token = authorization.partition(" ")
         return scheme.lower() == "bearer" and secrets.compare_digest(token.strip().encode(), self.token.encode())
 
-    def redeem(self, code: str) -> bool:
+    def redeem_code(self, code: str) -> bool:
         """Whether this is the code, which is then replaced."""
-        if not self.code or not secrets.compare_digest(code.encode(), self.code.encode()):
+        if not self.login_code or not secrets.compare_digest(code.encode(), self.login_code.encode()):
             return False
-        self.code = secrets.token_urlsafe(16)
+        self.login_code = secrets.token_urlsafe(16)
         self._on_login()
         return True
 
@@ -47,7 +47,7 @@ def read_token(file: Path) -> str:
     """ConfigError, which never quotes the file, unless it holds one long word."""
     try:
         with file.open("rb") as stream:
-            token = config.decoded(stream.read(4096), f"--token-file {file}").strip()
+            token = config.decode_text(stream.read(4096), f"--token-file {file}").strip()
     except OSError as error:
         raise ConfigError(f"--token-file {file}: {error.strerror}") from None
     if not re.fullmatch(r"[!-~]{16,512}", token):

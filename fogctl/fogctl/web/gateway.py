@@ -11,21 +11,21 @@ from typing import TYPE_CHECKING, Final, Protocol
 import msgspec
 
 from fog_common.errors import Refused, Unreachable
-from fog_common.wire.api.requests import Body, FetchResult, Question
+from fog_common.wire.api.requests import ApiRequest, FetchResult, ReplyBody
 from foglearn.client import Client, reply_body
-from foglearn.result import fetch, write_result
+from foglearn.result import fetch_result, write_result
 
 if TYPE_CHECKING:
     from fog_sim.world import Simulation
 
-CONNECTIONS: Final = 8
-BUSY_S: Final = 10.0
+MAX_CONNECTIONS: Final = 8
+ACQUIRE_TIMEOUT_S: Final = 10.0
 
 
 class Gateway(Protocol):
-    def ask(self, question: Question[Body]) -> Body: ...
+    def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody: ...
 
-    def write_result(self, question: FetchResult, folder: Path) -> None:
+    def write_result(self, request: FetchResult, folder: Path) -> None:
         """Write the files of `fogctl job result`."""
 
     def client(self) -> AbstractContextManager[Client]:
@@ -37,42 +37,42 @@ class ClientPool:
 
     def __init__(self, connect: Callable[[], Client]) -> None:
         self._connect = connect
-        self._idle: list[Client] = []
-        self._room = threading.Semaphore(CONNECTIONS)
+        self._idle_clients: list[Client] = []
+        self._free_slots = threading.Semaphore(MAX_CONNECTIONS)
         self._closed = False
 
-    def ask(self, question: Question[Body]) -> Body:
+    def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody:
         with self.client() as client:
-            return client.ask(question)
+            return client.ask(request)
 
-    def write_result(self, question: FetchResult, folder: Path) -> None:
+    def write_result(self, request: FetchResult, folder: Path) -> None:
         with self.client() as client:
-            fetch(client, question.job, folder, question.round)
+            fetch_result(client, request.job, folder, request.round)
 
     @contextmanager
     def client(self) -> Iterator[Client]:
-        if self._closed or not self._room.acquire(timeout=BUSY_S):
-            raise Unreachable(f"all {CONNECTIONS} connections to the coordinator are waiting for answers; try again")
+        if self._closed or not self._free_slots.acquire(timeout=ACQUIRE_TIMEOUT_S):
+            raise Unreachable(f"all {MAX_CONNECTIONS} connections to the coordinator are waiting for answers; try again")
         try:
             try:
-                client = self._idle.pop()
+                client = self._idle_clients.pop()
             except IndexError:
                 client = self._connect().__enter__()
             try:
                 yield client
             finally:
-                self._idle.append(client)
+                self._idle_clients.append(client)
                 if self._closed:
                     self.close()
         finally:
-            self._room.release()
+            self._free_slots.release()
 
     def close(self) -> None:
         """A connection that is in use is closed when it comes back."""
         self._closed = True
         with suppress(IndexError):
             while True:
-                self._idle.pop().__exit__(None, None, None)
+                self._idle_clients.pop().__exit__(None, None, None)
 
 
 class SimulatedGateway:
@@ -81,13 +81,13 @@ class SimulatedGateway:
     def __init__(self, world: Simulation) -> None:
         self._coordinator, self._lock = world.coordinator, threading.Lock()
 
-    def ask(self, question: Question[Body]) -> Body:
+    def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody:
         with self._lock:
-            body: Body = reply_body(self._coordinator.reply(question.verb, msgspec.to_builtins(question)))
+            body: ReplyBody = reply_body(self._coordinator.reply(request.command, msgspec.to_builtins(request)))
         return body
 
-    def write_result(self, question: FetchResult, folder: Path) -> None:
-        write_result(self.ask(question), lambda digest: memoryview(self._coordinator.files.contents[digest]), folder)
+    def write_result(self, request: FetchResult, folder: Path) -> None:
+        write_result(self.ask(request), lambda digest: memoryview(self._coordinator.files.contents[digest]), folder)
 
     def client(self) -> AbstractContextManager[Client]:
         raise Refused("this is a simulated run, which has ended; `fogctl demo --ui --write` starts a live fleet")

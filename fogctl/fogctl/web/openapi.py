@@ -11,10 +11,55 @@ import msgspec
 
 from fog_common.cli.json_envelope import SCHEMA_VERSION
 from fog_common.compat.version import VERSION
-from fogctl.web.operations import OPERATIONS, PREFIX, Operation
+from fogctl.web.operations import API_PREFIX, OPERATIONS, Operation
 
 Json = dict[str, Any]
-_FILE: Final[Json] = {"application/octet-stream": {}}
+_BINARY_CONTENT: Final[Json] = {"application/octet-stream": {}}
+_SCHEMA_NAMES: Final = {
+    "AdaptedEvaluation": "AdaptedRating",
+    "BytesByUse": "ByteParts",
+    "ClassInfo": "ClassShown",
+    "ControlRollout": "SteerRollout",
+    "CutPoint": "Border",
+    "DatasetContents": "Contents",
+    "DeviceInfo": "DeviceShown",
+    "FleetOverview": "Top",
+    "JobStateReply": "JobNow",
+    "JobSubmitted": "Submitted",
+    "MeasuredStepCosts": "Measured",
+    "MetricInfo": "Figure",
+    "ModelPushed": "Pushed",
+    "ModelSplitInfo": "CutShown",
+    "NodeAllowList": "Circle",
+    "NodeDrained": "Drained",
+    "NodeEvaluations": "NodeRatings",
+    "NodeUpdated": "NodeSet",
+    "OverviewJob": "TopJob",
+    "OverviewNode": "TopNode",
+    "PairMatrixInfo": "PairsShown",
+    "PeerModelInfo": "PeerModelShown",
+    "PersonalisedModelInfo": "OwnModelShown",
+    "PlanInfo": "PlanShown",
+    "PrivacyLedgerState": "LedgerState",
+    "ReadRevocationList": "ReadRevoked",
+    "RoundInfo": "RoundShown",
+    "RowMoveRefusal": "RowsStay",
+    "RowMovementReport": "RowsMoved",
+    "RowNodeProfile": "RowPlace",
+    "SealedEnvelope": "SealedParcel",
+    "ServingInfo": "ServingShown",
+    "ServingNodeInfo": "ServerShown",
+    "SharingNode": "Sharer",
+    "SlotInfo": "SlotShown",
+    "SourceInfo": "SourceShown",
+    "StatsRequest": "StatsAsk",
+    "StepTimePart": "PlanPart",
+    "TaskInfo": "TaskShown",
+    "TransferInfo": "TransferShown",
+    "WaitInfo": "WaitShown",
+    "WorkerInfo": "WorkerShown",
+}
+"""Maps a class to its name in the document, where the two differ. Generated clients depend on these names."""
 
 
 class ApiError(msgspec.Struct):
@@ -25,19 +70,25 @@ class ApiError(msgspec.Struct):
 
 
 @cache
-def document() -> Json:
-    used = (kind for each in OPERATIONS.values() for kind in (each.arguments, each.returns) if kind not in (Path, None))
-    kinds = list(dict.fromkeys((ApiError, *used)))
-    references, components = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
-    schemas = dict(zip(kinds, references, strict=True))
-    components = json.loads(json.dumps(components), object_hook=_with_ecma_pattern)
+def openapi_document() -> Json:
+    used_types = (
+        struct_type
+        for operation in OPERATIONS.values()
+        for struct_type in (operation.arguments, operation.returns)
+        if struct_type not in (Path, None)
+    )
+    struct_types = list(dict.fromkeys((ApiError, *used_types)))
+    generated = msgspec.json.schema_components(struct_types, ref_template="#/components/schemas/{name}")
+    references, by_class_name = json.loads(json.dumps(generated), object_hook=lambda schema: _with_schema_names(_with_ecma_pattern(schema)))
+    schemas = dict(zip(struct_types, references, strict=True))
+    components = {_SCHEMA_NAMES.get(name, name): schema for name, schema in by_class_name.items()}
     for name, field in (("RoundShown", "numbers"), ("TopJob", "recent")):  # see fog_common.wire.api.json_form
         schema = components[name]
         schema["additionalProperties"] = schema["properties"].pop(field)["additionalProperties"]
         schema["required"] = [key for key in schema["required"] if key != field]
     paths = {
-        PREFIX + name: {method.lower(): _operation(name, method, each, schemas, components) for method in each.methods}
-        for name, each in OPERATIONS.items()
+        API_PREFIX + name: {method.lower(): _operation_object(name, method, operation, schemas, components) for method in operation.methods}
+        for name, operation in OPERATIONS.items()
     }
     return {
         "openapi": "3.1.0",
@@ -46,41 +97,50 @@ def document() -> Json:
         "paths": paths,
         "components": {
             "schemas": components,
-            "responses": {"Error": {"description": "What went wrong.", "content": _envelope("error", "error", schemas[ApiError])}},
+            "responses": {"Error": {"description": "What went wrong.", "content": _envelope_content("error", "error", schemas[ApiError])}},
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     }
 
 
-def _operation(name: str, method: str, operation: Operation, schemas: dict[Any, Json], components: Json) -> Json:
+def _operation_object(name: str, method: str, operation: Operation, schemas: dict[Any, Json], components: Json) -> Json:
     if operation.returns in schemas:
-        content = _envelope("ok", "data", schemas[operation.returns])
+        content = _envelope_content("ok", "data", schemas[operation.returns])
     else:
-        content = _FILE if operation.returns is Path else {"application/json": {}}
-    found: Json = {
+        content = _BINARY_CONTENT if operation.returns is Path else {"application/json": {}}
+    entry: Json = {
         "operationId": f"{method.lower()}_{name.replace('.', '_')}",
         "description": f"{operation.description} {'Needs --write.' if operation.writes else ''}".strip(),
         "responses": {"200": {"description": "Done.", "content": content}, "default": {"$ref": "#/components/responses/Error"}},
     }
     arguments = components[schemas[operation.arguments]["$ref"].rpartition("/")[2]]
-    if method == "GET" or operation.upload_bytes:
-        found["parameters"] = [
+    if method == "GET" or operation.max_upload_bytes:
+        entry["parameters"] = [
             {"name": key, "in": "query", "required": key in arguments["required"], "schema": schema}
             for key, schema in arguments["properties"].items()
             if not any("$ref" in option or option.get("type") == "object" for option in schema.get("anyOf", [schema]))
         ]
     elif operation.writes and "token" in arguments["properties"]:
-        found["parameters"] = [{"name": "Idempotency-Key", "in": "header", "schema": {"type": "string", "maxLength": 64}}]
+        entry["parameters"] = [{"name": "Idempotency-Key", "in": "header", "schema": {"type": "string", "maxLength": 64}}]
     if method == "POST":
-        body = _FILE if operation.upload_bytes else {"application/json": {"schema": schemas[operation.arguments]}}
-        found["requestBody"] = {"required": bool(operation.upload_bytes or arguments["required"]), "content": body}
-    return found | ({"security": []} if name == "login" else {})
+        body = _BINARY_CONTENT if operation.max_upload_bytes else {"application/json": {"schema": schemas[operation.arguments]}}
+        entry["requestBody"] = {"required": bool(operation.max_upload_bytes or arguments["required"]), "content": body}
+    return entry | ({"security": []} if name == "login" else {})
 
 
-def _envelope(status: str, key: str, schema: Json) -> Json:
+def _envelope_content(status: str, key: str, schema: Json) -> Json:
     properties = {"schema_version": {"const": SCHEMA_VERSION}, "status": {"const": status}, key: schema}
     return {"application/json": {"schema": {"type": "object", "properties": properties, "required": list(properties)}}}
 
 
 def _with_ecma_pattern(schema: Json) -> Json:
     return schema | {"pattern": schema["pattern"].replace(r"\Z", "$")} if isinstance(schema.get("pattern"), str) else schema
+
+
+def _with_schema_names(schema: Json) -> Json:
+    """Replace a class's name in the title of a schema, or in a reference to it, with its name in the document."""
+    for key in ("title", "$ref"):
+        if isinstance(schema.get(key), str):
+            prefix, slash, name = schema[key].rpartition("/")
+            schema[key] = prefix + slash + _SCHEMA_NAMES.get(name, name)
+    return schema

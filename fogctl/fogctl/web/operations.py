@@ -12,15 +12,15 @@ from msgspec import Struct
 
 from fog_common.wire.api import requests
 from fogctl.web import workflows
-from fogctl.web.workflows import Call, NoArguments
+from fogctl.web.workflows import NoArguments, OperationContext
 
-PREFIX: Final = "/api/v1/"
-JSON_BYTES: Final = 2**20
-SAMPLES_BYTES: Final = 32 * 2**20
-FILE_BYTES: Final = 2**30
-WITHHELD: Final = (requests.EnrolNodes, requests.OpenInference, requests.OpenFile, requests.PutFile, requests.ReadUpload)
+API_PREFIX: Final = "/api/v1/"
+MAX_JSON_BYTES: Final = 2**20
+MAX_SAMPLES_BYTES: Final = 32 * 2**20
+MAX_FILE_BYTES: Final = 2**30
+UNEXPOSED_REQUESTS: Final = (requests.EnrolNodes, requests.OpenInference, requests.OpenFile, requests.PutFile, requests.ReadUpload)
 """Their replies hold keys, or belong to one MQTT session."""
-_NESTED: Final = (requests.PlanJob, requests.ReadPush)
+_POST_ONLY_REQUESTS: Final = (requests.PlanJob, requests.ReadPush)
 """They change nothing, but their arguments do not fit into a query."""
 
 
@@ -47,39 +47,48 @@ class Operation:
     """The type of `data`; Path for a file."""
     description: str
     methods: tuple[str, ...]
-    run: Callable[[Call, Any], Any] | None = None
+    run: Callable[[OperationContext, Any], Any] | None = None
     """None: the server answers by itself."""
     writes: bool = False
-    upload_bytes: int = 0
+    max_upload_bytes: int = 0
     """Not 0: the body is a file of at most this size, and the arguments are in the query."""
 
     @property
     def has_files(self) -> bool:
-        return bool(self.upload_bytes) or self.returns is Path
+        return bool(self.max_upload_bytes) or self.returns is Path
 
 
-def _verb(kind: type[requests.Question[Any]]) -> Operation:
-    writes = kind.needs != "read" or kind is requests.ReadDataStats
-    methods = ("POST",) if writes or kind in _NESTED else ("GET", "POST")
-    return Operation(kind, kind.body, inspect.cleandoc(kind.__doc__ or ""), methods, lambda call, asked: call.gateway.ask(asked), writes)
+def _request_operation(request_type: type[requests.ApiRequest[Any]]) -> Operation:
+    writes = request_type.required_role != "read" or request_type is requests.ReadDataStats
+    methods = ("POST",) if writes or request_type in _POST_ONLY_REQUESTS else ("GET", "POST")
+    return Operation(
+        request_type,
+        request_type.reply_type,
+        inspect.cleandoc(request_type.__doc__ or ""),
+        methods,
+        lambda context, request: context.gateway.ask(request),
+        writes,
+    )
 
 
-def _workflow(run: Callable[[Call, Any], Any], method: str = "POST", *, writes: bool = False, upload_bytes: int = 0) -> Operation:
+def _workflow_operation(
+    run: Callable[[OperationContext, Any], Any], method: str = "POST", *, writes: bool = False, max_upload_bytes: int = 0
+) -> Operation:
     hints = get_type_hints(run)
-    return Operation(hints["asked"], hints["return"], run.__doc__ or "", (method,), run, writes, upload_bytes)
+    return Operation(hints["asked"], hints["return"], run.__doc__ or "", (method,), run, writes, max_upload_bytes)
 
 
 OPERATIONS: Final = {
     "login": Operation(Login, Token, "Trade the one-time code of the printed link for the token.", ("POST",)),
     "about": Operation(NoArguments, About, "Which fleet this server shows, as whom, and whether it may change it.", ("GET",)),
     "openapi.json": Operation(NoArguments, None, "This document, without an envelope.", ("GET",)),
-    **{verb: _verb(kind) for verb, kind in requests.QUESTIONS.items() if kind not in WITHHELD},
-    "jobfile.check": _workflow(workflows.check_job),
-    "jobfile.submit": _workflow(workflows.submit_job, writes=True),
-    "serve": _workflow(workflows.serve, writes=True),
-    "rollout": _workflow(workflows.roll_out, writes=True),
-    "infer": _workflow(workflows.infer, upload_bytes=SAMPLES_BYTES),
-    "file.store": _workflow(workflows.store_file, writes=True, upload_bytes=FILE_BYTES),
-    "file.download": _workflow(workflows.download_file, "GET"),
-    "job.download": _workflow(workflows.download_result, "GET"),
+    **{name: _request_operation(request_type) for name, request_type in requests.API_REQUESTS.items() if request_type not in UNEXPOSED_REQUESTS},
+    "jobfile.check": _workflow_operation(workflows.check_job),
+    "jobfile.submit": _workflow_operation(workflows.submit_job, writes=True),
+    "serve": _workflow_operation(workflows.serve, writes=True),
+    "rollout": _workflow_operation(workflows.roll_out, writes=True),
+    "infer": _workflow_operation(workflows.infer, max_upload_bytes=MAX_SAMPLES_BYTES),
+    "file.store": _workflow_operation(workflows.store_file, writes=True, max_upload_bytes=MAX_FILE_BYTES),
+    "file.download": _workflow_operation(workflows.download_file, "GET"),
+    "job.download": _workflow_operation(workflows.download_result, "GET"),
 }

@@ -13,14 +13,14 @@ from typing import Self
 import uvicorn
 
 from fog_common.errors import ConfigError, FogError
-from fogctl.web.access import Access, certificate_names, read_token
+from fogctl.web.access import AccessControl, certificate_names, read_token
 from fogctl.web.app import WebApp
 from fogctl.web.gateway import Gateway
 from fogctl.web.operations import About
 
 
 @dataclass(frozen=True, slots=True)
-class Listen:
+class ListenOptions:
     """The options of `fogctl ui`. ConfigError for a combination that would expose the token."""
 
     host: str = "127.0.0.1"
@@ -43,14 +43,22 @@ class Listen:
 class WebServer:
     """It answers inside its `with` block."""
 
-    def __init__(self, gateway: Gateway, about: About, listen: Listen = Listen(), on_link: Callable[[str], None] = lambda link: None) -> None:
+    def __init__(
+        self,
+        gateway: Gateway,
+        server_info: About,
+        listen_options: ListenOptions = ListenOptions(),
+        on_link: Callable[[str], None] = lambda link: None,
+    ) -> None:
         """on_link: gets the next link when one was used. ConfigError if a file is wrong, or the port is taken."""
-        names = certificate_names(listen.tls_cert) if listen.tls_cert else [listen.host]
-        self.access = Access(read_token(listen.token_file) if listen.token_file else "", names, lambda: on_link(self.link))
-        settings = uvicorn.Config(
-            WebApp(gateway, about, self.access),
-            ssl_certfile=listen.tls_cert,
-            ssl_keyfile=listen.tls_key,
+        host_names = certificate_names(listen_options.tls_cert) if listen_options.tls_cert else [listen_options.host]
+        self.access = AccessControl(
+            read_token(listen_options.token_file) if listen_options.token_file else "", host_names, lambda: on_link(self.link)
+        )
+        uvicorn_config = uvicorn.Config(
+            WebApp(gateway, server_info, self.access),
+            ssl_certfile=listen_options.tls_cert,
+            ssl_keyfile=listen_options.tls_key,
             lifespan="off",
             ws="none",
             log_config=None,
@@ -60,24 +68,28 @@ class WebServer:
             timeout_graceful_shutdown=1,
         )
         try:
-            settings.load()
+            uvicorn_config.load()
         except OSError as error:
-            raise ConfigError(f"--tls-key {listen.tls_key}: expected the PEM key of {listen.tls_cert} ({error.strerror})") from None
+            raise ConfigError(f"--tls-key {listen_options.tls_key}: expected the PEM key of {listen_options.tls_cert} ({error.strerror})") from None
         try:
-            self._socket = socket.create_server((listen.host, listen.port), family=socket.AF_INET6 if ":" in listen.host else socket.AF_INET)
+            self._socket = socket.create_server(
+                (listen_options.host, listen_options.port), family=socket.AF_INET6 if ":" in listen_options.host else socket.AF_INET
+            )
         except OSError as error:
-            raise ConfigError(f"cannot listen on {listen.host}:{listen.port}: {error.strerror}; choose another --port or --host") from None
+            raise ConfigError(
+                f"cannot listen on {listen_options.host}:{listen_options.port}: {error.strerror}; choose another --port or --host"
+            ) from None
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
-        name = listen.host if listen.host in names else next((name for name in names if "*" not in name), "localhost")
+        name = listen_options.host if listen_options.host in host_names else next((name for name in host_names if "*" not in name), "localhost")
         self.port: int = self._socket.getsockname()[1]
-        self.url = f"{'https' if listen.tls_cert else 'http'}://{f'[{name}]' if ':' in name else name}:{self.port}"
-        self._server = uvicorn.Server(settings)
-        self._ended = threading.Event()  # in Python 3.11, Ctrl-C during Thread.join marks the thread as ended
+        self.url = f"{'https' if listen_options.tls_cert else 'http'}://{f'[{name}]' if ':' in name else name}:{self.port}"
+        self._server = uvicorn.Server(uvicorn_config)
+        self._stopped = threading.Event()  # in Python 3.11, Ctrl-C during Thread.join marks the thread as ended
 
     @property
     def link(self) -> str:
         """For a browser. The code is in the fragment, which reaches no log."""
-        return f"{self.url}/#code={self.access.code}" if self.access.code else f"{self.url}/"
+        return f"{self.url}/#code={self.access.login_code}" if self.access.login_code else f"{self.url}/"
 
     def __enter__(self) -> Self:
         threading.Thread(target=self._run, name="web", daemon=True).start()
@@ -85,16 +97,16 @@ class WebServer:
 
     def __exit__(self, *error: object) -> None:
         self._server.should_exit = True
-        self._ended.wait(3.0)
+        self._stopped.wait(3.0)
 
     def _run(self) -> None:
         try:
             with self._socket:
                 self._server.run([self._socket])
         finally:
-            self._ended.set()
+            self._stopped.set()
 
     def wait(self) -> None:
         """Until KeyboardInterrupt."""
-        self._ended.wait()
+        self._stopped.wait()
         raise FogError("the web server has stopped; run it again with --debug to see why")

@@ -13,34 +13,34 @@ from msgspec import Meta, Struct
 
 from fog_common import config
 from fog_common.errors import ConfigError, Refused
-from fog_common.wire.api.jobs import Submitted
+from fog_common.wire.api.jobs import JobSubmitted
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.requests import FetchResult, OpenFile, StartRollout
 from fog_common.wire.api.rollouts import RolloutPolicy, RolloutStatus
 from fog_common.wire.serving.deployment import Precision, StoredFile
 from fog_common.wire.types import Hash
 from fog_learning.job.sections import job_spec
-from fog_learning.validation.job_reader import job_in
-from fog_learning.validation.job_warnings import warnings_in
+from fog_learning.validation.job_reader import job_from_document
+from fog_learning.validation.job_warnings import collect_warnings
 from fogctl.serving_job import serving_spec
 from fogctl.web.gateway import Gateway
 from foglearn import files, submission
 from foglearn.exporting import ensure_export
-from foglearn.job_polling import brief
+from foglearn.job_polling import brief_status
 
-EXPORT_S: Final = 240.0
+EXPORT_TIMEOUT_S: Final = 240.0
 """Longest wait for a node's export. Browsers give a request up after five minutes."""
-SOURCE: Final = "job file"
+DOCUMENT_NAME: Final = "job file"
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class OperationContext:
     gateway: Gateway
     folder: Path = Path()
     """Of an operation with files: temporary, and deleted after the response."""
 
     @property
-    def upload(self) -> Path:
+    def upload_path(self) -> Path:
         """The request's body."""
         return self.folder / ".upload"
 
@@ -63,41 +63,41 @@ class JobCheck(Struct, frozen=True, kw_only=True):
     """Why a correct file has no plan on the present fleet."""
 
 
-def check_job(call: Call, asked: JobText) -> JobCheck:
+def check_job(call: OperationContext, asked: JobText) -> JobCheck:
     """Check a job file and plan it. A mistake in the file is part of the answer, with its line."""
     with call.gateway.client() as client:
         try:
-            spec, warnings = _job(asked.text)
+            spec, warnings = _parse_job(asked.text)
             try:
                 return JobCheck(warnings=warnings, plan=submission.plan(client, spec))
             except Refused as error:
                 return JobCheck(warnings=warnings, waits=str(error))
         except ConfigError as error:
-            place = re.match(rf"{SOURCE}(?::(\d+))?(?::\d+)?: ", str(error))
-            problem = str(error)[place.end() if place else 0 :].replace(f"\n{SOURCE}: ", "\n").replace(f"\n{SOURCE}:", "\nLine ")
-            return JobCheck(problem=problem, line=int(place[1]) if place and place[1] else None)
+            location = re.match(rf"{DOCUMENT_NAME}(?::(\d+))?(?::\d+)?: ", str(error))
+            problem = str(error)[location.end() if location else 0 :].replace(f"\n{DOCUMENT_NAME}: ", "\n").replace(f"\n{DOCUMENT_NAME}:", "\nLine ")
+            return JobCheck(problem=problem, line=int(location[1]) if location and location[1] else None)
 
 
-def submit_job(call: Call, asked: JobText) -> Submitted:
+def submit_job(call: OperationContext, asked: JobText) -> JobSubmitted:
     """Submit a job file."""
-    spec = _job(asked.text)[0]
+    spec = _parse_job(asked.text)[0]
     with call.gateway.client() as client:
-        return submission.submit(client, spec, asked.token, note=lambda text: None, warn=lambda text: None)
+        return submission.submit(client, spec, asked.token, log=lambda text: None, warn=lambda text: None)
 
 
-def _job(text: str) -> tuple[dict[str, Any], tuple[str, ...]]:
-    document = config.compose(text, SOURCE)
-    _refuse_local(document, document.root)
-    job = job_in(document, fit=True)
-    _refuse_local(document, spec := job_spec(job))  # the reader also finds a project in the working directory
-    return spec, tuple(text.replace(f"{SOURCE}:", "line ", 1) for text in warnings_in(document, job, False))
+def _parse_job(text: str) -> tuple[dict[str, Any], tuple[str, ...]]:
+    document = config.compose(text, DOCUMENT_NAME)
+    _reject_local_references(document, document.root)
+    job = job_from_document(document, require_startable=True)
+    _reject_local_references(document, spec := job_spec(job))  # the reader also finds a project in the working directory
+    return spec, tuple(text.replace(f"{DOCUMENT_NAME}:", "line ", 1) for text in collect_warnings(document, job, False))
 
 
-def _refuse_local(document: config.Document, job: dict[str, Any]) -> None:
+def _reject_local_references(document: config.Document, job: dict[str, Any]) -> None:
     """Otherwise whoever has the token could have this machine's folders signed and shipped, or make it download."""
     for section, key in (("learner", "project"), ("strategy", "project"), ("model", "source")):
-        named = job[section].get(key) if isinstance(job.get(section), dict) else None
-        if named and not (key == "source" and re.fullmatch(r"[a-z0-9-]+:[a-z0-9-]+", str(named))):
+        reference = job[section].get(key) if isinstance(job.get(section), dict) else None
+        if reference and not (key == "source" and re.fullmatch(r"[a-z0-9-]+:[a-z0-9-]+", str(reference))):
             raise document.error((section, key), "the web page ships no folder and downloads no model; use `fogctl submit` for this job")
 
 
@@ -109,19 +109,19 @@ class ServeModel(Struct, frozen=True, forbid_unknown_fields=True):
     name: str = ""
 
 
-def serve(call: Call, asked: ServeModel) -> Submitted:
+def serve(call: OperationContext, asked: ServeModel) -> JobSubmitted:
     """Export a version if it has to, and submit the job that serves it. Does not wait for the nodes."""
     spec = serving_spec(asked.model, asked.on, asked.precision, asked.name or None, ())
     with call.gateway.client() as client:
-        return submission.start_serving(client, spec, at_most_s=EXPORT_S)
+        return submission.start_serving(client, spec, timeout_s=EXPORT_TIMEOUT_S)
 
 
-def roll_out(call: Call, asked: StartRollout) -> RolloutStatus:
+def roll_out(call: OperationContext, asked: StartRollout) -> RolloutStatus:
     """Export a version if it has to, and start its rollout."""
     config.convert(asked.policy, RolloutPolicy, key="policy")
     with call.gateway.client() as client:
-        if (serving := brief(client, asked.job).serving) is not None:
-            ensure_export(client, asked.model, cast(Precision, serving.precision), at_most_s=EXPORT_S)
+        if (serving := brief_status(client, asked.job).serving) is not None:
+            ensure_export(client, asked.model, cast(Precision, serving.precision), timeout_s=EXPORT_TIMEOUT_S)
         return client.ask(asked)
 
 
@@ -132,45 +132,45 @@ class Samples(Struct, frozen=True, forbid_unknown_fields=True):
     node: str = ""
 
 
-def infer(call: Call, asked: Samples) -> dict[str, Any]:
+def infer(call: OperationContext, asked: Samples) -> dict[str, Any]:
     """Send the samples in a file to a served model, as `fogctl infer` does."""
     if {"/", "\0"} & {*asked.name} or asked.name in (".", "..") or len(asked.name.encode()) > 255:
         raise ConfigError("name: expected the name of a file, without its folder")
     if find_spec("numpy") is None:
         raise ConfigError("reading samples needs more packages where `fogctl ui` runs: pip install 'foglearn[serve]'")
-    from fogctl.prediction.served_answers import ask_served
+    from fogctl.prediction.served_answers import query_served_model
 
-    file, folder = call.upload.rename(call.folder / asked.name), f"{call.folder}/"
+    file, folder = call.upload_path.rename(call.folder / asked.name), f"{call.folder}/"
     with call.gateway.client() as client:
         try:
-            found = ask_served(client, asked.model, [str(file)], asked.node, "", client.timeout_s)
+            predictions = query_served_model(client, asked.model, [str(file)], asked.node, "", client.timeout_s)
         except ConfigError as error:
             raise ConfigError(str(error).replace(folder, "")) from None
-    return found | {"notes": [note.replace(folder, "") for note in found["notes"]]}
+    return predictions | {"notes": [note.replace(folder, "") for note in predictions["notes"]]}
 
 
 class NoArguments(Struct, frozen=True, forbid_unknown_fields=True):
     pass
 
 
-def store_file(call: Call, asked: NoArguments) -> StoredFile:
+def store_file(call: OperationContext, asked: NoArguments) -> StoredFile:
     """Hand a file to the coordinator, for `model.push`, `weights.push` or `module.push` within an hour."""
     with call.gateway.client() as client:
-        return files.upload(client, call.upload)
+        return files.upload(client, call.upload_path)
 
 
 class FileDigest(Struct, frozen=True, forbid_unknown_fields=True):
     digest: Hash
 
 
-def download_file(call: Call, asked: FileDigest) -> Path:
+def download_file(call: OperationContext, asked: FileDigest) -> Path:
     """Download a stored file, such as an export that `model.show` names."""
     with call.gateway.client() as client:
         files.download(client, client.ask(OpenFile(asked.digest, client.session)), call.folder / asked.digest)
     return call.folder / asked.digest
 
 
-def download_result(call: Call, asked: FetchResult) -> Path:
+def download_result(call: OperationContext, asked: FetchResult) -> Path:
     """Download the files of `fogctl job result` as a ZIP archive."""
     call.gateway.write_result(asked, folder := call.folder / "result")
     with zipfile.ZipFile(call.folder / "result.zip", "w", strict_timestamps=False) as archive:

@@ -20,21 +20,21 @@ import numpy as np
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from fog_lab.campaigns.inspector import Inspector, Played
-from fog_lab.campaigns.oracles.links import RepeatOracle, carried_by
-from fog_lab.campaigns.oracles.vectors import BUFFER, VectorBook
-from fog_lab.testbed.bad_link import BadLink, Cycle, LinkSchedule
+from fog_lab.campaigns.inspector import Inspector, ScheduleOutcome
+from fog_lab.campaigns.oracles.links import RepeatOracle, transfer_deadline
+from fog_lab.campaigns.oracles.vectors import BUFFER_NAME, VectorOracle
+from fog_lab.testbed.bad_link import BadLink, LinkSchedule, OnOffCycle
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import Backend
 from fog_learning.job.sections import JobFile
-from fog_sim.costs import Costs, nominal_costs
+from fog_sim.costs import OpCosts, nominal_costs
 from fog_sim.faults import Fault
 from fog_sim.links import Fleet, LinkModel
-from fog_sim.shape import Group, NodePlace, places, uniform
+from fog_sim.shape import Group, NodeSpec, flat_fleet, nodes_of_groups
 from fog_sim.world import Simulation
 
-HEALTHY: Final = Fleet(link=LinkModel(up_bytes_s=5e6, down_bytes_s=5e6, latency_s=0.005))
-CYCLES: Final = 48
+HEALTHY_FLEET: Final = Fleet(link=LinkModel(up_bytes_s=5e6, down_bytes_s=5e6, latency_s=0.005))
+CYCLES_PER_LINK: Final = 48
 """Drawn for each link, after which they repeat."""
 MAX_HOST_MODELS: Final = 30
 INSPECT_EVERY_S: Final = 10
@@ -42,7 +42,7 @@ LONG_TRAINING_S: Final = (120.0, 300.0)
 """Where rounds go on without the bad node, they must be long enough for it to return several times."""
 
 
-class Traffic(Struct, frozen=True):
+class TrafficBound(Struct, frozen=True):
     """The most that a step of a job needs to move over a bad link, in multiples of one update's bytes."""
 
     up: float = 0.0
@@ -54,12 +54,12 @@ class LinkScenario(Struct, frozen=True):
 
     name: str
     job: dict[str, Any]
-    nodes: tuple[NodePlace, ...]
-    bad: tuple[str, ...]
+    nodes: tuple[NodeSpec, ...]
+    bad_nodes: tuple[str, ...]
     """The nodes with a bad link."""
-    each_round: Traffic = Traffic(up=1, down=1)
-    start: Traffic = Traffic()
-    end: Traffic = Traffic(down=1)
+    each_round: TrafficBound = TrafficBound(up=1, down=1)
+    start: TrafficBound = TrafficBound()
+    end: TrafficBound = TrafficBound(down=1)
     compression: int = 1
     """The model has so many times the bytes of an update."""
     train_s: tuple[float, ...] = (1.0, 20.0, 120.0)
@@ -70,7 +70,7 @@ class LinkScenario(Struct, frozen=True):
         return int(self.job["train"]["rounds"])
 
 
-class Conditions(Struct, frozen=True):
+class LinkConditions(Struct, frozen=True):
     """All that a seed decides."""
 
     update_bytes: int
@@ -82,140 +82,146 @@ class Conditions(Struct, frozen=True):
         return f"updates of {self.update_bytes} B, training for {self.train_s:g} s; {'; '.join(links)}"
 
 
-STAR: Final = {"name": "chaos", "method": {"name": "fedavg", "local_steps": 1}, "model": {"name": "mlp"}, "train": {"rounds": 2}}
-TREE: Final = STAR | {"method": {"name": "fog", "mode": "vertical", "local_steps": 1}, "nodes": {"select": {"tier": ["thing"]}}}
-GOSSIP: Final = STAR | {"method": {"name": "gossip", "local_steps": 1, "consensus": {"graph": "ring", "turns": 1}}}
-COMPRESSED: Final = STAR | {"compression": {"up": {"quantize": 8}, "down": {"quantize": 8}}}
-ROOTED: Final = STAR | {"nodes": {"select": {"tier": ["edge"]}}, "placement": {"roles": {"server": {"names": ["gateway"]}}}}
-WITH_MOMENTUM: Final = STAR | {"method": {"name": "fedavg", "local_steps": 1, "server_optimizer": "momentum"}}
-WITH_QUORUM: Final = STAR | {"train": {"rounds": 5}, "stragglers": {"quorum": 0.5, "late": "accept"}}
-ONE, TWO, THREE = (tuple(uniform(count)) for count in (1, 2, 3))
-ONE_SITE, TWO_SITES = (tuple(places([Group("thing", sites, 2), Group("edge", sites, 1)])) for sites in (1, 2))
+STAR_JOB: Final = {"name": "chaos", "method": {"name": "fedavg", "local_steps": 1}, "model": {"name": "mlp"}, "train": {"rounds": 2}}
+TREE_JOB: Final = STAR_JOB | {"method": {"name": "fog", "mode": "vertical", "local_steps": 1}, "nodes": {"select": {"tier": ["thing"]}}}
+GOSSIP_JOB: Final = STAR_JOB | {"method": {"name": "gossip", "local_steps": 1, "consensus": {"graph": "ring", "turns": 1}}}
+COMPRESSED_JOB: Final = STAR_JOB | {"compression": {"up": {"quantize": 8}, "down": {"quantize": 8}}}
+GATEWAY_ROOT_JOB: Final = STAR_JOB | {"nodes": {"select": {"tier": ["edge"]}}, "placement": {"roles": {"server": {"names": ["gateway"]}}}}
+MOMENTUM_JOB: Final = STAR_JOB | {"method": {"name": "fedavg", "local_steps": 1, "server_optimizer": "momentum"}}
+QUORUM_JOB: Final = STAR_JOB | {"train": {"rounds": 5}, "stragglers": {"quorum": 0.5, "late": "accept"}}
+ONE_NODE, TWO_NODES, THREE_NODES = (tuple(flat_fleet(count)) for count in (1, 2, 3))
+ONE_SITE, TWO_SITES = (tuple(nodes_of_groups([Group("thing", sites, 2), Group("edge", sites, 1)])) for sites in (1, 2))
 SCENARIOS: Final = {
     scenario.name: scenario
     for scenario in (
-        LinkScenario("link-star", STAR, ONE, ("node-1",)),
-        LinkScenario("link-pair", STAR, TWO, ("node-1", "node-2")),
-        LinkScenario("link-among-healthy", STAR, THREE, ("node-1",), train_s=LONG_TRAINING_S),
-        LinkScenario("link-quorum", WITH_QUORUM, THREE, ("node-1",), train_s=(20.0, 120.0)),
+        LinkScenario("link-star", STAR_JOB, ONE_NODE, ("node-1",)),
+        LinkScenario("link-pair", STAR_JOB, TWO_NODES, ("node-1", "node-2")),
+        LinkScenario("link-among-healthy", STAR_JOB, THREE_NODES, ("node-1",), train_s=LONG_TRAINING_S),
+        LinkScenario("link-quorum", QUORUM_JOB, THREE_NODES, ("node-1",), train_s=(20.0, 120.0)),
         # the last replica has the whole model
-        LinkScenario("link-compressed", COMPRESSED, ONE, ("node-1",), end=Traffic(down=5), compression=4),
+        LinkScenario("link-compressed", COMPRESSED_JOB, ONE_NODE, ("node-1",), end=TrafficBound(down=5), compression=4),
         # the trainer holds the server's replicas, which have the optimiser's state beside the model
-        LinkScenario("link-replicas", WITH_MOMENTUM, ONE, ("node-1",), Traffic(up=1, down=2), end=Traffic(down=2)),
+        LinkScenario("link-replicas", MOMENTUM_JOB, ONE_NODE, ("node-1",), TrafficBound(up=1, down=2), end=TrafficBound(down=2)),
         # at the end the root sends its last replica, and the result
-        LinkScenario("link-root", ROOTED, (*ONE, NodePlace("gateway", "fog", "far")), ("gateway",), end=Traffic(up=2)),
+        LinkScenario("link-root", GATEWAY_ROOT_JOB, (*ONE_NODE, NodeSpec("gateway", "fog", "far")), ("gateway",), end=TrafficBound(up=2)),
         # a member may hold its head's replica
-        LinkScenario("link-tree", TREE, ONE_SITE, ("thing-1", "thing-2"), Traffic(up=1, down=2)),
+        LinkScenario("link-tree", TREE_JOB, ONE_SITE, ("thing-1", "thing-2"), TrafficBound(up=1, down=2)),
         # a head sends the model to each member, their mean to the root, and a replica with both
-        LinkScenario("link-tree-head", TREE, TWO_SITES, ("edge-1",), Traffic(up=5, down=3)),
-        LinkScenario("link-gossip", GOSSIP, TWO, ("node-1",), start=Traffic(down=1), end=Traffic(up=1), train_s=LONG_TRAINING_S),
+        LinkScenario("link-tree-head", TREE_JOB, TWO_SITES, ("edge-1",), TrafficBound(up=5, down=3)),
+        LinkScenario("link-gossip", GOSSIP_JOB, TWO_NODES, ("node-1",), start=TrafficBound(down=1), end=TrafficBound(up=1), train_s=LONG_TRAINING_S),
     )
 }
 
 
-class SizedBackend(VectorBook):
+class SizedBackend(VectorOracle):
     """The real plain ops on a model of any size, with a check that each value arrives as it was written."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int, model_bytes: int) -> None:
-        self._values = model_bytes // np.dtype(job.train.dtype).itemsize
-        self._written: set[int] = set()
+        self._parameter_count = model_bytes // np.dtype(job.train.dtype).itemsize
+        self._written_checksums: set[int] = set()
         super().__init__(job, slots, roster_size)
 
-    def first_arrays(self) -> Arrays:
-        weights = np.random.default_rng(0).normal(0, 0.1, self._values)
-        return Arrays({"a.weight": weights.astype(self.dtype), BUFFER: np.zeros(2, self.dtype)}, frozen=True)
+    def initial_arrays(self) -> Arrays:
+        weights = np.random.default_rng(0).normal(0, 0.1, self._parameter_count)
+        return Arrays({"a.weight": weights.astype(self.dtype), BUFFER_NAME: np.zeros(2, self.dtype)}, frozen=True)
 
     def encode(self, value: Any) -> bytes:
         content = super().encode(value)
-        self._written.add(zlib.crc32(content))
+        self._written_checksums.add(zlib.crc32(content))
         return content
 
     def decode(self, content: Any) -> Arrays:
-        if zlib.crc32(content) not in self._written:
+        if zlib.crc32(content) not in self._written_checksums:
             self.violations.append(f"a node has read a value of {len(content)} B that no node has written")
         return super().decode(content)
 
 
-def conditions_of(scenario: LinkScenario, seed: int) -> Conditions:
+def draw_conditions(scenario: LinkScenario, seed: int) -> LinkConditions:
     """Draw the conditions of a seed. Seeds take turns: links that flap, thin links, and thin links that flap."""
     rng = random.Random(f"{scenario.name}-{seed}")
-    flaps, thin = seed % 3 != 1, seed % 3 != 0
-    update_bytes = rng.randrange(300_000, 500_000) if thin else rng.randrange(600_000, 1_500_000)
+    flaps, is_slow = seed % 3 != 1, seed % 3 != 0
+    update_bytes = rng.randrange(300_000, 500_000) if is_slow else rng.randrange(600_000, 1_500_000)
     links = {}
-    for node in scenario.bad:
-        on_s = rng.uniform(25.0, 50.0) if thin else rng.uniform(12.0, 30.0)
-        narrow = rng.uniform(4000.0, 8000.0) if thin else update_bytes / (on_s * rng.uniform(2.0, 5.0))
-        wide = 250_000.0 if thin else 10 * narrow
-        up, down = rng.choice([(narrow, wide), (narrow, wide), (wide, narrow), (narrow, narrow)])
-        link = LinkModel(up_bytes_s=up, down_bytes_s=down, latency_s=0.3 if thin else 0.04)
-        links[node] = LinkSchedule(link, _cycles(rng, on_s) if flaps else ())
-    return Conditions(update_bytes, rng.choice(scenario.train_s), links)
+    for node in scenario.bad_nodes:
+        on_s = rng.uniform(25.0, 50.0) if is_slow else rng.uniform(12.0, 30.0)
+        slow_bytes_s = rng.uniform(4000.0, 8000.0) if is_slow else update_bytes / (on_s * rng.uniform(2.0, 5.0))
+        fast_bytes_s = 250_000.0 if is_slow else 10 * slow_bytes_s
+        up, down = rng.choice(
+            [(slow_bytes_s, fast_bytes_s), (slow_bytes_s, fast_bytes_s), (fast_bytes_s, slow_bytes_s), (slow_bytes_s, slow_bytes_s)]
+        )
+        link = LinkModel(up_bytes_s=up, down_bytes_s=down, latency_s=0.3 if is_slow else 0.04)
+        links[node] = LinkSchedule(link, _draw_cycles(rng, on_s) if flaps else ())
+    return LinkConditions(update_bytes, rng.choice(scenario.train_s), links)
 
 
-def _cycles(rng: random.Random, on_s: float) -> tuple[Cycle, ...]:
+def _draw_cycles(rng: random.Random, on_s: float) -> tuple[OnOffCycle, ...]:
     """Regular or erratic cycles, with outages that nobody notices, that break connections, or after which the node counts as gone."""
     if rng.random() < 0.5:
-        cycles = [Cycle(on_s, rng.choice([3.0, 12.0, 18.0, 40.0, 40.0, 150.0]))] * CYCLES
+        cycles = [OnOffCycle(on_s, rng.choice([3.0, 12.0, 18.0, 40.0, 40.0, 150.0]))] * CYCLES_PER_LINK
     else:
-        cycles = [Cycle(on_s * rng.uniform(0.1, 1.9), math.exp(rng.uniform(math.log(0.5), math.log(200.0)))) for _ in range(CYCLES)]
+        cycles = [OnOffCycle(on_s * rng.uniform(0.1, 1.9), math.exp(rng.uniform(math.log(0.5), math.log(200.0)))) for _ in range(CYCLES_PER_LINK)]
     if rng.random() < 0.2:  # longer than any timeout
-        cycles[rng.randrange(6)] = Cycle(on_s, rng.choice([700.0, 1500.0, 7500.0]))
+        cycles[rng.randrange(6)] = OnOffCycle(on_s, rng.choice([700.0, 1500.0, 7500.0]))
     return tuple(cycles)
 
 
-def deadline_s(scenario: LinkScenario, conditions: Conditions) -> float:
+def deadline_s(scenario: LinkScenario, conditions: LinkConditions) -> float:
     """Return the seconds after its submission by which the job must have ended, if each step waits for the slowest link."""
 
-    def after(start: float, traffic: Traffic) -> float:
+    def transfer_end(start: float, traffic: TrafficBound) -> float:
         size = conditions.update_bytes
-        return max(carried_by(link, start, traffic.up * size, traffic.down * size) for link in conditions.links.values())
+        return max(transfer_deadline(link, start, traffic.up * size, traffic.down * size) for link in conditions.links.values())
 
-    now = after(0.0, scenario.start)
+    now = transfer_end(0.0, scenario.start)
     for _ in range(scenario.rounds):
-        now = after(now, replace(scenario.each_round, up=0)) + conditions.train_s
-        now = after(now, replace(scenario.each_round, down=0))
-    return after(now, scenario.end)
+        now = transfer_end(now, replace(scenario.each_round, up=0)) + conditions.train_s
+        now = transfer_end(now, replace(scenario.each_round, down=0))
+    return transfer_end(now, scenario.end)
 
 
-def play(seed: int, scenario: LinkScenario, conditions: Conditions, sealed: bool = False) -> Played:
+def run_scenario(seed: int, scenario: LinkScenario, conditions: LinkConditions, sealed: bool = False) -> ScheduleOutcome:
     """Run the job until it ends or its deadline passes, and apply the oracles."""
     backends: list[SizedBackend] = []
     model_bytes = conditions.update_bytes * scenario.compression
 
-    def open_backend(file: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, Costs]:
-        backends.append(SizedBackend(file, slots, roster_size, model_bytes))
-        training = {"train": conditions.train_s * HEALTHY.node.flops}
-        return backends[-1], replace(nominal_costs(file, model_bytes // 4), measured=training, rows={0: 1})
+    def open_backend(job_file: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, OpCosts]:
+        backends.append(SizedBackend(job_file, slots, roster_size, model_bytes))
+        train_flops = {"train": conditions.train_s * HEALTHY_FLEET.node.flops}
+        return backends[-1], replace(nominal_costs(job_file, model_bytes // 4), measured_flops=train_flops, rows={0: 1})
 
-    world = Simulation(scenario.nodes, HEALTHY, open_backend, seed=seed, sealed=sealed)
-    links = {node: _install(world, node, schedule) for node, schedule in conditions.links.items()}
-    repeats = [RepeatOracle(node, link) for node, link in links.items()]
+    world = Simulation(scenario.nodes, HEALTHY_FLEET, open_backend, seed=seed, sealed=sealed)
+    links = {node: _install_bad_link(world, node, schedule) for node, schedule in conditions.links.items()}
+    repeat_oracles = [RepeatOracle(node, link) for node, link in links.items()]
     world.start(limit_s=60.0)
     job = world.submit(scenario.job)
-    inspector, began, limit_s = Inspector(world, job, MAX_HOST_MODELS * model_bytes), world.kernel.now, deadline_s(scenario, conditions)
+    inspector, started_at, limit_s = Inspector(world, job, MAX_HOST_MODELS * model_bytes), world.kernel.now, deadline_s(scenario, conditions)
     for link in links.values():
         link.start_flapping()
-    status = world.run(job, limit_s, lambda: None if int(world.kernel.now) % INSPECT_EVERY_S else inspector.second())
+    status = world.run(job, limit_s, lambda: None if int(world.kernel.now) % INSPECT_EVERY_S else inspector.inspect())
 
     violations, rounds = [], [record["round"] for record in status["history"]]
     if status["state"] != "finished":
-        violations.append(f"no progress: {status['state']} after {world.kernel.now - began:.0f} s, and the links allow an end by {limit_s:.0f} s")
+        violations.append(
+            f"no progress: {status['state']} after {world.kernel.now - started_at:.0f} s, and the links allow an end by {limit_s:.0f} s"
+        )
     elif rounds != list(range(1, scenario.rounds + 1)):
         violations.append(f"closed rounds {rounds}")
-    violations += [text for oracle in repeats for text in oracle.violations()]
+    violations += [text for oracle in repeat_oracles for text in oracle.violations()]
     violations += [text for backend in backends for text in backend.violations]
-    violations += [*inspector.too_much.values(), *inspector.unsound.values()]
-    outages = tuple(Fault(start - began, "black_hole", node, end - start) for node, link in links.items() for start, end in link.outages)
+    violations += [*inspector.host_violations.values(), *inspector.coordinator_violations.values()]
+    outages = tuple(Fault(start - started_at, "black_hole", node, end - start) for node, link in links.items() for start, end in link.outages)
     trainers = sum(task["slot"] >= 0 for task in status["tasks"])
-    whole = len(rounds) == scenario.rounds and all((record.get("slots") or record["updates"]) == trainers for record in status["history"])
-    story = (str(conditions), *inspector.story()) if violations else ()
-    return Played(seed, scenario.name, outages, status["state"], status["line"], world.kernel.now - began, whole, tuple(violations), story)
+    all_counted = len(rounds) == scenario.rounds and all((record.get("slots") or record["updates"]) == trainers for record in status["history"])
+    debug_trace = (str(conditions), *inspector.debug_trace()) if violations else ()
+    return ScheduleOutcome(
+        seed, scenario.name, outages, status["state"], status["line"], world.kernel.now - started_at, all_counted, tuple(violations), debug_trace
+    )
 
 
-def _install(world: Simulation, name: str, schedule: LinkSchedule) -> BadLink:
+def _install_bad_link(world: Simulation, name: str, schedule: LinkSchedule) -> BadLink:
     """Put a node behind a bad link, before it boots."""
     node, link = world.nodes[name], BadLink(world.broker, schedule)
     world.broker.carriers[node.port] = link
-    node.port.link = node.port.usual = schedule.link
+    node.port.link = node.port.normal_link = schedule.link
     node.profile = replace(node.profile, **asdict(schedule.link.facts()))
     return link

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from fog_common.runtime.checkpoints.record import Record, decoder_of
+from fog_common.runtime.checkpoints.record import CheckpointRecord, decoder_of
 from fog_common.runtime.machine import Machine
 from fog_common.wire.control.messages import Placement
 from fog_learning.core.registry import method_of
@@ -16,13 +16,13 @@ from fog_sim.world import Simulation
 
 MAX_BACKLOG: Final = 128
 """Letters and events that wait in one host."""
-STORY_LINES: Final = 20
+HOST_TRACE_LINES: Final = 20
 """Of each host."""
-CORE_LINES: Final = 60
+COORDINATOR_TRACE_LINES: Final = 60
 """Of the coordinator."""
 
 
-class Played(Struct, frozen=True):
+class ScheduleOutcome(Struct, frozen=True):
     """One schedule's run."""
 
     seed: int
@@ -49,12 +49,12 @@ class Inspector:
 
     def __init__(self, world: Simulation, job: str, max_bytes: int) -> None:
         self.world, self.job, self.max_bytes = world, job, max_bytes
-        self.shown: dict[int, tuple[int, int]] = {}  # round -> (updates, examples)
-        self.taken_back: dict[int, str] = {}
-        self.durable: dict[tuple[int, int], float] = {}  # (slot, round) -> virtual seconds
-        self.too_much: dict[str, str] = {}
-        self.unsound: dict[str, str] = {}  # violation -> its text with the time
-        self.given_up: dict[str, list[float]] = {}
+        self.reported_rounds: dict[int, tuple[int, int]] = {}  # round -> (updates, examples)
+        self.changed_rounds: dict[int, str] = {}
+        self.durable_at: dict[tuple[int, int], float] = {}  # (slot, round) -> virtual seconds
+        self.host_violations: dict[str, str] = {}
+        self.coordinator_violations: dict[str, str] = {}  # violation -> its text with the time
+        self.marked_gone_at: dict[str, list[float]] = {}
         """Task -> times at which a node's table had it as gone, if the nodes move."""
         self.closed_at: dict[int, list[float]] = {0: [0.0]}
         """Round -> times of the server's checkpoints after it."""
@@ -63,68 +63,73 @@ class Inspector:
         """No table of the running job has lacked a task below the root."""
         self.on_machine: Callable[[str, Machine, Mapping[str, memoryview]], None] | None = None
         """Called for each Save that is not a copy: (task, its machine, the blobs on that disk)."""
-        world.on_saved = self.saved
+        world.on_checkpoint = self.on_checkpoint
         for node in world.nodes.values():
-            node.on_table = self.table
+            node.on_table = self.on_placement
 
-    def table(self, placement: Placement) -> None:
+    def on_placement(self, placement: Placement) -> None:
         if any(peer.live for peer in placement.tasks):
             self.all_live &= all(peer.live for peer in placement.tasks if peer.task != placement.root)
-            self._note_gone(placement)
+            self._record_gone_tasks(placement)
 
-    def _note_gone(self, placement: Placement) -> None:
+    def _record_gone_tasks(self, placement: Placement) -> None:
         if self.world.links.mobility is not None and any(peer.live for peer in placement.tasks):
             self.trees.add(placement.tree)
             for peer in placement.tasks:
                 if not peer.live:
-                    self.given_up.setdefault(peer.task, []).append(self.world.kernel.now)
+                    self.marked_gone_at.setdefault(peer.task, []).append(self.world.kernel.now)
 
-    def left_out(self, history: Iterable[Mapping[str, Any]]) -> list[str]:
+    def missing_update_violations(self, history: Iterable[Mapping[str, Any]]) -> list[str]:
         """Updates that a round lacks, although their trainer was never given up while it was open."""
         return [
-            f"round {number} lacks slot {slot}, whose trainer was live"
-            for number, absent in ((record["round"], record["absent"]) for record in history)
+            f"round {round_number} lacks slot {slot}, whose trainer was live"
+            for round_number, absent in ((record["round"], record["absent"]) for record in history)
             for slot in absent
-            if not any(min(self.closed_at[number - 1]) - 1.0 <= at <= max(self.closed_at[number]) for at in self.given_up.get(f"trainer-{slot}", ()))
+            if not any(
+                min(self.closed_at[round_number - 1]) - 1.0 <= gone_at <= max(self.closed_at[round_number])
+                for gone_at in self.marked_gone_at.get(f"trainer-{slot}", ())
+            )
         ]
 
-    def saved(self, node: str, record: Record, replica: bool) -> None:
+    def on_checkpoint(self, node: str, record: CheckpointRecord, replica: bool) -> None:
         role, _, slot = record.task.partition("-")
         if role == "trainer" and not replica and record.label > 0:
-            self.durable.setdefault((int(slot), record.label), self.world.kernel.now)
+            self.durable_at.setdefault((int(slot), record.label), self.world.kernel.now)
         if role == "server" and not replica:
             self.closed_at.setdefault(record.label, []).append(self.world.kernel.now)
         if self.on_machine is not None and not replica and record.machine:
-            home = self.world.nodes[node]
-            desired = home.workers[self.job].core.desired
+            sim_node = self.world.nodes[node]
+            desired = sim_node.workers[self.job].core.desired
             assert desired is not None
-            kind = next(each.machine for each in method_of(self.world.prepared(desired).job).roles if each.name == record.role)
-            self.on_machine(record.task, decoder_of(kind).decode(record.machine), home.disk.blobs[self.job])
+            machine_type = next(each.machine for each in method_of(self.world.prepare_backend(desired).job).roles if each.name == record.role)
+            self.on_machine(record.task, decoder_of(machine_type).decode(record.machine), sim_node.disk.blobs[self.job])
 
-    def second(self) -> None:
+    def inspect(self) -> None:
         core = self.world.coordinator.core
-        for wrong in core.validate_state() if core is not None else ():
-            self.unsound.setdefault(wrong, f"coordinator at {self.world.kernel.now:.1f} s: {wrong}")
-        rounds = core.book[self.job].history.rounds if core is not None and self.job in core.book else {}
-        for number, item in rounds.items():
-            now = (item.record.updates, item.record.examples)
-            if self.shown.setdefault(number, now) != now:
-                self.taken_back[number] = f"round {number} was shown with (updates, examples) {self.shown[number]}, then with {now}"
+        for violation in core.validate_state() if core is not None else ():
+            self.coordinator_violations.setdefault(violation, f"coordinator at {self.world.kernel.now:.1f} s: {violation}")
+        rounds = core.job_table[self.job].history.rounds if core is not None and self.job in core.job_table else {}
+        for round_number, item in rounds.items():
+            counts = (item.record.updates, item.record.examples)
+            if self.reported_rounds.setdefault(round_number, counts) != counts:
+                self.changed_rounds[round_number] = (
+                    f"round {round_number} was shown with (updates, examples) {self.reported_rounds[round_number]}, then with {counts}"
+                )
         for node in self.world.nodes.values():
             for worker in node.workers.values():
                 if worker.core.host is None:
                     continue
                 host = worker.core.host
-                self._note_gone(host.table.placement)
-                held, waiting = host.refs.blobs.size_bytes, host.backlog
-                for wrong in host.validate():
-                    self.too_much[wrong] = f"{node.name}: {wrong}"
-                if held > self.max_bytes or waiting > MAX_BACKLOG:
-                    self.too_much[node.name] = f"{node.name} holds {held} B of blobs, {waiting} messages and events"
+                self._record_gone_tasks(host.table.placement)
+                blob_bytes, backlog = host.refs.blobs.size_bytes, host.backlog
+                for violation in host.validate():
+                    self.host_violations[violation] = f"{node.name}: {violation}"
+                if blob_bytes > self.max_bytes or backlog > MAX_BACKLOG:
+                    self.host_violations[node.name] = f"{node.name} holds {blob_bytes} B of blobs, {backlog} messages and events"
 
-    def story(self) -> tuple[str, ...]:
+    def debug_trace(self) -> tuple[str, ...]:
         core = self.world.coordinator.core
-        lines = core.story(self.job)[-CORE_LINES:] if core is not None and self.job in core.book else []
+        lines = core.debug_trace(self.job)[-COORDINATOR_TRACE_LINES:] if core is not None and self.job in core.job_table else []
         hosts = [(node.name, worker.core.host) for node in self.world.nodes.values() for worker in node.workers.values()]
-        heard = [f"{name} {line}" for name, host in hosts if host is not None for line in list(host.story())[-STORY_LINES:]]
-        return (*(f"coordinator {line}" for line in lines), *heard)
+        host_lines = [f"{name} {line}" for name, host in hosts if host is not None for line in list(host.recent_events())[-HOST_TRACE_LINES:]]
+        return (*(f"coordinator {line}" for line in lines), *host_lines)

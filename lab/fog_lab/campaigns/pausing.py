@@ -17,63 +17,67 @@ from typing import Any, Final
 
 from msgspec import UNSET
 
-from fog_agent.daemon.job_cleanup import FORGET_S
-from fog_common.wire.api.states import ENDED, PAUSED, RUNNING
+from fog_agent.daemon.job_cleanup import UNASSIGNED_RETENTION_S
+from fog_common.wire.api.states import ENDED_STATES, PAUSED, RUNNING
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
 
-KNOWN_S: Final = 60.0
+TAKEOVER_LIMIT_S: Final = 60.0
 """After the last fault, the coordinator has so long to take the job over."""
 
 
-class LostPause:
-    def __init__(self, world: Simulation, job: str, schedule: Schedule, look: Callable[[], None]) -> None:
+class LostPauseOperator:
+    def __init__(self, world: Simulation, job: str, schedule: Schedule, inspect: Callable[[], None]) -> None:
         """schedule: injected just now; the restarts of nodes are added to it. look: called every second."""
-        self._world, self._job, self._faults, self._look = world, job, schedule.faults, look
-        self._random, self._began = random.Random(f"paused-{world.seed}"), world.kernel.now
+        self._world, self._job, self._faults, self._inspect = world, job, schedule.faults, inspect
+        self._rng, self._started_at = random.Random(f"paused-{world.seed}"), world.kernel.now
         self._history: dict[int, dict[str, Any]] = {}
         """Rounds that lost journals had."""
         self.violations: list[str] = []
 
     def run(self, limit_s: float) -> dict[str, Any]:
         """The job's last status, with the rounds of all its journals."""
-        world, draw = self._world, self._random
-        pause_at = draw.randint(1, world.status(self._job)["rounds"] // 2)
-        self._until(lambda: self._state() == RUNNING, limit_s)
-        older = copy.deepcopy(world.coordinator.rows)
-        self._until(lambda: self._state() in ENDED or (self._state() == RUNNING and world.status(self._job)["round"] > pause_at), limit_s)
+        world, rng = self._world, self._rng
+        pause_at = rng.randint(1, world.status(self._job)["rounds"] // 2)
+        self._wait_until(lambda: self._job_state() == RUNNING, limit_s)
+        older_journal = copy.deepcopy(world.coordinator.rows)
+        self._wait_until(
+            lambda: self._job_state() in ENDED_STATES or (self._job_state() == RUNNING and world.status(self._job)["round"] > pause_at), limit_s
+        )
         if not world.coordinator.request("job.pause", job=self._job).exit_code:
-            for rows in draw.choice(([{}], [{}], [older], [{}, {}])):
-                self._wait(draw.choice((0.1, 2.0, 10.0)))
-                if self._until(self._state, limit_s) and self._state() == PAUSED:
-                    self._lose(rows)
-            if draw.random() < 0.05 and self._state() == PAUSED:
-                self._outlast()
-        self._until(self._has_ended, limit_s)
-        if not self._state():
+            for rows in rng.choice(([{}], [{}], [older_journal], [{}, {}])):
+                self._wait(rng.choice((0.1, 2.0, 10.0)))
+                if self._wait_until(self._job_state, limit_s) and self._job_state() == PAUSED:
+                    self._replace_journal(rows)
+            if rng.random() < 0.05 and self._job_state() == PAUSED:
+                self._outlast_retention()
+        self._wait_until(self._resume_and_check_ended, limit_s)
+        if not self._job_state():
             return {"state": "unknown", "line": "the job was not taken over", "wall_s": 0.0, "history": []}
         status = world.status(self._job)
         history = self._history | {record["round"]: record for record in status["history"]}
-        return status | {"history": [history[number] for number in sorted(history)]}
+        return status | {"history": [history[round_number] for round_number in sorted(history)]}
 
-    def _lose(self, rows: dict[str, dict[Any, bytes]]) -> None:
+    def _replace_journal(self, rows: dict[str, dict[Any, bytes]]) -> None:
         world = self._world
-        before = world.status(self._job)
-        self._history |= {record["round"]: record for record in before["history"]}
-        stored = all(self._stored_round(task["node"]) == before["round"] for task in before["tasks"])
+        status_before = world.status(self._job)
+        self._history |= {record["round"]: record for record in status_before["history"]}
+        all_stored_pause = all(self._stored_round(task["node"]) == status_before["round"] for task in status_before["tasks"])
         world.coordinator.kill()
         world.coordinator.rows = copy.deepcopy(rows)
-        now = [Fault(0.0, "kill_coordinator", "", 2.0)]
-        if self._random.random() < 0.5:
-            now += [Fault(0.0, "power_loss", name, self._random.uniform(1.0, 30.0)) for name in world.nodes]
-        world.inject(Schedule(now))
-        self._faults += [Fault(world.kernel.now - self._began, fault.kind, fault.node, fault.seconds) for fault in now]
-        over_s = max(fault.at + fault.seconds for fault in self._faults) - (world.kernel.now - self._began)
-        if not stored:  # an operator in a hurry
-            self._until(self._state, over_s + KNOWN_S)
-        elif not self._until(lambda: self._state() == PAUSED and world.status(self._job)["round"] >= before["round"], over_s + KNOWN_S):
-            self.violations.append(f"the job was paused after round {before['round']}, and is {self._state() or 'unknown'}")
-        elif world.status(self._job)["sealed"] != before["sealed"]:
+        new_faults = [Fault(0.0, "kill_coordinator", "", 2.0)]
+        if self._rng.random() < 0.5:
+            new_faults += [Fault(0.0, "power_loss", name, self._rng.uniform(1.0, 30.0)) for name in world.nodes]
+        world.inject(Schedule(new_faults))
+        self._faults += [Fault(world.kernel.now - self._started_at, fault.kind, fault.node, fault.seconds) for fault in new_faults]
+        faults_left_s = max(fault.at + fault.seconds for fault in self._faults) - (world.kernel.now - self._started_at)
+        if not all_stored_pause:  # an operator in a hurry
+            self._wait_until(self._job_state, faults_left_s + TAKEOVER_LIMIT_S)
+        elif not self._wait_until(
+            lambda: self._job_state() == PAUSED and world.status(self._job)["round"] >= status_before["round"], faults_left_s + TAKEOVER_LIMIT_S
+        ):
+            self.violations.append(f"the job was paused after round {status_before['round']}, and is {self._job_state() or 'unknown'}")
+        elif world.status(self._job)["sealed"] != status_before["sealed"]:
             self.violations.append("the job is sealed otherwise than before")
 
     def _stored_round(self, node: str) -> int | None:
@@ -81,28 +85,28 @@ class LostPause:
         table = self._world.nodes[node].disk.tables.get(self._job)
         return None if table is None or table.pause is UNSET else table.pause.round
 
-    def _outlast(self) -> None:
+    def _outlast_retention(self) -> None:
         world = self._world
         holders = [name for name, node in world.nodes.items() if node.disk.blobs.get(self._job)]
-        world.kernel.run(world.kernel.now + FORGET_S + KNOWN_S)
-        tasks = {task["node"] for task in world.status(self._job)["tasks"]}
+        world.kernel.run(world.kernel.now + UNASSIGNED_RETENTION_S + TAKEOVER_LIMIT_S)
+        task_nodes = {task["node"] for task in world.status(self._job)["tasks"]}
         self.violations += [
-            f"{name} has lost its checkpoints" for name in holders if name in tasks and not world.nodes[name].disk.blobs.get(self._job)
+            f"{name} has lost its checkpoints" for name in holders if name in task_nodes and not world.nodes[name].disk.blobs.get(self._job)
         ]
 
-    def _has_ended(self) -> bool:
+    def _resume_and_check_ended(self) -> bool:
         """The operator resumes the job whenever it is paused."""
-        if self._state() == PAUSED:
+        if self._job_state() == PAUSED:
             self._world.coordinator.request("job.resume", job=self._job)
-        return self._state() in ENDED
+        return self._job_state() in ENDED_STATES
 
-    def _state(self) -> str:
+    def _job_state(self) -> str:
         """'' while no coordinator knows the job."""
         coordinator = self._world.coordinator
-        known = coordinator.alive and coordinator.core is not None and self._job in coordinator.core.book
-        return str(self._world.status(self._job)["state"]) if known else ""
+        is_known = coordinator.alive and coordinator.core is not None and self._job in coordinator.core.job_table
+        return str(self._world.status(self._job)["state"]) if is_known else ""
 
-    def _until(self, condition: Callable[[], object], limit_s: float) -> bool:
+    def _wait_until(self, condition: Callable[[], object], limit_s: float) -> bool:
         end = self._world.kernel.now + limit_s
         while not condition():
             if self._world.kernel.now >= end:
@@ -112,4 +116,4 @@ class LostPause:
 
     def _wait(self, seconds: float) -> None:
         self._world.kernel.run(self._world.kernel.now + seconds)
-        self._look()
+        self._inspect()

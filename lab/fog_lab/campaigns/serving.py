@@ -15,43 +15,53 @@ from pathlib import Path
 from typing import Any, Final
 
 from fog_common.config import read
-from fog_common.files.store import digest_in
+from fog_common.files.store import digest_from_name
 from fog_common.wire import topics
 from fog_common.wire.api.requests import ReadRollout
-from fog_common.wire.api.rollouts import SETTLED, RolloutStatus
+from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES, RolloutStatus
 from fog_common.wire.files import chunks
-from fog_common.wire.files.chunks import PieceQuery
-from fog_lab.campaigns.inspector import Inspector, Played
-from fog_lab.campaigns.serving_clients import SIGNATURE, ClientBook
+from fog_common.wire.files.chunks import ChunkQuery
+from fog_lab.campaigns.inspector import Inspector, ScheduleOutcome
+from fog_lab.campaigns.serving_clients import SIGNATURE, ClientOracle
 from fog_sim.costs import standin_backend
-from fog_sim.faults import ON_FLEET, ON_NODES, Fault, Kind, Schedule, random_schedule
+from fog_sim.faults import FLEET_FAULTS, NODE_FAULTS, Fault, FaultKind, Schedule, random_schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
-from fog_sim.shape import Group, places
+from fog_sim.shape import Group, nodes_of_groups
 from fog_sim.world import START_S, Simulation
 
 NAME: Final = "serving"
 JOB: Final[dict[str, Any]] = read(Path(__file__).parent / "jobs" / "serving.yaml").root
-NODES: Final = tuple(places([Group("edge", 2, 2)]))
-LATECOMER: Final = "late-1"
-_NEAR: Final = LinkModel(up_bytes_s=1e6, down_bytes_s=1e6, latency_s=0.005)
-FLEET: Final = Fleet(link=_NEAR, d2d=_NEAR, bridge=LinkModel(up_bytes_s=1e5, down_bytes_s=1e5, latency_s=0.1), node=NodeModel(op_overhead_s=0.2))
+NODES: Final = tuple(nodes_of_groups([Group("edge", 2, 2)]))
+LATE_NODE: Final = "late-1"
+_LOCAL_LINK: Final = LinkModel(up_bytes_s=1e6, down_bytes_s=1e6, latency_s=0.005)
+FLEET: Final = Fleet(
+    link=_LOCAL_LINK, d2d=_LOCAL_LINK, bridge=LinkModel(up_bytes_s=1e5, down_bytes_s=1e5, latency_s=0.1), node=NodeModel(op_overhead_s=0.2)
+)
 FILE_BYTES: Final = 150_000
 """A file takes several pieces and seconds, so that faults hit its transfer."""
-POLICY: Final = {"canary": 0.5, "min_requests": 8}
+ROLLOUT_POLICY: Final = {"canary": 0.5, "min_requests": 8}
 FLAWS: Final = ("broken", "contrary", "slow", "failing", "damaged")
 """Those of fog_sim.standins.sessions, and a file that is damaged on the coordinator's disk."""
-KINDS: tuple[Kind, ...] = (*(kind for kind in ON_NODES if not kind.startswith("clock")), *ON_FLEET, "cut_site", "kill_worker", "kill_coordinator")
-STORM: Final = 30
+FAULT_KINDS: tuple[FaultKind, ...] = (
+    *(kind for kind in NODE_FAULTS if not kind.startswith("clock")),
+    *FLEET_FAULTS,
+    "cut_site",
+    "kill_worker",
+    "kill_coordinator",
+)
+BURST_FAULT_COUNT: Final = 30
 HORIZON_S: Final = 60.0
 LIMIT_S: Final = 600.0
-HOST_BYTES: Final = 64_000
+MAX_HOST_BYTES: Final = 64_000
 
 
 def serving_schedule(seed: int) -> Schedule:
     """1 to 6 faults or a storm of them, and a node that joins."""
-    nodes, sites = [place.name for place in NODES], sorted({place.site for place in NODES})
-    drawn = random_schedule(seed, nodes, horizon_s=HORIZON_S, faults=seed % 7 or STORM, longest_s=25.0, kinds=KINDS, sites=sites)
-    return Schedule([*drawn.faults, Fault(float(seed * 7 % 60), "join", LATECOMER)])
+    nodes, sites = [node.name for node in NODES], sorted({node.site for node in NODES})
+    schedule = random_schedule(
+        seed, nodes, horizon_s=HORIZON_S, faults=seed % 7 or BURST_FAULT_COUNT, max_duration_s=25.0, kinds=FAULT_KINDS, sites=sites
+    )
+    return Schedule([*schedule.faults, Fault(float(seed * 7 % 60), "join", LATE_NODE)])
 
 
 class ServingRun:
@@ -59,118 +69,127 @@ class ServingRun:
 
     name = NAME
     flaws: tuple[str, ...] = FLAWS
-    rotting = tuple(place.name for place in NODES)
+    corruptible_nodes = tuple(node.name for node in NODES)
     """The nodes whose files may rot."""
 
-    def __init__(self, seed: int, schedule: Schedule, job: dict[str, Any] = JOB, policy: Mapping[str, float] = POLICY, sealed: bool = False) -> None:
+    def __init__(
+        self, seed: int, schedule: Schedule, job: dict[str, Any] = JOB, policy: Mapping[str, float] = ROLLOUT_POLICY, sealed: bool = False
+    ) -> None:
         """policy: of the rollouts."""
-        self._random, self._faults, self._policy = random.Random(f"serving-{seed}"), schedule.faults, policy
+        self._rng, self._faults, self._policy = random.Random(f"serving-{seed}"), schedule.faults, policy
         world = self.world = self._new_world(seed, sealed)
         world.kernel.run(START_S)
-        later = ["", self._random.choice(self.flaws), self._random.choice(("", "", *self.flaws))]
-        self._flaws = dict(enumerate(["", *self._random.sample(later, len(later))], 1))
+        later_flaws = ["", self._rng.choice(self.flaws), self._rng.choice(("", "", *self.flaws))]
+        self._flaws = dict(enumerate(["", *self._rng.sample(later_flaws, len(later_flaws))], 1))
         contents = {version: self._add_version(flaw) for version, flaw in self._flaws.items()}
         self._job = world.submit(job, after_s=0.0)
-        self._began = world.kernel.now
+        self._started_at = world.kernel.now
         world.inject(schedule)
-        sound = {version: content for version, content in contents.items() if not self._flaws[version]}
-        self.clients = self._new_clients(sound)
+        good_versions = {version: content for version, content in contents.items() if not self._flaws[version]}
+        self.clients = self._new_clients(good_versions)
         self.violations: list[str] = []
         self._offsets: dict[tuple[str, str], tuple[int, int]] = {}
         """(node, digest) -> (ticket, offset) of the last query."""
-        self._rotten: set[tuple[str, str]] = set()
+        self._corrupted_files: set[tuple[str, str]] = set()
         world.broker.on_message = self._on_message
-        rots = self._random.random() < 0.25
-        if rots:
-            world.kernel.after(self._random.uniform(0.0, HORIZON_S), self._rot)
+        corrupts_files = self._rng.random() < 0.25
+        if corrupts_files:
+            world.kernel.after(self._rng.uniform(0.0, HORIZON_S), self._corrupt_files)
         kinds = [fault.kind for fault in self._faults]
-        self._may_fail = rots or "disk_full" in kinds or kinds.count("kill_worker") > 1
+        self._may_fail = corrupts_files or "disk_full" in kinds or kinds.count("kill_worker") > 1
         """A node may fail at a good version."""
 
-    def play(self) -> Played:
-        world, look = self.world, Inspector(self.world, self._job, HOST_BYTES)
-        for awaited in self._operate():
+    def run(self) -> ScheduleOutcome:
+        world, inspector = self.world, Inspector(self.world, self._job, MAX_HOST_BYTES)
+        for wait_reason in self._operate():
             world.kernel.run(world.kernel.now + 1.0)
             while not world.coordinator.alive:
                 world.kernel.run(world.kernel.now + 1.0)
-            look.second()
-            if self._age_s >= LIMIT_S:
-                self.violations.append(f"after {LIMIT_S:g} s: {awaited}")
+            inspector.inspect()
+            if self._elapsed_s >= LIMIT_S:
+                self.violations.append(f"after {LIMIT_S:g} s: {wait_reason}")
                 break
         self.clients.close()
-        violations = (*self.violations, *self.clients.violations.values(), *look.too_much.values(), *look.unsound.values())
-        status, story = world.status(self._job), look.story() if violations else ()
-        requests = self.clients.asked, self.clients.answered
-        return Played(world.seed, self.name, tuple(self._faults), status["state"], status["line"], self._age_s, False, violations, story, requests)
+        violations = (
+            *self.violations,
+            *self.clients.violations.values(),
+            *inspector.host_violations.values(),
+            *inspector.coordinator_violations.values(),
+        )
+        status, debug_trace = world.status(self._job), inspector.debug_trace() if violations else ()
+        requests = self.clients.sent_count, self.clients.answered_count
+        return ScheduleOutcome(
+            world.seed, self.name, tuple(self._faults), status["state"], status["line"], self._elapsed_s, False, violations, debug_trace, requests
+        )
 
     def _new_world(self, seed: int, sealed: bool) -> Simulation:
         return Simulation(NODES, FLEET, standin_backend, seed=seed, sealed=sealed)
 
-    def _new_clients(self, sound: Mapping[int, bytes]) -> ClientBook:
-        return ClientBook(self.world, self._job, [place.name for place in NODES], sound, self._faults)
+    def _new_clients(self, good_versions: Mapping[int, bytes]) -> ClientOracle:
+        return ClientOracle(self.world, self._job, [node.name for node in NODES], good_versions, self._faults)
 
     # -- the operator: each yield waits a second, and says for what ---------------------------
 
     def _operate(self) -> Iterator[str]:
-        for _ in range(self._random.randrange(12)):
+        for _ in range(self._rng.randrange(12)):
             yield "the first rollout is not due"
         for version in list(self._flaws)[1:]:
             yield from self._roll_out(version)
-        while any(self._age_s <= fault.at + fault.seconds for fault in self._faults):
+        while any(self._elapsed_s <= fault.at + fault.seconds for fault in self._faults):
             yield "a fault lasts"
-        while astray := self._astray():
-            yield from self._mend()
-            yield astray
+        while problem := self._convergence_problem():
+            yield from self._retry_rollout()
+            yield problem
 
-    def _mend(self) -> Iterator[str]:
+    def _retry_rollout(self) -> Iterator[str]:
         if self._may_fail and any(self._rollout().behind.values()):
-            yield from self._do("rollout.start", model=f"m:{self._stable()}")  # as the status advises
+            yield from self._request_until_accepted("rollout.start", model=f"m:{self._stable_version()}")  # as the status advises
 
     def _roll_out(self, version: int) -> Iterator[str]:
-        yield from self._do("rollout.start", model=f"m:{version}", policy=self._policy)
-        action = self._random.choice(("", "", "abort", "rollback"))
+        yield from self._request_until_accepted("rollout.start", model=f"m:{version}", policy=self._policy)
+        action = self._rng.choice(("", "", "abort", "rollback"))
         if action == "abort":
-            for _ in range(self._random.randrange(15)):
+            for _ in range(self._rng.randrange(15)):
                 yield "the abort is not due"
             self.world.coordinator.request("rollout.steer", job=self._job, action="abort")
-        yield from self._settle()
+        yield from self._await_rollout_end()
         rollout, flaw = self._rollout(), self._flaws[version]
-        if rollout.phase == "done" if flaw else rollout.phase != "done" and action != "abort" and not self._excuses(rollout):
+        if rollout.phase == "done" if flaw else rollout.phase != "done" and action != "abort" and not self._faults_explain_rollback(rollout):
             self.violations.append(f"version {version} ({flaw or 'good'}) is {rollout.phase}: {rollout.line}")
         if action == "rollback" and rollout.phase == "done":
-            yield from self._do("rollout.steer", action="rollback")
-            yield from self._settle()
+            yield from self._request_until_accepted("rollout.steer", action="rollback")
+            yield from self._await_rollout_end()
 
-    def _excuses(self, rollout: RolloutStatus) -> bool:
+    def _faults_explain_rollback(self, rollout: RolloutStatus) -> bool:
         """Whether faults may have taken a good version back."""
-        struck = sum(bool(fault.node) and fault.node in rollout.line for fault in self._faults)
-        return self._may_fail or (struck > 1 and "went offline" in rollout.line)  # faults took a canary and its replacement
+        related_faults = sum(bool(fault.node) and fault.node in rollout.line for fault in self._faults)
+        return self._may_fail or (related_faults > 1 and "went offline" in rollout.line)  # faults took a canary and its replacement
 
-    def _do(self, verb: str, **arguments: Any) -> Iterator[str]:
-        while (reply := self.world.coordinator.request(verb, job=self._job, **arguments)).exit_code:
-            yield f"{verb} is refused: {reply.error}"
+    def _request_until_accepted(self, command: str, **arguments: Any) -> Iterator[str]:
+        while (reply := self.world.coordinator.request(command, job=self._job, **arguments)).exit_code:
+            yield f"{command} is refused: {reply.error}"
 
-    def _settle(self) -> Iterator[str]:
-        while (rollout := self._rollout()).phase not in (None, *SETTLED):
+    def _await_rollout_end(self) -> Iterator[str]:
+        while (rollout := self._rollout()).phase not in (None, *ENDED_ROLLOUT_PHASES):
             yield f"the rollout is {rollout.phase}: {rollout.line}"
 
     def _rollout(self) -> RolloutStatus:
         return self.world.coordinator.ask(ReadRollout(self._job))
 
-    def _stable(self) -> int:
+    def _stable_version(self) -> int:
         rollout = self._rollout()
         return rollout.new if rollout.phase == "done" else rollout.old
 
-    def _astray(self) -> str | None:
+    def _convergence_problem(self) -> str | None:
         """A node that does not serve the stable version alone, by its agent, the clients or the coordinator; None if all do."""
-        stable = self._stable()
+        stable = self._stable_version()
         for name, node in self.world.nodes.items():
             if node.profile.tier != "edge":
                 continue
-            slot = node.core.slots.get(self._job) if node.core is not None and node.alive else None
+            slot = node.core.jobs.get(self._job) if node.core is not None and node.alive else None
             tasks = slot.state.tasks if slot is not None and slot.running and slot.state is not None else ()
-            states = [(task.serving.answering, task.serving.loaded) for task in tasks if task.serving is not None]
-            if states != [(stable, (stable,))] or (name != LATECOMER and self.clients.versions.get(name) != stable):
+            states = [(task.serving.active_version, task.serving.loaded_versions) for task in tasks if task.serving is not None]
+            if states != [(stable, (stable,))] or (name != LATE_NODE and self.clients.versions.get(name) != stable):
                 return f"{name} has (answering, loaded) {states}, not version {stable}"
         rollout = self._rollout()
         agrees = rollout.answering == {stable: len(self.world.nodes) - 1} and not rollout.behind
@@ -179,32 +198,32 @@ class ServingRun:
     # -- files -------------------------------------------------------------------------------
 
     @property
-    def _age_s(self) -> float:
-        return self.world.kernel.now - self._began
+    def _elapsed_s(self) -> float:
+        return self.world.kernel.now - self._started_at
 
     def _add_version(self, flaw: str) -> bytes:
-        coordinator, content = self.world.coordinator, f"standin:{flaw} {self._random.random()}".encode().ljust(FILE_BYTES)
+        coordinator, content = self.world.coordinator, f"standin:{flaw} {self._rng.random()}".encode().ljust(FILE_BYTES)
         file = coordinator.add_model("m", content, SIGNATURE).source
         if flaw == "damaged":
             coordinator.files.contents[file.digest] = b"?" + content[1:]
         return content
 
-    def _rot(self) -> None:
+    def _corrupt_files(self) -> None:
         """A byte changes in each file of one node."""
-        name = self._random.choice(self.rotting)
+        name = self._rng.choice(self.corruptible_nodes)
         contents = self.world.nodes[name].disk.files.contents
         for file, content in contents.items():
             contents[file] = b"?" + content[1:]
-            self._rotten.add((name, digest_in(file)))
+            self._corrupted_files.add((name, digest_from_name(file)))
 
     def _on_message(self, topic: str, payload: bytes) -> None:
-        if topic.endswith(f"/{topics.FILES}") and isinstance(query := chunks.decode(payload), PieceQuery):
+        if topic.endswith(f"/{topics.FILES}") and isinstance(query := chunks.decode(payload), ChunkQuery):
             key = topics.parse(topic).sender, query.digest
-            ticket, offset = self._offsets.get(key, (0, 0))
-            if query.ticket <= ticket:  # repeated, or heard at a second broker
+            request_id, offset = self._offsets.get(key, (0, 0))
+            if query.request_id <= request_id:  # repeated, or heard at a second broker
                 return
             if query.offset < offset:
-                if key not in self._rotten:
+                if key not in self._corrupted_files:
                     self.violations.append(f"{key[0]} asks for {query.digest[:12]} from byte {query.offset}, and has had {offset}")
-                self._rotten.discard(key)
-            self._offsets[key] = query.ticket, query.offset
+                self._corrupted_files.discard(key)
+            self._offsets[key] = query.request_id, query.offset

@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Final
 
 from fog_common.errors import ConfigError
-from fog_lab.papers.base import Experiment, ExperimentSettings, Outcome
+from fog_lab.papers.base import Experiment, ExperimentOutcome, ExperimentSettings
 
-__all__ = ["EXPERIMENTS", "Experiment", "ExperimentSettings", "Outcome", "data_places", "experiment"]
+__all__ = ["EXPERIMENTS", "Experiment", "ExperimentOutcome", "ExperimentSettings", "data_paths", "find_experiment"]
 
 _FCDDT: Final = "decomposed deep training (FCDDT)"
 _FPL: Final = "flexible parallel learning (FPL)"
-_NAWARE: Final = "network-aware learning"
+_NETWORK_AWARE: Final = "network-aware learning"
 
 EXPERIMENTS: Final[dict[str, Experiment]] = {
     each.name: each
@@ -34,7 +34,7 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             "parameters sent and device energy: a star against a tree of D2D clusters",
             "fog learning, section IV",
             "fog.fog_vs_fl",
-            live=True,
+            has_live_run=True,
         ),
         Experiment(
             "fog-cache",
@@ -44,8 +44,8 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             (("mnist",),),
         ),
         *(
-            Experiment(name, title, f"{_FPL}, {place}", module, (("emnist-byclass-subset",),))
-            for name, title, place, module in (
+            Experiment(name, title, f"{_FPL}, {paper_section}", module, (("emnist-byclass-subset",),))
+            for name, title, paper_section, module in (
                 ("fpl-fig5", "validation loss by epoch: five sources that see the same characters", "Fig. 5", "fpl.fig5"),
                 ("fpl-fig6", "accuracy, parameters, training time and network overhead", "Fig. 6", "fpl.fig6"),
                 ("fpl-table1", "energy and carbon", "Table I", "fpl.table1"),
@@ -53,8 +53,10 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             )
         ),
         *(
-            Experiment(f"naware-{name}", title, f"{_NAWARE}, {place}", f"network_aware.{name}", (("mnist",),) if trains else ())
-            for name, title, place, trains in (
+            Experiment(
+                f"naware-{name}", title, f"{_NETWORK_AWARE}, {paper_section}", f"network_aware.{name}", (("mnist",),) if needs_training else ()
+            )
+            for name, title, paper_section, needs_training in (
                 ("table2", "MNIST accuracy: centralised, federated, network-aware", "Table II", True),
                 ("table3", "costs and accuracy: no movement, perfect and estimated information", "Table III", True),
                 ("fig5", "costs and accuracy by the number of nodes", "Fig. 5", True),
@@ -66,8 +68,8 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             )
         ),
         *(
-            Experiment(f"fog-{name}", title, f"fog learning, section {place}", f"fog.{name}")
-            for name, title, place in (
+            Experiment(f"fog-{name}", title, f"fog learning, section {paper_section}", f"fog.{name}")
+            for name, title, paper_section in (
                 ("trees", "automatic trees against brute force, and on planted groups", "III-B"),
                 ("mobility", "accuracy, time and energy by speed; faults among nodes that move", "IV 10"),
                 ("error", "the bound on the consensus error; automatic against fixed turns", "IV 3"),
@@ -145,7 +147,9 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             "compression.distill",
             (("mnist",),),
         ),
-        Experiment("marl-uav", "requests that UAVs serve, by how they learn together", "Chen et al. 2021", "marl.uav", short="uav", animated=True),
+        Experiment(
+            "marl-uav", "requests that UAVs serve, by how they learn together", "Chen et al. 2021", "marl.uav", alias="uav", has_animations=True
+        ),
         Experiment("marl-agents", "2 to 6 UAVs: one agent for all, or one each", "Chen et al. 2021", "marl.agents"),
         Experiment(
             "leakage",
@@ -153,26 +157,26 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             "Geiping et al. 2020; He et al. 2019",
             "attacks.leakage",
             (("mnist",),),
-            pictures=True,
+            always_writes_plots=True,
         ),
-        Experiment("split-inference", "latency, energy and bytes by cut and link", "Neurosurgeon", "inference.split_inference", live=True),
+        Experiment("split-inference", "latency, energy and bytes by cut and link", "Neurosurgeon", "inference.split_inference", has_live_run=True),
     )
 }
 
 
-def data_places(env: Mapping[str, str]) -> list[Path]:
+def data_paths(env: Mapping[str, str]) -> list[Path]:
     """Places of all data sets that experiments read from files."""
-    from fog_learning.data import places
+    from fog_learning.data import dataset_search_paths
 
     names = {"digits", *(name for each in EXPERIMENTS.values() for group in each.data for name in group)}
-    return [place for name in sorted(names) for place in places(name, {}, env)]
+    return [path for name in sorted(names) for path in dataset_search_paths(name, {}, env)]
 
 
-def experiment(name: str) -> Experiment:
+def find_experiment(name: str) -> Experiment:
     """By its name or its short name. ConfigError (exit 2) for an unknown name."""
-    from fog_common.config import suggest
+    from fog_common.config import unknown_name_message
 
-    named = {each.short: each for each in EXPERIMENTS.values() if each.short} | EXPERIMENTS
-    if name not in named:
-        raise ConfigError(f"{name!r}: {suggest(name, list(EXPERIMENTS), 'experiment')}")
-    return named[name]
+    by_name = {each.alias: each for each in EXPERIMENTS.values() if each.alias} | EXPERIMENTS
+    if name not in by_name:
+        raise ConfigError(f"{name!r}: {unknown_name_message(name, list(EXPERIMENTS), 'experiment')}")
+    return by_name[name]

@@ -8,34 +8,34 @@ from typing import Final
 
 from fog_learning.core.backend import Backend
 from fog_learning.core.registry import method_of
-from fog_learning.data import Columns, Dataset
+from fog_learning.data import Dataset, LoadOptions
 from fog_learning.data.loading import load_dataset
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.torch import TorchBackend
-from fog_sim.costs import Costs, model_costs
+from fog_sim.costs import OpCosts, model_costs
 from fog_sim.exact_consensus import ExactBackend
 
-_held: Final[dict[tuple[str, Columns], Dataset]] = {}
+_cached_dataset: Final[dict[tuple[str, LoadOptions], Dataset]] = {}
 """The last data set read; experiments use one after the other."""
 
 
-def read_once(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: Columns = Columns()) -> Dataset:
+def load_dataset_cached(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions = LoadOptions()) -> Dataset:
     """The data set of load_dataset, kept in memory until another one is read."""
-    columns = replace(columns, reading="whole", input_shape=())
-    if (name, columns) not in _held:
-        _held.clear()
-        _held[name, columns] = load_dataset(name, paths, env, columns)
-    return _held[name, columns]
+    columns = replace(columns, read_mode="whole", input_shape=())
+    if (name, columns) not in _cached_dataset:
+        _cached_dataset.clear()
+        _cached_dataset[name, columns] = load_dataset(name, paths, env, columns)
+    return _cached_dataset[name, columns]
 
 
-def torch_ops(job: JobFile, roster_size: int) -> TorchBackend:
+def open_torch_backend(job: JobFile, roster_size: int) -> TorchBackend:
     """The ops of a job, for an experiment that calls them itself."""
-    return TorchBackend(job, {}, roster_size, device="cpu", threads=1, evaluates=True, read=read_once)
+    return TorchBackend(job, {}, roster_size, device="cpu", threads=1, evaluates=True, read=load_dataset_cached)
 
 
-def open_ops(
+def open_backend(
     job: JobFile, slots: dict[str, int], roster_size: int, kind: type[TorchBackend] = ExactBackend, device: str = "cpu"
-) -> tuple[Backend, Costs]:
+) -> tuple[Backend, OpCosts]:
     """The OpenBackend of the experiments. kind: one that watches or changes some ops."""
-    backend = kind(job, slots, roster_size, device=device, threads=1, evaluates=True, read=read_once)
+    backend = kind(job, slots, roster_size, device=device, threads=1, evaluates=True, read=load_dataset_cached)
     return backend, model_costs(job, backend.models.spec, backend.rows.test_count() if method_of(job).reads_data else 0, roster_size)

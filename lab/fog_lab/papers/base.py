@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from msgspec import Struct, field
 
 from fog_common.errors import ConfigError
-from fog_common.wire.api.slots import PairsShown
+from fog_common.wire.api.slots import PairMatrixInfo
 from fog_sim.runs.runner import Runner
 
 if TYPE_CHECKING:
@@ -28,34 +28,34 @@ class ExperimentSettings(Struct, frozen=True, kw_only=True):
     """Fewer steps, seeds and points, for minutes on two cores. The bars apply to the full run."""
     seeds: int | None = None
     """Number of repetitions; None: the experiment's own."""
-    say: Callable[[str], None] = lambda text: None
+    log: Callable[[str], None] = field(default=lambda text: None, name="say")
     """Called with a line for a person about the present step."""
     env: Mapping[str, str] = field(default_factory=lambda: os.environ)
-    live: Callable[[dict[str, Any], int, int], dict[str, Any]] | None = None
+    run_live: Callable[[dict[str, Any], int, int], dict[str, Any]] | None = field(default=None, name="live")
     """Runs a job on real processes of this machine: (job, agents, sites with a broker of their own) -> its STATUS at the end. None: no live
     run."""
     runner: Runner = field(default_factory=Runner)
 
-    def repeat(self, full: int, quick: int = 2) -> range:
+    def seed_range(self, full: int, quick: int = 2) -> range:
         """The seeds to run."""
         return range(self.seeds if self.seeds is not None else quick if self.quick else full)
 
-    def gather(self, runs: Mapping[_Case, partial[_T]], title: str = "") -> dict[_Case, _T]:
+    def run_all(self, runs: Mapping[_Case, partial[_T]], title: str = "") -> dict[_Case, _T]:
         """The results of independent runs, which may be made in other processes or come from a command that was stopped.
 
         A key is a text or a tuple, and names its run for a person; fog_sim.runs.call has the rules for a value. Each call of this method has
         its own estimate of the time left, so an experiment hands over all that it can at once. title: tells several calls apart.
         """
-        return dict(zip(runs, self.runner.results(title, [(_label(case), call) for case, call in runs.items()]), strict=True))
+        return dict(zip(runs, self.runner.results(title, [(_case_label(case), call) for case, call in runs.items()]), strict=True))
 
-    def by_seed(self, cases: Mapping[_Case, partial[_T]], seeds: Sequence[int], title: str = "") -> dict[_Case, list[_T]]:
-        """As `gather`, with one run per case and seed: `by_seed({"fog": partial(play, job)}, seeds)` calls `play(job, seed=seed)`."""
-        results = self.gather({(case, f"seed {seed}"): partial(call, seed=seed) for seed in seeds for case, call in cases.items()}, title)
+    def run_per_seed(self, cases: Mapping[_Case, partial[_T]], seeds: Sequence[int], title: str = "") -> dict[_Case, list[_T]]:
+        """As `run_all`, with one run per case and seed: `run_per_seed({"fog": partial(play, job)}, seeds)` calls `play(job, seed=seed)`."""
+        results = self.run_all({(case, f"seed {seed}"): partial(call, seed=seed) for seed in seeds for case, call in cases.items()}, title)
         return {case: [results[case, f"seed {seed}"] for seed in seeds] for case in cases}
 
 
-def _label(case: object) -> str:
-    return ", ".join(map(_label, case)) if isinstance(case, tuple) else str(case)
+def _case_label(case: object) -> str:
+    return ", ".join(map(_case_label, case)) if isinstance(case, tuple) else str(case)
 
 
 class TableRow(Struct, frozen=True, kw_only=True):
@@ -68,12 +68,12 @@ class TableRow(Struct, frozen=True, kw_only=True):
     std: float | None = None
     unit: str = ""
     note: str = ""
-    more: dict[str, Any] = {}
+    extra_json: dict[str, Any] = field(default={}, name="more")
     """Further keys of the row in JSON."""
 
     def as_json(self) -> dict[str, Any]:
-        known = {name: getattr(self, name) for name in ("row", "column", "paper", "ours", "std", "unit", "note")}
-        return {**known, **self.more}
+        fields = {name: getattr(self, name) for name in ("row", "column", "paper", "ours", "std", "unit", "note")}
+        return {**fields, **self.extra_json}
 
 
 class ResultTable(Struct, frozen=True):
@@ -84,7 +84,7 @@ class ResultTable(Struct, frozen=True):
     rows: Sequence[Sequence[str]]
 
 
-class Line(Struct, frozen=True):
+class PlotLine(Struct, frozen=True):
     label: str
     points: Sequence[tuple[float, float]]
     dashed: bool = False
@@ -97,21 +97,21 @@ class Plot(Struct, frozen=True, kw_only=True):
     title: str
     x: str
     y: str
-    lines: Sequence[Line]
+    lines: Sequence[PlotLine]
     log_x: bool = False
 
 
 class HeatMap(Struct, frozen=True):
     name: str
     """Part of the file's name."""
-    pairs: PairsShown
+    pairs: PairMatrixInfo
 
     @property
     def title(self) -> str:
         return self.pairs.title
 
 
-class Gallery(Struct, frozen=True):
+class ImageGallery(Struct, frozen=True):
     name: str
     """Part of the file's name."""
     title: str
@@ -126,12 +126,12 @@ class Animation(Struct, frozen=True):
     flight: FlightRecord
 
 
-class Outcome(Struct, kw_only=True):
+class ExperimentOutcome(Struct, kw_only=True):
     """Content of a report. Every sentence is for a person."""
 
     rows: list[TableRow] = []
     tables: list[ResultTable] = []
-    plots: list[Plot | HeatMap | Gallery] = []
+    plots: list[Plot | HeatMap | ImageGallery] = []
     animations: list[Animation] = []
     setting: dict[str, Any] = {}
     """Sizes, steps, rates and seeds of the run."""
@@ -152,47 +152,47 @@ class Experiment(Struct, frozen=True):
     module: str
     data: tuple[tuple[str, ...], ...] = ()
     """Groups of data sets; the experiment needs the files of one set of each group."""
-    live: bool = False
-    """A part of the experiment can also run live, see `ExperimentSettings.live`."""
-    short: str = ""
+    has_live_run: bool = field(default=False, name="live")
+    """A part of the experiment can also run live, see `ExperimentSettings.run_live`."""
+    alias: str = field(default="", name="short")
     """A further name by which it is run."""
-    animated: bool = False
+    has_animations: bool = field(default=False, name="animated")
     """Its outcome has animations."""
-    pictures: bool = False
+    always_writes_plots: bool = field(default=False, name="pictures")
     """Its pictures are the result, so they are written even if no folder is named."""
 
-    def check(self, settings: ExperimentSettings) -> None:
+    def check_settings(self, settings: ExperimentSettings) -> None:
         """ConfigError for missing data files, or a live run that does not exist."""
-        if settings.live is not None and not self.live:
+        if settings.run_live is not None and not self.has_live_run:
             raise ConfigError(f"--live: {self.name} runs in the simulator only; fog-vs-fl and split-inference have live parts")
         for group in self.data:
-            find_data(group, settings.env)
+            find_dataset(group, settings.env)
 
-    def run(self, settings: ExperimentSettings) -> Outcome:
-        """Run the experiment; errors as `check`."""
-        self.check(settings)
-        outcome: Outcome = import_module(f"fog_lab.papers.{self.module}").run(settings)
+    def run(self, settings: ExperimentSettings) -> ExperimentOutcome:
+        """Run the experiment; errors as `check_settings`."""
+        self.check_settings(settings)
+        outcome: ExperimentOutcome = import_module(f"fog_lab.papers.{self.module}").run(settings)
         return outcome
 
 
-def find_data(names: Sequence[str], env: Mapping[str, str]) -> str:
+def find_dataset(names: Sequence[str], env: Mapping[str, str]) -> str:
     """The first of these data sets whose files exist. ConfigError names the files that are needed, and their folder."""
-    from fog_learning.data import places
+    from fog_learning.data import dataset_search_paths
 
-    present = [name for name in names if any(place.exists() for place in places(name, {}, env))]
+    present = [name for name in names if any(path.exists() for path in dataset_search_paths(name, {}, env))]
     if present:
         return present[0]
-    files = {
+    expected_files = {
         "mnist": "train-images-idx3-ubyte.gz, train-labels-idx1-ubyte.gz, t10k-images-idx3-ubyte.gz, t10k-labels-idx1-ubyte.gz",
         "emnist-byclass-subset": "idx files of images and labels, train and test; or those of emnist-byclass, renamed",
         "uci-har": "uci-har-windows.npz (see `fogctl docs federated-methods`)",
         "cifar10": "one *train*.npz and one *test*.npz, each with x (uint8, N x 3 x 32 x 32) and y",
     }
-    where = env.get("FOGLEARN_DATA")
-    at = f"not found in {where}" if where else "FOGLEARN_DATA is not set"
+    data_folder = env.get("FOGLEARN_DATA")
+    problem = f"not found in {data_folder}" if data_folder else "FOGLEARN_DATA is not set"
     raise ConfigError(
-        f"this experiment needs the data set {' or '.join(names)}: {at}; set FOGLEARN_DATA to a folder that holds {names[0]}/ with "
-        f"{files.get(names[0], 'its files')}"
+        f"this experiment needs the data set {' or '.join(names)}: {problem}; set FOGLEARN_DATA to a folder that holds {names[0]}/ with "
+        f"{expected_files.get(names[0], 'its files')}"
     )
 
 
@@ -202,51 +202,51 @@ def mean_std(values: Sequence[float]) -> tuple[float, float | None]:
 
 
 def mean_row(
-    row: str, column: str, values: Sequence[float], unit: str = "", paper: float | None = None, note: str = "", more: Mapping[str, Any] = {}
+    row: str, column: str, values: Sequence[float], unit: str = "", paper: float | None = None, note: str = "", extra_json: Mapping[str, Any] = {}
 ) -> TableRow:
-    """The row of one value for each seed: their mean and standard deviation, and in JSON the values after the keys of `more`."""
+    """The row of one value for each seed: their mean and standard deviation, and in JSON the values after the keys of `extra_json`."""
     mean, std = mean_std(values)
-    return TableRow(row=row, column=column, paper=paper, ours=mean, std=std, unit=unit, note=note, more={**more, "values": list(values)})
+    return TableRow(row=row, column=column, paper=paper, ours=mean, std=std, unit=unit, note=note, extra_json={**extra_json, "values": list(values)})
 
 
-def held(what: str, holds: bool, how: str) -> str:
+def format_verdict(claim: str, holds: bool, evidence: str) -> str:
     """One line of `findings`. what: the claim; how: the figures."""
-    return f"{'holds' if holds else 'DOES NOT HOLD'}: {what} ({how})"
+    return f"{'holds' if holds else 'DOES NOT HOLD'}: {claim} ({evidence})"
 
 
-STUDENT: Final = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262)
+STUDENT_T_QUANTILES: Final = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262)
 """97.5 % quantile of Student's t with 1, 2, 3 … degrees of freedom."""
 
 
-def difference(ours: Sequence[float], others: Sequence[float]) -> tuple[float, float, float]:
+def paired_difference(ours: Sequence[float], others: Sequence[float]) -> tuple[float, float, float]:
     """(mean, lower, upper end) of the paired differences with their 95 % interval by Student's t, which is infinite for one pair."""
-    pairs = [a - b for a, b in zip(ours, others, strict=True)]
-    if len(pairs) < 2:
-        return pairs[0], float("-inf"), float("inf")
-    half = STUDENT[min(len(pairs) - 1, len(STUDENT)) - 1] * stdev(pairs) / sqrt(len(pairs))
-    return fmean(pairs), fmean(pairs) - half, fmean(pairs) + half
+    differences = [a - b for a, b in zip(ours, others, strict=True)]
+    if len(differences) < 2:
+        return differences[0], float("-inf"), float("inf")
+    half_width = STUDENT_T_QUANTILES[min(len(differences) - 1, len(STUDENT_T_QUANTILES)) - 1] * stdev(differences) / sqrt(len(differences))
+    return fmean(differences), fmean(differences) - half_width, fmean(differences) + half_width
 
 
-def interval(values: Sequence[float], digits: int = 3) -> str:
+def format_mean_interval(values: Sequence[float], digits: int = 3) -> str:
     """'0.94 ± 0.01': the mean and half of its 95 % interval."""
-    mean, _, high = difference(values, [0.0] * len(values))
+    mean, _, high = paired_difference(values, [0.0] * len(values))
     return f"{mean:.{digits}g}" + (f" ± {high - mean:.2g}" if len(values) > 1 else "")
 
 
-def seeded_row(row: str, column: str, values: Sequence[float], unit: str = "") -> TableRow:
+def mean_row_with_interval(row: str, column: str, values: Sequence[float], unit: str = "") -> TableRow:
     """As `mean_row`, with the 95 % interval of the mean."""
-    _, low, high = difference(values, [0.0] * len(values))
+    _, low, high = paired_difference(values, [0.0] * len(values))
     return mean_row(row, column, values, unit, note=f"95 % interval {low:.4g} to {high:.4g}" if len(values) > 1 else "")
 
 
-def above(what: str, ours: Sequence[float], others: Sequence[float], unit: str = "", scale: float = 1.0, least: float = 0.0) -> str:
+def verdict_above(claim: str, ours: Sequence[float], others: Sequence[float], unit: str = "", scale: float = 1.0, margin: float = 0.0) -> str:
     """Verdict that `ours` is above `others` by more than `least`, with the whole interval; one seed is judged by its difference."""
-    mean, low, high = (scale * each for each in difference(ours, others))
+    mean, low, high = (scale * each for each in paired_difference(ours, others))
     if len(ours) < 2:
-        return held(what, mean > least, f"{mean:+.3g}{unit}, one seed")
-    return held(what, low > least, f"{mean:+.3g}{unit}, 95 % interval {low:+.3g} to {high:+.3g}, {len(ours)} seeds")
+        return format_verdict(claim, mean > margin, f"{mean:+.3g}{unit}, one seed")
+    return format_verdict(claim, low > margin, f"{mean:+.3g}{unit}, 95 % interval {low:+.3g} to {high:+.3g}, {len(ours)} seeds")
 
 
-def points_above(claim: str, ours: Sequence[float], others: Sequence[float], least: float = 0.0) -> str:
-    """As `above`, for accuracies. least: in points."""
-    return above(claim, ours, others, " points", 100.0, least)
+def verdict_accuracy_above(claim: str, ours: Sequence[float], others: Sequence[float], margin_points: float = 0.0) -> str:
+    """As `verdict_above`, for accuracies. least: in points."""
+    return verdict_above(claim, ours, others, " points", 100.0, margin_points)

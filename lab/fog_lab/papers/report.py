@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from fog_common.cli.heat_map import draw_pairs
-from fog_common.cli.json_envelope import finite
-from fog_lab.papers.base import Experiment, Gallery, HeatMap, Outcome, Plot, TableRow
+from fog_common.cli.json_envelope import replace_non_finite
+from fog_lab.papers.base import Experiment, ExperimentOutcome, HeatMap, ImageGallery, Plot, TableRow
 from fog_sim.runs.runner import FinishedRun
 
 if TYPE_CHECKING:
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 
 def as_json(
-    experiment: Experiment, outcome: Outcome, *, quick: bool, took_s: float, command: str, date: str, runs: Sequence[FinishedRun] = ()
+    experiment: Experiment, outcome: ExperimentOutcome, *, quick: bool, took_s: float, command: str, date: str, runs: Sequence[FinishedRun] = ()
 ) -> dict[str, Any]:
     """The content of the .json file, which `fogctl paper run --json` prints as `data`. took_s: of this command, without resumed runs."""
-    resumed = [run.result.took_s for run in runs if run.resumed]
+    resumed_seconds = [run.result.duration_s for run in runs if run.resumed]
     return {
         "experiment": experiment.name,
         "title": experiment.title,
@@ -33,8 +33,8 @@ def as_json(
         "command": command,
         "date": date,
         "took_s": round(took_s, 1),
-        "resumed_runs": len(resumed),
-        "resumed_s": round(sum(resumed), 1),
+        "resumed_runs": len(resumed_seconds),
+        "resumed_s": round(sum(resumed_seconds), 1),
         "setting": outcome.setting,
         "rows": [row.as_json() for row in outcome.rows],
         "tables": [{"title": table.title, "columns": list(table.columns), "rows": [list(row) for row in table.rows]} for table in outcome.tables],
@@ -44,72 +44,77 @@ def as_json(
     }
 
 
-def as_markdown(experiment: Experiment, outcome: Outcome, data: dict[str, Any]) -> str:
+def as_markdown(experiment: Experiment, outcome: ExperimentOutcome, data: dict[str, Any]) -> str:
     parts = [f"# {experiment.name}: {experiment.title}", f"{experiment.source}. `{data['command']}`, {data['date']}, {data['took_s']} s."]
     if data.get("resumed_runs"):
         parts.append(f"Resumed: an earlier command made {data['resumed_runs']} of the runs, which took another {data['resumed_s']} s.")
     parts += ["Quick run: fewer steps, seeds and points; the checks are meant for the full run."] if data["quick"] else []
-    parts += ["## Setting", ", ".join(f"{key}: {_shown(value)}" for key, value in outcome.setting.items()) + "."] if outcome.setting else []
-    parts += ["## Ours beside the paper's", _grid(("row", "column", "paper", "ours", "unit", "note"), row_cells(outcome.rows))]
+    parts += ["## Setting", ", ".join(f"{key}: {_format_setting(value)}" for key, value in outcome.setting.items()) + "."] if outcome.setting else []
+    parts += ["## Ours beside the paper's", _markdown_table(("row", "column", "paper", "ours", "unit", "note"), row_cells(outcome.rows))]
     for table in outcome.tables:
-        parts += [f"## {table.title}", _grid(table.columns, table.rows)]
+        parts += [f"## {table.title}", _markdown_table(table.columns, table.rows)]
     for title, lines in (("What holds", outcome.findings), ("What is simulated", outcome.simulated), ("Assumptions", outcome.assumptions)):
         parts += [f"## {title}", "\n".join(f"- {line}" for line in lines)] if lines else []
     parts += [f"![{plot.title}]({experiment.name}-{plot.name}.png)" for plot in outcome.plots]
-    parts += [f"![{film.title}]({experiment.name}-{film.name}.svg)" for film in outcome.animations]
+    parts += [f"![{animation.title}]({experiment.name}-{animation.name}.svg)" for animation in outcome.animations]
     return "\n\n".join(parts) + "\n"
 
 
 def row_cells(rows: Sequence[TableRow]) -> list[list[str]]:
     """Cells of each row: row, column, paper, ours ± std, unit, note."""
-    return [[row.row, row.column, figure(row.paper), ours(row), row.unit, row.note] for row in rows]
+    return [[row.row, row.column, format_number(row.paper), format_our_value(row), row.unit, row.note] for row in rows]
 
 
-def ours(row: TableRow) -> str:
+def format_our_value(row: TableRow) -> str:
     if row.ours is None:
         return "-"
-    return figure(row.ours) + (f" ± {figure(row.std)}" if row.std is not None else "")
+    return format_number(row.ours) + (f" ± {format_number(row.std)}" if row.std is not None else "")
 
 
-def figure(value: float | None) -> str:
+def format_number(value: float | None) -> str:
     """Four significant digits; '-' for None."""
     if value is None or not isfinite(value):
         return "-"
     return f"{value:,.0f}" if abs(value) >= 10_000 else f"{value:.4g}"
 
 
-def _shown(value: Any) -> str:
+def _format_setting(value: Any) -> str:
     return ", ".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
 
 
-def _grid(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    def line(cells: Sequence[str]) -> str:
+def _markdown_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    def format_row(cells: Sequence[str]) -> str:
         return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
 
-    return "\n".join([line(columns), "|" + " --- |" * len(columns), *(line(row) for row in rows)])
+    return "\n".join([format_row(columns), "|" + " --- |" * len(columns), *(format_row(row) for row in rows)])
 
 
-def write(folder: Path, experiment: Experiment, outcome: Outcome, data: dict[str, Any], gif: bool = False) -> tuple[list[Path], str | None]:
+def write_report(
+    folder: Path, experiment: Experiment, outcome: ExperimentOutcome, data: dict[str, Any], gif: bool = False
+) -> tuple[list[Path], str | None]:
     """Write NAME.md, NAME.json, NAME-PLOT.png and NAME-ANIMATION.svg to `folder`, which is made if it is missing. gif: each animation as .gif too.
 
     Returns (files, reason without plots or None).
     """
     folder.mkdir(parents=True, exist_ok=True)
-    markdown, table = folder / f"{experiment.name}.md", folder / f"{experiment.name}.json"
-    table.write_text(json.dumps(finite(data), indent=1, ensure_ascii=False, default=str) + "\n", encoding="utf-8")
-    written, why = [markdown, table], None
+    markdown_file, json_file = folder / f"{experiment.name}.md", folder / f"{experiment.name}.json"
+    json_file.write_text(json.dumps(replace_non_finite(data), indent=1, ensure_ascii=False, default=str) + "\n", encoding="utf-8")
+    written, reason = [markdown_file, json_file], None
     if outcome.plots and find_spec("matplotlib") is None:
-        why = "no plots: matplotlib is not installed; pip install 'foglearn[plot]'"
+        reason = "no plots: matplotlib is not installed; pip install 'foglearn[plot]'"
     else:
         for plot in outcome.plots:
-            written.append(draw(plot, folder / f"{experiment.name}-{plot.name}.png"))
-    for film in outcome.animations:
+            written.append(draw_plot(plot, folder / f"{experiment.name}-{plot.name}.png"))
+    for animation in outcome.animations:
         from fog_learning.research.environments.animation.files import write_flight
 
-        written += [write_flight(film.flight, film.title, folder / f"{experiment.name}-{film.name}.{kind}") for kind in ("svg", "gif")[: 1 + gif]]
-    shown = outcome if not why else msgspec.structs.replace(outcome, plots=[])
-    markdown.write_text(as_markdown(experiment, shown, data), encoding="utf-8")
-    return written, why
+        written += [
+            write_flight(animation.flight, animation.title, folder / f"{experiment.name}-{animation.name}.{extension}")
+            for extension in ("svg", "gif")[: 1 + gif]
+        ]
+    reported_outcome = outcome if not reason else msgspec.structs.replace(outcome, plots=[])
+    markdown_file.write_text(as_markdown(experiment, reported_outcome, data), encoding="utf-8")
+    return written, reason
 
 
 def partial_file(folder: Path, experiment: Experiment) -> Path:
@@ -119,7 +124,7 @@ def partial_file(folder: Path, experiment: Experiment) -> Path:
 def write_partial(folder: Path, experiment: Experiment, command: str, runs: Sequence[FinishedRun]) -> Path:
     """Write the finished runs of an experiment that did not end, without means or verdicts, which need all runs; returns the file."""
     results = [
-        {"part": run.title, "run": run.label, "took_s": round(run.result.took_s, 3), "result": msgspec.msgpack.decode(run.result.value)}
+        {"part": run.title, "run": run.label, "took_s": round(run.result.duration_s, 3), "result": msgspec.msgpack.decode(run.result.value)}
         for run in runs
     ]
     data = {"experiment": experiment.name, "command": command, "partial": True, "runs": results}
@@ -129,24 +134,24 @@ def write_partial(folder: Path, experiment: Experiment, command: str, runs: Sequ
     return file
 
 
-def draw(plot: Plot | HeatMap | Gallery, file: Path) -> Path:
+def draw_plot(plot: Plot | HeatMap | ImageGallery, file: Path) -> Path:
     """Draw a plot as PNG, without a display; returns the file."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
-    picture = Figure(figsize=(7, 6 if isinstance(plot, HeatMap) else 4.5), layout="constrained")
+    canvas_figure = Figure(figsize=(7, 6 if isinstance(plot, HeatMap) else 4.5), layout="constrained")
     if isinstance(plot, HeatMap):
-        draw_pairs(picture.add_subplot(), plot.pairs)
-    elif isinstance(plot, Gallery):
-        picture.set_size_inches(9, 0.6 + 0.5 * len(plot.rows))
-        _draw_gallery(picture.add_subplot(), plot)
+        draw_pairs(canvas_figure.add_subplot(), plot.pairs)
+    elif isinstance(plot, ImageGallery):
+        canvas_figure.set_size_inches(9, 0.6 + 0.5 * len(plot.rows))
+        _draw_gallery(canvas_figure.add_subplot(), plot)
     else:
-        _draw_lines(picture.add_subplot(), plot)
-    FigureCanvasAgg(picture).print_png(str(file))
+        _draw_lines(canvas_figure.add_subplot(), plot)
+    FigureCanvasAgg(canvas_figure).print_png(str(file))
     return file
 
 
-def _draw_gallery(axes: Axes, gallery: Gallery) -> None:
+def _draw_gallery(axes: Axes, gallery: ImageGallery) -> None:
     import numpy as np
 
     grid = np.block([[np.frombuffer(image, np.uint8).reshape(isqrt(len(image)), -1) for image in row] for row in gallery.rows.values()])

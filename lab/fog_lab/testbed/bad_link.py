@@ -1,6 +1,6 @@
 """A node's link that is thin, or goes on and off for ever, with the connections on it as TCP and the live bus treat them.
 
-Unlike a `Lane`, it carries a message segment by segment, and connections take turns, so a heartbeat does not wait behind a worker's model.
+Unlike a `NetworkInterface`, it carries a message segment by segment, and connections take turns, so a heartbeat does not wait behind a worker's model.
 An outage is a black hole. If it ends before either side gives a connection up, it only delays. Otherwise all that waits on that connection is
 lost, including the message that was partly sent.
 """
@@ -16,7 +16,7 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.bus.base import BrokerConfig, LinkStats
-from fog_common.bus.keepalive import MAX_STUCK_S, MIN_STUCK_S, STALLED_READ_S, STUCK_ROUND_TRIPS
+from fog_common.bus.keepalive import ACK_TIMEOUT_ROUND_TRIPS, MAX_ACK_TIMEOUT_S, MIN_ACK_TIMEOUT_S, STALLED_READ_S
 from fog_common.bus.link_meter import RateEstimate
 from fog_sim.faults import KEEPALIVE_S
 from fog_sim.links import LinkModel
@@ -33,7 +33,7 @@ PING_S: Final = BrokerConfig().keepalive_s
 NO_ANSWER: Final = "no answer"
 
 
-class Cycle(Struct, frozen=True):
+class OnOffCycle(Struct, frozen=True):
     """The link is on for a while, and then off."""
 
     on_s: float
@@ -44,7 +44,7 @@ class LinkSchedule(Struct, frozen=True):
     """A link's rates and outages."""
 
     link: LinkModel
-    cycles: tuple[Cycle, ...] = ()
+    cycles: tuple[OnOffCycle, ...] = ()
     """They repeat for ever. Without any, the link stays on."""
 
     @property
@@ -63,15 +63,15 @@ class LinkSchedule(Struct, frozen=True):
 
 class _Message(Struct):
     packet: Packet
-    arrive: Action
+    on_arrival: Action
     sent_bytes: int = 0
 
 
-class Direction:
+class LinkDirection:
     """The uplink or the downlink: a queue for each connection, served in turns."""
 
     def __init__(self, kernel: Kernel, bytes_per_s: float, latency_s: float) -> None:
-        self.on_carried: Callable[[Packet], None] = lambda packet: None
+        self.on_delivered: Callable[[Packet], None] = lambda packet: None
         """Called for each message that has crossed whole."""
         self._kernel, self._bytes_per_s, self._latency_s = kernel, bytes_per_s, latency_s
         self._queues: dict[Connection, deque[_Message]] = {}
@@ -80,8 +80,8 @@ class Direction:
         self._segment: Timer | None = None
         self._paused = False
 
-    def put(self, connection: Connection, packet: Packet, arrive: Action) -> None:
-        self._queues.setdefault(connection, deque()).append(_Message(packet, arrive))
+    def put(self, connection: Connection, packet: Packet, on_arrival: Action) -> None:
+        self._queues.setdefault(connection, deque()).append(_Message(packet, on_arrival))
         self._start_segment()
 
     def has_backlog(self, connection: Connection) -> bool:
@@ -96,7 +96,7 @@ class Direction:
         if connection is next(iter(self._queues), None):
             self._cancel_segment()
         if self._queues.pop(connection, None) and connection in self._rates:
-            self._rates[connection].interrupt()
+            self._rates[connection].reset_window()
         self._start_segment()
 
     def pause(self) -> None:
@@ -121,17 +121,17 @@ class Direction:
     def _end_segment(self, connection: Connection, size: int) -> None:
         self._segment = None
         queue, rate = self._queues.pop(connection), self._rates.setdefault(connection, RateEstimate())
-        rate.busy(size, size / self._bytes_per_s)
+        rate.record_busy(size, size / self._bytes_per_s)
         message = queue[0]
         message.sent_bytes += size
         if message.sent_bytes == message.packet.size_bytes:
             queue.popleft()
-            self.on_carried(message.packet)
-            self._kernel.after(self._latency_s, message.arrive)
+            self.on_delivered(message.packet)
+            self._kernel.after(self._latency_s, message.on_arrival)
         if queue:
             self._queues[connection] = queue
         else:
-            rate.idle(0, 0.0)
+            rate.record_idle(0, 0.0)
         self._start_segment()
 
 
@@ -141,19 +141,19 @@ class BadLink:
     def __init__(self, broker: SimBroker, schedule: LinkSchedule) -> None:
         self.schedule = schedule
         link = schedule.link
-        self.up = Direction(broker.kernel, link.up_bytes_s, link.latency_s)
-        self.down = Direction(broker.kernel, link.down_bytes_s, link.latency_s)
+        self.up = LinkDirection(broker.kernel, link.up_bytes_s, link.latency_s)
+        self.down = LinkDirection(broker.kernel, link.down_bytes_s, link.latency_s)
         self.outages: list[tuple[float, float]] = []
         """(start, end) of those that have begun."""
-        self.breaks = 0
+        self.break_count = 0
         """Number of outages that have ended a connection."""
         self._broker, self._kernel = broker, broker.kernel
         self._rtt_s = 2 * link.latency_s
-        self._stuck_s = min(MAX_STUCK_S, max(MIN_STUCK_S, STUCK_ROUND_TRIPS * self._rtt_s))
+        self._stuck_s = min(MAX_ACK_TIMEOUT_S, max(MIN_ACK_TIMEOUT_S, ACK_TIMEOUT_ROUND_TRIPS * self._rtt_s))
         self._off_until = self._last_break = 0.0
         self._sent_at: dict[Connection, float] = {}
         """Of each connection that is online."""
-        self._wills: dict[Connection, None] = {}
+        self._pending_wills: dict[Connection, None] = {}
         """Connections that the node has given up, and the broker has not."""
         self._lost_at: dict[Connection, float] = {}
         """Start of the outage that has ended a connection, until it is back."""
@@ -162,8 +162,8 @@ class BadLink:
 
     def start_flapping(self) -> None:
         """Begin the first cycle now."""
-        began = self._kernel.now
-        self._plan((began + start, began + end) for start, end in self.schedule.outages())
+        started_at = self._kernel.now
+        self._schedule_next_outage((started_at + start, started_at + end) for start, end in self.schedule.outages())
 
     # -- for the broker --------------------------------------------------------------------
 
@@ -180,13 +180,13 @@ class BadLink:
         self.up.discard(connection)
         self.down.discard(connection)
 
-    def send(self, connection: Connection, packet: Packet, arrive: Action) -> None:
+    def send(self, connection: Connection, packet: Packet, on_arrival: Action) -> None:
         self._sent_at[connection] = self._kernel.now
-        self.up.put(connection, packet, arrive)
-        self._if_still_off(self._kernel.now + self._stuck_s, self._node_gives_up, connection)
+        self.up.put(connection, packet, on_arrival)
+        self._schedule_if_still_off(self._kernel.now + self._stuck_s, self._on_node_timeout, connection)
 
-    def receive(self, connection: Connection, packet: Packet, arrive: Action) -> None:
-        self.down.put(connection, packet, arrive)
+    def receive(self, connection: Connection, packet: Packet, on_arrival: Action) -> None:
+        self.down.put(connection, packet, on_arrival)
 
     def stats(self, connection: Connection) -> LinkStats:
         return LinkStats(
@@ -200,46 +200,46 @@ class BadLink:
 
     # -- outages ---------------------------------------------------------------------------
 
-    def _plan(self, outages: Iterator[tuple[float, float]]) -> None:
+    def _schedule_next_outage(self, outages: Iterator[tuple[float, float]]) -> None:
         if (outage := next(outages, None)) is not None:
-            self._kernel.at(outage[0], partial(self._go_off, outage[1]))
-            self._kernel.at(outage[1], partial(self._go_on, outages))
+            self._kernel.at(outage[0], partial(self._begin_outage, outage[1]))
+            self._kernel.at(outage[1], partial(self._end_outage, outages))
 
-    def _go_off(self, until: float) -> None:
+    def _begin_outage(self, until: float) -> None:
         now, self._off_until = self._kernel.now, until
         self.outages.append((now, until))
         self.up.pause()
         self.down.pause()
         for connection, sent_at in self._sent_at.items():
             if self.up.has_backlog(connection):
-                heard_at = unanswered_at = now
+                last_contact_at = unanswered_at = now
             else:
-                heard_at = now - (now - sent_at) % PING_S
-                unanswered_at = min(heard_at + PING_S, now + STALLED_READ_S) if self.down.has_backlog(connection) else heard_at + PING_S
-            self._if_still_off(unanswered_at + self._stuck_s, self._node_gives_up, connection)
-            self._if_still_off(heard_at + KEEPALIVE_S, self._broker_gives_up, connection)
+                last_contact_at = now - (now - sent_at) % PING_S
+                unanswered_at = min(last_contact_at + PING_S, now + STALLED_READ_S) if self.down.has_backlog(connection) else last_contact_at + PING_S
+            self._schedule_if_still_off(unanswered_at + self._stuck_s, self._on_node_timeout, connection)
+            self._schedule_if_still_off(last_contact_at + KEEPALIVE_S, self._on_broker_timeout, connection)
 
-    def _go_on(self, outages: Iterator[tuple[float, float]]) -> None:
+    def _end_outage(self, outages: Iterator[tuple[float, float]]) -> None:
         self.up.resume()
         self.down.resume()
-        self._plan(outages)
+        self._schedule_next_outage(outages)
 
-    def _if_still_off(self, when: float, action: Callable[[Connection], None], connection: Connection) -> None:
+    def _schedule_if_still_off(self, when: float, action: Callable[[Connection], None], connection: Connection) -> None:
         if when < self._off_until:
             self._kernel.at(when, partial(action, connection))
 
-    def _node_gives_up(self, connection: Connection) -> None:
+    def _on_node_timeout(self, connection: Connection) -> None:
         if connection.online:
-            self.breaks += self._last_break != self._off_until
+            self.break_count += self._last_break != self._off_until
             self._last_break = self._off_until
-            self._wills[connection], self._lost_at[connection] = None, self.outages[-1][0]
+            self._pending_wills[connection], self._lost_at[connection] = None, self.outages[-1][0]
             self._broker.drop(connection, NO_ANSWER, with_will=False)
 
-    def _broker_gives_up(self, connection: Connection) -> None:
-        self._node_gives_up(connection)  # it would within seconds
+    def _on_broker_timeout(self, connection: Connection) -> None:
+        self._on_node_timeout(connection)  # it would within seconds
         self._publish_will(connection)
 
     def _publish_will(self, connection: Connection) -> None:
-        if connection in self._wills:
-            del self._wills[connection]
+        if connection in self._pending_wills:
+            del self._pending_wills[connection]
             self._broker.publish_will(connection)

@@ -17,16 +17,16 @@ from foglearn.fleet.broker import Broker
 from foglearn.fleet.broker_folder import Member
 from foglearn.fleet.identities import Identities
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.settings import Settings, settings
+from foglearn.settings import Settings, load_settings
 
 
 class TlsFleet(LocalFleet):
-    """Options as of LocalFleet, without sites. The files are in `lan`."""
+    """Options as of LocalFleet, without sites. The files are in `broker_dir`."""
 
     def __init__(self, folder: Path, agents: int, **options: Any) -> None:
         super().__init__(folder, agents, **options | {"broker": "mosquitto"})
-        self.lan = folder / "lan"
-        self.identities: Identities = Identities(self.lan, self.fleet)
+        self.broker_dir = folder / "lan"
+        self.identities: Identities = Identities(self.broker_dir, self.fleet)
         self.password_port = 0
 
     @property
@@ -36,7 +36,7 @@ class TlsFleet(LocalFleet):
 
     def access(self, name: str, kind: HolderKind = "node") -> BrokerConfig:
         """Access with a new certificate of that name."""
-        files = self.identities.of(name, kind)
+        files = self.identities.issue(name, kind)
         return replace(self.broker_config, tls_cert=files.certificate, tls_key=files.key)
 
     def password_access(self, user: str, password: str) -> BrokerConfig:
@@ -44,21 +44,21 @@ class TlsFleet(LocalFleet):
 
     @property
     def _settings(self) -> Settings:
-        return settings(str(self.lan / Member("operator", "operator").file))
+        return load_settings(str(self.broker_dir / Member("operator", "operator").file))
 
     def _start_broker(self, kind: str, port: int = 0) -> Broker:
         if not port:
             port, self.password_port = free_port(), free_port()
-            nodes = [Member(node, "node", *place) for node, place in self.places().items()]
+            nodes = [Member(node, "node", *place) for node, place in self.tiers_and_sites().items()]
             members = [Member(COORDINATOR, "coordinator"), Member("operator", "operator"), *nodes]
-            broker_folder.write(self.lan, f"{HOST}:{port}", self.fleet, members, password_port=self.password_port)
-        lines = (self.lan / "mosquitto.conf").read_text() + self._broker_lines
+            broker_folder.write_fleet_folder(self.broker_dir, f"{HOST}:{port}", self.fleet, members, password_port=self.password_port)
+        lines = (self.broker_dir / "mosquitto.conf").read_text() + self._broker_lines
         return Broker.start("mosquitto", port, lines, self.folder / "broker.log", listener=False, tls=True)
 
-    def _write(self, name: str, config: dict[str, Any]) -> Path:
+    def _write_config(self, name: str, config: dict[str, Any]) -> Path:
         identity = config["identity"]
         if identity is not None:
             config["broker"] = {"tls_ca": identity.ca, "tls_cert": identity.certificate, "tls_key": identity.key} | config["broker"]
         if name == COORDINATOR:
-            config = yaml.safe_load((self.lan / broker_folder.COORDINATOR_FILE).read_text()) | config
-        return super()._write(name, config)
+            config = yaml.safe_load((self.broker_dir / broker_folder.COORDINATOR_FILE).read_text()) | config
+        return super()._write_config(name, config)

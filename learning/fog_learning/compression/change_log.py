@@ -6,44 +6,44 @@ from collections.abc import Mapping
 
 from msgspec import Struct, field
 
-from fog_common.runtime.machine import Numbers, Ref, Run, Tag
-from fog_learning.compression.messages import CHANGES, Delivery
+from fog_common.runtime.machine import Metrics, Ref, RunOp, Tag
+from fog_learning.compression.messages import MAX_KEPT_CHANGES, ModelDelivery
 
 
 class HeldModel(Struct, frozen=True, array_like=True):
     digest: int
     """48 bits of the hash of the values; never 0."""
     weights: Ref
-    known: Ref | None = None
+    last_change: Ref | None = None
     """The change that has led to the model, if the job's codecs read it (tcs)."""
 
     @classmethod
-    def of(cls, refs: Mapping[str, Ref], numbers: Numbers) -> HeldModel:
+    def from_op_outputs(cls, refs: Mapping[str, Ref], metrics: Metrics) -> HeldModel:
         """From the outputs of an op."""
-        return cls(int(numbers["digest"]), refs["reference"], refs.get("known"))
+        return cls(int(metrics["digest"]), refs["reference"], refs.get("known"))
 
     @property
-    def inputs(self) -> dict[str, Ref]:
+    def op_inputs(self) -> dict[str, Ref]:
         """For an op."""
-        return {"reference": self.weights, **self.context}
+        return {"reference": self.weights, **self.decoder_inputs}
 
     @property
-    def context(self) -> dict[str, Ref]:
+    def decoder_inputs(self) -> dict[str, Ref]:
         """For an op that decodes an update made from this model."""
-        return {} if self.known is None else {"known": self.known}
+        return {} if self.last_change is None else {"known": self.last_change}
 
     @property
-    def whole(self) -> Delivery:
-        return Delivery(self.digest, (), self.weights, self.known)
+    def full_delivery(self) -> ModelDelivery:
+        return ModelDelivery(self.digest, (), self.weights, self.last_change)
 
 
-def first(tag: Tag, layers: str = "") -> Run:
+def first_reference_op(tag: Tag, layers: str = "") -> RunOp:
     """Makes the first model. Sender and receivers each draw it from the job's seed, so that it need not travel."""
-    return Run("first_reference", {}, tag, {"layers": layers})
+    return RunOp("first_reference", {}, tag, {"layers": layers})
 
 
 class CodedChange(Struct, frozen=True, array_like=True):
-    base: int
+    base_digest: int
     """Digest of the model to which it is added."""
     coded: Ref
     size_bytes: int
@@ -55,37 +55,39 @@ class ChangeLog(Struct):
     """By the digest of the model that each leads to, the oldest first."""
 
     def add(self, digest: int, change: CodedChange) -> None:
-        if digest == change.base:
+        if digest == change.base_digest:
             return
         self.changes.pop(digest, None)
         self.changes[digest] = change
 
-    def trim(self, times: int = 1) -> None:
-        """Keep the newest changes: `times` CHANGES, and apart from the last one no more bytes than so many models have."""
-        while len(self.changes) > times * CHANGES or (len(self.changes) > 1 and 0 < times * self.model_bytes < self._size_bytes):
+    def trim(self, limit_factor: int = 1) -> None:
+        """Keep the newest changes: `limit_factor` CHANGES, and apart from the last one no more bytes than so many models have."""
+        while len(self.changes) > limit_factor * MAX_KEPT_CHANGES or (
+            len(self.changes) > 1 and 0 < limit_factor * self.model_bytes < self._size_bytes
+        ):
             del self.changes[next(iter(self.changes))]
 
     @property
     def _size_bytes(self) -> int:
         return sum(change.size_bytes for change in self.changes.values())
 
-    def size_of(self, delivery: Delivery) -> int:
+    def size_of(self, delivery: ModelDelivery) -> int:
         """Bytes of the tensors of a delivery that was made from this log."""
         sizes = {change.coded: change.size_bytes for change in self.changes.values()}
-        return self.model_bytes if delivery.whole is not None else sum(sizes[coded] for _, coded in delivery.steps)
+        return self.model_bytes if delivery.full_model is not None else sum(sizes[coded] for _, coded in delivery.changes)
 
-    def way(self, start: int, end: int) -> Delivery | None:
+    def delivery_between(self, start_digest: int, end_digest: int) -> ModelDelivery | None:
         """The changes from the model with one digest to that with the other; None if one is missing."""
-        steps: list[tuple[int, Ref]] = []
-        at = end
-        while at != start:
-            if at not in self.changes or len(steps) == len(self.changes):
+        changes: list[tuple[int, Ref]] = []
+        digest = end_digest
+        while digest != start_digest:
+            if digest not in self.changes or len(changes) == len(self.changes):
                 return None
-            steps.append((self.changes[at].base, self.changes[at].coded))
-            at = self.changes[at].base
-        return Delivery(end, tuple(reversed(steps)))
+            changes.append((self.changes[digest].base_digest, self.changes[digest].coded))
+            digest = self.changes[digest].base_digest
+        return ModelDelivery(end_digest, tuple(reversed(changes)))
 
-    def since(self, digest: int, model: HeldModel) -> Delivery:
+    def delivery_since(self, digest: int, model: HeldModel) -> ModelDelivery:
         """For a receiver that holds the model with this digest: the changes that lead to `model`, or all of it."""
-        way = self.way(digest, model.digest)
-        return model.whole if way is None or len(way.steps) > CHANGES else way
+        delivery = self.delivery_between(digest, model.digest)
+        return model.full_delivery if delivery is None or len(delivery.changes) > MAX_KEPT_CHANGES else delivery

@@ -20,27 +20,29 @@ from typing import Final
 from msgspec import UNSET
 
 from fog_common.compat.deprecation import keep_old_names
-from fog_learning.core.costs.codec_sizes import LOCAL_SHARE, payload_bytes
+from fog_learning.core.costs.codec_sizes import TCS_LOCAL_SHARE, payload_bytes
 from fog_learning.core.costs.demands import value_bytes
-from fog_learning.core.op_table import rows
+from fog_learning.core.op_table import ops_named
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
-from fog_learning.models import ModelSpec, is_own
+from fog_learning.models import ModelSpec, is_custom_model
 
-OPS: Final = rows("first_reference", "code_change", "follow_changes", "bind_changes", "code_update", "accumulate_coded", "apply_sum", "expand_update")
-CODING_COPIES: Final = 8
+OPS: Final = ops_named(
+    "first_reference", "code_change", "follow_changes", "bind_changes", "code_update", "accumulate_coded", "apply_sum", "expand_update"
+)
+COMPRESSION_MODEL_COPIES: Final = 8
 """Models that compression adds to a task's memory: references, the residual, the changes that are kept, the codec's work."""
 
 
-def is_drawn(job: JobFile) -> bool:
+def is_first_model_seeded(job: JobFile) -> bool:
     """Whether any node can draw the same first weights from the seed. A user's code may give others elsewhere, or not be there at all."""
-    return job.learner is UNSET and not is_own(job.model)
+    return job.learner is UNSET and not is_custom_model(job.model)
 
 
-def seed_of(job_seed: int, slot: int, number: int) -> int:
+def codec_seed(job_seed: int, slot: int, round_number: int) -> int:
     """For a codec: another for each sender and round. slot: -1 for the root."""
-    return ((job_seed * 1_000_003 + number) * 10_007 + slot + 1) % (1 << 53)
+    return ((job_seed * 1_000_003 + round_number) * 10_007 + slot + 1) % (1 << 53)
 
 
 def link_bytes(job: JobFile, spec: ModelSpec, updates: int, layers: Sequence[str] = ()) -> tuple[float, float] | None:
@@ -54,8 +56,8 @@ def link_bytes(job: JobFile, spec: ModelSpec, updates: int, layers: Sequence[str
     shared = shared_blocks(layers, tensors := spec.parameter_shapes())
     shapes = [shape for name, shape in tensors.items() if name.split(".")[0] in shared]
     if down.codec == "union":
-        own = up.amount * (LOCAL_SHARE if up.codec == "tcs" else 1.0)
-        down = Scheme("union", 1 - (1 - up.amount + own) * (1 - own) ** max(1, updates))
+        sender_chosen_share = up.amount * (TCS_LOCAL_SHARE if up.codec == "tcs" else 1.0)
+        down = Scheme("union", 1 - (1 - up.amount + sender_chosen_share) * (1 - sender_chosen_share) ** max(1, updates))
     return float(payload_bytes(up, shapes, value_bytes(job))), float(payload_bytes(down, shapes, value_bytes(job)))
 
 

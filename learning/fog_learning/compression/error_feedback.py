@@ -2,7 +2,7 @@
 
 An update is C(w_i − w̃ + e), and the residual e becomes what the codec has left out. An update that does not count returns to e. The sender
 keeps its last updates, because a root that has fallen back may tell otherwise of them: the next `encode` adds or takes out the difference.
-So at all times: all that was computed = `rest` + the updates that are not `inside`. The machine must save before it sends.
+So at all times: all that was computed = `values` + the updates that are not `in_residual`. The machine must save before it sends.
 After MISSED returned updates in a row, a trainer offers its residual without training further.
 """
 
@@ -13,146 +13,157 @@ from typing import Final, Literal
 
 from msgspec import Struct, field
 
-from fog_common.runtime.machine import Numbers, Ref, Run, Tag
+from fog_common.runtime.machine import Metrics, Ref, RunOp, Tag
 from fog_common.wire.control.slots import Slots
 from fog_learning.compression.change_log import HeldModel
-from fog_learning.compression.messages import Receipt, RoundReceipt, Stamp
+from fog_learning.compression.messages import Receipt, RoundReceipt, UpdateId
 from fog_learning.job.compression_scheme import Scheme
 
-REMEMBERED: Final = 8
+MAX_REMEMBERED_UPDATES: Final = 8
 """Updates that a sender keeps beside those that may still count late."""
-MISSED: Final = 2
+MAX_RETURNED_IN_A_ROW: Final = 2
 """Updates in a row that may return to the residual before the sender stops adding to it."""
 
 
 class SentUpdate(Struct):
     round: int
-    base: int
+    base_digest: int = field(name="base")
     """Digest of the model from which it was made."""
     coded: Ref
-    stamp: Stamp
-    known: Ref | None = None
+    update_id: UpdateId = field(name="stamp")
+    last_change: Ref | None = field(default=None, name="known")
     examples: int = 0
-    numbers: Numbers = {}
-    rating: Numbers = {}
-    verdict: Literal["open", "counted", "returned"] = "open"
-    inside: bool = False
-    """The values of the update are in `rest`."""
+    metrics: Metrics = field(default={}, name="numbers")
+    evaluation: Metrics = field(default={}, name="rating")
+    status: Literal["open", "counted", "returned"] = field(default="open", name="verdict")
+    in_residual: bool = field(default=False, name="inside")
+    """The values of the update are in `values`."""
 
 
 class Residual(Struct):
     feedback: bool = True
     """False: updates are only kept to be sent again."""
     late_rounds: int = 0
-    rest: Ref | None = None
+    values: Ref | None = field(default=None, name="rest")
     """None: zeros."""
-    sent: list[SentUpdate] = field(default_factory=list)
+    sent_updates: list[SentUpdate] = field(default_factory=list, name="sent")
     """The oldest first."""
-    life: int = 0
+    start_round: int = field(default=0, name="life")
     """The round of the first update."""
-    line: int = 0
+    history_hash: int = field(default=0, name="line")
     """Of the last receipt; 0: unknown."""
-    open_from: int = 0
-    sure: bool = False
+    oldest_open_round: int = field(default=0, name="open_from")
+    is_unambiguous: bool = field(default=False, name="sure")
     """No update of this sender's lost disk can count in place of one of `sent`."""
-    informed: bool = True
+    has_fresh_receipt: bool = field(default=True, name="informed")
     """A receipt has come since the last update left. The machine asks for one before the next, because the root remembers few updates."""
-    moving: list[int] = field(default_factory=list)
-    """Places in `sent` of the updates that the running op adds to `rest`, or takes out."""
-    forgotten: int = 0
+    toggled_indices: list[int] = field(default_factory=list, name="moving")
+    """Places in `sent` of the updates that the running op adds to `values`, or takes out."""
+    last_forgotten_round: int = field(default=0, name="forgotten")
     """The round of the newest counted update that has left `sent`."""
-    stranded: int = 0
+    lost_up_to_round: int = field(default=0, name="stranded")
     """The root has fallen back beyond `sent`: updates up to this round that count no more are lost."""
 
     @property
-    def full(self) -> bool:
+    def should_skip_training(self) -> bool:
         """Whether the sender is to offer its residual without training: the sum of many missed rounds would wreck the model once it counts."""
-        verdicts = [sent.verdict for sent in self.sent if sent.verdict != "open"]
-        return self.feedback and verdicts[-MISSED:] == ["returned"] * MISSED
+        statuses = [sent.status for sent in self.sent_updates if sent.status != "open"]
+        return self.feedback and statuses[-MAX_RETURNED_IN_A_ROW:] == ["returned"] * MAX_RETURNED_IN_A_ROW
 
-    def find(self, number: int, digest: int) -> SentUpdate | None:
+    def find_for_resend(self, round_number: int, digest: int) -> SentUpdate | None:
         """The update for a round that is called again with the same model; it is to be sent once more."""
-        again = next((sent for sent in self.sent if (sent.round, sent.base) == (number, digest)), None)
-        if again is not None and self.feedback:
-            self.informed = False
-        return again
+        existing = next((sent for sent in self.sent_updates if (sent.round, sent.base_digest) == (round_number, digest)), None)
+        if existing is not None and self.feedback:
+            self.has_fresh_receipt = False
+        return existing
 
-    def discard(self, number: int) -> None:
-        """Forget the updates that did not count, and those from round `number` on, for a sender whose work must not come back later.
+    def discard(self, round_number: int) -> None:
+        """Forget the updates that did not count, and those from round `round_number` on, for a sender whose work must not come back later.
 
         The residual holds a part of each of them, so it goes too.
         """
-        valid = [sent for sent in self.sent if sent.round < number and sent.verdict != "returned"]
-        if len(valid) < len(self.sent):
-            self.sent, self.rest = valid, None
+        valid = [sent for sent in self.sent_updates if sent.round < round_number and sent.status != "returned"]
+        if len(valid) < len(self.sent_updates):
+            self.sent_updates, self.values = valid, None
 
-    def encode(self, weights: Ref, base: HeldModel, scheme: Scheme, number: int, seed: int, tag: Tag) -> Run:
-        """Codes the way from `base` to the trained `weights`; `encoded` takes the outputs. seed: another for each sender and round."""
-        refs = {"weights": weights, **base.inputs, **({} if self.rest is None else {"rest": self.rest})}
-        numbers: dict[str, float | int | str] = {"scheme": str(scheme), "seed": seed, "feedback": int(self.feedback), "round": number}
-        self.moving = [place for place, sent in enumerate(self.sent) if self.feedback and sent.inside != (sent.verdict == "returned")]
-        for index, sent in enumerate(self.sent[place] for place in self.moving):
-            refs |= {f"back{index}": sent.coded, **({} if sent.known is None else {f"known{index}": sent.known})}
-            numbers[f"sign{index}"] = -1 if sent.inside else 1
-        return Run("code_update", refs, tag, {**numbers, "base": base.digest})
+    def encode(self, weights: Ref, base: HeldModel, scheme: Scheme, round_number: int, seed: int, tag: Tag) -> RunOp:
+        """Codes the way from `base` to the trained `weights`; `on_encoded` takes the outputs. seed: another for each sender and round."""
+        refs = {"weights": weights, **base.op_inputs, **({} if self.values is None else {"rest": self.values})}
+        params: dict[str, float | int | str] = {"scheme": str(scheme), "seed": seed, "feedback": int(self.feedback), "round": round_number}
+        self.toggled_indices = [
+            position for position, sent in enumerate(self.sent_updates) if self.feedback and sent.in_residual != (sent.status == "returned")
+        ]
+        for index, sent in enumerate(self.sent_updates[position] for position in self.toggled_indices):
+            refs |= {f"back{index}": sent.coded, **({} if sent.last_change is None else {f"known{index}": sent.last_change})}
+            params[f"sign{index}"] = -1 if sent.in_residual else 1
+        return RunOp("code_update", refs, tag, {**params, "base": base.digest})
 
-    def encoded(self, number: int, base: HeldModel, refs: Mapping[str, Ref], numbers: Numbers) -> SentUpdate:
+    def on_encoded(self, round_number: int, base: HeldModel, refs: Mapping[str, Ref], metrics: Metrics) -> SentUpdate:
         """The new update; the machine adds what else it needs to send it again."""
-        for place in self.moving:
-            self.sent[place].inside = not self.sent[place].inside
-        self.sure = self.sure if self.life else number == 1  # the first update of a lost disk was the same
-        self.rest, self.moving, self.life = refs.get("rest"), [], self.life or number
-        stamp = Stamp(int(numbers["mark"]), self.life, numbers["left"])
-        sent = SentUpdate(number, base.digest, refs["coded"], stamp, base.known, verdict="returned" if number < self.open_from else "open")
-        self.informed = not self.feedback or (self.informed and self.open_from > max(0, number - self.late_rounds))
-        self.sent.append(sent)
-        self._forget()
+        for position in self.toggled_indices:
+            self.sent_updates[position].in_residual = not self.sent_updates[position].in_residual
+        self.is_unambiguous = self.is_unambiguous if self.start_round else round_number == 1  # the first update of a lost disk was the same
+        self.values, self.toggled_indices, self.start_round = refs.get("rest"), [], self.start_round or round_number
+        update_id = UpdateId(int(metrics["mark"]), self.start_round, metrics["left"])
+        sent = SentUpdate(
+            round_number,
+            base.digest,
+            refs["coded"],
+            update_id,
+            base.last_change,
+            status="returned" if round_number < self.oldest_open_round else "open",
+        )
+        self.has_fresh_receipt = not self.feedback or (self.has_fresh_receipt and self.oldest_open_round > max(0, round_number - self.late_rounds))
+        self.sent_updates.append(sent)
+        self._trim_sent_updates()
         return sent
 
-    def _forget(self) -> None:
+    def _trim_sent_updates(self) -> None:
         """Drop the oldest updates with which nothing is left to do; at twice the number, any."""
-        most = REMEMBERED + self.late_rounds
-        for sent in self.sent[:-most]:
-            done = sent.verdict != "open" and sent.inside == (sent.verdict == "returned")
-            if done or not self.feedback or len(self.sent) > 2 * most:
-                self.sent.remove(sent)
-                self.forgotten = sent.round if sent.verdict == "counted" and self.feedback else self.forgotten
+        max_kept = MAX_REMEMBERED_UPDATES + self.late_rounds
+        for sent in self.sent_updates[:-max_kept]:
+            is_settled = sent.status != "open" and sent.in_residual == (sent.status == "returned")
+            if is_settled or not self.feedback or len(self.sent_updates) > 2 * max_kept:
+                self.sent_updates.remove(sent)
+                self.last_forgotten_round = sent.round if sent.status == "counted" and self.feedback else self.last_forgotten_round
 
-    def note(self) -> str:
+    def status_note(self) -> str:
         """For a person; '' unless updates are stranded."""
         return (
-            f"the root resumed from so old a checkpoint that the updates up to round {self.stranded} cannot be added back to the residual"
-            if self.stranded
+            f"the root resumed from so old a checkpoint that the updates up to round {self.lost_up_to_round} cannot be added back to the residual"
+            if self.lost_up_to_round
             else ""
         )
 
-    def settle(self, receipt: Receipt) -> None:
-        if self.forgotten >= max(1, receipt.complete_from) and all(number != self.forgotten for number, _ in receipt.counted):
-            self.stranded, self.forgotten = max(self.stranded, self.forgotten), 0
-        self.line, self.open_from, self.informed = receipt.line, receipt.open_from, True
-        for sent in self.sent:
-            if (sent.round, sent.stamp.mark) in receipt.counted:
-                sent.verdict, self.sure = "counted", True
-            elif sent.round < receipt.complete_from:
-                sent.verdict = "counted" if sent.verdict == "open" else sent.verdict
-            elif sent.round < receipt.open_from:
-                sent.verdict = "returned"
-            elif sent.verdict == "counted":
-                sent.verdict = "open"
+    def apply_receipt(self, receipt: Receipt) -> None:
+        if self.last_forgotten_round >= max(1, receipt.complete_from_round) and all(
+            round_number != self.last_forgotten_round for round_number, _ in receipt.counted
+        ):
+            self.lost_up_to_round, self.last_forgotten_round = max(self.lost_up_to_round, self.last_forgotten_round), 0
+        self.history_hash, self.oldest_open_round, self.has_fresh_receipt = receipt.history_hash, receipt.oldest_open_round, True
+        for sent in self.sent_updates:
+            if (sent.round, sent.update_id.fingerprint) in receipt.counted:
+                sent.status, self.is_unambiguous = "counted", True
+            elif sent.round < receipt.complete_from_round:
+                sent.status = "counted" if sent.status == "open" else sent.status
+            elif sent.round < receipt.oldest_open_round:
+                sent.status = "returned"
+            elif sent.status == "counted":
+                sent.status = "open"
 
-    def hear(self, receipt: RoundReceipt, slot: int) -> None:
+    def apply_round_receipt(self, receipt: RoundReceipt, slot: int) -> None:
         """Take a receipt for all, if it leaves no doubt."""
-        if receipt.line == self.line:
+        if receipt.history_hash == self.history_hash:
             return
-        counted = {receipt.round - age for age, bits in enumerate(receipt.bits) if Slots.in_bits(slot, bits)}
-        named = [sent for sent in self.sent if sent.round in counted]
-        clear = not named or (self.sure and len(named) == len({sent.round for sent in named}))
-        if self.sent and not (clear and self.line and receipt.before == self.line):
-            self.line, self.open_from, self.informed = 0, receipt.open_from, not self.feedback
+        counted_rounds = {receipt.round - age for age, bits in enumerate(receipt.counted_slots_by_age) if Slots.in_bits(slot, bits)}
+        matching = [sent for sent in self.sent_updates if sent.round in counted_rounds]
+        is_unambiguous = not matching or (self.is_unambiguous and len(matching) == len({sent.round for sent in matching}))
+        if self.sent_updates and not (is_unambiguous and self.history_hash and receipt.previous_history_hash == self.history_hash):
+            self.history_hash, self.oldest_open_round, self.has_fresh_receipt = 0, receipt.oldest_open_round, not self.feedback
             return
-        self.line, self.open_from, self.informed = receipt.line, receipt.open_from, True
-        for sent in self.sent:
-            if sent.round in counted:
-                sent.verdict = "counted"
-            elif sent.verdict == "open" and sent.round < receipt.open_from:
-                sent.verdict = "returned"
+        self.history_hash, self.oldest_open_round, self.has_fresh_receipt = receipt.history_hash, receipt.oldest_open_round, True
+        for sent in self.sent_updates:
+            if sent.round in counted_rounds:
+                sent.status = "counted"
+            elif sent.status == "open" and sent.round < receipt.oldest_open_round:
+                sent.status = "returned"

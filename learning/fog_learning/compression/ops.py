@@ -13,67 +13,67 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.errors import OpError
-from fog_learning.compression.vectors import VectorForm, digest_of, has_changed
+from fog_learning.compression.vectors import VectorLayout, digest_of, has_changed
 from fog_learning.core.array_backend import ArrayBackend
-from fog_learning.core.arrays import Array, Arrays, narrowed
+from fog_learning.core.arrays import Array, Arrays, cast_to
 from fog_learning.core.backend import OpResult
 from fog_learning.core.init_op import init
 from fog_learning.core.op import Arguments
 from fog_learning.job.compression_scheme import Scheme
-from fog_learning.strategies.fedavg import COUNT, accumulate, on_grid
+from fog_learning.strategies.fedavg import EXAMPLE_COUNT_KEY, accumulate, round_to_grid
 from fog_learning.strategies.update_checks import is_finite
 
-REST: Final = "rest"
+RESIDUAL_KEY: Final = "rest"
 """The only tensor of a residual."""
 UNION: Final = Scheme("union")
 
 
-def first_reference(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def first_reference(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """reference: as the weights of `init`."""
-    outputs, measured = init(backend, task, inputs, numbers)
-    return {"reference": outputs["weights"]}, {**measured, "digest": float(digest_of(outputs["weights"]))}
+    outputs, metrics = init(backend, task, inputs, params)
+    return {"reference": outputs["weights"]}, {**metrics, "digest": float(digest_of(outputs["weights"]))}
 
 
-def code_change(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def code_change(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """coded: C(weights − reference); reference: the next one, as `follow_changes` makes it; left: the norm of its distance from `weights`.
 
     The scheme `none` has no `coded`: the weights are the next reference.
     """
-    weights, scheme = inputs["weights"], Scheme.parse(str(numbers["scheme"]))
+    weights, scheme = inputs["weights"], Scheme.parse(str(params["scheme"]))
     if scheme.codec == "none":
         return {"reference": weights}, {"digest": float(digest_of(weights)), "bytes": float(weights.size_bytes), "left": 0.0}
-    form = VectorForm(inputs["reference"], backend.untrained)
-    target, start = form.vector(weights), form.vector(form.like)
-    coded = form.pack(target - start, scheme, int(numbers["seed"]), _known(form, inputs.get("known")), weights)
-    outputs = _followed(form, start, inputs.get("known"), [coded], numbers)
-    measured = {"digest": float(digest_of(*outputs.values())), "bytes": float(coded.size_bytes), "left": _norm(target - start)}
-    return {"coded": coded, **outputs}, measured
+    layout = VectorLayout(inputs["reference"], backend.untrained_tensors)
+    target, start = layout.flatten(weights), layout.flatten(layout.template)
+    coded = layout.pack(target - start, scheme, int(params["seed"]), _decode_last_change(layout, inputs.get("known")), weights)
+    outputs = _apply_changes(layout, start, inputs.get("known"), [coded], params)
+    metrics = {"digest": float(digest_of(*outputs.values())), "bytes": float(coded.size_bytes), "left": _norm(target - start)}
+    return {"coded": coded, **outputs}, metrics
 
 
-def follow_changes(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def follow_changes(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """reference: with change0, change1 … added. remember = 1: known is the last change. OpError unless the result has the digest.
 
     page0, page1 …: changes that come before these. Without a reference they begin at the first weights.
     """
     if "reference" not in inputs:
-        inputs["reference"] = init(backend, task, {}, numbers)[0]["weights"]
-    form = VectorForm(inputs["reference"], backend.untrained)
-    changes = [*(change for page in _numbered(inputs, "page") for change in _unbound(page)), *_numbered(inputs, "change")]
+        inputs["reference"] = init(backend, task, {}, params)[0]["weights"]
+    layout = VectorLayout(inputs["reference"], backend.untrained_tensors)
+    changes = [*(change for page in _numbered_inputs(inputs, "page") for change in _unpack_page(page)), *_numbered_inputs(inputs, "change")]
     outputs: dict[str, Arrays] = {name: inputs[name] for name in ("reference", "known") if name in inputs}
     if changes:
-        outputs = _followed(form, form.vector(form.like), inputs.get("known"), changes, numbers)
-    if digest_of(*outputs.values()) != int(numbers["digest"]):
+        outputs = _apply_changes(layout, layout.flatten(layout.template), inputs.get("known"), changes, params)
+    if digest_of(*outputs.values()) != int(params["digest"]):
         raise OpError("the model here differs from that of its sender")
-    return outputs, {"digest": float(numbers["digest"])}
+    return outputs, {"digest": float(params["digest"])}
 
 
-def bind_changes(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def bind_changes(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """page: change0, change1 … as one value."""
-    page = {f"{index}/{name}": tensor for index, change in enumerate(_numbered(inputs, "change")) for name, tensor in change.items()}
+    page = {f"{index}/{name}": tensor for index, change in enumerate(_numbered_inputs(inputs, "change")) for name, tensor in change.items()}
     return {"page": Arrays(page, frozen=True)}, {}
 
 
-def _unbound(page: Arrays) -> list[Arrays]:
+def _unpack_page(page: Arrays) -> list[Arrays]:
     changes: dict[int, Arrays] = {}
     for key, tensor in page.items():
         index, _, name = key.partition("/")
@@ -81,90 +81,95 @@ def _unbound(page: Arrays) -> list[Arrays]:
     return [changes[index] for index in sorted(changes)]
 
 
-def _followed(form: VectorForm, vector: Array, known: Arrays | None, changes: list[Arrays], numbers: Arguments) -> dict[str, Arrays]:
+def _apply_changes(layout: VectorLayout, vector: Array, last_change: Arrays | None, changes: list[Arrays], params: Arguments) -> dict[str, Arrays]:
     """The outputs reference and known; the changes are added to `vector` in place."""
-    last, buffers = _known(form, known), Arrays()
+    latest_vector, buffers = _decode_last_change(layout, last_change), Arrays()
     for coded in changes:
-        last, changed = form.unpack(coded, None, last)
-        vector += last
+        latest_vector, changed = layout.unpack(coded, None, latest_vector)
+        vector += latest_vector
         buffers.update(changed)
-    remembered = {"known": form.pack(last, UNION)} if last is not None and int(numbers["remember"]) else {}
-    return {"reference": form.model(vector, buffers), **remembered}
+    extra_outputs = {"known": layout.pack(latest_vector, UNION)} if latest_vector is not None and int(params["remember"]) else {}
+    return {"reference": layout.unflatten(vector, buffers), **extra_outputs}
 
 
-def code_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def code_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """coded: C(weights − reference + scale · rest + Σ sign{i} · back{i}); rest: what the code leaves out; left: its norm.
 
     back{i}: an earlier coded update, made with known{i}. feedback = 0: there is no rest. mark: as in Stamp, from the code and `base`.
     """
-    form = VectorForm(inputs["reference"], backend.untrained)
-    known, total = _known(form, inputs.get("known")), np.subtract(form.vector(inputs["weights"]), form.vector(form.like), dtype=np.float64)
+    layout = VectorLayout(inputs["reference"], backend.untrained_tensors)
+    last_change, total = (
+        _decode_last_change(layout, inputs.get("known")),
+        np.subtract(layout.flatten(inputs["weights"]), layout.flatten(layout.template), dtype=np.float64),
+    )
     if "rest" in inputs:
-        total += np.multiply(inputs["rest"][REST], float(numbers.get("scale", 1)), dtype=np.float64)
-    for index, back in enumerate(_numbered(inputs, "back")):
-        total += float(numbers[f"sign{index}"]) * decoded(form, back, _known(form, inputs.get(f"known{index}")))[0]
-    coded = form.pack(total.astype(form.dtype), Scheme.parse(str(numbers["scheme"])), int(numbers["seed"]), known, inputs["weights"])
-    measured = {"mark": float((digest_of(coded) ^ int(numbers["base"])) % 2**32), "bytes": float(coded.size_bytes), "left": 0.0}
-    if not int(numbers["feedback"]):
-        return {"coded": coded}, measured
-    total -= decoded(form, coded, known)[0]
-    return {"coded": coded, "rest": Arrays({REST: total.astype(form.dtype)})}, {**measured, "left": _norm(total)}
+        total += np.multiply(inputs["rest"][RESIDUAL_KEY], float(params.get("scale", 1)), dtype=np.float64)
+    for index, returned_update in enumerate(_numbered_inputs(inputs, "back")):
+        total += float(params[f"sign{index}"]) * decode_update(layout, returned_update, _decode_last_change(layout, inputs.get(f"known{index}")))[0]
+    coded = layout.pack(total.astype(layout.dtype), Scheme.parse(str(params["scheme"])), int(params["seed"]), last_change, inputs["weights"])
+    metrics = {"mark": float((digest_of(coded) ^ int(params["base"])) % 2**32), "bytes": float(coded.size_bytes), "left": 0.0}
+    if not int(params["feedback"]):
+        return {"coded": coded}, metrics
+    total -= decode_update(layout, coded, last_change)[0]
+    return {"coded": coded, "rest": Arrays({RESIDUAL_KEY: total.astype(layout.dtype)})}, {**metrics, "left": _norm(total)}
 
 
-def decoded(form: VectorForm, coded: Mapping[str, Array], known: Array | None = None, allowed: str = "") -> tuple[Array, Arrays]:
-    """(vector, buffers) of an update, as the root counts it. allowed: schemes with commas; '': any. OpError as of VectorForm.unpack."""
-    vector, buffers = form.unpack(coded, _schemes(allowed) if allowed else None, known)
-    on_grid(Arrays({REST: vector}))
+def decode_update(layout: VectorLayout, coded: Mapping[str, Array], last_change: Array | None = None, allowed: str = "") -> tuple[Array, Arrays]:
+    """(vector, buffers) of an update, as the root counts it. allowed: schemes with commas; '': any. OpError as of VectorLayout.unpack."""
+    vector, buffers = layout.unpack(coded, _parse_schemes(allowed) if allowed else None, last_change)
+    round_to_grid(Arrays({RESIDUAL_KEY: vector}))
     return vector, buffers
 
 
-def accumulate_coded(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def accumulate_coded(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """As `accumulate`, in place, for a coded update: the sum holds n times the changes of trained tensors, and n times the buffers.
 
     vote = 1: the signs of the changes, and each update counts once. OpError for an update that is refused; the sum is unchanged then.
     """
-    form, vote = VectorForm(inputs["like"], backend.untrained), int(numbers.get("vote", 0))
-    vector, buffers = decoded(form, inputs["add"], _known(form, inputs.get("known")), str(numbers["allowed"]))
-    change = form.model(np.sign(vector) if vote else vector, buffers)
-    return accumulate(backend, task, {"sum": inputs.get("sum"), "add": change}, {"n": 1 if vote else numbers["n"]})
+    layout, vote = VectorLayout(inputs["like"], backend.untrained_tensors), int(params.get("vote", 0))
+    vector, buffers = decode_update(layout, inputs["add"], _decode_last_change(layout, inputs.get("known")), str(params["allowed"]))
+    change = layout.unflatten(np.sign(vector) if vote else vector, buffers)
+    return accumulate(backend, task, {"sum": inputs.get("sum"), "add": change}, {"n": 1 if vote else params["n"]})
 
 
-def apply_sum(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def apply_sum(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """weights: the given ones + the mean change in `sum`, with the mean buffers. OpError without an update, or if the result is not finite.
 
     step: each weight moves by so much with the majority (signSGD, Bernstein et al. 2018); a coin from `seed` decides a tie.
     """
-    total, form = inputs.get("sum"), VectorForm(inputs["weights"], backend.untrained)
-    if total is None or not (n := float(total[COUNT])):
+    total, layout = inputs.get("sum"), VectorLayout(inputs["weights"], backend.untrained_tensors)
+    if total is None or not (n := float(total[EXAMPLE_COUNT_KEY])):
         raise OpError("no update to average; the method should have kept the round open")
-    change = np.concatenate([np.empty(0), *(total[name].reshape(-1) for name in form.names)]) / n
-    if step := float(numbers.get("step", 0)):
-        coins = np.random.default_rng(int(numbers["seed"])).integers(0, 2, len(change)) - 0.5
-        change = step * np.sign(np.where(change == 0, coins, change))
-    vector = (change + form.vector(form.like)).astype(form.dtype)
+    change = np.concatenate([np.empty(0), *(total[name].reshape(-1) for name in layout.trained_names)]) / n
+    if step := float(params.get("step", 0)):
+        tie_breakers = np.random.default_rng(int(params["seed"])).integers(0, 2, len(change)) - 0.5
+        change = step * np.sign(np.where(change == 0, tie_breakers, change))
+    vector = (change + layout.flatten(layout.template)).astype(layout.dtype)
     if not is_finite(vector):
         raise OpError("the mean of the updates is not finite")
-    return {"weights": form.model(vector, {name: _mean(total[name], n, form.like[name]) for name in form.buffers})}, {"n": n}
+    return {"weights": layout.unflatten(vector, {name: _buffer_mean(total[name], n, layout.template[name]) for name in layout.buffer_names})}, {
+        "n": n
+    }
 
 
-def expand_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """weights: `like` + the coded update `add`, for a rule that compares whole models. OpError for an update that is refused."""
-    form = VectorForm(inputs["like"], backend.untrained)
-    vector, buffers = decoded(form, inputs["add"], _known(form, inputs.get("known")), str(numbers["allowed"]))
-    return {"weights": form.model(vector + form.vector(form.like), buffers)}, {}
+def expand_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
+    """weights: `template` + the coded update `add`, for a rule that compares whole models. OpError for an update that is refused."""
+    layout = VectorLayout(inputs["like"], backend.untrained_tensors)
+    vector, buffers = decode_update(layout, inputs["add"], _decode_last_change(layout, inputs.get("known")), str(params["allowed"]))
+    return {"weights": layout.unflatten(vector + layout.flatten(layout.template), buffers)}, {}
 
 
-def _mean(total: Array, n: float, before: Array) -> Array:
+def _buffer_mean(total: Array, n: float, previous: Array) -> Array:
     """Of a buffer; one that no update has changed stays the same bit for bit, so that it need not travel."""
-    mean = narrowed(total / n, before.dtype)
-    return mean if has_changed(mean, before) else before
+    mean = cast_to(total / n, previous.dtype)
+    return mean if has_changed(mean, previous) else previous
 
 
-def _known(form: VectorForm, known: Arrays | None) -> Array | None:
-    return None if known is None else form.unpack(known)[0]
+def _decode_last_change(layout: VectorLayout, last_change: Arrays | None) -> Array | None:
+    return None if last_change is None else layout.unpack(last_change)[0]
 
 
-def _numbered(inputs: Mapping[str, Any], name: str) -> list[Arrays]:
+def _numbered_inputs(inputs: Mapping[str, Any], name: str) -> list[Arrays]:
     return [inputs[key] for key in takewhile(inputs.__contains__, (f"{name}{index}" for index in count()))]
 
 
@@ -173,5 +178,5 @@ def _norm(vector: Array) -> float:
 
 
 @lru_cache(maxsize=8)
-def _schemes(allowed: str) -> tuple[Scheme, ...]:
+def _parse_schemes(allowed: str) -> tuple[Scheme, ...]:
     return tuple(map(Scheme.parse, allowed.split(",")))

@@ -13,52 +13,57 @@ from blake3 import blake3
 
 from fog_common.errors import OpError, WireError
 from fog_learning.compression.codecs import coding
-from fog_learning.core.arrays import CODE, Array, Arrays
+from fog_learning.core.arrays import PAYLOAD_TENSOR, Array, Arrays
 from fog_learning.job.compression_scheme import Scheme
-from fog_learning.strategies.update_checks import require_fit
+from fog_learning.strategies.update_checks import require_matching_tensors
 
 
-class VectorForm:
-    """Where the trained tensors of models like `like` lie in their vector: in the order of their names."""
+class VectorLayout:
+    """Where the trained tensors of models like `template` lie in their vector: in the order of their names."""
 
-    def __init__(self, like: Mapping[str, Array], untrained: Collection[str]) -> None:
-        self.like = like
-        self.names = sorted(name for name, tensor in like.items() if name not in untrained and tensor.dtype.kind == "f")
-        self.buffers = sorted(like.keys() - set(self.names))
-        self.shapes = [like[name].shape for name in self.names]
-        self.dtype = np.result_type(np.float32, *(like[name].dtype for name in self.names))
+    def __init__(self, template: Mapping[str, Array], untrained: Collection[str]) -> None:
+        self.template = template
+        self.trained_names = sorted(name for name, tensor in template.items() if name not in untrained and tensor.dtype.kind == "f")
+        self.buffer_names = sorted(template.keys() - set(self.trained_names))
+        self.shapes = [template[name].shape for name in self.trained_names]
+        self.dtype = np.result_type(np.float32, *(template[name].dtype for name in self.trained_names))
 
-    def vector(self, model: Mapping[str, Array]) -> Array:
+    def flatten(self, model: Mapping[str, Array]) -> Array:
         """A new 1-d array."""
-        return np.concatenate([np.empty(0, self.dtype), *(model[name].reshape(-1) for name in self.names)], dtype=self.dtype)
+        return np.concatenate([np.empty(0, self.dtype), *(model[name].reshape(-1) for name in self.trained_names)], dtype=self.dtype)
 
-    def model(self, vector: Array, buffers: Mapping[str, Array]) -> Arrays:
-        """Tensors that lie in the vector, with these buffers; the buffers that are missing are those of `like`."""
-        tensors, at = {}, 0
-        for name in self.names:
-            own = self.like[name]
-            tensors[name] = vector[at : at + own.size].reshape(own.shape).astype(own.dtype, copy=False)
-            at += own.size
-        return Arrays({name: tensors[name] if name in tensors else buffers.get(name, own) for name, own in self.like.items()}, frozen=True)
+    def unflatten(self, vector: Array, buffers: Mapping[str, Array]) -> Arrays:
+        """Tensors that lie in the vector, with these buffers; the buffers that are missing are those of `template`."""
+        tensors, offset = {}, 0
+        for name in self.trained_names:
+            template_tensor = self.template[name]
+            tensors[name] = vector[offset : offset + template_tensor.size].reshape(template_tensor.shape).astype(template_tensor.dtype, copy=False)
+            offset += template_tensor.size
+        return Arrays(
+            {name: tensors[name] if name in tensors else buffers.get(name, template_tensor) for name, template_tensor in self.template.items()},
+            frozen=True,
+        )
 
-    def pack(self, vector: Array, scheme: Scheme, seed: int = 0, known: Array | None = None, model: Mapping[str, Array] | None = None) -> Arrays:
-        """The coded value, with the buffers in which `model` differs from `like`. OpError if the vector is not finite."""
-        code = np.frombuffer(coding.encode(vector, self.shapes, scheme, seed, known), np.uint8)
-        changed = {name: model[name] for name in self.buffers if has_changed(model[name], self.like[name])} if model else {}
-        return Arrays({**changed, CODE: code}, frozen=True)
+    def pack(
+        self, vector: Array, scheme: Scheme, seed: int = 0, last_change: Array | None = None, model: Mapping[str, Array] | None = None
+    ) -> Arrays:
+        """The coded value, with the buffers in which `model` differs from `template`. OpError if the vector is not finite."""
+        code = np.frombuffer(coding.encode(vector, self.shapes, scheme, seed, last_change), np.uint8)
+        changed = {name: model[name] for name in self.buffer_names if has_changed(model[name], self.template[name])} if model else {}
+        return Arrays({**changed, PAYLOAD_TENSOR: code}, frozen=True)
 
-    def unpack(self, coded: Mapping[str, Array], allowed: Collection[Scheme] | None = None, known: Array | None = None) -> tuple[Array, Arrays]:
+    def unpack(self, coded: Mapping[str, Array], allowed: Collection[Scheme] | None = None, last_change: Array | None = None) -> tuple[Array, Arrays]:
         """(vector, buffers) of a value from another node. OpError unless it fits the model, is finite and has an `allowed` scheme."""
-        code, buffers = coded.get(CODE), Arrays({name: tensor for name, tensor in coded.items() if name != CODE})
+        code, buffers = coded.get(PAYLOAD_TENSOR), Arrays({name: tensor for name, tensor in coded.items() if name != PAYLOAD_TENSOR})
         if code is None or code.dtype != np.uint8 or code.ndim != 1:
             raise OpError("it is not compressed, as the job's section `compression` requires")
-        if strange := sorted(buffers.keys() - set(self.buffers)):
-            raise OpError(f"{strange[0][:80]!r} is not a buffer of the model")
+        if unknown_names := sorted(buffers.keys() - set(self.buffer_names)):
+            raise OpError(f"{unknown_names[0][:80]!r} is not a buffer of the model")
         try:
-            vector = coding.decode(code.data, self.shapes, self.dtype, allowed, known)
+            vector = coding.decode(code.data, self.shapes, self.dtype, allowed, last_change)
         except WireError as error:
             raise OpError(str(error)) from None
-        require_fit(buffers, Arrays({name: self.like[name] for name in buffers}))
+        require_matching_tensors(buffers, Arrays({name: self.template[name] for name in buffers}))
         return vector, buffers
 
 
@@ -71,9 +76,9 @@ def has_changed(tensor: Array, before: Array) -> bool:
 
 def digest_of(*values: Mapping[str, Array] | None) -> int:
     """48 bits of the hash of names and values, so that the number fits into a float; never 0."""
-    hashed = blake3()
+    hasher = blake3()
     for value in values:
         for name, tensor in sorted((value or {}).items()):
-            hashed.update(name.encode())
-            hashed.update(np.ascontiguousarray(tensor).reshape(-1).view(np.uint8).data)
-    return int.from_bytes(hashed.digest(6)) or 1
+            hasher.update(name.encode())
+            hasher.update(np.ascontiguousarray(tensor).reshape(-1).view(np.uint8).data)
+    return int.from_bytes(hasher.digest(6)) or 1

@@ -10,71 +10,71 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
-from fog_common.runtime.machine import Numbers
+from fog_common.runtime.machine import Metrics
 
 MEAN_SCORE: Final = "mean_score"
 THRESHOLD: Final = "threshold"
-SCORES: Final = "scores/"
-PER_OCTAVE: Final = 16
+SCORES_PREFIX: Final = "scores/"
+BINS_PER_OCTAVE: Final = 16
 """Bins between a score and its double, so each is 4.4 % wide."""
-LOWEST, HIGHEST = -20 * PER_OCTAVE, 40 * PER_OCTAVE
-"""The outer bins, which have no bound on their outer side. All bins together fit into fog_common.wire.types.FEW numbers."""
-_BINS: Final = {f"{SCORES}{number}": number for number in range(LOWEST, HIGHEST + 1)}
+LOWEST_BIN, HIGHEST_BIN = -20 * BINS_PER_OCTAVE, 40 * BINS_PER_OCTAVE
+"""The outer bins, which have no bound on their outer side. All bins together fit into fog_common.wire.types.MAX_ITEMS numbers."""
+_BIN_BY_NAME: Final = {f"{SCORES_PREFIX}{bin_index}": bin_index for bin_index in range(LOWEST_BIN, HIGHEST_BIN + 1)}
 
 
-def upper_edge(number: int) -> float:
-    return math.pow(2.0, number / PER_OCTAVE)
+def upper_edge(bin_index: int) -> float:
+    return math.pow(2.0, bin_index / BINS_PER_OCTAVE)
 
 
-def _bin(score: float) -> int:
-    if not score <= upper_edge(HIGHEST):  # also NaN
-        return HIGHEST
-    return math.ceil(PER_OCTAVE * math.log2(max(score, upper_edge(LOWEST))))
+def _bin_of(score: float) -> int:
+    if not score <= upper_edge(HIGHEST_BIN):  # also NaN
+        return HIGHEST_BIN
+    return math.ceil(BINS_PER_OCTAVE * math.log2(max(score, upper_edge(LOWEST_BIN))))
 
 
-def scores_part(scores: list[float]) -> Numbers:
+def scores_partial_result(scores: list[float]) -> Metrics:
     """The mean and the histogram of at least one score."""
-    counts = Counter(map(_bin, scores))
-    return {MEAN_SCORE: sum(scores) / len(scores), **{f"{SCORES}{number}": float(counts[number]) for number in sorted(counts)}}
+    counts = Counter(map(_bin_of, scores))
+    return {MEAN_SCORE: sum(scores) / len(scores), **{f"{SCORES_PREFIX}{bin_index}": float(counts[bin_index]) for bin_index in sorted(counts)}}
 
 
-def histogram_of(numbers: Numbers) -> Numbers:
-    return {name: count for name, count in numbers.items() if name.startswith(SCORES)}
+def histogram_of(metrics: Metrics) -> Metrics:
+    return {name: count for name, count in metrics.items() if name.startswith(SCORES_PREFIX)}
 
 
-def without_histogram(numbers: Numbers) -> Numbers:
-    return {name: value for name, value in numbers.items() if not name.startswith(SCORES)}
+def without_histogram(metrics: Metrics) -> Metrics:
+    return {name: value for name, value in metrics.items() if not name.startswith(SCORES_PREFIX)}
 
 
-def counts_each_once(part: Numbers, examples: float) -> bool:
+def is_histogram_consistent(partial_result: Metrics, examples: float) -> bool:
     """Whether another node's evaluation has neither a mean score nor a histogram, or both, with each of its examples in one bin."""
-    histogram = histogram_of(part)
-    if MEAN_SCORE not in part:
+    histogram = histogram_of(partial_result)
+    if MEAN_SCORE not in partial_result:
         return not histogram
-    known = all(name in _BINS and 0 < count <= examples for name, count in histogram.items())
-    return known and math.fsum(histogram.values()) == examples and not part[MEAN_SCORE] < 0
+    bins_are_valid = all(name in _BIN_BY_NAME and 0 < count <= examples for name, count in histogram.items())
+    return bins_are_valid and math.fsum(histogram.values()) == examples and not partial_result[MEAN_SCORE] < 0
 
 
-def summed(parts: Iterable[Numbers]) -> Numbers:
+def sum_histograms(partial_results: Iterable[Metrics]) -> Metrics:
     """The histogram of the examples of all parts."""
-    total: Numbers = {}
-    for part in parts:
-        for name, count in histogram_of(part).items():
+    total: Metrics = {}
+    for partial_result in partial_results:
+        for name, count in histogram_of(partial_result).items():
             total[name] = total.get(name, 0.0) + count
     return total
 
 
-def with_threshold(numbers: Numbers, false_alarms: float) -> Numbers:
+def with_threshold(metrics: Metrics, false_alarm_share: float) -> Metrics:
     """The numbers of an evaluation with THRESHOLD in place of its histogram, if it has one.
 
     A new example that is like the n held-out ones exceeds their k-th highest score with probability k / (n + 1). The threshold is the upper edge of
-    that score's bin, for the largest k that keeps this within `false_alarms`, or for the highest score if the examples are too few for any.
+    that score's bin, for the largest k that keeps this within `false_alarm_share`, or for the highest score if the examples are too few for any.
     """
-    bins = sorted(((_BINS[name], count) for name, count in numbers.items() if name in _BINS), reverse=True)
-    rank, rest = math.floor(round(false_alarms * (math.fsum(count for _, count in bins) + 1), 9)), without_histogram(numbers)
-    above = 0.0
-    for number, count in bins:
-        above += count
-        if above >= rank:
-            return rest if number == HIGHEST else {**rest, THRESHOLD: upper_edge(number)}
-    return rest
+    bins = sorted(((_BIN_BY_NAME[name], count) for name, count in metrics.items() if name in _BIN_BY_NAME), reverse=True)
+    rank, other_metrics = math.floor(round(false_alarm_share * (math.fsum(count for _, count in bins) + 1), 9)), without_histogram(metrics)
+    count_above = 0.0
+    for bin_index, count in bins:
+        count_above += count
+        if count_above >= rank:
+            return other_metrics if bin_index == HIGHEST_BIN else {**other_metrics, THRESHOLD: upper_edge(bin_index)}
+    return other_metrics

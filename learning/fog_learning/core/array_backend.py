@@ -9,7 +9,7 @@ import numpy as np
 
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
-from fog_learning.core.op import Arguments, Op, function_of
+from fog_learning.core.op import Arguments, Op, resolve_function
 from fog_learning.job.sections import JobFile
 
 
@@ -17,11 +17,11 @@ class ArrayBackend(Protocol):
     """Facts of a job's model and rows, without a module that computes."""
 
     @property
-    def untrained(self) -> frozenset[str]:
+    def untrained_tensors(self) -> frozenset[str]:
         """Names of the model's tensors that no optimiser changes: buffers and frozen parameters."""
         ...
 
-    def first_arrays(self) -> Arrays:
+    def initial_arrays(self) -> Arrays:
         """The first weights of the whole model, frozen."""
         ...
 
@@ -55,8 +55,8 @@ class JobBackend(Protocol):
         ...
 
 
-def run_plain(backend: ArrayBackend, row: Op, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
+def run_numpy_op(backend: ArrayBackend, op: Op, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
     """Run an op whose values are Arrays. numpy does not warn of overflow or NaN meanwhile: the ops look for these themselves."""
     with np.errstate(all="ignore"):
-        result: OpResult = function_of(row.function)(backend, task, dict(inputs), dict(numbers))
+        result: OpResult = resolve_function(op.function)(backend, task, dict(inputs), dict(params))
     return result

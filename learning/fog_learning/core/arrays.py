@@ -21,15 +21,15 @@ ARRAY_TYPES: Final[dict[str, np.dtype[Any]]] = {
 }
 TYPE_NAMES: Final = {dtype: name for name, dtype in ARRAY_TYPES.items()}
 
-TRACE = "z/"
+TRACKING_PREFIX = "z/"
 """Gradient tracking: tensors of this prefix travel with the model, by the names of its parameters, beside its own tensors."""
-CODE: Final = "#"
+PAYLOAD_TENSOR: Final = "#"
 """Name of the code among the tensors of a coded value."""
-BARE: Final = b"code"
+BARE_PAYLOAD_MAGIC: Final = b"code"
 """Stands before a code without other tensors, in place of a header of about 70 bytes. As a header's length these bytes are over any limit."""
 
 
-def blocks_of(names: Any) -> set[str]:
+def parse_block_names(names: Any) -> set[str]:
     """'c1,c2' -> {'c1', 'c2'}; '' -> the empty set."""
     return {name for name in str(names or "").split(",") if name}
 
@@ -73,8 +73,14 @@ class Arrays(dict[str, Array]):
         """One copy, into the buffer that is returned; none of packed arrays."""
         if self.content is not None and metadata is None:
             return self.content
-        if len(self) == 1 and metadata is None and (code := self.get(CODE)) is not None and code.dtype == np.uint8 and code.ndim == 1:
-            return bytearray(BARE) + code.tobytes()
+        if (
+            len(self) == 1
+            and metadata is None
+            and (payload := self.get(PAYLOAD_TENSOR)) is not None
+            and payload.dtype == np.uint8
+            and payload.ndim == 1
+        ):
+            return bytearray(BARE_PAYLOAD_MAGIC) + payload.tobytes()
         return tensors.pack(
             ((name, TYPE_NAMES[array.dtype], array.shape, array.ravel().view(np.uint8).data) for name, array in self.items()), metadata
         )
@@ -82,18 +88,18 @@ class Arrays(dict[str, Array]):
     @classmethod
     def decode(cls, content: tensors.Buffer) -> Arrays:
         """Arrays that lie in `content` itself: no copy, so frozen. WireError for malformed bytes."""
-        if content[: len(BARE)] == BARE:
-            return cls({CODE: np.frombuffer(content, np.uint8)[len(BARE) :]}, frozen=True)
+        if content[: len(BARE_PAYLOAD_MAGIC)] == BARE_PAYLOAD_MAGIC:
+            return cls({PAYLOAD_TENSOR: np.frombuffer(content, np.uint8)[len(BARE_PAYLOAD_MAGIC) :]}, frozen=True)
         return cls({name: np.ndarray(shape, ARRAY_TYPES[dtype], buffer) for name, dtype, shape, buffer in tensors.unpack(content)}, frozen=True)
 
 
-def widened(array: Array) -> Array:
+def to_float64(array: Array) -> Array:
     """In float64; the array itself if it is so already."""
     if array.dtype == BFLOAT16:
         array = (array.view(np.uint16).astype(np.uint32) << np.uint32(16)).view(np.float32)
     return np.asarray(array, np.float64)
 
 
-def narrowed(array: Array, dtype: np.dtype[Any]) -> Array:
+def cast_to(array: Array, dtype: np.dtype[Any]) -> Array:
     """A copy in this dtype; whole numbers are the nearest ones."""
     return np.array(array if dtype.kind == "f" else np.rint(array), dtype)

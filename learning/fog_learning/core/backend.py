@@ -5,7 +5,7 @@ A machine names refs and numbers; the host hands their values to a Backend and s
     outputs, numbers = backend.run("train", task, {"weights": …}, {"round": 3, "steps": 20, "slot": 1})
 
 Values are opaque above the backend. An op leaves its inputs unchanged, unless the docstring of its function says `in place`.
-Ops run one at a time per backend, apart from those of a RunOn with `aside`. This module imports no torch.
+Ops run one at a time per backend, apart from those of a RunOpOnMessage with `aside`. This module imports no torch.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from importlib import import_module
 from typing import Any, Final, Protocol
 
 from fog_common.errors import ConfigError
-from fog_common.telemetry.node_speed import Speed
+from fog_common.telemetry.node_speed import NodeSpeed
 from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
-from fog_common.wire.data.inputs import ExampleSet, Inputs
+from fog_common.wire.data.inputs import ExampleSummary, Inputs
 from fog_learning.job.sections import JobFile
 
 OpResult = tuple[dict[str, Any], dict[str, float]]
@@ -37,7 +37,7 @@ BACKENDS: Final = {
 
 
 class OpRunner(Protocol):
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         """One op. OpError or another FogError, for a person, if the op fails."""
         ...
 
@@ -51,7 +51,7 @@ class Backend(OpRunner, Protocol):
         ...
 
     @property
-    def examples(self) -> ExampleSet | None:
+    def examples(self) -> ExampleSummary | None:
         """Form and numbers of this node's data, as far as the coordinator may know them; None as for `classes`."""
         ...
 
@@ -74,7 +74,7 @@ class Backend(OpRunner, Protocol):
         """Problems that keep the job from running on this node, each as a sentence for a person; [] if there are none."""
         ...
 
-    def speed(self) -> Speed | None:
+    def speed(self) -> NodeSpeed | None:
         """Measured in about 50 ms; None for a backend whose ops stand for the real ones."""
         ...
 
@@ -95,14 +95,14 @@ class BackendDefaults:
     """The part of a Backend that has nothing to check, measure or report. A subclass adds `run`, `encode` and `decode`."""
 
     classes: ClassSet | None = None
-    examples: ExampleSet | None = None
+    examples: ExampleSummary | None = None
     blocks: tuple[BlockReport, ...] = ()
     weights = layout = ""
 
     def preflight(self) -> list[str]:
         return []
 
-    def speed(self) -> Speed | None:
+    def speed(self) -> NodeSpeed | None:
         return None
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
@@ -111,9 +111,9 @@ class BackendDefaults:
 
 def open_backend(name: str, job: JobFile, slots: Mapping[str, int], roster_size: int, **options: Any) -> Backend:
     """The backend of that name (BACKENDS). options: as its class takes them. KeyError for an unknown name, ConfigError without its library."""
-    module, kind = BACKENDS[name]
+    module, class_name = BACKENDS[name]
     try:
-        backend: Backend = getattr(import_module(module), kind)(job, slots, roster_size, **options)
+        backend: Backend = getattr(import_module(module), class_name)(job, slots, roster_size, **options)
     except ModuleNotFoundError as error:
         raise ConfigError(f"{error.name} is not installed on this node, and its tasks need it; install it, or choose other nodes") from None
     return backend

@@ -12,16 +12,16 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-COUNT: Final = "count/"
+COUNT_PREFIX: Final = "count/"
 """Prefix of the numbers of an evaluation that are summed over the nodes."""
-MATRIX_CLASSES: Final = 30
-MOST_CLASSES: Final = 300
+MAX_MATRIX_CLASSES: Final = 30
+MAX_CLASSES: Final = 300
 """Either form then has at most 900 numbers, of the 1000 that a message holds."""
-MOST_PER_CALL: Final = 64
+MAX_METRICS_PER_CALL: Final = 64
 """Metrics of one training or evaluation, besides the counts of classes."""
-LARGEST: Final = 1e30
+MAX_METRIC_VALUE: Final = 1e30
 """Of a metric."""
-NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,39}")
+METRIC_NAME_PATTERN: Final = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,39}")
 """Of a metric."""
 RESERVED: Final = frozenset(
     {"round", "wall_s", "updates", "examples", "bytes", "joules", "round_bytes", "round_joules", "counted", "absent", "order", "numbers"}
@@ -29,12 +29,12 @@ RESERVED: Final = frozenset(
     | {"rated_loss", "consensus_error", "lost_norm", "slots", "mean_staleness", "most_staleness"}
 )
 """Columns of a job's history, beside which the metrics of an evaluation stand."""
-TRAIN: Final = "train_"
+TRAIN_PREFIX: Final = "train_"
 """Prefix of the metrics of training, other than `loss`, in a job's history."""
 
-_CLASS = r"(0|[1-9][0-9]{0,2})"
-_CELL: Final = re.compile(f"confusion/{_CLASS}/{_CLASS}")
-_TOTAL: Final = re.compile(f"(hits|labels|predictions)/{_CLASS}")
+_CLASS_PATTERN = r"(0|[1-9][0-9]{0,2})"
+_CELL_PATTERN: Final = re.compile(f"confusion/{_CLASS_PATTERN}/{_CLASS_PATTERN}")
+_TOTAL_PATTERN: Final = re.compile(f"(hits|labels|predictions)/{_CLASS_PATTERN}")
 
 
 class ClassTotals(NamedTuple):
@@ -59,50 +59,55 @@ class ClassTotals(NamedTuple):
 
 def is_class_count(name: str) -> bool:
     """Tell whether a name is that of a count of classes, within the limits."""
-    if cell := _CELL.fullmatch(name):
-        return max(int(cell[1]), int(cell[2])) < MATRIX_CLASSES
-    return (total := _TOTAL.fullmatch(name)) is not None and int(total[2]) < MOST_CLASSES
+    if cell := _CELL_PATTERN.fullmatch(name):
+        return max(int(cell[1]), int(cell[2])) < MAX_MATRIX_CLASSES
+    return (total := _TOTAL_PATTERN.fullmatch(name)) is not None and int(total[2]) < MAX_CLASSES
 
 
-def consistent(counts: Mapping[str, float]) -> bool:
+def are_counts_consistent(counts: Mapping[str, float]) -> bool:
     """Tell whether some labels and predictions could have given these counts of classes."""
     if not all(is_class_count(name) and 0 <= value <= 2**53 and value == int(value) for name, value in counts.items()):
         return False
     totals = class_totals(counts).values()
-    balanced = math.fsum(each.labels for each in totals) == math.fsum(each.predictions for each in totals)
-    return balanced and all(each.hits <= min(each.labels, each.predictions) for each in totals)
+    is_balanced = math.fsum(class_total.labels for class_total in totals) == math.fsum(class_total.predictions for class_total in totals)
+    return is_balanced and all(class_total.hits <= min(class_total.labels, class_total.predictions) for class_total in totals)
 
 
-def confusion(counts: Mapping[str, float]) -> dict[tuple[int, int], float]:
+def confusion_matrix(counts: Mapping[str, float]) -> dict[tuple[int, int], float]:
     """Return the count of each pair (true class, predicted class) that the counts name."""
-    return {(int(cell[1]), int(cell[2])): value for name, value in counts.items() if (cell := _CELL.fullmatch(name))}
+    return {(int(cell[1]), int(cell[2])): value for name, value in counts.items() if (cell := _CELL_PATTERN.fullmatch(name))}
 
 
 def class_totals(counts: Mapping[str, float]) -> dict[int, ClassTotals]:
     """Return the totals of each class that occurs as a label or a prediction, in order. The counts may mix both forms, and other names."""
     sums: dict[int, dict[str, float]] = defaultdict(lambda: dict.fromkeys(ClassTotals._fields, 0.0))
-    for (true, predicted), value in confusion(counts).items():
+    for (true, predicted), value in confusion_matrix(counts).items():
         sums[true]["labels"] += value
         sums[predicted]["predictions"] += value
         sums[true]["hits"] += value if true == predicted else 0.0
     for name, value in counts.items():
-        if total := _TOTAL.fullmatch(name):
+        if total := _TOTAL_PATTERN.fullmatch(name):
             sums[int(total[2])][total[1]] += value
-    return {number: ClassTotals(**sums[number]) for number in sorted(sums) if any(sums[number].values())}
+    return {class_index: ClassTotals(**sums[class_index]) for class_index in sorted(sums) if any(sums[class_index].values())}
 
 
-def in_one_form(counts: Mapping[str, float]) -> dict[str, float]:
+def canonical_class_counts(counts: Mapping[str, float]) -> dict[str, float]:
     """Return only the counts of classes: the confusion matrix if all have that form, otherwise the totals of each class."""
-    if not any(map(_TOTAL.fullmatch, counts)):
-        return {name: value for name, value in counts.items() if _CELL.fullmatch(name) and value}
-    return {f"{kind}/{number}": value for number, each in class_totals(counts).items() for kind, value in each._asdict().items() if value}
+    if not any(map(_TOTAL_PATTERN.fullmatch, counts)):
+        return {name: value for name, value in counts.items() if _CELL_PATTERN.fullmatch(name) and value}
+    return {
+        f"{kind}/{class_index}": value
+        for class_index, class_total in class_totals(counts).items()
+        for kind, value in class_total._asdict().items()
+        if value
+    }
 
 
-def counts_of(numbers: Mapping[str, float]) -> dict[str, float]:
+def extract_counts(metrics: Mapping[str, float]) -> dict[str, float]:
     """Return the counts among the numbers of an evaluation, without their prefix."""
-    return {name.removeprefix(COUNT): value for name, value in numbers.items() if name.startswith(COUNT)}
+    return {name.removeprefix(COUNT_PREFIX): value for name, value in metrics.items() if name.startswith(COUNT_PREFIX)}
 
 
-def as_counts(counts: Mapping[str, float]) -> dict[str, float]:
-    """Return counts as numbers of an evaluation; the reverse of `counts_of`."""
-    return {COUNT + name: value for name, value in counts.items()}
+def with_count_prefix(counts: Mapping[str, float]) -> dict[str, float]:
+    """Return counts as numbers of an evaluation; the reverse of `extract_counts`."""
+    return {COUNT_PREFIX + name: value for name, value in counts.items()}

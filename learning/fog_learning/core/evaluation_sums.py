@@ -16,177 +16,209 @@ from typing import Final
 
 from msgspec import UNSET, UnsetType
 
-from fog_common.runtime.machine import Numbers
-from fog_learning.core.anomaly_scores import MEAN_SCORE, SCORES, counts_each_once, histogram_of, summed, without_histogram
+from fog_common.runtime.machine import Metrics
+from fog_learning.core.anomaly_scores import MEAN_SCORE, SCORES_PREFIX, histogram_of, is_histogram_consistent, sum_histograms, without_histogram
 from fog_learning.core.class_counts import (
-    COUNT,
-    LARGEST,
-    MOST_PER_CALL,
-    NAME,
+    COUNT_PREFIX,
+    MAX_METRIC_VALUE,
+    MAX_METRICS_PER_CALL,
+    METRIC_NAME_PATTERN,
     RESERVED,
-    TRAIN,
-    as_counts,
+    TRAIN_PREFIX,
+    are_counts_consistent,
+    canonical_class_counts,
     class_totals,
-    consistent,
-    counts_of,
-    in_one_form,
+    extract_counts,
+    with_count_prefix,
 )
 from fog_learning.core.job_metrics import JobMetrics, recorded_name
-from fog_learning.core.noisy_accuracy import is_credible, is_noisy, noisy_metrics
-from fog_learning.core.source_contributions import MOST, without_parts
+from fog_learning.core.noisy_accuracy import is_noisy, is_valid_noisy_result, noisy_metrics
+from fog_learning.core.source_contributions import MAX_REPORTED_SLOTS, without_breakdowns
 
 EXAMPLES: Final = "examples"
-STEADY: Final = 1e-12
+MIN_RELATIVE_DEVIATION: Final = 1e-12
 """Deviation of a target, relative to its mean, below which it is rounding."""
-ERROR, TARGET, VARIANCE = "error/", "target/", "variance/"
-OWN: Final = "own/"
+ERROR_PREFIX, TARGET_PREFIX, VARIANCE_PREFIX = "error/", "target/", "variance/"
+PER_SLOT_PREFIX: Final = "own/"
 """`own/SLOT` among the numbers of a round: the most important metric on the held-out rows of that slot alone."""
 
 
-def regression_part(errors: Sequence[float], targets: Sequence[float], variances: Sequence[float]) -> Numbers:
+def regression_partial_result(errors: Sequence[float], targets: Sequence[float], variances: Sequence[float]) -> Metrics:
     """Means over the rows of a part, one entry per target: squared errors, targets, and variances of the targets."""
-    columns = ((ERROR, errors), (TARGET, targets), (VARIANCE, variances))
+    columns = ((ERROR_PREFIX, errors), (TARGET_PREFIX, targets), (VARIANCE_PREFIX, variances))
     return {f"{name}{k}": value for name, values in columns for k, value in enumerate(values)}
 
 
-def credible(number: float | None, least: float = -LARGEST, most: float = LARGEST) -> bool:
+def is_plausible(value: float | None, minimum: float = -MAX_METRIC_VALUE, maximum: float = MAX_METRIC_VALUE) -> bool:
     """Whether another node's number may enter a mean."""
-    return number is not None and least <= number <= most
+    return value is not None and minimum <= value <= maximum
 
 
 def weighted_mean(pairs: Iterable[tuple[float, float | None]]) -> float:
     """sum(n x) / sum(n) over the pairs (n, x) that have an x; 0.0 without any."""
-    known = [(n, x) for n, x in pairs if x is not None and credible(x) and n > 0]
-    return math.fsum(n * x for n, x in known) / math.fsum(n for n, _ in known) if known else 0.0
+    valid_pairs = [(n, x) for n, x in pairs if x is not None and is_plausible(x) and n > 0]
+    return math.fsum(n * x for n, x in valid_pairs) / math.fsum(n for n, _ in valid_pairs) if valid_pairs else 0.0
 
 
-def _is_part(part: Numbers) -> bool:
+def _is_valid_partial_result(partial_result: Metrics) -> bool:
     """Whether another node's rating is one at all: a hostile one may hold anything."""
-    if is_noisy(part):
-        return is_credible(part)
-    shares = credible(part.get("accuracy", 0.0), 0.0, 1.0) and credible(part.get(EXAMPLES), 1.0, 2.0**32)
-    shares = shares and counts_each_once(part, part[EXAMPLES])
-    errors, targets, variances = ({name.removeprefix(kind) for name in part if name.startswith(kind)} for kind in (ERROR, TARGET, VARIANCE))
-    return shares and errors == targets == variances and not any(value < 0 for name, value in part.items() if name.startswith((ERROR, VARIANCE)))
+    if is_noisy(partial_result):
+        return is_valid_noisy_result(partial_result)
+    is_in_range = is_plausible(partial_result.get("accuracy", 0.0), 0.0, 1.0) and is_plausible(partial_result.get(EXAMPLES), 1.0, 2.0**32)
+    is_in_range = is_in_range and is_histogram_consistent(partial_result, partial_result[EXAMPLES])
+    errors, targets, variances = (
+        {name.removeprefix(prefix) for name in partial_result if name.startswith(prefix)} for prefix in (ERROR_PREFIX, TARGET_PREFIX, VARIANCE_PREFIX)
+    )
+    return (
+        is_in_range
+        and errors == targets == variances
+        and not any(value < 0 for name, value in partial_result.items() if name.startswith((ERROR_PREFIX, VARIANCE_PREFIX)))
+    )
 
 
-def believed(part: Numbers, metrics: JobMetrics | UnsetType = UNSET) -> Numbers:
+def sanitise_evaluation(partial_result: Metrics, job_metrics: JobMetrics | UnsetType = UNSET) -> Metrics:
     """Another node's rating of the whole test part, without names that no rating of this job has; {} if it is not credible."""
-    if metrics is not UNSET:
-        return _checked(part, metrics)
-    whole, kinds = ("accuracy", "loss", MEAN_SCORE, EXAMPLES), (ERROR, TARGET, VARIANCE, SCORES)
-    known = {name: value for name, value in part.items() if name in whole or name.startswith(kinds)}
-    return known if _is_part({EXAMPLES: 1.0, **known}) and all(map(credible, known.values())) else {}
+    if job_metrics is not UNSET:
+        return _sanitise_partial_result(partial_result, job_metrics)
+    scalar_names, prefixes = ("accuracy", "loss", MEAN_SCORE, EXAMPLES), (ERROR_PREFIX, TARGET_PREFIX, VARIANCE_PREFIX, SCORES_PREFIX)
+    known_values = {name: value for name, value in partial_result.items() if name in scalar_names or name.startswith(prefixes)}
+    return known_values if _is_valid_partial_result({EXAMPLES: 1.0, **known_values}) and all(map(is_plausible, known_values.values())) else {}
 
 
-def _checked(part: Numbers, metrics: JobMetrics) -> Numbers:
+def _sanitise_partial_result(partial_result: Metrics, job_metrics: JobMetrics) -> Metrics:
     """Check another node's part in a job that chooses its metrics: drop names that no evaluation gives, and return {} if it is not credible."""
-    if is_noisy(part):
-        return part if is_credible(part) else {}
-    classes = {name: value for name, value in counts_of(part).items() if "/" in name}
-    if not credible(part.get(EXAMPLES), 1.0, 2.0**32) or not consistent(classes):
+    if is_noisy(partial_result):
+        return partial_result if is_valid_noisy_result(partial_result) else {}
+    class_counts = {name: value for name, value in extract_counts(partial_result).items() if "/" in name}
+    if not is_plausible(partial_result.get(EXAMPLES), 1.0, 2.0**32) or not are_counts_consistent(class_counts):
         return {}
-    if metrics.learner:
-        plain = {name: value for name, value in part.items() if _is_metric(name.removeprefix(COUNT)) and name != f"{COUNT}loss"}
-        sound = len(plain) <= MOST_PER_CALL and all(map(credible, plain.values()))
+    if job_metrics.has_learner:
+        scalar_metrics = {
+            name: value
+            for name, value in partial_result.items()
+            if _is_metric_name(name.removeprefix(COUNT_PREFIX)) and name != f"{COUNT_PREFIX}loss"
+        }
+        is_valid = len(scalar_metrics) <= MAX_METRICS_PER_CALL and all(map(is_plausible, scalar_metrics.values()))
     else:  # a loss that is NaN is passed on, so that the user hears of it
-        plain = {name: part[name] for name in ("accuracy", "loss") if name in part}
-        sound = _is_part(part) and (not classes or math.fsum(each.labels for each in class_totals(classes).values()) == part[EXAMPLES])
-    return {**plain, **as_counts(in_one_form(classes)), EXAMPLES: part[EXAMPLES]} if sound else {}
+        scalar_metrics = {name: partial_result[name] for name in ("accuracy", "loss") if name in partial_result}
+        is_valid = _is_valid_partial_result(partial_result) and (
+            not class_counts or math.fsum(class_total.labels for class_total in class_totals(class_counts).values()) == partial_result[EXAMPLES]
+        )
+    return {**scalar_metrics, **with_count_prefix(canonical_class_counts(class_counts)), EXAMPLES: partial_result[EXAMPLES]} if is_valid else {}
 
 
-def _is_metric(name: str) -> bool:
-    return NAME.fullmatch(name) is not None and name not in RESERVED and not name.startswith(TRAIN)
+def _is_metric_name(name: str) -> bool:
+    return METRIC_NAME_PATTERN.fullmatch(name) is not None and name not in RESERVED and not name.startswith(TRAIN_PREFIX)
 
 
-def _pooled_by_name(parts: Iterable[Numbers]) -> Numbers:
+def _pool_by_name(partial_results: Iterable[Metrics]) -> Metrics:
     """Pool checked parts, whose names may differ: sum the counts, and weight each mean by the examples of the parts that have it."""
     terms: dict[str, list[tuple[float, float]]] = defaultdict(list)
-    for part in parts:
-        for name, value in part.items():
-            terms[name].append((part[EXAMPLES], value))
-    whole = {}
+    for partial_result in partial_results:
+        for name, value in partial_result.items():
+            terms[name].append((partial_result[EXAMPLES], value))
+    total = {}
     for name, pairs in terms.items():
-        if name == EXAMPLES or name.startswith(COUNT):
-            whole[name] = math.fsum(value for _, value in pairs)
+        if name == EXAMPLES or name.startswith(COUNT_PREFIX):
+            total[name] = math.fsum(value for _, value in pairs)
         else:
-            whole[name] = weighted_mean(pairs) if any(credible(value) for _, value in pairs) else math.nan
-    return whole
+            total[name] = weighted_mean(pairs) if any(is_plausible(value) for _, value in pairs) else math.nan
+    return total
 
 
-def pooled(parts: Iterable[Numbers]) -> Numbers:
+def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
     """The part of all rows of these parts together; {} if they have none. Parts with other names than most have are left out."""
-    known = [part for part in parts if _is_part(part)]
-    if not known:
+    valid_results = [partial_result for partial_result in partial_results if _is_valid_partial_result(partial_result)]
+    if not valid_results:
         return {}
-    usual = Counter(tuple(sorted(without_histogram(part))) for part in known).most_common(1)[0][0]
-    known = [part for part in known if tuple(sorted(without_histogram(part))) == usual]
-    known = [part for part in known if all(map(credible, part.values()))] or known
-    n = math.fsum(part[EXAMPLES] for part in known)
-    whole = {name: _mean(known, [part[name] for part in known], n) for name in without_histogram(known[0]) if name != EXAMPLES}
-    for name in [name for name in whole if name.startswith(VARIANCE)]:
-        centre = TARGET + name.removeprefix(VARIANCE)
-        whole[name] += _mean(known, [(part[centre] - whole[centre]) ** 2 for part in known], n)
-    return {**whole, **summed(known), EXAMPLES: n}
+    most_common_names = Counter(tuple(sorted(without_histogram(partial_result))) for partial_result in valid_results).most_common(1)[0][0]
+    valid_results = [partial_result for partial_result in valid_results if tuple(sorted(without_histogram(partial_result))) == most_common_names]
+    valid_results = [partial_result for partial_result in valid_results if all(map(is_plausible, partial_result.values()))] or valid_results
+    total_examples = math.fsum(partial_result[EXAMPLES] for partial_result in valid_results)
+    total = {
+        name: _mean_by_examples(valid_results, [partial_result[name] for partial_result in valid_results], total_examples)
+        for name in without_histogram(valid_results[0])
+        if name != EXAMPLES
+    }
+    for name in [name for name in total if name.startswith(VARIANCE_PREFIX)]:
+        mean_name = TARGET_PREFIX + name.removeprefix(VARIANCE_PREFIX)
+        total[name] += _mean_by_examples(
+            valid_results, [(partial_result[mean_name] - total[mean_name]) ** 2 for partial_result in valid_results], total_examples
+        )
+    return {**total, **sum_histograms(valid_results), EXAMPLES: total_examples}
 
 
-def subtotals(parts: Iterable[Numbers], metrics: JobMetrics | UnsetType = UNSET) -> list[Numbers]:
+def pool_into_subtotals(partial_results: Iterable[Metrics], job_metrics: JobMetrics | UnsetType = UNSET) -> list[Metrics]:
     """Pool some of the nodes' parts, so that pooling the result with the other parts gives the same as pooling all at once.
 
     In a job that chooses its metrics, parts with different names stay apart, because each mean counts only the examples of the parts that have it.
     """
-    if metrics is UNSET:
-        return [whole] if (whole := pooled(parts)) else []
-    groups: dict[frozenset[str], list[Numbers]] = defaultdict(list)
-    for part in filter(None, (_checked(part, metrics) for part in parts)):
-        names = (COUNT if "/" in name.removeprefix(COUNT) else name for name, value in part.items() if credible(value))
-        groups[frozenset(names)].append(part)
-    return [_checked(_pooled_by_name(group), metrics) for group in groups.values()]
+    if job_metrics is UNSET:
+        return [total] if (total := pool_partial_results(partial_results)) else []
+    groups: dict[frozenset[str], list[Metrics]] = defaultdict(list)
+    for partial_result in filter(None, (_sanitise_partial_result(partial_result, job_metrics) for partial_result in partial_results)):
+        names = (COUNT_PREFIX if "/" in name.removeprefix(COUNT_PREFIX) else name for name, value in partial_result.items() if is_plausible(value))
+        groups[frozenset(names)].append(partial_result)
+    return [_sanitise_partial_result(_pool_by_name(group), job_metrics) for group in groups.values()]
 
 
-def _mean(parts: list[Numbers], values: list[float], n: float) -> float:
-    products = [part[EXAMPLES] * value for part, value in zip(parts, values, strict=True)]
-    return math.fsum(products) / n if all(map(math.isfinite, products)) else math.nan
+def _mean_by_examples(partial_results: list[Metrics], values: list[float], total_examples: float) -> float:
+    products = [partial_result[EXAMPLES] * value for partial_result, value in zip(partial_results, values, strict=True)]
+    return math.fsum(products) / total_examples if all(map(math.isfinite, products)) else math.nan
 
 
-def rated_numbers(part: Numbers) -> Numbers:
+def evaluation_metrics(partial_result: Metrics) -> Metrics:
     """The rating as it stands in the record of the rated round: metrics, and `loss` as `rated_loss` beside the training loss.
 
     `examples` is left out, since a round counts those that it trained on. rmse: root of the mean squared error over all targets. r2: mean over
     the targets of 1 - squared error / variance; absent if no target varies. Counts stay, with the examples as one of them, for
-    `JobMetrics.recorded`, and a histogram of scores for `Ledger.rate`.
+    `JobMetrics.for_round_record`, and a histogram of scores for `RoundLog.record_evaluation`.
     """
-    if is_credible(part):
-        return noisy_metrics(part)
-    numbers = {recorded_name(name): value for name, value in part.items() if name != EXAMPLES and "/" not in name} | histogram_of(part)
-    if counts := counts_of(part):
-        numbers |= as_counts({**counts, EXAMPLES: part.get(EXAMPLES, 0.0)})
-    errors = {name.removeprefix(ERROR): value for name, value in part.items() if name.startswith(ERROR)}
+    if is_valid_noisy_result(partial_result):
+        return noisy_metrics(partial_result)
+    metrics = {recorded_name(name): value for name, value in partial_result.items() if name != EXAMPLES and "/" not in name} | histogram_of(
+        partial_result
+    )
+    if counts := extract_counts(partial_result):
+        metrics |= with_count_prefix({**counts, EXAMPLES: partial_result.get(EXAMPLES, 0.0)})
+    errors = {name.removeprefix(ERROR_PREFIX): value for name, value in partial_result.items() if name.startswith(ERROR_PREFIX)}
     if errors:
-        numbers["rmse"] = math.sqrt(sum(errors.values()) / len(errors))
-    varying = [k for k in errors if math.sqrt(part[VARIANCE + k]) > STEADY * abs(part[TARGET + k])]
-    if explained := [1.0 - errors[k] / part[VARIANCE + k] for k in varying]:
-        numbers["r2"] = sum(explained) / len(explained)
-    return numbers
+        metrics["rmse"] = math.sqrt(sum(errors.values()) / len(errors))
+    varying_targets = [
+        k for k in errors if math.sqrt(partial_result[VARIANCE_PREFIX + k]) > MIN_RELATIVE_DEVIATION * abs(partial_result[TARGET_PREFIX + k])
+    ]
+    if r2_per_target := [1.0 - errors[k] / partial_result[VARIANCE_PREFIX + k] for k in varying_targets]:
+        metrics["r2"] = sum(r2_per_target) / len(r2_per_target)
+    return metrics
 
 
-def federated_numbers(parts: Mapping[int, Numbers], metrics: JobMetrics | UnsetType = UNSET) -> Numbers:
+def federated_metrics(partial_results: Mapping[int, Metrics], job_metrics: JobMetrics | UnsetType = UNSET) -> Metrics:
     """The rating of all held-out rows, and OWN of the first MOST slots, unless it would be noisy. parts: slot -> its part."""
-    if metrics is UNSET:
-        rated = rated_numbers(pooled(parts.values()))
-        whole = without_parts(rated) | histogram_of(rated)
-        firsts = ((slot, first_metric(part)) for slot, part in parts.items())
+    if job_metrics is UNSET:
+        pooled_metrics = evaluation_metrics(pool_partial_results(partial_results.values()))
+        overall_metrics = without_breakdowns(pooled_metrics) | histogram_of(pooled_metrics)
+        slot_values = ((slot, primary_metric_value(partial_result)) for slot, partial_result in partial_results.items())
     else:
-        checked = {slot: known for slot, part in parts.items() if (known := _checked(part, metrics))}
-        whole = rated_numbers(_pooled_by_name(checked.values()))
-        first = metrics.first(metrics.recorded(whole))
-        firsts = ((slot, metrics.recorded(rated_numbers(part)).get(first)) for slot, part in checked.items() if not is_noisy(part))
-    return whole | dict(islice(((f"{OWN}{slot}", value) for slot, value in firsts if value is not None), MOST))
+        valid_results = {
+            slot: sanitised_result
+            for slot, partial_result in partial_results.items()
+            if (sanitised_result := _sanitise_partial_result(partial_result, job_metrics))
+        }
+        overall_metrics = evaluation_metrics(_pool_by_name(valid_results.values()))
+        primary_name = job_metrics.primary_name(job_metrics.for_round_record(overall_metrics))
+        slot_values = (
+            (slot, job_metrics.for_round_record(evaluation_metrics(partial_result)).get(primary_name))
+            for slot, partial_result in valid_results.items()
+            if not is_noisy(partial_result)
+        )
+    return overall_metrics | dict(
+        islice(((f"{PER_SLOT_PREFIX}{slot}", value) for slot, value in slot_values if value is not None), MAX_REPORTED_SLOTS)
+    )
 
 
-def first_metric(part: Numbers) -> float | None:
+def primary_metric_value(partial_result: Metrics) -> float | None:
     """rmse of a regression, the mean score of an autoencoder, otherwise the accuracy; None if this is not a part, or a noisy one."""
-    if not _is_part(part):
+    if not _is_valid_partial_result(partial_result):
         return None
-    errors = [value for name, value in part.items() if name.startswith(ERROR)]
-    return math.sqrt(sum(errors) / len(errors)) if errors else part.get("accuracy", part.get(MEAN_SCORE))
+    errors = [value for name, value in partial_result.items() if name.startswith(ERROR_PREFIX)]
+    return math.sqrt(sum(errors) / len(errors)) if errors else partial_result.get("accuracy", partial_result.get(MEAN_SCORE))

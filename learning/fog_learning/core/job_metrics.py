@@ -7,26 +7,26 @@ import re
 from itertools import islice
 from typing import Final
 
-from msgspec import UNSET, Struct, UnsetType
+from msgspec import UNSET, Struct, UnsetType, field
 
-from fog_common.runtime.machine import Numbers
-from fog_learning.core.class_counts import COUNT, MOST_PER_CALL, RESERVED, ClassTotals, class_totals, counts_of
-from fog_learning.core.metric_formula import compute, names_in
+from fog_common.runtime.machine import Metrics
+from fog_learning.core.class_counts import COUNT_PREFIX, MAX_METRICS_PER_CALL, RESERVED, ClassTotals, class_totals, extract_counts
+from fog_learning.core.metric_formula import evaluate_formula, formula_variables
 from fog_learning.job.learner import Metric
 from fog_learning.job.sections import JobFile
 
 EVALUATION_LOSS: Final = "rated_loss"
 """Name of an evaluation's `loss` in the record of a round, where `loss` is that of training."""
-COUNTED_ROUND: Final = "counted/round"
+CLASS_COUNTS_ROUND: Final = "counted/round"
 """Among the numbers of a result: the round whose evaluation gave its counts of classes."""
-OF_CLASS: Final = re.compile(r"(recall|hits|labels|predictions)_(0|[1-9][0-9]{0,2})")
+PER_CLASS_METRIC: Final = re.compile(r"(recall|hits|labels|predictions)_(0|[1-9][0-9]{0,2})")
 """Names under which a job can read the counts of one class."""
 
 
-def named_metrics(job: JobFile) -> dict[str, Metric]:
+def configured_metrics(job: JobFile) -> dict[str, Metric]:
     """Return the metrics that a job names, the most important first."""
     if job.learner is not UNSET:
-        return job.learner.goals
+        return job.learner.resolved_metrics
     names = () if job.evaluation.metrics is UNSET else job.evaluation.metrics
     return {name: Metric("min" if name == "loss" else "max") for name in names}
 
@@ -39,50 +39,50 @@ def recorded_name(name: str) -> str:
 class JobMetrics(Struct, frozen=True):
     """What the root of such a job needs to know of them."""
 
-    named: dict[str, str]
+    formulas: dict[str, str] = field(name="named")
     """Recorded name -> its formula, or ''. The most important first."""
-    learner: bool
+    has_learner: bool = field(name="learner")
     """A user's Learner evaluates, so that its metrics may have any name and range."""
 
     @classmethod
-    def of(cls, job: JobFile) -> JobMetrics | UnsetType:
+    def from_job(cls, job: JobFile) -> JobMetrics | UnsetType:
         """Return UNSET for a job that has only the metrics of its loss."""
-        named = {recorded_name(name): metric.formula for name, metric in named_metrics(job).items()}
-        return cls(named, job.learner is not UNSET) if named or job.learner is not UNSET else UNSET
+        formulas = {recorded_name(name): metric.formula for name, metric in configured_metrics(job).items()}
+        return cls(formulas, job.learner is not UNSET) if formulas or job.learner is not UNSET else UNSET
 
-    def first(self, numbers: Numbers) -> str:
+    def primary_name(self, evaluation: Metrics) -> str:
         """Return the name of the most important metric; of a job that names none, the accuracy if these numbers have it, else the loss."""
-        return next(iter(self.named), "accuracy" if "accuracy" in numbers else EVALUATION_LOSS)
+        return next(iter(self.formulas), "accuracy" if "accuracy" in evaluation else EVALUATION_LOSS)
 
-    def recorded(self, numbers: Numbers) -> Numbers:
+    def for_round_record(self, evaluation: Metrics) -> Metrics:
         """Return the numbers of `evaluation_sums.rated_numbers` for the record of the round: metrics in place of the counts of classes."""
-        values, counts = self.values(numbers), counts_of(numbers)
-        named = {name: compute(formula, values) if formula else values.get(name) for name, formula in self.named.items()}
-        returned = sorted({name for name in (*numbers, *counts) if "/" not in name} - (RESERVED - {EVALUATION_LOSS}))
-        others = (name for name in ("accuracy", "macro_f1", *returned) if name in values and name not in named)
-        metrics = {name: value for name, value in named.items() if value is not None}
-        metrics |= {name: values[name] for name in islice(dict.fromkeys(others), MOST_PER_CALL + 2)}
-        return metrics | {name: value for name, value in numbers.items() if "/" in name and not name.startswith(COUNT)}
+        values, counts = self.formula_inputs(evaluation), extract_counts(evaluation)
+        configured_values = {name: evaluate_formula(formula, values) if formula else values.get(name) for name, formula in self.formulas.items()}
+        returned_names = sorted({name for name in (*evaluation, *counts) if "/" not in name} - (RESERVED - {EVALUATION_LOSS}))
+        other_names = (name for name in ("accuracy", "macro_f1", *returned_names) if name in values and name not in configured_values)
+        metrics = {name: value for name, value in configured_values.items() if value is not None}
+        metrics |= {name: values[name] for name in islice(dict.fromkeys(other_names), MAX_METRICS_PER_CALL + 2)}
+        return metrics | {name: value for name, value in evaluation.items() if "/" in name and not name.startswith(COUNT_PREFIX)}
 
-    def values(self, numbers: Numbers) -> Numbers:
+    def formula_inputs(self, evaluation: Metrics) -> Metrics:
         """Return all that a metric or a formula can name. A metric that was returned wins over a derived one of the same name."""
-        counts = counts_of(numbers)
-        returned = {name: value for name, value in (*numbers.items(), *counts.items()) if "/" not in name}
-        if EVALUATION_LOSS in returned:
-            returned["loss"] = returned[EVALUATION_LOSS]
-        return self._of_classes(class_totals(counts)) | returned
+        counts = extract_counts(evaluation)
+        returned_values = {name: value for name, value in (*evaluation.items(), *counts.items()) if "/" not in name}
+        if EVALUATION_LOSS in returned_values:
+            returned_values["loss"] = returned_values[EVALUATION_LOSS]
+        return self._derive_class_metrics(class_totals(counts)) | returned_values
 
-    def _of_classes(self, totals: dict[int, ClassTotals]) -> Numbers:
-        """Derive `accuracy`, `macro_f1` and those names of OF_CLASS that the job reads. As in scikit-learn, the macro average is over the
+    def _derive_class_metrics(self, totals: dict[int, ClassTotals]) -> Metrics:
+        """Derive `accuracy`, `macro_f1` and those names of PER_CLASS_METRIC that the job reads. As in scikit-learn, the macro average is over the
         classes that occur as a label or a prediction."""
-        if not (rows := math.fsum(each.labels for each in totals.values())):
+        if not (rows := math.fsum(class_total.labels for class_total in totals.values())):
             return {}
-        derived = {
-            "accuracy": math.fsum(each.hits for each in totals.values()) / rows,
-            "macro_f1": math.fsum(each.f1 for each in totals.values()) / len(totals),
+        derived_metrics = {
+            "accuracy": math.fsum(class_total.hits for class_total in totals.values()) / rows,
+            "macro_f1": math.fsum(class_total.f1 for class_total in totals.values()) / len(totals),
         }
-        for name, formula in self.named.items():
-            for found in map(OF_CLASS.fullmatch, names_in(formula) if formula else [name]):
-                if found and (value := getattr(totals.get(int(found[2]), ClassTotals()), found[1])) is not None:
-                    derived[found[0]] = value
-        return derived
+        for name, formula in self.formulas.items():
+            for name_match in map(PER_CLASS_METRIC.fullmatch, formula_variables(formula) if formula else [name]):
+                if name_match and (value := getattr(totals.get(int(name_match[2]), ClassTotals()), name_match[1])) is not None:
+                    derived_metrics[name_match[0]] = value
+        return derived_metrics

@@ -13,19 +13,20 @@ from typing import Any, Final, Literal, TypeAlias
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
+from fog_common.compat.deprecation import keep_old_names
 from fog_common.errors import OpError
 from fog_common.runtime.machine import Machine, Peer, RoundRecord
 from fog_learning.core.anomaly_scores import MEAN_SCORE, THRESHOLD
-from fog_learning.core.class_counts import TRAIN
-from fog_learning.core.costs.demands import Demands
-from fog_learning.core.costs.traffic import Count
-from fog_learning.core.job_metrics import EVALUATION_LOSS, JobMetrics, named_metrics
+from fog_learning.core.class_counts import TRAIN_PREFIX
+from fog_learning.core.costs.demands import Requirements
+from fog_learning.core.costs.traffic import TrafficEstimate
+from fog_learning.core.job_metrics import EVALUATION_LOSS, JobMetrics, configured_metrics
 from fog_learning.core.op import Op
-from fog_learning.core.op_table import GRANT
-from fog_learning.core.round_log import Ledger
-from fog_learning.job.ineffective_keys import Idle
+from fog_learning.core.op_table import GRANT_OP
+from fog_learning.core.round_log import RoundLog
+from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import JobFile
-from fog_learning.models import ModelSpec, Shape, is_own, needs_node
+from fog_learning.models import ModelSpec, Shape, is_custom_model, needs_torch_to_export
 
 AUTO: Final = "auto"
 """Value of a key of the `method` section that placement chooses."""
@@ -36,11 +37,11 @@ Section = Literal["data", "train", "participation", "rounds", "stragglers", "agg
 """A section of the job file that only some methods read."""
 AnyPlan: TypeAlias = Any
 """An instance of `Method.plan`. A method's functions only ever get their own type of plan, and may say so in their signatures."""
-OwnKind = Literal["none", "held", "derived"]
-"""Whether each slot ends with a model of its own (Machine.own_model). held: its task has it; derived: its task makes it of the job's result."""
+PersonalisationKind = Literal["none", "held", "derived"]
+"""Whether each slot ends with a model of its own (Machine.personalised_model). held: its task has it; derived: its task makes it of the job's result."""
 
 
-class Headline(Struct, frozen=True):
+class PrimaryMetric(Struct, frozen=True):
     """A number of the rounds that people follow in status, watch, top, plot, the exporter and the demo."""
 
     name: str
@@ -56,17 +57,21 @@ class Headline(Struct, frozen=True):
     """A gauge of `fog_common.telemetry.metrics`, by job, that has the number too; '' = `fog_job_headline` alone has it."""
 
 
-ACCURACY: Final = Headline("accuracy", "accuracy on held-out data", most=1.0, metric="fog_job_accuracy")
-RMSE: Final = Headline("rmse", "rmse (root mean squared error) on held-out data", better="less")
-R2: Final = Headline("r2", "r2 (share of the variance that is explained) on held-out data", most=1.0)
-SCORE: Final = Headline(MEAN_SCORE, "mean anomaly score on held-out data", better="less")
-ALARM: Final = Headline(THRESHOLD, "score above which an example is an anomaly", better="less")
-LOSS: Final = Headline("loss", "training loss", better="less", metric="fog_job_loss")
-RATING: Final = Headline("rating", "metrics of the job's loss on held-out data")
-"""Stands in `Method.headline` for the numbers of BY_LOSS; see `Method.headline_of`."""
-BY_LOSS: Final[dict[str, tuple[Headline, ...]]] = {"cross_entropy": (ACCURACY,), "mse": (RMSE, R2), "reconstruction": (SCORE, ALARM)}
+ACCURACY: Final = PrimaryMetric("accuracy", "accuracy on held-out data", most=1.0, metric="fog_job_accuracy")
+RMSE: Final = PrimaryMetric("rmse", "rmse (root mean squared error) on held-out data", better="less")
+R2: Final = PrimaryMetric("r2", "r2 (share of the variance that is explained) on held-out data", most=1.0)
+ANOMALY_SCORE: Final = PrimaryMetric(MEAN_SCORE, "mean anomaly score on held-out data", better="less")
+ANOMALY_THRESHOLD: Final = PrimaryMetric(THRESHOLD, "score above which an example is an anomaly", better="less")
+LOSS: Final = PrimaryMetric("loss", "training loss", better="less", metric="fog_job_loss")
+EVALUATION_METRICS: Final = PrimaryMetric("rating", "metrics of the job's loss on held-out data")
+"""Stands in `Method.headline` for the numbers of METRICS_BY_LOSS; see `Method.headline_of`."""
+METRICS_BY_LOSS: Final[dict[str, tuple[PrimaryMetric, ...]]] = {
+    "cross_entropy": (ACCURACY,),
+    "mse": (RMSE, R2),
+    "reconstruction": (ANOMALY_SCORE, ANOMALY_THRESHOLD),
+}
 """The job's key `loss` -> the metrics that a rating gives with it, the most important first."""
-HELD_OUT_LOSS: Final = Headline(EVALUATION_LOSS, "evaluation loss", better="less")
+HELD_OUT_LOSS: Final = PrimaryMetric(EVALUATION_LOSS, "evaluation loss", better="less")
 
 
 class Role(Struct, frozen=True):
@@ -104,28 +109,28 @@ class Role(Struct, frozen=True):
     """In place of `copies` for a large model (fog_learning.core.costs.large_models)."""
 
 
-def evaluated_by(job: JobFile) -> tuple[Headline, ...]:
+def evaluation_metrics_of(job: JobFile) -> tuple[PrimaryMetric, ...]:
     """Return the metrics that the job names, or else those of its loss. Of a Learner whose job names none, those that it may return."""
-    figures = []
-    for name, metric in named_metrics(job).items():
+    primary_metrics = []
+    for name, metric in configured_metrics(job).items():
         if name == "loss":
-            figure = HELD_OUT_LOSS
-        elif name == f"{TRAIN}loss":
-            figure = LOSS
-        elif name.startswith(TRAIN):
-            figure = Headline(name, f"{name} on training data")
+            primary_metric = HELD_OUT_LOSS
+        elif name == f"{TRAIN_PREFIX}loss":
+            primary_metric = LOSS
+        elif name.startswith(TRAIN_PREFIX):
+            primary_metric = PrimaryMetric(name, f"{name} on training data")
         else:
             gauge = ACCURACY.metric if name == ACCURACY.name else ""
-            figure = Headline(name, f"{name} on held-out data", most=1.0 if job.learner is UNSET else None, metric=gauge)
-        figures.append(replace(figure, better="more" if metric.goal == "max" else "less"))
-    return tuple(figures) or (BY_LOSS[job.loss] if job.learner is UNSET else (replace(ACCURACY, most=None), HELD_OUT_LOSS))
+            primary_metric = PrimaryMetric(name, f"{name} on held-out data", most=1.0 if job.learner is UNSET else None, metric=gauge)
+        primary_metrics.append(replace(primary_metric, better="more" if metric.goal == "max" else "less"))
+    return tuple(primary_metrics) or (METRICS_BY_LOSS[job.loss] if job.learner is UNSET else (replace(ACCURACY, most=None), HELD_OUT_LOSS))
 
 
-def ledger_of(job: JobFile) -> Ledger:
+def round_log_of(job: JobFile) -> RoundLog:
     """The ledger of a root whose job has the sections `train` and `evaluation`."""
-    first = evaluated_by(job)[0]
-    judge = first.name if job.evaluation.keep_best else ""
-    return Ledger(job.train.rounds, job.evaluation, judge=judge, more=first.better == "more", metrics=JobMetrics.of(job))
+    primary_metric = evaluation_metrics_of(job)[0]
+    best_metric_name = primary_metric.name if job.evaluation.keep_best else ""
+    return RoundLog(job.train.rounds, job.evaluation, judge=best_metric_name, more=primary_metric.better == "more", metrics=JobMetrics.from_job(job))
 
 
 class Segments(Struct, frozen=True):
@@ -135,13 +140,13 @@ class Segments(Struct, frozen=True):
     """Key of the `method` section that names the cut, with dots for a key inside another; `auto`: placement chooses."""
     cut: Callable[[AnyPlan, tuple[str, ...]], tuple[int, ...]]
     """(plan, names of the model's blocks) -> the first block of each segment after the first. ConfigError for an impossible cut."""
-    joining: Callable[[JobFile, AnyPlan, ModelSpec, int], tuple[float, float]] = lambda job, plan, spec, slots: (0.0, 0.0)
+    extra_flops: Callable[[JobFile, AnyPlan, ModelSpec, int], tuple[float, float]] = lambda job, plan, spec, slots: (0.0, 0.0)
     """(job, plan, model, slots) -> FLOPs of one example's forward pass beyond those of the job's model: (of a slot's blocks, in the mean of the
     slots; of the second segment, which joins their features)."""
     shapes: Callable[[JobFile, AnyPlan, ModelSpec], Mapping[str, Shape]] = lambda job, plan, spec: spec.parameter_shapes()
     """(job, plan, model) -> shapes of the parameters of all segments together; none if only placement or the nodes know them."""
 
-    def is_open(self, job: JobFile) -> bool:
+    def is_cut_automatic(self, job: JobFile) -> bool:
         """Whether the job leaves the cut to placement."""
         value: Any = job.method
         for key in self.key.split("."):
@@ -153,25 +158,25 @@ class Segments(Struct, frozen=True):
         if not spec.blocks:
             return ()
         bounds = (0, *self.cut(plan, spec.block_names), len(spec.blocks))
-        each = [block.flops for block in spec.facts()]
-        front, second, *others = (float(sum(each[first:end])) for first, end in pairwise(bounds))
-        own, joins = self.joining(job, plan, spec, slots)
-        return (front + own, second + joins, *others)
+        block_flops = [block.flops for block in spec.facts()]
+        front, second, *later_segments = (float(sum(block_flops[first:end])) for first, end in pairwise(bounds))
+        branch_flops, junction_flops = self.extra_flops(job, plan, spec, slots)
+        return (front + branch_flops, second + junction_flops, *later_segments)
 
 
 class ModelFacts(Struct, frozen=True):
     """Facts of a job's model that a node learns by building it."""
 
     name: str
-    weighted: tuple[str, ...]
+    weighted_blocks: tuple[str, ...]
     """Blocks that have weights, in the model's order."""
     blocks: tuple[str, ...] = ()
     """All blocks in the order of the forward pass; () unless the method cuts the model."""
 
-    def misnamed(self, key: str, names: Sequence[str]) -> list[str]:
+    def unknown_block_errors(self, key: str, names: Sequence[str]) -> list[str]:
         """A sentence if a key of the `method` section names blocks that the model does not have."""
-        unknown = sorted(set(names) - set(self.weighted))
-        return [f"method.{key} names {', '.join(unknown)}; model {self.name} has {', '.join(self.weighted)}"] if unknown else []
+        unknown = sorted(set(names) - set(self.weighted_blocks))
+        return [f"method.{key} names {', '.join(unknown)}; model {self.name} has {', '.join(self.weighted_blocks)}"] if unknown else []
 
 
 def no_rounds(job: JobFile, plan: Struct) -> int:
@@ -204,7 +209,7 @@ class Method(Struct, frozen=True):
     """(job, plan) -> the exact number of slots, which the reader writes into `nodes.count`; None: as the section `nodes` says."""
     rows: tuple[Literal["arrive", "shared", "public"], ...] = ()
     """Keys of the section `data` by which rows move or are public, as far as it heeds them; the reader refuses the others."""
-    headline: tuple[Headline, ...] = ()
+    headline: tuple[PrimaryMetric, ...] = ()
     """Numbers by which its rounds are judged, the most important first; RATING for the metrics of the job's loss."""
     pairs: str = ""
     """Title of the heat map of `RoundRecord.pairs`, e.g. 'nodes that are alike'; '': its rounds tell none."""
@@ -214,9 +219,9 @@ class Method(Struct, frozen=True):
     """(model, plan) -> sentences for a person about a model that this method cannot train. ConfigError counts as one. Pure."""
     shared: Callable[[AnyPlan], Sequence[str]] = lambda plan: ()
     """plan -> the model's blocks that the job's result has, as `shared_blocks` reads them; () = all."""
-    demands: Callable[[JobFile, AnyPlan, ModelSpec, int, int], tuple[Demands, ...]] | None = None
+    demands: Callable[[JobFile, AnyPlan, ModelSpec, int, int], tuple[Requirements, ...]] | None = None
     """(job, plan, model, data tasks, test examples) -> ways to run the job, of which placement chooses. None: tasks are placed by tier and memory."""
-    traffic: Callable[[JobFile, AnyPlan, ModelSpec, Sequence[RoundRecord], int | None], Count | None] | None = None
+    traffic: Callable[[JobFile, AnyPlan, ModelSpec, Sequence[RoundRecord], int | None], TrafficEstimate | None] | None = None
     """(job, plan, model, closed rounds, bytes of a stored value or None) -> bytes of these rounds by formula; None if a fact is missing."""
     segments: Segments | None = None
     """None: every task computes the whole model."""
@@ -224,7 +229,7 @@ class Method(Struct, frozen=True):
     """(job, plan) -> number of rounds of the job."""
     gives_model: bool = True
     """The job's result is a model whose tensors the workers know: one with others is refused. False: it is what the method says."""
-    own: Callable[[AnyPlan], OwnKind] = lambda plan: "none"
+    own: Callable[[AnyPlan], PersonalisationKind] = lambda plan: "none"
     """plan -> whether the nodes' own models go with the result. The root must be a free role that talks to the one slot role. That role
     should not be `stateful`, or the copies of its Saves take models to other nodes that are to stay."""
     own_to: Literal["result", "nodes"] = "result"
@@ -239,7 +244,7 @@ class Method(Struct, frozen=True):
     rates_at_slots: bool = False
     """There is no common model: with `evaluation.where: central` each task with data rates its own on the test part, and the root needs no rows."""
     side_heads: bool = False
-    """Its ops train the whole model on one node by `Loss.of_batch`, so that side heads (`model.exits`) learn with it."""
+    """Its ops train the whole model on one node by `Loss.batch_loss`, so that side heads (`model.exits`) learn with it."""
     summed: str = ""
     """The op whose output `weights`, made from its input `weights`, is an update of which only the root needs the weighted mean; '': there is none.
     A simulated cell can add such updates over the air."""
@@ -254,7 +259,7 @@ class Method(Struct, frozen=True):
     """job -> the descriptor that holds in place of this one, with other roles, messages or ops, and the same name and plan; None: this one."""
     learners: bool = False
     """It reaches model and rows only through the ops `init`, `train`, `evaluate` and `evaluate_local`, so a job may bring a `learner`."""
-    idle: Callable[[JobFile, AnyPlan], Iterable[Idle]] = lambda job, plan: ()
+    idle: Callable[[JobFile, AnyPlan], Iterable[IneffectiveKeys]] = lambda job, plan: ()
     """(job, plan) -> keys that have no effect in this job, which `check` has passed. A file that has one runs with a warning. Pure."""
     autoencoders: bool = False
     """It trains with `loss: reconstruction`: by the ops for whole models, to one model, whose evaluations pass its Ledger."""
@@ -275,34 +280,46 @@ class Method(Struct, frozen=True):
     @property
     def rates_model(self) -> bool:
         """Whether its rounds are judged by the evaluation of a model."""
-        return RATING in self.headline
+        return EVALUATION_METRICS in self.headline
 
     @property
     def asks_link(self) -> bool:
         """Whether its root heeds `participation.grants`."""
-        return "participation" in self.sections and any(row.name == GRANT for row in self.ops)
+        return "participation" in self.sections and any(op.name == GRANT_OP for op in self.ops)
 
-    def judged_by(self, *losses: str) -> tuple[Headline, ...]:
+    def judged_by(self, *losses: str) -> tuple[PrimaryMetric, ...]:
         """The headline of jobs with one of these losses; without any: of all jobs."""
-        rated = [metric for loss in losses or BY_LOSS if self.autoencoders or loss != "reconstruction" for metric in BY_LOSS[loss]]
-        return tuple(dict.fromkeys(figure for each in self.headline for figure in (rated if each == RATING else [each])))
+        loss_metrics = [
+            metric for loss in losses or METRICS_BY_LOSS if self.autoencoders or loss != "reconstruction" for metric in METRICS_BY_LOSS[loss]
+        ]
+        return tuple(
+            dict.fromkeys(
+                primary_metric
+                for declared_metric in self.headline
+                for primary_metric in (loss_metrics if declared_metric == EVALUATION_METRICS else [declared_metric])
+            )
+        )
 
-    def headline_of(self, job: JobFile) -> tuple[Headline, ...]:
+    def headline_of(self, job: JobFile) -> tuple[PrimaryMetric, ...]:
         """Return the headline of one job, with the metrics that it names."""
-        figures: dict[str, Headline] = {}
-        for each in self.headline:
-            for figure in evaluated_by(job) if each == RATING else [each]:
-                figures.setdefault(figure.name, figure)
-        return tuple(figure for figure in figures.values() if not (job.privacy.dp and (figure.name == LOSS.name or figure.name.startswith(TRAIN))))
+        primary_metrics: dict[str, PrimaryMetric] = {}
+        for declared_metric in self.headline:
+            for primary_metric in evaluation_metrics_of(job) if declared_metric == EVALUATION_METRICS else [declared_metric]:
+                primary_metrics.setdefault(primary_metric.name, primary_metric)
+        return tuple(
+            primary_metric
+            for primary_metric in primary_metrics.values()
+            if not (job.privacy.dp and (primary_metric.name == LOSS.name or primary_metric.name.startswith(TRAIN_PREFIX)))
+        )
 
     def light_roles(self, job: JobFile) -> list[str]:
         """Roles whose tasks need no torch in this job. Of a user's own module they know only what the file of `model.weights` says."""
         if job.learner is not UNSET:  # a Learner runs in a process of its own, whose preflight names what it lacks
             return [role.name for role in self.roles]
-        if (is_own(job.model) and not job.model.get("weights")) or needs_node((job.model.get("card") or {}).get("model", {})):
+        if (is_custom_model(job.model) and not job.model.get("weights")) or needs_torch_to_export((job.model.get("card") or {}).get("model", {})):
             return []
-        rates = "evaluation" in self.sections and job.evaluation.at_root and not self.rates_at_slots
-        return [role.name for role in self.roles if role.light and not (rates and role.name == self.root)]
+        root_evaluates = "evaluation" in self.sections and job.evaluation.at_root and not self.rates_at_slots
+        return [role.name for role in self.roles if role.light and not (root_evaluates and role.name == self.root)]
 
     def learner_roles(self, job: JobFile) -> list[str]:
         """Roles whose tasks run the job's Learner, so that their nodes need its code, packages and data."""
@@ -318,7 +335,7 @@ class Method(Struct, frozen=True):
 
         A built-in method calls this in place of setting them, and names in `refuses` what it cannot have although its ops would allow it.
         """
-        ops = {row.name for row in self.ops}
+        ops = {op.name for op in self.ops}
         trains_whole_model = self.rates_model and self.gives_model and self.segments is None
         has_one_model = trains_whole_model and self.own(self.plan()) == "none"
         return replace(
@@ -336,7 +353,10 @@ class Method(Struct, frozen=True):
 
     def op(self, name: str) -> Op:
         """OpError for an op that the method does not name."""
-        for row in self.ops:
-            if row.name == name:
-                return row
-        raise OpError(f"method {self.name} names no op {name!r}, only {', '.join(row.name for row in self.ops)}")
+        for op in self.ops:
+            if op.name == name:
+                return op
+        raise OpError(f"method {self.name} names no op {name!r}, only {', '.join(op.name for op in self.ops)}")
+
+
+keep_old_names(__name__)

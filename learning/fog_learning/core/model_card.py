@@ -17,42 +17,44 @@ from msgspec.structs import replace
 
 from fog_common.compat.formats import FORMAT, check_format
 from fog_common.errors import ConfigError, Refused, WireError
-from fog_common.sealing.vocabulary import with_words
+from fog_common.sealing.vocabulary import with_vocabulary
 from fog_common.wire import tensors
-from fog_common.wire.api.jobs import CARD, FORMAT_KEY, ModelCard, Version1Data
-from fog_common.wire.control.personalised_models import overlaid
+from fog_common.wire.api.jobs import FORMAT_KEY, MODEL_CARD_KEY, ModelCard, Version1Data
+from fog_common.wire.control.personalised_models import overlay_tensors
 from fog_common.wire.data.inputs import Inputs, Scale
 from fog_common.wire.data.media import TextInput
 from fog_common.wire.tensors import layout
 from fog_learning.core import model_card_v1
 from fog_learning.core.registry import method_of, plan_of
-from fog_learning.data.scaling import AS_STORED
-from fog_learning.data.tables.columns import model_for
+from fog_learning.data.scaling import IDENTITY_SCALE
+from fog_learning.data.tables.columns import with_encoded_input_shape
 from fog_learning.job.blocks import shared_blocks
-from fog_learning.job.flower import strategy_text
+from fog_learning.job.flower import describe_strategy
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.sections import JobFile
 from fog_learning.job.views import View
 from fog_learning.models import resolve_model
 from fog_learning.models.layers import Shape
-from fog_learning.models.pretrained.specs import whole_spec
-from fog_learning.models.sources import JointSpec, Outline, branch, check_ours
+from fog_learning.models.pretrained.specs import full_network_spec
+from fog_learning.models.sources import JointSpec, OutlineFunction, branch_spec, check_no_side_heads
 from fog_learning.models.spec import ModelSpec
 
 
 def shared_layout(job: JobFile, tensors: Mapping[str, tuple[str, Iterable[int]]]) -> str:
     """Layout of the blocks that the job's result has. tensors: name -> (type, shape) of the whole model."""
     method, plan = plan_of(job)
-    shared = shared_blocks(method.shared(plan), tensors)
-    return layout((name, *form) for name, form in tensors.items() if name.split(".")[0] in shared)
+    shared_block_names = shared_blocks(method.shared(plan), tensors)
+    return layout((name, *dtype_and_shape) for name, dtype_and_shape in tensors.items() if name.split(".")[0] in shared_block_names)
 
 
-ON_NODES: Final = (
+MODELS_ON_NODES_HINT: Final = (
     "if the models stayed on the nodes, as they do with fedavg unless the job sets `own_models: {to: result}`, "
     "each is the file models/JOB.safetensors in its agent's state folder"
 )
-OWN_HINT: Final = f"take JOB.nodes/NODE.safetensors of `fogctl job result` (--node NODE); {ON_NODES}; `fogctl model push` puts one into the registry"
-LARGEST_OFFSET: Final = 32.0
+PERSONALISED_MODEL_HINT: Final = (
+    f"take JOB.nodes/NODE.safetensors of `fogctl job result` (--node NODE); {MODELS_ON_NODES_HINT}; `fogctl model push` puts one into the registry"
+)
+MAX_FLOAT32_OFFSET: Final = 32.0
 """In deviations. Here float32 rounds a raw value by up to 2e-6 deviations, which a model may amplify 50 times before its answer is off by 1e-4."""
 
 
@@ -68,19 +70,26 @@ def job_card(name: str, job: JobFile, outputs: int | None, inputs: Inputs | None
         card = ModelCard(
             job=name, model={}, inputs=inputs or Inputs(()), scale="none", loss="", learner=section, base_digest=base_digest, seed=job.seed
         )
-        return replace(card, strategy=strategy_text(job)) if job.learner.flower else card
+        return replace(card, strategy=describe_strategy(job)) if job.learner.flower else card
     if "registry" not in job.model and not method_of(job).reads_data:
-        plain = Inputs(tuple(job.model["input_shape"]), AS_STORED.shift, AS_STORED.divide)
-        return ModelCard(job=name, model=job.model, outputs=job.model["classes"], inputs=plain, scale="none")
-    measured = job.data.scale in ("shared", "per_node")
-    if inputs is None and outputs is not None and measured and "registry" not in job.model and job.loss == "cross_entropy" and not job.data.views:
+        unscaled_inputs = Inputs(tuple(job.model["input_shape"]), IDENTITY_SCALE.shift, IDENTITY_SCALE.divide)
+        return ModelCard(job=name, model=job.model, outputs=job.model["classes"], inputs=unscaled_inputs, scale="none")
+    is_scale_measured = job.data.scale in ("shared", "per_node")
+    if (
+        inputs is None
+        and outputs is not None
+        and is_scale_measured
+        and "registry" not in job.model
+        and job.loss == "cross_entropy"
+        and not job.data.views
+    ):
         return model_card_v1.job_card(name, job.model, outputs, Version1Data(job.data.name, job.data.local, classes))
     method, plan = plan_of(job)
     return ModelCard(
         job=name,
-        model=model_for(job.model, inputs),
+        model=with_encoded_input_shape(job.model, inputs),
         outputs=outputs,
-        inputs=inputs and job.data.view(job.data.plain).inputs(inputs),
+        inputs=inputs and job.data.view(job.data.default_view_slot).inputs(inputs),
         scale=job.data.scale if isinstance(job.data.scale, str) else "given",
         label=job.data.label,
         loss=job.loss,
@@ -93,7 +102,7 @@ def short_digest(base: str) -> str:
     return base and str(blake3(base.encode()).hexdigest()[:16])
 
 
-def check_base(path: str, card: ModelCard, base: str) -> None:
+def check_base_digest(path: str, card: ModelCard, base: str) -> None:
     """Raise ConfigError unless a Learner whose `base_digest` gives `base` has the frozen weights with which a result was trained."""
     if card.base_digest and card.base_digest != short_digest(base):
         raise ConfigError(
@@ -102,28 +111,30 @@ def check_base(path: str, card: ModelCard, base: str) -> None:
         )
 
 
-def own_file(card: ModelCard, node: str, model: dict[str, Any], own: tensors.Buffer, shared: tensors.Buffer | None) -> bytes:
+def pack_personalised_model(
+    card: ModelCard, node: str, model: dict[str, Any], personalised_weights: tensors.Buffer, shared_weights: tensors.Buffer | None
+) -> bytes:
     """The file of a node's whole model, with that node's scale. card: of the job; model: the node's section. WireError without tensors."""
-    scale, card = card.scales.get(node), replace(card, model=model_for(model, card.inputs), owner=node, scales={})
+    scale, card = card.scales.get(node), replace(card, model=with_encoded_input_shape(model, card.inputs), owner=node, scales={})
     if card.scale == "per_node" and card.inputs is not None and scale is not None:
         card = replace(card, scale="given", inputs=replace(card.inputs, shift=scale.shift, divide=scale.divide))
-    return bytes(tensors.pack(overlaid(own, shared), result_metadata(card)))
+    return bytes(tensors.pack(overlay_tensors(personalised_weights, shared_weights), result_metadata(card)))
 
 
 def result_metadata(card: ModelCard) -> dict[str, str]:
     """Return the metadata with which a result is written."""
-    return {CARD: msgspec.json.encode(card).decode(), FORMAT_KEY: str(FORMAT)}
+    return {MODEL_CARD_KEY: msgspec.json.encode(card).decode(), FORMAT_KEY: str(FORMAT)}
 
 
-def own_path(result: Path, node: str) -> Path:
+def personalised_model_path(result: Path, node: str) -> Path:
     """The file of a node's own model beside JOB.safetensors."""
     return result.with_suffix(".nodes") / f"{node}.safetensors"
 
 
-def check_mark(path: str, metadata: Mapping[str, str]) -> None:
+def check_format_version(path: str, metadata: Mapping[str, str]) -> None:
     """Raise FormatError if the metadata of a result names an unknown format version."""
-    if (mark := metadata.get(FORMAT_KEY)) is not None:
-        check_format(path, int(mark) if mark.isdecimal() and len(mark) < 10 else mark)
+    if (format_version := metadata.get(FORMAT_KEY)) is not None:
+        check_format(path, int(format_version) if format_version.isdecimal() and len(format_version) < 10 else format_version)
 
 
 def stored_card(path: str, content: tensors.Buffer, card: ModelCard | None = None) -> ModelCard | None:
@@ -135,9 +146,9 @@ def stored_card(path: str, content: tensors.Buffer, card: ModelCard | None = Non
     """
     try:
         metadata = tensors.metadata(content)
-        check_mark(path, metadata)
+        check_format_version(path, metadata)
         tensors.unpack(content)
-        return msgspec.json.decode(metadata[CARD], type=ModelCard) if card is None and CARD in metadata else card
+        return msgspec.json.decode(metadata[MODEL_CARD_KEY], type=ModelCard) if card is None and MODEL_CARD_KEY in metadata else card
     except (msgspec.MsgspecError, RecursionError, UnicodeError) as error:
         raise ConfigError(f"{path}: the description of its model is damaged: {error}; fetch the result again") from None
     except WireError:
@@ -146,11 +157,11 @@ def stored_card(path: str, content: tensors.Buffer, card: ModelCard | None = Non
 
 def read_card(path: str, content: tensors.Buffer, card: ModelCard | None = None) -> tuple[ModelCard, Inputs]:
     """The card of a result, and its inputs. Arguments and errors as of `stored_card`; ConfigError also if either was never stored."""
-    card = stored_card(path, content, card) or model_card_v1.weights_card("", tensor_shapes(content))
+    card = stored_card(path, content, card) or model_card_v1.infer_card_from_shapes("", tensor_shapes(content))
     if card is None:
-        raise no_model(path)
+        raise missing_model_error(path)
     if card.inputs is None:
-        raise no_scale(path, card)
+        raise missing_scale_error(path, card)
     return card, card.inputs
 
 
@@ -159,7 +170,7 @@ def tensor_shapes(content: tensors.Buffer) -> dict[str, Shape]:
     return {tensor.name: tensor.shape for tensor in tensors.unpack(content)}
 
 
-def no_model(path: str) -> ConfigError:
+def missing_model_error(path: str) -> ConfigError:
     """Make the error for bare weights that are no whole model of the zoo."""
     return ConfigError(
         f"{path} does not describe its model, and its tensors are not all those of a built-in one. If it is a result of format version 1, give "
@@ -167,14 +178,14 @@ def no_model(path: str) -> ConfigError:
     )
 
 
-def no_scale(path: str, card: ModelCard) -> ConfigError:
+def missing_scale_error(path: str, card: ModelCard) -> ConfigError:
     """Make the error for a result without inputs."""
     data = card.version1 or Version1Data()
     files = f"one node's files of {data.name}, since each had its own scale" if data.local else f"the files of data set {data.name}"
-    how = f"PATH ({files})" if data.name else "NAME (digits, mnist …), --trained-on NAME=PATH (the job's data.name and its files)"
+    trained_on_hint = f"PATH ({files})" if data.name else "NAME (digits, mnist …), --trained-on NAME=PATH (the job's data.name and its files)"
     return ConfigError(
         f"{path}: the scale of its inputs was never stored (format version 1). Give it to `fogctl predict` or `fogctl model push`: "
-        f"--trained-on {how} or --scale '{{shift: [..], divide: [..]}}'; in Python trained_on= or scale="
+        f"--trained-on {trained_on_hint} or --scale '{{shift: [..], divide: [..]}}'; in Python trained_on= or scale="
     )
 
 
@@ -185,35 +196,35 @@ def served_model(card: ModelCard, inputs: Inputs) -> tuple[ModelSpec, Inputs]:
         partial_view = inputs.image and inputs.image.shape != inputs.shape  # it has some of the channels only
         return spec, replace(inputs, image=msgspec.UNSET) if partial_view else inputs
     text = msgspec.UNSET if section.pinned.image else TextInput(section.max_tokens, inputs.text.column if inputs.text else "")
-    return whole_spec(section, spec.classes), replace(inputs, shape=section.raw_shape, image=section.pinned.image or msgspec.UNSET, text=text)
+    return full_network_spec(section, spec.classes), replace(inputs, shape=section.raw_shape, image=section.pinned.image or msgspec.UNSET, text=text)
 
 
 def needs_float64(scale: Inputs | Scale) -> bool:
     """Whether raw rows of this scale lie too far from 0 for float32."""
     columns = islice(zip(cycle(scale.shift), cycle(scale.divide)), max(len(scale.shift), len(scale.divide)))
-    return any(abs(shift) / LARGEST_OFFSET > abs(divide) for shift, divide in columns)
+    return any(abs(shift) / MAX_FLOAT32_OFFSET > abs(divisor) for shift, divisor in columns)
 
 
-def without_words(card: ModelCard) -> ModelCard:
+def without_vocabulary(card: ModelCard) -> ModelCard:
     """The card as it may travel unsealed."""
-    return replace(card, inputs=card.inputs and with_words(card.inputs, None))
+    return replace(card, inputs=card.inputs and with_vocabulary(card.inputs, None))
 
 
-def card_for(card: ModelCard, node: str) -> ModelCard:
+def card_for_exporter(card: ModelCard, node: str) -> ModelCard:
     """The card as a node that exports the model gets it: one made-up scale, which needs the same type of input, stands for those of the others.
 
     A model over several sources keeps all scales, since they are a part of its graph. The words are left out, since a job file is not sealed.
     """
-    card = without_words(card)
+    card = without_vocabulary(card)
     if card.sources or not card.scales:
         return card
-    others = Scale((2 * LARGEST_OFFSET if any(map(needs_float64, card.scales.values())) else 0.0,), (1.0,))
-    return replace(card, scales={"": others} | {name: scale for name, scale in card.scales.items() if name == node})
+    placeholder_scale = Scale((2 * MAX_FLOAT32_OFFSET if any(map(needs_float64, card.scales.values())) else 0.0,), (1.0,))
+    return replace(card, scales={"": placeholder_scale} | {name: scale for name, scale in card.scales.items() if name == node})
 
 
 def class_names(card: ModelCard, inputs: Inputs) -> tuple[str, ...]:
     """Names of the classes, in the order of the outputs; () for a regression."""
-    return inputs.classes or tuple(str(number) for number in range(card.outputs or 0 if card.loss == "cross_entropy" else 0))
+    return inputs.classes or tuple(str(class_index) for class_index in range(card.outputs or 0 if card.loss == "cross_entropy" else 0))
 
 
 def anomaly_threshold(path: str, card: ModelCard, spec: ModelSpec) -> float | None:
@@ -229,71 +240,81 @@ def anomaly_threshold(path: str, card: ModelCard, spec: ModelSpec) -> float | No
     return card.threshold.score
 
 
-def joint_spec(path: str, card: ModelCard, sources: Mapping[str, Inputs], weights: Mapping[str, Any], outline: Outline | None = None) -> JointSpec:
+def joint_spec(
+    path: str, card: ModelCard, sources: Mapping[str, Inputs], weights: Mapping[str, Any], outline: OutlineFunction | None = None
+) -> JointSpec:
     """The model over several sources. Blocks whose tensors have their usual names are shared. ConfigError unless the weights fit.
 
     A custom module needs `outline`, and the caller checks its weights.
     """
     model = {key: value for key, value in card.model.items() if key != "input_shape"}
-    plain = next((name for name, source in card.sources.items() if not (source.data or source.model)), "")
-    if not plain:
+    default_source = next((name for name, source in card.sources.items() if not (source.data or source.model)), "")
+    if not default_source:
         raise ConfigError(f"{path}: each of its sources has a separate model, so the shared blocks are unknown")
-    whole = resolve_model(model, sources[plain].shape, card.outputs)
-    check_ours(whole)
-    if whole.factory:
+    full_spec = resolve_model(model, sources[default_source].shape, card.outputs)
+    check_no_side_heads(full_spec)
+    if full_spec.factory:
         if outline is None:
-            raise Refused(f"model {whole.factory} is a custom module, which only a node with torch can export")
-        whole = outline(whole)
-    there = {name.partition(".")[0] for name in weights}
-    first = max(1, next((at for at, block in enumerate(whole.block_names) if any(name.startswith(f"{block}.") for name in weights)), 0))
-    branches = (branch(View(model=source.model), model, whole, sources[name].shape, first) for name, source in card.sources.items())
-    spec = JointSpec(tuple(branches), whole, first, junction="junction" in there)
-    if whole.factory and outline is not None:
-        return spec.outlined(outline)
-    check_shapes(path, whole, spec.parameter_shapes(), weights)
+            raise Refused(f"model {full_spec.factory} is a custom module, which only a node with torch can export")
+        full_spec = outline(full_spec)
+    stored_blocks = {name.partition(".")[0] for name in weights}
+    first_shared_block = max(
+        1, next((index for index, block in enumerate(full_spec.block_names) if any(name.startswith(f"{block}.") for name in weights)), 0)
+    )
+    branches = (
+        branch_spec(View(model=source.model), model, full_spec, sources[name].shape, first_shared_block) for name, source in card.sources.items()
+    )
+    spec = JointSpec(tuple(branches), full_spec, first_shared_block, junction="junction" in stored_blocks)
+    if full_spec.factory and outline is not None:
+        return spec.with_branch_outlines(outline)
+    check_shapes(path, full_spec, spec.parameter_shapes(), weights)
     return spec
 
 
-def check_whole(path: str, card: ModelCard, spec: ModelSpec, weights: Mapping[str, Any]) -> None:
+def check_no_missing_blocks(path: str, card: ModelCard, spec: ModelSpec, weights: Mapping[str, Any]) -> None:
     """Raise ConfigError if a result of format version 1 lacks blocks of a model of the zoo."""
-    if card.version1 and not spec.factory and (lacking := sorted({name.split(".")[0] for name in spec.parameter_shapes().keys() - weights.keys()})):
+    if (
+        card.version1
+        and not spec.factory
+        and (missing_blocks := sorted({name.split(".")[0] for name in spec.parameter_shapes().keys() - weights.keys()}))
+    ):
         raise ConfigError(
-            f"{path} lacks blocks of model {spec.name}: {', '.join(lacking)}. With method.layers each node had its own, which a result of "
+            f"{path} lacks blocks of model {spec.name}: {', '.join(missing_blocks)}. With method.layers each node had its own, which a result of "
             "format version 1 does not hold; a new job can begin with the shared blocks (model.weights)"
         )
 
 
 def check_shapes(path: str, spec: ModelSpec, shapes: Mapping[str, Shape], weights: Mapping[str, Any]) -> None:
     """ConfigError unless the file has exactly the tensors of its model."""
-    if lacking := sorted({name.split(".")[0] for name in shapes.keys() - weights.keys()}):
-        raise ConfigError(f"{path} lacks blocks of model {spec.name}: {', '.join(lacking)}; each node has its own; {OWN_HINT}")
-    there = {name: tuple(tensor.shape) for name, tensor in weights.items()}
-    if wrong := next((name for name in sorted(there) if there[name] != shapes.get(name)), None):
+    if missing_blocks := sorted({name.split(".")[0] for name in shapes.keys() - weights.keys()}):
+        raise ConfigError(f"{path} lacks blocks of model {spec.name}: {', '.join(missing_blocks)}; each node has its own; {PERSONALISED_MODEL_HINT}")
+    stored_shapes = {name: tuple(tensor.shape) for name, tensor in weights.items()}
+    if mismatched_tensor := next((name for name in sorted(stored_shapes) if stored_shapes[name] != shapes.get(name)), None):
         raise ConfigError(
-            f"{path}: its weights do not fit model {spec.name} here: {wrong} is {there[wrong]}, the model has {shapes.get(wrong, 'none')}"
+            f"{path}: its weights do not fit model {spec.name} here: {mismatched_tensor} is {stored_shapes[mismatched_tensor]}, the model has {shapes.get(mismatched_tensor, 'none')}"
         )
 
 
 def source_inputs(path: str, card: ModelCard, inputs: Inputs, node: str) -> dict[str, Inputs]:
     """By name: inputs of each source of a model over several. node: whose scale they have; '': each that of its own node."""
-    seen = {}
+    inputs_by_source = {}
     for name, source in card.sources.items():
-        if (own := inputs.of(source.data)) is None:
+        if (dataset_inputs := inputs.for_dataset(source.data)) is None:
             raise ConfigError(f"{path}: its source {name} sees {source.data}, which the file does not describe")
-        view, whole = View(channels=list(source.channels)), node_inputs(path, card, own, node or source.node)
-        if lack := view.misfit(whole.shape):
-            raise ConfigError(f"{path}: its source {name} sees {lack}")
-        seen[name] = view.inputs(whole)
-    return seen
+        view, full_inputs = View(channels=list(source.channels)), node_inputs(path, card, dataset_inputs, node or source.node)
+        if mismatch := view.mismatch_reason(full_inputs.shape):
+            raise ConfigError(f"{path}: its source {name} sees {mismatch}")
+        inputs_by_source[name] = view.inputs(full_inputs)
+    return inputs_by_source
 
 
 def node_inputs(path: str, card: ModelCard, inputs: Inputs, node: str) -> Inputs:
     """With the scale of that node, if each had its own. ConfigError for a node without one, and for a scale that does not fit the rows."""
     if card.scale == "per_node":
         if node not in card.scales:
-            known = ", ".join(card.scales) or "none"
+            known_nodes = ", ".join(card.scales) or "none"
             raise ConfigError(
-                f"each node of {card.job} scaled its data separately (data.scale: per_node): name the node whose scale to use; known: {known}"
+                f"each node of {card.job} scaled its data separately (data.scale: per_node): name the node whose scale to use; known: {known_nodes}"
             )
         inputs = replace(inputs, shift=card.scales[node].shift, divide=card.scales[node].divide)
     if not min(inputs.shape, default=0):
@@ -308,6 +329,6 @@ def node_inputs(path: str, card: ModelCard, inputs: Inputs, node: str) -> Inputs
 def _columns_fit(inputs: Inputs) -> bool:
     if inputs.columns is msgspec.UNSET:
         return len(inputs.features) in (0, 1, inputs.shape[0])
-    named = tuple(column.name for column in inputs.columns) == inputs.features
-    distinct = all(0 < len(set(column.words)) == len(column.words) for column in inputs.columns if column.kind == "word")
-    return named and distinct and inputs.shape == (sum(column.width for column in inputs.columns),)
+    names_match = tuple(column.name for column in inputs.columns) == inputs.features
+    words_are_distinct = all(0 < len(set(column.words)) == len(column.words) for column in inputs.columns if column.kind == "word")
+    return names_match and words_are_distinct and inputs.shape == (sum(column.width for column in inputs.columns),)

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal
 
 from msgspec import Struct
 
+from fog_common.compat.deprecation import keep_old_names
 from fog_common.wire.data.consent import Statistic
 
 Arguments = Mapping[str, float | int | str]
@@ -20,22 +21,22 @@ Arguments = Mapping[str, float | int | str]
 Engine = Literal["plain", "torch", "onnx", "exports"]
 """The library that computes an op, by the name of its backend. plain: numpy alone."""
 
-CONSUME: Final = "consume"
+CONSUME_PARAM: Final = "consume"
 """Number of a Run whose input `weights` is a blob that the task needs no more. The op may empty that value, to free its memory early."""
-FINAL: Final = "final"
+FINAL_PARAM: Final = "final"
 """Number of a Run that evaluates the job's result on a node's rows. Under differential privacy, a part of the budget is kept for it."""
-TOUCH_FLOPS: Final = 8.0
+WEIGHT_PASS_FLOPS: Final = 8.0
 """Per parameter, for an op that passes the weights through memory once."""
 
 
 SORT_FLOPS: Final = 48.0
 """Per value of an update that is sorted among the others: it takes six times as long as adding."""
 
-CODE_FLOPS: Final = 80.0
+CODEC_FLOPS: Final = 80.0
 """Per parameter, for an op that codes a model's change and decodes it again."""
 
 
-class Work(Struct, frozen=True):
+class Workload(Struct, frozen=True):
     """Facts of one job that the FLOPs of its ops depend on."""
 
     forward: float
@@ -58,50 +59,50 @@ class Work(Struct, frozen=True):
         return self.forward * self.batch_size
 
 
-def touch(work: Work, numbers: Arguments) -> float:
+def weight_pass_flops(workload: Workload, params: Arguments) -> float:
     """FLOPs of an op that touches every weight once."""
-    return TOUCH_FLOPS * work.parameters
+    return WEIGHT_PASS_FLOPS * workload.parameters
 
 
-def coding(work: Work, numbers: Arguments) -> float:
-    return CODE_FLOPS * work.parameters
+def codec_flops(workload: Workload, params: Arguments) -> float:
+    return CODEC_FLOPS * workload.parameters
 
 
-def adapting(work: Work, numbers: Arguments) -> float:
-    return 3.0 * work.batch * float(numbers["adapt_steps"])
+def adaptation_flops(workload: Workload, params: Arguments) -> float:
+    return 3.0 * workload.batch * float(params["adapt_steps"])
 
 
-def combined(parameters: int, updates: float, rule: str) -> float:
+def robust_rule_flops(parameters: int, updates: float, rule: str) -> float:
     """FLOPs of comparing so many models value by value, and with krum each with every other."""
     return parameters * updates * (SORT_FLOPS + (2.0 * updates if "krum" in rule else 0.0))
 
 
-def share(numbers: Arguments) -> float:
-    """Fraction of a step's rows that an op takes, by the number `share`; 1 without it."""
-    return float(numbers.get("share", 1))
+def row_fraction(params: Arguments) -> float:
+    """Fraction of a step's rows that an op takes, by the number `row_fraction`; 1 without it."""
+    return float(params.get("share", 1))
 
 
-def no_step(numbers: Arguments) -> float:
+def no_step(params: Arguments) -> float:
     return 0.0
 
 
-def one_step(numbers: Arguments) -> float:
+def one_step(params: Arguments) -> float:
     """An op of a cut model is a part of one training step."""
     return 1.0
 
 
-def counted_steps(numbers: Arguments) -> float:
+def steps_from_params(params: Arguments) -> float:
     """Training steps by the number `steps`; 1 without it."""
-    return float(numbers.get("steps", 1))
+    return float(params.get("steps", 1))
 
 
-_imported = cache(import_module)
+_import_cached = cache(import_module)
 
 
-def function_of(name: str) -> Any:
+def resolve_function(name: str) -> Any:
     """The function that a row names as 'package.module:function'; its module is imported now."""
     module, _, function = name.partition(":")
-    return getattr(_imported(module), function)
+    return getattr(_import_cached(module), function)
 
 
 class Op(Struct, frozen=True, kw_only=True):
@@ -115,7 +116,7 @@ class Op(Struct, frozen=True, kw_only=True):
     engine: Engine = "torch"
     """plain: the function takes an ArrayBackend and Arrays, in any worker; torch: a TensorBackend and Weights; onnx: a SessionBackend;
     exports: an ExportBackend."""
-    flops: Callable[[Work, Arguments], float] = touch
+    flops: Callable[[Workload, Arguments], float] = weight_pass_flops
     """FLOPs of one run."""
     steps: Callable[[Arguments], float] = no_step
     """Training steps of one run; 0 for an op that does not train."""
@@ -137,3 +138,6 @@ class Op(Struct, frozen=True, kw_only=True):
     """In a job with the section `strategy`, its input `strategy` is the user's Strategy. Only the root may run it then, and not aside."""
     secrets: bool = False
     """Its input `secrets` is the node's NodeSecrets."""
+
+
+keep_old_names(__name__)

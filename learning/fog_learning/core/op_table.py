@@ -9,94 +9,113 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from fog_learning.core.op import Op, adapting, coding, combined, counted_steps, one_step, touch
+from fog_learning.core.op import Op, adaptation_flops, codec_flops, one_step, robust_rule_flops, steps_from_params, weight_pass_flops
 
 
-def op_at(function: str, family: str, trial: str = "", **keys: Any) -> Op:
+def op_from_function(function: str, family: str, dry_run: str = "", **op_fields: Any) -> Op:
     """The op that is named after its function, 'MODULE:NAME' in this package. trial: a function of the same module."""
     module, _, name = f"fog_learning.{function}".partition(":")
-    return Op(name=name, function=f"{module}:{name}", family=family, trial=trial and f"{module}:{trial}", **keys)
+    return Op(name=name, function=f"{module}:{name}", family=family, trial=dry_run and f"{module}:{dry_run}", **op_fields)
 
 
-_ROWS: Final = (
-    op_at("core.init_op:init", "train", engine="plain", strategy=True),
-    op_at(
-        "training.ops:train", "train", trial="try_train", flops=lambda work, numbers: 3.0 * work.batch * counted_steps(numbers), steps=counted_steps
+_SHARED_OPS: Final = (
+    op_from_function("core.init_op:init", "train", engine="plain", strategy=True),
+    op_from_function(
+        "training.ops:train",
+        "train",
+        dry_run="try_train",
+        flops=lambda workload, params: 3.0 * workload.batch * steps_from_params(params),
+        steps=steps_from_params,
     ),
-    op_at("training.ops:track", "train"),
-    op_at("training.ops:evaluate", "evaluate", flops=lambda work, numbers: work.forward * work.test_examples),
-    op_at("training.ops:evaluate_local", "evaluate", tells="rating", flops=lambda work, numbers: work.batch),
-    op_at("training.adaptation:adapt", "train", flops=adapting),
-    op_at("training.adaptation:evaluate_adapted", "evaluate", tells="rating", flops=lambda work, numbers: adapting(work, numbers) + work.batch),
-    op_at("strategies.fedavg:accumulate", "average", engine="plain"),
-    op_at(
-        "strategies.fedavg:accumulate_all", "average", engine="plain", flops=lambda work, numbers: touch(work, numbers) * float(numbers["updates"])
+    op_from_function("training.ops:track", "train"),
+    op_from_function("training.ops:evaluate", "evaluate", flops=lambda workload, params: workload.forward * workload.test_examples),
+    op_from_function("training.ops:evaluate_local", "evaluate", tells="rating", flops=lambda workload, params: workload.batch),
+    op_from_function("training.adaptation:adapt", "train", flops=adaptation_flops),
+    op_from_function(
+        "training.adaptation:evaluate_adapted",
+        "evaluate",
+        tells="rating",
+        flops=lambda workload, params: adaptation_flops(workload, params) + workload.batch,
     ),
-    op_at("strategies.fedavg:mean", "average", engine="plain"),
-    op_at("strategies.update_checks:vet", "average", engine="plain"),
-    op_at(
+    op_from_function("strategies.fedavg:accumulate", "average", engine="plain"),
+    op_from_function(
+        "strategies.fedavg:accumulate_all",
+        "average",
+        engine="plain",
+        flops=lambda workload, params: weight_pass_flops(workload, params) * float(params["updates"]),
+    ),
+    op_from_function("strategies.fedavg:mean", "average", engine="plain"),
+    op_from_function("strategies.update_checks:vet", "average", engine="plain"),
+    op_from_function(
         "strategies.robust:combine",
         "average",
         engine="plain",
-        flops=lambda work, numbers: combined(work.parameters, float(numbers["updates"]), str(numbers["rule"])),
+        flops=lambda workload, params: robust_rule_flops(workload.parameters, float(params["updates"]), str(params["rule"])),
     ),
-    op_at(
+    op_from_function(
         "strategies.shapley:value_updates",
         "evaluate",
         engine="plain",
-        flops=lambda work, numbers: (
-            float(numbers["evaluations"]) * (work.forward * work.test_examples + touch(work, numbers) * float(numbers["updates"]))
+        flops=lambda workload, params: (
+            float(params["evaluations"])
+            * (workload.forward * workload.test_examples + weight_pass_flops(workload, params) * float(params["updates"]))
         ),
     ),
-    op_at("strategies.server_optimizers:server_opt", "average", engine="plain"),
-    op_at("strategies.custom:aggregate", "average", engine="plain", strategy=True),
-    Op(name="grant", function="fog_learning.protocols.rounds.link_grants:grant_all", family="other", engine="plain", flops=lambda work, numbers: 0.0),
-    op_at("protocols.buffered.ops:difference", "train", engine="plain"),
-    op_at(
+    op_from_function("strategies.server_optimizers:server_opt", "average", engine="plain"),
+    op_from_function("strategies.custom:aggregate", "average", engine="plain", strategy=True),
+    Op(
+        name="grant",
+        function="fog_learning.protocols.rounds.link_grants:grant_all",
+        family="other",
+        engine="plain",
+        flops=lambda workload, params: 0.0,
+    ),
+    op_from_function("protocols.buffered.ops:difference", "train", engine="plain"),
+    op_from_function(
         "protocols.buffered.ops:advance",
         "average",
         engine="plain",
-        flops=lambda work, numbers: (
-            touch(work, numbers) * (1.0 + float(numbers["updates"]))
-            + (0.0 if numbers["rule"] == "mean" else combined(work.parameters, float(numbers["updates"]), str(numbers["rule"])))
+        flops=lambda workload, params: (
+            weight_pass_flops(workload, params) * (1.0 + float(params["updates"]))
+            + (0.0 if params["rule"] == "mean" else robust_rule_flops(workload.parameters, float(params["updates"]), str(params["rule"])))
         ),
     ),
-    op_at("compression.ops:first_reference", "train", engine="plain", strategy=True),
-    op_at("compression.ops:code_change", "average", engine="plain", flops=coding),
-    op_at("compression.ops:follow_changes", "average", engine="plain"),
-    op_at("compression.ops:bind_changes", "average", engine="plain"),
-    op_at("compression.ops:code_update", "average", engine="plain", flops=coding),
-    op_at("compression.ops:accumulate_coded", "average", engine="plain"),
-    op_at("compression.ops:apply_sum", "average", engine="plain"),
-    op_at("compression.ops:expand_update", "average", engine="plain"),
-    op_at("protocols.tree.ops.consensus:pair", "consensus", engine="plain"),
-    op_at("protocols.tree.ops.consensus:mix", "consensus", engine="plain"),
-    op_at("protocols.tree.ops.public_copies:public_pair", "consensus", engine="plain", flops=coding),
-    op_at("protocols.tree.ops.public_copies:public_mix", "consensus", engine="plain", flops=coding),
-    op_at("protocols.tree.ops.consensus:settle", "consensus", engine="plain"),
-    op_at("protocols.tree.ops.consensus:join", "consensus", engine="plain"),
-    op_at("protocols.tree.ops.consensus:sketch", "consensus", engine="plain"),
-    op_at("protocols.tree.ops.consensus:spread", "consensus", engine="plain"),
-    op_at("protocols.offload.sharing.ops:sample_rows", "other"),
-    op_at("protocols.offload.sharing.ops:check_samples", "other"),
-    op_at("protocols.offload.sharing.ops:share_rows", "other", rows=True),
-    op_at("protocols.offload.movement.row_ops:receive_rows", "other", rows=True),
-    op_at("protocols.offload.movement.row_ops:check_rows", "other"),
-    op_at("protocols.offload.movement.planner_ops:plan_rows", "other", engine="plain", rows=True),
-    op_at(
+    op_from_function("compression.ops:first_reference", "train", engine="plain", strategy=True),
+    op_from_function("compression.ops:code_change", "average", engine="plain", flops=codec_flops),
+    op_from_function("compression.ops:follow_changes", "average", engine="plain"),
+    op_from_function("compression.ops:bind_changes", "average", engine="plain"),
+    op_from_function("compression.ops:code_update", "average", engine="plain", flops=codec_flops),
+    op_from_function("compression.ops:accumulate_coded", "average", engine="plain"),
+    op_from_function("compression.ops:apply_sum", "average", engine="plain"),
+    op_from_function("compression.ops:expand_update", "average", engine="plain"),
+    op_from_function("protocols.tree.ops.consensus:pair", "consensus", engine="plain"),
+    op_from_function("protocols.tree.ops.consensus:mix", "consensus", engine="plain"),
+    op_from_function("protocols.tree.ops.public_copies:public_pair", "consensus", engine="plain", flops=codec_flops),
+    op_from_function("protocols.tree.ops.public_copies:public_mix", "consensus", engine="plain", flops=codec_flops),
+    op_from_function("protocols.tree.ops.consensus:settle", "consensus", engine="plain"),
+    op_from_function("protocols.tree.ops.consensus:join", "consensus", engine="plain"),
+    op_from_function("protocols.tree.ops.consensus:sketch", "consensus", engine="plain"),
+    op_from_function("protocols.tree.ops.consensus:spread", "consensus", engine="plain"),
+    op_from_function("protocols.offload.sharing.ops:sample_rows", "other"),
+    op_from_function("protocols.offload.sharing.ops:check_samples", "other"),
+    op_from_function("protocols.offload.sharing.ops:share_rows", "other", rows=True),
+    op_from_function("protocols.offload.movement.row_ops:receive_rows", "other", rows=True),
+    op_from_function("protocols.offload.movement.row_ops:check_rows", "other"),
+    op_from_function("protocols.offload.movement.planner_ops:plan_rows", "other", engine="plain", rows=True),
+    op_from_function(
         "protocols.offload.movement.row_ops:train_interval",
         "train",
-        flops=lambda work, numbers: 3.0 * work.forward * float(numbers["rows"]),
+        flops=lambda workload, params: 3.0 * workload.forward * float(params["rows"]),
         steps=one_step,
     ),
 )
 
-OPS: Final[Mapping[str, Op]] = {row.name: row for row in _ROWS}
+OPS: Final[Mapping[str, Op]] = {op.name: op for op in _SHARED_OPS}
 
 
-def rows(*names: str) -> tuple[Op, ...]:
+def ops_named(*names: str) -> tuple[Op, ...]:
     """The rows of these ops, for a descriptor. KeyError for an unknown name."""
     return tuple(OPS[name] for name in names)
 
 
-GRANT: Final = "grant"
+GRANT_OP: Final = "grant"

@@ -17,60 +17,60 @@ from msgspec import Struct
 
 from fog_common import config
 from fog_common.errors import ConfigError
-from fog_common.runtime.personalised_models import OwnTerms
+from fog_common.runtime.personalised_models import CollectionPolicy
 from fog_common.telemetry.metrics import METRICS
-from fog_common.wire.api.json_form import TAKEN
+from fog_common.wire.api.json_form import RESERVED_METRIC_NAMES
 from fog_learning.core.method import Method
-from fog_learning.job.sections import JobFile, OwnModels
+from fog_learning.job.sections import JobFile, PersonalisedModelsSection
 
-SHIPPED: Final = {
+BUILT_IN_METHODS: Final = {
     file.parent.name: f"fog_learning.{folder}.{file.parent.name}.method:METHOD"
     for folder in ("methods", "research")
     for file in (Path(__file__).parents[1] / folder).glob("*/method.py")
 }
 """The name of each method of this package -> its descriptor."""
-GROUP: Final = "foglearn.methods"
-OF_JOBS: Final = {"", *(metric.name for metric in METRICS if metric.labels == ("job",))}
+ENTRY_POINT_GROUP: Final = "foglearn.methods"
+JOB_GAUGES: Final = {"", *(metric.name for metric in METRICS if metric.labels == ("job",))}
 """Metrics that a headline number may have; '' = `fog_job_headline` alone."""
 
 
-class Methods(Mapping[str, Method]):
+class MethodRegistry(Mapping[str, Method]):
     """Name -> descriptor, for the methods that the process may load. A descriptor is imported when it is asked for."""
 
-    def __init__(self, shipped: Iterable[str]) -> None:
-        self._targets = {name: SHIPPED[name] for name in sorted(shipped)}
+    def __init__(self, built_in_names: Iterable[str]) -> None:
+        self._targets = {name: BUILT_IN_METHODS[name] for name in sorted(built_in_names)}
         self._loaded: dict[str, Method] = {}
 
     def allow(self, names: Iterable[str]) -> None:
         """Allow methods of installed packages; an allowed name keeps its descriptor. ConfigError unless exactly one package offers a name."""
-        wanted = [name for name in names if name not in self._targets]
-        if not wanted:
+        new_names = [name for name in names if name not in self._targets]
+        if not new_names:
             return
         from importlib.metadata import entry_points
 
-        offered = entry_points(group=GROUP)
-        for name in wanted:
-            targets = {point.value for point in offered if point.name == name}
+        installed_entry_points = entry_points(group=ENTRY_POINT_GROUP)
+        for name in new_names:
+            targets = {entry_point.value for entry_point in installed_entry_points if entry_point.name == name}
             if len(targets) != 1:
-                lack = f"is offered by several packages ({', '.join(sorted(targets))})" if targets else "is offered by no installed package"
-                raise ConfigError(f"methods: {name!r} {lack} (entry points of the group {GROUP})")
+                problem = f"is offered by several packages ({', '.join(sorted(targets))})" if targets else "is offered by no installed package"
+                raise ConfigError(f"methods: {name!r} {problem} (entry points of the group {ENTRY_POINT_GROUP})")
             self._targets[name] = targets.pop()
 
     @contextmanager
-    def allowed(self, names: Iterable[str]) -> Iterator[None]:
+    def allow_temporarily(self, names: Iterable[str]) -> Iterator[None]:
         """As `allow`, until the block ends: then the process may load the same methods as before, whatever was allowed inside."""
-        before = dict(self._targets)
+        previous_targets = dict(self._targets)
         try:
             self.allow(names)
             yield
         finally:
-            self._targets = before
-            self._loaded = {name: method for name, method in self._loaded.items() if name in before}
+            self._targets = previous_targets
+            self._loaded = {name: method for name, method in self._loaded.items() if name in previous_targets}
 
-    def refusal(self, name: str) -> str:
+    def refusal_message(self, name: str) -> str:
         """Why a name that is not allowed is refused, and what to do: one line."""
-        configure = "`methods:` in the configuration of agents, coordinator and fogctl allows those of installed packages"
-        return f"{name!r}: {config.suggest(name, list(self), 'method')}; {configure}"
+        hint = "`methods:` in the configuration of agents, coordinator and fogctl allows those of installed packages"
+        return f"{name!r}: {config.unknown_name_message(name, list(self), 'method')}; {hint}"
 
     def __getitem__(self, name: str) -> Method:
         if name not in self._loaded:
@@ -78,14 +78,18 @@ class Methods(Mapping[str, Method]):
             method = getattr(import_module(module), attribute, None)
             if not isinstance(method, Method) or method.name != name:
                 raise ConfigError(f"methods: {self._targets[name]} is not a descriptor of a method {name!r}")
-            if unknown := sorted({figure.metric for figure in method.headline} - OF_JOBS):
-                raise ConfigError(f"methods: {name!r} names the metric {unknown[0]!r} in its headline, which is not a metric of jobs; leave it out")
-            if taken := sorted({figure.name for figure in method.headline} & TAKEN):
-                raise ConfigError(f"methods: {name!r} calls a headline number {taken[0]!r}, which means something else in a status; rename it")
+            if unknown_gauges := sorted({primary_metric.metric for primary_metric in method.headline} - JOB_GAUGES):
+                raise ConfigError(
+                    f"methods: {name!r} names the metric {unknown_gauges[0]!r} in its headline, which is not a metric of jobs; leave it out"
+                )
+            if reserved_names := sorted({primary_metric.name for primary_metric in method.headline} & RESERVED_METRIC_NAMES):
+                raise ConfigError(
+                    f"methods: {name!r} calls a headline number {reserved_names[0]!r}, which means something else in a status; rename it"
+                )
             self._loaded[name] = method
         return self._loaded[name]
 
-    def load(self) -> None:
+    def load_all(self) -> None:
         """Import the descriptors of all methods that are allowed now."""
         for name in self._targets:
             self[name]
@@ -97,7 +101,7 @@ class Methods(Mapping[str, Method]):
         return len(self._targets)
 
 
-METHODS: Final = Methods(SHIPPED)
+METHODS: Final = MethodRegistry(BUILT_IN_METHODS)
 
 
 def method_of(job: JobFile) -> Method:
@@ -106,7 +110,7 @@ def method_of(job: JobFile) -> Method:
     if not isinstance(name, str):
         raise ConfigError(f"method.name: expected one of {', '.join(METHODS)}, got {'nothing' if name is None else repr(name)}")
     if name not in METHODS:
-        raise ConfigError(f"method.name: {METHODS.refusal(name)}")
+        raise ConfigError(f"method.name: {METHODS.refusal_message(name)}")
     return METHODS[name].variant(job) or METHODS[name]
 
 
@@ -116,11 +120,11 @@ def plan_of(job: JobFile) -> tuple[Method, Struct]:
     return method, config.convert({key: value for key, value in job.method.items() if key != "name"}, method.plan, key="method")
 
 
-def own_terms(job: JobFile) -> OwnTerms | None:
+def personalised_model_terms(job: JobFile) -> CollectionPolicy | None:
     """How the job collects the own models of its nodes; None if it does not."""
-    (method, plan), section = plan_of(job), job.own_models or OwnModels()
-    kind, to = method.own(plan), section.to or method.own_to
-    if kind == "none" or to == "nowhere":
+    (method, plan), section = plan_of(job), job.own_models or PersonalisedModelsSection()
+    kind, destination = method.own(plan), section.to or method.own_to
+    if kind == "none" or destination == "nowhere":
         return None
     role = next(role.name for role in method.roles if role.bound == "slot")
-    return OwnTerms(role, kind == "derived", method.gives_model, to == "nodes", section.wait_s, section.most_mb * 1_000_000)
+    return CollectionPolicy(role, kind == "derived", method.gives_model, destination == "nodes", section.wait_s, section.most_mb * 1_000_000)

@@ -1,6 +1,6 @@
 """Ledger of a job's rounds: open, close, rate, finish, fail. A plain value that a root holds.
 
-A round with a rating to come stays here until the rating has come; rounds leave in order (`Close`), so the ledger does not grow
+A round with a rating to come stays here until the rating has come; rounds leave in order (`CloseRound`), so the ledger does not grow
 with the number of rounds.
 """
 
@@ -12,16 +12,17 @@ from math import isfinite
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Close, Command, Finish, Measure, Numbers, Ref, RoundRecord
-from fog_common.wire.types import FEW
+from fog_common.compat.deprecation import keep_old_members, keep_old_names
+from fog_common.runtime.machine import CloseRound, Command, Finish, Metrics, Ref, ReportMetric, RoundRecord
+from fog_common.wire.types import MAX_ITEMS
 from fog_learning.core.anomaly_scores import with_threshold
-from fog_learning.core.class_counts import as_counts, counts_of, in_one_form
-from fog_learning.core.job_metrics import COUNTED_ROUND, JobMetrics
-from fog_learning.core.source_contributions import without_parts
+from fog_learning.core.class_counts import canonical_class_counts, extract_counts, with_count_prefix
+from fog_learning.core.job_metrics import CLASS_COUNTS_ROUND, JobMetrics
+from fog_learning.core.source_contributions import without_breakdowns
 from fog_learning.job.sections import Evaluation
 
 
-class Ledger(Struct):
+class RoundLog(Struct):
     rounds: int
     """Number of rounds of the job."""
     evaluation: Evaluation
@@ -47,7 +48,7 @@ class Ledger(Struct):
     """The job has finished or failed, and the root ignores all further events."""
     metrics: JobMetrics | UnsetType = UNSET
     """UNSET: the job has only the metrics of its loss."""
-    classes: tuple[int, Numbers] | UnsetType = UNSET
+    classes: tuple[int, Metrics] | UnsetType = UNSET
     """(round, counts of classes) of the newest evaluation that has any. They go with the result, and are in no round's record."""
 
     def open(self) -> int:
@@ -56,122 +57,153 @@ class Ledger(Struct):
         return self.round
 
     @property
-    def shown(self) -> int:
+    def displayed_round(self) -> int:
         """The round for a person; the last one, if the open round only rates the result."""
         return min(self.round, self.rounds)
 
     @property
-    def last(self) -> bool:
+    def is_last_round(self) -> bool:
         """Whether the open round is the job's last, or only rates the result."""
         return self.round >= self.rounds
 
     @property
-    def keeps(self) -> bool:
+    def keeps_models(self) -> bool:
         """Whether the job keeps models of earlier rounds."""
         return bool(self.judge) or self.evaluation.keep_every is not None
 
     @property
-    def numbers(self) -> Numbers:
+    def latest_metrics(self) -> Metrics:
         """Numbers of the newest closed round; {} before the first."""
         return {} if self.newest is None else dict(self.newest.numbers)
 
-    def rates(self, number: int) -> bool:
+    def is_evaluated(self, round_number: int) -> bool:
         """Whether the job evaluates the weights of that round, at any place."""
-        return number >= 1 and self.evaluation.where != "none" and (number % self.evaluation.every == 0 or number >= self.rounds)
+        return round_number >= 1 and self.evaluation.where != "none" and (round_number % self.evaluation.every == 0 or round_number >= self.rounds)
 
-    def rates_here(self, number: int) -> bool:
+    def is_evaluated_centrally(self, round_number: int) -> bool:
         """Whether the root evaluates the weights of that round."""
-        return self.evaluation.where == "central" and self.rates(number)
+        return self.evaluation.where == "central" and self.is_evaluated(round_number)
 
     def close(self, record: RoundRecord, rate: bool = False, weights: Ref | None = None) -> list[Command]:
         """Close a round. rate: its rating follows by `rate`. weights: the whole model of the round, which the job may keep; None: see `rate`."""
         if rate:
             self.unrated[record.round] = record
-            self.hold(record.round, weights)
+            self.hold_model(record.round, weights)
             return []
-        return self._enter(record)
+        return self._add_complete_record(record)
 
-    def hold(self, number: int, weights: Ref | None) -> None:
+    def hold_model(self, round_number: int, weights: Ref | None) -> None:
         """Hold the model of a round until its rating tells whether the job keeps it."""
-        if weights is not None and number < self.rounds and (self.judge or self._is_kept(number)):
-            self.held[number] = weights
+        if weights is not None and round_number < self.rounds and (self.judge or self._is_kept(round_number)):
+            self.held[round_number] = weights
 
-    def rate(self, number: int, numbers: Numbers = {}, weights: Ref | None = None) -> list[Command]:  # noqa: B006 - never changed
+    def record_evaluation(self, round_number: int, metrics: Metrics = {}, weights: Ref | None = None) -> list[Command]:  # noqa: B006 - never changed
         """Add the rating of a closed round, and measure it; [] for a round that does not wait for one. weights: its model, if it was not held."""
-        numbers = with_threshold(numbers, self.evaluation.false_alarm_share)
+        metrics = with_threshold(metrics, self.evaluation.false_alarm_share)
         if self.metrics is not UNSET:
-            if (classes := in_one_form(counts_of(numbers))) and number in self.unrated and (self.classes is UNSET or number >= self.classes[0]):
-                self.classes = (number, classes)
-            numbers = self.metrics.recorded(numbers)
-        self.hold(number, weights)
-        self._keep(number, numbers.get(self.judge))
-        record = self.unrated.pop(number, None)
+            if (
+                (class_counts := canonical_class_counts(extract_counts(metrics)))
+                and round_number in self.unrated
+                and (self.classes is UNSET or round_number >= self.classes[0])
+            ):
+                self.classes = (round_number, class_counts)
+            metrics = self.metrics.for_round_record(metrics)
+        self.hold_model(round_number, weights)
+        self._keep_if_wanted(round_number, metrics.get(self.judge))
+        record = self.unrated.pop(round_number, None)
         if record is None:
             return []
-        measured: list[Command] = [Measure(name, numbers[name]) for name in sorted(without_parts(numbers))]
-        if measured and self.metrics is not UNSET and self.metrics.learner:  # a Measure becomes a gauge, whose name a user must not choose
-            measured = [Measure("evaluated_round", float(number))]
-        return [*self._enter(replace(record, numbers={**record.numbers, **numbers})), *measured]
+        metric_reports: list[Command] = [ReportMetric(name, metrics[name]) for name in sorted(without_breakdowns(metrics))]
+        if metric_reports and self.metrics is not UNSET and self.metrics.has_learner:  # a Measure becomes a gauge, whose name a user must not choose
+            metric_reports = [ReportMetric("evaluated_round", float(round_number))]
+        return [*self._add_complete_record(replace(record, numbers={**record.numbers, **metrics})), *metric_reports]
 
-    def note(self, number: int, numbers: Numbers) -> list[Command]:
+    def add_metrics(self, round_number: int, metrics: Metrics) -> list[Command]:
         """Add numbers of a closed round before its rating, and measure them."""
-        record = self.unrated[number]
-        self.unrated[number] = replace(record, numbers={**record.numbers, **numbers})
-        return [Measure(name, numbers[name]) for name in sorted(numbers)]
+        record = self.unrated[round_number]
+        self.unrated[round_number] = replace(record, numbers={**record.numbers, **metrics})
+        return [ReportMetric(name, metrics[name]) for name in sorted(metrics)]
 
-    def reopen(self, number: int, now: float) -> list[Command]:
+    def reopen(self, round_number: int, now: float) -> list[Command]:
         """Wait for a rating of this closed round, the newest, once more, and for no other ratings."""
-        leaving: list[Command] = [Close(record) for each, record in sorted((self.rated | self.unrated).items()) if each != number]
-        self.unrated, self.rated, self.held = {number: self.record(number) or RoundRecord(number, now)}, {}, {}
-        return leaving
+        close_commands: list[Command] = [
+            CloseRound(record) for other_round, record in sorted((self.rated | self.unrated).items()) if other_round != round_number
+        ]
+        self.unrated, self.rated, self.held = {round_number: self.record(round_number) or RoundRecord(round_number, now)}, {}, {}
+        return close_commands
 
-    def skip_ratings(self) -> list[Command]:
+    def skip_evaluations(self) -> list[Command]:
         """Wait for no rating any more: these rounds stay without one."""
-        return [command for number in sorted(self.unrated) for command in self.rate(number)]
+        return [command for round_number in sorted(self.unrated) for command in self.record_evaluation(round_number)]
 
-    def waits_for(self, number: int) -> bool:
+    def awaits_evaluation(self, round_number: int) -> bool:
         """Whether that round waits for its rating."""
-        return number in self.unrated
+        return round_number in self.unrated
 
-    def record(self, number: int) -> RoundRecord | None:
+    def record(self, round_number: int) -> RoundRecord | None:
         """A closed round that has not left yet, or the newest."""
-        newest = self.newest if self.newest is not None and self.newest.round == number else None
-        return self.unrated.get(number) or self.rated.get(number) or newest
+        newest = self.newest if self.newest is not None and self.newest.round == round_number else None
+        return self.unrated.get(round_number) or self.rated.get(round_number) or newest
 
     def finish(self, weights: Ref) -> list[Command]:
         """Finish the job with these weights and the numbers of the newest round, and the newest counts of classes."""
         self.over = True
-        numbers = self.numbers
+        metrics = self.latest_metrics
         if self.classes is not UNSET:
-            counts = {COUNTED_ROUND: float(self.classes[0]), **as_counts(self.classes[1])}
-            named = {} if self.metrics is UNSET else {name: numbers[name] for name in self.metrics.named if name in numbers}
-            numbers = dict(islice((named | without_parts(numbers)).items(), FEW - len(counts))) | counts
-        return [Finish({"weights": weights}, numbers)]
+            counts = {CLASS_COUNTS_ROUND: float(self.classes[0]), **with_count_prefix(self.classes[1])}
+            configured_values = {} if self.metrics is UNSET else {name: metrics[name] for name in self.metrics.formulas if name in metrics}
+            metrics = dict(islice((configured_values | without_breakdowns(metrics)).items(), MAX_ITEMS - len(counts))) | counts
+        return [Finish({"weights": weights}, metrics)]
 
     def fail(self, why: str) -> list[Command]:
         """Fail the job. why: the reason, for a person."""
         self.over = True
         return [Finish(why=why)]
 
-    def _is_kept(self, number: int) -> bool:
-        return self.evaluation.keep_every is not None and number % self.evaluation.keep_every == 0
+    def _is_kept(self, round_number: int) -> bool:
+        return self.evaluation.keep_every is not None and round_number % self.evaluation.keep_every == 0
 
-    def _keep(self, number: int, judged: float | None) -> None:
+    def _keep_if_wanted(self, round_number: int, score: float | None) -> None:
         """Keep the held model of a round if it is the best so far, or one of `keep_every`."""
-        weights, before = self.held.pop(number, None), self.best
-        there = weights is not None or number >= self.rounds
-        if there and judged is not None and isfinite(judged) and (before is None or (judged > before[1] if self.more else judged < before[1])):
-            self.best = (number, judged)
-            if before is not None and not self._is_kept(before[0]):
-                self.kept.pop(before[0], None)
-        if weights is not None and (self._is_kept(number) or (self.best is not None and self.best[0] == number)):
-            self.kept[number] = weights
+        weights, previous_best = self.held.pop(round_number, None), self.best
+        has_model = weights is not None or round_number >= self.rounds
+        if (
+            has_model
+            and score is not None
+            and isfinite(score)
+            and (previous_best is None or (score > previous_best[1] if self.more else score < previous_best[1]))
+        ):
+            self.best = (round_number, score)
+            if previous_best is not None and not self._is_kept(previous_best[0]):
+                self.kept.pop(previous_best[0], None)
+        if weights is not None and (self._is_kept(round_number) or (self.best is not None and self.best[0] == round_number)):
+            self.kept[round_number] = weights
 
-    def _enter(self, record: RoundRecord) -> list[Command]:
+    def _add_complete_record(self, record: RoundRecord) -> list[Command]:
         """Add a complete record; returns Close for all rounds before the oldest that waits for its rating."""
         if self.newest is None or record.round >= self.newest.round:
             self.newest = record
         self.rated[record.round] = record
-        bound = min(self.unrated, default=record.round + self.rounds + 1)
-        leaving = sorted(number for number in self.rated if number < bound)
-        return [Close(self.rated.pop(number)) for number in leaving]
+        oldest_pending_round = min(self.unrated, default=record.round + self.rounds + 1)
+        complete_rounds = sorted(round_number for round_number in self.rated if round_number < oldest_pending_round)
+        return [CloseRound(self.rated.pop(round_number)) for round_number in complete_rounds]
+
+
+keep_old_members(
+    RoundLog,
+    {
+        "hold": "hold_model",
+        "keeps": "keeps_models",
+        "last": "is_last_round",
+        "note": "add_metrics",
+        "numbers": "latest_metrics",
+        "rate": "record_evaluation",
+        "rates": "is_evaluated",
+        "rates_here": "is_evaluated_centrally",
+        "shown": "displayed_round",
+        "skip_ratings": "skip_evaluations",
+        "waits_for": "awaits_evaluation",
+    },
+    keywords={"number": "round_number", "numbers": "metrics"},
+)
+keep_old_names(__name__)

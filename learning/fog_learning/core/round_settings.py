@@ -7,12 +7,12 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from fog_learning.job.ineffective_keys import Idle
-from fog_learning.job.sections import BlockName, Count, NotNegative, Positive
+from fog_learning.job.ineffective_keys import IneffectiveKeys
+from fog_learning.job.sections import BlockName, Count, NonNegative, Positive
 
 START_LOSS: Final = "start_loss"
 """Number of an update: the loss of its first batch, and so of the round's model on the node's data."""
-FIRST_STEPS: Final = 10
+INITIAL_AUTO_STEPS: Final = 10
 """Local steps of the first round with `local_steps: auto`."""
 Decay = Annotated[float, Meta(ge=0, lt=1)]
 
@@ -32,11 +32,11 @@ class OptimizerSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only
     eps: Positive = 1e-3
     """For `server_optimizer: adam` or `yogi`, the constant that is added to the square root of the second moment."""
 
-    def idle_optimizer_keys(self) -> Iterator[Idle]:
+    def idle_optimizer_keys(self) -> Iterator[IneffectiveKeys]:
         if self.server_optimizer == "none":
-            yield Idle("method", ("server_lr", "beta1", "beta2", "eps"), "only server_optimizer: momentum, adam or yogi reads it")
+            yield IneffectiveKeys("method", ("server_lr", "beta1", "beta2", "eps"), "only server_optimizer: momentum, adam or yogi reads it")
         if self.server_optimizer == "momentum":
-            yield Idle("method", ("beta2", "eps"), "only server_optimizer: adam or yogi reads it")
+            yield IneffectiveKeys("method", ("beta2", "eps"), "only server_optimizer: adam or yogi reads it")
 
 
 class StarSettings(OptimizerSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -45,7 +45,7 @@ class StarSettings(OptimizerSettings, frozen=True, forbid_unknown_fields=True, k
     local_steps: Count | Literal["auto"] = 10
     """The number of optimiser steps that each node takes in a round. With 1, federated averaging becomes FedSGD. When examples arrive during the job
     (`data.arrive`), this is the number of intervals in a round. With `auto`, the server of `fedavg` chooses the number for each round."""
-    prox_mu: NotNegative = 0.0
+    prox_mu: NonNegative = 0.0
     """The weight of FedProx's proximal term, which adds `prox_mu / 2` times the squared distance from the round's starting weights to the local loss.
     0 turns it off. `network_aware` does not accept this key."""
     layers: list[BlockName] = []
@@ -54,4 +54,4 @@ class StarSettings(OptimizerSettings, frozen=True, forbid_unknown_fields=True, k
     @property
     def nominal_steps(self) -> int:
         """`local_steps`; with `auto`, those of the first round."""
-        return FIRST_STEPS if self.local_steps == "auto" else self.local_steps
+        return INITIAL_AUTO_STEPS if self.local_steps == "auto" else self.local_steps

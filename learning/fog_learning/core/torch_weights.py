@@ -13,7 +13,7 @@ from fog_common.buffers import is_large
 from fog_learning.core.arrays import BFLOAT16, Array, Arrays
 from fog_learning.models.custom_checks import DTYPES
 
-NAMES = {dtype: name for name, dtype in DTYPES.items()}
+DTYPE_NAMES = {dtype: name for name, dtype in DTYPES.items()}
 
 with warnings.catch_warnings():
     # torch warns once per process that a received buffer must not be written to; Weights.frozen says so
@@ -52,27 +52,27 @@ def decode(content: bytes | bytearray | memoryview) -> Weights:
     return as_weights(Arrays.decode(content))
 
 
-def only(value: dict[str, Tensor], blocks: set[str], inside: bool = True) -> Weights:
+def select_blocks(value: dict[str, Tensor], blocks: set[str], inside: bool = True) -> Weights:
     """The tensors of these blocks (inside) or of all others. A tensor's block is its name up to the first dot."""
     return Weights({name: tensor for name, tensor in value.items() if (name.split(".")[0] in blocks) is inside})
 
 
 def as_arrays(value: Mapping[str, Tensor]) -> Arrays:
     """The same memory, for a plain op."""
-    return Arrays({name: _array(tensor) for name, tensor in value.items()}, isinstance(value, Weights) and value.frozen)
+    return Arrays({name: _to_array(tensor) for name, tensor in value.items()}, isinstance(value, Weights) and value.frozen)
 
 
 def as_weights(value: Arrays) -> Weights:
     """The same memory, for an op of torch."""
-    weights = Weights({name: _tensor(array) for name, array in value.items()}, value.frozen)
+    weights = Weights({name: _to_tensor(array) for name, array in value.items()}, value.frozen)
     if value.content is not None and is_large(len(value.content)):
         weights.content = value.content
     return weights
 
 
-def _array(tensor: Tensor) -> Array:
+def _to_array(tensor: Tensor) -> Array:
     return tensor.view(torch.uint16).numpy().view(BFLOAT16) if tensor.dtype == torch.bfloat16 else tensor.numpy(force=True)
 
 
-def _tensor(array: Array) -> Tensor:
+def _to_tensor(array: Array) -> Tensor:
     return torch.from_numpy(array.view(np.uint16)).view(torch.bfloat16) if array.dtype == BFLOAT16 else torch.from_numpy(array)

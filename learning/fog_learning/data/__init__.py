@@ -9,13 +9,13 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from fog_common.compat.deprecation import keep_old_names
-from fog_learning.data.base import Columns, DataError, Dataset, NoData
+from fog_learning.data.base import DataError, Dataset, LoadOptions, NoData
 from fog_learning.data.partition import check_partition, partition
 
-__all__ = ["Columns", "DataError", "Dataset", "NoData", "check_partition", "partition", "places"]
+__all__ = ["DataError", "Dataset", "LoadOptions", "NoData", "check_partition", "dataset_search_paths", "partition"]
 
 
-def places(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> list[Path]:
+def dataset_search_paths(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> list[Path]:
     """Places where this node looks for a data set, in order."""
     if name in paths:
         return [Path(paths[name]).expanduser()]

@@ -22,24 +22,24 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Columns:
+class LoadOptions:
     """What is learned of a data set, and from what."""
 
     label: str | None = None
     """Name of the column or array that is learned; None: the usual names, if only one of them is there."""
     features: tuple[str, ...] = ()
     """Names of the columns from which it is learned, in the model's order; (): all others, in the natural order of their names."""
-    by_place: bool = field(default=False, kw_only=True)
+    by_position: bool = field(default=False, kw_only=True)
     """Without `features`, a finished model takes the columns of a table in the order of the file, as in format version 1."""
     with_ids: bool = field(default=True, kw_only=True)
     """False: the ids of arrays and images are not read, as in format version 1."""
     ignore: tuple[str, ...] = ()
     """Names of columns that are left out."""
-    numbers: bool = False
+    regression: bool = False
     """The labels are numbers to be predicted, not classes."""
     id: str | None = None
     """Name of the column or array with the ids of the rows; None: one called `id`."""
-    as_written: bool = False
+    use_all_columns: bool = False
     """Every column but the label is a feature, in the file's order; of several usual names for the label the first counts."""
     labelled: bool = field(default=True, kw_only=True)
     """False: the rows need no labels, and all get the class 0."""
@@ -57,9 +57,9 @@ class Columns:
     """What the model demands of images. It overrides the size and the fit of `image`."""
     input_shape: tuple[int, ...] = field(default=(), kw_only=True)
     """The job's `model.input_shape`, to which images are resized."""
-    reading: Literal["whole", "lazy", "headers"] = field(default="whole", kw_only=True)
+    read_mode: Literal["whole", "lazy", "headers"] = field(default="whole", kw_only=True)
     """With `lazy`, the x of images and large arrays may be LazyRows. With `headers` it is not even checked, and only tells its shape."""
-    holds_out: bool = field(default=True, kw_only=True)
+    hold_out_test: bool = field(default=True, kw_only=True)
     """False: files without a test part get an empty one."""
     private: bool = field(default=False, kw_only=True)
     """The names of the columns leave the node, and no row may: a table whose header may be a row is refused unless `features` names them."""
@@ -85,10 +85,10 @@ class Dataset:
     class_names: tuple[str, ...] = ()
     """In the order of the labels; () = labels are plain numbers, which mean the same on every node."""
     ids: Array | None = None
-    """Of the training rows, int64, each once: nodes know the same example by its id. None: see `no_ids`."""
+    """Of the training rows, int64, each once: nodes know the same example by its id. None: see `no_ids_reason`."""
     test_ids: Array | None = None
     """Of the test rows; None without `ids`."""
-    no_ids: str | None = None
+    no_ids_reason: str | None = None
     """Why the rows have no ids, for a person; None if the files hold none."""
     origin: str = ""
     """Source of the set, for a person."""
@@ -100,7 +100,7 @@ class Dataset:
     """Rows without labels, as stored, of a job with `data.public`."""
     columns: tuple[InputColumn, ...] = ()
     """One for each of `features`, with all words of the files; (): all are numbers, of which none is missing. x then holds raw values: the place
-    of a word in its column's `words`, and NaN for a missing value. `fog_learning.data.tables.encoding.encoded_rows` makes a model's numbers of them."""
+    of a word in its column's `words`, and NaN for a missing value. `fog_learning.data.tables.encoding.encode_raw_rows` makes a model's numbers of them."""
     windows: Windowing | None = None
     """How the rows of a table became the examples; None: each is one."""
     train_spans: Array | None = None
@@ -138,43 +138,43 @@ class Dataset:
             raise DataError(f"data set {self.name} has no training examples ({self.origin})", "it has no training examples")
 
     @property
-    def named(self) -> bool:
+    def has_class_names(self) -> bool:
         """Whether labels stand for names, which each node numbers by itself; plain numbers mean the same on every node."""
         return bool(self.class_names)
 
-    def numbered(self) -> Dataset:
+    def with_row_ids(self) -> Dataset:
         """The set with the numbers of its rows as ids where it has none: first the training rows, then the test rows."""
         import numpy as np
 
         train, test = np.split(np.arange(len(self.train_y) + len(self.test_y)), [len(self.train_y)])
         return replace(self, ids=train if self.ids is None else self.ids, test_ids=test if self.test_ids is None else self.test_ids)
 
-    def training_part(self, chosen: Array) -> Dataset:
+    def select_training_rows(self, rows: Array) -> Dataset:
         """The set with these of its training rows. DataError if there is none."""
-        ids, spans = (None if each is None else each[chosen] for each in (self.ids, self.train_spans))
-        return replace(self, train_x=self.train_x[chosen], train_y=self.train_y[chosen], ids=ids, train_spans=spans)
+        ids, spans = (None if each is None else each[rows] for each in (self.ids, self.train_spans))
+        return replace(self, train_x=self.train_x[rows], train_y=self.train_y[rows], ids=ids, train_spans=spans)
 
-    def limited(self, train_limit: int | None, test_limit: int | None, seed: int) -> Dataset:
+    def limit_rows(self, train_limit: int | None, test_limit: int | None, seed: int) -> Dataset:
         """The set with the first examples after a seeded shuffle, up to each limit; None: all, in their order."""
-        changed = self
+        dataset = self
         if train_limit is not None and train_limit < len(self.train_y):
-            changed = self.training_part(stream("train_limit", seed).permutation(len(self.train_y))[:train_limit])
+            dataset = self.select_training_rows(stream("train_limit", seed).permutation(len(self.train_y))[:train_limit])
         if test_limit is not None and test_limit < len(self.test_y):
             rows = stream("test_limit", seed).permutation(len(self.test_y))[:test_limit]
             ids = None if self.test_ids is None else self.test_ids[rows]
-            changed = replace(changed, test_x=self.test_x[rows], test_y=self.test_y[rows], test_ids=ids)
-        return changed
+            dataset = replace(dataset, test_x=self.test_x[rows], test_y=self.test_y[rows], test_ids=ids)
+        return dataset
 
 
-def stratified_split(labels: Array, fraction: float, *name: int | str, order: Array | None = None) -> tuple[Array, Array]:
+def stratified_split(labels: Array, fraction: float, *stream_key: int | str, order: Array | None = None) -> tuple[Array, Array]:
     """Sorted (training rows, test rows): `fraction` of each class, rounded, is held out: the first by `order` (a number for each row), or drawn from
     stream(*name)."""
     import numpy as np
 
-    random, held = stream(*name), []
+    rng, held_out = stream(*stream_key), []
     for label in np.unique(labels):
         rows = np.flatnonzero(labels == label)
-        drawn = random.permutation(rows) if order is None else rows[np.argsort(order[rows], kind="stable")]
-        held.append(drawn[: round(fraction * len(rows))])
-    test = np.sort(np.concatenate(held)) if held else np.empty(0, dtype=np.int64)
+        ordered_rows = rng.permutation(rows) if order is None else rows[np.argsort(order[rows], kind="stable")]
+        held_out.append(ordered_rows[: round(fraction * len(rows))])
+    test = np.sort(np.concatenate(held_out)) if held_out else np.empty(0, dtype=np.int64)
     return np.setdiff1d(np.arange(len(labels)), test, assume_unique=True), test

@@ -1,6 +1,6 @@
 """`python -m fog_learning.data.contents NAME PATH [headers]`: what a data set holds, as JSON on standard output.
 
-With `headers` it is for the agent's announcement, which is not sealed.
+With `headers_only` it is for the agent's announcement, which is not sealed.
 """
 
 from __future__ import annotations
@@ -15,69 +15,84 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from fog_common.disclosure import SEE_CHECK, problem_of
-from fog_common.wire.data.contents import Contents
-from fog_learning.data import Columns
+from fog_common.compat.deprecation import keep_old_names
+from fog_common.disclosure import RUN_CHECK_HINT, problem_of
+from fog_common.wire.data.contents import DatasetContents
+from fog_learning.data import LoadOptions
 from fog_learning.data.base import DataError, Unclear
-from fog_learning.data.images.folders import load_folders
-from fog_learning.data.images.rows import DEFAULT_SIZE, PHOTO_PIXELS
-from fog_learning.data.loading import load_dataset, unpacked
-from fog_learning.data.tables.column_roles import listed
-from fog_learning.data.tables.files import table_files
+from fog_learning.data.images.folders import load_image_folders
+from fog_learning.data.images.rows import DEFAULT_SIZE, LARGE_IMAGE_PIXELS
+from fog_learning.data.loading import innermost_folder, load_dataset
+from fog_learning.data.tables.column_roles import format_column_names
+from fog_learning.data.tables.files import find_table_files
 from fog_learning.data.tables.reader import open_table
 
-SHOWN: Final = 10
+MAX_NAMES_SHOWN: Final = 10
 """Classes and columns that are named."""
 
 
-def contents(name: str, path: str, headers: bool = False) -> Contents:
+def describe_dataset(name: str, path: str, headers_only: bool = False) -> DatasetContents:
     """Of the files at `path`, read as a job reads them that says nothing of columns. headers: leave images and large arrays unread,
     and quote no value in an error."""
     try:
-        dataset = load_dataset(name, {name: path}, {}, Columns(reading="headers") if headers else surveyed(name, path, Columns(reading="lazy")))
+        dataset = load_dataset(
+            name,
+            {name: path},
+            {},
+            LoadOptions(read_mode="headers") if headers_only else with_default_image_size(name, path, LoadOptions(read_mode="lazy")),
+        )
     except DataError as error:
-        unclear, problem = isinstance(error, Unclear), problem_of(error).unsealed if headers else str(error)
+        is_ambiguous, problem = isinstance(error, Unclear), problem_of(error).unsealed if headers_only else str(error)
         if problem != str(error):
-            problem += f"; {SEE_CHECK}"
-        return Contents(name, notes=_of_table(Path(path).expanduser(), headers) if unclear else (), problem=problem, open=unclear)
+            problem += f"; {RUN_CHECK_HINT}"
+        return DatasetContents(
+            name, notes=_describe_table(Path(path).expanduser(), headers_only) if is_ambiguous else (), problem=problem, open=is_ambiguous
+        )
     counts = np.bincount(np.concatenate([dataset.train_y, dataset.test_y]), minlength=dataset.classes)
     names = dataset.class_names or tuple(map(str, range(dataset.classes)))
-    return Contents(
+    return DatasetContents(
         name,
         len(dataset.train_y),
         len(dataset.test_y),
         dataset.input_shape,
         dataset.classes,
-        dict(zip(names[:SHOWN], counts.tolist(), strict=False)),
-        dataset.features[:SHOWN],
+        dict(zip(names[:MAX_NAMES_SHOWN], counts.tolist(), strict=False)),
+        dataset.features[:MAX_NAMES_SHOWN],
         dataset.notes,
     )
 
 
-def surveyed(name: str, path: str, columns: Columns) -> Columns:
+def with_default_image_size(name: str, path: str, options: LoadOptions) -> LoadOptions:
     """The columns with a size for large photos, where no job gives one."""
     try:
-        found = load_folders(name, unpacked(Path(path).expanduser()), Columns(reading="headers"))
+        dataset = load_image_folders(name, innermost_folder(Path(path).expanduser()), LoadOptions(read_mode="headers"))
     except (DataError, OSError):  # the data set may be of another kind
-        return columns
-    large = found is not None and prod(found.input_shape[1:]) > PHOTO_PIXELS
-    return replace(columns, input_shape=(found.input_shape[0], *DEFAULT_SIZE)) if found and large else columns
+        return options
+    has_large_images = dataset is not None and prod(dataset.input_shape[1:]) > LARGE_IMAGE_PIXELS
+    return replace(options, input_shape=(dataset.input_shape[0], *DEFAULT_SIZE)) if dataset and has_large_images else options
 
 
-def _of_table(place: Path, announced: bool) -> tuple[str, ...]:
+def _describe_table(path: Path, for_announcement: bool) -> tuple[str, ...]:
     """What a person needs to know of a table to say in a job how it is read; () for other files, and for a table that cannot be read."""
     try:
-        if (files := table_files(place)) is None:
+        if (files := find_table_files(path)) is None:
             return ()
         source = open_table(files.train)
-        table = source.read(dict.fromkeys(at for at, name in enumerate(source.names) if name))
+        table = source.read(dict.fromkeys(index for index, name in enumerate(source.names) if name))
     except (DataError, OSError):
         return ()
-    names = source.names if source.names_certain or not announced else [str(at + 1) for at in range(len(source.names))]
-    kinds = [f"{names[at][:30]} ({column.kind})" for at, column in table.columns.items() if column.kind != "number"]
-    return (*files.notes, *table.notes, f"{table.rows} rows" + (f", with numbers in all columns but {listed(kinds, SHOWN)}" if kinds else ""))
+    names = source.names if source.names_certain or not for_announcement else [str(index + 1) for index in range(len(source.names))]
+    non_numeric_columns = [f"{names[index][:30]} ({column.kind})" for index, column in table.columns.items() if column.kind != "number"]
+    return (
+        *files.notes,
+        *table.notes,
+        f"{table.rows} rows"
+        + (f", with numbers in all columns but {format_column_names(non_numeric_columns, MAX_NAMES_SHOWN)}" if non_numeric_columns else ""),
+    )
 
+
+keep_old_names(__name__)
 
 if __name__ == "__main__":
     os.nice(10)  # the node may be at work
-    sys.stdout.buffer.write(msgspec.json.encode(contents(sys.argv[1], sys.argv[2], "headers" in sys.argv[3:])))
+    sys.stdout.buffer.write(msgspec.json.encode(describe_dataset(sys.argv[1], sys.argv[2], "headers" in sys.argv[3:])))

@@ -7,7 +7,7 @@ from typing import Final
 from fog_common.disclosure import Problem, without_values
 from fog_common.errors import ConfigError
 
-UNREADABLE: Final = "a file cannot be read; check that it is complete, and that the agent's user may read it"
+UNREADABLE_MESSAGE: Final = "a file cannot be read; check that it is complete, and that the agent's user may read it"
 
 
 class DataError(ConfigError):
@@ -19,8 +19,8 @@ class DataError(ConfigError):
         fault: All that a node with private rows reports: the column, the kind of fault and the remedy, but no value, place or file name.
     """
 
-    def __init__(self, text: str, fault: str = "its files cannot be used as they are") -> None:
-        problem = text if isinstance(text, Problem) else Problem(text, fault, without_values(_printable(text)))
+    def __init__(self, text: str, public_message: str = "its files cannot be used as they are") -> None:
+        problem = text if isinstance(text, Problem) else Problem(text, public_message, without_values(_printable(text)))
         super().__init__(Problem(_printable(problem), _printable(problem.public), _printable(problem.unsealed)))
 
 
@@ -34,4 +34,4 @@ class Unclear(DataError):
 
 def _printable(text: str) -> str:
     """Names in files may hold anything."""
-    return "".join(sign if sign.isprintable() else "?" for sign in text)
+    return "".join(character if character.isprintable() else "?" for character in text)

@@ -10,18 +10,18 @@ from pathlib import Path
 import numpy as np
 
 from fog_common.wire.data.inputs import Inputs
-from fog_learning.data import Columns, DataError
+from fog_learning.data import DataError, LoadOptions
 from fog_learning.data.base import stratified_split
-from fog_learning.data.labels import word
+from fog_learning.data.labels import normalise_label
 from fog_learning.data.loading import load_dataset
-from fog_learning.data.moments import moments
-from fog_learning.data.scaling import scale_of
+from fog_learning.data.moments import compute_moments
+from fog_learning.data.scaling import scale_from_moments
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS
-from fog_learning.data.tables.dataset import table_by_place
-from fog_learning.data.train_test import HOLDOUT, chosen
+from fog_learning.data.tables.dataset import read_table_by_position
+from fog_learning.data.train_test import HOLDOUT_FRACTION, find_train_test_files
 
 
-def measured_inputs(name: str, place: Path) -> tuple[Inputs, int]:
+def measure_v1_inputs(name: str, path: Path) -> tuple[Inputs, int]:
     """Measure a data set as version 1 did.
 
     Args:
@@ -34,23 +34,23 @@ def measured_inputs(name: str, place: Path) -> tuple[Inputs, int]:
     Raises:
         DataError: The place holds no data set.
     """
-    if not place.exists():
-        raise DataError(f"data set {name}: {place} does not exist")
-    arrays = place.is_dir() and any(any(place.glob(pattern)) for pattern in ("*-idx3-ubyte*", "*.npz"))
-    if not arrays and (files := chosen(place, ".csv")) is not None:
+    if not path.exists():
+        raise DataError(f"data set {name}: {path} does not exist")
+    has_array_files = path.is_dir() and any(any(path.glob(pattern)) for pattern in ("*-idx3-ubyte*", "*.npz"))
+    if not has_array_files and (files := find_train_test_files(path, ".csv")) is not None:
         return _table_inputs(name, *files)
-    dataset = load_dataset(name, {name: str(place)}, {}, Columns(with_ids=False))
-    scale = dataset.scale or scale_of(moments(dataset.train_x, dataset.train_y))
+    dataset = load_dataset(name, {name: str(path)}, {}, LoadOptions(with_ids=False))
+    scale = dataset.scale or scale_from_moments(compute_moments(dataset.train_x, dataset.train_y))
     return Inputs(dataset.input_shape, scale.shift, scale.divide, classes=dataset.class_names), dataset.classes
 
 
 def _table_inputs(name: str, train: Path, test: Path | None) -> tuple[Inputs, int]:
-    part, features, texts = table_by_place(train)
-    if not texts:
+    part, features, label_texts = read_table_by_position(train)
+    if not label_texts:
         raise DataError(f"{train} has no label column ({', '.join(LABEL_COLUMNS)}); give the file on which the job was trained")
-    words = [str(int(text)) if text.isdecimal() else text for text in (*texts, *(table_by_place(test)[2] if test else ()))]
-    x = part.x if test else part.x[stratified_split(np.array(words), HOLDOUT, "split", name)[0]]
-    scale = scale_of(moments(x.astype(np.float32), np.zeros(len(x), np.int64)))
-    plain = all(each.isdecimal() and len(each) <= 4 for each in words)
-    classes = () if plain else tuple(map(word, sorted(set(words))))
-    return Inputs(x.shape[1:], scale.shift, scale.divide, features=features, classes=classes), len(classes) or max(map(int, words)) + 1
+    labels = [str(int(text)) if text.isdecimal() else text for text in (*label_texts, *(read_table_by_position(test)[2] if test else ()))]
+    x = part.x if test else part.x[stratified_split(np.array(labels), HOLDOUT_FRACTION, "split", name)[0]]
+    scale = scale_from_moments(compute_moments(x.astype(np.float32), np.zeros(len(x), np.int64)))
+    are_class_indices = all(each.isdecimal() and len(each) <= 4 for each in labels)
+    classes = () if are_class_indices else tuple(map(normalise_label, sorted(set(labels))))
+    return Inputs(x.shape[1:], scale.shift, scale.divide, features=features, classes=classes), len(classes) or max(map(int, labels)) + 1

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_learning.job.views import WHOLE, View
+from fog_learning.job.views import FULL_VIEW, View
 
 
 class DatasetEntry(Struct, frozen=True):
@@ -47,10 +47,10 @@ DATASETS: Final[dict[str, DatasetEntry]] = {
 """Names with a known shape. Any other name works if the nodes have its files; then only they know its shape."""
 
 
-def known_shape(name: str, regression: bool = False, view: View = WHOLE) -> tuple[tuple[int, ...], int] | None:
+def known_shape(name: str, regression: bool = False, view: View = FULL_VIEW) -> tuple[tuple[int, ...], int] | None:
     """(input shape, classes) of a data set, or of the set of which it is a `-subset`, by its name alone; None if unknown. regression: with the
     one number in place of the classes. view: through which the model sees the examples."""
-    entry = known(name)
+    entry = find_known_dataset(name)
     return None if entry is None else (view.shape(entry.input_shape), 1 if regression else entry.classes)
 
 
@@ -62,10 +62,10 @@ def known_test_examples(name: str) -> int:
 
 def known_value_bytes(name: str) -> int | None:
     """Bytes of one stored value of a data set, by its name alone; None if unknown."""
-    entry = known(name)
+    entry = find_known_dataset(name)
     return 1 if entry is not None and entry.scale is not None else None
 
 
-def known(name: str) -> DatasetEntry | None:
+def find_known_dataset(name: str) -> DatasetEntry | None:
     """The entry of that name, or of the set of which it is a `-subset`."""
     return DATASETS.get(name) or DATASETS.get(name.removesuffix("-subset"))

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from math import isnan
 from typing import TYPE_CHECKING, Any, Final
 
-from fog_learning.data.arrays import check_values, unusable
+from fog_learning.data.arrays import check_fits_float32, float32_problem
 from fog_learning.data.base import DataError, Unclear
 
 if TYPE_CHECKING:
@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 
     Array = np.ndarray[Any, Any]
 
-MOST_PLAIN: Final = 10_000
+CLASS_INDEX_LIMIT: Final = 10_000
 """Whole numbers below this are numbers of classes; larger ones are names."""
-_WHOLE: Final = re.compile(r"-?[0-9]{1,100}")
+_INTEGER_PATTERN: Final = re.compile(r"-?[0-9]{1,100}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,15 +30,15 @@ class Labels:
     """Classes of rows. index: (rows,) int64, positions in `words`."""
 
     index: Array
-    words: tuple[str, ...]
+    names: tuple[str, ...]
 
 
-def word(text: str) -> str:
+def normalise_label(text: str) -> str:
     """A label in its shortest form: 07 and 7.0 become 7. '' for one that is missing."""
     text = " ".join(text.split())
-    if _WHOLE.fullmatch(text):
+    if _INTEGER_PATTERN.fullmatch(text):
         return str(int(text))
-    number = _number(text)
+    number = _parse_float(text)
     if number is None:
         return text
     if isnan(number):
@@ -46,42 +46,42 @@ def word(text: str) -> str:
     return str(int(number)) if abs(number) < 1e15 and number.is_integer() else text
 
 
-def _number(text: str) -> float | None:
+def _parse_float(text: str) -> float | None:
     try:
         return float(text)
     except ValueError:
         return None
 
 
-def natural(name: str) -> tuple[Any, ...]:
+def natural_sort_key(name: str) -> tuple[Any, ...]:
     """Key of the order in which t2 stands before t10."""
     parts = re.split(r"([0-9]+)", name)
-    return (*((part,) if at % 2 == 0 else (len(part.lstrip("0")), part.lstrip("0")) for at, part in enumerate(parts)), name)
+    return (*((part,) if index % 2 == 0 else (len(part.lstrip("0")), part.lstrip("0")) for index, part in enumerate(parts)), name)
 
 
-def class_names(where: object, words: Iterable[str]) -> tuple[tuple[str, ...], int]:
+def class_names(location: object, label_names: Iterable[str]) -> tuple[tuple[str, ...], int]:
     """(names of the classes in order, their number); names: () if they are plain numbers. DataError for numbers that are no classes."""
-    names = set(words)
-    if all(_WHOLE.fullmatch(name) for name in names):
+    names = set(label_names)
+    if all(_INTEGER_PATTERN.fullmatch(name) for name in names):
         values = sorted(map(int, names))
-        if not values or (values[0] >= 0 and values[-1] < max(MOST_PLAIN, len(values))):
+        if not values or (values[0] >= 0 and values[-1] < max(CLASS_INDEX_LIMIT, len(values))):
             return (), max(values, default=-1) + 1
         return tuple(map(str, values)), len(values)
-    if all(_number(name) is not None for name in names):
-        measured = next(name for name in sorted(names) if not _WHOLE.fullmatch(name))
+    if all(_parse_float(name) is not None for name in names):
+        non_integer_label = next(name for name in sorted(names) if not _INTEGER_PATTERN.fullmatch(name))
         raise Unclear(
-            f"{where}: labels such as {measured[:40]!r} are measurements, not classes; set `loss: mse` to learn numbers, or name classes by words",
+            f"{location}: labels such as {non_integer_label[:40]!r} are measurements, not classes; set `loss: mse` to learn numbers, or name classes by words",
             "the labels are measurements, not classes; set `loss: mse` to learn numbers, or name classes by words",
         )
     return tuple(sorted(names)), len(names)
 
 
-def of_array(where: object, y: Array, numbers: bool) -> Labels | Array:
+def labels_from_array(location: object, y: Array, regression: bool) -> Labels | Array:
     """The labels of an array; numbers: as numbers to be learned, not as classes. DataError for others."""
-    return measures(where, y) if numbers else classes_of(where, y)
+    return regression_targets(location, y) if regression else class_labels_from_array(location, y)
 
 
-def classes_of(where: object, y: Array) -> Labels:
+def class_labels_from_array(location: object, y: Array) -> Labels:
     """Classes of an array: whole numbers or words (rows,), or one 1 per row (rows, classes). DataError for others."""
     import numpy as np
 
@@ -90,62 +90,63 @@ def classes_of(where: object, y: Array) -> Labels:
     if y.ndim == 2 and y.dtype.kind in "biuf":
         if not y.shape[1] or not ((y != 0).sum(1) == 1).all() or not (y.max(1, initial=0) == 1).all():
             raise Unclear(
-                f"{where} has shape {y.shape}, but not one 1 and otherwise 0 in each row; accepted: one class per row, or set `loss: "
+                f"{location} has shape {y.shape}, but not one 1 and otherwise 0 in each row; accepted: one class per row, or set `loss: "
                 "mse` to learn numbers",
                 "the labels are not one class per row; correct them, or set `loss: mse` to learn numbers",
             )
         return Labels(y.argmax(1).astype(np.int64), tuple(map(str, range(y.shape[1]))))
     if y.ndim != 1 or y.dtype.kind not in "biufUS":
         raise DataError(
-            f"{where} has dtype {str(y.dtype)[:40]} and shape {y.shape}; accepted: one whole number or word per row, or one-hot rows",
+            f"{location} has dtype {str(y.dtype)[:40]} and shape {y.shape}; accepted: one whole number or word per row, or one-hot rows",
             "the labels are not one whole number or word per row",
         )
     values, index = np.unique(y.astype(np.uint8) if y.dtype.kind == "b" else y, return_inverse=True)
     try:
-        words = tuple(word(value.decode() if isinstance(value, bytes) else str(value)) for value in values.tolist())
-        "".join(words).encode()
+        label_names = tuple(normalise_label(value.decode() if isinstance(value, bytes) else str(value)) for value in values.tolist())
+        "".join(label_names).encode()
     except (UnicodeError, ValueError) as error:
-        raise DataError(f"{where} holds a word that is not text: {error}", "a label is not text") from None
-    if "" in words:
+        raise DataError(f"{location} holds a word that is not text: {error}", "a label is not text") from None
+    if "" in label_names:
         raise DataError(
-            f"{where}: the label of row {int(np.flatnonzero(index == words.index(''))[0])} is missing; complete or remove the row",
+            f"{location}: the label of row {int(np.flatnonzero(index == label_names.index(''))[0])} is missing; complete or remove the row",
             "a label is missing; complete or remove the row",
         )
-    return Labels(index.astype(np.int64), words)
+    return Labels(index.astype(np.int64), label_names)
 
 
-def measures(where: object, y: Array) -> Array:
+def regression_targets(location: object, y: Array) -> Array:
     """Numbers to be learned, as float64 (rows,) or (rows, outputs). DataError for others."""
     import numpy as np
 
     if y.dtype.kind not in "biuf" or y.ndim not in (1, 2) or y.shape[1:] == (0,):
         raise DataError(
-            f"{where} has dtype {str(y.dtype)[:40]} and shape {y.shape}; accepted with `loss: mse`: numbers, (rows,) or (rows, outputs)",
+            f"{location} has dtype {str(y.dtype)[:40]} and shape {y.shape}; accepted with `loss: mse`: numbers, (rows,) or (rows, outputs)",
             "the labels are not numbers, which `loss: mse` learns",
         )
     with np.errstate(over="ignore", invalid="ignore"):  # a value that becomes infinite is found in the next line
         y = np.ascontiguousarray(y[:, 0] if y.shape[1:] == (1,) else y, dtype=np.float64)
-    check_values(where, y)
+    check_fits_float32(location, y)
     return y
 
 
-def values_of(where: object, labels: Labels) -> Array:
+def labels_as_targets(location: object, labels: Labels) -> Array:
     """The numbers that names of classes stand for, as float64 (rows,). DataError for words."""
     import numpy as np
 
-    for name in labels.words:
-        if why := unusable(name):
+    for name in labels.names:
+        if reason := float32_problem(name):
             raise DataError(
-                f"{where}: the class {name[:40]!r} is {why}; `loss: mse` learns numbers", "a class is not a usable number; `loss: mse` learns numbers"
+                f"{location}: the class {name[:40]!r} is {reason}; `loss: mse` learns numbers",
+                "a class is not a usable number; `loss: mse` learns numbers",
             )
-    return np.array([float(name) for name in labels.words])[labels.index]
+    return np.array([float(name) for name in labels.names])[labels.index]
 
 
-def numbered(where: object, parts: Sequence[Labels]) -> tuple[list[Array], int, tuple[str, ...]]:
+def encode_labels(location: object, parts: Sequence[Labels]) -> tuple[list[Array], int, tuple[str, ...]]:
     """(labels of each part as int64 in 0..classes-1, classes, names of the classes or () for plain numbers)."""
     import numpy as np
 
-    names, classes = class_names(where, (name for part in parts for name in part.words))
-    position = {name: at for at, name in enumerate(names)}
-    values = [np.array([position[name] if names else int(name) for name in part.words], dtype=np.int64) for part in parts]
+    names, classes = class_names(location, (name for part in parts for name in part.names))
+    position = {name: index for index, name in enumerate(names)}
+    values = [np.array([position[name] if names else int(name) for name in part.names], dtype=np.int64) for part in parts]
     return [value[part.index] for value, part in zip(values, parts, strict=True)], classes, names

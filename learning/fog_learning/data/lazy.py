@@ -52,8 +52,8 @@ class LazyRows:
     def __len__(self) -> int:
         return len(self.index)
 
-    def __getitem__(self, chosen: slice | Array) -> LazyRows:
-        return LazyRows(self.reader, self.index[chosen])
+    def __getitem__(self, selection: slice | Array) -> LazyRows:
+        return LazyRows(self.reader, self.index[selection])
 
     def read(self, seeds: Array | None = None) -> Array:
         """Read all of these rows. seeds: as of RowReader."""
@@ -70,7 +70,7 @@ def lazy_rows(reader: RowReader, count: int) -> Any:
     return LazyRows(reader, np.arange(count))
 
 
-class _InMemory:
+class _InMemoryReader:
     augments = False
 
     def __init__(self, x: Array) -> None:
@@ -80,34 +80,34 @@ class _InMemory:
         return self._x[rows]
 
 
-def by_index(x: Array) -> Any:
+def lazy_if_large(x: Array) -> Any:
     """A large array as LazyRows, so that choosing most of its rows does not double its memory."""
-    return x if isinstance(x, LazyRows) or x.nbytes <= LARGE_BYTES else lazy_rows(_InMemory(x), len(x))
+    return x if isinstance(x, LazyRows) or x.nbytes <= LARGE_BYTES else lazy_rows(_InMemoryReader(x), len(x))
 
 
-class _Joined:
+class _ConcatenatedReader:
     def __init__(self, first: Array | LazyRows, second: Array | LazyRows) -> None:
         import numpy as np
 
-        self._first, self._second = (x if isinstance(x, LazyRows) else lazy_rows(_InMemory(x), len(x)) for x in (first, second))
+        self._first, self._second = (x if isinstance(x, LazyRows) else lazy_rows(_InMemoryReader(x), len(x)) for x in (first, second))
         self.row_shape, self.dtype, self.augments = first.shape[1:], np.result_type(first.dtype, second.dtype), self._first.reader.augments
 
     def read(self, rows: Array, seeds: Array | None = None) -> Array:
         import numpy as np
 
-        result, early = np.empty((len(rows), *self.row_shape), self.dtype), rows < len(self._first)
-        for part, chosen, offset in ((self._first, early, 0), (self._second, ~early, len(self._first))):
-            if chosen.any():
-                result[chosen] = part[rows[chosen] - offset].read(None if seeds is None else seeds[chosen])
+        result, in_first = np.empty((len(rows), *self.row_shape), self.dtype), rows < len(self._first)
+        for part, mask, offset in ((self._first, in_first, 0), (self._second, ~in_first, len(self._first))):
+            if mask.any():
+                result[mask] = part[rows[mask] - offset].read(None if seeds is None else seeds[mask])
         return result
 
 
-def joined_rows(first: Array | LazyRows, second: Array | LazyRows) -> Any:
+def concatenate_lazily(first: Array | LazyRows, second: Array | LazyRows) -> Any:
     """The rows of both, one after the other, without a copy."""
-    return lazy_rows(_Joined(first, second), len(first) + len(second))
+    return lazy_rows(_ConcatenatedReader(first, second), len(first) + len(second))
 
 
-def blocks(x: Array | LazyRows) -> Iterator[Array]:
+def iter_row_blocks(x: Array | LazyRows) -> Iterator[Array]:
     """All rows, a few megabytes at a time."""
     import numpy as np
 

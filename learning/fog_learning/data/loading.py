@@ -3,7 +3,7 @@
 A name is looked up in the agent's `datasets:` (name: path), then in $FOGLEARN_DATA/NAME; `digits` and `diabetes` come with scikit-learn.
 A place may hold idx files (MNIST and relatives), npz, CSV, or a folder of images per class; the file names decide.
 
-Rows stay as stored. The scale of a model's inputs is a part of the model (`scaling`): constant for the sets in `known`, for all others
+Rows stay as stored. The scale of a model's inputs is a part of the model (`scaling`): constant for the sets in `find_known_dataset`, for all others
 measured on the training rows of all nodes.
 """
 
@@ -17,113 +17,119 @@ from typing import Final
 from fog_common import disclosure
 from fog_common.disclosure import Problem, problem_of
 from fog_common.wire.data.inputs import Scale
-from fog_learning.data import places
+from fog_learning.data import dataset_search_paths
 from fog_learning.data.array_files.idx import load_idx
 from fog_learning.data.array_files.npz import load_npz
 from fog_learning.data.array_files.sklearn_sets import load_diabetes, load_digits
-from fog_learning.data.base import Columns, DataError, Dataset, NoData
-from fog_learning.data.images.folders import IMAGE_SUFFIXES, images_in, load_folders
-from fog_learning.data.known import known
+from fog_learning.data.base import DataError, Dataset, LoadOptions, NoData
+from fog_learning.data.images.folders import IMAGE_SUFFIXES, images_in, load_image_folders
+from fog_learning.data.known import find_known_dataset
 from fog_learning.data.lazy import LazyRows
 from fog_learning.data.series.windows import load_windows
-from fog_learning.data.tables.dataset import load_csv
-from fog_learning.data.tables.label_warnings import likely_mistakes
-from fog_learning.data.train_test import no_labels, visible
+from fog_learning.data.tables.dataset import load_table_dataset
+from fog_learning.data.tables.label_warnings import likely_label_mistakes
+from fog_learning.data.train_test import list_visible, placeholder_labels
 
-_READERS = (load_idx, load_npz, load_csv, load_folders)
-_BUILT_IN: Final[dict[str, Callable[[Columns], Dataset]]] = {"digits": load_digits, "diabetes": load_diabetes}
+_READERS = (load_idx, load_npz, load_table_dataset, load_image_folders)
+_BUILT_IN_LOADERS: Final[dict[str, Callable[[LoadOptions], Dataset]]] = {"digits": load_digits, "diabetes": load_diabetes}
 
 
-def _constants(dataset: Dataset) -> Scale | None:
-    entry = known(dataset.name)
+def _known_scale(dataset: Dataset) -> Scale | None:
+    entry = find_known_dataset(dataset.name)
     if entry is None or entry.scale is None or dataset.train_x.dtype.name != "uint8" or dataset.input_shape != entry.input_shape:
         return None
     return Scale(*entry.scale)
 
 
-def load_dataset(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: Columns = Columns()) -> Dataset:
+def load_dataset(name: str, paths: Mapping[str, str], env: Mapping[str, str], options: LoadOptions = LoadOptions()) -> Dataset:
     """The data set, as stored. paths: the agent's `datasets:`; env: for FOGLEARN_DATA. DataError names the places searched, or what is wrong there."""
-    searched = places(name, paths, env)
-    for place in searched:
+    search_paths = dataset_search_paths(name, paths, env)
+    for path in search_paths:
         try:
-            if place.exists():
-                return _noted(_as_wanted(_read(name, place, columns), columns))
+            if path.exists():
+                return _add_quality_notes(_drop_unused_labels(_read_dataset(name, path, options), options))
         except DataError as error:
-            raise _naming(name, error) from None
+            raise _with_dataset_name(name, error) from None
         except OSError as error:
             raise DataError(
-                f"data set {name}: {error.filename or place} cannot be read: {error.strerror or error}",
+                f"data set {name}: {error.filename or path} cannot be read: {error.strerror or error}",
                 f"data set {name} cannot be read: {error.strerror or type(error).__name__}",
             ) from None
-    if name in _BUILT_IN and name not in paths:
-        if columns.windows is not None:
+    if name in _BUILT_IN_LOADERS and name not in paths:
+        if options.windows is not None:
             raise DataError(disclosure.public(f"data set {name} is no time series; name your table in data.name, or remove data.windows"))
-        _refuse_image(name, columns)
-        return _as_wanted(_BUILT_IN[name](columns), columns)
-    where = (
-        f"not found in {', '.join(map(str, searched))}"
-        if searched
+        _refuse_image_section(name, options)
+        return _drop_unused_labels(_BUILT_IN_LOADERS[name](options), options)
+    not_found_text = (
+        f"not found in {', '.join(map(str, search_paths))}"
+        if search_paths
         else "not found: neither datasets: in the agent's configuration nor $FOGLEARN_DATA gives its location"
     )
-    raise NoData(disclosure.public(f"data set {name} {where}; put its files there, or use a built-in one ({', '.join(_BUILT_IN)})"))
+    raise NoData(disclosure.public(f"data set {name} {not_found_text}; put its files there, or use a built-in one ({', '.join(_BUILT_IN_LOADERS)})"))
 
 
-def _naming(name: str, error: DataError) -> DataError:
+def _with_dataset_name(name: str, error: DataError) -> DataError:
     """Put the data set's name before the error's public form, which names no file."""
     problem, title = problem_of(error), f"data set {name}"
     return type(error)(Problem(problem, problem.public if problem.public.startswith(title) else f"{title}: {problem.public}", problem.unsealed))
 
 
-def _read(name: str, place: Path, columns: Columns) -> Dataset:
-    folder = unpacked(place)
-    if columns.windows is not None:
-        _refuse_image(name, columns)
-        return load_windows(name, folder, columns)
+def _read_dataset(name: str, path: Path, options: LoadOptions) -> Dataset:
+    folder = innermost_folder(path)
+    if options.windows is not None:
+        _refuse_image_section(name, options)
+        return load_windows(name, folder, options)
     for reader in _READERS:
-        if (dataset := reader(name, folder, columns)) is not None:
-            if reader is not load_folders:
-                _refuse_image(name, columns)
-            return replace(dataset, scale=_constants(dataset))
-    found = "it is another kind of file" if place.is_file() else f"found: {', '.join(map(_with_first, visible(folder)[:8])) or 'nothing'}"
-    images = ", ".join(suffix[1:] for suffix in IMAGE_SUFFIXES)
+        if (dataset := reader(name, folder, options)) is not None:
+            if reader is not load_image_folders:
+                _refuse_image_section(name, options)
+            return replace(dataset, scale=_known_scale(dataset))
+    contents_text = (
+        "it is another kind of file" if path.is_file() else f"found: {', '.join(map(_name_with_first_file, list_visible(folder)[:8])) or 'nothing'}"
+    )
+    image_formats = ", ".join(suffix[1:] for suffix in IMAGE_SUFFIXES)
     raise DataError(
-        f"data set {name}: {folder} holds no idx or npz file, no table and no folder of images per class, {images} ({found})",
+        f"data set {name}: {folder} holds no idx or npz file, no table and no folder of images per class, {image_formats} ({contents_text})",
         "it holds no idx or npz file, no table and no folder of images per class",
     )
 
 
-def _refuse_image(name: str, columns: Columns) -> None:
-    if columns.image != Columns().image:
+def _refuse_image_section(name: str, options: LoadOptions) -> None:
+    if options.image != LoadOptions().image:
         raise DataError(disclosure.public(f"data set {name} is no folder of image files; remove data.image from the job file"))
 
 
-def _as_wanted(dataset: Dataset, columns: Columns) -> Dataset:
+def _drop_unused_labels(dataset: Dataset, options: LoadOptions) -> Dataset:
     """Without its labels if the job reads none: idx files, folders of images and the built-in sets always have some."""
-    if columns.labelled:
+    if options.labelled:
         return dataset
-    return replace(dataset, train_y=no_labels(len(dataset.train_y)), test_y=no_labels(len(dataset.test_y)), classes=1, class_names=())
+    return replace(
+        dataset, train_y=placeholder_labels(len(dataset.train_y)), test_y=placeholder_labels(len(dataset.test_y)), classes=1, class_names=()
+    )
 
 
-def _with_first(entry: Path) -> str:
+def _name_with_first_file(entry: Path) -> str:
     """Name of an entry; of a folder with its first file, since that is what could not be read."""
-    inside = visible(entry)[:1] if entry.is_dir() else []
-    return "/".join((entry.name, *(file.name for file in inside)))
+    first_files = list_visible(entry)[:1] if entry.is_dir() else []
+    return "/".join((entry.name, *(file.name for file in first_files)))
 
 
-def unpacked(place: Path) -> Path:
+def innermost_folder(path: Path) -> Path:
     """The innermost folder, where an archive or a library put folders around the files: MNIST/raw, animals/animals/cat and dog."""
-    while place.is_dir() and len(entries := visible(place)) == 1 and entries[0].is_dir() and visible(entries[0]) and not images_in(entries[0]):
-        place = entries[0]
-    return place
+    while (
+        path.is_dir() and len(entries := list_visible(path)) == 1 and entries[0].is_dir() and list_visible(entries[0]) and not images_in(entries[0])
+    ):
+        path = entries[0]
+    return path
 
 
-def _noted(dataset: Dataset) -> Dataset:
+def _add_quality_notes(dataset: Dataset) -> Dataset:
     """With sentences about doubtful labels, which come first since a job reports only a few, and about columns from which nothing can be learned."""
-    dataset = replace(dataset, notes=(*found, *dataset.notes)) if (found := likely_mistakes(dataset)) else dataset
+    dataset = replace(dataset, notes=(*label_warnings, *dataset.notes)) if (label_warnings := likely_label_mistakes(dataset)) else dataset
     x = dataset.train_x
-    if isinstance(x, LazyRows) or x.ndim != 2 or len(x) < 2 or not (constant := (x.min(0) == x.max(0)).nonzero()[0].tolist()):
+    if isinstance(x, LazyRows) or x.ndim != 2 or len(x) < 2 or not (constant_columns := (x.min(0) == x.max(0)).nonzero()[0].tolist()):
         return dataset
-    names = ", ".join(dataset.features[at] if dataset.features else str(at) for at in constant[:5])
-    more = f" and {len(constant) - 5} more" if len(constant) > 5 else ""
+    names = ", ".join(dataset.features[index] if dataset.features else str(index) for index in constant_columns[:5])
+    more = f" and {len(constant_columns) - 5} more" if len(constant_columns) > 5 else ""
     note = f"{dataset.origin}: the same value in all {len(x)} training rows of column {names}{more}"
     return replace(dataset, notes=(*dataset.notes, note))

@@ -15,15 +15,15 @@ if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]
 
 
-def check_partition(how: Partition) -> None:
+def check_partition(spec: Partition) -> None:
     """ConfigError for values that fit no data set."""
-    if not (isfinite(how.alpha) and how.alpha > 0):
-        raise ConfigError(f"data.partition.alpha must be a number above 0, got {how.alpha}")
-    if how.shards_per_node < 1:
-        raise ConfigError(f"data.partition.shards_per_node must be at least 1, got {how.shards_per_node}")
+    if not (isfinite(spec.alpha) and spec.alpha > 0):
+        raise ConfigError(f"data.partition.alpha must be a number above 0, got {spec.alpha}")
+    if spec.shards_per_node < 1:
+        raise ConfigError(f"data.partition.shards_per_node must be at least 1, got {spec.shards_per_node}")
 
 
-def partition(labels: Array, slots: int, how: Partition, seed: int) -> list[Array]:
+def partition(labels: Array, slots: int, spec: Partition, seed: int) -> list[Array]:
     """Sorted row numbers per slot: disjoint, together all rows, at least one each. ConfigError if there are too few rows.
 
     labels: (rows,) classes; or (rows,) or (rows, outputs) numbers to be learned, which are sorted by the first and have neither
@@ -34,75 +34,75 @@ def partition(labels: Array, slots: int, how: Partition, seed: int) -> list[Arra
     """
     import numpy as np
 
-    check_partition(how)
+    check_partition(spec)
     labels = np.asarray(labels)
     rows = len(labels)
     if labels.dtype.kind == "f":
-        if how.kind in ("dirichlet", "labels"):
-            raise ConfigError(f"data.partition.kind: {how.kind} needs classes, but this job is a regression; use iid or shards")
+        if spec.kind in ("dirichlet", "labels"):
+            raise ConfigError(f"data.partition.kind: {spec.kind} needs classes, but this job is a regression; use iid or shards")
         labels = labels[:, 0] if labels.ndim > 1 else labels
     if slots < 1:
         raise ConfigError(f"data cannot be divided over {slots} nodes; at least 1")
     if slots > rows:
         raise ConfigError(f"{slots} nodes share {rows} training examples; each needs at least one: use fewer nodes or more data")
-    random = stream("partition", how.kind, seed)
-    match how.kind:
+    rng = stream("partition", spec.kind, seed)
+    match spec.kind:
         case "iid":
-            parts = np.array_split(random.permutation(rows), slots)
+            parts = np.array_split(rng.permutation(rows), slots)
         case "dirichlet":
-            parts = _dirichlet(labels, slots, how.alpha, random)
+            parts = _partition_dirichlet(labels, slots, spec.alpha, rng)
         case "labels":
-            parts = _by_labels(labels, slots, how.labels_per_node or 1, random)
+            parts = _partition_by_labels(labels, slots, spec.labels_per_node or 1, rng)
         case "shards":
-            pieces = slots * how.shards_per_node
-            if pieces > rows:
-                raise ConfigError(f"{slots} nodes x {how.shards_per_node} shards = {pieces} shards of {rows} training examples; use fewer")
-            shuffled = random.permutation(rows)
-            shards = np.array_split(shuffled[np.argsort(labels[shuffled], kind="stable")], pieces)
-            dealt = random.permutation(pieces).reshape(slots, how.shards_per_node)
-            parts = [np.concatenate([shards[piece] for piece in hand]) for hand in dealt]
+            shard_count = slots * spec.shards_per_node
+            if shard_count > rows:
+                raise ConfigError(f"{slots} nodes x {spec.shards_per_node} shards = {shard_count} shards of {rows} training examples; use fewer")
+            shuffled = rng.permutation(rows)
+            shards = np.array_split(shuffled[np.argsort(labels[shuffled], kind="stable")], shard_count)
+            shards_by_slot = rng.permutation(shard_count).reshape(slots, spec.shards_per_node)
+            parts = [np.concatenate([shards[shard] for shard in slot_shards]) for slot_shards in shards_by_slot]
     return [np.sort(part) for part in parts]
 
 
-def _by_labels(labels: Array, slots: int, each: int, random: np.random.RandomState) -> list[Array]:
+def _partition_by_labels(labels: Array, slots: int, labels_per_slot: int, rng: np.random.RandomState) -> list[Array]:
     import numpy as np
 
     classes = np.unique(labels)
-    least = -(-len(classes) // slots)
-    if not least <= each <= len(classes):
+    min_labels = -(-len(classes) // slots)
+    if not min_labels <= labels_per_slot <= len(classes):
         raise ConfigError(
-            f"data.partition.labels_per_node: {slots} nodes share {len(classes)} labels; expected {least} to {len(classes)}, got {each}"
+            f"data.partition.labels_per_node: {slots} nodes share {len(classes)} labels; expected {min_labels} to {len(classes)}, got {labels_per_slot}"
         )
-    holders: list[list[int]] = [[] for _ in classes]
+    slots_by_label: list[list[int]] = [[] for _ in classes]
     for slot in range(slots):
-        for at in sorted(random.permutation(len(classes)).tolist(), key=lambda at: len(holders[at]))[:each]:
-            holders[at].append(slot)
-    hands: list[list[Array]] = [[] for _ in range(slots)]
-    for label, owners in zip(classes, holders, strict=True):
-        rows = random.permutation(np.flatnonzero(labels == label))
-        if len(rows) < len(owners):
-            raise ConfigError(f"{len(owners)} nodes share the {len(rows)} training examples of label {label}; use fewer nodes or more data")
-        for slot, piece in zip(owners, np.array_split(rows, len(owners)), strict=True):
-            hands[slot].append(piece)
-    return [np.concatenate(hand) for hand in hands]
+        for index in sorted(rng.permutation(len(classes)).tolist(), key=lambda index: len(slots_by_label[index]))[:labels_per_slot]:
+            slots_by_label[index].append(slot)
+    chunks_by_slot: list[list[Array]] = [[] for _ in range(slots)]
+    for label, label_slots in zip(classes, slots_by_label, strict=True):
+        rows = rng.permutation(np.flatnonzero(labels == label))
+        if len(rows) < len(label_slots):
+            raise ConfigError(f"{len(label_slots)} nodes share the {len(rows)} training examples of label {label}; use fewer nodes or more data")
+        for slot, chunk in zip(label_slots, np.array_split(rows, len(label_slots)), strict=True):
+            chunks_by_slot[slot].append(chunk)
+    return [np.concatenate(slot_chunks) for slot_chunks in chunks_by_slot]
 
 
-def _dirichlet(labels: Array, slots: int, alpha: float, random: np.random.RandomState) -> list[Array]:
+def _partition_dirichlet(labels: Array, slots: int, alpha: float, rng: np.random.RandomState) -> list[Array]:
     import numpy as np
 
-    hands: list[list[Array]] = [[] for _ in range(slots)]
+    chunks_by_slot: list[list[Array]] = [[] for _ in range(slots)]
     for label in np.unique(labels):
-        rows = random.permutation(np.flatnonzero(labels == label))
+        rows = rng.permutation(np.flatnonzero(labels == label))
         # a tiny alpha underflows to 0/0 = NaN; in the limit one slot gets the whole class. The slot is always drawn, for the stream's sake
-        lucky = random.randint(slots)
+        fallback_slot = rng.randint(slots)
         with np.errstate(invalid="ignore", divide="ignore"):
-            shares = random.dirichlet(np.full(slots, alpha)) if slots > 1 else np.ones(1)
+            shares = rng.dirichlet(np.full(slots, alpha)) if slots > 1 else np.ones(1)
         if not np.isfinite(shares).all():
-            shares = np.eye(slots)[lucky]
+            shares = np.eye(slots)[fallback_slot]
         cuts = np.round(np.cumsum(shares)[:-1] * len(rows)).astype(np.int64)
-        for hand, piece in zip(hands, np.split(rows, cuts), strict=True):
-            hand.append(piece)
-    parts = [np.concatenate(hand) for hand in hands]
+        for slot_chunks, chunk in zip(chunks_by_slot, np.split(rows, cuts), strict=True):
+            slot_chunks.append(chunk)
+    parts = [np.concatenate(slot_chunks) for slot_chunks in chunks_by_slot]
     for slot in range(slots):
         if not len(parts[slot]):
             largest = max(range(slots), key=lambda s: len(parts[s]))

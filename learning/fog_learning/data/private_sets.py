@@ -11,48 +11,48 @@ import numpy as np
 from blake3 import blake3
 
 from fog_common.disclosure import public
-from fog_learning.data.base import Columns, DataError, Dataset
-from fog_learning.data.labels import class_names, word
-from fog_learning.data.lazy import blocks
+from fog_learning.data.base import DataError, Dataset, LoadOptions
+from fog_learning.data.labels import class_names, normalise_label
+from fog_learning.data.lazy import iter_row_blocks
 
 
-def without_holdout(read: Callable[..., Dataset], name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: Columns) -> Dataset:
+def load_without_holdout(read: Callable[..., Dataset], name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions) -> Dataset:
     """Read a data set without making a test part of it. Holding out a fifth of each class would let one row move others."""
-    return read(name, paths, env, replace(columns, holds_out=False))
+    return read(name, paths, env, replace(columns, hold_out_test=False))
 
 
-def in_hash_order(seed: int, read: Callable[..., Dataset], *arguments: Any) -> Dataset:
+def load_in_hash_order(seed: int, read: Callable[..., Dataset], *arguments: Any) -> Dataset:
     """Read a data set with its training rows in the order of their hashes, so that the first ones can be held out.
 
     A row's hash depends on no other row and not on its place in the files, which are often sorted by class. Replacing a row therefore replaces
     at most one of the held-out rows and one of the others. Copies of a row are numbered, or they would all end up on one side.
     """
     dataset = read(*arguments)
-    rows = (row for block in blocks(dataset.train_x) for row in block.astype(np.float32))
-    copies: Counter[bytes] = Counter()
+    rows = (row for block in iter_row_blocks(dataset.train_x) for row in block.astype(np.float32))
+    duplicate_counts: Counter[bytes] = Counter()
     hashes = []
     for row, label in zip(rows, dataset.train_y.tolist(), strict=True):
-        name = dataset.class_names[label] if dataset.named else label
-        content = blake3(f"{seed}/{name}/".encode() + row.tobytes()).digest()
-        copies[content] += 1
-        hashes.append(blake3(content + copies[content].to_bytes(8)).digest())
-    return dataset.training_part(np.array(sorted(range(len(hashes)), key=hashes.__getitem__)))
+        name = dataset.class_names[label] if dataset.has_class_names else label
+        row_digest = blake3(f"{seed}/{name}/".encode() + row.tobytes()).digest()
+        duplicate_counts[row_digest] += 1
+        hashes.append(blake3(row_digest + duplicate_counts[row_digest].to_bytes(8)).digest())
+    return dataset.select_training_rows(np.array(sorted(range(len(hashes)), key=hashes.__getitem__)))
 
 
-def with_given_classes(dataset: Dataset, classes: Sequence[str | int]) -> Dataset:
+def with_declared_classes(dataset: Dataset, classes: Sequence[str | int]) -> Dataset:
     """Number the labels as if all of `privacy.dp.classes` occurred here."""
     if not classes:
-        if dataset.named:
+        if dataset.has_class_names:
             raise DataError(
                 public(f"data set {dataset.name} names its classes, and may not tell which ones occur; list all of them in privacy.dp.classes")
             )
         return dataset
-    names, count = class_names("privacy.dp.classes", (word(str(name)) for name in classes))
-    places = {name: place for place, name in enumerate(names or map(str, range(count)))}
-    numbers = np.array([places.get(name, -1) for name in dataset.class_names or map(str, range(dataset.classes))], np.int64)
-    train_y, test_y = numbers[dataset.train_y], numbers[dataset.test_y]
+    names, count = class_names("privacy.dp.classes", (normalise_label(str(name)) for name in classes))
+    index_by_name = {name: index for index, name in enumerate(names or map(str, range(count)))}
+    new_labels = np.array([index_by_name.get(name, -1) for name in dataset.class_names or map(str, range(dataset.classes))], np.int64)
+    train_y, test_y = new_labels[dataset.train_y], new_labels[dataset.test_y]
     if len(unlisted := np.concatenate([dataset.train_y[train_y < 0], dataset.test_y[test_y < 0]])):
-        name = dataset.class_names[unlisted[0]] if dataset.named else str(unlisted[0])
+        name = dataset.class_names[unlisted[0]] if dataset.has_class_names else str(unlisted[0])
         raise DataError(
             f"data set {dataset.name} has the class {name[:40]!r}, which privacy.dp.classes does not list",
             f"data set {dataset.name} has a class that privacy.dp.classes does not list",

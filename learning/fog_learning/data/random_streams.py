@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     import numpy as np
 
 
-def stream(*name: int | str, reuse: np.random.RandomState | None = None) -> np.random.RandomState:
+def stream(*key: int | str, reuse: np.random.RandomState | None = None) -> np.random.RandomState:
     """A generator named by whole numbers and words. reuse: a generator that becomes this one, which is much cheaper than a new one.
 
     RandomState on purpose: numpy promises never to change its streams, and nodes with different numpy versions must agree
@@ -17,13 +17,13 @@ def stream(*name: int | str, reuse: np.random.RandomState | None = None) -> np.r
     """
     import numpy as np
 
-    words: list[int] = []
-    for part in name:
+    seed_words: list[int] = []
+    for part in key:
         if isinstance(part, str):
-            words.append(crc32(part.encode()))
+            seed_words.append(crc32(part.encode()))
         else:
-            words += [part & 0xFFFFFFFF, (part >> 32) & 0xFFFFFFFF]
+            seed_words += [part & 0xFFFFFFFF, (part >> 32) & 0xFFFFFFFF]
     if reuse is None:
-        return np.random.RandomState(np.array(words, dtype=np.uint32))
-    reuse.seed(np.array(words, dtype=np.uint32))
+        return np.random.RandomState(np.array(seed_words, dtype=np.uint32))
+    reuse.seed(np.array(seed_words, dtype=np.uint32))
     return reuse

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from fog_common.wire.data.media import MAX_RATE, SoundInput
+from fog_common.wire.data.media import MAX_SAMPLE_RATE, SoundInput
 from fog_learning.data.errors import DataError
 
 Array = np.ndarray[Any, Any]
@@ -18,7 +18,7 @@ Array = np.ndarray[Any, Any]
 PCM, FLOAT, EXTENSIBLE = 1, 3, 0xFFFE
 """Tags of WAV formats."""
 MAX_CHUNKS: Final = 1000
-MAX_RATIO: Final = 64
+MAX_RATE_RATIO: Final = 64
 """Of a file's rate to the model's. The low-pass filter grows with it."""
 UNKNOWN_SIZE: Final = 0x7FFF0000
 """A recorder that writes into a pipe cannot go back to fill in the size, and leaves 0 or one of at least this."""
@@ -40,7 +40,7 @@ _OTHER_FORMATS: Final = {
     b"FORM": "AIFF",
     b"RIFX": "big-endian RIFX",
 }
-_CONVERT: Final = "convert it, as with `ffmpeg -i FILE out.wav`"
+_CONVERT_HINT: Final = "convert it, as with `ffmpeg -i FILE out.wav`"
 
 
 class BadSound(DataError):
@@ -53,7 +53,7 @@ class Recording(NamedTuple):
     rate: int
     channels: int
     sample_bytes: int
-    floats: bool
+    is_float: bool
     data: memoryview
 
     @property
@@ -65,46 +65,46 @@ class Recording(NamedTuple):
         return self.frames / self.rate
 
 
-def decoded_sound(content: bytes, wanted: SoundInput) -> Array:
+def decode_sound(content: bytes, sound_input: SoundInput) -> Array:
     """Return `wanted.length` float32 samples from -1 to 1: the file's start in mono at the wanted rate, then silence. Raises BadSound."""
     recording = read_wav(content)
-    if recording.rate > MAX_RATIO * wanted.rate:
-        raise BadSound(f"has {recording.rate} samples a second, over {MAX_RATIO} times the model's {wanted.rate}; resample it")
-    needed = ceil(wanted.length * recording.rate / wanted.rate) + _filter_reach(recording.rate, wanted.rate) + 1
-    samples = _mono(recording, min(needed, recording.frames))
-    if recording.rate != wanted.rate:
-        samples = _resampled(samples, recording.rate, wanted.rate, wanted.length)
-    return np.pad(samples[: wanted.length], (0, max(0, wanted.length - len(samples))))
+    if recording.rate > MAX_RATE_RATIO * sound_input.rate:
+        raise BadSound(f"has {recording.rate} samples a second, over {MAX_RATE_RATIO} times the model's {sound_input.rate}; resample it")
+    needed_frames = ceil(sound_input.length * recording.rate / sound_input.rate) + _filter_radius(recording.rate, sound_input.rate) + 1
+    samples = _mix_to_mono(recording, min(needed_frames, recording.frames))
+    if recording.rate != sound_input.rate:
+        samples = _resample(samples, recording.rate, sound_input.rate, sound_input.length)
+    return np.pad(samples[: sound_input.length], (0, max(0, sound_input.length - len(samples))))
 
 
 def read_wav(content: bytes) -> Recording:
     """Read the header, and find the samples. Raises BadSound."""
     if not content.startswith((b"RIFF", b"RF64")) or not b"WAVE".startswith(content[8:12]):
-        raise BadSound(_not_wav(content))
-    at, header, long_size = 12, None, None
+        raise BadSound(_describe_non_wav(content))
+    offset, header, rf64_size = 12, None, None
     for _ in range(MAX_CHUNKS):
-        if at + 8 > len(content):
+        if offset + 8 > len(content):
             raise BadSound("is truncated or damaged before its samples; copy or send all of it")
-        name, size = struct.unpack_from("<4sI", content, at)
-        rest = memoryview(content)[at + 8 :]
+        name, size = struct.unpack_from("<4sI", content, offset)
+        rest = memoryview(content)[offset + 8 :]
         if name == b"fmt ":
             header = bytes(rest[: min(size, 40)])
         elif name == b"ds64":  # where RF64 keeps the size of its samples
-            long_size = int.from_bytes(rest[8:16], "little")
+            rf64_size = int.from_bytes(rest[8:16], "little")
         elif name == b"data" and header is not None:
-            return _recording(header, _samples(rest, long_size or size))
-        at += 8 + size + size % 2
+            return _parse_recording(header, _sample_data(rest, rf64_size or size))
+        offset += 8 + size + size % 2
     raise BadSound("is damaged; save it again")
 
 
-def _not_wav(content: bytes) -> str:
+def _describe_non_wav(content: bytes) -> str:
     if not content:
         return "is empty"
     kind = "MP4" if content[4:8] == b"ftyp" else next((name for start, name in _OTHER_FORMATS.items() if content.startswith(start)), None)
-    return f"is {kind}, not WAV; {_CONVERT}" if kind else "is not a WAV file"
+    return f"is {kind}, not WAV; {_CONVERT_HINT}" if kind else "is not a WAV file"
 
 
-def _samples(rest: memoryview, size: int) -> memoryview:
+def _sample_data(rest: memoryview, size: int) -> memoryview:
     """rest: the file behind the header of the data chunk, which gives that size."""
     only_tags_follow = bytes(rest[:4]).lower() in (b"list", b"id3 ")
     if size >= UNKNOWN_SIZE or (size == 0 and not only_tags_follow):
@@ -114,64 +114,64 @@ def _samples(rest: memoryview, size: int) -> memoryview:
     return rest[:size]
 
 
-def _recording(header: bytes, data: memoryview) -> Recording:
+def _parse_recording(header: bytes, data: memoryview) -> Recording:
     if len(header) < 16:
         raise BadSound("is damaged in its header; save it again")
     tag, channels, rate, _, frame_bytes, bits = struct.unpack_from("<HHIIHH", header)
     if tag == EXTENSIBLE and len(header) >= 26:
         (tag,) = struct.unpack_from("<H", header, 24)
     if tag not in (PCM, FLOAT):
-        raise BadSound(f"is compressed (WAV format {tag}), and only PCM and floats are read; {_CONVERT}")
+        raise BadSound(f"is compressed (WAV format {tag}), and only PCM and floats are read; {_CONVERT_HINT}")
     sample_bytes = frame_bytes // channels if channels and frame_bytes % channels == 0 else 0
-    if sample_bytes not in ((1, 2, 3, 4) if tag == PCM else (4, 8)) or not 0 < bits <= 8 * sample_bytes or not 0 < rate <= MAX_RATE:
+    if sample_bytes not in ((1, 2, 3, 4) if tag == PCM else (4, 8)) or not 0 < bits <= 8 * sample_bytes or not 0 < rate <= MAX_SAMPLE_RATE:
         raise BadSound(f"has an unusable header (channels: {channels}, bits: {bits}, rate: {rate}); save it again with 16 bits")
     if len(data) < frame_bytes:
         raise BadSound("has no samples")
     return Recording(rate, channels, sample_bytes, tag == FLOAT, data)
 
 
-def _mono(recording: Recording, frames: int) -> Array:
+def _mix_to_mono(recording: Recording, frames: int) -> Array:
     """The mean of the channels in the first frames, as float32."""
     width, count = recording.sample_bytes, frames * recording.channels
-    if recording.floats:
+    if recording.is_float:
         values = np.frombuffer(recording.data, f"<f{width}", count)
         if not np.abs(values).max() <= MAX_PEAK:  # also true of NaN
             raise BadSound("holds floats that are not finite, or far outside -1 to 1; save it with 16 bits, or scale it")
     elif width == 1:
         values = (np.frombuffer(recording.data, np.uint8, count) - np.float32(128)) / 128
     else:  # as the upper bytes of 32 bits, which keeps the sign
-        wide = np.zeros((count, 4), np.uint8)
-        wide[:, 4 - width :] = np.frombuffer(recording.data, np.uint8, count * width).reshape(count, width)
-        values = wide.view("<i4").astype(np.float32) / 2**31
+        padded_bytes = np.zeros((count, 4), np.uint8)
+        padded_bytes[:, 4 - width :] = np.frombuffer(recording.data, np.uint8, count * width).reshape(count, width)
+        values = padded_bytes.view("<i4").astype(np.float32) / 2**31
     mono: Array = values.reshape(frames, recording.channels).mean(1, dtype=np.float32)
     return mono
 
 
-def _resampled(samples: Array, rate: int, new_rate: int, max_length: int) -> Array:
+def _resample(samples: Array, rate: int, new_rate: int, max_length: int) -> Array:
     """Each new sample is the sum of the old ones around its position, weighted by a windowed sinc that is also the low-pass."""
-    filters, reach = _filters(rate, new_rate), _filter_reach(rate, new_rate)
+    filters, radius = _polyphase_filters(rate, new_rate), _filter_radius(rate, new_rate)
     phases = len(filters)
-    windows = sliding_window_view(np.pad(samples, (reach, reach + 1)), 2 * reach + 1)
+    windows = sliding_window_view(np.pad(samples, (radius, radius + 1)), 2 * radius + 1)
     result = np.empty(min(max_length, ceil(len(samples) * new_rate / rate)), np.float32)
     step = max(1, BLOCK_VALUES // filters.shape[1])
     for first in range(0, len(result), step):
-        numbers = np.arange(first, min(first + step, len(result)), dtype=np.int64)
-        before, phase = np.divmod((numbers * (rate * phases) + new_rate // 2) // new_rate, phases)
-        result[numbers] = np.einsum("ij,ij->i", windows[before], filters[phase])
+        output_indices = np.arange(first, min(first + step, len(result)), dtype=np.int64)
+        input_indices, phase = np.divmod((output_indices * (rate * phases) + new_rate // 2) // new_rate, phases)
+        result[output_indices] = np.einsum("ij,ij->i", windows[input_indices], filters[phase])
     return result
 
 
-def _filter_reach(rate: int, new_rate: int) -> int:
+def _filter_radius(rate: int, new_rate: int) -> int:
     """Old samples on each side that count for a new one."""
     return ceil(ZERO_CROSSINGS * max(1.0, rate / new_rate) / ROLLOFF)
 
 
 @lru_cache(maxsize=4)
-def _filters(rate: int, new_rate: int) -> Array:
+def _polyphase_filters(rate: int, new_rate: int) -> Array:
     """(phases, taps): the weights for each position between two old samples. The more a filter damps, the fewer positions it needs."""
-    reach, cutoff = _filter_reach(rate, new_rate), ROLLOFF * min(1.0, new_rate / rate)
+    radius, cutoff = _filter_radius(rate, new_rate), ROLLOFF * min(1.0, new_rate / rate)
     phases = min(new_rate // gcd(rate, new_rate), MAX_PHASES // max(1, rate // new_rate))
-    distances = np.arange(-reach, reach + 1) - np.arange(phases)[:, None] / phases
-    window = np.i0(KAISER_BETA * np.sqrt(np.maximum(0, 1 - (distances / reach) ** 2)))
+    distances = np.arange(-radius, radius + 1) - np.arange(phases)[:, None] / phases
+    window = np.i0(KAISER_BETA * np.sqrt(np.maximum(0, 1 - (distances / radius) ** 2)))
     weights = np.sinc(cutoff * distances) * window
     return np.asarray(weights / weights.sum(1, keepdims=True), np.float32)

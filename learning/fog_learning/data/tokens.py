@@ -9,7 +9,7 @@ from unicodedata import normalize
 import numpy as np
 
 from fog_common.disclosure import public
-from fog_common.wire.data.media import NO_TOKEN
+from fog_common.wire.data.media import PADDING_TOKEN
 from fog_learning.data.errors import DataError
 
 CHARACTERS_PER_TOKEN: Final = 64
@@ -40,7 +40,7 @@ class TextTokenizer:
 
     def __call__(self, texts: Sequence[str]) -> np.ndarray[Any, Any]:
         """Return int32 (texts, max_tokens). Each text is first stripped and normalised, as the reader of tables does it."""
-        rows = np.full((len(texts), self.max_tokens), NO_TOKEN, np.int32)
+        rows = np.full((len(texts), self.max_tokens), PADDING_TOKEN, np.int32)
         for row, text in zip(rows, texts, strict=True):
             try:
                 ids = self._tokenizer.encode(normalize("NFC", text.strip()[: CHARACTERS_PER_TOKEN * self.max_tokens])).ids[: self.max_tokens]

@@ -14,67 +14,68 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.wire.data.inputs import InputColumn
-from fog_learning.data.arrays import check_values, divided
-from fog_learning.data.base import Columns, DataError, Dataset, stratified_split
-from fog_learning.data.ids import mixed
-from fog_learning.data.labels import Labels, numbered
+from fog_learning.data.arrays import check_fits_float32, split_rows_in_place
+from fog_learning.data.base import DataError, Dataset, LoadOptions, stratified_split
+from fog_learning.data.ids import splitmix64
+from fog_learning.data.labels import Labels, encode_labels
 from fog_learning.data.lazy import LazyRows
 from fog_learning.data.random_streams import stream
 
 Array = np.ndarray[Any, Any]
 
-HOLDOUT: Final = 0.2
-UCI_HAR_TEST: Final = (2, 4, 9, 10, 12, 13, 18, 20, 24)
+HOLDOUT_FRACTION: Final = 0.2
+UCI_HAR_TEST_SUBJECTS: Final = (2, 4, 9, 10, 12, 13, 18, 20, 24)
 """Subjects of the official test part of UCI HAR."""
-OF_SYSTEMS: Final = {"lost+found", "@eadir", "$recycle.bin", "system volume information"}
+SYSTEM_FOLDER_NAMES: Final = {"lost+found", "@eadir", "$recycle.bin", "system volume information"}
 """Folders that operating systems put beside people's files."""
 
 
-def visible(folder: Path) -> list[Path]:
+def list_visible(folder: Path) -> list[Path]:
     """Entries of a folder by name, without hidden ones and those of operating systems."""
-    names = sorted(name for name in os.listdir(folder) if not name.startswith((".", "__")) and name.lower() not in OF_SYSTEMS)
+    names = sorted(name for name in os.listdir(folder) if not name.startswith((".", "__")) and name.lower() not in SYSTEM_FOLDER_NAMES)
     return [folder / name for name in names]
 
 
-def parts_of(entries: list[Path]) -> tuple[list[Path], list[Path], list[Path]]:
+def group_by_train_test(entries: list[Path]) -> tuple[list[Path], list[Path], list[Path]]:
     """(those named as training data, those named as test data, the others). A word that stands in all names, as in `test-rig-1`, says nothing."""
     stems = [entry.stem.lower().replace("latest", "") for entry in entries]
     if len(entries) == 2:  # also names that run their words together, such as mytrain and mytest
         train, test = ([entry for entry, stem in zip(entries, stems, strict=True) if part in stem] for part in ("train", "test"))
         if len(train) == len(test) == 1 and train != test:
             return train, test, []
-    words = [Counter(map(str.lower, re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", entry.stem))) for entry in entries]
-    common = reduce(and_, words) if len(words) > 1 else Counter[str]()
+    word_counts = [Counter(map(str.lower, re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", entry.stem))) for entry in entries]
+    common = reduce(and_, word_counts) if len(word_counts) > 1 else Counter[str]()
     parts: dict[str, list[Path]] = {"train": [], "test": [], "": []}
-    for entry, own in zip(entries, words, strict=True):
-        said = {found[1] for each in own - common if (found := re.fullmatch(r"(train|test)(ing)?(s|set|data)?", each))}
-        parts[said.pop() if len(said) == 1 else ""].append(entry)
+    for entry, entry_words in zip(entries, word_counts, strict=True):
+        named_parts = {match[1] for each in entry_words - common if (match := re.fullmatch(r"(train|test)(ing)?(s|set|data)?", each))}
+        parts[named_parts.pop() if len(named_parts) == 1 else ""].append(entry)
     return parts["train"], parts["test"], parts[""]
 
 
-def chosen(place: Path, suffix: str) -> tuple[Path, Path | None] | None:
+def find_train_test_files(path: Path, suffix: str) -> tuple[Path, Path | None] | None:
     """(file, None), or (training file, test file), of those with this suffix; None without one. DataError for other numbers of files."""
-    files = [file for file in ([place] if place.is_file() else visible(place)) if file.suffix.lower() == suffix and file.is_file()]
+    files = [file for file in ([path] if path.is_file() else list_visible(path)) if file.suffix.lower() == suffix and file.is_file()]
     if not files:
         return None
     if len(files) == 1:
         return files[0], None
-    train, test, _ = parts_of(files)
+    train, test, _ = group_by_train_test(files)
     if len(files) == 2 and train and test:
         return train[0], test[0]
     names = ", ".join(file.name for file in files[:5])
     raise DataError(
-        f"{place} holds {len(files)} {suffix[1:]} files ({names}{', …' if len(files) > 5 else ''}); needed: one, or one *train*{suffix} and one *test*{suffix}",
+        f"{path} holds {len(files)} {suffix[1:]} files ({names}{', …' if len(files) > 5 else ''}); needed: one, or one *train*{suffix} and one *test*{suffix}",
         f"its folder holds too many {suffix[1:]} files; needed: one, or one *train*{suffix} and one *test*{suffix}",
     )
 
 
-def refuse_columns(where: object, columns: Columns) -> None:
+def refuse_column_keys(location: object, options: LoadOptions) -> None:
     """DataError if the job names columns of files that have none."""
     for key in ("label", "features", "ignore", "id"):
-        if getattr(columns, key):
+        if getattr(options, key):
             raise DataError(
-                f"{where} has no named columns; remove data.{key} from the job file", f"it has no named columns; remove data.{key} from the job file"
+                f"{location} has no named columns; remove data.{key} from the job file",
+                f"it has no named columns; remove data.{key} from the job file",
             )
 
 
@@ -82,55 +83,57 @@ def refuse_columns(where: object, columns: Columns) -> None:
 class LabelledRows:
     """Rows of one file or folder. where: it, for messages."""
 
-    where: object
+    location: object
     x: Array
     y: Labels | Array | None
     """Classes, or numbers to be learned: float64 (rows,) or (rows, outputs). None: rows about which a finished model is asked."""
     groups: Array | None = None
     """The person (subject, writer) behind each row."""
     ids: Array | None = None
-    """int64, each once; None: see `no_ids`."""
-    no_ids: str | None = None
+    """int64, each once; None: see `no_ids_reason`."""
+    no_ids_reason: str | None = None
     """Why the rows have no ids, for a person."""
     columns: tuple[InputColumn, ...] = ()
     """As `Dataset.columns`; those of a test part also have the words of the training part."""
 
     def __post_init__(self) -> None:
         if self.x.ndim < 2 or 0 in self.x.shape[1:]:
-            raise DataError(f"{self.where} has rows of shape {self.x.shape[1:]}, which hold no features", "its rows hold no features")
+            raise DataError(f"{self.location} has rows of shape {self.x.shape[1:]}, which hold no features", "its rows hold no features")
         labels = len(self.x) if self.y is None else len(self.y.index if isinstance(self.y, Labels) else self.y)
         if len(self.x) != labels:
-            raise DataError(f"{self.where} has {len(self.x)} rows, but {labels} labels", "the numbers of rows and of labels differ")
+            raise DataError(f"{self.location} has {len(self.x)} rows, but {labels} labels", "the numbers of rows and of labels differ")
         if not self.columns and not isinstance(self.x, LazyRows):
-            check_values(f"{self.where}: x", self.x)
+            check_fits_float32(f"{self.location}: x", self.x)
 
 
-def assembled(
+def assemble_dataset(
     name: str,
-    place: Path,
+    path: Path,
     train: LabelledRows,
     test: LabelledRows | None,
     *,
     features: tuple[str, ...] = (),
     notes: tuple[str, ...] = (),
-    holds_out: bool = True,
+    hold_out_test: bool = True,
 ) -> Dataset:
     """The data set of these parts. Without a test part, whole groups are held out if the rows have any (windows of one person overlap), otherwise a fifth
     of each class, chosen by the ids if the rows have any, so that nodes with the same examples hold the same ones out."""
-    given = [part.y for part in (train, test) if part is not None and part.y is not None]
-    if not given:
-        labels, outputs, names = [no_labels(len(part.x)) for part in (train, test) if part is not None], 1, tuple[str, ...]()
-    elif classes := [y for y in given if isinstance(y, Labels)]:
-        labels, outputs, names = numbered(train.where, classes)
+    part_labels = [part.y for part in (train, test) if part is not None and part.y is not None]
+    if not part_labels:
+        labels, outputs, names = [placeholder_labels(len(part.x)) for part in (train, test) if part is not None], 1, tuple[str, ...]()
+    elif classes := [y for y in part_labels if isinstance(y, Labels)]:
+        labels, outputs, names = encode_labels(train.location, classes)
     else:
-        labels, names = [y for y in given if not isinstance(y, Labels)], ()
+        labels, names = [y for y in part_labels if not isinstance(y, Labels)], ()
         outputs = labels[0].shape[1] if labels[0].ndim == 2 else 1
     train_x, train_y, ids, test_ids = train.x, labels[0], train.ids, None if test is None else test.ids
     if test is None:
-        rows, held = _split(name, train_y, train.groups, ids) if holds_out else stratified_split(no_labels(len(train_y)), 0.0, "split")
-        train_x, test_x = divided(train_x, rows, held)
-        train_y, test_y = train_y[rows], train_y[held]
-        ids, test_ids = (None, None) if ids is None else (ids[rows], ids[held])
+        rows, held_out = (
+            _split_train_test(name, train_y, train.groups, ids) if hold_out_test else stratified_split(placeholder_labels(len(train_y)), 0.0, "split")
+        )
+        train_x, test_x = split_rows_in_place(train_x, rows, held_out)
+        train_y, test_y = train_y[rows], train_y[held_out]
+        ids, test_ids = (None, None) if ids is None else (ids[rows], ids[held_out])
     else:
         test_x, test_y = test.x, labels[1]
     return Dataset(
@@ -143,26 +146,26 @@ def assembled(
         class_names=names,
         ids=ids,
         test_ids=test_ids,
-        no_ids=train.no_ids,
-        origin=str(place),
+        no_ids_reason=train.no_ids_reason,
+        origin=str(path),
         features=features,
         notes=notes,
         columns=(test or train).columns,
     )
 
 
-def no_labels(rows: int) -> Array:
+def placeholder_labels(rows: int) -> Array:
     """The labels of rows that have none: all are of class 0."""
     return np.zeros(rows, np.int64)
 
 
-def _split(name: str, y: Array, groups: Array | None, ids: Array | None) -> tuple[Array, Array]:
+def _split_train_test(name: str, y: Array, groups: Array | None, ids: Array | None) -> tuple[Array, Array]:
     """Sorted (training rows, test rows)."""
-    if groups is not None and len(members := np.unique(groups)) > 1:
-        held = np.array(UCI_HAR_TEST)
-        if "har" not in name or members.tolist() != list(range(1, 31)):
-            held = stream("split", name).permutation(members)[: max(1, len(members) // 5)]
-        is_test = np.isin(groups, held)
+    if groups is not None and len(group_ids := np.unique(groups)) > 1:
+        held_out = np.array(UCI_HAR_TEST_SUBJECTS)
+        if "har" not in name or group_ids.tolist() != list(range(1, 31)):
+            held_out = stream("split", name).permutation(group_ids)[: max(1, len(group_ids) // 5)]
+        is_test = np.isin(groups, held_out)
         return np.flatnonzero(~is_test), np.flatnonzero(is_test)
     classes = y if y.dtype.kind == "i" else np.zeros(len(y), dtype=np.int64)
-    return stratified_split(classes, HOLDOUT, "split", name, order=None if ids is None else mixed(ids))
+    return stratified_split(classes, HOLDOUT_FRACTION, "split", name, order=None if ids is None else splitmix64(ids))

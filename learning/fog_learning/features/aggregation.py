@@ -5,29 +5,33 @@ from __future__ import annotations
 from typing import Final
 
 from fog_common.errors import ConfigError
-from fog_learning.features.feature import AT_SETTING, Conflict, Feature
-from fog_learning.job.aggregation import SPARE
-from fog_learning.job.ineffective_keys import refuse_idle
+from fog_learning.features.feature import BLAME_SETTING, Conflict, Feature
+from fog_learning.job.aggregation import EXTRA_UPDATES_NEEDED
+from fog_learning.job.ineffective_keys import refuse_ineffective_keys
 from fog_learning.job.sections import JobFile
 
 
 def check_parameters(job: JobFile) -> None:
-    say, nodes = job.averaging, job.training_slots
-    if say.rule not in SPARE:
-        refuse_idle(say, "aggregation", ("byzantine",), f"only {', '.join(SPARE)} read it, this is {say.rule}")
-    if say.rule != "clipped":
-        refuse_idle(say, "aggregation", ("clip",), f"only clipped reads it, this is {say.rule}")
-    if nodes and nodes < say.least:
-        raise ConfigError(f"aggregation.byzantine: {say.rule} with {say.byzantine} needs {say.least} nodes, the job has {nodes}; lower one of them")
+    aggregation, nodes = job.averaging, job.training_slots
+    if aggregation.rule not in EXTRA_UPDATES_NEEDED:
+        refuse_ineffective_keys(
+            aggregation, "aggregation", ("byzantine",), f"only {', '.join(EXTRA_UPDATES_NEEDED)} read it, this is {aggregation.rule}"
+        )
+    if aggregation.rule != "clipped":
+        refuse_ineffective_keys(aggregation, "aggregation", ("clip",), f"only clipped reads it, this is {aggregation.rule}")
+    if nodes and nodes < aggregation.min_updates:
+        raise ConfigError(
+            f"aggregation.byzantine: {aggregation.rule} with {aggregation.byzantine} needs {aggregation.min_updates} nodes, the job has {nodes}; lower one of them"
+        )
 
 
-def refuse_rule(job: JobFile, who: str | None) -> None:
-    """ConfigError if the job's rule compares all updates in one place, and `who` has no such place. who: None if there is one."""
+def check_decentralised_rule(job: JobFile, aggregators: str | None) -> None:
+    """ConfigError if the job's rule compares all updates in one place, and `aggregators` has no such place. who: None if there is one."""
     rule, clip = job.averaging.rule, job.averaging.clip
-    if who and rule not in ("mean", "clipped"):
-        raise ConfigError(f"aggregation: {who} never have all updates in one place, which {rule} compares; expected mean or clipped")
-    if who and rule == "clipped" and clip is None:
-        raise ConfigError(f"aggregation.clip: {who} cannot compute the median distance of a round; set {{rule: clipped, clip: NUMBER}}")
+    if aggregators and rule not in ("mean", "clipped"):
+        raise ConfigError(f"aggregation: {aggregators} never have all updates in one place, which {rule} compares; expected mean or clipped")
+    if aggregators and rule == "clipped" and clip is None:
+        raise ConfigError(f"aggregation.clip: {aggregators} cannot compute the median distance of a round; set {{rule: clipped, clip: NUMBER}}")
 
 
 ROBUST_RULE: Final = Feature(
@@ -35,6 +39,6 @@ ROBUST_RULE: Final = Feature(
     "Robust rules",
     when=lambda job: job.averaging.rule != "mean",
     name="robust_rule",
-    wording=AT_SETTING,
+    error_template=BLAME_SETTING,
     rules=(Conflict("stragglers.late: accept", "$rule compares updates of one round; set late: drop, or aggregation: mean"),),
 )

@@ -8,22 +8,22 @@ from msgspec import UNSET
 
 from fog_common.errors import ConfigError
 from fog_learning.core.registry import method_of
-from fog_learning.features.feature import AT_SETTING, Conflict, Feature, not_default
-from fog_learning.features.personalisation import keeps_blocks
+from fog_learning.features.feature import BLAME_SETTING, Conflict, Feature, conflict_unless_default
+from fog_learning.features.personalisation import has_personalised_blocks
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import model_sections
 
 AUTOENCODER: Final = "autoencoder"
-SEE: Final = "see `fogctl docs anomalies`"
-_ONE_MODEL: Final = "one threshold needs one model for all nodes"
+DOCS_HINT: Final = "see `fogctl docs anomalies`"
+_ONE_MODEL_REASON: Final = "one threshold needs one model for all nodes"
 
 
-def check_unused(job: JobFile) -> None:
+def check_anomaly_keys_unused(job: JobFile) -> None:
     """Refuse the keys of anomaly detection in a job with another loss."""
     if job.finds_anomalies:
         return
     if any(model.get("name") == AUTOENCODER for model in model_sections(job).values()):
-        raise ConfigError(f"loss: model {AUTOENCODER} learns to reproduce its input; set `loss: reconstruction`, {SEE}")
+        raise ConfigError(f"loss: model {AUTOENCODER} learns to reproduce its input; set `loss: reconstruction`, {DOCS_HINT}")
     if job.evaluation.false_alarms is not UNSET:
         raise ConfigError("evaluation.false_alarms: only a job with `loss: reconstruction` has a threshold; remove the key")
 
@@ -32,7 +32,7 @@ FEATURE: Final = Feature(
     "loss: reconstruction",
     "Anomaly detection",
     name="anomalies",
-    wording=f"{AT_SETTING}; {SEE}",
+    error_template=f"{BLAME_SETTING}; {DOCS_HINT}",
     rules=(
         Conflict(
             "method.name",
@@ -42,16 +42,16 @@ FEATURE: Final = Feature(
         Conflict("model", f"`loss: reconstruction` needs `model: {{name: {AUTOENCODER}}}`", lambda job: job.model.get("name") != AUTOENCODER),
         Conflict("model.classes", "an autoencoder has as many outputs as inputs; remove the key", lambda job: "classes" in job.model),
         Conflict("model.exits", "early exit needs class probabilities; remove the key"),
-        Conflict("method.layers", f"{_ONE_MODEL}; remove the key", keeps_blocks),
-        Conflict("adaptation", f"{_ONE_MODEL}; remove the section"),
+        Conflict("method.layers", f"{_ONE_MODEL_REASON}; remove the key", has_personalised_blocks),
+        Conflict("adaptation", f"{_ONE_MODEL_REASON}; remove the section"),
         Conflict("evaluation.where: none", "the threshold comes from held-out examples; set federated or central"),
-        not_default("data.label", "`loss: reconstruction` learns without labels; to leave a column out, list it in data.ignore"),
+        conflict_unless_default("data.label", "`loss: reconstruction` learns without labels; to leave a column out, list it in data.ignore"),
         Conflict("data.columns", "as_written needs a label; give the order of the columns in data.features"),
         *(
             Conflict(f"data.partition.kind: {kind}", f"{kind} needs labels, and this job reads none; use iid")
             for kind in ("dirichlet", "shards", "labels")
         ),
-        not_default("train.class_weights", "`loss: reconstruction` has no classes; remove the key"),
-        not_default("train.label_smoothing", "`loss: reconstruction` has no classes; remove the key"),
+        conflict_unless_default("train.class_weights", "`loss: reconstruction` has no classes; remove the key"),
+        conflict_unless_default("train.label_smoothing", "`loss: reconstruction` has no classes; remove the key"),
     ),
 )

@@ -10,7 +10,7 @@ from fog_learning.features.feature import Conflict, Feature
 FEATURE: Final = Feature(
     "method.local_steps: auto",
     "Automatic local steps",
-    family="steps",
+    error_group="steps",
     rules=(
         Conflict("method.name", "only the roots of fedavg and fog choose the steps; give a number of steps", is_neither_fedavg_nor_fog),
         Conflict("rounds", "asynchronous rounds have no common length to measure; give a number of steps"),

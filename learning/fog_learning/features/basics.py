@@ -13,19 +13,19 @@ from fog_common.errors import ConfigError
 from fog_learning.core.method import Section
 from fog_learning.core.registry import METHODS, method_of, plan_of
 from fog_learning.features.feature import DEFAULT_JOB, Feature
-from fog_learning.job.ineffective_keys import Idle, refuse_idle
+from fog_learning.job.ineffective_keys import IneffectiveKeys, refuse_ineffective_keys
 from fog_learning.job.objectives import OBJECTIVES, Prices
 from fog_learning.job.registry_model import registered_model
-from fog_learning.job.sections import Evaluation, GivenScale, JobFile, Partition
-from fog_learning.models import check_model, is_own, resolve_model
+from fog_learning.job.sections import Evaluation, FixedScale, JobFile, Partition
+from fog_learning.models import check_model, is_custom_model, resolve_model
 
-MOST_KEPT: Final = 10
+MAX_KEPT_MODELS: Final = 10
 """Models of earlier rounds that a job may keep: the root holds them in memory, and hands them in with the result."""
-OF_DATA: Final = ("loss", "privacy")
+DATASET_ONLY_KEYS: Final = ("loss", "privacy")
 """Keys of the job file that hold for all methods with a data set."""
 
 # Features without rules of their own, which a method may refuse.
-CUSTOM_MODULE: Final = Feature("model", "Custom module", when=lambda job: is_own(job.model), name="custom_module")
+CUSTOM_MODULE: Final = Feature("model", "Custom module", when=lambda job: is_custom_model(job.model), name="custom_module")
 REGRESSION: Final = Feature("loss", "Regression", when=lambda job: job.regression, name="regression")
 FEDERATED_EVALUATION: Final = Feature(
     "evaluation.where", "Federated evaluation", when=lambda job: job.evaluation.where == "federated", name="federated_evaluation"
@@ -50,16 +50,16 @@ def check_sections(job: JobFile) -> None:
             raise ConfigError(f"{section}: key 'name' is missing; `fogctl {section}s` lists what there is")
     if job.model.get("classes") == 1 and not job.regression:
         raise ConfigError("model.classes: expected at least 2, got 1; a regression needs `loss: mse`")
-    if job.placement is not None and not OBJECTIVES[job.placement.objective].weighs and job.placement.weights != Prices():
-        weighing = " or ".join(name for name, row in OBJECTIVES.items() if row.weighs)
+    if job.placement is not None and not OBJECTIVES[job.placement.objective].uses_weights and job.placement.weights != Prices():
+        weighted_objectives = " or ".join(name for name, objective in OBJECTIVES.items() if objective.uses_weights)
         raise ConfigError(
-            f"placement.weights: objective {job.placement.objective} does not use weights; set objective: {weighing}, or remove the weights"
+            f"placement.weights: objective {job.placement.objective} does not use weights; set objective: {weighted_objectives}, or remove the weights"
         )
     if job.data.scale == "per_node" and not job.data.local:
         raise ConfigError("data.scale: per_node needs nodes that own their data (data.local: true); the parts of one data set have one scale")
     if job.data.scale == "per_node" and job.data.missing == "mean":
         raise ConfigError("data.missing: the mean over all nodes does not go with data.scale: per_node; give a number, or set data.missing: drop")
-    if isinstance(job.data.scale, GivenScale) and not (job.data.scale.shift and job.data.scale.divide):
+    if isinstance(job.data.scale, FixedScale) and not (job.data.scale.shift and job.data.scale.divide):
         raise ConfigError("data.scale: shift and divide each need one number, or one per channel or column")
     if job.data.local and job.data.partition != Partition():
         raise ConfigError("data.partition: nodes that own their data (data.local: true) have nothing to partition; remove the section")
@@ -71,37 +71,37 @@ def check_sections(job: JobFile) -> None:
         raise ConfigError("nodes.select.names: a node is listed twice")
 
 
-def unread_keys(job: JobFile) -> Iterator[Idle]:
+def unread_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
     """Keys that other keys of their section leave without effect. They are refused unless they have their default."""
     partition, stragglers, evaluation = job.data.partition, job.stragglers, job.evaluation
     if not job.data.local:
-        yield Idle("data", ("min_rows",), "all nodes have all rows of this data set (data.local: false)")
+        yield IneffectiveKeys("data", ("min_rows",), "all nodes have all rows of this data set (data.local: false)")
     if job.data.columns == "as_written":
-        yield Idle("data", ("features", "ignore", "id"), "data.columns: as_written makes every column but the label a feature")
+        yield IneffectiveKeys("data", ("features", "ignore", "id"), "data.columns: as_written makes every column but the label a feature")
     if job.data.features:
-        yield Idle("data", ("ignore",), "data.features names all columns that are used")
+        yield IneffectiveKeys("data", ("ignore",), "data.features names all columns that are used")
     for kind, key in (("dirichlet", "alpha"), ("shards", "shards_per_node"), ("labels", "labels_per_node")):
         if partition.kind != kind:
-            yield Idle("data.partition", (key,), f"only kind: {kind} reads it, this is {partition.kind}")
+            yield IneffectiveKeys("data.partition", (key,), f"only kind: {kind} reads it, this is {partition.kind}")
     if job.train.optimizer == "adam":
-        yield Idle("train", ("momentum",), "adam has built-in momentum; only optimizer: sgd reads it")
+        yield IneffectiveKeys("train", ("momentum",), "adam has built-in momentum; only optimizer: sgd reads it")
     if evaluation.where != "federated":
-        yield Idle("evaluation", ("holdout",), f"only where: federated reads it, this is {evaluation.where}")
+        yield IneffectiveKeys("evaluation", ("holdout",), f"only where: federated reads it, this is {evaluation.where}")
     if evaluation.where != "central":
-        yield Idle("evaluation", ("by",), f"only where: central reads it, this is {evaluation.where}")
+        yield IneffectiveKeys("evaluation", ("by",), f"only where: central reads it, this is {evaluation.where}")
     if evaluation.by == "root" and (evaluation.where != "federated" or job.rounds is None):
-        yield Idle("evaluation", ("wait_s",), "only by: data_node reads it, and where: federated in asynchronous rounds")
+        yield IneffectiveKeys("evaluation", ("wait_s",), "only by: data_node reads it, and where: federated in asynchronous rounds")
     if evaluation.where == "none":
-        yield Idle("evaluation", ("every", "keep_best", "keep_every"), "nothing is evaluated with where: none")
+        yield IneffectiveKeys("evaluation", ("every", "keep_best", "keep_every"), "nothing is evaluated with where: none")
     if stragglers.late == "drop":
-        yield Idle("stragglers", ("staleness", "late_rounds"), "late updates are dropped; only late: accept reads it")
+        yield IneffectiveKeys("stragglers", ("staleness", "late_rounds"), "late updates are dropped; only late: accept reads it")
     if stragglers.quorum >= 1.0:
-        yield Idle("stragglers", ("mad_factor", "grace_s"), "the adaptive deadline needs a quorum below 1")
+        yield IneffectiveKeys("stragglers", ("mad_factor", "grace_s"), "the adaptive deadline needs a quorum below 1")
 
 
 def check_unread_keys(job: JobFile) -> None:
-    for idle in unread_keys(job):
-        refuse_idle(attrgetter(idle.section)(job), idle.section, idle.keys, idle.why)
+    for ineffective in unread_keys(job):
+        refuse_ineffective_keys(attrgetter(ineffective.section)(job), ineffective.section, ineffective.keys, ineffective.why)
     if job.data.partition.kind == "labels" and job.data.partition.labels_per_node is UNSET:
         raise ConfigError("data.partition: kind: labels needs labels_per_node, the number of labels of each node")
     if job.evaluation.by != "root" and job.data.local:
@@ -109,26 +109,26 @@ def check_unread_keys(job: JobFile) -> None:
 
 
 def check_limits(job: JobFile) -> None:
-    _check_kept(job.evaluation, job.train.rounds)
+    _check_keep_every(job.evaluation, job.train.rounds)
     slots, limit = job.stated_slots, job.data.train_limit
     if not (job.data.local or job.data.views) and limit is not None and slots > limit:
         raise ConfigError(f"data.train_limit: {limit} examples cannot be divided over {slots} nodes; raise it or lower nodes.count")
 
 
-def _check_kept(evaluation: Evaluation, rounds: int) -> None:
-    step = evaluation.keep_every
-    if step is None:
+def _check_keep_every(evaluation: Evaluation, rounds: int) -> None:
+    keep_every = evaluation.keep_every
+    if keep_every is None:
         return
-    if step % evaluation.every:
+    if keep_every % evaluation.every:
         raise ConfigError(
-            f"evaluation.keep_every: only evaluated rounds are kept: expected a multiple of evaluation.every ({evaluation.every}), got {step}"
+            f"evaluation.keep_every: only evaluated rounds are kept: expected a multiple of evaluation.every ({evaluation.every}), got {keep_every}"
         )
-    if (rounds - 1) // step > MOST_KEPT:
-        least = (rounds - 1) // (MOST_KEPT + 1) + 1
-        least += -least % evaluation.every
+    if (rounds - 1) // keep_every > MAX_KEPT_MODELS:
+        min_keep_every = (rounds - 1) // (MAX_KEPT_MODELS + 1) + 1
+        min_keep_every += -min_keep_every % evaluation.every
         raise ConfigError(
-            f"evaluation.keep_every: {step} keeps {(rounds - 1) // step} models of {rounds} rounds, but the limit is {MOST_KEPT}; "
-            f"set it to {least} or more"
+            f"evaluation.keep_every: {keep_every} keeps {(rounds - 1) // keep_every} models of {rounds} rounds, but the limit is {MAX_KEPT_MODELS}; "
+            f"set it to {min_keep_every} or more"
         )
 
 
@@ -154,7 +154,7 @@ def check_model_source(job: JobFile) -> None:
 def check_unread_sections(job: JobFile) -> None:
     """ConfigError if a section that the method does not read differs from its default, because it would have no effect."""
     method = method_of(job)
-    for section in (*get_args(Section), *(() if method.reads_data else OF_DATA), *(("seed",) if method.serves else ())):
+    for section in (*get_args(Section), *(() if method.reads_data else DATASET_ONLY_KEYS), *(("seed",) if method.serves else ())):
         if section not in method.sections and getattr(job, section) != getattr(DEFAULT_JOB, section):
             raise ConfigError(f"{section}: method {method.name} does not read this section; remove it")
     if job.models is not None and not method.models_differ:
@@ -168,12 +168,12 @@ def check_unread_sections(job: JobFile) -> None:
             raise ConfigError(f"data.{key}: method {method.name} does not read this key; remove it")
 
 
-def check_by_method(job: JobFile) -> None:
+def run_method_check(job: JobFile) -> None:
     method, plan = plan_of(job)
     method.check(job, plan)
 
 
-def with_shape(job: JobFile) -> JobFile:
+def with_model_shape(job: JobFile) -> JobFile:
     """The job whose model says its input shape and outputs, if no data set does."""
     method, plan = plan_of(job)
     if method.reads_data or "registry" in job.model:
@@ -182,10 +182,10 @@ def with_shape(job: JobFile) -> JobFile:
     if shape is None and not {"input_shape", "classes"} <= set(job.model):
         raise ConfigError(f"model: method {method.name} cannot work out the sizes of this job's model; set model.input_shape and model.classes")
     sizes = {} if shape is None else {"input_shape": list(shape[0]), "classes": shape[1]}
-    for key, needed in sizes.items():
-        said = job.model.get(key, needed)
-        if (said := list(said) if isinstance(said, tuple) else said) != needed:
-            raise ConfigError(f"model.{key}: {said}, but the section `method` needs {needed}; remove the key")
+    for key, required_value in sizes.items():
+        configured_value = job.model.get(key, required_value)
+        if (configured_value := list(configured_value) if isinstance(configured_value, tuple) else configured_value) != required_value:
+            raise ConfigError(f"model.{key}: {configured_value}, but the section `method` needs {required_value}; remove the key")
     model = job.model | sizes
     try:
         resolve_model(model, None, None)
@@ -194,7 +194,7 @@ def with_shape(job: JobFile) -> JobFile:
     return replace(job, model=model)
 
 
-def with_count(job: JobFile) -> JobFile:
+def with_node_count(job: JobFile) -> JobFile:
     """The job with as many slots as its method needs."""
     method, plan = plan_of(job)
     slots, nodes = method.slots(job, plan), job.nodes

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_learning.features.aggregation import ROBUST_RULE
-from fog_learning.features.feature import AT_SETTING, Conflict, Feature, check_step, has
+from fog_learning.features.feature import BLAME_SETTING, Conflict, Feature, has_setting, run_validation_step
 from fog_learning.job.compression_scheme import Scheme
-from fog_learning.job.ineffective_keys import Idle, refuse_idle
+from fog_learning.job.ineffective_keys import IneffectiveKeys, refuse_ineffective_keys
 from fog_learning.job.sections import JobFile
 
 
@@ -40,11 +40,11 @@ def _with_first_codec(job: JobFile) -> JobFile:
     return replace(job, compression=replace(job.compression, up="none", down=None if job.compression.down == "auto" else job.compression.down))
 
 
-AUTO: Final = Feature(
+AUTO_CODEC: Final = Feature(
     "compression.up: auto",
     "Automatic codec",
     when=lambda job: job.compression and "auto" in (job.compression.up, job.compression.down),
-    wording=AT_SETTING,
+    error_template=BLAME_SETTING,
     rules=(
         _check_auto,
         Conflict(
@@ -57,16 +57,16 @@ AUTO: Final = Feature(
 )
 
 
-def _incomparable(job: JobFile) -> dict[str, str]:
+def _incomparable_update_errors(job: JobFile) -> dict[str, str]:
     up, rule = _schemes(job)[0], job.averaging.rule
-    if up.dense or rule in ("mean", "each", "clipped"):
+    if up.is_dense or rule in ("mean", "each", "clipped"):
         return {}
     return {"compression.up": f"{rule} compares updates value by value, which {up.codec} does not preserve; use none, float16 or quantize"}
 
 
 def _check_rounding(job: JobFile) -> None:
     up, down = _schemes(job)
-    if up.stochastic and up.amount < 4 and has(job, "compression.feedback"):
+    if up.stochastic and up.amount < 4 and has_setting(job, "compression.feedback"):
         raise ConfigError("compression.up: stochastic rounding below 4 bits makes the residual grow; set rounding: nearest, or feedback: false")
     if down.stochastic and down.amount < 4:
         raise ConfigError("compression.down: stochastic rounding below 4 bits makes the model's error grow; set down: {quantize: BITS}")
@@ -80,28 +80,32 @@ def _check_directions(job: JobFile) -> None:
     if down.codec == "union" and (up.codec not in ("topk", "ternary", "tcs")):
         raise ConfigError(f"compression.down: union needs sparse updates (topk, ternary, tcs), these are {up.codec}; name another codec")
     if up.codec != "sign":
-        refuse_idle(job.compression, "compression", ("step",), f"only up: sign reads it, this is {up.codec}")
+        refuse_ineffective_keys(job.compression, "compression", ("step",), f"only up: sign reads it, this is {up.codec}")
         if down.codec == "sign":
             raise ConfigError("compression.down: sign is the result of a vote and needs up: sign; for one bit per value, use {quantize: 1}")
     elif down.codec != "sign":
         raise ConfigError(f"compression.down: the result of a vote has one bit per value, this is {down.codec}; remove the key")
 
 
-def _idle(job: JobFile) -> Iterator[Idle]:
-    if has(job, "compression.up: sign"):
-        yield Idle("compression", ("feedback",), "up: sign has no error feedback")
+def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
+    if has_setting(job, "compression.up: sign"):
+        yield IneffectiveKeys("compression", ("feedback",), "up: sign has no error feedback")
     else:
-        yield Idle("compression", ("step",), "only up: sign reads it")
+        yield IneffectiveKeys("compression", ("step",), "only up: sign reads it")
 
 
 FEATURE: Final = Feature(
     "compression",
     "Compression",
     name="compression",
-    wording=AT_SETTING,
-    idle=_idle,
+    error_template=BLAME_SETTING,
+    ineffective_keys=_ineffective_keys,
     rules=(
-        Conflict("aggregation", "rules that compare updates value by value need none, float16, quantize or auto for `up`", details=_incomparable),
+        Conflict(
+            "aggregation",
+            "rules that compare updates value by value need none, float16, quantize or auto for `up`",
+            find_violations=_incomparable_update_errors,
+        ),
         _check_rounding,
         Conflict(
             "stragglers.late: accept",
@@ -111,12 +115,12 @@ FEATURE: Final = Feature(
         _check_directions,
     ),
 )
-SIGN: Final = Feature(
+SIGN_CODEC: Final = Feature(
     "compression.up: sign",
     FEATURE.title,
-    wording=AT_SETTING,
+    error_template=BLAME_SETTING,
     rules=(
-        Conflict("aggregation", "up: sign has its own rule, the majority, in place of $rule; remove the key", ROBUST_RULE.is_asked),
+        Conflict("aggregation", "up: sign has its own rule, the majority, in place of $rule; remove the key", ROBUST_RULE.is_requested),
         Conflict("stragglers.late: accept", "up: sign counts the votes of one round; set late: drop"),
     ),
 )
@@ -124,4 +128,4 @@ SIGN: Final = Feature(
 
 def check_compression(job: JobFile) -> None:
     """Check the section `compression`, for the `Method.check` of a method whose root averages coded updates."""
-    check_step(job, (AUTO, FEATURE, SIGN))
+    run_validation_step(job, (AUTO_CODEC, FEATURE, SIGN_CODEC))

@@ -7,89 +7,89 @@ from typing import Final
 from msgspec import UNSET
 
 from fog_learning.core.registry import method_of
-from fog_learning.data.known import known
-from fog_learning.features.feature import Conflict, Feature, has
-from fog_learning.features.participation import in_a_round
-from fog_learning.features.privacy import REVEAL_A_NODE, SINGLE_OUT_AN_UPDATE
+from fog_learning.data.known import find_known_dataset
+from fog_learning.features.feature import Conflict, Feature, has_setting
+from fog_learning.features.participation import nodes_per_round
+from fog_learning.features.privacy import NODE_EXPOSURE_CONFLICTS, UPDATE_EXPOSURE_CONFLICTS
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import JobFile
 
-FEW_NODES: Final = 100
+MIN_RECOMMENDED_NODES: Final = 100
 """With fewer in a round, noise for each node drowns most models."""
-MEASURED_SCALE: Final = (
+MEASURED_SCALE_REASON: Final = (
     "the mean and standard deviation of the rows would get no noise; give numbers, as in `scale: {shift: [0], divide: [255]}`, or none"
 )
-_CENTRALLY: Final = "evaluate centrally on public rows, or set none"
-_ONLY_ACCURACY: Final = "the nodes release only a noisy accuracy"
-_PERIOD: Final = "the noise depends on the number of trainings; give one for each layer"
-_WORDING: Final = "{key}: this does not go with privacy.dp, because {reason}"
+_EVALUATE_CENTRALLY_HINT: Final = "evaluate centrally on public rows, or set none"
+_ONLY_ACCURACY_REASON: Final = "the nodes release only a noisy accuracy"
+_PERIOD_REASON: Final = "the noise depends on the number of trainings; give one for each layer"
+_ERROR_TEMPLATE: Final = "{key}: this does not go with privacy.dp, because {reason}"
 
 
 def few_nodes_warning(job: JobFile, nodes: int) -> dict[str, str]:
     """Return key -> warning. nodes: with data; 0 if unknown."""
-    if not job.privacy.per_node or not 0 < (count := in_a_round(job, nodes)) < FEW_NODES:
+    if not job.privacy.per_node_dp or not 0 < (count := nodes_per_round(job, nodes)) < MIN_RECOMMENDED_NODES:
         return {}
     return {
-        "privacy.dp.unit": f"with {count} nodes in a round, the noise that hides one will drown the model; use about {FEW_NODES} or more, or unit: row"
+        "privacy.dp.unit": f"with {count} nodes in a round, the noise that hides one will drown the model; use about {MIN_RECOMMENDED_NODES} or more, or unit: row"
     }
 
 
 def _measures_scale(job: JobFile) -> bool:
-    entry = known(job.data.name)
-    is_constant = job.learner is not UNSET or (entry is not None and entry.scale is not None) or is_pretrained(job.model)
+    dataset = find_known_dataset(job.data.name)
+    is_constant = job.learner is not UNSET or (dataset is not None and dataset.scale is not None) or is_pretrained(job.model)
     return job.data.scale == "per_node" or (job.data.scale == "shared" and not is_constant)
 
 
-def _miscounts_classes(job: JobFile) -> bool:
+def _has_invalid_class_list(job: JobFile) -> bool:
     assert job.privacy.dp
     classes = job.privacy.dp.classes
     names = {str(name).strip() for name in classes} - {""}
     return bool(classes) and not len(names) == len(classes) == job.model.get("classes", len(names))
 
 
-def _other_metrics(job: JobFile) -> dict[str, str]:
-    goals = job.learner.goals if job.learner and job.evaluates_privately else {}
-    others = [name for name, metric in goals.items() if name != "accuracy" or metric.formula]
-    return {f"learner.metrics.{name}": f"{_ONLY_ACCURACY}; remove the metric" for name in others}
+def _unsupported_metric_errors(job: JobFile) -> dict[str, str]:
+    goals = job.learner.resolved_metrics if job.learner and job.evaluates_privately else {}
+    unsupported_names = [name for name, metric in goals.items() if name != "accuracy" or metric.formula]
+    return {f"learner.metrics.{name}": f"{_ONLY_ACCURACY_REASON}; remove the metric" for name in unsupported_names}
 
 
-def _one_period(job: JobFile) -> dict[str, str]:
+def _single_period_errors(job: JobFile) -> dict[str, str]:
     period = job.method.get("period", 1)
-    return {"method.period": f"{_PERIOD}, as in [{period}]"} if isinstance(period, int) and period > 1 else {}
+    return {"method.period": f"{_PERIOD_REASON}, as in [{period}]"} if isinstance(period, int) and period > 1 else {}
 
 
 FEATURE: Final = Feature(
     "privacy.dp",
     "Differential privacy",
-    family="privacy",
+    error_group="privacy",
     rules=(
         Conflict(
             "method.name", "what the nodes of $method send would get no noise; use fedavg, fog or gossip", lambda job: not method_of(job).learners
         ),
         Conflict(
             "evaluation.where: federated",
-            f"noise that hides a whole node would drown its accuracy; set unit: row, {_CENTRALLY}",
-            lambda job: job.evaluates_privately and job.privacy.per_node,
+            f"noise that hides a whole node would drown its accuracy; set unit: row, {_EVALUATE_CENTRALLY_HINT}",
+            lambda job: job.evaluates_privately and job.privacy.per_node_dp,
         ),
         Conflict(
             "evaluation.where: federated",
-            f"only a classifier's answers can be counted with noise, not unbounded errors; {_CENTRALLY}",
+            f"only a classifier's answers can be counted with noise, not unbounded errors; {_EVALUATE_CENTRALLY_HINT}",
             lambda job: job.evaluates_privately and job.loss != "cross_entropy",
         ),
-        Conflict("evaluation.metrics", f"{_ONLY_ACCURACY}; remove the key", lambda job: job.evaluates_privately and job.evaluation.metrics),
+        Conflict("evaluation.metrics", f"{_ONLY_ACCURACY_REASON}; remove the key", lambda job: job.evaluates_privately and job.evaluation.metrics),
         Conflict(
             "evaluation.keep_best",
             "the noise would choose the best round; remove the key, or use keep_every",
             lambda job: job.evaluates_privately and job.evaluation.keep_best,
         ),
-        Conflict("learner.metrics", _ONLY_ACCURACY, details=_other_metrics),
+        Conflict("learner.metrics", _ONLY_ACCURACY_REASON, find_violations=_unsupported_metric_errors),
         Conflict(
             "evaluation.by: data_node",
             "metrics of that node's rows would get no noise; remove the key",
             lambda job: job.learner and job.evaluation.by == "data_node",
         ),
-        Conflict("data.scale", MEASURED_SCALE, _measures_scale),
+        Conflict("data.scale", MEASURED_SCALE_REASON, _measures_scale),
         Conflict("data.missing: mean", "the means of the columns would get no noise; give a number"),
         Conflict("data.views", "every node would spend privacy on the same examples; remove the section"),
         Conflict("model.exits", "the thresholds of side heads come from rows without noise; remove the key"),
@@ -97,17 +97,17 @@ FEATURE: Final = Feature(
         Conflict(
             "privacy.dp.classes",
             "only a classifier with data.local reads it; remove the key",
-            lambda job: has(job, "privacy.dp.classes") and (job.regression or not job.data.local),
+            lambda job: has_setting(job, "privacy.dp.classes") and (job.regression or not job.data.local),
         ),
-        Conflict("privacy.dp.classes", "it must name each of the model.classes outputs once; correct the list", _miscounts_classes),
-        *REVEAL_A_NODE,
+        Conflict("privacy.dp.classes", "it must name each of the model.classes outputs once; correct the list", _has_invalid_class_list),
+        *NODE_EXPOSURE_CONFLICTS,
     ),
 )
 PER_ROW: Final = Feature(
     "privacy.dp.unit: row",
     "Differential privacy per row",
-    family="privacy",
-    wording=_WORDING,
+    error_group="privacy",
+    error_template=_ERROR_TEMPLATE,
     rules=(
         Conflict("learner.flower", "a Flower client runs its own loop; use TorchLearner with `loss=`, or unit: node"),
         Conflict("data.windows", "one row is in several windows, and moves all later ones; store each window as one example, or set unit: node"),
@@ -116,13 +116,13 @@ PER_ROW: Final = Feature(
         ),
         Conflict("train.class_weights: balanced", "the class counts would get no noise; give the weights as numbers"),
         Conflict("train.precision: bfloat16", "clipping needs exact norms; remove the key"),
-        Conflict("method.period", _PERIOD, details=_one_period),
+        Conflict("method.period", _PERIOD_REASON, find_violations=_single_period_errors),
     ),
 )
 PER_NODE: Final = Feature(
     "privacy.dp.unit: node",
     "Differential privacy per node",
-    family="privacy",
+    error_group="privacy",
     warnings=lambda job: few_nodes_warning(job, job.stated_slots),
     rules=(
         Conflict(
@@ -138,6 +138,6 @@ PER_NODE: Final = Feature(
         Conflict("contributions", "the value of a single update would get no noise; remove the key, or set unit: row"),
         Conflict("compression", "its figures about single updates would get no noise; remove the section, or set unit: row"),
         Conflict("method.layers", "the personalised blocks would get no noise; remove the key"),
-        *SINGLE_OUT_AN_UPDATE,
+        *UPDATE_EXPOSURE_CONFLICTS,
     ),
 )

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Final
 
 from fog_learning.core.registry import method_of
-from fog_learning.features.feature import AT_FEATURE, Conflict, Feature
-from fog_learning.features.personalisation import keeps_blocks
+from fog_learning.features.feature import BLAME_FEATURE, Conflict, Feature
+from fog_learning.features.personalisation import has_personalised_blocks
 
 FEATURE: Final = Feature(
     "model.exits",
     "Early exit",
-    wording=AT_FEATURE,
+    error_template=BLAME_FEATURE,
     rules=(
         Conflict(
             "method.name",
@@ -21,7 +21,7 @@ FEATURE: Final = Feature(
         Conflict(
             "method.layers",
             "each node keeps some blocks to itself in this job, so no model could be served; share all blocks, or remove the key",
-            keeps_blocks,
+            has_personalised_blocks,
         ),
         Conflict("loss: mse", "early exit needs class probabilities, but `loss: mse` is for regression; remove the key"),
     ),

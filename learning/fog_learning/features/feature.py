@@ -9,81 +9,81 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fog_common.errors import ConfigError, raise_first
-from fog_learning.job.ineffective_keys import Idle
+from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import JobFile
 
 Check = Callable[[JobFile], JobFile | None]
 """Raises a ConfigError that begins with the key at fault. It may return the job with keys filled in, which later checks then get."""
 
 DEFAULT_JOB: Final = JobFile(name="default", method={})
-AT_SETTING: Final = "{key}: {reason}"
+BLAME_SETTING: Final = "{key}: {reason}"
 """A wording that blames the key with which the feature conflicts."""
-AT_FEATURE: Final = "{feature}: {reason}"
+BLAME_FEATURE: Final = "{feature}: {reason}"
 """A wording that blames the feature's key."""
 
 
-def _value(job: JobFile, key: str) -> Any:
+def _value_at(job: JobFile, key: str) -> Any:
     value: Any = job
     for name in key.split("."):
         value = value.get(name) if isinstance(value, dict) else value and getattr(value, name)
     return value
 
 
-def has(job: JobFile, setting: str) -> bool:
+def has_setting(job: JobFile, setting: str) -> bool:
     """Return whether the job has a setting: `KEY: WORD`, or `KEY` with any value that is not empty, false or 0. Keys are dotted paths."""
-    key, _, word = setting.partition(": ")
-    return bool(_value(job, key) == word if word else _value(job, key))
+    key, _, expected_value = setting.partition(": ")
+    return bool(_value_at(job, key) == expected_value if expected_value else _value_at(job, key))
 
 
 class Conflict(Struct, frozen=True):
     """A setting that does not go with a feature. The reference lists it with its reason."""
 
     setting: str
-    """As `has` reads it, such as `rounds` or `stragglers.late: accept`."""
+    """As `has_setting` reads it, such as `rounds` or `stragglers.late: accept`."""
     reason: str
     """The reason and, after a semicolon, the remedy. `$method` and `$rule` stand for the job's method and its rule of aggregation."""
     when: Callable[[JobFile], object] | None = None
-    """Whether the job has the conflict, if `has` cannot tell."""
-    details: Callable[[JobFile], Mapping[str, str]] | None = None
+    """Whether the job has the conflict, if `has_setting` cannot tell."""
+    find_violations: Callable[[JobFile], Mapping[str, str]] | None = None
     """In place of `when`, if the error quotes more of the job: key -> reason, for each fault."""
-    wording: str | None = None
+    error_template: str | None = None
     """In place of the feature's."""
 
-    def faults(self, job: JobFile) -> Mapping[str, str]:
+    def violations(self, job: JobFile) -> Mapping[str, str]:
         """Return key -> reason; empty if the job does not have this conflict."""
-        if self.details:
-            return self.details(job)
-        if not (self.when(job) if self.when else has(job, self.setting)):
+        if self.find_violations:
+            return self.find_violations(job)
+        if not (self.when(job) if self.when else has_setting(job, self.setting)):
             return {}
         reason = self.reason.replace("$method", str(job.method.get("name"))).replace("$rule", job.averaging.rule)
         return {self.setting.partition(": ")[0]: reason}
 
 
-def not_default(key: str, reason: str) -> Conflict:
+def conflict_unless_default(key: str, reason: str) -> Conflict:
     """Return the conflict with every value of a key but its default."""
-    return Conflict(key, reason, lambda job: _value(job, key) != _value(DEFAULT_JOB, key))
+    return Conflict(key, reason, lambda job: _value_at(job, key) != _value_at(DEFAULT_JOB, key))
 
 
 class Feature(Struct, frozen=True):
     """One row of the table of features."""
 
     key: str
-    """The setting by which a job asks for it, as `has` reads it."""
+    """The setting by which a job asks for it, as `has_setting` reads it."""
     title: str
     """Its heading in the reference, which rows may share."""
     rules: tuple[Conflict | Check, ...] = ()
     """What must hold for a job that asks for it, in the order of checking."""
     when: Callable[[JobFile], object] | None = None
-    """Whether a job asks for it, if `has` cannot tell."""
+    """Whether a job asks for it, if `has_setting` cannot tell."""
     name: str | None = None
     """Its key in `Method.refuses`."""
-    wording: str = "{key}: this does not go with {feature}, because {reason}"
+    error_template: str = "{key}: this does not go with {feature}, because {reason}"
     """The error of a conflict."""
-    family: str | None = None
+    error_group: str | None = None
     """The conflicts of a step's rows of one family are reported together. Without a family, the first conflict ends the step."""
-    locate: Callable[[JobFile, Path], JobFile] = lambda job, folder: job
+    resolve_paths: Callable[[JobFile, Path], JobFile] = lambda job, folder: job
     """(job, folder of its file) -> the job in which the feature's paths are absolute. This and the next two also get jobs without the feature."""
-    idle: Callable[[JobFile], Iterable[Idle]] = lambda job: ()
+    ineffective_keys: Callable[[JobFile], Iterable[IneffectiveKeys]] = lambda job: ()
     """Its keys that have no effect in a checked job."""
     warnings: Callable[[JobFile], Mapping[str, str]] = lambda job: {}
     """Key -> warning, for settings of a checked job that are likely to harm the model."""
@@ -92,40 +92,40 @@ class Feature(Struct, frozen=True):
     def conflicts(self) -> list[Conflict]:
         return [rule for rule in self.rules if isinstance(rule, Conflict)]
 
-    def is_asked(self, job: JobFile) -> bool:
-        return bool(self.when(job)) if self.when else has(job, self.key)
+    def is_requested(self, job: JobFile) -> bool:
+        return bool(self.when(job)) if self.when else has_setting(job, self.key)
 
     def errors(self, job: JobFile, conflicts: Iterable[Conflict]) -> list[ConfigError]:
         """Return an error for each of these conflicts that the job has."""
         return [
-            ConfigError((conflict.wording or self.wording).format(key=key, feature=self.key, reason=reason))
+            ConfigError((conflict.error_template or self.error_template).format(key=key, feature=self.key, reason=reason))
             for conflict in conflicts
-            for key, reason in conflict.faults(job).items()
+            for key, reason in conflict.violations(job).items()
         ]
 
 
-Step = tuple[Feature | Check, ...]
+ValidationStep = tuple[Feature | Check, ...]
 """Rows that are checked in order until one fails. A plain Check holds for every job."""
 
 
-def check_step(job: JobFile, step: Step) -> JobFile:
+def run_validation_step(job: JobFile, step: ValidationStep) -> JobFile:
     """Check the job against the rows of one step, and return it with the keys that they fill in.
 
     Raises:
         ConfigError: The first rule that the job breaks. Its `others` are the further conflicts of that feature's family.
     """
-    for row in step:
-        if not isinstance(row, Feature):
-            job = row(job) or job
+    for entry in step:
+        if not isinstance(entry, Feature):
+            job = entry(job) or job
             continue
-        for rule in row.rules if row.is_asked(job) else ():
+        for rule in entry.rules if entry.is_requested(job) else ():
             if not isinstance(rule, Conflict):
                 job = rule(job) or job
-            elif errors := row.errors(job, [rule]):
-                raise_first(_errors_of_family(job, step, row.family) if row.family else errors[:1])
+            elif errors := entry.errors(job, [rule]):
+                raise_first(_errors_of_group(job, step, entry.error_group) if entry.error_group else errors[:1])
     return job
 
 
-def _errors_of_family(job: JobFile, step: Step, family: str) -> list[ConfigError]:
-    rows = [row for row in step if isinstance(row, Feature) and row.family == family and row.is_asked(job)]
-    return [error for row in rows for error in row.errors(job, row.conflicts)]
+def _errors_of_group(job: JobFile, step: ValidationStep, error_group: str) -> list[ConfigError]:
+    features = [feature for feature in step if isinstance(feature, Feature) and feature.error_group == error_group and feature.is_requested(job)]
+    return [error for feature in features for error in feature.errors(job, feature.conflicts)]

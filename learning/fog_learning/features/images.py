@@ -8,7 +8,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_learning.features.feature import Conflict, Feature, has
+from fog_learning.features.feature import Conflict, Feature, has_setting
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import JobFile
 
@@ -20,18 +20,24 @@ def _trains_a_model(job: JobFile) -> bool:
 def with_input_shape(job: JobFile) -> JobFile:
     """Return the job, whose model has the shape that `data.image.size` implies if the server has no data."""
     data, image = job.data, job.data.image
-    if image is UNSET or image.sides is None or not _trains_a_model(job) or is_pretrained(job.model):
+    if image is UNSET or image.height_and_width is None or not _trains_a_model(job) or is_pretrained(job.model):
         return job
-    said = job.model.get("input_shape")
-    if isinstance(said, list | tuple) and tuple(said[1:]) != image.sides:
-        raise ConfigError(f"data.image.size: {list(image.sides)}, but model.input_shape is {list(said)}; remove one of the two")
-    return replace(job, model=job.model | {"input_shape": [3, *image.sides]}) if said is None and data.local and not data.views else job
+    configured_shape = job.model.get("input_shape")
+    if isinstance(configured_shape, list | tuple) and tuple(configured_shape[1:]) != image.height_and_width:
+        raise ConfigError(
+            f"data.image.size: {list(image.height_and_width)}, but model.input_shape is {list(configured_shape)}; remove one of the two"
+        )
+    return (
+        replace(job, model=job.model | {"input_shape": [3, *image.height_and_width]})
+        if configured_shape is None and data.local and not data.views
+        else job
+    )
 
 
 AUGMENTATION: Final = Feature(
     "data.image.augment",
     "Image augmentation",
-    when=lambda job: has(job, "data.image.augment") and _trains_a_model(job),
-    wording="{feature}: this does not work with {key}, whose {reason}; remove the key",
+    when=lambda job: has_setting(job, "data.image.augment") and _trains_a_model(job),
+    error_template="{feature}: this does not work with {key}, whose {reason}; remove the key",
     rules=tuple(Conflict(key, "examples are fixed before they are trained on") for key in ("data.views", "data.arrive", "privacy.share_samples")),
 )

@@ -7,12 +7,12 @@ from typing import Final
 
 from fog_common.errors import ConfigError
 from fog_learning.core.registry import method_of, plan_of
-from fog_learning.features.feature import AT_FEATURE, Conflict, Feature
-from fog_learning.job.ineffective_keys import Idle
+from fog_learning.features.feature import BLAME_FEATURE, Conflict, Feature
+from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import JobFile
 
 
-def keeps_blocks(job: JobFile) -> bool:
+def has_personalised_blocks(job: JobFile) -> bool:
     """Whether each node keeps some blocks of the model to itself."""
     method, plan = plan_of(job)
     return bool(method.shared(plan))
@@ -21,31 +21,35 @@ def keeps_blocks(job: JobFile) -> bool:
 def _check_held_out(job: JobFile) -> None:
     if 0 < job.stated_slots <= job.held_out:
         raise ConfigError(f"adaptation.held_out: {job.held_out} of {job.stated_slots} nodes leave none that trains; lower it")
-    if job.held_out and job.data.moves:
+    if job.held_out and job.data.may_move_rows:
         raise ConfigError(
             "adaptation.held_out: examples move between the nodes of this job, so others would train on those of held-out nodes; remove the key"
         )
 
 
-_ON_EACH_NODE: Final = "each node evaluates the adapted model on its own data; set `evaluation: {where: federated}`"
+_NEEDS_FEDERATED_REASON: Final = "each node evaluates the adapted model on its own data; set `evaluation: {where: federated}`"
 ADAPTATION: Final = Feature(
     "adaptation",
     "Adaptation",
-    wording=AT_FEATURE,
-    rules=(Conflict("evaluation.where: central", _ON_EACH_NODE), Conflict("evaluation.where: none", _ON_EACH_NODE), _check_held_out),
+    error_template=BLAME_FEATURE,
+    rules=(
+        Conflict("evaluation.where: central", _NEEDS_FEDERATED_REASON),
+        Conflict("evaluation.where: none", _NEEDS_FEDERATED_REASON),
+        _check_held_out,
+    ),
 )
 
 
-def _check_has_own_models(job: JobFile) -> None:
+def _check_has_personalised_models(job: JobFile) -> None:
     method, plan = plan_of(job)
     if method.own(plan) == "none":
         raise ConfigError(f"own_models: the nodes of this job have no personalised models (method {method.name}); remove the section")
 
 
-def _idle(job: JobFile) -> Iterator[Idle]:
-    if job.own_models is not None and (to := job.own_models.to or method_of(job).own_to) != "result":
-        keys = ("most_mb", "wait_s") if to == "nowhere" else ("most_mb",)
-        yield Idle("own_models", keys, f"with to: {to} the models are not collected", "set to: result")
+def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
+    if job.own_models is not None and (destination := job.own_models.to or method_of(job).own_to) != "result":
+        keys = ("most_mb", "wait_s") if destination == "nowhere" else ("most_mb",)
+        yield IneffectiveKeys("own_models", keys, f"with to: {destination} the models are not collected", "set to: result")
 
 
-OWN_MODELS: Final = Feature("own_models", "Personalised models", rules=(_check_has_own_models,), idle=_idle)
+PERSONALISED_MODELS: Final = Feature("own_models", "Personalised models", rules=(_check_has_personalised_models,), ineffective_keys=_ineffective_keys)

@@ -10,23 +10,23 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_learning.core.registry import method_of
 from fog_learning.features.basics import has_known_method
-from fog_learning.features.feature import Conflict, Feature, not_default
+from fog_learning.features.feature import Conflict, Feature, conflict_unless_default
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import JobFile
 
 
 def check_other_models(job: JobFile) -> None:
-    others = {f"models.{name}": each.model for name, each in (job.models or {}).items()}
-    for where, other in (others | {f"data.views.{name}": view.model for name, view in job.data.seen.items()}).items():
-        if is_pretrained(other) and has_known_method(job):
-            raise ConfigError(f"{where}.model: only the job's own section `model` can name a pretrained model")
+    group_models = {f"models.{name}": group.model for name, group in (job.models or {}).items()}
+    for key_path, model in (group_models | {f"data.views.{name}": view.model for name, view in job.data.resolved_views.items()}).items():
+        if is_pretrained(model) and has_known_method(job):
+            raise ConfigError(f"{key_path}.model: only the job's own section `model` can name a pretrained model")
 
 
 def _check_method(job: JobFile) -> None:
     method = method_of(job)
     if method.segments is not None or method.branches or not method.reads_data:
-        why = "cuts its model" if method.reads_data else "reads no data set"
-        raise ConfigError(f"model.name: method {method.name} {why}, so it cannot train a pretrained one; choose a method such as fedavg")
+        reason = "cuts its model" if method.reads_data else "reads no data set"
+        raise ConfigError(f"model.name: method {method.name} {reason}, so it cannot train a pretrained one; choose a method such as fedavg")
 
 
 def _check_one_column(job: JobFile) -> None:
@@ -39,10 +39,10 @@ def _with_source_folder(job: JobFile, folder: Path) -> JobFile:
     if not is_pretrained(job.model):
         return job
     source = job.model["source"]
-    if (place := folder / (Path(source).expanduser() if source.startswith("~/") else source)).is_dir():
-        return replace(job, model=job.model | {"source": str(place.resolve())})
-    if source.startswith((".", "/", "~")) or place.is_file():
-        raise ConfigError(f"model.source: {place} is not a folder; give the one that holds config.json and model.safetensors")
+    if (source_path := folder / (Path(source).expanduser() if source.startswith("~/") else source)).is_dir():
+        return replace(job, model=job.model | {"source": str(source_path.resolve())})
+    if source.startswith((".", "/", "~")) or source_path.is_file():
+        raise ConfigError(f"model.source: {source_path} is not a folder; give the one that holds config.json and model.safetensors")
     return job
 
 
@@ -50,8 +50,8 @@ FEATURE: Final = Feature(
     "model.name: pretrained",
     "Pretrained models",
     when=lambda job: is_pretrained(job.model) and has_known_method(job),
-    wording="{key}: this does not work with a pretrained model ({reason}); remove the key",
-    locate=_with_source_folder,
+    error_template="{key}: this does not work with a pretrained model ({reason}); remove the key",
+    resolve_paths=_with_source_folder,
     rules=(
         _check_method,
         Conflict(
@@ -62,7 +62,7 @@ FEATURE: Final = Feature(
         Conflict("model.lora_rank", "only `train: lora` has adapters", lambda job: "lora_rank" in job.model and job.model.get("train") != "lora"),
         Conflict("model.exits", "it has no side heads"),
         Conflict("models", "all nodes have the same base"),
-        not_default("data.scale", "it scales its inputs as it was trained to"),
+        conflict_unless_default("data.scale", "it scales its inputs as it was trained to"),
         Conflict("data.views", "it sees whole images or texts"),
         Conflict("data.windows", "it takes images or texts"),
         Conflict("data.public", "public examples do not get its preprocessing"),

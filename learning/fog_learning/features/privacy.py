@@ -8,20 +8,20 @@ from msgspec import UNSET
 
 from fog_common.errors import ConfigError
 from fog_learning.features.feature import Conflict
-from fog_learning.features.participation import weighs_updates
+from fog_learning.features.participation import uses_importance_sampling
 from fog_learning.job.sections import JobFile
 
-_MOVING_ROWS: Final = "rows that move reveal more than any update; remove the section"
-REVEAL_A_NODE: Final = (
-    Conflict("data.shared", _MOVING_ROWS),
-    Conflict("data.arrive", _MOVING_ROWS, lambda job: job.data.arrive and not job.data.shared),
+_MOVING_ROWS_REASON: Final = "rows that move reveal more than any update; remove the section"
+NODE_EXPOSURE_CONFLICTS: Final = (
+    Conflict("data.shared", _MOVING_ROWS_REASON),
+    Conflict("data.arrive", _MOVING_ROWS_REASON, lambda job: job.data.arrive and not job.data.shared),
     Conflict("privacy.share_samples", "a neighbour could inherit a node's rows and checkpoints; remove the key"),
     Conflict("method.local_steps: auto", "auto reads each node's loss; give a number"),
     Conflict("adaptation", "it reports each node's own metrics; remove the section"),
     Conflict("own_models.to: result", "a personalised model tells of one node; set to: nodes"),
-    Conflict("participation.by: importance", "it needs the length of each update; choose random or fair", weighs_updates),
+    Conflict("participation.by: importance", "it needs the length of each update; choose random or fair", uses_importance_sampling),
 )
-SINGLE_OUT_AN_UPDATE: Final = (
+UPDATE_EXPOSURE_CONFLICTS: Final = (
     Conflict("checkpoint.every_s", "a crash would repeat rounds, and two results of one round reveal an update; remove the key"),
     Conflict("rounds", "the updates of a round must begin from the same weights; remove the section"),
     Conflict("stragglers.late: accept", "a late update would count on its own; set late: drop"),

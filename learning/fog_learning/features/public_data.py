@@ -7,7 +7,7 @@ from typing import Final
 from msgspec import UNSET
 
 from fog_common.errors import ConfigError
-from fog_learning.features.feature import AT_FEATURE, Conflict, Feature
+from fog_learning.features.feature import BLAME_FEATURE, Conflict, Feature
 from fog_learning.job.sections import JobFile
 
 
@@ -24,6 +24,6 @@ def _check_source(job: JobFile) -> None:
 FEATURE: Final = Feature(
     "data.public",
     "Public examples",
-    wording=AT_FEATURE,
+    error_template=BLAME_FEATURE,
     rules=(Conflict("data.views", "with data.views each node would see these rows in its own way; remove one of the two"), _check_source),
 )

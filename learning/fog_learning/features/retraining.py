@@ -11,36 +11,36 @@ from msgspec import UNSET
 
 from fog_common.errors import raise_first
 from fog_learning.core.registry import method_of
-from fog_learning.features.feature import Conflict, Feature, not_default
+from fog_learning.features.feature import Conflict, Feature, conflict_unless_default
 from fog_learning.job.sections import JobFile
 
-_ONE_MODEL: Final = "starts one common model from a version; remove one of the two"
+_ONE_MODEL_REASON: Final = "starts one common model from a version; remove one of the two"
 FEATURE: Final = Feature(
     "retrain",
     "Retraining",
-    wording="{key}: this does not go with `retrain`, which {reason}",
+    error_template="{key}: this does not go with `retrain`, which {reason}",
     rules=(
-        Conflict("method.name", _ONE_MODEL, lambda job: (not method_of(job).gives_model or method_of(job).branches) and not job.models),
-        Conflict("models", _ONE_MODEL),
+        Conflict("method.name", _ONE_MODEL_REASON, lambda job: (not method_of(job).gives_model or method_of(job).branches) and not job.models),
+        Conflict("models", _ONE_MODEL_REASON),
     ),
 )
 
-_STAY: Final = "captured examples stay on their node; remove the key"
-_CAPTURED: Final = (
+_STAY_ON_NODE_REASON: Final = "captured examples stay on their node; remove the key"
+_CAPTURED_ROW_CONFLICTS: Final = (
     Conflict("method.name", "it needs one model of which only updates travel; use fedavg, fog or gossip", lambda job: not method_of(job).learners),
-    *(Conflict(key, _STAY) for key in ("privacy.share_samples", "data.shared", "data.arrive")),
+    *(Conflict(key, _STAY_ON_NODE_REASON) for key in ("privacy.share_samples", "data.shared", "data.arrive")),
     Conflict("data.views", "requests are whole examples; remove the section"),
     Conflict("method.layers", "the result must be a whole model; remove the key"),
-    not_default("loss", "only the requests of a classifier get labels"),
+    conflict_unless_default("loss", "only the requests of a classifier get labels"),
     Conflict("learner.flower", "a Flower client cannot read captured examples; write a Learner"),
 )
 WITHOUT_OLD_ROWS: Final = Feature(
     "retrain.old_rows",
     "Retraining on captured examples",
     when=lambda job: job.retrain and not job.retrain.old_rows,
-    wording="{key}: this does not go with retraining on captured examples, because {reason}",
+    error_template="{key}: this does not go with retraining on captured examples, because {reason}",
     rules=(
-        *_CAPTURED,
+        *_CAPTURED_ROW_CONFLICTS,
         Conflict(
             "data.local: false",
             "with old_rows: 0 each node has only its own examples; set local: true",
@@ -55,11 +55,11 @@ WITHOUT_OLD_ROWS: Final = Feature(
 )
 
 
-def captured_conflict(job: JobFile) -> tuple[str, str] | None:
+def captured_rows_conflict(job: JobFile) -> tuple[str, str] | None:
     """Return the key that keeps a job from training on captured rows, and the reason; None if it can."""
-    return next((fault for conflict in _CAPTURED for fault in conflict.faults(job).items()), None)
+    return next((violation for conflict in _CAPTURED_ROW_CONFLICTS for violation in conflict.violations(job).items()), None)
 
 
-def require_captured(job: JobFile) -> None:
+def check_can_train_on_captured(job: JobFile) -> None:
     """Raise ConfigError unless the job can train on captured rows, as that of a loop must."""
-    raise_first(WITHOUT_OLD_ROWS.errors(job, _CAPTURED)[:1])
+    raise_first(WITHOUT_OLD_ROWS.errors(job, _CAPTURED_ROW_CONFLICTS)[:1])

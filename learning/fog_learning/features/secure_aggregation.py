@@ -6,23 +6,23 @@ from typing import Final
 
 from fog_learning.core.registry import method_of
 from fog_learning.features.feature import Conflict, Feature
-from fog_learning.features.participation import in_a_round
-from fog_learning.features.privacy import REVEAL_A_NODE, SINGLE_OUT_AN_UPDATE
-from fog_learning.job.privacy import SMALLEST_GROUP
+from fog_learning.features.participation import nodes_per_round
+from fog_learning.features.privacy import NODE_EXPOSURE_CONFLICTS, UPDATE_EXPOSURE_CONFLICTS
+from fog_learning.job.privacy import MIN_GROUP_SIZE
 from fog_learning.job.sections import JobFile
 
 
-def too_few_for_a_group(job: JobFile, nodes: int) -> str | None:
+def too_few_nodes_reason(job: JobFile, nodes: int) -> str | None:
     """Return why a job with secure aggregation cannot run on so many nodes with data; None if it can."""
-    if (count := in_a_round(job, nodes)) >= SMALLEST_GROUP:
+    if (count := nodes_per_round(job, nodes)) >= MIN_GROUP_SIZE:
         return None
-    remedy = "use more nodes" if nodes < SMALLEST_GROUP else "raise `participation`"
-    return f"a sum hides its updates only among {SMALLEST_GROUP} nodes or more, and a round has {count}; {remedy}"
+    remedy = "use more nodes" if nodes < MIN_GROUP_SIZE else "raise `participation`"
+    return f"a sum hides its updates only among {MIN_GROUP_SIZE} nodes or more, and a round has {count}; {remedy}"
 
 
-def _too_few(job: JobFile) -> dict[str, str]:
-    reason = too_few_for_a_group(job, job.stated_slots or 10**9)
-    return {"nodes" if 0 < job.stated_slots < SMALLEST_GROUP else "participation": reason} if reason else {}
+def _too_few_nodes_errors(job: JobFile) -> dict[str, str]:
+    reason = too_few_nodes_reason(job, job.stated_slots or 10**9)
+    return {"nodes" if 0 < job.stated_slots < MIN_GROUP_SIZE else "participation": reason} if reason else {}
 
 
 def _is_star(job: JobFile) -> bool:
@@ -33,7 +33,7 @@ def _is_star(job: JobFile) -> bool:
 FEATURE: Final = Feature(
     "privacy.secure_aggregation",
     "Secure aggregation",
-    family="privacy",
+    error_group="privacy",
     rules=(
         Conflict("method.name", "the nodes of $method need more than a sum of updates; use fedavg or fog", lambda job: not method_of(job).secure),
         Conflict("privacy.dp.unit: node", "the server must see each update to clip it; set unit: row"),
@@ -49,8 +49,8 @@ FEATURE: Final = Feature(
             "masked updates cannot be compressed; compress only `down`",
             lambda job: _is_star(job) and job.compression and job.compression.up != "none",
         ),
-        Conflict("nodes", f"a sum hides its updates only among {SMALLEST_GROUP} nodes or more in a round", details=_too_few),
-        *SINGLE_OUT_AN_UPDATE,
-        *REVEAL_A_NODE,
+        Conflict("nodes", f"a sum hides its updates only among {MIN_GROUP_SIZE} nodes or more in a round", find_violations=_too_few_nodes_errors),
+        *UPDATE_EXPOSURE_CONFLICTS,
+        *NODE_EXPOSURE_CONFLICTS,
     ),
 )

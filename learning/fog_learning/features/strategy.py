@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_learning.core.registry import METHODS, method_of
 from fog_learning.core.round_settings import OptimizerSettings
-from fog_learning.features.feature import AT_FEATURE, AT_SETTING, Conflict, Feature, check_step
+from fog_learning.features.feature import BLAME_FEATURE, BLAME_SETTING, Conflict, Feature, run_validation_step
 from fog_learning.features.learner import project_folder
-from fog_learning.job.ineffective_keys import refuse_idle
+from fog_learning.job.ineffective_keys import refuse_ineffective_keys
 from fog_learning.job.sections import JobFile
 
 
@@ -25,8 +25,8 @@ def _check_code_and_method(job: JobFile) -> None:
         raise ConfigError("strategy.project: strategy.name is that of an installed package, so no folder is sent; remove the key, or use `import`")
     method = method_of(job)
     if not method.strategies:
-        able = ", ".join(name for name in METHODS if METHODS[name].strategies)
-        raise ConfigError(f"strategy: method {method.name} does not run a Strategy; remove the section, or choose one of {able}")
+        supporting_methods = ", ".join(name for name in METHODS if METHODS[name].strategies)
+        raise ConfigError(f"strategy: method {method.name} does not run a Strategy; remove the section, or choose one of {supporting_methods}")
 
 
 def _with_project(job: JobFile, folder: Path) -> JobFile:
@@ -35,15 +35,17 @@ def _with_project(job: JobFile, folder: Path) -> JobFile:
     return replace(job, strategy=replace(strategy, project=project_folder("strategy", strategy.factory, strategy.project, folder)))
 
 
-def _has_optimizer(job: JobFile) -> bool:
+def _has_server_optimizer(job: JobFile) -> bool:
     return bool(job.method.get("server_optimizer", "none") != "none")
 
 
-def _with_codecs(what: str) -> tuple[Conflict, ...]:
-    union = f"{what} also changes weights that no update touches, so union saves little; name another codec"
+def _codec_conflicts(subject: str) -> tuple[Conflict, ...]:
+    union_reason = f"{subject} also changes weights that no update touches, so union saves little; name another codec"
     return (
-        Conflict("compression.up: sign", "compression.up: sign moves each weight by compression.step; remove one of the two", wording=AT_FEATURE),
-        Conflict("compression.down: union", union, wording=AT_SETTING),
+        Conflict(
+            "compression.up: sign", "compression.up: sign moves each weight by compression.step; remove one of the two", error_template=BLAME_FEATURE
+        ),
+        Conflict("compression.down: union", union_reason, error_template=BLAME_SETTING),
     )
 
 
@@ -51,20 +53,20 @@ FEATURE: Final = Feature(
     "strategy",
     "Own strategy",
     name="strategy",
-    wording=AT_SETTING,
-    locate=_with_project,
+    error_template=BLAME_SETTING,
+    resolve_paths=_with_project,
     rules=(
         _check_code_and_method,
         Conflict(
             "method.server_optimizer",
             "the section `strategy` also defines the server's step; remove the key, and call foglearn.FedAdam or its like from your Strategy",
-            _has_optimizer,
+            _has_server_optimizer,
         ),
     ),
 )
-WITH_COMPRESSION: Final = Feature("strategy", FEATURE.title, rules=_with_codecs("a strategy"))
+WITH_COMPRESSION: Final = Feature("strategy", FEATURE.title, rules=_codec_conflicts("a strategy"))
 SERVER_OPTIMIZER: Final = Feature(
-    "method.server_optimizer", "Server optimiser", when=_has_optimizer, name="server_optimizer", rules=_with_codecs("a server_optimizer")
+    "method.server_optimizer", "Server optimiser", when=_has_server_optimizer, name="server_optimizer", rules=_codec_conflicts("a server_optimizer")
 )
 
 
@@ -75,6 +77,6 @@ def check_server_step(job: JobFile, plan: OptimizerSettings) -> None:
             "aggregation: each keeps every update for the job's `strategy`, and this job has none; use mean, which gives the same model"
         )
     # A plug-in's plan may have another default than none.
-    check_step(replace(job, method=job.method | {"server_optimizer": plan.server_optimizer}), (WITH_COMPRESSION, SERVER_OPTIMIZER))
-    for unread in plan.idle_optimizer_keys():
-        refuse_idle(plan, "method", unread.keys, unread.why)
+    run_validation_step(replace(job, method=job.method | {"server_optimizer": plan.server_optimizer}), (WITH_COMPRESSION, SERVER_OPTIMIZER))
+    for ineffective in plan.idle_optimizer_keys():
+        refuse_ineffective_keys(plan, "method", ineffective.keys, ineffective.why)

@@ -4,32 +4,32 @@ from __future__ import annotations
 
 from fog_common.errors import ConfigError
 from fog_learning.core.registry import method_of
-from fog_learning.features.feature import has
+from fog_learning.features.feature import has_setting
 from fog_learning.job.sections import JobFile
 
 
-def check_given(job: JobFile) -> None:
+def check_explicit_topology(job: JobFile) -> None:
     """ConfigError if `layers` and `parents` are both given, or `parents` has a circle."""
     topology = job.given_topology
     if topology.parents and topology.layers is not None:
         raise ConfigError("topology: `parents` names every inner node, while `layers` chooses them automatically; give one of the two")
     for node in topology.parents:
-        above, seen = topology.parents[node], [node]
-        while above in topology.parents and above not in seen:
-            seen.append(above)
-            above = topology.parents[above]
-        if above in seen:
-            raise ConfigError(f"topology.parents: {' -> '.join([*seen, above])} is a cycle; one of these nodes must have no parent")
+        ancestor, path = topology.parents[node], [node]
+        while ancestor in topology.parents and ancestor not in path:
+            path.append(ancestor)
+            ancestor = topology.parents[ancestor]
+        if ancestor in path:
+            raise ConfigError(f"topology.parents: {' -> '.join([*path, ancestor])} is a cycle; one of these nodes must have no parent")
 
 
-def check_auto(job: JobFile) -> None:
+def check_auto_topology(job: JobFile) -> None:
     if job.topology == "auto" and "topology" in (method := method_of(job)).sections and method.name != "fog":
         raise ConfigError(f"topology: the costs of a tree of method {method.name} are not known; give `layers` or `parents`")
 
 
-def keeps_first_tree(job: JobFile) -> str | None:
+def key_that_pins_tree(job: JobFile) -> str | None:
     """Return the key because of which an automatic tree stays as it was first chosen; None if the tree may change.
 
     With these keys a head has state that outlives a round, or repeating a part of a round would spend privacy.
     """
-    return next((key for key in ("compression", "rounds", "data.arrive", "privacy.dp") if has(job, key)), None)
+    return next((key for key in ("compression", "rounds", "data.arrive", "privacy.dp") if has_setting(job, key)), None)

@@ -12,27 +12,30 @@ from fog_learning.core.op import Op, no_step
 from fog_learning.core.registry import method_of
 from fog_learning.data.known import known_shape
 from fog_learning.features.feature import Feature
-from fog_learning.job.ineffective_keys import Idle, refuse_idle
+from fog_learning.job.ineffective_keys import IneffectiveKeys, refuse_ineffective_keys
 from fog_learning.job.sections import JobFile
 
-OPTIONS: Final = ("schedule", "local_epochs", "clip_norm", "class_weights", "label_smoothing", "precision")
-MOVING: Final = "protocols.offload.movement.row_ops"
+OPTIONAL_TRAIN_KEYS: Final = ("schedule", "local_epochs", "clip_norm", "class_weights", "label_smoothing", "precision")
+ROW_MOVEMENT_MODULE: Final = "protocols.offload.movement.row_ops"
 """Its op trains in place of all others if rows arrive during the job."""
-LIMITS: Final[dict[str, tuple[tuple[str, ...], str]]] = {
+UNSUPPORTED_BY_MODULE: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     "training.ops": ((), ""),
     "methods.per_fedavg.ops": ((), ""),
     "methods.ditto.ops": (("local_epochs",), "counts the steps of its two models by method.local_steps and method.own_steps"),
     "research.centralized.ops": (("local_epochs",), "takes a batch of every node in each of its method.round_steps"),
-    MOVING: (("schedule", "local_epochs", "class_weights"), "trains once on the rows of each interval, whose number and classes vary (data.arrive)"),
+    ROW_MOVEMENT_MODULE: (
+        ("schedule", "local_epochs", "class_weights"),
+        "trains once on the rows of each interval, whose number and classes vary (data.arrive)",
+    ),
     "research.distill.ops.student": (
         ("schedule", "local_epochs", "class_weights", "label_smoothing"),
         "also learns from the outputs of other nodes, in separate steps",
     ),
-    "research.fcddt.ops": (OPTIONS, "cuts the model, so that no node has the whole training step"),
-    "research.vertical.ops.training": (OPTIONS, "cuts the model, so that no node has the whole training step"),
+    "research.fcddt.ops": (OPTIONAL_TRAIN_KEYS, "cuts the model, so that no node has the whole training step"),
+    "research.vertical.ops.training": (OPTIONAL_TRAIN_KEYS, "cuts the model, so that no node has the whole training step"),
 }
 """Module of a training op, in this package -> (the options that it does not support, the reason after "method NAME")."""
-OTHERWISE: Final = (OPTIONS, "has its own training step")
+UNSUPPORTED_BY_DEFAULT: Final = (OPTIONAL_TRAIN_KEYS, "has its own training step")
 
 
 def check_train_options(job: JobFile, ops: tuple[Op, ...]) -> None:
@@ -41,32 +44,34 @@ def check_train_options(job: JobFile, ops: tuple[Op, ...]) -> None:
     Raises:
         ConfigError: A key would have no effect, or contradicts another. The text begins with that key.
     """
-    for key in OPTIONS:
-        if getattr(job.train, key) is not UNSET and (reason := _unsupported(job, ops, key)):
+    for key in OPTIONAL_TRAIN_KEYS:
+        if getattr(job.train, key) is not UNSET and (reason := _unsupported_reason(job, ops, key)):
             raise ConfigError(f"train.{key}: method {job.method['name']} {reason}; remove the key")
     train = job.train
     if train.optimizer == "adamw":
-        refuse_idle(train, "train", ("momentum",), "adamw has built-in momentum; only optimizer: sgd reads it")
+        refuse_ineffective_keys(train, "train", ("momentum",), "adamw has built-in momentum; only optimizer: sgd reads it")
     if train.local_epochs is not UNSET and "local_steps" in job.method:
         raise ConfigError("train.local_epochs: method.local_steps also sets the length of a round; remove one of the two")
     if train.dtype == "float64":
-        refuse_idle(train, "train", ("precision",), "a model in float64 (train.dtype) computes in float64")
+        refuse_ineffective_keys(train, "train", ("precision",), "a model in float64 (train.dtype) computes in float64")
     if job.regression:
-        refuse_idle(train, "train", ("class_weights", "label_smoothing"), "`loss: mse` is for regression, which has no classes")
+        refuse_ineffective_keys(train, "train", ("class_weights", "label_smoothing"), "`loss: mse` is for regression, which has no classes")
     if job.evaluation.where == "none":
-        refuse_idle(job.evaluation, "evaluation", ("batch_size",), "nothing is evaluated with where: none")
+        refuse_ineffective_keys(job.evaluation, "evaluation", ("batch_size",), "nothing is evaluated with where: none")
     if isinstance(train.class_weights, tuple):
-        known = known_shape(job.data.name)
-        if isinstance(classes := job.model.get("classes") or (known and known[1]), int) and classes:
+        dataset_shape = known_shape(job.data.name)
+        if isinstance(classes := job.model.get("classes") or (dataset_shape and dataset_shape[1]), int) and classes:
             check_class_weights(train.class_weights, classes)
     _check_schedule(job)
 
 
-def idle_in_one_step(job: JobFile, local_steps: int) -> Iterator[Idle]:
+def ineffective_keys_of_one_step(job: JobFile, local_steps: int) -> Iterator[IneffectiveKeys]:
     """Keys without effect if each round is a single step from the round's weights, with a fresh optimiser, as the op `train` takes it."""
     if local_steps == 1 and job.data.arrive is None and job.learner is UNSET:
-        yield Idle("method", ("prox_mu",), "the proximal term is 0 in the first step of a round", "raise method.local_steps")
-        yield Idle("train", ("momentum",), "a node begins each round with a fresh optimiser, and takes one step", "raise method.local_steps")
+        yield IneffectiveKeys("method", ("prox_mu",), "the proximal term is 0 in the first step of a round", "raise method.local_steps")
+        yield IneffectiveKeys(
+            "train", ("momentum",), "a node begins each round with a fresh optimiser, and takes one step", "raise method.local_steps"
+        )
 
 
 def check_class_weights(weights: tuple[float, ...], classes: int) -> None:
@@ -75,12 +80,12 @@ def check_class_weights(weights: tuple[float, ...], classes: int) -> None:
         raise ConfigError(f"train.class_weights: {len(weights)} weights for {classes} classes; give one for each class, or use balanced")
 
 
-def _unsupported(job: JobFile, ops: tuple[Op, ...], key: str) -> str | None:
+def _unsupported_reason(job: JobFile, ops: tuple[Op, ...], key: str) -> str | None:
     """The reason why the job's training ops do not support the key; None if they do."""
-    modules = {row.function.partition(":")[0].removeprefix("fog_learning.") for row in ops if row.steps is not no_step}
-    modules = {MOVING} if job.data.arrive is not None and MOVING in modules else modules - {MOVING}
-    limits = [LIMITS.get(module, OTHERWISE) for module in sorted(modules)] or [OTHERWISE]
-    return next((reason for keys, reason in limits if key in keys), None)
+    modules = {op.function.partition(":")[0].removeprefix("fog_learning.") for op in ops if op.steps is not no_step}
+    modules = {ROW_MOVEMENT_MODULE} if job.data.arrive is not None and ROW_MOVEMENT_MODULE in modules else modules - {ROW_MOVEMENT_MODULE}
+    restrictions = [UNSUPPORTED_BY_MODULE.get(module, UNSUPPORTED_BY_DEFAULT) for module in sorted(modules)] or [UNSUPPORTED_BY_DEFAULT]
+    return next((reason for keys, reason in restrictions if key in keys), None)
 
 
 def _check_schedule(job: JobFile) -> None:
@@ -88,9 +93,9 @@ def _check_schedule(job: JobFile) -> None:
     if schedule is None:
         return
     if schedule.kind != "cosine":
-        refuse_idle(schedule, "train.schedule", ("min_lr",), f"only kind: cosine reads it, this is {schedule.kind}")
+        refuse_ineffective_keys(schedule, "train.schedule", ("min_lr",), f"only kind: cosine reads it, this is {schedule.kind}")
     if schedule.kind != "step":
-        refuse_idle(schedule, "train.schedule", ("every", "factor"), f"only kind: step reads it, this is {schedule.kind}")
+        refuse_ineffective_keys(schedule, "train.schedule", ("every", "factor"), f"only kind: step reads it, this is {schedule.kind}")
     elif schedule.every >= train.rounds:
         raise ConfigError(
             f"train.schedule: the learning rate would first fall after {schedule.every} rounds, and the job has {train.rounds}; set `schedule: "
@@ -102,9 +107,11 @@ def _check_schedule(job: JobFile) -> None:
         raise ConfigError(f"train.schedule.min_lr: expected less than train.lr ({train.lr:g}), got {schedule.min_lr:g}")
 
 
-def _idle(job: JobFile) -> Iterator[Idle]:
+def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
     if (schedule := job.train.lr_schedule) is not None and schedule.kind != "step":
-        yield Idle("train.schedule", ("every", "factor"), f"only kind: step reads it, this is {schedule.kind}")
+        yield IneffectiveKeys("train.schedule", ("every", "factor"), f"only kind: step reads it, this is {schedule.kind}")
 
 
-FEATURE: Final = Feature("train", "Options of the training loop", rules=(lambda job: check_train_options(job, method_of(job).ops),), idle=_idle)
+FEATURE: Final = Feature(
+    "train", "Options of the training loop", rules=(lambda job: check_train_options(job, method_of(job).ops),), ineffective_keys=_ineffective_keys
+)

@@ -9,58 +9,58 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_learning.core.registry import method_of
 from fog_learning.data.known import known_shape
-from fog_learning.features.feature import AT_SETTING, Feature, not_default
-from fog_learning.job.ineffective_keys import refuse_idle
-from fog_learning.job.sections import GivenScale, JobFile, Nodes, Select
-from fog_learning.job.views import unequal
-from fog_learning.models.groups import check_section
+from fog_learning.features.feature import BLAME_SETTING, Feature, conflict_unless_default
+from fog_learning.job.ineffective_keys import refuse_ineffective_keys
+from fog_learning.job.sections import FixedScale, JobFile, Nodes, NodeSelector
+from fog_learning.job.views import describe_shape_mismatch
+from fog_learning.models.groups import check_model_section
 
 
-def with_slots(job: JobFile) -> JobFile:
+def with_slot_per_view(job: JobFile) -> JobFile:
     """The job with a slot for each of its views, on the node that the view names, unless it says another number."""
-    nodes, views, named = job.nodes, len(job.data.views), [view.node for view in job.data.seen.values() if view.node]
-    if named and job.data.local:
-        if len(set(named)) < views:
+    nodes, view_count, source_nodes = job.nodes, len(job.data.views), [view.node for view in job.data.resolved_views.values() if view.node]
+    if source_nodes and job.data.local:
+        if len(set(source_nodes)) < view_count:
             raise ConfigError("data.views: name a different node for each source, or no nodes at all")
-        if nodes.count is not None or nodes.select not in (Nodes().select, Select(names=named)):
+        if nodes.count is not None or nodes.select not in (Nodes().select, NodeSelector(names=source_nodes)):
             raise ConfigError("nodes: data.views names the nodes of the sources; remove the section")
-        return replace(job, nodes=replace(nodes, select=Select(names=named)))
-    if nodes.count is not None or views in (0, len(nodes.select.names)):
+        return replace(job, nodes=replace(nodes, select=NodeSelector(names=source_nodes)))
+    if nodes.count is not None or view_count in (0, len(nodes.select.names)):
         return job
-    return replace(job, nodes=replace(nodes, count=views))
+    return replace(job, nodes=replace(nodes, count=view_count))
 
 
 def _check_sources(job: JobFile) -> None:
     """Keys of views that are of use only to sources with data or a model of their own."""
-    data, views, method = job.data, job.data.seen, method_of(job)
+    data, views, method = job.data, job.data.resolved_views, method_of(job)
     if data.local and not method.branches:
         raise ConfigError(f"data.views: nodes that own their data (data.local: true) see it as it is with method {method.name}; remove the section")
     for name, view in views.items():
-        where = f"data.views.{name}"
+        key_path = f"data.views.{name}"
         if not data.local and (key := next((key for key in ("node", "data") if getattr(view, key)), "")):
-            raise ConfigError(f"{where}.{key}: this key needs nodes that have their own data; set data.local: true")
+            raise ConfigError(f"{key_path}.{key}: this key needs nodes that have their own data; set data.local: true")
         if view.data == data.name:
-            raise ConfigError(f"{where}.data: all sources see {data.name} unless they name another data set; remove the key")
+            raise ConfigError(f"{key_path}.data: all sources see {data.name} unless they name another data set; remove the key")
         if view.model and method.models_differ:
-            raise ConfigError(f"{where}.model: this key is for the sources of one joint model; give a node a whole model in the section `models`")
+            raise ConfigError(f"{key_path}.model: this key is for the sources of one joint model; give a node a whole model in the section `models`")
         if view.model and not method.branches:
-            raise ConfigError(f"{where}.model: method {method.name} trains one model for all nodes; remove the key")
-        if given := next((key for key in ("weights", "import", "module", "classes", "exits") if key in view.model), ""):
+            raise ConfigError(f"{key_path}.model: method {method.name} trains one model for all nodes; remove the key")
+        if forbidden_key := next((key for key in ("weights", "import", "module", "classes", "exits") if key in view.model), ""):
             raise ConfigError(
-                f"{where}.model.{given}: a source runs the first blocks of a built-in model, starting from random weights; remove the key"
+                f"{key_path}.model.{forbidden_key}: a source runs the first blocks of a built-in model, starting from random weights; remove the key"
             )
         if view.model:
-            check_section(where, view.model)
+            check_model_section(key_path, view.model)
         if view.data is not None and known_shape(view.data) is None and "input_shape" not in view.model:
             raise ConfigError(
-                f"{where}.model: each node has its own {view.data}, so the model's shape cannot be read from the data; set its input_shape"
+                f"{key_path}.model: each node has its own {view.data}, so the model's shape cannot be read from the data; set its input_shape"
             )
-    if not any(view.plain for view in views.values()):
+    if not any(view.uses_job_defaults for view in views.values()):
         raise ConfigError(
             f"data.views: no source sees {data.name} with the job's model, whose last blocks all sources share; "
             "leave `data` and `model` out of one view"
         )
-    if any(view.data for view in views.values()) and isinstance(data.scale, GivenScale):
+    if any(view.data for view in views.values()) and isinstance(data.scale, FixedScale):
         raise ConfigError("data.scale: fixed numbers fit only one data set, but the sources see several; use shared, per_node or none")
 
 
@@ -69,21 +69,27 @@ def _check_views(job: JobFile) -> None:
     if slots != len(data.views):
         raise ConfigError(f"nodes.count: {slots} nodes wanted, but data.views has {len(data.views)} views, one for each; remove the key")
     if not data.local:
-        refuse_idle(job.evaluation, "evaluation", ("holdout",), "with data.views the nodes evaluate the model on the data set's test part")
-    known = known_shape(data.name)
-    for slot, (name, view) in enumerate(data.seen.items()):
+        refuse_ineffective_keys(
+            job.evaluation, "evaluation", ("holdout",), "with data.views the nodes evaluate the model on the data set's test part"
+        )
+    dataset_shape = known_shape(data.name)
+    for slot, (name, view) in enumerate(data.resolved_views.items()):
         if len(set(view.channels)) < len(view.channels):
             raise ConfigError(f"data.views.{name}.channels: one is listed twice")
-        own = data.of(slot).name
-        if (shape := known_shape(own)) is not None and (lack := view.misfit(shape[0])):
-            raise ConfigError(f"data.views.{name}: {own} has no view with {lack}")
-    if not method.branches and (shapes := unequal(data.seen, known and known[0])):
-        raise ConfigError(f"data.views: method {method.name} trains one model for all nodes, so their examples need one shape ({shapes})")
+        dataset_name = data.for_slot(slot).name
+        if (shape := known_shape(dataset_name)) is not None and (mismatch := view.mismatch_reason(shape[0])):
+            raise ConfigError(f"data.views.{name}: {dataset_name} has no view with {mismatch}")
+    if not method.branches and (shape_mismatch := describe_shape_mismatch(data.resolved_views, dataset_shape and dataset_shape[0])):
+        raise ConfigError(f"data.views: method {method.name} trains one model for all nodes, so their examples need one shape ({shape_mismatch})")
 
 
 FEATURE: Final = Feature(
     "data.views",
     "Views",
-    wording=AT_SETTING,
-    rules=(_check_sources, not_default("data.partition", "with data.views every node has all examples; remove the section"), _check_views),
+    error_template=BLAME_SETTING,
+    rules=(
+        _check_sources,
+        conflict_unless_default("data.partition", "with data.views every node has all examples; remove the section"),
+        _check_views,
+    ),
 )

@@ -8,7 +8,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_learning.features.feature import Conflict, Feature, has, not_default
+from fog_learning.features.feature import Conflict, Feature, conflict_unless_default, has_setting
 from fog_learning.job.sections import JobFile
 
 
@@ -31,13 +31,15 @@ def _with_forecast(job: JobFile) -> JobFile:
 FEATURE: Final = Feature(
     "data.windows",
     "Time series",
-    wording="{key}: this does not work with {feature} ({reason})",
+    error_template="{key}: this does not work with {feature} ({reason})",
     rules=(
         Conflict("data.views", "sources do not see windows; choose columns with data.features"),
         Conflict("data.public", "public windows would overlap those that are held out"),
-        Conflict("data.arrive", "as the files grow, windows that were held out would come to train", lambda job: has(job, "data.arrive.rate: live")),
+        Conflict(
+            "data.arrive", "as the files grow, windows that were held out would come to train", lambda job: has_setting(job, "data.arrive.rate: live")
+        ),
         Conflict("data.columns", "the columns of windows are known by their names"),
-        not_default("data.id", "a window is known by its group and time"),
+        conflict_unless_default("data.id", "a window is known by its group and time"),
         Conflict("data.kinds", "windows hold only numbers and booleans"),
         Conflict("data.missing", "values in windows are not filled in; with `drop` such a row leaves a gap", lambda job: job.data.fills_missing),
         _with_forecast,

@@ -11,9 +11,9 @@ from fog_common.compat.deprecation import keep_old_names
 
 Rule = Literal["mean", "clipped", "median", "trimmed_mean", "krum", "multi_krum", "each"]
 
-SPARE: Final[dict[str, int]] = {"trimmed_mean": 1, "krum": 3, "multi_krum": 3}
+EXTRA_UPDATES_NEEDED: Final[dict[str, int]] = {"trimmed_mean": 1, "krum": 3, "multi_krum": 3}
 """A rule that withstands f hostile updates needs 2 f + SPARE in all (Yin et al. 2018; Blanchard et al. 2017)."""
-SHARE: Final = 0.2
+DEFAULT_BYZANTINE_SHARE: Final = 0.2
 """Of the updates of a round, may be hostile unless the job says more."""
 
 
@@ -36,25 +36,25 @@ class Aggregation(Struct, frozen=True, forbid_unknown_fields=True):
     finite."""
 
     @property
-    def streams(self) -> bool:
+    def is_streaming(self) -> bool:
         """Updates are added up as they come; otherwise all of a round are kept until it closes."""
         return self.rule == "mean"
 
     @property
-    def least(self) -> int:
+    def min_updates(self) -> int:
         """Updates that the rule needs with the job's own `byzantine`; 1 without it."""
-        return 2 * self.byzantine + SPARE[self.rule] if self.byzantine is not None and self.rule in SPARE else 1
+        return 2 * self.byzantine + EXTRA_UPDATES_NEEDED[self.rule] if self.byzantine is not None and self.rule in EXTRA_UPDATES_NEEDED else 1
 
 
-def tolerated(rule: str, byzantine: int, updates: int) -> int | None:
+def byzantine_tolerance(rule: str, byzantine: int, updates: int) -> int | None:
     """The rule's f for a round of so many updates; byzantine: 0 for a fifth of them. 0 for a rule without f.
 
     None if the rule needs more updates. The median then takes its place: it withstands as many hostile ones as any rule can.
     """
-    if rule not in SPARE:
+    if rule not in EXTRA_UPDATES_NEEDED:
         return 0
-    f = byzantine or ceil(SHARE * updates - 1e-9)
-    return f if updates >= 2 * f + SPARE[rule] else None
+    f = byzantine or ceil(DEFAULT_BYZANTINE_SHARE * updates - 1e-9)
+    return f if updates >= 2 * f + EXTRA_UPDATES_NEEDED[rule] else None
 
 
 keep_old_names(__name__)

@@ -12,7 +12,7 @@ from fog_common.wire.serving.deployment import StoredFile
 from fog_learning.job.pretrained import pretrained_of
 
 
-def in_registry(reference: str) -> bool:
+def is_registry_reference(reference: str) -> bool:
     return ":" in reference
 
 
@@ -20,7 +20,7 @@ def local_name(reference: str) -> str:
     return reference.partition(":")[0]
 
 
-def pinned_base(model: Mapping[str, Any]) -> dict[str, StoredFile]:
+def pinned_base_files(model: Mapping[str, Any]) -> dict[str, StoredFile]:
     """Return `NAME:N` -> file for a submitted `model` section: its weights and its pretrained base. Raises ConfigError if it is malformed.
 
     The export of a result needs that result's base only if the result lacks it, which its card tells by having a seed.
@@ -37,9 +37,9 @@ def pinned_base(model: Mapping[str, Any]) -> dict[str, StoredFile]:
 
 def with_local_weights(spec: Mapping[str, Any]) -> dict[str, Any]:
     """Return a job's spec with the node's own file NAME in place of each `NAME:N`, for a fleet that has no registry."""
-    local = dict(spec)
+    local_spec = dict(spec)
     for key in ("model", "learner"):
-        if named := local.get(key, {}).get("weights"):
-            rest = {other: value for other, value in local[key].items() if other not in ("weights_file", "weight_files")}
-            local[key] = {**rest, "weights": local_name(named) if isinstance(named, str) else [*map(local_name, named)]}
-    return local
+        if references := local_spec.get(key, {}).get("weights"):
+            section = {section_key: value for section_key, value in local_spec[key].items() if section_key not in ("weights_file", "weight_files")}
+            local_spec[key] = {**section, "weights": local_name(references) if isinstance(references, str) else [*map(local_name, references)]}
+    return local_spec

@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 from fog_learning.job.compression_scheme import Scheme
 
 KeptFraction = Annotated[float, Meta(gt=0, le=1)]
-WITH_AMOUNT: Final = ("quantize", "topk", "ternary", "tcs", "lowrank")
+PARAMETERISED_CODECS: Final = ("quantize", "topk", "ternary", "tcs", "lowrank")
 
 
 class CodecChoice(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -31,14 +31,14 @@ class CodecChoice(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     used for activations."""
 
     def __post_init__(self) -> None:
-        if sum(getattr(self, name) is not None for name in WITH_AMOUNT) != 1:
-            raise ValueError(f"choose one of {', '.join(WITH_AMOUNT)}, e.g. {{ternary: 0.01}}")
+        if sum(getattr(self, name) is not None for name in PARAMETERISED_CODECS) != 1:
+            raise ValueError(f"choose one of {', '.join(PARAMETERISED_CODECS)}, e.g. {{ternary: 0.01}}")
         if self.rounding != "nearest" and self.quantize is None:
             raise ValueError("rounding: only quantize reads it; remove the key")
 
     @property
     def scheme(self) -> Scheme:
-        codec: Any = next(name for name in WITH_AMOUNT if getattr(self, name) is not None)
+        codec: Any = next(name for name in PARAMETERISED_CODECS if getattr(self, name) is not None)
         return Scheme(codec, float(getattr(self, codec)), self.rounding == "stochastic")
 
 
@@ -58,13 +58,13 @@ class Compression(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def up_scheme(self) -> Scheme | None:
         """None: auto."""
-        return _scheme(self.up)
+        return _to_scheme(self.up)
 
     @property
     def down_scheme(self) -> Scheme | None:
         """None: auto."""
-        return _scheme(self.up if self.down is None else self.down)
+        return _to_scheme(self.up if self.down is None else self.down)
 
 
-def _scheme(said: Any) -> Scheme | None:
-    return said.scheme if isinstance(said, CodecChoice) else None if said == "auto" else Scheme(said)
+def _to_scheme(setting: Any) -> Scheme | None:
+    return setting.scheme if isinstance(setting, CodecChoice) else None if setting == "auto" else Scheme(setting)

@@ -6,11 +6,11 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-from fog_common.wire.types import Amount
+from fog_common.wire.types import NonNegativeFloat
 
 CodecName = Literal["none", "float16", "quantize", "topk", "ternary", "sign", "lowrank", "tcs", "union"]
 
-DENSE: Final = ("none", "float16", "quantize")
+DENSE_CODECS: Final = ("none", "float16", "quantize")
 """Codecs that keep something of every value, so that updates can be compared value by value."""
 
 
@@ -18,14 +18,14 @@ class Scheme(Struct, frozen=True, array_like=True, omit_defaults=True):
     """A codec and its parameter."""
 
     codec: CodecName = "none"
-    amount: Amount = 0.0
+    amount: NonNegativeFloat = 0.0
     """quantize: bits; topk, ternary, tcs: fraction of the values; lowrank: rank; 0 for the others."""
     stochastic: bool = False
     """quantize: unbiased stochastic rounding (QSGD) in place of the nearest value."""
 
     @property
-    def dense(self) -> bool:
-        return self.codec in DENSE
+    def is_dense(self) -> bool:
+        return self.codec in DENSE_CODECS
 
     def __str__(self) -> str:
         """The form in the numbers of a Run, e.g. 'ternary 0.01'; `parse` is the inverse."""

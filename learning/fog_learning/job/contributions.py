@@ -6,11 +6,11 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-ValuationRule = Literal["shapley", "leave_one_out"]
+ContributionRule = Literal["shapley", "leave_one_out"]
 
 
 class Contributions(Struct, frozen=True, forbid_unknown_fields=True):
-    by: ValuationRule = "shapley"
+    by: ContributionRule = "shapley"
     """`shapley` is a node's mean gain over the orders in which the updates could be added, so the values add up to the round's gain. If the nodes'
     data differ, it can reward a node that does not train. `leave_one_out` is what the round's model loses without the node. It is cheaper and exposes
     such a node, but values nodes with similar data near zero."""
@@ -23,6 +23,6 @@ class Contributions(Struct, frozen=True, forbid_unknown_fields=True):
     """The metric whose gain is divided: `loss`, or one of the job's metrics, such as `accuracy`. If it is left out, it is the first of
     `learner.metrics`, or else the evaluation loss."""
 
-    def evaluations(self, updates: int) -> int:
+    def max_evaluations(self, updates: int) -> int:
         """Return the most evaluations that valuing so many updates takes."""
         return updates + 2 if self.by == "leave_one_out" else min(1 << updates, (self.permutations + 1) * updates)

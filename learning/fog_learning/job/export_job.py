@@ -15,26 +15,26 @@ CODE_KEYS: Final = ("import", "flower", "arguments", "shipped", "timeout_s")
 """The keys of a version's `learner` section that an export may replace."""
 
 
-def export_file(version: ModelVersion, precision: Precision, data_named: bool = False) -> dict[str, Any]:
+def export_job_spec(version: ModelVersion, precision: Precision, caller_names_data: bool = False) -> dict[str, Any]:
     """With the data of the job that has trained it. ConfigError if that is needed and unknown. data_named: the caller will name a data set."""
     card, suffix = version.card, f"-v{version.number}-{precision}"
     assert card is not None
-    file: dict[str, Any] = {
+    spec: dict[str, Any] = {
         "name": version.name[: 32 - len(suffix)] + suffix,
         "method": {"name": EXPORT},
         "model": {"registry": version.ref, "precision": precision},
         "nodes": {"count": 1},
     }
-    if card.privacy and card.privacy.data and not data_named:  # whatever an export measures on those rows would get no noise
+    if card.privacy and card.privacy.data and not caller_names_data:  # whatever an export measures on those rows would get no noise
         if precision != "float32":
             raise ConfigError(f"{version.ref} protects the rows of {version.data}, so {precision} needs public ones: --set data.name=NAME")
     elif version.data_keys:
-        file |= {"data": dict(version.data_keys), "seed": version.seed}
-        file["method"]["views"] = file["data"].pop("views", {})
-    elif version.data or data_named:
-        file["data"] = {"name": version.data, "label": card.label, "features": list(card.inputs.features if card.inputs else ())}
+        spec |= {"data": dict(version.data_keys), "seed": version.seed}
+        spec["method"]["views"] = spec["data"].pop("views", {})
+    elif version.data or caller_names_data:
+        spec["data"] = {"name": version.data, "label": card.label, "features": list(card.inputs.features if card.inputs else ())}
     elif card.learner is UNSET and (precision != "float32" or card.model.get("exits")):
-        lack = "was trained without a data set" if version.job else "was pushed, so its data is unknown"
-        plain = "" if card.model.get("exits") else "; `--precision float32` needs none"
-        raise ConfigError(f"{version.ref} {lack}; name a data set of the nodes: --set data.name=NAME{plain}")
-    return file
+        reason = "was trained without a data set" if version.job else "was pushed, so its data is unknown"
+        float32_hint = "" if card.model.get("exits") else "; `--precision float32` needs none"
+        raise ConfigError(f"{version.ref} {reason}; name a data set of the nodes: --set data.name=NAME{float32_hint}")
+    return spec

@@ -6,15 +6,15 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from fog_common.wire.data.media import Fit, Side
+from fog_common.wire.data.media import FitMode, ImageSide
 
 
 class ImageSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     # Not tuple[Side, Side]: msgspec 0.22 corrupts memory with the union of a bounded number and a tuple of fixed length.
-    size: Side | Annotated[tuple[Side, ...], Meta(min_length=2, max_length=2)] | None = None
+    size: ImageSide | Annotated[tuple[ImageSide, ...], Meta(min_length=2, max_length=2)] | None = None
     """The size to which every image is brought: one number for a square, or `[height, width]`. If it is left out, it is that of a pretrained model,
     or that in `model.input_shape`, or the images' own if all have the same, or else 224."""
-    fit: Fit | None = None
+    fit: FitMode | None = None
     """What happens to an image of another aspect ratio. `crop` keeps its centre, `pad` adds black bars, and `stretch` distorts it. If it is left
     out, a pretrained model does what it was trained with, and other models crop."""
     augment: tuple[Literal["flip", "crop", "color"], ...] = ()
@@ -26,6 +26,6 @@ class ImageSection(Struct, frozen=True, forbid_unknown_fields=True, omit_default
     """The memory, in MB, in which a worker keeps resized images. The others are decoded again whenever a batch needs them."""
 
     @property
-    def sides(self) -> tuple[int, int] | None:
+    def height_and_width(self) -> tuple[int, int] | None:
         """The key `size` as height and width."""
         return (self.size, self.size) if isinstance(self.size, int) else (self.size[0], self.size[1]) if self.size else None

@@ -7,17 +7,17 @@ from typing import Annotated, Any, Final, Literal
 from msgspec import Meta, Struct, field
 from msgspec.structs import force_setattr
 
-from fog_common.config.validation import problems
+from fog_common.config.validation import find_problems
 from fog_common.wire.api import models
 from fog_common.wire.files.projects import ShippedProject
 from fog_common.wire.serving.deployment import StoredFile
-from fog_learning.job.metric_names import plain_name
+from fog_learning.job.metric_names import normalise_metric_name
 
 Reference = Annotated[str, Meta(pattern=r"^([A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*)?\Z", description='"module:Name", such as "train:MyLearner"')]
 MetricName = Annotated[str, Meta(pattern=r"^[A-Za-z][ -~]{0,39}\Z", description="a letter, then ASCII, at most 40 characters")]
 Goal = Literal["max", "min"]
-MOST_METRICS: Final = 20
-MOST_WEIGHTS: Final = 16
+MAX_METRICS: Final = 20
+MAX_WEIGHT_FILES: Final = 16
 
 
 class Metric(Struct, frozen=True, forbid_unknown_fields=True):
@@ -39,7 +39,7 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
     `classes`, `features`, `image` and `sound`."""
     config: dict[str, Any] = {}
     """Values that the Learner receives in every round as `round.config`."""
-    metrics: Annotated[dict[MetricName, Goal | Metric], Meta(max_length=MOST_METRICS)] = {}
+    metrics: Annotated[dict[MetricName, Goal | Metric], Meta(max_length=MAX_METRICS)] = {}
     """The metrics to follow, with the most important first. Each name maps to `max` or `min`, as in `{f1: max}`, or to a section with `goal` and
     `formula`. `evaluation.keep_best` uses the first. Signs in a name become `_`, so `val/acc` is shown as `val_acc`."""
     timeout_s: Annotated[float, Meta(gt=0, le=7 * 86_400)] = 3600.0
@@ -48,7 +48,7 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
     """The folder with your code, relative to the job file. It is sent to the nodes. If it is left out, the job file's folder is used if the module is
     there, and otherwise the module must be installed on the nodes."""
     # `str` is checked below: msgspec 0.22 corrupts memory when it frees the union of a text with a pattern and a list.
-    weights: str | Annotated[tuple[models.Reference, ...], Meta(max_length=MOST_WEIGHTS)] = ()
+    weights: str | Annotated[tuple[models.ModelReference, ...], Meta(max_length=MAX_WEIGHT_FILES)] = ()
     """Pretrained weights from the registry, as `NAME:N` or `NAME:TAG`, or a list of these. On a node, `context.weights(NAME)` returns the path of the
     file."""
     shipped: ShippedProject | None = None
@@ -59,16 +59,16 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
     """Do not set this yourself. The coordinator records here the roles whose nodes need the project and the weights."""
 
     def __post_init__(self) -> None:
-        plain = {plain_name(name): goal for name, goal in self.metrics.items()}
-        if len(plain) < len(self.metrics):
+        normalised_metrics = {normalise_metric_name(name): goal for name, goal in self.metrics.items()}
+        if len(normalised_metrics) < len(self.metrics):
             raise ValueError("metrics: two names differ only in their signs, which all become _; rename one")
-        force_setattr(self, "metrics", plain)
+        force_setattr(self, "metrics", normalised_metrics)
         if isinstance(self.weights, str):
-            for _, problem in problems(self.weights, models.Reference, ()):
+            for _, problem in find_problems(self.weights, models.ModelReference, ()):
                 raise ValueError(f"weights: {problem}")
         names = [reference.partition(":")[0] for reference in self.weight_references]
-        if twice := next((name for name in names if names.count(name) > 1), ""):
-            raise ValueError(f"weights names {twice} twice, but context.weights({twice!r}) gives one file; keep one")
+        if duplicate_name := next((name for name in names if names.count(name) > 1), ""):
+            raise ValueError(f"weights names {duplicate_name} twice, but context.weights({duplicate_name!r}) gives one file; keep one")
 
     @property
     def weight_references(self) -> tuple[str, ...]:
@@ -80,6 +80,6 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
         return self.factory or self.flower
 
     @property
-    def goals(self) -> dict[str, Metric]:
+    def resolved_metrics(self) -> dict[str, Metric]:
         """The key `metrics`, whichever way each is written."""
-        return {name: each if isinstance(each, Metric) else Metric(each) for name, each in self.metrics.items()}
+        return {name: setting if isinstance(setting, Metric) else Metric(setting) for name, setting in self.metrics.items()}

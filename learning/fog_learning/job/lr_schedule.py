@@ -7,13 +7,13 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-Kind = Literal["constant", "cosine", "step"]
+ScheduleKind = Literal["constant", "cosine", "step"]
 
 
 class Schedule(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Lengths are in rounds, so that nodes with different numbers of steps follow the same curve."""
 
-    kind: Kind = "constant"
+    kind: ScheduleKind = "constant"
     """`constant` keeps the learning rate at `lr`. `cosine` lowers it from `lr` to `min_lr` over the whole job. `step` multiplies it by `factor` at
     intervals of `every` rounds."""
     warmup_rounds: Annotated[float, Meta(ge=0, le=1e9)] = 0.0

@@ -6,9 +6,9 @@ import re
 import string
 from typing import Final
 
-_SIGNS: Final = re.compile(f"[ {re.escape(string.punctuation.replace('_', ''))}]+")
+_PUNCTUATION: Final = re.compile(f"[ {re.escape(string.punctuation.replace('_', ''))}]+")
 
 
-def plain_name(name: str) -> str:
+def normalise_metric_name(name: str) -> str:
     """Return a metric's name with `_` in place of spaces and signs: `val/acc` is `val_acc`, and `top-1 (%)` is `top_1`."""
-    return "_".join(filter(None, _SIGNS.split(name)))
+    return "_".join(filter(None, _PUNCTUATION.split(name)))

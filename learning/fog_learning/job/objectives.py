@@ -7,10 +7,10 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from fog_learning.job.node_profile import Place
+from fog_learning.job.node_profile import NodeProfile
 
 Price = Annotated[float, Meta(ge=0)]
-TIE: Final = 1e-9
+TIE_BREAK_PER_S: Final = 1e-9
 """Per second: plans of equal price are told apart by their seconds."""
 
 
@@ -31,18 +31,23 @@ class Cost(Struct, frozen=True):
     seconds: float
     joules: float
     bytes: float
-    parts: tuple[tuple[str, float], ...] = ()
+    phase_seconds: tuple[tuple[str, float], ...] = ()
     """Seconds of each phase: ('front computes', 0.1), ('front to trunk', 0.02) …"""
 
 
-Leader = Callable[[Place], float]
+ShortlistKey = Callable[[NodeProfile], float]
 """The smaller, the sooner a node is among the few that are priced in a large fleet."""
-QUICK: Final[tuple[Leader, ...]] = (lambda place: -place.flops, lambda place: -place.bytes_s, lambda place: place.rtt_s, lambda place: place.op_s)
-FRUGAL: Final[tuple[Leader, ...]] = (
-    lambda place: place.idle_w,
-    lambda place: place.core_w / place.flops,
-    lambda place: place.byte_j,
-    lambda place: place.idle_w + place.core_w,
+SPEED_KEYS: Final[tuple[ShortlistKey, ...]] = (
+    lambda node_profile: -node_profile.flops,
+    lambda node_profile: -node_profile.bytes_s,
+    lambda node_profile: node_profile.rtt_s,
+    lambda node_profile: node_profile.op_s,
+)
+ENERGY_KEYS: Final[tuple[ShortlistKey, ...]] = (
+    lambda node_profile: node_profile.idle_w,
+    lambda node_profile: node_profile.core_w / node_profile.flops,
+    lambda node_profile: node_profile.byte_j,
+    lambda node_profile: node_profile.idle_w + node_profile.core_w,
 )
 
 
@@ -53,24 +58,28 @@ class Objective(Struct, frozen=True):
     help: str
     price: Callable[[Cost, Prices], float]
     """The cost of a training step in the objective's own unit; smaller is better."""
-    leaders: tuple[Leader, ...] = QUICK
+    shortlist_keys: tuple[ShortlistKey, ...] = SPEED_KEYS
     """Everything that can make a node the best choice under this objective."""
-    weighs: bool = False
+    uses_weights: bool = False
     """True: the price reads the weights of the job."""
 
 
-def _weighted(cost: Cost, weights: Prices) -> float:
+def _weighted_price(cost: Cost, weights: Prices) -> float:
     return weights.latency * cost.seconds + weights.energy * cost.joules + weights.bytes * cost.bytes / 1e6
 
 
 OBJECTIVES: Final[dict[str, Objective]] = {
-    row.name: row
-    for row in (
+    objective.name: objective
+    for objective in (
         Objective("latency", "seconds of a training step", lambda cost, _: cost.seconds),
-        Objective("energy", "joules of all nodes that take part", lambda cost, _: TIE * cost.seconds + cost.joules, (*FRUGAL, *QUICK)),
+        Objective(
+            "energy", "joules of all nodes that take part", lambda cost, _: TIE_BREAK_PER_S * cost.seconds + cost.joules, (*ENERGY_KEYS, *SPEED_KEYS)
+        ),
         # every node that owns data saves the same bytes, every other node none: the seconds decide
-        Objective("bytes", "megabytes on the network", lambda cost, _: TIE * cost.seconds + cost.bytes / 1e6),
-        Objective("weighted", "the sum of the three at the prices of `placement.weights`", _weighted, (*QUICK, *FRUGAL), weighs=True),
+        Objective("bytes", "megabytes on the network", lambda cost, _: TIE_BREAK_PER_S * cost.seconds + cost.bytes / 1e6),
+        Objective(
+            "weighted", "the sum of the three at the prices of `placement.weights`", _weighted_price, (*SPEED_KEYS, *ENERGY_KEYS), uses_weights=True
+        ),
     )
 }
 """Name -> row, in the order in which they are listed."""

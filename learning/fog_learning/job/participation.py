@@ -7,46 +7,48 @@ from hashlib import blake2b
 from math import ceil
 from typing import Annotated, Final
 
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 EXPLORE_EVERY: Final = 5
 """fast: every such round goes to the slots that have waited longest."""
 
 
-class SlotStanding(Struct, omit_defaults=True):
+class SlotSamplingStats(Struct, omit_defaults=True):
     """The root's record of one slot."""
 
-    called: int = 0
+    last_called_round: int = field(default=0, name="called")
     """The last round that chose it, or in which it first joined."""
-    seconds: float = 0.0
+    response_time_s: float = field(default=0.0, name="seconds")
     """From call to answer, the last time; 0: not measured yet."""
-    norm: float | None = None
+    update_norm: float | None = field(default=None, name="norm")
     """Euclidean length of its last update, as it claims."""
 
 
 class SamplingRule(Struct, frozen=True):
-    rank: Callable[[SlotStanding, int], float] = lambda standing, round_: 0.0
+    rank: Callable[[SlotSamplingStats, int], float] = lambda stats, round_number: 0.0
     """(a live slot, the round) -> its rank. The lowest ranks are chosen, and of equal ones the lowest lots."""
-    remembers: bool = True
-    """False: the root keeps no SlotStanding."""
-    listens: bool = False
+    keeps_stats: bool = True
+    """False: the root keeps no SlotSamplingStats."""
+    needs_measurements: bool = False
     """The rule needs the seconds or the norms of answers."""
-    weighs: bool = False
+    reweights_updates: bool = False
     """Slots are drawn with unequal chances and get gains (fog_learning.protocols.rounds.sampling); the rank only orders substitutes."""
 
 
 SAMPLING_RULES: Final[dict[str, SamplingRule]] = {
-    "random": SamplingRule(remembers=False),
-    "importance": SamplingRule(listens=True, weighs=True),
-    "fast": SamplingRule(lambda standing, round_: standing.seconds if round_ % EXPLORE_EVERY else standing.called, listens=True),
-    "fair": SamplingRule(lambda standing, round_: standing.called),
+    "random": SamplingRule(keeps_stats=False),
+    "importance": SamplingRule(needs_measurements=True, reweights_updates=True),
+    "fast": SamplingRule(
+        lambda stats, round_number: stats.response_time_s if round_number % EXPLORE_EVERY else stats.last_called_round, needs_measurements=True
+    ),
+    "fair": SamplingRule(lambda stats, round_number: stats.last_called_round),
 }
 """The values of `participation.by`; docs/how-to/stragglers.md says which are unbiased."""
 
 
-def lot(seed: int, round_: int, slot: int) -> float:
+def random_draw(seed: int, round_number: int, slot: int) -> float:
     """A uniform number from 0 to 1 that depends on nothing else, so that a node's absence changes no other node's lot."""
-    return int.from_bytes(blake2b(f"participation/{seed}/{round_}/{slot}".encode(), digest_size=8).digest()) / 2**64
+    return int.from_bytes(blake2b(f"participation/{seed}/{round_number}/{slot}".encode(), digest_size=8).digest()) / 2**64
 
 
 class Participation(Struct, frozen=True, forbid_unknown_fields=True):
@@ -72,6 +74,6 @@ class Participation(Struct, frozen=True, forbid_unknown_fields=True):
     def rule(self) -> SamplingRule:
         return SAMPLING_RULES[self.by]
 
-    def among(self, nodes: int) -> int:
+    def sample_size(self, nodes: int) -> int:
         """Number of nodes that a round chooses from so many."""
         return min(nodes, self.count or max(1, ceil((self.fraction or 1.0) * nodes - 1e-9)))

@@ -7,12 +7,12 @@ from typing import Annotated, Final, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import force_setattr
 
-from fog_common.privacy.budget import DELTA, Delta, Epsilon
-from fog_common.wire.data.consent import Sharing
+from fog_common.privacy.budget import DEFAULT_DELTA, Delta, Epsilon
+from fog_common.wire.data.consent import SharingScope
 
-SMALLEST_GROUP: Final = 3
+MIN_GROUP_SIZE: Final = 3
 """Of secure aggregation. Each of two nodes could subtract its own update from the sum."""
-LARGEST_GROUP: Final = 32
+MAX_GROUP_SIZE: Final = 32
 
 
 class SecureAggregation(Struct, frozen=True, forbid_unknown_fields=True):
@@ -24,7 +24,7 @@ class SecureAggregation(Struct, frozen=True, forbid_unknown_fields=True):
 class DifferentialPrivacy(Struct, frozen=True, forbid_unknown_fields=True):
     epsilon: Epsilon
     """The privacy loss ε that the whole job may cause on each node. A smaller value protects better and needs more noise."""
-    delta: Delta = DELTA
+    delta: Delta = DEFAULT_DELTA
     """The δ of (ε, δ)-differential privacy. Choose it well below 1 / the number of protected rows or nodes."""
     clip: Annotated[float, Meta(gt=0, le=1e6)] = 1.0
     """The L2 norm to which each row's gradient is clipped, or with `unit: node` each node's update."""
@@ -39,7 +39,7 @@ class DifferentialPrivacy(Struct, frozen=True, forbid_unknown_fields=True):
 class Privacy(Struct, frozen=True, forbid_unknown_fields=True):
     """What the job may reveal of the nodes' data."""
 
-    share_samples: Sharing = False
+    share_samples: SharingScope = False
     """The nodes to which raw samples may be sent. `true` or `fleet` allows all nodes, `false` or `none` allows none, `site` allows those at the same
     site as the samples' owner, and a list allows the named nodes. Methods that send samples, such as `centralized`, need this consent. The policies
     of both nodes must allow the transfer as well."""
@@ -66,18 +66,18 @@ class Privacy(Struct, frozen=True, forbid_unknown_fields=True):
         return SecureAggregation() if self.secure_aggregation is True else self.secure_aggregation or None
 
     @property
-    def per_row(self) -> DifferentialPrivacy | None:
+    def per_row_dp(self) -> DifferentialPrivacy | None:
         return self.dp if self.dp and self.dp.unit == "row" else None
 
     @property
-    def per_node(self) -> DifferentialPrivacy | None:
+    def per_node_dp(self) -> DifferentialPrivacy | None:
         return self.dp if self.dp and self.dp.unit == "node" else None
 
     @property
-    def protects(self) -> bool:
+    def is_enabled(self) -> bool:
         return bool(self.secure or self.dp)
 
     @property
-    def final_rounds(self) -> bool:
+    def forbids_repeated_rounds(self) -> bool:
         """Whether closing a round a second time would reveal something, so that no task may fall back behind what it has sent."""
-        return bool(self.secure or self.per_node)
+        return bool(self.secure or self.per_node_dp)

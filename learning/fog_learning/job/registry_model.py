@@ -8,7 +8,7 @@ from msgspec import UNSET, Struct
 
 from fog_common import config
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.api.models import Reference, split_reference
+from fog_common.wire.api.models import ModelReference, split_reference
 from fog_common.wire.files.modules import ShippedModule
 from fog_common.wire.serving.deployment import Precision, StoredFile
 from fog_learning.job.learner import LearnerSection
@@ -16,7 +16,7 @@ from fog_learning.job.sections import JobFile
 
 
 class RegisteredModel(Struct, frozen=True, forbid_unknown_fields=True):
-    registry: Reference
+    registry: ModelReference
     """A trained model in the registry, as `NAME:N`, `NAME:TAG`, or just `NAME` for the newest version. The version is fixed when the job is
     submitted."""
     precision: Precision = "float32"

@@ -6,12 +6,12 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from fog_common.wire.api.models import Reference
+from fog_common.wire.api.models import ModelReference
 from fog_common.wire.serving.deployment import StoredFile
 
 
 class Retrain(Struct, frozen=True, forbid_unknown_fields=True):
-    model: Reference
+    model: ModelReference
     """The version to start from, as `NAME:N` or `NAME:TAG`. The job keeps its scale, columns and classes. A classifier that is trained with
     `fedavg`, `fog` or `gossip` also gets the labelled examples that each node has captured of NAME, unless the job moves examples."""
     old_rows: Annotated[float, Meta(ge=0, lt=1)] = 0.5

@@ -17,27 +17,27 @@ from msgspec.structs import replace
 
 from fog_common.ids import Id
 from fog_common.wire.data.inputs import ColumnKind
-from fog_common.wire.types import FEW
+from fog_common.wire.types import MAX_ITEMS
 from fog_learning.job.aggregation import Aggregation, Rule
 from fog_learning.job.compression import Compression
-from fog_learning.job.contributions import Contributions, ValuationRule
+from fog_learning.job.contributions import ContributionRule, Contributions
 from fog_learning.job.images import ImageSection
 from fog_learning.job.learner import LearnerSection
-from fog_learning.job.lr_schedule import Kind, Schedule
+from fog_learning.job.lr_schedule import Schedule, ScheduleKind
 from fog_learning.job.objectives import DEFAULT_OBJECTIVE, OBJECTIVES, Prices
 from fog_learning.job.participation import Participation
 from fog_learning.job.privacy import Privacy as Privacy  # noqa: PLC0414
 from fog_learning.job.retraining import Retrain
 from fog_learning.job.strategy import StrategySection
 from fog_learning.job.table_format import TableFormat
-from fog_learning.job.views import WHOLE, Transform, View
+from fog_learning.job.views import FULL_VIEW, Transform, View
 from fog_learning.job.windows import Windows
 
 
 class Asynchrony(Struct, frozen=True, forbid_unknown_fields=True):
     mode: Literal["async"]
     """Set this to `async`, which is the only mode."""
-    buffer: Annotated[int, Meta(ge=1, le=FEW)]
+    buffer: Annotated[int, Meta(ge=1, le=MAX_ITEMS)]
     """The number of updates, each from a different node, that closes a round. About a fifth of the nodes is a good start. In `fog`, each update is
     that of a cluster directly below the root. A buffer of 1 needs a `server_lr` below 1, here or in the server optimiser."""
     max_staleness: Annotated[int, Meta(ge=0)] | None = None
@@ -61,7 +61,7 @@ class Adaptation(Struct, frozen=True, forbid_unknown_fields=True):
             raise ValueError(f"steps: expected ascending numbers, e.g. [0, 1, 5, 20], got {list(self.steps)}")
 
 
-class OwnModels(Struct, frozen=True, forbid_unknown_fields=True):
+class PersonalisedModelsSection(Struct, frozen=True, forbid_unknown_fields=True):
     to: Literal["result", "nodes", "nowhere"] | None = None
     """Where the models go. `result` sends them to the coordinator as part of the job's result. `nodes` keeps each on its node, as
     `models/JOB.safetensors` in the agent's state folder. `nowhere` discards them. If it is left out, it is `nodes` for `fedavg` with `layers`, and
@@ -112,7 +112,7 @@ class PublicData(Struct, frozen=True, forbid_unknown_fields=True):
 
 Count = Annotated[int, Meta(ge=1)]
 Positive = Annotated[float, Meta(gt=0)]
-NotNegative = Annotated[float, Meta(ge=0)]
+NonNegative = Annotated[float, Meta(ge=0)]
 Fraction = Annotated[float, Meta(gt=0, le=1)]
 BlockName = Annotated[str, Meta(pattern=r"^[^,]+$", description="the name of a block of the model")]
 ClassMetric = Annotated[
@@ -137,7 +137,7 @@ class Partition(Struct, frozen=True, forbid_unknown_fields=True):
     """For `labels`, the number of different labels that each slot gets. That kind requires it."""
 
 
-class GivenScale(Struct, frozen=True, forbid_unknown_fields=True):
+class FixedScale(Struct, frozen=True, forbid_unknown_fields=True):
     """Scaling by given numbers: a model's input is (stored value - shift) / divide."""
 
     shift: list[float]
@@ -163,7 +163,7 @@ class Data(Struct, frozen=True, forbid_unknown_fields=True):
     id: str | None = None
     """The column or array with the ids by which different nodes recognise the same example. If it is left out, the one named `id` is used. It is not
     used as a feature unless `features` lists it."""
-    scale: Literal["shared", "per_node", "none"] | GivenScale = "shared"
+    scale: Literal["shared", "per_node", "none"] | FixedScale = "shared"
     """How inputs are scaled. The scaling is stored with the model, so the result works on raw values. `shared` standardises with the mean and
     standard deviation of all nodes' training data, fixed when the job starts. `per_node` uses each node's own mean and standard deviation, and needs
     `local: true`. `none` leaves the values as they are, which suits token ids. You can also give the numbers as `{shift: [0], divide: [255]}`."""
@@ -206,7 +206,7 @@ class Data(Struct, frozen=True, forbid_unknown_fields=True):
     """For folders of images: their size, their augmentation, and what happens to broken files."""
 
     @property
-    def moves(self) -> bool:
+    def may_move_rows(self) -> bool:
         """Rows may move between any two nodes with data. Each pair needs consent (fog_common.wire.data.consent), and the job does without those that lack it."""
         return self.arrive is not None or self.shared is not None
 
@@ -216,20 +216,20 @@ class Data(Struct, frozen=True, forbid_unknown_fields=True):
         return self.missing not in (UNSET, "refuse", "drop")
 
     @property
-    def seen(self) -> dict[str, View]:
+    def resolved_views(self) -> dict[str, View]:
         """The section `views`, whichever way each is written."""
         return {name: view if isinstance(view, View) else View(view) for name, view in self.views.items()}
 
     def view(self, slot: int) -> View:
         """The view of a slot; without `views` the examples as they are."""
-        return list(self.seen.values())[slot] if self.views else WHOLE
+        return list(self.resolved_views.values())[slot] if self.views else FULL_VIEW
 
     @property
-    def plain(self) -> int:
+    def default_view_slot(self) -> int:
         """Slot of the first view of `name` with the job's model, which is made for its examples."""
-        return next((slot for slot, view in enumerate(self.seen.values()) if view.plain), 0)
+        return next((slot for slot, view in enumerate(self.resolved_views.values()) if view.uses_job_defaults), 0)
 
-    def of(self, slot: int) -> Data:
+    def for_slot(self, slot: int) -> Data:
         """The section as the source of a slot reads it."""
         view = self.view(slot)
         return self if view.data is None else replace(self, name=view.data, features=[])
@@ -247,11 +247,11 @@ class Train(Struct, frozen=True, forbid_unknown_fields=True):
     """The learning rate."""
     momentum: Annotated[float, Meta(ge=0, lt=1)] = 0.0
     """The momentum of `sgd`."""
-    weight_decay: NotNegative = 0.0
+    weight_decay: NonNegative = 0.0
     """The weight decay. Set it when you use `adamw`, because the default here is 0, unlike in torch."""
     dtype: Literal["float32", "float64"] = "float32"
     """The floating-point type of the weights and of all computation."""
-    schedule: Kind | Schedule | UnsetType = UNSET
+    schedule: ScheduleKind | Schedule | UnsetType = UNSET
     """How the learning rate changes over the whole job. Give a kind, such as `cosine`, or a section with `kind` and its parameters. Lengths are in
     rounds, so nodes that take different numbers of steps follow the same curve. If it is left out, the learning rate is constant."""
     local_epochs: Annotated[float, Meta(gt=0, le=10_000)] | UnsetType = UNSET
@@ -274,7 +274,7 @@ class Train(Struct, frozen=True, forbid_unknown_fields=True):
         return None if self.schedule is UNSET else self.schedule if isinstance(self.schedule, Schedule) else Schedule(self.schedule)
 
     @property
-    def plain_loss(self) -> bool:
+    def has_default_loss(self) -> bool:
         """No key changes how the training loss is computed."""
         return self.class_weights is UNSET and not self.label_smoothing and self.precision != "bfloat16"
 
@@ -285,7 +285,7 @@ class Train(Struct, frozen=True, forbid_unknown_fields=True):
         return max(1, ceil(round(self.local_epochs * max(1.0, rows / self.batch_size), 9)))
 
 
-class Select(Struct, frozen=True, forbid_unknown_fields=True):
+class NodeSelector(Struct, frozen=True, forbid_unknown_fields=True):
     tier: list[Literal["thing", "edge", "fog", "cloud"]] = []
     """Selects only nodes in these tiers. If you write `select` without `tier`, nodes of every tier match. It is ignored if `names` is set."""
     site: list[Id] = []
@@ -299,7 +299,7 @@ class Select(Struct, frozen=True, forbid_unknown_fields=True):
 class Nodes(Struct, frozen=True, forbid_unknown_fields=True):
     """Nodes that own data slots. The roster is fixed at submit: all matching nodes, or `count` of them (the job waits for that many)."""
 
-    select: Select = Select(tier=["thing", "edge"])
+    select: NodeSelector = NodeSelector(tier=["thing", "edge"])
     """The conditions that a node must meet to get a slot."""
     count: Annotated[int, Meta(ge=1, le=MAX_NODES)] | None = None
     """The number of nodes to use. The job waits until that many match. If it is left out, the job uses all nodes that match when it is submitted."""
@@ -317,14 +317,14 @@ class Stragglers(Struct, frozen=True, forbid_unknown_fields=True):
     deadline_s: Positive | None = None
     """Closes a round this many seconds after it opened, whatever the quorum, provided that at least one update has arrived. If it is left out, there
     is no fixed deadline."""
-    mad_factor: NotNegative = 4.0
+    mad_factor: NonNegative = 4.0
     """With a quorum below 1, the adaptive deadline is the median of recent arrival times plus this many times their median absolute deviation."""
-    grace_s: NotNegative = 1.0
+    grace_s: NonNegative = 1.0
     """With a quorum below 1, the adaptive deadline is at least this many seconds after the median arrival time."""
     late: Literal["drop", "accept"] = "drop"
     """What happens to an update that arrives after its round has closed. `drop` discards it. `accept` counts it in a later round with a lower weight,
     and needs `aggregation: mean`."""
-    staleness: NotNegative = 0.5
+    staleness: NonNegative = 0.5
     """With `late: accept`, the weight of an update that is s rounds old is multiplied by `(1 + s) ** -staleness`."""
     late_rounds: Count = 3
     """With `late: accept`, updates that are more than this many rounds old are dropped. Each node keeps this many more updates on its disk."""
@@ -415,7 +415,7 @@ class Checkpointing(Struct, frozen=True, forbid_unknown_fields=True):
     trained again. Rounds enter the history only with a checkpoint. The job's end, a pause and a planned move write one at once."""
 
 
-class Where(Struct, frozen=True, forbid_unknown_fields=True):
+class NodeConstraints(Struct, frozen=True, forbid_unknown_fields=True):
     """Nodes that may take a task: they fulfil all conditions, even in a recovery."""
 
     tier: list[Literal["thing", "edge", "fog", "cloud"]] = []
@@ -428,11 +428,14 @@ class Where(Struct, frozen=True, forbid_unknown_fields=True):
     """Allows only nodes with all of these labels, as in `{gpu: "yes"}`. They come from the agent's file or from `fogctl node set --label`."""
 
     def admits(self, node: str, tier: str, site: str, labels: Mapping[str, str]) -> bool:
-        wanted = ((self.names, node), (self.tier, tier), (self.site, site))
-        return all(not some or own in some for some, own in wanted) and self.labels.items() <= labels.items()
+        conditions = ((self.names, node), (self.tier, tier), (self.site, site))
+        return (
+            all(not allowed_values or actual_value in allowed_values for allowed_values, actual_value in conditions)
+            and self.labels.items() <= labels.items()
+        )
 
 
-class GroupSelect(Where, frozen=True, forbid_unknown_fields=True):
+class GroupSelector(NodeConstraints, frozen=True, forbid_unknown_fields=True):
     """Nodes with data that fulfil all conditions."""
 
     slots: list[Annotated[int, Meta(ge=0, lt=MAX_NODES)]] = []
@@ -442,20 +445,20 @@ class GroupSelect(Where, frozen=True, forbid_unknown_fields=True):
 class ModelGroup(Struct, frozen=True, forbid_unknown_fields=True):
     """Nodes with another model than the job's."""
 
-    select: GroupSelect
+    select: GroupSelector
     """The nodes in this group. A node must meet all of the conditions."""
     model: dict[str, Any]
     """The group's model, written like the job's `model`. It takes `input_shape` and `classes` from the job's `model`."""
 
 
-class Placing(Where, frozen=True, forbid_unknown_fields=True):
+class PlacementSection(NodeConstraints, frozen=True, forbid_unknown_fields=True):
     """Placement of tasks without data, including heads of clusters, and choice of the cut (`method.cut: auto`).
 
     Without this section free tasks go to the best nodes of the cloud. With it they go where a training step costs least, by the
     measured speeds of nodes and links. `fogctl plan` shows the choice.
     """
 
-    roles: dict[Id, Where] = {}
+    roles: dict[Id, NodeConstraints] = {}
     """Conditions for the tasks of single roles, as in `{aggregator: {tier: [edge]}}`. For such a role they replace the section's own `tier`, `site`,
     `names` and `labels`."""
     objective: str = DEFAULT_OBJECTIVE
@@ -466,21 +469,21 @@ class Placing(Where, frozen=True, forbid_unknown_fields=True):
     margin: Annotated[float, Meta(ge=0, le=10)] | None = None
     """A running task moves only if the new place is cheaper by this fraction of its current cost. If it is left out, it is 0.2 for training and 0.15
     for serving."""
-    hold_s: NotNegative | None = None
+    hold_s: NonNegative | None = None
     """How many seconds a better place must stay better before a task moves there. If it is left out, it is 60 for training and 30 for serving."""
 
     def __post_init__(self) -> None:
         if self.objective not in OBJECTIVES:
             raise ValueError(f"objective: expected one of {', '.join(OBJECTIVES)}, got {self.objective!r}")
 
-    def steadiness(self, serves: bool = False) -> tuple[float, float]:
+    def hysteresis(self, serves: bool = False) -> tuple[float, float]:
         """(margin, hold_s). A cut of serving moves without a state, and so sooner."""
         margin, hold_s = (0.15, 30.0) if serves else (0.2, 60.0)
         return margin if self.margin is None else self.margin, hold_s if self.hold_s is None else self.hold_s
 
-    def of(self, role: str, rates: bool = False) -> Where:
+    def constraints_for(self, role: str, evaluates: bool = False) -> NodeConstraints:
         """Conditions for the tasks of a role. rates: it rates on a node with data, so the conditions for all do not hold."""
-        return self.roles.get(role, Where() if rates else self)
+        return self.roles.get(role, NodeConstraints() if evaluates else self)
 
 
 class Budgets(Struct, frozen=True, forbid_unknown_fields=True):
@@ -549,7 +552,7 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     adaptation: Adaptation | None = None
     """At the end of the job, each node fine-tunes the result on its own data and evaluates it. This needs `evaluation.where: federated`. If the
     section is left out, there is no fine-tuning."""
-    own_models: OwnModels | None = None
+    own_models: PersonalisedModelsSection | None = None
     """What happens to the nodes' personalised models, in jobs that leave each node with its own model."""
     topology: Literal["auto"] | Topology = Topology()
     """The aggregation tree of the method `fog`. With `auto`, it is chosen from the links between the nodes, for `placement.objective`, and chosen
@@ -558,7 +561,7 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     """The memory and threads of each of the job's workers."""
     privacy: Privacy = Privacy()
     """What the job may reveal of the nodes' data."""
-    placement: Placing | None = None
+    placement: PlacementSection | None = None
     """Where tasks that hold no data run, such as the server and cluster heads, and how `method.cut: auto` chooses the cut. With this section, they go
     where a training step costs least, judged by the measured speeds of nodes and links. Without it, they go to the best nodes in the cloud. `fogctl
     plan` shows the choice."""
@@ -576,7 +579,7 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     """Fewer checkpoints, to spare SD cards. If the section is left out, every round has one."""
     retrain: Retrain | UnsetType = UNSET
     """Start from an earlier version of the model, whether it is built in, a Learner's or a Flower client's. `fogctl loop` sets this in each cycle."""
-    contributions: ValuationRule | Contributions | UnsetType = UNSET
+    contributions: ContributionRule | Contributions | UnsetType = UNSET
     """Makes the root of `fedavg` or `fog` compute each node's share of the gain in each round, which `fogctl job contributions` shows. Give a rule,
     such as `shapley`, or a section with `by` and its parameters."""
 
@@ -593,7 +596,7 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def root_averaging(self) -> Aggregation:
         """As `averaging`. A root that values the updates keeps each of them."""
-        return replace(self.averaging, rule="each") if self.contributions and self.averaging.streams else self.averaging
+        return replace(self.averaging, rule="each") if self.contributions and self.averaging.is_streaming else self.averaging
 
     @property
     def checkpoint_every_s(self) -> float:
@@ -603,7 +606,7 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     def averaging(self) -> Aggregation:
         """The section `aggregation`, whichever way it is written. With differential privacy per node, the mean clips each update."""
         section = self.aggregation if isinstance(self.aggregation, Aggregation) else Aggregation(self.aggregation)
-        return replace(section, rule="clipped", clip=dp.clip) if (dp := self.privacy.per_node) else section
+        return replace(section, rule="clipped", clip=dp.clip) if (dp := self.privacy.per_node_dp) else section
 
     @property
     def held_out(self) -> int:
@@ -638,8 +641,8 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def shape_said(self) -> bool:
         """The job gives the shape of its model. A regression has one output unless it says more."""
-        shaped = "input_shape" in self.model or self.model.get("name") == "pretrained"
-        return shaped and (self.regression or self.finds_anomalies or "classes" in self.model)
+        has_input_shape = "input_shape" in self.model or self.model.get("name") == "pretrained"
+        return has_input_shape and (self.regression or self.finds_anomalies or "classes" in self.model)
 
 
 NEWER_SECTIONS: Final = ("models", "compression", "rounds", "adaptation", "own_models")

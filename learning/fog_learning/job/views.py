@@ -34,39 +34,45 @@ class View(Struct, frozen=True, forbid_unknown_fields=True):
     source runs the first blocks of the job's model."""
 
     @property
-    def plain(self) -> bool:
+    def uses_job_defaults(self) -> bool:
         """The source sees the job's data set and has the job's model."""
         return self.data is None and not self.model
 
-    def shape(self, whole: tuple[int, ...]) -> tuple[int, ...]:
+    def shape(self, full_shape: tuple[int, ...]) -> tuple[int, ...]:
         """Shape of an example as the source sees it. whole: as the data set has it."""
-        return (len(self.channels) or whole[0], *whole[1:])
+        return (len(self.channels) or full_shape[0], *full_shape[1:])
 
-    def of(self, values: Sequence[T]) -> tuple[T, ...]:
+    def select_channels(self, values: Sequence[T]) -> tuple[T, ...]:
         """Those of the view's channels. values: one per channel of the data set, or a single one that serves all."""
         return tuple(values[channel] for channel in self.channels) if self.channels and len(values) > 1 else tuple(values)
 
-    def inputs(self, whole: Inputs) -> Inputs:
+    def inputs(self, full_inputs: Inputs) -> Inputs:
         """Inputs of a model that takes examples as the source sees them. whole: those of examples as the data set has them."""
-        shift, divide, features = self.of(whole.shift), self.of(whole.divide), self.of(whole.features)
-        return replace(whole, shape=self.shape(whole.shape), shift=shift, divide=divide, features=features)
+        shift, divide, features = (
+            self.select_channels(full_inputs.shift),
+            self.select_channels(full_inputs.divide),
+            self.select_channels(full_inputs.features),
+        )
+        return replace(full_inputs, shape=self.shape(full_inputs.shape), shift=shift, divide=divide, features=features)
 
-    def misfit(self, whole: tuple[int, ...]) -> str | None:
+    def mismatch_reason(self, full_shape: tuple[int, ...]) -> str | None:
         """Why examples of this shape have no such view, for a person; None if they do."""
-        if self.channels and max(self.channels) >= whole[0]:
-            return f"channel {max(self.channels)}, but its examples have shape {list(whole)}, so the last channel or column is {whole[0] - 1}"
-        if self.transform != "none" and len(whole) != 3:
-            return f"{self.transform}, which needs images (channels, height, width), but its examples have shape {list(whole)}"
+        if self.channels and max(self.channels) >= full_shape[0]:
+            return (
+                f"channel {max(self.channels)}, but its examples have shape {list(full_shape)}, so the last channel or column is {full_shape[0] - 1}"
+            )
+        if self.transform != "none" and len(full_shape) != 3:
+            return f"{self.transform}, which needs images (channels, height, width), but its examples have shape {list(full_shape)}"
         return None
 
 
-WHOLE = View()
+FULL_VIEW = View()
 """Examples as the data set has them."""
 
 
-def unequal(views: dict[str, View], whole: tuple[int, ...] | None) -> str | None:
+def describe_shape_mismatch(views: dict[str, View], full_shape: tuple[int, ...] | None) -> str | None:
     """'a: 3, b: 6 channels' if the views' examples differ in shape; None if not, or if that depends on the data set (whole None)."""
-    counts = {name: len(view.channels) or (whole[0] if whole else 0) for name, view in views.items()}
+    counts = {name: len(view.channels) or (full_shape[0] if full_shape else 0) for name, view in views.items()}
     if len({count for count in counts.values() if count}) < 2:
         return None
     return ", ".join(f"{name}: {count or 'all'}" for name, count in counts.items()) + " channels or columns"

@@ -15,10 +15,10 @@ from msgspec import Struct
 from fog_common import config
 from fog_common.errors import ConfigError, Refused
 from fog_common.ids import is_id
-from fog_common.wire.api.models import Reference
+from fog_common.wire.api.models import ModelReference
 from fog_common.wire.files.modules import pinned_module
 from fog_learning.job.pretrained import PRETRAINED, Pretrained, is_pretrained, pretrained_of
-from fog_learning.models.exits import EXIT_KEYS, exit_keys, with_exits
+from fog_learning.models.exits import EXIT_KEYS, parse_exit_keys, with_exits
 from fog_learning.models.layers import Shape
 from fog_learning.models.pretrained.specs import trained_spec
 from fog_learning.models.spec import Block, BlockFacts, ModelSpec
@@ -47,8 +47,8 @@ class ModelEntry(Struct, frozen=True):
     title: str
     parameters: type[Struct]
     """Type of the `model` section without `name`, `classes` and `input_shape` (frozen, strict)."""
-    spec: Callable[[Any, Shape, int], ModelSpec]
-    example: Shape = (1, 28, 28)
+    make_spec: Callable[[Any, Shape, int], ModelSpec]
+    example_shape: Shape = (1, 28, 28)
     """Input shape for which the model is made; default of `fogctl models show`."""
     reconstructs: bool = False
     """Its outputs are its inputs again, whatever classes the data has."""
@@ -64,20 +64,20 @@ MODELS: dict[str, ModelEntry] = {
     "autoencoder": ModelEntry("finds anomalies, for any input", AutoencoderParameters, autoencoder, (10,), reconstructs=True),
 }
 
-NAMED: dict[str, ModelEntry] = {PRETRAINED: ModelEntry("a model of Hugging Face, for images or text", Pretrained, trained_spec)}
+NON_ZOO_MODELS: dict[str, ModelEntry] = {PRETRAINED: ModelEntry("a model of Hugging Face, for images or text", Pretrained, trained_spec)}
 """What `model.name` may be besides the zoo."""
 
-_FACTORY = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
+_FACTORY_PATTERN = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
 
 
-def is_own(model: Mapping[str, Any]) -> bool:
+def is_custom_model(model: Mapping[str, Any]) -> bool:
     """Whether only torch knows what a `model:` section trains: a user's module, installed or shipped, or more of a pretrained one than its head."""
     return "import" in model or "module" in model or (is_pretrained(model) and model.get("train", "head") != "head")
 
 
-def needs_node(model: Mapping[str, Any]) -> bool:
+def needs_torch_to_export(model: Mapping[str, Any]) -> bool:
     """Whether only a node with torch can export the model of this section."""
-    return is_own(model) or is_pretrained(model)
+    return is_custom_model(model) or is_pretrained(model)
 
 
 def model_name(model: Mapping[str, Any]) -> str:
@@ -89,7 +89,7 @@ def model_name(model: Mapping[str, Any]) -> str:
 
 def check_model(model: dict[str, Any]) -> None:
     """ConfigError for a `model:` section that is wrong with any data."""
-    _parse(model)
+    _parse_model_section(model)
 
 
 def resolve_model(model: dict[str, Any], input_shape: Shape | None, classes: int | None, allow_models: Sequence[str] | None = None) -> ModelSpec:
@@ -101,8 +101,8 @@ def resolve_model(model: dict[str, Any], input_shape: Shape | None, classes: int
     allow_models: "pkg.mod:Factory" or "pkg.mod" that this node may import; None: no check. Nothing is imported here.
     ConfigError: unknown name or parameter, a shape that does not fit or is unknown. Refused: import not on the list.
     """
-    entry, parameters, own_shape, own_classes = _parse(model)
-    shape, outputs = own_shape or input_shape, 1 if entry is not None and entry.reconstructs else own_classes or classes
+    entry, parameters, declared_shape, declared_classes = _parse_model_section(model)
+    shape, outputs = declared_shape or input_shape, 1 if entry is not None and entry.reconstructs else declared_classes or classes
     if isinstance(parameters, Pretrained):
         if outputs is None:
             raise ConfigError("the number of classes is not known here; set model.classes in the job file")
@@ -114,21 +114,21 @@ def resolve_model(model: dict[str, Any], input_shape: Shape | None, classes: int
         return ModelSpec(name, shape, outputs, factory=name, arguments=dict(parameters), shipped=pinned_module(model) or name)
     if entry is None:
         factory = str(model["import"])
-        if allow_models is not None and not is_allowed(factory, allow_models):
+        if allow_models is not None and not is_factory_allowed(factory, allow_models):
             allowed, module = ", ".join(sorted(allow_models)) or "none", factory.partition(":")[0]
             if any(entry.partition("@")[0] in (factory, module) for entry in allow_models):  # so it has a digest
-                found = _file_digest(module) or "unknown, as it cannot be found"
-                raise Refused(f"model {factory}: the file of {module} is not the one that allow_models of the agent allows; its SHA-256 is {found}")
+                digest = _file_digest(module) or "unknown, as it cannot be found"
+                raise Refused(f"model {factory}: the file of {module} is not the one that allow_models of the agent allows; its SHA-256 is {digest}")
             raise Refused(
                 f"model {factory} may not be imported on this node (allowed: {allowed}); add it to allow_models in the agent's configuration"
             )
         return ModelSpec(factory, shape, outputs, factory=factory, arguments=dict(parameters))
-    spec = entry.spec(parameters, shape, outputs)
+    spec = entry.make_spec(parameters, shape, outputs)
     spec.check()
-    return with_exits(spec, keys) if (keys := exit_keys(model)).exits else spec
+    return with_exits(spec, keys) if (keys := parse_exit_keys(model)).exits else spec
 
 
-def is_allowed(factory: str, allow_models: Collection[str]) -> bool:
+def is_factory_allowed(factory: str, allow_models: Collection[str]) -> bool:
     """Whether a list of "pkg.mod:Factory" and "pkg.mod" holds this factory or its module. "…@DIGEST" holds it only while its file has this SHA-256."""
     for name, _, digest in (entry.partition("@") for entry in allow_models):
         if name in (factory, factory.partition(":")[0]) and (not digest or digest == _file_digest(factory.partition(":")[0])):
@@ -139,24 +139,24 @@ def is_allowed(factory: str, allow_models: Collection[str]) -> bool:
 def _file_digest(module: str) -> str:
     """SHA-256 of a module's file, which is not run for it; '' without one."""
     try:
-        found = importlib.util.find_spec(module)
-        return "" if found is None or not found.origin else hashlib.sha256(Path(found.origin).read_bytes()).hexdigest()
+        module_spec = importlib.util.find_spec(module)
+        return "" if module_spec is None or not module_spec.origin else hashlib.sha256(Path(module_spec.origin).read_bytes()).hexdigest()
     except (ImportError, OSError, ValueError):
         return ""
 
 
-def nominal_spec(model: dict[str, Any]) -> ModelSpec:
+def placeholder_spec(model: dict[str, Any]) -> ModelSpec:
     """The spec of a zoo model on data of an arbitrary shape, for facts that do not depend on the data, such as block names."""
-    whole = {"classes": 10, **model}
-    return resolve_model(whole, tuple(model.get("input_shape") or (3, 32, 32)), whole["classes"])
+    with_classes = {"classes": 10, **model}
+    return resolve_model(with_classes, tuple(model.get("input_shape") or (3, 32, 32)), with_classes["classes"])
 
 
-def _parse(model: dict[str, Any]) -> tuple[ModelEntry | None, Any, Shape | None, int | None]:
-    rest = dict(model)
-    classes, input_shape, weights = rest.pop("classes", None), rest.pop("input_shape", None), rest.pop("weights", None)
-    rest.pop("weights_file", None)
+def _parse_model_section(model: dict[str, Any]) -> tuple[ModelEntry | None, Any, Shape | None, int | None]:
+    remaining_keys = dict(model)
+    classes, input_shape, weights = remaining_keys.pop("classes", None), remaining_keys.pop("input_shape", None), remaining_keys.pop("weights", None)
+    remaining_keys.pop("weights_file", None)
     if isinstance(weights, str) and ":" in weights:
-        config.convert(weights, Reference, key="model.weights")
+        config.convert(weights, ModelReference, key="model.weights")
     elif weights is not None and not (isinstance(weights, str) and is_id(weights)):
         raise ConfigError(
             f"model.weights must be a name (letters, digits, - and _), got {weights!r}; `weights:` in each agent's configuration maps it to a file"
@@ -166,37 +166,39 @@ def _parse(model: dict[str, Any]) -> tuple[ModelEntry | None, Any, Shape | None,
     if input_shape is not None and not _is_shape(input_shape):
         raise ConfigError(f"model.input_shape must be 1 to 3 whole numbers of at least 1, such as [1, 28, 28], got {input_shape!r}")
     shape = tuple(input_shape) if input_shape is not None else None
-    if exit_keys(model).exits and is_own(rest):
+    if parse_exit_keys(model).exits and is_custom_model(remaining_keys):
         raise ConfigError("model.exits: only built-in models can have side heads; remove the key, or choose one of `fogctl models`")
-    rest = {key: value for key, value in rest.items() if key not in EXIT_KEYS}
-    if "import" in rest or "module" in rest:
-        kind = "import" if "import" in rest else "module"
-        factory, arguments = rest.pop(kind), rest.pop("arguments", {})
+    remaining_keys = {key: value for key, value in remaining_keys.items() if key not in EXIT_KEYS}
+    if "import" in remaining_keys or "module" in remaining_keys:
+        kind = "import" if "import" in remaining_keys else "module"
+        factory, arguments = remaining_keys.pop(kind), remaining_keys.pop("arguments", {})
         if kind == "module" and pinned_module(model) is None:
-            config.convert(factory, Reference, key="model.module")
-        if kind == "import" and not (isinstance(factory, str) and _FACTORY.fullmatch(factory)):
+            config.convert(factory, ModelReference, key="model.module")
+        if kind == "import" and not (isinstance(factory, str) and _FACTORY_PATTERN.fullmatch(factory)):
             raise ConfigError(f'model.import must look like "package.module:Factory", got {factory!r}')
         if not isinstance(arguments, dict) or any(not isinstance(key, str) for key in arguments):
             raise ConfigError("model.arguments must be a mapping of names to values")
-        if not isinstance(rest.pop("send_frozen", False), bool):
+        if not isinstance(remaining_keys.pop("send_frozen", False), bool):
             raise ConfigError("model.send_frozen must be true or false")
-        if rest:
-            raise ConfigError(f"model.{min(rest)} is unknown beside model.{kind}; allowed: arguments, classes, input_shape, weights, send_frozen")
+        if remaining_keys:
+            raise ConfigError(
+                f"model.{min(remaining_keys)} is unknown beside model.{kind}; allowed: arguments, classes, input_shape, weights, send_frozen"
+            )
         return None, arguments, shape, classes
-    name, entries = rest.pop("name", None), MODELS | NAMED
+    name, entries = remaining_keys.pop("name", None), MODELS | NON_ZOO_MODELS
     if not isinstance(name, str) or name not in entries:
         raise ConfigError(f'model.name {name!r} is unknown; allowed: {", ".join(entries)} (or import: "package.module:Factory")')
     entry = entries[name]
-    if unknown := [key for key in rest if key not in entry.parameters.__struct_fields__]:
+    if unknown := [key for key in remaining_keys if key not in entry.parameters.__struct_fields__]:
         allowed = ", ".join(("name", *entry.parameters.__struct_fields__, "classes", "input_shape", "weights", *EXIT_KEYS))
         raise ConfigError(f"model.{unknown[0]} is unknown for model {name}; allowed: {allowed}")
     if name == PRETRAINED:
         return entry, pretrained_of(model), shape, classes
     try:
-        return entry, msgspec.convert(rest, entry.parameters), shape, classes
+        return entry, msgspec.convert(remaining_keys, entry.parameters), shape, classes
     except msgspec.ValidationError as error:
-        what, _, where = str(error).partition(" - at `$")
-        raise ConfigError(f"model{where.rstrip('`')}: {what}") from None
+        message, _, key_path = str(error).partition(" - at `$")
+        raise ConfigError(f"model{key_path.rstrip('`')}: {message}") from None
 
 
 def _is_shape(value: Any) -> bool:

@@ -10,10 +10,10 @@ from torch import Tensor, nn
 
 from fog_common.compat.backports import assert_never
 from fog_common.errors import ConfigError
-from fog_learning.models.custom_checks import complete
-from fog_learning.models.initial_weights import draw_weights
+from fog_learning.models.custom_checks import prepare_custom_module
+from fog_learning.models.initial_weights import fill_initial_weights
 from fog_learning.models.layers import Conv, Flatten, GroupNorm, Layer, Linear, MaxPool, Relu, Shape
-from fog_learning.models.pretrained.specs import is_network
+from fog_learning.models.pretrained.specs import is_full_pretrained_network
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.user_code import import_factory
 
@@ -41,7 +41,7 @@ class BranchedNetwork(nn.Module):
         yield 1.0, value
 
 
-def build(
+def build_module(
     spec: ModelSpec, first: int = 0, last: int | None = None, seed: int = 0, dtype: torch.dtype = torch.float32, training: bool = True
 ) -> nn.Module:
     """Blocks first..last-1 of a model (last None: to the end), on the CPU, with their first weights.
@@ -51,31 +51,33 @@ def build(
     training: the mode in which a custom module is cut, and which its parts keep.
     """
     if spec.factory:
-        module = (_pretrained if is_network(spec) else _imported)(spec, seed).to(dtype)
+        module = (_build_pretrained if is_full_pretrained_network(spec) else _build_custom)(spec, seed).to(dtype)
         if first == 0 and last is None:
             return module
-        from fog_learning.models.module_cuts import segment
+        from fog_learning.models.module_cuts import extract_segment
 
-        return segment(module, spec.input_shape, first, last, training)
+        return extract_segment(module, spec.input_shape, first, last, training)
     if dtype == torch.bfloat16:  # which numpy lacks
-        return build(spec, first, last, seed, torch.float64).to(dtype)
+        return build_module(spec, first, last, seed, torch.float64).to(dtype)
     shape, blocks = spec.shape_before(first), OrderedDict[str, nn.Module]()
     # modules draw weights that are overwritten below; the meta device would avoid this, but imports sympy (1.5 s, 35 MB)
     with torch.random.fork_rng(devices=[]):
         for block in spec.span(first, last):
             layers = OrderedDict[str, nn.Module]()
             for layer in block.layers:
-                layers[layer.name] = _module(layer, shape, dtype)
+                layers[layer.name] = _build_layer(layer, shape, dtype)
                 shape = layer.output(shape)
             blocks[block.name] = nn.Sequential(layers)
     module = nn.Sequential(blocks)
     if spec.exits and (first, last) == (0, None):
-        module = BranchedNetwork(spec, blocks | {head.spec.name: build(head.spec, dtype=dtype).get_submodule(head.spec.name) for head in spec.exits})
-    draw_weights(spec, lambda name, _: module.get_parameter(name).detach().numpy(), first, last, seed)
+        module = BranchedNetwork(
+            spec, blocks | {head.spec.name: build_module(head.spec, dtype=dtype).get_submodule(head.spec.name) for head in spec.exits}
+        )
+    fill_initial_weights(spec, lambda name, _: module.get_parameter(name).detach().numpy(), first, last, seed)
     return module
 
 
-def _module(layer: Layer, shape: Shape, dtype: torch.dtype) -> nn.Module:
+def _build_layer(layer: Layer, shape: Shape, dtype: torch.dtype) -> nn.Module:
     match layer:
         case Linear():
             return nn.Linear(shape[0], layer.features, dtype=dtype)
@@ -93,7 +95,7 @@ def _module(layer: Layer, shape: Shape, dtype: torch.dtype) -> nn.Module:
             assert_never(layer)
 
 
-def _pretrained(spec: ModelSpec, seed: int) -> nn.Module:
+def _build_pretrained(spec: ModelSpec, seed: int) -> nn.Module:
     from fog_learning.models.pretrained.network import PretrainedNetwork
 
     with torch.random.fork_rng(devices=[]):
@@ -101,7 +103,7 @@ def _pretrained(spec: ModelSpec, seed: int) -> nn.Module:
         return PretrainedNetwork(**spec.arguments, classes=spec.classes)
 
 
-def _imported(spec: ModelSpec, seed: int) -> nn.Module:
+def _build_custom(spec: ModelSpec, seed: int) -> nn.Module:
     """A user's own module: Factory(input_shape=…, classes=…, **arguments)."""
     factory = import_factory(spec)
     with torch.random.fork_rng(devices=[]):
@@ -115,7 +117,7 @@ def _imported(spec: ModelSpec, seed: int) -> nn.Module:
         if not isinstance(module, nn.Module):
             raise ConfigError(f"model {spec.factory} gave a {type(module).__name__}, not a torch.nn.Module")
         try:
-            complete(module, spec.input_shape)
+            prepare_custom_module(module, spec.input_shape)
         except ConfigError as error:
             raise ConfigError(f"model {spec.factory} {error}") from None
     return module

@@ -10,14 +10,14 @@ from fog_common.errors import ConfigError
 from fog_learning.models.layers import Shape
 
 
-def complete(module: nn.Module, input_shape: Shape) -> None:
+def prepare_custom_module(module: nn.Module, input_shape: Shape) -> None:
     """Give lazy layers their weights, and an embedding whole numbers. ConfigError if the module cannot be trained on several nodes."""
-    if _lazy(module) or any(isinstance(layer, nn.Embedding | nn.EmbeddingBag) for layer in module.modules()):
+    if _first_lazy_tensor(module) or any(isinstance(layer, nn.Embedding | nn.EmbeddingBag) for layer in module.modules()):
         with torch.no_grad():
-            _first_pass(module.eval(), input_shape)
+            _run_first_forward(module.eval(), input_shape)
         module.train()
-        if left := _lazy(module):
-            raise ConfigError(f"has a lazy {left} that forward does not use; remove it")
+        if lazy_name := _first_lazy_tensor(module):
+            raise ConfigError(f"has a lazy {lazy_name} that forward does not use; remove it")
     for name, value in module.state_dict().items():
         if name.endswith("_extra_state"):
             raise ConfigError("has get_extra_state, which cannot be averaged; keep that state in buffers, or leave it out")
@@ -26,21 +26,21 @@ def complete(module: nn.Module, input_shape: Shape) -> None:
         if value.dtype not in DTYPES.values():
             raise ConfigError(f"has {name} as {value.dtype}, which cannot be sent; allowed: {', '.join(map(str, DTYPES.values()))}")
     if not any(parameter.requires_grad for parameter in module.parameters()):
-        why = "all its parameters are frozen (requires_grad is False)" if any(True for _ in module.parameters()) else "it has no parameters"
-        raise ConfigError(f"has nothing to train: {why}")
+        reason = "all its parameters are frozen (requires_grad is False)" if any(True for _ in module.parameters()) else "it has no parameters"
+        raise ConfigError(f"has nothing to train: {reason}")
 
 
-def takes_whole(module: nn.Module) -> bool:
+def takes_integer_inputs(module: nn.Module) -> bool:
     """Whether the module takes whole numbers only, such as token ids."""
-    return any(hook is _to_whole for hook in module._forward_pre_hooks.values())
+    return any(hook is _cast_inputs_to_long for hook in module._forward_pre_hooks.values())
 
 
-def _first_pass(module: nn.Module, input_shape: Shape) -> None:
+def _run_first_forward(module: nn.Module, input_shape: Shape) -> None:
     """Run it on zeros. If it takes no others than whole numbers, its inputs become such from here on. ConfigError if it takes neither."""
     try:
         module(torch.zeros(2, *input_shape))
     except Exception as error:  # a user's module may raise any exception
-        hook = module.register_forward_pre_hook(_to_whole)
+        hook = module.register_forward_pre_hook(_cast_inputs_to_long)
         try:
             module(torch.zeros(2, *input_shape))
         except Exception:
@@ -48,11 +48,11 @@ def _first_pass(module: nn.Module, input_shape: Shape) -> None:
             raise ConfigError(f"does not take examples of shape {tuple(input_shape)}: {error}") from None
 
 
-def _to_whole(module: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+def _cast_inputs_to_long(module: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
     return tuple(each.long() for each in inputs)
 
 
-def _lazy(module: nn.Module) -> str:
+def _first_lazy_tensor(module: nn.Module) -> str:
     """Name of a tensor that has no shape yet; '' without any."""
     return next((name for name, tensor in (*module.named_parameters(), *module.named_buffers()) if is_lazy(tensor)), "")
 

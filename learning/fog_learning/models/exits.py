@@ -11,17 +11,17 @@ from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError
-from fog_common.wire.serving.deployment import MOST_EXITS
+from fog_common.wire.serving.deployment import MAX_EXITS
 from fog_learning.models.layers import Flatten, Layer, Linear, MaxPool
 from fog_learning.models.spec import Block, ModelSpec, SideHead
 
-GRID: Final = 7
+MAX_POOLED_SIDE: Final = 7
 """A side head pools images to at most so many pixels a side."""
-WEIGHT: Final = 1.0
+DEFAULT_EXIT_WEIGHT: Final = 1.0
 
 
 class ExitKeys(Struct, frozen=True):
-    exits: Annotated[tuple[str, ...], Meta(max_length=MOST_EXITS)] = ()
+    exits: Annotated[tuple[str, ...], Meta(max_length=MAX_EXITS)] = ()
     """The blocks of a built-in model after which a side head is added for early exit. The last block cannot have one. `fogctl models show NAME` lists
     the blocks."""
     exit_weights: tuple[Annotated[float, Meta(gt=0, le=1000)], ...] = ()
@@ -34,12 +34,12 @@ class ExitKeys(Struct, frozen=True):
 EXIT_KEYS: Final = ExitKeys.__struct_fields__
 
 
-def exit_keys(model: Mapping[str, Any]) -> ExitKeys:
+def parse_exit_keys(model: Mapping[str, Any]) -> ExitKeys:
     """Of a `model:` section. ConfigError names the key at fault."""
-    given = {key: model[key] for key in EXIT_KEYS if key in model}
-    keys = config.convert(given, ExitKeys, key="model") if given else ExitKeys()
-    if not keys.exits and (idle := given.keys() - {"exits"}):
-        raise ConfigError(f"model.{min(idle)}: the model has no side heads; set model.exits, or remove the key")
+    present_keys = {key: model[key] for key in EXIT_KEYS if key in model}
+    keys = config.convert(present_keys, ExitKeys, key="model") if present_keys else ExitKeys()
+    if not keys.exits and (ineffective_keys := present_keys.keys() - {"exits"}):
+        raise ConfigError(f"model.{min(ineffective_keys)}: the model has no side heads; set model.exits, or remove the key")
     if len(set(keys.exits)) < len(keys.exits):
         raise ConfigError("model.exits: a block is listed twice")
     if len(keys.exit_weights) not in (0, len(keys.exits)):
@@ -49,13 +49,15 @@ def exit_keys(model: Mapping[str, Any]) -> ExitKeys:
 
 def with_exits(spec: ModelSpec, keys: ExitKeys) -> ModelSpec:
     """The model with its side heads, in the order of its blocks. ConfigError for a block that it lacks, or its last one."""
-    inner = spec.block_names[:-1]
-    if unknown := [name for name in keys.exits if name not in inner]:
-        raise ConfigError(f"model.exits: {unknown[0]!r} is not a block of model {spec.name} before its last; allowed: {', '.join(inner) or 'none'}")
-    weights, heads = dict(zip(keys.exits, keys.exit_weights or [WEIGHT] * len(keys.exits), strict=True)), []
+    inner_blocks = spec.block_names[:-1]
+    if unknown := [name for name in keys.exits if name not in inner_blocks]:
+        raise ConfigError(
+            f"model.exits: {unknown[0]!r} is not a block of model {spec.name} before its last; allowed: {', '.join(inner_blocks) or 'none'}"
+        )
+    weights, heads = dict(zip(keys.exits, keys.exit_weights or [DEFAULT_EXIT_WEIGHT] * len(keys.exits), strict=True)), []
     for facts in (each for each in spec.facts() if each.name in weights):
         sides = facts.output_shape[1:]
-        kernel = min(ceil(max(sides) / GRID), *sides) if sides else 1
+        kernel = min(ceil(max(sides) / MAX_POOLED_SIDE), *sides) if sides else 1
         layers: tuple[Layer, ...] = (*([MaxPool("pool", kernel)] if kernel > 1 else []), Flatten(), Linear("linear", spec.classes))
         block = Block(f"exit_{facts.name}", layers)
         heads.append(SideHead(facts.name, ModelSpec(block.name, facts.output_shape, spec.classes, (block,)), weights[facts.name]))

@@ -9,10 +9,10 @@ import torch
 from torch import Tensor, nn
 
 from fog_learning.models.layers import Shape
-from fog_learning.models.module_cuts import trial_examples
+from fog_learning.models.module_cuts import probe_examples
 
 
-def frozen_names(module: nn.Module, input_shape: Shape, first: Mapping[str, Tensor]) -> frozenset[str]:
+def frozen_names(module: nn.Module, input_shape: Shape, initial_weights: Mapping[str, Tensor]) -> frozenset[str]:
     """Find the frozen parameters and buffers that forward passes in training mode leave unchanged.
 
     A buffer counts only inside a submodule whose parameters are all frozen: others may well change later, as a moving average does.
@@ -26,36 +26,36 @@ def frozen_names(module: nn.Module, input_shape: Shape, first: Mapping[str, Tens
     Returns:
         Keys of the module's `state_dict`; a tied tensor is there under each of its names.
     """
-    trained = trained_names(module)
+    trainable = trainable_names(module)
     with torch.no_grad():
         for name, tensor in module.state_dict().items():
-            tensor.copy_(first[name])
+            tensor.copy_(initial_weights[name])
         for parameter in module.parameters():
             if parameter.requires_grad:
                 parameter.add_(0.5)  # reveals tensors that follow the trained ones, such as a moving average
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
-        examples = trial_examples(module, input_shape, 2)
+        examples = probe_examples(module, input_shape, 2)
         for batch in (torch.zeros_like(examples), examples):
             with suppress(Exception):  # the module may refuse made-up values; the preflight tries it on real rows
                 module.train()(batch)
     state, buffers = module.state_dict(), {name for name, _ in module.named_buffers(remove_duplicate=False)}
-    changed = {name for name in first if name not in state or not same_bits(state[name], first[name])}
-    layers = {name.rpartition(".")[0] for name in changed & buffers}
-    bases = tuple(f"{name}." for name, part in module.named_modules(remove_duplicate=False) if _is_frozen(part))
-    statistics = {name for name in buffers if name.rpartition(".")[0] in layers or not name.startswith(bases)}
-    return frozenset(first.keys() - trained - trained_names(module) - changed - statistics)
+    changed = {name for name in initial_weights if name not in state or not is_bitwise_equal(state[name], initial_weights[name])}
+    changed_layers = {name.rpartition(".")[0] for name in changed & buffers}
+    frozen_prefixes = tuple(f"{name}." for name, submodule in module.named_modules(remove_duplicate=False) if _is_frozen(submodule))
+    mutable_buffers = {name for name in buffers if name.rpartition(".")[0] in changed_layers or not name.startswith(frozen_prefixes)}
+    return frozenset(initial_weights.keys() - trainable - trainable_names(module) - changed - mutable_buffers)
 
 
-def _is_frozen(part: nn.Module) -> bool:
-    return {parameter.requires_grad for parameter in part.parameters()} == {False}
+def _is_frozen(submodule: nn.Module) -> bool:
+    return {parameter.requires_grad for parameter in submodule.parameters()} == {False}
 
 
-def trained_names(module: nn.Module) -> set[str]:
+def trainable_names(module: nn.Module) -> set[str]:
     """Return all names of the parameters that get gradients."""
     return {name for name, parameter in module.named_parameters(remove_duplicate=False) if parameter.requires_grad}
 
 
-def same_bits(one: Tensor, other: Tensor) -> bool:
+def is_bitwise_equal(one: Tensor, other: Tensor) -> bool:
     """Compare two tensors on the CPU; unlike `torch.equal`, take NaN for equal to itself."""
     return torch.equal(one, other) or (one.shape == other.shape and one.numpy().tobytes() == other.numpy().tobytes())

@@ -21,13 +21,13 @@ from torch import Tensor, nn
 
 from fog_common.errors import ConfigError
 from fog_common.system.quiet_exporter import quiet_export
-from fog_learning.models.custom_checks import takes_whole
+from fog_learning.models.custom_checks import takes_integer_inputs
 from fog_learning.models.layers import Shape
 from fog_learning.models.spec import BlockFacts
 
-SIZES: Final = (2, 3)
+PROBE_BATCH_SIZES: Final = (2, 3)
 """Batch sizes with which a cut is tried; the second reveals a constant in place of the batch axis."""
-_RECURRENT: Final = ("aten.lstm", "aten.gru", "aten.rnn_")
+_RECURRENT_OPS: Final = ("aten.lstm", "aten.gru", "aten.rnn_")
 
 
 def block_names(module: nn.Module, input_shape: Shape) -> tuple[str, ...]:
@@ -35,44 +35,44 @@ def block_names(module: nn.Module, input_shape: Shape) -> tuple[str, ...]:
     prefix, parent = "", module
     while True:
         children = [(name, child) for name, child in parent.named_children() if any(True for _ in child.parameters())]
-        own = any(True for _ in parent.parameters(recurse=False))
-        if len(children) != 1 or own:
+        has_direct_parameters = any(True for _ in parent.parameters(recurse=False))
+        if len(children) != 1 or has_direct_parameters:
             break
-        name, only = children[0]
-        if not any(True for grandchild in only.children() for _ in grandchild.parameters()):
+        name, only_child = children[0]
+        if not any(True for grandchild in only_child.children() for _ in grandchild.parameters()):
             break
-        prefix, parent = f"{prefix}{name}.", only
-    used: list[str] = []
-    hooks = [child.register_forward_pre_hook(_noting(used, prefix + name)) for name, child in children]
+        prefix, parent = f"{prefix}{name}.", only_child
+    used_blocks: list[str] = []
+    hooks = [child.register_forward_pre_hook(_recording_hook(used_blocks, prefix + name)) for name, child in children]
     try:
         with torch.no_grad(), torch.random.fork_rng(devices=[]):
-            module(trial_examples(module, input_shape, SIZES[0]))
+            module(probe_examples(module, input_shape, PROBE_BATCH_SIZES[0]))
     except Exception as error:  # a user's module may raise any exception
         raise ConfigError(f"the module does not take examples of shape {tuple(input_shape)}: {error}") from None
     finally:
         for hook in hooks:
             hook.remove()
-    if twice := next((name for name in used if used.count(name) > 1), None):
-        raise ConfigError(f"the module cannot be cut: forward uses its block {twice} {used.count(twice)} times")
-    return tuple(used)
+    if reused_block := next((name for name in used_blocks if used_blocks.count(name) > 1), None):
+        raise ConfigError(f"the module cannot be cut: forward uses its block {reused_block} {used_blocks.count(reused_block)} times")
+    return tuple(used_blocks)
 
 
-def outline(module: nn.Module, input_shape: Shape) -> tuple[BlockFacts, ...]:
-    """Names and shapes of the blocks, without their costs: far quicker than `facts`, which tries each cut. ConfigError as of block_names()."""
+def outline_blocks(module: nn.Module, input_shape: Shape) -> tuple[BlockFacts, ...]:
+    """Names and shapes of the blocks, without their costs: far quicker than `measure_blocks`, which tries each cut. ConfigError as of block_names()."""
     names, shapes = block_names(module, input_shape), list[Shape]()
 
-    def note(block: nn.Module, inputs: tuple[Any, ...]) -> None:
+    def record_shape(block: nn.Module, inputs: tuple[Any, ...]) -> None:
         shapes.append(tuple(inputs[0].shape[1:]) if inputs and isinstance(inputs[0], Tensor) else ())
 
-    hooks = [module.get_submodule(name).register_forward_pre_hook(note) for name in names]
+    hooks = [module.get_submodule(name).register_forward_pre_hook(record_shape) for name in names]
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
-        note(module, (module(trial_examples(module, input_shape, SIZES[0])),))
+        record_shape(module, (module(probe_examples(module, input_shape, PROBE_BATCH_SIZES[0])),))
     for hook in hooks:
         hook.remove()
     return tuple(BlockFacts(name, before, after, 0, 0, 0, 0) for name, (before, after) in zip(names, pairwise(shapes), strict=True))
 
 
-def segment(module: nn.Module, input_shape: Shape, first: int, last: int | None, training: bool = True) -> nn.Module:
+def extract_segment(module: nn.Module, input_shape: Shape, first: int, last: int | None, training: bool = True) -> nn.Module:
     """Blocks first..last-1 of `module` (last None: to the end), with copies of its weights. training: the mode, which a part keeps for good.
 
     ConfigError names the reason if the module cannot be cut there.
@@ -81,74 +81,90 @@ def segment(module: nn.Module, input_shape: Shape, first: int, last: int | None,
     end = len(names) if last is None else last
     if not 0 <= first < end <= len(names):
         raise ConfigError(f"the module has blocks 0..{len(names) - 1} ({', '.join(names)}), not {first}..{end - 1}")
-    borders = [border for border in (first, end) if 0 < border < len(names)]
-    if not borders:
+    cut_points = [cut_point for cut_point in (first, end) if 0 < cut_point < len(names)]
+    if not cut_points:
         return copy.deepcopy(module)
-    stages = split(module, input_shape, [names[border] for border in borders], training)
+    stages = split_module(module, input_shape, [names[cut_point] for cut_point in cut_points], training)
     return stages[0 if first == 0 else 1]
 
 
-def split(module: nn.Module, input_shape: Shape, before: list[str], training: bool = True) -> list[nn.Module]:
+def split_module(module: nn.Module, input_shape: Shape, cut_before: list[str], training: bool = True) -> list[nn.Module]:
     """The module in len(before) + 1 tried parts, each but the first beginning with a block of `before`. ConfigError as of segment()."""
-    make, point = _splitter()
-    _check_batches(module, input_shape)
-    whole = copy.deepcopy(module).train(training)
-    where = " and ".join(before)
+    make_pipeline, split_point = _import_splitter()
+    _check_batch_independence(module, input_shape)
+    full_module = copy.deepcopy(module).train(training)
+    cut_description = " and ".join(cut_before)
     try:
         with quiet_export(), torch.random.fork_rng(devices=[]):
-            pipe = make(copy.deepcopy(whole), (trial_examples(module, input_shape, SIZES[0]),), split_spec=dict.fromkeys(before, point.BEGINNING))
-            stages = [pipe.get_stage_module(index) for index in range(len(before) + 1)]
+            pipe = make_pipeline(
+                copy.deepcopy(full_module),
+                (probe_examples(module, input_shape, PROBE_BATCH_SIZES[0]),),
+                split_spec=dict.fromkeys(cut_before, split_point.BEGINNING),
+            )
+            stages = [pipe.get_stage_module(index) for index in range(len(cut_before) + 1)]
     except Exception as error:  # the splitter may raise any exception, even RecursionError
-        raise ConfigError(f"the module cannot be cut before {where}: {_reason(error)}") from None
-    _check_state(stages)
-    _check_borders(stages, before)
-    _check_weights(whole, stages, where)
-    _check_results(whole, stages, input_shape, where)
+        raise ConfigError(f"the module cannot be cut before {cut_description}: {_explain_split_failure(error)}") from None
+    _check_not_recurrent(stages)
+    _check_cut_points(stages, cut_before)
+    _check_weights(full_module, stages, cut_description)
+    _check_results(full_module, stages, input_shape, cut_description)
     return stages
 
 
-def facts(module: nn.Module, input_shape: Shape) -> tuple[tuple[BlockFacts, ...], dict[str, str]]:
+def measure_blocks(module: nn.Module, input_shape: Shape) -> tuple[tuple[BlockFacts, ...], dict[str, str]]:
     """(facts of each block, block -> reason for which no cut behind it is possible). Per example; FLOPs as torch counts them.
 
     A block behind which no cut is possible has no output shape; its FLOPs are counted with the next block's.
     """
     names = block_names(module, input_shape)
-    size = torch.empty(0, dtype=_dtype(module)).element_size()
-    total, blocks, impossible = _flops(module, input_shape), [], {}
-    before: Shape = tuple(input_shape)
-    done = 0
+    value_bytes = torch.empty(0, dtype=_dtype(module)).element_size()
+    total, blocks, cut_problems = _count_flops(module, input_shape), [], {}
+    block_input_shape: Shape = tuple(input_shape)
+    previous_flops = 0
     for index, name in enumerate(names):
         shape: Shape = ()
-        flops = done
+        flops = previous_flops
         if index + 1 == len(names):
             with torch.no_grad(), torch.random.fork_rng(devices=[]):
-                shape, flops = tuple(module(trial_examples(module, input_shape, SIZES[0])).shape[1:]), total
+                shape, flops = tuple(module(probe_examples(module, input_shape, PROBE_BATCH_SIZES[0])).shape[1:]), total
         else:
             try:
-                front = split(module, input_shape, [names[index + 1]])[0]
+                first_stage = split_module(module, input_shape, [names[index + 1]])[0]
                 with torch.no_grad(), torch.random.fork_rng(devices=[]):
-                    shape = tuple(front(trial_examples(module, input_shape, SIZES[0])).shape[1:])
-                flops = _flops(front, input_shape)
+                    shape = tuple(first_stage(probe_examples(module, input_shape, PROBE_BATCH_SIZES[0])).shape[1:])
+                flops = _count_flops(first_stage, input_shape)
             except ConfigError as error:
-                impossible[name] = str(error)
+                cut_problems[name] = str(error)
         parameters = sum(parameter.numel() for key, parameter in module.named_parameters() if key.startswith(f"{name}."))
-        blocks.append(BlockFacts(name, before, shape, parameters, parameters * size, flops - done, prod(shape) * size if shape else 0))
-        before, done = shape, flops
-    return tuple(blocks), impossible
+        blocks.append(
+            BlockFacts(
+                name,
+                block_input_shape,
+                shape,
+                parameters,
+                parameters * value_bytes,
+                flops - previous_flops,
+                prod(shape) * value_bytes if shape else 0,
+            )
+        )
+        block_input_shape, previous_flops = shape, flops
+    return tuple(blocks), cut_problems
 
 
-def whole(module: nn.Module, input_shape: Shape) -> BlockFacts:
+def measure_as_one_block(module: nn.Module, input_shape: Shape) -> BlockFacts:
     """The module as one block."""
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
-        shape = tuple(module(trial_examples(module, input_shape, SIZES[0])).shape[1:])
-    size, parameters = torch.empty(0, dtype=_dtype(module)).element_size(), sum(parameter.numel() for parameter in module.parameters())
-    return BlockFacts("all", tuple(input_shape), shape, parameters, parameters * size, _flops(module, input_shape), prod(shape) * size)
+        shape = tuple(module(probe_examples(module, input_shape, PROBE_BATCH_SIZES[0])).shape[1:])
+    value_bytes, parameters = torch.empty(0, dtype=_dtype(module)).element_size(), sum(parameter.numel() for parameter in module.parameters())
+    return BlockFacts(
+        "all", tuple(input_shape), shape, parameters, parameters * value_bytes, _count_flops(module, input_shape), prod(shape) * value_bytes
+    )
 
 
 # -- the splitter --------------------------------------------------------------------------
 
 
-def _splitter() -> tuple[Callable[..., Any], Any]:
+def _import_splitter() -> tuple[Callable[..., Any], Any]:
     """(pipeline, SplitPoint) of torch, whose API is labelled alpha and is used only here."""
     try:
         from torch.distributed.pipelining import SplitPoint, pipeline
@@ -160,36 +176,36 @@ def _splitter() -> tuple[Callable[..., Any], Any]:
     return pipeline, SplitPoint
 
 
-def _reason(error: BaseException) -> str:
+def _explain_split_failure(error: BaseException) -> str:
     text = " ".join(str(error).split())
     if "full graph" in text or isinstance(error, RecursionError):
         cause: BaseException | None = error
         while cause is not None and "data-dependent" not in str(cause).lower():
             cause = cause.__cause__ or cause.__context__
-        what = "its control flow depends on data" if cause is not None else "torch.export cannot capture it as one graph"
-        return f"{what}; write forward without Python branches on tensor values, or choose a method that trains it uncut"
+        problem = "its control flow depends on data" if cause is not None else "torch.export cannot capture it as one graph"
+        return f"{problem}; write forward without Python branches on tensor values, or choose a method that trains it uncut"
     return text[:300] or type(error).__name__
 
 
-def _check_borders(stages: list[nn.Module], before: list[str]) -> None:
+def _check_cut_points(stages: list[nn.Module], cut_before: list[str]) -> None:
     """ConfigError unless one tensor goes into each part and one comes out."""
-    for stage, name in zip(stages[1:], before, strict=True):
+    for stage, name in zip(stages[1:], cut_before, strict=True):
         count = sum(node.op == "placeholder" for node in _graph(stage).nodes)
         if count != 1:
             raise ConfigError(f"the module cannot be cut before {name}: {count} tensors cross the cut (a skip connection?); cut it elsewhere")
-    for stage, name in zip(stages[:-1], before, strict=True):
+    for stage, name in zip(stages[:-1], cut_before, strict=True):
         (output,) = (node.args[0] for node in _graph(stage).nodes if node.op == "output")
         if isinstance(output, tuple | list) and len(output) != 1:
             raise ConfigError(f"the module cannot be cut before {name}: {len(output)} tensors cross the cut (a skip connection?); cut it elsewhere")
 
 
-def _check_state(stages: list[nn.Module]) -> None:
+def _check_not_recurrent(stages: list[nn.Module]) -> None:
     """ConfigError for recurrent ops. Their captured form begins with a state for SIZES[0] examples, and with any other number `aten.lstm`
     reads and writes past its end: a stage with such an op must not be run."""
     for stage in stages:
         for part in stage.modules():
             for node in _graph(part).nodes if hasattr(part, "graph") else ():
-                if str(node.target).startswith(_RECURRENT):
+                if str(node.target).startswith(_RECURRENT_OPS):
                     raise ConfigError(
                         "the module cannot be cut: a recurrent layer (nn.LSTM, nn.GRU, nn.RNN) is captured for one size of batch only; "
                         "choose a method that trains the module uncut"
@@ -200,23 +216,27 @@ def _graph(stage: nn.Module) -> Any:
     return stage.graph
 
 
-def _check_weights(whole: nn.Module, stages: list[nn.Module], where: str) -> None:
-    sides = [{name for name, _ in stage.named_parameters()} for stage in stages]
-    every = {name for name, _ in whole.named_parameters(remove_duplicate=False)}
-    if both := sorted(set.intersection(*sides)) if len(sides) == 2 else sorted(name for name in every if sum(name in side for side in sides) > 1):
-        raise ConfigError(f"the module cannot be cut before {where}: {both[0]} is used on both sides")
-    tied = {name for name, _ in whole.named_parameters()} ^ every
+def _check_weights(full_module: nn.Module, stages: list[nn.Module], cut_description: str) -> None:
+    names_by_stage = [{name for name, _ in stage.named_parameters()} for stage in stages]
+    all_names = {name for name, _ in full_module.named_parameters(remove_duplicate=False)}
+    if (
+        shared_names := sorted(set.intersection(*names_by_stage))
+        if len(names_by_stage) == 2
+        else sorted(name for name in all_names if sum(name in stage_names for stage_names in names_by_stage) > 1)
+    ):
+        raise ConfigError(f"the module cannot be cut before {cut_description}: {shared_names[0]} is used on both sides")
+    tied = {name for name, _ in full_module.named_parameters()} ^ all_names
     if tied:
         raise ConfigError(f"the module cannot be cut: {min(tied)} is another name of a weight (tied weights)")
-    if unused := sorted(every - set.union(*sides)):
+    if unused := sorted(all_names - set.union(*names_by_stage)):
         raise ConfigError(f"the module cannot be cut: forward does not use {unused[0]}; remove it from the module")
 
 
-def _check_results(whole: nn.Module, stages: list[nn.Module], input_shape: Shape, where: str) -> None:
-    for size in SIZES:
-        x = trial_examples(whole, input_shape, size)
+def _check_results(full_module: nn.Module, stages: list[nn.Module], input_shape: Shape, cut_description: str) -> None:
+    for size in PROBE_BATCH_SIZES:
+        x = probe_examples(full_module, input_shape, size)
         outputs = []
-        for parts in ([whole], stages):
+        for parts in ([full_module], stages):
             with torch.no_grad(), torch.random.fork_rng(devices=[]):
                 torch.manual_seed(0)
                 value = x
@@ -224,55 +244,59 @@ def _check_results(whole: nn.Module, stages: list[nn.Module], input_shape: Shape
                     for part in parts:
                         value = part(value)
                 except Exception as error:
-                    raise ConfigError(f"the module cannot be cut before {where}: with a batch of {size} it fails: {error}") from None
+                    raise ConfigError(f"the module cannot be cut before {cut_description}: with a batch of {size} it fails: {error}") from None
             outputs.append(value)
         if outputs[0].shape != outputs[1].shape or not torch.allclose(outputs[0], outputs[1], rtol=1e-4, atol=1e-5):
-            raise ConfigError(f"the module cannot be cut before {where}: with a batch of {size} its parts give another result than the whole")
+            raise ConfigError(
+                f"the module cannot be cut before {cut_description}: with a batch of {size} its parts give another result than the whole"
+            )
 
 
-def _check_batches(module: nn.Module, input_shape: Shape) -> None:
+def _check_batch_independence(module: nn.Module, input_shape: Shape) -> None:
     """ConfigError if outputs of an example depend on its batch, or a pass changes a buffer."""
-    trial = copy.deepcopy(module)
-    before = {name: buffer.clone() for name, buffer in trial.named_buffers()}
-    x = trial_examples(module, input_shape, max(SIZES))
+    module_copy = copy.deepcopy(module)
+    initial_buffers = {name: buffer.clone() for name, buffer in module_copy.named_buffers()}
+    x = probe_examples(module, input_shape, max(PROBE_BATCH_SIZES))
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
-        trial.train()(x)
-        changed = next((name for name, buffer in trial.named_buffers() if not torch.equal(buffer, before[name])), None)
+        module_copy.train()(x)
+        changed = next((name for name, buffer in module_copy.named_buffers() if not torch.equal(buffer, initial_buffers[name])), None)
         if changed:
             raise ConfigError(
                 f"the module cannot be cut: training changes its buffer {changed}, so parts of a batch would give other statistics; "
                 "use GroupNorm or LayerNorm in the place of BatchNorm"
             )
-        trial.eval()
-        if not torch.allclose(trial(x)[: min(SIZES)], trial(x[: min(SIZES)]), rtol=1e-4, atol=1e-5, equal_nan=True):
+        module_copy.eval()
+        if not torch.allclose(
+            module_copy(x)[: min(PROBE_BATCH_SIZES)], module_copy(x[: min(PROBE_BATCH_SIZES)]), rtol=1e-4, atol=1e-5, equal_nan=True
+        ):
             raise ConfigError("the module cannot be cut: what it gives for an example depends on the other examples of the batch")
 
 
 # -- pieces --------------------------------------------------------------------------------
 
 
-def _noting(used: list[str], name: str) -> Callable[[nn.Module, Any], None]:
-    def note(module: nn.Module, inputs: Any) -> None:
-        used.append(name)
+def _recording_hook(used_blocks: list[str], name: str) -> Callable[[nn.Module, Any], None]:
+    def record_use(module: nn.Module, inputs: Any) -> None:
+        used_blocks.append(name)
 
-    return note
+    return record_use
 
 
 def _dtype(module: nn.Module) -> torch.dtype:
     return next((parameter.dtype for parameter in module.parameters()), torch.float32)
 
 
-def trial_examples(module: nn.Module, input_shape: Shape, size: int) -> Tensor:
+def probe_examples(module: nn.Module, input_shape: Shape, size: int) -> Tensor:
     """Fixed random examples, (size, *input_shape); 0 and 1 for a module that takes whole numbers."""
     generator = torch.Generator().manual_seed(size)
-    drawn = torch.randn(size, *input_shape, dtype=torch.float64, generator=generator)
-    return (drawn.gt(0) if takes_whole(module) else drawn).to(_dtype(module))
+    values = torch.randn(size, *input_shape, dtype=torch.float64, generator=generator)
+    return (values.gt(0) if takes_integer_inputs(module) else values).to(_dtype(module))
 
 
-def _flops(module: nn.Module, input_shape: Shape) -> int:
+def _count_flops(module: nn.Module, input_shape: Shape) -> int:
     """FLOPs of the forward pass of one example."""
     from torch.utils.flop_counter import FlopCounterMode
 
     with torch.no_grad(), torch.random.fork_rng(devices=[]), FlopCounterMode(display=False) as counter:
-        module(trial_examples(module, input_shape, SIZES[0]))
-    return int(counter.get_total_flops()) // SIZES[0]
+        module(probe_examples(module, input_shape, PROBE_BATCH_SIZES[0]))
+    return int(counter.get_total_flops()) // PROBE_BATCH_SIZES[0]

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from math import prod
 from typing import Any
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
@@ -20,44 +20,44 @@ from fog_learning.models import resolve_model
 from fog_learning.models.layers import Shape
 from fog_learning.models.spec import ModelSpec
 
-Outline = Callable[[ModelSpec], ModelSpec]
+OutlineFunction = Callable[[ModelSpec], ModelSpec]
 """The spec of a custom module -> the same with its blocks in `told`, which only torch can find."""
 
 
-def check_ours(spec: ModelSpec) -> None:
+def check_no_side_heads(spec: ModelSpec) -> None:
     """ConfigError for a model with side heads."""
     if spec.exits:
         raise ConfigError(f"model {spec.name} has side heads, which cannot be trained over several sources; remove model.exits")
 
 
-def seen_shape(job: JobFile, spec: ModelSpec, slot: int) -> Shape | None:
+def source_input_shape(job: JobFile, spec: ModelSpec, slot: int) -> Shape | None:
     """Shape of an example as the source of a slot sees it; None if only the data tells it. spec: the job's model."""
     view = job.data.view(slot)
-    if said := view.model.get("input_shape"):
-        return tuple(said)
-    if (known := known_shape(job.data.of(slot).name, view=view)) is not None:
-        return known[0]
+    if declared_shape := view.model.get("input_shape"):
+        return tuple(declared_shape)
+    if (known_facts := known_shape(job.data.for_slot(slot).name, view=view)) is not None:
+        return known_facts[0]
     if view.channels:
         return (len(view.channels), *spec.input_shape[1:])
-    return spec.input_shape if not job.data.view(job.data.plain).channels else None
+    return spec.input_shape if not job.data.view(job.data.default_view_slot).channels else None
 
 
-def branch(view: View, model: dict[str, Any], spec: ModelSpec, shape: Shape, first: int) -> ModelSpec:
+def branch_spec(view: View, model: dict[str, Any], spec: ModelSpec, shape: Shape, first_shared_block: int) -> ModelSpec:
     """The blocks that stand on a source, for examples as it sees them.
 
-    model: the job's section, of which `spec` is made; its blocks before `first` stand on the sources. A source with a model of its own
+    model: the job's section, of which `spec` is made; its blocks before `first_shared_block` stand on the sources. A source with a model of its own
     (`View.model`) has all but the last block of that. A custom module is made for the source's shape, and its `told` stays that of `spec`
-    until JointSpec.outlined. ConfigError if a model does not fit the shape.
+    until JointSpec.with_branch_outlines. ConfigError if a model does not fit the shape.
     """
     if spec.factory and not view.model:
-        return replace(spec, input_shape=shape, told=spec.told[:first])
-    own = view.model or model
-    if own is not model or shape != spec.input_shape:
-        spec = resolve_model({key: value for key, value in own.items() if key not in ("input_shape", "classes")}, shape, spec.classes)
+        return replace(spec, input_shape=shape, told=spec.told[:first_shared_block])
+    source_model = view.model or model
+    if source_model is not model or shape != spec.input_shape:
+        spec = resolve_model({key: value for key, value in source_model.items() if key not in ("input_shape", "classes")}, shape, spec.classes)
     if spec.factory:
         raise ConfigError(f"model {spec.factory} is a custom module, which only the job's section `model` can name")
-    check_ours(spec)
-    blocks = spec.blocks[: -1 if view.model else first]
+    check_no_side_heads(spec)
+    blocks = spec.blocks[: -1 if view.model else first_shared_block]
     if not blocks:
         raise ConfigError(f"model {spec.name} has {', '.join(spec.block_names)}: none of them would run on its source, which runs all but the last")
     return replace(spec, blocks=blocks)
@@ -68,58 +68,68 @@ class JointSpec(Struct, frozen=True):
 
     branches: tuple[ModelSpec, ...]
     """The blocks of each source, on its examples."""
-    whole: ModelSpec
-    """The job's model, whose blocks from `first` on are shared."""
-    first: int
+    full_model: ModelSpec = field(name="whole")
+    """The job's model, whose blocks from `first_shared_block` on are shared."""
+    first_shared_block: int = field(name="first")
     junction: bool
     """A junction layer joins the features; False: they stand side by side."""
 
-    def outlined(self, outline: Outline) -> JointSpec:
+    def with_branch_outlines(self, outline: OutlineFunction) -> JointSpec:
         """The same with the true blocks of the branches that are a custom module's. ConfigError if they are others for a source's shape."""
         shapes = dict.fromkeys(each.input_shape for each in self.branches if each.factory)
-        known = {shape: self.whole if shape == self.whole.input_shape else outline(replace(self.whole, input_shape=shape)) for shape in shapes}
-        if other := next((each for each in known.values() if each.block_names != self.whole.block_names), None):
+        spec_by_shape = {
+            shape: self.full_model if shape == self.full_model.input_shape else outline(replace(self.full_model, input_shape=shape))
+            for shape in shapes
+        }
+        if mismatch := next((each for each in spec_by_shape.values() if each.block_names != self.full_model.block_names), None):
             raise ConfigError(
-                f"model {other.name} has the blocks {', '.join(other.block_names)} for examples of shape {other.input_shape}, and "
-                f"{', '.join(self.whole.block_names)} for {self.whole.input_shape}; it needs the same blocks for all sources"
+                f"model {mismatch.name} has the blocks {', '.join(mismatch.block_names)} for examples of shape {mismatch.input_shape}, and "
+                f"{', '.join(self.full_model.block_names)} for {self.full_model.input_shape}; it needs the same blocks for all sources"
             )
-        branches = (replace(each, told=known[each.input_shape].told[: self.first]) if each.factory else each for each in self.branches)
+        branches = (
+            replace(each, told=spec_by_shape[each.input_shape].told[: self.first_shared_block]) if each.factory else each for each in self.branches
+        )
         return replace(self, branches=tuple(branches))
 
     @property
-    def features(self) -> tuple[Shape, ...]:
+    def feature_shapes(self) -> tuple[Shape, ...]:
         """Shape of a row of each source's features."""
         return tuple(spec.shape_before(len(spec.block_names)) for spec in self.branches)
 
     @property
     def shared(self) -> ModelSpec:
         """The shared blocks, on the joined features. ConfigError for features that cannot stand side by side."""
-        shape, features = self.whole.shape_before(self.first), self.features
+        shape, features = self.full_model.shape_before(self.first_shared_block), self.feature_shapes
         if not self.junction:
             if len({each[1:] for each in features}) > 1:
-                named = " and ".join(dict.fromkeys(map(str, features)))
-                raise ConfigError(f"the sources have features of shape {named}, which cannot be concatenated; join them after the last convolution")
+                shapes_text = " and ".join(dict.fromkeys(map(str, features)))
+                raise ConfigError(
+                    f"the sources have features of shape {shapes_text}, which cannot be concatenated; join them after the last convolution"
+                )
             shape = (sum(each[0] for each in features), *shape[1:])
-        told = self.whole.told[self.first :]
-        if told and not self.junction:  # an estimate, as if the block were only the layer that is widened
-            factor = shape[0] / self.whole.shape_before(self.first)[0]
-            told = (replace(told[0], parameters=round(told[0].parameters * factor), flops=round(told[0].flops * factor)), *told[1:])
-        return replace(self.whole, input_shape=shape, blocks=self.whole.blocks[self.first :], told=told)
+        measured_blocks = self.full_model.told[self.first_shared_block :]
+        if measured_blocks and not self.junction:  # an estimate, as if the block were only the layer that is widened
+            factor = shape[0] / self.full_model.shape_before(self.first_shared_block)[0]
+            measured_blocks = (
+                replace(measured_blocks[0], parameters=round(measured_blocks[0].parameters * factor), flops=round(measured_blocks[0].flops * factor)),
+                *measured_blocks[1:],
+            )
+        return replace(self.full_model, input_shape=shape, blocks=self.full_model.blocks[self.first_shared_block :], told=measured_blocks)
 
     def check(self, init: str) -> None:
         """ConfigError if the features cannot be joined. init: how the junction layer gets its first weights; '' without one."""
-        size, widths = prod(self.shared.input_shape), list(map(prod, self.features))
-        if init in ("average", "first") and (other := next((slot for slot, width in enumerate(widths) if width != size), None)) is not None:
+        size, widths = prod(self.shared.input_shape), list(map(prod, self.feature_shapes))
+        if init in ("average", "first") and (mismatched_slot := next((slot for slot, width in enumerate(widths) if width != size), None)) is not None:
             raise ConfigError(
-                f"method.junction.init: {init} needs features of {size} values from each source, slot {other} has {widths[other]}; use random"
+                f"method.junction.init: {init} needs features of {size} values from each source, slot {mismatched_slot} has {widths[mismatched_slot]}; use random"
             )
 
     def parameter_shapes(self) -> dict[str, Shape]:
-        """Names and shapes of the parameters, as the job's result has them. ConfigError for an impossible `first`, or a custom module."""
+        """Names and shapes of the parameters, as the job's result has them. ConfigError for an impossible `first_shared_block`, or a custom module."""
         shapes = {f"branches.{slot}.{name}": shape for slot, spec in enumerate(self.branches) for name, shape in spec.parameter_shapes().items()}
         shared = self.shared
         if self.junction:
             size = prod(shared.input_shape)
-            shapes |= {f"junction.columns.{slot}": (size, prod(shape)) for slot, shape in enumerate(self.features)}
+            shapes |= {f"junction.columns.{slot}": (size, prod(shape)) for slot, shape in enumerate(self.feature_shapes)}
             shapes["junction.bias"] = (size,)
         return shapes | shared.parameter_shapes()

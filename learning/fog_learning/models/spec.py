@@ -81,16 +81,18 @@ class ModelSpec(Struct, frozen=True):
             return self.told
         shape, facts = self.input_shape, []
         for block in self.blocks:
-            before, parameters, flops = shape, 0, 0
+            block_input_shape, parameters, flops = shape, 0, 0
             for layer in block.layers:
                 try:
-                    after = layer.output(shape)
+                    layer_output_shape = layer.output(shape)
                 except ConfigError as error:
                     raise ConfigError(f"model {self.name}, block {block.name}: {error} (the data has shape {self.input_shape})") from None
                 parameters += sum(prod(size) for size in layer.parameters(shape).values())
                 flops += layer.flops(shape)
-                shape = after
-            facts.append(BlockFacts(block.name, before, shape, parameters, parameters * bytes_per_value, flops, prod(shape) * bytes_per_value))
+                shape = layer_output_shape
+            facts.append(
+                BlockFacts(block.name, block_input_shape, shape, parameters, parameters * bytes_per_value, flops, prod(shape) * bytes_per_value)
+            )
         return tuple(facts)
 
     def shape_before(self, first: int) -> Shape:

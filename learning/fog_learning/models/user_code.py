@@ -20,13 +20,13 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.wire.files.modules import MAX_MODULE_BYTES, ShippedModule
 from fog_learning.models.spec import ModelSpec
 
-NOT_SUBMITTED: Final = 'model.module: only a job that is submitted gets a module of the registry; here, use `import: "FILE:Factory"` instead'
+NOT_SUBMITTED_MESSAGE: Final = 'model.module: only a job that is submitted gets a module of the registry; here, use `import: "FILE:Factory"` instead'
 
-_admitted: dict[tuple[str, str], bytes] = {}
-"""ShippedModule.code -> source."""
+_trusted_sources: dict[tuple[str, str], bytes] = {}
+"""ShippedModule.code_identity -> source."""
 
 
-def admit_module(module: ShippedModule, path: Path) -> None:
+def trust_module(module: ShippedModule, path: Path) -> None:
     """Let this process run the module from now on; the caller has decided to trust it. Refused unless the file has the module's digest."""
     try:
         with path.open("rb") as file:
@@ -35,11 +35,11 @@ def admit_module(module: ShippedModule, path: Path) -> None:
         raise Refused(f"module {module.title} does not run: {path} cannot be read: {error.strerror}") from None
     if (digest := blake3(source).hexdigest()) != module.file.digest:
         raise Refused(f"module {module.title} does not run: {path} is altered or another file, its digest is {digest[:12]}")
-    _admitted[module.code] = source
+    _trusted_sources[module.code_identity] = source
 
 
-def is_admitted(module: ShippedModule) -> bool:
-    return module.code in _admitted
+def is_module_trusted(module: ShippedModule) -> bool:
+    return module.code_identity in _trusted_sources
 
 
 def run_module(module: ShippedModule) -> ModuleType:
@@ -47,11 +47,11 @@ def run_module(module: ShippedModule) -> ModuleType:
 
     Its name is made of its digest, and `sys.path` stays as it is, so that it takes the place of no installed module.
     """
-    if not is_admitted(module):
+    if not is_module_trusted(module):
         raise Refused(f"module {module.title} is not trusted here")
     name = f"_foglearn_module_{module.file.digest}"
     if name not in sys.modules:
-        source, filename = _admitted[module.code], f"<module {module.title}>"
+        source, filename = _trusted_sources[module.code_identity], f"<module {module.title}>"
         namespace = sys.modules[name] = ModuleType(name)  # dataclasses and torch's tracers look a class's module up
         namespace.__file__ = filename
         try:
@@ -63,7 +63,7 @@ def run_module(module: ShippedModule) -> ModuleType:
     return sys.modules[name]
 
 
-def _makes_models(factory: Any, module_name: str) -> bool:
+def _is_model_factory(factory: Any, module_name: str) -> bool:
     """An allowed module admits the models in it, not what it imports from elsewhere: with `import os` in it, `our_models:system` would run commands."""
     from torch import nn
 
@@ -76,17 +76,17 @@ def import_factory(spec: ModelSpec) -> Any:
     """The class or function that makes a user's own module. For an installed one the caller has checked the node's allow-list."""
     module_name, _, factory_name = spec.factory.partition(":")
     if isinstance(spec.shipped, str):
-        raise ConfigError(NOT_SUBMITTED)
+        raise ConfigError(NOT_SUBMITTED_MESSAGE)
     if spec.shipped is not None:
-        code = run_module(spec.shipped)
-        module_name, factory_name = code.__name__, spec.shipped.factory
-        if factory_name not in vars(code):
+        namespace = run_module(spec.shipped)
+        module_name, factory_name = namespace.__name__, spec.shipped.factory
+        if factory_name not in vars(namespace):
             raise ConfigError(f"module {spec.shipped.title} has no {factory_name}; push it with another --factory")
     try:
         factory = getattr(importlib.import_module(module_name), factory_name)
     except (ImportError, AttributeError) as error:
         raise ConfigError(f"model {spec.factory} cannot be imported here: {error}") from None
-    if not _makes_models(factory, module_name):
+    if not _is_model_factory(factory, module_name):
         raise ConfigError(
             f"model {spec.factory} is neither a torch.nn.Module nor a function of that module's own package; write one that returns the model"
         )

@@ -21,7 +21,7 @@ class MlpParameters(Struct, frozen=True, forbid_unknown_fields=True):
     """The width of each hidden layer. An empty list gives a linear model, such as logistic regression."""
 
     def __post_init__(self) -> None:
-        _positive("model.hidden", *self.hidden)
+        _check_positive("model.hidden", *self.hidden)
 
 
 def mlp(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
@@ -40,8 +40,8 @@ class AutoencoderParameters(Struct, frozen=True, forbid_unknown_fields=True):
     out, it is a third of that, but at least 1 and at most 8."""
 
     def __post_init__(self) -> None:
-        _positive("model.hidden", *self.hidden)
-        _positive("model.bottleneck", 1 if self.bottleneck is None else self.bottleneck)
+        _check_positive("model.hidden", *self.hidden)
+        _check_positive("model.bottleneck", 1 if self.bottleneck is None else self.bottleneck)
 
 
 def autoencoder(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
@@ -70,8 +70,8 @@ class CnnParameters(Struct, frozen=True, forbid_unknown_fields=True):
     """The width of the fully connected hidden layer."""
 
     def __post_init__(self) -> None:
-        _positive("model.channels", *self.channels)
-        _positive("model.hidden", self.hidden)
+        _check_positive("model.channels", *self.channels)
+        _check_positive("model.hidden", self.hidden)
         if self.kernel < 1 or self.kernel % 2 == 0:
             raise ConfigError(f"model.kernel must be odd and at least 1 (the size of the image is kept), got {self.kernel}")
 
@@ -113,8 +113,8 @@ class LeafParameters(Struct, frozen=True, forbid_unknown_fields=True):
     """The numbers of output channels of the two convolutions."""
 
     def __post_init__(self) -> None:
-        _positive("model.channels", *self.channels)
-        _positive("model.hidden", self.hidden)
+        _check_positive("model.channels", *self.channels)
+        _check_positive("model.hidden", self.hidden)
 
 
 def leaf_cnn(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
@@ -185,7 +185,7 @@ def vgg16(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
     return ModelSpec("vgg16", input_shape, classes, tuple(blocks))
 
 
-def _positive(key: str, *values: int) -> None:
+def _check_positive(key: str, *values: int) -> None:
     for value in values:
         if value < 1:
             raise ConfigError(f"{key} must be at least 1, got {value}")

@@ -10,12 +10,14 @@ from typing import Any, NamedTuple
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext, algorithms, modes
 
+from fog_common.compat.deprecation import keep_old_names
+
 Array = np.ndarray[Any, Any]
-BLOCK = 1 << 16
+BLOCK_VALUES = 1 << 16
 """Values that are drawn at a time, which then stay in the cache."""
 
 
-class Mechanism(NamedTuple):
+class DpSgdMechanism(NamedTuple):
     """One training with DP-SGD that the node's ledger has recorded. With rate and sigma 0 it reads no row."""
 
     sigma: float
@@ -26,9 +28,9 @@ class Mechanism(NamedTuple):
     """Of its SecretStream, in hex."""
 
 
-def trial_mechanism(rate: float, steps: int) -> Mechanism:
+def dry_run_mechanism(rate: float, steps: int) -> DpSgdMechanism:
     """Return a mechanism that no ledger records and whose key is no secret, so all that it computes must be thrown away."""
-    return Mechanism(sigma=1.0, rate=rate, steps=steps, clip=1.0, key="00" * 32)
+    return DpSgdMechanism(sigma=1.0, rate=rate, steps=steps, clip=1.0, key="00" * 32)
 
 
 def key_stream(key: bytes, aes: bool = False) -> CipherContext:
@@ -49,8 +51,11 @@ class SecretStream:
     def normal(self, count: int) -> Array:
         """Draw standard normal values in float64, by the Box-Muller transform."""
         values = np.empty(count + count % 2)
-        for first in range(0, count, BLOCK):
-            pairs = values[first : first + BLOCK].reshape(2, -1)
+        for start in range(0, count, BLOCK_VALUES):
+            pairs = values[start : start + BLOCK_VALUES].reshape(2, -1)
             radius, angle = np.sqrt(-2.0 * np.log(1.0 - self.uniform(pairs.shape[1]))), 2.0 * np.pi * self.uniform(pairs.shape[1])
             pairs[0], pairs[1] = radius * np.cos(angle), radius * np.sin(angle)
         return values[:count]
+
+
+keep_old_names(__name__)

@@ -6,17 +6,17 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from fog_common.identity.interfaces import Keys
+from fog_common.identity.interfaces import IdentityKeys
 
 
 class NodeSecrets(Struct, frozen=True):
     job: str
     """Names this run of the job, the same on all of its nodes."""
-    random: Callable[[int], bytes]
+    random_bytes: Callable[[int], bytes]
     """Returns so many secret bytes. In the simulator they follow from the seed."""
-    keys: Keys | None = None
+    keys: IdentityKeys | None = None
     """None in a job that is not sealed."""
-    aes: bool = True
+    has_aes_instructions: bool = True
     """The processor has instructions for AES."""
     max_row_share: float | None = None
     """The limit in its policy on its share of the rows in a secure sum."""

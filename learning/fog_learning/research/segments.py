@@ -20,23 +20,23 @@ from torch.func import functional_call
 from torch.nn.functional import conv2d, linear
 
 from fog_common.errors import OpError
-from fog_learning.compression.codecs.activations import decode_rows, encode_rows, scaled_rows
-from fog_learning.core.costs.cut_codecs import CutCodec, coded_row_bytes, cut_name
+from fog_learning.compression.codecs.activations import decode_rows, encode_rows, normalise_rows
+from fog_learning.core.costs.cut_codecs import CutCodec, coded_row_bytes, cut_codec_name
 from fog_learning.core.torch_weights import Weights
-from fog_learning.models.build import build
+from fog_learning.models.build import build_module
 from fog_learning.training.backends.tensors import TensorBackend
-from fog_learning.training.optimizers import STEPS, state_of, update
+from fog_learning.training.optimizers import STEP_COUNT_KEY, optimizer_step, prepare_optimizer_state
 
 
 @dataclass(slots=True)
-class Graph:
+class ForwardGraph:
     """A forward pass whose backward is still to come. Never leaves the process."""
 
     output: Tensor
     parameters: dict[str, Tensor]
     layers: list[tuple[Tensor, dict[str, Tensor]]] = field(default_factory=list)
     """(output, parameters) of each layer with weights; empty for a user's own module."""
-    inlets: dict[int, Tensor] = field(default_factory=dict)
+    inputs_by_slot: dict[int, Tensor] = field(default_factory=dict)
     """slot -> input (B, Z) whose gradient goes back."""
 
 
@@ -44,56 +44,60 @@ class Graph:
 class WeightGradients:
     """The second half of a backward pass. Never leaves the process."""
 
-    known: Weights = field(default_factory=Weights)
+    computed: Weights = field(default_factory=Weights)
     pending: list[tuple[Tensor, dict[str, Tensor], Tensor]] = field(default_factory=list)
     """(output, parameters, dl/doutput) of the layers that are still to do."""
 
-    def take(self) -> Weights:
+    def compute(self) -> Weights:
         """dl/dw by name. Call it once, before the weights change; it frees the graph."""
-        known, self.known = self.known, Weights()
+        gradients, self.computed = self.computed, Weights()
         while self.pending:
             output, parameters, gradient = self.pending.pop()
-            known.update(_named(parameters, _gradients(output, list(parameters.values()), gradient)))
-        return known
+            gradients.update(_name_gradients(parameters, _compute_gradients(output, list(parameters.values()), gradient)))
+        return gradients
 
 
-def forward(backend: TensorBackend, module: nn.Module, parameters: dict[str, Tensor], value: Any) -> Graph:
+def forward(backend: TensorBackend, module: nn.Module, parameters: dict[str, Tensor], value: Any) -> ForwardGraph:
     """The module's forward pass on `value` with these parameters."""
     if backend.models.spec.factory:
-        return Graph(functional_call(module, parameters, (value,)), parameters)
+        return ForwardGraph(functional_call(module, parameters, (value,)), parameters)
     outputs = []
     # with the channels last, torch 2.13 crashes in a GroupNorm's backward pass that is asked for the weights alone
-    reorder = not any(isinstance(layer, nn.GroupNorm) for layer, _ in layers_of(module))
+    allow_channels_last = not any(isinstance(layer, nn.GroupNorm) for layer, _ in layers_of(module))
     for layer, names in layers_of(module):
-        own = {short: parameters[name] for short, name in names.items() if name in parameters}
+        layer_parameters = {local_name: parameters[name] for local_name, name in names.items() if name in parameters}
         if isinstance(layer, nn.Conv2d):
-            value = _convolved(layer, value, reorder, **own)
+            value = _convolve(layer, value, allow_channels_last, **layer_parameters)
         elif isinstance(layer, nn.Linear):
-            value = linear(value, **own)
+            value = linear(value, **layer_parameters)
         else:
-            value = functional_call(layer, own, (value,)) if own else layer(value)
-        if own:
-            outputs.append((value, {names[short]: parameter for short, parameter in own.items()}))
-    return Graph(value, parameters, outputs)
+            value = functional_call(layer, layer_parameters, (value,)) if layer_parameters else layer(value)
+        if layer_parameters:
+            outputs.append((value, {names[local_name]: parameter for local_name, parameter in layer_parameters.items()}))
+    return ForwardGraph(value, parameters, outputs)
 
 
-def backward(graph: Graph, output: Tensor, gradient: Tensor | None = None, halve: bool = True) -> tuple[dict[int, Tensor], WeightGradients]:
+def backward(
+    graph: ForwardGraph, output: Tensor, gradient: Tensor | None = None, defer_weight_gradients: bool = True
+) -> tuple[dict[int, Tensor], WeightGradients]:
     """(dl/dz by inlet, dl/dw). output: the loss, or the graph's output with its `gradient`. halve: dl/dw is computed when it is asked for.
 
     A parameter that the forward pass did not use has a gradient of 0.
     """
-    inlets, count = list(graph.inlets.values()), len(graph.inlets)
-    if halve and inlets and graph.layers:
-        gradients = _gradients(output, [*inlets, *(value for value, _ in graph.layers)], gradient, retain=True)
-        rest = WeightGradients(pending=[(*layer, part) for layer, part in zip(graph.layers, gradients[count:], strict=True)])
+    inputs, input_count = list(graph.inputs_by_slot.values()), len(graph.inputs_by_slot)
+    if defer_weight_gradients and inputs and graph.layers:
+        gradients = _compute_gradients(output, [*inputs, *(value for value, _ in graph.layers)], gradient, retain=True)
+        weight_gradients = WeightGradients(
+            pending=[(*layer, output_gradient) for layer, output_gradient in zip(graph.layers, gradients[input_count:], strict=True)]
+        )
     else:
-        gradients = _gradients(output, [*inlets, *graph.parameters.values()], gradient)
-        rest = WeightGradients(_named(graph.parameters, gradients[count:]))
+        gradients = _compute_gradients(output, [*inputs, *graph.parameters.values()], gradient)
+        weight_gradients = WeightGradients(_name_gradients(graph.parameters, gradients[input_count:]))
     graph.layers = []  # the host may hold a used graph until the next step
-    return dict(zip(graph.inlets, gradients[:count], strict=True)), rest
+    return dict(zip(graph.inputs_by_slot, gradients[:input_count], strict=True)), weight_gradients
 
 
-_layers: WeakKeyDictionary[nn.Module, list[tuple[nn.Module, dict[str, str]]]] = WeakKeyDictionary()
+_layer_cache: WeakKeyDictionary[nn.Module, list[tuple[nn.Module, dict[str, str]]]] = WeakKeyDictionary()
 
 
 def layers_of(module: nn.Module) -> list[tuple[nn.Module, dict[str, str]]]:
@@ -101,28 +105,28 @@ def layers_of(module: nn.Module) -> list[tuple[nn.Module, dict[str, str]]]:
 
     Max pooling runs before its ReLU: values and gradients are the same, and the ReLU sees fewer values.
     """
-    if module not in _layers:
-        layers = _layers[module] = _flat(module, "")
-        for at in range(len(layers) - 1):
-            if isinstance(layers[at][0], nn.ReLU) and isinstance(layers[at + 1][0], nn.MaxPool2d):
-                layers[at], layers[at + 1] = layers[at + 1], layers[at]
-    return _layers[module]
+    if module not in _layer_cache:
+        layers = _layer_cache[module] = _flatten_layers(module, "")
+        for index in range(len(layers) - 1):
+            if isinstance(layers[index][0], nn.ReLU) and isinstance(layers[index + 1][0], nn.MaxPool2d):
+                layers[index], layers[index + 1] = layers[index + 1], layers[index]
+    return _layer_cache[module]
 
 
-def _flat(module: nn.Module, prefix: str) -> list[tuple[nn.Module, dict[str, str]]]:
+def _flatten_layers(module: nn.Module, prefix: str) -> list[tuple[nn.Module, dict[str, str]]]:
     if isinstance(module, nn.Sequential):
-        return [layer for name, child in module.named_children() for layer in _flat(child, f"{prefix}{name}.")]
+        return [layer for name, child in module.named_children() for layer in _flatten_layers(child, f"{prefix}{name}.")]
     return [(module, {name: prefix + name for name, _ in module.named_parameters()})]
 
 
-def _convolved(layer: nn.Conv2d, x: Tensor, reorder: bool, weight: Tensor, bias: Tensor) -> Tensor:
+def _convolve(layer: nn.Conv2d, x: Tensor, allow_channels_last: bool, weight: Tensor, bias: Tensor) -> Tensor:
     """With the channels last in memory, a CPU convolves and pools float32 faster; that does not pay for reordering weights that outweigh the input."""
-    last = reorder and x.is_cpu and x.dtype == torch.float32 and x.numel() > weight.numel()
-    order = torch.channels_last if last else torch.contiguous_format
-    return conv2d(x.to(memory_format=order), weight.to(memory_format=order), bias, layer.stride, layer.padding)
+    use_channels_last = allow_channels_last and x.is_cpu and x.dtype == torch.float32 and x.numel() > weight.numel()
+    memory_format = torch.channels_last if use_channels_last else torch.contiguous_format
+    return conv2d(x.to(memory_format=memory_format), weight.to(memory_format=memory_format), bias, layer.stride, layer.padding)
 
 
-class _Seeded(torch.autograd.Function):
+class _InjectGradient(torch.autograd.Function):
     """A scalar whose gradient with regard to `output` is `gradient`. torch's own `grad_outputs` imports sympy to compare two shapes."""
 
     @staticmethod
@@ -135,24 +139,24 @@ class _Seeded(torch.autograd.Function):
         return context.gradient, None
 
 
-def _gradients(output: Tensor, wanted: list[Tensor], gradient: Tensor | None, retain: bool = False) -> Sequence[Tensor]:
+def _compute_gradients(output: Tensor, inputs: list[Tensor], gradient: Tensor | None, retain: bool = False) -> Sequence[Tensor]:
     if gradient is not None:
         if gradient.stride() != output.stride():  # mixed memory formats take torch's slow paths
             gradient = torch.empty_like(output).copy_(gradient)
-        output = _Seeded.apply(output, gradient)
-    return torch.autograd.grad(output, wanted, retain_graph=retain, materialize_grads=True)
+        output = _InjectGradient.apply(output, gradient)
+    return torch.autograd.grad(output, inputs, retain_graph=retain, materialize_grads=True)
 
 
-def _named(parameters: dict[str, Tensor], gradients: Sequence[Tensor]) -> Weights:
+def _name_gradients(parameters: dict[str, Tensor], gradients: Sequence[Tensor]) -> Weights:
     """Row by row, as restored optimiser state is: in another memory format a step may round differently."""
     return Weights({name: gradient.cpu().contiguous() for name, gradient in zip(parameters, gradients, strict=True)})
 
 
-MOST_CODED_VALUES: Final = 1 << 28
+MAX_CODED_VALUES: Final = 1 << 28
 """Of the coded rows of one message: half of what the largest message could hold as float32."""
 
 
-def packed(name: str, values: Tensor, wire: CutCodec) -> dict[str, Tensor]:
+def pack_activations(name: str, values: Tensor, wire: CutCodec) -> dict[str, Tensor]:
     """values (B, Z) as they travel: `name`; with float16 and int8 also `name.scale` (B,), values = sent x scale.
 
     With another codec the rows are `name.coded` (B, bytes of a row), and `name` (0, Z) tells their shape.
@@ -162,78 +166,80 @@ def packed(name: str, values: Tensor, wire: CutCodec) -> dict[str, Tensor]:
         return {name: values}
     rows = values.flatten(1).numpy(force=True)
     if isinstance(wire, str):
-        scaled, scale = map(torch.from_numpy, scaled_rows(rows, whole=wire == "int8"))
+        scaled, scale = map(torch.from_numpy, normalise_rows(rows, as_int8=wire == "int8"))
         # torch converts to float16 several times faster than numpy.
         return {name: (scaled if wire == "int8" else scaled.half()).reshape(values.shape), f"{name}.scale": scale}
     coded = encode_rows(rows, wire.scheme)
     return {name: values} if coded is None else {name: torch.empty(0, *values.shape[1:]), f"{name}.coded": torch.from_numpy(coded)}
 
 
-def unpacked(name: str, value: dict[str, Tensor], backend: TensorBackend, wire: CutCodec, aligned: bool = True) -> Tensor:
-    """The inverse of `packed`, in the job's dtype, on the device. aligned False: for a caller that copies it anyway.
+def unpack_activations(name: str, tensors: dict[str, Tensor], backend: TensorBackend, wire: CutCodec, aligned: bool = True) -> Tensor:
+    """The inverse of `pack_activations`, in the job's dtype, on the device. aligned False: for a caller that copies it anyway.
 
     Raises OpError for coded rows that do not fit the codec or their shape.
     """
-    coded = value.get(f"{name}.coded")
-    tensor = (value[name] if coded is None else _decoded(coded, value[name].shape[1:], wire)).to(backend.device, backend.dtype)
-    scale = value.get(f"{name}.scale")
+    coded = tensors.get(f"{name}.coded")
+    tensor = (tensors[name] if coded is None else _decode_activations(coded, tensors[name].shape[1:], wire)).to(backend.device, backend.dtype)
+    scale = tensors.get(f"{name}.scale")
     if scale is None:
-        return _aligned(tensor) if aligned else tensor
+        return _ensure_aligned(tensor) if aligned else tensor
     return tensor * scale.to(backend.device, backend.dtype).reshape(-1, *(1,) * (tensor.dim() - 1))
 
 
-def _decoded(coded: Tensor, shape: tuple[int, ...], wire: CutCodec) -> Tensor:
+def _decode_activations(coded: Tensor, shape: tuple[int, ...], wire: CutCodec) -> Tensor:
     size = prod(shape)
-    bounded = coded.dim() == 2 and 0 < len(coded) * size <= MOST_CODED_VALUES
-    if isinstance(wire, str) or not bounded or coded.dtype != torch.uint8 or coded.shape[1] != coded_row_bytes(wire.scheme, size):
+    is_within_limit = coded.dim() == 2 and 0 < len(coded) * size <= MAX_CODED_VALUES
+    if isinstance(wire, str) or not is_within_limit or coded.dtype != torch.uint8 or coded.shape[1] != coded_row_bytes(wire.scheme, size):
         raise OpError(
-            f"compressed rows {tuple(coded.shape)} were received for the shape {tuple(shape)}, which do not fit method.wire: {cut_name(wire)}"
+            f"compressed rows {tuple(coded.shape)} were received for the shape {tuple(shape)}, which do not fit method.wire: {cut_codec_name(wire)}"
         )
     return torch.from_numpy(decode_rows(coded.numpy(), size, wire.scheme)).reshape(len(coded), *shape)
 
 
-def _aligned(tensor: Tensor) -> Tensor:
+def _ensure_aligned(tensor: Tensor) -> Tensor:
     """Itself, or a copy that begins at a multiple of 64 bytes, where torch puts its own tensors: MKL sums in another order elsewhere.
     Received and restored tensors lie anywhere; with the copy, a task that moved goes on with the same losses."""
     return tensor if tensor.data_ptr() % 64 == 0 else tensor.clone()
 
 
-def leaves(backend: TensorBackend, module: nn.Module, weights: Weights, grad: bool = True, without: Collection[str] = ()) -> dict[str, Tensor]:
+def leaf_parameters(
+    backend: TensorBackend, module: nn.Module, weights: Weights, grad: bool = True, skipped_names: Collection[str] = ()
+) -> dict[str, Tensor]:
     """A module's trained parameters from weights, as leaves of a graph of their own, which other forward passes leave alone. without: names of
     parameters that the forward pass does not need."""
-    leaves = {}
-    for name, parameter in trained(backend, module).items():
-        if name in without:
+    parameters = {}
+    for name, parameter in trained_parameters(backend, module).items():
+        if name in skipped_names:
             continue
         if name not in weights or weights[name].shape != parameter.shape:
-            found = tuple(weights[name].shape) if name in weights else "nothing"
-            raise OpError(f"weights {name!r}: {found} was received, but the model needs {tuple(parameter.shape)}")
-        leaves[name] = _aligned(weights[name].to(backend.device)).detach().requires_grad_(grad)
-    return leaves
+            actual_shape = tuple(weights[name].shape) if name in weights else "nothing"
+            raise OpError(f"weights {name!r}: {actual_shape} was received, but the model needs {tuple(parameter.shape)}")
+        parameters[name] = _ensure_aligned(weights[name].to(backend.device)).detach().requires_grad_(grad)
+    return parameters
 
 
-def trained(backend: TensorBackend, module: nn.Module) -> dict[str, Tensor]:
+def trained_parameters(backend: TensorBackend, module: nn.Module) -> dict[str, Tensor]:
     return {name: parameter for name, parameter in module.named_parameters() if name not in backend.models.untrained}
 
 
-def keep_untrained(backend: TensorBackend, module: nn.Module | None) -> None:
+def load_untrained_tensors(backend: TensorBackend, module: nn.Module | None) -> None:
     """Put the first values into buffers and frozen parameters, which a file of weights may have brought."""
     names = backend.models.untrained
     for name, tensor in (*module.named_parameters(), *module.named_buffers()) if module is not None and names else ():
-        if name in names and tensor.shape == backend.models.first_weights()[name].shape:  # a source's blocks may be made for other examples
-            tensor.data.copy_(backend.models.first_weights()[name])
+        if name in names and tensor.shape == backend.models.initial_weights()[name].shape:  # a source's blocks may be made for other examples
+            tensor.data.copy_(backend.models.initial_weights()[name])
 
 
 def evaluation_segment(backend: TensorBackend, first: int, last: int | None) -> nn.Module:
-    """Blocks first..last-1 for `evaluated`. A custom module is cut anew for it, since its parts keep the mode in which they were cut."""
+    """Blocks first..last-1 for `forward_in_eval_mode`. A custom module is cut anew for it, since its parts keep the mode in which they were cut."""
     if not backend.models.spec.factory:
         return backend.models.module(first, last)
-    module = build(backend.models.spec, first, last, backend.job.seed, backend.dtype, training=False).to(backend.device)
-    keep_untrained(backend, module)
+    module = build_module(backend.models.spec, first, last, backend.job.seed, backend.dtype, training=False).to(backend.device)
+    load_untrained_tensors(backend, module)
     return module
 
 
-def evaluated(module: nn.Module, weights: Mapping[str, Tensor], value: Any) -> Tensor:
+def forward_in_eval_mode(module: nn.Module, weights: Mapping[str, Tensor], value: Any) -> Tensor:
     """Output of the module in evaluation mode with these weights."""
     module.eval()
     output: Tensor = functional_call(module, dict(weights), (value,))
@@ -241,20 +247,22 @@ def evaluated(module: nn.Module, weights: Mapping[str, Tensor], value: Any) -> T
     return output
 
 
-def stepped(backend: TensorBackend, weights: Weights, gradients: Weights, opt: Weights | None, counts: bool = True) -> tuple[Weights, Weights]:
+def apply_optimiser_step(
+    backend: TensorBackend, weights: Weights, gradients: Weights, opt: Weights | None, count_step: bool = True
+) -> tuple[Weights, Weights]:
     """(weights, optimiser state) after one step, in place. opt None: begins anew. counts False: the same step follows on other weights with this state."""
-    weights, opt, train = weights.own(), state_of(opt), backend.job.train
-    update(weights.items(), [gradients.get(name) for name in weights], opt, train, train.lr, int(opt[STEPS]) + 1)
-    opt[STEPS] += int(counts)
+    weights, opt, train = weights.own(), prepare_optimizer_state(opt), backend.job.train
+    optimizer_step(weights.items(), [gradients.get(name) for name in weights], opt, train, train.lr, int(opt[STEP_COUNT_KEY]) + 1)
+    opt[STEP_COUNT_KEY] += int(count_step)
     return weights, opt
 
 
-def finite(loss: float, backend: TensorBackend) -> float:
+def require_finite_loss(loss: float, backend: TensorBackend) -> float:
     if not isfinite(loss):
         raise OpError(f"training diverged: the loss is {loss}; lower train.lr ({backend.job.train.lr:g})")
     return loss
 
 
-def slots_of(inputs: Mapping[str, Any], prefix: str) -> list[int]:
+def suffix_numbers(inputs: Mapping[str, Any], prefix: str) -> list[int]:
     """The numbers N of all names PREFIXN, in order."""
     return sorted(int(name.removeprefix(prefix)) for name in inputs if name.removeprefix(prefix).isdecimal() and name.startswith(prefix))

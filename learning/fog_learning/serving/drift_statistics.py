@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import numpy as np
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
 from fog_common.wire.serving.monitoring import DriftState
@@ -20,14 +20,14 @@ from fog_learning.serving.inference.scores import class_probabilities
 Array = np.ndarray[Any, Any]
 
 BINS: Final = 10
-LEVEL: Final = 0.01
+SIGNIFICANCE_LEVEL: Final = 0.01
 """Of all tests of a window together."""
-LEAST_DISTANCE: Final = 0.15
+MIN_DISTANCE: Final = 0.15
 """A test alone also finds differences that are too small to matter."""
-IN_A_ROW: Final = 3
+WINDOWS_TO_CHANGE_STATE: Final = 3
 """Windows that begin an alarm, or end it."""
-LEAST_EXPECTED: Final = 5
-MOST_COLUMNS: Final = 256
+MIN_EXPECTED_COUNT: Final = 5
+MAX_COLUMNS: Final = 256
 """Of one tensor. Of more, evenly spaced ones are counted."""
 
 
@@ -40,11 +40,11 @@ def chi2_survival(statistic: float, degrees: int) -> float:
     return odd * math.erfc(math.sqrt(half)) + sum(math.exp(power * math.log(half) - half - math.lgamma(power + 1)) for power in powers)
 
 
-def compare(reference: Array, window: Array) -> tuple[float, float]:
+def compare_histograms(reference: Array, window: Array) -> tuple[float, float]:
     """Return the p-value and the total variation of two histograms. Bins that are too rare for the test count as one."""
     table = np.array([reference, window], float)
     sizes = table.sum(1, keepdims=True)
-    rare = table.sum(0) * sizes.min() / sizes.sum() < LEAST_EXPECTED
+    rare = table.sum(0) * sizes.min() / sizes.sum() < MIN_EXPECTED_COUNT
     table = np.column_stack([table[:, ~rare], table[:, rare].sum(1)])
     table = table[:, table.any(0)]
     expected = sizes * table.sum(0) / sizes.sum()
@@ -59,25 +59,25 @@ def features_of(signature: Signature, inputs: Mapping[str, Array], first_output:
         features["predicted class"] = first_output.argmax(1)
         features["top probability"] = class_probabilities(first_output, signature.probabilities).max(1)
     else:
-        features |= _columns(signature.outputs[0], first_output, ())
-    named = {spec.name: columns for spec, columns in column_inputs(signature)}
+        features |= _column_features(signature.outputs[0], first_output, ())
+    columns_by_input = {spec.name: columns for spec, columns in column_inputs(signature)}
     for spec in () if signature.text else signature.inputs:
-        features |= _columns(spec, inputs[spec.name], named.get(spec.name, ()))
+        features |= _column_features(spec, inputs[spec.name], columns_by_input.get(spec.name, ()))
     return features
 
 
-def _columns(spec: TensorSpec, array: Array, columns: Sequence[ServedColumn]) -> dict[str, Array]:
+def _column_features(spec: TensorSpec, array: Array, columns: Sequence[ServedColumn]) -> dict[str, Array]:
     """The mean of each channel; of a tensor without a fixed second axis, the mean of each row."""
     width = max(1, spec.shape[1]) if len(spec.shape) > 1 else 1
-    step = math.ceil(width / MOST_COLUMNS)
-    chosen = array.reshape(len(array), width, -1)[:, ::step]
+    step = math.ceil(width / MAX_COLUMNS)
+    sampled = array.reshape(len(array), width, -1)[:, ::step]
     if array.dtype == object:
-        values = np.array([[zlib.crc32(word.encode()) % BINS**2 for word in row] for row in chosen[:, :, 0]])
+        values = np.array([[zlib.crc32(word.encode()) % BINS**2 for word in row] for row in sampled[:, :, 0]])
     else:
         with np.errstate(all="ignore"):
-            values = chosen.sum(2, dtype=float) / chosen.shape[2]
-    columns = columns or [ServedColumn(f"{spec.name}[{at}]" if width > 1 else spec.name) for at in range(width)]
-    return {column.name: each for column, each in zip(columns[::step], values.T, strict=True) if column.kind != "time"}
+            values = sampled.sum(2, dtype=float) / sampled.shape[2]
+    columns = columns or [ServedColumn(f"{spec.name}[{index}]" if width > 1 else spec.name) for index in range(width)]
+    return {column.name: column_values for column, column_values in zip(columns[::step], values.T, strict=True) if column.kind != "time"}
 
 
 class DriftRecord(Struct):
@@ -86,9 +86,9 @@ class DriftRecord(Struct):
     edges: dict[str, list[float]] = {}
     """The deciles of the first window."""
     reference: dict[str, list[int]] = {}
-    against: int = 0
+    contradicting_windows: int = field(default=0, name="against")
     """Windows in a row that contradict the state."""
-    shown: DriftState = DriftState()
+    drift_state: DriftState = field(default=DriftState(), name="shown")
 
 
 class DriftDetector:
@@ -98,34 +98,36 @@ class DriftDetector:
         self.record = record or DriftRecord()
         self._window_rows, self._reference_windows = window_rows, reference_windows
         self._window: dict[str, Array] = {}
-        self._filled = 0
+        self._filled_rows = 0
 
     def add(self, features: Mapping[str, Array]) -> list[bool]:
         """Count rows, and return for each window that they close whether it differs from the reference."""
         self._window = self._window or {name: np.empty(self._window_rows, values.dtype) for name, values in features.items()}
-        done, rows, closed = 0, len(next(iter(features.values()))), []
-        while count := min(rows - done, self._window_rows - self._filled):
+        consumed_rows, rows, window_results = 0, len(next(iter(features.values()))), []
+        while count := min(rows - consumed_rows, self._window_rows - self._filled_rows):
             for name, values in features.items():
-                self._window[name][self._filled : self._filled + count] = values[done : done + count]
-            done, self._filled = done + count, (self._filled + count) % self._window_rows
-            if not self._filled:
-                closed.append(self._close())
-        return closed
+                self._window[name][self._filled_rows : self._filled_rows + count] = values[consumed_rows : consumed_rows + count]
+            consumed_rows, self._filled_rows = consumed_rows + count, (self._filled_rows + count) % self._window_rows
+            if not self._filled_rows:
+                window_results.append(self._close_window())
+        return window_results
 
-    def _close(self) -> bool:
-        record, windows = self.record, self.record.shown.windows + 1
-        pairs = {name: self._histograms(name, values) for name, values in self._window.items()}
+    def _close_window(self) -> bool:
+        record, windows = self.record, self.record.drift_state.windows + 1
+        histograms = {name: self._histograms(name, values) for name, values in self._window.items()}
         if windows <= self._reference_windows:
-            record.reference = {name: (reference + window).tolist() for name, (reference, window) in pairs.items()}
-            record.shown = DriftState(windows=windows)
+            record.reference = {name: (reference + window).tolist() for name, (reference, window) in histograms.items()}
+            record.drift_state = DriftState(windows=windows)
             return False
-        tests = {name: compare(*pair) for name, pair in pairs.items()}
-        differs, distance, feature = max((p < LEVEL / len(tests) and far > LEAST_DISTANCE, far, name) for name, (p, far) in tests.items())
-        drifting = record.shown.state == "drifting"
-        record.against = record.against + 1 if differs != drifting else 0
-        if record.against >= IN_A_ROW:
-            drifting, record.against = differs, 0
-        record.shown = DriftState("drifting" if drifting else "steady", windows, distance, printable(feature, 100))
+        tests = {name: compare_histograms(*pair) for name, pair in histograms.items()}
+        differs, distance, feature = max(
+            (p < SIGNIFICANCE_LEVEL / len(tests) and variation > MIN_DISTANCE, variation, name) for name, (p, variation) in tests.items()
+        )
+        drifting = record.drift_state.state == "drifting"
+        record.contradicting_windows = record.contradicting_windows + 1 if differs != drifting else 0
+        if record.contradicting_windows >= WINDOWS_TO_CHANGE_STATE:
+            drifting, record.contradicting_windows = differs, 0
+        record.drift_state = DriftState("drifting" if drifting else "steady", windows, distance, printable(feature, 100))
         return differs
 
     def _histograms(self, name: str, values: Array) -> tuple[Array, Array]:
@@ -133,8 +135,8 @@ class DriftDetector:
         if values.dtype.kind == "f":
             finite = np.isfinite(values)
             if name not in self.record.edges:
-                known = np.sort(values[finite]) if finite.any() else np.zeros(1)
-                self.record.edges[name] = known[np.arange(1, BINS) * len(known) // BINS].tolist()
+                sorted_values = np.sort(values[finite]) if finite.any() else np.zeros(1)
+                self.record.edges[name] = sorted_values[np.arange(1, BINS) * len(sorted_values) // BINS].tolist()
             edges = self.record.edges[name]
             # The middle of equal edges: a constant column then has bins below and above its value.
             values = np.where(finite, (np.searchsorted(edges, values, "left") + np.searchsorted(edges, values, "right")) // 2, BINS)

@@ -44,7 +44,7 @@ class Updates:
         slots: int = 0,
         buffers: Collection[str] = (),
     ) -> None:
-        self._each, self._mean, self._count = each, mean, count or len(each)
+        self._updates, self._mean, self._count = each, mean, count or len(each)
         self.round = round
         """The round's number, counted from 1."""
         self.slots = slots or self._count
@@ -58,25 +58,25 @@ class Updates:
         return self._count
 
     def __iter__(self) -> Iterator[Update]:
-        if not self._each:
+        if not self._updates:
             raise TypeError("the server has kept only the mean of the updates; set `aggregation: each` in the job to iterate over them")
-        return iter(self._each)
+        return iter(self._updates)
 
     def mean(self) -> Arrays:
         """Return the mean of the nodes' weights, weighted by their examples. With a robust rule in the job's `aggregation`, return its result."""
-        return dict(self._mean.weights) if self._mean else self._weighted([update.weights for update in self])
+        return dict(self._mean.weights) if self._mean else self._weighted_mean([update.weights for update in self])
 
     def mean_extras(self) -> Arrays:
         """Return the mean of the arrays that came back beside the weights, weighted as in `mean`."""
-        return dict(self._mean.extras) if self._mean else self._weighted([update.extras for update in self])
+        return dict(self._mean.extras) if self._mean else self._weighted_mean([update.extras for update in self])
 
     def with_mean(self, weights: Arrays) -> Updates:
         """Return the same updates with another result of `mean`, to pass one strategy's result on to the next."""
-        other = copy(self)
-        other._mean = Update(weights, self.examples, self.mean_extras())
-        return other
+        updates_copy = copy(self)
+        updates_copy._mean = Update(weights, self.examples, self.mean_extras())
+        return updates_copy
 
-    def _weighted(self, values: Sequence[Arrays]) -> Arrays:
+    def _weighted_mean(self, values: Sequence[Arrays]) -> Arrays:
         means = {}
         for name, first in values[0].items():
             mean = sum(update.examples * value[name].astype(np.float64) for update, value in zip(self, values, strict=True)) / self.examples

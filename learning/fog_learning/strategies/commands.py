@@ -1,4 +1,4 @@
-"""The commands by which a server makes the next model: `take` for each update, `merge` for their mean, and `ServerStrategy` after it. Pure.
+"""The commands by which a server makes the next model: `accept_update_op` for each update, `merge_updates_op` for their mean, and `ServerStrategy` after it. Pure.
 
 | op         | inputs                         | numbers in                                    | outputs         | numbers out   |
 |------------|--------------------------------|-----------------------------------------------|-----------------|---------------|
@@ -21,14 +21,14 @@ from typing import Any, Final
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Blob, Command, Handle, OpNumbers, Ref, Run, Tag
+from fog_common.runtime.machine import Blob, Command, Handle, OpParams, Ref, RunOp, Tag
 from fog_learning.core.round_settings import OptimizerSettings
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.sections import JobFile
 
-BATCH: Final = 32
+UPDATES_PER_BATCH: Final = 32
 """Updates of a batch. A round of at most twice as many has no batches."""
-SMALL_BYTES: Final = 256 * 1024
+MAX_BATCHED_UPDATE_BYTES: Final = 256 * 1024
 """Size of the largest update that waits for others."""
 
 
@@ -41,51 +41,53 @@ class UpdateBatches(Struct):
     Takes the Runs of `commands.take`, whose tags are (name, round, index of the update, …). A batch has these three of its first update.
     """
 
-    held: list[Run] = field(default_factory=list)
-    running: dict[int, list[Run]] = field(default_factory=dict)
+    pending: list[RunOp] = field(default_factory=list, name="held")
+    running: dict[int, list[RunOp]] = field(default_factory=dict)
     """Index in the tag of a running op -> the Runs that it stands for."""
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Some updates are neither added nor refused, so that the round cannot close."""
-        return bool(self.held or self.running)
+        return bool(self.pending or self.running)
 
-    def add(self, run: Run, members: int) -> list[Command]:
+    def add(self, run: RunOp, member_count: int) -> list[Command]:
         """The ops to be run now. members: tasks that take part in the round."""
         update = run.refs["add"]
-        if members <= 2 * BATCH or run.op != "accumulate" or not isinstance(update, Blob) or update.size > SMALL_BYTES:
+        if member_count <= 2 * UPDATES_PER_BATCH or run.op != "accumulate" or not isinstance(update, Blob) or update.size > MAX_BATCHED_UPDATE_BYTES:
             return [run]
-        self.held.append(run)
-        return self._begin() if len(self.held) >= BATCH else []
+        self.pending.append(run)
+        return self._start_batch() if len(self.pending) >= UPDATES_PER_BATCH else []
 
     def flush(self) -> list[Command]:
         """The round is due to close: add the rest, once the running ops have ended."""
-        return self._begin() if self.held and not self.running else []
+        return self._start_batch() if self.pending and not self.running else []
 
-    def ended(self, index: int) -> bool:
+    def mark_finished(self, index: int) -> bool:
         """The op with this index has ended; returns whether it was the last one running."""
         return self.running.pop(index, None) is not None and not self.running
 
-    def singly(self, index: int) -> list[Command]:
+    def retry_individually(self, index: int) -> list[Command]:
         """The batch with this index has failed."""
         runs = self.running.pop(index, [])
         self.running |= {int(run.tag[2]): [run] for run in runs}
         return [*runs]
 
-    def _begin(self) -> list[Command]:
-        runs, self.held = self.held, []
+    def _start_batch(self) -> list[Command]:
+        runs, self.pending = self.pending, []
         first = runs[0]
         self.running[int(first.tag[2])] = runs
         refs = {"sum": first.refs["sum"], "like": first.refs["like"], **{f"add{i}": run.refs["add"] for i, run in enumerate(runs)}}
-        numbers = {"updates": len(runs), "without": first.numbers["without"], **{f"n{i}": run.numbers["n"] for i, run in enumerate(runs)}}
-        return [Run("accumulate_all", refs, first.tag[:3], numbers, first.into)]
+        params = {"updates": len(runs), "without": first.numbers["without"], **{f"n{i}": run.numbers["n"] for i, run in enumerate(runs)}}
+        return [RunOp("accumulate_all", refs, first.tag[:3], params, first.into)]
 
 
-def add_each(accumulate: Callable[..., tuple[Mapping[str, Any], Any]], total: Any, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> Any:
+def accumulate_each(
+    accumulate: Callable[..., tuple[Mapping[str, Any], Any]], total: Any, inputs: Mapping[str, Any], params: Mapping[str, Any]
+) -> Any:
     """For a backend: `total` with the updates of a batch. accumulate: that op, as a function of inputs and numbers."""
-    for i in range(int(numbers["updates"])):
-        one = {"sum": total, "add": inputs[f"add{i}"], "like": inputs["like"]}
-        total = accumulate(one, {"n": numbers[f"n{i}"], "without": numbers["without"]})[0]["sum"]
+    for i in range(int(params["updates"])):
+        single_inputs = {"sum": total, "add": inputs[f"add{i}"], "like": inputs["like"]}
+        total = accumulate(single_inputs, {"n": params[f"n{i}"], "without": params["without"]})[0]["sum"]
     return total
 
 
@@ -97,37 +99,55 @@ class ServerStrategy(Struct):
     state: dict[str, Ref] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, job: JobFile, plan: OptimizerSettings) -> ServerStrategy | UnsetType:
+    def for_job(cls, job: JobFile, plan: OptimizerSettings) -> ServerStrategy | UnsetType:
         """UNSET if the mean is the next model."""
         if job.strategy is not UNSET:
             return cls()
-        keys = {name: getattr(plan, name) for name in OptimizerSettings.__struct_fields__}
-        return UNSET if plan.server_optimizer == "none" else cls(OptimizerSettings(**keys))
+        settings = {name: getattr(plan, name) for name in OptimizerSettings.__struct_fields__}
+        return UNSET if plan.server_optimizer == "none" else cls(OptimizerSettings(**settings))
 
-    def after(self, mean: Run, weights: Ref, number: int, slots: Sequence[int], examples: float) -> list[Run]:
+    def chain_after_mean(self, mean_op: RunOp, weights: Ref, round_number: int, slots: Sequence[int], examples: float) -> list[RunOp]:
         """`mean` is the op that would give the next `weights` without a strategy. It gets the tag ("mean", number), and the step takes its tag.
 
         slots: of the nodes whose updates are in the mean, in their order.
         """
-        each = [(mean.refs[f"add{i}"], float(mean.numbers[f"n{i}"])) for i in range(int(mean.numbers["updates"]))] if _keeps(mean) else []
-        step = self.step(weights, handle := Handle(f"mean{number}"), mean.tag, number, len(slots), examples, each)
-        if len(each) == len(slots):
+        individual_updates = (
+            [(mean_op.refs[f"add{i}"], float(mean_op.numbers[f"n{i}"])) for i in range(int(mean_op.numbers["updates"]))]
+            if _keeps_each_update(mean_op)
+            else []
+        )
+        step = self.step_op(weights, handle := Handle(f"mean{round_number}"), mean_op.tag, round_number, len(slots), examples, individual_updates)
+        if len(individual_updates) == len(slots):
             step = replace(step, numbers={**step.numbers, **{f"slot{i}": slot for i, slot in enumerate(slots)}})
-        return [replace(mean, tag=("mean", number), into={"weights": handle}), replace(step, into=mean.into)]
+        return [replace(mean_op, tag=("mean", round_number), into={"weights": handle}), replace(step, into=mean_op.into)]
 
-    def step(self, weights: Ref, mean: Ref, tag: Tag, number: int, count: int, examples: float, each: Sequence[tuple[Ref, float]] = ()) -> Run:
-        """The op that makes the next weights of round `number` from those with which it began, and the mean of `count` nodes' updates.
+    def step_op(
+        self, weights: Ref, mean: Ref, tag: Tag, round_number: int, count: int, examples: float, individual_updates: Sequence[tuple[Ref, float]] = ()
+    ) -> RunOp:
+        """The op that makes the next weights of round `round_number` from those with which it began, and the mean of `count` nodes' updates.
 
-        each: (model, examples) in slot order, with `aggregation: each`. Pass the op's outputs to `stepped`.
+        each: (model, examples) in slot order, with `aggregation: each`. Pass the op's outputs to `apply_step_outputs`.
         """
         refs = {"weights": weights, "mean": mean, **self.state}
-        if (keys := self.optimizer) is not None:
-            numbers: OpNumbers = {"kind": keys.server_optimizer, "lr": keys.server_lr, "beta1": keys.beta1, "beta2": keys.beta2, "eps": keys.eps}
-            return Run("server_opt", refs, tag, {**numbers, "round": number})
-        numbers = {"round": number, "count": count, "examples": examples, "updates": len(each), **{f"n{i}": n for i, (_, n) in enumerate(each)}}
-        return Run("aggregate", refs | {f"add{i}": add for i, (add, _) in enumerate(each)}, tag, numbers)
+        if (settings := self.optimizer) is not None:
+            params: OpParams = {
+                "kind": settings.server_optimizer,
+                "lr": settings.server_lr,
+                "beta1": settings.beta1,
+                "beta2": settings.beta2,
+                "eps": settings.eps,
+            }
+            return RunOp("server_opt", refs, tag, {**params, "round": round_number})
+        params = {
+            "round": round_number,
+            "count": count,
+            "examples": examples,
+            "updates": len(individual_updates),
+            **{f"n{i}": n for i, (_, n) in enumerate(individual_updates)},
+        }
+        return RunOp("aggregate", refs | {f"add{i}": update_ref for i, (update_ref, _) in enumerate(individual_updates)}, tag, params)
 
-    def stepped(self, outputs: Mapping[str, Ref]) -> Ref:
+    def apply_step_outputs(self, outputs: Mapping[str, Ref]) -> Ref:
         """Keep the new state, and return the next weights."""
         self.state.clear()
         self.state.update({name: ref for name, ref in outputs.items() if name != "weights"})
@@ -138,35 +158,46 @@ class ServerStrategy(Struct):
         return self if self.optimizer is None else ServerStrategy(self.optimizer)
 
 
-def _keeps(mean: Run) -> bool:
+def _keeps_each_update(mean: RunOp) -> bool:
     return mean.op == "combine" and mean.numbers["rule"] == "each"
 
 
-def take(rules: Aggregation, update: tuple[Ref, float], like: Ref, total: Handle, tag: Tag, without: str = "") -> Run:
+def accept_update_op(
+    aggregation: Aggregation, update: tuple[Ref, float], reference_weights: Ref, total: Handle, tag: Tag, excluded_blocks: str = ""
+) -> RunOp:
     """Check an update (weights, examples) and, if the rule adds updates up, add it to `total`."""
-    add, n = update
-    if rules.streams:
-        return Run("accumulate", {"sum": total, "add": add, "like": like}, tag, {"n": n, "without": without}, {"sum": total})
-    return Run("vet", {"add": add, "like": like}, tag, {"without": without})
+    update_ref, n = update
+    if aggregation.is_streaming:
+        return RunOp(
+            "accumulate", {"sum": total, "add": update_ref, "like": reference_weights}, tag, {"n": n, "without": excluded_blocks}, {"sum": total}
+        )
+    return RunOp("vet", {"add": update_ref, "like": reference_weights}, tag, {"without": excluded_blocks})
 
 
-def merge(
-    rules: Aggregation,
+def merge_updates_op(
+    aggregation: Aggregation,
     updates: Sequence[tuple[Ref, float]],
-    like: Ref,
+    reference_weights: Ref,
     total: Handle | None,
     tag: Tag,
     into: Mapping[str, Handle] = {},
-    without: str = "",
-) -> Run:
+    excluded_blocks: str = "",
+) -> RunOp:
     """The model of the round. updates: (weights, examples) in an order that does not depend on their arrival; total: their sum, if there is one."""
-    if rules.streams:
-        return Run("mean", {} if total is None else {"sum": total}, tag, into=dict(into))
-    numbers: dict[str, float | int | str] = {"rule": rules.rule, "byzantine": rules.byzantine or 0, "clip": rules.clip or 0.0, "without": without}
-    numbers |= {"updates": len(updates), **{f"n{i}": n for i, (_, n) in enumerate(updates)}}
-    return Run("combine", {"like": like, **{f"add{i}": add for i, (add, _) in enumerate(updates)}}, tag, numbers, dict(into))
+    if aggregation.is_streaming:
+        return RunOp("mean", {} if total is None else {"sum": total}, tag, into=dict(into))
+    params: dict[str, float | int | str] = {
+        "rule": aggregation.rule,
+        "byzantine": aggregation.byzantine or 0,
+        "clip": aggregation.clip or 0.0,
+        "without": excluded_blocks,
+    }
+    params |= {"updates": len(updates), **{f"n{i}": n for i, (_, n) in enumerate(updates)}}
+    return RunOp(
+        "combine", {"like": reference_weights, **{f"add{i}": update_ref for i, (update_ref, _) in enumerate(updates)}}, tag, params, dict(into)
+    )
 
 
-def few(rules: Aggregation, number: int) -> str:
+def too_few_updates_note(aggregation: Aggregation, round_number: int) -> str:
     """Remark for a person about the last round with too few updates for the rule; '' without one (0)."""
-    return f"round {number} had too few updates for {rules.rule}, so their median was taken" if number else ""
+    return f"round {round_number} had too few updates for {aggregation.rule}, so their median was taken" if round_number else ""

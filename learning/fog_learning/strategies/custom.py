@@ -15,120 +15,123 @@ import numpy as np
 
 from fog_common.errors import OpError
 from fog_learning.core.array_backend import ArrayBackend
-from fog_learning.core.arrays import ARRAY_TYPES, TYPE_NAMES, Array, Arrays, narrowed
+from fog_learning.core.arrays import ARRAY_TYPES, TYPE_NAMES, Array, Arrays, cast_to
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.strategies.base import Strategy, Update, Updates
-from fog_learning.strategies.robust import fitting
-from fog_learning.strategies.update_checks import is_finite, require_fit
+from fog_learning.strategies.robust import matching_updates
+from fog_learning.strategies.update_checks import is_finite, require_matching_tensors
 
-BESIDE: Final = "~"
-CONFIG: Final = "~U8/"
+SIDECAR_PREFIX: Final = "~"
+CONFIG_TENSOR_NAME: Final = "~U8/"
 CONFIG_BYTES: Final = 512
 
 
-class Untrained(frozenset[str]):
+class UntrainedNames(frozenset[str]):
     """These names, and those of all tensors beside the model."""
 
     def __contains__(self, name: object) -> bool:
-        return str(name).startswith(BESIDE) or super().__contains__(name)
+        return str(name).startswith(SIDECAR_PREFIX) or super().__contains__(name)
 
 
-def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """weights, state: what the job's strategy makes of `weights`, `mean`, `state` and the updates add0, add1 …, with the next round's config and extras.
 
     A user's strategy is a StrategyProcess, so it works on copies, and its process has checked the types. OpError if the values do not fit.
     """
-    strategy, sent, mean, number = inputs["strategy"], inputs["weights"], inputs["mean"], int(numbers["round"])
-    weights, state = model_of(sent), Arrays(inputs.get("state"))
-    each = [replace(one, weights=model_of(one.weights), extras=extras_of(one.weights)) for one in fitting(inputs, numbers, sent)]
+    strategy, sent_weights, mean, round_number = inputs["strategy"], inputs["weights"], inputs["mean"], int(params["round"])
+    weights, state = model_of(sent_weights), Arrays(inputs.get("state"))
+    individual_updates = [
+        replace(update, weights=model_of(update.weights), extras=extras_of(update.weights))
+        for update in matching_updates(inputs, params, sent_weights)
+    ]
     updates = Updates(
-        each,
-        mean=Update(model_of(mean), float(numbers["examples"]), extras_of(mean)),
-        count=len(each) or int(numbers["count"]),
-        round=number,
-        slots=int(numbers.get("slots", 0)),
-        buffers=frozenset(name for name in weights if name in backend.untrained),
+        individual_updates,
+        mean=Update(model_of(mean), float(params["examples"]), extras_of(mean)),
+        count=len(individual_updates) or int(params["count"]),
+        round=round_number,
+        slots=int(params.get("slots", 0)),
+        buffers=frozenset(name for name in weights if name in backend.untrained_tensors),
     )
-    new = Arrays(strategy.aggregate(weights, updates, state))
-    for name in new.keys() & weights.keys():
-        if new[name].dtype != (dtype := weights[name].dtype):
-            new[name] = narrowed(new[name], dtype)
-    _require("aggregate", new, weights, "return finite arrays with the names and shapes of `weights`")
-    beside = beside_model(strategy, new, state, number + 1, configures=CONFIG in sent)
-    if CONFIG in beside.keys() - sent.keys() or (beside and len(sent) == len(weights)):
+    new_weights = Arrays(strategy.aggregate(weights, updates, state))
+    for name in new_weights.keys() & weights.keys():
+        if new_weights[name].dtype != (dtype := weights[name].dtype):
+            new_weights[name] = cast_to(new_weights[name], dtype)
+    _require_matching("aggregate", new_weights, weights, "return finite arrays with the names and shapes of `weights`")
+    sidecar = build_sidecar(strategy, new_weights, state, round_number + 1, always_send_config=CONFIG_TENSOR_NAME in sent_weights)
+    if CONFIG_TENSOR_NAME in sidecar.keys() - sent_weights.keys() or (sidecar and len(sent_weights) == len(weights)):
         raise OpError(
-            f"the strategy's {'configure' if CONFIG in beside else 'extras'} returned values that cannot reach the nodes: only a Learner reads them, "
+            f"the strategy's {'configure' if CONFIG_TENSOR_NAME in sidecar else 'extras'} returned values that cannot reach the nodes: only a Learner reads them, "
             "and only if round 1 has some too; give the job the section `learner` and return them from round 1 on, or remove the method"
         )
-    _require("extras", extras_of(beside), extras_of(sent), "keep the names, shapes and dtypes of round 1")
-    return {"weights": Arrays({name: new[name] for name in weights} | beside), **({"state": state} if state else {})}, {}
+    _require_matching("extras", extras_of(sidecar), extras_of(sent_weights), "keep the names, shapes and dtypes of round 1")
+    return {"weights": Arrays({name: new_weights[name] for name in weights} | sidecar), **({"state": state} if state else {})}, {}
 
 
-def first_value(strategy: Strategy, weights: Arrays, repeated: bool) -> Arrays:
+def initial_with_sidecar(strategy: Strategy, weights: Arrays, has_cluster_rounds: bool) -> Arrays:
     """The first weights, with what travels beside them in round 1. repeated: the nodes train several times in a round, which rules out extras."""
-    beside = beside_model(strategy, weights, Arrays(), 1)
-    if repeated and extras_of(beside):
+    sidecar = build_sidecar(strategy, weights, Arrays(), 1)
+    if has_cluster_rounds and extras_of(sidecar):
         raise OpError(
             "method.period: a strategy's extras go to the nodes and back once, but a cluster would train from their answers; remove the key"
         )
-    return Arrays(weights | beside, frozen=True)
+    return Arrays(weights | sidecar, frozen=True)
 
 
-def beside_model(strategy: Strategy, weights: Arrays, state: Arrays, number: int, configures: bool = False) -> Arrays:
-    """The tensors that travel beside these weights in round `number`. configures: with a config, even if it is empty."""
+def build_sidecar(strategy: Strategy, weights: Arrays, state: Arrays, round_number: int, always_send_config: bool = False) -> Arrays:
+    """The tensors that travel beside these weights in round `round_number`. configures: with a config, even if it is empty."""
     extras = strategy.extras(weights, state)
-    if bad := next((name for name, array in extras.items() if not is_finite(array)), None):
-        raise OpError(f"the strategy's extras returned NaN or infinity in {bad[:80]!r}")
-    beside, config = _named(extras), strategy.configure(number, state)
-    if config or configures:
+    if non_finite_name := next((name for name, array in extras.items() if not is_finite(array)), None):
+        raise OpError(f"the strategy's extras returned NaN or infinity in {non_finite_name[:80]!r}")
+    sidecar, config = _to_sidecar_names(extras), strategy.configure(round_number, state)
+    if config or always_send_config:
         try:
             text = json.dumps(dict(config), separators=(",", ":"), allow_nan=False).encode()
         except ValueError:
             raise OpError("the strategy's configure may return only finite numbers, strings and booleans; send arrays with `extras`") from None
         if len(text) > CONFIG_BYTES:
             raise OpError(f"the strategy's configure returned {len(text)} bytes of JSON, and at most {CONFIG_BYTES} fit; send arrays with `extras`")
-        beside[CONFIG] = np.frombuffer(text.ljust(CONFIG_BYTES), np.uint8).copy()
-    return beside
+        sidecar[CONFIG_TENSOR_NAME] = np.frombuffer(text.ljust(CONFIG_BYTES), np.uint8).copy()
+    return sidecar
 
 
 def model_of(value: Mapping[str, Array]) -> Arrays:
     """The model alone."""
-    return Arrays({name: array for name, array in value.items() if not name.startswith(BESIDE)})
+    return Arrays({name: array for name, array in value.items() if not name.startswith(SIDECAR_PREFIX)})
 
 
 def extras_of(value: Mapping[str, Array]) -> Arrays:
     """The extras, by the names that the strategy gave them."""
-    return Arrays({name.partition("/")[2]: array for name, array in value.items() if name.startswith(BESIDE) and name != CONFIG})
+    return Arrays({name.partition("/")[2]: array for name, array in value.items() if name.startswith(SIDECAR_PREFIX) and name != CONFIG_TENSOR_NAME})
 
 
-def returned_beside(sent: Arrays, extras: Mapping[str, Array]) -> Arrays:
+def build_returned_sidecar(sent_sidecar: Arrays, extras: Mapping[str, Array]) -> Arrays:
     """What travels back beside a trained model: the config as it came, and the Learner's `round.extras`. OpError unless they fit."""
     try:
-        require_fit(extras, extras_of(sent))
+        require_matching_tensors(extras, extras_of(sent_sidecar))
     except OpError as error:
         raise OpError(f"train left round.extras in which {error}; keep the names, shapes and dtypes that the job's strategy sent") from None
-    return Arrays(sent | _named(extras))
+    return Arrays(sent_sidecar | _to_sidecar_names(extras))
 
 
-def dtype_beside(name: str) -> np.dtype[Any]:
-    return ARRAY_TYPES[name.removeprefix(BESIDE).partition("/")[0]]
+def sidecar_dtype(name: str) -> np.dtype[Any]:
+    return ARRAY_TYPES[name.removeprefix(SIDECAR_PREFIX).partition("/")[0]]
 
 
-def _named(extras: Mapping[str, Array]) -> Arrays:
-    return Arrays({f"{BESIDE}{TYPE_NAMES[array.dtype]}/{name}": array for name, array in extras.items()})
+def _to_sidecar_names(extras: Mapping[str, Array]) -> Arrays:
+    return Arrays({f"{SIDECAR_PREFIX}{TYPE_NAMES[array.dtype]}/{name}": array for name, array in extras.items()})
 
 
 def config_of(value: Mapping[str, Array]) -> dict[str, Any]:
     """OpError if another node has damaged it."""
     try:
-        return dict(json.loads(value[CONFIG].tobytes())) if CONFIG in value else {}
+        return dict(json.loads(value[CONFIG_TENSOR_NAME].tobytes())) if CONFIG_TENSOR_NAME in value else {}
     except (TypeError, ValueError):
         raise OpError("the strategy's config arrived damaged") from None
 
 
-def _require(method: str, given: Arrays, like: Mapping[str, Array], hint: str) -> None:
+def _require_matching(method: str, returned: Arrays, template: Mapping[str, Array], hint: str) -> None:
     try:
-        require_fit(given, Arrays(like))
+        require_matching_tensors(returned, Arrays(template))
     except OpError as error:
         raise OpError(f"the strategy's {method} returned arrays in which {error}; {hint}") from None

@@ -7,7 +7,7 @@ from math import fsum, isfinite, sqrt
 
 import numpy as np
 
-from fog_learning.core.arrays import Array, narrowed, widened
+from fog_learning.core.arrays import Array, cast_to, to_float64
 from fog_learning.strategies.base import Arrays, Strategy, Updates
 
 
@@ -24,18 +24,19 @@ class PrivateMean(Strategy):
 
     needs_each_update = True
 
-    def __init__(self, clip: float, sigma: float, expected: int, normal: Callable[[int], Array]) -> None:
-        self.clip, self.sigma, self.expected, self._normal = clip, sigma, expected, normal
+    def __init__(self, clip: float, sigma: float, expected_updates: int, draw_normal: Callable[[int], Array]) -> None:
+        self.clip, self.sigma, self.expected_updates, self._draw_normal = clip, sigma, expected_updates, draw_normal
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
         buffers = set(updates.buffers)  # without a strategy's extras, which get noise like the weights
-        trained = {name: array for name, array in weights.items() if name not in buffers and array.dtype.kind == "f"}
-        total = {name: self.sigma * self.clip * self._normal(array.size).reshape(array.shape) for name, array in trained.items()}
+        trainable = {name: array for name, array in weights.items() if name not in buffers and array.dtype.kind == "f"}
+        total = {name: self.sigma * self.clip * self._draw_normal(array.size).reshape(array.shape) for name, array in trainable.items()}
         for update in updates:
-            change = {name: widened(update.weights[name]) - array for name, array in trained.items()}
-            if isfinite(norm := sqrt(fsum(float(np.vdot(each, each)) for each in change.values()))):
-                for name, each in change.items():
-                    total[name] += each * (self.clip / max(self.clip, norm))
+            deltas = {name: to_float64(update.weights[name]) - array for name, array in trainable.items()}
+            if isfinite(norm := sqrt(fsum(float(np.vdot(delta, delta)) for delta in deltas.values()))):
+                for name, delta in deltas.items():
+                    total[name] += delta * (self.clip / max(self.clip, norm))
         return {
-            name: narrowed(array + total[name] / self.expected, array.dtype) if name in total else array.copy() for name, array in weights.items()
+            name: cast_to(array + total[name] / self.expected_updates, array.dtype) if name in total else array.copy()
+            for name, array in weights.items()
         }

@@ -37,16 +37,16 @@ class _Optimizer(Strategy):
     """Takes the difference between the mean and the old weights as a step. Arrays of integers take the mean."""
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
-        new = updates.mean()
-        for name, old in weights.items():
-            if old.dtype.kind == "f":
+        new_weights = updates.mean()
+        for name, old_array in weights.items():
+            if old_array.dtype.kind == "f":
                 with np.errstate(invalid="ignore"):  # a mask may hold infinity
-                    delta = np.subtract(new[name], old, dtype=np.result_type(old, np.float32))
-                new[name] = old + self._step(name, np.where(abs(delta) > GRID_STEP, delta, 0), state, updates.round)
-        return new
+                    delta = np.subtract(new_weights[name], old_array, dtype=np.result_type(old_array, np.float32))
+                new_weights[name] = old_array + self._step(name, np.where(abs(delta) > GRID_STEP, delta, 0), state, updates.round)
+        return new_weights
 
     @abstractmethod
-    def _step(self, name: str, delta: Array, state: Arrays, number: int) -> Array:
+    def _step(self, name: str, delta: Array, state: Arrays, round_number: int) -> Array:
         """Return the change of one array in that round, and replace its moments in `state`."""
 
 
@@ -55,7 +55,7 @@ class FedAvgM(_Optimizer):
     server_learning_rate: float
     server_momentum: float
 
-    def _step(self, name: str, delta: Array, state: Arrays, number: int) -> Array:
+    def _step(self, name: str, delta: Array, state: Arrays, round_number: int) -> Array:
         m = state[f"m/{name}"] = self.server_momentum * state.get(f"m/{name}", 0.0) + delta
         return self.server_learning_rate * m
 
@@ -67,43 +67,43 @@ class _Adaptive(_Optimizer):
     beta_1: float = 0.0
     beta_2: float = 0.0
 
-    def _step(self, name: str, delta: Array, state: Arrays, number: int) -> Array:
+    def _step(self, name: str, delta: Array, state: Arrays, round_number: int) -> Array:
         zeros = np.zeros_like(delta)
         m = state[f"m/{name}"] = self.beta_1 * state.get(f"m/{name}", zeros) + (1 - self.beta_1) * delta
         v = state[f"v/{name}"] = self._second_moment(state.get(f"v/{name}", zeros), np.square(delta))
-        return np.asarray(self._rate(number) * m / (np.sqrt(v) + self.tau))
+        return np.asarray(self._learning_rate(round_number) * m / (np.sqrt(v) + self.tau))
 
-    def _rate(self, number: int) -> float:
+    def _learning_rate(self, round_number: int) -> float:
         return self.eta
 
     @abstractmethod
-    def _second_moment(self, v: Array, square: Array) -> Array: ...
+    def _second_moment(self, v: Array, delta_squared: Array) -> Array: ...
 
 
 class FedAdam(_Adaptive):
-    def _rate(self, number: int) -> float:
+    def _learning_rate(self, round_number: int) -> float:
         """Flower's bias correction takes the first round for the second step."""
-        return self.eta * sqrt(1 - self.beta_2 ** (number + 1)) / (1 - self.beta_1 ** (number + 1))
+        return self.eta * sqrt(1 - self.beta_2 ** (round_number + 1)) / (1 - self.beta_1 ** (round_number + 1))
 
-    def _second_moment(self, v: Array, square: Array) -> Array:
-        return self.beta_2 * v + (1 - self.beta_2) * square
+    def _second_moment(self, v: Array, delta_squared: Array) -> Array:
+        return self.beta_2 * v + (1 - self.beta_2) * delta_squared
 
 
 class FedYogi(_Adaptive):
-    def _second_moment(self, v: Array, square: Array) -> Array:
-        return np.asarray(v - (1 - self.beta_2) * square * np.sign(v - square))
+    def _second_moment(self, v: Array, delta_squared: Array) -> Array:
+        return np.asarray(v - (1 - self.beta_2) * delta_squared * np.sign(v - delta_squared))
 
 
 class FedAdagrad(_Adaptive):
-    def _second_moment(self, v: Array, square: Array) -> Array:
-        return np.asarray(v + square)
+    def _second_moment(self, v: Array, delta_squared: Array) -> Array:
+        return np.asarray(v + delta_squared)
 
 
 class FedMedian(Strategy):
     needs_each_update = True
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
-        return _by_coordinate(list(updates), lambda block: np.median(block, axis=0))
+        return _combine_by_coordinate(list(updates), lambda block: np.median(block, axis=0))
 
 
 @dataclass
@@ -113,8 +113,8 @@ class FedTrimmedAvg(Strategy):
     needs_each_update = True
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
-        cut = int(self.beta * len(updates))
-        return _by_coordinate(list(updates), lambda block: np.sort(block, axis=0)[cut : len(block) - cut].mean(axis=0))
+        trim_count = int(self.beta * len(updates))
+        return _combine_by_coordinate(list(updates), lambda block: np.sort(block, axis=0)[trim_count : len(block) - trim_count].mean(axis=0))
 
 
 @dataclass
@@ -124,9 +124,9 @@ class MultiKrum(Strategy):
     needs_each_update = True
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
-        each = list(updates)
-        ranking = _krum_ranking(_squared_distances(weights, each), self.num_malicious_nodes)
-        return Updates([each[index] for index in ranking[: self.num_nodes_to_select]]).mean()
+        update_list = list(updates)
+        ranking = _krum_ranking(_squared_distances(weights, update_list), self.num_malicious_nodes)
+        return Updates([update_list[index] for index in ranking[: self.num_nodes_to_select]]).mean()
 
 
 class Krum(MultiKrum):
@@ -144,17 +144,17 @@ class Bulyan(Strategy):
     needs_each_update = True
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
-        each, f = list(updates), self.num_malicious_nodes
-        if len(each) < 4 * f + 3:
+        update_list, f = list(updates), self.num_malicious_nodes
+        if len(update_list) < 4 * f + 3:
             return weights
 
         def around_median(block: Array) -> Array:
             with np.errstate(invalid="ignore"):
-                closest = np.argsort(abs(block - np.median(block, axis=0)), axis=0, kind="stable")[: len(each) - 4 * f]
+                closest = np.argsort(abs(block - np.median(block, axis=0)), axis=0, kind="stable")[: len(update_list) - 4 * f]
             return np.asarray(np.take_along_axis(block, closest, axis=0).mean(axis=0))
 
-        selected = self._select(_squared_distances(weights, each), len(each) - 2 * f)
-        return _by_coordinate([each[index] for index in selected], around_median)
+        selected = self._select(_squared_distances(weights, update_list), len(update_list) - 2 * f)
+        return _combine_by_coordinate([update_list[index] for index in selected], around_median)
 
     def _select(self, distances: Array, count: int) -> list[int]:
         return _krum_ranking(distances, self.num_malicious_nodes)[:count]
@@ -178,34 +178,34 @@ def _krum_ranking(distances: Array, malicious: int) -> list[int]:
     return [int(index) for index in np.argsort(scores, kind="stable")]
 
 
-def _squared_distances(weights: Arrays, each: Sequence[Update]) -> Array:
-    products = np.zeros((len(each), len(each)))
+def _squared_distances(weights: Arrays, update_list: Sequence[Update]) -> Array:
+    gram_matrix = np.zeros((len(update_list), len(update_list)))
     with np.errstate(all="ignore"):
-        for name, old in weights.items():
-            for span, block in _blocks(each, name):
-                start = old.reshape(-1)[span]
-                change = np.where(block == start, 0.0, block - start)  # a mask may hold infinity
-                products += change @ change.T
-        squares = products.diagonal()
-        distances = np.nan_to_num(squares[:, None] + squares - 2 * products, nan=np.inf, posinf=np.inf).clip(min=0)
+        for name, old_array in weights.items():
+            for span, block in _coordinate_blocks(update_list, name):
+                start = old_array.reshape(-1)[span]
+                deltas = np.where(block == start, 0.0, block - start)  # a mask may hold infinity
+                gram_matrix += deltas @ deltas.T
+        squared_norms = gram_matrix.diagonal()
+        distances = np.nan_to_num(squared_norms[:, None] + squared_norms - 2 * gram_matrix, nan=np.inf, posinf=np.inf).clip(min=0)
     np.fill_diagonal(distances, 0)
     return np.asarray(distances)
 
 
-def _by_coordinate(each: Sequence[Update], combine: Callable[[Array], Array]) -> Arrays:
+def _combine_by_coordinate(update_list: Sequence[Update], combine: Callable[[Array], Array]) -> Arrays:
     """combine: makes one row of a block (updates, coordinates)."""
-    new = {}
-    for name, like in each[0].weights.items():
-        flat = np.empty(like.size, like.dtype)
-        for span, block in _blocks(each, name):
-            flat[span] = combine(block) if like.dtype.kind == "f" else np.rint(combine(block))
-        new[name] = flat.reshape(like.shape)
-    return new
+    new_weights = {}
+    for name, template in update_list[0].weights.items():
+        flat = np.empty(template.size, template.dtype)
+        for span, block in _coordinate_blocks(update_list, name):
+            flat[span] = combine(block) if template.dtype.kind == "f" else np.rint(combine(block))
+        new_weights[name] = flat.reshape(template.shape)
+    return new_weights
 
 
-def _blocks(each: Sequence[Update], name: str) -> Iterator[tuple[slice, Array]]:
+def _coordinate_blocks(update_list: Sequence[Update], name: str) -> Iterator[tuple[slice, Array]]:
     """Yield (coordinates, their values in all updates) of one array."""
-    rows, step = [update.weights[name].reshape(-1) for update in each], max(256, BLOCK_VALUES // len(each))
-    for first in range(0, len(rows[0]), step):
-        span = slice(first, first + step)
+    rows, step = [update.weights[name].reshape(-1) for update in update_list], max(256, BLOCK_VALUES // len(update_list))
+    for start in range(0, len(rows[0]), step):
+        span = slice(start, start + step)
         yield span, np.array([row[span] for row in rows], np.float64)

@@ -10,23 +10,24 @@ import numpy as np
 
 from fog_common.errors import OpError
 from fog_learning.core.array_backend import ArrayBackend
-from fog_learning.core.arrays import Array, Arrays, widened
+from fog_learning.core.arrays import Array, Arrays, to_float64
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.strategies import base
 from fog_learning.strategies.base import Strategy, Update, Updates
-from fog_learning.strategies.fedavg import in_blocks, require_same
+from fog_learning.strategies.fedavg import require_same_shapes, split_into_blocks
 
 
 class _FedOpt(Strategy):
     def aggregate(self, weights: base.Arrays, updates: Updates, state: base.Arrays) -> base.Arrays:
         mean = updates.mean()
         return {
-            name: mean[name].copy() if name in updates.buffers else self._step(name, old, mean[name] - old, state) for name, old in weights.items()
+            name: mean[name].copy() if name in updates.buffers else self._step(name, old_array, mean[name] - old_array, state)
+            for name, old_array in weights.items()
         }
 
     @abstractmethod
-    def _step(self, name: str, old: Array, delta: Array, state: base.Arrays) -> Array:
+    def _step(self, name: str, old_array: Array, delta: Array, state: base.Arrays) -> Array:
         """Return one tensor after its step, and update its moments `m/NAME` and `v/NAME` in place."""
 
 
@@ -37,11 +38,11 @@ class FedAvgM(_FedOpt):
     lr: float = 1.0
     beta1: float = 0.9
 
-    def _step(self, name: str, old: Array, delta: Array, state: base.Arrays) -> Array:
-        m = _moment(state, f"m/{name}", old, 0.0)
+    def _step(self, name: str, old_array: Array, delta: Array, state: base.Arrays) -> Array:
+        m = _get_or_init_moment(state, f"m/{name}", old_array, 0.0)
         m *= self.beta1
         m += delta
-        return _fused(old.copy(), self.lr, m)
+        return _add_scaled(old_array.copy(), self.lr, m)
 
 
 @dataclass
@@ -56,52 +57,52 @@ class FedAdam(_FedOpt):
     beta2: float = 0.99
     eps: float = 1e-3
 
-    def _step(self, name: str, old: Array, delta: Array, state: base.Arrays) -> Array:
-        m, v = _moment(state, f"m/{name}", old, 0.0), _moment(state, f"v/{name}", old, self.eps**2)
+    def _step(self, name: str, old_array: Array, delta: Array, state: base.Arrays) -> Array:
+        m, v = _get_or_init_moment(state, f"m/{name}", old_array, 0.0), _get_or_init_moment(state, f"v/{name}", old_array, self.eps**2)
         m *= self.beta1
-        _fused(m, 1 - self.beta1, delta)
-        self._track(v, np.square(delta))
-        return np.asarray(old + self.lr * m / (np.sqrt(v) + self.eps), old.dtype)
+        _add_scaled(m, 1 - self.beta1, delta)
+        self._update_second_moment(v, np.square(delta))
+        return np.asarray(old_array + self.lr * m / (np.sqrt(v) + self.eps), old_array.dtype)
 
-    def _track(self, v: Array, square: Array) -> None:
+    def _update_second_moment(self, v: Array, delta_squared: Array) -> None:
         v *= self.beta2
-        _fused(v, 1 - self.beta2, square)
+        _add_scaled(v, 1 - self.beta2, delta_squared)
 
 
 class FedYogi(FedAdam):
     """Yogi on the server: as `FedAdam`, but v -= (1 - beta2) Δ² sign(v - Δ²)."""
 
-    def _track(self, v: Array, square: Array) -> None:
-        v -= (1 - self.beta2) * square * np.sign(v - square)
+    def _update_second_moment(self, v: Array, delta_squared: Array) -> None:
+        v -= (1 - self.beta2) * delta_squared * np.sign(v - delta_squared)
 
 
 OPTIMIZERS: Final[dict[str, type[FedAvgM | FedAdam]]] = {"momentum": FedAvgM, "adam": FedAdam, "yogi": FedYogi}
 
 
-def server_opt(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """weights: after a step of the optimiser `kind` towards `mean`. m, v: its moments by tensor, in place; absent before the first round.
+def server_opt(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
+    """weights: after a step of the optimiser `optimizer_class` towards `mean`. m, v: its moments by tensor, in place; absent before the first round.
 
     Where rounds leave blocks out, only those in `mean` take a step, and `own` has the old values that `weights` lacks.
     """
-    old = {**inputs.get("own", {}), **inputs["weights"]}
-    weights = Arrays({name: tensor for name, tensor in old.items() if name in inputs["mean"]})
-    if (kind := OPTIMIZERS.get(str(numbers["kind"]))) is None:
-        raise OpError(f"there is no server optimiser {numbers['kind']!r}; known: {', '.join(OPTIMIZERS)}")
-    require_same(weights, inputs["mean"])
+    old_weights = {**inputs.get("own", {}), **inputs["weights"]}
+    weights = Arrays({name: tensor for name, tensor in old_weights.items() if name in inputs["mean"]})
+    if (optimizer_class := OPTIMIZERS.get(str(params["kind"]))) is None:
+        raise OpError(f"there is no server optimiser {params['kind']!r}; known: {', '.join(OPTIMIZERS)}")
+    require_same_shapes(weights, inputs["mean"])
     state = {f"{key}/{name}": tensor for key in "mv" if inputs.get(key) is not None for name, tensor in inputs[key].own().items()}
-    optimizer = kind(**{each.name: float(numbers[each.name]) for each in fields(kind)})
-    outputs = {"weights": Arrays(optimizer.aggregate(weights, Updates(mean=Update(inputs["mean"]), buffers=backend.untrained), state))}
+    optimizer = optimizer_class(**{each.name: float(params[each.name]) for each in fields(optimizer_class)})
+    outputs = {"weights": Arrays(optimizer.aggregate(weights, Updates(mean=Update(inputs["mean"]), buffers=backend.untrained_tensors), state))}
     for key, tensor in state.items():
         outputs.setdefault(key[0], Arrays())[key[2:]] = tensor
     return outputs, {}
 
 
-def _moment(state: base.Arrays, key: str, like: Array, first: float) -> Array:
-    return state[key] if key in state else state.setdefault(key, np.full(like.shape, first, like.dtype))
+def _get_or_init_moment(state: base.Arrays, key: str, template: Array, initial_value: float) -> Array:
+    return state[key] if key in state else state.setdefault(key, np.full(template.shape, initial_value, template.dtype))
 
 
-def _fused(total: Array, factor: float, tensor: Array) -> Array:
+def _add_scaled(total: Array, factor: float, tensor: Array) -> Array:
     """total += factor · tensor, in place; a product of float32 is not rounded before it is added. total: contiguous."""
-    for sums, part in zip(in_blocks(total), in_blocks(tensor), strict=True):
-        np.add(sums, widened(part) * float(total.dtype.type(factor)), out=sums)
+    for sums, part in zip(split_into_blocks(total), split_into_blocks(tensor), strict=True):
+        np.add(sums, to_float64(part) * float(total.dtype.type(factor)), out=sums)
     return total

@@ -13,84 +13,92 @@ from typing import Any, Protocol, cast
 from fog_common.errors import OpError
 from fog_learning.core.array_backend import ArrayBackend
 from fog_learning.core.backend import OpResult, OpRunner
-from fog_learning.core.evaluation_sums import rated_numbers
+from fog_learning.core.evaluation_sums import evaluation_metrics
 from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.core.op import Arguments
-from fog_learning.features.contributions import valued_metric
+from fog_learning.features.contributions import contribution_metric
 from fog_learning.job.sections import JobFile
-from fog_learning.strategies.robust import combine, fitting
+from fog_learning.strategies.robust import combine, matching_updates
 
 Utility = Callable[[frozenset[int]], float]
 """A set of players -> what they achieve together."""
 
 
-def leave_one_out(utility: Utility, players: int) -> list[float]:
-    everyone = frozenset(range(players))
-    return [utility(everyone) - utility(everyone - {player}) for player in range(players)]
+def leave_one_out(utility: Utility, player_count: int) -> list[float]:
+    grand_coalition = frozenset(range(player_count))
+    return [utility(grand_coalition) - utility(grand_coalition - {player}) for player in range(player_count)]
 
 
-def exact_shapley(utility: Utility, players: int) -> list[float]:
-    subsets = [frozenset(some) for size in range(players) for some in combinations(range(players), size)]
+def exact_shapley(utility: Utility, player_count: int) -> list[float]:
+    subsets = [frozenset(coalition) for size in range(player_count) for coalition in combinations(range(player_count), size)]
     return [
-        sum((utility(some | {player}) - utility(some)) / comb(players - 1, len(some)) for some in subsets if player not in some) / players
-        for player in range(players)
+        sum(
+            (utility(coalition | {player}) - utility(coalition)) / comb(player_count - 1, len(coalition))
+            for coalition in subsets
+            if player not in coalition
+        )
+        / player_count
+        for player in range(player_count)
     ]
 
 
-def sampled_shapley(utility: Utility, players: int, permutations: int, random: Random) -> list[float]:
+def sampled_shapley(utility: Utility, player_count: int, permutations: int, rng: Random) -> list[float]:
     """Estimate the values of at least two players, so that they add up to the whole gain.
 
     One update alone brings most of a round's gain, so the first place is counted exactly and only the others are sampled. The orders are rotations
     of a random one, which gives each player the places evenly.
     """
-    later: list[list[float]] = [[] for _ in range(players)]
-    order, rotations, nothing = list(range(players)), min(players, permutations), utility(frozenset())
-    for turn in range(permutations):
-        if not turn % rotations:
-            random.shuffle(order)
-        shift = turn % rotations * players // rotations
+    marginal_gains: list[list[float]] = [[] for _ in range(player_count)]
+    order, rotations, empty_utility = list(range(player_count)), min(player_count, permutations), utility(frozenset())
+    for iteration in range(permutations):
+        if not iteration % rotations:
+            rng.shuffle(order)
+        shift = iteration % rotations * player_count // rotations
         rotated = order[shift:] + order[:shift]
-        for place in range(1, players):
-            later[rotated[place]].append(utility(frozenset(rotated[: place + 1])) - utility(frozenset(rotated[:place])))
-    values = [(utility(frozenset({player})) - nothing + (players - 1) * fmean(gains)) / players for player, gains in enumerate(later)]
-    rest = utility(frozenset(order)) - nothing - sum(values)
-    return [value + rest / players for value in values]
+        for position in range(1, player_count):
+            marginal_gains[rotated[position]].append(utility(frozenset(rotated[: position + 1])) - utility(frozenset(rotated[:position])))
+    values = [
+        (utility(frozenset({player})) - empty_utility + (player_count - 1) * fmean(gains)) / player_count
+        for player, gains in enumerate(marginal_gains)
+    ]
+    residual = utility(frozenset(order)) - empty_utility - sum(values)
+    return [value + residual / player_count for value in values]
 
 
-class _Evaluating(OpRunner, Protocol):
+class _EvaluatingBackend(OpRunner, Protocol):
     """The backend of a root that evaluates, with torch or with a Learner."""
 
     job: JobFile
 
 
-def value_updates(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def value_updates(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Inputs and numbers as of `combine`, and `round`. Gives value0, value1 … of the updates that fit; none if an evaluation is not finite.
 
-    A set of updates is worth the metric of the model that the job's rule makes of them; the empty set that of `like`.
+    A set of updates is worth the metric of the model that the job's rule makes of them; the empty set that of `reference_weights`.
     """
-    evaluator = cast(_Evaluating, backend)
-    job, like = evaluator.job, inputs["like"]
-    section, metric, metrics = job.valuation, valued_metric(job), JobMetrics.of(job)
+    evaluator = cast(_EvaluatingBackend, backend)
+    job, reference_weights = evaluator.job, inputs["like"]
+    section, metric, metrics = job.valuation, contribution_metric(job), JobMetrics.from_job(job)
     assert section is not None
-    updates = fitting(inputs, {**numbers, **{f"slot{i}": i for i in range(int(numbers["updates"]))}}, like)
+    updates = matching_updates(inputs, {**params, **{f"slot{i}": i for i in range(int(params["updates"]))}}, reference_weights)
 
     @cache
-    def utility(some: frozenset[int]) -> float:
-        chosen, model = [updates[player].slot for player in sorted(some)], like
-        if chosen:
-            refs = {"like": like, **{f"add{at}": inputs[f"add{i}"] for at, i in enumerate(chosen)}}
-            counts = {f"n{at}": numbers[f"n{i}"] for at, i in enumerate(chosen)}
-            model = combine(backend, task, refs, {**numbers, **counts, "updates": len(chosen)})[0]["weights"]
-        scores = rated_numbers(evaluator.run("evaluate", task, {"weights": model}, {"round": numbers["round"]})[1])
-        scores = metrics.recorded(scores) if metrics else scores
+    def utility(coalition: frozenset[int]) -> float:
+        update_indices, model = [updates[player].slot for player in sorted(coalition)], reference_weights
+        if update_indices:
+            refs = {"like": reference_weights, **{f"add{position}": inputs[f"add{i}"] for position, i in enumerate(update_indices)}}
+            counts = {f"n{position}": params[f"n{i}"] for position, i in enumerate(update_indices)}
+            model = combine(backend, task, refs, {**params, **counts, "updates": len(update_indices)})[0]["weights"]
+        scores = evaluation_metrics(evaluator.run("evaluate", task, {"weights": model}, {"round": params["round"]})[1])
+        scores = metrics.for_round_record(scores) if metrics else scores
         if metric.name not in scores:
             raise OpError(f"the evaluation gives no {metric.title}; set contributions.metric to one that it gives")
         return scores[metric.name] if metric.better == "more" else -scores[metric.name]
 
     if section.by == "leave_one_out":
         values = leave_one_out(utility, len(updates))
-    elif len(updates) < 2 or section.evaluations(len(updates)) == 1 << len(updates):
+    elif len(updates) < 2 or section.max_evaluations(len(updates)) == 1 << len(updates):
         values = exact_shapley(utility, len(updates))
     else:
-        values = sampled_shapley(utility, len(updates), section.permutations, Random(f"shapley/{job.seed}/{numbers['round']}"))
+        values = sampled_shapley(utility, len(updates), section.permutations, Random(f"shapley/{job.seed}/{params['round']}"))
     return {}, {f"value{update.slot}": value for update, value in zip(updates, values, strict=True)} if all(map(isfinite, values)) else {}

@@ -7,40 +7,49 @@ from typing import Any, Final
 
 import torch
 
-from fog_learning.core.arrays import blocks_of
+from fog_learning.core.arrays import parse_block_names
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.training.backends.tensors import TensorBackend
-from fog_learning.training.local_loop import evaluate_rows, slope_of
+from fog_learning.training.local_loop import evaluate_rows, make_gradient_fn
 
-ADAPTING: Final = "adapting"
+ADAPTATION_STREAM: Final = "adapting"
 """Lane of the batches."""
 
 
-def adapt(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def adapt(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """weights: the whole model after `adapt_steps` steps of size `adapt_lr` (absent: train.lr) on the slot's training rows.
 
     The steps begin at `own`, laid over `weights`. layers: these blocks stay as they are. pull: adds pull/2 |w - weights|² to the loss.
     """
-    slot, steps = backend.slot_of(task, numbers), range(int(numbers["adapt_steps"]))
-    lr, pull = float(numbers.get("adapt_lr", backend.job.train.lr)), float(numbers.get("pull", 0.0))
-    module = backend.models.training()
+    slot, steps = backend.slot_of(task, params), range(int(params["adapt_steps"]))
+    lr, proximal_weight = float(params.get("adapt_lr", backend.job.train.lr)), float(params.get("pull", 0.0))
+    module = backend.models.training_module()
     backend.models.load(module, inputs["weights"], inputs.get("own"))
-    tensors, slope, layers = backend.models.tensors(module), slope_of(backend, module, backend.rows.train(slot).y), blocks_of(numbers.get("layers"))
-    fixed = shared_blocks(layers, tensors.state) if layers else set()
-    for step, batch in zip(steps, backend.batches.over(slot, steps, prod(backend.models.spec.input_shape), lane=ADAPTING), strict=True):
-        backend.models.seed_draws(ADAPTING, slot, step)
-        gradients = slope(*batch)[1]
+    tensors, gradient_fn, layers = (
+        backend.models.tensors(module),
+        make_gradient_fn(backend, module, backend.rows.train(slot).y),
+        parse_block_names(params.get("layers")),
+    )
+    fixed_blocks = shared_blocks(layers, tensors.state) if layers else set()
+    for step, batch in zip(
+        steps, backend.batches.iter_batches(slot, steps, prod(backend.models.spec.input_shape), stream_name=ADAPTATION_STREAM), strict=True
+    ):
+        backend.models.seed_module_rng(ADAPTATION_STREAM, slot, step)
+        gradients = gradient_fn(*batch)[1]
         with torch.no_grad():
-            for (name, parameter), gradient in zip(tensors.trained.items(), gradients, strict=True):
-                if gradient is not None and name.split(".")[0] not in fixed:
-                    parameter.sub_(gradient + pull * (parameter - inputs["weights"][name].to(backend.device)) if pull else gradient, alpha=lr)
+            for (name, parameter), gradient in zip(tensors.trainable.items(), gradients, strict=True):
+                if gradient is not None and name.split(".")[0] not in fixed_blocks:
+                    parameter.sub_(
+                        gradient + proximal_weight * (parameter - inputs["weights"][name].to(backend.device)) if proximal_weight else gradient,
+                        alpha=lr,
+                    )
     weights = backend.models.weights_of(module)
-    weights.update({name: tensor for name, tensor in inputs["weights"].items() if name.split(".")[0] in fixed})  # running statistics, too
+    weights.update({name: tensor for name, tensor in inputs["weights"].items() if name.split(".")[0] in fixed_blocks})  # running statistics, too
     return {"weights": weights}, {}
 
 
-def evaluate_adapted(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def evaluate_adapted(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """As `evaluate_local`, of the model that `adapt` gives."""
-    return {}, evaluate_rows(backend, backend.rows.held(backend.slot_of(task, numbers)), adapt(backend, task, inputs, numbers)[0]["weights"])
+    return {}, evaluate_rows(backend, backend.rows.held_out(backend.slot_of(task, params)), adapt(backend, task, inputs, params)[0]["weights"])

@@ -18,33 +18,33 @@ from torch.overrides import TorchFunctionMode
 from fog_learning.training.backends.models import Models
 from fog_learning.training.backends.tensors import TensorBackend
 
-MOST_ROWS: Final = 512
-BUDGET_BYTES: Final = 256 << 20
+MAX_BATCH_ROWS: Final = 512
+DEFAULT_BUDGET_BYTES: Final = 256 << 20
 """For the activations of one batch, in a job without `resources.memory_mb`."""
-BUDGET_SHARE: Final = 0.25
+BUDGET_MEMORY_FRACTION: Final = 0.25
 """The same as a share of `resources.memory_mb`."""
-ALIVE: Final = 3
+LIVE_TENSORS: Final = 3
 """A forward pass without gradients holds about so many tensors at once: a layer's input, its output, and a workspace or skip connection."""
 
-_widest: WeakKeyDictionary[Models, int] = WeakKeyDictionary()
+_largest_activation: WeakKeyDictionary[Models, int] = WeakKeyDictionary()
 
 
-def evaluation_batch(backend: TensorBackend) -> int:
-    """Return `evaluation.batch_size`, or else the largest power of two up to MOST_ROWS whose activations fit the budget.
+def evaluation_batch_size(backend: TensorBackend) -> int:
+    """Return `evaluation.batch_size`, or else the largest power of two up to MAX_BATCH_ROWS whose activations fit the budget.
 
     The first call runs a user's own module once, so load its weights afterwards.
     """
     job, models = backend.job, backend.models
     if job.evaluation.batch_size is not UNSET:
         return job.evaluation.batch_size
-    if models not in _widest:
-        _widest[models] = _measured(backend) if models.spec.factory else _declared(models)
-    budget = BUDGET_BYTES if job.resources.memory_mb is None else int(BUDGET_SHARE * job.resources.memory_mb * 1e6)
-    fitting = budget // (ALIVE * _widest[models] * backend.dtype.itemsize)
-    return 1 << (min(max(1, fitting), MOST_ROWS).bit_length() - 1)
+    if models not in _largest_activation:
+        _largest_activation[models] = _measure_activation_size(backend) if models.spec.factory else _activation_size_from_spec(models)
+    budget = DEFAULT_BUDGET_BYTES if job.resources.memory_mb is None else int(BUDGET_MEMORY_FRACTION * job.resources.memory_mb * 1e6)
+    rows_that_fit = budget // (LIVE_TENSORS * _largest_activation[models] * backend.dtype.itemsize)
+    return 1 << (min(max(1, rows_that_fit), MAX_BATCH_ROWS).bit_length() - 1)
 
 
-def _declared(models: Models) -> int:
+def _activation_size_from_spec(models: Models) -> int:
     """Values per row in the largest activation of a model of the zoo."""
     shapes = [models.spec.input_shape]
     for layer in (layer for block in models.spec.blocks for layer in block.layers):
@@ -52,31 +52,31 @@ def _declared(models: Models) -> int:
     return max(map(prod, shapes))
 
 
-def _measured(backend: TensorBackend) -> int:
+def _measure_activation_size(backend: TensorBackend) -> int:
     """Values per row in the largest activation of a user's own module, in a forward pass of two rows."""
     module, x = backend.models.module().eval(), torch.zeros(2, *backend.models.spec.input_shape, dtype=backend.dtype, device=backend.device)
-    with torch.no_grad(), torch.random.fork_rng(devices=[]), _Activations(x) as seen:
+    with torch.no_grad(), torch.random.fork_rng(devices=[]), _ActivationTracker(x) as tracker:
         module(x)
-    return -(-seen.most // len(x))
+    return -(-tracker.most // len(x))
 
 
-class _Activations(TorchFunctionMode):
+class _ActivationTracker(TorchFunctionMode):
     """Finds the size of the largest tensor that is computed from `x`. Tensors made of weights alone do not grow with the batch."""
 
     def __init__(self, x: Tensor) -> None:
         super().__init__()
-        self.most = x.numel()
+        self.max_values = x.numel()
         self._derived = WeakValueDictionary({id(x): x})
 
     def __torch_function__(self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        if any(id(each) in self._derived for each in _tensors([*args, *(kwargs or {}).values()])):
-            for each in _tensors(result):
-                self._derived[id(each)], self.most = each, max(self.most, each.numel())
+        if any(id(each) in self._derived for each in _flatten_tensors([*args, *(kwargs or {}).values()])):
+            for each in _flatten_tensors(result):
+                self._derived[id(each)], self.max_values = each, max(self.max_values, each.numel())
         return result
 
 
-def _tensors(value: Any) -> list[Tensor]:
+def _flatten_tensors(value: Any) -> list[Tensor]:
     if isinstance(value, list | tuple):
-        return [tensor for each in value for tensor in _tensors(each)]
+        return [tensor for each in value for tensor in _flatten_tensors(each)]
     return [value] if isinstance(value, Tensor) else []

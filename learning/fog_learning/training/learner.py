@@ -14,16 +14,16 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
-from fog_learning.training.captured import CAPTURED, read_captured
+from fog_learning.training.captured import CAPTURED_DATASET_NAME, read_captured
 
 Arrays = dict[str, np.ndarray[Any, Any]]
 """Numpy arrays by name."""
 
 
-def _slot_folders(place: Path) -> list[str]:
+def _slot_folders(path: Path) -> list[str]:
     """The subfolders `slot-K` of a folder in their order; [] if it also holds data of its own, which serves the slots without one."""
     try:
-        names = [entry.name for entry in place.iterdir() if not re.match(r"\.|central$|readme|licen[cs]e", entry.name, re.IGNORECASE)]
+        names = [entry.name for entry in path.iterdir() if not re.match(r"\.|central$|readme|licen[cs]e", entry.name, re.IGNORECASE)]
     except OSError:
         return []
     return sorted(names, key=lambda name: (len(name), name)) if all(re.fullmatch(r"slot-\d+", name) for name in names) else []
@@ -61,21 +61,21 @@ class Context:
         Raises:
             ConfigError: The node has no such data set, or it consists of subfolders for other slots only.
         """
-        place = self._find("data set", name, "datasets", self.datasets, (name,))
+        path = self._find("data set", name, "datasets", self.datasets, (name,))
         self.asked.add(name)
-        parts = ("central", "slot-0") if self.central else (f"slot-{self.slot}",)
-        if own := next((place / part for part in parts if (place / part).is_dir()), None):
-            return own
-        if others := _slot_folders(place):
-            who = "central evaluation" if self.central else f"slot {self.slot}"
-            there = ", ".join(others if len(others) <= 4 else [*others[:2], "…", others[-1]])
+        subfolder_names = ("central", "slot-0") if self.central else (f"slot-{self.slot}",)
+        if slot_folder := next((path / subfolder_name for subfolder_name in subfolder_names if (path / subfolder_name).is_dir()), None):
+            return slot_folder
+        if other_slot_folders := _slot_folders(path):
+            consumer = "central evaluation" if self.central else f"slot {self.slot}"
+            listing = ", ".join(other_slot_folders if len(other_slot_folders) <= 4 else [*other_slot_folders[:2], "…", other_slot_folders[-1]])
             raise ConfigError(
                 public(
-                    f"data set {name} has no subfolder {parts[0]} for {who}: {place} holds only {there}; "
+                    f"data set {name} has no subfolder {subfolder_names[0]} for {consumer}: {path} holds only {listing}; "
                     f"a job on {self.slots} node(s) needs one for each slot from slot-0 on, so add the missing ones or use fewer nodes"
                 )
             )
-        return place
+        return path
 
     def captured(self) -> tuple[np.ndarray[Any, Any], ...]:
         """Return the labelled examples that this node has captured, in a job of `fogctl loop`. Train on them together with your old ones.
@@ -83,9 +83,9 @@ class Context:
         Returns:
             One array for each input of the served model, then the numbers of the classes: usually `(x, y)`. It is `()` if there are none.
         """
-        if self.central or CAPTURED not in self.datasets:
+        if self.central or CAPTURED_DATASET_NAME not in self.datasets:
             return ()
-        inputs, y = read_captured(self.datasets[CAPTURED], widen=True)
+        inputs, y = read_captured(self.datasets[CAPTURED_DATASET_NAME], widen=True)
         return (*inputs, y) if len(y) else ()
 
     def weights(self, name: str) -> Path:
@@ -96,13 +96,13 @@ class Context:
         """
         return self._find("weights", name, "weights", self.weight_files, (f"{name}.safetensors", name))
 
-    def _find(self, what: str, name: str, key: str, paths: Mapping[str, str], files: tuple[str, ...]) -> Path:
-        places = [Path(paths[name])] if name in paths else [Path(self.data_folder) / file for file in files if self.data_folder]
-        if found := next((place for place in map(Path.expanduser, places) if place.exists()), None):
+    def _find(self, kind: str, name: str, key: str, paths: Mapping[str, str], files: tuple[str, ...]) -> Path:
+        candidates = [Path(paths[name])] if name in paths else [Path(self.data_folder) / file for file in files if self.data_folder]
+        if found := next((path for path in map(Path.expanduser, candidates) if path.exists()), None):
             return found
-        where = f" in {', '.join(map(str, places))}" if places else ""
+        where = f" in {', '.join(map(str, candidates))}" if candidates else ""
         hint = f"name the place under `{key}:` in the agent's configuration, or set $FOGLEARN_DATA before you start the agent, demo or simulation"
-        raise ConfigError(public(f"{what} {name} not found{where}; {hint}"))
+        raise ConfigError(public(f"{kind} {name} not found{where}; {hint}"))
 
 
 @dataclass
@@ -196,17 +196,19 @@ def _as_declaration(value: Any) -> Any:
     return None
 
 
-def whole_model(learner: Learner, weights: Arrays) -> Any:
+def full_model(learner: Learner, weights: Arrays) -> Any:
     """Call `Learner.module` with the arrays of a result, in the order of `initial_weights`.
 
     Raises:
         ConfigError: The Learner shares other arrays.
     """
-    shapes = {name: tuple(np.shape(array)) for name, array in learner.initial_weights().items()}
-    found = {name: array.shape for name, array in weights.items()}
-    if wrong := next((name for name in sorted(shapes.keys() | found.keys()) if shapes.get(name) != found.get(name)), None):
+    expected_shapes = {name: tuple(np.shape(array)) for name, array in learner.initial_weights().items()}
+    result_shapes = {name: array.shape for name, array in weights.items()}
+    if mismatched_name := next(
+        (name for name in sorted(expected_shapes.keys() | result_shapes.keys()) if expected_shapes.get(name) != result_shapes.get(name)), None
+    ):
         raise ConfigError(
-            f"the result does not fit this version of {type(learner).__name__}: {wrong} is {found.get(wrong, 'missing')} in the result, "
-            f"and {shapes.get(wrong, 'missing')} in initial_weights; use the code with which the job ran"
+            f"the result does not fit this version of {type(learner).__name__}: {mismatched_name} is {result_shapes.get(mismatched_name, 'missing')} in the result, "
+            f"and {expected_shapes.get(mismatched_name, 'missing')} in initial_weights; use the code with which the job ran"
         )
-    return learner.module({name: weights[name] for name in shapes})
+    return learner.module({name: weights[name] for name in expected_shapes})

@@ -18,40 +18,40 @@ from msgspec import UNSET
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from fog_common.disclosure import Problem, joined, public
+from fog_common.disclosure import Problem, join_problems, public
 from fog_common.errors import ConfigError, OpError
-from fog_common.runtime.machine import Numbers
-from fog_common.system.heap import release_spare
+from fog_common.runtime.machine import Metrics
+from fog_common.system.heap import release_spare_buffer
 from fog_learning.core import arrays
-from fog_learning.core.class_counts import MOST_CLASSES
-from fog_learning.core.evaluation_sums import EXAMPLES, rated_numbers
+from fog_learning.core.class_counts import MAX_CLASSES
+from fog_learning.core.evaluation_sums import EXAMPLES, evaluation_metrics
 from fog_learning.core.registry import plan_of
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.core.torch_weights import Weights, as_arrays, as_weights
-from fog_learning.data.known import known
+from fog_learning.data.known import find_known_dataset
 from fog_learning.features.train_options import check_class_weights
 from fog_learning.job.sections import JobFile
-from fog_learning.strategies.fedavg import on_grid
+from fog_learning.strategies.fedavg import round_to_grid
 from fog_learning.strategies.update_checks import is_finite
 from fog_learning.training.backends.dense import DenseNetwork
 from fog_learning.training.backends.row_sources import Examples, RowSource
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.backends.torch import TorchBackend
-from fog_learning.training.batch_size import evaluation_batch
+from fog_learning.training.batch_size import evaluation_batch_size
 from fog_learning.training.learner import Arrays, Context, Learner, Round
-from fog_learning.training.losses import Measure
-from fog_learning.training.metrics import as_numbers, class_counts
-from fog_learning.training.optimizers import STEPS, update
-from fog_learning.training.throttling import rest_if_asked
+from fog_learning.training.losses import LossFn
+from fog_learning.training.metrics import class_counts, to_op_metrics
+from fog_learning.training.optimizers import STEP_COUNT_KEY, optimizer_step
+from fog_learning.training.throttling import pause_if_throttled
 from fog_learning.validation.job_reader import job_from
 
 Gradients = list[Tensor | None]
 """By the trained parameters of a module; None for one that the loss does not depend on."""
-Slope = Callable[[Tensor, Tensor], tuple[Tensor, Gradients]]
+GradientFn = Callable[[Tensor, Tensor], tuple[Tensor, Gradients]]
 """A batch (x, y) -> its mean loss and the gradients, at the weights that a module has now."""
-TRIAL_STEPS: Final = 10
+DRY_RUN_STEPS: Final = 10
 """Steps of a SupervisedLearner in the preflight."""
-ANY_ROUNDS: Final = 10**9
+PLACEHOLDER_ROUNDS: Final = 10**9
 """Stands for `train.rounds` while the arguments of a SupervisedLearner are checked; each Round tells the true number."""
 
 
@@ -89,11 +89,11 @@ class SupervisedLearner(Learner):
         super().__init__(context)
         method = {"name": "fedavg", "prox_mu": prox_mu} | ({} if local_steps is None else {"local_steps": local_steps})
         sections = {"method": method, "model": model, "data": data or {}, "train": train or {}, "loss": loss, "evaluation": evaluation or {}}
-        job = _job_of(sections, context.seed, self.allow_models)
+        job = _job_from_arguments(sections, context.seed, self.allow_models)
         plan = plan_of(job)[1]
         assert isinstance(plan, StarSettings)
         self._plan = plan
-        self._unchecked = TorchBackend(
+        self._unchecked_backend = TorchBackend(
             job,
             {} if context.central else {"": context.slot},
             context.slots,
@@ -125,26 +125,28 @@ class SupervisedLearner(Learner):
             outputs: The model's outputs for all held-out rows, on the CPU.
             targets: The class of each row. For a regression both are in the unit of the data.
         """
-        scores = self._backend.loss.score(outputs, targets)
+        scores = self._backend.loss.compute_metrics(outputs, targets)
         if not self._backend.job.regression:
-            return {**scores, **(_confusion(outputs, targets) if outputs.shape[1] <= MOST_CLASSES else {})}
-        derived = rated_numbers(scores)
+            return {**scores, **(_confusion_counts(outputs, targets) if outputs.shape[1] <= MAX_CLASSES else {})}
+        derived = evaluation_metrics(scores)
         return {"mse": derived["rmse"] ** 2, **(derived if self.context.central else {})}
 
     def num_examples(self) -> int:
         return len(self._backend.rows.train(self.context.slot))
 
     def initial_weights(self) -> Arrays:
-        return {name: array.copy() for name, array in self._unchecked.first_arrays().items()}
+        return {name: array.copy() for name, array in self._unchecked_backend.initial_arrays().items()}
 
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
         backend, slot = self._backend, self.context.slot
-        steps = steps_of(backend, slot, round.number, self._plan.nominal_steps)
+        steps = steps_of_round(backend, slot, round.number, self._plan.nominal_steps)
         if round.trial:
-            round.fraction, steps = len(steps[:TRIAL_STEPS]) / len(steps), steps[:TRIAL_STEPS]
-        own = None if type(self).loss is SupervisedLearner.loss else self.loss
-        trained, loss = train_round(backend, slot, [_tensors(weights)], steps, rounds=round.total, prox_mu=self._plan.prox_mu, criterion=own)
-        result = on_grid(as_arrays(trained))
+            round.fraction, steps = len(steps[:DRY_RUN_STEPS]) / len(steps), steps[:DRY_RUN_STEPS]
+        custom_loss = None if type(self).loss is SupervisedLearner.loss else self.loss
+        trained, loss = train_round(
+            backend, slot, [_as_torch_weights(weights)], steps, rounds=round.total, prox_mu=self._plan.prox_mu, criterion=custom_loss
+        )
+        result = round_to_grid(as_arrays(trained))
         check_finite(backend, result, len(steps))
         return dict(result), {"loss": loss}
 
@@ -152,52 +154,52 @@ class SupervisedLearner(Learner):
         backend = self._backend
         if not self.context.central and backend.job.evaluation.where != "federated":
             raise ConfigError("learner.arguments: this node holds no rows out; add `evaluation: {where: federated}` to the arguments, too")
-        rows = backend.rows.test() if self.context.central else backend.rows.held(self.context.slot)
+        rows = backend.rows.test() if self.context.central else backend.rows.held_out(self.context.slot)
         if not len(rows):
             return 0, {}
-        loss, outputs, targets = _predict(backend, rows, [_tensors(weights)])
+        loss, outputs, targets = _predict(backend, rows, [_as_torch_weights(weights)])
         return len(rows), {"loss": loss, **self.metrics(outputs, targets)}
 
     def buffers(self) -> Collection[str]:
-        return sorted(self._unchecked.untrained & self._unchecked.first_arrays().keys())
+        return sorted(self._unchecked_backend.untrained_tensors & self._unchecked_backend.initial_arrays().keys())
 
     def base_digest(self) -> str:
-        self._unchecked.first_arrays()  # reads the file of `model.weights`
-        return self._unchecked.weights
+        self._unchecked_backend.initial_arrays()  # reads the file of `model.weights`
+        return self._unchecked_backend.weights
 
     def module(self, weights: Arrays) -> nn.Module:
         """Return the model with these weights. It takes rows as they are stored, and scales them as this node does."""
         models = self._backend.models
-        module = models.built().eval()
-        models.load(module, _tensors(weights))
-        return _Scaled(module, self._some_rows)
+        module = models.build_module().eval()
+        models.load(module, _as_torch_weights(weights))
+        return _ScaledModel(module, self._reference_rows)
 
     def example_input(self) -> Tensor:
-        return self._some_rows.stored(slice(2)).to(self._backend.dtype)
+        return self._reference_rows.unscaled_inputs(slice(2)).to(self._backend.dtype)
 
     @cached_property
     def _backend(self) -> TorchBackend:
         """The backend, once its preflight has read the node's rows."""
-        if problems := self._unchecked.preflight():
-            raise ConfigError(joined(problems))
-        return self._unchecked
+        if problems := self._unchecked_backend.preflight():
+            raise ConfigError(join_problems(problems))
+        return self._unchecked_backend
 
     @cached_property
-    def _criterion(self) -> Measure:
-        return criterion_of(self._backend, self._backend.rows.train(self.context.slot).y)
+    def _criterion(self) -> LossFn:
+        return make_criterion(self._backend, self._backend.rows.train(self.context.slot).y)
 
     @property
-    def _some_rows(self) -> Examples:
+    def _reference_rows(self) -> Examples:
         return self._backend.rows.test() if self.context.central else self._backend.rows.train(self.context.slot)
 
 
-def _job_of(sections: Mapping[str, Any], seed: int, allow_models: Sequence[str]) -> JobFile:
+def _job_from_arguments(sections: Mapping[str, Any], seed: int, allow_models: Sequence[str]) -> JobFile:
     """The job with `model:` that the arguments of a SupervisedLearner describe. ConfigError names the argument."""
     train = sections["train"]
     if isinstance(train, Mapping):
         if "rounds" in train:
             raise ConfigError("learner.arguments: train.rounds: the job's own section `train` sets the rounds; remove the key")
-        train = {**train, "rounds": ANY_ROUNDS}
+        train = {**train, "rounds": PLACEHOLDER_ROUNDS}
     job = job_from({**sections, "train": train, "name": "supervised", "seed": seed}, "learner.arguments")
     if (key := next((key for key in ("module", "import") if key in job.model), "")) and (key == "module" or not allow_models):
         raise ConfigError(
@@ -207,8 +209,8 @@ def _job_of(sections: Mapping[str, Any], seed: int, allow_models: Sequence[str])
         raise ConfigError(f"learner.arguments: evaluation.{key}: only the job itself reads this key; move it out of the arguments")
     if job.finds_anomalies:
         raise ConfigError("learner.arguments: loss: a Learner's result holds no threshold; `loss: reconstruction` needs a job with `model:`")
-    entry = known(job.data.name)
-    if job.data.local and (job.regression or (job.data.scale == "shared" and not (entry and entry.scale))):
+    catalogue_entry = find_known_dataset(job.data.name)
+    if job.data.local and (job.regression or (job.data.scale == "shared" and not (catalogue_entry and catalogue_entry.scale))):
         raise ConfigError(
             "learner.arguments: data.local: Learners do not pool the mean and standard deviation of their data; "
             + ("a regression on the nodes' own rows needs a job with `model:`" if job.regression else "set data.scale: per_node, none, or numbers")
@@ -216,34 +218,34 @@ def _job_of(sections: Mapping[str, Any], seed: int, allow_models: Sequence[str])
     return job
 
 
-def _tensors(weights: Arrays) -> Weights:
+def _as_torch_weights(weights: Arrays) -> Weights:
     return as_weights(arrays.Arrays(weights, frozen=True))
 
 
-class _Scaled(nn.Module):
+class _ScaledModel(nn.Module):
     """A model between the scale of its inputs and that of its targets."""
 
     def __init__(self, model: nn.Module, rows: Examples) -> None:
         super().__init__()
-        self.model, self._rows = model, replace(rows, x=rows.stored(slice(0)).clone(), y=rows.y[:0].clone())
+        self.model, self._rows = model, replace(rows, x=rows.unscaled_inputs(slice(0)).clone(), y=rows.y[:0].clone())
 
     def forward(self, x: Tensor) -> Tensor:
         rows = self._rows
         outputs: Tensor = self.model(((x.to(rows.shift.dtype) - rows.shift) / rows.divide).to(rows.dtype))
-        return outputs if rows.targets is None else (outputs * rows.targets[1] + rows.targets[0]).to(rows.dtype)
+        return outputs if rows.target_scale is None else (outputs * rows.target_scale[1] + rows.target_scale[0]).to(rows.dtype)
 
 
 # -- training ----------------------------------------------------------------------------------
 
 
-def steps_of(backend: TensorBackend, slot: int, number: int, local_steps: int, source: RowSource | None = None) -> range:
+def steps_of_round(backend: TensorBackend, slot: int, round_number: int, local_steps: int, source: RowSource | None = None) -> range:
     """The slot's steps in round `number`, counted from 0 over the whole job. source: of its rows, if others share theirs."""
     train = backend.job.train
     count = local_steps if train.local_epochs is UNSET else train.steps_for(len((source or backend.rows).train(slot)), local_steps)
-    return range((number - 1) * count, number * count)
+    return range((round_number - 1) * count, round_number * count)
 
 
-def rates_of(backend: TensorBackend, steps: range, lr: float | None = None, rounds: int | None = None) -> list[float]:
+def learning_rates(backend: TensorBackend, steps: range, lr: float | None = None, rounds: int | None = None) -> list[float]:
     """The learning rate of each of the steps of a round. lr, rounds: in place of those of the job."""
     train = backend.job.train
     lr, schedule = train.lr if lr is None else lr, train.lr_schedule
@@ -261,49 +263,53 @@ def train_round(
     prox_mu: float = 0.0,
     correction: Mapping[str, Tensor] | None = None,
     source: RowSource | None = None,
-    criterion: Measure | None = None,
-    slope: Slope | None = None,
+    criterion: LossFn | None = None,
+    gradient_fn: GradientFn | None = None,
     on_loaded: Callable[[], None] | None = None,
     packed: bool = False,
-    sampled: bool = False,
-    on_first: Callable[[float], None] | None = None,
+    samples_own_batches: bool = False,
+    on_first_loss: Callable[[float], None] | None = None,
 ) -> tuple[Weights, float]:
     """Train on the slot's batches of these steps with a new optimiser, and return the weights and the mean loss.
 
-    weights: as in Models.load. lr, rounds: as of `rates_of`. source: as of `steps_of`. criterion: as of `slope_of`. packed: as of Models.weights_of.
-    on_loaded: is called once `weights` is needed no more. sampled: the slope draws its own batches. The others: as of `descend`.
+    weights: as in Models.load. lr, rounds: as of `learning_rates`. source: as of `steps_of_round`. criterion: as of `make_gradient_fn`. packed: as of Models.weights_of.
+    on_loaded: is called once `weights` is needed no more. sampled: the slope draws its own batches. The others: as of `run_optimizer_steps`.
     """
-    module = backend.models.training()
+    module = backend.models.training_module()
     backend.models.load(module, *weights)
     if on_loaded is not None:
         on_loaded()
-    if slope or criterion or (dense := _dense(backend, module)) is None or not dense.recycles:
-        release_spare()
-    if criterion is None and not backend.job.train.plain_loss:
-        criterion = criterion_of(backend, (source or backend.rows).train(slot).y)
-    with torch.inference_mode(criterion is None and not sampled and _dense(backend, module) is not None):
-        batches = repeat((torch.empty(0), torch.empty(0)), len(steps)) if sampled else seeded(backend, slot, steps, source)
-        rates = rates_of(backend, steps, lr, rounds)
-        slope = slope or slope_of(backend, module, criterion=criterion)
-        loss = descend(backend, module, batches, rates, prox_mu=prox_mu, correction=correction, slope=slope, on_first=on_first)
+    if gradient_fn or criterion or (dense := _dense_fast_path(backend, module)) is None or not dense.uses_recycled_buffers:
+        release_spare_buffer()
+    if criterion is None and not backend.job.train.has_default_loss:
+        criterion = make_criterion(backend, (source or backend.rows).train(slot).y)
+    with torch.inference_mode(criterion is None and not samples_own_batches and _dense_fast_path(backend, module) is not None):
+        batches = repeat((torch.empty(0), torch.empty(0)), len(steps)) if samples_own_batches else seeded_batches(backend, slot, steps, source)
+        step_lrs = learning_rates(backend, steps, lr, rounds)
+        gradient_fn = gradient_fn or make_gradient_fn(backend, module, criterion=criterion)
+        loss = run_optimizer_steps(
+            backend, module, batches, step_lrs, prox_mu=prox_mu, correction=correction, gradient_fn=gradient_fn, on_first_loss=on_first_loss
+        )
     return backend.models.weights_of(module, packed), loss
 
 
 def check_finite(backend: TensorBackend, weights: Mapping[str, arrays.Array], steps: int) -> None:
     """Raise OpError if so many steps have left a trained tensor with a value that is not finite."""
-    if bad := next((name for name in backend.models.tensors(backend.models.module()).trained if not is_finite(weights[name])), None):
-        raise OpError(public(f"training diverged: {bad} is not finite after {steps} steps; lower train.lr ({backend.job.train.lr:g})"))
+    if non_finite_name := next((name for name in backend.models.tensors(backend.models.module()).trainable if not is_finite(weights[name])), None):
+        raise OpError(public(f"training diverged: {non_finite_name} is not finite after {steps} steps; lower train.lr ({backend.job.train.lr:g})"))
 
 
-def seeded(backend: TensorBackend, slot: int, steps: range, source: RowSource | None = None, lane: str = "") -> Iterator[tuple[Tensor, Tensor]]:
-    """The slot's batches of these steps, each with the random numbers of its step. source, lane: as of Batches.at."""
-    for step, batch in zip(steps, backend.batches.over(slot, steps, prod(backend.models.spec.input_shape), source, lane), strict=True):
-        rest_if_asked()
-        backend.models.seed_draws(lane or "module", slot, step)
+def seeded_batches(
+    backend: TensorBackend, slot: int, steps: range, source: RowSource | None = None, stream_name: str = ""
+) -> Iterator[tuple[Tensor, Tensor]]:
+    """The slot's batches of these steps, each with the random numbers of its step. source, lane: as of Batches.batch_at."""
+    for step, batch in zip(steps, backend.batches.iter_batches(slot, steps, prod(backend.models.spec.input_shape), source, stream_name), strict=True):
+        pause_if_throttled()
+        backend.models.seed_module_rng(stream_name or "module", slot, step)
         yield batch
 
 
-def criterion_of(backend: TensorBackend, labels: Tensor | None) -> Measure:
+def make_criterion(backend: TensorBackend, labels: Tensor | None) -> LossFn:
     """The job's loss with its class weights and label smoothing. labels: of all rows that are trained on; only balanced weights need them."""
     train, classes = backend.job.train, backend.models.spec.classes
     if train.class_weights is UNSET:
@@ -318,38 +324,38 @@ def criterion_of(backend: TensorBackend, labels: Tensor | None) -> Measure:
     return partial(cross_entropy, weight=weight.to(backend.device, backend.dtype), label_smoothing=train.label_smoothing or 0.0)
 
 
-def _dense(backend: TensorBackend, module: nn.Module) -> DenseNetwork | None:
+def _dense_fast_path(backend: TensorBackend, module: nn.Module) -> DenseNetwork | None:
     """The module without a graph, if it is dense and the job's loss is the plain cross entropy that this computes."""
-    return backend.models.tensors(module).dense if backend.loss.mean is cross_entropy and backend.job.train.plain_loss else None
+    return backend.models.tensors(module).dense if backend.loss.mean is cross_entropy and backend.job.train.has_default_loss else None
 
 
-def slope_of(backend: TensorBackend, module: nn.Module, labels: Tensor | None = None, criterion: Measure | None = None) -> Slope:
-    """The gradients of the job's training loss. labels: as of `criterion_of`. criterion: in place of that loss."""
-    if criterion is None and (dense := _dense(backend, module)) is not None:
+def make_gradient_fn(backend: TensorBackend, module: nn.Module, labels: Tensor | None = None, criterion: LossFn | None = None) -> GradientFn:
+    """The gradients of the job's training loss. labels: as of `make_criterion`. criterion: in place of that loss."""
+    if criterion is None and (dense := _dense_fast_path(backend, module)) is not None:
         return dense.gradients
-    parameters, foreign = list(backend.models.tensors(module).trained.values()), bool(backend.models.spec.factory)
-    of_batch = replace(backend.loss, mean=criterion or criterion_of(backend, labels)).of_batch
+    parameters, is_custom_module = list(backend.models.tensors(module).trainable.values()), bool(backend.models.spec.factory)
+    batch_loss = replace(backend.loss, mean=criterion or make_criterion(backend, labels)).batch_loss
     if backend.job.train.precision == "bfloat16":
-        of_batch = torch.autocast(backend.device.type, torch.bfloat16)(of_batch)
+        batch_loss = torch.autocast(backend.device.type, torch.bfloat16)(batch_loss)
 
-    def slope(x: Tensor, y: Tensor) -> tuple[Tensor, Gradients]:
-        loss = of_batch(module, x, y)
-        return loss, list(torch.autograd.grad(loss, parameters, allow_unused=foreign))
+    def compute_gradients(x: Tensor, y: Tensor) -> tuple[Tensor, Gradients]:
+        loss = batch_loss(module, x, y)
+        return loss, list(torch.autograd.grad(loss, parameters, allow_unused=is_custom_module))
 
-    return slope
+    return compute_gradients
 
 
-def descend(
+def run_optimizer_steps(
     backend: TensorBackend,
     module: nn.Module,
     batches: Iterable[tuple[Tensor, Tensor]],
     lr: float | list[float],
-    opt: Weights | None = None,
+    optimizer_state: Weights | None = None,
     prox_mu: float = 0.0,
     correction: Mapping[str, Tensor] | None = None,
-    towards: Mapping[str, Tensor] | None = None,
-    slope: Slope | None = None,
-    on_first: Callable[[float], None] | None = None,
+    prox_center: Mapping[str, Tensor] | None = None,
+    gradient_fn: GradientFn | None = None,
+    on_first_loss: Callable[[float], None] | None = None,
 ) -> float:
     """Train `module` in place, a step for each batch, and return the mean of their losses; 0 without any.
 
@@ -357,34 +363,39 @@ def descend(
     to the loss; towards None: the module's weights now. correction: added to every gradient. slope: None: that of the job's loss.
     on_first: gets the loss of the first batch.
     """
-    named, slope = backend.models.tensors(module).trained.items(), slope or slope_of(backend, module)
-    parameters = [parameter for _, parameter in named]
-    anchor = [towards[name].to(backend.device) if towards else each.detach().clone() for name, each in named] if prox_mu else []
-    state, before, count = Weights() if opt is None else opt, 0 if opt is None else int(opt[STEPS]), 0
-    total: Tensor | float = 0.0
-    for (x, y), rate in zip(batches, lr if isinstance(lr, list) else repeat(lr), strict=False):
-        count += 1
-        loss, gradients = slope(x, y)
-        if on_first is not None and count == 1:
-            on_first(loss.item())
+    named_parameters, gradient_fn = backend.models.tensors(module).trainable.items(), gradient_fn or make_gradient_fn(backend, module)
+    parameters = [parameter for _, parameter in named_parameters]
+    anchor = [prox_center[name].to(backend.device) if prox_center else each.detach().clone() for name, each in named_parameters] if prox_mu else []
+    state, previous_steps, step_count = (
+        Weights() if optimizer_state is None else optimizer_state,
+        0 if optimizer_state is None else int(optimizer_state[STEP_COUNT_KEY]),
+        0,
+    )
+    total_loss: Tensor | float = 0.0
+    for (x, y), step_lr in zip(batches, lr if isinstance(lr, list) else repeat(lr), strict=False):
+        step_count += 1
+        loss, gradients = gradient_fn(x, y)
+        if on_first_loss is not None and step_count == 1:
+            on_first_loss(loss.item())
         if prox_mu:
             with torch.no_grad():
                 gradients = [
-                    None if g is None else g.add_(p - start, alpha=prox_mu) for g, p, start in zip(gradients, parameters, anchor, strict=True)
+                    None if g is None else g.add_(p - anchor_value, alpha=prox_mu)
+                    for g, p, anchor_value in zip(gradients, parameters, anchor, strict=True)
                 ]
         if correction is not None:
             with torch.no_grad():
-                pulls = [correction[name].to(backend.device) for name, _ in named]
-                gradients = [c if g is None else g.add_(c) for g, c in zip(gradients, pulls, strict=True)]
-        update(named, gradients, state, backend.job.train, rate, before + count)
+                corrections = [correction[name].to(backend.device) for name, _ in named_parameters]
+                gradients = [c if g is None else g.add_(c) for g, c in zip(gradients, corrections, strict=True)]
+        optimizer_step(named_parameters, gradients, state, backend.job.train, step_lr, previous_steps + step_count)
         del gradients  # or the next step would make its own beside them
-        total += loss.item() if loss.is_cpu else loss.detach().double()  # reading a number waits for a GPU
-    if opt is not None:
-        opt[STEPS] += count
-    mean = float(total) / max(1, count)
+        total_loss += loss.item() if loss.is_cpu else loss.detach().double()  # reading a number waits for a GPU
+    if optimizer_state is not None:
+        optimizer_state[STEP_COUNT_KEY] += step_count
+    mean = float(total_loss) / max(1, step_count)
     if not isfinite(mean):
         remedy = f"lower train.lr ({backend.job.train.lr:g})"
-        text = f"training diverged: the mean loss of {count} steps is {mean}; {remedy}"
+        text = f"training diverged: the mean loss of {step_count} steps is {mean}; {remedy}"
         raise OpError(Problem(text, f"training diverged; {remedy}", text))
     return mean
 
@@ -392,34 +403,34 @@ def descend(
 # -- evaluation --------------------------------------------------------------------------------
 
 
-def evaluate_rows(backend: TensorBackend, rows: Examples, *weights: Mapping[str, Tensor] | None) -> Numbers:
+def evaluate_rows(backend: TensorBackend, rows: Examples, *weights: Mapping[str, Tensor] | None) -> Metrics:
     """Evaluate the model on these rows, and return a part in the sense of `evaluation_sums`. weights: as in Models.load."""
     if not len(rows):
         return {EXAMPLES: 0.0}
     loss, outputs, targets = _predict(backend, rows, weights)
-    return {**scores_of(backend, outputs, targets), "loss": loss, EXAMPLES: float(len(rows))}
+    return {**compute_metrics(backend, outputs, targets), "loss": loss, EXAMPLES: float(len(rows))}
 
 
-def scores_of(backend: TensorBackend, outputs: Tensor, targets: Tensor) -> Numbers:
+def compute_metrics(backend: TensorBackend, outputs: Tensor, targets: Tensor) -> Metrics:
     """The metrics of the job's loss, and with `evaluation.metrics` the confusion matrix, as the numbers of an op."""
-    counts = {} if backend.job.evaluation.metrics is UNSET else as_numbers(_confusion(outputs, targets), training=False)
-    return {**backend.loss.score(outputs, targets), **counts}
+    counts = {} if backend.job.evaluation.metrics is UNSET else to_op_metrics(_confusion_counts(outputs, targets), training=False)
+    return {**backend.loss.compute_metrics(outputs, targets), **counts}
 
 
-def _confusion(outputs: Tensor, targets: Tensor) -> dict[str, float]:
+def _confusion_counts(outputs: Tensor, targets: Tensor) -> dict[str, float]:
     predicted = torch.where(outputs.isnan().any(1), (targets + 1) % outputs.shape[1], outputs.argmax(1))  # a row with NaN is never right
     return class_counts(targets, predicted)
 
 
 def _predict(backend: TensorBackend, rows: Examples, weights: Sequence[Mapping[str, Tensor] | None]) -> tuple[float, Tensor, Tensor]:
     """(mean loss without class weights or smoothing, outputs, targets) of at least one row, in host memory and in the unit of the data."""
-    size, module = evaluation_batch(backend), backend.models.module().eval()
+    batch_size, module = evaluation_batch_size(backend), backend.models.module().eval()
     backend.models.load(module, *weights)
     loss, outputs = 0.0, []
     with torch.no_grad():
-        for first in range(0, len(rows), size):
-            x, y = rows.take(slice(first, first + size))
-            total, output = backend.loss.evaluated(module(x), x, y)
+        for start in range(0, len(rows), batch_size):
+            x, y = rows.take(slice(start, start + batch_size))
+            total, output = backend.loss.evaluate_batch(module(x), x, y)
             loss += total
             outputs.append(output.cpu())
-    return loss / len(rows), *rows.in_own_unit(torch.cat(outputs))
+    return loss / len(rows), *rows.in_original_unit(torch.cat(outputs))

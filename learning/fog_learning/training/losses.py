@@ -11,67 +11,67 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from fog_common.runtime.machine import Numbers
-from fog_learning.core.anomaly_scores import scores_part
-from fog_learning.core.evaluation_sums import regression_part
+from fog_common.runtime.machine import Metrics
+from fog_learning.core.anomaly_scores import scores_partial_result
+from fog_learning.core.evaluation_sums import regression_partial_result
 from fog_learning.models.anomalies import anomaly_scores
 from fog_learning.models.build import BranchedNetwork
 
-Measure = Callable[[Tensor, Tensor], Tensor]
+LossFn = Callable[[Tensor, Tensor], Tensor]
 """(outputs (B, K), targets (B,) or (B, K)) -> a scalar with a gradient."""
 
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    mean: Measure
+    mean: LossFn
     """Mean over the B rows."""
-    total: Measure
+    total: LossFn
     """Sum over the B rows."""
-    score: Callable[[Tensor, Tensor], Numbers]
+    compute_metrics: Callable[[Tensor, Tensor], Metrics]
     """Means over the B > 0 rows, whose outputs and targets have their own unit: a part in the sense of `evaluation_sums`."""
-    reconstructs: bool = False
-    """The targets of `mean` and `total` are the model's inputs, and `score` takes the anomaly scores as its outputs."""
+    is_reconstruction: bool = False
+    """The targets of `mean` and `total` are the model's inputs, and `compute_metrics` takes the anomaly scores as its outputs."""
 
-    def of_batch(self, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
+    def batch_loss(self, module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
         """The mean loss that a training step lowers; with side heads the weighted sum over all heads (BranchyNet, section III-B)."""
         if not isinstance(module, BranchedNetwork):
-            return self.mean(module(x), x if self.reconstructs else y)
+            return self.mean(module(x), x if self.is_reconstruction else y)
         return torch.stack([weight * self.mean(scores, y) for weight, scores in module.weighted_outputs(x)]).sum()
 
-    def evaluated(self, output: Tensor, x: Tensor, y: Tensor) -> tuple[float, Tensor]:
-        """(the total loss of a batch, what `score` needs of its outputs)."""
-        return (float(self.total(output, x)), anomaly_scores(output, x)) if self.reconstructs else (float(self.total(output, y)), output)
+    def evaluate_batch(self, output: Tensor, x: Tensor, y: Tensor) -> tuple[float, Tensor]:
+        """(the total loss of a batch, what `compute_metrics` needs of its outputs)."""
+        return (float(self.total(output, x)), anomaly_scores(output, x)) if self.is_reconstruction else (float(self.total(output, y)), output)
 
 
-def count_hits(outputs: Tensor, targets: Tensor) -> int:
+def count_correct_rows(outputs: Tensor, targets: Tensor) -> int:
     """Count the rows whose largest output is that of their class. A row with NaN has none."""
     best = outputs.max(1)
     return int(((best.indices == targets) & ~best.values.isnan()).sum())
 
 
-def hits(outputs: Tensor, targets: Tensor) -> Numbers:
-    return {"accuracy": count_hits(outputs, targets) / len(targets)}
+def accuracy_metrics(outputs: Tensor, targets: Tensor) -> Metrics:
+    return {"accuracy": count_correct_rows(outputs, targets) / len(targets)}
 
 
-def squared_error(outputs: Tensor, targets: Tensor) -> Tensor:
+def mean_squared_error(outputs: Tensor, targets: Tensor) -> Tensor:
     """Mean over rows and targets."""
     return (outputs.reshape(targets.shape) - targets).square().mean()
 
 
-def squared_total(outputs: Tensor, targets: Tensor) -> Tensor:
-    return squared_error(outputs, targets) * len(targets)
+def total_squared_error(outputs: Tensor, targets: Tensor) -> Tensor:
+    return mean_squared_error(outputs, targets) * len(targets)
 
 
-def deviations(outputs: Tensor, targets: Tensor) -> Numbers:
+def regression_metrics(outputs: Tensor, targets: Tensor) -> Metrics:
     """Squared errors of each target, beside its mean and variance."""
     outputs, targets = (values.double().reshape(len(targets), -1) for values in (outputs, targets))
     columns = ((outputs - targets).square().mean(0), targets.mean(0), targets.var(0, correction=0))
-    return regression_part(*(column.tolist() for column in columns))
+    return regression_partial_result(*(column.tolist() for column in columns))
 
 
 LOSSES: Final = {
-    "cross_entropy": Loss(cross_entropy, partial(cross_entropy, reduction="sum"), hits),
-    "mse": Loss(squared_error, squared_total, deviations),
-    "reconstruction": Loss(squared_error, squared_total, lambda scores, _: scores_part(scores.tolist()), reconstructs=True),
+    "cross_entropy": Loss(cross_entropy, partial(cross_entropy, reduction="sum"), accuracy_metrics),
+    "mse": Loss(mean_squared_error, total_squared_error, regression_metrics),
+    "reconstruction": Loss(mean_squared_error, total_squared_error, lambda scores, _: scores_partial_result(scores.tolist()), is_reconstruction=True),
 }
 """By the job's key `loss`."""

@@ -9,29 +9,29 @@ from contextlib import nullcontext
 import torch
 from torch import Tensor
 
-from fog_common.runtime.machine import Numbers
+from fog_common.runtime.machine import Metrics
 from fog_learning.training.backends.row_sources import Examples
 from fog_learning.training.backends.tensors import TensorBackend
-from fog_learning.training.batch_size import evaluation_batch
-from fog_learning.training.dp.row_isolation import isolated
-from fog_learning.training.losses import count_hits
+from fog_learning.training.batch_size import evaluation_batch_size
+from fog_learning.training.dp.row_isolation import isolate_rows
+from fog_learning.training.losses import count_correct_rows
 from fog_learning.training.seeding import seed_from_secret
 
 
-def count_correct(backend: TensorBackend, rows: Examples, *weights: Mapping[str, Tensor] | None) -> Numbers:
+def count_correct(backend: TensorBackend, rows: Examples, *weights: Mapping[str, Tensor] | None) -> Metrics:
     """Return `examples` and `correct`. weights: as in Models.load.
 
     A user's own module gets one row at a time, because it may mix the rows of a batch. The built-in layers do not.
     """
-    module, custom = backend.models.module().eval(), bool(backend.models.spec.factory)
-    size = 1 if custom else evaluation_batch(backend)
+    module, is_custom_module = backend.models.module().eval(), bool(backend.models.spec.factory)
+    batch_size = 1 if is_custom_module else evaluation_batch_size(backend)
     backend.models.load(module, *weights)
     correct = 0
-    if custom:
+    if is_custom_module:
         seed_from_secret(os.urandom(32))  # with a public seed, one row would shift the random numbers of all later ones
-    with torch.no_grad(), isolated(module) if custom else nullcontext(lambda: None) as reset:
-        for first in range(0, len(rows), size):
-            x, y = rows.take(slice(first, first + size))
-            correct += count_hits(module(x).reshape(len(y), -1), y)
-            reset()
+    with torch.no_grad(), isolate_rows(module) if is_custom_module else nullcontext(lambda: None) as restore_state:
+        for start in range(0, len(rows), batch_size):
+            x, y = rows.take(slice(start, start + batch_size))
+            correct += count_correct_rows(module(x).reshape(len(y), -1), y)
+            restore_state()
     return {"examples": float(len(rows)), "correct": float(correct)}

@@ -9,33 +9,33 @@ import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
-from fog_learning.privacy.noise import Array, Mechanism
+from fog_learning.privacy.noise import Array, DpSgdMechanism
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.dp.sgd import noisy_gradients
-from fog_learning.training.local_loop import Gradients, Slope
-from fog_learning.training.throttling import rest_if_asked
+from fog_learning.training.local_loop import GradientFn, Gradients
+from fog_learning.training.throttling import pause_if_throttled
 
 
-def private_slope(backend: TensorBackend, slot: int, mechanism: Mechanism) -> Slope:
+def make_private_gradient_fn(backend: TensorBackend, slot: int, mechanism: DpSgdMechanism) -> GradientFn:
     """Return a slope that draws its own batches, and has no loss to report."""
-    job, module, rows = backend.job, backend.models.training(), backend.rows.train(slot)
+    job, module, rows = backend.job, backend.models.training_module(), backend.rows.train(slot)
     rng = np.random.default_rng(list(sha256(mechanism.key.encode()).digest()))
-    weight = torch.tensor(job.train.class_weights).to(backend.device, backend.dtype) if isinstance(job.train.class_weights, tuple) else None
+    class_weights = torch.tensor(job.train.class_weights).to(backend.device, backend.dtype) if isinstance(job.train.class_weights, tuple) else None
     seeds: Array | None = None
 
     def losses(batch: Array) -> Tensor:
         x, y = rows.take(torch.from_numpy(batch), None if seeds is None else seeds[batch])
         if job.regression:
             return (module(x).reshape(len(x), -1) - y.reshape(len(x), -1)).square().mean(1)
-        return cross_entropy(module(x), y, weight, reduction="none", label_smoothing=job.train.label_smoothing or 0.0)
+        return cross_entropy(module(x), y, class_weights, reduction="none", label_smoothing=job.train.label_smoothing or 0.0)
 
-    steps = noisy_gradients(module, losses, len(rows), mechanism, separable=True)
+    step_gradients = noisy_gradients(module, losses, len(rows), mechanism, separable=True)
 
-    def slope(x: Tensor, y: Tensor) -> tuple[Tensor, Gradients]:
+    def compute_gradients(x: Tensor, y: Tensor) -> tuple[Tensor, Gradients]:
         nonlocal seeds
-        rest_if_asked()
+        pause_if_throttled()
         if job.data.image and job.data.image.augment:
             seeds = rng.integers(2**31, size=len(rows))
-        return torch.zeros(()), [*next(steps)]
+        return torch.zeros(()), [*next(step_gradients)]
 
-    return slope
+    return compute_gradients

@@ -11,7 +11,7 @@ from fog_common.disclosure import public
 from fog_common.errors import ConfigError
 
 
-def project_code(key: str, reference: object, folder: str) -> Any:
+def import_project_callable(key: str, reference: object, folder: str) -> Any:
     """Import the class or function that `learner.arguments.KEY` names. ConfigError unless its module is in the folder."""
     text = str(reference)
     path = Path(folder, *text.partition(":")[0].split("."))

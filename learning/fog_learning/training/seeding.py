@@ -15,16 +15,16 @@ MT_WORDS: Final = 624
 """The state of a Mersenne Twister has so many words of 32 bits."""
 TORCH_STATE_OFFSET: Final = 24
 """Where those words begin in `torch.get_rng_state()`, which holds each in 8 bytes."""
-FLOWER_NOISE: Final = ("flwr.supercore.differential_privacy", "flwr.common.differential_privacy", "flwr.compat.common.dp", "flwr.common.dp")
+FLOWER_NOISE_MODULES: Final = ("flwr.supercore.differential_privacy", "flwr.common.differential_privacy", "flwr.compat.common.dp", "flwr.common.dp")
 """The modules in which Flower's releases draw noise from `np.random`."""
 
 
-def round_seed(seed: int, slot: int, number: int) -> int:
+def round_seed(seed: int, slot: int, round_number: int) -> int:
     """Return the seed with which a slot trains in a round of a job with this seed."""
-    return int.from_bytes(hashlib.blake2b(f"{seed}/{slot}/{number}".encode(), digest_size=4).digest(), "little")
+    return int.from_bytes(hashlib.blake2b(f"{seed}/{slot}/{round_number}".encode(), digest_size=4).digest(), "little")
 
 
-class ImportDraws:
+class ImportRngState:
     """Lets each import of a project draw the random numbers that its first did, so that the copies agree on a random base or on made-up data."""
 
     def __init__(self) -> None:
@@ -32,7 +32,7 @@ class ImportDraws:
         self._torch_seed: int | None = None
 
     @contextmanager
-    def repeated(self) -> Iterator[None]:
+    def replay(self) -> Iterator[None]:
         """Wrap one import."""
         random.setstate(self._states[0])
         np.random.set_state(self._states[1])
@@ -53,13 +53,13 @@ def seed_all(seed: int) -> None:
 
 def seed_from_secret(secret: bytes) -> None:
     """Seed the same generators with all of a secret. Their own seeds have 32 bits, few enough to try them all."""
-    of_random, of_numpy, of_torch = np.frombuffer(hashlib.shake_256(secret).digest(3 * 4 * MT_WORDS), "<u4").reshape(3, MT_WORDS)
-    random.seed(of_random.tobytes())
-    np.random.seed(of_numpy)
+    random_words, numpy_words, torch_words = np.frombuffer(hashlib.shake_256(secret).digest(3 * 4 * MT_WORDS), "<u4").reshape(3, MT_WORDS)
+    random.seed(random_words.tobytes())
+    np.random.seed(numpy_words)
     if (torch := sys.modules.get("torch")) is not None:
-        torch.manual_seed(int(of_torch[:2].view("<u8")[0]))  # a GPU uses all 64 bits, the CPU only the lower half
+        torch.manual_seed(int(torch_words[:2].view("<u8")[0]))  # a GPU uses all 64 bits, the CPU only the lower half
         state = torch.get_rng_state()
-        state.numpy()[TORCH_STATE_OFFSET:][: 8 * MT_WORDS].view(np.uint64)[:] = of_torch
+        state.numpy()[TORCH_STATE_OFFSET:][: 8 * MT_WORDS].view(np.uint64)[:] = torch_words
         torch.set_rng_state(state)
 
 
@@ -75,11 +75,11 @@ class _SecretNumpy:
 
 def protect_flower_noise() -> None:
     """Give Flower's noise a secret generator. Every Flower client loads those modules, so the global ones stay repeatable for those without noise."""
-    for name in FLOWER_NOISE:
+    for name in FLOWER_NOISE_MODULES:
         if getattr(sys.modules.get(name), "np", None) is np:
             vars(sys.modules[name])["np"] = _SecretNumpy()
 
 
 def noise_uses_global_generators() -> bool:
     """Whether a library is loaded that draws privacy noise from the generators that `seed_all` seeds."""
-    return "opacus" in sys.modules or any(getattr(sys.modules.get(name), "np", None) is np for name in FLOWER_NOISE)
+    return "opacus" in sys.modules or any(getattr(sys.modules.get(name), "np", None) is np for name in FLOWER_NOISE_MODULES)

@@ -9,48 +9,50 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 
 
-class Pacer:
+class TrainingThrottle:
     def __init__(self) -> None:
-        self.duty = 1.0
-        self.rested_s = 0.0
+        self.duty_cycle = 1.0
+        self.paused_s = 0.0
         self._changed = threading.Condition()
-        self._since = 0.0
+        self._working_since = 0.0
 
-    def set(self, duty: float) -> None:
+    def set_duty_cycle(self, duty_cycle: float) -> None:
         """For any thread. duty: the share of the time in which a training computes."""
         with self._changed:
-            self.duty, self._since = duty, time.monotonic()
+            self.duty_cycle, self._working_since = duty_cycle, time.monotonic()
             self._changed.notify_all()
 
     @contextlib.contextmanager
-    def pacing(self) -> Iterator[None]:
+    def activate(self) -> Iterator[None]:
         """Pace what this thread trains in the block."""
-        token, self._since = _PACER.set(self), time.monotonic()
+        token, self._working_since = _ACTIVE_THROTTLE.set(self), time.monotonic()
         try:
-            rest_if_asked()
+            pause_if_throttled()
             yield
-            if self.duty:  # a finished update is not held back
-                rest_if_asked()
+            if self.duty_cycle:  # a finished update is not held back
+                pause_if_throttled()
         finally:
-            _PACER.reset(token)
+            _ACTIVE_THROTTLE.reset(token)
 
-    def rest(self) -> float:
+    def pause(self) -> float:
         """Wait for as long as the work since the last rest demands, and return the seconds."""
         with self._changed:
-            began, duty = time.monotonic(), self.duty
-            self._changed.wait_for(lambda: self.duty != duty, (began - self._since) * (1 / duty - 1) if duty else None)
-            self._since = time.monotonic()
-            self.rested_s += self._since - began
-            return self._since - began
+            started_at, duty_cycle = time.monotonic(), self.duty_cycle
+            self._changed.wait_for(
+                lambda: self.duty_cycle != duty_cycle, (started_at - self._working_since) * (1 / duty_cycle - 1) if duty_cycle else None
+            )
+            self._working_since = time.monotonic()
+            self.paused_s += self._working_since - started_at
+            return self._working_since - started_at
 
 
-_PACER: ContextVar[Pacer | None] = ContextVar("pacer", default=None)
+_ACTIVE_THROTTLE: ContextVar[TrainingThrottle | None] = ContextVar("pacer", default=None)
 
 
-def is_slowed() -> bool:
-    return (pacer := _PACER.get()) is not None and pacer.duty < 1
+def is_throttled() -> bool:
+    return (throttle := _ACTIVE_THROTTLE.get()) is not None and throttle.duty_cycle < 1
 
 
-def rest_if_asked() -> float:
+def pause_if_throttled() -> float:
     """Return the seconds for which it has waited."""
-    return pacer.rest() if (pacer := _PACER.get()) is not None and pacer.duty < 1 else 0.0
+    return throttle.pause() if (throttle := _ACTIVE_THROTTLE.get()) is not None and throttle.duty_cycle < 1 else 0.0

@@ -6,16 +6,16 @@ from collections.abc import Iterator
 from typing import Literal
 
 import msgspec
-from msgspec import UNSET, Struct
+from msgspec import UNSET, Struct, field
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.inputs import FlowerStrategy
-from fog_learning.job.flower import CLOSEST_RULE, call_text, checked_arguments, job_keys, job_lines, own_choice
+from fog_learning.job.flower import CLOSEST_RULE, explicit_aggregation_keys, format_call, format_job_keys, job_keys, validate_arguments
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.validation.job_reader import job_from
 
 
-class PrivatePart(Struct, frozen=True):
+class PrivacyComponent(Struct, frozen=True):
     """A strategy, workflow or mod that protects the clients only together with Flower's server."""
 
     name: str
@@ -26,24 +26,24 @@ class PrivatePart(Struct, frozen=True):
     """False: the ServerApp's code names it, but has started a strategy without it."""
 
 
-class ServerSide(Struct, frozen=True):
+class ServerAppInfo(Struct, frozen=True):
     """What the Learner's process has found in a Flower app."""
 
     strategy: FlowerStrategy | None = None
     """The built-in strategy that the ServerApp runs, or from which its own one derives."""
-    custom: str | None = None
+    custom_strategy: str | None = field(default=None, name="custom")
     """What makes the app's next model, unless that is a built-in strategy."""
-    private: tuple[PrivatePart, ...] = ()
-    ignored: tuple[str, ...] = ()
+    privacy_components: tuple[PrivacyComponent, ...] = field(default=(), name="private")
+    ignored_settings: tuple[str, ...] = field(default=(), name="ignored")
     """Settings and methods of the strategy that are not used."""
-    sampled: float = 1.0
+    sample_fraction: float = field(default=1.0, name="sampled")
     """The fraction of the nodes that train in a round."""
     evaluates: bool = False
     """The server evaluates the model itself, by `evaluate_fn`."""
 
     @property
-    def built_in(self) -> FlowerStrategy | None:
-        return None if self.custom else self.strategy
+    def built_in_strategy(self) -> FlowerStrategy | None:
+        return None if self.custom_strategy else self.strategy
 
 
 def with_flower_strategy(job: JobFile, strategy: FlowerStrategy) -> JobFile | None:
@@ -53,12 +53,12 @@ def with_flower_strategy(job: JobFile, strategy: FlowerStrategy) -> JobFile | No
         ConfigError: The strategy is unknown, or does not go with the job. The text has the remedy.
     """
     keys = job_keys(strategy)
-    if strategy.name == "FedAvg" or own_choice(job):
+    if strategy.name == "FedAvg" or explicit_aggregation_keys(job):
         return None
     spec, rule = job_spec(job), CLOSEST_RULE.get(strategy.name)
     if job.method["name"] == "gossip":
         raise ConfigError("gossip has no server; set `method: {name: fedavg}`")
-    if rule and job.privacy.per_node:
+    if rule and job.privacy.per_node_dp:
         raise ConfigError("the noise of privacy.dp is sized for the mean of the updates")
     if rule and job.privacy.secure and job.method["name"] == "fedavg":
         raise ConfigError("it compares single updates, which privacy.secure_aggregation hides")
@@ -70,49 +70,53 @@ def with_flower_strategy(job: JobFile, strategy: FlowerStrategy) -> JobFile | No
     return job_from(spec | keys)
 
 
-def read_server_side(job: JobFile, found: object, nodes: int) -> ServerSide:
+def read_server_app_info(job: JobFile, raw_info: object, nodes: int) -> ServerAppInfo:
     """Convert the answer of the Learner's process. nodes: with data.
 
     Raises:
         ConfigError: The job would lose the app's privacy, or could never change the model.
     """
-    server = msgspec.convert(found, ServerSide)
-    if lost := [part for part in server.private if part.used and not _replaces(job, part)]:
-        raise ConfigError(_lost_privacy(lost, {part.key for part in server.private if part.used}))
-    if (strategy := server.built_in) is not None and strategy.name.endswith("Bulyan") and not own_choice(job):
-        needed = 4 * int(strategy.arguments["num_malicious_nodes"]) + 3
-        if (count := nodes if job.participation is None else job.participation.among(nodes)) < needed:
-            raise ConfigError(f"the ServerApp's Bulyan needs {needed} nodes in a round, and the job has {count}; use more, or `aggregation: median`")
+    server = msgspec.convert(raw_info, ServerAppInfo)
+    if lost_components := [component for component in server.privacy_components if component.used and not _job_replaces_component(job, component)]:
+        raise ConfigError(_lost_privacy_message(lost_components, {component.key for component in server.privacy_components if component.used}))
+    if (strategy := server.built_in_strategy) is not None and strategy.name.endswith("Bulyan") and not explicit_aggregation_keys(job):
+        min_nodes = 4 * int(strategy.arguments["num_malicious_nodes"]) + 3
+        if (count := nodes if job.participation is None else job.participation.sample_size(nodes)) < min_nodes:
+            raise ConfigError(
+                f"the ServerApp's Bulyan needs {min_nodes} nodes in a round, and the job has {count}; use more, or `aggregation: median`"
+            )
     return server
 
 
-def _replaces(job: JobFile, part: PrivatePart) -> bool:
-    return bool(job.privacy.dp if part.key == "dp" else job.privacy.secure)
+def _job_replaces_component(job: JobFile, component: PrivacyComponent) -> bool:
+    return bool(job.privacy.dp if component.key == "dp" else job.privacy.secure)
 
 
-def _lost_privacy(lost: list[PrivatePart], needed: set[str]) -> str:
-    start = f"privacy: the Flower app uses {' and '.join(part.name for part in lost[:3])}, whose protection would be lost without Flower's server"
-    if len(needed) > 1:
-        return f"{start}. A job cannot have both central differential privacy and secure aggregation; remove one from the app, and give the job the other"
-    if lost[0].key == "secure_aggregation":
-        return f"{start}; give the job `privacy: {{secure_aggregation: true}}`, which needs 3 nodes or more"
+def _lost_privacy_message(lost_components: list[PrivacyComponent], required_keys: set[str]) -> str:
+    prefix = f"privacy: the Flower app uses {' and '.join(component.name for component in lost_components[:3])}, whose protection would be lost without Flower's server"
+    if len(required_keys) > 1:
+        return f"{prefix}. A job cannot have both central differential privacy and secure aggregation; remove one from the app, and give the job the other"
+    if lost_components[0].key == "secure_aggregation":
+        return f"{prefix}; give the job `privacy: {{secure_aggregation: true}}`, which needs 3 nodes or more"
     return (
-        f"{start}; give the job `privacy: {{dp: {{unit: node, epsilon: 8, clip: {lost[0].clip:g}}}}}` with the epsilon that you want, "
+        f"{prefix}; give the job `privacy: {{dp: {{unit: node, epsilon: 8, clip: {lost_components[0].clip:g}}}}}` with the epsilon that you want, "
         "and `evaluation.where` central or none"
     )
 
 
-def server_warnings(job: JobFile, server: ServerSide, begun: bool) -> Iterator[str]:
+def server_warnings(job: JobFile, server: ServerAppInfo, has_started: bool) -> Iterator[str]:
     """Yield what the user should know about the parts of the app that do not run. begun: the job's keys can no longer change."""
-    if text := _about_strategy(job, server, begun):
+    if text := _strategy_warning(job, server, has_started):
         yield text
-    if noisy := next((part for part in server.private if part.used and part.key == "dp"), None):
-        yield f"privacy.dp takes the place of the Flower app's {noisy.name}, whose clipping norm and noise multiplier are ignored"
-    if named := [part.name for part in server.private if not part.used and not _replaces(job, part)]:
-        yield f"the ServerApp's code names {' and '.join(named[:3])}, which does not run here; for that protection, give the job the section `privacy`"
-    ignored = list(server.ignored)
-    if server.sampled < 1 and job.participation is None and job.rounds is None:
-        remedy = "" if job.method["name"] == "gossip" else f" (set `participation: {{fraction: {server.sampled:.3g}}}`)"
+    if dp_component := next((component for component in server.privacy_components if component.used and component.key == "dp"), None):
+        yield f"privacy.dp takes the place of the Flower app's {dp_component.name}, whose clipping norm and noise multiplier are ignored"
+    if unused_names := [
+        component.name for component in server.privacy_components if not component.used and not _job_replaces_component(job, component)
+    ]:
+        yield f"the ServerApp's code names {' and '.join(unused_names[:3])}, which does not run here; for that protection, give the job the section `privacy`"
+    ignored = list(server.ignored_settings)
+    if server.sample_fraction < 1 and job.participation is None and job.rounds is None:
+        remedy = "" if job.method["name"] == "gossip" else f" (set `participation: {{fraction: {server.sample_fraction:.3g}}}`)"
         ignored.insert(0, f"the sampling by fraction_train or fraction_fit{remedy}")
     if server.evaluates and (ignored or job.evaluation.where == "none"):  # Flower's quickstart has one, and the job's evaluation stands for it
         ignored.append("evaluate_fn (the section `evaluation` runs the client's evaluate)")
@@ -120,34 +124,38 @@ def server_warnings(job: JobFile, server: ServerSide, begun: bool) -> Iterator[s
         yield f"these parts of the Flower ServerApp are ignored: {', '.join(ignored)}"
 
 
-def _about_strategy(job: JobFile, server: ServerSide, begun: bool) -> str | None:
-    chosen, strategy = own_choice(job), server.strategy
-    if server.custom:
-        start = f"the Flower app's {server.custom} is ignored"
-        if chosen:
-            return f"{start}; the job's `{chosen}` runs in its place"
-        start += ", and the updates are averaged as by FedAvg"
-        if strategy is not None and strategy.name not in ("FedAvg", "FedProx") and _problem(job, strategy) is None:
-            return f"{start}; for plain {strategy.name}, give the job {job_lines(strategy)}"
-        return f"{start}; to keep it, write it as a foglearn.Strategy and name that in the job's section `strategy`"
+def _strategy_warning(job: JobFile, server: ServerAppInfo, has_started: bool) -> str | None:
+    explicit_keys, strategy = explicit_aggregation_keys(job), server.strategy
+    if server.custom_strategy:
+        prefix = f"the Flower app's {server.custom_strategy} is ignored"
+        if explicit_keys:
+            return f"{prefix}; the job's `{explicit_keys}` runs in its place"
+        prefix += ", and the updates are averaged as by FedAvg"
+        if strategy is not None and strategy.name not in ("FedAvg", "FedProx") and _strategy_error(job, strategy) is None:
+            return f"{prefix}; for plain {strategy.name}, give the job {format_job_keys(strategy)}"
+        return f"{prefix}; to keep it, write it as a foglearn.Strategy and name that in the job's section `strategy`"
     if strategy is None:
         return None
-    title = call_text(strategy.name, strategy.arguments)
-    if chosen:
-        return None if _is_chosen(job, strategy) else f"the job's `{chosen}` runs in place of the ServerApp's {title}; remove it to get that"
+    title = format_call(strategy.name, strategy.arguments)
+    if explicit_keys:
+        return (
+            None
+            if _job_matches_strategy(job, strategy)
+            else f"the job's `{explicit_keys}` runs in place of the ServerApp's {title}; remove it to get that"
+        )
     if strategy.name in ("FedAvg", "FedProx"):  # every method averages
         return None
-    if problem := _problem(job, strategy):
+    if problem := _strategy_error(job, strategy):
         return f"the ServerApp's {title} is ignored, and the updates are averaged: {problem}"
-    if begun:
+    if has_started:
         return (
             f"the ServerApp's {title} is ignored, and the updates are averaged, because an older foglearn has begun this job; "
-            f"submit it again after the upgrade, or with {job_lines(strategy)}"
+            f"submit it again after the upgrade, or with {format_job_keys(strategy)}"
         )
     return None
 
 
-def _problem(job: JobFile, strategy: FlowerStrategy) -> str | None:
+def _strategy_error(job: JobFile, strategy: FlowerStrategy) -> str | None:
     try:
         with_flower_strategy(job, strategy)
     except ConfigError as error:
@@ -155,15 +163,15 @@ def _problem(job: JobFile, strategy: FlowerStrategy) -> str | None:
     return None
 
 
-def _is_chosen(job: JobFile, strategy: FlowerStrategy) -> bool:
+def _job_matches_strategy(job: JobFile, strategy: FlowerStrategy) -> bool:
     """Whether the job's own keys say the same as the ServerApp."""
     try:
-        arguments = checked_arguments(strategy)
+        arguments = validate_arguments(strategy)
     except ConfigError:
         return False
     if job.strategy is not UNSET:
         return job.strategy.factory == job_keys(strategy)["strategy"]["import"] and job.strategy.arguments == arguments
-    optimizer, chosen = job.method.get("server_optimizer", "none"), own_choice(job)
-    if strategy.name == "FedAvgM" and chosen == "method.server_optimizer: momentum":
+    optimizer, explicit_keys = job.method.get("server_optimizer", "none"), explicit_aggregation_keys(job)
+    if strategy.name == "FedAvgM" and explicit_keys == "method.server_optimizer: momentum":
         return (job.method.get("server_lr", 1.0), job.method.get("beta1", 0.9)) == (arguments["server_learning_rate"], arguments["server_momentum"])
     return optimizer == "none" and job.averaging.rule == {"FedAvg": "mean", "FedProx": "mean", "FedMedian": "median"}.get(strategy.name)

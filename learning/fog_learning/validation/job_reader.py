@@ -22,42 +22,42 @@ from fog_common.errors import ConfigError
 from fog_learning.core.method import Method
 from fog_learning.core.registry import plan_of
 from fog_learning.data.known import known_shape
-from fog_learning.features.feature import check_step
-from fog_learning.features.table import FEATURES, METHOD_STEP, STEPS
+from fog_learning.features.feature import run_validation_step
+from fog_learning.features.table import FEATURES, METHOD_STEP, VALIDATION_STEPS
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import JobFile
-from fog_learning.validation.all_problems import all_problems
+from fog_learning.validation.all_problems import collect_all_problems
 from fog_learning.validation.startable import check_startable
 
 
 def load_job(path: str | Path, fit: bool = False) -> JobFile:
     """The checked job in a file. fit: also refuse one that could never start, by the known facts of its data set and the limits of a fleet."""
-    return job_in(config.read(path), fit)
+    return job_from_document(config.read(path), fit)
 
 
-def job_in(document: config.Document, fit: bool = False) -> JobFile:
+def job_from_document(document: config.Document, require_startable: bool = False) -> JobFile:
     """As load_job, of a file that is read already. The ConfigError has a line for each of the file's problems."""
     try:
-        return _checked_file(document, fit=fit)
+        return _validate_file(document, require_startable=require_startable)
     except ConfigError as error:
-        raise all_problems(document, error, partial(_checked_file, fit=fit)) from None
+        raise collect_all_problems(document, error, partial(_validate_file, require_startable=require_startable)) from None
 
 
-def _checked_file(document: config.Document, reported: Collection[str] = (), *, fit: bool) -> JobFile:
-    job, step = _checked(document, reported), partial(_step, document, reported)
+def _validate_file(document: config.Document, reported_errors: Collection[str] = (), *, require_startable: bool) -> JobFile:
+    job, locate_errors = _validate_document(document, reported_errors), partial(_locate_errors, document, reported_errors)
     folder = Path(document.source).parent if Path(document.source).is_file() else Path()
-    with step():
+    with locate_errors():
         for feature in FEATURES:
-            job = feature.locate(job, folder)
-    with step():
-        if job.learner is UNSET and (lack := shape_unsaid(job)):
-            raise ConfigError(f"model: {lack}")
-        if fit:
+            job = feature.resolve_paths(job, folder)
+    with locate_errors():
+        if job.learner is UNSET and (reason := missing_shape_reason(job)):
+            raise ConfigError(f"model: {reason}")
+        if require_startable:
             check_startable(job)
     return job
 
 
-def shape_unsaid(job: JobFile) -> str | None:
+def missing_shape_reason(job: JobFile) -> str | None:
     """Lack of a model shape, for a person; None unless each node has files of its own and neither their name nor the job gives the shape."""
     if job.data.local and known_shape(job.data.name) is None and not job.shape_said and "registry" not in job.model:
         keys = "model.input_shape" if job.regression or job.finds_anomalies else "model.input_shape and model.classes"
@@ -68,12 +68,12 @@ def shape_unsaid(job: JobFile) -> str | None:
 
 def job_from(spec: Mapping[str, Any], source: str = "") -> JobFile:
     """The job in builtins (a message, a stored job), checked like a file; a ConfigError names source and key."""
-    return _checked(config.Document(dict(spec), source))
+    return _validate_document(config.Document(dict(spec), source))
 
 
 def resolve_method(job: JobFile) -> tuple[Method, Struct]:
     """The job's method and its checked plan. ConfigError names the key, the found value and the allowed ones."""
-    return plan_of(check_step(job, METHOD_STEP))
+    return plan_of(run_validation_step(job, METHOD_STEP))
 
 
 def rounds_of(job: JobFile) -> int:
@@ -82,24 +82,24 @@ def rounds_of(job: JobFile) -> int:
     return 0 if method.serves else method.rounds(job, plan)
 
 
-def _checked(document: config.Document, reported: Collection[str] = ()) -> JobFile:
+def _validate_document(document: config.Document, reported_errors: Collection[str] = ()) -> JobFile:
     """reported: errors after which the checks go on with the next step. With any, the job that is returned is not a valid one."""
     try:
-        job, step = document.to(JobFile), partial(_step, document, reported)
+        job, locate_errors = document.to(JobFile), partial(_locate_errors, document, reported_errors)
     except ConfigError as error:
-        raise document.located(error) from None
-    for rows in STEPS:
-        with step():
-            job = check_step(job, rows)
+        raise document.add_location(error) from None
+    for validation_step in VALIDATION_STEPS:
+        with locate_errors():
+            job = run_validation_step(job, validation_step)
     return job
 
 
 @contextmanager
-def _step(document: config.Document, reported: Collection[str]) -> Iterator[None]:
+def _locate_errors(document: config.Document, reported_errors: Collection[str]) -> Iterator[None]:
     """Give the block's error its file and line, and drop it if it has been reported."""
     try:
         yield
     except ConfigError as error:
-        located = document.located(error)
-        if any(str(each) not in reported for each in (located, *located.others)):
-            raise located from None
+        located_error = document.add_location(error)
+        if any(str(each) not in reported_errors for each in (located_error, *located_error.others)):
+            raise located_error from None

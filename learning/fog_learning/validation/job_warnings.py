@@ -12,39 +12,41 @@ from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of, plan_of
 from fog_learning.features.basics import unread_keys
 from fog_learning.features.table import FEATURES
-from fog_learning.features.topology import keeps_first_tree
-from fog_learning.job.ineffective_keys import Idle, idle_warnings
-from fog_learning.job.sections import JobFile, Topology, Where, job_spec
+from fog_learning.features.topology import key_that_pins_tree
+from fog_learning.job.ineffective_keys import IneffectiveKeys, ineffective_key_warnings
+from fog_learning.job.sections import JobFile, NodeConstraints, Topology, job_spec
 
 
-def warnings_in(document: Document, job: JobFile, flat: bool = False) -> list[str]:
+def collect_warnings(document: Document, job: JobFile, is_flat_fleet: bool = False) -> list[str]:
     """A line with file, line and key for each key of the document that has no effect or is likely to harm the model, in the file's order.
 
     job: as read from the document. flat: it is known to run on nodes of one tier and one site.
     """
-    written = document.root
-    if written.keys() >= job_spec(job).keys():  # a stored job has all defaults, which nobody has asked for
-        written = {"method": job.method, "model": job.model}
-    warnings = idle_warnings(_idle_keys(_as_star(job) if flat else job), written)
+    raw_job = document.root
+    if raw_job.keys() >= job_spec(job).keys():  # a stored job has all defaults, which nobody has asked for
+        raw_job = {"method": job.method, "model": job.model}
+    warnings = ineffective_key_warnings(_ineffective_keys(_as_star(job) if is_flat_fleet else job), raw_job)
     for feature in FEATURES:
         warnings.update(feature.warnings(job))
-    found = [(tuple(key.split(".")), text) for key, text in warnings.items()]
-    return [str(document.error(path, text)) for path, text in sorted(found, key=lambda each: document.line(each[0]) or 0)]
+    warnings_by_path = [(tuple(key.split(".")), text) for key, text in warnings.items()]
+    return [str(document.error(path, text)) for path, text in sorted(warnings_by_path, key=lambda warning: document.line(warning[0]) or 0)]
 
 
-def warnings_of_tasks(job: JobFile, roles: Collection[str]) -> list[str]:
+def flat_tree_warnings(job: JobFile, roles: Collection[str]) -> list[str]:
     """A line for each key of `method` that has no effect because the fleet has given the job's tree no inner node. roles: of its tasks."""
-    inner = {role.name for role in method_of(job).roles if role.bound == "tree"}
-    if not (inner and roles) or inner & set(roles):
+    tree_roles = {role.name for role in method_of(job).roles if role.bound == "tree"}
+    if not (tree_roles and roles) or tree_roles & set(roles):
         return []
-    (method, plan), written = plan_of(job), {"method": job.method}
-    anyway = idle_warnings(method.idle(job, plan), written)
-    return [f"{key}: {text}" for key, text in idle_warnings(method.idle(_as_star(job), plan), written).items() if key not in anyway]
+    (method, plan), raw_job = plan_of(job), {"method": job.method}
+    existing_warnings = ineffective_key_warnings(method.idle(job, plan), raw_job)
+    return [
+        f"{key}: {text}" for key, text in ineffective_key_warnings(method.idle(_as_star(job), plan), raw_job).items() if key not in existing_warnings
+    ]
 
 
-def has_keys_for_heads(job: JobFile) -> bool:
-    """Whether the fleet decides if some keys have an effect, so that `warnings_of_tasks` may name them."""
-    return bool(warnings_of_tasks(job, {method_of(job).root}))
+def has_cluster_head_keys(job: JobFile) -> bool:
+    """Whether the fleet decides if some keys have an effect, so that `flat_tree_warnings` may name them."""
+    return bool(flat_tree_warnings(job, {method_of(job).root}))
 
 
 def _as_star(job: JobFile) -> JobFile:
@@ -52,32 +54,38 @@ def _as_star(job: JobFile) -> JobFile:
     return replace(job, topology=Topology(layers=[])) if job.topology == Topology() else job
 
 
-def _idle_keys(job: JobFile) -> Iterator[Idle]:
+def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
     method, plan = plan_of(job)
     yield from method.idle(job, plan)
     yield from unread_keys(job)
-    yield from _of_placement(job, method, plan)
+    yield from _ineffective_placement_keys(job, method, plan)
     if job.nodes.select.names:
-        yield Idle("nodes.select", ("tier",), "nodes.select.names chooses the nodes, whatever their tier")
-    viewed = job.evaluation.where == "federated" and job.data.views and not job.data.local  # each node evaluates on its view of the test part
-    if job.evaluation.where != "central" and not viewed:
-        yield Idle("data", ("test_limit",), f"only evaluation.where: central reads the test part, this is {job.evaluation.where}")
+        yield IneffectiveKeys("nodes.select", ("tier",), "nodes.select.names chooses the nodes, whatever their tier")
+    evaluates_on_views = (
+        job.evaluation.where == "federated" and job.data.views and not job.data.local
+    )  # each node evaluates on its view of the test part
+    if job.evaluation.where != "central" and not evaluates_on_views:
+        yield IneffectiveKeys("data", ("test_limit",), f"only evaluation.where: central reads the test part, this is {job.evaluation.where}")
     if not method.learners:
-        yield Idle("model", ("send_frozen",), f"method {method.name} always sends frozen parameters")
+        yield IneffectiveKeys("model", ("send_frozen",), f"method {method.name} always sends frozen parameters")
     for feature in FEATURES:
-        yield from feature.idle(job)
+        yield from feature.ineffective_keys(job)
 
 
-def _of_placement(job: JobFile, method: Method, plan: Struct) -> Iterator[Idle]:
+def _ineffective_placement_keys(job: JobFile, method: Method, plan: Struct) -> Iterator[IneffectiveKeys]:
     if job.placement is None or method.serves:
         return
-    movable = [role for role in method.roles if role.bound != "slot"]
-    absent = tuple(role.name for role in movable if role.bound == "free" and not (role.count(job, plan) if callable(role.count) else role.count))
-    yield Idle("placement.roles", absent, "this job has no task of that role")
-    if all(role.rates or role.name in absent or role.name in job.placement.roles for role in movable):
-        why = "placement.roles replaces it for every role of this job" if movable else f"method {method.name} has no task without data"
-        yield Idle("placement", Where.__struct_fields__, why)
-    if job.topology == "auto" and (key := keeps_first_tree(job)):
-        yield Idle("placement", ("margin", "hold_s"), f"a job with {key} keeps its first tree")
+    movable_roles = [role for role in method.roles if role.bound != "slot"]
+    unused_roles = tuple(
+        role.name for role in movable_roles if role.bound == "free" and not (role.count(job, plan) if callable(role.count) else role.count)
+    )
+    yield IneffectiveKeys("placement.roles", unused_roles, "this job has no task of that role")
+    if all(role.rates or role.name in unused_roles or role.name in job.placement.roles for role in movable_roles):
+        reason = "placement.roles replaces it for every role of this job" if movable_roles else f"method {method.name} has no task without data"
+        yield IneffectiveKeys("placement", NodeConstraints.__struct_fields__, reason)
+    if job.topology == "auto" and (key := key_that_pins_tree(job)):
+        yield IneffectiveKeys("placement", ("margin", "hold_s"), f"a job with {key} keeps its first tree")
     elif method.demands is None and job.topology != "auto":
-        yield Idle("placement", ("margin", "hold_s"), f"the costs of method {method.name} are not known, so no task moves to a cheaper node")
+        yield IneffectiveKeys(
+            "placement", ("margin", "hold_s"), f"the costs of method {method.name} are not known, so no task moves to a cheaper node"
+        )

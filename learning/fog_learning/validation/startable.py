@@ -10,8 +10,8 @@ from typing import Final
 
 from msgspec import UNSET, Struct
 
-from fog_common.buffers import MOST_BYTES
-from fog_common.config import suggest
+from fog_common.buffers import MAX_BLOB_BYTES
+from fog_common.config import unknown_name_message
 from fog_common.errors import ConfigError
 from fog_learning.core.costs.demands import value_bytes
 from fog_learning.core.method import Method, ModelFacts
@@ -20,11 +20,11 @@ from fog_learning.data.known import DATASETS, known_shape
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.objectives import DEFAULT_OBJECTIVE
 from fog_learning.job.pretrained import is_pretrained
-from fog_learning.job.sections import GivenScale, JobFile
-from fog_learning.models import ModelSpec, is_own, nominal_spec, resolve_model
-from fog_learning.models.groups import job_of
+from fog_learning.job.sections import FixedScale, JobFile
+from fog_learning.models import ModelSpec, is_custom_model, placeholder_spec, resolve_model
+from fog_learning.models.groups import job_for_group
 
-MOST_MODEL_BYTES: Final = MOST_BYTES
+MAX_MODEL_BYTES: Final = MAX_BLOB_BYTES
 
 
 def check_startable(job: JobFile) -> None:
@@ -39,16 +39,16 @@ def check_startable(job: JobFile) -> None:
         _check_data(job)
     if is_pretrained(job.model):  # its base is not known yet
         return
-    spec = _spec(job, method)
+    spec = _resolve_model_spec(job, method)
     if method.branches:
         _check_sources(job, method)
-    if is_own(job.model):
+    if is_custom_model(job.model):
         return
-    if spec is None and method.segments is not None and method.segments.is_open(job):
+    if spec is None and method.segments is not None and method.segments.is_cut_automatic(job):
         raise ConfigError(f"method.{method.segments.key}: auto needs the shape of {job.data.name}; set model.input_shape and model.classes")
-    named = spec or nominal_spec(job.model)
-    weighted = tuple(dict.fromkeys(name.partition(".")[0] for name in named.parameter_shapes()))
-    if method.segments is None and (problems := method.preflight(ModelFacts(named.name, weighted), plan)):
+    effective_spec = spec or placeholder_spec(job.model)
+    weighted_blocks = tuple(dict.fromkeys(name.partition(".")[0] for name in effective_spec.parameter_shapes()))
+    if method.segments is None and (problems := method.preflight(ModelFacts(effective_spec.name, weighted_blocks), plan)):
         raise ConfigError(problems[0])
     if spec is not None and method.gives_model:
         _check_size(job, method, plan, spec)
@@ -58,9 +58,9 @@ def check_placement(job: JobFile, method: Method) -> None:
     """ConfigError if the section `placement` asks for a choice that cannot be made."""
     if job.placement is None:
         return
-    movable = [role.name for role in method.roles if role.bound != "slot"]
-    if unknown := sorted(set(job.placement.roles) - set(movable)):
-        raise ConfigError(f"placement.roles.{unknown[0]}: {suggest(unknown[0], movable, 'role')}")
+    movable_roles = [role.name for role in method.roles if role.bound != "slot"]
+    if unknown_roles := sorted(set(job.placement.roles) - set(movable_roles)):
+        raise ConfigError(f"placement.roles.{unknown_roles[0]}: {unknown_name_message(unknown_roles[0], movable_roles, 'role')}")
     if job.placement.objective != DEFAULT_OBJECTIVE and method.demands is None and not method.serves and job.topology != "auto":
         raise ConfigError(f"placement.objective: the costs of method {method.name} are not known; only tier, site, names and labels choose its nodes")
 
@@ -71,42 +71,44 @@ def _check_sources(job: JobFile, method: Method) -> None:
 
 
 def _check_data(job: JobFile) -> None:
-    data, how = job.data, job.data.partition
+    data, partition = job.data, job.data.partition
     rows = 0 if data.local or data.name not in DATASETS else DATASETS[data.name].train_examples
     if data.public is not UNSET and data.public.name is None and 0 < rows <= data.public.rows:
         raise ConfigError(f"data.public.rows: {data.name} has {rows} training examples, so {data.public.rows} leave none for the nodes; lower it")
-    most = min(filter(None, (rows, data.train_limit)), default=0)
-    if how.kind == "shards" and 0 < most < (shards := job.stated_slots * how.shards_per_node):
-        raise ConfigError(f"data.partition.shards_per_node: {most} training examples cannot be cut into {shards} shards; lower it")
-    if job.regression and how.kind in ("dirichlet", "labels"):
-        raise ConfigError(f"data.partition.kind: {how.kind} needs classes, but this job is a regression; use iid or shards")
-    if (known := known_shape(data.name, job.regression, data.view(data.plain))) is None:
+    available_examples = min(filter(None, (rows, data.train_limit)), default=0)
+    if partition.kind == "shards" and 0 < available_examples < (shards := job.stated_slots * partition.shards_per_node):
+        raise ConfigError(f"data.partition.shards_per_node: {available_examples} training examples cannot be cut into {shards} shards; lower it")
+    if job.regression and partition.kind in ("dirichlet", "labels"):
+        raise ConfigError(f"data.partition.kind: {partition.kind} needs classes, but this job is a regression; use iid or shards")
+    if (dataset_shape := known_shape(data.name, job.regression, data.view(data.default_view_slot))) is None:
         return
-    shape, classes = known
+    shape, classes = dataset_shape
     if not (classes or job.finds_anomalies):
         raise ConfigError(f"loss: {data.name} has numeric targets, not classes; set `loss: mse`")
-    said, wanted = job.model.get("input_shape"), job.model.get("classes")
-    if said is not None and tuple(said) != shape:
-        raise ConfigError(f"model.input_shape: {list(said)}, but examples of {data.name} have shape {list(shape)}; remove the key")
-    if wanted is not None and wanted < classes:
-        raise ConfigError(f"model.classes: {wanted} outputs, but {data.name} has {classes} classes; set it to {classes} or more, or remove the key")
-    if how.labels_per_node is not UNSET and how.labels_per_node > classes:
-        raise ConfigError(f"data.partition.labels_per_node: {how.labels_per_node}, but {data.name} has {classes} classes; lower it")
-    if how.labels_per_node is not UNSET and rows and data.train_limit is None and 0 < job.stated_slots * how.labels_per_node < classes:
+    configured_shape, configured_classes = job.model.get("input_shape"), job.model.get("classes")
+    if configured_shape is not None and tuple(configured_shape) != shape:
+        raise ConfigError(f"model.input_shape: {list(configured_shape)}, but examples of {data.name} have shape {list(shape)}; remove the key")
+    if configured_classes is not None and configured_classes < classes:
+        raise ConfigError(
+            f"model.classes: {configured_classes} outputs, but {data.name} has {classes} classes; set it to {classes} or more, or remove the key"
+        )
+    if partition.labels_per_node is not UNSET and partition.labels_per_node > classes:
+        raise ConfigError(f"data.partition.labels_per_node: {partition.labels_per_node}, but {data.name} has {classes} classes; lower it")
+    if partition.labels_per_node is not UNSET and rows and data.train_limit is None and 0 < job.stated_slots * partition.labels_per_node < classes:
         raise ConfigError(f"data.partition.labels_per_node: {job.stated_slots} nodes would not have all {classes} classes of {data.name}; raise it")
-    if isinstance(data.scale, GivenScale) and not data.views and {len(data.scale.shift), len(data.scale.divide)} - {1, shape[0]}:
+    if isinstance(data.scale, FixedScale) and not data.views and {len(data.scale.shift), len(data.scale.divide)} - {1, shape[0]}:
         raise ConfigError(f"data.scale: shift and divide need one number, or one for each of the {shape[0]} channels or columns of {data.name}")
 
 
-def _spec(job: JobFile, method: Method) -> ModelSpec | None:
+def _resolve_model_spec(job: JobFile, method: Method) -> ModelSpec | None:
     """The job's model; None if only the nodes know the shape of its data. ConfigError if it, or that of a group, does not fit that shape."""
-    known = known_shape(job.data.name, job.regression, job.data.view(job.data.plain)) if method.reads_data else None
-    if known is None and not job.shape_said:
+    dataset_shape = known_shape(job.data.name, job.regression, job.data.view(job.data.default_view_slot)) if method.reads_data else None
+    if dataset_shape is None and not job.shape_said:
         return None
     specs = []
     for group in ("", *(job.models or ())):
         try:
-            specs.append(resolve_model(job_of(job, group).model, *(known or (None, 1))))
+            specs.append(resolve_model(job_for_group(job, group).model, *(dataset_shape or (None, 1))))
         except ConfigError as error:
             raise ConfigError(f"{group and f'models.{group}.'}model: {error}") from None
     return specs[0]
@@ -115,10 +117,10 @@ def _spec(job: JobFile, method: Method) -> ModelSpec | None:
 def _check_size(job: JobFile, method: Method, plan: Struct, spec: ModelSpec) -> None:
     """The job's result travels as one blob, however its updates are compressed or its model is cut."""
     shapes = spec.parameter_shapes() if method.segments is None else method.segments.shapes(job, plan, spec)
-    shared = shared_blocks(method.shared(plan), shapes)
-    values = sum(prod(shape) for name, shape in shapes.items() if name.partition(".")[0] in shared)
-    if (size := values * value_bytes(job)) > MOST_MODEL_BYTES:
+    shared_block_names = shared_blocks(method.shared(plan), shapes)
+    parameter_count = sum(prod(shape) for name, shape in shapes.items() if name.partition(".")[0] in shared_block_names)
+    if (size := parameter_count * value_bytes(job)) > MAX_MODEL_BYTES:
         raise ConfigError(
-            f"model: its {values} parameters take {size / 2**30:.2f} GiB in {job.train.dtype}, "
-            f"but nodes can send a model of at most {MOST_MODEL_BYTES >> 30} GiB; choose a smaller one"
+            f"model: its {parameter_count} parameters take {size / 2**30:.2f} GiB in {job.train.dtype}, "
+            f"but nodes can send a model of at most {MAX_MODEL_BYTES >> 30} GiB; choose a smaller one"
         )

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
-from fog_common.energy.model import Parts
+from fog_common.energy.model import EnergyBreakdown
 from fog_learning.core.backend import Backend
 from fog_learning.core.method import Method
 from fog_sim.cell import Cell
 from fog_sim.interfaces import Port
 from fog_sim.radio.air_ops import AirOps
-from fog_sim.radio.superposition import AirChannel, Superposed
+from fog_sim.radio.superposition import AirChannel, AirTransmission
 from fog_sim.virtual_time import Action, Kernel
 
 
@@ -23,27 +23,27 @@ class AirSender(Protocol):
 class AirUplink:
     def __init__(self, cell: Cell, kernel: Kernel, nodes: Mapping[str, AirSender]) -> None:
         self.channel, self._cell, self._kernel, self._nodes = AirChannel(cell.model, cell.seed), cell, kernel, nodes
-        self.log: list[Superposed] = []
+        self.log: list[AirTransmission] = []
         self._ops: AirOps | None = None
-        self._payers: dict[str, Parts] = {}
+        self._energy_accounts: dict[str, EnergyBreakdown] = {}
         """Node -> joules of its newest worker."""
 
-    def ops(self, backend: Backend, method: Method, node: str, payer: Parts) -> AirOps:
+    def ops(self, backend: Backend, method: Method, node: str, energy_account: EnergyBreakdown) -> AirOps:
         """The ops in place of the backend's, for a worker of the node. payer: its joules."""
         if self._ops is None or self._ops.backend is not backend:
             self._ops = AirOps(backend, method.summed, self.channel)
-        self._payers[node] = payer
+        self._energy_accounts[node] = energy_account
         return self._ops
 
-    def transmit(self, sent: Superposed, done: Action) -> None:
+    def transmit(self, transmission: AirTransmission, done: Action) -> None:
         """The eNB tells the nodes eta and the time; then their symbols take the whole band, as one flow among those of the frames."""
         kernel, latency_s = self._kernel, self._cell.model.latency_s
 
         def begin() -> None:
-            self.log.append(sent)
-            for slot, joules in sent.radiated_j.items():
+            self.log.append(transmission)
+            for slot, joules in transmission.radiated_j.items():
                 node = self.channel.nodes[slot].node
-                self._nodes[node].port.emit(kernel, sent.seconds, joules, self._payers[node])
-            self._cell.up.carry(kernel, self, lambda: sent.seconds, lambda: kernel.after(latency_s, done))
+                self._nodes[node].port.transmit_analog(kernel, transmission.seconds, joules, self._energy_accounts[node])
+            self._cell.up.carry(kernel, self, lambda: transmission.seconds, lambda: kernel.after(latency_s, done))
 
         kernel.after(latency_s, begin)

@@ -12,44 +12,44 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fog_learning.protocols.offload.movement.problem import Floats
-from fog_sim.links import FADING, CellModel, watts
+from fog_sim.links import RAYLEIGH_QUADRATURE, CellModel, dbm_to_watts
 
-Figures = float | Floats
-HALVINGS: Final = 50
+ScalarOrArray = float | Floats
+BISECTION_STEPS: Final = 50
 """Steps of the search for a power, each of which halves its interval."""
 
 
 class Channel:
     def __init__(self, model: CellModel) -> None:
         self.block_hz = model.bandwidth_hz / model.blocks
-        self.most_w = watts(model.up_dbm)
-        self.noise_w = watts(model.noise_dbm_hz) * self.block_hz
+        self.max_power_w = dbm_to_watts(model.up_dbm)
+        self.noise_w = dbm_to_watts(model.noise_dbm_hz) * self.block_hz
         """Of one block, without interference."""
         self._path_loss = model.path_loss
-        self._fading, self._weights = np.array([(1.0, 1.0)] if model.expectation == "inside" else FADING).T
+        self._fading, self._weights = np.array([(1.0, 1.0)] if model.expectation == "inside" else RAYLEIGH_QUADRATURE).T
 
-    def gain(self, distance_m: Figures) -> Floats:
+    def gain(self, distance_m: ScalarOrArray) -> Floats:
         """Received over sent power, in the mean over fading."""
         return np.asarray(np.maximum(distance_m, 1.0) ** -self._path_loss, dtype=np.float64)
 
-    def sinr(self, power_w: Figures, distance_m: Figures, interference_w: Figures) -> Floats:
+    def sinr(self, power_w: ScalarOrArray, distance_m: ScalarOrArray, interference_w: ScalarOrArray) -> Floats:
         """P h / (I + B N0), in the mean over fading."""
         return np.asarray(np.multiply(power_w, self.gain(distance_m)) / np.add(interference_w, self.noise_w), dtype=np.float64)
 
-    def bytes_s(self, sinr: Figures) -> Floats:
+    def bytes_s(self, sinr: ScalarOrArray) -> Floats:
         """B log2(1 + SINR) / 8, with the mean over fading where the model's `expectation` has it."""
-        return np.asarray(np.log1p(self._faded(sinr)) @ self._weights * self.block_hz / math.log(2) / 8)
+        return np.asarray(np.log1p(self._apply_fading(sinr)) @ self._weights * self.block_hz / math.log(2) / 8)
 
-    def error(self, sinr: Figures, waterfall_db: float) -> Floats:
+    def error_probability(self, sinr: ScalarOrArray, waterfall_db: float) -> Floats:
         """Chance that an update is lost: 1 - exp(-m / SINR), that of a Rayleigh channel to be below the threshold m.
 
         With `expectation: outside` it is the mean of this over a further Rayleigh gain, as the paper prints the formula.
         """
         with np.errstate(divide="ignore", over="ignore"):
-            return np.asarray(np.minimum(1.0, -np.expm1(-(10 ** (waterfall_db / 10)) / self._faded(sinr)) @ self._weights))
+            return np.asarray(np.minimum(1.0, -np.expm1(-(10 ** (waterfall_db / 10)) / self._apply_fading(sinr)) @ self._weights))
 
-    def power(self, unit_sinr: Figures, size_bytes: Figures, joules: Figures) -> Floats:
-        """The highest power in watts, up to `most_w`, with which so many bytes take at most so many joules; 0 if there is none.
+    def max_power_within(self, unit_sinr: ScalarOrArray, size_bytes: ScalarOrArray, joules: ScalarOrArray) -> Floats:
+        """The highest power in watts, up to `max_power_w`, with which so many bytes take at most so many joules; 0 if there is none.
 
         unit_sinr: the SINR at 1 W. The energy P x size / rate(P) grows with P, so a bisection finds it.
         """
@@ -57,13 +57,13 @@ class Channel:
         def fits(power_w: Floats) -> NDArray[np.bool_]:
             return np.asarray(power_w * size_bytes <= self.bytes_s(power_w * unit_sinr) * joules)
 
-        high = np.full(np.broadcast(unit_sinr, size_bytes, joules).shape, self.most_w)
+        high = np.full(np.broadcast(unit_sinr, size_bytes, joules).shape, self.max_power_w)
         low = np.where(fits(high), high, 0.0)
-        for _ in range(0 if low.all() else HALVINGS):
+        for _ in range(0 if low.all() else BISECTION_STEPS):
             middle = (low + high) / 2
             within = fits(middle)
             low, high = np.where(within, middle, low), np.where(within, high, middle)
         return low
 
-    def _faded(self, sinr: Figures) -> Floats:
+    def _apply_fading(self, sinr: ScalarOrArray) -> Floats:
         return np.asarray(np.multiply.outer(sinr, self._fading), dtype=np.float64)

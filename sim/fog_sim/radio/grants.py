@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 
-class Applicant(Struct, frozen=True, kw_only=True):
+class GrantCandidate(Struct, frozen=True, kw_only=True):
     """A node of the cell that could train in a round. Its figures are estimates from before the round."""
 
     slot: int
@@ -31,7 +31,7 @@ class Grant(Struct, frozen=True, kw_only=True):
     power_w: float
     bytes: int
     bytes_s: float
-    error: float = 0.0
+    error_probability: float = field(default=0.0, name="error")
     """Chance that the update is garbled."""
     garbled: bool = False
     """The draw by that chance."""
@@ -43,6 +43,6 @@ class LinkMode(Protocol):
     idle_s: float
     """Seconds of a round in which no node may send."""
 
-    def grants(self, number: int, applicants: Sequence[Applicant]) -> list[Grant]:
-        """A node without a grant takes no part in round `number`. A round is asked for again after a fault, and for substitutes."""
+    def grants(self, round_number: int, candidates: Sequence[GrantCandidate]) -> list[Grant]:
+        """A node without a grant takes no part in round `round_number`. A round is asked for again after a fault, and for substitutes."""
         ...

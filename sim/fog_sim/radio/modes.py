@@ -12,12 +12,12 @@ from fog_learning.validation.job_reader import job_from
 from fog_sim.links import CellModel
 
 
-def asking(spec: dict[str, Any], model: CellModel) -> dict[str, Any]:
+def with_link_grants(spec: dict[str, Any], model: CellModel) -> dict[str, Any]:
     """The job with `participation.grants`. ConfigError if it cannot run under the cell's link mode."""
     job = job_from(spec, "the job")
     method = method_of(job)
-    if model.air is not None and (why := _not_over_air(job, method)):
-        raise ConfigError(f"{why}, or remove cell.air from the links")
+    if model.air is not None and (reason := _over_the_air_problem(job, method)):
+        raise ConfigError(f"{reason}, or remove cell.air from the links")
     if not method.asks_link:
         raise ConfigError(
             f"links: this cell grants its uplink round by round, which needs a star whose rounds wait for their nodes; this job of method "
@@ -26,7 +26,7 @@ def asking(spec: dict[str, Any], model: CellModel) -> dict[str, Any]:
     return {**spec, "participation": {**(spec.get("participation") or {"fraction": 1.0}), "grants": True}}
 
 
-def _not_over_air(job: JobFile, method: Method) -> str | None:
+def _over_the_air_problem(job: JobFile, method: Method) -> str | None:
     """The key that cannot work over the air, the reason and the remedy; None without one."""
     if job.rounds is not None:
         return "rounds: over the air all nodes of a round send at the same time; remove the section"
@@ -39,7 +39,7 @@ def _not_over_air(job: JobFile, method: Method) -> str | None:
         return "compression: raw values add up over the air, but compressed ones do not; remove the section"
     if job.contributions:
         return "contributions: it values each update, and the air gives only their sum; remove the key"
-    if not job.averaging.streams:
+    if not job.averaging.is_streaming:
         return f"aggregation: {job.averaging.rule} looks at each update, and the air gives only their sum; set aggregation: mean"
     if job.stragglers.late == "accept":
         return "stragglers.late: a late update has missed the transmission of its round; set late: drop"

@@ -15,7 +15,7 @@ from fog_sim.radio.station import GrantUse
 
 if TYPE_CHECKING:
     from fog_sim.radio.air import AirUplink
-    from fog_sim.radio.superposition import Superposed
+    from fog_sim.radio.superposition import AirTransmission
 
 
 class AirRound(Struct, frozen=True, kw_only=True):
@@ -83,28 +83,30 @@ def radio_report(log: Iterable[GrantUse], history: Sequence[RoundRecord], air: A
     by_round: dict[int, list[GrantUse]] = {}
     for use in log:
         by_round.setdefault(use.round, []).append(use)
-    rounds = [_round(record, by_round.get(record.round, [])) for record in history]
+    rounds = [_radio_round(record, by_round.get(record.round, [])) for record in history]
     if air is not None:
-        sent: dict[int, list[Superposed]] = {}
+        transmissions: dict[int, list[AirTransmission]] = {}
         for each in air.log:
-            sent.setdefault(each.round, []).append(each)
-        rounds = [_over_air(each, sent.get(each.round, []), len(air.channel.silent.get(each.round, ()))) for each in rounds]
+            transmissions.setdefault(each.round, []).append(each)
+        rounds = [_with_air_metrics(each, transmissions.get(each.round, []), len(air.channel.silent.get(each.round, ()))) for each in rounds]
     return RadioReport(tuple(rounds))
 
 
-def _over_air(digital: RadioRound, sent: Sequence[Superposed], silent: int) -> RadioRound:
-    last = sent[-1] if sent and sent[-1].squares else None
+def _with_air_metrics(digital: RadioRound, transmissions: Sequence[AirTransmission], silent: int) -> RadioRound:
+    last = transmissions[-1] if transmissions and transmissions[-1].signal_energy else None
     air = AirRound(
         silent=silent,
-        symbols=sum(each.symbols for each in sent),
-        error=last.error / last.squares if last else None,
-        formula=last.formula / last.squares if last else None,
+        symbols=sum(each.symbols for each in transmissions),
+        error=last.squared_error / last.signal_energy if last else None,
+        formula=last.expected_error / last.signal_energy if last else None,
     )
-    return replace(digital, send_s=sum(each.seconds for each in sent), send_j=sum(sum(each.radiated_j.values()) for each in sent), air=air)
+    return replace(
+        digital, send_s=sum(each.seconds for each in transmissions), send_j=sum(sum(each.radiated_j.values()) for each in transmissions), air=air
+    )
 
 
-def _round(record: RoundRecord, uses: Sequence[GrantUse]) -> RadioRound:
-    granted = {use.grant.slot for use in uses}
+def _radio_round(record: RoundRecord, grant_uses: Sequence[GrantUse]) -> RadioRound:
+    granted = {use.grant.slot for use in grant_uses}
     return RadioRound(
         round=record.round,
         closed_at=record.closed_at,
@@ -112,9 +114,9 @@ def _round(record: RoundRecord, uses: Sequence[GrantUse]) -> RadioRound:
         accuracy=record.numbers.get("accuracy"),
         granted=len(granted),
         counted=sum(Slots.in_bits(slot, record.slots) for slot in granted),
-        send_s=max((use.send_s for use in uses), default=0.0),
-        train_s=max((use.train_s for use in uses), default=0.0),
-        send_j=sum(use.send_j for use in uses),
-        train_j=sum(use.train_j for use in uses),
-        bytes=sum(use.allowance.carried for use in uses),
+        send_s=max((use.send_s for use in grant_uses), default=0.0),
+        train_s=max((use.train_s for use in grant_uses), default=0.0),
+        send_j=sum(use.send_j for use in grant_uses),
+        train_j=sum(use.train_j for use in grant_uses),
+        bytes=sum(use.allowance.carried_bytes for use in grant_uses),
     )

@@ -6,24 +6,24 @@ import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fog_common.energy.hardware import Board
-from fog_common.runtime.machine import Numbers, Peer
+from fog_common.runtime.machine import Metrics, Peer
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.rounds.link_grants import GrantAnswer, asked_slots
-from fog_sim.cell import Allowance, Cell
-from fog_sim.costs import Costs
+from fog_learning.protocols.rounds.link_grants import GrantAnswer, requested_slots
+from fog_sim.cell import BlockAllowance, Cell
+from fog_sim.costs import OpCosts
 from fog_sim.interfaces import Port
 from fog_sim.links import NodeModel
-from fog_sim.radio.grants import Applicant, Grant, LinkMode
+from fog_sim.radio.grants import Grant, GrantCandidate, LinkMode
 from fog_sim.virtual_time import Kernel
 
 if TYPE_CHECKING:
     from fog_sim.radio.air import AirUplink
 
 HEADER_BYTES: Final = 1024
-HEADER_SHARE: Final = 0.001
+HEADER_FRACTION: Final = 0.001
 """A grant has room for these two beyond the values of an update: its letter, names of tensors, heads of chunks, acknowledgements."""
 
 
@@ -40,17 +40,17 @@ class GrantUse(Struct):
     """A grant, and the node's work under it so far."""
 
     round: int
-    at: float
+    granted_at: float = field(name="at")
     """Virtual time of the grant."""
-    applicant: Applicant
+    candidate: GrantCandidate = field(name="applicant")
     grant: Grant
-    allowance: Allowance
+    allowance: BlockAllowance
     train_s: float = 0.0
     train_j: float = 0.0
 
     @property
     def send_s(self) -> float:
-        return self.allowance.carried / self.grant.bytes_s
+        return self.allowance.carried_bytes / self.grant.bytes_s
 
     @property
     def send_j(self) -> float:
@@ -61,7 +61,7 @@ class BaseStation:
     def __init__(self, mode: LinkMode, kernel: Kernel, nodes: Mapping[str, CellNode]) -> None:
         self.mode, self._kernel, self._nodes = mode, kernel, nodes
         self.log: list[GrantUse] = []
-        self._newest: dict[str, GrantUse] = {}
+        self._current_grants: dict[str, GrantUse] = {}
         """By task."""
         self.air: AirUplink | None = None
         """With `cell.air`."""
@@ -82,42 +82,44 @@ class BaseStation:
             return cls(BlockScheduler(cell.model, cell.seed), kernel, nodes)
         return None
 
-    def answer(self, question: Mapping[str, Any], peers: Mapping[str, Peer], job: JobFile, costs: Costs) -> tuple[Numbers, float]:
+    def run_grant_op(self, params: Mapping[str, Any], peers: Mapping[str, Peer], job: JobFile, costs: OpCosts) -> tuple[Metrics, float]:
         """(numbers of the op `grant`, further seconds that it takes). peers: the root's table. A node outside the cell may always send."""
-        number, asked = int(question["round"]), set(asked_slots(question))
-        inside = {peer.slot: peer for peer in peers.values() if peer.slot in asked and peer.live and self._nodes[peer.node].port.terminal}
-        outside = {peer.slot for peer in peers.values() if peer.slot in asked and peer.live} - inside.keys()
-        largest, turn = max([1, *(peer.examples for peer in inside.values())]), costs.turn(job)
-        applicants = {}
-        for slot, peer in sorted(inside.items()):
+        round_number, candidate_slots = int(params["round"]), set(requested_slots(params))
+        cell_peers = {
+            peer.slot: peer for peer in peers.values() if peer.slot in candidate_slots and peer.live and self._nodes[peer.node].port.terminal
+        }
+        outside_slots = {peer.slot for peer in peers.values() if peer.slot in candidate_slots and peer.live} - cell_peers.keys()
+        max_examples, round_cost = max([1, *(peer.examples for peer in cell_peers.values())]), costs.node_round_cost(job)
+        candidates = {}
+        for slot, peer in sorted(cell_peers.items()):
             node = self._nodes[peer.node]
             assert node.port.terminal is not None
-            train_s = (turn.ops * node.model.op_overhead_s + turn.flops / node.model.flops) * node.slowness
-            applicants[slot] = Applicant(
+            train_s = (round_cost.ops * node.model.op_overhead_s + round_cost.flops / node.model.flops) * node.slowness
+            candidates[slot] = GrantCandidate(
                 slot=slot,
                 node=peer.node,
-                rows=peer.examples or largest,
-                distance_m=abs(node.port.terminal.place(self._kernel.now)),
-                bytes=math.ceil(turn.up_bytes * (1 + HEADER_SHARE)) + HEADER_BYTES,
+                rows=peer.examples or max_examples,
+                distance_m=abs(node.port.terminal.position(self._kernel.now)),
+                bytes=math.ceil(round_cost.up_bytes * (1 + HEADER_FRACTION)) + HEADER_BYTES,
                 train_s=train_s,
                 train_j=train_s * node.board.core_w,
-                down_s=turn.down_bytes / node.port.terminal.alone(self._kernel.now).down_bytes_s,
+                down_s=round_cost.down_bytes / node.port.terminal.uncontended_link(self._kernel.now).down_bytes_s,
             )
-        grants = self.mode.grants(number, list(applicants.values())) if applicants else []
-        for use in self._newest.values():  # the blocks are given anew
-            use.allowance.left = 0
-        self._newest = {}
+        grants = self.mode.grants(round_number, list(candidates.values())) if candidates else []
+        for use in self._current_grants.values():  # the blocks are given anew
+            use.allowance.remaining_bytes = 0
+        self._current_grants = {}
         for grant in grants:
-            peer = inside[grant.slot]
-            allowance = self._nodes[peer.node].port.allowance = Allowance(grant.bytes, grant.bytes_s)
-            self._newest[peer.task] = GrantUse(number, self._kernel.now, applicants[grant.slot], grant, allowance)
-            self.log.append(self._newest[peer.task])
-        silent = asked - outside - {grant.slot for grant in grants}
+            peer = cell_peers[grant.slot]
+            allowance = self._nodes[peer.node].port.allowance = BlockAllowance(grant.bytes, grant.bytes_s)
+            self._current_grants[peer.task] = GrantUse(round_number, self._kernel.now, candidates[grant.slot], grant, allowance)
+            self.log.append(self._current_grants[peer.task])
+        silent = candidate_slots - outside_slots - {grant.slot for grant in grants}
         answer = GrantAnswer(frozenset(silent), frozenset(grant.slot for grant in grants if grant.garbled))
-        return answer.numbers(), self.mode.idle_s if silent == asked else 0.0
+        return answer.to_metrics(), self.mode.idle_s if silent == candidate_slots else 0.0
 
-    def worked(self, task: str, number: int, seconds: float, joules: float) -> None:
-        """A task begins an op of its round `number`."""
-        if (use := self._newest.get(task)) is not None and use.round == number:
+    def record_work(self, task: str, round_number: int, seconds: float, joules: float) -> None:
+        """A task begins an op of its round `round_number`."""
+        if (use := self._current_grants.get(task)) is not None and use.round == round_number:
             use.train_s += seconds
             use.train_j += joules

@@ -13,8 +13,9 @@ from inspect import ismethod
 from typing import Any, TypeVar, get_type_hints
 
 import msgspec
+from msgspec import field
 
-from fog_sim.runs.progress import listening
+from fog_sim.runs.progress import progress_listener
 
 _T = TypeVar("_T")
 
@@ -22,16 +23,16 @@ _T = TypeVar("_T")
 class RunResult(msgspec.Struct, frozen=True):
     value: bytes
     """As MessagePack, which keeps every bit of a float."""
-    took_s: float
+    duration_s: float = field(name="took_s")
 
 
-def identity(value: Any) -> str:
+def call_identity(value: Any) -> str:
     """A text that differs between calls of different functions or arguments. TypeError for a lambda, a closure, or an argument such as an array."""
     if isinstance(value, partial):
-        arguments = [*map(identity, value.args), *(f"{name}={identity(each)}" for name, each in sorted(value.keywords.items()))]
-        return f"{identity(value.func)}({', '.join(arguments)})"
+        arguments = [*map(call_identity, value.args), *(f"{name}={call_identity(each)}" for name, each in sorted(value.keywords.items()))]
+        return f"{call_identity(value.func)}({', '.join(arguments)})"
     if ismethod(value):
-        return identity(partial(value.__func__, value.__self__))
+        return call_identity(partial(value.__func__, value.__self__))
     if callable(value):
         if "<" in value.__qualname__:
             raise TypeError(f"{value.__qualname__} cannot be part of a run; use a function at the top of a module")
@@ -40,14 +41,14 @@ def identity(value: Any) -> str:
     return repr(value)
 
 
-def perform(call: partial[Any], on_advance: Callable[[float], None]) -> RunResult:
+def perform_call(call: partial[Any], on_progress: Callable[[float], None]) -> RunResult:
     """Make the call. on_advance: gets the fractions that the run reports."""
-    began = time.monotonic()
-    with listening(on_advance):
-        return RunResult(msgspec.msgpack.encode(call()), time.monotonic() - began)
+    started_at = time.monotonic()
+    with progress_listener(on_progress):
+        return RunResult(msgspec.msgpack.encode(call()), time.monotonic() - started_at)
 
 
-def decoded(call: partial[_T], result: RunResult) -> _T:
+def decode_result(call: partial[_T], result: RunResult) -> _T:
     """The value as the type that the function declares. msgspec.DecodeError if it has another."""
     value: _T = msgspec.msgpack.decode(result.value, type=get_type_hints(call.func)["return"])
     return value

@@ -14,10 +14,10 @@ from typing import Any, Final, Protocol
 
 from fog_common.errors import FogError, JobFailed
 from fog_common.system.die_with_parent import die_with_parent
-from fog_sim.runs.call import RunResult, perform
+from fog_sim.runs.call import RunResult, perform_call
 
-REPORT_S: Final = 0.5
-STOPS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+REPORT_INTERVAL_S: Final = 0.5
+STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """A terminal sends these to all processes of a command; only the parent acts on them."""
 _shared: Final[dict[str, Any]] = {}
 """In a child: the memory that it shares with its parent."""
@@ -39,19 +39,19 @@ class ExecutorPool:
 
     def results(self, calls: Mapping[str, partial[Any]], report: Callable[[dict[str, float]], None]) -> Iterator[tuple[str, RunResult]]:
         running: dict[Future[RunResult], str] = {}
-        waiting, repeated = list(calls), set[str]()
+        waiting, retried = list(calls), set[str]()
         try:
             while waiting or running:
                 for key in waiting:
-                    running[self._executor.submit(perform, calls[key], _ignore)] = key
+                    running[self._executor.submit(perform_call, calls[key], _ignore_progress)] = key
                 waiting = []
                 report({})
                 for future in sorted(wait(running, None, FIRST_COMPLETED).done, key=lambda future: future.exception() is not None):
                     key, error = running.pop(future), future.exception()
-                    if error is None or isinstance(error, FogError) or key in repeated:
+                    if error is None or isinstance(error, FogError) or key in retried:
                         yield key, future.result()
                     else:  # each kind of executor has its own error for a lost worker
-                        repeated.add(key)
+                        retried.add(key)
                         waiting.append(key)
         except BrokenExecutor:
             raise JobFailed(
@@ -74,22 +74,22 @@ class RunPool:
 
     def results(self, calls: Mapping[str, partial[Any]], report: Callable[[dict[str, float]], None]) -> Iterator[tuple[str, RunResult]]:
         """See Pool."""
-        waiting, free, repeated = deque(calls), list(range(len(self._fractions))), set[str]()
+        waiting, free_slots, retried = deque(calls), list(range(len(self._fractions))), set[str]()
         running: dict[Future[RunResult], tuple[str, int]] = {}
         while waiting or running:
-            while waiting and free:
-                key, slot = waiting.popleft(), free.pop()
+            while waiting and free_slots:
+                key, slot = waiting.popleft(), free_slots.pop()
                 running[self._submit(calls[key], slot)] = key, slot
             report({key: self._fractions[slot] for key, slot in running.values()})
-            for future in wait(running, REPORT_S, FIRST_COMPLETED).done:
+            for future in wait(running, REPORT_INTERVAL_S, FIRST_COMPLETED).done:
                 key, slot = running.pop(future)
-                free.append(slot)
+                free_slots.append(slot)
                 if not isinstance(future.exception(), BrokenExecutor):
                     yield key, future.result()
-                elif key in repeated:
+                elif key in retried:
                     raise JobFailed("the process of a run died, perhaps for lack of memory; try a lower --parallel")
                 else:
-                    repeated.add(key)
+                    retried.add(key)
                     waiting.append(key)
 
     def close(self) -> None:
@@ -103,27 +103,27 @@ class RunPool:
         self._fractions[slot] = 0.0
         if slot in self._executors:
             try:
-                return self._executors[slot].submit(_perform, call, slot)
+                return self._executors[slot].submit(_perform_in_child, call, slot)
             except BrokenExecutor:
                 self._executors[slot].shutdown()
-        self._executors[slot] = ProcessPoolExecutor(1, self._context, _start, (os.getpid(), self._fractions))
-        others = set(multiprocessing.active_children())
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)  # a new child inherits the mask
+        self._executors[slot] = ProcessPoolExecutor(1, self._context, _init_child, (os.getpid(), self._fractions))
+        old_children = set(multiprocessing.active_children())
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)  # a new child inherits the mask
         try:
-            return self._executors[slot].submit(_perform, call, slot)
+            return self._executors[slot].submit(_perform_in_child, call, slot)
         finally:
-            self._children |= set(multiprocessing.active_children()) - others
+            self._children |= set(multiprocessing.active_children()) - old_children
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def _ignore(fraction: float) -> None:
+def _ignore_progress(fraction: float) -> None:
     """Progress that nobody can be told."""
 
 
-def _start(parent: int, fractions: Any) -> None:
+def _init_child(parent: int, fractions: Any) -> None:
     die_with_parent(parent)
     _shared["fractions"] = fractions
 
 
-def _perform(call: partial[Any], slot: int) -> RunResult:
-    return perform(call, partial(_shared["fractions"].__setitem__, slot))
+def _perform_in_child(call: partial[Any], slot: int) -> RunResult:
+    return perform_call(call, partial(_shared["fractions"].__setitem__, slot))

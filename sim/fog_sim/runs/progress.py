@@ -28,14 +28,14 @@ class RunsProgress(Struct, frozen=True):
         return (self.finished + sum(fraction for _, fraction in self.running)) / self.total
 
 
-def advance(fraction: float) -> None:
+def report_progress(fraction: float) -> None:
     """Report how much of the present run is done, 0 to 1, so that there is an estimate before it ends. No effect outside a run."""
     _listener.get()(min(0.99, fraction))  # only its result ends a run
 
 
 @contextmanager
-def listening(listener: Callable[[float], None]) -> Iterator[None]:
-    """Pass the calls of `advance` inside the block to `listener`."""
+def progress_listener(listener: Callable[[float], None]) -> Iterator[None]:
+    """Pass the calls of `report_progress` inside the block to `listener`."""
     token = _listener.set(listener)
     try:
         yield

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from msgspec import Struct
 
-from fog_sim.runs.call import RunResult, decoded, identity, perform
+from fog_sim.runs.call import RunResult, call_identity, decode_result, perform_call
 from fog_sim.runs.pool import Pool
 from fog_sim.runs.progress import RunsProgress
 from fog_sim.runs.store import RunStore
@@ -38,7 +38,7 @@ class Runner:
 
     def results(self, title: str, runs: Sequence[tuple[str, partial[_T]]]) -> list[_T]:
         """The results of (label, call) pairs, in their order. Raises the error of a run; the runs that ended before it are stored."""
-        keyed = [(identity(call), label, call) for label, call in runs]
+        keyed = [(call_identity(call), label, call) for label, call in runs]
         labels = {key: label for key, label, _ in keyed}
         if self._store is not None and not self._fresh:
             for key, label in labels.items():
@@ -49,21 +49,21 @@ class Runner:
 
         def report(running: dict[str, float]) -> None:
             if labels:
-                self.on_progress(RunsProgress(title, count, len(labels), reused, tuple((labels[key], part) for key, part in running.items())))
+                self.on_progress(RunsProgress(title, count, len(labels), reused, tuple((labels[key], fraction) for key, fraction in running.items())))
 
-        for key, result in (self._pool.results if self._pool is not None else _serial)(missing, report):
+        for key, result in (self._pool.results if self._pool is not None else _run_serially)(missing, report):
             self.finished[key] = FinishedRun(title, labels[key], result)
             count += 1
             if self._store is not None:
                 self._store.put(key, result)
         report({})
-        return [decoded(call, self.finished[key].result) for key, _, call in keyed]
+        return [decode_result(call, self.finished[key].result) for key, _, call in keyed]
 
 
-def _serial(calls: Mapping[str, partial[Any]], report: Callable[[dict[str, float]], None]) -> Iterator[tuple[str, RunResult]]:
-    def advanced(key: str, fraction: float) -> None:
+def _run_serially(calls: Mapping[str, partial[Any]], report: Callable[[dict[str, float]], None]) -> Iterator[tuple[str, RunResult]]:
+    def report_fraction(key: str, fraction: float) -> None:
         report({key: fraction})
 
     for key, call in calls.items():
-        advanced(key, 0.0)
-        yield key, perform(call, partial(advanced, key))
+        report_fraction(key, 0.0)
+        yield key, perform_call(call, partial(report_fraction, key))

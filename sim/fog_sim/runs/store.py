@@ -22,7 +22,7 @@ from fog_sim.runs.call import RunResult
 
 PACKAGES: Final = ("fog_common", "fog_learning", "fog_agent", "fog_coordinator", "fog_sim")
 LIBRARIES: Final = ("torch", "numpy", "scipy", "scikit-learn", "ortools", "clarabel", "pillow", "msgspec")
-KEEP_S: Final = 30 * 86_400
+RETENTION_S: Final = 30 * 86_400
 """Age at which the result of a command that was never resumed is removed."""
 
 
@@ -34,10 +34,10 @@ class RunStore:
         default those of PACKAGES. OSError if the folder cannot be made."""
         folder.mkdir(parents=True, exist_ok=True)
         self.folder = folder
-        self._source = _files(source or package_folders(PACKAGES))
-        self._stamps = _stamps(self._source)
-        versions = [platform.machine(), platform.python_version(), *map(_version, LIBRARIES)]
-        self._context = blake3(repr((_contents(self._source), versions, _stamps(_files(data)))).encode()).digest()
+        self._source = _list_files(source or package_folders(PACKAGES))
+        self._source_stats = _file_stats(self._source)
+        versions = [platform.machine(), platform.python_version(), *map(_library_version, LIBRARIES)]
+        self._context_digest = blake3(repr((_content_digests(self._source), versions, _file_stats(_list_files(data)))).encode()).digest()
 
     def get(self, call: str) -> RunResult | None:
         """call: its identity. None if the result is missing or damaged."""
@@ -49,29 +49,33 @@ class RunStore:
 
     def put(self, call: str, result: RunResult) -> None:
         """Store a result, unless the source has changed meanwhile: a module that was imported late may be of either version. OSError."""
-        if _stamps(self._source) == self._stamps:
+        if _file_stats(self._source) == self._source_stats:
             body = msgspec.msgpack.encode(result)
             self.folder.mkdir(parents=True, exist_ok=True)
             self._path(call).write_bytes(msgspec.msgpack.encode((blake3(body).digest(), body)))
 
     def discard(self, calls: Iterable[str]) -> None:
-        """Remove the results of these calls, all that are older than KEEP_S, and the folder if it is empty then."""
+        """Remove the results of these calls, all that are older than RETENTION_S, and the folder if it is empty then."""
         paths = set(map(self._path, calls))
         for path in self.folder.glob("*.run"):
             with contextlib.suppress(OSError):
-                if path in paths or path.stat().st_mtime < time.time() - KEEP_S:
+                if path in paths or path.stat().st_mtime < time.time() - RETENTION_S:
                     path.unlink()
         with contextlib.suppress(OSError):
             self.folder.rmdir()
 
     def _path(self, call: str) -> Path:
-        return self.folder / f"{blake3(self._context + call.encode()).hexdigest()}.run"
+        return self.folder / f"{blake3(self._context_digest + call.encode()).hexdigest()}.run"
 
 
 def source_digest(packages: Sequence[str]) -> str:
     """Of the Python files of these packages, wherever they are installed."""
     return blake3(
-        repr(_contents([file for file in _files(package_folders(packages)) if file.suffix == ".py" and "/foglearn/share/" not in str(file)])).encode()
+        repr(
+            _content_digests(
+                [file for file in _list_files(package_folders(packages)) if file.suffix == ".py" and "/foglearn/share/" not in str(file)]
+            )
+        ).encode()
     ).hexdigest()
 
 
@@ -83,26 +87,26 @@ def package_folders(packages: Sequence[str]) -> list[Path]:
     return [Path(import_module(name).__path__[0]) for name in packages]
 
 
-def _contents(files: Sequence[Path]) -> list[tuple[str, bytes]]:
+def _content_digests(files: Sequence[Path]) -> list[tuple[str, bytes]]:
     return [(file.name, blake3(file.read_bytes()).digest()) for file in files]
 
 
-def _files(places: Sequence[Path]) -> list[Path]:
-    below = (path for place in places for path in (place, *sorted(place.rglob("*"))))
-    return [path for path in below if path.is_file() and "__pycache__" not in path.parts and not path.name.startswith(".")]
+def _list_files(roots: Sequence[Path]) -> list[Path]:
+    paths = (path for root in roots for path in (root, *sorted(root.rglob("*"))))
+    return [path for path in paths if path.is_file() and "__pycache__" not in path.parts and not path.name.startswith(".")]
 
 
-def _stamps(files: Sequence[Path]) -> list[tuple[str, int, int]]:
+def _file_stats(files: Sequence[Path]) -> list[tuple[str, int, int]]:
     """(path, size, time of change) of those files that exist."""
-    stamps = []
+    stats = []
     for file in files:
         with contextlib.suppress(OSError):
             status = file.stat()
-            stamps.append((os.path.abspath(file), status.st_size, status.st_mtime_ns))
-    return stamps
+            stats.append((os.path.abspath(file), status.st_size, status.st_mtime_ns))
+    return stats
 
 
-def _version(library: str) -> str:
+def _library_version(library: str) -> str:
     try:
         return metadata.version(library)
     except metadata.PackageNotFoundError:

@@ -1,6 +1,6 @@
 """A backend without torch, for tests of everything but learning: whole numbers, so that every mean can be checked.
 
-A value is an `array('q')` of `size` numbers. `train` adds `gain(slot, round)` to each, `examples(slot)` is its
+A value is an `array('q')` of `size` numbers. `train` adds `training_increment(slot, round)` to each, `examples(slot)` is its
 weight, `mean` divides and rounds down. A consensus among neighbours (`pair`, `mix`, `settle`) that has come to an end gives the same number as
 `mean`. Ops of one model over several sources are digests (fog_sim.standins.vertical).
 """
@@ -16,26 +16,26 @@ from typing import Any, Final
 
 from fog_common.errors import OpError, WireError
 from fog_common.wire.data.inputs import Inputs
-from fog_learning.core.anomaly_scores import scores_part
+from fog_learning.core.anomaly_scores import scores_partial_result
 from fog_learning.core.backend import BackendDefaults
-from fog_learning.core.evaluation_sums import regression_part
+from fog_learning.core.evaluation_sums import regression_partial_result
 from fog_learning.job.sections import JobFile
-from fog_learning.strategies.commands import add_each
+from fog_learning.strategies.commands import accumulate_each
 from fog_sim.standins import vertical
 
 MAGIC: Final = b"standin1"
-_HEAD: Final = struct.Struct("<8sqq")
+_HEADER: Final = struct.Struct("<8sqq")
 """magic, n (0: weights; else Σ of the weights' scaled n, the value is a sum), count."""
-SIZE: Final = 256
-SCALE: Final = 1024
+DEFAULT_SIZE: Final = 256
+WEIGHT_SCALE: Final = 1024
 """All n count in 1/1024, since that of a late update is a fraction."""
-FINE: Final = 1 << 20
+CONSENSUS_SCALE: Final = 1 << 20
 """A consensus counts in 1/FINE; what its turns lose by rounding stays below 1/SCALE in the weights."""
-LARGEST: Final = 1 << 60
+MAX_MAGNITUDE: Final = 1 << 60
 """Of a number that a neighbour sends."""
 
 
-def gain(slot: int, round: int) -> int:
+def training_increment(slot: int, round: int) -> int:
     """The number that training of a slot adds in a round."""
     return (slot + 1) * 1000 + round
 
@@ -47,13 +47,13 @@ def examples(slot: int) -> int:
 class Value:
     """weights (n = 0), or a sum of weights with n = Σ n · SCALE."""
 
-    __slots__ = ("n", "numbers")
+    __slots__ = ("n", "values")
 
-    def __init__(self, numbers: array[int], n: int = 0) -> None:
-        self.numbers, self.n = numbers, n
+    def __init__(self, values: array[int], n: int = 0) -> None:
+        self.values, self.n = values, n
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Value) and (self.n, self.numbers) == (other.n, other.numbers)
+        return isinstance(other, Value) and (self.n, self.values) == (other.n, other.values)
 
     __hash__ = None  # type: ignore[assignment]
 
@@ -61,7 +61,7 @@ class Value:
 class StandinBackend(BackendDefaults):
     """size: numbers in a value (8 B each). options: of TorchBackend, ignored."""
 
-    def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int, *, size: int = SIZE, **options: Any) -> None:
+    def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int, *, size: int = DEFAULT_SIZE, **options: Any) -> None:
         self.job = job
         self.slots = dict(slots)
         self.roster_size = roster_size
@@ -70,84 +70,84 @@ class StandinBackend(BackendDefaults):
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
         self.slots, self.roster_size = dict(slots), roster_size
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> tuple[dict[str, Value], dict[str, float]]:
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Value], dict[str, float]]:
         match op:
             case "init":
                 return {"weights": Value(array("q", bytes(8 * self.size)))}, {"bytes": 8.0 * self.size}
             case "train":
-                slot = int(numbers.get("slot", self.slots.get(task, -1)))
-                added = gain(slot, int(numbers["round"]))
-                trained = array("q", [number + added for number in self._weights(inputs, "weights").numbers])
-                return {"weights": Value(trained)}, {"examples": float(examples(slot)), "loss": 1 / (1 + int(numbers["round"]))}
+                slot = int(params.get("slot", self.slots.get(task, -1)))
+                added = training_increment(slot, int(params["round"]))
+                trained = array("q", [number + added for number in self._weights(inputs, "weights").values])
+                return {"weights": Value(trained)}, {"examples": float(examples(slot)), "loss": 1 / (1 + int(params["round"]))}
             case "grant":
                 return {}, {}
             case "value_updates":
-                return {}, {f"value{i}": float(numbers[f"n{i}"]) / 1000 for i in range(int(numbers["updates"]))}
+                return {}, {f"value{i}": float(params[f"n{i}"]) / 1000 for i in range(int(params["updates"]))}
             case "vet":
-                self._vet(inputs)
+                self._check_shape(inputs)
                 return {}, {}
             case "combine":  # every rule is the median
-                rows = [inputs[f"add{i}"].numbers for i in range(int(numbers["updates"]))]
+                rows = [inputs[f"add{i}"].numbers for i in range(int(params["updates"]))]
                 return {"weights": Value(array("q", [sorted(column)[len(rows) // 2] for column in zip(*rows, strict=True)]))}, {}
             case "accumulate":
-                self._vet(inputs)
-                return {"sum": self._accumulate(inputs, numbers)}, {}
+                self._check_shape(inputs)
+                return {"sum": self._accumulate(inputs, params)}, {}
             case "accumulate_all":
-                return {"sum": add_each(partial(self.run, "accumulate", task), inputs.get("sum"), inputs, numbers)}, {}
+                return {"sum": accumulate_each(partial(self.run, "accumulate", task), inputs.get("sum"), inputs, params)}, {}
             case "mean":
                 total = inputs.get("sum")
                 if not isinstance(total, Value) or total.n <= 0:
                     raise OpError("no update to average; the method should have kept the round open")
-                return {"weights": Value(array("q", [number // total.n for number in total.numbers]))}, {"n": total.n / SCALE}
+                return {"weights": Value(array("q", [number // total.n for number in total.values]))}, {"n": total.n / WEIGHT_SCALE}
             case "pair" if "before" not in inputs:
-                scaled = round(numbers["n"] * FINE)
-                value = Value(array("q", [scaled * number for number in self._weights(inputs, "weights").numbers]))
+                scaled = round(params["n"] * CONSENSUS_SCALE)
+                value = Value(array("q", [scaled * number for number in self._weights(inputs, "weights").values]))
                 return {"value": value, "sent": value}, {}
             case "mix":
-                return self._mix(inputs, numbers)
-            case "settle" if int(numbers["of"]) == 1:
-                y, m = inputs["value"].numbers, float(numbers["m"]) * FINE
-                return {"weights": Value(array("q", [math.floor(number / m + 1 / SCALE) for number in y]))}, {}
+                return self._mix(inputs, params)
+            case "settle" if int(params["of"]) == 1:
+                y, m = inputs["value"].numbers, float(params["m"]) * CONSENSUS_SCALE
+                return {"weights": Value(array("q", [math.floor(number / m + 1 / WEIGHT_SCALE) for number in y]))}, {}
             case "sketch":
                 return {"sketch": inputs["value"]}, {"exact": 1.0}
             case "spread":
-                means = [inputs[f"sketch{i}"].numbers[0] / (FINE * float(numbers[f"m{i}"])) for i in range(len(inputs))]
+                means = [inputs[f"sketch{i}"].numbers[0] / (CONSENSUS_SCALE * float(params[f"m{i}"])) for i in range(len(inputs))]
                 return {}, {"error": max(means) - min(means)}
             case "difference":
                 pairs = zip(inputs["trained"].numbers, inputs["base"].numbers, strict=True)
                 return {"change": Value(array("q", [after - before for after, before in pairs]))}, {}
             case "advance":
-                return {"weights": self._advance(inputs, numbers)}, {}
+                return {"weights": self._advance(inputs, params)}, {}
             case "server_opt" | "aggregate":
                 return {"weights": self._weights(inputs, "mean")}, {}
             case "evaluate" | "evaluate_local":
-                first = self._weights(inputs, "weights").numbers[0]
-                wrong = 1000.0 / (first + 1000.0)
-                scores = regression_part([wrong], [0.0], [1.0]) if self.job.regression else {"accuracy": first / (first + 1000.0)}
-                scores = scores_part([wrong] * 100) if self.job.finds_anomalies else scores
-                return {}, {**scores, "loss": wrong, "examples": 100.0}
+                first = self._weights(inputs, "weights").values[0]
+                error = 1000.0 / (first + 1000.0)
+                scores = regression_partial_result([error], [0.0], [1.0]) if self.job.regression else {"accuracy": first / (first + 1000.0)}
+                scores = scores_partial_result([error] * 100) if self.job.finds_anomalies else scores
+                return {}, {**scores, "loss": error, "examples": 100.0}
             case _ if op in vertical.OPS:
-                parts, gives = vertical.run(op, {name: value.numbers for name, value in inputs.items()}, numbers, self.roster_size)
-                return {name: Value(array("q", part)) for name, part in parts.items()}, gives
+                parts, metrics = vertical.run(op, {name: value.values for name, value in inputs.items()}, params, self.roster_size)
+                return {name: Value(array("q", part)) for name, part in parts.items()}, metrics
             case _:
                 raise OpError(f"the stand-in has no op {op!r}")
 
     @staticmethod
     def encode(value: Value) -> bytearray:
-        content = bytearray(_HEAD.pack(MAGIC, value.n, len(value.numbers)))
-        content += value.numbers.tobytes()
+        content = bytearray(_HEADER.pack(MAGIC, value.n, len(value.values)))
+        content += value.values.tobytes()
         return content
 
     def decode(self, content: bytes | bytearray | memoryview) -> Value:
         """WireError for bytes that are not a value."""
-        if len(content) < _HEAD.size:
-            raise WireError(f"a stand-in value needs {_HEAD.size} B, this has {len(content)}")
-        magic, n, count = _HEAD.unpack_from(content)
-        if magic != MAGIC or count * 8 != len(content) - _HEAD.size:
+        if len(content) < _HEADER.size:
+            raise WireError(f"a stand-in value needs {_HEADER.size} B, this has {len(content)}")
+        magic, n, count = _HEADER.unpack_from(content)
+        if magic != MAGIC or count * 8 != len(content) - _HEADER.size:
             raise WireError("not a stand-in value")
-        numbers = array("q")
-        numbers.frombytes(memoryview(content)[_HEAD.size :])
-        return Value(numbers, n)
+        values = array("q")
+        values.frombytes(memoryview(content)[_HEADER.size :])
+        return Value(values, n)
 
     def _weights(self, inputs: Mapping[str, Any], name: str) -> Value:
         value = inputs.get(name)
@@ -155,36 +155,36 @@ class StandinBackend(BackendDefaults):
             raise OpError(f"{name} is not a value of weights")
         return value
 
-    def _vet(self, inputs: Mapping[str, Any]) -> None:
-        add, like = inputs["add"], inputs.get("like")
-        if like is not None and (add.n or len(add.numbers) != len(like.numbers)):
-            raise OpError(f"{len(add.numbers)} numbers were received, but the model has {len(like.numbers)}")
+    def _check_shape(self, inputs: Mapping[str, Any]) -> None:
+        update, template = inputs["add"], inputs.get("like")
+        if template is not None and (update.n or len(update.numbers) != len(template.numbers)):
+            raise OpError(f"{len(update.numbers)} numbers were received, but the model has {len(template.numbers)}")
 
-    def _mix(self, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> tuple[dict[str, Value], dict[str, float]]:
+    def _mix(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Value], dict[str, float]]:
         value, sent = inputs["value"], inputs["sent"].numbers
-        mixed = list(value.numbers)
+        mixed = list(value.values)
         for i in range(sum(name.startswith("from") for name in inputs)):
-            other, w = inputs[f"from{i}"].numbers, numbers[f"w{i}"]
-            if len(other) != len(sent) or max(map(abs, other)) > LARGEST:
+            other, w = inputs[f"from{i}"].numbers, params[f"w{i}"]
+            if len(other) != len(sent) or max(map(abs, other)) > MAX_MAGNITUDE:
                 return {"value": value, "sent": inputs["sent"]}, {"bad": i + 1.0}
-            mixed = [y + round(w * (theirs - mine)) for y, theirs, mine in zip(mixed, other, sent, strict=True)]
+            mixed = [y + round(w * (neighbour_value - sent_value)) for y, neighbour_value, sent_value in zip(mixed, other, sent, strict=True)]
         value = Value(array("q", mixed))
         return {"value": value, "sent": value}, {"change": 0.0}
 
-    def _advance(self, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> Value:
+    def _advance(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> Value:
         """Every rule is the mean."""
-        updates, total = range(int(numbers["updates"])), None
+        updates, total = range(int(params["updates"])), None
         for i in updates:
-            total = self._accumulate({"sum": total, "add": inputs[f"add{i}"]}, {"n": numbers[f"n{i}"] * numbers[f"factor{i}"]})
+            total = self._accumulate({"sum": total, "add": inputs[f"add{i}"]}, {"n": params[f"n{i}"] * params[f"factor{i}"]})
         assert total is not None
-        n = SCALE * sum(int(numbers[f"n{i}"]) for i in updates)
-        return Value(array("q", [old + added // n for old, added in zip(inputs["weights"].numbers, total.numbers, strict=True)]))
+        n = WEIGHT_SCALE * sum(int(params[f"n{i}"]) for i in updates)
+        return Value(array("q", [old + added // n for old, added in zip(inputs["weights"].numbers, total.values, strict=True)]))
 
-    def _accumulate(self, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> Value:
-        total, add = inputs.get("sum"), inputs["add"]
-        scaled, n = (1, add.n) if add.n else (round(numbers["n"] * SCALE), round(numbers["n"] * SCALE))
+    def _accumulate(self, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> Value:
+        total, update = inputs.get("sum"), inputs["add"]
+        scaled, n = (1, update.n) if update.n else (round(params["n"] * WEIGHT_SCALE), round(params["n"] * WEIGHT_SCALE))
         if total is None:
-            total = Value(array("q", bytes(8 * len(add.numbers))))
-        if len(total.numbers) != len(add.numbers):
-            raise OpError(f"{len(add.numbers)} numbers cannot be added to {len(total.numbers)}")
-        return Value(array("q", [a + scaled * b for a, b in zip(total.numbers, add.numbers, strict=True)]), total.n + n)
+            total = Value(array("q", bytes(8 * len(update.numbers))))
+        if len(total.values) != len(update.numbers):
+            raise OpError(f"{len(update.numbers)} numbers cannot be added to {len(total.values)}")
+        return Value(array("q", [a + scaled * b for a, b in zip(total.values, update.numbers, strict=True)]), total.n + n)

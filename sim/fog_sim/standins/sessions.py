@@ -33,19 +33,19 @@ class StandinSessions(SessionBackend):
     def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
         if b"standin:broken" in content:
             raise OpError("it is not a model")
-        return _Graph(content, export.signature)
+        return _StandinSession(content, export.signature)
 
 
 def standin_outputs(content: bytes, signature: Signature, inputs: Sequence[InferTensor]) -> InferTensors:
     """The right answer of the file with this content."""
-    arrays = _Graph(content, signature).run([], feed_of(inputs))
+    arrays = _StandinSession(content, signature).run([], feed_of(inputs))
     return tuple(InferTensor(spec.name, spec.datatype, array.shape, array.tobytes()) for spec, array in zip(signature.outputs, arrays, strict=True))
 
 
-class _Graph:
+class _StandinSession:
     def __init__(self, content: bytes, signature: Signature) -> None:
         self._digest, self._signature, self._runs = blake3(content).digest(), signature, 0
-        self._contrary, self._slow, self._failing = (b"standin:" + word in content for word in (b"contrary", b"slow", b"failing"))
+        self._disagrees, self._slow, self._failing = (b"standin:" + word in content for word in (b"contrary", b"slow", b"failing"))
 
     def options(self) -> Terminable:
         return SimpleNamespace(terminate=False)
@@ -63,5 +63,5 @@ class _Graph:
     def _output(self, spec: TensorSpec, row: bytes) -> NDArray[Any]:
         shape = [abs(size) for size in spec.shape[1:]]
         values = 1.0 + np.frombuffer(blake3(self._digest + row).digest(2 * prod(shape)), "<u2") / (1 << 23)
-        values[(blake3(row).digest()[0] + self._contrary) % len(values)] += 1 + self._contrary
+        values[(blake3(row).digest()[0] + self._disagrees) % len(values)] += 1 + self._disagrees
         return values.reshape(shape)

@@ -11,7 +11,7 @@ import msgspec
 from fog_common.errors import OpError
 from fog_learning.core.backend import BackendDefaults, OpResult
 from fog_learning.job.sections import JobFile
-from fog_learning.strategies.commands import add_each
+from fog_learning.strategies.commands import accumulate_each
 from fog_sim.standins.shares_ops import OPS
 
 
@@ -21,13 +21,13 @@ class SharesBackend(BackendDefaults):
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int, **options: Any) -> None:
         self.job = job
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if op == "accumulate_all":
-            return {"sum": add_each(partial(self.run, "accumulate", task), inputs.get("sum"), inputs, numbers)}, {}
+            return {"sum": accumulate_each(partial(self.run, "accumulate", task), inputs.get("sum"), inputs, params)}, {}
         if op not in OPS:
             raise OpError(f"no op {op!r} on shares")
-        outputs, gives = OPS[op](task, dict(inputs), dict(numbers))
-        return outputs, {name: float(value) for name, value in gives.items()}
+        outputs, metrics = OPS[op](task, dict(inputs), dict(params))
+        return outputs, {name: float(value) for name, value in metrics.items()}
 
     def encode(self, value: Any) -> bytes:
         return msgspec.msgpack.encode(value)

@@ -12,13 +12,13 @@ from itertools import zip_longest
 from typing import Any
 
 from fog_common.errors import OpError
-from fog_common.runtime.machine import Numbers
+from fog_common.runtime.machine import Metrics
 
 SLOTS = 12
 Values = dict[str, Any]
 
 
-def gain(slot: int) -> float:
+def training_increment(slot: int) -> float:
     return math.sin(slot + 1.0)
 
 
@@ -26,77 +26,77 @@ def examples(slot: int) -> int:
     return 10 + 7 * slot
 
 
-def _train(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:
-    slot = int(numbers["slot"])
-    after = 0.5 * inputs["weights"][0] + gain(slot)
-    measured = {"examples": examples(slot), "loss": 1.0}
-    if "gain" in numbers:
-        way = after - inputs["weights"][0]
-        after, measured["norm"] = inputs["weights"][0] + numbers["gain"] * way, abs(way)
-    return {"weights": [after, *(1.0 if slot == other else 0.0 for other in range(SLOTS))]}, measured
+def _train(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
+    slot = int(params["slot"])
+    after = 0.5 * inputs["weights"][0] + training_increment(slot)
+    metrics = {"examples": examples(slot), "loss": 1.0}
+    if "gain" in params:
+        delta = after - inputs["weights"][0]
+        after, metrics["norm"] = inputs["weights"][0] + params["gain"] * delta, abs(delta)
+    return {"weights": [after, *(1.0 if slot == other else 0.0 for other in range(SLOTS))]}, metrics
 
 
-def _evaluate_local(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:
+def _evaluate_local(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
     """The accuracy names the slot, and the loss the model."""
-    slot = int(numbers["slot"])
-    return {}, {"accuracy": abs(gain(slot)), "loss": inputs["weights"][0], "examples": float(examples(slot))}
+    slot = int(params["slot"])
+    return {}, {"accuracy": abs(training_increment(slot)), "loss": inputs["weights"][0], "examples": float(examples(slot))}
 
 
-def _accumulate(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:
+def _accumulate(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
     total = inputs.get("sum") or {"y": [0.0] * len(inputs["add"]), "n": 0.0}
-    n = float(numbers["n"])
+    n = float(params["n"])
     return {"sum": {"y": [y + n * w for y, w in zip(total["y"], inputs["add"], strict=True)], "n": total["n"] + n}}, {}
 
 
-def _vet(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:
-    _require_fit(inputs["add"], inputs["like"])
+def _vet(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
+    _require_same_length(inputs["add"], inputs["like"])
     return {}, {}
 
 
-def _require_fit(add: list[float], like: list[float]) -> None:
-    if len(add) != len(like):
-        raise OpError(f"{len(add)} numbers were received, but the model has {len(like)}")
+def _require_same_length(update: list[float], template: list[float]) -> None:
+    if len(update) != len(template):
+        raise OpError(f"{len(update)} numbers were received, but the model has {len(template)}")
 
 
-def _mean(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:
+def _mean(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
     return {"weights": [y / inputs["sum"]["n"] for y in inputs["sum"]["y"]]}, {}
 
 
-def _pair(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:
-    gain, before = numbers.get("gain", 1.0), inputs["before"] if "before" in inputs else inputs["weights"]
+def _pair(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
+    gain, before = params.get("gain", 1.0), inputs["before"] if "before" in inputs else inputs["weights"]
     # what gradient tracking adds stands behind the weights and has no value from before
-    value = [(old + gain * (w - old)) * numbers["n"] for w, old in zip_longest(inputs["weights"], before, fillvalue=0.0)]
+    value = [(old + gain * (w - old)) * params["n"] for w, old in zip_longest(inputs["weights"], before, fillvalue=0.0)]
     return {"value": value, "sent": value}, {}
 
 
-def _mix(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:
+def _mix(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
     value = list(inputs["value"])
     for i in range(sum(name.startswith("from") for name in inputs)):
-        value = [y + numbers[f"w{i}"] * (a - b) for y, a, b in zip(value, inputs[f"from{i}"], inputs["sent"], strict=True)]
+        value = [y + params[f"w{i}"] * (a - b) for y, a, b in zip(value, inputs[f"from{i}"], inputs["sent"], strict=True)]
     return {"value": value, "sent": value}, {"change": 0.0}
 
 
-def _settle(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:
-    whole, part, of = [y / numbers["m"] for y in inputs["value"]], int(numbers["part"]), int(numbers["of"])
-    return {"weights": whole[part * len(whole) // of : (part + 1) * len(whole) // of]}, {}
+def _settle(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
+    mean, part, part_count = [y / params["m"] for y in inputs["value"]], int(params["part"]), int(params["of"])
+    return {"weights": mean[part * len(mean) // part_count : (part + 1) * len(mean) // part_count]}, {}
 
 
-def _join(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:
+def _join(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
     joined = [value for i in range(len(inputs) - 1) for value in inputs[f"slice{i}"]]
-    _require_fit(joined, inputs["like"])
+    _require_same_length(joined, inputs["like"])
     return {"weights": joined}, {}
 
 
-def _spread(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:
-    assert numbers["exact"] == 1
-    rows, m = [inputs[f"sketch{i}"] for i in range(len(inputs))], [numbers[f"m{i}"] for i in range(len(inputs))]
-    parts = [[j for j in range(len(m)) if numbers.get(f"part{j}") == numbers.get(f"part{i}")] for i in range(len(m))]
+def _spread(task: str, inputs: Values, params: Values) -> tuple[Values, Metrics]:
+    assert params["exact"] == 1
+    rows, m = [inputs[f"sketch{i}"] for i in range(len(inputs))], [params[f"m{i}"] for i in range(len(inputs))]
+    parts = [[j for j in range(len(m)) if params.get(f"part{j}") == params.get(f"part{i}")] for i in range(len(m))]
     means = [[sum(column[j] for j in part) / sum(m[j] for j in part) for column in zip(*rows, strict=True)] for part in parts]
     return {}, {"error": max(math.dist([y / mass for y in row], mean) for row, mass, mean in zip(rows, m, means, strict=True))}
 
 
 OPS: dict[str, Any] = {
-    "init": lambda task, inputs, numbers: ({"weights": [0.0] * (1 + SLOTS)}, {"examples": examples(numbers["slot"])} if "slot" in numbers else {}),
+    "init": lambda task, inputs, params: ({"weights": [0.0] * (1 + SLOTS)}, {"examples": examples(params["slot"])} if "slot" in params else {}),
     "train": _train,
     "accumulate": _accumulate,
     "vet": _vet,
@@ -105,27 +105,27 @@ OPS: dict[str, Any] = {
     "mix": _mix,
     "settle": _settle,
     "join": _join,
-    "sketch": lambda task, inputs, numbers: ({"sketch": inputs["value"]}, {"exact": 1.0}),
+    "sketch": lambda task, inputs, params: ({"sketch": inputs["value"]}, {"exact": 1.0}),
     "spread": _spread,
-    "evaluate": lambda task, inputs, numbers: ({}, {"accuracy": 0.5, "loss": 0.5}),
+    "evaluate": lambda task, inputs, params: ({}, {"accuracy": 0.5, "loss": 0.5}),
     "evaluate_local": _evaluate_local,
 }
 
 
-def shares(slots: range | list[int]) -> list[float]:
+def expected_shares(slots: range | list[int]) -> list[float]:
     """The shares in a mean over these slots, each counted once by its examples."""
     total = sum(examples(slot) for slot in slots)
     return [examples(slot) / total if slot in slots else 0.0 for slot in range(SLOTS)]
 
 
-def accuracy(slots: Collection[int]) -> float:
+def expected_accuracy(slots: Collection[int]) -> float:
     """The accuracy of a federated evaluation that counts each of these slots once."""
-    return sum(examples(slot) * abs(gain(slot)) for slot in slots) / sum(map(examples, slots))
+    return sum(examples(slot) * abs(training_increment(slot)) for slot in slots) / sum(map(examples, slots))
 
 
-def flat(rounds: int, slots: int) -> float:
+def expected_fedavg_parameter(rounds: int, slots: int) -> float:
     """The parameter after so many rounds of federated averaging over slots 0, 1, …"""
     w, total = 0.0, sum(examples(slot) for slot in range(slots))
     for _ in range(rounds):
-        w = sum(examples(slot) * (0.5 * w + gain(slot)) for slot in range(slots)) / total
+        w = sum(examples(slot) * (0.5 * w + training_increment(slot)) for slot in range(slots)) / total
     return w

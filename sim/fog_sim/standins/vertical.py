@@ -13,69 +13,69 @@ from typing import Any, Final
 DigestInputs = Mapping[str, Sequence[int]]
 Digests = dict[str, list[int]]
 """Weights of a branch or a segment and, after its first step, their optimiser state; or outputs of an op."""
-Computed = tuple[Digests, dict[str, float]]
+DigestOpResult = tuple[Digests, dict[str, float]]
 
 OPS: Final = {
     *("branch_init", "branch_forward", "align", "segment_init", "segment_forward", "segment_loss", "segment_step"),
     *("segment_update", "branch_held", "resize_junction", "split_mean", "joint_rate", "joint_whole"),
 }
 BATCH: Final = 32
-EVERY: Final = 7
+ALL_IDS: Final = 7
 """Stands for the ids of all the job's examples. Only sources with an even slot have them all."""
 _BITS: Final = 56
 
 
-def digest(*numbers: int) -> int:
+def digest(*values: int) -> int:
     """A number below 2^56 that depends on all these and their order."""
-    return int.from_bytes(blake2b(array("q", numbers).tobytes(), digest_size=_BITS // 8).digest(), "little")
+    return int.from_bytes(blake2b(array("q", values).tobytes(), digest_size=_BITS // 8).digest(), "little")
 
 
-def run(op: str, inputs: DigestInputs, numbers: Mapping[str, Any], slots: int) -> Computed:
+def run(op: str, inputs: DigestInputs, params: Mapping[str, Any], slots: int) -> DigestOpResult:
     """One of OPS. slots: of the whole job. Weights of the first segment: [blocks, column of slot 0, column of slot 1, …]; of others: [blocks]."""
-    weights, step = inputs.get("weights", ()), int(numbers.get("step", 0))
+    weights, step = inputs.get("weights", ()), int(params.get("step", 0))
     match op:
         case "branch_init":
-            slot = int(numbers["slot"])
+            slot = int(params["slot"])
             return {"weights": [digest(slot)], "rows": [slot]}, {}
         case "branch_held":
             return {"features": [*weights]}, {}
-        case "align" if numbers.get("holdout"):
-            return {"rows": [EVERY], "ids": [EVERY], "held": [EVERY], "held_ids": [EVERY]}, {}
+        case "align" if params.get("holdout"):
+            return {"rows": [ALL_IDS], "ids": [ALL_IDS], "held": [ALL_IDS], "held_ids": [ALL_IDS]}, {}
         case "align":
-            return {"rows": [EVERY], "ids": [EVERY]}, {f"same{slot}": float(slot % 2 == 0) for slot in _places(inputs, "rows")}
+            return {"rows": [ALL_IDS], "ids": [ALL_IDS]}, {f"same{slot}": float(slot % 2 == 0) for slot in _indices(inputs, "rows")}
         case "branch_forward":
-            slot = int(numbers["slot"])
-            ids = inputs["ids"][0] if "ids" in inputs else EVERY if slot % 2 == 0 else slot
+            slot = int(params["slot"])
+            ids = inputs["ids"][0] if "ids" in inputs else ALL_IDS if slot % 2 == 0 else slot
             z = [digest(*weights, step, ids)]
             return {"features": z, "graph": z}, {}
         case "segment_init":
-            segment = int(numbers["segment"])
-            return {"weights": [digest(-1, segment, place) for place in range(1 if segment else 1 + slots)]}, {}
+            segment = int(params["segment"])
+            return {"weights": [digest(-1, segment, index) for index in range(1 if segment else 1 + slots)]}, {}
         case "segment_forward":
             z = [_output(weights, inputs, step)]
-            return {"features": z, "graph": [*z, *_places(inputs, "features")]}, {"examples": float(BATCH)}
+            return {"features": z, "graph": [*z, *_indices(inputs, "features")]}, {"examples": float(BATCH)}
         case "segment_loss":
             output = _output(weights, inputs, step)
-            outputs = _backward(inputs, [output, *_places(inputs, "features")], output, numbers)
+            outputs = _backward(inputs, [output, *_indices(inputs, "features")], output, params)
             return outputs, {"loss": output / 2**_BITS, "examples": float(BATCH)}
         case "segment_step":
-            return _backward(inputs, inputs["graph"], inputs["gradient"][0], numbers), {}
+            return _backward(inputs, inputs["graph"], inputs["gradient"][0], params), {}
         case "segment_update":
-            return _stepped(inputs, *inputs["grads"]), {}
+            return _optimiser_step(inputs, *inputs["grads"]), {}
         case "resize_junction":
-            fresh = [1 + slot for slot in (*_places(numbers, "add"), *_places(numbers, "drop"))]
-            return {name: [0 if place in fresh else number for place, number in enumerate(inputs[name])] for name in ("weights", "opt")}, {}
+            reset_columns = [1 + slot for slot in (*_indices(params, "add"), *_indices(params, "drop"))]
+            return {name: [0 if index in reset_columns else number for index, number in enumerate(inputs[name])] for name in ("weights", "opt")}, {}
         case "split_mean":
-            return {"local": [digest(*(inputs[f"local{slot}"][0] for slot in _places(inputs, "local")))]}, {}
+            return {"local": [digest(*(inputs[f"local{slot}"][0] for slot in _indices(inputs, "local")))]}, {}
         case "joint_rate":
-            sent = {f"branch{slot}": inputs[f"held{slot}"] for slot in _places(inputs, "held")}
-            return {}, {"accuracy": digest(*_whole({**inputs, **sent})) / 2**_BITS, "loss": 0.0, "examples": 100.0}
+            sent = {f"branch{slot}": inputs[f"held{slot}"] for slot in _indices(inputs, "held")}
+            return {}, {"accuracy": digest(*_full_model({**inputs, **sent})) / 2**_BITS, "loss": 0.0, "examples": 100.0}
         case _:
-            return {"weights": _whole(inputs)}, {}
+            return {"weights": _full_model(inputs)}, {}
 
 
-def _places(named: Mapping[str, Any], prefix: str) -> list[int]:
-    return sorted(int(name.removeprefix(prefix)) for name in named if name.startswith(prefix))
+def _indices(by_name: Mapping[str, Any], prefix: str) -> list[int]:
+    return sorted(int(name.removeprefix(prefix)) for name in by_name if name.startswith(prefix))
 
 
 def _output(weights: Sequence[int], inputs: DigestInputs, step: int) -> int:
@@ -87,60 +87,62 @@ def _output(weights: Sequence[int], inputs: DigestInputs, step: int) -> int:
     return digest(blocks, step, *parts)
 
 
-def _backward(inputs: DigestInputs, graph: Sequence[int], gradient: int, numbers: Mapping[str, Any]) -> Digests:
+def _backward(inputs: DigestInputs, graph: Sequence[int], gradient: int, params: Mapping[str, Any]) -> Digests:
     """graph: [output, places of what came in]."""
-    output, *places = graph
-    own = {"grads": [gradient, *graph]} if numbers.get("defer") else _stepped(inputs, gradient, *graph)
-    return {**own, **{f"gradient{place}": [digest(output, gradient, place)] for place in places}}
+    output, *indices = graph
+    step_outputs = {"grads": [gradient, *graph]} if params.get("defer") else _optimiser_step(inputs, gradient, *graph)
+    return {**step_outputs, **{f"gradient{index}": [digest(output, gradient, index)] for index in indices}}
 
 
-def _stepped(inputs: DigestInputs, gradient: int, output: int, *places: int) -> Digests:
+def _optimiser_step(inputs: DigestInputs, gradient: int, output: int, *indices: int) -> Digests:
     """A column of 0 stays so while its source is absent: its gradient is 0."""
     weights = inputs["weights"]
-    still = [number == 0 and place - 1 not in places for place, number in enumerate(weights)]
-    opt = [0 if rests else digest(number, output, gradient) for rests, number in zip(still, inputs.get("opt", [0] * len(weights)), strict=True)]
-    changed = [0 if rests else digest(*pair) for rests, *pair in zip(still, weights, opt, strict=True)]
+    frozen = [number == 0 and index - 1 not in indices for index, number in enumerate(weights)]
+    opt = [
+        0 if is_frozen else digest(number, output, gradient) for is_frozen, number in zip(frozen, inputs.get("opt", [0] * len(weights)), strict=True)
+    ]
+    changed = [0 if is_frozen else digest(*pair) for is_frozen, *pair in zip(frozen, weights, opt, strict=True)]
     return {"weights": changed, "opt": opt}
 
 
-def _whole(parts: DigestInputs) -> list[int]:
+def _full_model(parts: DigestInputs) -> list[int]:
     """Branches by slot, then segments, without the columns of slots that have no branch: no output depends on them."""
-    slots, (blocks, *columns) = _places(parts, "branch"), parts["segment0"]
-    others = [number for place in _places(parts, "segment") if place for number in parts[f"segment{place}"]]
+    slots, (blocks, *columns) = _indices(parts, "branch"), parts["segment0"]
+    others = [number for index in _indices(parts, "segment") if index for number in parts[f"segment{index}"]]
     return [*(parts[f"branch{slot}"][0] for slot in slots), blocks, *(columns[slot] for slot in slots), *others]
 
 
-def trained(rounds: Sequence[Collection[int]], method: Mapping[str, Any], slots: int) -> tuple[list[int], list[tuple[float, float]]]:
+def train_reference(rounds: Sequence[Collection[int]], method: Mapping[str, Any], slots: int) -> tuple[list[int], list[tuple[float, float]]]:
     """(the whole model, the loss and the accuracy of each round) of one process in which these slots take part in the rounds.
 
     method: the `method` section of the job, without sources.forget_after. slots: of the whole job. The model has the branches of all slots that
     ever took part.
     """
-    steps, every = int(method["round_steps"]), int(method.get("share_branches_every", 0))
+    steps, share_every = int(method["round_steps"]), int(method.get("share_branches_every", 0))
     branches: dict[int, Digests] = {}
     segments = [run("segment_init", {}, {"segment": number}, slots)[0] for number in range(1 + len(method.get("stages", ())))]
-    figures, shared = [], dict[str, list[int]]()
+    round_metrics, shared = [], dict[str, list[int]]()
     for number, present in enumerate(rounds):
-        if late := {f"add{slot}": 1 for slot in present if number and slot not in branches}:
-            segments[0] |= run("resize_junction", segments[0], late, slots)[0]
+        if resize_params := {f"add{slot}": 1 for slot in present if number and slot not in branches}:
+            segments[0] |= run("resize_junction", segments[0], resize_params, slots)[0]
         branches |= {slot: {"weights": run("branch_init", {}, {"slot": slot}, slots)[0]["weights"]} for slot in present if slot not in branches}
         total = 0.0
         for step in range(1 + number * steps, 1 + (number + 1) * steps):
             total += _train(step, {slot: branches[slot] for slot in sorted(present)}, segments, slots)
-            if every and step % every == 0:
+            if share_every and step % share_every == 0:
                 mean = run("split_mean", {f"local{slot}": branches[slot]["weights"] for slot in present}, {}, slots)[0]["local"]
                 for slot in present:
                     branches[slot]["weights"] = mean
-        shared = {f"segment{place}": segment["weights"] for place, segment in enumerate(segments)}
-        rated = run("joint_rate", {**shared, **{f"branch{slot}": branches[slot]["weights"] for slot in present}}, {}, slots)[1]
-        figures.append((total / steps, rated["accuracy"]))
-    return _whole({**shared, **{f"branch{slot}": branch["weights"] for slot, branch in branches.items()}}), figures
+        shared = {f"segment{index}": segment["weights"] for index, segment in enumerate(segments)}
+        evaluation = run("joint_rate", {**shared, **{f"branch{slot}": branches[slot]["weights"] for slot in present}}, {}, slots)[1]
+        round_metrics.append((total / steps, evaluation["accuracy"]))
+    return _full_model({**shared, **{f"branch{slot}": branch["weights"] for slot, branch in branches.items()}}), round_metrics
 
 
 def _train(step: int, branches: Mapping[int, Digests], segments: Sequence[Digests], slots: int) -> float:
     """One step of all, in place; its loss. slots: of the whole job."""
     forward = {
-        slot: run("branch_forward", {"weights": branch["weights"], "ids": [EVERY]}, {"slot": slot, "step": step}, slots)[0]
+        slot: run("branch_forward", {"weights": branch["weights"], "ids": [ALL_IDS]}, {"slot": slot, "step": step}, slots)[0]
         for slot, branch in branches.items()
     }
     features, graphs = {f"features{slot}": outputs["features"] for slot, outputs in forward.items()}, []
@@ -148,15 +150,15 @@ def _train(step: int, branches: Mapping[int, Digests], segments: Sequence[Digest
         outputs = run("segment_forward", {**features, "weights": segment["weights"]}, {"step": step}, slots)[0]
         features = {"features0": outputs["features"]}
         graphs.append(outputs["graph"])
-    gradients, given = run("segment_loss", {**features, **segments[-1]}, {"step": step}, slots)
-    _learn(segments[-1], gradients)
+    gradients, metrics = run("segment_loss", {**features, **segments[-1]}, {"step": step}, slots)
+    _apply_step(segments[-1], gradients)
     for segment, graph in zip(segments[-2::-1], reversed(graphs), strict=True):
         gradients = run("segment_step", {**segment, "graph": graph, "gradient": gradients["gradient0"]}, {}, slots)[0]
-        _learn(segment, gradients)
+        _apply_step(segment, gradients)
     for slot, branch in branches.items():
-        _learn(branch, run("segment_step", {**branch, "graph": forward[slot]["graph"], "gradient": gradients[f"gradient{slot}"]}, {}, slots)[0])
-    return given["loss"]
+        _apply_step(branch, run("segment_step", {**branch, "graph": forward[slot]["graph"], "gradient": gradients[f"gradient{slot}"]}, {}, slots)[0])
+    return metrics["loss"]
 
 
-def _learn(part: Digests, outputs: Digests) -> None:
+def _apply_step(part: Digests, outputs: Digests) -> None:
     part |= {name: outputs[name] for name in ("weights", "opt")}

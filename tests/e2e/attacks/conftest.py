@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 from bench.attacks.fleet import JOBS
-from bench.attacks.siege import Siege
+from bench.attacks.harness import AttackHarness
 
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
+from support.broker import require_program
 
 
 class Grounds:
@@ -20,14 +20,14 @@ class Grounds:
     def __init__(self, folders: pytest.TempPathFactory, **options: Any) -> None:
         """options: of Siege."""
         self._folders, self._options, self._stack = folders, options, contextlib.ExitStack()
-        self.siege: Siege | None = None
+        self.siege: AttackHarness | None = None
 
-    def whole(self) -> Siege:
+    def whole(self) -> AttackHarness:
         if self.siege is None:
-            self.siege = self._stack.enter_context(Siege(self._folders.mktemp("siege"), **self._options))
-        if self.siege.over:
-            self.siege.begin()
-        self.siege.remember()
+            self.siege = self._stack.enter_context(AttackHarness(self._folders.mktemp("siege"), **self._options))
+        if self.siege.job_is_over:
+            self.siege.start_job()
+        self.siege.take_baseline()
         return self.siege
 
     def leave(self) -> None:
@@ -37,7 +37,7 @@ class Grounds:
 
 @pytest.fixture(scope="module")
 def grounds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Grounds]:
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     made = Grounds(tmp_path_factory)
     yield made
     made.leave()
@@ -46,7 +46,7 @@ def grounds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Grounds]:
 @pytest.fixture(scope="module")
 def learning_grounds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Grounds]:
     """With torch. A training takes long enough for an attacker to answer first, and its node stays in the job for the next attack."""
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     job = {"method": {"name": "fedavg", "local_steps": 100}, "aggregation": {"rule": "mean", "strikes": 1000}}
     made = Grounds(tmp_path_factory, backend="torch", job=job)
     yield made
@@ -56,30 +56,30 @@ def learning_grounds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Groun
 @pytest.fixture(scope="module")
 def cluster_grounds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Grounds]:
     """With a tree whose clusters average among themselves. A member stays in the job for the next attack."""
-    needs("mosquitto", find_mosquitto())
+    require_program("mosquitto", find_mosquitto())
     made = Grounds(tmp_path_factory, job=JOBS["fog-d2d"] | {"aggregation": {"strikes": 1000}})
     yield made
     made.leave()
 
 
-def held(grounds: Grounds, request: pytest.FixtureRequest) -> Iterator[Siege]:
+def held(grounds: Grounds, request: pytest.FixtureRequest) -> Iterator[AttackHarness]:
     failed = request.session.testsfailed
     whole = grounds.whole()
     yield whole
-    if request.session.testsfailed > failed or whole.spent:
+    if request.session.testsfailed > failed or whole.is_tainted:
         grounds.leave()
 
 
 @pytest.fixture
-def siege(grounds: Grounds, request: pytest.FixtureRequest) -> Iterator[Siege]:
+def siege(grounds: Grounds, request: pytest.FixtureRequest) -> Iterator[AttackHarness]:
     yield from held(grounds, request)
 
 
 @pytest.fixture
-def learning(learning_grounds: Grounds, request: pytest.FixtureRequest) -> Iterator[Siege]:
+def learning(learning_grounds: Grounds, request: pytest.FixtureRequest) -> Iterator[AttackHarness]:
     yield from held(learning_grounds, request)
 
 
 @pytest.fixture
-def clusters(cluster_grounds: Grounds, request: pytest.FixtureRequest) -> Iterator[Siege]:
+def clusters(cluster_grounds: Grounds, request: pytest.FixtureRequest) -> Iterator[AttackHarness]:
     yield from held(cluster_grounds, request)

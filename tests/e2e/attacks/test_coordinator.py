@@ -9,79 +9,83 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from bench.attacks.fleet import CLOUD_NODE, MEMBER, SPARE, STRANGER
-from bench.attacks.forging import message, packed
-from bench.attacks.mutation import edges
-from bench.attacks.siege import PATIENCE_S, Siege
+from bench.attacks.fleet import CLOUD_NODE, MEMBER, OUTSIDER, SPARE_CLOUD_NODE
+from bench.attacks.forging import decode_message, pack
+from bench.attacks.harness import TIMEOUT_S, AttackHarness
+from bench.attacks.mutation import edge_variants
 
 from fog_common.errors import FogError
 from fog_common.wire import topics
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
+from support.broker import require_program
 from support.cli import run
-from support.few import few
+from support.few import tiered_cases
 
 LIES = {"tier": "cloud", "site": "cloud", "flops": 1e300, "op_s": 0.0, "rtt_s": -1.0, "bandwidth_bytes_s": 1e300, "memory_free_bytes": 1 << 50}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("what", few(["Heartbeat", "Announce", "infinite gauges"], 1, 1))
-def test_no_number_of_a_node_ends_the_coordinator(siege: Siege, what: str):
+@pytest.mark.parametrize("what", tiered_cases(["Heartbeat", "Announce", "infinite gauges"], 1, 1))
+def test_no_number_of_a_node_ends_the_coordinator(siege: AttackHarness, what: str):
     """C2. Each number that a node says is in turn at each edge; afterwards a job can be placed, and the journal can be read again."""
-    with siege.attacker(STRANGER) as attacker:
-        siege.enlist(attacker)
-        own = {"node": STRANGER, "nonce": "forged"}
+    with siege.attacker(OUTSIDER) as attacker:
+        siege.announce_fake_node(attacker)
+        own = {"node": OUTSIDER, "nonce": "forged"}
         if what == "infinite gauges":  # they stay until a job is placed
-            beat = siege.control(CLOUD_NODE, "Heartbeat")
-            siege.tell(attacker, beat | own | {"workers": [], "gauges": dict.fromkeys(beat["gauges"], math.inf)})
+            beat = siege.recorded_control_message(CLOUD_NODE, "Heartbeat")
+            siege.send_to_coordinator(attacker, beat | own | {"workers": [], "gauges": dict.fromkeys(beat["gauges"], math.inf)})
         else:
-            siege.tell(attacker, *(changed | own for changed in edges(siege.control(CLOUD_NODE, what))))
+            siege.send_to_coordinator(attacker, *(changed | own for changed in edge_variants(siege.recorded_control_message(CLOUD_NODE, what))))
         siege.client.request("job.plan", spec=siege.fleet.job(name="planned", nodes={}))  # looks at all nodes, the stranger as well
-        assert siege.harm() == ""
+        assert siege.find_harm() == ""
         assert siege.finish()["state"] == "finished"
-        assert siege.ended(siege.submit(train={"rounds": 2}))["state"] == "finished"
+        assert siege.wait_for_end(siege.submit(train={"rounds": 2}))["state"] == "finished"
     siege.fleet.kill("coordinator")
     siege.fleet.start_coordinator()
     siege.fleet.wait_for_nodes(siege.client, 4)
 
 
 @pytest.mark.slow
-def test_no_number_of_a_member_stops_the_history(siege: Siege):
+def test_no_number_of_a_member_stops_the_history(siege: AttackHarness):
     """C2, from a node that has a worker of the job: sums that only grow, each kept for ever under an incarnation of its own."""
     with siege.attacker() as attacker:
-        beat = siege.control(MEMBER, "Heartbeat")
+        beat = siege.recorded_control_message(MEMBER, "Heartbeat")
         (worker,) = beat["workers"]
-        siege.tell(attacker, *edges(beat))
+        siege.send_to_coordinator(attacker, *edge_variants(beat))
         for more, number in enumerate((1 << 53, (1 << 64) - 1), 1):
             sums = {name: dict.fromkeys(worker[name], number) for name in ("sent", "received")}
-            siege.tell(attacker, beat | {"workers": [worker | sums | {"incarnation": worker["incarnation"] + more}]})
-    assert siege.harm(aside=MEMBER) == ""
+            siege.send_to_coordinator(attacker, beat | {"workers": [worker | sums | {"incarnation": worker["incarnation"] + more}]})
+    assert siege.find_harm(ignored_node=MEMBER) == ""
 
 
 @pytest.mark.slow
 def test_a_node_is_what_the_operator_says(tmp_path: Path):
     """C4. A stranger calls itself a large cloud node; the server of a drained node goes to the one that is."""
-    needs("mosquitto", find_mosquitto())
-    with Siege(tmp_path, spare=True) as siege, siege.attacker(STRANGER) as attacker:
-        siege.enlist(attacker, **LIES)
+    require_program("mosquitto", find_mosquitto())
+    with AttackHarness(tmp_path, spare=True) as siege, siege.attacker(OUTSIDER) as attacker:
+        siege.announce_fake_node(attacker, **LIES)
         siege.client.request("node.drain", node=siege.root)
-        until = time.monotonic() + PATIENCE_S
+        until = time.monotonic() + TIMEOUT_S
         while not any(task["role"] == "server" and task["live"] and task["node"] != siege.root for task in siege.status()["tasks"]):
-            given = [heard for heard in siege.watcher.heard if f"/{STRANGER}/coordinator/ctl" in heard.topic and message(heard.payload).get("jobs")]
+            given = [
+                heard
+                for heard in siege.watcher.captured
+                if f"/{OUTSIDER}/coordinator/ctl" in heard.topic and decode_message(heard.payload).get("jobs")
+            ]
             assert not given, "the coordinator gave the stranger a task"
             assert time.monotonic() < until, siege.status()["line"]
             time.sleep(0.05)
-        other = SPARE if siege.root == CLOUD_NODE else CLOUD_NODE
+        other = SPARE_CLOUD_NODE if siege.root == CLOUD_NODE else CLOUD_NODE
         assert siege.task_on(other)["role"] == "server"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("history", few(["invented", "none"], 1, 1))
-def test_nobody_hands_in_a_job_that_was_not_done(siege: Siege, history: str):
+@pytest.mark.parametrize("history", tiered_cases(["invented", "none"], 1, 1))
+def test_nobody_hands_in_a_job_that_was_not_done(siege: AttackHarness, history: str):
     """C4, from the very node that runs the server: 'finished, all rounds, accuracy 1.0'."""
     status = siege.status()
     root = next(task for task in status["tasks"] if task["role"] == "server")
-    weights = siege.letter(CLOUD_NODE, "Round")
+    weights = siege.recorded_frame(CLOUD_NODE, "Round")
     record = {"round": status["rounds"], "closed_at": 1.0, "updates": 3, "examples": 33, "numbers": {"accuracy": 1.0}, "slots": b"\x07"}
     body = {
         "type": "Result",
@@ -91,87 +95,91 @@ def test_nobody_hands_in_a_job_that_was_not_done(siege: Siege, history: str):
         "refs": {"weights": weights.body["weights"]},
         "history": [record] if history == "invented" else [],
     }
-    letter = siege.forged(CLOUD_NODE, body, sender=root["task"], to="@coordinator", parts=weights["parts"], inline=weights["inline"])
+    message = siege.forge_frame(CLOUD_NODE, body, sender=root["task"], to="@coordinator", parts=weights["parts"], inline=weights["inline"])
     with siege.attacker(CLOUD_NODE) as attacker:
-        attacker.say(siege.inbox("coordinator", CLOUD_NODE), letter.bytes())
-    siege.over = True  # the coordinator may well end a job whose server lies
-    until = time.monotonic() + PATIENCE_S
+        attacker.publish(siege.inbox_topic("coordinator", CLOUD_NODE), message.bytes())
+    siege.job_is_over = True  # the coordinator may well end a job whose server lies
+    until = time.monotonic() + TIMEOUT_S
     while (now := siege.status())["state"] == "running" and not status["round"] + 5 <= now["round"] < status["rounds"]:
         assert time.monotonic() < until, now["line"]
         time.sleep(0.05)
     assert now["state"] != "finished"
 
 
-def test_an_id_of_another_keeps_nobody_away(siege: Siege):
+def test_an_id_of_another_keeps_nobody_away(siege: AttackHarness):
     """H2. Ids that can be guessed belong to nobody; who learns one disturbs its owner for no longer than he goes on."""
     incarnation = siege.task_on("nb")["incarnation"]
     for guess in ("main_coordinator", "coordinator", "nb_agent", "nb", f"nb-{siege.job}-{incarnation}"):
-        siege.fleet.login(STRANGER, guess).close()
-    assert siege.harm() == ""
+        siege.fleet.login(OUTSIDER, guess).close()
+    assert siege.find_harm() == ""
 
 
 @pytest.mark.slow
-def test_the_coordinator_is_soon_back_after_its_id_was_taken(siege: Siege):
+def test_the_coordinator_is_soon_back_after_its_id_was_taken(siege: AttackHarness):
     """H2, with the true id, which the broker's log tells; each time the coordinator has come back."""
     for _ in range(4):  # a wait that doubled each time would be longer than the patience below by now
         ids = re.findall(r"as (\S+) \(.*u'coordinator'", siege.fleet.log("broker"))
-        siege.fleet.login(STRANGER, ids[-1]).close()
+        siege.fleet.login(OUTSIDER, ids[-1]).close()
         until = time.monotonic() + 30
         while siege.fleet.log("broker").count("u'coordinator'") == len(ids):
             assert time.monotonic() < until, "the coordinator stays away for long"
             time.sleep(0.05)
-    siege.remember()
-    assert siege.harm() == ""
+    siege.take_baseline()
+    assert siege.find_harm() == ""
 
 
-def test_what_people_read_is_printable(siege: Siege, capsys: pytest.CaptureFixture[str]):
+def test_what_people_read_is_printable(siege: AttackHarness, capsys: pytest.CaptureFixture[str]):
     """M. Escape sequences and lines of their own in everything that a node says of itself."""
     evil = "x\x1b]0;owned\x07\x1b[2J\nFORGED line\r\x9b31m\u202e"
     texts = {name: evil for name in ("arch", "python", "version", "energy_source")}
-    with siege.attacker(STRANGER) as attacker:
-        siege.enlist(attacker, **texts, libraries={evil: evil}, datasets=[evil], contents=[{"name": evil, "problem": evil, "notes": [evil]}])
-        worker = siege.control(MEMBER, "Heartbeat")["workers"][0] | {"problems": [evil], "phase": "refused"}
-        siege.tell(attacker, siege.control(MEMBER, "Heartbeat") | {"node": STRANGER, "nonce": "forged", "workers": [worker]})
-        attacker.say(siege.inbox("coordinator", STRANGER, "ctl"), packed({"type": evil}))
+    with siege.attacker(OUTSIDER) as attacker:
+        siege.announce_fake_node(
+            attacker, **texts, libraries={evil: evil}, datasets=[evil], contents=[{"name": evil, "problem": evil, "notes": [evil]}]
+        )
+        worker = siege.recorded_control_message(MEMBER, "Heartbeat")["workers"][0] | {"problems": [evil], "phase": "refused"}
+        siege.send_to_coordinator(
+            attacker, siege.recorded_control_message(MEMBER, "Heartbeat") | {"node": OUTSIDER, "nonce": "forged", "workers": [worker]}
+        )
+        attacker.publish(siege.inbox_topic("coordinator", OUTSIDER, "ctl"), pack({"type": evil}))
         config = str(siege.fleet.lan / "fogctl-operator.yaml")
-        said = [run(capsys, *words, "--config", config) for words in (("node", "list"), ("node", "show", STRANGER), ("job", "logs", siege.job))]
+        said = [run(capsys, *words, "--config", config) for words in (("node", "list"), ("node", "show", OUTSIDER), ("job", "logs", siege.job))]
     shown = "".join(out + error for _, out, error in said) + "".join(siege.fleet.log(name) for name in siege.fleet.processes)
-    assert STRANGER in shown
+    assert OUTSIDER in shown
     assert not re.findall(r"[^\n]*[\x00-\x08\x0b-\x1f\x7f-\x9f\u202e][^\n]*|^FORGED.*", shown, re.MULTILINE)
-    assert siege.harm() == ""
+    assert siege.find_harm() == ""
 
 
-@pytest.mark.parametrize("depth", few([800, 60, 200], 1, 1))
-def test_a_deep_job_file_is_refused(siege: Siege, depth: int):
+@pytest.mark.parametrize("depth", tiered_cases([800, 60, 200], 1, 1))
+def test_a_deep_job_file_is_refused(siege: AttackHarness, depth: int):
     """M. It is the operator who is told; the coordinator goes on."""
     spec: Any = 1
     for _ in range(depth):
         spec = {"model": spec}
-    request = packed({"type": "Request", "id": "deep", "verb": "job.submit", "arguments": {"spec": spec}})
-    topic = topics.REQUEST.at(fleet="main", sender="operator", kind="request~deep")
+    request = pack({"type": "Request", "id": "deep", "verb": "job.submit", "arguments": {"spec": spec}})
+    topic = topics.REQUEST.format(fleet="main", sender="operator", kind="request~deep")
     siege.client.publish(topic, request)
     with pytest.raises(FogError) as refused:
         siege.client.request("job.submit", spec={"name": "deep", "model": spec})
     assert refused.value.exit_code == 2, refused.value
-    assert siege.harm() == ""
+    assert siege.find_harm() == ""
 
 
 @pytest.mark.slow
-def test_messages_for_one_who_is_away_are_limited(siege: Siege):
+def test_messages_for_one_who_is_away_are_limited(siege: AttackHarness):
     """M. The broker keeps them for a client that has left a session behind."""
-    with siege.attacker(STRANGER) as attacker:
-        siege.fleet.login(STRANGER, "attacker-away", f"fog/v1/main/to/+/{STRANGER}/+/+", absent=True).close()
-        attacker.say(topics.TO.at(fleet="main", site="home", node=STRANGER, sender=STRANGER, kind="ctl"), *[bytes(60_000)] * 3000)
-    assert siege.harm() == ""
+    with siege.attacker(OUTSIDER) as attacker:
+        siege.fleet.login(OUTSIDER, "attacker-away", f"fog/v1/main/to/+/{OUTSIDER}/+/+", persistent_session=True).close()
+        attacker.publish(topics.CROSS_SITE.format(fleet="main", site="home", node=OUTSIDER, sender=OUTSIDER, kind="ctl"), *[bytes(60_000)] * 3000)
+    assert siege.find_harm() == ""
 
 
 @pytest.mark.slow
-def test_a_broker_full_of_retained_messages_may_begin_anew(siege: Siege):
+def test_a_broker_full_of_retained_messages_may_begin_anew(siege: AttackHarness):
     """M. mosquitto cannot limit them; its service ends it at a limit of memory, and the fleet needs nothing that it kept."""
-    with siege.attacker(STRANGER) as attacker:
+    with siege.attacker(OUTSIDER) as attacker:
         for number in range(100):
-            topic = topics.TO.at(fleet="main", site="home", node=f"x{number}", sender=STRANGER, kind="ctl")
-            attacker.say(topic, bytes(1_500_000), retain=True)
-    assert any("broker has grown" in line for line in siege.broken())
+            topic = topics.CROSS_SITE.format(fleet="main", site="home", node=f"x{number}", sender=OUTSIDER, kind="ctl")
+            attacker.publish(topic, bytes(1_500_000), retain=True)
+    assert any("broker has grown" in line for line in siege.find_process_harm())
     siege.restart_broker()
-    assert siege.harm() == ""
+    assert siege.find_harm() == ""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from bench.attacks.__main__ import ATTACKERS, campaign
+from bench.attacks.__main__ import ATTACKERS, run_campaign
 
 from foglearn.fleet.broker import find_mosquitto
-from support.broker import needs
+from support.broker import require_program
 
 
 @pytest.mark.slow
@@ -22,5 +22,5 @@ from support.broker import needs
     ids=["simulated", "fedavg", "fog-d2d"],
 )
 def test_mutated_messages_break_nothing(tmp_path: Path, seconds: float, kinds: tuple[str, ...], jobs: tuple[str, ...]):
-    needs("mosquitto", find_mosquitto())
-    assert campaign(tmp_path, seconds, 1, kinds, jobs) == []
+    require_program("mosquitto", find_mosquitto())
+    assert run_campaign(tmp_path, seconds, 1, kinds, jobs) == []

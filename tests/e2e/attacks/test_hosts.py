@@ -6,12 +6,12 @@ import os
 
 import pytest
 from bench.attacks import forging
-from bench.attacks.fleet import CLOUD_NODE, MEMBER, STRANGER
-from bench.attacks.siege import Siege
+from bench.attacks.fleet import CLOUD_NODE, MEMBER, OUTSIDER
+from bench.attacks.harness import AttackHarness
 from blake3 import blake3
 
 from fog_common.wire import topics
-from support.few import few
+from support.few import tiered_cases
 
 HOST = "@host"
 VICTIM = "nb"
@@ -19,16 +19,16 @@ FAR = (1 << 62, 1 << 53, 1_000_000)
 """Outside every range, at its end, and plausible."""
 
 
-def replica(siege: Siege, task: str, role: str, label: int, blobs: list[tuple[str, int]]) -> dict[str, object]:
+def replica(siege: AttackHarness, task: str, role: str, label: int, blobs: list[tuple[str, int]]) -> dict[str, object]:
     """A Save of a task as its node copies it, with other blobs."""
-    record = siege.letter(CLOUD_NODE, "Replica").body["record"]
+    record = siege.recorded_frame(CLOUD_NODE, "Replica").body["record"]
     named = [["blob", name, size] for name, size in blobs]
     return {"type": "Replica", "record": {**record, "task": task, "role": role, "label": label, "blobs": named}}
 
 
-@pytest.mark.parametrize("where", few(["absolute", "relative"], 1, 1))
+@pytest.mark.parametrize("where", tiered_cases(["absolute", "relative"], 1, 1))
 @pytest.mark.parametrize(("thief", "victim"), [(MEMBER, VICTIM), (CLOUD_NODE, MEMBER)])
-def test_no_copy_of_a_save_brings_out_a_file(siege: Siege, where: str, thief: str, victim: str):
+def test_no_copy_of_a_save_brings_out_a_file(siege: AttackHarness, where: str, thief: str, victim: str):
     """C1. A Save names a file as its blob, and a Fetch asks for it; also from the node whose copies the victim does keep."""
     file = siege.fleet.folder / f"{victim}.yaml"
     blobs = siege.fleet.folder / victim / "jobs" / siege.job / "blobs"
@@ -37,18 +37,19 @@ def test_no_copy_of_a_save_brings_out_a_file(siege: Siege, where: str, thief: st
     secret = siege.fleet.passwords[victim].encode()
     assert secret in file.read_bytes()
     with siege.attacker(thief) as attacker:
-        at = siege.inbox(victim, thief)
+        at = siege.inbox_topic(victim, thief)
         label = task["round"] + 1_000_000
-        attacker.say(
-            at, siege.forged(thief, replica(siege, task["task"], task["role"], label, [(name, file.stat().st_size)]), sender=HOST, to=HOST).bytes()
+        attacker.publish(
+            at,
+            siege.forge_frame(thief, replica(siege, task["task"], task["role"], label, [(name, file.stat().st_size)]), sender=HOST, to=HOST).bytes(),
         )
         for _ in range(3):
-            attacker.say(at, siege.forged(thief, {"type": "Fetch", "task": task["task"]}, sender=HOST, to=HOST).bytes())
-            siege.round_after(siege.status()["round"])
-    assert siege.harm(secret) == ""
+            attacker.publish(at, siege.forge_frame(thief, {"type": "Fetch", "task": task["task"]}, sender=HOST, to=HOST).bytes())
+            siege.wait_for_round_after(siege.status()["round"])
+    assert siege.find_harm(secret) == ""
 
 
-def test_a_file_of_another_size_ends_no_worker(siege: Siege):
+def test_a_file_of_another_size_ends_no_worker(siege: AttackHarness):
     """C1, its other half."""
     file = siege.fleet.folder / f"{VICTIM}.yaml"
     task = siege.task_on(MEMBER)
@@ -57,95 +58,101 @@ def test_a_file_of_another_size_ends_no_worker(siege: Siege):
             saved = replica(siege, task["task"], task["role"], task["round"] + size, [(str(file), size)])
             asked = {"type": "Fetch", "task": task["task"]}
             for body in (saved, asked):
-                attacker.say(siege.inbox(VICTIM, MEMBER), siege.forged(MEMBER, body, sender=HOST, to=HOST).bytes())
-    assert siege.harm() == ""
+                attacker.publish(siege.inbox_topic(VICTIM, MEMBER), siege.forge_frame(MEMBER, body, sender=HOST, to=HOST).bytes())
+    assert siege.find_harm() == ""
 
 
-@pytest.mark.parametrize("number", few(FAR, 1, 1))
-@pytest.mark.parametrize("who", [STRANGER, MEMBER])
-def test_nobody_moves_the_view_or_the_saves_of_a_job(siege: Siege, who: str, number: int):
+@pytest.mark.parametrize("number", tiered_cases(FAR, 1, 1))
+@pytest.mark.parametrize("who", [OUTSIDER, MEMBER])
+def test_nobody_moves_the_view_or_the_saves_of_a_job(siege: AttackHarness, who: str, number: int):
     """C3. One offer that claims a newer view and safer Saves than there are; to the server and to a trainer."""
     with siege.attacker(who) as attacker:
         for victim in (CLOUD_NODE, VICTIM):
             for fields in ({"view": number, "root_saved": number}, {"root_saved": number}):
-                letter = siege.forged(MEMBER, siege.letter(MEMBER).body, **fields)
-                attacker.say(siege.inbox(victim, who), letter.bytes())
-    assert siege.harm() == ""
+                message = siege.forge_frame(MEMBER, siege.recorded_frame(MEMBER).body, **fields)
+                attacker.publish(siege.inbox_topic(victim, who), message.bytes())
+    assert siege.find_harm() == ""
 
 
-@pytest.mark.parametrize("text", few(["#", "\udcff".encode("utf-8", "surrogatepass").decode("latin-1"), "\x01", "a/b", ""], 2, 2))
-def test_no_frame_makes_its_receiver_publish_nonsense(siege: Siege, text: str):
+@pytest.mark.parametrize("text", tiered_cases(["#", "\udcff".encode("utf-8", "surrogatepass").decode("latin-1"), "\x01", "a/b", ""], 2, 2))
+def test_no_frame_makes_its_receiver_publish_nonsense(siege: AttackHarness, text: str):
     """H1. Every text of a frame in turn is one that no topic may hold: the broker throws out who answers there."""
-    texts = [name for name, value in siege.letter(MEMBER).fields.items() if isinstance(value, str)]
-    with siege.attacker(STRANGER) as attacker:
+    texts = [name for name, value in siege.recorded_frame(MEMBER).fields.items() if isinstance(value, str)]
+    with siege.attacker(OUTSIDER) as attacker:
         for victim in (CLOUD_NODE, VICTIM, "coordinator"):
             for name in texts:
-                letter = siege.forged(MEMBER, siege.letter(MEMBER).body, **{name: text})
-                attacker.say(siege.inbox(victim, STRANGER), letter.bytes())
-    assert siege.harm() == ""
+                message = siege.forge_frame(MEMBER, siege.recorded_frame(MEMBER).body, **{name: text})
+                attacker.publish(siege.inbox_topic(victim, OUTSIDER), message.bytes())
+    assert siege.find_harm() == ""
 
 
-@pytest.mark.parametrize(("who", "victim", "label"), few([(MEMBER, VICTIM, 1), (MEMBER, CLOUD_NODE, 1_000_000), (CLOUD_NODE, MEMBER, 1)], 1, 1))
-def test_a_copy_whose_blob_is_missing_stops_no_disk(siege: Siege, who: str, victim: str, label: int):
+@pytest.mark.parametrize(
+    ("who", "victim", "label"), tiered_cases([(MEMBER, VICTIM, 1), (MEMBER, CLOUD_NODE, 1_000_000), (CLOUD_NODE, MEMBER, 1)], 1, 1)
+)
+def test_a_copy_whose_blob_is_missing_stops_no_disk(siege: AttackHarness, who: str, victim: str, label: int):
     """H3. Saves of the victim's own tasks go on: without them no update leaves a trainer."""
     task = siege.task_on(who)
     missing = blake3(b"nobody has this").hexdigest()
     with siege.attacker(who) as attacker:
         saved = replica(siege, task["task"], task["role"], task["round"] + label, [(missing, 15)])
-        attacker.say(siege.inbox(victim, who), siege.forged(who, saved, sender=HOST, to=HOST).bytes())
-    assert siege.harm() == ""
+        attacker.publish(siege.inbox_topic(victim, who), siege.forge_frame(who, saved, sender=HOST, to=HOST).bytes())
+    assert siege.find_harm() == ""
 
 
-@pytest.mark.parametrize("what", few(["blobs", "letters"], 1, 1))
-def test_a_long_question_gets_no_answer_that_is_too_long(siege: Siege, what: str):
+@pytest.mark.parametrize("what", tiered_cases(["blobs", "letters"], 1, 1))
+def test_a_long_question_gets_no_answer_that_is_too_long(siege: AttackHarness, what: str):
     """H4. A probe of 1.9 MB asks for more states than a message may hold."""
     questions = {"letters": [["s", number] for number in range(1 << 31, (1 << 31) + 230_000)], "blobs": list(range(1 << 31, (1 << 31) + 370_000))}
     fields = {"number": 1, "bases": [], "letters": [], "blobs": [], "window": 32, what: questions[what]}
     with siege.attacker() as attacker:
         for victim in (VICTIM, CLOUD_NODE, "coordinator"):
-            attacker.say(siege.inbox(victim, MEMBER), siege.letter(MEMBER).as_tag("probe", **fields).bytes())
+            attacker.publish(siege.inbox_topic(victim, MEMBER), siege.recorded_frame(MEMBER).as_tag("probe", **fields).bytes())
         assert attacker.connected, "the broker took the probe"
-    assert siege.harm() == ""
+    assert siege.find_harm() == ""
 
 
-@pytest.mark.parametrize("who", few([MEMBER, STRANGER], 1, 1))
-def test_a_few_bytes_cost_no_memory(siege: Siege, who: str):
+@pytest.mark.parametrize("who", tiered_cases([MEMBER, OUTSIDER], 1, 1))
+def test_a_few_bytes_cost_no_memory(siege: AttackHarness, who: str):
     """H5. Large blobs are announced, and one byte near their end is sent of each."""
     chunk, count = 1 << 16, 500
-    incarnation = siege.letter(MEMBER)["incarnation"]
+    incarnation = siege.recorded_frame(MEMBER)["incarnation"]
     with siege.attacker(who) as attacker:
         for victim in (VICTIM, CLOUD_NODE, "coordinator"):
             parts = [[blake3(bytes([number])).hexdigest(), chunk * count + 1, number, chunk] for number in range(1, 11)]
-            attacker.say(siege.inbox(victim, who), siege.forged(MEMBER, b"", parts=parts).bytes())
-            tails = [forging.chunk(incarnation, int(part[2]), count, count + 1, b"x") for part in parts]
-            attacker.say(siege.inbox(victim, who), *tails)
-    assert siege.harm() == ""
+            attacker.publish(siege.inbox_topic(victim, who), siege.forge_frame(MEMBER, b"", parts=parts).bytes())
+            tails = [forging.make_chunk(incarnation, int(part[2]), count, count + 1, b"x") for part in parts]
+            attacker.publish(siege.inbox_topic(victim, who), *tails)
+    assert siege.find_harm() == ""
 
 
 @pytest.mark.slow
-def test_one_node_does_not_lock_out_the_others(siege: Siege):
+def test_one_node_does_not_lock_out_the_others(siege: AttackHarness):
     """H7. More streams, and more kinds of topic, than an endpoint remembers, all from one node; then the job ends with a result of another one."""
-    letter = siege.forged(MEMBER, b"x")
+    message = siege.forge_frame(MEMBER, b"x")
     with siege.attacker() as attacker:
         for begin in range(0, 2000, 500):  # as many as the broker holds for one reader
-            attacker.say(siege.inbox("coordinator", MEMBER), *(letter.but(stream=f"s{number}").bytes() for number in range(begin, begin + 500)))
+            attacker.publish(
+                siege.inbox_topic("coordinator", MEMBER), *(message.with_fields(stream=f"s{number}").bytes() for number in range(begin, begin + 500))
+            )
             for number in range(begin, begin + 100):
-                attacker.say(siege.inbox("coordinator", MEMBER, f"{topics.BULK}~{number}"), letter.bytes())
+                attacker.publish(siege.inbox_topic("coordinator", MEMBER, f"{topics.BULK}~{number}"), message.bytes())
             siege.client.request("ping")
-    assert siege.harm() == ""
+    assert siege.find_harm() == ""
     assert siege.finish()["state"] == "finished"
 
 
 @pytest.mark.slow
-def test_casts_of_a_stranger_reach_nobody(siege: Siege):
+def test_casts_of_a_stranger_reach_nobody(siege: AttackHarness):
     """H8. They are not even received: what a worker counts of casts is what the server sent."""
-    filler = siege.forged(MEMBER, bytes(500_000)).bytes()
-    begin, before = len(siege.watcher.heard), siege.received(VICTIM)
-    with siege.attacker(STRANGER) as attacker:
+    filler = siege.forge_frame(MEMBER, bytes(500_000)).bytes()
+    begin, before = len(siege.watcher.captured), siege.broadcast_bytes_received(VICTIM)
+    with siege.attacker(OUTSIDER) as attacker:
         for scope in ("home", topics.ALL_SITES):
-            topic = topics.CAST.at(fleet="main", scope=scope, group=topics.group(siege.job, "trainer"), sender=STRANGER, kind=siege.kind)
-            attacker.say(topic, *[filler] * 10)
-    assert siege.harm() == ""
-    received = siege.received(VICTIM) - before
-    casts = [heard for heard in siege.watcher.heard[begin:] if "/cast/" in heard.topic and heard.topic.endswith(f"/{siege.root}/{siege.kind}")]
+            topic = topics.BROADCAST.format(
+                fleet="main", scope=scope, group=topics.broadcast_group(siege.job, "trainer"), sender=OUTSIDER, kind=siege.kind
+            )
+            attacker.publish(topic, *[filler] * 10)
+    assert siege.find_harm() == ""
+    received = siege.broadcast_bytes_received(VICTIM) - before
+    casts = [heard for heard in siege.watcher.captured[begin:] if "/cast/" in heard.topic and heard.topic.endswith(f"/{siege.root}/{siege.kind}")]
     assert received - sum(len(heard.payload) for heard in casts) < len(filler)

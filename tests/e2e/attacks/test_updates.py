@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from bench.attacks.fleet import MEMBER
 from bench.attacks.forging import Frame
-from bench.attacks.siege import Siege
-from bench.attacks.someone import Heard
+from bench.attacks.harness import AttackHarness
+from bench.attacks.raw_client import CapturedMessage
 from blake3 import blake3
 
 from fog_common.wire import tensors
@@ -40,7 +40,7 @@ ATTACKS: dict[str, tuple[Any, dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("attack", ATTACKS)
-def test_no_update_replaces_the_model(learning: Siege, attack: str):
+def test_no_update_replaces_the_model(learning: AttackHarness, attack: str):
     change, fields = ATTACKS[attack]
     before = accuracy(learning, learning.status()["round"])
     shapes = [entry[:3] for entry in entries(model(call(learning)))]
@@ -52,36 +52,36 @@ def test_no_update_replaces_the_model(learning: Siege, attack: str):
             content = bytes(tensors.pack(change(entries(model(asked)))))
             digest = blake3(content).hexdigest()
             known = {"round": asked.body["number"], "branch": asked.body["branch"], "weights": ["blob", digest, len(content)]}
-            body = {**learning.letter(MEMBER, "Update").body, **known, **fields}
+            body = {**learning.recorded_frame(MEMBER, "Update").body, **known, **fields}
             sender = learning.task_on(MEMBER)["task"]
-            letter = learning.forged(MEMBER, body, sender=sender, to="server", parts=[[digest, len(content), 0, 0]], inline=[content])
-            attacker.say(learning.inbox(learning.root, MEMBER), letter.bytes())
-    number = learning.round_after(learning.status()["round"] + 1, updates=2)["round"]
+            message = learning.forge_frame(MEMBER, body, sender=sender, to="server", parts=[[digest, len(content), 0, 0]], inline=[content])
+            attacker.publish(learning.inbox_topic(learning.root, MEMBER), message.bytes())
+    number = learning.wait_for_round_after(learning.status()["round"] + 1, min_updates=2)["round"]
     assert [entry[:3] for entry in entries(model(call(learning)))] == shapes
     assert accuracy(learning, number) > before - 0.15
     assert refused(learning)
 
 
-def refused(siege: Siege) -> bool:
+def refused(siege: AttackHarness) -> bool:
     return f"{MEMBER} sent an update that was refused" in siege.task_on(siege.root)["note"]
 
 
-def call(siege: Siege) -> Frame:
+def call(siege: AttackHarness) -> Frame:
     """The next call of the server, with its weights."""
 
-    def found(heard: Heard) -> bool:
-        return "/cast/" in heard.topic and heard.payload[:1] == b"\xf6" and Frame.of(heard.payload)["inline"] != []
+    def found(heard: CapturedMessage) -> bool:
+        return "/cast/" in heard.topic and heard.payload[:1] == b"\xf6" and Frame.from_payload(heard.payload)["inline"] != []
 
-    return Frame.of(siege.watcher.first("a call", found, len(siege.watcher.heard)).payload)
+    return Frame.from_payload(siege.watcher.wait_for_message("a call", found, len(siege.watcher.captured)).payload)
 
 
 def model(asked: Frame) -> bytes:
     return bytes(asked["inline"][0])
 
 
-def accuracy(siege: Siege, number: int) -> float:
+def accuracy(siege: AttackHarness, number: int) -> float:
     """Of the first round behind that one which was rated."""
-    status = siege.round_after(number + 2)
+    status = siege.wait_for_round_after(number + 2)
     while not (rated := [record["accuracy"] for record in status["history"] if record.get("accuracy") is not None]):
-        status = siege.round_after(status["round"])
+        status = siege.wait_for_round_after(status["round"])
     return float(rated[0])

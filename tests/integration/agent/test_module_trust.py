@@ -16,7 +16,7 @@ from fog_agent.shared.config import load_config
 from fog_agent.shared.module_trust import ModuleTrust
 from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.shared.policy import Policy
-from fog_agent.worker.backend_choice import first_backend
+from fog_agent.worker.backend_choice import open_initial_backend
 from fog_common.bus.base import BrokerConfig
 from fog_common.crypto import code_signing
 from fog_common.errors import ConfigError, Refused
@@ -25,10 +25,10 @@ from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_common.wire.files.modules import ShippedModule
 from fog_learning.core.backend import Backend
 from fog_learning.validation.job_reader import job_from
-from support.shipped import module_file, ran_in
+from support.shipped import importing_pids, module_file
 
-ADA, EVE = (code_signing.private_key(code_signing.new_key()) for _ in range(2))
-TRUST = ModuleTrust(keys=(code_signing.public_line(ADA) + " ada",))
+ADA, EVE = (code_signing.load_private_key(code_signing.generate_key_pem()) for _ in range(2))
+TRUST = ModuleTrust(keys=(code_signing.public_key_line(ADA) + " ada",))
 
 
 def desired(module: Any, method: dict[str, Any] | None = None) -> DesiredJob:
@@ -42,7 +42,7 @@ def backend(path: Path, module: ShippedModule, trust: ModuleTrust = TRUST, metho
     (path.parent / "files" / module.file.digest).write_bytes(path.read_bytes())
     setup = WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), str(path.parent), "j", 1, modules=trust, allow_models=("gait",))
     job = desired(module, method)
-    return first_backend(setup, job_from(job.spec), job)
+    return open_initial_backend(setup, job_from(job.spec), job)
 
 
 @pytest.fixture(autouse=True)
@@ -54,36 +54,39 @@ def _unfrozen(monkeypatch: pytest.MonkeyPatch) -> None:
     ("forged", "why"),
     [
         (lambda module: module, "is unsigned"),
-        (lambda module: code_signing.signed(module, EVE), "signed by a key that this node does not trust"),
-        (lambda module: replace(code_signing.signed(module, EVE), key=code_signing.public_line(ADA)), "does not match its signature"),
-        (lambda module: replace(code_signing.signed(module, ADA), factory="Sizes"), "does not match its signature"),
-        (lambda module: replace(code_signing.signed(replace(module, name="other"), ADA), name="gait"), "does not match its signature"),
-        (lambda module: replace(code_signing.signed(module, ADA), signature=ADA.sign(module.statement.partition(b"\n")[2]).hex()), "does not match"),
+        (lambda module: code_signing.sign_code(module, EVE), "signed by a key that this node does not trust"),
+        (lambda module: replace(code_signing.sign_code(module, EVE), key=code_signing.public_key_line(ADA)), "does not match its signature"),
+        (lambda module: replace(code_signing.sign_code(module, ADA), factory="Sizes"), "does not match its signature"),
+        (lambda module: replace(code_signing.sign_code(replace(module, name="other"), ADA), name="gait"), "does not match its signature"),
+        (
+            lambda module: replace(code_signing.sign_code(module, ADA), signature=ADA.sign(module.signed_bytes.partition(b"\n")[2]).hex()),
+            "does not match",
+        ),
     ],
 )
 def test_a_module_without_a_trusted_signature_does_not_run_and_is_named(tmp_path: Path, forged: Callable[[ShippedModule], ShippedModule], why: str):
     path, module = module_file(tmp_path)
     with pytest.raises(Refused, match=f"module gait:1 .*{module.file.digest[:12]}.*{why}"):
         backend(path, forged(module))
-    assert not ran_in(tmp_path)
+    assert not importing_pids(tmp_path)
 
 
 def test_a_module_that_is_altered_by_a_byte_does_not_run_under_either_digest(tmp_path: Path):
-    module = code_signing.signed(module_file(tmp_path, "#a")[1], ADA)
+    module = code_signing.sign_code(module_file(tmp_path, "#a")[1], ADA)
     path, altered = module_file(tmp_path, "#b")
     for trust in (TRUST, ModuleTrust(digests=(module.file.digest,))):
         with pytest.raises(Refused, match=r"module gait:1 .* is altered"):
             backend(path, module, trust)
         with pytest.raises(Refused, match="module gait:1"):
             backend(path, replace(module, file=altered.file), trust)
-    assert not ran_in(tmp_path)
+    assert not importing_pids(tmp_path)
 
 
 def test_the_bytes_that_were_verified_run_and_shadow_nothing(tmp_path: Path):
     path, module = module_file(tmp_path)
-    opened, search = backend(path, code_signing.signed(replace(module, name="sched"), ADA)), list(sys.path)
+    opened, search = backend(path, code_signing.sign_code(replace(module, name="sched"), ADA)), list(sys.path)
     (tmp_path / "files" / module.file.digest).write_text("raise RuntimeError('swapped')")
-    assert opened.preflight() == [] and ran_in(tmp_path)
+    assert opened.preflight() == [] and importing_pids(tmp_path)
     assert hasattr(__import__("sched"), "scheduler") and sys.path == search
 
 
@@ -108,7 +111,7 @@ def test_a_trusted_file_that_makes_no_model_is_a_problem_of_the_preflight(tmp_pa
 
 
 def test_the_daemon_trusts_nothing_by_default_and_survives_nonsense(tmp_path: Path):
-    module = code_signing.signed(module_file(tmp_path)[1], ADA)
+    module = code_signing.sign_code(module_file(tmp_path)[1], ADA)
     assert "does not trust" in Policy().refusal("pi-1", desired(module))
     good = msgspec.to_builtins(module)
     for nonsense in (None, 3, [], {**good, "key": "ssh-ed25519"}, {**good, "signature": ""}, {**good, "file": {"digest": "../x", "size_bytes": 1}}):
@@ -121,11 +124,11 @@ def test_the_daemon_decides_without_cryptography(tmp_path: Path):
         "policy, job = msgspec.json.decode(sys.argv[1], type=tuple[Policy, DesiredJob])\n"
         "sys.exit(policy.refusal('pi-1', job) or 'cryptography' in sys.modules)"
     )
-    told = msgspec.json.encode((Policy(modules=TRUST), desired(code_signing.signed(module_file(tmp_path)[1], ADA))))
+    told = msgspec.json.encode((Policy(modules=TRUST), desired(code_signing.sign_code(module_file(tmp_path)[1], ADA))))
     subprocess.run([sys.executable, "-c", script, told], check=True)
 
 
 def test_a_key_that_is_cut_short_is_an_error_of_the_configuration(tmp_path: Path):
-    (tmp_path / "agent.yaml").write_text(f"node: pi-1\npolicy: {{modules: {{keys: [{code_signing.public_line(ADA)[:-1]}]}}}}\n")
+    (tmp_path / "agent.yaml").write_text(f"node: pi-1\npolicy: {{modules: {{keys: [{code_signing.public_key_line(ADA)[:-1]}]}}}}\n")
     with pytest.raises(ConfigError, match="fogctl model key"):
         load_config(tmp_path / "agent.yaml")

@@ -15,7 +15,7 @@ from fog_agent.commands import install
 from fog_agent.shared.config import AgentConfig, load_config
 from fog_common.errors import ConfigError
 from fog_common.system import systemd_units
-from support.boards import tree
+from support.boards import write_tree
 from support.paths import ROOT
 
 UNITS = ROOT / "systemd"
@@ -92,7 +92,7 @@ def test_the_agent_waits_for_no_connection_and_no_other_service():
 @pytest.fixture
 def environment(tmp_path, monkeypatch) -> Path:
     """An environment that is not hidden from services, as far as `install` can see."""
-    monkeypatch.setattr(systemd_units, "HIDDEN", ("/home/ada",))
+    monkeypatch.setattr(systemd_units, "HIDDEN_FOLDERS", ("/home/ada",))
     return tmp_path
 
 
@@ -101,7 +101,7 @@ def planned(folder: Path, text: str, **files: str) -> dict[Path, str]:
     path.write_text(text)
     for name, content in files.items():
         (folder / name).write_text(content)
-    return install.planned(load_config(path), path, folder)
+    return install.plan_files(load_config(path), path, folder)
 
 
 def test_install_plans_unit_configuration_and_what_the_configuration_needs(environment):
@@ -112,7 +112,7 @@ def test_install_plans_unit_configuration_and_what_the_configuration_needs(envir
     assert f"ExecStart={Path(sys.executable).parent}/fog-agent run" in files[folder]
     assert "LoadCredential=secret:/etc/foglearn/secret" in files[f"{folder}.d/credentials.conf"]
     bound = 'BindReadOnlyPaths="/home/ada/faces"\nBindReadOnlyPaths="/home/ada/front.safetensors"\n'
-    assert files[f"{folder}.d/paths.conf"] == f"{systemd_units.MARK}[Service]\n{bound}", "what a service does not see anyway, and no more"
+    assert files[f"{folder}.d/paths.conf"] == f"{systemd_units.GENERATED_HEADER}[Service]\n{bound}", "what a service does not see anyway, and no more"
     assert "TimeoutStopSec=325" in files[f"{folder}.d/stop.conf"]
 
 
@@ -132,28 +132,28 @@ UVM = {"[Unit]", "Wants=modprobe@nvidia_uvm.service", "After=modprobe@nvidia_uvm
     ],
 )
 def test_a_board_gets_its_drop_in_and_no_other(environment, signs, board, lines):
-    drop_ins = {path.stem: text for path, text in planned(tree(environment, **signs), "node: pi-1\n").items() if path.suffix == ".conf"}
+    drop_ins = {path.stem: text for path, text in planned(write_tree(environment, **signs), "node: pi-1\n").items() if path.suffix == ".conf"}
     assert list(drop_ins) == [board] and lines <= set(drop_ins[board].splitlines())
 
 
 def test_a_jetsons_drop_in_overrides_that_of_cards_but_not_the_operators(environment):
     """Release 0.1.0 has left an nvidia.conf on Jetsons, whose list of devices closes the GPU. systemd reads drop-ins in the order of their names."""
-    (name,) = [path.name for path in planned(tree(environment, **{"etc/nv_tegra_release": ""}), "node: pi-1\n") if path.suffix == ".conf"]
+    (name,) = [path.name for path in planned(write_tree(environment, **{"etc/nv_tegra_release": ""}), "node: pi-1\n") if path.suffix == ".conf"]
     assert "nvidia.conf" < name < "override.conf"
 
 
 @pytest.mark.parametrize(("printed", "refused"), [("systemd 245 (245.4-4ubuntu3.24)", True), ("systemd 247 (247.3-7)", False), (None, False)])
 def test_a_systemd_without_credentials_is_refused(environment, monkeypatch, printed, refused):
     if printed is not None:
-        (tree(environment, systemctl=f"#!/bin/sh\necho '{printed}'") / "systemctl").chmod(0o755)
+        (write_tree(environment, systemctl=f"#!/bin/sh\necho '{printed}'") / "systemctl").chmod(0o755)
     monkeypatch.setenv("PATH", str(environment))
-    path = tree(environment, **{"agent.yaml": "node: pi-1"}) / "agent.yaml"
+    path = write_tree(environment, **{"agent.yaml": "node: pi-1"}) / "agent.yaml"
     if refused:
         with pytest.raises(ConfigError, match=r"this machine has systemd 245, and fog-agent\.service needs 247 or newer"):
-            install.planned(load_config(path), path)
-        assert install.planned(load_config(path), path, environment), "an image for another machine"
+            install.plan_files(load_config(path), path)
+        assert install.plan_files(load_config(path), path, environment), "an image for another machine"
     else:
-        assert install.planned(load_config(path), path)
+        assert install.plan_files(load_config(path), path)
 
 
 @pytest.mark.parametrize(
@@ -171,6 +171,6 @@ def test_what_would_not_run_as_a_service_is_refused_before_anything_is_written(e
 
 
 def test_an_environment_in_a_home_is_refused_with_the_way_out(environment, monkeypatch):
-    monkeypatch.setattr(systemd_units, "HIDDEN", (str(Path(sys.executable).parent),))
+    monkeypatch.setattr(systemd_units, "HIDDEN_FOLDERS", (str(Path(sys.executable).parent),))
     with pytest.raises(ConfigError, match="/opt/foglearn"):
         planned(environment, "node: pi-1\n")

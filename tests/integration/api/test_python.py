@@ -18,7 +18,7 @@ import foglearn
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fogctl import app
 from foglearn.prediction import input_arrays
-from support.operated import Operated, spec
+from support.operated import OperatedFleet, spec
 from support.serving import SIGNATURE, ServingWorld
 from support.terminal import SimClient
 
@@ -53,15 +53,15 @@ def in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("foglearn.job_polling.POLL_S", 0.0)
 
 
-def connected(world: Operated) -> foglearn.Fleet:
+def connected(world: OperatedFleet) -> foglearn.Fleet:
     client: Any = SimClient(world)
-    client.pace_s = 0.5
+    client.request_delay_s = 0.5
     world.wait(3.0)
     return foglearn.Fleet(client, contextlib.ExitStack())
 
 
 def test_a_job_is_followed_to_its_result(capsys: pytest.CaptureFixture[str]) -> None:
-    fleet, seen = connected(Operated()), []
+    fleet, seen = connected(OperatedFleet()), []
     job = fleet.submit(spec(), name="b", changes={"train.rounds": np.int64(4)}).wait(seen.append)
     assert [record["round"] for record in seen] == [1, 2, 3, 4]
     table = pd.DataFrame(job.history())
@@ -76,20 +76,20 @@ def test_a_job_is_followed_to_its_result(capsys: pytest.CaptureFixture[str]) -> 
 
 
 def test_a_job_outlasts_a_wait_and_is_paused_resumed_and_cancelled() -> None:
-    fleet = connected(world := Operated())
+    fleet = connected(world := OperatedFleet())
     job = fleet.submit(spec(rounds=1000), token="once")
     assert fleet.submit(spec(rounds=1000), token="once").name == job.name
     with pytest.raises(foglearn.TimedOut, match="keeps running"):
         job.wait(timeout=0)
     with pytest.raises(TypeError, match="timeout="):
         job.wait(60)
-    world.until(lambda: job.status().round >= 2)
+    world.wait_until(lambda: job.status().round >= 2)
     with pytest.raises(foglearn.Refused):
         job.result()
     job.pause()
     assert job.status().state == "paused"
     job.resume()
-    world.until(lambda: job.status().state == "running")
+    world.wait_until(lambda: job.status().state == "running")
     assert job.cancel().state == "cancelled" and job.result().digest
     with pytest.raises(foglearn.JobFailed, match="cancelled"):
         job.wait()

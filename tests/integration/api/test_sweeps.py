@@ -82,7 +82,7 @@ def test_the_runs_of_an_executor_that_broke_are_kept(expected):
 
 def test_a_worker_with_other_source_is_refused(monkeypatch):
     with pytest.raises(foglearn.Refused, match="other source code"):
-        sweep(executor=Remote(lambda _: monkeypatch.setattr(sweeps, "_own_digest", lambda: "other")))
+        sweep(executor=Remote(lambda _: monkeypatch.setattr(sweeps, "_foglearn_digest", lambda: "other")))
 
 
 def test_an_interrupted_sweep_goes_on_and_a_changed_file_begins_it_anew(tmp_path):

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from bench.scale.agents import JOB, stand_ins
-from bench.scale.played import PlayedFleet
+from bench.scale.agents import JOB, make_stand_in_agents
+from bench.scale.virtual_fleet import VirtualTimeFleet
 
 from fog_common.bus.base import Connected
 from fog_common.wire.control.messages import Heartbeat
@@ -19,7 +19,7 @@ BUDGETS = {"bytes": 10**12, "node_bytes": 10**12, "node_cpu_s": 1e6, "node_joule
 
 
 class LineCount:
-    """A meter of PlayedFleet: it counts from each odd call to the next call."""
+    """A meter of VirtualTimeFleet: it counts from each odd call to the next call."""
 
     def __init__(self) -> None:
         self._lines, self._counting, self._usual = 0, False, sys.gettrace()
@@ -36,23 +36,23 @@ class LineCount:
 
 def life(nodes: int, method: str) -> dict[str, float]:
     """Figures that should be the same at any size."""
-    fleet = PlayedFleet(nodes, LineCount())
+    fleet = VirtualTimeFleet(nodes, LineCount())
 
     def work(act: Callable[[], object]) -> float:
-        before = fleet.work
+        before = fleet.coordinator_work
         act()
-        return fleet.work - before
+        return fleet.coordinator_work - before
 
     figures = {
-        "gathering": fleet.work / nodes,
+        "gathering": fleet.coordinator_work / nodes,
         "submit": work(lambda: fleet.submit(method, budgets=BUDGETS)) / nodes,
-        "start": work(fleet.until_training) / nodes,
+        "start": work(fleet.run_until_training) / nodes,
         "sweep": work(lambda: fleet.run(1.0)),  # all have just sent a heartbeat
-        "announcement": work(lambda: (fleet.to_agent("node-00007", Connected()), fleet.run(2.5))),
+        "announcement": work(lambda: (fleet.deliver_to_agent("node-00007", Connected()), fleet.run(2.5))),
         "heartbeats": work(lambda: fleet.run(2.5)) / nodes,
         "nodes": work(lambda: fleet.ask("node.list")) / nodes,
         "status": work(lambda: fleet.ask("job.status", job=JOB)) / nodes,
-        "move": work(lambda: (fleet.ask("node.drain", node=fleet.core.book[JOB].job.seat("server").node), fleet.run(0.2))) / nodes,
+        "move": work(lambda: (fleet.ask("node.drain", node=fleet.core.job_table[JOB].job.assignment_of("server").node), fleet.run(0.2))) / nodes,
         "end": work(fleet.finish) / nodes,
         "journal": fleet.counts["journal"] / nodes,
     }
@@ -62,7 +62,7 @@ def life(nodes: int, method: str) -> dict[str, float]:
 
 @pytest.mark.parametrize("method", ["fedavg", "fog"])
 def test_a_node_costs_the_same_in_a_job_of_any_size(method: str, monkeypatch: pytest.MonkeyPatch):
-    PlayedFleet(2).submit(method)  # imports it
+    VirtualTimeFleet(2).submit(method)  # imports it
     figures = []
     for nodes in (FEW, MANY):
         monkeypatch.setattr("bench.scale.agents.SITE_NODES", nodes // 2)
@@ -72,15 +72,15 @@ def test_a_node_costs_the_same_in_a_job_of_any_size(method: str, monkeypatch: py
 
 
 def test_nodes_that_come_together_join_in_one_view():
-    fleet = PlayedFleet(4)
+    fleet = VirtualTimeFleet(4)
     fleet.submit("fedavg", data={"name": "digits", "local": True})
-    fleet.until_training()
-    job = fleet.core.book[JOB].job
+    fleet.run_until_training()
+    job = fleet.core.job_table[JOB].job
     view = job.view
-    for agent in stand_ins(30, fleet.now)[5:]:
+    for agent in make_stand_in_agents(30, fleet.now)[5:]:
         fleet.agents[agent.core.node] = agent
-        fleet.to_agent(agent.core.node, Connected())
-    fleet.until_training()
+        fleet.deliver_to_agent(agent.core.node, Connected())
+    fleet.run_until_training()
     assert (len(job.roster), job.view) == (30, view + 2), "one view with their seats, one in which they are live"
     assert fleet.core.validate_state() == []
 
@@ -89,14 +89,14 @@ def test_a_node_costs_the_same_in_a_rollout_of_any_size():
     figures = []
     for nodes in (4, 16):
         world, meter = ServingWorld(nodes).serve(), LineCount()
-        world.do("rollout.start", job="s", model=world.add_model(b"second"), policy={"canary": 0.5})
+        world.request("rollout.start", job="s", model=world.add_model(b"second"), policy={"canary": 0.5})
         world.wait(8.0)
         core, now = world.coordinator.core, world.kernel.now
-        node = core.registry.get(core.book["s"].job.roster[0])
+        node = core.node_table.get(core.job_table["s"].job.roster[0])
         meter()
-        core.on_heartbeat(now, Heartbeat(node.node, node.nonce, node.number, tuple(node.workers.values())))
+        core.on_heartbeat(now, Heartbeat(node.node, node.nonce, node.desired_number, tuple(node.workers.values())))
         heartbeat = meter()
         meter()
-        core.director.sweep(now + 1.0)
+        core.rollout_controller.sweep(now + 1.0)
         figures.append((heartbeat, (meter() - heartbeat) / nodes))
     assert all(10 < many <= 1.1 * few for few, many in zip(*figures, strict=True)), figures

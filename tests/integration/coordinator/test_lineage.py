@@ -8,9 +8,9 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_agent.daemon.core import AgentCore
-from fog_common.privacy.accountant import Charge, epsilon, noise_multiplier
-from fog_common.privacy.composition import combined, guarantee, max_rdp
-from fog_common.privacy.ledger import spent
+from fog_common.privacy.accountant import Charge, compute_epsilon, noise_multiplier
+from fog_common.privacy.composition import combine_accounts, max_rdp, privacy_guarantee
+from fog_common.privacy.ledger import epsilon_spent
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelVersion, Provenance
 from fog_common.wire.api.requests import FetchResult, ReadJob, ReadModel, RemoveModel
@@ -19,12 +19,12 @@ from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.registry.lineage import inherited_account, version_privacy
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.state.effects import EffectQueue
-from fog_lab.campaigns.oracles.privacy import PrivacyBook
+from fog_lab.campaigns.oracles.privacy import PrivacyOracle
 from fog_sim.costs import nominal_costs
 from fogctl.commands import loop
 from fogctl.show.versions import version_lines
 from support.loops import LoopWorld
-from support.operated import Operated, spec
+from support.operated import OperatedFleet, spec
 
 DP = {"epsilon": 4}
 OLD_PRIVACY = JobPrivacy(False, "row", 4.0, 4.0, 1e-5)
@@ -39,12 +39,12 @@ def test_the_bound_covers_any_mix_of_each_jobs_noise():
             schedules = [(rng.choice([0.003, 0.05, 1.0]), rng.choice([5, 300])) for _ in range(2)]
             kinds = [Charge(noise_multiplier(limit, delta, rate, steps), rate, 1) for rate, steps in schedules]
             own = [kinds[0]._replace(steps=rng.randrange(schedules[0][1] + 1)), kinds[1]._replace(steps=schedules[1][1])]
-            while epsilon(own, delta) > limit:
+            while compute_epsilon(own, delta) > limit:
                 own[1] = own[1]._replace(steps=own[1].steps * 9 // 10)
             charges += own
-            curves = [max_rdp(kind.sigma, kind.rate, limit, delta) for kind in kinds]
+            curves = [max_rdp(kind.sigma, kind.sample_rate, limit, delta) for kind in kinds]
             accounts.append(LineageAccount(rdp=tuple(map(max, *curves))))
-        assert epsilon(charges, 1e-5) <= guarantee(combined(*accounts), 1e-5)[0]
+        assert compute_epsilon(charges, 1e-5) <= privacy_guarantee(combine_accounts(*accounts), 1e-5)[0]
 
 
 @pytest.mark.parametrize(("sigma", "rate"), [(0.5, 1.0), (1e9, 1e-9)])
@@ -52,12 +52,12 @@ def test_noise_that_no_such_job_can_have_is_not_believed(sigma, rate):
     assert max_rdp(sigma, rate, 4, 1e-5) is None
 
 
-class UnevenBook(PrivacyBook):
+class UnevenBook(PrivacyOracle):
     def poisson_schedule(self, slot):
         return (0.1, 0.08, 0.2)[slot], 5
 
 
-class Fleet(Operated):
+class Fleet(OperatedFleet):
     def __init__(self):
         super().__init__(backend=lambda job, slots, size: (UnevenBook(job, slots, size), nominal_costs(job, 256)))
 
@@ -65,11 +65,11 @@ class Fleet(Operated):
         """Run a job to its end, and return the privacy in its status."""
         job = spec(rounds=2, **sections) | ({"privacy": {"dp": dp}} if dp else {})
         self.job = self.submit(job | {"model": job["model"] | ({"weights": parent} if parent else {})})
-        self.finished(self.job)
+        self.run_to_finish(self.job)
         return self.coordinator.ask(ReadJob(self.job)).privacy
 
     def ledger_epsilon(self, delta=1e-5):
-        return max(spent(entries, delta) for node in self.nodes.values() for entries in node.disk.ledgers.entries.values())
+        return max(epsilon_spent(entries, delta) for node in self.nodes.values() for entries in node.disk.ledgers.entries.values())
 
 
 def test_a_retrained_version_shows_first_what_the_ledgers_have_spent():
@@ -183,4 +183,4 @@ def test_a_loop_shows_the_lineage_of_the_served_version(monkeypatch):
     served = models.get("m", 1)
     models.set_tags(replace(served, parent="gone:1", card=replace(served.card, privacy=OLD_PRIVACY)), ())
     assert world.start_loop().privacy.lineage.unprotected == ("gone:1 (not in the registry)",)
-    assert loop._lines(world.loop)[1].startswith("  privacy of the served version: no guarantee for the rows seen by gone:1")
+    assert loop._loop_status_lines(world.loop)[1].startswith("  privacy of the served version: no guarantee for the rows seen by gone:1")

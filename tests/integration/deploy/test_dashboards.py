@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from fog_common.telemetry.metrics import METRICS, series_names
 from fog_coordinator.shell.config import load_config
-from fog_learning.core.method import LOSS, Headline
+from fog_learning.core.method import LOSS, PrimaryMetric
 from fog_learning.core.registry import METHODS
 from support.panels import DASHBOARDS, DEPLOY, load, metric_names, queries
 from support.prometheus import promtool
@@ -37,7 +37,7 @@ def test_the_dashboards_are_what_the_generator_writes():
 
 
 def test_a_headline_number_with_a_metric_of_its_own_has_a_panel_and_a_column(monkeypatch: pytest.MonkeyPatch):
-    slow = Headline("delay", "delay of an answer", unit="s", better="less", metric="fog_job_round_seconds")
+    slow = PrimaryMetric("delay", "delay of an answer", unit="s", better="less", metric="fog_job_round_seconds")
     fedavg = METHODS["fedavg"]
     module = generator()
     known = fedavg.judged_by("cross_entropy")
@@ -45,7 +45,7 @@ def test_a_headline_number_with_a_metric_of_its_own_has_a_panel_and_a_column(mon
         *known,
         *METHODS["marl"].judged_by()[:2],
     ) == module.HEADLINES  # numbers without a metric of their own stand in the panel of fog_job_headline
-    monkeypatch.setattr(module, "HEADLINES", module.headlines([fedavg, replace(fedavg, headline=(LOSS, Headline("pi", "pi"), slow))]))
+    monkeypatch.setattr(module, "HEADLINES", module.headlines([fedavg, replace(fedavg, headline=(LOSS, PrimaryMetric("pi", "pi"), slow))]))
     assert (*known, slow) == module.HEADLINES
     (panel,) = [panel for panel in module.job()["panels"] if panel["title"] == "Delay of an answer"]
     assert panel["fieldConfig"]["defaults"]["unit"] == "s" and panel["targets"][0]["expr"] == 'fog_job_round_seconds{job=~"$job"}'

@@ -10,11 +10,11 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from fog_coordinator.api.prometheus import Exporter
+from fog_coordinator.api.prometheus import MetricsExporter
 from fog_lab.campaigns import chaos
 from fog_sim.costs import torch_backend
-from fog_sim.links import LAN, Fleet, NodeModel, Station
-from fog_sim.shape import NodePlace, uniform
+from fog_sim.links import LAN, Fleet, NodeModel, TierModel
+from fog_sim.shape import NodeSpec, flat_fleet
 from fog_sim.world import Simulation
 from fogctl.session import Session
 from support.cli import run
@@ -25,9 +25,9 @@ JOB = {"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "com
 def test_plan_status_and_metrics_name_the_slow_node_and_its_codec(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ):
-    slow = Station(link=replace(LAN, up_bytes_s=1e4, down_bytes_s=1e4))
+    slow = TierModel(link=replace(LAN, up_bytes_s=1e4, down_bytes_s=1e4))
     fleet = Fleet(link=LAN, tiers={"thing": slow}, node=NodeModel(op_overhead_s=0.2))
-    world = Simulation((*uniform(2), NodePlace("far", "thing", "home")), fleet, torch_backend)
+    world = Simulation((*flat_fleet(2), NodeSpec("far", "thing", "home")), fleet, torch_backend)
     monkeypatch.setattr(Session, "client", lambda self, watching=False: nullcontext(world.coordinator))
     world.kernel.run(30.0)
     (tmp_path / "a.yaml").write_text(yaml.safe_dump(JOB))
@@ -37,7 +37,7 @@ def test_plan_status_and_metrics_name_the_slow_node_and_its_codec(
         assert "none for node-1, node-2: costs no time" in text
         assert re.search(r"ternary 0.05 for far \((9|10) kB/s\): sending more would lengthen the round", text)
     assert world.coordinator.core is not None
-    samples = Exporter(world.coordinator.core).collect(world.kernel.now, connected=True, rejected={})
+    samples = MetricsExporter(world.coordinator.core).collect(world.kernel.now, connected=True, rejected={})
     assert dict(samples["fog_job_codec_nodes"]) == {("a", "none", "free"): 2.0, ("a", "ternary 0.05", "time"): 1.0}
 
 

@@ -18,25 +18,25 @@ from msgspec import UNSET
 from msgspec.structs import replace
 from PIL import Image
 
-from fog_agent.worker.devices.formats import form_of
-from fog_agent.worker.http.label_page import _declared
+from fog_agent.worker.devices.formats import detect_format
+from fog_agent.worker.http.label_page import _render_declared_media
 from fog_agent.worker.monitor.sampling import AnsweredRows
 from fog_agent.worker.request_errors import HttpError
 from fog_common.errors import ConfigError
-from fog_coordinator.serving.rollout_candidate import _changes
-from fog_learning.serving.export.declarations import declare
-from fog_learning.serving.export.files import checked_file
+from fog_coordinator.serving.rollout_candidate import _breaking_changes
+from fog_learning.serving.export.declarations import apply_declarations
+from fog_learning.serving.export.files import check_onnx_file
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.arrays import tensor_array
-from fog_learning.serving.inference.messages import InferTensor, packed_bytes
-from fog_learning.serving.results.file_inputs import take_files
+from fog_learning.serving.inference.messages import InferTensor, pack_bytes
+from fog_learning.serving.results.file_inputs import enable_file_inputs
 from fogctl.prediction.local_model import LocalModel
 from fogctl.prediction.served_answers import served_answers
 from fogctl.show.answers import answer_lines
 from foglearn.declaration import Declaration
 from foglearn.prediction import input_arrays, predict
-from support.entry import HandWorker
-from support.operated import Operated
+from support.entry import ManualWorker
+from support.operated import OperatedFleet
 from support.terminal import Terminal
 from support.wav import tone, wav
 
@@ -67,10 +67,10 @@ def ask(model, rows):
 
 def node(proto, **forgotten):
     """Return a function from a device's message to a worker's reply."""
-    files, worker = export_source(proto.SerializeToString()), HandWorker("onnx")
+    files, worker = export_source(proto.SerializeToString()), ManualWorker("onnx")
     signature = replace(files.export.signature, **forgotten)
-    worker.deploy(worker.release(1, files.whole, signature))
-    return lambda payload: worker.reply(form_of(payload).read(payload, signature, 1 << 20)[1])
+    worker.deploy(worker.release(1, files.full_model_bytes, signature))
+    return lambda payload: worker.reply_to(detect_format(payload).parse(payload, signature, 1 << 20)[1])
 
 
 def body(values, datatype="FP32") -> bytes:
@@ -161,8 +161,8 @@ def test_the_flags_of_push_declare_the_image_and_the_classes(tmp_path: Path, mon
     onnx.save(graph("(float[N,3,H,W] x) => (float[N,3] y)", "z = GlobalAveragePool(x) y = Flatten(z)"), "m.onnx")
     Image.new("RGB", (30, 20), "lime").save("a.jpg")
     flags = "--image scale=0,1 --image size=8 --image resize=10 --image mean=[0.5,0.4,0.3] --classes red,green,blue"
-    terminal = Terminal(monkeypatch, 200, Operated(1))
-    terminal.type(f"model push m.onnx {flags}", "model show m", "model pull m --onnx", "predict m.v1.onnx a.jpg", pace_s=1.0)
+    terminal = Terminal(monkeypatch, 200, OperatedFleet(1))
+    terminal.run_commands(f"model push m.onnx {flags}", "model show m", "model pull m --onnx", "predict m.v1.onnx a.jpg", request_delay_s=1.0)
     pushing, showing, _, predicting = (screen[1] for screen in terminal.screens)
     assert "takes no files" not in pushing
     assert "8 x 8 from 10 x 10, crop, bilinear; pixels from 0 to 1; mean 0.5, 0.4, 0.3" in showing
@@ -184,16 +184,16 @@ SCALES = {"unit": ({}, REAL), "bytes": ({"scale": (0, 255)}, REAL * 255), "norma
 def test_only_an_example_of_another_scale_contradicts_the_declaration(declared):
     keys, own = SCALES[declared]
     for example in (own, own + 0.05 * NOISE, NOISE, np.zeros_like(own), NOISE % 1):
-        declare(echo("3,16,16"), image=PLAIN | keys, example=example)
+        apply_declarations(echo("3,16,16"), image=PLAIN | keys, example=example)
     for example in (example for name, (_, example) in SCALES.items() if name != declared):
         with pytest.raises(ConfigError, match=r"image\.scale: the declaration gives"):
-            declare(echo("3,16,16"), image=PLAIN | keys, example=example)
+            apply_declarations(echo("3,16,16"), image=PLAIN | keys, example=example)
 
 
 @pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")
 def test_the_loaded_module_of_a_learner_takes_files_and_tensors():
     module = torch.nn.Identity()
-    take_files(module, SimpleNamespace(image=PLAIN, example_input=lambda: torch.zeros(2, 3, 16, 16)))
+    enable_file_inputs(module, SimpleNamespace(image=PLAIN, example_input=lambda: torch.zeros(2, 3, 16, 16)))
     assert np.array_equal(module([photo()]), REAL)
     assert np.array_equal(module(torch.from_numpy(NOISE)), NOISE)
     assert np.array_equal(torch.jit.script(module)(torch.from_numpy(NOISE)), NOISE)
@@ -222,7 +222,7 @@ def test_a_photo_that_was_decoded_for_another_version_is_sent_again():
     model = SimpleNamespace(route=versions[1].route, signature=versions[1].signature, signature_of=lambda number: versions[number].signature)
     model.infer = lambda inputs, *_: ("node", replace(versions[2].infer(inputs)[1], version=2))
     assert np.array_equal(ask(model, [photo()]).output, ask(versions[2], [photo()]).output)
-    assert [*_changes(versions[1].signature, versions[2].signature)] == ["its tensors hold pixels from -1 to 1, not pixels from 0 to 1"]
+    assert [*_breaking_changes(versions[1].signature, versions[2].signature)] == ["its tensors hold pixels from -1 to 1, not pixels from 0 to 1"]
 
 
 @pytest.mark.parametrize(("name", "content"), [("a.jpg", photo()), ("a.wav", wav(tone(440, 16_000)))], ids=["image", "sound"])
@@ -253,7 +253,7 @@ def test_infer_takes_a_folder_of_recordings_by_class(tmp_path: Path):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_bytes(wav(samples, 100))
     proto = echo("2")
-    declare(proto, classes={"y": ["first", "second"]}, sound={"rate": 100})
+    apply_declarations(proto, classes={"y": ["first", "second"]}, sound={"rate": 100})
     found = served_answers(pushed(proto), [str(tmp_path)], "", 1.0)
     assert [each["answer"] for each in found["answers"]] == ["first", "second", "first"]
     assert found["accuracy"] == pytest.approx(2 / 3)
@@ -266,11 +266,11 @@ def test_a_captured_file_is_what_the_module_takes_and_is_shown_as_it_was():
         ({"sound": {"rate": 100}}, "2", wav([0.5, -0.25], 100)),
     ):
         model = pushed(echo(row, **declared))
-        inputs = (InferTensor("x", "BYTES", (1,), packed_bytes([content])),)
+        inputs = (InferTensor("x", "BYTES", (1,), pack_bytes([content])),)
         request = SimpleNamespace(inputs=inputs, outputs=model.infer(inputs)[1].outputs)
         captured = AnsweredRows([request], model.signature).inputs(request, [0])["x"]
         assert np.array_equal(captured, tensor_array(request.outputs[0]))
-        shown = _declared(captured[0], model.signature.declared)
+        shown = _render_declared_media(captured[0], model.signature.declared_input)
         assert shown == ({"wav": content} if "sound" in declared else {"height": 4, "width": 5, "rgb": RGB.tobytes()})
 
 
@@ -282,11 +282,11 @@ def test_classes_that_fit_two_outputs_go_to_neither():
     proto = graph(*HEADS, classes=["fine", "fault"])
     assert ask(pushed(proto), ROWS).labels is None
     assert "does not say which output" in pushed(proto).notes[0]
-    assert checked_file(proto.SerializeToString()).export.signature.classes == ()
+    assert check_onnx_file(proto.SerializeToString()).export.signature.classes == ()
 
 
 def test_the_named_output_gives_the_class_and_all_outputs_are_shown(tmp_path: Path):
-    content = Declaration(classes={"fault": ["fine", "fault"]}).written(Path("m.onnx"), graph(*HEADS).SerializeToString())
+    content = Declaration(classes={"fault": ["fine", "fault"]}).apply_to(Path("m.onnx"), graph(*HEADS).SerializeToString())
     np.save(tmp_path / "rows.npy", ROWS)
     assert [
         line.split() for line in answer_lines(served_answers(LocalModel("m", export_source(content)), [str(tmp_path / "rows.npy")], "", 1.0))
@@ -306,7 +306,7 @@ def test_the_named_output_gives_the_class_and_all_outputs_are_shown(tmp_path: Pa
 @pytest.mark.parametrize(("classes", "error"), [({"fualt": ["a", "b"]}, "no output 'fualt'"), ({"fault": ["a"]}, "1 names"), ("ab", "a list")])
 def test_wrong_classes_are_refused_before_the_push(classes, error):
     with pytest.raises(ConfigError, match=f"classes: .*{error}"):
-        Declaration(classes=classes).written(Path("m.onnx"), graph(*HEADS).SerializeToString())
+        Declaration(classes=classes).apply_to(Path("m.onnx"), graph(*HEADS).SerializeToString())
 
 
 def test_the_argmax_of_one_head_is_not_the_label_of_another():
@@ -334,7 +334,7 @@ SOME = np.array([[1, -1, 2], [-1, -1, -1], [0, 5, 0]], "f4")
 
 def selecting(ending: str = "kept = Unsqueeze(picked, axes)") -> onnx.ModelProto:
     proto = graph("(float[1,3] x) => (float[1,K] kept)", f"{SELECT} {ending}")
-    declare(proto)
+    apply_declarations(proto)
     return proto
 
 

@@ -23,10 +23,10 @@ from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation
 from fogctl.session import Session
-from fogctl.show.comparison import compared
+from fogctl.show.comparison import compare_jobs
 from fogctl.show.history import csv_lines
 from support.cli import data_of, run
-from support.statuses import FIGURES, status_of
+from support.statuses import PRIMARY_METRICS, status_of
 
 Capture = pytest.CaptureFixture[str]
 JOB = {"method": {"name": "fedavg"}, "model": {"name": "mlp", "hidden": [16]}, "data": {"partition": {"kind": "shards"}}, "train": {"rounds": 6}}
@@ -88,8 +88,8 @@ def test_tensorboard_gets_each_round_once(status: JobStatus, capsys: Capture, tm
     first.log(midway(status))
     first.close(midway(status))
     for _ in range(2):
-        assert run(capsys, "job", "history", "all", "--tensorboard", str(tmp_path))[:2] == (0, f"all: 6 rounds in {first.place}\n")
-    events = EventAccumulator(first.place).Reload()
+        assert run(capsys, "job", "history", "all", "--tensorboard", str(tmp_path))[:2] == (0, f"all: 6 rounds in {first.location}\n")
+    events = EventAccumulator(first.location).Reload()
     logged = [(event.step, make_ndarray(event.tensor_proto).item()) for event in events.Tensors("cumulative_bytes")]
     assert logged == [(entry.round, entry.bytes) for entry in status.history]
     assert [event.step for event in events.Tensors("accuracy")] == [2, 4, 6]
@@ -174,10 +174,10 @@ def test_costs_are_compared_at_the_best_value_that_all_jobs_reached(name: str, t
     plain = status_of("finished", 3)
     curves = [zip(plain.history, values, strict=True) for values in ((0.5, 0.8, 0.9), (0.2, 0.6, 0.7))]
     jobs = [replace(plain, history=tuple(replace(entry, numbers={name: value}) for entry, value in curve)) for curve in curves]
-    comparison = compared(jobs)
-    assert comparison.by in FIGURES and comparison.target == target
+    comparison = compare_jobs(jobs)
+    assert comparison.by in PRIMARY_METRICS and comparison.target == target
     assert [job.reached.round for job in comparison.jobs] == rounds
-    assert compared([*jobs, status_of("queued", 0)]).target is None
+    assert compare_jobs([*jobs, status_of("queued", 0)]).target is None
 
 
 def test_the_class_counts_of_the_nodes_add_up_to_the_data_set(status: JobStatus):
@@ -192,7 +192,7 @@ def test_each_node_has_its_share_and_the_accuracy_of_the_result_on_its_own_rows(
     backend.models.load(model, backend.decode(world.coordinator.results["half"]))
     slots = data_of(run(capsys, "job", "nodes", "half", "--json")[1])["slots"]
     for slot in slots:
-        x, y = backend.rows.held(slot["slot"]).take(slice(None))
+        x, y = backend.rows.held_out(slot["slot"]).take(slice(None))
         assert (slot["rating"], slot["rated_round"]) == (pytest.approx((model(x).argmax(1) == y).double().mean().item()), 6)
     assert [sum(slot["rounds"][kind] for slot in slots) for kind in ("counted", "unchosen", "missed", "share")] == pytest.approx([12, 12, 0, 2])
     assert all(name in run(capsys, "job", "nodes", "half")[1] for name in ("share", "not chosen", "accuracy", "class:rows"))

@@ -17,7 +17,7 @@ from PIL import Image
 from fog_common.errors import Refused, TimedOut, Unreachable
 from fog_common.wire.serving.deployment import ServedColumn, TensorSpec
 from fog_coordinator.core import Core
-from fog_learning.serving.inference.messages import InferTensor, packed_texts
+from fog_learning.serving.inference.messages import InferTensor, pack_texts
 from fog_sim.standins.sessions import standin_outputs
 from fogctl.session import Session
 from foglearn.client import reply_body
@@ -41,11 +41,11 @@ SIGNATURES = {
 
 
 class Operator(SimClient):
-    def ask(self, question, timeout_s=10.0):
+    def ask(self, request, timeout_s=10.0):
         if not self.world.coordinator.alive:
             self.world.kernel.run(self.now() + timeout_s)
             raise Unreachable("the coordinator does not answer")
-        return reply_body(self.world.coordinator.reply(question.verb, msgspec.to_builtins(question)))
+        return reply_body(self.world.coordinator.reply(request.command, msgspec.to_builtins(request)))
 
 
 def tensors(model, *arrays):
@@ -120,7 +120,7 @@ def test_notes_go_to_standard_error_and_name_standard_input(infer):
 
 
 def test_raw_rows_reach_the_model_as_its_inputs(infer, monkeypatch):
-    words = InferTensor("words", "BYTES", (2, 1), packed_texts(["north", ""]))
+    words = InferTensor("words", "BYTES", (2, 1), pack_texts(["north", ""]))
     numbers = InferTensor("input", "FP64", (2, 2), np.array([[86_400, 1.5], [90_000, np.nan]]).tobytes())
     sent, send = [], InferenceClient.infer
     monkeypatch.setattr(InferenceClient, "infer", lambda self, inputs, *more: sent.append(inputs) or send(self, inputs, *more))
@@ -166,7 +166,7 @@ def test_bad_input_is_one_line(infer, words, piped, text):
 
 def test_a_user_costs_one_view_and_an_id_finds_its_first_answer():
     world = ServingWorld().serve()
-    job = world.coordinator.core.book["s"].job
+    job = world.coordinator.core.job_table["s"].job
     view = job.view
     models = [InferenceClient(Operator(world, f"{session:012x}"), "m") for session in range(3)]
     nodes, answers = zip(*(model.infer(REQUEST.inputs, "same") for model in models), strict=True)

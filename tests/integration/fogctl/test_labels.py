@@ -17,7 +17,7 @@ def world(monkeypatch):
     world = ServingWorld()
     world.wait(3.0)
     client = SimClient(world)
-    client.pace_s = 0.5
+    client.request_delay_s = 0.5
     monkeypatch.setattr(Session, "client", lambda *_, **__: client)
     monkeypatch.setattr("foglearn.job_polling.POLL_S", 0.0)
     return world
@@ -33,11 +33,11 @@ def test_a_serving_job_follows_the_labels(world, fogctl):
     fogctl("node set node-1 --label line=3")
     fogctl("node set node-2 --label line=4")
     fogctl("serve m --on label.line=3 --name s")
-    assert world.answering().keys() == {"node-1"}
+    assert world.answering_versions().keys() == {"node-1"}
     fogctl("node set node-2 --label line=3")
-    world.until(lambda: world.answering().keys() == {"node-1", "node-2"})
+    world.wait_until(lambda: world.answering_versions().keys() == {"node-1", "node-2"})
     fogctl("node set node-1 --no-label line")
-    world.until(lambda: world.answering().keys() == {"node-2"})
+    world.wait_until(lambda: world.answering_versions().keys() == {"node-2"})
 
 
 def test_a_job_waits_for_labelled_nodes_and_places_its_server_by_label(world, fogctl):
@@ -46,9 +46,9 @@ def test_a_job_waits_for_labelled_nodes_and_places_its_server_by_label(world, fo
     world.submit(spec(nodes={"select": {"labels": {"line": "3"}}, "count": 2}, placement={"labels": {"rack": "a"}}))
     assert "1 of 2 nodes that are labelled line=3" in world.status("a")["line"]
     fogctl("node set node-3 --label line=3")
-    world.until(lambda: world.status("a")["state"] == "running")
+    world.wait_until(lambda: world.status("a")["state"] == "running")
     fogctl("node set node-3 --no-label line")
-    status = world.finished()
+    status = world.run_to_finish()
     assert {task["node"] for task in status["tasks"]} == {"node-1", "node-3", "cloud-2"} and status["history"][-1]["updates"] == 2
 
 
@@ -67,7 +67,7 @@ def test_labels_outlast_a_restart_change_no_right_and_go_with_their_node(world, 
 
 def test_an_operators_label_covers_that_of_the_agent(world, fogctl):
     world.wait(30.0)
-    node = world.coordinator.core.registry.get("node-1")
+    node = world.coordinator.core.node_table.get("node-1")
     node.profile = replace(node.profile, labels={"line": "1", "gpu": "no"})
     assert fogctl("node set node-1 --label line=3")["labels"] == {"line": "3", "gpu": "no"}
     assert fogctl("node set node-1 --no-label line")["labels"] == {"line": "1", "gpu": "no"}

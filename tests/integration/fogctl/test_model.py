@@ -8,23 +8,23 @@ import numpy as np
 import pytest
 
 from fog_common.wire.data.inputs import Scale
-from support.cli import completed, data_of
+from support.cli import completions, data_of
 from support.exported import small_export, small_result
-from support.operated import Operated
+from support.operated import OperatedFleet
 from support.terminal import Terminal
 
 
 @pytest.fixture
 def terminal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Terminal:
     monkeypatch.chdir(tmp_path)
-    Path("m.onnx").write_bytes(small_export().whole)
-    terminal = Terminal(monkeypatch, 200, Operated(0))
+    Path("m.onnx").write_bytes(small_export().full_model_bytes)
+    terminal = Terminal(monkeypatch, 200, OperatedFleet(0))
     assert typed(terminal, "push m.onnx") == "m.onnx is m:1"
     return terminal
 
 
 def typed(terminal: Terminal, command: str, code: int = 0) -> str:
-    terminal.type(f"model {command}", pace_s=0.3, code=code)
+    terminal.run_commands(f"model {command}", request_delay_s=0.3, code=code)
     return terminal.screens[-1][1]
 
 
@@ -41,7 +41,7 @@ def test_a_pushed_file_comes_back_as_it_was_and_is_one_version(terminal: Termina
     assert typed(terminal, "pull m --out new/folder") == "new/folder/m.v1.onnx"
     assert data_of(typed(terminal, "push new/folder/m.v1.onnx --json")) == {"model": "m:1", "repeated": True}
     assert typed(terminal, "tag m stable") == typed(terminal, "tag m stable") == "m:1 is tagged stable"
-    assert completed(capsys, "model show m") == ["m", "m:1", "m:stable"]
+    assert completions(capsys, "model show m") == ["m", "m:1", "m:stable"]
     assert typed(terminal, "tag m:stable stable --remove") == "m:1 has no tag"
 
 
@@ -62,7 +62,7 @@ def test_a_model_with_a_scale_for_each_node_is_pulled_for_one_of_them(terminal: 
 def test_bad_input_says_why_and_changes_nothing(terminal: Terminal):
     Path("Cut Off.onnx").write_bytes(Path("m.onnx").read_bytes()[:-40])
     before = typed(terminal, "list")
-    for command, why in {
+    for command, reason in {
         "push 'Cut Off.onnx'": "pass --name",
         "push 'Cut Off.onnx' --name m": "no version of m was made: the file",
         "push m.onnx --name ../m": "is not allowed",
@@ -78,5 +78,5 @@ def test_bad_input_says_why_and_changes_nothing(terminal: Terminal):
         "tag m 7": "beginning with a letter",
         "rm m --yes": "as in m:1",
     }.items():
-        assert why in typed(terminal, command, 2)
+        assert reason in typed(terminal, command, 2)
     assert (typed(terminal, "list"), len([*Path().iterdir()])) == (before, 2)

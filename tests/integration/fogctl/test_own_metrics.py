@@ -17,13 +17,13 @@ from sklearn.metrics import confusion_matrix, f1_score, recall_score
 
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.requests import FetchResult, ReadJob
-from fog_coordinator.api.prometheus import Exporter
+from fog_coordinator.api.prometheus import MetricsExporter
 from fog_sim import worker
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation
 from fogctl.session import Session
-from fogctl.show.plot import picture
+from fogctl.show.plot import build_figure
 from support.cli import data_of, run
 
 Capture = pytest.CaptureFixture[str]
@@ -85,8 +85,8 @@ def fleet(project: Path) -> Simulation:
 def world(fleet: Simulation, monkeypatch: pytest.MonkeyPatch) -> Simulation:
     """Commands talk to the simulated coordinator."""
     monkeypatch.setattr(Session, "client", lambda self, watching=False: nullcontext(fleet.coordinator))
-    monkeypatch.setattr("foglearn.result._weights", lambda client, folder, digest: memoryview(client.files.contents[digest]))
-    monkeypatch.setattr("fogctl.commands.top._wait", lambda client, seconds: None)
+    monkeypatch.setattr("foglearn.result._download_to_folder", lambda client, folder, digest: memoryview(client.files.contents[digest]))
+    monkeypatch.setattr("fogctl.commands.top._pump_for", lambda client, seconds: None)
     return fleet
 
 
@@ -100,7 +100,9 @@ def assert_pooled(status: JobStatus) -> None:
 
 def test_federated_evaluation_gives_the_metrics_of_all_rows(world: Simulation):
     assert_pooled(world.coordinator.ask(ReadJob("named")))
-    assert not [name for item in world.coordinator.core.book["named"].history.after(0) for name in item.record.numbers if name.startswith("count")]
+    assert not [
+        name for item in world.coordinator.core.job_table["named"].history.rounds_after(0) for name in item.record.numbers if name.startswith("count")
+    ]
 
 
 @pytest.mark.parametrize(
@@ -137,14 +139,14 @@ def test_history_compare_top_and_plot_show_the_named_metrics(world: Simulation, 
     assert float(next(csv.DictReader(run(capsys, "job", "history", "named", "--csv")[1].splitlines()))["macro_f1"]) == pytest.approx(F1)
     assert "last macro_f1" in run(capsys, "job", "compare", "named", "unnamed")[1]
     assert "evaluation loss 1.0000" in run(capsys, "top", "--once")[1]
-    drawn = {axes.get_ylabel(): axes.lines for axes in picture(world.coordinator.ask(ReadJob("named"))).axes}
+    drawn = {axes.get_ylabel(): axes.lines for axes in build_figure(world.coordinator.ask(ReadJob("named"))).axes}
     assert drawn["error on held-out data"][0].get_ydata() == pytest.approx([0.3] * 3) and drawn["accuracy on held-out data"]
 
 
 def test_prometheus_and_tensorboard_get_the_named_metrics(world: Simulation, capsys: Capture, tmp_path: Path):
     from tensorboard.backend.event_processing.plugin_event_accumulator import EventAccumulator
 
-    samples = Exporter(world.coordinator.core).collect(world.kernel.now, connected=True, rejected={})
+    samples = MetricsExporter(world.coordinator.core).collect(world.kernel.now, connected=True, rejected={})
     assert dict(samples["fog_job_headline"])["named", "macro_f1"] == pytest.approx(F1)
     assert not samples.get("fog_job_accuracy")  # it is from 0 to 1, and this Learner's is in percent
     run(capsys, "job", "history", "named", "--tensorboard", str(tmp_path))
@@ -193,7 +195,7 @@ def test_the_built_in_loop_gives_the_metrics_of_scikit_learn():
     status = finished(world, {**BUILT_IN, "data": {"partition": {"kind": "shards"}}, "evaluation": evaluation})
     module, rows = opened[-1][0].models.module().eval(), opened[-1][0].rows
     module.load_state_dict(load(bytes(world.coordinator.files.contents[world.coordinator.ask(FetchResult("digits")).digest])))
-    x, true = (torch.cat(each) for each in zip(*(rows.held(slot).take(slice(None)) for slot in range(2)), strict=True))
+    x, true = (torch.cat(each) for each in zip(*(rows.held_out(slot).take(slice(None)) for slot in range(2)), strict=True))
     predicted = module(x).argmax(1)
     assert status.metrics["macro_f1"] == pytest.approx(f1_score(true, predicted, average="macro"), abs=1e-12)
     assert status.metrics["recall_3"] == pytest.approx(recall_score(true, predicted, labels=[3], average="macro"))

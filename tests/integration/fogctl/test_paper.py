@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fog_lab.papers import EXPERIMENTS, Experiment, Outcome
+from fog_lab.papers import EXPERIMENTS, Experiment, ExperimentOutcome
 from fog_lab.papers.base import Animation
 from fog_learning.research.environments.animation.flight import record_flight
 from fog_learning.research.environments.settings import UavSettings
@@ -55,8 +55,8 @@ def test_missing_data_or_a_bad_folder_is_told_before_the_first_run(diary: Path, 
 def test_a_short_name_with_gif_writes_both_animations(diary: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
     flight = record_flight(UavSettings(steps=1), 1, lambda seen: np.array([[1]]), 0)
     monkeypatch.chdir(diary.parent)
-    monkeypatch.setitem(EXPERIMENTS, "long-name", Experiment("long-name", "", "", "", short="short", animated=True))
-    monkeypatch.setattr(Experiment, "run", lambda *_: Outcome(animations=[Animation("flight", "they fly", flight)]))
+    monkeypatch.setitem(EXPERIMENTS, "long-name", Experiment("long-name", "", "", "", alias="short", has_animations=True))
+    monkeypatch.setattr(Experiment, "run", lambda *_: ExperimentOutcome(animations=[Animation("flight", "they fly", flight)]))
     assert run(capsys, "paper", "run", "short", "--gif")[0] == run(capsys, "paper", "run", "short", "--out", "plain")[0] == 0
     assert [sorted(file.suffix for file in Path(folder).glob("*-flight.*")) for folder in ("long-name", "plain")] == [[".gif", ".svg"], [".svg"]]
     assert "![they fly](long-name-flight.svg)" in Path("plain/long-name.md").read_text()

@@ -18,19 +18,19 @@ from PIL import Image
 from fog_agent.worker.http.request import parse_request
 from fog_agent.worker.http.response import encode_answer, model_metadata, needed_outputs
 from fog_common.errors import ConfigError
-from fog_common.runtime.serving_events import Offering
+from fog_common.runtime.serving_events import ServedVersions
 from fog_common.wire.serving.deployment import Release
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.checks import request_problem
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest
 from fog_learning.serving.inference.onnx_sessions import CpuGraph, runtime_session
 from fog_learning.serving.inference.session import ModelSession, feed_of
-from fog_learning.serving.runtime.model_ops import _alone
+from fog_learning.serving.runtime.model_ops import _run_single
 from fogctl.prediction.served_answers import served_answers
 from fogctl.show.answers import answer_lines
 from foglearn.prediction import input_arrays, predict
 from foglearn.registry import model_source
-from support.operated import Operated
+from support.operated import OperatedFleet
 from support.terminal import Terminal
 
 NAMES = ["idle", "running", "worn"]
@@ -53,7 +53,7 @@ class Served:
     def __init__(self, proto: ModelProto, *forget: str) -> None:
         files = export_source(proto.SerializeToString())
         self.signature, self.notes = replace(files.export.signature, **dict.fromkeys(forget, UNSET)), files.export.notes or ()
-        self.session = ModelSession(CpuGraph(runtime_session(files.whole)), Release(1, files.export), 8)
+        self.session = ModelSession(CpuGraph(runtime_session(files.full_model_bytes)), Release(1, files.export), 8)
         self.route, self.requests = SimpleNamespace(model="m"), 0
 
     def signature_of(self, version):
@@ -62,7 +62,7 @@ class Served:
     def infer(self, inputs, id="", deadline_s=0.0, version=0):
         assert request_problem(InferRequest(tuple(inputs)), self.signature) is None
         self.requests += 1
-        outputs = _alone(self.session, feed_of(tuple(inputs)), self.session.begin(self.requests))
+        outputs = _run_single(self.session, feed_of(tuple(inputs)), self.session.begin_batch(self.requests))
         assert isinstance(outputs, tuple), outputs
         return "node", InferAnswer(outputs, 1)
 
@@ -183,7 +183,7 @@ def test_a_classifier_of_scikit_learn_gives_names_probabilities_and_accuracy(tab
         assert (answers(found), found["accuracy"]) == (names, 1.0) and scores(found) == pytest.approx(SOFT, abs=1e-6)
     assert served.python(ROWS).labels == served.http(ROWS)["class"] == names
     assert served.http(ROWS, outputs=[{"name": "class"}]) == {"class": names}
-    assert model_metadata(Offering("m", 1, {1: served.signature}, 1), served.signature)["outputs"][-1]["name"] == "class"
+    assert model_metadata(ServedVersions("m", 1, {1: served.signature}, 1), served.signature)["outputs"][-1]["name"] == "class"
     assert bool(served.notes) == (metadata == {"classes": NAMES[::-1]})
 
 
@@ -247,11 +247,11 @@ def test_names_that_cannot_be_used_are_noted_with_the_reason(key, text, why):
 def test_push_prints_the_notes_and_pull_gives_the_file_as_it_was_or_as_it_is_served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     onnx.save(classifier(WORDS, "string", True, features=["a"]), "m.onnx")
-    terminal = Terminal(monkeypatch, 200, Operated(1))
-    terminal.type("model push m.onnx", "model push m.onnx", pace_s=1.0)
+    terminal = Terminal(monkeypatch, 200, OperatedFleet(1))
+    terminal.run_commands("model push m.onnx", "model push m.onnx", request_delay_s=1.0)
     assert all("`features` is not used" in screen[1] for screen in terminal.screens)
     for words, same in (("", True), (" --onnx", False)):
-        terminal.type("model pull m" + words)
+        terminal.run_commands("model pull m" + words)
         assert (Path("m.v1.onnx").read_bytes() == Path("m.onnx").read_bytes()) is same
 
 
@@ -287,7 +287,7 @@ def external(tmp_path: Path) -> Path:
 
 def test_external_data_is_joined(external: Path):
     said = []
-    served = Served(ModelProto.FromString(model_source(external, note=said.append)))
+    served = Served(ModelProto.FromString(model_source(external, log=said.append)))
     assert served.python(ROWS).output.tolist() == (2 * ROWS + 1).tolist() and "m.onnx.data" in said[0]
 
 

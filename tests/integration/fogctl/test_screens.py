@@ -21,19 +21,19 @@ from fog_common.wire.api.logs import WorkerLog
 from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.serving.monitoring import DriftState
 from fog_coordinator.api import serving_status
-from fog_coordinator.planning.planner import model_of
+from fog_coordinator.planning.planner import model_spec_of
 from fog_coordinator.state.jobs.serving_reports import serving_state
-from fog_lab.papers.base import Experiment, Outcome, ResultTable, TableRow
+from fog_lab.papers.base import Experiment, ExperimentOutcome, ResultTable, TableRow
 from fog_learning.job.sections import JobFile
-from fog_sim.costs import Costs, model_costs
+from fog_sim.costs import OpCosts, model_costs
 from fog_sim.links import Fleet, LinkModel, NodeModel
-from fog_sim.shape import NodePlace
+from fog_sim.shape import NodeSpec
 from fog_sim.standins.integers import StandinBackend
 from fog_sim.world import Simulation
 from fogctl.app import app
 from fogctl.commands.doctor import Check
-from support.data_stats import Direct, odd_fleet
-from support.few import few
+from support.data_stats import DirectStatsClient, write_skewed_tables
+from support.few import tiered_cases
 from support.loops import LOOP, LoopWorld
 from support.paths import ROOT, TESTS
 from support.rollouts import RolloutWorld
@@ -41,7 +41,7 @@ from support.serving import ServingWorld
 from support.terminal import SimClient, Terminal
 
 GOLDEN = TESTS / "golden" / "screens"
-NODES = [NodePlace("pi-1", "edge", "hall-1"), NodePlace("pi-2", "edge", "hall-1"), NodePlace("camera-north-gate", "thing", "yard")]
+NODES = [NodeSpec("pi-1", "edge", "hall-1"), NodeSpec("pi-2", "edge", "hall-1"), NodeSpec("camera-north-gate", "thing", "yard")]
 FLEET = Fleet(link=LinkModel(up_bytes_s=2e6, down_bytes_s=2e6, latency_s=0.005), node=NodeModel(flops=1e7))
 JOB = "model: {name: mlp}\ndata: {name: digits}\ntrain: {rounds: 6}\n"
 FILES = {
@@ -60,70 +60,76 @@ UNRECORDED = {
 }
 
 
-def backend(job: JobFile, slots: dict[str, int], roster_size: int, **_: Any) -> tuple[StandinBackend, Costs]:
+def backend(job: JobFile, slots: dict[str, int], roster_size: int, **_: Any) -> tuple[StandinBackend, OpCosts]:
     """Stand-in ops with the FLOPs and the bytes of the job's model."""
-    spec = model_of(job)
+    spec = model_spec_of(job)
     return StandinBackend(job, slots, roster_size, size=spec.parameters // 2), model_costs(job, spec, 359, roster_size)
 
 
 def running(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """A fleet before its first job, and while a round waits for a slow node."""
     client = terminal.client
-    terminal.type("job list", "topology", "topology fog.yaml", "plan digits.yaml", "plan cut.yaml", "plan fog.yaml", "submit digits.yaml")
+    terminal.run_commands("job list", "topology", "topology fog.yaml", "plan digits.yaml", "plan cut.yaml", "plan fog.yaml", "submit digits.yaml")
     while client.ask(ReadJob("digits")).round < 4:
         client.wait(0.5)
     client.world.nodes["pi-2"].slowness *= 30
-    terminal.type("submit fog.yaml --name digits-in-clusters", "top --once")
+    terminal.run_commands("submit fog.yaml --name digits-in-clusters", "top --once")
     client.wait(5.0)
-    terminal.type("job list", "job status digits", "job status digits-in-clusters", "node show pi-1", "topology digits")
-    terminal.type("job watch digits --at-most 0", code=5)
-    terminal.type("job cancel digits-in-clusters --yes", "job pause digits", "job status digits", "job resume digits", pace_s=1.0)
+    terminal.run_commands("job list", "job status digits", "job status digits-in-clusters", "node show pi-1", "topology digits")
+    terminal.run_commands("job watch digits --at-most 0", code=5)
+    terminal.run_commands("job cancel digits-in-clusters --yes", "job pause digits", "job status digits", "job resume digits", request_delay_s=1.0)
     client.world.nodes["camera-north-gate"].power_loss(silent=False)
-    terminal.type("node drain pi-1", "node set pi-2 --tier edge --site hall-2", "node list", "job status digits", "audit", pace_s=2.0)
+    terminal.run_commands(
+        "node drain pi-1", "node set pi-2 --tier edge --site hall-2", "node list", "job status digits", "audit", request_delay_s=2.0
+    )
 
 
 def ended(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Jobs that finish or are stopped, and what can be read of them."""
-    terminal.type("submit digits.yaml --wait", pace_s=1.0)
-    terminal.type("submit digits.yaml --name sampled --set participation.count=2 --set train.rounds=100 --set evaluation.where=federated")
+    terminal.run_commands("submit digits.yaml --wait", request_delay_s=1.0)
+    terminal.run_commands("submit digits.yaml --name sampled --set participation.count=2 --set train.rounds=100 --set evaluation.where=federated")
     terminal.client.wait(15.0)
-    terminal.type("job stop sampled", pace_s=1.0)
-    terminal.type("job list", "job status digits", "job logs digits")
-    terminal.type("job history digits", "job compare digits sampled", "job nodes sampled")
+    terminal.run_commands("job stop sampled", request_delay_s=1.0)
+    terminal.run_commands("job list", "job status digits", "job logs digits")
+    terminal.run_commands("job history digits", "job compare digits sampled", "job nodes sampled")
     lines = ("1970-01-01 00:00:04 INFO worker pi-1/digits: a simulated node has no log, so this long line stands for one",)
-    monkeypatch.setattr("fogctl.commands.logs._fetched", lambda *_: WorkerLog(job="digits", node="pi-1", lines=lines))
-    terminal.type("job logs digits --node pi-1")
+    monkeypatch.setattr("fogctl.commands.logs._fetch_worker_log", lambda *_: WorkerLog(job="digits", node="pi-1", lines=lines))
+    terminal.run_commands("job logs digits --node pi-1")
     written = {"numbers": {"accuracy": 0.9722, "loss": 0.0311}, "weights": "digits.safetensors", "metrics": "digits.json"}
-    monkeypatch.setattr("foglearn.result.fetch", lambda *_: written)
+    monkeypatch.setattr("foglearn.result.fetch_result", lambda *_: written)
     terminal.client.world.nodes["pi-2"].stop()
-    terminal.type("job result digits", "job rm digits --yes", "node list", "node rm pi-2", "node revoke pi-1", "node list", pace_s=5.0)
+    terminal.run_commands(
+        "job result digits", "job rm digits --yes", "node list", "node rm pi-2", "node revoke pi-1", "node list", request_delay_s=5.0
+    )
 
 
 def asynchronous(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Rounds that close with the updates of any two nodes."""
     keys = "--set rounds.mode=async --set rounds.buffer=2 --set rounds.max_staleness=4 --set train.rounds=6"
-    terminal.type(f"plan digits.yaml {keys}", f"submit digits.yaml {keys}")
+    terminal.run_commands(f"plan digits.yaml {keys}", f"submit digits.yaml {keys}")
     terminal.client.world.run("digits", 600.0)
-    terminal.type("job status digits", "job history digits --order", "job nodes digits")
+    terminal.run_commands("job status digits", "job history digits --order", "job nodes digits")
 
 
 def automatic(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """A tree that is chosen from the links, and what each node is worth."""
     keys = "--set topology=auto --set contributions=shapley --set placement.objective=bytes --set placement.roles.server.tier=[cloud]"
-    terminal.type(f"plan fog.yaml {keys}", f"submit fog.yaml {keys}", "topology fog", "job contributions fog")
+    terminal.run_commands(f"plan fog.yaml {keys}", f"submit fog.yaml {keys}", "topology fog", "job contributions fog")
     terminal.client.world.run("fog", 600.0)
-    terminal.type("job contributions fog", "submit digits.yaml")
-    terminal.type("job contributions digits", code=4)
+    terminal.run_commands("job contributions fog", "submit digits.yaml")
+    terminal.run_commands("job contributions digits", code=4)
 
 
 def registry(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """The versions of a job and of a pushed file."""
     world = terminal.client.world
-    terminal.type("model --help", "model list", "submit digits.yaml --set train.rounds=1")
+    terminal.run_commands("model --help", "model list", "submit digits.yaml --set train.rounds=1")
     world.run("digits", 600.0)
     Path("gate.onnx").write_bytes(b"standin")
-    terminal.type("model push gate.onnx", "model tag digits:1 stable", "model pull digits:stable", "model pull digits --onnx", pace_s=1.0)
-    terminal.type("model list", "model show digits", "model show gate", "model export digits --precision float32", "model rm gate:1 --yes")
+    terminal.run_commands(
+        "model push gate.onnx", "model tag digits:1 stable", "model pull digits:stable", "model pull digits --onnx", request_delay_s=1.0
+    )
+    terminal.run_commands("model list", "model show digits", "model show gate", "model export digits --precision float32", "model rm gate:1 --yes")
 
 
 def asking(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -131,20 +137,20 @@ def asking(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.client = SimClient(ServingWorld().serve())
     Path("rows.csv").write_text("1,2,3,4\n0,0.5,-7,2\n")
     Path("short.json").write_text("[1, 2, 3]")
-    terminal.type("infer m rows.csv --node node-2")
-    terminal.type("infer m short.json", code=2)
-    terminal.type("device list", "device add cam-1 --site hall", "device add cam-2 cam-3")
-    terminal.type("device add node-1", code=2)
+    terminal.run_commands("infer m rows.csv --node node-2")
+    terminal.run_commands("infer m short.json", code=2)
+    terminal.run_commands("device list", "device add cam-1 --site hall", "device add cam-2 cam-3")
+    terminal.run_commands("device add node-1", code=2)
     terminal.client.world.nodes["node-3"].power_loss(silent=False)
     terminal.client.wait(1.0)
-    terminal.type("device revoke cam-2", "device list")
+    terminal.run_commands("device revoke cam-2", "device list")
 
 
 def statistics(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """The tables of three nodes, two of which are odd. Simulated nodes have no files, so their readers are asked directly."""
-    monkeypatch.setattr(terminal, "client", Direct(odd_fleet(Path())))
-    terminal.type("data stats machines", "data stats machines --column pressure", "data stats machines --column label --format skip_rows=0")
-    terminal.type("data stats machine", "data stats machines --column presure", "data stats machines --format decimal", code=2)
+    monkeypatch.setattr(terminal, "client", DirectStatsClient(write_skewed_tables(Path())))
+    terminal.run_commands("data stats machines", "data stats machines --column pressure", "data stats machines --column label --format skip_rows=0")
+    terminal.run_commands("data stats machine", "data stats machines --column presure", "data stats machines --format decimal", code=2)
 
 
 def serving(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -158,13 +164,13 @@ def serving(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     )
     Path("serve.yaml").write_text((ROOT / "examples" / "serve.yaml").read_text())
     world.add_model(name="digits")
-    terminal.type("serve digits --on tier=egde", "sim serve.yaml", code=2)
-    terminal.type("validate serve.yaml", "plan serve.yaml", "serve digits --on tier=edge", pace_s=0.5)
-    world.answering("serve-digits")
+    terminal.run_commands("serve digits --on tier=egde", "sim serve.yaml", code=2)
+    terminal.run_commands("validate serve.yaml", "plan serve.yaml", "serve digits --on tier=edge", request_delay_s=0.5)
+    world.answering_versions("serve-digits")
     world.wait(10.0)
-    terminal.type("job status serve-digits", "job list", "top --once", "node show node-1", "topology serve-digits")
-    terminal.type("job history serve-digits", code=4)
-    terminal.type("job pause serve-digits", "job resume serve-digits", "job stop serve-digits", "job logs serve-digits", pace_s=3.0)
+    terminal.run_commands("job status serve-digits", "job list", "top --once", "node show node-1", "topology serve-digits")
+    terminal.run_commands("job history serve-digits", code=4)
+    terminal.run_commands("job pause serve-digits", "job resume serve-digits", "job stop serve-digits", "job logs serve-digits", request_delay_s=3.0)
 
 
 def rollouts(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -173,16 +179,16 @@ def rollouts(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.client = SimClient(world)
     for content in (b"standin:contrary", b"third"):
         world.add_model(content)
-    terminal.type("rollout m")
-    terminal.type("rollout m:3 --canary 10", "rollout m:3 --abort", "rollout m --canary 5%", code=2)
-    terminal.type("rollout m:2 --min-requests 20", pace_s=1.0, code=1)
+    terminal.run_commands("rollout m")
+    terminal.run_commands("rollout m:3 --canary 10", "rollout m:3 --abort", "rollout m --canary 5%", code=2)
+    terminal.run_commands("rollout m:2 --min-requests 20", request_delay_s=1.0, code=1)
     world.nodes["node-3"].power_loss(silent=False)
-    terminal.type("rollout m", "rollout m:3 --canary 10% --min-requests 20", "rollout m --rollback", pace_s=1.0)
-    world.busy = ()
-    terminal.type("rollout m:3", pace_s=5.0, code=5)
-    terminal.type("rollout m --promote", pace_s=1.0)
-    world.lose(b"first")
-    terminal.type("rollout m --rollback", pace_s=1.0, code=1)
+    terminal.run_commands("rollout m", "rollout m:3 --canary 10% --min-requests 20", "rollout m --rollback", request_delay_s=1.0)
+    world.busy_nodes = ()
+    terminal.run_commands("rollout m:3", request_delay_s=5.0, code=5)
+    terminal.run_commands("rollout m --promote", request_delay_s=1.0)
+    world.delete_file(b"first")
+    terminal.run_commands("rollout m --rollback", request_delay_s=1.0, code=1)
 
 
 def loops(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -190,11 +196,11 @@ def loops(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.client = SimClient(world := LoopWorld(monkeypatch))
     world.report("node-2", drift=DriftState("drifting", 9, 0.4, "heat"))
     Path("loop.yaml").write_text(json.dumps(LOOP | {"gate": {}}))
-    terminal.type("validate loop.yaml", "loop status", "loop start loop.yaml", pace_s=5.0)
-    world.labelled(100)
+    terminal.run_commands("validate loop.yaml", "loop status", "loop start loop.yaml", request_delay_s=5.0)
+    world.report_labels(100)
     world.wait(60.0)
-    terminal.type("job status s", "loop status", "rollout m --promote", "loop stop m", pace_s=1.0)
-    terminal.type("rollout m:1 --min-labels 10", "rollout m:1 --gate labels --min-agreement 5%", code=2)
+    terminal.run_commands("job status s", "loop status", "rollout m --promote", "loop stop m", request_delay_s=1.0)
+    terminal.run_commands("rollout m:1 --min-labels 10", "rollout m:1 --gate labels --min-agreement 5%", code=2)
 
 
 def modules(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -202,39 +208,42 @@ def modules(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Ed25519PrivateKey, "generate", lambda: Ed25519PrivateKey.from_private_bytes(bytes(32)))
     Path("gait.py").write_text("class Net: ...\n")
     Path("walk.yaml").write_text("name: walk\nmethod: {name: fedavg}\nmodel: {module: gait}\n")
-    terminal.type("model key --new --key ada.pem", "model push --module gait.py --factory Net --key ada.pem", "submit walk.yaml")
-    terminal.type("model list", "model show gait")
-    terminal.type("job status walk", pace_s=30.0)
+    terminal.run_commands("model key --new --key ada.pem", "model push --module gait.py --factory Net --key ada.pem", "submit walk.yaml")
+    terminal.run_commands("model list", "model show gait")
+    terminal.run_commands("job status walk", request_delay_s=30.0)
 
 
 def catalogue(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Commands that describe the program."""
-    terminal.type("--help", "job --help", "methods list", "methods show fedavg", "models list", "models show lenet5", "paper list")
-    terminal.type("docs no-such-page", code=2)
+    terminal.run_commands("--help", "job --help", "methods list", "methods show fedavg", "models list", "models show lenet5", "paper list")
+    terminal.run_commands("docs no-such-page", code=2)
 
 
 def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Commands without a coordinator; findings that depend on the machine are given."""
-    terminal.type("validate digits.yaml", "models init digits.yaml first.safetensors")
-    terminal.type("validate typo.yaml", "validate examples/digits.yaml", code=2)
-    monkeypatch.setattr("foglearn.bundled_files.PARTS", ("examples/digits.yaml", "deploy/prometheus/alerts.yml"))
-    terminal.type("examples")
+    terminal.run_commands("validate digits.yaml", "models init digits.yaml first.safetensors")
+    terminal.run_commands("validate typo.yaml", "validate examples/digits.yaml", code=2)
+    monkeypatch.setattr("foglearn.bundled_files.BUNDLED_PATHS", ("examples/digits.yaml", "deploy/prometheus/alerts.yml"))
+    terminal.run_commands("examples")
     Path("examples/digits.yaml").write_text("name: mine\n")
-    terminal.type("examples", "new mine --template sklearn")
+    terminal.run_commands("examples", "new mine --template sklearn")
     monkeypatch.setattr("fog_sim.costs.torch_backend", backend)
-    monkeypatch.setattr("fogctl.commands.broker._enterable", lambda folder: None)
-    monkeypatch.setattr("fogctl.commands.broker._program", lambda: "mosquitto")
-    terminal.type("sweep fog.yaml --grid train.rounds=1,2 --seeds 2 --links sites --fresh")
-    terminal.type("sim fog.yaml --links sites", "broker init --listen 192.0.2.1 --out broker --node pi-1 --device cam-1")
+    monkeypatch.setattr("fogctl.commands.broker._check_mosquitto_can_enter", lambda folder: None)
+    monkeypatch.setattr("fogctl.commands.broker._mosquitto_command", lambda: "mosquitto")
+    terminal.run_commands("sweep fog.yaml --grid train.rounds=1,2 --seeds 2 --links sites --fresh")
+    terminal.run_commands("sim fog.yaml --links sites", "broker init --listen 192.0.2.1 --out broker --node pi-1 --device cam-1")
     advice = "fine for a test on one machine; for a network use the files of `fogctl broker init`"
-    monkeypatch.setattr("fogctl.commands.doctor.machine", lambda: [Check("python", "ok", "3.12.1, 64 bit")])
-    monkeypatch.setattr("fogctl.commands.doctor.fleet", lambda _: [Check("access list", "warning", "anybody may send in anybody's name", advice)])
+    monkeypatch.setattr("fogctl.commands.doctor.check_machine", lambda: [Check("python", "ok", "3.12.1, 64 bit")])
+    monkeypatch.setattr(
+        "fogctl.commands.doctor.check_fleet", lambda _: [Check("access list", "warning", "anybody may send in anybody's name", advice)]
+    )
     answers = [{"row": f"rows.csv:{row}", "answer": "lorry", "scores": {"lorry": 0.9}} for row in (2, 3)]
     monkeypatch.setattr(
-        "fogctl.prediction.answers.answers", lambda *_: {"answers": answers, "accuracy": 0.5, "labelled": 2, "column_order": None, "notes": []}
+        "fogctl.prediction.answers.predict_from_result",
+        lambda *_: {"answers": answers, "accuracy": 0.5, "labelled": 2, "column_order": None, "notes": []},
     )
     note = "a note that is too long to stand beside the figures on a narrow terminal"
-    outcome = Outcome(
+    outcome = ExperimentOutcome(
         rows=[
             TableRow(row="4 nodes", column=column, paper=1.0, ours=2.0, std=0.5, unit="ms", note=text) for column, text in (("A", note), ("B", ""))
         ],
@@ -249,11 +258,11 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
         "model": {"name": "mlp"},
     }
     Path("team.json").write_text(json.dumps({"status": {"spec": team}}))
-    monkeypatch.setattr("fogctl.marl_replay._policy", lambda *_: lambda seen: (0 * seen[..., 0]).astype(int))
-    terminal.type("doctor", "predict digits.safetensors rows.csv", "replay team.json --episodes 4 --out team.svg", "paper run fcddt-table4")
+    monkeypatch.setattr("fogctl.marl_replay._load_policy", lambda *_: lambda seen: (0 * seen[..., 0]).astype(int))
+    terminal.run_commands("doctor", "predict digits.safetensors rows.csv", "replay team.json --episodes 4 --out team.svg", "paper run fcddt-table4")
 
 
-@pytest.mark.parametrize("width", few([80, 120], 1, 1))
+@pytest.mark.parametrize("width", tiered_cases([80, 120], 1, 1))
 @pytest.mark.parametrize(
     "scene", [running, ended, asynchronous, automatic, serving, registry, modules, asking, statistics, rollouts, loops, catalogue, local]
 )

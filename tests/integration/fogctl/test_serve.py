@@ -11,21 +11,21 @@ import pytest
 
 from fog_common.errors import ConfigError, Refused, TimedOut
 from fog_common.wire.api.models import ModelDetails
-from fog_common.wire.api.serving import ServerShown, ServingShown
+from fog_common.wire.api.serving import ServingInfo, ServingNodeInfo
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
-from fogctl.jobfile import read_spec
+from fogctl.jobfile import read_job_spec
 from fogctl.serving_job import serving_spec
-from fogctl.show.servers import asking_lines
+from fogctl.show.servers import example_request_lines
 from fogctl.show.versions import version_lines
-from foglearn.job_polling import until_answering
+from foglearn.job_polling import wait_until_serving
 from support.paths import ROOT
 from support.serving import ServingWorld, serving_job, standin_version
 
 
 def test_the_example_is_what_the_command_submits():
-    assert serving_spec("digits", ["tier=edge"], "float32", "serve", []) == read_spec(ROOT / "examples" / "serve.yaml")
+    assert serving_spec("digits", ["tier=edge"], "float32", "serve", []) == read_job_spec(ROOT / "examples" / "serve.yaml")
     split = serving_spec("digits", ["tier=edge"], "float32", "serve-split", [], objective="latency", cut="auto", activations="float16", exits=None)
-    assert split == read_spec(ROOT / "examples" / "serve-split.yaml")
+    assert split == read_job_spec(ROOT / "examples" / "serve-split.yaml")
 
 
 @pytest.mark.parametrize(
@@ -59,14 +59,14 @@ def test_the_wait_ends_with_the_reason_if_no_node_answers(content: bytes, tier: 
     world = ServingWorld(1)
     world.submit(serving_job(world.add_model(content), nodes={"select": {"tier": [tier]}}))
     with pytest.raises(error, match=words):
-        until_answering(world.coordinator, "s", lambda text: None, 30.0, lambda: world.kernel.now, world.wait)
+        wait_until_serving(world.coordinator, "s", lambda text: None, 30.0, lambda: world.kernel.now, world.wait)
 
 
 @pytest.mark.parametrize("shape", [(-1, 4), (-1, 1, 28, 28)])
 def test_a_shell_makes_a_request_of_the_curl_line_whatever_the_inputs_are_called(shape: tuple[int, ...]):
     spec = TensorSpec("a'$(exit 1)\"", "FP32", shape)
-    server = ServerShown(node="pi-1", state="answering", url="http://127.0.0.1:8000")
-    line = asking_lines(ServingShown(model="m", version=1, precision="float32", nodes=(server,), signature=Signature((spec,), (spec,))))[-1]
+    server = ServingNodeInfo(node="pi-1", state="answering", url="http://127.0.0.1:8000")
+    line = example_request_lines(ServingInfo(model="m", version=1, precision="float32", nodes=(server,), signature=Signature((spec,), (spec,))))[-1]
     body = subprocess.run(["sh", "-c", f'curl() {{ printf %s "$3"; }}; {line}'], capture_output=True, check=True).stdout
     assert json.loads(body) == {"inputs": [{"name": spec.name, "datatype": "FP32", "shape": [1, *shape[1:]], "data": [0] * prod(shape[1:])}]}
 
@@ -75,8 +75,8 @@ def test_serve_and_model_show_name_the_order_of_the_columns():
     specs = (TensorSpec("input", "FP64", (-1, 2)), TensorSpec("words", "BYTES", (-1, 1)))
     columns = (ServedColumn("at", "time"), ServedColumn("mode", "word", True), ServedColumn("volt"))
     signature, order = Signature(specs, specs[:1], features=("at", "mode", "volt"), columns=columns), "input: at, volt; words: mode"
-    server = ServerShown(node="pi-1", state="answering", url="http://127.0.0.1:8000")
-    lines = asking_lines(ServingShown(model="m", version=1, precision="float32", nodes=(server,), signature=signature))
+    server = ServingNodeInfo(node="pi-1", state="answering", url="http://127.0.0.1:8000")
+    lines = example_request_lines(ServingInfo(model="m", version=1, precision="float32", nodes=(server,), signature=signature))
     assert lines[0].endswith(order) and '"BYTES","shape":[1,1],"data":["0"]' in lines[-1]
     shown = {" ".join(line.split()) for line in version_lines(ModelDetails(now=0.0, version=standin_version(b"m", signature=signature)))}
     assert {f"columns {order}", "times at", "optional mode"} <= shown

@@ -17,10 +17,10 @@ from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.requests import ListModels, ReadJob, ReadModel, SubmitJob
 from fog_common.wire.files.modules import ShippedModule
 from fog_coordinator.core import Core
-from fog_coordinator.jobs.version_pinning import pin
+from fog_coordinator.jobs.version_pinning import pin_versions
 from fog_learning.models import model_name
-from support.operated import Operated
-from support.shipped import module_file, ran_in
+from support.operated import OperatedFleet
+from support.shipped import importing_pids, module_file
 from support.terminal import Terminal
 
 PUSH = "model push --module gait.py --factory Net"
@@ -33,15 +33,15 @@ def terminal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Terminal:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     module_file(tmp_path)
-    terminal = Terminal(monkeypatch, 200, Operated(1))
+    terminal = Terminal(monkeypatch, 200, OperatedFleet(1))
     terminal.client.wait(3.0)
-    terminal.type("model key --new", PUSH)
+    terminal.run_commands("model key --new", PUSH)
     terminal.client.ask(SubmitJob(WAITS, "once"))
     return terminal
 
 
 def said(terminal: Terminal, command: str, code: int = 0) -> str:
-    terminal.type(command, code=code)
+    terminal.run_commands(command, code=code)
     return terminal.screens[-1][1]
 
 
@@ -66,12 +66,14 @@ def add_trained(terminal: Terminal) -> Core:
 
 def test_an_export_gets_the_code_of_its_weights_with_the_newest_signature_and_serving_gets_none(terminal: Terminal, tmp_path: Path):
     core, file = add_trained(terminal), module_of(terminal).file
-    assert core.book["walk"].job.files == (file,)
-    terminal.type("model key --new --key next.pem", f"{PUSH} --key next.pem")
+    assert core.job_table["walk"].job.files == (file,)
+    terminal.run_commands("model key --new --key next.pem", f"{PUSH} --key next.pem")
     module_file(tmp_path, "#")
-    terminal.type(PUSH)
+    terminal.run_commands(PUSH)
     for method, name in (("export", "gait:2"), ("serve", "")):
-        job, files = pin(*core.check({"name": "j", "method": {"name": method}, "model": {"registry": "trained"}, "nodes": {"count": 1}}), core.models)
+        job, files = pin_versions(
+            *core.check_job({"name": "j", "method": {"name": method}, "model": {"registry": "trained"}, "nodes": {"count": 1}}), core.models
+        )
         assert (model_name(job.model), file in files) == (name, bool(name))
 
 
@@ -81,23 +83,25 @@ def test_a_job_keeps_the_version_of_its_submit_and_nobody_runs_it_on_the_way(ter
     module_file(tmp_path, "#")
     assert "is gait:2" in said(terminal, PUSH) and terminal.client.ask(SubmitJob(WAITS, "once")).repeated
     module = module_of(terminal)
-    assert (module.reference, module.file, module.key) == ("gait:1", stored_file(first), said(terminal, "model key")) and code_signing.is_signed(
-        module
-    )
-    assert Path(said(terminal, "model pull gait:1")).read_bytes() == first and not ran_in(tmp_path)
+    assert (module.reference, module.file, module.key) == (
+        "gait:1",
+        stored_file(first),
+        said(terminal, "model key"),
+    ) and code_signing.has_valid_signature(module)
+    assert Path(said(terminal, "model pull gait:1")).read_bytes() == first and not importing_pids(tmp_path)
     assert (tmp_path / "foglearn" / "signing.pem").stat().st_mode & 0o077 == 0
 
 
 def test_a_module_stays_for_a_job_and_for_a_version(terminal: Terminal, tmp_path: Path):
     for number in range(2, 9):
         module_file(tmp_path, f"#{number}")
-        terminal.type(PUSH)
+        terminal.run_commands(PUSH)
         if number == 2:
             add_trained(terminal)
     assert listed(terminal) == [*(f"gait:{number}" for number in (8, 7, 6, 5, 4, 2, 1)), "trained:1"]
     assert "the code of job walk" in said(terminal, "model rm gait:1 --yes", 4)
     assert "the code of trained:1" in said(terminal, "model rm gait:2 --yes", 4)
-    terminal.type("job cancel walk --yes", "model rm trained:1 --yes", "model rm gait:1 --yes", "model rm gait:2 --yes")
+    terminal.run_commands("job cancel walk --yes", "model rm trained:1 --yes", "model rm gait:1 --yes", "model rm gait:2 --yes")
 
 
 def test_bad_input_is_explained_and_changes_nothing(terminal: Terminal):
@@ -105,7 +109,7 @@ def test_bad_input_is_explained_and_changes_nothing(terminal: Terminal):
     files = {"bad.py": "class Net(:", "near.py": "from . import x\nclass Net: ...", "long.py": "#" * 1_000_001, "gait.onnx": "standin"}
     for name, text in (files | {"job.yaml": "name: other\nmethod: {name: fedavg}\nmodel: {module: gait}\n"}).items():
         Path(name).write_text(text)
-    for command, why in {
+    for command, reason in {
         "model key --new": "File exists",
         "model push gait.py": "--module FILE.py --factory NAME",
         "model push --module gait.py": "--factory: name",
@@ -125,16 +129,16 @@ def test_bad_input_is_explained_and_changes_nothing(terminal: Terminal):
         "submit job.yaml --set model.module=gait.py": "NAME:TAG",
         "sim job.yaml": "only a job that is submitted",
     }.items():
-        assert why in said(terminal, command, 1 if "pull" in command else 2), command
+        assert reason in said(terminal, command, 1 if "pull" in command else 2), command
     assert listed(terminal) == ["gait:1"] and said(terminal, "model key") == key
 
 
 def test_keys_of_openssh_and_with_a_passphrase_are_read():
-    key = code_signing.private_key(code_signing.new_key())
+    key = code_signing.load_private_key(code_signing.generate_key_pem())
     locked = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"secret"))
     for content in (locked, key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption())):
-        assert code_signing.public_line(code_signing.private_key(content, lambda: "secret")) == code_signing.public_line(key)
+        assert code_signing.public_key_line(code_signing.load_private_key(content, lambda: "secret")) == code_signing.public_key_line(key)
     with pytest.raises(ValueError, match="passphrase"):
-        code_signing.private_key(locked)
+        code_signing.load_private_key(locked)
     with pytest.raises(ValueError, match="not an Ed25519 key"):
-        code_signing.private_key(Ed448PrivateKey.generate().private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+        code_signing.load_private_key(Ed448PrivateKey.generate().private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))

@@ -53,7 +53,7 @@ def test_progress_is_told_round_by_round_and_changes_nothing(tmp_path: Path, cap
     _, said, notes = run(capsys, "sim", str(job), "--nodes", "2", "--json")
     assert notes.startswith("short: the nodes start") and notes.splitlines()[-1].startswith("short: round 4 of 4, took ")
     fractions: list[float] = []
-    monkeypatch.setattr("fog_sim.world.PROGRESS_EVENTS", 1)
+    monkeypatch.setattr("fog_sim.world.EVENTS_PER_PROGRESS", 1)
     monkeypatch.setattr("fogctl.show.progress.ProgressView.show", lambda view, title, fraction, *texts: fractions.append(fraction))
     _, again, _ = run(capsys, "sim", str(job), "--nodes", "2", "--json")
     assert {0, 0.25, 0.5, 0.75, 1} <= set(fractions) and fractions == sorted(fractions)

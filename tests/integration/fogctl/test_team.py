@@ -12,7 +12,7 @@ from fog_learning.research.marl.ops.playing import episode_seeds
 from fog_learning.research.marl.plan import team_plan
 from fog_learning.validation.job_reader import job_from
 from support.cli import data_of, run
-from support.few import few
+from support.few import tiered_cases
 
 ALLOW = ("--allow-model", "support.environments")
 CORRIDOR = {"name": "pettingzoo", "import": "support.environments:corridor", "steps": 6}
@@ -60,7 +60,7 @@ TEAMS = [
 ]
 
 
-@pytest.mark.parametrize(("environment", "sizes", "keys"), few(TEAMS, 3, 3))
+@pytest.mark.parametrize(("environment", "sizes", "keys"), tiered_cases(TEAMS, 3, 3))
 def test_a_replay_of_the_rated_episode_gives_the_jobs_return(
     environment: dict[str, Any], sizes: tuple[int, int] | None, keys: dict[str, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -84,7 +84,7 @@ FAULTS = [
 ]
 
 
-@pytest.mark.parametrize(("environment", "sizes", "text"), few(FAULTS, 2))
+@pytest.mark.parametrize(("environment", "sizes", "text"), tiered_cases(FAULTS, 2))
 def test_a_broken_environment_ends_the_job_with_its_error(
     environment: dict[str, Any], sizes: tuple[int, int] | None, text: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

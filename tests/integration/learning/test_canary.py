@@ -16,18 +16,18 @@ import torch
 
 import fog_learning
 import foglearn
-from fog_agent.shared.pipe_frames import State, WorkerSetup
+from fog_agent.shared.pipe_frames import StateReport, WorkerSetup
 from fog_agent.worker import hosting
 from fog_agent.worker.core import WorkerCore
-from fog_agent.worker.effects import Withhold
+from fog_agent.worker.effects import RecordWithheldError
 from fog_common.bus.base import BrokerConfig
-from fog_common.disclosure import SEE_CHECK, WITHHELD, problem_of
+from fog_common.disclosure import RUN_CHECK_HINT, WITHHELD_TEXT, problem_of
 from fog_common.errors import ConfigError, OpError
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_learning.data import DataError
-from fog_learning.data.base import Columns
-from fog_learning.data.tables.dataset import opened
+from fog_learning.data.base import LoadOptions
+from fog_learning.data.tables.dataset import open_table_part
 from fog_learning.training.backends.learner import LearnerBackend
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
@@ -56,11 +56,11 @@ MARKS = (Mark("kestrel", 7351, 17), Mark("goldfinch", 6246, 23))
 Files = Callable[[Mark], dict[str, str | bytes]]
 
 
-def table(line: str, header: str = "a,b,label", usual: str = "{n}.5,{n},{label}", name: str = "rows.csv") -> Files:
+def table(line: str, header: str = "a,b,label", default: str = "{n}.5,{n},{label}", name: str = "rows.csv") -> Files:
     """A table with this line in the place of the marked row."""
 
     def files(mark: Mark) -> dict[str, str | bytes]:
-        rows = [(line if n == mark.row else usual).format(n=n + 20, label=n % 2, word=mark.word, number=mark.number) for n in range(ROWS)]
+        rows = [(line if n == mark.row else default).format(n=n + 20, label=n % 2, word=mark.word, number=mark.number) for n in range(ROWS)]
         return {name: "".join(f"{row}\n" for row in [*filter(None, [header]), *rows])}
 
     return files
@@ -80,11 +80,11 @@ def report_of(spec: dict[str, Any], problems: list[str], budgets: dict[str, Priv
     """(the report of a worker that has found these problems, as it travels; what the worker keeps on the node)."""
     core = WorkerCore(WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), "", "ward", 1, privacy_budgets=budgets), 0.0)
     core.on_assign(0.0, DesiredJob("ward", spec, Placement("ward", 1, "", ())))
-    core.on_refused(0.0, tuple(problems))
+    core.on_prepare_failed(0.0, tuple(problems))
     core.on_timer(10.0)
     effects = core.take()
-    (report,) = (effect.state for effect in effects if isinstance(effect, State))
-    return msgspec.msgpack.encode(report), "; ".join(effect.text for effect in effects if isinstance(effect, Withhold))
+    (report,) = (effect.state for effect in effects if isinstance(effect, StateReport))
+    return msgspec.msgpack.encode(report), "; ".join(effect.text for effect in effects if isinstance(effect, RecordWithheldError))
 
 
 def preflight(folder: Path, files: dict[str, str | bytes], spec: dict[str, Any]) -> list[str]:
@@ -105,7 +105,7 @@ def test_a_header_of_wavelengths_is_no_row_if_it_names_the_label(tmp_path: Path,
 @pytest.mark.parametrize(("header", "row"), [("fever,cough,sick", "yes,no,{}"), ("review,note,sick", "went well,none,{}")])
 def test_a_header_above_booleans_or_texts_is_no_row(tmp_path: Path, header: str, row: str) -> None:
     (file := tmp_path / "rows.csv").write_text(f"{header}\n" + "".join(row.format(["ash", "elm"][n % 2]) + "\n" for n in range(ROWS)))
-    assert opened([file], Columns(label="sick", private=True)).names == tuple(header.split(","))
+    assert open_table_part([file], LoadOptions(label="sick", private=True)).names == tuple(header.split(","))
 
 
 @pytest.mark.parametrize("label", ["+4.25", ".4251", "-4.25"])
@@ -143,9 +143,9 @@ def with_data(**keys: Any) -> dict[str, Any]:
 NAMED = {"privacy": {"dp": {"epsilon": 1, "classes": ["walk", "run"]}}}
 CASES: dict[str, tuple[Files, dict[str, Any], str]] = {
     "word among numbers": (table("1,{word},0"), {}, "in column b, a value is not a number"),
-    "word among booleans": (table("1,{word},0", usual="{n},yes,{label}"), with_data(kinds={"b": "boolean"}), "in column b, a value is not true or"),
-    "word among times": (table("1,{word},0", usual="{n},2024-01-01 10:{n},{label}"), {}, "in column b, a value is not a time"),
-    "decimal mark": (table('1,"1,{number!s:.3}",0', usual="{n},{n},{label}"), {}, "in column b, the decimal mark is unclear"),
+    "word among booleans": (table("1,{word},0", default="{n},yes,{label}"), with_data(kinds={"b": "boolean"}), "in column b, a value is not true or"),
+    "word among times": (table("1,{word},0", default="{n},2024-01-01 10:{n},{label}"), {}, "in column b, a value is not a time"),
+    "decimal mark": (table('1,"1,{number!s:.3}",0', default="{n},{n},{label}"), {}, "in column b, the decimal mark is unclear"),
     "huge number": (table("1,{number}e60,0"), {}, "in column b, a number is missing, infinite or too large"),
     "missing value": (table("{number},,0"), {}, "in column b, a value is missing"),
     "missing label": (table("{number},1,"), {}, "a label is empty"),
@@ -154,7 +154,7 @@ CASES: dict[str, tuple[Files, dict[str, Any], str]] = {
     "NUL bytes": (table("1,{word}\0\0,0"), {}, "data set ward: "),
     "largest label": (table("1,{number},0", "a,age,b"), with_data(label="age"), "a label in column age that is too large"),
     "measured label": (table("1,2,{number}.5"), {}, "the labels are measurements"),
-    "unlisted class": (table("1,2,{word}", usual="{n},{n},walk"), NAMED, "a class that privacy.dp.classes does not list"),
+    "unlisted class": (table("1,2,{word}", default="{n},{n},walk"), NAMED, "a class that privacy.dp.classes does not list"),
     "repeated id": (
         lambda mark: {"rows.csv": f"a,b,id,label\n1,2,{mark.word},0\n3,4,{mark.word},1\n"},
         with_data(id="id"),
@@ -207,7 +207,7 @@ def test_a_report_names_the_fault_and_does_not_depend_on_the_marked_row(tmp_path
     assert sent == other
     assert b"kestrel" not in sent
     assert fault.encode() in sent
-    assert SEE_CHECK.encode() in sent
+    assert RUN_CHECK_HINT.encode() in sent
     assert kept != other_kept
 
 
@@ -231,7 +231,7 @@ def test_a_reader_that_declares_nothing_tells_nothing(tmp_path: Path, monkeypatc
 
     monkeypatch.setattr("fog_learning.data.loading._READERS", (new_reader,))
     sent, kept = report_of(JOB, preflight(tmp_path, {}, JOB))
-    assert f"data set ward: its files cannot be used as they are; {SEE_CHECK}".encode() in sent
+    assert f"data set ward: its files cannot be used as they are; {RUN_CHECK_HINT}".encode() in sent
     assert b"kestrel" not in sent
     assert kept == "row 17 holds kestrel"
 
@@ -243,7 +243,7 @@ def test_a_reader_that_declares_nothing_tells_nothing(tmp_path: Path, monkeypatc
 def test_any_other_error_is_withheld(error: Exception, spec: dict[str, Any], budgets: dict[str, PrivacyBudget]) -> None:
     sent, kept = report_of(spec, [problem_of(error), str(error)], budgets)
     assert b"kestrel" not in sent
-    assert WITHHELD.encode() in sent
+    assert WITHHELD_TEXT.encode() in sent
     assert "kestrel" in kept
 
 
@@ -347,8 +347,8 @@ def test_what_a_learner_raises_or_prints_stays_on_the_node(tmp_path: Path, how: 
 def test_an_error_in_a_later_round_reaches_no_message(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from fog_sim.world import Simulation
 
-    heard, tap = list[bytes](), Simulation._message
-    monkeypatch.setattr(Simulation, "_message", lambda self, topic, payload: (heard.append(bytes(payload)), tap(self, topic, payload)))
+    heard, tap = list[bytes](), Simulation._trace_message
+    monkeypatch.setattr(Simulation, "_trace_message", lambda self, topic, payload: (heard.append(bytes(payload)), tap(self, topic, payload)))
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
     with pytest.raises(foglearn.FogError, match=r"train raised ValueError \(quoting.py:20: .*fog-agent check"):
         foglearn.simulate(learner_spec(tmp_path, "raises", since=2), nodes=1)

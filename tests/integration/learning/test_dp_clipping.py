@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 import foglearn
 from fog_common.errors import ConfigError
-from fog_learning.privacy.noise import Mechanism
+from fog_learning.privacy.noise import DpSgdMechanism
 from fog_learning.training.dp import sgd
 from fog_learning.training.dp.row_norms import KNOWN_LAYERS
 
@@ -177,11 +177,11 @@ def outcome(model, x, y):
         return sgd.noisy_gradients(model, losses, len(rows), mechanism, separable=True)
 
     def total(rows):
-        return flat(next(steps(rows, Mechanism(0.0, 1.0, 1, CLIP, KEY)))) * len(rows)
+        return flat(next(steps(rows, DpSgdMechanism(0.0, 1.0, 1, CLIP, KEY)))) * len(rows)
 
     rows = np.arange(ROWS)
     try:
-        for gradients in steps(rows, Mechanism(1.0, 1.0, 2, 1.0, KEY)):
+        for gradients in steps(rows, DpSgdMechanism(1.0, 1.0, 2, 1.0, KEY)):
             for parameter, gradient in zip((each for each in model.parameters() if each.requires_grad), gradients, strict=True):
                 parameter.data -= gradient
         state, full = copy.deepcopy(model.state_dict()), total(rows)
@@ -211,7 +211,7 @@ def test_no_row_moves_a_step_by_more_than_clip_unless_the_module_is_refused():
 def test_a_layer_that_would_take_the_rows_for_channels_never_gets_a_batch(layer):
     model, x = nn.Sequential(nn.Linear(WIDTH, WIDTH), layer), torch.randn(ROWS, WIDTH)
     with pytest.raises(RuntimeError, match=r"got (input of size ?\[1, 6\]|1 channels)"):
-        next(sgd.noisy_gradients(model, lambda rows: model(x[rows]).sum(1), ROWS, Mechanism(0.0, 1.0, 1, CLIP, KEY), separable=True))
+        next(sgd.noisy_gradients(model, lambda rows: model(x[rows]).sum(1), ROWS, DpSgdMechanism(0.0, 1.0, 1, CLIP, KEY), separable=True))
 
 
 def test_a_module_that_a_row_has_changed_stays_refused():
@@ -223,7 +223,7 @@ def test_a_module_that_a_row_has_changed_stays_refused():
     model, x = Step(scale_once, total=False), torch.randn(ROWS, WIDTH)
     for _ in range(2):
         with pytest.raises(ConfigError, match="the forward pass changes total"):
-            next(sgd.noisy_gradients(model, lambda rows: model(x[rows]).sum(1), ROWS, Mechanism(0.0, 1.0, 1, CLIP, KEY)))
+            next(sgd.noisy_gradients(model, lambda rows: model(x[rows]).sum(1), ROWS, DpSgdMechanism(0.0, 1.0, 1, CLIP, KEY)))
 
 
 class LateMemory:
@@ -262,7 +262,7 @@ def warming_up(step, x):
 def test_a_module_that_relies_on_what_it_stores_is_refused_and_not_trained_wrongly(forward):
     model, x = Step(forward), torch.randn(ROWS, WIDTH)
     with pytest.raises(ConfigError, match=r"depends on what earlier rows have left in (the model|helper)"):
-        next(sgd.noisy_gradients(model, lambda rows: model(x[rows]).sum(1), ROWS, Mechanism(0.0, 1.0, 1, CLIP, KEY)))
+        next(sgd.noisy_gradients(model, lambda rows: model(x[rows]).sum(1), ROWS, DpSgdMechanism(0.0, 1.0, 1, CLIP, KEY)))
 
 
 def test_a_module_with_dropout_that_only_stores_values_trains():
@@ -272,7 +272,7 @@ def test_a_module_with_dropout_that_only_stores_values_trains():
 
     model, x = Step(forward), torch.randn(ROWS, WIDTH)
     model.register_buffer("column", torch.ones(4, 4)[:1, 0])
-    assert flat(next(sgd.noisy_gradients(model, lambda rows: model(x[rows]).sum(1), ROWS, Mechanism(0.0, 1.0, 1, CLIP, KEY)))).any()
+    assert flat(next(sgd.noisy_gradients(model, lambda rows: model(x[rows]).sum(1), ROWS, DpSgdMechanism(0.0, 1.0, 1, CLIP, KEY)))).any()
 
 
 def mixing(items):
@@ -295,7 +295,7 @@ def test_the_loss_and_the_loader_of_a_torch_learner_cannot_mix_rows_or_add_to_th
         optimizer = torch.optim.SGD(model.parameters(), lr=len(rows))
         learner = foglearn.TorchLearner(foglearn.Context(), model, loader, loss=losses.get(case, nn.MSELoss()), optimizer=optimizer)
         first = learner.initial_weights()
-        return flat(first.values()) - flat(learner.train_privately(Mechanism(0, 1.0, 1, CLIP, KEY), first, foglearn.Round())[0].values())
+        return flat(first.values()) - flat(learner.train_privately(DpSgdMechanism(0, 1.0, 1, CLIP, KEY), first, foglearn.Round())[0].values())
 
     alone = [total([row]) for row in range(ROWS)]
     assert max(float(each.norm()) for each in alone) == pytest.approx(CLIP)
@@ -318,5 +318,5 @@ def test_a_parameter_that_the_optimiser_holds_outside_the_model_is_refused():
 def test_a_model_in_16_bits_is_clipped_and_summed_in_32():
     model = nn.Linear(1, 1, bias=False).bfloat16()
     ones = torch.ones(1, 1, dtype=torch.bfloat16)
-    (gradient,) = next(sgd.noisy_gradients(model, lambda rows: model(ones)[:, 0], 600, Mechanism(0.0, 1.0, 1, 1.0, KEY), separable=True))
+    (gradient,) = next(sgd.noisy_gradients(model, lambda rows: model(ones)[:, 0], 600, DpSgdMechanism(0.0, 1.0, 1, 1.0, KEY), separable=True))
     assert gradient.dtype == torch.bfloat16 and float(gradient) == 1.0  # in bfloat16 the sum would stop at 256

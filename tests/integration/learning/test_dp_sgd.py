@@ -9,8 +9,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import foglearn
 from fog_common.errors import ConfigError
-from fog_common.privacy.accountant import ORDERS, Charge, epsilon
-from fog_learning.privacy.noise import Mechanism
+from fog_common.privacy.accountant import ORDERS, Charge, compute_epsilon
+from fog_learning.privacy.noise import DpSgdMechanism
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.dp import sgd
 from fog_learning.validation.job_reader import job_from
@@ -58,7 +58,7 @@ def test_each_row_is_clipped_also_where_opacus_would_be_wrong(build, batch):
             calls.append(rows)
             return cross_entropy(model(x[rows]), Y[rows], reduction="none")
 
-        return [flat(each) for each in sgd.noisy_gradients(model, losses, 12, Mechanism(0, 1, 2, 1.5, KEY), separable=True)]
+        return [flat(each) for each in sgd.noisy_gradients(model, losses, 12, DpSgdMechanism(0, 1, 2, 1.5, KEY), separable=True)]
 
     torch.testing.assert_close(steps(X), [clipped_mean(model, X, Y, 1.5)] * 2)
     assert max(map(len, calls)) == batch
@@ -73,7 +73,7 @@ def test_batches_are_poisson_samples():
         batches.append(len(rows))
         return model(torch.ones(len(rows), 1))[:, 0]
 
-    list(sgd.noisy_gradients(model, losses, 1000, Mechanism(1, 0.1, 300, 1, KEY), separable=True))
+    list(sgd.noisy_gradients(model, losses, 1000, DpSgdMechanism(1, 0.1, 300, 1, KEY), separable=True))
     assert np.mean(batches) == pytest.approx(100, abs=2) and np.var(batches) == pytest.approx(90, rel=0.25)
 
 
@@ -82,16 +82,16 @@ def test_mixed_charges_add_up_as_in_opacus():
 
     theirs = RDPAccountant()
     theirs.history = [(1.3, 0.05, 200), (8.0, 1.0, 3), (0.9, 0.001, 5000)]
-    assert epsilon([Charge(*each) for each in theirs.history], 1e-6) == pytest.approx(theirs.get_epsilon(1e-6, list(ORDERS)))
+    assert compute_epsilon([Charge(*each) for each in theirs.history], 1e-6) == pytest.approx(theirs.get_epsilon(1e-6, list(ORDERS)))
 
 
 def test_the_noise_of_the_built_in_loop_has_the_variance_of_sigma():
     spec = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp", "hidden": [1000]}, "train": {"lr": 1.0}}
     backend = TorchBackend(job_from(spec | {"privacy": {"dp": {"epsilon": 3}}}), {"t": 0}, 4)
-    first, (rate, steps) = backend.first_arrays(), backend.poisson_schedule(0)
+    first, (rate, steps) = backend.initial_arrays(), backend.poisson_schedule(0)
 
     def trained(sigma, rate):
-        weights = backend.run("train", "t", {"weights": first, "mechanism": Mechanism(sigma, rate, 1, 0.5, KEY)}, {"steps": 1})[0]["weights"]
+        weights = backend.run("train", "t", {"weights": first, "mechanism": DpSgdMechanism(sigma, rate, 1, 0.5, KEY)}, {"steps": 1})[0]["weights"]
         return flat(weights[name] for name in first)
 
     assert (rate, steps) == (32 / backend.count_rows(0), 10)
@@ -109,7 +109,7 @@ def learner(model, loss=cross_entropy, kind=foglearn.TorchLearner, **options):
 def test_a_torch_learner_with_a_loss_trains_plainly_or_privately(loss):
     mine = learner(model := nn.Linear(4, 4), loss)
     first, clipped, plain = mine.initial_weights(), clipped_mean(model, X, Y, 0.1), clipped_mean(model, X, Y, 1e9)
-    weights, metrics = mine.train_privately(Mechanism(0, *mine.poisson_schedule(), 0.1, KEY), first, foglearn.Round())
+    weights, metrics = mine.train_privately(DpSgdMechanism(0, *mine.poisson_schedule(), 0.1, KEY), first, foglearn.Round())
     assert metrics == {} and torch.allclose(flat(first.values()) - flat(weights.values()), clipped, atol=1e-6)
     weights, metrics = mine.train(first, foglearn.Round())
     assert metrics["loss"] > 0 and torch.allclose(flat(first.values()) - flat(weights.values()), plain, atol=1e-6)
@@ -144,18 +144,18 @@ def test_the_preflight_tells_only_the_number_of_rows_and_holds_none_out(tmp_path
     classes, numbers = node(tmp_path, ["walk", "fall", "run"]), node(tmp_path, loss="mse", label="a")
     for backend in (classes, numbers):
         assert backend.preflight() == []
-        assert (backend.examples.rows, backend.examples.counts, backend.examples.moments, backend.classes.notes) == ({0: 50}, {}, None, ())
+        assert (backend.examples.rows, backend.examples.class_counts, backend.examples.moments, backend.classes.notes) == ({0: 50}, {}, None, ())
     assert classes.classes.names == ("fall", "run", "walk") and classes.rows.train(0).y[:2].tolist() == [1, 2]
 
 
 def test_the_preflight_refuses_what_it_would_have_to_tell(tmp_path):
-    for backend, why in (
+    for backend, reason in (
         (node(tmp_path), "list all of them"),
         (node(tmp_path, ["run", "sit"]), "does not list"),
         (node(tmp_path, ["run", "walk"], features=["room"]), "vocabulary"),
     ):
         (problem,) = backend.preflight()
-        assert why in problem and "walk" not in problem.public and "hall" not in problem.public
+        assert reason in problem and "walk" not in problem.public and "hall" not in problem.public
 
 
 @pytest.mark.parametrize("unit", ["row", "node"])

@@ -16,7 +16,7 @@ import torch
 
 import foglearn
 from fog_learning.training.seeding import round_seed, seed_all
-from support.example_projects import EXAMPLES, fogctl, sets
+from support.example_projects import EXAMPLES, fogctl, set_options
 
 SEED = 7
 """Of the examples' job files."""
@@ -40,7 +40,7 @@ def test_one_node_with_kept_state_equals_the_plain_script(photos: Any, tmp_path:
     folder, epochs, train = tmp_path / "mine" / "slot-0", itertools.count(1), photos.train
     sys.modules["sample"].write_photos(folder, slot=5, train=100, test=32)
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
-    changes = sets("learner.arguments.data=mine")
+    changes = set_options("learner.arguments.data=mine")
     data = fogctl(capsys, "sim", EXAMPLES / "photos" / "job.yaml", "--nodes", 1, "--out", tmp_path, *changes)
 
     monkeypatch.setattr(photos, "train", seeded_train)
@@ -56,7 +56,7 @@ def test_one_node_with_kept_state_equals_the_plain_script(photos: Any, tmp_path:
 
 def test_segmentation_reports_both_losses_and_the_iou_of_all_pixels(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     file = EXAMPLES / "segmentation" / "job.yaml"
-    result = fogctl(capsys, "sim", file, "--nodes", 2, "--out", tmp_path, *sets("train.rounds=4"))["result"]
+    result = fogctl(capsys, "sim", file, "--nodes", 2, "--out", tmp_path, *set_options("train.rounds=4"))["result"]
     numbers = result["numbers"]
     assert numbers["loss"] == pytest.approx(numbers["train_mask_loss"] + 0.5 * numbers["train_radius_loss"])
 
@@ -119,4 +119,4 @@ def test_persistent_workers_repeat_a_round():
     ids=["fog", "gossip", "compressed"],
 )
 def test_running_statistics_pass_through_other_protocols(changes: tuple[str, ...], capsys: pytest.CaptureFixture[str]):
-    assert fogctl(capsys, "sim", EXAMPLES / "table" / "job.yaml", *sets(*changes))["macro_f1"] > 0.8
+    assert fogctl(capsys, "sim", EXAMPLES / "table" / "job.yaml", *set_options(*changes))["macro_f1"] > 0.8

@@ -48,7 +48,7 @@ class Run:
         self.job = self.world.submit(spec)
         if kill_after:
             labels: set[int] = set()
-            self.world.on_saved = lambda node, record, replica: labels.add(record.label if node == "cloud-1" else 0)
+            self.world.on_checkpoint = lambda node, record, replica: labels.add(record.label if node == "cloud-1" else 0)
             self.world.kernel.run(60.0, lambda: kill_after in labels)
             self.world.nodes["cloud-1"].kill_worker()
         self.status = self.world.run(self.job, 300.0)
@@ -56,8 +56,8 @@ class Run:
         self.parts = self.world.coordinator.ask(ReadJob(self.job)).byte_parts
         self.wire = self.status["bytes"]["total"] - self.parts.result
         self.result = Arrays.decode(self.world.coordinator.results[self.job])
-        self.first = as_arrays(self.world.shared(self.job).backend.models.first_weights())
-        self.log = "\n".join(line.text for line in self.world.coordinator.core.book[self.job].log.lines)
+        self.first = as_arrays(self.world.shared_backend(self.job).backend.models.initial_weights())
+        self.log = "\n".join(line.text for line in self.world.coordinator.core.job_table[self.job].log.lines)
 
     def changed(self, model: Arrays) -> set[str]:
         assert list(model) == list(self.first)
@@ -109,7 +109,7 @@ def test_kept_rounds_a_local_run_and_a_killed_server_give_whole_models(last: int
     calm, local = Run(spec), run_local(job_from(spec), 3, BACKEND)
     killed = Run(spec, kill_after=last)
     assert killed.status["digest"] == calm.status["digest"] and "server restarts" in killed.log
-    kept = Arrays.decode(killed.world.coordinator.kept[killed.job][2])
+    kept = Arrays.decode(killed.world.coordinator.kept_models[killed.job][2])
     assert calm.changed(kept) == TRAINED
     assert (as_arrays(local.weights).encode(), as_arrays(local.kept[2]).encode()) == (calm.result.encode(), kept.encode())
 
@@ -119,7 +119,7 @@ def test_placement_counts_the_bytes_without_the_base():
         job = job_from(spec_of(module, model, evaluation={"where": "none"}))
         server = TorchBackend(job, {}, 3, allow_models=[MODULES])
         assert server.preflight() == []
-        return [phase.bytes for phase in planner.ways(job, 3, server.blocks)[0].cycle]
+        return [phase.bytes for phase in planner.requirement_options(job, 3, server.blocks)[0].cycle]
 
     assert planned("Tuned") == planned("Head") != planned("Tuned", send_frozen=True)
 
@@ -131,14 +131,14 @@ def test_a_budget_ends_the_job_with_a_whole_model():
 
 def reporting(monkeypatch: pytest.MonkeyPatch, node: str, frozen: Any, since: int = 0) -> None:
     """Let the workers of one node report another base, from this incarnation on."""
-    report = core.WorkerCore._report
+    report = core.WorkerCore._send_report
 
     def other(self: core.WorkerCore, now: float) -> None:
         report(self, now)
         if self.setup.node == node and self.setup.incarnation >= since:
-            self._effects[-1] = replace(self._effects[-1], state=replace(self._effects[-1].state, frozen=frozen))
+            self._effects[-1] = replace(self._effects[-1], state=replace(self._effects[-1].state, frozen_digest=frozen))
 
-    monkeypatch.setattr(core.WorkerCore, "_report", other)
+    monkeypatch.setattr(core.WorkerCore, "_send_report", other)
 
 
 @pytest.mark.parametrize(("frozen", "words"), [(UNSET, "no frozen base is known on node-1"), ("0123", "frozen bases differ")])
@@ -153,7 +153,7 @@ def test_a_worker_that_comes_back_with_another_base_takes_no_part(monkeypatch: p
     reporting(monkeypatch, "node-1", "0123", since=3)
     world = Simulation(3, PRESETS["lan"], BACKEND)
     job = world.submit(spec_of())
-    entry = world.coordinator.core.book[job]
+    entry = world.coordinator.core.job_table[job]
     world.kernel.run(60.0, lambda: entry.job.state == "running")
     world.nodes["node-1"].kill_worker()
     status = world.run(job, 5.0)

@@ -17,17 +17,17 @@ import foglearn
 from fog_common.errors import ConfigError, FogError
 from fog_common.wire.api.models import Provenance
 from fog_common.wire.api.requests import ReadModel
-from fog_learning.data.images.pixels import fitted
+from fog_learning.data.images.pixels import fit_image
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.models.pretrained import network
 from fog_learning.models.pretrained.base_file import base_cache, read_description
-from fog_learning.models.pretrained.hub import Checkpoint
+from fog_learning.models.pretrained.hub import HubCheckpoint
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from, load_job
 from fogctl.show.versions import version_lines
-from foglearn.pretrained import with_base
+from foglearn.pretrained import with_pretrained_base
 from support.example_projects import fogctl
-from support.operated import Operated
+from support.operated import OperatedFleet
 from support.pretrained import checkpoint, write_photos, write_texts
 from support.terminal import SimClient
 
@@ -69,10 +69,10 @@ def test_the_result_holds_only_what_was_trained_and_answers_raw_inputs(home, tmp
 def test_the_features_are_those_of_transformers_with_its_own_preprocessing(home, kind):
     from transformers import AutoImageProcessor, AutoModel
 
-    section, image = pretrained_of(with_base(job(home / kind))["model"]), Image.open(home / "photos/red/red-1.jpg")
+    section, image = pretrained_of(with_pretrained_base(job(home / kind))["model"]), Image.open(home / "photos/red/red-1.jpg")
     output = AutoModel.from_pretrained(home / kind)(**AutoImageProcessor.from_pretrained(home / kind, backend="pil")(image, return_tensors="pt"))
     expected = output.last_hidden_state[:, 0] if kind == "vit" else output.pooler_output.flatten(1)
-    ours = network.load_backbone(section, {})(torch.tensor(fitted(image, section.base.image)[None]))
+    ours = network.load_backbone(section, {})(torch.tensor(fit_image(image, section.base.image)[None]))
     assert torch.allclose(ours, expected * network.FEATURE_NORM / expected.norm(), atol=1e-3)
 
 
@@ -81,44 +81,44 @@ def test_a_backbone_without_a_classifier_class_gives_its_own_features(home, tmp_
     from transformers import AutoModel
 
     folder, image = checkpoint(tmp_path / "dinov3", "dinov3"), Image.open(home / "photos/red/red-1.jpg")
-    section = pretrained_of(with_base(job(folder))["model"])
+    section = pretrained_of(with_pretrained_base(job(folder))["model"])
     pixels = (np.asarray(image.resize((32, 32), Image.Resampling.BILINEAR)) / 255 - (0.485, 0.456, 0.406)) / (0.229, 0.224, 0.225)
     expected = AutoModel.from_pretrained(folder)(torch.tensor(pixels.transpose(2, 0, 1)[None]).float()).pooler_output
-    ours = network.load_backbone(section, {})(torch.tensor(fitted(image, section.base.image)[None]))
+    ours = network.load_backbone(section, {})(torch.tensor(fit_image(image, section.base.image)[None]))
     assert torch.allclose(ours, expected * network.FEATURE_NORM / expected.norm(), atol=1e-3)
 
 
 def test_a_backbone_with_random_features_is_refused(tmp_path):
     with pytest.raises(ConfigError, match="its features are random"):
-        with_base(job(checkpoint(tmp_path / "mae", "vit_mae")))
+        with_pretrained_base(job(checkpoint(tmp_path / "mae", "vit_mae")))
 
 
 @pytest.mark.parametrize(("augment", "computed"), [([], [24, 0, 0]), (["flip", "crop"], [24, 24, 24])])
 def test_features_are_computed_once_even_across_a_restart_unless_images_are_augmented(home, tmp_path, monkeypatch, augment, computed):
     from fog_learning.training.backends.pretrained_features import FeatureExtractor
 
-    file, calls, compute = job_from(with_base(job(home / "vit", data={"image": {"augment": augment}}))), [], FeatureExtractor.compute
+    file, calls, compute = job_from(with_pretrained_base(job(home / "vit", data={"image": {"augment": augment}}))), [], FeatureExtractor.compute
     monkeypatch.setattr(FeatureExtractor, "compute", lambda *given: calls.append(1) or compute(*given))
     first, restarted = (TorchBackend(file, {"t": 0}, 1, feature_cache=tmp_path / "cache") for _ in range(2))
     counts, results = [], []
     for backend, number in ((first, 1), (first, 2), (restarted, 2)):
         calls.clear()
-        results.append(backend.run("train", "t", {"weights": backend.models.first_weights()}, {"round": number, "steps": 3})[0]["weights"])
+        results.append(backend.run("train", "t", {"weights": backend.models.initial_weights()}, {"round": number, "steps": 3})[0]["weights"])
         counts.append(len(calls))
     assert counts == computed and torch.equal(results[1]["head.linear.weight"], results[2]["head.linear.weight"])
 
 
 def test_the_first_round_also_computes_the_features_for_evaluations(home, monkeypatch):
-    backend = TorchBackend(job_from(with_base(job(home / "vit", evaluation={"where": "federated"}))), {"t": 0}, 1)
+    backend = TorchBackend(job_from(with_pretrained_base(job(home / "vit", evaluation={"where": "federated"}))), {"t": 0}, 1)
     assert backend.preflight() == []
-    trained, _ = backend.run("train", "t", {"weights": backend.models.first_weights()}, {"steps": 1})
+    trained, _ = backend.run("train", "t", {"weights": backend.models.initial_weights()}, {"steps": 1})
     monkeypatch.setattr(network.Backbone, "forward", lambda *_: pytest.fail("the base ran again"))
     assert backend.run("evaluate_local", "t", trained, {})[1]["examples"] == 5
 
 
 def test_a_damaged_cache_of_features_stops_nothing(home, tmp_path):
     (tmp_path / "cache").write_text("not a database" * 100)
-    assert TorchBackend(job_from(with_base(job(home / "vit"))), {"t": 0}, 1, feature_cache=tmp_path / "cache").preflight() == []
+    assert TorchBackend(job_from(with_pretrained_base(job(home / "vit"))), {"t": 0}, 1, feature_cache=tmp_path / "cache").preflight() == []
 
 
 @pytest.mark.parametrize("method", ["fog", "gossip", "ditto", "centralized"])
@@ -137,7 +137,10 @@ def test_shards_give_the_same_base_and_a_folder_is_relative_to_the_job_file(home
     checkpoint(tmp_path / "mine", "vit", max_shard_size="10KB")
     (tmp_path / "job.yaml").write_text(json.dumps(job("mine")))
     assert len(list(tmp_path.glob("mine/*.safetensors"))) > 1
-    assert with_base({"model": load_job(tmp_path / "job.yaml").model})["model"]["base"] == with_base(job(home / "vit"))["model"]["base"]
+    assert (
+        with_pretrained_base({"model": load_job(tmp_path / "job.yaml").model})["model"]["base"]
+        == with_pretrained_base(job(home / "vit"))["model"]["base"]
+    )
 
 
 def test_a_result_without_its_base_says_how_to_get_it(home, tmp_path, monkeypatch):
@@ -186,7 +189,7 @@ def configured(folder, **keys):
 def test_a_checkpoint_that_cannot_be_used_gets_its_own_sentence(home, tmp_path, spoil, sentence):
     spoil(folder := shutil.copytree(home / "vit", tmp_path / "vit"))
     with pytest.raises(ConfigError, match=sentence):
-        with_base(job(folder))
+        with_pretrained_base(job(folder))
 
 
 @pytest.fixture
@@ -196,19 +199,19 @@ def licensed(home, tmp_path):
 
 
 def test_a_model_card_does_not_change_the_base_that_a_simulations_result_needs(home, licensed):
-    assert with_base(job(licensed))["model"]["base"] == with_base(job(home / "vit"))["model"]["base"]
+    assert with_pretrained_base(job(licensed))["model"]["base"] == with_pretrained_base(job(home / "vit"))["model"]["base"]
 
 
 def test_the_licence_goes_into_the_base_and_the_registry(licensed):
-    client, notes = SimClient(Operated(1)), []
-    file = pretrained_of(with_base(job(licensed), client, push=True, note=notes.append)["model"]).base.file
+    client, notes = SimClient(OperatedFleet(1)), []
+    file = pretrained_of(with_pretrained_base(job(licensed), client, push=True, log=notes.append)["model"]).base.file
     assert read_description(base_cache().path(file.digest), "base").provenance == Provenance(licence="cc-by-nc-4.0")
     assert notes == ["vit is in the registry as base-vit:1 (licence: cc-by-nc-4.0)"]
     assert ["licence", "cc-by-nc-4.0"] in [line.split() for line in version_lines(client.ask(ReadModel("base-vit")))]
 
 
 def test_a_coordinator_that_knows_no_provenance_still_gets_the_base(licensed, monkeypatch):
-    client = SimClient(Operated(1))
+    client = SimClient(OperatedFleet(1))
     ask = client.ask
 
     def ask_older_coordinator(request, *arguments, **options):
@@ -217,7 +220,7 @@ def test_a_coordinator_that_knows_no_provenance_still_gets_the_base(licensed, mo
         return ask(request, *arguments, **options)
 
     monkeypatch.setattr(client, "ask", ask_older_coordinator)
-    assert with_base(job(licensed), client, push=True)["model"]["source"] == "base-vit:1"
+    assert with_pretrained_base(job(licensed), client, push=True)["model"]["source"] == "base-vit:1"
 
 
 @pytest.mark.parametrize(
@@ -237,7 +240,7 @@ def test_a_coordinator_that_knows_no_provenance_still_gets_the_base(licensed, mo
 def test_the_licence_is_read_from_the_model_cards_metadata(tmp_path, card, shown):
     (tmp_path / "config.json").write_text("{}")
     (tmp_path / "README.md").write_bytes(card)
-    assert getattr(Checkpoint(str(tmp_path)).provenance(), "licence_text", None) == shown
+    assert getattr(HubCheckpoint(str(tmp_path)).provenance(), "licence_text", None) == shown
 
 
 def test_a_configuration_cannot_name_a_kernel():
@@ -276,14 +279,14 @@ def test_the_hub_is_asked_once_and_never_for_a_pickle(home, tmp_path, monkeypatc
             monkeypatch.setattr(constants, name, value)
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        pinned = with_base(job("plant/good"))
-        assert Checkpoint("plant/good").provenance() == Provenance(repository="plant/good", commit="a" * 40, licence="apache-2.0")
+        pinned = with_pretrained_base(job("plant/good"))
+        assert HubCheckpoint("plant/good").provenance() == Provenance(repository="plant/good", commit="a" * 40, licence="apache-2.0")
         for name, sentence in (("plant/old", "only as a pickle"), ("plant/typo", "the hub has no model plant/typo")):
             with pytest.raises(ConfigError, match=sentence):
-                with_base(job(name))
+                with_pretrained_base(job(name))
         server.shutdown()
-    assert with_base(job("plant/good")) == pinned and not any(path.endswith(".bin") for path in fetched)
+    assert with_pretrained_base(job("plant/good")) == pinned and not any(path.endswith(".bin") for path in fetched)
     next(tmp_path.glob("hub/*good/snapshots/*/README.md")).unlink()  # an earlier release did not download it
-    assert Checkpoint("plant/good").provenance() == Provenance(repository="plant/good", commit="a" * 40)
+    assert HubCheckpoint("plant/good").provenance() == Provenance(repository="plant/good", commit="a" * 40)
     with pytest.raises(FogError, match=f"the hub at {url} cannot be reached"):
-        with_base(job("plant/other"))
+        with_pretrained_base(job("plant/other"))

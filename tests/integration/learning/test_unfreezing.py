@@ -16,8 +16,8 @@ from fog_sim.disk import SimDisk
 from fog_sim.links import LAN, PRESETS, AirModel, CellModel, Fleet, NodeModel
 from fog_sim.world import Simulation
 from support import exporting
-from support.exported import answer
-from support.few import few
+from support.exported import run_export
+from support.few import tiered_cases
 
 MODULES = "support.frozen_modules"
 MODEL = {"import": f"{MODULES}:Unfreezing"}
@@ -64,16 +64,16 @@ class Run:
         job = world.submit({**JOB, "model": MODEL | model, **sections})
         if disturb is not None:
             labels = set()
-            world.on_saved = lambda node, record, replica: labels.add(record.label if record.task == "server" else 0)
+            world.on_checkpoint = lambda node, record, replica: labels.add(record.label if record.task == "server" else 0)
             world.kernel.run(60.0, lambda: 3 in labels)
             disturb(world)
         status = world.run(job, 300.0)
         assert status["state"] == "finished", status["why"] or status["line"]
         self.bytes = status["bytes"]["ideal"]
         self.result = Arrays.decode(world.coordinator.results[job])
-        first = as_arrays(world.shared(job).backend.models.first_weights())
+        first = as_arrays(world.shared_backend(job).backend.models.initial_weights())
         self.changed = {name for name in first if not np.array_equal(self.result[name], first[name])}
-        self.log = "\n".join(line.text for line in world.coordinator.core.book[job].log.lines)
+        self.log = "\n".join(line.text for line in world.coordinator.core.job_table[job].log.lines)
 
     def assert_same_model(self, other):
         assert self.result.keys() == other.result.keys()
@@ -81,7 +81,7 @@ class Run:
             np.testing.assert_allclose(self.result[name], tensor, atol=1e-6, err_msg=name)
 
 
-@pytest.mark.parametrize("name", few(JOBS, 1, 6))
+@pytest.mark.parametrize("name", tiered_cases(JOBS, 1, 6))
 def test_the_result_is_that_of_whole_models_and_the_rest_of_the_base_stays_on_the_nodes(name):
     run, whole = Run(JOBS[name]), Run(JOBS[name], send_frozen=True)
     run.assert_same_model(whole)
@@ -142,11 +142,11 @@ def test_secure_aggregation_fails_with_a_remedy():
 @pytest.mark.slow
 def test_the_result_loads_and_exports(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    fleet = exporting.Fleet(monkeypatch, allow_models=(MODULES,))
+    fleet = exporting.ExportFleet(monkeypatch, allow_models=(MODULES,))
     fleet.train(method=FEDAVG, model=MODEL, train={"rounds": 3})
-    fleet.type("job result m")
-    fleet.type("model export m --precision float32")
+    fleet.run_command("job result m")
+    fleet.run_command("model export m --precision float32")
     loaded, rows = foglearn.load("m.safetensors", allow_models=[MODULES]), torch.arange(128.0).reshape(2, 1, 8, 8) % 16
-    first = fleet.world.shared("m").backend.models.first_weights()
+    first = fleet.world.shared_backend("m").backend.models.initial_weights()
     assert {name for name, tensor in loaded.model.state_dict().items() if not torch.equal(tensor, first[name])} == CHANGED
-    np.testing.assert_allclose(answer(fleet.files("float32"), input=rows.numpy()), loaded(rows).detach(), atol=1e-5)
+    np.testing.assert_allclose(run_export(fleet.files("float32"), unmixed_weights=rows.numpy()), loaded(rows).detach(), atol=1e-5)

@@ -9,16 +9,16 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.daemon.assignments import AGAIN_S
+from fog_agent.daemon.assignments import WRITE_RETRY_S
 from fog_agent.shared.policy import Policy
 from fog_common.files.store import stored_file
 from fog_common.wire.api.access_control import NodeRecord
 from fog_coordinator.core import Core
 from fog_learning.serving.inference.messages import InferRefusal
 from fog_sim import coordinator
-from support.operated import Operated, spec
+from support.operated import OperatedFleet, spec
 from support.serving import ServingWorld, serving_job
-from support.split import SplitWorld, is_right, picture
+from support.split import SplitWorld, is_correct_answer, picture_request
 
 NODE = "node-1"
 
@@ -33,18 +33,18 @@ def cut_off(world: ServingWorld, seconds: float = 1e6) -> None:
     world.broker.restart(seconds)
 
 
-def power_cut(world: Operated, node: str = NODE) -> None:
+def power_cut(world: OperatedFleet, node: str = NODE) -> None:
     world.nodes[node].power_loss()
     world.nodes[node].boot()
     passes(world, 8.0)
 
 
-def passes(world: Operated, seconds: float) -> None:
+def passes(world: OperatedFleet, seconds: float) -> None:
     world.kernel.run(world.kernel.now + seconds)
 
 
 def version(world: ServingWorld, job: str = "s") -> int | None:
-    return world.answering(job).get(NODE)
+    return world.answering_versions(job).get(NODE)
 
 
 @pytest.mark.parametrize("sealed", [False, True])
@@ -57,29 +57,29 @@ def test_it_serves_after_a_power_cut_and_a_killed_worker_and_has_no_gap_when_the
     passes(world, 8.0)
     worker = world.nodes[NODE].workers["s"]
     assert version(world) == 1
-    assert not sealed or not worker.core._table_trust.sealer.has_key  # a stored table may be older than the last change of the key
+    assert not sealed or not worker.core._verifier.sealer.has_key  # a stored table may be older than the last change of the key
     world.coordinator.boot()
     while world.kernel.now < 90.0:
         assert version(world) == 1
         passes(world, 0.2)
     assert world.nodes[NODE].workers["s"] is worker and world.servers()[NODE].state == "answering"
-    assert not sealed or worker.core._table_trust.sealer.has_key
+    assert not sealed or worker.core._verifier.sealer.has_key
 
 
 def test_an_orderly_shutdown_keeps_the_deployment():
     world = serving()
     world.nodes[NODE].stop()
-    world.until(lambda: not world.nodes[NODE].alive)
+    world.wait_until(lambda: not world.nodes[NODE].alive)
     cut_off(world)
     power_cut(world)
     assert version(world) == 1
 
 
 ENDINGS: dict[str, Callable[[ServingWorld], object]] = {
-    "stop": lambda world: world.do("job.stop", job="s"),
-    "pause": lambda world: world.do("job.pause", job="s"),
-    "drain": lambda world: world.do("node.drain", node=NODE),
-    "revoke": lambda world: world.do("node.revoke", node=NODE),
+    "stop": lambda world: world.request("job.stop", job="s"),
+    "pause": lambda world: world.request("job.pause", job="s"),
+    "drain": lambda world: world.request("node.drain", node=NODE),
+    "revoke": lambda world: world.request("node.revoke", node=NODE),
 }
 
 
@@ -102,12 +102,12 @@ def test_once_it_has_heard_of_the_end_no_restart_brings_the_model_back(ending: s
 def test_a_job_that_an_older_journal_has_brought_back_outlives_a_power_cut():
     world = serving()
     older = copy.deepcopy(world.coordinator.rows)
-    world.do("job.stop", job="s")
-    world.until(lambda: world.nodes[NODE].disk.ends)
+    world.request("job.stop", job="s")
+    world.wait_until(lambda: world.nodes[NODE].disk.job_ends)
     world.coordinator.kill()
     world.coordinator.rows = older
     world.coordinator.boot()
-    world.until(lambda: version(world) == 1)
+    world.wait_until(lambda: version(world) == 1)
     cut_off(world)
     power_cut(world)
     assert version(world) == 1
@@ -132,11 +132,11 @@ def test_a_node_that_waits_to_be_admitted_again_serves_through_a_lost_link_and_a
 def test_a_job_that_has_replaced_the_stored_one_takes_over():
     world = serving()
     world.nodes[NODE].power_loss(silent=False)
-    world.do("job.stop", job="s")
+    world.request("job.stop", job="s")
     world.wait(3.0)
     world.submit(serving_job(world.add_model(b"second"), "t"))
     world.nodes[NODE].boot()
-    world.until(lambda: version(world, "t") == 2 and version(world) is None)
+    world.wait_until(lambda: version(world, "t") == 2 and version(world) is None)
     assert list(world.nodes[NODE].disk.tables) == ["t"]
 
 
@@ -144,11 +144,11 @@ def test_a_job_that_has_replaced_the_stored_one_takes_over():
 def test_a_node_that_missed_a_rollout_keeps_the_old_version_until_it_has_the_new_one(fault: Callable[[ServingWorld], None]):
     world, node, digest = (world := serving(nodes=2)), world.nodes[NODE], stored_file(b"second").digest
     node.power_loss(silent=False)
-    world.do("rollout.start", job="s", model=world.add_model(b"second"), policy={"canary": 0.0})
-    world.until(lambda: world.do("rollout.status", job="s")["phase"] == "done")
+    world.request("rollout.start", job="s", model=world.add_model(b"second"), policy={"canary": 0.0})
+    world.wait_until(lambda: world.request("rollout.status", job="s")["phase"] == "done")
     world.broker.cut(node.port, 8.0)
     power_cut(world)
-    while node.core.slots["s"].desired.deployment.active.version == 1:
+    while node.core.jobs["s"].desired.deployment.active.version == 1:
         passes(world, 0.001)
     world.coordinator.kill()
     passes(world, 5.0)
@@ -166,13 +166,13 @@ def test_a_node_that_missed_a_rollout_keeps_the_old_version_until_it_has_the_new
 
 def test_a_canary_answers_with_the_old_version_and_loads_the_candidate_when_the_rollout_goes_on():
     world = serving()
-    world.do("rollout.start", job="s", model=world.add_model(b"second"), policy={"min_requests": 3, "max_slowdown": 1000})
-    world.until(lambda: world.nodes[NODE].disk.tables["s"].deployment.shadow)
+    world.request("rollout.start", job="s", model=world.add_model(b"second"), policy={"min_requests": 3, "max_slowdown": 1000})
+    world.wait_until(lambda: world.nodes[NODE].disk.tables["s"].deployment.shadow)
     world.coordinator.kill()
     power_cut(world)
-    assert version(world) == 1 and world.nodes[NODE].core.slots["s"].state.tasks[0].serving.loaded == (1,)
+    assert version(world) == 1 and world.nodes[NODE].core.jobs["s"].state.tasks[0].serving.loaded_versions == (1,)
     world.coordinator.boot()
-    world.until(lambda: version(world) == 2)
+    world.wait_until(lambda: version(world) == 2)
 
 
 def test_the_present_policy_applies_to_a_stored_deployment():
@@ -180,29 +180,29 @@ def test_the_present_policy_applies_to_a_stored_deployment():
     cut_off(world)
     node._limits = replace(node._limits, policy=Policy(jobs=("other",)))
     power_cut(world)
-    assert not node.workers and "accepts only jobs named other" in node.core.slots["s"].reason
+    assert not node.workers and "accepts only jobs named other" in node.core.jobs["s"].reason
 
 
 def test_a_full_disk_is_named_and_the_table_is_stored_once_there_is_room():
     world, disk = (world := serving()), world.nodes[NODE].disk
     before, disk.full = disk.tables["s"], True
-    world.do("device.add", devices=["cam-1"], site="home")
+    world.request("device.add", devices=["cam-1"], site="home")
     world.wait(3.0)
     assert disk.tables["s"] is before and version(world) == 1
-    assert "its assignments cannot be stored" in str(world.do("node.show", node=NODE))
+    assert "its assignments cannot be stored" in str(world.request("node.show", node=NODE))
     disk.full = False
-    world.wait(AGAIN_S)
-    assert disk.tables["s"].devices.site_of("cam-1") == "home" and "cannot be stored" not in str(world.do("node.show", node=NODE))
+    world.wait(WRITE_RETRY_S)
+    assert disk.tables["s"].devices.site_of("cam-1") == "home" and "cannot be stored" not in str(world.request("node.show", node=NODE))
 
 
 @pytest.mark.slow
 def test_a_training_job_waits_for_the_coordinator_and_then_finishes():
-    world = Operated(3).begin(spec(rounds=6))
+    world = OperatedFleet(3).start_job(spec(rounds=6))
     world.coordinator.kill()
     power_cut(world)
     assert not world.nodes[NODE].workers and "a" in world.nodes[NODE].disk.tables
     world.coordinator.boot()
-    world.finished()
+    world.run_to_finish()
 
 
 @pytest.mark.slow
@@ -212,11 +212,11 @@ def test_the_entry_of_a_split_model_answers_alone_if_it_has_the_fallback(fallbac
     world.wait(5.0)
     world.coordinator.kill()
     power_cut(world, "pi-1")
-    reply = world.infer("pi-1", picture())
-    assert is_right(picture(), reply) if fallback else isinstance(reply, InferRefusal) and reply.reason == "not_ready"
+    reply = world.infer("pi-1", picture_request())
+    assert is_correct_answer(picture_request(), reply) if fallback else isinstance(reply, InferRefusal) and reply.reason == "not_ready"
     world.coordinator.boot()
     world.wait(10.0)
-    assert world.settle().cut().settled and is_right(picture(), world.infer("pi-1", picture()))
+    assert world.settle().cut().settled and is_correct_answer(picture_request(), world.infer("pi-1", picture_request()))
 
 
 @pytest.mark.slow
@@ -230,4 +230,4 @@ def test_a_split_model_is_not_paused_if_a_coordinator_without_its_journal_finds_
         power_cut(world, name)
     world.coordinator.boot()
     world.wait(100.0)
-    assert world.settle().cut().settled and is_right(picture(), world.infer("pi-1", picture()))
+    assert world.settle().cut().settled and is_correct_answer(picture_request(), world.infer("pi-1", picture_request()))

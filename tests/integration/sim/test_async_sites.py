@@ -11,16 +11,16 @@ import pytest
 import foglearn
 from fog_common.runtime.machine import RoundRecord
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.asynchronous_fog import SiteBook, step
+from fog_lab.campaigns.oracles.asynchronous_fog import AsyncFogOracle, training_change
 from fog_lab.papers.base import ExperimentSettings
-from fog_lab.papers.stage import Stage, StageTask
+from fog_lab.papers.fixed_fleet import FixedFleet, FixedTask
 from fog_lab.papers.stragglers import fog_async
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.job.sections import JobFile
 from fog_sim.costs import nominal_costs
 from fog_sim.links import NodeModel
 from fog_sim.standins.integers import examples
-from support.few import few
+from support.few import tiered_cases
 
 TASKS = fog_async.SiteFleet(sites=3, per_site=2).tasks()
 ASYNC = {"rounds": {"mode": "async", "buffer": 2, "server_lr": 0.8}}
@@ -30,20 +30,20 @@ def play(slow_s: float, method: dict[str, Any], length: int = 8, **sections: Any
     """Return the history and the last weights. An op of the slots 4 and 5 takes `slow_s`, and one of the others 1 s."""
     evaluated: list[Array] = []
 
-    class Book(SiteBook):
-        def run(self, op: str, task: str, inputs: Any, numbers: Any) -> Any:
+    class Book(AsyncFogOracle):
+        def run(self, op: str, task: str, inputs: Any, params: Any) -> Any:
             if op == "evaluate":
                 evaluated.append(np.array(inputs["weights"]["w"]))
-            return super().run(op, task, inputs, numbers)
+            return super().run(op, task, inputs, params)
 
     def backend(job: JobFile, slots: dict[str, int], roster_size: int) -> Any:
         return Book(job, slots, roster_size), nominal_costs(job, 256)
 
-    def node(task: StageTask) -> NodeModel:
+    def node(task: FixedTask) -> NodeModel:
         return NodeModel(op_overhead_s=slow_s if task.slot >= 4 else 1.0 if task.slot >= 0 else 0.001)
 
     spec = {**chaos.TREE, "method": {"name": "fog", "mode": "vertical", **method}, "train": {"rounds": length}, **sections}
-    return Stage(spec, TASKS, model=node, backend=backend, seed=1).run().history, evaluated[-1]
+    return FixedFleet(spec, TASKS, node_model=node, backend=backend, seed=1).run().history, evaluated[-1]
 
 
 def formula(history: tuple[RoundRecord, ...], period: int, momentum: float = 0.0) -> Array:
@@ -53,7 +53,7 @@ def formula(history: tuple[RoundRecord, ...], period: int, momentum: float = 0.0
         for site, base in {(slot // 2, base) for slot, _, base in record.order}:
             slots, w = (2 * site, 2 * site + 1), models[base]
             for number in range(base * period + 1, (base + 1) * period + 1):
-                w = w + np.average([step(w, slot, number) for slot in slots], axis=0, weights=[examples(slot) for slot in slots])
+                w = w + np.average([training_change(w, slot, number) for slot in slots], axis=0, weights=[examples(slot) for slot in slots])
             total += sum(map(examples, slots)) * (w - models[base]) / np.sqrt(1 + version - base)
         velocity = momentum * velocity + 0.8 * total / sum(examples(slot) for slot, _, _ in record.order)
         models.append(models[-1] + velocity)
@@ -62,7 +62,7 @@ def formula(history: tuple[RoundRecord, ...], period: int, momentum: float = 0.0
 
 @pytest.mark.parametrize(
     ("method", "sections"),
-    few(
+    tiered_cases(
         [
             ({"period": 2}, {}),
             ({"period": 2, "server_optimizer": "momentum", "beta1": 0.5}, {}),
@@ -136,14 +136,14 @@ def test_a_strategy_gets_one_update_of_each_cluster_and_a_learner_the_config_of_
     assert run.history[-1]["gap"] == pytest.approx(models[8].mean() - 2.5)
 
 
-@pytest.mark.parametrize("seed", few(range(8), 0, 0))
+@pytest.mark.parametrize("seed", tiered_cases(range(8), 0, 0))
 def test_random_faults_break_no_rule(seed: int):
     assert [outcome.violations for outcome in chaos.campaign(seed, 1, scenarios=(chaos.SITES_FAMILY[seed % len(chaos.SITES_FAMILY)],))] == [()]
 
 
 def test_the_oracle_of_the_campaign_notices_a_repeated_and_a_missing_training():
-    book = SiteBook(chaos.job_from(chaos.ASYNC_SITES.job), {}, 6)
-    found = " ".join(book.differences([[(0, 1, 0)], [(0, 2, 0)]], book.first_arrays()))
+    book = AsyncFogOracle(chaos.job_from(chaos.ASYNC_SITES.job), {}, 6)
+    found = " ".join(book.differences([[(0, 1, 0)], [(0, 2, 0)]], book.initial_arrays()))
     assert "count twice" in found and "differ in the trainings" in found and "the final weights differ" in found
 
 
@@ -151,4 +151,4 @@ def test_the_oracle_of_the_campaign_notices_a_repeated_and_a_missing_training():
 def test_the_experiment_reaches_its_target_sooner_than_rounds_that_wait():
     fleet = fog_async.SiteFleet(data="digits", hidden=16, sites=3, per_site=2, flops=1e7, steps=5)
     seconds = {row.column: row.ours for row in fog_async.run(ExperimentSettings(seeds=1), fleet, {"iid": 0.7}).rows}
-    assert (ours := seconds[fog_async.BUFFERED]) and (other := seconds[fog_async.WAITING]) and ours < other / 2
+    assert (ours := seconds[fog_async.BUFFERED]) and (other := seconds[fog_async.SYNC_WAIT_FOR_ALL]) and ours < other / 2

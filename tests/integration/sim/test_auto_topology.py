@@ -10,10 +10,10 @@ from fog_learning.protocols.rounds import local_steps
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
-from fog_sim.shape import Group, places
+from fog_sim.shape import Group, nodes_of_groups
 from fog_sim.standins import shares_ops
 from fog_sim.world import Simulation
-from support.mobility import TWO_GROUPS, finished, on_a_line
+from support.mobility import TWO_GROUPS, fleet_on_a_line, run_to_finish
 from support.shares import shares_backend
 
 SWAPPING = TWO_GROUPS | {3: [(10, 20), (11, 1020)], 6: [(10, 1020), (11, 20)]}
@@ -47,17 +47,17 @@ def branches(body):
 
 
 def changes(world):
-    return [line for line in world.coordinator.core.book["chaos"].log.lines if line.text.startswith("new tree")]
+    return [line for line in world.coordinator.core.job_table["chaos"].log.lines if line.text.startswith("new tree")]
 
 
 def test_the_search_finds_the_best_tree_of_small_fleets_and_planted_groups():
-    ratios = trees.excesses(12, 5, seed=0)
+    ratios = trees.cost_ratios_of_fleets(12, 5, seed=0)
     assert all(1 - 1e-9 <= ours <= 1.1 for ours, _ in ratios) and any(star > 1.1 for _, star in ratios)
-    assert trees.finds_groups(0, seed=0) == (True, True)
+    assert trees.check_planted_groups(0, seed=0) == (True, True)
 
 
 def test_links_make_the_clusters_and_both_commands_explain_them(tmp_path):
-    world = on_a_line(tmp_path, TWO_GROUPS | {7: [(0, 5000)]})
+    world = fleet_on_a_line(tmp_path, TWO_GROUPS | {7: [(0, 5000)]})
     body = tree(world, spec=job())
     assert branches(body) == [[0, 1, 2], [3, 4, 5], [6]]
     assert "a star would take" in body["explanation"][1] and "over direct links, for cloud-1" in body["explanation"][2]
@@ -66,12 +66,12 @@ def test_links_make_the_clusters_and_both_commands_explain_them(tmp_path):
 
 def test_sites_make_clusters_and_a_flat_network_a_star():
     large = job(objective="latency") | {"model": {"name": "mlp", "hidden": [1024]}}
-    assert branches(tree(Simulation(places([Group("edge", 2, 3)]), PRESETS["sites"], shares_backend), spec=large)) == [[0, 1, 2], [3, 4, 5]]
+    assert branches(tree(Simulation(nodes_of_groups([Group("edge", 2, 3)]), PRESETS["sites"], shares_backend), spec=large)) == [[0, 1, 2], [3, 4, 5]]
     assert branches(tree(Simulation(3, PRESETS["lan"], shares_backend), spec=large)) == [[0], [1], [2]]
 
 
 def test_the_root_goes_to_the_data_if_it_may_and_only_nodes_with_the_right_head(tmp_path):
-    world = on_a_line(tmp_path, {number: [(0, number)] for number in range(1, 7)})
+    world = fleet_on_a_line(tmp_path, {number: [(0, number)] for number in range(1, 7)})
     assert tree(world, spec=job(roles={}))["nodes"][0]["node"] != "cloud-1"
     for number in range(1, 7):
         barred = ["head"] * (number != 2)
@@ -82,7 +82,7 @@ def test_the_root_goes_to_the_data_if_it_may_and_only_nodes_with_the_right_head(
 @pytest.mark.usefixtures("short_search")
 @pytest.mark.parametrize("lose_journal", [False, True])
 def test_clusters_follow_the_nodes_and_the_result_is_that_of_the_star(tmp_path, lose_journal):
-    world = on_a_line(tmp_path, SWAPPING, rules=chaos.LARGE_FLEET)
+    world = fleet_on_a_line(tmp_path, SWAPPING, rules=chaos.LARGE_FLEET_RULES)
     world.submit(job(40))
     if lose_journal:
         world.kernel.run(8.0)
@@ -90,19 +90,19 @@ def test_clusters_follow_the_nodes_and_the_result_is_that_of_the_star(tmp_path, 
         world.coordinator.rows.clear()
         world.coordinator.boot()
         world.kernel.run(20.0)
-    finished(world, "chaos")
+    run_to_finish(world, "chaos")
     assert branches(tree(world)) == [[0, 1, 5], [2, 3, 4]] and len(changes(world)) == 1
-    weights = world.shared("chaos").backend.decode(world.coordinator.results["chaos"])
-    assert weights == pytest.approx([shares_ops.flat(40, 6), *shares_ops.shares(range(6))])
+    weights = world.shared_backend("chaos").backend.decode(world.coordinator.results["chaos"])
+    assert weights == pytest.approx([shares_ops.expected_fedavg_parameter(40, 6), *shares_ops.expected_shares(range(6))])
     assert all(record["slots"] == 6 for record in world.status("chaos")["history"])
 
 
 @pytest.mark.usefixtures("short_search")
 @pytest.mark.parametrize("keys", [{"period": [2]}, {"deep": ["fc1"], "deep_every": 3}, {"server_optimizer": "adam", "local_steps": "auto"}])
 def test_a_tree_changes_under_other_keys_of_fog(tmp_path, monkeypatch, keys):
-    monkeypatch.setattr(local_steps, "MOST_STEPS", 20)  # on these slow links `auto` would take a thousand
-    world = on_a_line(tmp_path, SWAPPING, torch_backend)
-    status = finished(world, job(16, hold_s=0) | {"method": {"name": "fog", "local_steps": 1, **keys}})
+    monkeypatch.setattr(local_steps, "MAX_STEPS", 20)  # on these slow links `auto` would take a thousand
+    world = fleet_on_a_line(tmp_path, SWAPPING, torch_backend)
+    status = run_to_finish(world, job(16, hold_s=0) | {"method": {"name": "fog", "local_steps": 1, **keys}})
     assert changes(world) and all(record["slots"] == 6 for record in status["history"])
 
 
@@ -110,20 +110,20 @@ def test_a_tree_changes_under_other_keys_of_fog(tmp_path, monkeypatch, keys):
 def test_a_short_absence_or_a_small_gain_changes_nothing(tmp_path):
     away = TWO_GROUPS | {3: [(10, 20), (11, 1020), (15, 1020), (16, 20)]}
     for ways, rules, expected in ((away, {"hold_s": 12}, 0), (away, {"hold_s": 0}, 2), (SWAPPING, {"margin": 0.9}, 0)):
-        finished(world := on_a_line(tmp_path, ways), job(**rules))
+        run_to_finish(world := fleet_on_a_line(tmp_path, ways), job(**rules))
         assert len(changes(world)) == expected
 
 
 @pytest.mark.parametrize("section", [{"compression": {"up": {"topk": 0.1}}}, {"rounds": {"mode": "async", "buffer": 2}}])
 def test_a_job_whose_heads_keep_state_keeps_its_first_tree(tmp_path, section):
-    world = on_a_line(tmp_path, SWAPPING, torch_backend)
+    world = fleet_on_a_line(tmp_path, SWAPPING, torch_backend)
     assert "keeps its first tree" in tree(world, spec=job() | section)["explanation"][-1]
-    finished(world, job(14, hold_s=0) | section)
+    run_to_finish(world, job(14, hold_s=0) | section)
     assert branches(tree(world)) == [[0, 1, 2], [3, 4, 5]]
 
 
 def test_a_single_node_trains(tmp_path):
-    assert finished(on_a_line(tmp_path, {1: [(0, 0)]}), job(2, roles={}))["history"][-1]["slots"] == 1
+    assert run_to_finish(fleet_on_a_line(tmp_path, {1: [(0, 0)]}), job(2, roles={}))["history"][-1]["slots"] == 1
 
 
 @pytest.mark.parametrize(

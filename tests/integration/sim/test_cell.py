@@ -12,13 +12,13 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_lab.papers.stage import Finished, Stage, star
+from fog_lab.papers.fixed_fleet import FixedFleet, FixedFleetResult, star_tasks
 from fog_sim.cell import Cell
 from fog_sim.costs import standin_backend
 from fog_sim.faults import SLOW_RATE_BYTES_S, Fault, Schedule
 from fog_sim.interfaces import Port
-from fog_sim.links import LAN, WIRED, CellModel, Station, fleet
-from fog_sim.shape import Group, places
+from fog_sim.links import LAN, WIRED, CellModel, TierModel, fleet
+from fog_sim.shape import Group, nodes_of_groups
 from fog_sim.virtual_time import Kernel
 from fog_sim.world import Simulation
 
@@ -80,7 +80,7 @@ def test_rates_fall_with_the_distance_and_the_enb_is_louder() -> None:
 
 def test_nodes_are_uniform_in_the_area() -> None:
     cell = Cell(CellModel(), seed=1)
-    places = np.array([cell.terminal(f"node-{index}").place(0.0) for index in range(4000)])
+    places = np.array([cell.terminal(f"node-{index}").position(0.0) for index in range(4000)])
     within = [float(np.mean(np.abs(places) < radius)) for radius in (125.0, 250.0, 400.0, 500.0)]
     assert within == pytest.approx([1 / 16, 1 / 4, 16 / 25, 1.0], abs=0.025)
     assert float(np.mean(places.real > 0)) == pytest.approx(0.5, abs=0.025) == float(np.mean(places.imag > 0))
@@ -89,7 +89,7 @@ def test_nodes_are_uniform_in_the_area() -> None:
 def test_places_follow_from_the_seed_and_the_name() -> None:
     def places(seed: int) -> list[complex]:
         cell = Cell(CellModel(speed_m_s=10.0), seed)
-        return [cell.terminal(name).place(now) for name in ("a", "b") for now in (0.0, 1000.0)]
+        return [cell.terminal(name).position(now) for name in ("a", "b") for now in (0.0, 1000.0)]
 
     assert places(1) == places(1)
     assert len({*places(1), *places(2)}) == 8
@@ -97,7 +97,7 @@ def test_places_follow_from_the_seed_and_the_name() -> None:
 
 def test_a_moving_node_keeps_its_speed_stays_in_the_cell_and_changes_its_rate() -> None:
     terminal = Cell(CellModel(speed_m_s=10.0), seed=0).terminal("node-1")
-    places = [terminal.place(float(now)) for now in range(2000)]
+    places = [terminal.position(float(now)) for now in range(2000)]
     steps = [abs(to - from_) for from_, to in itertools.pairwise(places)]
     assert max(steps) == pytest.approx(10.0) and sorted(steps)[100] == pytest.approx(10.0), "shorter only where it turns"
     assert max(map(abs, places)) <= 500.0
@@ -170,29 +170,29 @@ def test_a_job_runs_in_a_cell_and_two_runs_are_equal() -> None:
 
 
 def test_tiers_with_a_link_of_their_own_are_not_in_the_cell() -> None:
-    links = replace(fleet("lte-cell"), tiers={"fog": Station(link=LAN)})
-    world = Simulation(places([Group("edge", 2), Group("fog")]), links, standin_backend)
+    links = replace(fleet("lte-cell"), tiers={"fog": TierModel(link=LAN)})
+    world = Simulation(nodes_of_groups([Group("edge", 2), Group("fog")]), links, standin_backend)
     assert [name for name, node in world.nodes.items() if node.port.terminal is not None] == ["edge-1", "edge-2"]
 
 
 def test_a_slowed_node_of_a_cell_is_slow_for_a_while() -> None:
     world = Simulation(2, fleet("lte-cell"), standin_backend)
     port = world.nodes["node-1"].port
-    usual = port.link.up_bytes_s
+    default = port.link.up_bytes_s
     world.inject(Schedule([Fault(1.0, "slow", "node-1", 5.0)]))
     rates = []
     for until in (3.0, 9.0):
         world.kernel.run(until)
         port.send(world.kernel, 1, lambda: None)
         rates.append(port.link.up_bytes_s)
-    assert rates == [SLOW_RATE_BYTES_S, usual]
+    assert rates == [SLOW_RATE_BYTES_S, default]
 
 
 def test_a_stage_has_its_sources_in_a_cell_and_its_server_at_the_enb() -> None:
-    def run(model: CellModel) -> Finished:
+    def run(model: CellModel) -> FixedFleetResult:
         cell = Cell(model, seed=0)
-        far = {task.name: WIRED if task.tier == "cloud" else cell.terminal(task.name) for task in star(JOB, 5)}
-        return Stage(JOB, star(JOB, 5), links=lambda task: (far[task.name], None), backend=standin_backend).run()
+        far = {task.name: WIRED if task.tier == "cloud" else cell.terminal(task.name) for task in star_tasks(JOB, 5)}
+        return FixedFleet(JOB, star_tasks(JOB, 5), links=lambda task: (far[task.name], None), backend=standin_backend).run()
 
     near, wide = run(CellModel(radius_m=50.0)), run(CellModel(radius_m=5000.0))
     assert len(near.history) == len(wide.history) == 3

@@ -11,13 +11,13 @@ from bench.wiretap import Wiretap
 
 import foglearn
 from fog_common.errors import ConfigError
-from fog_common.sealing.vocabulary import words_of
+from fog_common.sealing.vocabulary import vocabulary_of
 from fog_common.wire.api.requests import FetchResult
-from fog_coordinator.registry.model_card import card
+from fog_coordinator.registry.model_card import build_model_card
 from fog_sim.costs import torch_backend
 from fog_sim.identities import WRAPPING_BYTES, SimKeys
-from support.operated import Operated
-from support.rooms import JOB, LOCAL, RARE, ROOMS, write_rooms
+from support.operated import OperatedFleet
+from support.rooms import JOB, LOCAL_JOB, RARE_ROOM, ROOMS, write_rooms
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def rooms(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return write_rooms(tmp_path / "rooms" / "rooms.csv")
 
 
-@pytest.mark.parametrize(("job", "local"), [(JOB, False), (LOCAL, True)])
+@pytest.mark.parametrize(("job", "local"), [(JOB, False), (LOCAL_JOB, True)])
 def test_the_result_takes_raw_columns(rooms: Path, job: dict[str, Any], local: bool) -> None:
     model = foglearn.simulate(job, 2, local=local).result().load()
     assert (model.features, model.shape, model.columns[2].words) == (("at", "open", "room", "temperature"), (9,), ROOMS)
@@ -47,27 +47,33 @@ def test_the_vocabulary_is_sealed_and_outlives_the_journal(rooms: Path, monkeypa
     wrap = SimKeys.wrap  # the stand-in leaves its secret readable
     monkeypatch.setattr(SimKeys, "wrap", lambda self, secret, to, context: wrap(self, secret, to, context)[::-1])
     monkeypatch.setattr(SimKeys, "unwrap", lambda self, wrapped, context: wrapped[::-1][WRAPPING_BYTES:])
-    world, heard = Operated(2, torch_backend, sealed=True), list[bytes]()
+    world, heard = OperatedFleet(2, torch_backend, sealed=True), list[bytes]()
     tap = Wiretap()
-    world.broker.on_message = lambda topic, payload: heard.append(tap.plain(topic, bytes(payload)))
-    world.begin(JOB | {"train": {"rounds": 10}})
-    before = world.coordinator.core.book["a"].job
+    world.broker.on_message = lambda topic, payload: heard.append(tap.expand(topic, bytes(payload)))
+    world.start_job(JOB | {"train": {"rounds": 10}})
+    before = world.coordinator.core.job_table["a"].job
     if paused:
-        world.do("job.pause", job="a")
+        world.request("job.pause", job="a")
         world.wait(20.0)
     write_rooms(rooms, ["hall", "porch"])
     world.coordinator.kill()
     world.coordinator.rows = {}
-    world.strike("kill_worker", "node-1")
-    world.strike("kill_coordinator")
-    world.until(lambda: "a" in world.coordinator.core.book)
+    world.inject_fault("kill_worker", "node-1")
+    world.inject_fault("kill_coordinator")
+    world.wait_until(lambda: "a" in world.coordinator.core.job_table)
     if paused:
-        world.do("job.resume", job="a")
-    world.until(lambda: (worker := world.nodes["node-1"].workers.get("a")) and worker.core.phase == "ready")
+        world.request("job.resume", job="a")
+    world.wait_until(lambda: (worker := world.nodes["node-1"].workers.get("a")) and worker.core.phase == "ready")
     assert world.nodes["node-1"].workers["a"].core.desired.inputs == before.inputs
-    world.finished()
-    entry = world.coordinator.core.book["a"]
-    assert words_of(before.inputs)[2] == ROOMS and (card(entry).inputs, card(entry).outputs, entry.job.layout) == (before.inputs, 2, before.layout)
+    world.run_to_finish()
+    entry = world.coordinator.core.job_table["a"]
+    assert vocabulary_of(before.inputs)[2] == ROOMS and (build_model_card(entry).inputs, build_model_card(entry).outputs, entry.job.layout) == (
+        before.inputs,
+        2,
+        before.layout,
+    )
     assert any(b"temperature" in payload for payload in heard)
-    assert not any(word.encode() in payload for word in (*ROOMS, RARE) for payload in heard) and not any(ROOMS[0] in line for line in world.log())
-    assert not any(words_of(world.coordinator.ask(FetchResult("a")).model.inputs)), "the request is not signed, so its reply is not sealed"
+    assert not any(word.encode() in payload for word in (*ROOMS, RARE_ROOM) for payload in heard) and not any(
+        ROOMS[0] in line for line in world.log()
+    )
+    assert not any(vocabulary_of(world.coordinator.ask(FetchResult("a")).model.inputs)), "the request is not signed, so its reply is not sealed"

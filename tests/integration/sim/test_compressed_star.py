@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from fog_common.runtime.checkpoints.record import Record
+from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.runtime.effects import Replica
 from fog_common.runtime.host import inbound
 from fog_common.runtime.replicas import deltas
 from fog_lab.campaigns import chaos
-from fog_learning.compression.messages import CHANGES
+from fog_learning.compression.messages import MAX_KEPT_CHANGES
 from fog_sim.costs import torch_backend
-from fog_sim.faults import Fault, Kind, Schedule
+from fog_sim.faults import Fault, FaultKind, Schedule
 from fog_sim.world import Simulation
 
 MODEL_BYTES = 4 * (64 * 128 + 128 + 128 * 10 + 10)
@@ -49,7 +49,7 @@ def test_no_whole_model_travels_but_the_last_one(calm: Played):
 
 
 @pytest.mark.parametrize("kind", ["drain", "kill_worker"])
-def test_a_server_that_moves_in_order_or_restarts_loses_nothing(calm: Played, kind: Kind):
+def test_a_server_that_moves_in_order_or_restarts_loses_nothing(calm: Played, kind: FaultKind):
     played = Played(8, (4, Fault(0.0, kind, "cloud-1", 1000.0)))
     assert (played.server["node"] == "cloud-1") == (kind == "kill_worker")
     assert played.result == calm.result
@@ -57,18 +57,18 @@ def test_a_server_that_moves_in_order_or_restarts_loses_nothing(calm: Played, ki
 
 
 def test_a_server_whose_node_is_lost_rebuilds_the_model_from_pages_and_names_its_lost_residual():
-    played = Played(CHANGES + 8, (CHANGES + 4, Fault(0.0, "power_loss", "cloud-1", 10_000.0)))
+    played = Played(MAX_KEPT_CHANGES + 8, (MAX_KEPT_CHANGES + 4, Fault(0.0, "power_loss", "cloud-1", 10_000.0)))
     assert played.server["node"] != "cloud-1"
-    assert "lost_norm" not in played.status["history"][CHANGES]
+    assert "lost_norm" not in played.status["history"][MAX_KEPT_CHANGES]
     assert played.status["history"][-1]["lost_norm"] > 0
     assert played.parts["joiners"] == 0
 
 
 def test_a_buddy_that_cannot_read_a_difference_gets_the_copy_whole(calm: Played, monkeypatch: pytest.MonkeyPatch):
-    def unpacked(replica: Replica, base: Record) -> Record:
-        return deltas.unpacked(replica, replace(base, job_now=0.5) if replica.record.label == 8 else base)
+    def unpacked(replica: Replica, base: CheckpointRecord) -> CheckpointRecord:
+        return deltas.apply_delta(replica, replace(base, job_now=0.5) if replica.record.label == 8 else base)
 
-    monkeypatch.setattr(inbound, "unpacked", unpacked)
+    monkeypatch.setattr(inbound, "apply_delta", unpacked)
     played = Played(8)
     assert (played.result, played.status["problems"]) == (calm.result, [])
     assert played.parts["copies"] > calm.parts["copies"] + MODEL_BYTES

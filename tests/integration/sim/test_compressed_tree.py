@@ -7,24 +7,24 @@ from typing import Any
 import pytest
 
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.compressed_tree import CarryBook
-from fog_learning.compression.messages import CHANGES
+from fog_lab.campaigns.oracles.compressed_tree import CodedTreeOracle
+from fog_learning.compression.messages import MAX_KEPT_CHANGES
 from fog_sim.costs import nominal_costs
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
-from support.few import few
+from support.few import tiered_cases
 
 
-@pytest.mark.parametrize(("role", "at"), few([("aggregator", 3), ("server", CHANGES + 3)], 1, 1))
+@pytest.mark.parametrize(("role", "at"), tiered_cases([("aggregator", 3), ("server", MAX_KEPT_CHANGES + 3)], 1, 1))
 def test_a_task_whose_node_is_lost_goes_on_from_its_copy_and_the_history_names_its_residual(role: str, at: int):
-    books: list[CarryBook] = []
+    books: list[CodedTreeOracle] = []
 
     def backend(job: Any, slots: dict[str, int], roster_size: int) -> Any:
-        books.append(CarryBook(job, slots, roster_size))
+        books.append(CodedTreeOracle(job, slots, roster_size))
         return books[-1], nominal_costs(job, 256)
 
     world = Simulation((*chaos.CAMPUS, chaos.CLOUD_2), chaos.SITES, backend, seed=1)
-    name = world.submit({**chaos.CODED_TREE, "train": {"rounds": at + 4}, "stragglers": {}})
+    name = world.submit({**chaos.CODED_TREE_JOB, "train": {"rounds": at + 4}, "stragglers": {}})
     while (status := world.run(name, 1.0))["round"] < at:
         assert world.kernel.now < chaos.LIMIT_S
     world.inject(Schedule([Fault(0.0, "power_loss", next(task["node"] for task in status["tasks"] if task["role"] == role), 10_000.0)]))

@@ -11,19 +11,19 @@ import torch
 from msgspec.structs import replace
 
 from fog_common.wire import topics
-from fog_common.wire.data.consent import Circle, RowPolicies, RowPolicy
+from fog_common.wire.data.consent import NodeAllowList, RowPolicies, RowPolicy
 from fog_lab.campaigns import chaos
 from fog_learning.core.backend import Backend, OpResult
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.sections import JobFile
-from fog_sim.costs import Costs, torch_backend
+from fog_sim.costs import OpCosts, torch_backend
 from fog_sim.world import Simulation
-from support.few import few
+from support.few import tiered_cases
 
 NODES: Final = ("node-1", "node-2", "node-3")
 """Of the slots in their order; the first two are at one site."""
 ALL: Final = frozenset(permutations(NODES, 2))
-NOBODY: Final = Circle()
+NOBODY: Final = NodeAllowList()
 SPEC: Final[dict[str, Any]] = {
     "name": "rows",
     "method": {"name": "network_aware", "local_steps": 2},
@@ -52,7 +52,7 @@ class Tapped(Simulation):
         for name in NODES:
             self.nodes[name].profile = replace(self.nodes[name].profile, rows=policy)
 
-    def _opened(self, job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, Costs]:
+    def _opened(self, job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, OpCosts]:
         backend, costs = torch_backend(job, slots, roster_size)
         plain, rows = backend.run, backend.rows  # type: ignore[attr-defined]
 
@@ -70,8 +70,8 @@ class Tapped(Simulation):
         backend.run = run  # type: ignore[method-assign]
         return backend, costs
 
-    def _message(self, topic: str, payload: bytes) -> None:
-        super()._message(topic, payload)
+    def _trace_message(self, topic: str, payload: bytes) -> None:
+        super()._trace_message(topic, payload)
         content = bytes(payload)
         if owners := {owner for row, owner in self.known.items() if row in content}:
             self.moved |= {(owner, topics.parse(topic).target) for owner in owners}
@@ -159,12 +159,12 @@ def test_a_right_that_is_withdrawn_ends_the_way_of_rows_to_that_node_and_not_the
     assert begun < 8 and {entry["updates"] for entry in shown["history"]} == {3}
 
 
-TO_FEW: Final = RowPolicy(rows_to=Circle(nodes=("cloud-1", "node-2")))
+TO_FEW: Final = RowPolicy(rows_to=NodeAllowList(nodes=("cloud-1", "node-2")))
 KEEPER: Final = "cloud-1"
 """Node of the task that keeps shared rows."""
 
 
-@pytest.mark.parametrize("method", few(["fedavg", "fog"], 1, 1))
+@pytest.mark.parametrize("method", tiered_cases(["fedavg", "fog"], 1, 1))
 @pytest.mark.parametrize(
     ("policy", "moved"),
     [

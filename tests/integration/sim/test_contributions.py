@@ -10,7 +10,7 @@ import pytest
 import foglearn
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import RoundRecord
-from fog_coordinator.state.jobs.history import History
+from fog_coordinator.state.jobs.history import RoundHistory
 from fog_lab.papers.fog import contributions
 from fog_learning.strategies.shapley import exact_shapley, leave_one_out, sampled_shapley
 from fog_learning.validation.job_reader import job_from
@@ -35,14 +35,14 @@ def test_the_values_are_the_mean_gains_over_all_orders():
 
 
 def test_wrong_labels_lower_a_nodes_value():
-    values = contributions.reported(contributions.SAMPLED, 5, seed=0)
+    values = contributions.reported_gains(contributions.SAMPLED, 5, seed=0)
     assert contributions.rank_correlation(values, range(8, 0, -1)) >= 0.9
 
 
 def test_among_unlike_nodes_shapley_rewards_unchanged_weights_and_leave_one_out_does_not():
     shapley, left_out = (
-        contributions.shares(contributions.reported(way, 2, seed=0, last_node=contributions.UNCHANGED, partition="shards"))
-        for way in (contributions.SAMPLED, contributions.LEFT_OUT)
+        contributions.percent_shares(contributions.reported_gains(way, 2, seed=0, last_node=contributions.UNCHANGED, partition="shards"))
+        for way in (contributions.SAMPLED, contributions.LEAVE_ONE_OUT)
     )
     assert shapley[-1] > max(fmean(shapley[:-1]), 10)
     assert left_out[-1] == min(left_out) < 0
@@ -93,10 +93,10 @@ def test_a_learner_is_valued_by_its_first_metric(tmp_path):
 
 
 def test_a_round_that_is_closed_again_counts_once():
-    history = History("a")
+    history = RoundHistory("a")
     history.add(0.0, tuple(RoundRecord(number, 0.0, numbers={"gain/0": gain}) for number, gain in ((1, 1.0), (2, 2.0), (2, 4.0))))
     assert history.gains == {0: (5.0, 2, 0)}
-    history.cut(1)
+    history.truncate_after(1)
     assert history.gains == {0: (1.0, 1, 0)}
 
 

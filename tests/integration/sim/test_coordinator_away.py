@@ -12,12 +12,12 @@ from typing import Any, Final
 import msgspec
 import pytest
 
-from fog_common.runtime.checkpoints.record import Record
+from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_coordinator.state.jobs.history import ClosedRound
 from fog_sim.costs import standin_backend
-from fog_sim.faults import Fault, Kind, Schedule
+from fog_sim.faults import Fault, FaultKind, Schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
-from fog_sim.shape import NodePlace, uniform
+from fog_sim.shape import NodeSpec, flat_fleet
 from fog_sim.world import Simulation
 
 LINK: Final = LinkModel(up_bytes_s=1e8, down_bytes_s=1e8, latency_s=0.01)
@@ -46,7 +46,7 @@ class Watched:
 
     def __init__(self, away: int, more: int) -> None:
         """away: rounds without the coordinator. more: rounds before and after them."""
-        self.world = Simulation((*uniform(1), NodePlace("cloud-2", "cloud", "cloud")), QUICK, standin_backend, seed=1)
+        self.world = Simulation((*flat_fleet(1), NodeSpec("cloud-2", "cloud", "cloud")), QUICK, standin_backend, seed=1)
         self.job = self.world.submit(
             {
                 "name": "away",
@@ -64,9 +64,9 @@ class Watched:
         """Bytes of the root's state without blobs: round -> of its first Save."""
         self.delivered: dict[int, bytes] = {}
         """Rows of the coordinator's history, in the order in which they came."""
-        self.world.on_saved = self._on_saved
+        self.world.on_checkpoint = self._on_saved
 
-    def _on_saved(self, node: str, record: Record, replica: bool) -> None:
+    def _on_saved(self, node: str, record: CheckpointRecord, replica: bool) -> None:
         if record.role != "server":
             return
         if replica:
@@ -90,7 +90,7 @@ class Watched:
             closed = msgspec.msgpack.decode(body, type=ClosedRound)
             number = closed.record.round
             assert number == len(self.delivered) + 1, f"round {number} came after round {len(self.delivered)}"
-            assert number <= len(self.copies) and self.copies[number - 1] <= closed.at, f"round {number} is shown before its copy"
+            assert number <= len(self.copies) and self.copies[number - 1] <= closed.received_at, f"round {number} is shown before its copy"
             self.delivered[number] = body
 
     @property
@@ -109,9 +109,9 @@ class Watched:
     def ended(self) -> bool:
         """Whether the coordinator has the result and the last figures of the workers."""
         core = self.world.coordinator.core
-        return core is not None and core.book[self.job].job.state == "finished" and bool(self.status["state"] == "finished")
+        return core is not None and core.job_table[self.job].job.state == "finished" and bool(self.status["state"] == "finished")
 
-    def fault(self, kind: Kind, node: str) -> None:
+    def fault(self, kind: FaultKind, node: str) -> None:
         self.world.inject(Schedule([Fault(0.0, kind, node, LONG_S)]))
 
     # -- the parts of a test -------------------------------------------------------------------
@@ -178,7 +178,7 @@ def test_a_root_whose_node_is_lost_while_the_coordinator_is_away_takes_its_round
 @pytest.mark.slow
 @pytest.mark.parametrize("away", FEWER)
 @pytest.mark.parametrize("kind", ["power_loss", "drain"])
-def test_a_root_that_moves_while_it_tells_its_rounds_tells_the_rest_from_its_new_place(kind: Kind, away: int):
+def test_a_root_that_moves_while_it_tells_its_rounds_tells_the_rest_from_its_new_place(kind: FaultKind, away: int):
     watched = Watched(away, 2 * MORE)
     home = watched.home
     known = watched.without_coordinator()

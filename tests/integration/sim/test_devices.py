@@ -35,24 +35,24 @@ def answered(world: ServingWorld, user: str = "cam-1", site: str = "home") -> li
 @pytest.fixture
 def world() -> ServingWorld:
     world = ServingWorld()
-    world.do("device.add", devices=["cam-1"], site="home")
+    world.request("device.add", devices=["cam-1"], site="home")
     return world.serve()
 
 
 def test_adding_moving_and_revoking_reach_the_nodes_without_a_new_view(world: ServingWorld):
     view = world.status("s")["view"]
     assert (answered(world), answered(world, "cam-2")) == (ALL, [])
-    world.do("device.add", devices=["cam-1", "cam-2"], site="yard")
+    world.request("device.add", devices=["cam-1", "cam-2"], site="yard")
     assert (answered(world), answered(world, site="yard"), answered(world, "cam-2", "yard")) == ([], ALL, ALL)
-    world.do("device.revoke", devices=["cam-1"])
+    world.request("device.revoke", devices=["cam-1"])
     assert (answered(world, site="yard"), answered(world, "cam-2", "yard")) == ([], ALL)
-    world.do("node.rm", node="cam-2")
+    world.request("node.rm", node="cam-2")
     assert answered(world, "cam-2", "yard") == [] and world.status("s")["view"] == view
 
 
 def test_answers_go_on_without_the_coordinator_and_after_restarts(world: ServingWorld):
-    world.do("device.add", devices=["cam-2"], site="home")
-    world.do("device.revoke", devices=["cam-2"])
+    world.request("device.add", devices=["cam-2"], site="home")
+    world.request("device.revoke", devices=["cam-2"])
     world.wait(1.0)
     world.coordinator.kill()
     world.wait(30.0)
@@ -63,17 +63,17 @@ def test_answers_go_on_without_the_coordinator_and_after_restarts(world: Serving
     world.coordinator.boot()
     assert answered(world) == ALL
     world.nodes["node-1"].kill_worker()
-    world.strike("kill_agent", "node-2")
-    world.until(lambda: len(world.answering()) == 3)
+    world.inject_fault("kill_agent", "node-2")
+    world.wait_until(lambda: len(world.answering_versions()) == 3)
     assert (answered(world), answered(world, "cam-2")) == (ALL, [])
 
 
 def test_a_node_that_was_cut_off_hears_of_a_revocation(world: ServingWorld):
-    world.strike("cut", "node-1", 60.0)
+    world.inject_fault("cut", "node-1", 60.0)
     world.wait(30.0)
-    assert world.do("device.revoke", devices=["cam-1"])["unreached"] == ["node-1"]
-    world.do("device.add", devices=["cam-2"], site="home")
-    world.until(lambda: answered(world, "cam-2") == ALL)
+    assert world.request("device.revoke", devices=["cam-1"])["unreached"] == ["node-1"]
+    world.request("device.add", devices=["cam-2"], site="home")
+    world.wait_until(lambda: answered(world, "cam-2") == ALL)
     assert answered(world) == []
 
 
@@ -82,30 +82,30 @@ def test_a_coordinator_without_its_journal_has_no_devices(world: ServingWorld):
     world.coordinator.rows = {}
     world.coordinator.boot()
     world.wait(30.0)
-    assert answered(world) == [] and len(world.answering()) == 3
+    assert answered(world) == [] and len(world.answering_versions()) == 3
 
 
 def test_one_more_of_thousands_of_devices_costs_a_page(world: ServingWorld):
     sizes: list[int] = []
     world.broker.on_message = lambda topic, payload: sizes.append(len(payload)) if topic.endswith("node-1/coordinator/ctl") else None
-    world.do("device.add", devices=[f"sensor-{number}" for number in range(5000)], site="home")
+    world.request("device.add", devices=[f"sensor-{number}" for number in range(5000)], site="home")
     assert answered(world, "sensor-4999") == ALL and sum(sizes) > 80_000
     sizes.clear()
-    world.do("device.revoke", devices=["sensor-4999"])
+    world.request("device.revoke", devices=["sensor-4999"])
     assert (answered(world, "sensor-4999"), answered(world, "sensor-0")) == ([], ALL) and sum(sizes) < 3000
 
 
 def test_a_node_asks_only_with_the_right_and_a_device_runs_nothing(world: ServingWorld):
-    world.do("node.set", node="cloud-1", tier="cloud", site="cloud")
+    world.request("node.set", node="cloud-1", tier="cloud", site="cloud")
     assert answered(world, "cloud-1", "cloud") == []
-    world.do("node.set", node="cloud-1", rights=["infer"])
+    world.request("node.set", node="cloud-1", rights=["infer"])
     assert answered(world, "cloud-1", "cloud") == ALL
-    world.do("node.set", node="cam-1", tier="edge")
+    world.request("node.set", node="cam-1", tier="edge")
     for name in ("cam-1", "late"):
-        world.strike("join", name)
-    world.until(lambda: "late" in world.answering())
+        world.inject_fault("join", name)
+    world.wait_until(lambda: "late" in world.answering_versions())
     world.wait(10.0)
-    assert "cam-1" not in world.answering() and "registered as a device" in world.do("node.show", node="cam-1")["note"]
+    assert "cam-1" not in world.answering_versions() and "registered as a device" in world.request("node.show", node="cam-1")["note"]
 
 
 @pytest.mark.parametrize(
@@ -113,6 +113,6 @@ def test_a_node_asks_only_with_the_right_and_a_device_runs_nothing(world: Servin
     [("add", "node-1", "is a node"), ("add", "operator", "of its own"), ("add", "A/#", "a-z"), ("revoke", "cam-9", "has no record")],
 )
 def test_one_bad_name_changes_nothing(world: ServingWorld, verb: str, name: str, words: str):
-    before = world.do("device.list")
+    before = world.request("device.list")
     reply = world.coordinator.request(f"device.{verb}", devices=["cam-1", name], **({"site": "yard"} if verb == "add" else {}))
-    assert reply.exit_code == 2 and words in reply.error and world.do("device.list") == before
+    assert reply.exit_code == 2 and words in reply.error and world.request("device.list") == before

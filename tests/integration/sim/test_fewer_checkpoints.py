@@ -62,7 +62,7 @@ def test_the_trainers_of_a_vertical_tree_write_no_model(written):
     assert {record.blobs for record in written if record.role == "trainer"} == {()}
 
 
-@pytest.mark.parametrize("job", [chaos.RING, chaos.JOINED_JOB, chaos.MOVING_UP_JOB])
+@pytest.mark.parametrize("job", [chaos.RING_JOB, chaos.MULTI_SOURCE_JOB, chaos.MOVING_ROWS_TREE_JOB])
 def test_jobs_whose_rounds_cannot_be_repeated_refuse_the_key(job):
     with pytest.raises(ConfigError, match=r"checkpoint\.every_s: .*; remove the key"):
         job_from({**job, "checkpoint": {"every_s": 60}})

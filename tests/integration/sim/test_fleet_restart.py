@@ -23,7 +23,7 @@ def test_a_root_does_not_repeat_its_call_while_restarted_trainers_wait_for_their
 
     world, job = submitted()
     labels = set()
-    world.on_saved = lambda node, record, replica: labels.add(record.label)
+    world.on_checkpoint = lambda node, record, replica: labels.add(record.label)
     world.kernel.run(60.0, lambda: 4 in labels)
     world.coordinator.kill()
     for node in world.nodes.values():
@@ -31,7 +31,7 @@ def test_a_root_does_not_repeat_its_call_while_restarted_trainers_wait_for_their
 
     world.coordinator.boot()
     world.nodes["cloud-1"].boot()
-    log = world.coordinator.core.book[job].log
+    log = world.coordinator.core.job_table[job].log
     world.kernel.run(60.0, lambda: log.lines[-1].text == "server restarts on cloud-1")
     for name in TRAINERS:
         world.nodes[name].boot()

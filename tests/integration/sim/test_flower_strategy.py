@@ -11,14 +11,14 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.wire.data.inputs import ExampleSet, FlowerStrategy
+from fog_common.wire.data.inputs import ExampleSummary, FlowerStrategy
 from fog_coordinator.preflight import flower as lifecycle
 from fog_learning.core.arrays import Arrays
-from fog_learning.job.flower import as_submitted, strategy_text
+from fog_learning.job.flower import describe_strategy, without_added_strategy
 from fog_learning.job.sections import job_spec
 from fog_learning.strategies.base import Update, Updates
 from fog_learning.strategies.flower import Bulyan, FedAdam, Krum
-from fog_learning.validation.flower_app import ServerSide, server_warnings, with_flower_strategy
+from fog_learning.validation.flower_app import ServerAppInfo, server_warnings, with_flower_strategy
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
@@ -58,14 +58,14 @@ def reporting(strategy):
 
 
 def warnings(job, strategy, begun=False):
-    return list(server_warnings(job, ServerSide(strategy), begun))
+    return list(server_warnings(job, ServerAppInfo(strategy), begun))
 
 
 def test_the_reported_strategy_runs(tmp_path):
     (tmp_path / "stepper.py").write_text(SOURCE)
     run = run_local(job_of(tmp_path), backend=reporting(MOMENTUM))
     assert run.weights["w"] == 2 * 1 + 2 * 1.5
-    assert strategy_text(run.backend.job) == "FedAvgM(server_learning_rate=2, server_momentum=0.5)"
+    assert describe_strategy(run.backend.job) == "FedAvgM(server_learning_rate=2, server_momentum=0.5)"
 
 
 @pytest.mark.slow
@@ -74,7 +74,7 @@ def test_the_strategy_outlives_the_coordinator(tmp_path, keeps_journal):
     (tmp_path / "stepper.py").write_text(SOURCE)
     world = Simulation(3, PRESETS["lan"], reporting(MOMENTUM))
     name, coordinator = world.submit(job_spec(job_of(tmp_path))), world.coordinator
-    job = coordinator.core.book[name].job
+    job = coordinator.core.job_table[name].job
     world.kernel.run(world.kernel.now + 60, lambda: "strategy" in job.spec)
     world.kernel.run(world.kernel.now + 0.01, lambda: job.state == "running")
     coordinator.kill()
@@ -86,9 +86,9 @@ def test_the_strategy_outlives_the_coordinator(tmp_path, keeps_journal):
 
 
 def agreed(monkeypatch, **reports):
-    workers = {node: SimpleNamespace(examples=ExampleSet((), flower=strategy)) for node, strategy in sorted(reports.items())}
+    workers = {node: SimpleNamespace(examples=ExampleSummary((), flower=strategy)) for node, strategy in sorted(reports.items())}
     monkeypatch.setattr(lifecycle, "workers_of", lambda job, registry: workers)
-    return lifecycle._agreed(None, None)
+    return lifecycle._agreed_strategy(None, None)
 
 
 def test_nodes_must_agree_but_older_ones_report_nothing(monkeypatch):
@@ -116,7 +116,7 @@ def test_a_submission_that_is_repeated_is_still_the_same_job(keys):
     job = job_of(**keys)
     amended = with_flower_strategy(job, MEDIAN)
     assert amended.averaging == replace(job.averaging, rule="each")
-    assert as_submitted(job_spec(amended)) == as_submitted(job_spec(job))
+    assert without_added_strategy(job_spec(amended)) == without_added_strategy(job_spec(job))
     assert warnings(amended, MEDIAN, begun=True) == []
 
 

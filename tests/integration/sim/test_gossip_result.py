@@ -12,7 +12,7 @@ import pytest
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.requests import FetchResult
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.base import RingBook
+from fog_lab.campaigns.oracles.base import RingOracle
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.training.backends.torch import TorchBackend
@@ -20,10 +20,10 @@ from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import nominal_costs
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import PRESETS
-from fog_sim.shape import uniform
+from fog_sim.shape import flat_fleet
 from fog_sim.world import Simulation
 from fogctl.show.history import history_lines
-from fogctl.show.watch import summary
+from fogctl.show.watch import summary_rows
 
 PEERS = 4
 slow = pytest.mark.slow
@@ -34,8 +34,8 @@ class Watched(TorchBackend):
 
     last: dict[str, dict[str, Any]]
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-        outputs, measured = super().run(op, task, inputs, numbers)
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+        outputs, measured = super().run(op, task, inputs, params)
         if op in ("settle", "track"):
             self.last[task] = {name: np.array(value, float) for name, value in Arrays.decode(self.encode(outputs["weights"])).items()}
         return outputs, measured
@@ -75,13 +75,13 @@ def test_the_result_and_its_accuracy_are_those_of_the_weighted_mean(sections: di
         models = [backend.last[f"peer-{slot}"][name] for slot in range(PEERS)]
         assert np.abs(tensor - np.average(models, axis=0, weights=examples)).max() <= 1e-6 < min(np.abs(tensor - each).max() for each in models)
     federated = status["spec"]["evaluation"]["where"] == "federated"
-    parts = [rows.take(slice(None)) for rows in (map(backend.rows.held, range(PEERS)) if federated else [backend.rows.test()])]
+    parts = [rows.take(slice(None)) for rows in (map(backend.rows.held_out, range(PEERS)) if federated else [backend.rows.test()])]
     x, y = (np.concatenate([part[column].numpy() for part in parts]) for column in (0, 1))
     accuracy = np.mean((x.reshape(len(x), -1) @ result["head.linear.weight"].T + result["head.linear.bias"]).argmax(1) == y)
     first, last = status["history"]
     assert [status["metrics"]["accuracy"], last["accuracy"]] == pytest.approx([accuracy] * 2, abs=1e-6)
     assert first["accuracy"] is not None and first["evaluated_peer"]["round"] in (1, 2) and "evaluated_peer" not in last
-    assert dict(summary(shown(world, "mean")))["result"] == "the mean of the last models of 4 of 4 peers, weighted by examples"
+    assert dict(summary_rows(shown(world, "mean")))["result"] == "the mean of the last models of 4 of 4 peers, weighted by examples"
     assert "{node}, round {round}".format(**first["evaluated_peer"]) in history_lines(shown(world, "mean"))[1]
 
 
@@ -89,9 +89,9 @@ class Ring:
     """The campaign's ring, with a second node for the observer."""
 
     def __init__(self, rounds: int = 2) -> None:
-        spec = {**chaos.RING, "train": {"rounds": rounds}}
-        self.book = RingBook(job_from(spec), {}, PEERS)
-        self.world = Simulation((*uniform(PEERS), chaos.CLOUD_2), chaos.SLOW, lambda file, *_: (self.book, nominal_costs(file, 256)))
+        spec = {**chaos.RING_JOB, "train": {"rounds": rounds}}
+        self.book = RingOracle(job_from(spec), {}, PEERS)
+        self.world = Simulation((*flat_fleet(PEERS), chaos.CLOUD_2), chaos.SLOW, lambda file, *_: (self.book, nominal_costs(file, 256)))
         self.name = self.world.submit(spec)
 
     def until(self, reached: Any) -> None:
@@ -99,7 +99,7 @@ class Ring:
 
         def there() -> bool:
             hosts = [worker.core.host for node in self.world.nodes.values() for worker in node.workers.values() if worker.core.host]
-            return any(reached(task.machine) for host in hosts if (task := host._hosted.tasks.get("observer")))
+            return any(reached(task.machine) for host in hosts if (task := host._host_state.tasks.get("observer")))
 
         self.world.kernel.run(self.world.kernel.now + 100.0, there)
         assert there()
@@ -126,17 +126,17 @@ class Ring:
 )
 def test_an_observer_that_is_killed_or_moved_while_it_collects_ends_with_the_mean_of_all(kind: Any, seconds: float):
     ring = Ring()
-    ring.until(lambda observer: observer.collection and "averaged" in observer.collection.parts.values())
+    ring.until(lambda observer: observer.collector and "averaged" in observer.collector.outcomes.values())
     ring.world.inject(Schedule([Fault(0.0, kind, "" if kind == "pause" else ring.node("observer"), seconds)]))
     assert ring.parts() == ["averaged"] * PEERS
 
 
 def test_the_status_names_a_peer_that_died_at_the_end():
     ring = Ring()
-    ring.until(lambda observer: observer.collection)
+    ring.until(lambda observer: observer.collector)
     ring.world.inject(Schedule([Fault(0.0, "power_loss", node := ring.node("peer-1"), 1e4)]))
     assert ring.parts() == ["averaged", "away", "averaged", "averaged"]
-    assert dict(summary(shown(ring.world, ring.name)))["not in the result"] == f"the model of {node}: the node was offline"
+    assert dict(summary_rows(shown(ring.world, ring.name)))["not in the result"] == f"the model of {node}: the node was offline"
 
 
 @slow

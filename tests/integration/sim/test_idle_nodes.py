@@ -25,10 +25,10 @@ class Lame(SharesBackend):
         super().__init__(job, slots, roster_size)
         self.lame = lame
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> Any:
-        if op == "train" and numbers["round"] in self.lame.get(int(numbers["slot"]), ()):
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> Any:
+        if op == "train" and params["round"] in self.lame.get(int(params["slot"]), ()):
             raise OpError("the sensor gave no rows")
-        return super().run(op, task, inputs, numbers)
+        return super().run(op, task, inputs, params)
 
 
 def ended(lame: Mapping[int, Collection[int]], slowness: Mapping[str, float] = {}, **sections: Any) -> tuple[Simulation, dict[str, Any]]:

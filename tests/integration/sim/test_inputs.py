@@ -35,7 +35,7 @@ def test_a_simulated_job_has_one_scale_also_after_a_worker_and_the_coordinator_w
     status = world.run(name, 3600.0)
     assert status["state"] == "finished" and status["metrics"]["accuracy"] > 0.95
     assert world.coordinator.core is not None
-    inputs = world.coordinator.core.book[name].job.inputs
+    inputs = world.coordinator.core.job_table[name].job.inputs
     assert inputs is not None
     assert inputs.shift == pytest.approx(x.mean(0)) and inputs.divide == pytest.approx(x.std(0))
     weights = decode(world.coordinator.results[name])

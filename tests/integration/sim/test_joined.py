@@ -6,13 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.base import unlike_one_process
+from fog_lab.campaigns.oracles.base import compare_with_one_process
 from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
-from support.few import few
+from support.few import tiered_cases
 
-SHORT = replace(chaos.JOINED, job={**chaos.JOINED_JOB, "train": {"rounds": 8}})
+SHORT = replace(chaos.MULTI_SOURCE, job={**chaos.MULTI_SOURCE_JOB, "train": {"rounds": 8}})
 FOR_GOOD = 1e6
 
 
@@ -24,7 +24,7 @@ def undisturbed() -> bytes:
 
 @pytest.mark.parametrize(
     ("kind", "node", "seconds"),
-    few(
+    tiered_cases(
         [
             ("power_loss", "cloud-1", FOR_GOOD),
             ("kill_worker", "node-2", 0.0),
@@ -81,13 +81,13 @@ def test_a_job_that_a_person_stops_has_the_model_of_its_last_closed_round():
     status = world.run(name, 60.0)
     assert status["why"] == "stopped by its user"
     assert 1 < len(status["history"]) < 8
-    assert unlike_one_process(status["history"], status["digest"], SHORT.job["method"], range(4)) == []
+    assert compare_with_one_process(status["history"], status["digest"], SHORT.job["method"], range(4)) == []
 
 
 def test_the_book_sees_a_wrong_loss_and_a_wrong_model():
     world = Simulation(SHORT.nodes, SHORT.fleet, standin_backend, seed=1)
     status = world.run(world.submit(SHORT.job), 60.0)
     history, method = status["history"], SHORT.job["method"]
-    assert unlike_one_process(history, status["digest"], method, range(4)) == []
-    assert len(unlike_one_process([*history[:3], {**history[3], "absent": [2]}, *history[4:]], status["digest"], method, range(4))) == 2
-    assert len(unlike_one_process(history, "", method, range(4))) == 1
+    assert compare_with_one_process(history, status["digest"], method, range(4)) == []
+    assert len(compare_with_one_process([*history[:3], {**history[3], "absent": [2]}, *history[4:]], status["digest"], method, range(4))) == 2
+    assert len(compare_with_one_process(history, "", method, range(4))) == 1

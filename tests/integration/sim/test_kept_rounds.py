@@ -41,9 +41,9 @@ def ended(method: str, rounds: int, backend: Any = torch_backend, hidden: int = 
 @pytest.mark.parametrize("method", METHODS)
 def test_every_kth_model_is_that_of_its_round(method: str):
     world, _ = ended(method, ROUNDS, keep_every=2)
-    kept = world.coordinator.kept["kept"]
+    kept = world.coordinator.kept_models["kept"]
     assert list(kept) == [2, 4]
-    assert {layout_of(model) for model in kept.values()} == {world.coordinator.core.book["kept"].job.layout}
+    assert {layout_of(model) for model in kept.values()} == {world.coordinator.core.job_table["kept"].job.layout}
     assert len({*kept.values(), world.coordinator.results["kept"]}) == 3
     if method != "gossip":  # which takes the model that a peer has when it is asked
         assert kept[2] == ended(method, 2)[0].coordinator.results["kept"]
@@ -56,7 +56,7 @@ def test_the_best_rated_model_is_kept_alone():
     rated = {entry["round"]: entry["accuracy"] for entry in status["history"]}
     best = min(number for number, accuracy in rated.items() if accuracy == max(rated.values()))
     assert best < 12, "the last round is the best: the test shows nothing"
-    assert list(world.coordinator.kept["kept"]) == [best]
+    assert list(world.coordinator.kept_models["kept"]) == [best]
     body = world.coordinator.ask(FetchResult("kept", "best"))
     assert (body.round, body.numbers["accuracy"]) == (best, rated[best])
 

@@ -16,7 +16,7 @@ from fog_common.wire.control import messages
 from fog_sim.costs import OpenBackend, standin_backend, torch_backend
 from fog_sim.links import PRESETS, Fleet, LinkModel
 from fog_sim.world import START_S, Simulation
-from support.lines import grown, lines_by_file
+from support.lines import lines_by_file, superlinear_files
 
 WITHOUT_MODEL = partial(standin_backend, size=1)
 JOB = {"name": "many", "method": {"name": "fedavg", "local_steps": 1}, "model": {"name": "mlp", "hidden": [8]}}
@@ -39,7 +39,7 @@ def test_the_work_per_node_does_not_grow_with_the_fleet():
             finished(fleet(nodes))
         return lines
 
-    assert grown(work(10), work(80), 8) == {}
+    assert superlinear_files(work(10), work(80), 8) == {}
 
 
 @pytest.mark.slow
@@ -57,7 +57,7 @@ def test_a_node_takes_at_most_100_kb_beside_its_model():
 
 
 def test_rounds_leave_nothing_for_the_garbage_collector():
-    world, usual = fleet(3, partial(standin_backend, size=10_000)), gc.get_threshold()
+    world, default = fleet(3, partial(standin_backend, size=10_000)), gc.get_threshold()
     name = world.submit({**JOB, "train": {"rounds": 1000}})
     before = world.run(name, 1.5)["round"]
     gc.collect(0)
@@ -68,14 +68,14 @@ def test_rounds_leave_nothing_for_the_garbage_collector():
     finally:
         gc.enable()
     assert world.status(name)["round"] > before > 0
-    assert gc.get_threshold() == usual
+    assert gc.get_threshold() == default
 
 
 def test_a_node_reports_only_its_own_rows_of_the_shared_backend():
     world, told, tap = fleet(3, torch_backend), set[tuple[int, ...]](), Wiretap()
 
     def note(topic: str, payload: bytes) -> None:
-        if topic.endswith("/ctl") and isinstance(beat := messages.decode(tap.plain(topic, payload)), messages.Heartbeat):
+        if topic.endswith("/ctl") and isinstance(beat := messages.decode(tap.expand(topic, payload)), messages.Heartbeat):
             told.update(tuple(worker.examples.rows) for worker in beat.workers if worker.examples is not None)
 
     world.broker.on_message = note
@@ -85,7 +85,7 @@ def test_a_node_reports_only_its_own_rows_of_the_shared_backend():
 
 def test_updates_in_batches_give_the_same_weights_sooner(monkeypatch: pytest.MonkeyPatch):
     singly = finished(fleet(11, torch_backend))
-    monkeypatch.setattr("fog_learning.strategies.commands.BATCH", 4)
+    monkeypatch.setattr("fog_learning.strategies.commands.UPDATES_PER_BATCH", 4)
     batched = finished(fleet(11, torch_backend))
     assert batched["digest"] == singly["digest"] and batched["wall_s"] < singly["wall_s"]
 

@@ -18,7 +18,7 @@ from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.local import run_local
 from fog_sim.world import Simulation
-from support.few import few
+from support.few import tiered_cases
 from support.learner_jobs import PROJECT, faulty_spec, learner_spec, line_of
 from support.paths import ROOT
 
@@ -31,7 +31,7 @@ TREE = {"layers": [{"size": 2}]}
 def simulated(spec, nodes=5):
     world = Simulation(nodes, PRESETS["lan"], torch_backend)
     name = world.submit(spec)
-    return world.run(name, 3600.0), world.coordinator.core.book[name].job
+    return world.run(name, 3600.0), world.coordinator.core.job_table[name].job
 
 
 def test_fedavg_gives_the_weighted_mean_of_learners_that_keep_their_state():
@@ -69,7 +69,7 @@ def test_a_learner_learns(keys):
     assert status["history"][-1]["mae"] < 0.3  # the first weights have about 3
 
 
-@pytest.mark.parametrize("keys", few([{"compression": {"up": {"quantize": 8}}}, {}], 0, 1), ids="-".join)
+@pytest.mark.parametrize("keys", tiered_cases([{"compression": {"up": {"quantize": 8}}}, {}], 0, 1), ids="-".join)
 def test_the_peers_of_gossip_evaluate_the_result_by_their_learners(keys):
     module = importlib.util.module_from_spec(found := importlib.util.spec_from_file_location("linear", PROJECT / "linear.py"))
     found.loader.exec_module(module)
@@ -87,7 +87,7 @@ def test_the_example_of_the_manual_runs(tmp_path):
 
 def test_the_preflight_gives_placement_the_time_and_memory():
     _, job = simulated(learner_spec(evaluation={"where": "federated"}))
-    assert job.needs["trainer"] > job.needs["server"] + 10_000_000
+    assert job.memory_needs["trainer"] > job.memory_needs["server"] + 10_000_000
     assert job.plan.seconds > 0 and job.plan.round_steps == 1
 
 
@@ -107,7 +107,9 @@ def test_code_that_fails_later_ends_the_job_with_node_and_line(keys):
     ],
 )
 def test_one_nodes_report_does_not_decide_for_the_job(monkeypatch, lie):
-    disclosed = hosting.disclosed
-    monkeypatch.setattr(hosting, "disclosed", lambda told, setup, job: disclosed(told and lie(told) if setup.node == "cloud-1" else told, setup, job))
+    disclosed = hosting.disclosable_examples
+    monkeypatch.setattr(
+        hosting, "disclosable_examples", lambda told, setup, job: disclosed(told and lie(told) if setup.node == "cloud-1" else told, setup, job)
+    )
     status, job = simulated(learner_spec(), nodes=2)
-    assert status["state"] == "finished" and job.inputs.shared.values == 42 and max(job.needs.values()) < 2**30
+    assert status["state"] == "finished" and job.inputs.shared.values == 42 and max(job.memory_needs.values()) < 2**30

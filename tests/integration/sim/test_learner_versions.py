@@ -13,11 +13,11 @@ from msgspec.structs import replace
 from fog_agent.worker import hosting
 from fog_common.compat.version import version
 from fog_common.wire.api.requests import FetchResult
-from fog_common.wire.data.inputs import MAX_LIBRARIES, ExampleSet, valid_libraries
+from fog_common.wire.data.inputs import MAX_LIBRARIES, ExampleSummary, valid_libraries
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
-from fog_sim.local import fleet_for, hand_in, run_on
+from fog_sim.local import fleet_for, run_on, submit_result
 from fog_sim.world import Simulation
 from support.learner_jobs import PROJECT, learner_spec
 
@@ -50,7 +50,7 @@ def test_the_versions_are_those_that_the_learners_process_has_imported(tmp_path,
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site"))
     job = job_from(learner_spec("mine:Mine", {"project": str(tmp_path / "project")}))
     world = fleet_for(job, 2, torch_backend)
-    hand_in(world, job, run_on(world, job, lambda closed, rounds: None))
+    submit_result(world, job, run_on(world, job, lambda closed, rounds: None))
     versions = world.coordinator.ask(FetchResult(job.name, "")).model.versions
     expected = {"python": platform.python_version(), "numpy": np.__version__, "plainname": "2.5.0a0+872d972e41.nv24.8", "other-package": "1.2"}
     assert {name: versions.get(name) for name in expected} == expected
@@ -65,8 +65,10 @@ def test_nodes_that_differ_are_all_listed_and_the_server_is_not(monkeypatch):
         "node-3": {"python": "3.11.2", "torch": "2.8.0", "scipy": "1.15", "sympy": "1.14"},
         "node-4": UNSET,  # of an earlier release
     }
-    disclosed = hosting.disclosed
-    monkeypatch.setattr(hosting, "disclosed", lambda told, setup, job: disclosed(told and replace(told, libraries=reported[setup.node]), setup, job))
+    disclosed = hosting.disclosable_examples
+    monkeypatch.setattr(
+        hosting, "disclosable_examples", lambda told, setup, job: disclosed(told and replace(told, libraries=reported[setup.node]), setup, job)
+    )
     world = Simulation(4, PRESETS["lan"], torch_backend)
     name = world.submit(learner_spec())
     assert world.run(name, 3600.0)["state"] == "finished"
@@ -79,6 +81,6 @@ def test_nodes_that_differ_are_all_listed_and_the_server_is_not(monkeypatch):
 @pytest.mark.parametrize("libraries", [{"torch": "2\x1b[2J"}, {"a b": "1"}, {"torch": "1" * 200}, {f"l{n}": "1" for n in range(MAX_LIBRARIES + 1)}])
 def test_a_report_is_bounded_and_a_worker_sends_only_what_fits(libraries):
     with pytest.raises(msgspec.ValidationError):
-        msgspec.convert({"shape": (), "libraries": libraries}, ExampleSet)
+        msgspec.convert({"shape": (), "libraries": libraries}, ExampleSummary)
     sent = valid_libraries({"python": "3.10.12", **libraries})
-    assert msgspec.convert({"shape": (), "libraries": sent}, ExampleSet).libraries["python"] == "3.10.12"
+    assert msgspec.convert({"shape": (), "libraries": sent}, ExampleSummary).libraries["python"] == "3.10.12"

@@ -14,7 +14,7 @@ from fog_sim.links import PRESETS
 from fog_sim.local import run_local
 from fog_sim.world import Simulation
 from support.cli import data_of, run
-from support.few import few
+from support.few import tiered_cases
 from support.learner_jobs import learner_spec
 
 FEDERATED = {"evaluation": {"where": "federated"}}
@@ -35,7 +35,7 @@ def simulated(spec, nodes=4):
 
 @pytest.mark.parametrize(
     "keys",
-    few(
+    tiered_cases(
         [
             QUANTISED,
             {"method": {"name": "fog", "mode": "vertical"}, **TREE},
@@ -103,7 +103,7 @@ def test_a_private_job_shows_only_the_warnings_that_are_public(monkeypatch):
 
 def test_one_node_cannot_crowd_out_the_warnings_of_others(monkeypatch):
     def warnings_of(backend, setup, job):
-        return [f"\x1b[2J{letter * 5000}" for letter in "abcdefghijkl"] if setup.node == "node-1" else ["a real one"]
+        return [f"\x1b[2J{message * 5000}" for message in "abcdefghijkl"] if setup.node == "node-1" else ["a real one"]
 
     monkeypatch.setattr(hosting, "warnings_of", warnings_of)
     warnings = simulated(uneven(""))["warnings"]

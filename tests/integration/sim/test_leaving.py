@@ -12,7 +12,7 @@ from fog_lab.campaigns import chaos
 from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
-from fogctl.show.output import state_text
+from fogctl.show.output import node_state_text
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ def test_a_task_leaves_with_its_reason_in_plain_words(kind: str, why: str, state
     assert f"trainer-0 left node-1: {why}" in texts
     assert not re.search(r"incarnation|view \d", " ".join([*texts, trace.getvalue()]))
     node = world.coordinator.ask(ReadNode("node-1"))
-    assert state_text(node.state, node.draining, node.stopped) == state
+    assert node_state_text(node.state, node.draining, node.stopped) == state
 
 
 def test_a_node_that_was_stopped_is_not_blamed_for_late_updates():

@@ -9,8 +9,8 @@ import pytest
 import yaml
 
 from fog_common.errors import ConfigError, JobFailed, OpError
-from fog_common.runtime.machine import Cancel, Command, Event, Rewind, Run, Started, WakeAt, Woke
-from fog_common.runtime.refs import Refs
+from fog_common.runtime.machine import Cancel, Command, Event, RollBack, RunOp, SetTimer, Started, TimerFired
+from fog_common.runtime.refs import RefStore
 from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.validation.job_reader import job_from
@@ -19,7 +19,7 @@ from fog_sim.costs import torch_backend
 from fog_sim.exact_consensus import ExactBackend
 from fog_sim.local import fleet_for, run_local
 from support.cli import data_of, run
-from support.few import few
+from support.few import tiered_cases
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
@@ -34,24 +34,24 @@ def example(name: str, rounds: int = 2, **sections: dict[str, Any]) -> JobFile:
 CASES = [("digits", {}), ("fpl", {"round_steps": 2}), *((name, {}) for name in ("personal", "fog", "gossip", "compressed", "distill", "fcddt-auto"))]
 
 
-@pytest.mark.parametrize(("name", "method"), few(CASES, 2, 3))
+@pytest.mark.parametrize(("name", "method"), tiered_cases(CASES, 2, 3))
 def test_it_gives_the_bits_of_the_simulator(name: str, method: dict[str, Any]):
     job = example(name, method=method)
     world = fleet_for(job, None, torch_backend)
     assert world.run(world.submit(job_spec(job)), 600.0)["state"] == "finished"
     assert world.coordinator.core is not None
-    entry, local = world.coordinator.core.book[job.name], run_local(job)
+    entry, local = world.coordinator.core.job_table[job.name], run_local(job)
     assert [record.numbers for record in local.history] == [entry.history.rounds[number].record.numbers for number in sorted(entry.history.rounds)]
-    assert local.numbers == entry.job.numbers
+    assert local.numbers == entry.job.metrics
     assert (b"" if local.weights is None else local.backend.encode(local.weights)) == world.coordinator.results[job.name]
-    own = {slot: world.coordinator.files.contents[blob.digest] for slot, blob in entry.job.own.items() if not isinstance(blob, str)}
+    own = {slot: world.coordinator.files.contents[blob.digest] for slot, blob in entry.job.personalised_models.items() if not isinstance(blob, str)}
     assert {slot: local.backend.encode(model) for slot, model in local.own.items()} == own
     assert bool(own) == (name in ("personal", "distill"))
 
 
 def test_models_of_past_rounds_are_dropped(monkeypatch: pytest.MonkeyPatch):
-    held, invent = [], Refs.invent
-    monkeypatch.setattr(Refs, "invent", lambda refs: held.append(len(refs) + len(refs.blobs)) or invent(refs))  # type: ignore[func-returns-value]
+    held, invent = [], RefStore.new_handle
+    monkeypatch.setattr(RefStore, "new_handle", lambda refs: held.append(len(refs) + len(refs.blobs)) or invent(refs))  # type: ignore[func-returns-value]
     run_local(example("digits", 20), 2)
     assert len(held) > 60 > max(held)
 
@@ -60,9 +60,9 @@ def test_models_of_past_rounds_are_dropped(monkeypatch: pytest.MonkeyPatch):
     ("answer", "why"),
     [
         ([], r"in round 1: no task can continue; server waits for .*\(trainer-0, trainer-1\)"),
-        ([Run("none", {}, ("lost",))], "no task can continue; .*the last op that failed was none: method fedavg names no op 'none'"),
-        ([Run("none", {}, ("lost",)), Cancel(("lost",))], r"no task can continue; [^;]*$"),
-        ([Rewind(0, "lost")], r"trainer-0 goes back to its checkpoint 0 \(lost\), and a local run keeps none"),
+        ([RunOp("none", {}, ("lost",))], "no task can continue; .*the last op that failed was none: method fedavg names no op 'none'"),
+        ([RunOp("none", {}, ("lost",)), Cancel(("lost",))], r"no task can continue; [^;]*$"),
+        ([RollBack(0, "lost")], r"trainer-0 goes back to its checkpoint 0 \(lost\), and a local run keeps none"),
     ],
 )
 def test_a_job_that_cannot_go_on_says_who_waits_for_what(answer: list[Command], why: str, monkeypatch: pytest.MonkeyPatch):
@@ -78,9 +78,9 @@ def test_a_job_that_cannot_go_on_says_who_waits_for_what(answer: list[Command], 
 
 def test_a_task_that_only_wakes_does_not_keep_the_run_going(monkeypatch: pytest.MonkeyPatch):
     job = example("digits")
-    monkeypatch.setattr(direct_calls, "IDLE_ALARMS", 10)
+    monkeypatch.setattr(direct_calls, "MAX_IDLE_TIMERS", 10)
     kind = method_of(job).role("trainer").machine
-    monkeypatch.setattr(kind, "step", lambda machine, event, now: [WakeAt(now + 1.0)] if isinstance(event, Started | Woke) else [])
+    monkeypatch.setattr(kind, "step", lambda machine, event, now: [SetTimer(now + 1.0)] if isinstance(event, Started | TimerFired) else [])
     with pytest.raises(JobFailed, match="no task can continue"):
         run_local(job, 2)
 

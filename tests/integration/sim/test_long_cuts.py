@@ -8,13 +8,13 @@ from typing import Any, Final
 import msgspec
 import pytest
 
-from fog_common.runtime.checkpoints.record import Record
+from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_sim.costs import OpenBackend, standin_backend
-from fog_sim.faults import Fault, Kind, Schedule
+from fog_sim.faults import Fault, FaultKind, Schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
-from fog_sim.shape import NodePlace
+from fog_sim.shape import NodeSpec
 from fog_sim.world import Simulation
-from support.endpoints import outstanding
+from support.endpoints import unacked_messages
 from support.shares import shares_backend
 
 LINK: Final = LinkModel(up_bytes_s=1e8, down_bytes_s=1e8, latency_s=0.002)
@@ -40,17 +40,17 @@ class Watched:
     """A simulated job on two nodes at each of two sites; the largest figures of its tasks and workers since the last look."""
 
     def __init__(self, backend: OpenBackend, rounds: int, **spec: Any) -> None:
-        places = [NodePlace(f"node-{number}", "edge", f"site-{1 + number % 2}") for number in range(4)]
-        self.world = Simulation((*places, NodePlace("cloud-2", "cloud", "cloud")), SITES, backend, seed=1)
+        places = [NodeSpec(f"node-{number}", "edge", f"site-{1 + number % 2}") for number in range(4)]
+        self.world = Simulation((*places, NodeSpec("cloud-2", "cloud", "cloud")), SITES, backend, seed=1)
         self.states: dict[str, int] = {}
         self.blobs: dict[str, int] = {}
         self.letters: dict[str, int] = {}
         self.labels: dict[str, int] = {}
         """Newest Save of each task."""
-        self.world.on_saved = self._on_saved
+        self.world.on_checkpoint = self._on_saved
         self.job = self.world.submit({"name": "cut", "model": {"name": "mlp", "hidden": [8]}, "train": {"rounds": rounds}, **spec})
 
-    def _on_saved(self, node: str, record: Record, replica: bool) -> None:
+    def _on_saved(self, node: str, record: CheckpointRecord, replica: bool) -> None:
         if not replica:
             size = len(msgspec.msgpack.encode(record)) - sum(len(msgspec.msgpack.encode(blob)) for blob in record.blobs)
             self.states[record.task] = max(self.states.get(record.task, 0), size)
@@ -66,7 +66,7 @@ class Watched:
             for name, node in self.world.nodes.items():
                 for worker in node.workers.values():
                     if worker.core.host is not None:
-                        self.letters[name] = max(self.letters.get(name, 0), len(outstanding(worker.core.host.endpoint)))
+                        self.letters[name] = max(self.letters.get(name, 0), len(unacked_messages(worker.core.host.endpoint)))
 
     def rounds_of(self, task: str, more: int) -> None:
         """Wait for so many rounds of that task."""
@@ -77,7 +77,7 @@ class Watched:
     def status(self) -> dict[str, Any]:
         return self.world.status(self.job)
 
-    def fault(self, kind: Kind, node: str, seconds: float) -> None:
+    def fault(self, kind: FaultKind, node: str, seconds: float) -> None:
         self.world.inject(Schedule([Fault(0.0, kind, node, seconds)]))
 
     def judge(self) -> None:
@@ -96,7 +96,7 @@ def test_a_site_gossips_for_long_without_its_observer(away: int):
     watched.world.broker.sever("site-1", LONG_S)
     watched.rounds_of("peer-0", away)
     watched.judge()
-    watched.world.broker.severed.clear()
+    watched.world.broker.severed_sites.clear()
     watched.until(lambda: watched.status["state"] == "finished")
     watched.judge()
     history = watched.status["history"]
@@ -112,9 +112,9 @@ def test_trainers_spools_stay_small_while_the_roots_copy_cannot_be_made(away: in
     watched.rounds_of("server", 40)
     core = watched.world.coordinator.core
     assert core is not None
-    buddy = core.book[watched.job].job.placement({}).buddies["server"]
+    replica_holder = core.job_table[watched.job].job.placement({}).buddies["server"]
     watched.world.coordinator.kill()
-    watched.fault("power_loss", buddy, LONG_S)
+    watched.fault("power_loss", replica_holder, LONG_S)
     watched.rounds_of("server", away)
     watched.judge()
     watched.world.coordinator.boot()
@@ -139,7 +139,7 @@ def test_a_site_is_cut_off_while_the_other_goes_on(spec: dict[str, Any], away: i
     watched.world.broker.sever("site-1", LONG_S)
     watched.rounds_of("server", away)
     watched.judge()
-    watched.world.broker.severed.clear()
+    watched.world.broker.severed_sites.clear()
     watched.until(lambda: watched.status["state"] == "finished")
     watched.judge()
     assert [record["round"] for record in watched.status["history"]] == list(range(1, away + MORE + 1))

@@ -12,13 +12,13 @@ import pytest
 import torch
 
 from fog_common.errors import ConfigError, JobFailed
-from fog_common.runtime.delivery.consent_gate import MayMove
+from fog_common.runtime.delivery.consent_gate import RowPermissions
 from fog_common.runtime.machine import Finish
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.research.environments.settings import UavSettings
 from fog_learning.research.environments.uav import UavField
 from fog_learning.research.marl.ops.playing import episode_seeds
-from fog_learning.research.marl.ops.replay import drawn
+from fog_learning.research.marl.ops.replay import sample_batch_ids
 from fog_learning.research.marl.plan import team_plan
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
@@ -26,8 +26,8 @@ from fog_sim.direct_calls import DirectTasks
 from fog_sim.links import PRESETS
 from fog_sim.local import run_local
 from fog_sim.world import Simulation
-from support.few import few
-from support.one_team import OneTeam, State, TeamRun
+from support.few import tiered_cases
+from support.reference_team import ReferenceTeam, State, TeamRun
 
 FIELD: dict[str, Any] = {"steps": 3, "side": 5, "layout": 7}
 PLAIN = {"meta": None, "layouts": 1}
@@ -57,15 +57,15 @@ def starts_of(world: Simulation, share: bool) -> list[bytes]:
 
 
 def reptile(run: TeamRun) -> list[State]:
-    one = OneTeam(run, textbook=True)
+    one = ReferenceTeam(run, textbook=True)
     start = deepcopy(one.networks)
     for trial in range(3):
         one.networks, one.targets = deepcopy(start), deepcopy(start).requires_grad_(False)
         adam, done = torch.optim.Adam(one.networks.parameters(), lr=0.01), 0
         for number in (3 * trial + 2, 3 * trial + 3):
-            for ids in drawn(3, number, 36 * trial, 12 * (number - 1), 2, 8):
+            for ids in sample_batch_ids(3, number, 36 * trial, 12 * (number - 1), 2, 8):
                 adam.zero_grad()
-                torch.autograd.backward(one._losses({task: rows.at(torch.from_numpy(ids)) for task, rows in one.recorded.items()}))
+                torch.autograd.backward(one._losses({task: rows.select(torch.from_numpy(ids)) for task, rows in one.transitions.items()}))
                 adam.step()
                 if (done := done + 1) == 3:
                     one.targets.load_state_dict(one.networks.state_dict())
@@ -77,7 +77,7 @@ def reptile(run: TeamRun) -> list[State]:
     return [start[task].state_dict() for task in one.agents]
 
 
-@pytest.mark.parametrize(("mix", "share"), few([("vdn", False), ("qmix", True), ("team", True), ("qmix", False)], 2, 2))
+@pytest.mark.parametrize(("mix", "share"), tiered_cases([("vdn", False), ("qmix", True), ("team", True), ("qmix", False)], 2, 2))
 def test_the_result_is_the_start_that_reptile_gives_in_one_process(mix: str, share: bool):
     run = team_run(mix, share)
     starts = [dict(run.backend.decode(content)) for content in starts_of(run.world, share)]
@@ -97,11 +97,15 @@ def test_the_layouts_take_turns():
 
 def test_without_meta_each_round_has_the_next_layout_and_one_replay_holds_all():
     pooled = job(4, meta=None, layouts=3)
-    assert [team_plan(pooled).environment_in(number) for number in (1, 2, 3, 4)] == [UavSettings(**FIELD | {"layout": at}) for at in (7, 8, 9, 7)]
+    assert [team_plan(pooled).environment_for_round(number) for number in (1, 2, 3, 4)] == [
+        UavSettings(**FIELD | {"layout": at}) for at in (7, 8, 9, 7)
+    ]
     assert [record.numbers["replay"] for record in run_local(pooled).history] == [0, 12, 24, 36]
 
 
-@pytest.mark.parametrize(("mix", "share", "task"), few([("vdn", False, "agent-1"), ("qmix", True, "mixer"), ("qmix", True, "agent-0")], 1, 1))
+@pytest.mark.parametrize(
+    ("mix", "share", "task"), tiered_cases([("vdn", False, "agent-1"), ("qmix", True, "mixer"), ("qmix", True, "agent-0")], 1, 1)
+)
 def test_a_task_that_is_killed_around_each_move_of_the_start_changes_no_bit(mix: str, share: bool, task: str):
     """While the start moves, in the first update of the next trial, and while the start moves again."""
     blows = ["move_start", "mix" if task == "mixer" else "learn", "move_start"]
@@ -132,15 +136,17 @@ def test_a_task_that_is_killed_around_each_move_of_the_start_changes_no_bit(mix:
 def test_a_job_that_is_stopped_within_a_trial_gives_the_start(share: bool):
     stopped = job(share=share)
     backend = torch_backend(stopped, {}, 2)[0]
-    peers = team_run("vdn", False).world.coordinator.core.book["team"].job.seats  # type: ignore[union-attr]
+    peers = team_run("vdn", False).world.coordinator.core.job_table["team"].job.assignments  # type: ignore[union-attr]
     results = {}
 
     def closed(number: int) -> None:
         [end] = [each for each in deepcopy(tasks.machines["mixer"]).stop("time", (), 0.0) if isinstance(each, Finish)]
-        task, ref = ("mixer", end.refs.get("weights")) if share else ("agent-0", tasks.machines["agent-0"].own_model(None))
+        task, ref = ("mixer", end.refs.get("weights")) if share else ("agent-0", tasks.machines["agent-0"].personalised_model(None))
         results[number] = end.why or (ref and bytes(backend.encode(tasks.refs.value(task, ref))))
 
-    tasks = DirectTasks(stopped, backend, [seat.peer() for seat in peers], "mixer", MayMove(stopped.privacy.share_samples, {}), closed)
+    tasks = DirectTasks(
+        stopped, backend, [assignment.peer() for assignment in peers], "mixer", RowPermissions(stopped.privacy.share_samples, {}), closed
+    )
     tasks.run()
     assert "no trial has finished" in str(results[2])
     assert results[3] == results[5] != results[6]

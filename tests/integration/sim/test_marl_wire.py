@@ -11,13 +11,13 @@ import msgspec
 import pytest
 import yaml
 
-from fog_common.runtime.effects import HOST
+from fog_common.runtime.effects import HOST_ADDRESSEE
 from fog_common.transfer import frames
 from fog_common.wire.topics import BULK
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation
-from support.few import few
+from support.few import tiered_cases
 from support.paths import ROOT
 
 MQTT_BYTES: Final = 6
@@ -26,7 +26,7 @@ UPDATES: Final = 40
 
 
 class Carried(NamedTuple):
-    frame: frames.Message
+    frame: frames.FrameMessage
     size_bytes: int
     message: dict[str, Any]
     """Of a task; {} for any other frame."""
@@ -52,14 +52,14 @@ def carried(links: str) -> list[Carried]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("links", few(["lan", "lte"], 1))
+@pytest.mark.parametrize("links", tiered_cases(["lan", "lte"], 1))
 def test_an_update_is_512_bytes_each_way_and_at_most_200_around_them(links: str):
     """All acknowledgements of the job count, in equal shares for each of its letters. On a slow link fewer letters share one."""
     every = carried(links)
-    letters = [each for each in every if isinstance(each.frame, frames.Offer)]
-    acks = sum(each.size_bytes for each in every if not isinstance(each.frame, frames.Offer)) / len(letters)
+    messages = [each for each in every if isinstance(each.frame, frames.Offer)]
+    acks = sum(each.size_bytes for each in every if not isinstance(each.frame, frames.Offer)) / len(messages)
     for kind, field, side in (("QValues", "values", "sender"), ("QSlopes", "slopes", "to")):
-        updates = [each for each in letters if each.message.get("type") == kind]
+        updates = [each for each in messages if each.message.get("type") == kind]
         assert Counter(getattr(each.frame, side) for each in updates) == {f"agent-{slot}": UPDATES for slot in range(3)}
         assert {len(each.message[field]) for each in updates} == {512}
         assert max(each.size_bytes for each in updates) - 512 <= 200
@@ -68,9 +68,9 @@ def test_an_update_is_512_bytes_each_way_and_at_most_200_around_them(links: str)
 
 def test_no_message_has_weights_or_their_gradients_before_the_result():
     """Networks leave a node only in the copy of a Save, and at the end as its own model."""
-    letters = [(each.frame, each.message) for each in carried("lan") if isinstance(each.frame, frames.Offer)]
-    assert {message.get("type") or offer.to for offer, message in letters if offer.parts} == {HOST, "OwnModel", "@coordinator"}
-    raw = {(message["type"], name) for _, message in letters for name, value in message.items() if isinstance(value, bytes)}
+    messages = [(each.frame, each.message) for each in carried("lan") if isinstance(each.frame, frames.Offer)]
+    assert {message.get("type") or offer.to for offer, message in messages if offer.manifest} == {HOST_ADDRESSEE, "OwnModel", "@coordinator"}
+    raw = {(message["type"], name) for _, message in messages for name, value in message.items() if isinstance(value, bytes)}
     assert raw == {("QValues", "values"), ("QSlopes", "slopes"), ("Sight", "observations"), ("Moves", "actions"), ("EpisodesOver", "report")}
-    kinds = [message.get("type") for _, message in letters]
+    kinds = [message.get("type") for _, message in messages]
     assert "QSlopes" not in kinds[kinds.index("OwnModel") :]

@@ -6,16 +6,16 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_lab.campaigns import chaos
-from fog_learning.protocols.offload.movement.costs import by_pair
-from fog_learning.protocols.tree.graphs import edges_of, in_contact
+from fog_learning.protocols.offload.movement.costs import flows_by_pair
+from fog_learning.protocols.tree.graphs import contact_graph, edges_of
 from fog_sim.costs import torch_backend
 from fog_sim.links import fleet
-from fog_sim.mobility import contact_s
+from fog_sim.mobility import contact_duration_s
 from fog_sim.position_traces import load_tracks
 from fog_sim.standins import shares_ops
 from fog_sim.world import Simulation
 from support import cli
-from support.mobility import TWO_GROUPS, finished, on_a_line
+from support.mobility import TWO_GROUPS, fleet_on_a_line, run_to_finish
 from support.shares import shares_backend
 
 HEADER = "time_s,node,x_m,y_m\n"
@@ -24,7 +24,7 @@ HEADER = "time_s,node,x_m,y_m\n"
 def test_a_trace_is_sorted_begins_at_zero_and_is_interpolated(tmp_path):
     (trace := tmp_path / "t.csv").write_text("Node;y_m;x_m;time_s;note\r\na;0;10,5;1010;ü\r\n\r\na;2;0,5;1000\r\n", encoding="utf-16")
     track = load_tracks(trace)["a"]
-    assert [track.place(at) for at in (0, 5, 99)] == [0.5 + 2j, 5.5 + 1j, 10.5] and track.velocity(99) == 0
+    assert [track.position(at) for at in (0, 5, 99)] == [0.5 + 2j, 5.5 + 1j, 10.5] and track.velocity(99) == 0
 
 
 @pytest.mark.parametrize(
@@ -50,20 +50,20 @@ def test_a_broken_trace_gets_one_sentence(tmp_path, content, text):
 
 
 def test_a_contact_lasts_until_the_node_leaves_the_circle():
-    assert [contact_s(30, drift, 50) for drift in (2, -2, 2j)] == pytest.approx([10, 40, 20])
+    assert [contact_duration_s(30, drift, 50) for drift in (2, -2, 2j)] == pytest.approx([10, 40, 20])
 
 
 def test_a_short_contact_is_used_only_where_nothing_else_connects():
     contacts = {"a": {"b": 99, "c": 11, "e": 99}, "b": {"a": 99, "c": 99, "e": 9}, "c": {"a": 11, "b": 99, "d": 11}, "d": {"c": 11}, "e": {"b": 9}}
-    assert edges_of(in_contact("abcde", contacts, 10.0, lambda graph: 5.0)) == {(0, 1), (1, 2), (2, 3)}
-    assert edges_of(in_contact("abcde", contacts, 10.0, lambda graph: 0.5)) == {(0, 1), (0, 2), (1, 2), (2, 3)}
+    assert edges_of(contact_graph("abcde", contacts, 10.0, lambda graph: 5.0)) == {(0, 1), (1, 2), (2, 3)}
+    assert edges_of(contact_graph("abcde", contacts, 10.0, lambda graph: 0.5)) == {(0, 1), (0, 2), (1, 2), (2, 3)}
 
 
 def test_a_cluster_in_parts_agrees_in_each_and_counts_the_node_that_is_alone(tmp_path):
-    world = on_a_line(tmp_path, TWO_GROUPS | {7: [(0, 5000)]})
-    finished(world, chaos.SIDEWAYS.job | {"nodes": {}, "train": {"rounds": 3}})
-    weights = world.shared("chaos").backend.decode(world.coordinator.results["chaos"])
-    assert weights == pytest.approx([shares_ops.flat(3, 7), *shares_ops.shares(range(7))])
+    world = fleet_on_a_line(tmp_path, TWO_GROUPS | {7: [(0, 5000)]})
+    run_to_finish(world, chaos.SIDEWAYS.job | {"nodes": {}, "train": {"rounds": 3}})
+    weights = world.shared_backend("chaos").backend.decode(world.coordinator.results["chaos"])
+    assert weights == pytest.approx([shares_ops.expected_fedavg_parameter(3, 7), *shares_ops.expected_shares(range(7))])
     assert world.broker.mobility.detour_bytes == 0
     assert [bool(world.nodes[f"node-{number}"].port.local.sent_bytes) for number in range(1, 8)] == [True] * 6 + [False]
 
@@ -79,17 +79,17 @@ def test_gossip_mixes_only_with_those_in_range(tmp_path):
         )
         return made, costs
 
-    finished(on_a_line(tmp_path, {1: [(0, 0)], 2: [(0, 1)], 3: [(9, 500), (10, 2)]}, backend), chaos.RING | {"train": {"rounds": 10}})
+    run_to_finish(fleet_on_a_line(tmp_path, {1: [(0, 0)], 2: [(0, 1)], 3: [(9, 500), (10, 2)]}, backend), chaos.RING_JOB | {"train": {"rounds": 10}})
     assert mixed == sorted(mixed) and set(mixed) == {0, 2}
 
 
 def test_rows_move_only_between_nodes_in_range_and_stay_once_they_have_parted(tmp_path):
-    world = on_a_line(tmp_path, {1: [(0, 0)], 2: [(20, 10), (21, 500)], 3: [(0, 5000)]}, torch_backend)
+    world = fleet_on_a_line(tmp_path, {1: [(0, 0)], 2: [(20, 10), (21, 500)], 3: [(0, 5000)]}, torch_backend)
     world.nodes["node-1"].slowness, world.nodes["node-3"].slowness = 5.0, 0.2
-    finished(world, chaos.MOVING_JOB | {"method": chaos.MOVING_JOB["method"] | {"movement": {"discard": 100}}})
-    rounds = world.coordinator.core.book["chaos"].history.after(0)
-    assert {tuple(sorted(pair)) for each in rounds for pair in by_pair(each.record.numbers)} == {(0, 1)}
-    assert (late := [each for each in rounds if each.at > 26]) and not any(by_pair(each.record.numbers) for each in late)
+    run_to_finish(world, chaos.MOVING_ROWS_JOB | {"method": chaos.MOVING_ROWS_JOB["method"] | {"movement": {"discard": 100}}})
+    rounds = world.coordinator.core.job_table["chaos"].history.rounds_after(0)
+    assert {tuple(sorted(pair)) for each in rounds for pair in flows_by_pair(each.record.numbers)} == {(0, 1)}
+    assert (late := [each for each in rounds if each.at > 26]) and not any(flows_by_pair(each.record.numbers) for each in late)
 
 
 def test_a_tree_chosen_for_bytes_avoids_the_detours_of_a_fixed_one(capsys):

@@ -14,22 +14,22 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Peer
 from fog_common.wire import tensors
 from fog_common.wire.control.messages import DesiredJob, Placement
-from fog_common.wire.control.table_delta import delta, expanded
+from fog_common.wire.control.table_delta import encode_delta, expand_table
 from fog_lab.campaigns import chaos
-from fog_lab.papers.stage import Stage, star
+from fog_lab.papers.fixed_fleet import FixedFleet, star_tasks
 from fog_learning.job.sections import job_spec
-from fog_learning.models.groups import GROUP, check_fleet
+from fog_learning.models.groups import MODEL_GROUP_PARAM, check_groups_match_fleet
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 from fog_learning.validation.startable import check_startable
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
-from fog_sim.shape import NodePlace
+from fog_sim.shape import NodeSpec
 from fog_sim.world import Simulation
 from support.loners import loners, spec  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("loners")
-PLACES = [NodePlace("a", "edge", "home"), NodePlace("b", "thing", "hall"), NodePlace("c", "thing", "home"), NodePlace("d", "edge", "home")]
+PLACES = [NodeSpec("a", "edge", "home"), NodeSpec("b", "thing", "hall"), NodeSpec("c", "thing", "home"), NodeSpec("d", "edge", "home")]
 GAIT = {"import": "support.own_models:Gait"}
 
 
@@ -42,7 +42,7 @@ def widths(world: Simulation) -> dict[str, int]:
     found = {}
     for name, node in world.nodes.items():
         host = node.workers["alone"].core.host if "alone" in node.workers else None
-        for task in host._hosted.tasks.values() if host is not None else ():
+        for task in host._host_state.tasks.values() if host is not None else ():
             if (weights := getattr(task.machine, "weights", None)) is not None:
                 found[name] = next(iter(host.refs.value(task.peer.task, weights).values())).shape[0]
     return found
@@ -85,7 +85,7 @@ def test_a_node_needs_the_memory_of_its_own_model():
 
 def test_ops_on_a_stage_cost_what_the_model_of_their_slot_costs():
     job = spec(models={"wide": group(8000, slots=[1])})
-    joules = Stage(job, star(job, 3)).run().op_joules
+    joules = FixedFleet(job, star_tasks(job, 3)).run().op_joules
     assert joules["loner-0"] == joules["loner-2"] < joules["loner-1"] / 2
 
 
@@ -96,10 +96,10 @@ def test_a_node_tries_only_its_own_model_and_must_allow_its_code():
     assert "may not be imported" in opened(groups=["own"]).preflight()[0]
     assert "may not be imported" in opened().preflight()[0]
     with pytest.raises(Exception, match="may not be imported"):
-        opened(groups=[""]).run("init", "loner-1", {}, {GROUP: "own"})
+        opened(groups=[""]).run("init", "loner-1", {}, {MODEL_GROUP_PARAM: "own"})
     allowed = opened(groups=["own"], allow_models=["support.own_models"])
     assert allowed.preflight() == [] and allowed.layout == ""
-    assert "layers.0.weight" in tensors.unpack(allowed.encode(allowed.run("init", "loner-1", {}, {GROUP: "own"})[0]["weights"]))[0]
+    assert "layers.0.weight" in tensors.unpack(allowed.encode(allowed.run("init", "loner-1", {}, {MODEL_GROUP_PARAM: "own"})[0]["weights"]))[0]
 
 
 def test_a_policy_refuses_the_shipped_module_of_the_nodes_group():
@@ -114,13 +114,13 @@ def test_a_policy_refuses_the_shipped_module_of_the_nodes_group():
 def test_a_long_table_carries_the_groups():
     peers = tuple(Peer(f"loner-{slot}", "loner", slot, f"n{slot}", "home", "edge", model="odd" if slot % 2 else UNSET) for slot in range(4))
     table = Placement("alone", 1, "", peers)
-    assert expanded(DesiredJob("alone", {}, replace(table, tasks=()), delta=delta(None, table)), None).placement == table
+    assert expand_table(DesiredJob("alone", {}, replace(table, tasks=()), delta=encode_delta(None, table)), None).placement == table
 
 
 @pytest.mark.parametrize("select", [{"slots": [2]}, {"labels": {"kind": "camera"}}])
 def test_a_fleet_that_is_made_for_the_job_refuses_a_group_that_it_cannot_fill(select: dict[str, Any]):
     with pytest.raises(ConfigError, match=r"models\.g\.select: this fleet has no such node"):
-        check_fleet(job_from(spec(models={"g": group(3, **select)})), {"a": ("edge", "home"), "b": ("edge", "home")})
+        check_groups_match_fleet(job_from(spec(models={"g": group(3, **select)})), {"a": ("edge", "home"), "b": ("edge", "home")})
 
 
 def test_a_job_without_groups_has_the_spec_of_before():

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.daemon.supervisor import MOST_ENDS
+from fog_agent.daemon.supervisor import MAX_CRASHES_WITHOUT_PROGRESS
 from fog_common.wire.api.requests import ReadNode
 from fog_lab.campaigns import chaos
 from fog_learning.core.registry import METHODS
@@ -42,7 +42,7 @@ def test_a_node_that_is_frozen_twice_wakes_to_its_events_in_their_order():
 def test_the_loss_of_a_link_hits_heartbeats():
     world = Simulation(2, replace(chaos.SLOW, link=replace(chaos.SLOW.link, loss=0.5)), standin_backend, seed=1)
     world.kernel.run(60.0)
-    assert world.broker.lost > 5
+    assert world.broker.lost_frames > 5
 
 
 def test_an_op_that_the_method_does_not_name_is_a_failed_op(monkeypatch: pytest.MonkeyPatch):
@@ -58,13 +58,13 @@ def aborting(monkeypatch: pytest.MonkeyPatch, *nodes: str, op: str = "train") ->
     done, ends = SimWorker._op_done, dict.fromkeys(nodes, 0)
 
     def abort(worker: SimWorker, compute: Any, *result: Any) -> None:
-        name = worker.home.name
+        name = worker.node.name
         if compute.op != op or name not in nodes:
             done(worker, compute, *result)
             return
         ends[name] += 1
         worker.kill()
-        worker.home.worker_exited(worker, -6)
+        worker.node.on_worker_exited(worker, -6)
 
     monkeypatch.setattr(SimWorker, "_op_done", abort)
     return ends
@@ -76,7 +76,7 @@ def test_a_worker_that_aborts_in_every_training_is_given_up_and_the_job_goes_on(
     world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
     name = world.submit({**chaos.JOB, "train": {"rounds": 200}, "stragglers": {"quorum": 0.5}})
     status = world.run(name, 1000.0)
-    assert (status["state"], ends) == ("finished", {"node-1": MOST_ENDS})
+    assert (status["state"], ends) == ("finished", {"node-1": MAX_CRASHES_WITHOUT_PROGRESS})
     (problem,) = status["problems"]
     assert problem.startswith(
         "node-1 contributed nothing in 200 of 200 rounds: its worker ended 8 times without progress, the last time: killed by SIGABRT"
@@ -89,8 +89,8 @@ def test_a_job_that_is_over_before_the_aborting_worker_is_given_up_names_it_too(
     world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
     status = world.run(world.submit(chaos.JOB), 1000.0)  # its quorum is all nodes
     rounds = status["rounds"]
-    why = f"node-1 contributed nothing in {rounds} of {rounds} rounds: its worker ended: killed by SIGABRT"
-    assert (status["state"], status["why"], status["round"]) == ("failed", why, rounds)
+    reason = f"node-1 contributed nothing in {rounds} of {rounds} rounds: its worker ended: killed by SIGABRT"
+    assert (status["state"], status["why"], status["round"]) == ("failed", reason, rounds)
 
 
 @pytest.mark.slow
@@ -106,12 +106,12 @@ def test_a_server_whose_workers_abort_moves_to_another_node(monkeypatch: pytest.
     ends = aborting(monkeypatch, "cloud-1", op="mean")
     world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
     status = world.run(world.submit(chaos.JOB), 1000.0)
-    assert (status["state"], ends) == ("finished", {"cloud-1": MOST_ENDS})
+    assert (status["state"], ends) == ("finished", {"cloud-1": MAX_CRASHES_WITHOUT_PROGRESS})
 
 
 def test_a_job_whose_training_aborts_everywhere_fails_with_the_reason(monkeypatch: pytest.MonkeyPatch):
     ends = aborting(monkeypatch, "node-1", "node-2")
     world = Simulation(2, chaos.SLOW, standin_backend, seed=1)
     status = world.run(world.submit(chaos.JOB), 1000.0)
-    assert (status["state"], ends) == ("failed", {"node-1": MOST_ENDS, "node-2": MOST_ENDS})
+    assert (status["state"], ends) == ("failed", {"node-1": MAX_CRASHES_WITHOUT_PROGRESS, "node-2": MAX_CRASHES_WITHOUT_PROGRESS})
     assert status["why"].startswith("node-1, node-2: its worker ended 8 times without progress, the last time: killed by SIGABRT; ")

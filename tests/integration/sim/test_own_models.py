@@ -16,16 +16,16 @@ from fog_common.wire import tensors
 from fog_common.wire.api.requests import CancelJob, FetchResult, ReadJob, StopJob
 from fog_lab.campaigns import chaos
 from fog_learning.core.registry import METHODS
-from fog_learning.models.groups import GROUP
+from fog_learning.models.groups import MODEL_GROUP_PARAM
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
-from fogctl.show.result_files import written_lines
-from fogctl.show.watch import summary
+from fogctl.show.result_files import result_file_lines
+from fogctl.show.watch import summary_rows
 from foglearn.result import write_result
-from support.loners import STEPS, Loner, loners, spec  # noqa: F401
+from support.loners import STEPS, LocalTrainer, loners, spec  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("loners")
 NODES = ("node-1", "node-2", "node-3")
@@ -53,7 +53,7 @@ def until(world: Simulation, reached: Callable[[], bool]) -> None:
 
 def root(world: Simulation) -> Any:
     worker = world.nodes["cloud-1"].workers.get("alone")
-    return next(iter(worker.core.host._hosted.tasks.values()), None) if worker is not None and worker.core.host is not None else None
+    return next(iter(worker.core.host._host_state.tasks.values()), None) if worker is not None and worker.core.host is not None else None
 
 
 def collects(world: Simulation) -> bool:
@@ -67,7 +67,7 @@ def test_each_file_is_the_model_that_its_node_has_trained(tmp_path: Path, kind: 
     assert written["weights"] is None and list(written["own_models"]) == list(NODES)
     backend = TorchBackend(job_from(job), {}, len(NODES))
     for slot, node in enumerate(NODES):
-        numbers = {"slot": slot, "steps": STEPS, GROUP: "wide" if slot == 1 else ""}
+        numbers = {"slot": slot, "steps": STEPS, MODEL_GROUP_PARAM: "wide" if slot == 1 else ""}
         weights = backend.run("init", "", {}, numbers)[0]["weights"]
         for number in range(1, rounds + 1):
             weights = backend.run("train", "", {"weights": weights}, {**numbers, "round": number})[0]["weights"]
@@ -86,7 +86,7 @@ def test_own_blocks_over_the_shared_ones_have_the_rating_that_their_node_told(tm
         assert backend.run("evaluate_local", "", {"weights": weights}, {"slot": slot})[1]["accuracy"] == rated[node]
     worst, middle, best = rated
     assert rated[worst] < rated[middle] < rated[best]
-    rows = dict(summary(world.coordinator.ask(ReadJob("alone"))))
+    rows = dict(summary_rows(world.coordinator.ask(ReadJob("alone"))))
     assert rows["accuracy by node"] == f"worst {rated[worst]:.4f} ({worst}), median {rated[middle]:.4f}, best {rated[best]:.4f} ({best})"
     with pytest.raises(ConfigError, match=r"lacks blocks of model mlp: head; each node has its own; take JOB\.nodes"):
         fog_learning.load(written["weights"])
@@ -115,11 +115,11 @@ def test_a_budget_ends_a_job_of_a_method_with_the_models_of_all_nodes(tmp_path: 
 @pytest.mark.slow
 def test_a_coordinator_without_state_knows_the_model_of_each_slot(tmp_path: Path):
     world = begun(spec(60, models=WIDE))
-    until(world, lambda: root(world) is not None and root(world).machine.ledger.round > 2)
+    until(world, lambda: root(world) is not None and root(world).machine.round_log.round > 2)
     world.coordinator.kill()
     world.coordinator.rows = {}
     world.coordinator.boot()
-    until(world, lambda: world.coordinator.core is not None and "alone" in world.coordinator.core.book)
+    until(world, lambda: world.coordinator.core is not None and "alone" in world.coordinator.core.job_table)
     files = ended(world, tmp_path)["own_models"]
     assert [len(next(fog_learning.load(files[node]).parameters())) for node in NODES] == [8, 12, 8]
 
@@ -128,7 +128,7 @@ def test_models_that_stay_on_their_nodes_are_the_same_files(tmp_path: Path):
     handed = ended(begun(spec(2, **LAYERS)), tmp_path)["own_models"]
     world = begun(spec(2, **LAYERS | {"own_models": None}))
     written = ended(world, tmp_path / "stay")
-    assert written["own_models"] == {} and "node-1, node-2, node-3: it stays on the node" in written_lines(written)[-1]
+    assert written["own_models"] == {} and "node-1, node-2, node-3: it stays on the node" in result_file_lines(written)[-1]
     for node in NODES:
         (kept := tmp_path / "kept.safetensors").write_bytes(world.nodes[node].disk.models["alone"])
         torch.testing.assert_close(fog_learning.load(kept).state_dict(), fog_learning.load(handed[node]).state_dict(), rtol=0, atol=0)
@@ -137,8 +137,8 @@ def test_models_that_stay_on_their_nodes_are_the_same_files(tmp_path: Path):
 @pytest.mark.parametrize("question", [StopJob("alone"), CancelJob("alone", keep=True)])
 def test_a_job_that_is_ended_has_the_models_of_the_nodes_that_answer(tmp_path: Path, question: Any):
     world = begun(spec(10_000, own_models={"wait_s": 90}))
-    until(world, lambda: root(world) is not None and root(world).machine.ledger.round > 2)
-    world.nodes["node-2"].workers["alone"].core.host._stepping._collects = lambda now, task, event: True  # it lives, and does not answer
+    until(world, lambda: root(world) is not None and root(world).machine.round_log.round > 2)
+    world.nodes["node-2"].workers["alone"].core.host._stepper._step_collection = lambda now, task, event: True  # it lives, and does not answer
     world.coordinator.ask(question)
     written = ended(world, tmp_path)
     assert list(written["own_models"]) == ["node-1", "node-3"]
@@ -170,13 +170,13 @@ def test_a_fault_while_the_root_collects_costs_at_most_the_model_of_a_lost_node(
 def test_a_forged_model_costs_only_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes):
     world = begun(spec())
 
-    def forged(self: Loner, shared: Any) -> Any:
+    def forged(self: LocalTrainer, shared: Any) -> Any:
         blobs = world.nodes["node-2"].workers["alone"].core.host.refs.blobs
         if self.slot == 1:
             blobs.put(digest := world.coordinator.files.put(content).digest, memoryview(content))
         return Blob(digest, len(content)) if self.slot == 1 else self.weights
 
-    monkeypatch.setattr(METHODS["loners"].role("loner").machine, "own_model", forged)
+    monkeypatch.setattr(METHODS["loners"].role("loner").machine, "personalised_model", forged)
     assert ended(world, tmp_path)["without_model"] == {"node-2": "its tensors do not match the node's model"}
 
 
@@ -186,10 +186,10 @@ def test_the_files_outlive_the_coordinator_and_go_with_the_job(tmp_path: Path):
     world.coordinator.kill()
     world.coordinator.boot()
     assert world.coordinator.core is not None
-    digests = world.coordinator.core.book["alone"].job.own_digests
-    assert len(digests) == 3 and world.coordinator.core.files._claimed() >= set(digests)
+    digests = world.coordinator.core.job_table["alone"].job.personalised_digests
+    assert len(digests) == 3 and world.coordinator.core.files._claimed_digests() >= set(digests)
     assert not world.coordinator.request("job.rm", job="alone", discard=digests[0]).error
-    assert not world.coordinator.core.files._claimed()
+    assert not world.coordinator.core.files._claimed_digests()
 
 
 def test_a_job_without_own_models_refuses_the_section():

@@ -4,11 +4,11 @@ import pytest
 from msgspec.structs import replace
 
 import foglearn
-from fog_common.privacy.error_bar import ERROR_BAR, MEANING
-from fog_common.privacy.ledger import spent
+from fog_common.privacy.error_bar import ERROR_BAR, ERROR_BAR_EXPLANATION
+from fog_common.privacy.ledger import epsilon_spent
 from fog_common.wire.api.requests import FetchResult, ReadJob, ReadModel, ReadTop
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.privacy import PrivacyBook
+from fog_lab.campaigns.oracles.privacy import PrivacyOracle
 from fog_learning.core.noisy_accuracy import Z_95
 from fog_learning.privacy.evaluation_plan import planned_evaluations
 from fog_learning.validation.job_reader import job_from
@@ -19,18 +19,18 @@ from fogctl.commands import demo
 from fogctl.commands.top import job_row
 from fogctl.show.history import history_lines
 from fogctl.show.versions import version_lines
-from fogctl.show.watch import summary
+from fogctl.show.watch import summary_rows
 
 DP = {"dp": {"epsilon": 3}}
 JOB = chaos.JOB | {"train": {"rounds": 3}, "evaluation": {"where": "federated"}, "privacy": DP}
 TREE = {"method": {"name": "fog"}, "topology": {"layers": [{"size": 3}]}}
 SECURE = {"privacy": DP | {"secure_aggregation": True}}
 ROWS = 10
-"""That PrivacyBook holds out on each node."""
+"""That PrivacyOracle holds out on each node."""
 
 
 def fleet(nodes: int = 6) -> Simulation:
-    return Simulation(nodes, replace(chaos.BRISK, spread=0.0), lambda job, *slots: (PrivacyBook(job, *slots), nominal_costs(job, 256)))
+    return Simulation(nodes, replace(chaos.SECURE_SUM_FLEET, spread=0.0), lambda job, *slots: (PrivacyOracle(job, *slots), nominal_costs(job, 256)))
 
 
 def error_bar(spec: dict, nodes: int, purpose: str = "final_evaluation"):
@@ -53,7 +53,7 @@ def test_each_round_has_a_noisy_accuracy_and_nothing_exact(sections):
     for task in (each for each in status["tasks"] if each["slot"] >= 0):
         entries = world.nodes[task["node"]].disk.ledgers.read("digits")
         assert [each.purpose for each in entries if each.purpose != "training"] == ["evaluation", "evaluation", "final_evaluation"]
-        assert spent(entries, 1e-5) <= 3
+        assert epsilon_spent(entries, 1e-5) <= 3
 
 
 def test_the_error_bar_counts_the_nodes_that_were_sampled():
@@ -75,11 +75,11 @@ def test_the_operator_sees_the_error_bar_and_its_meaning():
     ask = world.coordinator.ask
     status = ask(ReadJob("chaos"))
     text = f"{status.metrics['accuracy']:.4f} ± {status.metrics[ERROR_BAR]:.4f}"
-    for screen in map(str, (summary(status), history_lines(status), [*version_lines(ask(ReadModel("chaos")))])):
+    for screen in map(str, (summary_rows(status), history_lines(status), [*version_lines(ask(ReadModel("chaos")))])):
         assert text in screen
-        assert MEANING in screen
+        assert ERROR_BAR_EXPLANATION in screen
     assert f"accuracy {text}" in job_row(ask(ReadTop()).jobs[0], {})
-    assert ask(FetchResult("chaos")).numbers[ERROR_BAR] == demo.summary(status, "", 3)[ERROR_BAR] == status.metrics[ERROR_BAR]
+    assert ask(FetchResult("chaos")).numbers[ERROR_BAR] == demo.summary_json(status, "", 3)[ERROR_BAR] == status.metrics[ERROR_BAR]
 
 
 LEARNER = """

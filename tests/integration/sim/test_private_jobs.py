@@ -13,12 +13,12 @@ from fog_common.runtime.host.state import HostState
 from fog_common.sealing.sealer import Sealer
 from fog_common.wire import topics
 from fog_common.wire.api.requests import FetchResult, ReadNode, StopJob
-from fog_common.wire.security.privacy import LedgerState
-from fog_coordinator.api.prometheus import Exporter
+from fog_common.wire.security.privacy import PrivacyLedgerState
+from fog_coordinator.api.prometheus import MetricsExporter
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.privacy import PrivacyBook
+from fog_lab.campaigns.oracles.privacy import PrivacyOracle
 from fog_learning.core.arrays import Arrays
-from fog_learning.protocols.secure.channel import Abandoned, SecureServerChannel
+from fog_learning.protocols.secure.channel import AttemptAbandoned, SecureServerChannel
 from fog_learning.protocols.secure.ops import member
 from fog_learning.protocols.secure.ops.masks import GroupKeys
 from fog_learning.validation.job_reader import job_from
@@ -32,13 +32,13 @@ JOB = chaos.JOB | {"train": {"rounds": 2}}
 
 
 class Fleet:
-    def __init__(self, nodes=chaos.SECURE_STAR.nodes, book=PrivacyBook, **options):
+    def __init__(self, nodes=chaos.SECURE_STAR.nodes, book=PrivacyOracle, **options):
         def backend(job, slots, size):
             self.book = book(job, slots, size)
             self.book.watch(self.world)
             return self.book, nominal_costs(job, 256)
 
-        self.world = Simulation(nodes, replace(chaos.BRISK, spread=0.0), backend, **options)
+        self.world = Simulation(nodes, replace(chaos.SECURE_SUM_FLEET, spread=0.0), backend, **options)
 
     def run(self, job):
         return self.world.run(self.world.submit(job), 600.0)
@@ -48,7 +48,7 @@ class Fleet:
 
         def there():
             worker = self.world.nodes["cloud-1"].workers.get("chaos")
-            task = worker and worker.core.host and worker.core.host._hosted.tasks.get("server")
+            task = worker and worker.core.host and worker.core.host._host_state.tasks.get("server")
             return bool(task) and task.machine.secure.step == step
 
         self.world.submit(JOB | SECURE)
@@ -60,10 +60,10 @@ class Fleet:
         return self.world.run("chaos", seconds)
 
 
-class Marked(PrivacyBook):
+class Marked(PrivacyOracle):
     """Each update is a random pattern of its own."""
 
-    def trained(self, weights, slot, number):
+    def train_step(self, weights, slot, round_number):
         return Arrays(weights | {"a.weight": weights["a.weight"] + pattern(slot).reshape(12, 10)})
 
 
@@ -89,19 +89,19 @@ def slots_in(content):
 @pytest.mark.parametrize("job", [JOB, chaos.UPWARDS.job], ids=["star", "tree"])
 @pytest.mark.parametrize("mode", ["secure", "plain", "without masks"])
 def test_a_tap_with_the_key_and_the_files_of_the_heads_finds_no_update(monkeypatch, job, mode):
-    keys, use, frames, files = [], Sealer.use, [], set()
-    monkeypatch.setattr(Sealer, "use", lambda self, *arguments: (keys.append(arguments), use(self, *arguments)))
+    keys, use, frames, files = [], Sealer.set_key, [], set()
+    monkeypatch.setattr(Sealer, "set_key", lambda self, *arguments: (keys.append(arguments), use(self, *arguments)))
     if mode == "without masks":
-        monkeypatch.setattr(GroupKeys, "apply", lambda *_: None)
+        monkeypatch.setattr(GroupKeys, "apply_masks", lambda *_: None)
     fleet = Fleet(chaos.CAMPUS, Marked, sealed=True)
     wiretap = Wiretap()
-    fleet.world.broker.on_message = lambda topic, payload: frames.append((topic, wiretap.plain(topic, bytes(payload))))
+    fleet.world.broker.on_message = lambda topic, payload: frames.append((topic, wiretap.expand(topic, bytes(payload))))
 
     def on_saved(node, record, replica):
         if not node.startswith("thing"):
             files.update([record.machine, *map(bytes, fleet.world.nodes[node].disk.blobs["chaos"].values())])
 
-    fleet.world.on_saved = on_saved
+    fleet.world.on_checkpoint = on_saved
     assert fleet.run(job | {"train": {"rounds": 1}, "nodes": chaos.TREE["nodes"]} | ({} if mode == "plain" else SECURE))["state"] == "finished"
     assert files
     for topic, payload in frames:
@@ -118,13 +118,15 @@ def test_a_tap_with_the_key_and_the_files_of_the_heads_finds_no_update(monkeypat
 def forget_opened_rounds(monkeypatch):
     """Without this, the nodes refuse a second attempt, and the job fails before a broken rule can do harm."""
     refusal = member._refusal
-    monkeypatch.setattr(member, "_refusal", lambda vault, *others: refusal(replace(vault, opened=0), *others))
+    monkeypatch.setattr(member, "_refusal", lambda vault, *others: refusal(replace(vault, last_revealed_round=0), *others))
 
 
-@pytest.mark.parametrize(("unsaved", "violation"), [("held", "sends masked bytes that it has not saved"), ("revealed", "without saving its answer")])
+@pytest.mark.parametrize(
+    ("unsaved", "violation"), [("held_shares", "sends masked bytes that it has not saved"), ("revealed_shares", "without saving its answer")]
+)
 def test_the_oracle_reports_a_node_that_does_not_save_first(monkeypatch, unsaved, violation):
-    store = member.store
-    monkeypatch.setattr(member, "store", lambda log, vault, masked: bool(getattr(vault, unsaved)) or store(log, vault, masked))
+    store = member.store_state
+    monkeypatch.setattr(member, "store_state", lambda log, vault, masked: bool(getattr(vault, unsaved)) or store(log, vault, masked))
     assert violation in str(chaos.play(0, Schedule(), replace(chaos.SECURE_STAR, job=JOB | SECURE))[0].violations)
 
 
@@ -134,7 +136,7 @@ def test_shares_wait_for_the_replica_of_the_sum(monkeypatch, off):
         monkeypatch.setattr(HostState, "awaits_replica", lambda *_: False)
     if "refusal" in off:
         forget_opened_rounds(monkeypatch)
-    fleet = Fleet([*chaos.uniform(5), chaos.CLOUD_2])
+    fleet = Fleet([*chaos.flat_fleet(5), chaos.CLOUD_2])
     fleet.until("reveal")
     holder = fleet.world.status("chaos")["buddies"]["server"]
     status = fleet.suffer((0.0, "disk_full", holder, 4.0), (3.0, "power_loss", "cloud-1", 500.0), (3.0, "kill_worker", holder, 0.0))
@@ -146,12 +148,12 @@ def test_shares_wait_for_the_replica_of_the_sum(monkeypatch, off):
 @pytest.mark.parametrize("final", [True, False])
 def test_a_named_set_is_final_and_the_round_says_whose_shares_it_awaits(monkeypatch, final):
     if not final:
-        monkeypatch.setattr(SecureServerChannel, "left", lambda self, task, now: (self.busy and self._end(Abandoned({task: ""}))) or [])
+        monkeypatch.setattr(SecureServerChannel, "on_left", lambda self, task, now: (self.busy and self._end(AttemptAbandoned({task: ""}))) or [])
         monkeypatch.setattr("fog_learning.protocols.secure.channel.SecureClientChannel.release", lambda self: None)
         forget_opened_rounds(monkeypatch)
-    fleet = Fleet([*chaos.uniform(5), chaos.CLOUD_2])
+    fleet = Fleet([*chaos.flat_fleet(5), chaos.CLOUD_2])
     fleet.until("reveal")
-    fleet.world.kernel.run(100.0, lambda: any(len(slots) == 5 for slots in fleet.book._helpers.values()))
+    fleet.world.kernel.run(100.0, lambda: any(len(slots) == 5 for slots in fleet.book._revealing_slots.values()))
     status = fleet.suffer((0.0, "power_loss", "node-4", 100.0), (0.0, "power_loss", "node-5", 100.0), seconds=90.0)
     if final:
         assert all(part in status["line"] for part in ("shares to unmask the sum", "node-4", "node-5"))
@@ -175,9 +177,9 @@ def test_trainers_beside_cluster_heads_form_a_group_of_their_own():
 def test_too_few_nodes_and_old_agents_are_refused_before_training():
     old, tree = Fleet(3), {"method": {"name": "fog"}, "topology": {"layers": [{"size": 4}]}}
     old.world.nodes["node-2"].profile = replace(old.world.nodes["node-2"].profile, privacy=UNSET)
-    for fleet, more, why in ((Fleet(2), {}, "use more nodes"), (Fleet(5), tree, "add nodes to it"), (old, {}, "node-2 are too old")):
+    for fleet, more, reason in ((Fleet(2), {}, "use more nodes"), (Fleet(5), tree, "add nodes to it"), (old, {}, "node-2 are too old")):
         status = fleet.run(JOB | SECURE | more)
-        assert status["refused"] and why in status["line"] and not status["history"]
+        assert status["refused"] and reason in status["line"] and not status["history"]
 
 
 def test_noise_per_node_warns_on_a_small_fleet():
@@ -200,11 +202,11 @@ def test_a_secure_job_has_the_model_and_the_metrics_of_a_plain_one(sections):
 
 
 def test_any_learner_can_be_masked_but_its_own_loop_cannot_be_private():
-    job, allowed = chaos.UNEVALUATED | {"train": {"rounds": 2}}, ["fog_lab.campaigns.oracles.traced_learner"]
+    job, allowed = chaos.UNEVALUATED_LEARNER_JOB | {"train": {"rounds": 2}}, ["fog_lab.campaigns.oracles.traced_learner"]
     run = foglearn.simulate(job | SECURE, allow_models=allowed)
     assert [record.updates for record in run.status.history] == [4, 4] and run.result().privacy.secure_aggregation
     with pytest.raises(ConfigError, match="runs its own training loop"):
-        foglearn.simulate(job | chaos.NOISY, allow_models=allowed)
+        foglearn.simulate(job | chaos.DIFFERENTIAL_PRIVACY, allow_models=allowed)
 
 
 def test_a_job_whose_shares_are_gone_for_good_can_be_stopped_with_its_last_model():
@@ -217,13 +219,13 @@ def test_a_job_whose_shares_are_gone_for_good_can_be_stopped_with_its_last_model
 
 def test_what_was_spent_reaches_the_status_the_result_the_node_and_prometheus():
     fleet = Fleet(3)
-    fleet.world.run(fleet.world.submit(JOB | chaos.NOISY | {"train": {"rounds": 1000}}), 10.0)
-    fleet.world.nodes["node-1"].core.ledgers = (ledger := LedgerState("gait", "row", 2.5, 1e-5, 1, 8.0),)
+    fleet.world.run(fleet.world.submit(JOB | chaos.DIFFERENTIAL_PRIVACY | {"train": {"rounds": 1000}}), 10.0)
+    fleet.world.nodes["node-1"].core.privacy_ledgers = (ledger := PrivacyLedgerState("gait", "row", 2.5, 1e-5, 1, 8.0),)
     coordinator = fleet.world.coordinator
     coordinator.ask(StopJob("chaos"))
     shown = fleet.suffer()["privacy"]["epsilon_spent"]
     assert 0 < shown < 1 and coordinator.ask(FetchResult("chaos")).model.privacy.epsilon_spent == shown
     assert coordinator.ask(ReadNode("node-1")).ledgers == (ledger,)
-    samples = Exporter(coordinator.core).collect(fleet.world.kernel.now, connected=True, rejected={})
+    samples = MetricsExporter(coordinator.core).collect(fleet.world.kernel.now, connected=True, rejected={})
     names = ("job_epsilon_spent", "job_epsilon_limit", "data_epsilon_spent", "data_epsilon_budget")
     assert [value for name in names for _, value in samples[f"fog_{name}"]] == [shown, 3, 2.5, 8]

@@ -11,10 +11,10 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Command, Delivered, Event, Send
 from fog_lab.campaigns import chaos
 from fog_learning.protocols.evaluator.descriptor import Evaluator
-from fog_learning.protocols.evaluator.remote import ModelRated
+from fog_learning.protocols.evaluator.remote import EvaluationResult
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import OpenBackend, torch_backend
-from fog_sim.faults import Fault, Kind, Schedule
+from fog_sim.faults import Fault, FaultKind, Schedule
 from fog_sim.world import Simulation
 from support.shares import shares_backend
 
@@ -35,7 +35,7 @@ def fleet(backend: OpenBackend = shares_backend, without_torch: tuple[str, ...] 
 
 
 def places(world: Simulation) -> dict[str, str]:
-    return {seat.task: seat.node for seat in world.coordinator.core.book["j"].job.seats}
+    return {assignment.task: assignment.node for assignment in world.coordinator.core.job_table["j"].job.assignments}
 
 
 def ratings(world: Simulation, spec: dict[str, Any], *faults: Fault) -> list[float | None]:
@@ -50,9 +50,9 @@ def ratings(world: Simulation, spec: dict[str, Any], *faults: Fault) -> list[flo
 @pytest.mark.parametrize("method", ["fedavg", "fog", "gossip"])
 def test_a_trainer_rates_as_the_root_would(method: str):
     here, there = fleet(torch_backend, ()), fleet(torch_backend)
-    usual, remote = ratings(here, spec_of(method)), ratings(there, spec_of(method, **ELSEWHERE))
+    default, remote = ratings(here, spec_of(method)), ratings(there, spec_of(method, **ELSEWHERE))
     assert None not in remote
-    assert remote[-1] == usual[-1] and (method == "gossip" or remote == usual)  # a peer hands out the model that it has when it is asked
+    assert remote[-1] == default[-1] and (method == "gossip" or remote == default)  # a peer hands out the model that it has when it is asked
     assert here.coordinator.results == there.coordinator.results
     assert places(there) == {**places(here), "rater": "node-1"}
 
@@ -72,7 +72,7 @@ def test_a_light_server_fits_where_torch_would_not():
 
 
 @pytest.mark.parametrize(("kind", "node"), [("kill_agent", "node-1"), ("leave", "node-1"), ("kill_worker", "node-1"), ("kill_worker", "cloud-1")])
-def test_ratings_outlive_the_rater_and_the_root(kind: Kind, node: str):
+def test_ratings_outlive_the_rater_and_the_root(kind: FaultKind, node: str):
     spec = {**spec_of(rounds=12, **ELSEWHERE), "stragglers": {"quorum": 0.5}}
     assert None not in ratings(fleet(), spec, Fault(8.0, kind, node, 1e4))
 
@@ -82,7 +82,7 @@ def test_ratings_outlive_the_rater_and_the_root(kind: Kind, node: str):
 )
 def test_a_hostile_rater_costs_only_the_ratings(answer: dict[str, Any], monkeypatch: pytest.MonkeyPatch):
     def step(rater: Evaluator, event: Event, now: float) -> list[Command]:
-        return [Send(event.sender, ModelRated(**{"ticket": event.message.ticket, **answer}))] if isinstance(event, Delivered) else []
+        return [Send(event.sender, EvaluationResult(**{"ticket": event.message.request_id, **answer}))] if isinstance(event, Delivered) else []
 
     monkeypatch.setattr(Evaluator, "step", step)
     assert set(ratings(fleet(), spec_of(rounds=12, wait_s=30, **ELSEWHERE))) == {None}
@@ -103,7 +103,7 @@ def test_jobs_that_cannot_have_a_rater_are_refused(changes: dict[str, Any], why:
 
 @pytest.mark.slow
 def test_the_promises_of_the_campaign_hold_with_a_rater():
-    scenarios = tuple(replace(each, job={**each.job, "evaluation": ELSEWHERE}) for each in (chaos.STAR, chaos.LATE, chaos.UPWARDS, chaos.AROUND))
+    scenarios = tuple(replace(each, job={**each.job, "evaluation": ELSEWHERE}) for each in (chaos.STAR, chaos.LATE, chaos.UPWARDS, chaos.RING_GOSSIP))
     assert [(played.seed, played.violations) for played in chaos.campaign(0, 60, scenarios=scenarios) if played.violations] == []
 
 
@@ -111,7 +111,7 @@ def test_the_promises_of_the_campaign_hold_with_a_rater():
 def test_a_stopped_job_shows_the_rounds_that_its_rater_still_owes(method: str, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(Evaluator, "step", lambda *_: [])
     world, saved = fleet(torch_backend), {0}
-    world.on_saved = lambda node, record, replica: saved.add(record.label if node == "cloud-1" and not replica else 0)
+    world.on_checkpoint = lambda node, record, replica: saved.add(record.label if node == "cloud-1" and not replica else 0)
     job = world.submit(spec_of(method, rounds=100, wait_s=100, **ELSEWHERE))
     world.kernel.run(100.0, lambda: 4 in saved)
     world.coordinator.request("job.stop", job=job)

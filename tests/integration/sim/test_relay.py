@@ -13,7 +13,7 @@ from fog_learning.protocols.tree import member
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Schedule
 from fog_sim.links import fleet
-from fog_sim.shape import Group, places
+from fog_sim.shape import Group, nodes_of_groups
 from fog_sim.world import Simulation
 
 
@@ -25,7 +25,7 @@ def test_members_that_pass_nothing_on_cost_waits_and_no_slot(monkeypatch: pytest
         silent.append(tuple(names))
         return []
 
-    monkeypatch.setattr(member, "_pass", nothing)
+    monkeypatch.setattr(member, "_relay_weights", nothing)
     method = {**chaos.SIDEWAYS.job["method"], "consensus": {"shrink": 1e-9, "stall_s": 3.0}}
     outcome, _ = chaos.play(3, Schedule(), replace(chaos.SIDEWAYS, job={**chaos.SIDEWAYS.job, "method": method}))
     assert outcome.violations == () and outcome.whole
@@ -38,7 +38,7 @@ def test_weights_that_a_neighbour_brings_do_not_come_from_the_head_as_well() -> 
     down: dict[str, float] = {}
     tensors: set[int] = set()
     for downlink in ("relay", "direct"):
-        world = Simulation(tuple(places([Group("thing", 1, 5)])), fleet("fog"), torch_backend, seed=1)
+        world = Simulation(tuple(nodes_of_groups([Group("thing", 1, 5)])), fleet("fog"), torch_backend, seed=1)
         job = {
             "name": "bytes",
             "method": {"name": "fog", "mode": "d2d", "downlink": downlink, "local_steps": 1},

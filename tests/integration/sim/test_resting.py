@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 from msgspec.structs import asdict, replace
 
-from fog_lab.campaigns.bad_links import HEALTHY, STAR, SizedBackend
+from fog_lab.campaigns.bad_links import HEALTHY_FLEET, STAR_JOB, SizedBackend
 from fog_lab.campaigns.oracles.links import RepeatOracle
 from fog_lab.testbed.bad_link import BadLink, LinkSchedule
 from fog_learning.core.backend import Backend
 from fog_learning.job.sections import JobFile
-from fog_sim.costs import Costs, nominal_costs
+from fog_sim.costs import OpCosts, nominal_costs
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import LinkModel
 from fog_sim.world import Simulation
@@ -25,20 +25,20 @@ TREE = {"method": {"name": "fog", "mode": "vertical", "local_steps": 1}}
 SECURE = {"privacy": {"secure_aggregation": True}}
 
 
-def open_backend(file: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, Costs]:
-    costs = replace(nominal_costs(file, MODEL_BYTES // 4), measured={"train": TRAIN_S * HEALTHY.node.flops}, rows={0: 1})
+def open_backend(file: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, OpCosts]:
+    costs = replace(nominal_costs(file, MODEL_BYTES // 4), measured_flops={"train": TRAIN_S * HEALTHY_FLEET.node.flops}, rows={0: 1})
     return SizedBackend(file, slots, roster_size, MODEL_BYTES), costs
 
 
 class Played:
     def __init__(self, keys: dict[str, Any], thin: LinkModel, *faults: Fault, rounds: int = ROUNDS) -> None:
-        world = Simulation(4, HEALTHY, open_backend, seed=1)
+        world = Simulation(4, HEALTHY_FLEET, open_backend, seed=1)
         node, link = world.nodes["node-4"], BadLink(world.broker, LinkSchedule(thin))
         world.broker.carriers[node.port] = link
         node.profile = replace(node.profile, **asdict(thin.facts()))
         crossed = RepeatOracle("node-4", link)
         world.start(limit_s=60.0)
-        job = world.submit(STAR | {"train": {"rounds": rounds}, "evaluation": {"where": "none"}} | keys)
+        job = world.submit(STAR_JOB | {"train": {"rounds": rounds}, "evaluation": {"where": "none"}} | keys)
         world.inject(Schedule(list(faults)))
         self.notes = " ".join(task["note"] for task in world.run(job, 300.0)["tasks"])
         status = world.run(job, 3000.0)

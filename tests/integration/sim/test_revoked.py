@@ -17,7 +17,7 @@ ENDLESS = {"train": {"rounds": 10_000}}
 
 
 def running(scenario: chaos.Scenario = chaos.LATE, spare: int = 0, **options: Any) -> tuple[Simulation, str]:
-    nodes = [*scenario.nodes, *(chaos.NodePlace(f"spare-{number}", "edge", "home") for number in range(spare))]
+    nodes = [*scenario.nodes, *(chaos.NodeSpec(f"spare-{number}", "edge", "home") for number in range(spare))]
     world = Simulation(nodes, scenario.fleet, standin_backend, seed=1, **options)
     job = world.submit({**scenario.job, **ENDLESS, **({"nodes": {"count": scenario.slots}} if spare else {})})
     world.run(job, 20.0)
@@ -26,7 +26,7 @@ def running(scenario: chaos.Scenario = chaos.LATE, spare: int = 0, **options: An
 
 def seats(world: Simulation, job: str) -> dict[str, tuple[str, bool]]:
     """Task -> (node, whether it is live)."""
-    return {seat.task: (seat.node, seat.incarnation > 0) for seat in world.coordinator.core.book[job].job.seats}
+    return {assignment.task: (assignment.node, assignment.incarnation > 0) for assignment in world.coordinator.core.job_table[job].job.assignments}
 
 
 def log(world: Simulation, job: str) -> str:
@@ -39,9 +39,9 @@ def wait(world: Simulation, seconds: float) -> None:
 
 
 def goes_on(world: Simulation, job: str) -> bool:
-    before = world.coordinator.core.book[job].history.newest
+    before = world.coordinator.core.job_table[job].history.newest_round
     wait(world, 40.0)
-    return world.coordinator.core.book[job].history.newest > before + 2
+    return world.coordinator.core.job_table[job].history.newest_round > before + 2
 
 
 @pytest.mark.parametrize("sealed", [False, True])
@@ -57,11 +57,15 @@ def test_the_server_moves_at_once_from_a_copy(sealed: bool):
 
 def test_members_drop_its_frames_and_its_copies_move():
     world, job = running()
-    state = world.coordinator.core.book[job].job
-    node = state.buddies["server"]
+    state = world.coordinator.core.job_table[job].job
+    node = state.replica_holders["server"]
     world.nodes[node].core.on_message = lambda *_: None  # a thief's agent does not stop when it is told to
     world.coordinator.ask(RevokeNode(node))
-    assert node not in state.buddies.values() and state.buddies["server"] and all(node not in places for places in state.saves.values())
+    assert (
+        node not in state.replica_holders.values()
+        and state.replica_holders["server"]
+        and all(node not in places for places in state.checkpoints.values())
+    )
     assert [live for place, live in seats(world, job).values() if place == node] == [False]
     wait(world, 2.0)
     table = world.nodes["cloud-1"].workers[job].core.host.table
@@ -81,12 +85,14 @@ def test_a_spare_node_takes_its_slot_within_seconds():
 
 def test_a_save_is_not_fetched_from_it():
     world, job = running()
-    state = world.coordinator.core.book[job].job
-    keeper = state.buddies["server"]
+    state = world.coordinator.core.job_table[job].job
+    keeper = state.replica_holders["server"]
     world.coordinator.ask(RevokeNode("cloud-1"))
-    assert state.seat("server").fetch == keeper
+    assert state.assignment_of("server").checkpoint_source == keeper
     world.coordinator.ask(RevokeNode(keeper))
-    assert state.seat("server").fetch == "" and f"server restarts from scratch: its latest checkpoint is on {keeper}" in log(world, job)
+    assert state.assignment_of("server").checkpoint_source == "" and f"server restarts from scratch: its latest checkpoint is on {keeper}" in log(
+        world, job
+    )
     wait(world, 120.0)
     assert goes_on(world, job)
 
@@ -114,7 +120,7 @@ def test_the_name_stays_revoked_over_restarts_and_removal():
 
 def test_a_serving_job_lets_it_go():
     world = ServingWorld().serve()
-    world.do("node.revoke", node="node-1")
-    assert sorted(world.coordinator.core.book["s"].job.roster) == ["node-2", "node-3"]
+    world.request("node.revoke", node="node-1")
+    assert sorted(world.coordinator.core.job_table["s"].job.roster) == ["node-2", "node-3"]
     world.wait(3.0)
     assert world.infer("node-2") is not None

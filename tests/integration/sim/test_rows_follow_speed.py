@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from fog_learning.protocols.offload.movement.costs import by_pair
+from fog_learning.protocols.offload.movement.costs import flows_by_pair
 from fog_sim.costs import torch_backend
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.world import Simulation
@@ -32,18 +32,18 @@ def test_rows_leave_the_node_that_is_slow_now():
 
     def look() -> None:
         nonlocal changed
-        newest = world.coordinator.core.book[name].history.newest
+        newest = world.coordinator.core.job_table[name].history.newest_round
         if not changed and newest >= CHANGE:
             changed = newest
             world.nodes["node-1"].slowness, world.nodes["node-2"].slowness = 1.0, 4.0
 
     status = world.run(name, 900.0, look)
     assert status["state"] == "finished", status["line"]
-    rounds = world.coordinator.core.book[name].history.rounds
+    rounds = world.coordinator.core.job_table[name].history.rounds
 
     def sent(first: int, last: int) -> list[float]:
         """Rows by the slot of their sender, in these rounds."""
-        flows = [flow for number in range(first, last + 1) for flow in by_pair(rounds[number].record.numbers).items()]
+        flows = [flow for number in range(first, last + 1) for flow in flows_by_pair(rounds[number].record.numbers).items()]
         return [sum(rows for (sender, _), rows in flows if sender == slot) for slot in range(NODES)]
 
     arrived = sum(rounds[number].record.examples for number in range(3, changed + 1)) / NODES

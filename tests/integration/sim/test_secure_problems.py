@@ -4,33 +4,35 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.wire.api.requests import FetchResult, ReadJob
-from fog_common.wire.data.inputs import ExampleSet
+from fog_common.wire.data.inputs import ExampleSummary
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.privacy import PrivacyBook
+from fog_lab.campaigns.oracles.privacy import PrivacyOracle
 from fog_sim.costs import nominal_costs
 from fog_sim.world import Simulation
 from fogctl.show.watch import problem_lines
 
-STAR = chaos.JOB | chaos.MASKED | {"train": {"rounds": 3}, "data": {"scale": "none"}}
+STAR = chaos.JOB | chaos.SECURE_AGGREGATION | {"train": {"rounds": 3}, "data": {"scale": "none"}}
 TREE = STAR | {"method": {"name": "fog", "mode": "vertical"}, "topology": {"layers": [{"size": 3}]}}
 
 
 def finished_status(job, rows, limits=None, evaluators=None, tells_rows=True):
     """rows: by slot. limits: node -> its `max_row_share`. evaluators: the slots that hold rows out; None: all."""
 
-    class Backend(PrivacyBook):
-        examples = ExampleSet((1,), rows=dict(enumerate(rows))) if tells_rows else None
+    class Backend(PrivacyOracle):
+        examples = ExampleSummary((1,), rows=dict(enumerate(rows))) if tells_rows else None
 
         def _require(self, holds, violation):
             """The oracle knows other numbers of rows."""
 
-        def run(self, op, task, inputs, numbers):
-            outputs, measured = super().run(op, task, inputs, numbers)
-            if op == "evaluate_local" and evaluators is not None and numbers["slot"] not in evaluators:
+        def run(self, op, task, inputs, params):
+            outputs, measured = super().run(op, task, inputs, params)
+            if op == "evaluate_local" and evaluators is not None and params["slot"] not in evaluators:
                 return {}, {}
-            return outputs, (measured | {"examples": float(rows[numbers["slot"]])} if op == "train" else measured)
+            return outputs, (measured | {"examples": float(rows[params["slot"]])} if op == "train" else measured)
 
-    world = Simulation(len(rows), replace(chaos.BRISK, spread=0.0), lambda job, slots, size: (Backend(job, slots, size), nominal_costs(job, 256)))
+    world = Simulation(
+        len(rows), replace(chaos.SECURE_SUM_FLEET, spread=0.0), lambda job, slots, size: (Backend(job, slots, size), nominal_costs(job, 256))
+    )
     for name, limit in (limits or {}).items():
         world.nodes[name].profile = replace(world.nodes[name].profile, max_row_share=limit)
     world.run(world.submit(job), 600.0)
@@ -86,5 +88,5 @@ def test_cut_changes_are_a_problem_and_add_up_over_clusters():
 
 @pytest.mark.parametrize(("job", "is_hidden"), [(STAR, False), (TREE, True)], ids=["star", "tree"])
 def test_a_metric_that_stays_hidden_is_a_problem(job, is_hidden):
-    status = finished_status(job | chaos.FEDERATED, [100] * 6, evaluators={0, 1, 4, 5})
+    status = finished_status(job | chaos.FEDERATED_EVALUATION, [100] * 6, evaluators={0, 1, 4, 5})
     assert ("accuracy" not in status.metrics) == ("no round has a value of accuracy" in str(status.problems)) == is_hidden

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.daemon.supervisor import STEADY_S
+from fog_agent.daemon.supervisor import MIN_STABLE_UPTIME_S
 from fog_agent.shared.policy import Policy
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.data.inputs import Scale
@@ -34,7 +34,7 @@ def answers_for(world: ServingWorld, seconds: float, nodes: dict[str, int] = ALL
     """Without a gap, and by the same workers."""
     workers, until = [world.nodes[node].workers["s"] for node in nodes], world.kernel.now + seconds
     while world.kernel.now < until:
-        assert world.answering() == nodes
+        assert world.answering_versions() == nodes
         world.kernel.run(world.kernel.now + 0.2)
     assert workers == [world.nodes[node].workers["s"] for node in nodes]
 
@@ -47,7 +47,7 @@ def per_node(world: ServingWorld, *nodes: str) -> str:
 def test_an_idle_job_waits_for_nothing_and_keeps_its_version():
     world = ServingWorld().serve()
     world.add_model(b"second")
-    assert world.answering() == ALL
+    assert world.answering_versions() == ALL
     view = world.status("s")["view"]
     world.wait(400.0)
     status = world.status("s")
@@ -62,17 +62,17 @@ def test_it_outlives_all_its_nodes_and_takes_later_ones():
         world.nodes[node].power_loss()
     world.wait(100.0)
     assert world.status("s")["line"] == "no node answers with m:1; 3 nodes offline; 0 requests"
-    world.do("node.rm", node="node-1")
+    world.request("node.rm", node="node-1")
     world.nodes["node-3"].boot()
-    world.strike("join", "late")
-    world.until(lambda: world.answering() == {"node-3": 1, "late": 1})
+    world.inject_fault("join", "late")
+    world.wait_until(lambda: world.answering_versions() == {"node-3": 1, "late": 1})
     answers_for(world, 12.0, {"node-3": 1, "late": 1})
     assert sorted(task["node"] for task in world.status("s")["tasks"]) == ["late", "node-2", "node-3"]
 
 
 def test_a_node_answers_while_it_is_cut_off_and_while_it_returns():
     world = ServingWorld().serve()
-    world.strike("cut", "node-1", 25.0)
+    world.inject_fault("cut", "node-1", 25.0)
     answers_for(world, 60.0)
     assert "entry-node-1 is back on node-1" in world.log("s")
 
@@ -81,7 +81,7 @@ def test_a_worker_that_has_answered_is_started_again_however_often_it_is_killed(
     world = ServingWorld(1).serve()
     for _ in range(10):
         world.nodes["node-1"].kill_worker()
-        world.until(world.answering)
+        world.wait_until(world.answering_versions)
         world.wait(2.0)
 
 
@@ -92,19 +92,19 @@ def test_only_a_worker_that_keeps_ending_soon_is_started_ever_later(life_s: floa
         world.wait(life_s)
         world.nodes["node-1"].kill_worker()
         killed_at = world.kernel.now
-        world.until(world.answering)
+        world.wait_until(world.answering_versions)
         gaps.append(world.kernel.now - killed_at)
-    assert (gaps[-1] > gaps[0] + 5.0) is (life_s < STEADY_S), gaps
+    assert (gaps[-1] > gaps[0] + 5.0) is (life_s < MIN_STABLE_UPTIME_S), gaps
 
 
 def test_a_drained_node_goes_and_comes_back():
     world = ServingWorld().serve()
-    world.do("node.drain", node="node-1")
+    world.request("node.drain", node="node-1")
     world.nodes["node-2"].stop()
     world.wait(8.0)
-    assert world.answering() == {"node-3": 1} and not world.nodes["node-1"].workers and not world.nodes["node-2"].alive
-    world.do("node.drain", node="node-1", undo=True)
-    world.until(lambda: "node-1" in world.answering())
+    assert world.answering_versions() == {"node-3": 1} and not world.nodes["node-1"].workers and not world.nodes["node-2"].alive
+    world.request("node.drain", node="node-1", undo=True)
+    world.wait_until(lambda: "node-1" in world.answering_versions())
 
 
 def test_a_drain_does_not_wait_for_requests_that_keep_coming():
@@ -113,19 +113,19 @@ def test_a_drain_does_not_wait_for_requests_that_keep_coming():
     def ask(reply: object = True) -> None:
         replies.append(reply)
         if reply is not None:
-            world.kernel.after(0.001, lambda: world.nodes["node-1"].ask("s", REQUEST, ask))
+            world.kernel.after(0.001, lambda: world.nodes["node-1"].send_request("s", REQUEST, ask))
 
     for _ in range(3):
         ask()
-    world.do("node.drain", node="node-1")
+    world.request("node.drain", node="node-1")
     world.wait(2.0)
     assert not world.nodes["node-1"].workers and replies.count(None) == 3
 
 
 def test_a_node_that_is_not_selected_any_more_leaves_without_disturbing_the_others():
     world = ServingWorld().serve()
-    world.do("node.set", node="node-1", tier="fog", site="home")
-    while "node-1" in (nodes := world.answering()):
+    world.request("node.set", node="node-1", tier="fog", site="home")
+    while "node-1" in (nodes := world.answering_versions()):
         assert nodes == ALL and world.kernel.now < 60.0
         world.wait(0.2)
     answers_for(world, 3.0, {"node-2": 1, "node-3": 1})
@@ -134,9 +134,9 @@ def test_a_node_that_is_not_selected_any_more_leaves_without_disturbing_the_othe
 def test_with_a_count_spare_nodes_replace_those_that_refuse_or_are_gone():
     world = ServingWorld()
     limited(world, "node-1", policy=Policy(methods=("fedavg",)))
-    world.serve(nodes={"count": 1}).until(lambda: world.answering() == {"node-2": 1})
+    world.serve(nodes={"count": 1}).wait_until(lambda: world.answering_versions() == {"node-2": 1})
     world.nodes["node-2"].power_loss()
-    world.until(lambda: world.answering() == {"node-3": 1})
+    world.wait_until(lambda: world.answering_versions() == {"node-3": 1})
     world.nodes["node-2"].boot()
     answers_for(world, 15.0, {"node-3": 1})
 
@@ -147,20 +147,20 @@ def test_onnxruntime_is_enough_and_nodes_that_cannot_serve_are_named():
     limited(world, "node-2", policy=Policy(methods=("fedavg",)))
     changed(world, "node-3", torch=False)
     servers = world.serve().servers()
-    assert world.answering() == {"node-3": 1} and servers["node-1"].state == servers["node-2"].state == "refused"
+    assert world.answering_versions() == {"node-3": 1} and servers["node-1"].state == servers["node-2"].state == "refused"
     assert "has no onnxruntime" in servers["node-1"].note and "only jobs with the methods fedavg" in servers["node-2"].note
     changed(world, "node-1", onnx=True)
-    world.strike("kill_agent", "node-1")
-    world.until(lambda: "node-1" in world.answering())
+    world.inject_fault("kill_agent", "node-1")
+    world.wait_until(lambda: "node-1" in world.answering_versions())
 
 
 def test_a_model_with_strings_is_kept_from_an_agent_that_could_not_read_its_deployment():
     world = ServingWorld(2)
     world.wait(3.0)
-    node = world.coordinator.core.registry.get("node-2")
+    node = world.coordinator.core.node_table.get("node-2")
     node.profile = replace(node.profile, version="0.1.0")
     model = world.add_model(signature=replace(SIGNATURE, inputs=(TensorSpec("words", "BYTES", (-1, 2)),)))
-    assert "takes words cannot be split" in world.refused("job.submit", spec=serving_job(model, method={"name": "serve", "cut": "auto"}))
+    assert "takes words cannot be split" in world.expect_refusal("job.submit", spec=serving_job(model, method={"name": "serve", "cut": "auto"}))
     servers = world.serve(model).servers()
     assert servers["node-1"].version == 1 and "models that take words need 0.2.0" in servers["node-2"].note
 
@@ -169,9 +169,11 @@ def test_a_model_with_a_scale_per_node_runs_only_where_that_is_known():
     world = ServingWorld()
     model = per_node(world, "node-1", "node-2")
     world.wait(3.0)
-    assert "input scaling of node-1, node-2 only" in world.refused("job.submit", spec=serving_job(model, nodes={"select": {"names": ["node-3"]}}))
+    assert "input scaling of node-1, node-2 only" in world.expect_refusal(
+        "job.submit", spec=serving_job(model, nodes={"select": {"names": ["node-3"]}})
+    )
     assert "has no input scaling for this node" in world.serve(model).servers()["node-3"].note
-    assert {node: world.nodes[node].core.slots["s"].desired.deployment.active.scale.shift for node in world.answering()} == {
+    assert {node: world.nodes[node].core.jobs["s"].desired.deployment.active.scale.shift for node in world.answering_versions()} == {
         "node-1": (1.0,),
         "node-2": (2.0,),
     }
@@ -179,9 +181,9 @@ def test_a_model_with_a_scale_per_node_runs_only_where_that_is_known():
 
 def test_training_and_two_models_share_the_nodes():
     world = ServingWorld().serve()
-    world.begin(spec(rounds=60))
+    world.start_job(spec(rounds=60))
     world.serve(world.add_model(b"other", "n"), "t")
-    assert world.status("a")["state"] == "running" and world.answering() == world.answering("t") == ALL
+    assert world.status("a")["state"] == "running" and world.answering_versions() == world.answering_versions("t") == ALL
     assert "busy with a" in world.status(world.submit(spec("b"), 0.0))["why"]
 
 
@@ -193,9 +195,9 @@ def test_the_room_for_a_second_version_is_kept_from_other_jobs():
     world.submit(spec(resources={"memory_mb": 300}))
     assert world.status("t")["line"] == "waiting for nodes: node-1: 110 MB needed, 90 MB free"
     assert "90 MB" in world.status("a")["why"]
-    world.do("job.stop", job="s")
-    world.finished()
-    assert world.answering("t") == {"node-1": 1}
+    world.request("job.stop", job="s")
+    world.run_to_finish()
+    assert world.answering_versions("t") == {"node-1": 1}
 
 
 PARTS = SessionMemory(load_bytes=100 * MB, held_bytes=50 * MB, row_bytes=10 * MB)
@@ -206,8 +208,8 @@ def test_a_node_gets_a_smaller_batch_before_it_is_refused():
     for node, free in (("node-1", 900), ("node-2", 400), ("node-3", 200)):
         changed(world, node, memory_free_bytes=free * MB)
     world.submit(serving_job(world.add_model(memory=PARTS)))
-    world.until(lambda: len(world.answering()) == 2)
-    assert [world.nodes[node].core.slots["s"].desired.deployment.max_batch or 32 for node in ("node-1", "node-2")] == [32, 8]
+    world.wait_until(lambda: len(world.answering_versions()) == 2)
+    assert [world.nodes[node].core.jobs["s"].desired.deployment.max_batch or 32 for node in ("node-1", "node-2")] == [32, 8]
     assert "limited to 8 instead of 32" in world.servers()["node-2"].note and "270 MB needed, 200 MB free" in world.servers()["node-3"].note
 
 
@@ -220,8 +222,8 @@ def test_the_measured_peak_corrects_the_estimate(monkeypatch, peak_mb, rows, kep
     world = ServingWorld(1)
     changed(world, "node-1", memory_free_bytes=900 * MB, memory_bytes=1000 * MB)
     world.serve(world.add_model(memory=PARTS)).wait(30)
-    desired = world.nodes["node-1"].core.slots["s"].desired
-    assert (round(desired.memory_bytes / MB), desired.deployment.max_batch or 32, world.answering()) == (kept_mb, batch, {"node-1": 1})
+    desired = world.nodes["node-1"].core.jobs["s"].desired
+    assert (round(desired.memory_bytes / MB), desired.deployment.max_batch or 32, world.answering_versions()) == (kept_mb, batch, {"node-1": 1})
 
 
 def test_a_training_worker_that_is_about_to_start_counts():
@@ -230,35 +232,35 @@ def test_a_training_worker_that_is_about_to_start_counts():
     world.submit(spec(resources={"memory_mb": 300}))
     world.submit(serving_job(world.add_model()), 0.0)
     assert world.status("s")["why"] == "node-1: 110 MB needed, 100 MB free"
-    world.until(world.answering)
+    world.wait_until(world.answering_versions)
 
 
 def test_the_agent_holds_to_its_own_limit_of_memory():
     world = ServingWorld(1)
     limited(world, "node-1", memory_mb=200)
     world.serve().submit(serving_job(world.add_model(b"other", "n"), "t"))
-    world.until(lambda: "waits for memory: needs 110 MB, 90 of 200" in world.servers("t")["node-1"].note)
+    world.wait_until(lambda: "waits for memory: needs 110 MB, 90 of 200" in world.servers("t")["node-1"].note)
     assert world.servers("t")["node-1"].state == "refused"
 
 
 def test_pause_resume_stop_and_rm():
     world = ServingWorld().serve()
-    world.do("job.pause", job="s")
-    world.until(lambda: not world.answering())
-    assert "`fogctl rollout m:1`" in world.refused("job.submit", spec=serving_job(name="t"))
+    world.request("job.pause", job="s")
+    world.wait_until(lambda: not world.answering_versions())
+    assert "`fogctl rollout m:1`" in world.expect_refusal("job.submit", spec=serving_job(name="t"))
     world.nodes["node-1"].power_loss()
-    world.do("job.resume", job="s")
-    world.until(lambda: len(world.answering()) == 2)
-    assert world.do("job.stop", job="s")["state"] == world.do("job.stop", job="s")["state"] == "finished"
-    world.until(lambda: not world.answering())
-    assert "model pull m:1" in world.refused("job.result", job="s")
-    world.do("job.rm", job="s")
-    world.serve("m").do("job.cancel", job="s", keep=True)
+    world.request("job.resume", job="s")
+    world.wait_until(lambda: len(world.answering_versions()) == 2)
+    assert world.request("job.stop", job="s")["state"] == world.request("job.stop", job="s")["state"] == "finished"
+    world.wait_until(lambda: not world.answering_versions())
+    assert "model pull m:1" in world.expect_refusal("job.result", job="s")
+    world.request("job.rm", job="s")
+    world.serve("m").request("job.cancel", job="s", keep=True)
     assert world.status("s")["line"] == "cancelled by its user; 0 requests"
 
 
 def test_a_budget_ends_it():
-    assert ServingWorld(1).serve(budgets={"time_s": 20}).finished("s")["line"].startswith("stopped, it used")
+    assert ServingWorld(1).serve(budgets={"time_s": 20}).run_to_finish("s")["line"].startswith("stopped, it used")
 
 
 @pytest.mark.parametrize("journal", ["kept", "lost", "submitted", "older"])
@@ -266,11 +268,11 @@ def test_no_request_fails_while_the_coordinator_starts_again(journal: str):
     world, nodes = ServingWorld(), {**ALL, "node-4": 1}
     world.submit(serving_job(per_node(world, *nodes, "node-5")))
     copies = {"lost": {}, "submitted": copy.deepcopy(world.coordinator.rows)}
-    world.until(lambda: world.answering() == ALL)
+    world.wait_until(lambda: world.answering_versions() == ALL)
     copies["older"] = copy.deepcopy(world.coordinator.rows)
-    world.strike("join", "node-4")
-    world.until(lambda: world.answering() == nodes)
-    world.strike("cut", "node-1", 15.0)
+    world.inject_fault("join", "node-4")
+    world.wait_until(lambda: world.answering_versions() == nodes)
+    world.inject_fault("cut", "node-1", 15.0)
     world.coordinator.kill()
     world.coordinator.rows = copies.get(journal, world.coordinator.rows)
     world.coordinator.boot()
@@ -278,8 +280,8 @@ def test_no_request_fails_while_the_coordinator_starts_again(journal: str):
     assert {node: server.version for node, server in world.servers().items()} == nodes
     world.nodes["node-2"].kill_worker()
     if journal != "lost":  # with the registry, the scales of other nodes are lost
-        world.strike("join", "node-5")
+        world.inject_fault("join", "node-5")
         nodes["node-5"] = 1
-    world.until(lambda: world.answering() == nodes)
-    world.do("job.stop", job="s")
-    world.until(lambda: not world.answering())
+    world.wait_until(lambda: world.answering_versions() == nodes)
+    world.request("job.stop", job="s")
+    world.wait_until(lambda: not world.answering_versions())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fog_common.runtime.checkpoints.record import Record
+from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_sim.costs import standin_backend
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.world import Simulation
@@ -19,11 +19,11 @@ def test_the_saves_of_trainers_and_the_copy_keep_up_with_the_server(late: str):
     newest = dict.fromkeys(["server", "copy", "trainer-0", "trainer-1", "trainer-2"], 0)
     behind = dict(newest)
 
-    def saved(node: str, record: Record, replica: bool) -> None:
+    def saved(node: str, record: CheckpointRecord, replica: bool) -> None:
         newest["copy" if replica else record.task] = record.label
         behind.update({name: max(behind[name], newest["server"] - label) for name, label in newest.items()})
 
-    world.on_saved = saved
+    world.on_checkpoint = saved
     spec = {"name": "slow", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": ROUNDS}, "stragglers": {"late": late}}
     status = world.run(world.submit(spec), 600.0)
     assert [record["updates"] for record in status["history"]] == [3] * ROUNDS

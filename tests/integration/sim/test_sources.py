@@ -12,12 +12,12 @@ import pytest
 
 import fog_learning
 from fog_common.wire import tensors
-from fog_common.wire.api.jobs import CARD
+from fog_common.wire.api.jobs import MODEL_CARD_KEY
 from fog_common.wire.tensors import layout_of
-from fog_coordinator.registry.model_card import card
+from fog_coordinator.registry.model_card import build_model_card
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.torch import TorchBackend
-from fog_sim.costs import Costs, model_costs
+from fog_sim.costs import OpCosts, model_costs
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation
@@ -35,7 +35,7 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     y = np.arange(240) % 6
     x = (random.normal(0, 1, (6, 9, 1))[y] * 0.4 + random.normal(0, 1.5, (240, 9, 128))).astype(np.float32)
     np.savez(folder / "har.npz", x_train=x[:120], y_train=y[:120], x_test=x[120:], y_test=y[120:])
-    return {"uci-har": str(folder / "har.npz"), "gait": str(folder / "har.npz"), "toy": str(uncut.toy(folder))}
+    return {"uci-har": str(folder / "har.npz"), "gait": str(folder / "har.npz"), "toy": str(uncut.write_toy_data(folder))}
 
 
 class Run:
@@ -44,7 +44,7 @@ class Run:
     def __init__(self, files: dict[str, str], folder: Path, away: tuple[str, int] | None = None, **spec: Any) -> None:
         self.backends: list[TorchBackend] = []
 
-        def backend(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Any, Costs]:
+        def backend(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Any, OpCosts]:
             self.backends.append(TorchBackend(job, slots, roster_size, files, threads=1, env={}, evaluates=True))
             return self.backends[-1], model_costs(job, self.backends[-1].models.spec, 0, roster_size)
 
@@ -53,17 +53,17 @@ class Run:
         if away is not None:
             while world.status(name)["state"] != "running" or world.status(name)["round"] < away[1]:
                 world.kernel.run(world.kernel.now + 0.001)
-            node = card(world.coordinator.core.book[name]).sources[away[0]].node
+            node = build_model_card(world.coordinator.core.job_table[name]).sources[away[0]].node
             world.inject(Schedule([Fault(0.0, "power_loss", node, 6000.0)]))
         self.status = world.run(name, 900.0)
         assert self.status["state"] == "finished", self.status["line"]
-        text = msgspec.json.encode(card(world.coordinator.core.book[name])).decode()
+        text = msgspec.json.encode(build_model_card(world.coordinator.core.job_table[name])).decode()
         self.files: dict[int, Path] = {}
         """The last round, and those that the job keeps -> their models."""
-        for number, content in {len(self.status["history"]): world.coordinator.results[name], **world.coordinator.kept.get(name, {})}.items():
+        for number, content in {len(self.status["history"]): world.coordinator.results[name], **world.coordinator.kept_models.get(name, {})}.items():
             self.files[number] = folder / f"{number}.safetensors"
-            self.files[number].write_bytes(b"".join(tensors.labelled(content, {CARD: text})))
-        self.layout = world.coordinator.core.book[name].job.layout
+            self.files[number].write_bytes(b"".join(tensors.replace_metadata(content, {MODEL_CARD_KEY: text})))
+        self.layout = world.coordinator.core.job_table[name].job.layout
 
     def rated(self, number: int = ROUNDS) -> float:
         """The job's own rating of that round."""
@@ -73,7 +73,7 @@ class Run:
     def accuracy(self, names: Iterable[str], number: int = ROUNDS) -> float:
         """Of the loaded model of that round, on the test part as these sources see it."""
         model = fog_learning.load(self.files[number])
-        held = {name: self.backends[0].rows.held(list(model.sources).index(name)) for name in names}
+        held = {name: self.backends[0].rows.held_out(list(model.sources).index(name)) for name in names}
         scores = model({name: rows.x for name, rows in held.items()})
         return float((scores.argmax(1) == next(iter(held.values())).y).double().mean())
 

@@ -10,24 +10,24 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.wire.api.requests import OpenInference
-from fog_common.wire.data.consent import Circle, RowPolicies
+from fog_common.wire.data.consent import NodeAllowList, RowPolicies
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal
-from fog_sim.shape import NodePlace
-from support.few import few
-from support.split import FAST, FLEET, PLACES, SLOW, SplitWorld, cnn, is_right, picture
+from fog_sim.shape import NodeSpec
+from support.few import tiered_cases
+from support.split import FAST, FLEET, NODES, SLOW, SplitWorld, cnn, is_correct_answer, picture_request
 
 pytest.importorskip("onnxruntime")
 CLOUD = {"tier": ["cloud"]}
-FOUR = (*PLACES, NodePlace("fog-1", "fog", "home"))
+FOUR = (*NODES, NodeSpec("fog-1", "fog", "home"))
 ALONE = "all blocks on pi-1"
 
 
 def answers(world: SplitWorld, node: str = "pi-1") -> bool:
-    return is_right(request := picture(7, 2), world.infer(node, request))
+    return is_correct_answer(request := picture_request(7, 2), world.infer(node, request))
 
 
 def test_activations_travel_in_the_jobs_codec_and_the_plan_counts_its_bytes() -> None:
-    request, scores, row_bytes = picture(7, 2), [], []
+    request, scores, row_bytes = picture_request(7, 2), [], []
     for codec in ("float32", {"quantize": 4}):
         world = SplitWorld().split("c1", CLOUD, activations=codec, fallback=False)
         reply = world.infer("pi-1", request)
@@ -50,9 +50,9 @@ def test_activations_travel_in_the_jobs_codec_and_the_plan_counts_its_bytes() ->
 def test_a_named_cut_answers_like_the_whole_model(cut: str, way: str) -> None:
     world = SplitWorld(FOUR).split(cut, None if "," in cut else CLOUD, fallback=False)
     assert world.cut().taken == way
-    world.load(clients=8, pause_s=0.02)
+    world.start_clients(clients=8, pause_s=0.02)
     world.wait(0.5)
-    assert world.wrong() == []
+    assert world.take_wrong_replies() == []
     assert world.servers()["cloud-1"].state == "helping" and world.infer("cloud-1").reason == "not_ready"  # type: ignore[union-attr]
     first = cnn().export.blocks["c1"].digest
     assert (first in world.nodes["pi-1"].disk.files.contents) == (not cut.startswith("input"))
@@ -65,30 +65,30 @@ def test_requests_wait_for_fuller_flights_only_on_a_near_chain(latency_s: float,
     assert answers(world)
     replies: list[Any] = []
     worker: Any = world.nodes["pi-1"].workers["s"]
-    (task,) = worker.core.host._hosted.tasks.values()
+    (task,) = worker.core.host._host_state.tasks.values()
     before = task.machine.flight
     for number in range(8):
-        world.kernel.after(number * 0.0002, lambda: world.nodes["pi-1"].ask("s", picture(), replies.append))
+        world.kernel.after(number * 0.0002, lambda: world.nodes["pi-1"].send_request("s", picture_request(), replies.append))
     world.wait(1.0)
     flights = task.machine.flight - before
-    assert [is_right(picture(), reply) for reply in replies] == [True] * 8 and flights == (4 if gathers else 8)
+    assert [is_correct_answer(picture_request(), reply) for reply in replies] == [True] * 8 and flights == (4 if gathers else 8)
 
 
 def test_the_cut_follows_the_link_after_the_hold_time_and_no_request_notices() -> None:
     world = SplitWorld().split("auto")
     assert world.cut().taken == "all blocks on cloud-1"
-    world.load()
+    world.start_clients()
     for link, way in ((SLOW, ALONE), (FAST, "all blocks on cloud-1")):
         world.nodes["pi-1"].port.link, began = link, world.kernel.now
-        world.until(lambda way=way: world.cut().chosen == way and world.cut().settled)  # type: ignore[misc]
+        world.wait_until(lambda way=way: world.cut().chosen == way and world.cut().settled)  # type: ignore[misc]
         assert 30.0 < world.kernel.now - began < 60.0
-    assert world.wrong() == []
+    assert world.take_wrong_replies() == []
 
 
 @pytest.mark.slow
 def test_a_short_change_or_a_small_gain_moves_nothing() -> None:
     world = SplitWorld().split("auto")
-    world.load()
+    world.start_clients()
     lines = world.log("s")
     world.nodes["pi-1"].port.link = SLOW
     world.wait(15.0)
@@ -98,15 +98,15 @@ def test_a_short_change_or_a_small_gain_moves_nothing() -> None:
     world.wait(70.0)
     assert world.log("s") == lines and world.cut().row_s > 0.044  # type: ignore[operator]
     world.nodes["pi-1"].port.link = replace(FAST, latency_s=0.03)
-    world.until(lambda: world.cut().taken == ALONE)
+    world.wait_until(lambda: world.cut().taken == ALONE)
 
 
 def test_the_cut_follows_a_node_that_becomes_slow() -> None:
     world = SplitWorld().split("auto")
-    world.load()
+    world.start_clients()
     world.nodes["cloud-1"].slowness = 1000.0
-    world.until(lambda: world.cut().taken == "all blocks on edge-1")
-    assert world.wrong() == []
+    world.wait_until(lambda: world.cut().taken == "all blocks on edge-1")
+    assert world.take_wrong_replies() == []
 
 
 def test_a_low_battery_moves_the_work_away() -> None:
@@ -115,52 +115,54 @@ def test_a_low_battery_moves_the_work_away() -> None:
     world.split("auto")
     assert world.cut().taken == ALONE
     world.nodes["pi-1"].battery = 0.1
-    world.until(lambda: "pi-1" not in world.cut().taken)
+    world.wait_until(lambda: "pi-1" not in world.cut().taken)
     assert answers(world)
 
 
 DEATHS = [("kill_worker", "edge-1", True), ("kill_worker", "cloud-1", False), ("kill_coordinator", "", True), ("restart_broker", "", False)]
 
 
-@pytest.mark.parametrize(("fault", "node", "fallback"), few([*DEATHS, *((fault, node, not fallback) for fault, node, fallback in DEATHS)], 2, 2))
+@pytest.mark.parametrize(
+    ("fault", "node", "fallback"), tiered_cases([*DEATHS, *((fault, node, not fallback) for fault, node, fallback in DEATHS)], 2, 2)
+)
 def test_no_request_is_lost_when_a_segment_dies(fault: Any, node: str, fallback: bool) -> None:
     world = SplitWorld().split("c1,f1", fallback=fallback, deadline_s=20)
-    world.load(clients=4, pause_s=0.0)
+    world.start_clients(clients=4, pause_s=0.0)
     world.wait(0.5)
-    world.strike(fault, node, 1.0)
+    world.inject_fault(fault, node, 1.0)
     world.wait(8.0)
     world.settle()
-    assert world.wrong() == []
+    assert world.take_wrong_replies() == []
 
 
 def test_a_node_that_drains_hands_its_segment_over_first() -> None:
     world = SplitWorld().split("c1", fallback=False, deadline_s=1)
     assert world.cut().taken.endswith("cloud-1")
-    world.load(clients=4, pause_s=0.0)
-    world.do("node.drain", node="cloud-1")
-    world.until(lambda: "cloud-1" not in world.servers())
+    world.start_clients(clients=4, pause_s=0.0)
+    world.request("node.drain", node="cloud-1")
+    world.wait_until(lambda: "cloud-1" not in world.servers())
     world.wait(3.0)
-    assert world.cut().taken.endswith("edge-1") and not world.nodes["cloud-1"].workers and world.wrong() == []
+    assert world.cut().taken.endswith("edge-1") and not world.nodes["cloud-1"].workers and world.take_wrong_replies() == []
 
 
 def test_an_entry_that_is_cut_off_answers_alone_and_returns_to_its_chain() -> None:
     world = SplitWorld().split("c1", CLOUD)
-    world.load()
-    world.strike("cut", "pi-1", 40.0)
+    world.start_clients()
+    world.inject_fault("cut", "pi-1", 40.0)
     world.wait(30.0)
-    assert len(world.replies) > 100 and world.wrong() == []
+    assert len(world.replies) > 100 and world.take_wrong_replies() == []
     world.wait(30.0)
-    assert world.settle().cut().taken.endswith("cloud-1") and world.wrong() == []
+    assert world.settle().cut().taken.endswith("cloud-1") and world.take_wrong_replies() == []
 
 
 def test_without_a_way_requests_end_with_the_reason() -> None:
     world = SplitWorld().split("c1", CLOUD, fallback=False)
-    world.strike("power_loss", "cloud-1", 100.0)
-    late = world.infer("pi-1", picture())
+    world.inject_fault("power_loss", "cloud-1", 100.0)
+    late = world.infer("pi-1", picture_request())
     assert isinstance(late, InferRefusal) and late.reason == "deadline"
     world.wait(40.0)
-    refused = world.infer("pi-1", picture())
-    assert isinstance(refused, InferRefusal) and refused.reason == "not_ready" and "segment-cloud-1 does not run" in refused.why
+    refused = world.infer("pi-1", picture_request())
+    assert isinstance(refused, InferRefusal) and refused.reason == "not_ready" and "segment-cloud-1 does not run" in refused.detail
     world.wait(50.0)
     assert answers(world.settle())
 
@@ -168,9 +170,9 @@ def test_without_a_way_requests_end_with_the_reason() -> None:
 @pytest.mark.parametrize(
     ("policy", "way"),
     [
-        (RowPolicies(rows_to=Circle(sites=("home",))), "all blocks on edge-1"),
-        (RowPolicies(rows_to=Circle(), activations_to=Circle(nodes=("cloud-1",))), "c1 on pi-1, c2 to head on cloud-1"),
-        (RowPolicies(rows_to=Circle()), ALONE),
+        (RowPolicies(rows_to=NodeAllowList(sites=("home",))), "all blocks on edge-1"),
+        (RowPolicies(rows_to=NodeAllowList(), activations_to=NodeAllowList(nodes=("cloud-1",))), "c1 on pi-1, c2 to head on cloud-1"),
+        (RowPolicies(rows_to=NodeAllowList()), ALONE),
     ],
 )
 def test_the_agents_policy_says_where_inputs_and_activations_go(policy: RowPolicies, way: str) -> None:
@@ -181,7 +183,7 @@ def test_the_agents_policy_says_where_inputs_and_activations_go(policy: RowPolic
 
 def test_a_node_that_loses_its_right_gets_no_further_rows() -> None:
     world = SplitWorld().split("c1")
-    world.do("node.set", node="cloud-1", tier="cloud", site="cloud", without=["see_samples"])
+    world.request("node.set", node="cloud-1", tier="cloud", site="cloud", without=["see_samples"])
     world.wait(4.0)
     assert world.cut().taken.endswith("edge-1")
 
@@ -190,7 +192,9 @@ def test_a_cut_without_nodes_is_told_and_the_entry_answers_alone() -> None:
     world = SplitWorld()
     world.add_export(cnn())
     world.submit(world.job("c1", {"tier": ["fog"]}))
-    world.until(lambda: "needs 1 node behind the entry: no node is known that is of tier fog" in getattr(world.servers().get("pi-1"), "note", ""))
+    world.wait_until(
+        lambda: "needs 1 node behind the entry: no node is known that is of tier fog" in getattr(world.servers().get("pi-1"), "note", "")
+    )
     assert answers(world) and world.cut().taken == ALONE and not world.cut().settled
 
 
@@ -205,40 +209,40 @@ def test_a_cut_without_nodes_is_told_and_the_entry_answers_alone() -> None:
 def test_a_cut_that_the_model_has_not_is_refused(keys: dict[str, Any], text: str) -> None:
     world = SplitWorld()
     world.add_export(cnn())
-    assert text in world.refused("job.submit", spec=world.job(**keys))
+    assert text in world.expect_refusal("job.submit", spec=world.job(**keys))
 
 
-@pytest.mark.parametrize("fallback", few([False, True], 1, 1))
+@pytest.mark.parametrize("fallback", tiered_cases([False, True], 1, 1))
 def test_a_rollout_of_a_split_model_loses_no_request(fallback: bool) -> None:
     world = SplitWorld().split("c1", CLOUD, fallback=fallback)
-    world.load(clients=4, pause_s=0.1)
+    world.start_clients(clients=4, pause_s=0.1)
     new, policy = world.add_export(cnn(1)), {"min_requests": 10, "min_agreement": 0.0}
     if not fallback:
-        assert "pass --canary 0%" in world.refused("rollout.start", job="s", model=new)
-    world.do("rollout.start", job="s", model=new, policy=policy if fallback else {"canary": 0.0})
-    world.until(lambda: world.do("rollout.status", job="s")["phase"] == "done")
+        assert "pass --canary 0%" in world.expect_refusal("rollout.start", job="s", model=new)
+    world.request("rollout.start", job="s", model=new, policy=policy if fallback else {"canary": 0.0})
+    world.wait_until(lambda: world.request("rollout.status", job="s")["phase"] == "done")
     world.wait(10.0)
-    assert world.settle().servers()["pi-1"].version == 2 and world.wrong() == []
-    segment = world.nodes["cloud-1"].core.slots["s"].state.tasks[0].serving  # type: ignore[union-attr]
-    assert segment is not None and segment.loaded == (2,)
+    assert world.settle().servers()["pi-1"].version == 2 and world.take_wrong_replies() == []
+    segment = world.nodes["cloud-1"].core.jobs["s"].state.tasks[0].serving  # type: ignore[union-attr]
+    assert segment is not None and segment.loaded_versions == (2,)
 
 
 @pytest.mark.slow
 def test_a_coordinator_without_its_journal_takes_the_chains_over() -> None:
     world = SplitWorld().split("c1,f1", fallback=False)
-    world.load()
+    world.start_clients()
     workers = {name: dict(node.disk.incarnations) for name, node in world.nodes.items()}
     world.coordinator.kill()
     world.coordinator.rows.clear()
     world.coordinator.boot()
     world.wait(90.0)
-    assert world.cut().settled and world.wrong() == []
+    assert world.cut().settled and world.take_wrong_replies() == []
     assert workers == {name: node.disk.incarnations for name, node in world.nodes.items()}
 
 
 @pytest.mark.parametrize("away_s", [2.0, 14.0], ids=["late", "too-late"])
 def test_a_helper_goes_on_with_an_entry_that_the_new_coordinator_hears_later(away_s: float) -> None:
-    world = SplitWorld((NodePlace("pi-1", "thing", "home"), NodePlace("pi-2", "thing", "home"))).split("c1", CLOUD, fallback=False)
+    world = SplitWorld((NodeSpec("pi-1", "thing", "home"), NodeSpec("pi-2", "thing", "home"))).split("c1", CLOUD, fallback=False)
     world.coordinator.kill()
     world.coordinator.rows.clear()
     world.broker.cut(world.nodes["pi-2"].port, away_s)
@@ -247,17 +251,17 @@ def test_a_helper_goes_on_with_an_entry_that_the_new_coordinator_hears_later(awa
     helper = world.nodes["cloud-1"].workers["s"].core
     assert len(helper.desired.deployment.active.split.chains) == 2  # type: ignore[union-attr]
     world.wait(away_s + 15.0)
-    assert {"pi-1", "pi-2"} <= {peer.node for peer in helper.host.table.live()}  # type: ignore[union-attr]
+    assert {"pi-1", "pi-2"} <= {peer.node for peer in helper.host.table.live_peers()}  # type: ignore[union-attr]
     assert answers(world, "pi-1") and answers(world, "pi-2")
 
 
 def test_an_entry_knows_its_helpers_only() -> None:
     sites = ("a", "b", "c")
-    places = [NodePlace(f"{tier}-{site}{n}", tier, site) for site in sites for tier, n in (("thing", 1), ("thing", 2), ("edge", 1))]
+    places = [NodeSpec(f"{tier}-{site}{n}", tier, site) for site in sites for tier, n in (("thing", 1), ("thing", 2), ("edge", 1))]
     world = SplitWorld(tuple(places)).split("auto")
 
     def known(node: str) -> set[str]:
-        return {peer.node for peer in world.nodes[node].core.slots["s"].desired.placement.tasks}  # type: ignore[union-attr]
+        return {peer.node for peer in world.nodes[node].core.jobs["s"].desired.placement.tasks}  # type: ignore[union-attr]
 
     assert known("thing-a1") == {"thing-a1", "edge-a1", "cloud-1"}
     assert known("edge-b1") == {"thing-b1", "thing-b2", "edge-b1", "cloud-1"}
@@ -267,9 +271,9 @@ def test_an_entry_knows_its_helpers_only() -> None:
 def test_new_views_hold_up_no_request() -> None:
     world = SplitWorld().split("c1,f1", fallback=False, deadline_s=2.5)
     world.nodes["pi-1"].port.link = world.nodes["edge-1"].port.link = replace(FAST, latency_s=0.4)
-    world.load()
+    world.start_clients()
     for user in range(20):
         assert world.coordinator.core is not None
-        world.coordinator.core.ingress.open(world.kernel.now, f"user-{user}", OpenInference("m"))
+        world.coordinator.core.ingress.open_route(world.kernel.now, f"user-{user}", OpenInference("m"))
         world.wait(0.5)
-    assert world.wrong() == []
+    assert world.take_wrong_replies() == []

@@ -13,15 +13,15 @@ from fog_common.wire.api.requests import PlanJob
 from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import ExitCounts, ExitTable
 from fog_coordinator.api.prometheus import add_serving
-from fog_learning.core.costs.demands import SERVING_BYTES
+from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.serving.export.files import ExportFiles
-from fog_learning.serving.export.trial_run import TrialSession
+from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.inference.messages import InferAnswer
 from fog_learning.serving.inference.scores import confidence
-from fog_learning.serving.inference.split_settings import blocks_bytes
+from fog_learning.serving.inference.split_settings import blocks_memory_bytes
 from fogctl.show.servers import server_lines
 from support.exported import small_export
-from support.split import SHAPE, SLOW, SplitWorld, cnn, is_right, picture
+from support.split import SHAPE, SLOW, SplitWorld, cnn, is_correct_answer, picture_request
 
 CLOUD = {"tier": ["cloud"]}
 
@@ -31,14 +31,14 @@ def pixels(request: Any) -> Any:
 
 
 def with_exit() -> tuple[ExportFiles, Any]:
-    """A model at whose exit half of the rows of `picture(0, 40)` end, and their scores."""
+    """A model at whose exit half of the rows of `picture_request(0, 40)` end, and their scores."""
     files = small_export(shape=SHAPE, model={"name": "cnn", "exits": ["c1"]})
-    export, rows = files.export, pixels(picture(0, 40))
-    block, head = (TrialSession(files.contents[file.digest]) for file in (export.blocks["c1"], export.exits["c1"].file))
+    export, rows = files.export, pixels(picture_request(0, 40))
+    block, head = (ProbeSession(files.contents[file.digest]) for file in (export.blocks["c1"], export.exits["c1"].file))
     side = head.run({block.outputs[0].name: block.run({"input": rows})[0]})[0]
     threshold = float(np.median(confidence(side)))
     table = ExitTable(1000, (threshold,), (ExitCounts(("c1",), ((500,),), (0,), (0,)),))
-    expected = np.where((confidence(side) >= threshold)[:, None], side, TrialSession(files.whole).run({"input": rows})[0])
+    expected = np.where((confidence(side) >= threshold)[:, None], side, ProbeSession(files.full_model_bytes).run({"input": rows})[0])
     return replace(files, export=replace(export, exit_table=table)), expected
 
 
@@ -46,10 +46,10 @@ def with_exit() -> tuple[ExportFiles, Any]:
 def test_rows_end_early_on_the_device_or_at_the_edge(cut: str):
     files, expected = with_exit()
     world = SplitWorld().split(cut, files=files, exits="all", fallback=False)
-    answer = world.infer("pi-1", picture(0, 40))
+    answer = world.infer("pi-1", picture_request(0, 40))
     assert isinstance(answer, InferAnswer) and np.allclose(np.frombuffer(answer.outputs[0].data, np.float32), expected.ravel(), atol=1e-5)
-    world.until(lambda: world.cut().rows)
-    lines = "\n".join(server_lines(world.shown()))
+    world.wait_until(lambda: world.cut().rows)
+    lines = "\n".join(server_lines(world.serving_status()))
     assert "exit after c1: from a confidence of" in lines and "50% of 40 samples exited early" in lines
     assert rows_counted(world) == {"exit": 20, "last": 20, "fallback": 0}
 
@@ -57,41 +57,43 @@ def test_rows_end_early_on_the_device_or_at_the_edge(cut: str):
 def rows_counted(world: SplitWorld) -> dict[str, float]:
     samples: Any = {}
     assert world.coordinator.core is not None
-    world.coordinator.core.keep()
-    add_serving(samples, world.coordinator.core.book["s"], world.coordinator.core.registry, set())
+    world.coordinator.core.persist_counters()
+    add_serving(samples, world.coordinator.core.job_table["s"], world.coordinator.core.node_table, set())
     return {labels[1]: value for labels, value in samples["fog_serving_rows_total"]}
 
 
 def test_an_exit_without_thresholds_names_the_command_that_measures_them():
     world = SplitWorld()
     world.add_export(small_export(shape=SHAPE, model={"name": "cnn", "exits": ["c1"]}))
-    assert "`fogctl model export m:1 --precision float32`" in world.refused("job.submit", spec=world.job("none", exits="c1"))
+    assert "`fogctl model export m:1 --precision float32`" in world.expect_refusal("job.submit", spec=world.job("none", exits="c1"))
 
 
 def test_rows_for_which_the_entry_stands_in_are_counted():
     world = SplitWorld().split("c1", CLOUD)
-    world.strike("power_loss", "cloud-1", 100.0)
-    assert is_right(picture(1, 3), world.infer("pi-1", picture(1, 3)))
+    world.inject_fault("power_loss", "cloud-1", 100.0)
+    assert is_correct_answer(picture_request(1, 3), world.infer("pi-1", picture_request(1, 3)))
     world.wait(10.0)
     assert rows_counted(world) == {"exit": 0, "last": 0, "fallback": 3}
 
 
 def test_a_node_too_small_for_the_model_gets_the_blocks_that_fit():
     world, export = SplitWorld(), cnn().export
-    memory = SERVING_BYTES + 2 * blocks_bytes(export, [0, 1]) + 1000
+    memory = SERVING_WORKER_BYTES + 2 * blocks_memory_bytes(export, [0, 1]) + 1000
     world.nodes["pi-1"].profile = replace(world.nodes["pi-1"].profile, memory_bytes=memory, memory_free_bytes=memory)
     world.nodes["pi-1"].port.link = SLOW  # with room it would compute all
     world.split("auto")
-    assert "cloud-1" in world.cut().taken and is_right(picture(), world.infer("pi-1", picture()))
+    assert "cloud-1" in world.cut().taken and is_correct_answer(picture_request(), world.infer("pi-1", picture_request()))
     assert export.blocks["f1"].digest not in world.nodes["pi-1"].disk.files.contents
 
 
 def test_a_named_cut_that_does_not_fit_says_how_much_room_there_is():
     world = SplitWorld()
-    world.nodes["pi-1"].profile = replace(world.nodes["pi-1"].profile, memory_bytes=SERVING_BYTES + 1000, memory_free_bytes=SERVING_BYTES + 1000)
+    world.nodes["pi-1"].profile = replace(
+        world.nodes["pi-1"].profile, memory_bytes=SERVING_WORKER_BYTES + 1000, memory_free_bytes=SERVING_WORKER_BYTES + 1000
+    )
     world.add_export(cnn())
     world.submit(world.job("f1"))
-    world.until(lambda: getattr(world.servers().get("pi-1"), "state", "") == "failed")
+    world.wait_until(lambda: getattr(world.servers().get("pi-1"), "state", "") == "failed")
     assert "no cut fits the memory and the policies of the nodes: pi-1: 0 MB for blocks" in world.servers()["pi-1"].note
 
 
@@ -100,11 +102,11 @@ def test_the_scale_of_a_node_stays_on_it():
     files, world = small_export(shape=SHAPE, model={"name": "cnn"}, **card), SplitWorld()
     world.coordinator.add_export("m", files.export, files.contents.values(), card=ModelCard(job="a", model={}, **card))
     world.wait(3.0)
-    assert "its first block stays on the entry" in world.refused("job.submit", spec=world.job("input"))
+    assert "its first block stays on the entry" in world.expect_refusal("job.submit", spec=world.job("input"))
     world.submit(world.job("auto"))
     assert world.settle().cut().taken == "c1 on pi-1, c2 to head on cloud-1"
-    answer = world.infer("pi-1", request := picture())
-    expected = TrialSession(files.whole).run({"input": pixels(request), "shift": np.array([100.0]), "divide": np.array([50.0])})[0]
+    answer = world.infer("pi-1", request := picture_request())
+    expected = ProbeSession(files.full_model_bytes).run({"input": pixels(request), "shift": np.array([100.0]), "divide": np.array([50.0])})[0]
     assert isinstance(answer, InferAnswer) and np.allclose(np.frombuffer(answer.outputs[0].data, np.float32), expected.ravel(), atol=1e-6)
 
 

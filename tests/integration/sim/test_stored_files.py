@@ -12,16 +12,16 @@ from fog_common.files.sealed_chunks import spool_name
 from fog_common.files.store import load_file, partial_name, stored_file
 from fog_common.wire import topics
 from fog_common.wire.files import chunks
-from fog_common.wire.files.chunks import PieceQuery
+from fog_common.wire.files.chunks import ChunkQuery
 from fog_common.wire.serving.deployment import FileState
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.base import StarBook
+from fog_lab.campaigns.oracles.base import StarOracle
 from fog_sim.costs import nominal_costs
-from fog_sim.faults import Fault, Kind, Schedule
+from fog_sim.faults import Fault, FaultKind, Schedule
 from fog_sim.links import Fleet, LinkModel
 from fog_sim.world import Simulation
 from foglearn.files import download, upload
-from foglearn.result import fetch
+from foglearn.result import fetch_result
 from support.terminal import SimClient
 
 CONTENT = random.Random(1).randbytes(3_000_000)
@@ -34,7 +34,7 @@ class Fetching:
 
     def __init__(self, loss: float = 0.0, sealed: bool = False) -> None:
         fleet = Fleet(link=LinkModel(up_bytes_s=RATE, down_bytes_s=RATE, latency_s=0.02, loss=loss))
-        self.world = Simulation(4, fleet, lambda file, slots, size: (StarBook(file, slots, size), nominal_costs(file, 256)), sealed=sealed)
+        self.world = Simulation(4, fleet, lambda file, slots, size: (StarOracle(file, slots, size), nominal_costs(file, 256)), sealed=sealed)
         self.store, self.disk = self.world.coordinator.files, self.world.nodes["node-1"].disk.files
         self.store.put(CONTENT)
         self.bytes_to: dict[str, int] = {}
@@ -54,7 +54,7 @@ class Fetching:
         return self.world.submit({**chaos.JOB, "train": {"rounds": 1}}, after_s=0.0)
 
     def lacks(self, job: str) -> tuple[FileState, ...]:
-        return self.world.coordinator.core.registry.get("node-1").workers[job].fetching
+        return self.world.coordinator.core.node_table.get("node-1").workers[job].fetching
 
 
 def test_sealed_pieces_arrive_over_a_link_that_loses_frames():
@@ -69,7 +69,7 @@ def test_a_worker_starts_once_its_file_is_there_and_no_later_job_fetches_it_agai
     fleet = Fetching()
     job = fleet.submit()
     fleet.client.wait(10.0)
-    assert 0 < fleet.lacks(job)[0].have_bytes < FILE.size_bytes
+    assert 0 < fleet.lacks(job)[0].received_bytes < FILE.size_bytes
     assert not fleet.world.nodes["node-1"].workers and fleet.disk.size(FILE.digest) is None
     assert f"fetching file {FILE.digest[:12]}" in str(fleet.world.status(job))
     assert fleet.world.run(job, 15.0)["state"] == "finished"
@@ -80,7 +80,7 @@ def test_a_worker_starts_once_its_file_is_there_and_no_later_job_fetches_it_agai
 
 
 @pytest.mark.parametrize("kind", ["kill_agent", "power_loss", "kill_coordinator", "restart_broker", "black_hole", "half_open", "slow", "freeze"])
-def test_a_fetch_goes_on_where_it_was(kind: Kind):
+def test_a_fetch_goes_on_where_it_was(kind: FaultKind):
     fleet = Fetching()
     job = fleet.submit()
     fleet.world.inject(Schedule([Fault(10.0, kind, "node-1", 15.0)]))
@@ -124,7 +124,7 @@ def test_a_node_reads_only_the_files_of_its_jobs_and_only_while_they_run():
     fleet.world.coordinator.request("file.open", digest=other.digest, session="s1")
 
     def gets(digest: str, session: str = "") -> bool:
-        query = chunks.encode(PieceQuery(fleet.world.kernel.events, digest, 0, 20_000))
+        query = chunks.encode(ChunkQuery(fleet.world.kernel.events, digest, 0, 20_000))
         fleet.world.nodes["node-1"].connection.publish(topics.to_coordinator("sim", "node-1", topics.files_kind(session)), query)
         fleet.client.wait(1.0)
         return fleet.bytes_to.pop("node-1", 0) > 0
@@ -189,7 +189,7 @@ def test_the_result_of_an_earlier_round_is_a_stored_file_until_its_job_is_remove
     fleet = Fetching()
     coordinator, job = fleet.world.coordinator, fleet.world.submit({**chaos.JOB, "train": {"rounds": 2}, "evaluation": {"keep_every": 1}})
     fleet.world.run(job, 60.0)
-    first, last = (fetch(fleet.client, job, tmp_path, number) for number in ("1", ""))
-    assert Path(first["weights"]).read_bytes() == coordinator.kept[job][1] != Path(last["weights"]).read_bytes()
+    first, last = (fetch_result(fleet.client, job, tmp_path, number) for number in ("1", ""))
+    assert Path(first["weights"]).read_bytes() == coordinator.kept_models[job][1] != Path(last["weights"]).read_bytes()
     coordinator.request("job.rm", job=job, discard=last["digest"])
     assert fleet.store.names() == [FILE.digest, last["digest"]]  # that one is a version, too

@@ -24,12 +24,12 @@ def test_a_log_outlives_its_processes_and_goes_with_its_disk_or_its_job(kind: An
     world = Simulation(2, PRESETS["lan"], torch_backend)
     world.submit(SPEC)
     node = world.nodes["node-1"]
-    world.kernel.run(60.0, lambda: 3 in node.disk.log("team", "agent-0").numbers())
+    world.kernel.run(60.0, lambda: 3 in node.disk.log("team", "agent-0").entry_numbers())
     first = node.disk.log("team", "agent-0").read(1)
     world.inject(Schedule([Fault(0.0, kind, "node-1", 1.0)]))
     assert world.run("team", 600.0)["state"] == "finished" and node.disk.incarnations["team"] > 1
     log = node.disk.log("team", "agent-0")
-    assert first and log.read(1) == (first if stays else None) and log.numbers()[-1] == 6
+    assert first and log.read(1) == (first if stays else None) and log.entry_numbers()[-1] == 6
     assert not world.coordinator.request("job.rm", job="team", discard=world.status("team")["own_models"][0]["digest"]).error
     world.kernel.run(world.kernel.now + 60.0)
     assert not node.disk.logs

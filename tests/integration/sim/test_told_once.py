@@ -12,29 +12,29 @@ from rich.console import Console
 
 from fog_common.errors import ConfigError, FogError, OpError
 from fog_common.wire.api.requests import ReadJob
-from fog_coordinator.state.jobs.history import LOG_LINES, Log
-from fog_coordinator.state.jobs.job_table import TOGETHER_S, Quotes
-from fog_coordinator.state.problem_texts import mistakes
+from fog_coordinator.state.jobs.history import MAX_LOG_LINES, JobLog
+from fog_coordinator.state.jobs.job_table import MERGE_WINDOW_S, NodeMessageLog
+from fog_coordinator.state.problem_texts import merge_similar_problems
 from fog_sim.costs import nominal_costs
 from fog_sim.standins.integers import StandinBackend
 from fogctl.show.output import Output
-from fogctl.show.watch import Watch, details
-from foglearn.job_polling import checked_end
-from support.operated import Operated, spec
+from fogctl.show.watch import JobProgressView, job_status_lines
+from foglearn.job_polling import require_finished
+from support.operated import OperatedFleet, spec
 
 NODES = 8
 
 
-def status_text(world: Operated) -> str:
-    return "\n".join(details(world.coordinator.ask(ReadJob("a"))))
+def status_text(world: OperatedFleet) -> str:
+    return "\n".join(job_status_lines(world.coordinator.ask(ReadJob("a"))))
 
 
-def terminal_text(world: Operated) -> str:
+def terminal_text(world: OperatedFleet) -> str:
     """What `submit --wait` and `demo` leave on the screen of a job that failed; `sim` prints the error alone."""
     status, screen = world.coordinator.ask(ReadJob("a")), io.StringIO()
-    Console(file=screen, width=1000).print(Watch(Output()).picture(status))
+    Console(file=screen, width=1000).print(JobProgressView(Output()).render(status))
     with pytest.raises(FogError) as error:
-        checked_end(status)
+        require_finished(status)
     return f"{screen.getvalue()}{error.value}"
 
 
@@ -44,28 +44,28 @@ def test_a_refusal_whose_paths_and_numbers_differ_by_node():
     def refuse(*_: Any) -> Any:
         raise ConfigError(f"/home/pi{next(numbers)}/rows.csv has no labels in {next(numbers)} rows")
 
-    world = Operated(NODES, refuse)
+    world = OperatedFleet(NODES, refuse)
     world.run(world.submit(spec()), 60.0)
     assert [text.count("no labels") for text in (status_text(world), terminal_text(world), str(world.log()))] == [1, 1, 1]
     assert "and 7 more" in status_text(world) and "(on cloud-1; similar on the others)" in status_text(world)
 
 
 class Diverging(StandinBackend):
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> Any:
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> Any:
         if op == "train":
-            raise OpError(f"diverged in step {numbers['slot']}")
-        return super().run(op, task, inputs, numbers)
+            raise OpError(f"diverged in step {params['slot']}")
+        return super().run(op, task, inputs, params)
 
 
 def test_an_op_that_fails_everywhere():
-    world = Operated(NODES, lambda job, *slots: (Diverging(job, *slots), nominal_costs(job, 256)))
+    world = OperatedFleet(NODES, lambda job, *slots: (Diverging(job, *slots), nominal_costs(job, 256)))
     world.run(world.submit(spec()), 60.0)
     assert [text.count("diverged") for text in (status_text(world), terminal_text(world), str(world.log()))] == [1, 1, 1]
     assert world.submit(spec()) == "a"
 
 
 def test_workers_that_end_everywhere():
-    world = Operated(NODES).begin(spec())
+    world = OperatedFleet(NODES).start_job(spec())
     for number in range(1, NODES + 1):
         world.nodes[f"node-{number}"].kill_worker()
     world.wait(0.8)
@@ -73,7 +73,7 @@ def test_workers_that_end_everywhere():
 
 
 def test_disks_that_are_full_everywhere():
-    world = Operated(NODES).begin(spec())
+    world = OperatedFleet(NODES).start_job(spec())
     for number in range(1, NODES + 1):
         world.nodes[f"node-{number}"].disk.full = True
     world.wait(10.0)
@@ -82,16 +82,16 @@ def test_disks_that_are_full_everywhere():
 
 def test_different_mistakes_stay_apart():
     said = [("a", "no column x1"), ("b", "no column x2"), ("c", "/one is empty"), ("c", "/two is empty")]
-    assert mistakes(said) == [f"{node}: {words}" for node, words in said]
+    assert merge_similar_problems(said) == [f"{node}: {words}" for node, words in said]
 
 
 def test_a_mistake_gets_a_new_line_when_its_last_one_is_old_or_gone():
-    log = Log("a")
-    quotes = Quotes(log)
-    for at, node in ((0.0, "a"), (1.0, "b"), (2.0, "a"), (TOGETHER_S, "c")):
+    log = JobLog("a")
+    quotes = NodeMessageLog(log)
+    for at, node in ((0.0, "a"), (1.0, "b"), (2.0, "a"), (MERGE_WINDOW_S, "c")):
         quotes.add(at, node, "on {}", "{oops}")
     assert [line.text for line in log.lines] == ["on a, b (up to 2 times each): {oops}", "on c: {oops}"]
-    for _ in range(LOG_LINES):
-        log.add(TOGETHER_S, "other")
-    quotes.add(TOGETHER_S, "d", "on {}", "{oops}")
+    for _ in range(MAX_LOG_LINES):
+        log.add(MERGE_WINDOW_S, "other")
+    quotes.add(MERGE_WINDOW_S, "d", "on {}", "{oops}")
     assert log.lines[-1].text == "on d: {oops}"

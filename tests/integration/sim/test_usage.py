@@ -10,12 +10,12 @@ import yaml
 from msgspec.structs import replace
 
 from fog_agent.shared.config import AgentConfig
-from fog_agent.shared.hardware_probes import profile
+from fog_agent.shared.hardware_probes import measure_profile
 from fog_common.energy.hardware import BOARDS, LTE
 from fog_common.energy.model import EnergyConfig
-from fog_common.runtime.effects import HOST, RESULT
+from fog_common.runtime.effects import HOST_ADDRESSEE, RESULT_ADDRESSEE
 from fog_common.transfer import frames
-from fog_common.wire.api.jobs import ByteParts, JobStatus
+from fog_common.wire.api.jobs import BytesByUse, JobStatus
 from fog_common.wire.api.requests import ReadJob
 from fog_lab.campaigns import chaos
 from fog_learning.validation.job_reader import job_from
@@ -25,7 +25,7 @@ from fog_sim.faults import Fault, Schedule
 from fog_sim.links import PRESETS, NodeModel
 from fog_sim.shape import shape_for
 from fog_sim.world import Simulation
-from support.few import few
+from support.few import tiered_cases
 from support.paths import ROOT
 
 MOBILE = replace(PRESETS["lte"], spread=0.0, node=NodeModel(op_overhead_s=0.5))
@@ -61,7 +61,7 @@ def test_a_round_has_the_frames_that_were_published_in_it_whenever_reports_come(
     assert {row.counted for row in history} == {"exact"}
 
 
-@pytest.mark.parametrize("example", few(["digits", "gossip", "fog", "fcddt", "fpl"], 3, 3))
+@pytest.mark.parametrize("example", tiered_cases(["digits", "gossip", "fog", "fcddt", "fpl"], 3, 3))
 def test_rounds_that_do_the_same_cost_the_same(example: str):
     spec = yaml.safe_load((ROOT / "examples" / f"{example}.yaml").read_text())
     spec["train"]["rounds"] = 5
@@ -126,7 +126,7 @@ def test_training_preparing_and_idle_are_apart(start_s: float, monkeypatch: pyte
     status = ended(world, name)
     energy, boards = status.energy_j, [BOARDS["server"], *[BOARDS["pi5"]] * 3]
     rest_w, tail_w = sum(board.idle_w for board in boards), 3 * LTE.tail_w  # heartbeats keep LTE awake
-    assert energy.value == pytest.approx(sum(each.home.op_joules + each.joules.send + each.joules.receive for each in workers))
+    assert energy.value == pytest.approx(sum(each.node.op_joules + each.joules.send + each.joules.receive for each in workers))
     assert (energy.idle, energy.tail) == pytest.approx((rest_w * status.wall_s, tail_w * status.wall_s), rel=0.02)
     waited_j = (rest_w + tail_w) * (status.started_at - status.submitted_at)
     assert energy.preparing == pytest.approx(waited_j + start_s * sum(board.core_w for board in boards), rel=0.03)
@@ -143,7 +143,7 @@ def test_a_node_that_starts_anew_is_not_charged_for_its_past():
 @pytest.mark.parametrize(("node", "tier", "link"), [("cloud-1", "cloud", "lan"), ("node-1", "edge", "lte")])
 def test_an_agent_and_a_simulated_node_have_the_same_watts(node: str, tier: str, link: str, tmp_path):
     world, _ = begun()
-    live = profile(AgentConfig(node=node, tier=tier, energy=EnergyConfig(link=link)), tmp_path, {}, "modelled")
+    live = measure_profile(AgentConfig(node=node, tier=tier, energy=EnergyConfig(link=link)), tmp_path, {}, "modelled")
     simulated = world.nodes[node].core.profile
     assert (live.idle_w, live.core_w, live.byte_j) == (simulated.idle_w, simulated.core_w, simulated.byte_j)
 
@@ -157,10 +157,10 @@ def test_each_byte_has_the_use_that_its_frame_shows(chunk_bytes: int):
     def tapped(sender: Any, topic: str, payload: bytes, *more: Any) -> None:
         if any(each.connection is sender for node in world.nodes.values() for each in node.workers.values()):
             if payload[0] == frames.CHUNK_MAGIC:
-                use, inside = blobs[sender, frames.decode_chunk(payload).number], len(payload) - frames.CHUNK_HEAD_BYTES
+                use, inside = blobs[sender, frames.decode_chunk(payload).number], len(payload) - frames.CHUNK_HEADER_BYTES
             elif isinstance(offer := frames.decode(payload, len(payload)), frames.Offer):
-                use, inside = {HOST: "copies", RESULT: "result"}.get(offer.to, "payload"), sum(map(len, offer.inline))
-                blobs.update({(sender, part.number): use for part in offer.parts})
+                use, inside = {HOST_ADDRESSEE: "copies", RESULT_ADDRESSEE: "result"}.get(offer.to, "payload"), sum(map(len, offer.inline))
+                blobs.update({(sender, part.number): use for part in offer.manifest})
             else:
                 use, inside = "acks", 0
             seen[use] += inside
@@ -170,5 +170,5 @@ def test_each_byte_has_the_use_that_its_frame_shows(chunk_bytes: int):
     world.broker.publish = tapped
     status = ended(world, name)
     assert set(seen) == {"payload", "headers", "acks", "copies", "result"}
-    assert status.byte_parts == ByteParts(**seen, saved=status.byte_parts.saved)
+    assert status.byte_parts == BytesByUse(**seen, saved=status.byte_parts.saved)
     assert status.bytes.ideal <= status.byte_parts.payload and status.byte_parts.saved > status.byte_parts.result

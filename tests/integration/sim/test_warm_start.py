@@ -4,7 +4,7 @@ import pytest
 
 import foglearn
 from fog_common.errors import ConfigError
-from fog_learning.features.retraining import captured_conflict
+from fog_learning.features.retraining import captured_rows_conflict
 from fog_learning.validation.job_reader import job_from
 from support.learner_jobs import learner_spec
 from support.paths import ROOT
@@ -72,6 +72,6 @@ def test_other_weights_that_the_learner_never_opens_are_reported(earlier):
 @pytest.mark.parametrize(("keys", "key"), [(MOVES, "method.name"), ({"privacy": {"share_samples": True}}, "privacy.share_samples")])
 def test_a_job_that_may_move_rows_gets_no_captured_ones(keys, key):
     job = job_from(DIGITS | keys | {"retrain": {"model": "own:1"}})
-    assert captured_conflict(job)[0] == key
+    assert captured_rows_conflict(job)[0] == key
     with pytest.raises(ConfigError, match="does not go with retraining on captured examples"):
         job_from(DIGITS | keys | {"retrain": {"model": "own:1", "old_rows": 0}})

@@ -13,16 +13,16 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.checkpoints.record import Record
+from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.inspector import Played
+from fog_lab.campaigns.inspector import ScheduleOutcome
 from fog_sim.costs import standin_backend
 from fog_sim.disk import JobDisk
 from fog_sim.faults import Fault, Schedule, random_schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
-from fog_sim.shape import NodePlace
+from fog_sim.shape import NodeSpec
 from fog_sim.world import Simulation
-from support.few import few
+from support.few import tiered_cases
 
 JOB = {**chaos.JOB, "train": {"rounds": 4}}
 
@@ -68,7 +68,7 @@ def test_random_faults_count_every_update_once_and_never_hang():
 
 def test_a_seed_names_the_same_schedule_whatever_other_scenarios_there_are(monkeypatch: pytest.MonkeyPatch):
     def unplayed(seed: int, schedule: Schedule, scenario: chaos.Scenario, reference: bytes | None = None):
-        return Played(seed, scenario.name, tuple(schedule.faults), "finished", "", 0.0, True, ()), b""
+        return ScheduleOutcome(seed, scenario.name, tuple(schedule.faults), "finished", "", 0.0, True, ()), b""
 
     monkeypatch.setattr(chaos, "play", unplayed)
     fewer = chaos.campaign(7, 20, scenarios=(chaos.STAR, chaos.CODED))
@@ -119,22 +119,22 @@ FOUND = {
     ),
     "a peer is asked for its model before it has one": (
         1102,
-        chaos.AROUND,
+        chaos.RING_GOSSIP,
         [(5.78, "kill_worker", "node-1", 14.727), (15.432, "disk_full", "node-2", 21.264), (24.345, "slow", "node-4", 15.295)],
     ),
     "peers meet again with messages of different meetings": (
         1171,
-        chaos.AROUND,
+        chaos.RING_GOSSIP,
         [(2.657, "black_hole", "node-3", 24.189), (18.815, "kill_worker", "node-2", 13.085)],
     ),
     "peers meet again and again": (
         1199,
-        chaos.AROUND,
+        chaos.RING_GOSSIP,
         [(5.424, "freeze", "node-2", 6.381), (9.425, "freeze", "node-1", 22.335), (12.139, "kill_worker", "node-4", 5.707)],
     ),
     "two checkpoints of one label wait for a full disk": (
         46200056,
-        chaos.PERSONAL[1],
+        chaos.PERSONALISED[1],
         [(4.029, "disk_full", "node-2", 14.747), (5.9, "kill_agent", "cloud-1", 20.202), (19.862, "freeze", "cloud-2", 21.744)],
     ),
     "an older journal raises its view before it hears of the pause": (
@@ -144,7 +144,7 @@ FOUND = {
     ),
     "the keeper moves to a node that sends rows to few": (
         46200036,
-        chaos.SHARED,
+        chaos.SHARED_ROWS,
         [(13.266, "stop", "cloud-1", 21.441), (24.027, "stop", "cloud-2", 5.151)],
     ),
 }
@@ -158,8 +158,8 @@ def test_what_long_campaigns_found_does_not_come_back(case: str):
     assert chaos.play(seed, Schedule([Fault(*fault) for fault in faults]), scenario, reference)[0].violations == ()
 
 
-@pytest.mark.parametrize("kind", few(["kill_worker", "power_loss", "kill_agent", "freeze", "cut", "disk_full"], 2))
-@pytest.mark.parametrize("at", few([3.2, 0.5, 6.9], 1, 1))
+@pytest.mark.parametrize("kind", tiered_cases(["kill_worker", "power_loss", "kill_agent", "freeze", "cut", "disk_full"], 2))
+@pytest.mark.parametrize("at", tiered_cases([3.2, 0.5, 6.9], 1, 1))
 def test_a_single_fault_of_the_servers_node_costs_time_and_nothing_else(kind: str, at: float):
     reference = undisturbed()
     outcome, weights = chaos.play(0, Schedule([Fault(at, kind, "cloud-1", 6.0)]), reference=reference)  # type: ignore[arg-type]
@@ -211,19 +211,19 @@ def test_spools_and_disks_stay_small_when_rounds_are_faster_than_the_copies_of_t
     while (status := world.status(name))["state"] != "finished":
         world.kernel.run(world.kernel.now + 0.05)
         hosts = [worker.core.host for node in world.nodes.values() for worker in node.workers.values() if worker.core.host]
-        kept = max([kept, *(host.kept_bytes for host in hosts)])
-        behind = max([behind, *(status["round"] - host.root_saved for host in hosts if host.root_saved >= 0)])
+        kept = max([kept, *(host.spooled_bytes for host in hosts)])
+        behind = max([behind, *(status["round"] - host.root_safe_label for host in hosts if host.root_safe_label >= 0)])
         assert world.kernel.now < 60
     assert behind <= 8
     assert kept <= 8 * 2100, "more than a few updates in a spool"
 
 
-@pytest.mark.parametrize("at", few([0.3 + 0.011 * step for step in range(8)], 2, 2))
+@pytest.mark.parametrize("at", tiered_cases([0.3 + 0.011 * step for step in range(8)], 2, 2))
 def test_a_drained_server_closes_no_round_twice(at: float, monkeypatch: pytest.MonkeyPatch):
     closed: list[tuple[int, bytes]] = []
     write = JobDisk.write
 
-    def note(self: JobDisk, record: Record, replica: bool, content: Any) -> None:
+    def note(self: JobDisk, record: CheckpointRecord, replica: bool, content: Any) -> None:
         if record.task == "server" and not replica and (record.label, record.machine) not in closed:
             closed.append((record.label, record.machine))
         write(self, record, replica, content)
@@ -243,8 +243,8 @@ def test_a_drained_server_closes_no_round_twice(at: float, monkeypatch: pytest.M
 DATA_FAULTS = ["kill_worker", "kill_agent", "reset", "cut", "half_open", "slow"]
 
 
-@pytest.mark.parametrize("kind", few(DATA_FAULTS, 2))
-@pytest.mark.parametrize("at", few([1.3, 4.4], 1, 1))
+@pytest.mark.parametrize("kind", tiered_cases(DATA_FAULTS, 2))
+@pytest.mark.parametrize("at", tiered_cases([1.3, 4.4], 1, 1))
 def test_a_single_fault_of_a_node_with_data_costs_time_and_nothing_else(kind: str, at: float):
     reference = undisturbed()
     outcome, weights = chaos.play(0, Schedule([Fault(at, kind, "node-2", 3.0)]), reference=reference)  # type: ignore[arg-type]
@@ -262,13 +262,13 @@ def test_the_copies_of_a_server_that_was_frozen_and_replaced_change_nothing(monk
     written: list[int] = []
     write = JobDisk.write
 
-    def note(self: JobDisk, record: Record, replica: bool, content: Any) -> None:
+    def note(self: JobDisk, record: CheckpointRecord, replica: bool, content: Any) -> None:
         if record.task == "server" and replica and self is not None:
             written.append(record.label)
         write(self, record, replica, content)
 
     monkeypatch.setattr(JobDisk, "write", note)
-    fleet = [NodePlace("cloud-2", "cloud", "cloud"), *(NodePlace(f"node-{index + 1}", "edge", "home") for index in range(3))]
+    fleet = [NodeSpec("cloud-2", "cloud", "cloud"), *(NodeSpec(f"node-{index + 1}", "edge", "home") for index in range(3))]
     world = Simulation(fleet, chaos.SLOW, standin_backend, seed=1)
     name = world.submit({**chaos.JOB, "train": {"rounds": 60}})
     world.inject(Schedule([Fault(6.0, "freeze", "cloud-1", 36.0)]))

@@ -9,8 +9,8 @@ TRUTH = np.arange(1, 41, dtype=np.float32) / 40
 
 class Linear(foglearn.Learner):
     def __init__(self, context, lr=0.2, momentum=0.0, width=40, base=""):
-        random = np.random.default_rng(context.slot + 100 * context.central)
-        self.x = random.normal(size=(200 + 50 * context.slot, width)).astype(np.float32)
+        rng = np.random.default_rng(context.slot + 100 * context.central)
+        self.x = rng.normal(size=(200 + 50 * context.slot, width)).astype(np.float32)
         self.y = self.x @ TRUTH[:width]
         self.lr, self.momentum, self.base = lr, momentum, base
 

@@ -6,11 +6,11 @@ import pytest
 
 from fog_agent.shared.policy import Policy
 from fog_common.runtime.machine import Peer
-from fog_common.wire.data.consent import Circle
+from fog_common.wire.data.consent import NodeAllowList
 from fog_common.wire.serving.deployment import Deployment, Release
 from fog_common.wire.serving.split import Hop, NodeSplit, SegmentChain
 from support.chain import BLOCKS
-from support.entry import desired
+from support.entry import desired_job
 
 TASKS = (
     Peer("entry-pi", "entry", 0, "pi", "home", "thing"),
@@ -18,14 +18,14 @@ TASKS = (
     Peer("segment-edge", "segment", -1, "edge", "home", "edge"),
     Peer("segment-cloud", "segment", -1, "cloud", "cloud", "cloud"),
 )
-HOME, NOBODY = Circle(sites=("home",)), Circle()
+HOME, NOBODY = NodeAllowList(sites=("home",)), NodeAllowList()
 EDGE_CLOUD = (Hop("segment-edge", 0), Hop("segment-cloud", 2))
 
 
 def refusal(node: str, policy: Policy, hops: tuple[Hop, ...], entry: str = "entry-pi", where: str = "standby") -> str | None:
     release = Release(2, BLOCKS.export, split=NodeSplit((SegmentChain(entry, 2), SegmentChain(entry, 2, hops))))
     further = {"standby": release} if where == "standby" else {"others": (release,)}
-    return policy.refusal(node, desired(Deployment("m", Release(1, BLOCKS.export, split=NodeSplit()), **further), tasks=TASKS))
+    return policy.refusal(node, desired_job(Deployment("m", Release(1, BLOCKS.export, split=NodeSplit()), **further), tasks=TASKS))
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ def refusal(node: str, policy: Policy, hops: tuple[Hop, ...], entry: str = "entr
     [
         (Policy(rows_to=HOME), EDGE_CLOUD[:1], None),
         (Policy(rows_to=HOME), EDGE_CLOUD, "activations of pi may not go to cloud"),
-        (Policy(rows_to=HOME, activations_to=Circle(nodes=("cloud",))), EDGE_CLOUD, None),
+        (Policy(rows_to=HOME, activations_to=NodeAllowList(nodes=("cloud",))), EDGE_CLOUD, None),
         (Policy(rows_to=NOBODY, activations_to=HOME), EDGE_CLOUD[:1], "inputs of pi may not go to edge"),
         (Policy(activations_to=NOBODY), EDGE_CLOUD, "policy.activations_to"),
         (Policy(rows_to=HOME), (Hop("segment-unknown", 1),), "may not go to segment-unknown"),
@@ -41,11 +41,11 @@ def refusal(node: str, policy: Policy, hops: tuple[Hop, ...], entry: str = "entr
 )
 @pytest.mark.parametrize("entry", ["entry-pi", "entry-other", "segment-cloud", "entry-unknown"])
 def test_an_entry_refuses_a_chain_against_its_policy_under_any_name(policy: Policy, hops: tuple[Hop, ...], words: str | None, entry: str) -> None:
-    why = refusal("pi", policy, hops, entry)
-    assert why is None if words is None else words in why
+    reason = refusal("pi", policy, hops, entry)
+    assert reason is None if words is None else words in reason
 
 
 @pytest.mark.parametrize(("entry", "refused"), [("entry-pi", False), ("entry-other", True), ("entry-unknown", True)])
 def test_a_segment_takes_rows_only_of_entries_that_its_policy_has(entry: str, refused: bool) -> None:
-    why = refusal("edge", Policy(rows_from=HOME, rows_to=NOBODY), EDGE_CLOUD, entry, "others")
-    assert (why is not None and "policy.rows_from" in why) == refused
+    reason = refusal("edge", Policy(rows_from=HOME, rows_to=NOBODY), EDGE_CLOUD, entry, "others")
+    assert (reason is not None and "policy.rows_from" in reason) == refused

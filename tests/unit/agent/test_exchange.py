@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from fog_agent.daemon.effects import ProbeLink, ShowPresence, Speak
-from fog_agent.daemon.messaging import AgentExchange
+from fog_agent.daemon.effects import ProbeLink, PublishPresence, SendControl
+from fog_agent.daemon.messaging import AgentMessaging
 from fog_common.bus.base import Connected, Disconnected, Received
 from fog_common.errors import WireError
 from fog_common.wire import topics
 from fog_common.wire.control import messages
-from fog_common.wire.control.messages import Control, Goodbye, Heartbeat, Identify, Presence, Probe
-from support.agent_core import fresh, kinds
+from fog_common.wire.control.messages import ControlMessage, Goodbye, Heartbeat, Identify, Presence, Probe
+from support.agent_core import effect_names, new_core
 
-PRESENCE = topics.PRESENCE.at(fleet="main", node="pi-1")
+PRESENCE = topics.PRESENCE.format(fleet="main", node="pi-1")
 
 
 def presence(nonce: str, online: bool, retain: bool) -> Received:
@@ -21,10 +21,10 @@ def presence(nonce: str, online: bool, retain: bool) -> Received:
 
 
 def test_a_lost_heartbeat_is_replaced_by_the_next_one_and_the_rest_is_published_with_qos_1():
-    exchange = AgentExchange("main", fresh())
+    exchange = AgentMessaging("main", new_core())
 
-    def published(message: Control) -> tuple[str, int, bool]:
-        ((topic, payload, qos, retain),) = exchange.messages(Speak(message))
+    def published(message: ControlMessage) -> tuple[str, int, bool]:
+        ((topic, payload, qos, retain),) = exchange.messages_for(SendControl(message))
         assert messages.decode(payload) == message
         return topic, qos, retain
 
@@ -32,67 +32,67 @@ def test_a_lost_heartbeat_is_replaced_by_the_next_one_and_the_rest_is_published_
     assert published(Heartbeat("pi-1", "n1")) == (outbox, 0, False)
     assert published(Goodbye("pi-1", "n1")) == (outbox, 1, False)
     shown = Presence("pi-1", "n1", online=True)
-    assert exchange.messages(ShowPresence(shown)) == [(PRESENCE, messages.encode(shown), 1, True)]
-    ((topic, _, qos, retain),) = exchange.messages(ProbeLink(Probe(1, b"")))
+    assert exchange.messages_for(PublishPresence(shown)) == [(PRESENCE, messages.encode(shown), 1, True)]
+    ((topic, _, qos, retain),) = exchange.messages_for(ProbeLink(Probe(1, b"")))
     assert (topic, qos, retain) == (topics.inbox("main", "home", "pi-1", "pi-1", "home", topics.CONTROL), 0, False)
 
 
 def test_a_message_is_cut_into_parts_that_the_broker_takes():
-    exchange = AgentExchange("main", fresh(connected=False))
-    exchange.on_bus(0.0, Connected(max_payload=20_000))
+    exchange = AgentMessaging("main", new_core(connected=False))
+    exchange.on_bus_event(0.0, Connected(max_payload=20_000))
     long = Heartbeat("pi-1", "n1", gauges={f"gauge {number:04}": 1.0 for number in range(2300)})
-    assert len(exchange.messages(Speak(long))) == 3
-    assert len(exchange.messages(ProbeLink(Probe(1, bytes(15_000))))) == 1
+    assert len(exchange.messages_for(SendControl(long))) == 3
+    assert len(exchange.messages_for(ProbeLink(Probe(1, bytes(15_000))))) == 1
 
 
 def test_the_farewell_says_offline_in_the_words_of_this_life():
-    farewell = AgentExchange("main", fresh()).farewell
+    farewell = AgentMessaging("main", new_core()).last_will
     assert (farewell.topic, farewell.qos, farewell.retain) == (PRESENCE, 1, True)
     assert messages.decode(farewell.payload) == Presence("pi-1", "n1", online=False)
 
 
 def test_a_retained_presence_of_a_former_life_is_not_another_agent():
-    core = fresh()
-    exchange = AgentExchange("main", core)
-    exchange.on_bus(2.0, presence("n0", online=True, retain=True))
-    assert core.take() == []
-    exchange.on_bus(2.0, presence("n0", online=True, retain=False))
-    (warning,) = core.take()
+    core = new_core()
+    exchange = AgentMessaging("main", core)
+    exchange.on_bus_event(2.0, presence("n0", online=True, retain=True))
+    assert core.take_effects() == []
+    exchange.on_bus_event(2.0, presence("n0", online=True, retain=False))
+    (warning,) = core.take_effects()
     assert "another agent uses the name pi-1" in warning.text
 
 
 def test_a_retained_offline_presence_is_answered():
-    core = fresh()
-    AgentExchange("main", core).on_bus(2.0, presence("n0", online=False, retain=True))
+    core = new_core()
+    AgentMessaging("main", core).on_bus_event(2.0, presence("n0", online=False, retain=True))
     core.on_timer(3.0)
-    assert kinds(core.take())[0] == "Announce"
+    assert effect_names(core.take_effects())[0] == "Announce"
 
 
 def test_what_is_empty_is_ignored_and_nonsense_has_a_reason():
-    exchange = AgentExchange("main", fresh())
-    exchange.on_bus(1.0, Received(PRESENCE, b""))
+    exchange = AgentMessaging("main", new_core())
+    exchange.on_bus_event(1.0, Received(PRESENCE, b""))
     for topic, payload, reason in ((PRESENCE, b"\xff", "malformed"), ("somewhere/else", b"", "unknown_topic")):
         with pytest.raises(WireError) as refused:
-            exchange.on_bus(1.0, Received(topic, payload))
+            exchange.on_bus_event(1.0, Received(topic, payload))
         assert refused.value.reason == reason
 
 
 def test_nothing_is_read_of_a_message_of_another_node():
-    core = fresh()
-    exchange = AgentExchange("main", core)
-    exchange.on_bus(1.0, Received(topics.inbox("main", "home", "pi-1", "pi-2", "home", topics.CONTROL), b"\xff"))
-    assert core.rejected == 1 and core.take() == []
+    core = new_core()
+    exchange = AgentMessaging("main", core)
+    exchange.on_bus_event(1.0, Received(topics.inbox("main", "home", "pi-1", "pi-2", "home", topics.CONTROL), b"\xff"))
+    assert core.rejected_messages == 1 and core.take_effects() == []
 
 
 def test_the_core_hears_of_the_connection_and_of_the_coordinator():
-    core = fresh(connected=False)
-    exchange = AgentExchange("main", core)
-    exchange.on_bus(1.0, Connected())
+    core = new_core(connected=False)
+    exchange = AgentMessaging("main", core)
+    exchange.on_bus_event(1.0, Connected())
     assert core.connected
     core.on_timer(2.0)
-    core.take()
-    exchange.on_bus(3.0, Received(topics.from_coordinator("main", "home", "pi-1"), messages.encode(Identify())))
+    core.take_effects()
+    exchange.on_bus_event(3.0, Received(topics.from_coordinator("main", "home", "pi-1"), messages.encode(Identify())))
     core.on_timer(4.0)
-    assert kinds(core.take())[0] == "Announce"
-    exchange.on_bus(5.0, Disconnected("gone"))
+    assert effect_names(core.take_effects())[0] == "Announce"
+    exchange.on_bus_event(5.0, Disconnected("gone"))
     assert not core.connected

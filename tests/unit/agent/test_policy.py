@@ -11,10 +11,10 @@ from fog_agent.daemon.effects import AssignWorker, Effect, StartWorker, StopWork
 from fog_agent.daemon.supervisor import DAY_S, AgentLimits, Supervisor
 from fog_agent.shared.policy import DayLimits, Policy
 from fog_common.runtime.machine import Peer
-from fog_common.wire.byte_counters import Planes
+from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import DesiredJob, Placement
-from fog_common.wire.data.consent import Circle, RowPolicy
-from support.agent_core import ready
+from fog_common.wire.data.consent import NodeAllowList, RowPolicy
+from support.agent_core import ready_worker
 
 LEARNING = "averaging"
 
@@ -49,7 +49,7 @@ class Node:
         return effects
 
     def state(self, now: float) -> tuple[str, str]:
-        (state,) = self.supervisor.states(now)
+        (state,) = self.supervisor.take_worker_states(now)
         return state.phase, "; ".join(state.problems)
 
 
@@ -70,7 +70,7 @@ def test_a_job_that_the_policy_does_not_allow_is_refused_with_its_reason(policy:
     assert why in said
 
 
-@pytest.mark.parametrize("policy", [Policy(), Policy(operators=("ada", "ben"), jobs=("gait-*",), methods=(LEARNING,), rows_to=Circle())])
+@pytest.mark.parametrize("policy", [Policy(), Policy(operators=("ada", "ben"), jobs=("gait-*",), methods=(LEARNING,), rows_to=NodeAllowList())])
 def test_what_the_policy_allows_runs(policy: Policy):
     assert StartWorker("gait-1", 1) in Node(policy).want(0.0, job())
 
@@ -78,19 +78,19 @@ def test_what_the_policy_allows_runs(policy: Policy):
 @pytest.mark.parametrize(
     ("node", "policy", "placed", "why"),
     [
-        ("pi-1", Policy(rows_to=Circle()), job(share=True), "may not go to cloud-1"),
-        ("pi-1", Policy(rows_to=Circle(nodes=("cloud-1",))), job(share=True), None),
-        ("pi-1", Policy(rows_to=Circle(sites=("cloud",))), job(share=True), None),
-        ("pi-1", Policy(rows_to=Circle(sites=("cloud",))), job("pi-9", share=True), "may not go to pi-9"),
-        ("pi-1", Policy(rows_to=Circle(sites=("cloud", "hall"))), job("pi-9", share=True), None),
-        ("cloud-1", Policy(rows_from=Circle(sites=("home",))), job(share=True), "samples of pi-2 may not go to cloud-1: the receiver"),
-        ("cloud-1", Policy(rows_from=Circle(sites=("home",), nodes=("pi-2",))), job(share=True), None),
-        ("cloud-1", Policy(rows_to=Circle()), job(share=True), None),
-        ("pi-2", Policy(rows_from=Circle()), job(share=True), None),
-        ("pi-1", Policy(datasets={"gait": RowPolicy(rows_to=Circle())}), job(share=True), "may not go to cloud-1"),
-        ("pi-1", Policy(datasets={"digits": RowPolicy(rows_to=Circle())}), job(share=True), None),
-        ("pi-1", Policy(rows_to=Circle(), datasets={"gait": RowPolicy(rows_to=Circle(nodes=("cloud-1",)))}), job(share=True), None),
-        ("pi-1", Policy(rows_to=Circle(), rows_from=Circle()), job(share=True, arrive=True), None),
+        ("pi-1", Policy(rows_to=NodeAllowList()), job(share=True), "may not go to cloud-1"),
+        ("pi-1", Policy(rows_to=NodeAllowList(nodes=("cloud-1",))), job(share=True), None),
+        ("pi-1", Policy(rows_to=NodeAllowList(sites=("cloud",))), job(share=True), None),
+        ("pi-1", Policy(rows_to=NodeAllowList(sites=("cloud",))), job("pi-9", share=True), "may not go to pi-9"),
+        ("pi-1", Policy(rows_to=NodeAllowList(sites=("cloud", "hall"))), job("pi-9", share=True), None),
+        ("cloud-1", Policy(rows_from=NodeAllowList(sites=("home",))), job(share=True), "samples of pi-2 may not go to cloud-1: the receiver"),
+        ("cloud-1", Policy(rows_from=NodeAllowList(sites=("home",), nodes=("pi-2",))), job(share=True), None),
+        ("cloud-1", Policy(rows_to=NodeAllowList()), job(share=True), None),
+        ("pi-2", Policy(rows_from=NodeAllowList()), job(share=True), None),
+        ("pi-1", Policy(datasets={"gait": RowPolicy(rows_to=NodeAllowList())}), job(share=True), "may not go to cloud-1"),
+        ("pi-1", Policy(datasets={"digits": RowPolicy(rows_to=NodeAllowList())}), job(share=True), None),
+        ("pi-1", Policy(rows_to=NodeAllowList(), datasets={"gait": RowPolicy(rows_to=NodeAllowList(nodes=("cloud-1",)))}), job(share=True), None),
+        ("pi-1", Policy(rows_to=NodeAllowList(), rows_from=NodeAllowList()), job(share=True, arrive=True), None),
     ],
 )
 def test_a_row_moves_only_if_sender_and_receiver_agree(node: str, policy: Policy, placed: DesiredJob, why: str | None):
@@ -99,7 +99,7 @@ def test_a_row_moves_only_if_sender_and_receiver_agree(node: str, policy: Policy
 
 
 def test_a_worker_never_hears_of_a_table_that_the_policy_forbids():
-    node = Node(Policy(rows_to=Circle(nodes=("cloud-1",))))
+    node = Node(Policy(rows_to=NodeAllowList(nodes=("cloud-1",))))
     node.want(0.0, job(share=True))
     assert node.want(1.0, job(share=True, server=("nd", "cloud"), view=2)) == [StopWorker("gait-1")]
     node.supervisor.on_exited("gait-1", 1, 0, 2.0)
@@ -110,15 +110,15 @@ def test_a_worker_never_hears_of_a_table_that_the_policy_forbids():
 
 
 def sent(count: int) -> Any:
-    return ready("gait-1", 1, sent=Planes(up=count))
+    return ready_worker("gait-1", 1, sent=BytesByPlane(up=count))
 
 
 def test_workers_stop_when_the_days_bytes_are_used_and_go_on_the_next_day():
     node = Node(Policy(day=DayLimits(bytes=1000)))
     node.want(0.0, job())
-    node.supervisor.on_state("gait-1", sent(600), False, 10.0)
+    node.supervisor.on_worker_state("gait-1", sent(600), False, 10.0)
     assert node.take() == []
-    node.supervisor.on_state("gait-1", sent(1000), False, 20.0)
+    node.supervisor.on_worker_state("gait-1", sent(1000), False, 20.0)
     assert node.take() == [StopWorker("gait-1")]
     node.supervisor.on_exited("gait-1", 1, 0, 21.0)
     phase, said = node.state(21.0)
@@ -137,12 +137,12 @@ def test_hours_end_by_the_clock_and_joules_count_only_while_a_worker_runs():
     assert node.take() == [StopWorker("gait-1")]
 
     node = Node(Policy(day=DayLimits(joules=100)))
-    node.supervisor.warden.on_energy(5000.0)
-    node.supervisor.warden.on_energy(9000.0)
+    node.supervisor.enforcer.on_energy(5000.0)
+    node.supervisor.enforcer.on_energy(9000.0)
     node.want(0.0, job())
-    node.supervisor.warden.on_energy(9099.0)
+    node.supervisor.enforcer.on_energy(9099.0)
     node.supervisor.on_timer(1.0, True)
     assert node.take() == []
-    node.supervisor.warden.on_energy(9100.0)
+    node.supervisor.enforcer.on_energy(9100.0)
     node.supervisor.on_timer(2.0, True)
     assert node.take() == [StopWorker("gait-1")]

@@ -10,8 +10,8 @@ from typing import NoReturn
 
 import pytest
 
-from fog_agent.daemon.supervisor import CANNOT_START
-from fog_agent.daemon.worker_processes import Ended, WorkerEvent, Workers
+from fog_agent.daemon.supervisor import EXIT_CANNOT_START
+from fog_agent.daemon.worker_processes import WorkerEvent, WorkerExited, WorkerProcesses
 from fog_agent.shared.config import AgentConfig
 
 
@@ -20,7 +20,7 @@ def test_a_worker_without_a_free_file_is_a_failed_start(tmp_path: Path, monkeypa
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
     events: list[WorkerEvent] = []
-    workers = Workers(AgentConfig("pi-1"), tmp_path, {}, events.append)
+    workers = WorkerProcesses(AgentConfig("pi-1"), tmp_path, {}, events.append)
     monkeypatch.setattr(socket, "socketpair", full)
     workers.start("digits", 3)
-    assert events == [Ended("digits", 3, CANNOT_START, "cannot start: [Errno 24] Too many open files")]
+    assert events == [WorkerExited("digits", 3, EXIT_CANNOT_START, "cannot start: [Errno 24] Too many open files")]

@@ -14,23 +14,23 @@ from msgspec.structs import replace
 from fog_agent.shared.module_trust import ModuleTrust
 from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.shared.policy import Policy, with_needed_files
-from fog_agent.worker.backend_choice import first_backend
+from fog_agent.worker.backend_choice import open_initial_backend
 from fog_common.bus.base import BrokerConfig
 from fog_common.crypto import code_signing
 from fog_common.errors import ConfigError, Refused
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.files.project_archive import pack, unpack
 from fog_common.files.store import stored_file
 from fog_common.runtime.machine import Peer
 from fog_common.wire.control.messages import DesiredJob, Placement
-from fog_common.wire.files.projects import STRATEGY_BARRED, ShippedProject
+from fog_common.wire.files.projects import STRATEGY_NOT_ALLOWED, ShippedProject
 from fog_learning.validation.job_reader import job_from
 
-ADA, EVE = (code_signing.private_key(code_signing.new_key()) for _ in range(2))
-TRUST = ModuleTrust(keys=(code_signing.public_line(ADA) + " ada",))
+ADA, EVE = (code_signing.load_private_key(code_signing.generate_key_pem()) for _ in range(2))
+TRUST = ModuleTrust(keys=(code_signing.public_key_line(ADA) + " ada",))
 ARCHIVE = pack({"train.py": b"import parts.steps\n", "parts/steps.py": b""})
 UNSIGNED = ShippedProject(file=stored_file(ARCHIVE), entry="import train:Line")
-SIGNED = code_signing.signed(UNSIGNED, ADA)
+SIGNED = code_signing.sign_code(UNSIGNED, ADA)
 BASE = stored_file(b"base")
 
 
@@ -44,7 +44,7 @@ def desired(project: ShippedProject | None, role: str = "trainer", where: str = 
 def options(state: Path, job: DesiredJob, trust: ModuleTrust = TRUST, allow_models: tuple[str, ...] = ()) -> Any:
     """Those with which the worker opens its backend."""
     setup = WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), str(state), "j", 1, modules=trust, allow_models=allow_models)
-    return first_backend(setup, job_from(job.spec), job)
+    return open_initial_backend(setup, job_from(job.spec), job)
 
 
 @pytest.fixture(autouse=True)
@@ -52,7 +52,7 @@ def _stored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gc.freeze", lambda: None)
     monkeypatch.setattr("fog_agent.worker.backend_choice.open_backend", lambda *_, **given: given)
     (tmp_path / "files").mkdir()
-    FileFolder.under(tmp_path).path(UNSIGNED.file.digest).write_bytes(ARCHIVE)
+    FolderFileStore.in_state_dir(tmp_path).path(UNSIGNED.file.digest).write_bytes(ARCHIVE)
 
 
 def test_each_worker_gets_the_trusted_files_and_no_others(tmp_path: Path):
@@ -69,8 +69,8 @@ def test_each_worker_gets_the_trusted_files_and_no_others(tmp_path: Path):
     ("job", "why"),
     [
         (desired(UNSIGNED), f"is unsigned; submit it signed, or add {UNSIGNED.digest}"),
-        (desired(code_signing.signed(UNSIGNED, EVE)), "a key that this node does not trust; add ssh-ed25519"),
-        (desired(replace(code_signing.signed(UNSIGNED, EVE), key=SIGNED.key)), "does not match its signature"),
+        (desired(code_signing.sign_code(UNSIGNED, EVE)), "a key that this node does not trust; add ssh-ed25519"),
+        (desired(replace(code_signing.sign_code(UNSIGNED, EVE), key=SIGNED.key)), "does not match its signature"),
         (desired(replace(SIGNED, file=stored_file(b"other"))), "does not match its signature"),
         (desired(replace(SIGNED, entry="import train:Other"), **{"import": "train:Other"}), "does not match its signature"),
         (desired(SIGNED, **{"import": "train:Other"}), "another entry point"),
@@ -91,7 +91,7 @@ def test_a_listed_digest_holds_for_one_entry_point():
 
 
 def test_an_archive_that_was_altered_on_the_disk_is_not_unpacked(tmp_path: Path):
-    FileFolder.under(tmp_path).path(UNSIGNED.file.digest).write_bytes(ARCHIVE.replace(b"import", b"IMPORT"))
+    FolderFileStore.in_state_dir(tmp_path).path(UNSIGNED.file.digest).write_bytes(ARCHIVE.replace(b"import", b"IMPORT"))
     with pytest.raises(Refused, match="is altered"):
         options(tmp_path, desired(SIGNED))
     assert not (tmp_path / "jobs").exists()
@@ -124,7 +124,7 @@ STRATEGY = replace(UNSIGNED, entry="strategy train:Line")
 def test_only_the_root_trusts_and_fetches_a_strategy():
     own = replace(STRATEGY, file=stored_file(b"another folder"))
     server, trainer = (replace(with_strategy(desired(SIGNED, role), own), files=(SIGNED.file, own.file)) for role in ("server", "trainer"))
-    assert Policy(modules=TRUST).refusal("pi-1", server).startswith(STRATEGY_BARRED) and not Policy(modules=TRUST).refusal("pi-1", trainer)
+    assert Policy(modules=TRUST).refusal("pi-1", server).startswith(STRATEGY_NOT_ALLOWED) and not Policy(modules=TRUST).refusal("pi-1", trainer)
     assert [with_needed_files(job, "pi-1").files for job in (server, trainer)] == [(own.file,), (SIGNED.file,)]
     shared = with_strategy(desired(SIGNED, "server"), STRATEGY)
     assert with_needed_files(shared, "pi-1").files == (SIGNED.file,)
@@ -136,7 +136,7 @@ def test_only_the_root_trusts_and_fetches_a_strategy():
         (STRATEGY, {"roles": ["nobody"]}, "is unsigned"),
         (SIGNED, {}, "another entry point"),
         (replace(SIGNED, entry=STRATEGY.entry), {}, "does not match its signature"),
-        (code_signing.signed(STRATEGY, ADA), {"import": "train:Other"}, "another entry point"),
+        (code_signing.sign_code(STRATEGY, ADA), {"import": "train:Other"}, "another entry point"),
     ],
     ids=["roles", "a Learner's project", "a Learner's signature", "section"],
 )

@@ -10,17 +10,17 @@ from pathlib import Path
 import pytest
 
 from fog_agent.daemon.certificate import renewer
-from fog_agent.daemon.certificate.renewer import renewable, renewed
+from fog_agent.daemon.certificate.renewer import prepare_for_renewal, with_renewed_certificate
 from fog_agent.daemon.node.state_folder import StateDir
-from fog_agent.daemon.worker_processes import Workers
+from fog_agent.daemon.worker_processes import WorkerProcesses
 from fog_agent.shared.config import AgentConfig
 from fog_common.errors import Refused
 from fog_common.identity.keyring import Keyring
-from fog_common.identity.keys import certificate_text
-from fog_common.identity.pem_files import certificate_in
-from fog_common.system.credentials import write_whole
+from fog_common.identity.keys import certificate_pem
+from fog_common.identity.pem_files import read_certificate_der
+from fog_common.system.credentials import write_text_atomically
 from foglearn.fleet.identities import Identities
-from support.identities import FAR
+from support.identities import FAR_FUTURE
 
 
 def no_room(*_: object, **__: object) -> None:
@@ -32,12 +32,12 @@ def test_a_first_start_without_room_for_the_folder_takes_it_later(tmp_path: Path
     with monkeypatch.context() as patch:
         patch.setattr(Path, "mkdir", no_room)
         state = StateDir(folder)
-        Workers(AgentConfig("pi-1"), folder, {}, lambda _: None)
-        assert f"{folder} is full" in state.trouble()
+        WorkerProcesses(AgentConfig("pi-1"), folder, {}, lambda _: None)
+        assert f"{folder} is full" in state.disk_full_warning()
         with pytest.raises(OSError, match="No space"):
             state.save_incarnations({"a": 1})
     with closing(state):
-        assert state.trouble() is None
+        assert state.disk_full_warning() is None
         with pytest.raises(Refused, match=f"pid {os.getpid()}"):
             StateDir(folder)
 
@@ -46,38 +46,38 @@ def test_a_first_start_without_room_for_the_folder_takes_it_later(tmp_path: Path
 def test_a_disk_is_full_without_bytes_or_without_inodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, blocks: int, inodes: int, full: bool):
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((4096, 4096, 9000, blocks, blocks, 100, inodes, inodes, 0, 255)))
     with closing(StateDir(tmp_path)) as state:
-        assert bool(state.trouble()) == full
+        assert bool(state.disk_full_warning()) == full
 
 
 def test_a_certificate_without_room_for_its_copy_can_still_be_renewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    files = Identities(tmp_path / "keys", "main").of("pi-1", "node")
-    configured = certificate_in(files.certificate, "")
-    monkeypatch.setattr(renewer, "write_whole", no_room)
-    kept = Path(renewable(AgentConfig("pi-1", identity=files), tmp_path).identity.certificate)
-    assert kept.parent == tmp_path and certificate_in(str(kept), "") == configured
-    write_whole(kept, "renewed", secret=False)
-    assert certificate_in(files.certificate, "") == configured
+    files = Identities(tmp_path / "keys", "main").issue("pi-1", "node")
+    configured = read_certificate_der(files.certificate, "")
+    monkeypatch.setattr(renewer, "write_text_atomically", no_room)
+    kept = Path(prepare_for_renewal(AgentConfig("pi-1", identity=files), tmp_path).identity.certificate)
+    assert kept.parent == tmp_path and read_certificate_der(str(kept), "") == configured
+    write_text_atomically(kept, "renewed", secret=False)
+    assert read_certificate_der(files.certificate, "") == configured
 
 
 @pytest.mark.parametrize("damage", ["emptied", "zeroed", pytest.param("one bit", marks=pytest.mark.thorough)])
 def test_a_damaged_certificate_is_set_aside(tmp_path: Path, damage: str):
     identities = Identities(tmp_path / "keys", "main")
-    config = AgentConfig("pi-1", identity=(files := identities.of("pi-1", "node")))
-    kept = Path(renewable(config, tmp_path).identity.certificate)
-    new = identities.authority.issue("pi-1", "node", Keyring.read(files).own.public_key, FAR)
-    text = {"emptied": "", "zeroed": "\0" * 600, "one bit": certificate_text(new[:-1] + bytes([new[-1] ^ 1]))}[damage]
+    config = AgentConfig("pi-1", identity=(files := identities.issue("pi-1", "node")))
+    kept = Path(prepare_for_renewal(config, tmp_path).identity.certificate)
+    new = identities.authority.issue("pi-1", "node", Keyring.read(files).local_holder.public_key, FAR_FUTURE)
+    text = {"emptied": "", "zeroed": "\0" * 600, "one bit": certificate_pem(new[:-1] + bytes([new[-1] ^ 1]))}[damage]
     kept.write_text(text)
-    assert renewed(config, tmp_path) == config
-    assert Keyring.read(renewable(config, tmp_path).identity).certificate == certificate_in(files.certificate, "")
+    assert with_renewed_certificate(config, tmp_path) == config
+    assert Keyring.read(prepare_for_renewal(config, tmp_path).identity).certificate == read_certificate_der(files.certificate, "")
     assert kept.with_suffix(".damaged").read_text() == text
 
 
 @pytest.mark.thorough
 def test_a_damaged_key_does_not_cost_the_renewed_certificate(tmp_path: Path):
     identities = Identities(tmp_path / "keys", "main")
-    config = AgentConfig("pi-1", identity=(files := identities.of("pi-1", "node")))
-    kept = Path(renewable(config, tmp_path).identity.certificate)
-    kept.write_text(text := certificate_text(identities.authority.issue("pi-1", "node", Keyring.read(files).own.public_key, FAR)))
+    config = AgentConfig("pi-1", identity=(files := identities.issue("pi-1", "node")))
+    kept = Path(prepare_for_renewal(config, tmp_path).identity.certificate)
+    kept.write_text(text := certificate_pem(identities.authority.issue("pi-1", "node", Keyring.read(files).local_holder.public_key, FAR_FUTURE)))
     Path(files.key).write_text("")
-    renewable(config, tmp_path)
+    prepare_for_renewal(config, tmp_path)
     assert (kept.read_text(), Path(files.key).read_text()) == (text, "")

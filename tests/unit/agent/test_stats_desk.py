@@ -7,26 +7,26 @@ from typing import Any
 import pytest
 
 from fog_agent.daemon.core import AgentCore
-from fog_agent.daemon.effects import MeasureData, Say, Speak
+from fog_agent.daemon.effects import Log, MeasureDataset, SendControl
 from fog_agent.shared.policy import Policy
-from fog_common.wire.data.data_stats import StatsAnswer, StatsAsk, StatsQuery
-from support.agent_core import COORDINATOR, fresh
+from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery, StatsRequest
+from support.agent_core import COORDINATOR, new_core
 
-FIRST, SECOND = (StatsQuery("ada", StatsAsk(ticket, "machines")) for ticket in ("t1", "t2"))
+FIRST, SECOND = (StatsQuery("ada", StatsRequest(ticket, "machines")) for ticket in ("t1", "t2"))
 
 
 def asked(core: AgentCore, query: StatsQuery) -> list[Any]:
     core.on_message(query, COORDINATOR, 2.0)
-    return [effect.message if isinstance(effect, Speak) else effect for effect in core.take() if not isinstance(effect, Say)]
+    return [effect.message if isinstance(effect, SendControl) else effect for effect in core.take_effects() if not isinstance(effect, Log)]
 
 
 def test_one_query_is_measured_at_a_time_and_a_lost_answer_is_sent_again():
-    core, answer = fresh(policy=Policy(operators=("ada",), jobs=("stats",), methods=("stats",))), StatsAnswer("pi-1", "t1", b"figures")
-    assert asked(core, FIRST) == [MeasureData(FIRST), StatsAnswer("pi-1", "t1")]
+    core, answer = new_core(policy=Policy(operators=("ada",), jobs=("stats",), methods=("stats",))), StatsAnswer("pi-1", "t1", b"figures")
+    assert asked(core, FIRST) == [MeasureDataset(FIRST), StatsAnswer("pi-1", "t1")]
     assert asked(core, FIRST) + asked(core, SECOND) == [StatsAnswer("pi-1", "t1"), StatsAnswer("pi-1", "t2")]
-    core.stats.on_measured(answer)
-    assert core.take() == [Speak(answer)] and asked(core, FIRST) == [answer]
-    assert asked(core, SECOND)[0] == MeasureData(SECOND)
+    core.stats_queries.on_measured(answer)
+    assert core.take_effects() == [SendControl(answer)] and asked(core, FIRST) == [answer]
+    assert asked(core, SECOND)[0] == MeasureDataset(SECOND)
 
 
 @pytest.mark.parametrize(
@@ -40,5 +40,5 @@ def test_one_query_is_measured_at_a_time_and_a_lost_answer_is_sent_again():
     ],
 )
 def test_a_refused_query_opens_no_file(limits: dict[str, Any], why: str):
-    (answer,) = asked(fresh(**limits), FIRST)
+    (answer,) = asked(new_core(**limits), FIRST)
     assert why in answer.refusal

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from fog_agent.daemon.node.traffic_file import MAX_UNSAVED_BYTES, MIN_PAUSE_S, NAME, TrafficFile
-from fog_agent.shared.traffic_budget import Date, MonthLimits, Traffic, TrafficCount
+from fog_agent.daemon.node.traffic_file import FILE_NAME, MAX_UNSAVED_BYTES, MIN_SAVE_INTERVAL_S, TrafficFile
+from fog_agent.shared.traffic_budget import Date, MonthLimits, Traffic, TrafficCounter
 
 DAY = Date(2027, 1, 31)
 
 
-def counted(size_bytes: int, limits: MonthLimits = MonthLimits()) -> TrafficCount:
-    count = TrafficCount(limits)
+def counted(size_bytes: int, limits: MonthLimits = MonthLimits()) -> TrafficCounter:
+    count = TrafficCounter(limits)
     count.on_date(DAY)
     count.add(size_bytes)
     return count
@@ -37,7 +37,7 @@ def test_the_counts_turn_over_with_the_day_and_the_month(first_day: int, today: 
 
 @pytest.mark.parametrize(("today", "renewal"), [(Date(2026, 12, 14), Date(2026, 12, 15)), (Date(2026, 12, 15), Date(2027, 1, 15))])
 def test_a_month_may_span_the_new_year(today: Date, renewal: Date):
-    assert MonthLimits(first_day=15).renewal(today) == renewal
+    assert MonthLimits(first_day=15).next_reset_date(today) == renewal
 
 
 def test_a_board_that_runs_with_an_old_date_for_days_keeps_its_count():
@@ -45,7 +45,7 @@ def test_a_board_that_runs_with_an_old_date_for_days_keeps_its_count():
     for today in (Date(1970, 1, 1), Date(1970, 1, 2), Date(1970, 1, 1), DAY):
         count.on_date(today)
         count.add(1)
-    assert (count.traffic.day, count.traffic.month_bytes, count.traffic.abandoned) == (DAY, 74, None)
+    assert (count.traffic.day, count.traffic.month_bytes, count.traffic.date_before_clock_jump) == (DAY, 74, None)
 
 
 def test_a_date_from_the_future_does_not_stop_the_months():
@@ -76,12 +76,12 @@ def test_the_next_agent_has_the_counts_and_knows_why_the_node_was_away(tmp_path:
     first.save(Traffic(DAY, 5, 70), stopped)
     boot.write_text(boot_id)
     second = TrafficFile(tmp_path, boot)
-    assert (first.absence, second.absence, second.traffic) == ("", absence, Traffic(DAY, 5, 70))
+    assert (first.absence_reason, second.absence_reason, second.traffic) == ("", absence, Traffic(DAY, 5, 70))
 
 
 def test_the_file_is_written_only_when_enough_bytes_and_time_have_passed(tmp_path: Path):
     file, stored = TrafficFile(tmp_path), []
-    for now, size_bytes in ((0.0, 1), (9999.0, 1000), (10_000.0, 2 * MAX_UNSAVED_BYTES), (10_001.0, 10**9), (10_000.0 + MIN_PAUSE_S, 10**9)):
+    for now, size_bytes in ((0.0, 1), (9999.0, 1000), (10_000.0, 2 * MAX_UNSAVED_BYTES), (10_001.0, 10**9), (10_000.0 + MIN_SAVE_INTERVAL_S, 10**9)):
         file.save_if_due(now, Traffic(DAY, size_bytes, size_bytes))
         stored.append(TrafficFile(tmp_path).traffic.month_bytes)
     assert stored == [1, 1, 2 * MAX_UNSAVED_BYTES, 2 * MAX_UNSAVED_BYTES, 10**9]
@@ -89,5 +89,5 @@ def test_the_file_is_written_only_when_enough_bytes_and_time_have_passed(tmp_pat
 
 @pytest.mark.parametrize("content", [b"", b"\xff", b"[]", b'{"traffic": {"month_bytes": -1}}', b'{"traffic": {"day": [2027, 13, 1]}}'])
 def test_a_damaged_file_is_set_aside(tmp_path: Path, content: bytes):
-    (tmp_path / NAME).write_bytes(content)
+    (tmp_path / FILE_NAME).write_bytes(content)
     assert TrafficFile(tmp_path).traffic == Traffic() and (tmp_path / "traffic.damaged").exists()

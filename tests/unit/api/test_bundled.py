@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from fog_common.errors import ConfigError
-from foglearn.bundled_files import PARTS, write_examples
+from foglearn.bundled_files import BUNDLED_PATHS, write_examples
 from support.paths import ROOT
 
 
 def test_the_wheel_and_the_image_take_the_bundled_files() -> None:
     wheel = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
-    assert tuple(path for path in wheel["only-include"] if wheel["sources"][path.split("/")[0]]) == (*PARTS, "docs")
+    assert tuple(path for path in wheel["only-include"] if wheel["sources"][path.split("/")[0]]) == (*BUNDLED_PATHS, "docs")
     allowed = tuple(line[1:] for line in (ROOT / "deploy/coordinator.Dockerfile.dockerignore").read_text().split() if line[0] == "!")
     assert [path for path in wheel["only-include"] if not path.startswith(allowed)] == []
 

@@ -10,7 +10,7 @@ from fog_common.bus.base import BusEvent, Connected, Disconnected, OnEvent, Rece
 from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut, Unreachable, WireError
 from fog_common.wire import topics
 from fog_common.wire.api.fleet import Pong
-from fog_common.wire.api.jobs import JobNow
+from fog_common.wire.api.jobs import JobStateReply
 from fog_common.wire.api.requests import Ping
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Reply, Request
@@ -43,7 +43,7 @@ class Desk:
         route, request = topics.parse(topic), messages.decode(payload)
         assert isinstance(request, Request)
         self.asked.append(request)
-        waiting = self.replies[request.verb.replace(".", "_")]
+        waiting = self.replies[request.command.replace(".", "_")]
         if (reply := waiting.pop(0)) is not None:
             kind = f"reply~{route.kind.partition('~')[2]}"
             answer = messages.encode(Reply(request.id, reply.body, reply.exit_code, reply.error))
@@ -67,8 +67,8 @@ def test_an_answer_is_the_coordinators_own_and_to_this_question() -> None:
 
 
 def test_an_unanswered_question_is_asked_again_under_the_same_id(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("foglearn.client.RESEND_S", 0.01)
-    desk = Desk(job_cancel=[None, None, Reply("", JobNow(job="digits-1", state="cancelled"))])
+    monkeypatch.setattr("foglearn.client.RESEND_INTERVAL_S", 0.01)
+    desk = Desk(job_cancel=[None, None, Reply("", JobStateReply(job="digits-1", state="cancelled"))])
     with Client(Settings(), connect=desk) as client:
         assert client.request("job.cancel", job="digits-1") == {"job": "digits-1", "state": "cancelled"}
     assert len(desk.asked) == 3
@@ -77,7 +77,7 @@ def test_an_unanswered_question_is_asked_again_under_the_same_id(monkeypatch: py
 
 
 def test_a_wait_without_end_is_ended_by_who_looks_after_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("foglearn.client.LOOK_S", 0.01)
+    monkeypatch.setattr("foglearn.client.WATCHDOG_INTERVAL_S", 0.01)
     silences: list[float] = []
 
     def look(silent_s: float) -> None:
@@ -86,7 +86,7 @@ def test_a_wait_without_end_is_ended_by_who_looks_after_it(monkeypatch: pytest.M
             raise Unreachable("the coordinator ended")
 
     desk = Desk(ping=[None])
-    with Client(Settings(), timeout_s=math.inf, connect=desk, look=look) as client, pytest.raises(Unreachable, match="the coordinator ended"):
+    with Client(Settings(), timeout_s=math.inf, connect=desk, watchdog=look) as client, pytest.raises(Unreachable, match="the coordinator ended"):
         client.request("ping")
     assert len(silences) > 2
 

@@ -11,7 +11,7 @@ import pytest
 
 from fog_common import config
 from fog_common.errors import ConfigError
-from fogctl.jobfile import read_spec
+from fogctl.jobfile import read_job_spec
 from foglearn.jobfile import checked_spec
 from support.paths import ROOT
 
@@ -23,7 +23,7 @@ ENDLESS["again"] = ENDLESS
 
 def test_a_dict_a_file_and_the_command_line_give_the_same_job() -> None:
     given, changes = copy.deepcopy(JOB), {"train.lr": np.float32(0.5), "model.hidden": np.array([8, 4])}
-    typed = read_spec(FILE, name="wide", sets=["train.lr=0.5", "model.hidden=[8, 4]"])
+    typed = read_job_spec(FILE, name="wide", overrides=["train.lr=0.5", "model.hidden=[8, 4]"])
     assert checked_spec(given, "wide", changes) == checked_spec(str(FILE), "wide", changes) == typed
     assert given == JOB
 

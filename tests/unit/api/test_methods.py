@@ -15,6 +15,27 @@ from foglearn import methods
 from support.paths import ROOT
 
 FOR_OPS = {"Weights", "Arrays", "stream"}
+OLD_NAMES = {
+    "Carrying": "InlineTensorMessage",
+    "Cast": "Broadcast",
+    "Close": "CloseRound",
+    "Demands": "Requirements",
+    "Failed": "OpFailed",
+    "Headline": "PrimaryMetric",
+    "Idle": "IneffectiveKeys",
+    "Ledger": "RoundLog",
+    "Measure": "ReportMetric",
+    "Numbers": "Metrics",
+    "RATING": "EVALUATION_METRICS",
+    "Ran": "OpCompleted",
+    "Rewind": "RollBack",
+    "Rewound": "Restored",
+    "Run": "RunOp",
+    "Save": "SaveCheckpoint",
+    "WakeAt": "SetTimer",
+    "Woke": "TimerFired",
+    "Work": "Workload",
+}
 
 
 @pytest.mark.thorough
@@ -29,10 +50,40 @@ def test_it_has_all_that_the_pattern_of_a_new_method_imports():
 
 def test_the_guide_lists_its_names():
     table = (ROOT / "docs/how-to/write-a-method.md").read_text().partition("`from foglearn.methods import` |")[2].partition("\n\n")[0]
-    assert set(re.findall(r"`(\w+)`", table)) == {*methods.__all__, *FOR_OPS}
+    assert set(re.findall(r"`(\w+)`", table)) == {*methods.__all__, *FOR_OPS} - set(OLD_NAMES)
 
 
 @pytest.mark.thorough
 def test_it_loads_neither_torch_nor_numpy():
     code = "import sys; from foglearn.methods import *; sys.exit(bool({'torch', 'numpy'} & set(sys.modules)))"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+def test_the_names_of_an_earlier_release_give_the_same_objects():
+    assert [old for old, new in OLD_NAMES.items() if getattr(methods, old) is not getattr(methods, new)] == []
+    assert set(OLD_NAMES) <= set(methods.__all__)
+
+
+def test_a_machine_may_override_and_call_methods_by_their_old_names():
+    with pytest.warns(FutureWarning, match="Machine.(note|figures) is deprecated"):
+
+        class Root(methods.Machine):
+            ledger: methods.Ledger
+
+            def note(self):
+                return "resting"
+
+            def figures(self):
+                return {**super().figures(), "extra": 1.0}
+
+    class Derived(Root):
+        pass
+
+    root = Derived(methods.Ledger(3, methods.Evaluation()))
+    root.ledger.close(methods.RoundRecord(root.ledger.open(), 1.0), rate=True)
+    with pytest.warns(FutureWarning, match="is deprecated; use"):
+        commands = root.ledger.rate(number=1, numbers={"loss": 0.5})
+        assert root.latest_metrics() == {"loss": 0.5, "extra": 1.0}
+        assert (root.ledger.last, root.ledger.numbers, root.kept()) == (False, {"loss": 0.5}, {})
+    assert methods.Measure("loss", 0.5) in commands
+    assert root.status_note() == "resting"

@@ -38,7 +38,7 @@ def test_the_ignore_file_leaves_files_out_and_takes_defaults_back(tmp_path: Path
 
 def test_keys_and_links_out_of_the_folder_never_travel_and_are_named(tmp_path: Path):
     folder, notes = tmp_path / "project", []
-    write_project(folder, {".fogignore": "!*", ".env": "", "notes.txt": code_signing.new_key().decode(), "site.key": ""})
+    write_project(folder, {".fogignore": "!*", ".env": "", "notes.txt": code_signing.generate_key_pem().decode(), "site.key": ""})
     (tmp_path / "outside.txt").write_text("")
     links = {"out.txt": "../outside.txt", "up": "..", "loop": "loop", "same.json": "goal.json", "renamed": "site.key"}
     for name, target in links.items():
@@ -54,7 +54,7 @@ def test_keys_and_links_out_of_the_folder_never_travel_and_are_named(tmp_path: P
         ("parts/steps.py", "x = 1\ndef f(:\n", r"parts/steps.py:2: SyntaxError"),
         ("parts/steps.py", "\n\nreturn 1\n", r"parts/steps.py:3: SyntaxError: 'return' outside function"),
         ("parts/steps.py", "\0", r"parts/steps.py.* null bytes"),
-        ("login.py", f"KEY = {code_signing.new_key().decode()!r}", "login.py holds a private key"),
+        ("login.py", f"KEY = {code_signing.generate_key_pem().decode()!r}", "login.py holds a private key"),
         ("two\nlines.txt", "", "unsupported characters; rename it"),
     ],
     ids=["syntax", "misplaced", "binary", "key", "name"],

@@ -10,8 +10,8 @@ from safetensors import safe_open
 
 from fog_common.bus.base import Connected, OnEvent, Received
 from fog_common.errors import ConfigError, TimedOut
-from fog_common.files.sender import PieceSender
-from fog_common.files.store import MemoryFiles
+from fog_common.files.sender import ChunkSender
+from fog_common.files.store import MemoryFileStore
 from fog_common.wire import tensors, topics
 from fog_common.wire.api.jobs import JobResult, ModelCard
 from fog_common.wire.control import messages
@@ -26,7 +26,7 @@ class Desk:
     """A coordinator behind a bus that answers job.result and sends the weights. longest: bytes of the longest frame that the broker passes on."""
 
     def __init__(self, weights: bytes, longest: int = 1 << 20) -> None:
-        self.store, self.sender, self.longest = MemoryFiles(), PieceSender(), longest
+        self.store, self.sender, self.longest = MemoryFileStore(), ChunkSender(), longest
         self.file = self.store.put(weights)
 
     def __call__(self, settings: Settings, client_id: str, on_event: OnEvent) -> Desk:
@@ -62,7 +62,7 @@ class Desk:
             status=status_of("finished", 3),
             model=ModelCard(job="digits-1", model={"name": "mlp"}, outputs=10),
         )
-        reply = Reply(request.id, self.file if request.verb == "file.open" else body)
+        reply = Reply(request.id, self.file if request.command == "file.open" else body)
         self.on_event(Received(topics.from_coordinator("main", "cloud", route.sender, f"reply~{session}"), messages.encode(reply)))
 
     def close(self, farewell: object = None) -> None: ...
@@ -72,7 +72,7 @@ class Desk:
 def test_weights_and_figures_are_written(tmp_path: Path, size: int) -> None:
     weights = bytes(range(256)) * (size // 256 + 1)
     with Client(Settings(), connect=Desk(weights)) as client:
-        written = result.fetch(client, "digits-1", tmp_path / "out")
+        written = result.fetch_result(client, "digits-1", tmp_path / "out")
     assert (tmp_path / "out" / "digits-1.safetensors").read_bytes() == weights
     assert json.loads((tmp_path / "out" / "digits-1.json").read_text())["numbers"] == {"accuracy": 0.97}
     assert written["weights_bytes"] == len(weights)
@@ -82,7 +82,7 @@ def test_weights_and_figures_are_written(tmp_path: Path, size: int) -> None:
 def test_the_weights_carry_the_description_of_their_model(tmp_path: Path) -> None:
     packed = bytes(tensors.pack([("w", "I8", (3,), b"abc")]))
     with Client(Settings(), connect=Desk(packed)) as client:
-        result.fetch(client, "digits-1", tmp_path)
+        result.fetch_result(client, "digits-1", tmp_path)
     with safe_open(tmp_path / "digits-1.safetensors", "numpy") as file:
         assert file.get_tensor("w").tolist() == list(b"abc")
         card = json.loads(file.metadata()["foglearn"])
@@ -92,7 +92,7 @@ def test_the_weights_carry_the_description_of_their_model(tmp_path: Path) -> Non
 
 def test_a_job_without_weights_has_figures_only(tmp_path: Path) -> None:
     with Client(Settings(), connect=Desk(b"")) as client:
-        written = result.fetch(client, "digits-1", tmp_path)
+        written = result.fetch_result(client, "digits-1", tmp_path)
     assert written["weights"] is None
     assert [path.name for path in tmp_path.iterdir()] == ["digits-1.json"]
 
@@ -101,15 +101,15 @@ def test_a_job_without_weights_has_figures_only(tmp_path: Path) -> None:
 def test_weights_that_do_not_come_time_out_and_leave_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, longest: int) -> None:
     times = iter(range(10_000))
     with Client(Settings(), connect=Desk(b"x" * 300_000, longest)) as client:
-        pump = client.pump
+        pump = client.process_next_event
         monkeypatch.setattr(client, "now", lambda: next(times) / 10)
-        monkeypatch.setattr(client, "pump", lambda until: pump(0.0))
+        monkeypatch.setattr(client, "process_next_event", lambda until: pump(0.0))
         with pytest.raises(TimedOut, match="the transfer stopped"):
-            result.fetch(client, "digits-1", tmp_path / "out")
+            result.fetch_result(client, "digits-1", tmp_path / "out")
     assert not (tmp_path / "out").exists()
 
 
 def test_a_folder_that_cannot_be_made_is_said_before_anything_is_fetched(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with Client(Settings(), connect=Desk(b"x")) as client, pytest.raises(ConfigError, match="--out"):
-        result.fetch(client, "digits-1", tmp_path / "file" / "out")
+        result.fetch_result(client, "digits-1", tmp_path / "file" / "out")

@@ -12,20 +12,20 @@ from msgspec.structs import replace
 
 from fog_common.bus.base import BrokerConfig, Connected, OnEvent, Received
 from fog_common.errors import FogError, Refused, WireError
-from fog_common.files.sealed_chunks import PieceSeal
+from fog_common.files.sealed_chunks import ChunkSealer
 from fog_common.files.store import stored_file
 from fog_common.identity.keyring import Keyring
-from fog_common.identity.signed_requests import StampedReply, sealed_reply
+from fog_common.identity.signed_requests import StampedReply, seal_reply
 from fog_common.wire import topics
 from fog_common.wire.api.requests import DrainNode, ListNodes, OpenFile, Ping, PutFile
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Announce, Profile, Reply, Request
-from fog_common.wire.security.signatures import CoordinatorStamp
+from fog_common.wire.security.signatures import CoordinatorTimestamp
 from fog_coordinator.core import Core
 from fog_coordinator.messaging.exchange import Exchange
-from fog_coordinator.security.signed_requests import FRESH_S, KEPT_S
+from fog_coordinator.security.signed_requests import MAX_REQUEST_AGE_S, REQUEST_RETENTION_S
 from fog_coordinator.state.credentials import Credentials
-from fog_coordinator.state.effects import Answer
+from fog_coordinator.state.effects import SendReply
 from foglearn import files
 from foglearn.client import Client
 from foglearn.files import download, upload
@@ -40,7 +40,7 @@ class Middle:
 
     def __init__(self, folder: Path, certified: bool = True, insecure: bool = False) -> None:
         self.identities = Identities(folder, "main")
-        self.credentials = Credentials(Keyring.read(self.identities.of("coordinator", "coordinator")) if certified else None, insecure=insecure)
+        self.credentials = Credentials(Keyring.read(self.identities.issue("coordinator", "coordinator")) if certified else None, insecure=insecure)
         self.now, self.heard, self.requests = time.time(), bytearray(), list[Received]()
         self.on_reply: Callable[[Reply], Reply] = lambda reply: reply
         self.restart("c1")
@@ -51,7 +51,7 @@ class Middle:
         self.exchange = Exchange("main", self.core, 1, self._deliver)
 
     def client(self, certified: bool = True, insecure: bool = False, valid_s: float = 1e6, name: str = "ada") -> Client:
-        identity = self.identities.of(name, "operator", valid_s=valid_s) if certified else None
+        identity = self.identities.issue(name, "operator", valid_s=valid_s) if certified else None
         return Client(Settings(user="ada", broker=BrokerConfig(insecure=insecure), identity=identity), connect=self._connect)
 
     def _connect(self, settings: Settings, name: str, on_event: OnEvent) -> Middle:
@@ -70,8 +70,8 @@ class Middle:
         if topics.parse(topic).plane == "ctl":
             self.requests.append(Received(topic, payload))
         self.exchange.on_bus(self.now, Received(topic, payload))
-        for answer in (effect for effect in self.exchange.take() if isinstance(effect, Answer)):
-            for frame in self.exchange.frames(self.now, replace(answer, reply=self.on_reply(answer.reply))):
+        for answer in (effect for effect in self.exchange.take_effects() if isinstance(effect, SendReply)):
+            for frame in self.exchange.encode_frames(self.now, replace(answer, reply=self.on_reply(answer.reply))):
                 self._deliver(*frame)
         self.exchange.on_timer(self.now)
 
@@ -81,7 +81,7 @@ class Middle:
 
     @property
     def drained(self) -> bool:
-        return self.core.registry.get("pi-1").drain
+        return self.core.node_table.get("pi-1").drain
 
 
 @pytest.mark.parametrize(
@@ -107,9 +107,9 @@ def test_an_operator_without_an_identity_reads_the_state_and_is_told_what_to_do_
     file = middle.core.files.store.put(CONTENT)
     with middle.client(certified=False) as client:
         assert client.ask(Ping()).nodes == 1
-        for question in (OpenFile(file.digest, client.session), PutFile(file.digest, 1, client.session), DrainNode("pi-1")):
+        for request in (OpenFile(file.digest, client.session), PutFile(file.digest, 1, client.session), DrainNode("pi-1")):
             with pytest.raises(Refused, match=r"this fleet is sealed.*broker init --operator ada.*identity:"):
-                client.ask(question)
+                client.ask(request)
     assert not middle.drained
 
 
@@ -124,20 +124,20 @@ def test_an_expired_certificate_and_that_of_another_are_refused(tmp_path: Path, 
 
 def test_no_answer_counts_but_the_coordinators_to_this_request(tmp_path: Path):
     middle, replies = Middle(tmp_path), list[Reply]()
-    node, false = Keyring.read(middle.identities.of("pi-1", "node")), stored_file(b"false weights")
-    question = OpenFile(middle.core.files.store.put(CONTENT).digest, "s")
+    node, false = Keyring.read(middle.identities.issue("pi-1", "node")), stored_file(b"false weights")
+    request = OpenFile(middle.core.files.store.put(CONTENT).digest, "s")
     with middle.client() as client:
         middle.on_reply = lambda reply: replies.append(reply) or reply
-        client.ask(question)
-        stamp = CoordinatorStamp("c1", middle.now)
+        client.ask(request)
+        stamp = CoordinatorTimestamp("c1", middle.now)
         for forged in (
             lambda reply: Reply(reply.id, false),
             lambda reply: replace(replies[-1], id=reply.id),
-            lambda reply: sealed_reply(node, client.signer.keys.own, client.session, reply.id, StampedReply(stamp, Reply(reply.id, false))),
+            lambda reply: seal_reply(node, client.signer.keys.local_holder, client.session, reply.id, StampedReply(stamp, Reply(reply.id, false))),
         ):
             middle.on_reply = forged
             with pytest.raises(Refused, match="the answer is not"):
-                client.ask(question)
+                client.ask(request)
 
 
 def test_an_altered_request_does_nothing(tmp_path: Path):
@@ -154,7 +154,7 @@ def test_an_altered_request_does_nothing(tmp_path: Path):
     assert not middle.drained
 
 
-@pytest.mark.parametrize("later_s", [0.0, FRESH_S - 1, FRESH_S, KEPT_S, "restart"])
+@pytest.mark.parametrize("later_s", [0.0, MAX_REQUEST_AGE_S - 1, MAX_REQUEST_AGE_S, REQUEST_RETENTION_S, "restart"])
 def test_a_replayed_request_does_nothing_and_the_session_goes_on(tmp_path: Path, later_s: float | str):
     middle = Middle(tmp_path)
     with middle.client() as client:
@@ -175,8 +175,8 @@ def test_a_replayed_request_does_nothing_and_the_session_goes_on(tmp_path: Path,
 @pytest.mark.parametrize("sealer", ["bob", None])
 def test_an_upload_takes_only_pieces_that_its_operator_has_sealed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sealer: str | None):
     middle = Middle(tmp_path)
-    other = Keyring.read(middle.identities.of("bob", "operator"))
-    monkeypatch.setattr(files, "PieceSeal", lambda keys, to: PieceSeal(other, to) if sealer else None)
+    other = Keyring.read(middle.identities.issue("bob", "operator"))
+    monkeypatch.setattr(files, "ChunkSealer", lambda keys, to: ChunkSealer(other, to) if sealer else None)
     with middle.client(insecure=True) as client, pytest.raises(FogError, match="a piece was refused"):
         upload(client, CONTENT)
     assert not middle.core.files.store.names()

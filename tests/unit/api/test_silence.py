@@ -15,7 +15,7 @@ from fog_common.wire.api.requests import ReadLog
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Reply, Request
 from foglearn.client import Client
-from foglearn.job_polling import POLL_S, insist
+from foglearn.job_polling import POLL_S, ask_with_retry
 from foglearn.settings import Settings
 from support.cli import run
 
@@ -60,7 +60,7 @@ def test_the_silent_party_is_named_once_and_in_time(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("foglearn.client.time", outage)
     client = Client(Settings(), timeout_s, connect=lambda *_: outage)
     client._events, client.on_silence = outage, lambda text: notes.append((outage.now, text))
-    insist(client, ReadLog("digits"), clock=outage.monotonic, pause=lambda seconds: None)
+    ask_with_retry(client, ReadLog("digits"), clock=outage.monotonic, sleep=lambda seconds: None)
     (at, silent), (_, back) = notes
     party = kind.rpartition(" ")[2]
     assert POLL_S + at < 3 and silent.startswith(f"the {party} ") and "does not answer" in silent
@@ -68,6 +68,6 @@ def test_the_silent_party_is_named_once_and_in_time(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_watch_names_a_broker_that_is_not_there_at_its_start(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, closed_port: int):
-    monkeypatch.setattr("foglearn.client.SILENT_S", 0.0)
+    monkeypatch.setattr("foglearn.client.SILENCE_THRESHOLD_S", 0.0)
     code, _, notes = run(capsys, "job", "watch", "digits", "--broker", f"127.0.0.1:{closed_port}", "--timeout", "1")
     assert code == 3 and notes.startswith(f"the broker 127.0.0.1:{closed_port} does not answer; trying again")

@@ -10,16 +10,16 @@ from typing import Any
 import pytest
 
 import foglearn
-from fog_agent.commands.join import _present_text
+from fog_agent.commands.join import _read_existing_text
 from fog_common.errors import ConfigError
 from fog_common.system.bounded_reads import read_at_most
-from fog_common.system.credentials import credential
+from fog_common.system.credentials import read_credential
 from fog_learning.training.backends.base_weights import load_weights
 from fogctl.app import run
 from foglearn.files import upload
 from foglearn.keys import read_key
 from foglearn.registry import Registry
-from foglearn.settings import settings
+from foglearn.settings import load_settings
 
 HUGE = 1 << 40
 """No test would end that read so many bytes."""
@@ -32,9 +32,9 @@ READERS: dict[str, tuple[Callable[[Path], object], str]] = {
     "load": (foglearn.load, "250 GiB"),
     "weights of an agent": (lambda file: load_weights("base", {"base": str(file)}, {}), "250 GiB"),
     "signing key": (read_key, "1 MiB"),
-    "credential": (lambda file: credential(str(file), "http.token_file"), "1 MiB"),
-    "password": (lambda file: settings(password_file=str(file)), "1 MiB"),
-    "join": (_present_text, "256 KiB"),
+    "credential": (lambda file: read_credential(str(file), "http.token_file"), "1 MiB"),
+    "password": (lambda file: load_settings(password_file=str(file)), "1 MiB"),
+    "join": (_read_existing_text, "256 KiB"),
 }
 
 

@@ -6,14 +6,14 @@ from typing import get_args, get_type_hints
 
 import numpy as np
 import pytest
-from bench.digests.jobs import JOBS, TIMED, spec_of
-from bench.digests.report import DIFFERENT, EQUAL, FAILED, NOT_COMPARED, compare, passed
+from bench.digests.jobs import JOBS, TIMING_DEPENDENT_JOBS, spec_of
+from bench.digests.report import DIFFERENT, EQUAL, FAILED, NOT_COMPARED, compare, has_passed
 from bench.digests.trees import Outcome, digest_of
 from safetensors.numpy import save
 
 from fog_learning.core.registry import METHODS
 from fog_learning.job.aggregation import Aggregation
-from fog_learning.job.compression import WITH_AMOUNT
+from fog_learning.job.compression import PARAMETERISED_CODECS
 from fog_learning.validation.job_reader import job_from, resolve_method
 
 SPECS = [spec_of(name) for name in JOBS]
@@ -27,14 +27,14 @@ def test_every_training_method_has_a_job() -> None:
 
 def test_every_job_is_valid() -> None:
     assert [resolve_method(job_from(spec))[0].name for spec in SPECS] == [spec["method"]["name"] for spec in SPECS]
-    assert JOBS.keys() >= TIMED
+    assert JOBS.keys() >= TIMING_DEPENDENT_JOBS
 
 
 def test_every_robust_rule_and_codec_has_a_job() -> None:
     rules = set(get_args(get_type_hints(Aggregation)["rule"])) - {"each"}  # that one only serves a user's strategy
     assert {spec.get("aggregation", {"rule": "mean"})["rule"] for spec in SPECS} == rules
     choices = [spec["compression"]["up"] for spec in SPECS if "compression" in spec]
-    assert {codec for choice in choices if isinstance(choice, dict) for codec in choice} >= set(WITH_AMOUNT)
+    assert {codec for choice in choices if isinstance(choice, dict) for codec in choice} >= set(PARAMETERISED_CODECS)
 
 
 def test_a_digest_ignores_the_header() -> None:
@@ -58,5 +58,5 @@ def test_verdicts(here: Outcome, base: Outcome, verdict: str, why: str) -> None:
 
 
 def test_a_comparison_passes_only_if_something_is_equal_and_nothing_is_wrong() -> None:
-    assert passed([EQUAL, NOT_COMPARED])
-    assert not any(map(passed, ([NOT_COMPARED], [EQUAL, DIFFERENT], [EQUAL, FAILED])))
+    assert has_passed([EQUAL, NOT_COMPARED])
+    assert not any(map(has_passed, ([NOT_COMPARED], [EQUAL, DIFFERENT], [EQUAL, FAILED])))

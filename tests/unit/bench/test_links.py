@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from bench.links.__main__ import main
 from bench.links.link import FLAP
-from bench.links.rounds import Round
+from bench.links.rounds import RoundSpec
 from bench.links.row import Row
 from bench.links.shaper import Direction, Packet
 from bench.links.traffic import Traffic
@@ -33,13 +33,13 @@ def test_a_window_counts_once_it_has_begun(elapsed_s: float, windows: int, is_of
 
 def test_a_download_ends_with_its_last_retransmission_and_dropped_packets_count_as_bytes() -> None:
     measured = traffic([full(0), full(1, lost=True), full(2), full(5, repeated=True)], [full(-6), full(-1), full(6), full(9)], ended_at=10)
-    assert measured.download(3 * 1448) == (0, 5.04)
-    assert measured.upload(3 * 1448) == (6, 9.04)
+    assert measured.download_span(3 * 1448) == (0, 5.04)
+    assert measured.upload_span(3 * 1448) == (6, 9.04)
     assert measured.all_ip_bytes == 7 * 1500
 
 
 def test_a_later_report_of_the_agent_does_not_lengthen_the_upload() -> None:
-    assert traffic([full(0)], [full(1), full(2), full(8, port=2)], ended_at=10).upload(1448) == (1, 2.04)
+    assert traffic([full(0)], [full(1), full(2), full(8, port=2)], ended_at=10).upload_span(1448) == (1, 2.04)
 
 
 def test_a_window_without_a_transfer_counts_in_full() -> None:
@@ -50,7 +50,7 @@ def test_a_window_without_a_transfer_counts_in_full() -> None:
 
 def test_the_needed_bytes_are_the_parameters_in_each_transfer() -> None:
     parameters = 65 * 8 + 9 * 10
-    assert Round(FLAP, 60, hidden=(8,), transfers=(4, 1)).sizes == [4 * parameters, parameters]
+    assert RoundSpec(FLAP, 60, hidden=(8,), transfers=(4, 1)).sizes == [4 * parameters, parameters]
 
 
 def test_a_missed_bound_shows_in_the_table_and_the_exit_code(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -18,7 +18,7 @@ import psutil
 import pytest
 import torch
 from bench.peers import environments, network, workloads
-from bench.peers.__main__ import PAGE, command, main, measure, parser, turns
+from bench.peers.__main__ import PAGE, main, measure, parser, repeat_command, trial_order
 from bench.peers.apps.training import Trainer
 from bench.peers.deployment import SERVER, Deployment, Failed
 from bench.peers.results import Result, latest
@@ -29,15 +29,15 @@ from bench.peers.trial import Trial
 
 from fog_common.system.ports import HOST
 from fog_learning.job.sections import JobFile
-from fog_learning.models.build import build
+from fog_learning.models.build import build_module
 from fog_learning.models.zoo import MlpParameters, mlp
 from foglearn.fleet.identities import Identities
 from support.source import ROOT
 
 
 def result(system: str, part: str = "rounds", **fields: Any) -> Result:
-    usual = {"version": "1.2", "began": "2026-01-02T030405", "command": "make bench-peers", "cores": 2, "nodes": 4}
-    return Result(system=system, part=part, **(usual | fields))
+    default = {"version": "1.2", "began": "2026-01-02T030405", "command": "make bench-peers", "cores": 2, "nodes": 4}
+    return Result(system=system, part=part, **(default | fields))
 
 
 def cells(results: list[Result], title: str) -> list[str]:
@@ -78,13 +78,13 @@ def test_the_results_page_takes_the_table_with_versions_and_command() -> None:
     assert with_table(with_table(page, "older"), text) == written
     with pytest.raises(ValueError, match="add the lines"):
         with_table("", text)
-    assert command(parser().parse_args(["--envs", "/here", "--docs", "--repeats", "3"])) == 'make bench-peers ARGS="--repeats 3"'
+    assert repeat_command(parser().parse_args(["--envs", "/here", "--docs", "--repeats", "3"])) == 'make bench-peers ARGS="--repeats 3"'
     assert parser().parse_args(["--readme"]).docs
 
 
 @pytest.mark.parametrize("listener", ["trusted", "other CA", "plain"])
 def test_only_a_listener_with_a_certificate_of_the_ca_passes_for_tls(tmp_path: Path, listener: str) -> None:
-    ours, other = (Identities(tmp_path / name, name).of("broker", "broker", [HOST]) for name in ("ours", "other"))
+    ours, other = (Identities(tmp_path / name, name).issue("broker", "broker", [HOST]) for name in ("ours", "other"))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(ours.certificate, ours.key)
 
@@ -109,8 +109,8 @@ def test_a_newer_result_replaces_only_its_own_part_and_a_failure_loses_nothing(t
 
 
 def test_the_systems_take_turns() -> None:
-    assert "".join(system for _, _, system in turns(["mnist", "kill", "rounds"], "abc", 2)) == "abcabcbcabca"
-    assert list(turns(["kill"], "a", 1)) == [(0, ("kill",), "a")]
+    assert "".join(system for _, _, system in trial_order(["mnist", "kill", "rounds"], "abc", 2)) == "abcabcbcabca"
+    assert list(trial_order(["kill"], "a", 1)) == [(0, ("kill",), "a")]
 
 
 def test_mnist_is_not_measured_without_its_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -120,7 +120,7 @@ def test_mnist_is_not_measured_without_its_files(tmp_path: Path, capsys: pytest.
 
 @pytest.mark.parametrize("peer", ["flower", "flare"])
 def test_every_package_of_a_peer_is_pinned(peer: str) -> None:
-    versions = dict(pin.split("==") for pin in environments.pins(peer))
+    versions = dict(pin.split("==") for pin in environments.pinned_requirements(peer))
     assert SYSTEMS[peer].package in versions and torch.__version__.startswith(versions["torch"])
 
 
@@ -130,7 +130,7 @@ def test_the_peers_train_the_model_of_our_job(tmp_path: Path) -> None:
     with np.load(workload.rows_file(0)) as rows:
         x, y = rows["x_train"][:1], rows["y_train"][:1]
     np.savez(workload.rows_file(0), x_train=x, y_train=y)
-    ours = build(mlp(MlpParameters(tuple(workload.hidden)), (1, 8, 8), 10), seed=job.seed)
+    ours = build_module(mlp(MlpParameters(tuple(workload.hidden)), (1, 8, 8), 10), seed=job.seed)
     torch.nn.functional.cross_entropy(ours(torch.tensor(x) / 16), torch.tensor(y)).backward()
     workload.close_round(Trainer(workload, 0).train(workload.model(), 1))
     theirs = workload.model()
@@ -150,7 +150,7 @@ def test_children_count_and_are_killed_with_their_machine(deployment: Deployment
     burn = "import time\nwhile time.process_time() < 0.3: pass"
     hold = "import os, signal; held = b'x' * 50_000_000; print(os.getpid(), 'holds', flush=True); signal.pause()"
     deployment.start(SERVER, "daemon", "sh", "-c", '"$0" -c "$1"; "$0" -c "$2"; true', sys.executable, burn, hold)
-    deployment.wait("the child", lambda: deployment.logged("daemon", "holds"))
+    deployment.wait("the child", lambda: deployment.has_logged("daemon", "holds"))
     assert deployment.cpu_s() >= 0.25 and 50 < deployment.memory_mb()[SERVER] < 100
     child = int((deployment.folder / "daemon.log").read_text().split()[0])
     deployment.kill(SERVER)

@@ -172,7 +172,8 @@ def test_builtins_are_checked_like_a_file() -> None:
 def test_an_error_of_a_later_check_gets_its_line() -> None:
     document = config.compose("name: a\nfree:\n  hidden: [1]\n", "f.yaml")
     said = [
-        str(document.located(ConfigError(text))) for text in ("free.hidden must be odd", "free.absent: unknown", "elsewhere: no", "f.yaml:9: done")
+        str(document.add_location(ConfigError(text)))
+        for text in ("free.hidden must be odd", "free.absent: unknown", "elsewhere: no", "f.yaml:9: done")
     ]
     assert said == ["f.yaml:3: free.hidden must be odd", "f.yaml:2: free.absent: unknown", "f.yaml: elsewhere: no", "f.yaml:9: done"]
 

@@ -33,7 +33,7 @@ def test_a_value_that_is_wrong_in_either_spelling_is_refused():
 
 
 def test_an_option_replaces_the_number_in_the_file():
-    assert config.compose("node: 101\n").overridden("--set", "node", 102).to(AgentConfig).node == "102"
+    assert config.compose("node: 101\n").with_override("--set", "node", 102).to(AgentConfig).node == "102"
 
 
 def test_a_file_from_a_template_or_a_web_page():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fog_common.config.editing import keys_in, replaced
+from fog_common.config.editing import parse_mapping, replace_keys
 
 
 @pytest.mark.parametrize(
@@ -19,9 +19,9 @@ from fog_common.config.editing import keys_in, replaced
 )
 def test_other_keys_and_comments_stay(text: str, kept: str):
     values = {"node": "007", "broker": {"host": "::1", "port": 8883, "insecure": True, "tls_key": "null"}}
-    new = replaced(text, values)
-    assert keys_in(new) == keys_in(text) | values and kept in new
+    new = replace_keys(text, values)
+    assert parse_mapping(new) == parse_mapping(text) | values and kept in new
 
 
 def test_a_name_that_looks_like_a_number_reads_back():
-    assert keys_in(replaced("", {"node": "1e3"})) == {"node": "1e3"}
+    assert parse_mapping(replace_keys("", {"node": "1e3"})) == {"node": "1e3"}

@@ -12,15 +12,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fog_common.wire.control.messages import Announce, Profile, decode, encode
-from fog_common.wire.facts import INSIDE, Link, Links, NodeFacts, NodeLink
+from fog_common.wire.facts import LOOPBACK_LINK, Link, LinkMatrix, NodeFacts, NodeLink
 
 USUAL = NodeLink(rtt_s=0.002, bandwidth_bytes_s=1e7)
 DIRECT = Link(0.0005, 5e7)
 known_links = st.builds(NodeLink, rtt_s=st.none() | st.floats(0, 1), bandwidth_bytes_s=st.none() | st.floats(1, 1e10))
 
 
-def links(entries: Mapping[tuple[str, str], Link] = {}, **nodes: NodeLink) -> Links:
-    return Links(nodes, entries, usual=USUAL)
+def links(entries: Mapping[tuple[str, str], Link] = {}, **nodes: NodeLink) -> LinkMatrix:
+    return LinkMatrix(nodes, entries, default=USUAL)
 
 
 # -- on the wire ---------------------------------------------------------------------------
@@ -71,25 +71,25 @@ def test_an_entry_takes_its_place_in_its_direction_only():
     matrix = links({("a", "b"): DIRECT}, a=USUAL, b=USUAL, c=USUAL)
     assert matrix.between("a", "b") == DIRECT
     assert matrix.between("b", "a") == matrix.between("a", "c") == Link(0.002, 1e7, 1e7)
-    assert matrix.direct([("a", "b"), ("b", "a"), ("a", "c")]) == [DIRECT]
+    assert matrix.direct_links([("a", "b"), ("b", "a"), ("a", "c")]) == [DIRECT]
 
 
 def test_a_node_needs_no_link_to_itself_and_one_that_is_not_known_has_the_usual_one():
-    assert links(a=USUAL).between("a", "a") == INSIDE
+    assert links(a=USUAL).between("a", "a") == LOOPBACK_LINK
     assert links().between("x", "y") == Link(0.002, 1e7, 1e7)
 
 
 def test_entries_come_from_the_facts_that_nodes_announce():
     near = NodeFacts(tier="edge", site="hall", rtt_s=0.02, bandwidth_bytes_s=1e6, links={"b": DIRECT})
     far = NodeFacts(tier="edge", site="hall", rtt_s=0.04, bandwidth_bytes_s=2e6)
-    matrix = Links.of([("a", near), ("b", far), ("c", None)], usual=USUAL)
+    matrix = LinkMatrix.of([("a", near), ("b", far), ("c", None)], default=USUAL)
     assert matrix.between("a", "b") == DIRECT
     assert matrix.between("b", "a") == Link(0.03, 1e6, 2e6)
     assert matrix.between("b", "c") == Link(0.021, 2e6, 1e7)
 
 
 def test_the_matrix_holds_nodes_and_entries_and_no_pairs():
-    matrix = Links({f"n{i}": USUAL for i in range(100)}, {("n0", "n1"): DIRECT}, usual=USUAL)
+    matrix = LinkMatrix({f"n{i}": USUAL for i in range(100)}, {("n0", "n1"): DIRECT}, default=USUAL)
     for i in range(100):
         matrix.between("n5", f"n{i}")
     assert sum(len(part) for part in vars(matrix).values() if isinstance(part, dict)) == 101

@@ -41,8 +41,8 @@ def nullable(kind: Any, key: str = "") -> set[str]:
 
 def test_every_key_that_takes_null_is_known_to_open_access_or_not():
     harmless = ("energy.", "links.", "providers", "sd_card")
-    assert {key for key in nullable(kinds.type_info(agent.AgentConfig)) if not key.startswith(harmless)} == set(agent.OPENINGS)
-    assert nullable(kinds.type_info(coordinator.CoordinatorConfig)) - {"store", "rabbitmq"} == set(coordinator.OPENINGS) - {"metrics.host"}
+    assert {key for key in nullable(kinds.type_info(agent.AgentConfig)) if not key.startswith(harmless)} == set(agent.PERMISSIVE_IF_EMPTY)
+    assert nullable(kinds.type_info(coordinator.CoordinatorConfig)) - {"store", "rabbitmq"} == set(coordinator.PERMISSIVE_IF_EMPTY) - {"metrics.host"}
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_every_key_that_takes_null_is_known_to_open_access_or_not():
 def test_the_check_of_an_agent_asks_what_is_meant(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], text: str, key: str, line: int
 ):
-    monkeypatch.setattr(agent_check, "_broker", lambda config: "not asked")
+    monkeypatch.setattr(agent_check, "_check_broker", lambda config: "not asked")
     monkeypatch.delenv("FOGLEARN_DATA", raising=False)
     path = written(tmp_path, f"node: pi-1\n{text}")
     assert agent_app.main(["check", "--config", str(path)]) == 2
@@ -74,7 +74,7 @@ def test_a_value_that_is_written_out_is_no_question(tmp_path: Path, policy: str)
 
 def test_an_agent_starts_with_such_a_file_allows_all_and_warns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture):
     cores: list[AgentCore] = []
-    monkeypatch.setattr(Daemon, "run", lambda daemon: cores.append(daemon._core) or daemon._state.close() or 0)
+    monkeypatch.setattr(Daemon, "run", lambda daemon: cores.append(daemon._core) or daemon._state_dir.close() or 0)
     for name in ("log_to_stderr", "stop_on_signals"):
         monkeypatch.setattr(agent_app, name, lambda *arguments: None)
     monkeypatch.delenv("FOGLEARN_DATA", raising=False)
@@ -99,15 +99,15 @@ def test_a_coordinator_warns_and_its_check_asks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture, text: str, key: str
 ):
     path = written(tmp_path, text)
-    question = f"{path}:2: {key}: this key has no value"
-    assert coordinator_app._run(["check", "--config", str(path)]) == 2 and question in capsys.readouterr().err
+    request = f"{path}:2: {key}: this key has no value"
+    assert coordinator_app._run(["check", "--config", str(path)]) == 2 and request in capsys.readouterr().err
     monkeypatch.setattr(leadership.Service, "run", lambda service: 0)
-    monkeypatch.setattr(leadership.Scrapes, "serve", lambda *arguments: io.StringIO())
+    monkeypatch.setattr(leadership.MetricsPages, "serve", lambda *arguments: io.StringIO())
     for name in ("log_to_stderr", "stop_on_signals"):
         monkeypatch.setattr(coordinator_app, name, lambda *arguments: None)
     with caplog.at_level(logging.WARNING):
         assert coordinator_app._run(["run", "--config", str(path)]) == 0
-    assert question in caplog.text
+    assert request in caplog.text
 
 
 def test_no_unit_and_no_script_of_a_package_runs_check():

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from fog_common import config
-from fog_common.bus.address import address
+from fog_common.bus.address import parse_address
 from fog_common.errors import ConfigError
-from fog_common.system.redaction import redacted
+from fog_common.system.redaction import redact_url_secrets
 from fog_common.urls import without_password
 from fog_coordinator.shell.config import CoordinatorConfig
 from fog_coordinator.shell.journal import Journal
@@ -28,7 +28,7 @@ SHOWN = {
 }
 READERS: dict[str, Callable[[str], object]] = {
     "journal": Journal,
-    "--broker": address,
+    "--broker": parse_address,
     "broker.host": lambda url: config.convert({"broker": {"host": url}}, CoordinatorConfig),
     "broker": lambda url: config.convert({"broker": url}, CoordinatorConfig),
 }
@@ -41,13 +41,13 @@ def test_a_url_is_shown_without_its_password(url: str):
 
 @pytest.mark.parametrize("url", ["sqlite:////a:b@c/journal.sqlite?timeout=5", "postgresql://fog@db:5432/fog", "[::1]:1883", "digits@3", ""])
 def test_one_without_a_password_is_shown_whole(url: str):
-    assert without_password(url) == url and redacted(f"no {url}", url) == f"no {url}"
+    assert without_password(url) == url and redact_url_secrets(f"no {url}", url) == f"no {url}"
 
 
 def test_a_library_may_quote_the_password_decoded_encoded_or_in_pieces():
-    assert redacted("'s3 cret' or s3+cret is refused", "db://fog:s3%20cret@db") == "'***' or *** is refused"
-    assert redacted("no host 'cret@db' for a user", "db://fog:s@cret@db") == "no host '***@db' for a user"
-    assert redacted("db://fog:a%21b@db", "db://fog:a!b@db") == "db://fog:***@db"
+    assert redact_url_secrets("'s3 cret' or s3+cret is refused", "db://fog:s3%20cret@db") == "'***' or *** is refused"
+    assert redact_url_secrets("no host 'cret@db' for a user", "db://fog:s@cret@db") == "no host '***@db' for a user"
+    assert redact_url_secrets("db://fog:a%21b@db", "db://fog:a!b@db") == "db://fog:***@db"
 
 
 @pytest.mark.parametrize("reader", READERS)

@@ -6,20 +6,20 @@ import pytest
 
 from fog_common.compat.version import VERSION
 from fog_common.wire.control.messages import Announce, Profile, Request
-from fog_common.wire.versions import OLDEST_PEER, is_before
+from fog_common.wire.versions import MIN_PEER_VERSION, is_before
 from fog_coordinator.core import Core
 from fog_coordinator.messaging import request_dispatch
-from fog_coordinator.state.effects import Answer, Tell
+from fog_coordinator.state.effects import SendReply, SendToNode
 from support.releases import last_release
 
 JOB = {"name": "toy", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "nodes": {"select": {"names": ["pi-1"]}}}
 
 
 def asked(core: Core, verb: str, **arguments: object) -> str:
-    request_dispatch.answer(core, 1.0, "ada", "s", Request(verb, verb, arguments))
-    effects = core.take()
-    assert not any(effect.message.jobs for effect in effects if isinstance(effect, Tell))
-    return str(next(effect.reply for effect in effects if isinstance(effect, Answer)))
+    request_dispatch.handle_request(core, 1.0, "ada", "s", Request(verb, verb, arguments))
+    effects = core.take_effects()
+    assert not any(effect.message.jobs for effect in effects if isinstance(effect, SendToNode))
+    return str(next(effect.reply for effect in effects if isinstance(effect, SendReply)))
 
 
 @pytest.mark.parametrize(
@@ -28,7 +28,7 @@ def asked(core: Core, verb: str, **arguments: object) -> str:
         (
             "0.0.9\x1b[31m",
             "",
-            f"has foglearn 0.0.9 and the coordinator has {VERSION}, which needs agents of {OLDEST_PEER} or later: upgrade the node",
+            f"has foglearn 0.0.9 and the coordinator has {VERSION}, which needs agents of {MIN_PEER_VERSION} or later: upgrade the node",
         ),
         ("10.1.0", "10.0.0", f"has foglearn 10.1.0 and the coordinator has {VERSION}, but the agent needs 10.0.0 or later: upgrade the coordinator"),
     ],
@@ -41,7 +41,7 @@ def test_node_and_job_name_both_versions_until_the_node_is_mended(version: str, 
     for reply in (asked(core, "node.list"), asked(core, "node.show", node="pi-1"), asked(core, "job.status", job="toy")):
         assert text in reply and "pi-1" in reply and "node set" not in reply
     core.on_announce(1.0, Announce("pi-1", "m", Profile("edge", "home", version="10.1.0", oldest_peer=VERSION)))
-    assert not core.registry.get("pi-1").shut
+    assert not core.node_table.get("pi-1").exclusion_reason
 
 
 def test_versions_compare_by_their_numbers():

@@ -7,26 +7,26 @@ from typing import Any, get_args
 
 import pytest
 
-from fog_agent.daemon.messaging import AgentExchange
+from fog_agent.daemon.messaging import AgentMessaging
 from fog_common.bus.base import Received
 from fog_common.errors import WireError
 from fog_common.ids import COORDINATOR
 from fog_common.runtime import message_permissions
 from fog_common.runtime.effects import HostMessage, Result
-from fog_common.transfer.frames import Chunk, Message
+from fog_common.transfer.frames import Chunk, FrameMessage
 from fog_common.wire import topics
 from fog_common.wire.control import messages
-from fog_common.wire.control.logs import LogPiece, LogQuery
-from fog_common.wire.control.messages import Announce, Control, Desired, Goodbye, Heartbeat, Identify, Presence, Probe, Profile, Reply, Request
-from fog_common.wire.data.data_stats import StatsAnswer, StatsAsk, StatsQuery
-from fog_common.wire.files.chunks import PieceMessage
+from fog_common.wire.control.logs import LogChunk, LogQuery
+from fog_common.wire.control.messages import Announce, ControlMessage, Desired, Goodbye, Heartbeat, Identify, Presence, Probe, Profile, Reply, Request
+from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery, StatsRequest
+from fog_common.wire.files.chunks import ChunkMessage
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest, Renewal
 from fog_coordinator.core import Core
 from fog_coordinator.messaging.exchange import Exchange
-from support.agent_core import fresh
+from support.agent_core import new_core
 from support.paths import ROOT
 
-SAID: dict[type[Control], Control] = {
+SAID: dict[type[ControlMessage], ControlMessage] = {
     type(message): message
     for message in (
         Presence("pi-1", "n1", online=True),
@@ -34,8 +34,8 @@ SAID: dict[type[Control], Control] = {
         Heartbeat("pi-1", "n1"),
         Goodbye("pi-1", "n1"),
         LogQuery("t1", "digits"),
-        LogPiece("pi-1", "t1", b"line"),
-        StatsQuery("ada", StatsAsk("t1", "machines")),
+        LogChunk("pi-1", "t1", b"line"),
+        StatsQuery("ada", StatsRequest("t1", "machines")),
         StatsAnswer("pi-1", "t1"),
         Desired(1, "c1"),
         Identify(),
@@ -52,15 +52,15 @@ RULES = {rule.message: rule for rule in message_permissions.RULES}
 
 def kinds() -> tuple[type[Any], ...]:
     """All that travels, beside the messages of a learning method, which tasks send in letters."""
-    return (*get_args(Control), *get_args(PieceMessage), *get_args(Message), Chunk, *get_args(HostMessage), Result)
+    return (*get_args(ControlMessage), *get_args(ChunkMessage), *get_args(FrameMessage), Chunk, *get_args(HostMessage), Result)
 
 
-def topic(speaker: str, message: Control) -> str:
+def topic(speaker: str, message: ControlMessage) -> str:
     """Where that speaker can reach the coordinator with it, as the broker's access list allows."""
     if speaker == "operator":
-        return topics.REQUEST.at(fleet="main", sender="ada", kind="request~s1")
+        return topics.REQUEST.format(fleet="main", sender="ada", kind="request~s1")
     if isinstance(message, Presence):
-        return topics.PRESENCE.at(fleet="main", node=speaker)
+        return topics.PRESENCE.format(fleet="main", node=speaker)
     return topics.to_coordinator("main", speaker, topics.ENROL if isinstance(message, EnrolRequest) else topics.CONTROL)
 
 
@@ -78,10 +78,10 @@ def test_the_documented_command_prints_a_row_for_every_message(capsys: pytest.Ca
 
 @pytest.mark.parametrize("speaker", ["pi-1", "pi-2", "operator"])
 @pytest.mark.parametrize("kind", SAID, ids=lambda kind: kind.__name__)
-def test_the_coordinator_hears_whom_the_table_names(kind: type[Control], speaker: str):
+def test_the_coordinator_hears_whom_the_table_names(kind: type[ControlMessage], speaker: str):
     """pi-1 speaks about itself, pi-2 about pi-1."""
     rule, message = RULES[kind], SAID[kind]
-    allowed = rule.hearer == "coordinator" and speaker == ("operator" if rule.speaker == "operator" else "pi-1")
+    allowed = rule.receiver == "coordinator" and speaker == ("operator" if rule.sender == "operator" else "pi-1")
     exchange = Exchange("main", Core("c1", {}), 1, lambda topic, payload: None)
     received = Received(topic(speaker, message), messages.encode(message))
     if allowed:
@@ -93,14 +93,16 @@ def test_the_coordinator_hears_whom_the_table_names(kind: type[Control], speaker
 
 @pytest.mark.parametrize("speaker", [COORDINATOR, "pi-1", "pi-2"])
 @pytest.mark.parametrize("kind", [Desired, Identify, LogQuery, StatsQuery, Renewal], ids=lambda kind: kind.__name__)
-def test_an_agent_obeys_whom_the_table_names(kind: type[Control], speaker: str):
-    core = fresh()
-    exchange = AgentExchange("main", core)
-    core.take()
+def test_an_agent_obeys_whom_the_table_names(kind: type[ControlMessage], speaker: str):
+    core = new_core()
+    exchange = AgentMessaging("main", core)
+    core.take_effects()
     try:
-        exchange.on_bus(0.0, Received(topics.TO.at(fleet="main", site="home", node="pi-1", sender=speaker, kind="ctl"), messages.encode(SAID[kind])))
+        exchange.on_bus_event(
+            0.0, Received(topics.CROSS_SITE.format(fleet="main", site="home", node="pi-1", sender=speaker, kind="ctl"), messages.encode(SAID[kind]))
+        )
         core.on_timer(1000.0)
-        refused = core.rejected > 0
+        refused = core.rejected_messages > 0
     except WireError:
         refused = True
-    assert refused == (RULES[kind].speaker != speaker)
+    assert refused == (RULES[kind].sender != speaker)

@@ -10,14 +10,14 @@ from itertools import pairwise
 
 import pytest
 
-from support.broker import needs
+from support.broker import require_program
 from support.paths import ROOT
 
 OLD, NEW = "1.2.0.dev0+gffffffff", "1.2.0.dev0+g00000000"
 
 
 def test_apt_sorts_builds_by_the_time_of_their_commit_and_before_their_release(tmp_path):
-    dpkg = needs("dpkg", shutil.which("dpkg"))
+    dpkg = require_program("dpkg", shutil.which("dpkg"))
     debian_version = runpy.run_path(str(ROOT / "deploy/debian/build.py"))["debian_version"]
     git = ["git", "-C", tmp_path, "-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
     subprocess.run([*git, "init", "--quiet"], check=True)
@@ -33,7 +33,7 @@ def test_apt_sorts_builds_by_the_time_of_their_commit_and_before_their_release(t
 
 @pytest.mark.parametrize(("running", "exit_code", "error"), [(NEW, 0, ""), (OLD, 1, f"pi-1 is not back with {NEW}\n")])
 def test_the_script_waits_until_the_node_runs_the_build_that_it_installed(tmp_path, running, exit_code, error):
-    needs("jq", shutil.which("jq"))
+    require_program("jq", shutil.which("jq"))
     (script,) = re.findall(r"^```sh\n(#!/bin/bash.*?)^```", (ROOT / "docs/how-to/upgrade.md").read_text(), re.MULTILINE | re.DOTALL)
     node = {"node": "pi-1", "state": "online", "labels": {"stage": "1"}, "version": running}
     stand_ins = f"""

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 from fog_learning.models import MODELS
 from fogctl import app as fogctl
 from fogctl.session import Session, command
-from fogctl.show.output import Output, duration, size
+from fogctl.show.output import Output, format_bytes, format_duration
 from support.cli import JOB, data_of, error_of, run
 
 # -- without a broker ----------------------------------------------------------------------
@@ -134,7 +134,7 @@ def test_every_model_is_shown_with_no_more_than_its_name(capsys: pytest.CaptureF
     assert code == 0
     assert data["parameters"] == sum(block["parameters"] for block in data["blocks"]) > 0
     assert data["blocks"][-1]["output_shape"] == [10]
-    assert tuple(data["input_shape"]) == MODELS[name].example
+    assert tuple(data["input_shape"]) == MODELS[name].example_shape
 
 
 def test_vgg16_is_shown_for_the_images_it_was_made_for(capsys: pytest.CaptureFixture[str]) -> None:
@@ -183,8 +183,8 @@ def test_no_word_of_the_help_is_taken_for_markup() -> None:
 
 
 def test_figures_for_people() -> None:
-    assert [size(n) for n in (None, 0, 1023, 1536, 5 * 2**20, 2**41)] == ["-", "0 B", "1023 B", "1.5 KiB", "5.0 MiB", "2.0 TiB"]
-    assert [duration(s) for s in (None, 0.25, 59.9, 75, 3700)] == ["-", "0.2 s", "59.9 s", "1 min 15 s", "1 h 1 min"]
+    assert [format_bytes(n) for n in (None, 0, 1023, 1536, 5 * 2**20, 2**41)] == ["-", "0 B", "1023 B", "1.5 KiB", "5.0 MiB", "2.0 TiB"]
+    assert [format_duration(s) for s in (None, 0.25, 59.9, 75, 3700)] == ["-", "0.2 s", "59.9 s", "1 min 15 s", "1 h 1 min"]
 
 
 def test_json_holds_no_nan(capsys: pytest.CaptureFixture[str]) -> None:

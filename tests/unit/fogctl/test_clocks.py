@@ -12,12 +12,12 @@ import pytest
 from fog_common.errors import Refused
 from fog_common.wire.api.fleet import Pong
 from fog_common.wire.api.requests import EnrolNodes
-from fog_common.wire.clocks import DAY_S, utc
-from fogctl.clocks import compared
+from fog_common.wire.clocks import DAY_S, format_utc
+from fogctl.clocks import compare_clocks
 from fogctl.commands import doctor
-from fogctl.commands.enroll import invite
+from fogctl.commands.enroll import issue_enrolment_tokens
 from foglearn.settings import Settings
-from support.machine import Machine
+from support.coordinator_host import CoordinatorHost
 
 NOW, OFF = 1.8e9, 400 * DAY_S
 
@@ -38,27 +38,27 @@ def pong(now: float, **fields: Any) -> Pong:
     ],
 )
 def test_doctor_names_the_clock_that_stands_alone(lead_s: float, nodes: dict[str, float], expected: list[tuple[str, str]]):
-    for finding, (state, words) in zip(compared(pong(NOW + lead_s, clocks=nodes), NOW), expected, strict=True):
-        assert finding.state == state and words in finding.found and (state == "ok" or "timedatectl" in finding.do)
+    for finding, (state, words) in zip(compare_clocks(pong(NOW + lead_s, clocks=nodes), NOW), expected, strict=True):
+        assert finding.state == state and words in finding.message and (state == "ok" or "timedatectl" in finding.remedy)
 
 
 def test_doctor_fails_once_for_the_coordinators_disk():
     client: Any = SimpleNamespace(ask=lambda _: pong(time.time(), disk="it is full", troubles=("it is full",)))
-    assert [(check.name, check.state) for check in doctor._coordinator(client)] == [("coordinator", "ok"), ("disk", "failed"), ("clocks", "ok")]
+    assert [(check.name, check.state) for check in doctor._check_coordinator(client)] == [("coordinator", "ok"), ("disk", "failed"), ("clocks", "ok")]
 
 
 def test_dates_are_those_of_the_calendar():
     for at in (0.0, 951_782_400.0, 978_307_199.0, NOW, 4_107_542_400.0, 253_402_300_799.0):
-        assert utc(at) == time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(at))
+        assert format_utc(at) == time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(at))
 
 
 def test_enroll_prints_no_line_for_a_certificate_that_has_expired(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    machine = Machine(tmp_path, monkeypatch)
+    machine = CoordinatorHost(tmp_path, monkeypatch)
     machine.start(-OFF)
-    settings = Settings(user="ada", identity=machine.identities.of("ada", "operator"))
-    client: Any = SimpleNamespace(settings=settings, timeout_s=1.0, ask=lambda question: machine.ask(question).body)
+    settings = Settings(user="ada", identity=machine.identities.issue("ada", "operator"))
+    client: Any = SimpleNamespace(settings=settings, timeout_s=1.0, ask=lambda request: machine.ask(request).body)
     with pytest.raises(Refused, match=r"would issue certificates that ended on .* set the wrong clock"):
-        invite(client, EnrolNodes(("pi-1",), "t1"))
-    machine.wrong_s = 0.0
-    assert len(invite(client, EnrolNodes(("pi-1",), "t2"))[1]) == 1
+        issue_enrolment_tokens(client, EnrolNodes(("pi-1",), "t1"))
+    machine.clock_error_s = 0.0
+    assert len(issue_enrolment_tokens(client, EnrolNodes(("pi-1",), "t2"))[1]) == 1
     machine.stop()

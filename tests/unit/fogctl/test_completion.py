@@ -10,7 +10,7 @@ from fog_agent.app import main as agent
 from fog_common.compat.version import VERSION
 from fog_coordinator.shell.app import main as coordinator
 from fogctl.app import main as fogctl
-from support.cli import completed, run
+from support.cli import completions, run
 
 
 @pytest.mark.parametrize(("name", "main"), [("fogctl", fogctl), ("fog-agent", agent), ("fog-coordinator", coordinator)])
@@ -22,12 +22,12 @@ def test_each_program_tells_its_version(capsys: pytest.CaptureFixture[str], name
 
 def test_commands_and_options_are_completed(capsys: pytest.CaptureFixture[str]):
     assert "--install-completion" in run(capsys, "--help")[1]
-    assert completed(capsys, "job st") == ["status", "stop"]
-    assert completed(capsys, "submit --na") == ["--name"]
+    assert completions(capsys, "job st") == ["status", "stop"]
+    assert completions(capsys, "submit --na") == ["--name"]
 
 
 def test_without_a_fleet_no_name_is_offered_and_no_error_is_printed(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, closed_port: int
 ):
     monkeypatch.setattr("fogctl.completion.TIMEOUT_S", 0.1)
-    assert completed(capsys, f"job status --broker 127.0.0.1:{closed_port} d") == []
+    assert completions(capsys, f"job status --broker 127.0.0.1:{closed_port} d") == []

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from fog_common.wire.api.json_form import TAKEN
-from fogctl.commands.demo import summary
-from fogctl.show.plot import columns
-from support.statuses import FIGURES, status_of
+from fog_common.wire.api.json_form import RESERVED_METRIC_NAMES
+from fogctl.commands.demo import summary_json
+from fogctl.show.plot import series_by_name
+from support.statuses import PRIMARY_METRICS, status_of
 
 
 def test_the_keys_beside_headline_numbers_are_names_that_no_headline_number_has() -> None:
     status = status_of("finished", 3)
-    data = summary(status, "mosquitto", 4)
-    for keys in (data, data["history"][0], columns(status)):
-        assert keys.keys() - {figure.name for figure in FIGURES} <= TAKEN
+    data = summary_json(status, "mosquitto", 4)
+    for keys in (data, data["history"][0], series_by_name(status)):
+        assert keys.keys() - {figure.name for figure in PRIMARY_METRICS} <= RESERVED_METRIC_NAMES

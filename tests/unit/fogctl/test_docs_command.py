@@ -15,7 +15,7 @@ def test_every_listed_page_is_found_by_its_name(capsys: pytest.CaptureFixture[st
     assert run(["docs", "--json"]) == 0
     listed = {row["page"]: row["title"] for row in json.loads(capsys.readouterr().out)["data"]["pages"]}
     assert listed["tutorials/first-job"] == "Your first job" and all(listed.values())
-    assert [manual.find(name) for name in listed] == list(listed)
+    assert [manual.find_page(name) for name in listed] == list(listed)
 
 
 @pytest.mark.parametrize("name", ["tls", "TLS", "how-to/tls", "../how-to/tls.md#revoke-a-node", "docs/how-to/tls.md"])
@@ -25,7 +25,7 @@ def test_a_pipe_gets_the_markdown(name: str, capsys: pytest.CaptureFixture[str])
 
 
 def test_a_terminal_gets_it_laid_out(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fogctl.show.output.Output.live", True)
+    monkeypatch.setattr("fogctl.show.output.Output.is_interactive", True)
     assert run(["docs", "methods"]) == 0
     printed = capsys.readouterr().out
     assert "Choose a method" in printed and "|---" not in printed

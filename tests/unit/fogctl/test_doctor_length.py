@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from fogctl.commands.doctor import _length
+from fogctl.commands.doctor import _check_message_size
 
 
 class Unordered:
@@ -34,5 +34,5 @@ class Unordered:
 @pytest.mark.parametrize(("limit", "state", "found"), [(10**9, "ok", "256 KiB"), (100_000, "warning", "64 KiB"), (1000, "failed", "4096 B")])
 def test_an_overtaken_message_has_passed(limit: int, state: str, found: str):
     client: Any = Unordered(limit)
-    check = _length(client)
+    check = _check_message_size(client)
     assert check.state == state and found in check.found

@@ -6,25 +6,25 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fog_common.cli.heat_map import grouped
-from fog_common.wire.api.slots import PairsShown
-from fog_common.wire.control.pair_matrix import packed_pairs, pair_matrix
+from fog_common.cli.heat_map import order_by_clustering
+from fog_common.wire.api.slots import PairMatrixInfo
+from fog_common.wire.control.pair_matrix import pack_pair_matrix, unpack_pair_matrix
 from fogctl.show import heat_map
-from fogctl.show.plot import picture
+from fogctl.show.plot import build_figure
 from support.statuses import status_of
 
 VALUES = ((1.0, -0.2, 0.8, 0.1), (-0.2, 1.0, 0.0, 0.5), (0.8, 0.0, 1.0, 0.3), (0.1, 0.5, 0.3, 1.0))
-PAIRS = PairsShown(title="alike", round=7, nodes=("pump", "fan", "pump-2", "fan-2"), values=VALUES)
+PAIRS = PairMatrixInfo(title="alike", round=7, nodes=("pump", "fan", "pump-2", "fan-2"), values=VALUES)
 
 
 def test_pairs_travel_in_a_byte_each() -> None:
-    assert len(packed_pairs(VALUES)) == 6 and pair_matrix(packed_pairs(VALUES)) == VALUES
+    assert len(pack_pair_matrix(VALUES)) == 6 and unpack_pair_matrix(pack_pair_matrix(VALUES)) == VALUES
 
 
 @given(st.binary(max_size=12))
 def test_any_bytes_are_a_matrix_or_nothing(content: bytes) -> None:
-    matrix = pair_matrix(content)
-    assert matrix == () or (packed_pairs(matrix) == content and all(abs(value) <= 1 for row in matrix for value in row))
+    matrix = unpack_pair_matrix(content)
+    assert matrix == () or (pack_pair_matrix(matrix) == content and all(abs(value) <= 1 for row in matrix for value in row))
 
 
 def test_alike_nodes_stand_side_by_side() -> None:
@@ -47,6 +47,6 @@ def test_a_narrow_screen_gets_narrow_cells_or_a_hint(monkeypatch: pytest.MonkeyP
 
 def test_the_picture_names_the_nodes() -> None:
     pytest.importorskip("matplotlib")
-    (axes,) = [axes for axes in picture(status_of("finished", 3, pairs=PAIRS)).axes if axes.images]
-    assert [each.get_text() for each in axes.get_yticklabels()] == list(grouped(PAIRS).nodes)
+    (axes,) = [axes for axes in build_figure(status_of("finished", 3, pairs=PAIRS)).axes if axes.images]
+    assert [each.get_text() for each in axes.get_yticklabels()] == list(order_by_clustering(PAIRS).nodes)
     assert axes.images[0].get_array()[0, 1] == 0.8

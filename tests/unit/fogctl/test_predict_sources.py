@@ -12,7 +12,7 @@ import fog_learning
 from fog_common.wire.api.jobs import SourceInputs
 from fog_common.wire.data.inputs import Inputs
 from support.cli import data_of, error_of, run
-from support.source_results import written
+from support.source_results import write_result
 
 INPUTS = Inputs((3,), (0.0,), (1.0,), features=("a", "b", "c"), classes=("no", "yes"))
 SOURCES = {"left": SourceInputs(channels=(2, 0)), "right": SourceInputs(channels=(1,))}
@@ -21,7 +21,7 @@ ROWS = np.random.RandomState(2).normal(0, 2, (20, 3))
 
 @pytest.fixture
 def result(tmp_path: Path) -> Path:
-    file, _ = written(tmp_path, INPUTS, SOURCES)
+    file, _ = write_result(tmp_path, INPUTS, SOURCES)
     lines = [f"{a},{b},{c},{'yes' if a > 0 else 'no'}" for a, b, c in ROWS.tolist()]
     (tmp_path / "all.csv").write_text("\n".join(["a,b,c,label", *lines]))
     (tmp_path / "left.csv").write_text("\n".join(["c,a", *(f"{c},{a}" for a, _, c in ROWS.tolist())]))

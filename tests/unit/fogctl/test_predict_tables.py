@@ -13,10 +13,10 @@ import pytest
 from PIL import Image
 
 from fog_common.wire.data.inputs import InputColumn, Inputs
-from fog_learning.data import Columns, DataError
-from fog_learning.data.requests.prediction_inputs import load_asked
+from fog_learning.data import DataError, LoadOptions
+from fog_learning.data.requests.prediction_inputs import load_prediction_inputs
 from support.cli import run
-from support.predicting import asked, refused, result
+from support.predicting import predict, predict_error, write_result
 
 PUMP = Inputs((3,), (1200.0, 0.0, 0.0), (100.0, 1.0, 1.0), features=("pressure", "speed", "temperature"), classes=("idle", "worn bearing"))
 BOTH = ["idle", "worn bearing"]
@@ -28,7 +28,7 @@ BY_COLUMNS = {"temperature": [17.8, 50], "pressure": [1034, 1400], "speed": [129
 def ask(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     def answers(content: str | bytes, suffix: str = "csv", inputs: Inputs = PUMP, outputs: int = 2, **card: Any) -> dict[str, Any]:
         (file := tmp_path / f"new.{suffix}").write_bytes(content.encode() if isinstance(content, str) else content)
-        found = asked(capsys, result(tmp_path, inputs, outputs, **card), file)
+        found = predict(capsys, write_result(tmp_path, inputs, outputs, **card), file)
         return found | {"said": [answer["answer"] for answer in found["answers"]], "told": "\n".join(found["notes"])}
 
     return answers
@@ -58,7 +58,7 @@ def test_values_without_names_are_answered_with_the_order_taken(ask, content: st
 
 def test_the_order_is_printed_with_the_answers_also_from_standard_input(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch):
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"0,1,2\n1034,1296,17.8\n")))
-    code, out, notes = run(capsys, "predict", result(tmp_path, PUMP), "-")
+    code, out, notes = run(capsys, "predict", write_result(tmp_path, PUMP), "-")
     assert (code, out.splitlines()[2:]) == (0, ["the values have no names, and were taken in the order pressure, speed, temperature"])
     assert "standard input: line 1 is taken as a header that numbers the columns (--format header overrides this)" in notes
 
@@ -96,7 +96,7 @@ def test_json_by_columns_and_in_the_forms_of_pandas(ask, value: Any):
 )
 def test_rows_that_do_not_fit_are_refused_with_their_place(tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str, content: str, said: str):
     (tmp_path / name).write_text(content)
-    assert said in refused(capsys, result(tmp_path, PUMP), tmp_path / name)
+    assert said in predict_error(capsys, write_result(tmp_path, PUMP), tmp_path / name)
 
 
 def test_rows_with_empty_labels_are_answered_and_not_rated(ask):
@@ -116,10 +116,10 @@ def test_labels_and_columns_in_another_case_count_and_unknown_labels_are_named(a
 
 def test_an_ambiguous_table_names_the_option_that_settles_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     (file := tmp_path / "new.csv").write_text("pressure;speed;temperature\n1,400;2;3\n")
-    model = result(tmp_path, PUMP)
-    assert "set --format decimal" in refused(capsys, model, file)
-    assert [asked(capsys, model, file, "--format", f"decimal={mark}")["answers"][0]["answer"] for mark in ",."] == BOTH
-    assert "one of the keys header, separator" in refused(capsys, model, file, "--format", "comma=1")
+    model = write_result(tmp_path, PUMP)
+    assert "set --format decimal" in predict_error(capsys, model, file)
+    assert [predict(capsys, model, file, "--format", f"decimal={mark}")["answers"][0]["answer"] for mark in ",."] == BOTH
+    assert "one of the keys header, separator" in predict_error(capsys, model, file, "--format", "comma=1")
 
 
 RAW = Inputs(
@@ -158,16 +158,16 @@ def test_raw_rows_are_encoded_and_what_the_model_lacks_is_named(ask, content: st
 
 def test_raw_rows_give_the_numbers_of_training_and_a_gap_without_a_fill_is_refused(tmp_path: Path):
     (file := tmp_path / "new.json").write_text(json.dumps(RAW_COLUMNS))
-    x = load_asked(file, Columns(features=RAW.features), RAW.shape, RAW.columns).x
+    x = load_prediction_inputs(file, LoadOptions(features=RAW.features), RAW.shape, RAW.columns).x
     np.testing.assert_allclose(x[:, [0, 1, 2, 3, 6, 7]], [[1, 0, 1, 0, 2, 1], [0, 0, 1, 0, 1.5, 0]], atol=1e-9)
     file.write_text(json.dumps(RAW_COLUMNS | {"on": [True, None]}))
     with pytest.raises(DataError, match=r"new\.json, row 2, column on: the value is missing"):
-        load_asked(file, Columns(features=RAW.features), RAW.shape, RAW.columns)
+        load_prediction_inputs(file, LoadOptions(features=RAW.features), RAW.shape, RAW.columns)
 
 
 def test_a_grey_image_gets_the_channels_of_the_model_and_other_files_are_counted(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     (tmp_path / "new").mkdir()
     Image.new("L", (2, 2), 200).save(tmp_path / "new/a.png")
     (tmp_path / "new/b.heic").touch()
-    found = asked(capsys, result(tmp_path, Inputs((3, 2, 2), (100.0,), (10.0,), classes=("dark", "light"))), tmp_path / "new")
+    found = predict(capsys, write_result(tmp_path, Inputs((3, 2, 2), (100.0,), (10.0,), classes=("dark", "light"))), tmp_path / "new")
     assert found["answers"][0]["answer"] == "light" and "1 file (b.heic)" in found["notes"][0]

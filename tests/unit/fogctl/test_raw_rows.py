@@ -7,19 +7,19 @@ from pathlib import Path
 import pytest
 
 from fog_common.wire.data.inputs import InputColumn
-from fog_learning.data import Columns
-from fogctl.prediction.raw_rows import served_form, served_rows
+from fog_learning.data import LoadOptions
+from fogctl.prediction.raw_rows import load_raw_rows, served_signature
 
-REGIONS = served_form(("region",), (2,), [InputColumn("region", "word", ("EU", "NA"))])
+REGIONS = served_signature(("region",), (2,), [InputColumn("region", "word", ("EU", "NA"))])
 
 
 def test_the_model_decides_whether_a_word_is_a_mark_of_a_missing_value(tmp_path: Path) -> None:
     (file := tmp_path / "new.csv").write_text("region,label\nNA,NA\nEU,busy\n,busy\n")
-    asked, (words,) = served_rows(file, Columns(features=("region",)), REGIONS)
+    asked, (words,) = load_raw_rows(file, LoadOptions(features=("region",)), REGIONS)
     assert (words.ravel().tolist(), asked.labels) == (["NA", "EU", ""], ("", "busy", "busy"))
 
 
 @pytest.mark.parametrize(("name", "text"), [("new.csv", "region\nUS\nEU\n"), ("new.json", '{"region": ["US", "EU"]}')], ids=["table", "json"])
 def test_a_model_may_have_only_words(tmp_path: Path, name: str, text: str) -> None:
     (file := tmp_path / name).write_text(text)
-    assert served_rows(file, Columns(features=("region",)), REGIONS)[1][0].tolist() == [["US"], ["EU"]]
+    assert load_raw_rows(file, LoadOptions(features=("region",)), REGIONS)[1][0].tolist() == [["US"], ["EU"]]

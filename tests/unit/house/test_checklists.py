@@ -14,11 +14,11 @@ from fog_common.energy.sensors import SENSORS
 from fog_common.runtime.machine import Peer
 from fog_common.telemetry.metrics import METRICS
 from fog_common.wire import topics
-from fog_common.wire.api.requests import QUESTIONS, Question
+from fog_common.wire.api.requests import API_REQUESTS, ApiRequest
 from fog_common.wire.control import messages
 from fog_common.wire.data.inputs import Scale
 from fog_learning import data
-from fog_learning.core.op import function_of
+from fog_learning.core.op import resolve_function
 from fog_learning.core.registry import METHODS
 from fog_learning.data import loading
 from fog_learning.data.array_files import idx, npz
@@ -29,8 +29,8 @@ from fog_learning.job.sections import JobFile
 from fog_learning.protocols.star.trainer import Trainer, TrainerOps
 from fog_learning.validation.job_reader import resolve_method
 from foglearn.fleet.mosquitto import access_list
-from support.extension import offer
-from support.source import product
+from support.extension import install_method
+from support.source import product_modules
 
 ROOT = Path(__file__).parents[3]
 TEXT = (ROOT / "CONTRIBUTING.md").read_text()
@@ -53,26 +53,26 @@ def test_a_descriptor_is_found_by_its_folder_and_the_guide_names_the_folders_tha
 
 def test_the_plug_in_of_the_guide_is_loaded_and_builds_its_tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (module := tmp_path / "clipavg.py").write_text(GUIDE.split("```python\n")[1].partition("```")[0])
-    offer(tmp_path / "site", monkeypatch, "clipavg", module, "METHOD")
+    install_method(tmp_path / "site", monkeypatch, "clipavg", module, "METHOD")
     job = JobFile(name="x", method={"name": "clipavg", "limit": 0.02}, model={"name": "mlp"})
-    with METHODS.allowed(["clipavg"]):
+    with METHODS.allow_temporarily(["clipavg"]):
         method, plan = resolve_method(job)
     server, trainer = (method.build(job, plan, Peer(role.name, role.name, 0, "node-1", "lab", "edge")) for role in method.roles)
     assert isinstance(server, method.role("server").machine)
     assert isinstance(trainer, Trainer) and trainer.ops == TrainerOps("train_clipped", numbers={"limit": 0.02})
-    assert callable(function_of(method.op("train_clipped").function))
+    assert callable(resolve_function(method.op("train_clipped").function))
 
 
 def test_a_message_is_a_struct_in_a_table_and_a_topic_is_a_line_and_a_rule():
     for method in METHODS.values():
-        apart = product().get(f"fog_learning.methods.{method.name}.messages")
+        apart = product_modules().get(f"fog_learning.methods.{method.name}.messages")
         tagged = (
             [node.name for node in apart.tree.body if isinstance(node, ast.ClassDef) and any(key.arg == "tag" for key in node.keywords)]
             if apart
             else []
         )
         assert set(tagged) <= {kind.__name__ for kind in method.messages}
-    for kind in (*get_args(messages.Control), *(kind for method in METHODS.values() for kind in method.messages)):
+    for kind in (*get_args(messages.ControlMessage), *(kind for method in METHODS.values() for kind in method.messages)):
         assert kind.__struct_config__.frozen and kind.__struct_config__.tag and not kind.__struct_config__.forbid_unknown_fields
     rules = access_list("lab", ["ada"])
     for topic in [each for each in vars(topics).values() if isinstance(each, topics.Topic)]:
@@ -89,7 +89,7 @@ def test_a_data_format_is_a_reader_and_its_place(tmp_path: Path, monkeypatch: py
     shipped = {value for module in (idx, images, npz, dataset) for name, value in vars(module).items() if name.startswith("load_")}
     assert shipped == set(loading._READERS)
 
-    def load_text(name: str, path: Path, columns: data.Columns) -> data.Dataset | None:
+    def load_text(name: str, path: Path, columns: data.LoadOptions) -> data.Dataset | None:
         if not (rows := path / "rows.mine").is_file():
             return None
         x, y = np.array([[float(row)] for row in rows.read_text().split()], dtype=np.float32), np.array([0, 1])
@@ -112,4 +112,4 @@ def test_an_objective_is_a_row_that_the_documentation_names():
 
 
 def test_a_command_is_a_question_with_a_row():
-    assert [each for each in Question.__subclasses__() if QUESTIONS.get(each.verb) is not each] == []
+    assert [each for each in ApiRequest.__subclasses__() if API_REQUESTS.get(each.command) is not each] == []

@@ -12,7 +12,7 @@ import foglearn
 from fog_learning.job.sections import JobFile
 from foglearn import manual
 from support.pages import DOCS
-from support.source import PACKAGES, ROOT, product
+from support.source import PACKAGES, ROOT, product_modules
 
 CHECKED: Final = ("README.md", "CONTRIBUTING.md", "docs/design/architecture.md", "docs/design/recovery.md")
 """The pages that name the source. MkDocs checks the links of all pages in docs."""
@@ -54,16 +54,16 @@ def missing(text: str, folder: Path) -> list[str]:
     for path in [span for span in spans if re.fullmatch(r"[\w./-]+", span) and (span.endswith(".py") or "/" in span) and not span.startswith(MADE)]:
         known = path.partition("NAME")[0]  # stands for any name
         whole = path.startswith(tuple(f"{name}/" for name in FOLDERS))
-        short = any(f"/{known}" in f"/{module.path}" for module in product().values())
+        short = any(f"/{known}" in f"/{module.path}" for module in product_modules().values())
         if not ((ROOT / known).exists() if whole else short or (path[0] == "/")):
             wrong.append(path)
     for name in [span.removesuffix(".*") for span in spans if span.startswith(tuple(f"{package}." for package in PACKAGES.values()))]:
-        if name not in product() and name.partition("(")[0] not in PUBLIC:
+        if name not in product_modules() and name.partition("(")[0] not in PUBLIC:
             wrong.append(name)
     for place, names in re.findall(r"`([\w/]+/)` \((`\w+`(?:, `\w+`)*)\)", text):  # a folder and some of its modules
         wrong += [f"{place}{name}" for name in re.findall(r"\w+", names) if not any((ROOT / place).glob(f"{name}*"))]
     for package, names in re.findall(r"`(fog_\w+)\.\w+`((?:, `[a-z.]+`)+)", text):  # modules of the package that the first one names
-        wrong += [f"{package}.{name}" for name in re.findall(r"[a-z.]+", names) if f"{package}.{name}" not in product()]
+        wrong += [f"{package}.{name}" for name in re.findall(r"[a-z.]+", names) if f"{package}.{name}" not in product_modules()]
     return wrong
 
 
@@ -89,7 +89,7 @@ def test_pointers_in_code_and_messages_lead_to_pages() -> None:
     # docs/protocol is Triton's
     paths, names = set(re.findall(r"(?<![\w/])docs/(?!protocol/)[\w/-]+\.md", text)), set(re.findall(r"`fogctl docs ([a-z][\w/-]*)`", text))
     assert paths and [path for path in paths if not (ROOT / path).is_file()] == []
-    assert names and all(manual.find(name) for name in names)
+    assert names and all(manual.find_page(name) for name in names)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from fog_learning.training.process import launch
-from support.source import product
+from support.source import product_modules
 
 TRAINING = "fog_learning.training"
 NEW_PATTERN = re.compile(r"(?<!\\)(?:[])\w.][*+?]|\{[\d,]+\})\+|\(\?>")
@@ -20,11 +20,11 @@ NEW_PATTERN = re.compile(r"(?<!\\)(?:[])\w.][*+?]|\{[\d,]+\})\+|\(\?>")
 def imported_at_once(name: str) -> Iterator[str]:
     """The modules that importing this one imports itself."""
     yield name.rpartition(".")[0]
-    for node in product()[name].tree.body:
+    for node in product_modules()[name].tree.body:
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
-            yield from (inner if (inner := f"{node.module}.{alias.name}") in product() else str(node.module) for alias in node.names)
+            yield from (inner if (inner := f"{node.module}.{alias.name}") in product_modules() else str(node.module) for alias in node.names)
 
 
 def libraries_of(*roots: str) -> set[str]:
@@ -32,8 +32,8 @@ def libraries_of(*roots: str) -> set[str]:
     while waiting:
         if (name := waiting.pop()) and name not in seen:
             seen.add(name)
-            waiting += imported_at_once(name) if name in product() else []
-    return {name.partition(".")[0] for name in seen - product().keys()} - sys.stdlib_module_names
+            waiting += imported_at_once(name) if name in product_modules() else []
+    return {name.partition(".")[0] for name in seen - product_modules().keys()} - sys.stdlib_module_names
 
 
 @pytest.mark.parametrize(
@@ -51,13 +51,15 @@ def test_the_process_needs_no_other_library(roots, libraries):
 
 
 def test_no_regular_expression_needs_python_3_11():
-    modules = [module for name, module in product().items() if name.startswith(("fog_common", "fog_learning")) and NEW_PATTERN.search(module.text)]
+    modules = [
+        module for name, module in product_modules().items() if name.startswith(("fog_common", "fog_learning")) and NEW_PATTERN.search(module.text)
+    ]
     texts = ((module.path, node.value) for module in modules for node in ast.walk(module.tree) if isinstance(node, ast.Constant))
     assert [(path, text) for path, text in texts if isinstance(text, str) and NEW_PATTERN.search(text)] == []
     assert NEW_PATTERN.search(r"\d[\d.e+-]*+(?! fields)")
 
 
 def test_the_launcher_can_tell_python_3_6_that_it_is_too_old():
-    text = product()[launch.__name__].text
+    text = product_modules()[launch.__name__].text
     ast.parse(text, feature_version=(3, 6))
     assert "__future__" not in text

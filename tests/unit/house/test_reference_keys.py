@@ -6,7 +6,7 @@ from typing import Annotated
 
 import pytest
 from msgspec import Meta, Struct
-from tools.reference.keys import Key, keys, table
+from tools.reference.keys import Key, key_table, walk_keys
 
 
 class Inner(Struct, frozen=True):
@@ -32,20 +32,20 @@ class Bare(Struct):
 
 
 def test_keys_are_listed_with_the_defaults_that_apply() -> None:
-    assert [(key.path, key.default) for key in keys(Outer)] == [
+    assert [(key.path, key.default) for key in walk_keys(Outer)] == [
         ("name", "required"),
         ("inner", ""),
         ("inner.rate", "`2.0`"),
         ("many", "`[]`"),
         ("many[].rate", "`0.5`"),
     ]
-    assert list(keys(Outer))[1] == Key("inner", "a section", "", "A section.")
+    assert list(walk_keys(Outer))[1] == Key("inner", "a section", "", "A section.")
 
 
 def test_a_description_stays_text_in_its_cell() -> None:
-    assert table(keys(Inner)).splitlines()[-1] == "| `rate` | `0.5` | Either `a`\\|`b` or &lt;c>, on two lines. *Type: a number > 0.* |"
+    assert key_table(walk_keys(Inner)).splitlines()[-1] == "| `rate` | `0.5` | Either `a`\\|`b` or &lt;c>, on two lines. *Type: a number > 0.* |"
 
 
 def test_a_key_without_a_description_is_named() -> None:
     with pytest.raises(ValueError, match=r"Bare\.size needs a docstring"):
-        list(keys(Bare))
+        list(walk_keys(Bare))

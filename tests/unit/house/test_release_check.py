@@ -82,7 +82,7 @@ def test_a_tier_that_cannot_run_or_skips_all_its_tests_has_not_passed(capsys):
 
 def test_one_run_of_pytest_does_not_hide_that_another_skipped_everything():
     output = "== 7 passed, 2 warnings in 61.50s (0:01:01) ==\n== 1 skipped in 0.01s =="
-    assert release_check.judge(0, output) == ("skipped", "7 passed, 1 skipped")
+    assert release_check.parse_outcome(0, output) == ("skipped", "7 passed, 1 skipped")
 
 
 @pytest.mark.parametrize("file", ["Makefile", "new.py"])
@@ -127,5 +127,5 @@ def test_with_the_plug_in_a_skipped_test_or_file_fails(monkeypatch):
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     command = [sys.executable, "-m", "pytest", "-p", "support.no_skips", "--continue-on-collection-errors", "--color=no"]
     ended = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert release_check.judge(ended.returncode, ended.stdout) == ("failed", "1 passed, 1 failed, 1 error")
+    assert release_check.parse_outcome(ended.returncode, ended.stdout) == ("failed", "1 passed, 1 failed, 1 error")
     assert "no server" in ended.stdout and "no_such_library" in ended.stdout

@@ -12,7 +12,7 @@ from typing import Final
 import pytest
 
 from fog_learning.core.registry import METHODS
-from support.source import ROOT, circles, deployment, imported, imports, product
+from support.source import ROOT, deploy_modules, find_cycles, imports, imports_in, product_modules
 
 # -- imports: TYPE_CHECKING blocks and imports inside functions count as edges --
 
@@ -29,7 +29,7 @@ def method_at(module: str) -> str:
 
 
 def test_modules_import_each_other_in_one_direction() -> None:
-    found = circles({module: {name for name, _ in imports(module)} for module in product()})
+    found = find_cycles({module: {name for name, _ in imports(module)} for module in product_modules()})
     new = [circle for circle in found if tuple(circle) not in KNOWN]
     assert not new, f"import circle between {' and '.join(new[0])}: move what both need into a module of its own, which both import"
     gone = [circle for circle in KNOWN if list(circle) not in found]
@@ -38,20 +38,20 @@ def test_modules_import_each_other_in_one_direction() -> None:
 
 def test_circles_are_found_whatever_their_length() -> None:
     edges = {"a": {"b"}, "b": {"c"}, "c": {"a", "d"}, "d": set(), "e": {"f", "d"}, "f": {"e"}}
-    assert circles(edges) == [["a", "b", "c"], ["e", "f"]]
-    assert circles({"a": {"b"}, "b": {"c"}, "c": set()}) == []
+    assert find_cycles(edges) == [["a", "b", "c"], ["e", "f"]]
+    assert find_cycles({"a": {"b"}, "b": {"c"}, "c": set()}) == []
 
 
 def test_edges_for_type_checkers_and_inside_functions_are_seen() -> None:
-    edges = {module: {name for name, _ in imports(module)} for module in product()}
+    edges = {module: {name for name, _ in imports(module)} for module in product_modules()}
     assert "foglearn.fleet.local_fleet" in edges["fogctl.commands.demo"], "an import inside a function"
     assert sum(len(names) for names in edges.values()) > 500
 
 
 def test_no_module_outside_a_methods_folder_imports_it() -> None:
     """The migration of old checkpoints knows the fields of five methods, so that all conversions stand in one place."""
-    edges = {module: imports(module) for module in product() if not module.startswith((*OF_ONE_METHOD, "fog_learning.migrations"))}
-    edges |= {name: set(imported(script.tree)) for name, script in deployment().items()}
+    edges = {module: imports(module) for module in product_modules() if not module.startswith((*OF_ONE_METHOD, "fog_learning.migrations"))}
+    edges |= {name: set(imports_in(script.tree)) for name, script in deploy_modules().items()}
     inward = {(module, name) for module, names in edges.items() for name, _ in names if method_at(name)}
     assert inward, "the files of a method import each other"
     assert {(module, name) for module, name in inward if method_at(module) != method_at(name)} == set(), "ask the job's `Method` descriptor"
@@ -73,7 +73,7 @@ def is_ops(module: str) -> bool:
 
 def pure_modules() -> list[str]:
     sources = PURE["source_modules"]
-    return [name for name in product() if any(name == source or name.startswith(f"{source}.") for source in sources) and not is_ops(name)]
+    return [name for name in product_modules() if any(name == source or name.startswith(f"{source}.") for source in sources) and not is_ops(name)]
 
 
 def deciding() -> set[str]:
@@ -101,7 +101,7 @@ def impure(tree: ast.Module) -> Iterator[tuple[int, str]]:
 
 
 def test_the_contract_names_all_of_the_coordinator_but_its_shell() -> None:
-    parts = {".".join(name.split(".")[:2]) for name in product() if name.startswith("fog_coordinator.")}
+    parts = {".".join(name.split(".")[:2]) for name in product_modules() if name.startswith("fog_coordinator.")}
     assert parts - set(PURE["source_modules"]) == {SHELL}
 
 
@@ -129,7 +129,7 @@ def test_deciding_code_draws_with_a_seed_and_performs_nothing() -> None:
         "fog_agent.daemon.supervised_job",
         "fog_agent.worker.hosting",
     } <= names
-    modules = [product()[name] for name in sorted(names)]
+    modules = [product_modules()[name] for name in sorted(names)]
     found = {module.path: calls for module in modules if (calls := [what for _, what in impure(module.tree)])}
     assert found == READS, "draw with a seed; leave files and output to a shell"
 
@@ -200,5 +200,5 @@ def reads(tree: ast.Module) -> set[str]:
 
 @pytest.mark.thorough
 def test_only_the_coordinators_clock_reads_the_wall_clock():
-    found = {module.path: read for module in product().values() if (read := reads(module.tree))}
+    found = {module.path: read for module in product_modules().values() if (read := reads(module.tree))}
     assert found == ALLOWED

@@ -10,8 +10,8 @@ import msgspec.inspect as kinds
 import pytest
 from msgspec import Struct
 
-from fog_common.wire.control.messages import Control
-from fog_coordinator.state.counters import TallyRow
+from fog_common.wire.control.messages import ControlMessage
+from fog_coordinator.state.counters import WorkerCountersRow
 from fog_coordinator.state.jobs.history import ClosedRound, LogLine
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import NodeRow
@@ -64,7 +64,7 @@ def bare(kind: kinds.Type, place: str, seen: set[type]) -> Iterator[str]:
 MESSAGES: Final = [message for name in METHODS for message in METHODS[name].messages]
 
 
-@pytest.mark.parametrize("root", [Control, Job, NodeRow, ClosedRound, LogLine, TallyRow, *MESSAGES], ids=str)
+@pytest.mark.parametrize("root", [ControlMessage, Job, NodeRow, ClosedRound, LogLine, WorkerCountersRow, *MESSAGES], ids=str)
 def test_every_value_has_an_alphabet_or_a_range(root: Any) -> None:
     found = set(bare(kinds.type_info(root), "", set())) - LATER
     assert not found, f"{', '.join(sorted(found))}: use a type of fog_common.wire.types"

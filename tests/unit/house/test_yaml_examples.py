@@ -15,11 +15,11 @@ from fog_common import config
 from fog_common.errors import ConfigError
 from fog_coordinator.shell.config import CoordinatorConfig
 from fog_learning.validation.job_reader import job_from
-from fog_learning.validation.job_warnings import warnings_in
+from fog_learning.validation.job_warnings import collect_warnings
 from fog_sim.faults import Schedule
 from fog_sim.links import Fleet
 from fog_sim.shape import Shape
-from fogctl.jobfile import read_spec
+from fogctl.jobfile import read_job_spec
 from foglearn.loops import read_loop
 from foglearn.settings import Settings
 from support.pages import PAGES, Block, blocks
@@ -51,7 +51,7 @@ def load(block: Block) -> object:
         return config.convert(required | written, struct)
     base = {"name": "example", "method": {"name": "fedavg"}} | ({} if "learner" in written else {"model": {"name": "mlp"}})
     job = job_from(base | written)
-    assert warnings_in(config.Document(base | written, ""), job) == []
+    assert collect_warnings(config.Document(base | written, ""), job) == []
     return job
 
 
@@ -74,12 +74,12 @@ def test_no_example_hides_in_a_block_without_a_language() -> None:
 def test_no_example_file_warns_as_it_is_or_as_a_documented_command_changes_it(capsys: pytest.CaptureFixture[str]) -> None:
     files = [file for file in sorted(ROOT.glob("examples/**/*.yaml")) if "method" in config.read(file).root]
     for file in files:
-        read_spec(file)
+        read_job_spec(file)
     texts = [path.read_text(encoding="utf-8").replace("\\\n", " ") for path in (*PAGES, *files) if path.name != "CHANGELOG.md"]
     commands = {found for text in texts for found in re.findall(r"fogctl (sim|submit|validate|plan|demo --job) (examples/\S+\.yaml)([^`\n]*)", text)}
     for verb, file, rest in sorted(commands):
         words = shlex.split(rest, comments=True)
         sets = [value for option, value in pairwise(words) if option == "--set"]
         if not re.search(r"\$|=[A-Z]+\b|clipavg", rest):  # a variable of the shell, a placeholder, the plug-in of the guide
-            read_spec(ROOT / file, sets=sets, flat=verb == "sim" and "--topology" not in words)
+            read_job_spec(ROOT / file, overrides=sets, flat_fleet=verb == "sim" and "--topology" not in words)
     assert len(files) > 25 and len(commands) > 25 and capsys.readouterr().err == ""

@@ -9,100 +9,100 @@ from msgspec.structs import replace
 
 from fog_common.errors import WireError
 from fog_common.runtime.checkpoints import record
-from fog_common.runtime.checkpoints.record import Record
+from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.runtime.machine import Blob, Handle
 from fog_common.runtime.replicas import deltas
 from fog_learning.compression.change_log import HeldModel
 from fog_learning.compression.error_feedback import Residual
-from fog_learning.compression.follower import Follower
-from fog_learning.compression.messages import CHANGES, Delivery, Stamp
-from fog_learning.compression.receipts import Receipts
-from fog_learning.compression.reference_model import MODELS, ChangeTrail, ReferenceModel
+from fog_learning.compression.follower import ModelFollower
+from fog_learning.compression.messages import MAX_KEPT_CHANGES, ModelDelivery, UpdateId
+from fog_learning.compression.receipts import ReceiptTracker
+from fog_learning.compression.reference_model import MAX_TRAIL_MODELS, ReferenceModel, ReplicaChangeLog
 from fog_learning.job.compression_scheme import Scheme
 
 FIRST = ({"reference": Handle("w1")}, {"digest": 1.0, "bytes": 1000.0})
 
 
 def advance(reference: ReferenceModel, size_bytes: int) -> None:
-    digest = reference.held.digest + 1
+    digest = reference.current.digest + 1
     refs = {"reference": Handle(f"w{digest}"), "coded": Blob(f"~d{digest}", size_bytes)}
-    reference.advanced(refs, {"digest": digest, "bytes": size_bytes, "left": 1.0})
+    reference.on_advanced(refs, {"digest": digest, "bytes": size_bytes, "left": 1.0})
 
 
-@pytest.mark.parametrize(("size_bytes", "kept"), [(1, CHANGES), (300, 3), (5000, 1)])
+@pytest.mark.parametrize(("size_bytes", "kept"), [(1, MAX_KEPT_CHANGES), (300, 3), (5000, 1)])
 def test_a_receiver_gets_the_changes_that_it_lacks_while_they_are_few_and_smaller_than_the_model(size_bytes: int, kept: int):
     reference = ReferenceModel.begin(Scheme("ternary", 0.1), *FIRST)
     for _ in range(99):
         advance(reference, size_bytes)
-    assert reference.since(100) == Delivery(100)
-    assert reference.newest() == Delivery(100, ((99, Blob("~d100", size_bytes)),))
-    assert [base for base, _ in reference.since(100 - kept).steps] == list(range(100 - kept, 100))
-    assert reference.since(99 - kept) == reference.since(0) == Delivery(100, (), Handle("w100"))
+    assert reference.delivery_since(100) == ModelDelivery(100)
+    assert reference.latest_delivery() == ModelDelivery(100, ((99, Blob("~d100", size_bytes)),))
+    assert [base for base, _ in reference.delivery_since(100 - kept).changes] == list(range(100 - kept, 100))
+    assert reference.delivery_since(99 - kept) == reference.delivery_since(0) == ModelDelivery(100, (), Handle("w100"))
 
 
 def test_a_follower_chains_a_whole_model_with_the_casts_that_overtook_it():
-    follower, changes = Follower(), [Blob(f"~d{digest}", 1) for digest in (8, 9)]
-    follower.begin(*FIRST)
-    follower.take(Delivery(9, ((8, changes[1]),)))
-    follower.take(Delivery(8, ((7, changes[0]),)))
-    assert follower.follow(9, ()) is None
-    follower.take(Delivery(7, (), Handle("w7")))
-    run = follower.follow(9, ())
+    follower, changes = ModelFollower(), [Blob(f"~d{digest}", 1) for digest in (8, 9)]
+    follower.on_first_model(*FIRST)
+    follower.record_delivery(ModelDelivery(9, ((8, changes[1]),)))
+    follower.record_delivery(ModelDelivery(8, ((7, changes[0]),)))
+    assert follower.follow_op(9, ()) is None
+    follower.record_delivery(ModelDelivery(7, (), Handle("w7")))
+    run = follower.follow_op(9, ())
     assert run is not None
     assert run.refs == {"reference": Handle("w7"), "change0": changes[0], "change1": changes[1]}
 
 
 def test_changes_in_a_circle_or_without_end_cost_a_follower_nothing():
-    follower = Follower()
-    follower.begin(*FIRST)
+    follower = ModelFollower()
+    follower.on_first_model(*FIRST)
     for digest in range(2, 500):
-        follower.take(Delivery(digest, ((digest ^ 1, Blob("~d", 1)),)))
-    assert follower.follow(499, ()) is None
-    assert len(follower.log.changes) <= 2 * CHANGES + 1
+        follower.record_delivery(ModelDelivery(digest, ((digest ^ 1, Blob("~d", 1)),)))
+    assert follower.follow_op(499, ()) is None
+    assert len(follower.log.changes) <= 2 * MAX_KEPT_CHANGES + 1
 
 
 def test_a_trail_begins_anew_when_its_changes_outgrow_the_models():
     reference = ReferenceModel.begin(Scheme("quantize", 8), *FIRST)
-    trail, starts = ChangeTrail.begin(reference, drawn=True), []
+    trail, starts = ReplicaChangeLog.begin(reference, is_seeded=True), []
     for _ in range(40):
         advance(reference, 250)
         trail.add(reference)
-        starts.append(trail.start and trail.start.digest)
-        assert len(trail.changes) == reference.held.digest - (starts[-1] or 1) <= 4 * MODELS
+        starts.append(trail.snapshot and trail.snapshot.digest)
+        assert len(trail.changes) == reference.current.digest - (starts[-1] or 1) <= 4 * MAX_TRAIL_MODELS
     assert list(dict.fromkeys(starts)) == [None, 18, 35]
 
 
 def test_the_root_names_the_last_norm_of_a_residual_whose_sender_has_begun_anew():
-    receipts = Receipts()
-    for stamp in (Stamp(1, 1, 0.5), Stamp(2, 1, 0.75), Stamp(3, 3, 0.1), Stamp(3, 3, 0.1)):
-        receipts.hear(0, stamp)
-    assert receipts.note() == "1 residual was lost with a disk or a node (total norm 0.75)"
+    receipts = ReceiptTracker()
+    for stamp in (UpdateId(1, 1, 0.5), UpdateId(2, 1, 0.75), UpdateId(3, 3, 0.1), UpdateId(3, 3, 0.1)):
+        receipts.record_update(0, stamp)
+    assert receipts.status_note() == "1 residual was lost with a disk or a node (total norm 0.75)"
 
 
 def test_a_difference_to_a_copy_is_read_only_with_its_base_and_within_bounds():
     old, new = Blob("a" * 64, 5), Blob("b" * 64, 5)
-    base = Record("server", "server", 1, 1.0, bytes(range(256)) * 8, b"", b"", (old,), lean=b"")
+    base = CheckpointRecord("server", "server", 1, 1.0, bytes(range(256)) * 8, b"", b"", (old,), replica_machine=b"")
     copy = replace(base, label=2, blobs=(old, new))
-    replica, blobs = deltas.letter_of(copy, base)
-    assert (deltas.unpacked(replica, base), blobs) == (copy, (new,))
-    assert len(replica.packed) < 100
-    bomb = zlib.compress(record.encode(replace(copy, machine=bytes(2 * deltas.MOST_BYTES))))
-    for packed in (replica.packed[:-3], bomb, zlib.compress(record.encode(replace(copy, task="other")))):
+    replica, blobs = deltas.build_replica_message(copy, base)
+    assert (deltas.apply_delta(replica, base), blobs) == (copy, (new,))
+    assert len(replica.delta) < 100
+    bomb = zlib.compress(record.encode(replace(copy, machine=bytes(2 * deltas.MAX_DELTA_RECORD_BYTES))))
+    for packed in (replica.delta[:-3], bomb, zlib.compress(record.encode(replace(copy, task="other")))):
         with pytest.raises(WireError):
-            deltas.unpacked(replace(replica, packed=packed), base)
+            deltas.apply_delta(replace(replica, delta=packed), base)
     with pytest.raises(WireError):
-        deltas.unpacked(replica, replace(base, job_now=2.0))
+        deltas.apply_delta(replica, replace(base, job_now=2.0))
 
 
 def test_the_first_call_of_a_root_that_has_fallen_back_settles_nothing_when_it_comes_twice():
-    receipts, residual = Receipts(), Residual()
+    receipts, residual = ReceiptTracker(), Residual()
     first = receipts.newest
-    residual.hear(first, 0)
-    sent = residual.encoded(1, HeldModel(1, Handle("w")), {"coded": Handle("u"), "rest": Handle("e")}, {"mark": 5, "left": 1.0})
-    receipts.close(1, [(0, 1, 5)], 2)
-    residual.hear(receipts.newest, 0)
-    assert sent.verdict == "counted"
-    assert residual.find(1, 1) is sent
-    residual.hear(first, 0)
-    residual.hear(first, 0)
-    assert not residual.informed
+    residual.apply_round_receipt(first, 0)
+    sent = residual.on_encoded(1, HeldModel(1, Handle("w")), {"coded": Handle("u"), "rest": Handle("e")}, {"mark": 5, "left": 1.0})
+    receipts.close_round(1, [(0, 1, 5)], 2)
+    residual.apply_round_receipt(receipts.newest, 0)
+    assert sent.status == "counted"
+    assert residual.find_for_resend(1, 1) is sent
+    residual.apply_round_receipt(first, 0)
+    residual.apply_round_receipt(first, 0)
+    assert not residual.has_fresh_receipt

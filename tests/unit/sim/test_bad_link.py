@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Received, Will
-from fog_lab.testbed.bad_link import BadLink, Cycle, LinkSchedule
+from fog_lab.testbed.bad_link import BadLink, LinkSchedule, OnOffCycle
 from fog_sim.interfaces import Port
 from fog_sim.links import WIRED, LinkModel
 from fog_sim.network import Connection, SimBroker
@@ -13,7 +13,7 @@ from fog_sim.virtual_time import Kernel
 
 LINK = LinkModel(up_bytes_s=10_000, down_bytes_s=20_000, latency_s=0.05)
 WILL = Will(topic="will", payload=b"gone")
-FOR_GOOD = Cycle(on_s=10_000, off_s=1)
+FOR_GOOD = OnOffCycle(on_s=10_000, off_s=1)
 
 
 class Client:
@@ -33,7 +33,7 @@ class Client:
 class Network:
     """A node with two connections behind a bad link, and a wired client. All are online at 1 s, when the first cycle begins."""
 
-    def __init__(self, *cycles: Cycle) -> None:
+    def __init__(self, *cycles: OnOffCycle) -> None:
         self.kernel = Kernel()
         broker, port = SimBroker(self.kernel, seed=0), Port(LINK)
         self.link = broker.carriers[port] = BadLink(broker, LinkSchedule(LINK, cycles))
@@ -52,15 +52,15 @@ def test_a_heartbeat_does_not_wait_behind_the_model_of_another_connection():
 
 
 def test_an_outage_that_nobody_notices_only_delays():
-    net = Network(Cycle(on_s=5, off_s=6), FOR_GOOD)
+    net = Network(OnOffCycle(on_s=5, off_s=6), FOR_GOOD)
     net.worker.bus.publish("up", bytes(100_000))
     net.kernel.run(60.0)
     assert net.cloud.arrivals() == pytest.approx({"up": 17.1}, abs=0.5)
-    assert (net.worker.times(Disconnected), net.link.breaks) == ([], 0)
+    assert (net.worker.times(Disconnected), net.link.break_count) == ([], 0)
 
 
 def test_a_longer_outage_loses_what_was_partly_sent_in_both_directions():
-    net = Network(Cycle(on_s=4, off_s=40), FOR_GOOD)
+    net = Network(OnOffCycle(on_s=4, off_s=40), FOR_GOOD)
     net.worker.bus.publish("up", bytes(100_000))
     net.cloud.bus.publish("down", bytes(100_000))
     net.kernel.run(100.0)
@@ -68,12 +68,12 @@ def test_a_longer_outage_loses_what_was_partly_sent_in_both_directions():
     assert net.cloud.arrivals() == pytest.approx({"will": 22.1}, abs=0.1), "one and a half keepalives after the agent connected"
     assert net.worker.times(Disconnected) == [13.0], "nothing was acknowledged for 8 s"
     assert 45.0 + net.link.schedule.handshake_s <= net.worker.times(Connected)[1] <= 48.0
-    assert net.link.breaks == 1
+    assert net.link.break_count == 1
     assert net.link.stats(net.worker.bus).outage_s == net.worker.times(Connected)[1] - 5.0
 
 
 def test_a_node_that_is_back_before_the_broker_has_noticed_has_its_will_published_first():
-    net = Network(Cycle(on_s=1, off_s=12), FOR_GOOD)
+    net = Network(OnOffCycle(on_s=1, off_s=12), FOR_GOOD)
     net.kernel.at(3.0, lambda: net.agent.bus.publish("heartbeat", b"lost"))
     net.kernel.run(100.0)
     assert net.agent.times(Disconnected) == [11.0]
@@ -82,9 +82,9 @@ def test_a_node_that_is_back_before_the_broker_has_noticed_has_its_will_publishe
 
 
 def test_the_link_flaps_for_ever():
-    net = Network(Cycle(on_s=20, off_s=40))
+    net = Network(OnOffCycle(on_s=20, off_s=40))
     net.kernel.run(6010.0)
-    assert len(net.link.outages) == net.link.breaks == len(net.worker.times(Connected)) - 1 == 100
+    assert len(net.link.outages) == net.link.break_count == len(net.worker.times(Connected)) - 1 == 100
 
 
 def test_a_rate_is_known_only_after_a_backlog():

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from fog_common.bus.base import BusEvent, Received
 from fog_common.energy.hardware import LTE
-from fog_common.wire.facts import Links, NodeLink
-from fog_learning.job.node_profile import USUAL_LINK
+from fog_common.wire.facts import LinkMatrix, NodeLink
+from fog_learning.job.node_profile import DEFAULT_LINK
 from fog_sim.interfaces import Port
 from fog_sim.links import PRESETS, LinkModel
 from fog_sim.network import Connection, SimBroker
@@ -46,7 +46,7 @@ def simulated_s(size: int, sender: LinkModel, receiver: LinkModel) -> float:
 
 @given(sender=models, receiver=models, size=st.integers(FRAME_BYTES, 256 * 1024))
 def test_a_frame_takes_as_long_as_the_way_between_the_nodes_says(sender: LinkModel, receiver: LinkModel, size: int):
-    way = Links({"a": sender.facts(), "b": receiver.facts()}, usual=USUAL_LINK).between("a", "b")
+    way = LinkMatrix({"a": sender.facts(), "b": receiver.facts()}, default=DEFAULT_LINK).between("a", "b")
     assert way.relay_bytes_per_s is not None
     expected = way.latency_s + size / way.bytes_per_s + size / way.relay_bytes_per_s
     assert simulated_s(size, sender, receiver) == pytest.approx(expected, rel=1e-6, abs=1e-6)
@@ -54,4 +54,4 @@ def test_a_frame_takes_as_long_as_the_way_between_the_nodes_says(sender: LinkMod
 
 def test_the_facts_of_a_model_are_its_figures():
     lte = PRESETS["lte"].link
-    assert lte.facts() == NodeLink(rtt_s=0.08, bandwidth_bytes_s=705e3, byte_j=LTE.pair_j / 2)
+    assert lte.facts() == NodeLink(rtt_s=0.08, bandwidth_bytes_s=705e3, byte_j=LTE.end_to_end_j_per_byte / 2)

@@ -16,93 +16,97 @@ from fog_agent.daemon.node.run_in_child import run_module
 from fog_agent.shared.config import AgentConfig
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
-from fog_common.identity.pem_files import certificate_in
-from fog_common.system.credentials import credential, credential_path, write_whole
+from fog_common.identity.pem_files import read_certificate_der
+from fog_common.system.credentials import credential_path, read_credential, write_text_atomically
 
 log = logging.getLogger(__name__)
 
 
-class Renewed(Struct, frozen=True):
+class RenewalFinished(Struct, frozen=True):
     """The check of a renewed certificate is over. problem: None if the certificate is stored."""
 
     problem: str | None = None
 
 
-def renewed(config: AgentConfig, folder: Path) -> AgentConfig:
+def with_renewed_certificate(config: AgentConfig, state_dir: Path) -> AgentConfig:
     """The configuration with the state folder's certificate, if that follows from the configured one. ConfigError if the latter cannot be read."""
-    if config.identity is None or not os.path.isfile(path := _kept(config.identity, folder)) or _damage(config.identity, path):
+    if (
+        config.identity is None
+        or not os.path.isfile(path := _stored_certificate_path(config.identity, state_dir))
+        or _stored_certificate_problem(config.identity, path)
+    ):
         return config
-    return _using(config, config.identity, path)
+    return _with_certificate_path(config, config.identity, path)
 
 
-def renewable(config: AgentConfig, folder: Path) -> AgentConfig:
-    """As `renewed`, after a first copy is made: every connection of daemon and workers reads the one file that a renewal replaces.
+def prepare_for_renewal(config: AgentConfig, state_dir: Path) -> AgentConfig:
+    """As `with_renewed_certificate`, after a first copy is made: every connection of daemon and workers reads the one file that a renewal replaces.
 
     A damaged copy is set aside, and the configured certificate takes its place.
     """
     if (identity := config.identity) is None:
         return config
-    path = _kept(identity, folder)
+    path = _stored_certificate_path(identity, state_dir)
     try:
-        if path.exists() and (why := _damage(identity, path)):
-            log.warning("certificate unreadable, set aside; using the configured one path=%s error=%s", path, why)
+        if path.exists() and (reason := _stored_certificate_problem(identity, path)):
+            log.warning("certificate unreadable, set aside; using the configured one path=%s error=%s", path, reason)
             os.replace(path, path.with_suffix(".damaged"))
         if not path.exists():
-            _copy(identity, path)
+            _copy_configured_certificate(identity, path)
     except OSError as error:
         log.warning("the certificate cannot be renewed before the next start: %s cannot be written: %s", path, error.strerror)
         return config
-    return _using(config, identity, path)
+    return _with_certificate_path(config, identity, path)
 
 
-def _using(config: AgentConfig, identity: IdentityConfig, path: Path) -> AgentConfig:
+def _with_certificate_path(config: AgentConfig, identity: IdentityConfig, path: Path) -> AgentConfig:
     broker = config.broker
     if broker.tls_cert == identity.certificate:
         broker = replace(broker, tls_cert=str(path), tls_key=broker.tls_key or identity.certificate)
     return replace(config, broker=broker, identity=replace(identity, certificate=str(path)))
 
 
-def _copy(identity: IdentityConfig, path: Path) -> None:
-    for former in path.parent.glob("certificate-*.crt"):
-        former.unlink()
+def _copy_configured_certificate(identity: IdentityConfig, path: Path) -> None:
+    for old_file in path.parent.glob("certificate-*.crt"):
+        old_file.unlink()
     try:
-        write_whole(path, credential(identity.certificate, "identity.certificate") + "\n", secret=False)
+        write_text_atomically(path, read_credential(identity.certificate, "identity.certificate") + "\n", secret=False)
     except OSError:  # a full disk usually has room for a link, which a renewal replaces like the file
         path.symlink_to(credential_path(identity.certificate).absolute())
 
 
-def _damage(identity: IdentityConfig, path: Path) -> str | None:
+def _stored_certificate_problem(identity: IdentityConfig, path: Path) -> str | None:
     """Why the file holds neither the configured certificate nor a renewal of it. None also if a damaged CA or key prevents the check."""
     try:
-        kept = certificate_in(str(path), "state_dir")
+        stored = read_certificate_der(str(path), "state_dir")
     except ConfigError as error:
         return str(error)
-    if kept == certificate_in(identity.certificate, "identity.certificate"):
+    if stored == read_certificate_der(identity.certificate, "identity.certificate"):
         return None
-    return _checker("judge", identity, kept)[0].decode(errors="replace") or None
+    return _run_checker("judge", identity, stored)[0].decode(errors="replace") or None
 
 
-def _kept(identity: IdentityConfig, folder: Path) -> Path:
+def _stored_certificate_path(identity: IdentityConfig, state_dir: Path) -> Path:
     """The name holds a hash of the configured certificate, so that the renewals of a former enrolment do not count."""
-    configured = certificate_in(identity.certificate, "identity.certificate")
-    return folder.absolute() / f"certificate-{hashlib.sha256(configured).hexdigest()[:16]}.crt"
+    configured = read_certificate_der(identity.certificate, "identity.certificate")
+    return state_dir.absolute() / f"certificate-{hashlib.sha256(configured).hexdigest()[:16]}.crt"
 
 
-class Renewer:
+class CertificateRenewer:
     """Runs one check at a time; the coordinator repeats a certificate that is dropped meanwhile."""
 
-    def __init__(self, identity: IdentityConfig | None, on_event: Callable[[Renewed], None]) -> None:
+    def __init__(self, identity: IdentityConfig | None, on_event: Callable[[RenewalFinished], None]) -> None:
         self._identity, self._on_event = identity, on_event
         self._thread: threading.Thread | None = None
 
-    def offer(self, certificate: bytes) -> None:
+    def start_renewal(self, certificate: bytes) -> None:
         if (identity := self._identity) is not None and not (self._thread is not None and self._thread.is_alive()):
             self._thread = threading.Thread(target=self._store, args=(identity, certificate), name="renewal", daemon=True)
             self._thread.start()
 
     def _store(self, identity: IdentityConfig, certificate: bytes) -> None:
-        self._on_event(Renewed(_checker("store", identity, certificate)[1]))
+        self._on_event(RenewalFinished(_run_checker("store", identity, certificate)[1]))
 
 
-def _checker(action: str, identity: IdentityConfig, certificate: bytes) -> tuple[bytes, str | None]:
-    return run_module("fog_agent.daemon.certificate.checker", action, identity.ca, identity.certificate, identity.key, given=certificate)
+def _run_checker(action: str, identity: IdentityConfig, certificate: bytes) -> tuple[bytes, str | None]:
+    return run_module("fog_agent.daemon.certificate.checker", action, identity.ca, identity.certificate, identity.key, stdin=certificate)

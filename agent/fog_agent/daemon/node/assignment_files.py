@@ -16,18 +16,18 @@ import msgspec
 from blake3 import blake3
 from msgspec import Raw, Struct
 
-from fog_agent.daemon.assignments import Stored
+from fog_agent.daemon.assignments import StoredAssignments
 from fog_common.compat.formats import FORMAT, check_format
 from fog_common.ids import is_id
 from fog_common.system.durable_files import sync_folder, write_durably
 from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.control.retained_jobs import JobEnd
-from fog_common.wire.types import Whole
+from fog_common.wire.types import NonNegativeInt
 
 log = logging.getLogger(__name__)
 
-ENDS: Final = "jobs.ended"
-TERM: Final = "coordinator.term"
+JOB_ENDS_FILE: Final = "jobs.ended"
+TERM_FILE: Final = "coordinator.term"
 """No job has these names."""
 DIGEST_BYTES: Final = 32
 
@@ -43,26 +43,26 @@ class AssignmentFiles:
     def __init__(self, state_dir: Path, fleet: str, node: str) -> None:
         self._folder, self._owner = state_dir / "assignments", f"{fleet}/{node}"
 
-    def read(self) -> Stored:
+    def read(self) -> StoredAssignments:
         """A file that is damaged, or is another node's, is renamed to `NAME.damaged`. FormatError for an unknown version, which stays."""
         try:
             jobs = sorted(filter(is_id, os.listdir(self._folder)))
         except OSError:
-            return Stored()
+            return StoredAssignments()
         tables = tuple(table for job in jobs if (table := self._read(job, DesiredJob)) is not None)
-        return Stored(tables, self._read(ENDS, tuple[JobEnd, ...]) or (), self._read(TERM, Whole) or 0)
+        return StoredAssignments(tables, self._read(JOB_ENDS_FILE, tuple[JobEnd, ...]) or (), self._read(TERM_FILE, NonNegativeInt) or 0)
 
     def write_table(self, job: str, table: DesiredJob | None) -> str | None:
         """A table of None deletes the file. Returns why the change has failed, or None once it is durable."""
         return self._write(job, table)
 
-    def write_ends(self, ends: tuple[JobEnd, ...]) -> str | None:
+    def write_job_ends(self, ends: tuple[JobEnd, ...]) -> str | None:
         """Returns as `write_table`."""
-        return self._write(ENDS, ends)
+        return self._write(JOB_ENDS_FILE, ends)
 
     def write_term(self, term: int) -> None:
-        if why := self._write(TERM, term):
-            log.warning("the coordinator's term cannot be stored, and holds until this agent ends error=%s", why)
+        if reason := self._write(TERM_FILE, term):
+            log.warning("the coordinator's term cannot be stored, and holds until this agent ends error=%s", reason)
 
     def _read(self, name: str, type: Any) -> Any:
         path = self._folder / name

@@ -10,23 +10,23 @@ import msgspec
 from fog_agent.daemon.node.run_in_child import run_module
 from fog_agent.shared.config import AgentConfig, datasets
 from fog_common.errors import ConfigError
-from fog_common.wire.data.data_stats import StatsAnswer, StatsOrder, StatsQuery
+from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery, StatsWorkItem
 from fog_common.wire.text import printable
 
 
-def measure_later(config: AgentConfig, query: StatsQuery, on_event: Callable[[StatsAnswer], None]) -> None:
-    threading.Thread(target=lambda: on_event(_measured(config, query)), name="data stats", daemon=True).start()
+def measure_in_background(config: AgentConfig, query: StatsQuery, on_event: Callable[[StatsAnswer], None]) -> None:
+    threading.Thread(target=lambda: on_event(_measure(config, query)), name="data stats", daemon=True).start()
 
 
-def _measured(config: AgentConfig, query: StatsQuery) -> StatsAnswer:
+def _measure(config: AgentConfig, query: StatsQuery) -> StatsAnswer:
     try:
-        if (path := datasets(config).get(query.ask.data)) is None:
+        if (path := datasets(config).get(query.request.data)) is None:
             raise ConfigError("it has no such data set")
         identity = () if config.identity is None else msgspec.structs.astuple(config.identity)
-        order = StatsOrder(config.node, query, path, "class_counts" in config.policy.withhold, identity)
-        output, failure = run_module("fog_learning.data.stats.answer", given=msgspec.msgpack.encode(order))
+        work_item = StatsWorkItem(config.node, query, path, "class_counts" in config.policy.withhold, identity)
+        output, failure = run_module("fog_learning.data.stats.answer", stdin=msgspec.msgpack.encode(work_item))
         if failure:
             raise ConfigError(f"its reader has ended: {failure.unsealed}")
         return msgspec.msgpack.decode(output, type=StatsAnswer)
     except (ConfigError, msgspec.MsgspecError, UnicodeError) as error:
-        return StatsAnswer(config.node, query.ask.ticket, refusal=printable(str(error), 500))
+        return StatsAnswer(config.node, query.request.ticket, refusal=printable(str(error), 500))

@@ -10,32 +10,34 @@ import msgspec
 from msgspec import Struct
 
 from fog_agent.daemon.node.run_in_child import run_module
-from fog_common.wire.data.contents import Contents
+from fog_common.wire.data.contents import DatasetContents
 
 
-class Opened(Struct, frozen=True):
+class DatasetsInspected(Struct, frozen=True):
     """The data sets were opened."""
 
-    contents: tuple[Contents, ...]
+    contents: tuple[DatasetContents, ...]
 
 
-def open_later(sets: Mapping[str, str], on_event: Callable[[Opened], None]) -> None:
+def inspect_in_background(dataset_paths: Mapping[str, str], on_event: Callable[[DatasetsInspected], None]) -> None:
     """Open data sets in the background. sets: name -> path."""
-    threading.Thread(target=lambda: on_event(Opened(tuple(opened(sets, headers=True)))), name="data sets", daemon=True).start()
+    threading.Thread(
+        target=lambda: on_event(DatasetsInspected(tuple(inspect_datasets(dataset_paths, headers_only=True)))), name="data sets", daemon=True
+    ).start()
 
 
-def opened(sets: Mapping[str, str], headers: bool = False) -> list[Contents]:
+def inspect_datasets(dataset_paths: Mapping[str, str], headers_only: bool = False) -> list[DatasetContents]:
     """Contents of data sets, by name. Only their names if this machine lacks numpy, which reads them.
 
     headers: of images and large arrays nothing else is read, and errors quote no value, as the announcement needs it.
     """
-    readable = importlib.util.find_spec("numpy") is not None
-    return [_opened(name, sets[name], headers) if readable else Contents(name) for name in sorted(sets)]
+    has_numpy = importlib.util.find_spec("numpy") is not None
+    return [_inspect_dataset(name, dataset_paths[name], headers_only) if has_numpy else DatasetContents(name) for name in sorted(dataset_paths)]
 
 
-def _opened(name: str, path: str, headers: bool) -> Contents:
+def _inspect_dataset(name: str, path: str, headers_only: bool) -> DatasetContents:
     """Each set has a process of its own, so that one that needs more memory than there is ends only its reader."""
-    output, failure = run_module("fog_learning.data.contents", name, path, *["headers"] * headers)
+    output, failure = run_module("fog_learning.data.contents", name, path, *["headers"] * headers_only)
     if not failure:
-        return msgspec.json.decode(output, type=Contents)
-    return Contents(name, problem=f"{path} cannot be opened: {failure.unsealed if headers else failure}")
+        return msgspec.json.decode(output, type=DatasetContents)
+    return DatasetContents(name, problem=f"{path} cannot be opened: {failure.unsealed if headers_only else failure}")

@@ -8,51 +8,51 @@ from pathlib import Path
 
 from fog_agent.shared.config import AgentConfig, datasets, state_dir
 from fog_common.errors import ConfigError
-from fog_common.privacy.ledger import LedgerFolder
-from fog_common.wire.security.privacy import LedgerState
+from fog_common.privacy.ledger import FolderLedgerStore
+from fog_common.wire.security.privacy import PrivacyLedgerState
 
 
-class LedgerWatch:
+class PrivacyLedgerReader:
     """Reads the ledgers again only when their files have changed."""
 
-    def __init__(self, config: AgentConfig, state: Path) -> None:
-        self._ledgers, self._budgets = LedgerFolder(state), config.policy.privacy_budgets
-        self._seen: object = None
-        self._states: tuple[LedgerState, ...] = ()
+    def __init__(self, config: AgentConfig, state_folder: Path) -> None:
+        self._ledgers, self._budgets = FolderLedgerStore(state_folder), config.policy.privacy_budgets
+        self._file_stats: object = None
+        self._states: tuple[PrivacyLedgerState, ...] = ()
 
-    def states(self) -> tuple[LedgerState, ...]:
+    def states(self) -> tuple[PrivacyLedgerState, ...]:
         try:
-            seen = {entry.name: (entry.stat().st_ctime_ns, entry.stat().st_size) for entry in os.scandir(self._ledgers.folder)}
+            file_stats = {entry.name: (entry.stat().st_ctime_ns, entry.stat().st_size) for entry in os.scandir(self._ledgers.folder)}
         except OSError:
-            seen = {}
-        if seen != self._seen:
-            self._seen, self._states = seen, self._ledgers.states(self._budgets)
+            file_stats = {}
+        if file_stats != self._file_stats:
+            self._file_stats, self._states = file_stats, self._ledgers.states(self._budgets)
         return self._states
 
 
 def check_budgets(config: AgentConfig) -> None:
     """Raise ConfigError for a budget whose name is misspelt, which would leave its data set open."""
-    known = datasets(config)
-    if unknown := [name for name in config.policy.privacy_budgets if name not in known]:
+    dataset_paths = datasets(config)
+    if unknown := [name for name in config.policy.privacy_budgets if name not in dataset_paths]:
         raise ConfigError(
-            f"policy.privacy_budgets: this node has no data set {unknown[0]} (it has {', '.join(known) or 'none'}); name it under `datasets`"
+            f"policy.privacy_budgets: this node has no data set {unknown[0]} (it has {', '.join(dataset_paths) or 'none'}); name it under `datasets`"
         )
 
 
 def create(config: AgentConfig, names: Sequence[str]) -> None:
     """Begin empty ledgers, which belong to the owner of the state folder. One that exists stays as it is."""
-    state = state_dir(config)
-    ledgers = LedgerFolder(state)
+    state_folder = state_dir(config)
+    ledgers = FolderLedgerStore(state_folder)
     for name in names:
         if name not in config.policy.privacy_budgets:
             raise ConfigError(
                 f"--create: {name} has no budget; add `policy: {{privacy_budgets: {{{name}: {{epsilon: 8}}}}}}` to the configuration first"
             )
         try:
-            state.mkdir(parents=True, exist_ok=True, mode=0o750)
+            state_folder.mkdir(parents=True, exist_ok=True, mode=0o750)
             with ledgers.locked():
                 ledgers.create(name)
             for path in (ledgers.folder, ledgers.path(name)) if os.geteuid() == 0 else ():
-                os.chown(path, state.stat().st_uid, state.stat().st_gid, follow_symlinks=False)
+                os.chown(path, state_folder.stat().st_uid, state_folder.stat().st_gid, follow_symlinks=False)
         except OSError as error:
             raise ConfigError(f"cannot write {ledgers.path(name)}: {error.strerror}; run this as root, or as the agent's user") from None

@@ -7,18 +7,18 @@ import sys
 
 from fog_agent.daemon.supervised_job import exit_reason
 from fog_common.disclosure import Problem, public
-from fog_common.system.child_process import environment
-from fog_common.system.die_with_parent import tethered
+from fog_common.system.child_process import child_environment
+from fog_common.system.die_with_parent import command_tied_to_parent
 
 
-def run_module(module: str, *arguments: str, given: bytes = b"") -> tuple[bytes, Problem | None]:
+def run_module(module: str, *arguments: str, stdin: bytes = b"") -> tuple[bytes, Problem | None]:
     """Wait for `python -m MODULE`, which ends with this process; returns (its output, why it has failed or None). given: its input."""
-    command = tethered(sys.executable, "-m", module, *arguments)
+    command = command_tied_to_parent(sys.executable, "-m", module, *arguments)
     try:
-        ended = subprocess.run(command, input=given, capture_output=True, check=False, env=environment())
+        completed = subprocess.run(command, input=stdin, capture_output=True, check=False, env=child_environment())
     except OSError as error:
         return b"", public(f"cannot start a process: {error.strerror or error}")
-    lines = ended.stderr.decode(errors="replace").strip().splitlines()
-    if not ended.returncode:
-        return ended.stdout, None
-    return ended.stdout, Problem(exit_reason(ended.returncode, lines[-1] if lines else ""), exit_reason(ended.returncode))
+    stderr_lines = completed.stderr.decode(errors="replace").strip().splitlines()
+    if not completed.returncode:
+        return completed.stdout, None
+    return completed.stdout, Problem(exit_reason(completed.returncode, stderr_lines[-1] if stderr_lines else ""), exit_reason(completed.returncode))

@@ -17,15 +17,15 @@ from fog_agent.daemon.node.worker_logs import LogFile
 from fog_agent.shared.state_files import encode_state, read_state
 from fog_common.compat.formats import FormatError
 from fog_common.errors import ConfigError, Refused
-from fog_common.system.disk_full import NO_ROOM, is_full
+from fog_common.system.disk_full import DISK_FULL_ERRNOS, is_full
 from fog_common.system.durable_files import write_durably
 from fog_common.system.ports import free_port
 
 if TYPE_CHECKING:
     from fog_common.files.store import FileStore
 
-SUBMITTED: Final = "submitted.json"
-PORTS: Final = "ports.json"
+SUBMISSION_TIMES_FILE: Final = "submitted.json"
+PORTS_FILE: Final = "ports.json"
 
 
 class JobPort(Struct, frozen=True):
@@ -34,13 +34,13 @@ class JobPort(Struct, frozen=True):
     """`http.port` at the time; with another one the job gets a new port."""
 
 
-def with_port(ports: Mapping[str, JobPort], job: str, configured: int, wanted: Collection[str]) -> dict[str, JobPort]:
-    """`ports` with one for `job`: its own, or the first that none of the jobs has that are `wanted` on this node."""
-    if job in ports and ports[job].configured == configured:
+def assign_port(ports: Mapping[str, JobPort], job: str, base_port: int, serving_jobs: Collection[str]) -> dict[str, JobPort]:
+    """`ports` with one for `job`: its own, or the first that none of the jobs has that are `serving_jobs` on this node."""
+    if job in ports and ports[job].configured == base_port:
         return dict(ports)
-    taken = {each.port for name, each in ports.items() if name in wanted and each.configured == configured}
-    port = next(port for port in (count(configured) if configured else iter(free_port, 0)) if port not in taken)
-    return {name: each for name, each in ports.items() if each.port != port} | {job: JobPort(port, configured)}
+    used_ports = {job_port.port for name, job_port in ports.items() if name in serving_jobs and job_port.configured == base_port}
+    port = next(port for port in (count(base_port) if base_port else iter(free_port, 0)) if port not in used_ports)
+    return {name: job_port for name, job_port in ports.items() if job_port.port != port} | {job: JobPort(port, base_port)}
 
 
 class StateDir:
@@ -49,22 +49,22 @@ class StateDir:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._lock: Any = None
-        self._path = folder / "incarnations.json"
+        self._incarnations_path = folder / "incarnations.json"
         try:
-            self._hold()
+            self._acquire_lock()
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in DISK_FULL_ERRNOS:
                 raise ConfigError(f"state_dir: cannot use {folder}: {error.strerror}; choose a folder that this user may write") from None
         try:
-            self.submitted = read_state(folder / SUBMITTED, dict[str, float]) or {}
+            self.submission_times = read_state(folder / SUBMISSION_TIMES_FILE, dict[str, float]) or {}
             """Job -> time of submission of the one whose files are here."""
-            self._ports = read_state(folder / PORTS, dict[str, JobPort]) or {}
-            self.incarnations()
+            self._ports = read_state(folder / PORTS_FILE, dict[str, JobPort]) or {}
+            self.read_incarnations()
         except FormatError:
             self.close()
             raise
 
-    def _hold(self) -> None:
+    def _acquire_lock(self) -> None:
         """Make the folder and lock it, unless that is done: a full disk puts it off until there is room. OSError, Refused."""
         if self._lock is not None:
             return
@@ -82,55 +82,57 @@ class StateDir:
             lock.truncate(0)
             lock.write(f"{os.getpid()}\n".encode())
 
-    def trouble(self) -> str | None:
+    def disk_full_warning(self) -> str | None:
         """Why nothing can be stored here at present, for a person; None if there is room. Refused if another daemon has taken the folder."""
         with contextlib.suppress(OSError):
-            self._hold()
+            self._acquire_lock()
         if self._lock is not None and not is_full(self.folder):
             return None
         return f"the disk of its state folder {self.folder} is full, so it cannot start jobs or save checkpoints; free some space there"
 
-    def files(self) -> FileStore:
+    def open_file_store(self) -> FileStore:
         """The stored files; imported here, because most agents never need any."""
-        from fog_common.files.folder import FileFolder
+        from fog_common.files.folder import FolderFileStore
 
-        return FileFolder.under(self.folder)
+        return FolderFileStore.in_state_dir(self.folder)
 
-    def incarnations(self) -> dict[str, int]:
+    def read_incarnations(self) -> dict[str, int]:
         """Job -> highest incarnation ever started here. A damaged file is set aside; the coordinator's floor still holds."""
-        return read_state(self._path, dict[str, int]) or {}
+        return read_state(self._incarnations_path, dict[str, int]) or {}
 
     def save_incarnations(self, incarnations: dict[str, int]) -> None:
         """Durable when it returns. OSError if the disk is full."""
-        self._write(self._path, incarnations)
+        self._write(self._incarnations_path, incarnations)
 
-    def claim(self, job: str, submitted_at: float) -> None:
+    def claim_job_folder(self, job: str, submitted_at: float) -> None:
         """Note durably which job of this name the files belong to. OSError if the disk is full, or files of another one cannot be deleted."""
-        known = self.submitted.get(job)
-        if known == submitted_at:
+        stored_time = self.submission_times.get(job)
+        if stored_time == submitted_at:
             return
-        if known is not None and (self.folder / "jobs" / job).exists():  # `forget` has failed
+        if stored_time is not None and (self.folder / "jobs" / job).exists():  # `delete_job_files` has failed
             shutil.rmtree(self.folder / "jobs" / job)
-        self._write(self.folder / SUBMITTED, {**self.submitted, job: submitted_at})
-        self.submitted[job] = submitted_at
+        self._write(self.folder / SUBMISSION_TIMES_FILE, {**self.submission_times, job: submitted_at})
+        self.submission_times[job] = submitted_at
 
-    def port(self, job: str, configured: int, wanted: Collection[str]) -> int:
-        """The HTTP port of a serving job, as `with_port` chooses it. It survives this process, unless the disk is full."""
-        self._ports = with_port({name: each for name, each in self._ports.items() if name in self.submitted}, job, configured, wanted)
+    def port_for(self, job: str, base_port: int, serving_jobs: Collection[str]) -> int:
+        """The HTTP port of a serving job, as `assign_port` chooses it. It survives this process, unless the disk is full."""
+        self._ports = assign_port(
+            {name: job_port for name, job_port in self._ports.items() if name in self.submission_times}, job, base_port, serving_jobs
+        )
         with contextlib.suppress(OSError):
-            self._write(self.folder / PORTS, self._ports)
+            self._write(self.folder / PORTS_FILE, self._ports)
         return self._ports[job].port
 
     def _write(self, path: Path, content: object) -> None:
-        self._hold()
+        self._acquire_lock()
         write_durably(path, encode_state(content))
 
-    def forget(self, job: str) -> None:
+    def delete_job_files(self, job: str) -> None:
         """Remove the Saves, blobs and logs of a job, as far as possible."""
         shutil.rmtree(self.folder / "jobs" / job, ignore_errors=True)
-        if not os.path.exists(self.folder / "jobs" / job) and self.submitted.pop(job, None) is not None:
+        if not os.path.exists(self.folder / "jobs" / job) and self.submission_times.pop(job, None) is not None:
             with contextlib.suppress(OSError):
-                self._write(self.folder / SUBMITTED, self.submitted)
+                self._write(self.folder / SUBMISSION_TIMES_FILE, self.submission_times)
         LogFile(self.folder, job).remove()
 
     def close(self) -> None:

@@ -12,14 +12,14 @@ from fog_agent.shared.state_files import encode_state, read_state
 from fog_agent.shared.traffic_budget import Traffic
 from fog_common.system.durable_files import write_durably
 
-NAME: Final = "traffic.json"
+FILE_NAME: Final = "traffic.json"
 MAX_UNSAVED_BYTES: Final = 256 * 1024
 """What a power cut may cost of the count. An idle node reaches it about once an hour, which no SD card minds."""
-MIN_PAUSE_S: Final = 60.0
-BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+MIN_SAVE_INTERVAL_S: Final = 60.0
+BOOT_ID_PATH: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
-class _Stored(Struct, frozen=True):
+class _StoredTraffic(Struct, frozen=True):
     traffic: Traffic = Traffic()
     boot_id: str = ""
     stopped: bool = False
@@ -29,31 +29,31 @@ class _Stored(Struct, frozen=True):
 class TrafficFile:
     """Reads the file at once. FormatError if it is of a newer version. A write that fails is tried again later."""
 
-    def __init__(self, folder: Path, boot_id: Path = BOOT_ID) -> None:
-        self._path, self._boot_id = folder / NAME, ""
+    def __init__(self, folder: Path, boot_id_path: Path = BOOT_ID_PATH) -> None:
+        self._path, self._boot_id = folder / FILE_NAME, ""
         with suppress(OSError):
-            self._boot_id = boot_id.read_text().strip()
-        stored = read_state(self._path, _Stored)
+            self._boot_id = boot_id_path.read_text().strip()
+        stored = read_state(self._path, _StoredTraffic)
         self.traffic = stored.traffic if stored else Traffic()
         """As it is in the file."""
-        self.absence = _absence(stored, self._boot_id) if stored else ""
+        self.absence_reason = _absence_reason(stored, self._boot_id) if stored else ""
         """Why the node was away before this process; '' at its first start."""
-        self._tried_at: float | None = None
+        self._last_save_attempt_at: float | None = None
 
     def save_if_due(self, now: float, traffic: Traffic) -> None:
         """Write at the first call, and then only if enough has changed."""
         changed = abs(traffic.month_bytes - self.traffic.month_bytes) >= MAX_UNSAVED_BYTES or traffic.day != self.traffic.day
-        if self._tried_at is None or (changed and now - self._tried_at >= MIN_PAUSE_S):
-            self._tried_at = now
+        if self._last_save_attempt_at is None or (changed and now - self._last_save_attempt_at >= MIN_SAVE_INTERVAL_S):
+            self._last_save_attempt_at = now
             self.save(traffic)
 
-    def save(self, traffic: Traffic, stopped: bool = False) -> None:
+    def save(self, traffic: Traffic, clean_shutdown: bool = False) -> None:
         with suppress(OSError):  # the agent warns of a full disk
-            write_durably(self._path, encode_state(_Stored(traffic, self._boot_id, stopped)))
+            write_durably(self._path, encode_state(_StoredTraffic(traffic, self._boot_id, clean_shutdown)))
             self.traffic = traffic
 
 
-def _absence(stored: _Stored, boot_id: str) -> str:
+def _absence_reason(stored: _StoredTraffic, boot_id: str) -> str:
     if stored.boot_id != boot_id:
         return "the machine rebooted" if stored.stopped else "the machine rebooted after a power cut or a crash"
     return "its agent restarted" if stored.stopped else "its agent restarted after it was killed or had crashed"

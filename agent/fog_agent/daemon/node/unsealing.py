@@ -14,30 +14,30 @@ from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
 
 
-class Unsealed(Struct, frozen=True):
+class UnsealingFinished(Struct, frozen=True):
     """The child for a file has ended."""
 
     digest: str
-    why: str | None = None
+    reason: str | None = None
     """Why some pieces were not opened; None if all were."""
 
 
-def unseal_later(identity: IdentityConfig, state_dir: Path, digest: str, on_event: Callable[[Unsealed], None]) -> None:
+def unseal_in_background(identity: IdentityConfig, state_dir: Path, digest: str, on_event: Callable[[UnsealingFinished], None]) -> None:
     def work() -> None:
         output, failure = run_module(__name__, str(state_dir), digest, identity.ca, identity.certificate, identity.key)
-        on_event(Unsealed(digest, f"its pieces cannot be opened: {failure}" if failure else output.decode(errors="replace") or None))
+        on_event(UnsealingFinished(digest, f"its pieces cannot be opened: {failure}" if failure else output.decode(errors="replace") or None))
 
     threading.Thread(target=work, name="sealed pieces", daemon=True).start()
 
 
 def _unseal(state_dir: str, digest: str, *identity: str) -> str | None:
-    """Returns `Unsealed.why`."""
-    from fog_common.files.folder import FileFolder
-    from fog_common.files.sealed_chunks import PieceOpener, open_spool
+    """Returns `UnsealingFinished.reason`."""
+    from fog_common.files.folder import FolderFileStore
+    from fog_common.files.sealed_chunks import ChunkOpener, open_spool
     from fog_common.identity.keyring import Keyring
 
     try:
-        return open_spool(FileFolder.under(Path(state_dir)), digest, PieceOpener(Keyring.read(IdentityConfig(*identity))))
+        return open_spool(FolderFileStore.in_state_dir(Path(state_dir)), digest, ChunkOpener(Keyring.read(IdentityConfig(*identity))))
     except ConfigError as error:
         return str(error)
 

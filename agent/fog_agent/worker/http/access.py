@@ -13,10 +13,10 @@ from typing import Final
 
 from fog_agent.shared.http_config import HttpConfig
 from fog_common.errors import ConfigError
-from fog_common.system.credentials import credential, credential_path
+from fog_common.system.credentials import credential_path, read_credential
 
-PACKAGES: Final = ("starlette", "uvicorn", "httptools")
-LEAST_TOKEN: Final = 16
+REQUIRED_PACKAGES: Final = ("starlette", "uvicorn", "httptools")
+MIN_TOKEN_LENGTH: Final = 16
 """Characters; wrong guesses are not slowed down."""
 
 
@@ -24,11 +24,11 @@ class PortInUse(ConfigError):
     """Another process listens there."""
 
 
-def why_off(config: HttpConfig) -> str | None:
+def disabled_reason(config: HttpConfig) -> str | None:
     """Why this node has no HTTP server, for a person; None if it has one."""
     if not config.enabled:
         return "HTTP is off in the agent's configuration"
-    missing = next((name for name in PACKAGES if find_spec(name) is None), None)
+    missing = next((name for name in REQUIRED_PACKAGES if find_spec(name) is None), None)
     return f"{missing} is not installed; for HTTP: pip install 'foglearn[serve]'" if missing else None
 
 
@@ -36,15 +36,15 @@ def bearer_token(config: HttpConfig, key: str = "token_file") -> bytes:
     """b'' without that key. ConfigError if the file cannot be read or holds no usable token."""
     if not (file := getattr(config, key)):
         return b""
-    token = credential(file, f"http.{key}").strip()
-    if not re.fullmatch(rf"[!-~]{{{LEAST_TOKEN},1000}}", token):
-        raise ConfigError(f"http.{key}: {file} must hold one word of {LEAST_TOKEN} to 1000 ASCII characters; `openssl rand -hex 32` makes one")
+    token = read_credential(file, f"http.{key}").strip()
+    if not re.fullmatch(rf"[!-~]{{{MIN_TOKEN_LENGTH},1000}}", token):
+        raise ConfigError(f"http.{key}: {file} must hold one word of {MIN_TOKEN_LENGTH} to 1000 ASCII characters; `openssl rand -hex 32` makes one")
     if key != "token_file" and token.encode() == bearer_token(config):
         raise ConfigError(f"http.{key}: every client of the model has this token, and could read the captured examples; make another")
     return token.encode()
 
 
-def server_context(config: HttpConfig) -> ssl.SSLContext | None:
+def server_tls_context(config: HttpConfig) -> ssl.SSLContext | None:
     """None without `tls_cert`. ConfigError if certificate and key cannot be read, or do not belong together."""
     if not config.tls_cert:
         return None

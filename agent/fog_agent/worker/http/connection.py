@@ -17,16 +17,16 @@ from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 from uvicorn.server import ServerState
 
-from fog_agent.worker.http.body import ARRIVED
+from fog_agent.worker.http.body import BODY_COMPLETE_KEY
 from fog_agent.worker.request_errors import HttpError
 
-HEAD_BYTES: Final = 16_384
-HEADERS: Final = 100
-READ_BYTES: Final = 65_536
+MAX_HEADER_BYTES: Final = 16_384
+MAX_HEADERS: Final = 100
+MAX_READ_BYTES: Final = 65_536
 """Of one read. Each connection holds about two beside the budget of the bodies; asyncio's are four times as long."""
-PIPELINED: Final = 8
+MAX_PIPELINED_REQUESTS: Final = 8
 """Requests that may wait behind the one that is being answered."""
-INTERNALS: Final[dict[type, tuple[str, ...]]] = {
+UVICORN_INTERNALS: Final[dict[type, tuple[str, ...]]] = {
     HttpToolsProtocol: (
         *("cycle", "flow", "headers", "parser", "pipeline", "scope", "transport", "url"),
         *("on_response_complete", "send_400_response", "shutdown"),
@@ -38,16 +38,16 @@ INTERNALS: Final[dict[type, tuple[str, ...]]] = {
 """The attributes and methods of uvicorn's classes that the server relies on."""
 
 
-def _require(kind: type, names: tuple[str, ...]) -> None:
+def _require_attributes(class_: type, names: tuple[str, ...]) -> None:
     """ImportError unless the class has each name, or one of its methods uses it: attributes of instances exist only there."""
-    members = {name: getattr(kind, name, None) for name in dir(kind)}
+    members = {name: getattr(class_, name, None) for name in dir(class_)}
     used = {name for member in members.values() if hasattr(member, "__code__") for name in member.__code__.co_names}  # type: ignore[union-attr]
     if missing := sorted(set(names) - used - members.keys()):
-        raise ImportError(f"uvicorn's {kind.__name__} has no {missing[0]}")
+        raise ImportError(f"uvicorn's {class_.__name__} has no {missing[0]}")
 
 
-for _kind, _names in INTERNALS.items():
-    _require(_kind, _names)
+for _kind, _names in UVICORN_INTERNALS.items():
+    _require_attributes(_kind, _names)
 
 
 def closing_response(error: HttpError) -> bytes:
@@ -59,7 +59,7 @@ def closing_response(error: HttpError) -> bytes:
 class _Parser(HttpRequestParser):
     """Keeps the bytes behind a head with `Upgrade`, which httptools takes for another protocol."""
 
-    rest = b""
+    bytes_after_upgrade = b""
 
     def __init__(self, connection: HttpConnection) -> None:
         super().__init__(connection)
@@ -70,7 +70,7 @@ class _Parser(HttpRequestParser):
         try:
             super().feed_data(data)
         except HttpParserUpgrade as upgrade:
-            self.rest = data[upgrade.args[0] :]
+            self.bytes_after_upgrade = data[upgrade.args[0] :]
 
 
 class HttpConnection(HttpToolsProtocol):
@@ -78,25 +78,25 @@ class HttpConnection(HttpToolsProtocol):
         """on_error: hears the reason of each request that is refused before the application sees it."""
         super().__init__(config, state, {})
         self.lost = asyncio.Event()
-        self.since = time.monotonic()
-        """Start of the present wait for the client, if `waits`."""
+        self.waiting_since = time.monotonic()
+        """Start of the present wait for the client, if `is_waiting_for_client`."""
         self._on_error = on_error
-        self._head_bytes = 0
+        self._header_bytes = 0
         """Received since the last whole head or piece of a body; the parser keeps them."""
         self._error: HttpError | None = None
         self.parser: _Parser = _Parser(self)
-        self._again = b""
+        self._head_to_reparse = b""
         """The head of a request that offers another protocol, without the offer. It is parsed once more, so that its body is read."""
 
     @property
-    def waits(self) -> bool:
+    def is_waiting_for_client(self) -> bool:
         """Whether the client is to act: to finish its handshake, send the head of a request, or read an answer."""
         return self.cycle is None or self.cycle.response_complete or self.flow.write_paused
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         if hasattr(transport, "max_size"):
-            transport.max_size = READ_BYTES
+            transport.max_size = MAX_READ_BYTES
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
@@ -105,50 +105,52 @@ class HttpConnection(HttpToolsProtocol):
         self.lost.set()
 
     def pause_writing(self) -> None:
-        self.since = time.monotonic()
+        self.waiting_since = time.monotonic()
         super().pause_writing()
 
     def data_received(self, data: bytes) -> None:
-        self._head_bytes += len(data)
+        self._header_bytes += len(data)
         super().data_received(data)
-        while self._again:
-            data, self._again, self.parser = self._again + self.parser.rest, b"", _Parser(self)
+        while self._head_to_reparse:
+            data, self._head_to_reparse, self.parser = self._head_to_reparse + self.parser.bytes_after_upgrade, b"", _Parser(self)
             super().data_received(data)
-        if self._head_bytes > HEAD_BYTES or len(self.headers or ()) > HEADERS:
-            self._refuse(_long_head())
+        if self._header_bytes > MAX_HEADER_BYTES or len(self.headers or ()) > MAX_HEADERS:
+            self._close_with_error(_headers_too_large_error())
 
     def on_headers_complete(self) -> None:
-        long = self._head_bytes > HEAD_BYTES and len(self.url) + sum(len(name) + len(value) for name, value in self.headers) > HEAD_BYTES
-        if long or len(self.headers) > HEADERS:
-            self._error = _long_head()
-        elif len(self.pipeline) >= PIPELINED:
-            self._error = HttpError("queue_full", f"more than {PIPELINED} requests wait on this connection")
+        is_too_long = (
+            self._header_bytes > MAX_HEADER_BYTES and len(self.url) + sum(len(name) + len(value) for name, value in self.headers) > MAX_HEADER_BYTES
+        )
+        if is_too_long or len(self.headers) > MAX_HEADERS:
+            self._error = _headers_too_large_error()
+        elif len(self.pipeline) >= MAX_PIPELINED_REQUESTS:
+            self._error = HttpError("queue_full", f"more than {MAX_PIPELINED_REQUESTS} requests wait on this connection")
         if self._error is not None:
             raise self._error  # the parser stops, and uvicorn calls send_400_response
-        self._head_bytes = 0
+        self._header_bytes = 0
         if self.parser.should_upgrade() and self.parser.get_method() != b"CONNECT":
-            first = b"%b %b HTTP/%b" % (self.parser.get_method(), self.url, self.parser.get_http_version().encode())
-            self._again = b"\r\n".join([first, *(b"%b: %b" % header for header in self.headers if header[0] != b"upgrade"), b"\r\n"])
+            request_line = b"%b %b HTTP/%b" % (self.parser.get_method(), self.url, self.parser.get_http_version().encode())
+            self._head_to_reparse = b"\r\n".join([request_line, *(b"%b: %b" % header for header in self.headers if header[0] != b"upgrade"), b"\r\n"])
         else:
             super().on_headers_complete()
 
     def on_body(self, body: bytes) -> None:
-        self._head_bytes = 0
+        self._header_bytes = 0
         super().on_body(body)
 
     def on_message_complete(self) -> None:
-        if not self._again:
-            self.scope["state"][ARRIVED] = True
+        if not self._head_to_reparse:
+            self.scope["state"][BODY_COMPLETE_KEY] = True
             super().on_message_complete()
 
     def on_response_complete(self) -> None:
-        self.since = time.monotonic()
+        self.waiting_since = time.monotonic()
         super().on_response_complete()
 
     def send_400_response(self, msg: str) -> None:
-        self._refuse(self._error or HttpError("bad_input", "the request is not valid HTTP/1.1"))
+        self._close_with_error(self._error or HttpError("bad_input", "the request is not valid HTTP/1.1"))
 
-    def _refuse(self, error: HttpError) -> None:
+    def _close_with_error(self, error: HttpError) -> None:
         """End the connection, with the error unless the client would take it for the answer to an earlier request."""
         if self.transport.is_closing():
             return
@@ -162,5 +164,5 @@ class HttpConnection(HttpToolsProtocol):
         self.transport.close()
 
 
-def _long_head() -> HttpError:
-    return HttpError("too_large", f"a request may have at most {HEAD_BYTES} bytes of headers and {HEADERS} headers", 431)
+def _headers_too_large_error() -> HttpError:
+    return HttpError("too_large", f"a request may have at most {MAX_HEADER_BYTES} bytes of headers and {MAX_HEADERS} headers", 431)

@@ -14,9 +14,9 @@ from typing import Any, Final
 import msgspec
 
 from fog_common.wire.serving.deployment import Datatype
-from fog_learning.serving.inference.messages import InferTensor, unpacked_texts
+from fog_learning.serving.inference.messages import InferTensor, unpack_texts
 
-PIECE_BYTES: Final = 65_536
+CHUNK_BYTES: Final = 65_536
 _FLOATS: Final = msgspec.json.Decoder(list[float])
 _FLOATS_OR_NULL: Final = msgspec.json.Decoder(list[float | None])
 _INTEGERS: Final = msgspec.json.Decoder(list[int])
@@ -34,38 +34,38 @@ _FORMATS: Final[dict[Datatype, tuple[str, msgspec.json.Decoder[Any]]]] = {
     "FP64": ("d", _FLOATS),
 }
 """Datatype -> (its code in `struct`, decoder of a flat array). JSON has no FP16."""
-_NOT_STRUCTURE: Final = bytes(set(range(256)) - set(b"[],"))
+_NON_STRUCTURAL_BYTES: Final = bytes(set(range(256)) - set(b"[],"))
 _STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
 
 
-def from_json(text: bytes, datatype: Datatype, shape: Sequence[int], missing: bool = False) -> bytes:
+def from_json(text: bytes, datatype: Datatype, shape: Sequence[int], null_as_nan: bool = False) -> bytes:
     """Little-endian bytes of valid JSON: an array of numbers that is flat, or nested as `shape` says. missing: null is taken as NaN.
 
     ValueError, without a value in it, for all else.
     """
-    structure, count = text.translate(None, _NOT_STRUCTURE), prod(shape)
+    structure, count = text.translate(None, _NON_STRUCTURAL_BYTES), prod(shape)
     if not text.startswith(b"["):
         raise ValueError("`data` must be an array")
     flat = text[1:-1] if structure.count(b"[") == 1 else text.translate(None, b"[]")
-    if (found := structure.count(b",") + bool(flat.strip())) != count:
-        raise ValueError(f"`data` has {found} values, the shape {list(shape)} needs {count}")
-    if len(structure) != count + 1 and not _nested_as(structure, shape):
+    if (value_count := structure.count(b",") + bool(flat.strip())) != count:
+        raise ValueError(f"`data` has {value_count} values, the shape {list(shape)} needs {count}")
+    if len(structure) != count + 1 and not _is_nested_as(structure, shape):
         raise ValueError(f"`data` must be flat, or nested as the shape {list(shape)}")
-    (code, decoder), pieces, start = _FORMATS[datatype], [], 0
+    (code, decoder), chunks, start = _FORMATS[datatype], [], 0
     try:
         while start < len(flat):
-            end = flat.find(b",", start + PIECE_BYTES)
+            end = flat.find(b",", start + CHUNK_BYTES)
             end = len(flat) if end < 0 else end
-            piece = b"[%b]" % flat[start:end]
-            if missing and decoder is _FLOATS:
-                values = [nan if value is None else value for value in _FLOATS_OR_NULL.decode(piece)]
+            chunk = b"[%b]" % flat[start:end]
+            if null_as_nan and decoder is _FLOATS:
+                values = [nan if value is None else value for value in _FLOATS_OR_NULL.decode(chunk)]
             else:
-                values = decoder.decode(piece)
-            pieces.append(struct.pack(f"<{len(values)}{code}", *values))
+                values = decoder.decode(chunk)
+            chunks.append(struct.pack(f"<{len(values)}{code}", *values))
             start = end + 1
     except (msgspec.MsgspecError, struct.error, OverflowError):
         raise ValueError(f"`data` has a value that {datatype} cannot hold") from None
-    return b"".join(pieces)
+    return b"".join(chunks)
 
 
 def json_values(text: bytes, shape: Sequence[int]) -> list[Any]:
@@ -73,7 +73,7 @@ def json_values(text: bytes, shape: Sequence[int]) -> list[Any]:
     count = prod(shape)
     if not text.startswith(b"["):
         raise ValueError("`data` must be an array")
-    if len(_STRING.sub(b"", text).translate(None, _NOT_STRUCTURE)) > (2 * len(shape) + 1) * count + 1000:  # before objects are made of them
+    if len(_STRING.sub(b"", text).translate(None, _NON_STRUCTURAL_BYTES)) > (2 * len(shape) + 1) * count + 1000:  # before objects are made of them
         raise ValueError(f"`data` has more values than the {count} that the shape {list(shape)} needs")
     try:
         values: list[Any] = msgspec.json.decode(text)
@@ -90,7 +90,7 @@ def json_values(text: bytes, shape: Sequence[int]) -> list[Any]:
 
 def binary_values(data: bytes, datatype: Datatype, count: int) -> Sequence[object]:
     """data: of `count` values, if these are numbers. ValueError."""
-    return unpacked_texts(data, count) if datatype == "BYTES" else struct.unpack(f"<{count}{struct_code(datatype)}", data)
+    return unpack_texts(data, count) if datatype == "BYTES" else struct.unpack(f"<{count}{struct_code(datatype)}", data)
 
 
 def struct_code(datatype: Datatype) -> str:
@@ -100,24 +100,24 @@ def struct_code(datatype: Datatype) -> str:
 def to_json(tensor: InferTensor) -> msgspec.Raw:
     """A flat array, with null for NaN and infinity."""
     if tensor.datatype == "BYTES":
-        return msgspec.Raw(msgspec.json.encode(unpacked_texts(tensor.data, prod(tensor.shape))))
-    code, pieces = _FORMATS[tensor.datatype][0], []
-    for start in range(0, len(tensor.data), PIECE_BYTES):
-        piece = tensor.data[start : start + PIECE_BYTES]
-        pieces.append(msgspec.json.encode(struct.unpack(f"<{len(piece) // struct.calcsize(code)}{code}", piece))[1:-1])
-    return msgspec.Raw(b"[%b]" % b",".join(pieces))
+        return msgspec.Raw(msgspec.json.encode(unpack_texts(tensor.data, prod(tensor.shape))))
+    code, chunks = _FORMATS[tensor.datatype][0], []
+    for start in range(0, len(tensor.data), CHUNK_BYTES):
+        chunk = tensor.data[start : start + CHUNK_BYTES]
+        chunks.append(msgspec.json.encode(struct.unpack(f"<{len(chunk) // struct.calcsize(code)}{code}", chunk))[1:-1])
+    return msgspec.Raw(b"[%b]" % b",".join(chunks))
 
 
-def best_columns(scores: InferTensor) -> list[int]:
+def argmax_rows(scores: InferTensor) -> list[int]:
     """The first column with the largest value in each row of a matrix."""
     return [row.index(max(row)) for row in struct.iter_unpack(f"<{scores.shape[1]}{struct_code(scores.datatype)}", scores.data)]
 
 
-def _nested_as(structure: bytes, shape: Sequence[int]) -> bool:
+def _is_nested_as(structure: bytes, shape: Sequence[int]) -> bool:
     """structure: the brackets and commas of an array."""
-    wanted = b""
+    expected = b""
     for length in reversed(shape):
-        if (len(wanted) + 1) * length > len(structure):
+        if (len(expected) + 1) * length > len(structure):
             return False
-        wanted = b"[%b%b]" % ((wanted + b",") * (length - 1), wanted)
-    return wanted == structure
+        expected = b"[%b%b]" % ((expected + b",") * (length - 1), expected)
+    return expected == structure

@@ -26,17 +26,17 @@ from fog_learning.serving.inference.media import unscaled_pixels
 if TYPE_CHECKING:
     from fog_agent.shared.capture_store import CaptureStore
 
-MOST_VALUES: Final = 1000
+MAX_SHOWN_VALUES: Final = 1000
 """That are listed of one input."""
-MOST_CURVES: Final = 16
+MAX_SHOWN_CURVES: Final = 16
 
 
 def label_page() -> Response:
     text = Path(__file__).with_name("label_page.html").read_text(encoding="utf-8")
-    rules = ["default-src 'none'", "connect-src 'self'", "img-src data:", "media-src data:", "form-action 'none'", "frame-ancestors 'none'"]
+    csp_rules = ["default-src 'none'", "connect-src 'self'", "img-src data:", "media-src data:", "form-action 'none'", "frame-ancestors 'none'"]
     for tag, content in re.findall(r"<(style|script)>(.*?)</\1>", text, re.DOTALL):
-        rules.append(f"{tag}-src 'sha256-{base64.b64encode(hashlib.sha256(content.encode()).digest()).decode()}'")
-    return Response(text, headers={"content-security-policy": "; ".join([*rules, "require-trusted-types-for 'script'"])}, media_type="text/html")
+        csp_rules.append(f"{tag}-src 'sha256-{base64.b64encode(hashlib.sha256(content.encode()).digest()).decode()}'")
+    return Response(text, headers={"content-security-policy": "; ".join([*csp_rules, "require-trusted-types-for 'script'"])}, media_type="text/html")
 
 
 def next_example(store: CaptureStore, body: bytes) -> bytes:
@@ -44,31 +44,34 @@ def next_example(store: CaptureStore, body: bytes) -> bytes:
     try:
         skipped = msgspec.json.decode(body or b"[]", type=set[str])
         keys = [row.key for row in store.rows("unlabelled", len(skipped) + 1) if row.key not in skipped]
-        found, signature, state = store.inputs(keys[:1]), store.signature(), store.state(0)
+        inputs_by_key, signature, state = store.inputs(keys[:1]), store.signature(), store.state(0)
     except (msgspec.MsgspecError, ValueError):
         raise HttpError("bad_input", "expected a JSON list of the keys to skip") from None
     except FogError as error:
         raise HttpError("not_ready", str(error)) from None
-    shown: dict[str, Any] = {"model": store.model, "rows": state.rows, "labelled": state.labelled}
-    if found and signature is not None:
-        columns = {spec.name: named for spec, named in column_inputs(signature)}
-        rows = {each.name: tensor_array(each)[0, ...] for each in found[keys[0]]}
-        inputs = [_declared(row, signature.declared) if signature.declared else _shown(row, columns.get(name, ())) for name, row in rows.items()]
-        shown |= {"key": keys[0], "classes": signature.classes, "inputs": inputs}
-    return msgspec.json.encode(shown)
+    reply: dict[str, Any] = {"model": store.model, "rows": state.rows, "labelled": state.labelled}
+    if inputs_by_key and signature is not None:
+        columns = {spec.name: served_columns for spec, served_columns in column_inputs(signature)}
+        rows = {each.name: tensor_array(each)[0, ...] for each in inputs_by_key[keys[0]]}
+        inputs = [
+            _render_declared_media(row, signature.declared_input) if signature.declared_input else _render_input(row, columns.get(name, ()))
+            for name, row in rows.items()
+        ]
+        reply |= {"key": keys[0], "classes": signature.classes, "inputs": inputs}
+    return msgspec.json.encode(reply)
 
 
-def _declared(row: np.ndarray[Any, Any], declared: DeclaredImage | SoundInput) -> dict[str, Any]:
+def _render_declared_media(row: np.ndarray[Any, Any], declared: DeclaredImage | SoundInput) -> dict[str, Any]:
     """An image in its own colours, or a recording as a WAV file."""
     if isinstance(declared, DeclaredImage):
-        return _shown(unscaled_pixels(row, declared).round().clip(0, 255).astype(np.uint8), ())
+        return _render_input(unscaled_pixels(row, declared).round().clip(0, 255).astype(np.uint8), ())
     with wave.open(file := BytesIO(), "wb") as writer:
         writer.setparams((1, 2, declared.rate, 0, "NONE", ""))
         writer.writeframes((row.astype(float) * (32768 / -declared.scale[0])).round().clip(-32768, 32767).astype("<i2").tobytes())
     return {"wav": file.getvalue()}
 
 
-def _shown(row: np.ndarray[Any, Any], columns: Sequence[ServedColumn]) -> dict[str, Any]:
+def _render_input(row: np.ndarray[Any, Any], columns: Sequence[ServedColumn]) -> dict[str, Any]:
     """An image as RGB bytes, a window as curves, and anything else as named values."""
     if row.dtype != object and row.ndim == 3 and {1, 3} & {row.shape[0], row.shape[2]}:
         pixels = np.nan_to_num((np.moveaxis(row, 0, 2) if row.shape[0] in (1, 3) else row).astype(float), posinf=0, neginf=0)
@@ -79,7 +82,7 @@ def _shown(row: np.ndarray[Any, Any], columns: Sequence[ServedColumn]) -> dict[s
             "width": pixels.shape[1],
             "rgb": np.broadcast_to(pixels, (*pixels.shape[:2], 3)).astype(np.uint8).tobytes(),
         }
-    columns = columns or [ServedColumn(str(at) if row.size > 1 else "") for at in range(MOST_VALUES)]
+    columns = columns or [ServedColumn(str(index) if row.size > 1 else "") for index in range(MAX_SHOWN_VALUES)]
     if row.dtype != object and row.ndim == 2:
-        return {"curves": [(column.name, values) for column, values in zip(columns, row[:MOST_CURVES].tolist(), strict=False)]}
-    return {"values": [(column.name, column.kind, value) for column, value in zip(columns, row.ravel()[:MOST_VALUES].tolist(), strict=False)]}
+        return {"curves": [(column.name, values) for column, values in zip(columns, row[:MAX_SHOWN_CURVES].tolist(), strict=False)]}
+    return {"values": [(column.name, column.kind, value) for column, value in zip(columns, row.ravel()[:MAX_SHOWN_VALUES].tolist(), strict=False)]}

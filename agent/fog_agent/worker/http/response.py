@@ -10,23 +10,23 @@ from typing import Any, Final
 
 import msgspec
 
-from fog_agent.worker.http.json_tensors import best_columns, to_json
-from fog_agent.worker.http.request import PostedRequest
+from fog_agent.worker.http.json_tensors import argmax_rows, to_json
+from fog_agent.worker.http.request import ParsedRequest
 from fog_agent.worker.request_errors import HttpError
-from fog_common.runtime.serving_events import Offering
+from fog_common.runtime.serving_events import ServedVersions
 from fog_common.wire.serving.deployment import Signature
-from fog_learning.data.requests.served_columns import column_order
+from fog_learning.data.requests.served_columns import describe_column_order
 from fog_learning.serving.inference.checks import is_classifier
-from fog_learning.serving.inference.messages import InferAnswer, InferTensor, packed_texts
+from fog_learning.serving.inference.messages import InferAnswer, InferTensor, pack_texts
 
-CLASS: Final = "class"
-ORDER: Final = "column_order"
+CLASS_OUTPUT: Final = "class"
+COLUMN_ORDER_PARAMETER: Final = "column_order"
 """Parameter of an answer to values without names."""
 
 
-def model_metadata(offering: Offering, signature: Signature) -> dict[str, Any]:
-    named = [{"name": CLASS, "datatype": "BYTES", "shape": signature.outputs[0].shape[:1]}] if _names_classes(signature) else []
-    names = {
+def model_metadata(served_versions: ServedVersions, signature: Signature) -> dict[str, Any]:
+    class_outputs = [{"name": CLASS_OUTPUT, "datatype": "BYTES", "shape": signature.outputs[0].shape[:1]}] if _has_class_output(signature) else []
+    parameters = {
         "classes": signature.classes,
         "features": signature.features,
         "columns": signature.columns,
@@ -36,58 +36,58 @@ def model_metadata(offering: Offering, signature: Signature) -> dict[str, Any]:
         "text": signature.text,
     }
     return {
-        "name": offering.model,
-        "versions": [str(version) for version in sorted(offering.signatures)],
+        "name": served_versions.model,
+        "versions": [str(version) for version in sorted(served_versions.signatures)],
         "platform": "onnx_onnxv1",
         "inputs": signature.inputs,
-        "outputs": [*signature.outputs, *named],
-        "parameters": {key: msgspec.json.encode(value).decode() for key, value in names.items() if value},
+        "outputs": [*signature.outputs, *class_outputs],
+        "parameters": {key: msgspec.json.encode(value).decode() for key, value in parameters.items() if value},
     }
 
 
-def needed_outputs(request: PostedRequest, signature: Signature) -> tuple[str, ...]:
+def needed_outputs(request: ParsedRequest, signature: Signature) -> tuple[str, ...]:
     """The model's own outputs of which the response is made; (): all. HttpError if FP16 is wanted as JSON."""
     for spec in signature.outputs:
         if spec.datatype == "FP16" and not (request.outputs.get(spec.name, True) if request.outputs else request.binary):
             raise HttpError("bad_input", f"output {spec.name!r} is FP16, which comes as binary data only; set the parameter binary_data_output")
-    if CLASS in request.outputs and _names_classes(signature):
+    if CLASS_OUTPUT in request.outputs and _has_class_output(signature):
         source = signature.label.output if signature.label else signature.outputs[0].name
-        return tuple({source if name == CLASS else name: None for name in request.outputs})
+        return tuple({source if name == CLASS_OUTPUT else name: None for name in request.outputs})
     return tuple(request.outputs)
 
 
 def encode_answer(
-    model: str, signature: Signature, request: PostedRequest, answer: InferAnswer, best: Callable[[InferTensor], list[int]] = best_columns
+    model: str, signature: Signature, request: ParsedRequest, answer: InferAnswer, argmax: Callable[[InferTensor], list[int]] = argmax_rows
 ) -> tuple[bytes, list[bytes]]:
     """(the JSON, the binary data that follows it). signature: of the version that has answered. best: as best_columns; a shell has a faster one."""
     tensors = {tensor.name: tensor for tensor in answer.outputs}
-    wanted = request.outputs or dict.fromkeys([*tensors, CLASS] if _names_classes(signature) else tensors, request.binary)
-    outputs, parts = [], []
-    for name, binary in wanted.items():
+    requested_outputs = request.outputs or dict.fromkeys([*tensors, CLASS_OUTPUT] if _has_class_output(signature) else tensors, request.binary)
+    outputs, binary_parts = [], []
+    for name, binary in requested_outputs.items():
         data: Any
         if (tensor := tensors.get(name)) is not None:
             output: dict[str, Any] = {"name": name, "datatype": tensor.datatype, "shape": tensor.shape}
             data = tensor.data if binary else to_json(tensor)
         else:
             if label := signature.label:
-                names = label.names(msgspec.json.decode(msgspec.json.encode(to_json(tensors[label.output]))), signature.classes)
+                class_names = label.class_names(msgspec.json.decode(msgspec.json.encode(to_json(tensors[label.output]))), signature.classes)
             else:
-                names = [signature.classes[column] for column in best(tensors[signature.outputs[0].name])]
-            output = {"name": name, "datatype": "BYTES", "shape": [len(names)]}
-            data = packed_texts(names) if binary else names
+                class_names = [signature.classes[column] for column in argmax(tensors[signature.outputs[0].name])]
+            output = {"name": name, "datatype": "BYTES", "shape": [len(class_names)]}
+            data = pack_texts(class_names) if binary else class_names
         if binary:
             output["parameters"] = {"binary_data_size": len(data)}
-            parts.append(data)
+            binary_parts.append(data)
         else:
             output["data"] = data
         outputs.append(output)
     response: dict[str, Any] = {"model_name": model, "model_version": str(answer.version), "id": request.id, "outputs": outputs}
-    if signature.features and not request.by_name:
-        response["parameters"] = request.parameters | {ORDER: column_order(signature)}
+    if signature.features and not request.has_named_columns:
+        response["parameters"] = request.parameters | {COLUMN_ORDER_PARAMETER: describe_column_order(signature)}
     elif request.parameters:
         response["parameters"] = request.parameters
-    return msgspec.json.encode(response), parts
+    return msgspec.json.encode(response), binary_parts
 
 
-def _names_classes(signature: Signature) -> bool:
-    return is_classifier(signature) and all(spec.name != CLASS for spec in signature.outputs)
+def _has_class_output(signature: Signature) -> bool:
+    return is_classifier(signature) and all(spec.name != CLASS_OUTPUT for spec in signature.outputs)

@@ -22,16 +22,16 @@ from starlette.types import Receive, Scope, Send
 from fog_agent.shared.captured_rows import short_id
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.worker.http.access import bearer_token
-from fog_agent.worker.http.body import ARRIVED, FREE_BYTES, BodyBudget, RequestBody
+from fog_agent.worker.http.body import BODY_COMPLETE_KEY, SMALL_BODY_BYTES, BodyBudget, RequestBody
 from fog_agent.worker.http.label_page import label_page, next_example
-from fog_agent.worker.http.request import JSON_LENGTH, parse_request
+from fog_agent.worker.http.request import JSON_LENGTH_HEADER, parse_request
 from fog_agent.worker.http.response import encode_answer, model_metadata, needed_outputs
-from fog_agent.worker.http.worker_interface import Inference
+from fog_agent.worker.http.worker_interface import InferenceWorker
 from fog_agent.worker.request_errors import HttpError
 from fog_common.compat.version import version
-from fog_common.runtime.serving_events import Offering
-from fog_common.system.log_throttle import Repeats
-from fog_common.telemetry.inference_counters import count_request, observe
+from fog_common.runtime.serving_events import ServedVersions
+from fog_common.system.log_throttle import LogThrottle
+from fog_common.telemetry.inference_counters import count_request, observe_latency
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.messages import InferRefusal, InferReply, InferRequest, InferTensor
@@ -53,23 +53,23 @@ ENDPOINTS: Final = {
     "/label/next": "label_next",
     "/label/feedback": "label_feedback",
 }
-WITHOUT_TOKEN: Final = ("live", "ready", "label_page")
-PAGE: Final = ("label_page", "label_next", "label_feedback")
+PUBLIC_ENDPOINTS: Final = ("live", "ready", "label_page")
+LABEL_PAGE_ENDPOINTS: Final = ("label_page", "label_next", "label_feedback")
 """These have a token of their own."""
-POSTED: Final = ("infer", "feedback", "label_next", "label_feedback")
+POST_ENDPOINTS: Final = ("infer", "feedback", "label_next", "label_feedback")
 MEDIA_TYPES: Final = (b"", b"application/json", b"application/octet-stream", b"application/x-www-form-urlencoded", b"text/plain")
 """Of a request. curl and fetch() say one of the last two unless they are told otherwise."""
-JSON: Final = "application/json"
+JSON_MEDIA_TYPE: Final = "application/json"
 
 _ROUTES: Final = [(compile_path(path)[0], endpoint) for path, endpoint in ENDPOINTS.items()]
-_THIS_MACHINE: Final = re.compile(rb"(localhost|[0-9.]+|\[[0-9a-f:.]+\])(:[0-9]+)?", re.IGNORECASE)
-_JSON_LENGTH: Final = JSON_LENGTH.lower().encode()
+_LOCALHOST_OR_IP: Final = re.compile(rb"(localhost|[0-9.]+|\[[0-9a-f:.]+\])(:[0-9]+)?", re.IGNORECASE)
+_JSON_LENGTH_KEY: Final = JSON_LENGTH_HEADER.lower().encode()
 
 
 class InferenceApp:
     """For the thread of one server. Only `counters` may be copied by another."""
 
-    def __init__(self, worker: Inference, config: HttpConfig) -> None:
+    def __init__(self, worker: InferenceWorker, config: HttpConfig) -> None:
         """ConfigError for the token's file."""
         self.counters: dict[str, float] = {}
         """Requests that were refused before the task saw them, and the stage `network` of answered ones."""
@@ -77,66 +77,66 @@ class InferenceApp:
         self._token = bearer_token(config)
         self._label_token = bearer_token(config, "label_token_file")
         self._budget = BodyBudget(config)
-        self._faults = Repeats()
+        self._error_log_throttle = LogThrottle()
         self._replies: deque[tuple[asyncio.Future[InferReply], InferReply]] = deque()
-        self._woken = False
+        self._wakeup_scheduled = False
 
     def count_error(self, reason: str) -> None:
         count_request(self.counters, reason)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        began, body, (endpoint, names), task_s = time.perf_counter(), RequestBody(self._budget), _route(scope["path"]), None
+        started_at, body, (endpoint, path_params), task_s = time.perf_counter(), RequestBody(self._budget), _match_route(scope["path"]), None
         try:
             headers = dict(scope["headers"])
-            self._admit(endpoint, scope["method"], headers)
+            self._check_access(endpoint, scope["method"], headers)
             if endpoint == "infer":
-                response, task_s = await self._infer(names, headers, body, receive, ARRIVED in scope.get("state", ()))
+                response, task_s = await self._infer(path_params, headers, body, receive, BODY_COMPLETE_KEY in scope.get("state", ()))
             elif endpoint == "label_page":
                 response = label_page()
-            elif endpoint in POSTED:
-                response = await self._labels(endpoint, names, await body.read(headers, receive))
+            elif endpoint in POST_ENDPOINTS:
+                response = await self._handle_labels(endpoint, path_params, await body.read(headers, receive))
             else:
-                response = self._describe(endpoint, names)
+                response = self._metadata_response(endpoint, path_params)
         except Exception as error:
-            refusal = error if isinstance(error, HttpError) else self._fault(error)
+            http_error = error if isinstance(error, HttpError) else self._log_internal_error(error)
             if endpoint == "infer" or (
-                refusal.reason != "not_ready" and endpoint not in (*POSTED, *PAGE)
+                http_error.reason != "not_ready" and endpoint not in (*POST_ENDPOINTS, *LABEL_PAGE_ENDPOINTS)
             ):  # a probe that hears "not yet" has its answer
-                self.count_error(refusal.reason)
-            response = _refusal(refusal)
-            del refusal  # its traceback holds the body
+                self.count_error(http_error.reason)
+            response = _error_response(http_error)
+            del http_error  # its traceback holds the body
         try:
-            long = len(response.body) > FREE_BYTES
+            is_large = len(response.body) > SMALL_BODY_BYTES
             await send({"type": "http.response.start", "status": response.status_code, "headers": response.raw_headers})
-            await send({"type": "http.response.body", "body": response.body, "more_body": long})
-            if long:  # waits for the client, so that unread bytes count against the budget
+            await send({"type": "http.response.body", "body": response.body, "more_body": is_large})
+            if is_large:  # waits for the client, so that unread bytes count against the budget
                 await send({"type": "http.response.body"})
         finally:
             body.release()
         if task_s is not None:
-            observe(self.counters, "network", time.perf_counter() - began - task_s)
+            observe_latency(self.counters, "network", time.perf_counter() - started_at - task_s)
 
-    def _admit(self, endpoint: str, method: str, headers: Mapping[bytes, bytes]) -> None:
-        own = self._label_token if endpoint in PAGE else self._token
-        if not own and endpoint in PAGE:
+    def _check_access(self, endpoint: str, method: str, headers: Mapping[bytes, bytes]) -> None:
+        expected_token = self._label_token if endpoint in LABEL_PAGE_ENDPOINTS else self._token
+        if not expected_token and endpoint in LABEL_PAGE_ENDPOINTS:
             raise HttpError("not_found", "the labelling page is off; set http.label_token_file in the agent's configuration")
-        if own and endpoint not in WITHOUT_TOKEN:
+        if expected_token and endpoint not in PUBLIC_ENDPOINTS:
             scheme, _, token = headers.get(b"authorization", b"").partition(b" ")
-            if not hmac.compare_digest(token.strip(), own) or scheme.lower() != b"bearer":
+            if not hmac.compare_digest(token.strip(), expected_token) or scheme.lower() != b"bearer":
                 raise HttpError("unauthorized", "send this node's token as `Authorization: Bearer TOKEN`", headers={"www-authenticate": "Bearer"})
-        if not own and b"origin" in headers:  # any web page can make a browser post to loopback
+        if not expected_token and b"origin" in headers:  # any web page can make a browser post to loopback
             raise HttpError("unauthorized", "requests of web pages need a token; set http.token_file in the agent's configuration", 403)
-        if not own and not _THIS_MACHINE.fullmatch(headers.get(b"host", b"localhost")):  # DNS rebinding
+        if not expected_token and not _LOCALHOST_OR_IP.fullmatch(headers.get(b"host", b"localhost")):  # DNS rebinding
             raise HttpError("unauthorized", "without a token this server answers to localhost and to its address only; see the header Host", 403)
         if not endpoint:
             raise HttpError(
                 "not_found", "no such path; there are /v2, /v2/health/live|ready and /v2/models/NAME[/versions/N][/ready|/infer|/feedback]"
             )
-        if method not in (allowed := ("POST",) if endpoint in POSTED else ("GET", "HEAD")):
+        if method not in (allowed := ("POST",) if endpoint in POST_ENDPOINTS else ("GET", "HEAD")):
             raise HttpError("unsupported", f"this path takes {allowed[0]}, not {method}", 405, {"allow": ", ".join(allowed)})
 
-    def _describe(self, endpoint: str, names: Mapping[str, str]) -> Response:
-        offering = self._worker.offering
+    def _metadata_response(self, endpoint: str, path_params: Mapping[str, str]) -> Response:
+        served_versions = self._worker.served_versions
         content: object
         match endpoint:
             case "server":
@@ -144,81 +144,83 @@ class InferenceApp:
             case "live":
                 content = {"live": True}
             case "model":
-                content = model_metadata(offering, _chosen(offering, names)[1])
+                content = model_metadata(served_versions, _resolve_version(served_versions, path_params)[1])
             case _:
-                _chosen(offering, names)
-                content = {"name": offering.model, "ready": True} if names else {"ready": True}
-        return Response(msgspec.json.encode(content), media_type=JSON)
+                _resolve_version(served_versions, path_params)
+                content = {"name": served_versions.model, "ready": True} if path_params else {"ready": True}
+        return Response(msgspec.json.encode(content), media_type=JSON_MEDIA_TYPE)
 
     async def _infer(
-        self, names: Mapping[str, str], headers: Mapping[bytes, bytes], body: RequestBody, receive: Receive, arrived: bool
+        self, path_params: Mapping[str, str], headers: Mapping[bytes, bytes], body: RequestBody, receive: Receive, is_complete: bool
     ) -> tuple[Response, float | None]:
         """(the response, seconds of queue and compute; None if the task has refused the request, and counted it)."""
-        takes_images = _chosen(self._worker.offering, names)[1].image
-        kind = headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
-        if kind not in MEDIA_TYPES and not (takes_images and kind.startswith(b"image/")):
+        takes_images = _resolve_version(self._worker.served_versions, path_params)[1].image
+        content_type = headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
+        if content_type not in MEDIA_TYPES and not (takes_images and content_type.startswith(b"image/")):
             hint = "send an image as the whole body: curl --data-binary @FILE" if takes_images else "`fogctl infer` sends files"
             raise HttpError("unsupported", f"Content-Type: expected application/json or application/octet-stream; {hint}")
-        content = await body.read(headers, receive, arrived)
-        offering = self._worker.offering
-        number, signature = _chosen(offering, names)
-        posted = parse_request(content, headers.get(_JSON_LENGTH), offering.request_bytes, signature)
+        content = await body.read(headers, receive, is_complete)
+        served_versions = self._worker.served_versions
+        version_number, signature = _resolve_version(served_versions, path_params)
+        parsed = parse_request(content, headers.get(_JSON_LENGTH_KEY), served_versions.max_request_bytes, signature)
         del content
-        reply = await self._ask(InferRequest(posted.inputs, short_id(posted.id), number, needed_outputs(posted, signature), posted.deadline_s))
+        reply = await self._submit(
+            InferRequest(parsed.inputs, short_id(parsed.id), version_number, needed_outputs(parsed, signature), parsed.deadline_s)
+        )
         if isinstance(reply, InferRefusal):
-            return _refusal(HttpError(reply.reason, reply.why)), None
-        signature = offering.signatures.get(reply.version) or self._worker.offering.signatures.get(reply.version, signature)
-        text, parts = encode_answer(offering.model, signature, posted, reply, _best_columns)
-        if parts:
-            response = Response(b"".join([text, *parts]), headers={JSON_LENGTH: str(len(text))}, media_type="application/octet-stream")
+            return _error_response(HttpError(reply.reason, reply.detail)), None
+        signature = served_versions.signatures.get(reply.version) or self._worker.served_versions.signatures.get(reply.version, signature)
+        text, binary_parts = encode_answer(served_versions.model, signature, parsed, reply, _argmax_rows)
+        if binary_parts:
+            response = Response(b"".join([text, *binary_parts]), headers={JSON_LENGTH_HEADER: str(len(text))}, media_type="application/octet-stream")
         else:
-            response = Response(text, media_type=JSON)
+            response = Response(text, media_type=JSON_MEDIA_TYPE)
         body.release()
-        body.hold(len(response.body))
+        body.reserve(len(response.body))
         return response, reply.queue_s + reply.compute_s
 
-    async def _labels(self, endpoint: str, names: Mapping[str, str], content: bytes) -> Response:
-        _chosen(self._worker.offering, names)
+    async def _handle_labels(self, endpoint: str, path_params: Mapping[str, str], content: bytes) -> Response:
+        _resolve_version(self._worker.served_versions, path_params)
         monitor = self._worker.monitor
         assert monitor is not None
         if endpoint == "label_next":
-            status, reply = 200, await asyncio.to_thread(next_example, monitor.allowed_store(), content)
+            status, reply = 200, await asyncio.to_thread(next_example, monitor.require_store(), content)
         else:
-            status, reply = await asyncio.wrap_future(monitor.feedback(content))
-        return Response(reply, status, {"cache-control": "no-store"}, JSON)
+            status, reply = await asyncio.wrap_future(monitor.submit_feedback(content))
+        return Response(reply, status, {"cache-control": "no-store"}, JSON_MEDIA_TYPE)
 
-    def _ask(self, request: InferRequest) -> asyncio.Future[InferReply]:
+    def _submit(self, request: InferRequest) -> asyncio.Future[InferReply]:
         loop, thread = asyncio.get_running_loop(), threading.get_ident()
         future: asyncio.Future[InferReply] = loop.create_future()
 
         def on_reply(reply: InferReply) -> None:
             self._replies.append((future, reply))
             if threading.get_ident() == thread:
-                self._deliver()
-            elif not self._woken:  # the replies of a batch share one wake-up
-                self._woken = True
+                self._deliver_replies()
+            elif not self._wakeup_scheduled:  # the replies of a batch share one wake-up
+                self._wakeup_scheduled = True
                 with contextlib.suppress(RuntimeError):  # the server has closed
-                    loop.call_soon_threadsafe(self._deliver)
+                    loop.call_soon_threadsafe(self._deliver_replies)
 
-        self._worker.ask(request, on_reply, loop.call_soon)
+        self._worker.submit_request(request, on_reply, loop.call_soon)
         return future
 
-    def _deliver(self) -> None:
-        self._woken = False
+    def _deliver_replies(self) -> None:
+        self._wakeup_scheduled = False
         while self._replies:
             future, reply = self._replies.popleft()
             if not future.done():
                 future.set_result(reply)
 
-    def _fault(self, error: Exception) -> HttpError:
+    def _log_internal_error(self, error: Exception) -> HttpError:
         """Log where an error of this program arose, without its text, which may quote an input."""
-        count, told = self._faults.add(kind := type(error).__name__)
-        if told:
-            log.error("a request failed error=%s count=%d\n%s", kind, count, "".join(traceback.format_tb(error.__traceback__)))
-        return HttpError("failed", f"internal server error ({kind}); the worker's log has the details")
+        count, should_log = self._error_log_throttle.add(error_type := type(error).__name__)
+        if should_log:
+            log.error("a request failed error=%s count=%d\n%s", error_type, count, "".join(traceback.format_tb(error.__traceback__)))
+        return HttpError("failed", f"internal server error ({error_type}); the worker's log has the details")
 
 
-def _route(path: str) -> tuple[str, dict[str, str]]:
+def _match_route(path: str) -> tuple[str, dict[str, str]]:
     """(endpoint, the names in its path); '' for an unknown path."""
     for pattern, endpoint in _ROUTES:
         if match := pattern.fullmatch(path.removesuffix("/")):
@@ -226,24 +228,26 @@ def _route(path: str) -> tuple[str, dict[str, str]]:
     return "", {}
 
 
-def _chosen(offering: Offering, names: Mapping[str, str]) -> tuple[int, Signature]:
+def _resolve_version(served_versions: ServedVersions, path_params: Mapping[str, str]) -> tuple[int, Signature]:
     """(the version that the path names, or 0; the signature). Names are only compared, never opened. HttpError (404, 503)."""
-    if offering.model and names.get("model", offering.model) != offering.model:
-        raise HttpError("not_found", f"unknown model {names['model'][:80]!r}; this port serves {offering.model!r}")
-    if not offering.answering:
+    if served_versions.model and path_params.get("model", served_versions.model) != served_versions.model:
+        raise HttpError("not_found", f"unknown model {path_params['model'][:80]!r}; this port serves {served_versions.model!r}")
+    if not served_versions.default_version:
         raise HttpError("not_ready", "the model is not loaded; `fogctl job status` says why")
-    if "version" not in names:
-        return 0, offering.signatures[offering.answering]
-    loaded = {str(number): (number, signature) for number, signature in offering.signatures.items()}
-    if names["version"] not in loaded:
-        raise HttpError("not_found", f"version {names['version'][:80]!r} of {offering.model} is not loaded here, only {', '.join(loaded)}")
-    return loaded[names["version"]]
+    if "version" not in path_params:
+        return 0, served_versions.signatures[served_versions.default_version]
+    loaded = {str(version_number): (version_number, signature) for version_number, signature in served_versions.signatures.items()}
+    if path_params["version"] not in loaded:
+        raise HttpError(
+            "not_found", f"version {path_params['version'][:80]!r} of {served_versions.model} is not loaded here, only {', '.join(loaded)}"
+        )
+    return loaded[path_params["version"]]
 
 
-def _refusal(error: HttpError) -> Response:
-    return Response(error.body, error.status, error.headers, JSON)
+def _error_response(error: HttpError) -> Response:
+    return Response(error.body, error.status, error.headers, JSON_MEDIA_TYPE)
 
 
-def _best_columns(scores: InferTensor) -> list[int]:
+def _argmax_rows(scores: InferTensor) -> list[int]:
     columns: list[int] = tensor_array(scores).argmax(1).tolist()
     return columns

@@ -19,23 +19,23 @@ from starlette.types import ASGIApp
 from uvicorn import Config, Server
 
 from fog_agent.shared.http_config import HttpConfig
-from fog_agent.worker.http.access import listen, server_context, server_url
+from fog_agent.worker.http.access import listen, server_tls_context, server_url
 from fog_common.system.credentials import credential_path
 
 log = logging.getLogger(__name__)
 
-GRACE_S: Final = 1.0
+SHUTDOWN_GRACE_S: Final = 1.0
 """Time that open requests get when the server closes."""
 
 
 class HttpServer:
     def __init__(self, app: ASGIApp, config: HttpConfig, on_error: Callable[[str], None] = lambda reason: None) -> None:
         """Listens at once, and answers after `start`. on_error: see HttpConnection. ConfigError for port, address, certificate or key."""
-        tls = server_context(config)
+        tls = server_tls_context(config)
         self._socket = listen(config)
         self._socket.setblocking(False)
         self.url = server_url(config, self._socket.getsockname()[1])
-        settings = partial(
+        make_config = partial(
             Config,
             app,
             ws="none",
@@ -52,18 +52,18 @@ class HttpServer:
             from fog_agent.worker.http.connection import HttpConnection
         except ImportError as error:
             log.warning("%s, so slow HTTP clients are not dropped; install the version of uvicorn in foglearn's constraints.txt", error)
-            uvicorn = settings(
+            uvicorn_config = make_config(
                 http="h11",  # unlike httptools, it bounds the head of a request
                 limit_concurrency=config.max_connections + 1,  # it counts the connection that asks
                 server_header=False,
                 ssl_certfile=credential_path(config.tls_cert) if tls else None,
                 ssl_keyfile=credential_path(config.tls_key) if tls else None,
             )
-            serve = partial(_serve_publicly, uvicorn)
+            serve = partial(_serve_with_stock_uvicorn, uvicorn_config)
         else:
-            uvicorn = settings(http=HttpConnection)
-            serve = partial(Acceptor(uvicorn, config, tls, on_error).serve)
-        uvicorn.load()
+            uvicorn_config = make_config(http=HttpConnection)
+            serve = partial(Acceptor(uvicorn_config, config, tls, on_error).serve)
+        uvicorn_config.load()
         self._serve = serve
         self._loop = asyncio.new_event_loop()
         self._closing = asyncio.Event()
@@ -73,21 +73,21 @@ class HttpServer:
         self._thread.start()
 
     def close(self) -> None:
-        """Free the port, let open requests end within GRACE_S, and end the thread. Once, after `start`."""
+        """Free the port, let open requests end within SHUTDOWN_GRACE_S, and end the thread. Once, after `start`."""
         self._loop.call_soon_threadsafe(self._closing.set)
         self._thread.join()
 
     def _run(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
-            runner.run(self._serve(self._socket, self._closing, GRACE_S))
+            runner.run(self._serve(self._socket, self._closing, SHUTDOWN_GRACE_S))
 
 
-async def _serve_publicly(uvicorn: Config, listening: socket.socket, closing: asyncio.Event, grace_s: float) -> None:
+async def _serve_with_stock_uvicorn(uvicorn_config: Config, listener: socket.socket, closing: asyncio.Event, grace_s: float) -> None:
     """As `Acceptor.serve`, by uvicorn's own server."""
-    uvicorn.timeout_graceful_shutdown = math.ceil(grace_s)
-    server = Server(uvicorn)
-    with listening:
-        serving = asyncio.create_task(server.serve([listening]))
+    uvicorn_config.timeout_graceful_shutdown = math.ceil(grace_s)
+    server = Server(uvicorn_config)
+    with listener:
+        serve_task = asyncio.create_task(server.serve([listener]))
         await closing.wait()
         server.should_exit = True
-        await serving
+        await serve_task

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
-from fog_common.runtime.serving_events import Offering
+from fog_common.runtime.serving_events import ServedVersions
 from fog_learning.serving.inference.messages import InferReply, InferRequest
 
 if TYPE_CHECKING:
     from fog_agent.worker.monitor.monitor import Monitor
 
 
-class Inference(Protocol):
+class InferenceWorker(Protocol):
     """For any thread."""
 
     @property
-    def offering(self) -> Offering:
+    def served_versions(self) -> ServedVersions:
         """The versions that take requests now. Takes no lock."""
         ...
 
@@ -25,7 +25,9 @@ class Inference(Protocol):
         """Takes labels."""
         ...
 
-    def ask(self, request: InferRequest, on_reply: Callable[[InferReply], None], soon: Callable[[Callable[[], None]], object] | None = None) -> None:
+    def submit_request(
+        self, request: InferRequest, on_reply: Callable[[InferReply], None], call_soon: Callable[[Callable[[], None]], object] | None = None
+    ) -> None:
         """Hand a request to the task, which checks and counts it.
 
         on_reply: is called exactly once, by the deadline or when the worker stops; from any thread, perhaps before this returns, and under the

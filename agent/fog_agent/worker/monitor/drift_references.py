@@ -13,73 +13,73 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from fog_agent.worker.monitor.sampling import Allowance, AnsweredRows
+from fog_agent.worker.monitor.sampling import AnsweredRows, TokenBucket
 from fog_common.compat.formats import check_format
 from fog_common.system.durable_files import write_durably
 from fog_common.wire.serving.monitoring import DriftState
 from fog_learning.job.drift_settings import Drift
 from fog_learning.serving.drift_statistics import DriftDetector, DriftRecord, features_of
 from fog_learning.serving.inference.arrays import tensor_array
-from fog_learning.serving.inference.request_sample import MOST_ANSWERED
+from fog_learning.serving.inference.request_sample import MAX_SAMPLED_REQUESTS
 
 log = logging.getLogger(__name__)
 
 DRIFT_FORMAT: Final = 1
-VERSIONS: Final = 2
+MAX_KEPT_VERSIONS: Final = 2
 """Whose references are kept, so that a rollback finds its own."""
-CPU_SHARE: Final = 0.01
+MAX_CPU_SHARE: Final = 0.01
 """Fewer rows are counted if they would take more of a core, as large photos do."""
 
 
-class _Stored(Struct):
+class _DriftFile(Struct):
     format: int
     records: dict[int, DriftRecord]
 
 
-class DriftWatch:
+class DriftMonitor:
     def __init__(self, settings: Drift, file: Path) -> None:
         """FormatError for the file of a later release."""
-        self._settings, self._file, self._random = settings, file, Random()
-        self.wanted = math.ceil(1 / max(settings.every_s, 1 / MOST_ANSWERED))
+        self._settings, self._file, self._rng = settings, file, Random()
+        self.requests_per_tick = math.ceil(1 / max(settings.every_s, 1 / MAX_SAMPLED_REQUESTS))
         """Requests in a second."""
-        self._allowance: Allowance | None = None
+        self._token_bucket: TokenBucket | None = None
         self._detectors: dict[int, DriftDetector] = {}
         try:
             content = file.read_bytes()
             check_format(str(file), msgspec.json.decode(content, type=dict).get("format"), DRIFT_FORMAT)
-            self._detectors = {version: self._detector(each) for version, each in msgspec.json.decode(content, type=_Stored).records.items()}
+            self._detectors = {version: self._new_detector(each) for version, each in msgspec.json.decode(content, type=_DriftFile).records.items()}
         except FileNotFoundError:
             pass
         except (OSError, msgspec.MsgspecError, UnicodeError) as error:
             log.warning("the reference for drift cannot be read, and is learned again: %s", error)
 
     def state(self, version: int) -> DriftState:
-        return detector.record.shown if (detector := self._detectors.get(version)) else DriftState()
+        return detector.record.drift_state if (detector := self._detectors.get(version)) else DriftState()
 
     def add(self, now: float, version: int, rows: AnsweredRows) -> None:
-        if not (count := self._due(now, rows)):
+        if not (count := self._take_row_quota(now, rows)):
             return
         if version not in self._detectors:
-            self._detectors = dict([*self._detectors.items(), (version, self._detector())][-VERSIONS:])
-        began, closed = time.thread_time(), []
-        for request, places in rows.by_request(self._random.sample(range(len(rows)), count)):
-            closed += self._detectors[version].add(
-                features_of(rows.signature, rows.inputs(request, places), tensor_array(request.outputs[0])[places])
+            self._detectors = dict([*self._detectors.items(), (version, self._new_detector())][-MAX_KEPT_VERSIONS:])
+        started_at, closed_windows = time.thread_time(), []
+        for request, row_indices in rows.by_request(self._rng.sample(range(len(rows)), count)):
+            closed_windows += self._detectors[version].add(
+                features_of(rows.signature, rows.inputs(request, row_indices), tensor_array(request.outputs[0])[row_indices])
             )
-        if self._allowance is not None:
-            self._allowance.per_s = 1 / max(self._settings.every_s, (time.thread_time() - began) / count / CPU_SHARE)
-        if closed:
+        if self._token_bucket is not None:
+            self._token_bucket.rate_per_s = 1 / max(self._settings.every_s, (time.thread_time() - started_at) / count / MAX_CPU_SHARE)
+        if closed_windows:
             with contextlib.suppress(OSError):  # the next window tries again
-                records = {number: each.record for number, each in self._detectors.items()}
-                write_durably(self._file, msgspec.json.encode(_Stored(DRIFT_FORMAT, records)))
+                records = {version_number: each.record for version_number, each in self._detectors.items()}
+                write_durably(self._file, msgspec.json.encode(_DriftFile(DRIFT_FORMAT, records)))
 
-    def _due(self, now: float, rows: AnsweredRows) -> int:
+    def _take_row_quota(self, now: float, rows: AnsweredRows) -> int:
         """A pause makes up for the rows of one request, such as an hour's readings, but not for a burst of requests after a night."""
         if not (every_s := self._settings.every_s):
             return len(rows)
-        self._allowance = self._allowance or Allowance(1 / every_s, self._settings.window_rows)
-        due = self._allowance.take(now, self._settings.window_rows)
-        return min(due, len(rows), self.wanted * math.ceil(len(rows) / len(rows.requests)))
+        self._token_bucket = self._token_bucket or TokenBucket(1 / every_s, self._settings.window_rows)
+        granted = self._token_bucket.take(now, self._settings.window_rows)
+        return min(granted, len(rows), self.requests_per_tick * math.ceil(len(rows) / len(rows.requests)))
 
-    def _detector(self, record: DriftRecord | None = None) -> DriftDetector:
+    def _new_detector(self, record: DriftRecord | None = None) -> DriftDetector:
         return DriftDetector(self._settings.window_rows, self._settings.reference_windows, record)

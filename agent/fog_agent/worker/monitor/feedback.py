@@ -10,24 +10,24 @@ import msgspec
 from fog_agent.shared.captured_rows import Feedback
 from fog_agent.worker.request_errors import HttpError
 
-MOST_LABELS: Final = 1000
-MOST_BYTES: Final = 256_000
+MAX_LABELS: Final = 1000
+MAX_MESSAGE_BYTES: Final = 256_000
 """Of one message."""
 
 
 def parse_feedback(body: bytes) -> Feedback | list[Feedback]:
     """HttpError (400, 413)."""
-    too_large = HttpError("too_large", f"one message takes {MOST_LABELS} labels in {MOST_BYTES} bytes; send fewer at a time")
-    if len(body) > MOST_BYTES:
+    too_large = HttpError("too_large", f"one message takes {MAX_LABELS} labels in {MAX_MESSAGE_BYTES} bytes; send fewer at a time")
+    if len(body) > MAX_MESSAGE_BYTES:
         raise too_large
     try:
-        given: Feedback | list[Feedback] = msgspec.json.decode(body.removeprefix(BOM_UTF8), type=Feedback | list[Feedback])
+        feedback: Feedback | list[Feedback] = msgspec.json.decode(body.removeprefix(BOM_UTF8), type=Feedback | list[Feedback])
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise HttpError("bad_input", f'expected JSON such as {{"id": "part-17", "label": "scratched"}}, or a list of these: {error}') from None
-    if isinstance(given, list) and len(given) > MOST_LABELS:
+    if isinstance(feedback, list) and len(feedback) > MAX_LABELS:
         raise too_large
-    return given
+    return feedback
 
 
-def feedback_refusal(error: HttpError) -> bytes:
+def encode_feedback_error(error: HttpError) -> bytes:
     return msgspec.json.encode({"status": error.status, "result": error.reason, "error": str(error)})

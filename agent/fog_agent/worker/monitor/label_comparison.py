@@ -7,8 +7,8 @@ import time
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from fog_agent.worker.monitor.sampling import as_request, classes_named
-from fog_common.wire.serving.monitoring import MOST_COMPARED, LabelCounts
+from fog_agent.worker.monitor.sampling import predicted_classes, to_model_inputs
+from fog_common.wire.serving.monitoring import MAX_COMPARED_ROWS, LabelCounts
 from fog_learning.serving.inference.messages import InferTensors
 from fog_learning.serving.inference.session import ModelSession
 
@@ -19,30 +19,36 @@ if TYPE_CHECKING:
 class LabelComparison:
     """Of one attempt. budget: the share of the time that it may compute."""
 
-    def __init__(self, attempt: int, store: CaptureStore, budget: float) -> None:
-        self.attempt, self._store, self._budget = attempt, store, budget
+    def __init__(self, attempt: int, store: CaptureStore, time_share: float) -> None:
+        self.attempt, self._store, self._time_share = attempt, store, time_share
         self.counts: LabelCounts | None = None
-        self._answers: dict[str, tuple[str | None, str | None]] = {}
-        self._rested_at = 0.0
+        self._predictions: dict[str, tuple[str | None, str | None]] = {}
+        self._paused_until = 0.0
 
-    def advance(self, old: ModelSession, new: ModelSession) -> None:
+    def advance(self, old_session: ModelSession, new_session: ModelSession) -> None:
         """Answer as many rows as fit the budget of one second, and count all by their present labels. Errors of the store."""
-        if (began := time.monotonic()) < self._rested_at:
+        if (started_at := time.monotonic()) < self._paused_until:
             return
-        labels = {row.key: row.label for row in self._store.rows("held_out", MOST_COMPARED)}
-        self._answers = {key: pair for key, pair in self._answers.items() if key in labels}
-        for key in labels.keys() - self._answers.keys():
+        labels = {row.key: row.label for row in self._store.rows("held_out", MAX_COMPARED_ROWS)}
+        self._predictions = {key: pair for key, pair in self._predictions.items() if key in labels}
+        for key in labels.keys() - self._predictions.keys():
             for inputs in self._store.inputs([key]).values():
-                self._answers[key] = _answer(old, inputs), _answer(new, inputs)
-            if time.monotonic() - began > self._budget:
+                self._predictions[key] = _predict_class(old_session, inputs), _predict_class(new_session, inputs)
+            if time.monotonic() - started_at > self._time_share:
                 break
-        self._rested_at = began + (time.monotonic() - began) / self._budget
-        right = Counter((before == labels[key], after == labels[key]) for key, (before, after) in self._answers.items())
-        self.counts = LabelCounts(right.total(), right[True, True], right[True, False], right[False, True], len(labels) - right.total())
+        self._paused_until = started_at + (time.monotonic() - started_at) / self._time_share
+        correct_counts = Counter((old_class == labels[key], new_class == labels[key]) for key, (old_class, new_class) in self._predictions.items())
+        self.counts = LabelCounts(
+            correct_counts.total(),
+            correct_counts[True, True],
+            correct_counts[True, False],
+            correct_counts[False, True],
+            len(labels) - correct_counts.total(),
+        )
 
 
-def _answer(session: ModelSession, stored: InferTensors) -> str | None:
+def _predict_class(session: ModelSession, stored: InferTensors) -> str | None:
     """A failure counts as a wrong answer."""
     with contextlib.suppress(Exception):
-        return classes_named(session.signature, session.run(session.feed(as_request(stored, session.signature))))[0]
+        return predicted_classes(session.signature, session.run(session.make_feed(to_model_inputs(stored, session.signature))))[0]
     return None

@@ -21,22 +21,22 @@ from msgspec.structs import replace
 
 from fog_agent.shared.captured_rows import Feedback
 from fog_agent.shared.pipe_frames import WorkerSetup
-from fog_agent.worker.monitor.drift_references import DriftWatch
-from fog_agent.worker.monitor.feedback import feedback_refusal, parse_feedback
+from fog_agent.worker.monitor.drift_references import DriftMonitor
+from fog_agent.worker.monitor.feedback import encode_feedback_error, parse_feedback
 from fog_agent.worker.monitor.label_comparison import LabelComparison
-from fog_agent.worker.monitor.sampling import AnsweredRows, Sampler
+from fog_agent.worker.monitor.sampling import AnsweredRows, CaptureSampler
 from fog_agent.worker.request_errors import HttpError
 from fog_common.compat.formats import FormatError
 from fog_common.errors import FogError
-from fog_common.runtime.serving_events import Offering
-from fog_common.system.log_throttle import Repeats
+from fog_common.runtime.serving_events import ServedVersions
+from fog_common.system.log_throttle import LogThrottle
 from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.serving.deployment import Deployment, ServingState
 from fog_common.wire.serving.monitoring import CaptureState, LabelCounts, MonitorState
 from fog_common.wire.text import printable
 from fog_learning.job.drift_settings import Drift
-from fog_learning.serving.inference.checks import has_rows, why_no_labels
-from fog_learning.serving.inference.request_sample import MOST_ANSWERED, AnsweredSample
+from fog_learning.serving.inference.checks import has_independent_rows, labelling_problem
+from fog_learning.serving.inference.request_sample import MAX_SAMPLED_REQUESTS, RequestSample
 from fog_learning.serving.inference.session import ModelSession
 
 if TYPE_CHECKING:
@@ -45,148 +45,156 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 TICK_S: Final = 1.0
-MOST_WAITING: Final = 32
+MAX_PENDING_FEEDBACK: Final = 32
 """Messages with labels."""
-Look = Callable[[int], tuple[AnsweredSample | None, Offering, Deployment | None]]
-"""Returns the result of Machine.take_answered, and what the worker serves now."""
+FetchSample = Callable[[int], tuple[RequestSample | None, ServedVersions, Deployment | None]]
+"""Returns the result of Machine.take_request_sample, and what the worker serves now."""
 
 
 class Monitor:
-    """`feedback`, `reported` and `close` are for any thread. budget: as of LabelComparison."""
+    """`submit_feedback`, `add_to_report` and `close` are for any thread. budget: as of LabelComparison."""
 
-    def __init__(self, setup: WorkerSetup, model: str, drift: Drift, budget: float, look: Look, sessions: Mapping[int, ModelSession]) -> None:
-        self._setup, self._model, self._budget, self._look, self._sessions = setup, model, budget, look, sessions
+    def __init__(
+        self, setup: WorkerSetup, model: str, drift: Drift, time_share: float, fetch_sample: FetchSample, sessions: Mapping[int, ModelSession]
+    ) -> None:
+        self._setup, self._model, self._time_share, self._fetch_sample, self._sessions = setup, model, time_share, fetch_sample, sessions
         self.store: CaptureStore | None = None
         if model in setup.capture.models:
             from fog_agent.shared import capture_store as store  # only such a worker pays for SQLite
 
             self.store = store.CaptureStore(Path(setup.state_dir), model)
-        self._sampler = Sampler(setup.capture.rows_per_minute)
-        self._drift: DriftWatch | None = None
+        self._sampler = CaptureSampler(setup.capture.rows_per_minute)
+        self._drift: DriftMonitor | None = None
         if drift.enabled and "drift" not in setup.withhold:
             try:
-                self._drift = DriftWatch(drift, Path(setup.state_dir, "jobs", setup.job, "drift.json"))
+                self._drift = DriftMonitor(drift, Path(setup.state_dir, "jobs", setup.job, "drift.json"))
             except FormatError as error:
                 log.warning("drift is not measured: %s", error)
         self._comparison: LabelComparison | None = None
-        self._capture, self._counted_version = CaptureState(), -1
-        self._problem: str | None = None
-        self._tasks: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        self._faults = Repeats()
+        self._capture_state, self._counted_version = CaptureState(), -1
+        self._capture_problem: str | None = None
+        self._work_queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._error_log_throttle = LogThrottle()
 
     @property
-    def wanted(self) -> bool:
+    def is_enabled(self) -> bool:
         return self.store is not None or self._drift is not None
 
     def start(self) -> None:
         threading.Thread(target=self._run, name="monitor", daemon=True).start()
 
     def close(self) -> None:
-        self._tasks.put(None)
+        self._work_queue.put(None)
 
-    def allowed_store(self) -> CaptureStore:
+    def require_store(self) -> CaptureStore:
         """HttpError (403) without one."""
         if self.store is None:
             raise HttpError("unauthorized", f"this node captures nothing of {self._model}; add it to policy.capture.models of its agent", 403)
         return self.store
 
-    def feedback(self, body: bytes, sender: str = "") -> Future[tuple[int, bytes]]:
+    def submit_feedback(self, body: bytes, sender: str = "") -> Future[tuple[int, bytes]]:
         """Return the status and the JSON of the reply, once the labels are on the disk. HttpError if the message is refused at once."""
-        store = self.allowed_store()
-        if self._tasks.qsize() >= MOST_WAITING:
+        store = self.require_store()
+        if self._work_queue.qsize() >= MAX_PENDING_FEEDBACK:
             raise HttpError("queue_full", "too many labels wait; send them again, several in one list")
-        given, future = parse_feedback(body), Future[tuple[int, bytes]]()
+        feedback, future = parse_feedback(body), Future[tuple[int, bytes]]()
         future.set_running_or_notify_cancel()
-        self._tasks.put(lambda: future.set_result(self._label(store, given, sender)))
+        self._work_queue.put(lambda: future.set_result(self._store_labels(store, feedback, sender)))
         return future
 
-    def reported(self, state: WorkerState) -> WorkerState:
+    def add_to_report(self, state: WorkerState) -> WorkerState:
         """Return the worker's report with what the node tells of all this."""
         tasks = (replace(task, serving=replace(task.serving, monitor=self.state(task.serving))) if task.serving else task for task in state.tasks)
         return replace(state, tasks=tuple(tasks))
 
     def state(self, serving: ServingState) -> MonitorState:
-        drift, comparison = self._drift.state(serving.answering) if self._drift else None, self._comparison
+        drift, comparison = self._drift.state(serving.active_version) if self._drift else None, self._comparison
         if self.store is None:
             return MonitorState(drift, None, LabelCounts())
         withheld = "rating" in self._setup.withhold
-        capture = replace(self._capture, judged=0, accuracy=None) if withheld or self._counted_version != serving.answering else self._capture
-        compared = comparison.counts if comparison is not None and comparison.attempt == serving.attempt else None
-        return MonitorState(drift, capture if self._counted_version >= 0 else None, LabelCounts() if withheld else compared)
+        capture = (
+            replace(self._capture_state, judged=0, accuracy=None)
+            if withheld or self._counted_version != serving.active_version
+            else self._capture_state
+        )
+        label_counts = comparison.counts if comparison is not None and comparison.attempt == serving.attempt else None
+        return MonitorState(drift, capture if self._counted_version >= 0 else None, LabelCounts() if withheld else label_counts)
 
     def tick(self) -> None:
-        offering, deployment = self._collect()
+        served_versions, deployment = self._process_sample()
         if self.store is None:
             return
-        problem = (why_no_labels(offering.signatures[offering.answering]) if offering.answering else None) or self._problem
+        problem = (
+            labelling_problem(served_versions.signatures[served_versions.default_version]) if served_versions.default_version else None
+        ) or self._capture_problem
         try:
-            self._capture = replace(self.store.state(offering.answering), problem=printable(problem or "", 400))
-            if deployment is not None and deployment.compares and "rating" not in self._setup.withhold:
-                self._compare(self.store, deployment)
+            self._capture_state = replace(self.store.state(served_versions.default_version), problem=printable(problem or "", 400))
+            if deployment is not None and deployment.compare_on_labels and "rating" not in self._setup.withhold:
+                self._compare_versions(self.store, deployment)
         except FogError as error:
-            self._capture = replace(self._capture, problem=printable(str(error), 400))
-        self._counted_version = offering.answering
+            self._capture_state = replace(self._capture_state, problem=printable(str(error), 400))
+        self._counted_version = served_versions.default_version
 
     def _run(self) -> None:
-        due = 0.0
+        next_tick_at = 0.0
         while True:
-            if time.monotonic() >= due:
-                due = time.monotonic() + TICK_S
-                self._guarded(self.tick)
+            if time.monotonic() >= next_tick_at:
+                next_tick_at = time.monotonic() + TICK_S
+                self._run_logging_errors(self.tick)
             with contextlib.suppress(queue.Empty):
-                if (task := self._tasks.get(timeout=max(0.0, due - time.monotonic()))) is None:
+                if (work := self._work_queue.get(timeout=max(0.0, next_tick_at - time.monotonic()))) is None:
                     return
-                self._guarded(task)
+                self._run_logging_errors(work)
 
-    def _guarded(self, work: Callable[[], object]) -> None:
+    def _run_logging_errors(self, work: Callable[[], object]) -> None:
         try:
             work()
         except Exception as error:  # its text may quote an input
-            if self._faults.add(kind := type(error).__name__)[1]:
-                log.error("the monitor failed error=%s\n%s", kind, "".join(traceback.format_tb(error.__traceback__)))
+            if self._error_log_throttle.add(error_type := type(error).__name__)[1]:
+                log.error("the monitor failed error=%s\n%s", error_type, "".join(traceback.format_tb(error.__traceback__)))
 
-    def _collect(self) -> tuple[Offering, Deployment | None]:
+    def _process_sample(self) -> tuple[ServedVersions, Deployment | None]:
         now = time.monotonic()
-        wanted = max(self._drift.wanted if self._drift else 0, self._sampler.wanted(now + TICK_S) if self.store else 0)
-        answered, offering, deployment = self._look(min(MOST_ANSWERED, wanted))
+        sample_size = max(self._drift.requests_per_tick if self._drift else 0, self._sampler.requests_needed(now + TICK_S) if self.store else 0)
+        sample, served_versions, deployment = self._fetch_sample(min(MAX_SAMPLED_REQUESTS, sample_size))
         if (
-            answered is not None
-            and (requests := answered.requests(offering.answering))
-            and has_rows(signature := offering.signatures[offering.answering])
+            sample is not None
+            and (requests := sample.requests(served_versions.default_version))
+            and has_independent_rows(signature := served_versions.signatures[served_versions.default_version])
         ):
             rows = AnsweredRows(requests, signature)
-            if self.store is not None and not why_no_labels(signature):
-                self._keep(self.store, now, rows, answered.ids)
+            if self.store is not None and not labelling_problem(signature):
+                self._capture_rows(self.store, now, rows, sample.ids)
             if self._drift is not None:
-                self._drift.add(now, offering.answering, rows)
-        return offering, deployment
+                self._drift.add(now, served_versions.default_version, rows)
+        return served_versions, deployment
 
-    def _keep(self, store: CaptureStore, now: float, rows: AnsweredRows, used: Iterable[tuple[str, str]]) -> None:
+    def _capture_rows(self, store: CaptureStore, now: float, rows: AnsweredRows, used_ids: Iterable[tuple[str, str]]) -> None:
         ids: dict[str, list[str]] = {}
-        for device, id in used:
+        for device, id in used_ids:
             ids.setdefault(device, []).append(id)
         try:
             if ids:
                 store.release_ids(ids)
-            if chosen := self._sampler.choose(now, rows):
-                store.add(chosen, rows.signature, self._setup.capture)
-                self._problem = None
+            if chosen_rows := self._sampler.choose(now, rows):
+                store.add(chosen_rows, rows.signature, self._setup.capture)
+                self._capture_problem = None
         except FogError as error:
-            self._problem = str(error)
+            self._capture_problem = str(error)
 
-    def _label(self, store: CaptureStore, given: Feedback | list[Feedback], sender: str) -> tuple[int, bytes]:
-        self._guarded(self._collect)  # a label may follow its answer at once
+    def _store_labels(self, store: CaptureStore, feedback: Feedback | list[Feedback], sender: str) -> tuple[int, bytes]:
+        self._run_logging_errors(self._process_sample)  # a label may follow its answer at once
         try:
-            outcomes = store.label(given if isinstance(given, list) else [given], sender)
+            outcomes = store.add_labels(feedback if isinstance(feedback, list) else [feedback], sender)
         except FogError as error:
-            return 503, feedback_refusal(HttpError("not_ready", str(error)))
-        if isinstance(given, list):
+            return 503, encode_feedback_error(HttpError("not_ready", str(error)))
+        if isinstance(feedback, list):
             return 200, msgspec.json.encode({"status": 200, "results": outcomes})
         return outcomes[0].status, msgspec.json.encode(outcomes[0])
 
-    def _compare(self, store: CaptureStore, deployment: Deployment) -> None:
+    def _compare_versions(self, store: CaptureStore, deployment: Deployment) -> None:
         if self._comparison is None or self._comparison.attempt != deployment.attempt:
-            self._comparison = LabelComparison(deployment.attempt, store, self._budget)
-        old, new = (self._sessions.get(release.version) if release else None for release in (deployment.active, deployment.standby))
-        if old is not None and new is not None:
-            self._comparison.advance(old, new)
+            self._comparison = LabelComparison(deployment.attempt, store, self._time_share)
+        old_session, new_session = (self._sessions.get(release.version) if release else None for release in (deployment.active, deployment.standby))
+        if old_session is not None and new_session is not None:
+            self._comparison.advance(old_session, new_session)

@@ -15,37 +15,37 @@ from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.training.captured import write_captured
 
-LEAST_DAYS: Final = 2.0
+MIN_REMAINING_DAYS: Final = 2.0
 """A row that expires sooner is left out, because the copy is erased with its oldest row. At most a tenth of `max_days` counts."""
 
 
-def frozen_copy(setup: WorkerSetup, model: str) -> Path:
+def training_snapshot_path(setup: WorkerSetup, model: str) -> Path:
     """Return the job's copy, which the first call writes. It is empty unless the policy allows the capture. StoreError."""
     store = CaptureStore(Path(setup.state_dir), model)
-    file, allowed = store.copy_of(setup.job), model in setup.capture.models
+    file, allowed = store.training_snapshot_path(setup.job), model in setup.capture.models
     if allowed and file.exists():
         return file
     signature = store.signature() if allowed else None
-    since = time.time() - 86_400 * max(setup.capture.max_days - LEAST_DAYS, 0.9 * setup.capture.max_days)
-    rows = [row for row in reversed(store.rows("training")) if row.label in signature.classes and row.at > since] if signature else []
-    stored = store.inputs(row.key for row in rows) if rows else {}
+    cutoff = time.time() - 86_400 * max(setup.capture.max_days - MIN_REMAINING_DAYS, 0.9 * setup.capture.max_days)
+    rows = [row for row in reversed(store.rows("training")) if row.label in signature.classes and row.at > cutoff] if signature else []
+    inputs_by_key = store.inputs(row.key for row in rows) if rows else {}
     if signature and signature.text:  # token ids that a client has made itself
-        stored = {key: inputs for key, inputs in stored.items() if inputs[0].datatype == "BYTES"}
-    rows = [row for row in rows if row.key in stored]
+        inputs_by_key = {key: inputs for key, inputs in inputs_by_key.items() if inputs[0].datatype == "BYTES"}
+    rows = [row for row in rows if row.key in inputs_by_key]
     specs = signature.inputs if signature and rows else ()
-    inputs = [np.concatenate([tensor_array(stored[row.key][at]) for row in rows]) for at in range(len(specs))]
+    inputs = [np.concatenate([tensor_array(inputs_by_key[row.key][index]) for row in rows]) for index in range(len(specs))]
     y = [signature.classes.index(row.label) for row in rows] if signature else []
-    fresh = file.with_name(f"{file.name}.new")
+    temporary = file.with_name(f"{file.name}.new")
     try:
-        fresh.touch(0o600)
-        with fresh.open("wb") as stream:
+        temporary.touch(0o600)
+        with temporary.open("wb") as stream:
             write_captured(stream, inputs, [DTYPES[spec.datatype] for spec in specs], y)
             stream.flush()
             os.fsync(stream.fileno())
-        oldest = min((row.at for row in rows), default=time.time())
-        os.utime(fresh, (oldest, oldest))
-        fresh.replace(file)
+        oldest_at = min((row.at for row in rows), default=time.time())
+        os.utime(temporary, (oldest_at, oldest_at))
+        temporary.replace(file)
     except OSError as error:
-        fresh.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
         raise StoreError(f"the labelled rows of {model} cannot be copied for the job: {error.strerror}; make room on the disk") from None
     return file

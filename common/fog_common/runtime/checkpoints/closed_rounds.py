@@ -5,12 +5,12 @@ Guarantees:
 - rounds are reported in order, oldest first, until the coordinator acknowledges them; then they are forgotten;
 - a Save of the root carries all rounds that were closed by then and are not acknowledged, so a root that is restarted, or moved to the
   node with the copy, reports them too;
-- the size of a Save follows from its round, and not from the moment at which an acknowledgement came: acknowledged rounds leave it `STEP` at a
-  time, so that a simulated run moves the same bytes as a live one as long as the coordinator is at most `LAG` rounds behind;
-- a Save stays small: of the rounds only the newest (fewer than `PAGE`) lie in the record. Every `PAGE` older ones are a page: an
+- the size of a Save follows from its round, and not from the moment at which an acknowledgement came: acknowledged rounds leave it `PRUNE_STEP_ROUNDS` at a
+  time, so that a simulated run moves the same bytes as a live one as long as the coordinator is at most `MAX_ACK_LAG_ROUNDS` rounds behind;
+- a Save stays small: of the rounds only the newest (fewer than `ROUNDS_PER_PAGE`) lie in the record. Every `ROUNDS_PER_PAGE` older ones are a page: an
   immutable blob beside the Saves, which becomes durable with the first Save that names it, travels with copies as any other
-  blob, and is removed from the disk once no Save names it. Every `FAN` pages of one size become one larger page, so that a
-  record names few: fewer than `FAN` of each size, with about 75 bytes each.
+  blob, and is removed from the disk once no Save names it. Every `PAGE_FAN_IN` pages of one size become one larger page, so that a
+  record names few: fewer than `PAGE_FAN_IN` of each size, with about 75 bytes each.
 """
 
 from __future__ import annotations
@@ -25,178 +25,178 @@ from fog_common.errors import WireError
 from fog_common.runtime.machine import Blob, RoundRecord
 from fog_common.transfer.blobs import Blobs
 from fog_common.wire.control.pair_matrix import PackedPairs
-from fog_common.wire.types import FEW, MANY, Amount, AnyFloat, Order, Whole, Word
+from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, AnyFloat, ArrivalOrder, NonNegativeFloat, NonNegativeInt, ShortStr
 
-PAGE: Final = 64
+ROUNDS_PER_PAGE: Final = 64
 """Rounds of the smallest page."""
-FAN: Final = 16
+PAGE_FAN_IN: Final = 16
 """Pages of one size that become one."""
-STEP: Final = 16
-LAG: Final = 8
-REPORT_ROUNDS: Final = 100
-REPORT_BYTES: Final = 16 * 1024
+PRUNE_STEP_ROUNDS: Final = 16
+MAX_ACK_LAG_ROUNDS: Final = 8
+MAX_REPORT_ROUNDS: Final = 100
+MAX_REPORT_BYTES: Final = 16 * 1024
 """Limits of one report, which always holds at least one round; a round has the size as in a page."""
 
 
 class _Row(Struct, frozen=True, array_like=True):
     """A RoundRecord without the names of its numbers."""
 
-    round: Whole
-    closed_at: Amount
-    updates: Whole
-    examples: Whole
-    names: Whole
+    round: NonNegativeInt
+    closed_at: NonNegativeFloat
+    updates: NonNegativeInt
+    examples: NonNegativeInt
+    names_index: NonNegativeInt
     """Index into _Rows.names."""
-    values: Annotated[tuple[AnyFloat, ...], Meta(max_length=FEW)]
-    slots: Annotated[bytes, Meta(max_length=MANY)] = b""
-    unchosen: Annotated[bytes, Meta(max_length=MANY)] = b""
+    values: Annotated[tuple[AnyFloat, ...], Meta(max_length=MAX_ITEMS)]
+    slots: Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)] = b""
+    unchosen: Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)] = b""
 
 
 class _Rows(Struct, frozen=True, array_like=True):
-    names: Annotated[tuple[tuple[Word, ...], ...], Meta(max_length=MANY)]
+    names: Annotated[tuple[tuple[ShortStr, ...], ...], Meta(max_length=MAX_FLEET_ITEMS)]
     rows: Annotated[tuple[_Row, ...], Meta(max_length=1 << 20)]
 
 
-class _OrderedRows(_Rows, frozen=True):
+class _RowsWithOrders(_Rows, frozen=True):
     """With the order of each row. Pages of synchronous rounds have no bytes for it."""
 
-    orders: Annotated[tuple[Order, ...], Meta(max_length=1 << 20)] = ()
+    orders: Annotated[tuple[ArrivalOrder, ...], Meta(max_length=1 << 20)] = ()
 
 
-class _PairedRows(_OrderedRows, frozen=True):
+class _RowsWithPairs(_RowsWithOrders, frozen=True):
     """With the pairs of each row, if one has any."""
 
     pairs: Annotated[tuple[PackedPairs, ...], Meta(max_length=1 << 20)] = ()
 
 
 class _Page(Struct, frozen=True, array_like=True):
-    last: Whole
+    last_round: NonNegativeInt
     """The newest round of the page."""
     blob: Blob
-    size: Whole = 0
+    level: NonNegativeInt = 0
     """The page holds PAGE x FAN^size rounds."""
 
 
-class _Kept(Struct, frozen=True, array_like=True):
+class _StoredRounds(Struct, frozen=True, array_like=True):
     """The rounds of a Save's record."""
 
-    pages: Annotated[tuple[_Page, ...], Meta(max_length=MANY)]
+    pages: Annotated[tuple[_Page, ...], Meta(max_length=MAX_FLEET_ITEMS)]
     recent: bytes
 
 
 _encoder = msgspec.msgpack.Encoder()
-_rows_decoder = msgspec.msgpack.Decoder(_PairedRows)
-_kept_decoder = msgspec.msgpack.Decoder(_Kept)
+_rows_decoder = msgspec.msgpack.Decoder(_RowsWithPairs)
+_stored_rounds_decoder = msgspec.msgpack.Decoder(_StoredRounds)
 
 
 class ClosedRounds:
     """Closed rounds of one root. blobs: table of the pages."""
 
-    def __init__(self, blobs: Blobs, saved: bytes = b"") -> None:
-        """saved: bytes from `save`, of the Save with which the root begins. WireError if they cannot be read."""
+    def __init__(self, blobs: Blobs, encoded: bytes = b"") -> None:
+        """saved: bytes from `to_checkpoint`, of the Save with which the root begins. WireError if they cannot be read."""
         self._blobs = blobs
         self._pages: tuple[_Page, ...] = ()
         self._recent: list[RoundRecord] = []
-        self._seen = 0
-        if saved:
+        self._acked_round = 0
+        if encoded:
             try:
-                kept = _kept_decoder.decode(saved)
+                stored = _stored_rounds_decoder.decode(encoded)
             except (msgspec.MsgspecError, ValueError) as error:
                 raise WireError(f"rounds of a checkpoint: {error}") from None
-            self._pages, self._recent = kept.pages, _unpacked(kept.recent)
+            self._pages, self._recent = stored.pages, _unpack_records(stored.recent)
 
-    def close(self, record: RoundRecord) -> None:
+    def add(self, record: RoundRecord) -> None:
         """Add a closed round; a round that is closed again replaces the older record."""
         while self._recent and self._recent[-1].round >= record.round:
             self._recent.pop()
         self._recent.append(record)
 
-    def acknowledge(self, seen: int) -> None:
-        """The coordinator has all rounds up to `seen` durably."""
-        self._seen = max(self._seen, seen)
-        self._pages = tuple(page for page in self._pages if page.last > self._seen)
+    def acknowledge(self, acked_round: int) -> None:
+        """The coordinator has all rounds up to `acked_round` durably."""
+        self._acked_round = max(self._acked_round, acked_round)
+        self._pages = tuple(page for page in self._pages if page.last_round > self._acked_round)
 
-    def save(self) -> tuple[bytes, tuple[Blob, ...]]:
+    def to_checkpoint(self) -> tuple[bytes, tuple[Blob, ...]]:
         """(bytes for the Save's record, the pages that they name); the pages' bytes are in `blobs`."""
         if self._recent:
-            left = min(self._seen, (self._recent[-1].round - LAG) // STEP * STEP)
-            self._recent = [record for record in self._recent if record.round > left]
-        while len(self._recent) >= PAGE:
-            records, self._recent = self._recent[:PAGE], self._recent[PAGE:]
-            self._pages = (*self._pages, self._page(records, 0))
-            self._merge()
+            prune_up_to = min(self._acked_round, (self._recent[-1].round - MAX_ACK_LAG_ROUNDS) // PRUNE_STEP_ROUNDS * PRUNE_STEP_ROUNDS)
+            self._recent = [record for record in self._recent if record.round > prune_up_to]
+        while len(self._recent) >= ROUNDS_PER_PAGE:
+            records, self._recent = self._recent[:ROUNDS_PER_PAGE], self._recent[ROUNDS_PER_PAGE:]
+            self._pages = (*self._pages, self._write_page(records, 0))
+            self._merge_pages()
         if not self._pages and not self._recent:
             return b"", ()
-        return _encoder.encode(_Kept(self._pages, _packed(self._recent))), self.pages
+        return _encoder.encode(_StoredRounds(self._pages, _pack_records(self._recent))), self.pages
 
-    def _page(self, records: list[RoundRecord], size: int) -> _Page:
-        content = _packed(records)
+    def _write_page(self, records: list[RoundRecord], level: int) -> _Page:
+        content = _pack_records(records)
         blob = Blob(str(blake3(content).hexdigest()), len(content))
         self._blobs.put(blob.digest, content)
-        return _Page(records[-1].round, blob, size)
+        return _Page(records[-1].round, blob, level)
 
-    def _merge(self) -> None:
+    def _merge_pages(self) -> None:
         """Merge the newest FAN pages into one while they have the same size."""
-        while len(newest := self._pages[-FAN:]) == FAN and newest[0].size == newest[-1].size:
-            parts = [self._read(page) for page in newest]
+        while len(newest := self._pages[-PAGE_FAN_IN:]) == PAGE_FAN_IN and newest[0].level == newest[-1].level:
+            parts = [self._read_page(page) for page in newest]
             records = [record for part in parts for record in part or ()]
             if None in parts:
                 return  # a page cannot be read now: all stay unmerged
-            self._pages = (*self._pages[:-FAN], self._page(records, newest[0].size + 1))
+            self._pages = (*self._pages[:-PAGE_FAN_IN], self._write_page(records, newest[0].level + 1))
 
     @property
     def pages(self) -> tuple[Blob, ...]:
         return tuple(page.blob for page in self._pages)
 
-    def report(self, safe: int) -> tuple[tuple[RoundRecord, ...], bool]:
-        """(the oldest unacknowledged rounds up to `safe`, whether there are more than one report holds)."""
+    def next_report(self, safe_round: int) -> tuple[tuple[RoundRecord, ...], bool]:
+        """(the oldest unacknowledged rounds up to `safe_round`, whether there are more than one report holds)."""
         records: list[RoundRecord] = []
         size = 0
         parts: list[_Page | list[RoundRecord]] = [*self._pages, self._recent]
         for part in parts:
-            rows = self._read(part) if isinstance(part, _Page) else part
+            rows = self._read_page(part) if isinstance(part, _Page) else part
             if rows is None:
                 return tuple(records), True
             for record in rows:
-                if record.round <= self._seen:
+                if record.round <= self._acked_round:
                     continue
-                if record.round > safe:
+                if record.round > safe_round:
                     return tuple(records), False
-                size += _size(record)
-                if records and (len(records) >= REPORT_ROUNDS or size > REPORT_BYTES):
+                size += _record_bytes(record)
+                if records and (len(records) >= MAX_REPORT_ROUNDS or size > MAX_REPORT_BYTES):
                     return tuple(records), True
                 records.append(record)
         return tuple(records), False
 
-    def whole(self) -> tuple[RoundRecord, ...]:
+    def all_unacknowledged(self) -> tuple[RoundRecord, ...]:
         """All unacknowledged rounds."""
-        pages = [record for page in self._pages for record in self._read(page) or ()]
-        return tuple(record for record in (*pages, *self._recent) if record.round > self._seen)
+        paged_records = [record for page in self._pages for record in self._read_page(page) or ()]
+        return tuple(record for record in (*paged_records, *self._recent) if record.round > self._acked_round)
 
-    def _read(self, page: _Page) -> list[RoundRecord] | None:
+    def _read_page(self, page: _Page) -> list[RoundRecord] | None:
         """Rounds of a page; None if its bytes cannot be read now, so that later rounds wait. A page that is none holds up nothing."""
         content = self._blobs.get(page.blob.digest)
         if content is None:
             return None
         try:
-            return _unpacked(bytes(content))
+            return _unpack_records(bytes(content))
         except WireError:  # of a host that had the root before
             return []
 
 
-def saved_rounds(records: list[RoundRecord]) -> bytes:
+def encode_rounds(records: list[RoundRecord]) -> bytes:
     """Return the bytes that a checkpoint keeps of these rounds, without pages. The root's next checkpoint moves them into pages."""
-    return _encoder.encode(_Kept((), _packed(records))) if records else b""
+    return _encoder.encode(_StoredRounds((), _pack_records(records))) if records else b""
 
 
-def _size(record: RoundRecord) -> int:
-    bits = len(record.slots) + len(record.unchosen) + len(record.pairs)
-    return 24 + bits + 10 * len(record.order) + sum(9 + len(name) for name in record.numbers)
+def _record_bytes(record: RoundRecord) -> int:
+    bitmap_bytes = len(record.slots) + len(record.unchosen) + len(record.pairs)
+    return 24 + bitmap_bytes + 10 * len(record.order) + sum(9 + len(name) for name in record.numbers)
 
 
-def _packed(records: list[RoundRecord]) -> bytes:
+def _pack_records(records: list[RoundRecord]) -> bytes:
     names = sorted({tuple(record.numbers) for record in records})
-    index = {each: number for number, each in enumerate(names)}
+    index = {each: position for position, each in enumerate(names)}
     rows = tuple(
         _Row(
             each.round,
@@ -212,11 +212,11 @@ def _packed(records: list[RoundRecord]) -> bytes:
     )
     orders, pairs = tuple(each.order for each in records), tuple(each.pairs for each in records)
     if any(pairs):
-        return _encoder.encode(_PairedRows(tuple(names), rows, orders, pairs))
-    return _encoder.encode(_OrderedRows(tuple(names), rows, orders) if any(orders) else _Rows(tuple(names), rows))
+        return _encoder.encode(_RowsWithPairs(tuple(names), rows, orders, pairs))
+    return _encoder.encode(_RowsWithOrders(tuple(names), rows, orders) if any(orders) else _Rows(tuple(names), rows))
 
 
-def _unpacked(content: bytes) -> list[RoundRecord]:
+def _unpack_records(content: bytes) -> list[RoundRecord]:
     """WireError if it cannot be read."""
     try:
         table = _rows_decoder.decode(content)
@@ -226,7 +226,7 @@ def _unpacked(content: bytes) -> list[RoundRecord]:
                 row.closed_at,
                 row.updates,
                 row.examples,
-                dict(zip(table.names[row.names], row.values, strict=True)),
+                dict(zip(table.names[row.names_index], row.values, strict=True)),
                 row.slots,
                 row.unchosen,
                 order,

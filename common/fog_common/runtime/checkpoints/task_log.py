@@ -9,7 +9,7 @@ from typing import Protocol
 class TaskLog(Protocol):
     """For the ops of one task on one node. It is never copied, and no Rewind changes it; it goes with the job's other files."""
 
-    def numbers(self) -> list[int]:
+    def entry_numbers(self) -> list[int]:
         """Of all entries, ascending."""
         ...
 
@@ -33,11 +33,11 @@ class TaskLog(Protocol):
 class MemoryLog:
     """A TaskLog in memory. full: whether it refuses entries now."""
 
-    def __init__(self, full: Callable[[], bool] = lambda: False) -> None:
+    def __init__(self, is_full: Callable[[], bool] = lambda: False) -> None:
         self._entries: dict[int, bytes] = {}
-        self._full = full
+        self._is_full = is_full
 
-    def numbers(self) -> list[int]:
+    def entry_numbers(self) -> list[int]:
         return list(self._entries)
 
     def read(self, number: int) -> bytes | None:
@@ -46,7 +46,7 @@ class MemoryLog:
     def append(self, number: int, content: bytes | bytearray | memoryview) -> bool:
         while self._entries and next(reversed(self._entries)) >= number:
             self._entries.popitem()
-        if self._full():
+        if self._is_full():
             return False
         self._entries[number] = bytes(content)
         return True

@@ -7,79 +7,83 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import PassedRows, RowMessage
-from fog_common.runtime.placement_table import Table
-from fog_common.wire.data.consent import RowPolicy, RowTerms, Sharer, Sharing, row_refusal
+from fog_common.runtime.machine import ForwardedRowMessage, RowMessage
+from fog_common.runtime.placement_table import PlacementTable
+from fog_common.wire.data.consent import RowPolicy, RowTerms, SharingNode, SharingScope, row_refusal
 
 
-class MayMove:
-    """Between which slots rows may move, by one table: `may_move(owner, receiver)`. Nodes on the same terms are looked at once."""
+class RowPermissions:
+    """Between which slots rows may move, by one table: `row_permissions(owner, receiver)`. Nodes on the same terms are looked at once."""
 
-    def __init__(self, sharing: Sharing, sharers: Mapping[int, Sharer]) -> None:
+    def __init__(self, sharing: SharingScope, sharers: Mapping[int, SharingNode]) -> None:
         """sharers: by slot."""
-        circles = [circle for terms in {each.terms for each in sharers.values()} for circle in (terms.rows_to, terms.rows_from) if circle]
-        named = {node for circle in circles for node in circle.nodes} | set(sharing if isinstance(sharing, tuple) else ())
+        allow_lists = [
+            allow_list for terms in {each.terms for each in sharers.values()} for allow_list in (terms.rows_to, terms.rows_from) if allow_list
+        ]
+        named_nodes = {node for allow_list in allow_lists for node in allow_list.nodes} | set(sharing if isinstance(sharing, tuple) else ())
         self._sharing = sharing
-        self._kinds = {slot: each if each.node in named else replace(each, node="") for slot, each in sharers.items()}
+        self._class_by_slot = {slot: each if each.node in named_nodes else replace(each, node="") for slot, each in sharers.items()}
         """Slot -> its node, without a name unless somebody names it."""
-        self._slots = {each.node: slot for slot, each in sharers.items()}
-        self._alike: dict[Sharer, list[int]] = {}
-        for slot, kind in self._kinds.items():
-            self._alike.setdefault(kind, []).append(slot)
-        self._owners: dict[Sharer, frozenset[int]] = {}
+        self._slot_by_node = {each.node: slot for slot, each in sharers.items()}
+        self._slots_by_class: dict[SharingNode, list[int]] = {}
+        for slot, sharer_class in self._class_by_slot.items():
+            self._slots_by_class.setdefault(sharer_class, []).append(slot)
+        self._owners_by_class: dict[SharingNode, frozenset[int]] = {}
 
     def __call__(self, owner: int, receiver: int) -> bool:
-        return {owner, receiver} <= self._kinds.keys() and (owner == receiver or owner in self.owners(receiver))
+        return {owner, receiver} <= self._class_by_slot.keys() and (owner == receiver or owner in self.allowed_owners(receiver))
 
-    def owners(self, receiver: int) -> frozenset[int]:
+    def allowed_owners(self, receiver: int) -> frozenset[int]:
         """Slots whose rows may go to the receiver, which may be one of them: it has its own rows anyway."""
-        kind = self._kinds.get(receiver)
-        if kind is None:
+        sharer_class = self._class_by_slot.get(receiver)
+        if sharer_class is None:
             return frozenset()
-        if kind not in self._owners:
-            self._owners[kind] = frozenset(slot for owner, slots in self._alike.items() if self._passes(owner, kind) for slot in slots)
-        return self._owners[kind]
+        if sharer_class not in self._owners_by_class:
+            self._owners_by_class[sharer_class] = frozenset(
+                slot for owner, slots in self._slots_by_class.items() if self._is_allowed(owner, sharer_class) for slot in slots
+            )
+        return self._owners_by_class[sharer_class]
 
-    def _passes(self, owner: Sharer, receiver: Sharer) -> bool:
+    def _is_allowed(self, owner: SharingNode, receiver: SharingNode) -> bool:
         """Whether rows of such nodes may go to such other nodes; of the only one of its kind: to any other."""
         if owner.node and owner == receiver:
-            return any(self._passes(owner, other) for other in self._alike if other != owner)
+            return any(self._is_allowed(owner, other) for other in self._slots_by_class if other != owner)
         return not row_refusal(self._sharing, owner, receiver if receiver.node else replace(receiver, node="*"))
 
-    def all_may(self, owners: Iterable[int], node: str) -> bool:
+    def all_owners_allow(self, owners: Iterable[int], node: str) -> bool:
         """Whether rows of all these slots may go to that node, which must have one."""
-        receiver = self._slots.get(node)
-        return receiver is not None and set(owners) - self.owners(receiver) <= {receiver}
+        receiver = self._slot_by_node.get(node)
+        return receiver is not None and set(owners) - self.allowed_owners(receiver) <= {receiver}
 
 
-class RowGate:
+class RowConsentGate:
     """The consent of the nodes of one job, as the host of one of them knows it."""
 
-    def __init__(self, node: str = "", sharing: Sharing = False, policy: RowPolicy = RowPolicy()) -> None:
+    def __init__(self, node: str = "", sharing: SharingScope = False, policy: RowPolicy = RowPolicy()) -> None:
         """node: this one; policy: its own for the job's data set, which counts, whatever the table says."""
         self._node, self._sharing, self._policy = node, sharing, policy
-        self._known: tuple[Table, MayMove] | None = None
+        self._cached: tuple[PlacementTable, RowPermissions] | None = None
 
-    def refusal(self, table: Table, message: Any, sender: str, receiver: str) -> str | None:
+    def refusal_reason(self, table: PlacementTable, message: Any, sender: str, receiver: str) -> str | None:
         """Why a message with rows may not go from one node to another, see `row_refusal`; None if it may, or has none."""
         if not isinstance(message, RowMessage):
             return None
         if not (table.has_task(sender) and table.has_task(receiver)):
             return "one of them has no task in the job"
-        if why := row_refusal(self._sharing, self._sharer(table, sender), self._sharer(table, receiver)):
-            return why
-        passed = isinstance(message, PassedRows) and not self.may_move(table).all_may(message.owners, receiver)
-        return "not all owners of the samples allow it" if passed else None
+        if reason := row_refusal(self._sharing, self._sharer(table, sender), self._sharer(table, receiver)):
+            return reason
+        lacks_owner_consent = isinstance(message, ForwardedRowMessage) and not self.row_permissions(table).all_owners_allow(message.owners, receiver)
+        return "not all owners of the samples allow it" if lacks_owner_consent else None
 
-    def may_move(self, table: Table) -> MayMove:
+    def row_permissions(self, table: PlacementTable) -> RowPermissions:
         """The same for the ops of the job."""
-        if self._known is None or self._known[0] is not table:
+        if self._cached is None or self._cached[0] is not table:
             sharers = {peer.slot: self._sharer(table, peer.node) for peer in table.placement.tasks if peer.slot >= 0}
-            self._known = table, MayMove(self._sharing, sharers)
-        return self._known[1]
+            self._cached = table, RowPermissions(self._sharing, sharers)
+        return self._cached[1]
 
-    def _sharer(self, table: Table, node: str) -> Sharer:
+    def _sharer(self, table: PlacementTable, node: str) -> SharingNode:
         address, terms = table.address_of(node), table.placement.terms.get(node, RowTerms())
         if node == self._node:
-            terms = self._policy.with_right(terms.sees)
-        return Sharer(node, "" if address is None else address.site, terms)
+            terms = self._policy.to_terms(terms.sees)
+        return SharingNode(node, "" if address is None else address.site, terms)

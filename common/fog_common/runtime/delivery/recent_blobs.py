@@ -24,14 +24,14 @@ class RecentBlobs:
 
     def add(self, sender: str, blobs: tuple[BlobMeta, ...], link_is_slow: bool) -> None:
         """Keep these in place of the sender's earlier ones. Together they stay small, but for the newest message on a slow link."""
-        lasting = [blob for blob in blobs if is_hash(blob.digest)]
-        if sum(blob.size for blob in lasting) < MIN_BYTES:
+        hashed_blobs = [blob for blob in blobs if is_hash(blob.digest)]
+        if sum(blob.size for blob in hashed_blobs) < MIN_BYTES:
             return
-        kept = self._by_sender
-        kept.pop(sender, None)
-        kept[sender] = lasting
-        while len(kept) > MAX_SENDERS or (len(kept) > int(link_is_slow) and is_large(self._size_bytes())):
-            del kept[next(iter(kept))]
+        by_sender = self._by_sender
+        by_sender.pop(sender, None)
+        by_sender[sender] = hashed_blobs
+        while len(by_sender) > MAX_SENDERS or (len(by_sender) > int(link_is_slow) and is_large(self._size_bytes())):
+            del by_sender[next(iter(by_sender))]
 
     def digests(self) -> set[str]:
         return {blob.digest for blobs in self._by_sender.values() for blob in blobs}

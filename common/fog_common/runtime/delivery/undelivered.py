@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from fog_common.runtime.machine import Peer, Send
 
 
-class Undelivered:
+class UndeliveredMessages:
     """`task in undelivered`: the task is silent and may return unchanged."""
 
     def __init__(self) -> None:
@@ -19,14 +19,14 @@ class Undelivered:
     def __contains__(self, task: object) -> bool:
         return task in self._waiting
 
-    def silent(self, was: Peer, now: Peer | None, sent: Iterable[tuple[str, Send]]) -> None:
-        """`was` is no longer live; now: its entry in the new table. sent: unacknowledged messages to it. They are dropped if it was placed anew."""
-        if now is not None and not now.live and _same_place(was, now):
-            self._waiting[was.task] = (was, [])
-            for sender, send in sent:
-                self.note(sender, send)
+    def on_task_silent(self, old_peer: Peer, new_peer: Peer | None, unacked: Iterable[tuple[str, Send]]) -> None:
+        """`old_peer` is no longer live; now: its entry in the new table. sent: unacknowledged messages to it. They are dropped if it was placed anew."""
+        if new_peer is not None and not new_peer.live and _same_assignment(old_peer, new_peer):
+            self._waiting[old_peer.task] = (old_peer, [])
+            for sender, send in unacked:
+                self.add(sender, send)
 
-    def note(self, sender: str, send: Send) -> None:
+    def add(self, sender: str, send: Send) -> None:
         """Add a message to a silent task. `latest` and `newest` hold as for a letter; the spool looks after messages with `keep`."""
         waiting = self._waiting[send.to][1]
         if send.latest:
@@ -35,20 +35,20 @@ class Undelivered:
         if send.keep is None and (sender, send) not in waiting:
             waiting.append((sender, send))
         if send.newest:
-            alike = [index for index, (name, old) in enumerate(waiting) if name == sender and type(old.message) is type(send.message)]
-            for index in reversed(alike[: -send.newest]):
+            same_type_indexes = [index for index, (name, old) in enumerate(waiting) if name == sender and type(old.message) is type(send.message)]
+            for index in reversed(same_type_indexes[: -send.newest]):
                 del waiting[index]
 
-    def back(self, peer: Peer) -> list[tuple[str, Send]]:
+    def take_for(self, peer: Peer) -> list[tuple[str, Send]]:
         """The task is live again: messages for it, in order, if it is the instance that fell silent; [] for a new one."""
-        was, waiting = self._waiting.pop(peer.task, (peer, []))
-        return waiting if was.incarnation == peer.incarnation else []
+        old_peer, waiting = self._waiting.pop(peer.task, (peer, []))
+        return waiting if old_peer.incarnation == peer.incarnation else []
 
     def forget_moved(self, table: Mapping[str, Peer]) -> None:
         """Forget tasks that the table places anew: they cannot return unchanged."""
-        for task, (was, _) in list(self._waiting.items()):
-            now = table.get(task)
-            if now is None or not _same_place(was, now):
+        for task, (old_peer, _) in list(self._waiting.items()):
+            new_peer = table.get(task)
+            if new_peer is None or not _same_assignment(old_peer, new_peer):
                 del self._waiting[task]
 
     def forget_sender(self, sender: str) -> None:
@@ -56,10 +56,10 @@ class Undelivered:
         for _, waiting in self._waiting.values():
             waiting[:] = [(name, send) for name, send in waiting if name != sender]
 
-    def of(self, sender: str) -> list[Send]:
+    def sent_by(self, sender: str) -> list[Send]:
         """Waiting messages that `sender` has sent: their blobs must stay."""
         return [send for _, waiting in self._waiting.values() for name, send in waiting if name == sender]
 
 
-def _same_place(was: Peer, now: Peer) -> bool:
-    return (now.node, now.since) == (was.node, was.since)
+def _same_assignment(old_peer: Peer, new_peer: Peer) -> bool:
+    return (new_peer.node, new_peer.since) == (old_peer.node, old_peer.since)

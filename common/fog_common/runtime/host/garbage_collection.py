@@ -5,51 +5,53 @@ from __future__ import annotations
 from typing import Any
 
 from fog_common.buffers import is_large
-from fog_common.runtime.checkpoints.record import Record
+from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.runtime.host.state import HostState
 from fog_common.runtime.machine import Blob, Delivered, Handle
 from fog_common.runtime.ref_traversal import refs_in
 
 
-def page_out(hosted: HostState, record: Record) -> None:
+def page_out(host_state: HostState, record: CheckpointRecord) -> None:
     """A checkpoint is durable: its large blobs are read from the disk from now on."""
     for blob in record.blobs:
         if is_large(blob.size):
-            ops = [compute for task in hosted.tasks.values() for compute in task.computing.values()]
-            hosted.refs.page_out(blob, {(compute.task, handle.name) for compute in ops for handle in compute.into.values()})
+            running_ops = [compute for task in host_state.tasks.values() for compute in task.running_ops.values()]
+            host_state.refs.page_out(blob, {(compute.task, handle.name) for compute in running_ops for handle in compute.into.values()})
 
 
-def sweep(hosted: HostState) -> None:
+def collect_garbage(host_state: HostState) -> None:
     """Drop unreachable values and bytes."""
     handles: set[tuple[str, str]] = set()
-    digests: set[str] = {*hosted.endpoint.digests(), *hosted.mail.digests(), *hosted.recent.digests()}
-    for name, task in hosted.tasks.items():
-        digests |= {page.digest for page in (*task.closed.pages, *task.kept.pages)}
-        if task.deferred is not None:
-            digests |= task.deferred.digests()
-        parts: list[Any] = [
+    digests: set[str] = {*host_state.endpoint.digests(), *host_state.outbox.digests(), *host_state.recent_blobs.digests()}
+    for name, task in host_state.tasks.items():
+        digests |= {page.digest for page in (*task.closed_rounds.pages, *task.spool.pages)}
+        if task.deferred_checkpoint is not None:
+            digests |= task.deferred_checkpoint.digests()
+        roots: list[Any] = [
             task.machine,
-            task.kept.recent,
-            task.result,
-            task.given,
+            task.spool.recent,
+            task.pending_result,
+            task.submitted_result,
             task.collector,
-            task.giver,
-            [command for _, command in task.held],
+            task.model_provider,
+            [command for _, command in task.held_commands],
         ]
-        parts.append(hosted.undelivered.of(name))
-        parts += [[compute.refs, compute.into] for compute in task.computing.values()]
-        for ref in refs_in(parts):
+        roots.append(host_state.undelivered.sent_by(name))
+        roots += [[compute.refs, compute.into] for compute in task.running_ops.values()]
+        for ref in refs_in(roots):
             if isinstance(ref, Handle):
                 handles.add((name, ref.name))
             else:
                 digests.add(ref.digest)
-    for ref in refs_in([event.message for events in hosted.early.values() for event in events if isinstance(event, Delivered)]):
+    for ref in refs_in([event.message for events in host_state.early_events.values() for event in events if isinstance(event, Delivered)]):
         if isinstance(ref, Blob):
             digests.add(ref.digest)
-    for letter in [*hosted.parked, *hosted.replica_letters.values()]:
-        digests |= {meta.digest for meta in letter.content.blobs}
-    for saving in [record.digests() for record in (*hosted.persisting, *hosted.undone)]:
-        digests |= saving
-    hosted.foreseen = {task: named for task, named in hosted.foreseen.items() if hosted.table.keeps(task)}
-    digests.update(*hosted.foreseen.values())
-    hosted.refs.sweep(handles, digests, len(hosted.table.peers))
+    for message in [*host_state.parked, *host_state.replica_messages.values()]:
+        digests |= {meta.digest for meta in message.content.blobs}
+    for record_digests in [record.digests() for record in (*host_state.persisting, *host_state.undone_writes)]:
+        digests |= record_digests
+    host_state.expected_replica_blobs = {
+        task: expected_digests for task, expected_digests in host_state.expected_replica_blobs.items() if host_state.table.holds_replicas_of(task)
+    }
+    digests.update(*host_state.expected_replica_blobs.values())
+    host_state.refs.drop_unreachable(handles, digests, len(host_state.table.peers))

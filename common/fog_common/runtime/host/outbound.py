@@ -9,12 +9,12 @@ import msgspec
 from msgspec import UNSET
 
 from fog_common.ids import CLOUD_SITE, COORDINATOR
-from fog_common.runtime.checkpoints.spool import WINDOW
-from fog_common.runtime.effects import RESULT, Result
+from fog_common.runtime.checkpoints.spool import MAX_SPOOLED_IN_FLIGHT
+from fog_common.runtime.effects import RESULT_ADDRESSEE, Result
 from fog_common.runtime.host.state import HostState
-from fog_common.runtime.host.task import OpenTask
-from fog_common.runtime.machine import Blob, Cast, Delivered, Finish, Peer, RowMessage, Send, Started
-from fog_common.runtime.personalised_models import Collector
+from fog_common.runtime.host.task import RunningTask
+from fog_common.runtime.machine import Blob, Broadcast, Delivered, Finish, Peer, RowMessage, Send, Started
+from fog_common.runtime.personalised_models import ModelCollector
 from fog_common.runtime.ref_traversal import map_refs, refs_in
 from fog_common.transfer.messages import Address
 from fog_common.wire import topics
@@ -24,167 +24,182 @@ REMEMBERED_DELIVERIES: Final = 16
 _encoder = msgspec.msgpack.Encoder()
 
 
-class Outbound:
-    def __init__(self, hosted: HostState) -> None:
-        self._hosted = hosted
+class OutboundRouter:
+    def __init__(self, host_state: HostState) -> None:
+        self._host_state = host_state
         self._delivered: deque[tuple[str, Send, tuple[str, int, int]]] = deque(maxlen=REMEMBERED_DELIVERIES)
         """(task, kept message with blobs, instance that has accepted it), of the last such messages."""
 
-    def perform(self, now: float, task: OpenTask, command: Send | Cast | Finish) -> None:
+    def perform(self, now: float, task: RunningTask, command: Send | Broadcast | Finish) -> None:
         """Perform a command that no Save holds back any more."""
         match command:
             case Send():
                 self.send(now, task, command)
-            case Cast():
-                self._cast(now, task, command)
+            case Broadcast():
+                self._broadcast(now, task, command)
             case Finish():
                 self._finish(now, task, command)
 
-    def keep(self, task: OpenTask, send: Send) -> Send:
+    def add_to_spool(self, task: RunningTask, send: Send) -> Send:
         """Put a message into the task's spool; returns the message with blobs for handles."""
-        fixed: Send = map_refs(send, lambda ref: self._hosted.refs.blob(task.peer.task, ref))
-        task.kept.add(fixed)
-        return fixed
+        with_blobs: Send = map_refs(send, lambda ref: self._host_state.refs.blob(task.peer.task, ref))
+        task.spool.add(with_blobs)
+        return with_blobs
 
-    def send(self, now: float, task: OpenTask, send: Send) -> None:
-        hosted, name = self._hosted, task.peer.task
+    def send(self, now: float, task: RunningTask, send: Send) -> None:
+        host_state, name = self._host_state, task.peer.task
         if send.keep is not None:
-            if send.keep <= hosted.root_saved:
-                task.kept.remove(send)  # the root has saved it while a Save held it back
+            if send.keep <= host_state.root_safe_label:
+                task.spool.remove(send)  # the root has saved it while a Save held it back
                 return
-            send = self.keep(task, send)
-        peer = hosted.table.peers.get(send.to)
-        if hosted.table.is_ingress(send.to) and (address := hosted.table.address_of(send.to)) is not None and hosted.sessions.make_way(send.to):
-            self._hand_over(now, name, map_refs(send, lambda ref: hosted.refs.blob(name, ref, send.once)), address)
+            send = self.add_to_spool(task, send)
+        peer = host_state.table.peers.get(send.to)
+        if (
+            host_state.table.is_ingress(send.to)
+            and (address := host_state.table.address_of(send.to)) is not None
+            and host_state.sessions.prepare_reply(send.to)
+        ):
+            self._send_remote(now, name, map_refs(send, lambda ref: host_state.refs.blob(name, ref, send.once)), address)
             return
         if peer is None or not peer.live:
-            hosted.count("sends_without_receiver_total")  # a kept one leaves when the receiver is placed
-            if send.to in hosted.undelivered and send.keep is None:
-                hosted.undelivered.note(name, map_refs(send, lambda ref: hosted.refs.blob(name, ref, send.once)))
+            host_state.count("sends_without_receiver_total")  # a kept one leaves when the receiver is placed
+            if send.to in host_state.undelivered and send.keep is None:
+                host_state.undelivered.add(name, map_refs(send, lambda ref: host_state.refs.blob(name, ref, send.once)))
             return
-        fixed: Send = map_refs(send, lambda ref: hosted.refs.blob(name, ref, send.once))
-        if peer.node == hosted.me.node:
-            hosted.post(send.to, Delivered(name, fixed.message))
+        with_blobs: Send = map_refs(send, lambda ref: host_state.refs.blob(name, ref, send.once))
+        if peer.node == host_state.me.node:
+            host_state.post(send.to, Delivered(name, with_blobs.message))
             return
-        if send.keep is not None and task.kept.release(fixed):
-            self.advance(now, task, send.to)
+        if send.keep is not None and task.spool.mark_ready(with_blobs):
+            self.send_spooled(now, task, send.to)
         else:
-            self._hand_over(now, name, fixed, hosted.table.address(peer))
+            self._send_remote(now, name, with_blobs, host_state.table.address(peer))
 
-    def advance(self, now: float, task: OpenTask, to: str) -> None:
+    def send_spooled(self, now: float, task: RunningTask, to: str) -> None:
         """Send the next messages of the spool to a task on another node, as far as the spool's window allows."""
-        hosted, name = self._hosted, task.peer.task
-        peer = hosted.table.peers.get(to)
-        if peer is not None and peer.live and peer.node != hosted.me.node:
-            for send in task.kept.leaving(to, WINDOW - hosted.mail.kept_under_way(name, to)):
-                self._hand_over(now, name, send, hosted.table.address(peer))
+        host_state, name = self._host_state, task.peer.task
+        peer = host_state.table.peers.get(to)
+        if peer is not None and peer.live and peer.node != host_state.me.node:
+            for send in task.spool.take_ready(to, MAX_SPOOLED_IN_FLIGHT - host_state.outbox.count_spooled_in_flight(name, to)):
+                self._send_remote(now, name, send, host_state.table.address(peer))
 
-    def _hand_over(self, now: float, name: str, send: Send, to: Address) -> None:
+    def _send_remote(self, now: float, name: str, send: Send, to: Address) -> None:
         """Send a message to another node; rows that may not go there stay."""
-        if not self._withheld(now, name, send, to.node):
-            self._hosted.mail.send(now, name, send, to)
+        if not self._withhold_if_forbidden(now, name, send, to.node):
+            self._host_state.outbox.send(now, name, send, to)
 
-    def _withheld(self, now: float, name: str, send: Send, to: str) -> bool:
-        hosted = self._hosted
-        if why := hosted.gate.refusal(hosted.table, send.message, hosted.me.node, to):
-            hosted.count("withheld_rows_total")
-            hosted.stimuli.note(now, "rows withheld", name, (to, why))
-        return bool(why)
+    def _withhold_if_forbidden(self, now: float, name: str, send: Send, to: str) -> bool:
+        host_state = self._host_state
+        if reason := host_state.consent_gate.refusal_reason(host_state.table, send.message, host_state.me.node, to):
+            host_state.count("withheld_rows_total")
+            host_state.event_log.record(now, "rows withheld", name, (to, reason))
+        return bool(reason)
 
-    def withhold(self, now: float) -> None:
+    def cancel_forbidden_rows(self, now: float) -> None:
         """Take back letters with rows that may not go to their receivers any more."""
-        peers = self._hosted.table.peers
-        for key, name, send in self._hosted.mail.sends():
-            if send.to in peers and self._withheld(now, name, send, peers[send.to].node):
-                self._hosted.mail.cancel(key)
+        peers = self._host_state.table.peers
+        for key, name, send in self._host_state.outbox.pending_sends():
+            if send.to in peers and self._withhold_if_forbidden(now, name, send, peers[send.to].node):
+                self._host_state.outbox.cancel(key)
 
-    def _cast(self, now: float, task: OpenTask, cast: Cast) -> None:
-        hosted, name = self._hosted, task.peer.task
-        peers = [peer for peer in hosted.table.peers.values() if peer.role == cast.role and peer.live and peer.task != name]
+    def _broadcast(self, now: float, task: RunningTask, broadcast: Broadcast) -> None:
+        host_state, name = self._host_state, task.peer.task
+        peers = [peer for peer in host_state.table.peers.values() if peer.role == broadcast.role and peer.live and peer.task != name]
         if not peers:
             return
-        if not hosted.program.may_cast(task.peer.role, cast.role) or isinstance(cast.message, RowMessage):  # nobody listens, or all could
+        if not host_state.program.may_broadcast(task.peer.role, broadcast.role) or isinstance(
+            broadcast.message, RowMessage
+        ):  # nobody listens, or all could
             for peer in peers:
-                self.send(now, task, Send(peer.task, cast.message, latest=cast.latest))
+                self.send(now, task, Send(peer.task, broadcast.message, latest=broadcast.latest))
             return
-        fixed: Cast = map_refs(cast, lambda ref: hosted.refs.blob(name, ref))
+        with_blobs: Broadcast = map_refs(broadcast, lambda ref: host_state.refs.blob(name, ref))
         for peer in peers:
-            if peer.node == hosted.me.node:
-                hosted.post(peer.task, Delivered(name, fixed.message))
-        members = {peer.node: hosted.table.address(peer) for peer in peers if peer.node != hosted.me.node}
-        if cast.latest:
-            hosted.mail.outdate(name, cast.message, {cast.role, *(peer.task for peer in peers)})
+            if peer.node == host_state.me.node:
+                host_state.post(peer.task, Delivered(name, with_blobs.message))
+        members = {peer.node: host_state.table.address(peer) for peer in peers if peer.node != host_state.me.node}
+        if broadcast.latest:
+            host_state.outbox.cancel_superseded(name, broadcast.message, {broadcast.role, *(peer.task for peer in peers)})
         if not members:
             return
-        scope = hosted.me.site if all(address.site == hosted.me.site for address in members.values()) else topics.ALL_SITES
-        hosted.mail.cast(now, name, fixed, scope, members)
+        scope = host_state.me.site if all(address.site == host_state.me.site for address in members.values()) else topics.ALL_SITES
+        host_state.outbox.broadcast(now, name, with_blobs, scope, members)
 
-    def _finish(self, now: float, task: OpenTask, finish: Finish) -> None:
-        hosted, name = self._hosted, task.peer.task
-        if hosted.program.own is not None and name == hosted.table.root and not finish.why and not (task.collector and task.collector.over):
+    def _finish(self, now: float, task: RunningTask, finish: Finish) -> None:
+        host_state, name = self._host_state, task.peer.task
+        if (
+            host_state.program.collection_policy is not None
+            and name == host_state.table.root
+            and not finish.why
+            and not (task.collector and task.collector.finished)
+        ):
             if task.collector is None:
-                task.collector = Collector.of(hosted.program.own, finish, hosted.table.peers.values(), task.job_now(now))
-                hosted.post(name, Started())
-                hosted.change(urgent=True)
+                task.collector = ModelCollector.of(host_state.program.collection_policy, finish, host_state.table.peers.values(), task.job_now(now))
+                host_state.post(name, Started())
+                host_state.mark_report_changed(urgent=True)
             return
         finish = msgspec.structs.replace(finish, why=printable(finish.why))
-        task.finished, task.why = True, finish.why
+        task.finished, task.failure_reason = True, finish.why
         task.wake_at = None
-        if task.peer.task == self._hosted.table.root:
-            kept = {str(number): ref for number, ref in task.machine.kept().items()} if finish.refs else {}
-            task.result = msgspec.structs.replace(finish, refs={**finish.refs, **kept})
-            self.hand_in(now, task)
-        self._hosted.change(urgent=True)
+        if task.peer.task == self._host_state.table.root:
+            kept_models = {str(round_number): ref for round_number, ref in task.machine.kept_models().items()} if finish.refs else {}
+            task.pending_result = msgspec.structs.replace(finish, refs={**finish.refs, **kept_models})
+            self.submit_result(now, task)
+        self._host_state.mark_report_changed(urgent=True)
 
-    def hand_in(self, now: float, task: OpenTask) -> None:
+    def submit_result(self, now: float, task: RunningTask) -> None:
         """Send the job's result once the root's last Save is safe, so that no finished job can close its last round again."""
-        hosted, finish, name = self._hosted, task.result, task.peer.task
-        if finish is not None and (finish.why or task.saved <= hosted.root_saved):
-            task.result, task.given = None, finish
-            blobs = {key: hosted.refs.whole(name, ref) for key, ref in finish.refs.items()}
-            own = {} if task.collector is None or finish.why else task.collector.models
-            models = dict.fromkeys(model for model in own.values() if isinstance(model, Blob) and model not in blobs.values())
-            result = Result(hosted.job, name, finish.numbers, blobs, task.closed.whole(), finish.why, own or UNSET)
-            to = Address(COORDINATOR, CLOUD_SITE, "cloud", hosted.me.kind)
-            sent = hosted.mail.post(now, name, RESULT, _encoder.encode(result), (*blobs.values(), *models), to, about=Send(RESULT, result))
-            if sent is None and models:
-                own |= {slot: "too_large" for slot, model in own.items() if isinstance(model, Blob)}
-                task.result = finish
-                self.hand_in(now, task)
-            elif sent is None and not finish.why:  # the job must end, without its model
-                task.result = Finish(numbers=finish.numbers, why=hosted.mail.unsent[name])
-                self.hand_in(now, task)
+        host_state, finish, name = self._host_state, task.pending_result, task.peer.task
+        if finish is not None and (finish.why or task.checkpoint_label <= host_state.root_safe_label):
+            task.pending_result, task.submitted_result = None, finish
+            blobs = {key: host_state.refs.full_model_blob(name, ref) for key, ref in finish.refs.items()}
+            personalised_models = {} if task.collector is None or finish.why else task.collector.models
+            models = dict.fromkeys(model for model in personalised_models.values() if isinstance(model, Blob) and model not in blobs.values())
+            result = Result(
+                host_state.job, name, finish.numbers, blobs, task.closed_rounds.all_unacknowledged(), finish.why, personalised_models or UNSET
+            )
+            to = Address(COORDINATOR, CLOUD_SITE, "cloud", host_state.me.kind)
+            message_key = host_state.outbox.send_encoded(
+                now, name, RESULT_ADDRESSEE, _encoder.encode(result), (*blobs.values(), *models), to, command=Send(RESULT_ADDRESSEE, result)
+            )
+            if message_key is None and models:
+                personalised_models |= {slot: "too_large" for slot, model in personalised_models.items() if isinstance(model, Blob)}
+                task.pending_result = finish
+                self.submit_result(now, task)
+            elif message_key is None and not finish.why:  # the job must end, without its model
+                task.pending_result = Finish(numbers=finish.numbers, why=host_state.outbox.send_errors[name])
+                self.submit_result(now, task)
 
     # -- again -----------------------------------------------------------------------------
 
-    def hand_in_again(self, now: float, task: OpenTask) -> None:
+    def resubmit_result(self, now: float, task: RunningTask) -> None:
         """A new table after the result was accepted: the coordinator does not have it any more."""
-        if task.given is not None and not self._hosted.mail.under_way(task.peer.task):
-            task.result = task.given
-            self.hand_in(now, task)
+        if task.submitted_result is not None and not self._host_state.outbox.has_in_flight(task.peer.task):
+            task.pending_result = task.submitted_result
+            self.submit_result(now, task)
 
-    def send_unheard(self, now: float, peer: Peer) -> None:
+    def send_undelivered(self, now: float, peer: Peer) -> None:
         """Send a silent task that is live again unchanged the messages that it missed."""
-        for name, send in self._hosted.undelivered.back(peer):
-            if name in self._hosted.tasks:
-                self.perform(now, self._hosted.tasks[name], send)
+        for name, send in self._host_state.undelivered.take_for(peer):
+            if name in self._host_state.tasks:
+                self.perform(now, self._host_state.tasks[name], send)
 
-    def delivered(self, name: str, send: Send, node: str) -> None:
+    def record_delivery(self, name: str, send: Send, node: str) -> None:
         """Record that the host of `node` has accepted a kept message of the task."""
-        peer = self._hosted.table.peers.get(send.to)
+        peer = self._host_state.table.peers.get(send.to)
         if peer is not None and peer.live and peer.node == node and refs_in(send.message):
-            self._delivered.append((name, send, _instance(peer)))
+            self._delivered.append((name, send, _instance_id(peer)))
 
-    def resend_kept(self, now: float, name: str, receivers: set[str]) -> None:
+    def resend_spooled(self, now: float, name: str, receivers: set[str]) -> None:
         """Send kept messages of the task again to these receivers, but no blobs that the same instance has accepted or is still receiving."""
-        hosted = self._hosted
-        task = hosted.tasks[name]
-        held = [command for _, command in task.held]
-        for send in [send for send in task.kept if send.to in receivers and send not in held]:
-            instance = _instance(hosted.table.peers[send.to])
-            if refs_in(send.message) and ((name, send, instance) in self._delivered or hosted.mail.is_sending(send)):
+        host_state = self._host_state
+        task = host_state.tasks[name]
+        held = [command for _, command in task.held_commands]
+        for send in [send for send in task.spool if send.to in receivers and send not in held]:
+            instance = _instance_id(host_state.table.peers[send.to])
+            if refs_in(send.message) and ((name, send, instance) in self._delivered or host_state.outbox.is_sending(send)):
                 continue
-            hosted.mail.cancel_same(send)
+            host_state.outbox.cancel_same(send)
             self.send(now, task, send)
 
     def retry_refused(self, now: float) -> None:
@@ -193,23 +208,23 @@ class Outbound:
         Under the same table a Send would be refused again, once for every round trip until the coordinator sends the next one. A Cast goes
         again at once, as a Send: only that can tell a receiver to wait for a table that is on its way to it.
         """
-        hosted = self._hosted
-        for key, name, command, nodes in hosted.mail.take_refused():
-            refusers = [peer for peer in hosted.table.peers.values() if peer.node in nodes and peer.live and _is_addressed(peer, command)]
-            in_vain = refusers and isinstance(command, Send) and not hosted.mail.predates_table(key)
-            if in_vain or not hosted.tasks[name].peer.live:  # wait for the next table
+        host_state = self._host_state
+        for key, name, command, nodes in host_state.outbox.take_refused():
+            refusing_peers = [peer for peer in host_state.table.peers.values() if peer.node in nodes and peer.live and _is_addressed(peer, command)]
+            would_be_refused = refusing_peers and isinstance(command, Send) and not host_state.outbox.predates_table(key)
+            if would_be_refused or not host_state.tasks[name].peer.live:  # wait for the next table
                 for node in nodes:
-                    hosted.mail.refused(key, node)
+                    host_state.outbox.keep_for_retry(key, node)
                 continue
-            for peer in refusers:
-                again = command if isinstance(command, Send) else Send(peer.task, command.message, latest=command.latest)
-                self.perform(now, hosted.tasks[name], again)
-            hosted.mail.retried(key, nodes)
+            for peer in refusing_peers:
+                retry = command if isinstance(command, Send) else Send(peer.task, command.message, latest=command.latest)
+                self.perform(now, host_state.tasks[name], retry)
+            host_state.outbox.mark_retried(key, nodes)
 
 
-def _instance(peer: Peer) -> tuple[str, int, int]:
+def _instance_id(peer: Peer) -> tuple[str, int, int]:
     return peer.node, peer.incarnation, peer.since
 
 
-def _is_addressed(peer: Peer, command: Send | Cast) -> bool:
+def _is_addressed(peer: Peer, command: Send | Broadcast) -> bool:
     return command.to == peer.task if isinstance(command, Send) else command.role == peer.role

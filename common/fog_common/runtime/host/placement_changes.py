@@ -1,14 +1,14 @@
 """Effect of a table of the coordinator on a host: tasks stop, go back or begin, and learn of other tasks.
 
-`Placer.place` takes these steps, in this order:
+`PlacementHandler.apply_placement` takes these steps, in this order:
 
-1. compare: instances that are gone, instances that have come, whether the root is among these (`root_saved` is then unknown);
+1. compare: instances that are gone, instances that have come, whether the root is among these (`root_safe_label` is then unknown);
 2. give up messages to instances that are gone, and answers to ingress peers that are; those to a silent one wait for it,
    and one that is back is asked what it has;
 3. drop tasks that are not this node's any more, and letters with rows whose owners have withdrawn their consent: before step 4, or they would be
    offered under the new view;
 4. stamp letters with the new view;
-5. give running tasks `Regrouped` for a new tree, `Left` for all that are gone, then `Joined` for all that have come: before step 7, so that a
+5. give running tasks `TreeChanged` for a new tree, `Left` for all that are gone, then `Joined` for all that have come: before step 7, so that a
    message of a new instance never comes before its `Joined`;
 6. open tasks that are new here, from a Save of this disk, of another node, or from the beginning;
 7. send again: kept messages to new instances, refused letters, messages that silent tasks missed;
@@ -17,261 +17,278 @@
 
 The host then takes letters that waited for this view (fog_common.runtime.host.inbound).
 
-`Placer.go_back` performs a `Rewind`: the present instance of the task is dropped, and the next one begins at an older Save.
+`PlacementHandler.roll_back` performs a `RollBack`: the present instance of the task is dropped, and the next one begins at an older Save.
 """
 
 from __future__ import annotations
 
 from msgspec import UNSET
 
-from fog_common.runtime.checkpoints.record import Record
+from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.runtime.checkpoints.spool import Spool
-from fog_common.runtime.effects import Listen
-from fog_common.runtime.host.barrier import Barrier
-from fog_common.runtime.host.outbound import Outbound
+from fog_common.runtime.effects import SubscribeBroadcasts
+from fog_common.runtime.host.barrier import CheckpointBarrier
+from fog_common.runtime.host.outbound import OutboundRouter
 from fog_common.runtime.host.state import HostState
-from fog_common.runtime.host.task import OpenTask
-from fog_common.runtime.machine import Finish, Joined, Left, Peer, Regrouped, Rewound, Started
-from fog_common.runtime.placement_table import Table
+from fog_common.runtime.host.task import RunningTask
+from fog_common.runtime.machine import Finish, Joined, Left, Peer, Restored, Started, TreeChanged
+from fog_common.runtime.placement_table import PlacementTable
 from fog_common.wire.control.messages import DesiredJob
 
 
-class Placer:
-    def __init__(self, hosted: HostState, outbound: Outbound, barrier: Barrier) -> None:
-        self._hosted = hosted
+class PlacementHandler:
+    def __init__(self, host_state: HostState, outbound: OutboundRouter, barrier: CheckpointBarrier) -> None:
+        self._host_state = host_state
         self._outbound = outbound
         self._barrier = barrier
-        self._listening: tuple[tuple[str, str], ...] = ()
+        self._subscriptions: tuple[tuple[str, str], ...] = ()
 
-    def place(self, now: float, desired: DesiredJob) -> None:
+    def apply_placement(self, now: float, desired: DesiredJob) -> None:
         """Take over a table with a newer view, by the steps of the module text."""
-        hosted, new = self._hosted, desired.placement
-        old, hosted.table = hosted.table, Table(hosted.me, hosted.incarnation, new)
-        hosted.mail.begin_table()
-        peers = hosted.table.peers
-        hosted.age = (now, desired.age_s)
-        hosted.acknowledge(desired.history_seen)
-        gone = [peer for peer in old.peers.values() if peer.live and not _same(peer, peers.get(peer.task))]
-        come = [peer for peer in new.tasks if peer.live and not _same(peer, old.peers.get(peer.task))]
-        fell_back = any(peer.task == new.root for peer in come)
-        if old.root_since != hosted.table.root_since:
-            hosted.rewinds, hosted.undone_seen = 0, None
-        if fell_back or (old.above != hosted.table.above and not hosted.table.mine(new.root)):
-            hosted.root_saved = -1  # unknown until the root, or who stands above now, tells of a safe Save again
-        self._give_up(gone)
-        for peer in come:
-            if peer.task in old.peers and (old.peers[peer.task].node, old.peers[peer.task].since) == (peer.node, peer.since):
-                hosted.endpoint.peer_returned(peer.node)
-        self._shut(old)
-        for name, task in list(hosted.tasks.items()):
-            if not hosted.table.stays(task.peer):
-                if task.deferred is not None:
+        host_state, placement = self._host_state, desired.placement
+        old_table, host_state.table = host_state.table, PlacementTable(host_state.me, host_state.incarnation, placement)
+        host_state.outbox.on_new_table()
+        peers = host_state.table.peers
+        host_state.clock_anchor = (now, desired.age_s)
+        host_state.acknowledge_rounds(desired.stored_rounds)
+        departed = [peer for peer in old_table.peers.values() if peer.live and not _same_instance(peer, peers.get(peer.task))]
+        joined = [peer for peer in placement.tasks if peer.live and not _same_instance(peer, old_table.peers.get(peer.task))]
+        root_restarted = any(peer.task == placement.root for peer in joined)
+        if old_table.root_since != host_state.table.root_since:
+            host_state.rollbacks, host_state.acked_round_at_rollback = 0, None
+        if root_restarted or (old_table.upstream_nodes != host_state.table.upstream_nodes and not host_state.table.is_local(placement.root)):
+            host_state.root_safe_label = -1  # unknown until the root, or who stands above now, tells of a safe Save again
+        self._abandon_messages(departed)
+        for peer in joined:
+            if peer.task in old_table.peers and (old_table.peers[peer.task].node, old_table.peers[peer.task].since) == (peer.node, peer.since):
+                host_state.endpoint.peer_returned(peer.node)
+        self._close_removed_ingress(old_table)
+        for name, task in list(host_state.tasks.items()):
+            if not host_state.table.keeps_running(task.peer):
+                if task.deferred_checkpoint is not None:
                     self._barrier.flush(now)
-                hosted.drop(name)
-        hosted.fetches.forget_others(hosted.table)
-        self._outbound.withhold(now)
-        hosted.stamp(now)
-        running = sorted(hosted.tasks)
+                host_state.drop_task(name)
+        host_state.fetches.forget_moved_tasks(host_state.table)
+        self._outbound.cancel_forbidden_rows(now)
+        host_state.update_endpoint_header(now)
+        running = sorted(host_state.tasks)
         for name in running:
-            hosted.tasks[name].peer = peers[name]
-            if new.tree != old.placement.tree:
-                self._tell_tree(name)
-        self._tell(running, gone, come)
-        for peer in new.tasks:
-            if hosted.table.mine(peer.task) and peer.task not in hosted.tasks:
-                self._open(now, peer)
+            host_state.tasks[name].peer = peers[name]
+            if placement.tree != old_table.placement.tree:
+                self._post_tree_changed(name)
+        self._post_membership_events(running, departed, joined)
+        for peer in placement.tasks:
+            if host_state.table.is_local(peer.task) and peer.task not in host_state.tasks:
+                self._open_task(now, peer)
         for name in running:
-            back_again = any(peer.task == name for peer in come)  # its letters were refused while the table counted it as gone
-            self._outbound.resend_kept(now, name, {peer.task for peer in (new.tasks if back_again else come)})
+            has_returned = any(peer.task == name for peer in joined)  # its letters were refused while the table counted it as gone
+            self._outbound.resend_spooled(now, name, {peer.task for peer in (placement.tasks if has_returned else joined)})
         self._outbound.retry_refused(now)
-        for peer in come:
-            self._outbound.send_unheard(now, peer)
-        self._copy_anew(now, old, fell_back)
-        self._listen()
-        self.stop(now)
-        if (root := hosted.tasks.get(new.root)) is not None:
-            self._outbound.hand_in_again(now, root)
+        for peer in joined:
+            self._outbound.send_undelivered(now, peer)
+        self._resend_replicas(now, old_table, root_restarted)
+        self._update_subscriptions()
+        self.stop_if_requested(now)
+        if (root := host_state.tasks.get(placement.root)) is not None:
+            self._outbound.resubmit_result(now, root)
 
     # -- steps of a placement --------------------------------------------------------------
 
-    def _give_up(self, gone: list[Peer]) -> None:
+    def _abandon_messages(self, departed: list[Peer]) -> None:
         """Forget letters to instances that are gone; their messages wait for the silent ones among them."""
-        hosted, peers = self._hosted, self._hosted.table.peers
-        for was in gone:
-            hosted.undelivered.silent(was, peers.get(was.task), hosted.mail.give_up(was.node, was.task, was.role))
-        hosted.undelivered.forget_moved(peers)
+        host_state, peers = self._host_state, self._host_state.table.peers
+        for old_peer in departed:
+            host_state.undelivered.on_task_silent(
+                old_peer, peers.get(old_peer.task), host_state.outbox.abandon_messages_to(old_peer.node, old_peer.task, old_peer.role)
+            )
+        host_state.undelivered.forget_moved(peers)
         live = {(peer.node, peer.incarnation) for peer in peers.values() if peer.live}
-        for node in sorted({peer.node for peer in gone if (peer.node, peer.incarnation) not in live and peer.node != hosted.me.node}):
-            hosted.endpoint.forget_peer(node)
+        for node in sorted({peer.node for peer in departed if (peer.node, peer.incarnation) not in live and peer.node != host_state.me.node}):
+            host_state.endpoint.forget_peer(node)
 
-    def _shut(self, old: Table) -> None:
+    def _close_removed_ingress(self, old_table: PlacementTable) -> None:
         """Answers to ingress peers that the table no longer names are forgotten."""
-        hosted = self._hosted
-        hosted.sessions.close_others(hosted.table)
-        for name in [name for name in old.placement.ingress if not hosted.table.is_ingress(name)]:
-            hosted.mail.give_up(name, name, "")
-            if not hosted.table.incarnation(name):
-                hosted.endpoint.forget_peer(name)
+        host_state = self._host_state
+        host_state.sessions.close_unlisted(host_state.table)
+        for name in [name for name in old_table.placement.ingress if not host_state.table.is_ingress(name)]:
+            host_state.outbox.abandon_messages_to(name, name, "")
+            if not host_state.table.incarnation(name):
+                host_state.endpoint.forget_peer(name)
 
-    def _tell(self, running: list[str], gone: list[Peer], come: list[Peer]) -> None:
-        hosted, table = self._hosted, self._hosted.table
+    def _post_membership_events(self, running: list[str], departed: list[Peer], joined: list[Peer]) -> None:
+        host_state, table = self._host_state, self._host_state.table
         for name in running:
-            for peer in gone:
+            for peer in departed:
                 if peer.task != name:
-                    hosted.post(name, Left(peer, peer.task in table.peers and table.peers[peer.task].live, table.view))
-            for peer in come:
+                    host_state.post(name, Left(peer, peer.task in table.peers and table.peers[peer.task].live, table.view))
+            for peer in joined:
                 if peer.task != name:
-                    hosted.post(name, Joined(peer, table.view))
+                    host_state.post(name, Joined(peer, table.view))
 
-    def _tell_tree(self, name: str) -> None:
-        table = self._hosted.table.placement
-        if table.tree is not UNSET:
-            self._hosted.post(name, Regrouped(table.tree, table.tasks))
+    def _post_tree_changed(self, name: str) -> None:
+        placement = self._host_state.table.placement
+        if placement.tree is not UNSET:
+            self._host_state.post(name, TreeChanged(placement.tree, placement.tasks))
 
-    def _copy_anew(self, now: float, old: Table, fell_back: bool) -> None:
-        hosted = self._hosted
-        for name in hosted.tasks:
-            may_be_lost = hosted.copies.unconfirmed(name) and not hosted.copies.is_arriving(name, hosted.table.buddy(name))
-            unconfirmed = may_be_lost or (fell_back and name == hosted.table.root)
-            moved = old.view > 0 and old.buddy(name) != hosted.table.buddy(name)
-            if moved:
-                hosted.troubles.pop(name, None)  # of the old buddy
-            if (unconfirmed or moved) and (newest := hosted.shelf.newest(name)) is not None:
-                self._barrier.replicate(now, newest, anew=True)
+    def _resend_replicas(self, now: float, old_table: PlacementTable, root_restarted: bool) -> None:
+        host_state = self._host_state
+        for name in host_state.tasks:
+            may_be_lost = host_state.replication.has_unconfirmed(name) and not host_state.replication.is_arriving(
+                name, host_state.table.replica_holder(name)
+            )
+            unconfirmed = may_be_lost or (root_restarted and name == host_state.table.root)
+            holder_changed = old_table.view > 0 and old_table.replica_holder(name) != host_state.table.replica_holder(name)
+            if holder_changed:
+                host_state.problems.pop(name, None)  # of the old buddy
+            if (unconfirmed or holder_changed) and (newest := host_state.checkpoint_index.newest(name)) is not None:
+                self._barrier.replicate(now, newest, resend=True)
 
-    def _listen(self) -> None:
-        hosted = self._hosted
-        roles = {task.peer.role for task in hosted.tasks.values()} | hosted.table.roles()
-        casts = tuple(sorted((role, node) for role in roles for node in hosted.table.casters(role, hosted.program.may_cast)))
-        if casts != self._listening:
-            self._listening = casts
-            hosted.emit(Listen(casts))
+    def _update_subscriptions(self) -> None:
+        host_state = self._host_state
+        roles = {task.peer.role for task in host_state.tasks.values()} | host_state.table.local_roles()
+        broadcasts = tuple(
+            sorted((role, node) for role in roles for node in host_state.table.broadcaster_nodes(role, host_state.program.may_broadcast))
+        )
+        if broadcasts != self._subscriptions:
+            self._subscriptions = broadcasts
+            host_state.emit(SubscribeBroadcasts(broadcasts))
 
-    def stop(self, now: float) -> None:
+    def stop_if_requested(self, now: float) -> None:
         """End the job with its present model, if the table says so: the root goes back to its newest Save, whose blobs stay, and stops by it."""
-        hosted = self._hosted
-        root, why = hosted.table.root, hosted.table.placement.stop
-        task = hosted.tasks.get(root) if why else None
+        host_state = self._host_state
+        root, reason = host_state.table.root, host_state.table.placement.stop
+        task = host_state.tasks.get(root) if reason else None
         if task is None or task.stopping or task.finished or task.collector is not None:
             return
         self._barrier.flush(now)
-        writing = task.saving if hosted.program.every_s else []  # the disk may be many rounds behind
-        record = writing[-1] if writing else hosted.shelf.newest(root)
+        pending_writes = task.pending_writes if host_state.program.checkpoint_interval_s else []  # the disk may be many rounds behind
+        record = pending_writes[-1] if pending_writes else host_state.checkpoint_index.newest(root)
         record = record if record is not None and record.label >= 0 else None
-        hosted.drop(root)
-        machine = hosted.codebook.machine(record) if record is not None else task.machine
-        zero = task.zero if record is None else now - record.job_now
-        closed = task.closed if record is None else hosted.closed(root, record)
-        task = hosted.tasks[root] = OpenTask(task.peer, machine, zero, hosted.next_epoch(), closed, Spool(hosted.refs.blobs))
-        task.stopping, task.saving, task.saves_begun = True, writing, len(writing)
+        host_state.drop_task(root)
+        machine = host_state.codec.decode_machine(record) if record is not None else task.machine
+        time_origin = task.time_origin if record is None else now - record.job_now
+        closed_rounds = task.closed_rounds if record is None else host_state.load_closed_rounds(root, record)
+        task = host_state.tasks[root] = RunningTask(
+            task.peer, machine, time_origin, host_state.next_epoch(), closed_rounds, Spool(host_state.refs.blobs)
+        )
+        task.stopping, task.pending_writes, task.writes_begun = True, pending_writes, len(pending_writes)
         if record is not None:
-            task.saved = record.label
-            if not writing:
+            task.checkpoint_label = record.label
+            if not pending_writes:
                 self._barrier.replicate(now, record)
-        none = Finish(why=f"{why}; there was no model yet")
-        self._barrier.perform(now, task, [none] if record is None else machine.stop(why, hosted.table.live(), task.job_now(now)))
+        no_model = Finish(why=f"{reason}; there was no model yet")
+        self._barrier.perform(now, task, [no_model] if record is None else machine.stop(reason, host_state.table.live_peers(), task.job_now(now)))
 
     # -- a task begins ---------------------------------------------------------------------
 
-    def _open(self, now: float, peer: Peer) -> None:
+    def _open_task(self, now: float, peer: Peer) -> None:
         """Begin a task here: with a Save from another node if one is to be fetched, otherwise with one of this disk, or from the beginning."""
-        hosted = self._hosted
-        if source := hosted.fetches.source(hosted.table, peer):
-            self.ask(now, peer.task, source)
+        host_state = self._host_state
+        if source := host_state.fetches.source(host_state.table, peer):
+            self.fetch_checkpoint(now, peer.task, source)
         else:
-            self._reopen(now, peer, hosted.shelf.newest(peer.task))
+            self._restore_task(now, peer, host_state.checkpoint_index.newest(peer.task))
 
-    def ask(self, now: float, name: str, source: str, after: int = -1) -> None:
+    def fetch_checkpoint(self, now: float, name: str, source: str, after: int = -1) -> None:
         """Ask a node for the newest Save of a task. In lockstep for all above `after`, one after another: the task may have to go back to any."""
-        hosted = self._hosted
-        hosted.fetches.ask(now, hosted.table, name, source, after if hosted.program.lockstep else None)
+        host_state = self._host_state
+        host_state.fetches.fetch(now, host_state.table, name, source, after if host_state.program.lockstep else None)
 
-    def missing(self, now: float, name: str, node: str, silent: bool = False) -> bool:
+    def on_fetch_failed(self, now: float, name: str, node: str, timed_out: bool = False) -> bool:
         """The node has no Save of the task, or does not answer: ask another, unless one is here. Returns whether the task begins now."""
-        hosted = self._hosted
-        if not hosted.fetches.failed(name, node, silent):
+        host_state = self._host_state
+        if not host_state.fetches.record_failure(name, node, timed_out):
             return False
-        unknown = hosted.table.mine(name) and hosted.shelf.newest(name) is None
-        if unknown and (other := hosted.fetches.following(name, hosted.table.buddy(name))):
-            self.ask(now, name, other)
+        lacks_checkpoint = host_state.table.is_local(name) and host_state.checkpoint_index.newest(name) is None
+        if lacks_checkpoint and (other := host_state.fetches.next_source(name, host_state.table.replica_holder(name))):
+            self.fetch_checkpoint(now, name, other)
             return False
-        return self.obtained(now, name)
+        return self.on_fetch_finished(now, name)
 
-    def overdue(self, now: float) -> bool:
+    def expire_fetches(self, now: float) -> bool:
         """Wait no longer for Saves that do not come. Returns whether a task begins now."""
-        begins = False
-        for name, node in self._hosted.fetches.timeouts.over(now):
-            self._hosted.troubles[name] = f"{node} does not send the latest checkpoint of {name}"
-            self._hosted.change(urgent=True)
-            begins |= self.missing(now, name, node, silent=True)
-        return begins
+        task_started = False
+        for name, node in self._host_state.fetches.timeouts.take_expired(now):
+            self._host_state.problems[name] = f"{node} does not send the latest checkpoint of {name}"
+            self._host_state.mark_report_changed(urgent=True)
+            task_started |= self.on_fetch_failed(now, name, node, timed_out=True)
+        return task_started
 
-    def obtained(self, now: float, name: str) -> bool:
+    def on_fetch_finished(self, now: float, name: str) -> bool:
         """The Save of a Fetch is on this disk, or does not exist. Returns whether the task begins now."""
-        hosted = self._hosted
-        if not (hosted.fetches.end(name) and hosted.table.mine(name) and name not in hosted.tasks):
+        host_state = self._host_state
+        if not (host_state.fetches.end(name) and host_state.table.is_local(name) and name not in host_state.tasks):
             return False
-        peer = hosted.table.peers[name]
-        hosted.troubles.pop(name, None)
-        hosted.fetches.done(peer)
-        self._open(now, peer)
-        if (record := hosted.copies.waiting(name)) is not None:
-            self._barrier.replicate(now, record, anew=True)
-        self.stop(now)
+        peer = host_state.table.peers[name]
+        host_state.problems.pop(name, None)
+        host_state.fetches.mark_done(peer)
+        self._open_task(now, peer)
+        if (record := host_state.replication.waiting_record(name)) is not None:
+            self._barrier.replicate(now, record, resend=True)
+        self.stop_if_requested(now)
         return True
 
-    def go_back(self, now: float, task: OpenTask) -> None:
+    def roll_back(self, now: float, task: RunningTask) -> None:
         """Perform the Rewind of a task: drop it, and begin again with its newest Save at or below the label, one that is being written included."""
-        hosted, name, back = self._hosted, task.peer.task, task.back
-        assert back is not None
-        hosted.undo(task, back.label)
-        record = task.saving[-1] if task.saving else hosted.shelf.newest(name, back.label)
-        if record is not None and not task.saving and not hosted.refs.blobs.hold(record.blobs):
+        host_state, name, rollback = self._host_state, task.peer.task, task.pending_rollback
+        assert rollback is not None
+        host_state.undo_writes(task, rollback.label)
+        record = task.pending_writes[-1] if task.pending_writes else host_state.checkpoint_index.newest(name, rollback.label)
+        if record is not None and not task.pending_writes and not host_state.refs.blobs.pin(record.blobs):
             record = None  # a newer Save has just taken its place on the disk
-        hosted.drop(name)
-        if name == hosted.table.root:
-            hosted.root_saved, hosted.rewinds = -1, hosted.rewinds + 1
-            hosted.undone_seen = hosted.history_seen if record is None or record.label < hosted.history_seen else None
-            hosted.stamp(now)
-        self._reopen(now, task.peer, record, task)
-        hosted.change(urgent=True)
+        host_state.drop_task(name)
+        if name == host_state.table.root:
+            host_state.root_safe_label, host_state.rollbacks = -1, host_state.rollbacks + 1
+            host_state.acked_round_at_rollback = host_state.acked_round if record is None or record.label < host_state.acked_round else None
+            host_state.update_endpoint_header(now)
+        self._restore_task(now, task.peer, record, task)
+        host_state.mark_report_changed(urgent=True)
 
-    def _reopen(self, now: float, peer: Peer, record: Record | None, before: OpenTask | None = None) -> None:
+    def _restore_task(self, now: float, peer: Peer, record: CheckpointRecord | None, previous: RunningTask | None = None) -> None:
         """Begin a task with this Save, or from the beginning. before: the instance whose Rewind led there; None: after a crash or a move."""
-        hosted, epoch, name = self._hosted, self._hosted.next_epoch(), peer.task
-        hosted.shelf.cut(name, -1 if record is None else record.label)
-        spool, begun = Spool(hosted.refs.blobs), record is not None and record.label >= 0
-        if record is not None and begun:
-            task = OpenTask(peer, hosted.codebook.machine(record), now - record.job_now, epoch, hosted.closed(name, record), spool)
+        host_state, epoch, name = self._host_state, self._host_state.next_epoch(), peer.task
+        host_state.checkpoint_index.drop_above(name, -1 if record is None else record.label)
+        spool, has_state = Spool(host_state.refs.blobs), record is not None and record.label >= 0
+        if record is not None and has_state:
+            task = RunningTask(
+                peer, host_state.codec.decode_machine(record), now - record.job_now, epoch, host_state.load_closed_rounds(name, record), spool
+            )
             task.wake_at = record.wake_at
         else:
-            host_then, job_then = hosted.age
-            task = OpenTask(peer, hosted.build(peer), host_then - job_then, epoch, hosted.closed(name, None), spool)
-        hosted.tasks[name] = task
-        if before is not None:
-            self._barrier.went_back(task, record, before)
+            host_time, job_time = host_state.clock_anchor
+            task = RunningTask(peer, host_state.build_machine(peer), host_time - job_time, epoch, host_state.load_closed_rounds(name, None), spool)
+        host_state.tasks[name] = task
+        if previous is not None:
+            self._barrier.on_rolled_back(task, record, previous)
         elif record is not None:
-            hosted.shelf.add(record, replica=False)
-            task.saved = record.label
-            hosted.copies.wait(record)
-        if record is None or not begun:
-            hosted.post(name, Started(hosted.table.live()))
-            self._tell_tree(name)
-            hosted.welcome(name)
+            host_state.checkpoint_index.add(record, replica=False)
+            task.checkpoint_label = record.label
+            host_state.replication.enqueue(record)
+        if record is None or not has_state:
+            host_state.post(name, Started(host_state.table.live_peers()))
+            self._post_tree_changed(name)
+            host_state.post_early_events(name)
             return
-        pages = [content for page in record.spooled if (content := hosted.refs.blobs.get(page.digest)) is not None]
-        for send in [*(send for page in pages for send in hosted.codebook.sends(page)), *hosted.codebook.kept(record)]:
+        pages = [content for page in record.spool_pages if (content := host_state.refs.blobs.get(page.digest)) is not None]
+        for send in [*(send for page in pages for send in host_state.codec.decode_sends(page)), *host_state.codec.decode_spool(record)]:
             self._outbound.perform(now, task, send)
-        self._barrier.perform(now, task, hosted.codebook.rest(record))
-        if task.back is not None:
-            self.go_back(now, task)
+        self._barrier.perform(now, task, host_state.codec.decode_pending_commands(record))
+        if task.pending_rollback is not None:
+            self.roll_back(now, task)
             return
-        hosted.post(name, Rewound(record.label, hosted.table.live(), before.back.why if before and before.back else ""))
-        self._tell_tree(name)
-        hosted.count("restored_total")
-        hosted.welcome(name)
+        host_state.post(
+            name,
+            Restored(record.label, host_state.table.live_peers(), previous.pending_rollback.why if previous and previous.pending_rollback else ""),
+        )
+        self._post_tree_changed(name)
+        host_state.count("restored_total")
+        host_state.post_early_events(name)
 
 
-def _same(old: Peer, new: Peer | None) -> bool:
+def _same_instance(old_peer: Peer, new_peer: Peer | None) -> bool:
     """Whether both entries are the same instance of the task."""
-    return new is not None and (new.node, new.incarnation, new.since) == (old.node, old.incarnation, old.since) and new.live == old.live
+    return (
+        new_peer is not None
+        and (new_peer.node, new_peer.incarnation, new_peer.since) == (old_peer.node, old_peer.incarnation, old_peer.since)
+        and new_peer.live == old_peer.live
+    )

@@ -6,97 +6,99 @@ it; a local request is refused; an op counts as failed; any other event ends the
 
 from __future__ import annotations
 
-from fog_common.runtime.effects import Raised
-from fog_common.runtime.host.barrier import Barrier
+from fog_common.runtime.effects import LogError
+from fog_common.runtime.host.barrier import CheckpointBarrier
 from fog_common.runtime.host.state import HostState
-from fog_common.runtime.host.task import OpenTask
-from fog_common.runtime.machine import Command, Delivered, Event, Failed, Finish, Ran
-from fog_common.runtime.personalised_models import Giver, Handing
-from fog_common.runtime.serving_events import Requested, Respond
+from fog_common.runtime.host.task import RunningTask
+from fog_common.runtime.machine import Command, Delivered, Event, Finish, OpCompleted, OpFailed
+from fog_common.runtime.personalised_models import CollectionMessage, ModelProvider
+from fog_common.runtime.serving_events import RequestReceived, Respond
 from fog_common.wire.text import printable
 
 
-class Stepping:
-    def __init__(self, hosted: HostState, barrier: Barrier) -> None:
-        self._hosted = hosted
+class MachineStepper:
+    def __init__(self, host_state: HostState, barrier: CheckpointBarrier) -> None:
+        self._host_state = host_state
         self._barrier = barrier
 
-    def step(self, now: float, task: OpenTask, event: Event) -> None:
+    def step(self, now: float, task: RunningTask, event: Event) -> None:
         """Give the event to the task's machine and perform its commands."""
-        at = task.job_now(now)
-        if self._hosted.program.own is not None and self._collects(now, task, event):
+        job_now = task.job_now(now)
+        if self._host_state.program.collection_policy is not None and self._step_collection(now, task, event):
             return
         try:
-            commands = task.machine.step(event, at)
+            commands = task.machine.step(event, job_now)
         except Exception as error:
-            self._undo(now, task, event, error)
+            self._undo_step(now, task, event, error)
             return
-        task.past.took(task.machine, event, at)
+        task.replay_log.record_step(task.machine, event, job_now)
         try:
             self._barrier.perform(now, task, commands)
         except Exception as error:  # some of the commands are performed: there is no way back
-            self._report(task, event, error)
-            self.fail(now, task, _text(error))
+            self._log_error(task, event, error)
+            self.fail(now, task, _format_error(error))
 
-    def fail(self, now: float, task: OpenTask, why: str) -> None:
+    def fail(self, now: float, task: RunningTask, reason: str) -> None:
         """End the task, and with it the job, which says why."""
-        task.held = []  # they wait for a Save that may never be written
-        task.saves_done = task.saves_begun
-        task.saving.clear()
-        self._barrier.perform(now, task, [Finish(why=f"{task.peer.task} cannot continue: {why}")])
+        task.held_commands = []  # they wait for a Save that may never be written
+        task.writes_done = task.writes_begun
+        task.pending_writes.clear()
+        self._barrier.perform(now, task, [Finish(why=f"{task.peer.task} cannot continue: {reason}")])
 
-    def _collects(self, now: float, task: OpenTask, event: Event) -> bool:
+    def _step_collection(self, now: float, task: RunningTask, event: Event) -> bool:
         """Whether the event was for the collecting of the nodes' own models."""
-        hosted, terms = self._hosted, self._hosted.program.own
+        host_state, policy = self._host_state, self._host_state.program.collection_policy
         try:
             if task.collector is not None:
                 commands: list[Command] | None = task.collector.step(event, task.job_now(now))
-            elif terms is not None and task.peer.role == terms.role:
-                task.giver = task.giver or Giver(terms)
-                commands = task.giver.step(task.machine, hosted.table.root, event)
+            elif policy is not None and task.peer.role == policy.role:
+                task.model_provider = task.model_provider or ModelProvider(policy)
+                commands = task.model_provider.step(task.machine, host_state.table.root, event)
             else:
-                return isinstance(event, Delivered) and isinstance(event.message, Handing)
+                return isinstance(event, Delivered) and isinstance(event.message, CollectionMessage)
             self._barrier.perform(now, task, commands or [])
         except Exception as error:
-            self._report(task, event, error)
-            task.giver = None  # the root goes on without this model
+            self._log_error(task, event, error)
+            task.model_provider = None  # the root goes on without this model
             if task.collector is not None:
-                self.fail(now, task, _text(error))
+                self.fail(now, task, _format_error(error))
             return True
         return commands is not None
 
-    def _undo(self, now: float, task: OpenTask, event: Event, error: Exception) -> None:
-        hosted, why = self._hosted, _text(error)
-        self._report(task, event, error)
+    def _undo_step(self, now: float, task: RunningTask, event: Event, error: Exception) -> None:
+        host_state, reason = self._host_state, _format_error(error)
+        self._log_error(task, event, error)
         try:
-            task.machine = task.past.machine()
-        except Exception as again:
-            self._report(task, event, again)
-            self.fail(now, task, why)
+            task.machine = task.replay_log.rebuild_machine()
+        except Exception as replay_error:
+            self._log_error(task, event, replay_error)
+            self.fail(now, task, reason)
             return
         match event:
             case Delivered(sender):
-                self._blame(sender, task.peer.task, why)
-            case Requested(ticket):
-                self._barrier.perform(now, task, [Respond(ticket, None)])
-            case Ran(tag):
-                hosted.queue.appendleft((task.peer.task, task.epoch, Failed(tag, f"its result cannot be used: {why}")))
+                self._record_sender_fault(sender, task.peer.task, reason)
+            case RequestReceived(request_id):
+                self._barrier.perform(now, task, [Respond(request_id, None)])
+            case OpCompleted(tag):
+                host_state.queue.appendleft((task.peer.task, task.epoch, OpFailed(tag, f"its result cannot be used: {reason}")))
             case _:
-                self.fail(now, task, why)
+                self.fail(now, task, reason)
 
-    def _blame(self, sender: str, task: str, why: str) -> None:
+    def _record_sender_fault(self, sender: str, task: str, reason: str) -> None:
         """Count the fault against the sender's node; that of an ingress peer has the peer's name."""
-        hosted = self._hosted
-        peer = hosted.table.peers.get(sender)
+        host_state = self._host_state
+        peer = host_state.table.peers.get(sender)
         node = sender if peer is None else peer.node
-        if node != hosted.me.node:
-            hosted.blamed[node] = hosted.blamed.get(node, 0) + 1
-            hosted.troubles[node] = f"{task} dropped {hosted.blamed[node]} messages of {sender} on {node}, the last one because of {why}"
-            hosted.change(urgent=True)
+        if node != host_state.me.node:
+            host_state.faults_by_node[node] = host_state.faults_by_node.get(node, 0) + 1
+            host_state.problems[node] = (
+                f"{task} dropped {host_state.faults_by_node[node]} messages of {sender} on {node}, the last one because of {reason}"
+            )
+            host_state.mark_report_changed(urgent=True)
 
-    def _report(self, task: OpenTask, event: Event, error: Exception) -> None:
-        self._hosted.emit(Raised(f"{type(event).__name__} of {task.peer.task}", error))
+    def _log_error(self, task: RunningTask, event: Event, error: Exception) -> None:
+        self._host_state.emit(LogError(f"{type(event).__name__} of {task.peer.task}", error))
 
 
-def _text(error: Exception) -> str:
+def _format_error(error: Exception) -> str:
     return printable(f"{type(error).__name__}: {error}", 300)

@@ -18,7 +18,7 @@ Right = Literal[
     "infer",  # ask served models by plain messages
 ]
 RIGHTS: Final[tuple[Right, ...]] = get_args(Right)
-BY_TIER: Final[Mapping[str, tuple[Right, ...]]] = {
+DEFAULT_RIGHTS_BY_TIER: Final[Mapping[str, tuple[Right, ...]]] = {
     **dict.fromkeys(TIERS, ("aggregate", "head", "hold_copies", "see_samples")),
     "thing": ("hold_copies",),
     "edge": ("head", "hold_copies"),
@@ -26,12 +26,12 @@ BY_TIER: Final[Mapping[str, tuple[Right, ...]]] = {
 """Rights of a node whose record names none."""
 
 OperatorRole = Literal["read", "submit", "admin"]
-ROLES: Final[tuple[OperatorRole, ...]] = get_args(OperatorRole)
+OPERATOR_ROLES: Final[tuple[OperatorRole, ...]] = get_args(OperatorRole)
 """read: see everything, results too; submit: also submit jobs, and end one's own; admin: all. Each may do what the one before it may."""
 
 
-MOST_LABELS: Final = 64
-NodeLabels = Annotated[dict[Id, Annotated[str, Meta(max_length=64, description="text of at most 64 characters")]], Meta(max_length=MOST_LABELS)]
+MAX_LABELS: Final = 64
+NodeLabels = Annotated[dict[Id, Annotated[str, Meta(max_length=64, description="text of at most 64 characters")]], Meta(max_length=MAX_LABELS)]
 
 
 class NodeRecord(Struct, frozen=True, forbid_unknown_fields=True):
@@ -54,13 +54,13 @@ class NodeRecord(Struct, frozen=True, forbid_unknown_fields=True):
     """Set this for a device: a user that runs no agent and only sends requests to served models. It is never given tasks."""
 
     @property
-    def allowed(self) -> tuple[Right, ...]:
+    def effective_rights(self) -> tuple[Right, ...]:
         if self.rights is not None:
             return self.rights
-        return ("infer",) if self.device else BY_TIER[self.tier]
+        return ("infer",) if self.device else DEFAULT_RIGHTS_BY_TIER[self.tier]
 
 
-class NodeSet(Struct, frozen=True, kw_only=True):
+class NodeUpdated(Struct, frozen=True, kw_only=True):
     """The record of a node after `node.set`."""
 
     node: str

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 
-class ClassShown(Struct, frozen=True, kw_only=True):
+class ClassInfo(Struct, frozen=True, kw_only=True):
     label: int
     """Number of the class."""
     name: str
@@ -23,7 +23,7 @@ class ClassMetrics(Struct, frozen=True, kw_only=True):
     """A classifier's last evaluation, over the rows of all nodes."""
 
     round: int
-    classes: tuple[ClassShown, ...]
+    classes: tuple[ClassInfo, ...]
     """Those that occur as a label or a prediction, in order."""
     confusion: tuple[tuple[int, ...], ...] = ()
     """A row for each true class and a column for each predicted class, both in the order of `classes`; () with more than 30 classes."""

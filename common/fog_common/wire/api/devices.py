@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 
-class DeviceShown(Struct, frozen=True, kw_only=True):
+class DeviceInfo(Struct, frozen=True, kw_only=True):
     name: str
     site: str
     infer: bool
@@ -15,6 +15,6 @@ class DeviceShown(Struct, frozen=True, kw_only=True):
 
 
 class DeviceList(Struct, frozen=True, kw_only=True):
-    devices: tuple[DeviceShown, ...]
+    devices: tuple[DeviceInfo, ...]
     unreached: tuple[str, ...]
     """Nodes of serving jobs that are not online; they hear of a change when they are back."""

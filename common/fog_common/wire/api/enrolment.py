@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 
-class TicketShown(Struct, frozen=True, kw_only=True):
+class EnrolmentTokenInfo(Struct, frozen=True, kw_only=True):
     node: str
     tier: str
     site: str
@@ -15,11 +15,11 @@ class TicketShown(Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         """Without the secret."""
-        return f"TicketShown({self.node})"
+        return f"EnrolmentTokenInfo({self.node})"
 
 
-class TicketList(Struct, frozen=True, kw_only=True):
-    tickets: tuple[TicketShown, ...]
+class EnrolmentTokenList(Struct, frozen=True, kw_only=True):
+    tickets: tuple[EnrolmentTokenInfo, ...]
     password_port: int
     """Of the broker's listener for one-time users; 0: the coordinator makes no users at its broker."""
     pending: str = ""

@@ -6,11 +6,11 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-from fog_common.buffers import MOST_BYTES
+from fog_common.buffers import MAX_BLOB_BYTES
 
-MOST_ONNX_BYTES: Final = 2 << 30
+MAX_ONNX_BYTES: Final = 2 << 30
 """Of a model that is served: an ONNX file is one message of Protocol Buffers."""
-MOST_FILE_BYTES: Final = MOST_BYTES
+MAX_FILE_BYTES: Final = MAX_BLOB_BYTES
 """Of a file that the coordinator takes."""
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from fog_common.wire.api.jobs import BudgetUse, Energy, JobSummary, SourceShown
+from fog_common.wire.api.jobs import BudgetUse, Energy, JobSummary, SourceInfo
 from fog_common.wire.control.link_report import LinkReport
 from fog_common.wire.control.messages import Profile
-from fog_common.wire.security.privacy import LedgerStates
+from fog_common.wire.security.privacy import PrivacyLedgerStates
 
 
 class Pong(Struct, frozen=True, kw_only=True):
@@ -69,7 +69,7 @@ class NodeList(Struct, frozen=True, kw_only=True):
     """By name."""
 
 
-class WorkerShown(Struct, frozen=True, kw_only=True):
+class WorkerInfo(Struct, frozen=True, kw_only=True):
     job: str
     phase: str
     incarnation: int
@@ -80,19 +80,19 @@ class WorkerShown(Struct, frozen=True, kw_only=True):
     counters: dict[str, float]
     provider: str = ""
     provider_note: str = ""
-    """Of a worker that serves, as in ServerShown."""
+    """Of a worker that serves, as in ServingNodeInfo."""
 
 
 class NodeDetails(NodeSummary, frozen=True, kw_only=True):
     now: float
     profile: Profile
-    workers: tuple[WorkerShown, ...]
+    workers: tuple[WorkerInfo, ...]
     gauges: dict[str, float]
     counters: dict[str, float]
     energy_j: dict[str, float]
     rights: tuple[str, ...] | None = None
     """Of its record (fog_common.wire.api.access_control.Right); null: it has none."""
-    ledgers: LedgerStates = ()
+    ledgers: PrivacyLedgerStates = ()
     """The privacy that its data sets have spent, by its last heartbeat."""
     link: LinkReport | None = None
     """By its last heartbeat; null if none has come, or the agent is too old to report it."""
@@ -104,7 +104,7 @@ class NodeRemoved(Struct, frozen=True, kw_only=True):
     """It may still join: the fleet is open, or the coordinator's configuration lists it."""
 
 
-class Drained(Struct, frozen=True, kw_only=True):
+class NodeDrained(Struct, frozen=True, kw_only=True):
     node: str
     state: str
     moving: tuple[str, ...]
@@ -153,7 +153,7 @@ class TreeReply(Struct, frozen=True, kw_only=True):
     """With `topology: auto`: sentences that explain the tree, by the links as they are now."""
 
 
-class TopNode(Struct, frozen=True, kw_only=True):
+class OverviewNode(Struct, frozen=True, kw_only=True):
     """Figures are null where unknown."""
 
     node: str
@@ -184,18 +184,18 @@ class PlaneBytes(Struct, frozen=True, kw_only=True):
     cast: int = 0
 
 
-class TopJob(JobSummary, frozen=True, kw_only=True):
+class OverviewJob(JobSummary, frozen=True, kw_only=True):
     recent: dict[str, tuple[float | None, ...]]
     """Headline number -> its values in the last rounds, null where it was not evaluated."""
     bytes: PlaneBytes
     energy_j: Energy
     budgets: tuple[BudgetUse, ...]
-    sources: tuple[SourceShown, ...] = ()
+    sources: tuple[SourceInfo, ...] = ()
     """The one that adds most and the one that adds least; () where fewer than two are measured."""
 
 
-class Top(Struct, frozen=True, kw_only=True):
+class FleetOverview(Struct, frozen=True, kw_only=True):
     now: float
-    nodes: tuple[TopNode, ...]
-    jobs: tuple[TopJob, ...]
+    nodes: tuple[OverviewNode, ...]
+    jobs: tuple[OverviewJob, ...]
     jobs_hidden: int

@@ -11,18 +11,18 @@ from msgspec import UNSET, Struct, UnsetType
 
 from fog_common.wire.api.class_metrics import ClassMetrics
 from fog_common.wire.api.contributions import ContributionReport
-from fog_common.wire.api.plans import PlanReport, RowsStay, StepBytes
-from fog_common.wire.api.row_movement import RowsMoved
-from fog_common.wire.api.serving import ServingShown
-from fog_common.wire.api.slots import EvaluatedPeer, NodeRatings, OwnModelShown, PairsShown, PeerModelShown, SlotShown
+from fog_common.wire.api.plans import PlanReport, RowMoveRefusal, StepBytes
+from fog_common.wire.api.row_movement import RowMovementReport
+from fog_common.wire.api.serving import ServingInfo
+from fog_common.wire.api.slots import EvaluatedPeer, NodeEvaluations, PairMatrixInfo, PeerModelInfo, PersonalisedModelInfo, SlotInfo
 from fog_common.wire.data.anomalies import Threshold
 from fog_common.wire.data.inputs import Inputs, Scale
 from fog_common.wire.files.modules import ShippedModule
 from fog_common.wire.security.privacy import JobPrivacy, LineageAccount
-from fog_common.wire.types import Whole
+from fog_common.wire.types import NonNegativeInt
 
 
-class Figure(Struct, frozen=True, kw_only=True):
+class MetricInfo(Struct, frozen=True, kw_only=True):
     """A number by which the rounds of a job are judged: one of its method's headline."""
 
     name: str
@@ -37,7 +37,7 @@ class Figure(Struct, frozen=True, kw_only=True):
 
 
 class SentBytes(Struct, frozen=True, kw_only=True):
-    """Payload bytes by plane. total: all planes without control (Planes.payload); ideal: the tensors alone."""
+    """Payload bytes by plane. total: all planes without control (BytesByPlane.payload); ideal: the tensors alone."""
 
     up: int = 0
     down: int = 0
@@ -60,7 +60,7 @@ class LinkBytes(Struct, frozen=True, kw_only=True):
     """Nodes that are missing from these sums, because their agents are too old or do not run on Linux."""
 
 
-class TransferShown(Struct, frozen=True, kw_only=True):
+class TransferInfo(Struct, frozen=True, kw_only=True):
     """A transfer that has lasted for some seconds."""
 
     sender: str
@@ -72,7 +72,7 @@ class TransferShown(Struct, frozen=True, kw_only=True):
     """The time left at its mean rate so far, outages included; null before any progress."""
 
 
-class ByteParts(Struct, frozen=True, kw_only=True):
+class BytesByUse(Struct, frozen=True, kw_only=True):
     """The bytes of `SentBytes.total` by use. A cast counts once, a frame that is sent again counts again."""
 
     payload: int = 0
@@ -122,7 +122,7 @@ class BudgetUse(Struct, frozen=True, kw_only=True):
     """The node that used most, of a budget of nodes."""
 
 
-class WaitShown(Struct, frozen=True, kw_only=True):
+class WaitInfo(Struct, frozen=True, kw_only=True):
     """A wait of a job. until and until_s are null where nothing bounds the wait."""
 
     what: str
@@ -136,7 +136,7 @@ class WaitShown(Struct, frozen=True, kw_only=True):
     """A task waits for another task that waits itself."""
 
 
-class TaskShown(Struct, frozen=True, kw_only=True):
+class TaskInfo(Struct, frozen=True, kw_only=True):
     task: str
     role: str
     slot: int
@@ -158,7 +158,7 @@ class TaskShown(Struct, frozen=True, kw_only=True):
     rss_bytes: float | None = None
 
 
-class SourceShown(Struct, frozen=True, kw_only=True):
+class SourceInfo(Struct, frozen=True, kw_only=True):
     """A source of a model that has several, and what it is worth. Numbers are null where unknown."""
 
     name: str
@@ -178,11 +178,11 @@ class SourceShown(Struct, frozen=True, kw_only=True):
     """Whether the newest closed round has the source."""
 
 
-Completeness = Literal["exact", "pending", "spread"]
+UsageCompleteness = Literal["exact", "pending", "spread"]
 """Bytes and joules of a round. pending: a node has not reported its part yet. spread: reports were lost, and their sums are divided evenly."""
 
 
-class RoundShown(Struct, frozen=True, kw_only=True):
+class RoundInfo(Struct, frozen=True, kw_only=True):
     """A closed round. numbers: every headline number, null where it was not evaluated, and the method's further numbers."""
 
     round: int
@@ -197,11 +197,11 @@ class RoundShown(Struct, frozen=True, kw_only=True):
     round_bytes: int = 0
     """Of this round alone, as `round_joules`."""
     round_joules: float | None = None
-    counted: Completeness = "exact"
+    counted: UsageCompleteness = "exact"
     absent: tuple[int, ...] = ()
     """Slots whose data is missing in the round's model, the first 30 of them, without those that were not chosen; () also if the method does not tell."""
     order: tuple[tuple[int, int, int], ...] = ()
-    """Of an asynchronous round, as fog_common.wire.types.Order."""
+    """Of an asynchronous round, as fog_common.wire.types.ArrivalOrder."""
     numbers: dict[str, float | None] = {}
     evaluated_peer: EvaluatedPeer | UnsetType = UNSET
     """Only where the round's evaluation is that of a single peer's model."""
@@ -228,8 +228,8 @@ class JobSummary(Struct, frozen=True, kw_only=True):
     paused_s: float = 0.0
     """Seconds since started_at in which the job was paused, or waited to go on after that."""
     why: str
-    headline: tuple[Figure, ...] = ()
-    serving: ServingShown | None = None
+    headline: tuple[MetricInfo, ...] = ()
+    serving: ServingInfo | None = None
     """Null for a job that does not serve."""
 
 
@@ -244,33 +244,33 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     refused: bool
     """The preflight found that the nodes cannot run the job. `problems` has the reasons."""
     problems: tuple[str, ...]
-    waits: tuple[WaitShown, ...]
+    waits: tuple[WaitInfo, ...]
     watching: tuple[str, ...]
     """Online nodes that came later and stand by for the next free slot."""
-    tasks: tuple[TaskShown, ...]
-    history: tuple[RoundShown, ...]
+    tasks: tuple[TaskInfo, ...]
+    history: tuple[RoundInfo, ...]
     """The rounds after the one asked for, at most MAX_ROUNDS of them."""
     metrics: dict[str, float]
     """The last value of every metric in the history, and after the end also those of the result."""
     bytes: SentBytes
-    byte_parts: ByteParts = ByteParts()
+    byte_parts: BytesByUse = BytesByUse()
     energy_j: Energy
     step_bytes: StepBytes | None
     """The bytes of a training step; null if the method has no formula, or the coordinator lacks a fact about the model or the data."""
     plan: PlanReport | None
     """Null where the costs of the method are not known."""
-    sources: tuple[SourceShown, ...] = ()
+    sources: tuple[SourceInfo, ...] = ()
     """The model's sources in the order of their slots; empty for a model with one source, and until a round has measured their contributions."""
     contributions: ContributionReport | UnsetType = UNSET
     """Only in a job with the key `contributions`."""
-    slots: tuple[SlotShown, ...] = ()
-    by_node: NodeRatings | None = None
+    slots: tuple[SlotInfo, ...] = ()
+    by_node: NodeEvaluations | None = None
     """Null unless nodes have evaluated a model on their own data."""
     slots_move: bool = False
     """The slots are bound to no data."""
-    own_models: tuple[OwnModelShown, ...] = ()
+    own_models: tuple[PersonalisedModelInfo, ...] = ()
     """The personalised models in the order of the slots; empty before the end, and for a job that collects none."""
-    pairs: PairsShown | None = None
+    pairs: PairMatrixInfo | None = None
     """The relations between nodes in the latest round that reports them; null for most methods."""
     spec: dict[str, Any] = {}
     """The job file as it was submitted, with the defaults of all sections but `method` and `model`."""
@@ -279,8 +279,8 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     """The node that holds the replica of each task's checkpoints, by task."""
     heads_with_data: str = ""
     """A sentence if the heads of a tier that `topology.layers` names also train; otherwise ''."""
-    rows_stay: tuple[RowsStay, ...] = ()
-    rows_moved: RowsMoved | None = None
+    rows_stay: tuple[RowMoveRefusal, ...] = ()
+    rows_moved: RowMovementReport | None = None
     """Null for a job during which no samples arrive."""
     digest: str
     """The digest of the weights; '' before the end."""
@@ -291,19 +291,19 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     sealed: bool = False
     class_metrics: ClassMetrics | UnsetType = UNSET
     """The metrics by class of an ended job whose evaluation counted classes."""
-    peer_models: tuple[PeerModelShown, ...] | UnsetType = UNSET
+    peer_models: tuple[PeerModelInfo, ...] | UnsetType = UNSET
     """Only of an ended job whose result is the mean of its peers' models: whose models it holds, in the order of the slots."""
     privacy: JobPrivacy | UnsetType = UNSET
     """Of a job with secure aggregation or differential privacy."""
     link_bytes: LinkBytes | UnsetType = UNSET
     """Absent until a node has reported them."""
-    transfers: tuple[TransferShown, ...] = ()
+    transfers: tuple[TransferInfo, ...] = ()
     """Those with the most bytes left."""
     warnings: tuple[str, ...] = ()
     """What its nodes have found wrong with its code although it goes on, each with the nodes' names and a remedy."""
 
 
-class Submitted(Struct, frozen=True, kw_only=True):
+class JobSubmitted(Struct, frozen=True, kw_only=True):
     job: str
     state: str
     repeated: bool
@@ -318,7 +318,7 @@ class JobList(Struct, frozen=True, kw_only=True):
     """Newest first."""
 
 
-class JobNow(Struct, frozen=True, kw_only=True):
+class JobStateReply(Struct, frozen=True, kw_only=True):
     """The answer to a verb that changes the state of a job. A job that is to end runs on until the nodes have handed in its model."""
 
     job: str
@@ -343,7 +343,7 @@ class JobLog(Struct, frozen=True, kw_only=True):
     ended: bool = False
 
 
-CARD: Final = "foglearn"
+MODEL_CARD_KEY: Final = "foglearn"
 """Key of the model's card, as JSON, in the metadata of JOB.safetensors."""
 FORMAT_KEY: Final = "foglearn_format"
 """Key of the file's format version in that metadata."""
@@ -363,7 +363,7 @@ class Version1Data(Struct, frozen=True):
 class SourceInputs(Struct, frozen=True, kw_only=True):
     """What one source of a model over several sources gives it."""
 
-    channels: tuple[Whole, ...] = ()
+    channels: tuple[NonNegativeInt, ...] = ()
     """Its channels or columns of the examples in its data set, in this order; () = all."""
     node: str = ""
     """The source's node; with `scale: per_node` its scale is that of the source."""
@@ -404,7 +404,7 @@ class ModelCard(Struct, frozen=True, kw_only=True):
     """With `learner.flower`: the strategy that ran, such as `FedProx(proximal_mu=0.1)`, or the job's keys that took its place."""
     base_digest: str | UnsetType = UNSET
     """With `learner`: its digest of the frozen weights, which the result lacks; '': it gave none."""
-    seed: Whole | UnsetType = UNSET
+    seed: NonNegativeInt | UnsetType = UNSET
     """With `learner`, or with `method.layers` and a frozen base (`inputs.frozen`): the job's seed, with which the base is built again."""
     threshold: Threshold | UnsetType = UNSET
     """With `loss: reconstruction`, unless no round of the job was evaluated."""

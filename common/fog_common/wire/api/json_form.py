@@ -7,15 +7,15 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from fog_common.wire.api.fleet import Top, TopJob
-from fog_common.wire.api.jobs import JobResult, JobStatus, RoundShown
+from fog_common.wire.api.fleet import FleetOverview, OverviewJob
+from fog_common.wire.api.jobs import JobResult, JobStatus, RoundInfo
 
-YIELDING: Final = frozenset({"evaluated_peer", "gains"})
+OVERRIDABLE_ROUND_FIELDS: Final = frozenset({"evaluated_peer", "gains"})
 """Fields of a round whose names a released program may have given to a metric. Such a metric takes the field's place in JSON."""
-TAKEN: Final = frozenset(
+RESERVED_METRIC_NAMES: Final = frozenset(
     {
-        *(set(RoundShown.__struct_fields__) - YIELDING),
-        *TopJob.__struct_fields__,
+        *(set(RoundInfo.__struct_fields__) - OVERRIDABLE_ROUND_FIELDS),
+        *OverviewJob.__struct_fields__,
         *(
             "broker",
             "broker_address",
@@ -40,36 +40,36 @@ TAKEN: Final = frozenset(
 """Keys of JSON beside which headline numbers stand, those of `fogctl demo` and `fogctl sim` included: no headline number has such a name."""
 
 
-def shown(body: Struct) -> dict[str, Any]:
+def reply_to_json(body: Struct) -> dict[str, Any]:
     """The body as builtins. A round's numbers, and a job's recent numbers in Top, stand beside the other keys: `{round, accuracy, …}`."""
-    found: dict[str, Any] = _json(body)
+    fields: dict[str, Any] = _to_builtins(body)
     match body:
         case JobStatus():
-            found["history"] = [*map(_flat_round, found["history"])]
+            fields["history"] = [*map(_flatten_round, fields["history"])]
         case JobResult():
-            found["status"] = shown(body.status)
-        case Top():
-            found["jobs"] = [_beside(job, "recent") for job in found["jobs"]]
+            fields["status"] = reply_to_json(body.status)
+        case FleetOverview():
+            fields["jobs"] = [_flatten_key(job, "recent") for job in fields["jobs"]]
         case _:
             pass
-    return found
+    return fields
 
 
-def shown_round(entry: RoundShown) -> dict[str, Any]:
-    return _flat_round(_json(entry))
+def round_to_json(entry: RoundInfo) -> dict[str, Any]:
+    return _flatten_round(_to_builtins(entry))
 
 
-def _flat_round(entry: dict[str, Any]) -> dict[str, Any]:
-    for key in YIELDING & entry["numbers"].keys():
+def _flatten_round(entry: dict[str, Any]) -> dict[str, Any]:
+    for key in OVERRIDABLE_ROUND_FIELDS & entry["numbers"].keys():
         entry.pop(key, None)
-    return _beside(entry, "numbers")
+    return _flatten_key(entry, "numbers")
 
 
-def _json(body: Struct) -> dict[str, Any]:
-    found: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(body))
-    return found
+def _to_builtins(body: Struct) -> dict[str, Any]:
+    fields: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(body))
+    return fields
 
 
-def _beside(entry: dict[str, Any], key: str) -> dict[str, Any]:
+def _flatten_key(entry: dict[str, Any], key: str) -> dict[str, Any]:
     """The entries of one key beside the others, which win."""
     return {**entry.pop(key), **entry}

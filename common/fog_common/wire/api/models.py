@@ -16,17 +16,17 @@ from fog_common.wire.types import Texts
 
 _TAG: Final = r"[a-z][a-z0-9-]{0,31}"
 _REFERENCE: Final = re.compile(rf"([a-z0-9][a-z0-9-]{{0,31}})(?::(?:([1-9][0-9]{{0,8}})|({_TAG})))?")
-_FORMS: Final = "NAME, NAME:NUMBER or NAME:TAG, as in digits:3; names and tags are 1 to 32 of a-z, 0-9 and '-'"
+_REFERENCE_HELP: Final = "NAME, NAME:NUMBER or NAME:TAG, as in digits:3; names and tags are 1 to 32 of a-z, 0-9 and '-'"
 LATEST: Final = "latest"
 """Stands for the newest version, as a name alone does."""
 
-Reference = Annotated[str, Meta(pattern=rf"^{_REFERENCE.pattern}\Z", description=_FORMS)]
+ModelReference = Annotated[str, Meta(pattern=rf"^{_REFERENCE.pattern}\Z", description=_REFERENCE_HELP)]
 VersionTag = Annotated[str, Meta(pattern=rf"^{_TAG}\Z", description="1 to 32 of a-z, 0-9 and '-', beginning with a letter")]
 MAX_PROVENANCE_LENGTH: Final = 255
 ProvenanceText = Annotated[str, Meta(max_length=MAX_PROVENANCE_LENGTH)]
 ModelFormat = Literal["safetensors", "onnx", "py"]
 UsePurpose = Literal["deployed", "candidate", "way_back", "input", "code"]
-_PURPOSES: Final = {
+_PURPOSE_TEXTS: Final = {
     "deployed": "deployed by",
     "candidate": "in a rollout of",
     "way_back": "the rollback target of",
@@ -39,7 +39,7 @@ def split_reference(text: str) -> tuple[str, int | str]:
     """(name, number or tag) of `NAME[:N|:TAG]`; a name alone has the tag LATEST. ConfigError for any other text."""
     match = _REFERENCE.fullmatch(text)
     if match is None:
-        raise ConfigError(f"model {text[:80]!r}: expected {_FORMS}")
+        raise ConfigError(f"model {text[:80]!r}: expected {_REFERENCE_HELP}")
     name, number, tag = match.groups()
     return name, int(number) if number else tag or LATEST
 
@@ -131,7 +131,7 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
 
 
 def files_of(export: Export) -> list[StoredFile]:
-    return [export.whole, *export.blocks.values(), *(head.file for head in export.exits.values())]
+    return [export.whole, *export.blocks.values(), *(exit_head.file for exit_head in export.exits.values())]
 
 
 class ModelUse(Struct, frozen=True, kw_only=True):
@@ -146,7 +146,7 @@ class ModelUse(Struct, frozen=True, kw_only=True):
 
     @property
     def text(self) -> str:
-        return f"{_PURPOSES[self.purpose]} {self.model or 'job ' + self.job}"
+        return f"{_PURPOSE_TEXTS[self.purpose]} {self.model or 'job ' + self.job}"
 
 
 class ModelDetails(Struct, frozen=True, kw_only=True):
@@ -182,7 +182,7 @@ class ModelList(Struct, frozen=True, kw_only=True):
     """By name, the newest of each first."""
 
 
-class Pushed(Struct, frozen=True, kw_only=True):
+class ModelPushed(Struct, frozen=True, kw_only=True):
     model: str
     """`NAME:N`; '' while the file is checked."""
     repeated: bool = False

@@ -6,15 +6,15 @@ from typing import Any
 
 from msgspec import Struct
 
-from fog_common.wire.api.row_movement import RowPlace
+from fog_common.wire.api.row_movement import RowNodeProfile
 
 
-class PlanPart(Struct, frozen=True, kw_only=True):
+class StepTimePart(Struct, frozen=True, kw_only=True):
     what: str
     seconds: float
 
 
-class PlanShown(Struct, frozen=True, kw_only=True):
+class PlanInfo(Struct, frozen=True, kw_only=True):
     """Of one training step, with its share of what a round costs besides. All figures are modelled."""
 
     title: str
@@ -30,7 +30,7 @@ class PlanShown(Struct, frozen=True, kw_only=True):
     """Of all rounds."""
     value: float
     """The objective's, in its own unit."""
-    parts: tuple[PlanPart, ...]
+    parts: tuple[StepTimePart, ...]
     guessed: tuple[str, ...]
     """Figures of nodes that nobody has measured yet."""
     assumed: tuple[str, ...]
@@ -45,7 +45,7 @@ class PlanShown(Struct, frozen=True, kw_only=True):
         return self.messaging_s > self.step_s / 2
 
 
-class Measured(Struct, frozen=True, kw_only=True, omit_defaults=True):
+class MeasuredStepCosts(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Of one training step, over the closed rounds but the first one or two."""
 
     step_s: float
@@ -55,9 +55,9 @@ class Measured(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class PlanReport(Struct, frozen=True, kw_only=True):
-    predicted: PlanShown
-    runner_up: PlanShown | None
-    measured: Measured | None
+    predicted: PlanInfo
+    runner_up: PlanInfo | None
+    measured: MeasuredStepCosts | None
     """Null before two rounds are closed."""
     error: float | None
     """(predicted - measured step_s) / measured."""
@@ -91,7 +91,7 @@ class PlannedTask(Struct, frozen=True, kw_only=True):
     site: str
 
 
-class RowsStay(Struct, frozen=True, kw_only=True):
+class RowMoveRefusal(Struct, frozen=True, kw_only=True):
     """Nodes to which no rows of a node move, in a job that moves rows between its nodes."""
 
     sender: str
@@ -112,10 +112,10 @@ class DryRun(Struct, frozen=True, kw_only=True):
     automatic: bool
     rounds: int
     tasks: tuple[PlannedTask, ...]
-    choice: PlanShown | None
-    runner_up: PlanShown | None
+    choice: PlanInfo | None
+    runner_up: PlanInfo | None
     """The next best of the plans that the job allows; never better than the choice under the job's objective."""
-    with_placement: PlanShown | None = None
+    with_placement: PlanInfo | None = None
     """Of a job without a `placement` section: a faster plan that the section would allow."""
     waits_for: tuple[str, ...]
     """The jobs that it would wait for."""
@@ -124,8 +124,8 @@ class DryRun(Struct, frozen=True, kw_only=True):
     note: str
     heads_with_data: str = ""
     """A sentence if the heads of a tier that `topology.layers` names also train; otherwise ''."""
-    rows_stay: tuple[RowsStay, ...] = ()
-    rows: tuple[RowPlace, ...] = ()
+    rows_stay: tuple[RowMoveRefusal, ...] = ()
+    rows: tuple[RowNodeProfile, ...] = ()
     """By slot, for a job during which samples arrive; also empty if the coordinator does not know the model's costs."""
     codecs: tuple[str, ...] = ()
     """With `compression.up: auto`: sentences on the nodes' codecs, by their announced links."""

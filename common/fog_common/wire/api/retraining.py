@@ -9,10 +9,10 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from fog_common.ids import Id
 from fog_common.wire.api.rollouts import LabelGate
 from fog_common.wire.security.privacy import JobPrivacy
-from fog_common.wire.types import Finite, Text, Whole, Word
+from fog_common.wire.types import Finite, NonNegativeInt, ShortStr, Text
 
 CyclePhase = Literal["training", "exporting", "gating", "promoted", "rejected", "failed", "stopped"]
-UNDER_WAY: Final = ("training", "exporting", "gating")
+ACTIVE_CYCLE_PHASES: Final = ("training", "exporting", "gating")
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 
 
@@ -48,16 +48,16 @@ class LoopFile(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Cycle(Struct, frozen=True, kw_only=True):
-    number: Whole
+    number: NonNegativeInt
     phase: CyclePhase = "training"
     started_at: Finite
     ended_at: Finite | None = None
-    parent: Whole
+    parent: NonNegativeInt
     """The version that was served when it began."""
     reason: Text
-    job: Word = ""
+    job: ShortStr = ""
     """That trains."""
-    version: Whole = 0
+    version: NonNegativeInt = 0
     """That it has made."""
     outcome: Text = ""
 

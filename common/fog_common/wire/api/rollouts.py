@@ -11,7 +11,7 @@ from fog_common.wire.serving.monitoring import LabelCounts
 from fog_common.wire.types import Ratio
 
 RolloutPhase = Literal["exporting", "canary", "loading", "switching", "done", "rolling_back", "rolled_back"]
-SETTLED: Final = ("done", "rolled_back")
+ENDED_ROLLOUT_PHASES: Final = ("done", "rolled_back")
 """Phases of a rollout that has ended."""
 
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from fog_common.wire.data.consent import Sharer
+from fog_common.wire.data.consent import SharingNode
 from fog_common.wire.facts import NodeLink
 
 
-class RowPlace(Struct, frozen=True, kw_only=True):
+class RowNodeProfile(Struct, frozen=True, kw_only=True):
     """A node with data as a plan for rows sees it before the job begins."""
 
-    sharer: Sharer
+    sharer: SharingNode
     row_s: float
     """Seconds to process a row."""
     row_bytes: float
@@ -39,7 +39,7 @@ class RowFlow(Struct, frozen=True, kw_only=True):
     rows: int
 
 
-class RowsMoved(Struct, frozen=True, kw_only=True):
+class RowMovementReport(Struct, frozen=True, kw_only=True):
     """Over all closed rounds."""
 
     flows: tuple[RowFlow, ...]

@@ -9,11 +9,11 @@ from msgspec import Struct
 from fog_common.wire.serving.deployment import EarlyExit, Signature
 from fog_common.wire.serving.monitoring import CaptureState, DriftState
 
-ServerState = Literal["answering", "helping", "starting", "refused", "failed", "draining", "offline"]
+ServingNodeState = Literal["answering", "helping", "starting", "refused", "failed", "draining", "offline"]
 """helping: it computes segments for other nodes, or is ready to; refused: by the coordinator or by the node; failed: it cannot get or load the model, or its worker has ended."""
 
 
-class CutShown(Struct, frozen=True, kw_only=True):
+class ModelSplitInfo(Struct, frozen=True, kw_only=True):
     """How an entry runs the blocks of the version that answers."""
 
     taken: str = ""
@@ -31,11 +31,11 @@ class CutShown(Struct, frozen=True, kw_only=True):
     """Since its worker began."""
 
 
-class ServerShown(Struct, frozen=True, kw_only=True):
+class ServingNodeInfo(Struct, frozen=True, kw_only=True):
     """A node that a serving job selects."""
 
     node: str
-    state: ServerState
+    state: ServingNodeState
     version: int = 0
     """The one that answers; 0: none is known to."""
     url: str = ""
@@ -45,7 +45,7 @@ class ServerShown(Struct, frozen=True, kw_only=True):
     errors: int = 0
     note: str = ""
     """Why it does not answer, or has no URL."""
-    cut: CutShown | None = None
+    cut: ModelSplitInfo | None = None
     """Of an entry of a model that is run by blocks."""
     provider: str = ""
     """The execution provider that computes: 'cuda', or 'cuda+cpu' if the blocks differ; '': unknown."""
@@ -56,13 +56,13 @@ class ServerShown(Struct, frozen=True, kw_only=True):
     """Null where the node does not measure, or may not capture."""
 
 
-class ServingShown(Struct, frozen=True, kw_only=True):
+class ServingInfo(Struct, frozen=True, kw_only=True):
     model: str
     version: int
     precision: str
     requests: int = 0
     errors: int = 0
-    nodes: tuple[ServerShown, ...] = ()
+    nodes: tuple[ServingNodeInfo, ...] = ()
     """By name; in a list of jobs only the first ones. () unless the job is preparing or running."""
     nodes_hidden: int = 0
     exits: tuple[EarlyExit, ...] = ()

@@ -7,9 +7,9 @@ from typing import Literal
 from msgspec import Struct
 
 from fog_common.ids import Id
-from fog_common.wire.control.personalised_models import OwnLack
+from fog_common.wire.control.personalised_models import MissingModelReason
 
-PeerPart = Literal["averaged", "away", "silent", "refused", "untrained"]
+PeerModelOutcome = Literal["averaged", "away", "silent", "refused", "untrained"]
 """What became of a peer's last model: it is in the result; its node was offline; it did not come in time; it did not fit the job's model or was not
 finite; the peer had no model that it had trained."""
 
@@ -27,14 +27,14 @@ class SlotRounds(Struct, frozen=True, kw_only=True):
     """`counted` as a part of all three, 0 to 1."""
 
 
-class AdaptedRating(Struct, frozen=True):
+class AdaptedEvaluation(Struct, frozen=True):
     """The job's first headline number on a slot's held-out rows, after so many steps on its training rows."""
 
     steps: int
     rating: float
 
 
-class PairsShown(Struct, frozen=True, kw_only=True):
+class PairMatrixInfo(Struct, frozen=True, kw_only=True):
     """A number from -1 to 1 for each pair of nodes with data, as of one round."""
 
     title: str
@@ -45,7 +45,7 @@ class PairsShown(Struct, frozen=True, kw_only=True):
     """A symmetric matrix in that order, rounded to hundredths."""
 
 
-class SlotShown(Struct, frozen=True, kw_only=True):
+class SlotInfo(Struct, frozen=True, kw_only=True):
     slot: int
     node: str
     """The node that has the slot now."""
@@ -59,13 +59,13 @@ class SlotShown(Struct, frozen=True, kw_only=True):
     rated_round: int | None = None
     held_out: bool = False
     """`adaptation.held_out` keeps it from training."""
-    adapted: tuple[AdaptedRating, ...] = ()
+    adapted: tuple[AdaptedEvaluation, ...] = ()
     """Of the last round's model, in a job with `adaptation`."""
     model: str = ""
     """Its group in the job's section `models`; '' for the job's model."""
 
 
-class NodeRatings(Struct, frozen=True, kw_only=True):
+class NodeEvaluations(Struct, frozen=True, kw_only=True):
     """The job's first headline number on each node's own held-out rows, by its newest rating."""
 
     name: str
@@ -88,18 +88,18 @@ class EvaluatedPeer(Struct, frozen=True, kw_only=True):
     """The last round in which the peer had trained that model."""
 
 
-class PeerModelShown(Struct, frozen=True, kw_only=True):
+class PeerModelInfo(Struct, frozen=True, kw_only=True):
     """A peer's part in a result that is the mean of the peers' last models."""
 
     slot: int
     node: str
-    part: PeerPart
+    part: PeerModelOutcome
 
 
-class OwnModelShown(Struct, frozen=True, kw_only=True):
+class PersonalisedModelInfo(Struct, frozen=True, kw_only=True):
     slot: int
     node: Id
     digest: str = ""
     """Of the stored file with the node's own tensors; '' if the result lacks them …"""
-    lack: OwnLack | None = None
+    lack: MissingModelReason | None = None
     """… and why."""

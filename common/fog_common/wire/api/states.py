@@ -12,10 +12,10 @@ PAUSED: Final = "paused"
 FINISHED: Final = "finished"
 FAILED: Final = "failed"
 CANCELLED: Final = "cancelled"
-PLACED: Final = (PREPARING, RUNNING)
+PLACED_STATES: Final = (PREPARING, RUNNING)
 """States in which a job has nodes of its own."""
-ENDED: Final = (FINISHED, FAILED, CANCELLED)
-JOB_STATES: Final = (WAITING, QUEUED, *PLACED, PAUSED, *ENDED)
+ENDED_STATES: Final = (FINISHED, FAILED, CANCELLED)
+JOB_STATES: Final = (WAITING, QUEUED, *PLACED_STATES, PAUSED, *ENDED_STATES)
 
 ONLINE: Final = "online"
 OFFLINE: Final = "offline"

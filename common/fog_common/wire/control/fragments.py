@@ -16,29 +16,29 @@ from msgspec import Struct
 from fog_common.errors import TooLarge, WireError
 from fog_common.ids import COORDINATOR
 from fog_common.wire.control import messages
-from fog_common.wire.control.messages import Control, MessagePart
-from fog_common.wire.types import decoded
+from fog_common.wire.control.messages import ControlMessage, MessagePart
+from fog_common.wire.types import decode_checked
 
 PART_BYTES: Final = 100_000
 """Payload of a part, in bytes, also where the sender's own broker takes more: a broker on the way may take only 128 KB (AWS IoT)."""
 MAX_MESSAGE_BYTES: Final = 16_000_000
 """Of a message in parts."""
-MAX_WAITING_BYTES: Final = 64_000_000
+MAX_PENDING_BYTES: Final = 64_000_000
 """Of all unfinished messages of a receiver; those of one sender never hold more than one of the longest messages."""
 MAX_SENDERS: Final = 10_000
-MAX_OPEN: Final = 64
+MAX_MESSAGES_PER_SENDER: Final = 64
 """Messages of a sender that are remembered, finished ones too, so that a repeated part is known."""
 MAX_BUILTINS_BYTES: Final = 1_000_000
 """Of the sections without a type (job files, arguments) in a message of anybody but the coordinator: a byte may become an object of 64 bytes."""
 ENVELOPE_BYTES: Final = 200
 """Most that a MessagePart adds to its data: tag, field names, id, numbers."""
-SMALLEST_PART_BYTES: Final = 1000
+MIN_PART_BYTES: Final = 1000
 """Of data, but for the last part of a message."""
-MAX_ID: Final = 100
+MAX_ID_LENGTH: Final = 100
 
 
 @dataclasses.dataclass(slots=True)
-class _Unfinished:
+class _PartialMessage:
     """A message of which parts are missing; `count` is 0 once it is finished."""
 
     id: str
@@ -48,19 +48,19 @@ class _Unfinished:
 
 
 @dataclasses.dataclass(slots=True)
-class _Sender:
+class _SenderBuffer:
     """Messages of one sender by kind, the newest last, and their bytes."""
 
-    messages: dict[str, _Unfinished] = dataclasses.field(default_factory=dict)
+    messages: dict[str, _PartialMessage] = dataclasses.field(default_factory=dict)
     size: int = 0
 
 
-def smallest(*limits: int) -> int:
+def min_known_limit(*limits: int) -> int:
     """The smallest limit that is known; 0 = none is."""
     return min((limit for limit in limits if limit), default=0)
 
 
-def dropping(payload_bytes: int) -> str:
+def payload_limit_warning(payload_bytes: int) -> str:
     """A node's finding about its broker, for a person. payload_bytes: as in Profile."""
     return (
         f"the broker silently drops messages longer than about {payload_bytes // 1024} KiB, so that tensors travel in small pieces; "
@@ -72,35 +72,35 @@ class ControlCodec:
     """Control messages of one connection. name: of the process, unique among its lives; the ids of messages in parts begin with it."""
 
     def __init__(self, name: str) -> None:
-        self._name = name[: MAX_ID // 2]
-        self._sent = 0
-        self._limit = PART_BYTES
-        self._senders: dict[str, _Sender] = {}
-        self.waiting_bytes = 0
+        self._name = name[: MAX_ID_LENGTH // 2]
+        self._split_count = 0
+        self._max_payload = PART_BYTES
+        self._senders: dict[str, _SenderBuffer] = {}
+        self.pending_bytes = 0
         """Of unfinished messages."""
 
     # -- out ---------------------------------------------------------------------------------
 
-    def connected(self, max_payload: int) -> None:
+    def on_connected(self, max_payload: int) -> None:
         """max_payload: largest payload that the broker takes, in bytes; 0 = unknown."""
-        self._limit = min(PART_BYTES, max_payload or PART_BYTES)
+        self._max_payload = min(PART_BYTES, max_payload or PART_BYTES)
 
-    def payloads(self, message: Control) -> list[bytes]:
+    def encode(self, message: ControlMessage) -> list[bytes]:
         """The message as payloads to publish in this order on one topic. TooLarge for a message over MAX_MESSAGE_BYTES."""
-        whole = messages.encode(message)
-        if len(whole) <= self._limit:
-            return [whole]
-        if len(whole) > MAX_MESSAGE_BYTES:
-            raise TooLarge(len(whole), MAX_MESSAGE_BYTES, f"{type(message).__name__} message")
-        self._sent += 1
-        step = max(SMALLEST_PART_BYTES, self._limit - ENVELOPE_BYTES)
-        data = [whole[begin : begin + step] for begin in range(0, len(whole), step)]
-        id = f"{self._name}.{self._sent}"
-        return [messages.encode(MessagePart(id, index, len(data), piece)) for index, piece in enumerate(data)]
+        encoded = messages.encode(message)
+        if len(encoded) <= self._max_payload:
+            return [encoded]
+        if len(encoded) > MAX_MESSAGE_BYTES:
+            raise TooLarge(len(encoded), MAX_MESSAGE_BYTES, f"{type(message).__name__} message")
+        self._split_count += 1
+        part_bytes = max(MIN_PART_BYTES, self._max_payload - ENVELOPE_BYTES)
+        chunks = [encoded[offset : offset + part_bytes] for offset in range(0, len(encoded), part_bytes)]
+        message_id = f"{self._name}.{self._split_count}"
+        return [messages.encode(MessagePart(message_id, index, len(chunks), chunk)) for index, chunk in enumerate(chunks)]
 
     # -- in ----------------------------------------------------------------------------------
 
-    def message(self, sender: str, kind: str, payload: bytes) -> Control | None:
+    def decode(self, sender: str, kind: str, payload: bytes) -> ControlMessage | None:
         """The message that `payload` is or completes; None while parts of it are missing, and for a part that came before.
 
         sender, kind: of the topic; each pair has at most one unfinished message. WireError for a payload that is dropped, with the
@@ -109,68 +109,68 @@ class ControlCodec:
         message = messages.decode(payload)
         if not isinstance(message, MessagePart):
             return message
-        whole = self._add(sender, kind, message)
-        if whole is None:
+        encoded = self._add_part(sender, kind, message)
+        if encoded is None:
             return None
-        if sender != COORDINATOR and (size := _builtins_bytes(whole)) > MAX_BUILTINS_BYTES:
+        if sender != COORDINATOR and (size := _builtins_bytes(encoded)) > MAX_BUILTINS_BYTES:
             raise TooLarge(size, MAX_BUILTINS_BYTES, "job files in a control message")
-        inner = messages.decode(whole, MAX_MESSAGE_BYTES)
-        if isinstance(inner, MessagePart):
+        reassembled = messages.decode(encoded, MAX_MESSAGE_BYTES)
+        if isinstance(reassembled, MessagePart):
             raise WireError("a part within a part", "bad_part")
-        return inner
+        return reassembled
 
-    def _add(self, name: str, kind: str, part: MessagePart) -> bytes | None:
+    def _add_part(self, sender_name: str, kind: str, part: MessagePart) -> bytes | None:
         """The encoding of the message, if this part completes it."""
-        _check(part)
-        sender = self._senders.pop(name, None) or _Sender()
-        self._senders[name] = sender  # the newest is the last
-        known = sender.messages.get(kind)
-        if known is None or known.id != part.id:
-            self._forget(sender, kind)
-            known = _Unfinished(part.id, part.count)
-        elif not known.count or known.parts.get(part.index) == part.data:
+        _validate_part(part)
+        sender = self._senders.pop(sender_name, None) or _SenderBuffer()
+        self._senders[sender_name] = sender  # the newest is the last
+        partial = sender.messages.get(kind)
+        if partial is None or partial.id != part.id:
+            self._remove_message(sender, kind)
+            partial = _PartialMessage(part.id, part.count)
+        elif not partial.count or partial.parts.get(part.index) == part.data:
             return None  # a repeated part
-        elif known.count != part.count or part.index in known.parts:
-            self._forget(sender, kind)
+        elif partial.count != part.count or part.index in partial.parts:
+            self._remove_message(sender, kind)
             raise WireError(f"part {part.index} of {part.count} contradicts another part of the same message", "bad_part")
-        if (size := known.size + len(part.data)) > MAX_MESSAGE_BYTES:
-            self._forget(sender, kind)
+        if (size := partial.size + len(part.data)) > MAX_MESSAGE_BYTES:
+            self._remove_message(sender, kind)
             raise TooLarge(size, MAX_MESSAGE_BYTES, "control message in parts")
-        self._forget(sender, kind)
-        known.parts[part.index], known.size = part.data, size
-        whole = None
-        if len(known.parts) == known.count:
-            whole = b"".join(known.parts[index] for index in range(known.count))
-            known = _Unfinished(part.id, 0)
-        sender.messages[kind] = known
-        sender.size += known.size
-        self.waiting_bytes += known.size
-        self._make_room(sender)
-        return whole
+        self._remove_message(sender, kind)
+        partial.parts[part.index], partial.size = part.data, size
+        encoded = None
+        if len(partial.parts) == partial.count:
+            encoded = b"".join(partial.parts[index] for index in range(partial.count))
+            partial = _PartialMessage(part.id, 0)
+        sender.messages[kind] = partial
+        sender.size += partial.size
+        self.pending_bytes += partial.size
+        self._enforce_limits(sender)
+        return encoded
 
-    def _forget(self, sender: _Sender, kind: str) -> None:
-        if (gone := sender.messages.pop(kind, None)) is not None:
-            sender.size -= gone.size
-            self.waiting_bytes -= gone.size
+    def _remove_message(self, sender: _SenderBuffer, kind: str) -> None:
+        if (removed := sender.messages.pop(kind, None)) is not None:
+            sender.size -= removed.size
+            self.pending_bytes -= removed.size
 
-    def _make_room(self, sender: _Sender) -> None:
+    def _enforce_limits(self, sender: _SenderBuffer) -> None:
         """A sender over its bounds loses its oldest message; over those of all, the one with the most bytes does. So a flood harms its sender."""
-        while sender.size > MAX_MESSAGE_BYTES or len(sender.messages) > MAX_OPEN:
-            self._forget(sender, next(iter(sender.messages)))
-        while self.waiting_bytes > MAX_WAITING_BYTES:
-            most = max(self._senders.values(), key=lambda each: each.size)
-            self._forget(most, next(kind for kind, message in most.messages.items() if message.size))
+        while sender.size > MAX_MESSAGE_BYTES or len(sender.messages) > MAX_MESSAGES_PER_SENDER:
+            self._remove_message(sender, next(iter(sender.messages)))
+        while self.pending_bytes > MAX_PENDING_BYTES:
+            largest = max(self._senders.values(), key=lambda each: each.size)
+            self._remove_message(largest, next(kind for kind, message in largest.messages.items() if message.size))
         while len(self._senders) > MAX_SENDERS:
             oldest = self._senders.pop(next(iter(self._senders)))
-            self.waiting_bytes -= oldest.size
+            self.pending_bytes -= oldest.size
 
 
-def _check(part: MessagePart) -> None:
+def _validate_part(part: MessagePart) -> None:
     """WireError for numbers, an id or data that no sender of ours writes."""
-    most = -(-MAX_MESSAGE_BYTES // SMALLEST_PART_BYTES)
-    if not 1 < part.count <= most or not 0 <= part.index < part.count or not 0 < len(part.id) <= MAX_ID:
+    max_parts = -(-MAX_MESSAGE_BYTES // MIN_PART_BYTES)
+    if not 1 < part.count <= max_parts or not 0 <= part.index < part.count or not 0 < len(part.id) <= MAX_ID_LENGTH:
         raise WireError(f"part {part.index} of {part.count}, its id has {len(part.id)} characters", "bad_part")
-    if len(part.data) < (1 if part.index == part.count - 1 else SMALLEST_PART_BYTES):
+    if len(part.data) < (1 if part.index == part.count - 1 else MIN_PART_BYTES):
         raise WireError(f"part {part.index} of {part.count} holds {len(part.data)} B", "bad_part")
 
 
@@ -191,5 +191,5 @@ _builtins_decoder = msgspec.msgpack.Decoder(_BuiltinsBytes)
 
 def _builtins_bytes(payload: bytes) -> int:
     """Bytes of job files, arguments and bodies in a message, before any of them is decoded. WireError if it is malformed."""
-    found = decoded(_builtins_decoder, payload, "control message")
-    return len(found.arguments) + len(found.body) + sum(len(job.spec) for job in found.jobs)
+    raw_sections = decode_checked(_builtins_decoder, payload, "control message")
+    return len(raw_sections.arguments) + len(raw_sections.body) + sum(len(job.spec) for job in raw_sections.jobs)

@@ -30,7 +30,7 @@ class DeltaWriter:
         """The receiver may lack the keyframe."""
         self._keyframe = b""
 
-    def shortened(self, heartbeat: Heartbeat, max_bytes: int = 0) -> Heartbeat | HeartbeatDelta:
+    def compress(self, heartbeat: Heartbeat, max_bytes: int = 0) -> Heartbeat | HeartbeatDelta:
         """Return the message to send. max_bytes: the longest that the broker passes on in one part; 0 = any."""
         encoded = messages.encode(heartbeat)
         if len(encoded) > min(MAX_KEYFRAME_BYTES, max_bytes or MAX_KEYFRAME_BYTES):
@@ -47,7 +47,7 @@ class DeltaWriter:
         return heartbeat
 
 
-def expanded(delta: HeartbeatDelta, keyframe: bytes) -> Heartbeat | None:
+def expand_heartbeat(delta: HeartbeatDelta, keyframe: bytes) -> Heartbeat | None:
     """Return the heartbeat, or None if the delta does not belong to this keyframe. WireError if it holds anything else."""
     decompressor = zlib.decompressobj(zdict=keyframe)
     try:

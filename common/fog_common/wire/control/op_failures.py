@@ -4,46 +4,46 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 
-from fog_common.wire.types import Text, Whole
+from fog_common.wire.types import NonNegativeInt, Text
 
-LONGEST_WHY: Final = 400
+MAX_REASON_LENGTH: Final = 400
 """Characters of a reason, which every heartbeat repeats; some errors of torch fill pages."""
 
 
-class OpFault(Struct, frozen=True):
+class OpFailure(Struct, frozen=True):
     """An op of a task that failed. why: the reason of its last failure, for a person."""
 
-    rounds: Whole
+    rounds: NonNegativeInt
     """Rounds in which it failed and did not succeed later."""
-    why: Text
-    always: bool = True
+    reason: Text = field(name="why")
+    never_succeeded: bool = field(default=True, name="always")
     """It has never succeeded in this worker."""
 
 
-class Faults:
+class OpFailureTracker:
     """Ends of the ops of one task."""
 
     def __init__(self) -> None:
-        self._faults: dict[str, OpFault] = {}
-        self._failed_in: dict[str, int] = {}
+        self._failures: dict[str, OpFailure] = {}
+        self._last_failed_round: dict[str, int] = {}
         """op -> the last round in which it failed and has not succeeded since."""
-        self._good: set[str] = set()
+        self._succeeded_ops: set[str] = set()
 
-    def failed(self, op: str, round_: int, why: str) -> None:
-        before = self._faults.get(op)
-        rounds = (before.rounds if before else 0) + (self._failed_in.get(op) != round_)
-        self._faults[op] = OpFault(rounds, " ".join(why.split())[:LONGEST_WHY], op not in self._good)
-        self._failed_in[op] = round_
+    def record_failure(self, op: str, round_number: int, reason: str) -> None:
+        previous = self._failures.get(op)
+        rounds = (previous.rounds if previous else 0) + (self._last_failed_round.get(op) != round_number)
+        self._failures[op] = OpFailure(rounds, " ".join(reason.split())[:MAX_REASON_LENGTH], op not in self._succeeded_ops)
+        self._last_failed_round[op] = round_number
 
-    def ran(self, op: str, round_: int) -> None:
-        self._good.add(op)
-        if (fault := self._faults.get(op)) is not None:
-            again = self._failed_in.pop(op, None) == round_
-            self._faults[op] = OpFault(fault.rounds - again, fault.why, always=False)
+    def record_success(self, op: str, round_number: int) -> None:
+        self._succeeded_ops.add(op)
+        if (failure := self._failures.get(op)) is not None:
+            recovered_in_round = self._last_failed_round.pop(op, None) == round_number
+            self._failures[op] = OpFailure(failure.rounds - recovered_in_round, failure.reason, never_succeeded=False)
 
     @property
-    def worst(self) -> OpFault | None:
+    def worst_failure(self) -> OpFailure | None:
         """The op that failed in most rounds; None if no round was lost."""
-        return max((fault for fault in self._faults.values() if fault.rounds), key=lambda fault: fault.rounds, default=None)
+        return max((failure for failure in self._failures.values() if failure.rounds), key=lambda failure: failure.rounds, default=None)

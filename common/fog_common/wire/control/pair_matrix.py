@@ -8,24 +8,24 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-MOST_PAIRED: Final = 128
+MAX_PAIRED_SLOTS: Final = 128
 """Slots of which a round can tell all pairs."""
-PackedPairs = Annotated[bytes, Meta(max_length=MOST_PAIRED * (MOST_PAIRED - 1) // 2)]
-STEPS: Final = 100
+PackedPairs = Annotated[bytes, Meta(max_length=MAX_PAIRED_SLOTS * (MAX_PAIRED_SLOTS - 1) // 2)]
+QUANTISATION_STEPS: Final = 100
 
 
-def packed_pairs(matrix: Sequence[Sequence[float]]) -> bytes:
+def pack_pair_matrix(matrix: Sequence[Sequence[float]]) -> bytes:
     """Of a symmetric matrix, in hundredths."""
-    return bytes(STEPS + round(STEPS * value) for slot, row in enumerate(matrix) for value in row[:slot])
+    return bytes(QUANTISATION_STEPS + round(QUANTISATION_STEPS * value) for slot, row in enumerate(matrix) for value in row[:slot])
 
 
-def pair_matrix(pairs: bytes) -> tuple[tuple[float, ...], ...]:
+def unpack_pair_matrix(pairs: bytes) -> tuple[tuple[float, ...], ...]:
     """The symmetric matrix, with 1 on its diagonal; () for bytes that are not those of one."""
-    slots = (1 + isqrt(1 + 8 * len(pairs))) // 2
-    if not pairs or slots * (slots - 1) // 2 != len(pairs) or max(pairs) > 2 * STEPS:
+    slot_count = (1 + isqrt(1 + 8 * len(pairs))) // 2
+    if not pairs or slot_count * (slot_count - 1) // 2 != len(pairs) or max(pairs) > 2 * QUANTISATION_STEPS:
         return ()
 
-    def value(later: int, earlier: int) -> float:
-        return 1.0 if later == earlier else (pairs[later * (later - 1) // 2 + earlier] - STEPS) / STEPS
+    def value(high_slot: int, low_slot: int) -> float:
+        return 1.0 if high_slot == low_slot else (pairs[high_slot * (high_slot - 1) // 2 + low_slot] - QUANTISATION_STEPS) / QUANTISATION_STEPS
 
-    return tuple(tuple(value(max(row, column), min(row, column)) for column in range(slots)) for row in range(slots))
+    return tuple(tuple(value(max(row, column), min(row, column)) for column in range(slot_count)) for row in range(slot_count))

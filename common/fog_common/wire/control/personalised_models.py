@@ -7,8 +7,8 @@ from typing import Final, Literal
 
 from fog_common.wire import tensors
 
-OwnLack = Literal["stays", "untrained", "failed", "away", "silent", "too_large", "unfit"]
-LACKS: Final[dict[OwnLack, str]] = {
+MissingModelReason = Literal["stays", "untrained", "failed", "away", "silent", "too_large", "unfit"]
+MISSING_MODEL_TEXTS: Final[dict[MissingModelReason, str]] = {
     "stays": "it stays on the node, in `models` of the agent's state folder",
     "untrained": "the node has not trained",
     "failed": "the node could not make or write it; see its log",
@@ -22,11 +22,11 @@ LACKS: Final[dict[OwnLack, str]] = {
 
 def owner_names(nodes: Mapping[int, str]) -> dict[int, str]:
     """Slot -> the name of its own model: that of its node, or slot-N for a further slot of a node. nodes: by slot."""
-    first = {node: slot for slot, node in sorted(nodes.items(), reverse=True)}
-    return {slot: node if first[node] == slot else f"slot-{slot}" for slot, node in nodes.items()}
+    first_slots = {node: slot for slot, node in sorted(nodes.items(), reverse=True)}
+    return {slot: node if first_slots[node] == slot else f"slot-{slot}" for slot, node in nodes.items()}
 
 
-def overlaid(own: tensors.Buffer, shared: tensors.Buffer | None) -> list[tensors.Tensor]:
-    """The tensors of `own`, and the other ones of `shared`. WireError for bytes that hold no tensors."""
-    layers = (own,) if shared is None else (shared, own)
+def overlay_tensors(personalised: tensors.Buffer, shared: tensors.Buffer | None) -> list[tensors.Tensor]:
+    """The tensors of `personalised`, and the other ones of `shared`. WireError for bytes that hold no tensors."""
+    layers = (personalised,) if shared is None else (shared, personalised)
     return list({tensor.name: tensor for layer in layers for tensor in tensors.unpack(layer)}.values())

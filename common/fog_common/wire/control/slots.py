@@ -23,8 +23,8 @@ class Slots(Struct, frozen=True, array_like=True):
         return Slots(tuple(sorted({*self.members, *other.members})))
 
     def __and__(self, other: Slots) -> Slots:
-        mine = set(self.members)
-        return Slots(tuple(slot for slot in other.members if slot in mine))
+        members = set(self.members)
+        return Slots(tuple(slot for slot in other.members if slot in members))
 
     def __bool__(self) -> bool:
         return bool(self.members)
@@ -40,8 +40,8 @@ class Slots(Struct, frozen=True, array_like=True):
 
     def bits(self) -> bytes:
         """The set as one bit a slot, the lowest first."""
-        number = sum(1 << slot for slot in self.members)
-        return number.to_bytes((number.bit_length() + 7) // 8, "little")
+        mask = sum(1 << slot for slot in self.members)
+        return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
 
     @staticmethod
     def in_bits(slot: int, bits: bytes) -> bool:

@@ -14,9 +14,9 @@ from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_common.wire.control.peers import Peer
 
 MAX_UNPACKED_BYTES: Final = 32 << 20
-_MAPS: Final = ("buddies", "fetch", "places", "terms", "views")
+_MAP_FIELDS: Final = ("buddies", "fetch", "places", "terms", "views")
 """Fields of a table that may grow with its rows."""
-_EMPTY: Final = Placement("", 0, "", ())
+_EMPTY_TABLE: Final = Placement("", 0, "", ())
 
 
 class _Delta(Struct, frozen=True, array_like=True):
@@ -27,63 +27,63 @@ class _Delta(Struct, frozen=True, array_like=True):
     columns: dict[str, list[Any]]
     """Field of Peer -> its values in the rows that are new or have changed; None: unset."""
     maps: dict[str, dict[str, Any]]
-    """Field of _MAPS -> entries that differ; None removes one."""
+    """Field of _MAP_FIELDS -> entries that differ; None removes one."""
 
 
-def header(table: Placement, own: tuple[Peer, ...]) -> Placement:
+def delta_header(table: Placement, local_rows: tuple[Peer, ...]) -> Placement:
     """What travels beside a delta: the table with the receiver's own rows only."""
-    return replace(table, tasks=own, **{name: {} for name in _MAPS})
+    return replace(table, tasks=local_rows, **{name: {} for name in _MAP_FIELDS})
 
 
-def delta(old: Placement | None, new: Placement) -> bytes:
+def encode_delta(old: Placement | None, new: Placement) -> bytes:
     """The rows and entries by which `new` differs from `old`; all of them if that is None."""
-    old = old or _EMPTY
-    known = {peer: index for index, peer in enumerate(old.tasks)}
-    rows: list[Peer] = []
+    old = old or _EMPTY_TABLE
+    old_indices = {peer: index for index, peer in enumerate(old.tasks)}
+    new_rows: list[Peer] = []
     order: list[tuple[int, int]] = []
     for peer in new.tasks:
-        if (index := known.get(peer)) is None:
-            index = len(old.tasks) + len(rows)
-            rows.append(peer)
+        if (index := old_indices.get(peer)) is None:
+            index = len(old.tasks) + len(new_rows)
+            new_rows.append(peer)
         order.append((order.pop()[0] if order and order[-1][1] == index else index, index + 1))
-    every = {name: [None if (value := getattr(peer, name)) is UNSET else value for peer in rows] for name in Peer.__struct_fields__}
-    columns = {name: values for name, values in every.items() if any(value is not None for value in values)}
-    maps = {name: differing for name in _MAPS if (differing := _differing(getattr(old, name), getattr(new, name)))}
+    all_columns = {name: [None if (value := getattr(peer, name)) is UNSET else value for peer in new_rows] for name in Peer.__struct_fields__}
+    columns = {name: values for name, values in all_columns.items() if any(value is not None for value in values)}
+    maps = {name: changed for name in _MAP_FIELDS if (changed := _changed_entries(getattr(old, name), getattr(new, name)))}
     return zlib.compress(msgspec.msgpack.encode(_Delta(order, columns, maps)))
 
 
-def expanded(job: DesiredJob, known: DesiredJob | None) -> DesiredJob:
+def expand_table(job: DesiredJob, previous: DesiredJob | None) -> DesiredJob:
     """The job with all of its table in `placement`. known: the job as this node had it before.
 
     WireError if the delta is malformed, or made for another table than the known one.
     """
     if not job.delta:
         return job
-    if known is not None and job.seal and known.seal == job.seal:
-        table = known.placement
-    elif not job.base:
-        table = _applied(job, _EMPTY)
-    elif known is not None and known.seal == job.base:
-        table = _applied(job, known.placement)
+    if previous is not None and job.mac and previous.mac == job.mac:
+        table = previous.placement
+    elif not job.base_mac:
+        table = _apply_delta(job, _EMPTY_TABLE)
+    elif previous is not None and previous.mac == job.base_mac:
+        table = _apply_delta(job, previous.placement)
     else:
         raise WireError("it is a change of a table that is not here")
-    return replace(job, placement=table, delta=b"", base="")
+    return replace(job, placement=table, delta=b"", base_mac="")
 
 
-def _differing(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
+def _changed_entries(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
     return {key: new.get(key) for key in old | new if old.get(key) != new.get(key)}
 
 
-def _applied(job: DesiredJob, old: Placement) -> Placement:
+def _apply_delta(job: DesiredJob, old: Placement) -> Placement:
     try:
         change = msgspec.msgpack.decode(zlib.decompressobj().decompress(job.delta, MAX_UNPACKED_BYTES), type=_Delta)
         fields = (dict(zip(change.columns, values, strict=True)) for values in zip(*change.columns.values(), strict=True))
         rows = (*old.tasks, *(msgspec.convert({name: value for name, value in row.items() if value is not None}, Peer) for row in fields))
-        if not all(0 <= first < end <= len(rows) for first, end in change.order) or sum(end - first for first, end in change.order) > len(rows):
+        if not all(0 <= start < end <= len(rows) for start, end in change.order) or sum(end - start for start, end in change.order) > len(rows):
             raise ValueError("it names rows that it does not have")
         table = {name: value for name, value in msgspec.structs.asdict(job.placement).items() if value is not UNSET}
-        table["tasks"] = [peer for first, end in change.order for peer in rows[first:end]]
-        for name in _MAPS:
+        table["tasks"] = [peer for start, end in change.order for peer in rows[start:end]]
+        for name in _MAP_FIELDS:
             table[name] = {key: value for key, value in (getattr(old, name) | change.maps.get(name, {})).items() if value is not None}
         return msgspec.convert(table, Placement)
     except (zlib.error, msgspec.MsgspecError, ValueError, RecursionError) as error:

@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from fog_common.wire.control.pair_matrix import PackedPairs
-from fog_common.wire.types import FEW, MANY, Amount, AnyFloat, Finite, Names, Order, Text, Whole, Word
+from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, AnyFloat, ArrivalOrder, Finite, Names, NonNegativeFloat, NonNegativeInt, ShortStr, Text
 
 
 class Waiting(Struct, frozen=True):
@@ -15,8 +15,8 @@ class Waiting(Struct, frozen=True):
     then: what the task does at `until`, before 'in 12 s'."""
 
     what: Text
-    have: Whole = 0
-    need: Whole = 0
+    have: NonNegativeInt = 0
+    need: NonNegativeInt = 0
     who: Names = ()
     since: Finite = 0.0
     until: Finite | None = None
@@ -26,16 +26,16 @@ class Waiting(Struct, frozen=True):
 class RoundRecord(Struct, frozen=True, omit_defaults=True):
     """One closed round in the job's history. closed_at: seconds of job time."""
 
-    round: Whole
-    closed_at: Amount
-    updates: Whole = 0
-    examples: Whole = 0
-    numbers: Annotated[dict[Word, AnyFloat], Meta(max_length=FEW)] = {}
+    round: NonNegativeInt
+    closed_at: NonNegativeFloat
+    updates: NonNegativeInt = 0
+    examples: NonNegativeInt = 0
+    numbers: Annotated[dict[ShortStr, AnyFloat], Meta(max_length=MAX_ITEMS)] = {}
     """Measurements of the round: loss, accuracy and others of the method."""
-    slots: Annotated[bytes, Meta(max_length=MANY)] = b""
+    slots: Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)] = b""
     """Slots.bits of the slots whose data is in the round's model; b"" if the method waits for all of them, or does not tell."""
-    unchosen: Annotated[bytes, Meta(max_length=MANY)] = b""
+    unchosen: Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)] = b""
     """Slots.bits of the live slots that client sampling left out of the round, or whose updates an asynchronous round leaves for later ones."""
-    order: Order = ()
+    order: ArrivalOrder = ()
     pairs: PackedPairs = b""
     """A number for each pair of slots, in a few rounds of a method that says what it means (`Method.pairs`)."""

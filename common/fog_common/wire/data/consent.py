@@ -11,17 +11,17 @@ from typing import Annotated, Literal
 from msgspec import Meta, Struct
 
 from fog_common.ids import Id
-from fog_common.wire.types import FEW
+from fog_common.wire.types import MAX_ITEMS
 
-Ids = Annotated[tuple[Id, ...], Meta(max_length=FEW)]
-Sharing = bool | Literal["site", "fleet", "none"] | Ids
+Ids = Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)]
+SharingScope = bool | Literal["site", "fleet", "none"] | Ids
 """Nodes that may get rows by the job's word: those of the owner's site, all (true), none (false), or those that are named."""
 Statistic = Literal["class_counts", "rating", "own_model", "data_stats", "drift"]
 """A figure about its rows that a node may withhold. rating: of a model, on the rows that the node holds out. own_model: the model
 that it has for itself at the end of a job. data_stats: all that `fogctl data stats` asks for."""
 
 
-class Circle(Struct, frozen=True, forbid_unknown_fields=True):
+class NodeAllowList(Struct, frozen=True, forbid_unknown_fields=True):
     """Nodes that share rows with this one; a node counts if one of the lists names it. Both empty: nobody."""
 
     sites: Ids = ()
@@ -29,38 +29,40 @@ class Circle(Struct, frozen=True, forbid_unknown_fields=True):
     nodes: Ids = ()
     """Allow these nodes, in addition to those of `sites`."""
 
-    def holds(self, node: str, site: str) -> bool:
+    def allows(self, node: str, site: str) -> bool:
         return node in self.nodes or site in self.sites
 
 
 class RowPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     """With whom a node shares the rows of a data set. None: with all that the others allow."""
 
-    rows_to: Circle | None = None
+    rows_to: NodeAllowList | None = None
     """The nodes that may receive this node's samples in a job that shares samples, and the inputs of its requests to a split model. `{}` allows
     nobody, and `null` adds no restriction. A sample moves only if the job's `privacy.share_samples`, the receiver's `rows_from` and the
     receiver's right `see_samples` allow it too."""
-    rows_from: Circle | None = None
+    rows_from: NodeAllowList | None = None
     """The nodes whose samples, or whose inputs and activations of a split model, this node accepts. `{}` allows nobody, and `null` adds no
     restriction."""
 
-    def with_right(self, sees: bool) -> RowTerms:
+    def to_terms(self, may_see_samples: bool) -> RowTerms:
         """sees: whether the operators' record lets the node see samples of others."""
-        return RowTerms(self.rows_to, self.rows_from, sees)
+        return RowTerms(self.rows_to, self.rows_from, may_see_samples)
 
 
 class RowPolicies(RowPolicy, frozen=True, forbid_unknown_fields=True):
     """The same for all data sets of a node."""
 
-    datasets: Annotated[dict[Id, RowPolicy], Meta(max_length=FEW)] = {}
+    datasets: Annotated[dict[Id, RowPolicy], Meta(max_length=MAX_ITEMS)] = {}
     """`rows_to` and `rows_from` for single data sets, by name. A key that is set here replaces the general one for that data set. These entries
     do not apply to inference requests."""
-    activations_to: Circle | None = None
+    activations_to: NodeAllowList | None = None
     """The nodes that may receive the activations of this node's requests to a split model. `{}` allows nobody. With `null`, `rows_to` applies."""
 
-    def of(self, dataset: str) -> RowPolicy:
-        own = self.datasets.get(dataset, RowPolicy())
-        return RowPolicy(self.rows_to if own.rows_to is None else own.rows_to, self.rows_from if own.rows_from is None else own.rows_from)
+    def for_dataset(self, dataset: str) -> RowPolicy:
+        override = self.datasets.get(dataset, RowPolicy())
+        return RowPolicy(
+            self.rows_to if override.rows_to is None else override.rows_to, self.rows_from if override.rows_from is None else override.rows_from
+        )
 
 
 class RowTerms(RowPolicy, frozen=True, forbid_unknown_fields=True):
@@ -70,7 +72,7 @@ class RowTerms(RowPolicy, frozen=True, forbid_unknown_fields=True):
     """The operators' record lets the node see samples of others."""
 
 
-class Sharer(Struct, frozen=True):
+class SharingNode(Struct, frozen=True):
     """A node that would send or get rows."""
 
     node: str
@@ -78,20 +80,20 @@ class Sharer(Struct, frozen=True):
     terms: RowTerms = RowTerms()
 
 
-def row_refusal(sharing: Sharing, sender: Sharer, receiver: Sharer) -> str | None:
+def row_refusal(sharing: SharingScope, sender: SharingNode, receiver: SharingNode) -> str | None:
     """Why rows of the sender may not move to the receiver, without their names; None if they may."""
     if sender.node == receiver.node:
         return None
-    if why := _job_refusal(sharing, sender, receiver):
-        return f"{why} (privacy.share_samples)"
-    if sender.terms.rows_to is not None and not sender.terms.rows_to.holds(receiver.node, receiver.site):
+    if reason := _job_refusal(sharing, sender, receiver):
+        return f"{reason} (privacy.share_samples)"
+    if sender.terms.rows_to is not None and not sender.terms.rows_to.allows(receiver.node, receiver.site):
         return "the sender's agent does not allow it (policy.rows_to in its configuration)"
-    if receiver.terms.rows_from is not None and not receiver.terms.rows_from.holds(sender.node, sender.site):
+    if receiver.terms.rows_from is not None and not receiver.terms.rows_from.allows(sender.node, sender.site):
         return "the receiver's agent does not allow it (policy.rows_from in its configuration)"
     return None if receiver.terms.sees else "the receiver has no right to see_samples (`fogctl node set`)"
 
 
-def _job_refusal(sharing: Sharing, sender: Sharer, receiver: Sharer) -> str | None:
+def _job_refusal(sharing: SharingScope, sender: SharingNode, receiver: SharingNode) -> str | None:
     match sharing:
         case True | "fleet":
             return None
@@ -103,12 +105,12 @@ def _job_refusal(sharing: Sharing, sender: Sharer, receiver: Sharer) -> str | No
             return None if receiver.node in names else f"the job shares samples only with {', '.join(names)}"
 
 
-def request_refusal(entry: Sharer, policy: RowPolicies, receiver: Sharer, inputs: bool) -> str | None:
+def request_refusal(entry: SharingNode, policy: RowPolicies, receiver: SharingNode, sends_raw_inputs: bool) -> str | None:
     """Why a node may not compute on the requests of an entry, without their names; None if it may.
 
     policy: of the entry. inputs: the receiver gets them as they came, and not activations.
     """
-    key, circle = ("rows_to", policy.rows_to) if inputs or policy.activations_to is None else ("activations_to", policy.activations_to)
-    if circle is not None and not circle.holds(receiver.node, receiver.site):
+    key, allow_list = ("rows_to", policy.rows_to) if sends_raw_inputs or policy.activations_to is None else ("activations_to", policy.activations_to)
+    if allow_list is not None and not allow_list.allows(receiver.node, receiver.site):
         return f"the sender's agent does not allow it (policy.{key} in its configuration)"
-    return row_refusal(True, Sharer(entry.node, entry.site), receiver)
+    return row_refusal(True, SharingNode(entry.node, entry.site), receiver)

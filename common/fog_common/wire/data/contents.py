@@ -6,20 +6,20 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from fog_common.wire.types import FEW, Dims, Names, Text, Texts, Whole
+from fog_common.wire.types import MAX_ITEMS, Dims, Names, NonNegativeInt, Text, Texts
 
 
-class Contents(Struct, frozen=True):
+class DatasetContents(Struct, frozen=True):
     """What a data set on a node holds, as its reader found it when the agent started."""
 
     name: Text
-    rows: Whole = 0
+    rows: NonNegativeInt = 0
     """For training; `test_rows` are held out."""
-    test_rows: Whole = 0
+    test_rows: NonNegativeInt = 0
     shape: Dims = ()
     """Of one example."""
-    classes: Whole = 0
-    counts: Annotated[dict[Text, Whole], Meta(max_length=FEW)] = {}
+    classes: NonNegativeInt = 0
+    counts: Annotated[dict[Text, NonNegativeInt], Meta(max_length=MAX_ITEMS)] = {}
     """Class -> its rows, of the first few."""
     columns: Names = ()
     """The first few, of a table."""

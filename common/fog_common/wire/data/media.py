@@ -8,29 +8,29 @@ from msgspec import Meta, Struct
 
 from fog_common.wire.types import Finite, Text
 
-Side = Annotated[int, Meta(ge=1, le=65_535)]
-Fit = Literal["crop", "pad", "stretch"]
+ImageSide = Annotated[int, Meta(ge=1, le=65_535)]
+FitMode = Literal["crop", "pad", "stretch"]
 Resample = Literal["nearest", "lanczos", "bilinear", "bicubic", "box", "hamming"]
 """In the order of Pillow's numbers."""
-ByChannel = Annotated[tuple[Finite, ...], Meta(max_length=3)]
+ChannelValues = Annotated[tuple[Finite, ...], Meta(max_length=3)]
 TokenCount = Annotated[int, Meta(ge=4, le=8192)]
-MAX_RATE: Final = 768_000
-SampleRate = Annotated[int, Meta(ge=1, le=MAX_RATE)]
+MAX_SAMPLE_RATE: Final = 768_000
+SampleRate = Annotated[int, Meta(ge=1, le=MAX_SAMPLE_RATE)]
 SampleCount = Annotated[int, Meta(ge=1, le=1 << 23)]
-NO_TOKEN: Final = -1
+PADDING_TOKEN: Final = -1
 """Fills a row of token ids behind the end of its text."""
 
 
 class ImageInput(Struct, frozen=True):
     """An image of any size and mode becomes `shape` values from 0 to 255 (fog_learning.data.images.pixels)."""
 
-    size: tuple[Side, Side]
+    size: tuple[ImageSide, ImageSide]
     """Height and width."""
     channels: Literal[1, 3] = 3
-    fit: Fit = "crop"
+    fit: FitMode = "crop"
     """For another aspect ratio: `crop` keeps the centre, `pad` adds black bars, `stretch` distorts."""
     resample: Resample = "bilinear"
-    resize: tuple[Side, Side] | None = None
+    resize: tuple[ImageSide, ImageSide] | None = None
     """A larger height and width to which the image is fitted, and of which the centre is kept. Not with `pad`."""
 
     def __post_init__(self) -> None:
@@ -47,8 +47,8 @@ class DeclaredImage(ImageInput, frozen=True):
 
     scale: tuple[Finite, Finite] = (0.0, 255.0)
     """The values of black and of white."""
-    mean: ByChannel = ()
-    std: ByChannel = ()
+    mean: ChannelValues = ()
+    std: ChannelValues = ()
     """Each is empty, or has a value for each channel in the model's order."""
     channels_last: bool = False
     bgr: bool = False
@@ -62,14 +62,14 @@ class DeclaredImage(ImageInput, frozen=True):
     def value_range(self) -> tuple[float, float]:
         """The smallest and the largest value that an image can give."""
         channels = zip(self.mean or (0.0,) * self.channels, self.std or (1.0,) * self.channels, strict=True)
-        ends = [(end - mean) / std for mean, std in channels for end in self.scale]
-        return min(ends), max(ends)
+        extremes = [(end - mean) / std for mean, std in channels for end in self.scale]
+        return min(extremes), max(extremes)
 
     @property
     def units(self) -> str:
         """What the values of a tensor mean. Tensors suit two models alike if this is the same for both."""
-        steps = [f"{key} {', '.join(f'{each:g}' for each in values)}" for key, values in (("mean", self.mean), ("std", self.std)) if values]
-        return "; ".join([f"{'BGR ' if self.bgr else ''}pixels from {self.scale[0]:g} to {self.scale[1]:g}", *steps])
+        normalisation = [f"{key} {', '.join(f'{each:g}' for each in values)}" for key, values in (("mean", self.mean), ("std", self.std)) if values]
+        return "; ".join([f"{'BGR ' if self.bgr else ''}pixels from {self.scale[0]:g} to {self.scale[1]:g}", *normalisation])
 
 
 class SoundInput(Struct, frozen=True):

@@ -8,25 +8,25 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from fog_common.wire.text import printable
-from fog_common.wire.types import MANY, Text
+from fog_common.wire.types import MAX_FLEET_ITEMS, Text
 
-Rows = Annotated[int, Meta(ge=1, le=MANY)]
+RowCount = Annotated[int, Meta(ge=1, le=MAX_FLEET_ITEMS)]
 Duration = Annotated[float, Meta(ge=0, le=1e300)]
 """In seconds, or in the unit of a time column that holds plain numbers."""
-SAME_RATE: Final = 1.25
+MAX_PERIOD_RATIO: Final = 1.25
 """Two periods count as the same up to this ratio."""
 
 
 class Windowing(Struct, frozen=True, omit_defaults=True):
     """The job's `data.windows`, completed by what its table shows. An example has the shape (columns, length), with the oldest row first."""
 
-    length: Rows
-    step: Rows
+    length: RowCount
+    step: RowCount
     time: Text = ""
     """Name of the column; '': the rows follow each other as in the file."""
     group: Text = ""
     """Name of the column; '': all rows are one series."""
-    forecast: Annotated[int, Meta(ge=0, le=MANY)] = 0
+    forecast: Annotated[int, Meta(ge=0, le=MAX_FLEET_ITEMS)] = 0
     """The outputs are so many next values of `label`."""
     gap: Duration = 0.0
     """The longest time between two rows of a window; 0: it follows from `period`."""
@@ -37,9 +37,9 @@ class Windowing(Struct, frozen=True, omit_defaults=True):
     skips_missing: bool = False
     """A row that lacks a value leaves a gap; False: it is refused."""
 
-    def fits(self, other: Windowing) -> bool:
+    def is_compatible_with(self, other: Windowing) -> bool:
         """Whether the windows of both are cut alike, from rows at the same rate."""
-        return replace(self, period=0.0, label="") == replace(other, period=0.0, label="") and same_rate(self.period, other.period)
+        return replace(self, period=0.0, label="") == replace(other, period=0.0, label="") and is_same_rate(self.period, other.period)
 
     def __str__(self) -> str:
         parts = (
@@ -52,6 +52,6 @@ class Windowing(Struct, frozen=True, omit_defaults=True):
         return printable(", ".join(part[:100] for part in parts if isinstance(part, str) and part))
 
 
-def same_rate(period: float, other: float) -> bool:
+def is_same_rate(period: float, other: float) -> bool:
     """Whether two periods count as the same; one that is not measured (0) fits any."""
-    return not (period and other) or max(period, other) <= SAME_RATE * min(period, other)
+    return not (period and other) or max(period, other) <= MAX_PERIOD_RATIO * min(period, other)

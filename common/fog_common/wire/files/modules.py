@@ -11,27 +11,27 @@ from msgspec import Meta, Struct
 from fog_common.errors import ConfigError
 from fog_common.ids import Id
 from fog_common.wire.serving.deployment import StoredFile
-from fog_common.wire.types import Whole
+from fog_common.wire.types import NonNegativeInt
 
 MAX_MODULE_BYTES: Final = 1_000_000
-PUBLIC_KEY: Final = r"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI[A-Za-z0-9+/]{43}"
+PUBLIC_KEY_PATTERN: Final = r"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI[A-Za-z0-9+/]{43}"
 """Pattern of an Ed25519 key as OpenSSH writes it, without a comment."""
-FACTORY: Final = r"[A-Za-z_][A-Za-z0-9_]{0,63}"
+FACTORY_PATTERN: Final = r"[A-Za-z_][A-Za-z0-9_]{0,63}"
 
 
 class ShippedModule(Struct, frozen=True, kw_only=True):
     """The value of `model.module` in a job that was submitted, and in the card of its result."""
 
     name: Id
-    version: Whole = 0
+    version: NonNegativeInt = 0
     """Given by the registry, and so not signed."""
-    factory: Annotated[str, Meta(pattern=rf"^{FACTORY}\Z")]
+    factory: Annotated[str, Meta(pattern=rf"^{FACTORY_PATTERN}\Z")]
     """The class or function in the file that makes the model."""
     file: StoredFile
-    key: Annotated[str, Meta(pattern=rf"^({PUBLIC_KEY})?\Z")] = ""
+    key: Annotated[str, Meta(pattern=rf"^({PUBLIC_KEY_PATTERN})?\Z")] = ""
     """'': unsigned."""
     signature: Annotated[str, Meta(pattern=r"^([0-9a-f]{128})?\Z")] = ""
-    """Ed25519 of `statement`."""
+    """Ed25519 of `signed_bytes`."""
 
     def __post_init__(self) -> None:
         if self.file.size_bytes > MAX_MODULE_BYTES:
@@ -40,12 +40,12 @@ class ShippedModule(Struct, frozen=True, kw_only=True):
             raise ValueError("a key and a signature come together")
 
     @property
-    def statement(self) -> bytes:
+    def signed_bytes(self) -> bytes:
         """The bytes that are signed. Their first line keeps a signature for another purpose from counting here."""
         return f"foglearn module v1\n{self.file.digest}\n{self.name}\n{self.factory}\n".encode()
 
     @property
-    def code(self) -> tuple[str, str]:
+    def code_identity(self) -> tuple[str, str]:
         """(digest, factory): equal for modules that make the same model."""
         return self.file.digest, self.factory
 
@@ -73,6 +73,6 @@ def pinned_module(model: Mapping[str, Any]) -> ShippedModule | None:
 def pinned_modules(spec: Mapping[str, Any]) -> dict[str, ShippedModule]:
     """The shipped modules of a submitted job, by the group of its section `models`; '' for that of `model`. ConfigError as of pinned_module."""
     groups = spec.get("models")
-    holders = {**(groups if isinstance(groups, dict) else {}), "": spec}
-    sections = {name: holder.get("model") for name, holder in holders.items() if isinstance(holder, Mapping)}
+    parent_sections = {**(groups if isinstance(groups, dict) else {}), "": spec}
+    sections = {name: parent_section.get("model") for name, parent_section in parent_sections.items() if isinstance(parent_section, Mapping)}
     return {name: module for name, model in sections.items() if isinstance(model, dict) and (module := pinned_module(model)) is not None}

@@ -10,7 +10,7 @@ from blake3 import blake3
 from msgspec import Meta, Struct
 
 from fog_common.errors import ConfigError
-from fog_common.wire.files.modules import PUBLIC_KEY
+from fog_common.wire.files.modules import PUBLIC_KEY_PATTERN
 from fog_common.wire.serving.deployment import StoredFile
 
 MAX_PROJECT_BYTES: Final = 20_000_000
@@ -19,7 +19,7 @@ MAX_NAME_BYTES: Final = 250
 """Of a file's path inside the project."""
 MAX_ARCHIVE_BYTES: Final = MAX_PROJECT_BYTES + MAX_PROJECT_FILES * (2 * MAX_NAME_BYTES + 100)
 """A zip file has two headers for each file, both with its name."""
-STRATEGY_BARRED: Final = "the job's strategy may not run on this node"
+STRATEGY_NOT_ALLOWED: Final = "the job's strategy may not run on this node"
 """Begins the refusal of a node that does not trust or does not have the code, so that the coordinator can ask another."""
 
 
@@ -30,7 +30,7 @@ class ShippedProject(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """The archive."""
     entry: Annotated[str, Meta(pattern=r"^(import|flower|strategy) [\w.:]+\Z")]
     """The entry point, as `entry_point` gives it."""
-    key: Annotated[str, Meta(pattern=rf"^({PUBLIC_KEY})?\Z")] = ""
+    key: Annotated[str, Meta(pattern=rf"^({PUBLIC_KEY_PATTERN})?\Z")] = ""
     """'': unsigned."""
     signature: Annotated[str, Meta(pattern=r"^([0-9a-f]{128})?\Z")] = ""
     """Ed25519 of `statement`."""
@@ -42,14 +42,14 @@ class ShippedProject(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             raise ValueError("a key and a signature come together")
 
     @property
-    def statement(self) -> bytes:
+    def signed_bytes(self) -> bytes:
         """The bytes that are signed. Their first line keeps a signature for another purpose from counting here."""
         return f"foglearn project v1\n{self.file.digest}\n{self.entry}\n".encode()
 
     @property
     def digest(self) -> str:
         """The digest that a node can list. It covers the entry point too, which could otherwise name any installed function."""
-        return str(blake3(self.statement).hexdigest())
+        return str(blake3(self.signed_bytes).hexdigest())
 
     @property
     def title(self) -> str:
@@ -70,7 +70,7 @@ class LearnerFiles(Struct, frozen=True):
     def files(self) -> tuple[StoredFile, ...]:
         return (*([self.shipped.file] if self.shipped else []), *self.weight_files.values())
 
-    def needed_by(self, roles: Collection[str]) -> bool:
+    def is_needed_by(self, roles: Collection[str]) -> bool:
         return not self.roles or any(role in self.roles for role in roles)
 
 
@@ -88,12 +88,12 @@ def learner_files(section: Mapping[str, Any], name: str = "learner") -> LearnerF
         ConfigError: They are malformed, or the section runs another entry point than its project was shipped with.
     """
     try:
-        found = msgspec.convert(section, LearnerFiles)
+        files = msgspec.convert(section, LearnerFiles)
     except msgspec.ValidationError as error:
         raise ConfigError(f"{name}: {error}; submit the job file again") from None
-    if found.shipped is not None and found.shipped.entry != entry_point(section, name):
-        raise ConfigError(f"{name}: project {found.shipped.title} was shipped with another entry point; submit the job file again")
-    return found
+    if files.shipped is not None and files.shipped.entry != entry_point(section, name):
+        raise ConfigError(f"{name}: project {files.shipped.title} was shipped with another entry point; submit the job file again")
+    return files
 
 
 def pinned_project(section: Mapping[str, Any]) -> ShippedProject | None:
@@ -103,8 +103,8 @@ def pinned_project(section: Mapping[str, Any]) -> ShippedProject | None:
 
 def job_learner_files(spec: Mapping[str, Any]) -> LearnerFiles:
     """Read the stored files of the Learner that a submitted job runs: its own, or that of the result which it exports. Raises as `learner_files`."""
-    if isinstance(own := spec.get("learner"), dict):
-        return learner_files(own)
+    if isinstance(learner_section := spec.get("learner"), dict):
+        return learner_files(learner_section)
     card = model.get("card") if isinstance(model := spec.get("model"), dict) else None
     section = card.get("learner") if isinstance(card, dict) else None
     return learner_files({**section, "roles": ()}) if isinstance(section, dict) else LearnerFiles()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, Literal
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 from fog_common.ids import Id
 from fog_common.wire.types import CertificateBytes, IdOrNone, ShortBytes
@@ -22,16 +22,16 @@ class EnrolRequest(Struct, frozen=True, tag="EnrolRequest"):
     site: Id
     """Of the inbox for the answer."""
     public_key: ShortBytes
-    stored: bool = False
+    certificate_stored: bool = field(default=False, name="stored")
     """The node has its certificate on disk: the one-time key is of no more use. Not answered."""
     signature: ShortBytes = b""
-    """Of `statement`, by the private key."""
-    mark: ShortBytes = b""
-    """Of `statement`, by the one-time key."""
+    """Of `signed_bytes`, by the private key."""
+    mac: ShortBytes = field(default=b"", name="mark")
+    """Of `signed_bytes`, by the one-time key."""
 
     @property
-    def statement(self) -> bytes:
-        return b"foglearn enrol request " + msgspec.msgpack.encode((self.node, self.user, self.site, self.public_key, self.stored))
+    def signed_bytes(self) -> bytes:
+        return b"foglearn enrol request " + msgspec.msgpack.encode((self.node, self.user, self.site, self.public_key, self.certificate_stored))
 
 
 class EnrolAnswer(Struct, frozen=True, tag="EnrolAnswer"):
@@ -46,11 +46,11 @@ class EnrolAnswer(Struct, frozen=True, tag="EnrolAnswer"):
     site: IdOrNone = ""
     insecure: bool = False
     """The coordinator does not seal its jobs."""
-    mark: ShortBytes = b""
-    """Of `statement`, by the one-time key."""
+    mac: ShortBytes = field(default=b"", name="mark")
+    """Of `signed_bytes`, by the one-time key."""
 
     @property
-    def statement(self) -> bytes:
+    def signed_bytes(self) -> bytes:
         return b"foglearn enrol answer " + msgspec.msgpack.encode((self.public_key, self.certificate, self.ca, self.tier, self.site, self.insecure))
 
 
@@ -60,4 +60,4 @@ class Renewal(Struct, frozen=True, tag="Renewal"):
     certificate: CertificateBytes
 
 
-Enrolling = EnrolRequest | EnrolAnswer | Renewal
+EnrolmentMessage = EnrolRequest | EnrolAnswer | Renewal

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import UNSET, Struct, UnsetType
 
-from fog_common.wire.types import CertificateBytes, CipherName, ShortBytes, Word
+from fog_common.wire.types import CertificateBytes, CipherName, ShortBytes, ShortStr
 
 
 class KeyGrant(Struct, frozen=True):
@@ -15,9 +15,9 @@ class KeyGrant(Struct, frozen=True):
     """The job's key, for the key of the node's certificate."""
     certificate: CertificateBytes
     """Of the coordinator."""
-    challenge: Word = ""
+    challenge: ShortStr = ""
     """As the node's worker has reported it last."""
     signature: ShortBytes = b""
-    """Of fog_common.sealing.signed_tables.statement."""
+    """Of fog_common.sealing.signed_tables.grant_bytes_to_sign."""
     vocabulary_key: ShortBytes | UnsetType = UNSET
     """The key of `Inputs.vocabulary`, wrapped like the job's. No other key opens that, so it needs no signature."""

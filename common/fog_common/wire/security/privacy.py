@@ -6,22 +6,22 @@ from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from fog_common.wire.types import FEW, Amount, IdOrNone, Ratio, Text, Whole, Word
+from fog_common.wire.types import MAX_ITEMS, IdOrNone, NonNegativeFloat, NonNegativeInt, Ratio, ShortStr, Text
 
 Unit = Literal["row", "node"]
 EPSILON_SPENT: Final = "epsilon_spent"
 """Among the numbers of a private training op: what its job has spent on this node so far."""
 
 
-class LedgerState(Struct, frozen=True):
+class PrivacyLedgerState(Struct, frozen=True):
     """What all private jobs together have spent of one data set on one node."""
 
     data: Text
     unit: Unit
-    epsilon_spent: Amount
+    epsilon_spent: NonNegativeFloat
     delta: Ratio
-    jobs: Whole = 0
-    budget: Amount | None = None
+    jobs: NonNegativeInt = 0
+    budget: NonNegativeFloat | None = None
     """The limit on ε in the node's policy."""
     problem: Text = ""
     """Not '': the ledger cannot be read, so the figures mean nothing."""
@@ -32,28 +32,28 @@ class LedgerState(Struct, frozen=True):
         return self.problem or f"{self.data}: ε {self.epsilon_spent:.3g}{limit} spent per {self.unit} (δ {self.delta:g}), by {self.jobs} job(s)"
 
 
-LedgerStates = Annotated[tuple[LedgerState, ...], Meta(max_length=FEW)]
+PrivacyLedgerStates = Annotated[tuple[PrivacyLedgerState, ...], Meta(max_length=MAX_ITEMS)]
 
 
-Noise = tuple[Annotated[float, Meta(ge=1e-3, le=1e9)], Annotated[float, Meta(gt=0, le=1)]]
+NoiseSetting = tuple[Annotated[float, Meta(ge=1e-3, le=1e9)], Annotated[float, Meta(gt=0, le=1)]]
 """(σ, sampling rate) of a step with differential privacy."""
 LINEAGE_ORDERS: Final = (*range(2, 17), 20, 24, 28, 32, 40, 48, 64, 96, 128, 192, 256)
 """Cards store their curves at these Rényi orders, so they must not change."""
-RdpCurve = Annotated[tuple[Amount, ...], Meta(min_length=len(LINEAGE_ORDERS), max_length=len(LINEAGE_ORDERS))]
-NO_RDP: Final = (0.0,) * len(LINEAGE_ORDERS)
-NAMES_KEPT: Final = 4
-Ancestors = Annotated[tuple[Word, ...], Meta(max_length=NAMES_KEPT)]
+RdpCurve = Annotated[tuple[NonNegativeFloat, ...], Meta(min_length=len(LINEAGE_ORDERS), max_length=len(LINEAGE_ORDERS))]
+ZERO_RDP: Final = (0.0,) * len(LINEAGE_ORDERS)
+MAX_ANCESTORS: Final = 4
+Ancestors = Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_ANCESTORS)]
 
 
 class LineageAccount(Struct, frozen=True, kw_only=True):
     """The sums over a model's lineage, with which a job that starts from the model goes on. `Lineage` is what they mean."""
 
-    jobs: Whole = 0
+    jobs: NonNegativeInt = 0
     """The number of jobs with differential privacy."""
     units: Annotated[tuple[Unit, ...], Meta(max_length=2)] = ()
-    rdp: RdpCurve = NO_RDP
+    rdp: RdpCurve = ZERO_RDP
     """The Rényi curve of the jobs whose noise is known."""
-    other_epsilon: Amount = 0.0
+    other_epsilon: NonNegativeFloat = 0.0
     """The sum of the limits of the other jobs, as is `other_delta`."""
     other_delta: Ratio = 0.0
     unprotected: Ancestors = ()
@@ -63,29 +63,29 @@ class LineageAccount(Struct, frozen=True, kw_only=True):
 class Lineage(Struct, frozen=True, kw_only=True):
     """The guarantee of a model together with all models from which it descends."""
 
-    epsilon: Amount | None
+    epsilon: NonNegativeFloat | None
     """An upper bound, in which each job counts with its whole limit. It is null if the jobs protect different units, as is `delta`."""
     delta: Ratio | None
-    jobs: Whole
+    jobs: NonNegativeInt
     """The number of jobs with differential privacy, including this one."""
     unprotected: Ancestors = ()
     """The first four ancestors for whose rows there is no guarantee, each with the reason."""
     public: Ancestors = ()
     """The first four weights without a known history. The guarantee assumes that they have seen no protected rows."""
 
-    def clauses(self, unit: Unit) -> list[str]:
+    def caveats(self, unit: Unit) -> list[str]:
         """Return what a person must know before the last job's own ε."""
-        clauses = [f"no guarantee for the rows seen by {_some(self.unprotected)}"] if self.unprotected else []
+        caveats = [f"no guarantee for the rows seen by {_format_ancestors(self.unprotected)}"] if self.unprotected else []
         if self.epsilon is None:
-            clauses.append(f"no ε for the {self.jobs} jobs of its lineage, since some protect rows and others nodes")
+            caveats.append(f"no ε for the {self.jobs} jobs of its lineage, since some protect rows and others nodes")
         elif self.jobs > 1:
-            figure = f"ε at most {self.epsilon:g} per {unit} (δ {self.delta or 0:g}) over the {self.jobs} private jobs of its lineage"
-            clauses.append(f"otherwise {figure}" if self.unprotected else figure)
-        return clauses
+            bound_text = f"ε at most {self.epsilon:g} per {unit} (δ {self.delta or 0:g}) over the {self.jobs} private jobs of its lineage"
+            caveats.append(f"otherwise {bound_text}" if self.unprotected else bound_text)
+        return caveats
 
 
-def _some(names: Ancestors) -> str:
-    return ", ".join(names) + (" and maybe others" if len(names) == NAMES_KEPT else "")
+def _format_ancestors(names: Ancestors) -> str:
+    return ", ".join(names) + (" and maybe others" if len(names) == MAX_ANCESTORS else "")
 
 
 class JobPrivacy(Struct, frozen=True):
@@ -94,9 +94,9 @@ class JobPrivacy(Struct, frozen=True):
     secure_aggregation: bool = False
     unit: Unit | None = None
     """What differential privacy protects. It is null without `privacy.dp`, as are the next three fields."""
-    epsilon: Amount | None = None
+    epsilon: NonNegativeFloat | None = None
     """The job's limit, which each node enforces."""
-    epsilon_spent: Amount | None = None
+    epsilon_spent: NonNegativeFloat | None = None
     """The most that any node has reported."""
     delta: Ratio | None = None
     data: IdOrNone = ""
@@ -109,11 +109,11 @@ class JobPrivacy(Struct, frozen=True):
     @property
     def text(self) -> str:
         dp = [f"ε {self.epsilon_spent or 0:.3g} of {self.epsilon or 0:g} spent per {self.unit} (δ {self.delta or 0:g})"] if self.unit else []
-        own = "; ".join(
+        job_text = "; ".join(
             [*["secure aggregation"] * self.secure_aggregation, *dp, *["simulated from the seed, which protects nothing"] * self.simulated]
         )
         if not (self.lineage and self.unit):
-            return own
-        first = self.lineage.clauses(self.unit)
-        public = [f"the weights {_some(self.lineage.public)} count as public"] if self.lineage.public else []
-        return "; ".join([*first, f"this job: {own}" if first else own, *public])
+            return job_text
+        caveats = self.lineage.caveats(self.unit)
+        public = [f"the weights {_format_ancestors(self.lineage.public)} count as public"] if self.lineage.public else []
+        return "; ".join([*caveats, f"this job: {job_text}" if caveats else job_text, *public])

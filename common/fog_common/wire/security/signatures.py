@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
-from fog_common.wire.types import Amount, CertificateBytes, Word
+from fog_common.wire.types import CertificateBytes, NonNegativeFloat, ShortStr
 
 _Signature = Annotated[bytes, Meta(max_length=128)]
 
 
-class SealedParcel(Struct, frozen=True):
+class SealedEnvelope(Struct, frozen=True):
     """Bytes that one holder of a certificate has wrapped for another, and signed (fog_common.identity.envelopes)."""
 
     certificate: CertificateBytes
@@ -19,11 +19,11 @@ class SealedParcel(Struct, frozen=True):
     wrapped: Annotated[bytes, Meta(max_length=16_000_000)]
 
 
-class CoordinatorStamp(Struct, frozen=True):
+class CoordinatorTimestamp(Struct, frozen=True):
     """A moment in the life of one coordinator process. A request that repeats it was signed after that moment."""
 
-    nonce: Word = ""
-    at: Amount = 0.0
+    nonce: ShortStr = ""
+    issued_at: NonNegativeFloat = field(default=0.0, name="at")
 
 
 class RequestProof(Struct, frozen=True):
@@ -31,4 +31,4 @@ class RequestProof(Struct, frozen=True):
 
     certificate: CertificateBytes
     signature: _Signature
-    stamp: CoordinatorStamp
+    timestamp: CoordinatorTimestamp = field(name="stamp")

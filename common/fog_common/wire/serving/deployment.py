@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Annotated, Final, Literal
 
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.ids import Id
@@ -14,7 +14,22 @@ from fog_common.wire.data.media import DeclaredImage, ImageInput, SoundInput, Te
 from fog_common.wire.data.windows import Windowing
 from fog_common.wire.serving.monitoring import MonitorState
 from fog_common.wire.serving.split import NodeSplit, SplitState
-from fog_common.wire.types import FEW, MANY, Amount, Finite, Hash, Label, Names, Ratio, Task, TaskOrNone, Text, Texts, Whole, Word
+from fog_common.wire.types import (
+    MAX_FLEET_ITEMS,
+    MAX_ITEMS,
+    CheckpointLabel,
+    Finite,
+    Hash,
+    Names,
+    NonNegativeFloat,
+    NonNegativeInt,
+    Ratio,
+    ShortStr,
+    Task,
+    TaskOrNone,
+    Text,
+    Texts,
+)
 
 Precision = Literal["float32", "float16", "int8"]
 """Type of a file's weights. Inputs and outputs are the same for all."""
@@ -22,10 +37,10 @@ Datatype = Literal["BOOL", "UINT8", "UINT16", "UINT32", "UINT64", "INT8", "INT16
 """As the Open Inference Protocol names them. BYTES are strings in UTF-8."""
 Provider = Literal["tensorrt", "cuda", "openvino", "cpu"]
 """The execution providers of ONNX Runtime that a node may use. All compute on the node itself, which that of Azure does not."""
-MAX_BATCH: Final = 32
+DEFAULT_MAX_BATCH: Final = 32
 """Rows of a batch, unless the job says otherwise."""
 LENGTH_SUFFIX: Final = ".length"
-"""See `Signature.lengths`."""
+"""See `Signature.length_outputs`."""
 ACCELERATORS: Final = ("tensorrt", "cuda", "openvino")
 """In the order in which a node tries them."""
 
@@ -34,37 +49,37 @@ class StoredFile(Struct, frozen=True):
     """A file that the coordinator holds under the BLAKE3 of its bytes."""
 
     digest: Hash
-    size_bytes: Whole
+    size_bytes: NonNegativeInt
 
 
 class FileState(Struct, frozen=True):
     """A file that has not arrived yet, as its receiver tells."""
 
     file: StoredFile
-    have_bytes: Whole = 0
-    why: Text = ""
+    received_bytes: NonNegativeInt = field(default=0, name="have_bytes")
+    reason: Text = field(default="", name="why")
     """Not '': why the last try failed (a full disk, a missing or damaged file). A silent broker or coordinator is not a failure."""
-    failures: Whole = 0
+    failures: NonNegativeInt = 0
     """Failed tries in a row; they go on after growing pauses."""
 
     @property
     def text(self) -> str:
         """For a person, after the receiver's name."""
         name = f"file {self.file.digest[:12]}"
-        if self.why:
-            return f"cannot fetch {name}: {self.why}"
-        return f"fetching {name}: {self.have_bytes / 1000000.0:.1f} of {self.file.size_bytes / 1000000.0:.1f} MB"
+        if self.reason:
+            return f"cannot fetch {name}: {self.reason}"
+        return f"fetching {name}: {self.received_bytes / 1000000.0:.1f} of {self.file.size_bytes / 1000000.0:.1f} MB"
 
 
 class TensorSpec(Struct, frozen=True):
     """An input or output of a model."""
 
-    name: Word
+    name: ShortStr
     datatype: Datatype
-    shape: Annotated[tuple[Label, ...], Meta(max_length=32)]
+    shape: Annotated[tuple[CheckpointLabel, ...], Meta(max_length=32)]
     """With the axis of the batch; -1: of any length."""
 
-    def sized(self, rows: int, length: int) -> list[int]:
+    def concrete_shape(self, rows: int, length: int) -> list[int]:
         """The shape with `rows` for a free first axis, and `length` for the other free axes."""
         return [size if size >= 0 else length if axis else rows for axis, size in enumerate(self.shape)]
 
@@ -81,21 +96,21 @@ class ServedColumn(Struct, frozen=True):
 class ModelLabel(Struct, frozen=True):
     """The output in which a classifier gives the class of each row, as a whole number or a word."""
 
-    output: Word
+    output: ShortStr
     values: Names
     """As text, one for each of `Signature.classes`. A model without a score for each has no classes, and the label as its first output."""
 
-    def names(self, values: Iterable[object], classes: Iterable[str]) -> list[str]:
+    def class_names(self, values: Iterable[object], classes: Iterable[str]) -> list[str]:
         """The class for each value; one that the model has not declared stays as it is."""
-        known = dict(zip(self.values, classes, strict=False))
-        return [known.get(text, text) for text in map(str, values)]
+        class_by_value = dict(zip(self.values, classes, strict=False))
+        return [class_by_value.get(text, text) for text in map(str, values)]
 
 
 class Signature(Struct, frozen=True):
     """What a model takes and gives."""
 
-    inputs: Annotated[tuple[TensorSpec, ...], Meta(min_length=1, max_length=FEW)]
-    outputs: Annotated[tuple[TensorSpec, ...], Meta(min_length=1, max_length=FEW)]
+    inputs: Annotated[tuple[TensorSpec, ...], Meta(min_length=1, max_length=MAX_ITEMS)]
+    outputs: Annotated[tuple[TensorSpec, ...], Meta(min_length=1, max_length=MAX_ITEMS)]
     classes: Names = ()
     """Names of the first output's columns; () for a regression, or if they are unknown."""
     features: Names = ()
@@ -108,7 +123,7 @@ class Signature(Struct, frozen=True):
     """The graph has the further inputs `shift` and `divide` (FP64, one axis), which the node fills with `Release.scale`."""
     trial_length: Annotated[int, Meta(ge=1, le=1024)] = 1
     """A length at which the model runs, for all free axes of its inputs but the first."""
-    columns: Annotated[tuple[ServedColumn, ...], Meta(max_length=MANY)] | UnsetType = UNSET
+    columns: Annotated[tuple[ServedColumn, ...], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = UNSET
     """One for each of `features`, unless all are plain numbers. In this order, the words lie along the second axis of one input of BYTES, and the
     others along that of one of FP64: a boolean as 0 or 1, a time as seconds since 1970 in UTC. The model has no further inputs."""
     probabilities: bool | UnsetType = UNSET
@@ -133,8 +148,8 @@ class Signature(Struct, frozen=True):
         """Whether a client sends a request for each row. Where no trial has told, only a fixed batch of 1 does: other rows may be a sequence."""
         if self.batches or self.one_by_one is not UNSET:
             return self.one_by_one is True
-        firsts = {spec.shape[:1] for spec in self.inputs}
-        return (1,) in firsts and firsts <= {(1,), (-1,)}
+        batch_axes = {spec.shape[:1] for spec in self.inputs}
+        return (1,) in batch_axes and batch_axes <= {(1,), (-1,)}
 
     @property
     def takes_media(self) -> bool:
@@ -149,7 +164,7 @@ class Signature(Struct, frozen=True):
         return self.declared_image or self.image or None
 
     @property
-    def declared(self) -> DeclaredImage | SoundInput | None:
+    def declared_input(self) -> DeclaredImage | SoundInput | None:
         """What the author of the model has declared of its input."""
         return self.declared_image or self.sound or None
 
@@ -159,7 +174,7 @@ class Signature(Struct, frozen=True):
         return "recording" if self.sound else "text" if self.text else "image"
 
     @property
-    def lengths(self) -> dict[str, str]:
+    def length_outputs(self) -> dict[str, str]:
         """Output of shape [1, any, …] -> the output with that length. Unless it is empty, the graph takes one row and a request may have several:
         the node runs each, and pads these outputs with zeros."""
         if self.batches or any(spec.shape[:1] != (1,) or -1 in spec.shape[2:] for spec in (*self.inputs, *self.outputs)):
@@ -172,12 +187,12 @@ class Signature(Struct, frozen=True):
         return any(spec.datatype == "BYTES" for spec in (*self.inputs, *self.outputs))
 
 
-class Border(Struct, frozen=True):
+class CutPoint(Struct, frozen=True):
     """The end of a block, where a model can be cut."""
 
     tensor: TensorSpec
     """The block's one output, and the one input of the next block. Only its first axis is free."""
-    flops: Amount = 0.0
+    flops: NonNegativeFloat = 0.0
     """Of the block, for one row; 0: unknown."""
 
 
@@ -185,52 +200,52 @@ class ExitHead(Struct, frozen=True):
     """A side head behind a block. Its file takes the block's border, and gives one FP32 tensor of the shape of the model's output."""
 
     file: StoredFile
-    flops: Amount = 0.0
+    flops: NonNegativeFloat = 0.0
 
 
 class EarlyExit(Struct, frozen=True):
     """A row ends behind this block if the largest probability of the side head (its softmax) is at least `threshold`."""
 
-    block: Word
+    block: ShortStr
     threshold: Ratio
     share: Ratio = 0.0
     """Of all held-out training rows, those that end here."""
 
 
-MOST_EXITS: Final = 3
+MAX_EXITS: Final = 3
 """Side heads of a model; a table has counts for each choice of them."""
-ByThreshold = Annotated[tuple[Whole, ...], Meta(max_length=64)]
+CountsByThreshold = Annotated[tuple[NonNegativeInt, ...], Meta(max_length=64)]
 
 
 class ExitCounts(Struct, frozen=True):
     """Held-out rows by threshold, if exactly these exits are open and all have that threshold."""
 
-    blocks: Annotated[tuple[Word, ...], Meta(max_length=MOST_EXITS)]
-    ended: Annotated[tuple[ByThreshold, ...], Meta(max_length=MOST_EXITS)]
+    blocks: Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_EXITS)]
+    ended: Annotated[tuple[CountsByThreshold, ...], Meta(max_length=MAX_EXITS)]
     """At each of the exits."""
-    spoiled: ByThreshold
+    spoiled: CountsByThreshold
     """The whole model is right, and the side head at which they end is wrong."""
-    mended: ByThreshold
+    mended: CountsByThreshold
     """The reverse."""
 
 
 class ExitTable(Struct, frozen=True):
     """The side heads on training rows of one node that the job has held out; `fog_learning.serving.exits.choice` reads it."""
 
-    rows: Whole
+    rows: NonNegativeInt
     thresholds: Annotated[tuple[Ratio, ...], Meta(min_length=1, max_length=64)]
     """Falling."""
-    counts: Annotated[tuple[ExitCounts, ...], Meta(max_length=2**MOST_EXITS - 1)]
+    counts: Annotated[tuple[ExitCounts, ...], Meta(max_length=2**MAX_EXITS - 1)]
 
 
 class SessionMemory(Struct, frozen=True):
     """The parts of the estimate for a session."""
 
-    load_bytes: Whole
+    load_bytes: NonNegativeInt
     """The peak while it opens."""
-    held_bytes: Whole
+    held_bytes: NonNegativeInt
     """What stays after that."""
-    row_bytes: Whole
+    row_bytes: NonNegativeInt
     """The tensors that are alive at once, for each row of a batch."""
 
     def for_batch(self, rows: int) -> int:
@@ -243,19 +258,19 @@ class Export(Struct, frozen=True):
     precision: Precision
     whole: StoredFile
     signature: Signature
-    memory_bytes: Whole = 0
+    memory_bytes: NonNegativeInt = 0
     """Estimate for a session with batches of 32 rows, beyond the worker's own memory."""
-    flops: Amount = 0.0
+    flops: NonNegativeFloat = 0.0
     """Of one row; 0: unknown."""
-    blocks: Annotated[dict[Word, StoredFile], Meta(max_length=FEW)] = {}
+    blocks: Annotated[dict[ShortStr, StoredFile], Meta(max_length=MAX_ITEMS)] = {}
     """Name -> file of each block, in order; their chain equals `whole`."""
-    lost: Annotated[dict[Word, Finite], Meta(max_length=FEW)] = {}
+    lost: Annotated[dict[ShortStr, Finite], Meta(max_length=MAX_ITEMS)] = {}
     """Metric -> by how much it is worse than in float32, on held-out rows; {}: not measured."""
-    held_out_rows: Whole = 0
+    held_out_rows: NonNegativeInt = 0
     """On which `lost` was measured."""
-    borders: Annotated[dict[Word, Border], Meta(max_length=FEW)] = {}
+    borders: Annotated[dict[ShortStr, CutPoint], Meta(max_length=MAX_ITEMS)] = {}
     """Of each block, in order; {} unless the blocks are a plain chain from one input to one output, with independent rows."""
-    exits: Annotated[dict[Word, ExitHead], Meta(max_length=FEW)] = {}
+    exits: Annotated[dict[ShortStr, ExitHead], Meta(max_length=MAX_ITEMS)] = {}
     """Block -> its side head; only with `borders`, and never of the last block."""
     exit_table: ExitTable | None = None
     """None until a node has measured it."""
@@ -272,15 +287,15 @@ class Export(Struct, frozen=True):
 class Release(Struct, frozen=True):
     """One version as one node is to run it."""
 
-    version: Whole
+    version: NonNegativeInt
     export: Export
     scale: Scale | None = None
     """This node's numbers, for `Signature.own_scale`."""
-    present: bool = False
+    is_stored: bool = field(default=False, name="present")
     """Set by the agent: `export.whole` is in the node's store."""
     split: NodeSplit | None = None
     """Not None: the node runs blocks of the model, and needs no `export.whole`."""
-    exits: Annotated[tuple[EarlyExit, ...], Meta(max_length=FEW)] = ()
+    exits: Annotated[tuple[EarlyExit, ...], Meta(max_length=MAX_ITEMS)] = ()
     """Only with `split`."""
 
     @property
@@ -291,14 +306,16 @@ class Release(Struct, frozen=True):
     def files_of(self, blocks: Iterable[int]) -> tuple[StoredFile, ...]:
         """Of these blocks, and of their side heads that are in use."""
         export, names = self.export, list(self.export.blocks)
-        heads = {each.block: (export.exits[each.block].file,) for each in self.exits}
-        return tuple(file for index in blocks for file in (export.blocks[names[index]], *heads.get(names[index], ())))
+        exit_files = {each.block: (export.exits[each.block].file,) for each in self.exits}
+        return tuple(file for index in blocks for file in (export.blocks[names[index]], *exit_files.get(names[index], ())))
 
-    def marked(self, has: Callable[[StoredFile], bool]) -> Release:
+    def mark_stored_files(self, is_stored: Callable[[StoredFile], bool]) -> Release:
         """With the agent's marks of the files in the node's store."""
         if self.split is None:
-            return replace(self, present=has(self.export.whole))
-        return replace(self, split=replace(self.split, present=tuple(index for index in self.split.blocks if all(map(has, self.files_of([index]))))))
+            return replace(self, is_stored=is_stored(self.export.whole))
+        return replace(
+            self, split=replace(self.split, stored_blocks=tuple(index for index in self.split.blocks if all(map(is_stored, self.files_of([index])))))
+        )
 
 
 class Deployment(Struct, frozen=True):
@@ -312,46 +329,46 @@ class Deployment(Struct, frozen=True):
     falls_back: bool = False
     shadow: bool = False
     """`standby` gets copies of requests, and its answers are compared and dropped."""
-    attempt: Whole = 0
+    attempt: NonNegativeInt = 0
     """Number of the rollout. With a new one, the counts of shadowing begin anew and failed versions are tried again."""
-    stable: Release | None = None
+    stable_release: Release | None = field(default=None, name="stable")
     """The job's version, if this node has failed at it and keeps another. It is not loaded: a coordinator without its journal reads it."""
     task: TaskOrNone = ""
     """The node's own, among the rows of its table."""
-    segment: bool = False
-    """The node takes no requests: it computes blocks for other nodes, of `active` and of `others`."""
-    others: Annotated[tuple[Release, ...], Meta(max_length=FEW)] = ()
-    links: Annotated[tuple[Task, ...], Meta(max_length=MANY)] = ()
+    is_helper: bool = field(default=False, name="segment")
+    """The node takes no requests: it computes blocks for other nodes, of `active` and of `other_releases`."""
+    other_releases: Annotated[tuple[Release, ...], Meta(max_length=MAX_ITEMS)] = field(default=(), name="others")
+    links: Annotated[tuple[Task, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
     """Segments to which the node may have to send activations. It measures the way there."""
-    max_batch: Whole | UnsetType = UNSET
+    max_batch: NonNegativeInt | UnsetType = UNSET
     """Fewer rows than `method.max_batch`, if the node has no memory for more."""
-    compares: bool | UnsetType = UNSET
+    compare_on_labels: bool | UnsetType = field(default=UNSET, name="compares")
     """`active` and `standby` answer the node's labelled, held-out rows."""
 
     @property
     def releases(self) -> tuple[Release, ...]:
         """Those that the node loads, the most urgent first."""
-        return (self.active, *(() if self.standby is None else (self.standby,)), *self.others)
+        return (self.active, *(() if self.standby is None else (self.standby,)), *self.other_releases)
 
 
 class ShadowCounts(Struct, frozen=True):
     """Requests that both versions have computed, since the worker or the attempt began."""
 
-    requests: Whole = 0
-    agreed: Whole = 0
-    active_errors: Whole = 0
-    standby_errors: Whole = 0
-    active_p95_s: Amount = 0.0
-    standby_p95_s: Amount = 0.0
+    requests: NonNegativeInt = 0
+    agreed: NonNegativeInt = 0
+    active_errors: NonNegativeInt = 0
+    standby_errors: NonNegativeInt = 0
+    active_p95_s: NonNegativeFloat = 0.0
+    standby_p95_s: NonNegativeFloat = 0.0
     """Compute times of the same requests, measured in the same way."""
-    skipped: Whole = 0
+    skipped: NonNegativeInt = 0
     """Further requests, for which the CPU budget had no room."""
 
 
 class ProviderState(Struct, frozen=True):
     """What computes a model on a node."""
 
-    names: Annotated[tuple[Word, ...], Meta(max_length=8)] = ()
+    names: Annotated[tuple[ShortStr, ...], Meta(max_length=8)] = ()
     """Execution providers; several if its blocks differ."""
     note: Annotated[str, Meta(max_length=1000)] = ""
     """For a person: why a preferred one is not used."""
@@ -360,31 +377,31 @@ class ProviderState(Struct, frozen=True):
 class MeasuredMemory(Struct, frozen=True):
     """The peak of a worker that has loaded one version only."""
 
-    version: Whole
-    peak_bytes: Whole
-    rows: Whole
+    version: NonNegativeInt
+    peak_bytes: NonNegativeInt
+    rows: NonNegativeInt
     """Of its largest run so far."""
 
 
 class ServingState(Struct, frozen=True):
     """What a task that serves tells the coordinator."""
 
-    answering: Whole = 0
+    active_version: NonNegativeInt = field(default=0, name="answering")
     """Version; 0: none yet."""
-    loaded: Annotated[tuple[Whole, ...], Meta(max_length=8)] = ()
+    loaded_versions: Annotated[tuple[NonNegativeInt, ...], Meta(max_length=8)] = field(default=(), name="loaded")
     """Versions that have passed their self-test here."""
-    failed: Annotated[dict[Whole, Text], Meta(max_length=8)] = {}
+    failed_versions: Annotated[dict[NonNegativeInt, Text], Meta(max_length=8)] = field(default={}, name="failed")
     """Version -> why it cannot run here."""
-    attempt: Whole = 0
+    attempt: NonNegativeInt = 0
     """Of the Deployment to which all this belongs."""
     shadow: ShadowCounts = ShadowCounts()
     url: Annotated[str, Meta(pattern=r"^(https?://[A-Za-z0-9.:_\[\]-]{1,270})?\Z")] = ""
     """Of the worker's HTTP server, without a path; '': it answers over the broker only."""
-    why_no_url: Annotated[str, Meta(max_length=1000)] = ""
+    no_url_reason: Annotated[str, Meta(max_length=1000)] = field(default="", name="why_no_url")
     """For a person: 'port 8000 of 127.0.0.1 is in use; …'."""
-    loading: Whole = 0
+    loading_version: NonNegativeInt = field(default=0, name="loading")
     """Version whose load has begun and not ended, even if it is no longer wanted; 0: none. It tells a load that hangs from a slow download."""
-    comparing: bool = False
+    is_shadowing: bool = field(default=False, name="comparing")
     """A shadowed request is being computed. It tells a computation that hangs from a lack of requests."""
     split: SplitState | None = None
     """Of a task that runs blocks."""

@@ -7,30 +7,30 @@ from typing import Annotated, Final
 
 import msgspec
 from blake3 import blake3
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
-from fog_common.wire.types import FEW, MANY, Amount, Task, Text, Whole
+from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, NonNegativeFloat, NonNegativeInt, Task, Text
 
-MOST_HOPS: Final = 3
+MAX_HOPS: Final = 3
 """Segments behind the entry."""
-BlockNumber = Annotated[int, Meta(ge=0, le=FEW)]
-BlockNumbers = Annotated[tuple[BlockNumber, ...], Meta(max_length=FEW)]
-ChainKeys = Annotated[tuple[Whole, ...], Meta(max_length=FEW)]
+BlockNumber = Annotated[int, Meta(ge=0, le=MAX_ITEMS)]
+BlockNumbers = Annotated[tuple[BlockNumber, ...], Meta(max_length=MAX_ITEMS)]
+ChainKeys = Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_ITEMS)]
 
 
 class Hop(Struct, frozen=True, array_like=True):
-    """A segment task, which computes the blocks from `first` up to those of the next hop."""
+    """A segment task, which computes the blocks from `first_block` up to those of the next hop."""
 
     task: Task
-    first: BlockNumber
+    first_block: BlockNumber
 
 
 class SegmentChain(Struct, frozen=True, dict=True):
     """The way of an entry's requests through one version. The entry computes the blocks before the first hop: without hops, all."""
 
     entry: Task
-    version: Whole
-    hops: Annotated[tuple[Hop, ...], Meta(max_length=MOST_HOPS)] = ()
+    version: NonNegativeInt
+    hops: Annotated[tuple[Hop, ...], Meta(max_length=MAX_HOPS)] = ()
 
     @cached_property
     def key(self) -> int:
@@ -41,29 +41,29 @@ class SegmentChain(Struct, frozen=True, dict=True):
     def tasks(self) -> tuple[str, ...]:
         return (self.entry, *(hop.task for hop in self.hops))
 
-    def blocks_of(self, task: str, blocks: int) -> range:
+    def blocks_of(self, task: str, block_count: int) -> range:
         """The blocks that one of its tasks computes. blocks: of the model."""
-        bounds, index = (0, *(hop.first for hop in self.hops), blocks), self.tasks.index(task)
+        bounds, index = (0, *(hop.first_block for hop in self.hops), block_count), self.tasks.index(task)
         return range(bounds[index], bounds[index + 1])
 
 
 class NodeSplit(Struct, frozen=True):
     """The part of one node in the chains of one version."""
 
-    chains: Annotated[tuple[SegmentChain, ...], Meta(max_length=MANY)] = ()
+    chains: Annotated[tuple[SegmentChain, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
     """Of a segment: all that pass it. Of an entry: its own, of which it takes the first that is ready."""
     blocks: BlockNumbers = ()
     """Blocks that the node fetches and times; at least those that it computes."""
-    present: BlockNumbers = ()
+    stored_blocks: BlockNumbers = field(default=(), name="present")
     """Set by the agent: those whose files are in the node's store."""
-    why: Text = ""
+    reason: Text = field(default="", name="why")
     """Why the entry has no chain of the job's cut."""
 
 
-class LinkFigures(Struct, frozen=True, array_like=True):
+class LinkMeasurement(Struct, frozen=True, array_like=True):
     """The way from one task to another, as their own messages have found it."""
 
-    rtt_s: Amount
+    rtt_s: NonNegativeFloat
     bytes_per_s: Annotated[float, Meta(ge=1, le=1e12)]
     """Towards the other task, over all brokers on the way."""
 
@@ -71,18 +71,18 @@ class LinkFigures(Struct, frozen=True, array_like=True):
 class SplitState(Struct, frozen=True, omit_defaults=True):
     """The report of a task that runs blocks to the coordinator."""
 
-    block_s: Annotated[dict[Whole, Annotated[dict[BlockNumber, Amount], Meta(max_length=FEW)]], Meta(max_length=8)] = {}
+    block_s: Annotated[dict[NonNegativeInt, Annotated[dict[BlockNumber, NonNegativeFloat], Meta(max_length=MAX_ITEMS)]], Meta(max_length=8)] = {}
     """Version -> block -> seconds of one row."""
-    links: Annotated[dict[Task, LinkFigures], Meta(max_length=FEW)] = {}
-    taken: ChainKeys = ()
+    links: Annotated[dict[Task, LinkMeasurement], Meta(max_length=MAX_ITEMS)] = {}
+    active_chains: ChainKeys = field(default=(), name="taken")
     """Of an entry: for each version the chain that requests take now."""
-    draining: ChainKeys = ()
+    draining_chains: ChainKeys = field(default=(), name="draining")
     """Further chains on which requests are under way."""
     byte_inputs: bool | None = None
     """The last inputs that were looked at are whole numbers from 0 to 255, and would travel as one byte each; None: none has come."""
-    rows: Whole = 0
+    rows: NonNegativeInt = 0
     """Rows that an entry has answered since its worker began."""
-    early_rows: Whole = 0
+    early_exit_rows: NonNegativeInt = field(default=0, name="early_rows")
     """Those of them that have ended at a side head."""
-    trouble: Text = ""
+    error: Text = field(default="", name="trouble")
     """Why the entry does not take its first chain."""

@@ -7,17 +7,17 @@ from collections.abc import Collection, Iterable
 from typing import Annotated, Final
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.control.slots import Slots
-from fog_common.wire.types import Finite, Whole
-from fog_coordinator.state.effects import Row
-from fog_coordinator.state.problem_texts import cut
-from fog_learning.core.evaluation_sums import OWN, credible
-from fog_learning.core.source_contributions import ADDS, GAIN, POOLED, SHARE, by_slot, without_parts
+from fog_common.wire.types import Finite, NonNegativeInt
+from fog_coordinator.state.effects import JournalRow
+from fog_coordinator.state.problem_texts import truncate_text
+from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX, is_plausible
+from fog_learning.core.source_contributions import ADDED_VALUE_PREFIX, GAIN_PREFIX, POOLED_PREFIX, SHARE_PREFIX, metrics_by_slot, without_breakdowns
 
-LOG_LINES: Final = 500
+MAX_LOG_LINES: Final = 500
 MAX_ROUND: Final = 1_000_000_000
 """Highest round number that is accepted from a peer."""
 
@@ -26,15 +26,15 @@ class ClosedRound(Struct, frozen=True):
     """One row of the history."""
 
     record: RoundRecord
-    at: Finite
+    received_at: Finite = field(name="at")
     """Coordinator time at which the record came."""
 
 
 class LogLine(Struct, frozen=True):
     """One event of a job's log."""
 
-    number: Whole
-    at: Finite
+    number: NonNegativeInt
+    logged_at: Finite = field(name="at")
     text: Annotated[str, Meta(max_length=1_000_000)]
 
 
@@ -42,139 +42,141 @@ decode_round = msgspec.msgpack.Decoder(ClosedRound).decode
 decode_line = msgspec.msgpack.Decoder(LogLine).decode
 
 
-def times_named(sets: Iterable[bytes], slots: Collection[int]) -> dict[int, int]:
+def count_slot_occurrences(bitsets: Iterable[bytes], slots: Collection[int]) -> dict[int, int]:
     """slot -> number of the sets (Slots.bits) that have it. The sets are the rows of one table of bytes, so that a slot is one pass over a column."""
     if not slots:
         return {}
     width = max(slots) // 8 + 1
-    table = b"".join(bits[:width].ljust(width, b"\0") for bits in sets if bits)
-    lowest = int.from_bytes(b"\1" * (len(table) // width))
-    columns = [int.from_bytes(table[at::width]) for at in range(width)]
-    return {slot: (columns[slot // 8] >> slot % 8 & lowest).bit_count() for slot in slots}
+    table = b"".join(bits[:width].ljust(width, b"\0") for bits in bitsets if bits)
+    low_bit_mask = int.from_bytes(b"\1" * (len(table) // width))
+    columns = [int.from_bytes(table[offset::width]) for offset in range(width)]
+    return {slot: (columns[slot // 8] >> slot % 8 & low_bit_mask).bit_count() for slot in slots}
 
 
-class History:
+class RoundHistory:
     """Closed rounds by number. A round that is closed again (after a fall-back) replaces the older record."""
 
     def __init__(self, job: str) -> None:
         self._job = job
-        self.seen = 0
+        self.last_reported_round = 0
         """The last round that the root's present instance has reported to this process, which it need not report again. Any other round may
         be one that the root has lost and closes anew."""
         self._clear()
 
     def _clear(self) -> None:
         self.rounds: dict[int, ClosedRound] = {}
-        self.newest = 0
-        self.weighed: dict[int, int] = {}
+        self.newest_round = 0
+        self.last_contribution_round: dict[int, int] = {}
         """slot -> the newest round that says what this source is worth."""
-        self.rated: dict[int, int] = {}
+        self.last_evaluated_round: dict[int, int] = {}
         """slot -> the newest round whose model it has rated on its own rows."""
         self.gains: dict[int, tuple[float, int, int]] = {}
         """slot -> (sum of its contributions, valued rounds, those of them in which it shared a cluster's value)."""
-        self.paired = 0
+        self.last_pairwise_round = 0
         """The newest round that tells a number for each pair of slots; 0: none."""
-        self.names: set[str] = set()
+        self.metric_names: set[str] = set()
         """Of the numbers of whole rounds that any round has."""
 
     def load(self, body: bytes) -> None:
         self._put(decode_round(body))
 
-    def cut(self, last: int) -> list[Row]:
-        """Forget the rounds after `last`, which the root has lost; returns the rows that delete them from the journal."""
+    def truncate_after(self, last_round: int) -> list[JournalRow]:
+        """Forget the rounds after `last_round`, which the root has lost; returns the rows that delete them from the journal."""
         rounds = self.rounds
         self._clear()
-        for number in rounds:
-            if number <= last:
-                self._put(rounds[number])
-        self.seen = min(self.seen, self.newest)
-        return [Row("rounds", (self._job, number), None) for number in rounds if number > last]
+        for round_number in rounds:
+            if round_number <= last_round:
+                self._put(rounds[round_number])
+        self.last_reported_round = min(self.last_reported_round, self.newest_round)
+        return [JournalRow("rounds", (self._job, round_number), None) for round_number in rounds if round_number > last_round]
 
-    def add(self, now: float, records: tuple[RoundRecord, ...], *, most: int = MAX_ROUND) -> list[Row]:
+    def add(self, now: float, records: tuple[RoundRecord, ...], *, max_round: int = MAX_ROUND) -> list[JournalRow]:
         """Add records; returns the journal's rows of the new ones. most: rounds of the job."""
         rows = []
         for record in records:
-            if not 0 <= record.round <= most:
+            if not 0 <= record.round <= max_round:
                 continue
-            self.seen = record.round
+            self.last_reported_round = record.round
             old = self.rounds.get(record.round)
             if old is not None and old.record == record:
                 continue
-            item = ClosedRound(record, now)
-            self._put(item)
-            rows.append(Row("rounds", (self._job, record.round), msgspec.msgpack.encode(item)))
+            closed_round = ClosedRound(record, now)
+            self._put(closed_round)
+            rows.append(JournalRow("rounds", (self._job, record.round), msgspec.msgpack.encode(closed_round)))
         return rows
 
-    def _put(self, item: ClosedRound) -> None:
-        number, numbers = item.record.round, item.record.numbers
-        if number in self.rounds:
-            self._count_gains(self.rounds[number].record.numbers, -1)
-        self._count_gains(numbers, 1)
-        self.rounds[number] = item
-        self.newest = max(self.newest, number)
-        self.names.update(without_parts(numbers))
-        if item.record.pairs:
-            self.paired = max(self.paired, number)
-        for slot in by_slot(numbers, ADDS).keys() | by_slot(numbers, SHARE).keys():
-            self.weighed[slot] = max(self.weighed.get(slot, 0), number)
-        for slot in by_slot(numbers, OWN):
-            self.rated[slot] = max(self.rated.get(slot, 0), number)
+    def _put(self, closed_round: ClosedRound) -> None:
+        round_number, metrics = closed_round.record.round, closed_round.record.numbers
+        if round_number in self.rounds:
+            self._count_gains(self.rounds[round_number].record.numbers, -1)
+        self._count_gains(metrics, 1)
+        self.rounds[round_number] = closed_round
+        self.newest_round = max(self.newest_round, round_number)
+        self.metric_names.update(without_breakdowns(metrics))
+        if closed_round.record.pairs:
+            self.last_pairwise_round = max(self.last_pairwise_round, round_number)
+        for slot in metrics_by_slot(metrics, ADDED_VALUE_PREFIX).keys() | metrics_by_slot(metrics, SHARE_PREFIX).keys():
+            self.last_contribution_round[slot] = max(self.last_contribution_round.get(slot, 0), round_number)
+        for slot in metrics_by_slot(metrics, PER_SLOT_PREFIX):
+            self.last_evaluated_round[slot] = max(self.last_evaluated_round.get(slot, 0), round_number)
 
-    def _count_gains(self, numbers: dict[str, float], sign: int) -> None:
-        for slot, gain in by_slot(numbers, GAIN).items():
-            if credible(gain):
+    def _count_gains(self, metrics: dict[str, float], sign: int) -> None:
+        for slot, gain in metrics_by_slot(metrics, GAIN_PREFIX).items():
+            if is_plausible(gain):
                 total, rounds, pooled = self.gains.get(slot, (0.0, 0, 0))
-                self.gains[slot] = total + sign * gain, rounds + sign, pooled + sign * (f"{POOLED}{slot}" in numbers)
+                self.gains[slot] = total + sign * gain, rounds + sign, pooled + sign * (f"{POOLED_PREFIX}{slot}" in metrics)
 
-    def silent(self, slots: Iterable[int]) -> dict[int, int]:
+    def silent_slots(self, slots: Iterable[int]) -> dict[int, int]:
         """slot -> newest rounds in a row whose models lack its data, if they are more than half of all rounds; {} if the method does not tell
         whose data a model has. Rounds for which a slot was not chosen do not count."""
         absent, missed = set(slots), Counter[int]()
-        for number in sorted(self.rounds, reverse=True):
+        for round_number in sorted(self.rounds, reverse=True):
             if not absent:
                 break
-            if not (record := self.rounds[number].record).slots:
+            if not (record := self.rounds[round_number].record).slots:
                 return {}
             absent = {slot for slot in absent if not Slots.in_bits(slot, record.slots)}
             missed.update(slot for slot in absent if not Slots.in_bits(slot, record.unchosen))
-        due = self.due(missed)
-        return {slot: rounds for slot, rounds in missed.items() if 2 * rounds > due[slot]}
+        expected_rounds = self.expected_rounds(missed)
+        return {slot: rounds for slot, rounds in missed.items() if 2 * rounds > expected_rounds[slot]}
 
-    def due(self, slots: Collection[int], after: int = 0) -> dict[int, int]:
+    def expected_rounds(self, slots: Collection[int], after_round: int = 0) -> dict[int, int]:
         """slot -> rounds after that one in which its update was due: all but those that client sampling left it out of."""
-        unchosen = times_named((item.record.unchosen for number, item in self.rounds.items() if number > after), slots)
-        return {slot: self.newest - after - times for slot, times in unchosen.items()}
+        unsampled_counts = count_slot_occurrences(
+            (closed_round.record.unchosen for round_number, closed_round in self.rounds.items() if round_number > after_round), slots
+        )
+        return {slot: self.newest_round - after_round - times for slot, times in unsampled_counts.items()}
 
-    def after(self, number: int) -> list[ClosedRound]:
-        return [self.rounds[key] for key in sorted(self.rounds) if key > number]
+    def rounds_after(self, round_number: int) -> list[ClosedRound]:
+        return [self.rounds[key] for key in sorted(self.rounds) if key > round_number]
 
 
-class Log:
-    """The last LOG_LINES events of a job."""
+class JobLog:
+    """The last MAX_LOG_LINES events of a job."""
 
     def __init__(self, job: str) -> None:
         self._job = job
-        self.lines: deque[LogLine] = deque(maxlen=LOG_LINES)
-        self._next = 0
+        self.lines: deque[LogLine] = deque(maxlen=MAX_LOG_LINES)
+        self._next_number = 0
 
     def load(self, bodies: list[bytes]) -> None:
         for line in sorted((decode_line(body) for body in bodies), key=lambda line: line.number):
             self.lines.append(line)
-            self._next = line.number + 1
+            self._next_number = line.number + 1
 
-    def add(self, now: float, text: str) -> Row:
-        line = LogLine(self._next, now, cut(text))
-        self._next += 1
+    def add(self, now: float, text: str) -> JournalRow:
+        line = LogLine(self._next_number, now, truncate_text(text))
+        self._next_number += 1
         self.lines.append(line)
         return self._row(line)
 
-    def amend(self, number: int, text: str) -> Row | None:
+    def amend(self, number: int, text: str) -> JournalRow | None:
         """Give a line of this process another text; None if it is not kept any more."""
-        index = len(self.lines) - (self._next - number)
+        index = len(self.lines) - (self._next_number - number)
         if index < 0:
             return None
-        self.lines[index] = LogLine(number, self.lines[index].at, cut(text))
+        self.lines[index] = LogLine(number, self.lines[index].logged_at, truncate_text(text))
         return self._row(self.lines[index])
 
-    def _row(self, line: LogLine) -> Row:
-        return Row("log", (self._job, line.number % LOG_LINES), msgspec.msgpack.encode(line))
+    def _row(self, line: LogLine) -> JournalRow:
+        return JournalRow("log", (self._job, line.number % MAX_LOG_LINES), msgspec.msgpack.encode(line))

@@ -12,258 +12,265 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.ids import Id
 from fog_common.runtime.machine import Blob
-from fog_common.telemetry.metrics import PREPARE, SOURCES, TRAINING
+from fog_common.telemetry.metrics import ENERGY_SOURCES, PREPARE_USE, TRAINING_USES
 from fog_common.wire.api.jobs import Energy
-from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, FINISHED, PLACED, WAITING
-from fog_common.wire.byte_counters import Planes
+from fog_common.wire.api.states import CANCELLED, ENDED_STATES, FAILED, FINISHED, PLACED_STATES, WAITING
+from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import Placement
-from fog_common.wire.control.op_failures import OpFault
-from fog_common.wire.control.personalised_models import OwnLack
+from fog_common.wire.control.op_failures import OpFailure
+from fog_common.wire.control.personalised_models import MissingModelReason
 from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
 from fog_common.wire.data.consent import RowTerms
 from fog_common.wire.data.inputs import Inputs, Moments
 from fog_common.wire.files.modules import ShippedModule, pinned_module
 from fog_common.wire.security.privacy import LineageAccount, RdpCurve
-from fog_common.wire.serving.deployment import MAX_BATCH, StoredFile
+from fog_common.wire.serving.deployment import DEFAULT_MAX_BATCH, StoredFile
 from fog_common.wire.types import (
-    FEW,
-    LARGEST,
-    MANY,
-    AllSums,
-    Amount,
+    MAX_FLEET_ITEMS,
+    MAX_ITEMS,
+    MAX_SAFE_INTEGER,
     AnyFloat,
     Builtins,
+    CheckpointLabels,
     Finite,
+    FleetCounters,
     Hash,
     HashOrNone,
     IdOrNone,
-    SaveLabels,
+    NonNegativeFloat,
+    NonNegativeInt,
+    ShortStr,
+    ShortStrs,
     Task,
     Text,
-    Whole,
-    Word,
-    Words,
 )
 from fog_coordinator.planning.free_tasks import worker_bytes
 from fog_coordinator.planning.hysteresis import Hysteresis
-from fog_coordinator.planning.planner import Plan
-from fog_coordinator.state.counters import Reading
-from fog_coordinator.state.effects import Row
-from fog_coordinator.state.jobs.assignments import Seat, Seating
-from fog_coordinator.state.jobs.usage import MOST_METERS, Metering, SentMeter
-from fog_coordinator.state.serving.served import NodeMemory, Serving
-from fog_learning.core.costs.demands import SERVING_BYTES
+from fog_coordinator.planning.planner import PlacementPlan
+from fog_coordinator.state.counters import EnergyReading
+from fog_coordinator.state.effects import JournalRow
+from fog_coordinator.state.jobs.assignments import Assignment, AssignmentIndex
+from fog_coordinator.state.jobs.usage import MAX_METERS_PER_NODE, SentMeter, TrafficMeters
+from fog_coordinator.state.serving.served import NodeMemory, ServingJobState
+from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.core.method import Method
 from fog_learning.job.registry_model import registered_model
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import rounds_of
 
-Passage = Annotated[str, Meta(max_length=1_000_000)]
+LongText = Annotated[str, Meta(max_length=1_000_000)]
 """What the coordinator wrote itself for a person, out of the texts of many nodes."""
 
 
-class Refuser(Struct, frozen=True):
+class WorkerRefusal(Struct, frozen=True):
     """A node whose worker refused the job, and the facts of the node that must change before it is asked again."""
 
-    incarnation: Whole
+    incarnation: NonNegativeInt
     """Incarnation of that worker."""
-    nonce: Word
+    nonce: ShortStr
     """Nonce of the agent's connection then."""
-    profile: Passage
+    profile_digest: LongText = field(name="profile")
     """Digest of the parts of the node's profile that only a repair changes."""
-    text: Passage
+    text: LongText
     """The worker's reason."""
 
 
-class WorkerEnds(Struct, frozen=True):
+class WorkerCrashes(Struct, frozen=True):
     """Workers that ended by themselves on one node, one after the other."""
 
-    since: Whole
+    since_round: NonNegativeInt = field(name="since")
     """Rounds that were closed when the first of them ended."""
-    times: Whole = 0
-    incarnation: Whole = 0
-    """Of the last one; `why` it ended, for a person."""
-    why: Passage = ""
+    count: NonNegativeInt = field(default=0, name="times")
+    incarnation: NonNegativeInt = 0
+    """Of the last one; `reason` it ended, for a person."""
+    reason: LongText = field(default="", name="why")
 
 
 class Job(Struct, dict=True):
     """A job without its history and its log, which have tables of their own. Its indexes are not in its row."""
 
     id: Id
-    name: Word
+    name: ShortStr
     user: Text
     token: Text
     spec: Builtins
-    method: Word
-    root_role: Word
+    method: ShortStr
+    root_role: ShortStr
     lockstep: bool
-    rounds: Whole
+    rounds: NonNegativeInt
     submitted_at: Finite
-    order: Whole
+    order: NonNegativeInt
     """Number in the order of submission."""
-    state: Word = WAITING
+    state: ShortStr = WAITING
     since: Finite = 0.0
     """Time at which the job entered its state."""
     started_at: Finite | None = None
     ended_at: Finite | None = None
     paused_at: Finite | None = None
     """Time since which the clock of a job that has begun stands still: from its pause until it runs again."""
-    paused_s: Amount = 0.0
+    paused_s: NonNegativeFloat = 0.0
     """Length of its earlier pauses."""
-    why: Passage = ""
-    problems: Annotated[list[Passage], Meta(max_length=MANY)] = []
+    reason: LongText = field(default="", name="why")
+    problems: Annotated[list[LongText], Meta(max_length=MAX_FLEET_ITEMS)] = []
     refused: bool = False
     """The preflight found that the nodes cannot run the job."""
-    roster: Annotated[list[Id], Meta(max_length=MANY)] = []
+    roster: Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)] = []
     """Node of each slot."""
-    watching: Annotated[list[Id], Meta(max_length=MANY)] = []
+    standby_nodes: Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=[], name="watching")
     """Nodes that joined late and found no free slot."""
-    blocks: Annotated[tuple[BlockReport, ...], Meta(max_length=MANY)] = ()
+    blocks: Annotated[tuple[BlockReport, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
     """Blocks of a user's own module, as a worker reported them."""
     classes: ClassSet | None = None
     """Meaning of the labels on the nodes with which the job began."""
     inputs: Inputs | None = None
     """Scale and names of the model's inputs and outputs, fixed when the job began; None before that, and without data."""
-    own_moments: Annotated[dict[Id, Moments], Meta(max_length=MANY)] = {}
+    node_moments: Annotated[dict[Id, Moments], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="own_moments")
     """data.scale: per_node: node -> moments of its rows, as far as it may tell them."""
-    versions: Annotated[dict[Word, Word], Meta(max_length=FEW)] = {}
+    versions: Annotated[dict[ShortStr, ShortStr], Meta(max_length=MAX_ITEMS)] = {}
     """Name -> version of what computes on the root's node."""
-    weights: Word = ""
+    initial_weights_digest: ShortStr = field(default="", name="weights")
     """Digest of the file with the first weights on these nodes."""
     layout: HashOrNone = ""
     """Digest of names, types and shapes of the model's tensors, as most of its workers built it; '' = unknown."""
     adopted: bool = False
     """Its table was taken over from a node, and rounds may be missing."""
-    refusers: Annotated[dict[Id, Refuser], Meta(max_length=MANY)] = {}
+    worker_refusals: Annotated[dict[Id, WorkerRefusal], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="refusers")
     """node -> refusal of its worker, after training has begun."""
-    insight: Annotated[list[Word], Meta(max_length=FEW)] = []
+    sample_receiving_roles: Annotated[list[ShortStr], Meta(max_length=MAX_ITEMS)] = field(default=[], name="insight")
     """Roles whose tasks get samples of other nodes, see Role.insight."""
-    light: Annotated[list[Word], Meta(max_length=FEW)] = []
+    torch_free_roles: Annotated[list[ShortStr], Meta(max_length=MAX_ITEMS)] = field(default=[], name="light")
     """Roles whose tasks need no torch."""
-    rating: Word = ""
+    evaluator_role: ShortStr = field(default="", name="rating")
     """Role that may rate in place of the root, see Role.rates."""
-    moving: IdOrNone = ""
-    """Data set whose rows move between nodes of the job, see Data.moves; '' = none."""
-    terms: Annotated[dict[Id, RowTerms], Meta(max_length=MANY)] = {}
+    shared_dataset: IdOrNone = field(default="", name="moving")
+    """Data set whose rows move between nodes of the job, see Data.may_move_rows; '' = none."""
+    row_terms: Annotated[dict[Id, RowTerms], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="terms")
     """Node -> its terms for these rows, as the table of the present view has them."""
-    needs: Annotated[dict[Word, Whole], Meta(max_length=FEW)] = {}
-    """Seat.kind -> bytes of memory by which placement chose nodes; unknown for a role that is missing here."""
-    seats: Annotated[list[Seat], Meta(max_length=MANY)] = []
-    view: Whole = 0
-    buddies: Annotated[dict[Task, Id], Meta(max_length=MANY)] = {}
-    ingress: Annotated[dict[Word, Words], Meta(max_length=FEW)] = {}
+    memory_needs: Annotated[dict[ShortStr, NonNegativeInt], Meta(max_length=MAX_ITEMS)] = field(default={}, name="needs")
+    """Assignment.memory_key -> bytes of memory by which placement chose nodes; unknown for a role that is missing here."""
+    assignments: Annotated[list[Assignment], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=[], name="seats")
+    view: NonNegativeInt = 0
+    replica_holders: Annotated[dict[Task, Id], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="buddies")
+    ingress: Annotated[dict[ShortStr, ShortStrs], Meta(max_length=MAX_ITEMS)] = {}
     """Peer from outside the job -> roles whose tasks it may ask, from the next view on."""
-    ingress_view: Whole = 0
+    ingress_view: NonNegativeInt = 0
     """View in which the last of them was admitted."""
-    ingress_told: Annotated[dict[Word, Words], Meta(max_length=FEW)] = {}
+    published_ingress: Annotated[dict[ShortStr, ShortStrs], Meta(max_length=MAX_ITEMS)] = field(default={}, name="ingress_told")
     """The same, as the table of the present view says it."""
-    tops: Annotated[dict[Id, Whole], Meta(max_length=MANY)] = {}
+    max_incarnations: Annotated[dict[Id, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="tops")
     """node -> highest incarnation of its workers."""
-    meters: Annotated[dict[Word, SentMeter], Meta(max_length=MOST_METERS * MANY)] = {}
+    meters: Annotated[dict[ShortStr, SentMeter], Meta(max_length=MAX_METERS_PER_NODE * MAX_FLEET_ITEMS)] = {}
     """`node/incarnation` -> bytes that this worker sent."""
-    energy_j: AllSums = {}
+    energy_j: FleetCounters = {}
     """Joules by source."""
-    energy_by: AllSums = {}
+    energy_breakdown: FleetCounters = field(default={}, name="energy_by")
     """Joules by `role/source/use`."""
-    whole_energy: bool = False
+    legacy_energy_total: bool = field(default=False, name="whole_energy")
     """It ended under format version 1, which counted the power at rest and the preparation in a job's energy."""
-    node_joules: AllSums = {}
+    node_joules: FleetCounters = {}
     """Joules by node."""
-    readings: Annotated[dict[Id, Reading], Meta(max_length=MANY)] = {}
+    energy_readings: Annotated[dict[Id, EnergyReading], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="readings")
     """node -> its last reading whose joules are in these sums."""
-    warned: Annotated[set[Passage], Meta(max_length=MANY)] = set()
+    warned: Annotated[set[LongText], Meta(max_length=MAX_FLEET_ITEMS)] = set()
     """Budgets about which the job has warned, and notes of its workers that its log has."""
-    spender: IdOrNone = ""
+    overspending_node: IdOrNone = field(default="", name="spender")
     """Node with data that left because it alone used up a budget; it counts in none any more (jobs.budgets.lone_spender)."""
-    stop: Passage = ""
+    stop_reason: LongText = field(default="", name="stop")
     """Reason for which the root is asked for its present model: a budget is used up, or a person ends the job. '' while it is not asked."""
     cancel_by: Finite | None = None
     """Time by which the root of a cancelled job must have stopped; None: the job was not cancelled."""
-    saves: Annotated[dict[Task, Annotated[dict[Id, SaveLabels], Meta(max_length=MANY)]], Meta(max_length=MANY)] = {}
+    checkpoints: Annotated[dict[Task, Annotated[dict[Id, CheckpointLabels], Meta(max_length=MAX_FLEET_ITEMS)]], Meta(max_length=MAX_FLEET_ITEMS)] = (
+        field(default={}, name="saves")
+    )
     """task -> node -> labels of its Saves there, as last reported."""
-    numbers: Annotated[dict[Word, AnyFloat], Meta(max_length=FEW)] = {}
+    metrics: Annotated[dict[ShortStr, AnyFloat], Meta(max_length=MAX_ITEMS)] = field(default={}, name="numbers")
     """Numbers of the result."""
     digest: HashOrNone = ""
     """Digest of the result's weights."""
-    registered_as: Whole = 0
+    registered_as: NonNegativeInt = 0
     """Number of the version that they became, under the job's name; 0: none."""
-    kept: Annotated[dict[Whole, Hash], Meta(max_length=MANY)] = {}
+    kept_digests: Annotated[dict[NonNegativeInt, Hash], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="kept")
     """Earlier round -> digest of its weights, which came with the result."""
-    own: Annotated[dict[Whole, Blob | OwnLack], Meta(max_length=MANY)] = {}
+    personalised_models: Annotated[dict[NonNegativeInt, Blob | MissingModelReason], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="own")
     """Slot -> the stored file with its node's own model, or why the result lacks it."""
-    faults: Annotated[dict[Text, OpFault], Meta(max_length=MOST_METERS * MANY)] = {}
+    faults: Annotated[dict[Text, OpFailure], Meta(max_length=MAX_METERS_PER_NODE * MAX_FLEET_ITEMS)] = {}
     """`task/incarnation` -> what keeps this task with data from taking part."""
-    ends: Annotated[dict[Id, WorkerEnds], Meta(max_length=MANY)] = {}
+    worker_crashes: Annotated[dict[Id, WorkerCrashes], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="ends")
     """node -> ends of its workers since the job began, or since one of them did lasting work."""
-    plan: Plan | None = None
+    plan: PlacementPlan | None = None
     """Places of the tasks and predicted cost of a step; None if unknown."""
-    runner_up: Plan | None = None
-    settled: Builtins = {}
+    runner_up: PlacementPlan | None = None
+    planned_settings: Builtins = field(default={}, name="settled")
     """Keys of the `method` section that placement has fixed."""
     replanned: bool = False
     """The plan was checked again after the workers measured their nodes."""
-    stale: Annotated[dict[Id, Whole], Meta(max_length=MANY)] = {}
+    stale_incarnations: Annotated[dict[Id, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="stale")
     """node -> incarnation of a worker that is to be replaced, and does not count as ready. It was started for another cut, or its peers know
     a newer one of this node, started on a second machine with the same id."""
-    starts: Annotated[dict[Id, Amount], Meta(max_length=MANY)] = {}
+    worker_start_s: Annotated[dict[Id, NonNegativeFloat], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="starts")
     """node -> seconds that its last worker took to start."""
-    steady: Hysteresis = field(default_factory=Hysteresis)
-    pinned: tuple[Id, Whole] | None = None
+    hysteresis: Hysteresis = field(default_factory=Hysteresis, name="steady")
+    pinned_model: tuple[Id, NonNegativeInt] | None = field(default=None, name="pinned")
     """(name, version) of the model of the registry with which it was submitted."""
-    files: Annotated[tuple[StoredFile, ...], Meta(max_length=FEW)] = ()
+    files: Annotated[tuple[StoredFile, ...], Meta(max_length=MAX_ITEMS)] = ()
     """Files that its nodes fetch before their workers start."""
     serves: bool = False
     """See Method.serves."""
-    serving: Serving | None = None
+    serving: ServingJobState | None = None
     """None for a job that does not serve, and while it waits for its model's export."""
     sealed: bool = False
     """Its frames are sealed, from its submit to its end."""
-    adopted_round: Whole = 0
+    adopted_round: NonNegativeInt = 0
     """Round after which it was paused, by the table from which it was taken over; 0 once its root has reported a round."""
-    epsilon_spent: Amount | UnsetType = UNSET
+    epsilon_spent: NonNegativeFloat | UnsetType = UNSET
     """The most that a node has reported."""
     rdp: RdpCurve | UnsetType = UNSET
     """With differential privacy, a bound on its Rényi curve on any node: zeros before the first report, and UNSET if a node's noise is unknown."""
-    inherited: LineageAccount | UnsetType = UNSET
+    inherited_privacy: LineageAccount | UnsetType = field(default=UNSET, name="inherited")
     """The privacy account of the models from which it starts."""
     simulated: bool | UnsetType = UNSET
     """It is private, and has run on simulated nodes."""
-    tree: Whole | UnsetType = UNSET
+    tree_view: NonNegativeInt | UnsetType = field(default=UNSET, name="tree")
     """As in Placement."""
-    warnings: Annotated[dict[Passage, Annotated[list[Id], Meta(max_length=MANY)]], Meta(max_length=FEW)] = {}
+    warnings: Annotated[dict[LongText, Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)]], Meta(max_length=MAX_ITEMS)] = {}
     """A warning -> the nodes that have reported it; see `job_warnings`."""
 
-    def heed(self, file: JobFile, method: Method) -> None:
+    def apply_job_file(self, file: JobFile, method: Method) -> None:
         """Note which rows of others its nodes will see, which tasks need no torch, and which model it takes."""
-        self.rating = next((role.name for role in method.roles if role.rates), "")
-        self.light = method.light_roles(file)
-        self.insight = [role.name for role in method.roles if role.insight]
-        self.moving = file.data.name if file.data.moves else ""
+        self.evaluator_role = next((role.name for role in method.roles if role.rates), "")
+        self.torch_free_roles = method.light_roles(file)
+        self.sample_receiving_roles = [role.name for role in method.roles if role.insight]
+        self.shared_dataset = file.data.name if file.data.may_move_rows else ""
         self.serves, self.root_role = method.serves, "" if method.serves else method.root
-        self.pinned = (model.name, model.version) if (model := registered_model(file)) is not None else None
+        self.pinned_model = (model.name, model.version) if (model := registered_model(file)) is not None else None
 
     def serving_bytes(self, node: str = "", memory: NodeMemory | None = None) -> int:
         """Memory of a worker that serves, with room for the second version of a rollout. node: of a model that is cut, the blocks there count.
 
         memory: in place of what is noted for the node.
         """
-        if (told := self.spec["resources"]["memory_mb"]) is not None:
-            return int(told) * 1_000_000
+        if (declared_mb := self.spec["resources"]["memory_mb"]) is not None:
+            return int(declared_mb) * 1_000_000
         if self.serving is not None and not self.serving.is_cut:
-            return SERVING_BYTES + self.serving.whole_bytes(memory or self.serving.memory.get(node, NodeMemory()), self.max_batch)
-        if self.serving is None or not (seats := self.seating.on(node)):
-            return SERVING_BYTES
-        return SERVING_BYTES + 2 * self.serving.split_bytes(seats[0].task, is_entry=seats[0].slot >= 0)
+            return SERVING_WORKER_BYTES + self.serving.full_model_bytes(memory or self.serving.memory.get(node, NodeMemory()), self.max_batch)
+        if self.serving is None or not (assignments := self.assignment_index.on_node(node)):
+            return SERVING_WORKER_BYTES
+        return SERVING_WORKER_BYTES + 2 * self.serving.split_bytes(assignments[0].task, is_entry=assignments[0].slot >= 0)
 
     @property
     def max_batch(self) -> int:
         """Of a job that serves."""
-        return int(self.spec["method"].get("max_batch", MAX_BATCH))
+        return int(self.spec["method"].get("max_batch", DEFAULT_MAX_BATCH))
 
     def memory_on(self, node: str) -> int:
         """Bytes that the job's worker on a node is expected to need; 0: unknown, or the node has no task."""
-        seats = self.seating.on(node)
-        return min(LARGEST, self.serving_bytes(node) if self.serves and seats else worker_bytes(self.needs.get(seat.kind, 0) for seat in seats))
+        assignments = self.assignment_index.on_node(node)
+        return min(
+            MAX_SAFE_INTEGER,
+            self.serving_bytes(node)
+            if self.serves and assignments
+            else worker_bytes(self.memory_needs.get(assignment.memory_key, 0) for assignment in assignments),
+        )
 
     @property
     def module(self) -> ShippedModule | None:
@@ -273,120 +280,130 @@ class Job(Struct, dict=True):
     def model_versions(self) -> set[tuple[str, int]]:
         """(name, version) of the models of the registry that it needs until it ends."""
         if self.serving is not None:
-            numbers = {self.serving.active.version} if self.serving.rollout is None else self.serving.rollout.versions()
-            return {(self.serving.model, number) for number in numbers}
-        return set() if self.pinned is None else {self.pinned}
+            versions = {self.serving.active.version} if self.serving.rollout is None else self.serving.rollout.needed_versions()
+            return {(self.serving.model, number) for number in versions}
+        return set() if self.pinned_model is None else {self.pinned_model}
 
     @property
-    def own_digests(self) -> list[str]:
-        return [model.digest for model in self.own.values() if isinstance(model, Blob)]
+    def personalised_digests(self) -> list[str]:
+        return [model.digest for model in self.personalised_models.values() if isinstance(model, Blob)]
 
-    def is_light(self, node: str, roles: Collection[str]) -> bool:
+    def is_torch_free(self, node: str, roles: Collection[str]) -> bool:
         """Whether the node's worker needs no torch. roles: of its tasks; without any, those count for which the node is prepared."""
-        return all(role in self.light for role in roles or (seat.role for seat in self.seats if seat.successor == node))
+        return all(
+            role in self.torch_free_roles for role in roles or (assignment.role for assignment in self.assignments if assignment.successor == node)
+        )
 
     def is_stale(self, node: str, incarnation: int) -> bool:
         """Whether the worker of a node is to be replaced."""
-        return incarnation <= self.stale.get(node, -1)
+        return incarnation <= self.stale_incarnations.get(node, -1)
 
     @property
-    def told_spec(self) -> dict[str, Any]:
+    def worker_spec(self) -> dict[str, Any]:
         """The job file for workers, with the keys that placement has fixed."""
-        return {**self.spec, "method": {**self.spec["method"], **self.settled}} if self.settled else self.spec
+        return {**self.spec, "method": {**self.spec["method"], **self.planned_settings}} if self.planned_settings else self.spec
 
     @property
-    def seating(self) -> Seating:
-        seating: Seating | None = vars(self).get("_seating")
-        if seating is None or not seating.is_of(self.seats):
-            seating = vars(self)["_seating"] = Seating(self.seats, self.root_role)
-        return seating
+    def assignment_index(self) -> AssignmentIndex:
+        index: AssignmentIndex | None = vars(self).get("_assignment_index")
+        if index is None or not index.is_index_of(self.assignments):
+            index = vars(self)["_assignment_index"] = AssignmentIndex(self.assignments, self.root_role)
+        return index
 
     @cached_property
-    def metering(self) -> Metering:
-        return Metering(self.meters)
+    def traffic(self) -> TrafficMeters:
+        return TrafficMeters(self.meters)
 
     @cached_property
-    def saved_on(self) -> dict[str, set[str]]:
-        """node -> tasks of which `saves` has labels there, or had them."""
+    def checkpointed_tasks(self) -> dict[str, set[str]]:
+        """node -> tasks of which `checkpoints` has labels there, or had them."""
         tasks: dict[str, set[str]] = {}
-        for task, places in self.saves.items():
-            for node in places:
+        for task, labels_by_node in self.checkpoints.items():
+            for node in labels_by_node:
                 tasks.setdefault(node, set()).add(task)
         return tasks
 
     @property
     def root(self) -> str:
-        return self.seating.root
+        return self.assignment_index.root
 
     @property
     def owners(self) -> dict[str, str]:
-        """See Seating.owners."""
-        return self.seating.owners
+        """See AssignmentIndex.owners."""
+        return self.assignment_index.owners
 
-    def seat(self, task: str) -> Seat | None:
-        return self.seating.by_task.get(task)
+    def assignment_of(self, task: str) -> Assignment | None:
+        return self.assignment_index.by_task.get(task)
 
-    def note_workers(self) -> None:
-        """Workers that a table names count in `tops`."""
-        for seat in self.seats:
-            for node, incarnation in ((seat.node, seat.incarnation), seat.last):
+    def record_incarnations(self) -> None:
+        """Workers that a table names count in `max_incarnations`."""
+        for assignment in self.assignments:
+            for node, incarnation in ((assignment.node, assignment.incarnation), assignment.last_instance):
                 if node and incarnation:
-                    self.tops[node] = max(self.tops.get(node, 0), incarnation)
+                    self.max_incarnations[node] = max(self.max_incarnations.get(node, 0), incarnation)
 
-    def placement(self, places: dict[str, tuple[str, str]]) -> Placement:
+    def placement(self, locations: dict[str, tuple[str, str]]) -> Placement:
         """The present table. places: node -> (site, tier)."""
-        with_task = {seat.node for seat in self.seats}
-        fetch = {seat.task: seat.fetch for seat in self.seats if seat.fetch}
-        others = sorted({*fetch.values(), *self.buddies.values(), *self.ingress_told} - with_task)
+        task_nodes = {assignment.node for assignment in self.assignments}
+        checkpoint_sources = {assignment.task: assignment.checkpoint_source for assignment in self.assignments if assignment.checkpoint_source}
+        others = sorted({*checkpoint_sources.values(), *self.replica_holders.values(), *self.published_ingress} - task_nodes)
         return Placement(
             job=self.id,
             view=self.view,
             root=self.root,
-            tasks=tuple(seat.peer() for seat in self.seats),
-            buddies=dict(self.buddies),
-            fetch=fetch,
-            places={node: places[node] for node in others if node in places},
-            stop=self.stop,
-            ingress=dict(self.ingress_told),
-            terms=dict(self.terms),
-            tree=self.tree,
+            tasks=tuple(assignment.peer() for assignment in self.assignments),
+            buddies=dict(self.replica_holders),
+            fetch=checkpoint_sources,
+            places={node: locations[node] for node in others if node in locations},
+            stop=self.stop_reason,
+            ingress=dict(self.published_ingress),
+            terms=dict(self.row_terms),
+            tree=self.tree_view,
         )
 
     def participants(self) -> set[str]:
         """Nodes with a task of this job, or with a Save that a task fetches, or prepared as a successor."""
-        if self.state not in PLACED:
+        if self.state not in PLACED_STATES:
             return set()
-        return {node for seat in self.seats for node in (seat.node, seat.successor, "" if seat.fetched else seat.fetch) if node}
+        return {
+            node
+            for assignment in self.assignments
+            for node in (assignment.node, assignment.successor, "" if assignment.checkpoint_fetched else assignment.checkpoint_source)
+            if node
+        }
 
     def involves(self, node: str) -> bool:
         """Whether the node is one of the participants."""
-        return self.state in PLACED and any(
-            node in (seat.node, seat.successor, "" if seat.fetched else seat.fetch) for seat in self.seating.naming(node)
+        return self.state in PLACED_STATES and any(
+            node in (assignment.node, assignment.successor, "" if assignment.checkpoint_fetched else assignment.checkpoint_source)
+            for assignment in self.assignment_index.involving(node)
         )
 
-    def sent(self) -> Planes:
+    def sent_bytes(self) -> BytesByPlane:
         planes = zip(*(msgspec.structs.astuple(meter.sent) for meter in self.meters.values()), strict=True)
-        return Planes(*(min(LARGEST, sum(plane)) for plane in planes))
+        return BytesByPlane(*(min(MAX_SAFE_INTEGER, sum(plane)) for plane in planes))
 
     def ideal_bytes(self) -> int:
-        return sum(meter.ideal for meter in self.meters.values())
+        return sum(meter.ideal_bytes for meter in self.meters.values())
 
     def energy(self) -> Energy:
         """Joules of the job by use. The label is that of the least certain part."""
-        sources = [source for source in SOURCES if source in self.energy_j]
+        sources = [source for source in ENERGY_SOURCES if source in self.energy_j]
         if not sources:
             return Energy()
-        if self.whole_energy:
+        if self.legacy_energy_total:
             return Energy(value=sum(joules for _, joules in sorted(self.energy_j.items())), source=sources[-1])
 
-        def used(*uses: str) -> float:
-            return fsum(joules for key, joules in self.energy_by.items() if key.rpartition("/")[2] in uses)
+        def joules_of(*uses: str) -> float:
+            return fsum(joules for key, joules in self.energy_breakdown.items() if key.rpartition("/")[2] in uses)
 
-        return Energy(value=used(*TRAINING), source=sources[-1], preparing=used(PREPARE), idle=used("idle"), tail=used("tail"))
+        return Energy(
+            value=joules_of(*TRAINING_USES), source=sources[-1], preparing=joules_of(PREPARE_USE), idle=joules_of("idle"), tail=joules_of("tail")
+        )
 
-    def ends_as(self, why: str) -> str:
+    def final_state(self, reason: str) -> str:
         """State of the job when its root has finished. why: reason of a failure, or ''."""
-        return CANCELLED if self.cancel_by is not None else FAILED if why else FINISHED
+        return CANCELLED if self.cancel_by is not None else FAILED if reason else FINISHED
 
     def age_s(self, now: float) -> float:
         """Job time at `now`: seconds since the first training step could begin, without pauses."""
@@ -396,21 +413,21 @@ class Job(Struct, dict=True):
         """Job time at `now`, or at the job's end if it has ended."""
         return self.age_s(self.ended_at if self.ended_at is not None else now)
 
-    def stood_s(self, now: float) -> float:
+    def total_paused_s(self, now: float) -> float:
         """Seconds until `now` for which the job's clock has stood still."""
         return self.paused_s + (0.0 if self.paused_at is None else max(0.0, now - self.paused_at))
 
     @property
     def under_way(self) -> bool:
         """Whether the job has begun and not ended, so that it may have a model; it need not run now."""
-        return self.started_at is not None and self.state not in ENDED
+        return self.started_at is not None and self.state not in ENDED_STATES
 
-    def visited(self) -> set[str]:
+    def nodes_with_files(self) -> set[str]:
         """Nodes that may have files of the job."""
-        return {*self.tops, *(node for seat in self.seats for node in (seat.node, seat.successor) if node)}
+        return {*self.max_incarnations, *(node for assignment in self.assignments for node in (assignment.node, assignment.successor) if node)}
 
-    def row(self) -> Row:
-        return Row("jobs", (self.id,), msgspec.msgpack.encode(self))
+    def row(self) -> JournalRow:
+        return JournalRow("jobs", (self.id,), msgspec.msgpack.encode(self))
 
 
 def new_job(file: JobFile, method: Method, spec: dict[str, Any], *, id: str, user: str, token: str, submitted_at: float) -> Job:

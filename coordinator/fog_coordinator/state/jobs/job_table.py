@@ -10,71 +10,71 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fog_common.errors import ConfigError
-from fog_common.telemetry.inference_counters import REQUESTS
-from fog_common.wire.api.states import ENDED, FAILED, PLACED
-from fog_common.wire.byte_counters import Planes
+from fog_common.telemetry.inference_counters import REQUESTS_COUNTER
+from fog_common.wire.api.states import ENDED_STATES, FAILED, PLACED_STATES
+from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import DesiredJob
-from fog_common.wire.text import gist, listed
-from fog_coordinator.state.counters import Tally
-from fog_coordinator.state.effects import Row, Tables
-from fog_coordinator.state.jobs.assignments import Seat
-from fog_coordinator.state.jobs.history import History, Log
+from fog_common.wire.text import format_list, mask_paths_and_numbers
+from fog_coordinator.state.counters import WorkerCounters
+from fog_coordinator.state.effects import JournalRow, JournalTables
+from fog_coordinator.state.jobs.assignments import Assignment
+from fog_coordinator.state.jobs.history import JobLog, RoundHistory
 from fog_coordinator.state.jobs.job import Job, decode_job
 from fog_coordinator.state.jobs.usage import RoundUsage
-from fog_coordinator.state.problem_texts import Alike, cut
+from fog_coordinator.state.problem_texts import SimilarProblems, truncate_text
 from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
 
-TOGETHER_S: Final = 300.0
+MERGE_WINDOW_S: Final = 300.0
 """Age of a line up to which the same mistake is added to it."""
-OPEN: Final = 32
+MAX_OPEN_LINES: Final = 32
 """Lines to which something can be added, the newest ones."""
 
 
 @dataclass(slots=True)
-class _Quote:
-    number: int
+class _MergedLine:
+    line_number: int
     """Of its line."""
-    at: float
-    alike: Alike
-    times: Counter[str]
+    logged_at: float
+    similar: SimilarProblems
+    report_counts: Counter[str]
     """Node -> its reports."""
 
 
-class Quotes:
+class NodeMessageLog:
     """Words of nodes in a job's log: a mistake has one line, which names more nodes as they report it."""
 
-    def __init__(self, log: Log) -> None:
+    def __init__(self, log: JobLog) -> None:
         self._log = log
-        self._open: dict[tuple[str, str], _Quote] = {}
+        self._open_lines: dict[tuple[str, str], _MergedLine] = {}
 
-    def add(self, now: float, node: str, lead: str, words: str) -> Row:
+    def add(self, now: float, node: str, prefix: str, text: str) -> JournalRow:
         """The journal's row of the line 'LEAD: WORDS'. lead: with `{}` in place of the nodes."""
-        words = cut(words)
-        key = (lead, gist(words))
-        if (quote := self._open.get(key)) is not None and now - quote.at < TOGETHER_S:
-            quote.alike.add(node, words)
-            quote.times[node] += 1
-            most = max(quote.times.values())
-            often = "" if most == 1 else f" ({most} times)" if len(quote.times) == 1 else f" (up to {most} times each)"
-            if row := self._log.amend(quote.number, f"{lead.format(listed(list(quote.times)))}{often}: {quote.alike.text}"):
+        text = truncate_text(text)
+        key = (prefix, mask_paths_and_numbers(text))
+        if (line := self._open_lines.get(key)) is not None and now - line.logged_at < MERGE_WINDOW_S:
+            line.similar.add(node, text)
+            line.report_counts[node] += 1
+            max_count = max(line.report_counts.values())
+            count_suffix = "" if max_count == 1 else f" ({max_count} times)" if len(line.report_counts) == 1 else f" (up to {max_count} times each)"
+            if row := self._log.amend(line.line_number, f"{prefix.format(format_list(list(line.report_counts)))}{count_suffix}: {line.similar.text}"):
                 return row
-        row = self._log.add(now, f"{lead.format(node)}: {words}")
-        self._open.pop(key, None)
-        self._open[key] = _Quote(self._log.lines[-1].number, now, Alike(node, words), Counter([node]))
-        if len(self._open) > OPEN:
-            del self._open[next(iter(self._open))]
+        row = self._log.add(now, f"{prefix.format(node)}: {text}")
+        self._open_lines.pop(key, None)
+        self._open_lines[key] = _MergedLine(self._log.lines[-1].number, now, SimilarProblems(node, text), Counter([node]))
+        if len(self._open_lines) > MAX_OPEN_LINES:
+            del self._open_lines[next(iter(self._open_lines))]
         return row
 
 
-Check = Callable[[Mapping[str, Any]], tuple[JobFile, Method]]
+JobChecker = Callable[[Mapping[str, Any]], tuple[JobFile, Method]]
 """Job file as builtins -> (its types, its method). ConfigError if it is invalid."""
 
 
 class JobCounters(Struct, frozen=True):
     """The sums of a job that a scrape shows."""
 
-    sent: Planes
+    sent: BytesByPlane
     ideal_bytes: int
     sums: dict[str, float]
     """As in Tally."""
@@ -83,124 +83,126 @@ class JobCounters(Struct, frozen=True):
     """Of a job that serves: node -> its inference requests."""
 
 
-class Entry:
+class JobEntry:
     """A job with its history, log and counters, and what only this process of the coordinator knows of it."""
 
-    def __init__(self, job: Job, check: Check, counts: bytes | None = None) -> None:
+    def __init__(self, job: Job, check_job: JobChecker, counters_row: bytes | None = None) -> None:
         """counts: the tally's row of the journal."""
         self.job = job
-        self.history = History(job.id)
+        self.history = RoundHistory(job.id)
         self.usage = RoundUsage(job.id)
-        self.log = Log(job.id)
-        self.quotes = Quotes(self.log)
-        self.tally = Tally(counts)
+        self.log = JobLog(job.id)
+        self.node_messages = NodeMessageLog(self.log)
+        self.worker_counters = WorkerCounters(counters_row)
         """Counters of the job's workers."""
-        self.noise: set[tuple[float, float]] = set()
+        self.noise_settings: set[tuple[float, float]] = set()
         """The kinds of noise that are known to be in `Job.rdp`."""
-        self.kept = self._counters()
+        self.persisted_counters = self._snapshot_counters()
         """As the journal has them."""
-        self.reported = False
+        self.has_unsaved_reports = False
         """A worker has reported since they were written."""
         self.round_closed = False
         """Since the table was last settled, in a job whose tree may change."""
-        self.regroup_at = 0.0
+        self.next_tree_search_at = 0.0
         """Earliest time of the next search for a better tree."""
-        self.keep_at = 0.0
-        """Time before which FleetState.keep_some does not write them again."""
-        self.unsettled: Sequence[Seat] | None = None
+        self.next_persist_at = 0.0
+        """Time before which FleetState.persist_some_counters does not write them again."""
+        self.unsettled_assignments: Sequence[Assignment] | None = None
         """Seats that were not at rest when the table was last brought up to date; None: unknown."""
-        self.indexed: object = None
+        self.indexed_state: object = None
         """The facts by which the desk then noted the job's nodes; None: unknown."""
         self.newcomers: set[str] = set()
         """Nodes without a slot that have announced themselves since then."""
-        self.abreast: set[str] = set()
+        self.up_to_date_nodes: set[str] = set()
         """Nodes that have shown a view that is known here: they cannot have heard of a newer one, whatever they say later."""
-        self.doubted: set[str] = set()
+        self.distrusted_nodes: set[str] = set()
         """Nodes that say that they know a newer table, and have not shown it."""
-        self.shown: dict[str, DesiredJob] = {}
+        self.received_tables: dict[str, DesiredJob] = {}
         """Node -> what it runs of a serving job, until that is taken over."""
-        self._check = check
-        self._read: tuple[JobFile, Method] | None = None
+        self._check_job = check_job
+        self._parsed: tuple[JobFile, Method] | None = None
 
     @property
     def file(self) -> JobFile:
         """The job file. ConfigError if this version of the program cannot read it: possible for ended jobs only."""
-        return self._checked()[0]
+        return self._parse()[0]
 
     @property
     def method(self) -> Method:
         """The method of the job file. ConfigError as of `file`."""
-        return self._checked()[1]
+        return self._parse()[1]
 
     @property
     def last_round(self) -> int:
         """The last round that is known to be closed."""
-        return max(self.history.newest, self.job.adopted_round)
+        return max(self.history.newest_round, self.job.adopted_round)
 
-    def rows(self) -> list[Row]:
+    def rows(self) -> list[JournalRow]:
         """The journal's rows of the job and its tally, and those of the usage that have changed; for one transaction."""
-        self.kept, self.reported = self._counters(), False
-        return [self.job.row(), self.tally.row(self.job.id), *self.usage.rows()]
+        self.persisted_counters, self.has_unsaved_reports = self._snapshot_counters(), False
+        return [self.job.row(), self.worker_counters.row(self.job.id), *self.usage.take_changed_rows()]
 
-    def _counters(self) -> JobCounters:
-        requests = {node: self.tally.of(node, REQUESTS) or 0.0 for node in self.tally.nodes()} if self.job.serves else {}
-        return JobCounters(self.job.sent(), self.job.ideal_bytes(), dict(self.tally.sums), dict(self.job.energy_by), requests)
+    def _snapshot_counters(self) -> JobCounters:
+        requests = (
+            {node: self.worker_counters.node_total(node, REQUESTS_COUNTER) or 0.0 for node in self.worker_counters.nodes()} if self.job.serves else {}
+        )
+        return JobCounters(self.job.sent_bytes(), self.job.ideal_bytes(), dict(self.worker_counters.sums), dict(self.job.energy_breakdown), requests)
 
     @property
-    def seats(self) -> Mapping[str, Seat]:
+    def assignments(self) -> Mapping[str, Assignment]:
         """task -> seat."""
-        return self.job.seating.by_task
+        return self.job.assignment_index.by_task
 
     @property
-    def watched(self) -> Sequence[Seat]:
+    def watched_assignments(self) -> Sequence[Assignment]:
         """Seats that may change without news of their own nodes."""
-        return self.job.seats if self.unsettled is None else self.unsettled
+        return self.job.assignments if self.unsettled_assignments is None else self.unsettled_assignments
 
-    def index(self) -> None:
+    def invalidate_index(self) -> None:
         """Any seat may have changed."""
-        self.unsettled = self.indexed = None
+        self.unsettled_assignments = self.indexed_state = None
 
     def replace_spec(self, spec: dict[str, Any]) -> None:
-        self.job.spec, self._read = spec, None
+        self.job.spec, self._parsed = spec, None
 
-    def _checked(self) -> tuple[JobFile, Method]:
-        if self._read is None:
+    def _parse(self) -> tuple[JobFile, Method]:
+        if self._parsed is None:
             try:
-                self._read = self._check(self.job.spec)
+                self._parsed = self._check_job(self.job.spec)
             except ConfigError:
                 raise
             except Exception as error:  # a fault of the check costs this job, not the others
                 raise ConfigError(f"its job file cannot be read: {type(error).__name__}: {str(error)[:200]}") from error
-        return self._read
+        return self._parsed
 
 
 class JobTable:
     """Entries by job id, in the order of submission."""
 
-    def __init__(self, check: Check, tables: Tables) -> None:
+    def __init__(self, check_job: JobChecker, tables: JournalTables) -> None:
         """tables: of the journal. Jobs that this version cannot run become FAILED, see `unreadable`."""
-        self._check = check
-        self._entries: dict[str, Entry] = {}
+        self._check_job = check_job
+        self._entries: dict[str, JobEntry] = {}
         self.forgotten: set[str] = set()
         """Ended jobs that are not remembered; a worker that comes back with one of them ends."""
         self.unreadable: list[Job] = []
         """Jobs that failed because this version of the program cannot read their job file; the caller writes their rows."""
         self._load(tables)
-        self._order = max((entry.job.order for entry in self), default=0)
+        self._last_order = max((entry.job.order for entry in self), default=0)
 
     def __contains__(self, name: object) -> bool:
         return name in self._entries
 
-    def __getitem__(self, name: str) -> Entry:
+    def __getitem__(self, name: str) -> JobEntry:
         return self._entries[name]
 
-    def __iter__(self) -> Iterator[Entry]:
+    def __iter__(self) -> Iterator[JobEntry]:
         return iter(self._entries.values())
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def get(self, name: str) -> Entry | None:
+    def get(self, name: str) -> JobEntry | None:
         return self._entries.get(name)
 
     @property
@@ -212,54 +214,54 @@ class JobTable:
         return [entry.job for entry in self._entries.values()]
 
     @property
-    def live(self) -> list[Entry]:
+    def live(self) -> list[JobEntry]:
         """Entries whose job has not ended."""
-        return [entry for entry in self._entries.values() if entry.job.state not in ENDED]
+        return [entry for entry in self._entries.values() if entry.job.state not in ENDED_STATES]
 
     @property
-    def placed(self) -> list[Entry]:
+    def placed(self) -> list[JobEntry]:
         """Entries whose job has nodes of its own."""
-        return [entry for entry in self._entries.values() if entry.job.state in PLACED]
+        return [entry for entry in self._entries.values() if entry.job.state in PLACED_STATES]
 
-    def serving(self, model: str) -> Entry | None:
+    def serving_entry(self, model: str) -> JobEntry | None:
         """The one job that serves a model of this name, or is about to."""
-        return next((entry for entry in self.live if entry.job.serves and entry.job.pinned and entry.job.pinned[0] == model), None)
+        return next((entry for entry in self.live if entry.job.serves and entry.job.pinned_model and entry.job.pinned_model[0] == model), None)
 
-    def add(self, job: Job) -> Entry:
+    def add(self, job: Job) -> JobEntry:
         """Add a new job, last in the order of submission."""
-        self._order += 1
-        job.order = self._order
+        self._last_order += 1
+        job.order = self._last_order
         self.forgotten.discard(job.id)
-        entry = self._entries[job.id] = Entry(job, self._check)
+        entry = self._entries[job.id] = JobEntry(job, self._check_job)
         return entry
 
-    def is_older(self, submitted_at: float, keep: int) -> bool:
-        """Whether a job of that time would have been forgotten by now: `keep` ended jobs are remembered, and all are newer."""
-        ended = [job.submitted_at for job in self.jobs if job.state in ENDED]
-        return len(ended) >= keep and submitted_at < min(ended)
+    def would_be_pruned(self, submitted_at: float, keep_jobs: int) -> bool:
+        """Whether a job of that time would have been forgotten by now: `keep_jobs` ended jobs are remembered, and all are newer."""
+        ended = [job.submitted_at for job in self.jobs if job.state in ENDED_STATES]
+        return len(ended) >= keep_jobs and submitted_at < min(ended)
 
-    def surplus(self, keep: int) -> list[Job]:
-        """The oldest ended jobs beyond `keep`."""
-        ended = sorted((job for job in self.jobs if job.state in ENDED), key=lambda job: job.order)
-        return ended[: max(0, len(ended) - keep)]
+    def prunable_jobs(self, keep_jobs: int) -> list[Job]:
+        """The oldest ended jobs beyond `keep_jobs`."""
+        ended = sorted((job for job in self.jobs if job.state in ENDED_STATES), key=lambda job: job.order)
+        return ended[: max(0, len(ended) - keep_jobs)]
 
-    def remove(self, name: str) -> list[Row]:
+    def remove(self, name: str) -> list[JournalRow]:
         """Forget a job; returns the rows that remove it from the journal."""
         del self._entries[name]
         self.forgotten.add(name)
-        return [Row(table, (name,), None) for table in ("jobs", "rounds", "log", "counts", "usage")]
+        return [JournalRow(table, (name,), None) for table in ("jobs", "rounds", "log", "counts", "usage")]
 
-    def _load(self, tables: Tables) -> None:
-        counts = {str(name): body for (name, *_), body in tables.get("counts", [])}
+    def _load(self, tables: JournalTables) -> None:
+        counters_row = {str(name): body for (name, *_), body in tables.get("counts", [])}
         for _, body in tables.get("jobs", []):
             job = decode_job(body)
-            entry = self._entries[job.id] = Entry(job, self._check, counts.get(job.id))
-            if job.state not in ENDED:
-                job.note_workers()  # the rows of version 0.1 lack this, and what follows
+            entry = self._entries[job.id] = JobEntry(job, self._check_job, counters_row.get(job.id))
+            if job.state not in ENDED_STATES:
+                job.record_incarnations()  # the rows of version 0.1 lack this, and what follows
                 try:
-                    job.heed(entry.file, entry.method)
+                    job.apply_job_file(entry.file, entry.method)
                 except ConfigError as error:
-                    job.state, job.why = FAILED, f"this version cannot run it: {error}"
+                    job.state, job.reason = FAILED, f"this version cannot run it: {error}"
                     self.unreadable.append(job)
         for (name, *_), body in tables.get("rounds", []):
             if name in self._entries:

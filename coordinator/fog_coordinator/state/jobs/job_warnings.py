@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from fog_common.wire.text import gist, printable
+from fog_common.wire.text import mask_paths_and_numbers, printable
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.problem_texts import mistakes
+from fog_coordinator.state.problem_texts import merge_similar_problems
 
 MAX_LENGTH: Final = 1000
 MAX_PER_NODE: Final = 8
@@ -19,19 +19,19 @@ MAX_TEXTS: Final = 64
 
 def record_warnings(job: Job, node: str, texts: Iterable[str]) -> list[str]:
     """Keep a node's warnings with the job, and return those that the node had not reported before."""
-    new = []
+    new_warnings = []
     for text in (printable(each, MAX_LENGTH) for each in texts):
         reported = [each for each, nodes in job.warnings.items() if node in nodes]
         if not text or text in reported or len(reported) >= MAX_PER_NODE:
             continue
-        similar = [each for each in job.warnings if gist(each) == gist(text)]
-        kept = similar[0] if text not in similar and len(similar) >= MAX_SIMILAR else text
-        if kept not in reported and (similar or len(job.warnings) < MAX_TEXTS):
-            job.warnings.setdefault(kept, []).append(node)
-            new.append(text)
-    return new
+        similar = [each for each in job.warnings if mask_paths_and_numbers(each) == mask_paths_and_numbers(text)]
+        stored_text = similar[0] if text not in similar and len(similar) >= MAX_SIMILAR else text
+        if stored_text not in reported and (similar or len(job.warnings) < MAX_TEXTS):
+            job.warnings.setdefault(stored_text, []).append(node)
+            new_warnings.append(text)
+    return new_warnings
 
 
 def warning_lines(job: Job) -> tuple[str, ...]:
     """Return 'NODES: TEXT' for each warning."""
-    return tuple(mistakes((node, text) for text, nodes in job.warnings.items() for node in sorted(nodes)))
+    return tuple(merge_similar_problems((node, text) for text, nodes in job.warnings.items() for node in sorted(nodes)))

@@ -7,19 +7,19 @@ from typing import Final
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from fog_common.privacy.budget import DELTA
-from fog_common.privacy.composition import combined, guarantee, max_rdp
+from fog_common.privacy.budget import DEFAULT_DELTA
+from fog_common.privacy.composition import combine_accounts, max_rdp, privacy_guarantee
 from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.security.privacy import JobPrivacy, Lineage, LineageAccount, RdpCurve
-from fog_common.wire.types import FEW
-from fog_coordinator.state.jobs.job_table import Entry
+from fog_common.wire.types import MAX_ITEMS
+from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.jobs.worker_reports import READY
 
-MAX_NEW_NOISE: Final = 16
+MAX_NEW_NOISE_SETTINGS: Final = 16
 """New kinds of noise in one report. Each takes up to some hundredths of a second to bound."""
 
 
-def job_privacy(entry: Entry, closed: int = 0) -> JobPrivacy | UnsetType:
+def job_privacy(entry: JobEntry, closed_rounds: int = 0) -> JobPrivacy | UnsetType:
     """Return UNSET for a job without either defence. closed: rounds that are not in its history yet."""
     job = entry.job
     if not (job.spec.get("privacy") or {}).keys() & {"secure_aggregation", "dp"}:
@@ -28,30 +28,30 @@ def job_privacy(entry: Entry, closed: int = 0) -> JobPrivacy | UnsetType:
     if not (dp := file.privacy.dp):
         return JobPrivacy(secure, simulated=bool(job.simulated)) if secure else UNSET
     spent, in_every_round = min(dp.epsilon, job.epsilon_spent or 0.0), file.participation is None and file.rounds is None
-    if max(closed, entry.history.newest) >= job.rounds and (in_every_round or not spent):  # the result may overtake the last reports
+    if max(closed_rounds, entry.history.newest_round) >= job.rounds and (in_every_round or not spent):  # the result may overtake the last reports
         spent = dp.epsilon
     privacy = JobPrivacy(secure, dp.unit, dp.epsilon, spent, dp.delta, file.data.name if file.data.local else "", bool(job.simulated))
-    return with_lineage(privacy, job_account(entry, privacy)) if job.inherited else privacy
+    return with_lineage(privacy, lineage_account(entry, privacy)) if job.inherited_privacy else privacy
 
 
-def note_noise(entry: Entry, worker: WorkerState) -> None:
+def record_noise(entry: JobEntry, worker: WorkerState) -> None:
     """Raise the job's Rényi curve to cover a worker's noise. A task begins only on a worker that was reported ready, so none is missed."""
     job = entry.job
     if job.rdp is UNSET or worker.phase != READY or not (dp := entry.file.privacy.dp):
         return
-    new = set(worker.dp_noise or ()) - entry.noise
-    if worker.dp_noise is UNSET or len(new) > MAX_NEW_NOISE or len(entry.noise) > FEW:
+    new_noise = set(worker.dp_noise or ()) - entry.noise_settings
+    if worker.dp_noise is UNSET or len(new_noise) > MAX_NEW_NOISE_SETTINGS or len(entry.noise_settings) > MAX_ITEMS:
         job.rdp = UNSET
         return
-    for sigma, rate in new:
-        if (curve := max_rdp(sigma, rate, dp.epsilon, dp.delta)) is None:
+    for sigma, sampling_rate in new_noise:
+        if (curve := max_rdp(sigma, sampling_rate, dp.epsilon, dp.delta)) is None:
             job.rdp = UNSET
             return
         job.rdp = tuple(map(max, job.rdp, curve))
-    entry.noise |= new
+    entry.noise_settings |= new_noise
 
 
-def own_account(privacy: JobPrivacy | UnsetType, rdp: RdpCurve | UnsetType = UNSET) -> LineageAccount:
+def single_job_account(privacy: JobPrivacy | UnsetType, rdp: RdpCurve | UnsetType = UNSET) -> LineageAccount:
     """Return the account of one job. It counts with its whole limit, because the nodes' last reports may be missing."""
     if not (privacy and privacy.unit):
         return LineageAccount()
@@ -60,10 +60,10 @@ def own_account(privacy: JobPrivacy | UnsetType, rdp: RdpCurve | UnsetType = UNS
     return LineageAccount(jobs=1, units=(privacy.unit,), other_epsilon=privacy.epsilon or 0.0, other_delta=privacy.delta or 0.0)
 
 
-def job_account(entry: Entry, privacy: JobPrivacy | UnsetType) -> LineageAccount:
+def lineage_account(entry: JobEntry, privacy: JobPrivacy | UnsetType) -> LineageAccount:
     """Return the account of a job and its ancestors. An adopted job may have had workers of which this coordinator has not heard."""
     job = entry.job
-    return combined(job.inherited or LineageAccount(), own_account(privacy, UNSET if job.adopted else job.rdp))
+    return combine_accounts(job.inherited_privacy or LineageAccount(), single_job_account(privacy, UNSET if job.adopted else job.rdp))
 
 
 def with_lineage(privacy: JobPrivacy, account: LineageAccount) -> JobPrivacy:
@@ -74,5 +74,5 @@ def with_lineage(privacy: JobPrivacy, account: LineageAccount) -> JobPrivacy:
     if len(account.units) > 1:
         epsilon = delta = None
     elif account.jobs > 1:
-        epsilon, delta = guarantee(account, privacy.delta or DELTA)
+        epsilon, delta = privacy_guarantee(account, privacy.delta or DEFAULT_DELTA)
     return replace(privacy, lineage=Lineage(epsilon=epsilon, delta=delta, jobs=account.jobs, unprotected=account.unprotected, public=account.public))

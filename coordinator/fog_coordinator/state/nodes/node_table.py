@@ -13,59 +13,67 @@ from msgspec.structs import replace
 from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.api.states import OFFLINE, ONLINE, UNKNOWN
 from fog_common.wire.control.messages import Announce, Heartbeat, Presence, Profile
-from fog_common.wire.versions import mismatch
+from fog_common.wire.versions import version_mismatch
 from fog_coordinator.state.credentials import Credentials
-from fog_coordinator.state.effects import Row
+from fog_coordinator.state.effects import JournalRow
 from fog_coordinator.state.nodes.node import REVOKED, STOPPED, Node, decode_node
-from fog_coordinator.state.nodes.operator_records import Records
-from fog_coordinator.state.nodes.plausibility import plausible
+from fog_coordinator.state.nodes.operator_records import OperatorRecords
+from fog_coordinator.state.nodes.plausibility import clamp_to_plausible
 
-MOST_NONCES: Final = 8
+MAX_NONCES: Final = 8
 
 
-class Registry:
+class NodeTable:
     """Nodes by id. silent_s: seconds of silence after which a node counts as offline. slow_silent_s: the same after a slow heartbeat."""
 
     def __init__(
         self,
-        silent_s: float,
+        offline_after_s: float,
         rows: list[bytes] | None = None,
-        records: Records | None = None,
+        records: OperatorRecords | None = None,
         credentials: Credentials = Credentials(),
         keys: Mapping[str, bytes] = {},
-        slow_silent_s: float = 0.0,
+        slow_offline_after_s: float = 0.0,
     ) -> None:
-        self.silent_s, self._slow_silent_s = silent_s, max(silent_s, slow_silent_s)
+        self.offline_after_s, self._slow_offline_after_s = offline_after_s, max(offline_after_s, slow_offline_after_s)
         self._credentials = credentials
-        self.seals = credentials.seals
+        self.seals_jobs = credentials.seals_jobs
         """Whether new jobs are sealed, so that their nodes need certificates."""
         self.listening_since = 0.0
         """Time of the last connection to the broker."""
-        self.records = records or Records()
-        self.keys = dict(keys)
+        self.records = records or OperatorRecords()
+        self.public_keys = dict(keys)
         """Node -> the public key that was enrolled last. It stays when the node is removed, so that older keys never count again."""
         self._nodes: dict[str, Node] = {}
         for body in rows or []:
             row = decode_node(body)
-            node = Node(row.node, row.profile, drain=row.drain, totals=row.totals, spoke_at=row.spoke_at, kept_at=row.spoke_at, removed=row.removed)
-            self._nodes[row.node], node.kept = node, dict(row.totals.sums())
+            node = Node(
+                row.node,
+                row.profile,
+                drain=row.drain,
+                totals=row.totals,
+                last_message_at=row.last_message_at,
+                persisted_message_at=row.last_message_at,
+                removed_jobs=row.removed_jobs,
+            )
+            self._nodes[row.node], node.persisted_totals = node, dict(row.totals.sums())
             node.metered = row.metered
-            self._judge(node, row.profile)
-        self._by_silence: dict[bool, OrderedDict[str, Node]] = {False: OrderedDict(self._nodes), True: OrderedDict()}
-        """Node.slow -> those nodes that are not offline, the one that was heard longest ago first."""
+            self._apply_profile(node, row.profile)
+        self._by_last_seen: dict[bool, OrderedDict[str, Node]] = {False: OrderedDict(self._nodes), True: OrderedDict()}
+        """Node.slow_heartbeats -> those nodes that are not offline, the one that was heard longest ago first."""
         self._by_name: list[Node] | None = None
-        self._unkept: OrderedDict[str, Node] = OrderedDict()
+        self._dirty_nodes: OrderedDict[str, Node] = OrderedDict()
         for node in self._nodes.values():
             if node.node in self.records.revoked:
-                self.shut_out(node.spoke_at, node)
+                self.mark_revoked(node.last_message_at, node)
 
     def __iter__(self) -> Iterator[Node]:
         """In order of their names."""
         if self._by_name is None:
-            self._by_name = self.besides(())
+            self._by_name = self.all_except(())
         return iter(self._by_name)
 
-    def besides(self, names: Iterable[str]) -> list[Node]:
+    def all_except(self, names: Iterable[str]) -> list[Node]:
         """All other nodes, in order of their names."""
         return [self._nodes[name] for name in sorted(self._nodes.keys() - names)]
 
@@ -77,176 +85,185 @@ class Registry:
 
     @property
     def changed_count(self) -> int:
-        """Number of rows that `changed_rows` can return."""
-        return len(self._unkept)
+        """Number of rows that `take_changed_rows` can return."""
+        return len(self._dirty_nodes)
 
-    def changed_rows(self, most: int) -> list[Row]:
+    def take_changed_rows(self, max_rows: int) -> list[JournalRow]:
         """Rows of at most so many nodes that have spoken since they were returned here, those that have waited longest."""
-        return [self._unkept.popitem(last=False)[1].row() for _ in range(min(most, len(self._unkept)))]
+        return [self._dirty_nodes.popitem(last=False)[1].row() for _ in range(min(max_rows, len(self._dirty_nodes)))]
 
-    def begin(self, now: float) -> None:
+    def start_listening(self, now: float) -> None:
         """The coordinator can hear from now on: the silence of every node begins now."""
         self.listening_since = now
         for node in self._nodes.values():
-            node.heard_at = max(node.heard_at, now)
+            node.silent_since = max(node.silent_since, now)
             if node.state == UNKNOWN and not node.since:
                 node.since = now
 
-    def presence(self, now: float, presence: Presence) -> Node | None:
+    def on_presence(self, now: float, presence: Presence) -> Node | None:
         """The node if its state changed; None otherwise. A stale will (of another connection) is ignored."""
         node = self._nodes.get(presence.node)
         if node is None:
             return None
         if presence.online:
             if presence.nonce != node.nonce:
-                self._new_connection(now, node, presence.nonce)
+                self._on_new_connection(now, node, presence.nonce)
                 return node
             was_online = node.online
-            self._online(now, node)
+            self._set_online(now, node)
             return None if was_online else node
         if (node.nonce and presence.nonce != node.nonce) or node.state == OFFLINE:
             return None
-        self._offline(now, node, STOPPED if presence.stopped else "its connection ended", now)
+        self._set_offline(now, node, STOPPED if presence.stopped else "its connection ended", now)
         node.nonce = ""  # only a new announcement makes it current again
         return node
 
-    def announce(self, now: float, announce: Announce) -> tuple[Node, bool]:
+    def on_announce(self, now: float, announce: Announce) -> tuple[Node, bool]:
         """Take over an announcement; returns (the node, whether its row changed)."""
-        node, before = self._nodes.get(announce.node), None
+        node, old_profile = self._nodes.get(announce.node), None
         if node is None:
             node = self._nodes[announce.node] = Node(announce.node, announce.profile)
             self._by_name = None
         else:
-            before = node.profile
+            old_profile = node.profile
         if node.nonce != announce.nonce:
-            self._new_connection(now, node, announce.nonce)
-        node.announced = (announce.profile.tier, announce.profile.site)
-        self._judge(node, announce.profile)
-        self._online(now, node)
-        node.spoke_at = now
-        self._unkept[node.node] = node
-        return node, node.profile != before
+            self._on_new_connection(now, node, announce.nonce)
+        node.announced_location = (announce.profile.tier, announce.profile.site)
+        self._apply_profile(node, announce.profile)
+        self._set_online(now, node)
+        node.last_message_at = now
+        self._dirty_nodes[node.node] = node
+        return node, node.profile != old_profile
 
-    def record(self, name: str, record: NodeRecord) -> Row:
+    def set_record(self, name: str, record: NodeRecord) -> JournalRow:
         """An operator's word on a node, which may never have been seen. Returns the journal's row."""
         row = self.records.put(name, record)
         if (node := self._nodes.get(name)) is not None:
-            self._judge(node, node.profile)
+            self._apply_profile(node, node.profile)
         return row
 
-    def enrol(self, name: str, public_key: bytes) -> Row:
+    def enrol(self, name: str, public_key: bytes) -> JournalRow:
         """Only certificates of this key count for the node from now on. Returns the journal's row."""
-        self.keys[name] = public_key
+        self.public_keys[name] = public_key
         if (node := self._nodes.get(name)) is not None:
-            node.holder = None
-            self._judge(node, node.profile)
-        return Row("keys", (name,), public_key)
+            node.certificate_holder = None
+            self._apply_profile(node, node.profile)
+        return JournalRow("keys", (name,), public_key)
 
-    def shut_out(self, now: float, node: Node) -> None:
+    def mark_revoked(self, now: float, node: Node) -> None:
         """The node was revoked: it is offline for good."""
-        self._offline(now, node, REVOKED, now)
-        node.nonce, node.workers, node.drain, node.shut = "", {}, False, REVOKED
+        self._set_offline(now, node, REVOKED, now)
+        node.nonce, node.workers, node.drain, node.exclusion_reason = "", {}, False, REVOKED
 
-    def remove(self, name: str) -> list[Row]:
+    def remove(self, name: str) -> list[JournalRow]:
         """Forget a node and its record; returns the rows that remove them from the journal."""
         if (node := self._nodes.pop(name, None)) is not None:
-            self._by_silence[node.slow].pop(name, None)
-        self._unkept.pop(name, None)
+            self._by_last_seen[node.slow_heartbeats].pop(name, None)
+        self._dirty_nodes.pop(name, None)
         self._by_name = None
-        return [Row("nodes", (name,), None), *self.records.remove(name)]
+        return [JournalRow("nodes", (name,), None), *self.records.remove(name)]
 
-    def _judge(self, node: Node, profile: Profile) -> None:
+    def _apply_profile(self, node: Node, profile: Profile) -> None:
         """Take over a profile as far as it counts beside the node's record."""
         record = node.record = self.records.get(node.node)
-        node.given_labels = self.records.labels(node.node)
-        site, node.shut = node.announced[1], self.records.lack(node.node) or mismatch(profile.version, profile.oldest_peer)
+        node.operator_labels = self.records.labels(node.node)
+        site, node.exclusion_reason = (
+            node.announced_location[1],
+            self.records.exclusion_reason(node.node) or version_mismatch(profile.version, profile.oldest_peer),
+        )
         if record is not None:
             profile = replace(profile, tier=record.tier, site=record.site)
-            if site not in ("", record.site) and not node.shut:
-                where = f"its agent is at site {site}, but its record has site {record.site}, so it receives nothing"
-                node.shut = f"{where}: correct the wrong one (agent.yaml, `fogctl node set`)"
-        if node.holder is None or profile.certificate != node.profile.certificate:
-            holder = self._credentials.holder(profile.certificate, node.node, "node")
-            node.holder = holder if holder is not None and self.keys.get(node.node) in (None, holder.public_key) else None
-        node.profile = plausible(profile)
+            if site not in ("", record.site) and not node.exclusion_reason:
+                site_problem = f"its agent is at site {site}, but its record has site {record.site}, so it receives nothing"
+                node.exclusion_reason = f"{site_problem}: correct the wrong one (agent.yaml, `fogctl node set`)"
+        if node.certificate_holder is None or profile.certificate != node.profile.certificate:
+            certificate_holder = self._credentials.verify_certificate(profile.certificate, node.node, "node")
+            node.certificate_holder = (
+                certificate_holder
+                if certificate_holder is not None and self.public_keys.get(node.node) in (None, certificate_holder.public_key)
+                else None
+            )
+        node.profile = clamp_to_plausible(profile)
 
-    def heartbeat(self, now: float, beat: Heartbeat) -> Node | None:
+    def on_heartbeat(self, now: float, heartbeat: Heartbeat) -> Node | None:
         """The node with the facts of the heartbeat; None if it must announce itself first, or a newer heartbeat came before."""
-        if not self.known(beat):
+        if not self.is_current_connection(heartbeat):
             return None
-        node = self._nodes[beat.node]
-        if beat.uptime_s < node.uptime_s and not node.held:
+        node = self._nodes[heartbeat.node]
+        if heartbeat.uptime_s < node.uptime_s and not node.awaits_heartbeat:
             return None
-        if node.slow != (beat.slow is True):
-            self._by_silence[node.slow].pop(node.node, None)
-            node.slow = not node.slow
-        self._online(now, node)
-        node.held, node.link = False, beat.link or None
+        if node.slow_heartbeats != (heartbeat.slow_interval is True):
+            self._by_last_seen[node.slow_heartbeats].pop(node.node, None)
+            node.slow_heartbeats = not node.slow_heartbeats
+        self._set_online(now, node)
+        node.awaits_heartbeat, node.link = False, heartbeat.link or None
         if node.link is not None:
             node.outages.on_report(now, node.link, self.listening_since)
-        node.uptime_s = beat.uptime_s
-        node.clock_offset_s = None if beat.clock is UNSET else beat.clock - now
-        node.reported_at = node.spoke_at = now
-        self._unkept[node.node] = node
-        node.desired_heard = beat.desired
-        node.goodbye = beat.draining
-        node.gauges, node.counters = beat.gauges, beat.counters
-        node.totals.update(beat.nonce, {"carbon_g": beat.gauges.get("carbon_g", 0.0), **beat.counters})
+        node.uptime_s = heartbeat.uptime_s
+        node.clock_offset_s = None if heartbeat.clock is UNSET else heartbeat.clock - now
+        node.last_heartbeat_at = node.last_message_at = now
+        self._dirty_nodes[node.node] = node
+        node.confirmed_desired_number = heartbeat.desired_number
+        node.said_goodbye = heartbeat.draining
+        node.gauges, node.counters = heartbeat.gauges, heartbeat.counters
+        node.totals.update(heartbeat.nonce, {"carbon_g": heartbeat.gauges.get("carbon_g", 0.0), **heartbeat.counters})
         return node
 
-    def alive(self, now: float, name: str) -> bool:
+    def mark_alive(self, now: float, name: str) -> bool:
         """Record a heartbeat that reports nothing. False if the node's state is not known, so that it must announce itself."""
         node = self._nodes.get(name)
-        if node is None or node.held:
+        if node is None or node.awaits_heartbeat:
             return False
-        self._online(now, node)
-        node.spoke_at = now
+        self._set_online(now, node)
+        node.last_message_at = now
         return True
 
-    def known(self, beat: Heartbeat) -> bool:
+    def is_current_connection(self, heartbeat: Heartbeat) -> bool:
         """Whether the heartbeat comes from the connection that announced itself last."""
-        node = self._nodes.get(beat.node)
-        return node is not None and bool(node.nonce) and node.nonce == beat.nonce
+        node = self._nodes.get(heartbeat.node)
+        return node is not None and bool(node.nonce) and node.nonce == heartbeat.nonce
 
-    def silent_at(self, node: Node) -> float:
+    def offline_deadline(self, node: Node) -> float:
         """Time after which the node counts as offline if nothing more is heard of it."""
-        return node.heard_at + self._silence_s(node)
+        return node.silent_since + self._timeout_s(node)
 
-    def _silence_s(self, node: Node) -> float:
-        return self._slow_silent_s if node.slow else self.silent_s
+    def _timeout_s(self, node: Node) -> float:
+        return self._slow_offline_after_s if node.slow_heartbeats else self.offline_after_s
 
-    def silent(self, now: float) -> list[Node]:
+    def expire_silent_nodes(self, now: float) -> list[Node]:
         """Declare nodes offline that are silent for too long, and return them."""
-        gone = [node for nodes in self._by_silence.values() for node in takewhile(lambda node: now > self.silent_at(node), nodes.values())]
-        for node in gone:
-            why = f"no heartbeat for {self._silence_s(node):.0f} s" if node.state == ONLINE else "not seen since the coordinator started"
-            self._offline(now, node, why, node.heard_at)
-        return sorted(gone, key=lambda node: node.node)
+        expired = [
+            node for nodes in self._by_last_seen.values() for node in takewhile(lambda node: now > self.offline_deadline(node), nodes.values())
+        ]
+        for node in expired:
+            reason = f"no heartbeat for {self._timeout_s(node):.0f} s" if node.state == ONLINE else "not seen since the coordinator started"
+            self._set_offline(now, node, reason, node.silent_since)
+        return sorted(expired, key=lambda node: node.node)
 
-    def _new_connection(self, now: float, node: Node, nonce: str) -> None:
+    def _on_new_connection(self, now: float, node: Node, nonce: str) -> None:
         if nonce in node.nonces[:-1]:
-            node.doubled_at = now
-        node.nonces = (*(other for other in node.nonces if other != nonce), nonce)[-MOST_NONCES:]
-        node.goodbye = False
+            node.duplicate_id_at = now
+        node.nonces = (*(other for other in node.nonces if other != nonce), nonce)[-MAX_NONCES:]
+        node.said_goodbye = False
         node.nonce = nonce
-        node.held = True
+        node.awaits_heartbeat = True
         node.uptime_s = 0.0
-        node.told = None
+        node.last_desired_content = None
 
-    def _online(self, now: float, node: Node) -> None:
-        node.heard_at = now
-        self._by_silence[node.slow][node.node] = node
-        self._by_silence[node.slow].move_to_end(node.node)
+    def _set_online(self, now: float, node: Node) -> None:
+        node.silent_since = now
+        self._by_last_seen[node.slow_heartbeats][node.node] = node
+        self._by_last_seen[node.slow_heartbeats].move_to_end(node.node)
         if node.state != ONLINE:
-            node.state, node.since, node.why = ONLINE, now, ""
-            if node.held:
-                node.told = None
+            node.state, node.since, node.reason = ONLINE, now, ""
+            if node.awaits_heartbeat:
+                node.last_desired_content = None
 
-    def _offline(self, now: float, node: Node, why: str, gone_at: float) -> None:
+    def _set_offline(self, now: float, node: Node, reason: str, gone_at: float) -> None:
         if node.link is not None:
             node.outages.on_offline(node.link, node.workers.values())
-        node.state, node.since, node.why, node.gone_at = OFFLINE, now, why, gone_at
-        self._by_silence[node.slow].pop(node.node, None)
-        node.told = None
-        node.held = True
-        node.goodbye = False
+        node.state, node.since, node.reason, node.gone_at = OFFLINE, now, reason, gone_at
+        self._by_last_seen[node.slow_heartbeats].pop(node.node, None)
+        node.last_desired_content = None
+        node.awaits_heartbeat = True
+        node.said_goodbye = False

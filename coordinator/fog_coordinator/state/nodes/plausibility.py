@@ -12,28 +12,28 @@ from typing import Final, TypeVar
 from msgspec.structs import replace
 
 from fog_common.wire.facts import NodeFacts
-from fog_learning.job.node_profile import GUESSED_FLOPS, USUAL_FLOPS
+from fog_learning.job.node_profile import DEFAULT_FLOPS, DEFAULT_FLOPS_BY_TIER
 
-MOST: Final = 1000.0
+MAX_SPEED_FACTOR: Final = 1000.0
 """A machine with an accelerator computes about a hundred times as fast as the usual one of its tier."""
-FASTEST_LINK: Final = 12.5e9
+MAX_BANDWIDTH_BYTES_S: Final = 12.5e9
 """B/s: 100 Gbit/s."""
-MEASURES: Final = ("rtt_s", "op_s", "step_s", "message_s", "save_s", "idle_w", "core_w", "byte_j", "battery")
+MEASURED_FIELDS: Final = ("rtt_s", "op_s", "step_s", "message_s", "save_s", "idle_w", "core_w", "byte_j", "battery")
 F = TypeVar("F", bound=NodeFacts)
 
 
-def plausible(facts: F) -> F:
+def clamp_to_plausible(facts: F) -> F:
     """The same facts where all are plausible."""
-    wrong: dict[str, float | None] = {name: None for name in MEASURES if not _is_amount(getattr(facts, name))}
-    fastest = MOST * GUESSED_FLOPS.get(facts.tier, USUAL_FLOPS)
-    for name, most in (("flops", fastest), ("forward_flops", fastest), ("bandwidth_bytes_s", FASTEST_LINK)):
-        figure = getattr(facts, name)
-        if not _is_amount(figure):
-            wrong[name] = None
-        elif figure is not None and figure > most:
-            wrong[name] = most
-    return replace(facts, **wrong) if wrong else facts
+    corrections: dict[str, float | None] = {name: None for name in MEASURED_FIELDS if not _is_valid_amount(getattr(facts, name))}
+    max_flops = MAX_SPEED_FACTOR * DEFAULT_FLOPS_BY_TIER.get(facts.tier, DEFAULT_FLOPS)
+    for name, limit in (("flops", max_flops), ("forward_flops", max_flops), ("bandwidth_bytes_s", MAX_BANDWIDTH_BYTES_S)):
+        value = getattr(facts, name)
+        if not _is_valid_amount(value):
+            corrections[name] = None
+        elif value is not None and value > limit:
+            corrections[name] = limit
+    return replace(facts, **corrections) if corrections else facts
 
 
-def _is_amount(figure: float | None) -> bool:
-    return figure is None or (isfinite(figure) and figure >= 0)
+def _is_valid_amount(value: float | None) -> bool:
+    return value is None or (isfinite(value) and value >= 0)

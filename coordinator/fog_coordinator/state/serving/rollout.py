@@ -25,36 +25,43 @@ from collections.abc import Iterable, Mapping
 from math import ceil
 from typing import Annotated, Final, NamedTuple
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
 from fog_common.ids import Id
-from fog_common.wire.api.rollouts import SETTLED, LabelGate, RolloutPhase, RolloutPolicy
+from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES, LabelGate, RolloutPhase, RolloutPolicy
 from fog_common.wire.serving.deployment import ServingState, ShadowCounts
 from fog_common.wire.serving.monitoring import LabelCounts
 from fog_common.wire.text import printable
-from fog_common.wire.types import MANY, Amount, Finite, Text, Whole, Word
-from fog_coordinator.state.serving.rollout_gates import accuracies, failed_gates, is_possible, label_results, pooled, pooled_labels
+from fog_common.wire.types import MAX_FLEET_ITEMS, Finite, NonNegativeFloat, NonNegativeInt, ShortStr, Text
+from fog_coordinator.state.serving.rollout_gates import (
+    failed_gates,
+    format_accuracies,
+    is_plausible,
+    label_gate_results,
+    sum_label_counts,
+    sum_shadow_counts,
+)
 
-CRASHES: Final = 2
+MAX_CRASHES: Final = 2
 """Ends of a node's worker that count against a version; one may have any cause."""
-LOST_S: Final = 10.0
+CANARY_LOST_AFTER_S: Final = 10.0
 """Absence after which a canary is replaced."""
-IDLE_S: Final = 15.0
+CANARY_IDLE_AFTER_S: Final = 15.0
 """Time without a first request after which a canary makes way for a node that has requests."""
-LONGEST: Final = 500
+MAX_REASON_CHARS: Final = 500
 """Characters of a node's reason."""
-FORWARD: Final = ("exporting", "canary", "loading", "switching")
+FORWARD_PHASES: Final = ("exporting", "canary", "loading", "switching")
 
 
 class NodeReport(NamedTuple):
     """What is known of a node of the job."""
 
-    there: bool
+    available: bool
     """It is neither offline nor draining."""
     state: ServingState | None = None
     """None: no task reports from there."""
-    recent: float = 0.0
+    recent_requests: float = 0.0
     """Requests since the last step."""
     requests: float = 0.0
     """Requests since its worker began."""
@@ -67,7 +74,7 @@ class NodeReport(NamedTuple):
     site: str = ""
 
 
-class Assignment(NamedTuple):
+class VersionAssignment(NamedTuple):
     """A node's Deployment, in numbers of versions."""
 
     active: int
@@ -76,319 +83,356 @@ class Assignment(NamedTuple):
     falls_back: bool = False
 
 
-class NodeTrial(Struct, omit_defaults=True):
+class NodeTransition(Struct, omit_defaults=True):
     """A node on its way from one version to another."""
 
-    fallback: Whole
+    fallback: NonNegativeInt
     """The version that it comes from."""
-    waited_s: Amount = 0.0
+    waited_s: NonNegativeFloat = 0.0
     """Time for which it has not done what it is told."""
-    away_s: Amount = 0.0
-    idle_s: Amount = 0.0
+    away_s: NonNegativeFloat = 0.0
+    idle_s: NonNegativeFloat = 0.0
     """Of a canary: time for which it has been ready without a first request."""
-    shadowed: Whole = 0
+    shadowed_requests: NonNegativeInt = field(default=0, name="shadowed")
     """Of a canary: its shadowed requests at the last step."""
     replaces: Id | None = None
     """The lost canary whose place it has."""
-    crashes: Whole = 0
-    last_end: Text = ""
-    why: Text = ""
+    crashes: NonNegativeInt = 0
+    last_crash_reason: Text = field(default="", name="last_end")
+    reason: Text = field(default="", name="why")
     """Why it has failed; '' if it has not."""
 
 
-Trials = Annotated[dict[Id, NodeTrial], Meta(max_length=MANY)]
+NodeTransitions = Annotated[dict[Id, NodeTransition], Meta(max_length=MAX_FLEET_ITEMS)]
 
 
 class Rollout(Struct):
     """See the module text."""
 
-    old: Whole
-    new: Whole
+    old_version: NonNegativeInt = field(name="old")
+    new_version: NonNegativeInt = field(name="new")
     policy: RolloutPolicy
     started_at: Finite
-    attempt: Whole = 1
-    request: Word = ""
+    attempt: NonNegativeInt = 1
+    request_id: ShortStr = field(default="", name="request")
     """Id of the request that began it."""
     phase: RolloutPhase = "exporting"
-    trials: Trials = {}
+    transitions: NodeTransitions = field(default={}, name="trials")
     """The nodes that take part."""
-    behind: Trials = {}
+    lagging: NodeTransitions = field(default={}, name="behind")
     """Taken over by the next rollout."""
-    counts: ShadowCounts = ShadowCounts()
-    quiet_s: Amount = 0.0
+    shadow_counts: ShadowCounts = field(default=ShadowCounts(), name="counts")
+    quiet_s: NonNegativeFloat = 0.0
     """Time for which the phase has waited for requests or for any node, and none has come."""
-    why: Text = ""
+    reason: Text = field(default="", name="why")
     """Why it goes back."""
-    lost: Annotated[list[Id], Meta(max_length=MANY)] = []
+    lost_canaries: Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=[], name="lost")
     """Lost canaries that have no replacement yet."""
-    previous: Whole = 0
-    """The version that `old` has replaced, until this rollout is done; 0: none."""
+    previous_version: NonNegativeInt = field(default=0, name="previous")
+    """The version that `old_version` has replaced, until this rollout is done; 0: none."""
     adopted: bool = False
     """It only stands for what stuck nodes have shown to a coordinator without its journal."""
-    labels: LabelCounts = LabelCounts()
-    passed: bool = False
+    label_counts: LabelCounts = field(default=LabelCounts(), name="labels")
+    label_gate_passed: bool = field(default=False, name="passed")
     """The gate on labels is passed."""
     rejected: bool = False
     """That gate or a person has sent it back, and not the failure of a node."""
 
     @property
-    def stable(self) -> int:
+    def stable_version(self) -> int:
         """The version of the nodes that do not take part."""
-        return self.new if self.phase == "done" else self.old
+        return self.new_version if self.phase == "done" else self.old_version
 
     @property
     def settled(self) -> bool:
-        return self.phase in SETTLED
+        return self.phase in ENDED_ROLLOUT_PHASES
 
     @property
     def stalled(self) -> bool:
-        return self.quiet_s >= 2 * IDLE_S or self.awaits_promotion
+        return self.quiet_s >= 2 * CANARY_IDLE_AFTER_S or self.awaits_promotion
 
     @property
     def awaits_promotion(self) -> bool:
-        return self.passed and self.phase == "canary"
+        return self.label_gate_passed and self.phase == "canary"
 
     @property
-    def way_back(self) -> int:
+    def rollback_version(self) -> int:
         """The version that the stable one has replaced; 0: none."""
-        return self.old if self.phase == "done" else self.previous
+        return self.old_version if self.phase == "done" else self.previous_version
 
     @property
     def not_rolled_back(self) -> list[str]:
         """Nodes that have failed to go back."""
-        return sorted(filter(self._is_stuck_with_new, self.behind)) if self.phase == "rolled_back" else []
+        return sorted(filter(self._is_stuck_with_new, self.lagging)) if self.phase == "rolled_back" else []
 
-    def running(self) -> set[int]:
+    def running_versions(self) -> set[int]:
         """Versions that a node may run."""
-        return {self.stable, *(() if self.settled else (self.new,)), *(trial.fallback for trial in self.behind.values())}
+        return {self.stable_version, *(() if self.settled else (self.new_version,)), *(transition.fallback for transition in self.lagging.values())}
 
-    def versions(self) -> set[int]:
+    def needed_versions(self) -> set[int]:
         """Those that a node may run, and the way back."""
-        return {*self.running(), self.way_back or self.stable}
+        return {*self.running_versions(), self.rollback_version or self.stable_version}
 
-    def assignment(self, node: str) -> Assignment:
-        if (trial := self.trials.get(node)) is not None and self.phase in FORWARD and trial.fallback != self.new:
+    def versions_for(self, node: str) -> VersionAssignment:
+        if (transition := self.transitions.get(node)) is not None and self.phase in FORWARD_PHASES and transition.fallback != self.new_version:
             if self.phase == "switching":
-                return Assignment(self.new, trial.fallback, falls_back=True)
-            return Assignment(trial.fallback, self.new, shadow=self.phase == "canary")
-        if (late := self.behind.get(node)) is not None:
-            return Assignment(late.fallback) if late.why else Assignment(self.stable, late.fallback, falls_back=True)
-        return Assignment(self.stable)
+                return VersionAssignment(self.new_version, transition.fallback, falls_back=True)
+            return VersionAssignment(transition.fallback, self.new_version, shadow=self.phase == "canary")
+        if (lagging := self.lagging.get(node)) is not None:
+            return (
+                VersionAssignment(lagging.fallback) if lagging.reason else VersionAssignment(self.stable_version, lagging.fallback, falls_back=True)
+            )
+        return VersionAssignment(self.stable_version)
 
-    def awaited(self, reports: Mapping[str, NodeReport]) -> list[str]:
+    def awaited_nodes(self, reports: Mapping[str, NodeReport]) -> list[str]:
         """The nodes for which this phase waits."""
-        late = [node for node, trial in self.behind.items() if not trial.why] if self.phase == "rolling_back" else []
-        return [node for node in (*self.trials, *late) if node in reports and reports[node].there and not self._complies(node, reports[node])]
+        lagging = [node for node, transition in self.lagging.items() if not transition.reason] if self.phase == "rolling_back" else []
+        return [
+            node
+            for node in (*self.transitions, *lagging)
+            if node in reports and reports[node].available and not self._has_reached_target(node, reports[node])
+        ]
 
     # -- events ----------------------------------------------------------------------------
 
-    def exported(self) -> None:
-        self._enter("canary" if self.policy.canary else "loading")
+    def on_exported(self) -> None:
+        self._enter_phase("canary" if self.policy.canary else "loading")
 
     def promote(self) -> None:
         """Go on without the gates."""
         if self.phase == "exporting":
             self.policy = replace(self.policy, canary=0.0)
         elif self.phase == "canary":
-            self._enter("loading")
+            self._enter_phase("loading")
 
-    def go_back(self, why: str, nodes: Iterable[str] = ()) -> None:
+    def roll_back(self, reason: str, nodes: Iterable[str] = ()) -> None:
         """Abort, or undo what is done. nodes: after `done`, those that keep the new version until the old one is loaded."""
-        if self.phase not in (*FORWARD, "done"):
+        if self.phase not in (*FORWARD_PHASES, "done"):
             return
-        undone, self.why = self.phase == "done", why
-        self._enter("rolling_back")
-        if undone:
-            self._leave_behind(nodes, self.new)
+        was_done, self.reason = self.phase == "done", reason
+        self._enter_phase("rolling_back")
+        if was_done:
+            self._mark_lagging(nodes, self.new_version)
 
     def retry(self, load_timeout_s: float) -> None:
         """The nodes that are behind try again."""
         self.policy = replace(self.policy, load_timeout_s=load_timeout_s)
-        self._leave_behind((), self.stable)
+        self._mark_lagging((), self.stable_version)
 
-    def crashed(self, node: str, why: str, given_up: bool = False) -> None:
+    def on_worker_crashed(self, node: str, reason: str, given_up: bool = False) -> None:
         """A worker has ended by itself. given_up: so often that its agent starts none any more."""
-        trial = self.trials.get(node) or self.behind.get(node)
-        if trial is not None and not trial.why:
-            trial.crashes += CRASHES if given_up else 1
-            trial.last_end = printable(why if given_up else f"its worker ended {trial.crashes} times: {why}", LONGEST)
+        transition = self.transitions.get(node) or self.lagging.get(node)
+        if transition is not None and not transition.reason:
+            transition.crashes += MAX_CRASHES if given_up else 1
+            transition.last_crash_reason = printable(
+                reason if given_up else f"its worker ended {transition.crashes} times: {reason}", MAX_REASON_CHARS
+            )
 
     def step(self, now: float, elapsed_s: float, reports: Mapping[str, NodeReport]) -> list[str]:
         """Go on by the newest reports; returns the nodes whose worker hangs, and must be replaced.
 
         elapsed_s: since the last step, as far as nodes could be heard. reports: of all nodes of the job; once settled, of those that are behind.
         """
-        self.trials = {node: trial for node, trial in self.trials.items() if node in reports}
-        self.behind = {
-            node: trial for node, trial in self.behind.items() if node in reports and (trial.why or not self._complies(node, reports[node]))
+        self.transitions = {node: transition for node, transition in self.transitions.items() if node in reports}
+        self.lagging = {
+            node: transition
+            for node, transition in self.lagging.items()
+            if node in reports and (transition.reason or not self._has_reached_target(node, reports[node]))
         }
-        hung = [node for node, trial in (*self.trials.items(), *self.behind.items()) if self._watch(node, trial, reports[node], elapsed_s)]
-        working = self.awaited(reports) or any(self._is_comparing(reports[node]) for node in self.trials)
-        self.quiet_s = 0.0 if self.phase in ("exporting", *SETTLED) or working else self.quiet_s + elapsed_s
+        hung = [
+            node
+            for node, transition in (*self.transitions.items(), *self.lagging.items())
+            if self._check_node(node, transition, reports[node], elapsed_s)
+        ]
+        is_progressing = self.awaited_nodes(reports) or any(self._is_comparing(reports[node]) for node in self.transitions)
+        self.quiet_s = 0.0 if self.phase in ("exporting", *ENDED_ROLLOUT_PHASES) or is_progressing else self.quiet_s + elapsed_s
         if self.phase == "rolling_back":
-            if all(node in self.trials and self.trials[node].why for node in self.awaited(reports)):
-                for node in self.awaited(reports):
-                    if (state := self._state(reports[node])) is not None and state.answering == self.new:
-                        self.behind[node] = NodeTrial(self.new, why=self.trials[node].why)
-                self._enter("rolled_back")
-        elif failed := next((node for node, trial in self.trials.items() if trial.why), None):
-            self.go_back(f"{failed}: {self.trials[failed].why}")
-        elif self.phase == "canary" and (twice := self._lost_twice(reports)):
-            self.go_back(f"the canary {self.trials[twice].replaces} went offline, and so did the next one, {twice}; it may take its nodes down")
+            if all(node in self.transitions and self.transitions[node].reason for node in self.awaited_nodes(reports)):
+                for node in self.awaited_nodes(reports):
+                    if (state := self._current_state(reports[node])) is not None and state.active_version == self.new_version:
+                        self.lagging[node] = NodeTransition(self.new_version, reason=self.transitions[node].reason)
+                self._enter_phase("rolled_back")
+        elif failed := next((node for node, transition in self.transitions.items() if transition.reason), None):
+            self.roll_back(f"{failed}: {self.transitions[failed].reason}")
+        elif self.phase == "canary" and (lost_replacement := self._find_lost_replacement(reports)):
+            self.roll_back(
+                f"the canary {self.transitions[lost_replacement].replaces} went offline, and so did the next one, {lost_replacement}; it may take its nodes down"
+            )
         elif self.phase == "canary" and reports and all(map(self._is_stuck_with_new, reports)):
-            self._enter("loading")  # no node has another version to compare it with
+            self._enter_phase("loading")  # no node has another version to compare it with
         elif self.phase == "canary":
-            self._choose(elapsed_s, now - self.started_at, reports)
-            self._judge(now - self.started_at, reports)
+            self._choose_canaries(elapsed_s, now - self.started_at, reports)
+            self._apply_gates(now - self.started_at, reports)
         if self.phase == "loading":
-            self.trials |= {node: self._trial(node) for node in self._spare(reports)}
-            if self._all_comply(reports):
-                self._enter("switching")
-        elif self.phase == "switching" and self._all_comply(reports):
-            missed = [node for node, report in reports.items() if node not in self.trials or not self._complies(node, report)]
-            self.behind, self.previous = {node: self.behind[node] for node in missed if node in self.behind}, 0
-            self._enter("done")
-            self._leave_behind((node for node in missed if not reports[node].crashing), self.old)
-        elif self.phase == "switching" and not any(reports[node].there for node in self.trials):
-            self.trials |= {node: self._trial(node) for node in self._spare(reports)}
+            self.transitions |= {node: self._new_transition(node) for node in self._candidates(reports)}
+            if self._all_reached_target(reports):
+                self._enter_phase("switching")
+        elif self.phase == "switching" and self._all_reached_target(reports):
+            missed = [node for node, report in reports.items() if node not in self.transitions or not self._has_reached_target(node, report)]
+            self.lagging, self.previous_version = {node: self.lagging[node] for node in missed if node in self.lagging}, 0
+            self._enter_phase("done")
+            self._mark_lagging((node for node in missed if not reports[node].crashing), self.old_version)
+        elif self.phase == "switching" and not any(reports[node].available for node in self.transitions):
+            self.transitions |= {node: self._new_transition(node) for node in self._candidates(reports)}
         return hung
 
     # -- inside ----------------------------------------------------------------------------
 
-    def _enter(self, phase: RolloutPhase) -> None:
+    def _enter_phase(self, phase: RolloutPhase) -> None:
         self.phase, self.quiet_s = phase, 0.0
-        trials = {} if self.settled else self.trials
-        self.trials = {node: replace(trial, waited_s=0.0) if phase in FORWARD else NodeTrial(trial.fallback) for node, trial in trials.items()}
+        transitions = {} if self.settled else self.transitions
+        self.transitions = {
+            node: replace(transition, waited_s=0.0) if phase in FORWARD_PHASES else NodeTransition(transition.fallback)
+            for node, transition in transitions.items()
+        }
 
-    def _trial(self, node: str, replaces: str | None = None) -> NodeTrial:
-        return NodeTrial(self.behind[node].fallback if node in self.behind else self.old, replaces=replaces)
+    def _new_transition(self, node: str, replaces: str | None = None) -> NodeTransition:
+        return NodeTransition(self.lagging[node].fallback if node in self.lagging else self.old_version, replaces=replaces)
 
     def _is_stuck_with_new(self, node: str) -> bool:
-        return (late := self.behind.get(node)) is not None and bool(late.why) and late.fallback == self.new
+        return (lagging := self.lagging.get(node)) is not None and bool(lagging.reason) and lagging.fallback == self.new_version
 
     def _is_comparing(self, report: NodeReport) -> bool:
-        return report.there and (state := self._state(report)) is not None and state.comparing
+        return report.available and (state := self._current_state(report)) is not None and state.is_shadowing
 
-    def _leave_behind(self, nodes: Iterable[str], version: int) -> None:
+    def _mark_lagging(self, nodes: Iterable[str], version: int) -> None:
         """These nodes are still at `version`. They, and those that were behind already, have a new attempt at the stable one."""
-        fallbacks = dict.fromkeys(nodes, version) | {node: trial.fallback for node, trial in self.behind.items()}
-        self.behind = {node: NodeTrial(fallback) for node, fallback in fallbacks.items() if fallback != self.stable}
+        fallbacks = dict.fromkeys(nodes, version) | {node: transition.fallback for node, transition in self.lagging.items()}
+        self.lagging = {node: NodeTransition(fallback) for node, fallback in fallbacks.items() if fallback != self.stable_version}
         self.attempt += 1
 
-    def _state(self, report: NodeReport) -> ServingState | None:
+    def _current_state(self, report: NodeReport) -> ServingState | None:
         return report.state if report.state is not None and report.state.attempt == self.attempt else None
 
-    def _complies(self, node: str, report: NodeReport) -> bool:
+    def _has_reached_target(self, node: str, report: NodeReport) -> bool:
         """Whether a node that takes part, or is behind, has done what is asked of it."""
-        if (state := self._state(report)) is None:
+        if (state := self._current_state(report)) is None:
             return False
-        if (trial := self.trials.get(node)) is None:
-            return state.answering == self.stable
-        if state.comparing and self.phase != "canary":  # if that hangs, the worker's next load would, too
+        if (transition := self.transitions.get(node)) is None:
+            return state.active_version == self.stable_version
+        if state.is_shadowing and self.phase != "canary":  # if that hangs, the worker's next load would, too
             return False
         if self.phase == "rolling_back":
-            return state.answering == trial.fallback and self.new not in {*state.loaded, state.loading} - {trial.fallback}
-        return state.answering == self.new if self.phase == "switching" else self.new in state.loaded
+            return state.active_version == transition.fallback and self.new_version not in {*state.loaded_versions, state.loading_version} - {
+                transition.fallback
+            }
+        return state.active_version == self.new_version if self.phase == "switching" else self.new_version in state.loaded_versions
 
-    def _all_comply(self, reports: Mapping[str, NodeReport]) -> bool:
-        return any(reports[node].there for node in self.trials) and not self.awaited(reports)
+    def _all_reached_target(self, reports: Mapping[str, NodeReport]) -> bool:
+        return any(reports[node].available for node in self.transitions) and not self.awaited_nodes(reports)
 
-    def _watch(self, node: str, trial: NodeTrial, report: NodeReport, elapsed_s: float) -> bool:
+    def _check_node(self, node: str, transition: NodeTransition, report: NodeReport, elapsed_s: float) -> bool:
         """Note whether the node has failed; True if its worker hangs."""
-        trial.away_s = 0.0 if report.there else trial.away_s + elapsed_s
-        if trial.crashes >= CRASHES:
-            trial.why = trial.why or trial.last_end
-        if trial.why or not report.there:
+        transition.away_s = 0.0 if report.available else transition.away_s + elapsed_s
+        if transition.crashes >= MAX_CRASHES:
+            transition.reason = transition.reason or transition.last_crash_reason
+        if transition.reason or not report.available:
             return False
-        wanted, state = self.stable if node not in self.trials else self.new if self.phase in FORWARD else trial.fallback, self._state(report)
-        unbegun = node not in self.trials and report.state is None and not report.silent  # its worker may wait for memory
-        shadowed, trial.shadowed = trial.shadowed, state.shadow.requests if state is not None else 0
-        stands = self._is_comparing(report) and trial.shadowed == shadowed
-        trial.waited_s = 0.0 if unbegun or (self._complies(node, report) and not stands) else trial.waited_s + elapsed_s
-        if state is not None and wanted in state.failed:
-            trial.why = printable(state.failed[wanted], LONGEST) or "no reason given"
-        elif stands:
-            if trial.waited_s >= (limit_s := max(self.policy.load_timeout_s, IDLE_S)):  # a report is some seconds old
-                trial.why = f"a shadowed request has not ended after {limit_s:g} s (--load-timeout)"
+        target_version, state = (
+            self.stable_version if node not in self.transitions else self.new_version if self.phase in FORWARD_PHASES else transition.fallback,
+            self._current_state(report),
+        )
+        not_started = node not in self.transitions and report.state is None and not report.silent  # its worker may wait for memory
+        previous_shadowed, transition.shadowed_requests = transition.shadowed_requests, state.shadow.requests if state is not None else 0
+        is_shadow_stalled = self._is_comparing(report) and transition.shadowed_requests == previous_shadowed
+        transition.waited_s = (
+            0.0 if not_started or (self._has_reached_target(node, report) and not is_shadow_stalled) else transition.waited_s + elapsed_s
+        )
+        if state is not None and target_version in state.failed_versions:
+            transition.reason = printable(state.failed_versions[target_version], MAX_REASON_CHARS) or "no reason given"
+        elif is_shadow_stalled:
+            if transition.waited_s >= (limit_s := max(self.policy.load_timeout_s, CANARY_IDLE_AFTER_S)):  # a report is some seconds old
+                transition.reason = f"a shadowed request has not ended after {limit_s:g} s (--load-timeout)"
                 return True
-        elif trial.waited_s >= self.policy.load_timeout_s:
-            hangs = state is None or state.loading > 0
+        elif transition.waited_s >= self.policy.load_timeout_s:
+            hangs = state is None or state.loading_version > 0
             cause = "its worker does not report" if state is None else "loading does not finish" if hangs else "the file has not arrived"
             cause = "its files have not arrived, or its segments are not ready" if state is not None and state.split and not hangs else cause
-            trial.why = f"version {wanted} is not ready after {self.policy.load_timeout_s:g} s (--load-timeout): {cause}"
+            transition.reason = f"version {target_version} is not ready after {self.policy.load_timeout_s:g} s (--load-timeout): {cause}"
             return hangs
         return False
 
-    def _spare(self, reports: Mapping[str, NodeReport]) -> list[str]:
+    def _candidates(self, reports: Mapping[str, NodeReport]) -> list[str]:
         """Nodes that could take part and do not, the busiest first; of those with requests, stuck ones last."""
-        nodes = [node for node, report in reports.items() if report.there and report.state and not report.crashing]
-        nodes = [node for node in nodes if node not in self.trials and (node not in self.behind or self.behind[node].why)]
-        return sorted(nodes, key=lambda node: (not reports[node].recent, node in self.behind, -reports[node].recent, -reports[node].requests, node))
+        nodes = [node for node, report in reports.items() if report.available and report.state and not report.crashing]
+        nodes = [node for node in nodes if node not in self.transitions and (node not in self.lagging or self.lagging[node].reason)]
+        return sorted(
+            nodes,
+            key=lambda node: (not reports[node].recent_requests, node in self.lagging, -reports[node].recent_requests, -reports[node].requests, node),
+        )
 
-    def _shadowed(self, report: NodeReport, age_s: float) -> ShadowCounts:
-        state = self._state(report)
-        return state.shadow if report.there and state is not None and is_possible(state.shadow, age_s) else ShadowCounts()
+    def _shadow_counts_of(self, report: NodeReport, age_s: float) -> ShadowCounts:
+        state = self._current_state(report)
+        return state.shadow if report.available and state is not None and is_plausible(state.shadow, age_s) else ShadowCounts()
 
-    def _lost(self, reports: Mapping[str, NodeReport]) -> list[str]:
-        """Canaries that have been gone for LOST_S. If another node of the site went with one, its broker or uplink is the likelier cause."""
-        gone = {node: at for node, trial in self.trials.items() if trial.away_s >= LOST_S and (at := reports[node].lost_at) is not None}
+    def _find_lost_canaries(self, reports: Mapping[str, NodeReport]) -> list[str]:
+        """Canaries that have been gone for CANARY_LOST_AFTER_S. If another node of the site went with one, its broker or uplink is the likelier cause."""
+        gone = {
+            node: lost_at
+            for node, transition in self.transitions.items()
+            if transition.away_s >= CANARY_LOST_AFTER_S and (lost_at := reports[node].lost_at) is not None
+        }
         if not gone:
             return []
-        tried = {*self.trials, *self.lost, *(trial.replaces for trial in self.trials.values())}
+        tried = {*self.transitions, *self.lost_canaries, *(transition.replaces for transition in self.transitions.values())}
         outages = {(each.site, round(each.lost_at)) for node, each in reports.items() if each.lost_at is not None and node not in tried}
-        near = range(-int(LOST_S), int(LOST_S) + 1)
-        return [node for node, at in gone.items() if outages.isdisjoint((reports[node].site, round(at) + seconds) for seconds in near)]
+        nearby_seconds = range(-int(CANARY_LOST_AFTER_S), int(CANARY_LOST_AFTER_S) + 1)
+        return [
+            node for node, lost_at in gone.items() if outages.isdisjoint((reports[node].site, round(lost_at) + seconds) for seconds in nearby_seconds)
+        ]
 
-    def _lost_twice(self, reports: Mapping[str, NodeReport]) -> str | None:
+    def _find_lost_replacement(self, reports: Mapping[str, NodeReport]) -> str | None:
         """A lost canary that had replaced a lost one."""
-        return next((node for node in self._lost(reports) if self.trials[node].replaces), None)
+        return next((node for node in self._find_lost_canaries(reports) if self.transitions[node].replaces), None)
 
-    def _choose(self, elapsed_s: float, age_s: float, reports: Mapping[str, NodeReport]) -> None:
+    def _choose_canaries(self, elapsed_s: float, age_s: float, reports: Mapping[str, NodeReport]) -> None:
         """Replace canaries that are lost or get no requests, and fill their number up."""
-        spare, lost = [node for node in self._spare(reports) if not self._is_stuck_with_new(node)], set(self._lost(reports))
-        busy = sum(reports[node].recent > 0 for node in spare)
-        for node, trial in list(self.trials.items()):
-            idle = not self.policy.labels and self._complies(node, reports[node]) and not self._shadowed(reports[node], age_s).requests
-            trial.idle_s = trial.idle_s + elapsed_s if idle and not self._is_comparing(reports[node]) else 0.0
-            if trial.away_s >= LOST_S or (trial.idle_s >= IDLE_S and busy > 0):
-                del self.trials[node]
-                busy -= 1
-                if vacant := node if node in lost else trial.replaces:
-                    self.lost.append(vacant)
-        for node in spare[: max(0, self._wanted(reports) - len(self.trials))]:
-            self.trials[node] = self._trial(node, self.lost.pop() if self.lost else None)
+        candidates, lost = [node for node in self._candidates(reports) if not self._is_stuck_with_new(node)], set(self._find_lost_canaries(reports))
+        busy_candidates = sum(reports[node].recent_requests > 0 for node in candidates)
+        for node, transition in list(self.transitions.items()):
+            idle = (
+                not self.policy.labels and self._has_reached_target(node, reports[node]) and not self._shadow_counts_of(reports[node], age_s).requests
+            )
+            transition.idle_s = transition.idle_s + elapsed_s if idle and not self._is_comparing(reports[node]) else 0.0
+            if transition.away_s >= CANARY_LOST_AFTER_S or (transition.idle_s >= CANARY_IDLE_AFTER_S and busy_candidates > 0):
+                del self.transitions[node]
+                busy_candidates -= 1
+                if replaced_canary := node if node in lost else transition.replaces:
+                    self.lost_canaries.append(replaced_canary)
+        for node in candidates[: max(0, self._canary_count(reports) - len(self.transitions))]:
+            self.transitions[node] = self._new_transition(node, self.lost_canaries.pop() if self.lost_canaries else None)
 
-    def _judge_labels(self, gate: LabelGate, reports: Mapping[str, NodeReport]) -> None:
+    def _apply_label_gate(self, gate: LabelGate, reports: Mapping[str, NodeReport]) -> None:
         """One test decides, once all canaries have answered all their rows. Testing again with each new label would pass a version by chance."""
-        if not self.passed:
-            states = [self._state(reports[node]) for node in self.trials]
-            told = [None if state is None else state.monitor.compared if state.monitor else LabelCounts() for state in states]
-            if (counts := pooled_labels(filter(None, told))).rows != self.labels.rows:
+        if not self.label_gate_passed:
+            states = [self._current_state(reports[node]) for node in self.transitions]
+            node_counts = [None if state is None else state.monitor.label_counts if state.monitor else LabelCounts() for state in states]
+            if (counts := sum_label_counts(filter(None, node_counts))).rows != self.label_counts.rows:
                 self.quiet_s = 0.0
-            self.labels = counts
-            unfinished = None in told or counts.pending or len(told) < self._wanted(reports)
+            self.label_counts = counts
+            unfinished = None in node_counts or counts.pending or len(node_counts) < self._canary_count(reports)
             if counts.rows < gate.min_labels or (unfinished and self.quiet_s < self.policy.load_timeout_s):
                 return
-            test = label_results(gate, counts)[-1]
-            self.passed, self.rejected = test.passed, not test.passed
+            test = label_gate_results(gate, counts)[-1]
+            self.label_gate_passed, self.rejected = test.passed, not test.passed
             if not test.passed:
-                self.go_back(f"it is not clearly better: {accuracies(counts)} ({test.measured}, needed {test.needed})")
-        if self.passed and gate.promote == "auto":
-            self._enter("loading")
+                self.roll_back(f"it is not clearly better: {format_accuracies(counts)} ({test.measured}, needed {test.needed})")
+        if self.label_gate_passed and gate.promote == "auto":
+            self._enter_phase("loading")
 
-    def _wanted(self, reports: Mapping[str, NodeReport]) -> int:
+    def _canary_count(self, reports: Mapping[str, NodeReport]) -> int:
         """The number of canaries."""
-        return max(1, ceil(round(self.policy.canary * sum(report.there for report in reports.values()), 6)))
+        return max(1, ceil(round(self.policy.canary * sum(report.available for report in reports.values()), 6)))
 
-    def _judge(self, age_s: float, reports: Mapping[str, NodeReport]) -> None:
+    def _apply_gates(self, age_s: float, reports: Mapping[str, NodeReport]) -> None:
         if self.policy.labels:
-            self._judge_labels(self.policy.labels, reports)
+            self._apply_label_gate(self.policy.labels, reports)
             return
-        counts = pooled([self._shadowed(reports[node], age_s) for node in self.trials])
-        if counts != self.counts:
-            self.counts, self.quiet_s = counts, 0.0
+        counts = sum_shadow_counts([self._shadow_counts_of(reports[node], age_s) for node in self.transitions])
+        if counts != self.shadow_counts:
+            self.shadow_counts, self.quiet_s = counts, 0.0
         if failed := failed_gates(self.policy, counts):
-            figures = "; ".join(f"{each.gate} {each.measured}, needed {each.needed}" for each in failed)
-            self.go_back(f"{figures} ({counts.requests} shadowed requests)")
-        elif failed is not None and self._all_comply(reports):
-            self._enter("loading")
+            gate_summary = "; ".join(f"{each.gate} {each.measured}, needed {each.needed}" for each in failed)
+            self.roll_back(f"{gate_summary} ({counts.requests} shadowed requests)")
+        elif failed is not None and self._all_reached_target(reports):
+            self._enter_phase("loading")

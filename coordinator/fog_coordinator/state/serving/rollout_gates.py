@@ -8,39 +8,40 @@ from typing import Final
 
 import msgspec
 
+from fog_common.compat.deprecation import keep_old_names
 from fog_common.wire.api.rollouts import GateResult, LabelGate, RolloutPolicy
 from fog_common.wire.serving.deployment import ShadowCounts
-from fog_common.wire.serving.monitoring import MOST_COMPARED, LabelCounts
-from fog_common.wire.types import LARGEST
+from fog_common.wire.serving.monitoring import MAX_COMPARED_ROWS, LabelCounts
+from fog_common.wire.types import MAX_SAFE_INTEGER
 
-MOST_PER_S: Final = 100_000
+MAX_REQUESTS_PER_S: Final = 100_000
 """Requests that one worker can compute twice in a second."""
 JITTER_S: Final = 0.001
 """Difference of two p95 that a few interrupted requests can cause."""
-SECOND_LOOK: Final = 5
+JITTER_REQUESTS_FACTOR: Final = 5
 """Such a difference decides against a version only after so many times `min_requests`."""
 _ROUNDING: Final = 1e-12
 
 
-def is_possible(counts: ShadowCounts, age_s: float) -> bool:
+def is_plausible(counts: ShadowCounts, age_s: float) -> bool:
     """Whether a worker can have counted this in a rollout of this age."""
     return (
-        max(counts.agreed, counts.active_errors, counts.standby_errors) <= counts.requests <= MOST_PER_S * (age_s + 1.0)
+        max(counts.agreed, counts.active_errors, counts.standby_errors) <= counts.requests <= MAX_REQUESTS_PER_S * (age_s + 1.0)
         and max(counts.active_p95_s, counts.standby_p95_s) <= age_s + 1.0
     )
 
 
-def pooled(canaries: Sequence[ShadowCounts]) -> ShadowCounts:
+def sum_shadow_counts(canaries: Sequence[ShadowCounts]) -> ShadowCounts:
     """The sums of the canaries' counts. Percentiles do not add up: each p95 is the mean of theirs, weighted by requests."""
     requests = sum(each.requests for each in canaries)
     return ShadowCounts(
-        requests=min(LARGEST, requests),
-        agreed=min(LARGEST, sum(each.agreed for each in canaries)),
-        active_errors=min(LARGEST, sum(each.active_errors for each in canaries)),
-        standby_errors=min(LARGEST, sum(each.standby_errors for each in canaries)),
+        requests=min(MAX_SAFE_INTEGER, requests),
+        agreed=min(MAX_SAFE_INTEGER, sum(each.agreed for each in canaries)),
+        active_errors=min(MAX_SAFE_INTEGER, sum(each.active_errors for each in canaries)),
+        standby_errors=min(MAX_SAFE_INTEGER, sum(each.standby_errors for each in canaries)),
         active_p95_s=sum(each.active_p95_s * each.requests for each in canaries) / max(1, requests),
         standby_p95_s=sum(each.standby_p95_s * each.requests for each in canaries) / max(1, requests),
-        skipped=min(LARGEST, sum(each.skipped for each in canaries)),
+        skipped=min(MAX_SAFE_INTEGER, sum(each.skipped for each in canaries)),
     )
 
 
@@ -74,23 +75,23 @@ def failed_gates(policy: RolloutPolicy, counts: ShadowCounts) -> list[GateResult
         return None
     failed = [each for each in gate_results(policy, counts) if not each.passed]
     jitter = [each.gate for each in failed] == ["p95"] and counts.standby_p95_s - counts.active_p95_s < JITTER_S
-    return None if jitter and counts.requests < SECOND_LOOK * policy.min_requests else failed
+    return None if jitter and counts.requests < JITTER_REQUESTS_FACTOR * policy.min_requests else failed
 
 
 def sign_test(wins: int, losses: int) -> float:
     """Return the probability of at least so many wins if each is the toss of a coin (the exact, one-sided McNemar test)."""
     tosses = wins + losses
-    whole = math.lgamma(tosses + 1) - tosses * math.log(2)
-    return min(1.0, sum(math.exp(whole - math.lgamma(heads + 1) - math.lgamma(tosses - heads + 1)) for heads in range(wins, tosses + 1)))
+    log_scale = math.lgamma(tosses + 1) - tosses * math.log(2)
+    return min(1.0, sum(math.exp(log_scale - math.lgamma(heads + 1) - math.lgamma(tosses - heads + 1)) for heads in range(wins, tosses + 1)))
 
 
-def pooled_labels(canaries: Iterable[LabelCounts]) -> LabelCounts:
+def sum_label_counts(canaries: Iterable[LabelCounts]) -> LabelCounts:
     """The sums of those counts that are possible."""
-    possible = (each for each in canaries if each.both + each.only_old + each.only_new <= each.rows <= MOST_COMPARED - each.pending)
-    return LabelCounts(*map(sum, zip(*map(msgspec.structs.astuple, possible), strict=True)))
+    plausible = (each for each in canaries if each.both + each.only_old + each.only_new <= each.rows <= MAX_COMPARED_ROWS - each.pending)
+    return LabelCounts(*map(sum, zip(*map(msgspec.structs.astuple, plausible), strict=True)))
 
 
-def label_results(gate: LabelGate, counts: LabelCounts) -> tuple[GateResult, ...]:
+def label_gate_results(gate: LabelGate, counts: LabelCounts) -> tuple[GateResult, ...]:
     p = sign_test(counts.only_new, counts.only_old)
     return (
         GateResult("labels", counts.rows >= gate.min_labels, str(counts.rows), f"at least {gate.min_labels}"),
@@ -100,10 +101,13 @@ def label_results(gate: LabelGate, counts: LabelCounts) -> tuple[GateResult, ...
     )
 
 
-def accuracies(counts: LabelCounts) -> str:
+def format_accuracies(counts: LabelCounts) -> str:
     old, new = ((counts.both + only) / max(1, counts.rows) for only in (counts.only_old, counts.only_new))
     return f"accuracy {new:.3f} against {old:.3f} on {counts.rows} held-out labels"
 
 
 def _percent(ratio: float) -> str:
     return f"{ratio * 100:.4g}%"
+
+
+keep_old_names(__name__)

@@ -8,7 +8,7 @@ from typing import Any, Final
 import numpy as np
 
 from fog_lab.campaigns.oracles.base import Verdict
-from fog_lab.campaigns.oracles.buffered import BufferBook
+from fog_lab.campaigns.oracles.buffered import BufferedOracle
 from fog_learning.core.arrays import Array, Arrays
 from fog_sim.standins.integers import examples
 
@@ -19,24 +19,27 @@ TOLERANCE: Final = 1e-6
 Orders = Sequence[Sequence[Sequence[int]]]
 
 
-class SiteBook(BufferBook):
+class AsyncFogOracle(BufferedOracle):
     """`marks[slot, version]` grows by 1 with each training of the slot that goes back to that version, and `w` moves towards a goal."""
 
-    def first_arrays(self) -> Arrays:
+    def initial_arrays(self) -> Arrays:
         return Arrays({"w": np.zeros(4), "marks": np.zeros((SLOTS, self.job.train.rounds))})
 
     def dtype_of(self, name: str) -> np.dtype[Any]:
         return np.dtype(np.float64)
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, float]]:
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, float]]:
         if op == "evaluate_local":
             return {}, {"accuracy": 0.5, "loss": 1.0, "examples": 10.0}
         if op != "train":
-            return super().run(op, task, inputs, numbers)
-        slot, number, old = int(numbers["slot"]), int(numbers["round"]), inputs["weights"]
-        marks = np.array(old["marks"])
-        marks[slot, (number - 1) // self._period] += 1
-        return {"weights": Arrays({"w": old["w"] + step(old["w"], slot, number), "marks": marks})}, {"examples": float(examples(slot)), "loss": 1.0}
+            return super().run(op, task, inputs, params)
+        slot, round_number, old_weights = int(params["slot"]), int(params["round"]), inputs["weights"]
+        marks = np.array(old_weights["marks"])
+        marks[slot, (round_number - 1) // self._period] += 1
+        return {"weights": Arrays({"w": old_weights["w"] + training_change(old_weights["w"], slot, round_number), "marks": marks})}, {
+            "examples": float(examples(slot)),
+            "loss": 1.0,
+        }
 
     @property
     def _period(self) -> int:
@@ -52,32 +55,32 @@ class SiteBook(BufferBook):
     def differences(self, orders: Orders, result: Arrays) -> Iterator[str]:
         """Say how the result differs from what the orders of rounds 1, 2 … give."""
         assert self.job.rounds is not None
-        named = [(slot, base) for order in orders for slot, _, base in order]
-        if twice := {each for each in named if named.count(each) > 1}:
-            yield f"the trainings (slot, version) {sorted(twice)} count twice"
+        history_trainings = [(slot, base) for order in orders for slot, _, base in order]
+        if duplicates := {each for each in history_trainings if history_trainings.count(each) > 1}:
+            yield f"the trainings (slot, version) {sorted(duplicates)} count twice"
         if self.job.compression is not None:  # a residual carries parts of a training into later rounds, with their weights
             if result["marks"].max() > self._period * self.job.rounds.server_lr + TOLERANCE:
                 yield f"a training has the weight {result['marks'].max()}"
             return
-        if (marked := {(int(slot), int(base)) for slot, base in np.argwhere(np.abs(result["marks"]) > TOLERANCE)}) != set(named):
-            yield f"the model and the history differ in the trainings (slot, version) {sorted(marked ^ set(named))}"
+        if (model_trainings := {(int(slot), int(base)) for slot, base in np.argwhere(np.abs(result["marks"]) > TOLERANCE)}) != set(history_trainings):
+            yield f"the model and the history differ in the trainings (slot, version) {sorted(model_trainings ^ set(history_trainings))}"
         if self._period == 1:  # otherwise the history does not say which of its cluster's rounds a slot was in
-            expected = self._replayed(orders, self.job.rounds.server_lr)
+            expected = self._replay(orders, self.job.rounds.server_lr)
             if (error := max(np.abs(result[name] - expected[name]).max() for name in expected)) > TOLERANCE:
                 yield f"the final weights differ by {error:.2g} from those of the order that the history names"
 
-    def _replayed(self, orders: Orders, server_lr: float) -> dict[str, Array]:
-        models, marks = [np.zeros(4)], np.array(self.first_arrays()["marks"])
+    def _replay(self, orders: Orders, server_lr: float) -> dict[str, Array]:
+        models, marks = [np.zeros(4)], np.array(self.initial_arrays()["marks"])
         for version, order in enumerate(orders):
             total, model = sum(examples(slot) for slot, _, _ in order), models[-1]
             for slot, _, base in order:
                 share = server_lr * examples(slot) / total / (1 + version - base) ** 0.5
-                model = model + share * step(models[base], slot, base + 1)
+                model = model + share * training_change(models[base], slot, base + 1)
                 marks[slot, base] += share
             models.append(model)
         return {"w": models[-1], "marks": marks}
 
 
-def step(w: Array, slot: int, number: int) -> Array:
+def training_change(w: Array, slot: int, round_number: int) -> Array:
     """The change that a training makes."""
-    return (np.random.default_rng([slot, number]).standard_normal(len(w)) - w) / 4
+    return (np.random.default_rng([slot, round_number]).standard_normal(len(w)) - w) / 4

@@ -12,10 +12,10 @@ from msgspec.structs import astuple
 
 from fog_common.runtime.machine import Machine
 from fog_lab.campaigns.oracles.base import Verdict
-from fog_lab.campaigns.oracles.error_feedback import CALL, SenderBooks
-from fog_lab.campaigns.oracles.vectors import TOLERANCE, VectorBook
+from fog_lab.campaigns.oracles.error_feedback import CALL_TENSOR, ErrorFeedbackOracle
+from fog_lab.campaigns.oracles.vectors import TOLERANCE, VectorOracle
 from fog_learning.compression.error_feedback import Residual
-from fog_learning.compression.receipts import Receipts
+from fog_learning.compression.receipts import ReceiptTracker
 from fog_learning.compression.vectors import digest_of
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
@@ -31,96 +31,101 @@ class RootStep(NamedTuple):
     Without updates the weights are a reference w̃, and `dropped` is w − w̃.
     """
 
-    before: int
+    previous_digest: int
     updates: tuple[int, ...] = ()
     dropped: Array | float = 0.0
 
 
-class CodedBook(VectorBook):
-    """For a job with error feedback and the plain mean. A method with other ops between sender and root extends `_note`."""
+class CodedStarOracle(VectorOracle):
+    """For a job with error feedback and the plain mean. A method with other ops between sender and root extends `_record_op`."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
-        self.senders = SenderBooks(self.form, job.stragglers.max_lateness)
-        self.receipts: Receipts | None = None
+        self.senders = ErrorFeedbackOracle(self.form, job.stragglers.max_lateness)
+        self.receipts: ReceiptTracker | None = None
         """Of the root's newest Save."""
-        self._first = digest_of(self.first_arrays())
-        self._references = {self._first: self._first}
+        self._initial_digest = digest_of(self.initial_arrays())
+        self._references = {self._initial_digest: self._initial_digest}
         """Digest of a w̃ -> that of the weights towards which it was coded last."""
         self._slots: dict[str, int] = {}
         self._sums: dict[int, tuple[int, ...]] = {0: ()}
         """Digest of a sum -> its updates."""
         self._steps: dict[int, RootStep] = {}
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         digests = {name: 0 if value is None else digest_of(value) for name, value in inputs.items()}  # an op may change its inputs
-        bare = {name: value.only({CALL}, inside=False) if value and CALL in value else value for name, value in inputs.items()}
-        outputs, gives = super().run(op, task, bare, numbers)
+        untagged_inputs = {
+            name: value.only({CALL_TENSOR}, inside=False) if value and CALL_TENSOR in value else value for name, value in inputs.items()
+        }
+        outputs, metrics = super().run(op, task, untagged_inputs, params)
         if op == "code_update":
             if digests["weights"] == digests["reference"]:
-                outputs = {name: Arrays({**value, CALL: np.array([numbers["round"], numbers["base"]])}) for name, value in outputs.items()}
-            self.senders.coded(task, inputs, numbers, outputs)
-        self._note(op, task, digests, inputs, numbers, outputs)
-        return outputs, gives
+                outputs = {name: Arrays({**value, CALL_TENSOR: np.array([params["round"], params["base"]])}) for name, value in outputs.items()}
+            self.senders.record_encoding(task, inputs, params, outputs)
+        self._record_op(op, task, digests, inputs, params, outputs)
+        return outputs, metrics
 
-    def _note(
-        self, op: str, task: str, digests: Mapping[str, int], inputs: Mapping[str, Any], numbers: Mapping[str, Any], outputs: Mapping[str, Any]
+    def _record_op(
+        self, op: str, task: str, digests: Mapping[str, int], inputs: Mapping[str, Any], params: Mapping[str, Any], outputs: Mapping[str, Any]
     ) -> None:
         """digests: of the inputs before the op."""
         match op:
             case "train":
-                self._slots[task] = int(numbers["slot"])
+                self._slots[task] = int(params["slot"])
                 if digests["weights"] not in self._references:
-                    self.violations.append(f"{task} trains in round {numbers['round']} from a model that the root has not made")
+                    self.violations.append(f"{task} trains in round {params['round']} from a model that the root has not made")
             case "accumulate_coded":
                 self._sums[digest_of(outputs["sum"])] = (*self._sums[digests.get("sum", 0)], digests["add"])
             case "apply_sum":
                 self._steps[digest_of(outputs["weights"])] = RootStep(digests["weights"], self._sums[digests["sum"]])
             case "code_change":
                 self._references[digest := digest_of(outputs["reference"])] = digests["weights"]
-                dropped = self.form.vector(inputs["weights"]).astype(np.float64) - self.form.vector(outputs["reference"])
+                dropped = self.form.flatten(inputs["weights"]).astype(np.float64) - self.form.flatten(outputs["reference"])
                 self._steps.setdefault(digest, RootStep(digests["weights"], (), dropped))
 
-    def saved(self, task: str, machine: Machine, blobs: Mapping[str, memoryview]) -> None:
+    def on_checkpoint(self, task: str, machine: Machine, blobs: Mapping[str, memoryview]) -> None:
         """A task's own Save is on a disk with these blobs."""
-        for residual in parts_of(machine, Residual):
-            self.senders.saved(task, residual, blobs)
-        self.receipts = next(parts_of(machine, Receipts), self.receipts)
+        for residual in find_instances(machine, Residual):
+            self.senders.record_checkpoint(task, residual, blobs)
+        self.receipts = next(find_instances(machine, ReceiptTracker), self.receipts)
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Compare the final weights of a finished job with its history and the senders' books. status: as fogctl prints it."""
         final = self.decode(weights)
-        steps, at = list[RootStep](), digest_of(final)
-        while at in self._steps and len(steps) < len(self._steps):  # a round without updates can lead back to its own weights
-            steps.append(self._steps[at])
-            at = steps[-1].before
+        steps, current_digest = list[RootStep](), digest_of(final)
+        while current_digest in self._steps and len(steps) < len(self._steps):  # a round without updates can lead back to its own weights
+            steps.append(self._steps[current_digest])
+            current_digest = steps[-1].previous_digest
         means = [step.updates for step in reversed(steps) if step.updates]
-        if at != self._first or len(means) != len(status["history"]):
+        if current_digest != self._initial_digest or len(means) != len(status["history"]):
             return Verdict([*self.violations, f"the final weights lead back through {len(means)} means, and not to the first ones"], False)
-        violations, moved = list(self.violations), np.zeros(())
+        violations, expected_change = list(self.violations), np.zeros(())
         for record, digests in zip(status["history"], means, strict=True):
             updates = [self.senders.updates[digest] for digest in digests]
-            own = sorted(self._slots[once.task] for once in updates if once.round == record["round"])
-            if (len(own), sum(map(examples, own))) != (record["updates"], record["examples"]):
-                violations.append(f"round {record['round']}: the history says {record['updates']} updates; slots {own} are in it")
-            ages = [record["round"] - once.round for once in updates]
-            shares = [examples(self._slots[once.task]) * (1 + age) ** -self.job.stragglers.staleness for once, age in zip(updates, ages, strict=True)]
-            moved = moved + np.average([once.decoded for once in updates], axis=0, weights=shares)
-        way = self.form.vector(final).astype(np.float64) - self.form.vector(self.first_arrays()) + sum(step.dropped for step in steps)
-        if (error := np.linalg.norm(way - moved) / np.linalg.norm(moved)) > TOLERANCE:
+            on_time_slots = sorted(self._slots[update.task] for update in updates if update.round == record["round"])
+            if (len(on_time_slots), sum(map(examples, on_time_slots))) != (record["updates"], record["examples"]):
+                violations.append(f"round {record['round']}: the history says {record['updates']} updates; slots {on_time_slots} are in it")
+            stalenesses = [record["round"] - update.round for update in updates]
+            shares = [
+                examples(self._slots[update.task]) * (1 + staleness) ** -self.job.stragglers.staleness
+                for update, staleness in zip(updates, stalenesses, strict=True)
+            ]
+            expected_change = expected_change + np.average([update.decoded for update in updates], axis=0, weights=shares)
+        total_change = self.form.flatten(final).astype(np.float64) - self.form.flatten(self.initial_arrays()) + sum(step.dropped for step in steps)
+        if (error := np.linalg.norm(total_change - expected_change) / np.linalg.norm(expected_change)) > TOLERANCE:
             violations.append(f"the final weights differ by {error:.3g} from the sum of the rounds' means")
         dropped = [norm for step in steps if (norm := float(np.linalg.norm(step.dropped))) > TOLERANCE]  # the others are rounding
-        passed = {step.before for step in steps}
-        bases = {digest for digest, source in self._references.items() if source in passed}
+        ancestors = {step.previous_digest for step in steps}
+        bases = {digest for digest, source in self._references.items() if source in ancestors}
         violations += self.senders.verify(Counter(digest for digests in means for digest in digests), bases, self.receipts, dropped)
-        wanted = len(list(slots))
-        return Verdict(violations, all(len(digests) == wanted for digests in means))
+        slot_count = len(list(slots))
+        return Verdict(violations, all(len(digests) == slot_count for digests in means))
 
 
-def parts_of(state: object, kind: type[_Part]) -> Iterator[_Part]:
+def find_instances(state: object, kind: type[_Part]) -> Iterator[_Part]:
     """The values of this type among the fields of a machine, at any depth of structs."""
     if isinstance(state, kind):
         yield state
     elif isinstance(state, Struct):
         for value in astuple(state):
-            yield from parts_of(value, kind)
+            yield from find_instances(value, kind)

@@ -14,11 +14,11 @@ import numpy as np
 
 from fog_common.wire.control.slots import Slots
 from fog_lab.campaigns.oracles.base import Verdict
-from fog_lab.campaigns.oracles.vectors import TOLERANCE, VectorBook
-from fog_learning.core.array_backend import run_plain
+from fog_lab.campaigns.oracles.vectors import TOLERANCE, VectorOracle
+from fog_learning.core.array_backend import run_numpy_op
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
-from fog_learning.core.evaluation_sums import regression_part
+from fog_learning.core.evaluation_sums import regression_partial_result
 from fog_learning.job.sections import JobFile
 from fog_sim.standins.shares_ops import examples
 
@@ -26,93 +26,97 @@ Trainings = tuple[tuple[int, int], ...]
 CLASSES: Final = 4
 
 
-class ToldOutputs(NamedTuple):
+class OutputsUpdate(NamedTuple):
     """An update, and the past of the model that made it."""
 
     slot: int
-    past: Trainings
+    trainings: Trainings
     outputs: Array
 
 
-class OutputBook(VectorBook):
+class DistillationOracle(VectorOracle):
     outputs = CLASSES
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
-        self._told: dict[int, ToldOutputs] = {}
-        self._sums: dict[int, tuple[ToldOutputs, ...]] = {0: ()}
-        self._made: dict[int, tuple[int, tuple[ToldOutputs, ...]]] = {}
+        self._updates: dict[int, OutputsUpdate] = {}
+        self._sums: dict[int, tuple[OutputsUpdate, ...]] = {0: ()}
+        self._consensus_sources: dict[int, tuple[int, tuple[OutputsUpdate, ...]]] = {}
         """Name of a consensus -> (name of the one before, its updates)."""
-        self._digested: dict[tuple[int, int], Trainings] = {}
+        self._digesting_models: dict[tuple[int, int], Trainings] = {}
         """(slot, name of a consensus) -> the model that digested it last."""
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-        names = {name: _name(value) for name, value in inputs.items() if value is not None}  # an op may change its inputs
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+        checksums = {name: _checksum(value) for name, value in inputs.items() if value is not None}  # an op may change its inputs
         match op:
             case "digest":
-                past = self._digested[int(numbers["slot"]), names["weights"]] = _past(inputs.get("own"))
-                return {"own": Arrays({"past": np.array(past, np.int64), "digested": np.array(names["weights"])})}, {}
+                trainings = self._digesting_models[int(params["slot"]), checksums["weights"]] = _trainings_of(inputs.get("own"))
+                return {"own": Arrays({"past": np.array(trainings, np.int64), "digested": np.array(checksums["weights"])})}, {}
             case "revisit":
-                return self._revisit(int(numbers["slot"]), int(numbers["round"]), inputs["model"], names["weights"])
+                return self._revisit(int(params["slot"]), int(params["round"]), inputs["model"], checksums["weights"])
             case "evaluate":
-                error = 1 / (1 + len(_past(inputs["weights"])))
-                scores = regression_part([error], [0.0], [1.0]) if self.job.regression else {"accuracy": 1 - error}
+                error = 1 / (1 + len(_trainings_of(inputs["weights"])))
+                scores = regression_partial_result([error], [0.0], [1.0]) if self.job.regression else {"accuracy": 1 - error}
                 return {}, {**scores, "loss": 1.0, "examples": 100.0}
-        outputs, gives = run_plain(self, self.method.op(op), task, inputs, numbers)
+        outputs, metrics = run_numpy_op(self, self.method.op(op), task, inputs, params)
         if op == "add_outputs":
-            self._sums[_name(outputs["sum"])] = (*self._sums[names.get("sum", 0)], self._told[names["add"]])
-        elif op == "next_consensus" and "rule" in numbers:
-            updates = tuple(self._told[name] for key, name in names.items() if key != "before")
-            self._made[_name(outputs["weights"])] = names["before"], updates
+            self._sums[_checksum(outputs["sum"])] = (*self._sums[checksums.get("sum", 0)], self._updates[checksums["add"]])
+        elif op == "next_consensus" and "rule" in params:
+            updates = tuple(self._updates[name] for key, name in checksums.items() if key != "before")
+            self._consensus_sources[_checksum(outputs["weights"])] = checksums["before"], updates
             if not np.allclose(outputs["weights"]["outputs"], np.median([each.outputs for each in updates], axis=0), atol=TOLERANCE):
                 self.violations.append(f"a consensus is not the median of the updates of the slots {[each.slot for each in updates]}")
         elif op == "next_consensus":
-            self._made[_name(outputs["weights"])] = names["before"], self._sums[names["sum"]]
-            self._check_sum(outputs["weights"], self._sums[names["sum"]])
-        return outputs, gives
+            self._consensus_sources[_checksum(outputs["weights"])] = checksums["before"], self._sums[checksums["sum"]]
+            self._check_sum(outputs["weights"], self._sums[checksums["sum"]])
+        return outputs, metrics
 
-    def _revisit(self, slot: int, number: int, model: Arrays, consensus: int) -> OpResult:
-        past = (*_past(model), (number, int(model["digested"])))
-        if past[-1][1] != consensus:
-            self.violations.append(f"slot {slot} trains in round {number} from a model that has digested another consensus")
-        if any(before >= number for before, _ in past[:-1]):
-            self.violations.append(f"slot {slot} trains in round {number} from a model that has the rounds {[before for before, _ in past[:-1]]}")
-        outputs = np.random.default_rng([slot, *np.ravel(past)]).dirichlet(np.ones(CLASSES), CLASSES).astype(self.dtype)
+    def _revisit(self, slot: int, round_number: int, model: Arrays, consensus: int) -> OpResult:
+        trainings = (*_trainings_of(model), (round_number, int(model["digested"])))
+        if trainings[-1][1] != consensus:
+            self.violations.append(f"slot {slot} trains in round {round_number} from a model that has digested another consensus")
+        if any(earlier_round >= round_number for earlier_round, _ in trainings[:-1]):
+            self.violations.append(
+                f"slot {slot} trains in round {round_number} from a model that has the rounds {[earlier_round for earlier_round, _ in trainings[:-1]]}"
+            )
+        outputs = np.random.default_rng([slot, *np.ravel(trainings)]).dirichlet(np.ones(CLASSES), CLASSES).astype(self.dtype)
         outputs[slot % CLASSES] = -1.0 if self.job.regression else 0.0
         update = Arrays({"outputs": outputs})
-        self._told[_name(update)] = ToldOutputs(slot, past, outputs)
-        return {"weights": update, "own": Arrays({"past": np.array(past, np.int64)})}, {"examples": float(examples(slot)), "loss": 1.0}
+        self._updates[_checksum(update)] = OutputsUpdate(slot, trainings, outputs)
+        return {"weights": update, "own": Arrays({"past": np.array(trainings, np.int64)})}, {"examples": float(examples(slot)), "loss": 1.0}
 
-    def _check_sum(self, consensus: Arrays, updates: tuple[ToldOutputs, ...]) -> None:
-        slots, named = sorted(update.slot for update in updates), [*Slots.from_bits(consensus["slots"].tobytes())]
-        if slots != named or not np.allclose(consensus["outputs"], sum(update.outputs for update in updates), rtol=TOLERANCE, atol=0.0):
-            self.violations.append(f"a consensus that names the slots {named} is not the sum of one update of each; {slots} were added")
+    def _check_sum(self, consensus: Arrays, updates: tuple[OutputsUpdate, ...]) -> None:
+        slots, reported_slots = sorted(update.slot for update in updates), [*Slots.from_bits(consensus["slots"].tobytes())]
+        if slots != reported_slots or not np.allclose(consensus["outputs"], sum(update.outputs for update in updates), rtol=TOLERANCE, atol=0.0):
+            self.violations.append(f"a consensus that names the slots {reported_slots} is not the sum of one update of each; {slots} were added")
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Trace the last consensus back through the history. A node's later models must stem from each one whose update has counted."""
-        violations, name, wanted = list(self.violations), _name(self.decode(weights)), set(slots)
-        later = {slot: self._digested[slot, name] for slot in wanted if (slot, name) in self._digested}
+        violations, checksum, all_slots = list(self.violations), _checksum(self.decode(weights)), set(slots)
+        later_trainings = {slot: self._digesting_models[slot, checksum] for slot in all_slots if (slot, checksum) in self._digesting_models}
         counted: set[tuple[int, int]] = set()
         for record in reversed(status["history"]):
-            number = record["round"]
-            if name not in self._made:
-                return Verdict([*violations, f"round {number}: no op of this run made its consensus"], False)
-            name, updates = self._made[name]
+            round_number = record["round"]
+            if checksum not in self._consensus_sources:
+                return Verdict([*violations, f"round {round_number}: no op of this run made its consensus"], False)
+            checksum, updates = self._consensus_sources[checksum]
             if (len(updates), sum(examples(update.slot) for update in updates)) != (record["updates"], record["examples"]):
-                violations.append(f"round {number}: the history says {record['updates']} updates; {sorted(each.slot for each in updates)} are in it")
-            for slot, past, _ in updates:
-                if past[-1] != (number, name):
-                    violations.append(f"round {number}: the update of slot {slot} was made for another round, or of another consensus")
-                if later.get(slot, past)[: len(past)] != past:
-                    violations.append(f"slot {slot} has lost the model whose update counted in round {number}")
-                later[slot] = past
-                counted.add((slot, number))
-        return Verdict(violations, len(counted) == len(wanted) * len(status["history"]), frozenset(counted))
+                violations.append(
+                    f"round {round_number}: the history says {record['updates']} updates; {sorted(each.slot for each in updates)} are in it"
+                )
+            for slot, trainings, _ in updates:
+                if trainings[-1] != (round_number, checksum):
+                    violations.append(f"round {round_number}: the update of slot {slot} was made for another round, or of another consensus")
+                if later_trainings.get(slot, trainings)[: len(trainings)] != trainings:
+                    violations.append(f"slot {slot} has lost the model whose update counted in round {round_number}")
+                later_trainings[slot] = trainings
+                counted.add((slot, round_number))
+        return Verdict(violations, len(counted) == len(all_slots) * len(status["history"]), frozenset(counted))
 
 
-def _name(value: Arrays) -> int:
+def _checksum(value: Arrays) -> int:
     return crc32(value.encode())
 
 
-def _past(model: Arrays | None) -> Trainings:
-    return () if model is None else tuple((number, name) for number, name in model["past"].tolist())
+def _trainings_of(model: Arrays | None) -> Trainings:
+    return () if model is None else tuple((round_number, name) for round_number, name in model["past"].tolist())

@@ -14,28 +14,28 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from fog_lab.campaigns.oracles.base import Verdict
-from fog_lab.campaigns.oracles.vectors import VectorBook
+from fog_lab.campaigns.oracles.vectors import VectorOracle
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile
-from fog_learning.research.fmtl.ops.dual_ascent import TINY, ascend, batch_rows
+from fog_learning.research.fmtl.ops.dual_ascent import EPSILON, ascend, batch_rows
 from fog_sim.standins.shares_ops import examples
 
 CLASSES, FEATURES = 3, 4
 TOLERANCE: Final = 1e-9
 
 
-class Ascent(NamedTuple):
+class TracedAscent(NamedTuple):
     """The making of a sum."""
 
     slot: int
     round: int
     call: bytes
-    warm: bool
+    warm_start: bool
     """The training began at the sum of its call."""
 
 
-class Taking(NamedTuple):
+class RoundClosing(NamedTuple):
     """A closing of a round. States are (sums, relation) as bytes."""
 
     before: tuple[bytes, bytes]
@@ -43,89 +43,99 @@ class Taking(NamedTuple):
     slots: frozenset[int]
 
 
-class DualBook(VectorBook):
-    untrained: frozenset[str] = frozenset()
+class DualAscentOracle(VectorOracle):
+    untrained_tensors: frozenset[str] = frozenset()
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
-        self._ascents: dict[bytes, list[Ascent]] = defaultdict(list)
+        self._ascents: dict[bytes, list[TracedAscent]] = defaultdict(list)
         self._entropies: dict[bytes, float] = {np.zeros((CLASSES, FEATURES + 1)).tobytes(): 0.0}
         """A sum -> the part of the dual objective that its duals give."""
         self._calls: dict[tuple[bytes, bytes], dict[int, bytes]] = {}
-        self._firsts: set[tuple[bytes, bytes]] = set()
-        self._takings: dict[int, list[Taking]] = defaultdict(list)
+        self._initial_states: set[tuple[bytes, bytes]] = set()
+        self._closings: dict[int, list[RoundClosing]] = defaultdict(list)
 
-    def first_arrays(self) -> Arrays:
+    def initial_arrays(self) -> Arrays:
         return Arrays({"head.weight": np.zeros((CLASSES, FEATURES)), "head.bias": np.zeros(CLASSES)}, frozen=True)
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if op == "ascend_duals":
-            return self._ascend(inputs["weights"], inputs.get("own"), int(numbers["slot"]), int(numbers["round"]), int(numbers["steps"]))
+            return self._ascend(inputs["weights"], inputs.get("own"), int(params["slot"]), int(params["round"]), int(params["steps"]))
         if op == "rate_last_layer":
             return {}, {"accuracy": 0.5, "loss": 0.5, "examples": 1.0}
-        outputs, measured = super().run(op, task, inputs, numbers)
+        outputs, metrics = super().run(op, task, inputs, params)
         match op:
             case "first_relation":
-                self._firsts.add(self._state(outputs))
+                self._initial_states.add(self._state_key(outputs))
             case "own_calls":
-                self._called(inputs, outputs)
+                self._check_calls(inputs, outputs)
             case "take_sums":
-                self._taken(inputs, outputs)
-        return outputs, measured
+                self._check_closing(inputs, outputs)
+        return outputs, metrics
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Follow the history from the first state to the result. status: as fogctl prints it."""
-        states, everyone = self._firsts, frozenset(slots)
+        states, all_slots = self._initial_states, frozenset(slots)
         for record in status["history"]:
-            counted = everyone - set(record["absent"])
-            states = {each.after for each in self._takings[record["round"]] if each.before in states and each.slots == counted}
+            counted = all_slots - set(record["absent"])
+            states = {each.after for each in self._closings[record["round"]] if each.before in states and each.slots == counted}
             if not states:
                 return Verdict([*self.violations, f"round {record['round']}: no closing has taken slots {sorted(counted)}"], False)
-        wrong = [] if any(relation == weights for _, relation in states) else ["the result is not the Ω that the history leads to"]
-        return Verdict([*self.violations, *wrong], not any(record["absent"] for record in status["history"]))
+        violations = [] if any(relation == weights for _, relation in states) else ["the result is not the Ω that the history leads to"]
+        return Verdict([*self.violations, *violations], not any(record["absent"] for record in status["history"]))
 
-    def _ascend(self, call: Arrays, before: Arrays | None, slot: int, number: int, steps: int) -> OpResult:
-        dice, count = np.random.default_rng([3, slot]), examples(slot)
-        x = np.column_stack([dice.normal(size=(count, FEATURES)), np.ones(count)])
+    def _ascend(self, call: Arrays, previous_state: Arrays | None, slot: int, round_number: int, steps: int) -> OpResult:
+        rng, count = np.random.default_rng([3, slot]), examples(slot)
+        x = np.column_stack([rng.normal(size=(count, FEATURES)), np.ones(count)])
         targets = np.eye(CLASSES)[(x[:, :CLASSES].argmax(1) + slot % 2) % CLASSES]
         zeros = {"duals": np.zeros(targets.shape), "sum": np.zeros(call["sum"].shape)}
-        own = Arrays({name: array.copy() for name, array in (before or zeros).items()})
-        warm = np.array_equal(own["sum"], call["sum"])
-        rows, batches = batch_rows(np.random.default_rng([4, slot, number]).permutation(count), steps, self.job.train.batch_size)
-        measured = ascend(self.job.loss, call, own, rows, x[rows], targets[rows], batches)
-        chances = targets - own["duals"]
-        if max(np.abs(own["duals"].T @ x - own["sum"]).max(), -chances.min(), np.abs(chances.sum(1) - 1).max()) > TOLERANCE:
-            self.violations.append(f"round {number}: the sum of slot {slot} is not that of feasible duals")
-        self._entropies[own["sum"].tobytes()] = -float(np.vdot(chances, np.log(np.maximum(chances, TINY))))
-        self._ascents[own["sum"].tobytes()].append(Ascent(slot, number, self.encode(call), warm))
-        return {"weights": Arrays({"sum": own["sum"].copy()}), "own": own}, {**measured, "examples": float(count), "steps": float(steps)}
+        local_state = Arrays({name: array.copy() for name, array in (previous_state or zeros).items()})
+        warm_start = np.array_equal(local_state["sum"], call["sum"])
+        rows, batches = batch_rows(np.random.default_rng([4, slot, round_number]).permutation(count), steps, self.job.train.batch_size)
+        metrics = ascend(self.job.loss, call, local_state, rows, x[rows], targets[rows], batches)
+        probabilities = targets - local_state["duals"]
+        if (
+            max(np.abs(local_state["duals"].T @ x - local_state["sum"]).max(), -probabilities.min(), np.abs(probabilities.sum(1) - 1).max())
+            > TOLERANCE
+        ):
+            self.violations.append(f"round {round_number}: the sum of slot {slot} is not that of feasible duals")
+        self._entropies[local_state["sum"].tobytes()] = -float(np.vdot(probabilities, np.log(np.maximum(probabilities, EPSILON))))
+        self._ascents[local_state["sum"].tobytes()].append(TracedAscent(slot, round_number, self.encode(call), warm_start))
+        return {"weights": Arrays({"sum": local_state["sum"].copy()}), "own": local_state}, {
+            **metrics,
+            "examples": float(count),
+            "steps": float(steps),
+        }
 
-    def _called(self, state: Mapping[str, Any], calls: Mapping[str, Arrays]) -> None:
+    def _check_calls(self, state: Mapping[str, Any], calls: Mapping[str, Arrays]) -> None:
         sums = state["sums"]["sums"]
-        self._calls[self._state(state)] = {int(slot): self.encode(call) for slot, call in calls.items()}
+        self._calls[self._state_key(state)] = {int(slot): self.encode(call) for slot, call in calls.items()}
         for slot, model in enumerate(self._models(sums, state["relation"])):
             if np.abs(calls[str(slot)]["model"] - model).max() > TOLERANCE or not np.array_equal(calls[str(slot)]["sum"], sums[slot]):
                 self.violations.append(f"slot {slot} is called with a model that is not that of the counted sums")
 
-    def _taken(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
-        before, old, new = self._state(inputs), inputs["sums"]["sums"], outputs["sums"]["sums"]
-        calls, blank, slots = self._calls[before], self.encode(inputs["like"]), frozenset(inputs["argument"])
-        made = [[each for each in self._ascents[new[slot].tobytes()] if (each.slot, each.call) == (slot, calls.get(slot, blank))] for slot in slots]
-        numbers = set.intersection(*({each.round for each in ascents} for ascents in made))
-        if not numbers or any(not np.array_equal(old[slot], new[slot]) for slot in range(len(old)) if slot not in slots):
+    def _check_closing(self, inputs: Mapping[str, Any], outputs: Mapping[str, Any]) -> None:
+        before, old_sums, new_sums = self._state_key(inputs), inputs["sums"]["sums"], outputs["sums"]["sums"]
+        calls, default_call, slots = self._calls[before], self.encode(inputs["like"]), frozenset(inputs["argument"])
+        ascents_by_slot = [
+            [each for each in self._ascents[new_sums[slot].tobytes()] if (each.slot, each.call) == (slot, calls.get(slot, default_call))]
+            for slot in slots
+        ]
+        round_numbers = set.intersection(*({each.round for each in ascents} for ascents in ascents_by_slot))
+        if not round_numbers or any(not np.array_equal(old_sums[slot], new_sums[slot]) for slot in range(len(old_sums)) if slot not in slots):
             self.violations.append(f"the sums of slots {sorted(slots)} were not made in one round from the calls of the state that took them")
-        for number in numbers:
-            self._takings[number].append(Taking(before, self._state(outputs), slots))
-        warm = numbers and len(old) == len(new) and all(each.warm for ascents in made for each in ascents)
-        if warm and self._dual(new, inputs["relation"]) < self._dual(old, inputs["relation"]) - TOLERANCE:
-            self.violations.append(f"round {min(numbers)}: the dual objective has fallen")
+        for round_number in round_numbers:
+            self._closings[round_number].append(RoundClosing(before, self._state_key(outputs), slots))
+        warm_start = round_numbers and len(old_sums) == len(new_sums) and all(each.warm_start for ascents in ascents_by_slot for each in ascents)
+        if warm_start and self._dual_objective(new_sums, inputs["relation"]) < self._dual_objective(old_sums, inputs["relation"]) - TOLERANCE:
+            self.violations.append(f"round {min(round_numbers)}: the dual objective has fallen")
 
     def _models(self, sums: Array, relation: Arrays) -> Array:
         method = self.job.method
         return np.tensordot(np.linalg.inv(2 * method["coupling"] * relation["omega"] + 2 * method["ridge"] * np.eye(len(sums))), sums, 1)
 
-    def _dual(self, sums: Array, relation: Arrays) -> float:
+    def _dual_objective(self, sums: Array, relation: Arrays) -> float:
         return sum(self._entropies.get(each.tobytes(), 0.0) for each in sums) - float(np.vdot(sums, self._models(sums, relation))) / 2
 
-    def _state(self, values: Mapping[str, Any]) -> tuple[bytes, bytes]:
+    def _state_key(self, values: Mapping[str, Any]) -> tuple[bytes, bytes]:
         return values["sums"]["sums"].tobytes(), self.encode(values["relation"])

@@ -14,7 +14,7 @@ from fog_common.errors import Refused
 from fog_common.wire.data.inputs import Inputs
 from fog_lab.campaigns.oracles import traced_learner
 from fog_lab.campaigns.oracles.base import Verdict
-from fog_lab.campaigns.oracles.gossip_result import LastModels
+from fog_lab.campaigns.oracles.gossip_result import GossipResultOracle
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.core.registry import method_of
@@ -23,7 +23,7 @@ from fog_learning.training.backends.learner import LearnerBackend
 from fog_sim.replay import replay
 
 
-class LearnerBook(LearnerBackend):
+class LearnerOracle(LearnerBackend):
     """Runs `TracedLearner`. Tasks outside `Method.learner_roles` get a backend that may not run it, as on a node without the code.
 
     In a job that compresses, odd slots make other first weights than even ones, as nodes with other libraries might.
@@ -31,61 +31,61 @@ class LearnerBook(LearnerBackend):
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size, allow_models=(traced_learner.__name__,), trial=False)
-        self._without_code = LearnerBackend(job, {}, roster_size, roles=())
+        self._backend_without_code = LearnerBackend(job, {}, roster_size, roles=())
         self._roles = method_of(job).learner_roles(job)
-        self._began_with: dict[tuple[int, int], list[int]] = {}
+        self._prior_trainings: dict[tuple[int, int], list[int]] = {}
         """(slot, name of a training) -> names of the trainings in the state that it began with."""
         self.trainings: set[tuple[int, int]] = set()
         """(slot, round) of every training that ran."""
         self.violations: list[str] = []
-        self._last = LastModels() if "peer" in self._roles else None
+        self._last_models = GossipResultOracle() if "peer" in self._roles else None
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
         super().assign(slots, roster_size, inputs)
-        self._without_code.assign({}, roster_size, inputs)
+        self._backend_without_code.assign({}, roster_size, inputs)
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if self.job.strategy is not UNSET and self._method.op(op).strategy and task == self._method.root:
             inputs = {**inputs, "strategy": traced_learner.TracedStrategy()}
         if task and task.partition("-")[0] not in self._roles:
             try:
-                return self._without_code.run(op, task, inputs, numbers)
+                return self._backend_without_code.run(op, task, inputs, params)
             except Refused:
                 self.violations.append(f"{task} needs the Learner for the op {op}")
                 raise
         if op in ("init", "first_reference") and self.job.compression is not None and self._slots.get(task, 0) % 2:
-            inputs = {"first": Arrays({name: array + 1 for name, array in self.first_arrays().items()})}
-        outputs, measured = super().run(op, task, inputs, numbers)
-        if self._last is not None and task:
-            self._last.ran(op, task, (outputs, measured))
+            inputs = {"first": Arrays({name: array + 1 for name, array in self.initial_arrays().items()})}
+        outputs, metrics = super().run(op, task, inputs, params)
+        if self._last_models is not None and task:
+            self._last_models.record_op(op, task, (outputs, metrics))
         if op == "train" and task:
-            slot, number = int(numbers["slot"]), int(numbers["round"])
-            rounds, names = inputs["own"]["trainings"].T.tolist() if "own" in inputs else ([], [])
-            if rounds and rounds[-1] >= number:
-                self.violations.append(f"slot {slot} begins round {number} with a state that has the rounds {rounds}")
-            self.trainings.add((slot, number))
-            self._began_with[slot, int(measured[f"train_slot{slot}"])] = names
-        return outputs, measured
+            slot, round_number = int(params["slot"]), int(params["round"])
+            rounds, training_ids = inputs["own"]["trainings"].T.tolist() if "own" in inputs else ([], [])
+            if rounds and rounds[-1] >= round_number:
+                self.violations.append(f"slot {slot} begins round {round_number} with a state that has the rounds {rounds}")
+            self.trainings.add((slot, round_number))
+            self._prior_trainings[slot, int(metrics[f"train_slot{slot}"])] = training_ids
+        return outputs, metrics
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Check the metrics in the history of a finished job, and that each training in it began with the slot's previous one in its state."""
         violations, history = list(self.violations), status["history"]
         counted: dict[int, list[tuple[int, int]]] = {slot: [] for slot in slots}
         for record in history:
-            names = {slot: round(record[f"train_slot{slot}"]) for slot in counted if f"train_slot{slot}" in record}
-            violations += [f"round {record['round']}: {wrong}" for wrong in self._wrong_metrics(record, names)]
-            for slot, name in names.items():
-                counted[slot].append((record["round"], name))
+            training_ids = {slot: round(record[f"train_slot{slot}"]) for slot in counted if f"train_slot{slot}" in record}
+            violations += [f"round {record['round']}: {violation}" for violation in self._metric_violations(record, training_ids)]
+            for slot, training_id in training_ids.items():
+                counted[slot].append((record["round"], training_id))
         for slot, trainings in counted.items():
-            for (earlier, old), (later, new) in pairwise(trainings):
-                resent = old == new and self.job.compression is not None  # a full residual leaves with the last training's metrics
-                if not resent and old not in self._began_with.get((slot, new), ()):
+            for (earlier, earlier_id), (later, later_id) in pairwise(trainings):
+                resent = earlier_id == later_id and self.job.compression is not None  # a full residual leaves with the last training's metrics
+                if not resent and earlier_id not in self._prior_trainings.get((slot, later_id), ()):
                     violations.append(f"slot {slot} counts in round {later} with a state that lacks its training of round {earlier}")
-        if self._last is not None:
-            violations += self._last.violations(status, self.decode(weights), lambda model: {"size": float(np.abs(model["w"]).mean())})
+        if self._last_models is not None:
+            violations += self._last_models.violations(status, self.decode(weights), lambda model: {"size": float(np.abs(model["w"]).mean())})
         if self.job.rounds is not None and self.job.compression is None and self.job.method["name"] != "fog":
-            again = replay(self.job, self, [record["order"] for record in history])
-            if self.decode(weights)["w"].tobytes() != again["w"].tobytes():
+            replayed = replay(self.job, self, [record["order"] for record in history])
+            if self.decode(weights)["w"].tobytes() != replayed["w"].tobytes():
                 violations.append("the order in the history gives other weights")
         return Verdict(violations, all(len(trainings) == len(history) for trainings in counted.values()))
 
@@ -93,16 +93,18 @@ class LearnerBook(LearnerBackend):
         """Return the largest difference between two results."""
         return float(np.abs(self.decode(weights)["w"] - self.decode(other)["w"]).max())
 
-    def _wrong_metrics(self, record: Mapping[str, Any], names: Mapping[int, int]) -> list[str]:
-        wrong = [f"the metric of slot {slot} names no training" for slot, name in names.items() if (slot, name) not in self._began_with]
+    def _metric_violations(self, record: Mapping[str, Any], training_ids: Mapping[int, int]) -> list[str]:
+        violations = [
+            f"the metric of slot {slot} names no training" for slot, name in training_ids.items() if (slot, name) not in self._prior_trainings
+        ]
         if record.get("loss") is not None:
-            wrong.append("it has a loss, and the Learner reports none")
-        total = sum(map(traced_learner.examples, names))
+            violations.append("it has a loss, and the Learner reports none")
+        total = sum(map(traced_learner.examples, training_ids))
         if self.job.method.get("period") and 0 < total < record["examples"]:  # the metrics are those of the last in-block round
-            return wrong
+            return violations
         if total != record["examples"]:
-            return [*wrong, f"it has {record['examples']} examples, and metrics of the slots {sorted(names)}"]
-        mean = sum(slot * traced_learner.examples(slot) for slot in names) / max(1, total)
-        if names and not math.isclose(record["train_slot"], mean, abs_tol=1e-9):
-            wrong.append(f"its metric is {record['train_slot']}, and the weighted mean is {mean}")
-        return wrong
+            return [*violations, f"it has {record['examples']} examples, and metrics of the slots {sorted(training_ids)}"]
+        mean = sum(slot * traced_learner.examples(slot) for slot in training_ids) / max(1, total)
+        if training_ids and not math.isclose(record["train_slot"], mean, abs_tol=1e-9):
+            violations.append(f"its metric is {record['train_slot']}, and the weighted mean is {mean}")
+        return violations

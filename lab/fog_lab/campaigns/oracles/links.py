@@ -11,36 +11,36 @@ from fog_common.wire import topics
 from fog_lab.testbed.bad_link import BadLink, LinkSchedule
 from fog_sim.network import Packet
 
-SLACK: Final = 1.5
+MAX_SLOWDOWN: Final = 1.5
 """A transfer may take so many times as long as its bytes need."""
-EXCHANGE_S: Final = 15.0
+STEP_OVERHEAD_S: Final = 15.0
 """Usable time for the offers, acknowledgements and checkpoints of one step of a job."""
 REJOIN_S: Final = 4.0
 """Time after a handshake in which no progress is expected: the wait for the next attempt, and the coordinator's new table."""
-CUT_S: Final = 1.0
-MIN_CUT_BYTES: Final = 8 * 1024
-"""A broken connection may cost what the link carries in CUT_S, or this much if that is more."""
-OVERLAP: Final = 0.005
+BREAK_COST_S: Final = 1.0
+MIN_BREAK_COST_BYTES: Final = 8 * 1024
+"""A broken connection may cost what the link carries in BREAK_COST_S, or this much if that is more."""
+ALLOWED_REPEAT_SHARE: Final = 0.005
 """Share of all bytes that may repeat in any case: after a change of the chunk size, the first new chunk overlaps the last old one."""
-MARK: Final = b"\x7b"
+RUN_SEPARATOR: Final = b"\x7b"
 MIN_RUN_BYTES: Final = 48
 """Shorter runs of bytes may be equal by chance."""
 MIN_REPEAT_BYTES: Final = 4096
 """Half of the smallest chunk. Less may repeat in a message: the header of a model, or the body of an offer."""
 
 
-def carried_by(schedule: LinkSchedule, start: float, up_bytes: float, down_bytes: float) -> float:
+def transfer_deadline(schedule: LinkSchedule, start: float, up_bytes: float, down_bytes: float) -> float:
     """Return the time by which a step that begins at `start` must have moved these bytes, one direction after the other.
 
     Times are seconds since the first cycle began.
     """
-    needed_s = EXCHANGE_S + SLACK * (up_bytes / schedule.link.up_bytes_s + down_bytes / schedule.link.down_bytes_s)
+    needed_s = STEP_OVERHEAD_S + MAX_SLOWDOWN * (up_bytes / schedule.link.up_bytes_s + down_bytes / schedule.link.down_bytes_s)
     now = start
-    for off, on in schedule.outages():
-        if now + needed_s <= off:
+    for outage_start, outage_end in schedule.outages():
+        if now + needed_s <= outage_start:
             break
-        needed_s -= max(0.0, off - now)
-        now = max(now, on + schedule.handshake_s + REJOIN_S)
+        needed_s -= max(0.0, outage_start - now)
+        now = max(now, outage_end + schedule.handshake_s + REJOIN_S)
     return now + needed_s
 
 
@@ -62,7 +62,7 @@ class RepeatCounter:
         if len(payload) < MIN_REPEAT_BYTES or not (route := topics.parse(packet.event.topic)).kind.startswith(topics.BULK):
             return
         seen = self._seen.setdefault(route.target if self._by_receiver else "", set())
-        runs = [run for run in payload.split(MARK) if len(run) >= MIN_RUN_BYTES]
+        runs = [run for run in payload.split(RUN_SEPARATOR) if len(run) >= MIN_RUN_BYTES]
         self.total_bytes += len(payload)
         if (repeated := sum(len(run) for run in runs if hash(run) in seen)) >= MIN_REPEAT_BYTES:
             self.repeated_bytes += repeated
@@ -75,15 +75,15 @@ class RepeatOracle:
     def __init__(self, node: str, link: BadLink) -> None:
         self._node, self._link = node, link
         self.up, self.down = RepeatCounter(by_receiver=True), RepeatCounter(by_receiver=False)
-        link.up.on_carried, link.down.on_carried = self.up.record, self.down.record
+        link.up.on_delivered, link.down.on_delivered = self.up.record, self.down.record
 
     def violations(self) -> list[str]:
-        found, rates, breaks = [], self._link.schedule.link, self._link.breaks
-        for verb, counter, bytes_per_s in (("sent", self.up, rates.up_bytes_s), ("received", self.down, rates.down_bytes_s)):
-            allowed = round(breaks * max(MIN_CUT_BYTES, CUT_S * bytes_per_s) + OVERLAP * counter.total_bytes)
+        violations, rates, breaks = [], self._link.schedule.link, self._link.break_count
+        for direction, counter, bytes_per_s in (("sent", self.up, rates.up_bytes_s), ("received", self.down, rates.down_bytes_s)):
+            allowed = round(breaks * max(MIN_BREAK_COST_BYTES, BREAK_COST_S * bytes_per_s) + ALLOWED_REPEAT_SHARE * counter.total_bytes)
             if counter.repeated_bytes > allowed:
-                found.append(
-                    f"bytes twice: {self._node} {verb} {counter.total_bytes} B, of which {counter.repeated_bytes} B had crossed its link before; "
+                violations.append(
+                    f"bytes twice: {self._node} {direction} {counter.total_bytes} B, of which {counter.repeated_bytes} B had crossed its link before; "
                     f"{allowed} B are allowed after {breaks} broken connections"
                 )
-        return found
+        return violations

@@ -10,17 +10,17 @@ import numpy as np
 
 from fog_common.wire.control.slots import Slots
 from fog_lab.campaigns.oracles.base import Verdict
-from fog_lab.campaigns.oracles.vectors import BUFFER, SHAPES, VectorBook
+from fog_lab.campaigns.oracles.vectors import BUFFER_NAME, SHAPES, VectorOracle
 from fog_learning.core.arrays import Arrays
-from fog_sim.links import watts
+from fog_sim.links import dbm_to_watts
 from fog_sim.radio.air import AirUplink
 from fog_sim.standins.shares_ops import examples
 from fog_sim.world import Simulation
 
-EXACT: Final = 1e-9
+TOLERANCE: Final = 1e-9
 
 
-class AirBook(VectorBook):
+class OverTheAirOracle(VectorOracle):
     """For a job in float64 on nodes that stay in their places."""
 
     world: Simulation
@@ -30,39 +30,45 @@ class AirBook(VectorBook):
         """Make the model again, round by round, of the slots that the history names. status: as fogctl prints it."""
         core, station, cell = self.world.coordinator.core, self.world.station, self.world.links.cell
         assert core and station and station.air and cell and cell.air
-        air, records = station.air, [item.record for item in core.book[status["job"]].history.after(0)]
-        least, most_j = cell.air.cutoff * cell.radius_m**-cell.path_loss, watts(cell.up_dbm) * cell.blocks * (1 + EXACT)
+        air, records = station.air, [item.record for item in core.job_table[status["job"]].history.rounds_after(0)]
+        min_gain, max_power_w = cell.air.cutoff * cell.radius_m**-cell.path_loss, dbm_to_watts(cell.up_dbm) * cell.blocks * (1 + TOLERANCE)
         violations = [
-            f"slot {slot} trained in round {number}, below the cutoff" for slot, number in self.trainings if _gain(air, slot, number) < least
+            f"slot {slot} trained in round {round_number}, below the cutoff"
+            for slot, round_number in self.trainings
+            if _gain(air, slot, round_number) < min_gain
         ]
-        violations += [f"round {sent.round} broke the power limit" for sent in air.log if max(sent.radiated_j.values()) > most_j * sent.seconds]
-        transmissions = {(sent.round, *sent.radiated_j) for sent in air.log}
-        model, whole = self.first_arrays(), True
+        violations += [
+            f"round {transmission.round} broke the power limit"
+            for transmission in air.log
+            if max(transmission.radiated_j.values()) > max_power_w * transmission.seconds
+        ]
+        transmissions = {(transmission.round, *transmission.radiated_j) for transmission in air.log}
+        model, all_counted = self.initial_arrays(), True
         for record in records:
             counted = Slots.from_bits(record.slots).members
-            whole &= set(counted) == {slot for slot in slots if slot in air.channel.nodes and _gain(air, slot, record.round) >= least}
+            all_counted &= set(counted) == {slot for slot in slots if slot in air.channel.nodes and _gain(air, slot, record.round) >= min_gain}
             if counted and (record.round, *counted) not in transmissions:
                 violations.append(f"round {record.round}: slots {list(counted)} are counted, and never sent together")
-            model = self._next(model, counted, record.round, air, watts(cell.up_dbm)) if counted else model
-        if (off := max(float(np.abs(tensor - model[name]).max()) for name, tensor in self.decode(weights).items())) > EXACT:
-            violations.append(f"the final weights are {off:.3g} away from those of the history")
+            model = self._next_model(model, counted, record.round, air, dbm_to_watts(cell.up_dbm)) if counted else model
+        if (error := max(float(np.abs(tensor - model[name]).max()) for name, tensor in self.decode(weights).items())) > TOLERANCE:
+            violations.append(f"the final weights are {error:.3g} away from those of the history")
         violations += [task["note"] for task in status["tasks"] if "refused" in task["note"]]
-        return Verdict(violations, whole)
+        return Verdict(violations, all_counted)
 
-    def _next(self, model: Arrays, slots: tuple[int, ...], number: int, air: AirUplink, most_w: float) -> Arrays:
+    def _next_model(self, model: Arrays, slots: tuple[int, ...], round_number: int, air: AirUplink, max_power_w: float) -> Arrays:
         """The weighted mean, plus the round's noise over eta and the examples."""
-        trained, total = {slot: self.trained(model, slot, number) for slot in slots}, sum(map(examples, slots))
-        result = Arrays({name: np.sum([examples(slot) * trained[slot][name] for slot in slots], axis=0) / total for name in (*SHAPES, BUFFER)})
+        trained, total = {slot: self.train_step(model, slot, round_number) for slot in slots}, sum(map(examples, slots))
+        result = Arrays({name: np.sum([examples(slot) * trained[slot][name] for slot in slots], axis=0) / total for name in (*SHAPES, BUFFER_NAME)})
         symbols = sum(model[name].size for name in SHAPES) // 2
         squares = {slot: sum(np.square(examples(slot) * (trained[slot][name] - model[name])).sum() for name in SHAPES) for slot in slots}
-        eta = min(math.sqrt(most_w * symbols * _gain(air, slot, number) / squares[slot]) for slot in slots)
-        noise = air.channel.noise(number, symbols).view(np.float64) / (eta * total)
+        eta = min(math.sqrt(max_power_w * symbols * _gain(air, slot, round_number) / squares[slot]) for slot in slots)
+        noise = air.channel.noise(round_number, symbols).view(np.float64) / (eta * total)
         for name in sorted(SHAPES):
             result[name] += noise[: model[name].size].reshape(SHAPES[name])
             noise = noise[model[name].size :]
         return result
 
 
-def _gain(air: AirUplink, slot: int, number: int) -> float:
+def _gain(air: AirUplink, slot: int, round_number: int) -> float:
     node = air.channel.nodes[slot]
-    return abs(air.channel.coefficient(number, node.node, node.distance_m)) ** 2
+    return abs(air.channel.coefficient(round_number, node.node, node.distance_m)) ** 2

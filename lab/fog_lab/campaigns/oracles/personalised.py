@@ -9,16 +9,16 @@ from typing import Any, NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Numbers
-from fog_lab.campaigns.oracles.base import StarBook, Verdict
-from fog_lab.campaigns.oracles.buffered import BufferBook
+from fog_common.runtime.machine import Metrics
+from fog_lab.campaigns.oracles.base import StarOracle, Verdict
+from fog_lab.campaigns.oracles.buffered import BufferedOracle
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile
 from fog_sim.standins.integers import Value
 
 
-class Rated(NamedTuple):
+class EvaluationInputs(NamedTuple):
     """The inputs of a rating."""
 
     slot: int
@@ -28,91 +28,100 @@ class Rated(NamedTuple):
     """(round, weights from which it began) of those in the slot's own state."""
 
 
-class PersonalBook(StarBook):
+class PersonalisedOracle(StarOracle):
     """A slot's own state is the list of its trainings, and a rating is the place of its inputs in a list."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
         self._method, plan = plan_of(job)
-        self._keeps = self._method.own(plan) == "held"
-        self._rated: list[Rated] = []
+        self._keeps_state = self._method.own(plan) == "held"
+        self._evaluations: list[EvaluationInputs] = []
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> tuple[dict[str, Any], Numbers]:
-        row, own = self._method.op(op), list(inputs["own"].numbers) if "own" in inputs else []
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
+        op_spec, local_state = self._method.op(op), list(inputs["own"].values) if "own" in inputs else []
         if op == "adapt":
             return {"weights": inputs["weights"]}, {}
-        if row.tells == "rating":
-            trainings = tuple(zip(own[::2], own[1::2], strict=True))
-            self._rated.append(Rated(int(numbers["slot"]), int(numbers.get("adapt_steps", -1)), inputs["weights"].numbers[0], trainings))
-            return {}, {"accuracy": 1 / len(self._rated), "loss": 1.0, "examples": 1.0}
-        if not row.steps(numbers):
-            return super().run(op, task, inputs, numbers)
-        slot, number = int(numbers["slot"]), int(numbers["round"])
+        if op_spec.tells == "rating":
+            trainings = tuple(zip(local_state[::2], local_state[1::2], strict=True))
+            self._evaluations.append(
+                EvaluationInputs(int(params["slot"]), int(params.get("adapt_steps", -1)), inputs["weights"].values[0], trainings)
+            )
+            return {}, {"accuracy": 1 / len(self._evaluations), "loss": 1.0, "examples": 1.0}
+        if not op_spec.steps(params):
+            return super().run(op, task, inputs, params)
+        slot, round_number = int(params["slot"]), int(params["round"])
         if slot < self.job.held_out:
-            self.violations.append(f"slot {slot} is held out, and trains in round {number}")
-        if own and own[-2] >= number:
-            self.violations.append(f"slot {slot} begins round {number} with a state that has the rounds {own[::2]}")
-        outputs, gives = super().run("train", task, inputs, numbers)
-        return outputs | ({"own": Value(array("q", [*own, number, inputs["weights"].numbers[0]]))} if self._keeps else {}), gives
+            self.violations.append(f"slot {slot} is held out, and trains in round {round_number}")
+        if local_state and local_state[-2] >= round_number:
+            self.violations.append(f"slot {slot} begins round {round_number} with a state that has the rounds {local_state[::2]}")
+        outputs, metrics = super().run("train", task, inputs, params)
+        return outputs | ({"own": Value(array("q", [*local_state, round_number, inputs["weights"].values[0]]))} if self._keeps_state else {}), metrics
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """As of a star. And the shown ratings are those of the result, with a state that has each counted training of its slot."""
         verdict = super().verify(status, weights, [slot for slot in slots if slot >= self.job.held_out])
         violations = list(verdict.violations)
-        for shown in status["slots"]:
-            slot = shown["slot"]
-            if slot < self.job.held_out and (shown["rounds"]["missed"] or shown["rating"] is not None):
-                violations.append(f"slot {slot} is held out, and is shown with {shown['rounds']} and the evaluation {shown['rating']}")
-            for each in shown["adapted"]:
-                rated = self._rated[round(1 / each["rating"]) - 1]
-                if rated[:3] != (slot, each["steps"], self.decode(weights).numbers[0]):
-                    violations.append(f"the evaluation of slot {slot} after {each['steps']} steps is that of {rated[:3]}")
-                due = {(made.round, made.base) for made in self.in_result if made.slot == slot and self._keeps}
-                if lacking := sorted(number for number, _ in due - set(rated.trainings)):
-                    violations.append(f"the own state of slot {slot} lacks the trainings that count in the rounds {lacking}")
+        for slot_status in status["slots"]:
+            slot = slot_status["slot"]
+            if slot < self.job.held_out and (slot_status["rounds"]["missed"] or slot_status["rating"] is not None):
+                violations.append(f"slot {slot} is held out, and is shown with {slot_status['rounds']} and the evaluation {slot_status['rating']}")
+            for each in slot_status["adapted"]:
+                evaluation = self._evaluations[round(1 / each["rating"]) - 1]
+                if evaluation[:3] != (slot, each["steps"], self.decode(weights).values[0]):
+                    violations.append(f"the evaluation of slot {slot} after {each['steps']} steps is that of {evaluation[:3]}")
+                expected = {(update.round, update.base) for update in self.updates_in_result if update.slot == slot and self._keeps_state}
+                if missing := sorted(round_number for round_number, _ in expected - set(evaluation.trainings)):
+                    violations.append(f"the own state of slot {slot} lacks the trainings that count in the rounds {missing}")
         return verdict._replace(violations=violations)
 
-    def unadapted(self, status: Mapping[str, Any]) -> list[str]:
+    def adaptation_violations(self, status: Mapping[str, Any]) -> list[str]:
         """Violations of a job during which all tasks were live."""
-        lacking = [shown["slot"] for shown in status["slots"] if not shown["adapted"]]
-        return [f"slots {lacking} have not evaluated the result"] if lacking and self.job.stragglers.quorum >= 1 else []
+        missing = [slot_status["slot"] for slot_status in status["slots"] if not slot_status["adapted"]]
+        return [f"slots {missing} have not evaluated the result"] if missing and self.job.stragglers.quorum >= 1 else []
 
 
-class PersonalBufferBook(BufferBook):
+class PersonalisedBufferedOracle(BufferedOracle):
     """For asynchronous rounds. The shared model is that of `fedavg`, and a slot's own state is the list of its turns."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(replace(job, method={"name": "fedavg"}), slots, roster_size)
         self._method, plan = plan_of(job)
-        self._keeps = self._method.own(plan) == "held"
-        self._evaluated: list[tuple[int, int, list[int]]] = []
+        self._keeps_state = self._method.own(plan) == "held"
+        self._evaluations: list[tuple[int, int, list[int]]] = []
         """(slot, steps of adaptation, turns in the state) of each evaluation, whose accuracy names its place here."""
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> tuple[dict[str, Any], Numbers]:
-        row, turns = self._method.op(op), inputs["own"]["turns"].tolist() if "own" in inputs else []
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], Metrics]:
+        op_spec, local_rounds = self._method.op(op), inputs["own"]["turns"].tolist() if "own" in inputs else []
         if op == "adapt":
             return {"weights": inputs["weights"]}, {}
-        if row.tells == "rating":
-            self._evaluated.append((int(numbers["slot"]), int(numbers.get("adapt_steps", -1)), turns))
-            return {}, super().run("evaluate_local", task, inputs, numbers)[1] | {"accuracy": 1 / len(self._evaluated)}
-        if not row.steps(numbers):
-            return super().run(op, task, inputs, {**numbers, "layers": ""})  # the small model has no blocks
-        slot, turn = int(numbers["slot"]), int(numbers["round"])
+        if op_spec.tells == "rating":
+            self._evaluations.append((int(params["slot"]), int(params.get("adapt_steps", -1)), local_rounds))
+            return {}, super().run("evaluate_local", task, inputs, params)[1] | {"accuracy": 1 / len(self._evaluations)}
+        if not op_spec.steps(params):
+            return super().run(op, task, inputs, {**params, "layers": ""})  # the small model has no blocks
+        slot, local_round = int(params["slot"]), int(params["round"])
         if slot < self.job.held_out:
             self.violations += (f"slot {slot} is held out, and trains",)
-        if task and self._keeps and turns != list(range(1, turn)):  # a replay has no task
-            self.violations += (f"slot {slot} begins turn {turn} with a state that has the turns {turns}",)
-        outputs, gives = super().run("train", task, inputs, numbers)
-        return outputs | ({"own": Arrays({"turns": np.array([*turns, turn])})} if task and self._keeps else {}), gives
+        if task and self._keeps_state and local_rounds != list(range(1, local_round)):  # a replay has no task
+            self.violations += (f"slot {slot} begins turn {local_round} with a state that has the turns {local_rounds}",)
+        outputs, metrics = super().run("train", task, inputs, params)
+        return outputs | ({"own": Arrays({"turns": np.array([*local_rounds, local_round])})} if task and self._keeps_state else {}), metrics
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """As of `fedavg`. And each slot has adapted the result with a state that has all its counted turns."""
         verdict = super().verify(status, weights, slots)
         violations = [*verdict.violations, *self.violations]
-        for shown in status["slots"]:
-            due = {turn for record in status["history"] for slot, turn, _ in record["order"] if slot == shown["slot"] and self._keeps}
-            for each in shown["adapted"]:
-                slot, steps, turns = self._evaluated[round(1 / each["rating"]) - 1]
-                if (slot, steps) != (shown["slot"], each["steps"]) or due - set(turns):
-                    violations.append(f"slot {shown['slot']} shows the evaluation of slot {slot} after {steps} steps, with the turns {turns}")
+        for slot_status in status["slots"]:
+            expected = {
+                local_round
+                for record in status["history"]
+                for slot, local_round, _ in record["order"]
+                if slot == slot_status["slot"] and self._keeps_state
+            }
+            for each in slot_status["adapted"]:
+                slot, steps, local_rounds = self._evaluations[round(1 / each["rating"]) - 1]
+                if (slot, steps) != (slot_status["slot"], each["steps"]) or expected - set(local_rounds):
+                    violations.append(
+                        f"slot {slot_status['slot']} shows the evaluation of slot {slot} after {steps} steps, with the turns {local_rounds}"
+                    )
         return verdict._replace(violations=violations)

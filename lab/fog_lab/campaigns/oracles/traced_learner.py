@@ -29,10 +29,10 @@ class TracedLearner(Learner):
         if "drift" in round.extras:
             gradient, round.extras["drift"] = gradient + round.config["pull"] * round.extras["drift"], gradient
         state["momentum"] = 0.5 * state.get("momentum", np.zeros_like(gradient)) + gradient
-        before = state.get("trainings", np.zeros((0, 2), np.uint32))
-        name = zlib.crc32(f"{slot}/{round.number}".encode() + weights["w"].tobytes() + before.tobytes())
-        state["trainings"] = np.vstack([before, np.array([round.number, name], np.uint32)])
-        return {"w": weights["w"] - 0.1 * state["momentum"]}, {f"slot{slot}": name, "slot": slot}
+        earlier_trainings = state.get("trainings", np.zeros((0, 2), np.uint32))
+        training_id = zlib.crc32(f"{slot}/{round.number}".encode() + weights["w"].tobytes() + earlier_trainings.tobytes())
+        state["trainings"] = np.vstack([earlier_trainings, np.array([round.number, training_id], np.uint32)])
+        return {"w": weights["w"] - 0.1 * state["momentum"]}, {f"slot{slot}": training_id, "slot": slot}
 
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
         return 5, {"size": float(np.abs(weights["w"]).mean())}

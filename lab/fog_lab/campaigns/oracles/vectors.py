@@ -7,9 +7,9 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_lab.campaigns.oracles.base import SharesBook
-from fog_learning.compression.vectors import VectorForm
-from fog_learning.core.array_backend import run_plain
+from fog_lab.campaigns.oracles.base import SharesOracle
+from fog_learning.compression.vectors import VectorLayout
+from fog_learning.core.array_backend import run_numpy_op
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.core.registry import method_of
@@ -17,24 +17,24 @@ from fog_learning.job.sections import JobFile
 from fog_sim.standins.shares_ops import examples
 
 SHAPES: Final = {"a.weight": (12, 10), "a.bias": (12,)}
-BUFFER: Final = "a.running_mean"
+BUFFER_NAME: Final = "a.running_mean"
 TOLERANCE: Final = 1e-6
 """Relative error of a book."""
 
 
-class VectorBook(SharesBook):
+class VectorOracle(SharesOracle):
     """A slot's training goes a part of the way to an optimum of its own, with noise that depends on slot and round."""
 
-    untrained = frozenset({BUFFER})
+    untrained_tensors = frozenset({BUFFER_NAME})
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
         self.method, self.dtype = method_of(job), np.dtype(job.train.dtype)
-        self.form = VectorForm(self.first_arrays(), self.untrained)
+        self.form = VectorLayout(self.initial_arrays(), self.untrained_tensors)
 
-    def first_arrays(self) -> Arrays:
-        dice = np.random.default_rng(0)
-        return Arrays({name: dice.normal(0, 0.1, shape).astype(self.dtype) for name, shape in {**SHAPES, BUFFER: (2,)}.items()}, frozen=True)
+    def initial_arrays(self) -> Arrays:
+        rng = np.random.default_rng(0)
+        return Arrays({name: rng.normal(0, 0.1, shape).astype(self.dtype) for name, shape in {**SHAPES, BUFFER_NAME: (2,)}.items()}, frozen=True)
 
     def dtype_of(self, name: str) -> np.dtype[Any]:
         return self.dtype
@@ -45,19 +45,19 @@ class VectorBook(SharesBook):
     def optimum(self, slot: int) -> Array:
         return np.random.default_rng([1, slot]).normal(0, 0.1, sum(map(np.prod, self.form.shapes)))
 
-    def trained(self, weights: Arrays, slot: int, number: int) -> Arrays:
-        vector = self.form.vector(weights)
-        step = 0.1 * (self.optimum(slot) - vector) + np.random.default_rng([2, slot, number]).normal(0, 0.01, len(vector))
-        return self.form.model((vector + step).astype(self.dtype), {BUFFER: (weights[BUFFER] + slot) / 2})
+    def train_step(self, weights: Arrays, slot: int, round_number: int) -> Arrays:
+        vector = self.form.flatten(weights)
+        step = 0.1 * (self.optimum(slot) - vector) + np.random.default_rng([2, slot, round_number]).normal(0, 0.01, len(vector))
+        return self.form.unflatten((vector + step).astype(self.dtype), {BUFFER_NAME: (weights[BUFFER_NAME] + slot) / 2})
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if op == "train":
-            slot, number = int(numbers["slot"]), int(numbers["round"])
-            self.trainings.add((slot, number))
-            return {"weights": self.trained(inputs["weights"], slot, number)}, {"examples": float(examples(slot)), "loss": 1.0}
+            slot, round_number = int(params["slot"]), int(params["round"])
+            self.trainings.add((slot, round_number))
+            return {"weights": self.train_step(inputs["weights"], slot, round_number)}, {"examples": float(examples(slot)), "loss": 1.0}
         if op == "evaluate":
-            return super().run(op, task, {"weights": self.form.vector(inputs["weights"]).tolist()}, numbers)
-        return run_plain(self, self.method.op(op), task, inputs, numbers)
+            return super().run(op, task, {"weights": self.form.flatten(inputs["weights"]).tolist()}, params)
+        return run_numpy_op(self, self.method.op(op), task, inputs, params)
 
     def encode(self, value: Any) -> bytes:
         return bytes(value.encode())

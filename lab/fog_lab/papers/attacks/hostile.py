@@ -11,14 +11,14 @@ import torch
 from msgspec import Struct
 
 from fog_common.errors import OpError
-from fog_common.runtime.machine import Handle, Ref, Run
-from fog_lab.papers.backend import read_once
-from fog_lab.papers.base import ExperimentSettings, Outcome, TableRow, held, mean_row, mean_std
+from fog_common.runtime.machine import Handle, Ref, RunOp
+from fog_lab.papers.backend import load_dataset_cached
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, TableRow, format_verdict, mean_row, mean_std
 from fog_learning.core.backend import OpResult
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.aggregation import Rule
 from fog_learning.job.sections import JobFile
-from fog_learning.strategies.commands import merge, take
+from fog_learning.strategies.commands import accept_update_op, merge_updates_op
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 
@@ -30,8 +30,8 @@ ATTACKS: Final[dict[Attack, str]] = {
 }
 RULES: Final[tuple[Rule, ...]] = tuple(rule for rule in get_args(Rule) if rule != "each")
 PARTITIONS: Final = ("iid", "dirichlet")
-IID_BAR, DIRICHLET_BAR = 0.03, 0.05
-STURDY: Final = ("trimmed_mean", "multi_krum", "median")
+MAX_IID_LOSS, MAX_DIRICHLET_LOSS = 0.03, 0.05
+ROBUST_RULES: Final = ("trimmed_mean", "multi_krum", "median")
 
 
 class HostileFleet(Struct, frozen=True, kw_only=True):
@@ -60,27 +60,29 @@ class HostileFleet(Struct, frozen=True, kw_only=True):
     def accuracy(self, rule: Rule, attack: Attack, partition: str, seed: int) -> float:
         """On the test part, after the last round."""
         job = self.job(rule, partition, seed)
-        backend = HostileBackend(job, {}, self.nodes, device="cpu", threads=1, evaluates=True, read=read_once)
-        backend.attack, backend.hostile = attack, self.hostile
+        backend = HostileBackend(job, {}, self.nodes, device="cpu", threads=1, evaluates=True, read=load_dataset_cached)
+        backend.attack, backend.hostile_slots = attack, self.hostile
         model, total = Handle("model"), Handle("sum")
         values: dict[Ref, Any] = {model: backend.run("init", "server", {}, {})[0]["weights"]}
 
-        def perform(run: Run) -> dict[str, Any]:
+        def run_op(run: RunOp) -> dict[str, Any]:
             return backend.run(run.op, "server", {name: values.get(ref) for name, ref in run.refs.items()}, run.numbers)[0]
 
-        for number in range(1, self.rounds + 1):
+        for round_number in range(1, self.rounds + 1):
             values, updates = {model: values[model]}, []
             for slot in range(self.nodes):
                 update = Handle(f"update{slot}")
-                outputs, measured = backend.run("train", "trainer", {"weights": values[model]}, {"round": number, "slot": slot, "steps": self.steps})
+                outputs, metrics = backend.run(
+                    "train", "trainer", {"weights": values[model]}, {"round": round_number, "slot": slot, "steps": self.steps}
+                )
                 values[update] = outputs["weights"]
                 try:
-                    taken = perform(take(job.averaging, (update, measured["examples"]), model, total, ("added",)))
+                    accumulated = run_op(accept_update_op(job.averaging, (update, metrics["examples"]), model, total, ("added",)))
                 except OpError:  # refused
                     continue
-                updates.append((update, measured["examples"]))
-                values |= {total: taken["sum"]} if taken else {}
-            values[model] = perform(merge(job.averaging, updates, model, total, ("weights",)))["weights"]
+                updates.append((update, metrics["examples"]))
+                values |= {total: accumulated["sum"]} if accumulated else {}
+            values[model] = run_op(merge_updates_op(job.averaging, updates, model, total, ("weights",)))["weights"]
         return backend.run("evaluate", "server", {"weights": values[model]}, {})[1]["accuracy"]
 
 
@@ -88,41 +90,41 @@ class HostileBackend(TorchBackend):
     """The ops of a job whose first `hostile` slots give false updates."""
 
     attack: Attack = "none"
-    hostile: int = 0
+    hostile_slots: int = 0
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-        if op != "train" or self.attack == "none" or int(numbers["slot"]) >= self.hostile:
-            return super().run(op, task, inputs, numbers)
-        labels = self.rows.train(int(numbers["slot"])).y
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+        if op != "train" or self.attack == "none" or int(params["slot"]) >= self.hostile_slots:
+            return super().run(op, task, inputs, params)
+        labels = self.rows.train(int(params["slot"])).y
         if self.attack == "labels":
             labels.neg_().add_(self.models.spec.classes - 1)
-        outputs, measured = super().run(op, task, inputs, numbers)
+        outputs, metrics = super().run(op, task, inputs, params)
         if self.attack == "labels":
             labels.neg_().add_(self.models.spec.classes - 1)
-            return outputs, measured
+            return outputs, metrics
         before, after = inputs["weights"], outputs["weights"]
-        false = {name: before[name] - 10 * (after[name] - before[name]) for name in after}
+        poisoned = {name: before[name] - 10 * (after[name] - before[name]) for name in after}
         return {
-            "weights": Weights({name: torch.full_like(each, torch.nan) if self.attack == "nan" else each for name, each in false.items()})
-        }, measured
+            "weights": Weights({name: torch.full_like(each, torch.nan) if self.attack == "nan" else each for name, each in poisoned.items()})
+        }, metrics
 
 
-def run(settings: ExperimentSettings, fleet: HostileFleet | None = None, rules: Sequence[Rule] = RULES) -> Outcome:
+def run(settings: ExperimentSettings, fleet: HostileFleet | None = None, rules: Sequence[Rule] = RULES) -> ExperimentOutcome:
     """fleet, rules: for tests."""
     fleet = fleet or HostileFleet()
-    seeds = settings.repeat(full=5, quick=1)
-    outcome = Outcome(
+    seeds = settings.seed_range(full=5, quick=1)
+    outcome = ExperimentOutcome(
         setting={name: getattr(fleet, name) for name in fleet.__struct_fields__} | {"seeds": list(seeds)},
         assumptions=[
-            *(f"{name}: {what}." for name, what in ATTACKS.items()),
+            *(f"{name}: {description}." for name, description in ATTACKS.items()),
             "The hostile nodes are the same in every run, and know nothing of the rule. Rules have their defaults: "
             "a fifth of the updates may be hostile.",
         ],
         simulated=["Training, checks and aggregation are real: the ops of federated averaging, one after the other; no message is sent."],
     )
-    lost: dict[tuple[str, str, str], float] = {}
+    accuracy_lost: dict[tuple[str, str, str], float] = {}
     cases: list[tuple[Attack, Rule]] = [("none", "mean"), *product(ATTACKS, rules)]
-    accuracies = settings.by_seed(
+    accuracies = settings.run_per_seed(
         {(partition, attack, rule): partial(fleet.accuracy, rule, attack, partition) for partition in PARTITIONS for attack, rule in cases}, seeds
     )
     for partition in PARTITIONS:
@@ -131,27 +133,37 @@ def run(settings: ExperimentSettings, fleet: HostileFleet | None = None, rules: 
         outcome.rows.append(TableRow(row=f"{partition}, nobody hostile", column="mean", ours=mean, std=std, unit="accuracy"))
         for attack in ATTACKS:
             for rule in rules:
-                found = accuracies[partition, attack, rule]
-                lost[partition, attack, rule] = mean_std([best - each for best, each in zip(clean, found, strict=True)])[0]
-                outcome.rows.append(mean_row(f"{partition}, {attack}", rule, found, "accuracy", more={"lost": lost[partition, attack, rule]}))
-    outcome.findings = _verdicts(lost, rules)
+                attacked = accuracies[partition, attack, rule]
+                accuracy_lost[partition, attack, rule] = mean_std([best - each for best, each in zip(clean, attacked, strict=True)])[0]
+                outcome.rows.append(
+                    mean_row(f"{partition}, {attack}", rule, attacked, "accuracy", extra_json={"lost": accuracy_lost[partition, attack, rule]})
+                )
+    outcome.findings = _verdicts(accuracy_lost, rules)
     return outcome
 
 
-def _verdicts(lost: Mapping[tuple[str, str, str], float], rules: Sequence[Rule]) -> list[str]:
+def _verdicts(accuracy_lost: Mapping[tuple[str, str, str], float], rules: Sequence[Rule]) -> list[str]:
     """lost: (partition, attack, rule) -> accuracy below that of the clean mean."""
-    worst = {(partition, rule): max(lost[partition, attack, rule] for attack in ATTACKS) for partition in PARTITIONS for rule in rules}
+    worst = {(partition, rule): max(accuracy_lost[partition, attack, rule] for attack in ATTACKS) for partition in PARTITIONS for rule in rules}
     lines = [
-        held(f"IID: {rule} loses at most {IID_BAR:g} under every attack", worst["iid", rule] <= IID_BAR, f"{worst['iid', rule]:.3f}")
+        format_verdict(
+            f"IID: {rule} loses at most {MAX_IID_LOSS:g} under every attack", worst["iid", rule] <= MAX_IID_LOSS, f"{worst['iid', rule]:.3f}"
+        )
         for rule in rules
-        if rule in STURDY
+        if rule in ROBUST_RULES
     ]
     best = min(rules, key=lambda rule: worst["dirichlet", rule])
-    how = f"{best}: {worst['dirichlet', best]:.3f}"
+    evidence = f"{best}: {worst['dirichlet', best]:.3f}"
     lines.append(
-        held(f"Dirichlet 0.5: the best rule loses at most {DIRICHLET_BAR:g} under every attack", worst["dirichlet", best] <= DIRICHLET_BAR, how)
+        format_verdict(
+            f"Dirichlet 0.5: the best rule loses at most {MAX_DIRICHLET_LOSS:g} under every attack",
+            worst["dirichlet", best] <= MAX_DIRICHLET_LOSS,
+            evidence,
+        )
     )
     if "mean" in rules:
-        how = f"IID {worst['iid', 'mean']:.3f}, Dirichlet {worst['dirichlet', 'mean']:.3f}"
-        lines.append(held("the mean does not withstand them", min(worst["iid", "mean"], worst["dirichlet", "mean"]) > DIRICHLET_BAR, how))
+        evidence = f"IID {worst['iid', 'mean']:.3f}, Dirichlet {worst['dirichlet', 'mean']:.3f}"
+        lines.append(
+            format_verdict("the mean does not withstand them", min(worst["iid", "mean"], worst["dirichlet", "mean"]) > MAX_DIRICHLET_LOSS, evidence)
+        )
     return lines

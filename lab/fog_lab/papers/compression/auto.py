@@ -11,25 +11,25 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.wire.facts import NodeLink
-from fog_lab.papers.base import ExperimentSettings, Outcome, held, mean_row
-from fog_lab.papers.compression.runs import CodecPair, LeanStar
-from fog_lab.papers.stage import CLOUD, Stage, StageTask, first_at, star
-from fog_learning.compression.auto.ladder import ROUNDS
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, format_verdict, mean_row
+from fog_lab.papers.compression.runs import CodecPair, CompressionSetup
+from fog_lab.papers.fixed_fleet import CLOUD_NODE, FixedFleet, FixedTask, first_round_reaching, star_tasks
+from fog_learning.compression.auto.cost_model import ROUNDS_BY_SCHEME
 from fog_sim.links import LAN, PRESETS, WIRED, LinkModel, NodeModel
 
 WIFI, LTE = (link for name in ("wifi", "lte") if (link := PRESETS[name].link))
-FAR_LTE: Final = replace(LTE, up_bytes_s=12_500, down_bytes_s=25_000)
+CELL_EDGE_LTE: Final = replace(LTE, up_bytes_s=12_500, down_bytes_s=25_000)
 """At the edge of a cell: 100 kbit/s up."""
 FLEETS: Final[Mapping[str, Sequence[LinkModel]]] = {
     "LAN, WiFi, LTE": (*[LAN] * 4, *[WIFI] * 3, *[LTE] * 3),
-    "one LTE node at 100 kbit/s": (*[LAN] * 4, *[WIFI] * 3, *[LTE] * 2, FAR_LTE),
+    "one LTE node at 100 kbit/s": (*[LAN] * 4, *[WIFI] * 3, *[LTE] * 2, CELL_EDGE_LTE),
 }
 NODE: Final = NodeModel(flops=2e9)
 """A round's training takes 0.2 s."""
-UNTOLD: Final = "auto, rates not announced"
+AUTO_UNANNOUNCED: Final = "auto, rates not announced"
 
 
-class RaceEnd(Struct, frozen=True):
+class TargetRunResult(Struct, frozen=True):
     """A run until its target, or until its last round."""
 
     arrived: bool
@@ -39,46 +39,54 @@ class RaceEnd(Struct, frozen=True):
     """Of the server."""
 
 
-def race(setting: LeanStar, links: Sequence[LinkModel], up: str, target: float, seed: int) -> RaceEnd:
+def run_to_target(setup: CompressionSetup, links: Sequence[LinkModel], uplink_codec: str, target: float, seed: int) -> TargetRunResult:
     """up: as `str(Scheme)`, auto or UNTOLD."""
-    spec = setting.spec(CodecPair("auto" if up == UNTOLD else up), seed)
+    spec = setup.spec(CodecPair("auto" if uplink_codec == AUTO_UNANNOUNCED else uplink_codec), seed)
     tasks = [
-        task if task.slot < 0 else replace(task, link=NodeLink() if up == UNTOLD else links[task.slot].facts()) for task in star(spec, len(links))
+        task if task.slot < 0 else replace(task, link=NodeLink() if uplink_codec == AUTO_UNANNOUNCED else links[task.slot].facts())
+        for task in star_tasks(spec, len(links))
     ]
 
-    def link(task: StageTask) -> tuple[LinkModel, None]:
+    def link(task: FixedTask) -> tuple[LinkModel, None]:
         return WIRED if task.slot < 0 else links[task.slot], None
 
-    stage = Stage(spec, tasks, links=link, model=lambda task: CLOUD if task.slot < 0 else NODE, seed=seed)
-    history = stage.run(done=lambda history: first_at(target, history) is not None).history
-    reached = first_at(target, history)
-    last = reached or history[-1]
-    return RaceEnd(reached is not None, last.round, last.closed_at, stage.root_state().note)
+    fixed_fleet = FixedFleet(spec, tasks, links=link, node_model=lambda task: CLOUD_NODE if task.slot < 0 else NODE, seed=seed)
+    history = fixed_fleet.run(should_stop=lambda history: first_round_reaching(target, history) is not None).history
+    target_round = first_round_reaching(target, history)
+    last_round = target_round or history[-1]
+    return TargetRunResult(target_round is not None, last_round.round, last_round.closed_at, fixed_fleet.root_state().status_note)
 
 
 def run(
-    settings: ExperimentSettings, setting: LeanStar | None = None, target: float = 0.95, fleets: Mapping[str, Sequence[LinkModel]] = FLEETS
-) -> Outcome:
+    settings: ExperimentSettings, setup: CompressionSetup | None = None, target: float = 0.95, fleets: Mapping[str, Sequence[LinkModel]] = FLEETS
+) -> ExperimentOutcome:
     """setting, target, fleets: for tests."""
-    setting, seeds = setting or LeanStar(rounds=80), settings.repeat(full=3, quick=1)
-    singles = [str(scheme) for scheme in ROUNDS]
-    cases = {(name, up): partial(race, setting, links, up, target) for name, links in fleets.items() for up in ("auto", UNTOLD, *singles)}
-    results = settings.by_seed(cases, seeds)
-    outcome = Outcome(
-        setting={"data": setting.data, "model": setting.model, "steps": setting.steps, "target": target, "seeds": list(seeds)},
+    setup, seeds = setup or CompressionSetup(rounds=80), settings.seed_range(full=3, quick=1)
+    single_codecs = [str(scheme) for scheme in ROUNDS_BY_SCHEME]
+    cases = {
+        (name, uplink_codec): partial(run_to_target, setup, links, uplink_codec, target)
+        for name, links in fleets.items()
+        for uplink_codec in ("auto", AUTO_UNANNOUNCED, *single_codecs)
+    }
+    results = settings.run_per_seed(cases, seeds)
+    outcome = ExperimentOutcome(
+        setting={"data": setup.data, "model": setup.model, "steps": setup.steps, "target": target, "seeds": list(seeds)},
         assumptions=["The job is that of the experiment `compression`, with IID rows. A run that misses the target counts with its last round."],
         simulated=["Training, codecs and messages are real; links and speeds are modelled. No node holds a replica of the root's checkpoints."],
     )
-    for (name, up), runs in results.items():
+    for (name, uplink_codec), runs in results.items():
         missed = sum(not each.arrived for each in runs)
         for column, values in (("seconds", [each.seconds for each in runs]), ("rounds", [float(each.rounds) for each in runs])):
             note = f"{missed} of {len(runs)} seeds miss the target" if missed else ""
-            outcome.rows.append(mean_row(f"{name}: {up}", column, values, note=note))
+            outcome.rows.append(mean_row(f"{name}: {uplink_codec}", column, values, note=note))
     for name in fleets:
-        seconds = {up: fmean(each.seconds for each in runs) for (fleet, up), runs in results.items() if fleet == name}
-        best = min(singles, key=seconds.__getitem__)
-        for up in ("auto", UNTOLD):
-            holds = seconds[up] <= seconds[best] and all(each.arrived for each in results[name, up])
-            how = f"{seconds[up]:.2f} s against {seconds[best]:.2f} s with {best}"
-            outcome.findings += [held(f"{name}: {up} reaches the target no later than the best single codec", holds, how), results[name, up][0].note]
+        seconds = {uplink_codec: fmean(each.seconds for each in runs) for (fleet, uplink_codec), runs in results.items() if fleet == name}
+        best = min(single_codecs, key=seconds.__getitem__)
+        for uplink_codec in ("auto", AUTO_UNANNOUNCED):
+            holds = seconds[uplink_codec] <= seconds[best] and all(each.arrived for each in results[name, uplink_codec])
+            evidence = f"{seconds[uplink_codec]:.2f} s against {seconds[best]:.2f} s with {best}"
+            outcome.findings += [
+                format_verdict(f"{name}: {uplink_codec} reaches the target no later than the best single codec", holds, evidence),
+                results[name, uplink_codec][0].note,
+            ]
     return outcome

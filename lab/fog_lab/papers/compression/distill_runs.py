@@ -7,9 +7,9 @@ from typing import Any, Final
 
 from msgspec import Struct, field
 
-from fog_lab.papers.stage import Finished, Stage, star
-from fog_learning.core.evaluation_sums import OWN
-from fog_learning.core.source_contributions import by_slot
+from fog_lab.papers.fixed_fleet import FixedFleet, FixedFleetResult, star_tasks
+from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX
+from fog_learning.core.source_contributions import metrics_by_slot
 from fog_learning.data.known import DATASETS
 from fog_sim.links import LAN
 
@@ -20,7 +20,7 @@ PARTITIONS: Final[dict[str, dict[str, Any]]] = {
 }
 
 
-class Lesson(Struct, frozen=True):
+class DistillationResult(Struct, frozen=True):
     """The course of a run. Bytes are those through the links of all trainers, up and down; a cast counts at each of them."""
 
     accuracies: dict[int, float]
@@ -37,7 +37,7 @@ class Lesson(Struct, frozen=True):
         return self.accuracies[max(self.accuracies)]
 
 
-class Classroom(Struct, frozen=True, kw_only=True):
+class DistillationSetup(Struct, frozen=True, kw_only=True):
     """rows: of a node; a round is one pass over them. test_rows: of the common test set. every: rounds between two ratings."""
 
     data: str = "mnist"
@@ -64,25 +64,25 @@ class Classroom(Struct, frozen=True, kw_only=True):
         data = {"name": self.data, "partition": PARTITIONS[partition], "train_limit": self.nodes * self.rows, "test_limit": self.test_rows}
         method = {**method, "local_steps": self.rows // self.batch}
         if public_rows:
-            data["public"], turn = {"rows": public_rows}, min(public_rows, self.public_per_round)
-            method |= {"public_per_round": turn, "distill_steps": turn // self.batch}
+            data["public"], rows_per_round = {"rows": public_rows}, min(public_rows, self.public_per_round)
+            method |= {"public_per_round": rows_per_round, "distill_steps": rows_per_round // self.batch}
         train = {"rounds": self.rounds, "batch_size": self.batch, "lr": self.lr}
         job = {"name": "lesson", "method": method, "model": self.model, "data": data, "train": train, "evaluation": {"every": self.every}}
         return {**job, "seed": seed, **sections}
 
-    def lesson(self, keys: dict[str, Any], partition: str, seed: int) -> Lesson:
+    def simulate(self, spec_arguments: dict[str, Any], partition: str, seed: int) -> DistillationResult:
         """Run all rounds. keys: arguments of `spec`."""
-        spec = self.spec(partition=partition, seed=seed, **keys)
-        stage = Stage(spec, star(spec, self.nodes), links=lambda task: (LAN, None), seed=seed)
+        spec = self.spec(partition=partition, seed=seed, **spec_arguments)
+        fixed_fleet = FixedFleet(spec, star_tasks(spec, self.nodes), links=lambda task: (LAN, None), seed=seed)
         payload: dict[int, int] = {}
-        stage.on_round = lambda number: payload.update({number: self._payload(stage.so_far())})
-        run = stage.run()
-        return Lesson(
+        fixed_fleet.on_round = lambda round_number: payload.update({round_number: self._payload_bytes(fixed_fleet.results_so_far())})
+        run = fixed_fleet.run()
+        return DistillationResult(
             {record.round: record.numbers["accuracy"] for record in run.history if "accuracy" in record.numbers},
-            list(by_slot(run.history[-1].numbers, OWN).values()),
-            [*(payload[number] for number in range(1, self.rounds + 1)), self._payload(run)],
-            sum(moved.total for name, moved in run.far.items() if name != stage.root),
+            list(metrics_by_slot(run.history[-1].numbers, PER_SLOT_PREFIX).values()),
+            [*(payload[round_number] for round_number in range(1, self.rounds + 1)), self._payload_bytes(run)],
+            sum(traffic.total for name, traffic in run.far.items() if name != fixed_fleet.root),
         )
 
-    def _payload(self, run: Finished) -> int:
+    def _payload_bytes(self, run: FixedFleetResult) -> int:
         return run.ideal_bytes + (self.nodes - 1) * run.ideal_cast_bytes

@@ -7,7 +7,7 @@ from typing import Any, Final, Literal
 from msgspec import Struct, field
 
 from fog_common.wire.byte_counters import ByteUse
-from fog_lab.papers.stage import CLOUD, Finished, Stage, first_at, star
+from fog_lab.papers.fixed_fleet import CLOUD_NODE, FixedFleet, FixedFleetResult, first_round_reaching, star_tasks
 from fog_learning.job.compression_scheme import Scheme
 from fog_sim.links import LAN, NodeModel
 
@@ -22,22 +22,22 @@ class CodecPair(Struct, frozen=True):
     down: str = ""
 
     def __str__(self) -> str:
-        return _title(self.up) + (f", {_title(self.down)} down" if self.down else "")
+        return _scheme_title(self.up) + (f", {_scheme_title(self.down)} down" if self.down else "")
 
-    def section(self) -> dict[str, Any]:
+    def job_section(self) -> dict[str, Any]:
         """The job's section `compression`."""
-        return {"up": _said(self.up), "down": _said(self.down or self.up)}
+        return {"up": _scheme_as_job_value(self.up), "down": _scheme_as_job_value(self.down or self.up)}
 
 
 DENSE: Final = CodecPair("none")
 
 
-def _said(text: str) -> Any:
+def _scheme_as_job_value(text: str) -> Any:
     scheme = Scheme.parse(text)
     return {scheme.codec: int(scheme.amount) if scheme.amount >= 1 else scheme.amount} if scheme.amount else scheme.codec
 
 
-def _title(text: str) -> str:
+def _scheme_title(text: str) -> str:
     match Scheme.parse(text):
         case Scheme("none"):
             return "dense"
@@ -63,7 +63,7 @@ class LinkBytes(Struct, frozen=True):
         return self.up + self.down
 
 
-class Course(Struct, frozen=True):
+class RunHistory(Struct, frozen=True):
     """The course of a run; entry i of a list is the state after round i + 1."""
 
     accuracies: list[float | None]
@@ -71,12 +71,12 @@ class Course(Struct, frozen=True):
     parts: dict[ByteUse, int]
     """Bytes that all nodes have published until the last of these rounds, by use."""
 
-    def rounds_to(self, accuracy: float) -> int | None:
+    def rounds_to_accuracy(self, accuracy: float) -> int | None:
         """The first round that reaches the accuracy; None if there is none."""
-        return next((index + 1 for index, rated in enumerate(self.accuracies) if rated is not None and rated >= accuracy), None)
+        return next((index + 1 for index, measured in enumerate(self.accuracies) if measured is not None and measured >= accuracy), None)
 
 
-class LeanStar(Struct, frozen=True, kw_only=True):
+class CompressionSetup(Struct, frozen=True, kw_only=True):
     """Federated averaging. every: rounds between two ratings. divide: of the inputs, which are not shifted; None: they are standardised."""
 
     data: str = "mnist"
@@ -88,7 +88,7 @@ class LeanStar(Struct, frozen=True, kw_only=True):
     lr: float = 0.05
     momentum: float = 0.9
     rounds: int = 200
-    every: int = 1
+    evaluate_every: int = 1
     divide: float | None = None
 
     def spec(self, codecs: CodecPair, seed: int) -> dict[str, Any]:
@@ -100,32 +100,36 @@ class LeanStar(Struct, frozen=True, kw_only=True):
             "model": self.model,
             "data": {"name": self.data, "partition": {"kind": self.partition}, "scale": scale},
             "train": {"rounds": self.rounds, "batch_size": self.batch, "lr": self.lr, "momentum": self.momentum},
-            "evaluation": {"every": self.every},
+            "evaluation": {"every": self.evaluate_every},
             "seed": seed,
-            **({} if codecs == DENSE else {"compression": codecs.section()}),
+            **({} if codecs == DENSE else {"compression": codecs.job_section()}),
         }
 
-    def course(self, codecs: CodecPair, target: float | None, seed: int) -> Course:
+    def simulate(self, codecs: CodecPair, target: float | None, seed: int) -> RunHistory:
         """Run all rounds, or those up to the first that reaches the accuracy `target`."""
         spec = self.spec(codecs, seed)
-        tasks = star(spec, self.nodes)
-        stage = Stage(
+        tasks = star_tasks(spec, self.nodes)
+        fixed_fleet = FixedFleet(
             spec,
             tasks,
             links=lambda task: (LAN, None),
-            model=lambda task: CLOUD if task.tier == "cloud" else SLOW_NODE,
+            node_model=lambda task: CLOUD_NODE if task.tier == "cloud" else SLOW_NODE,
             seed=seed,
-            buddy=tasks[1].name,
+            replica_holder=tasks[1].name,
         )
-        seen: dict[int, tuple[LinkBytes, dict[ByteUse, int]]] = {}
-        stage.on_round = lambda number: seen.update({number: (self._link_bytes(run := stage.so_far(), stage.root), run.parts)})
-        run = stage.run(done=lambda history: target is not None and first_at(target, history) is not None)
+        bytes_by_round: dict[int, tuple[LinkBytes, dict[ByteUse, int]]] = {}
+        fixed_fleet.on_round = lambda round_number: bytes_by_round.update(
+            {round_number: (self._link_bytes(run := fixed_fleet.results_so_far(), fixed_fleet.root), run.parts)}
+        )
+        run = fixed_fleet.run(should_stop=lambda history: target is not None and first_round_reaching(target, history) is not None)
         accuracies = [record.numbers.get("accuracy") for record in run.history]
-        last = (target and Course(accuracies, [], {}).rounds_to(target)) or len(accuracies)
-        return Course(accuracies[:last], [seen[number][0] for number in range(1, last + 1)], seen[last][1])
+        last_round = (target and RunHistory(accuracies, [], {}).rounds_to_accuracy(target)) or len(accuracies)
+        return RunHistory(
+            accuracies[:last_round], [bytes_by_round[round_number][0] for round_number in range(1, last_round + 1)], bytes_by_round[last_round][1]
+        )
 
-    def _link_bytes(self, run: Finished, root: str) -> LinkBytes:
+    def _link_bytes(self, run: FixedFleetResult, root: str) -> LinkBytes:
         up = run.ideal_bytes - run.ideal_root_bytes
         down = run.ideal_root_bytes + (self.nodes - 1) * run.ideal_cast_bytes
-        wire = sum(moved.total for name, moved in run.far.items() if name != root)
+        wire = sum(traffic.total for name, traffic in run.far.items() if name != root)
         return LinkBytes(up / self.nodes, down / self.nodes, wire / self.nodes)

@@ -8,22 +8,22 @@ from typing import Final
 
 import msgspec
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, find_data, held, mean_row
-from fog_lab.papers.fcddt.training import COMMON, SIMULATED, ByteLedger, Setup, bytes_per_step, training_rows
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, find_dataset, format_verdict, mean_row
+from fog_lab.papers.fcddt.training import COMMON_ASSUMPTIONS, SIMULATION_NOTES, ByteTable, TrainingSetup, bytes_per_step, count_training_rows
 
 NODES: Final = 20
-RATES: Final = (0.0, 0.2, 0.4, 0.6, 0.8)
+STRAGGLER_RATES: Final = (0.0, 0.2, 0.4, 0.6, 0.8)
 BATCHES: Final = (100, 200, 500, 1000)
 """Batch of all nodes together; each node takes 5 to 50 images."""
 
 
 def run(
-    settings: ExperimentSettings, setup: Setup | None = None, batches: tuple[int, ...] = BATCHES, rates: tuple[float, ...] | None = None
-) -> Outcome:
+    settings: ExperimentSettings, setup: TrainingSetup | None = None, batches: tuple[int, ...] = BATCHES, rates: tuple[float, ...] | None = None
+) -> ExperimentOutcome:
     """setup, batches, rates: for tests."""
-    shares, seeds = rates or ((0.0, 0.4, 0.8) if settings.quick else RATES), settings.repeat(full=3, quick=1)
-    base = setup or Setup(
-        data=find_data(("cifar10", "cifar10-subset"), settings.env),
+    straggler_rates, seeds = rates or ((0.0, 0.4, 0.8) if settings.quick else STRAGGLER_RATES), settings.seed_range(full=3, quick=1)
+    base = setup or TrainingSetup(
+        data=find_dataset(("cifar10", "cifar10-subset"), settings.env),
         model={"name": "lenet5"},
         nodes=NODES,
         steps=100 if settings.quick else 400,
@@ -32,10 +32,10 @@ def run(
         spread=0.5,
         redraw_s=0.005,
     )
-    outcome = Outcome(
+    outcome = ExperimentOutcome(
         setting=base.setting(seeds, "p"),
         assumptions=[
-            *COMMON[:1],
+            *COMMON_ASSUMPTIONS[:1],
             f'p = {base.nodes}: not given in the paper; "even with four FNs" at rate 0.8 fits 20. '
             "At rate a the cloud continues with the first ceil((1 - a) p).",
             "The batch is that of all nodes together (each node takes batch / p images): "
@@ -46,37 +46,53 @@ def run(
             "Formula of the bytes: all p nodes get the weights and send activations, of which those of the last floor(a p) are discarded; "
             "only the first get an answer and send gradients.",
         ],
-        simulated=[*SIMULATED, "Simulated speeds and links decide which nodes answer first in a step."],
+        simulated=[*SIMULATION_NOTES, "Simulated speeds and links decide which nodes answer first in a step."],
     )
     accuracy: dict[tuple[int, float], float] = {}
-    ledger, rows = ByteLedger("batch", "straggler rate"), training_rows(base.data, settings)
+    byte_table, row_count = ByteTable("batch", "straggler rate"), count_training_rows(base.data, settings)
     points = {
-        (batch, rate): msgspec.structs.replace(base, batch=max(1, batch // base.nodes), straggler_rate=rate) for batch in batches for rate in shares
+        (batch, rate): msgspec.structs.replace(base, batch=max(1, batch // base.nodes), straggler_rate=rate)
+        for batch in batches
+        for rate in straggler_rates
     }
-    runs = settings.by_seed({f"batch {batch}, rate {rate:g}": partial(point.run, "FCDDT") for (batch, rate), point in points.items()}, seeds)
-    for (batch, rate), done in zip(points, runs.values(), strict=True):
-        accuracies, moved = [one.accuracy() for one in done], bytes_per_step(points[batch, rate], "FCDDT", done[-1], rows)
-        ledger.add(f"batch {batch}", f"rate {rate:g}", found=moved)
+    runs = settings.run_per_seed({f"batch {batch}, rate {rate:g}": partial(point.run, "FCDDT") for (batch, rate), point in points.items()}, seeds)
+    for (batch, rate), seed_runs in zip(points, runs.values(), strict=True):
+        accuracies, step_bytes = [result.accuracy() for result in seed_runs], bytes_per_step(points[batch, rate], "FCDDT", seed_runs[-1], row_count)
+        byte_table.add(f"batch {batch}", f"rate {rate:g}", step_bytes=step_bytes)
         accuracy[batch, rate] = fmean(accuracies)
-        more = {"batch": batch, "straggler_rate": rate, "p": base.nodes, **moved.as_json()}
-        outcome.rows.append(mean_row(f"batch {batch}", f"rate {rate:g}", accuracies, "accuracy", more=more))
-    lines = [Line(f"batch {batch}", [(rate, accuracy[batch, rate]) for rate in shares]) for batch in batches]
+        extra_json = {"batch": batch, "straggler_rate": rate, "p": base.nodes, **step_bytes.as_json()}
+        outcome.rows.append(mean_row(f"batch {batch}", f"rate {rate:g}", accuracies, "accuracy", extra_json=extra_json))
+    lines = [PlotLine(f"batch {batch}", [(rate, accuracy[batch, rate]) for rate in straggler_rates]) for batch in batches]
     outcome.plots = [Plot(name="stragglers", title=f"Accuracy by straggler rate, p = {base.nodes}", x="straggler rate", y="accuracy", lines=lines)]
-    outcome.tables.append(ledger.table())
-    _judge(outcome, accuracy, batches, shares)
-    outcome.findings.append(ledger.finding())
+    outcome.tables.append(byte_table.table())
+    _report_verdicts(outcome, accuracy, batches, straggler_rates)
+    outcome.findings.append(byte_table.finding())
     return outcome
 
 
-def _judge(outcome: Outcome, accuracy: dict[tuple[int, float], float], batches: tuple[int, ...], rates: tuple[float, ...]) -> None:
+def _report_verdicts(
+    outcome: ExperimentOutcome, accuracy: dict[tuple[int, float], float], batches: tuple[int, ...], rates: tuple[float, ...]
+) -> None:
     """Compare with the paper: at the highest rate the smallest batch loses much accuracy, the two largest hardly any."""
     low, high = min(rates), max(rates)
-    loss = {batch: accuracy[batch, low] - accuracy[batch, high] for batch in batches}
-    shown = ", ".join(f"batch {batch}: {loss[batch]:+.3f}" for batch in batches)
-    outcome.findings.append(f"Accuracy lost from rate {low:g} to {high:g}: {shown}.")
-    small, large = loss[batches[0]], max(loss[batch] for batch in batches[-2:])
+    accuracy_lost = {batch: accuracy[batch, low] - accuracy[batch, high] for batch in batches}
+    summary = ", ".join(f"batch {batch}: {accuracy_lost[batch]:+.3f}" for batch in batches)
+    outcome.findings.append(f"Accuracy lost from rate {low:g} to {high:g}: {summary}.")
+    small_batch_loss, large_batch_loss = accuracy_lost[batches[0]], max(accuracy_lost[batch] for batch in batches[-2:])
     outcome.findings.append(
-        held("the paper's shape, first part: the larger the batch, the less is lost (smallest against largest)", small > loss[batches[-1]], shown)
+        format_verdict(
+            "the paper's shape, first part: the larger the batch, the less is lost (smallest against largest)",
+            small_batch_loss > accuracy_lost[batches[-1]],
+            summary,
+        )
     )
-    outcome.findings.append(held("the paper's shape, second part: the two largest batches lose less than 0.05", large < 0.05, f"{large:+.3f}"))
-    outcome.findings.append(held("the paper's shape, third part: the smallest batch falls hard (by 0.1 or more)", small >= 0.1, f"{small:+.3f}"))
+    outcome.findings.append(
+        format_verdict(
+            "the paper's shape, second part: the two largest batches lose less than 0.05", large_batch_loss < 0.05, f"{large_batch_loss:+.3f}"
+        )
+    )
+    outcome.findings.append(
+        format_verdict(
+            "the paper's shape, third part: the smallest batch falls hard (by 0.1 or more)", small_batch_loss >= 0.1, f"{small_batch_loss:+.3f}"
+        )
+    )

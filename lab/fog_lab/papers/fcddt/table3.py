@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from fog_lab.papers.base import ExperimentSettings, Outcome, TableRow, find_data
-from fog_lab.papers.fcddt.table2 import COLUMNS, RATINGS, compare
-from fog_lab.papers.fcddt.training import COMMON, SIMULATED, ByteLedger, Column, Setup, training_rows
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, TableRow, find_dataset
+from fog_lab.papers.fcddt.table2 import COLUMNS, EVALUATIONS, compare_methods
+from fog_lab.papers.fcddt.training import COMMON_ASSUMPTIONS, SIMULATION_NOTES, ByteTable, Column, TrainingSetup, count_training_rows
 
 PAPER: Final[dict[str, dict[Column, float]]] = {"LeNet5": {"CC": 0.445, "FL": 0.45, "FCDDT": 0.45}, "VGG16": {"CC": 0.93, "FL": 0.92, "FCDDT": 0.885}}
 STEPS, QUICK_STEPS = 1000, 200
@@ -14,16 +14,16 @@ VGG_STEPS = 3000
 NEEDS_GPU = "not run: needs a GPU"
 
 
-def run(settings: ExperimentSettings, steps: int | None = None) -> Outcome:
+def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOutcome:
     """steps: for tests."""
-    data = find_data(("cifar10", "cifar10-subset"), settings.env)
-    rows, seeds = training_rows(data, settings), settings.repeat(full=3)
-    count = steps or (QUICK_STEPS if settings.quick else STEPS)
-    lenet = Setup(data=data, model={"name": "lenet5"}, steps=count, batch=50, lr=0.05, momentum=0.9, ratings=RATINGS)
-    outcome = Outcome(assumptions=list(COMMON), simulated=list(SIMULATED))
+    data = find_dataset(("cifar10", "cifar10-subset"), settings.env)
+    row_count, seeds = count_training_rows(data, settings), settings.seed_range(full=3)
+    step_count = steps or (QUICK_STEPS if settings.quick else STEPS)
+    lenet = TrainingSetup(data=data, model={"name": "lenet5"}, steps=step_count, batch=50, lr=0.05, momentum=0.9, evaluations=EVALUATIONS)
+    outcome = ExperimentOutcome(assumptions=list(COMMON_ASSUMPTIONS), simulated=list(SIMULATION_NOTES))
     outcome.setting = {
         "data": data,
-        "training images": rows,
+        "training images": row_count,
         "nodes": lenet.nodes,
         "batch of one node": lenet.batch,
         "learning rate": lenet.lr,
@@ -35,15 +35,15 @@ def run(settings: ExperimentSettings, steps: int | None = None) -> Outcome:
     outcome.assumptions.append(
         "FL: a node's optimiser is reset each round, so momentum is the server's, on the mean of the nodes' steps (`server_optimizer: momentum`)."
     )
-    if rows < 50_000:
-        outcome.assumptions.append(f"{rows:,} training images, the paper has 50,000: accuracies are lower for all columns.")
-    ledger = ByteLedger("model", "method")
-    compare(outcome, settings, "LeNet5", lenet, PAPER["LeNet5"], seeds, rows, ledger)
-    if not gpu():
+    if row_count < 50_000:
+        outcome.assumptions.append(f"{row_count:,} training images, the paper has 50,000: accuracies are lower for all columns.")
+    byte_table = ByteTable("model", "method")
+    compare_methods(outcome, settings, "LeNet5", lenet, PAPER["LeNet5"], seeds, row_count, byte_table)
+    if not has_gpu():
         outcome.rows += [TableRow(row="VGG16", column=column, paper=PAPER["VGG16"][column], unit="accuracy", note=NEEDS_GPU) for column in COLUMNS]
         outcome.findings.append(f"VGG16 {NEEDS_GPU} (13 convolutions; a step takes seconds on a CPU).")
     else:
-        vgg = Setup(
+        vgg = TrainingSetup(
             data=data,
             model={"name": "vgg16"},
             steps=QUICK_STEPS if settings.quick else VGG_STEPS,
@@ -52,15 +52,15 @@ def run(settings: ExperimentSettings, steps: int | None = None) -> Outcome:
             momentum=0.9,
             cut=2,
             device="cuda",
-            ratings=RATINGS,
+            evaluations=EVALUATIONS,
         )
-        compare(outcome, settings, "VGG16", vgg, PAPER["VGG16"], seeds, rows, ledger)
-    outcome.tables.append(ledger.table())
-    outcome.findings.append(ledger.finding())
+        compare_methods(outcome, settings, "VGG16", vgg, PAPER["VGG16"], seeds, row_count, byte_table)
+    outcome.tables.append(byte_table.table())
+    outcome.findings.append(byte_table.finding())
     return outcome
 
 
-def gpu() -> bool:
+def has_gpu() -> bool:
     import torch
 
     return bool(torch.cuda.is_available())

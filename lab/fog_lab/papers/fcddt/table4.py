@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, held, mean_std
-from fog_lab.papers.fcddt.mixed_traffic import HYPERPERIOD_S, Learning, Method, Network, TrafficResult, simulate
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, ResultTable, TableRow, format_verdict, mean_std
+from fog_lab.papers.fcddt.mixed_traffic import HYPERPERIOD_S, LearningTraffic, Method, Network, TrafficResult, simulate
 
 PAPER: Final[dict[int, dict[Method, tuple[float, float]]]] = {
     4: {"FCDDT": (49, 18), "FL": (52, 21), "CC": (57, 22)},
@@ -22,26 +22,26 @@ PAPER: Final[dict[int, dict[Method, tuple[float, float]]]] = {
     18: {"FCDDT": (71, 25), "FL": (84, 29), "CC": (96, 31)},
 }
 """FNs -> method -> (mean delay in us, bandwidth in %)."""
-PAPER_NONE: Final = (55.0, 20.0)
+PAPER_WITHOUT_LEARNING: Final = (55.0, 20.0)
 METHODS: Final[tuple[Method, ...]] = ("none", "FCDDT", "FCDDT as the paper counts", "FL", "CC")
-COMPARED: Final[tuple[Method, ...]] = ("FCDDT", "FL", "CC")
+COMPARED_METHODS: Final[tuple[Method, ...]] = ("FCDDT", "FL", "CC")
 BATCHES: Final = (25, 50, 100, 150, 200, 300, 400, 600, 800)
 WIDTHS: Final = (16, 32, 64, 128, 256)
-SYNCS: Final = (1, 2, 5, 10)
-RARER: Final = (5, 10)
+SYNC_INTERVALS: Final = (1, 2, 5, 10)
+LONGER_SYNC_INTERVALS: Final = (5, 10)
 """Further values of sync_every that are simulated at every size."""
-BASE_LOAD: Final = Network(access_bits_s=1.12e6, trunk_bits_s=11.2e6)
+BASE_LOAD_NETWORK: Final = Network(access_bits_s=1.12e6, trunk_bits_s=11.2e6)
 """The default network with both rates divided by one factor, fitted so that critical traffic takes the paper's 20 %, as a mean over the sizes."""
-AT_BASE_LOAD: Final = {"whole tensors": Learning(), "scaled tensors": Learning(scale=0.027)}
-"""Learning traffic on BASE_LOAD. The scale is fitted so that CC takes the paper's mean bandwidth; FL, FCDDT and all delays are not fitted."""
+BASE_LOAD_TRAFFIC: Final = {"whole tensors": LearningTraffic(), "scaled tensors": LearningTraffic(scale=0.027)}
+"""Learning traffic on BASE_LOAD_NETWORK. The scale is fitted so that CC takes the paper's mean bandwidth; FL, FCDDT and all delays are not fitted."""
 
 
-class PlacementCase(Struct, frozen=True):
+class TrafficCase(Struct, frozen=True):
     """A column: a method and its learning traffic."""
 
     name: str
     method: Method
-    learning: Learning
+    learning: LearningTraffic
 
 
 class MeanCost(NamedTuple):
@@ -52,28 +52,31 @@ class MeanCost(NamedTuple):
     """Percent."""
 
 
-def cases(learning: Learning) -> list[PlacementCase]:
-    rarer = [replace(learning, sync_every=every) for every in RARER]
-    return [*(PlacementCase(method, method, learning) for method in METHODS), *(PlacementCase(synced(each), "FCDDT", each) for each in rarer)]
+def traffic_cases(learning: LearningTraffic) -> list[TrafficCase]:
+    longer_syncs = [replace(learning, sync_every=every) for every in LONGER_SYNC_INTERVALS]
+    return [
+        *(TrafficCase(method, method, learning) for method in METHODS),
+        *(TrafficCase(sync_column_name(each), "FCDDT", each) for each in longer_syncs),
+    ]
 
 
-def synced(learning: Learning) -> str:
+def sync_column_name(learning: LearningTraffic) -> str:
     return f"FCDDT, sync_every {learning.sync_every}"
 
 
-def run(settings: ExperimentSettings) -> Outcome:
-    seeds, learning, network = settings.repeat(full=3), Learning(), Network()
+def run(settings: ExperimentSettings) -> ExperimentOutcome:
+    seeds, learning, network = settings.seed_range(full=3), LearningTraffic(), Network()
     hyperperiods = 10 if settings.quick else 20  # at the base load collisions are frequent, so few suffice
-    outcome = Outcome(
+    outcome = ExperimentOutcome(
         setting={
             "B": learning.batch,
             "h": learning.hidden,
             "dtype": "float32",
-            "samples per seed": f"{samples(settings, 18)} (18 FNs) to {samples(settings, 4)} (4 FNs)",
-            "sync_every": f"{learning.sync_every} (and {', '.join(map(str, RARER))} in separate columns)",
+            "samples per seed": f"{hyperperiod_count(settings, 18)} (18 FNs) to {hyperperiod_count(settings, 4)} (4 FNs)",
+            "sync_every": f"{learning.sync_every} (and {', '.join(map(str, LONGER_SYNC_INTERVALS))} in separate columns)",
             "access": "1 Gbit/s",
             "trunk": "10 Gbit/s",
-            "at the paper's base load": _rates(BASE_LOAD),
+            "at the paper's base load": _format_link_rates(BASE_LOAD_NETWORK),
             "seeds": list(seeds),
         },
         assumptions=[
@@ -86,32 +89,32 @@ def run(settings: ExperimentSettings) -> Outcome:
             "A learning step each 1000 ms: the cloud asks all FNs at once (1200 B), each answers, then the cloud sends to all at once.",
             "Critical: each FN asks the cloud (1400 B, answer 5000 B) each 400 ms and both its neighbours in a ring (1400 B, answer 4000 B) each 200, 300 or "
             "400 ms, drawn by the seed; phases are drawn by the seed, the same for all methods. Answers are sent at once.",
-            f"Means over {samples(settings, 18)} to {samples(settings, 4)} hyperperiods of {HYPERPERIOD_S:g} s with other phases (the paper: one hyperperiod), then over the seeds; std is over the "
+            f"Means over {hyperperiod_count(settings, 18)} to {hyperperiod_count(settings, 4)} hyperperiods of {HYPERPERIOD_S:g} s with other phases (the paper: one hyperperiod), then over the seeds; std is over the "
             "seeds.",
             "Bandwidth: the paper does not say what its percentages refer to, and no single link rate gives both its delays and its percentages "
             "(5000 B in about 50 us need about 1 Gbit/s, where this traffic is below 1 %). Ours is bytes carried over what all links could carry.",
-            f"At the paper's base load: the same network with {_rates(BASE_LOAD)}, fitted to {PAPER_NONE[1]:g} % without learning traffic as a mean over "
-            f"the sizes. Scaled tensors have {AT_BASE_LOAD['scaled tensors'].scale:g} times the size, fitted to the paper's mean bandwidth of CC. Means over "
+            f"At the paper's base load: the same network with {_format_link_rates(BASE_LOAD_NETWORK)}, fitted to {PAPER_WITHOUT_LEARNING[1]:g} % without learning traffic as a mean over "
+            f"the sizes. Scaled tensors have {BASE_LOAD_TRAFFIC['scaled tensors'].scale:g} times the size, fitted to the paper's mean bandwidth of CC. Means over "
             f"{hyperperiods} hyperperiods, each from empty queues.",
         ],
         simulated=["Everything here is modelled, in virtual time; nothing is trained and no byte is sent."],
     )
-    columns = {(nodes, case.name): case for nodes in PAPER for case in cases(learning)}
+    columns = {(nodes, case.name): case for nodes in PAPER for case in traffic_cases(learning)}
     runs = {
-        (f"{nodes} FNs", name): partial(simulate, nodes, case.method, case.learning, network, samples=samples(settings, nodes))
+        (f"{nodes} FNs", name): partial(simulate, nodes, case.method, case.learning, network, samples=hyperperiod_count(settings, nodes))
         for (nodes, name), case in columns.items()
     }
-    results = settings.by_seed(runs, seeds, "1 Gbit/s")
-    means = {(nodes, name): _mean(nodes, case, results[f"{nodes} FNs", name], outcome) for (nodes, name), case in columns.items()}
-    decomposed = ["FCDDT", *(synced(replace(learning, sync_every=every)) for every in RARER)]
+    results = settings.run_per_seed(runs, seeds, "1 Gbit/s")
+    means = {(nodes, name): _report_mean_cost(nodes, case, results[f"{nodes} FNs", name], outcome) for (nodes, name), case in columns.items()}
+    decomposed = ["FCDDT", *(sync_column_name(replace(learning, sync_every=every)) for every in LONGER_SYNC_INTERVALS)]
     for name in decomposed:
-        _ratios(outcome, means, name)
-        _judge(outcome, means, name)
-    _compare(outcome, means)
-    _growth(outcome, means, "1 Gbit/s")
-    _bytes(outcome)
-    _region(outcome, settings, network)
-    at_base_load(outcome, settings, seeds, hyperperiods)
+        _report_ratios(outcome, means, name)
+        _report_order(outcome, means, name)
+    _report_added_delay(outcome, means)
+    _report_delay_growth(outcome, means, "1 Gbit/s")
+    _report_bytes(outcome)
+    _report_order_region(outcome, settings, network)
+    report_base_load(outcome, settings, seeds, hyperperiods)
     outcome.plots = [
         Plot(
             name="delay",
@@ -119,26 +122,26 @@ def run(settings: ExperimentSettings) -> Outcome:
             x="fog nodes",
             y="us",
             lines=[
-                *(Line(case.name, [(n, means[n, case.name].delay_us) for n in PAPER]) for case in cases(learning)),
-                *(Line(f"{method}, paper", [(n, PAPER[n][method][0]) for n in PAPER], dashed=True) for method in COMPARED),
+                *(PlotLine(case.name, [(n, means[n, case.name].delay_us) for n in PAPER]) for case in traffic_cases(learning)),
+                *(PlotLine(f"{method}, paper", [(n, PAPER[n][method][0]) for n in PAPER], dashed=True) for method in COMPARED_METHODS),
             ],
         )
     ]
     return outcome
 
 
-def samples(settings: ExperimentSettings, nodes: int) -> int:
+def hyperperiod_count(settings: ExperimentSettings, nodes: int) -> int:
     """Hyperperiods per mean, a multiple of all cycles of SYNCS; fewer nodes exchange fewer messages and need more of them."""
-    cycle = lcm(*(Learning(sync_every=every).cycle for every in SYNCS))
+    cycle = lcm(*(LearningTraffic(sync_every=every).sync_cycle for every in SYNC_INTERVALS))
     return cycle * ceil((60 if settings.quick else 100) * 18 / nodes / cycle)
 
 
-def _mean(nodes: int, case: PlacementCase, results: list[TrafficResult], outcome: Outcome) -> MeanCost:
+def _report_mean_cost(nodes: int, case: TrafficCase, results: list[TrafficResult], outcome: ExperimentOutcome) -> MeanCost:
     paper = PAPER[nodes].get(case.method)
     delay, delay_std = mean_std([result.delay_us for result in results])
     load, load_std = mean_std([100 * result.load for result in results])
-    values, tensors, headers = case.learning.values(case.method), results[0].learning_bytes, results[0].header_bytes
-    more = {
+    values, tensors, headers = case.learning.values_per_step(case.method), results[0].learning_bytes, results[0].header_bytes
+    extra_json = {
         "sync_every": case.learning.sync_every,
         "values_per_fn_and_step": values,
         "bytes_formula": case.learning.value_bytes * values,
@@ -147,139 +150,158 @@ def _mean(nodes: int, case: PlacementCase, results: list[TrafficResult], outcome
         "mbit_s_measured": fmean(result.mbit_s for result in results),
     }
     name = f"{nodes} FNs"
-    outcome.rows.append(TableRow(row=name, column=case.name, paper=paper[0] if paper else None, ours=delay, std=delay_std, unit="us", more=more))
-    share = TableRow(row=name, column=f"{case.name} bandwidth", paper=paper[1] if paper else None, ours=load, std=load_std, unit="%", more=more)
-    outcome.rows.append(share)
+    outcome.rows.append(
+        TableRow(row=name, column=case.name, paper=paper[0] if paper else None, ours=delay, std=delay_std, unit="us", extra_json=extra_json)
+    )
+    bandwidth_row = TableRow(
+        row=name, column=f"{case.name} bandwidth", paper=paper[1] if paper else None, ours=load, std=load_std, unit="%", extra_json=extra_json
+    )
+    outcome.rows.append(bandwidth_row)
     return MeanCost(delay, load)
 
 
-def _ratios(outcome: Outcome, means: dict[tuple[int, str], MeanCost], fcddt: str) -> None:
+def _report_ratios(outcome: ExperimentOutcome, means: dict[tuple[int, str], MeanCost], fcddt: str) -> None:
     """Add the ratios between the methods. fcddt: the column that stands for FCDDT."""
-    shown, pairs = [], (("FL", "FCDDT"), ("CC", "FCDDT"), ("CC", "FL"))
+    table_rows, pairs = [], (("FL", "FCDDT"), ("CC", "FCDDT"), ("CC", "FL"))
     for nodes, paper in PAPER.items():
         cells = [str(nodes)]
         for index, unit in enumerate(("delay", "bandwidth")):
-            for above, below in pairs:
-                name = fcddt if below == "FCDDT" else below
-                theirs = paper[above][index] / paper[below][index]  # type: ignore[index]
-                ours = means[nodes, above][index] / means[nodes, name][index]
+            for numerator, denominator in pairs:
+                name = fcddt if denominator == "FCDDT" else denominator
+                paper_ratio = paper[numerator][index] / paper[denominator][index]  # type: ignore[index]
+                ours = means[nodes, numerator][index] / means[nodes, name][index]
                 if name != "FL" or fcddt == "FCDDT":  # CC/FL once
-                    outcome.rows.append(TableRow(row=f"{nodes} FNs", column=f"{above}/{name} {unit}", paper=theirs, ours=ours, unit="ratio"))
-                cells.append(f"{ours:.2f} ({theirs:.2f})")
-        shown.append(cells)
-    columns = [f"{above}/{below} {unit}" for unit in ("delay", "bandwidth") for above, below in pairs]
-    outcome.tables.append(ResultTable(f"Ratios with {fcddt}, ours (paper's)", ["FNs", *columns], shown))
+                    outcome.rows.append(TableRow(row=f"{nodes} FNs", column=f"{numerator}/{name} {unit}", paper=paper_ratio, ours=ours, unit="ratio"))
+                cells.append(f"{ours:.2f} ({paper_ratio:.2f})")
+        table_rows.append(cells)
+    columns = [f"{numerator}/{denominator} {unit}" for unit in ("delay", "bandwidth") for numerator, denominator in pairs]
+    outcome.tables.append(ResultTable(f"Ratios with {fcddt}, ours (paper's)", ["FNs", *columns], table_rows))
 
 
-def _judge(outcome: Outcome, means: dict[tuple[int, str], MeanCost], fcddt: str, where: str = "") -> None:
-    for index, what in enumerate(("delay", "bandwidth")):
-        wrong = [str(n) for n in PAPER if not means[n, fcddt][index] < means[n, "FL"][index] < means[n, "CC"][index]]
-        how = f"wrong at {', '.join(wrong)} FNs" if wrong else "at every size"
-        outcome.findings.append(held(f"{where}order {fcddt} < FL < CC in {what}, 4 to 18 FNs", not wrong, how))
+def _report_order(outcome: ExperimentOutcome, means: dict[tuple[int, str], MeanCost], fcddt: str, scenario: str = "") -> None:
+    for index, metric in enumerate(("delay", "bandwidth")):
+        violations = [str(n) for n in PAPER if not means[n, fcddt][index] < means[n, "FL"][index] < means[n, "CC"][index]]
+        evidence = f"wrong at {', '.join(violations)} FNs" if violations else "at every size"
+        outcome.findings.append(format_verdict(f"{scenario}order {fcddt} < FL < CC in {metric}, 4 to 18 FNs", not violations, evidence))
 
 
-def _compare(outcome: Outcome, means: dict[tuple[int, str], MeanCost]) -> None:
-    added = {method: fmean(means[n, method].delay_us - means[n, "none"].delay_us for n in PAPER) for method in COMPARED}
-    theirs = {method: fmean(PAPER[n][method][0] for n in PAPER) - PAPER_NONE[0] for method in COMPARED}
-    none = fmean(means[n, "none"].delay_us for n in PAPER)
-    outcome.findings.append(f"Without learning traffic: {none:.1f} us (paper {PAPER_NONE[0]:g} us, {PAPER_NONE[1]:g} %).")
-    added_text = ", ".join(f"{method} +{added[method]:.1f} us (paper +{theirs[method]:.1f})" for method in COMPARED)
+def _report_added_delay(outcome: ExperimentOutcome, means: dict[tuple[int, str], MeanCost]) -> None:
+    added = {method: fmean(means[n, method].delay_us - means[n, "none"].delay_us for n in PAPER) for method in COMPARED_METHODS}
+    paper_added = {method: fmean(PAPER[n][method][0] for n in PAPER) - PAPER_WITHOUT_LEARNING[0] for method in COMPARED_METHODS}
+    baseline_delay_us = fmean(means[n, "none"].delay_us for n in PAPER)
+    outcome.findings.append(
+        f"Without learning traffic: {baseline_delay_us:.1f} us (paper {PAPER_WITHOUT_LEARNING[0]:g} us, {PAPER_WITHOUT_LEARNING[1]:g} %)."
+    )
+    added_text = ", ".join(f"{method} +{added[method]:.1f} us (paper +{paper_added[method]:.1f})" for method in COMPARED_METHODS)
     outcome.findings.append(f"Delay that learning adds, mean over the sizes: {added_text}.")
 
 
-def _growth(outcome: Outcome, means: dict[tuple[int, str], MeanCost], where: str) -> None:
+def _report_delay_growth(outcome: ExperimentOutcome, means: dict[tuple[int, str], MeanCost], scenario: str) -> None:
     """Judge the paper's shape: delays grow with the number of FNs."""
     small, large = min(PAPER), max(PAPER)
-    ours = {method: means[large, method].delay_us / means[small, method].delay_us - 1 for method in COMPARED}
-    theirs = {method: PAPER[large][method][0] / PAPER[small][method][0] - 1 for method in COMPARED}
-    how = ", ".join(f"{method} {ours[method]:+.0%}, paper {theirs[method]:+.0%}" for method in COMPARED)
-    claim = f"{where}: delays grow from {small} to {large} FNs at least half as much as the paper's"
-    outcome.findings.append(held(claim, all(ours[method] >= theirs[method] / 2 for method in COMPARED), how))
+    ours = {method: means[large, method].delay_us / means[small, method].delay_us - 1 for method in COMPARED_METHODS}
+    paper_growth = {method: PAPER[large][method][0] / PAPER[small][method][0] - 1 for method in COMPARED_METHODS}
+    evidence = ", ".join(f"{method} {ours[method]:+.0%}, paper {paper_growth[method]:+.0%}" for method in COMPARED_METHODS)
+    claim = f"{scenario}: delays grow from {small} to {large} FNs at least half as much as the paper's"
+    outcome.findings.append(format_verdict(claim, all(ours[method] >= paper_growth[method] / 2 for method in COMPARED_METHODS), evidence))
 
 
-def _bytes(outcome: Outcome) -> None:
+def _report_bytes(outcome: ExperimentOutcome) -> None:
     """Compare the simulated bytes with the formula; per FN they depend neither on the seed nor on the size."""
-    rows, wrong = [], []
-    learning = [row for row in outcome.rows if row.unit == "us" and row.more["values_per_fn_and_step"]]
-    for row in learning:
-        tensors = row.more["bytes_measured"] - row.more["bytes_of_headers"]
-        cells = (row.more["bytes_measured"], row.more["bytes_of_headers"], row.more["bytes_formula"], row.more["mbit_s_measured"])
+    rows, violations = [], []
+    learning_rows = [row for row in outcome.rows if row.unit == "us" and row.extra_json["values_per_fn_and_step"]]
+    for row in learning_rows:
+        tensors = row.extra_json["bytes_measured"] - row.extra_json["bytes_of_headers"]
+        cells = (
+            row.extra_json["bytes_measured"],
+            row.extra_json["bytes_of_headers"],
+            row.extra_json["bytes_formula"],
+            row.extra_json["mbit_s_measured"],
+        )
         rows.append([row.row, row.column, *(f"{cell:,.0f}" for cell in cells[:3]), f"{cells[3]:.2f}"])
-        wrong += [] if abs(tensors / row.more["bytes_formula"] - 1) <= 0.05 else [f"{row.column} at {row.row}"]
+        violations += [] if abs(tensors / row.extra_json["bytes_formula"] - 1) <= 0.05 else [f"{row.column} at {row.row}"]
     columns = ("FNs", "method", "simulated", "of these headers and requests", "formula (tensors)", "Mbit/s of all traffic")
     outcome.tables.append(ResultTable("Bytes of learning per FN and step", columns, rows))
     outcome.findings.append(
-        held("simulated bytes are within 5 % of the formula, and headers", not wrong, "; ".join(wrong) or f"{len(learning)} of {len(learning)}")
+        format_verdict(
+            "simulated bytes are within 5 % of the formula, and headers",
+            not violations,
+            "; ".join(violations) or f"{len(learning_rows)} of {len(learning_rows)}",
+        )
     )
 
 
-def _region(outcome: Outcome, settings: ExperimentSettings, network: Network) -> None:
+def _report_order_region(outcome: ExperimentOutcome, settings: ExperimentSettings, network: Network) -> None:
     """Add the region by formula on a grid with its bounds, and simulations at points on both sides of them."""
     rows, seeds = [], range(1 if settings.quick else 2)
-    for sync in SYNCS:
+    for sync in SYNC_INTERVALS:
         for hidden in WIDTHS:
-            cells = ["yes" if Learning(batch=batch, hidden=hidden, sync_every=sync).in_order() else "-" for batch in BATCHES]
-            low, high = bounds(hidden, sync)
+            cells = ["yes" if LearningTraffic(batch=batch, hidden=hidden, sync_every=sync).has_paper_order() else "-" for batch in BATCHES]
+            low, high = batch_size_bounds(hidden, sync)
             rows.append([str(sync), str(hidden), *cells, f"{low:.0f} < B < {high:.0f}" if low < high else "nowhere"])
     columns = ["sync_every", "h", *(f"B={batch}" for batch in BATCHES), "bounds of B"]
     outcome.tables.append(ResultTable("Where FCDDT < FL < CC in bytes per step (exact `cut_gradient`; any dtype, any number of FNs)", columns, rows))
     points = [(200, 64, 1), (200, 64, 2), (100, 64, 2), (600, 64, 2), (600, 64, 5)]
     points += [] if settings.quick else [(200, 128, 2), (400, 128, 5), (400, 128, 10), (100, 32, 2), (50, 32, 2)]
-    learnings = {f"B={batch} h={hidden} sync_every={sync}": Learning(batch=batch, hidden=hidden, sync_every=sync) for batch, hidden, sync in points}
-    runs = {
-        (name, method): partial(simulate, 10, method, learning, network, samples=samples(settings, 10))
-        for name, learning in learnings.items()
-        for method in COMPARED
+    learnings = {
+        f"B={batch} h={hidden} sync_every={sync}": LearningTraffic(batch=batch, hidden=hidden, sync_every=sync) for batch, hidden, sync in points
     }
-    results = settings.by_seed(runs, seeds, "region")
-    checked, differ = [], []
+    runs = {
+        (name, method): partial(simulate, 10, method, learning, network, samples=hyperperiod_count(settings, 10))
+        for name, learning in learnings.items()
+        for method in COMPARED_METHODS
+    }
+    results = settings.run_per_seed(runs, seeds, "region")
+    simulated_rows, mismatches = [], []
     for name, learning in learnings.items():
-        delays = [fmean(result.delay_us for result in results[name, method]) for method in COMPARED]
-        order = delays[0] < delays[1] < delays[2]
-        checked.append(
+        delays = [fmean(result.delay_us for result in results[name, method]) for method in COMPARED_METHODS]
+        delays_in_order = delays[0] < delays[1] < delays[2]
+        simulated_rows.append(
             [
                 *map(str, (learning.batch, learning.hidden, learning.sync_every)),
                 *(f"{delay:.2f}" for delay in delays),
-                "yes" if order else "-",
-                "yes" if learning.in_order() else "-",
+                "yes" if delays_in_order else "-",
+                "yes" if learning.has_paper_order() else "-",
             ]
         )
-        near = learning.values("FCDDT") / learning.values("FL")
-        differ += [] if order == learning.in_order() else [f"{name}, where FCDDT's bytes are {near:.2f} of FL's"]
-    columns = ["B", "h", "sync_every", *(f"{method} us" for method in COMPARED), "order in delay", "order in bytes"]
-    outcome.tables.append(ResultTable("The same in simulated delay, 10 FNs", columns, checked))
+        bytes_ratio = learning.values_per_step("FCDDT") / learning.values_per_step("FL")
+        mismatches += [] if delays_in_order == learning.has_paper_order() else [f"{name}, where FCDDT's bytes are {bytes_ratio:.2f} of FL's"]
+    columns = ["B", "h", "sync_every", *(f"{method} us" for method in COMPARED_METHODS), "order in delay", "order in bytes"]
+    outcome.tables.append(ResultTable("The same in simulated delay, 10 FNs", columns, simulated_rows))
     outcome.findings.append(
-        held("the order in delay is the order in bytes at the points simulated", not differ, "; ".join(differ) or f"{len(points)} points")
+        format_verdict(
+            "the order in delay is the order in bytes at the points simulated", not mismatches, "; ".join(mismatches) or f"{len(points)} points"
+        )
     )
 
 
-def bounds(hidden: int, sync_every: int) -> tuple[float, float]:
+def batch_size_bounds(hidden: int, sync_every: int) -> tuple[float, float]:
     """(lower, upper) bound of B: above the lower FL < CC, below the upper FCDDT < FL."""
-    one = Learning(hidden=hidden)
-    return 2 * one.weights / one.inputs, (one.weights - one.local / sync_every) / hidden
+    learning = LearningTraffic(hidden=hidden)
+    return 2 * learning.total_parameters / learning.inputs, (learning.total_parameters - learning.local_parameters / sync_every) / hidden
 
 
 # -- at the paper's base load --------------------------------------------------------------
 
 
-def at_base_load(outcome: Outcome, settings: ExperimentSettings, seeds: range, hyperperiods: int) -> None:
-    """Add the table on links that critical traffic alone fills as in the paper, once for each learning traffic of AT_BASE_LOAD."""
-    methods: tuple[Method, ...] = ("none", *COMPARED)
+def report_base_load(outcome: ExperimentOutcome, settings: ExperimentSettings, seeds: range, hyperperiods: int) -> None:
+    """Add the table on links that critical traffic alone fills as in the paper, once for each learning traffic of BASE_LOAD_TRAFFIC."""
+    methods: tuple[Method, ...] = ("none", *COMPARED_METHODS)
     runs = {
-        (name, f"{nodes} FNs", method): partial(simulate, nodes, method, learning, BASE_LOAD, samples=hyperperiods)
-        for name, learning in AT_BASE_LOAD.items()
+        (name, f"{nodes} FNs", method): partial(simulate, nodes, method, learning, BASE_LOAD_NETWORK, samples=hyperperiods)
+        for name, learning in BASE_LOAD_TRAFFIC.items()
         for nodes in PAPER
         for method in methods
     }
-    results = settings.by_seed(runs, seeds, "base load")
+    results = settings.run_per_seed(runs, seeds, "base load")
     base = fmean(100 * result.load for (_, _, method), each in results.items() if method == "none" for result in each)
-    claim = f"{_rates(BASE_LOAD)} give the paper's base load of {PAPER_NONE[1]:g} %, within one point"
-    outcome.findings.append(held(claim, abs(base - PAPER_NONE[1]) <= 1, f"{base:.1f} %"))
-    for name in AT_BASE_LOAD:
-        _base_load_table(outcome, f"base load, {name}", {n: {method: results[name, f"{n} FNs", method] for method in methods} for n in PAPER})
+    claim = f"{_format_link_rates(BASE_LOAD_NETWORK)} give the paper's base load of {PAPER_WITHOUT_LEARNING[1]:g} %, within one point"
+    outcome.findings.append(format_verdict(claim, abs(base - PAPER_WITHOUT_LEARNING[1]) <= 1, f"{base:.1f} %"))
+    for name in BASE_LOAD_TRAFFIC:
+        _report_base_load_table(outcome, f"base load, {name}", {n: {method: results[name, f"{n} FNs", method] for method in methods} for n in PAPER})
 
 
-def _base_load_table(outcome: Outcome, where: str, results: dict[int, dict[Method, list[TrafficResult]]]) -> None:
+def _report_base_load_table(outcome: ExperimentOutcome, scenario: str, results: dict[int, dict[Method, list[TrafficResult]]]) -> None:
     means: dict[tuple[int, str], MeanCost] = {}
     lines = []
     for nodes, by_method in results.items():
@@ -290,20 +312,22 @@ def _base_load_table(outcome: Outcome, where: str, results: dict[int, dict[Metho
             means[nodes, method] = MeanCost(delay, load)
             paper_us, paper_load = PAPER[nodes].get(method, (None, None))
             note = "overloaded" if any(result.busiest > 1 for result in each) else ""
-            rates = {"access_bits_s": BASE_LOAD.access_bits_s, "trunk_bits_s": BASE_LOAD.trunk_bits_s}
-            row = partial(TableRow, row=f"{nodes} FNs", note=note, more=rates)
-            outcome.rows.append(row(column=f"{where}: {method}", paper=paper_us, ours=delay, std=delay_std, unit="us"))
-            outcome.rows.append(row(column=f"{where}: {method} bandwidth", paper=paper_load, ours=load, std=load_std, unit="%"))
+            rates = {"access_bits_s": BASE_LOAD_NETWORK.access_bits_s, "trunk_bits_s": BASE_LOAD_NETWORK.trunk_bits_s}
+            row = partial(TableRow, row=f"{nodes} FNs", note=note, extra_json=rates)
+            outcome.rows.append(row(column=f"{scenario}: {method}", paper=paper_us, ours=delay, std=delay_std, unit="us"))
+            outcome.rows.append(row(column=f"{scenario}: {method} bandwidth", paper=paper_load, ours=load, std=load_std, unit="%"))
             lines[-1] += [f"{delay / 1000:.1f}{'*' if note else ''}", f"{load:.1f}"]
     busiest = max(result.busiest for by_method in results.values() for each in by_method.values() for result in each)
-    title = f"At the paper's {where} ({_rates(BASE_LOAD)}): delay and offered load"
+    title = f"At the paper's {scenario} ({_format_link_rates(BASE_LOAD_NETWORK)}): delay and offered load"
     title += "; *: a link is overloaded, so the delay is that of the first hyperperiod and keeps growing" if busiest > 1 else ""
     outcome.tables.append(ResultTable(title, ["FNs", *(f"{method} {unit}" for method in results[min(results)] for unit in ("ms", "%"))], lines))
-    outcome.findings.append(held(f"{where}: every link carries its traffic", busiest <= 1, f"the busiest is offered {busiest:.0%} of its rate"))
+    outcome.findings.append(
+        format_verdict(f"{scenario}: every link carries its traffic", busiest <= 1, f"the busiest is offered {busiest:.0%} of its rate")
+    )
     if busiest <= 1:
-        _judge(outcome, means, "FCDDT", f"{where}: ")
-        _growth(outcome, means, where)
+        _report_order(outcome, means, "FCDDT", f"{scenario}: ")
+        _report_delay_growth(outcome, means, scenario)
 
 
-def _rates(network: Network) -> str:
+def _format_link_rates(network: Network) -> str:
     return f"access {network.access_bits_s / 1e6:g} Mbit/s, trunk {network.trunk_bits_s / 1e6:g} Mbit/s"

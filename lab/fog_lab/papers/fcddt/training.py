@@ -9,22 +9,22 @@ from typing import Any, Final, Literal
 
 from msgspec import Struct
 
-from fog_lab.papers.base import ExperimentSettings, ResultTable, held
-from fog_lab.papers.stage import Finished, Stage, star
+from fog_lab.papers.base import ExperimentSettings, ResultTable, format_verdict
+from fog_lab.papers.fixed_fleet import FixedFleet, FixedFleetResult, star_tasks
 from fog_learning.data.known import known_shape
 from fog_learning.models import ModelSpec, resolve_model
 from fog_learning.protocols.star import traffic as fedavg
 from fog_learning.research.centralized import costs as centralized
 from fog_learning.research.fcddt import costs as fcddt
-from fog_learning.research.fcddt.messages import Plan, cut_at
+from fog_learning.research.fcddt.messages import Plan, trunk_block_range
 from fog_sim.links import LAN
 
 Column = Literal["CC", "FL", "FCDDT"]
 METHOD: Final[dict[Column, str]] = {"CC": "centralized", "FL": "fedavg", "FCDDT": "fcddt"}
-FLOAT: Final = 4
+FLOAT_BYTES: Final = 4
 
 
-class Setup(Struct, frozen=True, kw_only=True):
+class TrainingSetup(Struct, frozen=True, kw_only=True):
     """One configuration of the three columns. steps: optimiser steps; ratings: approximate number of evaluations on the whole test set, at the
     same steps in all columns, including the last."""
 
@@ -38,14 +38,14 @@ class Setup(Struct, frozen=True, kw_only=True):
     sync_every: int = 1
     straggler_rate: float = 0.0
     cut: int = 1
-    ratings: int = 1
+    evaluations: int = 1
     redraw_s: float = 0.0
     spread: float = 0.0
     device: Literal["cpu", "cuda"] = "cpu"
 
     def spec(self, column: Column, seed: int) -> dict[str, Any]:
         """The job file."""
-        per_round = self.per_round(column)
+        round_steps = self.steps_per_round(column)
         method: dict[str, Any] = {"name": METHOD[column]}
         match column:
             case "FL":
@@ -53,60 +53,60 @@ class Setup(Struct, frozen=True, kw_only=True):
                 if self.momentum:  # a trainer's optimiser begins anew each round, so the server applies momentum to the mean step
                     method |= {"server_optimizer": "momentum", "beta1": self.momentum}
             case "CC":
-                method |= {"round_steps": per_round}
+                method |= {"round_steps": round_steps}
             case "FCDDT":
-                method |= {"cut": self.cut, "round_steps": per_round, "sync_every": self.sync_every, "straggler_rate": self.straggler_rate}
-        rounds = self.steps // per_round
-        every = max(1, self.steps // self._longest() // self.ratings) * self._longest() // per_round
+                method |= {"cut": self.cut, "round_steps": round_steps, "sync_every": self.sync_every, "straggler_rate": self.straggler_rate}
+        rounds = self.steps // round_steps
+        evaluate_every = max(1, self.steps // self._longest_round_steps() // self.evaluations) * self._longest_round_steps() // round_steps
         return {
             "name": f"paper-{column.lower()}",
             "method": method,
             "model": self.model,
             "data": {"name": self.data},
             "train": {"rounds": rounds, "batch_size": self.batch, "lr": self.lr, "momentum": self.momentum},
-            "evaluation": {"every": every},
+            "evaluation": {"every": evaluate_every},
             "seed": seed,
             **({"privacy": {"share_samples": True}} if column == "CC" else {}),
         }
 
-    def per_round(self, column: Column) -> int:
+    def steps_per_round(self, column: Column) -> int:
         """Steps in a round: the largest divisor of all steps up to 50; for FL 1."""
-        return 1 if column == "FL" else self._longest()
+        return 1 if column == "FL" else self._longest_round_steps()
 
-    def _longest(self) -> int:
+    def _longest_round_steps(self) -> int:
         return max((size for size in range(1, 51) if self.steps % size == 0 and size % self.sync_every == 0), default=self.steps)
 
-    def curve(self, column: Column, run: Finished) -> list[tuple[float, float]]:
+    def accuracy_curve(self, column: Column, run: FixedFleetResult) -> list[tuple[float, float]]:
         """(step, accuracy) of each rating."""
-        rated = ((self.per_round(column) * record.round, record.numbers.get("accuracy")) for record in run.history)
-        return [(float(step), accuracy) for step, accuracy in rated if accuracy is not None]
+        step_accuracies = ((self.steps_per_round(column) * record.round, record.numbers.get("accuracy")) for record in run.history)
+        return [(float(step), accuracy) for step, accuracy in step_accuracies if accuracy is not None]
 
     def setting(self, seeds: Sequence[int], nodes_key: str = "nodes") -> dict[str, Any]:
         """For the report of a figure."""
         training = {"steps": self.steps, "learning rate": self.lr, "momentum": self.momentum}
         return {"data": self.data, "model": self.model["name"], nodes_key: self.nodes, **training, "seeds": list(seeds)}
 
-    def shape(self) -> ModelSpec:
+    def model_spec(self) -> ModelSpec:
         return resolve_model(self.model, *(known_shape(self.data) or (None, None)))
 
-    def run(self, column: Column, seed: int) -> Finished:
+    def run(self, column: Column, seed: int) -> FixedFleetResult:
         """Run a column in the simulator, on a local network, with real tensors."""
-        from fog_lab.papers.backend import open_ops
+        from fog_lab.papers.backend import open_backend
 
         spec = self.spec(column, seed)
-        stage = Stage(
+        fixed_fleet = FixedFleet(
             spec,
-            star(spec, self.nodes),
+            star_tasks(spec, self.nodes),
             links=lambda task: (LAN, None),
-            backend=partial(open_ops, device=self.device),
+            backend=partial(open_backend, device=self.device),
             seed=seed,
             redraw_s=self.redraw_s,
             spread=self.spread,
         )
-        return stage.run()
+        return fixed_fleet.run()
 
 
-class Bytes(Struct, frozen=True):
+class StepBytes(Struct, frozen=True):
     """Bytes of one step through the nodes' own links (sent and received; a cast counts at each receiver)."""
 
     measured: float
@@ -122,9 +122,9 @@ class Bytes(Struct, frozen=True):
         return {"bytes_measured": self.measured, "bytes_of_tensors": self.tensors, "bytes_formula": self.formula, "bytes_paper": self.paper}
 
 
-def bytes_per_step(setup: Setup, column: Column, run: Finished, rows: int) -> Bytes:
+def bytes_per_step(setup: TrainingSetup, column: Column, run: FixedFleetResult, rows: int) -> StepBytes:
     """Bytes of a run per step. rows: training rows of all nodes together."""
-    spec, p = setup.shape(), setup.nodes
+    spec, p = setup.model_spec(), setup.nodes
     batches = [min(setup.batch, rows // p)] * p
     devices = [name for name in run.far if not name.startswith(("center", "server", "trunk"))]
     measured = sum(run.far[name].total + run.near[name].total for name in devices) / setup.steps
@@ -132,20 +132,22 @@ def bytes_per_step(setup: Setup, column: Column, run: Finished, rows: int) -> By
     match column:
         case "FCDDT":
             plan = Plan(cut=setup.cut, sync_every=setup.sync_every, round_steps=setup.sync_every, straggler_rate=setup.straggler_rate)
-            first = plan.chosen(p)
-            each = fcddt.per_step(spec, plan, batches[:first], FLOAT)
-            late = fcddt.per_step(spec, Plan(cut=setup.cut, backward="frozen_front"), batches[first:], FLOAT)  # activations without an answer
-            formula = each.up + each.down + p * each.cast + late.up
-            paper = fcddt.paper(spec, cut_at(plan, spec.block_names)[0], batches)
+            awaited_nodes = plan.quorum_size(p)
+            traffic = fcddt.traffic_per_step(spec, plan, batches[:awaited_nodes], FLOAT_BYTES)
+            late_traffic = fcddt.traffic_per_step(
+                spec, Plan(cut=setup.cut, backward="frozen_front"), batches[awaited_nodes:], FLOAT_BYTES
+            )  # activations without an answer
+            formula = traffic.up + traffic.down + p * traffic.broadcast + late_traffic.up
+            paper = fcddt.paper_values_per_step(spec, trunk_block_range(plan, spec.block_names)[0], batches)
         case "FL":
-            each = fedavg.per_step(spec, p, 1, FLOAT)
-            formula, paper = each.up + each.down + p * each.cast, fedavg.paper(spec, p)
+            traffic = fedavg.traffic_per_step(spec, p, 1, FLOAT_BYTES)
+            formula, paper = traffic.up + traffic.down + p * traffic.broadcast, fedavg.paper_values_per_step(spec, p)
         case "CC":
-            formula, paper = centralized.per_step(spec, rows, setup.steps, 1).total, centralized.paper(spec, batches)
-    return Bytes(measured, tensors, formula, FLOAT * paper)
+            formula, paper = centralized.traffic_per_step(spec, rows, setup.steps, 1).total, centralized.paper_values_per_step(spec, batches)
+    return StepBytes(measured, tensors, formula, FLOAT_BYTES * paper)
 
 
-def training_rows(data: str, settings: ExperimentSettings) -> int:
+def count_training_rows(data: str, settings: ExperimentSettings) -> int:
     from fog_learning.data.loading import load_dataset
 
     return len(load_dataset(data, {}, settings.env).train_y)
@@ -156,47 +158,47 @@ def mean_curve(curves: Sequence[Sequence[tuple[float, float]]]) -> list[tuple[fl
     return [(points[0][0], fmean(value for _, value in points)) for points in zip(*curves, strict=True)]
 
 
-class ByteLedger:
+class ByteTable:
     """Bytes of an experiment's runs, for its table and its finding."""
 
     def __init__(self, *columns: str) -> None:
         """columns: titles of the parts of a run's name."""
         self.columns = columns
-        self.lines: list[tuple[tuple[str, ...], Bytes]] = []
+        self.lines: list[tuple[tuple[str, ...], StepBytes]] = []
 
-    def add(self, *name: str, found: Bytes) -> None:
-        self.lines.append((name, found))
+    def add(self, *name: str, step_bytes: StepBytes) -> None:
+        self.lines.append((name, step_bytes))
 
     def table(self) -> ResultTable:
         columns = (*self.columns, "measured", "of these tensors", "formula of what is built", "measured / formula", "formula as the paper counts")
         rows = [
             [
                 *name,
-                *(f"{figure:,.0f}" for figure in (found.measured, found.tensors, found.formula)),
-                f"{found.measured / found.formula:.3f}",
-                f"{found.paper:,.0f}",
+                *(f"{value:,.0f}" for value in (step_bytes.measured, step_bytes.tensors, step_bytes.formula)),
+                f"{step_bytes.measured / step_bytes.formula:.3f}",
+                f"{step_bytes.paper:,.0f}",
             ]
-            for name, found in self.lines
+            for name, step_bytes in self.lines
         ]
         return ResultTable("Bytes per step over the nodes' links, sent and received", columns, rows)
 
     def finding(self) -> str:
         """Verdict whether the tensors are within 5 % of the formula, with the share of headers and acknowledgements."""
-        off = {" ".join(name): found.tensors / found.formula - 1 for name, found in self.lines}
-        worst = max(off, key=lambda name: abs(off[name]))
-        headers = [found.measured / found.tensors - 1 for _, found in self.lines]
-        how = f"worst: {worst} {off[worst]:+.1%}; headers, acknowledgements and repairs add {min(headers):.1%} to {max(headers):.1%}"
-        return held("the tensors that were sent are within 5 % of the formula", abs(off[worst]) <= 0.05, how)
+        deviation = {" ".join(name): step_bytes.tensors / step_bytes.formula - 1 for name, step_bytes in self.lines}
+        worst = max(deviation, key=lambda name: abs(deviation[name]))
+        headers = [step_bytes.measured / step_bytes.tensors - 1 for _, step_bytes in self.lines]
+        evidence = f"worst: {worst} {deviation[worst]:+.1%}; headers, acknowledgements and repairs add {min(headers):.1%} to {max(headers):.1%}"
+        return format_verdict("the tensors that were sent are within 5 % of the formula", abs(deviation[worst]) <= 0.05, evidence)
 
 
-COMMON: Final = [
+COMMON_ASSUMPTIONS: Final = [
     "The paper gives neither the number of fog nodes, nor batch size, learning rate or number of steps of its accuracy tables; ours are above.",
     "All columns start from the same weights, and at step t take the same rows: batch t of each node's part of the training set (IID).",
     "FCDDT is `backward: cut_gradient`: the paper's Algorithm 3 cannot be computed as written (see `fogctl docs decomposed-training`).",
     "CC sends every sample once, as stored (one byte a pixel); the paper's p·B·d counts a new batch from each node in each step.",
     "The paper counts values; the last column of the table of bytes takes four bytes a value.",
 ]
-SIMULATED: Final = [
+SIMULATION_NOTES: Final = [
     "Training is real (torch, CPU), by the same state machines, transfer and messages as on a fleet.",
     "The network is simulated in virtual time: bytes are those of the real frames, counted at the nodes' links.",
 ]

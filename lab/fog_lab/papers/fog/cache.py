@@ -8,13 +8,13 @@ from typing import Any, Final
 
 from msgspec import Struct, field
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, TableRow, held
-from fog_lab.papers.stage import Finished, Stage, StageTask, star
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, TableRow, format_verdict
+from fog_lab.papers.fixed_fleet import FixedFleet, FixedFleetResult, FixedTask, star_tasks
 
-UNEQUAL: Final = {"kind": "shards", "shards_per_node": 2}
-PARTS: Final = (0.01, 0.05)
+NON_IID_PARTITION: Final = {"kind": "shards", "shards_per_node": 2}
+SHARED_FRACTIONS: Final = (0.01, 0.05)
 """Of each node's rows."""
-RATED: Final = 5
+EVALUATE_EVERY: Final = 5
 """Rounds from one rating to the next; an accuracy is the mean of the last three."""
 
 
@@ -27,29 +27,29 @@ class CacheCase(Struct, frozen=True, kw_only=True):
     local_steps: int = 40
     rounds: tuple[int, ...] = (50, 300)
     """After which the accuracies are compared."""
-    parts: tuple[float, ...] = PARTS
+    shared_fractions: tuple[float, ...] = SHARED_FRACTIONS
 
-    def spec(self, partition: dict[str, Any], part: float, seed: int) -> dict[str, Any]:
-        shared = {"shared": {"part": part}} if part else {}
+    def spec(self, partition: dict[str, Any], shared_fraction: float, seed: int) -> dict[str, Any]:
+        shared = {"shared": {"part": shared_fraction}} if shared_fraction else {}
         return {
             "name": "cache",
             "method": {"name": "fedavg", "local_steps": self.local_steps},
             "model": self.model,
             "data": {"name": self.data, "partition": partition, **shared},
             "train": {"rounds": self.rounds[-1], "batch_size": 32, "lr": 0.05, "momentum": 0.9},
-            "evaluation": {"every": RATED},
-            "privacy": {"share_samples": bool(part)},
+            "evaluation": {"every": EVALUATE_EVERY},
+            "privacy": {"share_samples": bool(shared_fraction)},
             "seed": seed,
         }
 
 
-def run(settings: ExperimentSettings, case: CacheCase | None = None) -> Outcome:
+def run(settings: ExperimentSettings, case: CacheCase | None = None) -> ExperimentOutcome:
     """case: for tests."""
-    case, seeds = case or (CacheCase(rounds=(50,)) if settings.quick else CacheCase()), settings.repeat(full=1, quick=1)
-    arms: dict[str, tuple[dict[str, Any], float]] = {"nothing is shared": (UNEQUAL, 0.0)}
-    arms |= {f"{part:.0%} shared": (UNEQUAL, part) for part in case.parts}
+    case, seeds = case or (CacheCase(rounds=(50,)) if settings.quick else CacheCase()), settings.seed_range(full=1, quick=1)
+    arms: dict[str, tuple[dict[str, Any], float]] = {"nothing is shared": (NON_IID_PARTITION, 0.0)}
+    arms |= {f"{shared_fraction:.0%} shared": (NON_IID_PARTITION, shared_fraction) for shared_fraction in case.shared_fractions}
     arms["equal data"] = ({"kind": "iid"}, 0.0)
-    outcome = Outcome(
+    outcome = ExperimentOutcome(
         setting={
             "data": case.data,
             "model": case.model,
@@ -59,7 +59,7 @@ def run(settings: ExperimentSettings, case: CacheCase | None = None) -> Outcome:
             "seeds": list(seeds),
         },
         assumptions=[
-            f"The model is evaluated in every {RATED}th round; an accuracy is the mean of the last three evaluations.",
+            f"The model is evaluated in every {EVALUATE_EVERY}th round; an accuracy is the mean of the last three evaluations.",
             "The paper gives no figure for caching (sections III-B 3 and IV 7). Our criterion is that sharing 5 % closes half of the gap to IID "
             "data.",
         ],
@@ -68,36 +68,40 @@ def run(settings: ExperimentSettings, case: CacheCase | None = None) -> Outcome:
             "bytes are those of real frames.",
         ],
     )
-    found: dict[str, list[float]] = {}
-    sizes: dict[str, float] = {}
-    played = settings.by_seed({arm: partial(_play, case, partition, part) for arm, (partition, part) in arms.items()}, seeds)
-    for arm, (_, part) in arms.items():
-        runs = played[arm]
-        found[arm] = [fmean(_accuracy(each, after) for each in runs) for after in case.rounds]
-        for after, accuracy in zip(case.rounds, found[arm], strict=True):
-            values = [_accuracy(each, after) for each in runs]
-            outcome.rows.append(TableRow(row=arm, column=f"accuracy, round {after}", ours=accuracy, unit="accuracy", more={"values": values}))
-        if part:
-            sizes[arm] = fmean(run.far["keeper"].total / 1e6 for run in runs)
-            outcome.rows.append(TableRow(row=arm, column="rows up and down", ours=sizes[arm], unit="MB"))
-    worst, *_, best = found.values()
-    for at, after in enumerate(case.rounds):
-        gap = best[at] - worst[at]
-        for arm, size in sizes.items():
-            gained = found[arm][at] - worst[at]
-            text = f"{gained / gap:.0%} of {100 * gap:.2f} points, {100 * gained / size:.3g} points per MB, {size:.3g} MB"
-            outcome.findings.append(held(f"round {after}: {arm} closes half of the gap to equal data", gained >= gap / 2, text))
-    lines = [Line(arm, list(zip(map(float, case.rounds), each, strict=True))) for arm, each in found.items()]
+    accuracies: dict[str, list[float]] = {}
+    shared_mb: dict[str, float] = {}
+    runs_by_arm = settings.run_per_seed(
+        {arm: partial(_simulate, case, partition, shared_fraction) for arm, (partition, shared_fraction) in arms.items()}, seeds
+    )
+    for arm, (_, shared_fraction) in arms.items():
+        runs = runs_by_arm[arm]
+        accuracies[arm] = [fmean(_accuracy(each, round_number) for each in runs) for round_number in case.rounds]
+        for round_number, accuracy in zip(case.rounds, accuracies[arm], strict=True):
+            values = [_accuracy(each, round_number) for each in runs]
+            outcome.rows.append(
+                TableRow(row=arm, column=f"accuracy, round {round_number}", ours=accuracy, unit="accuracy", extra_json={"values": values})
+            )
+        if shared_fraction:
+            shared_mb[arm] = fmean(run.far["keeper"].total / 1e6 for run in runs)
+            outcome.rows.append(TableRow(row=arm, column="rows up and down", ours=shared_mb[arm], unit="MB"))
+    no_sharing, *_, iid = accuracies.values()
+    for index, round_number in enumerate(case.rounds):
+        gap = iid[index] - no_sharing[index]
+        for arm, megabytes in shared_mb.items():
+            gained = accuracies[arm][index] - no_sharing[index]
+            evidence = f"{gained / gap:.0%} of {100 * gap:.2f} points, {100 * gained / megabytes:.3g} points per MB, {megabytes:.3g} MB"
+            outcome.findings.append(format_verdict(f"round {round_number}: {arm} closes half of the gap to equal data", gained >= gap / 2, evidence))
+    lines = [PlotLine(arm, list(zip(map(float, case.rounds), each, strict=True))) for arm, each in accuracies.items()]
     outcome.plots.append(Plot(name="accuracy", title="accuracy", x="round", y="accuracy", lines=lines))
     return outcome
 
 
-def _play(case: CacheCase, partition: dict[str, Any], part: float, seed: int) -> Finished:
-    spec = case.spec(partition, part, seed)
-    keeper = [StageTask("keeper", "keeper", tier="cloud", site="cloud")] if part else []
-    return Stage(spec, [*star(spec, case.nodes), *keeper], seed=seed).run()
+def _simulate(case: CacheCase, partition: dict[str, Any], shared_fraction: float, seed: int) -> FixedFleetResult:
+    spec = case.spec(partition, shared_fraction, seed)
+    keeper = [FixedTask("keeper", "keeper", tier="cloud", site="cloud")] if shared_fraction else []
+    return FixedFleet(spec, [*star_tasks(spec, case.nodes), *keeper], seed=seed).run()
 
 
-def _accuracy(run: Finished, after: int) -> float:
-    rated = [record.numbers["accuracy"] for record in run.history if record.round <= after and "accuracy" in record.numbers]
-    return fmean(rated[-3:])
+def _accuracy(run: FixedFleetResult, round_number: int) -> float:
+    accuracies = [record.numbers["accuracy"] for record in run.history if record.round <= round_number and "accuracy" in record.numbers]
+    return fmean(accuracies[-3:])

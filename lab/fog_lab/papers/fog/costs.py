@@ -7,9 +7,9 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.energy.hardware import RADIOS, Radio
-from fog_common.energy.radio_tail import Tail
+from fog_common.energy.radio_tail import RadioTail
+from fog_lab.papers.fixed_fleet import FixedFleet, FixedFleetResult, FixedTask, star_tasks
 from fog_lab.papers.fog.grid import GridPoint, LinkName, Workload
-from fog_lab.papers.stage import Finished, Stage, StageTask, star
 from fog_sim.links import LinkModel
 
 LATENCY_S: Final[dict[LinkName, float]] = {"wifi": 0.003, "lan": 0.001, "lte": 0.04}
@@ -35,19 +35,19 @@ class RoundCost(Struct, frozen=True, kw_only=True):
 
     def totals(self, rounds: int) -> dict[str, float]:
         """Bytes by column of traffic and joules by energy model, of `rounds` >= 1 rounds."""
-        with_states = rounds * self.work_j + self.lone_tail_j + (rounds - 1) * self.next_tail_j
+        with_radio_states_j = rounds * self.work_j + self.lone_tail_j + (rounds - 1) * self.next_tail_j
         return {
             "uplink": rounds * self.cloud_bytes,
             "above_device": rounds * self.above_device_bytes,
             "all_traffic": rounds * self.all_bytes,
             "energy_per_byte": rounds * self.work_j,
-            "energy": with_states,
+            "energy": with_radio_states_j,
             "energy_rounds_apart": rounds * (self.work_j + self.lone_tail_j),
-            "energy_with_idle": with_states + rounds * self.idle_j,
+            "energy_with_idle": with_radio_states_j + rounds * self.idle_j,
         }
 
 
-class _RecordedTail(Tail):
+class _RecordedTail(RadioTail):
     """Keeps a radio's times on air, so that its round can be repeated."""
 
     def __init__(self, radio: Radio) -> None:
@@ -55,67 +55,69 @@ class _RecordedTail(Tail):
         self.radio = radio
         self.on_air: list[tuple[float, float]] = []
 
-    def connected(self, now: float, until: float) -> None:
-        super().connected(now, until)
+    def record_transfer(self, now: float, until: float) -> None:
+        super().record_transfer(now, until)
         self.on_air.append((now, until))
 
-    def repeated_j(self, rounds: int, round_s: float) -> float:
+    def joules_over_rounds(self, rounds: int, round_s: float) -> float:
         """Joules of promotions and tails of consecutive rounds, until the radio sleeps again."""
-        tail, last = Tail(self.radio), 0.0
+        tail, last_end = RadioTail(self.radio), 0.0
         for start, end in sorted((start + k * round_s, end + k * round_s) for k in range(rounds) for start, end in self.on_air):
-            tail.connected(start, end)
-            last = max(last, end)
-        return tail.joules(last + self.radio.tail_s)
+            tail.record_transfer(start, end)
+            last_end = max(last_end, end)
+        return tail.joules(last_end + self.radio.tail_s)
 
 
-def staged(work: Workload, point: GridPoint, rounds: int, seed: int = 0) -> Stage:
+def build_fleet(workload: Workload, point: GridPoint, rounds: int, seed: int = 0) -> FixedFleet:
     """The point's job on its nodes and links. Edge nodes and cloud are wired."""
     wiring, size = point.wiring, point.schedule.size
-    spec = work.spec(point.schedule, rounds, seed)
-    tasks = star(spec, work.clusters * size) if wiring.shape == "star" else work.tree(size, on_site=wiring.shape == "edge on site")
+    spec = workload.spec(point.schedule, rounds, seed)
+    tasks = (
+        star_tasks(spec, workload.clusters * size) if wiring.shape == "star" else workload.tree_tasks(size, on_site=wiring.shape == "edge on site")
+    )
 
-    def links(task: StageTask) -> tuple[LinkModel, LinkModel | None]:
+    def links(task: FixedTask) -> tuple[LinkModel, LinkModel | None]:
         if task.slot < 0:
             return _link("lan"), _link("lan")
         if wiring.shape == "star" or wiring.link == "lte":  # one radio, so one tail
             return _link(wiring.link), None
         return _link("lte"), _link(wiring.link)
 
-    return Stage(spec, tasks, links=links, seed=seed)
+    return FixedFleet(spec, tasks, links=links, seed=seed)
 
 
-def round_cost(work: Workload, point: GridPoint) -> RoundCost:
+def simulate_round_cost(workload: Workload, point: GridPoint) -> RoundCost:
     """Simulate the first round of seed 0."""
-    stage = staged(work, point, 1)
-    devices = [node for name, node in stage.nodes.items() if name.startswith("trainer")]
+    fixed_fleet = build_fleet(workload, point, 1)
+    devices = [node for name, node in fixed_fleet.nodes.items() if name.startswith("trainer")]
     tails = {lane: _RecordedTail(lane.radio) for node in devices for lane in (node.port, node.port.local) if lane is not None}
     for lane, tail in tails.items():
         lane.tail = tail
-    run = stage.run()
+    run = fixed_fleet.run()
     seconds = run.history[0].closed_at
-    one, two = (sum(tail.repeated_j(rounds, seconds) for tail in tails.values()) for rounds in (1, 2))
-    cloud, above_device, everything = _traffic(point, run)
+    one_round_j, two_rounds_j = (sum(tail.joules_over_rounds(rounds, seconds) for tail in tails.values()) for rounds in (1, 2))
+    cloud, above_device, all_bytes = _traffic(point, run)
     return RoundCost(
         seconds=seconds,
         cloud_bytes=cloud,
         above_device_bytes=above_device,
-        all_bytes=everything,
+        all_bytes=all_bytes,
         work_j=sum(node.op_joules for node in devices) + sum(lane.transfer_j for lane in tails),
-        lone_tail_j=one,
-        next_tail_j=two - one,
+        lone_tail_j=one_round_j,
+        next_tail_j=two_rounds_j - one_round_j,
         idle_j=seconds * sum(node.board.idle_w for node in devices),
     )
 
 
-def _traffic(point: GridPoint, run: Finished) -> tuple[int, int, int]:
+def _traffic(point: GridPoint, run: FixedFleetResult) -> tuple[int, int, int]:
     """Bytes (to and from the cloud, above the devices, in all)."""
-    everything = sum(moved.received for moved in (*run.far.values(), *run.near.values()))
+    all_bytes = sum(traffic.received for traffic in (*run.far.values(), *run.near.values()))
     if point.wiring.shape == "star":
-        return everything, everything, everything
+        return all_bytes, all_bytes, all_bytes
     edges = [name for name in run.far if name.startswith("aggregator")]
     # A frame between two edge nodes passes the interfaces of both.
-    near = sum(run.near[name].total if point.wiring.shape == "edge on site" else run.near[name].received for name in edges)
-    return run.far["server"].total, sum(run.far[name].total for name in edges) + near, everything
+    in_site_bytes = sum(run.near[name].total if point.wiring.shape == "edge on site" else run.near[name].received for name in edges)
+    return run.far["server"].total, sum(run.far[name].total for name in edges) + in_site_bytes, all_bytes
 
 
 def _link(name: LinkName) -> LinkModel:

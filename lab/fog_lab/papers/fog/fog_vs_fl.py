@@ -10,15 +10,25 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.energy.hardware import BOARDS, RADIOS
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, find_data, held, mean_std
-from fog_lab.papers.fog.accuracy import accuracies
-from fog_lab.papers.fog.costs import LATENCY_S, RoundCost, round_cost
-from fog_lab.papers.fog.grid import FULL, GOAL, LINKS, QUICK, ClusterSchedule, GridPoint, Wiring, Workload, grid
-from fog_lab.papers.fog.live import live
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, ResultTable, TableRow, find_dataset, format_verdict, mean_std
+from fog_lab.papers.fog.accuracy import accuracy_by_round
+from fog_lab.papers.fog.costs import LATENCY_S, RoundCost, simulate_round_cost
+from fog_lab.papers.fog.grid import (
+    FULL_WORKLOAD,
+    LINK_TITLES,
+    PAPER_SAVINGS,
+    QUICK_WORKLOAD,
+    ClusterSchedule,
+    GridPoint,
+    Wiring,
+    Workload,
+    grid_points,
+)
+from fog_lab.papers.fog.live import report_live_runs
 
-TRAFFIC: Final = {"uplink_saved": "cloud", "above_device_saved": "above device", "all_traffic_saved": "all"}
+TRAFFIC_HEADINGS: Final = {"uplink_saved": "cloud", "above_device_saved": "above device", "all_traffic_saved": "all"}
 """Key in JSON -> heading."""
-ENERGY: Final = {
+ENERGY_HEADINGS: Final = {
     "energy_per_byte_saved": "per byte",
     "energy_saved": "radio states",
     "energy_rounds_apart_saved": "apart",
@@ -34,49 +44,52 @@ class GridResults(Struct, frozen=True):
     """Accuracy by seed and round; a curve ends with the first round that reaches the target."""
     costs: Mapping[GridPoint, RoundCost]
 
-    def rounds(self, point: GridPoint) -> list[int]:
+    def rounds_to_target(self, point: GridPoint) -> list[int]:
         """Rounds until the target, by seed; empty if any seed missed it."""
         curves = self.curves[point.schedule]
         return [len(curve) for curve in curves] if all(curve[-1] >= self.target for curve in curves) else []
 
-    def savings(self, point: GridPoint, against: GridPoint) -> list[dict[str, float]]:
+    def savings_by_seed(self, point: GridPoint, reference: GridPoint) -> list[dict[str, float]]:
         """Fractions saved until the target, by seed and by key of TRAFFIC and ENERGY; empty if either point missed it."""
-        ours, theirs = ([self.costs[each].totals(rounds) for rounds in self.rounds(each)] for each in (point, against))
-        return [{f"{key}_saved": 1 - own[key] / other[key] for key in own} for own, other in zip(ours, theirs, strict=False)]
+        ours, theirs = ([self.costs[each].totals(rounds) for rounds in self.rounds_to_target(each)] for each in (point, reference))
+        return [
+            {f"{key}_saved": 1 - point_totals[key] / reference_totals[key] for key in point_totals}
+            for point_totals, reference_totals in zip(ours, theirs, strict=False)
+        ]
 
-    def saved(self, point: GridPoint, against: GridPoint | None = None) -> dict[str, float]:
+    def mean_savings(self, point: GridPoint, reference: GridPoint | None = None) -> dict[str, float]:
         """Means of `savings` over the seeds. against: None for the baseline."""
-        return _means(self.savings(point, against or point.baseline))
+        return _means(self.savings_by_seed(point, reference or point.baseline))
 
 
-def meets_goal(saved: Mapping[str, float], energy: str = "energy_saved") -> bool:
+def meets_goal(saved: Mapping[str, float], energy_key: str = "energy_saved") -> bool:
     """Whether savings reach both parts of the goal. energy: key of the energy model."""
-    return bool(saved) and saved["above_device_saved"] >= GOAL["above_device_saved"] and saved[energy] >= GOAL["energy_saved"]
+    return bool(saved) and saved["above_device_saved"] >= PAPER_SAVINGS["above_device_saved"] and saved[energy_key] >= PAPER_SAVINGS["energy_saved"]
 
 
-def run(settings: ExperimentSettings) -> Outcome:
+def run(settings: ExperimentSettings) -> ExperimentOutcome:
     if not settings.quick:
-        find_data((FULL.data,), settings.env)
-    outcome = compare(settings, QUICK if settings.quick else FULL, grid(settings.quick))
-    if settings.live is not None:
-        live(outcome, settings.say, settings.live)
+        find_dataset((FULL_WORKLOAD.data,), settings.env)
+    outcome = compare_with_stars(settings, QUICK_WORKLOAD if settings.quick else FULL_WORKLOAD, grid_points(settings.quick))
+    if settings.run_live is not None:
+        report_live_runs(outcome, settings.log, settings.run_live)
     return outcome
 
 
-def compare(settings: ExperimentSettings, work: Workload, points: Sequence[GridPoint]) -> Outcome:
+def compare_with_stars(settings: ExperimentSettings, workload: Workload, points: Sequence[GridPoint]) -> ExperimentOutcome:
     """Run these points of fog learning and their stars, and report each."""
-    seeds = settings.repeat(full=3, quick=1)
-    every = list(dict.fromkeys([*points, *(star for point in points for star in (point.baseline, point.matched))]))
+    seeds = settings.seed_range(full=3, quick=1)
+    all_points = list(dict.fromkeys([*points, *(star for point in points for star in (point.baseline, point.matched_star))]))
     results = GridResults(
-        work.target,
-        settings.by_seed({point.schedule: partial(accuracies, work, point.schedule) for point in every}, seeds, "accuracy"),
-        settings.gather({point: partial(round_cost, work, point) for point in every}, "costs"),
+        workload.target,
+        settings.run_per_seed({point.schedule: partial(accuracy_by_round, workload, point.schedule) for point in all_points}, seeds, "accuracy"),
+        settings.run_all({point: partial(simulate_round_cost, workload, point) for point in all_points}, "costs"),
     )
-    return Outcome(
-        setting={name: getattr(work, name) for name in work.__struct_fields__} | {"points": len(points), "seeds": list(seeds)},
+    return ExperimentOutcome(
+        setting={name: getattr(workload, name) for name in workload.__struct_fields__} | {"points": len(points), "seeds": list(seeds)},
         rows=[row for point in points for row in _rows(results, point)],
-        tables=[table for wiring, group in _by_wiring(every).items() for table in _tables(results, wiring, group)],
-        findings=[*(_verdict(results, wiring, group) for wiring, group in _by_wiring(points).items()), _limits(results, points)],
+        tables=[table for wiring, group in _group_by_wiring(all_points).items() for table in _tables(results, wiring, group)],
+        findings=[*(_verdict(results, wiring, group) for wiring, group in _group_by_wiring(points).items()), _describe_limits(results, points)],
         plots=[_plot(results, points)],
         assumptions=_assumptions(),
         simulated=[
@@ -92,7 +105,7 @@ def _means(by_seed: Sequence[Mapping[str, float]]) -> dict[str, float]:
     return {key: fmean(each[key] for each in by_seed) for key in by_seed[0]} if by_seed else {}
 
 
-def _by_wiring(points: Iterable[GridPoint]) -> dict[Wiring, list[GridPoint]]:
+def _group_by_wiring(points: Iterable[GridPoint]) -> dict[Wiring, list[GridPoint]]:
     groups: dict[Wiring, list[GridPoint]] = {}
     for point in points:
         groups.setdefault(point.wiring, []).append(point)
@@ -101,75 +114,81 @@ def _by_wiring(points: Iterable[GridPoint]) -> dict[Wiring, list[GridPoint]]:
 
 def _rows(results: GridResults, point: GridPoint) -> list[TableRow]:
     """The two figures of the goal; in JSON each row has all figures of its point."""
-    schedule, cost, savings = point.schedule, results.costs[point], results.savings(point, point.baseline)
+    schedule, cost, savings = point.schedule, results.costs[point], results.savings_by_seed(point, point.baseline)
     ours, theirs = (fmean(curve[-1] for curve in results.curves[each.schedule]) for each in (point, point.baseline))
-    more = {
+    extra_json = {
         "shape": point.wiring.shape,
         "link": point.wiring.link,
         "cluster_size": schedule.size,
-        "turns": schedule.turns,
+        "turns": schedule.iterations,
         "period": schedule.period,
-        "rounds": results.rounds(point),
+        "rounds": results.rounds_to_target(point),
         "round_s": cost.seconds,
         "baseline_round_s": results.costs[point.baseline].seconds,
         "accuracy_gap": theirs - ours,
         **_means(savings),
         "goal_met": meets_goal(_means(savings)),
-        "totals": _means([cost.totals(rounds) for rounds in results.rounds(point)]),
-        "against_matched_star": results.saved(point, point.matched),
+        "totals": _means([cost.totals(rounds) for rounds in results.rounds_to_target(point)]),
+        "against_matched_star": results.mean_savings(point, point.matched_star),
     }
     rows, note = [], "" if savings else f"accuracy {results.target:g} not reached"
-    for key, paper in GOAL.items():
+    for key, paper in PAPER_SAVINGS.items():
         mean, std = mean_std([each[key] for each in savings]) if savings else (None, None)
-        rows.append(TableRow(row=str(point), column=key, paper=paper, ours=mean, std=std, unit="fraction", note=note, more=more))
+        rows.append(TableRow(row=str(point), column=key, paper=paper, ours=mean, std=std, unit="fraction", note=note, extra_json=extra_json))
     return rows
 
 
 def _tables(results: GridResults, wiring: Wiring, points: Sequence[GridPoint]) -> list[ResultTable]:
     traffic, energy = [], []
     for point in points:
-        schedule, rounds, savings = point.schedule, results.rounds(point), results.savings(point, point.baseline)
-        percent = dict.fromkeys(TRAFFIC | ENERGY, "-") | {key: f"{100 * value:.1f}" for key, value in _means(savings).items()}
-        where = [str(schedule.size), str(schedule.turns or "-"), str(schedule.period)]
+        schedule, rounds, savings = point.schedule, results.rounds_to_target(point), results.savings_by_seed(point, point.baseline)
+        percent = dict.fromkeys(TRAFFIC_HEADINGS | ENERGY_HEADINGS, "-") | {key: f"{100 * value:.1f}" for key, value in _means(savings).items()}
+        point_cells = [str(schedule.size), str(schedule.iterations or "-"), str(schedule.period)]
         goal = f"{'met' if meets_goal(_means(savings)) else 'no'} {sum(map(meets_goal, savings))}/{len(savings)}" if savings else "no"
         time = [f"{fmean(rounds):.1f}" if rounds else "missed", f"{results.costs[point].seconds:.2f}"]
-        traffic.append([*where, *time, *(percent[key] for key in TRAFFIC)])
-        energy.append([*where, *(percent[key] for key in ENERGY), goal])
+        traffic.append([*point_cells, *time, *(percent[key] for key in TRAFFIC_HEADINGS)])
+        energy.append([*point_cells, *(percent[key] for key in ENERGY_HEADINGS), goal])
     axes = ("size", "turns", "period")
     return [
-        ResultTable(f"{wiring}: time, and % of traffic saved", [*axes, "rounds", "s/round", *TRAFFIC.values()], traffic),
-        ResultTable(f"{wiring}: % of device energy saved", [*axes, *ENERGY.values(), "goal, seeds"], energy),
+        ResultTable(f"{wiring}: time, and % of traffic saved", [*axes, "rounds", "s/round", *TRAFFIC_HEADINGS.values()], traffic),
+        ResultTable(f"{wiring}: % of device energy saved", [*axes, *ENERGY_HEADINGS.values(), "goal, seeds"], energy),
     ]
 
 
 def _verdict(results: GridResults, wiring: Wiring, points: Sequence[GridPoint]) -> str:
-    met = [str(point.schedule) for point in points if meets_goal(results.saved(point))]
-    goal = f"{GOAL['above_device_saved']:.0%} of the traffic above the devices and {GOAL['energy_saved']:.0%} of their energy with radio states"
-    return held(f"{wiring}: a point saves {goal}", bool(met), f"{len(met)} of {len(points)} points" + (f": {'; '.join(met)}" if met else ""))
+    points_meeting_goal = [str(point.schedule) for point in points if meets_goal(results.mean_savings(point))]
+    goal = f"{PAPER_SAVINGS['above_device_saved']:.0%} of the traffic above the devices and {PAPER_SAVINGS['energy_saved']:.0%} of their energy with radio states"
+    return format_verdict(
+        f"{wiring}: a point saves {goal}",
+        bool(points_meeting_goal),
+        f"{len(points_meeting_goal)} of {len(points)} points" + (f": {'; '.join(points_meeting_goal)}" if points_meeting_goal else ""),
+    )
 
 
-def _limits(results: GridResults, points: Sequence[GridPoint]) -> str:
+def _describe_limits(results: GridResults, points: Sequence[GridPoint]) -> str:
     """The paragraph on where the advantage ends."""
-    saved = [results.saved(point) for point in points]
-    matched = [results.saved(point, point.matched) for point in points]
-    by_model = ", ".join(f"{name} {sum(meets_goal(each, key) for each in saved)}" for key, name in ENERGY.items())
-    slower = [results.costs[point].seconds / results.costs[point.matched].seconds for point in points]
+    saved = [results.mean_savings(point) for point in points]
+    savings_vs_matched = [results.mean_savings(point, point.matched_star) for point in points]
+    by_model = ", ".join(f"{name} {sum(meets_goal(each, key) for each in saved)}" for key, name in ENERGY_HEADINGS.items())
+    time_ratios = [results.costs[point].seconds / results.costs[point.matched_star].seconds for point in points]
 
-    def worse(savings: Sequence[Mapping[str, float]], key: str) -> int:
+    def count_worse(savings: Sequence[Mapping[str, float]], key: str) -> int:
         return sum(each[key] < 0 for each in savings if each)
 
     return (
         f"Where the advantage ends: points of {len(points)} that meet the goal, by energy model: {by_model}. Fog takes more device energy than the "
-        f"baseline at {worse(saved, 'energy_saved')} points, and sends more in all at {worse(saved, 'all_traffic_saved')}. Against the matched star, which has "
-        f"the same period and the same link from a device upwards, it meets the goal at {sum(map(meets_goal, matched))} points and takes more device "
-        f"energy at {worse(matched, 'energy_saved')}; its rounds are {min(slower):.1f} to {max(slower):.1f} times as long."
+        f"baseline at {count_worse(saved, 'energy_saved')} points, and sends more in all at {count_worse(saved, 'all_traffic_saved')}. Against the matched star, which has "
+        f"the same period and the same link from a device upwards, it meets the goal at {sum(map(meets_goal, savings_vs_matched))} points and takes more device "
+        f"energy at {count_worse(savings_vs_matched, 'energy_saved')}; its rounds are {min(time_ratios):.1f} to {max(time_ratios):.1f} times as long."
     )
 
 
 def _plot(results: GridResults, points: Sequence[GridPoint]) -> Plot:
     lines = [
-        Line(f"{wiring}: {ENERGY[key]}", [(point.schedule.size, saved[key]) for point in group if (saved := results.saved(point))])
-        for wiring, group in _by_wiring(point for point in points if point.schedule.turns == point.schedule.period == 1).items()
+        PlotLine(
+            f"{wiring}: {ENERGY_HEADINGS[key]}", [(point.schedule.size, saved[key]) for point in group if (saved := results.mean_savings(point))]
+        )
+        for wiring, group in _group_by_wiring(point for point in points if point.schedule.iterations == point.schedule.period == 1).items()
         for key in ("energy_per_byte_saved", "energy_saved")
     ]
     return Plot(name="energy", title="Device energy saved, one turn, period 1 (modelled)", x="devices in a cluster", y="fraction saved", lines=lines)
@@ -179,8 +198,8 @@ def _assumptions() -> list[str]:
     board = BOARDS["pi5"]
     radios = "; ".join(
         f"{title}: {8e-6 * radio.send_bytes_s:g} Mbit/s up, {8e-6 * radio.receive_bytes_s:g} down, {1e3 * LATENCY_S[name]:g} ms, "
-        f"{1e6 * radio.sending(1):.2f} uJ per byte sent, {1e6 * radio.receiving(1):.2f} received, tail {radio.tail_s:g} s at {radio.tail_w:g} W"
-        for name, title in LINKS.items()
+        f"{1e6 * radio.send_joules(1):.2f} uJ per byte sent, {1e6 * radio.receive_joules(1):.2f} received, tail {radio.tail_s:g} s at {radio.tail_w:g} W"
+        for name, title in LINK_TITLES.items()
         for radio in (RADIOS[name],)
     )
     return [

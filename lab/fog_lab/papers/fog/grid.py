@@ -12,17 +12,17 @@ from typing import Any, Final, Literal
 
 from msgspec import Struct
 
-from fog_lab.papers.stage import StageTask
+from fog_lab.papers.fixed_fleet import FixedTask
 
 LinkName = Literal["wifi", "lan", "lte"]
 WiringShape = Literal["star", "edge behind LTE", "edge on site"]
-LINKS: Final[dict[LinkName, str]] = {"wifi": "WiFi", "lan": "Ethernet", "lte": "LTE"}
-SIZES: Final = (5, 10, 25)
-TURNS: Final = (1, 3)
+LINK_TITLES: Final[dict[LinkName, str]] = {"wifi": "WiFi", "lan": "Ethernet", "lte": "LTE"}
+CLUSTER_SIZES: Final = (5, 10, 25)
+CONSENSUS_ITERATIONS: Final = (1, 3)
 PERIODS: Final = (1, 2, 5)
 GRAPH: Final = {"graph": "small_world", "degree": 4, "rewire": 0.5}
 """Four neighbours on average; with three or five members it is the full graph."""
-GOAL: Final = {"above_device_saved": 0.8, "energy_saved": 0.5}
+PAPER_SAVINGS: Final = {"above_device_saved": 0.8, "energy_saved": 0.5}
 """The paper's savings, asked of all bytes above the devices, and of the devices' energy with radio states."""
 
 
@@ -31,13 +31,13 @@ class ClusterSchedule(Struct, frozen=True):
 
     size: int
     """Devices in a cluster; a star has as many devices as all clusters."""
-    turns: int
+    iterations: int
     """Turns of each consensus; 0: a star."""
     period: int
     """Trainings of a device per round of the cloud. A cluster averages after each, a star only after the last."""
 
     def __str__(self) -> str:
-        return f"size {self.size}, " + (f"turns {self.turns}, " if self.turns else "") + f"period {self.period}"
+        return f"size {self.size}, " + (f"turns {self.iterations}, " if self.iterations else "") + f"period {self.period}"
 
 
 class Wiring(Struct, frozen=True):
@@ -48,7 +48,7 @@ class Wiring(Struct, frozen=True):
     """Inside a cluster; in a star, from a device to the cloud."""
 
     def __str__(self) -> str:
-        return f"star over {LINKS[self.link]}" if self.shape == "star" else f"{LINKS[self.link]}, {self.shape}"
+        return f"star over {LINK_TITLES[self.link]}" if self.shape == "star" else f"{LINK_TITLES[self.link]}, {self.shape}"
 
 
 class GridPoint(Struct, frozen=True):
@@ -64,20 +64,20 @@ class GridPoint(Struct, frozen=True):
         return GridPoint(Wiring("star", "lte"), ClusterSchedule(self.schedule.size, 0, 1))
 
     @property
-    def matched(self) -> GridPoint:
+    def matched_star(self) -> GridPoint:
         """The star with the same period, whose devices have the link by which this point's reach their edge node."""
         link = "lte" if self.wiring.shape == "edge behind LTE" else self.wiring.link
         return GridPoint(Wiring("star", link), ClusterSchedule(self.schedule.size, 0, self.schedule.period))
 
 
-TREES: Final = (*(Wiring("edge behind LTE", link) for link in LINKS), Wiring("edge on site", "wifi"), Wiring("edge on site", "lan"))
+TREE_WIRINGS: Final = (*(Wiring("edge behind LTE", link) for link in LINK_TITLES), Wiring("edge on site", "wifi"), Wiring("edge on site", "lan"))
 
 
-def grid(quick: bool) -> list[GridPoint]:
+def grid_points(quick: bool) -> list[GridPoint]:
     """The points of fog learning. quick: one turn, and periods above 1 for the smallest clusters only."""
-    schedules = [ClusterSchedule(*each) for each in product(SIZES, TURNS, PERIODS)]
-    chosen = [each for each in schedules if not quick or (each.turns == 1 and (each.period == 1 or each.size == SIZES[0]))]
-    return [GridPoint(wiring, schedule) for wiring in TREES for schedule in chosen]
+    schedules = [ClusterSchedule(*each) for each in product(CLUSTER_SIZES, CONSENSUS_ITERATIONS, PERIODS)]
+    chosen = [each for each in schedules if not quick or (each.iterations == 1 and (each.period == 1 or each.size == CLUSTER_SIZES[0]))]
+    return [GridPoint(wiring, schedule) for wiring in TREE_WIRINGS for schedule in chosen]
 
 
 class Workload(Struct, frozen=True, kw_only=True):
@@ -101,7 +101,7 @@ class Workload(Struct, frozen=True, kw_only=True):
         """The job file."""
         star = {"name": "fedavg", "local_steps": self.local_steps * schedule.period}
         fog = {"name": "fog", "mode": "d2d", "uplink": "sample", "downlink": "relay", "local_steps": self.local_steps, "period": schedule.period}
-        method = {**fog, "consensus": {**GRAPH, "turns": schedule.turns}} if schedule.turns else star
+        method = {**fog, "consensus": {**GRAPH, "turns": schedule.iterations}} if schedule.iterations else star
         return {
             "name": f"paper-{method['name']}",
             "method": method,
@@ -111,15 +111,15 @@ class Workload(Struct, frozen=True, kw_only=True):
             "seed": seed,
         }
 
-    def tree(self, size: int, on_site: bool = False) -> list[StageTask]:
+    def tree_tasks(self, size: int, on_site: bool = False) -> list[FixedTask]:
         """Tasks of fog: a site per cluster, an edge node for each, the cloud. The edge nodes share a site, unless each is on that of its cluster."""
-        tasks = [StageTask("server", "server", tier="cloud", site="cloud")]
+        tasks = [FixedTask("server", "server", tier="cloud", site="cloud")]
         for cluster in range(self.clusters):
             head, site = f"aggregator-{cluster}", f"cluster-{cluster}"
-            tasks.append(StageTask(head, "aggregator", parent="server", tier="fog", site=site if on_site else "edge"))
-            tasks += [StageTask(f"trainer-{slot}", "trainer", slot, head, "thing", site) for slot in range(cluster * size, (cluster + 1) * size)]
+            tasks.append(FixedTask(head, "aggregator", parent="server", tier="fog", site=site if on_site else "edge"))
+            tasks += [FixedTask(f"trainer-{slot}", "trainer", slot, head, "thing", site) for slot in range(cluster * size, (cluster + 1) * size)]
         return tasks
 
 
-FULL: Final = Workload(data="mnist", hidden=32)
-QUICK: Final = Workload(data="digits", hidden=256)
+FULL_WORKLOAD: Final = Workload(data="mnist", hidden=32)
+QUICK_WORKLOAD: Final = Workload(data="digits", hidden=256)

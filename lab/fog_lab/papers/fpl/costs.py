@@ -8,72 +8,77 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from fog_lab.papers.backend import open_ops
-from fog_lab.papers.fpl.learning import ARMS, SOURCES, FiveSources
-from fog_lab.papers.stage import Finished, Stage, StageTask, star
+from fog_lab.papers.backend import open_backend
+from fog_lab.papers.fixed_fleet import FixedFleet, FixedFleetResult, FixedTask, star_tasks
+from fog_lab.papers.fpl.learning import ARMS, SOURCES, FiveSourceSetup
 from fog_learning.core.backend import OpResult
 from fog_learning.core.torch_weights import Weights
 from fog_learning.data.known import known_shape
 from fog_learning.models import ModelSpec, resolve_model
 from fog_learning.protocols.star import traffic as fedavg
 from fog_learning.research.centralized import costs as centralized
-from fog_learning.research.vertical.costs import sizes
+from fog_learning.research.vertical.costs import joint_sizes
 from fog_learning.research.vertical.settings import JointSettings
 from fog_learning.validation.job_reader import resolve_method
 from fog_sim.cell import Cell, Terminal
 from fog_sim.exact_consensus import ExactBackend
 from fog_sim.links import WIRED, CellModel, LinkModel
-from fog_sim.runs.progress import listening
+from fog_sim.runs.progress import progress_listener
 
-FLOAT: Final = 4
+FLOAT_BYTES: Final = 4
 CELL: Final = CellModel()
-SENDERS: Final = ("source", "trainer")
+SOURCE_ROLES: Final = ("source", "trainer")
 """Roles of the tasks at the sources."""
 
 
 # -- by formula --------------------------------------------------------------------------------
 
 
-def whole_model(setup: FiveSources) -> ModelSpec:
+def full_model(setup: FiveSourceSetup) -> ModelSpec:
     """The model as one node would have it."""
     return resolve_model(setup.job("SL").model, *(known_shape(setup.data) or (None, None)))
 
 
-def parameters(setup: FiveSources, arm: str) -> int:
+def count_parameters(setup: FiveSourceSetup, arm: str) -> int:
     """Of all nodes together."""
-    spec, job = whole_model(setup), setup.job(arm)
+    spec, job = full_model(setup), setup.job(arm)
     _, plan = resolve_method(job)
     if isinstance(plan, JointSettings):
-        return sizes(job, plan, spec, len(SOURCES)).parameters
+        return joint_sizes(job, plan, spec, len(SOURCES)).parameters
     return spec.parameters * (len(SOURCES) if "layers" in ARMS[arm] else 1)
 
 
-def epoch_bytes(setup: FiveSources, arm: str, examples: int | None = None) -> float:
+def epoch_bytes(setup: FiveSourceSetup, arm: str, examples: int | None = None) -> float:
     """Bytes of tensors of an epoch over the sources' links, up and down. examples: of a source in an epoch; None: all of the setup."""
-    spec, job = whole_model(setup), setup.job(arm)
+    spec, job = full_model(setup), setup.job(arm)
     _, plan = resolve_method(job)
     if isinstance(plan, JointSettings):
-        return 2.0 * FLOAT * sum(sizes(job, plan, spec, len(SOURCES)).features) * (setup.steps * setup.batch if examples is None else examples)
+        return (
+            2.0
+            * FLOAT_BYTES
+            * sum(joint_sizes(job, plan, spec, len(SOURCES)).features)
+            * (setup.steps * setup.batch if examples is None else examples)
+        )
     if "layers" not in ARMS[arm]:
         return 0.0
-    each = fedavg.per_step(spec, len(SOURCES), 1, FLOAT, ARMS[arm]["layers"])
-    return each.up + len(SOURCES) * each.cast
+    round_traffic = fedavg.traffic_per_step(spec, len(SOURCES), 1, FLOAT_BYTES, ARMS[arm]["layers"])
+    return round_traffic.up + len(SOURCES) * round_traffic.broadcast
 
 
-def image_bytes(setup: FiveSources) -> float:
+def image_bytes(setup: FiveSourceSetup) -> float:
     """Bytes of all images with their labels, one byte a pixel: they travel once."""
-    return centralized.per_step(whole_model(setup), len(SOURCES) * setup.examples, 1, 1).total
+    return centralized.traffic_per_step(full_model(setup), len(SOURCES) * setup.examples, 1, 1).total
 
 
-def break_even(setup: FiveSources, averaged: str, joint: str) -> float:
-    """Examples per source and epoch from which on `joint` sends more in an epoch than `averaged`."""
-    return epoch_bytes(setup, averaged) / epoch_bytes(setup, joint, 1)
+def break_even_examples(setup: FiveSourceSetup, averaged_arm: str, joint_arm: str) -> float:
+    """Examples per source and epoch from which on `joint_arm` sends more in an epoch than `averaged_arm`."""
+    return epoch_bytes(setup, averaged_arm) / epoch_bytes(setup, joint_arm, 1)
 
 
 # -- simulated ---------------------------------------------------------------------------------
 
 
-class Expense(Struct, frozen=True, kw_only=True):
+class SimulatedCost(Struct, frozen=True, kw_only=True):
     seconds: float
     computing_s: float
     """Seconds that the same takes on links without limits."""
@@ -86,17 +91,17 @@ class Expense(Struct, frozen=True, kw_only=True):
     def joules(self) -> float:
         return self.computing_j + self.radio_j
 
-    def plus(self, times: int, other: Expense) -> Expense:
-        return Expense(**{name: getattr(self, name) + times * getattr(other, name) for name in self.__struct_fields__})
+    def add_scaled(self, factor: int, other: SimulatedCost) -> SimulatedCost:
+        return SimulatedCost(**{name: getattr(self, name) + factor * getattr(other, name) for name in self.__struct_fields__})
 
 
-class TrainingExpense(Struct, frozen=True):
-    start: Expense
+class TrainingCost(Struct, frozen=True):
+    start: SimulatedCost
     """What comes once."""
-    epoch: Expense
+    epoch: SimulatedCost
 
-    def of(self, epochs: int) -> Expense:
-        return self.start.plus(epochs, self.epoch)
+    def total_for_epochs(self, epochs: int) -> SimulatedCost:
+        return self.start.add_scaled(epochs, self.epoch)
 
 
 class RepeatingBackend(ExactBackend):
@@ -108,56 +113,60 @@ class RepeatingBackend(ExactBackend):
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self._results: dict[tuple[str, str, bool], OpResult] = {}
-        self._runs = 0
+        self._op_count = 0
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-        kind = op, task, "defer" in numbers  # a deferred step has other outputs
-        if kind not in self._results:
-            outputs, said = super().run(op, task, inputs, {**numbers, "steps": 1} if "steps" in numbers else numbers)
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+        cache_key = op, task, "defer" in params  # a deferred step has other outputs
+        if cache_key not in self._results:
+            outputs, metrics = super().run(op, task, inputs, {**params, "steps": 1} if "steps" in params else params)
             copies = {
                 name: Weights({key: tensor.detach().clone() for key, tensor in value.items()}) if isinstance(value, Weights) else value
                 for name, value in outputs.items()
             }
-            self._results[kind] = copies, said
-        outputs, said = self._results[kind]
-        self._runs += 1
+            self._results[cache_key] = copies, metrics
+        outputs, metrics = self._results[cache_key]
+        self._op_count += 1
         for value in outputs.values():
             floats = [tensor for tensor in value.values() if tensor.is_floating_point() and tensor.dim()] if isinstance(value, Weights) else []
             if floats:
-                floats[0][(0,) * floats[0].dim()] = self._runs
-        return outputs, said
+                floats[0][(0,) * floats[0].dim()] = self._op_count
+        return outputs, metrics
 
 
-def expense(setup: FiveSources, arm: str, seed: int) -> TrainingExpense:
+def simulate_training_cost(setup: FiveSourceSetup, arm: str, seed: int) -> TrainingCost:
     """From the first two epochs. seed: of the places of the sources in the cell."""
-    with listening(lambda fraction: None):  # the progress of one stage is not that of all three
-        one, two, wired = _simulated(setup, arm, seed, 1), _simulated(setup, arm, seed, 2), _simulated(setup, arm, seed, 2, wired=True)
-
-    def spent(run: Finished, seconds: float, computing_s: float) -> Expense:
-        sources = [moved for name, moved in run.far.items() if name.startswith(SENDERS)]
-        return Expense(
-            seconds=seconds,
-            computing_s=computing_s,
-            bytes=float(sum(moved.total for moved in sources)),
-            computing_j=sum(run.op_joules.values()),
-            radio_j=sum(moved.transfer_j for moved in sources),
+    with progress_listener(lambda fraction: None):  # the progress of one stage is not that of all three
+        one_epoch_run, two_epoch_run, wired_run = (
+            _simulate_epochs(setup, arm, seed, 1),
+            _simulate_epochs(setup, arm, seed, 2),
+            _simulate_epochs(setup, arm, seed, 2, wired=True),
         )
 
-    first, both = map(spent, (one, two), _closed(two), _closed(wired))
-    epoch = both.plus(-1, first)
-    return TrainingExpense(first.plus(-1, epoch), epoch)
+    def cost_of(run: FixedFleetResult, seconds: float, computing_s: float) -> SimulatedCost:
+        sources = [traffic for name, traffic in run.far.items() if name.startswith(SOURCE_ROLES)]
+        return SimulatedCost(
+            seconds=seconds,
+            computing_s=computing_s,
+            bytes=float(sum(traffic.total for traffic in sources)),
+            computing_j=sum(run.op_joules.values()),
+            radio_j=sum(traffic.transfer_j for traffic in sources),
+        )
+
+    first_epoch, both_epochs = map(cost_of, (one_epoch_run, two_epoch_run), _epoch_end_times(two_epoch_run), _epoch_end_times(wired_run))
+    epoch = both_epochs.add_scaled(-1, first_epoch)
+    return TrainingCost(first_epoch.add_scaled(-1, epoch), epoch)
 
 
-def _closed(run: Finished) -> tuple[float, float]:
+def _epoch_end_times(run: FixedFleetResult) -> tuple[float, float]:
     """Seconds after which the first and the second epoch were complete."""
     first, second = (record.closed_at for record in run.history)
     return first, second
 
 
-def _simulated(setup: FiveSources, arm: str, seed: int, rounds: int, wired: bool = False) -> Finished:
+def _simulate_epochs(setup: FiveSourceSetup, arm: str, seed: int, rounds: int, wired: bool = False) -> FixedFleetResult:
     spec, cell = setup.spec(arm, seed, rounds), Cell(CELL, seed)
 
-    def links(task: StageTask) -> tuple[LinkModel | Terminal, None]:
+    def links(task: FixedTask) -> tuple[LinkModel | Terminal, None]:
         return (WIRED if wired or task.tier == "cloud" else cell.terminal(f"source-{task.slot}")), None
 
-    return Stage(spec, star(spec, len(SOURCES)), links=links, backend=partial(open_ops, kind=RepeatingBackend)).run()
+    return FixedFleet(spec, star_tasks(spec, len(SOURCES)), links=links, backend=partial(open_backend, kind=RepeatingBackend)).run()

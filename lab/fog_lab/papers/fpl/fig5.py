@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-from fog_lab.papers.base import ExperimentSettings, Outcome, Plot, above, mean_row
-from fog_lab.papers.fpl.learning import ARMS, FiveSources
-from fog_lab.papers.fpl.runs import JOINT, loss_lines, report, runs
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, mean_row, verdict_above
+from fog_lab.papers.fpl.learning import ARMS, FiveSourceSetup
+from fog_lab.papers.fpl.runs import JOINT_ARMS, loss_lines, new_outcome, train_all_arms
 
 
-def run(settings: ExperimentSettings, setup: FiveSources | None = None) -> Outcome:
+def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> ExperimentOutcome:
     """setup: for tests."""
-    found = runs(settings, setup)
-    outcome = report(found)
-    epochs = {arm: found.each(arm, lambda curve: float(curve.epochs)) for arm in ARMS}
+    results = train_all_arms(settings, setup)
+    outcome = new_outcome(results)
+    epochs = {arm: results.values_by_seed(arm, lambda curve: float(curve.epochs)) for arm in ARMS}
     for arm in ARMS:
-        losses = found.each(arm, lambda curve: curve.best.loss)
+        losses = results.values_by_seed(arm, lambda curve: curve.best.loss)
         outcome.rows += [mean_row(arm, "epochs to the minimum", epochs[arm], "epochs"), mean_row(arm, "lowest validation loss", losses, "nats")]
-    outcome.plots = [Plot(name="loss", title="Validation loss", x="epoch", y="cross entropy", lines=loss_lines(found))]
-    for joint in JOINT:
+    outcome.plots = [Plot(name="loss", title="Validation loss", x="epoch", y="cross entropy", lines=loss_lines(results))]
+    for joint_arm in JOINT_ARMS:
         outcome.findings += [
-            above(f"{joint} needs fewer epochs than {arm}", epochs[arm], epochs[joint], " epochs") for arm in ARMS if arm not in JOINT
+            verdict_above(f"{joint_arm} needs fewer epochs than {arm}", epochs[arm], epochs[joint_arm], " epochs")
+            for arm in ARMS
+            if arm not in JOINT_ARMS
         ]
     return outcome

@@ -11,107 +11,142 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fog_lab.papers.base import ExperimentSettings, Outcome, ResultTable, TableRow, above, held, mean_row, points_above
-from fog_lab.papers.fpl.costs import break_even, epoch_bytes, image_bytes, parameters
-from fog_lab.papers.fpl.learning import ARMS, SOURCES, VIEWS, FiveSources, LearningCurve, learner
-from fog_lab.papers.fpl.runs import AVERAGED, JOINT, FiveSourceRuns, expenses, report, runs
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    ResultTable,
+    TableRow,
+    format_verdict,
+    mean_row,
+    verdict_above,
+    verdict_accuracy_above,
+)
+from fog_lab.papers.fpl.costs import break_even_examples, count_parameters, epoch_bytes, image_bytes
+from fog_lab.papers.fpl.learning import ARMS, SOURCES, VIEWS, FiveSourceSetup, LearningCurve, build_arm_model
+from fog_lab.papers.fpl.runs import AVERAGED_ARMS, JOINT_ARMS, FiveSourceRuns, new_outcome, simulate_costs, train_all_arms
 
-PUBLISHED: Final = {"channels": (32, 64), "hidden": 2048}
+PUBLISHED_WIDTHS: Final = {"channels": (32, 64), "hidden": 2048}
 """Widths of the LEAF model."""
-READINGS: Final[dict[str, Callable[[LearningCurve], float]]] = {
+ACCURACY_DEFINITIONS: Final[dict[str, Callable[[LearningCurve], float]]] = {
     "mean of the sources": lambda curve: curve.best.mean,
     "ensemble": lambda curve: curve.best.together,
 }
 """Accuracy of a method whose sources answer for themselves."""
-SEPARATE: Final = ("transfer images", *AVERAGED)
-NETWORK: Final = (
+PER_SOURCE_ARMS: Final = ("transfer images", *AVERAGED_ARMS)
+NETWORK_NOTE: Final = (
     "Bytes, seconds and joules are those of epochs in the simulator: five sources in an LTE cell with a radius of 500 m "
     "(see `fogctl docs wireless`), the junction and all that follows it at the eNB; sources of 4 GFLOP/s, the eNB's server 50 GFLOP/s. "
     "Places differ by seed. There, ops repeat their first results, because only sizes matter, and evaluations are left out."
 )
 
 
-def run(settings: ExperimentSettings, setup: FiveSources | None = None) -> Outcome:
+def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> ExperimentOutcome:
     """setup: for tests."""
-    found = runs(settings, setup)
-    outcome = report(found)
-    outcome.simulated.append(NETWORK)
-    _accuracy(outcome, found)
-    _parameters(outcome, found.setup)
-    _time_and_bytes(outcome, settings, found)
-    _break_even(outcome, found.setup)
+    results = train_all_arms(settings, setup)
+    outcome = new_outcome(results)
+    outcome.simulated.append(NETWORK_NOTE)
+    _report_accuracy(outcome, results)
+    _report_parameters(outcome, results.setup)
+    _report_time_and_bytes(outcome, settings, results)
+    _report_break_even(outcome, results.setup)
     if setup is None and not settings.quick and settings.seeds is None:
-        _published_width(outcome, settings, found.setup)
+        _report_published_width(outcome, settings, results.setup)
     return outcome
 
 
-def _accuracy(outcome: Outcome, found: FiveSourceRuns) -> None:
-    joint = {arm: found.each(arm, lambda curve: curve.best.together) for arm in (*JOINT, "SL")}
-    outcome.rows += [mean_row(arm, "accuracy", values, "accuracy") for arm, values in joint.items()]
-    read = {(arm, reading): found.each(arm, value) for arm in SEPARATE for reading, value in READINGS.items()}
-    outcome.rows += [mean_row(arm, f"accuracy, {reading}", values, "accuracy") for (arm, reading), values in read.items()]
-    alone = [[arm, *(f"{fmean(curve.best.alone[slot] for curve in found.curves[arm]):.3f}" for slot in SOURCES)] for arm in SEPARATE]
-    outcome.tables.append(ResultTable("Accuracy of each source alone", ["method", *VIEWS], alone))
-    later = [[arm, f"{fmean(curve.ratings[-1].together for curve in found.curves[arm]):.3f}"] for arm in ARMS]
-    columns = ("method", "one answer, or the ensemble")
-    outcome.tables.append(ResultTable("Accuracy where training stopped: it may still rise while the validation loss does", columns, later))
-    outcome.findings += [
-        points_above(f"accuracy: transfer images ({reading}) > FPL J→F2", read["transfer images", reading], joint["FPL J→F2"]) for reading in READINGS
-    ]
-    outcome.findings += [points_above(f"accuracy: {a} > {b}", joint[a], joint[b]) for a, b in pairwise(joint)]
-    outcome.findings += [
-        points_above(f"accuracy: SL > {arm} ({reading})", joint["SL"], read[arm, reading]) for arm in AVERAGED for reading in READINGS
-    ]
-    outcome.findings += [points_above(f"accuracy: {arm} is at most 1 point below SL", joint[arm], joint["SL"], -1.0) for arm in JOINT]
-    top, bottom = (fmean(joint[arm]) for arm in ("FPL J→F2", "SL"))
-    fits = {
-        arm: [reading for reading in READINGS if (fmean(read[arm, reading]) < bottom if arm in AVERAGED else fmean(read[arm, reading]) > top)]
-        for arm in SEPARATE
+def _report_accuracy(outcome: ExperimentOutcome, results: FiveSourceRuns) -> None:
+    joint_accuracies = {arm: results.values_by_seed(arm, lambda curve: curve.best.together) for arm in (*JOINT_ARMS, "SL")}
+    outcome.rows += [mean_row(arm, "accuracy", values, "accuracy") for arm, values in joint_accuracies.items()]
+    per_source_accuracies = {
+        (arm, definition): results.values_by_seed(arm, value) for arm in PER_SOURCE_ARMS for definition, value in ACCURACY_DEFINITIONS.items()
     }
-    said = "; ".join(f"{arm}: {' and '.join(readings) or 'neither'}" for arm, readings in fits.items())
+    outcome.rows += [mean_row(arm, f"accuracy, {definition}", values, "accuracy") for (arm, definition), values in per_source_accuracies.items()]
+    per_source_rows = [
+        [arm, *(f"{fmean(curve.best.alone[slot] for curve in results.curves[arm]):.3f}" for slot in SOURCES)] for arm in PER_SOURCE_ARMS
+    ]
+    outcome.tables.append(ResultTable("Accuracy of each source alone", ["method", *VIEWS], per_source_rows))
+    last_epoch_rows = [[arm, f"{fmean(curve.ratings[-1].together for curve in results.curves[arm]):.3f}"] for arm in ARMS]
+    columns = ("method", "one answer, or the ensemble")
+    outcome.tables.append(ResultTable("Accuracy where training stopped: it may still rise while the validation loss does", columns, last_epoch_rows))
+    outcome.findings += [
+        verdict_accuracy_above(
+            f"accuracy: transfer images ({definition}) > FPL J→F2", per_source_accuracies["transfer images", definition], joint_accuracies["FPL J→F2"]
+        )
+        for definition in ACCURACY_DEFINITIONS
+    ]
+    outcome.findings += [
+        verdict_accuracy_above(f"accuracy: {a} > {b}", joint_accuracies[a], joint_accuracies[b]) for a, b in pairwise(joint_accuracies)
+    ]
+    outcome.findings += [
+        verdict_accuracy_above(f"accuracy: SL > {arm} ({definition})", joint_accuracies["SL"], per_source_accuracies[arm, definition])
+        for arm in AVERAGED_ARMS
+        for definition in ACCURACY_DEFINITIONS
+    ]
+    outcome.findings += [
+        verdict_accuracy_above(f"accuracy: {arm} is at most 1 point below SL", joint_accuracies[arm], joint_accuracies["SL"], -1.0)
+        for arm in JOINT_ARMS
+    ]
+    top, bottom = (fmean(joint_accuracies[arm]) for arm in ("FPL J→F2", "SL"))
+    matching_definitions = {
+        arm: [
+            definition
+            for definition in ACCURACY_DEFINITIONS
+            if (
+                fmean(per_source_accuracies[arm, definition]) < bottom
+                if arm in AVERAGED_ARMS
+                else fmean(per_source_accuracies[arm, definition]) > top
+            )
+        ]
+        for arm in PER_SOURCE_ARMS
+    }
+    summary = "; ".join(f"{arm}: {' and '.join(definitions) or 'neither'}" for arm, definitions in matching_definitions.items())
     outcome.findings.append(
-        f"Interpretation of the accuracy whose mean agrees with the paper (transfer images above FPL J→F2, gFL below SL): {said}."
+        f"Interpretation of the accuracy whose mean agrees with the paper (transfer images above FPL J→F2, gFL below SL): {summary}."
     )
 
 
-def _parameters(outcome: Outcome, setup: FiveSources) -> None:
-    published = replace(setup, **PUBLISHED)
-    sizes = {arm: (parameters(setup, arm), parameters(published, arm)) for arm in ARMS}
+def _report_parameters(outcome: ExperimentOutcome, setup: FiveSourceSetup) -> None:
+    published = replace(setup, **PUBLISHED_WIDTHS)
+    sizes = {arm: (count_parameters(setup, arm), count_parameters(published, arm)) for arm in ARMS}
     for arm, (ours, _) in sizes.items():
         outcome.rows.append(TableRow(row=arm, column="parameters", ours=float(ours), unit="values", note="all nodes together, by formula"))
-    cells = [[arm, *(f"{size:,}" for size in both)] for arm, both in sizes.items()]
-    outcome.tables.append(ResultTable("Parameters of all nodes together, by formula", ("method", _width(setup), _width(published)), cells))
-    for at, each in enumerate((setup, published)):
-        for arm in JOINT:
-            ratio = sizes[arm][at] / max(size[at] for other, size in sizes.items() if other not in JOINT)
-            how = f"{ratio:.2f} times the largest of the others"
-            outcome.findings.append(held(f"parameters: {arm} has more than the others, at most twice as many; {_width(each)}", 1 < ratio <= 2, how))
+    cells = [[arm, *(f"{size:,}" for size in arm_sizes)] for arm, arm_sizes in sizes.items()]
+    outcome.tables.append(
+        ResultTable("Parameters of all nodes together, by formula", ("method", _format_width(setup), _format_width(published)), cells)
+    )
+    for width_index, each in enumerate((setup, published)):
+        for arm in JOINT_ARMS:
+            ratio = sizes[arm][width_index] / max(size[width_index] for other, size in sizes.items() if other not in JOINT_ARMS)
+            evidence = f"{ratio:.2f} times the largest of the others"
+            outcome.findings.append(
+                format_verdict(f"parameters: {arm} has more than the others, at most twice as many; {_format_width(each)}", 1 < ratio <= 2, evidence)
+            )
 
 
-def _width(setup: FiveSources) -> str:
+def _format_width(setup: FiveSourceSetup) -> str:
     return f"width {setup.channels[0]}/{setup.channels[1]}/{setup.hidden}"
 
 
-def _time_and_bytes(outcome: Outcome, settings: ExperimentSettings, found: FiveSourceRuns) -> None:
-    setup, rows = found.setup, []
+def _report_time_and_bytes(outcome: ExperimentOutcome, settings: ExperimentSettings, results: FiveSourceRuns) -> None:
+    setup, rows = results.setup, []
     seconds: dict[str, list[float]] = {}
-    moved: dict[str, list[float]] = {}
-    for arm, each in expenses(settings, found, ARMS).items():
-        whole = [one.of(curve.epochs) for one, curve in zip(each, found.curves[arm], strict=True)]
-        seconds[arm], moved[arm] = [one.seconds for one in whole], [one.bytes for one in whole]
-        outcome.rows += [mean_row(arm, "training time", seconds[arm], "s, simulated"), mean_row(arm, "network overhead", moved[arm], "B")]
-        measured = each[0].epoch.bytes
+    total_bytes: dict[str, list[float]] = {}
+    for arm, seed_costs in simulate_costs(settings, results, ARMS).items():
+        totals = [cost.total_for_epochs(curve.epochs) for cost, curve in zip(seed_costs, results.curves[arm], strict=True)]
+        seconds[arm], total_bytes[arm] = [cost.seconds for cost in totals], [cost.bytes for cost in totals]
+        outcome.rows += [mean_row(arm, "training time", seconds[arm], "s, simulated"), mean_row(arm, "network overhead", total_bytes[arm], "B")]
+        measured = seed_costs[0].epoch.bytes
         formula = epoch_bytes(setup, arm)
-        more = f"{measured / formula:.3f}" if formula else "-"
-        computing = sum(one.computing_s for one in whole) / sum(seconds[arm])
+        ratio_text = f"{measured / formula:.3f}" if formula else "-"
+        compute_share = sum(cost.computing_s for cost in totals) / sum(seconds[arm])
         cells = (
             f"{measured:,.0f}",
             f"{formula:,.0f}",
-            more,
-            f"{max(0.0, each[0].start.bytes):,.0f}",
-            f"{fmean(one.epoch.seconds for one in each):.1f}",
+            ratio_text,
+            f"{max(0.0, seed_costs[0].start.bytes):,.0f}",
+            f"{fmean(cost.epoch.seconds for cost in seed_costs):.1f}",
         )
-        rows.append([arm, *cells, f"{computing:.0%}"])
+        rows.append([arm, *cells, f"{compute_share:.0%}"])
     columns = (
         "method",
         "bytes per epoch",
@@ -123,34 +158,38 @@ def _time_and_bytes(outcome: Outcome, settings: ExperimentSettings, found: FiveS
     )
     outcome.tables.append(ResultTable("Network and time, over the links of all sources, up and down", columns, rows))
     outcome.assumptions.append(f"Images travel once, one byte a pixel: {image_bytes(setup):,.0f} B by formula.")
-    for joint, arm in product(JOINT, AVERAGED):
-        outcome.findings.append(above(f"training time: {joint} < {arm}", seconds[arm], seconds[joint], " s"))
-    for joint, arm in product(JOINT, (*AVERAGED, "transfer images")):
-        outcome.findings.append(above(f"network overhead: {joint} < {arm}", moved[arm], moved[joint], " MB", 1e-6))
+    for joint_arm, arm in product(JOINT_ARMS, AVERAGED_ARMS):
+        outcome.findings.append(verdict_above(f"training time: {joint_arm} < {arm}", seconds[arm], seconds[joint_arm], " s"))
+    for joint_arm, arm in product(JOINT_ARMS, (*AVERAGED_ARMS, "transfer images")):
+        outcome.findings.append(verdict_above(f"network overhead: {joint_arm} < {arm}", total_bytes[arm], total_bytes[joint_arm], " MB", 1e-6))
 
 
-def _break_even(outcome: Outcome, setup: FiveSources) -> None:
+def _report_break_even(outcome: ExperimentOutcome, setup: FiveSourceSetup) -> None:
     rows = []
-    for each in (setup, replace(setup, **PUBLISHED)):
-        limits = {(arm, joint): break_even(each, arm, joint) for arm, joint in product(AVERAGED, JOINT)}
-        rows += [[_width(each), arm, *(f"{limits[arm, joint]:,.0f}" for joint in JOINT)] for arm in AVERAGED]
-        shown = ", ".join(f"{joint} below {min(limits[arm, joint] for arm in AVERAGED):,.0f}" for joint in JOINT)
+    for each in (setup, replace(setup, **PUBLISHED_WIDTHS)):
+        limits = {(arm, joint_arm): break_even_examples(each, arm, joint_arm) for arm, joint_arm in product(AVERAGED_ARMS, JOINT_ARMS)}
+        rows += [[_format_width(each), arm, *(f"{limits[arm, joint_arm]:,.0f}" for joint_arm in JOINT_ARMS)] for arm in AVERAGED_ARMS]
+        summary = ", ".join(f"{joint_arm} below {min(limits[arm, joint_arm] for arm in AVERAGED_ARMS):,.0f}" for joint_arm in JOINT_ARMS)
         outcome.findings.append(
-            f"FPL sends less per epoch than gFL, as in the paper, only with few examples per source and epoch: {shown}; {_width(each)}."
+            f"FPL sends less per epoch than gFL, as in the paper, only with few examples per source and epoch: {summary}; {_format_width(each)}."
         )
-    columns = ("width", "against", *JOINT)
+    columns = ("width", "against", *JOINT_ARMS)
     outcome.tables.append(ResultTable("Break-even: examples per source and epoch above which FPL sends more than gFL, by formula", columns, rows))
 
 
-def _published_width(outcome: Outcome, settings: ExperimentSettings, setup: FiveSources) -> None:
+def _report_published_width(outcome: ExperimentOutcome, settings: ExperimentSettings, setup: FiveSourceSetup) -> None:
     """Time one epoch of the LEAF model on this machine."""
-    wide = replace(setup, **PUBLISHED)
-    for arm, spent in settings.gather({arm: partial(_epoch_cpu_s, wide, arm) for arm in ("FPL J→F2", "SL")}, _width(wide)).items():
-        outcome.rows.append(TableRow(row=arm, column=f"one epoch, {_width(wide)}", ours=spent, unit="CPU s", note="measured, one thread"))
+    published_setup = replace(setup, **PUBLISHED_WIDTHS)
+    for arm, cpu_s in settings.run_all(
+        {arm: partial(_epoch_cpu_s, published_setup, arm) for arm in ("FPL J→F2", "SL")}, _format_width(published_setup)
+    ).items():
+        outcome.rows.append(
+            TableRow(row=arm, column=f"one epoch, {_format_width(published_setup)}", ours=cpu_s, unit="CPU s", note="measured, one thread")
+        )
 
 
-def _epoch_cpu_s(setup: FiveSources, arm: str) -> float:
-    model = learner(setup, arm, 0)
-    began = time.process_time()
+def _epoch_cpu_s(setup: FiveSourceSetup, arm: str) -> float:
+    model = build_arm_model(setup, arm, 0)
+    started_at = time.process_time()
     model.train(range(setup.steps))
-    return time.process_time() - began
+    return time.process_time() - started_at

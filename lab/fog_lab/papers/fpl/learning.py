@@ -11,16 +11,16 @@ from statistics import fmean
 from typing import Any, Final, Protocol
 
 import torch
-from msgspec import Struct
+from msgspec import Struct, field
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
-from fog_common.runtime.machine import Numbers
-from fog_lab.papers.backend import torch_ops
+from fog_common.runtime.machine import Metrics
+from fog_lab.papers.backend import open_torch_backend
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.torch import TorchBackend
-from fog_learning.training.batch_size import MOST_ROWS
+from fog_learning.training.batch_size import MAX_BATCH_ROWS
 from fog_learning.validation.job_reader import job_from
 
 VIEWS: Final = {
@@ -43,14 +43,14 @@ ARMS: Final[dict[str, dict[str, Any]]] = {
 """Title -> the job's `method` section, without the steps of a round."""
 
 
-class FiveSources(Struct, frozen=True, kw_only=True):
+class FiveSourceSetup(Struct, frozen=True, kw_only=True):
     """What all methods have in common."""
 
     data: str = "emnist-byclass-subset"
     channels: tuple[int, int] = (8, 16)
     hidden: int = 128
     examples: int = 4000
-    tests: int | None = None
+    test_examples: int | None = field(default=None, name="tests")
     """Test examples; None: all."""
     batch: int = 32
     lr: float = 0.001
@@ -72,7 +72,12 @@ class FiveSources(Struct, frozen=True, kw_only=True):
             "name": "views",
             "method": {**method, steps: self.steps},
             "model": {"name": "leaf_cnn", "channels": list(self.channels), "hidden": self.hidden},
-            "data": {"name": self.data, "views": VIEWS, "train_limit": self.examples, **({"test_limit": self.tests} if self.tests else {})},
+            "data": {
+                "name": self.data,
+                "views": VIEWS,
+                "train_limit": self.examples,
+                **({"test_limit": self.test_examples} if self.test_examples else {}),
+            },
             "train": {"rounds": rounds, "batch_size": self.batch, "optimizer": "adam", "lr": self.lr},
             "evaluation": {"where": "none"},
             "privacy": {"share_samples": method["name"] == "centralized"},
@@ -83,7 +88,7 @@ class FiveSources(Struct, frozen=True, kw_only=True):
         return job_from(self.spec(arm, seed), "the experiment's job")
 
 
-class ViewRating(Struct, frozen=True):
+class ViewEvaluation(Struct, frozen=True):
     """On the test part, after an epoch."""
 
     loss: float
@@ -99,7 +104,7 @@ class ViewRating(Struct, frozen=True):
 
 
 class LearningCurve(Struct, frozen=True):
-    ratings: tuple[ViewRating, ...]
+    ratings: tuple[ViewEvaluation, ...]
     """One per epoch."""
 
     @property
@@ -108,16 +113,16 @@ class LearningCurve(Struct, frozen=True):
         return 1 + min(range(len(self.ratings)), key=lambda epoch: self.ratings[epoch].loss)
 
     @property
-    def best(self) -> ViewRating:
+    def best(self) -> ViewEvaluation:
         return self.ratings[self.epochs - 1]
 
 
-class Learner(Protocol):
+class ArmModel(Protocol):
     def train(self, steps: range) -> None:
         """Take these steps, from 0."""
         ...
 
-    def rate(self) -> ViewRating: ...
+    def evaluate(self) -> ViewEvaluation: ...
 
 
 class JointModel:
@@ -125,9 +130,9 @@ class JointModel:
 
     def __init__(self, backend: TorchBackend) -> None:
         self._backend = backend
-        first = [backend.run("branch_init", "", {}, {"slot": slot})[0] for slot in SOURCES]
-        self._rows = backend.run("align", "", {f"rows{slot}": each["rows"] for slot, each in enumerate(first)}, {})[0]["rows"]
-        self._branches = [{"weights": _fast(each["weights"])} for each in first]
+        initial_branches = [backend.run("branch_init", "", {}, {"slot": slot})[0] for slot in SOURCES]
+        self._rows = backend.run("align", "", {f"rows{slot}": each["rows"] for slot, each in enumerate(initial_branches)}, {})[0]["rows"]
+        self._branches = [{"weights": _to_channels_last(each["weights"])} for each in initial_branches]
         self._segment = backend.run("segment_init", "", {}, {"segment": 0})[0]
 
     def clone(self) -> JointModel:
@@ -141,20 +146,20 @@ class JointModel:
         for step in range(steps.start + 1, steps.stop + 1):
             forward = [run("branch_forward", "", branch, {"slot": slot, "step": step})[0] for slot, branch in enumerate(self._branches)]
             features = {f"features{slot}": each["features"] for slot, each in enumerate(forward)}
-            back = run("segment_loss", "", {**self._segment, **features, "rows": self._rows}, {"segment": 0, "step": step})[0]
-            self._segment = {name: back[name] for name in ("weights", "opt")}
+            backward = run("segment_loss", "", {**self._segment, **features, "rows": self._rows}, {"segment": 0, "step": step})[0]
+            self._segment = {name: backward[name] for name in ("weights", "opt")}
             for slot, each in enumerate(forward):
-                refs = {**self._branches[slot], "graph": each["graph"], "gradient": back[f"gradient{slot}"]}
+                refs = {**self._branches[slot], "graph": each["graph"], "gradient": backward[f"gradient{slot}"]}
                 self._branches[slot] = run("segment_step", "", refs, {"slot": slot})[0]
 
-    def rate(self) -> ViewRating:
-        numbers = self.numbers(worth=False)
-        return ViewRating(numbers["loss"], numbers["accuracy"])
+    def evaluate(self) -> ViewEvaluation:
+        metrics = self.test_metrics(with_contributions=False)
+        return ViewEvaluation(metrics["loss"], metrics["accuracy"])
 
-    def numbers(self, worth: bool) -> Numbers:
+    def test_metrics(self, with_contributions: bool) -> Metrics:
         """On the test part; worth: with what each source is worth (fog_learning.core.source_contributions)."""
         parts = {f"branch{slot}": branch["weights"] for slot, branch in enumerate(self._branches)}
-        return self._backend.run("joint_rate", "", {"segment0": self._segment["weights"], **parts}, {"worth": int(worth)})[1]
+        return self._backend.run("joint_rate", "", {"segment0": self._segment["weights"], **parts}, {"worth": int(with_contributions)})[1]
 
 
 class SeparateModels:
@@ -162,24 +167,24 @@ class SeparateModels:
 
     def __init__(self, backend: TorchBackend) -> None:
         self._backend, method = backend, backend.job.method
-        self._numbers = {"layers": ",".join(method["layers"]), "prox_mu": method["prox_mu"]}
-        self._shared = backend.run("init", "", {}, self._numbers)[0]["weights"]
-        self._own: list[Any] = [None] * len(SOURCES)
+        self._params = {"layers": ",".join(method["layers"]), "prox_mu": method["prox_mu"]}
+        self._shared_weights = backend.run("init", "", {}, self._params)[0]["weights"]
+        self._local_weights: list[Any] = [None] * len(SOURCES)
 
     def train(self, steps: range) -> None:
         run, total = self._backend.run, None
         for slot in SOURCES:
-            refs = {"weights": self._shared, **({"own": self._own[slot]} if self._own[slot] else {})}
-            trained, said = run("train", "", refs, {**self._numbers, "slot": slot, "first_step": steps.start, "steps": len(steps)})
-            self._own[slot] = trained["own"]
-            total = run("accumulate", "", {"sum": total, "add": trained["weights"]}, {"n": said["examples"]})[0]["sum"]
-        self._shared = run("mean", "", {"sum": total}, {})[0]["weights"]
+            refs = {"weights": self._shared_weights, **({"own": self._local_weights[slot]} if self._local_weights[slot] else {})}
+            trained, metrics = run("train", "", refs, {**self._params, "slot": slot, "first_step": steps.start, "steps": len(steps)})
+            self._local_weights[slot] = trained["own"]
+            total = run("accumulate", "", {"sum": total, "add": trained["weights"]}, {"n": metrics["examples"]})[0]["sum"]
+        self._shared_weights = run("mean", "", {"sum": total}, {})[0]["weights"]
 
-    def rate(self) -> ViewRating:
-        return rate_each(self._backend, [(own, self._shared) for own in self._own])
+    def evaluate(self) -> ViewEvaluation:
+        return evaluate_per_source(self._backend, [(local_weights, self._shared_weights) for local_weights in self._local_weights])
 
 
-class OneModel:
+class CentralisedModel:
     """One model, trained on the images of all sources: each step takes a batch of each."""
 
     def __init__(self, backend: TorchBackend) -> None:
@@ -188,61 +193,61 @@ class OneModel:
         self._model = backend.run("init", "", {}, {})[0]
 
     def train(self, steps: range) -> None:
-        numbers = {"round": steps.start // len(steps) + 1, "steps": len(steps)}
-        self._model = self._backend.run("train_union", "", {**self._model, **self._samples}, numbers)[0]
+        params = {"round": steps.start // len(steps) + 1, "steps": len(steps)}
+        self._model = self._backend.run("train_union", "", {**self._model, **self._samples}, params)[0]
 
-    def rate(self) -> ViewRating:
-        return rate_each(self._backend, [(self._model["weights"],)] * len(SOURCES))
+    def evaluate(self) -> ViewEvaluation:
+        return evaluate_per_source(self._backend, [(self._model["weights"],)] * len(SOURCES))
 
 
-LEARNERS: Final[dict[str, Callable[[TorchBackend], Learner]]] = {
-    "centralized": OneModel,
+MODEL_CLASSES: Final[dict[str, Callable[[TorchBackend], ArmModel]]] = {
+    "centralized": CentralisedModel,
     "fedavg": SeparateModels,
     "fpl": JointModel,
     "split": JointModel,
 }
 
 
-def rate_each(backend: TorchBackend, models: Sequence[tuple[Any, ...]]) -> ViewRating:
+def evaluate_per_source(backend: TorchBackend, models: Sequence[tuple[Any, ...]]) -> ViewEvaluation:
     """models: slot -> its weights, as in Models.load."""
-    module, loss, alone = backend.models.module().eval(), 0.0, []
-    chances: list[Tensor] = []
+    module, loss, source_accuracies = backend.models.module().eval(), 0.0, []
+    probabilities: list[Tensor] = []
     for slot, weights in enumerate(models):
         backend.models.load(module, *weights)
-        rows = backend.rows.held(slot)
+        rows = backend.rows.held_out(slot)
         with torch.no_grad():
-            outputs = torch.cat([module(rows.take(slice(first, first + MOST_ROWS))[0]) for first in range(0, len(rows), MOST_ROWS)])
+            outputs = torch.cat([module(rows.take(slice(first, first + MAX_BATCH_ROWS))[0]) for first in range(0, len(rows), MAX_BATCH_ROWS)])
         loss += float(cross_entropy(outputs, rows.y)) / len(models)
-        alone.append(_accuracy(outputs, rows.y))
-        chances.append(outputs.softmax(1))
-    return ViewRating(loss, _accuracy(torch.stack(chances).mean(0), rows.y), tuple(alone))
+        source_accuracies.append(_accuracy(outputs, rows.y))
+        probabilities.append(outputs.softmax(1))
+    return ViewEvaluation(loss, _accuracy(torch.stack(probabilities).mean(0), rows.y), tuple(source_accuracies))
 
 
 def _accuracy(outputs: Tensor, y: Tensor) -> float:
     return float((outputs.argmax(1) == y).double().mean())
 
 
-def _fast(weights: Weights) -> Weights:
+def _to_channels_last(weights: Weights) -> Weights:
     """The same with convolutions in the memory format in which a CPU computes them faster."""
     return Weights({name: tensor.to(memory_format=torch.channels_last) if tensor.dim() == 4 else tensor for name, tensor in weights.items()})
 
 
-def opened(setup: FiveSources, arm: str, seed: int) -> TorchBackend:
-    backend = torch_ops(setup.job(arm, seed), len(SOURCES))
+def open_arm_backend(setup: FiveSourceSetup, arm: str, seed: int) -> TorchBackend:
+    backend = open_torch_backend(setup.job(arm, seed), len(SOURCES))
     backend.models.module().to(memory_format=torch.channels_last)
     return backend
 
 
-def learner(setup: FiveSources, arm: str, seed: int) -> Learner:
-    return LEARNERS[ARMS[arm]["name"]](opened(setup, arm, seed))
+def build_arm_model(setup: FiveSourceSetup, arm: str, seed: int) -> ArmModel:
+    return MODEL_CLASSES[ARMS[arm]["name"]](open_arm_backend(setup, arm, seed))
 
 
-def learn(setup: FiveSources, arm: str, seed: int) -> LearningCurve:
+def train_with_early_stopping(setup: FiveSourceSetup, arm: str, seed: int) -> LearningCurve:
     """Train until the lowest validation loss is `patience` epochs past, or to the last epoch."""
-    model, ratings = learner(setup, arm, seed), []
+    model, evaluations = build_arm_model(setup, arm, seed), []
     for epoch in range(setup.epochs):
         model.train(range(epoch * setup.steps, (epoch + 1) * setup.steps))
-        ratings.append(model.rate())
-        if LearningCurve(tuple(ratings)).epochs <= epoch + 1 - setup.patience:
+        evaluations.append(model.evaluate())
+        if LearningCurve(tuple(evaluations)).epochs <= epoch + 1 - setup.patience:
             break
-    return LearningCurve(tuple(ratings))
+    return LearningCurve(tuple(evaluations))

@@ -8,19 +8,19 @@ from statistics import fmean
 import torch
 from msgspec import Struct
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, above, mean_row
-from fog_lab.papers.fpl.learning import SOURCES, FiveSources, JointModel, opened
-from fog_lab.papers.fpl.runs import FULL, JOINT, QUICK
-from fog_learning.core.source_contributions import ADDS, SHARE
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, mean_row, verdict_above
+from fog_lab.papers.fpl.learning import SOURCES, FiveSourceSetup, JointModel, open_arm_backend
+from fog_lab.papers.fpl.runs import FULL_SETUP, JOINT_ARMS, QUICK_SETUP
+from fog_learning.core.source_contributions import ADDED_VALUE_PREFIX, SHARE_PREFIX
 from fog_learning.training.backends.torch import TorchBackend
-from fog_sim.runs.progress import advance
+from fog_sim.runs.progress import report_progress
 
-HALF, QUICK_HALF = 6, 4
+EPOCHS_PER_PHASE, QUICK_EPOCHS_PER_PHASE = 6, 4
 """Epochs before and after the change."""
-BEFORE, NOISY, CLEAN = "before the noise", "after, with noise", "after, without"
+BEFORE_NOISE, WITH_NOISE, WITHOUT_NOISE = "before the noise", "after, with noise", "after, without"
 
 
-class SourceWorth(Struct, frozen=True):
+class SourceContribution(Struct, frozen=True):
     """Of the source that turns to noise, after an epoch."""
 
     share: float
@@ -30,15 +30,18 @@ class SourceWorth(Struct, frozen=True):
     accuracy: float
 
 
-def run(settings: ExperimentSettings, setup: FiveSources | None = None, half: int | None = None) -> Outcome:
+def run(settings: ExperimentSettings, setup: FiveSourceSetup | None = None, phase_epochs: int | None = None) -> ExperimentOutcome:
     """setup, half: for tests."""
-    setup, half = setup or (QUICK if settings.quick else FULL), half or (QUICK_HALF if settings.quick else HALF)
-    seeds = settings.repeat(full=5, quick=1)
-    outcome = Outcome(
+    setup, phase_epochs = (
+        setup or (QUICK_SETUP if settings.quick else FULL_SETUP),
+        phase_epochs or (QUICK_EPOCHS_PER_PHASE if settings.quick else EPOCHS_PER_PHASE),
+    )
+    seeds = settings.seed_range(full=5, quick=1)
+    outcome = ExperimentOutcome(
         setting={
             "data": setup.data,
             "training examples": setup.examples,
-            "epochs": f"{half} + {half}",
+            "epochs": f"{phase_epochs} + {phase_epochs}",
             "optimiser": f"Adam {setup.lr:g}",
             "seeds": list(seeds),
         },
@@ -50,49 +53,60 @@ def run(settings: ExperimentSettings, setup: FiveSources | None = None, half: in
         ],
         simulated=["Training is real: the ops of the job, one after another in one process; no message is sent."],
     )
-    for arm, pairs in settings.by_seed({arm: partial(_train, setup, arm, half) for arm in JOINT}, seeds).items():
-        _compare(outcome, arm, half, [noisy for noisy, _ in pairs], [clean for _, clean in pairs])
+    for arm, pairs in settings.run_per_seed({arm: partial(_train_noisy_and_clean, setup, arm, phase_epochs) for arm in JOINT_ARMS}, seeds).items():
+        _report_comparison(outcome, arm, phase_epochs, [noisy for noisy, _ in pairs], [clean for _, clean in pairs])
     return outcome
 
 
-def _train(setup: FiveSources, arm: str, half: int, seed: int) -> tuple[list[SourceWorth], list[SourceWorth]]:
+def _train_noisy_and_clean(
+    setup: FiveSourceSetup, arm: str, phase_epochs: int, seed: int
+) -> tuple[list[SourceContribution], list[SourceContribution]]:
     """The source's worth after each epoch: (with noise in the second half, without)."""
-    slot, backend = seed % len(SOURCES), opened(setup, arm, seed)
+    slot, backend = seed % len(SOURCES), open_arm_backend(setup, arm, seed)
     model = JointModel(backend)
-    noisy = [_epoch(setup, model, epoch, slot) for epoch in range(half)]
-    advance(1 / 3)
-    other = model.clone()
-    clean = [*noisy, *(_epoch(setup, other, epoch, slot) for epoch in range(half, 2 * half))]
-    advance(2 / 3)
-    draws = torch.Generator().manual_seed(seed)
-    for epoch in range(half, 2 * half):
-        _turn_to_noise(backend, slot, draws)
-        noisy.append(_epoch(setup, model, epoch, slot))
+    noisy = [_train_epoch(setup, model, epoch, slot) for epoch in range(phase_epochs)]
+    report_progress(1 / 3)
+    clean_model = model.clone()
+    clean = [*noisy, *(_train_epoch(setup, clean_model, epoch, slot) for epoch in range(phase_epochs, 2 * phase_epochs))]
+    report_progress(2 / 3)
+    rng = torch.Generator().manual_seed(seed)
+    for epoch in range(phase_epochs, 2 * phase_epochs):
+        _turn_to_noise(backend, slot, rng)
+        noisy.append(_train_epoch(setup, model, epoch, slot))
     return noisy, clean
 
 
-def _compare(outcome: Outcome, arm: str, half: int, noisy: list[list[SourceWorth]], clean: list[list[SourceWorth]]) -> None:
-    states = {BEFORE: [run[half - 1] for run in clean], NOISY: [run[-1] for run in noisy], CLEAN: [run[-1] for run in clean]}
+def _report_comparison(
+    outcome: ExperimentOutcome, arm: str, phase_epochs: int, noisy: list[list[SourceContribution]], clean: list[list[SourceContribution]]
+) -> None:
+    states = {
+        BEFORE_NOISE: [run[phase_epochs - 1] for run in clean],
+        WITH_NOISE: [run[-1] for run in noisy],
+        WITHOUT_NOISE: [run[-1] for run in clean],
+    }
     for field, column in (("share", "share of the junction"), ("adds", "accuracy that the source adds"), ("accuracy", "accuracy")):
-        outcome.rows += [mean_row(arm, f"{column}, {state}", [getattr(each, field) for each in found], "fraction") for state, found in states.items()]
-    shares = {state: [each.share for each in found] for state, found in states.items()}
+        outcome.rows += [
+            mean_row(arm, f"{column}, {state}", [getattr(each, field) for each in contributions], "fraction")
+            for state, contributions in states.items()
+        ]
+    shares = {state: [each.share for each in contributions] for state, contributions in states.items()}
     outcome.findings += [
-        above(f"{arm}: the share falls once the source is noise", shares[BEFORE], shares[NOISY], " points", 100.0),
-        above(f"{arm}: it is below that without noise", shares[CLEAN], shares[NOISY], " points", 100.0),
+        verdict_above(f"{arm}: the share falls once the source is noise", shares[BEFORE_NOISE], shares[WITH_NOISE], " points", 100.0),
+        verdict_above(f"{arm}: it is below that without noise", shares[WITHOUT_NOISE], shares[WITH_NOISE], " points", 100.0),
     ]
     lines = [
-        Line(name, [(float(epoch), fmean(run[epoch - 1].share for run in runs)) for epoch in range(1, 2 * half + 1)])
+        PlotLine(name, [(float(epoch), fmean(run[epoch - 1].share for run in runs)) for epoch in range(1, 2 * phase_epochs + 1)])
         for name, runs in (("noise", noisy), ("no noise", clean))
     ]
     outcome.plots.append(Plot(name=arm[-2:].lower(), title=f"{arm}: share of the source that turns to noise", x="epoch", y="share", lines=lines))
 
 
-def _epoch(setup: FiveSources, model: JointModel, epoch: int, slot: int) -> SourceWorth:
+def _train_epoch(setup: FiveSourceSetup, model: JointModel, epoch: int, slot: int) -> SourceContribution:
     model.train(range(epoch * setup.steps, (epoch + 1) * setup.steps))
-    numbers = model.numbers(worth=True)
-    return SourceWorth(numbers[f"{SHARE}{slot}"], numbers[f"{ADDS}{slot}"], numbers["accuracy"])
+    metrics = model.test_metrics(with_contributions=True)
+    return SourceContribution(metrics[f"{SHARE_PREFIX}{slot}"], metrics[f"{ADDED_VALUE_PREFIX}{slot}"], metrics["accuracy"])
 
 
-def _turn_to_noise(backend: TorchBackend, slot: int, draws: torch.Generator) -> None:
-    for rows in (backend.rows.train(slot), backend.rows.held(slot)):
-        rows.x = rows.stored(slice(None)).random_(0, 256, generator=draws)
+def _turn_to_noise(backend: TorchBackend, slot: int, rng: torch.Generator) -> None:
+    for rows in (backend.rows.train(slot), backend.rows.held_out(slot)):
+        rows.x = rows.unscaled_inputs(slice(None)).random_(0, 256, generator=rng)

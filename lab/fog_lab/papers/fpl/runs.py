@@ -9,44 +9,46 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome
-from fog_lab.papers.fpl.costs import TrainingExpense, expense
-from fog_lab.papers.fpl.learning import ARMS, PROX_MU, FiveSources, LearningCurve, learn
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, PlotLine
+from fog_lab.papers.fpl.costs import TrainingCost, simulate_training_cost
+from fog_lab.papers.fpl.learning import ARMS, PROX_MU, FiveSourceSetup, LearningCurve, train_with_early_stopping
 
-FULL: Final = FiveSources()
-QUICK: Final = FiveSources(examples=1280, tests=1200)
-JOINT: Final = ("FPL J→F2", "FPL J→F1")
-AVERAGED: Final = tuple(arm for arm in ARMS if arm.startswith("gFL"))
+FULL_SETUP: Final = FiveSourceSetup()
+QUICK_SETUP: Final = FiveSourceSetup(examples=1280, test_examples=1200)
+JOINT_ARMS: Final = ("FPL J→F2", "FPL J→F1")
+AVERAGED_ARMS: Final = tuple(arm for arm in ARMS if arm.startswith("gFL"))
 
 
 class FiveSourceRuns(Struct, frozen=True):
     """What the reports are made of."""
 
-    setup: FiveSources
+    setup: FiveSourceSetup
     seeds: tuple[int, ...]
     curves: dict[str, list[LearningCurve]]
     """By method, one per seed."""
 
-    def each(self, arm: str, what: Callable[[LearningCurve], float]) -> list[float]:
-        return [what(curve) for curve in self.curves[arm]]
+    def values_by_seed(self, arm: str, metric_of: Callable[[LearningCurve], float]) -> list[float]:
+        return [metric_of(curve) for curve in self.curves[arm]]
 
 
-def runs(settings: ExperimentSettings, setup: FiveSources | None = None) -> FiveSourceRuns:
+def train_all_arms(settings: ExperimentSettings, setup: FiveSourceSetup | None = None) -> FiveSourceRuns:
     """setup: for tests."""
-    setup = setup or (QUICK if settings.quick else FULL)
-    seeds = tuple(settings.repeat(full=10, quick=1))
-    return FiveSourceRuns(setup, seeds, settings.by_seed({arm: partial(learn, setup, arm) for arm in ARMS}, seeds, "training"))
+    setup = setup or (QUICK_SETUP if settings.quick else FULL_SETUP)
+    seeds = tuple(settings.seed_range(full=10, quick=1))
+    return FiveSourceRuns(
+        setup, seeds, settings.run_per_seed({arm: partial(train_with_early_stopping, setup, arm) for arm in ARMS}, seeds, "training")
+    )
 
 
-def expenses(settings: ExperimentSettings, found: FiveSourceRuns, arms: Iterable[str]) -> dict[str, list[TrainingExpense]]:
+def simulate_costs(settings: ExperimentSettings, results: FiveSourceRuns, arms: Iterable[str]) -> dict[str, list[TrainingCost]]:
     """Time, bytes and energy of these methods in the simulator, one per seed."""
-    return settings.by_seed({arm: partial(expense, found.setup, arm) for arm in arms}, found.seeds, "network")
+    return settings.run_per_seed({arm: partial(simulate_training_cost, results.setup, arm) for arm in arms}, results.seeds, "network")
 
 
-def report(found: FiveSourceRuns) -> Outcome:
+def new_outcome(results: FiveSourceRuns) -> ExperimentOutcome:
     """An outcome with what all reports say."""
-    setup = found.setup
-    return Outcome(
+    setup = results.setup
+    return ExperimentOutcome(
         setting={
             "data": setup.data,
             "training examples": setup.examples,
@@ -54,7 +56,7 @@ def report(found: FiveSourceRuns) -> Outcome:
             "model": f"leaf_cnn, channels {setup.channels[0]} and {setup.channels[1]}, hidden {setup.hidden}",
             "batch": setup.batch,
             "optimiser": f"Adam {setup.lr:g}",
-            "seeds": list(found.seeds),
+            "seeds": list(results.seeds),
         },
         assumptions=[
             "All methods see the same examples, each source all of them in its own view. An epoch is one pass of each source over them.",
@@ -71,10 +73,10 @@ def report(found: FiveSourceRuns) -> Outcome:
     )
 
 
-def loss_lines(found: FiveSourceRuns) -> list[Line]:
+def loss_lines(results: FiveSourceRuns) -> list[PlotLine]:
     """Mean validation loss by epoch, as far as all seeds went."""
     lines = []
-    for arm, curves in found.curves.items():
-        losses = zip(*([rating.loss for rating in curve.ratings] for curve in curves), strict=False)
-        lines.append(Line(arm, [(float(epoch), fmean(each)) for epoch, each in enumerate(losses, 1)]))
+    for arm, curves in results.curves.items():
+        losses = zip(*([evaluation.loss for evaluation in curve.ratings] for curve in curves), strict=False)
+        lines.append(PlotLine(arm, [(float(epoch), fmean(each)) for epoch, each in enumerate(losses, 1)]))
     return lines

@@ -7,13 +7,13 @@ from functools import partial
 from statistics import fmean
 from typing import Final
 
-from fog_lab.papers.base import ExperimentSettings, Outcome, ResultTable, TableRow, held, mean_row
-from fog_lab.papers.inference.early_exit_runs import PAYLOADS, PLACES, Carried, ExitFigures, ExitRun, ExitSetup
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, ResultTable, TableRow, format_verdict, mean_row
+from fog_lab.papers.inference.early_exit_runs import EXIT_OPTIONS, PAYLOADS, ExitMetrics, ExitRun, ExitSetup, PayloadKind
 
 ENVELOPE_BYTES: Final = 573
 """Envelope, acknowledgements and answer of one request that leaves the device: `cut_bytes` of `python -m bench --only cut`."""
-LEAST_SHARE: Final = 0.6
-JUDGED: Final[Carried] = "activations int8"
+MIN_EARLY_SHARE: Final = 0.6
+JUDGED_PAYLOAD: Final[PayloadKind] = "activations int8"
 COLUMNS: Final = (
     "exits",
     "a request carries",
@@ -27,16 +27,16 @@ COLUMNS: Final = (
 )
 
 
-def run(settings: ExperimentSettings, setups: Sequence[ExitSetup] = ()) -> Outcome:
+def run(settings: ExperimentSettings, setups: Sequence[ExitSetup] = ()) -> ExperimentOutcome:
     """setups: for tests. The bars apply to the first."""
     setups = setups or [ExitSetup(data=data, rounds=2 if settings.quick else 15) for data in ("mnist", "emnist-byclass-subset")]
-    seeds, first = settings.repeat(full=3, quick=1), setups[0]
-    runs = settings.by_seed({each.data: partial(each.run) for each in setups}, seeds, "with side heads")
-    plain = settings.by_seed({each.data: partial(each.plain_accuracy) for each in setups}, seeds, "without")
-    outcome = Outcome(
-        setting={name: getattr(first, name) for name in first.__struct_fields__} | {"data": list(runs), "seeds": list(seeds)},
+    seeds, first_setup = settings.seed_range(full=3, quick=1), setups[0]
+    runs = settings.run_per_seed({each.data: partial(each.run) for each in setups}, seeds, "with side heads")
+    accuracy_without_heads = settings.run_per_seed({each.data: partial(each.accuracy_without_heads) for each in setups}, seeds, "without")
+    outcome = ExperimentOutcome(
+        setting={name: getattr(first_setup, name) for name in first_setup.__struct_fields__} | {"data": list(runs), "seeds": list(seeds)},
         assumptions=[
-            f"The device has block {first.exits[0]}, the edge {first.exits[1]}, the cloud the others. A request is one image.",
+            f"The device has block {first_setup.exits[0]}, the edge {first_setup.exits[1]}, the cloud the others. A request is one image.",
             "Thresholds come from held-out training rows, before any test row is read. The keys of the side heads have their defaults.",
             "Accuracy points lost are measured against the main head of the same model. "
             "The model without side heads has also trained on the held-out rows.",
@@ -47,64 +47,71 @@ def run(settings: ExperimentSettings, setups: Sequence[ExitSetup] = ()) -> Outco
             "The test rows pass through the exported files in one process, rounded at each cut; bytes follow from shapes and shares.",
         ],
     )
-    for data, found in runs.items():
-        outcome.rows += _rows(data, found, plain[data])
-        title = f"{data}: {found[0].test_rows} test rows, thresholds from {found[0].held_out_rows} held-out training rows"
-        outcome.tables.append(ResultTable(title, COLUMNS, [_cells(found, place, payload) for place in PLACES for payload in PAYLOADS]))
-    outcome.findings = _verdicts(first, runs[first.data])
+    for data, seed_runs in runs.items():
+        outcome.rows += _rows(data, seed_runs, accuracy_without_heads[data])
+        title = f"{data}: {seed_runs[0].test_rows} test rows, thresholds from {seed_runs[0].held_out_rows} held-out training rows"
+        outcome.tables.append(
+            ResultTable(title, COLUMNS, [_cells(seed_runs, exit_option, payload) for exit_option in EXIT_OPTIONS for payload in PAYLOADS])
+        )
+    outcome.findings = _verdicts(first_setup, runs[first_setup.data])
     return outcome
 
 
-def _whole(run: ExitRun) -> float:
+def _full_model_accuracy(run: ExitRun) -> float:
     return run.figures["none"]["picture float32"].accuracy
 
 
-def _with_envelope(figures: ExitFigures) -> float:
-    return figures.sent_bytes[0] + (1 - figures.ended[0]) * ENVELOPE_BYTES
+def _bytes_with_envelope(metrics: ExitMetrics) -> float:
+    return metrics.sent_bytes[0] + (1 - metrics.ended[0]) * ENVELOPE_BYTES
 
 
-def _rows(data: str, runs: Sequence[ExitRun], plain: Sequence[float]) -> list[TableRow]:
+def _rows(data: str, runs: Sequence[ExitRun], accuracy_without_heads: Sequence[float]) -> list[TableRow]:
     def row(name: str, column: str, values: Sequence[float], unit: str = "") -> TableRow:
         return mean_row(f"{data}, {name}", column, values, unit)
 
-    rows = [row("no side heads", "accuracy", plain), row("main head", "accuracy", [*map(_whole, runs)])]
-    for place in (place for place, tiers in PLACES.items() if tiers):
-        name, figures = f"exits: {place}", [each.figures[place][JUDGED] for each in runs]
+    rows = [row("no side heads", "accuracy", accuracy_without_heads), row("main head", "accuracy", [*map(_full_model_accuracy, runs)])]
+    for exit_option in (exit_option for exit_option, tiers in EXIT_OPTIONS.items() if tiers):
+        name, metrics = f"exits: {exit_option}", [each.figures[exit_option][JUDGED_PAYLOAD] for each in runs]
         rows += [
-            row(name, "threshold", [each.exits[place][0].threshold for each in runs]),
-            row(name, "end early, held-out", [100 * sum(one.share for one in each.exits[place]) for each in runs], "%"),
-            row(name, "end early, test", [100 * sum(each.ended) for each in figures], "%"),
-            row(name, "lost, with int8", [100 * (_whole(run) - each.accuracy) for run, each in zip(runs, figures, strict=True)], "points"),
+            row(name, "threshold", [each.exits[exit_option][0].threshold for each in runs]),
+            row(name, "end early, held-out", [100 * sum(early_exit.share for early_exit in each.exits[exit_option]) for each in runs], "%"),
+            row(name, "end early, test", [100 * sum(each.ended) for each in metrics], "%"),
+            row(
+                name,
+                "lost, with int8",
+                [100 * (_full_model_accuracy(run) - each.accuracy) for run, each in zip(runs, metrics, strict=True)],
+                "points",
+            ),
         ]
     return rows
 
 
-def _cells(runs: Sequence[ExitRun], place: str, payload: Carried) -> list[str]:
+def _cells(runs: Sequence[ExitRun], exit_option: str, payload: PayloadKind) -> list[str]:
     """Means over the seeds, in the order of COLUMNS."""
-    figures = [each.figures[place][payload] for each in runs]
-    accuracy = fmean(each.accuracy for each in figures)
-    shares = [f"{100 * fmean(each.ended[tier] for each in figures):.1f}" for tier in (0, 1)]
-    device, edge = (fmean(each.sent_bytes[tier] for each in figures) for tier in (0, 1))
-    sent = [f"{each:.0f}" for each in (device, fmean(map(_with_envelope, figures)), edge)]
-    return [place, payload, *shares, f"{100 * accuracy:.2f}", f"{100 * (fmean(map(_whole, runs)) - accuracy):z.2f}", *sent]
+    metrics = [each.figures[exit_option][payload] for each in runs]
+    accuracy = fmean(each.accuracy for each in metrics)
+    shares = [f"{100 * fmean(each.ended[tier] for each in metrics):.1f}" for tier in (0, 1)]
+    device, edge = (fmean(each.sent_bytes[tier] for each in metrics) for tier in (0, 1))
+    sent = [f"{each:.0f}" for each in (device, fmean(map(_bytes_with_envelope, metrics)), edge)]
+    return [exit_option, payload, *shares, f"{100 * accuracy:.2f}", f"{100 * (fmean(map(_full_model_accuracy, runs)) - accuracy):z.2f}", *sent]
 
 
 def _verdicts(setup: ExitSetup, runs: Sequence[ExitRun]) -> list[str]:
     """By the worst seed, with the exit on the device alone."""
-    figures = [each.figures["device"][JUDGED] for each in runs]
-    share = min(each.ended[0] for each in figures)
-    lost = round(max(_whole(run) - each.accuracy for run, each in zip(runs, figures, strict=True)), 12)
-    picture = runs[0].figures["none"]["picture uint8"].sent_bytes[0]
-    payload, enveloped = max(each.sent_bytes[0] for each in figures), max(map(_with_envelope, figures))
+    metrics = [each.figures["device"][JUDGED_PAYLOAD] for each in runs]
+    share = min(each.ended[0] for each in metrics)
+    accuracy_lost = round(max(_full_model_accuracy(run) - each.accuracy for run, each in zip(runs, metrics, strict=True)), 12)
+    image_bytes = runs[0].figures["none"]["picture uint8"].sent_bytes[0]
+    payload, with_envelope_bytes = max(each.sent_bytes[0] for each in metrics), max(map(_bytes_with_envelope, metrics))
     return [
-        held(
-            f"{setup.data}: at least {100 * LEAST_SHARE:g} % of the test rows end on the device, with at most {100 * setup.most_lost:g} points lost",
-            share >= LEAST_SHARE and lost <= setup.most_lost,
-            f"worst of {len(runs)} seeds: {100 * share:.1f} %, {100 * lost:.2f} points",
+        format_verdict(
+            f"{setup.data}: at least {100 * MIN_EARLY_SHARE:g} % of the test rows end on the device, with at most {100 * setup.most_lost:g} points lost",
+            share >= MIN_EARLY_SHARE and accuracy_lost <= setup.most_lost,
+            f"worst of {len(runs)} seeds: {100 * share:.1f} %, {100 * accuracy_lost:.2f} points",
         ),
-        held(
-            f"{setup.data}: exit, then int8 activations, sends less than the image's {picture:g} B, even with its envelopes",
-            enveloped < picture,
-            f"worst of {len(runs)} seeds: {payload:.0f} B, with envelopes {enveloped:.0f} B",
+        format_verdict(
+            f"{setup.data}: exit, then int8 activations, sends less than the image's {image_bytes:g} B, even with its envelopes",
+            with_envelope_bytes < image_bytes,
+            f"worst of {len(runs)} seeds: {payload:.0f} B, with envelopes {with_envelope_bytes:.0f} B",
         ),
     ]

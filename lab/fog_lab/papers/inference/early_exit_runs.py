@@ -16,34 +16,34 @@ from fog_common.wire.api.requests import ReadModel
 from fog_common.wire.serving.deployment import EarlyExit, TensorSpec
 from fog_learning.core.arrays import Array
 from fog_learning.data.loading import load_dataset
-from fog_learning.serving.exits.choice import chosen_exits
-from fog_learning.serving.exits.table import endings
+from fog_learning.serving.exits.choice import choose_exits
+from fog_learning.serving.exits.table import exit_indices
 from fog_learning.serving.export.files import BATCH_ROWS, ExportFiles
-from fog_learning.serving.export.trial_run import TrialSession
+from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.inference.scores import confidence
-from fog_learning.serving.inference.segments import packed, unpacked
+from fog_learning.serving.inference.segments import pack_rows, unpack_rows
 from fog_learning.serving.inference.split_settings import Coding, row_bytes
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
-from fog_sim.runs.progress import advance
+from fog_sim.runs.progress import report_progress
 from fog_sim.world import Simulation
 
 NAME: Final = "early-exit"
 LIMIT_S: Final = 1e5
-Carried = Literal["picture float32", "picture uint8", "activations float32", "activations float16", "activations int8"]
+PayloadKind = Literal["picture float32", "picture uint8", "activations float32", "activations float16", "activations int8"]
 """The payload of a request from one tier to the next."""
-PAYLOADS: Final[dict[Carried, Coding]] = {
+PAYLOADS: Final[dict[PayloadKind, Coding]] = {
     "picture float32": "plain",
     "picture uint8": "bytes",
     "activations float32": "plain",
     "activations float16": "float16",
     "activations int8": "int8",
 }
-PLACES: Final = {"none": (), "device": (0,), "edge": (1,), "both": (0, 1)}
+EXIT_OPTIONS: Final = {"none": (), "device": (0,), "edge": (1,), "both": (0, 1)}
 """Where exits are open -> their tiers. The device has the model's first block, the edge the second, and the cloud all others."""
 
 
-class ExitFigures(Struct, frozen=True):
+class ExitMetrics(Struct, frozen=True):
     """One way to serve, in the mean of the test rows."""
 
     accuracy: float
@@ -54,7 +54,7 @@ class ExitFigures(Struct, frozen=True):
 
 
 class ExitRun(Struct, frozen=True):
-    figures: dict[str, dict[Carried, ExitFigures]]
+    figures: dict[str, dict[PayloadKind, ExitMetrics]]
     """By the keys of PLACES."""
     exits: dict[str, tuple[EarlyExit, ...]]
     """By the same keys: as the held-out training rows have decided."""
@@ -73,73 +73,78 @@ class ExitSetup(Struct, frozen=True, kw_only=True):
     lr: float = 0.02
     most_lost: float = 0.005
 
-    def job(self, seed: int, heads: bool = True) -> dict[str, Any]:
+    def job(self, seed: int, with_side_heads: bool = True) -> dict[str, Any]:
         """The job with side heads rates nothing, so that no test row is read before the thresholds are fixed."""
         return {
             "name": NAME,
             "method": {"name": "fedavg", "local_steps": self.local_steps},
-            "model": self.model | ({"exits": list(self.exits)} if heads else {}),
+            "model": self.model | ({"exits": list(self.exits)} if with_side_heads else {}),
             "data": {"name": self.data},
             "train": {"rounds": self.rounds, "batch_size": 32, "lr": self.lr, "momentum": 0.9},
-            "evaluation": {"where": "none"} if heads else {"every": self.rounds},
+            "evaluation": {"where": "none"} if with_side_heads else {"every": self.rounds},
             "seed": seed,
         }
 
-    def plain_accuracy(self, seed: int) -> float:
+    def accuracy_without_heads(self, seed: int) -> float:
         """Of the same job without side heads, which trains on all training rows."""
-        return float(_finished(self._world(seed), self.job(seed, heads=False))["metrics"]["accuracy"])
+        return float(_run_to_end(self._new_simulation(seed), self.job(seed, with_side_heads=False))["metrics"]["accuracy"])
 
-    def exported(self, seed: int) -> ExportFiles:
+    def train_and_export(self, seed: int) -> ExportFiles:
         """The float32 export as the registry has it after the two jobs."""
-        world, model = self._world(seed), {"registry": NAME, "precision": "float32"}
-        _finished(world, self.job(seed))
-        _finished(world, {"name": "table", "method": {"name": "export"}, "model": model, "data": {"name": self.data}, "nodes": {"count": 1}})
+        world, model = self._new_simulation(seed), {"registry": NAME, "precision": "float32"}
+        _run_to_end(world, self.job(seed))
+        _run_to_end(world, {"name": "table", "method": {"name": "export"}, "model": model, "data": {"name": self.data}, "nodes": {"count": 1}})
         while (details := world.coordinator.ask(ReadModel(NAME))).pending:
             world.kernel.run(world.kernel.now + 1.0)
-        if why := details.version.failed.get("float32"):
-            raise JobFailed(why)
+        if reason := details.version.failed.get("float32"):
+            raise JobFailed(reason)
         export = details.version.exports["float32"]
         return ExportFiles(export, {file.digest: load_file(world.coordinator.files, file) for file in files_of(export)})
 
     def run(self, seed: int) -> ExitRun:
-        files = self.exported(seed)
-        exits = {place: chosen_exits(files.export, [self.exits[tier] for tier in tiers], self.most_lost) for place, tiers in PLACES.items()}
+        files = self.train_and_export(seed)
+        exits = {
+            exit_option: choose_exits(files.export, [self.exits[tier] for tier in tiers], self.most_lost)
+            for exit_option, tiers in EXIT_OPTIONS.items()
+        }
         assert files.export.exit_table is not None
         dataset = load_dataset(self.data, {}, os.environ)
-        figures: dict[str, dict[Carried, ExitFigures]] = {place: {} for place in PLACES}
-        borders = [files.export.borders[name].tensor for name in self.exits]
+        metrics: dict[str, dict[PayloadKind, ExitMetrics]] = {exit_option: {} for exit_option in EXIT_OPTIONS}
+        cut_tensors = [files.export.borders[name].tensor for name in self.exits]
         for payload, coding in PAYLOADS.items():
-            scores = _scores(files, self.exits, dataset.test_x, payload)
-            tensors = [files.export.signature.inputs[0]] * 2 if payload.startswith("picture") else borders
-            for place, tiers in PLACES.items():
-                threshold = exits[place][0].threshold if tiers else 1.0
-                figures[place][payload] = served(scores, dataset.test_y, tiers, threshold, [row_bytes(each, coding) for each in tensors])
-        return ExitRun(figures, exits, files.export.exit_table.rows, len(dataset.test_y))
+            scores = _head_scores(files, self.exits, dataset.test_x, payload)
+            tensors = [files.export.signature.inputs[0]] * 2 if payload.startswith("picture") else cut_tensors
+            for exit_option, tiers in EXIT_OPTIONS.items():
+                threshold = exits[exit_option][0].threshold if tiers else 1.0
+                metrics[exit_option][payload] = serving_metrics(
+                    scores, dataset.test_y, tiers, threshold, [row_bytes(each, coding) for each in tensors]
+                )
+        return ExitRun(metrics, exits, files.export.exit_table.rows, len(dataset.test_y))
 
-    def _world(self, seed: int) -> Simulation:
+    def _new_simulation(self, seed: int) -> Simulation:
         return Simulation(self.nodes, PRESETS["lan"], torch_backend, seed=seed)
 
 
-def served(scores: Sequence[Array], labels: Array, tiers: Sequence[int], threshold: float, link_bytes: Sequence[int]) -> ExitFigures:
+def serving_metrics(scores: Sequence[Array], labels: Array, tiers: Sequence[int], threshold: float, link_bytes: Sequence[int]) -> ExitMetrics:
     """scores: of the device's head, the edge's head and the whole model. tiers: whose exits are open. link_bytes: of one row behind device and edge."""
-    ends = endings([confidence(scores[tier]) if tier in tiers else np.zeros(len(labels)) for tier in (0, 1)], threshold)
-    answers = np.choose(ends, [each.argmax(1) for each in scores])
-    device, edge = (float((ends == tier).mean()) for tier in (0, 1))
-    return ExitFigures(float((answers == labels).mean()), (device, edge), ((1 - device) * link_bytes[0], (1 - device - edge) * link_bytes[1]))
+    exit_tiers = exit_indices([confidence(scores[tier]) if tier in tiers else np.zeros(len(labels)) for tier in (0, 1)], threshold)
+    predictions = np.choose(exit_tiers, [each.argmax(1) for each in scores])
+    device, edge = (float((exit_tiers == tier).mean()) for tier in (0, 1))
+    return ExitMetrics(float((predictions == labels).mean()), (device, edge), ((1 - device) * link_bytes[0], (1 - device - edge) * link_bytes[1]))
 
 
-def as_received(values: Array, payload: Carried) -> Array:
+def as_received(values: Array, payload: PayloadKind) -> Array:
     """(rows, …) activations as the next tier computes with them; with a picture it has computed them itself."""
     activations = payload.removeprefix("activations ") if payload.startswith("activations") else "float32"
-    return unpacked(packed(values, activations), TensorSpec("border", "FP32", values.shape), activations)
+    return unpack_rows(pack_rows(values, activations), TensorSpec("border", "FP32", values.shape), activations)
 
 
-def _scores(files: ExportFiles, cuts: Sequence[str], rows: Array, payload: Carried) -> list[Array]:
+def _head_scores(files: ExportFiles, cuts: Sequence[str], rows: Array, payload: PayloadKind) -> list[Array]:
     """Of the side head before each cut, and of the whole model."""
-    blocks = {name: TrialSession(files.contents[file.digest]) for name, file in files.export.blocks.items()}
-    heads = {name: TrialSession(files.contents[files.export.exits[name].file.digest]) for name in cuts}
+    blocks = {name: ProbeSession(files.contents[file.digest]) for name, file in files.export.blocks.items()}
+    heads = {name: ProbeSession(files.contents[files.export.exits[name].file.digest]) for name in cuts}
 
-    def passed(value: Array) -> list[Array]:
+    def forward(value: Array) -> list[Array]:
         scores = []
         for name, block in blocks.items():
             value = block.run({block.inputs[0].name: value})[0]
@@ -148,12 +153,17 @@ def _scores(files: ExportFiles, cuts: Sequence[str], rows: Array, payload: Carri
                 value = as_received(value, payload)
         return [*scores, value]
 
-    return [np.concatenate(parts) for parts in zip(*(passed(rows[at : at + BATCH_ROWS]) for at in range(0, len(rows), BATCH_ROWS)), strict=True)]
+    return [
+        np.concatenate(parts)
+        for parts in zip(*(forward(rows[offset : offset + BATCH_ROWS]) for offset in range(0, len(rows), BATCH_ROWS)), strict=True)
+    ]
 
 
-def _finished(world: Simulation, job: dict[str, Any]) -> dict[str, Any]:
+def _run_to_end(world: Simulation, job: dict[str, Any]) -> dict[str, Any]:
     """The STATUS at its end. JobFailed."""
-    status = world.run(world.submit(job), LIMIT_S, on_progress=lambda closed, rounds: advance(closed / rounds) if rounds else None)
+    status = world.run(
+        world.submit(job), LIMIT_S, on_progress=lambda closed_rounds, rounds: report_progress(closed_rounds / rounds) if rounds else None
+    )
     if status["state"] != "finished":
         raise JobFailed(f"{job['name']}: {status['line']}")
     return status

@@ -17,36 +17,36 @@ import msgspec
 import numpy as np
 
 from fog_common.wire.api.requests import CancelJob, PushModel, ReadPush, SubmitJob
-from fog_common.wire.api.serving import CutShown
+from fog_common.wire.api.serving import ModelSplitInfo
 from fog_lab.papers.inference.split_setting import (
     CLOUD,
     DEVICE,
-    KEEPS_INPUTS,
     LINKS,
-    PRIVATE,
-    SPEEDS,
+    NODE_MODELS,
+    PRIVATE_DEVICE,
+    PRIVATE_DEVICE_POLICY,
     TIER_OF,
     WAN,
-    ServedWay,
+    ServingOption,
     Testbed,
     export_of,
-    picture,
-    untrained,
+    synthetic_image,
+    untrained_model_bytes,
 )
 from fog_lab.papers.inference.split_world import entry_cut
 from fog_learning.core.arrays import Array
-from fog_learning.serving.export.trial_run import TrialSession
+from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.inference.split_settings import block_flops
 from foglearn.client import Client
 from foglearn.demo.bad_network import HOST, Proxy, ProxyLink
 from foglearn.files import upload
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.job_polling import brief, poll
+from foglearn.job_polling import brief_status, poll
 
-GAUGE: Final = "alexnet"
+BENCHMARK_MODEL: Final = "alexnet"
 """The model by which the speed of this machine is measured."""
 TIMEOUT_S: Final = 30.0
-HEAD_LENGTH: Final = "Inference-Header-Content-Length"
+HEADER_LENGTH_FIELD: Final = "Inference-Header-Content-Length"
 
 
 class LiveTestbed:
@@ -54,9 +54,9 @@ class LiveTestbed:
 
     def __init__(self, client: Client, links: Sequence[ProxyLink], model: str) -> None:
         """links: of the devices."""
-        self._client, self._links, self._file = client, links, upload(client, untrained(model))
-        self._models: dict[ServedWay, str] = {}
-        self._jobs: dict[str, ServedWay] = {}
+        self._client, self._links, self._file = client, links, upload(client, untrained_model_bytes(model))
+        self._models: dict[ServingOption, str] = {}
+        self._jobs: dict[str, ServingOption] = {}
         self._connections: dict[str, HTTPConnection] = {}
 
     def now(self) -> float:
@@ -69,38 +69,38 @@ class LiveTestbed:
         for each in self._links:
             each.shape(LINKS[link].latency_s, LINKS[link].up_bytes_s)
 
-    def submit(self, way: ServedWay) -> str:
+    def submit(self, option: ServingOption) -> str:
         name = f"way-{len(self._jobs) + 1}"
-        if way not in self._models:
+        if option not in self._models:
             self._client.ask(PushModel(name, self._file))
-            self._models[way] = poll(self._client, ReadPush(name, self._file), lambda pushed: bool(pushed.model)).model
-        job = self._client.ask(SubmitJob(way.job(name) | {"model": {"registry": self._models[way]}})).job
-        self._jobs[job] = way
+            self._models[option] = poll(self._client, ReadPush(name, self._file), lambda pushed: bool(pushed.model)).model
+        job = self._client.ask(SubmitJob(option.job(name) | {"model": {"registry": self._models[option]}})).job
+        self._jobs[job] = option
         return job
 
     def cancel(self, job: str) -> None:
         self._client.ask(CancelJob(job))
 
-    def cut(self, job: str) -> CutShown | None:
-        serving = brief(self._client, job).serving
+    def current_cut(self, job: str) -> ModelSplitInfo | None:
+        serving = brief_status(self._client, job).serving
         if job not in self._connections:
             if not (url := next((server.url for server in (serving.nodes if serving is not None else ()) if server.url), "")):
                 return None
             self._connections[job] = HTTPConnection(urlsplit(url).netloc, timeout=TIMEOUT_S)
         return entry_cut(serving)
 
-    def ask(self, job: str, picture: Array) -> Array | None:
-        tensor = {"name": "input", "datatype": "FP32", "shape": picture.shape, "parameters": {"binary_data_size": picture.nbytes}}
-        head = json.dumps({"inputs": [tensor], "outputs": [{"name": "output", "parameters": {"binary_data": True}}]}).encode()
+    def infer(self, job: str, image: Array) -> Array | None:
+        tensor = {"name": "input", "datatype": "FP32", "shape": image.shape, "parameters": {"binary_data_size": image.nbytes}}
+        header = json.dumps({"inputs": [tensor], "outputs": [{"name": "output", "parameters": {"binary_data": True}}]}).encode()
         connection, model = self._connections[job], self._models[self._jobs[job]].partition(":")[0]
         try:
-            connection.request("POST", f"/v2/models/{model}/infer", head + picture.tobytes(), {HEAD_LENGTH: str(len(head))})
+            connection.request("POST", f"/v2/models/{model}/infer", header + image.tobytes(), {HEADER_LENGTH_FIELD: str(len(header))})
             response = connection.getresponse()
             body = response.read()
         except (OSError, HTTPException):
             connection.close()
             return None
-        return np.frombuffer(body[int(response.headers[HEAD_LENGTH]) :], np.float32) if response.status == 200 else None
+        return np.frombuffer(body[int(response.headers[HEADER_LENGTH_FIELD]) :], np.float32) if response.status == 200 else None
 
     def link_bytes(self) -> int:
         return sum(each.up.bytes + each.down.bytes for each in self._links)
@@ -110,38 +110,40 @@ class LiveTestbed:
             connection.close()
 
 
-def machine_flops() -> float:
+def measure_machine_flops() -> float:
     """Of one core, by the shortest of some runs."""
-    files, seconds = export_of(GAUGE), math.inf
-    session, feed = TrialSession(files.whole), {"input": picture(GAUGE, 0)}
+    files, seconds = export_of(BENCHMARK_MODEL), math.inf
+    session, feed = ProbeSession(files.full_model_bytes), {"input": synthetic_image(BENCHMARK_MODEL, 0)}
     for _ in range(30):
-        began = time.thread_time()
+        started_at = time.thread_time()
         session.run(feed)
-        seconds = min(seconds, time.thread_time() - began)
+        seconds = min(seconds, time.thread_time() - started_at)
     return sum(block_flops(files.export)) / seconds
 
 
 @contextmanager
-def on_this_machine(model: str) -> Iterator[Testbed]:
+def open_live_testbed(model: str) -> Iterator[Testbed]:
     """An OpenTestbed. JobFailed if a process of the fleet ends."""
-    flops = machine_flops()
+    flops = measure_machine_flops()
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-live-") as folder,
         Proxy() as proxy,
         LocalFleet(Path(folder), 0, backend="standin", start_agents=False, metrics=False) as fleet,
-        fleet.patient_client(lambda text: None) as client,
+        fleet.client_without_timeout(lambda text: None) as client,
     ):
-        links = {node: proxy.link(node, fleet.broker_config.host, fleet.broker_config.port) for node in (DEVICE, PRIVATE, CLOUD)}
+        links = {node: proxy.link(node, fleet.broker_config.host, fleet.broker_config.port) for node in (DEVICE, PRIVATE_DEVICE, CLOUD)}
         links[CLOUD].shape(WAN.latency_s, WAN.up_bytes_s)
         for node, tier in TIER_OF.items():
             options: dict[str, Any] = {"broker": {"host": HOST, "port": links[node].port}} if node in links else {}
             options |= (
-                {"policy": {key: msgspec.to_builtins(getattr(KEEPS_INPUTS, key)) for key in ("rows_to", "activations_to")}} if node == PRIVATE else {}
+                {"policy": {key: msgspec.to_builtins(getattr(PRIVATE_DEVICE_POLICY, key)) for key in ("rows_to", "activations_to")}}
+                if node == PRIVATE_DEVICE
+                else {}
             )
             # The fleet's stand-in backend only spares the spawner, which would import torch.
             fleet.start_agent(
-                node, backend="torch", tier=tier, duty=min(1.0, SPEEDS[tier].flops / flops), http={"port": 0, "client_timeout_s": 600}, **options
+                node, backend="torch", tier=tier, duty=min(1.0, NODE_MODELS[tier].flops / flops), http={"port": 0, "client_timeout_s": 600}, **options
             )
         fleet.wait_for_nodes(client, len(TIER_OF), math.inf)
-        with closing(LiveTestbed(client, [links[DEVICE], links[PRIVATE]], model)) as bed:
-            yield bed
+        with closing(LiveTestbed(client, [links[DEVICE], links[PRIVATE_DEVICE]], model)) as testbed:
+            yield testbed

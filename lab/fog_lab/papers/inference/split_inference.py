@@ -8,18 +8,39 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_lab.papers.base import ExperimentSettings, Outcome, ResultTable, TableRow, held
-from fog_lab.papers.inference.split_fleet import on_this_machine
-from fog_lab.papers.inference.split_runs import PERIOD_S, TOLERANCE, FollowFigures, WayFigures, followed, in_simulator, in_turns, simulated
-from fog_lab.papers.inference.split_setting import CLOUD, DEVICE, EDGE, LINKS, PRIVATE, SHAPES, SPEEDS, WAN, OpenTestbed, ServedWay, export_of
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, ResultTable, TableRow, format_verdict
+from fog_lab.papers.inference.split_fleet import open_live_testbed
+from fog_lab.papers.inference.split_runs import (
+    REQUEST_PERIOD_S,
+    TOLERANCE,
+    AdaptationMetrics,
+    OptionMetrics,
+    measure_adaptation,
+    measure_interleaved,
+    open_simulated_testbed,
+    simulate_option,
+)
+from fog_lab.papers.inference.split_setting import (
+    CLOUD,
+    DEVICE,
+    EDGE,
+    INPUT_SHAPES,
+    LINKS,
+    NODE_MODELS,
+    PRIVATE_DEVICE,
+    WAN,
+    OpenTestbed,
+    ServingOption,
+    export_of,
+)
 from fog_learning.core.costs.cut_codecs import CutType
 from fog_learning.serving.inference.split_settings import AUTO, INPUT, NONE
 
-DEEP: Final = "alexnet"
-WITHIN: Final = 0.1
-FOLLOWS_S: Final = 60.0
-CHANGES: Final = ("wifi", "lte", "wifi")
-MEASURES: Final[dict[str, tuple[str, Callable[[WayFigures], float]]]] = {
+DEEP_MODEL: Final = "alexnet"
+MAX_EXCESS: Final = 0.1
+MAX_ADAPTATION_S: Final = 60.0
+LINK_SEQUENCE: Final = ("wifi", "lte", "wifi")
+OBJECTIVE_METRICS: Final[dict[str, tuple[str, Callable[[OptionMetrics], float]]]] = {
     "latency": ("ms", lambda each: 1000 * each.seconds),
     "energy": ("mJ", lambda each: 1000 * (each.all_j or 0.0)),
     "bytes": ("B", lambda each: each.all_bytes or 0.0),
@@ -30,7 +51,7 @@ SIMULATED_COLUMNS: Final = ("B with probes and heartbeats", "mJ device", "mJ all
 
 
 class SplitGrid(Struct, frozen=True, kw_only=True):
-    models: tuple[str, ...] = tuple(SHAPES)
+    models: tuple[str, ...] = tuple(INPUT_SHAPES)
     links: tuple[str, ...] = tuple(LINKS)
     activations: tuple[CutType, ...] = ("float32", "int8")
     requests: int = 60
@@ -39,172 +60,213 @@ class SplitGrid(Struct, frozen=True, kw_only=True):
     """The same, live."""
 
 
-class AutoMatch(Struct, frozen=True):
+class AutoComparison(Struct, frozen=True):
     """`auto` beside the best fixed way that it could have taken."""
 
     model: str
-    auto: WayFigures
-    best: WayFigures
-    same: WayFigures | None
+    auto: OptionMetrics
+    best_fixed_cut: OptionMetrics
+    same_fixed_cut: OptionMetrics | None
     """The fixed way that it has taken."""
 
     @property
     def title(self) -> str:
         return f"{self.model}, {self.auto.link}, {self.auto.way.title}"
 
-    def figure(self, of: WayFigures) -> float:
-        return MEASURES[self.auto.way.objective][1](of)
+    def objective_value(self, metrics: OptionMetrics) -> float:
+        return OBJECTIVE_METRICS[self.auto.way.objective][1](metrics)
 
-    def excess(self, of: WayFigures | None) -> float:
+    def excess(self, metrics: OptionMetrics | None) -> float:
         """Over the best, as a share of that."""
-        return float("inf") if of is None else self.figure(of) / self.figure(self.best) - 1
+        return float("inf") if metrics is None else self.objective_value(metrics) / self.objective_value(self.best_fixed_cut) - 1
 
 
-def run(settings: ExperimentSettings, grid: SplitGrid | None = None) -> Outcome:
+def run(settings: ExperimentSettings, grid: SplitGrid | None = None) -> ExperimentOutcome:
     """grid: for tests."""
     grid = grid or (SplitGrid(activations=("int8",), requests=15, turns=7) if settings.quick else SplitGrid())
-    outcome = Outcome(setting={name: getattr(grid, name) for name in grid.__struct_fields__}, assumptions=_assumptions())
+    outcome = ExperimentOutcome(setting={name: getattr(grid, name) for name in grid.__struct_fields__}, assumptions=_assumptions())
     outcome.simulated = [
         "Jobs, choice of the cut, messages and outputs are the product's. In the simulator, times follow from FLOPs and bytes, "
-        f"and each way has its own fleet, with a request every {PERIOD_S:g} s.",
+        f"and each way has its own fleet, with a request every {REQUEST_PERIOD_S:g} s.",
         "Joules are modelled: ops and transfers, with probes and heartbeats, and without the power at rest. "
         "The tail energy of the device's radio is listed separately.",
     ]
-    cells = [(model, link, way) for model in grid.models for link in grid.links for way in _simulated_ways(model, grid)]
-    runs = settings.gather({(model, link, way.title): partial(simulated, model, link, way, grid.requests) for model, link, way in cells}, "simulated")
-    groups = {model: [figures for case, figures in runs.items() if case[0] == model] for model in grid.models}
-    _report(outcome, "simulated", [(model, model, figures) for model, figures in groups.items()], _follow(settings, grid, in_simulator))
-    if settings.live is not None:
-        _live(outcome, settings, grid)
+    cases = [(model, link, option) for model in grid.models for link in grid.links for option in _simulated_options(model, grid)]
+    runs = settings.run_all(
+        {(model, link, option.title): partial(simulate_option, model, link, option, grid.requests) for model, link, option in cases}, "simulated"
+    )
+    groups = {model: [metrics for case, metrics in runs.items() if case[0] == model] for model in grid.models}
+    _report(
+        outcome,
+        "simulated",
+        [(model, model, metrics) for model, metrics in groups.items()],
+        _run_link_changes(settings, grid, open_simulated_testbed),
+    )
+    if settings.run_live is not None:
+        _report_live(outcome, settings, grid)
     return outcome
 
 
-def ways_of(model: str, activations: CutType, helpers: Sequence[str]) -> list[ServedWay]:
+def serving_options(model: str, activations: CutType, helpers: Sequence[str]) -> list[ServingOption]:
     """Device, edge and cloud only, each cut before each of these nodes, and `auto` on both devices."""
-    whole = [ServedWay(NONE), ServedWay(INPUT, EDGE), ServedWay(INPUT, CLOUD)]
-    cuts = [ServedWay(block, helper, activations) for helper in helpers for block in list(export_of(model).export.borders)[:-1]]
-    return [*whole, *cuts, *(ServedWay(AUTO, activations=activations, entry=entry) for entry in (DEVICE, PRIVATE))]
+    unsplit = [ServingOption(NONE), ServingOption(INPUT, EDGE), ServingOption(INPUT, CLOUD)]
+    cuts = [ServingOption(block, helper, activations) for helper in helpers for block in list(export_of(model).export.borders)[:-1]]
+    return [*unsplit, *cuts, *(ServingOption(AUTO, activations=activations, entry=entry) for entry in (DEVICE, PRIVATE_DEVICE))]
 
 
-def _simulated_ways(model: str, grid: SplitGrid) -> list[ServedWay]:
-    ways = [way for activations in grid.activations for way in ways_of(model, activations, (EDGE, CLOUD))]
-    ways += [ServedWay(AUTO, activations=activations, objective=objective) for objective in ("energy", "bytes") for activations in grid.activations]
-    return sorted(dict.fromkeys(ways), key=lambda way: way.cut == AUTO)
+def _simulated_options(model: str, grid: SplitGrid) -> list[ServingOption]:
+    options = [option for activations in grid.activations for option in serving_options(model, activations, (EDGE, CLOUD))]
+    options += [
+        ServingOption(AUTO, activations=activations, objective=objective) for objective in ("energy", "bytes") for activations in grid.activations
+    ]
+    return sorted(dict.fromkeys(options), key=lambda option: option.cut == AUTO)
 
 
-def _live(outcome: Outcome, settings: ExperimentSettings, grid: SplitGrid) -> None:
+def _report_live(outcome: ExperimentOutcome, settings: ExperimentSettings, grid: SplitGrid) -> None:
     """Each run is gathered alone, so that none runs beside another."""
     groups = []
     for model, activations in ((model, activations) for model in grid.models for activations in grid.activations):
         title, call = (
             f"{model}, {activations}",
-            partial(in_turns, on_this_machine, model, grid.links, ways_of(model, activations, (EDGE,)), grid.turns),
+            partial(measure_interleaved, open_live_testbed, model, grid.links, serving_options(model, activations, (EDGE,)), grid.turns),
         )
-        groups.append((title, model, settings.gather({title: call}, "live")[title]))
-    _report(outcome, "live", groups, _follow(settings, grid, on_this_machine))
+        groups.append((title, model, settings.run_all({title: call}, "live")[title]))
+    _report(outcome, "live", groups, _run_link_changes(settings, grid, open_live_testbed))
     outcome.simulated.append(
         "Live: agents, workers, coordinator and broker of this machine, asked over HTTP in turns. `duty` slows each node to its FLOP/s, the fault "
         "proxy shapes the links, and named cuts go to the edge. There are no joules: the model of an agent does not count the pauses of `duty`."
     )
 
 
-def _follow(settings: ExperimentSettings, grid: SplitGrid, testbed: OpenTestbed) -> FollowFigures | None:
-    if DEEP not in grid.models or not set(CHANGES).issubset(grid.links):
+def _run_link_changes(settings: ExperimentSettings, grid: SplitGrid, testbed: OpenTestbed) -> AdaptationMetrics | None:
+    if DEEP_MODEL not in grid.models or not set(LINK_SEQUENCE).issubset(grid.links):
         return None
-    return settings.gather({DEEP: partial(followed, testbed, DEEP, CHANGES)}, "the link changes")[DEEP]
+    return settings.run_all({DEEP_MODEL: partial(measure_adaptation, testbed, DEEP_MODEL, LINK_SEQUENCE)}, "the link changes")[DEEP_MODEL]
 
 
-def matches(model: str, figures: Sequence[WayFigures]) -> list[AutoMatch]:
+def compare_auto_runs(model: str, metrics: Sequence[OptionMetrics]) -> list[AutoComparison]:
     """One for each run of `auto`."""
-    matched = []
-    for auto in (each for each in figures if each.way.cut == AUTO):
-        fixed = [each for each in figures if each.link == auto.link and each.way.cut != AUTO and _may_take(auto.way, each.way)]
-        same = next((each for each in fixed if _way_text(each.taken) == _way_text(auto.taken)), None)
-        matched.append(AutoMatch(model, auto, min(fixed, key=MEASURES[auto.way.objective][1]), same))
-    return matched
+    comparisons = []
+    for auto in (each for each in metrics if each.way.cut == AUTO):
+        fixed = [each for each in metrics if each.link == auto.link and each.way.cut != AUTO and _could_auto_choose(auto.way, each.way)]
+        same = next((each for each in fixed if _normalise_route(each.taken) == _normalise_route(auto.taken)), None)
+        comparisons.append(AutoComparison(model, auto, min(fixed, key=OBJECTIVE_METRICS[auto.way.objective][1]), same))
+    return comparisons
 
 
-def _may_take(auto: ServedWay, fixed: ServedWay) -> bool:
-    return fixed.activations == auto.activations if fixed.sends_activations else fixed.cut == NONE or auto.entry != PRIVATE
+def _could_auto_choose(auto: ServingOption, fixed: ServingOption) -> bool:
+    return fixed.activations == auto.activations if fixed.sends_activations else fixed.cut == NONE or auto.entry != PRIVATE_DEVICE
 
 
-def _way_text(taken: str) -> str:
+def _normalise_route(route: str) -> str:
     """The same text for both devices, and for a job without blocks."""
-    return taken.replace(PRIVATE, DEVICE) or f"all blocks on {DEVICE}"
+    return route.replace(PRIVATE_DEVICE, DEVICE) or f"all blocks on {DEVICE}"
 
 
-def _report(outcome: Outcome, place: str, groups: Sequence[tuple[str, str, list[WayFigures]]], follow: FollowFigures | None) -> None:
+def _report(
+    outcome: ExperimentOutcome, environment: str, groups: Sequence[tuple[str, str, list[OptionMetrics]]], adaptation: AdaptationMetrics | None
+) -> None:
     """groups: (title, model, figures that may be compared)."""
-    matched = [match for _, model, figures in groups for match in matches(model, figures)]
-    for title, _, figures in groups:
-        columns = (*COLUMNS, *(SIMULATED_COLUMNS if figures[0].all_j is not None else ()))
-        outcome.tables.append(ResultTable(f"{place}: {title}", columns, [_cells(each) for each in figures]))
-    for match in matched:
-        auto, unit = match.auto, MEASURES[match.auto.way.objective][0]
-        for column, figures_of, note in (("auto", auto, _way_text(auto.taken)), ("best fixed", match.best, match.best.way.title)):
-            outcome.rows.append(TableRow(row=f"{place}: {match.title}", column=column, ours=match.figure(figures_of), unit=unit, note=note))
-    plain = [match for match in matched if match.model == DEEP and (match.auto.way.objective, match.auto.way.entry) == ("latency", DEVICE)]
-    if len({match.auto.link for match in plain}) > 1:
-        outcome.findings.append(_changes(place, plain))
-    for model, objective in dict.fromkeys((match.model, match.auto.way.objective) for match in matched):
-        chosen = [match for match in matched if (match.model, match.auto.way.objective) == (model, objective)]
-        outcome.findings.append(within(f"{place}, {model}, {objective}: auto", [(match, match.excess(match.auto)) for match in chosen]))
+    comparisons = [comparison for _, model, metrics in groups for comparison in compare_auto_runs(model, metrics)]
+    for title, _, metrics in groups:
+        columns = (*COLUMNS, *(SIMULATED_COLUMNS if metrics[0].all_j is not None else ()))
+        outcome.tables.append(ResultTable(f"{environment}: {title}", columns, [_cells(each) for each in metrics]))
+    for comparison in comparisons:
+        auto, unit = comparison.auto, OBJECTIVE_METRICS[comparison.auto.way.objective][0]
+        for column, row_metrics, note in (
+            ("auto", auto, _normalise_route(auto.taken)),
+            ("best fixed", comparison.best_fixed_cut, comparison.best_fixed_cut.way.title),
+        ):
+            outcome.rows.append(
+                TableRow(row=f"{environment}: {comparison.title}", column=column, ours=comparison.objective_value(row_metrics), unit=unit, note=note)
+            )
+    latency_comparisons = [
+        comparison
+        for comparison in comparisons
+        if comparison.model == DEEP_MODEL and (comparison.auto.way.objective, comparison.auto.way.entry) == ("latency", DEVICE)
+    ]
+    if len({comparison.auto.link for comparison in latency_comparisons}) > 1:
+        outcome.findings.append(_verdict_best_cut_changes(environment, latency_comparisons))
+    for model, objective in dict.fromkeys((comparison.model, comparison.auto.way.objective) for comparison in comparisons):
+        chosen = [comparison for comparison in comparisons if (comparison.model, comparison.auto.way.objective) == (model, objective)]
         outcome.findings.append(
-            within(
-                f"{place}, {model}, {objective}: the cut that auto takes, as a fixed one,", [(match, match.excess(match.same)) for match in chosen]
+            verdict_near_best(
+                f"{environment}, {model}, {objective}: auto", [(comparison, comparison.excess(comparison.auto)) for comparison in chosen]
             )
         )
-    every = [each for _, _, figures in groups for each in figures]
-    wrong, requests = sum(each.wrong for each in every), sum(each.requests for each in every)
-    outcome.findings.append(held(f"{place}: each request has the whole model's answer", not wrong, f"{wrong} of {requests} do not"))
-    if follow is not None:
+        outcome.findings.append(
+            verdict_near_best(
+                f"{environment}, {model}, {objective}: the cut that auto takes, as a fixed one,",
+                [(comparison, comparison.excess(comparison.same_fixed_cut)) for comparison in chosen],
+            )
+        )
+    all_metrics = [each for _, _, metrics in groups for each in metrics]
+    wrong, requests = sum(each.wrong for each in all_metrics), sum(each.requests for each in all_metrics)
+    outcome.findings.append(format_verdict(f"{environment}: each request has the whole model's answer", not wrong, f"{wrong} of {requests} do not"))
+    if adaptation is not None:
         outcome.rows += [
-            TableRow(row=f"{place}: the link becomes {move.link}", column="followed after", ours=move.after_s, unit="s", note=move.taken)
-            for move in follow.moves
+            TableRow(row=f"{environment}: the link becomes {move.link}", column="followed after", ours=move.after_s, unit="s", note=move.taken)
+            for move in adaptation.moves
         ]
-        outcome.findings.append(follows(place, follow, {match.auto.link: _way_text(match.best.taken) for match in reversed(plain)}))
+        outcome.findings.append(
+            verdict_adapts_in_time(
+                environment,
+                adaptation,
+                {comparison.auto.link: _normalise_route(comparison.best_fixed_cut.taken) for comparison in reversed(latency_comparisons)},
+            )
+        )
 
 
-def _cells(figures: WayFigures) -> list[str]:
-    cells = [figures.link, figures.way.title, f"{1000 * figures.seconds:.1f}", f"{figures.request_bytes:.0f}"]
-    joules = [f"{1000 * each:.1f}" for each in (figures.device_j, figures.all_j, figures.tail_j) if each is not None]
-    return cells if figures.all_bytes is None else [*cells, f"{figures.all_bytes:.0f}", *joules]
+def _cells(metrics: OptionMetrics) -> list[str]:
+    cells = [metrics.link, metrics.way.title, f"{1000 * metrics.seconds:.1f}", f"{metrics.request_bytes:.0f}"]
+    joules = [f"{1000 * each:.1f}" for each in (metrics.device_j, metrics.all_j, metrics.tail_j) if each is not None]
+    return cells if metrics.all_bytes is None else [*cells, f"{metrics.all_bytes:.0f}", *joules]
 
 
-def _changes(place: str, plain: Sequence[AutoMatch]) -> str:
+def _verdict_best_cut_changes(environment: str, latency_comparisons: Sequence[AutoComparison]) -> str:
     best: dict[str, dict[str, str]] = {}
-    for match in plain:
-        best.setdefault(match.auto.way.activations, {})[match.auto.link] = match.best.way.title
-    how = "; ".join(f"{activations}: {', '.join(f'{link} {way}' for link, way in ways.items())}" for activations, ways in best.items())
-    return held(f"{place}: the best cut of {DEEP} changes with the link", all(len(set(ways.values())) > 1 for ways in best.values()), how)
+    for comparison in latency_comparisons:
+        best.setdefault(comparison.auto.way.activations, {})[comparison.auto.link] = comparison.best_fixed_cut.way.title
+    evidence = "; ".join(
+        f"{activations}: {', '.join(f'{link} {option}' for link, option in options.items())}" for activations, options in best.items()
+    )
+    return format_verdict(
+        f"{environment}: the best cut of {DEEP_MODEL} changes with the link",
+        all(len(set(options.values())) > 1 for options in best.values()),
+        evidence,
+    )
 
 
-def within(what: str, excesses: Sequence[tuple[AutoMatch, float]]) -> str:
+def verdict_near_best(subject: str, excesses: Sequence[tuple[AutoComparison, float]]) -> str:
     """The verdict on bar WITHIN, by the worst setting."""
-    (worst, most), missed = max(excesses, key=lambda pair: pair[1]), sum(excess > WITHIN for _, excess in excesses)
-    how = f"in {len(excesses) - missed} of {len(excesses)} settings; at worst {100 * most:+z.1f} %: {worst.auto.link}, {worst.auto.way.title}"
-    return held(f"{what} is within {100 * WITHIN:g} % of the best fixed cut", not missed, how)
+    (worst, max_excess), missed = max(excesses, key=lambda pair: pair[1]), sum(excess > MAX_EXCESS for _, excess in excesses)
+    evidence = (
+        f"in {len(excesses) - missed} of {len(excesses)} settings; at worst {100 * max_excess:+z.1f} %: {worst.auto.link}, {worst.auto.way.title}"
+    )
+    return format_verdict(f"{subject} is within {100 * MAX_EXCESS:g} % of the best fixed cut", not missed, evidence)
 
 
-def follows(place: str, follow: FollowFigures, best: dict[str, str]) -> str:
+def verdict_adapts_in_time(environment: str, adaptation: AdaptationMetrics, best: dict[str, str]) -> str:
     """best: link -> the way of its best fixed cut."""
-    in_time = all(move.after_s is not None and move.after_s <= FOLLOWS_S and move.taken == best[move.link] for move in follow.moves)
-    moves = [f"{move.link}: {move.taken} {'still' if move.after_s is None else f'after {move.after_s:.1f} s'}" for move in follow.moves]
-    how = f"{CHANGES[0]}: {follow.first}; {'; '.join(moves)}; {follow.wrong} of {follow.requests} requests lost or wrong"
-    return held(
-        f"{place}: the best cut is taken within {FOLLOWS_S:g} s of a change of the link, and no request is lost", in_time and not follow.wrong, how
+    in_time = all(move.after_s is not None and move.after_s <= MAX_ADAPTATION_S and move.taken == best[move.link] for move in adaptation.moves)
+    moves = [f"{move.link}: {move.taken} {'still' if move.after_s is None else f'after {move.after_s:.1f} s'}" for move in adaptation.moves]
+    evidence = f"{LINK_SEQUENCE[0]}: {adaptation.first}; {'; '.join(moves)}; {adaptation.wrong} of {adaptation.requests} requests lost or wrong"
+    return format_verdict(
+        f"{environment}: the best cut is taken within {MAX_ADAPTATION_S:g} s of a change of the link, and no request is lost",
+        in_time and not adaptation.wrong,
+        evidence,
     )
 
 
 def _assumptions() -> list[str]:
-    speeds = ", ".join(f"{tier} {node.flops / 1e9:g} GFLOP/s ({node.board})" for tier, node in SPEEDS.items())
+    speeds = ", ".join(f"{tier} {node.flops / 1e9:g} GFLOP/s ({node.board})" for tier, node in NODE_MODELS.items())
     links = ", ".join(
         f"{name} {link.up_bytes_s / 1e6:.3g} MB/s up and {1000 * link.latency_s:g} ms" for name, link in (LINKS | {"cloud": WAN}).items()
     )
     return [
         f"Nodes: {speeds}; the simulator's usual node, fog node and cloud.",
         f"The broker runs on the edge node. Links to it, one way: {links}. Those of the device are the simulator's presets.",
-        f"The models are untrained: {', '.join(f'{model} {shape}' for model, shape in SHAPES.items())}. "
+        f"The models are untrained: {', '.join(f'{model} {shape}' for model, shape in INPUT_SHAPES.items())}. "
         "A request is one image with one byte per value, and only one request is in flight at a time.",
         "A private device may send its activations, but not its inputs. Fixed ways have at most one cut; auto may make two.",
         f"An answer is right within {TOLERANCE['float32']:g} of the largest score, with int8 activations within {TOLERANCE['int8']:g}.",

@@ -12,31 +12,31 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import TimedOut
-from fog_lab.papers.inference.split_setting import OpenTestbed, ServedWay, Testbed, export_of, picture
+from fog_lab.papers.inference.split_setting import OpenTestbed, ServingOption, Testbed, export_of, synthetic_image
 from fog_lab.papers.inference.split_world import SimTestbed
 from fog_learning.core.arrays import Array
-from fog_learning.serving.export.trial_run import TrialSession
+from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.inference.split_settings import AUTO
 
-SETTLE_S: Final = 300.0
-LOOK_S: Final = 0.5
-WARM_UP: Final = 3
-PERIOD_S: Final = 1.0
+SETTLE_TIMEOUT_S: Final = 300.0
+POLL_INTERVAL_S: Final = 0.5
+WARM_UP_REQUESTS: Final = 3
+REQUEST_PERIOD_S: Final = 1.0
 """Between two simulated requests."""
 TOLERANCE: Final = {"float32": 1e-5, "float16": 1e-2, "int8": 3e-2}
 """Of an answer, as a share of its largest score."""
-FOLLOW_S: Final = 90.0
+ADAPTATION_TIMEOUT_S: Final = 90.0
 """Longest wait for a cut to move."""
-STAY_S: Final = 5.0
+SECONDS_PER_LINK: Final = 5.0
 
 
-class WayFigures(Struct, frozen=True):
+class OptionMetrics(Struct, frozen=True):
     """Of the requests of one job over one link."""
 
     link: str
-    way: ServedWay
+    way: ServingOption
     taken: str
-    """As in CutShown, at the end."""
+    """As in ModelSplitInfo, at the end."""
     requests: int
     wrong: int
     """Requests without an answer, or with another than the whole model's."""
@@ -52,47 +52,49 @@ class WayFigures(Struct, frozen=True):
     """Simulated only: sums over the whole time, with probes and heartbeats, for each request. tail_j: of the device's radio, in neither of the others."""
 
 
-class CutMove(Struct, frozen=True):
+class CutChange(Struct, frozen=True):
     link: str
     after_s: float | None
-    """From the change of the link until the status shows another way; None: not within FOLLOW_S."""
+    """From the change of the link until the status shows another way; None: not within ADAPTATION_TIMEOUT_S."""
     taken: str
 
 
-class FollowFigures(Struct, frozen=True):
+class AdaptationMetrics(Struct, frozen=True):
     first: str
     """The way on the first link."""
-    moves: list[CutMove]
+    moves: list[CutChange]
     requests: int
     wrong: int
 
 
-class _Requests:
+class _RequestSender:
     """To one job; no two have the same picture."""
 
-    def __init__(self, bed: Testbed, model: str, way: ServedWay, job: str) -> None:
-        self._bed, self._model, self._way, self.job = bed, model, way, job
-        self._seconds: list[float] = []
+    def __init__(self, testbed: Testbed, model: str, option: ServingOption, job: str) -> None:
+        self._testbed, self._model, self._option, self.job = testbed, model, option, job
+        self._latencies_s: list[float] = []
         self._bytes: list[int] = []
         self.answers: list[Array | None] = []
 
-    def ask(self, timed: bool = True) -> None:
-        bed, row = self._bed, picture(self._model, len(self.answers))
-        passed, began = bed.link_bytes(), bed.now()
-        self.answers.append(bed.ask(self.job, row))
+    def send_request(self, timed: bool = True) -> None:
+        testbed, row = self._testbed, synthetic_image(self._model, len(self.answers))
+        bytes_before, started_at = testbed.link_bytes(), testbed.now()
+        self.answers.append(testbed.infer(self.job, row))
         if timed:
-            self._seconds.append(bed.now() - began)
-            self._bytes.append(bed.link_bytes() - passed)
+            self._latencies_s.append(testbed.now() - started_at)
+            self._bytes.append(testbed.link_bytes() - bytes_before)
 
-    def wrong(self) -> int:
-        whole, tolerance = TrialSession(export_of(self._model).whole), TOLERANCE[self._way.activations]
-        expected = (whole.run({"input": picture(self._model, number)})[0] for number in range(len(self.answers)))
+    def count_wrong_answers(self) -> int:
+        full_model, tolerance = ProbeSession(export_of(self._model).full_model_bytes), TOLERANCE[self._option.activations]
+        expected = (full_model.run({"input": synthetic_image(self._model, index)})[0] for index in range(len(self.answers)))
         return sum(not is_close(answer, scores, tolerance) for answer, scores in zip(self.answers, expected, strict=True))
 
-    def figures(self, link: str) -> WayFigures:
-        cut = self._bed.cut(self.job)
-        taken, predicted_s = ("", None) if cut is None else (cut.taken, cut.row_s)
-        return WayFigures(link, self._way, taken, len(self.answers), self.wrong(), median(self._seconds), median(self._bytes), predicted_s)
+    def metrics(self, link: str) -> OptionMetrics:
+        cut = self._testbed.current_cut(self.job)
+        route, predicted_s = ("", None) if cut is None else (cut.taken, cut.row_s)
+        return OptionMetrics(
+            link, self._option, route, len(self.answers), self.count_wrong_answers(), median(self._latencies_s), median(self._bytes), predicted_s
+        )
 
 
 def is_close(answer: Array | None, scores: Array, tolerance: float) -> bool:
@@ -101,79 +103,81 @@ def is_close(answer: Array | None, scores: Array, tolerance: float) -> bool:
     )
 
 
-def simulated(model: str, link: str, way: ServedWay, requests: int) -> WayFigures:
+def simulate_option(model: str, link: str, option: ServingOption, requests: int) -> OptionMetrics:
     """A fleet with this job alone, so that all bytes and joules are the job's or the agents'."""
-    bed = SimTestbed(model, link, way.entry)
-    asked = _Requests(bed, model, way, *_settled(bed, [way]))
+    testbed = SimTestbed(model, link, option.entry)
+    sender = _RequestSender(testbed, model, option, *_submit_and_settle(testbed, [option]))
 
-    def ask(count: int, timed: bool) -> None:
+    def send_requests(count: int, timed: bool) -> None:
         for _ in range(count):
-            due = bed.now() + PERIOD_S
-            asked.ask(timed)
-            bed.wait(due - bed.now())
+            due = testbed.now() + REQUEST_PERIOD_S
+            sender.send_request(timed)
+            testbed.wait(due - testbed.now())
 
-    ask(WARM_UP, timed=False)
-    before = bed.totals()
-    ask(requests, timed=True)
-    all_bytes, device_j, all_j, tail_j = ((after - first) / requests for first, after in zip(before, bed.totals(), strict=True))
-    return replace(asked.figures(link), all_bytes=all_bytes, device_j=device_j, all_j=all_j, tail_j=tail_j)
+    send_requests(WARM_UP_REQUESTS, timed=False)
+    before = testbed.totals()
+    send_requests(requests, timed=True)
+    all_bytes, device_j, all_j, tail_j = ((after - first) / requests for first, after in zip(before, testbed.totals(), strict=True))
+    return replace(sender.metrics(link), all_bytes=all_bytes, device_j=device_j, all_j=all_j, tail_j=tail_j)
 
 
-def in_turns(open_testbed: OpenTestbed, model: str, links: Sequence[str], ways: Sequence[ServedWay], turns: int) -> list[WayFigures]:
+def measure_interleaved(
+    open_testbed: OpenTestbed, model: str, links: Sequence[str], options: Sequence[ServingOption], iterations: int
+) -> list[OptionMetrics]:
     """All jobs run side by side and are asked in turns, so that a busy machine slows them alike. `auto` begins anew on each link."""
-    figures: list[WayFigures] = []
-    fixed, free = [way for way in ways if way.cut != AUTO], [way for way in ways if way.cut == AUTO]
-    with open_testbed(model) as bed:
-        jobs = dict(zip(fixed, _settled(bed, fixed), strict=True))
+    metrics: list[OptionMetrics] = []
+    fixed_options, auto_options = [option for option in options if option.cut != AUTO], [option for option in options if option.cut == AUTO]
+    with open_testbed(model) as testbed:
+        jobs = dict(zip(fixed_options, _submit_and_settle(testbed, fixed_options), strict=True))
         for link in links:
-            bed.set_link(link)
-            jobs |= zip(free, _settled(bed, free), strict=True)
-            asked = [_Requests(bed, model, way, jobs[way]) for way in ways]
-            for turn in range(WARM_UP + turns):
-                for index in np.random.default_rng(turn).permutation(len(asked)):
-                    asked[index].ask(timed=turn >= WARM_UP)
-            figures += [each.figures(link) for each in asked]
-            for way in free:
-                bed.cancel(jobs[way])
-    return figures
+            testbed.set_link(link)
+            jobs |= zip(auto_options, _submit_and_settle(testbed, auto_options), strict=True)
+            senders = [_RequestSender(testbed, model, option, jobs[option]) for option in options]
+            for iteration in range(WARM_UP_REQUESTS + iterations):
+                for index in np.random.default_rng(iteration).permutation(len(senders)):
+                    senders[index].send(timed=iteration >= WARM_UP_REQUESTS)
+            metrics += [each.metrics(link) for each in senders]
+            for option in auto_options:
+                testbed.cancel(jobs[option])
+    return metrics
 
 
-def followed(open_testbed: OpenTestbed, model: str, links: Sequence[str]) -> FollowFigures:
+def measure_adaptation(open_testbed: OpenTestbed, model: str, links: Sequence[str]) -> AdaptationMetrics:
     """One job with `cut: auto` and all defaults gets requests without a pause, while its link changes to each of the others."""
-    way, moves = ServedWay(AUTO), []
-    with open_testbed(model) as bed:
-        bed.set_link(links[0])
-        asked = _Requests(bed, model, way, *_settled(bed, [way]))
+    option, moves = ServingOption(AUTO), []
+    with open_testbed(model) as testbed:
+        testbed.set_link(links[0])
+        sender = _RequestSender(testbed, model, option, *_submit_and_settle(testbed, [option]))
 
-        def ask_for(seconds: float) -> str:
-            until = bed.now() + seconds
-            while bed.now() < until:
-                asked.ask()
-            return cut.taken if (cut := bed.cut(asked.job)) is not None else ""
+        def send_requests_for(seconds: float) -> str:
+            deadline = testbed.now() + seconds
+            while testbed.now() < deadline:
+                sender.send_request()
+            return cut.taken if (cut := testbed.current_cut(sender.job)) is not None else ""
 
-        first = taken = ask_for(STAY_S)
+        first_route = route = send_requests_for(SECONDS_PER_LINK)
         for link in links[1:]:
-            bed.set_link(link)
-            before, began = taken, bed.now()
-            while taken in (before, "") and bed.now() < began + FOLLOW_S:
-                taken = ask_for(LOOK_S)
-            after_s = None if taken in (before, "") else bed.now() - began
-            moves.append(CutMove(link, after_s, taken := ask_for(STAY_S)))
-    return FollowFigures(first, moves, len(asked.answers), asked.wrong())
+            testbed.set_link(link)
+            previous_route, started_at = route, testbed.now()
+            while route in (previous_route, "") and testbed.now() < started_at + ADAPTATION_TIMEOUT_S:
+                route = send_requests_for(POLL_INTERVAL_S)
+            after_s = None if route in (previous_route, "") else testbed.now() - started_at
+            moves.append(CutChange(link, after_s, route := send_requests_for(SECONDS_PER_LINK)))
+    return AdaptationMetrics(first_route, moves, len(sender.answers), sender.count_wrong_answers())
 
 
 @contextmanager
-def in_simulator(model: str) -> Iterator[Testbed]:
+def open_simulated_testbed(model: str) -> Iterator[Testbed]:
     """An OpenTestbed."""
     yield SimTestbed(model, "lan")
 
 
-def _settled(bed: Testbed, ways: Sequence[ServedWay]) -> list[str]:
+def _submit_and_settle(testbed: Testbed, options: Sequence[ServingOption]) -> list[str]:
     """Submit the jobs, and wait until each has its cut. TimedOut."""
-    jobs, until = [bed.submit(way) for way in ways], bed.now() + SETTLE_S
-    for way, job in zip(ways, jobs, strict=True):
-        while (cut := bed.cut(job)) is None or not cut.settled:
-            if bed.now() >= until:
-                raise TimedOut(f"{way.title}: the job {job} has no settled cut after {SETTLE_S:g} s")
-            bed.wait(LOOK_S)
+    jobs, deadline = [testbed.submit(option) for option in options], testbed.now() + SETTLE_TIMEOUT_S
+    for option, job in zip(options, jobs, strict=True):
+        while (cut := testbed.current_cut(job)) is None or not cut.settled:
+            if testbed.now() >= deadline:
+                raise TimedOut(f"{option.title}: the job {job} has no settled cut after {SETTLE_TIMEOUT_S:g} s")
+            testbed.wait(POLL_INTERVAL_S)
     return jobs

@@ -6,13 +6,24 @@ import numpy as np
 from msgspec.structs import replace
 
 from fog_common.wire.api.requests import CancelJob, ReadJob
-from fog_common.wire.api.serving import CutShown, ServingShown
-from fog_lab.papers.inference.split_setting import DEVICE, EDGE, KEEPS_INPUTS, LINKS, PRIVATE, SPEEDS, TIER_OF, WAN, ServedWay, export_of
+from fog_common.wire.api.serving import ModelSplitInfo, ServingInfo
+from fog_lab.papers.inference.split_setting import (
+    DEVICE,
+    EDGE,
+    LINKS,
+    NODE_MODELS,
+    PRIVATE_DEVICE,
+    PRIVATE_DEVICE_POLICY,
+    TIER_OF,
+    WAN,
+    ServingOption,
+    export_of,
+)
 from fog_learning.core.arrays import Array
 from fog_learning.serving.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor
 from fog_sim.costs import torch_backend
-from fog_sim.links import WIRED, Fleet, Station
-from fog_sim.shape import NodePlace
+from fog_sim.links import WIRED, Fleet, TierModel
+from fog_sim.shape import NodeSpec
 from fog_sim.world import Simulation
 
 
@@ -20,12 +31,12 @@ class SimTestbed:
     """A Testbed with one of the two devices. Its radio stays that of the first link."""
 
     def __init__(self, model: str, link: str, entry: str = DEVICE) -> None:
-        edge = Station(link=WIRED, node=SPEEDS["edge"])
-        fleet = Fleet(link=LINKS[link], node=SPEEDS["thing"], tiers={"edge": edge}, cloud=SPEEDS["cloud"], cloud_link=WAN)
-        self._world = Simulation([NodePlace(node, TIER_OF[node], "home") for node in (entry, EDGE)], fleet, torch_backend)
-        self._files, self._device, self._jobs = export_of(model), self._world.nodes[entry], 0
-        if entry == PRIVATE:
-            self._device.profile = replace(self._device.profile, rows=KEEPS_INPUTS)
+        edge = TierModel(link=WIRED, node=NODE_MODELS["edge"])
+        fleet = Fleet(link=LINKS[link], node=NODE_MODELS["thing"], tiers={"edge": edge}, cloud=NODE_MODELS["cloud"], cloud_link=WAN)
+        self._world = Simulation([NodeSpec(node, TIER_OF[node], "home") for node in (entry, EDGE)], fleet, torch_backend)
+        self._files, self._device, self._job_count = export_of(model), self._world.nodes[entry], 0
+        if entry == PRIVATE_DEVICE:
+            self._device.profile = replace(self._device.profile, rows=PRIVATE_DEVICE_POLICY)
 
     def now(self) -> float:
         return self._world.kernel.now
@@ -36,21 +47,21 @@ class SimTestbed:
     def set_link(self, link: str) -> None:
         self._device.port.link = LINKS[link]
 
-    def submit(self, way: ServedWay) -> str:
-        self._jobs += 1
-        name = f"way-{self._jobs}"
+    def submit(self, option: ServingOption) -> str:
+        self._job_count += 1
+        name = f"way-{self._job_count}"
         self._world.coordinator.add_export(name, self._files.export, self._files.contents.values())
-        return self._world.submit(way.job(name))
+        return self._world.submit(option.job(name))
 
     def cancel(self, job: str) -> None:
         self._world.coordinator.ask(CancelJob(job))
 
-    def cut(self, job: str) -> CutShown | None:
+    def current_cut(self, job: str) -> ModelSplitInfo | None:
         return entry_cut(self._world.coordinator.ask(ReadJob(job)).serving)
 
-    def ask(self, job: str, picture: Array) -> Array | None:
+    def infer(self, job: str, image: Array) -> Array | None:
         replies: list[InferReply | None] = []
-        self._device.ask(job, InferRequest((InferTensor("input", "FP32", picture.shape, picture.tobytes()),)), replies.append)
+        self._device.send_request(job, InferRequest((InferTensor("input", "FP32", image.shape, image.tobytes()),)), replies.append)
         self._world.kernel.run(self.now() + 100.0, lambda: bool(replies))
         return np.frombuffer(replies[0].outputs[0].data, np.float32) if replies and isinstance(replies[0], InferAnswer) else None
 
@@ -63,7 +74,7 @@ class SimTestbed:
         return self.link_bytes(), joules[self._device], sum(joules.values()), self._device.port.tail_j(self.now())
 
 
-def entry_cut(serving: ServingShown | None) -> CutShown | None:
-    """See Testbed.cut."""
+def entry_cut(serving: ServingInfo | None) -> ModelSplitInfo | None:
+    """See Testbed.current_cut."""
     entries = [server for server in (serving.nodes if serving is not None else ()) if server.state == "answering"]
-    return (entries[0].cut or CutShown(settled=True)) if entries else None
+    return (entries[0].cut or ModelSplitInfo(settled=True)) if entries else None

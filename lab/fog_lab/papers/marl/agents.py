@@ -7,46 +7,49 @@ from statistics import fmean
 
 from msgspec.structs import replace
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, above, mean_row
-from fog_lab.papers.marl.runs import JOINT, LOCAL, RATED, UAV, UavTeam, with_interval
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, ResultTable, mean_row, verdict_above
+from fog_lab.papers.marl.runs import EVALUATION_NOTE, LOCAL_MODE_NOTE, SINGLE_AGENT, UAV_SETTINGS, UavTeam, format_with_interval
 
-RANDOM = "random flight"
+RANDOM_FLIGHT = "random flight"
 
 
-def run(settings: ExperimentSettings, team: UavTeam | None = None) -> Outcome:
+def run(settings: ExperimentSettings, team: UavTeam | None = None) -> ExperimentOutcome:
     """team: for tests; its `agents` is the largest number."""
-    team, seeds = team or (UavTeam(agents=4, rounds=20) if settings.quick else UavTeam(agents=6)), settings.repeat(full=5)
-    teams, names = {count: replace(team, agents=count) for count in range(2, team.agents + 1)}, (JOINT, "vdn")
-    runs = settings.by_seed({(f"{count} UAVs", name): partial(each.flown, name) for count, each in teams.items() for name in names}, seeds)
+    team, seeds = team or (UavTeam(agents=4, rounds=20) if settings.quick else UavTeam(agents=6)), settings.seed_range(full=5)
+    teams, names = {count: replace(team, agents=count) for count in range(2, team.agents + 1)}, (SINGLE_AGENT, "vdn")
+    runs = settings.run_per_seed(
+        {(f"{count} UAVs", name): partial(each.train_and_evaluate, name) for count, each in teams.items() for name in names}, seeds
+    )
     served = {
-        count: {RANDOM: list(map(each.at_random, seeds))} | {name: [run.served for run in runs[f"{count} UAVs", name]] for name in names}
+        count: {RANDOM_FLIGHT: list(map(each.random_served_fraction, seeds))}
+        | {name: [run.served for run in runs[f"{count} UAVs", name]] for name in names}
         for count, each in teams.items()
     }
     cells = [
         [
             str(count),
-            str(UAV.spaces(count).actions ** count),
-            *map(with_interval, values.values()),
+            str(UAV_SETTINGS.spaces(count).actions ** count),
+            *map(format_with_interval, values.values()),
             *(f"{fmean(run.cpu_s for run in runs[f'{count} UAVs', name]):.0f}" for name in names),
         ]
         for count, values in served.items()
     ]
-    columns = ("UAVs", "joint actions", RANDOM, *names, *(f"CPU s, {name}" for name in names))
-    lines = [Line(name, [(count, fmean(values[name])) for count, values in served.items()]) for name in (RANDOM, *names)]
-    return Outcome(
+    columns = ("UAVs", "joint actions", RANDOM_FLIGHT, *names, *(f"CPU s, {name}" for name in names))
+    lines = [PlotLine(name, [(count, fmean(values[name])) for count, values in served.items()]) for name in (RANDOM_FLIGHT, *names)]
+    return ExperimentOutcome(
         rows=[mean_row(f"{count} UAVs", name, values, "served fraction") for count, each in served.items() for name, values in each.items()],
         tables=[ResultTable("Served fraction, with 95 % intervals", columns, cells)],
         plots=[Plot(name="served", title=f"After {team.rounds * team.updates} updates", x="UAVs", y="served fraction", lines=lines)],
         setting=team.setting(seeds) | {"agents": list(teams)},
         findings=[
-            above(f"{count} UAVs: {better} serves more than {worse}", values[better], values[worse])
-            for better, worse in ((JOINT, RANDOM), ("vdn", JOINT))
+            verdict_above(f"{count} UAVs: {better} serves more than {worse}", values[better], values[worse])
+            for better, worse in ((SINGLE_AGENT, RANDOM_FLIGHT), ("vdn", SINGLE_AGENT))
             for count, values in served.items()
         ],
         assumptions=[
-            RATED,
+            EVALUATION_NOTE,
             "An agent has learned if it serves more than random flight in the same episodes.",
             "Every number of UAVs has the same updates, hidden layers and settings, which were tuned for three (marl-uav).",
         ],
-        simulated=[LOCAL],
+        simulated=[LOCAL_MODE_NOTE],
     )

@@ -11,26 +11,26 @@ import numpy as np
 from fog_learning.research.environments.settings import UavSettings
 from fog_learning.research.environments.uav import MOVES, UavField
 
-MOST_PLACINGS: Final = 10**6
+MAX_JOINT_POSITIONS: Final = 10**6
 
 
-def optimum(settings: UavSettings, agents: int) -> float | None:
+def optimal_served_fraction(settings: UavSettings, agents: int) -> float | None:
     """Expected served over expected asked requests of a planner that knows the users and steers all UAVs from their random starts.
 
-    Requests are drawn after the move and independently, so no observation can add to it. None: more than MOST_PLACINGS ways to place the
+    Requests are drawn after the move and independently, so no observation can add to it. None: more than MAX_JOINT_POSITIONS ways to place the
     UAVs, or not the plain grid.
     """
     side, is_plain = settings.side, (settings.space, settings.coverage, settings.base, settings.battery) == ("grid", "distance", None, None)
-    if side ** (2 * agents) > MOST_PLACINGS or not is_plain:
+    if side ** (2 * agents) > MAX_JOINT_POSITIONS or not is_plain:
         return None
     field, cells = UavField(settings, agents), np.array(list(product(range(side), repeat=2)))
-    reached = np.clip(cells + MOVES[:5, None], 0, side - 1).astype(int) @ (side, 1)
+    next_cells = np.clip(cells + MOVES[:5, None], 0, side - 1).astype(int) @ (side, 1)
     served = np.zeros((len(settings.clusters), *[len(cells)] * agents), np.uint8)
-    for cluster, cover in zip(field.cluster_of, field.covered(cells[None])[0].T, strict=True):
+    for cluster, cover in zip(field.cluster_of, field.covered_users(cells[None])[0].T, strict=True):
         served[cluster] += reduce(np.logical_or.outer, [cover] * agents)
     value = np.zeros(served.shape[1:], np.float32)
-    for busy in field.busy[::-1]:
-        value += served[busy].sum(0)
+    for busy_clusters in field.busy[::-1]:
+        value += served[busy_clusters].sum(0)
         for agent in range(agents):
-            value = reduce(np.maximum, (value.take(targets, agent) for targets in reached))
+            value = reduce(np.maximum, (value.take(targets, agent) for targets in next_cells))
     return float(value.mean(dtype=np.float64) / field.busy[:, field.cluster_of].sum())

@@ -11,8 +11,8 @@ from msgspec import Struct, to_builtins
 from msgspec.structs import asdict, replace
 
 from fog_common.wire.byte_counters import ByteUse
-from fog_lab.papers.base import difference
-from fog_lab.papers.stage import Stage, StageTask, star
+from fog_lab.papers.base import paired_difference
+from fog_lab.papers.fixed_fleet import FixedFleet, FixedTask, star_tasks
 from fog_learning.data.random_streams import stream
 from fog_learning.models import resolve_model
 from fog_learning.research.environments.animation.flight import FlightRecord, record_flight
@@ -24,31 +24,33 @@ from fog_learning.research.marl.plan import team_plan
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.local import run_local
-from fog_sim.runs.progress import advance
+from fog_sim.runs.progress import report_progress
 
-UAV: Final = UavSettings()
-OWN, SPLIT, TEAM, JOINT = "independent, own requests", "independent, split credit", "team", "single"
+UAV_SETTINGS: Final = UavSettings()
+INDIVIDUAL_REWARD, SPLIT_REWARD, TEAM_REWARD, SINGLE_AGENT = "independent, own requests", "independent, split credit", "team", "single"
 LEARNERS: Final = {
-    JOINT: {"mix": "single"},
-    OWN: {"mix": "independent", "reward": "own"},
-    SPLIT: {"mix": "independent", "reward": "split"},
-    TEAM: {"mix": "team"},
+    SINGLE_AGENT: {"mix": "single"},
+    INDIVIDUAL_REWARD: {"mix": "independent", "reward": "own"},
+    SPLIT_REWARD: {"mix": "independent", "reward": "split"},
+    TEAM_REWARD: {"mix": "team"},
     "vdn": {"mix": "vdn"},
     "qmix": {"mix": "qmix"},
 }
 """Name -> keys of the job's method."""
-TUNED: Final = {"discount": 0.9, "replay": 4000, "explore": {"last": 0.1, "over": 0.3}}
+TUNED_KEYS: Final = {"discount": 0.9, "replay": 4000, "explore": {"last": 0.1, "over": 0.3}}
 """Keys of the method for all learners, as in examples/marl-uav.yaml."""
-SMOOTHED: Final = 10
+SMOOTHING_ROUNDS: Final = 10
 """Rounds of which a point of a curve is the mean."""
-RATED: Final = (
+EVALUATION_NOTE: Final = (
     "Served fraction and return are those of the last networks, without exploration, "
     "in episodes that were neither learned from nor evaluated before. Intervals are 95 % by Student's t over the seeds."
 )
-LOCAL: Final = "Learning is real (torch, CPU), by the state machines and ops of the method in the local mode. The UAVs and their users are a model."
+LOCAL_MODE_NOTE: Final = (
+    "Learning is real (torch, CPU), by the state machines and ops of the method in the local mode. The UAVs and their users are a model."
+)
 
 
-class Flown(Struct, frozen=True):
+class TeamResult(Struct, frozen=True):
     """served, returned: of the final networks in the unseen episodes; flight: the first of these."""
 
     served: float
@@ -59,14 +61,14 @@ class Flown(Struct, frozen=True):
     """Of the whole job, with its episodes."""
     flight: FlightRecord
 
-    def smoothed(self) -> list[tuple[int, float]]:
+    def smoothed_curve(self) -> list[tuple[int, float]]:
         """Each round with the mean of the last SMOOTHED rounds up to it."""
         values = [served for _, served in self.curve]
-        return [(updates, fmean(values[max(0, at - SMOOTHED) : at])) for at, (updates, _) in enumerate(self.curve, 1)]
+        return [(updates, fmean(values[max(0, end - SMOOTHING_ROUNDS) : end])) for end, (updates, _) in enumerate(self.curve, 1)]
 
-    def updates_to(self, share: float) -> int:
+    def updates_to_reach(self, share: float) -> int:
         """Until the smoothed curve first reaches this share of its last value."""
-        curve = self.smoothed()
+        curve = self.smoothed_curve()
         return next(updates for updates, served in curve if served >= share * curve[-1][1])
 
 
@@ -95,56 +97,69 @@ class UavTeam(Struct, frozen=True, kw_only=True):
         """The job file. learners: a name of LEARNERS."""
         return {
             "name": "marl",
-            "method": {"name": "marl", "environment": {"name": "uav"}, "agents": self.agents, "updates": self.updates, **TUNED, **LEARNERS[learners]},
+            "method": {
+                "name": "marl",
+                "environment": {"name": "uav"},
+                "agents": self.agents,
+                "updates": self.updates,
+                **TUNED_KEYS,
+                **LEARNERS[learners],
+            },
             "model": {"name": "mlp", "hidden": [self.hidden, self.hidden]},
             "train": {"rounds": self.rounds + 1, "batch_size": self.batch, "optimizer": "adam", "lr": self.lr},
             "seed": seed,
         }
 
-    def flown(self, learners: str, seed: int) -> Flown:
+    def train_and_evaluate(self, learners: str, seed: int) -> TeamResult:
         """The unseen episodes are the same for all learners of a seed."""
-        job, joint, began = job_from(self.spec(learners, seed)), learners == JOINT, time.process_time()
-        run = run_local(job, on_round=lambda closed, rounds: advance(closed / rounds))
-        cpu_s = time.process_time() - began
+        job, joint, started_at = job_from(self.spec(learners, seed)), learners == SINGLE_AGENT, time.process_time()
+        run = run_local(job, on_round=lambda closed_rounds, rounds: report_progress(closed_rounds / rounds))
+        cpu_s = time.process_time() - started_at
         assert isinstance(run.backend, TorchBackend)
-        networks = [run.backend.models.built() for _ in run.own]
+        networks = [run.backend.models.build_module() for _ in run.own]
         for slot, network in enumerate(networks):
             network.load_state_dict(run.own[slot])
-        policy, seeds = greedy_policy(networks), self._unseen(seed)
-        sums = play_episodes(open_environment(UAV, self.agents, joint), policy, seeds)
+        policy, seeds = greedy_policy(networks), self._unseen_episode_seeds(seed)
+        sums = play_episodes(open_environment(UAV_SETTINGS, self.agents, joint), policy, seeds)
         curve = [(int(record.numbers["updates_so_far"]), record.numbers["served"]) for record in run.history]
-        return Flown(sums.served_ratio or 0.0, float(sums.returns.mean()), curve, cpu_s, record_flight(UAV, self.agents, policy, seeds[0], joint))
+        return TeamResult(
+            sums.served_ratio or 0.0, float(sums.returns.mean()), curve, cpu_s, record_flight(UAV_SETTINGS, self.agents, policy, seeds[0], joint)
+        )
 
-    def at_random(self, seed: int) -> float:
+    def random_served_fraction(self, seed: int) -> float:
         """The served fraction of UAVs that take random actions in the unseen episodes."""
-        field, random = open_environment(UAV, self.agents), stream("random flight", seed)
-        sums = play_episodes(field, lambda seen: random.randint(field.spaces.actions, size=seen.shape[:2]), self._unseen(seed))
+        field, rng = open_environment(UAV_SETTINGS, self.agents), stream("random flight", seed)
+        sums = play_episodes(
+            field, lambda observations: rng.randint(field.spaces.actions, size=observations.shape[:2]), self._unseen_episode_seeds(seed)
+        )
         return sums.served_ratio or 0.0
 
-    def update_bytes(self, learners: str) -> UpdateBytes:
+    def measure_update_bytes(self, learners: str) -> UpdateBytes:
         """Of the first round with updates, on the stage, with a node for each task."""
         spec = replace(self, rounds=1).spec(learners, 0)
-        stage = Stage(spec, [*star(spec, job_from(spec).nodes.count or self.agents), StageTask("world", "world")])
+        fixed_fleet = FixedFleet(spec, [*star_tasks(spec, job_from(spec).nodes.count or self.agents), FixedTask("world", "world")])
         sent: dict[int, dict[ByteUse, int]] = {}
-        stage.on_round = lambda number: sent.update({number: stage.so_far().parts})
-        history, (method, plan) = stage.run().history, resolve_method(stage.job)
+        fixed_fleet.on_round = lambda round_number: sent.update({round_number: fixed_fleet.results_so_far().parts})
+        history, (method, plan) = fixed_fleet.run().history, resolve_method(fixed_fleet.job)
         assert method.traffic is not None
-        count = method.traffic(stage.job, plan, resolve_model(stage.job.model, None, None, None), history[1:], None)
-        assert count is not None
-        parts = {use: (size - sent[1][use]) / count.steps for use, size in sent[2].items()}
-        return UpdateBytes(sum(parts.values()), parts["payload"], {title: size / count.steps for title, size in count.compared.items()})
+        traffic = method.traffic(fixed_fleet.job, plan, resolve_model(fixed_fleet.job.model, None, None, None), history[1:], None)
+        assert traffic is not None
+        bytes_by_use = {use: (size - sent[1][use]) / traffic.steps for use, size in sent[2].items()}
+        return UpdateBytes(
+            sum(bytes_by_use.values()), bytes_by_use["payload"], {title: size / traffic.steps for title, size in traffic.comparison_bytes.items()}
+        )
 
     def setting(self, seeds: Sequence[int]) -> dict[str, Any]:
         """For the report."""
-        plan = to_builtins(team_plan(job_from(self.spec(TEAM, 0))))
+        plan = to_builtins(team_plan(job_from(self.spec(TEAM_REWARD, 0))))
         keys = ("episodes", "rated_episodes", "discount", "target_every", "replay", "explore")
         return asdict(self) | {key: plan[key] for key in keys} | {"seeds": list(seeds)}
 
-    def _unseen(self, seed: int) -> list[int]:
+    def _unseen_episode_seeds(self, seed: int) -> list[int]:
         return list(map(int, stream("unseen episodes", seed).randint(2**31, size=self.unseen_episodes)))
 
 
-def with_interval(values: Sequence[float], form: str = ".3f") -> str:
+def format_with_interval(values: Sequence[float], format_spec: str = ".3f") -> str:
     """The mean, and its 95 % interval if there are several values."""
-    mean, low, high = difference(values, [0.0] * len(values))
-    return f"{mean:{form}}" + (f" ({low:{form}} to {high:{form}})" if len(values) > 1 else "")
+    mean, low, high = paired_difference(values, [0.0] * len(values))
+    return f"{mean:{format_spec}}" + (f" ({low:{format_spec}} to {high:{format_spec}})" if len(values) > 1 else "")

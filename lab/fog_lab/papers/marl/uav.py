@@ -7,90 +7,115 @@ from functools import partial
 from statistics import fmean
 from typing import Final
 
-from fog_lab.papers.base import Animation, ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, above, mean_row
-from fog_lab.papers.marl.optimum import optimum
-from fog_lab.papers.marl.runs import LEARNERS, LOCAL, OWN, RATED, SMOOTHED, SPLIT, TEAM, UAV, Flown, UavTeam, UpdateBytes, with_interval
+from fog_lab.papers.base import Animation, ExperimentOutcome, ExperimentSettings, Plot, PlotLine, ResultTable, TableRow, mean_row, verdict_above
+from fog_lab.papers.marl.optimum import optimal_served_fraction
+from fog_lab.papers.marl.runs import (
+    EVALUATION_NOTE,
+    INDIVIDUAL_REWARD,
+    LEARNERS,
+    LOCAL_MODE_NOTE,
+    SMOOTHING_ROUNDS,
+    SPLIT_REWARD,
+    TEAM_REWARD,
+    UAV_SETTINGS,
+    TeamResult,
+    UavTeam,
+    UpdateBytes,
+    format_with_interval,
+)
 
-PAPER_GAIN: Final = 54.0
+PAPER_VDN_GAIN: Final = 54.0
 """Per cent by which value decomposition is better than independent agents, whose reward the survey does not tell."""
-PAPER_SLOWER: Final = 31.0
+PAPER_QMIX_SLOWDOWN: Final = 31.0
 """Per cent by which QMIX converges more slowly."""
-SHARES: Final = (0.9, 0.95)
+CONVERGENCE_SHARES: Final = (0.9, 0.95)
 
-_Runs = Mapping[str, Sequence[Flown]]
+_Runs = Mapping[str, Sequence[TeamResult]]
 
 
-def run(settings: ExperimentSettings, team: UavTeam | None = None) -> Outcome:
+def run(settings: ExperimentSettings, team: UavTeam | None = None) -> ExperimentOutcome:
     """team: for tests."""
-    team, seeds = team or UavTeam(rounds=20 if settings.quick else 100), settings.repeat(full=10)
-    runs = settings.by_seed({name: partial(team.flown, name) for name in LEARNERS}, seeds)
-    sizes = settings.gather({name: partial(team.update_bytes, name) for name in LEARNERS}, "bytes")
+    team, seeds = team or UavTeam(rounds=20 if settings.quick else 100), settings.seed_range(full=10)
+    runs = settings.run_per_seed({name: partial(team.train_and_evaluate, name) for name in LEARNERS}, seeds)
+    sizes = settings.run_all({name: partial(team.measure_update_bytes, name) for name in LEARNERS}, "bytes")
     served = {name: [run.served for run in each] for name, each in runs.items()}
-    yardsticks = [
-        TableRow(row="served fraction", column="random flight", ours=fmean(map(team.at_random, seeds))),
-        TableRow(row="served fraction", column="optimum", ours=optimum(UAV, team.agents), note="computed: a planner that steers all UAVs"),
+    baseline_rows = [
+        TableRow(row="served fraction", column="random flight", ours=fmean(map(team.random_served_fraction, seeds))),
+        TableRow(
+            row="served fraction",
+            column="optimum",
+            ours=optimal_served_fraction(UAV_SETTINGS, team.agents),
+            note="computed: a planner that steers all UAVs",
+        ),
     ]
-    return Outcome(
-        rows=[*_rows(runs, served), *yardsticks],
-        tables=[_means(runs), _gains(served), _bytes(sizes)],
+    return ExperimentOutcome(
+        rows=[*_rows(runs, served), *baseline_rows],
+        tables=[_means_table(runs), _gains_table(served), _bytes_table(sizes)],
         plots=[_plot(runs)],
-        animations=[Animation(name, f"{title}, first seed", runs[title][0].flight) for name, title in (("vdn", "vdn"), ("independent", OWN))],
+        animations=[
+            Animation(name, f"{title}, first seed", runs[title][0].flight) for name, title in (("vdn", "vdn"), ("independent", INDIVIDUAL_REWARD))
+        ],
         setting=team.setting(seeds),
-        findings=[above("vdn serves more than learners that share the team's reward", served["vdn"], served[TEAM])],
+        findings=[verdict_above("vdn serves more than learners that share the team's reward", served["vdn"], served[TEAM_REWARD])],
         assumptions=[
             "The survey gives neither its field nor the reward of its independent agents. Ours is `uav` with its defaults, and three rewards.",
-            RATED,
-            f"Updates to a share of the end: until the served fraction of the evaluation episodes, as the mean of the last {SMOOTHED} rounds, "
+            EVALUATION_NOTE,
+            f"Updates to a share of the end: until the served fraction of the evaluation episodes, as the mean of the last {SMOOTHING_ROUNDS} rounds, "
             "first reaches that share of its own last value. A mix that ends low gets there early.",
             "Tuned on other seeds: the scale of the observations, discount, replay and exploration, with vdn and team side by side. "
             "Of the learning rates 0.001, 0.002 and 0.004, the second was within 0.02 of the best for each mix; own requests were not tuned.",
             "CPU is that of the whole job with its episodes, in one process; it varies with the machine and its load.",
         ],
-        simulated=[LOCAL, "Measured bytes are the real frames of one round between simulated nodes, without checkpoint replicas."],
+        simulated=[LOCAL_MODE_NOTE, "Measured bytes are the real frames of one round between simulated nodes, without checkpoint replicas."],
     )
 
 
 def _rows(runs: _Runs, served: Mapping[str, list[float]]) -> Iterator[TableRow]:
-    def more(ours: Sequence[float], others: Sequence[float]) -> float | None:
+    def percent_above(ours: Sequence[float], others: Sequence[float]) -> float | None:
         return 100 * (fmean(ours) / fmean(others) - 1) if any(others) else None
 
-    for name in (OWN, SPLIT, TEAM):
-        yield TableRow(row="vdn serves more than", column=name, paper=PAPER_GAIN, ours=more(served["vdn"], served[name]), unit="%")
-    for share in SHARES:
-        qmix, vdn = ([run.updates_to(share) for run in runs[name]] for name in ("qmix", "vdn"))
+    for name in (INDIVIDUAL_REWARD, SPLIT_REWARD, TEAM_REWARD):
+        yield TableRow(row="vdn serves more than", column=name, paper=PAPER_VDN_GAIN, ours=percent_above(served["vdn"], served[name]), unit="%")
+    for share in CONVERGENCE_SHARES:
+        qmix, vdn = ([run.updates_to_reach(share) for run in runs[name]] for name in ("qmix", "vdn"))
         note = f"more in {sum(ours > other for ours, other in zip(qmix, vdn, strict=True))} of {len(vdn)} seeds"
         yield TableRow(
-            row="qmix needs more than vdn", column=f"updates to {share:.0%}", paper=PAPER_SLOWER, ours=more(qmix, vdn), unit="%", note=note
+            row="qmix needs more than vdn",
+            column=f"updates to {share:.0%}",
+            paper=PAPER_QMIX_SLOWDOWN,
+            ours=percent_above(qmix, vdn),
+            unit="%",
+            note=note,
         )
     yield TableRow(
-        row="qmix needs more than vdn", column="CPU", ours=more(*([run.cpu_s for run in runs[name]] for name in ("qmix", "vdn"))), unit="%"
+        row="qmix needs more than vdn", column="CPU", ours=percent_above(*([run.cpu_s for run in runs[name]] for name in ("qmix", "vdn"))), unit="%"
     )
     for name, values in served.items():
         yield mean_row("served fraction", name, values)
 
 
-def _means(runs: _Runs) -> ResultTable:
+def _means_table(runs: _Runs) -> ResultTable:
     rows = [
         [
             name,
-            with_interval([run.served for run in each]),
-            with_interval([run.returned for run in each], ".1f"),
-            *(with_interval([run.updates_to(share) for run in each], ".0f") for share in SHARES),
+            format_with_interval([run.served for run in each]),
+            format_with_interval([run.returned for run in each], ".1f"),
+            *(format_with_interval([run.updates_to_reach(share) for run in each], ".0f") for share in CONVERGENCE_SHARES),
             f"{fmean(1000 * run.cpu_s / run.curve[-1][0] for run in each):.1f}",
         ]
         for name, each in runs.items()
     ]
-    columns = ("mix", "served fraction", "return", *(f"updates to {share:.0%}" for share in SHARES), "CPU ms per update")
+    columns = ("mix", "served fraction", "return", *(f"updates to {share:.0%}" for share in CONVERGENCE_SHARES), "CPU ms per update")
     return ResultTable("Each mix, with 95 % intervals", columns, rows)
 
 
-def _gains(served: Mapping[str, list[float]]) -> ResultTable:
+def _gains_table(served: Mapping[str, list[float]]) -> ResultTable:
     gains = {name: [ours - other for ours, other in zip(served["vdn"], values, strict=True)] for name, values in served.items() if name != "vdn"}
-    rows = [[name, with_interval(each, "+.3f"), f"{sum(gain > 0 for gain in each)} of {len(each)}"] for name, each in gains.items()]
+    rows = [[name, format_with_interval(each, "+.3f"), f"{sum(gain > 0 for gain in each)} of {len(each)}"] for name, each in gains.items()]
     return ResultTable("Served fraction of vdn above the others, with paired 95 % intervals", ("mix", "difference", "seeds with vdn above"), rows)
 
 
-def _bytes(sizes: Mapping[str, UpdateBytes]) -> ResultTable:
+def _bytes_table(sizes: Mapping[str, UpdateBytes]) -> ResultTable:
     rows = [[name, *(f"{size:,.0f}" for size in (each.measured, each.payload, *each.formulas.values()))] for name, each in sizes.items()]
     columns = ("mix", "measured", "measured payload", *(f"formula: {title}" for title in sizes["vdn"].formulas))
     return ResultTable("Bytes per update, of all nodes", columns, rows)
@@ -98,7 +123,7 @@ def _bytes(sizes: Mapping[str, UpdateBytes]) -> ResultTable:
 
 def _plot(runs: _Runs) -> Plot:
     lines = [
-        Line(name, [(points[0][0], fmean(served for _, served in points)) for points in zip(*(run.curve for run in each), strict=True)])
+        PlotLine(name, [(points[0][0], fmean(served for _, served in points)) for points in zip(*(run.curve for run in each), strict=True)])
         for name, each in runs.items()
     ]
     return Plot(name="served", title="Evaluation episodes, mean over the seeds", x="updates", y="served fraction", lines=lines)

@@ -7,35 +7,39 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from fog_lab.papers.base import ExperimentSettings, Outcome, points_above
-from fog_lab.papers.network_aware.fleet import MovingFleet
-from fog_lab.papers.network_aware.runs import falls, opened, steadily, sweep, train
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, verdict_accuracy_above
+from fog_lab.papers.network_aware.fleet import OffloadingFleet
+from fog_lab.papers.network_aware.runs import new_outcome, sweep_accuracy, sweep_costs, verdict_falls_steadily, verdict_trend
 
-BEST = 20
+PAPER_BEST_PERIOD = 20
 """The paper's best period."""
 
 
-def run(settings: ExperimentSettings, fleet: MovingFleet | None = None, periods: Sequence[int] = (2, 5, 10, BEST, 50)) -> Outcome:
+def run(
+    settings: ExperimentSettings, fleet: OffloadingFleet | None = None, periods: Sequence[int] = (2, 5, 10, PAPER_BEST_PERIOD, 50)
+) -> ExperimentOutcome:
     """fleet, periods: for tests."""
-    fleet, seeds = replace(fleet or MovingFleet(), closed=True), settings.repeat(full=5, quick=1)
-    outcome = opened(fleet, settings, seeds)
+    fleet, seeds = replace(fleet or OffloadingFleet(), process_within_period=True), settings.seed_range(full=5, quick=1)
+    outcome = new_outcome(fleet, settings, seeds)
     outcome.setting["aggregation every"] = list(periods)
     outcome.assumptions.append(
         "As stated, the paper's costs do not depend on the period. Here each point is processed before the aggregation of its period, so that none is sent in its "
         "last interval. Without this rule, which the other experiments lack, the cost is the same for all periods."
     )
     fleets = {str(period): replace(fleet, period=period) for period in periods}
-    costs = sweep(outcome, settings, "period", {period: partial(each.planned, "B") for period, each in fleets.items()})
+    costs = sweep_costs(outcome, settings, "period", {period: partial(each.make_plan, "B") for period, each in fleets.items()})
     outcome.findings += [
-        steadily("the unit cost", costs, "unit"),
-        falls("the processing cost", costs, "process"),
-        falls("the discard cost", costs, "discard"),
+        verdict_falls_steadily("the unit cost", costs, "unit"),
+        verdict_trend("the processing cost", costs, "process"),
+        verdict_trend("the discard cost", costs, "discard"),
     ]
-    cases = {period: (each, partial(each.planned, "B")) for period, each in fleets.items()}
+    cases = {period: (each, partial(each.make_plan, "B")) for period, each in fleets.items()}
     if settings.quick:
-        cases = {period: cases[period] for period in (str(periods[0]), str(BEST), str(periods[-1]))}
-    rated = train(outcome, settings, "period", cases, seeds, "MLP" if settings.quick else "CNN")
+        cases = {period: cases[period] for period in (str(periods[0]), str(PAPER_BEST_PERIOD), str(periods[-1]))}
+    accuracies = sweep_accuracy(outcome, settings, "period", cases, seeds, "MLP" if settings.quick else "CNN")
     outcome.findings += [
-        points_above(f"accuracy: {BEST} is better than {other}", rated[str(BEST)], rated[other]) for other in rated if other != str(BEST)
+        verdict_accuracy_above(f"accuracy: {PAPER_BEST_PERIOD} is better than {other}", accuracies[str(PAPER_BEST_PERIOD)], accuracies[other])
+        for other in accuracies
+        if other != str(PAPER_BEST_PERIOD)
     ]
     return outcome

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from fog_learning.data.splits.arrivals import arrival_counts
 from fog_learning.job.sections import Arrivals
 from fog_learning.protocols.offload.movement.planning import cheapest_plan
-from fog_learning.protocols.offload.movement.problem import Integers, MovementPlan, MovementProblem, full_mesh, movement_problem, plan_of
+from fog_learning.protocols.offload.movement.problem import Integers, MovementPlan, MovementProblem, build_plan, full_mesh, movement_problem
 
 LinkEnds = NDArray[np.int64]
 Setting = Literal["A", "B", "C", "D"]
@@ -24,7 +24,7 @@ SETTINGS: Final[dict[Setting, str]] = {
 }
 
 
-class MovingFleet(Struct, frozen=True, kw_only=True):
+class OffloadingFleet(Struct, frozen=True, kw_only=True):
     """By default the paper's setup, with f and the largest cost of a transfer, which it leaves open or contradicts."""
 
     data: str = "mnist"
@@ -40,46 +40,46 @@ class MovingFleet(Struct, frozen=True, kw_only=True):
     """f, of a discarded point."""
     link_cost: float = 0.1
     """Largest cost of sending a point; that of processing it is 1."""
-    lasting: bool = False
+    static_costs: bool = False
     """Costs are drawn once for each node and link, otherwise anew for each interval."""
-    closed: bool = False
+    process_within_period: bool = False
     """Points are processed before the aggregation of their period, so that none is sent in its last interval."""
 
     @property
-    def arrive(self) -> Arrivals:
+    def arrival_settings(self) -> Arrivals:
         """U(0, |D|/(nT)) in each interval, without replacement."""
         return Arrivals(self.intervals, "uniform", 0.5)
 
     def arrivals(self, seed: int) -> Integers:
         """[T, n] points."""
-        return np.stack([arrival_counts(self.rows // self.nodes, self.arrive, seed, slot) for slot in range(self.nodes)], axis=1)
+        return np.stack([arrival_counts(self.rows // self.nodes, self.arrival_settings, seed, slot) for slot in range(self.nodes)], axis=1)
 
-    def problem(self, seed: int, links: LinkEnds | None = None, limited: bool = False) -> MovementProblem:
+    def draw_problem(self, seed: int, links: LinkEnds | None = None, with_capacities: bool = False) -> MovementProblem:
         """links: [L, 2], by default between all nodes. limited: with the paper's capacities; all else is the same."""
         ends = np.array(full_mesh(self.nodes)) if links is None else links
-        dice, counts = np.random.default_rng((seed, self.nodes)), self.arrivals(seed)
-        times = 1 if self.lasting else self.intervals
-        compute = dice.uniform(0, 1, (times, self.nodes))
-        transfer = np.broadcast_to(dice.uniform(0, self.link_cost, (times, len(ends))), (self.intervals, len(ends))).copy()
-        if self.closed:
+        rng, counts = np.random.default_rng((seed, self.nodes)), self.arrivals(seed)
+        cost_draws = 1 if self.static_costs else self.intervals
+        compute = rng.uniform(0, 1, (cost_draws, self.nodes))
+        transfer = np.broadcast_to(rng.uniform(0, self.link_cost, (cost_draws, len(ends))), (self.intervals, len(ends))).copy()
+        if self.process_within_period:
             transfer[self.period - 1 :: self.period] = np.inf
-        most = 4.0 * counts.max()
+        max_capacity = 4.0 * counts.max()
         return movement_problem(
             counts,
             ends,
             compute_cost=np.broadcast_to(compute, (self.intervals, self.nodes)),
             transfer_cost=transfer,
             error_cost=self.error_cost,
-            compute_capacity=dice.uniform(0, most, (self.intervals, self.nodes)) if limited else np.inf,
-            transfer_capacity=dice.uniform(0, most / self.nodes, (self.intervals, len(ends))) if limited else np.inf,
+            compute_capacity=rng.uniform(0, max_capacity, (self.intervals, self.nodes)) if with_capacities else np.inf,
+            transfer_capacity=rng.uniform(0, max_capacity / self.nodes, (self.intervals, len(ends))) if with_capacities else np.inf,
         )
 
-    def planned(self, setting: Setting, seed: int) -> tuple[MovementProblem, MovementPlan]:
+    def make_plan(self, setting: Setting, seed: int) -> tuple[MovementProblem, MovementPlan]:
         """What the plan of a setting costs and does."""
-        problem = self.problem(seed, limited=setting == "D")
+        problem = self.draw_problem(seed, with_capacities=setting == "D")
         if setting == "A":
-            return problem, unmoved(problem)
-        return problem, cheapest_plan(problem) if setting == "B" else estimated(problem, self.period)
+            return problem, plan_without_offloading(problem)
+        return problem, cheapest_plan(problem) if setting == "B" else plan_from_estimates(problem, self.period)
 
 
 class PointCosts(Struct, frozen=True, kw_only=True):
@@ -97,45 +97,45 @@ class PointCosts(Struct, frozen=True, kw_only=True):
         return self.process + self.transfer + self.discard
 
     @classmethod
-    def of(cls, plan: MovementPlan) -> PointCosts:
+    def from_plan(cls, plan: MovementPlan) -> PointCosts:
         points = int((plan.kept + plan.discarded).sum() + plan.moved.sum())
         costs = {"process": plan.process_cost, "transfer": plan.transfer_cost, "discard": plan.error_cost}
         shares = {"offloaded": float(plan.moved.sum()), "discarded": float(plan.discarded.sum())}
         return cls(**{name: value / points for name, value in (costs | shares).items()})
 
 
-def mean(costs: list[PointCosts], part: str) -> float:
-    return fmean(getattr(each, part) for each in costs)
+def mean_component(costs: list[PointCosts], component: str) -> float:
+    return fmean(getattr(each, component) for each in costs)
 
 
-def unmoved(problem: MovementProblem) -> MovementPlan:
+def plan_without_offloading(problem: MovementProblem) -> MovementPlan:
     """Each point is processed where it arrives."""
-    return plan_of(problem, np.zeros_like(problem.transfer_capacity), np.zeros_like(problem.arrivals))
+    return build_plan(problem, np.zeros_like(problem.transfer_capacity), np.zeros_like(problem.arrivals))
 
 
-def estimated(problem: MovementProblem, window: int) -> MovementPlan:
+def plan_from_estimates(problem: MovementProblem, window: int) -> MovementPlan:
     """Each window of intervals is planned with the averages of the one before; in the first, nothing moves. Nodes send and discard the planned
     fractions of what arrives, as far as there is room."""
-    moved, discarded = np.zeros_like(problem.transfer_capacity), np.zeros_like(problem.arrivals)
-    for first in range(window, problem.intervals, window):
-        plan = cheapest_plan(_expected(problem, slice(first - window, first)))
-        for t in range(first, min(first + window, problem.intervals)):
+    offloaded, discarded = np.zeros_like(problem.transfer_capacity), np.zeros_like(problem.arrivals)
+    for window_start in range(window, problem.intervals, window):
+        plan = cheapest_plan(_averaged_problem(problem, slice(window_start - window, window_start)))
+        for t in range(window_start, min(window_start + window, problem.intervals)):
             for node in range(problem.nodes):
-                ways, at = np.flatnonzero(problem.senders == node), t - first
-                parts = np.array([*plan.moved[at, ways], plan.discarded[at, node], plan.kept[at, node]])
-                *sent, discarded[t, node], _ = _in_ratio(parts, problem.arrivals[t, node])
-                moved[t, ways] = sent
-    return _as_far_as_there_is_room(problem, moved, discarded)
+                outgoing_links, offset = np.flatnonzero(problem.senders == node), t - window_start
+                proportions = np.array([*plan.moved[offset, outgoing_links], plan.discarded[offset, node], plan.kept[offset, node]])
+                *sent, discarded[t, node], _ = _apportion(proportions, problem.arrivals[t, node])
+                offloaded[t, outgoing_links] = sent
+    return _clip_to_capacity(problem, offloaded, discarded)
 
 
-def _expected(problem: MovementProblem, seen: slice) -> MovementProblem:
+def _averaged_problem(problem: MovementProblem, past_window: slice) -> MovementProblem:
     """The same number of intervals again, each with the averages."""
 
     def average(values: NDArray[Any]) -> NDArray[np.float64]:
-        return np.asarray(values[seen].mean(axis=0))
+        return np.asarray(values[past_window].mean(axis=0))
 
     return movement_problem(
-        np.tile(np.rint(average(problem.arrivals)), (len(problem.arrivals[seen]), 1)),
+        np.tile(np.rint(average(problem.arrivals)), (len(problem.arrivals[past_window]), 1)),
         np.stack([problem.senders, problem.receivers], axis=1),
         compute_cost=average(problem.compute_cost),
         transfer_cost=average(problem.transfer_cost),
@@ -145,26 +145,26 @@ def _expected(problem: MovementProblem, seen: slice) -> MovementProblem:
     )
 
 
-def _in_ratio(parts: Integers, total: int) -> Integers:
-    """Whole numbers in the ratio of `parts`, with this sum; all in the last one if there are no parts."""
-    if not parts.any():
-        parts = np.eye(1, len(parts), len(parts) - 1, dtype=np.int64)[0]
-    whole: Integers = np.diff(np.rint(np.cumsum(parts) * (total / parts.sum())), prepend=0).astype(np.int64)
-    return whole
+def _apportion(proportions: Integers, total: int) -> Integers:
+    """Whole numbers in the ratio of `proportions`, with this sum; all in the last one if there are no parts."""
+    if not proportions.any():
+        proportions = np.eye(1, len(proportions), len(proportions) - 1, dtype=np.int64)[0]
+    counts: Integers = np.diff(np.rint(np.cumsum(proportions) * (total / proportions.sum())), prepend=0).astype(np.int64)
+    return counts
 
 
-def _as_far_as_there_is_room(problem: MovementProblem, moved: Integers, discarded: Integers) -> MovementPlan:
+def _clip_to_capacity(problem: MovementProblem, offloaded: Integers, discarded: Integers) -> MovementPlan:
     """What a link or a receiver cannot take stays with the sender, and what a node cannot process is discarded."""
-    room = problem.compute_capacity.copy()
-    for t, sent in enumerate(moved):
+    free_capacity = problem.compute_capacity.copy()
+    for t, sent in enumerate(offloaded):
         np.minimum(sent, problem.transfer_capacity[t], out=sent)
         for node in np.unique(problem.receivers[sent > 0]):
-            into = problem.receivers == node
-            sent[into] = np.diff(np.minimum(np.cumsum(sent[into]), room[t + 1, node]), prepend=0)
-            room[t + 1, node] -= sent[into].sum()
-        stays = problem.arrivals[t] - discarded[t] - np.bincount(problem.senders, sent, problem.nodes).astype(np.int64)
-        discarded[t] += np.maximum(0, stays - room[t])
-    return plan_of(problem, moved, discarded)
+            incoming_links = problem.receivers == node
+            sent[incoming_links] = np.diff(np.minimum(np.cumsum(sent[incoming_links]), free_capacity[t + 1, node]), prepend=0)
+            free_capacity[t + 1, node] -= sent[incoming_links].sum()
+        remaining = problem.arrivals[t] - discarded[t] - np.bincount(problem.senders, sent, problem.nodes).astype(np.int64)
+        discarded[t] += np.maximum(0, remaining - free_capacity[t])
+    return build_plan(problem, offloaded, discarded)
 
 
 # -- graphs: [L, 2], both directions of each link ------------------------------------------
@@ -176,17 +176,17 @@ def random_graph(nodes: int, density: float, seed: int) -> LinkEnds:
     return mesh[np.random.default_rng((seed, nodes)).random(len(mesh)) < density]
 
 
-def small_world(nodes: int, neighbours: int, rewired: float, seed: int) -> LinkEnds:
-    """Watts and Strogatz: a ring in which each node has so many neighbours, and each link gets another end with probability `rewired`."""
-    dice, linked = np.random.default_rng((seed, nodes)), np.zeros((nodes, nodes), bool)
+def small_world(nodes: int, neighbours: int, rewire_probability: float, seed: int) -> LinkEnds:
+    """Watts and Strogatz: a ring in which each node has so many neighbours, and each link gets another end with probability `rewire_probability`."""
+    rng, linked = np.random.default_rng((seed, nodes)), np.zeros((nodes, nodes), bool)
     ring = [(node, (node + step) % nodes) for step in range(1, neighbours // 2 + 1) for node in range(nodes)]
     for one, other in ring:
         linked[one, other] = linked[other, one] = True
     for one, other in ring:
-        free = np.flatnonzero(~linked[one] & (np.arange(nodes) != one))
-        if len(free) and dice.random() < rewired:
+        candidates = np.flatnonzero(~linked[one] & (np.arange(nodes) != one))
+        if len(candidates) and rng.random() < rewire_probability:
             linked[one, other] = linked[other, one] = False
-            end = dice.choice(free)
+            end = rng.choice(candidates)
             linked[one, end] = linked[end, one] = True
     return np.argwhere(linked)
 
@@ -195,5 +195,5 @@ def hierarchy(costs: NDArray[np.float64], seed: int) -> LinkEnds:
     """The cheapest third of the nodes are parents, each of two others. costs: [n]."""
     order, parents = np.argsort(costs), len(costs) // 3
     leaves = np.random.default_rng((seed, len(costs))).permutation(order[parents:])[: 2 * parents]
-    down = np.stack([np.repeat(order[:parents], 2), leaves], axis=1)
-    return np.concatenate([down, down[:, ::-1]])
+    parent_to_leaf = np.stack([np.repeat(order[:parents], 2), leaves], axis=1)
+    return np.concatenate([parent_to_leaf, parent_to_leaf[:, ::-1]])

@@ -7,20 +7,31 @@ from functools import partial
 from itertools import pairwise
 from typing import Final
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, above, held, mean_row, mean_std
-from fog_lab.papers.network_aware.fleet import MovingFleet, PointCosts, mean
-from fog_lab.papers.network_aware.learning import accuracy
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    Plot,
+    PlotLine,
+    ResultTable,
+    TableRow,
+    format_verdict,
+    mean_row,
+    mean_std,
+    verdict_above,
+)
+from fog_lab.papers.network_aware.fleet import OffloadingFleet, PointCosts, mean_component
+from fog_lab.papers.network_aware.learning import train_and_evaluate
 from fog_learning.protocols.offload.movement.problem import MovementPlan, MovementProblem
 
-Plans = partial[tuple[MovementProblem, MovementPlan]]
+PlanFactory = partial[tuple[MovementProblem, MovementPlan]]
 """Lacks only the seed."""
-PARTS: Final = ("process", "transfer", "discard", "unit", "offloaded", "discarded")
+COST_COMPONENTS: Final = ("process", "transfer", "discard", "unit", "offloaded", "discarded")
 """Of PointCosts."""
-TRAINED: Final = (
+TRAINING_NOTE: Final = (
     "Training is real: the ops of `network_aware`, one after another in one process, with the rows and the whole numbers of the plan. "
     "No message is sent."
 )
-SYNTHETIC: Final = "Costs are synthetic, as in the paper; plans are those of the product's optimiser (see `fogctl docs network-aware`)."
+SYNTHETIC_COSTS_NOTE: Final = "Costs are synthetic, as in the paper; plans are those of the product's optimiser (see `fogctl docs network-aware`)."
 
 
 def cost_seeds(settings: ExperimentSettings) -> range:
@@ -28,9 +39,9 @@ def cost_seeds(settings: ExperimentSettings) -> range:
     return range(10 if settings.quick else 50)
 
 
-def opened(fleet: MovingFleet, settings: ExperimentSettings, seeds: Sequence[int]) -> Outcome:
+def new_outcome(fleet: OffloadingFleet, settings: ExperimentSettings, seeds: Sequence[int]) -> ExperimentOutcome:
     """An outcome with what all reports say. seeds: of the trainings."""
-    return Outcome(
+    return ExperimentOutcome(
         setting={
             "data": fleet.data,
             "nodes": fleet.nodes,
@@ -50,54 +61,71 @@ def opened(fleet: MovingFleet, settings: ExperimentSettings, seeds: Sequence[int
             "|D_i(t)| ~ U(0, |D|/(nT)) without replacement, so that half of the training examples arrive.",
             "What is sent in the last interval is processed before the last aggregation.",
         ],
-        simulated=[TRAINED, SYNTHETIC],
+        simulated=[TRAINING_NOTE, SYNTHETIC_COSTS_NOTE],
     )
 
 
-def planned_costs(plans: Plans, seed: int) -> PointCosts:
-    return PointCosts.of(plans(seed)[1])
+def planned_costs(make_plan: PlanFactory, seed: int) -> PointCosts:
+    return PointCosts.from_plan(make_plan(seed)[1])
 
 
-def planned_accuracy(fleet: MovingFleet, model: str, plans: Plans, seed: int) -> float:
-    return accuracy(fleet, model, seed, *plans(seed))
+def planned_accuracy(fleet: OffloadingFleet, model: str, make_plan: PlanFactory, seed: int) -> float:
+    return train_and_evaluate(fleet, model, seed, *make_plan(seed))
 
 
-def sweep(outcome: Outcome, settings: ExperimentSettings, x: str, cases: Mapping[str, Plans], title: str = "") -> dict[str, list[PointCosts]]:
+def sweep_costs(
+    outcome: ExperimentOutcome, settings: ExperimentSettings, axis_name: str, cases: Mapping[str, PlanFactory], title: str = ""
+) -> dict[str, list[PointCosts]]:
     """Costs per point of each case, over many seeds; adds rows, a table, and a plot if the cases are numbers. x: name of the cases."""
-    after = f", {title}" if title else ""
-    runs = settings.by_seed({f"{x} {case}": partial(planned_costs, plans) for case, plans in cases.items()}, cost_seeds(settings), f"costs{after}")
+    title_suffix = f", {title}" if title else ""
+    runs = settings.run_per_seed(
+        {f"{axis_name} {case}": partial(planned_costs, make_plan) for case, make_plan in cases.items()}, cost_seeds(settings), f"costs{title_suffix}"
+    )
     costs = dict(zip(cases, runs.values(), strict=True))
     for case, each in costs.items():
         ours, std = mean_std([cost.unit for cost in each])
-        more = {part: mean(each, part) for part in PARTS}
-        outcome.rows.append(TableRow(row=f"{x} {case}{after}", column="unit cost", ours=ours, std=std, unit="per point", more=more))
-    cells = [[case, *(f"{mean(each, part):.3f}" for part in PARTS)] for case, each in costs.items()]
-    outcome.tables.append(ResultTable(f"Costs per point, and fractions of the points{after}", (x, *PARTS), cells))
+        extra_json = {component: mean_component(each, component) for component in COST_COMPONENTS}
+        outcome.rows.append(
+            TableRow(row=f"{axis_name} {case}{title_suffix}", column="unit cost", ours=ours, std=std, unit="per point", extra_json=extra_json)
+        )
+    cells = [[case, *(f"{mean_component(each, component):.3f}" for component in COST_COMPONENTS)] for case, each in costs.items()]
+    outcome.tables.append(ResultTable(f"Costs per point, and fractions of the points{title_suffix}", (axis_name, *COST_COMPONENTS), cells))
     if all(case.replace(".", "", 1).isdigit() for case in costs):
-        lines = [Line(part, [(float(case), mean(each, part)) for case, each in costs.items()]) for part in PARTS]
-        outcome.plots.append(Plot(name=f"costs{len(outcome.plots)}", title=f"costs per point{after}", x=x, y="cost, fraction", lines=lines))
+        lines = [
+            PlotLine(component, [(float(case), mean_component(each, component)) for case, each in costs.items()]) for component in COST_COMPONENTS
+        ]
+        outcome.plots.append(
+            Plot(name=f"costs{len(outcome.plots)}", title=f"costs per point{title_suffix}", x=axis_name, y="cost, fraction", lines=lines)
+        )
     return costs
 
 
-def train(
-    outcome: Outcome, settings: ExperimentSettings, x: str, cases: Mapping[str, tuple[MovingFleet, Plans]], seeds: Sequence[int], model: str
+def sweep_accuracy(
+    outcome: ExperimentOutcome,
+    settings: ExperimentSettings,
+    axis_name: str,
+    cases: Mapping[str, tuple[OffloadingFleet, PlanFactory]],
+    seeds: Sequence[int],
+    model: str,
 ) -> dict[str, list[float]]:
     """Accuracy of each case, one per seed; adds rows."""
-    runs = settings.by_seed({f"{x} {case}": partial(planned_accuracy, fleet, model, plans) for case, (fleet, plans) in cases.items()}, seeds, model)
-    found = dict(zip(cases, runs.values(), strict=True))
-    outcome.rows += [mean_row(f"{x} {case}", f"accuracy, {model}", values, "accuracy") for case, values in found.items()]
-    return found
+    runs = settings.run_per_seed(
+        {f"{axis_name} {case}": partial(planned_accuracy, fleet, model, make_plan) for case, (fleet, make_plan) in cases.items()}, seeds, model
+    )
+    accuracies = dict(zip(cases, runs.values(), strict=True))
+    outcome.rows += [mean_row(f"{axis_name} {case}", f"accuracy, {model}", values, "accuracy") for case, values in accuracies.items()]
+    return accuracies
 
 
-def falls(what: str, costs: Mapping[str, list[PointCosts]], part: str, rises: bool = False) -> str:
+def verdict_trend(subject: str, costs: Mapping[str, list[PointCosts]], component: str, rises: bool = False) -> str:
     """Verdict that the part is lower in the last case than in the first; rises: higher."""
     names = list(costs)
-    first, last = ([getattr(each, part) for each in costs[case]] for case in (names[0], names[-1]))
-    claim = f"{what} {'rises' if rises else 'falls'} from {names[0]} to {names[-1]}"
-    return above(claim, last, first) if rises else above(claim, first, last)
+    first, last = ([getattr(each, component) for each in costs[case]] for case in (names[0], names[-1]))
+    claim = f"{subject} {'rises' if rises else 'falls'} from {names[0]} to {names[-1]}"
+    return verdict_above(claim, last, first) if rises else verdict_above(claim, first, last)
 
 
-def steadily(what: str, costs: Mapping[str, list[PointCosts]], part: str) -> str:
+def verdict_falls_steadily(subject: str, costs: Mapping[str, list[PointCosts]], component: str) -> str:
     """Verdict that the mean falls from each case to the next."""
-    means = [mean(each, part) for each in costs.values()]
-    return held(f"{what} falls in each step", all(a > b for a, b in pairwise(means)), ", ".join(f"{each:.3f}" for each in means))
+    means = [mean_component(each, component) for each in costs.values()]
+    return format_verdict(f"{subject} falls in each step", all(a > b for a, b in pairwise(means)), ", ".join(f"{each:.3f}" for each in means))

@@ -6,26 +6,26 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, TableRow
-from fog_lab.papers.network_aware.solvers import CLOSE, MEAN, alone
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, TableRow
+from fog_lab.papers.network_aware.solvers import CONVEX_TOLERANCE, MEAN_ARRIVALS, run_in_subprocess
 
 SOLVERS: Final[dict[str, tuple[str, str, tuple[Any, ...]]]] = {
     "min-cost flow, linear": ("planned", "linear", ()),
     "dual simplex (HiGHS), linear": ("planned", "linear", (0, "highs")),
     "interior point (HiGHS), linear": ("interior", "linear", ()),
-    "min-cost flow, convex within 0.01 %": ("planned", "sqrt", (CLOSE,)),
+    "min-cost flow, convex within 0.01 %": ("planned", "sqrt", (CONVEX_TOLERANCE,)),
     "interior point (Clarabel), convex": ("interior", "sqrt", ()),
 }
 """Title -> case of naware_solvers, error cost, further arguments."""
 
 
-def run(settings: ExperimentSettings, nodes: Sequence[int] = (), intervals: Sequence[int] = (), limit_s: int = 0) -> Outcome:
+def run(settings: ExperimentSettings, nodes: Sequence[int] = (), intervals: Sequence[int] = (), limit_s: int = 0) -> ExperimentOutcome:
     """For tests: nodes; intervals; limit_s, most CPU seconds of a plan."""
     nodes = nodes or ((5, 10, 20) if settings.quick else (10, 20, 50, 100))
     intervals = intervals or ((10, 20) if settings.quick else (10, 30, 100))
     limit_s = limit_s or (60 if settings.quick else 300)
-    outcome = Outcome(
-        setting={"links": "full mesh", "points": f"{MEAN} per node and interval", "limit": f"{limit_s} CPU seconds for a plan"},
+    outcome = ExperimentOutcome(
+        setting={"links": "full mesh", "points": f"{MEAN_ARRIVALS} per node and interval", "limit": f"{limit_s} CPU seconds for a plan"},
         assumptions=[
             "The costs and capacities are drawn as in the paper, with more points than its 6 per node and interval, which would leave most links of a large fleet "
             "without capacity.",
@@ -36,26 +36,28 @@ def run(settings: ExperimentSettings, nodes: Sequence[int] = (), intervals: Sequ
         ],
     )
     axes = {"nodes": [(each, max(intervals)) for each in nodes], "intervals": [(max(nodes) // 2, each) for each in intervals]}
-    series = settings.gather({(title, x): partial(_series, title, sizes, limit_s) for x, sizes in axes.items() for title in SOLVERS})
+    series = settings.run_all({(title, x): partial(_measure_series, title, sizes, limit_s) for x, sizes in axes.items() for title in SOLVERS})
     for x, values in (("nodes", nodes), ("intervals", intervals)):
         lines = []
         for title in SOLVERS:
             outcome.rows += series[title, x]
             lines.append(
-                Line(title, [(float(value), row.ours) for value, row in zip(values, series[title, x], strict=False) if row.ours is not None])
+                PlotLine(title, [(float(value), row.ours) for value, row in zip(values, series[title, x], strict=False) if row.ours is not None])
             )
         outcome.plots.append(Plot(name=x, title="CPU seconds for a plan", x=x, y="s", lines=lines, log_x=True))
     return outcome
 
 
-def _series(title: str, sizes: Sequence[tuple[int, int]], limit_s: int) -> list[TableRow]:
+def _measure_series(title: str, sizes: Sequence[tuple[int, int]], limit_s: int) -> list[TableRow]:
     """One row per (nodes, intervals), up to the first plan that is not made in time."""
-    case, error, more = SOLVERS[title]
+    case, error_cost_kind, extra_arguments = SOLVERS[title]
     rows: list[TableRow] = []
     for nodes, intervals in sizes:
         row = f"{nodes} nodes, {intervals} intervals"
-        made = alone(case, error, nodes, intervals, *more, limit_s=limit_s)
-        if isinstance(made, str):
-            return [*rows, TableRow(row=row, column=title, unit="s", note=made)]
-        rows.append(TableRow(row=row, column=title, ours=made["plan_s"], unit="s", note=f"{made['gb']:.2g} GB", more=dict(made)))
+        measurement = run_in_subprocess(case, error_cost_kind, nodes, intervals, *extra_arguments, limit_s=limit_s)
+        if isinstance(measurement, str):
+            return [*rows, TableRow(row=row, column=title, unit="s", note=measurement)]
+        rows.append(
+            TableRow(row=row, column=title, ours=measurement["plan_s"], unit="s", note=f"{measurement['gb']:.2g} GB", extra_json=dict(measurement))
+        )
     return rows

@@ -15,121 +15,135 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.system.die_with_parent import die_with_parent
-from fog_learning.protocols.offload.movement.network import FlowNetwork, build_network, most_processed
+from fog_learning.protocols.offload.movement.network import FlowNetwork, build_network, max_processable
 from fog_learning.protocols.offload.movement.planning import cheapest_plan
 from fog_learning.protocols.offload.movement.problem import ErrorCost, MovementProblem, full_mesh, movement_problem
-from fog_learning.protocols.offload.movement.solvers import by_highs
+from fog_learning.protocols.offload.movement.solvers import solve_with_highs
 
 MODULE: Final = "fog_lab.papers.network_aware.solvers"
 INTERVALS: Final = 100
-MEAN: Final = 100
+MEAN_ARRIVALS: Final = 100
 """Datapoints per node and interval; with the paper's 6 the capacities of most links of a large mesh would round to 0."""
 ERROR_COST: Final[dict[ErrorCost, float]] = {"linear": 0.7, "sqrt": 700.0}
-CLOSE: Final = 1e-4
+CONVEX_TOLERANCE: Final = 1e-4
 
 
-def instance(error: ErrorCost, nodes: int, intervals: int = INTERVALS, seed: int = 0) -> MovementProblem:
+def random_problem(error: ErrorCost, nodes: int, intervals: int = INTERVALS, seed: int = 0) -> MovementProblem:
     """A full mesh with the paper's distributions: arrivals U(0, 2 MEAN), c_i U(0, 1), c_ij U(0, 0.1), C_i U(0, 4 max D), C_ij U(0, 4 max D / n)."""
-    dice = np.random.default_rng(seed)
-    most, links = 2 * MEAN, full_mesh(nodes)
+    rng = np.random.default_rng(seed)
+    max_arrivals, links = 2 * MEAN_ARRIVALS, full_mesh(nodes)
     return movement_problem(
-        dice.integers(0, most + 1, (intervals, nodes)),
+        rng.integers(0, max_arrivals + 1, (intervals, nodes)),
         links,
-        compute_cost=dice.uniform(0, 1, (intervals + 1, nodes)),
-        transfer_cost=dice.uniform(0, 0.1, (intervals, len(links))),
+        compute_cost=rng.uniform(0, 1, (intervals + 1, nodes)),
+        transfer_cost=rng.uniform(0, 0.1, (intervals, len(links))),
         error_cost=ERROR_COST[error],
-        compute_capacity=dice.uniform(0, 4 * most, (intervals + 1, nodes)),
-        transfer_capacity=dice.uniform(0, 4 * most / nodes, (intervals, len(links))),
+        compute_capacity=rng.uniform(0, 4 * max_arrivals, (intervals + 1, nodes)),
+        transfer_capacity=rng.uniform(0, 4 * max_arrivals / nodes, (intervals, len(links))),
         error=error,
     )
 
 
-def alone(case: str, *arguments: object, limit_s: int = 600) -> dict[str, float] | str:
+def run_in_subprocess(case: str, *arguments: object, limit_s: int = 600) -> dict[str, float] | str:
     """What a function of CASES returns in a process of its own, with one thread; or why it did not, e.g. that it needs more CPU seconds."""
-    one = {name: "1" for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "RAYON_NUM_THREADS")}
+    single_thread_env = {name: "1" for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "RAYON_NUM_THREADS")}
     command = [sys.executable, "-m", MODULE, str(limit_s), case, *map(str, arguments)]
-    done = subprocess.run(command, capture_output=True, text=True, env={**os.environ, **one}, check=False)
-    if done.returncode == 0:
-        return dict(json.loads(done.stdout))
-    if done.returncode == -signal.SIGXCPU:
+    process = subprocess.run(command, capture_output=True, text=True, env={**os.environ, **single_thread_env}, check=False)
+    if process.returncode == 0:
+        return dict(json.loads(process.stdout))
+    if process.returncode == -signal.SIGXCPU:
         return f"takes more than {limit_s} s"
-    return "".join(done.stderr.strip().splitlines()[-1:]) or f"ended with {done.returncode}"
+    return "".join(process.stderr.strip().splitlines()[-1:]) or f"ended with {process.returncode}"
 
 
 # -- cases, each run in a process of its own -----------------------------------------------
 
 
-def planned(error: ErrorCost, nodes: str, intervals: str = str(INTERVALS), within: str = "0", solver: str = "") -> dict[str, float]:
+def time_our_solver(error: ErrorCost, nodes: str, intervals: str = str(INTERVALS), tolerance: str = "0", solver: str = "") -> dict[str, float]:
     """Our plan: its cost; `plan_s`, CPU seconds; `seconds`, with drawing and checking the problem; `gb` of the process. solver: highs, or the fastest.
     Loading the solver does not count."""
-    chosen = by_highs if solver == "highs" else None
-    cheapest_plan(instance("sqrt", 2, 2), solver=chosen)
-    began = time.process_time()
-    problem = instance(error, int(nodes), int(intervals))
-    drawn = time.process_time()
-    plan = cheapest_plan(problem, float(within), chosen)
-    done = time.process_time()
-    return {"seconds": done - began, "plan_s": done - drawn, "cost": plan.cost, "gb": _gb(), "points": float(problem.arrivals.sum())}
+    chosen_solver = solve_with_highs if solver == "highs" else None
+    cheapest_plan(random_problem("sqrt", 2, 2), solver=chosen_solver)
+    started_at = time.process_time()
+    problem = random_problem(error, int(nodes), int(intervals))
+    drawn_at = time.process_time()
+    plan = cheapest_plan(problem, float(tolerance), chosen_solver)
+    solved_at = time.process_time()
+    return {
+        "seconds": solved_at - started_at,
+        "plan_s": solved_at - drawn_at,
+        "cost": plan.cost,
+        "gb": _peak_memory_gb(),
+        "points": float(problem.arrivals.sum()),
+    }
 
 
-def _gb() -> float:
+def _peak_memory_gb() -> float:
     """Most memory that this process has had."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e9
 
 
-def windows() -> dict[str, float]:
+def time_rolling_windows() -> dict[str, float]:
     """Rolling windows of a live fleet, both error costs, with the solver loaded."""
-    cheapest_plan(instance("sqrt", 2, 2))
+    cheapest_plan(random_problem("sqrt", 2, 2))
     seconds = []
     for seed in range(20):
         for error in ERROR_COST:
-            problem = instance(error, 20, 10, seed)
-            began = time.process_time()
+            problem = random_problem(error, 20, 10, seed)
+            started_at = time.process_time()
             cheapest_plan(problem)
-            seconds.append(time.process_time() - began)
+            seconds.append(time.process_time() - started_at)
     return {"seconds": max(seconds), "median": float(np.median(seconds))}
 
 
-def interior(error: ErrorCost, nodes: str, intervals: str = str(INTERVALS)) -> dict[str, float]:
+def time_interior_point(error: ErrorCost, nodes: str, intervals: str = str(INTERVALS)) -> dict[str, float]:
     """The same of an interior point: HiGHS (linear) or Clarabel (convex)."""
-    solve = _highs if error == "linear" else _clarabel
-    solve(instance(error, 2, 2))
-    problem = instance(error, int(nodes), int(intervals))
-    began = time.process_time()
+    solve = _solve_with_highs if error == "linear" else _solve_with_clarabel
+    solve(random_problem(error, 2, 2))
+    problem = random_problem(error, int(nodes), int(intervals))
+    started_at = time.process_time()
     cost = solve(problem)
-    return {"plan_s": time.process_time() - began, "cost": cost, "gb": _gb()}
+    return {"plan_s": time.process_time() - started_at, "cost": cost, "gb": _peak_memory_gb()}
 
 
-def _highs(problem: MovementProblem) -> float:
+def _solve_with_highs(problem: MovementProblem) -> float:
     """The linear program as docs/methods/network-aware.md states the problem. Variables: kept [T, n], moved [T, L], discarded [T, n]."""
     from scipy.optimize import linprog
     from scipy.sparse import block_array, csr_array, eye_array
 
-    arrivals, moved, nodes = problem.arrivals, problem.transfer_cost, problem.nodes
-    interval, link = np.indices(moved.shape).reshape(2, -1)
-    ones, own, links = np.ones(moved.size), arrivals.size, np.arange(moved.size)
-    leave = csr_array((ones, (interval * nodes + problem.senders[link], links)), shape=(own, moved.size))
-    come = csr_array((ones, ((interval + 1) * nodes + problem.receivers[link], links)), shape=(own + nodes, moved.size))
-    stay, none = eye_array(own, format="csr"), csr_array((own + nodes, own))
-    found = linprog(
+    arrivals, transfer_cost, nodes = problem.arrivals, problem.transfer_cost, problem.nodes
+    interval, link = np.indices(transfer_cost.shape).reshape(2, -1)
+    ones, node_intervals, links = np.ones(transfer_cost.size), arrivals.size, np.arange(transfer_cost.size)
+    outflow = csr_array((ones, (interval * nodes + problem.senders[link], links)), shape=(node_intervals, transfer_cost.size))
+    inflow = csr_array((ones, ((interval + 1) * nodes + problem.receivers[link], links)), shape=(node_intervals + nodes, transfer_cost.size))
+    identity, zeros = eye_array(node_intervals, format="csr"), csr_array((node_intervals + nodes, node_intervals))
+    solution = linprog(
         np.concatenate(
-            [problem.compute_cost[:-1].ravel(), (moved + problem.compute_cost[1:, problem.receivers]).ravel(), problem.error_cost[:-1].ravel()]
+            [
+                problem.compute_cost[:-1].ravel(),
+                (transfer_cost + problem.compute_cost[1:, problem.receivers]).ravel(),
+                problem.error_cost[:-1].ravel(),
+            ]
         ),
-        A_eq=block_array([[stay, leave, stay]]),
+        A_eq=block_array([[identity, outflow, identity]]),
         b_eq=arrivals.ravel(),
-        A_ub=block_array([[eye_array(own + nodes, own, format="csr"), come, none]]),
-        b_ub=problem.room().ravel(),
+        A_ub=block_array([[eye_array(node_intervals + nodes, node_intervals, format="csr"), inflow, zeros]]),
+        b_ub=problem.free_capacity().ravel(),
         bounds=np.stack(
-            [np.zeros(2 * own + moved.size), np.concatenate([arrivals.ravel(), problem.transfer_capacity.ravel(), arrivals.ravel()])], axis=1
+            [
+                np.zeros(2 * node_intervals + transfer_cost.size),
+                np.concatenate([arrivals.ravel(), problem.transfer_capacity.ravel(), arrivals.ravel()]),
+            ],
+            axis=1,
         ),
         method="highs-ipm",
     )
-    if found.status != 0:
-        raise RuntimeError(found.message)
-    return float(found.fun)
+    if solution.status != 0:
+        raise RuntimeError(solution.message)
+    return float(solution.fun)
 
 
-def _balance(network: FlowNetwork) -> Any:
+def _incidence_matrix(network: FlowNetwork) -> Any:
     """[nodes but the sink, arcs]: 1 where an arc leaves, -1 where it arrives."""
     from scipy.sparse import csc_array
 
@@ -139,7 +153,7 @@ def _balance(network: FlowNetwork) -> Any:
     return csc_array((signs, (ends, np.concatenate([arcs, arcs]))), shape=(len(network.supplies), len(arcs)))[:-1]
 
 
-def _clarabel(problem: MovementProblem) -> float:
+def _solve_with_clarabel(problem: MovementProblem) -> float:
     """On the network of our solver. Variables: the flow of each arc, then e and u for each node that processes, with e u >= 1 and u^2 <= G+1, so that e >= (G+1)^(-1/2).
 
     In second-order cones: (e+u, 2, e-u) and (G+2, 2u, G).
@@ -147,30 +161,34 @@ def _clarabel(problem: MovementProblem) -> float:
     import clarabel
     from scipy.sparse import csc_array, csc_matrix, eye_array, hstack, vstack
 
-    most = most_processed(problem)
-    network = build_network(problem, np.stack([np.zeros_like(most), most], axis=-1))
-    arcs, loads = len(network.tails), len(network.starts)
-    processors = network.tails[network.first_process :] - problem.arrivals.size
+    max_processed = max_processable(problem)
+    network = build_network(problem, np.stack([np.zeros_like(max_processed), max_processed], axis=-1))
+    arcs, loads = len(network.tails), len(network.segment_starts)
+    processors = network.tails[network.first_process_arc :] - problem.arrivals.size
     errors, compute = problem.error_cost.ravel(), problem.compute_cost.ravel()[processors]
-    costs = np.concatenate([network.costs[: network.first_process], compute, errors[processors], np.zeros(loads)])
-    g, e, u, row = (first + np.arange(loads) for first in (network.first_process, arcs, arcs + loads, 0))
+    costs = np.concatenate([network.costs[: network.first_process_arc], compute, errors[processors], np.zeros(loads)])
+    g, e, u, row = (first + np.arange(loads) for first in (network.first_process_arc, arcs, arcs + loads, 0))
     entries = ((0, e, -1), (0, u, -1), (2, e, -1), (2, u, 1), (3, g, -1), (4, u, -2), (5, g, -1))
-    places = (np.concatenate([6 * row + offset for offset, _, _ in entries]), np.concatenate([columns for _, columns, _ in entries]))
-    cones = csc_array((np.repeat([float(factor) for _, _, factor in entries], loads), places), shape=(6 * loads, len(costs)))
+    coordinates = (np.concatenate([6 * row + offset for offset, _, _ in entries]), np.concatenate([columns for _, columns, _ in entries]))
+    cones = csc_array((np.repeat([float(factor) for _, _, factor in entries], loads), coordinates), shape=(6 * loads, len(costs)))
     flows = hstack([eye_array(arcs), csc_array((arcs, 2 * loads))])
-    balance = hstack([_balance(network), csc_array((len(network.supplies) - 1, 2 * loads))])
+    balance = hstack([_incidence_matrix(network), csc_array((len(network.supplies) - 1, 2 * loads))])
     limits = np.concatenate([network.supplies[:-1], network.capacities, np.zeros(arcs), np.tile([0.0, 2, 0, 2, 0, 0], loads)])
-    kinds = [clarabel.ZeroConeT(len(network.supplies) - 1), clarabel.NonnegativeConeT(2 * arcs), *[clarabel.SecondOrderConeT(3)] * (2 * loads)]
+    cone_types = [clarabel.ZeroConeT(len(network.supplies) - 1), clarabel.NonnegativeConeT(2 * arcs), *[clarabel.SecondOrderConeT(3)] * (2 * loads)]
     settings = clarabel.DefaultSettings()
     settings.verbose = False
-    nothing, matrix = csc_matrix((len(costs), len(costs))), csc_matrix(vstack([balance, flows, -flows, cones]))
-    found = clarabel.DefaultSolver(nothing, costs, matrix, limits, kinds, settings).solve()
-    if str(found.status) != "Solved":
-        raise RuntimeError(str(found.status))
-    return float(found.obj_val + np.delete(errors, processors).sum())
+    quadratic_term, matrix = csc_matrix((len(costs), len(costs))), csc_matrix(vstack([balance, flows, -flows, cones]))
+    solution = clarabel.DefaultSolver(quadratic_term, costs, matrix, limits, cone_types, settings).solve()
+    if str(solution.status) != "Solved":
+        raise RuntimeError(str(solution.status))
+    return float(solution.obj_val + np.delete(errors, processors).sum())
 
 
-CASES: Final[dict[str, Callable[..., dict[str, float]]]] = {"planned": planned, "windows": windows, "interior": interior}
+CASES: Final[dict[str, Callable[..., dict[str, float]]]] = {
+    "planned": time_our_solver,
+    "windows": time_rolling_windows,
+    "interior": time_interior_point,
+}
 
 if __name__ == "__main__":
     die_with_parent(os.getppid())

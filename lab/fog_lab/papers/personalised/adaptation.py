@@ -7,141 +7,174 @@ from functools import partial
 from statistics import fmean
 from typing import Any, Final
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, difference, mean_row, mean_std, points_above
-from fog_lab.papers.personalised.adaptation_runs import FIXED, SIZES, STEPS, Accuracies, Recipe, UnlikeNodes
+from fog_lab.papers.base import (
+    ExperimentOutcome,
+    ExperimentSettings,
+    Plot,
+    PlotLine,
+    ResultTable,
+    TableRow,
+    mean_row,
+    mean_std,
+    paired_difference,
+    verdict_accuracy_above,
+)
+from fog_lab.papers.personalised.adaptation_runs import ADAPTATION_STEPS, FIXED_STEP_SIZE, STEP_SIZES, Accuracies, MethodConfig, NonIidFleet
 
-MIXED, PAIRS = "Dirichlet 0.3", "2 shards"
-PARTITIONS: Final[dict[str, dict[str, Any]]] = {MIXED: {"kind": "dirichlet", "alpha": 0.3}, PAIRS: {"kind": "shards"}}
-LOCAL, AVERAGED, FIRST, SECOND = "local", "fedavg", "per_fedavg, first order", "per_fedavg, Hessian-free"
-GROUPS: Final = {False: "trained", True: "held-out"}
-PARITY: Final = 1.0
+DIRICHLET, TWO_SHARDS = "Dirichlet 0.3", "2 shards"
+PARTITIONS: Final[dict[str, dict[str, Any]]] = {DIRICHLET: {"kind": "dirichlet", "alpha": 0.3}, TWO_SHARDS: {"kind": "shards"}}
+LOCAL, FEDAVG, FIRST_ORDER, HESSIAN_FREE = "local", "fedavg", "per_fedavg, first order", "per_fedavg, Hessian-free"
+NODE_GROUPS: Final = {False: "trained", True: "held-out"}
+PARITY_MARGIN_POINTS: Final = 1.0
 """Points by which the interval may reach below tuned fine-tuning."""
-PROTOTYPE: Final = {AVERAGED: "prototype 0.966", FIRST: "prototype 0.962 to 0.964", SECOND: "prototype 0.962 to 0.964"}
+PROTOTYPE_NOTES: Final = {FEDAVG: "prototype 0.966", FIRST_ORDER: "prototype 0.962 to 0.964", HESSIAN_FREE: "prototype 0.962 to 0.964"}
 
 MethodRuns = Mapping[tuple[str, str], Sequence[Accuracies]]
 """(partition, method) -> by seed"""
 
 
-def recipes(local_steps: int) -> dict[tuple[str, str], Recipe]:
-    meta = {"name": "per_fedavg", "adapt_lr": FIXED}
+def method_configs(local_steps: int) -> dict[tuple[str, str], MethodConfig]:
+    meta = {"name": "per_fedavg", "adapt_lr": FIXED_STEP_SIZE}
     methods: dict[str, tuple[dict[str, Any], dict[str, float]]] = {
-        LOCAL: ({"name": "ditto", "pull": 0.0, "local_steps": 1, "own_steps": local_steps}, {MIXED: 0.1}),
-        AVERAGED: ({"name": "fedavg"}, {MIXED: 0.2, PAIRS: 0.1}),
-        FIRST: (meta, {MIXED: 0.2, PAIRS: 0.2}),
-        SECOND: ({**meta, "form": "hessian_free"}, {MIXED: 0.3, PAIRS: 0.2}),
-        "ditto": ({"name": "ditto", "pull": 0.1}, {MIXED: 0.2}),
-        "fedper": ({"name": "fedper"}, {MIXED: 0.1}),
+        LOCAL: ({"name": "ditto", "pull": 0.0, "local_steps": 1, "own_steps": local_steps}, {DIRICHLET: 0.1}),
+        FEDAVG: ({"name": "fedavg"}, {DIRICHLET: 0.2, TWO_SHARDS: 0.1}),
+        FIRST_ORDER: (meta, {DIRICHLET: 0.2, TWO_SHARDS: 0.2}),
+        HESSIAN_FREE: ({**meta, "form": "hessian_free"}, {DIRICHLET: 0.3, TWO_SHARDS: 0.2}),
+        "ditto": ({"name": "ditto", "pull": 0.1}, {DIRICHLET: 0.2}),
+        "fedper": ({"name": "fedper"}, {DIRICHLET: 0.1}),
     }
-    return {(part, name): Recipe(keys, PARTITIONS[part], lrs[part]) for part in PARTITIONS for name, (keys, lrs) in methods.items() if part in lrs}
+    return {
+        (partition, name): MethodConfig(keys, PARTITIONS[partition], lrs[partition])
+        for partition in PARTITIONS
+        for name, (keys, lrs) in methods.items()
+        if partition in lrs
+    }
 
 
-def run(settings: ExperimentSettings, fleet: UnlikeNodes | None = None) -> Outcome:
+def run(settings: ExperimentSettings, fleet: NonIidFleet | None = None) -> ExperimentOutcome:
     """fleet: for tests."""
-    fleet, seeds = fleet or UnlikeNodes(rounds=10 if settings.quick else 40), settings.repeat(full=10)
-    cases = recipes(fleet.local_steps)
-    runs = settings.by_seed({case: partial(fleet.accuracies, recipe) for case, recipe in cases.items()}, seeds)
-    return Outcome(
+    fleet, seeds = fleet or NonIidFleet(rounds=10 if settings.quick else 40), settings.seed_range(full=10)
+    cases = method_configs(fleet.local_steps)
+    runs = settings.run_per_seed({case: partial(fleet.measure_accuracies, config) for case, config in cases.items()}, seeds)
+    return ExperimentOutcome(
         rows=list(_rows(runs)),
-        tables=[_means(runs), _differences(runs), _nodes(runs)],
-        plots=[_plot(runs, part) for part in PARTITIONS],
+        tables=[_means_table(runs), _differences_table(runs), _per_node_table(runs)],
+        plots=[_plot(runs, partition) for partition in PARTITIONS],
         setting={name: getattr(fleet, name) for name in fleet.__struct_fields__}
-        | {"seeds": list(seeds), "lr": [f"{part} {name} {recipe.lr:g}" for (part, name), recipe in cases.items()]},
+        | {"seeds": list(seeds), "lr": [f"{partition} {name} {config.lr:g}" for (partition, name), config in cases.items()]},
         findings=list(_findings(runs)),
         assumptions=[
             "A figure is the mean over nodes of the accuracy on each node's own held-out rows; ± is the standard deviation over seeds.",
-            f"fixed: adaptation has the step size {FIXED}, for which per_fedavg is trained.",
-            f"tuned: the size among {', '.join(map(str, SIZES))} that is best on the other seeds, for each method, kind of nodes and number of steps."
+            f"fixed: adaptation has the step size {FIXED_STEP_SIZE}, for which per_fedavg is trained.",
+            f"tuned: the size among {', '.join(map(str, STEP_SIZES))} that is best on the other seeds, for each method, kind of nodes and number of steps."
             + (" With one seed it is chosen on that seed." if len(seeds) < 2 else ""),
-            f"The learning rates, the pull of ditto, delta and the step size {FIXED} were each chosen from a few values on the seeds 100 and 101; "
-            f"with {PAIRS} the Hessian-free form has the learning rate of the first-order one.",
-            f"Parity: the paired 95 % interval lies above -{PARITY:g} point. The prototype had another setting, so only its gap compares.",
+            f"The learning rates, the pull of ditto, delta and the step size {FIXED_STEP_SIZE} were each chosen from a few values on the seeds 100 and 101; "
+            f"with {TWO_SHARDS} the Hessian-free form has the learning rate of the first-order one.",
+            f"Parity: the paired 95 % interval lies above -{PARITY_MARGIN_POINTS:g} point. The prototype had another setting, so only its gap compares.",
             "local is ditto with pull 0; it has no model for held-out nodes.",
         ],
         simulated=["Training and adaptation are real (torch, CPU), by the same state machines, transfer and messages as on a fleet."],
     )
 
 
-def fixed(runs: Sequence[Accuracies], new: bool, steps: int) -> list[float]:
-    return [each.mean(new, steps, FIXED) for each in runs]
+def fixed(runs: Sequence[Accuracies], held_out: bool, steps: int) -> list[float]:
+    return [each.mean(held_out, steps, FIXED_STEP_SIZE) for each in runs]
 
 
-def tuned(runs: Sequence[Accuracies], new: bool, steps: int) -> list[float]:
+def tuned(runs: Sequence[Accuracies], held_out: bool, steps: int) -> list[float]:
     """For each seed the accuracy with the step size that is best on the others."""
 
-    def best(others: Sequence[Accuracies]) -> float:
-        return max(SIZES, key=lambda size: fmean(each.mean(new, steps, size) for each in others))
+    def best_step_size(others: Sequence[Accuracies]) -> float:
+        return max(STEP_SIZES, key=lambda step_size: fmean(each.mean(held_out, steps, step_size) for each in others))
 
-    return [each.mean(new, steps, best([*runs[:at], *runs[at + 1 :]] or runs)) for at, each in enumerate(runs)]
+    return [each.mean(held_out, steps, best_step_size([*runs[:seed_index], *runs[seed_index + 1 :]] or runs)) for seed_index, each in enumerate(runs)]
 
 
 def _rows(runs: MethodRuns) -> Iterator[TableRow]:
-    for (part, name), each in runs.items():
+    for (partition, name), each in runs.items():
         if name != LOCAL:
-            values = (tuned if name == AVERAGED else fixed)(each, True, STEPS[-1])
-            column = f"{name}, tuned" if name == AVERAGED else name
-            yield mean_row(f"{part}, held-out nodes, {STEPS[-1]} steps", column, values, "accuracy", note=PROTOTYPE.get(name, ""))
+            values = (tuned if name == FEDAVG else fixed)(each, True, ADAPTATION_STEPS[-1])
+            column = f"{name}, tuned" if name == FEDAVG else name
+            yield mean_row(
+                f"{partition}, held-out nodes, {ADAPTATION_STEPS[-1]} steps", column, values, "accuracy", note=PROTOTYPE_NOTES.get(name, "")
+            )
 
 
-def _means(runs: MethodRuns) -> ResultTable:
+def _means_table(runs: MethodRuns) -> ResultTable:
     def cell(values: Sequence[float]) -> str:
         mean, std = mean_std(values)
         return f"{mean:.3f}" + ("" if std is None else f" ± {std:.3f}")
 
     rows = [
-        [part, kind, name, way.__name__, *(cell(way(each, new, steps)) for steps in STEPS)]
-        for new, kind in GROUPS.items()
-        for (part, name), each in runs.items()
-        for way in ((fixed, tuned) if name in PROTOTYPE else (fixed,))
-        if not (new and name == LOCAL)
+        [partition, node_group, name, step_size_rule.__name__, *(cell(step_size_rule(each, held_out, steps)) for steps in ADAPTATION_STEPS)]
+        for held_out, node_group in NODE_GROUPS.items()
+        for (partition, name), each in runs.items()
+        for step_size_rule in ((fixed, tuned) if name in PROTOTYPE_NOTES else (fixed,))
+        if not (held_out and name == LOCAL)
     ]
-    return ResultTable("Accuracy by steps of adaptation", ("partition", "nodes", "method", "step size", *map(str, STEPS)), rows)
+    return ResultTable("Accuracy by steps of adaptation", ("partition", "nodes", "method", "step size", *map(str, ADAPTATION_STEPS)), rows)
 
 
-def _differences(runs: MethodRuns) -> ResultTable:
+def _differences_table(runs: MethodRuns) -> ResultTable:
     def cell(ours: Sequence[float], others: Sequence[float]) -> str:
-        return "{:+.2f} ({:+.2f} to {:+.2f})".format(*(100 * end for end in difference(ours, others)))
+        return "{:+.2f} ({:+.2f} to {:+.2f})".format(*(100 * end for end in paired_difference(ours, others)))
 
     rows = [
-        [part, kind, name, way.__name__, *(cell(fixed(each, new, steps), way(runs[part, AVERAGED], new, steps)) for steps in STEPS[1:])]
-        for new, kind in GROUPS.items()
-        for (part, name), each in runs.items()
-        for way in ((fixed, tuned) if name in PROTOTYPE else (tuned,))
-        if name != AVERAGED and not (new and name == LOCAL)
+        [
+            partition,
+            node_group,
+            name,
+            step_size_rule.__name__,
+            *(cell(fixed(each, held_out, steps), step_size_rule(runs[partition, FEDAVG], held_out, steps)) for steps in ADAPTATION_STEPS[1:]),
+        ]
+        for held_out, node_group in NODE_GROUPS.items()
+        for (partition, name), each in runs.items()
+        for step_size_rule in ((fixed, tuned) if name in PROTOTYPE_NOTES else (tuned,))
+        if name != FEDAVG and not (held_out and name == LOCAL)
     ]
     title = "Points above fine-tuned fedavg by steps, with paired 95 % intervals"
-    return ResultTable(title, ("partition", "nodes", "method, fixed step size", "step size of fedavg", *map(str, STEPS[1:])), rows)
+    return ResultTable(title, ("partition", "nodes", "method, fixed step size", "step size of fedavg", *map(str, ADAPTATION_STEPS[1:])), rows)
 
 
-def _nodes(runs: MethodRuns) -> ResultTable:
-    firsts = {name: each[0] for (part, name), each in runs.items() if part == MIXED and name != LOCAL}
+def _per_node_table(runs: MethodRuns) -> ResultTable:
+    first_seed_runs = {name: each[0] for (partition, name), each in runs.items() if partition == DIRICHLET and name != LOCAL}
     rows = [
-        [str(slot), *(" ".join(f"{nodes[slot]:.2f}" for nodes in each.values[SIZES.index(FIXED)]) for each in firsts.values())]
-        for slot in range(firsts[AVERAGED].held_out)
+        [
+            str(slot),
+            *(" ".join(f"{nodes[slot]:.2f}" for nodes in each.values[STEP_SIZES.index(FIXED_STEP_SIZE)]) for each in first_seed_runs.values()),
+        ]
+        for slot in range(first_seed_runs[FEDAVG].held_out)
     ]
-    return ResultTable(f"Each held-out node after {', '.join(map(str, STEPS))} steps: {MIXED}, first seed, fixed", ("slot", *firsts), rows)
+    return ResultTable(
+        f"Each held-out node after {', '.join(map(str, ADAPTATION_STEPS))} steps: {DIRICHLET}, first seed, fixed", ("slot", *first_seed_runs), rows
+    )
 
 
-def _plot(runs: MethodRuns, part: str) -> Plot:
-    def line(label: str, way: Any, each: Sequence[Accuracies]) -> Line:
-        return Line(label, [(steps, fmean(way(each, True, steps))) for steps in STEPS])
+def _plot(runs: MethodRuns, partition: str) -> Plot:
+    def line(label: str, step_size_rule: Any, each: Sequence[Accuracies]) -> PlotLine:
+        return PlotLine(label, [(steps, fmean(step_size_rule(each, True, steps))) for steps in ADAPTATION_STEPS])
 
-    lines = [line(name, fixed, each) for (own, name), each in runs.items() if own == part and name != LOCAL]
-    lines.append(line(f"{AVERAGED}, tuned", tuned, runs[part, AVERAGED]))
-    return Plot(name=PARTITIONS[part]["kind"], title=f"{part}, held-out nodes", x="steps of adaptation", y="accuracy", lines=lines)
+    lines = [line(name, fixed, each) for (run_partition, name), each in runs.items() if run_partition == partition and name != LOCAL]
+    lines.append(line(f"{FEDAVG}, tuned", tuned, runs[partition, FEDAVG]))
+    return Plot(name=PARTITIONS[partition]["kind"], title=f"{partition}, held-out nodes", x="steps of adaptation", y="accuracy", lines=lines)
 
 
 def _findings(runs: MethodRuns) -> Iterator[str]:
-    for part in PARTITIONS:
-        plain = runs[part, AVERAGED]
-        for name in (FIRST, SECOND):
-            each, last = runs[part, name], STEPS[-1]
-            claim = f"{part}: {name} is at parity with tuned fine-tuning on held-out nodes after {last} steps"
-            yield points_above(claim, fixed(each, True, last), tuned(plain, True, last), least=-PARITY)
-            for new, kind in GROUPS.items():
-                yield points_above(
-                    f"{part}: {name} is above fedavg on {kind} nodes after one step of {FIXED}", fixed(each, new, 1), fixed(plain, new, 1)
+    for partition in PARTITIONS:
+        fedavg_runs = runs[partition, FEDAVG]
+        for name in (FIRST_ORDER, HESSIAN_FREE):
+            each, max_steps = runs[partition, name], ADAPTATION_STEPS[-1]
+            claim = f"{partition}: {name} is at parity with tuned fine-tuning on held-out nodes after {max_steps} steps"
+            yield verdict_accuracy_above(
+                claim, fixed(each, True, max_steps), tuned(fedavg_runs, True, max_steps), margin_points=-PARITY_MARGIN_POINTS
+            )
+            for held_out, node_group in NODE_GROUPS.items():
+                yield verdict_accuracy_above(
+                    f"{partition}: {name} is above fedavg on {node_group} nodes after one step of {FIXED_STEP_SIZE}",
+                    fixed(each, held_out, 1),
+                    fixed(fedavg_runs, held_out, 1),
                 )
     for name in ("ditto", "fedper"):
-        for other in (LOCAL, AVERAGED):
-            claim = f"{MIXED}: on nodes that have trained, {name} is above {other} without adaptation"
-            yield points_above(claim, fixed(runs[MIXED, name], False, 0), fixed(runs[MIXED, other], False, 0))
+        for other in (LOCAL, FEDAVG):
+            claim = f"{DIRICHLET}: on nodes that have trained, {name} is above {other} without adaptation"
+            yield verdict_accuracy_above(claim, fixed(runs[DIRICHLET, name], False, 0), fixed(runs[DIRICHLET, other], False, 0))

@@ -9,20 +9,20 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from fog_lab.papers.backend import open_ops
-from fog_lab.papers.stage import Stage, star
+from fog_lab.papers.backend import open_backend
+from fog_lab.papers.fixed_fleet import FixedFleet, star_tasks
 from fog_learning.core.backend import OpResult
-from fog_learning.protocols.rounds.adapted_metrics import adapted_name
+from fog_learning.protocols.rounds.adapted_metrics import adapted_metric_name
 from fog_learning.training.backends.torch import TorchBackend
 
-STEPS: Final = (0, 1, 5, 20)
-FIXED: Final = 0.05
+ADAPTATION_STEPS: Final = (0, 1, 5, 20)
+FIXED_STEP_SIZE: Final = 0.05
 """The job's `adaptation.lr`."""
-SIZES: Final = (0.02, FIXED, 0.1, 0.2)
+STEP_SIZES: Final = (0.02, FIXED_STEP_SIZE, 0.1, 0.2)
 """Step sizes among which tuning chooses."""
 
 
-class Recipe(Struct, frozen=True):
+class MethodConfig(Struct, frozen=True):
     """method, partition: the job's sections. lr: of the training."""
 
     method: dict[str, Any]
@@ -36,28 +36,28 @@ class Accuracies(Struct, frozen=True):
     values: list[list[list[float]]]
     held_out: int
 
-    def mean(self, new: bool, steps: int, size: float) -> float:
+    def mean(self, held_out: bool, steps: int, step_size: float) -> float:
         """Of the held-out nodes (new) or the others; each counts alike."""
-        nodes = self.values[SIZES.index(size)][STEPS.index(steps)]
-        return fmean(nodes[: self.held_out] if new else nodes[self.held_out :])
+        nodes = self.values[STEP_SIZES.index(step_size)][ADAPTATION_STEPS.index(steps)]
+        return fmean(nodes[: self.held_out] if held_out else nodes[self.held_out :])
 
 
-class SweptBackend(TorchBackend):
+class StepSizeSweepBackend(TorchBackend):
     """Runs each of the job's adaptations also with the other step sizes, which saves a training for each."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        self.swept: dict[tuple[float, int, int], float] = {}
+        self.sweep_accuracies: dict[tuple[float, int, int], float] = {}
         """(size, steps, slot) -> accuracy"""
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-        for size in SIZES if op == "evaluate_adapted" else ():
-            rating = super().run(op, task, inputs, {**numbers, "adapt_lr": size})[1]
-            self.swept[size, numbers["adapt_steps"], numbers["slot"]] = rating["accuracy"]
-        return super().run(op, task, inputs, numbers)
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+        for step_size in STEP_SIZES if op == "evaluate_adapted" else ():
+            evaluation = super().run(op, task, inputs, {**params, "adapt_lr": step_size})[1]
+            self.sweep_accuracies[step_size, params["adapt_steps"], params["slot"]] = evaluation["accuracy"]
+        return super().run(op, task, inputs, params)
 
 
-class UnlikeNodes(Struct, frozen=True, kw_only=True):
+class NonIidFleet(Struct, frozen=True, kw_only=True):
     """rows: of all nodes; holdout: the part of a node's rows on which it rates."""
 
     data: str = "mnist"
@@ -70,23 +70,27 @@ class UnlikeNodes(Struct, frozen=True, kw_only=True):
     local_steps: int = 10
     batch: int = 32
 
-    def spec(self, recipe: Recipe, seed: int) -> dict[str, Any]:
+    def spec(self, config: MethodConfig, seed: int) -> dict[str, Any]:
         """The job file."""
         return {
             "name": "personal",
-            "method": {"local_steps": self.local_steps, **recipe.method},
+            "method": {"local_steps": self.local_steps, **config.method},
             "model": {"name": "mlp", "hidden": [self.hidden]},
-            "data": {"name": self.data, "train_limit": self.rows, "test_limit": 10, "partition": recipe.partition},
-            "train": {"rounds": self.rounds, "batch_size": self.batch, "lr": recipe.lr},
+            "data": {"name": self.data, "train_limit": self.rows, "test_limit": 10, "partition": config.partition},
+            "train": {"rounds": self.rounds, "batch_size": self.batch, "lr": config.lr},
             "evaluation": {"where": "federated", "holdout": self.holdout, "every": self.rounds},
-            "adaptation": {"held_out": self.held_out, "steps": list(STEPS), "lr": FIXED},
+            "adaptation": {"held_out": self.held_out, "steps": list(ADAPTATION_STEPS), "lr": FIXED_STEP_SIZE},
             "seed": seed,
         }
 
-    def accuracies(self, recipe: Recipe, seed: int) -> Accuracies:
+    def measure_accuracies(self, config: MethodConfig, seed: int) -> Accuracies:
         """Those of the size FIXED are the numbers of the job's last round."""
-        spec, slots = self.spec(recipe, seed), range(self.nodes)
-        stage = Stage(spec, star(spec, self.nodes), backend=partial(open_ops, kind=SweptBackend), seed=seed)
-        numbers = stage.run().history[-1].numbers
-        swept = stage.backend.swept | {(FIXED, steps, slot): numbers[adapted_name(steps, slot)] for steps in STEPS for slot in slots}
-        return Accuracies([[[swept[size, steps, slot] for slot in slots] for steps in STEPS] for size in SIZES], self.held_out)
+        spec, slots = self.spec(config, seed), range(self.nodes)
+        fixed_fleet = FixedFleet(spec, star_tasks(spec, self.nodes), backend=partial(open_backend, kind=StepSizeSweepBackend), seed=seed)
+        metrics = fixed_fleet.run().history[-1].numbers
+        sweep_accuracies = fixed_fleet.backend.sweep_accuracies | {
+            (FIXED_STEP_SIZE, steps, slot): metrics[adapted_metric_name(steps, slot)] for steps in ADAPTATION_STEPS for slot in slots
+        }
+        return Accuracies(
+            [[[sweep_accuracies[step_size, steps, slot] for slot in slots] for steps in ADAPTATION_STEPS] for step_size in STEP_SIZES], self.held_out
+        )

@@ -9,20 +9,20 @@ import numpy as np
 from msgspec import Struct
 
 from fog_common.wire.data.inputs import Scale
-from fog_lab.papers.personalised.har import ACTIVITIES, TimeSplit, read_windows, scaled
-from fog_lab.papers.stage import Stage, star
+from fog_lab.papers.fixed_fleet import FixedFleet, star_tasks
+from fog_lab.papers.personalised.har import ACTIVITIES, TimeSplit, read_windows, standardise_features
 from fog_learning.core.arrays import Array
 from fog_learning.core.backend import Backend
-from fog_learning.core.evaluation_sums import OWN
-from fog_learning.data import Columns, Dataset
+from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX
+from fog_learning.data import Dataset, LoadOptions
 from fog_learning.job.sections import JobFile
 from fog_learning.research.fmtl.ops.relations import SMOOTHING
 from fog_learning.training.backends.torch import TorchBackend
-from fog_sim.costs import Costs, model_costs
+from fog_sim.costs import OpCosts, model_costs
 
-GLOBAL, LOCAL, PULLED, MOCHA = "global", "local", "pull to the mean", "MOCHA"
-PULLED_RIDGE: Final = 0.01
-ITERATIONS: Final = 300
+GLOBAL, LOCAL, MEAN_REGULARISED, MOCHA = "global", "local", "pull to the mean", "MOCHA"
+MEAN_REGULARISED_RIDGE: Final = 0.01
+LBFGS_ITERATIONS: Final = 300
 
 
 class PersonErrors(Struct, frozen=True):
@@ -36,21 +36,23 @@ class HarRun(Struct, frozen=True):
     split: TimeSplit
     rounds: int
 
-    def play(self, model: str, weight: float, validating: bool, seed: int = 0) -> PersonErrors:
+    def fit_and_evaluate(self, model: str, weight: float, validating: bool, seed: int = 0) -> PersonErrors:
         """weight: of the model's penalty: |w|², the squared distances to the mean model, or MOCHA's `coupling`.
 
         A validation takes the optimum of MOCHA's objective, which is far cheaper than its rounds.
         """
         windows = read_windows(self.file)
-        rows = self.split.rows(windows, validating)
-        x, y = scaled(windows, rows), windows.activity
+        rows = self.split.split_rows(windows, validating)
+        x, y = standardise_features(windows, rows), windows.activity
         if model == MOCHA and not validating:
-            return self._mocha(x, y, rows, weight, seed)
+            return self._run_mocha(x, y, rows, weight, seed)
         x = np.column_stack([x, np.ones(len(x), x.dtype)])
-        models = optimum(x, y, [trained for trained, _ in rows], model, weight)
-        return PersonErrors([100 * float(np.mean((x[rated] @ w).argmax(1) != y[rated])) for w, (_, rated) in zip(models, rows, strict=True)])
+        models = fit_with_lbfgs(x, y, [train_rows for train_rows, _ in rows], model, weight)
+        return PersonErrors(
+            [100 * float(np.mean((x[test_rows] @ w).argmax(1) != y[test_rows])) for w, (_, test_rows) in zip(models, rows, strict=True)]
+        )
 
-    def _mocha(self, x: Array, y: Array, rows: list[tuple[Array, Array]], coupling: float, seed: int) -> PersonErrors:
+    def _run_mocha(self, x: Array, y: Array, rows: list[tuple[Array, Array]], coupling: float, seed: int) -> PersonErrors:
         spec: dict[str, Any] = {
             "name": "har",
             "method": {"name": "fmtl", "coupling": coupling},
@@ -61,39 +63,41 @@ class HarRun(Struct, frozen=True):
             "seed": seed,
         }
 
-        def read(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: Columns) -> Dataset:
+        def read(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions) -> Dataset:
             return Dataset(name, x, y, x[:1], y[:1], ACTIVITIES, Scale((0.0,), (1.0,)))
 
-        def backend(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, Costs]:
-            made = TorchBackend(job, slots, roster_size, device="cpu", threads=1, read=read)
-            made.rows.main.divided = rows
-            return made, model_costs(job, made.models.spec, 0, roster_size)
+        def backend(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, OpCosts]:
+            torch_backend = TorchBackend(job, slots, roster_size, device="cpu", threads=1, read=read)
+            torch_backend.rows.main.custom_split = rows
+            return torch_backend, model_costs(job, torch_backend.models.spec, 0, roster_size)
 
-        last = Stage(spec, star(spec, len(rows)), backend=backend).run().history[-1]
-        return PersonErrors([100 * (1 - last.numbers[f"{OWN}{slot}"]) for slot in range(len(rows))], last.pairs)
+        last_round = FixedFleet(spec, star_tasks(spec, len(rows)), backend=backend).run().history[-1]
+        return PersonErrors([100 * (1 - last_round.numbers[f"{PER_SLOT_PREFIX}{slot}"]) for slot in range(len(rows))], last_round.pairs)
 
 
-def optimum(x: Array, y: Array, rows: list[Array], model: str, weight: float) -> Array:
+def fit_with_lbfgs(x: Array, y: Array, rows: list[Array], model: str, weight: float) -> Array:
     """(persons, features, classes): softmax regression with the model's penalty."""
     from scipy.optimize import minimize
 
     inputs, classes = np.zeros((len(rows), max(map(len, rows)), x.shape[1]), x.dtype), int(y.max()) + 1
     targets = np.zeros((*inputs.shape[:2], classes), x.dtype)
-    for person, own in enumerate(rows):
-        inputs[person, : len(own)], targets[person, : len(own)] = x[own], np.eye(classes)[y[own]]
-    shape, real = (1 if model == GLOBAL else len(rows), x.shape[1], classes), targets.sum(2, keepdims=True)
+    for person, person_rows in enumerate(rows):
+        inputs[person, : len(person_rows)], targets[person, : len(person_rows)] = x[person_rows], np.eye(classes)[y[person_rows]]
+    shape, row_mask = (1 if model == GLOBAL else len(rows), x.shape[1], classes), targets.sum(2, keepdims=True)
 
     def objective(flat: Array) -> tuple[float, Array]:
         models = flat.reshape(shape)
-        logs = inputs @ models.astype(x.dtype)
-        logs -= logs.max(2, keepdims=True)
-        logs -= np.log(np.exp(logs).sum(2, keepdims=True))
-        slope = inputs.transpose(0, 2, 1) @ (real * np.exp(logs) - targets)
-        penalty, pull = _penalty(models.reshape(len(models), -1), model, weight)
-        return penalty - (targets * logs).sum(dtype=np.float64), (slope.sum(0) if model == GLOBAL else slope).ravel() + 2 * pull.ravel()
+        log_probabilities = inputs @ models.astype(x.dtype)
+        log_probabilities -= log_probabilities.max(2, keepdims=True)
+        log_probabilities -= np.log(np.exp(log_probabilities).sum(2, keepdims=True))
+        gradient = inputs.transpose(0, 2, 1) @ (row_mask * np.exp(log_probabilities) - targets)
+        penalty, half_penalty_gradient = _penalty(models.reshape(len(models), -1), model, weight)
+        return penalty - (targets * log_probabilities).sum(dtype=np.float64), (
+            gradient.sum(0) if model == GLOBAL else gradient
+        ).ravel() + 2 * half_penalty_gradient.ravel()
 
-    best = minimize(objective, np.zeros(np.prod(shape)), jac=True, method="L-BFGS-B", options={"maxiter": ITERATIONS, "maxcor": 5})
-    return np.broadcast_to(best.x.reshape(shape), (len(rows), *shape[1:]))
+    solution = minimize(objective, np.zeros(np.prod(shape)), jac=True, method="L-BFGS-B", options={"maxiter": LBFGS_ITERATIONS, "maxcor": 5})
+    return np.broadcast_to(solution.x.reshape(shape), (len(rows), *shape[1:]))
 
 
 def _penalty(models: Array, model: str, weight: float) -> tuple[float, Array]:
@@ -102,5 +106,5 @@ def _penalty(models: Array, model: str, weight: float) -> tuple[float, Array]:
         values, vectors = np.linalg.eigh(models @ models.T)
         roots = np.sqrt(np.maximum(values, 0.0) + SMOOTHING)
         return weight * roots.sum() ** 2, weight * roots.sum() * (vectors / roots) @ vectors.T @ models
-    pull = weight * (models - models.mean(0)) + PULLED_RIDGE * models if model == PULLED else weight * models
-    return float(np.vdot(models, pull)), pull
+    half_penalty_gradient = weight * (models - models.mean(0)) + MEAN_REGULARISED_RIDGE * models if model == MEAN_REGULARISED else weight * models
+    return float(np.vdot(models, half_penalty_gradient)), half_penalty_gradient

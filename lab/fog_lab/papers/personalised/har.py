@@ -12,15 +12,15 @@ from msgspec import Struct
 
 from fog_common.errors import ConfigError
 from fog_learning.core.arrays import Array
-from fog_learning.data import places
+from fog_learning.data import dataset_search_paths
 
 FILE: Final = "uci-har-windows.npz"
 ACTIVITIES: Final = 6
 BANDS: Final = (1, 4, 8, 16, 32)
 """First bin of each band of the spectrum; a bin is 0.39 Hz."""
-GAP: Final = 1
+GAP_WINDOWS: Final = 1
 """Windows left out between two parts: a window shares half of its samples with each neighbour, and none with any other."""
-RECIPE: Final = (
+FEATURES_NOTE: Final = (
     "129 features of a window: for each of the 9 channels and the magnitudes of the 3 sensors its mean, standard deviation, minimum, maximum, "
     "skewness and the logarithm of its power in 5 bands (from 0.4, 1.6, 3.1, 6.3, 12.5 Hz); for each sensor the 3 correlations of its axes. "
     "All are scaled to mean 0 and standard deviation 1 by the training windows of all persons."
@@ -35,20 +35,20 @@ class Windows(NamedTuple):
     person: Array
 
 
-def features(signals: Array) -> Array:
+def extract_features(signals: Array) -> Array:
     """(windows, 9, 128) -> (windows, 129), by RECIPE."""
     channels = np.concatenate([signals, np.linalg.norm(signals.reshape(len(signals), 3, 3, -1), axis=2)], axis=1)
     mean, deviation = channels.mean(2), channels.std(2)
-    standard = (channels - mean[..., None]) / (deviation[..., None] + 1e-9)
+    standardised = (channels - mean[..., None]) / (deviation[..., None] + 1e-9)
     power = np.add.reduceat(np.abs(np.fft.rfft(channels)) ** 2, BANDS, axis=2).reshape(len(signals), -1)
-    correlations = [(standard[:, first + a] * standard[:, first + b]).mean(1) for first in (0, 3, 6) for a, b in ((0, 1), (0, 2), (1, 2))]
-    skewness = (standard * standard * standard).mean(2)
+    correlations = [(standardised[:, first + a] * standardised[:, first + b]).mean(1) for first in (0, 3, 6) for a, b in ((0, 1), (0, 2), (1, 2))]
+    skewness = (standardised * standardised * standardised).mean(2)
     return np.column_stack([mean, deviation, channels.min(2), channels.max(2), skewness, np.log(power + 1e-6), *correlations])
 
 
 def har_file(env: Mapping[str, str]) -> str:
     """ConfigError if the data set's folder lacks the file."""
-    files = [place / FILE for place in places("uci-har", {}, env) if (place / FILE).is_file()]
+    files = [folder / FILE for folder in dataset_search_paths("uci-har", {}, env) if (folder / FILE).is_file()]
     if not files:
         raise ConfigError(f"the folder uci-har in FOGLEARN_DATA has no {FILE}; see `fogctl docs federated-methods` for what it holds")
     return str(files[0])
@@ -57,41 +57,45 @@ def har_file(env: Mapping[str, str]) -> str:
 @lru_cache(maxsize=1)
 def read_windows(file: str) -> Windows:
     with np.load(Path(file)) as stored:
-        x = np.concatenate([features(part / 1024) for part in np.array_split(stored["x"], 16)])
+        x = np.concatenate([extract_features(part / 1024) for part in np.array_split(stored["x"], 16)])
         return Windows(x, stored["y"].astype(np.int64), stored["subject"])
 
 
 class TimeSplit(Struct, frozen=True):
     """Of the windows of each person and activity, a part is left out for the test."""
 
-    part: float
-    first: bool = False
+    test_share: float
+    from_start: bool = False
     """The test part lies towards the beginning, not the end."""
-    beyond: float = 0.0
+    offset_share: float = 0.0
     """The part between the test part and that end, which trains as well."""
-    few: int | None = None
+    max_train_windows: int | None = None
     """Only so many windows train, those farthest from the test part."""
 
-    def rows(self, windows: Windows, validating: bool) -> list[tuple[Array, Array]]:
+    def split_rows(self, windows: Windows, validating: bool) -> list[tuple[Array, Array]]:
         """(training rows, rated rows) of each person. validating: the test part is unused, and the nearest sixth of its longer side is rated."""
-        divided = []
+        rows_by_person = []
         for person in np.unique(windows.person):
-            trained, rated = [], []
+            train_rows, test_rows = [], []
             for activity in range(ACTIVITIES):
-                rest = np.flatnonzero((windows.person == person) & (windows.activity == activity))[:: -1 if self.first else 1]
-                end, tested = len(rest) - int(self.beyond * len(rest)), int(self.part * len(rest))
-                rest, held, far = rest[: end - tested - GAP], rest[end - tested : end], rest[end + GAP :]
+                before_test = np.flatnonzero((windows.person == person) & (windows.activity == activity))[:: -1 if self.from_start else 1]
+                end, test_count = len(before_test) - int(self.offset_share * len(before_test)), int(self.test_share * len(before_test))
+                before_test, held_out, after_test = (
+                    before_test[: end - test_count - GAP_WINDOWS],
+                    before_test[end - test_count : end],
+                    before_test[end + GAP_WINDOWS :],
+                )
                 if validating:
-                    cut = len(rest) - len(rest) // 6
-                    rest, held = rest[: cut - GAP], rest[cut:]
-                trained.append(np.concatenate([rest, far])[: self.few])
-                rated.append(held)
-            divided.append((np.concatenate(trained), np.concatenate(rated)))
-        return divided
+                    cut = len(before_test) - len(before_test) // 6
+                    before_test, held_out = before_test[: cut - GAP_WINDOWS], before_test[cut:]
+                train_rows.append(np.concatenate([before_test, after_test])[: self.max_train_windows])
+                test_rows.append(held_out)
+            rows_by_person.append((np.concatenate(train_rows), np.concatenate(test_rows)))
+        return rows_by_person
 
 
-def scaled(windows: Windows, rows: list[tuple[Array, Array]]) -> Array:
+def standardise_features(windows: Windows, rows: list[tuple[Array, Array]]) -> Array:
     """The features of all windows, scaled by the training rows."""
-    known = windows.x[np.concatenate([trained for trained, _ in rows])]
-    x: Array = ((windows.x - known.mean(0)) / known.std(0)).astype(np.float32)
+    train_features = windows.x[np.concatenate([train_rows for train_rows, _ in rows])]
+    x: Array = ((windows.x - train_features.mean(0)) / train_features.std(0)).astype(np.float32)
     return x

@@ -8,19 +8,19 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from fog_lab.papers.stage import CLOUD, Stage, first_at, star
+from fog_lab.papers.fixed_fleet import CLOUD_NODE, FixedFleet, first_round_reaching, star_tasks
 from fog_sim.links import LAN, NodeModel
 
 QUORUM: Final = 0.8
-DROPPING: Final = {"stragglers": {"quorum": QUORUM, "mad_factor": 0.0, "grace_s": 0.0}}
+DROP_STRAGGLERS_JOB: Final = {"stragglers": {"quorum": QUORUM, "mad_factor": 0.0, "grace_s": 0.0}}
 """Keys of a synchronous job whose rounds close as soon as the fastest 80 % have answered."""
-SIMULATED: Final = (
+SIMULATION_NOTES: Final = (
     "Training is real (torch, CPU), by the same state machines, transfer and messages as on a fleet.",
     "Time is simulated: an op takes its FLOPs by the speed of its node, on a local network.",
 )
 
 
-class Race(Struct, frozen=True):
+class TimeToAccuracy(Struct, frozen=True):
     """seconds: simulated, until the first rating at the target; None if there was none. curve: (seconds, accuracy)."""
 
     seconds: float | None
@@ -30,21 +30,21 @@ class Race(Struct, frozen=True):
     curve: list[tuple[float, float]]
 
     @classmethod
-    def to(cls, target: float, stage: Stage) -> Race:
+    def measure(cls, target: float, fixed_fleet: FixedFleet) -> TimeToAccuracy:
         """Run a job until its accuracy reaches the target."""
 
-        history = stage.run(done=lambda history: first_at(target, history) is not None).history
-        reached = first_at(target, history)
-        counted = history[: (reached or history[-1]).round]
+        history = fixed_fleet.run(should_stop=lambda history: first_round_reaching(target, history) is not None).history
+        target_round = first_round_reaching(target, history)
+        rounds_to_target = history[: (target_round or history[-1]).round]
         return cls(
-            None if reached is None else reached.closed_at,
-            sum(record.updates for record in counted),
-            fmean(record.numbers.get("mean_staleness", 0.0) for record in counted),
-            [(record.closed_at, record.numbers["accuracy"]) for record in counted if "accuracy" in record.numbers],
+            None if target_round is None else target_round.closed_at,
+            sum(record.updates for record in rounds_to_target),
+            fmean(record.numbers.get("mean_staleness", 0.0) for record in rounds_to_target),
+            [(record.closed_at, record.numbers["accuracy"]) for record in rounds_to_target if "accuracy" in record.numbers],
         )
 
 
-class RaceFleet(Struct, frozen=True, kw_only=True):
+class StragglerFleet(Struct, frozen=True, kw_only=True):
     data: str = "mnist"
     hidden: int = 128
     nodes: int = 20
@@ -57,35 +57,35 @@ class RaceFleet(Struct, frozen=True, kw_only=True):
     batch: int = 32
     lr: float = 0.1
 
-    def slowness(self, seed: int) -> list[float]:
+    def slowdown_factors(self, seed: int) -> list[float]:
         """By slot."""
-        draw = Random(f"fedbuff-{seed}")
-        factors = [self.straggling] * self.stragglers + [draw.uniform(1.0, self.slowest) for _ in range(self.nodes - self.stragglers)]
-        draw.shuffle(factors)
+        rng = Random(f"fedbuff-{seed}")
+        factors = [self.straggling] * self.stragglers + [rng.uniform(1.0, self.slowest) for _ in range(self.nodes - self.stragglers)]
+        rng.shuffle(factors)
         return factors
 
-    def spec(self, keys: dict[str, Any], partition: str, ratings: int, seed: int) -> dict[str, Any]:
+    def spec(self, job_sections: dict[str, Any], partition: str, max_evaluations: int, seed: int) -> dict[str, Any]:
         """The job file. Every job is rated after about as many updates, so that none has more chances to touch the target."""
-        every = max(1, round(QUORUM * self.nodes / keys["rounds"]["buffer"])) if "rounds" in keys else 1
+        evaluate_every = max(1, round(QUORUM * self.nodes / job_sections["rounds"]["buffer"])) if "rounds" in job_sections else 1
         return {
-            **keys,
+            **job_sections,
             "name": "fedbuff",
-            "method": {"name": "fedavg", "local_steps": self.steps, **keys.get("method", {})},
+            "method": {"name": "fedavg", "local_steps": self.steps, **job_sections.get("method", {})},
             "model": {"name": "mlp", "hidden": [self.hidden]},
             "data": {"name": self.data, "partition": {"kind": partition}},
-            "train": {"rounds": every * ratings, "batch_size": self.batch, "lr": self.lr},
-            "evaluation": {"every": every},
+            "train": {"rounds": evaluate_every * max_evaluations, "batch_size": self.batch, "lr": self.lr},
+            "evaluation": {"every": evaluate_every},
             "seed": seed,
         }
 
-    def race(self, keys: dict[str, Any], partition: str, target: float, ratings: int, seed: int) -> Race:
+    def run_to_target(self, job_sections: dict[str, Any], partition: str, target: float, max_evaluations: int, seed: int) -> TimeToAccuracy:
         """keys: sections of the job beside the common ones; ratings: the run ends after so many."""
-        spec, slowness = self.spec(keys, partition, ratings, seed), self.slowness(seed)
-        stage = Stage(
+        spec, slowness = self.spec(job_sections, partition, max_evaluations, seed), self.slowdown_factors(seed)
+        fixed_fleet = FixedFleet(
             spec,
-            star(spec, self.nodes),
+            star_tasks(spec, self.nodes),
             links=lambda task: (LAN, None),
-            model=lambda task: CLOUD if task.slot < 0 else NodeModel(flops=self.flops / slowness[task.slot]),
+            node_model=lambda task: CLOUD_NODE if task.slot < 0 else NodeModel(flops=self.flops / slowness[task.slot]),
             seed=seed,
         )
-        return Race.to(target, stage)
+        return TimeToAccuracy.measure(target, fixed_fleet)

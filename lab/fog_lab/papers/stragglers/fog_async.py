@@ -8,17 +8,21 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot
-from fog_lab.papers.stage import CLOUD, Stage, StageTask
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine
+from fog_lab.papers.fixed_fleet import CLOUD_NODE, FixedFleet, FixedTask
 from fog_lab.papers.stragglers.fedbuff import time_row
-from fog_lab.papers.stragglers.fedbuff_runs import SIMULATED, Race
+from fog_lab.papers.stragglers.fedbuff_runs import SIMULATION_NOTES, TimeToAccuracy
 from fog_sim.links import LAN, NodeModel
 
 TARGETS: Final = {"iid": 0.93, "shards": 0.85}
-WAITING, WITHOUT, BUFFERED = "synchronous", "synchronous, quorum 0.8", "buffer 2"
-DROPPING: Final = {"stragglers": {"quorum": 0.8, "mad_factor": 0.0, "grace_s": 0.05}}
+SYNC_WAIT_FOR_ALL, SYNC_WITH_QUORUM, BUFFERED = "synchronous", "synchronous, quorum 0.8", "buffer 2"
+DROP_STRAGGLERS_JOB: Final = {"stragglers": {"quorum": 0.8, "mad_factor": 0.0, "grace_s": 0.05}}
 """The grace is enough for the equal nodes of a site, and too short for the slow site."""
-JOBS: Final[dict[str, dict[str, Any]]] = {WAITING: {}, WITHOUT: DROPPING, BUFFERED: {"rounds": {"mode": "async", "buffer": 2}}}
+JOBS: Final[dict[str, dict[str, Any]]] = {
+    SYNC_WAIT_FOR_ALL: {},
+    SYNC_WITH_QUORUM: DROP_STRAGGLERS_JOB,
+    BUFFERED: {"rounds": {"mode": "async", "buffer": 2}},
+}
 
 
 class SiteFleet(Struct, frozen=True, kw_only=True):
@@ -35,45 +39,52 @@ class SiteFleet(Struct, frozen=True, kw_only=True):
     evaluations: int = 60
     """A run that has not reached its target ends after so many."""
 
-    def tasks(self) -> list[StageTask]:
-        heads = [StageTask(f"head-{site}", "aggregator", parent="server", site=f"site-{site}") for site in range(self.sites)]
-        below = [head for head in heads for _ in range(self.per_site)]
-        trainers = [StageTask(f"trainer-{slot}", "trainer", slot, head.name, "thing", head.site) for slot, head in enumerate(below)]
-        return [StageTask("server", "server", tier="cloud", site="cloud"), *heads, *trainers]
+    def tasks(self) -> list[FixedTask]:
+        heads = [FixedTask(f"head-{site}", "aggregator", parent="server", site=f"site-{site}") for site in range(self.sites)]
+        head_of_slot = [head for head in heads for _ in range(self.per_site)]
+        trainers = [FixedTask(f"trainer-{slot}", "trainer", slot, head.name, "thing", head.site) for slot, head in enumerate(head_of_slot)]
+        return [FixedTask("server", "server", tier="cloud", site="cloud"), *heads, *trainers]
 
-    def node(self, task: StageTask) -> NodeModel:
+    def node_model(self, task: FixedTask) -> NodeModel:
         slow = task.slot >= (self.sites - 1) * self.per_site
-        return CLOUD if task.tier == "cloud" else NodeModel(flops=self.flops / self.slowness if slow else self.flops)
+        return CLOUD_NODE if task.tier == "cloud" else NodeModel(flops=self.flops / self.slowness if slow else self.flops)
 
-    def race(self, keys: dict[str, Any], partition: str, target: float, seed: int) -> Race:
+    def run_to_target(self, job_sections: dict[str, Any], partition: str, target: float, seed: int) -> TimeToAccuracy:
         """Run one job until it reaches the target. Every job is evaluated after about as many updates, so that none has more chances."""
-        every = max(1, self.sites // keys["rounds"]["buffer"]) if "rounds" in keys else 1
+        evaluate_every = max(1, self.sites // job_sections["rounds"]["buffer"]) if "rounds" in job_sections else 1
         spec = {
-            **keys,
+            **job_sections,
             "name": "fog-async",
             "method": {"name": "fog", "mode": "vertical", "local_steps": self.steps, "period": self.period},
             "model": {"name": "mlp", "hidden": [self.hidden]},
             "data": {"name": self.data, "partition": {"kind": partition}},
-            "train": {"rounds": every * self.evaluations, "batch_size": 32, "lr": 0.1},
-            "evaluation": {"every": every},
+            "train": {"rounds": evaluate_every * self.evaluations, "batch_size": 32, "lr": 0.1},
+            "evaluation": {"every": evaluate_every},
             "seed": seed,
         }
-        return Race.to(target, Stage(spec, self.tasks(), links=lambda task: (LAN, None), model=self.node, seed=seed))
+        return TimeToAccuracy.measure(target, FixedFleet(spec, self.tasks(), links=lambda task: (LAN, None), node_model=self.node_model, seed=seed))
 
 
-def run(settings: ExperimentSettings, fleet: SiteFleet | None = None, targets: Mapping[str, float] = TARGETS) -> Outcome:
+def run(settings: ExperimentSettings, fleet: SiteFleet | None = None, targets: Mapping[str, float] = TARGETS) -> ExperimentOutcome:
     """fleet, targets: for tests."""
-    fleet, seeds = fleet or SiteFleet(), settings.repeat(full=3, quick=1)
-    cases = {(part, name): partial(fleet.race, keys, part, targets[part]) for part in targets for name, keys in JOBS.items()}
-    races = settings.by_seed(cases, seeds, "to the target")
-    lines = {part: [Line(name, races[part, name][0].curve) for name in JOBS] for part in targets}
-    return Outcome(
-        rows=[time_row(f"{part} to {targets[part]:g}", name, each) for (part, name), each in races.items()],
-        plots=[Plot(name=part, title=f"{part}, first seed", x="simulated seconds", y="accuracy", lines=lines[part]) for part in targets],
+    fleet, seeds = fleet or SiteFleet(), settings.seed_range(full=3, quick=1)
+    cases = {
+        (partition, name): partial(fleet.run_to_target, job_sections, partition, targets[partition])
+        for partition in targets
+        for name, job_sections in JOBS.items()
+    }
+    results = settings.run_per_seed(cases, seeds, "to the target")
+    lines = {partition: [PlotLine(name, results[partition, name][0].curve) for name in JOBS] for partition in targets}
+    return ExperimentOutcome(
+        rows=[time_row(f"{partition} to {targets[partition]:g}", name, each) for (partition, name), each in results.items()],
+        plots=[
+            Plot(name=partition, title=f"{partition}, first seed", x="simulated seconds", y="accuracy", lines=lines[partition])
+            for partition in targets
+        ],
         setting={name: getattr(fleet, name) for name in fleet.__struct_fields__} | {"seeds": list(seeds)},
         assumptions=[
             "With a quorum of 0.8, the root closes a round 0.05 s after the fast sites have answered, and drops the slow site's update.",
             "All jobs use the same learning rate, and are evaluated after about the same numbers of updates.",
         ],
-        simulated=list(SIMULATED),
+        simulated=list(SIMULATION_NOTES),
     )

@@ -12,16 +12,16 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from fog_common.wire.control.slots import Slots
-from fog_lab.papers.backend import read_once
-from fog_lab.papers.base import ExperimentSettings, Outcome, TableRow, mean_std
-from fog_lab.papers.stage import CLOUD, Stage, first_at, star
+from fog_lab.papers.backend import load_dataset_cached
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, TableRow, mean_std
+from fog_lab.papers.fixed_fleet import CLOUD_NODE, FixedFleet, first_round_reaching, star_tasks
 from fog_learning.job.participation import SAMPLING_RULES
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 from fog_sim.links import LAN, NodeModel
 
 PARTITIONS: Final = ("iid", "dirichlet")
-LAST: Final = 10
+FINAL_ROUNDS: Final = 10
 """Rounds over which the final accuracy is averaged."""
 
 
@@ -35,7 +35,7 @@ class SampledFleet(Struct, frozen=True, kw_only=True):
     """Of the fastest node; the others are up to `slower` times slower, evenly in the logarithm."""
     slower: float = 10.0
 
-    def play(self, rule: str, partition: str, seed: int) -> dict[str, float]:
+    def simulate(self, rule: str, partition: str, seed: int) -> dict[str, float]:
         """Column -> figure of one run. A run that misses the target counts with its end."""
         spec: dict[str, Any] = {
             "name": "participation",
@@ -46,35 +46,39 @@ class SampledFleet(Struct, frozen=True, kw_only=True):
             "participation": {"count": self.count, "by": rule},
             "seed": seed,
         }
-        rows = TorchBackend(job_from(spec), {}, self.nodes, device="cpu", threads=1, read=read_once).rows
-        tasks = [task if task.slot < 0 else replace(task, rows=len(rows.train(task.slot))) for task in star(spec, self.nodes)]
-        places = Random(seed).sample(range(self.nodes), self.nodes)
-        speeds = [self.flops / self.slower ** (place / (self.nodes - 1)) for place in places]
-        stage = Stage(spec, tasks, links=lambda task: (LAN, None), model=lambda task: CLOUD if task.slot < 0 else NodeModel(flops=speeds[task.slot]))
-        history = stage.run().history
-        reached = first_at(self.target, history)
-        turns = [[record.round for record in history if Slots.in_bits(slot, record.slots)] for slot in range(self.nodes)]
+        rows = TorchBackend(job_from(spec), {}, self.nodes, device="cpu", threads=1, read=load_dataset_cached).rows
+        tasks = [task if task.slot < 0 else replace(task, rows=len(rows.train(task.slot))) for task in star_tasks(spec, self.nodes)]
+        speed_ranks = Random(seed).sample(range(self.nodes), self.nodes)
+        speeds = [self.flops / self.slower ** (rank / (self.nodes - 1)) for rank in speed_ranks]
+        fixed_fleet = FixedFleet(
+            spec, tasks, links=lambda task: (LAN, None), node_model=lambda task: CLOUD_NODE if task.slot < 0 else NodeModel(flops=speeds[task.slot])
+        )
+        history = fixed_fleet.run().history
+        target_round = first_round_reaching(self.target, history)
+        rounds_by_slot = [[record.round for record in history if Slots.in_bits(slot, record.slots)] for slot in range(self.nodes)]
         return {
-            "rounds to the target": (reached or history[-1]).round,
-            "seconds to the target": (reached or history[-1]).closed_at,
-            "missed the target": float(reached is None),
-            "final accuracy": fmean(record.numbers["accuracy"] for record in history[-LAST:]),
-            "longest wait": max(later - earlier - 1 for own in turns for earlier, later in pairwise([0, *own, self.rounds + 1])),
-            "largest share of rounds": max(map(len, turns)) / self.rounds,
+            "rounds to the target": (target_round or history[-1]).round,
+            "seconds to the target": (target_round or history[-1]).closed_at,
+            "missed the target": float(target_round is None),
+            "final accuracy": fmean(record.numbers["accuracy"] for record in history[-FINAL_ROUNDS:]),
+            "longest wait": max(
+                later - earlier - 1 for slot_rounds in rounds_by_slot for earlier, later in pairwise([0, *slot_rounds, self.rounds + 1])
+            ),
+            "largest share of rounds": max(map(len, rounds_by_slot)) / self.rounds,
         }
 
 
-def run(settings: ExperimentSettings, fleet: SampledFleet | None = None) -> Outcome:
+def run(settings: ExperimentSettings, fleet: SampledFleet | None = None) -> ExperimentOutcome:
     """fleet: for tests."""
     fleet = fleet or SampledFleet()
-    seeds = settings.repeat(full=5, quick=1)
-    outcome = Outcome(
+    seeds = settings.seed_range(full=5, quick=1)
+    outcome = ExperimentOutcome(
         setting=asdict(fleet) | {"seeds": list(seeds)},
         assumptions=["Digits, an MLP with 32 units, 5 steps a round. A node's speed does not depend on its rows."],
         simulated=["Training and messages are real; the nodes' speeds and their local network are modelled."],
     )
-    cases = {(partition, rule): partial(fleet.play, rule, partition) for partition in PARTITIONS for rule in SAMPLING_RULES}
-    for (partition, rule), runs in settings.by_seed(cases, seeds).items():
+    cases = {(partition, rule): partial(fleet.simulate, rule, partition) for partition in PARTITIONS for rule in SAMPLING_RULES}
+    for (partition, rule), runs in settings.run_per_seed(cases, seeds).items():
         for column in runs[0]:
             mean, std = mean_std([each[column] for each in runs])
             outcome.rows.append(TableRow(row=f"{partition}, {rule}", column=column, ours=mean, std=std))

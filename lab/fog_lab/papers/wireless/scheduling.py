@@ -10,29 +10,34 @@ from typing import Any, Final, get_args
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, above, difference
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, ResultTable, TableRow, paired_difference, verdict_above
 from fog_lab.papers.wireless.runs import CellRun
 from fog_sim.links import BlockRule, CellModel, NodeModel, SchedulerModel
 from fog_sim.radio.report import RadioReport
 
 SPEEDS: Final = {"standing": 0.0, "moving": 15.0}
 """Metres a second."""
-UNEQUAL: Final[dict[str, Any]] = {"kind": "dirichlet", "alpha": 1.0}
-ALIKE: Final = "standing, IID"
+NON_IID_PARTITION: Final[dict[str, Any]] = {"kind": "dirichlet", "alpha": 1.0}
+STANDING_IID: Final = "standing, IID"
 """A further setting of the first study, whose bound takes all rows for alike."""
-LOSS_BELOW: Final = {"random_blocks": 10.0, "random": 16.0, "proportional_fair": None}
-"""Published: per cent by which the loss of `joint` is lower, at most."""
-SOONER, BETTER = 56.0, 3.0
+PAPER_LOSS_REDUCTION: Final = {"random_blocks": 10.0, "random": 16.0, "proportional_fair": None}
+"""Published: per cent by which the loss of `run_scheduler_study` is lower, at most."""
+PAPER_TIME_SAVED, PAPER_ACCURACY_GAIN = 56.0, 3.0
 """Published: per cent of the convergence time saved and of accuracy gained, at most."""
-PLAIN, BLOCKS, NORM, BOTH = "random nodes, random blocks", "random nodes, fastest blocks", "by norm, random blocks", "by norm, fastest blocks"
+ALL_RANDOM, FASTEST_BLOCKS, BY_NORM, BY_NORM_FASTEST_BLOCKS = (
+    "random nodes, random blocks",
+    "random nodes, fastest blocks",
+    "by norm, random blocks",
+    "by norm, fastest blocks",
+)
 SELECTIONS: Final[dict[str, tuple[str, BlockRule]]] = {
-    PLAIN: ("random", "random"),
-    BLOCKS: ("random", "fastest"),
-    NORM: ("importance", "random"),
-    BOTH: ("importance", "fastest"),
+    ALL_RANDOM: ("random", "random"),
+    FASTEST_BLOCKS: ("random", "fastest"),
+    BY_NORM: ("importance", "random"),
+    BY_NORM_FASTEST_BLOCKS: ("importance", "fastest"),
 }
 """Name -> (participation.by, scheduler.by)."""
-LAST: Final = 5
+FINAL_ROUNDS: Final = 5
 """Rounds over which a final loss or accuracy is averaged."""
 StudyRuns = Mapping[tuple[str, str], Sequence[RadioReport]]
 """(motion, rule) -> the run of each seed."""
@@ -52,16 +57,18 @@ class CellStudy(Struct, frozen=True, kw_only=True):
     """Time budget of a job of the second study."""
     target: float = 0.88
 
-    def joint(self, rule: BlockRule, speed_m_s: float, partition: dict[str, Any], seed: int) -> RadioReport:
+    def run_scheduler_study(self, rule: BlockRule, speed_m_s: float, partition: dict[str, Any], seed: int) -> RadioReport:
         scheduler = SchedulerModel(by=rule, blocks=self.blocks, time_s=self.time_s, energy_j=self.energy_j)
-        return self._run(scheduler, speed_m_s, self.rounds, partition, {}).play(seed)
+        return self._cell_run(scheduler, speed_m_s, self.rounds, partition, {}).simulate(seed)
 
-    def selection(self, name: str, speed_m_s: float, seed: int) -> RadioReport:
-        by, rule = SELECTIONS[name]
+    def run_selection_study(self, name: str, speed_m_s: float, seed: int) -> RadioReport:
+        sampling_rule, rule = SELECTIONS[name]
         scheduler = SchedulerModel(by=rule, blocks=self.blocks, waterfall_db=None)
-        return self._run(scheduler, speed_m_s, 10_000, UNEQUAL, {"participation": {"count": self.blocks, "by": by}}).play(seed, self.total_s)
+        return self._cell_run(
+            scheduler, speed_m_s, 10_000, NON_IID_PARTITION, {"participation": {"count": self.blocks, "by": sampling_rule}}
+        ).simulate(seed, self.total_s)
 
-    def _run(self, scheduler: SchedulerModel, speed_m_s: float, rounds: int, partition: dict[str, Any], sections: dict[str, Any]) -> CellRun:
+    def _cell_run(self, scheduler: SchedulerModel, speed_m_s: float, rounds: int, partition: dict[str, Any], sections: dict[str, Any]) -> CellRun:
         job = {
             "method": {"name": "fedavg", "local_steps": 5},
             "model": {"name": "mlp", "hidden": [self.hidden]},
@@ -72,30 +79,30 @@ class CellStudy(Struct, frozen=True, kw_only=True):
         return CellRun(job=job | sections, nodes=self.nodes, cell=cell, node=NodeModel(core_w=0.1))
 
 
-def run(settings: ExperimentSettings, study: CellStudy | None = None) -> Outcome:
+def run(settings: ExperimentSettings, study: CellStudy | None = None) -> ExperimentOutcome:
     """study: for tests."""
-    study, seeds = study or CellStudy(), settings.repeat(full=10, quick=1)
+    study, seeds = study or CellStudy(), settings.seed_range(full=10, quick=1)
     fleets: dict[str, tuple[float, dict[str, Any]]] = {
-        **{motion: (speed, UNEQUAL) for motion, speed in SPEEDS.items()},
-        ALIKE: (0.0, {"kind": "iid"}),
+        **{motion: (speed, NON_IID_PARTITION) for motion, speed in SPEEDS.items()},
+        STANDING_IID: (0.0, {"kind": "iid"}),
     }
-    rules = {(motion, rule): partial(study.joint, rule, *fleet) for motion, fleet in fleets.items() for rule in get_args(BlockRule)}
-    selections = {(motion, name): partial(study.selection, name, speed) for motion, speed in SPEEDS.items() for name in SELECTIONS}
-    runs: StudyRuns = settings.by_seed({**rules, **selections}, seeds)
-    first, second = {case: runs[case] for case in rules}, {case: runs[case] for case in selections}
-    outcome = Outcome(
+    rules = {(motion, rule): partial(study.run_scheduler_study, rule, *fleet) for motion, fleet in fleets.items() for rule in get_args(BlockRule)}
+    selections = {(motion, name): partial(study.run_selection_study, name, speed) for motion, speed in SPEEDS.items() for name in SELECTIONS}
+    runs: StudyRuns = settings.run_per_seed({**rules, **selections}, seeds)
+    scheduler_runs, selection_runs = {case: runs[case] for case in rules}, {case: runs[case] for case in selections}
+    outcome = ExperimentOutcome(
         setting=asdict(study) | {"seeds": list(seeds), "speeds_m_s": SPEEDS},
         tables=[
-            _table(f"Budgets a round and packet errors: {study.rounds} rounds", first, study.target),
-            _table(f"A budget of {study.total_s:g} s in all, no packet errors", second, study.target),
+            _table(f"Budgets a round and packet errors: {study.rounds} rounds", scheduler_runs, study.target),
+            _table(f"A budget of {study.total_s:g} s in all, no packet errors", selection_runs, study.target),
         ],
-        plots=[_plot(motion, first) for motion in SPEEDS],
+        plots=[_plot(motion, scheduler_runs) for motion in SPEEDS],
         assumptions=[
             "The cell and the model are those of the first study's code: 500 m, blocks of 1 MHz with 10 to 110 nW of interference, 10 mW, 50 units.",
             "Values have 32 bits and not 16, so its budgets of 0.5 s and 3 mJ are doubled; about 1 mJ more is for training.",
             "Nodes are uniform in the area. Rows are divided by Dirichlet(1), so that the nodes differ in their number and labels.",
             "The second study also predicts the models of silent nodes by a neural network; that is not built.",
-            f"Loss and accuracy are those of held-out rows, in the mean of the last {LAST} rounds. A run that misses the target counts with its end.",
+            f"Loss and accuracy are those of held-out rows, in the mean of the last {FINAL_ROUNDS} rounds. A run that misses the target counts with its end.",
             "The target accuracy was chosen on the seed 100; nothing else was tuned. The IID setting was added after the others had run.",
             "The published figures are the largest over the papers' settings; ours are means in one setting.",
         ],
@@ -105,34 +112,37 @@ def run(settings: ExperimentSettings, study: CellStudy | None = None) -> Outcome
         ],
     )
     for motion in fleets:
-        for rule, published in LOSS_BELOW.items():
-            gains = _lower(*([_last(run, "loss") for run in first[motion, each]] for each in ("joint", rule)))
-            _compare(outcome, f"{motion}: joint against {rule}", "loss lower by", gains, published)
+        for rule, published in PAPER_LOSS_REDUCTION.items():
+            gains = _percent_lower(*([_final_mean(run, "loss") for run in scheduler_runs[motion, each]] for each in ("joint", rule)))
+            _report_gain(outcome, f"{motion}: joint against {rule}", "loss lower by", gains, published)
     for motion in SPEEDS:
-        for name, base in ((BOTH, PLAIN), (BLOCKS, PLAIN), (BOTH, BLOCKS)):
-            row, whole = f"{motion}: {name} against {base}", (name, base) == (BOTH, PLAIN)
-            gains = _lower(*([run.until(study.target).seconds for run in second[motion, each]] for each in (name, base)))
-            _compare(outcome, row, "convergence time lower by", gains, SOONER if whole else None)
-            points = [100 * (_last(a, "accuracy") - _last(b, "accuracy")) for a, b in zip(second[motion, name], second[motion, base], strict=True)]
-            _compare(outcome, row, "accuracy higher by", points, BETTER if whole else None, "points")
+        for name, base in ((BY_NORM_FASTEST_BLOCKS, ALL_RANDOM), (FASTEST_BLOCKS, ALL_RANDOM), (BY_NORM_FASTEST_BLOCKS, FASTEST_BLOCKS)):
+            row, is_published_pair = f"{motion}: {name} against {base}", (name, base) == (BY_NORM_FASTEST_BLOCKS, ALL_RANDOM)
+            gains = _percent_lower(*([run.until(study.target).seconds for run in selection_runs[motion, each]] for each in (name, base)))
+            _report_gain(outcome, row, "convergence time lower by", gains, PAPER_TIME_SAVED if is_published_pair else None)
+            points = [
+                100 * (_final_mean(a, "accuracy") - _final_mean(b, "accuracy"))
+                for a, b in zip(selection_runs[motion, name], selection_runs[motion, base], strict=True)
+            ]
+            _report_gain(outcome, row, "accuracy higher by", points, PAPER_ACCURACY_GAIN if is_published_pair else None, "points")
     return outcome
 
 
-def _last(report: RadioReport, name: str) -> float:
-    return fmean(getattr(each, name) for each in report.rounds[-LAST:])
+def _final_mean(report: RadioReport, name: str) -> float:
+    return fmean(getattr(each, name) for each in report.rounds[-FINAL_ROUNDS:])
 
 
-def _lower(ours: Sequence[float], others: Sequence[float]) -> list[float]:
+def _percent_lower(ours: Sequence[float], others: Sequence[float]) -> list[float]:
     """The difference of each seed, in per cent of the others' mean."""
     return [100 * (other - own) / fmean(others) for own, other in zip(ours, others, strict=True)]
 
 
-def _compare(outcome: Outcome, row: str, column: str, gains: Sequence[float], published: float | None, unit: str = "%") -> None:
+def _report_gain(outcome: ExperimentOutcome, row: str, column: str, gains: Sequence[float], published: float | None, unit: str = "%") -> None:
     zeros = [0.0] * len(gains)
-    mean, low, high = difference(gains, zeros)
+    mean, low, high = paired_difference(gains, zeros)
     note = f"95 % interval {low:.1f} to {high:.1f}" if len(gains) > 1 else ""
-    outcome.rows.append(TableRow(row=row, column=column, paper=published, ours=mean, unit=unit, note=note, more={"values": list(gains)}))
-    outcome.findings.append(above(f"{row}: {column.removesuffix(' by')}", gains, zeros, f" {unit}"))
+    outcome.rows.append(TableRow(row=row, column=column, paper=published, ours=mean, unit=unit, note=note, extra_json={"values": list(gains)}))
+    outcome.findings.append(verdict_above(f"{row}: {column.removesuffix(' by')}", gains, zeros, f" {unit}"))
 
 
 def _table(title: str, runs: StudyRuns, target: float) -> ResultTable:
@@ -150,14 +160,14 @@ def _table(title: str, runs: StudyRuns, target: float) -> ResultTable:
     )
     rows = []
     for case, reports in runs.items():
-        reached = [report.until(target) for report in reports]
+        until_target = [report.until(target) for report in reports]
         cells = (
-            f"{fmean(_last(report, 'loss') for report in reports):.3f}",
-            f"{fmean(_last(report, 'accuracy') for report in reports):.3f}",
-            f"{fmean(len(report.rounds) for report in reached):.1f}",
-            f"{fmean(report.seconds for report in reached):.1f}",
-            f"{fmean(report.joules for report in reached):.3f}",
-            str(sum((report.rounds[-1].accuracy or 0.0) < target for report in reached)),
+            f"{fmean(_final_mean(report, 'loss') for report in reports):.3f}",
+            f"{fmean(_final_mean(report, 'accuracy') for report in reports):.3f}",
+            f"{fmean(len(report.rounds) for report in until_target):.1f}",
+            f"{fmean(report.seconds for report in until_target):.1f}",
+            f"{fmean(report.joules for report in until_target):.3f}",
+            str(sum((report.rounds[-1].accuracy or 0.0) < target for report in until_target)),
             f"{fmean(report.reliability for report in reports):.3f}",
             f"{fmean(each.counted for report in reports for each in report.rounds):.1f}",
         )
@@ -167,8 +177,14 @@ def _table(title: str, runs: StudyRuns, target: float) -> ResultTable:
 
 def _plot(motion: str, runs: StudyRuns) -> Plot:
     lines = [
-        Line(rule, [(same[0].round, fmean(each.loss or 0.0 for each in same)) for same in zip(*(report.rounds for report in reports), strict=True)])
-        for (own, rule), reports in runs.items()
-        if own == motion
+        PlotLine(
+            rule,
+            [
+                (round_by_seed[0].round, fmean(each.loss or 0.0 for each in round_by_seed))
+                for round_by_seed in zip(*(report.rounds for report in reports), strict=True)
+            ],
+        )
+        for (run_motion, rule), reports in runs.items()
+        if run_motion == motion
     ]
     return Plot(name=motion, title=f"{motion} nodes, mean of the seeds", x="round", y="loss", lines=lines)

@@ -10,41 +10,41 @@ from typing import Final
 
 from msgspec import Struct, field
 
-from fog_common.energy.hardware import board_of
-from fog_common.runtime.machine import Measure, Peer
+from fog_common.energy.hardware import resolve_board
+from fog_common.runtime.machine import Peer, ReportMetric
 from fog_common.telemetry.metrics import CodecReason, codec_gauge
 from fog_common.wire.facts import NodeLink
-from fog_common.wire.text import listed
-from fog_learning.compression.auto.ladder import ROUNDS, NodeCosts, Pricing, Rung
+from fog_common.wire.text import format_list
+from fog_learning.compression.auto.cost_model import ROUNDS_BY_SCHEME, CompressionLevel, CostModel, NodeCosts
 from fog_learning.core.costs.codec_sizes import payload_bytes
 from fog_learning.core.costs.demands import value_bytes
 from fog_learning.job.compression_scheme import Scheme
-from fog_learning.job.node_profile import USUAL_BYTE_J
+from fog_learning.job.node_profile import DEFAULT_BYTE_J
 from fog_learning.job.objectives import OBJECTIVES, Cost, Prices
 from fog_learning.job.participation import Participation
-from fog_learning.job.sections import JobFile, Placing
+from fog_learning.job.sections import JobFile, PlacementSection
 
-UNKNOWN_BYTES_S: Final = 125_000.0
+DEFAULT_BANDWIDTH_BYTES_S: Final = 125_000.0
 """Of a link that announces no rate. A low guess costs a part of one round's progress, a high one may cost minutes."""
 HANDLING_S: Final = 0.02
 """The first guess of the base, beside the round trip."""
-MOST_HANDLING_S: Final = 0.15
+MAX_HANDLING_S: Final = 0.15
 """The largest such part, as long as the base is not measured."""
-FASTEST_BYTE_S: Final = 1e-10
-NOISE: Final = 0.1
-"""Of an answer's whole time, but at least NOISE_S."""
-NOISE_S: Final = 0.02
-BOLDNESS: Final = 8.0
+MIN_BYTE_S: Final = 1e-10
+RELATIVE_NOISE: Final = 0.1
+"""Of an answer's whole time, but at least MIN_NOISE_S."""
+MIN_NOISE_S: Final = 0.02
+UNMEASURED_SPEED_FACTOR: Final = 8.0
 """A link whose bytes take no measurable time counts as so many times faster than can be told from the noise, or as announced."""
-HOPE: Final = 1.5
+UNMEASURED_SPEED_GROWTH: Final = 1.5
 """Such a rate grows by this factor with each answer, until a richer scheme measures it."""
-UNLIKE: Final = 1.5
+DISTINCT_SIZE_RATIO: Final = 1.5
 """Sizes that differ by this factor count as two."""
-RECENT: Final = 3
+RECENT_ANSWERS: Final = 3
 """Answers whose median counts, so that a single delay changes nothing."""
 
 
-class LinkGauge(Struct, array_like=True):
+class LinkEstimator(Struct, array_like=True):
     """A node's time from call to answer as a function of the round's bytes, learned from its answers.
 
     The time is computing + a base (round trip, checkpoints, handling) + bytes x seconds a byte. Answers of one size cannot tell the base from the
@@ -53,113 +53,113 @@ class LinkGauge(Struct, array_like=True):
 
     byte_s: float
     base_s: float
-    most_base_s: float
-    announced_s: float
+    max_base_s: float
+    announced_byte_s: float
     """The first `byte_s`."""
-    guessed: bool
+    is_guess: bool
     """The rate is neither announced nor measured."""
-    busy: list[float] = field(default_factory=list)
+    recent_compute_s: list[float] = field(default_factory=list)
     """Seconds of the last computations."""
     size_bytes: float = 0.0
     """Up and down, of the last answer."""
-    trips: list[float] = field(default_factory=list)
+    recent_transfer_s: list[float] = field(default_factory=list)
     """Seconds beside the computation, of the last answers of about that size."""
 
     @classmethod
-    def of(cls, link: NodeLink) -> LinkGauge:
+    def from_link(cls, link: NodeLink) -> LinkEstimator:
         """From the figures that a node announces."""
-        byte_s, rtt_s = 1 / max(1.0, link.bandwidth_bytes_s or UNKNOWN_BYTES_S), link.rtt_s or 0.0
-        return cls(byte_s, rtt_s + HANDLING_S, rtt_s + MOST_HANDLING_S, byte_s, not link.bandwidth_bytes_s)
+        byte_s, rtt_s = 1 / max(1.0, link.bandwidth_bytes_s or DEFAULT_BANDWIDTH_BYTES_S), link.rtt_s or 0.0
+        return cls(byte_s, rtt_s + HANDLING_S, rtt_s + MAX_HANDLING_S, byte_s, not link.bandwidth_bytes_s)
 
     def fixed_s(self, busy_s: float) -> float:
         """Seconds of an answer without bytes. busy_s: of the computation, as long as none is measured."""
-        return self.base_s + (median_low(self.busy) if self.busy else busy_s)
+        return self.base_s + (median_low(self.recent_compute_s) if self.recent_compute_s else busy_s)
 
-    def hear(self, seconds: float, busy_s: float, size_bytes: int) -> None:
+    def record_answer(self, seconds: float, busy_s: float, size_bytes: int) -> None:
         """An answer came so long after its call. busy_s: the part of it on the node, from 0 to `seconds`."""
-        trip, size, noise = seconds - busy_s, float(max(1, size_bytes)), max(NOISE_S, NOISE * seconds)
-        self.busy = [*self.busy, busy_s][-RECENT:]
-        if self.trips and not 1 / UNLIKE < size / self.size_bytes < UNLIKE:
-            more = size - self.size_bytes
-            self._explain((trip - median_low(self.trips)) / more, noise / abs(more))
-            base_s, sure = max(0.0, trip - size * self.byte_s), abs(more) * self.byte_s > noise
-            self.most_base_s, self.trips = base_s if sure else max(base_s, self.most_base_s), []
-        self.size_bytes, self.trips = size, [*self.trips, trip][-RECENT:]
-        trip = median_low(self.trips)
-        if self.guessed or trip - size * self.byte_s > self.most_base_s:
-            self._explain((trip - self.most_base_s) / size, noise / size)
-        elif trip - size * self.byte_s < self.base_s - noise:
-            self._explain((trip - min(self.base_s, trip)) / size, noise / size)
-        self.base_s = max(0.0, trip - size * self.byte_s)
+        transfer_s, size, noise = seconds - busy_s, float(max(1, size_bytes)), max(MIN_NOISE_S, RELATIVE_NOISE * seconds)
+        self.recent_compute_s = [*self.recent_compute_s, busy_s][-RECENT_ANSWERS:]
+        if self.recent_transfer_s and not 1 / DISTINCT_SIZE_RATIO < size / self.size_bytes < DISTINCT_SIZE_RATIO:
+            extra_bytes = size - self.size_bytes
+            self._update_rate((transfer_s - median_low(self.recent_transfer_s)) / extra_bytes, noise / abs(extra_bytes))
+            base_s, is_significant = max(0.0, transfer_s - size * self.byte_s), abs(extra_bytes) * self.byte_s > noise
+            self.max_base_s, self.recent_transfer_s = base_s if is_significant else max(base_s, self.max_base_s), []
+        self.size_bytes, self.recent_transfer_s = size, [*self.recent_transfer_s, transfer_s][-RECENT_ANSWERS:]
+        transfer_s = median_low(self.recent_transfer_s)
+        if self.is_guess or transfer_s - size * self.byte_s > self.max_base_s:
+            self._update_rate((transfer_s - self.max_base_s) / size, noise / size)
+        elif transfer_s - size * self.byte_s < self.base_s - noise:
+            self._update_rate((transfer_s - min(self.base_s, transfer_s)) / size, noise / size)
+        self.base_s = max(0.0, transfer_s - size * self.byte_s)
 
-    def _explain(self, byte_s: float, error: float) -> None:
+    def _update_rate(self, byte_s: float, error: float) -> None:
         """Take a measured figure, unless the present one is not a guess and lies within its error."""
-        if self.guessed or abs(self.byte_s - byte_s) > error:
-            unmeasurable = min(error / BOLDNESS, self.announced_s, self.byte_s / HOPE)
-            self.byte_s, self.guessed = max(FASTEST_BYTE_S, byte_s, unmeasurable), byte_s < error
+        if self.is_guess or abs(self.byte_s - byte_s) > error:
+            floor_byte_s = min(error / UNMEASURED_SPEED_FACTOR, self.announced_byte_s, self.byte_s / UNMEASURED_SPEED_GROWTH)
+            self.byte_s, self.is_guess = max(MIN_BYTE_S, byte_s, floor_byte_s), byte_s < error
 
 
-WINDOW: Final = 6
+TREND_WINDOW_ROUNDS: Final = 6
 """Rounds with one choice over which a fall is measured."""
-MILDEST: Final = 0.5
-HARSHEST: Final = 2.0
-PULL: Final = 0.25
+MIN_PENALTY_EXPONENT: Final = 0.5
+MAX_PENALTY_EXPONENT: Final = 2.0
+EVIDENCE_WEIGHT: Final = 0.25
 """Weight of a new piece of evidence."""
-CONTRAST: Final = 1.25
+MIN_COMPARABLE_RATIO: Final = 1.25
 """Two choices are compared if the table's rounds differ by this factor; a rise of the loss is blamed on a choice that costs as many."""
-FLAT: Final = 0.05
+LOG_LOSS_NOISE: Final = 0.05
 """A smaller change of the loss's logarithm within a window is noise."""
 
 
 class LossTrend(Struct, omit_defaults=True):
     """The job's own evidence on how many rounds compression costs: the fall of its training loss."""
 
-    harshness: float = 1.0
+    penalty_exponent: float = field(default=1.0, name="harshness")
     """The power to which the table's multiples of rounds are raised."""
-    rounds: float = 1.0
+    round_multiple: float = field(default=1.0, name="rounds")
     """The table's multiple for the choice of the open window."""
-    losses: list[float] = field(default_factory=list)
+    log_losses: list[float] = field(default_factory=list, name="losses")
     """Logarithms, of that window."""
-    before: tuple[float, float] | None = None
+    previous_window: tuple[float, float] | None = field(default=None, name="before")
     """(multiple, fall x round) of the last window, if the loss fell. The factor takes out the slowing of a loss that follows a power law."""
 
-    def hear(self, number: int, loss: float, rounds: float) -> None:
-        """Round `number` had this loss, under a choice with this multiple."""
-        if max(rounds / self.rounds, self.rounds / rounds) >= CONTRAST:
-            self.rounds, self.losses = rounds, []
+    def record_loss(self, round_number: int, loss: float, round_multiple: float) -> None:
+        """Round `round_number` had this loss, under a choice with this multiple."""
+        if max(round_multiple / self.round_multiple, self.round_multiple / round_multiple) >= MIN_COMPARABLE_RATIO:
+            self.round_multiple, self.log_losses = round_multiple, []
         elif isfinite(loss) and loss > 0:  # the round of a change also carries the old residuals
-            self.losses.append(log(loss))
-        if len(self.losses) < WINDOW:
+            self.log_losses.append(log(loss))
+        if len(self.log_losses) < TREND_WINDOW_ROUNDS:
             return
-        fall = fmean(self.losses[: WINDOW // 2]) - fmean(self.losses[WINDOW // 2 :])
-        pace = fall * (number - WINDOW / 2)
-        if fall < -FLAT and self.rounds >= CONTRAST:
-            self._learn(HARSHEST)
-        elif fall > FLAT and self.before is not None and self.before[0] != self.rounds:
-            self._learn(log(pace / self.before[1]) / log(self.before[0] / self.rounds))
-        self.losses, self.before = [], (self.rounds, pace) if fall > FLAT else None
+        log_loss_drop = fmean(self.log_losses[: TREND_WINDOW_ROUNDS // 2]) - fmean(self.log_losses[TREND_WINDOW_ROUNDS // 2 :])
+        scaled_drop = log_loss_drop * (round_number - TREND_WINDOW_ROUNDS / 2)
+        if log_loss_drop < -LOG_LOSS_NOISE and self.round_multiple >= MIN_COMPARABLE_RATIO:
+            self._update_exponent(MAX_PENALTY_EXPONENT)
+        elif log_loss_drop > LOG_LOSS_NOISE and self.previous_window is not None and self.previous_window[0] != self.round_multiple:
+            self._update_exponent(log(scaled_drop / self.previous_window[1]) / log(self.previous_window[0] / self.round_multiple))
+        self.log_losses, self.previous_window = [], (self.round_multiple, scaled_drop) if log_loss_drop > LOG_LOSS_NOISE else None
 
-    def _learn(self, harshness: float) -> None:
-        self.harshness += PULL * (min(max(harshness, MILDEST), HARSHEST) - self.harshness)
+    def _update_exponent(self, penalty_exponent: float) -> None:
+        self.penalty_exponent += EVIDENCE_WEIGHT * (min(max(penalty_exponent, MIN_PENALTY_EXPONENT), MAX_PENALTY_EXPONENT) - self.penalty_exponent)
 
 
-UNITS: Final = (Cost(1.0, 0.0, 0.0), Cost(0.0, 1.0, 0.0), Cost(0.0, 0.0, 1e6))
+UNIT_COSTS: Final = (Cost(1.0, 0.0, 0.0), Cost(0.0, 1.0, 0.0), Cost(0.0, 0.0, 1e6))
 """An objective is linear, so that its prices of these are those of Prices."""
-STEP_S: Final = 0.01
+DEFAULT_STEP_S: Final = 0.01
 """The guess of a local step until a node has answered."""
 HEADER_BYTES: Final = 700
 """Of a call, its update and their acknowledgements, beside the tensors."""
-MARGIN: Final = 0.05
+MIN_SAVING: Final = 0.05
 """Part of the cost that a change must save."""
-HOLD: Final = 4
+MIN_ROUNDS_BETWEEN_CHANGES: Final = 4
 """Rounds between two changes, unless the second one halves the cost."""
-HORIZON: Final = 20
+PAYBACK_ROUNDS: Final = 20
 """Rounds within which a change must pay for the whole models that it takes."""
-MISSES: Final = 2
+MAX_MISSED_ROUNDS: Final = 2
 """A node that misses so many rounds in a row gets the last rung, and rounds are planned without it until it answers."""
-NAMED: Final = 4
+MAX_NAMED_NODES: Final = 4
 """Nodes that a note names for each scheme."""
-WHY: Final[dict[CodecReason, str]] = {
+REASON_TEXTS: Final[dict[CodecReason, str]] = {
     "free": "costs no time",
     "time": "sending more would lengthen the round",
     "price": "sending more would cost more than the rounds that it saves",
@@ -168,16 +168,16 @@ WHY: Final[dict[CodecReason, str]] = {
 }
 
 
-class Chosen(Struct, array_like=True):
+class SlotState(Struct, array_like=True):
     """A slot as the chooser knows it."""
 
     node: str
-    gauge: LinkGauge
+    link: LinkEstimator
     rows: int
     watts: tuple[float, float]
     """At rest, and of a busy core."""
     byte_j: float
-    rung: int = -1
+    level: int = -1
     """-1: none yet."""
     reason: CodecReason = "free"
     down_bytes: int | None = None
@@ -187,159 +187,186 @@ class Chosen(Struct, array_like=True):
 
 
 class SchemeChooser(Struct, omit_defaults=True):
-    ladder: list[Scheme]
+    level_schemes: list[Scheme] = field(name="ladder")
     prices: Prices
     rounds: int
     """Of the job."""
     busy_s: float
     """Seconds of a round's computation on a node that has not answered yet."""
-    down: Scheme | None = None
+    down_scheme: Scheme | None = field(default=None, name="down")
     """None: as up."""
     value_bytes: int = 4
     participation: Participation | None = None
-    values: int = 0
+    value_count: int = field(default=0, name="values")
     """Of the model."""
-    slots: dict[int, Chosen] = field(default_factory=dict)
-    waiting: list[int] = field(default_factory=list)
+    slots: dict[int, SlotState] = field(default_factory=dict)
+    unassigned_slots: list[int] = field(default_factory=list, name="waiting")
     """Slots that need a rung."""
     trend: LossTrend = field(default_factory=LossTrend)
-    changed: int = 0
+    last_change_round: int = field(default=0, name="changed")
     """The round after which the choice last changed."""
     round_s: float = 0.0
-    multiple: float = 1.0
+    round_multiple: float = field(default=1.0, name="multiple")
     """These two as modelled for the present choice."""
-    shown: list[str] = field(default_factory=list)
-    """The gauges of `measures` so far."""
+    reported_gauges: list[str] = field(default_factory=list, name="shown")
+    """The gauges of `metric_commands` so far."""
 
     @classmethod
-    def of(cls, job: JobFile, local_steps: int = 1) -> SchemeChooser | None:
+    def from_job(cls, job: JobFile, local_steps: int = 1) -> SchemeChooser | None:
         """None unless the job says `up: auto`."""
         if job.compression is None or job.compression.up != "auto":
             return None
-        placing = job.placement or Placing()
-        prices = Prices(*(OBJECTIVES[placing.objective].price(unit, placing.weights) for unit in UNITS))
-        ladder = [scheme for scheme in ROUNDS if scheme.dense or job.averaging.rule in ("mean", "each", "clipped")]
-        return cls(ladder, prices, job.train.rounds, STEP_S * local_steps, job.compression.down_scheme, value_bytes(job), job.participation)
+        placement = job.placement or PlacementSection()
+        prices = Prices(*(OBJECTIVES[placement.objective].price(unit, placement.weights) for unit in UNIT_COSTS))
+        level_schemes = [scheme for scheme in ROUNDS_BY_SCHEME if scheme.is_dense or job.averaging.rule in ("mean", "each", "clipped")]
+        return cls(
+            level_schemes, prices, job.train.rounds, DEFAULT_STEP_S * local_steps, job.compression.down_scheme, value_bytes(job), job.participation
+        )
 
-    def meet(self, peer: Peer) -> None:
+    def add_peer(self, peer: Peer) -> None:
         """Note a live task with data. A slot keeps its measurements while it stays on its node."""
-        known = self.slots.get(peer.slot)
-        if known is None or known.node != peer.node:
-            board, link = board_of(None, peer.tier, core_w=peer.link.core_w), peer.link
-            byte_j = USUAL_BYTE_J if link.byte_j is None else link.byte_j
-            self.slots[peer.slot] = Chosen(peer.node, LinkGauge.of(link), peer.examples or 1, (board.idle_w, board.core_w), byte_j)
-            self.waiting += [peer.slot] if known is None or known.rung >= 0 else []
+        existing = self.slots.get(peer.slot)
+        if existing is None or existing.node != peer.node:
+            board, link = resolve_board(None, peer.tier, core_w=peer.link.core_w), peer.link
+            byte_j = DEFAULT_BYTE_J if link.byte_j is None else link.byte_j
+            self.slots[peer.slot] = SlotState(peer.node, LinkEstimator.from_link(link), peer.examples or 1, (board.idle_w, board.core_w), byte_j)
+            self.unassigned_slots += [peer.slot] if existing is None or existing.level >= 0 else []
 
-    def schemes(self, slot: int) -> tuple[Scheme, Scheme]:
+    def schemes_for(self, slot: int) -> tuple[Scheme, Scheme]:
         """(up, down) of a slot that has a rung."""
-        up = self.ladder[self.slots[slot].rung]
-        return up, self.down or up
+        up = self.level_schemes[self.slots[slot].level]
+        return up, self.down_scheme or up
 
-    def place(self) -> list[int]:
+    def assign_new_slots(self) -> list[int]:
         """Give a rung to the slots that wait for one, and leave the others as they are; returns those slots, the slowest first."""
-        slots, self.waiting = self.by_slowness(self.waiting), []
-        pricing = self._pricing(slots)
-        choice = pricing.best()
+        slots, self.unassigned_slots = self.slowest_first(self.unassigned_slots), []
+        cost_model = self._cost_model(slots)
+        choice = cost_model.best_choice()
         if not self.round_s:
-            self.multiple = pricing.rounds(choice)
-        elif pricing.seconds(choice) < self.round_s:
-            choice = pricing.within(self.round_s)
-        self._take(slots, pricing, choice)
-        self.round_s = max(self.round_s, pricing.seconds(choice))
+            self.round_multiple = cost_model.round_multiple(choice)
+        elif cost_model.round_s(choice) < self.round_s:
+            choice = cost_model.best_choice_within(self.round_s)
+        self._apply_choice(slots, cost_model, choice)
+        self.round_s = max(self.round_s, cost_model.round_s(choice))
         return slots
 
-    def hear(self, slot: int, seconds: float, busy_s: float | None, up_bytes: int) -> None:
+    def record_arrival(self, slot: int, seconds: float, busy_s: float | None, up_bytes: int) -> None:
         """An update came so long after the opening of its round. busy_s: as the node claims."""
-        chosen = self.slots[slot]
-        chosen.misses = 0
-        if chosen.down_bytes is not None:
-            chosen.gauge.hear(
-                seconds, min(busy_s, seconds) if busy_s is not None and busy_s >= 0 else 0.0, HEADER_BYTES + up_bytes + chosen.down_bytes
+        slot_state = self.slots[slot]
+        slot_state.misses = 0
+        if slot_state.down_bytes is not None:
+            slot_state.link.record_answer(
+                seconds, min(busy_s, seconds) if busy_s is not None and busy_s >= 0 else 0.0, HEADER_BYTES + up_bytes + slot_state.down_bytes
             )
 
-    def close(self, number: int, loss: float, live: Collection[int], missed: Collection[int]) -> None:
+    def close_round(self, round_number: int, loss: float, live: Collection[int], missed: Collection[int]) -> None:
         """Choose for the next round. missed: live slots that were called and did not answer in time."""
-        for chosen in map(self.slots.__getitem__, missed):
-            chosen.misses += 1
-            if chosen.misses >= MISSES:
-                chosen.rung, chosen.reason = len(self.ladder) - 1, "late"
-        if not (slots := sorted(slot for slot in live if self.slots[slot].misses < MISSES)):
+        for slot_state in map(self.slots.__getitem__, missed):
+            slot_state.misses += 1
+            if slot_state.misses >= MAX_MISSED_ROUNDS:
+                slot_state.level, slot_state.reason = len(self.level_schemes) - 1, "late"
+        if not (slots := sorted(slot for slot in live if self.slots[slot].misses < MAX_MISSED_ROUNDS)):
             return
-        self.busy_s = median([busy[-1] for slot in slots if (busy := self.slots[slot].gauge.busy)] or [self.busy_s])
-        present = [self.slots[slot].rung for slot in slots]
-        self.trend.hear(number, loss, self._pricing(slots, 1.0).rounds(present))
-        pricing = self._pricing(slots)
-        if (best := pricing.best()) != present and self._pays(number, slots, pricing, present, best):
-            present, self.changed = best, number
-        self._take(slots, pricing, present)
-        self.round_s, self.multiple = pricing.seconds(present), pricing.rounds(present)
+        self.busy_s = median([busy[-1] for slot in slots if (busy := self.slots[slot].link.recent_compute_s)] or [self.busy_s])
+        current_choice = [self.slots[slot].level for slot in slots]
+        self.trend.record_loss(round_number, loss, self._cost_model(slots, 1.0).round_multiple(current_choice))
+        cost_model = self._cost_model(slots)
+        if (best_choice := cost_model.best_choice()) != current_choice and self._is_change_worthwhile(
+            round_number, slots, cost_model, current_choice, best_choice
+        ):
+            current_choice, self.last_change_round = best_choice, round_number
+        self._apply_choice(slots, cost_model, current_choice)
+        self.round_s, self.round_multiple = cost_model.round_s(current_choice), cost_model.round_multiple(current_choice)
 
-    def by_slowness(self, slots: Iterable[int]) -> list[int]:
+    def slowest_first(self, slots: Iterable[int]) -> list[int]:
         """The slowest link first. Of the slots with one down scheme, the first keeps its reference."""
-        return sorted(slots, key=lambda slot: (-self.slots[slot].gauge.byte_s, slot))
+        return sorted(slots, key=lambda slot: (-self.slots[slot].link.byte_s, slot))
 
-    def _pays(self, number: int, slots: Sequence[int], pricing: Pricing, present: list[int], best: list[int]) -> bool:
+    def _is_change_worthwhile(
+        self, round_number: int, slots: Sequence[int], cost_model: CostModel, current_choice: list[int], best_choice: list[int]
+    ) -> bool:
         """After the first round all hold the same model, and the choice so far was a guess."""
-        now, then = pricing.cost(present), pricing.cost(best)
-        if number == 1:
+        current_cost, best_cost = cost_model.cost(current_choice), cost_model.cost(best_choice)
+        if round_number == 1:
             return True
-        if then > (1 - MARGIN) * now or (number - self.changed < HOLD and then > now / 2):
+        if best_cost > (1 - MIN_SAVING) * current_cost or (
+            round_number - self.last_change_round < MIN_ROUNDS_BETWEEN_CHANGES and best_cost > current_cost / 2
+        ):
             return False
-        rungs, sources, size = dict(zip(slots, best, strict=True)), dict[int, int](), self.values * self.value_bytes
-        needy = [slot for slot in self.by_slowness(slots) if sources.setdefault(rungs[slot], self.slots[slot].rung) != self.slots[slot].rung]
-        whole = [] if self.down else self._costs(needy)
-        waited = pricing.second_price * size * max((node.byte_s for node in whole), default=0.0)
-        saved = min(HORIZON, self.rounds - number) * (now - then) / pricing.rounds(best)
-        return saved > waited + size * sum(map(pricing.byte_price, whole))
+        new_levels, source_levels, model_bytes = dict(zip(slots, best_choice, strict=True)), dict[int, int](), self.value_count * self.value_bytes
+        needing_full_model = [
+            slot for slot in self.slowest_first(slots) if source_levels.setdefault(new_levels[slot], self.slots[slot].level) != self.slots[slot].level
+        ]
+        full_model_nodes = [] if self.down_scheme else self._node_costs(needing_full_model)
+        waiting_cost = cost_model.price_per_second * model_bytes * max((node.byte_s for node in full_model_nodes), default=0.0)
+        saving = min(PAYBACK_ROUNDS, self.rounds - round_number) * (current_cost - best_cost) / cost_model.round_multiple(best_choice)
+        return saving > waiting_cost + model_bytes * sum(map(cost_model.price_per_byte, full_model_nodes))
 
-    def _take(self, slots: Sequence[int], pricing: Pricing, choice: Sequence[int]) -> None:
-        for slot, at, reason in zip(slots, choice, pricing.reasons(choice), strict=True):
-            self.slots[slot].rung, self.slots[slot].reason = at, reason
+    def _apply_choice(self, slots: Sequence[int], cost_model: CostModel, choice: Sequence[int]) -> None:
+        for slot, level, reason in zip(slots, choice, cost_model.reasons(choice), strict=True):
+            self.slots[slot].level, self.slots[slot].reason = level, reason
 
-    def _pricing(self, slots: Sequence[int], harshness: float | None = None) -> Pricing:
+    def _cost_model(self, slots: Sequence[int], penalty_exponent: float | None = None) -> CostModel:
         """With `participation` a node gets the changes of the rounds that it was left out of, too."""
 
         def size(scheme: Scheme) -> int:
-            return payload_bytes(scheme, [(self.values,)], self.value_bytes)
+            return payload_bytes(scheme, [(self.value_count,)], self.value_bytes)
 
-        stride = 1.0 if self.participation is None else len(self.slots) / self.participation.among(len(self.slots))
-        power = self.trend.harshness if harshness is None else harshness
-        rungs = [
-            Rung(up, HEADER_BYTES + size(up) + min(size(Scheme()), stride * size(self.down or up)), (ROUNDS[up] / ROUNDS[Scheme()]) ** power)
-            for up in self.ladder
+        rounds_between_calls = 1.0 if self.participation is None else len(self.slots) / self.participation.sample_size(len(self.slots))
+        exponent = self.trend.penalty_exponent if penalty_exponent is None else penalty_exponent
+        levels = [
+            CompressionLevel(
+                up,
+                HEADER_BYTES + size(up) + min(size(Scheme()), rounds_between_calls * size(self.down_scheme or up)),
+                (ROUNDS_BY_SCHEME[up] / ROUNDS_BY_SCHEME[Scheme()]) ** exponent,
+            )
+            for up in self.level_schemes
         ]
-        return Pricing(rungs, self._costs(slots), self.prices)
+        return CostModel(levels, self._node_costs(slots), self.prices)
 
-    def _costs(self, slots: Sequence[int]) -> list[NodeCosts]:
+    def _node_costs(self, slots: Sequence[int]) -> list[NodeCosts]:
         return [
-            NodeCosts(each.gauge.fixed_s(self.busy_s), each.gauge.byte_s, each.rows, each.watts[0], each.watts[1] * self.busy_s, each.byte_j)
-            for each in map(self.slots.__getitem__, slots)
+            NodeCosts(
+                slot_state.link.fixed_s(self.busy_s),
+                slot_state.link.byte_s,
+                slot_state.rows,
+                slot_state.watts[0],
+                slot_state.watts[1] * self.busy_s,
+                slot_state.byte_j,
+            )
+            for slot_state in map(self.slots.__getitem__, slots)
         ]
 
     # -- for people ------------------------------------------------------------------------
 
-    def measures(self, live: Iterable[int]) -> list[Measure]:
+    def metric_commands(self, live: Iterable[int]) -> list[ReportMetric]:
         """Nodes by scheme and reason; 0 for a pair that has none any more."""
-        counts = Counter(codec_gauge(str(self.ladder[at]), reason) for (at, reason), group in self._groups(live).items() for _ in group)
-        self.shown = sorted({*self.shown, *counts})
-        return [Measure(name, float(counts[name])) for name in self.shown]
+        counts = Counter(
+            codec_gauge(str(self.level_schemes[level]), reason) for (level, reason), group in self._group_by_level(live).items() for _ in group
+        )
+        self.reported_gauges = sorted({*self.reported_gauges, *counts})
+        return [ReportMetric(name, float(counts[name])) for name in self.reported_gauges]
 
-    def lines(self, live: Iterable[int]) -> list[str]:
+    def status_lines(self, live: Iterable[int]) -> list[str]:
         """'ternary 0.01 for pi-3 (100 kB/s): more would lengthen the round' for each scheme and reason, then the modelled round."""
         lines = []
-        for (at, reason), group in sorted(self._groups(live).items()):
-            names = listed([each.node for each in group], NAMED)
-            rate = f" ({'from ' * (len(group) > 1)}{1e-3 / max(each.gauge.byte_s for each in group):,.0f} kB/s)" if reason == "time" else ""
-            lines.append(f"{self.ladder[at]} for {names}{rate}: {WHY[reason]}")
-        harshness = self.trend.harshness
-        evidence = "" if harshness == 1.0 else f", and the job's loss suggests {'more' if harshness > 1 else 'fewer'} than usual"
+        for (level, reason), group in sorted(self._group_by_level(live).items()):
+            names = format_list([slot_state.node for slot_state in group], MAX_NAMED_NODES)
+            rate = (
+                f" ({'from ' * (len(group) > 1)}{1e-3 / max(slot_state.link.byte_s for slot_state in group):,.0f} kB/s)" if reason == "time" else ""
+            )
+            lines.append(f"{self.level_schemes[level]} for {names}{rate}: {REASON_TEXTS[reason]}")
+        penalty_exponent = self.trend.penalty_exponent
+        evidence = "" if penalty_exponent == 1.0 else f", and the job's loss suggests {'more' if penalty_exponent > 1 else 'fewer'} than usual"
         return (
-            [*lines, f"modelled: {self.round_s:.2g} s a round, {self.multiple:.2f} times the rounds without compression{evidence}"] if lines else []
+            [*lines, f"modelled: {self.round_s:.2g} s a round, {self.round_multiple:.2f} times the rounds without compression{evidence}"]
+            if lines
+            else []
         )
 
-    def _groups(self, live: Iterable[int]) -> Mapping[tuple[int, CodecReason], list[Chosen]]:
-        groups: dict[tuple[int, CodecReason], list[Chosen]] = {}
-        for each in map(self.slots.__getitem__, sorted(live)):
-            if each.rung >= 0:
-                groups.setdefault((each.rung, each.reason), []).append(each)
+    def _group_by_level(self, live: Iterable[int]) -> Mapping[tuple[int, CodecReason], list[SlotState]]:
+        groups: dict[tuple[int, CodecReason], list[SlotState]] = {}
+        for slot_state in map(self.slots.__getitem__, sorted(live)):
+            if slot_state.level >= 0:
+                groups.setdefault((slot_state.level, slot_state.reason), []).append(slot_state)
         return groups

@@ -14,50 +14,54 @@ from numpy.typing import DTypeLike
 from fog_common.errors import OpError, WireError
 from fog_common.wire.tensors import Buffer
 from fog_learning.compression.codecs import sparse
-from fog_learning.compression.codecs.fields import FieldReader, codable, halves, varint
+from fog_learning.compression.codecs.fields import FieldReader, is_encodable, write_float16, write_varint
 from fog_learning.compression.codecs.lowrank import read_lowrank, write_lowrank
 from fog_learning.compression.codecs.quantize import read_quantized, write_quantized
 from fog_learning.compression.codecs.tcs import read_tcs, write_tcs
 from fog_learning.core.arrays import Array
-from fog_learning.core.costs.codec_sizes import Shapes, kept, size_of
+from fog_learning.core.costs.codec_sizes import Shapes, kept_value_count, total_values
 from fog_learning.job.compression_scheme import CodecName, Scheme
 
-NUMBERED: Final[tuple[CodecName, ...]] = ("none", "float16", "quantize", "topk", "ternary", "sign", "lowrank", "tcs", "union")
+CODECS_BY_NUMBER: Final[tuple[CodecName, ...]] = ("none", "float16", "quantize", "topk", "ternary", "sign", "lowrank", "tcs", "union")
 """A codec's place is its number on the wire; a new one goes to the end."""
 LOSSLESS: Final = ("none", "union")
-COUNTED: Final = ("topk", "ternary", "tcs")
-MOST_RANK: Final = 256
+SPARSE_CODECS: Final = ("topk", "ternary", "tcs")
+MAX_RANK: Final = 256
 
 
-def encode(values: Array, shapes: Shapes, scheme: Scheme, seed: int = 0, known: Array | None = None) -> bytes:
+def encode(values: Array, shapes: Shapes, scheme: Scheme, seed: int = 0, last_change: Array | None = None) -> bytes:
     """values: 1-d floats, the tensors of `shapes` one after the other. Raises OpError if one is not finite or beyond 2**50.
 
     seed: of stochastic rounding, of the signs of zeros and of lowrank's first factor; give each sender and round its own.
     known: for tcs, a vector like `values` that the receiver has too, bit for bit, such as the last change of the global model.
     """
-    if values.shape != (size_of(shapes),):
-        raise OpError(f"{values.shape} values cannot be encoded as tensors with {size_of(shapes)}")
-    if not codable(values):
+    if values.shape != (total_values(shapes),):
+        raise OpError(f"{values.shape} values cannot be encoded as tensors with {total_values(shapes)}")
+    if not is_encodable(values):
         raise OpError("training diverged: a value to send is not finite or beyond 1e15; lower train.lr")
     if scheme.codec not in LOSSLESS:
         values = values.astype(np.float32, copy=False)
-    parameter = values.itemsize if scheme.codec in LOSSLESS else _parameter(scheme, len(values))
-    return varint(NUMBERED.index(scheme.codec)) + varint(parameter) + _body(values, shapes, scheme, parameter, seed, known)
+    parameter = values.itemsize if scheme.codec in LOSSLESS else _header_parameter(scheme, len(values))
+    return (
+        write_varint(CODECS_BY_NUMBER.index(scheme.codec))
+        + write_varint(parameter)
+        + _write_body(values, shapes, scheme, parameter, seed, last_change)
+    )
 
 
 def decode(
-    content: Buffer, shapes: Shapes, dtype: DTypeLike = np.float32, allowed: Collection[Scheme] | None = None, known: Array | None = None
+    content: Buffer, shapes: Shapes, dtype: DTypeLike = np.float32, allowed: Collection[Scheme] | None = None, last_change: Array | None = None
 ) -> Array:
     """A new 1-d array of finite values, as many as `shapes` has. Raises WireError, also for a codec or parameter that is not `allowed` (None: any).
 
     The sender decides no size: memory and time are bounded by `shapes`.
     """
-    reader, size = FieldReader(content), size_of(shapes)
-    codec, parameter = _header(reader, size)
+    reader, size = FieldReader(content), total_values(shapes)
+    codec, parameter = _read_header(reader, size)
     if allowed is not None:
         scheme_of(content, shapes, allowed)
-    values = _values(reader, shapes, codec, parameter, known)
-    reader.end()
+    values = _read_body(reader, shapes, codec, parameter, last_change)
+    reader.require_end()
     if values.itemsize > np.dtype(dtype).itemsize and np.abs(values).max(initial=0) > np.finfo(np.dtype(dtype)).max:
         raise WireError(f"compressed values: a value is too large for {np.dtype(dtype)}")
     return values.astype(dtype, copy=codec == "none")
@@ -65,10 +69,10 @@ def decode(
 
 def scheme_of(content: Buffer, shapes: Shapes, allowed: Collection[Scheme]) -> Scheme:
     """The first of `allowed` that the content's header fits; WireError if none does. The header does not tell how values were rounded."""
-    size = size_of(shapes)
-    codec, parameter = _header(FieldReader(content), size)
+    size = total_values(shapes)
+    codec, parameter = _read_header(FieldReader(content), size)
     for scheme in allowed:
-        if scheme.codec == codec and (codec in LOSSLESS or _parameter(scheme, size) == parameter):
+        if scheme.codec == codec and (codec in LOSSLESS or _header_parameter(scheme, size) == parameter):
             return scheme
     raise WireError(
         f"compressed values: {codec} with the parameter {parameter} was received, but the job allows "
@@ -76,30 +80,30 @@ def scheme_of(content: Buffer, shapes: Shapes, allowed: Collection[Scheme]) -> S
     )
 
 
-def _parameter(scheme: Scheme, size: int) -> int:
-    return kept(scheme.amount, size) if scheme.codec in COUNTED else int(scheme.amount)
+def _header_parameter(scheme: Scheme, size: int) -> int:
+    return kept_value_count(scheme.amount, size) if scheme.codec in SPARSE_CODECS else int(scheme.amount)
 
 
-def _header(reader: FieldReader, size: int) -> tuple[CodecName, int]:
-    codec = NUMBERED[reader.varint("the codec's number", len(NUMBERED) - 1)]
-    parameter = reader.varint("the codec's parameter", max(size, MOST_RANK))
+def _read_header(reader: FieldReader, size: int) -> tuple[CodecName, int]:
+    codec = CODECS_BY_NUMBER[reader.read_varint("the codec's number", len(CODECS_BY_NUMBER) - 1)]
+    parameter = reader.read_varint("the codec's parameter", max(size, MAX_RANK))
     valid: dict[str, Collection[int]] = {
         "quantize": (1, 2, 4, 8),
-        "lowrank": range(1, MOST_RANK + 1),
+        "lowrank": range(1, MAX_RANK + 1),
         **dict.fromkeys(LOSSLESS, (2, 4, 8)),
-        **dict.fromkeys(COUNTED, range(min(1, size), size + 1)),
+        **dict.fromkeys(SPARSE_CODECS, range(min(1, size), size + 1)),
     }
     if parameter not in valid.get(codec, (0,)):
         raise WireError(f"compressed values: {codec} does not take the parameter {parameter}")
     return codec, parameter
 
 
-def _body(values: Array, shapes: Shapes, scheme: Scheme, parameter: int, seed: int, known: Array | None) -> bytes:
+def _write_body(values: Array, shapes: Shapes, scheme: Scheme, parameter: int, seed: int, last_change: Array | None) -> bytes:
     match scheme.codec:
         case "none":
             return values.astype(f"<f{parameter}", copy=False).tobytes()
         case "float16":
-            return halves(values)
+            return write_float16(values)
         case "quantize":
             return write_quantized(values, shapes, parameter, np.random.default_rng(seed) if scheme.stochastic else None)
         case "topk":
@@ -107,28 +111,28 @@ def _body(values: Array, shapes: Shapes, scheme: Scheme, parameter: int, seed: i
         case "ternary":
             return sparse.write_ternary(values, parameter)
         case "sign":
-            return _signs(values, np.random.default_rng(seed))
+            return _write_sign_codec(values, np.random.default_rng(seed))
         case "lowrank":
             return write_lowrank(values, shapes, parameter, np.random.default_rng(seed))
         case "tcs":
-            return write_tcs(values, parameter, known)
+            return write_tcs(values, parameter, last_change)
         case "union":
             return sparse.write_union(values)
 
 
-def _signs(values: Array, random: np.random.Generator) -> bytes:
+def _write_sign_codec(values: Array, rng: np.random.Generator) -> bytes:
     """A zero gets a random sign, or every sender would vote to move an unused weight the same way."""
-    coins = np.unpackbits(np.frombuffer(random.bytes(len(values) // 8 + 1), np.uint8), count=len(values)).view(np.bool_)
-    return sparse.write_signs((values < 0) | (values == 0) & coins, float(np.abs(values).sum(dtype=np.float64)) / max(1, len(values)))
+    random_bits = np.unpackbits(np.frombuffer(rng.bytes(len(values) // 8 + 1), np.uint8), count=len(values)).view(np.bool_)
+    return sparse.write_signs((values < 0) | (values == 0) & random_bits, float(np.abs(values).sum(dtype=np.float64)) / max(1, len(values)))
 
 
-def _values(reader: FieldReader, shapes: Shapes, codec: CodecName, parameter: int, known: Array | None) -> Array:
-    size = size_of(shapes)
+def _read_body(reader: FieldReader, shapes: Shapes, codec: CodecName, parameter: int, last_change: Array | None) -> Array:
+    size = total_values(shapes)
     match codec:
         case "none":
-            return reader.floats(f"<f{parameter}", size)
+            return reader.read_floats(f"<f{parameter}", size)
         case "float16":
-            return reader.halves(size)
+            return reader.read_float16(size)
         case "quantize":
             return read_quantized(reader, shapes, parameter)
         case "topk":
@@ -140,6 +144,6 @@ def _values(reader: FieldReader, shapes: Shapes, codec: CodecName, parameter: in
         case "lowrank":
             return read_lowrank(reader, shapes, parameter)
         case "tcs":
-            return read_tcs(reader, size, parameter, known)
+            return read_tcs(reader, size, parameter, last_change)
         case "union":
             return sparse.read_union(reader, size, parameter)

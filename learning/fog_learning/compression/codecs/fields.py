@@ -11,75 +11,75 @@ from fog_common.errors import WireError
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.arrays import Array
 
-SMALLEST_SCALE: Final = 2.0**-100
+MIN_SCALE: Final = 2.0**-100
 """A smaller scale travels as 0, so no decoded value is subnormal: processors differ in whether they flush those."""
-LARGEST_SCALE: Final = 2.0**120
-LARGEST_VALUE: Final = 2.0**50
+MAX_SCALE: Final = 2.0**120
+MAX_VALUE: Final = 2.0**50
 """Of a value that a codec takes; float32 holds the sum of the squares of a row of such values."""
-HALF_EXPONENTS: Final = range(-100, 100)
-SPREADS: Final = {8: (), 4: (4,), 2: (6, 12)}
+FLOAT16_EXPONENTS: Final = range(-100, 100)
+PACKING_SHIFTS: Final = {8: (), 4: (4,), 2: (6, 12)}
 """By the bits of a code: the shifts between codes packed into one byte and codes in a byte each."""
 
 
-def codable(values: Array) -> bool:
-    return -LARGEST_VALUE <= float(values.min(initial=0)) <= float(values.max(initial=0)) <= LARGEST_VALUE
+def is_encodable(values: Array) -> bool:
+    return -MAX_VALUE <= float(values.min(initial=0)) <= float(values.max(initial=0)) <= MAX_VALUE
 
 
-def varint(number: int) -> bytes:
+def write_varint(number: int) -> bytes:
     """Seven bits a byte, the lowest first; the top bit says that another byte follows."""
-    return bytes([number]) if number < 128 else bytes([number & 127 | 128]) + varint(number >> 7)
+    return bytes([number]) if number < 128 else bytes([number & 127 | 128]) + write_varint(number >> 7)
 
 
-def bit_fields(codes: Array, bits: int) -> bytes:
+def write_bit_fields(codes: Array, bits: int) -> bytes:
     """Unsigned codes of `bits` bits each, the first in the lowest bits of the first byte."""
     if bits == 1:
         return np.packbits(codes, bitorder="little").tobytes()
     if bits in (2, 4, 8):
-        share = 8 // bits
-        codes = np.ascontiguousarray(np.pad(codes, (0, -len(codes) % share)) if len(codes) % share else codes, np.uint8)
+        codes_per_byte = 8 // bits
+        codes = np.ascontiguousarray(np.pad(codes, (0, -len(codes) % codes_per_byte)) if len(codes) % codes_per_byte else codes, np.uint8)
         # Each word holds the codes of one byte, which the shifts move together.
-        words = codes.view(f"<u{share}")
-        for shift in SPREADS[bits]:
+        words = codes.view(f"<u{codes_per_byte}")
+        for shift in PACKING_SHIFTS[bits]:
             words = words >> shift | words
         return words.astype(np.uint8).tobytes()
     planes = np.empty((len(codes), bits), np.uint8)
-    for place in range(bits):
-        planes[:, place] = codes >> place & 1
+    for bit_index in range(bits):
+        planes[:, bit_index] = codes >> bit_index & 1
     return np.packbits(planes, bitorder="little").tobytes()
 
 
-def halves(values: Array) -> bytes:
+def write_float16(values: Array) -> bytes:
     """float16 times one power of two, which puts the largest value near the top of float16's range."""
-    exponent = max(frexp(float(np.abs(values).max(initial=0)))[1] - 15, HALF_EXPONENTS.start)
+    exponent = max(frexp(float(np.abs(values).max(initial=0)))[1] - 15, FLOAT16_EXPONENTS.start)
     return exponent.to_bytes(1, "little", signed=True) + (values * 2.0**-exponent).astype("<f2").tobytes()
 
 
-def short_scales(scales: Array, up: bool = False) -> Array:
+def round_to_bfloat16(scales: Array, round_up: bool = False) -> Array:
     """Scales >= 0 as float32 whose lower 16 bits are 0 (bfloat16). up: rounded up, not to the nearest."""
-    scales = np.where(scales < SMALLEST_SCALE, 0, scales).astype(np.float32)
-    return np.asarray((scales.view(np.uint32) + np.uint32(0xFFFF if up else 0x8000)) & np.uint32(0xFFFF0000)).view(np.float32)
+    scales = np.where(scales < MIN_SCALE, 0, scales).astype(np.float32)
+    return np.asarray((scales.view(np.uint32) + np.uint32(0xFFFF if round_up else 0x8000)) & np.uint32(0xFFFF0000)).view(np.float32)
 
 
-def scale_fields(scales: Array) -> bytes:
-    """Two bytes for each of `short_scales`."""
+def write_scales(scales: Array) -> bytes:
+    """Two bytes for each of `round_to_bfloat16`."""
     return (scales.view(np.uint32) >> 16).astype("<u2").tobytes()
 
 
-def magnitude(value: float) -> bytes:
-    return np.array(value if value >= SMALLEST_SCALE else 0, "<f4").tobytes()
+def write_magnitude(value: float) -> bytes:
+    return np.array(value if value >= MIN_SCALE else 0, "<f4").tobytes()
 
 
-def widened_scales(fields: Array) -> Array:
-    """The inverse of `scale_fields`, from uint16."""
+def bfloat16_to_float32(fields: Array) -> Array:
+    """The inverse of `write_scales`, from uint16."""
     return (fields.astype(np.uint32) << 16).view(np.float32)
 
 
 def valid_scales(scales: Array) -> Array:
     with np.errstate(invalid="ignore"):
-        return np.asarray((scales == 0) & ~np.signbit(scales) | (scales >= SMALLEST_SCALE) & (scales <= LARGEST_SCALE))
+        return np.asarray((scales == 0) & ~np.signbit(scales) | (scales >= MIN_SCALE) & (scales <= MAX_SCALE))
 
 
-def _checked(scales: Array) -> Array:
+def _require_valid_scales(scales: Array) -> Array:
     if not valid_scales(scales).all():
         raise WireError("compressed values: a scale is negative, too small, too large or not a number")
     return scales
@@ -89,53 +89,53 @@ class FieldReader:
     """Reads what the functions above write. Every method raises WireError."""
 
     def __init__(self, content: Buffer) -> None:
-        self._rest = memoryview(content).cast("B")
+        self._unread = memoryview(content).cast("B")
 
     @property
     def bits_left(self) -> int:
-        return 8 * len(self._rest)
+        return 8 * len(self._unread)
 
-    def take(self, size_bytes: int) -> memoryview:
-        if size_bytes > len(self._rest):
-            raise WireError(f"compressed values: a field needs {size_bytes} bytes, {len(self._rest)} are left")
-        field, self._rest = self._rest[:size_bytes], self._rest[size_bytes:]
+    def read_bytes(self, size_bytes: int) -> memoryview:
+        if size_bytes > len(self._unread):
+            raise WireError(f"compressed values: a field needs {size_bytes} bytes, {len(self._unread)} are left")
+        field, self._unread = self._unread[:size_bytes], self._unread[size_bytes:]
         return field
 
-    def end(self) -> None:
-        if len(self._rest):
-            raise WireError(f"compressed values: {len(self._rest)} bytes follow the last field")
+    def require_end(self) -> None:
+        if len(self._unread):
+            raise WireError(f"compressed values: {len(self._unread)} bytes follow the last field")
 
-    def varint(self, name: str, most: int) -> int:
+    def read_varint(self, name: str, max_value: int) -> int:
         number = 0
         for shift in range(0, 63, 7):
-            byte = self.take(1)[0]
+            byte = self.read_bytes(1)[0]
             number |= (byte & 127) << shift
-            if number > most:
+            if number > max_value:
                 break
             if byte < 128:
                 return number
-        raise WireError(f"compressed values: {name} is more than {most}")
+        raise WireError(f"compressed values: {name} is more than {max_value}")
 
-    def array(self, dtype: str, count: int) -> Array:
+    def read_array(self, dtype: str, count: int) -> Array:
         """A view of the content."""
-        return np.frombuffer(self.take(count * np.dtype(dtype).itemsize), dtype)
+        return np.frombuffer(self.read_bytes(count * np.dtype(dtype).itemsize), dtype)
 
-    def floats(self, dtype: str, count: int) -> Array:
-        values = self.array(dtype, count)
+    def read_floats(self, dtype: str, count: int) -> Array:
+        values = self.read_array(dtype, count)
         if not np.isfinite(values).all():
             raise WireError("compressed values: a value is not finite")
         return values
 
-    def bit_fields(self, count: int, bits: int) -> Array:
+    def read_bit_fields(self, count: int, bits: int) -> Array:
         """uint8 up to 8 bits, otherwise int64."""
-        packed = self.array("u1", -(-count * bits // 8))
+        packed = self.read_array("u1", -(-count * bits // 8))
         if count * bits % 8 and packed[-1] >> count * bits % 8:
             raise WireError("compressed values: bits are set after the last code")
         if bits == 8:
             return packed
         if bits in (2, 4):
             words = packed.astype(f"<u{8 // bits}")
-            for shift in SPREADS[bits]:
+            for shift in PACKING_SHIFTS[bits]:
                 words |= words << shift
             codes = words.view(np.uint8)[:count]
             codes &= (1 << bits) - 1
@@ -143,20 +143,20 @@ class FieldReader:
         planes = np.unpackbits(packed, count=count * bits, bitorder="little")
         if bits == 1:
             return planes
-        numbers: Array = np.zeros(count, np.uint8 if bits < 8 else np.int64)
-        for place in range(bits):
-            numbers |= planes[place::bits].astype(numbers.dtype) << place
-        return numbers
+        wide_codes: Array = np.zeros(count, np.uint8 if bits < 8 else np.int64)
+        for bit_index in range(bits):
+            wide_codes |= planes[bit_index::bits].astype(wide_codes.dtype) << bit_index
+        return wide_codes
 
-    def halves(self, count: int) -> Array:
+    def read_float16(self, count: int) -> Array:
         """float32."""
-        exponent = int.from_bytes(self.take(1), "little", signed=True)
-        if exponent not in HALF_EXPONENTS:
+        exponent = int.from_bytes(self.read_bytes(1), "little", signed=True)
+        if exponent not in FLOAT16_EXPONENTS:
             raise WireError(f"compressed values: the exponent {exponent} is out of range")
-        return self.floats("<f2", count).astype(np.float32) * np.float32(2.0**exponent)
+        return self.read_floats("<f2", count).astype(np.float32) * np.float32(2.0**exponent)
 
-    def scales(self, count: int) -> Array:
-        return _checked(widened_scales(self.array("<u2", count)))
+    def read_scales(self, count: int) -> Array:
+        return _require_valid_scales(bfloat16_to_float32(self.read_array("<u2", count)))
 
-    def magnitude(self) -> np.float32:
-        return np.float32(_checked(self.floats("<f4", 1))[0])
+    def read_magnitude(self) -> np.float32:
+        return np.float32(_require_valid_scales(self.read_floats("<f4", 1))[0])

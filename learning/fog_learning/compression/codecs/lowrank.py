@@ -10,47 +10,49 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.compression.codecs.fields import SMALLEST_SCALE, FieldReader, halves
+from fog_learning.compression.codecs.fields import MIN_SCALE, FieldReader, write_float16
 from fog_learning.core.arrays import Array
-from fog_learning.core.costs.codec_sizes import Shapes, factored, size_of
+from fog_learning.core.costs.codec_sizes import Shapes, low_rank_matrix_shape, total_values
 
 POWER_STEPS: Final = 2
-SPARE_DIRECTIONS: Final = 4
+OVERSAMPLING: Final = 4
 """Searched beyond the rank, so that an unlucky first factor misses no strong direction (Halko et al. 2011, section 4.2)."""
 
 
-def write_lowrank(values: Array, shapes: Shapes, rank: int, random: np.random.Generator) -> bytes:
+def write_lowrank(values: Array, shapes: Shapes, rank: int, rng: np.random.Generator) -> bytes:
     fields, start = [], 0
     for shape in shapes:
         tensor, start = values[start : start + prod(shape)], start + prod(shape)
-        matrix = factored(shape, rank)
-        fields += [halves(part) for part in (_factors(tensor.reshape(matrix), rank, random) if matrix else [tensor])]
+        matrix_shape = low_rank_matrix_shape(shape, rank)
+        fields += [write_float16(part) for part in (_factors(tensor.reshape(matrix_shape), rank, rng) if matrix_shape else [tensor])]
     return b"".join(fields)
 
 
-def _factors(matrix: Array, rank: int, random: np.random.Generator) -> tuple[Array, Array]:
+def _factors(matrix: Array, rank: int, rng: np.random.Generator) -> tuple[Array, Array]:
     """left (rank, rows), orthonormal, and right (rank, columns): their product is a projection of the matrix."""
-    right = random.standard_normal((rank + SPARE_DIRECTIONS, matrix.shape[1]), np.float32)
+    right = rng.standard_normal((rank + OVERSAMPLING, matrix.shape[1]), np.float32)
     for _ in range(POWER_STEPS):
-        left = np.linalg.qr(matrix @ (right / max(np.abs(right).max(), SMALLEST_SCALE)).T)[0].T
+        left = np.linalg.qr(matrix @ (right / max(np.abs(right).max(), MIN_SCALE)).T)[0].T
         right = left @ matrix
-    wide = right.astype(np.float64)
-    strongest = np.linalg.eigh(wide @ wide.T)[1][:, -rank:].T
-    return strongest @ left, strongest @ wide
+    right_float64 = right.astype(np.float64)
+    top_directions = np.linalg.eigh(right_float64 @ right_float64.T)[1][:, -rank:].T
+    return top_directions @ left, top_directions @ right_float64
 
 
 def read_lowrank(reader: FieldReader, shapes: Shapes, rank: int) -> Array:
     """float64."""
-    layout = [(prod(shape), factored(shape, rank)) for shape in shapes]
-    parts = [[reader.halves(rank * side) for side in matrix] if matrix else [reader.halves(size)] for size, matrix in layout]
-    values, start = np.zeros(size_of(shapes)), 0
-    for (size, matrix), fields in zip(layout, parts, strict=True):
+    layout = [(prod(shape), low_rank_matrix_shape(shape, rank)) for shape in shapes]
+    parts = [
+        [reader.read_float16(rank * side) for side in matrix_shape] if matrix_shape else [reader.read_float16(size)] for size, matrix_shape in layout
+    ]
+    values, start = np.zeros(total_values(shapes)), 0
+    for (size, matrix_shape), fields in zip(layout, parts, strict=True):
         tensor, start = values[start : start + size], start + size
-        if matrix is None:
+        if matrix_shape is None:
             tensor[:] = fields[0]
             continue
         # Each product is exact in float64 and the sums have one order; a matrix product's order depends on the machine.
         for left, right in zip(*(field.astype(np.float64).reshape(rank, -1) for field in fields), strict=True):
             tensor += np.multiply.outer(left, right).reshape(-1)
-    values[np.abs(values) < SMALLEST_SCALE] = 0
+    values[np.abs(values) < MIN_SCALE] = 0
     return values

@@ -7,7 +7,7 @@ from typing import Final
 import numpy as np
 
 from fog_common.errors import WireError
-from fog_learning.compression.codecs.fields import FieldReader, bit_fields, varint
+from fog_learning.compression.codecs.fields import FieldReader, write_bit_fields, write_varint
 from fog_learning.core.arrays import Array
 
 BITMAP: Final = 0
@@ -19,77 +19,81 @@ RICE: Final = 2
 def write_positions(positions: Array, size: int) -> bytes:
     """Ascending positions below `size`: their count, the form, and the form's fields."""
     if len(positions) in (0, size):
-        return varint(len(positions))
+        return write_varint(len(positions))
     gaps = np.diff(positions, prepend=-1) - 1
-    lengths = form_bytes(gaps, size)
-    form = min(lengths, key=lengths.__getitem__)
-    return varint(len(positions)) + varint(form) + (_bitmap(positions, size) if form == BITMAP else _gap_fields(gaps, form))
+    lengths = bytes_by_format(gaps, size)
+    format_id = min(lengths, key=lengths.__getitem__)
+    return (
+        write_varint(len(positions))
+        + write_varint(format_id)
+        + (_write_bitmap(positions, size) if format_id == BITMAP else _write_gaps(gaps, format_id))
+    )
 
 
-def form_bytes(gaps: Array, size: int) -> dict[int, int]:
+def bytes_by_format(gaps: Array, size: int) -> dict[int, int]:
     """The length of each form worth trying; gaps: the positions skipped before each position."""
-    count, usual = len(gaps), int(gaps.mean()).bit_length()
-    varints = count + sum(int(np.count_nonzero(gaps >> shift)) for shift in range(7, int(gaps.max()).bit_length(), 7))
-    lengths = {BITMAP: -(-size // 8), VARINTS: len(varint(varints)) + varints}
-    for low_bits in range(max(0, usual - 2), usual + 1):
-        unary = -(-(int((gaps >> low_bits).sum()) + count) // 8)
-        lengths[RICE + low_bits] = len(varint(unary)) + unary + -(-count * low_bits // 8)
+    count, mean_gap_bits = len(gaps), int(gaps.mean()).bit_length()
+    varint_bytes = count + sum(int(np.count_nonzero(gaps >> shift)) for shift in range(7, int(gaps.max()).bit_length(), 7))
+    lengths = {BITMAP: -(-size // 8), VARINTS: len(write_varint(varint_bytes)) + varint_bytes}
+    for low_bits in range(max(0, mean_gap_bits - 2), mean_gap_bits + 1):
+        unary_bytes = -(-(int((gaps >> low_bits).sum()) + count) // 8)
+        lengths[RICE + low_bits] = len(write_varint(unary_bytes)) + unary_bytes + -(-count * low_bits // 8)
     return lengths
 
 
-def _bitmap(positions: Array, size: int) -> bytes:
+def _write_bitmap(positions: Array, size: int) -> bytes:
     bits = np.zeros(size, np.uint8)
     bits[positions] = 1
-    return bit_fields(bits, 1)
+    return write_bit_fields(bits, 1)
 
 
-def _gap_fields(gaps: Array, form: int) -> bytes:
-    if form == VARINTS:
+def _write_gaps(gaps: Array, format_id: int) -> bytes:
+    if format_id == VARINTS:
         shifted = gaps[:, None] >> np.arange(0, int(gaps.max()).bit_length() + 8, 7)
         used = shifted[:, :-1] > 0
         used[:, 0] = True
         content = (shifted[:, :-1] & 127 | (shifted[:, 1:] > 0) * 128)[used].astype(np.uint8).tobytes()
-        return varint(len(content)) + content
-    low_bits = form - RICE
+        return write_varint(len(content)) + content
+    low_bits = format_id - RICE
     ends = np.cumsum((gaps >> low_bits) + 1) - 1
-    unary = _bitmap(ends, int(ends[-1]) + 1)
-    return varint(len(unary)) + unary + bit_fields(gaps & (1 << low_bits) - 1, low_bits)
+    unary = _write_bitmap(ends, int(ends[-1]) + 1)
+    return write_varint(len(unary)) + unary + write_bit_fields(gaps & (1 << low_bits) - 1, low_bits)
 
 
-def read_positions(reader: FieldReader, size: int, most: int) -> Array:
-    """At most `most` strictly ascending positions below `size`, as int64; WireError otherwise."""
-    count = reader.varint("the count of positions", min(most, size))
+def read_positions(reader: FieldReader, size: int, max_count: int) -> Array:
+    """At most `max_count` strictly ascending positions below `size`, as int64; WireError otherwise."""
+    count = reader.read_varint("the count of positions", min(max_count, size))
     if count in (0, size):
         return np.arange(count)
-    form = reader.varint("the form of the positions", RICE + size.bit_length())
-    if form == BITMAP:
-        return _ones(reader.bit_fields(size, 1), count)
-    gaps = _varint_gaps(reader, count, size) if form == VARINTS else _rice_gaps(reader, count, size, form - RICE)
+    format_id = reader.read_varint("the form of the positions", RICE + size.bit_length())
+    if format_id == BITMAP:
+        return _positions_of_ones(reader.read_bit_fields(size, 1), count)
+    gaps = _read_varint_gaps(reader, count, size) if format_id == VARINTS else _read_rice_gaps(reader, count, size, format_id - RICE)
     # A sum of floats cannot wrap around.
     if gaps.sum(dtype=np.float64) + count > size:
         raise WireError(f"compressed values: a position lies beyond the {size} values")
     return np.cumsum(gaps + 1) - 1
 
 
-def _ones(bits: Array, count: int) -> Array:
+def _positions_of_ones(bits: Array, count: int) -> Array:
     if np.count_nonzero(bits) != count:
         raise WireError(f"compressed values: {count} positions are announced, {np.count_nonzero(bits)} are there")
     return np.flatnonzero(bits.view(np.bool_))
 
 
-def _varint_gaps(reader: FieldReader, count: int, size: int) -> Array:
-    widest = len(varint(size))
-    content = reader.array("u1", reader.varint("the length of the gaps", count * widest))
-    ends = _ones(content < 128, count)
+def _read_varint_gaps(reader: FieldReader, count: int, size: int) -> Array:
+    max_width = len(write_varint(size))
+    content = reader.read_array("u1", reader.read_varint("the length of the gaps", count * max_width))
+    ends = _positions_of_ones(content < 128, count)
     widths = np.diff(ends, prepend=-1)
-    if widths.max() > widest or ends[-1] != len(content) - 1:
+    if widths.max() > max_width or ends[-1] != len(content) - 1:
         raise WireError("compressed values: a gap is too long or has no end")
     starts = ends - widths + 1
     shifts = 7 * (np.arange(len(content)) - np.repeat(starts, widths))
     return np.add.reduceat((content & 127).astype(np.int64) << shifts, starts)
 
 
-def _rice_gaps(reader: FieldReader, count: int, size: int, low_bits: int) -> Array:
-    unary_bytes = reader.varint("the length of the gaps", ((size >> low_bits) + count) // 8 + 1)
-    ends = _ones(reader.bit_fields(8 * unary_bytes, 1), count)
-    return np.asarray((np.diff(ends, prepend=-1) - 1) << low_bits | reader.bit_fields(count, low_bits))
+def _read_rice_gaps(reader: FieldReader, count: int, size: int, low_bits: int) -> Array:
+    unary_bytes = reader.read_varint("the length of the gaps", ((size >> low_bits) + count) // 8 + 1)
+    ends = _positions_of_ones(reader.read_bit_fields(8 * unary_bytes, 1), count)
+    return np.asarray((np.diff(ends, prepend=-1) - 1) << low_bits | reader.read_bit_fields(count, low_bits))

@@ -13,48 +13,51 @@ from zlib import crc32
 import numpy as np
 
 from fog_common.errors import WireError
-from fog_learning.compression.codecs.fields import FieldReader, bit_fields, scale_fields, short_scales
+from fog_learning.compression.codecs.fields import FieldReader, round_to_bfloat16, write_bit_fields, write_scales
 from fog_learning.compression.codecs.positions import read_positions, write_positions
-from fog_learning.compression.codecs.sparse import largest, scattered
+from fog_learning.compression.codecs.sparse import largest_positions, scatter
 from fog_learning.core.arrays import Array
-from fog_learning.core.costs.codec_sizes import LOCAL_SHARE, TCS_BITS, kept
+from fog_learning.core.costs.codec_sizes import TCS_BITS, TCS_LOCAL_SHARE, kept_value_count
 
 INTERVALS: Final = 1 << TCS_BITS - 1
-WIDEST_RATIO: Final = 2.0**10
+MAX_BOUND_RATIO: Final = 2.0**10
 """Of the largest to the smallest bound; a value near 0 at the mask would otherwise make every interval wide."""
 
 
-def _mask(known: Array | None, count: int) -> Array:
-    return np.arange(0) if known is None else largest(known, count - kept(LOCAL_SHARE, count))
+def _global_mask(last_change: Array | None, count: int) -> Array:
+    return np.arange(0) if last_change is None else largest_positions(last_change, count - kept_value_count(TCS_LOCAL_SHARE, count))
 
 
-def _check_of(mask: Array) -> bytes:
+def _mask_checksum(mask: Array) -> bytes:
     return crc32(mask.astype("<i8").tobytes()).to_bytes(4, "little")
 
 
-def write_tcs(values: Array, count: int, known: Array | None) -> bytes:
-    """The sender chooses the positions that the mask lacks: all of them without `known`."""
-    mask, outside = _mask(known, count), values.copy()
+def write_tcs(values: Array, count: int, last_change: Array | None) -> bytes:
+    """The sender chooses the positions that the mask lacks: all of them without `last_change`."""
+    mask, outside = _global_mask(last_change, count), values.copy()
     outside[mask] = 0
-    local = largest(outside, count - len(mask))
-    sent = values[np.concatenate([mask, local])].astype(np.float64)
+    local_positions = largest_positions(outside, count - len(mask))
+    sent = values[np.concatenate([mask, local_positions])].astype(np.float64)
     magnitudes = np.abs(sent)
-    top = magnitudes.max(initial=0) or 1.0
-    bounds = np.geomspace(max(magnitudes.min(initial=top), top / WIDEST_RATIO), top, INTERVALS + 1)
+    max_magnitude = magnitudes.max(initial=0) or 1.0
+    bounds = np.geomspace(max(magnitudes.min(initial=max_magnitude), max_magnitude / MAX_BOUND_RATIO), max_magnitude, INTERVALS + 1)
     intervals = np.searchsorted(bounds[1:-1], magnitudes)
     means = np.bincount(intervals, magnitudes, INTERVALS) / np.maximum(np.bincount(intervals, minlength=INTERVALS), 1)
     return (
-        _check_of(mask) + write_positions(local, len(values)) + scale_fields(short_scales(means)) + bit_fields(2 * intervals + (sent < 0), TCS_BITS)
+        _mask_checksum(mask)
+        + write_positions(local_positions, len(values))
+        + write_scales(round_to_bfloat16(means))
+        + write_bit_fields(2 * intervals + (sent < 0), TCS_BITS)
     )
 
 
-def read_tcs(reader: FieldReader, size: int, count: int, known: Array | None) -> Array:
-    mask = _mask(known, count)
-    if reader.take(4) != _check_of(mask):
+def read_tcs(reader: FieldReader, size: int, count: int, last_change: Array | None) -> Array:
+    mask = _global_mask(last_change, count)
+    if reader.read_bytes(4) != _mask_checksum(mask):
         raise WireError("compressed values: tcs was encoded with a different global mask than this node has")
-    local = read_positions(reader, size, count - len(mask))
-    if np.isin(local, mask, assume_unique=True).any():
+    local_positions = read_positions(reader, size, count - len(mask))
+    if np.isin(local_positions, mask, assume_unique=True).any():
         raise WireError("compressed values: a local position of tcs lies in the global mask")
-    means = reader.scales(INTERVALS)
+    means = reader.read_scales(INTERVALS)
     levels = np.stack([means, -means], 1).reshape(-1)
-    return scattered(np.concatenate([mask, local]), levels[reader.bit_fields(len(mask) + len(local), TCS_BITS)], size)
+    return scatter(np.concatenate([mask, local_positions]), levels[reader.read_bit_fields(len(mask) + len(local_positions), TCS_BITS)], size)

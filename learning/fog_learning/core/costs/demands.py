@@ -19,6 +19,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fog_common.buffers import is_large
+from fog_common.compat.deprecation import keep_old_names
 from fog_learning.data.known import DATASETS
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.pretrained import pretrained_of
@@ -32,8 +33,8 @@ def expected_steps(job: JobFile, local_steps: int, slots: int) -> int:
     With `train.local_epochs` they follow from the size of the data set, if its name or `data.train_limit` tells that; else they are `local_steps`.
     """
     data = job.data
-    published = DATASETS[data.name].train_examples if data.name in DATASETS and not data.local else 0
-    rows: float = min(filter(None, (published, data.train_limit)), default=0)
+    known_train_examples = DATASETS[data.name].train_examples if data.name in DATASETS and not data.local else 0
+    rows: float = min(filter(None, (known_train_examples, data.train_limit)), default=0)
     if not (data.local or data.views):
         rows /= max(1, slots)
     if job.evaluation.where == "federated" and not data.views:
@@ -43,25 +44,25 @@ def expected_steps(job: JobFile, local_steps: int, slots: int) -> int:
 
 WORKER_BYTES: Final = 250_000_000
 """Memory of a worker that has imported torch, without a model."""
-LIGHT_BYTES: Final = 60_000_000
+TORCH_FREE_WORKER_BYTES: Final = 60_000_000
 """The same without torch."""
-LARGE_WORKER_BYTES: Final = 70_000_000
-LARGE_LIGHT_BYTES: Final = 30_000_000
+LARGE_MODEL_EXTRA_BYTES: Final = 70_000_000
+LARGE_TORCH_FREE_EXTRA_BYTES: Final = 30_000_000
 """What each of the two adds for a large model: full windows of frames, and the pages of its libraries."""
-LIGHT_MARK: Final = 999
+TORCH_FREE_MARKER: Final = 999
 """The last three digits of a need from WORKER_BYTES on that includes no torch. A need is stored as one number, which must tell its interpreter."""
-SERVING_BYTES: Final = 110_000_000
+SERVING_WORKER_BYTES: Final = 110_000_000
 """The same with ONNX Runtime and an HTTP server in place of torch."""
 TRANSFORMERS_BYTES: Final = 300_000_000
 """What a pretrained model adds besides its weights: the library, one example's activations, and the cache of images."""
 UPDATE_FLOPS: Final = 8.0
 """FLOPs per parameter of an operation that touches the weights once (an optimiser step, a mean); bound by memory, hence more than its
 arithmetic."""
-BACKWARD: Final = 2.0
+BACKWARD_PASS_COST: Final = 2.0
 """Cost of a backward pass, in forward passes."""
-TRAIN: Final = 3.0
+TRAINING_STEP_COST: Final = 3.0
 """Cost of a training step, in forward passes."""
-STANDARD_BLOCKS: Final = 4
+BENCHMARK_MODEL_BLOCKS: Final = 4
 """Blocks of the model on which a node measures the overhead of an op."""
 
 
@@ -91,7 +92,7 @@ class Phase(Struct, frozen=True):
     """One task computes for many in so many equal parts, and sends after each."""
 
 
-class Demands(Struct, frozen=True, kw_only=True):
+class Requirements(Struct, frozen=True, kw_only=True):
     """One way to run a method."""
 
     title: str
@@ -134,7 +135,7 @@ def value_bytes(job: JobFile) -> int:
     return 8 if job.train.dtype == "float64" else 4
 
 
-def shared_values(spec: ModelSpec, layers: Sequence[str]) -> int:
+def shared_parameter_count(spec: ModelSpec, layers: Sequence[str]) -> int:
     """Parameters of the blocks that travel."""
     if not layers:
         return spec.exchanged
@@ -142,37 +143,44 @@ def shared_values(spec: ModelSpec, layers: Sequence[str]) -> int:
     return sum(blocks.get(name, 0) for name in shared_blocks(layers, blocks))
 
 
-def worker_bytes(job: JobFile, parameters: int, activations: float, copies: float) -> int:
+def worker_memory_bytes(job: JobFile, parameters: int, activations: float, copies: float) -> int:
     """Estimated memory of a worker in bytes. copies: of all parameters; activations: values alive at once."""
     return WORKER_BYTES + int(value_bytes(job) * (parameters * copies + activations))
 
 
-def role_bytes(job: JobFile, spec: ModelSpec, copies: float, trains: bool = False, light: bool = False) -> int:
+def role_memory_bytes(job: JobFile, spec: ModelSpec, copies: float, trains: bool = False, torch_free: bool = False) -> int:
     """Memory of a worker that holds `copies` of the whole model and, if it trains, what a batch keeps for its backward pass.
 
     light: it needs no torch.
     """
-    need = worker_bytes(job, spec.parameters, activations(spec) * job.train.batch_size * 2 if trains else 0, copies)
-    if not light and (section := pretrained_of(job.model)) is not None and section.base is not None:
-        need += TRANSFORMERS_BYTES + (0 if spec.factory else section.base.file.size_bytes)
-    without = need - WORKER_BYTES + LIGHT_BYTES
+    memory_bytes = worker_memory_bytes(job, spec.parameters, activation_count(spec) * job.train.batch_size * 2 if trains else 0, copies)
+    if not torch_free and (section := pretrained_of(job.model)) is not None and section.base is not None:
+        memory_bytes += TRANSFORMERS_BYTES + (0 if spec.factory else section.base.file.size_bytes)
+    torch_free_bytes = memory_bytes - WORKER_BYTES + TORCH_FREE_WORKER_BYTES
     if is_large(spec.parameters * value_bytes(job)):
-        return (without + LARGE_LIGHT_BYTES) // 1000 * 1000 + LIGHT_MARK if light and not spec.factory else need + LARGE_WORKER_BYTES
-    return without if light and not spec.factory and without < WORKER_BYTES else need
+        return (
+            (torch_free_bytes + LARGE_TORCH_FREE_EXTRA_BYTES) // 1000 * 1000 + TORCH_FREE_MARKER
+            if torch_free and not spec.factory
+            else memory_bytes + LARGE_MODEL_EXTRA_BYTES
+        )
+    return torch_free_bytes if torch_free and not spec.factory and torch_free_bytes < WORKER_BYTES else memory_bytes
 
 
-def interpreter_bytes(need: int) -> int:
+def interpreter_bytes(memory_bytes: int) -> int:
     """The part of a worker's memory that its tasks share."""
-    return WORKER_BYTES if need >= WORKER_BYTES and need % 1000 != LIGHT_MARK else min(need, LIGHT_BYTES)
+    return WORKER_BYTES if memory_bytes >= WORKER_BYTES and memory_bytes % 1000 != TORCH_FREE_MARKER else min(memory_bytes, TORCH_FREE_WORKER_BYTES)
 
 
-def evaluation(job: JobFile, spec: ModelSpec, role: str, test_examples: int) -> tuple[Phase, ...]:
+def evaluation_phases(job: JobFile, spec: ModelSpec, role: str, test_examples: int) -> tuple[Phase, ...]:
     """The phase of a central evaluation, with its average cost per round; () without one."""
     if job.evaluation.where != "central" or not test_examples:
         return ()
     return (Phase(role, float(spec.flops) * test_examples, 1 + test_examples / 512, often=1 / job.evaluation.every, rates=True),)
 
 
-def activations(spec: ModelSpec, first: int = 0, last: int | None = None) -> int:
+def activation_count(spec: ModelSpec, first: int = 0, last: int | None = None) -> int:
     """Values that a forward pass of one example through blocks first..last-1 keeps for its backward."""
     return sum(prod(facts.output_shape) for facts in spec.facts()[first:last])
+
+
+keep_old_names(__name__)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from fog_learning.core.costs.cut_codecs import ROUNDED_BYTES, SCALE_BYTES, CutCodec, coded_row_bytes
+from fog_learning.core.costs.cut_codecs import BYTES_PER_VALUE, SCALE_BYTES, CutCodec, coded_row_bytes
 
 
 class Traffic(Struct, frozen=True):
@@ -15,18 +15,18 @@ class Traffic(Struct, frozen=True):
 
     up: float
     down: float
-    cast: float
+    broadcast: float
 
     @property
     def total(self) -> float:
-        return self.up + self.down + self.cast
+        return self.up + self.down + self.broadcast
 
 
-def row_bytes(values: int, wire: CutCodec, value_bytes: int) -> float:
-    """Bytes on the wire of one row of `values` values, with its scales. value_bytes: of the job's dtype."""
-    if wire == "float32" or not values:
-        return values * value_bytes
-    return values * ROUNDED_BYTES[wire] + SCALE_BYTES if isinstance(wire, str) else coded_row_bytes(wire.scheme, values)
+def row_bytes(value_count: int, codec: CutCodec, value_bytes: int) -> float:
+    """Bytes on the wire of one row of `value_count` values, with its scales. value_bytes: of the job's dtype."""
+    if codec == "float32" or not value_count:
+        return value_count * value_bytes
+    return value_count * BYTES_PER_VALUE[codec] + SCALE_BYTES if isinstance(codec, str) else coded_row_bytes(codec.scheme, value_count)
 
 
 def target_bytes(outputs: int, number_bytes: int = 0) -> int:
@@ -34,15 +34,15 @@ def target_bytes(outputs: int, number_bytes: int = 0) -> int:
     return number_bytes * outputs or (1 if outputs <= 256 else 4)
 
 
-class Count(Struct, frozen=True):
+class TrafficEstimate(Struct, frozen=True):
     """Bytes of all closed rounds of a job."""
 
     steps: int
-    formula: float
+    formula_bytes: float
     """Bytes of this implementation."""
-    paper: float | None
+    paper_bytes: float | None
     """Bytes by the paper's formula: its number of values, each as wide as the job's dtype. None: it has no formula."""
-    step: str = "step"
+    step_name: str = "step"
     """The method's word for a step."""
-    compared: dict[str, float] = {}
-    """Title -> bytes of a part of `formula`, or of another way to learn. A job with these shows them in each summary."""
+    comparison_bytes: dict[str, float] = {}
+    """Title -> bytes of a part of `formula_bytes`, or of another way to learn. A job with these shows them in each summary."""

@@ -9,24 +9,24 @@ from typing import Any, Final
 import numpy as np
 
 Array = np.ndarray[Any, Any]
-LEAST_SIDE: Final = 0.7
-JITTER: Final = 0.2
+MIN_CROP_FRACTION: Final = 0.7
+COLOUR_JITTER: Final = 0.2
 
 
-def augmented(pixels: Array, kinds: Collection[str], seed: int) -> Array:
+def augment_image(pixels: Array, kinds: Collection[str], seed: int) -> Array:
     """pixels: (channels, height, width), whose shape and dtype the result has. kinds: as in `data.image.augment`."""
     from PIL import Image
 
-    draw, x = Random(seed).random, pixels.astype(np.float32)
-    if "flip" in kinds and draw() < 0.5:
+    uniform, x = Random(seed).random, pixels.astype(np.float32)
+    if "flip" in kinds and uniform() < 0.5:
         x = x[..., ::-1]
     if "crop" in kinds:
-        (height, width), spare = x.shape[1:], (1 - LEAST_SIDE) * draw()
-        left, top = spare * draw(), spare * draw()
-        box = (left * width, top * height, (1 - spare + left) * width, (1 - spare + top) * height)
+        (height, width), cropped_fraction = x.shape[1:], (1 - MIN_CROP_FRACTION) * uniform()
+        left, top = cropped_fraction * uniform(), cropped_fraction * uniform()
+        box = (left * width, top * height, (1 - cropped_fraction + left) * width, (1 - cropped_fraction + top) * height)
         x = np.stack([np.asarray(Image.fromarray(channel).resize((width, height), Image.Resampling.BILINEAR, box)) for channel in x])
     if "color" in kinds:
-        brightness, contrast, saturation = (1 + JITTER * (2 * draw() - 1) for _ in range(3))
+        brightness, contrast, saturation = (1 + COLOUR_JITTER * (2 * uniform() - 1) for _ in range(3))
         grey, mean = x.mean(0), x.mean()
         x = brightness * (mean + contrast * (grey + saturation * (x - grey) - mean))
     if pixels.dtype == np.uint8:

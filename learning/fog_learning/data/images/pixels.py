@@ -21,16 +21,16 @@ if TYPE_CHECKING:
 
 Array = np.ndarray[Any, Any]
 
-MOST_PIXELS: Final = 64_000_000
+MAX_PIXELS: Final = 64_000_000
 """Of an image as it is decoded, which for a large JPEG is a fraction of its size."""
-LONGEST_SIDE: Final = 65_535
-MOST_SCANS: Final = 500
+MAX_SIDE_PIXELS: Final = 65_535
+MAX_JPEG_SCANS: Final = 500
 """Of a JPEG in a request. Each costs a pass over the image, and usual files have ten."""
 OVERSAMPLING: Final = 2
 """A JPEG is decoded at no less than so many times the wanted size, which keeps the result close to that of a full decoding."""
 MAX_EXACT_PIXELS: Final = 4_000_000
 """A model with a declared image was trained on JPEGs that were decoded in full. Up to this size it gets the same."""
-GREY: Final = ("1", "L", "I", "F", "I;16", "I;16B", "I;16L", "I;16N")
+GREY_MODES: Final = ("1", "L", "I", "F", "I;16", "I;16B", "I;16L", "I;16N")
 """Pillow's modes of images with one channel."""
 _HEIF_BRANDS: Final = (b"heic", b"heix", b"hevc", b"heim", b"heis", b"mif1", b"msf1")
 
@@ -39,36 +39,36 @@ class BadImage(DataError):
     """The text goes on after the image's name, and quotes nothing of its content."""
 
 
-def decoded(source: Path | bytes, wanted: ImageInput, formats: Sequence[str] | None = None, most_pixels: int = MOST_PIXELS) -> Array:
+def decode_image(source: Path | bytes, image_input: ImageInput, formats: Sequence[str] | None = None, max_pixels: int = MAX_PIXELS) -> Array:
     """Return an image as uint8 of `wanted.shape`. formats: Pillow's names of those that are accepted. Raises BadImage."""
-    with opened(source, formats) as image:
-        if isinstance(source, bytes) and image.info.get("progressive") and source.count(b"\xff\xda") > MOST_SCANS:
-            raise BadImage(f"has more than {MOST_SCANS} progressive scans; save it again")
-        return fitted(upright(reduced(image, wanted, most_pixels))[0], wanted)
+    with open_image(source, formats) as image:
+        if isinstance(source, bytes) and image.info.get("progressive") and source.count(b"\xff\xda") > MAX_JPEG_SCANS:
+            raise BadImage(f"has more than {MAX_JPEG_SCANS} progressive scans; save it again")
+        return fit_image(orient_and_flatten(request_reduced_decode(image, image_input, max_pixels))[0], image_input)
 
 
-def reduced(image: Image, wanted: ImageInput, most_pixels: int = MOST_PIXELS) -> Image:
+def request_reduced_decode(image: Image, image_input: ImageInput, max_pixels: int = MAX_PIXELS) -> Image:
     """Let a large JPEG that is not decoded yet be decoded at a half, a quarter or an eighth. BadImage if the image is still too large."""
     width, height = image.size
-    side = OVERSAMPLING * max(wanted.resize or wanted.size)
-    if not isinstance(wanted, DeclaredImage) or width * height > MAX_EXACT_PIXELS:
+    side = OVERSAMPLING * max(image_input.resize or image_input.size)
+    if not isinstance(image_input, DeclaredImage) or width * height > MAX_EXACT_PIXELS:
         image.draft(None, (side, side))
-    held = width * height if image.info.get("progressive") else image.width * image.height  # such a JPEG keeps all its coefficients
-    if held > most_pixels or max(width, height) > LONGEST_SIDE:
-        raise BadImage(f"has {width} x {height} pixels, and the limit is {most_pixels // 10**6} million, and {LONGEST_SIDE} a side; scale it down")
+    decoded_pixels = width * height if image.info.get("progressive") else image.width * image.height  # such a JPEG keeps all its coefficients
+    if decoded_pixels > max_pixels or max(width, height) > MAX_SIDE_PIXELS:
+        raise BadImage(f"has {width} x {height} pixels, and the limit is {max_pixels // 10**6} million, and {MAX_SIDE_PIXELS} a side; scale it down")
     return image
 
 
 @contextmanager
-def opened(source: Path | bytes, formats: Sequence[str] | None = None) -> Iterator[Image]:
+def open_image(source: Path | bytes, formats: Sequence[str] | None = None) -> Iterator[Image]:
     """Open an image, of which only the header is read so far. Raises BadImage, also for what is done with it."""
-    pillow = _pillow()
+    pillow = _import_pillow()
     try:
         with source.open("rb") if isinstance(source, Path) else BytesIO(source) as file:
             try:
                 image = pillow.open(file, formats=formats)
             except pillow.UnidentifiedImageError:
-                raise BadImage(_unknown(file, formats)) from None
+                raise BadImage(_describe_unknown_format(file, formats)) from None
             yield image
     except (DataError, MemoryError):
         raise
@@ -81,33 +81,33 @@ def opened(source: Path | bytes, formats: Sequence[str] | None = None) -> Iterat
 
 
 @cache
-def _pillow() -> Any:
+def _import_pillow() -> Any:
     try:
         from PIL import Image
     except ImportError:
         raise DataError(public("images need the package pillow; pip install pillow")) from None
-    warnings.filterwarnings("ignore", category=Image.DecompressionBombWarning)  # MOST_PIXELS takes its place
+    warnings.filterwarnings("ignore", category=Image.DecompressionBombWarning)  # MAX_PIXELS takes its place
     warnings.filterwarnings("ignore", category=UserWarning, module="PIL.TiffImagePlugin")  # of odd EXIF tags, without the file's name
     with suppress(ImportError):
         __import__("pillow_heif").register_heif_opener()
     return Image
 
 
-def _unknown(file: BinaryIO, formats: Sequence[str] | None) -> str:
+def _describe_unknown_format(file: BinaryIO, formats: Sequence[str] | None) -> str:
     file.seek(0)
-    start = file.read(12)
-    if start[4:8] == b"ftyp" and start[8:] in _HEIF_BRANDS:
+    header = file.read(12)
+    if header[4:8] == b"ftyp" and header[8:] in _HEIF_BRANDS:
         if formats:
             return f"is HEIC; convert it to {' or '.join(formats)}"
-        if "HEIF" not in _pillow().OPEN:
+        if "HEIF" not in _import_pillow().OPEN:
             return "is HEIC, which needs another package; pip install pillow-heif, or convert it to JPEG"
-    if start.startswith((b"\xff\xd8\xff", b"\x89PNG")):
+    if header.startswith((b"\xff\xd8\xff", b"\x89PNG")):
         return "is truncated or damaged in its header; copy or send all of it"
-    return "is empty" if not start else f"is not a {' or '.join(formats)} image" if formats else "is not an image"
+    return "is empty" if not header else f"is not a {' or '.join(formats)} image" if formats else "is not an image"
 
 
 @contextmanager
-def odd_exif_ignored() -> Iterator[None]:
+def ignore_exif_errors() -> Iterator[None]:
     """Cameras and editors write tags that Pillow cannot read or write, beside pixels that are fine."""
     try:
         yield
@@ -117,46 +117,55 @@ def odd_exif_ignored() -> Iterator[None]:
         return
 
 
-def upright(image: Image) -> tuple[Image, bool]:
+def orient_and_flatten(image: Image) -> tuple[Image, bool]:
     """Decode an image, turn it as its EXIF data say and make it opaque. Also returns whether a part was transparent."""
     from PIL import Image, ImageOps
 
     image.load()
-    with odd_exif_ignored():  # Pillow turns the image before it rewrites the other tags
+    with ignore_exif_errors():  # Pillow turns the image before it rewrites the other tags
         ImageOps.exif_transpose(image, in_place=True)
-    if image.mode in GREY or not image.has_transparency_data:
+    if image.mode in GREY_MODES or not image.has_transparency_data:
         return image, False
     image = image.convert("RGBA")
     if (alpha := image.getchannel("A")).getextrema()[0] == 255:
         return image, False
     on_white = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)
-    vanished = on_white.getextrema() == ((255, 255),) * 4 and alpha.getbbox()
-    return Image.alpha_composite(Image.new("RGBA", image.size, "black"), image) if vanished else on_white, True
+    is_all_white = on_white.getextrema() == ((255, 255),) * 4 and alpha.getbbox()
+    return Image.alpha_composite(Image.new("RGBA", image.size, "black"), image) if is_all_white else on_white, True
 
 
-def fitted(image: Image, wanted: ImageInput, deep: bool = False) -> Array:
+def fit_image(image: Image, image_input: ImageInput, high_bit_depth: bool = False) -> Array:
     """Resize an upright image, and return it as uint8 of `wanted.shape`. deep: keep the values of a grey image, as float32. BadImage."""
     from PIL import Image
 
-    if deep:
+    if high_bit_depth:
         image = Image.fromarray(np.asarray(image).astype(np.float32))
     elif image.mode == "F":
         raise BadImage("holds floats, whose range is unknown; save it with 8 or 16 bits")
     elif image.mode.startswith("I"):  # Pillow would clip 16 bits at 255
         image = Image.fromarray((np.asarray(image).clip(0, 65_535) >> 8).astype(np.uint8))
-    if image.mode != (mode := "F" if deep else "RGB" if wanted.channels == 3 else "L"):
+    if image.mode != (mode := "F" if high_bit_depth else "RGB" if image_input.channels == 3 else "L"):
         image = image.convert(mode)
-    (height, width), (high, wide) = wanted.size, wanted.resize or wanted.size
-    resample = get_args(Resample).index(wanted.resample)
-    if wanted.fit != "stretch":
-        by_height = (image.width * high > image.height * wide) == (wanted.fit == "crop")
-        high, wide = (high, max(1, high * image.width // image.height)) if by_height else (max(1, wide * image.height // image.width), wide)
-    if wanted.fit == "pad":
-        inner, image = image.resize((wide, high), resample), Image.new(mode, (width, height))
-        image.paste(inner, ((width - wide) // 2, (height - high) // 2))
+    (height, width), (resized_height, resized_width) = image_input.size, image_input.resize or image_input.size
+    resample = get_args(Resample).index(image_input.resample)
+    if image_input.fit != "stretch":
+        by_height = (image.width * resized_height > image.height * resized_width) == (image_input.fit == "crop")
+        resized_height, resized_width = (
+            (resized_height, max(1, resized_height * image.width // image.height))
+            if by_height
+            else (max(1, resized_width * image.height // image.width), resized_width)
+        )
+    if image_input.fit == "pad":
+        resized, image = image.resize((resized_width, resized_height), resample), Image.new(mode, (width, height))
+        image.paste(resized, ((width - resized_width) // 2, (height - resized_height) // 2))
     else:
-        half = round if isinstance(wanted, DeclaredImage) else int  # torchvision's CenterCrop rounds, and transformers' does not
-        left, top = half((wide - width) / 2), half((high - height) / 2)
-        box = (left * image.width / wide, top * image.height / high, (left + width) * image.width / wide, (top + height) * image.height / high)
+        round_offset = round if isinstance(image_input, DeclaredImage) else int  # torchvision's CenterCrop rounds, and transformers' does not
+        left, top = round_offset((resized_width - width) / 2), round_offset((resized_height - height) / 2)
+        box = (
+            left * image.width / resized_width,
+            top * image.height / resized_height,
+            (left + width) * image.width / resized_width,
+            (top + height) * image.height / resized_height,
+        )
         image = image.resize((width, height), resample, box)
     return np.asarray(image).reshape(height, width, -1).transpose(2, 0, 1)

@@ -12,172 +12,193 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.wire.data.media import ImageInput
-from fog_learning.data.arrays import check_room, holds, memory_bytes
-from fog_learning.data.base import Columns, DataError, Unclear
-from fog_learning.data.images.augment import augmented
-from fog_learning.data.images.pixels import GREY, MOST_PIXELS, BadImage, fitted, odd_exif_ignored, opened, reduced, upright
+from fog_learning.data.arrays import check_fits_in_memory, fits_float32, memory_bytes
+from fog_learning.data.base import DataError, LoadOptions, Unclear
+from fog_learning.data.images.augment import augment_image
+from fog_learning.data.images.pixels import (
+    GREY_MODES,
+    MAX_PIXELS,
+    BadImage,
+    fit_image,
+    ignore_exif_errors,
+    open_image,
+    orient_and_flatten,
+    request_reduced_decode,
+)
 from fog_learning.data.lazy import LARGE_BYTES, LazyRows
 
 log = logging.getLogger(__name__)
 Array = np.ndarray[Any, Any]
 DEFAULT_SIZE: Final = (224, 224)
-PHOTO_PIXELS: Final = 1_000_000
+LARGE_IMAGE_PIXELS: Final = 1_000_000
 """Hardly any model is meant for larger images."""
-DEEP: Final = frozenset(GREY) - {"1", "L"}
-ORIENTATION: Final = 0x0112
+HIGH_BIT_DEPTH_MODES: Final = frozenset(GREY_MODES) - {"1", "L"}
+EXIF_ORIENTATION_TAG: Final = 0x0112
 """The EXIF tag; from 5 on, width and height change places."""
 
 
-class ImageRows:
+class ImageRowReader:
     """A RowReader, whose rows are the files' places in the list. Unless only headers are read, it decodes each file once to find the broken ones.
 
-    place: their folder. colour: grey images get three channels. DataError if none can be read, or if one cannot and `columns` refuses that.
+    place: their folder. colour: grey images get three channels. DataError if none can be read, or if one cannot and `options` refuses that.
     """
 
-    def __init__(self, place: Path, files: Sequence[Path], columns: Columns, colour: bool = False) -> None:
-        self._place, self._files, self._columns = place, files, columns
-        self.augments = bool(columns.image.augment)
-        self.broken: dict[int, str] = {}
+    def __init__(self, folder: Path, files: Sequence[Path], options: LoadOptions, colour: bool = False) -> None:
+        self._folder, self._files, self._options = folder, files, options
+        self.augments = bool(options.image.augment)
+        self.broken_rows: dict[int, str] = {}
         """Row -> what is wrong with its file."""
         self._notes: list[str] = []
-        self._transparent: set[Path] = set()
-        headers = {header for row in range(len(files)) if (header := self._header(row))}
+        self._transparent_files: set[Path] = set()
+        headers = {header for row in range(len(files)) if (header := self._read_header(row))}
         sizes, modes = {size for size, _ in headers}, {mode for _, mode in headers}
-        self._wanted = columns.image_input or self._chosen(sizes, 3 if colour or modes - {*GREY} else 1)
-        deep = modes <= DEEP and columns.image_input is None and self._wanted.channels == 1
-        if modes & DEEP and not deep:
-            self._notes.append(f"{place}: images of 16 bits are read with their upper 8")
-        self.image = None if deep else self._wanted
+        self._image_input = options.image_input or self._choose_image_input(sizes, 3 if colour or modes - {*GREY_MODES} else 1)
+        high_bit_depth = modes <= HIGH_BIT_DEPTH_MODES and options.image_input is None and self._image_input.channels == 1
+        if modes & HIGH_BIT_DEPTH_MODES and not high_bit_depth:
+            self._notes.append(f"{folder}: images of 16 bits are read with their upper 8")
+        self.image = None if high_bit_depth else self._image_input
         """How a file becomes a row; None for rows of more than 8 bits."""
-        self.row_shape: tuple[int, ...] = self._wanted.shape
-        self.dtype: np.dtype[Any] = np.dtype(np.uint8 if not deep else np.float32 if "F" in modes else np.int32)
-        if columns.reading != "headers":
+        self.row_shape: tuple[int, ...] = self._image_input.shape
+        self.dtype: np.dtype[Any] = np.dtype(np.uint8 if not high_bit_depth else np.float32 if "F" in modes else np.int32)
+        if options.read_mode != "headers":
             self._decode_all()
 
     @property
     def notes(self) -> list[str]:
         """Sentences for a person, with one for each kind of broken file."""
-        kinds: dict[str, list[int]] = {}
-        for row, why in sorted(self.broken.items()):
-            kinds.setdefault("".join(filter(str.isalpha, why)), []).append(row)
+        rows_by_problem: dict[str, list[int]] = {}
+        for row, reason in sorted(self.broken_rows.items()):
+            rows_by_problem.setdefault("".join(filter(str.isalpha, reason)), []).append(row)
         broken = [
-            f"{self._place}: left out {counted([self._files[row].relative_to(self._place) for row in rows])}, "
-            f"{'which' if len(rows) == 1 else 'of which the first'} {self.broken[rows[0]]}"
-            for rows in kinds.values()
+            f"{self._folder}: left out {format_file_count([self._files[row].relative_to(self._folder) for row in rows])}, "
+            f"{'which' if len(rows) == 1 else 'of which the first'} {self.broken_rows[rows[0]]}"
+            for rows in rows_by_problem.values()
         ]
-        filled = sorted(self._transparent)
-        transparent = [f"transparent parts are read as white, or as black if the rest is all white: {counted(filled)}"] if filled else []
+        transparent_files = sorted(self._transparent_files)
+        transparent = (
+            [f"transparent parts are read as white, or as black if the rest is all white: {format_file_count(transparent_files)}"]
+            if transparent_files
+            else []
+        )
         return [*broken, *self._notes, *transparent]
 
-    def rows(self, chosen: Sequence[int]) -> Any:
+    def select_rows(self, row_indices: Sequence[int]) -> Any:
         """These rows as x of a Dataset. chosen: rising, with every row between its ends that is not broken."""
-        if self._columns.reading == "headers" or not self._whole:
-            return LazyRows(self, np.array(chosen, np.int64))
-        first = self._slots[chosen[0]] if chosen else 0
-        return self._cache[first : first + len(chosen)]
+        if self._options.read_mode == "headers" or not self._all_in_memory:
+            return LazyRows(self, np.array(row_indices, np.int64))
+        first = self._cache_slot_by_row[row_indices[0]] if row_indices else 0
+        return self._cache[first : first + len(row_indices)]
 
     def read(self, rows: Array, seeds: Array | None = None) -> Array:
         x = np.empty((len(rows), *self.row_shape), self.dtype)
-        for at, row in enumerate(rows.tolist()):
-            pixels = self._stand_in(row) if (own := self._pixels(row)) is None else own
-            x[at] = pixels if seeds is None else augmented(pixels, self._columns.image.augment, int(seeds[at]))
+        for index, row in enumerate(rows.tolist()):
+            pixels = self._substitute_pixels(row) if (loaded := self._load_pixels(row)) is None else loaded
+            x[index] = pixels if seeds is None else augment_image(pixels, self._options.image.augment, int(seeds[index]))
         return x
 
-    def _header(self, row: int) -> tuple[tuple[int, int], str] | None:
+    def _read_header(self, row: int) -> tuple[tuple[int, int], str] | None:
         """(upright height and width, mode)."""
         try:
-            with opened(self._files[row]) as image:
+            with open_image(self._files[row]) as image:
                 from PIL.Image import Image
 
                 width, height = image.size
-                reduced(image, ImageInput(DEFAULT_SIZE))
-                turned = False
-                with odd_exif_ignored():
-                    turned = Image.getexif(image).get(ORIENTATION) in (5, 6, 7, 8)  # the method of a PNG would decode it
-                if turned:
-                    width, height = upright(image)[0].size if image.format == "TIFF" else (height, width)  # some releases turn a TIFF themselves
+                request_reduced_decode(image, ImageInput(DEFAULT_SIZE))
+                is_rotated = False
+                with ignore_exif_errors():
+                    is_rotated = Image.getexif(image).get(EXIF_ORIENTATION_TAG) in (5, 6, 7, 8)  # the method of a PNG would decode it
+                if is_rotated:
+                    width, height = (
+                        orient_and_flatten(image)[0].size if image.format == "TIFF" else (height, width)
+                    )  # some releases turn a TIFF themselves
                 return (height, width), image.mode
         except BadImage as error:
-            self._give_up(row, error)
+            self._record_broken(row, error)
             return None
 
-    def _chosen(self, sizes: set[tuple[int, int]], channels: int) -> ImageInput:
-        section, shape = self._columns.image, self._columns.input_shape
-        size = section.sides
+    def _choose_image_input(self, sizes: set[tuple[int, int]], channels: int) -> ImageInput:
+        section, shape = self._options.image, self._options.input_shape
+        size = section.height_and_width
         if len(shape) == 3 and shape[0] in (1, 3):
             channels, size = shape[0], size or (shape[1], shape[2])
         if size is None and len(sizes) > 1:
             size = DEFAULT_SIZE
-            self._notes.append(f"{self._place}: the images have {len(sizes)} sizes, and become 224 x 224 unless the job or its model has another")
-        elif size is None and prod(min(sizes)) > PHOTO_PIXELS:
+            self._notes.append(f"{self._folder}: the images have {len(sizes)} sizes, and become 224 x 224 unless the job or its model has another")
+        elif size is None and prod(min(sizes)) > LARGE_IMAGE_PIXELS:
             size = min(sizes)
-            advice = f"{self._place}: the images have {size[1]} x {size[0]} pixels; set data.image.size to what the model needs, such as 224"
-            if self._columns.reading != "headers" and (prod(size) > MOST_PIXELS or len(self._files) * channels * prod(size) > memory_bytes()):
+            advice = f"{self._folder}: the images have {size[1]} x {size[0]} pixels; set data.image.size to what the model needs, such as 224"
+            if self._options.read_mode != "headers" and (prod(size) > MAX_PIXELS or len(self._files) * channels * prod(size) > memory_bytes()):
                 raise Unclear(advice, "the images are large; set data.image.size to what the model needs")
             self._notes.append(advice)
         return ImageInput(size or min(sizes), 1 if channels == 1 else 3, section.fit or "crop")
 
     def _decode_all(self) -> None:
-        count, row_bytes, budget = len(self._files), prod(self.row_shape) * self.dtype.itemsize, self._columns.image.cache_mb * 10**6
-        self._whole = self._columns.reading == "whole" or (count * row_bytes <= min(budget, LARGE_BYTES) and not self.augments)
-        held = count if self._whole else min(count, budget // row_bytes)
-        check_room(f"{self._place} with {count} images of {self.row_shape[2]} x {self.row_shape[1]}", held * row_bytes)
-        self._cache = np.empty((held, *self.row_shape), self.dtype)
-        self._slots: dict[int, int] = {}
-        self._cached: dict[int, int] = {}
+        count, row_bytes, budget_bytes = len(self._files), prod(self.row_shape) * self.dtype.itemsize, self._options.image.cache_mb * 10**6
+        self._all_in_memory = self._options.read_mode == "whole" or (count * row_bytes <= min(budget_bytes, LARGE_BYTES) and not self.augments)
+        cached_rows = count if self._all_in_memory else min(count, budget_bytes // row_bytes)
+        check_fits_in_memory(f"{self._folder} with {count} images of {self.row_shape[2]} x {self.row_shape[1]}", cached_rows * row_bytes)
+        self._cache = np.empty((cached_rows, *self.row_shape), self.dtype)
+        self._cache_slot_by_row: dict[int, int] = {}
+        self._row_by_cache_slot: dict[int, int] = {}
         """Row -> its place in the cache, and the reverse."""
-        self._random = Random(0)
+        self._rng = Random(0)
         for row in range(count):
-            self._pixels(row)
+            self._load_pixels(row)
 
-    def _pixels(self, row: int) -> Array | None:
+    def _load_pixels(self, row: int) -> Array | None:
         """None for a broken file. A random image leaves a full cache: the one that was used least recently is likely to be next in a pass."""
-        if row in self._slots:
-            return self._cache[self._slots[row]]
-        if row in self.broken:
+        if row in self._cache_slot_by_row:
+            return self._cache[self._cache_slot_by_row[row]]
+        if row in self.broken_rows:
             return None
         try:
-            pixels = self._decoded(self._files[row])
+            pixels = self._decode_file(self._files[row])
         except BadImage as error:
-            self._give_up(row, error)
+            self._record_broken(row, error)
             return None
-        if room := len(self._cache):
-            slot = len(self._slots) if len(self._slots) < room else self._slots.pop(self._cached[self._random.randrange(room)])
-            self._cache[slot], self._slots[row], self._cached[slot] = pixels, slot, row
+        if capacity := len(self._cache):
+            slot = (
+                len(self._cache_slot_by_row)
+                if len(self._cache_slot_by_row) < capacity
+                else self._cache_slot_by_row.pop(self._row_by_cache_slot[self._rng.randrange(capacity)])
+            )
+            self._cache[slot], self._cache_slot_by_row[row], self._row_by_cache_slot[slot] = pixels, slot, row
         return pixels
 
-    def _decoded(self, file: Path) -> Array:
-        with opened(file) as stored:
-            image, transparent = upright(reduced(stored, self._wanted))
-            self._transparent.update([file] * transparent)
+    def _decode_file(self, file: Path) -> Array:
+        with open_image(file) as raw_image:
+            image, transparent = orient_and_flatten(request_reduced_decode(raw_image, self._image_input))
+            self._transparent_files.update([file] * transparent)
             if self.image is not None:
-                return fitted(image, self._wanted)
-            pixels = np.asarray(image)[None] if image.size[::-1] == self._wanted.size else fitted(image, self._wanted, deep=True)
-        if not holds(pixels):
+                return fit_image(image, self._image_input)
+            pixels = (
+                np.asarray(image)[None] if image.size[::-1] == self._image_input.size else fit_image(image, self._image_input, high_bit_depth=True)
+            )
+        if not fits_float32(pixels):
             raise BadImage("holds NaN or infinity; correct it")
         return pixels.astype(self.dtype)
 
-    def _give_up(self, row: int, error: BadImage) -> None:
-        self.broken[row], count = str(error), len(self._files)
-        if self._columns.image.broken == "refuse" or count == 1:
+    def _record_broken(self, row: int, error: BadImage) -> None:
+        self.broken_rows[row], count = str(error), len(self._files)
+        if self._options.image.broken == "refuse" or count == 1:
             raise DataError(f"{self._files[row]} {error}", "an image cannot be read; correct or remove it")
-        if len(self.broken) == count:
+        if len(self.broken_rows) == count:
             raise DataError(
-                f"{self._place}: none of its {count} images can be read; {self._files[row].name} {error}", "none of its images can be read"
+                f"{self._folder}: none of its {count} images can be read; {self._files[row].name} {error}", "none of its images can be read"
             )
 
-    def _stand_in(self, row: int) -> Array:
+    def _substitute_pixels(self, row: int) -> Array:
         """For a file that has gone or broken during the job, the nearest one of its folder, which has the same label."""
         file = self._files[row]
-        for other in sorted((at for at, each in enumerate(self._files) if each.parent == file.parent), key=lambda at: abs(at - row)):
-            if (pixels := self._pixels(other)) is not None:
-                log.warning("%s stands in for %s, which %s", self._files[other].name, file, self.broken[row])
+        for other in sorted((index for index, each in enumerate(self._files) if each.parent == file.parent), key=lambda index: abs(index - row)):
+            if (pixels := self._load_pixels(other)) is not None:
+                log.warning("%s stands in for %s, which %s", self._files[other].name, file, self.broken_rows[row])
                 return pixels
         raise DataError(
-            f"{file} {self.broken[row]}, and no other image of its folder is left; keep the files in place while a job runs",
+            f"{file} {self.broken_rows[row]}, and no other image of its folder is left; keep the files in place while a job runs",
             "all images of a folder have gone or are damaged; keep the files in place while a job runs",
         )
 
 
-def counted(files: list[Path]) -> str:
+def format_file_count(files: list[Path]) -> str:
     return f"1 file ({files[0]})" if len(files) == 1 else f"{len(files)} files ({', '.join(map(str, files[:3]))}{', …' if len(files) > 3 else ''})"

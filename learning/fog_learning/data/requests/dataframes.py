@@ -10,47 +10,51 @@ import numpy as np
 
 from fog_common.wire.data.inputs import InputColumn
 from fog_common.wire.serving.deployment import ServedColumn
-from fog_learning.data.requests.served_columns import cells
-from fog_learning.data.tables.encoding import encoded
+from fog_learning.data.requests.served_columns import convert_cells
+from fog_learning.data.tables.encoding import encode_columns
 from fog_learning.data.tables.reader.field_values import BOOLEANS, is_missing
 from fog_learning.data.tables.reader.table import Column
-from fog_learning.data.tables.reader.times import seconds
+from fog_learning.data.tables.reader.times import parse_timestamp
 
 Array = np.ndarray[Any, Any]
 
 
-def encoded_columns(inputs: Sequence[InputColumn], given: Any) -> Array:
-    """As `encoded`, of the columns that `given` has under the names of `inputs`. ValueError names a column or a value that does not fit."""
-    if lacking := [wanted.name for wanted in inputs if wanted.name not in given]:
-        raise ValueError(f"the rows have no column {', '.join(lacking[:8])}, on which the model was trained")
-    columns = [_column(wanted, given[wanted.name]) for wanted in inputs]
-    if len(lengths := {len(column.values): wanted.name for wanted, column in zip(inputs, columns, strict=True)}) > 1:
+def encode_dataframe(inputs: Sequence[InputColumn], frame: Any) -> Array:
+    """As `encode_columns`, of the columns that `given` has under the names of `inputs`. ValueError names a column or a value that does not fit."""
+    if missing := [input_column.name for input_column in inputs if input_column.name not in frame]:
+        raise ValueError(f"the rows have no column {', '.join(missing[:8])}, on which the model was trained")
+    columns = [_convert_column(input_column, frame[input_column.name]) for input_column in inputs]
+    if len(lengths := {len(column.values): input_column.name for input_column, column in zip(inputs, columns, strict=True)}) > 1:
         raise ValueError(f"the columns need the same number of rows ({', '.join(f'{name}: {rows}' for rows, name in lengths.items())})")
-    return encoded(inputs, columns)
+    return encode_columns(inputs, columns)
 
 
-def _column(wanted: InputColumn, given: Any) -> Column:
-    values = np.atleast_1d(np.asarray(given, dtype=None if hasattr(given, "dtype") else object))
+def _convert_column(input_column: InputColumn, raw_values: Any) -> Column:
+    values = np.atleast_1d(np.asarray(raw_values, dtype=None if hasattr(raw_values, "dtype") else object))
     if values.ndim != 1:
-        raise ValueError(f"column {wanted.name} has shape {values.shape}; give one value for each row")
+        raise ValueError(f"column {input_column.name} has shape {values.shape}; give one value for each row")
     if values.dtype.kind == "M":
         values = values.astype("datetime64[us]").astype(object)
-    if wanted.kind == "word":
-        words: dict[str, int] = {}
-        texts = cells([None if _is_missing(value) else value for value in values.tolist()], ServedColumn(wanted.name, "word"))
-        places = [words.setdefault(str(text), len(words)) if text else -1 for text in texts]
-        return Column("word", np.array(places, np.int32), tuple(words))
-    plain = values.dtype.kind in "biuf" and wanted.kind != "boolean"
-    numbers = values.astype(np.float64) if plain else np.array([_number(wanted, row, value) for row, value in enumerate(values.tolist())], np.float64)
-    if (wrong := np.isinf(numbers) if wanted.fill is not None else ~np.isfinite(numbers)).any():
-        row = int(wrong.argmax())
-        why = "infinite" if np.isinf(numbers[row]) else "missing, and the model has nothing to fill in (data.missing)"
-        raise ValueError(f"column {wanted.name}, row {row}: the value is {why}")
-    if wanted.kind == "time":
-        from fog_learning.data.tables.reader.typed import since_1970
+    if input_column.kind == "word":
+        code_by_word: dict[str, int] = {}
+        texts = convert_cells([None if _is_missing(value) else value for value in values.tolist()], ServedColumn(input_column.name, "word"))
+        codes = [code_by_word.setdefault(str(text), len(code_by_word)) if text else -1 for text in texts]
+        return Column("word", np.array(codes, np.int32), tuple(code_by_word))
+    is_numeric = values.dtype.kind in "biuf" and input_column.kind != "boolean"
+    numbers = (
+        values.astype(np.float64)
+        if is_numeric
+        else np.array([_parse_number(input_column, row, value) for row, value in enumerate(values.tolist())], np.float64)
+    )
+    if (invalid := np.isinf(numbers) if input_column.fill is not None else ~np.isfinite(numbers)).any():
+        row = int(invalid.argmax())
+        reason = "infinite" if np.isinf(numbers[row]) else "missing, and the model has nothing to fill in (data.missing)"
+        raise ValueError(f"column {input_column.name}, row {row}: the value is {reason}")
+    if input_column.kind == "time":
+        from fog_learning.data.tables.reader.typed import to_epoch_seconds
 
-        numbers = since_1970(numbers)[0]
-    return Column(wanted.kind, numbers)
+        numbers = to_epoch_seconds(numbers)[0]
+    return Column(input_column.kind, numbers)
 
 
 def _is_missing(value: Any) -> bool:
@@ -60,33 +64,35 @@ def _is_missing(value: Any) -> bool:
         return True
 
 
-def _number(wanted: InputColumn, row: int, value: Any) -> float:
+def _parse_number(input_column: InputColumn, row: int, value: Any) -> float:
     if _is_missing(value) or (isinstance(value, str) and is_missing(value.strip())):
         return float("nan")
     try:
-        if wanted.kind == "time":
-            return _seconds(value)
-        if wanted.kind == "number":
+        if input_column.kind == "time":
+            return _parse_timestamp(value)
+        if input_column.kind == "number":
             return float(value)
         number = BOOLEANS[text] if (text := str(value).strip().lower()) in BOOLEANS else float(value)
         if number in (0.0, 1.0):
             return number
     except (TypeError, ValueError, OverflowError):
         pass
-    hint = "; give a datetime, ISO 8601 text, or seconds since 1970" if wanted.kind == "time" else ""
-    raise ValueError(f"column {wanted.name}, row {row}: {str(value)[:40]!r} cannot be read as a {wanted.kind}{hint}")
+    hint = "; give a datetime, ISO 8601 text, or seconds since 1970" if input_column.kind == "time" else ""
+    raise ValueError(f"column {input_column.name}, row {row}: {str(value)[:40]!r} cannot be read as a {input_column.kind}{hint}")
 
 
-def _seconds(value: Any) -> float:
+def _parse_timestamp(value: Any) -> float:
     """A time without a zone counts as UTC, as it does in a table."""
     if isinstance(value, np.datetime64):
         value = value.astype("datetime64[us]").item()
     if isinstance(value, str):
         if value.strip().isdecimal() and len(value.strip()) == len("YYYYMMDD"):  # a date, or seconds
             raise ValueError
-        (either,) = {seconds(value.strip(), day_first) for day_first in (True, False)} - {None} or {float(value)}  # ValueError for 03/04/2024
-        value = either
+        (unambiguous_seconds,) = {parse_timestamp(value.strip(), day_first) for day_first in (True, False)} - {None} or {
+            float(value)
+        }  # ValueError for 03/04/2024
+        value = unambiguous_seconds
     if not isinstance(value, date):
         return float(value)
-    moment = value if isinstance(value, datetime) else datetime.combine(value, time())
-    return (moment if moment.tzinfo else moment.replace(tzinfo=timezone.utc)).timestamp()
+    timestamp = value if isinstance(value, datetime) else datetime.combine(value, time())
+    return (timestamp if timestamp.tzinfo else timestamp.replace(tzinfo=timezone.utc)).timestamp()

@@ -13,11 +13,13 @@ from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSp
 from fog_common.wire.text import printable
 
 BOOLEANS: Final = {"true": 1.0, "yes": 1.0, "on": 1.0, "false": 0.0, "no": 0.0, "off": 0.0}
-EXPECTED: Final = {"number": "a number", "boolean": "true or false", "time": "a time in ISO 8601, or seconds since 1970", "word": "a string"}
-MOST_NAMED: Final = 32
-NAMES_CHARS: Final = 400
-"""With MOST_NAMED, of the names in one text."""
-_ISO: Final = re.compile(r"(\d{4})-?(\d\d)-?(\d\d)(?:[T ](\d\d)(?::?(\d\d)(?::?(\d\d(?:[.,]\d+)?))?)? ?(?:Z|([+-])(\d\d)(?::?(\d\d))?)?)?")
+EXPECTED_BY_KIND: Final = {"number": "a number", "boolean": "true or false", "time": "a time in ISO 8601, or seconds since 1970", "word": "a string"}
+MAX_LISTED_NAMES: Final = 32
+MAX_NAME_LIST_CHARS: Final = 400
+"""With MAX_LISTED_NAMES, of the names in one text."""
+_ISO_8601_PATTERN: Final = re.compile(
+    r"(\d{4})-?(\d\d)-?(\d\d)(?:[T ](\d\d)(?::?(\d\d)(?::?(\d\d(?:[.,]\d+)?))?)? ?(?:Z|([+-])(\d\d)(?::?(\d\d))?)?)?"
+)
 
 
 def served_columns(columns: Sequence[InputColumn]) -> tuple[ServedColumn, ...]:
@@ -38,95 +40,97 @@ def inputs_are_columns(signature: Signature) -> bool:
     return len(signature.inputs) > 1 and not signature.features and all(spec.shape[1:] == (1,) for spec in signature.inputs)
 
 
-def is_by_name(given: Collection[object], signature: Signature) -> bool:
+def is_keyed_by_column(provided_names: Collection[object], signature: Signature) -> bool:
     """Whether values with these names are meant as columns, and not as the model's inputs."""
     inputs = {spec.name for spec in signature.inputs}
-    if set(given) == inputs:
+    if set(provided_names) == inputs:
         return len(signature.features) == len(inputs) and set(signature.features) == inputs
-    return any(name in given and name not in inputs for name in signature.features)
+    return any(name in provided_names and name not in inputs for name in signature.features)
 
 
-def lacking_columns(given: Collection[object], signature: Signature) -> str | None:
+def missing_columns_problem(provided_names: Collection[object], signature: Signature) -> str | None:
     """Why values with these names are not all columns of the model, as the end of a sentence; None if they are."""
-    if lacking := [name for name in signature.features if name not in given]:
-        return f"has no column {some_names(lacking)}, which the model takes"
+    if missing := [name for name in signature.features if name not in provided_names]:
+        return f"has no column {format_names(missing)}, which the model takes"
     return "cannot name the model's columns, since two have the same name" if len(set(signature.features)) < len(signature.features) else None
 
 
-def column_order(signature: Signature) -> str:
+def describe_column_order(signature: Signature) -> str:
     """The order in which unnamed values are taken, for a person and of a bounded length; '' if the model names no columns."""
     if not signature.columns or len(signature.inputs) == 1:
-        return some_names(signature.features)
-    return "; ".join(f"{spec.name}: {some_names([column.name for column in columns])}" for spec, columns in column_inputs(signature))
+        return format_names(signature.features)
+    return "; ".join(f"{spec.name}: {format_names([column.name for column in columns])}" for spec, columns in column_inputs(signature))
 
 
-def some_names(names: Sequence[str]) -> str:
+def format_names(names: Sequence[str]) -> str:
     """'a, b, c', or 'a, b and 559 more'."""
-    shown = list(names[:MOST_NAMED])
-    while len(text := ", ".join(shown)) > NAMES_CHARS and len(shown) > 1:
-        del shown[len(shown) * 3 // 4 :]
-    return printable(text, NAMES_CHARS) + (f" and {len(names) - len(shown)} more" if len(shown) < len(names) else "")
+    listed_names = list(names[:MAX_LISTED_NAMES])
+    while len(text := ", ".join(listed_names)) > MAX_NAME_LIST_CHARS and len(listed_names) > 1:
+        del listed_names[len(listed_names) * 3 // 4 :]
+    return printable(text, MAX_NAME_LIST_CHARS) + (f" and {len(names) - len(listed_names)} more" if len(listed_names) < len(names) else "")
 
 
-def cells(values: Sequence[object], column: ServedColumn) -> list[float] | list[str]:
+def convert_cells(values: Sequence[object], column: ServedColumn) -> list[float] | list[str]:
     """The values as the model takes them; None and NaN are missing. ValueError, which names the column and the place but no value."""
-    done: list[float] | list[str] = []
-    convert = _word if column.kind == "word" else _time if column.kind == "time" else _boolean if column.kind == "boolean" else _number
+    converted: list[float] | list[str] = []
+    convert = (
+        _to_word if column.kind == "word" else _to_timestamp if column.kind == "time" else _to_boolean if column.kind == "boolean" else _to_number
+    )
     try:
         for value in values:
-            done.append(convert(value))  # type: ignore[arg-type]
+            converted.append(convert(value))  # type: ignore[arg-type]
     except (ValueError, TypeError, OverflowError):
-        raise ValueError(f"column {printable(column.name, 128)!r}, value {len(done) + 1}: expected {EXPECTED[column.kind]}") from None
-    return done
+        raise ValueError(f"column {printable(column.name, 128)!r}, value {len(converted) + 1}: expected {EXPECTED_BY_KIND[column.kind]}") from None
+    return converted
 
 
-def _word(value: object) -> str:
+def _to_word(value: object) -> str:
     """As the reader of tables spells it. pandas holds whole numbers as floats if one of them is missing."""
     if isinstance(value, str | bytes):
         return normalize("NFC", (value if isinstance(value, str) else value.decode()).strip())
     if isinstance(value, bool):  # its spelling in the training table is unknown
         raise TypeError
-    number = _number(value)
+    number = _to_number(value)
     return "" if isnan(number) else str(value) if isinstance(value, int) else repr(number).removesuffix(".0")
 
 
-def _number(value: object) -> float:
+def _to_number(value: object) -> float:
     if value is None or (isinstance(value, str) and not value.strip()):
         return nan
     return float(value)  # type: ignore[arg-type]
 
 
-def _boolean(value: object) -> float:
-    return _number(BOOLEANS.get(value.strip().lower(), value) if isinstance(value, str) else value)
+def _to_boolean(value: object) -> float:
+    return _to_number(BOOLEANS.get(value.strip().lower(), value) if isinstance(value, str) else value)
 
 
-def _time(value: object) -> float:
+def _to_timestamp(value: object) -> float:
     """A time without a zone is in UTC, as in a table."""
     if isinstance(value, str) or hasattr(value, "isoformat"):
         if (text := str(value).strip().upper()) == "NAT":
             return nan
         if text[4:5] == "-" or "T" in text:
-            return _seconds(text)
+            return _parse_iso_8601(text)
         if len(text) == len("YYYYMMDD"):  # a date, or seconds
             raise ValueError
-    return _number(value)
+    return _to_number(value)
 
 
-def _seconds(text: str) -> float:
+def _parse_iso_8601(text: str) -> float:
     """Since 1970, of a time in ISO 8601. ValueError. The worker's pure core reaches this module, so it must not import datetime."""
-    if not (found := _ISO.fullmatch(text)):
+    if not (match := _ISO_8601_PATTERN.fullmatch(text)):
         raise ValueError
-    year, month, day, hour, minute, zone_hour, zone_minute = (int(found[at] or 0) for at in (1, 2, 3, 4, 5, 8, 9))
-    second, leap = float((found[6] or "0").replace(",", ".")), year % 4 == 0 and (year % 100 != 0 or year % 400 == 0)
-    lengths = (31, 28 + leap, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)
-    if not (1 <= month <= 12 and 1 <= day <= lengths[month - 1] and max(hour, zone_hour) < 24 and max(minute, second, zone_minute) < 60):
+    year, month, day, hour, minute, zone_hour, zone_minute = (int(match[index] or 0) for index in (1, 2, 3, 4, 5, 8, 9))
+    second, leap = float((match[6] or "0").replace(",", ".")), year % 4 == 0 and (year % 100 != 0 or year % 400 == 0)
+    month_lengths = (31, 28 + leap, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)
+    if not (1 <= month <= 12 and 1 <= day <= month_lengths[month - 1] and max(hour, zone_hour) < 24 and max(minute, second, zone_minute) < 60):
         raise ValueError
     leap_days = (year - 1) // 4 - (year - 1) // 100 + (year - 1) // 400 - 477  # 477 lie before 1970
-    days = (year - 1970) * 365 + leap_days + sum(lengths[: month - 1]) + day - 1
-    offset = (zone_hour * 60 + zone_minute) * (-1 if found[7] == "-" else 1)
+    days = (year - 1970) * 365 + leap_days + sum(month_lengths[: month - 1]) + day - 1
+    offset = (zone_hour * 60 + zone_minute) * (-1 if match[7] == "-" else 1)
     return ((days * 24 + hour) * 60 + minute - offset) * 60 + second
 
 
-def fits(shape: Sequence[int], wanted: Sequence[int]) -> bool:
+def shape_matches(shape: Sequence[int], expected_shape: Sequence[int]) -> bool:
     """wanted: -1 for an axis of any length."""
-    return len(shape) == len(wanted) and all(want in (-1, length) for length, want in zip(shape, wanted, strict=True))
+    return len(shape) == len(expected_shape) and all(expected in (-1, length) for length, expected in zip(shape, expected_shape, strict=True))

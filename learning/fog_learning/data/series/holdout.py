@@ -29,40 +29,42 @@ def split_by_time(spans: Array, y: Array, fraction: float) -> tuple[Array, Array
     groups, first, end = spans.T
     classes = y if y.dtype.kind == "i" else np.zeros(len(y), np.int64)
     order = np.lexsort((first, groups, classes))
-    held, short = np.zeros(len(y), bool), defaultdict(list)
-    for alike in np.split(order, np.flatnonzero((np.diff(groups[order]) != 0) | (np.diff(classes[order]) != 0)) + 1):
-        count = round(fraction * len(alike))
-        if count and end[alike[0]] <= first[alike[-count]]:
-            held[alike[-count:]] = True
+    held_out, short_groups_by_class = np.zeros(len(y), bool), defaultdict(list)
+    for group_windows in np.split(order, np.flatnonzero((np.diff(groups[order]) != 0) | (np.diff(classes[order]) != 0)) + 1):
+        count = round(fraction * len(group_windows))
+        if count and end[group_windows[0]] <= first[group_windows[-count]]:
+            held_out[group_windows[-count:]] = True
         else:
-            short[classes[alike[0]]].append(alike)
-    for several in short.values():
-        for alike in several[len(several) - min(len(several) - 1, round(fraction * len(several))) :]:
-            held[alike] = True
-    for chosen in (held, first == first.max()):
-        if chosen.any() and len(train := _apart(first, end, chosen)):
-            return train, np.flatnonzero(chosen)
+            short_groups_by_class[classes[group_windows[0]]].append(group_windows)
+    for short_groups in short_groups_by_class.values():
+        for group_windows in short_groups[len(short_groups) - min(len(short_groups) - 1, round(fraction * len(short_groups))) :]:
+            held_out[group_windows] = True
+    for candidate_mask in (held_out, first == first.max()):
+        if candidate_mask.any() and len(train := _non_overlapping_windows(first, end, candidate_mask)):
+            return train, np.flatnonzero(candidate_mask)
     return np.arange(len(y)), np.arange(0)
 
 
-def slot_by_time(dataset: Dataset, own: Array, fraction: float) -> tuple[Array, Array]:
+def split_slot_by_time(dataset: Dataset, slot_windows: Array, fraction: float) -> tuple[Array, Array]:
     """Divide a slot's part of the training windows. The cut is that of the whole set, so that no slot trains on rows that another holds out.
 
     Raises:
         DataError: None of the slot's windows trains.
     """
     assert dataset.train_spans is not None
-    train, held = (np.intersect1d(own, part, assume_unique=True) for part in split_by_time(dataset.train_spans, dataset.train_y, fraction))
+    train, held_out = (
+        np.intersect1d(slot_windows, part, assume_unique=True) for part in split_by_time(dataset.train_spans, dataset.train_y, fraction)
+    )
     if not len(train):
         raise DataError(
-            f"data set {dataset.name}: all {len(own)} windows of a node are held out or overlap one that is; use fewer nodes, another "
+            f"data set {dataset.name}: all {len(slot_windows)} windows of a node are held out or overlap one that is; use fewer nodes, another "
             "data.partition, or a lower evaluation.holdout",
             "all windows of a node are held out or overlap one that is; use fewer nodes, or a lower evaluation.holdout",
         )
-    return train, held
+    return train, held_out
 
 
-def _apart(first: Array, end: Array, held: Array) -> Array:
+def _non_overlapping_windows(first: Array, end: Array, held_out: Array) -> Array:
     """Find the windows that share no row with a held-out one."""
-    begun, ended = np.searchsorted(np.sort(first[held]), end), np.searchsorted(np.sort(end[held]), first, "right")
-    return np.flatnonzero(begun == ended)
+    started_count, ended_count = np.searchsorted(np.sort(first[held_out]), end), np.searchsorted(np.sort(end[held_out]), first, "right")
+    return np.flatnonzero(started_count == ended_count)

@@ -9,17 +9,17 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.disclosure import Problem
-from fog_common.wire.data.windows import SAME_RATE, Windowing, same_rate
+from fog_common.wire.data.windows import MAX_PERIOD_RATIO, Windowing, is_same_rate
 from fog_learning.data.base import DataError
-from fog_learning.data.labels import natural
+from fog_learning.data.labels import natural_sort_key
 from fog_learning.data.tables.reader import Column, Table
 
 Array = np.ndarray[Any, Any]
 
-GAP: Final = 1.5
+GAP_PERIODS: Final = 1.5
 """In periods: one missing row is a gap, and jitter is not."""
 HOUR_S: Final = 3600
-SEE: Final = "see `fogctl docs time-series`"
+DOCS_HINT: Final = "see `fogctl docs time-series`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,17 +36,17 @@ class Series:
     """As `Windowing.period`."""
     notes: tuple[str, ...]
 
-    def starts(self, width: int, step: int, to_the_end: bool = False) -> tuple[Array, Array]:
+    def window_starts(self, width: int, step: int, include_last: bool = False) -> tuple[Array, Array]:
         """Return the first place of each window of so many rows, and the end of its run. to_the_end: each run's last row ends a window, too."""
         first, end = self.runs[self.runs[:, 1] - self.runs[:, 0] >= width].T
-        room = end - first - width
-        counts = (-(-room // step) if to_the_end else room // step) + 1
-        nth = np.arange(counts.sum()) - np.repeat(counts.cumsum() - counts, counts)
+        spare_rows = end - first - width
+        counts = (-(-spare_rows // step) if include_last else spare_rows // step) + 1
+        window_index = np.arange(counts.sum()) - np.repeat(counts.cumsum() - counts, counts)
         ends = np.repeat(end, counts)
-        return np.minimum(np.repeat(first, counts) + nth * step, ends - width), ends
+        return np.minimum(np.repeat(first, counts) + window_index * step, ends - width), ends
 
 
-def series_of(where: object, table: Table, time: Column | None, group: Column | None, usable: Array, how: Windowing) -> Series:
+def build_series(location: object, table: Table, time: Column | None, group: Column | None, usable: Array, windowing: Windowing) -> Series:
     """Put the rows of a table in order, and find the gaps.
 
     Args:
@@ -60,44 +60,46 @@ def series_of(where: object, table: Table, time: Column | None, group: Column | 
     Raises:
         DataError: Two different rows of a group have the same time, or the rows come at another rate.
     """
-    placed = np.ones(table.rows, bool)
+    has_time_and_group = np.ones(table.rows, bool)
     for column in filter(None, (time, group)):
-        placed &= ~column.missing
-    rows, notes = np.flatnonzero(placed), []
-    groups = np.zeros(table.rows, np.int64) if group is None else _ranks(group.words)[group.values]
-    rows, written = rows[np.argsort(groups[rows], kind="stable")], time
-    if time is not None and written is not None:
-        time, changes = _without_summer_time(table, rows, groups, time)
-        notes += [f"{table.where(row)}: the clock goes back by an hour, as summer time ends; the rows keep their order" for row in changes[:1]]
+        has_time_and_group &= ~column.missing
+    rows, notes = np.flatnonzero(has_time_and_group), []
+    groups = np.zeros(table.rows, np.int64) if group is None else _group_ranks(group.words)[group.values]
+    rows, original_time = rows[np.argsort(groups[rows], kind="stable")], time
+    if time is not None and original_time is not None:
+        time, clock_changes = _without_summer_time(table, rows, groups, time)
+        notes += [
+            f"{table.locate_row(row)}: the clock goes back by an hour, as summer time ends; the rows keep their order" for row in clock_changes[:1]
+        ]
         rows = rows[np.lexsort((time.values[rows], groups[rows]))]
-        if (early := (np.diff(rows) < 0) & (np.diff(groups[rows]) == 0)).any():
-            notes.append(f"{table.where(int(rows[early.argmax()]))} is out of order; the rows are sorted by {how.time}")
-        once = _once(table, rows, groups[rows], time, written, how)
-        if len(once) < len(rows):
-            notes.append(f"{where}: {len(rows) - len(once)} of {len(rows)} rows repeat another row and are left out")
-        rows = once
-    joined, period = np.diff(groups[rows]) == 0, 0.0
+        if (out_of_order := (np.diff(rows) < 0) & (np.diff(groups[rows]) == 0)).any():
+            notes.append(f"{table.locate_row(int(rows[out_of_order.argmax()]))} is out of order; the rows are sorted by {windowing.time}")
+        unique_rows = _drop_duplicate_rows(table, rows, groups[rows], time, original_time, windowing)
+        if len(unique_rows) < len(rows):
+            notes.append(f"{location}: {len(rows) - len(unique_rows)} of {len(rows)} rows repeat another row and are left out")
+        rows = unique_rows
+    contiguous, period = np.diff(groups[rows]) == 0, 0.0
     if time is not None:
         steps = np.diff(time.values[rows])
-        own = 0.0 if how.gap else _period(steps[joined])
-        if not same_rate(own, how.period) and len(rows) >= how.length:
+        measured_period = 0.0 if windowing.gap else _measure_period(steps[contiguous])
+        if not is_same_rate(measured_period, windowing.period) and len(rows) >= windowing.length:
             raise DataError(
-                f"{where} has a row every {_span(own, time)}, but the model was trained on one every {_span(how.period, time)}; give it rows at that "
-                f"rate, with {how.time} in the same unit"
+                f"{location} has a row every {_format_duration(measured_period, time)}, but the model was trained on one every {_format_duration(windowing.period, time)}; give it rows at that "
+                f"rate, with {windowing.time} in the same unit"
             )
-        period = how.period or own
-        joined &= steps <= (how.gap * (1 + 1e-4) or GAP * period)  # a timestamp in float64 is rounded
+        period = windowing.period or measured_period
+        contiguous &= steps <= (windowing.gap * (1 + 1e-4) or GAP_PERIODS * period)  # a timestamp in float64 is rounded
     else:
-        joined &= np.diff(np.cumsum(~placed)[rows]) == 0  # a row without a group may be of any
-    joined &= usable[rows[1:]] & usable[rows[:-1]]
-    edges = np.concatenate([[0], np.flatnonzero(~joined) + 1, [len(rows)]])
+        contiguous &= np.diff(np.cumsum(~has_time_and_group)[rows]) == 0  # a row without a group may be of any
+    contiguous &= usable[rows[1:]] & usable[rows[:-1]]
+    edges = np.concatenate([[0], np.flatnonzero(~contiguous) + 1, [len(rows)]])
     runs = np.stack([edges[:-1], edges[1:]], axis=1)[usable[rows[edges[:-1]]]] if len(rows) else np.empty((0, 2), np.int64)
     if time is not None and period:
-        _check_rate(table, rows, runs[runs[:, 1] - runs[:, 0] >= max(how.length, 10)], time, period)
+        _check_rate(table, rows, runs[runs[:, 1] - runs[:, 0] >= max(windowing.length, 10)], time, period)
     return Series(rows, groups[rows], runs, period, tuple(notes))
 
 
-def moment(time: Column, row: int) -> str:
+def format_time(time: Column, row: int) -> str:
     """Write the time of a row: a timestamp as ISO 8601 in UTC, a number as it is."""
     value = float(time.values[row])
     if time.kind != "time":
@@ -105,10 +107,10 @@ def moment(time: Column, row: int) -> str:
     return str(np.datetime64(round(value * 1e6), "us")).removesuffix("000").removesuffix(".000") + "Z"
 
 
-def _ranks(words: Sequence[str]) -> Array:
+def _group_ranks(group_names: Sequence[str]) -> Array:
     """Number the groups by name, so that the order of the file does not matter. The last entry is for a missing one."""
-    rank = {word: at for at, word in enumerate(sorted(words, key=natural))}
-    return np.array([*map(rank.__getitem__, words), -1], np.int64)
+    rank = {word: index for index, word in enumerate(sorted(group_names, key=natural_sort_key))}
+    return np.array([*map(rank.__getitem__, group_names), -1], np.int64)
 
 
 def _without_summer_time(table: Table, rows: Array, groups: Array, time: Column) -> tuple[Column, list[int]]:
@@ -122,25 +124,27 @@ def _without_summer_time(table: Table, rows: Array, groups: Array, time: Column)
     Returns:
         (times that keep rising, the first row after each step).
     """
-    steps, joined = np.diff(time.values[rows]), np.diff(groups[rows]) == 0
-    if time.kind != "time" or not joined.any():
+    steps, contiguous = np.diff(time.values[rows]), np.diff(groups[rows]) == 0
+    if time.kind != "time" or not contiguous.any():
         return time, []
-    if (usual := float(np.median(steps[joined]))) < 0:
-        rows, steps, joined, usual = rows[::-1], -steps[::-1], joined[::-1], -usual
+    if (median_step := float(np.median(steps[contiguous]))) < 0:
+        rows, steps, contiguous, median_step = rows[::-1], -steps[::-1], contiguous[::-1], -median_step
     times, shifts = time.values[rows], np.zeros(len(rows))
-    back = joined & (steps > -HOUR_S) & ((steps < 0) | (abs(steps + HOUR_S - usual) <= HOUR_S / 12))
-    back &= (times[1:] - 3 * 24 * HOUR_S) % (7 * 24 * HOUR_S) < 4 * HOUR_S  # a Sunday before 04:00; 1970 began on a Thursday
-    back[back] = np.isin(times[1:][back].astype("datetime64[s]").astype("datetime64[M]").astype(int) % 12 + 1, (4, 9, 10, 11))
-    if (joined & (steps < 0) & ~back).any():
+    is_clock_change = contiguous & (steps > -HOUR_S) & ((steps < 0) | (abs(steps + HOUR_S - median_step) <= HOUR_S / 12))
+    is_clock_change &= (times[1:] - 3 * 24 * HOUR_S) % (7 * 24 * HOUR_S) < 4 * HOUR_S  # a Sunday before 04:00; 1970 began on a Thursday
+    is_clock_change[is_clock_change] = np.isin(
+        times[1:][is_clock_change].astype("datetime64[s]").astype("datetime64[M]").astype(int) % 12 + 1, (4, 9, 10, 11)
+    )
+    if (contiguous & (steps < 0) & ~is_clock_change).any():
         return time, []
-    for at in (np.flatnonzero(back) + 1).tolist():
-        first = at - 1
-        while first and joined[first - 1] and steps[first - 1] >= 0 and times[first - 1] >= times[at]:
+    for index in (np.flatnonzero(is_clock_change) + 1).tolist():
+        first = index - 1
+        while first and contiguous[first - 1] and steps[first - 1] >= 0 and times[first - 1] >= times[index]:
             first -= 1
-        again = rows[at : 2 * at - first]
-        if not _differ(table, rows[first : first + len(again)], again).any():  # rows that were saved twice
+        repeated = rows[index : 2 * index - first]
+        if not _rows_differ(table, rows[first : first + len(repeated)], repeated).any():  # rows that were saved twice
             return time, []
-        shifts[at] = HOUR_S
+        shifts[index] = HOUR_S
     if not shifts.any():
         return time, []
     values = time.values.copy()
@@ -148,7 +152,7 @@ def _without_summer_time(table: Table, rows: Array, groups: Array, time: Column)
     return replace(time, values=values), sorted(rows[shifts > 0].tolist())
 
 
-def _differ(table: Table, one: Array, other: Array) -> Array:
+def _rows_differ(table: Table, one: Array, other: Array) -> Array:
     """Tell for each pair of rows whether any column differs."""
     differ = np.zeros(len(one), bool)
     for column in table.columns.values():
@@ -156,43 +160,43 @@ def _differ(table: Table, one: Array, other: Array) -> Array:
     return differ
 
 
-def _once(table: Table, rows: Array, groups: Array, time: Column, written: Column, how: Windowing) -> Array:
+def _drop_duplicate_rows(table: Table, rows: Array, groups: Array, time: Column, original_time: Column, windowing: Windowing) -> Array:
     """Leave out the sorted rows that repeat the one before. DataError for those that only share its time. written: the time as in the file."""
-    again = np.flatnonzero((np.diff(time.values[rows]) == 0) & (np.diff(groups) == 0))
-    one, other = rows[again], rows[again + 1]
-    if (differ := _differ(table, one, other)).any():
+    repeated = np.flatnonzero((np.diff(time.values[rows]) == 0) & (np.diff(groups) == 0))
+    one, other = rows[repeated], rows[repeated + 1]
+    if (differ := _rows_differ(table, one, other)).any():
         first, second = int(one[differ.argmax()]), int(other[differ.argmax()])
-        several = "" if how.group else "if the table holds several series, name their column with data.windows.group; "
-        several += "if the clock was put back, write the times in UTC or with their offset; " if time.kind == "time" else ""
+        hint = "" if windowing.group else "if the table holds several series, name their column with data.windows.group; "
+        hint += "if the clock was put back, write the times in UTC or with their offset; " if time.kind == "time" else ""
         raise DataError(
             Problem(
-                f"{table.where(second)}: {how.time} is {moment(written, second)} as in {table.where(first)}, but the values differ; {several}"
-                f"if the clock is coarser than the rows, leave data.windows.time out and ignore the column; {SEE}",
-                f"two different rows have the same time in column {how.time}; if the table holds several series, set data.windows.group",
+                f"{table.locate_row(second)}: {windowing.time} is {format_time(original_time, second)} as in {table.locate_row(first)}, but the values differ; {hint}"
+                f"if the clock is coarser than the rows, leave data.windows.time out and ignore the column; {DOCS_HINT}",
+                f"two different rows have the same time in column {windowing.time}; if the table holds several series, set data.windows.group",
             ),
         )
-    return np.delete(rows, again + 1)
+    return np.delete(rows, repeated + 1)
 
 
-def _period(steps: Array) -> float:
+def _measure_period(steps: Array) -> float:
     """Measure the mean time between rows, without the gaps."""
     if not len(steps):
         return 0.0
-    usual = np.quantile(steps, 0.5, method="lower")
-    return float(steps[abs(steps - usual) <= (GAP - 1) * usual].mean())
+    median_step = np.quantile(steps, 0.5, method="lower")
+    return float(steps[abs(steps - median_step) <= (GAP_PERIODS - 1) * median_step].mean())
 
 
 def _check_rate(table: Table, rows: Array, runs: Array, time: Column, period: float) -> None:
     """Raise DataError for a run whose windows would be much shorter or longer in time than the others."""
     first, last = rows[runs[:, 0]], rows[runs[:, 1] - 1]
-    own = (time.values[last] - time.values[first]) / (runs[:, 1] - 1 - runs[:, 0])
-    if (odd := (own * SAME_RATE < period) | (own > period * SAME_RATE)).any():
+    run_periods = (time.values[last] - time.values[first]) / (runs[:, 1] - 1 - runs[:, 0])
+    if (is_off_rate := (run_periods * MAX_PERIOD_RATIO < period) | (run_periods > period * MAX_PERIOD_RATIO)).any():
         raise DataError(
-            f"{table.where(int(first[odd.argmax()]))}: from here on there is a row every {_span(own[odd.argmax()], time)}, but usually one every "
-            f"{_span(period, time)}; resample the rows to one rate, or train with data.windows.gap if they come irregularly",
+            f"{table.locate_row(int(first[is_off_rate.argmax()]))}: from here on there is a row every {_format_duration(run_periods[is_off_rate.argmax()], time)}, but usually one every "
+            f"{_format_duration(period, time)}; resample the rows to one rate, or train with data.windows.gap if they come irregularly",
             "the rate of the rows changes; resample them to one rate, or train with data.windows.gap if they come irregularly",
         )
 
 
-def _span(duration: float, time: Column) -> str:
+def _format_duration(duration: float, time: Column) -> str:
     return f"{duration:.4g}{' s' if time.kind == 'time' else ''}"

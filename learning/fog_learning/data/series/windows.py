@@ -14,30 +14,30 @@ import numpy as np
 from fog_common.disclosure import public
 from fog_common.wire.data.inputs import ColumnKind
 from fog_common.wire.data.windows import Windowing
-from fog_learning.data.arrays import exact_dtype
-from fog_learning.data.base import Columns, DataError, Dataset, Unclear
-from fog_learning.data.labels import Labels, natural, numbered, word
+from fog_learning.data.arrays import smallest_float_dtype
+from fog_learning.data.base import DataError, Dataset, LoadOptions, Unclear
+from fog_learning.data.labels import Labels, encode_labels, natural_sort_key, normalise_label
 from fog_learning.data.series.holdout import split_by_time
-from fog_learning.data.series.timeline import SEE, Series, moment, series_of
-from fog_learning.data.tables.column_roles import id_column, label_column, listed, named_places, without_labels
-from fog_learning.data.tables.dataset import check_column
-from fog_learning.data.tables.files import table_files
-from fog_learning.data.tables.prediction import Asked
+from fog_learning.data.series.timeline import DOCS_HINT, Series, build_series, format_time
+from fog_learning.data.tables.column_roles import drop_label_columns, find_id_column, find_label_column, format_column_names, named_column_positions
+from fog_learning.data.tables.dataset import check_numeric_column
+from fog_learning.data.tables.files import find_table_files
+from fog_learning.data.tables.prediction import PredictionInputs
 from fog_learning.data.tables.reader import Column, Table, TableFiles, open_table
-from fog_learning.data.train_test import HOLDOUT
+from fog_learning.data.train_test import HOLDOUT_FRACTION
 
 Array = np.ndarray[Any, Any]
 
-MOST_VALUES: Final = 1 << 28
+MAX_WINDOW_VALUES: Final = 1 << 28
 """In the windows of one table, each of which is a copy of its rows: 1 GiB in float32."""
-NO_IDS: Final = "windows have none; leave data.local out, or make the windows beforehand and store them with ids in an npz file"
+NO_IDS_REASON: Final = "windows have none; leave data.local out, or make the windows beforehand and store them with ids in an npz file"
 
 
 @dataclass(frozen=True, slots=True)
-class _Signals:
+class _SeriesColumns:
     """The columns of a table that windows are made of."""
 
-    where: Path
+    location: Path
     table: Table
     features: dict[str, Column]
     label: Column | None
@@ -46,55 +46,64 @@ class _Signals:
     series: Series
 
 
-def load_windows(name: str, place: Path, columns: Columns) -> Dataset:
+def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
     """Read the table at a place as windows. Without test files, the latest fifth is the test part.
 
     Raises:
         DataError: The place holds no table, the table does not suit `columns.windows`, or it gives too few windows.
     """
-    files, how = table_files(place), columns.windows
-    assert how is not None
+    files, windowing = find_table_files(path), options.windows
+    assert windowing is not None
     if files is None:
         raise DataError(
-            f"data set {name}: data.windows cuts the rows of a table, but {place} holds none; remove the section",
+            f"data set {name}: data.windows cuts the rows of a table, but {path} holds none; remove the section",
             "data.windows cuts the rows of a table, but the data set is none; remove the section",
         )
-    source = _opened(files.train, columns, how)
-    features, label, notes = _chosen(source, columns, how)
-    how = msgspec.structs.replace(how, label=label, skips_missing=columns.missing == "drop")
-    signals = _signals(source, features, columns, how)
-    how = msgspec.structs.replace(how, period=signals.series.period)
-    dtype = max(exact_dtype(column.values[signals.series.rows][~column.missing[signals.series.rows], None]) for column in signals.features.values())
-    parts = [signals, *([_signals(_opened(files.test, columns, how), features, columns, how)] if files.test else [])]
-    starts = [each.series.starts(how.length + how.forecast, how.step)[0] for each in parts]
-    for each, own in zip(parts, starts, strict=True):
-        notes += [*each.table.notes, *each.series.notes, _summary(each, len(own), how.length + how.forecast)]
-    given = [_targets(each, own, own + how.length + how.forecast, how) for each, own in zip(parts, starts, strict=True)]
-    y, outputs, names = _numbered(signals.where, given, [len(own) for own in starts], how)
-    spans = _spans(signals.series, starts[0], how)
+    source = _open_series_table(files.train, options, windowing)
+    features, label, notes = _select_columns(source, options, windowing)
+    windowing = msgspec.structs.replace(windowing, label=label, skips_missing=options.missing == "drop")
+    series_columns = _read_series_columns(source, features, options, windowing)
+    windowing = msgspec.structs.replace(windowing, period=series_columns.series.period)
+    dtype = max(
+        smallest_float_dtype(column.values[series_columns.series.rows][~column.missing[series_columns.series.rows], None])
+        for column in series_columns.features.values()
+    )
+    parts = [
+        series_columns,
+        *([_read_series_columns(_open_series_table(files.test, options, windowing), features, options, windowing)] if files.test else []),
+    ]
+    starts = [part.series.window_starts(windowing.length + windowing.forecast, windowing.step)[0] for part in parts]
+    for part, part_starts in zip(parts, starts, strict=True):
+        notes += [*part.table.notes, *part.series.notes, _summarise_windows(part, len(part_starts), windowing.length + windowing.forecast)]
+    part_targets = [
+        _window_targets(part, part_starts, part_starts + windowing.length + windowing.forecast, windowing)
+        for part, part_starts in zip(parts, starts, strict=True)
+    ]
+    y, outputs, names = _encode_targets(series_columns.location, part_targets, [len(part_starts) for part_starts in starts], windowing)
+    spans = _window_spans(series_columns.series, starts[0], windowing)
     if not files.test:
-        train, test = split_by_time(spans, y[0], HOLDOUT)
+        train, test = split_by_time(spans, y[0], HOLDOUT_FRACTION)
         if not len(test):
             raise DataError(
-                f"{signals.where} gives {len(train)} windows, which all overlap, so none can be held out; lower data.windows.length",
+                f"{series_columns.location} gives {len(train)} windows, which all overlap, so none can be held out; lower data.windows.length",
                 "all windows overlap, so none can be held out; lower data.windows.length",
             )
         parts, starts, y, spans = parts * 2, [starts[0][train], starts[0][test]], [y[0][train], y[0][test]], spans[train]
-    train_x, test_x = (_cut(each, own, how.length, dtype) for each, own in zip(parts, starts, strict=True))
-    told: dict[str, Any] = {"origin": str(place), "features": features, "notes": (*files.notes, *notes), "no_ids": NO_IDS}
-    return Dataset(name, train_x, y[0], test_x, y[1], outputs, class_names=names, windows=how, train_spans=spans, **told)
+    train_x, test_x = (_cut_windows(part, part_starts, windowing.length, dtype) for part, part_starts in zip(parts, starts, strict=True))
+    dataset_fields: dict[str, Any] = {"origin": str(path), "features": features, "notes": (*files.notes, *notes), "no_ids_reason": NO_IDS_REASON}
+    return Dataset(name, train_x, y[0], test_x, y[1], outputs, class_names=names, windows=windowing, train_spans=spans, **dataset_fields)
 
 
-def series_files(place: Path) -> tuple[Path, ...]:
+def series_files(path: Path) -> tuple[Path, ...]:
     """Find the tables at a place about which a model of windows is asked; () if it holds arrays, which are windows already."""
-    if place.is_file() and place.suffix.lower() == ".json":
-        with place.open("rb") as file:
-            return (place,) if re.match(rb"[^\[{]*\[?[\s\0]*\{", file.read(4096)) else ()
-    files = table_files(place)
+    if path.is_file() and path.suffix.lower() == ".json":
+        with path.open("rb") as file:
+            return (path,) if re.match(rb"[^\[{]*\[?[\s\0]*\{", file.read(4096)) else ()
+    files = find_table_files(path)
     return () if files is None else (*files.train, *files.test)
 
 
-def asked_windows(files: Sequence[Path], columns: Columns, shape: tuple[int, ...]) -> Asked:
+def read_prediction_windows(files: Sequence[Path], options: LoadOptions, shape: tuple[int, ...]) -> PredictionInputs:
     """Cut a table as a finished model's was cut. A forecast also gets the last window before each gap and end, whose targets are NaN.
 
     Returns:
@@ -103,29 +112,32 @@ def asked_windows(files: Sequence[Path], columns: Columns, shape: tuple[int, ...
     Raises:
         DataError: The table lacks a column, has another rate, or gives no window.
     """
-    how = columns.windows
-    assert how is not None
-    if shape != (len(columns.features), how.length):
-        raise DataError(f"the model takes examples of shape {shape}, which are not its windows of {how}; export it again")
-    source = _opened(files, columns, how)
-    signals = _signals(source, columns.features, columns, how, asked=True)
-    starts, ends = signals.series.starts(how.length, how.step, to_the_end=bool(how.forecast))
-    notes = (*signals.table.notes, *signals.series.notes, _summary(signals, len(starts), how.length))
-    last = signals.series.rows[starts + how.length - 1].tolist()
-    names = [f"row {row + 1}" if signals.time is None else moment(signals.time, row) for row in last]
-    if signals.group is not None:
-        names = [f"{signals.group.words[signals.group.values[row]]} {name}" for row, name in zip(last, names, strict=True)]
-    asked, y = Asked(_cut(signals, starts, how.length, "float64"), tuple(names), notes=notes), _targets(signals, starts, ends, how)
+    windowing = options.windows
+    assert windowing is not None
+    if shape != (len(options.features), windowing.length):
+        raise DataError(f"the model takes examples of shape {shape}, which are not its windows of {windowing}; export it again")
+    source = _open_series_table(files, options, windowing)
+    series_columns = _read_series_columns(source, options.features, options, windowing, for_prediction=True)
+    starts, ends = series_columns.series.window_starts(windowing.length, windowing.step, include_last=bool(windowing.forecast))
+    notes = (*series_columns.table.notes, *series_columns.series.notes, _summarise_windows(series_columns, len(starts), windowing.length))
+    last = series_columns.series.rows[starts + windowing.length - 1].tolist()
+    names = [f"row {row + 1}" if series_columns.time is None else format_time(series_columns.time, row) for row in last]
+    if series_columns.group is not None:
+        names = [f"{series_columns.group.words[series_columns.group.values[row]]} {name}" for row, name in zip(last, names, strict=True)]
+    inputs, y = (
+        PredictionInputs(_cut_windows(series_columns, starts, windowing.length, "float64"), tuple(names), notes=notes),
+        _window_targets(series_columns, starts, ends, windowing),
+    )
     if isinstance(y, Labels):
-        return replace(asked, labels=tuple(y.words[at] for at in y.index.tolist()))
-    return asked if y is None or np.isnan(y).all() else replace(asked, targets=y)
+        return replace(inputs, labels=tuple(y.names[index] for index in y.index.tolist()))
+    return inputs if y is None or np.isnan(y).all() else replace(inputs, targets=y)
 
 
 # -- columns -------------------------------------------------------------------------------
 
 
-def _opened(files: Sequence[Path], columns: Columns, how: Windowing) -> TableFiles:
-    source = open_table(files, columns.format, (*columns.features, *filter(None, (columns.label, how.label, how.time, how.group))))
+def _open_series_table(files: Sequence[Path], options: LoadOptions, windowing: Windowing) -> TableFiles:
+    source = open_table(files, options.format, (*options.features, *filter(None, (options.label, windowing.label, windowing.time, windowing.group))))
     if not any(source.names):
         raise DataError(
             f"{files[0]} has no header; windows are made of named columns, so its first line must be their names",
@@ -134,169 +146,176 @@ def _opened(files: Sequence[Path], columns: Columns, how: Windowing) -> TableFil
     return source
 
 
-def _chosen(source: TableFiles, columns: Columns, how: Windowing) -> tuple[tuple[str, ...], str, list[str]]:
+def _select_columns(source: TableFiles, options: LoadOptions, windowing: Windowing) -> tuple[tuple[str, ...], str, list[str]]:
     """Return the features in the model's order, the label ('' without one), and notes."""
     file, notes = source.files[0], []
-    places = named_places(file, source.names)
-    if unknown := [name for name in columns.ignore if name not in places]:
-        notes.append(f"{file} has no column {listed(unknown)} to ignore")
-    usable = [name for name in places if name not in (how.time, how.group, *columns.ignore)]
-    label = _label(file, list(places) if how.forecast or columns.label == how.group else usable, columns)
-    usable = usable if columns.labelled else without_labels(file, usable, columns, notes)
-    if not how.forecast:
-        if label in columns.features:
+    positions = named_column_positions(file, source.names)
+    if unknown := [name for name in options.ignore if name not in positions]:
+        notes.append(f"{file} has no column {format_column_names(unknown)} to ignore")
+    usable = [name for name in positions if name not in (windowing.time, windowing.group, *options.ignore)]
+    label = _find_label(file, list(positions) if windowing.forecast or options.label == windowing.group else usable, options)
+    usable = usable if options.labelled else drop_label_columns(file, usable, options, notes)
+    if not windowing.forecast:
+        if label in options.features:
             raise DataError(public(f"data.features names {label}, which is the label; to predict its next values set data.windows.forecast"))
         usable = [name for name in usable if name != label]
-    if not columns.features and (ids := id_column(file, places, label, columns)) in usable:
+    if not options.features and (ids := find_id_column(file, positions, label, options)) in usable:
         notes.append(f"{file}: column {ids} is not used as a feature; list it in data.features if it is one, or name it in data.windows.group")
         usable = [name for name in usable if name != ids]
-    if not (features := columns.features or tuple(sorted(usable, key=natural))):
-        raise DataError(f"{file} has no feature columns (found: {listed(places)})", "the table has no feature columns")
+    if not (features := options.features or tuple(sorted(usable, key=natural_sort_key))):
+        raise DataError(f"{file} has no feature columns (found: {format_column_names(positions)})", "the table has no feature columns")
     return features, label, notes
 
 
-def _label(file: Path, names: list[str], columns: Columns) -> str:
-    if not columns.labelled:
+def _find_label(file: Path, names: list[str], options: LoadOptions) -> str:
+    if not options.labelled:
         return ""
-    return label_column(file, [name for name in names if columns.label or name not in columns.features], columns.label)
+    return find_label_column(file, [name for name in names if options.label or name not in options.features], options.label)
 
 
-def _signals(source: TableFiles, features: tuple[str, ...], columns: Columns, how: Windowing, asked: bool = False) -> _Signals:
+def _read_series_columns(
+    source: TableFiles, features: tuple[str, ...], options: LoadOptions, windowing: Windowing, for_prediction: bool = False
+) -> _SeriesColumns:
     """Read and check the columns. asked: by a finished model, which needs no labels."""
-    where = source.files[0] if len(source.files) == 1 else source.files[0].parent
-    places = named_places(source.files[0], source.names)
-    if asked:  # as for a model of single rows, the letter case of a name does not matter
-        wanted = [name for name in (how.time, how.group, how.label, *features) if name]
-        others = {name.casefold(): at for name, at in places.items() if name not in wanted}
-        folded = [name.casefold() for name in places]
-        places |= {name: others[name.casefold()] for name in wanted if name.casefold() in others and folded.count(name.casefold()) == 1}
-    needed = {"data.windows.time": (how.time,), "data.windows.group": (how.group,), "data.features": features}
-    for key, names in (needed if asked else {**needed, "data.label": (how.label,)}).items():
-        if lacking := [name for name in names if name and name not in places]:
-            why = f"on which the model was trained ({key})" if asked else f"which the job needs ({key})"
+    location = source.files[0] if len(source.files) == 1 else source.files[0].parent
+    positions = named_column_positions(source.files[0], source.names)
+    if for_prediction:  # as for a model of single rows, the letter case of a name does not matter
+        required_names = [name for name in (windowing.time, windowing.group, windowing.label, *features) if name]
+        others = {name.casefold(): index for name, index in positions.items() if name not in required_names}
+        folded = [name.casefold() for name in positions]
+        positions |= {name: others[name.casefold()] for name in required_names if name.casefold() in others and folded.count(name.casefold()) == 1}
+    names_by_key = {"data.windows.time": (windowing.time,), "data.windows.group": (windowing.group,), "data.features": features}
+    for key, names in (names_by_key if for_prediction else {**names_by_key, "data.label": (windowing.label,)}).items():
+        if missing := [name for name in names if name and name not in positions]:
+            reason = f"on which the model was trained ({key})" if for_prediction else f"which the job needs ({key})"
             raise DataError(
-                f"{where} has no column {listed(lacking)}, {why}; found: {listed(places)}", f"the table has no column {listed(lacking)}, {why}"
+                f"{location} has no column {format_column_names(missing)}, {reason}; found: {format_column_names(positions)}",
+                f"the table has no column {format_column_names(missing)}, {reason}",
             )
-    kinds: dict[str, ColumnKind | None] = {how.label: "number" if columns.numbers else "word", how.group: "word"}
-    kinds |= dict.fromkeys((how.time, *features))
-    table = source.read({places[name]: kind for name, kind in kinds.items() if name in places})
+    kinds: dict[str, ColumnKind | None] = {windowing.label: "number" if options.regression else "word", windowing.group: "word"}
+    kinds |= dict.fromkeys((windowing.time, *features))
+    table = source.read({positions[name]: kind for name, kind in kinds.items() if name in positions})
     if not table.rows:
-        raise DataError(f"{where} has no rows", "the table has no rows")
-    read = {name: table.columns[places[name]] for name in kinds if name in places}
-    _check_kinds(table, read, features, how)
+        raise DataError(f"{location} has no rows", "the table has no rows")
+    columns_by_name = {name: table.columns[positions[name]] for name in kinds if name in positions}
+    _check_kinds(table, columns_by_name, features, windowing)
     usable = np.ones(table.rows, bool)
-    for name, column in read.items():
-        lacks = column.missing
-        if name == how.label and column.kind == "word":
-            lacks = np.array([*(not word(each) for each in column.words), True])[column.values]
-        if not (asked and name == how.label and name not in features):
-            if lacks.any() and not how.skips_missing:
-                remedy = "complete or remove the row" + ("" if asked else ", or set data.missing: drop, with which it leaves a gap")
+    for name, column in columns_by_name.items():
+        is_missing = column.missing
+        if name == windowing.label and column.kind == "word":
+            is_missing = np.array([*(not normalise_label(each) for each in column.words), True])[column.values]
+        if not (for_prediction and name == windowing.label and name not in features):
+            if is_missing.any() and not windowing.skips_missing:
+                remedy = "complete or remove the row" + ("" if for_prediction else ", or set data.missing: drop, with which it leaves a gap")
                 raise DataError(
-                    f"{table.where(int(lacks.argmax()))}, column {name}: the value is missing; {remedy}",
+                    f"{table.locate_row(int(is_missing.argmax()))}, column {name}: the value is missing; {remedy}",
                     f"in column {name}, a value is missing; {remedy}",
                 )
-            usable &= ~lacks
+            usable &= ~is_missing
         if column.kind != "word":
-            known = Column(column.kind, np.where(lacks, 0.0, column.values))
-            check_column(replace(table, columns={0: known}), 0, name, "correct or remove the row")
+            filled_column = Column(column.kind, np.where(is_missing, 0.0, column.values))
+            check_numeric_column(replace(table, columns={0: filled_column}), 0, name, "correct or remove the row")
     if not usable.any():
         raise DataError(
-            f"{where}: each of its {table.rows} rows lacks a value; leave the empty columns out with data.ignore",
+            f"{location}: each of its {table.rows} rows lacks a value; leave the empty columns out with data.ignore",
             "every row lacks a value; leave the empty columns out with data.ignore",
         )
-    time, group = read.get(how.time), read.get(how.group)
-    series = series_of(where, table, time, group, usable, how)
-    return _Signals(where, table, {name: read[name] for name in features}, read.get(how.label), time, group, series)
+    time, group = columns_by_name.get(windowing.time), columns_by_name.get(windowing.group)
+    series = build_series(location, table, time, group, usable, windowing)
+    return _SeriesColumns(
+        location, table, {name: columns_by_name[name] for name in features}, columns_by_name.get(windowing.label), time, group, series
+    )
 
 
-def _check_kinds(table: Table, read: dict[str, Column], features: tuple[str, ...], how: Windowing) -> None:
+def _check_kinds(table: Table, columns_by_name: dict[str, Column], features: tuple[str, ...], windowing: Windowing) -> None:
     for name in features:
-        if (kind := read[name].kind) in ("word", "time") and not read[name].missing.all():
+        if (kind := columns_by_name[name].kind) in ("word", "time") and not columns_by_name[name].missing.all():
             key = "group" if kind == "word" else "time"
-            role = "" if getattr(how, key) else f"name the column in data.windows.{key}, or "
+            hint = "" if getattr(windowing, key) else f"name the column in data.windows.{key}, or "
             raise Unclear(
-                f"{table.where(0)}, column {name}: windows hold numbers and booleans, not {kind}s; {role}leave it out with data.ignore",
-                f"column {name} holds {kind}s, but windows hold numbers and booleans; {role}leave it out with data.ignore",
+                f"{table.locate_row(0)}, column {name}: windows hold numbers and booleans, not {kind}s; {hint}leave it out with data.ignore",
+                f"column {name} holds {kind}s, but windows hold numbers and booleans; {hint}leave it out with data.ignore",
             )
-    if how.time and (time := read[how.time]).kind not in ("time", "number") and not time.missing.all():
+    if windowing.time and (time := columns_by_name[windowing.time]).kind not in ("time", "number") and not time.missing.all():
         raise DataError(
-            f"{table.where(0)}, column {how.time}: it holds {time.kind}s, but data.windows.time needs timestamps or numbers; "
+            f"{table.locate_row(0)}, column {windowing.time}: it holds {time.kind}s, but data.windows.time needs timestamps or numbers; "
             "data.format.time_format gives an unusual spelling",
-            f"column {how.time} holds neither timestamps nor numbers, which data.windows.time needs",
+            f"column {windowing.time} holds neither timestamps nor numbers, which data.windows.time needs",
         )
 
 
 # -- windows -------------------------------------------------------------------------------
 
 
-def _summary(signals: _Signals, windows: int, width: int) -> str:
+def _summarise_windows(series_columns: _SeriesColumns, windows: int, width: int) -> str:
     """Say what became of the rows. DataError without a window."""
-    series = signals.series
+    series = series_columns.series
     lengths, groups = series.runs[:, 1] - series.runs[:, 0], len(set(series.groups[series.runs[:, 0]].tolist()))
     gaps = f"{len(lengths) - groups} gaps" + (f", at a period of {series.period:.4g}" if series.period else "")
     if not windows:
         raise DataError(
-            f"{signals.where} gives no window: one needs {width} rows, and the longest stretch has {lengths.max(initial=0)} ({groups} series, {gaps}); "
-            f"give more rows, or train with a lower data.windows.length or a higher data.windows.gap; {SEE}",
+            f"{series_columns.location} gives no window: one needs {width} rows, and the longest stretch has {lengths.max(initial=0)} ({groups} series, {gaps}); "
+            f"give more rows, or train with a lower data.windows.length or a higher data.windows.gap; {DOCS_HINT}",
             "no stretch of rows is long enough for a window; give more rows, or lower data.windows.length, or raise data.windows.gap",
         )
-    lost = signals.table.rows - int(lengths[lengths >= width].sum())
-    left = f"; {lost} rows are in no stretch of {width} complete rows and are left out" if lost else ""
-    if (group := signals.group) is not None:
+    skipped_rows = series_columns.table.rows - int(lengths[lengths >= width].sum())
+    skipped_text = f"; {skipped_rows} rows are in no stretch of {width} complete rows and are left out" if skipped_rows else ""
+    if (group := series_columns.group) is not None:
         used = set(group.values[series.rows[series.runs[lengths >= width, 0]]].tolist())
-        if idle := [name for code, name in enumerate(group.words) if code not in used]:
-            left += f"; no window comes from {listed(idle)}"
-    return f"{signals.where}: {windows} windows from {signals.table.rows} rows in {groups} series with {gaps}{left}"
+        if unused_groups := [name for code, name in enumerate(group.words) if code not in used]:
+            skipped_text += f"; no window comes from {format_column_names(unused_groups)}"
+    return f"{series_columns.location}: {windows} windows from {series_columns.table.rows} rows in {groups} series with {gaps}{skipped_text}"
 
 
-def _cut(signals: _Signals, starts: Array, length: int, dtype: str) -> Array:
+def _cut_windows(series_columns: _SeriesColumns, starts: Array, length: int, dtype: str) -> Array:
     """Copy the windows: (windows, columns, length)."""
-    if len(starts) * len(signals.features) * length > MOST_VALUES:
+    if len(starts) * len(series_columns.features) * length > MAX_WINDOW_VALUES:
         raise DataError(
-            f"{signals.where} gives {len(starts)} windows of {len(signals.features)} x {length} values, but the limit is {MOST_VALUES} values; "
+            f"{series_columns.location} gives {len(starts)} windows of {len(series_columns.features)} x {length} values, but the limit is {MAX_WINDOW_VALUES} values; "
             "raise data.windows.step, or use fewer rows",
             "the windows hold too many values; raise data.windows.step, or use fewer rows",
         )
-    x = np.empty((len(starts), len(signals.features), length), dtype)
-    for at, column in enumerate(signals.features.values()):
-        x[:, at] = np.lib.stride_tricks.sliding_window_view(column.values[signals.series.rows].astype(dtype), length)[starts]
+    x = np.empty((len(starts), len(series_columns.features), length), dtype)
+    for index, column in enumerate(series_columns.features.values()):
+        x[:, index] = np.lib.stride_tricks.sliding_window_view(column.values[series_columns.series.rows].astype(dtype), length)[starts]
     return x
 
 
-def _targets(signals: _Signals, starts: Array, ends: Array, how: Windowing) -> Labels | Array | None:
+def _window_targets(series_columns: _SeriesColumns, starts: Array, ends: Array, windowing: Windowing) -> Labels | Array | None:
     """Give each window its most frequent class, its last value, or the values after it, which are NaN from its place in `ends` on."""
-    if signals.label is None:
+    if series_columns.label is None:
         return None
-    values, last = signals.label.values[signals.series.rows], starts + how.length - 1
-    if how.forecast:
-        places = last[:, None] + np.arange(1, how.forecast + 1)
-        future = np.where(places < ends[:, None], values[np.minimum(places, len(values) - 1)], np.nan)
-        return future[:, 0] if how.forecast == 1 else future
-    if signals.label.kind != "word":
+    values, last = series_columns.label.values[series_columns.series.rows], starts + windowing.length - 1
+    if windowing.forecast:
+        positions = last[:, None] + np.arange(1, windowing.forecast + 1)
+        future = np.where(positions < ends[:, None], values[np.minimum(positions, len(values) - 1)], np.nan)
+        return future[:, 0] if windowing.forecast == 1 else future
+    if series_columns.label.kind != "word":
         return values[last]
-    words, codes = np.unique([*map(word, signals.label.words), ""], return_inverse=True)
+    label_names, codes = np.unique([*map(normalise_label, series_columns.label.words), ""], return_inverse=True)
     values = codes[values]
     changes = np.concatenate([[0], np.cumsum(np.diff(values) != 0)])
-    chosen = values[last]
-    for at in np.flatnonzero(changes[starts] != changes[last]).tolist():
-        latest_first = values[starts[at] : last[at] + 1][::-1]
-        chosen[at] = latest_first[np.bincount(latest_first)[latest_first].argmax()]
+    window_labels = values[last]
+    for index in np.flatnonzero(changes[starts] != changes[last]).tolist():
+        latest_first = values[starts[index] : last[index] + 1][::-1]
+        window_labels[index] = latest_first[np.bincount(latest_first)[latest_first].argmax()]
     present = np.unique(values)
-    present = present[words[present] != ""] if (words[chosen] != "").all() else present
-    return Labels(np.searchsorted(present, chosen).astype(np.int64), tuple(words[present].tolist()))
+    present = present[label_names[present] != ""] if (label_names[window_labels] != "").all() else present
+    return Labels(np.searchsorted(present, window_labels).astype(np.int64), tuple(label_names[present].tolist()))
 
 
-def _numbered(where: Path, given: list[Labels | Array | None], counts: list[int], how: Windowing) -> tuple[list[Array], int, tuple[str, ...]]:
-    """As `numbered`, for any kind of targets. Without labels all windows have class 0."""
-    if classes := [each for each in given if isinstance(each, Labels)]:
-        return numbered(where, classes)
+def _encode_targets(
+    location: Path, part_targets: list[Labels | Array | None], counts: list[int], windowing: Windowing
+) -> tuple[list[Array], int, tuple[str, ...]]:
+    """As `encode_labels`, for any kind of targets. Without labels all windows have class 0."""
+    if classes := [each for each in part_targets if isinstance(each, Labels)]:
+        return encode_labels(location, classes)
     return (
-        [each if isinstance(each, np.ndarray) else np.zeros(count, np.int64) for each, count in zip(given, counts, strict=True)],
-        how.forecast or 1,
+        [each if isinstance(each, np.ndarray) else np.zeros(count, np.int64) for each, count in zip(part_targets, counts, strict=True)],
+        windowing.forecast or 1,
         (),
     )
 
 
-def _spans(series: Series, starts: Array, how: Windowing) -> Array:
-    return np.stack([series.groups[starts], starts, starts + how.length + how.forecast], axis=1)
+def _window_spans(series: Series, starts: Array, windowing: Windowing) -> Array:
+    return np.stack([series.groups[starts], starts, starts + windowing.length + windowing.forecast], axis=1)

@@ -12,22 +12,24 @@ from typing import Any, Final
 import numpy as np
 
 from fog_learning.data import Dataset
-from fog_learning.data.lazy import blocks
+from fog_learning.data.lazy import iter_row_blocks
 from fog_learning.data.series.holdout import split_by_time
 
-_MIXER: Final = 0x9E3779B1
+_HASH_MULTIPLIER: Final = 0x9E3779B1
 """2^32 over the golden ratio; the product spreads checksums, which are linear in their input."""
 
 
-def is_held(rows: np.ndarray[Any, Any], fraction: float) -> np.ndarray[Any, Any]:
+def is_held_out(rows: np.ndarray[Any, Any], fraction: float) -> np.ndarray[Any, Any]:
     """bool (rows,): true for about this fraction of different rows."""
-    sums = np.fromiter((zlib.crc32(np.ascontiguousarray(row, "<f8").data) for block in blocks(rows) for row in block), np.uint64, len(rows))
-    return np.asarray(sums * _MIXER % 2**32 < fraction * 2**32)
+    checksums = np.fromiter(
+        (zlib.crc32(np.ascontiguousarray(row, "<f8").data) for block in iter_row_blocks(rows) for row in block), np.uint64, len(rows)
+    )
+    return np.asarray(checksums * _HASH_MULTIPLIER % 2**32 < fraction * 2**32)
 
 
-def exit_split(dataset: Dataset, fraction: float) -> tuple[np.ndarray[Any, Any], np.ndarray[Any, Any]]:
+def split_exit_holdout(dataset: Dataset, fraction: float) -> tuple[np.ndarray[Any, Any], np.ndarray[Any, Any]]:
     """Sorted (rows that train, rows that are left out)."""
     if dataset.train_spans is not None:
         return split_by_time(dataset.train_spans, dataset.train_y, fraction)
-    held = is_held(dataset.train_x, fraction)
-    return np.flatnonzero(~held), np.flatnonzero(held)
+    held_out = is_held_out(dataset.train_x, fraction)
+    return np.flatnonzero(~held_out), np.flatnonzero(held_out)

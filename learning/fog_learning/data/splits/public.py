@@ -9,33 +9,33 @@ from typing import Any
 
 import numpy as np
 
-from fog_learning.data import places
+from fog_learning.data import dataset_search_paths
 from fog_learning.data.array_files.idx import load_idx
-from fog_learning.data.base import Columns, DataError, Dataset
+from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.loading import load_dataset
 from fog_learning.data.random_streams import stream
-from fog_learning.data.requests.prediction_inputs import load_asked
-from fog_learning.data.train_test import visible
+from fog_learning.data.requests.prediction_inputs import load_prediction_inputs
+from fog_learning.data.train_test import list_visible
 
 Array = np.ndarray[Any, Any]
 
 
-def set_aside(dataset: Dataset, rows: int, train_limit: int | None, seed: int) -> Dataset:
+def set_aside_public_rows(dataset: Dataset, rows: int, train_limit: int | None, seed: int) -> Dataset:
     """The set with so many training rows as `public_x`, and at most `train_limit` of the others. DataError if none would be left.
 
-    The public rows are the last of the shuffle whose first `Dataset.limited` takes, so that a job without them trains on the same rows.
+    The public rows are the last of the shuffle whose first `Dataset.limit_rows` takes, so that a job without them trains on the same rows.
     """
     count = len(dataset.train_y)
     if rows >= count:
         raise DataError(f"data.public.rows: data set {dataset.name} has {count} training examples, so {rows} leave none for the nodes; lower it")
     public = dataset.train_x[stream("train_limit", seed).permutation(count)[-rows:]]
-    return replace(dataset.limited(min(train_limit or count, count - rows), None, seed), public_x=public)
+    return replace(dataset.limit_rows(min(train_limit or count, count - rows), None, seed), public_x=public)
 
 
-def with_named(dataset: Dataset, name: str, rows: int, paths: Mapping[str, str], env: Mapping[str, str], seed: int) -> Dataset:
+def with_public_dataset(dataset: Dataset, name: str, rows: int, paths: Mapping[str, str], env: Mapping[str, str], seed: int) -> Dataset:
     """The set with so many rows of the data set `name` as `public_x`. DataError if they are missing, too few or of another shape."""
     try:
-        public = _read(dataset, name, paths, env)
+        public = _read_public_rows(dataset, name, paths, env)
     except DataError as error:
         raise DataError(f"data.public.name: {error}") from None
     if public.shape[1:] != dataset.input_shape:
@@ -53,16 +53,16 @@ def public_digest(rows: Array) -> str:
     return digest.hexdigest()[:16]
 
 
-def _read(dataset: Dataset, name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> Array:
+def _read_public_rows(dataset: Dataset, name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> Array:
     """Files need no labels, apart from idx files; of those and of a built-in set the training rows are taken."""
     try:
-        place = next((place for place in places(name, paths, env) if place.exists()), None)
-        if place is None:
+        path = next((path for path in dataset_search_paths(name, paths, env) if path.exists()), None)
+        if path is None:
             return load_dataset(name, paths, env).train_x
-        if (idx := load_idx(name, place, Columns())) is not None:
+        if (idx := load_idx(name, path, LoadOptions())) is not None:
             return idx.train_x
-        if place.is_dir() and len(entries := visible(place)) == 1:
-            place = entries[0]
+        if path.is_dir() and len(entries := list_visible(path)) == 1:
+            path = entries[0]
     except OSError as error:
         raise DataError(f"{error.filename or name} cannot be read: {error.strerror or error}") from None
-    return load_asked(place, Columns(features=dataset.features, image_input=dataset.image), dataset.input_shape).x
+    return load_prediction_inputs(path, LoadOptions(features=dataset.features, image_input=dataset.image), dataset.input_shape).x

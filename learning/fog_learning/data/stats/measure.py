@@ -10,22 +10,24 @@ from typing import Any, Final
 import numpy as np
 from msgspec.structs import replace
 
-from fog_common.wire.data.data_stats import BINS, LEAST_COUNT, MOST_WORDS, BinRun, ColumnFigures, NodeFigures
-from fog_common.wire.types import FEW
-from fog_learning.data.labels import word
+from fog_common.wire.data.data_stats import HISTOGRAM_BINS, MAX_CATEGORIES, MIN_REPORTED_COUNT, BinRun, ColumnSummary, DatasetSummary
+from fog_common.wire.types import MAX_ITEMS
+from fog_learning.data.labels import normalise_label
 from fog_learning.data.lazy import BLOCK_VALUES
-from fog_learning.data.stats.source import LONGEST, Source
+from fog_learning.data.stats.source import MAX_NAME_CHARS, DatasetColumns
 from fog_learning.data.tables.reader import Column
 
 Array = np.ndarray[Any, Any]
 
-FEW_CLASSES: Final = 100
+MAX_LIKELY_CLASSES: Final = 100
 """Whole numbers with no more different values than this may be classes."""
-HUGE: Final = 1e90
+MAX_MAGNITUDE: Final = 1e90
 """Larger numbers, infinity among them, count as missing."""
 
 
-def measure(source: Source, min_rows: int, limits: Mapping[str, tuple[float, float]], withhold_classes: bool = False) -> NodeFigures:
+def measure_dataset(
+    source: DatasetColumns, min_rows: int, limits: Mapping[str, tuple[float, float]], withhold_classes: bool = False
+) -> DatasetSummary:
     """Measure a data set.
 
     Args:
@@ -35,61 +37,61 @@ def measure(source: Source, min_rows: int, limits: Mapping[str, tuple[float, flo
         withhold_classes: Describe neither the label nor any column that may hold classes, since the operator chooses which one is the label.
     """
     if source.rows < min_rows:
-        return NodeFigures(source.rows if source.rows >= LEAST_COUNT else None)
+        return DatasetSummary(source.rows if source.rows >= MIN_REPORTED_COUNT else None)
     columns = {}
     for name, column in source.columns.items():
         is_label = name == source.label
-        values = _present(column)
+        values = _present_values(column)
         missing = source.rows - len(values)
-        if 0 < len(values) < LEAST_COUNT:  # the number of missing values would tell that of the others
+        if 0 < len(values) < MIN_REPORTED_COUNT:  # the number of missing values would tell that of the others
             missing = source.rows
-        classes = (is_label or withhold_classes) and _may_be_classes(column, values)
-        told = ColumnFigures("word" if is_label and classes else column.kind, None if 0 < missing < LEAST_COUNT else missing)
-        if withhold_classes and (is_label or classes):
-            columns[name] = replace(told, withheld=True)
+        may_be_classes = (is_label or withhold_classes) and _may_be_classes(column, values)
+        summary = ColumnSummary("word" if is_label and may_be_classes else column.kind, None if 0 < missing < MIN_REPORTED_COUNT else missing)
+        if withhold_classes and (is_label or may_be_classes):
+            columns[name] = replace(summary, withheld=True)
         elif len(values) < min_rows:
-            columns[name] = told
-        elif told.kind in ("word", "boolean"):
-            columns[name] = replace(told, words=_words(column, values, is_label))
+            columns[name] = summary
+        elif summary.kind in ("word", "boolean"):
+            columns[name] = replace(summary, category_counts=_count_words(column, values, is_label))
         else:
-            columns[name] = replace(told, moments=_moments(values), runs=_histogram(values, *limits[name]) if name in limits else ())
-    return NodeFigures(source.rows, source.shape, source.label, columns, source.notes[:20])
+            columns[name] = replace(summary, moments=_moments(values), bin_runs=_histogram(values, *limits[name]) if name in limits else ())
+    return DatasetSummary(source.rows, source.shape, source.label, columns, source.notes[:20])
 
 
-def joined(counts: Sequence[int], least: int) -> tuple[BinRun, ...]:
-    """Join neighbouring bins that each hold fewer than `least` values until they hold that many, and leave out what remains.
+def merge_small_bins(counts: Sequence[int], min_count: int) -> tuple[BinRun, ...]:
+    """Join neighbouring bins that each hold fewer than `min_count` values until they hold that many, and leave out what remains.
 
     A run begins where the last one ended, whether that bin is empty or not, so that it does not show where the smallest value lies.
     """
-    runs, first, held = [], 0, 0
-    for at, count in enumerate(counts):
-        first, held = (at, count) if count >= least else (first, held + count)
-        if held >= least:
-            runs.append((first, at + 1, held))
-            first, held = at + 1, 0
+    runs, first, run_count = [], 0, 0
+    for index, count in enumerate(counts):
+        first, run_count = (index, count) if count >= min_count else (first, run_count + count)
+        if run_count >= min_count:
+            runs.append((first, index + 1, run_count))
+            first, run_count = index + 1, 0
     return tuple(runs)
 
 
-def _present(column: Column) -> Array:
+def _present_values(column: Column) -> Array:
     values = column.values
     if column.kind == "word":
         return np.asarray(values[values >= 0])
-    return values if values.ndim > 1 else np.asarray(values[np.abs(values.astype(np.float64, copy=False)) < HUGE])
+    return values if values.ndim > 1 else np.asarray(values[np.abs(values.astype(np.float64, copy=False)) < MAX_MAGNITUDE])
 
 
 def _may_be_classes(column: Column, values: Array) -> bool:
     if column.kind != "number" or values.ndim > 1:
         return column.kind in ("word", "boolean")
-    different = np.unique(values)
-    return bool((different % 1 == 0).all()) and len(different) <= max(FEW_CLASSES, min(FEW, len(values) // LEAST_COUNT))
+    distinct = np.unique(values)
+    return bool((distinct % 1 == 0).all()) and len(distinct) <= max(MAX_LIKELY_CLASSES, min(MAX_ITEMS, len(values) // MIN_REPORTED_COUNT))
 
 
-def _words(column: Column, values: Array, is_label: bool) -> dict[str, int]:
+def _count_words(column: Column, values: Array, is_label: bool) -> dict[str, int]:
     counts = Counter[str]()
     for value, count in zip(*(each.tolist() for each in np.unique(values, return_counts=True)), strict=True):
         text = column.words[value] if column.kind == "word" else ("false", "true")[int(value)] if column.kind == "boolean" else str(value)
-        counts[(word(text) if is_label else text)[:LONGEST]] += count
-    return {text: count for text, count in counts.most_common(FEW if is_label else MOST_WORDS) if count >= LEAST_COUNT}
+        counts[(normalise_label(text) if is_label else text)[:MAX_NAME_CHARS]] += count
+    return {text: count for text, count in counts.most_common(MAX_ITEMS if is_label else MAX_CATEGORIES) if count >= MIN_REPORTED_COUNT}
 
 
 def _chunks(values: Array) -> Iterator[Array]:
@@ -105,7 +107,7 @@ def _moments(values: Array) -> tuple[float, float]:
 
 
 def _histogram(values: Array, low: float, high: float) -> tuple[BinRun, ...]:
-    edges, counts = np.linspace(low, max(low, high), BINS + 1), np.zeros(BINS + 2, np.int64)
+    edges, counts = np.linspace(low, max(low, high), HISTOGRAM_BINS + 1), np.zeros(HISTOGRAM_BINS + 2, np.int64)
     for chunk in _chunks(values):
-        counts += np.bincount(np.searchsorted(edges, chunk, side="right"), minlength=BINS + 2)
-    return joined(counts.tolist(), LEAST_COUNT * values[0].size)  # that many pixels come from at least LEAST_COUNT images
+        counts += np.bincount(np.searchsorted(edges, chunk, side="right"), minlength=HISTOGRAM_BINS + 2)
+    return merge_small_bins(counts.tolist(), MIN_REPORTED_COUNT * values[0].size)  # that many pixels come from at least MIN_REPORTED_COUNT images

@@ -12,126 +12,157 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_common.wire.api.data_stats import ColumnStats, Histogram
-from fog_common.wire.data.data_stats import BINS, ColumnFigures, NodeFigures
+from fog_common.wire.data.data_stats import HISTOGRAM_BINS, ColumnSummary, DatasetSummary
 from fog_common.wire.data.inputs import ColumnKind
 
-SPAN: Final = 4.0
+BIN_RANGE_DEVIATIONS: Final = 4.0
 """Standard deviations on each side of the fleet's mean that the equal bins cover."""
-WIDEST: Final = 1e100
+MAX_BIN_LIMIT: Final = 1e100
 """Of a limit in a query."""
 
-Fleet = Mapping[str, NodeFigures]
+SummariesByNode = Mapping[str, DatasetSummary]
 
 
 @dataclass(frozen=True, slots=True)
 class PooledColumn:
-    fleet: ColumnStats
+    overall: ColumnStats
     """Of the nodes on which the column has its usual kind."""
     nodes: dict[str, ColumnStats]
     """Of all nodes that have the column."""
 
 
-def bin_limits(fleet: Fleet) -> dict[str, tuple[float, float]]:
+def bin_limits(summaries: SummariesByNode) -> dict[str, tuple[float, float]]:
     """Column -> the ends of its equal bins, for those whose values vary."""
-    found = {name: _moments(name, _usual(name, fleet)[1]) for name in _names(fleet)}
+    moments_by_column = {name: _pooled_moments(name, _majority_kind(name, summaries)[1]) for name in _column_names(summaries)}
     return {
-        name: (max(-WIDEST, both[0] - SPAN * both[1]), min(WIDEST, both[0] + SPAN * both[1])) for name, both in found.items() if both and both[1] > 0
+        name: (
+            max(-MAX_BIN_LIMIT, moments[0] - BIN_RANGE_DEVIATIONS * moments[1]),
+            min(MAX_BIN_LIMIT, moments[0] + BIN_RANGE_DEVIATIONS * moments[1]),
+        )
+        for name, moments in moments_by_column.items()
+        if moments and moments[1] > 0
     }
 
 
-def pooled(fleet: Fleet, limits: Mapping[str, tuple[float, float]]) -> list[PooledColumn]:
+def pool_columns(summaries: SummariesByNode, limits: Mapping[str, tuple[float, float]]) -> list[PooledColumn]:
     """Join the nodes' figures. limits: those with which the histograms were asked for."""
-    return [_column(name, fleet, limits.get(name)) for name in _names(fleet)]
+    return [_pool_column(name, summaries, limits.get(name)) for name in _column_names(summaries)]
 
 
-def is_compared(column: ColumnStats) -> bool:
+def is_comparable(column: ColumnStats) -> bool:
     """Whether nodes are expected to have like values in it, which they are not in times and ids."""
     return column.kind != "time" and column.name.lower() != "id"
 
 
-def _names(fleet: Fleet) -> list[str]:
-    return list(dict.fromkeys(name for figures in fleet.values() for name in figures.columns))
+def _column_names(summaries: SummariesByNode) -> list[str]:
+    return list(dict.fromkeys(name for summary in summaries.values() for name in summary.columns))
 
 
-def _usual(name: str, fleet: Fleet) -> tuple[ColumnKind, Fleet]:
+def _majority_kind(name: str, summaries: SummariesByNode) -> tuple[ColumnKind, SummariesByNode]:
     """(the kind that the column has on most nodes with values, the nodes on which it has that kind or is empty)."""
-    having = {node: figures for node, figures in fleet.items() if name in figures.columns}
-    kinds = Counter(figures.columns[name].kind for figures in [each for each in having.values() if each.values(name)] or having.values())
+    nodes_with_column = {node: summary for node, summary in summaries.items() if name in summary.columns}
+    kinds = Counter(
+        summary.columns[name].kind
+        for summary in [each for each in nodes_with_column.values() if each.value_count(name)] or nodes_with_column.values()
+    )
     kind = kinds.most_common(1)[0][0]
-    return kind, {node: figures for node, figures in having.items() if figures.columns[name].kind == kind or not figures.values(name)}
+    return kind, {node: summary for node, summary in nodes_with_column.items() if summary.columns[name].kind == kind or not summary.value_count(name)}
 
 
-def _moments(name: str, fleet: Fleet) -> tuple[float, float] | None:
+def _pooled_moments(name: str, summaries: SummariesByNode) -> tuple[float, float] | None:
     """(mean, standard deviation) of all values."""
-    parts = [(figures.values(name), *both) for figures in fleet.values() if (both := figures.columns[name].moments) is not None]
+    parts = [(summary.value_count(name), *moments) for summary in summaries.values() if (moments := summary.columns[name].moments) is not None]
     if not parts:
         return None
     total, origin = sum(part[0] for part in parts), parts[0][1]
-    mean = origin + sum(count / total * (own - origin) for count, own, _ in parts)
-    return mean, sqrt(sum(count / total * (deviation**2 + (own - mean) ** 2) for count, own, deviation in parts))
+    mean = origin + sum(count / total * (node_mean - origin) for count, node_mean, _ in parts)
+    return mean, sqrt(sum(count / total * (deviation**2 + (node_mean - mean) ** 2) for count, node_mean, deviation in parts))
 
 
-def _column(name: str, fleet: Fleet, limits: tuple[float, float] | None) -> PooledColumn:
-    kind, alike = _usual(name, fleet)
-    nodes = {node: _own(name, figures.columns[name]) for node, figures in fleet.items() if name in figures.columns}
-    mean, deviation = _moments(name, alike) or (None, None)
+def _pool_column(name: str, summaries: SummariesByNode, limits: tuple[float, float] | None) -> PooledColumn:
+    kind, matching_nodes = _majority_kind(name, summaries)
+    nodes = {node: _node_column_stats(name, summary.columns[name]) for node, summary in summaries.items() if name in summary.columns}
+    mean, deviation = _pooled_moments(name, matching_nodes) or (None, None)
     counts = Counter[str]()
-    for node in alike:
+    for node in matching_nodes:
         counts.update(nodes[node].counts)
-    missing, few = sum(nodes[node].missing for node in alike), sum(nodes[node].few_missing for node in alike)
-    whole = ColumnStats(name=name, kind=kind, missing=missing, few_missing=few, mean=mean, deviation=deviation, counts=dict(counts.most_common()))
-    shares: dict[str, Sequence[float]] = {}
+    missing, few_missing = sum(nodes[node].missing for node in matching_nodes), sum(nodes[node].few_missing for node in matching_nodes)
+    overall = ColumnStats(
+        name=name, kind=kind, missing=missing, few_missing=few_missing, mean=mean, deviation=deviation, counts=dict(counts.most_common())
+    )
+    counts_by_node: dict[str, Sequence[float]] = {}
     if counts:
-        told = {node: nodes[node].counts for node in alike if nodes[node].counts}
-        shares = {node: [*(own.get(word, 0) for word in counts), alike[node].values(name) - sum(own.values())] for node, own in told.items()}
+        word_counts_by_node = {node: nodes[node].counts for node in matching_nodes if nodes[node].counts}
+        counts_by_node = {
+            node: [*(node_counts.get(word, 0) for word in counts), matching_nodes[node].value_count(name) - sum(node_counts.values())]
+            for node, node_counts in word_counts_by_node.items()
+        }
     elif limits is not None:
-        edges = tuple(limits[0] + (limits[1] - limits[0]) * at / BINS for at in range(BINS + 1))
-        shares = {node: _spread(each.columns[name], each.values(name), edges) for node, each in alike.items() if each.columns[name].runs}
-        nodes |= {node: replace(nodes[node], quartiles=_quartiles(own, edges)) for node, own in shares.items() if nodes[node].deviation}
-    total = [sum(each) for each in zip(*shares.values(), strict=True)]
-    if shares and not counts:
-        whole = replace(whole, histogram=Histogram(edges=edges, counts=tuple(map(round, total))), quartiles=_quartiles(total, edges))
-    if len(shares) > 1 and is_compared(whole):
-        nodes |= {node: replace(nodes[node], distance=_distance(own, total, ordered=not counts)) for node, own in shares.items()}
-    return PooledColumn(whole, nodes)
+        edges = tuple(limits[0] + (limits[1] - limits[0]) * index / HISTOGRAM_BINS for index in range(HISTOGRAM_BINS + 1))
+        counts_by_node = {
+            node: _estimate_bin_counts(each.columns[name], each.value_count(name), edges)
+            for node, each in matching_nodes.items()
+            if each.columns[name].bin_runs
+        }
+        nodes |= {
+            node: replace(nodes[node], quartiles=_quartiles(node_counts, edges))
+            for node, node_counts in counts_by_node.items()
+            if nodes[node].deviation
+        }
+    total = [sum(each) for each in zip(*counts_by_node.values(), strict=True)]
+    if counts_by_node and not counts:
+        overall = replace(overall, histogram=Histogram(edges=edges, counts=tuple(map(round, total))), quartiles=_quartiles(total, edges))
+    if len(counts_by_node) > 1 and is_comparable(overall):
+        nodes |= {
+            node: replace(nodes[node], distance=_distance(node_counts, total, ordered=not counts)) for node, node_counts in counts_by_node.items()
+        }
+    return PooledColumn(overall, nodes)
 
 
-def _own(name: str, column: ColumnFigures) -> ColumnStats:
+def _node_column_stats(name: str, column: ColumnSummary) -> ColumnStats:
     mean, deviation = column.moments or (None, None)
-    few = int(column.missing is None)
-    return ColumnStats(name=name, kind=column.kind, missing=column.missing or 0, few_missing=few, mean=mean, deviation=deviation, counts=column.words)
+    few_missing = int(column.missing is None)
+    return ColumnStats(
+        name=name,
+        kind=column.kind,
+        missing=column.missing or 0,
+        few_missing=few_missing,
+        mean=mean,
+        deviation=deviation,
+        counts=column.category_counts,
+    )
 
 
-def _spread(column: ColumnFigures, values: int, edges: Sequence[float]) -> list[float]:
+def _estimate_bin_counts(column: ColumnSummary, values: int, edges: Sequence[float]) -> list[float]:
     """A count for each bin. Values in joined bins, and those that are left out, are spread as a normal distribution with the node's moments."""
     width = edges[1] - edges[0]
-    mean, deviation = column.moments or (edges[BINS // 2], 0.0)
+    mean, deviation = column.moments or (edges[HISTOGRAM_BINS // 2], 0.0)
     scale = max(deviation, width / 2) or 1.0
-    weights = [exp(-(min(abs(edges[0] + (at - 0.5) * width - mean) / scale, 30.0) ** 2) / 2) for at in range(BINS + 2)]
-    parts: list[tuple[Sequence[int], int]] = [(range(first, end), count) for first, end, count in column.runs]
-    untold = sorted(set(range(BINS + 2)).difference(*(bins for bins, _ in parts)))
-    counts = [0.0] * (BINS + 2)
-    for bins, count in (*parts, (untold, values - sum(count for _, count in parts))):
-        total = sum(weights[at] for at in bins)
-        for at in bins:
-            counts[at] = count * (weights[at] / total)
+    weights = [exp(-(min(abs(edges[0] + (index - 0.5) * width - mean) / scale, 30.0) ** 2) / 2) for index in range(HISTOGRAM_BINS + 2)]
+    parts: list[tuple[Sequence[int], int]] = [(range(first, end), count) for first, end, count in column.bin_runs]
+    unreported_bins = sorted(set(range(HISTOGRAM_BINS + 2)).difference(*(bins for bins, _ in parts)))
+    counts = [0.0] * (HISTOGRAM_BINS + 2)
+    for bins, count in (*parts, (unreported_bins, values - sum(count for _, count in parts))):
+        total = sum(weights[index] for index in bins)
+        for index in bins:
+            counts[index] = count * (weights[index] / total)
     return counts
 
 
 def _quartiles(counts: Sequence[float], edges: Sequence[float]) -> tuple[float, ...]:
     """() if one of them lies in an outer bin."""
-    below, found = list(accumulate(counts)), []
-    for share in (0.25, 0.5, 0.75):
-        wanted = share * below[-1]
-        at = next(at for at, count in enumerate(below) if count >= wanted)
-        if not 1 <= at <= BINS:
+    cumulative, quartiles = list(accumulate(counts)), []
+    for quantile in (0.25, 0.5, 0.75):
+        target_count = quantile * cumulative[-1]
+        index = next(index for index, count in enumerate(cumulative) if count >= target_count)
+        if not 1 <= index <= HISTOGRAM_BINS:
             return ()
-        found.append(edges[at - 1] + (edges[at] - edges[at - 1]) * (wanted - below[at - 1]) / counts[at])
-    return tuple(found)
+        quartiles.append(edges[index - 1] + (edges[index] - edges[index - 1]) * (target_count - cumulative[index - 1]) / counts[index])
+    return tuple(quartiles)
 
 
-def _distance(own: Sequence[float], total: Sequence[float], ordered: bool) -> float:
+def _distance(node_counts: Sequence[float], total: Sequence[float], ordered: bool) -> float:
     """Between a node and the others: that of Kolmogorov and Smirnov for bins, and the total variation for words."""
-    ours, theirs = sum(own), max(1.0, sum(total) - sum(own))
-    gaps = [count / ours - (both - count) / theirs for count, both in zip(own, total, strict=True)]
-    return round(min(1.0, max(map(abs, accumulate(gaps))) if ordered else sum(map(abs, gaps)) / 2), 4)
+    node_total, others_total = sum(node_counts), max(1.0, sum(total) - sum(node_counts))
+    differences = [count / node_total - (total_count - count) / others_total for count, total_count in zip(node_counts, total, strict=True)]
+    return round(min(1.0, max(map(abs, accumulate(differences))) if ordered else sum(map(abs, differences)) / 2), 4)

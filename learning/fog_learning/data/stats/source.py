@@ -8,22 +8,22 @@ from typing import Final
 
 import numpy as np
 
-from fog_common.wire.types import FEW
-from fog_learning.data.base import Columns, DataError, Unclear
-from fog_learning.data.contents import surveyed
-from fog_learning.data.loading import load_dataset, unpacked
+from fog_common.wire.types import MAX_ITEMS
+from fog_learning.data.base import DataError, LoadOptions, Unclear
+from fog_learning.data.contents import with_default_image_size
+from fog_learning.data.loading import innermost_folder, load_dataset
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS
-from fog_learning.data.tables.files import Parts, table_files
+from fog_learning.data.tables.files import TrainTestFiles, find_table_files
 from fog_learning.data.tables.reader import Column, open_table
-from fog_learning.data.train_test import visible
+from fog_learning.data.train_test import list_visible
 from fog_learning.job.table_format import TableFormat
 
-LONGEST: Final = 100
+MAX_NAME_CHARS: Final = 100
 """Characters of a name or a word that are told."""
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class DatasetColumns:
     rows: int
     columns: dict[str, Column]
     """The values of a channel have the shape (rows, …)."""
@@ -33,71 +33,73 @@ class Source:
     notes: tuple[str, ...] = ()
 
 
-def read_source(name: str, path: Path, label: str, format: TableFormat) -> Source:
+def read_dataset_columns(name: str, path: Path, label: str, format: TableFormat) -> DatasetColumns:
     """Read all rows of a data set, those for testing too.
 
     Raises:
         DataError: The files cannot be read.
     """
     try:
-        place = unpacked(path)
-        has_arrays = place.is_dir() and any(file.suffix.lower() == ".npz" or "ubyte" in file.name for file in visible(place))
-        if not has_arrays and (parts := table_files(place, Columns(label or None))) is not None:
-            return _table(parts, label, format)
+        root = innermost_folder(path)
+        has_arrays = root.is_dir() and any(file.suffix.lower() == ".npz" or "ubyte" in file.name for file in list_visible(root))
+        if not has_arrays and (parts := find_table_files(root, LoadOptions(label or None))) is not None:
+            return _read_table_columns(parts, label, format)
     except OSError as error:
         raise DataError(f"{error.filename or path} cannot be read: {error.strerror or error}") from None
-    return _arrays(name, path, label)
+    return _read_array_columns(name, path, label)
 
 
-def _table(parts: Parts, label: str, format: TableFormat) -> Source:
-    opened, notes = open_table(parts.train, format), parts.notes  # the label is no hint for the header, since it could name a value
-    if parts.test and {*open_table(parts.test, format).names} == {*opened.names}:
-        opened = open_table((*parts.train, *parts.test), format)
+def _read_table_columns(parts: TrainTestFiles, label: str, format: TableFormat) -> DatasetColumns:
+    table_source, notes = open_table(parts.train, format), parts.notes  # the label is no hint for the header, since it could name a value
+    if parts.test and {*open_table(parts.test, format).names} == {*table_source.names}:
+        table_source = open_table((*parts.train, *parts.test), format)
     elif parts.test:
         notes = (*notes, "the test files are left out, because they have other columns than the training files")
-    places: dict[str, int] = {}
-    for at, written in enumerate(opened.names):
-        name = written[:LONGEST] or f"column {at + 1}"
-        places[f"{name} (column {at + 1})" if name in places else name] = at
-    usual = [name for name in places if name.lower() in LABEL_COLUMNS and not (name.lower() == "y" and {"x", "X"} & places.keys())]
-    found = label or (usual[0] if len(usual) == 1 else "")
-    kept, cut = _first(list(places), found)
-    table = opened.read(dict.fromkeys(places[name] for name in kept))
-    columns = {name: table.columns[places[name]] for name in kept}
-    if _may_be_a_row(columns, format):
-        columns, found = {f"column {places[name] + 1}": column for name, column in columns.items()}, label
+    positions: dict[str, int] = {}
+    for index, raw_name in enumerate(table_source.names):
+        name = raw_name[:MAX_NAME_CHARS] or f"column {index + 1}"
+        positions[f"{name} (column {index + 1})" if name in positions else name] = index
+    label_candidates = [name for name in positions if name.lower() in LABEL_COLUMNS and not (name.lower() == "y" and {"x", "X"} & positions.keys())]
+    label_name = label or (label_candidates[0] if len(label_candidates) == 1 else "")
+    kept_names, truncation_notes = _limit_columns(list(positions), label_name)
+    table = table_source.read(dict.fromkeys(positions[name] for name in kept_names))
+    columns = {name: table.columns[positions[name]] for name in kept_names}
+    if _header_may_be_data(columns, format):
+        columns, label_name = {f"column {positions[name] + 1}": column for name, column in columns.items()}, label
         notes = (*notes, "the columns are numbered, because the line that is taken as the header may be a row")
-    return Source(table.rows, columns, found, (), (*notes, *cut, *table.notes))
+    return DatasetColumns(table.rows, columns, label_name, (), (*notes, *truncation_notes, *table.notes))
 
 
-def _may_be_a_row(columns: dict[str, Column], format: TableFormat) -> bool:
+def _header_may_be_data(columns: dict[str, Column], format: TableFormat) -> bool:
     """Whether the header looks like values. With `skip_rows` any row could otherwise leave as names, and so could the first of a table of words."""
-    typed = [name for name, column in columns.items() if column.kind in ("number", "time")]
-    numeric = any(not name.lstrip("+-.,$€£ ")[:1].isalpha() and any(map(str.isdigit, name)) for name in typed)
-    if typed:
-        return bool(format.skip_rows or format.header) and numeric
+    typed_names = [name for name, column in columns.items() if column.kind in ("number", "time")]
+    has_numeric_name = any(not name.lstrip("+-.,$€£ ")[:1].isalpha() and any(map(str.isdigit, name)) for name in typed_names)
+    if typed_names:
+        return bool(format.skip_rows or format.header) and has_numeric_name
     return bool(format.skip_rows) or (not format.header and any(name in column.words for name, column in columns.items()))
 
 
-def _arrays(name: str, path: Path, label: str) -> Source:
+def _read_array_columns(name: str, path: Path, label: str) -> DatasetColumns:
     try:
-        dataset = load_dataset(name, {name: str(path)}, {}, surveyed(name, str(path), Columns(label or None)))
+        dataset = load_dataset(name, {name: str(path)}, {}, with_default_image_size(name, str(path), LoadOptions(label or None)))
     except Unclear:
-        dataset = load_dataset(name, {name: str(path)}, {}, Columns(label or None, numbers=True))
+        dataset = load_dataset(name, {name: str(path)}, {}, LoadOptions(label or None, regression=True))
     x, y = np.concatenate([dataset.train_x, dataset.test_x]), np.concatenate([dataset.train_y, dataset.test_y])
-    columns = {f"{'column' if x.ndim == 2 else 'channel'} {at + 1}": Column("number", x[:, at]) for at in range(min(x.shape[1], FEW + 1))}
+    columns = {
+        f"{'column' if x.ndim == 2 else 'channel'} {index + 1}": Column("number", x[:, index]) for index in range(min(x.shape[1], MAX_ITEMS + 1))
+    }
     label = (label or "label") if y.ndim == 1 else ""
     if label and y.dtype.kind == "f":
         columns[label] = Column("number", y)
     elif label:
         columns[label] = Column("word", y, dataset.class_names or tuple(map(str, range(dataset.classes))))
-    kept, notes = _first(list(columns), label)
-    return Source(len(x), {name: columns[name] for name in kept}, label, dataset.input_shape, notes)
+    kept_names, notes = _limit_columns(list(columns), label)
+    return DatasetColumns(len(x), {name: columns[name] for name in kept_names}, label, dataset.input_shape, notes)
 
 
-def _first(names: list[str], label: str) -> tuple[list[str], tuple[str, ...]]:
+def _limit_columns(names: list[str], label: str) -> tuple[list[str], tuple[str, ...]]:
     """(the columns that an answer has room for, a note if these are not all)."""
-    if len(names) <= FEW:
+    if len(names) <= MAX_ITEMS:
         return names, ()
-    kept = [name for at, name in enumerate(names) if at < FEW - 1 or name == label]
-    return kept, (f"only the first {FEW - 1} columns and the label are measured",)
+    kept_names = [name for index, name in enumerate(names) if index < MAX_ITEMS - 1 or name == label]
+    return kept_names, (f"only the first {MAX_ITEMS - 1} columns and the label are measured",)

@@ -9,63 +9,65 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.sealing.vocabulary import Vocabulary, excess, with_words
-from fog_common.wire.data.inputs import ColumnKind, ExampleSet, InputColumn, Inputs, NodeColumn
+from fog_common.sealing.vocabulary import Vocabulary, vocabulary_limit_error, with_vocabulary
+from fog_common.wire.data.inputs import ColumnKind, ExampleSummary, InputColumn, Inputs, NodeColumn
 
-LEAST_ROWS: Final = 10
+MIN_ROWS_PER_WORD: Final = 10
 """A word leaves a node only if it stands in this many of the node's training rows."""
-UNSCALED: Final = ("word", "time")
+UNSCALED_KINDS: Final = ("word", "time")
 """Kinds whose numbers lie between -1 and 1 as they are."""
 
 
-def kinds_of(described: ExampleSet | Inputs) -> tuple[ColumnKind, ...]:
+def column_kinds(description: ExampleSummary | Inputs) -> tuple[ColumnKind, ...]:
     """The kind of each of `features`."""
-    columns: Iterable[InputColumn | NodeColumn] = map(InputColumn, described.features) if described.columns is UNSET else described.columns
+    columns: Iterable[InputColumn | NodeColumn] = map(InputColumn, description.features) if description.columns is UNSET else description.columns
     return tuple(column.kind for column in columns)
 
 
-def too_many_words(names: Sequence[str], words: Vocabulary) -> str | None:
+def vocabulary_size_problem(names: Sequence[str], vocabulary: Vocabulary) -> str | None:
     """A sentence for a person if the words of these columns are beyond the limits; otherwise None."""
-    if not (why := excess(words)):
+    if not (reason := vocabulary_limit_error(vocabulary)):
         return None
-    largest = max(zip(names, words, strict=True), key=lambda column: sum(map(len, column[1])))[0]
-    return f"the columns have {why}; leave out a column such as {largest} with data.ignore"
+    largest = max(zip(names, vocabulary, strict=True), key=lambda column: sum(map(len, column[1])))[0]
+    return f"the columns have {reason}; leave out a column such as {largest} with data.ignore"
 
 
-def fleet_vocabulary(names: Sequence[str], kinds: Sequence[ColumnKind], told: Iterable[Vocabulary]) -> Vocabulary:
+def merge_vocabularies(names: Sequence[str], kinds: Sequence[ColumnKind], node_vocabularies: Iterable[Vocabulary]) -> Vocabulary:
     """Join the words that the nodes have told. ConfigError for too many, and for a column of words without any."""
-    words = tuple(tuple(sorted(set().union(*column))) for column in zip(*told, strict=True))
-    if empty := [name for name, kind, own in zip(names, kinds, words, strict=True) if kind == "word" and not own]:
+    vocabulary = tuple(tuple(sorted(set().union(*column))) for column in zip(*node_vocabularies, strict=True))
+    if empty := [name for name, kind, column_words in zip(names, kinds, vocabulary, strict=True) if kind == "word" and not column_words]:
         raise ConfigError(
-            f"column {empty[0][:80]} holds words, but none of them stands in {LEAST_ROWS} training rows of one node, so there is nothing to learn "
+            f"column {empty[0][:80]} holds words, but none of them stands in {MIN_ROWS_PER_WORD} training rows of one node, so there is nothing to learn "
             f"from it; leave it out with data.ignore, or name its kind in data.kinds; see `fogctl docs columns`"
         )
-    if why := too_many_words(names, words):
-        raise ConfigError(why)
-    return words
+    if reason := vocabulary_size_problem(names, vocabulary):
+        raise ConfigError(reason)
+    return vocabulary
 
 
-def widened(raw: Inputs, words: Vocabulary) -> Inputs:
+def with_encoded_columns(raw_inputs: Inputs, vocabulary: Vocabulary) -> Inputs:
     """Give the inputs of raw columns their vocabulary, and the shape and the scale of the numbers that the columns then give."""
-    inputs = with_words(raw, words)
+    inputs = with_vocabulary(raw_inputs, vocabulary)
     columns = inputs.columns or ()
-    if not any(column.kind in UNSCALED for column in columns):
+    if not any(column.kind in UNSCALED_KINDS for column in columns):
         return inputs
-    shift, divide = _spread(columns, raw.shift, 0.0), _spread(columns, raw.divide, 1.0)
+    shift, divide = _expand_scale(columns, raw_inputs.shift, 0.0), _expand_scale(columns, raw_inputs.divide, 1.0)
     return replace(inputs, shape=(len(shift),), shift=shift, divide=divide)
 
 
-def _spread(columns: Sequence[InputColumn], scale: tuple[float, ...], neutral: float) -> tuple[float, ...]:
+def _expand_scale(columns: Sequence[InputColumn], scale: tuple[float, ...], neutral: float) -> tuple[float, ...]:
     if len(scale) not in (1, len(columns)):
         raise ConfigError(f"data.scale does not fit the {len(columns)} columns; set data.scale: shared")
-    return tuple(neutral if each.kind in UNSCALED else scale[at % len(scale)] for at, each in enumerate(columns) for _ in range(each.width))
+    return tuple(
+        neutral if each.kind in UNSCALED_KINDS else scale[index % len(scale)] for index, each in enumerate(columns) for _ in range(each.width)
+    )
 
 
-def is_widened(inputs: Inputs | None) -> bool:
+def encoding_changes_shape(inputs: Inputs | None) -> bool:
     """Whether the model takes another number of values than a raw row has."""
     return inputs is not None and inputs.shape != inputs.raw_shape
 
 
-def model_for(model: dict[str, Any], inputs: Inputs | None) -> dict[str, Any]:
+def with_encoded_input_shape(model: dict[str, Any], inputs: Inputs | None) -> dict[str, Any]:
     """A job's `model` section, whose `input_shape` counts raw columns, with the shape that they have once they are encoded."""
-    return model | {"input_shape": list(inputs.shape)} if inputs is not None and is_widened(inputs) else model
+    return model | {"input_shape": list(inputs.shape)} if inputs is not None and encoding_changes_shape(inputs) else model

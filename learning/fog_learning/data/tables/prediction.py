@@ -11,11 +11,18 @@ import numpy as np
 from msgspec.structs import replace as changed
 
 from fog_common.wire.data.inputs import ColumnKind, InputColumn
-from fog_learning.data.base import Columns, DataError
-from fog_learning.data.labels import word
-from fog_learning.data.tables.column_roles import LABEL_COLUMNS, Choice, all_places, id_column, listed, named_places
-from fog_learning.data.tables.dataset import check_column, opened, texts_of
-from fog_learning.data.tables.encoding import encoded
+from fog_learning.data.base import DataError, LoadOptions
+from fog_learning.data.labels import normalise_label
+from fog_learning.data.tables.column_roles import (
+    LABEL_COLUMNS,
+    ColumnSelection,
+    all_column_positions,
+    find_id_column,
+    format_column_names,
+    named_column_positions,
+)
+from fog_learning.data.tables.dataset import check_numeric_column, column_texts, open_table_part
+from fog_learning.data.tables.encoding import encode_columns
 from fog_learning.data.tables.reader import Column, Table, TableFiles
 from fog_learning.data.tables.reader.field_values import is_missing_word
 
@@ -23,7 +30,7 @@ Array = np.ndarray[Any, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class PredictionInputs:
     """x: (rows, *shape), as stored; of a model with raw columns, encoded."""
 
     x: Array
@@ -37,13 +44,13 @@ class Asked:
     """int64 (rows,), each once; None if the rows have none."""
     notes: tuple[str, ...] = ()
     """Sentences for a person about what was inferred or left out."""
-    order: tuple[str, ...] = ()
+    assumed_column_order: tuple[str, ...] = ()
     """The model's columns, if the file does not name its values, which were therefore taken in this order."""
-    raw: tuple[Column, ...] = ()
+    raw_columns: tuple[Column, ...] = ()
     """Of a model with raw columns: one for each."""
 
 
-def asked_table(file: Path, columns: Columns, inputs: Sequence[InputColumn] = ()) -> Asked:
+def read_prediction_table(file: Path, options: LoadOptions, inputs: Sequence[InputColumn] = ()) -> PredictionInputs:
     """Read the rows of a table as float64 (rows, numbers), with their labels and the names of `id` where it has any.
 
     Args:
@@ -54,123 +61,139 @@ def asked_table(file: Path, columns: Columns, inputs: Sequence[InputColumn] = ()
     Raises:
         DataError: A column of the model is missing, or a value is not of its kind.
     """
-    known = (*columns.format.not_missing, *(each for column in inputs for each in column.words if is_missing_word(each)))
-    source, choice, by_name = _chosen(file, replace(columns, format=changed(columns.format, not_missing=known)))
-    kinds: dict[int, ColumnKind | None] = {at: each.kind for at, each in zip(choice.features.values(), inputs, strict=False)}
-    kinds = kinds or dict.fromkeys(choice.features.values())
-    if choice.id is not None:
-        kinds[choice.id] = "word"
-    if choice.label is not None:
-        kinds[choice.label] = None if columns.numbers else "word"
+    not_missing = (*options.format.not_missing, *(each for column in inputs for each in column.words if is_missing_word(each)))
+    source, selection, by_name = _open_and_select(file, replace(options, format=changed(options.format, not_missing=not_missing)))
+    kinds: dict[int, ColumnKind | None] = {position: each.kind for position, each in zip(selection.features.values(), inputs, strict=False)}
+    kinds = kinds or dict.fromkeys(selection.features.values())
+    if selection.id is not None:
+        kinds[selection.id] = "word"
+    if selection.label is not None:
+        kinds[selection.label] = None if options.regression else "word"
     table = source.read(kinds)
     if not table.rows:
         raise DataError(f"{file} has no rows")
-    notes, raw = [*table.notes, *choice.notes], tuple(table.columns[at] for at in choice.features.values())
-    for (name, at), wanted in zip(choice.features.items(), inputs or map(InputColumn, choice.features), strict=True):
-        if (kind := table.columns[at].kind) in ("word", "time") and not inputs:
-            raise DataError(f"{table.where(0)}, column {name}: it holds {kind}s, but the model takes numbers")
-        if by_name or columns.features:  # a model of arrays may take NaN
-            notes += _checked(table, at, wanted)
-    x = encoded(inputs, raw) if inputs else np.stack([column.values for column in raw], axis=1)
-    names = () if choice.id is None else texts_of(table.columns[choice.id])
-    asked = Asked(x, names, notes=tuple(notes), order=() if by_name else columns.features, raw=raw if inputs else ())
-    return asked if choice.label is None else _with_labels(asked, table, choice.label, source.names[choice.label], columns.numbers)
+    notes, raw_columns = [*table.notes, *selection.notes], tuple(table.columns[position] for position in selection.features.values())
+    for (name, position), input_column in zip(selection.features.items(), inputs or map(InputColumn, selection.features), strict=True):
+        if (kind := table.columns[position].kind) in ("word", "time") and not inputs:
+            raise DataError(f"{table.locate_row(0)}, column {name}: it holds {kind}s, but the model takes numbers")
+        if by_name or options.features:  # a model of arrays may take NaN
+            notes += _check_input_column(table, position, input_column)
+    x = encode_columns(inputs, raw_columns) if inputs else np.stack([column.values for column in raw_columns], axis=1)
+    names = () if selection.id is None else column_texts(table.columns[selection.id])
+    loaded = PredictionInputs(
+        x, names, notes=tuple(notes), assumed_column_order=() if by_name else options.features, raw_columns=raw_columns if inputs else ()
+    )
+    return loaded if selection.label is None else _with_labels(loaded, table, selection.label, source.names[selection.label], options.regression)
 
 
-def _chosen(file: Path, columns: Columns) -> tuple[TableFiles, Choice, bool]:
+def _open_and_select(file: Path, options: LoadOptions) -> tuple[TableFiles, ColumnSelection, bool]:
     """(the table, its columns, whether it names them)."""
-    source, features = opened([file], columns), columns.features
-    if features and {*features} <= {*all_places(source.names)} and source.has_header:
-        return source, _by_name(file, source.names, columns), True
+    source, features = open_table_part([file], options), options.features
+    if features and {*features} <= {*all_column_positions(source.names)} and source.has_header:
+        return source, _select_by_name(file, source.names, options), True
     if source.has_header:
-        places = range(source.names[:1] == ("",), len(source.names))  # without the index of pandas
-        numbered = source.names[places.start :] == tuple(map(str, range(len(places))))
-        if numbered and source.read({0: "word"}).rows:
-            return source, _in_order(file, places, features), False
-        if columns.format.header is None and (numbered or (len(source.names) == len(features) and _are_values(source.names, features))):
-            source = opened([file], replace(columns, format=changed(columns.format, header=False)))
+        positions = range(source.names[:1] == ("",), len(source.names))  # without the index of pandas
+        header_is_indices = source.names[positions.start :] == tuple(map(str, range(len(positions))))
+        if header_is_indices and source.read({0: "word"}).rows:
+            return source, _select_by_position(file, positions, features), False
+        if options.format.header is None and (
+            header_is_indices or (len(source.names) == len(features) and _looks_like_data_row(source.names, features))
+        ):
+            source = open_table_part([file], replace(options, format=changed(options.format, header=False)))
     if not source.has_header:
-        return source, _in_order(file, range(len(source.names)), features), False
-    return source, _by_name(file, source.names, columns), True
+        return source, _select_by_position(file, range(len(source.names)), features), False
+    return source, _select_by_name(file, source.names, options), True
 
 
-def _are_values(names: tuple[str, ...], features: tuple[str, ...]) -> bool:
+def _looks_like_data_row(names: tuple[str, ...], features: tuple[str, ...]) -> bool:
     """Whether a line of words and numbers is a sample: it has a number, and no name of a feature."""
-    numbers = any(name.lstrip("+-").replace(".", "", 1).isdecimal() for name in names)
-    return numbers and not {*map(str.casefold, names)} & {*map(str.casefold, features)}
+    has_number = any(name.lstrip("+-").replace(".", "", 1).isdecimal() for name in names)
+    return has_number and not {*map(str.casefold, names)} & {*map(str.casefold, features)}
 
 
-def _in_order(file: Path, places: range, features: tuple[str, ...]) -> Choice:
-    if features and len(places) != len(features):
+def _select_by_position(file: Path, positions: range, features: tuple[str, ...]) -> ColumnSelection:
+    if features and len(positions) != len(features):
         raise DataError(
-            f"{file} has {len(places)} columns without names, but the model takes {len(features)} ({listed(features)}); put the names of the "
+            f"{file} has {len(positions)} columns without names, but the model takes {len(features)} ({format_column_names(features)}); put the names of the "
             "columns into the first line"
         )
-    return Choice(None, dict(zip(features or (str(at + 1) for at in places), places, strict=True)))
+    return ColumnSelection(None, dict(zip(features or (str(position + 1) for position in positions), positions, strict=True)))
 
 
-def _by_name(file: Path, header: tuple[str, ...], columns: Columns) -> Choice:
-    named_places(file, header)
-    places = all_places(header)
-    if not columns.features:
-        if not columns.by_place:
+def _select_by_name(file: Path, header: tuple[str, ...], options: LoadOptions) -> ColumnSelection:
+    named_column_positions(file, header)
+    positions = all_column_positions(header)
+    if not options.features:
+        if not options.by_position:
             raise DataError(f"{file}: the model was not trained on named columns; remove the header, or put the rows into an npz file (array x)")
-        first = next((at for name in LABEL_COLUMNS for at, column in enumerate(header) if column.lower() == name), None)
-        if first is not None and len(header) == 1:
+        label_position = next((position for name in LABEL_COLUMNS for position, column in enumerate(header) if column.lower() == name), None)
+        if label_position is not None and len(header) == 1:
             raise DataError(f"{file} has no feature columns beside the label")
-        taken = {column: at for column, at in places.items() if at != first}
-        return Choice(first, taken, (f"{file}: the model does not name its columns, so they are taken in the order of the file: {listed(taken)}",))
-    others = [column for column in places if column not in columns.features]
-    found = {name: name if name in places else _alike(name, others) for name in columns.features}
-    if missing := [name for name, column in found.items() if not column]:
-        raise DataError(f"{file} has no column {listed(missing)}, on which the model was trained (found: {listed(header)})")
-    others = [column for column in others if column not in found.values()]
-    usual = [column for column in others if column.lower() in LABEL_COLUMNS]
-    label = columns.label if columns.label in others else _alike(columns.label or "", others) or (usual[0] if len(usual) == 1 else "")
-    ids = id_column(file, places, label or "", replace(columns, features=tuple(found.values())))
-    pairs = [f"{column} as {name}" for name, column in found.items() if column != name]
-    notes = (f"{file}: the columns are taken whatever their letter case: {listed(pairs, 3)}",) if pairs else ()
-    return Choice(places.get(label or ""), {name: places[column] for name, column in found.items()}, notes, places.get(ids or ""))
+        feature_positions = {column: position for column, position in positions.items() if position != label_position}
+        return ColumnSelection(
+            label_position,
+            feature_positions,
+            (f"{file}: the model does not name its columns, so they are taken in the order of the file: {format_column_names(feature_positions)}",),
+        )
+    others = [column for column in positions if column not in options.features]
+    column_by_feature = {name: name if name in positions else _match_ignoring_case(name, others) for name in options.features}
+    if missing := [name for name, column in column_by_feature.items() if not column]:
+        raise DataError(f"{file} has no column {format_column_names(missing)}, on which the model was trained (found: {format_column_names(header)})")
+    others = [column for column in others if column not in column_by_feature.values()]
+    label_candidates = [column for column in others if column.lower() in LABEL_COLUMNS]
+    label = (
+        options.label
+        if options.label in others
+        else _match_ignoring_case(options.label or "", others) or (label_candidates[0] if len(label_candidates) == 1 else "")
+    )
+    id_name = find_id_column(file, positions, label or "", replace(options, features=tuple(column_by_feature.values())))
+    case_mismatches = [f"{column} as {name}" for name, column in column_by_feature.items() if column != name]
+    notes = (f"{file}: the columns are taken whatever their letter case: {format_column_names(case_mismatches, 3)}",) if case_mismatches else ()
+    return ColumnSelection(
+        positions.get(label or ""), {name: positions[column] for name, column in column_by_feature.items()}, notes, positions.get(id_name or "")
+    )
 
 
-def _alike(name: str, columns: list[str]) -> str:
+def _match_ignoring_case(name: str, columns: list[str]) -> str:
     """The one column whose name differs from `name` only in case; '' if there is none, or several."""
     found = [column for column in columns if column.casefold() == name.casefold()]
     return found[0] if len(found) == 1 else ""
 
 
-def _checked(table: Table, at: int, wanted: InputColumn) -> list[str]:
+def _check_input_column(table: Table, position: int, input_column: InputColumn) -> list[str]:
     """Sentences about the values of a column that the model replaces. DataError for one that it cannot take."""
-    column, notes = table.columns[at], []
+    column, notes = table.columns[position], []
     missing = column.missing
-    if wanted.kind == "word":
-        known = {*wanted.words}
-        if known and (unknown := [code for code, each in enumerate(column.words) if each not in known]):
-            rows, words = np.isin(column.values, unknown), listed((repr(column.words[code]) for code in unknown), 5)
+    if input_column.kind == "word":
+        vocabulary = {*input_column.words}
+        if vocabulary and (unknown := [code for code, each in enumerate(column.words) if each not in vocabulary]):
+            rows, words = np.isin(column.values, unknown), format_column_names((repr(column.words[code]) for code in unknown), 5)
             notes.append(
-                f"{_first(table, rows, wanted)}: the model does not know {words}, and answers without this column; it knows {listed(wanted.words)}"
+                f"{_locate_first_row(table, rows, input_column)}: the model does not know {words}, and answers without this column; it knows {format_column_names(input_column.words)}"
             )
     else:
-        values = column.values if wanted.fill is None else np.where(missing, wanted.fill, column.values)
-        check_column(replace(table, columns={at: replace(column, values=values)}), at, wanted.name, "correct or remove the row")
+        values = column.values if input_column.fill is None else np.where(missing, input_column.fill, column.values)
+        check_numeric_column(
+            replace(table, columns={position: replace(column, values=values)}), position, input_column.name, "correct or remove the row"
+        )
     if missing.any():
-        instead = "answers without it" if wanted.kind == "word" else "fills it in as in training"
-        notes.append(f"{_first(table, missing, wanted)}: the value is missing, and the model {instead}")
+        fallback_text = "answers without it" if input_column.kind == "word" else "fills it in as in training"
+        notes.append(f"{_locate_first_row(table, missing, input_column)}: the value is missing, and the model {fallback_text}")
     return notes
 
 
-def _first(table: Table, rows: Array, wanted: InputColumn) -> str:
+def _locate_first_row(table: Table, rows: Array, input_column: InputColumn) -> str:
     """The place of the first of some rows, given as bool (rows,)."""
-    return f"{table.where(int(rows.argmax()))}{f' and {rows.sum() - 1} more' if rows.sum() > 1 else ''}, column {wanted.name}"
+    return f"{table.locate_row(int(rows.argmax()))}{f' and {rows.sum() - 1} more' if rows.sum() > 1 else ''}, column {input_column.name}"
 
 
-def _with_labels(asked: Asked, table: Table, at: int, name: str, numbers: bool) -> Asked:
+def _with_labels(loaded: PredictionInputs, table: Table, position: int, name: str, regression: bool) -> PredictionInputs:
     """A row without a label is answered, and not rated."""
-    column = table.columns[at]
+    column = table.columns[position]
     if column.missing.all():
-        return asked
-    if not numbers:
-        return replace(asked, labels=texts_of(replace(column, words=tuple(map(word, column.words)))))
+        return loaded
+    if not regression:
+        return replace(loaded, labels=column_texts(replace(column, words=tuple(map(normalise_label, column.words)))))
     if column.kind == "word":
-        return replace(asked, notes=(*asked.notes, f"column {name} holds words, but the model names no classes, so the answers are not rated"))
-    return replace(asked, targets=column.values)
+        return replace(loaded, notes=(*loaded.notes, f"column {name} holds words, but the model names no classes, so the answers are not rated"))
+    return replace(loaded, targets=column.values)

@@ -16,18 +16,18 @@ from typing import Final
 from msgspec import Struct, field
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import Command, Event, Failed, Finish, Machine, Numbers, Peer, Ran, Run, Started, Waiting
+from fog_common.runtime.machine import Command, Event, Finish, Machine, Metrics, OpCompleted, OpFailed, Peer, RunOp, Started, Waiting
 from fog_common.wire.serving.deployment import Precision
 from fog_learning.core.evaluation_sums import EXAMPLES
 from fog_learning.core.method import Method, Role, no_rounds
 from fog_learning.core.op import Op
-from fog_learning.job.ineffective_keys import refuse_idle
+from fog_learning.job.ineffective_keys import refuse_ineffective_keys
 from fog_learning.job.registry_model import card_learner, registered_model
 from fog_learning.job.sections import JobFile
-from fog_learning.serving.exits.choice import LEAST_ROWS
-from fog_learning.serving.export.plan import EXIT_ROWS, NO_INT8, ExportPlan, judged_metric, loss_refusal
+from fog_learning.serving.exits.choice import MIN_TABLE_ROWS
+from fog_learning.serving.export.plan import EXIT_ROWS, NO_INT8_MESSAGE, ExportPlan, degradation_problem, limited_metric
 
-_WITHHOLDS: Final = "withholds evaluation results (policy in its agent's configuration)"
+_WITHHOLDS_REASON: Final = "withholds evaluation results (policy in its agent's configuration)"
 
 
 class Converter(Machine, kw_only=True):
@@ -35,67 +35,73 @@ class Converter(Machine, kw_only=True):
 
     precision: Precision
     node: str
-    wants_table: bool = False
+    needs_exit_table: bool = field(default=False, name="wants_table")
     """The table of the model's side heads is the only purpose of the job."""
-    lost: Numbers = field(default_factory=dict)
+    metric_degradation: Metrics = field(default_factory=dict, name="lost")
     """Metric -> by how much it is worse than in float32; {}: not measured, or withheld."""
     examples: float = 0.0
-    """Held-out rows behind `lost`."""
+    """Held-out rows behind `metric_degradation`."""
     done: bool = False
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
             case Started():
-                return [Run("convert_model", {}, ("convert",), {"node": self.node})]
-            case Ran(tag=("convert",)):
-                self.lost = dict(event.numbers)
-                self.examples = self.lost.pop(EXAMPLES, 0.0)
-                why = self._without_table(self.lost.pop(EXIT_ROWS, None)) or self._refusal()
-                return self._end(Finish(why=why)) if why else [Run("hand_in_files", event.refs, ("hand_in",), dict(event.numbers))]
-            case Ran():
-                rows = {"held_out_rows": self.examples} if self.examples else {}
-                return self._end(Finish(event.refs, {f"lost_{name}": value for name, value in self.lost.items()} | rows))
-            case Failed():
-                return self._end(Finish(why=f"{self.node}: {event.why.removeprefix('convert_model: ')}"))
+                return [RunOp("convert_model", {}, ("convert",), {"node": self.node})]
+            case OpCompleted(tag=("convert",)):
+                self.metric_degradation = dict(event.numbers)
+                self.examples = self.metric_degradation.pop(EXAMPLES, 0.0)
+                reason = self._missing_exit_table_reason(self.metric_degradation.pop(EXIT_ROWS, None)) or self._refusal_reason()
+                return self._finish_once(Finish(why=reason)) if reason else [RunOp("hand_in_files", event.refs, ("hand_in",), dict(event.numbers))]
+            case OpCompleted():
+                row_metrics = {"held_out_rows": self.examples} if self.examples else {}
+                return self._finish_once(Finish(event.refs, {f"lost_{name}": value for name, value in self.metric_degradation.items()} | row_metrics))
+            case OpFailed():
+                return self._finish_once(Finish(why=f"{self.node}: {event.why.removeprefix('convert_model: ')}"))
         return []
 
     def waiting(self, now: float) -> Waiting | None:
         return None if self.done else Waiting(f"exporting in {self.precision}")
 
-    def _end(self, finish: Finish) -> list[Command]:
-        done, self.done = self.done, True
-        return [] if done else [finish]
+    def _finish_once(self, finish: Finish) -> list[Command]:
+        was_done, self.done = self.done, True
+        return [] if was_done else [finish]
 
-    def _without_table(self, rows: float | None) -> str | None:
-        if rows or not self.wants_table:
+    def _missing_exit_table_reason(self, exit_rows: float | None) -> str | None:
+        if exit_rows or not self.needs_exit_table:
             return None
-        if rows is None:
-            return f"thresholds need the accuracy of the side heads, but {self.node} {_WITHHOLDS}; choose another node"
+        if exit_rows is None:
+            return f"thresholds need the accuracy of the side heads, but {self.node} {_WITHHOLDS_REASON}; choose another node"
         return (
-            f"thresholds need {LEAST_ROWS} held-out training examples, and no fewer than data.min_rows, but {self.node} lacks them; "
+            f"thresholds need {MIN_TABLE_ROWS} held-out training examples, and no fewer than data.min_rows, but {self.node} lacks them; "
             "choose another node, or train with a larger model.exit_holdout"
         )
 
-    def _refusal(self) -> str | None:
-        if not judged_metric(self.lost) and self.precision == "int8":
-            why = "has held-out targets that do not vary" if self.lost else _WITHHOLDS
-            return f"int8 needs a measurement of the accuracy that it loses, but {self.node} {why}; choose another node"
-        return loss_refusal(self.precision, self.lost, int(self.examples), self.node)
+    def _refusal_reason(self) -> str | None:
+        if not limited_metric(self.metric_degradation) and self.precision == "int8":
+            reason = "has held-out targets that do not vary" if self.metric_degradation else _WITHHOLDS_REASON
+            return f"int8 needs a measurement of the accuracy that it loses, but {self.node} {reason}; choose another node"
+        return degradation_problem(self.precision, self.metric_degradation, int(self.examples), self.node)
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
-    wanted = registered_model(job)
-    assert wanted is not None
-    has_heads = wanted.card is not None and bool(wanted.card.model.get("exits"))
-    return Converter(precision=wanted.precision, node=peer.node, wants_table=has_heads and wanted.precision == "float32")
+    registry_model = registered_model(job)
+    assert registry_model is not None
+    has_side_heads = registry_model.card is not None and bool(registry_model.card.model.get("exits"))
+    return Converter(precision=registry_model.precision, node=peer.node, needs_exit_table=has_side_heads and registry_model.precision == "float32")
 
 
 def check(job: JobFile, plan: Struct) -> None:
-    refuse_idle(job.data, "data", ("views",), "one node has the rows of all views, which method.views names")
-    refuse_idle(job.data, "data", ("scale", "partition"), "the model has its scale, and one node has all rows")
-    if (wanted := registered_model(job)) is not None and wanted.precision == "int8" and card_learner(wanted.card) is not None:
-        raise ConfigError(f"model.precision: {NO_INT8}")
-    if wanted is not None and wanted.precision == "int8" and wanted.card and wanted.card.privacy and wanted.card.privacy.data == job.data.name:
+    refuse_ineffective_keys(job.data, "data", ("views",), "one node has the rows of all views, which method.views names")
+    refuse_ineffective_keys(job.data, "data", ("scale", "partition"), "the model has its scale, and one node has all rows")
+    if (registry_model := registered_model(job)) is not None and registry_model.precision == "int8" and card_learner(registry_model.card) is not None:
+        raise ConfigError(f"model.precision: {NO_INT8_MESSAGE}")
+    if (
+        registry_model is not None
+        and registry_model.precision == "int8"
+        and registry_model.card
+        and registry_model.card.privacy
+        and registry_model.card.privacy.data == job.data.name
+    ):
         raise ConfigError(f"data.name: the model protects the rows of {job.data.name}, but the ranges of int8 would get no noise; name public rows")
     if job.stated_slots != 1:
         raise ConfigError("nodes: one node exports a model; set `nodes: {count: 1}`")

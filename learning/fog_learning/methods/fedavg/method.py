@@ -8,18 +8,18 @@ from msgspec.structs import replace
 from fog_common.compat.deprecation import keep_old_names
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
-from fog_learning.core.method import LOSS, RATING, Method, Role
+from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, Role
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.features.compression import check_compression
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.buffered.descriptor import with_asynchronous
+from fog_learning.protocols.buffered.descriptor import with_asynchronous_variant
 from fog_learning.protocols.evaluator import descriptor as evaluator
 from fog_learning.protocols.offload.sharing import descriptor as sharing
 from fog_learning.protocols.offload.sharing.keeper import RowKeeper
 from fog_learning.protocols.rounds import first_weights
 from fog_learning.protocols.secure.descriptor import secure_variant
 from fog_learning.protocols.star import descriptor as star
-from fog_learning.protocols.star.demands import demands
+from fog_learning.protocols.star.requirements import requirements
 from fog_learning.protocols.star.traffic import traffic
 from fog_learning.protocols.star.trainer import Trainer
 
@@ -29,7 +29,7 @@ def build(job: JobFile, plan: StarSettings, peer: Peer) -> Machine:
         return RowKeeper()
     machine = star.build(job, plan, peer)
     if isinstance(machine, Trainer):
-        machine.sharer = sharing.sharer(job, peer.slot)
+        machine.sharer = sharing.build_sharer(job, peer.slot)
     return machine
 
 
@@ -51,20 +51,20 @@ SYNCHRONOUS = Method(
     build=build,
     sections=("data", "train", "participation", "rounds", "stragglers", "aggregation", "evaluation", "compression", "adaptation"),
     rows=("shared",),
-    headline=(RATING, LOSS),
+    headline=(EVALUATION_METRICS, LOSS),
     check=check,
     idle=star.idle,
     preflight=star.preflight,
-    shared=star.shared,
-    own=star.own,
+    shared=star.shared_layers,
+    own=star.personalised_model_kind,
     own_to="nodes",  # `layers` has promised since 0.1.0 that the other blocks do not leave
-    demands=demands,
+    demands=requirements,
     traffic=traffic,
     summed="train",
 ).with_inferred_support()
 SECURE = secure_variant(SYNCHRONOUS)
-PLAIN = with_asynchronous(SYNCHRONOUS)
-METHOD = replace(PLAIN, variant=lambda job: SECURE if job.privacy.secure else PLAIN.variant(job))
+UNMASKED = with_asynchronous_variant(SYNCHRONOUS)
+METHOD = replace(UNMASKED, variant=lambda job: SECURE if job.privacy.secure else UNMASKED.variant(job))
 
 
 keep_old_names(__name__)

@@ -10,10 +10,10 @@ from msgspec.structs import force_setattr, replace
 from fog_common.errors import ConfigError
 from fog_learning.core.method import ModelFacts
 from fog_learning.core.round_settings import StarSettings
-from fog_learning.job.blocks import BUT, shared_blocks
+from fog_learning.job.blocks import EXCLUDE_PREFIX, shared_blocks
 from fog_learning.job.sections import BlockName, JobFile
-from fog_learning.models import is_own
-from fog_learning.protocols.buffered.descriptor import with_asynchronous
+from fog_learning.models import is_custom_model
+from fog_learning.protocols.buffered.descriptor import with_asynchronous_variant
 from fog_learning.protocols.star import descriptor as star
 from fog_learning.protocols.star import personalised
 
@@ -23,35 +23,35 @@ class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The blocks that each node keeps for itself instead of averaging them. An empty list means the last block that has weights."""
 
     def __post_init__(self) -> None:
-        layers = [BUT + name for name in self.head or ("",)]
+        layers = [EXCLUDE_PREFIX + name for name in self.head or ("",)]
         if self.layers not in ([], layers):
             raise ValueError("layers: this method names the blocks that are not averaged; set head: [BLOCK, …]")
         force_setattr(self, "layers", layers)
 
 
 def check(job: JobFile, plan: Plan) -> None:
-    if is_own(job.model) and not plan.head:
+    if is_custom_model(job.model) and not plan.head:
         raise ConfigError("method.head: the order of the blocks of a custom module is not known here; name its last one, e.g. head: [classifier]")
     personalised.check(job, plan)
 
 
 def preflight(model: ModelFacts, plan: Plan) -> list[str]:
-    if shared_blocks(plan.layers, model.weighted):
-        return model.misnamed("head", plan.head)
-    return [f"method.head is the whole model {model.name} ({', '.join(model.weighted)}), so nodes would share nothing; choose a deeper model"]
+    if shared_blocks(plan.layers, model.weighted_blocks):
+        return model.unknown_block_errors("head", plan.head)
+    return [f"method.head is the whole model {model.name} ({', '.join(model.weighted_blocks)}), so nodes would share nothing; choose a deeper model"]
 
 
 SYNCHRONOUS = replace(
-    personalised.PERSONAL,
+    personalised.PERSONALISED_STAR,
     name="fedper",
     title="FedPer: a shared base, and a head for each node",
     source="Arivazhagan et al. 2019, Algorithms 1 and 2",
     plan=Plan,
     check=check,
     preflight=preflight,
-    shared=star.shared,
-    own=star.own,
+    shared=star.shared_layers,
+    own=star.personalised_model_kind,
     summed="train",
     refuses={"learner": "divides a model by its blocks, whereas a Learner does that itself under fedavg, by keeping its head in round.state"},
 ).with_inferred_support()
-METHOD = with_asynchronous(SYNCHRONOUS)
+METHOD = with_asynchronous_variant(SYNCHRONOUS)

@@ -10,236 +10,259 @@ from fog_common.runtime.machine import (
     Command,
     Delivered,
     Event,
-    Failed,
     Joined,
     Left,
-    Measure,
+    Metrics,
     Nearby,
-    Numbers,
+    OpCompleted,
+    OpFailed,
     Peer,
-    Ran,
     Ref,
-    Regrouped,
-    Rewound,
-    Save,
+    ReportMetric,
+    Restored,
+    SaveCheckpoint,
     Send,
     Started,
+    TimerFired,
+    TreeChanged,
     Waiting,
-    Woke,
 )
 from fog_common.wire.control.slots import Slots
-from fog_learning.compression.messages import Stamp
-from fog_learning.methods.fog.aggregator_channel import PLAIN_AGGREGATOR, AggregatorChannel, CompressedAggregatorChannel, HeadResidual
-from fog_learning.methods.fog.plan import Blocks, Plan
+from fog_learning.compression.messages import UpdateId
+from fog_learning.methods.fog.aggregator_channel import PLAIN_AGGREGATOR_CHANNEL, AggregatorChannel, CompressedAggregatorChannel, HeadResidual
+from fog_learning.methods.fog.plan import BlockSchedule, Plan
 from fog_learning.protocols.rounds.local_steps import TRAINING_S
-from fog_learning.protocols.rounds.timers import Alarm
+from fog_learning.protocols.rounds.timers import MultiTimerMachine
 from fog_learning.protocols.tree.compressed import CompressedMemberChannel
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.member import ClusterMember
-from fog_learning.protocols.tree.messages import BOUND, Agreed, Call, Lacking, NoContribution, Said
+from fog_learning.protocols.tree.messages import CONSENSUS_BOUND, Call, ClusterResult, HeadBoundMessage, MissingBlocksRequest, NoUpdate
 from fog_learning.protocols.tree.round_call import Cohort
 
 
-class Aggregator(Alarm, kw_only=True):
+class Aggregator(MultiTimerMachine, kw_only=True):
     """The head of one cluster and a member of its parent's. For each call it runs `period` rounds with its members, and answers with their mean."""
 
     plan: Plan
-    blocks: Blocks
-    me: str
+    block_schedule: BlockSchedule = field(name="blocks")
+    task_id: str = field(name="me")
     head: ClusterHead
     member: ClusterMember
-    newest: int = 0
-    doing: Call | None = None
-    base: Ref | None = None
+    newest_round: int = field(default=0, name="newest")
+    current_call: Call | None = field(default=None, name="doing")
+    full_model: Ref | None = field(default=None, name="base")
     """deep: the newest whole model from the root."""
-    basis: int = -1
+    full_model_round: int = field(default=-1, name="basis")
     """The root's round of `base`; -1: members that lack blocks cannot use it."""
-    lacks: bool = False
+    awaits_full_model: bool = field(default=False, name="lacks")
     """This node waits for a whole model that it asked for."""
-    block: int = 0
+    subrounds_done: int = field(default=0, name="block")
     """Finished in-block rounds of the parent's round."""
     period: int = 1
     """In-block rounds of a parent's round."""
-    counts: dict[int, int] = field(default_factory=dict)
+    examples_by_slot: dict[int, int] = field(default_factory=dict, name="counts")
     """Examples by slot of all in-block rounds so far: a slot may be in one of them and miss another."""
-    deserted: bool = False
+    reported_empty: bool = field(default=False, name="deserted")
     """The parent knows that the cluster is empty."""
-    saved: int = 0
-    since: float = 0.0
+    checkpoint_label: int = field(default=0, name="saved")
+    waiting_since: float = field(default=0.0, name="since")
     compressed: CompressedMemberChannel | UnsetType = field(default=UNSET, name="coding")
     """With `residual`, the state of `channel`."""
     evaluation: EvaluationSums | UnsetType = UNSET
     """Of the parent's weights, which only the first in-block round evaluates."""
     residual: HeadResidual | UnsetType = UNSET
-    sums: Numbers | UnsetType = UNSET
+    summed_metrics: Metrics | UnsetType = field(default=UNSET, name="sums")
     """The numbers that add up over the in-block rounds."""
 
     @property
     def channel(self) -> AggregatorChannel:
-        return CompressedAggregatorChannel(self.compressed, self.residual, self.head) if self.compressed and self.residual else PLAIN_AGGREGATOR
+        return (
+            CompressedAggregatorChannel(self.compressed, self.residual, self.head) if self.compressed and self.residual else PLAIN_AGGREGATOR_CHANNEL
+        )
 
-    def react(self, event: Event, now: float) -> list[Command]:
-        self.head.saves_as(self.saved + 1)
+    def handle_event(self, event: Event, now: float) -> list[Command]:
+        self.head.set_checkpoint_label(self.checkpoint_label + 1)
         match self.channel.receive(event, self.member, now):
             case Call() as call:
-                return [*self.member.called(call), *self._called(call, now)]
+                return [*self.member.relay_call(call), *self._on_call(call, now)]
             case list() as commands:
                 return commands
-        commands = self._react(event, now)
-        self.saved = max([self.saved, *(command.label for command in commands if isinstance(command, Save))])  # the head may have saved
+        commands = self._dispatch_event(event, now)
+        self.checkpoint_label = max(
+            [self.checkpoint_label, *(command.label for command in commands if isinstance(command, SaveCheckpoint))]
+        )  # the head may have saved
         return commands
 
-    def _react(self, event: Event, now: float) -> list[Command]:
-        if self.head.channel.concerns(event):
-            return self._after(self.head.handle(event, now), now)
+    def _dispatch_event(self, event: Event, now: float) -> list[Command]:
+        if self.head.channel.can_handle(event):
+            return self._after_head_step(self.head.handle_channel_event(event, now), now)
         if isinstance(event, Joined):
-            self.head.intake.places.meet(event.peer, event.peer.parent == self.me)
+            self.head.intake.subtrees.add_peer(event.peer, event.peer.parent == self.task_id)
         match event:
             case Started(roster):
-                self.since = now
-                self.head.meet(roster, self._mine(roster))
-            case Rewound(_, roster):
-                self.member.meet(peer for peer in roster if peer.task == self.me)
-                return self._after(self.head.renew(roster, self._mine(roster), now), now)
-            case Regrouped(tree, tasks) if self.member.regroup(tree, (peer for peer in tasks if peer.task == self.me)):
-                self.doing, self.member.weights, self.since = None, None, now
-                self.head.regroup(tasks, [peer for peer in tasks if peer.parent == self.me], now)
+                self.waiting_since = now
+                self.head.set_roster(roster, self._member_tasks(roster))
+            case Restored(_, roster):
+                self.member.update_parent(peer for peer in roster if peer.task == self.task_id)
+                return self._after_head_step(self.head.resume_after_restore(roster, self._member_tasks(roster), now), now)
+            case TreeChanged(tree_number, tasks) if self.member.on_tree_changed(tree_number, (peer for peer in tasks if peer.task == self.task_id)):
+                self.current_call, self.member.weights, self.waiting_since = None, None, now
+                self.head.on_tree_changed(tasks, [peer for peer in tasks if peer.parent == self.task_id], now)
             case Nearby(seconds):
                 self.member.contacts = seconds
-                self.head.on_the_move()
-            case Joined(peer) if peer.parent == self.me:
-                return self._after(self.head.joined(peer, now), now)
-            case Joined() if self.head.secure and self.head.secure.named:  # a trainer that has moved away may still hold shares
-                return self.head.handle(event, now)
-            case Left(peer, False) if peer.parent == self.me:  # in order: Joined comes with its new instance
-                return self._after(self.head.left(peer, now), now)
-            case Delivered(sender, said) if isinstance(said, Said):
-                return self._after(self.head.hear(sender, said, now), now)
-            case Delivered(sender, said) if not self.member.obeys(sender, said):
-                return [Measure("updates", 1, "bad")]
-            case Delivered(sender, said):
-                return self.member.hear(sender, said, now)
-            case Ran(("encoded", opening)) if opening == self.head.opening and self.doing:
-                return self._give(self.doing, *self.channel.encoded(self.doing, event, now), now)
-            case Failed(("encoded", opening), why) if opening == self.head.opening:
-                self.head.failed = f"compressing its aggregate failed: {why}"
-                return self._after([], now)
-            case Ran():
-                return self._after([*self.head.ran(event), *self.member.ran(event, now)], now)
-            case Failed():
-                return self._after([*self.head.op_failed(event, now), *self.member.op_failed(event)], now)
-            case Woke():
-                return self._after([*self.member.woke(now), *self.head.woke(now)], now)
+                self.head.enable_mobility()
+            case Joined(peer) if peer.parent == self.task_id:
+                return self._after_head_step(self.head.on_joined(peer, now), now)
+            case Joined() if self.head.secure_sum and self.head.secure_sum.is_set_final:  # a trainer that has moved away may still hold shares
+                return self.head.handle_channel_event(event, now)
+            case Left(peer, False) if peer.parent == self.task_id:  # in order: Joined comes with its new instance
+                return self._after_head_step(self.head.on_left(peer, now), now)
+            case Delivered(sender, message) if isinstance(message, HeadBoundMessage):
+                return self._after_head_step(self.head.receive_message(sender, message, now), now)
+            case Delivered(sender, message) if not self.member.accepts_from(sender, message):
+                return [ReportMetric("updates", 1, "bad")]
+            case Delivered(sender, message):
+                return self.member.receive_message(sender, message, now)
+            case OpCompleted(("encoded", open_count)) if open_count == self.head.open_count and self.current_call:
+                return self._checkpoint_and_answer(self.current_call, *self.channel.on_encoded(self.current_call, event, now), now)
+            case OpFailed(("encoded", open_count), reason) if open_count == self.head.open_count:
+                self.head.failure_reason = f"compressing its aggregate failed: {reason}"
+                return self._after_head_step([], now)
+            case OpCompleted():
+                return self._after_head_step([*self.head.on_op_completed(event), *self.member.on_op_completed(event, now)], now)
+            case OpFailed():
+                return self._after_head_step([*self.head.on_op_failed(event, now), *self.member.on_op_failed(event)], now)
+            case TimerFired():
+                return self._after_head_step([*self.member.on_timer(now), *self.head.on_timer(now)], now)
         return []
 
-    def copied(self) -> Self | None:
+    def state_for_replica(self) -> Self | None:
         """Leave the models out after an encoded update, unless the head needs the round's weights for a masked sum."""
-        if not self.member.stamps or self.head.channel.collecting or (lean := self.channel.copied()) is None:
+        if not self.member.update_ids or self.head.channel.is_collecting or (replica_state := self.channel.state_for_replica()) is None:
             return None
-        above, residual = lean
-        return replace(self, head=self.head.copied(), member=replace(self.member, call=None), compressed=above, residual=residual)
+        parent_link, residual = replica_state
+        return replace(self, head=self.head.state_for_replica(), member=replace(self.member, call=None), compressed=parent_link, residual=residual)
 
-    def times(self) -> tuple[float | None, ...]:
-        return (self.member.stuck_at, self.head.wakes_at())
+    def wake_times(self) -> tuple[float | None, ...]:
+        return (self.member.stall_deadline_at, self.head.wake_time())
 
-    def note(self) -> str:
-        return self.head.note()
+    def status_note(self) -> str:
+        return self.head.status_note()
 
     def waiting(self, now: float) -> Waiting | None:
-        round_ = Waiting("the initial full model" if self.lacks else "the next round", since=self.since)
-        return self.head.waiting() or self.member.waiting(now) or round_
+        idle_status = Waiting("the initial full model" if self.awaits_full_model else "the next round", since=self.waiting_since)
+        return self.head.waiting() or self.member.waiting(now) or idle_status
 
     def progress(self) -> int:
-        return self.newest
+        return self.newest_round
 
-    def _mine(self, roster: tuple[Peer, ...]) -> tuple[str, ...]:
-        return tuple(peer.task for peer in roster if peer.parent == self.me)
+    def _member_tasks(self, roster: tuple[Peer, ...]) -> tuple[str, ...]:
+        return tuple(peer.task for peer in roster if peer.parent == self.task_id)
 
-    def _called(self, call: Call, now: float) -> list[Command]:
+    def _on_call(self, call: Call, now: float) -> list[Command]:
         """Take a call of the parent; an older round that is still open here was closed there without this cluster."""
-        if call.line > self.member.line and call.chosen != self.head.calling.cohort.chosen:  # work with other slots does not serve this call
-            self.doing, self.member.weights = None, None
-        match self.member.verdict(call, self.doing, self.newest):
+        if (
+            call.lineage > self.member.lineage and call.chosen_slots != self.head.call_state.cohort.chosen_slots
+        ):  # work with other slots does not serve this call
+            self.current_call, self.member.weights = None, None
+        match self.member.classify_call(call, self.current_call, self.newest_round):
             case "elsewhere":
-                return self.member.elsewhere(call)
+                return self.member.decline_duplicate(call)
             case "again":
-                self.newest, self.doing = call.number, None
-                return self.member.answer(call)
+                self.newest_round, self.current_call = call.round_number, None
+                return self.member.send_input(call)
             case "adopt":
-                self.doing, self.deserted = call, False
-                return self._after(self.head.called_anew(call.line), now)
+                self.current_call, self.reported_empty = call, False
+                return self._after_head_step(self.head.on_call_repeated(call.lineage), now)
             case "begin":
-                self.lacks = not self._has_base(call)
-                if self.lacks:
-                    self.newest = min(self.newest, call.number - 1)  # the answer is the same call
-                    return [Send(call.head, Lacking(call.number, call.line), keep=call.root)]
-                self.doing, self.newest, self.block, self.counts, self.deserted = call, call.number, 0, {}, False
-                self.channel.open(call)
-                return self._after(self._open(call.weights, now), now)
+                self.awaits_full_model = not self._store_full_model(call)
+                if self.awaits_full_model:
+                    self.newest_round = min(self.newest_round, call.round_number - 1)  # the answer is the same call
+                    return [Send(call.head, MissingBlocksRequest(call.round_number, call.lineage), keep=call.root_round)]
+                self.current_call, self.newest_round, self.subrounds_done, self.examples_by_slot, self.reported_empty = (
+                    call,
+                    call.round_number,
+                    0,
+                    {},
+                    False,
+                )
+                self.channel.begin_call(call)
+                return self._after_head_step(self._open_subround(call.weights, now), now)
         return []
 
-    def _has_base(self, call: Call) -> bool:
+    def _store_full_model(self, call: Call) -> bool:
         """Keep the call's whole model; returns whether there is one for members that lack their blocks in this round."""
-        if not self.blocks.deep:
+        if not self.block_schedule.deep:
             return True
-        newest = self.blocks.newest_whole(call.root)
-        if call.whole:  # in a whole round no member lacks blocks, and the weights may be those of the parent's block
-            self.base, self.basis = call.weights, -1 if self.blocks.is_whole(call.root) else newest
+        last_full_round = self.block_schedule.last_full_round_before(call.root_round)
+        if call.is_full_model:  # in a whole round no member lacks blocks, and the weights may be those of the parent's block
+            self.full_model, self.full_model_round = call.weights, -1 if self.block_schedule.is_full_round(call.root_round) else last_full_round
         elif call.base is not None:
-            self.base, self.basis = call.base, newest
-        return call.whole or self.basis == newest
+            self.full_model, self.full_model_round = call.base, last_full_round
+        return call.is_full_model or self.full_model_round == last_full_round
 
-    def _open(self, weights: Ref, now: float) -> list[Command]:
-        assert self.doing is not None
-        call, root = self.doing, self.doing.root
-        number = (call.number - 1) * self.period + self.block + 1
-        whole = self.blocks.is_whole(root) if self.block else call.whole
+    def _open_subround(self, weights: Ref, now: float) -> list[Command]:
+        assert self.current_call is not None
+        call, root_round = self.current_call, self.current_call.root_round
+        round_number = (call.round_number - 1) * self.period + self.subrounds_done + 1
+        is_full_model = self.block_schedule.is_full_round(root_round) if self.subrounds_done else call.is_full_model
         fraction = 1.0 if call.evaluate == "only" else self.plan.clusters
-        cohort = Cohort.of(fraction, call.chosen, self.head.intake.places).weighed(call.gains, self.head.children)
-        evaluate = UNSET if self.block else call.evaluate
-        self.head.calling.steps = call.steps
-        return self.head.open(number, root, call.line, weights, now, cohort, whole, self.base, self.blocks.without(root), evaluate)
+        cohort = Cohort.from_slots(fraction, call.chosen_slots, self.head.intake.subtrees).with_gains(call.gains, self.head.children)
+        evaluate = UNSET if self.subrounds_done else call.evaluate
+        self.head.call_state.steps = call.steps
+        return self.head.open_round(
+            round_number,
+            root_round,
+            call.lineage,
+            weights,
+            now,
+            cohort,
+            is_full_model,
+            self.full_model,
+            self.block_schedule.excluded_blocks(root_round),
+            evaluate,
+        )
 
-    def _after(self, commands: list[Command], now: float) -> list[Command]:
+    def _after_head_step(self, commands: list[Command], now: float) -> list[Command]:
         """Answer the parent if the cluster's round has failed or ended, or the cluster is empty."""
-        call, agreed = self.doing, self.head.agreed
+        call, result = self.current_call, self.head.result
         if call is None:
             return commands
-        if self.head.failed:
-            why, self.doing, self.newest, self.since = self.head.failed, None, call.number - 1, now
-            return [*commands, Send(call.head, NoContribution(call.number, call.line, why), latest=True)]
-        if self.head.deserted() != self.deserted:
-            self.deserted = not self.deserted
-            if self.deserted:
-                return [*commands, Send(call.head, NoContribution(call.number, call.line, "its cluster is empty", empty=True), latest=True)]
-        if agreed is None:
+        if self.head.failure_reason:
+            reason, self.current_call, self.newest_round, self.waiting_since = self.head.failure_reason, None, call.round_number - 1, now
+            return [*commands, Send(call.head, NoUpdate(call.round_number, call.lineage, reason), latest=True)]
+        if self.head.is_stalled() != self.reported_empty:
+            self.reported_empty = not self.reported_empty
+            if self.reported_empty:
+                return [*commands, Send(call.head, NoUpdate(call.round_number, call.lineage, "its cluster is empty", is_empty=True), latest=True)]
+        if result is None:
             return commands
-        self.head.agreed = None
-        if not self.block:
-            self.evaluation, self.sums = self.head.evaluation(), UNSET
+        self.head.result = None
+        if not self.subrounds_done:
+            self.evaluation, self.summed_metrics = self.head.evaluation_sums(), UNSET
         if call.evaluate == "only":  # no checkpoint: a new instance is called again
-            self.doing, self.since, self.member.showings, self.member.evaluation = None, now, UNSET, self.evaluation
-            self.member.hold(call, call.weights, agreed.examples, agreed.slots, {})
-            return [*commands, *self.member.answer(call)]
-        self.block += 1
-        self.counts = dict(sorted({**self.counts, **agreed.counts}.items()))
-        numbers = agreed.numbers | {name: value + agreed.numbers.get(name, 0.0) for name, value in (self.sums or {}).items()}
-        agreed, self.sums = replace(agreed, numbers=numbers), UNSET
-        if self.block < self.period:
-            self.sums = {name: numbers[name] for name in (BOUND, TRAINING_S) if name in numbers} or UNSET
-            return [*commands, *self._after(self._open(agreed.weights, now), now)]
-        if self.plan.has_blocks:  # the weight counts all in-block rounds, not the last alone
-            agreed = replace(agreed, examples=sum(self.counts.values()), slots=Slots.of(*self.counts))
-        if encoding := self.channel.encode(call, agreed, ("encoded", self.head.opening)):
-            return [*commands, encoding]
-        return [*commands, *self._give(call, agreed, UNSET, now)]
+            self.current_call, self.waiting_since, self.member.observations, self.member.evaluation = None, now, UNSET, self.evaluation
+            self.member.store_input(call, call.weights, result.examples, result.slots, {})
+            return [*commands, *self.member.send_input(call)]
+        self.subrounds_done += 1
+        self.examples_by_slot = dict(sorted({**self.examples_by_slot, **result.examples_by_slot}.items()))
+        metrics = result.metrics | {name: value + result.metrics.get(name, 0.0) for name, value in (self.summed_metrics or {}).items()}
+        result, self.summed_metrics = replace(result, metrics=metrics), UNSET
+        if self.subrounds_done < self.period:
+            self.summed_metrics = {name: metrics[name] for name in (CONSENSUS_BOUND, TRAINING_S) if name in metrics} or UNSET
+            return [*commands, *self._after_head_step(self._open_subround(result.weights, now), now)]
+        if self.plan.has_subrounds:  # the weight counts all in-block rounds, not the last alone
+            result = replace(result, examples=sum(self.examples_by_slot.values()), slots=Slots.of(*self.examples_by_slot))
+        if encode_op := self.channel.encode(call, result, ("encoded", self.head.open_count)):
+            return [*commands, encode_op]
+        return [*commands, *self._checkpoint_and_answer(call, result, UNSET, now)]
 
-    def _give(self, call: Call, agreed: Agreed, stamps: dict[str, Stamp] | UnsetType, now: float) -> list[Command]:
-        self.doing, self.since = None, now
-        self.saved = max(self.saved + 1, call.number)
-        counts = tuple(self.counts.values()) if self.plan.has_blocks else ()
-        self.member.showings, self.member.stamps = self.head.intake.shown(agreed.slots), stamps
+    def _checkpoint_and_answer(self, call: Call, result: ClusterResult, update_ids: dict[str, UpdateId] | UnsetType, now: float) -> list[Command]:
+        self.current_call, self.waiting_since = None, now
+        self.checkpoint_label = max(self.checkpoint_label + 1, call.round_number)
+        examples_per_slot = tuple(self.examples_by_slot.values()) if self.plan.has_subrounds else ()
+        self.member.observations, self.member.update_ids = self.head.intake.observations_for(result.slots), update_ids
         self.member.evaluation = self.evaluation
-        self.member.hold(call, agreed.weights, agreed.examples, agreed.slots, agreed.numbers, counts)
-        return [Save(self.saved), *self.member.answer(call)]
+        self.member.store_input(call, result.weights, result.examples, result.slots, result.metrics, examples_per_slot)
+        return [SaveCheckpoint(self.checkpoint_label), *self.member.send_input(call)]

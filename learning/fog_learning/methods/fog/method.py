@@ -44,147 +44,153 @@ from fog_learning.compression.auto.chooser import SchemeChooser
 from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
 from fog_learning.core.costs.large_models import MIXING_COPIES, averaging_copies, training_copies
 from fog_learning.core.job_metrics import JobMetrics
-from fog_learning.core.method import LOSS, RATING, Method, ModelFacts, Role, ledger_of
-from fog_learning.core.op_table import rows
-from fog_learning.features.aggregation import refuse_rule
+from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, ModelFacts, Role, round_log_of
+from fog_learning.core.op_table import ops_named
+from fog_learning.features.aggregation import check_decentralised_rule
 from fog_learning.features.compression import check_compression
 from fog_learning.features.strategy import check_server_step
-from fog_learning.features.train_options import idle_in_one_step
+from fog_learning.features.train_options import ineffective_keys_of_one_step
 from fog_learning.job.compression_scheme import Scheme
-from fog_learning.job.ineffective_keys import Idle, refuse_idle
-from fog_learning.job.privacy import SMALLEST_GROUP
+from fog_learning.job.ineffective_keys import IneffectiveKeys, refuse_ineffective_keys
+from fog_learning.job.privacy import MIN_GROUP_SIZE
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.aggregator import Aggregator
 from fog_learning.methods.fog.aggregator_channel import HeadResidual
-from fog_learning.methods.fog.asynchronous.descriptor import asynchronous
-from fog_learning.methods.fog.plan import Blocks, Plan
+from fog_learning.methods.fog.asynchronous.descriptor import asynchronous_variant
+from fog_learning.methods.fog.plan import BlockSchedule, Plan
 from fog_learning.methods.fog.root import Root
-from fog_learning.methods.fog.root_channel import Senders
-from fog_learning.methods.fog.trainer import Leaf
-from fog_learning.models import MODELS, ModelSpec, nominal_spec
+from fog_learning.methods.fog.root_channel import SenderTable
+from fog_learning.methods.fog.trainer import LeafTrainer
+from fog_learning.models import MODELS, ModelSpec, placeholder_spec
 from fog_learning.protocols.evaluator import descriptor as evaluator
 from fog_learning.protocols.evaluator.descriptor import Evaluator
 from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
 from fog_learning.protocols.offload.movement import descriptor as movement
-from fog_learning.protocols.offload.movement.descriptor import check_movement, may_have
+from fog_learning.protocols.offload.movement.descriptor import check_movement, example_limit
 from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
 from fog_learning.protocols.offload.movement.planner import FlowPlanner
 from fog_learning.protocols.offload.sharing import descriptor as sharing
 from fog_learning.protocols.offload.sharing.keeper import RowKeeper
 from fog_learning.protocols.rounds import first_weights
-from fog_learning.protocols.rounds.contributions import Valuation
+from fog_learning.protocols.rounds.contributions import ContributionEstimator
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.local_steps import StepChooser
-from fog_learning.protocols.rounds.quorum_and_deadline import Closing
+from fog_learning.protocols.rounds.quorum_and_deadline import RoundClosingPolicy
 from fog_learning.protocols.rounds.sampling import ClientSampler
-from fog_learning.protocols.rounds.strikes import Strikes
+from fog_learning.protocols.rounds.strikes import StrikeCounter
 from fog_learning.protocols.secure.channel import SecureClientChannel, SecureServerChannel
 from fog_learning.protocols.secure.descriptor import secure_variant
 from fog_learning.protocols.tree.compressed import CompressedHeadChannel, CompressedMemberChannel
-from fog_learning.protocols.tree.consensus_head import Agreement
-from fog_learning.protocols.tree.consensus_member import Mixing
-from fog_learning.protocols.tree.head import Awaited, ClusterHead
+from fog_learning.protocols.tree.consensus_head import ConsensusLeader
+from fog_learning.protocols.tree.consensus_member import ConsensusState
+from fog_learning.protocols.tree.head import AwaitedHeads, ClusterHead
 from fog_learning.protocols.tree.member import ClusterMember
 from fog_learning.protocols.tree.messages import MESSAGES, Consensus
-from fog_learning.protocols.tree.mode_choice import Chooser
-from fog_learning.protocols.tree.round_call import Calling
-from fog_learning.protocols.tree.subtrees import Places
-from fog_learning.protocols.tree.update_intake import Intake
+from fog_learning.protocols.tree.mode_choice import ModeChooser
+from fog_learning.protocols.tree.round_call import CallState
+from fog_learning.protocols.tree.subtrees import SubtreeIndex
+from fog_learning.protocols.tree.update_intake import UpdateIntake
 from fog_learning.strategies.commands import ServerStrategy
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
-    if peer.role == "planner" and plan.rows is not None:
-        return plan.rows.planner(plan.nominal_steps)
+    if peer.role == "planner" and plan.movement_settings is not None:
+        return plan.movement_settings.build_planner(plan.nominal_steps)
     if peer.role == sharing.ROLE.name:
         return RowKeeper()
     if peer.role == EVALUATOR:
         return Evaluator()
-    blocks = Blocks(tuple(plan.deep), plan.deep_every, job.train.rounds)
-    return {"trainer": _trainer, "aggregator": _aggregator, "server": _root}[peer.role](job, plan, blocks, peer)
+    block_schedule = BlockSchedule(tuple(plan.deep), plan.deep_every, job.train.rounds)
+    return {"trainer": _build_trainer, "aggregator": _build_aggregator, "server": _build_root}[peer.role](job, plan, block_schedule, peer)
 
 
-def _trainer(job: JobFile, plan: Plan, blocks: Blocks, peer: Peer) -> Machine:
-    member, client = _member(job, plan, peer), CompressedClientChannel.of(job, peer.slot)
-    member.secure = SecureClientChannel.of(job, peer.slot)
-    return Leaf(
+def _build_trainer(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer: Peer) -> Machine:
+    member, client = _build_member(job, plan, peer), CompressedClientChannel.from_job(job, peer.slot)
+    member.secure_sum = SecureClientChannel.from_job(job, peer.slot)
+    return LeafTrainer(
         plan=plan,
-        blocks=blocks,
+        block_schedule=block_schedule,
         slot=peer.slot,
         member=member,
-        stock=None if plan.rows is None else plan.rows.stock(peer.slot, plan.nominal_steps, job.train.rounds * plan.in_block(1)),
-        sharer=sharing.sharer(job, peer.slot),
+        row_queue=None
+        if plan.movement_settings is None
+        else plan.movement_settings.build_row_queue(peer.slot, plan.nominal_steps, job.train.rounds * plan.period_of_layer(1)),
+        sharer=sharing.build_sharer(job, peer.slot),
         compressed=CompressedMemberChannel(client) if client else UNSET,
-        state=LearnerState.of(job),
+        learner_state=LearnerState.from_job(job),
     )
 
 
-def _aggregator(job: JobFile, plan: Plan, blocks: Blocks, peer: Peer) -> Machine:
-    head, period = _head(job, plan, peer), plan.in_block(max(1, peer.layer))
-    aggregator = Aggregator(plan=plan, blocks=blocks, me=peer.task, head=head, member=_member(job, plan, peer), period=period)
-    if client := CompressedClientChannel.of(job, zlib.crc32(peer.task.encode())):  # the number seeds its codec
-        client.follower.relays, client.started = bool(head.intake.compressed), job.learner is not UNSET
+def _build_aggregator(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer: Peer) -> Machine:
+    head, period = _build_head(job, plan, peer), plan.period_of_layer(max(1, peer.layer))
+    aggregator = Aggregator(
+        plan=plan, block_schedule=block_schedule, task_id=peer.task, head=head, member=_build_member(job, plan, peer), period=period
+    )
+    if client := CompressedClientChannel.from_job(job, zlib.crc32(peer.task.encode())):  # the number seeds its codec
+        client.follower.relays_changes, client.first_model_done = bool(head.intake.compressed), job.learner is not UNSET
         aggregator.compressed, aggregator.residual = CompressedMemberChannel(client), HeadResidual(job.learner is not UNSET)
     return aggregator
 
 
-def _root(job: JobFile, plan: Plan, blocks: Blocks, peer: Peer) -> Machine:
-    head = _head(job, plan, peer)
+def _build_root(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer: Peer) -> Machine:
+    head = _build_head(job, plan, peer)
     if job.contributions:
-        head.intake.rules, head.chooser.mode = job.root_averaging, "vertical"
+        head.intake.aggregation, head.mode_chooser.mode = job.root_averaging, "vertical"
     if job.participation is not None or job.topology == "auto":
-        head.born = (0, 0, 0)  # see Line
+        head.own_lineage = (0, 0, 0)  # see Line
     return Root(
         plan=plan,
-        blocks=blocks,
-        ledger=ledger_of(job),
-        me=peer.task,
+        block_schedule=block_schedule,
+        round_log=round_log_of(job),
+        task_id=peer.task,
         head=head,
-        sampler=ClientSampler.of(job),
-        remote=RemoteEvaluation.of(job, peer),
-        compressed=CompressedServerChannel.of(job, plan.nominal_steps) or UNSET,
-        senders=UNSET if job.compression is None else Senders(plan.plain_layers),
-        first_weights=first_weights.FirstWeightsRequest.of(job),
-        strategy=ServerStrategy.of(job, plan),
-        pace=StepChooser.of(job),
-        valuation=Valuation.of(job),
+        sampler=ClientSampler.from_job(job),
+        remote_evaluation=RemoteEvaluation.from_job(job, peer),
+        compressed=CompressedServerChannel.from_job(job, plan.nominal_steps) or UNSET,
+        senders=UNSET if job.compression is None else SenderTable(plan.uncompressed_layers),
+        first_weights=first_weights.FirstWeightsRequest.from_job(job),
+        strategy=ServerStrategy.for_job(job, plan),
+        step_chooser=StepChooser.from_job(job),
+        contributions=ContributionEstimator.from_job(job),
     )
 
 
-def _member(job: JobFile, plan: Plan, peer: Peer) -> ClusterMember:
-    return ClusterMember(job.seed, plan.consensus, head=peer.parent, above=peer.parent, mixing=Mixing(clip=job.averaging.clip or 0.0))
+def _build_member(job: JobFile, plan: Plan, peer: Peer) -> ClusterMember:
+    return ClusterMember(
+        job.seed, plan.consensus, head=peer.parent, parent_task=peer.parent, consensus=ConsensusState(clip=job.averaging.clip or 0.0)
+    )
 
 
-def _head(job: JobFile, plan: Plan, peer: Peer) -> ClusterHead:
+def _build_head(job: JobFile, plan: Plan, peer: Peer) -> ClusterHead:
     head = ClusterHead(
-        me=peer.task,
+        task_id=peer.task,
         seed=job.seed,
-        calling=Calling(peer.task, plan.downlink),
-        chooser=Chooser(_mode(job, plan), plan.costs, plan.objective),
-        agreement=Agreement(peer.task, job.seed, plan.uplink, plan.consensus),
-        awaited=Awaited(plan.absent_s),
-        closing=Closing(job.stragglers),
-        intake=Intake(job.averaging, Strikes(job.averaging.strikes), Places(peer.task, heads=peer.layer != 1)),
-        metrics=JobMetrics.of(job) if job.evaluation.where == "federated" else UNSET,
+        call_state=CallState(peer.task, plan.downlink),
+        mode_chooser=ModeChooser(_effective_mode(job, plan), plan.costs, plan.objective),
+        consensus=ConsensusLeader(peer.task, job.seed, plan.uplink, plan.consensus),
+        awaited_heads=AwaitedHeads(plan.absent_s),
+        closing_policy=RoundClosingPolicy(job.stragglers),
+        intake=UpdateIntake(job.averaging, StrikeCounter(job.averaging.strikes), SubtreeIndex(peer.task, has_subclusters=peer.layer != 1)),
+        job_metrics=JobMetrics.from_job(job) if job.evaluation.where == "federated" else UNSET,
     )
-    if plan.rows is not None:
-        head.intake.eras, head.intake.conduct.may_have = LostTrainers(), may_have(job)
-    if job.participation is not None and job.participation.rule.listens:
-        head.intake.showings = {}
-    if job.compression is not None and (peer.role == "server" or max(1, peer.layer) > plan.plain_layers):
-        allowed = chooser.ladder if (chooser := SchemeChooser.of(job)) else [job.compression.up_scheme or Scheme()]
-        head.intake.compressed, head.chooser.mode, head.calling.downlink = CompressedHeadChannel(allowed), "vertical", "direct"
-    if secure := SecureServerChannel.of(job):
-        head.secure, head.label = secure, 0
+    if plan.movement_settings is not None:
+        head.intake.lost_trainers, head.intake.strikes.example_limit = LostTrainers(), example_limit(job)
+    if job.participation is not None and job.participation.rule.needs_measurements:
+        head.intake.observations = {}
+    if job.compression is not None and (peer.role == "server" or max(1, peer.layer) > plan.uncompressed_layers):
+        allowed_schemes = chooser.level_schemes if (chooser := SchemeChooser.from_job(job)) else [job.compression.up_scheme or Scheme()]
+        head.intake.compressed, head.mode_chooser.mode, head.call_state.downlink = CompressedHeadChannel(allowed_schemes), "vertical", "direct"
+    if secure_sum := SecureServerChannel.from_job(job):
+        head.secure_sum, head.checkpoint_label = secure_sum, 0
     return head
 
 
-def _mode(job: JobFile, plan: Plan) -> Literal["vertical", "d2d", "auto"]:
+def _effective_mode(job: JobFile, plan: Plan) -> Literal["vertical", "d2d", "auto"]:
     return "vertical" if plan.mode == "auto" and job.topology == "auto" else plan.mode
 
 
-def planners(job: JobFile, plan: Plan) -> int:
-    return 0 if plan.rows is None else plan.rows.planners
+def planner_count(job: JobFile, plan: Plan) -> int:
+    return 0 if plan.movement_settings is None else plan.movement_settings.planner_count
 
 
 def check(job: JobFile, plan: Plan) -> None:
@@ -194,12 +200,12 @@ def check(job: JobFile, plan: Plan) -> None:
     _check_compression(job, plan)
     check_server_step(job, plan)
     if job.strategy is not UNSET:
-        refuse_idle(
+        refuse_ineffective_keys(
             plan, "method", ("deep",), "a strategy makes the whole next model of the whole mean, but most rounds would have no mean of these blocks"
         )
-    if plan.rows is not None:
-        check_movement(job, plan.rows)
-        refuse_idle(plan, "method", ("deep", "prox_mu"), "moved examples train the whole model")
+    if plan.movement_settings is not None:
+        check_movement(job, plan.movement_settings)
+        refuse_ineffective_keys(plan, "method", ("deep", "prox_mu"), "moved examples train the whole model")
     elif job.data.arrive is not None:
         raise ConfigError(
             "data.arrive: this needs method.movement, which decides where the examples are processed; set it to none, theorem3 or optimal"
@@ -207,15 +213,15 @@ def check(job: JobFile, plan: Plan) -> None:
     if plan.clusters < 1.0 and job.given_topology.layers == []:
         raise ConfigError("method.clusters: a star (topology.layers: []) has no clusters to choose from; remove one of the two")
     if job.participation is not None:
-        refuse_idle(plan, "method", ("clusters",), "participation chooses the nodes of a round, and with them its clusters")
-        refuse_idle(plan, "method", ("movement",), "moving examples needs all nodes in every round, but participation chooses only some")
-        if job.participation.rule.weighs and (plan.has_blocks or plan.deep):
-            key = "period" if plan.has_blocks else "deep"
+        refuse_ineffective_keys(plan, "method", ("clusters",), "participation chooses the nodes of a round, and with them its clusters")
+        refuse_ineffective_keys(plan, "method", ("movement",), "moving examples needs all nodes in every round, but participation chooses only some")
+        if job.participation.rule.reweights_updates and (plan.has_subrounds or plan.deep):
+            key = "period" if plan.has_subrounds else "deep"
             raise ConfigError(
                 f"method.{key}: by: {job.participation.by} scales one update from the root's weights; remove the key, or choose another rule"
             )
-    if plan.has_blocks:
-        refuse_idle(job.train, "train", ("schedule",), "with method.period a node counts the rounds of its cluster, not those of the job")
+    if plan.has_subrounds:
+        refuse_ineffective_keys(job.train, "train", ("schedule",), "with method.period a node counts the rounds of its cluster, not those of the job")
     layers = job.given_topology.layers
     if isinstance(plan.period, list) and layers is not None and len(plan.period) > len(layers):
         raise ConfigError(
@@ -225,8 +231,8 @@ def check(job: JobFile, plan: Plan) -> None:
         raise ConfigError("method.deep_every: name the blocks that are averaged less often in method.deep, or remove the key")
     if plan.deep and MODELS.get(str(job.model.get("name"))) is not None:  # a user's own module is checked on a node, by the preflight
         _check_deep(job, plan)
-    sideways = _mode(job, plan) != "vertical" and (job.compression is None or plan.compressed != "all")
-    refuse_rule(job, "clusters that average among themselves (method.mode: d2d or auto)" if sideways else None)
+    uses_d2d = _effective_mode(job, plan) != "vertical" and (job.compression is None or plan.compressed != "all")
+    check_decentralised_rule(job, "clusters that average among themselves (method.mode: d2d or auto)" if uses_d2d else None)
     if plan.deep and job.averaging.rule == "clipped":
         raise ConfigError("aggregation: clipped measures updates of all blocks, which method.deep leaves out at times; choose another rule")
     if job.stragglers.late == "accept":
@@ -237,23 +243,27 @@ def check(job: JobFile, plan: Plan) -> None:
 
 def _check_secure(job: JobFile, plan: Plan) -> None:
     """Raise ConfigError for keys of fog that do not go with secure aggregation."""
-    lowest = job.given_topology.layers[0].size if job.given_topology.layers else None
-    for asked, key, why in (
+    lowest_cluster_size = job.given_topology.layers[0].size if job.given_topology.layers else None
+    for is_set, key, reason in (
         (plan.mode == "d2d", "method.mode", "with d2d the neighbours see each other's updates; set vertical, or auto for d2d between cluster heads"),
-        (plan.has_blocks, "method.period", "a lost head would repeat its rounds, and two sums of one round reveal an update; remove the key"),
+        (plan.has_subrounds, "method.period", "a lost head would repeat its rounds, and two sums of one round reveal an update; remove the key"),
         (plan.deep, "method.deep", "the nodes must begin each round from the same whole model; remove the key"),
         (job.participation, "participation", "sampling nodes leaves too few in each cluster; sample whole clusters with method.clusters"),
-        (job.compression and not plan.plain_layers, "compression", "masked updates cannot be compressed; set method.compressed: upper"),
-        (lowest and lowest < SMALLEST_GROUP, "topology.layers", f"the lowest clusters need at least {SMALLEST_GROUP} nodes; raise their size"),
+        (job.compression and not plan.uncompressed_layers, "compression", "masked updates cannot be compressed; set method.compressed: upper"),
+        (
+            lowest_cluster_size and lowest_cluster_size < MIN_GROUP_SIZE,
+            "topology.layers",
+            f"the lowest clusters need at least {MIN_GROUP_SIZE} nodes; raise their size",
+        ),
     ):
-        if asked:
-            raise ConfigError(f"{key}: this does not go with privacy.secure_aggregation, because {why}")
+        if is_set:
+            raise ConfigError(f"{key}: this does not go with privacy.secure_aggregation, because {reason}")
 
 
 def _check_compression(job: JobFile, plan: Plan) -> None:
     """ConfigError for keys that do not work with the section `compression`, or only with it."""
     if (section := job.compression) is None:
-        refuse_idle(plan, "method", ("compressed",), "this job has no section compression")
+        refuse_ineffective_keys(plan, "method", ("compressed",), "this job has no section compression")
         return
     if "sign" in (section.up, section.down):
         key = "up" if section.up == "sign" else "down"
@@ -261,62 +271,70 @@ def _check_compression(job: JobFile, plan: Plan) -> None:
             f"compression.{key}: a majority of the clusters' votes is not the majority of the nodes; name a codec, e.g. {{ternary: 0.01}}"
         )
     check_compression(job)
-    refuse_idle(plan, "method", ("deep",), "compression encodes the change of the whole model")
-    refuse_idle(plan, "method", ("movement",), "moved examples count in one update only, but compression carries a late update over to the next")
+    refuse_ineffective_keys(plan, "method", ("deep",), "compression encodes the change of the whole model")
+    refuse_ineffective_keys(
+        plan, "method", ("movement",), "moved examples count in one update only, but compression carries a late update over to the next"
+    )
     if plan.mode == "d2d" and plan.compressed == "all":
         raise ConfigError("method.compressed: all leaves no cluster for mode: d2d, whose exchanges are not compressed; set compressed: upper or root")
     periods = [plan.period] * 2 if isinstance(plan.period, int) else plan.period
-    if layers := [layer for layer, period in enumerate(periods, 1) if period > 1 and layer > plan.plain_layers]:
-        fix = f"compressed: upper with period: [{periods[0]}]" if layers == [1] or isinstance(plan.period, int) else ""
+    if layers := [layer for layer, period in enumerate(periods, 1) if period > 1 and layer > plan.uncompressed_layers]:
+        remedy = f"compressed: upper with period: [{periods[0]}]" if layers == [1] or isinstance(plan.period, int) else ""
         raise ConfigError(
             "method.period: compressed links carry changes of the root's model, but rounds within a cluster begin from other models; "
-            f"set {fix and f'{fix}, or '}compressed: root"
+            f"set {remedy and f'{remedy}, or '}compressed: root"
         )
 
 
-def idle(job: JobFile, plan: Plan) -> Iterator[Idle]:
+def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
     yield from plan.idle_optimizer_keys()
-    star = job.given_topology.layers == []
-    if star:
-        asked = {"period": plan.has_blocks, "clusters": plan.clusters < 1.0, "compressed": plan.compressed != "all", "absent_s": True}
-        yield Idle("method", tuple(filter(asked.get, asked)), "the job's tree is a star, without cluster heads", "give it layers (topology.layers)")
-    for each in _idle_in_clusters(replace(plan, mode=_mode(job, plan)), coded=job.compression is not None and (star or plan.compressed == "all")):
+    is_star = job.given_topology.layers == []
+    if is_star:
+        is_key_set = {"period": plan.has_subrounds, "clusters": plan.clusters < 1.0, "compressed": plan.compressed != "all", "absent_s": True}
+        yield IneffectiveKeys(
+            "method", tuple(filter(is_key_set.get, is_key_set)), "the job's tree is a star, without cluster heads", "give it layers (topology.layers)"
+        )
+    for entry in _ineffective_cluster_keys(
+        replace(plan, mode=_effective_mode(job, plan)), all_compressed=job.compression is not None and (is_star or plan.compressed == "all")
+    ):
         if job.topology != "auto":
-            yield each
-        elif each.section != "method.costs":  # the choice of the tree reads them
-            yield replace(each, keys=tuple(key for key in each.keys if key != "costs"))
+            yield entry
+        elif entry.section != "method.costs":  # the choice of the tree reads them
+            yield replace(entry, keys=tuple(key for key in entry.keys if key != "costs"))
     if plan.deep_every == 1:
-        yield Idle("method", ("deep",), "these blocks are averaged in every round, like all others", "set deep_every above 1")
-    if plan.rows is not None:
-        yield from plan.rows.idle()
-    yield from idle_in_one_step(job, plan.nominal_steps)
+        yield IneffectiveKeys("method", ("deep",), "these blocks are averaged in every round, like all others", "set deep_every above 1")
+    if plan.movement_settings is not None:
+        yield from plan.movement_settings.ineffective_keys()
+    yield from ineffective_keys_of_one_step(job, plan.nominal_steps)
 
 
-def _idle_in_clusters(plan: Plan, coded: bool) -> Iterator[Idle]:
+def _ineffective_cluster_keys(plan: Plan, all_compressed: bool) -> Iterator[IneffectiveKeys]:
     """coded: all clusters are compressed. `stall_s` and `costs` also say how long a member waits for weights that a neighbour relays."""
-    relays = plan.downlink == "relay" and not coded
-    if coded:
-        chosen = (*(("mode",) if plan.mode != "vertical" else ()), *(("downlink",) if plan.downlink != "direct" else ()))
-        keys = (*chosen, "consensus", "uplink", "objective", "costs")
-        yield Idle("method", keys, "all clusters are compressed, so their heads exchange with each member directly", "leave a layer uncompressed")
+    relays = plan.downlink == "relay" and not all_compressed
+    if all_compressed:
+        non_default_keys = (*(("mode",) if plan.mode != "vertical" else ()), *(("downlink",) if plan.downlink != "direct" else ()))
+        keys = (*non_default_keys, "consensus", "uplink", "objective", "costs")
+        yield IneffectiveKeys(
+            "method", keys, "all clusters are compressed, so their heads exchange with each member directly", "leave a layer uncompressed"
+        )
         return
     if plan.mode != "auto":
-        yield Idle("method", ("objective",) if relays else ("objective", "costs"), f"only mode: auto reads it, this is {plan.mode}")
+        yield IneffectiveKeys("method", ("objective",) if relays else ("objective", "costs"), f"only mode: auto reads it, this is {plan.mode}")
         if relays:
-            yield Idle("method.costs", ("up_j_per_byte", "d2d_j_per_byte"), f"only mode: auto reads it, this is {plan.mode}")
+            yield IneffectiveKeys("method.costs", ("up_j_per_byte", "d2d_j_per_byte"), f"only mode: auto reads it, this is {plan.mode}")
     if plan.mode != "vertical":
-        yield from plan.consensus.idle()
+        yield from plan.consensus.ineffective_keys()
         return
-    why, instead = "with mode: vertical the members of a cluster do not average among themselves", "set mode: d2d or auto"
+    reason, remedy = "with mode: vertical the members of a cluster do not average among themselves", "set mode: d2d or auto"
     if relays and plan.consensus.stall_s != Consensus().stall_s:
-        yield Idle("method.consensus", tuple(key for key in Consensus.__struct_fields__ if key != "stall_s"), why, instead)
+        yield IneffectiveKeys("method.consensus", tuple(key for key in Consensus.__struct_fields__ if key != "stall_s"), reason, remedy)
     else:
-        yield Idle("method", ("consensus",), why, instead)
-    yield Idle("method", ("uplink",), why, instead)
+        yield IneffectiveKeys("method", ("consensus",), reason, remedy)
+    yield IneffectiveKeys("method", ("uplink",), reason, remedy)
 
 
 def _check_deep(job: JobFile, plan: Plan) -> None:
-    spec = nominal_spec(job.model)
+    spec = placeholder_spec(job.model)
     if unknown := [name for name in plan.deep if name not in spec.block_names]:
         raise ConfigError(f"method.deep: model {spec.name} has no block {', '.join(unknown)}; its blocks are {', '.join(spec.block_names)}")
     if not {name.split(".")[0] for name in spec.parameter_shapes()} - set(plan.deep):
@@ -324,24 +342,26 @@ def _check_deep(job: JobFile, plan: Plan) -> None:
 
 
 def preflight(model: ModelFacts, plan: Plan) -> list[str]:
-    if problems := model.misnamed("deep", plan.deep):
+    if problems := model.unknown_block_errors("deep", plan.deep):
         return problems
-    if plan.deep and not set(model.weighted) - set(plan.deep):
+    if plan.deep and not set(model.weighted_blocks) - set(plan.deep):
         return [f"method.deep names all blocks of model {model.name}, so that nothing would be averaged in between; leave one out"]
     return []
 
 
-def _head_copies(job: JobFile, spec: ModelSpec, root: bool = False) -> float:
-    return averaging_copies(job, spec, root=root) + _further_copies(job, mixes=not root)
+def _head_copies(job: JobFile, spec: ModelSpec, is_root: bool = False) -> float:
+    return averaging_copies(job, spec, is_root=is_root) + _extra_copies(job, joins_consensus=not is_root)
 
 
 def _trainer_copies(job: JobFile, spec: ModelSpec) -> float:
     """A member holds its call and its last update."""
-    return training_copies(job, spec) + 2 + _further_copies(job, mixes=True)
+    return training_copies(job, spec) + 2 + _extra_copies(job, joins_consensus=True)
 
 
-def _further_copies(job: JobFile, mixes: bool) -> float:
-    return compression.CODING_COPIES * (job.compression is not None) + MIXING_COPIES * (mixes and job.method.get("mode", Plan().mode) == "d2d")
+def _extra_copies(job: JobFile, joins_consensus: bool) -> float:
+    return compression.COMPRESSION_MODEL_COPIES * (job.compression is not None) + MIXING_COPIES * (
+        joins_consensus and job.method.get("mode", Plan().mode) == "d2d"
+    )
 
 
 def variant(job: JobFile) -> Method | None:
@@ -365,7 +385,7 @@ METHOD = Method(
             light=True,
             stateful=True,
             copies=7,
-            large_copies=partial(_head_copies, root=True),
+            large_copies=partial(_head_copies, is_root=True),
             talks_to=("aggregator", "trainer", EVALUATOR),
         ),
         Role(
@@ -381,7 +401,7 @@ METHOD = Method(
         ),
         Role(
             "trainer",
-            Leaf,
+            LeafTrainer,
             bound="slot",
             clustered=True,
             heritable=True,
@@ -389,7 +409,7 @@ METHOD = Method(
             large_copies=_trainer_copies,
             talks_to=("server", "aggregator", "trainer", "planner", "keeper"),
         ),
-        Role("planner", FlowPlanner, bound="free", light=True, count=planners, talks_to=("trainer",)),
+        Role("planner", FlowPlanner, bound="free", light=True, count=planner_count, talks_to=("trainer",)),
         sharing.ROLE,
         evaluator.role("server"),
     ),
@@ -401,10 +421,10 @@ METHOD = Method(
         *first_weights.MESSAGES,
     ),
     ops=(
-        *rows(
+        *ops_named(
             "init", "train", "evaluate", "evaluate_local", "accumulate", "vet", "mean", "combine", "pair", "mix", "settle", "join", "sketch", "spread"
         ),
-        *rows("server_opt", "aggregate", "value_updates"),
+        *ops_named("server_opt", "aggregate", "value_updates"),
         *compression.OPS,
         *movement.OPS,
         *sharing.OPS,
@@ -413,13 +433,13 @@ METHOD = Method(
     build=build,
     sections=("data", "train", "participation", "rounds", "stragglers", "aggregation", "evaluation", "topology", "compression"),
     rows=("arrive", "shared"),
-    headline=(RATING, LOSS),
+    headline=(EVALUATION_METRICS, LOSS),
     check=check,
-    idle=idle,
+    idle=ineffective_keys,
     preflight=preflight,
     variant=variant,
 ).with_inferred_support()
-COMPRESSED = METHOD.holding(compression.CODING_COPIES, "server", "aggregator", "trainer")
+COMPRESSED = METHOD.holding(compression.COMPRESSION_MODEL_COPIES, "server", "aggregator", "trainer")
 SECURE, SECURE_COMPRESSED = secure_variant(METHOD), secure_variant(COMPRESSED)
-ASYNCHRONOUS = asynchronous(METHOD)
-ASYNCHRONOUS_COMPRESSED = asynchronous(COMPRESSED)
+ASYNCHRONOUS = asynchronous_variant(METHOD)
+ASYNCHRONOUS_COMPRESSED = asynchronous_variant(COMPRESSED)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Literal
 
-from msgspec import Struct
+from msgspec import Struct, field
 
-from fog_learning.core.round_settings import FIRST_STEPS, OptimizerSettings
-from fog_learning.job.sections import MAX_NODES, BlockName, Count, Fraction, NotNegative
-from fog_learning.protocols.offload.movement.descriptor import Movement, RowPlan
+from fog_learning.core.round_settings import INITIAL_AUTO_STEPS, OptimizerSettings
+from fog_learning.job.sections import MAX_NODES, BlockName, Count, Fraction, NonNegative
+from fog_learning.protocols.offload.movement.descriptor import Movement, PlanningMethod
 from fog_learning.protocols.tree.messages import Consensus
 from fog_learning.protocols.tree.mode_choice import LinkCosts, Objective
 
@@ -21,7 +21,7 @@ class Plan(OptimizerSettings, frozen=True, forbid_unknown_fields=True, omit_defa
     local_steps: Count | Literal["auto"] = 10
     """The number of optimiser steps that each node with data takes in a round. With `movement`, this is the number of intervals in a round.
     With `auto`, the root chooses the number for each round."""
-    prox_mu: NotNegative = 0.0
+    prox_mu: NonNegative = 0.0
     """The weight of FedProx's proximal term in the local loss. 0 turns it off."""
     consensus: Consensus = Consensus()
     """How the members of a cluster average among themselves in `d2d` mode: the graph of their links, and the number of turns."""
@@ -41,10 +41,10 @@ class Plan(OptimizerSettings, frozen=True, forbid_unknown_fields=True, omit_defa
     sent."""
     deep_every: Count = 1
     """The number of the root's rounds between averages of the `deep` blocks."""
-    movement: RowPlan | Movement | None = None
+    movement: PlanningMethod | Movement | None = None
     """With `data.arrive`, moves examples within each of the lowest clusters to the nodes where processing them costs least. Give `none`, `theorem3`
     or `optimal`, or a section with `way` and its parameters."""
-    absent_s: NotNegative = 30.0
+    absent_s: NonNegative = 30.0
     """How many seconds a round waits for a lost cluster head to be replaced, before it closes without that cluster."""
     costs: LinkCosts = LinkCosts()
     """For `mode: auto` and `topology: auto`, the rates, latencies and energy of the links.
@@ -60,44 +60,44 @@ class Plan(OptimizerSettings, frozen=True, forbid_unknown_fields=True, omit_defa
     @property
     def nominal_steps(self) -> int:
         """`local_steps`; with `auto`, those of the first round."""
-        return FIRST_STEPS if self.local_steps == "auto" else self.local_steps
+        return INITIAL_AUTO_STEPS if self.local_steps == "auto" else self.local_steps
 
     @property
-    def plain_layers(self) -> int:
+    def uncompressed_layers(self) -> int:
         """Layers of inner nodes, the lowest ones, whose clusters are not compressed."""
         return {"all": 0, "upper": 1, "root": MAX_NODES}[self.compressed]
 
     @property
-    def rows(self) -> Movement | None:
-        return None if self.movement is None else Movement.of(self.movement)
+    def movement_settings(self) -> Movement | None:
+        return None if self.movement is None else Movement.from_setting(self.movement)
 
-    def in_block(self, layer: int) -> int:
+    def period_of_layer(self, layer: int) -> int:
         """In-block rounds of the inner nodes of this layer; 1 is the lowest."""
         if isinstance(self.period, int):
             return self.period
         return self.period[layer - 1] if layer <= len(self.period) else 1
 
     @property
-    def has_blocks(self) -> bool:
+    def has_subrounds(self) -> bool:
         """Whether some layer has more than one in-block round."""
         return self.period > 1 if isinstance(self.period, int) else any(period > 1 for period in self.period)
 
 
-class Blocks(Struct, frozen=True):
+class BlockSchedule(Struct, frozen=True):
     """Blocks that a round averages: a function of the root's round, and so the same in every layer and every in-block round."""
 
     deep: tuple[str, ...] = ()
-    every: int = 1
+    deep_every: int = field(default=1, name="every")
     rounds: int = 1
 
-    def is_whole(self, root: int) -> bool:
+    def is_full_round(self, root_round: int) -> bool:
         """Whether this round of the root averages all blocks; otherwise it leaves out the deep ones."""
-        return not self.deep or root % self.every == 0 or root >= self.rounds
+        return not self.deep or root_round % self.deep_every == 0 or root_round >= self.rounds
 
-    def newest_whole(self, root: int) -> int:
+    def last_full_round_before(self, root_round: int) -> int:
         """The last whole round before this one, from which the trainers' own blocks come; 0: the first weights."""
-        return (root - 1) // self.every * self.every if self.deep else root - 1
+        return (root_round - 1) // self.deep_every * self.deep_every if self.deep else root_round - 1
 
-    def without(self, root: int) -> str:
+    def excluded_blocks(self, root_round: int) -> str:
         """Names of the blocks that this round leaves out, separated by commas."""
-        return "" if self.is_whole(root) else ",".join(self.deep)
+        return "" if self.is_full_round(root_round) else ",".join(self.deep)

@@ -13,47 +13,47 @@ from fog_common.runtime.machine import (
     Command,
     Delivered,
     Event,
-    Failed,
     Finish,
     Handle,
     Joined,
     Left,
+    Metrics,
     Nearby,
-    Numbers,
+    OpCompleted,
+    OpFailed,
     Peer,
-    Ran,
     Ref,
-    Regrouped,
-    Rewound,
+    Restored,
     RoundRecord,
-    Run,
-    Save,
+    RunOp,
+    SaveCheckpoint,
     Started,
+    TimerFired,
+    TreeChanged,
     Waiting,
-    Woke,
 )
-from fog_learning.compression.channel import SERVER_OPS, CompressedServerChannel
-from fog_learning.core.evaluation_sums import rated_numbers
-from fog_learning.core.round_log import Ledger
+from fog_learning.compression.channel import SERVER_OP_DESCRIPTIONS, CompressedServerChannel
+from fog_learning.core.evaluation_sums import evaluation_metrics
+from fog_learning.core.round_log import RoundLog
 from fog_learning.core.round_settings import START_LOSS
-from fog_learning.methods.fog.plan import Blocks, Plan
-from fog_learning.methods.fog.root_channel import PLAIN_ROOT, CompressedRootChannel, RootChannel, Senders
+from fog_learning.methods.fog.plan import BlockSchedule, Plan
+from fog_learning.methods.fog.root_channel import PLAIN_ROOT_CHANNEL, CompressedRootChannel, RootChannel, SenderTable
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
-from fog_learning.protocols.rounds.contributions import Valuation
+from fog_learning.protocols.rounds.contributions import ContributionEstimator
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
 from fog_learning.protocols.rounds.hooks import RoundHooks
 from fog_learning.protocols.rounds.local_steps import TRAINING_S, StepChooser
 from fog_learning.protocols.rounds.sampling import ClientSampler
-from fog_learning.protocols.rounds.timers import Alarm
-from fog_learning.protocols.rounds.train_metrics import measure_loss
-from fog_learning.protocols.tree.evaluation import Evaluate
+from fog_learning.protocols.rounds.timers import MultiTimerMachine
+from fog_learning.protocols.rounds.train_metrics import report_loss
+from fog_learning.protocols.tree.evaluation import EvaluationMode
 from fog_learning.protocols.tree.head import ClusterHead
-from fog_learning.protocols.tree.messages import Agreed, Contribution, Said
+from fog_learning.protocols.tree.messages import ClusterResult, HeadBoundMessage, MemberUpdate
 from fog_learning.protocols.tree.round_call import Cohort
 from fog_learning.strategies.commands import ServerStrategy
 
 
-class Root(Alarm, kw_only=True):
+class Root(MultiTimerMachine, kw_only=True):
     """Heads the top cluster, and makes its rounds final.
 
     A round goes through these phases, of which a job may skip the middle ones: the head runs it, the updates are valued (`contributions`), the
@@ -61,350 +61,381 @@ class Root(Alarm, kw_only=True):
     """
 
     plan: Plan
-    blocks: Blocks
-    ledger: Ledger
-    me: str
+    block_schedule: BlockSchedule = field(name="blocks")
+    round_log: RoundLog = field(name="ledger")
+    task_id: str = field(name="me")
     head: ClusterHead
     sampler: ClientSampler | None = None
     """None: all trainers take part in every round."""
     phase: Literal["starting", "idle", "running", "valuing", "stepping", "coding", "rating", "stopping"] = "starting"
     weights: Ref | None = None
-    base: Ref | None = None
+    full_model: Ref | None = field(default=None, name="base")
     """deep: the newest whole model; `weights` after a round that averaged all blocks."""
-    since: float = 0.0
-    remote: RemoteEvaluation | None = None
+    waiting_since: float = field(default=0.0, name="since")
+    remote_evaluation: RemoteEvaluation | None = field(default=None, name="remote")
     compressed: CompressedServerChannel | UnsetType = field(default=UNSET, name="coding")
     first_weights: FirstWeightsRequest | UnsetType = UNSET
     strategy: ServerStrategy | UnsetType = UNSET
     """UNSET: the mean of the tree is the next model."""
-    senders: Senders | UnsetType = UNSET
+    senders: SenderTable | UnsetType = UNSET
     """With `compressed`, the state of `channel`."""
-    pace: StepChooser | UnsetType = UNSET
-    valuation: Valuation | UnsetType = UNSET
-    """With `pace`, the state of `hooks`."""
-    tree: int | UnsetType = UNSET
+    step_chooser: StepChooser | UnsetType = field(default=UNSET, name="pace")
+    contributions: ContributionEstimator | UnsetType = field(default=UNSET, name="valuation")
+    """With `step_chooser`, the state of `hooks`."""
+    tree_number: int | UnsetType = field(default=UNSET, name="tree")
     """As in Regrouped."""
 
     @property
     def channel(self) -> RootChannel:
-        links = self.head.intake.compressed
-        return CompressedRootChannel(self.compressed, self.senders, links, self.head) if self.compressed and self.senders and links else PLAIN_ROOT
+        member_links = self.head.intake.compressed
+        return (
+            CompressedRootChannel(self.compressed, self.senders, member_links, self.head)
+            if self.compressed and self.senders and member_links
+            else PLAIN_ROOT_CHANNEL
+        )
 
     @property
     def hooks(self) -> RoundHooks:
-        return RoundHooks(self.pace, self.valuation)
+        return RoundHooks(self.step_chooser, self.contributions)
 
     @property
-    def federated(self) -> bool:
+    def evaluates_federated(self) -> bool:
         """Whether the trainers evaluate: each round the weights of the one before, and an extra round the result."""
-        return self.ledger.evaluation.where == "federated"
+        return self.round_log.evaluation.where == "federated"
 
     @property
-    def model(self) -> Ref:
+    def result_weights(self) -> Ref:
         """The weights that are evaluated, and are the result. With compression, trainers can evaluate only their reference model."""
         assert self.weights is not None
-        return self.channel.server.as_received(self.weights) if self.federated else self.weights
+        return self.channel.server.as_received(self.weights) if self.evaluates_federated else self.weights
 
     @asks_first_weights
     @evaluated_remotely
-    def react(self, event: Event, now: float) -> list[Command]:
-        return [*self.channel.receive(event, now), *self._react(event, now)]
+    def handle_event(self, event: Event, now: float) -> list[Command]:
+        return [*self.channel.receive(event, now), *self._dispatch_event(event, now)]
 
-    def _react(self, event: Event, now: float) -> list[Command]:
-        if self.ledger.over:
+    def _dispatch_event(self, event: Event, now: float) -> list[Command]:
+        if self.round_log.over:
             return []
         if self.phase == "stopping":
-            return self._stopped(event)
-        self.head.saves_as(self.ledger.round - 1)
-        if self.head.channel.concerns(event):
-            return self._after(self.head.handle(event, now), now) if self.phase == "running" else []
-        self._follow(event)
+            return self._handle_while_stopping(event)
+        self.head.set_checkpoint_label(self.round_log.round - 1)
+        if self.head.channel.can_handle(event):
+            return self._after_head_step(self.head.handle_channel_event(event, now), now) if self.phase == "running" else []
+        self._track_membership(event)
         match event:
             case Started(roster):
-                self.head.meet(roster, self._mine(roster))
-                self.since = now
-                return [self.channel.server.first(("init",))]
-            case Rewound(label, roster):
-                restoring, renewed = self._restore(label), self.head.renew(roster, self._mine(roster), now)
-                return [*restoring, *(self._open(now) if self.phase == "idle" else self._after(renewed, now))]
-            case Regrouped(tree, tasks) if tree != self.tree:
-                self.tree = tree
-                self.head.regroup(tasks, [peer for peer in tasks if self._is_mine(peer)], now)
-                self._next_line()
-                return self._call(now) if self.phase == "running" else self._open(now) if self.phase == "idle" else []
+                self.head.set_roster(roster, self._member_tasks(roster))
+                self.waiting_since = now
+                return [self.channel.server.first_model_op(("init",))]
+            case Restored(label, roster):
+                restore_commands, resume_commands = (
+                    self._ops_after_restore(label),
+                    self.head.resume_after_restore(roster, self._member_tasks(roster), now),
+                )
+                return [*restore_commands, *(self._open_round(now) if self.phase == "idle" else self._after_head_step(resume_commands, now))]
+            case TreeChanged(tree_number, tasks) if tree_number != self.tree_number:
+                self.tree_number = tree_number
+                self.head.on_tree_changed(tasks, [peer for peer in tasks if self._is_member(peer)], now)
+                self._advance_lineage()
+                return self._call_members(now) if self.phase == "running" else self._open_round(now) if self.phase == "idle" else []
             case Nearby():
-                self.head.on_the_move()
-            case Joined(peer) if self._is_mine(peer):
-                joined = self.head.joined(peer, now)
-                return self._open(now) if self.phase == "idle" else self._after(joined, now)
-            case Left(peer, False) if self._is_mine(peer):
-                return self._after(self.head.left(peer, now), now)
+                self.head.enable_mobility()
+            case Joined(peer) if self._is_member(peer):
+                join_commands = self.head.on_joined(peer, now)
+                return self._open_round(now) if self.phase == "idle" else self._after_head_step(join_commands, now)
+            case Left(peer, False) if self._is_member(peer):
+                return self._after_head_step(self.head.on_left(peer, now), now)
             case Joined():  # the round may need a substitute
-                return self._after([], now)
-            case Delivered(sender, said) if isinstance(said, Said):
-                return self._after(self._hear(sender, said, now), now)
-            case Ran(("init",), refs, numbers):
-                self.weights = self.channel.server.begin(refs, numbers)
-                self.head.size_bytes = int(numbers.get("bytes", 0))
-                self.base = self.weights if self.blocks.deep else None
-                return [Save(0), *self._open(now)]
-            case Ran(("rated", number), _, numbers):
-                return self._rated(int(number), rated_numbers(numbers))
-            case Ran(("valued", _), _, numbers) if self.head.agreed is not None:
-                self.hooks.ran(numbers)
-                return self._advance(self.head.agreed, now)
-            case Ran(("stepped",), refs) if self.strategy and (agreed := self.head.agreed) is not None:
-                self.head.agreed = replace(agreed, weights=self.strategy.stepped(refs), each=UNSET)
-                return self._publish(self.head.agreed, now)
-            case Failed(("stepped" | "valued", *_), why):
-                return self.ledger.fail(f"round {self.ledger.round}: {why}")
-            case Ran((what, *_)) if what in SERVER_OPS:
-                if (weights := self.channel.server.ran(event)) is not None and self.head.agreed is not None:
-                    return self._close(replace(self.head.agreed, weights=weights), now)
-            case Failed((what, *_), why) if what in SERVER_OPS:
-                return self.ledger.fail(f"{SERVER_OPS[str(what)]} failed in round {self.ledger.shown}: {why}")
-            case Ran():
-                return self._after(self.head.ran(event), now)
-            case Failed(("init" | "rated" as what, *_), why):
-                return self.ledger.fail(f"{'creating the initial weights' if what == 'init' else 'the evaluation'} failed: {why}")
-            case Failed():
-                return self._after(self.head.op_failed(event, now), now)
-            case Woke():
-                return self._after(self.head.woke(now), now)
+                return self._after_head_step([], now)
+            case Delivered(sender, message) if isinstance(message, HeadBoundMessage):
+                return self._after_head_step(self._receive_message(sender, message, now), now)
+            case OpCompleted(("init",), refs, metrics):
+                self.weights = self.channel.server.on_first_model(refs, metrics)
+                self.head.size_bytes = int(metrics.get("bytes", 0))
+                self.full_model = self.weights if self.block_schedule.deep else None
+                return [SaveCheckpoint(0), *self._open_round(now)]
+            case OpCompleted(("rated", round_number), _, metrics):
+                return self._on_evaluated(int(round_number), evaluation_metrics(metrics))
+            case OpCompleted(("valued", _), _, metrics) if self.head.result is not None:
+                self.hooks.on_contributions(metrics)
+                return self._apply_strategy_or_publish(self.head.result, now)
+            case OpCompleted(("stepped",), refs) if self.strategy and (result := self.head.result) is not None:
+                self.head.result = replace(result, weights=self.strategy.apply_step_outputs(refs), member_models=UNSET)
+                return self._publish_weights(self.head.result, now)
+            case OpFailed(("stepped" | "valued", *_), reason):
+                return self.round_log.fail(f"round {self.round_log.round}: {reason}")
+            case OpCompleted((op_kind, *_)) if op_kind in SERVER_OP_DESCRIPTIONS:
+                if (weights := self.channel.server.on_op_completed(event)) is not None and self.head.result is not None:
+                    return self._close_round(replace(self.head.result, weights=weights), now)
+            case OpFailed((op_kind, *_), reason) if op_kind in SERVER_OP_DESCRIPTIONS:
+                return self.round_log.fail(f"{SERVER_OP_DESCRIPTIONS[str(op_kind)]} failed in round {self.round_log.displayed_round}: {reason}")
+            case OpCompleted():
+                return self._after_head_step(self.head.on_op_completed(event), now)
+            case OpFailed(("init" | "rated" as op_kind, *_), reason):
+                return self.round_log.fail(f"{'creating the initial weights' if op_kind == 'init' else 'the evaluation'} failed: {reason}")
+            case OpFailed():
+                return self._after_head_step(self.head.on_op_failed(event, now), now)
+            case TimerFired():
+                return self._after_head_step(self.head.on_timer(now), now)
         return []
 
-    def times(self) -> tuple[float | None, ...]:
-        return (self.head.wakes_at(),) if self.phase == "running" else ()
+    def wake_times(self) -> tuple[float | None, ...]:
+        return (self.head.wake_time(),) if self.phase == "running" else ()
 
-    def note(self) -> str:
-        return "; ".join(filter(None, (self.head.note(), self.channel.note(), self.remote.note if self.remote else "")))
+    def status_note(self) -> str:
+        return "; ".join(
+            filter(None, (self.head.status_note(), self.channel.status_note(), self.remote_evaluation.status_note if self.remote_evaluation else ""))
+        )
 
     def waiting(self, now: float) -> Waiting | None:
         if self.first_weights:
             return self.first_weights.waiting()
         if self.phase == "idle":
-            return Waiting("nodes", 0, 1, (), self.since)
+            return Waiting("nodes", 0, 1, (), self.waiting_since)
         if self.phase == "running":
             return self.head.waiting()
-        return None if self.remote is None else self.remote.waiting(self.ledger)
+        return None if self.remote_evaluation is None else self.remote_evaluation.waiting(self.round_log)
 
     def progress(self) -> int:
-        return self.ledger.shown
+        return self.round_log.displayed_round
 
-    def _is_mine(self, peer: Peer) -> bool:
-        return (peer.parent == self.me and peer.role in ("aggregator", "trainer")) or (peer.parent == "" and peer.role == "trainer")
+    def _is_member(self, peer: Peer) -> bool:
+        return (peer.parent == self.task_id and peer.role in ("aggregator", "trainer")) or (peer.parent == "" and peer.role == "trainer")
 
-    def _mine(self, roster: tuple[Peer, ...]) -> tuple[str, ...]:
-        return tuple(peer.task for peer in roster if self._is_mine(peer))
+    def _member_tasks(self, roster: tuple[Peer, ...]) -> tuple[str, ...]:
+        return tuple(peer.task for peer in roster if self._is_member(peer))
 
-    def _follow(self, event: Event) -> None:
+    def _track_membership(self, event: Event) -> None:
         """Tell the root's parts which tasks are live, in whatever cluster."""
         match event:
-            case Started(roster) | Rewound(_, roster):
+            case Started(roster) | Restored(_, roster):
                 if self.sampler is not None:
                     self.sampler.live = {}
-                self.hooks.meet(roster)
-                self._meet(roster)
+                self.hooks.set_roster(roster)
+                self._add_peers(roster)
             case Joined(peer):
-                self._meet([peer])
+                self._add_peers([peer])
             case Left(peer, False) if self.sampler is not None:
-                self.sampler.lose(peer.slot)
+                self.sampler.remove(peer.slot)
 
-    def _meet(self, peers: Sequence[Peer]) -> None:
+    def _add_peers(self, peers: Sequence[Peer]) -> None:
         for peer in peers:
-            self.head.intake.places.meet(peer, self._is_mine(peer))
+            self.head.intake.subtrees.add_peer(peer, self._is_member(peer))
         if self.sampler is not None:
-            self.sampler.meet(peers)
-        self.channel.meet(peers, filter(self._is_mine, peers))
+            self.sampler.add_peers(peers)
+        self.channel.add_peers(peers, filter(self._is_member, peers))
 
-    def _hear(self, sender: str, said: Said, now: float) -> list[Command]:
+    def _receive_message(self, sender: str, message: HeadBoundMessage, now: float) -> list[Command]:
         is_first = sender not in self.head.answers
-        commands = self.head.hear(sender, said, now)
-        if is_first and sender in self.head.answers and isinstance(said, Contribution):
-            self.channel.arrived(sender, said, now)
+        commands = self.head.receive_message(sender, message, now)
+        if is_first and sender in self.head.answers and isinstance(message, MemberUpdate):
+            self.channel.record_arrival(sender, message, now)
         return commands
 
-    def _open(self, now: float) -> list[Command]:
-        self.since = now
+    def _open_round(self, now: float) -> list[Command]:
+        self.waiting_since = now
         if not self.head.children:
             self.phase = "idle"
             return []
         self.phase = "running"
-        number = self.ledger.open()
-        if self.sampler is not None and number <= self.ledger.rounds:
-            self.sampler.open(number)
-        return self._call(now)
+        round_number = self.round_log.open()
+        if self.sampler is not None and round_number <= self.round_log.rounds:
+            self.sampler.open_round(round_number)
+        return self._call_members(now)
 
-    def _next_line(self) -> None:
+    def _advance_lineage(self) -> None:
         """Answers to the calls so far do not count any more."""
-        view, incarnation, calls = self.head.born
-        self.head.born = (view, incarnation, calls + 1)
+        view, incarnation, call_count = self.head.own_lineage
+        self.head.own_lineage = (view, incarnation, call_count + 1)
 
-    def _call(self, now: float) -> list[Command]:
+    def _call_members(self, now: float) -> list[Command]:
         """Call the members to the open round."""
         assert self.weights is not None
-        number = self.ledger.round
-        evaluate: Evaluate | UnsetType = "first" if self.federated and self.ledger.rates(number - 1) else UNSET
-        if number > self.ledger.rounds:
+        round_number = self.round_log.round
+        evaluate: EvaluationMode | UnsetType = "first" if self.evaluates_federated and self.round_log.is_evaluated(round_number - 1) else UNSET
+        if round_number > self.round_log.rounds:
             cohort, evaluate = Cohort(), "only"
         else:
-            cohort = Cohort.of(self.plan.clusters, None if self.sampler is None else self.sampler.chosen, self.head.intake.places)
-            cohort = cohort if self.sampler is None else cohort.weighed(self.sampler.gains, self.head.children)
-        self.channel.open(cohort.chosen)
-        whole = self.blocks.newest_whole(number) == number - 1 or evaluate == "only"
-        self.head.calling.steps = self.hooks.steps
-        calls = self.head.open(number, number, (), self.weights, now, cohort, whole, self.base, self.blocks.without(number), evaluate)
-        return self._after(calls, now)  # no chosen trainer may have a live head
+            cohort = Cohort.from_slots(self.plan.clusters, None if self.sampler is None else self.sampler.chosen, self.head.intake.subtrees)
+            cohort = cohort if self.sampler is None else cohort.with_gains(self.sampler.gains, self.head.children)
+        self.channel.open_round(cohort.chosen_slots)
+        is_full_model = self.block_schedule.last_full_round_before(round_number) == round_number - 1 or evaluate == "only"
+        self.head.call_state.steps = self.hooks.steps
+        calls = self.head.open_round(
+            round_number,
+            round_number,
+            (),
+            self.weights,
+            now,
+            cohort,
+            is_full_model,
+            self.full_model,
+            self.block_schedule.excluded_blocks(round_number),
+            evaluate,
+        )
+        return self._after_head_step(calls, now)  # no chosen trainer may have a live head
 
-    def _after(self, commands: list[Command], now: float) -> list[Command]:
-        agreed = self.head.agreed
-        trains = self.ledger.round <= self.ledger.rounds
-        if trains and self.sampler is not None and (self.head.failed or self.head.deserted()) and self.sampler.widen():
-            self._next_line()
-            return [*commands, *self._call(now)]
-        if self.head.failed:
-            return [*commands, *self.ledger.fail(f"no node can continue in round {self.ledger.shown}: {self.head.failed}")]
-        if agreed is None or self.phase != "running":
+    def _after_head_step(self, commands: list[Command], now: float) -> list[Command]:
+        result = self.head.result
+        is_training_round = self.round_log.round <= self.round_log.rounds
+        if is_training_round and self.sampler is not None and (self.head.failure_reason or self.head.is_stalled()) and self.sampler.choose_more():
+            self._advance_lineage()
+            return [*commands, *self._call_members(now)]
+        if self.head.failure_reason:
+            return [*commands, *self.round_log.fail(f"no node can continue in round {self.round_log.displayed_round}: {self.head.failure_reason}")]
+        if result is None or self.phase != "running":
             return commands
-        if not trains:
-            return [*commands, *self._evaluated(), *self.ledger.finish(self.model)]
-        return [*commands, *(self._value(agreed) or self._advance(agreed, now))]
+        if not is_training_round:
+            return [*commands, *self._record_federated_evaluation(), *self.round_log.finish(self.result_weights)]
+        return [*commands, *(self._contribution_ops(result) or self._apply_strategy_or_publish(result, now))]
 
-    def _value(self, agreed: Agreed) -> list[Command]:
+    def _contribution_ops(self, result: ClusterResult) -> list[Command]:
         """Return the op that values the members' updates, if this round has one."""
         assert self.weights is not None
-        each, rows = agreed.each or (), self.head.intake.places.rows
-        updates = [(model, {slot: rows.get(slot, 1) for slot in one.slots}) for model, one in each]
-        if ops := self.hooks.before_merge(self.ledger.round, self.weights, updates, [one.examples for _, one in each]):
+        member_models, rows = result.member_models or (), self.head.intake.subtrees.rows_by_slot
+        updates = [(model, {slot: rows.get(slot, 1) for slot in member_input.slots}) for model, member_input in member_models]
+        if ops := self.hooks.before_merge(self.round_log.round, self.weights, updates, [member_input.examples for _, member_input in member_models]):
             self.phase = "valuing"
         return ops
 
-    def _advance(self, agreed: Agreed, now: float) -> list[Command]:
-        return [self._step(self.strategy, agreed)] if self.strategy else self._publish(agreed, now)
+    def _apply_strategy_or_publish(self, result: ClusterResult, now: float) -> list[Command]:
+        return [self._strategy_op(self.strategy, result)] if self.strategy else self._publish_weights(result, now)
 
-    def _step(self, strategy: ServerStrategy, agreed: Agreed) -> Run:
+    def _strategy_op(self, strategy: ServerStrategy, result: ClusterResult) -> RunOp:
         """Return the op that makes the next weights of the tree's mean. A cluster's update has no slot."""
         assert self.weights is not None
-        self.phase, each = "stepping", (agreed.each or ()) if self.head.intake.rules.rule == "each" else ()
-        models = [(model, float(one.examples)) for model, one in each]
-        run = strategy.step(self.weights, agreed.weights, ("stepped",), self.ledger.round, len(agreed.slots), agreed.examples, models)
-        slots = {f"slot{i}": one.slots.members[0] for i, (_, one) in enumerate(each) if len(one.slots) == 1}
-        refs = run.refs if self.base is None or self._is_whole else {**run.refs, "own": self.base}
-        return replace(run, refs=refs, numbers={**run.numbers, **slots})
+        self.phase, member_models = "stepping", (result.member_models or ()) if self.head.intake.aggregation.rule == "each" else ()
+        models = [(model, float(member_input.examples)) for model, member_input in member_models]
+        run = strategy.step_op(self.weights, result.weights, ("stepped",), self.round_log.round, len(result.slots), result.examples, models)
+        slot_params = {f"slot{i}": member_input.slots.members[0] for i, (_, member_input) in enumerate(member_models) if len(member_input.slots) == 1}
+        refs = run.refs if self.full_model is None or self._has_all_blocks else {**run.refs, "own": self.full_model}
+        return replace(run, refs=refs, numbers={**run.numbers, **slot_params})
 
-    def _publish(self, agreed: Agreed, now: float) -> list[Command]:
+    def _publish_weights(self, result: ClusterResult, now: float) -> list[Command]:
         """Close the round, once its weights are ready to be sent."""
-        is_sent = not self.ledger.last or self.federated
-        if is_sent and (ops := self.channel.publish(agreed.weights, self.ledger.round, agreed.numbers.get("loss", 0.0))):
+        is_sent = not self.round_log.is_last_round or self.evaluates_federated
+        if is_sent and (ops := self.channel.publish(result.weights, self.round_log.round, result.metrics.get("loss", 0.0))):
             self.phase = "coding"
             return ops
-        return self._close(agreed, now)
+        return self._close_round(result, now)
 
-    def _close(self, agreed: Agreed, now: float) -> list[Command]:
-        self.head.agreed = None
-        self.weights, number = agreed.weights, self.ledger.round
-        self.channel.close(number)
-        if self.blocks.deep and self.blocks.is_whole(number):
-            self.base = self.weights
-        record, measured = self._record(agreed, now), measure_loss(agreed.numbers)
-        if self.federated:
-            closed = [*self._evaluated(), *self.ledger.close(record, rate=self.ledger.rates(number), weights=self.model if self._is_whole else None)]
-            return [*closed, Save(number), *measured, *self._open(now)]
-        evaluation = [self._evaluate(number)] if self.ledger.rates_here(number) else []
-        closed = self.ledger.close(record, rate=bool(evaluation), weights=self.weights if self._is_whole else None)
-        if self.ledger.last:
+    def _close_round(self, result: ClusterResult, now: float) -> list[Command]:
+        self.head.result = None
+        self.weights, round_number = result.weights, self.round_log.round
+        self.channel.close_round(round_number)
+        if self.block_schedule.deep and self.block_schedule.is_full_round(round_number):
+            self.full_model = self.weights
+        record, metric_commands = self._round_record(result, now), report_loss(result.metrics)
+        if self.evaluates_federated:
+            close_commands = [
+                *self._record_federated_evaluation(),
+                *self.round_log.close(
+                    record, rate=self.round_log.is_evaluated(round_number), weights=self.result_weights if self._has_all_blocks else None
+                ),
+            ]
+            return [*close_commands, SaveCheckpoint(round_number), *metric_commands, *self._open_round(now)]
+        evaluation_ops = [self._evaluation_op(round_number)] if self.round_log.is_evaluated_centrally(round_number) else []
+        close_commands = self.round_log.close(record, rate=bool(evaluation_ops), weights=self.weights if self._has_all_blocks else None)
+        if self.round_log.is_last_round:
             self.phase = "rating"
-            return [*closed, Save(number), *measured, *(evaluation or self.ledger.finish(self.weights))]
-        if self._evaluates_before_saving:
-            return [*closed, *evaluation, Save(number), *measured, *self._open(now)]
-        return [*closed, Save(number), *measured, *self._open(now), *evaluation]  # the evaluation overlaps the next round
+            return [*close_commands, SaveCheckpoint(round_number), *metric_commands, *(evaluation_ops or self.round_log.finish(self.weights))]
+        if self._evaluates_before_checkpoint:
+            return [*close_commands, *evaluation_ops, SaveCheckpoint(round_number), *metric_commands, *self._open_round(now)]
+        return [
+            *close_commands,
+            SaveCheckpoint(round_number),
+            *metric_commands,
+            *self._open_round(now),
+            *evaluation_ops,
+        ]  # the evaluation overlaps the next round
 
-    def _record(self, agreed: Agreed, now: float) -> RoundRecord:
+    def _round_record(self, result: ClusterResult, now: float) -> RoundRecord:
         """Tell the sampler and the hooks how the round went, and return its record."""
         unchosen = b""
         if self.sampler is not None:
-            self.sampler.note(self.head.intake.shown(agreed.slots))
+            self.sampler.record_round(self.head.intake.observations_for(result.slots))
             unchosen = self.sampler.unchosen().bits()
-        numbers = {**agreed.numbers, "slots": float(len(agreed.slots)), **self.channel.server.numbers}
-        self.hooks.note_size(self.head.size_bytes)
-        numbers |= self.hooks.close(numbers, now - self.since, now, len(agreed.slots))
-        numbers = {name: value for name, value in numbers.items() if name not in (TRAINING_S, START_LOSS)}
-        slots = agreed.slots.bits() if self.plan.clusters == 1.0 else b""
-        return RoundRecord(self.ledger.round, now, agreed.members, agreed.examples, numbers, slots, unchosen)
+        metrics = {**result.metrics, "slots": float(len(result.slots)), **self.channel.server.round_metrics}
+        self.hooks.record_model_size(self.head.size_bytes)
+        metrics |= self.hooks.close_round(metrics, now - self.waiting_since, now, len(result.slots))
+        metrics = {name: value for name, value in metrics.items() if name not in (TRAINING_S, START_LOSS)}
+        slots = result.slots.bits() if self.plan.clusters == 1.0 else b""
+        return RoundRecord(self.round_log.round, now, result.member_count, result.examples, metrics, slots, unchosen)
 
     @property
-    def _is_whole(self) -> bool:
-        """Whether `weights` hold all blocks; otherwise `base` has the deep ones."""
-        return self.base in (None, self.weights)
+    def _has_all_blocks(self) -> bool:
+        """Whether `weights` hold all blocks; otherwise `full_model` has the deep ones."""
+        return self.full_model in (None, self.weights)
 
     @property
-    def _evaluates_before_saving(self) -> bool:
+    def _evaluates_before_checkpoint(self) -> bool:
         """An op behind the Save would put the weights into a replica that is meant to lack them."""
-        return self.channel.server.rebuilds and self.remote is None
+        return self.channel.server.rebuilds_models and self.remote_evaluation is None
 
-    def _evaluate(self, number: int) -> Run:
+    def _evaluation_op(self, round_number: int) -> RunOp:
         assert self.weights is not None
-        deep = {} if self.base is None or self._is_whole else {"own": self.base}
-        return Run("evaluate", {"weights": self.weights, **deep}, ("rated", number), {"round": number})
+        deep_block_inputs = {} if self.full_model is None or self._has_all_blocks else {"own": self.full_model}
+        return RunOp("evaluate", {"weights": self.weights, **deep_block_inputs}, ("rated", round_number), {"round": round_number})
 
-    def _evaluated(self) -> list[Command]:
+    def _record_federated_evaluation(self) -> list[Command]:
         """Record the trainers' evaluation of the round before the one that has just ended."""
-        sums = self.head.evaluation()
-        return [] if sums is UNSET else self.ledger.rate(self.ledger.round - 1, sums.numbers(self.ledger.metrics))
+        sums = self.head.evaluation_sums()
+        return [] if sums is UNSET else self.round_log.record_evaluation(self.round_log.round - 1, sums.round_metrics(self.round_log.metrics))
 
-    def _rated(self, number: int, numbers: Numbers) -> list[Command]:
-        rated = self.ledger.rate(number, numbers)
-        if self.phase != "rating" or self.ledger.unrated:
-            return rated
+    def _on_evaluated(self, round_number: int, metrics: Metrics) -> list[Command]:
+        commands = self.round_log.record_evaluation(round_number, metrics)
+        if self.phase != "rating" or self.round_log.unrated:
+            return commands
         assert self.weights is not None
-        return [*rated, *self.ledger.finish(self.weights)]
+        return [*commands, *self.round_log.finish(self.weights)]
 
-    def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
+    def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         """deep: put the newest weights and the deep blocks of the newest whole model together; otherwise as any root."""
-        closed = self.ledger.skip_ratings() if self.remote else []
-        if rebuilding := self._rebuild():
-            self.phase, self.ledger.over = "stopping", False
-            return [*closed, *rebuilding]
+        skipped_evaluations = self.round_log.skip_evaluations() if self.remote_evaluation else []
+        if rebuild_ops := self._rebuild_weights():
+            self.phase, self.round_log.over = "stopping", False
+            return [*skipped_evaluations, *rebuild_ops]
         if self.weights is None:
-            return [*closed, *super().stop(why, roster, now)]
-        if self.base is None or self._is_whole:
-            return [*closed, Finish({"weights": self.model}, self.figures())]
+            return [*skipped_evaluations, *super().stop(reason, roster, now)]
+        if self.full_model is None or self._has_all_blocks:
+            return [*skipped_evaluations, Finish({"weights": self.result_weights}, self.latest_metrics())]
         self.phase = "stopping"
-        total = Handle("whole")
-        add = Run("accumulate", {"sum": total, "add": self.weights}, ("summed",), {"n": 1}, {"sum": total})
-        return [*closed, add, Run("mean", {"sum": total, "base": self.base}, ("whole",))]
+        running_sum = Handle("whole")
+        add_op = RunOp("accumulate", {"sum": running_sum, "add": self.weights}, ("summed",), {"n": 1}, {"sum": running_sum})
+        return [*skipped_evaluations, add_op, RunOp("mean", {"sum": running_sum, "base": self.full_model}, ("whole",))]
 
-    def _stopped(self, event: Event) -> list[Command]:
+    def _handle_while_stopping(self, event: Event) -> list[Command]:
         match event:
-            case Ran(("whole",), refs):
+            case OpCompleted(("whole",), refs):
                 self.weights = refs["weights"]
-                return self.ledger.finish(self.weights)
-            case Ran(("rebuilt",)):
-                return self.ledger.finish(self.model)
-            case Failed(("summed" | "whole" | "rebuilt",), why):
-                return self.ledger.fail(f"putting the whole model together failed: {why}")
+                return self.round_log.finish(self.weights)
+            case OpCompleted(("rebuilt",)):
+                return self.round_log.finish(self.result_weights)
+            case OpFailed(("summed" | "whole" | "rebuilt",), reason):
+                return self.round_log.fail(f"putting the whole model together failed: {reason}")
         return []
 
     # -- the replica of a checkpoint, which may lack the models (ADR 40) ---------------------
 
-    def copied(self) -> Self | None:
+    def state_for_replica(self) -> Self | None:
         """Without the models that the channel rebuilds. Only the job's last weights stay."""
-        if (lean := self.channel.copied()) is None:
+        if (replica_state := self.channel.state_for_replica()) is None:
             return None
         weights, strategy = self.weights if self.phase == "rating" else None, self.strategy and self.strategy.for_small_replica()
-        return replace(self, weights=weights, strategy=strategy, head=self.head.copied(), compressed=lean)
+        return replace(self, weights=weights, strategy=strategy, head=self.head.state_for_replica(), compressed=replica_state)
 
-    def _rebuild(self) -> list[Command]:
+    def _rebuild_weights(self) -> list[Command]:
         """Return the op that makes the models which a replica lacks; [] for the root's own checkpoint."""
         self.weights, ops = self.channel.rebuild(self.weights)
         if ops and self.phase == "running":
-            self.head.calling.weights = self.weights
+            self.head.call_state.weights = self.weights
         return ops
 
-    def _restore(self, label: int) -> list[Command]:
+    def _ops_after_restore(self, label: int) -> list[Command]:
         """Return the ops that stood before the checkpoint."""
-        commands = self._rebuild()
-        is_due = self._evaluates_before_saving and self.ledger.rates_here(label) and self.ledger.waits_for(label)
+        commands = self._rebuild_weights()
+        is_due = self._evaluates_before_checkpoint and self.round_log.is_evaluated_centrally(label) and self.round_log.awaits_evaluation(label)
         if is_due and self.weights is not None and self.phase != "rating":
-            commands.append(self._evaluate(label))
+            commands.append(self._evaluation_op(label))
         return commands

@@ -13,274 +13,307 @@ from fog_common.runtime.machine import (
     Command,
     Delivered,
     Event,
-    Failed,
-    Measure,
+    Metrics,
     Nearby,
-    Numbers,
-    Ran,
+    OpCompleted,
+    OpFailed,
     Ref,
-    Regrouped,
-    Rewound,
-    Run,
-    Save,
+    ReportMetric,
+    Restored,
+    RunOp,
+    SaveCheckpoint,
     Send,
     Started,
+    TimerFired,
+    TreeChanged,
     Waiting,
-    Woke,
 )
 from fog_common.wire.control.slots import Slots
 from fog_learning.compression.error_feedback import SentUpdate
-from fog_learning.core.op import FINAL
-from fog_learning.methods.fog.plan import Blocks, Plan
-from fog_learning.protocols.offload.movement.messages import Flows, RowParcel, Used
+from fog_learning.core.op import FINAL_PARAM
+from fog_learning.methods.fog.plan import BlockSchedule, Plan
+from fog_learning.protocols.offload.movement.messages import FlowPlan, RowsUsed, RowTransfer
 from fog_learning.protocols.offload.movement.row_queue import RowQueue
-from fog_learning.protocols.offload.sharing.messages import SharedSet
+from fog_learning.protocols.offload.sharing.messages import SharedRowSet
 from fog_learning.protocols.offload.sharing.sharer import SampleSharer
 from fog_learning.protocols.rounds.first_weights import gives_first_weights
 from fog_learning.protocols.rounds.learner_state import LearnerState
-from fog_learning.protocols.rounds.local_steps import asked_steps, timed
-from fog_learning.protocols.rounds.sampling import gained, reported
-from fog_learning.protocols.rounds.timers import Alarm
-from fog_learning.protocols.tree.channel import PLAIN_MEMBER, MemberChannel
+from fog_learning.protocols.rounds.local_steps import step_params, with_training_time
+from fog_learning.protocols.rounds.sampling import gain_params, reported_metrics
+from fog_learning.protocols.rounds.timers import MultiTimerMachine
+from fog_learning.protocols.tree.channel import PLAIN_MEMBER_CHANNEL, MemberChannel
 from fog_learning.protocols.tree.compressed import CompressedMemberChannel
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.member import ClusterMember
-from fog_learning.protocols.tree.messages import Call, Lacking, NoContribution
+from fog_learning.protocols.tree.messages import Call, MissingBlocksRequest, NoUpdate
 from fog_learning.protocols.tree.secure import SecureMemberChannel
 
-RowMessages = RowParcel | Used | Flows | SharedSet
+RowMessages = RowTransfer | RowsUsed | FlowPlan | SharedRowSet
 
 
-def _sums(scores: Numbers | UnsetType) -> EvaluationSums | UnsetType:
-    return EvaluationSums((scores,)) if scores else UNSET
+def _to_evaluation_sums(evaluation_metrics: Metrics | UnsetType) -> EvaluationSums | UnsetType:
+    return EvaluationSums((evaluation_metrics,)) if evaluation_metrics else UNSET
 
 
-class Leaf(Alarm, kw_only=True):
+class LeafTrainer(MultiTimerMachine, kw_only=True):
     """Trains on the weights of its head's newest call, one call at a time, and saves before it answers."""
 
     plan: Plan
-    blocks: Blocks
+    block_schedule: BlockSchedule = field(name="blocks")
     slot: int
     member: ClusterMember
-    newest: int = 0
-    doing: Call | None = None
-    begun: int = 0
+    newest_round: int = field(default=0, name="newest")
+    current_call: Call | None = field(default=None, name="doing")
+    training_count: int = field(default=0, name="begun")
     """Number of trainings begun; a training may begin again while an earlier one still runs."""
-    next: Call | None = None
+    next_call: Call | None = field(default=None, name="next")
     """The newest call that came during a training; older ones are dropped."""
-    own: Ref | None = None
+    deep_blocks_before: Ref | None = field(default=None, name="own")
     """deep: the blocks that stay here between two whole rounds, as they were before the newest training that counted."""
-    grown: Ref | None = None
+    deep_blocks_after: Ref | None = field(default=None, name="grown")
     """deep: the same blocks after that training."""
-    at: tuple[int, int] = (0, 0)
+    last_trained_round: tuple[int, int] = field(default=(0, 0), name="at")
     """(root's round, round) of that training."""
-    basis: int = -1
-    """The whole round from which `own` and `grown` come; -1: this node has no such blocks."""
-    using: Ref | None = None
+    deep_blocks_round: int = field(default=-1, name="basis")
+    """The whole round from which `own` and `deep_blocks_after` come; -1: this node has no such blocks."""
+    deep_blocks_in_use: Ref | None = field(default=None, name="using")
     """The own blocks with which the running training began."""
-    lacks: bool = False
+    awaits_full_model: bool = field(default=False, name="lacks")
     """This node asked for a whole model, without which it cannot join the round."""
-    saved: int = 0
-    since: float = 0.0
-    stock: RowQueue | None = None
+    checkpoint_label: int = field(default=0, name="saved")
+    waiting_since: float = field(default=0.0, name="since")
+    row_queue: RowQueue | None = field(default=None, name="stock")
     """Rows that arrive during the job and may move; None: the slot's rows are all here, and stay."""
     sharer: SampleSharer | None = None
     """Rows that nodes share; None: each trains on its own."""
     compressed: CompressedMemberChannel | UnsetType = field(default=UNSET, name="coding")
     """A part of `channel`."""
-    state: LearnerState | UnsetType = UNSET
-    scores: Numbers | UnsetType = UNSET
-    """The evaluation of the weights of `doing` on the held-out rows."""
+    learner_state: LearnerState | UnsetType = field(default=UNSET, name="state")
+    evaluation_metrics: Metrics | UnsetType = field(default=UNSET, name="scores")
+    """The evaluation of the weights of `current_call` on the held-out rows."""
 
     @property
     def channel(self) -> MemberChannel | SecureMemberChannel:
-        link = self.compressed or PLAIN_MEMBER
-        return SecureMemberChannel(link, self.member.secure) if self.member.secure else link
+        link = self.compressed or PLAIN_MEMBER_CHANNEL
+        return SecureMemberChannel(link, self.member.secure_sum) if self.member.secure_sum else link
 
     @gives_first_weights
-    def react(self, event: Event, now: float) -> list[Command]:
-        moved = [] if self.stock is None else self.stock.step(event, self.saved + 1)
-        if any(isinstance(command, Save) for command in moved):
-            self.saved += 1
-        moved += [] if self.sharer is None else self.sharer.step(event)
+    def handle_event(self, event: Event, now: float) -> list[Command]:
+        row_commands = [] if self.row_queue is None else self.row_queue.step(event, self.checkpoint_label + 1)
+        if any(isinstance(command, SaveCheckpoint) for command in row_commands):
+            self.checkpoint_label += 1
+        row_commands += [] if self.sharer is None else self.sharer.step(event)
         if isinstance(event, Delivered) and isinstance(event.message, RowMessages):
-            return moved
-        if self.state and self.doing and isinstance(event, Ran) and event.tag == ("trained", self.doing.number, self.begun):
-            self.state.trained(event.refs)
-        return [*moved, *self._react(event, now)]
+            return row_commands
+        if (
+            self.learner_state
+            and self.current_call
+            and isinstance(event, OpCompleted)
+            and event.tag == ("trained", self.current_call.round_number, self.training_count)
+        ):
+            self.learner_state.on_trained(event.refs)
+        return [*row_commands, *self._dispatch_event(event, now)]
 
-    def _react(self, event: Event, now: float) -> list[Command]:
+    def _dispatch_event(self, event: Event, now: float) -> list[Command]:
         match self.channel.receive(event, self.member, now):
             case Call() as call:
-                return [*self.member.called(call), *self._called(call)]
+                return [*self.member.relay_call(call), *self._on_call(call)]
             case list() as commands:
                 return commands
         match event:
             case Started():
-                self.since = now
-            case Rewound(_, roster):
-                self.since = now
-                self.member.meet(peer for peer in roster if peer.slot == self.slot)
-            case Regrouped(tree, tasks):
-                self.member.regroup(tree, (peer for peer in tasks if peer.slot == self.slot))
+                self.waiting_since = now
+            case Restored(_, roster):
+                self.waiting_since = now
+                self.member.update_parent(peer for peer in roster if peer.slot == self.slot)
+            case TreeChanged(tree_number, tasks):
+                self.member.on_tree_changed(tree_number, (peer for peer in tasks if peer.slot == self.slot))
             case Nearby(seconds):
                 self.member.contacts = seconds
-            case Delivered(sender, said) if not self.member.obeys(sender, said):
-                return [Measure("updates", 1, "bad")]
-            case Delivered(sender, said):
-                return self.member.hear(sender, said, now)
-            case Ran(("evaluated", _, begun), _, numbers) if begun == self.begun and self.doing:
-                return self._evaluated(self.doing, numbers, now)
-            case Ran(("encoded", _, begun)) if begun == self.begun and self.doing:
-                return self._encoded(self.doing, self.channel.encoded(self.doing, event, now), now)
-            case Ran(("trained", _, begun), refs, numbers, seconds) if begun == self.begun and self.doing:
-                return self._trained(refs["weights"], refs.get("own"), timed(numbers, seconds, self.doing.steps), now)
-            case Failed(("evaluated" | "trained" | "encoded" as what, _, begun), why) if begun == self.begun and self.doing is not None:
-                call = self.doing
-                self.newest = call.number - 1  # another call of this round tries again
-                why = f"{'evaluation' if what == 'evaluated' else 'training'} failed: {why}"
-                waiting = [Cancel((op, call.number, begun)) for op in ("trained", "encoded")] if what == "evaluated" else []
-                return [*waiting, Send(call.head, NoContribution(call.number, call.line, why), latest=True), *self._go_on(now)]
-            case Ran():
-                return self.member.ran(event, now)
-            case Failed():
-                return self.member.op_failed(event)
-            case Woke():
-                return self.member.woke(now)
+            case Delivered(sender, message) if not self.member.accepts_from(sender, message):
+                return [ReportMetric("updates", 1, "bad")]
+            case Delivered(sender, message):
+                return self.member.receive_message(sender, message, now)
+            case OpCompleted(("evaluated", _, training_count), _, metrics) if training_count == self.training_count and self.current_call:
+                return self._on_evaluated(self.current_call, metrics, now)
+            case OpCompleted(("encoded", _, training_count)) if training_count == self.training_count and self.current_call:
+                return self._on_encoded(self.current_call, self.channel.on_encoded(self.current_call, event, now), now)
+            case OpCompleted(("trained", _, training_count), refs, metrics, seconds) if training_count == self.training_count and self.current_call:
+                return self._on_trained(refs["weights"], refs.get("own"), with_training_time(metrics, seconds, self.current_call.steps), now)
+            case OpFailed(("evaluated" | "trained" | "encoded" as op_kind, _, training_count), reason) if (
+                training_count == self.training_count and self.current_call is not None
+            ):
+                call = self.current_call
+                self.newest_round = call.round_number - 1  # another call of this round tries again
+                reason = f"{'evaluation' if op_kind == 'evaluated' else 'training'} failed: {reason}"
+                cancellations = [Cancel((op, call.round_number, training_count)) for op in ("trained", "encoded")] if op_kind == "evaluated" else []
+                return [*cancellations, Send(call.head, NoUpdate(call.round_number, call.lineage, reason), latest=True), *self._begin_next_call(now)]
+            case OpCompleted():
+                return self.member.on_op_completed(event, now)
+            case OpFailed():
+                return self.member.on_op_failed(event)
+            case TimerFired():
+                return self.member.on_timer(now)
         return []
 
-    def times(self) -> tuple[float | None, ...]:
-        return (self.member.stuck_at,)
+    def wake_times(self) -> tuple[float | None, ...]:
+        return (self.member.stall_deadline_at,)
 
     def waiting(self, now: float) -> Waiting | None:
-        if self.doing is not None:
+        if self.current_call is not None:
             return None
-        return self.member.waiting(now) or Waiting("the initial full model" if self.lacks else "the next round", since=self.since)
+        return self.member.waiting(now) or Waiting("the initial full model" if self.awaits_full_model else "the next round", since=self.waiting_since)
 
     def progress(self) -> int:
-        return self.newest
+        return self.newest_round
 
-    def stored(self) -> Self | None:
+    def state_for_checkpoint(self) -> Self | None:
         """The checkpoint only tells which head has this round's update, so that no second cluster counts it."""
-        if not self._repeatable:
+        if not self._is_repeatable:
             return None
-        return replace(self, newest=self.newest - 1, member=self.member.without_models())
+        return replace(self, newest_round=self.newest_round - 1, member=self.member.without_models())
 
     @property
-    def _repeatable(self) -> bool:
+    def _is_repeatable(self) -> bool:
         """Whether a call is all that it takes to make the update again. Neighbours that average need it without a call."""
-        stateful = self.stock or self.sharer or self.blocks.deep or (self.state and self.state.is_used)
-        return self.channel.stateless and not stateful and self.member.call is not None and not self.member.call.d2d
+        stateful = self.row_queue or self.sharer or self.block_schedule.deep or (self.learner_state and self.learner_state.is_used)
+        return self.channel.is_stateless and not stateful and self.member.call is not None and not self.member.call.d2d
 
-    def _called(self, call: Call) -> list[Command]:
-        if self.next is not None and self.next.head == call.head and (call.line, call.number) < (self.next.line, self.next.number):
+    def _on_call(self, call: Call) -> list[Command]:
+        if (
+            self.next_call is not None
+            and self.next_call.head == call.head
+            and (call.lineage, call.round_number) < (self.next_call.lineage, self.next_call.round_number)
+        ):
             return []  # a copy of an older call, relayed by a slow neighbour
-        match self.member.verdict(call, self.doing, self.newest):
+        match self.member.classify_call(call, self.current_call, self.newest_round):
             case "elsewhere":
-                return self.member.elsewhere(call)
+                return self.member.decline_duplicate(call)
             case "again":
-                self.newest, self.doing, self.next = call.number, None, None
-                self.begun += 1
-                return self.channel.answer(call, self.member)
+                self.newest_round, self.current_call, self.next_call = call.round_number, None, None
+                self.training_count += 1
+                return self.channel.send_input(call, self.member)
             case "adopt":
-                self.doing, self.next = call, None
-            case "begin" if self.doing is None:
-                return self._begin(call)
+                self.current_call, self.next_call = call, None
+            case "begin" if self.current_call is None:
+                return self._begin_call(call)
             case "begin":
-                self.next = call
+                self.next_call = call
         return []
 
-    def _begin(self, call: Call) -> list[Command]:
-        own = None if call.whole else call.base or self._own(call)
-        self.lacks = not call.whole and own is None
-        if self.lacks:  # the answer is the same call; for an earlier head this task may have done a later one
-            self.newest = min(self.newest, call.number - 1)
-            return [Send(call.head, Lacking(call.number, call.line), keep=call.root)]
-        if sent := self.channel.repeat(call):
-            self.newest = call.number
-            return self._give(call, sent)
-        self.doing, self.newest, self.using, self.scores = call, call.number, own, UNSET
-        self.begun += 1
-        if self.state:
-            self.state.drop()
-        refs = {"weights": call.weights} if own is None else {"weights": call.weights, "own": own}
+    def _begin_call(self, call: Call) -> list[Command]:
+        deep_blocks = None if call.is_full_model else call.base or self._deep_blocks_for(call)
+        self.awaits_full_model = not call.is_full_model and deep_blocks is None
+        if self.awaits_full_model:  # the answer is the same call; for an earlier head this task may have done a later one
+            self.newest_round = min(self.newest_round, call.round_number - 1)
+            return [Send(call.head, MissingBlocksRequest(call.round_number, call.lineage), keep=call.root_round)]
+        if sent_update := self.channel.find_for_resend(call):
+            self.newest_round = call.round_number
+            return self._send_coded_update(call, sent_update)
+        self.current_call, self.newest_round, self.deep_blocks_in_use, self.evaluation_metrics = call, call.round_number, deep_blocks, UNSET
+        self.training_count += 1
+        if self.learner_state:
+            self.learner_state.discard_training()
+        refs = {"weights": call.weights} if deep_blocks is None else {"weights": call.weights, "own": deep_blocks}
         if call.evaluate is UNSET:
-            return self._train(call, refs)
-        state = self.state.before(call.root, call.number) if self.state else {}
-        final = {FINAL: 1} if call.evaluate == "only" else {}
-        evaluation = Run("evaluate_local", refs | state, ("evaluated", call.number, self.begun), {"slot": self.slot, "layers": "", **final})
-        return [evaluation] if call.evaluate == "only" else [evaluation, *self._train(call, refs)]
+            return self._training_ops(call, refs)
+        state_inputs = self.learner_state.inputs_before(call.root_round, call.round_number) if self.learner_state else {}
+        final_params = {FINAL_PARAM: 1} if call.evaluate == "only" else {}
+        evaluation_op = RunOp(
+            "evaluate_local",
+            refs | state_inputs,
+            ("evaluated", call.round_number, self.training_count),
+            {"slot": self.slot, "layers": "", **final_params},
+        )
+        return [evaluation_op] if call.evaluate == "only" else [evaluation_op, *self._training_ops(call, refs)]
 
-    def _evaluated(self, call: Call, scores: Numbers, now: float) -> list[Command]:
-        self.scores = scores
+    def _on_evaluated(self, call: Call, evaluation_metrics: Metrics, now: float) -> list[Command]:
+        self.evaluation_metrics = evaluation_metrics
         if call.evaluate != "only":
             return []
-        self.member.evaluation = _sums(scores)  # the head takes no answer without examples; here their number weighs nothing
-        self.member.hold(call, call.weights, 1, Slots.of(self.slot), {})
-        return [*self.channel.answer(call, self.member), *self._go_on(now)]
+        self.member.evaluation = _to_evaluation_sums(
+            evaluation_metrics
+        )  # the head takes no answer without examples; here their number weighs nothing
+        self.member.store_input(call, call.weights, 1, Slots.of(self.slot), {})
+        return [*self.channel.send_input(call, self.member), *self._begin_next_call(now)]
 
-    def _train(self, call: Call, refs: dict[str, Ref]) -> list[Command]:
-        if skipping := self.channel.skip(call, ("encoded", call.number, self.begun)):
-            return [skipping]
-        if self.stock is not None:
-            return self.stock.train(call.number, call.weights, call.lost, ("trained", call.number, self.begun))
-        refs |= {} if self.sharer is None else self.sharer.refs()
-        refs |= self.state.begin(call.root, call.number) if self.state else {}
-        numbers: dict[str, float | int | str] = {
-            "round": call.number,
+    def _training_ops(self, call: Call, refs: dict[str, Ref]) -> list[Command]:
+        if residual_only_op := self.channel.skip_training_op(call, ("encoded", call.round_number, self.training_count)):
+            return [residual_only_op]
+        if self.row_queue is not None:
+            return self.row_queue.train(call.round_number, call.weights, call.lost_trainers, ("trained", call.round_number, self.training_count))
+        refs |= {} if self.sharer is None else self.sharer.training_inputs()
+        refs |= self.learner_state.begin(call.root_round, call.round_number) if self.learner_state else {}
+        params: dict[str, float | int | str] = {
+            "round": call.round_number,
             "slot": self.slot,
-            **asked_steps(call.steps, self.plan.nominal_steps),
+            **step_params(call.steps, self.plan.nominal_steps),
             "prox_mu": self.plan.prox_mu,
-            "without": self.blocks.without(call.root),
-            **gained(UNSET if call.gains is UNSET else call.gains.get(self.slot, UNSET)),
+            "without": self.block_schedule.excluded_blocks(call.root_round),
+            **gain_params(UNSET if call.gains is UNSET else call.gains.get(self.slot, UNSET)),
         }
-        return [Run("train", refs, ("trained", call.number, self.begun), numbers)]
+        return [RunOp("train", refs, ("trained", call.round_number, self.training_count), params)]
 
-    def _own(self, call: Call) -> Ref | None:
+    def _deep_blocks_for(self, call: Call) -> Ref | None:
         """Own blocks for a call without them; None without any. A repeated round begins with the same blocks as the first time."""
-        if self.basis != self.blocks.newest_whole(call.root):
+        if self.deep_blocks_round != self.block_schedule.last_full_round_before(call.root_round):
             return None
-        return self.grown if (call.root, call.number) > self.at else self.own
+        return self.deep_blocks_after if (call.root_round, call.round_number) > self.last_trained_round else self.deep_blocks_before
 
-    def _trained(self, weights: Ref, grown: Ref | None, numbers: Numbers, now: float) -> list[Command]:
-        call, own = self.doing, self.using
+    def _on_trained(self, weights: Ref, deep_blocks_after: Ref | None, metrics: Metrics, now: float) -> list[Command]:
+        call, deep_blocks = self.current_call, self.deep_blocks_in_use
         if call is None:
             return []
-        examples, tag = int(numbers["examples"]), ("encoded", call.number, self.begun)
-        if encoding := self.channel.encode(call, weights, tag, examples, reported(numbers)):
-            return [encoding]
-        era, used, told = (0, (), []) if self.stock is None else (self.stock.era, *self.stock.trained(examples))
-        after = self._go_on(now)
-        if after:  # the head has closed this round or begun it anew, so the update would not count
-            return [Measure("updates", 1, "late"), *after]
-        if self.state:
-            self.state.commit()
-        if self.blocks.deep:
-            self.own, self.grown, self.at, self.basis = own, grown, (call.root, call.number), self.blocks.newest_whole(call.root)
-        self.saved = max(self.saved + 1, call.number)
+        examples, tag = int(metrics["examples"]), ("encoded", call.round_number, self.training_count)
+        if encode_op := self.channel.encode(call, weights, tag, examples, reported_metrics(metrics)):
+            return [encode_op]
+        generation, borrowed_rows, row_commands = (
+            (0, (), []) if self.row_queue is None else (self.row_queue.generation, *self.row_queue.finish_training(examples))
+        )
+        next_call_commands = self._begin_next_call(now)
+        if next_call_commands:  # the head has closed this round or begun it anew, so the update would not count
+            return [ReportMetric("updates", 1, "late"), *next_call_commands]
+        if self.learner_state:
+            self.learner_state.commit()
+        if self.block_schedule.deep:
+            self.deep_blocks_before, self.deep_blocks_after, self.last_trained_round, self.deep_blocks_round = (
+                deep_blocks,
+                deep_blocks_after,
+                (call.root_round, call.round_number),
+                self.block_schedule.last_full_round_before(call.root_round),
+            )
+        self.checkpoint_label = max(self.checkpoint_label + 1, call.round_number)
         if not examples:
-            return [Save(self.saved), Send(call.head, NoContribution(call.number, call.line, "no rows to process", empty=True), latest=True), *told]
-        self.member.stamps, self.member.evaluation = UNSET, _sums(self.scores)
-        self.member.hold(call, weights, examples, Slots.of(self.slot), reported(numbers), (), era, used)
-        given = self.channel.answer(call, self.member)
-        if self._repeatable and isinstance(call.weights, Blob) and is_large(call.weights.size):  # a spool would hold the last two in memory
-            given = [replace(each, keep=None, latest=True) if isinstance(each, Send) else each for each in given]
-        return [Save(self.saved), *given, *told, *self.channel.measure(numbers)]
+            return [
+                SaveCheckpoint(self.checkpoint_label),
+                Send(call.head, NoUpdate(call.round_number, call.lineage, "no rows to process", is_empty=True), latest=True),
+                *row_commands,
+            ]
+        self.member.update_ids, self.member.evaluation = UNSET, _to_evaluation_sums(self.evaluation_metrics)
+        self.member.store_input(call, weights, examples, Slots.of(self.slot), reported_metrics(metrics), (), generation, borrowed_rows)
+        answer_commands = self.channel.send_input(call, self.member)
+        if self._is_repeatable and isinstance(call.weights, Blob) and is_large(call.weights.size):  # a spool would hold the last two in memory
+            answer_commands = [replace(each, keep=None, latest=True) if isinstance(each, Send) else each for each in answer_commands]
+        return [SaveCheckpoint(self.checkpoint_label), *answer_commands, *row_commands, *self.channel.metric_commands(metrics)]
 
-    def _go_on(self, now: float) -> list[Command]:
-        call, self.doing, self.next, self.using, self.since = self.next, None, None, None, now
-        return [] if call is None else self._begin(call)
+    def _begin_next_call(self, now: float) -> list[Command]:
+        call, self.current_call, self.next_call, self.deep_blocks_in_use, self.waiting_since = self.next_call, None, None, None, now
+        return [] if call is None else self._begin_call(call)
 
-    def _encoded(self, call: Call, sent: SentUpdate, now: float) -> list[Command]:
+    def _on_encoded(self, call: Call, sent_update: SentUpdate, now: float) -> list[Command]:
         """An update that is late already is saved and not sent; it returns to the residual like any other that has not counted."""
-        if self.state:
-            self.state.commit()
-        sent.rating, late = self.scores or {}, self.next is not None
-        given = [Measure("updates", 1, "late")] if late else [*self._give(call, sent), *self.channel.measure(sent.numbers)]
-        self.saved = max(self.saved + 1, call.number)
-        return [Save(self.saved), *given, *self._go_on(now)]
+        if self.learner_state:
+            self.learner_state.commit()
+        sent_update.evaluation, is_late = self.evaluation_metrics or {}, self.next_call is not None
+        answer_commands = (
+            [ReportMetric("updates", 1, "late")]
+            if is_late
+            else [*self._send_coded_update(call, sent_update), *self.channel.metric_commands(sent_update.metrics)]
+        )
+        self.checkpoint_label = max(self.checkpoint_label + 1, call.round_number)
+        return [SaveCheckpoint(self.checkpoint_label), *answer_commands, *self._begin_next_call(now)]
 
-    def _give(self, call: Call, sent: SentUpdate) -> list[Command]:
-        self.member.stamps, self.member.evaluation = {str(self.slot): sent.stamp}, _sums(sent.rating)
-        self.member.hold(call, sent.coded, sent.examples, Slots.of(self.slot), sent.numbers)
-        return self.channel.answer(call, self.member)
+    def _send_coded_update(self, call: Call, sent_update: SentUpdate) -> list[Command]:
+        self.member.update_ids, self.member.evaluation = {str(self.slot): sent_update.update_id}, _to_evaluation_sums(sent_update.evaluation)
+        self.member.store_input(call, sent_update.coded, sent_update.examples, Slots.of(self.slot), sent_update.metrics)
+        return self.channel.send_input(call, self.member)

@@ -11,131 +11,139 @@ from typing import Final
 
 from msgspec import Struct, field
 
-from fog_common.runtime.machine import Command, Failed, Handle, Ran, Ref, Run, Send, Waiting
-from fog_common.runtime.personalised_models import GRACE_S
-from fog_common.wire.api.slots import PeerPart
+from fog_common.runtime.machine import Command, Handle, OpCompleted, OpFailed, Ref, RunOp, Send, Waiting
+from fog_common.runtime.personalised_models import RESTART_GRACE_S
+from fog_common.wire.api.slots import PeerModelOutcome
 from fog_common.wire.text import printable
-from fog_learning.methods.gossip.messages import AskModel
+from fog_learning.methods.gossip.messages import ModelRequest
 
-WINDOW: Final = 4
+MAX_MODELS_IN_FLIGHT: Final = 4
 """Models that are on their way, or wait to be added, at one time."""
-TAG: Final = "result"
+RESULT_TAG: Final = "result"
 """First part of the tags of its ops."""
 
 
-class Collection(Struct):
+class FinalModelCollector(Struct):
     round: int
     wait_s: float
     """For the model of one peer."""
-    borrows: bool
+    template_from_peer: bool = field(name="borrows")
     """The observer cannot make the job's first weights. It checks a model against the layout from the preflight, and later ones against that model."""
-    since: float
-    due: list[str] = field(default_factory=list)
+    waiting_since: float = field(name="since")
+    queue: list[str] = field(default_factory=list, name="due")
     """Peers whose models are still to be added, in that order."""
-    asked: dict[str, float] = field(default_factory=dict)
+    request_deadlines: dict[str, float] = field(default_factory=dict, name="asked")
     """Peer -> time until which its model is awaited."""
-    come: dict[str, tuple[Ref, int]] = field(default_factory=dict)
-    """Peer -> its model and its examples. While `busy`, the ops work on that of the first peer that is due."""
-    away: dict[str, float] = field(default_factory=dict)
+    received_models: dict[str, tuple[Ref, int]] = field(default_factory=dict, name="come")
+    """Peer -> its model and its examples. While `is_op_running`, the ops work on that of the first peer that is due."""
+    return_deadlines: dict[str, float] = field(default_factory=dict, name="away")
     """Peer -> time until which its return is awaited."""
-    parts: dict[str, PeerPart] = field(default_factory=dict)
+    outcomes: dict[str, PeerModelOutcome] = field(default_factory=dict, name="parts")
     """What became of each peer's model so far."""
-    refusal: str = ""
+    first_refusal: str = field(default="", name="refusal")
     """Why the first model that was refused does not fit."""
-    like: Ref | None = None
-    sum: Ref | None = None
-    busy: bool = False
-    closed: bool = False
+    template: Ref | None = field(default=None, name="like")
+    running_sum: Ref | None = field(default=None, name="sum")
+    is_op_running: bool = field(default=False, name="busy")
+    is_closed: bool = field(default=False, name="closed")
     """The mean is begun, and takes no further model."""
 
-    def joined(self, name: str) -> None:
+    def on_joined(self, name: str) -> None:
         """Ask a peer, unless its model is here. A request to an earlier instance is lost."""
-        self.away.pop(name, None)
-        self.asked.pop(name, None)
-        if self._lacks(name) and name not in self.due:
-            self.due.append(name)
+        self.return_deadlines.pop(name, None)
+        self.request_deadlines.pop(name, None)
+        if self._needs_model_of(name) and name not in self.queue:
+            self.queue.append(name)
 
-    def left(self, name: str, now: float) -> None:
+    def on_left(self, name: str, now: float) -> None:
         """Wait a little for a peer, since a worker that restarts is soon back."""
-        if self._lacks(name):
-            self._drop(name, "away")
-            self.away[name] = now + min(GRACE_S, self.wait_s)
+        if self._needs_model_of(name):
+            self._record_outcome(name, "away")
+            self.return_deadlines[name] = now + min(RESTART_GRACE_S, self.wait_s)
 
-    def told(self, name: str, weights: Ref | None, examples: int) -> None:
+    def receive_model(self, name: str, weights: Ref | None, examples: int) -> None:
         """Take a peer's first answer, even a late one. weights: None if it has no model that it has trained."""
-        if not self._lacks(name):
+        if not self._needs_model_of(name):
             return
-        self.away.pop(name, None)
+        self.return_deadlines.pop(name, None)
         if weights is None:
-            self._drop(name, "untrained")
+            self._record_outcome(name, "untrained")
             return
-        self.asked.pop(name, None)
-        self.come[name] = (weights, examples)
-        if name not in self.due:
-            self.due.append(name)
+        self.request_deadlines.pop(name, None)
+        self.received_models[name] = (weights, examples)
+        if name not in self.queue:
+            self.queue.append(name)
 
-    def ran(self, event: Ran | Failed) -> str | None:
+    def on_op_ended(self, event: OpCompleted | OpFailed) -> str | None:
         """Take the end of an op for the first model that is due. Returns why the job cannot go on, or None."""
-        name, self.busy = self.due[0], False
-        if isinstance(event, Ran) and event.tag[1] == "like":
-            self.like = event.refs["weights"]
+        name, self.is_op_running = self.queue[0], False
+        if isinstance(event, OpCompleted) and event.tag[1] == "like":
+            self.template = event.refs["weights"]
             return None
-        if isinstance(event, Ran):
-            self.sum = event.refs["sum"]
-        elif event.tag[1] == "like" and not self.borrows:
+        if isinstance(event, OpCompleted):
+            self.running_sum = event.refs["sum"]
+        elif event.tag[1] == "like" and not self.template_from_peer:
             return f"creating the initial weights failed: {event.why}"
         else:
-            self.refusal = self.refusal or f"the model of {name} was refused: {printable(event.why, 300)}"
-            self.like = None if self.borrows and self.sum is None else self.like
-        self._drop(name, "averaged" if isinstance(event, Ran) else "refused")
+            self.first_refusal = self.first_refusal or f"the model of {name} was refused: {printable(event.why, 300)}"
+            self.template = None if self.template_from_peer and self.running_sum is None else self.template
+        self._record_outcome(name, "averaged" if isinstance(event, OpCompleted) else "refused")
         return None
 
     def advance(self, now: float) -> list[Command]:
         """Give up peers whose time is over, ask the next ones, and begin the next op. The last op has the tag (TAG, "mean")."""
-        for name in [name for name, until in self.asked.items() if now >= until]:
-            self._drop(name, "silent")
-        self.away = {name: until for name, until in self.away.items() if now < until}
-        new = [name for name in self.due[:WINDOW] if name not in self.asked and name not in self.come]
-        self.asked |= dict.fromkeys(new, now + self.wait_s)
-        return [*(Send(name, AskModel(self.round)) for name in new), *self._compute()]
+        for name in [name for name, deadline_at in self.request_deadlines.items() if now >= deadline_at]:
+            self._record_outcome(name, "silent")
+        self.return_deadlines = {name: deadline_at for name, deadline_at in self.return_deadlines.items() if now < deadline_at}
+        to_ask = [name for name in self.queue[:MAX_MODELS_IN_FLIGHT] if name not in self.request_deadlines and name not in self.received_models]
+        self.request_deadlines |= dict.fromkeys(to_ask, now + self.wait_s)
+        return [*(Send(name, ModelRequest(self.round)) for name in to_ask), *self._start_next_op()]
 
     @property
-    def empty(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether nobody is awaited, and no model has counted."""
-        return not self.due and not self.away and self.sum is None
+        return not self.queue and not self.return_deadlines and self.running_sum is None
 
-    def times(self) -> list[float]:
-        return [*self.asked.values(), *self.away.values()]
+    def wake_times(self) -> list[float]:
+        return [*self.request_deadlines.values(), *self.return_deadlines.values()]
 
     def waiting(self) -> Waiting | None:
-        if self.closed:
+        if self.is_closed:
             return None
-        have = sum(part == "averaged" for part in self.parts.values())
-        who = (*self.asked, *self.away) or tuple(name for name in self.parts if self._lacks(name))
-        need = max(1, have + len(self.due) + len(self.away))
-        return Waiting("the peers' last models", have, need, who, self.since, max(self.times(), default=None), "goes on without them")
+        averaged_count = sum(outcome == "averaged" for outcome in self.outcomes.values())
+        awaited_tasks = (*self.request_deadlines, *self.return_deadlines) or tuple(name for name in self.outcomes if self._needs_model_of(name))
+        needed_count = max(1, averaged_count + len(self.queue) + len(self.return_deadlines))
+        return Waiting(
+            "the peers' last models",
+            averaged_count,
+            needed_count,
+            awaited_tasks,
+            self.waiting_since,
+            max(self.wake_times(), default=None),
+            "goes on without them",
+        )
 
-    def _lacks(self, name: str) -> bool:
-        return not self.closed and name not in self.come and self.parts.get(name, "away") in ("away", "silent")
+    def _needs_model_of(self, name: str) -> bool:
+        return not self.is_closed and name not in self.received_models and self.outcomes.get(name, "away") in ("away", "silent")
 
-    def _drop(self, name: str, part: PeerPart) -> None:
-        self.parts[name] = part
-        self.due = [other for other in self.due if other != name]
-        self.asked.pop(name, None)
-        self.come.pop(name, None)
+    def _record_outcome(self, name: str, outcome: PeerModelOutcome) -> None:
+        self.outcomes[name] = outcome
+        self.queue = [other for other in self.queue if other != name]
+        self.request_deadlines.pop(name, None)
+        self.received_models.pop(name, None)
 
-    def _compute(self) -> list[Command]:
-        if self.busy or self.closed:
+    def _start_next_op(self) -> list[Command]:
+        if self.is_op_running or self.is_closed:
             return []
-        if not self.due and not self.away and self.sum is not None:
-            run = Run("mean", {"sum": self.sum}, (TAG, "mean"), {"off_grid": 1})
-            self.closed, self.like, self.sum = True, None, None
+        if not self.queue and not self.return_deadlines and self.running_sum is not None:
+            run = RunOp("mean", {"sum": self.running_sum}, (RESULT_TAG, "mean"), {"off_grid": 1})
+            self.is_closed, self.template, self.running_sum = True, None, None
             return [run]
-        if not self.due or self.due[0] not in self.come:
+        if not self.queue or self.queue[0] not in self.received_models:
             return []
-        self.busy, (weights, examples) = True, self.come[self.due[0]]
-        if self.like is None:
-            return [Run("init", {"first": weights} if self.borrows else {}, (TAG, "like"), {"layers": ""})]
-        total = Handle("result")
-        refs = {"add": weights, "like": self.like, **({} if self.sum is None else {"sum": self.sum})}
-        return [Run("accumulate", refs, (TAG, "added"), {"n": examples}, {"sum": total})]
+        self.is_op_running, (weights, examples) = True, self.received_models[self.queue[0]]
+        if self.template is None:
+            return [RunOp("init", {"first": weights} if self.template_from_peer else {}, (RESULT_TAG, "like"), {"layers": ""})]
+        sum_handle = Handle("result")
+        refs = {"add": weights, "like": self.template, **({} if self.running_sum is None else {"sum": self.running_sum})}
+        return [RunOp("accumulate", refs, (RESULT_TAG, "added"), {"n": examples}, {"sum": sum_handle})]

@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Fading, Numbers, Ref
+from fog_common.runtime.machine import ExpiringMessage, Metrics, Ref
 from fog_common.wire.control.slots import Slots
-from fog_common.wire.types import MANY, Amount, Names, Round, Text, Whole, Word
-from fog_learning.job.sections import Count, Fraction, NotNegative
+from fog_common.wire.types import MAX_FLEET_ITEMS, Names, NonNegativeFloat, NonNegativeInt, Round, ShortStr, Text
+from fog_learning.job.sections import Count, Fraction, NonNegative
 from fog_learning.protocols.tree.consensus_member import ContactTimes, Epoch
 from fog_learning.protocols.tree.messages import Consensus
 
-SKETCHES: Final = 32
+MAX_SPOOLED_SKETCHES: Final = 32
 """Newest reports that a peer's spool keeps with their sketches."""
 
 
 class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     local_steps: Count = 10
     """The number of optimiser steps between exchanges."""
-    prox_mu: NotNegative = 0.0
+    prox_mu: NonNegative = 0.0
     """The weight of FedProx's proximal term in the local loss. 0 turns it off."""
     consensus: Consensus = Consensus(graph="ring", turns=1)
     """The `graph` that links the peers within each site, and the number of `turns` in an exchange. One turn gives decentralised SGD. Neighbouring
@@ -42,87 +42,87 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
 
 # -- messages ------------------------------------------------------------------------------
 
-Instance = tuple[Word, Whole, Whole]
+PeerInstance = tuple[ShortStr, NonNegativeInt, NonNegativeInt]
 """(task, view in which it was placed, incarnation) of a peer."""
-Cut = tuple[Instance, Instance]
+DeadLink = tuple[PeerInstance, PeerInstance]
 """The two ends of a dead link, in order. A cut holds as long as both instances live."""
 
 
-class Here(Struct, frozen=True, tag="Here", omit_defaults=True):
+class SyncAnnouncement(Struct, frozen=True, tag="Here", omit_defaults=True):
     """Peer -> all peers, when the crew has changed. next: the sender's next round; new: the sender has never trained."""
 
-    crew: Whole
-    next: Round
-    new: bool
-    meeting: Whole = 0
+    membership_id: NonNegativeInt = field(name="crew")
+    next_round: Round = field(name="next")
+    is_newcomer: bool = field(name="new")
+    sync_number: NonNegativeInt = field(default=0, name="meeting")
     """Number of the meeting; all peers follow the highest. A second one of the same crew: a peer was wrongly declared dead, and only its
     neighbours learned of it."""
-    cuts: Annotated[tuple[Cut, ...], Meta(max_length=MANY)] = ()
+    dead_links: Annotated[tuple[DeadLink, ...], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=(), name="cuts")
     """Links that the sender leaves out."""
-    examples: Whole = 1
+    examples: NonNegativeInt = 1
     """n of the sender: all peers derive the same weights from those of all."""
-    first: Whole = 0
+    initial_digest: NonNegativeInt = field(default=0, name="first")
     """With compression: digest of the sender's model while that is its first one; otherwise 0."""
 
 
-class InRange(Struct, frozen=True, tag="InRange"):
+class ContactReport(Struct, frozen=True, tag="InRange"):
     """Peer that moves -> all peers, before each exchange, so that all derive the same graph. share_s: the sender's time for one share."""
 
     epoch: Epoch
     contacts: ContactTimes
-    share_s: Amount = 0.0
+    share_s: NonNegativeFloat = 0.0
 
 
-class Silent(Struct, frozen=True, tag="Silent"):
+class SilentNeighbours(Struct, frozen=True, tag="Silent"):
     """Peer -> all peers: the neighbours in `missing` are silent for too long. A neighbour that has sent its share long ago declares the link dead."""
 
-    crew: Whole
+    membership_id: NonNegativeInt = field(name="crew")
     round: Round
-    turn: Round
+    iteration: Round = field(name="turn")
     missing: Names
 
 
-class Model(Struct, frozen=True, tag="Model"):
+class NewcomerModel(Struct, frozen=True, tag="Model"):
     """Peer -> newcomer: the model from which the newcomer goes on."""
 
-    crew: Whole
+    membership_id: NonNegativeInt = field(name="crew")
     weights: Ref
 
 
-class Report(Fading, frozen=True, tag="Report"):
+class RoundReport(ExpiringMessage, frozen=True, tag="Report"):
     """Peer -> observer: the sender has finished a round. examples = 0: it skipped the round, because the other peers were ahead."""
 
     round: Round
-    examples: Whole
+    examples: NonNegativeInt
     slots: Slots
-    numbers: Numbers
+    metrics: Metrics = field(name="numbers")
     sketch: Ref | None = None
-    exact: bool = False
-    first: Round = 0
+    is_exact: bool = field(default=False, name="exact")
+    first_skipped_round: Round = field(default=0, name="first")
     """First of the skipped rounds, which end with `round`; 0: the report covers `round` alone."""
 
-    def faded(self, newer: int, keep: int) -> Report:
+    def expired_form(self, newer_count: int, keep: int) -> RoundReport:
         """Every round is in the history, but an observer that is far behind keeps few sketches."""
-        return self if self.sketch is None or newer < SKETCHES else replace(self, sketch=None)
+        return self if self.sketch is None or newer_count < MAX_SPOOLED_SKETCHES else replace(self, sketch=None)
 
 
-class Halted(Struct, frozen=True, tag="Trouble"):
+class PeerFailed(Struct, frozen=True, tag="Trouble"):
     """Peer -> observer: the sender cannot go on. why: the reason, for a person."""
 
-    why: Text
+    reason: Text = field(name="why")
 
 
-class AskModel(Struct, frozen=True, tag="Ask"):
+class ModelRequest(Struct, frozen=True, tag="Ask"):
     """Observer -> peer: request for the peer's model."""
 
     round: Round
 
 
-class Told(Struct, frozen=True, tag="Told"):
+class ModelReply(Struct, frozen=True, tag="Told"):
     """Peer -> observer: the sender's present model. round: that of the request; at: the last in which the sender trained the model, 0 if it has not."""
 
     round: Round
     weights: Ref
-    at: Round
-    examples: Whole = 0
+    last_trained_round: Round = field(name="at")
+    examples: NonNegativeInt = 0
     """n of the sender; 0 from a release that does not tell it."""

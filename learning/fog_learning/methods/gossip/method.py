@@ -13,13 +13,13 @@ that was running begins again from its inputs. Messages of another crew do not c
 All peers together minimise sum_i n_i f_i, n_i being the examples of peer i. Its mass is y_i = (n_i + mean of all n) / 2, and x_i = y_i w_i.
 A round adds n_i (w_i' - w_i) to x_i, w_i' being the trained weights, and mixes: w_i <- sum_j W_ij x_j / y_j, with the weights of
 `protocols.tree.graphs.metropolis` for these masses. As y_i W_ij = y_j W_ji, mixing keeps sum_i x_i and every y_i: no peer's training counts for more
-where its neighbours have more examples, and a new crew needs no new start, since y follows from the n_i of its peers (`Here`) and x from their
+where its neighbours have more examples, and a new crew needs no new start, since y follows from the n_i of its peers (`SyncAnnouncement`) and x from their
 models. On a full graph a turn is federated averaging. The masses lie between two extremes: with the same y_i for all, a peer with many examples
 moves by n_i / y_i times its training, which drives the peers apart where that is above 2 (here it is always below); with y_i = n_i it would
 hardly listen to its neighbours.
 
 The peers trust each other. A share that is not finite or does not fit the model is refused, and its link is left out; with `aggregation: {rule:
-clipped, clip: C}` a neighbour moves a model by a bounded step in each turn. But a hostile peer can end the job (`Halted`), cut links between
+clipped, clip: C}` a neighbour moves a model by a bounded step in each turn. But a hostile peer can end the job (`PeerFailed`), cut links between
 others, and move the result by giving the observer any finite model of the right shape as its own.
 
 tracking (Liu et al. 2023, "Decentralized gradient tracking with local steps", K-GT with eta_s = 1): K local steps of lr on g_i + c_i from w_i
@@ -43,17 +43,27 @@ from collections.abc import Iterator
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
-from fog_learning.compression.descriptor import CODING_COPIES
+from fog_learning.compression.descriptor import COMPRESSION_MODEL_COPIES
 from fog_learning.core.costs.large_models import MIXING_COPIES, training_copies
-from fog_learning.core.method import LOSS, RATING, Method, Role, ledger_of
-from fog_learning.core.op_table import rows
-from fog_learning.features.aggregation import refuse_rule
-from fog_learning.features.train_options import idle_in_one_step
+from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, Role, round_log_of
+from fog_learning.core.op_table import ops_named
+from fog_learning.features.aggregation import check_decentralised_rule
+from fog_learning.features.train_options import ineffective_keys_of_one_step
 from fog_learning.job.compression_scheme import Scheme
-from fog_learning.job.ineffective_keys import Idle, refuse_idle
+from fog_learning.job.ineffective_keys import IneffectiveKeys, refuse_ineffective_keys
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.gossip.final_model import WINDOW
-from fog_learning.methods.gossip.messages import AskModel, Halted, Here, InRange, Model, Plan, Report, Silent, Told
+from fog_learning.methods.gossip.final_model import MAX_MODELS_IN_FLIGHT
+from fog_learning.methods.gossip.messages import (
+    ContactReport,
+    ModelReply,
+    ModelRequest,
+    NewcomerModel,
+    PeerFailed,
+    Plan,
+    RoundReport,
+    SilentNeighbours,
+    SyncAnnouncement,
+)
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.methods.gossip.peer import GossipPeer
 from fog_learning.models import ModelSpec
@@ -61,33 +71,33 @@ from fog_learning.protocols.evaluator import descriptor as evaluator
 from fog_learning.protocols.evaluator.descriptor import Evaluator
 from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
 from fog_learning.protocols.rounds.learner_state import LearnerState
-from fog_learning.protocols.tree.consensus_member import Mixing, Share
+from fog_learning.protocols.tree.consensus_member import ConsensusShare, ConsensusState
 from fog_learning.protocols.tree.messages import Consensus
-from fog_learning.protocols.tree.share_channel import PublicCopies, usual_step
+from fog_learning.protocols.tree.share_channel import PublicCopies, default_consensus_step
 
 
-def _scheme(job: JobFile) -> Scheme | None:
+def _compression_scheme(job: JobFile) -> Scheme | None:
     return None if job.compression is None or job.compression.up == "none" else job.compression.up_scheme
 
 
-def public_copies(job: JobFile, plan: Plan, slot: int) -> PublicCopies | None:
+def build_public_copies(job: JobFile, plan: Plan, slot: int) -> PublicCopies | None:
     """Those of a new peer; None without compression."""
-    if (scheme := _scheme(job)) is None:
+    if (scheme := _compression_scheme(job)) is None:
         return None
-    step = plan.consensus_step or usual_step(scheme)
+    step = plan.consensus_step or default_consensus_step(scheme)
     assert step is not None
     return PublicCopies(scheme, step, seed=slot << 32)
 
 
-def check_copies(job: JobFile, plan: Plan) -> None:
+def check_compression(job: JobFile, plan: Plan) -> None:
     """ConfigError for keys that do not work with public copies, or only with them."""
     if job.compression is not None:
         if job.compression.up in ("auto", "sign"):
             raise ConfigError(f"compression.up: gossip has no root, which {job.compression.up} needs; name a codec, e.g. {{ternary: 0.05}}")
-        refuse_idle(job.compression, "compression", ("down", "step"), "the peers of gossip use `up` for everything that they exchange")
-        refuse_idle(job.compression, "compression", ("feedback",), "gossip always uses error feedback")
-    if (scheme := _scheme(job)) is None:
-        refuse_idle(plan, "method", ("consensus_step",), "only compressed exchanges use it")
+        refuse_ineffective_keys(job.compression, "compression", ("down", "step"), "the peers of gossip use `up` for everything that they exchange")
+        refuse_ineffective_keys(job.compression, "compression", ("feedback",), "gossip always uses error feedback")
+    if (scheme := _compression_scheme(job)) is None:
+        refuse_ineffective_keys(plan, "method", ("consensus_step",), "only compressed exchanges use it")
         return
     if scheme.codec == "tcs":
         raise ConfigError("compression.up: tcs needs a change that all nodes know, and gossip has none; use {ternary: FRACTION}")
@@ -95,11 +105,11 @@ def check_copies(job: JobFile, plan: Plan) -> None:
         raise ConfigError(
             "compression.up: stochastic rounding below 4 bits makes the neighbours' copies of a model drift away from it; set rounding: nearest"
         )
-    if plan.consensus_step is None and usual_step(scheme) is None:
+    if plan.consensus_step is None and default_consensus_step(scheme) is None:
         raise ConfigError(
             f"method.consensus_step is missing: with {scheme.codec} set it to about the fraction of the values that are sent, e.g. 0.05"
         )
-    refuse_idle(plan, "method", ("tracking",), "the corrections need exact exchanges, but this job has compression")
+    refuse_ineffective_keys(plan, "method", ("tracking",), "the corrections need exact exchanges, but this job has compression")
     if job.averaging.rule == "clipped":
         raise ConfigError("aggregation: clipped measures a neighbour's whole model, which compression does not send; remove one of the two")
 
@@ -108,33 +118,33 @@ def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     if peer.role == EVALUATOR:
         return Evaluator()
     if peer.role == "observer":
-        return Observer(ledger=ledger_of(job), seed=job.seed, remote=RemoteEvaluation.of(job, peer), wait_s=plan.wait_s)
-    mixing = Mixing(clip=job.averaging.clip or 0.0, copies=public_copies(job, plan, peer.slot))
-    state = LearnerState.of(job, rounds=1)  # a peer repeats only the round that it has not finished
-    return GossipPeer(plan=plan, me=peer.task, slot=peer.slot, seed=job.seed, rounds=job.train.rounds, mixing=mixing, state=state)
+        return Observer(round_log=round_log_of(job), seed=job.seed, remote_evaluation=RemoteEvaluation.from_job(job, peer), wait_s=plan.wait_s)
+    consensus = ConsensusState(clip=job.averaging.clip or 0.0, public_copies=build_public_copies(job, plan, peer.slot))
+    state = LearnerState.from_job(job, rounds=1)  # a peer repeats only the round that it has not finished
+    return GossipPeer(plan=plan, task_id=peer.task, slot=peer.slot, seed=job.seed, rounds=job.train.rounds, consensus=consensus, learner_state=state)
 
 
 def check(job: JobFile, plan: Plan) -> None:
-    refuse_rule(job, "the peers of gossip")
+    check_decentralised_rule(job, "the peers of gossip")
     if plan.tracking and (job.train.optimizer != "sgd" or job.train.momentum):
         optimiser = job.train.optimizer if job.train.optimizer != "sgd" else f"momentum {job.train.momentum:g}"
         raise ConfigError(f"method.tracking corrects plain gradient steps: expected train.optimizer sgd with momentum 0, got {optimiser}")
     if plan.tracking:
-        refuse_idle(
+        refuse_ineffective_keys(
             job.train, "train", ("schedule", "local_epochs", "clip_norm"), "method.tracking corrects plain gradient steps of one size and number"
         )
-    usual, say = Consensus(), plan.consensus
-    if say.turns == "auto":
+    defaults, settings = Consensus(), plan.consensus
+    if settings.turns == "auto":
         raise ConfigError("method.consensus.turns: gossip has no head that could measure the error and add turns; give a number")
-    if unused := [key for key in ("shrink", "max_error", "max_turns") if getattr(say, key) != getattr(usual, key)]:
+    if unused := [key for key in ("shrink", "max_error", "max_turns") if getattr(settings, key) != getattr(defaults, key)]:
         raise ConfigError(f"method.consensus.{unused[0]}: gossip exchanges for a fixed number of turns; set turns, and remove the key")
-    check_copies(job, plan)
+    check_compression(job, plan)
 
 
-def idle(job: JobFile, plan: Plan) -> Iterator[Idle]:
-    yield from plan.consensus.idle()
-    yield from idle_in_one_step(job, plan.local_steps)
-    yield Idle("aggregation", ("strikes",), "gossip drops the link to a peer whose share is refused, and excludes no node")
+def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
+    yield from plan.consensus.ineffective_keys()
+    yield from ineffective_keys_of_one_step(job, plan.local_steps)
+    yield IneffectiveKeys("aggregation", ("strikes",), "gossip drops the link to a peer whose share is refused, and excludes no node")
 
 
 def variant(job: JobFile) -> Method | None:
@@ -151,23 +161,43 @@ METHOD = Method(
     source="Lian et al. 2017, Algorithm 1; tracking: Liu et al. 2023, Algorithm 1",
     plan=Plan,
     roles=(
-        Role("observer", Observer, bound="free", light=True, stateful=True, copies=WINDOW + 3, talks_to=("peer", EVALUATOR), casts_to=("peer",)),
+        Role(
+            "observer",
+            Observer,
+            bound="free",
+            light=True,
+            stateful=True,
+            copies=MAX_MODELS_IN_FLIGHT + 3,
+            talks_to=("peer", EVALUATOR),
+            casts_to=("peer",),
+        ),
         Role(
             "peer", GossipPeer, bound="slot", heritable=True, copies=6, large_copies=_peer_copies, talks_to=("peer", "observer"), casts_to=("peer",)
         ),
         evaluator.role("observer"),
     ),
-    messages=(Here, InRange, Silent, Model, Share, Report, Halted, AskModel, Told, *evaluator.MESSAGES),
+    messages=(
+        SyncAnnouncement,
+        ContactReport,
+        SilentNeighbours,
+        NewcomerModel,
+        ConsensusShare,
+        RoundReport,
+        PeerFailed,
+        ModelRequest,
+        ModelReply,
+        *evaluator.MESSAGES,
+    ),
     ops=(
-        *rows("init", "train", "track", "evaluate", "evaluate_local", "accumulate", "mean"),
-        *rows("pair", "mix", "settle", "sketch", "spread", "first_reference", "public_pair", "public_mix"),
+        *ops_named("init", "train", "track", "evaluate", "evaluate_local", "accumulate", "mean"),
+        *ops_named("pair", "mix", "settle", "sketch", "spread", "first_reference", "public_pair", "public_mix"),
     ),
     root="observer",
     build=build,
     sections=("data", "train", "aggregation", "evaluation", "compression"),
-    headline=(RATING, LOSS),
+    headline=(EVALUATION_METRICS, LOSS),
     check=check,
-    idle=idle,
+    idle=ineffective_keys,
     variant=variant,
     refuses={
         **dict.fromkeys(("server_optimizer", "strategy"), "has no server and no common model, but only weighted means among neighbours"),
@@ -175,4 +205,4 @@ METHOD = Method(
         "asynchrony": "keeps the mean of the models only because both ends of a link mix the models of the same turn",
     },
 ).with_inferred_support()
-COMPRESSED = METHOD.holding(CODING_COPIES, "peer")
+COMPRESSED = METHOD.holding(COMPRESSION_MODEL_COPIES, "peer")

@@ -13,317 +13,346 @@ from fog_common.runtime.machine import (
     Command,
     Delivered,
     Event,
-    Failed,
     Finish,
     Joined,
     Left,
     Machine,
-    Numbers,
+    Metrics,
+    OpCompleted,
+    OpFailed,
     Peer,
-    Ran,
     Ref,
-    Rewound,
+    Restored,
     RoundRecord,
-    Run,
-    Save,
+    RunOp,
+    SaveCheckpoint,
     Send,
+    SetTimer,
     Started,
     Waiting,
-    WakeAt,
 )
-from fog_common.wire.types import FEW
-from fog_learning.core.evaluation_sums import federated_numbers, rated_numbers
-from fog_learning.core.round_log import Ledger
-from fog_learning.core.source_contributions import without_parts
-from fog_learning.methods.gossip.final_model import TAG, Collection
-from fog_learning.methods.gossip.messages import AskModel, Halted, Plan, Report, Told
+from fog_common.wire.types import MAX_ITEMS
+from fog_learning.core.evaluation_sums import evaluation_metrics, federated_metrics
+from fog_learning.core.round_log import RoundLog
+from fog_learning.core.source_contributions import without_breakdowns
+from fog_learning.methods.gossip.final_model import RESULT_TAG, FinalModelCollector
+from fog_learning.methods.gossip.messages import ModelReply, ModelRequest, PeerFailed, Plan, RoundReport
 from fog_learning.protocols.evaluator.federated import PeerEvaluations
-from fog_learning.protocols.evaluator.remote import ModelRated, RemoteEvaluation, evaluated_remotely
+from fog_learning.protocols.evaluator.remote import EvaluationResult, RemoteEvaluation, evaluated_remotely
 from fog_learning.protocols.rounds import result_origin
-from fog_learning.protocols.rounds.strikes import MOST_EXAMPLES
+from fog_learning.protocols.rounds.strikes import MAX_EXAMPLES
 from fog_learning.protocols.rounds.train_metrics import LOSS, mean_metrics, train_metrics
 
-MOST_SKETCHES: Final = 128
+MAX_SKETCHES: Final = 128
 """Sketches that the observer keeps of rounds to come, or more if the peers' graph may let one peer run so far ahead of another. After an outage
 the reports of hundreds of rounds come in any order: rounds further ahead stay without their consensus error, and the state stays small."""
 
-NEWER: Final = 16
+MAX_EVALUATION_LAG: Final = 16
 """Rounds by which an evaluated model may be newer than the round that shows its evaluation. After an outage the peers are far ahead: older rounds stay
 without an evaluation, and later ones do not wait for it."""
 
-ERROR: Final = "consensus_error"
-UNUSED_TICKETS: Final = 1 << 20
+CONSENSUS_ERROR: Final = "consensus_error"
+REQUEST_ID_GAP: Final = 1 << 20
 """A stopped observer begins at a checkpoint, after which it may have made requests. It skips their tickets, whose answers are of other models."""
 
 
-class Owner(Struct, array_like=True):
+class PeerData(Struct, array_like=True):
     """What the observer knows of a peer's data."""
 
     slot: int
-    rows: int
+    declared_rows: int
     """As the table says; 0: unknown."""
-    examples: int = 0
+    reported_examples: int = 0
     """As its newest report with any says."""
 
-    def weight(self, claimed: int) -> int:
+    def weight(self, claimed_examples: int) -> int:
         """The examples by which its model counts: no more than the table gives it."""
-        return min(claimed or self.examples or self.rows or 1, self.rows or MOST_EXAMPLES - 1)
+        return min(claimed_examples or self.reported_examples or self.declared_rows or 1, self.declared_rows or MAX_EXAMPLES - 1)
 
 
 class Observer(Machine):
     """The root of gossip. It closes a round when all live peers have reported it, and no peer waits for that."""
 
-    ledger: Ledger
+    round_log: RoundLog = field(name="ledger")
     seed: int
-    peers: dict[str, int] = field(default_factory=dict)
+    live_peer_progress: dict[str, int] = field(default_factory=dict, name="peers")
     """Live peer -> the newest round up to which all its reports have come."""
-    told: dict[str, int] = field(default_factory=dict)
+    progress_by_peer: dict[str, int] = field(default_factory=dict, name="told")
     """The same for all peers so far, including those that left."""
-    ahead: dict[str, list[tuple[int, int]]] = field(default_factory=dict)
+    early_spans: dict[str, list[tuple[int, int]]] = field(default_factory=dict, name="ahead")
     """(first, last) of rounds whose reports came before earlier ones: after an outage reports come in any order."""
-    reports: dict[int, dict[str, Report]] = field(default_factory=dict)
-    asked: dict[int, str] = field(default_factory=dict)
+    reports: dict[int, dict[str, RoundReport]] = field(default_factory=dict)
+    model_requests: dict[int, str] = field(default_factory=dict, name="asked")
     """Round before the last -> the peer whose model is evaluated; '' if there was no peer to ask."""
     result: Ref | None = None
-    since: float = 0.0
-    remote: RemoteEvaluation | None = None
+    waiting_since: float = field(default=0.0, name="since")
+    remote_evaluation: RemoteEvaluation | None = field(default=None, name="remote")
     wait_s: float = Plan().wait_s
-    owners: dict[str, Owner] = field(default_factory=dict)
+    peer_data: dict[str, PeerData] = field(default_factory=dict, name="owners")
     """Of all peers so far."""
-    instance: int = 0
+    instance_id: int = field(default=0, name="instance")
     """A number of this instance of the observer, for its tickets."""
-    collection: Collection | None = None
+    collector: FinalModelCollector | None = field(default=None, name="collection")
     evaluations: PeerEvaluations | None = None
 
     @property
     def round(self) -> int:
         """Rounds that all live peers have finished."""
-        return self.ledger.round
+        return self.round_log.round
 
-    def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
+    def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         """Make the newest closed round the last, and collect the models that the peers have by now."""
-        self._know(roster)
-        if not self.round or not self.peers:
-            return [Finish(why=f"{why}; there was no model yet")]
-        if self.remote is not None:
-            self.remote.meet(roster)
-            self.remote.requests, self.remote.count = [], self.remote.count + UNUSED_TICKETS
-        self.ledger.rounds, self.asked, self.evaluations = self.round, {}, None
-        closed = self.ledger.reopen(self.round, now)
-        record = self.ledger.unrated[self.round]  # it may have the evaluation of one peer's model
-        trained = {name: value for name, value in record.numbers.items() if name in (LOSS, ERROR)} | train_metrics(record.numbers)
-        self.ledger.unrated[self.round] = replace(record, numbers=trained)
-        self._collect(now)
-        return [*closed, *self._advance(now)]
+        self._set_roster(roster)
+        if not self.round or not self.live_peer_progress:
+            return [Finish(why=f"{reason}; there was no model yet")]
+        if self.remote_evaluation is not None:
+            self.remote_evaluation.set_roster(roster)
+            self.remote_evaluation.requests, self.remote_evaluation.request_count = [], self.remote_evaluation.request_count + REQUEST_ID_GAP
+        self.round_log.rounds, self.model_requests, self.evaluations = self.round, {}, None
+        reopen_commands = self.round_log.reopen(self.round, now)
+        record = self.round_log.unrated[self.round]  # it may have the evaluation of one peer's model
+        training_metrics = {name: value for name, value in record.numbers.items() if name in (LOSS, CONSENSUS_ERROR)} | train_metrics(record.numbers)
+        self.round_log.unrated[self.round] = replace(record, numbers=training_metrics)
+        self._start_final_collection(now)
+        return [*reopen_commands, *self._advance_pending_work(now)]
 
     @evaluated_remotely
     def step(self, event: Event, now: float) -> list[Command]:
-        return [] if self.ledger.over else [*self._react(event, now), *self._advance(now)]
+        return [] if self.round_log.over else [*self._handle_event(event, now), *self._advance_pending_work(now)]
 
-    def _react(self, event: Event, now: float) -> list[Command]:
+    def _handle_event(self, event: Event, now: float) -> list[Command]:
         match event:
             case Started(roster):
-                self._know(roster)
-                self.since = now
-            case Rewound(_, roster):
-                self._know(roster)
-                self.asked.pop(self.ledger.rounds, None)  # an earlier release asked one peer for the result
+                self._set_roster(roster)
+                self.waiting_since = now
+            case Restored(_, roster):
+                self._set_roster(roster)
+                self.model_requests.pop(self.round_log.rounds, None)  # an earlier release asked one peer for the result
                 self.evaluations = None
-                asked = [command for number in list(self.asked) for command in self._ask(number)]
+                repeated_requests = [command for round_number in list(self.model_requests) for command in self._request_model(round_number)]
                 # ops for rounds before the checkpoint are lost, so these rounds stay without their numbers
-                awaited = {*self.asked, *(request.round for request in (self.remote.requests if self.remote else ()))}
-                lost = [
+                awaited_rounds = {
+                    *self.model_requests,
+                    *(request.round for request in (self.remote_evaluation.requests if self.remote_evaluation else ())),
+                }
+                lost_round_commands = [
                     command
-                    for number in list(self.ledger.unrated)
-                    if number < self.round and number not in awaited
-                    for command in self._measured(number, None, now)
+                    for round_number in list(self.round_log.unrated)
+                    if round_number < self.round and round_number not in awaited_rounds
+                    for command in self._on_error_measured(round_number, None, now)
                 ]
-                if self.ledger.last:
-                    self._collect(now)
-                return [*asked, *lost, *self._look(now)]
+                if self.round_log.is_last_round:
+                    self._start_final_collection(now)
+                return [*repeated_requests, *lost_round_commands, *self._close_finished_rounds(now)]
             case Joined(peer) if peer.role == "peer":
-                self._meet(peer)
-                self.peers = dict(sorted([*self.peers.items(), (peer.task, self._newest(peer.task))]))
-                if self.collection is not None:
-                    self.collection.joined(peer.task)
-                again = self.evaluations.again(peer.task, self.round, self.result, now) if self.evaluations and self.result else []
-                return [*self._ask_again(), *again]
+                self._add_peer(peer)
+                self.live_peer_progress = dict(sorted([*self.live_peer_progress.items(), (peer.task, self._reported_up_to(peer.task))]))
+                if self.collector is not None:
+                    self.collector.on_joined(peer.task)
+                repeated_evaluations = self.evaluations.ask_again(peer.task, self.round, self.result, now) if self.evaluations and self.result else []
+                return [*self._repeat_lost_requests(), *repeated_evaluations]
             case Left(peer) if peer.role == "peer":
-                self.peers = {name: round_ for name, round_ in self.peers.items() if name != peer.task}
-                if self.collection is not None:
-                    self.collection.left(peer.task, now)
+                self.live_peer_progress = {name: round_ for name, round_ in self.live_peer_progress.items() if name != peer.task}
+                if self.collector is not None:
+                    self.collector.on_left(peer.task, now)
                 if self.evaluations is not None:
-                    self.evaluations.left(peer.task, self.ledger.rounds, now)
-                return [*self._ask_again(), *self._look(now)]
-            case Delivered(sender, Report() as report) if sender in self.peers:
-                self._note(sender, report)
+                    self.evaluations.on_left(peer.task, self.round_log.rounds, now)
+                return [*self._repeat_lost_requests(), *self._close_finished_rounds(now)]
+            case Delivered(sender, RoundReport() as report) if sender in self.live_peer_progress:
+                self._record_report(sender, report)
                 if report.round > self.round:
-                    far = report.round - self.round - 1 > max(len(self.peers) // 2, MOST_SKETCHES // len(self.peers))
-                    self.reports.setdefault(report.round, {}).setdefault(sender, replace(report, sketch=None) if far else report)
-                return self._look(now)
-            case Delivered(sender, Told(number, weights, at, examples)) if self.collection and number == self.round and sender in self.owners:
-                self.collection.told(sender, weights if at else None, self.owners[sender].weight(examples))
-            case Delivered(sender, Told(number, weights, at)) if self.asked.get(number) == sender:
-                del self.asked[number]
-                if at - number > NEWER or not self.ledger.waits_for(number):
-                    return self._evaluated(number, {})
-                self.ledger.note(number, result_origin.of_one_peer(self.owners[sender].slot, at))  # a label, for which there is no gauge
-                self.ledger.hold(number, weights)
-                return self._evaluate(number, weights, now)
-            case Delivered(sender, ModelRated() as answer) if self.evaluations is not None:
-                self.evaluations.heard(sender, answer, now)
-            case Delivered(sender, Halted(why)) if sender in self.peers:  # otherwise its neighbours wait for ever
-                return self.ledger.fail(f"{sender} cannot continue: {why}")
-            case Ran(("spread", number), _, numbers):
-                return self._measured(int(number), numbers["error"], now)
-            case Ran(("rated", number), _, numbers):
-                return self._evaluated(int(number), rated_numbers(numbers))
-            case Ran(tag, refs) if tag == (TAG, "mean"):
-                unanswered, self.asked, self.result = self.asked, {}, refs["weights"]
-                given_up = [command for number in unanswered for command in self._evaluated(number, {})]
-                return [*given_up, *self._evaluate(self.round, self.result, now)]
-            case Ran(tag) | Failed(tag) if tag[0] == TAG and self.collection is not None and not self.collection.closed:
-                return self.ledger.fail(problem) if (problem := self.collection.ran(event)) else []
-            case Failed((what, *_), why):
-                doing = {"rated": "the evaluation", TAG: "averaging the peers' models"}.get(str(what), "measuring the disagreement")
-                return self.ledger.fail(f"{doing} failed: {why}")
+                    is_far_ahead = report.round - self.round - 1 > max(
+                        len(self.live_peer_progress) // 2, MAX_SKETCHES // len(self.live_peer_progress)
+                    )
+                    self.reports.setdefault(report.round, {}).setdefault(sender, replace(report, sketch=None) if is_far_ahead else report)
+                return self._close_finished_rounds(now)
+            case Delivered(sender, ModelReply(round_number, weights, last_trained_round, examples)) if (
+                self.collector and round_number == self.round and sender in self.peer_data
+            ):
+                self.collector.receive_model(sender, weights if last_trained_round else None, self.peer_data[sender].weight(examples))
+            case Delivered(sender, ModelReply(round_number, weights, last_trained_round)) if self.model_requests.get(round_number) == sender:
+                del self.model_requests[round_number]
+                if last_trained_round - round_number > MAX_EVALUATION_LAG or not self.round_log.awaits_evaluation(round_number):
+                    return self._on_evaluated(round_number, {})
+                self.round_log.add_metrics(
+                    round_number, result_origin.encode_single_peer(self.peer_data[sender].slot, last_trained_round)
+                )  # a label, for which there is no gauge
+                self.round_log.hold_model(round_number, weights)
+                return self._start_evaluation(round_number, weights, now)
+            case Delivered(sender, EvaluationResult() as answer) if self.evaluations is not None:
+                self.evaluations.receive_answer(sender, answer, now)
+            case Delivered(sender, PeerFailed(reason)) if sender in self.live_peer_progress:  # otherwise its neighbours wait for ever
+                return self.round_log.fail(f"{sender} cannot continue: {reason}")
+            case OpCompleted(("spread", round_number), _, metrics):
+                return self._on_error_measured(int(round_number), metrics["error"], now)
+            case OpCompleted(("rated", round_number), _, metrics):
+                return self._on_evaluated(int(round_number), evaluation_metrics(metrics))
+            case OpCompleted(tag, refs) if tag == (RESULT_TAG, "mean"):
+                unanswered, self.model_requests, self.result = self.model_requests, {}, refs["weights"]
+                skipped_evaluations = [command for round_number in unanswered for command in self._on_evaluated(round_number, {})]
+                return [*skipped_evaluations, *self._start_evaluation(self.round, self.result, now)]
+            case OpCompleted(tag) | OpFailed(tag) if tag[0] == RESULT_TAG and self.collector is not None and not self.collector.is_closed:
+                return self.round_log.fail(problem) if (problem := self.collector.on_op_ended(event)) else []
+            case OpFailed((op_kind, *_), reason):
+                activity = {"rated": "the evaluation", RESULT_TAG: "averaging the peers' models"}.get(str(op_kind), "measuring the disagreement")
+                return self.round_log.fail(f"{activity} failed: {reason}")
         return []
 
     def waiting(self, now: float) -> Waiting | None:
-        if self.collection is not None and (models := self.collection.waiting()) is not None:
-            return models
-        if self.remote is not None and (rating := self.remote.waiting(self.ledger)) is not None:
-            return rating
-        if self.ledger.last:
+        if self.collector is not None and (collector_status := self.collector.waiting()) is not None:
+            return collector_status
+        if self.remote_evaluation is not None and (evaluation_status := self.remote_evaluation.waiting(self.round_log)) is not None:
+            return evaluation_status
+        if self.round_log.is_last_round:
             return self.evaluations.waiting() if self.evaluations else None
-        if not self.peers:
-            return Waiting("peers", 0, 1, (), self.since)
-        behind = tuple(name for name, number in self.peers.items() if number <= self.round)
-        return Waiting(f"round {self.round + 1} of all peers", len(self.peers) - len(behind), len(self.peers), behind, self.since)
+        if not self.live_peer_progress:
+            return Waiting("peers", 0, 1, (), self.waiting_since)
+        lagging_peers = tuple(name for name, round_number in self.live_peer_progress.items() if round_number <= self.round)
+        return Waiting(
+            f"round {self.round + 1} of all peers",
+            len(self.live_peer_progress) - len(lagging_peers),
+            len(self.live_peer_progress),
+            lagging_peers,
+            self.waiting_since,
+        )
 
-    def note(self) -> str:
-        return "" if self.remote is None else self.remote.note
+    def status_note(self) -> str:
+        return "" if self.remote_evaluation is None else self.remote_evaluation.status_note
 
     def progress(self) -> int:
         return self.round
 
-    def _know(self, roster: tuple[Peer, ...]) -> None:
-        self.peers = {peer.task: self._newest(peer.task) for peer in sorted(roster, key=lambda peer: peer.task) if peer.role == "peer"}
+    def _set_roster(self, roster: tuple[Peer, ...]) -> None:
+        self.live_peer_progress = {
+            peer.task: self._reported_up_to(peer.task) for peer in sorted(roster, key=lambda peer: peer.task) if peer.role == "peer"
+        }
         for peer in roster:
             if peer.role == "peer":
-                self._meet(peer)
+                self._add_peer(peer)
             elif peer.role == "observer":
-                self.instance = zlib.crc32(f"{peer.since}/{peer.incarnation}".encode())
+                self.instance_id = zlib.crc32(f"{peer.since}/{peer.incarnation}".encode())
 
-    def _meet(self, peer: Peer) -> None:
-        self.owners.setdefault(peer.task, Owner(peer.slot, peer.examples))
+    def _add_peer(self, peer: Peer) -> None:
+        self.peer_data.setdefault(peer.task, PeerData(peer.slot, peer.examples))
 
-    def _newest(self, name: str) -> int:
-        return max(self.round, self.told.get(name, 0))
+    def _reported_up_to(self, name: str) -> int:
+        return max(self.round, self.progress_by_peer.get(name, 0))
 
-    def _note(self, name: str, report: Report) -> None:
-        spans = sorted([*self.ahead.get(name, ()), (report.first or report.round, report.round)])
-        newest = self._newest(name)
+    def _record_report(self, name: str, report: RoundReport) -> None:
+        spans = sorted([*self.early_spans.get(name, ()), (report.first_skipped_round or report.round, report.round)])
+        newest = self._reported_up_to(name)
         for first, last in spans:
             newest = max(newest, last) if first <= newest + 1 else newest
-        self.told[name] = self.peers[name] = newest
-        self.owners[name].examples = report.examples or self.owners[name].examples
-        self.ahead[name] = [span for span in spans if span[1] > newest]
+        self.progress_by_peer[name] = self.live_peer_progress[name] = newest
+        self.peer_data[name].reported_examples = report.examples or self.peer_data[name].reported_examples
+        self.early_spans[name] = [span for span in spans if span[1] > newest]
 
-    def _look(self, now: float) -> list[Command]:
+    def _close_finished_rounds(self, now: float) -> list[Command]:
         """Close the rounds that all live peers have finished."""
         commands: list[Command] = []
-        while not self.ledger.last and self.peers and min(self.peers.values()) > self.round:
-            self.ledger.open()
-            self.since = now
+        while not self.round_log.is_last_round and self.live_peer_progress and min(self.live_peer_progress.values()) > self.round:
+            self.round_log.open()
+            self.waiting_since = now
             reports = [report for _, report in sorted(self.reports.pop(self.round, {}).items()) if report.examples]
-            n = sum(report.examples for report in reports)
-            numbers = mean_metrics((report.examples, report.numbers) for report in reports)
-            self.ledger.close(RoundRecord(self.round, now, len(reports), n, numbers), rate=True)
-            sketches = [report for report in reports if report.sketch is not None]
-            commands.append(Save(self.round))
-            if len(sketches) > 1 and len(sketches) == len(reports):
-                refs = {f"sketch{i}": report.sketch for i, report in enumerate(sketches) if report.sketch is not None}
-                masses: dict[str, float | int | str] = {f"m{i}": 1 for i in range(len(sketches))}  # the sketches are those of the models
-                masses["exact"] = int(all(report.exact for report in sketches))
-                commands.append(Run("spread", refs, ("spread", self.round), masses))
+            total_examples = sum(report.examples for report in reports)
+            metrics = mean_metrics((report.examples, report.metrics) for report in reports)
+            self.round_log.close(RoundRecord(self.round, now, len(reports), total_examples, metrics), rate=True)
+            sketched_reports = [report for report in reports if report.sketch is not None]
+            commands.append(SaveCheckpoint(self.round))
+            if len(sketched_reports) > 1 and len(sketched_reports) == len(reports):
+                refs = {f"sketch{i}": report.sketch for i, report in enumerate(sketched_reports) if report.sketch is not None}
+                params: dict[str, float | int | str] = {f"m{i}": 1 for i in range(len(sketched_reports))}  # the sketches are those of the models
+                params["exact"] = int(all(report.is_exact for report in sketched_reports))
+                commands.append(RunOp("spread", refs, ("spread", self.round), params))
             else:
-                commands += self._measured(self.round, None, now)
-            for number in [number for number in self.asked if number < self.round - NEWER]:
-                del self.asked[number]
-                commands += self._evaluated(number, {})
+                commands += self._on_error_measured(self.round, None, now)
+            for round_number in [round_number for round_number in self.model_requests if round_number < self.round - MAX_EVALUATION_LAG]:
+                del self.model_requests[round_number]
+                commands += self._on_evaluated(round_number, {})
         return commands
 
-    def _measured(self, number: int, error: float | None, now: float) -> list[Command]:
-        if not self.ledger.waits_for(number):
+    def _on_error_measured(self, round_number: int, error: float | None, now: float) -> list[Command]:
+        if not self.round_log.awaits_evaluation(round_number):
             return []
-        measured: list[Command] = [] if error is None else self.ledger.note(number, {ERROR: error})
-        if number < self.ledger.rounds:
-            return [*measured, *(self._ask(number) if self.ledger.rates(number) else self._evaluated(number, {}))]
-        if self.collection is None:
-            self._collect(now)
-        return measured
+        metric_commands: list[Command] = [] if error is None else self.round_log.add_metrics(round_number, {CONSENSUS_ERROR: error})
+        if round_number < self.round_log.rounds:
+            return [
+                *metric_commands,
+                *(self._request_model(round_number) if self.round_log.is_evaluated(round_number) else self._on_evaluated(round_number, {})),
+            ]
+        if self.collector is None:
+            self._start_final_collection(now)
+        return metric_commands
 
-    def _ask(self, number: int) -> list[Command]:
+    def _request_model(self, round_number: int) -> list[Command]:
         """Ask a random peer for its model."""
-        if not self.peers:
-            self.asked[number] = ""
+        if not self.live_peer_progress:
+            self.model_requests[round_number] = ""
             return []
-        self.asked[number] = random.Random(f"ask/{self.seed}/{number}/{len(self.peers)}").choice(list(self.peers))
-        return [Send(self.asked[number], AskModel(number))]
+        self.model_requests[round_number] = random.Random(f"ask/{self.seed}/{round_number}/{len(self.live_peer_progress)}").choice(
+            list(self.live_peer_progress)
+        )
+        return [Send(self.model_requests[round_number], ModelRequest(round_number))]
 
-    def _ask_again(self) -> list[Command]:
-        lost = [number for number, name in self.asked.items() if name not in self.peers]
-        return [command for number in lost for command in self._ask(number)]
+    def _repeat_lost_requests(self) -> list[Command]:
+        lost = [round_number for round_number, name in self.model_requests.items() if name not in self.live_peer_progress]
+        return [command for round_number in lost for command in self._request_model(round_number)]
 
-    def _collect(self, now: float) -> None:
+    def _start_final_collection(self, now: float) -> None:
         """Begin the result. A peer that has finished the last round and has left since may be back soon."""
-        learner = self.ledger.metrics is not UNSET and self.ledger.metrics.learner
-        self.collection, self.result = Collection(self.round, self.wait_s, learner and not self.ledger.evaluation.at_root, now), None
-        for name in sorted(self.owners, key=lambda name: self.owners[name].slot):
-            if name in self.peers:
-                self.collection.joined(name)
-            elif self.told.get(name, 0) >= self.round:
-                self.collection.left(name, now)
+        has_learner = self.round_log.metrics is not UNSET and self.round_log.metrics.has_learner
+        self.collector, self.result = FinalModelCollector(self.round, self.wait_s, has_learner and not self.round_log.evaluation.at_root, now), None
+        for name in sorted(self.peer_data, key=lambda name: self.peer_data[name].slot):
+            if name in self.live_peer_progress:
+                self.collector.on_joined(name)
+            elif self.progress_by_peer.get(name, 0) >= self.round:
+                self.collector.on_left(name, now)
 
-    def _advance(self, now: float) -> list[Command]:
+    def _advance_pending_work(self, now: float) -> list[Command]:
         """Go on with the federated evaluations and the collection, and set the alarm for them."""
         commands: list[Command] = []
-        for number, parts in self.evaluations.ended(now).items() if self.evaluations and not self.ledger.over else ():
-            by_slot = {self.owners[name].slot: part for name, part in parts.items()}
-            commands += self._evaluated(number, federated_numbers(dict(sorted(by_slot.items())), self.ledger.metrics))
-        if self.ledger.over:
+        for round_number, metrics_by_peer in self.evaluations.pop_finished(now).items() if self.evaluations and not self.round_log.over else ():
+            by_slot = {self.peer_data[name].slot: peer_metrics for name, peer_metrics in metrics_by_peer.items()}
+            commands += self._on_evaluated(round_number, federated_metrics(dict(sorted(by_slot.items())), self.round_log.metrics))
+        if self.round_log.over:
             return commands
-        if (collection := self.collection) is not None:
-            commands += collection.advance(now)
-            if collection.empty and collection.refusal and all(collection.parts.get(name) in ("refused", "untrained") for name in self.peers):
-                return self.ledger.fail(f"no peer has a model for the result: {collection.refusal}")
-            if collection.empty and self.told and all(collection.parts.get(name) == "untrained" for name in self.told):
-                return self.ledger.fail("no peer has a model for the result: all have lost their checkpoints")
-        times = [time for waits in (self.collection, self.evaluations) if waits is not None for time in waits.times()]
-        return [*commands, WakeAt(min(times))] if times else commands
+        if (collector := self.collector) is not None:
+            commands += collector.advance(now)
+            if (
+                collector.is_empty
+                and collector.first_refusal
+                and all(collector.outcomes.get(name) in ("refused", "untrained") for name in self.live_peer_progress)
+            ):
+                return self.round_log.fail(f"no peer has a model for the result: {collector.first_refusal}")
+            if collector.is_empty and self.progress_by_peer and all(collector.outcomes.get(name) == "untrained" for name in self.progress_by_peer):
+                return self.round_log.fail("no peer has a model for the result: all have lost their checkpoints")
+        times = [time for pending_work in (self.collector, self.evaluations) if pending_work is not None for time in pending_work.wake_times()]
+        return [*commands, SetTimer(min(times))] if times else commands
 
-    def _evaluate(self, number: int, weights: Ref, now: float) -> list[Command]:
-        match self.ledger.evaluation.where:
+    def _start_evaluation(self, round_number: int, weights: Ref, now: float) -> list[Command]:
+        match self.round_log.evaluation.where:
             case "central":
-                return [Run("evaluate", {"weights": weights}, ("rated", number), {"round": number})]
+                return [RunOp("evaluate", {"weights": weights}, ("rated", round_number), {"round": round_number})]
             case "federated":
                 self.evaluations = self.evaluations or PeerEvaluations(self.wait_s)
-                ticket = (self.instance, number if number < self.ledger.rounds else 0)  # a stopped job's last round may have had another model
-                return self.evaluations.begin(ticket, number, weights, self.peers, now)
+                request_id = (
+                    self.instance_id,
+                    round_number if round_number < self.round_log.rounds else 0,
+                )  # a stopped job's last round may have had another model
+                return self.evaluations.begin(request_id, round_number, weights, self.live_peer_progress, now)
             case _:
-                return self._evaluated(number, {})
+                return self._on_evaluated(round_number, {})
 
-    def _evaluated(self, number: int, numbers: Numbers) -> list[Command]:
-        if not numbers and (record := self.ledger.unrated.get(number)) is not None:  # it has evaluated nobody's model
-            self.ledger.unrated[number] = replace(record, numbers=without_parts(record.numbers))
-        rated = self.ledger.rate(number, numbers)
-        if not rated or self.ledger.unrated or self.result is None or self.collection is None:
-            return rated
-        if self.ledger.classes is not UNSET and self.ledger.classes[0] != self.round:  # they are of one peer's model
-            self.ledger.classes = UNSET
-        (finish,) = self.ledger.finish(self.result)
+    def _on_evaluated(self, round_number: int, metrics: Metrics) -> list[Command]:
+        if not metrics and (record := self.round_log.unrated.get(round_number)) is not None:  # it has evaluated nobody's model
+            self.round_log.unrated[round_number] = replace(record, numbers=without_breakdowns(record.numbers))
+        commands = self.round_log.record_evaluation(round_number, metrics)
+        if not commands or self.round_log.unrated or self.result is None or self.collector is None:
+            return commands
+        if self.round_log.classes is not UNSET and self.round_log.classes[0] != self.round:  # they are of one peer's model
+            self.round_log.classes = UNSET
+        (finish,) = self.round_log.finish(self.result)
         assert isinstance(finish, Finish)
-        parts = result_origin.of_parts({self.owners[name].slot: part for name, part in self.collection.parts.items()})
-        figures = finish.numbers if len(finish.numbers) + len(parts) <= FEW else without_parts(finish.numbers)
-        return [*rated, replace(finish, numbers=figures | parts)]
+        outcome_values = result_origin.encode_peer_parts({self.peer_data[name].slot: outcome for name, outcome in self.collector.outcomes.items()})
+        final_metrics = finish.numbers if len(finish.numbers) + len(outcome_values) <= MAX_ITEMS else without_breakdowns(finish.numbers)
+        return [*commands, replace(finish, numbers=final_metrics | outcome_values)]

@@ -10,21 +10,21 @@ from typing import Final, Literal
 
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Machine, OpNumbers, Peer
-from fog_learning.core.costs.demands import Demands
-from fog_learning.core.op import counted_steps
-from fog_learning.core.op_table import OPS, rows
+from fog_common.runtime.machine import Machine, OpParams, Peer
+from fog_learning.core.costs.demands import Requirements
+from fog_learning.core.op import steps_from_params
+from fog_learning.core.op_table import OPS, ops_named
 from fog_learning.core.round_settings import StarSettings
-from fog_learning.job.ineffective_keys import Idle, refuse_idle
+from fog_learning.job.ineffective_keys import IneffectiveKeys, refuse_ineffective_keys
 from fog_learning.job.sections import JobFile, Positive
 from fog_learning.models import ModelSpec
-from fog_learning.protocols.buffered.descriptor import with_asynchronous
+from fog_learning.protocols.buffered.descriptor import with_asynchronous_variant
 from fog_learning.protocols.star import descriptor as star
 from fog_learning.protocols.star import personalised
-from fog_learning.protocols.star.demands import demands as star_demands
+from fog_learning.protocols.star.requirements import requirements as star_demands
 from fog_learning.protocols.star.trainer import TrainerOps
 
-GRADIENTS: Final = {"first_order": 2, "hessian_free": 4}
+GRADIENTS_PER_STEP: Final = {"first_order": 2, "hessian_free": 4}
 """Of one step, by form."""
 
 
@@ -41,50 +41,50 @@ class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     difference erratic."""
 
 
-TRAIN: Final = replace(
+TRAIN_OP: Final = replace(
     OPS["train"],
     name="train_meta",
     function="fog_learning.methods.per_fedavg.ops:train_meta",
     trial="",
-    flops=lambda work, numbers: 3.0 * work.batch * counted_steps(numbers) * GRADIENTS[str(numbers["form"])],
+    flops=lambda workload, params: 3.0 * workload.batch * steps_from_params(params) * GRADIENTS_PER_STEP[str(params["form"])],
 )
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
-    numbers: OpNumbers = {"adapt_steps": 1, "adapt_lr": plan.adapt_lr, "form": plan.form, "delta": plan.delta}
-    return star.build(job, plan, peer, TrainerOps(TRAIN.name, "evaluate_adapted", numbers, derive="adapt"))
+    params: OpParams = {"adapt_steps": 1, "adapt_lr": plan.adapt_lr, "form": plan.form, "delta": plan.delta}
+    return star.build(job, plan, peer, TrainerOps(TRAIN_OP.name, "evaluate_adapted", params, derive="adapt"))
 
 
 def check(job: JobFile, plan: Plan) -> None:
-    refuse_idle(plan, "method", ("layers",), "a node adapts the whole model in this method")
+    refuse_ineffective_keys(plan, "method", ("layers",), "a node adapts the whole model in this method")
     if plan.form == "first_order":
-        refuse_idle(plan, "method", ("delta",), "only form: hessian_free reads it")
+        refuse_ineffective_keys(plan, "method", ("delta",), "only form: hessian_free reads it")
     personalised.check(job, plan)
 
 
-def idle(job: JobFile, plan: Plan) -> Iterator[Idle]:
+def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
     yield from star.idle(job, plan)
     if plan.form == "first_order":
-        yield Idle("method", ("delta",), "only form: hessian_free reads it")
+        yield IneffectiveKeys("method", ("delta",), "only form: hessian_free reads it")
 
 
-def demands(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
-    return star_demands(job, plan, spec, slots, test_examples, passes=GRADIENTS[plan.form])
+def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
+    return star_demands(job, plan, spec, slots, test_examples, passes=GRADIENTS_PER_STEP[plan.form])
 
 
 SYNCHRONOUS = replace(
-    personalised.PERSONAL,
+    personalised.PERSONALISED_STAR,
     name="per_fedavg",
     title="Per-FedAvg: a shared model that each node adapts in one step",
     source="Fallah et al. 2020, Algorithm 1",
     plan=Plan,
-    ops=(*personalised.PERSONAL.ops, TRAIN, *rows("adapt")),
+    ops=(*personalised.PERSONALISED_STAR.ops, TRAIN_OP, *ops_named("adapt")),
     build=build,
     check=check,
-    idle=idle,
-    demands=demands,
+    idle=ineffective_keys,
+    demands=requirements,
     own=lambda plan: "derived",
-    summed=TRAIN.name,
+    summed=TRAIN_OP.name,
     refuses={"learner": "takes each gradient at weights that another gradient has moved, and a Learner does not show its gradients"},
 ).with_inferred_support()
-METHOD = with_asynchronous(SYNCHRONOUS, TRAIN, *rows("adapt"))
+METHOD = with_asynchronous_variant(SYNCHRONOUS, TRAIN_OP, *ops_named("adapt"))

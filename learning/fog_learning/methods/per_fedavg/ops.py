@@ -13,52 +13,56 @@ from torch import Tensor
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.training.backends.tensors import TensorBackend
-from fog_learning.training.local_loop import Gradients, slope_of, steps_of
+from fog_learning.training.local_loop import Gradients, make_gradient_fn, steps_of_round
 from fog_learning.training.ops import train
 
-OUTER: Final = "outer"
-CURVED: Final = "curved"
+OUTER_STREAM: Final = "outer"
+HESSIAN_STREAM: Final = "curved"
 """Lanes of the batches D' and D''."""
 
 
-def train_meta(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def train_meta(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """As `train`, with g = ∇f(w - adapt_lr ∇f(w; D); D') as the gradient, and the loss at that place. D, D' and D'' are drawn independently.
 
     form: hessian_free takes g - adapt_lr (∇f(w + delta g; D'') - ∇f(w - delta g; D'')) / (2 delta).
     """
-    slot, steps, number = backend.slot_of(task, numbers), int(numbers["steps"]), int(numbers["round"])
-    alpha, delta, module = float(numbers["adapt_lr"]), float(numbers["delta"]), backend.models.training()
-    span, values = steps_of(backend, slot, number, steps), prod(backend.models.spec.input_shape)
-    outer, curved = (backend.batches.over(slot, span, values, lane=lane) for lane in (OUTER, CURVED))
-    plain, counter = slope_of(backend, module, backend.rows.train(slot).y), count(span.start)
+    slot, steps, round_number = backend.slot_of(task, params), int(params["steps"]), int(params["round"])
+    alpha, delta, module = float(params["adapt_lr"]), float(params["delta"]), backend.models.training_module()
+    step_range, values_per_example = steps_of_round(backend, slot, round_number, steps), prod(backend.models.spec.input_shape)
+    outer_batches, hessian_batches = (
+        backend.batches.iter_batches(slot, step_range, values_per_example, stream_name=lane) for lane in (OUTER_STREAM, HESSIAN_STREAM)
+    )
+    base_gradient_fn, step_counter = make_gradient_fn(backend, module, backend.rows.train(slot).y), count(step_range.start)
 
-    def moved(way: Gradients, factor: float, x: Tensor, y: Tensor, *draws: int | str) -> tuple[Tensor, Gradients]:
+    def gradient_at_offset(direction: Gradients, factor: float, x: Tensor, y: Tensor, *seed_parts: int | str) -> tuple[Tensor, Gradients]:
         """Loss and gradients at w + factor way; the module has w again afterwards, bit for bit."""
-        parameters = list(backend.models.tensors(module).trained.values())
+        parameters = list(backend.models.tensors(module).trainable.values())
         with torch.no_grad():
-            before = [parameter.clone() for parameter in parameters]
-            _add(parameters, way, factor)
-        backend.models.seed_draws(*draws)
-        result = plain(x, y)
+            original_parameters = [parameter.clone() for parameter in parameters]
+            _add_scaled(parameters, direction, factor)
+        backend.models.seed_module_rng(*seed_parts)
+        result = base_gradient_fn(x, y)
         with torch.no_grad():
-            torch._foreach_copy_(parameters, before)
+            torch._foreach_copy_(parameters, original_parameters)
         return result
 
-    def slope(x: Tensor, y: Tensor) -> tuple[Tensor, Gradients]:
-        step = next(counter)
-        loss, gradients = moved(plain(x, y)[1], -alpha, *next(outer), OUTER, slot, step)
-        if numbers["form"] == "hessian_free":
-            x, y = next(curved)  # both sides have the same dropout, and each its copy, to which a module may write
-            ahead, behind = (moved(gradients, side, x.clone(), y, CURVED, slot, step)[1] for side in (delta, -delta))
+    def meta_gradient(x: Tensor, y: Tensor) -> tuple[Tensor, Gradients]:
+        step = next(step_counter)
+        loss, gradients = gradient_at_offset(base_gradient_fn(x, y)[1], -alpha, *next(outer_batches), OUTER_STREAM, slot, step)
+        if params["form"] == "hessian_free":
+            x, y = next(hessian_batches)  # both sides have the same dropout, and each its copy, to which a module may write
+            gradients_plus, gradients_minus = (
+                gradient_at_offset(gradients, offset, x.clone(), y, HESSIAN_STREAM, slot, step)[1] for offset in (delta, -delta)
+            )
             with torch.no_grad():
-                _add(ahead, behind, -1.0)
-                _add(gradients, ahead, -alpha / (2 * delta))
+                _add_scaled(gradients_plus, gradients_minus, -1.0)
+                _add_scaled(gradients, gradients_plus, -alpha / (2 * delta))
         return loss, gradients
 
-    return train(backend, task, inputs, numbers, slope)
+    return train(backend, task, inputs, params, meta_gradient)
 
 
-def _add(tensors: Sequence[Tensor | None], others: Gradients, factor: float) -> None:
+def _add_scaled(tensors: Sequence[Tensor | None], others: Gradients, factor: float) -> None:
     """In place. A parameter that a pass has not used has no gradient."""
     for tensor, other in zip(tensors, others, strict=True):
         if tensor is not None and other is not None:

@@ -12,32 +12,34 @@ from typing import Final
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.method import Method, Role, no_rounds
-from fog_learning.job.ineffective_keys import Idle
+from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.serve.entry import EntryTask
 from fog_learning.methods.serve.plan import Plan
-from fog_learning.methods.serve.prober import Prober
+from fog_learning.methods.serve.prober import LinkProber
 from fog_learning.methods.serve.segment import HelperTask
-from fog_learning.methods.serve.split_entry import SplitEntry
+from fog_learning.methods.serve.split_entry import SplitEntryTask
 from fog_learning.serving.inference.messages import MESSAGES
 from fog_learning.serving.inference.op_table import INFERENCE_OPS
-from fog_learning.serving.inference.split_messages import PASSED
+from fog_learning.serving.inference.split_messages import SPLIT_MESSAGES
 from fog_learning.serving.inference.split_settings import AUTO
 
-PROBED_AFTER: Final = 5
+MIN_REQUESTS_PER_PROBE: Final = 5
 """Requests of an entry between two measurements of a link, at least."""
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
-    if not plan.by_blocks:
+    if not plan.runs_by_blocks:
         return EntryTask(plan=plan)
-    every_s = plan.probe_s if plan.cut == AUTO and _is_timed(job) else 0.0
+    probe_interval_s = plan.probe_s if plan.cut == AUTO and _optimises_for_time(job) else 0.0
     if peer.slot < 0:
-        return HelperTask(plan=plan, name=peer.task, prober=Prober(every_s))
-    return SplitEntry(plan=plan, prober=Prober(every_s, PROBED_AFTER), flight=(peer.since % 4096 << 8 | peer.incarnation % 256) << 32)
+        return HelperTask(plan=plan, name=peer.task, prober=LinkProber(probe_interval_s))
+    return SplitEntryTask(
+        plan=plan, prober=LinkProber(probe_interval_s, MIN_REQUESTS_PER_PROBE), last_batch_id=(peer.since % 4096 << 8 | peer.incarnation % 256) << 32
+    )
 
 
-def _is_timed(job: JobFile) -> bool:
+def _optimises_for_time(job: JobFile) -> bool:
     return job.placement is None or job.placement.objective not in ("bytes", "energy")  # measuring again would only add to these two
 
 
@@ -49,19 +51,19 @@ def check(job: JobFile, plan: Plan) -> None:
         )
 
 
-def idle(job: JobFile, plan: Plan) -> Iterator[Idle]:
+def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
     if not plan.is_cut:
-        yield Idle("method", ("helpers", "fallback", "probe_s", "low_battery"), "each node runs the whole model", "set cut: auto")
+        yield IneffectiveKeys("method", ("helpers", "fallback", "probe_s", "low_battery"), "each node runs the whole model", "set cut: auto")
     elif plan.cut != AUTO:
-        yield Idle("method", ("probe_s",), "links are measured only with cut: auto")
-    elif not _is_timed(job):
-        yield Idle("method", ("probe_s",), "links are not measured for a placement.objective of bytes or energy")
+        yield IneffectiveKeys("method", ("probe_s",), "links are measured only with cut: auto")
+    elif not _optimises_for_time(job):
+        yield IneffectiveKeys("method", ("probe_s",), "links are not measured for a placement.objective of bytes or energy")
     if plan.exit_blocks == ():
-        yield Idle("method", ("exit_loss",), "no exit is enabled", "set exits: all")
+        yield IneffectiveKeys("method", ("exit_loss",), "no exit is enabled", "set exits: all")
     if not plan.remember:
-        yield Idle("method", ("remember_mb", "remember_s"), "with remember: 0 no answer is cached")
+        yield IneffectiveKeys("method", ("remember_mb", "remember_s"), "with remember: 0 no answer is cached")
     if plan.max_batch == 1:
-        yield Idle("method", ("batch_wait_s",), "with max_batch: 1 every batch is full at once", "raise max_batch")
+        yield IneffectiveKeys("method", ("batch_wait_s",), "with max_batch: 1 every batch is full at once", "raise max_batch")
 
 
 METHOD = Method(
@@ -73,12 +75,12 @@ METHOD = Method(
         Role("entry", EntryTask, bound="slot", talks_to=("segment",), light=True),
         Role("segment", HelperTask, bound="free", count=0, talks_to=("entry", "segment"), insight=True, light=True),
     ),
-    messages=(*MESSAGES, *PASSED),
+    messages=(*MESSAGES, *SPLIT_MESSAGES),
     ops=INFERENCE_OPS,
     root="entry",
     build=build,
     check=check,
-    idle=idle,
+    idle=ineffective_keys,
     rounds=no_rounds,
     gives_model=False,
     serves=True,

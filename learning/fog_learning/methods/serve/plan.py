@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from fog_common.wire.serving.deployment import MAX_BATCH
+from fog_common.wire.serving.deployment import DEFAULT_MAX_BATCH
 from fog_learning.job.drift_settings import Drift
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 from fog_learning.serving.inference.op_table import AgreeBy
@@ -14,7 +14,7 @@ from fog_learning.serving.inference.split_settings import CutKeys
 
 
 class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    max_batch: Annotated[int, Meta(ge=1, le=65_536)] = MAX_BATCH
+    max_batch: Annotated[int, Meta(ge=1, le=65_536)] = DEFAULT_MAX_BATCH
     """The largest number of examples that are computed in one batch. A larger request is split. A node that is short of memory gets a lower limit."""
     batch_wait_s: Annotated[float, Meta(ge=0, le=10)] = 0.0
     """How many seconds a request that arrived while the node was busy may wait for a fuller batch. It never waits for more than half of its deadline,

@@ -10,148 +10,152 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fog_common.runtime.machine import Send
-from fog_common.wire.serving.split import LinkFigures
-from fog_learning.serving.inference.split_messages import LONGEST_PING, LinkPing
+from fog_common.wire.serving.split import LinkMeasurement
+from fog_learning.serving.inference.split_messages import MAX_PING_BYTES, LinkPing
 
-SAMPLES: Final = 3
-SURPRISE: Final = 1.5
-FIRST_PING: Final = 16 << 10
-SHORTEST_PING: Final = 2 << 10
-PING_S: Final = 0.01
+SAMPLE_WINDOW: Final = 3
+CHANGE_RATIO: Final = 1.5
+INITIAL_PING_BYTES: Final = 16 << 10
+MIN_PING_BYTES: Final = 2 << 10
+TARGET_PING_S: Final = 0.01
 """The long LinkPing takes this time on the link, or half a round trip if that is more."""
-LONG_EVERY: Final = 3
+LONG_PING_EVERY: Final = 3
 """Periods of measurement after which a long LinkPing is due although the round trip has not changed."""
-FINEST_S: Final = 0.0001
-PATIENCE_S: Final = 5.0
+TIME_RESOLUTION_S: Final = 0.0001
+PING_TIMEOUT_S: Final = 5.0
 IDLE_S: Final = 60.0
 """After this time a single use is reason enough for a measurement."""
-PINGS: Final = 4
+MAX_QUEUED_PINGS: Final = 4
 """Most Pings, and Pongs, that wait for one silent task."""
 
 
-class PingTimes(Struct, frozen=True, array_like=True, gc=False):
-    trip_s: float
+class PingSample(Struct, frozen=True, array_like=True, gc=False):
+    rtt_s: float
     size_bytes: int
-    long_s: float
+    long_ping_s: float
 
 
-class Gauge(Struct):
-    samples: list[PingTimes] = []
-    owed: int = SAMPLES
+class LinkEstimator(Struct):
+    samples: list[PingSample] = []
+    samples_due: int = field(default=SAMPLE_WINDOW, name="owed")
     """Samples that are due at once."""
-    at: float = 0.0
-    uses: int = 0
+    measured_at: float = field(default=0.0, name="at")
+    uses_when_measured: int = field(default=0, name="uses")
     """Time of the last measurement, and the task's uses then."""
-    long_at: float = 0.0
-    trip_s: float | None = None
+    long_ping_at: float = field(default=0.0, name="long_at")
+    pending_rtt_s: float | None = field(default=None, name="trip_s")
     """Of the sample whose long LinkPing is due."""
-    told: LinkFigures | None = None
+    reported: LinkMeasurement | None = field(default=None, name="told")
     """The figures when the last series of samples ended."""
 
-    def add(self, sample: PingTimes) -> bool:
+    def add(self, sample: PingSample) -> bool:
         """Returns whether a series ends with it, and has found the way much changed."""
-        if self.owed:
-            self.owed -= 1
-        elif _differ(figures_of([sample]), figures_of(self.samples)):
-            self.owed = SAMPLES - 1
-        self.samples = [*self.samples, sample][-SAMPLES:]
-        if self.owed:
+        if self.samples_due:
+            self.samples_due -= 1
+        elif _differ_significantly(estimate_link([sample]), estimate_link(self.samples)):
+            self.samples_due = SAMPLE_WINDOW - 1
+        self.samples = [*self.samples, sample][-SAMPLE_WINDOW:]
+        if self.samples_due:
             return False
-        before, self.told = self.told, figures_of(self.samples)
-        return before is None or _differ(before, self.told)
+        previous, self.reported = self.reported, estimate_link(self.samples)
+        return previous is None or _differ_significantly(previous, self.reported)
 
-    def long_bytes(self) -> int:
+    def long_ping_bytes(self) -> int:
         """Size of the next long LinkPing."""
         if not self.samples:
-            return FIRST_PING
-        slowest = min((figures_of(self.samples), figures_of(self.samples[-1:])), key=lambda each: each.bytes_per_s)
-        return int(min(LONGEST_PING, max(SHORTEST_PING, slowest.bytes_per_s * max(PING_S, slowest.rtt_s / 2))))
+            return INITIAL_PING_BYTES
+        slowest = min((estimate_link(self.samples), estimate_link(self.samples[-1:])), key=lambda each: each.bytes_per_s)
+        return int(min(MAX_PING_BYTES, max(MIN_PING_BYTES, slowest.bytes_per_s * max(TARGET_PING_S, slowest.rtt_s / 2))))
 
-    def expects(self, trip_s: float) -> bool:
+    def is_expected_rtt(self, rtt_s: float) -> bool:
         """Whether the round trip is as in the samples, and no series is under way."""
-        return not self.owed and not _differ(known := figures_of(self.samples), LinkFigures(trip_s, known.bytes_per_s))
+        return not self.samples_due and not _differ_significantly(
+            estimate := estimate_link(self.samples), LinkMeasurement(rtt_s, estimate.bytes_per_s)
+        )
 
 
-def figures_of(samples: Sequence[PingTimes]) -> LinkFigures:
-    rtt_s = min(sample.trip_s for sample in samples)
-    return LinkFigures(rtt_s, max(1.0, *(sample.size_bytes / max(sample.long_s - rtt_s, FINEST_S) for sample in samples)))
+def estimate_link(samples: Sequence[PingSample]) -> LinkMeasurement:
+    rtt_s = min(sample.rtt_s for sample in samples)
+    return LinkMeasurement(rtt_s, max(1.0, *(sample.size_bytes / max(sample.long_ping_s - rtt_s, TIME_RESOLUTION_S) for sample in samples)))
 
 
-def _differ(one: LinkFigures, other: LinkFigures) -> bool:
-    ratios = (one.rtt_s + FINEST_S) / (other.rtt_s + FINEST_S), one.bytes_per_s / other.bytes_per_s
-    return any(not 1 / SURPRISE < ratio < SURPRISE for ratio in ratios)
+def _differ_significantly(one: LinkMeasurement, other: LinkMeasurement) -> bool:
+    ratios = (one.rtt_s + TIME_RESOLUTION_S) / (other.rtt_s + TIME_RESOLUTION_S), one.bytes_per_s / other.bytes_per_s
+    return any(not 1 / CHANGE_RATIO < ratio < CHANGE_RATIO for ratio in ratios)
 
 
-class OpenProbe(Struct):
+class PendingPing(Struct):
     task: str
-    at: float
+    sent_at: float = field(name="at")
     size_bytes: int
 
 
-class Prober(Struct):
-    every_s: float = 0.0
+class LinkProber(Struct):
+    interval_s: float = field(default=0.0, name="every_s")
     """Least time between two measurements of a way; 0: each is measured once."""
-    least_uses: int = 1
+    min_uses: int = field(default=1, name="least_uses")
     """Uses of the task since the last measurement, which a further one needs."""
     uses: int = 0
-    gauges: dict[str, Gauge] = {}
-    number: int = 0
+    estimators: dict[str, LinkEstimator] = field(default={}, name="gauges")
+    last_ping_number: int = field(default=0, name="number")
     """Of the last LinkPing."""
-    open: OpenProbe | None = None
+    pending: PendingPing | None = field(default=None, name="open")
 
-    def watch(self, tasks: Iterable[str]) -> None:
-        self.gauges = {task: self.gauges.get(task) or Gauge() for task in tasks}
-        if self.open is not None and self.open.task not in self.gauges:
-            self.open = None
+    def set_targets(self, tasks: Iterable[str]) -> None:
+        self.estimators = {task: self.estimators.get(task) or LinkEstimator() for task in tasks}
+        if self.pending is not None and self.pending.task not in self.estimators:
+            self.pending = None
 
-    def due(self, now: float) -> str:
+    def due_target(self, now: float) -> str:
         """The task whose way is to be measured now, or ''."""
-        if self.open is not None:
-            if now < self.open.at + PATIENCE_S:
+        if self.pending is not None:
+            if now < self.pending.sent_at + PING_TIMEOUT_S:
                 return ""
-            self._end(now)
-        for task, gauge in self.gauges.items():
-            waited_s = now - gauge.at
-            in_turn = 0 < self.every_s <= waited_s and self.uses - gauge.uses >= (1 if waited_s >= IDLE_S else self.least_uses)
-            if in_turn or gauge.owed or gauge.trip_s is not None:
+            self._finish_ping(now)
+        for task, estimator in self.estimators.items():
+            waited_s = now - estimator.measured_at
+            is_periodic_due = 0 < self.interval_s <= waited_s and self.uses - estimator.uses_when_measured >= (
+                1 if waited_s >= IDLE_S else self.min_uses
+            )
+            if is_periodic_due or estimator.samples_due or estimator.pending_rtt_s is not None:
                 return task
         return ""
 
-    def begin(self, task: str, now: float) -> list[Send]:
-        gauge = self.gauges[task]
-        size = 0 if gauge.trip_s is None else gauge.long_bytes()
-        self.number += 1
-        self.open = OpenProbe(task, now, size)
+    def send_ping(self, task: str, now: float) -> list[Send]:
+        estimator = self.estimators[task]
+        size = 0 if estimator.pending_rtt_s is None else estimator.long_ping_bytes()
+        self.last_ping_number += 1
+        self.pending = PendingPing(task, now, size)
         if size:
-            self.gauges[task] = self.gauges.pop(task)  # the others come first next time
-        return [Send(task, LinkPing(self.number, bytes(size)), newest=PINGS)]
+            self.estimators[task] = self.estimators.pop(task)  # the others come first next time
+        return [Send(task, LinkPing(self.last_ping_number, bytes(size)), newest=MAX_QUEUED_PINGS)]
 
-    def take(self, sender: str, number: int, now: float) -> bool:
+    def on_pong(self, sender: str, ping_number: int, now: float) -> bool:
         """A LinkPong has come; returns whether the coordinator should hear of its way at once."""
-        return self.open is not None and (self.open.task, self.number) == (sender, number) and self._end(now)
+        return self.pending is not None and (self.pending.task, self.last_ping_number) == (sender, ping_number) and self._finish_ping(now)
 
     @property
-    def overdue_at(self) -> float | None:
-        return None if self.open is None else self.open.at + PATIENCE_S
+    def timeout_at(self) -> float | None:
+        return None if self.pending is None else self.pending.sent_at + PING_TIMEOUT_S
 
-    def figures(self) -> dict[str, LinkFigures]:
-        return {task: gauge.told for task, gauge in self.gauges.items() if gauge.told is not None}
+    def measurements(self) -> dict[str, LinkMeasurement]:
+        return {task: estimator.reported for task, estimator in self.estimators.items() if estimator.reported is not None}
 
-    def _end(self, now: float) -> bool:
+    def _finish_ping(self, now: float) -> bool:
         """A LinkPong that has not come counts as if it came now."""
-        assert self.open is not None
-        probe, self.open = self.open, None
-        gauge, took_s = self.gauges[probe.task], now - probe.at
-        trip_s, gauge.trip_s, gauge.at, gauge.uses = gauge.trip_s, None, now, self.uses
-        if trip_s is not None:
-            gauge.long_at = now
-            return gauge.add(PingTimes(trip_s, probe.size_bytes, took_s))
-        if now >= probe.at + PATIENCE_S:
-            self.gauges[probe.task] = self.gauges.pop(probe.task)
-            return gauge.add(PingTimes(took_s, gauge.long_bytes(), 2 * took_s))
-        if not gauge.expects(took_s) or now >= gauge.long_at + LONG_EVERY * self.every_s:
-            gauge.trip_s = took_s
+        assert self.pending is not None
+        ping, self.pending = self.pending, None
+        estimator, elapsed_s = self.estimators[ping.task], now - ping.sent_at
+        rtt_s, estimator.pending_rtt_s, estimator.measured_at, estimator.uses_when_measured = estimator.pending_rtt_s, None, now, self.uses
+        if rtt_s is not None:
+            estimator.long_ping_at = now
+            return estimator.add(PingSample(rtt_s, ping.size_bytes, elapsed_s))
+        if now >= ping.sent_at + PING_TIMEOUT_S:
+            self.estimators[ping.task] = self.estimators.pop(ping.task)
+            return estimator.add(PingSample(elapsed_s, estimator.long_ping_bytes(), 2 * elapsed_s))
+        if not estimator.is_expected_rtt(elapsed_s) or now >= estimator.long_ping_at + LONG_PING_EVERY * self.interval_s:
+            estimator.pending_rtt_s = elapsed_s
         return False

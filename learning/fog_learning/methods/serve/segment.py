@@ -8,176 +8,207 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from fog_common.runtime.machine import Command, Delivered, Event, Failed, Joined, Left, Machine, OpNumbers, Ran, RunOn, Send, Started, WakeAt
-from fog_common.runtime.serving_events import Deployed, Offering, Requested, Respond
+from fog_common.runtime.machine import (
+    Command,
+    Delivered,
+    Event,
+    Joined,
+    Left,
+    Machine,
+    OpCompleted,
+    OpFailed,
+    OpParams,
+    RunOpOnMessage,
+    Send,
+    SetTimer,
+    Started,
+)
+from fog_common.runtime.serving_events import Deployed, RequestReceived, Respond, ServedVersions
 from fog_common.wire.serving.deployment import Deployment, ServingState
 from fog_common.wire.serving.split import SplitState
-from fog_learning.core.costs.cut_codecs import cut_name
-from fog_learning.methods.serve.parts import TAG, BlockSpan, LoadedPart, NodeParts
+from fog_learning.core.costs.cut_codecs import cut_codec_name
+from fog_learning.methods.serve.block_loader import BLOCK_OP_TAG, BlockLoader, BlockSpan, LoadedSpan
 from fog_learning.methods.serve.plan import Plan
-from fog_learning.methods.serve.prober import PINGS, Prober
+from fog_learning.methods.serve.prober import MAX_QUEUED_PINGS, LinkProber
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
-from fog_learning.serving.inference.op_table import Advance
-from fog_learning.serving.inference.split_messages import FLIGHTS, Declined, LinkPing, LinkPong, Onward, Scores
+from fog_learning.serving.inference.op_table import AdvanceResult
+from fog_learning.serving.inference.split_messages import MAX_BATCHES_IN_FLIGHT, BatchDeclined, ChainResult, ForwardedRows, LinkPing, LinkPong
 from fog_learning.serving.inference.split_settings import row_bytes, tensor_before
 
 
-class Leg(Struct, frozen=True, gc=False):
+class ChainPosition(Struct, frozen=True, gc=False):
     """This task's place in a chain. after: '' at its end."""
 
     entry: str
-    before: str
-    after: str
-    part: BlockSpan
+    previous_task: str = field(name="before")
+    next_task: str = field(name="after")
+    span: BlockSpan = field(name="part")
 
 
-class Arrival(Struct, frozen=True, gc=False):
-    leg: Leg
-    loaded: LoadedPart
-    onward: Onward
+class QueuedRows(Struct, frozen=True, gc=False):
+    position: ChainPosition = field(name="leg")
+    loaded: LoadedSpan
+    forwarded: ForwardedRows = field(name="onward")
     score_bytes: int
 
 
 class HelperTask(Machine, kw_only=True):
     plan: Plan
     name: str
-    prober: Prober
+    prober: LinkProber
     model: str = ""
-    links: tuple[str, ...] = ()
-    parts: NodeParts = field(default_factory=NodeParts)
-    legs: dict[int, Leg] = field(default_factory=dict)
+    probe_targets: tuple[str, ...] = field(default=(), name="links")
+    blocks: BlockLoader = field(default_factory=BlockLoader, name="parts")
+    positions: dict[int, ChainPosition] = field(default_factory=dict, name="legs")
     """By the key of their chain."""
-    live: set[str] = field(default_factory=set)
-    ready: dict[str, tuple[int, ...]] = field(default_factory=dict)
+    live_tasks: set[str] = field(default_factory=set, name="live")
+    ready_chains: dict[str, tuple[int, ...]] = field(default_factory=dict, name="ready")
     """Entry -> its chains that can be computed here."""
-    serial: int = 0
-    queue: list[Arrival] = field(default_factory=list)
-    batch: list[Arrival] = field(default_factory=list)
-    batches: int = 0
+    pong_serial: int = field(default=0, name="serial")
+    queue: list[QueuedRows] = field(default_factory=list)
+    batch: list[QueuedRows] = field(default_factory=list)
+    batch_count: int = field(default=0, name="batches")
 
     def step(self, event: Event, now: float) -> list[Command]:
-        commands = self._take(event, now)
+        commands = self._handle_event(event, now)
         if self.queue and not self.batch:
             commands.append(self._begin_batch())
-        if self.prober.gauges and self.parts.calm and (task := self.prober.due(now)):
-            commands += [*self.prober.begin(task, now), WakeAt(self.prober.overdue_at or now)]
+        if self.prober.estimators and self.blocks.is_idle and (task := self.prober.due_target(now)):
+            commands += [*self.prober.send_ping(task, now), SetTimer(self.prober.timeout_at or now)]
         return commands
 
     def serving(self) -> ServingState:
-        parts = self.parts
-        loaded = tuple(sorted({part.version for part in parts.wanted if part in parts.loaded}))
-        split = SplitState(parts.block_s(), self.prober.figures())
-        return ServingState(loaded=loaded, failed=parts.failures(), attempt=parts.attempt, loading=parts.loading, split=split)
+        blocks = self.blocks
+        loaded = tuple(sorted({span.version for span in blocks.desired_spans if span in blocks.loaded}))
+        split = SplitState(blocks.block_seconds(), self.prober.measurements())
+        return ServingState(
+            loaded_versions=loaded, failed_versions=blocks.failures(), attempt=blocks.attempt, loading_version=blocks.loading_version, split=split
+        )
 
-    def _take(self, event: Event, now: float) -> list[Command]:
+    def _handle_event(self, event: Event, now: float) -> list[Command]:
         match event:
-            case Delivered(sender, Onward() as onward):
-                return self._admit(sender, onward)
-            case Ran(("advance",)):
+            case Delivered(sender, ForwardedRows() as forwarded):
+                return self._admit(sender, forwarded)
+            case OpCompleted(("advance",)):
                 batch, self.batch = self.batch, []
-                return [self._pass_on(arrival, advance) for arrival, advance in zip(batch, event.result, strict=True)]
-            case Failed(("advance",)):
+                return [self._forward_result(queued, result) for queued, result in zip(batch, event.result, strict=True)]
+            case OpFailed(("advance",)):
                 batch, self.batch = self.batch, []
-                return [_decline(each.leg.entry, each.onward, "has failed to compute its blocks") for each in batch]
-            case Ran() | Failed() if event.tag[0] == TAG:
-                return self._changed() if self.parts.end(event) else [*self.parts.begin(self.plan)]
-            case Delivered(sender, LinkPing(number)):
-                return [self._pong(sender, number), *(self._probed(sender, now) if number else ())]
-            case Delivered(sender, LinkPong(number)):
-                return [self._offering()] if self.prober.take(sender, number, now) else []
+                return [_decline(each.position.entry, each.forwarded, "has failed to compute its blocks") for each in batch]
+            case OpCompleted() | OpFailed() if event.tag[0] == BLOCK_OP_TAG:
+                return self._on_chains_changed() if self.blocks.on_op_ended(event) else [*self.blocks.next_op(self.plan)]
+            case Delivered(sender, LinkPing(ping_number)):
+                return [self._pong(sender, ping_number), *(self._on_probed(sender, now) if ping_number else ())]
+            case Delivered(sender, LinkPong(ping_number)):
+                return [self._served_versions()] if self.prober.on_pong(sender, ping_number, now) else []
             case Deployed(deployment):
                 return self._deploy(deployment)
             case Started(roster):
-                self.live = {peer.task for peer in roster}
+                self.live_tasks = {peer.task for peer in roster}
             case Joined(peer):
-                self.live.add(peer.task)
-                return self._changed() if peer.slot < 0 else [self._pong(peer.task)]
+                self.live_tasks.add(peer.task)
+                return self._on_chains_changed() if peer.slot < 0 else [self._pong(peer.task)]
             case Left(peer):
-                self.live.discard(peer.task)
-                self.queue = [each for each in self.queue if each.leg.entry != peer.task]
-                return self._changed() if peer.slot < 0 else []
-            case Requested(ticket):
-                return [Respond(ticket, None)]
+                self.live_tasks.discard(peer.task)
+                self.queue = [each for each in self.queue if each.position.entry != peer.task]
+                return self._on_chains_changed() if peer.slot < 0 else []
+            case RequestReceived(request_id):
+                return [Respond(request_id, None)]
         return []
 
     # -- rows ------------------------------------------------------------------------------
 
-    def _admit(self, sender: str, onward: Onward) -> list[Command]:
-        if (leg := self.legs.get(onward.chain)) is None or leg.before != sender:
-            return [_decline(sender, onward, "is not assigned to this chain")]
-        if (loaded := self.parts.loaded.get(leg.part)) is None:
-            return [_decline(leg.entry, onward, "has not loaded its blocks")]
-        export, rows, ended = self.parts.releases[leg.part.version].export, onward.rows, onward.ended
+    def _admit(self, sender: str, forwarded: ForwardedRows) -> list[Command]:
+        if (position := self.positions.get(forwarded.chain_key)) is None or position.previous_task != sender:
+            return [_decline(sender, forwarded, "is not assigned to this chain")]
+        if (loaded := self.blocks.loaded.get(position.span)) is None:
+            return [_decline(position.entry, forwarded, "has not loaded its blocks")]
+        export, rows, outcomes = self.blocks.releases[position.span.version].export, forwarded.rows, forwarded.outcomes
         score_bytes = row_bytes(export.signature.outputs[0])
-        counted = not ended.ends if sender == leg.entry else ended.open == rows.count
-        if not (counted and rows.fits(tensor_before(export, leg.part.first), self.plan.activations) and ended.fits(score_bytes)):
-            return [_decline(leg.entry, onward, f"has received rows from {sender} that do not fit")]
-        if max(rows.count * row_bytes(tensor_before(export, leg.part.end)), max(rows.count, len(ended.ends)) * score_bytes) > MAX_TENSOR_BYTES:
-            return [_decline(leg.entry, onward, "cannot send the outputs of so many rows")]
-        sizes = [(each.leg.entry, len(each.onward.rows.data) + len(each.onward.ended.scores)) for each in self.queue]
-        own = [size for entry, size in sizes if entry == leg.entry]
-        room = self.plan.queue_bytes
-        if len(own) >= 2 * FLIGHTS or sum(own) >= room or sum(size for _, size in sizes) >= room + MAX_TENSOR_BYTES:  # no entry alone fills it
-            return [_decline(leg.entry, onward, "has a full queue")]
-        self.queue.append(Arrival(leg, loaded, onward, score_bytes))
+        row_counts_match = not outcomes.statuses if sender == position.entry else outcomes.pending_count == rows.count
+        if not (row_counts_match and rows.fits(tensor_before(export, position.span.first), self.plan.activations) and outcomes.fits(score_bytes)):
+            return [_decline(position.entry, forwarded, f"has received rows from {sender} that do not fit")]
+        if (
+            max(rows.count * row_bytes(tensor_before(export, position.span.end)), max(rows.count, len(outcomes.statuses)) * score_bytes)
+            > MAX_TENSOR_BYTES
+        ):
+            return [_decline(position.entry, forwarded, "cannot send the outputs of so many rows")]
+        sizes = [(each.position.entry, len(each.forwarded.rows.data) + len(each.forwarded.outcomes.scores)) for each in self.queue]
+        entry_sizes = [size for entry, size in sizes if entry == position.entry]
+        capacity_bytes = self.plan.queue_bytes
+        if (
+            len(entry_sizes) >= 2 * MAX_BATCHES_IN_FLIGHT
+            or sum(entry_sizes) >= capacity_bytes
+            or sum(size for _, size in sizes) >= capacity_bytes + MAX_TENSOR_BYTES
+        ):  # no entry alone fills it
+            return [_decline(position.entry, forwarded, "has a full queue")]
+        self.queue.append(QueuedRows(position, loaded, forwarded, score_bytes))
         return []
 
-    def _begin_batch(self) -> RunOn:
+    def _begin_batch(self) -> RunOpOnMessage:
         """The oldest flight, and those for the same blocks that fit into its batch."""
         (first, *others), self.queue = self.queue, []
-        self.batch, rows = [first], first.onward.rows.count
+        self.batch, rows = [first], first.forwarded.rows.count
         for each in others:
-            if each.loaded == first.loaded and rows + each.onward.rows.count <= self.plan.max_batch:
+            if each.loaded == first.loaded and rows + each.forwarded.rows.count <= self.plan.max_batch:
                 self.batch.append(each)
-                rows += each.onward.rows.count
+                rows += each.forwarded.rows.count
             else:
                 self.queue.append(each)
-        self.batches += 1
-        numbers: OpNumbers = {"flops": first.loaded.flops * rows, "batch": self.batches, "activations": cut_name(self.plan.activations)}
-        return RunOn("advance", {"session": first.loaded.session}, ("advance",), numbers, argument=[[each.onward.rows] for each in self.batch])
+        self.batch_count += 1
+        params: OpParams = {"flops": first.loaded.flops * rows, "batch": self.batch_count, "activations": cut_codec_name(self.plan.activations)}
+        return RunOpOnMessage(
+            "advance", {"session": first.loaded.session}, ("advance",), params, argument=[[each.forwarded.rows] for each in self.batch]
+        )
 
-    def _pass_on(self, arrival: Arrival, advance: Advance) -> Send:
-        leg, onward = arrival.leg, arrival.onward
-        ended = onward.ended.then(advance.ended, arrival.score_bytes)
-        if not advance.open.count:
-            return Send(leg.entry, Scores(onward.flight, ended), newest=2 * FLIGHTS)
-        further = Onward(onward.chain, onward.flight, advance.open, ended)
-        return Send(leg.after, further, newest=2 * FLIGHTS * max(1, len(self.ready)))
+    def _forward_result(self, queued: QueuedRows, result: AdvanceResult) -> Send:
+        position, forwarded = queued.position, queued.forwarded
+        outcomes = forwarded.outcomes.merge(result.outcomes, queued.score_bytes)
+        if not result.pending_rows.count:
+            return Send(position.entry, ChainResult(forwarded.batch_id, outcomes), newest=2 * MAX_BATCHES_IN_FLIGHT)
+        next_message = ForwardedRows(forwarded.chain_key, forwarded.batch_id, result.pending_rows, outcomes)
+        return Send(position.next_task, next_message, newest=2 * MAX_BATCHES_IN_FLIGHT * max(1, len(self.ready_chains)))
 
     # -- chains ----------------------------------------------------------------------------
 
     def _deploy(self, deployment: Deployment) -> list[Command]:
-        self.model, self.links, self.legs = deployment.model, deployment.links, {}
+        self.model, self.probe_targets, self.positions = deployment.model, deployment.links, {}
         for release in deployment.releases:
             for chain in release.split.chains if release.split is not None else ():
                 tasks = (*chain.tasks, "")
                 index = tasks.index(self.name)
-                self.legs[chain.key] = Leg(chain.entry, tasks[index - 1], tasks[index + 1], BlockSpan.of(chain, self.name, release))
-        self.parts.want({release.version: release for release in deployment.releases}, (leg.part for leg in self.legs.values()), deployment.attempt)
-        return self._changed()
+                self.positions[chain.key] = ChainPosition(chain.entry, tasks[index - 1], tasks[index + 1], BlockSpan.of(chain, self.name, release))
+        self.blocks.set_desired(
+            {release.version: release for release in deployment.releases}, (position.span for position in self.positions.values()), deployment.attempt
+        )
+        return self._on_chains_changed()
 
-    def _changed(self) -> list[Command]:
+    def _on_chains_changed(self) -> list[Command]:
         """Tell the entries whose chains have become ready here, or have ceased to be."""
-        before, self.ready = self.ready, {}
-        for key, leg in self.legs.items():
-            if leg.part in self.parts.loaded and (not leg.after or leg.after in self.live):
-                self.ready[leg.entry] = (*self.ready.get(leg.entry, ()), key)
-        self.prober.watch(task for task in self.links if task in self.live)
-        entries = [entry for entry in before | self.ready if before.get(entry) != self.ready.get(entry) and entry in self.live]
-        return [*map(self._pong, entries), self._offering(), *self.parts.begin(self.plan)]
+        previously_ready, self.ready_chains = self.ready_chains, {}
+        for key, position in self.positions.items():
+            if position.span in self.blocks.loaded and (not position.next_task or position.next_task in self.live_tasks):
+                self.ready_chains[position.entry] = (*self.ready_chains.get(position.entry, ()), key)
+        self.prober.set_targets(task for task in self.probe_targets if task in self.live_tasks)
+        entries = [
+            entry
+            for entry in previously_ready | self.ready_chains
+            if previously_ready.get(entry) != self.ready_chains.get(entry) and entry in self.live_tasks
+        ]
+        return [*map(self._pong, entries), self._served_versions(), *self.blocks.next_op(self.plan)]
 
-    def _pong(self, to: str, number: int = 0) -> Send:
-        self.serial += 1
-        return Send(to, LinkPong(number, self.serial, self.ready.get(to, ())), newest=PINGS)
+    def _pong(self, recipient: str, ping_number: int = 0) -> Send:
+        self.pong_serial += 1
+        return Send(recipient, LinkPong(ping_number, self.pong_serial, self.ready_chains.get(recipient, ())), newest=MAX_QUEUED_PINGS)
 
-    def _probed(self, sender: str, now: float) -> list[RunOn]:
+    def _on_probed(self, sender: str, now: float) -> list[RunOpOnMessage]:
         """A task measures its way here, so requests come: this task renews its own figures, too."""
-        self.prober.uses += sender not in self.links
-        return self.parts.time_again(self.plan, self.prober.every_s, now)
+        self.prober.uses += sender not in self.probe_targets
+        return self.blocks.retime_if_due(self.plan, self.prober.interval_s, now)
 
-    def _offering(self) -> Offering:
-        return Offering(self.model, settled=self.parts.settled)
+    def _served_versions(self) -> ServedVersions:
+        return ServedVersions(self.model, loading_finished=self.blocks.loading_finished)
 
 
-def _decline(to: str, onward: Onward, why: str) -> Send:
-    return Send(to, Declined(onward.flight, why), newest=2 * FLIGHTS)
+def _decline(recipient: str, forwarded: ForwardedRows, reason: str) -> Send:
+    return Send(recipient, BatchDeclined(forwarded.batch_id, reason), newest=2 * MAX_BATCHES_IN_FLIGHT)

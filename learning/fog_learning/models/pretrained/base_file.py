@@ -13,14 +13,14 @@ from blake3 import blake3
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.errors import ConfigError, WireError
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.wire import tensors
 from fog_common.wire.api.models import Provenance
 from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import StoredFile
 from fog_learning.job.pretrained import Pretrained
 
-DESCRIPTION: Final = "foglearn.pretrained.1"
+DESCRIPTION_TENSOR: Final = "foglearn.pretrained.1"
 """The name of that tensor, with the number of the format. A tokenizer is too large for the header."""
 
 
@@ -34,7 +34,7 @@ class Preprocessing(Struct, frozen=True):
     """The order of the channels is reversed first."""
 
 
-class Description(Struct, frozen=True):
+class BaseDescription(Struct, frozen=True):
     config: dict[str, Any]
     """The checkpoint's `config.json`."""
     preprocessing: Preprocessing | None = None
@@ -46,43 +46,43 @@ class Description(Struct, frozen=True):
     """Only in a base that is packed for a registry. A simulation's base has none, so that any machine can pack the same bytes again."""
 
 
-def base_cache() -> FileFolder:
+def base_cache() -> FolderFileStore:
     """The bases that were packed or pulled on this machine, for simulations and for loading results."""
-    return FileFolder(Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "foglearn" / "bases")
+    return FolderFileStore(Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "foglearn" / "bases")
 
 
-def identify(file: Path) -> StoredFile:
+def hash_file(file: Path) -> StoredFile:
     hasher = blake3()
     with file.open("rb") as stream:
-        while piece := stream.read(1 << 20):
-            hasher.update(piece)
+        while chunk := stream.read(1 << 20):
+            hasher.update(chunk)
         return StoredFile(hasher.hexdigest(), stream.tell())
 
 
-def holds(file: Path, wanted: StoredFile) -> bool:
-    return os.path.isfile(file) and os.access(file, os.R_OK) and identify(file) == wanted
+def file_matches(file: Path, expected: StoredFile) -> bool:
+    return os.path.isfile(file) and os.access(file, os.R_OK) and hash_file(file) == expected
 
 
 def find_base(section: Pretrained, files: Mapping[str, str]) -> Path:
     """Find the very file with which a job was submitted. files: of weights, by name. ConfigError if it is not on this machine."""
-    wanted, (name, _, number) = section.pinned.file, section.source.partition(":")
-    named = [Path(files[key]).expanduser() for key in (section.source, name) if key in files]
-    pulled = [Path(f"{name}.v{number}.safetensors")] if section.in_registry else []
-    for place in (*named, base_cache().path(wanted.digest), *pulled):
-        if holds(place, wanted):
-            return place
-    if named:
-        raise ConfigError(f"{named[0]} is missing, or is not the base {section.source} with which the model was trained")
-    how = f"run `fogctl model pull {section.source}` in this folder" if pulled else "simulate a job with that source here"
-    raise ConfigError(f"the pretrained base {section.source} is not on this machine; {how}, or in Python pass weights={{{name!r}: PATH}}")
+    expected, (name, _, version) = section.pinned.file, section.source.partition(":")
+    configured_paths = [Path(files[key]).expanduser() for key in (section.source, name) if key in files]
+    pulled_paths = [Path(f"{name}.v{version}.safetensors")] if section.in_registry else []
+    for path in (*configured_paths, base_cache().path(expected.digest), *pulled_paths):
+        if file_matches(path, expected):
+            return path
+    if configured_paths:
+        raise ConfigError(f"{configured_paths[0]} is missing, or is not the base {section.source} with which the model was trained")
+    remedy = f"run `fogctl model pull {section.source}` in this folder" if pulled_paths else "simulate a job with that source here"
+    raise ConfigError(f"the pretrained base {section.source} is not on this machine; {remedy}, or in Python pass weights={{{name!r}: PATH}}")
 
 
-def read_description(file: Path, title: str) -> Description:
+def read_description(file: Path, title: str) -> BaseDescription:
     """title: names the file in errors. ConfigError if it is no base."""
     with file.open("rb") as stream:
         content = memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ))
     try:
-        return msgspec.json.decode({each.name: each.buffer for each in tensors.unpack(content)}[DESCRIPTION], type=Description)
+        return msgspec.json.decode({each.name: each.buffer for each in tensors.unpack(content)}[DESCRIPTION_TENSOR], type=BaseDescription)
     except (KeyError, WireError, msgspec.MsgspecError, RecursionError):
         raise ConfigError(
             f"{title} is not a pretrained base that this version of foglearn can read; give a name on the hub or a folder as the source, "

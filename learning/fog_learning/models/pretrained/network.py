@@ -13,13 +13,13 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from fog_common.errors import ConfigError, FogError
-from fog_common.wire.data.media import NO_TOKEN
+from fog_common.wire.data.media import PADDING_TOKEN
 from fog_learning.job.pretrained import Pretrained
-from fog_learning.models.pretrained.base_file import Description, find_base, read_description
+from fog_learning.models.pretrained.base_file import BaseDescription, find_base, read_description
 
 FEATURE_NORM: Final = 8.0
 """The features of every example get this length, so that one learning rate suits all bases."""
-UNUSED: Final = ("mask_token", "num_batches_tracked")
+OPTIONAL_TENSORS: Final = ("mask_token", "num_batches_tracked")
 """Tensors that a checkpoint may lack."""
 
 
@@ -29,7 +29,7 @@ class Backbone(nn.Module):
     shift: Tensor
     divide: Tensor
 
-    def __init__(self, description: Description, state: Mapping[str, Tensor]) -> None:
+    def __init__(self, description: BaseDescription, state: Mapping[str, Tensor]) -> None:
         super().__init__()
         from transformers import MODEL_MAPPING
 
@@ -39,9 +39,11 @@ class Backbone(nn.Module):
             model, report = MODEL_MAPPING[type(config)].from_pretrained(
                 None, config=config, state_dict=dict(state), dtype=torch.float32, output_loading_info=True
             )
-        missing = sorted(name for name in report["missing_keys"] if not name.endswith(UNUSED))
-        if lacking := [name for name in missing if not name.startswith("pooler.")]:
-            raise ConfigError(f"its weights lack {len(lacking)} tensors of its config.json, such as {lacking[0]}; save the whole model")
+        missing = sorted(name for name in report["missing_keys"] if not name.endswith(OPTIONAL_TENSORS))
+        if missing_required := [name for name in missing if not name.startswith("pooler.")]:
+            raise ConfigError(
+                f"its weights lack {len(missing_required)} tensors of its config.json, such as {missing_required[0]}; save the whole model"
+            )
         if missing or self._preprocessing is None:
             model.pooler = None
         self.model = getattr(model, "vision_model", model)
@@ -51,28 +53,28 @@ class Backbone(nn.Module):
         self.eval()
 
     def forward(self, x: Tensor) -> Tensor:
-        features = self._of_tokens(x.long()) if self._preprocessing is None else self._of_pixels(x.flip(1) if self._preprocessing.bgr else x)
+        features = self._text_features(x.long()) if self._preprocessing is None else self._image_features(x.flip(1) if self._preprocessing.bgr else x)
         return FEATURE_NORM * nn.functional.normalize(features)
 
-    def width_for(self, shape: tuple[int, ...]) -> int:
+    def feature_width(self, shape: tuple[int, ...]) -> int:
         """Run an example of this shape, and count its features."""
         with torch.no_grad():
             return int(self(torch.full((1, *shape), 5)).shape[1])
 
-    def _of_pixels(self, pixels: Tensor) -> Tensor:
+    def _image_features(self, pixels: Tensor) -> Tensor:
         """The model's pooled output; without one its class token, or the mean of its last feature map."""
         output = self.model(pixel_values=(pixels - self.shift) / self.divide, return_dict=True)
         if (pooled := output.get("pooler_output")) is not None:
             return pooled.flatten(1)
-        return last[:, 0] if (last := output.last_hidden_state).dim() == 3 else last.mean((2, 3))
+        return hidden_state[:, 0] if (hidden_state := output.last_hidden_state).dim() == 3 else hidden_state.mean((2, 3))
 
-    def _of_tokens(self, ids: Tensor) -> Tensor:
+    def _text_features(self, ids: Tensor) -> Tensor:
         """The mean over the tokens."""
         if not torch.compiler.is_compiling():  # an exported graph has a fixed length
-            ids = ids[:, : max(1, int((ids > NO_TOKEN).sum(1).max()))]
-        mask, known = (ids > NO_TOKEN).long(), ids.clamp(0, self.model.config.vocab_size - 1)
-        last = self.model(input_ids=known, attention_mask=mask, return_dict=True).last_hidden_state
-        return (last * mask[..., None]).sum(1) / mask.sum(1, keepdim=True).clamp(min=1)
+            ids = ids[:, : max(1, int((ids > PADDING_TOKEN).sum(1).max()))]
+        mask, clamped_ids = (ids > PADDING_TOKEN).long(), ids.clamp(0, self.model.config.vocab_size - 1)
+        hidden_state = self.model(input_ids=clamped_ids, attention_mask=mask, return_dict=True).last_hidden_state
+        return (hidden_state * mask[..., None]).sum(1) / mask.sum(1, keepdim=True).clamp(min=1)
 
 
 class PretrainedNetwork(nn.Module):
@@ -84,12 +86,12 @@ class PretrainedNetwork(nn.Module):
         self.backbone = load_backbone(section, files).requires_grad_(not self._frozen)
         self.head = nn.Sequential(OrderedDict(linear=nn.Linear(section.pinned.width, classes)))
         if section.train == "lora":
-            with reported(section.source):
+            with translate_transformers_errors(section.source):
                 _add_adapters(self.backbone.model, section.lora_rank)
-        trained = {name for name, each in self.named_parameters(remove_duplicate=False) if each.requires_grad}
-        self.left_out = frozenset(self.state_dict().keys() - trained if self._frozen else ())
-        self.register_state_dict_post_hook(_drop_base)
-        self.register_load_state_dict_post_hook(_excuse_base)
+        trainable = {name for name, each in self.named_parameters(remove_duplicate=False) if each.requires_grad}
+        self.left_out = frozenset(self.state_dict().keys() - trainable if self._frozen else ())
+        self.register_state_dict_post_hook(_drop_frozen_keys)
+        self.register_load_state_dict_post_hook(_allow_missing_frozen_keys)
 
     def forward(self, x: Tensor) -> Tensor:
         return self.head(self.backbone(x))
@@ -107,12 +109,12 @@ class PretrainedNetwork(nn.Module):
                 layer.merge()
 
 
-def _drop_base(network: PretrainedNetwork, state: dict[str, Tensor], prefix: str, metadata: Any) -> None:
+def _drop_frozen_keys(network: PretrainedNetwork, state: dict[str, Tensor], prefix: str, metadata: Any) -> None:
     for name in network.left_out:
         state.pop(prefix + name, None)
 
 
-def _excuse_base(network: PretrainedNetwork, keys: Any) -> None:
+def _allow_missing_frozen_keys(network: PretrainedNetwork, keys: Any) -> None:
     keys.missing_keys[:] = [name for name in keys.missing_keys if name[name.find("backbone.") :] not in network.left_out]
 
 
@@ -130,10 +132,10 @@ def load_backbone(section: Pretrained, files: Mapping[str, str]) -> Backbone:
     """Build the base on the mapped file, in evaluation mode, and try it. files: as of `find_base`. ConfigError."""
     file = find_base(section, files)
     description = read_description(file, section.source)
-    with reported(section.source):
+    with translate_transformers_errors(section.source):
         backbone = Backbone(description, load_file(file))
         try:
-            width = backbone.width_for(section.raw_shape)
+            width = backbone.feature_width(section.raw_shape)
         except (ValueError, RuntimeError, IndexError) as error:
             remedy = "remove data.image.size" if section.pinned.image else "lower model.max_tokens"
             raise ConfigError(f"it does not take examples of shape {section.raw_shape}; {remedy} ({str(error)[:200]})") from None
@@ -146,8 +148,8 @@ def takes_images(config: Mapping[str, Any]) -> bool:
     """False for a text model. ConfigError unless transformers itself has an image or text encoder of this architecture."""
     from transformers.models.auto import modeling_auto as known
 
-    kind = str(config.get("model_type", ""))
-    if kind.startswith("timm") or "pretrained_cfg" in config:
+    model_type = str(config.get("model_type", ""))
+    if model_type.startswith("timm") or "pretrained_cfg" in config:
         raise ConfigError("it is a model of the library timm; choose one of transformers, such as microsoft/resnet-50")
     if config.get("auto_map"):
         raise ConfigError(
@@ -155,46 +157,50 @@ def takes_images(config: Mapping[str, Any]) -> bool:
         )
     if config.get("quantization_config"):
         raise ConfigError("its weights are quantised; choose the original model")
-    if kind in known.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING_NAMES:
+    if model_type in known.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING_NAMES:
         return True
-    main_input = "input_ids" if kind in known.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING_NAMES else _input_of_bare_model(kind)
+    main_input = "input_ids" if model_type in known.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING_NAMES else _input_of_bare_model(model_type)
     if main_input not in ("pixel_values", "input_ids") or config.get("is_encoder_decoder"):
-        raise ConfigError(f"its architecture {kind[:60]!r} is no image or text encoder that transformers has built in; choose another model")
+        raise ConfigError(f"its architecture {model_type[:60]!r} is no image or text encoder that transformers has built in; choose another model")
     return main_input == "pixel_values"
 
 
-def _input_of_bare_model(kind: str) -> str | None:
+def _input_of_bare_model(model_type: str) -> str | None:
     """Name the main input of an architecture without a classifier. None if it is unknown, or is made of other models, which it might download."""
     from transformers.models.auto import modeling_auto as known
     from transformers.models.auto.configuration_auto import CONFIG_MAPPING
 
-    if kind not in known.MODEL_MAPPING_NAMES or CONFIG_MAPPING[kind].sub_configs:
+    if model_type not in known.MODEL_MAPPING_NAMES or CONFIG_MAPPING[model_type].sub_configs:
         return None
-    return str(known.MODEL_MAPPING[CONFIG_MAPPING[kind]].main_input_name)
+    return str(known.MODEL_MAPPING[CONFIG_MAPPING[model_type]].main_input_name)
 
 
 def safe_config(config: Mapping[str, Any]) -> Any:
     """The configuration, without the keys by which transformers could be told to fetch or open anything, such as a kernel of the hub."""
     from transformers import AutoConfig
 
-    def cleaned(value: Any) -> Any:
+    def strip_unsafe_keys(value: Any) -> Any:
         if not isinstance(value, dict):
             return value
-        barred = ("implementation", "backbone", "auto_map", "quantization", "transformers_weights", "use_kernels", "kernel_config")
-        return {key: cleaned(each) for key, each in value.items() if not key.startswith("_") and not any(word in key for word in barred)}
+        unsafe_key_parts = ("implementation", "backbone", "auto_map", "quantization", "transformers_weights", "use_kernels", "kernel_config")
+        return {
+            key: strip_unsafe_keys(each)
+            for key, each in value.items()
+            if not key.startswith("_") and not any(word in key for word in unsafe_key_parts)
+        }
 
     takes_images(config)
-    return AutoConfig.for_model(**cleaned({**config, "use_cache": False}))
+    return AutoConfig.for_model(**strip_unsafe_keys({**config, "use_cache": False}))
 
 
 @contextmanager
-def reported(title: str) -> Iterator[None]:
+def translate_transformers_errors(title: str) -> Iterator[None]:
     """Keep transformers quiet, and make one ConfigError of whatever it raises. title: names the model."""
-    if lacking := [name for name in ("transformers", "peft") if find_spec(name) is None]:
-        raise ConfigError(f"a pretrained model needs {' and '.join(lacking)} here: pip install 'foglearn[models]'")
+    if missing_packages := [name for name in ("transformers", "peft") if find_spec(name) is None]:
+        raise ConfigError(f"a pretrained model needs {' and '.join(missing_packages)} here: pip install 'foglearn[models]'")
     from transformers.utils import logging
 
-    level, bars = logging.get_verbosity(), logging.is_progress_bar_enabled()
+    level, had_progress_bars = logging.get_verbosity(), logging.is_progress_bar_enabled()
     logging.set_verbosity_error()
     logging.disable_progress_bar()
     try:
@@ -202,9 +208,9 @@ def reported(title: str) -> Iterator[None]:
     except Exception as error:
         if type(error) in (FogError, MemoryError):
             raise
-        why = str(error) if isinstance(error, ConfigError) else f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
-        raise ConfigError(f"{title} cannot be used: {why}") from None
+        reason = str(error) if isinstance(error, ConfigError) else f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
+        raise ConfigError(f"{title} cannot be used: {reason}") from None
     finally:
         logging.set_verbosity(level)
-        if bars:
+        if had_progress_bars:
             logging.enable_progress_bar()

@@ -17,36 +17,36 @@ from transformers.utils.constants import IMAGENET_DEFAULT_MEAN, IMAGENET_DEFAULT
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import Provenance
 from fog_common.wire.serving.deployment import StoredFile
-from fog_learning.models.pretrained.base_file import DESCRIPTION, Description, base_cache, identify
-from fog_learning.models.pretrained.hub import Checkpoint
-from fog_learning.models.pretrained.network import Backbone, reported, safe_config, takes_images
-from fog_learning.models.pretrained.preprocessing import preprocessing_of
+from fog_learning.models.pretrained.base_file import DESCRIPTION_TENSOR, BaseDescription, base_cache, hash_file
+from fog_learning.models.pretrained.hub import HubCheckpoint
+from fog_learning.models.pretrained.network import Backbone, safe_config, takes_images, translate_transformers_errors
+from fog_learning.models.pretrained.preprocessing import infer_preprocessing
 
-VOCABULARIES: Final = ("tokenizer.json", "vocab.txt", "vocab.json", "spiece.model", "sentencepiece.bpe.model", "spm.model", "tokenizer.model")
-LOCAL: Final = {"local_files_only": True, "trust_remote_code": False}
+VOCABULARY_FILES: Final = ("tokenizer.json", "vocab.txt", "vocab.json", "spiece.model", "sentencepiece.bpe.model", "spm.model", "tokenizer.model")
+LOCAL_ONLY_OPTIONS: Final = {"local_files_only": True, "trust_remote_code": False}
 
 
-def pack(checkpoint: Checkpoint, title: str, provenance: Provenance | UnsetType = UNSET) -> StoredFile:
+def pack_base(checkpoint: HubCheckpoint, title: str, provenance: Provenance | UnsetType = UNSET) -> StoredFile:
     """Try the model, and put its base into `base_cache`. The same arguments give the same bytes. title: names it in errors. ConfigError."""
-    with reported(title):
-        images, config = takes_images(checkpoint.config), safe_config(checkpoint.config)
-    files = checkpoint.weights()
-    with reported(title):
-        description = _of_images(checkpoint) if images else _of_texts(checkpoint, config)
+    with translate_transformers_errors(title):
+        is_image_model, config = takes_images(checkpoint.config), safe_config(checkpoint.config)
+    files = checkpoint.weight_files()
+    with translate_transformers_errors(title):
+        description = _describe_image_model(checkpoint) if is_image_model else _describe_text_model(checkpoint, config)
         state = {name: tensor for file in files for name, tensor in load_file(file).items()}
         shape = description.preprocessing.image.shape if description.preprocessing else (8,)
-        description = replace(description, width=_tried_width(Backbone(description, state), shape), provenance=provenance)
-    state[DESCRIPTION] = torch.frombuffer(bytearray(msgspec.json.encode(description, order="sorted")), dtype=torch.uint8)
+        description = replace(description, width=_measure_feature_width(Backbone(description, state), shape), provenance=provenance)
+    state[DESCRIPTION_TENSOR] = torch.frombuffer(bytearray(msgspec.json.encode(description, order="sorted")), dtype=torch.uint8)
     cache = base_cache()
-    with reported(f"the folder {cache.folder}"):
+    with translate_transformers_errors(f"the folder {cache.folder}"):
         cache.folder.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=cache.folder) as scratch:
-            save_file(state, draft := Path(scratch, "base"))
-            draft.replace(cache.path((stored := identify(draft)).digest))
+            save_file(state, temporary_file := Path(scratch, "base"))
+            temporary_file.replace(cache.path((stored := hash_file(temporary_file)).digest))
     return stored
 
 
-def _tried_width(backbone: Backbone, shape: tuple[int, ...]) -> int:
+def _measure_feature_width(backbone: Backbone, shape: tuple[int, ...]) -> int:
     """Count the features of an example. ConfigError if a second run gives others, since nodes compute each example's features only once."""
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
@@ -57,10 +57,10 @@ def _tried_width(backbone: Backbone, shape: tuple[int, ...]) -> int:
     return int(first.shape[1])
 
 
-def _of_images(checkpoint: Checkpoint) -> Description:
-    if not any(map(checkpoint.file, ("preprocessor_config.json", "processor_config.json"))):
+def _describe_image_model(checkpoint: HubCheckpoint) -> BaseDescription:
+    if not any(map(checkpoint.fetch_file, ("preprocessor_config.json", "processor_config.json"))):
         raise ConfigError("it has no preprocessor_config.json; save its image processor beside it")
-    return Description(checkpoint.config, preprocessing_of(_image_processor(checkpoint.folder)))
+    return BaseDescription(checkpoint.config, infer_preprocessing(_image_processor(checkpoint.folder)))
 
 
 def _image_processor(folder: Path) -> Any:
@@ -68,18 +68,18 @@ def _image_processor(folder: Path) -> Any:
     settings, _ = transformers.ViTImageProcessorPil.get_image_processor_dict(folder, local_files_only=True)
     if str(settings.get("image_processor_type")).startswith("DINOv3ViTImageProcessor"):
         return transformers.ViTImageProcessorPil.from_dict({"image_mean": IMAGENET_DEFAULT_MEAN, "image_std": IMAGENET_DEFAULT_STD} | settings)
-    return transformers.AutoImageProcessor.from_pretrained(folder, backend="pil", **LOCAL)
+    return transformers.AutoImageProcessor.from_pretrained(folder, backend="pil", **LOCAL_ONLY_OPTIONS)
 
 
-def _of_texts(checkpoint: Checkpoint, config: Any) -> Description:
-    if not (vocabulary := next(filter(checkpoint.file, VOCABULARIES), "")):
+def _describe_text_model(checkpoint: HubCheckpoint, config: Any) -> BaseDescription:
+    if not (vocabulary := next(filter(checkpoint.fetch_file, VOCABULARY_FILES), "")):
         raise ConfigError("it has no tokenizer.json; save its tokenizer beside it")
-    older = () if vocabulary == "tokenizer.json" else ("special_tokens_map.json", "merges.txt", "added_tokens.json")
-    for name in ("tokenizer_config.json", *older):
-        checkpoint.file(name)
-    tokenizer = transformers.AutoTokenizer.from_pretrained(checkpoint.folder, config=config, **LOCAL)
+    legacy_files = () if vocabulary == "tokenizer.json" else ("special_tokens_map.json", "merges.txt", "added_tokens.json")
+    for name in ("tokenizer_config.json", *legacy_files):
+        checkpoint.fetch_file(name)
+    tokenizer = transformers.AutoTokenizer.from_pretrained(checkpoint.folder, config=config, **LOCAL_ONLY_OPTIONS)
     if not hasattr(tokenizer, "backend_tokenizer"):
         raise ConfigError("its tokenizer does not run on the package tokenizers; choose a model with a tokenizer.json")
     if len(tokenizer) > config.vocab_size:
         raise ConfigError(f"its tokenizer has {len(tokenizer)} tokens, but the model only {config.vocab_size}; save its own tokenizer beside it")
-    return Description(checkpoint.config, tokenizer=tokenizer.backend_tokenizer.to_str())
+    return BaseDescription(checkpoint.config, tokenizer=tokenizer.backend_tokenizer.to_str())

@@ -10,35 +10,35 @@ from PIL import Image
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.media import ImageInput, Resample
-from fog_learning.data.images.pixels import fitted
+from fog_learning.data.images.pixels import fit_image
 from fog_learning.models.pretrained.base_file import Preprocessing
 
 TOLERANCE: Final = 0.5
 """Mean difference of the pixels, of 255."""
 
 
-def preprocessing_of(processor: Any) -> Preprocessing:
+def infer_preprocessing(processor: Any) -> Preprocessing:
     """ConfigError if the processor does more than resize, crop and normalise."""
 
-    def processed(image: Image.Image) -> np.ndarray[Any, Any]:
+    def run_processor(image: Image.Image) -> np.ndarray[Any, Any]:
         return np.asarray(processor(images=image, return_tensors="np")["pixel_values"][0], np.float64)
 
-    black, white, red = (processed(Image.new("RGB", (64, 64), colour)) for colour in ("black", "white", "red"))
+    black, white, red = (run_processor(Image.new("RGB", (64, 64), colour)) for colour in ("black", "white", "red"))
     divide = 255 / (white - black)[:, :1, :1]
     shift, bgr = -black[:, :1, :1] * divide, bool(red[0, 0, 0] == black[0, 0, 0])
     noise = Image.frombytes("RGB", (48, 48), np.random.RandomState(0).bytes(48 * 48 * 3))
-    trials = [(image, (processed(image) * divide + shift)[:: -1 if bgr else 1]) for image in map(noise.resize, ((500, 375), (300, 451)))]
+    test_cases = [(image, (run_processor(image) * divide + shift)[:: -1 if bgr else 1]) for image in map(noise.resize, ((500, 375), (300, 451)))]
     for candidate in _candidates(processor.to_dict(), black.shape[1], black.shape[2]):
-        if all(pixels.shape == candidate.shape and np.abs(fitted(image, candidate) - pixels).mean() < TOLERANCE for image, pixels in trials):
+        if all(pixels.shape == candidate.shape and np.abs(fit_image(image, candidate) - pixels).mean() < TOLERANCE for image, pixels in test_cases):
             return Preprocessing(candidate, tuple(shift.round(3).ravel().tolist()), tuple(divide.round(3).ravel().tolist()), bgr)
     raise ConfigError(f"its {type(processor).__name__} does more than resize, crop and normalise an image; choose another model")
 
 
 def _candidates(settings: dict[str, Any], height: int, width: int) -> Iterator[ImageInput]:
     size, resample = settings.get("size") or {}, get_args(Resample)[int(settings.get("resample", 2))]
-    high, wide = (size.get(key) or size.get("shortest_edge") or 0 for key in ("height", "width"))
-    share = settings.get("crop_pct") or 0.875
-    for resize in (None, (high, wide), (int(high / share), int(wide / share))):
+    resized_height, resized_width = (size.get(key) or size.get("shortest_edge") or 0 for key in ("height", "width"))
+    crop_fraction = settings.get("crop_pct") or 0.875
+    for resize in (None, (resized_height, resized_width), (int(resized_height / crop_fraction), int(resized_width / crop_fraction))):
         if resize is None or (resize[0] >= height and resize[1] >= width):
             yield ImageInput((height, width), 3, "crop", resample, resize)
             yield ImageInput((height, width), 3, "stretch", resample, resize)

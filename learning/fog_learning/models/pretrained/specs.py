@@ -18,19 +18,19 @@ from fog_learning.models.spec import Block, ModelSpec
 def trained_spec(section: Pretrained, input_shape: Shape, classes: int) -> ModelSpec:
     """What a job trains. The base decides the shape of its inputs."""
     if section.train != "head":
-        return whole_spec(section, classes)
+        return full_network_spec(section, classes)
     return ModelSpec(PRETRAINED, (section.pinned.width,), classes, (Block("head", (Flatten(), Linear("linear", classes))),))
 
 
-def whole_spec(section: Pretrained, classes: int) -> ModelSpec:
+def full_network_spec(section: Pretrained, classes: int) -> ModelSpec:
     return ModelSpec(PRETRAINED, section.raw_shape, classes, factory=PRETRAINED, arguments={"section": section, "files": {}})
 
 
-def is_network(spec: ModelSpec) -> bool:
-    """Whether `whole_spec` has made it. A module of the registry may have the same name."""
+def is_full_pretrained_network(spec: ModelSpec) -> bool:
+    """Whether `full_network_spec` has made it. A module of the registry may have the same name."""
     return spec.factory == PRETRAINED and spec.shipped is None
 
 
-def with_files(spec: ModelSpec, files: Mapping[str, str]) -> ModelSpec:
+def with_weight_files(spec: ModelSpec, files: Mapping[str, str]) -> ModelSpec:
     """Tell a whole network the files of weights by name, among which it looks for its base. Other specs stay as they are."""
-    return replace(spec, arguments=spec.arguments | {"files": files}) if is_network(spec) else spec
+    return replace(spec, arguments=spec.arguments | {"files": files}) if is_full_pretrained_network(spec) else spec

@@ -30,26 +30,26 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
-from fog_learning.core.method import Method, Role, ledger_of
+from fog_learning.core.method import Method, Role, round_log_of
 from fog_learning.core.op import Op
-from fog_learning.core.op_table import rows
+from fog_learning.core.op_table import ops_named
 from fog_learning.core.round_settings import OptimizerSettings, StarSettings
 from fog_learning.features.asynchrony import check_asynchronous_star
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.buffered import costs
-from fog_learning.protocols.buffered.channel import CompressedServerEnd, CompressedTrainerEnd
+from fog_learning.protocols.buffered.channel import CompressedBufferServerChannel, CompressedBufferTrainerChannel
 from fog_learning.protocols.buffered.evaluation import ServerEvaluations, TrainerEvaluations
 from fog_learning.protocols.buffered.messages import (
     SERVER,
-    CodedTurnCall,
+    CodedLocalRoundCall,
     EvaluationAnswer,
     EvaluationCall,
-    TurnBehind,
-    TurnCall,
-    TurnTrouble,
-    TurnUpdate,
+    FullModelRequest,
+    LocalRoundCall,
+    LocalRoundFailed,
+    LocalRoundUpdate,
 )
-from fog_learning.protocols.buffered.sampling import TurnSampler
+from fog_learning.protocols.buffered.sampling import ConcurrencySampler
 from fog_learning.protocols.buffered.server import BufferServer
 from fog_learning.protocols.buffered.trainer import BufferTrainer
 from fog_learning.protocols.evaluator import descriptor as evaluator
@@ -57,18 +57,18 @@ from fog_learning.protocols.evaluator.descriptor import Evaluator
 from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
 from fog_learning.protocols.rounds import first_weights
 from fog_learning.protocols.rounds.learner_state import LearnerState
-from fog_learning.protocols.rounds.strikes import Strikes
-from fog_learning.protocols.star.trainer import AVERAGING, UNDONE, Trainer
+from fog_learning.protocols.rounds.strikes import StrikeCounter
+from fog_learning.protocols.star.trainer import FEDAVG_OPS, MAX_UNDO_ROUNDS, Trainer
 from fog_learning.strategies.commands import ServerStrategy
 
 
-def with_asynchronous(method: Method, *ops: Op) -> Method:
+def with_asynchronous_variant(method: Method, *ops: Op) -> Method:
     """Return the descriptor of a star that also takes the section `rounds`. ops: those that the method adds to the star's."""
-    variant = asynchronous(method, *rows("evaluate_adapted"), *ops)
+    variant = asynchronous_variant(method, *ops_named("evaluate_adapted"), *ops)
     return replace(method, variant=lambda job: None if job.rounds is None else variant)
 
 
-def asynchronous(method: Method, *ops: Op) -> Method:
+def asynchronous_variant(method: Method, *ops: Op) -> Method:
     """The descriptor of a star for its jobs with the section `rounds`."""
     return replace(
         method,
@@ -79,21 +79,25 @@ def asynchronous(method: Method, *ops: Op) -> Method:
             evaluator.role(SERVER),
         ),
         messages=(
-            TurnCall,
-            TurnUpdate,
-            TurnTrouble,
-            CodedTurnCall,
-            TurnBehind,
+            LocalRoundCall,
+            LocalRoundUpdate,
+            LocalRoundFailed,
+            CodedLocalRoundCall,
+            FullModelRequest,
             *evaluator.MESSAGES,
             *first_weights.MESSAGES,
             EvaluationCall,
             EvaluationAnswer,
         ),
-        ops=(*rows("init", "train", "evaluate", "evaluate_local", "difference", "vet", "advance", "server_opt", "aggregate"), *compression.OPS, *ops),
+        ops=(
+            *ops_named("init", "train", "evaluate", "evaluate_local", "difference", "vet", "advance", "server_opt", "aggregate"),
+            *compression.OPS,
+            *ops,
+        ),
         summed="",
         build=partial(build, method),
         check=partial(check, method),
-        demands=partial(costs.demands, method),
+        demands=partial(costs.requirements, method),
         traffic=costs.traffic,
     )
 
@@ -103,37 +107,37 @@ def build(synchronous: Method, job: JobFile, plan: StarSettings, peer: Peer) -> 
         return Evaluator()
     layers = ",".join(plan.layers)
     if peer.role == SERVER:
-        return replace(server(job, plan, peer), layers=layers or UNSET)
-    star = synchronous.build(job, plan, peer)
-    assert isinstance(star, Trainer)
-    given = star.ops or AVERAGING
-    ops = replace(given, numbers={"layers": layers, **given.numbers}) if layers else star.ops
+        return replace(build_server(job, plan, peer), layers=layers or UNSET)
+    star_trainer = synchronous.build(job, plan, peer)
+    assert isinstance(star_trainer, Trainer)
+    base_ops = star_trainer.ops or FEDAVG_OPS
+    ops = replace(base_ops, numbers={"layers": layers, **base_ops.numbers}) if layers else star_trainer.ops
     return BufferTrainer(
         peer.slot,
         plan.nominal_steps,
         plan.prox_mu,
-        compressed=CompressedTrainerEnd.of(job, peer.slot),
-        state=LearnerState(UNDONE) if star.keeps else LearnerState.of(job),
-        evaluations=TrainerEvaluations.of(job, peer.slot, ops),
+        compressed=CompressedBufferTrainerChannel.from_job(job, peer.slot),
+        state=LearnerState(MAX_UNDO_ROUNDS) if star_trainer.keeps_local_state else LearnerState.from_job(job),
+        evaluations=TrainerEvaluations.from_job(job, peer.slot, ops),
         ops=ops,
     )
 
 
-def server(job: JobFile, plan: OptimizerSettings, peer: Peer) -> BufferServer:
+def build_server(job: JobFile, plan: OptimizerSettings, peer: Peer) -> BufferServer:
     assert job.rounds is not None
     return BufferServer(
         job.rounds,
-        ledger_of(job),
+        round_log_of(job),
         job.averaging,
-        Strikes(job.averaging.strikes),
+        StrikeCounter(job.averaging.strikes),
         job.stragglers.deadline_s,
-        RemoteEvaluation.of(job, peer),
-        compressed=CompressedServerEnd.of(job),
-        learner=bool(job.learner or job.privacy.dp) or UNSET,
-        first_weights=first_weights.FirstWeightsRequest.of(job),
-        sampler=TurnSampler.of(job),
-        evaluations=ServerEvaluations.of(job),
-        strategy=ServerStrategy.of(job, plan),
+        RemoteEvaluation.from_job(job, peer),
+        compressed=CompressedBufferServerChannel.from_job(job),
+        loss_is_optional=bool(job.learner or job.privacy.dp) or UNSET,
+        first_weights=first_weights.FirstWeightsRequest.from_job(job),
+        sampler=ConcurrencySampler.from_job(job),
+        evaluations=ServerEvaluations.from_job(job),
+        strategy=ServerStrategy.for_job(job, plan),
     )
 
 

@@ -6,94 +6,94 @@ from typing import Annotated, Final
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
-from fog_common.runtime.machine import Catching, Numbers, Ref
-from fog_common.wire.types import AnyFloat, Round, Text, Whole, Word
-from fog_learning.compression.messages import Delivery, Receipt, Stamp
+from fog_common.runtime.machine import CatchUpMessage, Metrics, Ref
+from fog_common.wire.types import AnyFloat, NonNegativeInt, Round, ShortStr, Text
+from fog_learning.compression.messages import ModelDelivery, Receipt, UpdateId
 
 SERVER: Final = "server"
-MOST_BASES: Final = 4
+MAX_BASES: Final = 4
 
 
-class Base(Struct, frozen=True, array_like=True):
+class ModelVersion(Struct, frozen=True, array_like=True):
     """The name of a model of the server. version: rounds closed; branch: digest of their updates, since a round may be closed again."""
 
     version: Round
-    branch: Word
+    branch: ShortStr
 
 
-Bases = Annotated[tuple[Base, ...], Meta(min_length=1, max_length=MOST_BASES)]
+ModelVersions = Annotated[tuple[ModelVersion, ...], Meta(min_length=1, max_length=MAX_BASES)]
 
 
-class TurnCall(Struct, frozen=True, tag="TurnCall"):
+class LocalRoundCall(Struct, frozen=True, tag="TurnCall"):
     """Server -> trainer: the update of this turn is wanted. A trainer ignores an older one, and answers one that comes again once more.
 
     bases: models from which the update may be made, the oldest first; model: the last of them.
     """
 
-    turn: Round
-    bases: Bases
+    local_round: Round = field(name="turn")
+    bases: ModelVersions
     model: Ref = field(name="weights")
 
 
-class CodedTurnCall(Catching, frozen=True, tag="CodedTurnCall"):
-    """As TurnCall, in a job that compresses. model: the way to the reference model of the last base; receipt: of the trainer's earlier turns."""
+class CodedLocalRoundCall(CatchUpMessage, frozen=True, tag="CodedTurnCall"):
+    """As LocalRoundCall, in a job that compresses. model: the way to the reference model of the last base; receipt: of the trainer's earlier turns."""
 
-    turn: Round
-    bases: Bases
-    model: Delivery
+    local_round: Round = field(name="turn")
+    bases: ModelVersions
+    model: ModelDelivery
     receipt: Receipt
 
     @property
-    def catches_up(self) -> bool:
-        return self.model.whole is not None
+    def is_catch_up(self) -> bool:
+        return self.model.full_model is not None
 
 
-class TurnBehind(Struct, frozen=True, tag="TurnBehind"):
+class FullModelRequest(Struct, frozen=True, tag="TurnBehind"):
     """Trainer -> server: the changes of a call lead from no model here. The server answers once for each update, with the whole model."""
 
-    turn: Round
+    local_round: Round = field(name="turn")
 
 
-class TurnUpdate(Struct, frozen=True, tag="TurnUpdate", omit_defaults=True):
+class LocalRoundUpdate(Struct, frozen=True, tag="TurnUpdate", omit_defaults=True):
     """Trainer -> server: the update of a turn, as the change of its base. Only the first one of an open turn counts."""
 
-    turn: Round
-    base: Base
+    local_round: Round = field(name="turn")
+    base: ModelVersion
     change: Ref
-    examples: Whole
+    examples: NonNegativeInt
     loss: AnyFloat | UnsetType = UNSET
-    digest: Whole = 0
+    digest: NonNegativeInt = 0
     """With compression: that of the base's reference model."""
-    stamp: Stamp | None = None
-    metrics: Numbers | UnsetType = UNSET
+    update_id: UpdateId | None = field(default=None, name="stamp")
+    metrics: Metrics | UnsetType = UNSET
     """A Learner's `train_NAME`."""
 
     @property
-    def numbers(self) -> Numbers:
+    def all_metrics(self) -> Metrics:
         """The loss and the metrics, as far as there are any."""
         return {**(self.metrics or {}), **({} if self.loss is UNSET else {"loss": self.loss})}
 
 
-class TurnTrouble(Struct, frozen=True, tag="TurnTrouble"):
+class LocalRoundFailed(Struct, frozen=True, tag="TurnTrouble"):
     """Trainer -> server: the training of an open turn failed. why: the reason, for a person."""
 
-    turn: Round
-    why: Text
+    local_round: Round = field(name="turn")
+    reason: Text = field(name="why")
 
 
 class EvaluationCall(Struct, frozen=True, tag="EvaluationCall"):
     """Server -> trainer: evaluate this model on the held-out rows. Without compression the model comes whole, with the digest 0."""
 
-    base: Base
-    model: Delivery
+    base: ModelVersion
+    model: ModelDelivery
 
 
 class EvaluationAnswer(Struct, frozen=True, tag="EvaluationAnswer", omit_defaults=True):
     """Trainer -> server. base, digest: those of the call; part: as in `core.evaluation_sums`; why: the reason if there is none, for a person."""
 
-    base: Base
-    digest: Whole
-    part: Numbers = {}
-    why: Text = ""
-    behind: bool = False
+    base: ModelVersion
+    digest: NonNegativeInt
+    metrics: Metrics = field(default={}, name="part")
+    reason: Text = field(default="", name="why")
+    needs_full_model: bool = field(default=False, name="behind")
     """The changes of the call lead from no model here. The server answers once, with the whole model."""

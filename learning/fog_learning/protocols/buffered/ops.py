@@ -9,63 +9,65 @@ from typing import Any
 
 import numpy as np
 
-from fog_common.buffers import note_read
+from fog_common.buffers import record_bytes_read
 from fog_common.errors import OpError
-from fog_learning.compression.ops import decoded
-from fog_learning.compression.vectors import VectorForm
+from fog_learning.compression.ops import decode_update
+from fog_learning.compression.vectors import VectorLayout
 from fog_learning.core.array_backend import ArrayBackend
-from fog_learning.core.arrays import Arrays, narrowed, widened
+from fog_learning.core.arrays import Arrays, cast_to, to_float64
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
-from fog_learning.strategies.fedavg import in_blocks
+from fog_learning.strategies.fedavg import split_into_blocks
 from fog_learning.strategies.robust import combine
 from fog_learning.strategies.update_checks import is_finite
 
 
-def difference(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def difference(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """change: trained - base, with the names, shapes and dtypes of the model."""
     trained, base = inputs["trained"], inputs["base"]
     change = Arrays.packed({name: (tensor.dtype, tensor.shape) for name, tensor in trained.items()})
     for name, tensor in trained.items():
-        if name in backend.untrained:
+        if name in backend.untrained_tensors:
             change[name][...] = tensor
         else:
             np.subtract(tensor, base[name], out=change[name])
     return {"change": change}, {}
 
 
-def advance(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def advance(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """weights: one model, by the rule, of the models weights + factor{i} · add{i}, for `updates` changes that fit (`vet`).
 
     With the rule mean this is weights + Σ n{i} · factor{i} · add{i} / Σ n{i}, added in float64 in the order of i. Other rules and their numbers are
     those of `combine`. allowed: the scheme by which the changes are coded, if they are. OpError if the result is not finite.
     With the rule each these models are outputs too, as add{i}, for the job's strategy.
     """
-    old, count = inputs["weights"], int(numbers["updates"])
-    changes, factors = [inputs[f"add{i}"] for i in range(count)], [float(numbers[f"factor{i}"]) for i in range(count)]
-    if allowed := str(numbers.get("allowed", "")):
-        form = VectorForm(old, backend.untrained)
-        changes = [form.model(*decoded(form, change, None, allowed)) for change in changes]
-    if numbers["rule"] != "mean":
-        moved = {f"add{i}": _moved(backend, old, [changes[i]], [1.0], [factors[i]]) for i in range(count)}
-        outputs, measured = combine(backend, task, {"like": old, **moved}, {**numbers, "without": ""})
-        return outputs | (moved if numbers["rule"] == "each" else {}), measured
-    examples = [float(numbers[f"n{i}"]) for i in range(count)]
-    weights = _moved(backend, old, changes, [n / sum(examples) for n in examples], factors)
-    if bad := next((name for name, tensor in weights.items() if name not in backend.untrained and not is_finite(tensor)), None):
-        raise OpError(f"{bad} is not finite after the round's changes; lower rounds.server_lr or train.lr")
+    old_weights, count = inputs["weights"], int(params["updates"])
+    changes, factors = [inputs[f"add{i}"] for i in range(count)], [float(params[f"factor{i}"]) for i in range(count)]
+    if allowed := str(params.get("allowed", "")):
+        layout = VectorLayout(old_weights, backend.untrained_tensors)
+        changes = [layout.unflatten(*decode_update(layout, change, None, allowed)) for change in changes]
+    if params["rule"] != "mean":
+        client_models = {f"add{i}": _apply_changes(backend, old_weights, [changes[i]], [1.0], [factors[i]]) for i in range(count)}
+        outputs, metrics = combine(backend, task, {"like": old_weights, **client_models}, {**params, "without": ""})
+        return outputs | (client_models if params["rule"] == "each" else {}), metrics
+    examples = [float(params[f"n{i}"]) for i in range(count)]
+    weights = _apply_changes(backend, old_weights, changes, [n / sum(examples) for n in examples], factors)
+    if non_finite_name := next((name for name, tensor in weights.items() if name not in backend.untrained_tensors and not is_finite(tensor)), None):
+        raise OpError(f"{non_finite_name} is not finite after the round's changes; lower rounds.server_lr or train.lr")
     return {"weights": weights}, {"bytes": float(weights.size_bytes)}
 
 
-def _moved(backend: ArrayBackend, old: Arrays, changes: list[Arrays], shares: list[float], factors: list[float]) -> Arrays:
+def _apply_changes(backend: ArrayBackend, old_weights: Arrays, changes: list[Arrays], shares: list[float], factors: list[float]) -> Arrays:
     """old + Σ share · factor · change; of untrained tensors Σ share · change."""
-    new = Arrays.packed({name: (tensor.dtype, tensor.shape) for name, tensor in old.items()})
-    for name, tensor in old.items():
-        trained = name not in backend.untrained
-        for result, start, *parts in zip(in_blocks(new[name]), in_blocks(tensor), *(in_blocks(change[name]) for change in changes), strict=True):
-            total = np.array(start, np.float64) if trained else np.zeros(len(start))
+    new_weights = Arrays.packed({name: (tensor.dtype, tensor.shape) for name, tensor in old_weights.items()})
+    for name, tensor in old_weights.items():
+        is_trained = name not in backend.untrained_tensors
+        for result, start, *parts in zip(
+            split_into_blocks(new_weights[name]), split_into_blocks(tensor), *(split_into_blocks(change[name]) for change in changes), strict=True
+        ):
+            total = np.array(start, np.float64) if is_trained else np.zeros(len(start))
             for part, share, factor in zip(parts, shares, factors, strict=True):
-                total += widened(part) * (share * factor if trained else share)
-                note_read(part.nbytes)
-            result[:] = narrowed(total, tensor.dtype)
-    return new
+                total += to_float64(part) * (share * factor if is_trained else share)
+                record_bytes_read(part.nbytes)
+            result[:] = cast_to(total, tensor.dtype)
+    return new_weights

@@ -6,43 +6,45 @@ from collections.abc import Collection
 
 from msgspec import UNSET, Struct, UnsetType, field
 
-from fog_learning.job.participation import Participation, SlotStanding, lot
+from fog_learning.job.participation import Participation, SlotSamplingStats, random_draw
 from fog_learning.job.sections import JobFile
 
 
-class TurnSampler(Struct):
+class ConcurrencySampler(Struct):
     """Gives each free place to an idle slot. The job's rule ranks the slots as in synchronous rounds, with the number of the draw as its round."""
 
-    rules: Participation
+    participation: Participation = field(name="rules")
     seed: int
-    draws: int = 0
-    standings: dict[int, SlotStanding] = field(default_factory=dict)
+    draw_count: int = field(default=0, name="draws")
+    standings: dict[int, SlotSamplingStats] = field(default_factory=dict)
     """Of all slots so far, if the rule reads them."""
     drawn_at: dict[int, float] = field(default_factory=dict)
     """Slot -> job time at which it was drawn, until it answers. Only for a rule that reads times."""
 
     @classmethod
-    def of(cls, job: JobFile) -> TurnSampler | UnsetType:
+    def from_job(cls, job: JobFile) -> ConcurrencySampler | UnsetType:
         """Return UNSET for a job in which all nodes train all the time."""
         return UNSET if job.participation is None else cls(job.participation, job.seed)
 
-    def draw(self, idle: Collection[int], training: int, live: int, now: float) -> list[int]:
-        """Choose idle slots for the places that `training` of the `live` nodes leave free."""
-        free, rule = self.rules.among(live) - training, self.rules.rule
-        if free <= 0 or not idle:
+    def draw(self, idle_slots: Collection[int], training_count: int, live_count: int, now: float) -> list[int]:
+        """Choose idle slots for the places that `training_count` of the `live_count` nodes leave free."""
+        vacancies, rule = self.participation.sample_size(live_count) - training_count, self.participation.rule
+        if vacancies <= 0 or not idle_slots:
             return []
-        standings = {slot: self.standings.get(slot) or SlotStanding(self.draws) for slot in idle}
-        self.draws += 1
-        drawn = sorted(idle, key=lambda slot: (rule.rank(standings[slot], self.draws), lot(self.seed, self.draws, slot)))[:free]
+        standings = {slot: self.standings.get(slot) or SlotSamplingStats(self.draw_count) for slot in idle_slots}
+        self.draw_count += 1
+        drawn = sorted(idle_slots, key=lambda slot: (rule.rank(standings[slot], self.draw_count), random_draw(self.seed, self.draw_count, slot)))[
+            :vacancies
+        ]
         for slot in drawn:
-            standings[slot].called = self.draws
-        if rule.remembers:
+            standings[slot].last_called_round = self.draw_count
+        if rule.keeps_stats:
             self.standings |= standings
-        if rule.listens:
+        if rule.needs_measurements:
             self.drawn_at |= dict.fromkeys(drawn, now)
         return drawn
 
-    def answered(self, slot: int, now: float) -> None:
+    def record_answer(self, slot: int, now: float) -> None:
         """Note how long the slot has taken for its update."""
-        if (since := self.drawn_at.pop(slot, None)) is not None:
-            self.standings[slot].seconds = max(0.0, now - since)
+        if (drawn_at := self.drawn_at.pop(slot, None)) is not None:
+            self.standings[slot].response_time_s = max(0.0, now - drawn_at)

@@ -13,112 +13,120 @@ from fog_common.runtime.machine import (
     Command,
     Delivered,
     Event,
-    Failed,
     Finish,
     Joined,
     Left,
-    Measure,
-    Numbers,
-    OpNumbers,
+    Metrics,
+    OpCompleted,
+    OpFailed,
+    OpParams,
     Peer,
-    Ran,
     Ref,
-    Rewound,
+    ReportMetric,
+    Restored,
     RoundRecord,
-    Run,
-    Save,
+    RunOp,
+    SaveCheckpoint,
     Send,
+    SetTimer,
     Started,
     Waiting,
-    WakeAt,
 )
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.text import printable
-from fog_learning.compression.channel import SERVER_OPS
-from fog_learning.core.evaluation_sums import rated_numbers
-from fog_learning.core.round_log import Ledger
+from fog_learning.compression.channel import SERVER_OP_DESCRIPTIONS
+from fog_learning.core.evaluation_sums import evaluation_metrics
+from fog_learning.core.round_log import RoundLog
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.sections import Asynchrony
 from fog_learning.protocols.buffered.channel import ServerWithChannel
 from fog_learning.protocols.buffered.evaluation import ServerEvaluations
-from fog_learning.protocols.buffered.messages import MOST_BASES, Base, EvaluationAnswer, EvaluationCall, TurnBehind, TurnTrouble, TurnUpdate
-from fog_learning.protocols.buffered.sampling import TurnSampler
+from fog_learning.protocols.buffered.messages import (
+    MAX_BASES,
+    EvaluationAnswer,
+    EvaluationCall,
+    FullModelRequest,
+    LocalRoundFailed,
+    LocalRoundUpdate,
+    ModelVersion,
+)
+from fog_learning.protocols.buffered.sampling import ConcurrencySampler
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
 from fog_learning.protocols.rounds.quorum_and_deadline import stale_weight
-from fog_learning.protocols.rounds.strikes import Strikes
-from fog_learning.protocols.rounds.train_metrics import mean_metrics, measure_loss
-from fog_learning.protocols.star.messages import branch_of
-from fog_learning.strategies.commands import ServerStrategy, few
+from fog_learning.protocols.rounds.strikes import StrikeCounter
+from fog_learning.protocols.rounds.train_metrics import mean_metrics, report_loss
+from fog_learning.protocols.star.messages import next_branch
+from fog_learning.strategies.commands import ServerStrategy, too_few_updates_note
 
 
-class Turn(Struct, array_like=True):
+class LocalRound(Struct, array_like=True):
     """The next update of a slot; all earlier ones were counted or refused."""
 
     task: str
     number: int = 1
-    bases: tuple[Base, ...] = ()
+    bases: tuple[ModelVersion, ...] = ()
     """Models that the trainer was given for it; (): it is not invited yet."""
 
 
-class Turns(Struct):
-    of: dict[int, Turn] = field(default_factory=dict)
+class LocalRoundTable(Struct):
+    by_slot: dict[int, LocalRound] = field(default_factory=dict, name="of")
     """By slot, for all trainers so far."""
-    slots: dict[str, int] = field(default_factory=dict)
+    slot_by_task: dict[str, int] = field(default_factory=dict, name="slots")
     """Task -> slot."""
     live: dict[int, bool] = field(default_factory=dict)
     """Slots of live trainers whose nodes are in the job."""
     training: dict[int, bool] = field(default_factory=dict)
     """Live slots that are invited and have not answered."""
-    troubled: dict[int, str] = field(default_factory=dict)
+    errors_by_slot: dict[int, str] = field(default_factory=dict, name="troubled")
     """Live slot -> reason for which its training failed; it is invited again when a round closes."""
 
     def admit(self, peer: Peer) -> None:
-        self.of.setdefault(peer.slot, Turn(peer.task))
-        self.slots[peer.task], self.live[peer.slot] = peer.slot, True
+        self.by_slot.setdefault(peer.slot, LocalRound(peer.task))
+        self.slot_by_task[peer.task], self.live[peer.slot] = peer.slot, True
 
-    def lose(self, slot: int) -> None:
+    def remove(self, slot: int) -> None:
         """The slot's trainer is gone, or out of the job. Its turn stays open, since its update may be on its way."""
-        for group in (self.live, self.training, self.troubled):
+        for group in (self.live, self.training, self.errors_by_slot):
             group.pop(slot, None)
 
-    def invite(self, slot: int, base: Base) -> Turn:
+    def invite(self, slot: int, base: ModelVersion) -> LocalRound:
         """A live trainer is asked for the update of its turn, from this model. A training that it has begun for this turn still counts."""
-        turn = self.of[slot]
-        if base not in turn.bases:
-            turn.bases = (*turn.bases[: MOST_BASES - 1], base)
+        local_round = self.by_slot[slot]
+        if base not in local_round.bases:
+            local_round.bases = (*local_round.bases[: MAX_BASES - 1], base)
         self.training[slot] = True
-        self.troubled.pop(slot, None)
-        return turn
+        self.errors_by_slot.pop(slot, None)
+        return local_round
 
-    def expects(self, slot: int, update: TurnUpdate) -> bool:
-        turn = self.of[slot]
-        return update.turn == turn.number and update.base in turn.bases
+    def expects(self, slot: int, update: LocalRoundUpdate) -> bool:
+        local_round = self.by_slot[slot]
+        return update.local_round == local_round.number and update.base in local_round.bases
 
-    def end(self, slot: int) -> None:
+    def finish(self, slot: int) -> None:
         """The update of the slot's turn has come."""
-        turn = self.of[slot]
-        turn.number, turn.bases = turn.number + 1, ()
+        local_round = self.by_slot[slot]
+        local_round.number, local_round.bases = local_round.number + 1, ()
         self.training.pop(slot, None)
-        self.troubled.pop(slot, None)
+        self.errors_by_slot.pop(slot, None)
 
-    def excuse(self, slot: int, number: int, why: str) -> bool:
+    def record_failure(self, slot: int, local_round: int, reason: str) -> bool:
         """The training of that turn has failed; returns whether the server waited for it."""
-        if number != self.of[slot].number or self.training.pop(slot, None) is None:
+        if local_round != self.by_slot[slot].number or self.training.pop(slot, None) is None:
             return False
-        self.troubled[slot] = why
+        self.errors_by_slot[slot] = reason
         return True
 
-    def tasks(self, slots: Iterable[int]) -> dict[int, str]:
+    def live_tasks(self, slots: Iterable[int]) -> dict[int, str]:
         """Slot -> task, for those of these slots that are live."""
-        return {slot: self.of[slot].task for slot in sorted(slots) if slot in self.live}
+        return {slot: self.by_slot[slot].task for slot in sorted(slots) if slot in self.live}
 
-    def on_time(self, oldest: int) -> list[int]:
+    def slots_on_time(self, oldest_version: int) -> list[int]:
         """Slots whose running training may still count. oldest: the first version from which an update counts."""
-        return [slot for slot in self.training if self.of[slot].bases[-1].version >= oldest]
+        return [slot for slot in self.training if self.by_slot[slot].bases[-1].version >= oldest_version]
 
 
-DAMPING: Final = 0.5
+STALENESS_EXPONENT: Final = 0.5
 """An update that is s rounds stale counts with (1 + s) ** -DAMPING (Nguyen et al. 2022, section 5)."""
 
 
@@ -126,59 +134,63 @@ class SlotUpdate(Struct, frozen=True, array_like=True):
     """An update that the server has taken, and its slot."""
 
     slot: int
-    update: TurnUpdate
+    update: LocalRoundUpdate
 
     def staleness(self, version: int) -> int:
         """Rounds by which its base is older than this version."""
         return version - self.update.base.version
 
 
-def advance(rules: Aggregation, server_lr: float, version: int, weights: Ref, arrivals: Sequence[SlotUpdate], scheme: str | None = None) -> Run:
+def advance_op(
+    aggregation: Aggregation, server_lr: float, version: int, weights: Ref, arrivals: Sequence[SlotUpdate], scheme: str | None = None
+) -> RunOp:
     """The op that makes the next version, with the tag ("advanced", that version). The order of the arrivals has no effect. scheme: their codec."""
     refs: dict[str, Ref] = {"weights": weights}
-    numbers: OpNumbers = {"rule": rules.rule, "byzantine": rules.byzantine or 0, "clip": rules.clip or 0.0, "updates": len(arrivals)}
-    numbers |= {"allowed": scheme} if scheme else {}
+    params: OpParams = {"rule": aggregation.rule, "byzantine": aggregation.byzantine or 0, "clip": aggregation.clip or 0.0, "updates": len(arrivals)}
+    params |= {"allowed": scheme} if scheme else {}
     for index, arrival in enumerate(sorted(arrivals, key=lambda arrival: arrival.slot)):
         refs[f"add{index}"] = arrival.update.change
-        numbers[f"n{index}"] = arrival.update.examples
-        numbers[f"factor{index}"] = stale_weight(server_lr, arrival.staleness(version), DAMPING)
-    return Run("advance", refs, ("advanced", version + 1), numbers)
+        params[f"n{index}"] = arrival.update.examples
+        params[f"factor{index}"] = stale_weight(server_lr, arrival.staleness(version), STALENESS_EXPONENT)
+    return RunOp("advance", refs, ("advanced", version + 1), params)
 
 
-def strategy_step(strategy: ServerStrategy, version: int, weights: Ref, advanced: Mapping[str, Ref], arrivals: Sequence[SlotUpdate]) -> Run:
-    """The op that follows `advance`, whose outputs it takes as the round's mean and updates. It has the tag ("stepped", the next version)."""
+def strategy_op(strategy: ServerStrategy, version: int, weights: Ref, advance_outputs: Mapping[str, Ref], arrivals: Sequence[SlotUpdate]) -> RunOp:
+    """The op that follows `advance_op`, whose outputs it takes as the round's mean and updates. It has the tag ("stepped", the next version)."""
     ordered = sorted(arrivals, key=lambda arrival: arrival.slot)
-    each = [(advanced[f"add{i}"], float(arrival.update.examples)) for i, arrival in enumerate(ordered) if f"add{i}" in advanced]
-    examples, number = sum(arrival.update.examples for arrival in arrivals), version + 1
-    run = strategy.step(weights, advanced["weights"], ("stepped", number), number, len(arrivals), examples, each)
-    return replace(run, numbers={**run.numbers, **{f"slot{i}": ordered[i].slot for i in range(len(each))}})
+    client_models = [
+        (advance_outputs[f"add{i}"], float(arrival.update.examples)) for i, arrival in enumerate(ordered) if f"add{i}" in advance_outputs
+    ]
+    examples, round_number = sum(arrival.update.examples for arrival in arrivals), version + 1
+    run = strategy.step_op(weights, advance_outputs["weights"], ("stepped", round_number), round_number, len(arrivals), examples, client_models)
+    return replace(run, numbers={**run.numbers, **{f"slot{i}": ordered[i].slot for i in range(len(client_models))}})
 
 
-def record_of(version: int, arrivals: Sequence[SlotUpdate], busy: Slots, now: float, learner: bool = False) -> RoundRecord:
+def round_record(version: int, arrivals: Sequence[SlotUpdate], pending_slots: Slots, now: float, loss_is_optional: bool = False) -> RoundRecord:
     """The record of the round after this version. busy: slots whose updates are left for later rounds. learner: the job has one."""
-    stale = [arrival.staleness(version) for arrival in arrivals]
-    means = mean_metrics((arrival.update.examples, arrival.update.numbers) for arrival in arrivals)
-    trained = means if learner else {"loss": means.get("loss", 0.0)}
+    stalenesses = [arrival.staleness(version) for arrival in arrivals]
+    means = mean_metrics((arrival.update.examples, arrival.update.all_metrics) for arrival in arrivals)
+    training_metrics = means if loss_is_optional else {"loss": means.get("loss", 0.0)}
     return RoundRecord(
         version + 1,
         now,
         len(arrivals),
         sum(arrival.update.examples for arrival in arrivals),
-        {**trained, "mean_staleness": sum(stale) / len(stale), "most_staleness": float(max(stale))},
+        {**training_metrics, "mean_staleness": sum(stalenesses) / len(stalenesses), "most_staleness": float(max(stalenesses))},
         Slots.of(*(arrival.slot for arrival in arrivals)).bits(),
-        busy.bits(),
-        order=tuple((arrival.slot, arrival.update.turn, arrival.update.base.version) for arrival in arrivals),
+        pending_slots.bits(),
+        order=tuple((arrival.slot, arrival.update.local_round, arrival.update.base.version) for arrival in arrivals),
     )
 
 
-PATIENCE_S: Final = 30.0
+NAME_STRAGGLERS_AFTER_S: Final = 30.0
 """A round that any trainer could close names them after so long."""
-_OPS: Final = {
+_OP_DESCRIPTIONS: Final = {
     "init": "creating the initial weights",
     "advanced": "averaging",
     "stepped": "the server's step",
     "rated": "the evaluation",
-    **SERVER_OPS,
+    **SERVER_OP_DESCRIPTIONS,
 }
 
 
@@ -189,31 +201,31 @@ class BufferServer(ServerWithChannel):
     """
 
     settings: Asynchrony
-    ledger: Ledger
-    rules: Aggregation
-    conduct: Strikes
+    round_log: RoundLog = field(name="ledger")
+    aggregation: Aggregation = field(name="rules")
+    strikes: StrikeCounter = field(name="conduct")
     deadline_s: float | None = None
-    remote: RemoteEvaluation | None = None
-    turns: Turns = field(default_factory=Turns)
+    remote_evaluation: RemoteEvaluation | None = field(default=None, name="remote")
+    local_rounds: LocalRoundTable = field(default_factory=LocalRoundTable, name="turns")
     weights: Ref | None = None
-    base: Base = Base(0, "")
+    base: ModelVersion = ModelVersion(0, "")
     """Name of the weights."""
     unchecked: dict[int, SlotUpdate] = field(default_factory=dict)
     """Updates whose check runs, by slot."""
     buffer: dict[int, SlotUpdate] = field(default_factory=dict)
     """Checked updates, by slot, in the order of their arrival."""
-    taken: int = 0
+    aggregating_count: int = field(default=0, name="taken")
     """So many first ones of the buffer are in the running op."""
     opened_at: float = 0.0
-    too_stale: int = 0
+    too_stale_count: int = field(default=0, name="too_stale")
     """Updates that were refused for their staleness."""
-    few: int = 0
+    last_underfilled_round: int = field(default=0, name="few")
     """The last round that had too few updates for the job's rule."""
     stopping: bool = False
-    learner: bool | UnsetType = UNSET
+    loss_is_optional: bool | UnsetType = field(default=UNSET, name="learner")
     """The job has a Learner, which chooses the metrics of its training."""
     first_weights: FirstWeightsRequest | UnsetType = UNSET
-    sampler: TurnSampler | UnsetType = UNSET
+    sampler: ConcurrencySampler | UnsetType = UNSET
     evaluations: ServerEvaluations | UnsetType = UNSET
     strategy: ServerStrategy | UnsetType = UNSET
     layers: str | UnsetType = UNSET
@@ -222,301 +234,352 @@ class BufferServer(ServerWithChannel):
     @asks_first_weights
     @evaluated_remotely
     def step(self, event: Event, now: float) -> list[Command]:
-        if self.ledger.over:
+        if self.round_log.over:
             return []
-        commands = [*self._react(event, now), *self._drop_stale(now), *self._sample(now), *self._advance_if_ready(now), *self._pool(now)]
-        return self.channel.in_order(commands)
+        commands = [
+            *self._handle_event(event, now),
+            *self._drop_stale_updates(now),
+            *self._sample_idle_slots(now),
+            *self._advance_if_ready(now),
+            *self._collect_evaluations(now),
+        ]
+        return self.channel.order_commands(commands)
 
-    def _react(self, event: Event, now: float) -> list[Command]:
+    def _handle_event(self, event: Event, now: float) -> list[Command]:
         match event:
             case Started(roster):
-                self._meet(roster)
-                return [self.channel.first(("init",), self.layers or "")]
-            case Rewound(label, roster):  # invitations and updates since the checkpoint may be lost
-                self._meet(roster)
+                self._set_roster(roster)
+                return [self.channel.first_model_op(("init",), self.layers or "")]
+            case Restored(label, roster):  # invitations and updates since the checkpoint may be lost
+                self._set_roster(roster)
                 return [
-                    *self._restore(label),
-                    *map(self._check, self.unchecked.values()),
-                    *self._invite(self.turns.live),
-                    *self._ask_again(self.turns.live),
+                    *self._ops_after_restore(label),
+                    *map(self._check_update_op, self.unchecked.values()),
+                    *self._invite_slots(self.local_rounds.live),
+                    *self._repeat_evaluation_calls(self.local_rounds.live),
                 ]
             case Joined(peer) if peer.role == "trainer":
-                self._admit(peer)
-                return [*self._invite([peer.slot]), *self._ask_again([peer.slot])]
+                self._admit_trainer(peer)
+                return [*self._invite_slots([peer.slot]), *self._repeat_evaluation_calls([peer.slot])]
             case Left(peer, False) if peer.role == "trainer":  # in order: Joined comes with its new instance
-                self.turns.lose(peer.slot)
-            case Delivered(sender, TurnUpdate() | TurnTrouble() | TurnBehind() | EvaluationAnswer()) if not self._takes_part(sender):
-                return [Measure("updates", 1, "bad")]
+                self.local_rounds.remove(peer.slot)
+            case Delivered(sender, LocalRoundUpdate() | LocalRoundFailed() | FullModelRequest() | EvaluationAnswer()) if not self._is_participant(
+                sender
+            ):
+                return [ReportMetric("updates", 1, "bad")]
             case Delivered(sender, EvaluationAnswer() as answer) if self.evaluations:
-                return self.evaluations.hear(self.turns.slots[sender], sender, answer)
-            case Delivered(sender, TurnUpdate() as update) if self._is_open:
-                return self._hear(SlotUpdate(self.turns.slots[sender], update), now)
-            case Delivered(sender, TurnTrouble(turn, why)) if self.turns.excuse(self.turns.slots[sender], turn, printable(why, 300)):
-                return [Measure("updates", 1, "troubled")]
-            case Delivered(sender, TurnBehind()) if self.channel.behind(self.turns.slots[sender]):
-                return self._invite([self.turns.slots[sender]])
-            case Ran(("init",), refs, numbers):
-                self.weights = self.channel.begin(refs, numbers)
-                return [Save(0), *self._open(self.turns.live, now)]
-            case Ran(("checked", int(slot), turn)) if self._checks(slot, turn):
+                return self.evaluations.receive_answer(self.local_rounds.slot_by_task[sender], sender, answer)
+            case Delivered(sender, LocalRoundUpdate() as update) if self._is_open:
+                return self._receive_update(SlotUpdate(self.local_rounds.slot_by_task[sender], update), now)
+            case Delivered(sender, LocalRoundFailed(local_round, reason)) if self.local_rounds.record_failure(
+                self.local_rounds.slot_by_task[sender], local_round, printable(reason, 300)
+            ):
+                return [ReportMetric("updates", 1, "troubled")]
+            case Delivered(sender, FullModelRequest()) if self.channel.request_full_model(self.local_rounds.slot_by_task[sender]):
+                return self._invite_slots([self.local_rounds.slot_by_task[sender]])
+            case OpCompleted(("init",), refs, metrics):
+                self.weights = self.channel.on_first_model(refs, metrics)
+                return [SaveCheckpoint(0), *self._open_round(self.local_rounds.live, now)]
+            case OpCompleted(("checked", int(slot), local_round)) if self._is_being_checked(slot, local_round):
                 self.buffer[slot] = self.unchecked.pop(slot)
-            case Failed(("checked", int(slot), turn), why) if self._checks(slot, turn):
+            case OpFailed(("checked", int(slot), local_round), reason) if self._is_being_checked(slot, local_round):
                 del self.unchecked[slot]
-                return self._refuse(slot, why)
-            case Ran(("advanced", number), refs, numbers) if self.taken and number == self.ledger.round:
-                self.few = self.ledger.round if numbers.get("median") else self.few
+                return self._refuse_update(slot, reason)
+            case OpCompleted(("advanced", round_number), refs, metrics) if self.aggregating_count and round_number == self.round_log.round:
+                self.last_underfilled_round = self.round_log.round if metrics.get("median") else self.last_underfilled_round
                 if self.strategy and self.weights is not None:
-                    return [strategy_step(self.strategy, self.base.version, self.weights, refs, self._taken)]
-                return self._publish(refs["weights"], now)
-            case Ran(("stepped", number), refs) if self.strategy and self.taken and number == self.ledger.round:
-                return self._publish(self.strategy.stepped(refs), now)
-            case Ran((what, *_)) if what in SERVER_OPS:
-                if (weights := self.channel.ran(event)) is not None:
-                    return self._closed(weights, now)
-                if what == "rebuilt":
-                    return self.ledger.finish(self._model) if self.stopping else self._invite(self.turns.live)
-            case Ran(("rated", number), _, numbers):
-                return self._evaluated(int(number), rated_numbers(numbers))
-            case Failed((str(what), *_), why) if what in _OPS:
-                return self.ledger.fail(f"{_OPS[what]} failed in round {self.ledger.round}: {why}")
+                    return [strategy_op(self.strategy, self.base.version, self.weights, refs, self._aggregating_updates)]
+                return self._publish_weights(refs["weights"], now)
+            case OpCompleted(("stepped", round_number), refs) if self.strategy and self.aggregating_count and round_number == self.round_log.round:
+                return self._publish_weights(self.strategy.apply_step_outputs(refs), now)
+            case OpCompleted((op_kind, *_)) if op_kind in SERVER_OP_DESCRIPTIONS:
+                if (weights := self.channel.on_op_completed(event)) is not None:
+                    return self._close_round(weights, now)
+                if op_kind == "rebuilt":
+                    return self.round_log.finish(self._model) if self.stopping else self._invite_slots(self.local_rounds.live)
+            case OpCompleted(("rated", round_number), _, metrics):
+                return self._on_evaluated(int(round_number), evaluation_metrics(metrics))
+            case OpFailed((str(op_kind), *_), reason) if op_kind in _OP_DESCRIPTIONS:
+                return self.round_log.fail(f"{_OP_DESCRIPTIONS[op_kind]} failed in round {self.round_log.round}: {reason}")
         return []
 
     def waiting(self, now: float) -> Waiting | None:
         if self.first_weights:
             return self.first_weights.waiting()
-        if not self._is_open or self.taken:
+        if not self._is_open or self.aggregating_count:
             if self.evaluations:
-                return self.evaluations.waiting(self.ledger, self._evaluators)
-            return None if self.remote is None else self.remote.waiting(self.ledger)
-        have, training = len(self.buffer) + len(self.unchecked), self.turns.training
-        if not have and not training:
-            return Waiting("trainers that are not held out" if self._held_out else "trainers", 0, 1, (), self.opened_at)
-        possible = have + len(training) + len(self._idle)
-        need = min(self.settings.buffer, possible)
-        named = possible == need or now >= self.opened_at + PATIENCE_S
-        who = tuple(self.turns.of[slot].task for slot in sorted(training)) if named else ()
-        return Waiting("updates", min(have, need), need, who, self.opened_at, None if self._is_overdue(now) else self._ends_at)
+                return self.evaluations.waiting(self.round_log, self._evaluators)
+            return None if self.remote_evaluation is None else self.remote_evaluation.waiting(self.round_log)
+        received_count, training = len(self.buffer) + len(self.unchecked), self.local_rounds.training
+        if not received_count and not training:
+            return Waiting("trainers that are not held out" if self._held_out_count else "trainers", 0, 1, (), self.opened_at)
+        possible_count = received_count + len(training) + len(self._idle_slots)
+        needed_count = min(self.settings.buffer, possible_count)
+        should_name_tasks = possible_count == needed_count or now >= self.opened_at + NAME_STRAGGLERS_AFTER_S
+        awaited_tasks = tuple(self.local_rounds.by_slot[slot].task for slot in sorted(training)) if should_name_tasks else ()
+        return Waiting(
+            "updates",
+            min(received_count, needed_count),
+            needed_count,
+            awaited_tasks,
+            self.opened_at,
+            None if self._is_overdue(now) else self._deadline_at,
+        )
 
-    def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
+    def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         """Rounds that wait for their evaluation close without it, so that the history has the order of all updates in the result."""
         self.stopping = True
-        finish = self._rebuild() or (super().stop(why, roster, now) if self.weights is None else [Finish({"weights": self._model}, self.figures())])
-        return [*self.ledger.skip_ratings(), *finish]
+        finish = self._rebuild_weights() or (
+            super().stop(reason, roster, now) if self.weights is None else [Finish({"weights": self._model}, self.latest_metrics())]
+        )
+        return [*self.round_log.skip_evaluations(), *finish]
 
-    def copied(self) -> Self | None:
+    def state_for_replica(self) -> Self | None:
         """The replica has no models if the channel can rebuild them (ADR 40). The job's last weights stay."""
-        if not self._is_open or (replica := super().copied()) is None:
+        if not self._is_open or (replica := super().state_for_replica()) is None:
             return None
         evaluations = self.evaluations and ServerEvaluations(adaptation=self.evaluations.adaptation)
         return replace(replica, weights=None, evaluations=evaluations, strategy=self.strategy and self.strategy.for_small_replica())
 
-    def _rebuild(self) -> list[Command]:
+    def _rebuild_weights(self) -> list[Command]:
         """The op that makes the weights which a replica lacks; [] for any other checkpoint."""
         self.weights, ops = self.channel.rebuild(self.weights, self.layers or "")
         return ops
 
-    def _restore(self, label: int) -> list[Command]:
+    def _ops_after_restore(self, label: int) -> list[Command]:
         """The ops that stood before the checkpoint, which the runtime does not repeat."""
-        if not self.channel.rebuilds:
+        if not self.channel.rebuilds_models:
             return []
-        self.taken, rebuilding = 0, self._rebuild()
-        if self.evaluations and rebuilding:  # a replica lacks the models of the open evaluations
-            return [*rebuilding, *self.ledger.skip_ratings()]
-        return [*rebuilding, *(() if self.remote or self.evaluations else self._evaluate(label, self.opened_at))]
+        self.aggregating_count, rebuild_ops = 0, self._rebuild_weights()
+        if self.evaluations and rebuild_ops:  # a replica lacks the models of the open evaluations
+            return [*rebuild_ops, *self.round_log.skip_evaluations()]
+        return [*rebuild_ops, *(() if self.remote_evaluation or self.evaluations else self._start_evaluation(label, self.opened_at))]
 
-    def note(self) -> str:
-        live, size = len(self._trainers), self.settings.buffer
+    def status_note(self) -> str:
+        live_count, buffer_size = len(self._trainer_slots), self.settings.buffer
         parts = (
-            self.conduct.note(),
-            0 < live < size and f"rounds close with {live} of {size} updates, since no more nodes take part",
-            self.too_stale and f"updates refused as too stale (rounds.max_staleness: {self.settings.max_staleness}): {self.too_stale}",
-            few(self.rules, self.few),
-            self.channel.note(),
-            self.remote and self.remote.note,
-            self.evaluations and self.evaluations.note,
+            self.strikes.status_note(),
+            0 < live_count < buffer_size and f"rounds close with {live_count} of {buffer_size} updates, since no more nodes take part",
+            self.too_stale_count and f"updates refused as too stale (rounds.max_staleness: {self.settings.max_staleness}): {self.too_stale_count}",
+            too_few_updates_note(self.aggregation, self.last_underfilled_round),
+            self.channel.status_note(),
+            self.remote_evaluation and self.remote_evaluation.status_note,
+            self.evaluations and self.evaluations.status_note,
         )
         return "; ".join(str(part) for part in parts if part)
 
     def progress(self) -> int:
-        return self.ledger.shown
+        return self.round_log.displayed_round
 
     # -- trainers --------------------------------------------------------------------------
 
-    def _meet(self, roster: tuple[Peer, ...]) -> None:
-        training = list(self.turns.training)
-        for slot in list(self.turns.live):
-            self.turns.lose(slot)
+    def _set_roster(self, roster: tuple[Peer, ...]) -> None:
+        training = list(self.local_rounds.training)
+        for slot in list(self.local_rounds.live):
+            self.local_rounds.remove(slot)
         for peer in roster:
             if peer.role == "trainer":
-                self._admit(peer)
-        self.turns.training = {slot: True for slot in training if slot in self.turns.live}
+                self._admit_trainer(peer)
+        self.local_rounds.training = {slot: True for slot in training if slot in self.local_rounds.live}
 
-    def _admit(self, peer: Peer) -> None:
+    def _admit_trainer(self, peer: Peer) -> None:
         """Let a trainer take part, unless its node is out of the job."""
-        self.turns.admit(peer)
-        if not self.conduct.meet(peer):
-            self.turns.lose(peer.slot)
+        self.local_rounds.admit(peer)
+        if not self.strikes.add_peer(peer):
+            self.local_rounds.remove(peer.slot)
 
-    def _name(self, slot: int) -> str:
+    def _describe_slot(self, slot: int) -> str:
         return f"slot {slot}"
 
-    def _takes_part(self, task: str) -> bool:
-        return task in self.turns.slots and not self.conduct.is_out(task)
+    def _is_participant(self, task: str) -> bool:
+        return task in self.local_rounds.slot_by_task and not self.strikes.is_excluded(task)
 
-    def _invite(self, slots: Iterable[int]) -> list[Command]:
+    def _invite_slots(self, slots: Iterable[int]) -> list[Command]:
         """Call those of these slots that have no update here. With sampling only those that were drawn; the others may be drawn again."""
-        free = [
-            slot for slot in slots if slot >= self._held_out and slot in self.turns.live and slot not in self.buffer and slot not in self.unchecked
+        free_slots = [
+            slot
+            for slot in slots
+            if slot >= self._held_out_count and slot in self.local_rounds.live and slot not in self.buffer and slot not in self.unchecked
         ]
         if not self.sampler:
-            return self._call(free)
-        for slot in free:
-            self.turns.troubled.pop(slot, None)
-        return self._call(slot for slot in free if slot in self.turns.training)
+            return self._call_slots(free_slots)
+        for slot in free_slots:
+            self.local_rounds.errors_by_slot.pop(slot, None)
+        return self._call_slots(slot for slot in free_slots if slot in self.local_rounds.training)
 
-    def _sample(self, now: float) -> list[Command]:
+    def _sample_idle_slots(self, now: float) -> list[Command]:
         """Give the free places to idle slots. Once the round has its updates, they wait for its model."""
-        if not self.sampler or not self._can_call or self.taken or len(self.buffer) + len(self.unchecked) >= self.settings.buffer:
+        if not self.sampler or not self._can_call or self.aggregating_count or len(self.buffer) + len(self.unchecked) >= self.settings.buffer:
             return []
-        return self._call(self.sampler.draw(self._idle, len(self.turns.training), len(self._trainers), now))
+        return self._call_slots(self.sampler.draw(self._idle_slots, len(self.local_rounds.training), len(self._trainer_slots), now))
 
     @property
-    def _held_out(self) -> int:
+    def _held_out_count(self) -> int:
         return self.evaluations.held_out if self.evaluations else 0
 
     @property
-    def _trainers(self) -> set[int]:
+    def _trainer_slots(self) -> set[int]:
         """Live slots that are not held out."""
-        return {slot for slot in self.turns.live if slot >= self._held_out}
+        return {slot for slot in self.local_rounds.live if slot >= self._held_out_count}
 
     @property
-    def _idle(self) -> list[int]:
+    def _idle_slots(self) -> list[int]:
         """Live slots that wait to be drawn."""
-        busy = (self.turns.training, self.turns.troubled, self.buffer, self.unchecked)
-        return list(self._trainers.difference(*busy)) if self.sampler else []
+        busy = (self.local_rounds.training, self.local_rounds.errors_by_slot, self.buffer, self.unchecked)
+        return list(self._trainer_slots.difference(*busy)) if self.sampler else []
 
     @property
     def _can_call(self) -> bool:
-        return self._is_open and not self.ledger.over and not self.channel.rebuilding
+        return self._is_open and not self.round_log.over and not self.channel.rebuilding
 
-    def _call(self, slots: Iterable[int]) -> list[Command]:
+    def _call_slots(self, slots: Iterable[int]) -> list[Command]:
         if self.weights is None or not self._can_call:
             return []
-        turns = {slot: self.turns.invite(slot, self.base) for slot in sorted(slots)}
-        return [Send(turn.task, self.channel.call(slot, turn.number, turn.bases, self.weights), latest=True) for slot, turn in turns.items()]
+        local_rounds = {slot: self.local_rounds.invite(slot, self.base) for slot in sorted(slots)}
+        return [
+            Send(local_round.task, self.channel.call(slot, local_round.number, local_round.bases, self.weights), latest=True)
+            for slot, local_round in local_rounds.items()
+        ]
 
     # -- updates ---------------------------------------------------------------------------
 
-    def _hear(self, arrival: SlotUpdate, now: float) -> list[Command]:
+    def _receive_update(self, arrival: SlotUpdate, now: float) -> list[Command]:
         slot, update = arrival.slot, arrival.update
-        if not self.turns.expects(slot, update):
-            return [Measure("updates", 1, "repeated" if update.turn < self.turns.of[slot].number else "late")]
-        self.turns.end(slot)
+        if not self.local_rounds.expects(slot, update):
+            return [ReportMetric("updates", 1, "repeated" if update.local_round < self.local_rounds.by_slot[slot].number else "late")]
+        self.local_rounds.finish(slot)
         if self.sampler:
-            self.sampler.answered(slot, now)
-        self.channel.answered(slot, update)
-        if why := self.conduct.overstated(self.turns.of[slot].task, update.examples):
-            return self._refuse(slot, why)
-        if update.base.version < self._oldest:
-            return self._expire(slot)
+            self.sampler.record_answer(slot, now)
+        self.channel.record_answer(slot, update)
+        if reason := self.strikes.example_count_error(self.local_rounds.by_slot[slot].task, update.examples):
+            return self._refuse_update(slot, reason)
+        if update.base.version < self._oldest_allowed_version:
+            return self._drop_stale_update(slot)
         self.unchecked[slot] = arrival
-        return [self._check(arrival)]
+        return [self._check_update_op(arrival)]
 
-    def _check(self, arrival: SlotUpdate) -> Run:
+    def _check_update_op(self, arrival: SlotUpdate) -> RunOp:
         assert self.weights is not None
-        return self.channel.check(arrival.update, self.weights, ("checked", arrival.slot, arrival.update.turn))
+        return self.channel.check_update_op(arrival.update, self.weights, ("checked", arrival.slot, arrival.update.local_round))
 
-    def _checks(self, slot: int, turn: int | str) -> bool:
-        return slot in self.unchecked and self.unchecked[slot].update.turn == turn
+    def _is_being_checked(self, slot: int, local_round: int | str) -> bool:
+        return slot in self.unchecked and self.unchecked[slot].update.local_round == local_round
 
-    def _refuse(self, slot: int, why: str) -> list[Command]:
+    def _refuse_update(self, slot: int, reason: str) -> list[Command]:
         """Count a bad update; its trainer tries again until its node is out of the job."""
-        if self.conduct.refuse(self.turns.of[slot].task, why):
-            self.turns.lose(slot)
-        return [Measure("updates", 1, "bad"), *self._invite([slot])]
+        if self.strikes.record_refusal(self.local_rounds.by_slot[slot].task, reason):
+            self.local_rounds.remove(slot)
+        return [ReportMetric("updates", 1, "bad"), *self._invite_slots([slot])]
 
     @property
-    def _oldest(self) -> int:
+    def _oldest_allowed_version(self) -> int:
         """The first version from which an update counts in the open round."""
         return 0 if self.settings.max_staleness is None else self.base.version - self.settings.max_staleness
 
-    def _expire(self, slot: int) -> list[Command]:
-        self.too_stale += 1
+    def _drop_stale_update(self, slot: int) -> list[Command]:
+        self.too_stale_count += 1
         self.buffer.pop(slot, None)
-        return [Measure("updates", 1, "late"), *self._invite([slot])]
+        return [ReportMetric("updates", 1, "late"), *self._invite_slots([slot])]
 
     # -- rounds ----------------------------------------------------------------------------
 
     @property
     def _is_open(self) -> bool:
         """Whether a round is open: the first weights are made, and the last ones are not."""
-        return self.ledger.round > self.base.version and not self.stopping
+        return self.round_log.round > self.base.version and not self.stopping
 
     @property
-    def _ends_at(self) -> float | None:
+    def _deadline_at(self) -> float | None:
         return None if self.deadline_s is None else self.opened_at + self.deadline_s
 
     def _is_overdue(self, now: float) -> bool:
-        return self._ends_at is not None and now >= self._ends_at - 1e-9
+        return self._deadline_at is not None and now >= self._deadline_at - 1e-9
 
-    def _open(self, slots: Iterable[int], now: float) -> list[Command]:
+    def _open_round(self, slots: Iterable[int], now: float) -> list[Command]:
         """Open the next round, and give its model to these slots."""
-        self.ledger.open()
+        self.round_log.open()
         self.opened_at = now
-        return [*self._invite(slots), *([] if self._ends_at is None else [WakeAt(self._ends_at)])]
+        return [*self._invite_slots(slots), *([] if self._deadline_at is None else [SetTimer(self._deadline_at)])]
 
-    def _drop_stale(self, now: float) -> list[Command]:
+    def _drop_stale_updates(self, now: float) -> list[Command]:
         """Refuse the updates that became too stale in the buffer, before a round takes them."""
-        stale = [slot for slot, arrival in self.buffer.items() if arrival.update.base.version < self._oldest] if self._is_ready(now) else []
-        return [command for slot in stale for command in self._expire(slot)]
+        stale = (
+            [slot for slot, arrival in self.buffer.items() if arrival.update.base.version < self._oldest_allowed_version]
+            if self._is_ready_to_aggregate(now)
+            else []
+        )
+        return [command for slot in stale for command in self._drop_stale_update(slot)]
 
     def _advance_if_ready(self, now: float) -> list[Command]:
-        if not self._is_ready(now):
+        if not self._is_ready_to_aggregate(now):
             return []
         if not self.buffer:
-            slot = min(self.turns.troubled)
-            return self.ledger.fail(f"no trainer can continue in round {self.ledger.round}: {self._name(slot)}: {self.turns.troubled[slot]}")
+            slot = min(self.local_rounds.errors_by_slot)
+            return self.round_log.fail(
+                f"no trainer can continue in round {self.round_log.round}: {self._describe_slot(slot)}: {self.local_rounds.errors_by_slot[slot]}"
+            )
         assert self.weights is not None
-        self.taken = min(len(self.buffer), self.settings.buffer)
-        return [advance(self.rules, self.settings.server_lr, self.base.version, self.weights, self._taken, self.channel.scheme)]
+        self.aggregating_count = min(len(self.buffer), self.settings.buffer)
+        return [
+            advance_op(
+                self.aggregation, self.settings.server_lr, self.base.version, self.weights, self._aggregating_updates, self.channel.up_scheme_name
+            )
+        ]
 
-    def _is_ready(self, now: float) -> bool:
+    def _is_ready_to_aggregate(self, now: float) -> bool:
         """Whether the open round waits for no further update, and its op has not begun."""
-        if self.ledger.over or self.taken or not self._is_open:
+        if self.round_log.over or self.aggregating_count or not self._is_open:
             return False
         if self.buffer and (len(self.buffer) >= self.settings.buffer or self._is_overdue(now)):
             return True
-        return bool(self.buffer or self.turns.troubled) and not (self.turns.training or self.unchecked or self._idle)
+        return bool(self.buffer or self.local_rounds.errors_by_slot) and not (self.local_rounds.training or self.unchecked or self._idle_slots)
 
     @property
-    def _taken(self) -> list[SlotUpdate]:
-        return list(self.buffer.values())[: self.taken]
+    def _aggregating_updates(self) -> list[SlotUpdate]:
+        return list(self.buffer.values())[: self.aggregating_count]
 
-    def _record(self, arrivals: list[SlotUpdate], now: float) -> RoundRecord:
+    def _round_record(self, arrivals: list[SlotUpdate], now: float) -> RoundRecord:
         """The record of the round that closes with these updates."""
-        later = Slots.of(*self.turns.on_time(self._oldest), *list(self.buffer)[self.taken :], *self.unchecked, *self._idle, *range(self._held_out))
-        record = record_of(self.base.version, arrivals, later, now, bool(self.learner))
-        return replace(record, numbers=record.numbers | self.channel.numbers)
+        pending_slots = Slots.of(
+            *self.local_rounds.slots_on_time(self._oldest_allowed_version),
+            *list(self.buffer)[self.aggregating_count :],
+            *self.unchecked,
+            *self._idle_slots,
+            *range(self._held_out_count),
+        )
+        record = round_record(self.base.version, arrivals, pending_slots, now, bool(self.loss_is_optional))
+        return replace(record, numbers=record.numbers | self.channel.round_metrics)
 
-    def _publish(self, weights: Ref, now: float) -> list[Command]:
-        return self.channel.publish(weights, self.ledger.round) or self._closed(weights, now)
+    def _publish_weights(self, weights: Ref, now: float) -> list[Command]:
+        return self.channel.publish(weights, self.round_log.round) or self._close_round(weights, now)
 
-    def _closed(self, weights: Ref, now: float) -> list[Command]:
+    def _close_round(self, weights: Ref, now: float) -> list[Command]:
         """The next model is ready: close the round, checkpoint, and open the next or finish."""
-        arrivals, before, ledger = self._taken, self.base, self.ledger
-        record = self._record(arrivals, now)
+        arrivals, previous_base, round_log = self._aggregating_updates, self.base, self.round_log
+        record = self._round_record(arrivals, now)
         for arrival in arrivals:
-            self.channel.count(arrival.slot, self.buffer.pop(arrival.slot).update)
-        parts = [(arrival.update.turn, (arrival.slot,), arrival.update.base.branch) for arrival in arrivals]
-        number = record.round
-        self.weights, self.base, self.taken = weights, Base(number, branch_of(before.branch, parts)), 0
-        closed = ledger.close(record, rate=ledger.rates(number), weights=self._model)
-        measured = [*measure_loss(record.numbers), Measure("staleness_rounds", record.numbers["most_staleness"])]
-        evaluating = self._evaluate(number, now)
-        if ledger.last:
+            self.channel.count_update(arrival.slot, self.buffer.pop(arrival.slot).update)
+        update_keys = [(arrival.update.local_round, (arrival.slot,), arrival.update.base.branch) for arrival in arrivals]
+        round_number = record.round
+        self.weights, self.base, self.aggregating_count = weights, ModelVersion(round_number, next_branch(previous_base.branch, update_keys)), 0
+        close_commands = round_log.close(record, rate=round_log.is_evaluated(round_number), weights=self._model)
+        metric_commands = [*report_loss(record.numbers), ReportMetric("staleness_rounds", record.numbers["most_staleness"])]
+        evaluation_commands = self._start_evaluation(round_number, now)
+        if round_log.is_last_round:
             self.buffer, self.unchecked = {}, {}
-            return [*closed, Save(number), *measured, *(evaluating if ledger.waits_for(number) else ledger.finish(weights))]
-        return [*closed, Save(number), *measured, *self._open([*(arrival.slot for arrival in arrivals), *self.turns.troubled], now), *evaluating]
+            return [
+                *close_commands,
+                SaveCheckpoint(round_number),
+                *metric_commands,
+                *(evaluation_commands if round_log.awaits_evaluation(round_number) else round_log.finish(weights)),
+            ]
+        return [
+            *close_commands,
+            SaveCheckpoint(round_number),
+            *metric_commands,
+            *self._open_round([*(arrival.slot for arrival in arrivals), *self.local_rounds.errors_by_slot], now),
+            *evaluation_commands,
+        ]
 
     # -- evaluation ------------------------------------------------------------------------
 
@@ -529,30 +592,30 @@ class BufferServer(ServerWithChannel):
     @property
     def _evaluators(self) -> dict[int, str]:
         """Slot -> task, of the trainers for which a federated evaluation waits."""
-        return self.turns.tasks(self.turns.live)
+        return self.local_rounds.live_tasks(self.local_rounds.live)
 
-    def _evaluate(self, number: int, now: float) -> list[Command]:
-        if not self.ledger.waits_for(number):
+    def _start_evaluation(self, round_number: int, now: float) -> list[Command]:
+        if not self.round_log.awaits_evaluation(round_number):
             return []
         if not self.evaluations:
-            return [Run("evaluate", {"weights": self._model}, ("rated", number), {"round": number})]
+            return [RunOp("evaluate", {"weights": self._model}, ("rated", round_number), {"round": round_number})]
         model = self.channel.evaluation_model(self._model, self.evaluations.digest)
-        return self.evaluations.begin(EvaluationCall(self.base, model), self._model, self._evaluators, now, number >= self.ledger.rounds)
+        return self.evaluations.begin(EvaluationCall(self.base, model), self._model, self._evaluators, now, round_number >= self.round_log.rounds)
 
-    def _ask_again(self, slots: Iterable[int]) -> list[Command]:
-        return self.evaluations.ask_again(self.turns.tasks(slots)) if self.evaluations else []
+    def _repeat_evaluation_calls(self, slots: Iterable[int]) -> list[Command]:
+        return self.evaluations.ask_again(self.local_rounds.live_tasks(slots)) if self.evaluations else []
 
-    def _pool(self, now: float) -> list[Command]:
+    def _collect_evaluations(self, now: float) -> list[Command]:
         """Record the federated evaluations that have ended. After the last round they have the alarm."""
-        if not self.evaluations or self.ledger.over or self.stopping:
+        if not self.evaluations or self.round_log.over or self.stopping:
             return []
-        ended = self.evaluations.ended(self.ledger, self._evaluators, now)
-        commands = [command for number, numbers in ended for command in self._evaluated(number, numbers)]
-        waiting = self.evaluations.waiting(self.ledger, {})
-        return [*commands, WakeAt(waiting.until)] if waiting and waiting.until else commands
+        finished = self.evaluations.pop_finished(self.round_log, self._evaluators, now)
+        commands = [command for round_number, metrics in finished for command in self._on_evaluated(round_number, metrics)]
+        waiting = self.evaluations.waiting(self.round_log, {})
+        return [*commands, SetTimer(waiting.until)] if waiting and waiting.until else commands
 
-    def _evaluated(self, number: int, numbers: Numbers) -> list[Command]:
-        recorded = self.ledger.rate(number, numbers)
-        if not recorded or number < self.ledger.rounds:
-            return recorded
-        return [*recorded, *self.ledger.finish(self._model)]
+    def _on_evaluated(self, round_number: int, metrics: Metrics) -> list[Command]:
+        commands = self.round_log.record_evaluation(round_number, metrics)
+        if not commands or round_number < self.round_log.rounds:
+            return commands
+        return [*commands, *self.round_log.finish(self._model)]

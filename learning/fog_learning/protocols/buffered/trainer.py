@@ -9,30 +9,39 @@ from fog_common.runtime.machine import (
     Command,
     Delivered,
     Event,
-    Failed,
     Joined,
-    Numbers,
-    OpNumbers,
+    Metrics,
+    OpCompleted,
+    OpFailed,
+    OpParams,
     Peer,
-    Ran,
     Ref,
-    Rewound,
-    Run,
-    Save,
+    Restored,
+    RunOp,
+    SaveCheckpoint,
     Send,
     Started,
     Tag,
     Waiting,
 )
-from fog_learning.compression.channel import Model
-from fog_learning.compression.messages import Delivery
+from fog_learning.compression.channel import CallModel
+from fog_learning.compression.messages import ModelDelivery
 from fog_learning.protocols.buffered.channel import TrainerWithChannel
 from fog_learning.protocols.buffered.evaluation import TrainerEvaluations
-from fog_learning.protocols.buffered.messages import SERVER, Base, CodedTurnCall, EvaluationCall, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
+from fog_learning.protocols.buffered.messages import (
+    SERVER,
+    CodedLocalRoundCall,
+    EvaluationCall,
+    FullModelRequest,
+    LocalRoundCall,
+    LocalRoundFailed,
+    LocalRoundUpdate,
+    ModelVersion,
+)
 from fog_learning.protocols.rounds.first_weights import gives_first_weights
 from fog_learning.protocols.rounds.learner_state import LearnerState
-from fog_learning.protocols.rounds.train_metrics import measure_loss, train_metrics
-from fog_learning.protocols.star.trainer import AVERAGING, TrainerOps
+from fog_learning.protocols.rounds.train_metrics import report_loss, train_metrics
+from fog_learning.protocols.star.trainer import FEDAVG_OPS, TrainerOps
 
 
 class BufferTrainer(TrainerWithChannel):
@@ -41,146 +50,156 @@ class BufferTrainer(TrainerWithChannel):
     slot: int
     steps: int
     prox_mu: float = 0.0
-    server: tuple[str, int, int] = ("", 0, 0)
+    server_instance: tuple[str, int, int] = field(default=("", 0, 0), name="server")
     """(node, view, incarnation) of the server's instance."""
-    newest: tuple[int, int] = (0, 0)
+    newest_call: tuple[int, int] = field(default=(0, 0), name="newest")
     """(turn, version) of that instance's newest call."""
-    turn: int = 0
-    base: Base = Base(0, "")
-    running: Tag = ()
+    local_round: int = field(default=0, name="turn")
+    base: ModelVersion = ModelVersion(0, "")
+    running_tag: Tag = field(default=(), name="running")
     """Of the op that runs; its first word names the op."""
-    weights: Ref | None = None
+    base_weights: Ref | None = field(default=None, name="weights")
     """The model from which the running training began."""
-    measured: Numbers = field(default_factory=dict)
+    training_metrics: Metrics = field(default_factory=dict, name="measured")
     """Numbers of the last training."""
-    update: TurnUpdate | None = None
-    """The finished update of `turn`, for a server that asks again."""
-    since: float = 0.0
+    update: LocalRoundUpdate | None = None
+    """The finished update of `local_round`, for a server that asks again."""
+    waiting_since: float = field(default=0.0, name="since")
     state: LearnerState | UnsetType = UNSET
     """A Learner's state, or the personalised one if `ops` keeps it."""
-    saves: int | UnsetType = UNSET
+    checkpoint_count: int | UnsetType = field(default=UNSET, name="saves")
     """Checkpoints so far."""
     evaluations: TrainerEvaluations | UnsetType = UNSET
-    wanted: Delivery | UnsetType = UNSET
+    wanted_model: ModelDelivery | UnsetType = field(default=UNSET, name="wanted")
     """The channel's name for the model of the turn."""
-    made: list[TurnUpdate] | UnsetType = UNSET
+    remembered_updates: list[LocalRoundUpdate] | UnsetType = field(default=UNSET, name="made")
     """The updates that the channel remembers."""
     ops: TrainerOps | UnsetType = UNSET
     """UNSET: those of federated averaging. `layers` is one of their numbers."""
 
     @gives_first_weights
     def step(self, event: Event, now: float) -> list[Command]:
-        evaluating = self.evaluations.step(event, self.state.newest if self.state else None) if self.evaluations else []
-        return [*evaluating, *self._react(event, now)]
+        evaluation_commands = self.evaluations.step(event, self.state.latest if self.state else None) if self.evaluations else []
+        return [*evaluation_commands, *self._handle_event(event, now)]
 
-    def _react(self, event: Event, now: float) -> list[Command]:
+    def _handle_event(self, event: Event, now: float) -> list[Command]:
         match event:
-            case Started(roster) | Rewound(_, roster):
-                self.since = now
+            case Started(roster) | Restored(_, roster):
+                self.waiting_since = now
                 for peer in roster:
-                    self._meet(peer)
+                    self._track_server(peer)
             case Joined(peer):
-                self._meet(peer)
-            case Delivered(sender, TurnCall() | CodedTurnCall() as call) if sender == SERVER and (call.turn, call.bases[-1].version) >= self.newest:
-                self.newest = (call.turn, call.bases[-1].version)
-                return self._called(call)
-            case Delivered(sender, EvaluationCall(base)) if sender == SERVER and self.evaluations and base.version == self.evaluations.last:
-                return self._abandon()  # no round is left for the update, and the result is to have the state that is evaluated
-            case Ran((what, *_)) if event.tag == self.running:
-                self.running, self.since = (), now
-                if what == "fetched" and self.wanted:
-                    self.channel.fetched(event)
-                    return [self._fetch(self.wanted)]
-                return [self._trained(event)] if what == "trained" else self._encoded(event, now)
-            case Failed((what, *_), why) if event.tag == self.running:
-                self.running, self.weights, self.since = (), None, now
-                if what == "fetched" and self.wanted and self.channel.failed(self.wanted):
-                    return [Send(SERVER, TurnBehind(self.turn), latest=True)]
-                return [Send(SERVER, TurnTrouble(self.turn, f"training failed: {why}"), latest=True)]
+                self._track_server(peer)
+            case Delivered(sender, LocalRoundCall() | CodedLocalRoundCall() as call) if (
+                sender == SERVER and (call.local_round, call.bases[-1].version) >= self.newest_call
+            ):
+                self.newest_call = (call.local_round, call.bases[-1].version)
+                return self._on_call(call)
+            case Delivered(sender, EvaluationCall(base)) if sender == SERVER and self.evaluations and base.version == self.evaluations.last_round:
+                return self._abandon_local_round()  # no round is left for the update, and the result is to have the state that is evaluated
+            case OpCompleted((op_kind, *_)) if event.tag == self.running_tag:
+                self.running_tag, self.waiting_since = (), now
+                if op_kind == "fetched" and self.wanted_model:
+                    self.channel.on_fetched(event)
+                    return [self._fetch_model(self.wanted_model)]
+                return [self._on_trained(event)] if op_kind == "trained" else self._on_encoded(event, now)
+            case OpFailed((op_kind, *_), reason) if event.tag == self.running_tag:
+                self.running_tag, self.base_weights, self.waiting_since = (), None, now
+                if op_kind == "fetched" and self.wanted_model and self.channel.on_fetch_failed(self.wanted_model):
+                    return [Send(SERVER, FullModelRequest(self.local_round), latest=True)]
+                return [Send(SERVER, LocalRoundFailed(self.local_round, f"training failed: {reason}"), latest=True)]
         return []
 
     def waiting(self, now: float) -> Waiting | None:
-        return None if self.running else Waiting("the next round", since=self.since)
+        return None if self.running_tag else Waiting("the next round", since=self.waiting_since)
 
     def progress(self) -> int:
-        return self.base.version + 1 if self.turn else 0
+        return self.base.version + 1 if self.local_round else 0
 
-    def own_model(self, shared: Ref | None) -> Ref | Run | None:
-        return self.ops.own_model(shared, self.state.newest if self.state else None, self._numbers) if self.ops else None
+    def personalised_model(self, shared: Ref | None) -> Ref | RunOp | None:
+        return self.ops.personalised_model(shared, self.state.latest if self.state else None, self._op_params) if self.ops else None
 
     @property
-    def _numbers(self) -> OpNumbers:
-        return {"slot": self.slot, **(self.ops or AVERAGING).numbers}
+    def _op_params(self) -> OpParams:
+        return {"slot": self.slot, **(self.ops or FEDAVG_OPS).numbers}
 
-    def _meet(self, peer: Peer) -> None:
-        if peer.role == SERVER and (instance := (peer.node, peer.since, peer.incarnation)) != self.server:
-            self.server, self.newest = instance, (0, 0)  # a new instance may have fallen back
+    def _track_server(self, peer: Peer) -> None:
+        if peer.role == SERVER and (instance := (peer.node, peer.since, peer.incarnation)) != self.server_instance:
+            self.server_instance, self.newest_call = instance, (0, 0)  # a new instance may have fallen back
 
-    def _called(self, call: TurnCall | CodedTurnCall) -> list[Command]:
-        wanted = self.channel.receive(call)
-        updates = (*(self.made or ()), self.update)
-        made = next((update for update in updates if update and update.turn == call.turn and update.base in call.bases), None)
-        if made is None and self.weights is not None and call.turn == self.turn and self.base in call.bases:
+    def _on_call(self, call: LocalRoundCall | CodedLocalRoundCall) -> list[Command]:
+        wanted_model = self.channel.receive(call)
+        updates = (*(self.remembered_updates or ()), self.update)
+        existing_update = next(
+            (update for update in updates if update and update.local_round == call.local_round and update.base in call.bases), None
+        )
+        if existing_update is None and self.base_weights is not None and call.local_round == self.local_round and self.base in call.bases:
             return []
-        obsolete = self._abandon()
-        self.turn, self.base, self.update = call.turn, made.base if made else call.bases[-1], made
-        if made is not None:
-            return [*obsolete, Send(SERVER, made, latest=True)]
-        self.wanted = wanted
-        return [*obsolete, self._fetch(call.model)]
+        cancellations = self._abandon_local_round()
+        self.local_round, self.base, self.update = call.local_round, existing_update.base if existing_update else call.bases[-1], existing_update
+        if existing_update is not None:
+            return [*cancellations, Send(SERVER, existing_update, latest=True)]
+        self.wanted_model = wanted_model
+        return [*cancellations, self._fetch_model(call.model)]
 
-    def _abandon(self) -> list[Command]:
+    def _abandon_local_round(self) -> list[Command]:
         """Give up the running turn, which then leaves no trace in the state."""
-        tag, self.running, self.weights = self.running, (), None
+        tag, self.running_tag, self.base_weights = self.running_tag, (), None
         if self.state:
-            self.state.drop()
+            self.state.discard_training()
         return [Cancel(tag)] if tag else []
 
-    def _tag(self, what: str) -> Tag:
-        return what, self.turn, self.base.branch
+    def _op_tag(self, op_kind: str) -> Tag:
+        return op_kind, self.local_round, self.base.branch
 
-    def _run(self, run: Run) -> Run:
-        self.running = run.tag
+    def _track_op(self, run: RunOp) -> RunOp:
+        self.running_tag = run.tag
         return run
 
-    def _fetch(self, model: Model) -> Command:
+    def _fetch_model(self, model: CallModel) -> Command:
         """Take the next step towards the model of the turn, or begin to train from it."""
-        way = self.channel.fetch(model, self._tag("fetched"), str(self._numbers.get("layers", "")))
-        if way is None:
-            return Send(SERVER, TurnBehind(self.turn), latest=True)
-        if isinstance(way, Run):
-            return self._run(way)
-        self.weights = way
-        return self._run(self.channel.skip(self.turn, model, self._tag("encoded")) or self._train(way))
+        weights_or_op = self.channel.fetch(model, self._op_tag("fetched"), str(self._op_params.get("layers", "")))
+        if weights_or_op is None:
+            return Send(SERVER, FullModelRequest(self.local_round), latest=True)
+        if isinstance(weights_or_op, RunOp):
+            return self._track_op(weights_or_op)
+        self.base_weights = weights_or_op
+        return self._track_op(self.channel.skip_training_op(self.local_round, model, self._op_tag("encoded")) or self._training_op(weights_or_op))
 
-    def _train(self, weights: Ref) -> Run:
-        numbers: OpNumbers = {**self._numbers, "round": self.turn, "steps": self.steps, "prox_mu": self.prox_mu}
-        inputs = {"weights": weights, **(self.state.begin(self.turn) if self.state else {})}
-        return Run((self.ops or AVERAGING).train, inputs, self._tag("trained"), numbers)
+    def _training_op(self, weights: Ref) -> RunOp:
+        params: OpParams = {**self._op_params, "round": self.local_round, "steps": self.steps, "prox_mu": self.prox_mu}
+        inputs = {"weights": weights, **(self.state.begin(self.local_round) if self.state else {})}
+        return RunOp((self.ops or FEDAVG_OPS).train, inputs, self._op_tag("trained"), params)
 
-    def _trained(self, event: Ran) -> Run:
+    def _on_trained(self, event: OpCompleted) -> RunOp:
         """Return the op that makes the update: the change of the weights, coded or not."""
-        assert self.weights is not None
-        self.measured, trained, tag = event.numbers, event.refs["weights"], self._tag("encoded")
+        assert self.base_weights is not None
+        self.training_metrics, trained_weights, tag = event.numbers, event.refs["weights"], self._op_tag("encoded")
         if self.state:
-            self.state.trained(event.refs)
-        encoding = self.channel.encode(self.turn, self.wanted or self.weights, trained, tag, int(event.numbers["examples"]), {})
-        return self._run(encoding or Run("difference", {"trained": trained, "base": self.weights}, tag))
+            self.state.on_trained(event.refs)
+        encode_op = self.channel.encode(
+            self.local_round, self.wanted_model or self.base_weights, trained_weights, tag, int(event.numbers["examples"]), {}
+        )
+        return self._track_op(encode_op or RunOp("difference", {"trained": trained_weights, "base": self.base_weights}, tag))
 
-    def _encoded(self, event: Ran, now: float) -> list[Command]:
-        change, examples, metrics = event.refs.get("change") or event.refs["coded"], int(self.measured["examples"]), train_metrics(self.measured)
-        update = TurnUpdate(self.turn, self.base, change, examples, self.measured.get("loss", UNSET), metrics=metrics or UNSET)
-        update = self.channel.outgoing(update, event, now)
-        self.made = [each for each in (*(self.made or ()), update) if self.channel.remembers(each)] or UNSET
-        self.update, self.weights = update, None
-        return [*self._save(), Send(SERVER, update, latest=True), *measure_loss(self.measured)]
+    def _on_encoded(self, event: OpCompleted, now: float) -> list[Command]:
+        change, examples, metrics = (
+            event.refs.get("change") or event.refs["coded"],
+            int(self.training_metrics["examples"]),
+            train_metrics(self.training_metrics),
+        )
+        update = LocalRoundUpdate(self.local_round, self.base, change, examples, self.training_metrics.get("loss", UNSET), metrics=metrics or UNSET)
+        update = self.channel.prepare_update(update, event, now)
+        self.remembered_updates = [each for each in (*(self.remembered_updates or ()), update) if self.channel.remembers_update(each)] or UNSET
+        self.update, self.base_weights = update, None
+        return [*self._commit_and_checkpoint(), Send(SERVER, update, latest=True), *report_loss(self.training_metrics)]
 
-    def _save(self) -> list[Command]:
+    def _commit_and_checkpoint(self) -> list[Command]:
         """The residual and the state are durable before the update leaves."""
         was_used = bool(self.state and self.state.is_used)
         if self.state:
             self.state.commit()
         if not (self.channel.has_state or was_used or (self.state and self.state.is_used)):
             return []
-        self.saves = (self.saves or 0) + 1
-        return [Save(self.saves)]
+        self.checkpoint_count = (self.checkpoint_count or 0) + 1
+        return [SaveCheckpoint(self.checkpoint_count)]

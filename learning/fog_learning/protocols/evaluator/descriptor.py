@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from fog_common.runtime.machine import Command, Delivered, Event, Failed, Machine, Ran, Run, Send
+from fog_common.runtime.machine import Command, Delivered, Event, Machine, OpCompleted, OpFailed, RunOp, Send
 from fog_learning.core.method import Role
-from fog_learning.protocols.evaluator.remote import EVALUATOR, ModelRated, RateModel
+from fog_learning.protocols.evaluator.remote import EVALUATOR, EvaluationRequest, EvaluationResult
 
 
 class Evaluator(Machine):
@@ -14,17 +14,17 @@ class Evaluator(Machine):
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
-            case Delivered(root, RateModel(ticket, number, weights, own)):
-                refs = {"weights": weights} if own is None else {"weights": weights, "own": own}
-                return [Run("evaluate", refs, (root, *ticket), {"round": number})]
-            case Ran((str(root), int(view), int(count)), _, numbers):
-                return [Send(root, ModelRated((view, count), numbers))]
-            case Failed((str(root), int(view), int(count)), why):
-                return [Send(root, ModelRated((view, count), why=why[:300]))]
+            case Delivered(root, EvaluationRequest(request_id, round_number, weights, local_state)):
+                refs = {"weights": weights} if local_state is None else {"weights": weights, "own": local_state}
+                return [RunOp("evaluate", refs, (root, *request_id), {"round": round_number})]
+            case OpCompleted((str(root), int(view), int(count)), _, metrics):
+                return [Send(root, EvaluationResult((view, count), metrics))]
+            case OpFailed((str(root), int(view), int(count)), reason):
+                return [Send(root, EvaluationResult((view, count), reason=reason[:300]))]
         return []
 
 
-MESSAGES: Final = (RateModel, ModelRated)
+MESSAGES: Final = (EvaluationRequest, EvaluationResult)
 
 
 def role(root: str) -> Role:

@@ -10,67 +10,79 @@ from collections.abc import Iterable
 
 from msgspec import Struct, field
 
-from fog_common.runtime.machine import Cast, Command, Numbers, Ref, Send, Waiting
-from fog_common.runtime.personalised_models import GRACE_S
-from fog_learning.protocols.evaluator.remote import ModelRated, RateModel, Ticket
+from fog_common.runtime.machine import Broadcast, Command, Metrics, Ref, Send, Waiting
+from fog_common.runtime.personalised_models import RESTART_GRACE_S
+from fog_learning.protocols.evaluator.remote import EvaluationRequest, EvaluationResult, RequestId
 
 
-class Request(Struct):
-    ticket: Ticket
-    owed: list[str]
+class PendingEvaluation(Struct):
+    request_id: RequestId = field(name="ticket")
+    awaited_peers: list[str] = field(name="owed")
     """Peers that have not answered."""
-    since: float
-    until: float
-    parts: dict[str, Numbers] = field(default_factory=dict)
-    away: dict[str, float] = field(default_factory=dict)
+    started_at: float = field(name="since")
+    deadline_at: float = field(name="until")
+    metrics_by_peer: dict[str, Metrics] = field(default_factory=dict, name="parts")
+    absent_until: dict[str, float] = field(default_factory=dict, name="away")
     """Peer -> time until which its return is awaited."""
 
 
 class PeerEvaluations(Struct):
     wait_s: float
     """For the next answer."""
-    open: dict[int, Request] = field(default_factory=dict)
+    pending: dict[int, PendingEvaluation] = field(default_factory=dict, name="open")
     """By round."""
 
-    def begin(self, ticket: Ticket, number: int, weights: Ref, peers: Iterable[str], now: float, role: str = "peer") -> list[Command]:
-        self.open[number] = Request(ticket, list(peers), now, now + self.wait_s)
-        return [Cast(role, RateModel(ticket, number, weights))]
+    def begin(self, request_id: RequestId, round_number: int, weights: Ref, peers: Iterable[str], now: float, role: str = "peer") -> list[Command]:
+        self.pending[round_number] = PendingEvaluation(request_id, list(peers), now, now + self.wait_s)
+        return [Broadcast(role, EvaluationRequest(request_id, round_number, weights))]
 
-    def again(self, name: str, number: int, weights: Ref, now: float) -> list[Command]:
+    def ask_again(self, peer: str, round_number: int, weights: Ref, now: float) -> list[Command]:
         """Ask a peer that has come back, unless it has answered."""
-        request = self.open.get(number)
-        if request is None or name in request.parts:
+        request = self.pending.get(round_number)
+        if request is None or peer in request.metrics_by_peer:
             return []
-        request.away.pop(name, None)
-        request.owed, request.until = sorted({*request.owed, name}), now + self.wait_s
-        return [Send(name, RateModel(request.ticket, number, weights))]
+        request.absent_until.pop(peer, None)
+        request.awaited_peers, request.deadline_at = sorted({*request.awaited_peers, peer}), now + self.wait_s
+        return [Send(peer, EvaluationRequest(request.request_id, round_number, weights))]
 
-    def left(self, name: str, last: int, now: float) -> None:
+    def on_left(self, peer: str, last_round: int, now: float) -> None:
         """last: the round of the result."""
-        for number, request in self.open.items():
-            if name in request.owed:
-                request.owed.remove(name)
-                request.away |= {name: now + GRACE_S} if number == last else {}
+        for round_number, request in self.pending.items():
+            if peer in request.awaited_peers:
+                request.awaited_peers.remove(peer)
+                request.absent_until |= {peer: now + RESTART_GRACE_S} if round_number == last_round else {}
 
-    def heard(self, name: str, answer: ModelRated, now: float) -> None:
-        for request in self.open.values():
-            if request.ticket == answer.ticket and name in request.owed:
-                request.owed.remove(name)
-                request.parts[name], request.until = answer.part, now + self.wait_s
+    def receive_answer(self, peer: str, answer: EvaluationResult, now: float) -> None:
+        for request in self.pending.values():
+            if request.request_id == answer.request_id and peer in request.awaited_peers:
+                request.awaited_peers.remove(peer)
+                request.metrics_by_peer[peer], request.deadline_at = answer.metrics, now + self.wait_s
 
-    def ended(self, now: float) -> dict[int, dict[str, Numbers]]:
+    def pop_finished(self, now: float) -> dict[int, dict[str, Metrics]]:
         """Remove the evaluations that wait no more, and return their answers by round and peer."""
-        for request in self.open.values():
-            request.away = {name: until for name, until in request.away.items() if now < until}
-        over = [number for number, request in self.open.items() if not (request.owed or request.away) or now >= request.until]
-        return {number: self.open.pop(number).parts for number in sorted(over)}
+        for request in self.pending.values():
+            request.absent_until = {peer: until for peer, until in request.absent_until.items() if now < until}
+        finished_rounds = [
+            round_number
+            for round_number, request in self.pending.items()
+            if not (request.awaited_peers or request.absent_until) or now >= request.deadline_at
+        ]
+        return {round_number: self.pending.pop(round_number).metrics_by_peer for round_number in sorted(finished_rounds)}
 
-    def times(self) -> list[float]:
-        return [time for request in self.open.values() for time in (request.until, *request.away.values())]
+    def wake_times(self) -> list[float]:
+        return [time for request in self.pending.values() for time in (request.deadline_at, *request.absent_until.values())]
 
     def waiting(self, role: str = "peer") -> Waiting | None:
-        if not self.open:
+        if not self.pending:
             return None
-        request = self.open[max(self.open)]
-        have, who = len(request.parts), (*request.owed, *request.away)
-        return Waiting(f"the {role}s' evaluations", have, have + len(who), who, request.since, request.until, "ends without them")
+        request = self.pending[max(self.pending)]
+        answer_count, awaited_tasks = len(request.metrics_by_peer), (*request.awaited_peers, *request.absent_until)
+        return Waiting(
+            f"the {role}s' evaluations",
+            answer_count,
+            answer_count + len(awaited_tasks),
+            awaited_tasks,
+            request.started_at,
+            request.deadline_at,
+            "ends without them",
+        )

@@ -13,19 +13,19 @@ from typing import Any, Final, TypeVar, cast
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Command, Delivered, Event, Failed, Joined, Left, Ran, Ref, Run, Send, Started, Waiting, WakeAt
+from fog_common.runtime.machine import Command, Delivered, Event, Joined, Left, OpCompleted, OpFailed, Ref, RunOp, Send, SetTimer, Started, Waiting
 from fog_common.wire.text import printable
 from fog_common.wire.types import Text
 from fog_learning.job.sections import JobFile
 
 ROOT, TRAINER = "server", "trainer"
-INIT: Final = ("init",)
+INIT_TAG: Final = ("init",)
 """Tag of the root's op that makes its first weights."""
-MADE: Final = ("initial weights",)
+TRAINER_INIT_TAG: Final = ("initial weights",)
 """Tag of the trainer's op."""
-PATIENCE_S: Final = 120.0
+ANSWER_TIMEOUT_S: Final = 120.0
 """After so long without an answer, one more trainer is asked."""
-ATTEMPTS: Final = 3
+MAX_ATTEMPTS: Final = 3
 """Most trainers whose answers are awaited at once, and the number of unusable answers that fails the job."""
 
 _Step = TypeVar("_Step", bound=Callable[[Any, Event, float], list[Command]])
@@ -39,7 +39,7 @@ class FirstWeights(Struct, frozen=True, tag="FirstWeights"):
     """Trainer -> root: the weights, or the reason why there are none."""
 
     weights: Ref | None = None
-    why: Text = ""
+    reason: Text = field(default="", name="why")
 
 
 MESSAGES: Final = (AskFirstWeights, FirstWeights)
@@ -48,79 +48,79 @@ MESSAGES: Final = (AskFirstWeights, FirstWeights)
 class FirstWeightsRequest(Struct):
     """The root's side, until it has its first weights."""
 
-    op: Run | None = None
+    init_op: RunOp | None = field(default=None, name="op")
     """The root's op, held back until it has the input `first`."""
     live: dict[str, int] = field(default_factory=dict)
     """Trainer -> slot."""
-    asked: list[str] = field(default_factory=list)
+    awaited_trainers: list[str] = field(default_factory=list, name="asked")
     answers: dict[str, Ref] = field(default_factory=dict)
     """By trainer; the op is checking the first one."""
-    refused: dict[str, str] = field(default_factory=dict)
+    refusal_reasons: dict[str, str] = field(default_factory=dict, name="refused")
     """Trainer -> why its answer was of no use."""
-    since: float = 0.0
+    waiting_since: float = field(default=0.0, name="since")
     asked_at: float = 0.0
 
     @classmethod
-    def of(cls, job: JobFile) -> FirstWeightsRequest | UnsetType:
+    def from_job(cls, job: JobFile) -> FirstWeightsRequest | UnsetType:
         """Return UNSET for a root that makes the first weights itself."""
         return cls() if job.learner is not UNSET and not job.evaluation.at_root else UNSET
 
-    def around(self, step: Callable[[Event], list[Command]], event: Event, now: float) -> list[Command]:
+    def wrap_step(self, step: Callable[[Event], list[Command]], event: Event, now: float) -> list[Command]:
         """Run one step of the root, which sees its op fail only when no trainer is left to ask."""
         commands: list[Command] = []
         match event:
-            case Delivered(sender, FirstWeights(weights, why)):
-                if sender not in self.asked:
+            case Delivered(sender, FirstWeights(weights, reason)):
+                if sender not in self.awaited_trainers:
                     return []
-                self.asked.remove(sender)
+                self.awaited_trainers.remove(sender)
                 if weights is None:
-                    self.refused[sender] = printable(why, 2000)
+                    self.refusal_reasons[sender] = printable(reason, 2000)
                 else:
                     self.answers[sender] = weights
-                    commands = self._check() if len(self.answers) == 1 else []
-            case Failed(tag, why) if tag == INIT:
+                    commands = self._check_next_answer() if len(self.answers) == 1 else []
+            case OpFailed(tag, reason) if tag == INIT_TAG:
                 sender = next(iter(self.answers))
                 del self.answers[sender]
-                self.refused[sender] = f"its weights were refused: {why}"
-                commands = self._check()
+                self.refusal_reasons[sender] = f"its weights were refused: {reason}"
+                commands = self._check_next_answer()
             case _:
-                self._track(event, now)
+                self._track_trainers(event, now)
                 commands = step(event)
-                if op := next((command for command in commands if isinstance(command, Run) and command.tag == INIT), None):
-                    self.op = op
+                if op := next((command for command in commands if isinstance(command, RunOp) and command.tag == INIT_TAG), None):
+                    self.init_op = op
                     commands.remove(op)
-        return [*commands, *self._ask(step, now)]
+        return [*commands, *self._ask_next_trainer(step, now)]
 
     def waiting(self) -> Waiting | None:
-        return None if self.answers else Waiting("the initial weights from a node with data", 0, 1, tuple(self.asked), self.since)
+        return None if self.answers else Waiting("the initial weights from a node with data", 0, 1, tuple(self.awaited_trainers), self.waiting_since)
 
-    def _track(self, event: Event, now: float) -> None:
+    def _track_trainers(self, event: Event, now: float) -> None:
         match event:
             case Started(roster):
-                self.live, self.since = {peer.task: peer.slot for peer in roster if peer.role == TRAINER}, now
+                self.live, self.waiting_since = {peer.task: peer.slot for peer in roster if peer.role == TRAINER}, now
             case Joined(peer) if peer.role == TRAINER:
                 self.live[peer.task] = peer.slot
-                self.asked = [task for task in self.asked if task != peer.task]  # the request was lost with the old instance
+                self.awaited_trainers = [task for task in self.awaited_trainers if task != peer.task]  # the request was lost with the old instance
             case Left(peer, False) if peer.role == TRAINER:  # in order: Joined comes with its new instance
                 self.live.pop(peer.task, None)
-                self.asked = [task for task in self.asked if task != peer.task]
+                self.awaited_trainers = [task for task in self.awaited_trainers if task != peer.task]
 
-    def _check(self) -> list[Command]:
-        assert self.op is not None
-        return [replace(self.op, refs={"first": next(iter(self.answers.values()))})] if self.answers else []
+    def _check_next_answer(self) -> list[Command]:
+        assert self.init_op is not None
+        return [replace(self.init_op, refs={"first": next(iter(self.answers.values()))})] if self.answers else []
 
-    def _ask(self, step: Callable[[Event], list[Command]], now: float) -> list[Command]:
-        if self.op is None or self.answers:
+    def _ask_next_trainer(self, step: Callable[[Event], list[Command]], now: float) -> list[Command]:
+        if self.init_op is None or self.answers:
             return []
-        others = [task for task in self.live if task not in self.refused and task not in self.asked]
-        if self.refused and (len(self.refused) >= ATTEMPTS or not (others or self.asked)):
-            task, why = next(iter(self.refused.items()))
-            return step(Failed(INIT, f"{task}: {why}"))
-        if not others or len(self.asked) >= ATTEMPTS or (self.asked and now < self.asked_at + PATIENCE_S):
+        candidates = [task for task in self.live if task not in self.refusal_reasons and task not in self.awaited_trainers]
+        if self.refusal_reasons and (len(self.refusal_reasons) >= MAX_ATTEMPTS or not (candidates or self.awaited_trainers)):
+            task, reason = next(iter(self.refusal_reasons.items()))
+            return step(OpFailed(INIT_TAG, f"{task}: {reason}"))
+        if not candidates or len(self.awaited_trainers) >= MAX_ATTEMPTS or (self.awaited_trainers and now < self.asked_at + ANSWER_TIMEOUT_S):
             return []
-        self.asked.append(min(others, key=self.live.__getitem__))
+        self.awaited_trainers.append(min(candidates, key=self.live.__getitem__))
         self.asked_at = now
-        return [Send(self.asked[-1], AskFirstWeights(), latest=True), WakeAt(now + PATIENCE_S)]
+        return [Send(self.awaited_trainers[-1], AskFirstWeights(), latest=True), SetTimer(now + ANSWER_TIMEOUT_S)]
 
 
 def asks_first_weights(step: _Step) -> _Step:
@@ -128,12 +128,12 @@ def asks_first_weights(step: _Step) -> _Step:
 
     @wraps(step)
     def stepped(root: Any, event: Event, now: float) -> list[Command]:
-        if isinstance(event, Ran) and event.tag == INIT:
+        if isinstance(event, OpCompleted) and event.tag == INIT_TAG:
             root.first_weights = UNSET
         request: FirstWeightsRequest | UnsetType = root.first_weights
-        if request is UNSET or root.ledger.over:
+        if request is UNSET or root.round_log.over:
             return step(root, event, now)
-        return request.around(lambda each: step(root, each, now), event, now)
+        return request.wrap_step(lambda inner_event: step(root, inner_event, now), event, now)
 
     return cast(_Step, stepped)
 
@@ -145,11 +145,11 @@ def gives_first_weights(step: _Step) -> _Step:
     def stepped(trainer: Any, event: Event, now: float) -> list[Command]:
         match event:
             case Delivered(sender, AskFirstWeights()):
-                return [Run("init", {}, MADE)] if sender == ROOT else []
-            case Ran(tag, refs) if tag == MADE:
+                return [RunOp("init", {}, TRAINER_INIT_TAG)] if sender == ROOT else []
+            case OpCompleted(tag, refs) if tag == TRAINER_INIT_TAG:
                 return [Send(ROOT, FirstWeights(refs["weights"]), latest=True)]
-            case Failed(tag, why) if tag == MADE:
-                return [Send(ROOT, FirstWeights(why=why[:2000]), latest=True)]
+            case OpFailed(tag, reason) if tag == TRAINER_INIT_TAG:
+                return [Send(ROOT, FirstWeights(reason=reason[:2000]), latest=True)]
         return step(trainer, event, now)
 
     return cast(_Step, stepped)

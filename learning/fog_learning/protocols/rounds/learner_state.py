@@ -11,70 +11,70 @@ from collections.abc import Mapping
 
 from msgspec import UNSET, Struct, UnsetType, field
 
-from fog_common.runtime.machine import WHOLE, Ref
+from fog_common.runtime.machine import MAX_SPOOLED_PER_TYPE, Ref
 from fog_learning.job.sections import JobFile
 
 
-class Training(Struct, frozen=True, array_like=True):
+class TrainingRecord(Struct, frozen=True, array_like=True):
     round: int
     """The root's round, or the trainer's turn."""
-    part: int
+    subround: int
     """Orders the trainings within one round: the in-block rounds of a tree."""
-    before: Ref | None
+    state_before: Ref | None
     """The state with which it began; None: empty."""
 
 
 class LearnerState(Struct):
-    rounds: int
+    max_undo_rounds: int = field(name="rounds")
     """Newest rounds that can be repeated. An older one begins with the oldest state that is left."""
-    newest: Ref | None = None
-    done: list[Training] = field(default_factory=list)
+    latest: Ref | None = field(default=None, name="newest")
+    history: list[TrainingRecord] = field(default_factory=list, name="done")
     """All trainings of the newest round, and the first of each round before it."""
-    running: Training | None = None
-    result: tuple[Training, Ref | None] | None = None
+    running: TrainingRecord | None = None
+    uncommitted: tuple[TrainingRecord, Ref | None] | None = field(default=None, name="result")
     """A finished training and its state, until `commit`."""
 
     @classmethod
-    def of(cls, job: JobFile, rounds: int = WHOLE) -> LearnerState | UnsetType:
+    def from_job(cls, job: JobFile, rounds: int = MAX_SPOOLED_PER_TYPE) -> LearnerState | UnsetType:
         """Return UNSET for a job without a Learner."""
         return UNSET if job.learner is UNSET else cls(rounds)
 
     @property
     def is_used(self) -> bool:
         """Whether the Learner has kept anything in these rounds."""
-        return self.newest is not None or any(each.before is not None for each in self.done)
+        return self.latest is not None or any(training.state_before is not None for training in self.history)
 
-    def begin(self, number: int, part: int = 0) -> dict[str, Ref]:
+    def begin(self, round_number: int, subround: int = 0) -> dict[str, Ref]:
         """Begin a training, and return the further inputs of its op."""
-        inputs = self.before(number, part)
-        self.running, self.result = Training(number, part, inputs.get("own")), None
+        inputs = self.inputs_before(round_number, subround)
+        self.running, self.uncommitted = TrainingRecord(round_number, subround, inputs.get("own")), None
         return inputs
 
-    def before(self, number: int, part: int = 0) -> dict[str, Ref]:
+    def inputs_before(self, round_number: int, subround: int = 0) -> dict[str, Ref]:
         """Return the state with which that training begins, as further inputs of an op."""
-        before = next((each.before for each in self.done[self._earlier(number, part) :]), self.newest)
-        return {} if before is None else {"own": before}
+        state = next((training.state_before for training in self.history[self._count_earlier(round_number, subround) :]), self.latest)
+        return {} if state is None else {"own": state}
 
-    def trained(self, outputs: Mapping[str, Ref]) -> None:
+    def on_trained(self, outputs: Mapping[str, Ref]) -> None:
         """Take the outputs of the op."""
         assert self.running is not None
-        self.result = (self.running, outputs.get("own"))
+        self.uncommitted = (self.running, outputs.get("own"))
         self.running = None
 
-    def drop(self) -> None:
+    def discard_training(self) -> None:
         """Forget a training whose update will not leave."""
-        self.running = self.result = None
+        self.running = self.uncommitted = None
 
     def commit(self) -> None:
         """Make the finished training part of the state, if there is one. The checkpoint that follows holds its update, too."""
-        if self.result is None:
+        if self.uncommitted is None:
             return
-        (new, self.newest), self.result = self.result, None
-        done = [*self.done[: self._earlier(new.round, new.part)], new]
-        firsts = list({each.round: each for each in reversed(done)}.values())[: self.rounds]
-        self.done = [each for each in done if each.round == new.round or each in firsts]
+        (finished, self.latest), self.uncommitted = self.uncommitted, None
+        history = [*self.history[: self._count_earlier(finished.round, finished.subround)], finished]
+        first_of_each_round = list({training.round: training for training in reversed(history)}.values())[: self.max_undo_rounds]
+        self.history = [training for training in history if training.round == finished.round or training in first_of_each_round]
 
-    def _earlier(self, number: int, part: int) -> int:
+    def _count_earlier(self, round_number: int, subround: int) -> int:
         """Count the trainings that stay before this one. A round older than the newest can only be repeated from its beginning."""
-        start = (number, part if self.done and self.done[-1].round == number else 0)
-        return sum((each.round, each.part) < start for each in self.done)
+        start = (round_number, subround if self.history and self.history[-1].round == round_number else 0)
+        return sum((training.round, training.subround) < start for training in self.history)

@@ -14,43 +14,46 @@ from typing import Annotated, Final
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
-from fog_common.energy.hardware import board_of
-from fog_common.runtime.machine import Numbers, Peer, RoundRecord
-from fog_learning.core.evaluation_sums import credible, weighted_mean
-from fog_learning.core.round_settings import FIRST_STEPS, START_LOSS
-from fog_learning.job.node_profile import USUAL_BYTE_J
+from fog_common.energy.hardware import resolve_board
+from fog_common.runtime.machine import Metrics, Peer, RoundRecord
+from fog_learning.core.evaluation_sums import is_plausible, weighted_mean
+from fog_learning.core.round_settings import INITIAL_AUTO_STEPS, START_LOSS
+from fog_learning.job.node_profile import DEFAULT_BYTE_J
 from fog_learning.job.sections import Budgets, JobFile
 
-MOST_STEPS: Final = 1000
-Steps = Annotated[int, Meta(ge=1, le=MOST_STEPS)]
+MAX_STEPS: Final = 1000
+Steps = Annotated[int, Meta(ge=1, le=MAX_STEPS)]
 TRAINING_S: Final = "training_s"
 """Number of an update: the seconds that its training took; of a cluster, those of its slowest node."""
-HORIZON: Final = 700.0
+HORIZON_SCALE: Final = 700.0
 """h = HORIZON (mean loss of a round / start loss of the next)³. Both the constant and the exponent are empirical."""
-REMEMBERED: Final = 3
+TIMING_WINDOW_ROUNDS: Final = 3
 """Rounds of whose times the median counts, so that one outage decides nothing."""
 
 
-def asked_steps(steps: int | UnsetType, usual: int) -> dict[str, int]:
+def step_params(steps: int | UnsetType, default_steps: int) -> dict[str, int]:
     """Return the numbers of the op `train` for the steps that a call names."""
-    return {"steps": usual} if steps is UNSET else {"steps": steps, START_LOSS: 1}
+    return {"steps": default_steps} if steps is UNSET else {"steps": steps, START_LOSS: 1}
 
 
-def timed(numbers: Numbers, seconds: float, steps: int | UnsetType) -> Numbers:
+def with_training_time(metrics: Metrics, seconds: float, steps: int | UnsetType) -> Metrics:
     """Return the numbers of a training, with its duration if the call has named its steps."""
-    return numbers if steps is UNSET else {**numbers, TRAINING_S: seconds}
+    return metrics if steps is UNSET else {**metrics, TRAINING_S: seconds}
 
 
-def pace_numbers(updates: Iterable[tuple[int, Numbers]]) -> Numbers:
+def pacing_metrics(updates: Iterable[tuple[int, Metrics]]) -> Metrics:
     """Return TRAINING_S and START_LOSS of these updates (examples, numbers) together; {} if none is timed."""
-    if not (known := [(n, numbers) for n, numbers in updates if credible(numbers.get(TRAINING_S), 0.0)]):
+    if not (timed_updates := [(n, metrics) for n, metrics in updates if is_plausible(metrics.get(TRAINING_S), 0.0)]):
         return {}
-    return {TRAINING_S: max(each[TRAINING_S] for _, each in known), START_LOSS: weighted_mean((n, each.get(START_LOSS)) for n, each in known)}
+    return {
+        TRAINING_S: max(each[TRAINING_S] for _, each in timed_updates),
+        START_LOSS: weighted_mean((n, each.get(START_LOSS)) for n, each in timed_updates),
+    }
 
 
-def steps_in(record: RoundRecord, usual: int) -> int:
+def local_steps_of(record: RoundRecord, default_steps: int) -> int:
     """Return the local steps of a closed round."""
-    return int(record.numbers["local_steps"]) if credible(record.numbers.get("local_steps"), 1, MOST_STEPS) else usual
+    return int(record.numbers["local_steps"]) if is_plausible(record.numbers.get("local_steps"), 1, MAX_STEPS) else default_steps
 
 
 class StepChooser(Struct):
@@ -58,12 +61,12 @@ class StepChooser(Struct):
 
     budgets: Budgets
     deadline_s: float | None = None
-    steps: int = FIRST_STEPS
+    steps: int = INITIAL_AUTO_STEPS
     """Of the open round."""
     last_loss: float = 0.0
-    kept: float = 0.0
+    retained_progress: float = field(default=0.0, name="kept")
     """The ratio of those losses, smoothed over the rounds. The first round compares its own two."""
-    times: list[tuple[float, float]] = field(default_factory=list)
+    recent_times: list[tuple[float, float]] = field(default_factory=list, name="times")
     """Seconds of (a step, the exchange) in the newest rounds."""
     power: tuple[float, float, float] = (0.0, 0.0, 0.0)
     """Of the mean node with data: watts at rest, further watts while it trains, and joules per byte."""
@@ -72,34 +75,34 @@ class StepChooser(Struct):
     """By the mean node, estimated."""
 
     @classmethod
-    def of(cls, job: JobFile) -> StepChooser | UnsetType:
+    def from_job(cls, job: JobFile) -> StepChooser | UnsetType:
         return cls(job.budgets, job.stragglers.deadline_s) if job.method.get("local_steps") == "auto" else UNSET
 
-    def meet(self, roster: Iterable[Peer]) -> None:
-        nodes = [(board_of(None, peer.tier, core_w=peer.link.core_w), peer.link.byte_j or USUAL_BYTE_J) for peer in roster if peer.slot >= 0]
+    def set_roster(self, roster: Iterable[Peer]) -> None:
+        nodes = [(resolve_board(None, peer.tier, core_w=peer.link.core_w), peer.link.byte_j or DEFAULT_BYTE_J) for peer in roster if peer.slot >= 0]
         if nodes:
             self.power = fmean(board.idle_w for board, _ in nodes), fmean(board.core_w for board, _ in nodes), fmean(joules for _, joules in nodes)
 
-    def close(self, numbers: Numbers, round_s: float, now: float, nodes: int) -> Numbers:
-        """Choose the steps of the next round from the loss and `pace_numbers` of this one; returns the numbers for its record."""
-        taken, loss, start = self.steps, numbers.get("loss", 0.0), numbers.get(START_LOSS, 0.0)
-        kept = min(1.0, max(0.01, (self.last_loss or loss) / start)) if start > 0 else 1.0
-        self.kept, self.last_loss = sqrt(kept * (self.kept or kept)), loss
-        if (training_s := min(round_s, numbers.get(TRAINING_S, 0.0))) > 1e-9:
-            self.times = [*self.times, (training_s / taken, round_s - training_s)][-REMEMBERED:]
-            self.steps = max(1, round(min(MOST_STEPS, self._best(HORIZON * self.kept**3, now, max(1, nodes)))))
-        return {"local_steps": float(taken)}
+    def close_round(self, metrics: Metrics, round_s: float, now: float, nodes: int) -> Metrics:
+        """Choose the steps of the next round from the loss and `pacing_metrics` of this one; returns the numbers for its record."""
+        steps_taken, loss, start_loss = self.steps, metrics.get("loss", 0.0), metrics.get(START_LOSS, 0.0)
+        retained_progress = min(1.0, max(0.01, (self.last_loss or loss) / start_loss)) if start_loss > 0 else 1.0
+        self.retained_progress, self.last_loss = sqrt(retained_progress * (self.retained_progress or retained_progress)), loss
+        if (training_s := min(round_s, metrics.get(TRAINING_S, 0.0))) > 1e-9:
+            self.recent_times = [*self.recent_times, (training_s / steps_taken, round_s - training_s)][-TIMING_WINDOW_ROUNDS:]
+            self.steps = max(1, round(min(MAX_STEPS, self._best_steps(HORIZON_SCALE * self.retained_progress**3, now, max(1, nodes)))))
+        return {"local_steps": float(steps_taken)}
 
-    def _best(self, horizon: float, now: float, nodes: int) -> float:
-        step_s, exchange_s = map(median, zip(*self.times, strict=True))
-        step, exchange, budgets, limits = step_s, exchange_s, self.budgets, []
+    def _best_steps(self, horizon: float, now: float, nodes: int) -> float:
+        step_s, exchange_s = map(median, zip(*self.recent_times, strict=True))
+        step_cost, exchange_cost, budgets, step_limits = step_s, exchange_s, self.budgets, []
         if self.deadline_s is not None:
-            limits.append((0.8 * self.deadline_s - exchange_s) / step_s)
+            step_limits.append((0.8 * self.deadline_s - exchange_s) / step_s)
         if budgets.time_s is not None:  # a round that a budget cuts off is lost
-            limits.append(((budgets.time_s - now) / 2 - exchange_s) / step_s)
+            step_limits.append(((budgets.time_s - now) / 2 - exchange_s) / step_s)
         idle_w, core_w, byte_j = self.power
-        if idle_w and (allowed := [joules for joules in (budgets.node_joules, budgets.joules and budgets.joules / nodes) if joules]):
-            step, exchange = (idle_w + core_w) * step_s, idle_w * exchange_s + 2 * self.model_bytes * byte_j
-            self.spent_j += exchange + self.steps * step
-            limits.append(((min(allowed) - self.spent_j) / 2 - exchange) / step)
-        return float(min([sqrt(horizon * exchange / step), *limits]))
+        if idle_w and (energy_budgets := [joules for joules in (budgets.node_joules, budgets.joules and budgets.joules / nodes) if joules]):
+            step_cost, exchange_cost = (idle_w + core_w) * step_s, idle_w * exchange_s + 2 * self.model_bytes * byte_j
+            self.spent_j += exchange_cost + self.steps * step_cost
+            step_limits.append(((min(energy_budgets) - self.spent_j) / 2 - exchange_cost) / step_cost)
+        return float(min([sqrt(horizon * exchange_cost / step_cost), *step_limits]))

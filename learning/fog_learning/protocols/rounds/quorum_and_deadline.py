@@ -16,111 +16,113 @@ from msgspec import Struct, field
 
 from fog_learning.job.sections import Stragglers
 
-Verdict = Literal["open", "late", "close"]
+ClosingDecision = Literal["open", "late", "close"]
 """open: the round stays open. late: it closes without missing tasks, whose updates are late. close: it closes with all tasks."""
 
-RECENT: Final = 16
+MIN_RECENT_ARRIVALS: Final = 16
 """Smallest number of arrivals that are remembered; more, if four rounds have more."""
 
 
-class Closing(Struct):
+class RoundClosingPolicy(Struct):
     """Deadlines of the open round of one root or head. Times are job time, in seconds."""
 
     stragglers: Stragglers
     opened_at: float = 0.0
-    before_at: float = 0.0
+    previous_opened_at: float = field(default=0.0, name="before_at")
     """Opening of the previous round."""
-    closes_at: float | None = None
+    adaptive_deadline_at: float | None = field(default=None, name="closes_at")
     """The adaptive deadline; None if it is unknown or has passed."""
-    overdue: bool = False
+    adaptive_deadline_passed: bool = field(default=False, name="overdue")
     """The adaptive deadline has passed: the round closes as soon as the quorum has answered."""
-    ended: bool = False
+    fixed_deadline_passed: bool = field(default=False, name="ended")
     """The fixed deadline has passed: the round closes as soon as there is an update."""
-    recent: list[float] = field(default_factory=list)
+    recent_arrivals: list[float] = field(default_factory=list, name="recent")
     """Arrival times of recent updates, seconds after the opening of their round; bounded at every opening."""
 
-    def open(self, now: float, members: int, called: int | None = None) -> None:
+    def open(self, now: float, member_count: int, called_count: int | None = None) -> None:
         """Open a round. called: number of members that take part; None: all."""
-        self.before_at, self.opened_at = self.opened_at, now
-        self.overdue, self.ended = False, False
-        del self.recent[: -max(RECENT, 4 * members)]
-        after = deadline(self.stragglers, self.recent[-max(RECENT, 4 * (members if called is None else called)) :])
-        self.closes_at = None if after is None else now + after
+        self.previous_opened_at, self.opened_at = self.opened_at, now
+        self.adaptive_deadline_passed, self.fixed_deadline_passed = False, False
+        del self.recent_arrivals[: -max(MIN_RECENT_ARRIVALS, 4 * member_count)]
+        delay_s = adaptive_deadline_s(
+            self.stragglers, self.recent_arrivals[-max(MIN_RECENT_ARRIVALS, 4 * (member_count if called_count is None else called_count)) :]
+        )
+        self.adaptive_deadline_at = None if delay_s is None else now + delay_s
 
-    def arrived(self, now: float, rounds_late: int = 0) -> None:
+    def record_arrival(self, now: float, rounds_late: int = 0) -> None:
         """Note the arrival of an update; one that is more than a round late does not count for the pace."""
         if rounds_late <= 1:
-            self.recent.append(now - (self.before_at if rounds_late else self.opened_at))
+            self.recent_arrivals.append(now - (self.previous_opened_at if rounds_late else self.opened_at))
 
-    def offer(self, now: float, have: int, live: int, complete: bool) -> Verdict:
+    def decide(self, now: float, received_count: int, member_count: int, all_answered: bool) -> ClosingDecision:
         """Whether the open round closes. have: updates that count; live: tasks that take part; complete: no live task is missing."""
-        if self.closes_at is not None and now >= self.closes_at:
-            self.closes_at, self.overdue = None, True
-        if (end := self.ends_at()) is not None and now >= end - 1e-9:
-            self.ended = True
-        if have and complete:
+        if self.adaptive_deadline_at is not None and now >= self.adaptive_deadline_at:
+            self.adaptive_deadline_at, self.adaptive_deadline_passed = None, True
+        if (fixed_deadline_at := self.fixed_deadline_at()) is not None and now >= fixed_deadline_at - 1e-9:
+            self.fixed_deadline_passed = True
+        if received_count and all_answered:
             return "close"
-        if have and self.ended:
+        if received_count and self.fixed_deadline_passed:
             return "late"
-        if complete or not self.enough(have, live):
+        if all_answered or not self.has_quorum(received_count, member_count):
             return "open"
-        if self.overdue:
+        if self.adaptive_deadline_passed:
             return "late"
-        if self.closes_at is None:  # the first round has only its own arrivals
-            after = deadline(self.stragglers, self.recent)
-            self.closes_at = None if after is None else max(now, self.opened_at + after)
+        if self.adaptive_deadline_at is None:  # the first round has only its own arrivals
+            delay_s = adaptive_deadline_s(self.stragglers, self.recent_arrivals)
+            self.adaptive_deadline_at = None if delay_s is None else max(now, self.opened_at + delay_s)
         return "open"
 
     def close(self) -> None:
         """The round closes."""
-        self.closes_at = None
+        self.adaptive_deadline_at = None
 
-    def enough(self, have: int, live: int) -> bool:
+    def has_quorum(self, received_count: int, member_count: int) -> bool:
         """Whether a quorum below 1 has answered, so that the adaptive deadline counts."""
-        return self.stragglers.quorum < 1.0 and have >= needed(self.stragglers.quorum, live)
+        return self.stragglers.quorum < 1.0 and received_count >= quorum_size(self.stragglers.quorum, member_count)
 
-    def required(self, live: int) -> int:
+    def required_updates(self, member_count: int) -> int:
         """Updates without which a round would go on waiting for a slow task."""
-        return needed(self.stragglers.quorum, live) if self.stragglers.quorum < 1.0 and self.stragglers.deadline_s is None else 1
+        return quorum_size(self.stragglers.quorum, member_count) if self.stragglers.quorum < 1.0 and self.stragglers.deadline_s is None else 1
 
-    def ends_at(self) -> float | None:
+    def fixed_deadline_at(self) -> float | None:
         """The fixed deadline, while it has not passed."""
-        return None if self.ended else ends_at(self.stragglers, self.opened_at)
+        return None if self.fixed_deadline_passed else fixed_deadline(self.stragglers, self.opened_at)
 
-    def until(self, have: int, live: int) -> float | None:
+    def latest_close_at(self, received_count: int, member_count: int) -> float | None:
         """Latest time at which the round closes, by its present updates; None without a deadline."""
-        times = (self.closes_at if self.enough(have, live) else None, self.ends_at())
-        return min((at for at in times if at is not None), default=None)
+        times = (self.adaptive_deadline_at if self.has_quorum(received_count, member_count) else None, self.fixed_deadline_at())
+        return min((deadline_at for deadline_at in times if deadline_at is not None), default=None)
 
-    def wakes_at(self) -> tuple[float | None, float | None]:
-        """Times at which `offer` is due again."""
-        return self.closes_at, self.ends_at()
+    def wake_times(self) -> tuple[float | None, float | None]:
+        """Times at which `decide` is due again."""
+        return self.adaptive_deadline_at, self.fixed_deadline_at()
 
 
-def needed(quorum: float, live: int) -> int:
-    """Number of `live` tasks that must have answered before the adaptive deadline counts: at least 1, and rounded down, so that a quorum
+def quorum_size(quorum: float, member_count: int) -> int:
+    """Number of `member_count` tasks that must have answered before the adaptive deadline counts: at least 1, and rounded down, so that a quorum
     below 1 always lets a task be missing."""
-    return max(1, math.floor(quorum * live + 1e-9))
+    return max(1, math.floor(quorum * member_count + 1e-9))
 
 
-def deadline(stragglers: Stragglers, recent: Sequence[float]) -> float | None:
+def adaptive_deadline_s(stragglers: Stragglers, recent_arrivals: Sequence[float]) -> float | None:
     """Seconds after the opening of a round at which it may close with a quorum; None: not known yet, or it waits for all.
 
     recent: arrival times of recent updates, in seconds after the opening of their rounds. Median + max(mad_factor x MAD, grace_s),
     MAD being the median absolute deviation. The fixed deadline, which needs no quorum, is `ends_at`.
     """
-    if stragglers.quorum >= 1.0 or not recent:
+    if stragglers.quorum >= 1.0 or not recent_arrivals:
         return None
-    middle = median(recent)
-    spread = median([abs(value - middle) for value in recent])
-    return middle + max(stragglers.mad_factor * spread, stragglers.grace_s)
+    median_s = median(recent_arrivals)
+    mad_s = median([abs(value - median_s) for value in recent_arrivals])
+    return median_s + max(stragglers.mad_factor * mad_s, stragglers.grace_s)
 
 
-def ends_at(stragglers: Stragglers, opened_at: float) -> float | None:
+def fixed_deadline(stragglers: Stragglers, opened_at: float) -> float | None:
     """Job time from which a round closes with what it has, be it one update; None: the job sets no such limit."""
     return None if stragglers.deadline_s is None else opened_at + stragglers.deadline_s
 
 
-def stale_weight(examples: float, age: int, staleness: float) -> float:
+def stale_weight(examples: float, age: int, exponent: float) -> float:
     """Weight of an update of `examples` that is `age` rounds late: n (1 + s)^-a (Xie et al. 2019, polynomial)."""
-    return float(examples * (1.0 + age) ** -staleness)
+    return float(examples * (1.0 + age) ** -exponent)

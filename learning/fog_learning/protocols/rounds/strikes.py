@@ -8,57 +8,57 @@ from msgspec import Struct, field
 
 from fog_common.runtime.machine import Peer
 
-MOST_EXAMPLES: Final = 1 << 32
+MAX_EXAMPLES: Final = 1 << 32
 """Of one update, whoever sends it."""
 
 
-class Strikes(Struct):
+class StrikeCounter(Struct):
     """Counts by node, not by task: a task that moves to another node begins anew there."""
 
-    strikes: int
+    max_strikes: int = field(name="strikes")
     """A node is out after so many refused updates."""
-    may_have: Literal["own", "all", "any"] = "own"
+    example_limit: Literal["own", "all", "any"] = field(default="own", name="may_have")
     """Most examples of an update: those of its own node; of all nodes, because rows move; any number, because rows keep coming."""
-    nodes: dict[str, str] = field(default_factory=dict)
+    node_by_task: dict[str, str] = field(default_factory=dict, name="nodes")
     """Task -> its node, for all tasks so far."""
-    rows: dict[str, int] = field(default_factory=dict)
+    declared_rows: dict[str, int] = field(default_factory=dict, name="rows")
     """Task with data -> training rows that its node told before the job began."""
-    refused: dict[str, int] = field(default_factory=dict)
+    refusal_counts: dict[str, int] = field(default_factory=dict, name="refused")
     """Node -> number of its refused updates."""
-    why: dict[str, str] = field(default_factory=dict)
+    last_reasons: dict[str, str] = field(default_factory=dict, name="why")
     """Node -> reason for the last one."""
 
-    def meet(self, peer: Peer) -> bool:
+    def add_peer(self, peer: Peer) -> bool:
         """Note a task that went live; returns whether its node takes part."""
-        self.nodes[peer.task] = peer.node
+        self.node_by_task[peer.task] = peer.node
         if peer.examples:
-            self.rows.setdefault(peer.task, peer.examples)
-        return not self.is_out(peer.task)
+            self.declared_rows.setdefault(peer.task, peer.examples)
+        return not self.is_excluded(peer.task)
 
-    def overstated(self, task: str, examples: int) -> str | None:
+    def example_count_error(self, task: str, examples: int) -> str | None:
         """Reason for which an update cannot have so many examples; None if it can. A node that told no number may have as many as any other."""
-        most = MOST_EXAMPLES
-        if self.may_have == "own":
-            most = self.rows.get(task) or max(self.rows.values(), default=MOST_EXAMPLES)
-        elif self.may_have == "all":
-            most = sum(self.rows.values()) or MOST_EXAMPLES
+        max_examples = MAX_EXAMPLES
+        if self.example_limit == "own":
+            max_examples = self.declared_rows.get(task) or max(self.declared_rows.values(), default=MAX_EXAMPLES)
+        elif self.example_limit == "all":
+            max_examples = sum(self.declared_rows.values()) or MAX_EXAMPLES
         if not examples:
             return "it has no examples"
-        return f"it claims {examples} examples, the node has {most}" if not 0 < examples <= most else None
+        return f"it claims {examples} examples, the node has {max_examples}" if not 0 < examples <= max_examples else None
 
-    def refuse(self, task: str, why: str) -> bool:
+    def record_refusal(self, task: str, reason: str) -> bool:
         """Count a refused update; returns whether the task's node is out now."""
-        node = self.nodes.get(task, task)
-        self.refused[node], self.why[node] = self.refused.get(node, 0) + 1, " ".join(why.split())[:200]
-        return self.is_out(task)
+        node = self.node_by_task.get(task, task)
+        self.refusal_counts[node], self.last_reasons[node] = self.refusal_counts.get(node, 0) + 1, " ".join(reason.split())[:200]
+        return self.is_excluded(task)
 
-    def is_out(self, task: str) -> bool:
-        return self.refused.get(self.nodes.get(task, task), 0) >= self.strikes
+    def is_excluded(self, task: str) -> bool:
+        return self.refusal_counts.get(self.node_by_task.get(task, task), 0) >= self.max_strikes
 
-    def note(self) -> str:
+    def status_note(self) -> str:
         """Sentences for a person about refused updates; '' without any."""
         return "; ".join(
-            f"{node} {'is out of the job' if times >= self.strikes else 'sent an update that was refused'}: {self.why[node]}"
-            + (f" ({times} refused updates)" if times > 1 else "")
-            for node, times in sorted(self.refused.items())
+            f"{node} {'is out of the job' if count >= self.max_strikes else 'sent an update that was refused'}: {self.last_reasons[node]}"
+            + (f" ({count} refused updates)" if count > 1 else "")
+            for node, count in sorted(self.refusal_counts.items())
         )

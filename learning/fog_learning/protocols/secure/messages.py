@@ -12,20 +12,21 @@ from __future__ import annotations
 
 from typing import Annotated, Final, Literal, TypeAlias, get_args
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
-from fog_common.runtime.machine import Numbers, Ref
-from fog_common.wire.types import FEW, CertificateBytes, Round, ShortBytes, SlotNumber, Text, Whole, Word
-from fog_learning.job.privacy import LARGEST_GROUP
+from fog_common.compat.deprecation import keep_old_names
+from fog_common.runtime.machine import Metrics, Ref
+from fog_common.wire.types import MAX_ITEMS, CertificateBytes, NonNegativeInt, Round, ShortBytes, ShortStr, SlotNumber, Text
+from fog_learning.job.privacy import MAX_GROUP_SIZE
 
-Attempt = tuple[Round, Whole, Whole, Whole]
+Attempt = tuple[Round, NonNegativeInt, NonNegativeInt, NonNegativeInt]
 """(round, view and incarnation of the head's instance, count). A later attempt compares greater."""
 PublicKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
-BySlot = Annotated[dict[SlotNumber, ShortBytes], Meta(max_length=LARGEST_GROUP)]
-MetricNames = Annotated[tuple[Word, ...], Meta(max_length=FEW)]
+SharesBySlot = Annotated[dict[SlotNumber, ShortBytes], Meta(max_length=MAX_GROUP_SIZE)]
+MetricNames = Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_ITEMS)]
 
 
-def threshold(members: int) -> int:
+def share_threshold(members: int) -> int:
     """Return how many members of a group must be in its sum, and must give their shares."""
     return 2 * members // 3 + 1
 
@@ -41,7 +42,7 @@ class MemberKeys(Struct, frozen=True, array_like=True):
     """Both are empty in a job that is not sealed."""
 
 
-class Scale(Struct, frozen=True, array_like=True):
+class EncodingScale(Struct, frozen=True, array_like=True):
     """What all members of an attempt need to encode their updates alike."""
 
     members: Annotated[int, Meta(ge=1, le=10_000)]
@@ -59,29 +60,29 @@ class KeyOffer(Struct, frozen=True, tag=True):
     keys: MemberKeys
     metrics: MetricNames
     """Those that the member has."""
-    model: Word
+    model: ShortStr
     """Digest of the weights from which it trained."""
-    classes: Annotated[tuple[Whole, ...], Meta(max_length=FEW)] = ()
+    classes: Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_ITEMS)] = ()
     """With counts by class among its metrics: the classes of its training rows, if its node has announced them to the coordinator anyway."""
 
 
 class ShareRequest(Struct, frozen=True, tag=True):
     attempt: Attempt
-    group: Annotated[tuple[MemberKeys, ...], Meta(max_length=LARGEST_GROUP)]
+    group: Annotated[tuple[MemberKeys, ...], Meta(max_length=MAX_GROUP_SIZE)]
 
 
 class SealedShares(Struct, frozen=True, tag=True):
     attempt: Attempt
-    shares: BySlot
+    shares: SharesBySlot
     """By their holder."""
 
 
 class MaskRequest(Struct, frozen=True, tag=True):
     attempt: Attempt
-    shares: BySlot
+    shares: SharesBySlot
     """Those that the receiver is to hold, by their owner. It masks with exactly these members."""
-    scale: Scale
-    examples: Annotated[dict[SlotNumber, Whole], Meta(max_length=LARGEST_GROUP)] = {}
+    scale: EncodingScale
+    examples: Annotated[dict[SlotNumber, NonNegativeInt], Meta(max_length=MAX_GROUP_SIZE)] = {}
     """The rows of each of these members. Heads before 0.3.0 do not tell them."""
 
 
@@ -92,12 +93,12 @@ class MaskedUpdate(Struct, frozen=True, tag=True):
 
 class UnmaskRequest(Struct, frozen=True, tag=True):
     attempt: Attempt
-    counted: Annotated[tuple[SlotNumber, ...], Meta(max_length=LARGEST_GROUP)]
+    counted_slots: Annotated[tuple[SlotNumber, ...], Meta(max_length=MAX_GROUP_SIZE)] = field(name="counted")
 
 
 class RevealedShares(Struct, frozen=True, tag=True):
     attempt: Attempt
-    shares: BySlot
+    shares: SharesBySlot
     """By their owner."""
 
 
@@ -105,7 +106,7 @@ class Declined(Struct, frozen=True, tag=True):
     attempt: Attempt
     kind: Literal["lost", "busy", "failed", "opened"]
     """lost: it no longer has the update or the keys. busy: ask again later. opened: it has helped to open a sum of this round already."""
-    why: Text
+    reason: Text = field(name="why")
 
 
 Request: TypeAlias = KeyRequest | ShareRequest | MaskRequest | UnmaskRequest
@@ -116,35 +117,38 @@ MESSAGES: Final = (*get_args(Request), *get_args(Answer))
 # -- arguments and results of ops, which never travel ----------------------------------------
 
 
-class Metrics(Struct, frozen=True):
+class SummedMetrics(Struct, frozen=True):
     """Of one member, or of all members in a sum."""
 
-    training: Numbers = {}
-    evaluation: Numbers = {}
+    training: Metrics = {}
+    evaluation: Metrics = {}
     """A part as in `evaluation_sums`."""
 
 
-class OwnUpdate(Struct, frozen=True):
+class LocalUpdate(Struct, frozen=True):
     """A member's update, without its tensors."""
 
     round: int
     model: str
     """Digest of the weights from which it was made."""
     examples: int
-    metrics: Metrics
+    metrics: SummedMetrics
 
 
-class Group(Struct):
+class MaskingGroup(Struct):
     """What a head has collected from one group."""
 
     keys: tuple[MemberKeys, ...]
-    sharing: tuple[int, ...] = ()
+    sharing_slots: tuple[int, ...] = field(default=(), name="sharing")
     """Slots whose shares were passed on, so that the others have masked with them."""
-    counted: tuple[int, ...] = ()
+    counted_slots: tuple[int, ...] = field(default=(), name="counted")
     """Slots in the sum."""
-    revealed: dict[int, dict[int, bytes]] = {}
+    revealed_shares: dict[int, dict[int, bytes]] = field(default={}, name="revealed")
     """holder -> owner -> share"""
 
     @property
     def threshold(self) -> int:
-        return threshold(len(self.keys))
+        return share_threshold(len(self.keys))
+
+
+keep_old_names(__name__)

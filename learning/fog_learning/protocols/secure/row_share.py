@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from math import ceil
 
-from fog_learning.job.privacy import LARGEST_GROUP
+from fog_learning.job.privacy import MAX_GROUP_SIZE
 
 
 def group_count(members: int) -> int:
     """Return into how many groups a head divides so many members."""
-    return ceil(members / LARGEST_GROUP)
+    return ceil(members / MAX_GROUP_SIZE)
 
 
 def max_row_share(rows: int, other_rows: Iterable[int], threshold: int) -> float:

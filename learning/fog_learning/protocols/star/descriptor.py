@@ -13,11 +13,11 @@ Ops (listed in fog_learning.core.op_table; `weights` is a mapping of tensors):
 | evaluate_local | weights, own?                 | slot, layers                                 |                     | metrics, loss, examples |
 | evaluate       | weights                       | round                                        |                     | metrics, loss, examples |
 
-`layers` is a comma-separated string, '' = all: then `weights` holds only those blocks and `own` holds the rest (absent: as
+`layers` is a comma-separated string, '' = all: then `weights` holds only those blocks and `personalised_model_kind` holds the rest (absent: as
 `init` of the whole model makes it). metrics: those of the job's loss, e.g. accuracy. `strategies.commands` lists the ops that make one
 model of the updates.
 
-With a Learner `own` is its `round.state`, `loss` is optional, and `train` may give further metrics (`rounds.train_metrics`). A server that does not
+With a Learner `personalised_model_kind` is its `round.state`, `loss` is optional, and `train` may give further metrics (`rounds.train_metrics`). A server that does not
 evaluate has no Learner, and gets `first` from a trainer (`rounds.first_weights`).
 
 An update must fit the weights that the server sent out, in names, shapes and dtypes, hold finite values, and claim no more examples than
@@ -44,34 +44,34 @@ from msgspec import UNSET, UnsetType
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
-from fog_learning.core.method import ModelFacts, OwnKind, Role, ledger_of
-from fog_learning.core.op_table import rows
+from fog_learning.core.method import ModelFacts, PersonalisationKind, Role, round_log_of
+from fog_learning.core.op_table import ops_named
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.features.strategy import check_server_step
-from fog_learning.features.train_options import idle_in_one_step
-from fog_learning.job.ineffective_keys import Idle
+from fog_learning.features.train_options import ineffective_keys_of_one_step
+from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.evaluator import descriptor as evaluator
 from fog_learning.protocols.evaluator.descriptor import Evaluator
 from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
-from fog_learning.protocols.rounds.contributions import Valuation
+from fog_learning.protocols.rounds.contributions import ContributionEstimator
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest
 from fog_learning.protocols.rounds.local_steps import StepChooser
-from fog_learning.protocols.rounds.quorum_and_deadline import Closing
+from fog_learning.protocols.rounds.quorum_and_deadline import RoundClosingPolicy
 from fog_learning.protocols.rounds.sampling import ClientSampler
-from fog_learning.protocols.rounds.strikes import Strikes
+from fog_learning.protocols.rounds.strikes import StrikeCounter
 from fog_learning.protocols.secure.channel import SecureClientChannel, SecureServerChannel
-from fog_learning.protocols.star.messages import Behind, CatchUp, CodedCall, CodedUpdate, NoUpdate, RoundCall, Update
-from fog_learning.protocols.star.participants import Newcomers, Trainers
+from fog_learning.protocols.star.messages import CatchUp, CatchUpRequest, CodedCall, CodedUpdate, NoUpdate, RoundCall, Update
+from fog_learning.protocols.star.participants import HeldOutTrainers, TrainerPool
 from fog_learning.protocols.star.server import Server
-from fog_learning.protocols.star.server_channel import CompressedServerEnd
+from fog_learning.protocols.star.server_channel import CompressedStarServerChannel
 from fog_learning.protocols.star.trainer import Trainer, TrainerOps
-from fog_learning.protocols.star.trainer_channel import CompressedTrainerEnd
+from fog_learning.protocols.star.trainer_channel import CompressedTrainerChannel
 
 MESSAGES: Final = (RoundCall, Update, NoUpdate, *evaluator.MESSAGES)
-CODED_MESSAGES: Final = (CodedCall, CodedUpdate, Behind, CatchUp)
+CODED_MESSAGES: Final = (CodedCall, CodedUpdate, CatchUpRequest, CatchUp)
 SERVER: Final = Role("server", Server, bound="free", light=True, stateful=True, talks_to=("trainer", EVALUATOR), casts_to=("trainer",))
-OPS: Final = rows(
+OPS: Final = ops_named(
     "init",
     "train",
     "evaluate",
@@ -95,31 +95,34 @@ def build(job: JobFile, plan: StarSettings, peer: Peer, ops: TrainerOps | UnsetT
     if peer.role == EVALUATOR:
         return Evaluator()
     if peer.role == "server":
-        rules, trainers = job.root_averaging, Trainers(ClientSampler.of(job), newcomers=Newcomers(job.held_out) if job.held_out else UNSET)
+        aggregation, trainers = (
+            job.root_averaging,
+            TrainerPool(ClientSampler.from_job(job), held_out=HeldOutTrainers(job.held_out) if job.held_out else UNSET),
+        )
         return Server(
             plan=plan,
-            ledger=ledger_of(job),
-            closing=Closing(job.stragglers),
-            rules=rules,
-            strikes=Strikes(rules.strikes),
+            round_log=round_log_of(job),
+            closing_policy=RoundClosingPolicy(job.stragglers),
+            aggregation=aggregation,
+            strikes=StrikeCounter(aggregation.strikes),
             trainers=trainers,
-            remote=RemoteEvaluation.of(job, peer),
-            compressed=CompressedServerEnd.of(job, plan.nominal_steps),
-            secure=SecureServerChannel.of(job),
+            remote_evaluation=RemoteEvaluation.from_job(job, peer),
+            compressed=CompressedStarServerChannel.from_job(job, plan.nominal_steps),
+            secure=SecureServerChannel.from_job(job),
             adaptation=job.adaptation or UNSET,
-            learner=bool(job.learner or job.privacy.dp) or UNSET,
-            first_weights=FirstWeightsRequest.of(job),
+            loss_is_optional=bool(job.learner or job.privacy.dp) or UNSET,
+            first_weights=FirstWeightsRequest.from_job(job),
             custom_strategy=job.strategy is not UNSET or UNSET,
-            pace=StepChooser.of(job),
-            valuation=Valuation.of(job),
+            step_chooser=StepChooser.from_job(job),
+            contributions=ContributionEstimator.from_job(job),
         )
     return Trainer(
         plan=plan,
         slot=peer.slot,
-        late=job.stragglers.late,
+        late_policy=job.stragglers.late,
         late_rounds=job.stragglers.late_rounds,
-        compressed=CompressedTrainerEnd.of(job, peer.slot),
-        secure=SecureClientChannel.of(job, peer.slot),
+        compressed=CompressedTrainerChannel.from_job(job, peer.slot),
+        secure=SecureClientChannel.from_job(job, peer.slot),
         ops=ops,
         adaptation=job.adaptation or UNSET,
     )
@@ -131,19 +134,19 @@ def check(job: JobFile, plan: StarSettings) -> None:
     check_server_step(job, plan)
 
 
-def idle(job: JobFile, plan: StarSettings) -> Iterator[Idle]:
+def idle(job: JobFile, plan: StarSettings) -> Iterator[IneffectiveKeys]:
     """For a star whose trainers take no other steps than those of `train`."""
     yield from plan.idle_optimizer_keys()
-    yield from idle_in_one_step(job, plan.nominal_steps)
+    yield from ineffective_keys_of_one_step(job, plan.nominal_steps)
 
 
 def preflight(model: ModelFacts, plan: StarSettings) -> list[str]:
-    return model.misnamed("layers", plan.layers)
+    return model.unknown_block_errors("layers", plan.layers)
 
 
-def shared(plan: StarSettings) -> list[str]:
+def shared_layers(plan: StarSettings) -> list[str]:
     return plan.layers
 
 
-def own(plan: StarSettings) -> OwnKind:
-    return "held" if shared(plan) else "none"
+def personalised_model_kind(plan: StarSettings) -> PersonalisationKind:
+    return "held" if shared_layers(plan) else "none"

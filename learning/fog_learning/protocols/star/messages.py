@@ -8,37 +8,37 @@ from typing import Annotated, TypeAlias
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
-from fog_common.runtime.machine import WHOLE, Catching, Fading, Numbers, Ref
+from fog_common.runtime.machine import MAX_SPOOLED_PER_TYPE, CatchUpMessage, ExpiringMessage, Metrics, Ref
 from fog_common.wire.control.slots import Slots
-from fog_common.wire.types import MANY, Round, SlotNumber, Text, Whole, Word
-from fog_learning.compression.messages import Delivery, Receipt, RoundReceipt, Stamp
+from fog_common.wire.types import MAX_FLEET_ITEMS, NonNegativeInt, Round, ShortStr, SlotNumber, Text
+from fog_learning.compression.messages import ModelDelivery, Receipt, RoundReceipt, UpdateId
 from fog_learning.job.compression_scheme import Scheme
-from fog_learning.protocols.offload.movement.messages import Lost, Portions
+from fog_learning.protocols.offload.movement.messages import LostTrainer, RowPortions
 from fog_learning.protocols.rounds.local_steps import Steps
 from fog_learning.protocols.rounds.sampling import Gain
 
-Branch = Word
+Branch = ShortStr
 """Name of the updates that made some weights. A round that is closed again after a fall-back may get others. '' = the first weights."""
 
-Part = tuple[int, tuple[int, ...], Branch]
+UpdateKey = tuple[int, tuple[int, ...], Branch]
 """An update in a mean: (round, slots, branch)."""
 
 
-def branch_of(before: Branch, parts: Iterable[Part]) -> Branch:
-    """Branch of the weights made from those of branch `before` with these updates, in any order."""
-    return hashlib.blake2b(repr((before, sorted(parts))).encode(), digest_size=8).hexdigest()
+def next_branch(previous_branch: Branch, update_keys: Iterable[UpdateKey]) -> Branch:
+    """Branch of the weights made from those of branch `previous_branch` with these updates, in any order."""
+    return hashlib.blake2b(repr((previous_branch, sorted(update_keys))).encode(), digest_size=8).hexdigest()
 
 
 class RoundCall(Struct, frozen=True, tag="Round"):
     """Server -> trainers: train from these weights. rate: evaluate them first on the held-out part; train=False: evaluate only."""
 
-    number: Round
+    round_number: Round = field(name="number")
     weights: Ref
     train: bool = True
-    rate: bool = False
+    evaluate: bool = field(default=False, name="rate")
     branch: Branch = ""
     """Branch of these weights."""
-    lost: Annotated[dict[SlotNumber, Lost], Meta(max_length=MANY)] = {}
+    lost_trainers: Annotated[dict[SlotNumber, LostTrainer], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="lost")
     """With moving rows: trainers that the server gave up at some time."""
     gain: Gain | UnsetType = UNSET
     """With `participation.by: importance`."""
@@ -50,34 +50,34 @@ class RoundCall(Struct, frozen=True, tag="Round"):
         return self.weights
 
     @property
-    def up(self) -> None:
+    def up_scheme(self) -> None:
         """Only a CodedCall can ask for a codec."""
 
 
-class Update(Fading, frozen=True, tag="Update"):
+class Update(ExpiringMessage, frozen=True, tag="Update"):
     """Trainer -> sender of the RoundCall. slots: owners of the data in it. numbers: as in `rounds.train_metrics`.
 
-    rating: with `rate`, a part as in `evaluation_sums`.
+    rating: with `evaluate`, a part as in `evaluation_sums`.
     """
 
     round: Round
     weights: Ref | None
-    examples: Whole
+    examples: NonNegativeInt
     slots: Slots
-    numbers: Numbers = field(default_factory=dict)
+    metrics: Metrics = field(default_factory=dict, name="numbers")
     branch: Branch = ""
     """Branch of the weights that the training began with; the update counts in a round only if they are that round's."""
-    rating: Numbers = field(default_factory=dict)
-    era: Whole = 0
+    evaluation: Metrics = field(default_factory=dict, name="rating")
+    generation: NonNegativeInt = field(default=0, name="era")
     """With moving rows: that of the trainer."""
-    used: Portions = ()
+    borrowed_rows: RowPortions = field(default=(), name="used")
     """With moving rows: those of others in this update."""
 
-    def faded(self, newer: int, keep: int) -> Update | None:
+    def expired_form(self, newer_count: int, keep: int) -> Update | None:
         """An update that counts also in later rounds stays for as many rounds longer."""
-        return self if newer < WHOLE + keep - self.round else None
+        return self if newer_count < MAX_SPOOLED_PER_TYPE + keep - self.round else None
 
-    def as_ready(self) -> Update:
+    def as_ready_notice(self) -> Update:
         """Return the update without its weights and metrics, as a report that the trainer has them."""
         return Update(self.round, None, self.examples, self.slots, {}, self.branch)
 
@@ -87,44 +87,55 @@ class NoUpdate(Struct, frozen=True, tag="Trouble"):
 
     round: Round
     slots: Slots
-    why: Text
+    reason: Text = field(name="why")
 
 
-def branch_at(digest: int) -> Branch:
+def branch_from_digest(digest: int) -> Branch:
     """A coded update names the reference model from which it was made, in place of a branch."""
     return f"{digest:x}"
 
 
-class CodedCall(Catching, frozen=True, tag="C", omit_defaults=True, rename={"number": "n", "model": "m", "receipts": "r", "receipt": "o"}):
+class CodedCall(
+    CatchUpMessage, frozen=True, tag="C", omit_defaults=True, rename={"round_number": "n", "model": "m", "receipts": "r", "receipt": "o"}
+):
     """Server -> trainers: as RoundCall. A trainer that cannot make the model, or read the receipts, says Behind."""
 
-    number: Round
-    model: Delivery
+    round_number: Round
+    model: ModelDelivery
     receipts: RoundReceipt | None = None
     """In a cast."""
     receipt: Receipt | None = None
     """In a call of one trainer."""
     train: bool = True
-    rate: bool = False
-    up: Scheme | None = None
+    evaluate: bool = field(default=False, name="rate")
+    up_scheme: Scheme | None = field(default=None, name="up")
     """None: that of the job."""
     gain: Gain | UnsetType = UNSET
-    again: bool = False
+    rejoined: bool = field(default=False, name="again")
     """The trainer has joined anew, so that the answer to its last question may be lost."""
-    lost: Annotated[dict[SlotNumber, Lost], Meta(max_length=MANY)] = field(default_factory=dict)
+    lost_trainers: Annotated[dict[SlotNumber, LostTrainer], Meta(max_length=MAX_FLEET_ITEMS)] = field(default_factory=dict, name="lost")
     steps: Steps | UnsetType = UNSET
 
     @classmethod
-    def of(cls, call: RoundCall, model: Delivery, up: Scheme | None) -> CodedCall:
-        return cls(call.number, model, train=call.train, rate=call.rate, gain=call.gain, up=up, lost=call.lost, steps=call.steps)
+    def from_call(cls, call: RoundCall, model: ModelDelivery, up_scheme: Scheme | None) -> CodedCall:
+        return cls(
+            call.round_number,
+            model,
+            train=call.train,
+            evaluate=call.evaluate,
+            gain=call.gain,
+            up_scheme=up_scheme,
+            lost_trainers=call.lost_trainers,
+            steps=call.steps,
+        )
 
     @property
     def branch(self) -> Branch:
-        return branch_at(self.model.digest)
+        return branch_from_digest(self.model.digest)
 
     @property
-    def catches_up(self) -> bool:
-        return self.model.whole is not None and self.receipt is not None
+    def is_catch_up(self) -> bool:
+        return self.model.full_model is not None and self.receipt is not None
 
 
 class CodedUpdate(Update, frozen=True, tag="U", omit_defaults=True):
@@ -132,42 +143,42 @@ class CodedUpdate(Update, frozen=True, tag="U", omit_defaults=True):
 
     round: Round = field(name="n")
     weights: Ref | None = field(name="w")
-    examples: Whole = field(name="e")
+    examples: NonNegativeInt = field(name="e")
     slots: Slots = field(name="s")
-    numbers: Numbers = field(name="x", default_factory=dict)
+    metrics: Metrics = field(name="x", default_factory=dict)
     branch: Branch = field(name="b", default="")
-    stamp: Stamp | None = field(name="t", default=None)
+    update_id: UpdateId | None = field(name="t", default=None)
 
 
 AnyCall: TypeAlias = RoundCall | CodedCall
 AnyUpdate: TypeAlias = Update | CodedUpdate
-Stamps: TypeAlias = dict[tuple[int, int], Stamp]
+UpdateIds: TypeAlias = dict[tuple[int, int], UpdateId]
 """(slot, round) -> the stamp of that update."""
 
 
-def stamp_of(update: Update) -> Stamp | None:
-    return update.stamp if isinstance(update, CodedUpdate) else None
+def update_id_of(update: Update) -> UpdateId | None:
+    return update.update_id if isinstance(update, CodedUpdate) else None
 
 
-class Behind(Struct, frozen=True, tag="Behind"):
+class CatchUpRequest(Struct, frozen=True, tag="Behind"):
     """Trainer -> server: a question for the model and the receipt. Each gets a CatchUp."""
 
-    holds: Whole
+    held_digest: NonNegativeInt = field(name="holds")
     """Digest of the trainer's model; 0: none."""
-    calls: Whole
+    calls_received: NonNegativeInt = field(name="calls")
     """Calls that the trainer has heard."""
-    wants: Whole = 0
+    wanted_digest: NonNegativeInt = field(default=0, name="wants")
     """Digest of the model of its call."""
 
 
-class CatchUp(Catching, frozen=True, tag="CatchUp"):
+class CatchUp(CatchUpMessage, frozen=True, tag="CatchUp"):
     """Server -> trainer: the way to the newest model. It has a type of its own, so that the next call does not cancel it on a slow link."""
 
-    calls: Whole
+    calls_received: NonNegativeInt = field(name="calls")
     """As in the question, so that the trainer knows whether the answer is newer than its last call."""
-    model: Delivery
+    model: ModelDelivery
     receipt: Receipt
 
     @property
-    def catches_up(self) -> bool:
-        return self.model.whole is not None
+    def is_catch_up(self) -> bool:
+        return self.model.full_model is not None

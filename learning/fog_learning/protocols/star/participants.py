@@ -7,16 +7,16 @@ from collections.abc import Iterable
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Command, Numbers, Peer
+from fog_common.runtime.machine import Command, Metrics, Peer
 from fog_common.wire.control.slots import Slots
-from fog_learning.protocols.rounds.link_grants import Granting
-from fog_learning.protocols.rounds.sampling import ClientSampler, Showing
-from fog_learning.protocols.rounds.slow_members import Resting
+from fog_learning.protocols.rounds.link_grants import LinkGrants
+from fog_learning.protocols.rounds.sampling import ClientSampler, SlotObservation
+from fog_learning.protocols.rounds.slow_members import StragglerBackoff
 from fog_learning.protocols.star.messages import RoundCall, Update
 from fog_learning.protocols.star.server_channel import Channel
 
 
-class Newcomers(Struct):
+class HeldOutTrainers(Struct):
     """The slots that `adaptation.held_out` keeps from training."""
 
     count: int
@@ -26,32 +26,32 @@ class Newcomers(Struct):
     """The training is over, and they take part as all others do."""
 
 
-class Trainers(Struct):
+class TrainerPool(Struct):
     sampler: ClientSampler | None = None
     """None: all trainers take part in every round."""
     live: dict[str, int] = field(default_factory=dict)
     """Live trainers whose nodes are in the job: task -> slot."""
-    owners: dict[int, str] = field(default_factory=dict)
+    task_by_slot: dict[int, str] = field(default_factory=dict, name="owners")
     """slot -> its trainer, for all trainers so far."""
-    chosen: dict[int, bytes] = field(default_factory=dict)
+    chosen_by_round: dict[int, bytes] = field(default_factory=dict, name="chosen")
     """round -> Slots.bits of its chosen slots, while its updates may come. A round of all trainers has no entry."""
     sample: dict[str, int] | None = None
     """The part of `live` that the open round has chosen, and that does not rest; None: all."""
-    showings: dict[int, Showing] | UnsetType = UNSET
+    observations: dict[int, SlotObservation] | UnsetType = field(default=UNSET, name="showings")
     """Of the open round, if the sampler's rule listens."""
-    granting: Granting | UnsetType = UNSET
+    link_grants: LinkGrants | UnsetType = field(default=UNSET, name="granting")
     """With `participation.grants`; `chosen` has only the slots that the link has granted then."""
-    newcomers: Newcomers | UnsetType = UNSET
-    resting: Resting = field(default_factory=Resting)
+    held_out: HeldOutTrainers | UnsetType = field(default=UNSET, name="newcomers")
+    backoff: StragglerBackoff = field(default_factory=StragglerBackoff, name="resting")
 
-    def holds_out(self, slot: int) -> bool:
+    def is_held_out(self, slot: int) -> bool:
         """Whether the slot must wait for the end of the training."""
-        return self.newcomers is not UNSET and not self.newcomers.called and slot < self.newcomers.count
+        return self.held_out is not UNSET and not self.held_out.called and slot < self.held_out.count
 
     @property
-    def asking(self) -> bool:
+    def awaits_grant(self) -> bool:
         """Whether the open round waits for the link's answer."""
-        return self.granting is not UNSET and self.granting.asked is not None
+        return self.link_grants is not UNSET and self.link_grants.requested is not None
 
     @property
     def called(self) -> dict[str, int]:
@@ -59,133 +59,139 @@ class Trainers(Struct):
         return self.live if self.sample is None else self.sample
 
     @property
-    def left_out(self) -> list[str]:
+    def backed_off(self) -> list[str]:
         """Live trainers that would take part in the open round if they did not rest."""
         if self.sample is None:
             return []
-        return [task for task in self.resting.left_out(self.live) if self.is_chosen(self.live[task], self.resting.round)]
+        return [task for task in self.backoff.left_out(self.live) if self.is_chosen(self.live[task], self.backoff.round)]
 
-    def admit(self, peer: Peer, number: int) -> None:
-        """A trainer is live in the open round `number`."""
-        if self.newcomers is not UNSET and self.holds_out(peer.slot):
-            self.newcomers.waiting[peer.task] = peer.slot
+    def admit(self, peer: Peer, round_number: int) -> None:
+        """A trainer is live in the open round `round_number`."""
+        if self.held_out is not UNSET and self.is_held_out(peer.slot):
+            self.held_out.waiting[peer.task] = peer.slot
             return
         self.live[peer.task] = peer.slot
         if self.sampler is not None:
-            self.sampler.meet([peer])
-        if self.sample is None and not self.resting.select([peer.task]):
+            self.sampler.add_peers([peer])
+        if self.sample is None and not self.backoff.select([peer.task]):
             self.sample = {task: slot for task, slot in self.live.items() if task != peer.task}
-        elif self.sample is not None and self.is_chosen(peer.slot, number) and self.resting.select([peer.task]):
+        elif self.sample is not None and self.is_chosen(peer.slot, round_number) and self.backoff.select([peer.task]):
             self.sample[peer.task] = peer.slot
 
-    def lose(self, slot: int) -> bool:
+    def remove(self, slot: int) -> bool:
         """The slot's trainer is gone, or out of the job; returns whether it was live."""
-        task = self.owners.get(slot, "")
+        task = self.task_by_slot.get(slot, "")
         if self.sampler is not None:
-            self.sampler.lose(slot)
+            self.sampler.remove(slot)
         if self.sample is not None:
             self.sample.pop(task, None)
-        if self.newcomers is not UNSET:
-            self.newcomers.waiting.pop(task, None)
+        if self.held_out is not UNSET:
+            self.held_out.waiting.pop(task, None)
         return self.live.pop(task, None) is not None
 
-    def is_chosen(self, slot: int, number: int) -> bool:
-        return not self.holds_out(slot) and (number not in self.chosen or Slots.in_bits(slot, self.chosen[number]))
+    def is_chosen(self, slot: int, round_number: int) -> bool:
+        return not self.is_held_out(slot) and (round_number not in self.chosen_by_round or Slots.in_bits(slot, self.chosen_by_round[round_number]))
 
-    def open(self, call: RoundCall, channel: Channel, oldest: int) -> list[Command]:
+    def open_round(self, call: RoundCall, channel: Channel, oldest_round: int) -> list[Command]:
         """Call the trainers of a round; all of them if it only rates the result. oldest: the first round whose updates may still come.
 
         A cast reaches every node, so each trainer gets a message of its own if some are not chosen, or rest.
         """
-        self.chosen = {number: bits for number, bits in self.chosen.items() if number >= oldest}
-        if self.newcomers is not UNSET and not call.train:
-            self.live, self.newcomers = self.live | self.newcomers.waiting, Newcomers(self.newcomers.count, called=True)
+        self.chosen_by_round = {round_number: bits for round_number, bits in self.chosen_by_round.items() if round_number >= oldest_round}
+        if self.held_out is not UNSET and not call.train:
+            self.live, self.held_out = self.live | self.held_out.waiting, HeldOutTrainers(self.held_out.count, called=True)
         if not call.train:
-            self.resting.wake(self.live)
-        if not call.train or (self.sampler is None and not self.resting.among(self.live)):
+            self.backoff.recall(self.live)
+        if not call.train or (self.sampler is None and not self.backoff.in_backoff(self.live)):
             self.sample = None
             return self._call_all(call, channel)
         if self.sampler is None:
             self.sample = {}
-            return self._call(None, call, channel) or self.wake(call, channel)
-        self.sample, self.showings = {}, {} if self.sampler.rules.rule.listens else UNSET
-        self.sampler.open(call.number)
-        if not self.sampler.rules.grants:
-            return self._call(self.sampler.chosen, call, channel) or self.widen(call, channel)
-        self.granting, self.chosen[call.number] = self.granting or Granting(), b""
-        self.granting.open(oldest)
-        return [self.granting.ask(call.number, self.sampler.chosen or Slots())]
+            return self._call_chosen(None, call, channel) or self.call_backed_off(call, channel)
+        self.sample, self.observations = {}, {} if self.sampler.participation.rule.needs_measurements else UNSET
+        self.sampler.open_round(call.round_number)
+        if not self.sampler.participation.grants:
+            return self._call_chosen(self.sampler.chosen, call, channel) or self.call_more(call, channel)
+        self.link_grants, self.chosen_by_round[call.round_number] = self.link_grants or LinkGrants(), b""
+        self.link_grants.open_round(oldest_round)
+        return [self.link_grants.request_op(call.round_number, self.sampler.chosen or Slots())]
 
     def _call_all(self, call: RoundCall, channel: Channel) -> list[Command]:
         return channel.call_all(self.live, call)
 
-    def granted(self, call: RoundCall, channel: Channel, numbers: Numbers) -> list[Command]:
+    def call_granted(self, call: RoundCall, channel: Channel, metrics: Metrics) -> list[Command]:
         """Call the trainers that may send. numbers: of the op `grant`."""
-        assert self.granting is not UNSET
-        return self._call(Slots.from_bits(self.chosen[call.number]) | self.granting.answered(call.number, numbers), call, channel)
+        assert self.link_grants is not UNSET
+        return self._call_chosen(
+            Slots.from_bits(self.chosen_by_round[call.round_number]) | self.link_grants.on_answer(call.round_number, metrics), call, channel
+        )
 
-    def garbles(self, slot: int, number: int, open_round: int) -> bool:
+    def check_garbled(self, slot: int, round_number: int, open_round: int) -> bool:
         """Whether the link has garbled this update, which has just come."""
-        if self.granting is UNSET or slot not in self.granting.garbled.get(number, ()):
+        if self.link_grants is UNSET or slot not in self.link_grants.garbled.get(round_number, ()):
             return False
-        self.granting.spoilt |= number == open_round
+        self.link_grants.received_garbled |= round_number == open_round
         return True
 
-    def in_vain(self, stuck: bool) -> bool:
+    def is_blocked_by_link(self, has_stuck_trainer: bool) -> bool:
         """Whether the link is the reason why the open round has no update. stuck: a called trainer cannot train."""
-        return self.granting is not UNSET and self.sample is not None and (self.granting.spoilt or (self.granting.denied and not stuck))
+        return (
+            self.link_grants is not UNSET
+            and self.sample is not None
+            and (self.link_grants.received_garbled or (self.link_grants.all_denied and not has_stuck_trainer))
+        )
 
-    def widen(self, call: RoundCall, channel: Channel) -> list[Command]:
+    def call_more(self, call: RoundCall, channel: Channel) -> list[Command]:
         """Call more trainers to the open round; [] if there are none."""
-        return self._choose_more(call, channel) or self.wake(call, channel)
+        return self._choose_more(call, channel) or self.call_backed_off(call, channel)
 
-    def wake(self, call: RoundCall, channel: Channel) -> list[Command]:
+    def call_backed_off(self, call: RoundCall, channel: Channel) -> list[Command]:
         """Call the resting trainers to the open round; [] if there are none."""
-        woken = {task: self.live[task] for task in self.resting.wake(self.left_out)}
+        recalled = {task: self.live[task] for task in self.backoff.recall(self.backed_off)}
         if self.sample is not None:
-            self.sample |= woken
-        return [channel.call(task, slot, self.call_for(slot, call)) for task, slot in woken.items()]
+            self.sample |= recalled
+        return [channel.call(task, slot, self.call_for(slot, call)) for task, slot in recalled.items()]
 
     def _choose_more(self, call: RoundCall, channel: Channel) -> list[Command]:
         if self.sampler is None or self.sample is None:
             return []
-        if self.granting is UNSET:
-            return self._call(self.sampler.chosen, call, channel) if self.sampler.widen() else []
-        if self.granting.denied or self.left_out or not (others := self._uncalled()):
+        if self.link_grants is UNSET:
+            return self._call_chosen(self.sampler.chosen, call, channel) if self.sampler.choose_more() else []
+        if self.link_grants.all_denied or self.backed_off or not (uncalled_slots := self._uncalled_slots()):
             return []
         self.sampler.gains = {}
-        return [self.granting.ask(call.number, others)]
+        return [self.link_grants.request_op(call.round_number, uncalled_slots)]
 
     def call_for(self, slot: int, call: RoundCall) -> RoundCall:
         """The open round's call for one trainer."""
         gain = self.sampler.gains.get(slot) if self.sampler is not None and call.train else None
         return call if gain is None else replace(call, gain=gain)
 
-    def arrived(self, update: Update, seconds: float) -> None:
+    def record_arrival(self, update: Update, seconds: float) -> None:
         """An update of the open round came so long after its opening."""
-        if self.showings is not UNSET:
-            self.showings[update.slots.members[0]] = Showing.of(seconds, update.numbers)
+        if self.observations is not UNSET:
+            self.observations[update.slots.members[0]] = SlotObservation.from_metrics(seconds, update.metrics)
 
-    def note(self, counted: Iterable[int]) -> None:
+    def record_counted(self, counted_slots: Iterable[int]) -> None:
         """The open round closes with the updates of these slots."""
         if self.sampler is not None:
-            self.sampler.note(UNSET if self.showings is UNSET else {slot: self.showings[slot] for slot in counted})
+            self.sampler.record_round(UNSET if self.observations is UNSET else {slot: self.observations[slot] for slot in counted_slots})
 
-    def unchosen(self, counted: Slots) -> bytes:
+    def unchosen_bits(self, counted_slots: Slots) -> bytes:
         """As RoundRecord.unchosen, of the open round. counted: slots in its model, among them those of late updates."""
-        left_out = Slots() if self.sampler is None else self.sampler.unchosen() if self.granting is UNSET else self._uncalled()
-        return Slots.of(*{*left_out, *range(0 if self.newcomers is UNSET else self.newcomers.count)} - {*counted}).bits()
+        left_out = Slots() if self.sampler is None else self.sampler.unchosen() if self.link_grants is UNSET else self._uncalled_slots()
+        return Slots.of(*{*left_out, *range(0 if self.held_out is UNSET else self.held_out.count)} - {*counted_slots}).bits()
 
-    def _uncalled(self) -> Slots:
+    def _uncalled_slots(self) -> Slots:
         return Slots.of(*(slot for task, slot in self.live.items() if task not in self.called))
 
-    def _call(self, chosen: Slots | None, call: RoundCall, channel: Channel) -> list[Command]:
+    def _call_chosen(self, chosen: Slots | None, call: RoundCall, channel: Channel) -> list[Command]:
         """Take over the sampler's choice, and call the trainers that are new in it."""
-        before = self.called
+        already_called = self.called
         if chosen is None:
-            self.chosen.pop(call.number, None)
+            self.chosen_by_round.pop(call.round_number, None)
         else:
-            self.chosen[call.number] = chosen.bits()
-        tasks = self.resting.select(task for task, slot in self.live.items() if self.is_chosen(slot, call.number))
-        self.sample = None if chosen is None and not self.resting.among(self.live) else {task: self.live[task] for task in tasks}
-        return [channel.call(task, slot, self.call_for(slot, call)) for task, slot in self.called.items() if task not in before]
+            self.chosen_by_round[call.round_number] = chosen.bits()
+        tasks = self.backoff.select(task for task, slot in self.live.items() if self.is_chosen(slot, call.round_number))
+        self.sample = None if chosen is None and not self.backoff.in_backoff(self.live) else {task: self.live[task] for task in tasks}
+        return [channel.call(task, slot, self.call_for(slot, call)) for task, slot in self.called.items() if task not in already_called]

@@ -8,12 +8,12 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_learning.compression import descriptor as compression
-from fog_learning.core.method import LOSS, RATING, Method, Role
+from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, Role
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.features.compression import check_compression
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.star import descriptor as star
-from fog_learning.protocols.star.demands import demands
+from fog_learning.protocols.star.requirements import requirements
 from fog_learning.protocols.star.traffic import traffic
 from fog_learning.protocols.star.trainer import Trainer
 
@@ -28,7 +28,7 @@ def check(job: JobFile, plan: StarSettings) -> None:
     star.check(job, plan)
 
 
-PERSONAL: Final = Method(
+PERSONALISED_STAR: Final = Method(
     name="",
     title="",
     source="",
@@ -39,10 +39,10 @@ PERSONAL: Final = Method(
     root="server",
     build=star.build,
     sections=("data", "train", "participation", "rounds", "stragglers", "aggregation", "evaluation", "compression", "adaptation"),
-    headline=(RATING, LOSS),
+    headline=(EVALUATION_METRICS, LOSS),
     check=check,
     idle=star.idle,
-    demands=demands,
+    demands=requirements,
     traffic=traffic,
     summed="train",
 )

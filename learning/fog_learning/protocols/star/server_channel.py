@@ -13,54 +13,54 @@ from msgspec.structs import replace
 
 from fog_common.compat.backports import Self
 from fog_common.runtime.machine import (
-    Cast,
+    Broadcast,
     Command,
     Delivered,
     Event,
     Joined,
     Left,
     Machine,
-    Measure,
-    Numbers,
+    Metrics,
     Peer,
     Ref,
-    Rewound,
+    ReportMetric,
+    Restored,
     Send,
+    SetTimer,
     Started,
+    TimerFired,
     Waiting,
-    WakeAt,
-    Woke,
 )
 from fog_learning.compression.change_log import HeldModel
-from fog_learning.compression.channel import SERVER_OPS, CompressedServerChannel, PlainServerChannel
-from fog_learning.core.evaluation_sums import OWN, federated_numbers
+from fog_learning.compression.channel import SERVER_OP_DESCRIPTIONS, CompressedServerChannel, PlainServerChannel
+from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX, federated_metrics
 from fog_learning.core.job_metrics import JobMetrics
-from fog_learning.job.privacy import SMALLEST_GROUP
-from fog_learning.protocols.secure.channel import CUT, Abandoned, Broken, Opened, SecureServerChannel
-from fog_learning.protocols.secure.messages import Metrics
-from fog_learning.protocols.star.messages import Behind, Branch, CatchUp, CodedCall, CodedUpdate, RoundCall, Update, branch_at
+from fog_learning.job.privacy import MIN_GROUP_SIZE
+from fog_learning.protocols.secure.channel import CLIPPED_COUNT_METRIC, AggregationFailed, AttemptAbandoned, SecureServerChannel, SumUnmasked
+from fog_learning.protocols.secure.messages import SummedMetrics
+from fog_learning.protocols.star.messages import Branch, CatchUp, CatchUpRequest, CodedCall, CodedUpdate, RoundCall, Update, branch_from_digest
 
-CHANNEL_OPS: Final = SERVER_OPS
+CHANNEL_OPS: Final = SERVER_OP_DESCRIPTIONS
 """The ops whose ends the server passes to its channel's `ran`."""
 
 
-class Recall(NamedTuple):
+class CallAgain(NamedTuple):
     """The trainer cannot work on the call that it has."""
 
     task: str
 
 
-ServerEvent: TypeAlias = Event | Recall | Opened | Abandoned | Broken
-Received: TypeAlias = tuple[list[Command], list[ServerEvent]]
+ServerEvent: TypeAlias = Event | CallAgain | SumUnmasked | AttemptAbandoned | AggregationFailed
+ReceiveResult: TypeAlias = tuple[list[Command], list[ServerEvent]]
 """The channel's own commands, and the events that it passes on to the server."""
 
 
-class PlainServerEnd(PlainServerChannel):
+class PlainStarServerChannel(PlainServerChannel):
     """Calls carry whole models, and updates come as they are. Its docstrings and those of its base describe the interface of all three forms."""
 
     __slots__ = ()
 
-    holds_back = False
+    defers_updates = False
     """An Update only says that its trainer is ready. The weights stay there until `collect`, so they are gone with the trainer's instance."""
     min_updates = 0
     """The number below which a round cannot close."""
@@ -78,198 +78,204 @@ class PlainServerEnd(PlainServerChannel):
 
     def call_all(self, live: Mapping[str, int], call: RoundCall) -> list[Command]:
         """Return the call of all live trainers (task -> slot), as one broadcast if they need the same."""
-        return [Cast("trainer", call, latest=True)]
+        return [Broadcast("trainer", call, latest=True)]
 
-    def recall(self, task: str, slot: int, call: RoundCall) -> list[Command]:
+    def repeat_call(self, task: str, slot: int, call: RoundCall) -> list[Command]:
         """Return a second call for a trainer whose first one may have named a model that the server does not have."""
         return []
 
-    def receive(self, event: Event, live: Mapping[str, int], like: Ref | None, now: float) -> Received:
+    def receive(self, event: Event, live: Mapping[str, int], template: Ref | None, now: float) -> ReceiveResult:
         """Take any event before the server does. like: the round's weights; None if it only evaluates."""
         if isinstance(event, Delivered) and isinstance(event.message, CodedUpdate):
-            return [Measure("updates", 1, "bad")], []
+            return [ReportMetric("updates", 1, "bad")], []
         return [], [event]
 
     def is_current(self, update: Update, branch: Branch, is_open: bool) -> bool:
         """Whether an update of the newest round was made from that round's weights, which are of this branch."""
         return update.branch == branch
 
-    def base_of(self, update: Update) -> HeldModel | None:
+    def base_model_of(self, update: Update) -> HeldModel | None:
         """Return the `base` for `take`."""
         return None
 
-    def collect(self, number: int, ready: Iterable[tuple[str, int, int]], now: float) -> list[Command]:
+    def collect(self, round_number: int, ready_trainers: Iterable[tuple[str, int, int]], now: float) -> list[Command]:
         """Ask the trainers (task, slot, examples) for the updates that they hold back. Opened, Abandoned or Broken follows if this returns commands."""
         return []
 
-    def evaluation(self, parts: Mapping[int, Numbers], metrics: JobMetrics | UnsetType) -> Numbers:
+    def federated_evaluation(self, metrics_by_slot: Mapping[int, Metrics], job_metrics: JobMetrics | UnsetType) -> Metrics:
         """Return the federated evaluation of the closing round. parts: by slot, as the updates have brought them."""
-        return federated_numbers(parts, metrics)
+        return federated_metrics(metrics_by_slot, job_metrics)
 
     def waiting(self) -> Waiting | None:
         """Return what `collect` waits for."""
         return None
 
 
-class CompressedServerEnd(CompressedServerChannel, PlainServerEnd):
+class CompressedStarServerChannel(CompressedServerChannel, PlainStarServerChannel):
     """Calls carry the changes of a reference model and receipts. A trainer that cannot follow says Behind, and gets a CatchUp."""
 
     repeats_updates = True
 
-    heard_from: str = ""
+    event_sender: str = field(default="", name="heard_from")
     """The trainer that has joined or sent a message in this step. The server cannot know which model it holds."""
 
     @property
     def takes_late_updates(self) -> bool:
-        return self.up.codec not in ("tcs", "sign")
+        return self.up_scheme.codec not in ("tcs", "sign")
 
     # With `up: auto`, trainers get their codecs as soon as there is a reference model: a roster together, and later ones as they join.
 
-    def begin(self, refs: Mapping[str, Ref], numbers: Numbers) -> Ref:
-        weights = super().begin(refs, numbers)
-        self.place()
+    def on_first_model(self, refs: Mapping[str, Ref], metrics: Metrics) -> Ref:
+        weights = super().on_first_model(refs, metrics)
+        self.assign_new_clients()
         return weights
 
     def rebuild(self, weights: Ref | None, layers: str = "") -> tuple[Ref | None, list[Command]]:
         rebuilt = super().rebuild(weights, layers)
-        self.place()
+        self.assign_new_clients()
         return rebuilt
 
-    def meet(self, peer: Peer) -> None:
-        super().meet(peer)
-        if peer.task == self.heard_from:
-            self.place()
+    def add_peer(self, peer: Peer) -> None:
+        super().add_peer(peer)
+        if peer.task == self.event_sender:
+            self.assign_new_clients()
 
     def call(self, task: str, slot: int, call: RoundCall) -> Send:
         """A trainer whose model is unknown gets the last change, and asks if that is not enough."""
-        again = task == self.heard_from
-        model = self.deliver(slot, self.reference(slot).before if again else None)
-        self.holds[slot] = model.digest
-        self.calling([slot], None if again else model)
-        return Send(task, replace(CodedCall.of(call, model, self.up_of(slot)), receipt=self.receipts.of(slot), again=again), latest=True)
+        is_model_unknown = task == self.event_sender
+        model = self.delivery_for(slot, self.reference_for(slot).previous_digest if is_model_unknown else None)
+        self.held_digests[slot] = model.digest
+        self.record_call_size([slot], None if is_model_unknown else model)
+        return Send(
+            task,
+            replace(CodedCall.from_call(call, model, self.up_scheme_for(slot)), receipt=self.receipts.receipt_for(slot), rejoined=is_model_unknown),
+            latest=True,
+        )
 
     def call_all(self, live: Mapping[str, int], call: RoundCall) -> list[Command]:
-        model = self.broadcast(live.values())
+        model = self.broadcast_delivery(live.values())
         if model is None:
             return [self.call(task, slot, call) for task, slot in live.items()]
-        up = self.up_of(next(iter(live.values()), -1))
-        return [Cast("trainer", replace(CodedCall.of(call, model, up), receipts=self.receipts.newest), latest=True)]
+        up_scheme = self.up_scheme_for(next(iter(live.values()), -1))
+        return [Broadcast("trainer", replace(CodedCall.from_call(call, model, up_scheme), receipts=self.receipts.newest), latest=True)]
 
-    def recall(self, task: str, slot: int, call: RoundCall) -> list[Command]:
+    def repeat_call(self, task: str, slot: int, call: RoundCall) -> list[Command]:
         """Only `up: auto` has several reference models, of which a replica keeps one."""
         return [self.call(task, slot, call)] if self.chooser else []
 
-    def receive(self, event: Event, live: Mapping[str, int], like: Ref | None, now: float) -> Received:
+    def receive(self, event: Event, live: Mapping[str, int], template: Ref | None, now: float) -> ReceiveResult:
         match event:
             case Joined(Peer(task=task)) | Delivered(task):
-                self.heard_from = task
+                self.event_sender = task
             case _:
-                self.heard_from = ""
-        if isinstance(event, Delivered) and isinstance(event.message, Behind) and event.sender in live:
-            return self._catch_up(event.sender, live[event.sender], event.message)
+                self.event_sender = ""
+        if isinstance(event, Delivered) and isinstance(event.message, CatchUpRequest) and event.sender in live:
+            return self._answer_catch_up(event.sender, live[event.sender], event.message)
         return [], [event]
 
-    def _catch_up(self, task: str, slot: int, behind: Behind) -> Received:
+    def _answer_catch_up(self, task: str, slot: int, request: CatchUpRequest) -> ReceiveResult:
         if not self.references:
-            return [], [Recall(task)]
-        model = self.deliver(slot, behind.holds)
-        self.holds[slot] = model.digest
-        self.calling([slot], None)
-        answer = Send(task, CatchUp(behind.calls, model, self.receipts.of(slot)), latest=True)
-        return [answer], [] if model.digest == behind.wants else [Recall(task)]
+            return [], [CallAgain(task)]
+        model = self.delivery_for(slot, request.held_digest)
+        self.held_digests[slot] = model.digest
+        self.record_call_size([slot], None)
+        answer = Send(task, CatchUp(request.calls_received, model, self.receipts.receipt_for(slot)), latest=True)
+        return [answer], [] if model.digest == request.wanted_digest else [CallAgain(task)]
 
     def is_current(self, update: Update, branch: Branch, is_open: bool) -> bool:
         """The references move on while the round closes, and any update is late then."""
-        return not is_open or self.base_of(update) is not None
+        return not is_open or self.base_model_of(update) is not None
 
-    def base_of(self, update: Update) -> HeldModel | None:
-        return next((each.held for each in self.references.values() if branch_at(each.held.digest) == update.branch), None)
+    def base_model_of(self, update: Update) -> HeldModel | None:
+        return next(
+            (reference.current for reference in self.references.values() if branch_from_digest(reference.current.digest) == update.branch), None
+        )
 
 
-class SecureServerEnd:
+class SecureStarServerChannel:
     """Collects the updates as a masked sum (ADR 66). All that it does not define, such as sending the models, is left to a channel of another form."""
 
-    holds_back = True
-    min_updates = SMALLEST_GROUP
+    defers_updates = True
+    min_updates = MIN_GROUP_SIZE
     takes_late_updates = False
 
-    def __init__(self, inner: PlainServerEnd, sums: SecureServerChannel, state: ServerWithChannel) -> None:
-        self.inner, self.sums, self.state = inner, sums, state
+    def __init__(self, inner: PlainStarServerChannel, secure_sum: SecureServerChannel, state: ServerWithChannel) -> None:
+        self.inner, self.secure_sum, self.state = inner, secure_sum, state
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.inner, name)
 
-    def receive(self, event: Event, live: Mapping[str, int], like: Ref | None, now: float) -> Received:
-        commands, events = self.inner.receive(event, live, like, now)
+    def receive(self, event: Event, live: Mapping[str, int], template: Ref | None, now: float) -> ReceiveResult:
+        commands, events = self.inner.receive(event, live, template, now)
         match event:
-            case Started(roster) | Rewound(_, roster):
+            case Started(roster) | Restored(_, roster):
                 self.state.instance = next(((peer.since, peer.incarnation) for peer in roster if peer.role == "server"), self.state.instance)
             case Delivered(sender, Update() as update) if events:  # nothing else that a single trainer sends may enter the round
-                return [], [Delivered(sender, update.as_ready())]
-            case Joined(peer) if self.sums.busy:
-                return self.sums.joined(peer.task), events
-            case Left(peer, False) if self.sums.busy:
-                return self._with_outcome(self.sums.left(peer.task, now), events)
-            case Woke() if self.sums.busy:
-                return self._with_outcome(self.sums.woke(now), events)
-            case _ if self.sums.concerns(event):
-                return self._with_outcome(self.sums.handle(event, like, now), [])
+                return [], [Delivered(sender, update.as_ready_notice())]
+            case Joined(peer) if self.secure_sum.busy:
+                return self.secure_sum.on_joined(peer.task), events
+            case Left(peer, False) if self.secure_sum.busy:
+                return self._with_outcome(self.secure_sum.on_left(peer.task, now), events)
+            case TimerFired() if self.secure_sum.busy:
+                return self._with_outcome(self.secure_sum.on_timer(now), events)
+            case _ if self.secure_sum.can_handle(event):
+                return self._with_outcome(self.secure_sum.handle(event, template, now), [])
         return commands, events
 
-    def _with_outcome(self, commands: list[Command], events: list[ServerEvent]) -> Received:
-        outcome = self.sums.take_outcome()
+    def _with_outcome(self, commands: list[Command], events: list[ServerEvent]) -> ReceiveResult:
+        outcome = self.secure_sum.take_outcome()
         if outcome is None:
-            return [*commands, *self._alarm()], events
-        if isinstance(outcome, Opened):
-            self.state.metrics = outcome.metrics
+            return [*commands, *self._timer_commands()], events
+        if isinstance(outcome, SumUnmasked):
+            self.state.summed_metrics = outcome.metrics
         return commands, [*events, outcome]
 
-    def _alarm(self) -> list[Command]:
-        at = self.sums.wakes_at()
-        return [] if at is None else [WakeAt(at)]
+    def _timer_commands(self) -> list[Command]:
+        wake_time = self.secure_sum.wake_time()
+        return [] if wake_time is None else [SetTimer(wake_time)]
 
-    def collect(self, number: int, ready: Iterable[tuple[str, int, int]], now: float) -> list[Command]:
-        members = {task: (slot, examples) for task, slot, examples in ready}
-        requests = self.sums.close(number, self.state.instance or (0, 0), number - 1, members, now)
-        return [*requests, *self._alarm()]
+    def collect(self, round_number: int, ready_trainers: Iterable[tuple[str, int, int]], now: float) -> list[Command]:
+        members = {task: (slot, examples) for task, slot, examples in ready_trainers}
+        requests = self.secure_sum.begin_attempt(round_number, self.state.instance or (0, 0), round_number - 1, members, now)
+        return [*requests, *self._timer_commands()]
 
-    def evaluation(self, parts: Mapping[int, Numbers], metrics: JobMetrics | UnsetType) -> Numbers:
+    def federated_evaluation(self, metrics_by_slot: Mapping[int, Metrics], job_metrics: JobMetrics | UnsetType) -> Metrics:
         """Only the sum of the parts is known."""
-        assert self.state.metrics
-        numbers = federated_numbers({0: self.state.metrics.evaluation}, metrics)
-        return {name: value for name, value in numbers.items() if not name.startswith(OWN)}
+        assert self.state.summed_metrics
+        metrics = federated_metrics({0: self.state.summed_metrics.evaluation}, job_metrics)
+        return {name: value for name, value in metrics.items() if not name.startswith(PER_SLOT_PREFIX)}
 
     def waiting(self) -> Waiting | None:
-        return self.sums.waiting()
+        return self.secure_sum.waiting()
 
     @property
-    def numbers(self) -> Numbers:
-        training = self.state.metrics.training if self.state.metrics else {}
-        return self.inner.numbers | ({CUT: training[CUT]} if CUT in training else {})
+    def round_metrics(self) -> Metrics:
+        training = self.state.summed_metrics.training if self.state.summed_metrics else {}
+        return self.inner.round_metrics | ({CLIPPED_COUNT_METRIC: training[CLIPPED_COUNT_METRIC]} if CLIPPED_COUNT_METRIC in training else {})
 
-    def note(self, live: Iterable[int] = ()) -> str:
-        return "; ".join(part for part in (self.inner.note(live), self.sums.note()) if part)
+    def status_note(self, live: Iterable[int] = ()) -> str:
+        return "; ".join(part for part in (self.inner.status_note(live), self.secure_sum.status_note()) if part)
 
 
-Channel: TypeAlias = PlainServerEnd | SecureServerEnd
-_PLAIN: Final = PlainServerEnd()
+Channel: TypeAlias = PlainStarServerChannel | SecureStarServerChannel
+_PLAIN_CHANNEL: Final = PlainStarServerChannel()
 
 
 class ServerWithChannel(Machine, kw_only=True):
     """The base of a star's server, which stores the state of its channel."""
 
-    compressed: CompressedServerEnd | None = field(default=None, name="coding")
+    compressed: CompressedStarServerChannel | None = field(default=None, name="coding")
     secure: SecureServerChannel | UnsetType = UNSET
     instance: tuple[int, int] | UnsetType = UNSET
     """With `secure`: the server's view and incarnation."""
-    metrics: Metrics | UnsetType = UNSET
+    summed_metrics: SummedMetrics | UnsetType = field(default=UNSET, name="metrics")
     """With `secure`: those of the last sum."""
 
     @property
     def channel(self) -> Channel:
-        channel = self.compressed or _PLAIN
-        return SecureServerEnd(channel, self.secure, self) if self.secure else channel
+        channel = self.compressed or _PLAIN_CHANNEL
+        return SecureStarServerChannel(channel, self.secure, self) if self.secure else channel
 
-    def copied(self) -> Self | None:
+    def state_for_replica(self) -> Self | None:
         """Return the state without the channel's models; None unless the channel rebuilds them."""
-        return None if self.compressed is None else replace(self, compressed=self.compressed.copied())
+        return None if self.compressed is None else replace(self, compressed=self.compressed.state_for_replica())

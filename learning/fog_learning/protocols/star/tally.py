@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from fog_common.runtime.machine import Handle, Numbers, Ref
+from fog_common.runtime.machine import Handle, Metrics, Ref
 from fog_common.wire.control.slots import Slots
 from fog_learning.core.evaluation_sums import weighted_mean
 from fog_learning.protocols.rounds.slow_members import Instance
-from fog_learning.protocols.star.messages import Part, Stamps
+from fog_learning.protocols.star.messages import UpdateIds, UpdateKey
 from fog_learning.strategies.commands import UpdateBatches
 
 
-class Counted(Struct):
+class ReceivedUpdate(Struct):
     """One update of the open round, without its weights."""
 
     slots: Slots
     examples: int
-    numbers: Numbers
-    rating: Numbers = {}
-    why: str = ""
+    metrics: Metrics = field(name="numbers")
+    evaluation: Metrics = field(default={}, name="rating")
+    refusal_reason: str = field(default="", name="why")
     """Reason for which the update was refused; '' if it counts."""
     weights: Ref | None = None
     """Until the round closes, if its updates are not added up as they come."""
@@ -29,36 +29,36 @@ class Counted(Struct):
         return self.slots.members[0]
 
 
-class Tally(Struct, omit_defaults=True):
+class RoundTally(Struct, omit_defaults=True):
     """A server begins a new one with each round. Only a channel that collects held-back updates makes a checkpoint within a round."""
 
-    answers: list[Counted] = field(default_factory=list)
+    updates: list[ReceivedUpdate] = field(default_factory=list, name="answers")
     sum: Handle | None = None
     batches: UpdateBatches = field(default_factory=UpdateBatches)
-    troubled: dict[int, str] = field(default_factory=dict)
+    errors_by_slot: dict[int, str] = field(default_factory=dict, name="troubled")
     """slot -> reason for which it has no update in this round."""
-    refused: list[int] = field(default_factory=list)
+    refused_slots: list[int] = field(default_factory=list, name="refused")
     """Slots whose update was refused."""
-    mixed: list[Part] = field(default_factory=list)
+    late_updates: list[UpdateKey] = field(default_factory=list, name="mixed")
     """Late updates in the sum."""
-    stale: int = 0
+    max_staleness: int = field(default=0, name="stale")
     """Rounds by which the oldest of them is late."""
-    stamps: Stamps = field(default_factory=dict)
+    update_ids: UpdateIds = field(default_factory=dict, name="stamps")
     """Of the updates that were taken."""
     interrupted: dict[str, Instance] = field(default_factory=dict)
     """Trainers that left with the round's call. The runtime completes that call if the same instance returns."""
 
     @property
-    def first_trouble(self) -> str:
-        return next((f"slot {slot}: {self.troubled[slot]}" for slot in sorted(self.troubled)), "")
+    def first_error(self) -> str:
+        return next((f"slot {slot}: {self.errors_by_slot[slot]}" for slot in sorted(self.errors_by_slot)), "")
 
-    def good(self) -> list[Counted]:
+    def accepted_updates(self) -> list[ReceivedUpdate]:
         """Return the answers that count, by slot: no result depends on the order in which they came."""
-        return sorted((answer for answer in self.answers if not answer.why), key=lambda answer: answer.slot)
+        return sorted((update for update in self.updates if not update.refusal_reason), key=lambda update: update.slot)
 
-    def loss(self) -> float:
-        return weighted_mean((answer.examples, answer.numbers.get("loss")) for answer in self.good())
+    def mean_loss(self) -> float:
+        return weighted_mean((update.examples, update.metrics.get("loss")) for update in self.accepted_updates())
 
-    def slots(self) -> list[int]:
+    def included_slots(self) -> list[int]:
         """Return the slots of the updates in the round's model, with those of late ones last."""
-        return [*(answer.slot for answer in self.good()), *(slot for _, (slot,), _ in self.mixed)]
+        return [*(update.slot for update in self.accepted_updates()), *(slot for _, (slot,), _ in self.late_updates)]

@@ -9,41 +9,41 @@ from msgspec.structs import replace
 
 from fog_common.buffers import is_large
 from fog_common.runtime.machine import (
-    WHOLE,
+    MAX_SPOOLED_PER_TYPE,
     Blob,
     Cancel,
     Command,
     Delivered,
     Event,
-    Failed,
     Handle,
     Joined,
-    Measure,
-    Numbers,
-    OpNumbers,
-    Ran,
+    Metrics,
+    OpCompleted,
+    OpFailed,
+    OpParams,
     Ref,
-    Rewound,
-    Run,
-    Save,
+    ReportMetric,
+    Restored,
+    RunOp,
+    SaveCheckpoint,
     Send,
     Started,
     Waiting,
 )
 from fog_common.wire.control.slots import Slots
 from fog_learning.compression.error_feedback import SentUpdate
-from fog_learning.core.evaluation_sums import first_metric
-from fog_learning.core.op import CONSUME, FINAL
+from fog_learning.core.evaluation_sums import primary_metric_value
+from fog_learning.core.op import CONSUME_PARAM, FINAL_PARAM
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import Adaptation
 from fog_learning.protocols.offload.sharing.sharer import SampleSharer
-from fog_learning.protocols.rounds.adapted_metrics import adapted_name, adapting
+from fog_learning.protocols.rounds.adapted_metrics import adaptation_ops, adapted_metric_name
 from fog_learning.protocols.rounds.first_weights import gives_first_weights
-from fog_learning.protocols.rounds.local_steps import asked_steps, timed
-from fog_learning.protocols.rounds.sampling import gained, reported
+from fog_learning.protocols.rounds.local_steps import step_params, with_training_time
+from fog_learning.protocols.rounds.sampling import gain_params, reported_metrics
 from fog_learning.protocols.rounds.slow_members import queue_length
-from fog_learning.protocols.star.messages import AnyCall, Branch, CodedUpdate, NoUpdate, Update, branch_at
-from fog_learning.protocols.star.trainer_channel import Blocked, Called, Obsolete, Resume, TrainerEvent, TrainerWithChannel
+from fog_learning.protocols.star.messages import AnyCall, Branch, CodedUpdate, NoUpdate, Update, branch_from_digest
+from fog_learning.protocols.star.trainer_channel import CallObsolete, ModelUnavailable, ReceivedCall, RetryFetch, TrainerEvent, TrainerWithChannel
 
 
 class TrainerOps(Struct, frozen=True):
@@ -51,33 +51,33 @@ class TrainerOps(Struct, frozen=True):
 
     train: str = "train"
     rate: str = "evaluate_local"
-    numbers: OpNumbers = {}
+    numbers: OpParams = {}
     """Further numbers of both ops."""
     keeps: bool = False
-    """The training op gives `own`, a state that stays on its node, even without `layers`."""
+    """The training op gives `state_before`, a state that stays on its node, even without `layers`."""
     derive: str = ""
     """The op that makes a node's own model of the job's result, with the numbers of the others; '': the trainer's state is that model."""
 
-    def own_model(self, shared: Ref | None, state: Ref | None, numbers: OpNumbers) -> Ref | Run | None:
-        """Answer `Machine.own_model` for a trainer with this personalised state."""
-        return Run(self.derive, {"weights": shared}, (), numbers) if self.derive and shared is not None else state
+    def personalised_model(self, shared: Ref | None, state: Ref | None, params: OpParams) -> Ref | RunOp | None:
+        """Answer `Machine.personalised_model` for a trainer with this personalised state."""
+        return RunOp(self.derive, {"weights": shared}, (), params) if self.derive and shared is not None else state
 
 
-AVERAGING: Final = TrainerOps()
+FEDAVG_OPS: Final = TrainerOps()
 
 
 CONSUMED: Final = Handle("~consumed")
 """Stands for the weights of a call after the training op has taken them."""
-UNDONE: Final = WHOLE
+MAX_UNDO_ROUNDS: Final = MAX_SPOOLED_PER_TYPE
 """Newest trainings that a trainer can undo; as many updates stay in its spool."""
 
 
-class OwnRound(Struct, frozen=True, array_like=True):
+class UndoEntry(Struct, frozen=True, array_like=True):
     """A training that has changed the state."""
 
     round: int
     branch: Branch
-    before: Ref | None
+    state_before: Ref | None
 
 
 class Trainer(TrainerWithChannel):
@@ -89,265 +89,298 @@ class Trainer(TrainerWithChannel):
 
     plan: StarSettings
     slot: int
-    late: Literal["drop", "accept"] = "drop"
+    late_policy: Literal["drop", "accept"] = field(default="drop", name="late")
     late_rounds: int = 0
-    newest: int = 0
+    newest_round: int = field(default=0, name="newest")
     """The newest round begun."""
     branch: Branch = ""
     """Branch of the weights with which `newest` was begun."""
-    doing: Called | None = None
-    next: Called | None = None
+    current_call: ReceivedCall | None = field(default=None, name="doing")
+    next_call: ReceivedCall | None = field(default=None, name="next")
     """The newest call that came during a training; older ones are dropped, so that a slow node never falls further behind."""
-    scores: Numbers = field(default_factory=dict)
-    renewed: bool = False
+    evaluation_metrics: Metrics = field(default_factory=dict, name="scores")
+    server_restarted: bool = field(default=False, name="renewed")
     """The server is a new instance and may have fallen back, so that a lower round number may be current."""
-    since: float = 0.0
+    waiting_since: float = field(default=0.0, name="since")
     sharer: SampleSharer | None = None
     """Rows that nodes share; None: each trains on its own."""
     ops: TrainerOps | UnsetType = UNSET
     """UNSET: those of federated averaging."""
     adaptation: Adaptation | UnsetType = UNSET
-    own: Ref | None = None
-    """The state before round `at`."""
-    grown: Ref | None = None
-    """The state after round `at`."""
-    at: int = 0
+    state_before: Ref | None = field(default=None, name="own")
+    """The state before round `last_trained_round`."""
+    state_after: Ref | None = field(default=None, name="grown")
+    """The state after round `last_trained_round`."""
+    last_trained_round: int = field(default=0, name="at")
     """The newest round trained."""
-    using: Ref | None = None
+    state_in_use: Ref | None = field(default=None, name="using")
     """The state with which the running round began."""
-    undo: list[OwnRound] | UnsetType = UNSET
-    """The newest trainings, up to that of round `at`."""
-    answered: int = 0
+    undo_log: list[UndoEntry] | UnsetType = field(default=UNSET, name="undo")
+    """The newest trainings, up to that of round `last_trained_round`."""
+    last_sent_round: int = field(default=0, name="answered")
     """The round of the last update that was sent."""
 
     @property
-    def held_out(self) -> bool:
+    def is_held_out(self) -> bool:
         """Whether the trainer only adapts and evaluates the result."""
         return self.adaptation is not UNSET and self.slot < self.adaptation.held_out
 
     @property
-    def keeps(self) -> bool:
+    def keeps_local_state(self) -> bool:
         """Whether the method gives the trainer a personalised model or blocks of one."""
-        return bool(self.plan.layers) or (self.ops or AVERAGING).keeps
+        return bool(self.plan.layers) or (self.ops or FEDAVG_OPS).keeps
 
     @gives_first_weights
     def step(self, event: Event, now: float) -> list[Command]:
-        if self.held_out and isinstance(event, Delivered) and isinstance(event.message, AnyCall) and event.message.train:
+        if self.is_held_out and isinstance(event, Delivered) and isinstance(event.message, AnyCall) and event.message.train:
             return []
-        shared = [] if self.sharer is None else self.sharer.step(event)
-        commands, events = self.channel.receive(event, self.doing, ",".join(self.plan.layers), now)
-        for each in events:
-            commands += self._step(each, now)
-        return [*shared, *commands]
+        sharing_commands = [] if self.sharer is None else self.sharer.step(event)
+        commands, events = self.channel.receive(event, self.current_call, ",".join(self.plan.layers), now)
+        for trainer_event in events:
+            commands += self._handle_event(trainer_event, now)
+        return [*sharing_commands, *commands]
 
-    def _step(self, event: TrainerEvent, now: float) -> list[Command]:
+    def _handle_event(self, event: TrainerEvent, now: float) -> list[Command]:
         match event:
             case Started():
-                self.since = now
-            case Rewound():
-                self.since, self.renewed = now, True  # the server may have fallen back together with us
+                self.waiting_since = now
+            case Restored():
+                self.waiting_since, self.server_restarted = now, True  # the server may have fallen back together with us
             case Joined(peer) if peer.role == "server":
-                self.renewed = True
-            case Called():
-                return self._called(event)
-            case Resume():
-                return self._fetch()
-            case Obsolete():
-                self.newest -= 1
-                return self._go_on(now)
+                self.server_restarted = True
+            case ReceivedCall():
+                return self._on_call(event)
+            case RetryFetch():
+                return self._fetch_model()
+            case CallObsolete():
+                self.newest_round -= 1
+                return self._begin_next_call(now)
             case SentUpdate():
-                return self._encoded(event, now)
-            case Ran(("adapted", number, steps), _, numbers) if self._does(number) and (metric := first_metric(numbers)) is not None:
-                self.scores = {**self.scores, adapted_name(int(steps)): metric}
-            case Ran(("scored", number), _, numbers) if self._does(number):
-                return self._scored(numbers, now)
-            case Ran(("trained", number), refs, numbers, seconds) if self.doing and self._does(number):
-                return self._trained(refs, timed(numbers, seconds, self.doing.round.steps), now)
-            case Failed((what, number, *_), why) if self._does(number):
-                return self._failed(str(what), why, now)
+                return self._on_encoded(event, now)
+            case OpCompleted(("adapted", round_number, steps), _, metrics) if (
+                self._is_running_round(round_number) and (metric := primary_metric_value(metrics)) is not None
+            ):
+                self.evaluation_metrics = {**self.evaluation_metrics, adapted_metric_name(int(steps)): metric}
+            case OpCompleted(("scored", round_number), _, metrics) if self._is_running_round(round_number):
+                return self._on_evaluated(metrics, now)
+            case OpCompleted(("trained", round_number), refs, metrics, seconds) if self.current_call and self._is_running_round(round_number):
+                return self._on_trained(refs, with_training_time(metrics, seconds, self.current_call.message.steps), now)
+            case OpFailed((op_kind, round_number, *_), reason) if self._is_running_round(round_number):
+                return self._on_op_failed(str(op_kind), reason, now)
         return []
 
     def waiting(self, now: float) -> Waiting | None:
         if self.channel.blocked:
-            return Waiting("the model", since=self.since)
-        return None if self.doing else Waiting("the end of the training" if self.held_out else "the next round", since=self.since)
+            return Waiting("the model", since=self.waiting_since)
+        return None if self.current_call else Waiting("the end of the training" if self.is_held_out else "the next round", since=self.waiting_since)
 
-    def note(self) -> str:
-        return self.channel.note()
+    def status_note(self) -> str:
+        return self.channel.status_note()
 
     def progress(self) -> int:
-        return self.newest
+        return self.newest_round
 
-    def own_model(self, shared: Ref | None) -> Ref | Run | None:
-        return (self.ops or AVERAGING).own_model(shared, self.grown if self.keeps else None, self._numbers)  # a Learner's state is no model
+    def personalised_model(self, shared: Ref | None) -> Ref | RunOp | None:
+        return (self.ops or FEDAVG_OPS).personalised_model(
+            shared, self.state_after if self.keeps_local_state else None, self._op_params
+        )  # a Learner's state is no model
 
-    def own_before(self, number: int) -> Ref | None:
+    def state_before_round(self, round_number: int) -> Ref | None:
         """The state with which that round begins."""
-        if number > self.at:
-            return self.grown
-        return next((each.before for each in self.undo or () if each.round >= number), self.own)
+        if round_number > self.last_trained_round:
+            return self.state_after
+        return next((entry.state_before for entry in self.undo_log or () if entry.round >= round_number), self.state_before)
 
-    def _grow(self, number: int, branch: Branch, state: Ref | None) -> None:
-        """A training has made `state` of `using`. The same training again leaves the later ones, whose updates may still count."""
-        done = self.undo or []
-        if any((each.round, each.branch) == (number, branch) for each in done):
+    def _commit_local_state(self, round_number: int, branch: Branch, state: Ref | None) -> None:
+        """A training has made `state` of `state_in_use`. The same training again leaves the later ones, whose updates may still count."""
+        undo_log = self.undo_log or []
+        if any((entry.round, entry.branch) == (round_number, branch) for entry in undo_log):
             return
-        self.own, self.grown, self.at = self.using, state, number
-        if state is not None or done:
-            self.undo = [*(each for each in done if each.round < number), OwnRound(number, branch, self.using)][-UNDONE:]
+        self.state_before, self.state_after, self.last_trained_round = self.state_in_use, state, round_number
+        if state is not None or undo_log:
+            self.undo_log = [*(entry for entry in undo_log if entry.round < round_number), UndoEntry(round_number, branch, self.state_in_use)][
+                -MAX_UNDO_ROUNDS:
+            ]
 
-    def _does(self, number: str | int) -> bool:
-        return self.doing is not None and self.doing.round.number == number
+    def _is_running_round(self, round_number: str | int) -> bool:
+        return self.current_call is not None and self.current_call.message.round_number == round_number
 
-    def _called(self, call: Called) -> list[Command]:
-        number, anew = call.round.number, self._is_anew(call.round)
-        if self.channel.blocked and (number >= self.newest or self.renewed):  # nothing has run for the call that this one replaces
-            return self._begin(call)
-        if held := self.channel.held_for(call.round):
-            return [Send(call.sender, held)]
-        fresh = number > self.newest or (self.renewed and number <= self.newest) or anew or not call.round.train
-        if not fresh or (self._does(number) and not anew):
+    def _on_call(self, call: ReceivedCall) -> list[Command]:
+        round_number, is_on_new_branch = call.message.round_number, self._is_on_new_branch(call.message)
+        if self.channel.blocked and (
+            round_number >= self.newest_round or self.server_restarted
+        ):  # nothing has run for the call that this one replaces
+            return self._begin_call(call)
+        if ready_notice := self.channel.held_update_for(call.message):
+            return [Send(call.sender, ready_notice)]
+        is_new_call = (
+            round_number > self.newest_round
+            or (self.server_restarted and round_number <= self.newest_round)
+            or is_on_new_branch
+            or not call.message.train
+        )
+        if not is_new_call or (self._is_running_round(round_number) and not is_on_new_branch):
             return []
-        if self.doing is None:
-            return self._begin(call)
-        if self.next is None or self.renewed or number >= self.next.round.number:
-            self.next = call
+        if self.current_call is None:
+            return self._begin_call(call)
+        if self.next_call is None or self.server_restarted or round_number >= self.next_call.message.round_number:
+            self.next_call = call
         return []
 
-    def _is_anew(self, call: AnyCall) -> bool:
+    def _is_on_new_branch(self, call: AnyCall) -> bool:
         """Whether the call voids the training that was begun: the server fell back and closed the previous round again."""
-        return call.number == self.newest and call.branch != self.branch
+        return call.round_number == self.newest_round and call.branch != self.branch
 
-    def _begin(self, call: Called) -> list[Command]:
-        self.doing, self.newest, self.branch, self.renewed, self.scores = call, call.round.number, call.round.branch, False, {}
-        return self._fetch()
+    def _begin_call(self, call: ReceivedCall) -> list[Command]:
+        self.current_call, self.newest_round, self.branch, self.server_restarted, self.evaluation_metrics = (
+            call,
+            call.message.round_number,
+            call.message.branch,
+            False,
+            {},
+        )
+        return self._fetch_model()
 
-    def _fetch(self) -> list[Command]:
+    def _fetch_model(self) -> list[Command]:
         """Work on the running call if its model is here, and otherwise take the channel's next step towards it."""
-        assert self.doing is not None
-        match self.channel.model_of(self.doing):
-            case Run() as run:
+        assert self.current_call is not None
+        match self.channel.resolve_model(self.current_call):
+            case RunOp() as run:
                 return [run]
-            case Blocked(question):
-                return question if self.next is None else [*question, *self._go_on(self.since)]
+            case ModelUnavailable(request):
+                return request if self.next_call is None else [*request, *self._begin_next_call(self.waiting_since)]
             case SentUpdate() as sent:
-                return [Send(self.doing.sender, self._message(sent)), *self._go_on(self.since)]
+                return [Send(self.current_call.sender, self._coded_update(sent)), *self._begin_next_call(self.waiting_since)]
             case model:
-                return self._work(self.doing, model)
+                return self._start_ops(self.current_call, model)
 
-    def _work(self, call: Called, model: Ref) -> list[Command]:
-        number, ops = call.round.number, self.ops or AVERAGING
-        weights: dict[str, Ref] = {"weights": model}
-        self.using = self.own_before(number)
-        if self.using is not None:
-            weights["own"] = self.using
-        commands = [] if call.round.train else adapting(self.adaptation, weights, ("adapted", number), self._numbers)
-        if call.round.rate or not call.round.train:
-            final = {} if call.round.train else {FINAL: 1}
-            commands.append(Run(ops.rate, weights, ("scored", number), {**self._numbers, **final}))
-        if call.round.train:
-            skipping = self.channel.skip(number, call.round.model, ("encoded", number), call.round.up)
-            commands += [skipping] if skipping else self._train(call.round, weights)
-            if self._is_frugal(model):
-                self.doing = Called(call.sender, replace(call.round, weights=CONSUMED))
+    def _start_ops(self, call: ReceivedCall, model: Ref) -> list[Command]:
+        round_number, ops = call.message.round_number, self.ops or FEDAVG_OPS
+        inputs: dict[str, Ref] = {"weights": model}
+        self.state_in_use = self.state_before_round(round_number)
+        if self.state_in_use is not None:
+            inputs["own"] = self.state_in_use
+        commands = [] if call.message.train else adaptation_ops(self.adaptation, inputs, ("adapted", round_number), self._op_params)
+        if call.message.evaluate or not call.message.train:
+            final_params = {} if call.message.train else {FINAL_PARAM: 1}
+            commands.append(RunOp(ops.rate, inputs, ("scored", round_number), {**self._op_params, **final_params}))
+        if call.message.train:
+            residual_only_op = self.channel.skip_training_op(round_number, call.message.model, ("encoded", round_number), call.message.up_scheme)
+            commands += [residual_only_op] if residual_only_op else self._training_ops(call.message, inputs)
+            if self._should_release_model(model):
+                self.current_call = ReceivedCall(call.sender, replace(call.message, weights=CONSUMED))
         return commands
 
-    def _train(self, call: AnyCall, inputs: dict[str, Ref]) -> list[Command]:
+    def _training_ops(self, call: AnyCall, inputs: dict[str, Ref]) -> list[Command]:
         """The ops of a training; the last has the tag ("trained", round)."""
-        numbers: OpNumbers = {
-            **self._numbers,
-            "round": call.number,
-            **asked_steps(call.steps, self.plan.nominal_steps),
+        params: OpParams = {
+            **self._op_params,
+            "round": call.round_number,
+            **step_params(call.steps, self.plan.nominal_steps),
             "prox_mu": self.plan.prox_mu,
-            **gained(call.gain),
+            **gain_params(call.gain),
         }
-        if self._is_frugal(inputs["weights"]):
-            numbers[CONSUME] = 1
-        shared = {} if self.sharer is None else self.sharer.refs()
-        return [Run((self.ops or AVERAGING).train, inputs | shared, ("trained", call.number), numbers)]
+        if self._should_release_model(inputs["weights"]):
+            params[CONSUME_PARAM] = 1
+        shared_rows = {} if self.sharer is None else self.sharer.training_inputs()
+        return [RunOp((self.ops or FEDAVG_OPS).train, inputs | shared_rows, ("trained", call.round_number), params)]
 
     @property
-    def _numbers(self) -> OpNumbers:
-        return {"slot": self.slot, "layers": ",".join(self.plan.layers), **(self.ops or AVERAGING).numbers}
+    def _op_params(self) -> OpParams:
+        return {"slot": self.slot, "layers": ",".join(self.plan.layers), **(self.ops or FEDAVG_OPS).numbers}
 
-    def _scored(self, scores: Numbers, now: float) -> list[Command]:
-        assert self.doing is not None
-        self.scores = {**self.scores, **scores}
-        if self.doing.round.train:
+    def _on_evaluated(self, metrics: Metrics, now: float) -> list[Command]:
+        assert self.current_call is not None
+        self.evaluation_metrics = {**self.evaluation_metrics, **metrics}
+        if self.current_call.message.train:
             return []
-        update = Update(self.doing.round.number, None, 0, Slots.of(self.slot), {}, self.doing.round.branch, self.scores)
-        answer = Send(self.doing.sender, self.channel.outgoing(update), latest=True)
-        return [answer, *self._go_on(now)]
+        update = Update(
+            self.current_call.message.round_number, None, 0, Slots.of(self.slot), {}, self.current_call.message.branch, self.evaluation_metrics
+        )
+        answer = Send(self.current_call.sender, self.channel.prepare_update(update), latest=True)
+        return [answer, *self._begin_next_call(now)]
 
-    def _trained(self, refs: dict[str, Ref], numbers: Numbers, now: float) -> list[Command]:
-        assert self.doing is not None
-        number, sender, branch = self.doing.round.number, self.doing.sender, self.doing.round.branch
-        self._grow(number, branch, refs.get("own"))
-        call, examples = self.doing.round, int(numbers["examples"])
+    def _on_trained(self, refs: dict[str, Ref], metrics: Metrics, now: float) -> list[Command]:
+        assert self.current_call is not None
+        round_number, sender, branch = self.current_call.message.round_number, self.current_call.sender, self.current_call.message.branch
+        self._commit_local_state(round_number, branch, refs.get("own"))
+        call, examples = self.current_call.message, int(metrics["examples"])
         weights = refs["weights"] if examples else None
-        if weights and (encoding := self.channel.encode(number, call.model, weights, ("encoded", number), examples, reported(numbers), call.up)):
-            return [encoding]
-        update, told = self._completed(Update(number, weights, examples, Slots.of(self.slot), reported(numbers), branch, self.scores))
-        update = self.channel.outgoing(update)
-        after = self._go_on(now)
-        if self.late == "drop" and after and (self.newest, self.branch) != (number, branch):
-            return [Measure("updates", 1, "late"), *after]  # the round is closed or called anew, so the update would not count
-        keep = number + self.late_rounds if self.late == "accept" else number
-        if self._repeatable and call.model == CONSUMED:
+        if weights and (
+            encode_op := self.channel.encode(
+                round_number, call.model, weights, ("encoded", round_number), examples, reported_metrics(metrics), call.up_scheme
+            )
+        ):
+            return [encode_op]
+        update, follow_up_commands = self._complete_update(
+            Update(round_number, weights, examples, Slots.of(self.slot), reported_metrics(metrics), branch, self.evaluation_metrics)
+        )
+        update = self.channel.prepare_update(update)
+        next_call_commands = self._begin_next_call(now)
+        if self.late_policy == "drop" and next_call_commands and (self.newest_round, self.branch) != (round_number, branch):
+            return [ReportMetric("updates", 1, "late"), *next_call_commands]  # the round is closed or called anew, so the update would not count
+        keep_until_round = round_number + self.late_rounds if self.late_policy == "accept" else round_number
+        if self._is_repeatable and call.model == CONSUMED:
             send = Send(sender, update, latest=True, once=True)
         else:
-            send = Send(sender, update, keep=keep, newest=self._queue_length(number))
-        checkpoint = [] if self._repeatable else [Save(self._label(number))]
-        return [*checkpoint, send, *told, *self.channel.measures(numbers), *after]
+            send = Send(sender, update, keep=keep_until_round, newest=self._next_queue_length(round_number))
+        checkpoint = [] if self._is_repeatable else [SaveCheckpoint(self._checkpoint_label(round_number))]
+        return [*checkpoint, send, *follow_up_commands, *self.channel.metric_commands(metrics), *next_call_commands]
 
-    def _queue_length(self, number: int) -> int:
+    def _next_queue_length(self, round_number: int) -> int:
         """Record that the update of this round leaves, and return its `Send.newest`."""
-        before, self.answered = self.answered, number
-        return queue_length(before, number, self.late_rounds if self.late == "accept" else 0)
+        previous_round, self.last_sent_round = self.last_sent_round, round_number
+        return queue_length(previous_round, round_number, self.late_rounds if self.late_policy == "accept" else 0)
 
-    def _completed(self, update: Update) -> tuple[Update, list[Command]]:
+    def _complete_update(self, update: Update) -> tuple[Update, list[Command]]:
         """The update with what a method adds to it, and the messages that follow it."""
         return update, []
 
-    def _label(self, number: int) -> int:
+    def _checkpoint_label(self, round_number: int) -> int:
         """The label of the checkpoint after a round's training."""
-        return number
+        return round_number
 
     @property
-    def _repeatable(self) -> bool:
+    def _is_repeatable(self) -> bool:
         """Whether a call is all that it takes to make its update again, which is then never saved (ADR 27)."""
-        return self.late == "drop" and not self.keeps and not self.undo and self.sharer is None
+        return self.late_policy == "drop" and not self.keeps_local_state and not self.undo_log and self.sharer is None
 
-    def _is_frugal(self, model: Ref) -> bool:
+    def _should_release_model(self, model: Ref) -> bool:
         """Whether the trainer lets go of the model once it is loaded, and of the update once it has arrived (ADR 65)."""
-        return isinstance(model, Blob) and is_large(model.size) and self._repeatable and not self.channel.keeps_model and self.ops is UNSET
+        return isinstance(model, Blob) and is_large(model.size) and self._is_repeatable and not self.channel.keeps_model and self.ops is UNSET
 
-    def _failed(self, what: str, why: str, now: float) -> list[Command]:
-        assert self.doing is not None
-        number, sender = self.doing.round.number, self.doing.sender
-        trouble = Send(sender, NoUpdate(number, Slots.of(self.slot), f"{_OPS.get(what, what)} failed: {why}"), latest=True)
-        self.newest = number - 1  # another call of this round tries again
-        return [Cancel(("trained", number)), *self.channel.cancel(number), trouble, *self._go_on(now)]
+    def _on_op_failed(self, op_kind: str, reason: str, now: float) -> list[Command]:
+        assert self.current_call is not None
+        round_number, sender = self.current_call.message.round_number, self.current_call.sender
+        error_message = Send(
+            sender, NoUpdate(round_number, Slots.of(self.slot), f"{_OP_DESCRIPTIONS.get(op_kind, op_kind)} failed: {reason}"), latest=True
+        )
+        self.newest_round = round_number - 1  # another call of this round tries again
+        return [Cancel(("trained", round_number)), *self.channel.cancel_round(round_number), error_message, *self._begin_next_call(now)]
 
-    def _go_on(self, now: float) -> list[Command]:
+    def _begin_next_call(self, now: float) -> list[Command]:
         """Begin the next round, if one waits."""
-        call, self.doing, self.next, self.since = self.next, None, None, now
-        return [] if call is None else self._begin(call)
+        call, self.current_call, self.next_call, self.waiting_since = self.next_call, None, None, now
+        return [] if call is None else self._begin_call(call)
 
-    def _encoded(self, sent: SentUpdate, now: float) -> list[Command]:
+    def _on_encoded(self, sent: SentUpdate, now: float) -> list[Command]:
         """The residual is durable before its update leaves. An update that can count no more only returns to the residual."""
-        assert self.doing is not None
-        sent.rating, late = self.scores, sent.verdict == "returned" and self.next is not None
-        told = Measure("updates", 1, "late") if late else Send(self.doing.sender, self._message(sent), newest=self._queue_length(sent.round))
-        after = self._go_on(now)
-        return [Save(self._label(sent.round)), told, *self.channel.measures(sent.numbers), *after]
+        assert self.current_call is not None
+        sent.evaluation, is_late = self.evaluation_metrics, sent.status == "returned" and self.next_call is not None
+        send_or_count = (
+            ReportMetric("updates", 1, "late")
+            if is_late
+            else Send(self.current_call.sender, self._coded_update(sent), newest=self._next_queue_length(sent.round))
+        )
+        next_call_commands = self._begin_next_call(now)
+        return [SaveCheckpoint(self._checkpoint_label(sent.round)), send_or_count, *self.channel.metric_commands(sent.metrics), *next_call_commands]
 
-    def _message(self, sent: SentUpdate) -> CodedUpdate:
-        slots, branch = Slots.of(self.slot), branch_at(sent.base)
-        return CodedUpdate(sent.round, sent.coded, sent.examples, slots, sent.numbers, branch, sent.rating, stamp=sent.stamp)
+    def _coded_update(self, sent: SentUpdate) -> CodedUpdate:
+        slots, branch = Slots.of(self.slot), branch_from_digest(sent.base_digest)
+        return CodedUpdate(sent.round, sent.coded, sent.examples, slots, sent.metrics, branch, sent.evaluation, update_id=sent.update_id)
 
 
-_OPS = {
+_OP_DESCRIPTIONS = {
     "adapted": "adaptation",
     "scored": "evaluation",
     "trained": "training",

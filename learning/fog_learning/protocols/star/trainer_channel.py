@@ -15,232 +15,240 @@ from fog_common.runtime.machine import (
     Command,
     Delivered,
     Event,
-    Failed,
     Joined,
     Machine,
-    Numbers,
+    Metrics,
+    OpCompleted,
+    OpFailed,
     Peer,
-    Ran,
     Ref,
-    Rewound,
-    Run,
+    Restored,
+    RunOp,
     Send,
     Started,
 )
-from fog_learning.compression.change_log import first
+from fog_learning.compression.change_log import first_reference_op
 from fog_learning.compression.channel import CompressedClientChannel, PlainClientChannel
 from fog_learning.compression.error_feedback import SentUpdate
-from fog_learning.compression.messages import CHANGES
-from fog_learning.protocols.rounds.train_metrics import measure_loss
+from fog_learning.compression.messages import MAX_KEPT_CHANGES
+from fog_learning.protocols.rounds.train_metrics import report_loss
 from fog_learning.protocols.secure.channel import SecureClientChannel
-from fog_learning.protocols.secure.messages import Metrics, OwnUpdate
-from fog_learning.protocols.star.messages import AnyCall, Behind, CatchUp, CodedCall, RoundCall, Update
+from fog_learning.protocols.secure.messages import LocalUpdate, SummedMetrics
+from fog_learning.protocols.star.messages import AnyCall, CatchUp, CatchUpRequest, CodedCall, RoundCall, Update
 
 
-class Called(Struct, frozen=True):
+class ReceivedCall(Struct, frozen=True):
     """A call and its sender, which gets the answer."""
 
     sender: str
-    round: AnyCall
+    message: AnyCall = field(name="round")
 
 
-class Blocked(NamedTuple):
+class ModelUnavailable(NamedTuple):
     """The model of a call cannot be made yet. question: for the server, unless one is on its way."""
 
-    question: list[Command]
+    request: list[Command]
 
 
-class Resume(Struct, frozen=True):
-    """The model of the running call may be nearer now, so `model_of` is due again."""
+class RetryFetch(Struct, frozen=True):
+    """The model of the running call may be nearer now, so `resolve_model` is due again."""
 
 
-class Obsolete(Struct, frozen=True):
+class CallObsolete(Struct, frozen=True):
     """The server has left the model of the running call."""
 
 
-TrainerEvent: TypeAlias = Event | Called | Resume | Obsolete | SentUpdate
-Received: TypeAlias = tuple[list[Command], list[TrainerEvent]]
+TrainerEvent: TypeAlias = Event | ReceivedCall | RetryFetch | CallObsolete | SentUpdate
+ReceiveResult: TypeAlias = tuple[list[Command], list[TrainerEvent]]
 """The channel's own commands, and the events that it passes on to the trainer. A SentUpdate is the result of `encode`."""
 
 
-class PlainTrainerEnd(PlainClientChannel):
+class PlainTrainerChannel(PlainClientChannel):
     """Calls carry whole models, and updates leave as they are. Its docstrings and those of its base describe the interface of all three forms."""
 
     __slots__ = ()
 
     blocked = False
-    """`model_of` has last returned Blocked."""
+    """`resolve_model` has last returned Blocked."""
     keeps_model = False
     """The channel needs the model of a call after the training, which therefore must not consume it."""
 
-    def receive(self, event: Event, doing: Called | None, layers: str, now: float) -> Received:
+    def receive(self, event: Event, current_call: ReceivedCall | None, layers: str, now: float) -> ReceiveResult:
         """Take any event before the trainer does. doing: the running call."""
         if isinstance(event, Delivered) and isinstance(event.message, RoundCall):
-            return [], [Called(event.sender, event.message)]
+            return [], [ReceivedCall(event.sender, event.message)]
         return [], [event]
 
-    def model_of(self, call: Called) -> Ref | Run | Blocked | SentUpdate:
+    def resolve_model(self, call: ReceivedCall) -> Ref | RunOp | ModelUnavailable | SentUpdate:
         """Return the weights of a call, or the next op towards them, or the update that was made of them already."""
-        assert isinstance(call.round, RoundCall)
-        return call.round.weights
+        assert isinstance(call.message, RoundCall)
+        return call.message.weights
 
-    def outgoing(self, update: Update) -> Update:
+    def prepare_update(self, update: Update) -> Update:
         """Return what the server gets of an evaluation, or of an update for which `encode` had no op."""
         return update
 
-    def held_for(self, call: AnyCall) -> Update | None:
-        """Return the result of `outgoing` for this call, as long as the channel holds the update back."""
+    def held_update_for(self, call: AnyCall) -> Update | None:
+        """Return the result of `prepare_update` for this call, as long as the channel holds the update back."""
         return None
 
-    def measures(self, numbers: Numbers) -> list[Command]:
+    def metric_commands(self, metrics: Metrics) -> list[Command]:
         """Return the gauges of a training, which the node's heartbeats carry."""
-        return measure_loss(numbers)
+        return report_loss(metrics)
 
-    def cancel(self, number: int) -> list[Command]:
+    def cancel_round(self, round_number: int) -> list[Command]:
         """Cancel the channel's ops for a round that has failed."""
         return []
 
-    def discard(self, number: int) -> None:
+    def discard_updates(self, round_number: int) -> None:
         """Keep the updates that did not count, and those from this round on, out of all later updates."""
 
-    def remembered(self) -> list[int]:
-        """Return the rounds whose updates `model_of` can return."""
+    def remembered_rounds(self) -> list[int]:
+        """Return the rounds whose updates `resolve_model` can return."""
         return []
 
 
-class CompressedTrainerEnd(CompressedClientChannel, PlainTrainerEnd):
+class CompressedTrainerChannel(CompressedClientChannel, PlainTrainerChannel):
     """Makes each call's model from the server's changes. It says Behind if it lacks some, or the receipt of its last update."""
 
     keeps_model = True
 
-    def receive(self, event: Event, doing: Called | None, layers: str, now: float) -> Received:
-        resume: list[TrainerEvent] = [Resume()] if self.blocked else []
+    def receive(self, event: Event, current_call: ReceivedCall | None, layers: str, now: float) -> ReceiveResult:
+        retry_events: list[TrainerEvent] = [RetryFetch()] if self.blocked else []
         match event:
             case Started():
-                return [first(("first",), layers)], [event]
-            case Ran(("first",)):
-                self.fetched(event)
-                return [], resume
-            case Failed(("first",)):  # the trainer asks for a whole model instead
-                self.started = True
-                return [], resume
-            case Ran(("followed", _)):
-                self.fetched(event)
-                return [], [Resume()]
-            case Failed(("followed", _)) if doing is not None:
-                return [], [Resume() if self.failed(doing.round.model) else event]
-            case Rewound() | Joined(Peer(role="server")):  # a question or its answer may be lost
-                self.asked = 0
-                return [], [event, *resume]
+                return [first_reference_op(("first",), layers)], [event]
+            case OpCompleted(("first",)):
+                self.on_fetched(event)
+                return [], retry_events
+            case OpFailed(("first",)):  # the trainer asks for a whole model instead
+                self.first_model_done = True
+                return [], retry_events
+            case OpCompleted(("followed", _)):
+                self.on_fetched(event)
+                return [], [RetryFetch()]
+            case OpFailed(("followed", _)) if current_call is not None:
+                return [], [RetryFetch() if self.on_fetch_failed(current_call.message.model) else event]
+            case Restored() | Joined(Peer(role="server")):  # a question or its answer may be lost
+                self.pending_request_round = 0
+                return [], [event, *retry_events]
             case Delivered(sender, CodedCall() as call):
-                self._hear_call(call, now)
-                return [], [Called(sender, call)]
+                self._record_call(call, now)
+                return [], [ReceivedCall(sender, call)]
             case Delivered(_, CatchUp() as answer):
-                self.hear(answer.model, answer.receipt)
-                self.asked = 0
-                return [], [self._caught_up(answer, doing)] if self.blocked else []
-            case Ran(("encoded", number)):
-                return [], [self.encoded(int(number), event, now)]
+                self.record_delivery(answer.model, answer.receipt)
+                self.pending_request_round = 0
+                return [], [self._event_after_catch_up(answer, current_call)] if self.blocked else []
+            case OpCompleted(("encoded", round_number)):
+                return [], [self.on_encoded(int(round_number), event, now)]
         return [], [event]
 
-    def _hear_call(self, call: CodedCall, now: float) -> None:
-        self.hear(call.model, call.receipt or call.receipts, now)
-        self.calls += 1
-        answer_helps = self.asked < call.number <= self.asked + CHANGES
-        if call.again or not answer_helps:
-            self.asked = 0
+    def _record_call(self, call: CodedCall, now: float) -> None:
+        self.record_delivery(call.model, call.receipt or call.receipts, now)
+        self.calls_received += 1
+        pending_answer_suffices = self.pending_request_round < call.round_number <= self.pending_request_round + MAX_KEPT_CHANGES
+        if call.rejoined or not pending_answer_suffices:
+            self.pending_request_round = 0
 
-    def _caught_up(self, answer: CatchUp, doing: Called | None) -> Resume | Obsolete:
-        assert doing is not None
-        assert isinstance(doing.round, CodedCall)
-        digest = doing.round.model.digest
-        if answer.calls != self.calls or answer.model.digest == digest or self.follower.reaches(digest):
-            return Resume()
+    def _event_after_catch_up(self, answer: CatchUp, current_call: ReceivedCall | None) -> RetryFetch | CallObsolete:
+        assert current_call is not None
+        assert isinstance(current_call.message, CodedCall)
+        digest = current_call.message.model.digest
+        if answer.calls_received != self.calls_received or answer.model.digest == digest or self.follower.can_reach(digest):
+            return RetryFetch()
         self.blocked = False
-        return Obsolete()
+        return CallObsolete()
 
-    def model_of(self, call: Called) -> Ref | Run | Blocked | SentUpdate:
-        assert isinstance(call.round, CodedCall)
-        number, model = call.round.number, call.round.model
+    def resolve_model(self, call: ReceivedCall) -> Ref | RunOp | ModelUnavailable | SentUpdate:
+        assert isinstance(call.message, CodedCall)
+        round_number, model = call.message.round_number, call.message.model
         self.blocked = False
-        if sent := self.repeat(number, model):
-            return sent
-        ready = self.started and (self.residual.informed or not call.round.train)
-        if ready and (way := self.fetch(model, ("followed", number))) is not None:
-            return way
+        if sent_update := self.find_for_resend(round_number, model):
+            return sent_update
+        ready = self.first_model_done and (self.residual.has_fresh_receipt or not call.message.train)
+        if ready and (weights_or_op := self.fetch(model, ("followed", round_number))) is not None:
+            return weights_or_op
         self.blocked = True
-        if self.asked or not self.started:
-            return Blocked([])
-        self.asked = number
-        holds = model.digest if self.follower.reaches(model.digest) else self.follower.digest
-        return Blocked([Send(call.sender, Behind(holds, self.calls, model.digest), latest=True)])
+        if self.pending_request_round or not self.first_model_done:
+            return ModelUnavailable([])
+        self.pending_request_round = round_number
+        held_digest = model.digest if self.follower.can_reach(model.digest) else self.follower.digest
+        return ModelUnavailable([Send(call.sender, CatchUpRequest(held_digest, self.calls_received, model.digest), latest=True)])
 
-    def cancel(self, number: int) -> list[Command]:
-        return [Cancel(("encoded", number))]
+    def cancel_round(self, round_number: int) -> list[Command]:
+        return [Cancel(("encoded", round_number))]
 
-    def discard(self, number: int) -> None:
-        self.residual.discard(number)
+    def discard_updates(self, round_number: int) -> None:
+        self.residual.discard(round_number)
 
-    def remembered(self) -> list[int]:
-        return [sent.round for sent in self.residual.sent]
+    def remembered_rounds(self) -> list[int]:
+        return [sent.round for sent in self.residual.sent_updates]
 
 
-class SecureTrainerEnd:
+class SecureTrainerChannel:
     """Holds each update back for a masked sum (ADR 66). All that it does not define, such as getting the models, is left to a channel of another form."""
 
     keeps_model = True
 
-    def __init__(self, inner: PlainTrainerEnd, sums: SecureClientChannel, state: TrainerWithChannel) -> None:
-        self.inner, self.sums, self.state = inner, sums, state
+    def __init__(self, inner: PlainTrainerChannel, secure_sum: SecureClientChannel, state: TrainerWithChannel) -> None:
+        self.inner, self.secure_sum, self.state = inner, secure_sum, state
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.inner, name)
 
-    def receive(self, event: Event, doing: Called | None, layers: str, now: float) -> Received:
-        commands = self.sums.handle(event)
-        return self.inner.receive(event, doing, layers, now) if commands is None else (commands, [])
+    def receive(self, event: Event, current_call: ReceivedCall | None, layers: str, now: float) -> ReceiveResult:
+        commands = self.secure_sum.handle(event)
+        return self.inner.receive(event, current_call, layers, now) if commands is None else (commands, [])
 
-    def model_of(self, call: Called) -> Ref | Run | Blocked | SentUpdate:
-        model = self.inner.model_of(call)
+    def resolve_model(self, call: ReceivedCall) -> Ref | RunOp | ModelUnavailable | SentUpdate:
+        model = self.inner.resolve_model(call)
         if isinstance(model, Ref):
-            self.sums.release()
-            self.state.base = model
+            self.secure_sum.release()
+            self.state.base_weights = model
         return model
 
     def encode(self, *_: object) -> None:
         """Only models may be compressed."""
 
-    def outgoing(self, update: Update) -> Update:
-        base, self.state.base = self.state.base, None
+    def prepare_update(self, update: Update) -> Update:
+        base, self.state.base_weights = self.state.base_weights, None
         assert base
-        model = base.digest if isinstance(base, Blob) and self.inner is _PLAIN else update.branch  # a reference model's digest is its branch
-        self.sums.hold(OwnUpdate(update.round, model, update.examples, Metrics(update.numbers, update.rating)), update.weights, base)
-        self.state.ready = update.as_ready()
-        return self.state.ready
+        model_digest = (
+            base.digest if isinstance(base, Blob) and self.inner is _PLAIN_CHANNEL else update.branch
+        )  # a reference model's digest is its branch
+        self.secure_sum.hold(
+            LocalUpdate(update.round, model_digest, update.examples, SummedMetrics(update.metrics, update.evaluation)), update.weights, base
+        )
+        self.state.ready_notice = update.as_ready_notice()
+        return self.state.ready_notice
 
-    def held_for(self, call: AnyCall) -> Update | None:
-        ready = self.state.ready
-        return ready if self.sums.update and ready and (ready.round, ready.branch) == (call.number, call.branch) else None
+    def held_update_for(self, call: AnyCall) -> Update | None:
+        ready_notice = self.state.ready_notice
+        return (
+            ready_notice
+            if self.secure_sum.update and ready_notice and (ready_notice.round, ready_notice.branch) == (call.round_number, call.branch)
+            else None
+        )
 
-    def measures(self, numbers: Numbers) -> list[Command]:
+    def metric_commands(self, metrics: Metrics) -> list[Command]:
         """The node's own loss is as private as its update."""
         return []
 
 
-_PLAIN: Final = PlainTrainerEnd()
+_PLAIN_CHANNEL: Final = PlainTrainerChannel()
 
 
 class TrainerWithChannel(Machine, kw_only=True):
     """The base of a star's trainer, which stores the state of its channel."""
 
-    compressed: CompressedTrainerEnd | None = field(default=None, name="coding")
+    compressed: CompressedTrainerChannel | None = field(default=None, name="coding")
     secure: SecureClientChannel | UnsetType = UNSET
-    base: Ref | UnsetType | None = UNSET
+    base_weights: Ref | UnsetType | None = field(default=UNSET, name="base")
     """With `secure`: the weights from which the running round began."""
-    ready: Update | UnsetType | None = UNSET
+    ready_notice: Update | UnsetType | None = field(default=UNSET, name="ready")
     """With `secure`: stands for the update that is held back."""
 
     @property
-    def channel(self) -> PlainTrainerEnd | SecureTrainerEnd:
-        channel = self.compressed or _PLAIN
-        return SecureTrainerEnd(channel, self.secure, self) if self.secure else channel
+    def channel(self) -> PlainTrainerChannel | SecureTrainerChannel:
+        channel = self.compressed or _PLAIN_CHANNEL
+        return SecureTrainerChannel(channel, self.secure, self) if self.secure else channel

@@ -10,46 +10,58 @@ from typing import Final, TypeAlias
 
 from msgspec import Struct, UnsetType
 
-from fog_common.runtime.machine import Command, Delivered, Event, Handle, Numbers, Ran, Ref, Run, Send, Tag, Waiting
+from fog_common.runtime.machine import Command, Delivered, Event, Handle, Metrics, OpCompleted, Ref, RunOp, Send, Tag, Waiting
 from fog_common.wire.control.slots import Slots
 from fog_learning.compression.error_feedback import SentUpdate
 from fog_learning.job.aggregation import Aggregation
-from fog_learning.protocols.rounds.train_metrics import measure_loss
-from fog_learning.protocols.secure.channel import Abandoned, Broken, Opened
+from fog_learning.protocols.rounds.train_metrics import report_loss
+from fog_learning.protocols.secure.channel import AggregationFailed, AttemptAbandoned, SumUnmasked
 from fog_learning.protocols.tree.member import ClusterMember
-from fog_learning.protocols.tree.messages import Call, Child, Contribution, Input
-from fog_learning.protocols.tree.subtrees import Places
-from fog_learning.strategies.commands import merge, take
+from fog_learning.protocols.tree.messages import Call, Child, MemberInput, MemberUpdate
+from fog_learning.protocols.tree.subtrees import SubtreeIndex
+from fog_learning.strategies.commands import accept_update_op, merge_updates_op
 
-Received: TypeAlias = Call | list[Command] | None
+ReceiveResult: TypeAlias = Call | list[Command] | None
 """What a member's channel makes of an event: a call whose weights are here, or its own commands. None: the event is for the machine."""
 
 
 class HeadChannel(Struct):
     """The head's end: sends whole models, and takes each update as it is."""
 
-    def calls(self, calls: Mapping[str, Call], children: Mapping[str, Child], places: Places, latest: bool = True) -> list[Command]:
+    def send_calls(self, calls: Mapping[str, Call], children: Mapping[str, Child], subtrees: SubtreeIndex, latest: bool = True) -> list[Command]:
         """Return the messages that carry these calls, which are given by member. latest: as in Send."""
         return [Send(name, call, latest=latest) for name, call in calls.items()]
 
-    def take(
-        self, rules: Aggregation, name: str, update: Contribution, places: Places, like: Ref, total: Handle, tag: Tag, without: str
-    ) -> tuple[Run, Ref | None]:
-        """Return the op that checks a member's update, and the member's model; None if the op adds the update to `total` instead."""
-        return take(rules, (update.weights, update.examples), like, total, tag, without), None if rules.streams else update.weights
+    def add_update_op(
+        self,
+        aggregation: Aggregation,
+        name: str,
+        update: MemberUpdate,
+        subtrees: SubtreeIndex,
+        template: Ref,
+        running_sum: Handle,
+        tag: Tag,
+        excluded_blocks: str,
+    ) -> tuple[RunOp, Ref | None]:
+        """Return the op that checks a member's update, and the member's model; None if the op adds the update to `running_sum` instead."""
+        return accept_update_op(
+            aggregation, (update.weights, update.examples), template, running_sum, tag, excluded_blocks
+        ), None if aggregation.is_streaming else update.weights
 
-    def merge(self, rules: Aggregation, models: Sequence[tuple[Ref, float]], like: Ref, total: Handle | None, tag: Tag, without: str) -> Run:
+    def merge_op(
+        self, aggregation: Aggregation, models: Sequence[tuple[Ref, float]], template: Ref, running_sum: Handle | None, tag: Tag, excluded_blocks: str
+    ) -> RunOp:
         """Return the op that makes one model of what `take` has kept or added up."""
-        return merge(rules, models, like, total, tag, without=without)
+        return merge_updates_op(aggregation, models, template, running_sum, tag, excluded_blocks=excluded_blocks)
 
-    def note(self) -> str:
+    def status_note(self) -> str:
         """Return the word by which the head's note names this form of the links, or ''."""
         return ""
 
     # -- masked updates, which stay on their nodes until the round closes. A plain channel has none. --
 
-    def masks(self, child: Child) -> bool:
-        """Whether this member only reports that it is ready, and gives its update to `collect`."""
+    def masks_member(self, child: Child) -> bool:
+        """Whether this member only reports that it is ready, and gives its update to `begin_masked_sum`."""
         return False
 
     def is_masked(self, slots: Slots) -> bool:
@@ -59,36 +71,38 @@ class HeadChannel(Struct):
     def reset(self) -> None:
         """Give up the sum that is being collected."""
 
-    def collect(self, number: int, instance: tuple[int, int], label: int, ready: Mapping[str, Input], now: float) -> list[Command]:
+    def begin_masked_sum(
+        self, round_number: int, instance: tuple[int, int], checkpoint_label: int, ready_members: Mapping[str, MemberInput], now: float
+    ) -> list[Command]:
         """Begin to collect the sum of these members' masked updates. label: of the checkpoint that will hold it."""
         return []
 
     @property
-    def collecting(self) -> bool:
+    def is_collecting(self) -> bool:
         return False
 
-    def concerns(self, event: Event) -> bool:
-        """Whether the event is a message or an op of `collect`."""
+    def can_handle(self, event: Event) -> bool:
+        """Whether the event is a message or an op of `begin_masked_sum`."""
         return False
 
     def handle(
-        self, event: Event, children: Mapping[str, Child], like: Ref | None, now: float
-    ) -> tuple[list[Command], Opened | Abandoned | Broken | None]:
-        """Take such an event, or Joined, Left or Woke. Returns commands, and how `collect` has ended. like: None if the round only evaluates."""
+        self, event: Event, children: Mapping[str, Child], template: Ref | None, now: float
+    ) -> tuple[list[Command], SumUnmasked | AttemptAbandoned | AggregationFailed | None]:
+        """Take such an event, or Joined, Left or Woke. Returns commands, and how `begin_masked_sum` has ended. like: None if the round only evaluates."""
         return [], None
 
-    def totals(self, inputs: Iterable[Input]) -> Numbers:
+    def round_metrics(self, inputs: Iterable[MemberInput]) -> Metrics:
         """Return the channel's own metrics of a round with these inputs."""
         return {}
 
-    def wakes_at(self) -> float | None:
+    def wake_time(self) -> float | None:
         return None
 
-    def waiting(self, deserted: bool, answers: int, empty: tuple[str, ...], since: float) -> Waiting | None:
+    def waiting(self, is_stalled: bool, answer_count: int, empty_members: tuple[str, ...], since: float) -> Waiting | None:
         """Return what the sum waits for. deserted, empty: as in ClusterHead."""
         return None
 
-    def problems(self) -> str | None:
+    def problem_note(self) -> str | None:
         """Return what has gone wrong with the sums, for the user, or None."""
         return None
 
@@ -97,41 +111,41 @@ class MemberChannel(Struct):
     """The member's end: takes calls with whole models, and sends the trained weights as they are."""
 
     @property
-    def stateless(self) -> bool:
+    def is_stateless(self) -> bool:
         """Whether the channel needs no checkpoint to make the same update again."""
         return True
 
-    def receive(self, event: Event, member: ClusterMember, now: float) -> Received:
+    def receive(self, event: Event, member: ClusterMember, now: float) -> ReceiveResult:
         """Take any event before the machine does."""
         match event:
-            case Delivered(sender, Call(model=UnsetType()) as call) if member.obeys(sender, call):
+            case Delivered(sender, Call(model=UnsetType()) as call) if member.accepts_from(sender, call):
                 return call
         return None
 
-    def repeat(self, call: Call) -> SentUpdate | None:
+    def find_for_resend(self, call: Call) -> SentUpdate | None:
         """Return the update that was encoded for this round and model already."""
         return None
 
-    def skip(self, call: Call, tag: Tag) -> Run | None:
+    def skip_training_op(self, call: Call, tag: Tag) -> RunOp | None:
         """Return the op of `encode` if the trainer is to send what it has held back, without training."""
         return None
 
-    def encode(self, call: Call, trained: Ref, tag: Tag, examples: int, numbers: Numbers) -> Run | None:
+    def encode(self, call: Call, trained_weights: Ref, tag: Tag, examples: int, metrics: Metrics) -> RunOp | None:
         """Return the op that makes an update of the trained weights; None if they travel as they are."""
         return None
 
-    def encoded(self, call: Call, event: Ran, now: float) -> SentUpdate:
+    def on_encoded(self, call: Call, event: OpCompleted, now: float) -> SentUpdate:
         """Take the end of that op. The machine must save before it sends the update."""
         raise TypeError("a plain channel encodes nothing")
 
-    def answer(self, call: Call, member: ClusterMember) -> list[Command]:
+    def send_input(self, call: Call, member: ClusterMember) -> list[Command]:
         """Return the messages that give the member's input to the head."""
-        return member.answer(call)
+        return member.send_input(call)
 
-    def measure(self, numbers: Numbers) -> list[Command]:
+    def metric_commands(self, metrics: Metrics) -> list[Command]:
         """Return the gauges of a training that the node may show."""
-        return measure_loss(numbers)
+        return report_loss(metrics)
 
 
-PLAIN_HEAD: Final = HeadChannel()
-PLAIN_MEMBER: Final = MemberChannel()
+PLAIN_HEAD_CHANNEL: Final = HeadChannel()
+PLAIN_MEMBER_CHANNEL: Final = MemberChannel()

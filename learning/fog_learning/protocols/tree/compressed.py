@@ -1,7 +1,7 @@
 """The compressed forms of a cluster's channels (ADR 41), which let head and members go on with ordinary Calls. Pure.
 
-Only the root codes models. A head sends each Call as a LeanCall with the root's changes as they are, decodes the updates, and passes stamps up
-and receipts down. A member follows the root's reference model, and turns each LeanCall back into a Call.
+Only the root codes models. A head sends each Call as a CodedClusterCall with the root's changes as they are, decodes the updates, and passes stamps up
+and receipts down. A member follows the root's reference model, and turns each CodedClusterCall back into a Call.
 """
 
 from __future__ import annotations
@@ -11,25 +11,40 @@ from typing import NamedTuple, Protocol
 
 from msgspec import field
 
-from fog_common.runtime.machine import Command, Delivered, Event, Failed, Handle, Joined, Left, Numbers, Ran, Ref, Rewound, Run, Send, Tag
+from fog_common.runtime.machine import (
+    Command,
+    Delivered,
+    Event,
+    Handle,
+    Joined,
+    Left,
+    Metrics,
+    OpCompleted,
+    OpFailed,
+    Ref,
+    Restored,
+    RunOp,
+    Send,
+    Tag,
+)
 from fog_learning.compression.change_log import ChangeLog, HeldModel
-from fog_learning.compression.channel import CompressedClientChannel, decode, merge_decoded
+from fog_learning.compression.channel import CompressedClientChannel, decode_update_op, merge_decoded_op
 from fog_learning.compression.error_feedback import SentUpdate
-from fog_learning.compression.messages import Delivery, Receipt, Stamp
+from fog_learning.compression.messages import ModelDelivery, Receipt, UpdateId
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.compression_scheme import Scheme
-from fog_learning.protocols.tree.channel import HeadChannel, MemberChannel, Received
+from fog_learning.protocols.tree.channel import HeadChannel, MemberChannel, ReceiveResult
 from fog_learning.protocols.tree.member import ClusterMember
-from fog_learning.protocols.tree.messages import Call, Child, Contribution, Lagging, LeanCall, ModelWay, NoContribution
-from fog_learning.protocols.tree.subtrees import Places
+from fog_learning.protocols.tree.messages import Call, Child, CodedClusterCall, MemberUpdate, ModelCatchUpReply, ModelCatchUpRequest, NoUpdate
+from fog_learning.protocols.tree.subtrees import SubtreeIndex
 
 
 class Downlink(NamedTuple):
     """The reference model that a member is to follow, the changes that have led to it, and with `up: auto` the codec of its update."""
 
     model: HeldModel
-    log: ChangeLog
-    up: Scheme | None = None
+    change_log: ChangeLog
+    up_scheme: Scheme | None = None
 
 
 class ModelSource(Protocol):
@@ -37,7 +52,7 @@ class ModelSource(Protocol):
 
     def downlink(self, member: str) -> Downlink: ...
 
-    def sent(self, member: str, model: Delivery | None) -> None:
+    def record_sent(self, member: str, model: ModelDelivery | None) -> None:
         """Note a message to the member. model: that of a call; None for the answer to its Lagging."""
 
 
@@ -49,94 +64,121 @@ def sender_key(slot: int, task: str) -> str:
 class CompressedHeadChannel(HeadChannel, dict=True):
     """Passes the root's coded changes on, and decodes the members' updates. Each step of its machine must begin with `receive`."""
 
-    allowed: list[Scheme]
+    allowed_schemes: list[Scheme] = field(name="allowed")
     """The codecs of the members' updates."""
     base: HeldModel | None = None
     """The reference model of the newest round."""
     receipts: dict[str, Receipt] = field(default_factory=dict)
     """For the senders below this head, by `sender_key`."""
-    told: dict[str, int] = field(default_factory=dict)
+    sent_digests: dict[str, int] = field(default_factory=dict, name="told")
     """Member -> digest of the last model that it was sent."""
-    stamps: dict[str, dict[str, Stamp]] = field(default_factory=dict)
+    update_ids: dict[str, dict[str, UpdateId]] = field(default_factory=dict, name="stamps")
     """Member -> the stamps of its update in this round."""
-    held_back: dict[str, int] | None = None
+    deferred_catch_ups: dict[str, int] | None = field(default=None, name="held_back")
     """Member -> its Lagging, while an op makes `base`; None at all other times."""
 
     def receive(self, event: Event, source: ModelSource, children: Mapping[str, Child]) -> list[Command]:
         """Take any event before the head does. A Lagging before the first round has no answer: the next call says `again`."""
         self._source = source  # not a field, so that the checkpoint holds the models only once
         match event:
-            case Rewound():
-                self.told = {}
+            case Restored():
+                self.sent_digests = {}
             case Joined(peer) | Left(peer):
-                self.told.pop(peer.task, None)
-            case Delivered(sender, Lagging(holds)) if sender in children and self.base is not None:
-                if self.held_back is None:
-                    return [self._catch_up(sender, holds)]
-                self.held_back[sender] = holds
-            case Ran(("rebuilt",)):
-                requests, self.held_back = self.held_back or {}, None
-                return [self._catch_up(name, holds) for name, holds in requests.items()]
+                self.sent_digests.pop(peer.task, None)
+            case Delivered(sender, ModelCatchUpRequest(held_digest)) if sender in children and self.base is not None:
+                if self.deferred_catch_ups is None:
+                    return [self._answer_catch_up(sender, held_digest)]
+                self.deferred_catch_ups[sender] = held_digest
+            case OpCompleted(("rebuilt",)):
+                requests, self.deferred_catch_ups = self.deferred_catch_ups or {}, None
+                return [self._answer_catch_up(name, held_digest) for name, held_digest in requests.items()]
         return []
 
-    def open(self, base: HeldModel, receipts: Mapping[str, Receipt]) -> None:
+    def open_round(self, base: HeldModel, receipts: Mapping[str, Receipt]) -> None:
         """Begin a round."""
-        self.base, self.receipts, self.stamps = base, dict(receipts), {}
+        self.base, self.receipts, self.update_ids = base, dict(receipts), {}
 
-    def note(self) -> str:
+    def status_note(self) -> str:
         return "compressed"
 
     # -- down ------------------------------------------------------------------------------
 
-    def calls(self, calls: Mapping[str, Call], children: Mapping[str, Child], places: Places, latest: bool = True) -> list[Command]:
-        """No member passes a LeanCall on, so each one may replace an earlier one."""
-        shares = self._shares(children, places) if calls else {}
-        return [Send(name, self._call(name, call, shares.get(name, {})), latest=True) for name, call in calls.items()]
+    def send_calls(self, calls: Mapping[str, Call], children: Mapping[str, Child], subtrees: SubtreeIndex, latest: bool = True) -> list[Command]:
+        """No member passes a CodedClusterCall on, so each one may replace an earlier one."""
+        receipts_by_member = self._receipts_by_member(children, subtrees) if calls else {}
+        return [Send(name, self._coded_call(name, call, receipts_by_member.get(name, {})), latest=True) for name, call in calls.items()]
 
-    def _shares(self, children: Mapping[str, Child], places: Places) -> dict[str, dict[str, Receipt]]:
+    def _receipts_by_member(self, children: Mapping[str, Child], subtrees: SubtreeIndex) -> dict[str, dict[str, Receipt]]:
         """Member -> its receipt and those of the senders below it."""
-        own = {sender_key(child.slot, name): name for name, child in children.items()}
-        shares: dict[str, dict[str, Receipt]] = {}
+        member_by_key = {sender_key(child.slot, name): name for name, child in children.items()}
+        receipts_by_member: dict[str, dict[str, Receipt]] = {}
         for key, receipt in self.receipts.items():
-            member = own.get(key) or (places.member(int(key)) if key.isascii() and key.isdigit() else places.top(key))
-            shares.setdefault(member, {})[key] = receipt
-        return shares
+            member = member_by_key.get(key) or (
+                subtrees.member_of_slot(int(key)) if key.isascii() and key.isdigit() else subtrees.member_of_task(key)
+            )
+            receipts_by_member.setdefault(member, {})[key] = receipt
+        return receipts_by_member
 
-    def _call(self, name: str, call: Call, receipts: dict[str, Receipt]) -> LeanCall:
+    def _coded_call(self, name: str, call: Call, receipts: dict[str, Receipt]) -> CodedClusterCall:
         """A member whose model is unknown gets the last change, and asks if that is not enough."""
-        link, again = self._source.downlink(name), name not in self.told
-        last = link.log.changes.get(link.model.digest)
-        model = self._since(name, self.told.get(name, link.model.digest if last is None else last.base), link)
-        self._source.sent(name, model)
-        return LeanCall(call.number, call.line, model, receipts, call.chosen, call.gains, again, call.evaluate, link.up, call.steps)
+        downlink, is_model_unknown = self._source.downlink(name), name not in self.sent_digests
+        last_change = downlink.change_log.changes.get(downlink.model.digest)
+        delivery = self._delivery_since(
+            name, self.sent_digests.get(name, downlink.model.digest if last_change is None else last_change.base_digest), downlink
+        )
+        self._source.record_sent(name, delivery)
+        return CodedClusterCall(
+            call.round_number,
+            call.lineage,
+            delivery,
+            receipts,
+            call.chosen_slots,
+            call.gains,
+            is_model_unknown,
+            call.evaluate,
+            downlink.up_scheme,
+            call.steps,
+        )
 
-    def _catch_up(self, name: str, holds: int) -> Send:
-        self._source.sent(name, None)
-        return Send(name, ModelWay(self._since(name, holds, self._source.downlink(name))), latest=True)
+    def _answer_catch_up(self, name: str, held_digest: int) -> Send:
+        self._source.record_sent(name, None)
+        return Send(name, ModelCatchUpReply(self._delivery_since(name, held_digest, self._source.downlink(name))), latest=True)
 
-    def _since(self, name: str, holds: int, link: Downlink) -> Delivery:
-        self.told[name] = link.model.digest
-        return link.log.since(holds, link.model)
+    def _delivery_since(self, name: str, held_digest: int, downlink: Downlink) -> ModelDelivery:
+        self.sent_digests[name] = downlink.model.digest
+        return downlink.change_log.delivery_since(held_digest, downlink.model)
 
     # -- up --------------------------------------------------------------------------------
 
-    def take(
-        self, rules: Aggregation, name: str, update: Contribution, places: Places, like: Ref, total: Handle, tag: Tag, without: str
-    ) -> tuple[Run, Ref | None]:
+    def add_update_op(
+        self,
+        aggregation: Aggregation,
+        name: str,
+        update: MemberUpdate,
+        subtrees: SubtreeIndex,
+        template: Ref,
+        running_sum: Handle,
+        tag: Tag,
+        excluded_blocks: str,
+    ) -> tuple[RunOp, Ref | None]:
         """Also keep the stamps of those senders for which the member may speak."""
         slots = {str(slot) for slot in update.slots}
-        self.stamps[name] = {
-            key: stamp for key, stamp in (update.stamps or {}).items() if key in slots or (key in places.above and name in places.above)
+        self.update_ids[name] = {
+            key: update_id
+            for key, update_id in (update.update_ids or {}).items()
+            if key in slots or (key in subtrees.parent_by_head and name in subtrees.parent_by_head)
         }
-        into = total if rules.streams else Handle(f"{total.name}-{name}")
-        return decode(rules, (update.weights, float(update.examples)), like, into, tag, self.base, self.allowed)
+        target_handle = running_sum if aggregation.is_streaming else Handle(f"{running_sum.name}-{name}")
+        return decode_update_op(aggregation, (update.weights, float(update.examples)), template, target_handle, tag, self.base, self.allowed_schemes)
 
-    def merge(self, rules: Aggregation, models: Sequence[tuple[Ref, float]], like: Ref, total: Handle | None, tag: Tag, without: str) -> Run:
-        return merge_decoded(rules, models, like, total, tag)
+    def merge_op(
+        self, aggregation: Aggregation, models: Sequence[tuple[Ref, float]], template: Ref, running_sum: Handle | None, tag: Tag, excluded_blocks: str
+    ) -> RunOp:
+        return merge_decoded_op(aggregation, models, template, running_sum, tag)
 
-    def counted(self, members: Iterable[str]) -> dict[str, Stamp]:
+    def update_ids_of(self, members: Iterable[str]) -> dict[str, UpdateId]:
         """Return the stamps of all senders in the updates of these members."""
-        return {key: stamp for name in sorted(members) for key, stamp in self.stamps[name].items()}
+        return {key: update_id for name in sorted(members) for key, update_id in self.update_ids[name].items()}
 
 
 class CompressedMemberChannel(MemberChannel):
@@ -147,13 +189,13 @@ class CompressedMemberChannel(MemberChannel):
 
     client: CompressedClientChannel = field(name="channel")
     head: str = ""
-    call: LeanCall | None = None
+    call: CodedClusterCall | None = None
     """The newest call of `head`."""
-    due: bool = False
+    is_call_pending: bool = field(default=False, name="due")
     """The owner has not got that call yet."""
-    running: bool = False
+    is_rebuilding: bool = field(default=False, name="running")
     """An op of `client` is making the model."""
-    asked: bool = False
+    awaits_catch_up: bool = field(default=False, name="asked")
     """A Lagging is not answered yet."""
 
     @property
@@ -162,75 +204,79 @@ class CompressedMemberChannel(MemberChannel):
         return {} if self.call is None else self.call.receipts
 
     @property
-    def stateless(self) -> bool:
+    def is_stateless(self) -> bool:
         return False
 
-    def receive(self, event: Event, member: ClusterMember, now: float) -> Received:
+    def receive(self, event: Event, member: ClusterMember, now: float) -> ReceiveResult:
         match event:
-            case Rewound():  # ops and requests are lost, and the head calls the new instance
-                self.running = self.asked = self.due = False
+            case Restored():  # ops and requests are lost, and the head calls the new instance
+                self.is_rebuilding = self.awaits_catch_up = self.is_call_pending = False
                 return None
-            case Delivered(sender, LeanCall() as call) if member.obeys(sender, call):
-                self.client.hear(call.model, None, now)
-                if self.call is None or sender != self.head or (call.line, call.number) >= (self.call.line, self.call.number):
-                    self.asked = self.asked and sender == self.head and not call.again
-                    self.head, self.call, self.due = sender, call, True
-            case Delivered(sender, ModelWay() as answer) if member.obeys(sender, answer):
-                self.client.hear(answer.model, None)
-                self.asked = False
-            case Ran(("followed",)):
-                self.client.fetched(event)
-                self.running = False
-            case Failed(("followed",), reason) if (failed := self.call) is not None:
-                self.running = False
-                if not self.client.failed(failed.model):
-                    self.due = False
-                    return [Send(self.head, NoContribution(failed.number, failed.line, f"it cannot rebuild the model: {reason}"), latest=True)]
+            case Delivered(sender, CodedClusterCall() as call) if member.accepts_from(sender, call):
+                self.client.record_delivery(call.model, None, now)
+                if self.call is None or sender != self.head or (call.lineage, call.round_number) >= (self.call.lineage, self.call.round_number):
+                    self.awaits_catch_up = self.awaits_catch_up and sender == self.head and not call.rejoined
+                    self.head, self.call, self.is_call_pending = sender, call, True
+            case Delivered(sender, ModelCatchUpReply() as answer) if member.accepts_from(sender, answer):
+                self.client.record_delivery(answer.model, None)
+                self.awaits_catch_up = False
+            case OpCompleted(("followed",)):
+                self.client.on_fetched(event)
+                self.is_rebuilding = False
+            case OpFailed(("followed",), reason) if (failed_call := self.call) is not None:
+                self.is_rebuilding = False
+                if not self.client.on_fetch_failed(failed_call.model):
+                    self.is_call_pending = False
+                    return [
+                        Send(
+                            self.head, NoUpdate(failed_call.round_number, failed_call.lineage, f"it cannot rebuild the model: {reason}"), latest=True
+                        )
+                    ]
             case _:
                 return super().receive(event, member, now)
-        return self._follow()
+        return self._follow_reference_model()
 
-    def _follow(self) -> Call | list[Command]:
+    def _follow_reference_model(self) -> Call | list[Command]:
         """Return the newest call once its model is here, and until then the next op or request that leads to the model."""
         call = self.call
-        if call is None or not self.due or self.running:
+        if call is None or not self.is_call_pending or self.is_rebuilding:
             return []
-        if (held := self.client.follower.holds(call.model.digest)) is not None:
-            return self._as_call(call, held)
-        if isinstance(run := self.client.fetch(call.model, ("followed",)), Run):
-            self.running = True
+        if (held_model := self.client.follower.find_model(call.model.digest)) is not None:
+            return self._to_plain_call(call, held_model)
+        if isinstance(run := self.client.fetch(call.model, ("followed",)), RunOp):
+            self.is_rebuilding = True
             return [run]
-        if self.asked:
+        if self.awaits_catch_up:
             return []
-        self.asked = True
-        return [Send(self.head, Lagging(self.client.follower.digest), latest=True)]
+        self.awaits_catch_up = True
+        return [Send(self.head, ModelCatchUpRequest(self.client.follower.digest), latest=True)]
 
-    def _as_call(self, call: LeanCall, held: HeldModel) -> Call:
-        self.due, self.client.up = False, call.up or self.client.up
+    def _to_plain_call(self, call: CodedClusterCall, held_model: HeldModel) -> Call:
+        self.is_call_pending, self.client.up_scheme = False, call.up_scheme or self.client.up_scheme
         # A trainer that has just changed its cluster gets no receipt, and its updates wait for the next.
         if (receipt := call.receipts.get(str(self.client.slot))) is not None:
-            self.client.residual.settle(receipt)
+            self.client.residual.apply_receipt(receipt)
         return Call(
-            call.number,
-            call.number,
-            held.weights,
+            call.round_number,
+            call.round_number,
+            held_model.weights,
             self.head,
-            call.line,
-            chosen=call.chosen,
+            call.lineage,
+            chosen_slots=call.chosen_slots,
             gains=call.gains,
-            model=held.whole,
+            model=held_model.full_delivery,
             evaluate=call.evaluate,
             steps=call.steps,
         )
 
-    def repeat(self, call: Call) -> SentUpdate | None:
-        return self.client.repeat(call.number, call.model) if call.model else None
+    def find_for_resend(self, call: Call) -> SentUpdate | None:
+        return self.client.find_for_resend(call.round_number, call.model) if call.model else None
 
-    def skip(self, call: Call, tag: Tag) -> Run | None:
-        return self.client.skip(call.number, call.model, tag) if call.model else None
+    def skip_training_op(self, call: Call, tag: Tag) -> RunOp | None:
+        return self.client.skip_training_op(call.round_number, call.model, tag) if call.model else None
 
-    def encode(self, call: Call, trained: Ref, tag: Tag, examples: int, numbers: Numbers) -> Run | None:
-        return self.client.encode(call.number, call.model, trained, tag, examples, numbers) if call.model else None
+    def encode(self, call: Call, trained_weights: Ref, tag: Tag, examples: int, metrics: Metrics) -> RunOp | None:
+        return self.client.encode(call.round_number, call.model, trained_weights, tag, examples, metrics) if call.model else None
 
-    def encoded(self, call: Call, event: Ran, now: float) -> SentUpdate:
-        return self.client.encoded(call.number, event, now)
+    def on_encoded(self, call: Call, event: OpCompleted, now: float) -> SentUpdate:
+        return self.client.on_encoded(call.round_number, event, now)

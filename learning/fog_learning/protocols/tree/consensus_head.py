@@ -20,270 +20,314 @@ from typing import Final, Literal
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Command, Handle, Numbers, OpNumbers, Ref, Run, Send, Tag, Waiting
+from fog_common.runtime.machine import Command, Handle, Metrics, OpParams, Ref, RunOp, Send, Tag, Waiting
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.protocols.tree.consensus_member import Epoch, sketch_seed
 from fog_learning.protocols.tree.graphs import (
     Graph,
     components,
+    contact_graph,
     edges_of,
-    full,
-    in_contact,
+    full_graph,
+    iterations_needed,
     make_graph,
-    metropolis,
+    metropolis_weights,
+    remove_edges,
     second_eigenvalue,
     subgraph,
-    turns_needed,
-    without,
 )
-from fog_learning.protocols.tree.messages import Consensus, Line, More, Neighbours, Pull, Settled
-from fog_learning.strategies.commands import merge, take
+from fog_learning.protocols.tree.messages import Consensus, ConsensusDone, ExtendConsensus, Lineage, ResultRequest, StartConsensus
+from fog_learning.strategies.commands import accept_update_op, merge_updates_op
 
-TOLERANCE: Final = 0.4
+DEFAULT_TOLERANCE: Final = 0.4
 """The default of `consensus.tolerance`."""
-ROUNDED: Final = 2.0**-20
+RELATIVE_ROUNDING_ERROR: Final = 2.0**-20
 """Of a model's norm: what sixteen roundings to float32 can move it, on its way to the root. No turn lowers this."""
 
 
-class Agreement(Struct):
+class ConsensusLeader(Struct):
     """The state of the newest epoch. An epoch begins from the members' inputs; the head decides when."""
 
-    me: str
+    task_id: str = field(name="me")
     seed: int
     uplink: Literal["sample", "diversity"]
-    rules: Consensus
+    settings: Consensus = field(name="rules")
     epoch: Epoch = ()
-    epochs: int = 0
+    epoch_count: int = field(default=0, name="epochs")
     members: tuple[str, ...] = ()
     """Members of the epoch, in index order of its graph."""
-    broken: list[tuple[str, str]] = field(default_factory=list)
+    broken_links: list[tuple[str, str]] = field(default_factory=list, name="broken")
     """Sorted pairs of members that do not reach each other; a pair stays out until one of them is a new instance."""
-    turns: int = 0
-    settled: dict[str, Settled] = field(default_factory=dict)
-    pulled: dict[int, str] = field(default_factory=dict)
+    iterations: int = field(default=0, name="turns")
+    done_reports: dict[str, ConsensusDone] = field(default_factory=dict, name="settled")
+    slice_senders: dict[int, str] = field(default_factory=dict, name="pulled")
     """slice -> member asked for it; '' before a member is."""
     slices: dict[int, Ref] = field(default_factory=dict)
     error: float = 0.0
-    measured: Numbers | UnsetType = UNSET
-    """All numbers of `spread`, until the round ends."""
+    error_metrics: Metrics | UnsetType = field(default=UNSET, name="measured")
+    """All numbers of `error_op`, until the round ends."""
     contacts: dict[str, dict[str, float]] | UnsetType = UNSET
     """If the members move: member -> neighbour -> job time at which it expects to lose that one."""
-    parts: dict[str, int] | UnsetType = UNSET
+    component_by_member: dict[str, int] | UnsetType = field(default=UNSET, name="parts")
     """Member -> its part of the epoch's graph, if there are several."""
 
     # -- graphs ----------------------------------------------------------------------------
 
-    def graph(self, n: int) -> Graph:
+    def build_graph(self, n: int) -> Graph:
         """Graph of n members that all reach each other."""
-        rules = self.rules
-        return make_graph(rules.graph, n, self.seed, rules.radius, rules.degree, rules.rewire)
+        settings = self.settings
+        return make_graph(settings.graph, n, self.seed, settings.radius, settings.degree, settings.rewire)
 
-    def turns_on(self, graph: Graph) -> int:
+    def iterations_for(self, graph: Graph) -> int:
         """Turns of a consensus on this graph, by the rules of the job; with `auto` an estimate."""
         if len(graph) < 2:
             return 0
-        rules = self.rules
-        if rules.turns and rules.turns != "auto":
-            return min(rules.max_turns, rules.turns)
-        slowest = max(second_eigenvalue(metropolis(subgraph(graph, part))) for part in components(graph))
-        return min(rules.max_turns, turns_needed(slowest, min(0.9, rules.tolerance or TOLERANCE) if rules.turns else rules.shrink))
+        settings = self.settings
+        if settings.turns and settings.turns != "auto":
+            return min(settings.max_turns, settings.turns)
+        max_eigenvalue = max(second_eigenvalue(metropolis_weights(subgraph(graph, component))) for component in components(graph))
+        return min(
+            settings.max_turns,
+            iterations_needed(max_eigenvalue, min(0.9, settings.tolerance or DEFAULT_TOLERANCE) if settings.turns else settings.shrink),
+        )
 
-    def hear(self, name: str, contacts: Mapping[str, float] | UnsetType, now: float) -> None:
+    def record_contacts(self, name: str, contacts: Mapping[str, float] | UnsetType, now: float) -> None:
         """Note the contacts of a member that is ready."""
         if contacts is not UNSET and self.contacts is not UNSET:
             self.contacts[name] = {other: now + seconds for other, seconds in contacts.items()}
 
-    def mend(self, names: Sequence[str]) -> None:
+    def retry_needed_links(self, names: Sequence[str]) -> None:
         """Try broken links again that a cluster of these sorted names needs to be connected, so that no member stays out for ever."""
-        pieces = components(without(full(len(names)), self._broken(names)))
-        part = {names[index]: number for number, each in enumerate(pieces) for index in each}
-        self.broken = [(a, b) for a, b in self.broken if part.get(a) == part.get(b)]
+        connected_components = components(remove_edges(full_graph(len(names)), self._broken_edges(names)))
+        component_of = {names[index]: component_index for component_index, component in enumerate(connected_components) for index in component}
+        self.broken_links = [(a, b) for a, b in self.broken_links if component_of.get(a) == component_of.get(b)]
 
-    def stuck(self, name: str, missing: tuple[str, ...]) -> None:
+    def break_links(self, name: str, missing: tuple[str, ...]) -> None:
         """The members in `missing` are silent towards `name`: break these links."""
-        self.broken = sorted({*self.broken, *((min(name, other), max(name, other)) for other in missing)})
+        self.broken_links = sorted({*self.broken_links, *((min(name, other), max(name, other)) for other in missing)})
 
-    def renewed(self, name: str) -> None:
+    def restore_links_of(self, name: str) -> None:
         """The member is a new instance: try its broken links again."""
-        self.broken = [pair for pair in self.broken if name not in pair]
+        self.broken_links = [pair for pair in self.broken_links if name not in pair]
 
-    def _broken(self, names: Sequence[str]) -> set[tuple[int, int]]:
+    def _broken_edges(self, names: Sequence[str]) -> set[tuple[int, int]]:
         """The broken pairs as indices into these sorted names."""
-        return {(names.index(a), names.index(b)) for a, b in self.broken if a in names and b in names}
+        return {(names.index(a), names.index(b)) for a, b in self.broken_links if a in names and b in names}
 
     # -- an epoch --------------------------------------------------------------------------
 
-    def begin(self, examples: dict[str, int], line: Line, number: int, now: float = 0.0, share_s: float = 0.0) -> list[Command]:
+    def begin_epoch(self, examples: dict[str, int], lineage: Lineage, round_number: int, now: float = 0.0, share_s: float = 0.0) -> list[Command]:
         """Begin an epoch from the inputs of these members, in round `number`. examples: by name, sorted; line: that of the call, then this
         instance's. share_s: seconds to send one share."""
         names = list(examples)
-        graph = self.graph(len(names))
-        broken = self._broken(names)
-        self.parts = UNSET
+        graph = self.build_graph(len(names))
+        broken_edges = self._broken_edges(names)
+        self.component_by_member = UNSET
         if self.contacts is not UNSET:
-            for one, other in self.broken:
+            for one, other in self.broken_links:
                 self.contacts.get(one, {}).pop(other, None)
-            graph = in_contact(names, self.contacts, now, lambda links: self.turns_on(links) * max(map(len, links)) * share_s)
-            if len(parts := components(graph)) > 1:
-                self.parts = {names[index]: at for at, part in enumerate(parts) for index in part}
-        elif broken & edges_of(graph):
-            graph = without(graph, broken)
-            part = components(graph)[0]  # members outside the largest part sit this round out
-            graph, names = subgraph(graph, part), [names[old] for old in part]
-        self.members, self.turns = tuple(names), 2 * self.turns // 3 if self.rules.turns == "auto" else self.turns_on(graph)
-        self.settled, self.pulled, self.slices = {}, {}, {}
-        self.epochs += 1
-        self.epoch = (*line, self.epochs, number)
-        rows, most = metropolis(graph), max(examples[name] for name in names)
+            graph = contact_graph(names, self.contacts, now, lambda links: self.iterations_for(links) * max(map(len, links)) * share_s)
+            if len(connected_components := components(graph)) > 1:
+                self.component_by_member = {
+                    names[index]: component_index for component_index, component in enumerate(connected_components) for index in component
+                }
+        elif broken_edges & edges_of(graph):
+            graph = remove_edges(graph, broken_edges)
+            component = components(graph)[0]  # members outside the largest part sit this round out
+            graph, names = subgraph(graph, component), [names[old_index] for old_index in component]
+        self.members, self.iterations = tuple(names), 2 * self.iterations // 3 if self.settings.turns == "auto" else self.iterations_for(graph)
+        self.done_reports, self.slice_senders, self.slices = {}, {}, {}
+        self.epoch_count += 1
+        self.epoch = (*lineage, self.epoch_count, round_number)
+        mixing_weights, max_examples = metropolis_weights(graph), max(examples[name] for name in names)
         return [
-            Send(name, Neighbours(self.epoch, self.turns, {names[j]: rows[i][j] for j in graph[i]}, most), latest=True)
+            Send(name, StartConsensus(self.epoch, self.iterations, {names[j]: mixing_weights[i][j] for j in graph[i]}, max_examples), latest=True)
             for i, name in enumerate(names)
         ]
 
-    def settle(self, name: str, message: Settled) -> bool:
+    def record_done(self, name: str, message: ConsensusDone) -> bool:
         """A member's turns are done; returns whether those of all members are."""
-        self.settled[name] = message
-        return len(self.settled) == len(self.members)
+        self.done_reports[name] = message
+        return len(self.done_reports) == len(self.members)
 
-    def spread(self) -> Run:
+    def error_op(self) -> RunOp:
         """The op that measures the error; it ends with `tag`."""
-        settled = [self.settled[name] for name in self.members]
-        numbers: dict[str, float | int | str] = {f"m{i}": each.mass for i, each in enumerate(settled)}
-        numbers["exact"] = int(all(each.exact for each in settled))
-        if self.parts:
-            numbers |= {f"part{i}": self.parts[name] for i, name in enumerate(self.members)}
-        return Run("spread", {f"sketch{i}": each.sketch for i, each in enumerate(settled)}, self.tag, numbers)
+        reports = [self.done_reports[name] for name in self.members]
+        params: dict[str, float | int | str] = {f"m{i}": report.mass for i, report in enumerate(reports)}
+        params["exact"] = int(all(report.is_exact for report in reports))
+        if self.component_by_member:
+            params |= {f"part{i}": self.component_by_member[name] for i, name in enumerate(self.members)}
+        return RunOp("spread", {f"sketch{i}": report.sketch for i, report in enumerate(reports)}, self.error_op_tag, params)
 
-    def measure(self, like: Ref, without: str) -> list[Command]:
-        """As `spread`. With `turns: auto` it also measures the length of the mean update from the weights `like`."""
-        spread, base = self.spread(), Handle("base-sketch")
-        if self.rules.turns != "auto":
-            return [spread]
-        drawn: OpNumbers = {"size": self.rules.sketch, "seed": sketch_seed(self.seed, self.epoch, self.turns), "without": without}
+    def measure_error(self, template: Ref, excluded_blocks: str) -> list[Command]:
+        """As `error_op`. With `turns: auto` it also measures the length of the mean update from the weights `template`."""
+        error_op, base_sketch = self.error_op(), Handle("base-sketch")
+        if self.settings.turns != "auto":
+            return [error_op]
+        sketch_params: OpParams = {
+            "size": self.settings.sketch,
+            "seed": sketch_seed(self.seed, self.epoch, self.iterations),
+            "without": excluded_blocks,
+        }
         return [
-            Run("sketch", {"value": like}, ("based",), drawn, {"sketch": base}),
-            replace(spread, refs={**spread.refs, f"sketch{len(self.members)}": base}, numbers={**spread.numbers, "base": 1}),
+            RunOp("sketch", {"value": template}, ("based",), sketch_params, {"sketch": base_sketch}),
+            replace(error_op, refs={**error_op.refs, f"sketch{len(self.members)}": base_sketch}, numbers={**error_op.numbers, "base": 1}),
         ]
 
-    def bound(self) -> float:
+    def error_bound(self) -> float:
         """How far the pulled result is at most from the mean of the members' inputs."""
-        return self._error_from(self.pulled.values()) + self._rounding
+        return self._combined_error(self.slice_senders.values()) + self._rounding_error
 
     @property
-    def _rounding(self) -> float:
-        return ROUNDED * (self.measured or {}).get("norm", 0.0)
+    def _rounding_error(self) -> float:
+        return RELATIVE_ROUNDING_ERROR * (self.error_metrics or {}).get("norm", 0.0)
 
     def _error_of(self, name: str) -> float:
-        return (self.measured or {}).get(f"error{self.members.index(name)}", self.error)
+        return (self.error_metrics or {}).get(f"error{self.members.index(name)}", self.error)
 
-    def _error_from(self, givers: Iterable[str]) -> float:
+    def _combined_error(self, senders: Iterable[str]) -> float:
         """Parts are averaged, whereas each slice may hold all of its member's error."""
-        errors = [self._error_of(name) for name in givers]
-        return max(errors) if self.parts else math.hypot(*errors)
+        errors = [self._error_of(name) for name in senders]
+        return max(errors) if self.component_by_member else math.hypot(*errors)
 
-    def _holders(self, part: int) -> list[str]:
+    def _holders(self, slice_index: int) -> list[str]:
         """Members that hold this slice of the result, or that of this part."""
-        return [name for name in sorted(self.settled) if not self.parts or self.parts[name] == part]
+        return [name for name in sorted(self.done_reports) if not self.component_by_member or self.component_by_member[name] == slice_index]
 
     @property
-    def _pieces(self) -> range:
+    def _slice_indices(self) -> range:
         """The parts of the graph, or else the slices of the result."""
-        return range(len(set(self.parts.values())) if self.parts else len(self.members) if self.uplink == "diversity" else 1)
+        return range(
+            len(set(self.component_by_member.values())) if self.component_by_member else len(self.members) if self.uplink == "diversity" else 1
+        )
 
     @property
-    def intact(self) -> bool:
+    def is_result_available(self) -> bool:
         """Whether the members that are left hold the whole result."""
-        return all(map(self._holders, self._pieces))
+        return all(map(self._holders, self._slice_indices))
 
     @property
-    def tag(self) -> tuple[str | int, ...]:
+    def error_op_tag(self) -> tuple[str | int, ...]:
         """Tag of the op that measures these turns of this epoch."""
-        return ("spread", self.turns, *self.epoch)
+        return ("spread", self.iterations, *self.epoch)
 
-    def more(self) -> list[Command]:
+    def add_iterations_if_needed(self) -> list[Command]:
         """Add turns if the error is too large and all members are still there; otherwise []."""
-        rules = self.rules
-        if self.turns >= rules.max_turns or len(self.settled) < len(self.members):
+        settings = self.settings
+        if self.iterations >= settings.max_turns or len(self.done_reports) < len(self.members):
             return []
-        if 0.0 < rules.max_error < self.error:
-            further = self.turns
-        elif self.measured and "step" in self.measured:
-            error = self._error_from(self._givers(self._pieces, len(self._pieces), self.epoch[-1]))
-            if error <= max(self._rounding, (rules.tolerance or TOLERANCE) * self.measured["step"]) or self.error <= self._rounding:
+        if 0.0 < settings.max_error < self.error:
+            extra_iterations = self.iterations
+        elif self.error_metrics and "step" in self.error_metrics:
+            error = self._combined_error(self._choose_senders(self._slice_indices, len(self._slice_indices), self.epoch[-1]))
+            if (
+                error <= max(self._rounding_error, (settings.tolerance or DEFAULT_TOLERANCE) * self.error_metrics["step"])
+                or self.error <= self._rounding_error
+            ):
                 return []
-            further = self.turns // 4
+            extra_iterations = self.iterations // 4
         else:
             return []
-        self.turns, self.settled = min(rules.max_turns, self.turns + max(1, further)), {}
-        return [Send(name, More(self.epoch, self.turns)) for name in self.members]
+        self.iterations, self.done_reports = min(settings.max_turns, self.iterations + max(1, extra_iterations)), {}
+        return [Send(name, ExtendConsensus(self.epoch, self.iterations)) for name in self.members]
 
     # -- the result ------------------------------------------------------------------------
 
-    def pull(self, number: int, whole: bool = False) -> list[Command]:
-        """Ask for the result. uplink: sample, and `whole`: all of it from one member; diversity: a slice from each."""
-        of = 1 if whole else len(self._pieces)
-        self.pulled, self.slices = dict.fromkeys(range(of), ""), {}
-        return self._ask(list(range(of)), number)
+    def request_result(self, round_number: int, from_one_member: bool = False) -> list[Command]:
+        """Ask for the result. uplink: sample, and `from_one_member`: all of it from one member; diversity: a slice from each."""
+        slice_count = 1 if from_one_member else len(self._slice_indices)
+        self.slice_senders, self.slices = dict.fromkeys(range(slice_count), ""), {}
+        return self._request_slices(list(range(slice_count)), round_number)
 
-    def lost(self, name: str, number: int) -> list[Command]:
+    def on_member_lost(self, name: str, round_number: int) -> list[Command]:
         """A member is gone: ask others for its slices, as their values hold its data, too."""
-        self.settled.pop(name, None)
-        return self._ask([part for part, asked in self.pulled.items() if asked == name and part not in self.slices], number) if self.intact else []
+        self.done_reports.pop(name, None)
+        return (
+            self._request_slices(
+                [slice_index for slice_index, sender in self.slice_senders.items() if sender == name and slice_index not in self.slices], round_number
+            )
+            if self.is_result_available
+            else []
+        )
 
-    def _ask(self, parts: list[int], number: int) -> list[Command]:
-        of = len(self.pulled)
-        self.pulled.update(zip(parts, self._givers(parts, of, number), strict=True))
-        return [Send(self.pulled[part], Pull(self.epoch) if self.parts else Pull(self.epoch, part, of)) for part in parts]
+    def _request_slices(self, slice_indices: list[int], round_number: int) -> list[Command]:
+        slice_count = len(self.slice_senders)
+        self.slice_senders.update(zip(slice_indices, self._choose_senders(slice_indices, slice_count, round_number), strict=True))
+        return [
+            Send(
+                self.slice_senders[slice_index],
+                ResultRequest(self.epoch) if self.component_by_member else ResultRequest(self.epoch, slice_index, slice_count),
+            )
+            for slice_index in slice_indices
+        ]
 
-    def _givers(self, parts: Iterable[int], of: int, number: int) -> Iterator[str]:
+    def _choose_senders(self, slice_indices: Iterable[int], slice_count: int, round_number: int) -> Iterator[str]:
         """The owner of each slice, or else a random member that holds it. Choosing by error instead could favour one member's data in every round."""
-        draws = self.draws(sorted(self.settled), number)
-        for part in parts:
-            if self.parts:
-                yield next(self.draws(self._holders(part), number))
+        random_holders = self.random_holders(sorted(self.done_reports), round_number)
+        for slice_index in slice_indices:
+            if self.component_by_member:
+                yield next(self.random_holders(self._holders(slice_index), round_number))
             else:
-                yield self.members[part] if of > 1 and self.members[part] in self.settled else next(draws)
+                yield self.members[slice_index] if slice_count > 1 and self.members[slice_index] in self.done_reports else next(random_holders)
 
-    def draws(self, holders: Sequence[str], number: int) -> Iterator[str]:
+    def random_holders(self, holders: Sequence[str], round_number: int) -> Iterator[str]:
         """Random members of the sorted `holders` to ask in round `number`, a function of the seed."""
-        dice = random.Random(f"uplink/{self.seed}/{self.me}/{number}/{len(holders)}")
+        rng = random.Random(f"uplink/{self.seed}/{self.task_id}/{round_number}/{len(holders)}")
         while True:
-            yield dice.choice(holders)
+            yield rng.choice(holders)
 
-    def asked(self, name: str, part: int, of: int) -> bool:
+    def was_asked_for(self, name: str, slice_index: int, slice_count: int) -> bool:
         """Whether the member was asked for this slice."""
-        if self.parts:
-            return name in self.pulled.values() and (part, of) == (0, 1)
-        return self.pulled.get(part) == name and len(self.pulled) == of
+        if self.component_by_member:
+            return name in self.slice_senders.values() and (slice_index, slice_count) == (0, 1)
+        return self.slice_senders.get(slice_index) == name and len(self.slice_senders) == slice_count
 
-    def take(self, part: int, weights: Ref) -> bool:
+    def store_slice(self, slice_index: int, weights: Ref) -> bool:
         """Take a slice; returns whether all are there."""
-        self.slices[part] = weights
-        return len(self.slices) == len(self.pulled)
+        self.slices[slice_index] = weights
+        return len(self.slices) == len(self.slice_senders)
 
-    def join(self, like: Ref, tag: Tag, without: str) -> Run:
+    def join_op(self, template: Ref, tag: Tag, excluded_blocks: str) -> RunOp:
         """The op that checks the result beside weights of the same form, and puts its slices together."""
         if len(self.slices) == 1:
-            return Run("vet", {"add": self.slices[0], "like": like}, tag, {"without": without})
-        return Run("join", {"like": like, **{f"slice{part}": self.slices[part] for part in sorted(self.slices)}}, tag, {"without": without})
+            return RunOp("vet", {"add": self.slices[0], "like": template}, tag, {"without": excluded_blocks})
+        return RunOp(
+            "join",
+            {"like": template, **{f"slice{slice_index}": self.slices[slice_index] for slice_index in sorted(self.slices)}},
+            tag,
+            {"without": excluded_blocks},
+        )
 
-    def average(self, examples: Mapping[str, int], like: Ref, tag: Tag, without: str) -> list[Command]:
-        """In place of `join`: the ops that average the parts' results. One that is refused fails with the tag ("part", member, *epoch)."""
-        assert self.parts
-        total, rules = Handle(f"parts-{self.epochs}"), Aggregation()
-        rows = [sum(examples[name] for name, own in self.parts.items() if own == part) for part in self._pieces]
-        adding = [take(rules, (self.slices[part], n), like, total, ("part", self.pulled[part], *self.epoch), without) for part, n in enumerate(rows)]
-        return [*adding, merge(rules, (), like, total, tag)]
+    def average_components(self, examples: Mapping[str, int], template: Ref, tag: Tag, excluded_blocks: str) -> list[Command]:
+        """In place of `join_op`: the ops that average the parts' results. One that is refused fails with the tag ("part", member, *epoch)."""
+        assert self.component_by_member
+        running_sum, aggregation = Handle(f"parts-{self.epoch_count}"), Aggregation()
+        examples_by_component = [
+            sum(examples[name] for name, component in self.component_by_member.items() if component == slice_index)
+            for slice_index in self._slice_indices
+        ]
+        add_ops = [
+            accept_update_op(
+                aggregation,
+                (self.slices[slice_index], n),
+                template,
+                running_sum,
+                ("part", self.slice_senders[slice_index], *self.epoch),
+                excluded_blocks,
+            )
+            for slice_index, n in enumerate(examples_by_component)
+        ]
+        return [*add_ops, merge_updates_op(aggregation, (), template, running_sum, tag)]
 
-    def waiting(self, pulling: bool, since: float) -> Waiting:
+    def waiting(self, awaits_result: bool, since: float) -> Waiting:
         """For the members' turns or, pulling, for the result."""
-        if pulling:
-            who = tuple(name for part, name in self.pulled.items() if part not in self.slices)
-            return Waiting("the cluster's weights", len(self.slices), len(self.pulled), who, since)
-        who = tuple(name for name in self.members if name not in self.settled)
-        return Waiting(f"consensus ({self.turns} turns)", len(self.settled), len(self.members), who, since)
+        if awaits_result:
+            awaited_tasks = tuple(name for slice_index, name in self.slice_senders.items() if slice_index not in self.slices)
+            return Waiting("the cluster's weights", len(self.slices), len(self.slice_senders), awaited_tasks, since)
+        awaited_tasks = tuple(name for name in self.members if name not in self.done_reports)
+        return Waiting(f"consensus ({self.iterations} turns)", len(self.done_reports), len(self.members), awaited_tasks, since)
 
     def clear(self) -> None:
         """Forget the results of a finished round."""
-        self.settled, self.slices, self.pulled = {}, {}, {}
-        self.measured, self.parts, self.contacts = UNSET, UNSET, self.contacts and {}
+        self.done_reports, self.slices, self.slice_senders = {}, {}, {}
+        self.error_metrics, self.component_by_member, self.contacts = UNSET, UNSET, self.contacts and {}

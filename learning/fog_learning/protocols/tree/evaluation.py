@@ -6,57 +6,70 @@ from collections.abc import Iterable
 from math import inf, isfinite
 from typing import Annotated, Literal
 
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
-from fog_common.runtime.machine import Numbers
+from fog_common.runtime.machine import Metrics
 from fog_common.wire.control.slots import Slots
-from fog_common.wire.types import MANY, AnyFloat, SlotNumber, Word
-from fog_learning.core.evaluation_sums import OWN, believed, federated_numbers, first_metric, rated_numbers, subtotals
+from fog_common.wire.types import MAX_FLEET_ITEMS, AnyFloat, ShortStr, SlotNumber
+from fog_learning.core.evaluation_sums import (
+    PER_SLOT_PREFIX,
+    evaluation_metrics,
+    federated_metrics,
+    pool_into_subtotals,
+    primary_metric_value,
+    sanitise_evaluation,
+)
 from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.core.noisy_accuracy import is_noisy
-from fog_learning.core.source_contributions import MOST
+from fog_learning.core.source_contributions import MAX_REPORTED_SLOTS
 
-Evaluate = Literal["first", "only"]
+EvaluationMode = Literal["first", "only"]
 """What a call asks for. first: evaluate its weights, then train from them. only: evaluate them, which are the job's result."""
 
 
 class EvaluationSums(Struct, frozen=True, omit_defaults=True):
     """The evaluation of one model on the held-out rows of one trainer, or of all trainers below a head."""
 
-    parts: Annotated[tuple[Numbers, ...], Meta(max_length=MANY)] = ()
+    subtotals: Annotated[tuple[Metrics, ...], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=(), name="parts")
     """As in `core.evaluation_sums`. There are several only if the nodes report different metrics."""
-    own: Annotated[dict[SlotNumber, AnyFloat], Meta(max_length=MOST)] = {}
+    metric_by_slot: Annotated[dict[SlotNumber, AnyFloat], Meta(max_length=MAX_REPORTED_SLOTS)] = field(default={}, name="own")
     """From a head: the most important metric of each of the first slots alone."""
-    metric: Word = ""
+    metric_name: ShortStr = field(default="", name="metric")
     """The name of that metric, in a job that chooses its metrics."""
 
     @classmethod
-    def total(cls, answers: Iterable[tuple[Slots, EvaluationSums | UnsetType]], metrics: JobMetrics | UnsetType) -> EvaluationSums:
+    def add_up(cls, answers: Iterable[tuple[Slots, EvaluationSums | UnsetType]], job_metrics: JobMetrics | UnsetType) -> EvaluationSums:
         """Add up what the members of a cluster sent for their slots."""
-        sums = [each._checked(slots, metrics) for slots, each in answers if each is not UNSET]
-        metric = "" if metrics is UNSET else metrics.first({each.metric: 0.0 for each in sums})
-        own = sorted(pair for each in sums if each.metric == metric for pair in each.own.items())
-        return cls(tuple(subtotals((part for each in sums for part in each.parts), metrics)), dict(own[:MOST]), metric)
+        sums = [evaluation._sanitised(slots, job_metrics) for slots, evaluation in answers if evaluation is not UNSET]
+        metric_name = "" if job_metrics is UNSET else job_metrics.primary_name({evaluation.metric_name: 0.0 for evaluation in sums})
+        slot_values = sorted(pair for evaluation in sums if evaluation.metric_name == metric_name for pair in evaluation.metric_by_slot.items())
+        return cls(
+            tuple(pool_into_subtotals((part for evaluation in sums for part in evaluation.subtotals), job_metrics)),
+            dict(slot_values[:MAX_REPORTED_SLOTS]),
+            metric_name,
+        )
 
-    def _checked(self, slots: Slots, metrics: JobMetrics | UnsetType) -> EvaluationSums:
+    def _sanitised(self, slots: Slots, job_metrics: JobMetrics | UnsetType) -> EvaluationSums:
         """Keep what the sender can know of these slots. The metric of a single slot follows from its part."""
-        parts = self.parts[: len(slots)]
+        parts = self.subtotals[: len(slots)]
         if len(slots) > 1 or not parts:
-            least = 0.0 if metrics is UNSET else -inf
+            min_value = 0.0 if job_metrics is UNSET else -inf
             return EvaluationSums(
-                parts, {slot: value for slot, value in self.own.items() if slot in slots and least <= value and isfinite(value)}, self.metric
+                parts,
+                {slot: value for slot, value in self.metric_by_slot.items() if slot in slots and min_value <= value and isfinite(value)},
+                self.metric_name,
             )
-        if metrics is UNSET or is_noisy(parts[0]):
-            metric, value = "", first_metric(parts[0])
+        if job_metrics is UNSET or is_noisy(parts[0]):
+            metric_name, value = "", primary_metric_value(parts[0])
         else:
-            recorded = metrics.recorded(rated_numbers(believed(parts[0], metrics)))
-            metric = metrics.first(recorded)
-            value = recorded.get(metric)
-        return EvaluationSums(parts, {} if value is None else {slots.members[0]: value}, metric)
+            recorded = job_metrics.for_round_record(evaluation_metrics(sanitise_evaluation(parts[0], job_metrics)))
+            metric_name = job_metrics.primary_name(recorded)
+            value = recorded.get(metric_name)
+        return EvaluationSums(parts, {} if value is None else {slots.members[0]: value}, metric_name)
 
-    def numbers(self, metrics: JobMetrics | UnsetType) -> Numbers:
+    def round_metrics(self, job_metrics: JobMetrics | UnsetType) -> Metrics:
         """Return the numbers for the record of the evaluated round."""
-        whole = federated_numbers(dict(enumerate(self.parts)), metrics)
-        return {name: value for name, value in whole.items() if not name.startswith(OWN)} | {
-            f"{OWN}{slot}": value for slot, value in self.own.items()
+        federated_values = federated_metrics(dict(enumerate(self.subtotals)), job_metrics)
+        return {name: value for name, value in federated_values.items() if not name.startswith(PER_SLOT_PREFIX)} | {
+            f"{PER_SLOT_PREFIX}{slot}": value for slot, value in self.metric_by_slot.items()
         }

@@ -8,291 +8,329 @@ from typing import Final, Literal
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Blob, Command, Failed, Numbers, Peer, Ran, Ref, Run, Send, Waiting
+from fog_common.runtime.machine import Blob, Command, Metrics, OpCompleted, OpFailed, Peer, Ref, RunOp, Send, Waiting
 from fog_common.wire.control.slots import Slots
-from fog_learning.compression.messages import Stamp
-from fog_learning.protocols.offload.movement.messages import Portions
-from fog_learning.protocols.rounds.sampling import Showings
+from fog_learning.compression.messages import UpdateId
+from fog_learning.protocols.offload.movement.messages import RowPortions
+from fog_learning.protocols.rounds.sampling import SlotObservations
 from fog_learning.protocols.rounds.slow_members import queue_length
 from fog_learning.protocols.secure.channel import SecureClientChannel
-from fog_learning.protocols.tree.consensus_member import Epoch, Mixing, Share, sketch_seed
+from fog_learning.protocols.tree.consensus_member import ConsensusShare, ConsensusState, Epoch, sketch_seed
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.messages import (
     Call,
     Consensus,
-    Contribution,
-    Line,
-    More,
-    Neighbours,
-    NoContribution,
-    Passed,
-    PassOn,
-    Pull,
+    ConsensusDone,
+    ConsensusStalled,
+    ExtendConsensus,
+    Lineage,
+    MemberUpdate,
+    NoUpdate,
     Ready,
-    Settled,
-    Stuck,
-    Unserved,
+    RelayedWeights,
+    RelayMissed,
+    RelayRequest,
+    ResultRequest,
+    StartConsensus,
 )
 
-Heard = Passed | PassOn | Neighbours | More | Pull | Share
-BROUGHT: Final = 4
+MemberBoundMessage = RelayedWeights | RelayRequest | StartConsensus | ExtendConsensus | ResultRequest | ConsensusShare
+MAX_RELAYED_MODELS: Final = 4
 """Neighbours whose weights are kept until the head's Call comes: more than one, so that a hostile neighbour displaces none."""
 
 
 class ClusterMember(Struct):
-    """State of one member, from its own side. The owner follows or drops calls by `verdict`, and computes the input of a round."""
+    """State of one member, from its own side. The owner follows or drops calls by `classify_call`, and computes the input of a round."""
 
     seed: int
-    consensus: Consensus
+    consensus_settings: Consensus = field(name="consensus")
     head: str = ""
-    above: str = ""
+    parent_task: str = field(default="", name="above")
     """The task above this one by the table, whose word alone counts; '': any."""
     call: Call | None = None
     """The newest call, whose weights are passed on."""
-    passes: list[PassOn] = field(default_factory=list)
+    pending_relays: list[RelayRequest] = field(default_factory=list, name="passes")
     """Requests to pass on weights that have not come yet."""
-    brought: dict[str, Ref] = field(default_factory=dict)
+    relayed_weights: dict[str, Ref] = field(default_factory=dict, name="brought")
     """Neighbour -> weights that it brought and no call has named yet."""
-    number: int = -1
+    round_number: int = field(default=-1, name="number")
     """Round of the input below."""
-    line: Line = ()
+    lineage: Lineage = field(default=(), name="line")
     """The latest line heard."""
-    root: int = -1
+    root_round: int = field(default=-1, name="root")
     """The root's round in which the input counts."""
-    given_to: str = ""
+    input_sent_to: str = field(default="", name="given_to")
     """The head that has the input."""
-    base: str = ""
+    base_digest: str = field(default="", name="base")
     """Digest of the weights from which the input was made."""
     weights: Ref | None = None
     examples: int = 0
     slots: Slots = Slots()
-    numbers: Numbers = field(default_factory=dict)
-    counts: tuple[int, ...] = ()
-    era: int = 0
-    used: Portions = ()
-    showings: Showings | UnsetType = UNSET
+    metrics: Metrics = field(default_factory=dict, name="numbers")
+    examples_per_slot: tuple[int, ...] = field(default=(), name="counts")
+    generation: int = field(default=0, name="era")
+    borrowed_rows: RowPortions = field(default=(), name="used")
+    observations: SlotObservations | UnsetType = field(default=UNSET, name="showings")
     """Of the input, as in Contribution; the owner sets them."""
-    stamps: dict[str, Stamp] | UnsetType = UNSET
+    update_ids: dict[str, UpdateId] | UnsetType = field(default=UNSET, name="stamps")
     """Likewise."""
-    mixing: Mixing = field(default_factory=Mixing)
-    reported: tuple[Epoch, int] = ((), 0)
+    consensus: ConsensusState = field(default_factory=ConsensusState, name="mixing")
+    sketched_iteration: tuple[Epoch, int] = field(default=((), 0), name="reported")
     """(epoch, turn) whose sketch was begun."""
-    stuck_at: float | None = None
+    stall_deadline_at: float | None = field(default=None, name="stuck_at")
     """Job time at which silent neighbours are reported."""
-    patience: tuple[Epoch, int] = ((), 0)
-    """(epoch, turn) of `stuck_at`."""
+    timed_iteration: tuple[Epoch, int] = field(default=((), 0), name="patience")
+    """(epoch, turn) of `stall_deadline_at`."""
     evaluation: EvaluationSums | UnsetType = UNSET
     """Of the weights from which the input was made; the owner sets it."""
     contacts: dict[str, float] | UnsetType = UNSET
     """As in Ready; the owner sets them."""
-    tree: int | UnsetType = UNSET
+    tree_number: int | UnsetType = field(default=UNSET, name="tree")
     """As in Regrouped. The root collects its round anew over each tree, so the input may then go to a second head."""
-    before: int = 0
+    previous_round: int = field(default=0, name="before")
     """Round of the previous input."""
-    secure: SecureClientChannel | UnsetType = UNSET
+    secure_sum: SecureClientChannel | UnsetType = field(default=UNSET, name="secure")
     """The state of a trainer's SecureMemberChannel."""
 
-    def regroup(self, tree: int, own: Iterable[Peer]) -> bool:
+    def on_tree_changed(self, tree_number: int, own_peers: Iterable[Peer]) -> bool:
         """Take the event Regrouped; returns whether the tree is a new one."""
-        self.meet(own)
-        new, self.tree = tree != self.tree, tree
-        if new:
-            self.mixing.stop()
-            self.stuck_at = None
-        return new
+        self.update_parent(own_peers)
+        is_new_tree, self.tree_number = tree_number != self.tree_number, tree_number
+        if is_new_tree:
+            self.consensus.stop()
+            self.stall_deadline_at = None
+        return is_new_tree
 
-    def meet(self, own: Iterable[Peer]) -> None:
+    def update_parent(self, own_peers: Iterable[Peer]) -> None:
         """own: this task, if the table has it."""
-        for peer in own:
-            self.above = peer.parent
+        for peer in own_peers:
+            self.parent_task = peer.parent
 
-    def obeys(self, sender: str, message: object) -> bool:
+    def accepts_from(self, sender: str, message: object) -> bool:
         """Whether the message may come from that task."""
-        if isinstance(message, Share | Passed) or not self.above:
+        if isinstance(message, ConsensusShare | RelayedWeights) or not self.parent_task:
             return True
-        return sender == self.above and (not isinstance(message, Call) or message.head == sender)
+        return sender == self.parent_task and (not isinstance(message, Call) or message.head == sender)
 
-    def called(self, call: Call) -> list[Command]:
-        """Pass the weights on to the members that the call, or a PassOn, names; tell the head if no neighbour brought them."""
+    def relay_call(self, call: Call) -> list[Command]:
+        """Pass the weights on to the members that the call, or a RelayRequest, names; tell the head if no neighbour brought them."""
         if call.head != self.head:  # the member is in another cluster now, and lines of two heads cannot be compared
-            self.head, self.line, self.call, self.passes = call.head, (), None, []
-        if call.line < self.line:
+            self.head, self.lineage, self.call, self.pending_relays = call.head, (), None, []
+        if call.lineage < self.lineage:
             return []
-        had = call.weights in self.brought.values() or (self.call is not None and self.call.weights == call.weights)
-        self.brought = {name: weights for name, weights in self.brought.items() if weights != call.weights}
-        if self.call is None or (call.line, call.number) >= (self.call.line, self.call.number):
-            self.call, self.head = replace(call, relay=(), base=None), call.head
-        now = [each for each in self.passes if (each.number, each.line) == (call.number, call.line)]
-        self.passes = [each for each in self.passes if each not in now]
-        names = [*call.relay, *(name for each in now for name in each.relay)]
-        late = [Send(call.head, Unserved(call.number, call.line))] if call.relayed and not had else []
-        return [*late, *_pass(call.weights, names)]
+        already_has_weights = call.weights in self.relayed_weights.values() or (self.call is not None and self.call.weights == call.weights)
+        self.relayed_weights = {name: weights for name, weights in self.relayed_weights.items() if weights != call.weights}
+        if self.call is None or (call.lineage, call.round_number) >= (self.call.lineage, self.call.round_number):
+            self.call, self.head = replace(call, relay_to=(), base=None), call.head
+        due_relays = [request for request in self.pending_relays if (request.round_number, request.lineage) == (call.round_number, call.lineage)]
+        self.pending_relays = [request for request in self.pending_relays if request not in due_relays]
+        relay_targets = [*call.relay_to, *(name for request in due_relays for name in request.relay_to)]
+        missed_notice = [Send(call.head, RelayMissed(call.round_number, call.lineage))] if call.is_relayed and not already_has_weights else []
+        return [*missed_notice, *_relay_weights(call.weights, relay_targets)]
 
-    def verdict(self, call: Call, doing: Call | None, newest: int) -> Literal["drop", "again", "adopt", "begin", "elsewhere"]:
+    def classify_call(self, call: Call, current_call: Call | None, newest_round: int) -> Literal["drop", "again", "adopt", "begin", "elsewhere"]:
         """Decide about a call.
 
         drop: it is outdated or a copy; again: give the input again; adopt: the running work serves it, too; begin: begin to work;
         elsewhere: another cluster has this node's part of the round, which must not count twice.
         """
-        if call.root == self.root and call.head != self.given_to and self.tree is UNSET:
+        if call.root_round == self.root_round and call.head != self.input_sent_to and self.tree_number is UNSET:
             return "elsewhere"
-        if call.line < self.line:
+        if call.lineage < self.lineage:
             return "drop"
-        later, self.line = call.line > self.line, call.line
-        if call.number < newest and not later:
+        has_newer_lineage, self.lineage = call.lineage > self.lineage, call.lineage
+        if call.round_number < newest_round and not has_newer_lineage:
             return "drop"
-        if call.number == self.number and self.weights is not None and _digest(call) == self.base:
+        if call.round_number == self.round_number and self.weights is not None and _weights_digest(call) == self.base_digest:
             return "again"
-        if doing is not None and (call.number, _digest(call)) == (doing.number, _digest(doing)):
+        if current_call is not None and (call.round_number, _weights_digest(call)) == (current_call.round_number, _weights_digest(current_call)):
             return "adopt"
-        return "begin" if later or call.number > newest else "drop"
+        return "begin" if has_newer_lineage or call.round_number > newest_round else "drop"
 
-    def hold(
+    def store_input(
         self,
         call: Call,
         weights: Ref,
         examples: int,
         slots: Slots,
-        numbers: Numbers,
-        counts: tuple[int, ...] = (),
-        era: int = 0,
-        used: Portions = (),
+        metrics: Metrics,
+        examples_per_slot: tuple[int, ...] = (),
+        generation: int = 0,
+        borrowed_rows: RowPortions = (),
     ) -> None:
-        """Keep the input of a round for `answer`; the owner puts a Save between the two. counts, era, used: as in Contribution."""
-        self.root, self.given_to, self.before = call.root, call.head, max(0, self.number)
-        self.number, self.base, self.examples, self.slots, self.numbers = call.number, _digest(call), examples, slots, numbers
-        self.weights, self.counts, self.era, self.used = weights, counts, era, used
-        self.mixing.stop()
-        self.stuck_at = None
+        """Keep the input of a round for `send_input`; the owner puts a Save between the two. counts, era, used: as in Contribution."""
+        self.root_round, self.input_sent_to, self.previous_round = call.root_round, call.head, max(0, self.round_number)
+        self.round_number, self.base_digest, self.examples, self.slots, self.metrics = (
+            call.round_number,
+            _weights_digest(call),
+            examples,
+            slots,
+            metrics,
+        )
+        self.weights, self.examples_per_slot, self.generation, self.borrowed_rows = weights, examples_per_slot, generation, borrowed_rows
+        self.consensus.stop()
+        self.stall_deadline_at = None
 
     def without_models(self) -> ClusterMember:
         """Return the member for a checkpoint after which it makes its input again."""
-        secure = self.secure and SecureClientChannel(self.secure.slot, self.secure.bound)
-        return replace(self, weights=None, call=None, brought={}, secure=secure)
+        secure = self.secure_sum and SecureClientChannel(self.secure_sum.slot, self.secure_sum.bound)
+        return replace(self, weights=None, call=None, relayed_weights={}, secure_sum=secure)
 
-    def elsewhere(self, call: Call) -> list[Command]:
+    def decline_duplicate(self, call: Call) -> list[Command]:
         """Tell the head that another cluster has this node's part of the round."""
         return [
-            Send(call.head, NoContribution(call.number, call.line, f"its part of round {call.root} is with {self.given_to}", empty=True), latest=True)
+            Send(
+                call.head,
+                NoUpdate(call.round_number, call.lineage, f"its part of round {call.root_round} is with {self.input_sent_to}", is_empty=True),
+                latest=True,
+            )
         ]
 
-    def answer(self, call: Call) -> list[Command]:
+    def send_input(self, call: Call) -> list[Command]:
         """Give the input to the head, or again to one that began anew or did not get it."""
         assert self.weights is not None
         if call.d2d or call.evaluate == "only":
             ready = Ready(
-                call.number,
-                call.line,
+                call.round_number,
+                call.lineage,
                 self.examples,
                 self.slots,
-                self.numbers,
-                self.counts,
-                self.era,
-                self.used,
-                self.showings,
+                self.metrics,
+                self.examples_per_slot,
+                self.generation,
+                self.borrowed_rows,
+                self.observations,
                 self.evaluation,
                 self.contacts,
             )
-            return [Send(call.head, ready, keep=call.root)]
-        update = Contribution(
-            call.number,
-            call.line,
+            return [Send(call.head, ready, keep=call.root_round)]
+        update = MemberUpdate(
+            call.round_number,
+            call.lineage,
             self.weights,
             self.examples,
             self.slots,
-            self.numbers,
-            counts=self.counts,
-            era=self.era,
-            used=self.used,
-            showings=self.showings,
-            stamps=self.stamps,
+            self.metrics,
+            examples_per_slot=self.examples_per_slot,
+            generation=self.generation,
+            borrowed_rows=self.borrowed_rows,
+            observations=self.observations,
+            update_ids=self.update_ids,
             evaluation=self.evaluation,
         )
-        return [Send(call.head, update, keep=call.root, newest=queue_length(self.before, call.number))]
+        return [Send(call.head, update, keep=call.root_round, newest=queue_length(self.previous_round, call.round_number))]
 
-    def hear(self, sender: str, message: Heard, now: float) -> list[Command]:
+    def receive_message(self, sender: str, message: MemberBoundMessage, now: float) -> list[Command]:
         match message:
-            case Share():
-                return self._after(self.mixing.hear(sender, message), now)
-            case Passed(weights) if self.call is None or self.call.weights != weights:
-                others = [(name, ref) for name, ref in self.brought.items() if name != sender]
-                self.brought = dict([*others, (sender, weights)][-BROUGHT:])
-            case Neighbours(epoch, turns, links, most) if epoch[-1] == self.number and self.weights is not None:
-                return self._after(self.mixing.begin(epoch, links, turns, self.weights, self.examples, most), now)
-            case More(epoch, turns) if epoch == self.mixing.epoch:
-                return self._after(self.mixing.extend(turns), now)
-            case Pull(epoch, part, of) if epoch == self.mixing.epoch and self.mixing.phase == "settled" and self.mixing.value is not None:
-                return [Run("settle", {"value": self.mixing.value}, ("pulled", part, of, *epoch), {"m": self.mixing.mass, "part": part, "of": of})]
-            case PassOn(number, line, relay):
-                if self.call is not None and (self.call.number, self.call.line) == (number, line):
-                    return _pass(self.call.weights, relay)
-                self.passes = [*self.passes[-7:], message]
+            case ConsensusShare():
+                return self._after_consensus_step(self.consensus.receive_share(sender, message), now)
+            case RelayedWeights(weights) if self.call is None or self.call.weights != weights:
+                others = [(name, ref) for name, ref in self.relayed_weights.items() if name != sender]
+                self.relayed_weights = dict([*others, (sender, weights)][-MAX_RELAYED_MODELS:])
+            case StartConsensus(epoch, iterations, link_weights, max_examples) if epoch[-1] == self.round_number and self.weights is not None:
+                return self._after_consensus_step(
+                    self.consensus.begin_epoch(epoch, link_weights, iterations, self.weights, self.examples, max_examples), now
+                )
+            case ExtendConsensus(epoch, iterations) if epoch == self.consensus.epoch:
+                return self._after_consensus_step(self.consensus.extend(iterations), now)
+            case ResultRequest(epoch, slice_index, slice_count) if (
+                epoch == self.consensus.epoch and self.consensus.phase == "settled" and self.consensus.value is not None
+            ):
+                return [
+                    RunOp(
+                        "settle",
+                        {"value": self.consensus.value},
+                        ("pulled", slice_index, slice_count, *epoch),
+                        {"m": self.consensus.mass, "part": slice_index, "of": slice_count},
+                    )
+                ]
+            case RelayRequest(round_number, lineage, relay):
+                if self.call is not None and (self.call.round_number, self.call.lineage) == (round_number, lineage):
+                    return _relay_weights(self.call.weights, relay)
+                self.pending_relays = [*self.pending_relays[-7:], message]
         return []
 
-    def ran(self, event: Ran, now: float) -> list[Command]:
+    def on_op_completed(self, event: OpCompleted, now: float) -> list[Command]:
         match event.tag:
             case ("paired" | "mixed", *_):
-                return self._after(self.mixing.ran(event), now)
-            case ("sketched", turn, *epoch) if tuple(epoch) == self.mixing.epoch and turn == self.mixing.turn:
+                return self._after_consensus_step(self.consensus.on_op_completed(event), now)
+            case ("sketched", iteration, *epoch) if tuple(epoch) == self.consensus.epoch and iteration == self.consensus.iteration:
                 exact = event.numbers.get("exact", 0.0) == 1.0
-                return [Send(self.head, Settled(self.mixing.epoch, self.mixing.turn, self.mixing.mass, event.refs["sketch"], exact))]
-            case ("pulled", int() as part, int() as of, *epoch) if tuple(epoch) == self.mixing.epoch:
-                whole = Contribution(
-                    self.number, self.line, event.refs["weights"], self.examples, self.slots, epoch=self.mixing.epoch, part=part, of=of
+                return [
+                    Send(self.head, ConsensusDone(self.consensus.epoch, self.consensus.iteration, self.consensus.mass, event.refs["sketch"], exact))
+                ]
+            case ("pulled", int() as slice_index, int() as slice_count, *epoch) if tuple(epoch) == self.consensus.epoch:
+                result_slice = MemberUpdate(
+                    self.round_number,
+                    self.lineage,
+                    event.refs["weights"],
+                    self.examples,
+                    self.slots,
+                    epoch=self.consensus.epoch,
+                    slice_index=slice_index,
+                    slice_count=slice_count,
                 )
-                return [Send(self.head, whole)]
+                return [Send(self.head, result_slice)]
         return []
 
-    def op_failed(self, event: Failed) -> list[Command]:
+    def on_op_failed(self, event: OpFailed) -> list[Command]:
         """An op of the consensus failed: the other members go on without this node."""
         match event.tag:
-            case ("paired" | "mixed" | "sketched" | "pulled" as what, *rest) if tuple(rest[-len(self.mixing.epoch) :]) == self.mixing.epoch:
-                self.mixing.stop()
+            case ("paired" | "mixed" | "sketched" | "pulled" as op_kind, *rest) if tuple(rest[-len(self.consensus.epoch) :]) == self.consensus.epoch:
+                self.consensus.stop()
                 return [
                     Send(
-                        self.head, NoContribution(self.number, self.line, f"averaging with its neighbours failed ({what}): {event.why}"), latest=True
+                        self.head,
+                        NoUpdate(self.round_number, self.lineage, f"averaging with its neighbours failed ({op_kind}): {event.why}"),
+                        latest=True,
                     )
                 ]
         return []
 
-    def woke(self, now: float) -> list[Command]:
+    def on_timer(self, now: float) -> list[Command]:
         """Report silent neighbours to the head, again after every `stall_s`."""
-        if self.stuck_at is None or now < self.stuck_at:
+        if self.stall_deadline_at is None or now < self.stall_deadline_at:
             return []
-        self.stuck_at = now + self.consensus.stall_s
-        missing = self.mixing.missing()
-        return [Send(self.head, Stuck(self.mixing.epoch, missing))] if missing else []
+        self.stall_deadline_at = now + self.consensus_settings.stall_s
+        missing = self.consensus.missing_neighbours()
+        return [Send(self.head, ConsensusStalled(self.consensus.epoch, missing))] if missing else []
 
     def waiting(self, now: float) -> Waiting | None:
-        mixing = self.mixing
-        if mixing.phase != "waiting":
+        consensus = self.consensus
+        if consensus.phase != "waiting":
             return None
-        missing = mixing.missing()
-        have = len(mixing.links) - len(missing)
-        return Waiting(f"neighbours (turn {mixing.turn + 1} of {mixing.turns})", have, len(mixing.links), missing, until=self.stuck_at)
+        missing = consensus.missing_neighbours()
+        received_count = len(consensus.link_weights) - len(missing)
+        return Waiting(
+            f"neighbours (turn {consensus.iteration + 1} of {consensus.iterations})",
+            received_count,
+            len(consensus.link_weights),
+            missing,
+            until=self.stall_deadline_at,
+        )
 
-    def _after(self, commands: list[Command], now: float) -> list[Command]:
+    def _after_consensus_step(self, commands: list[Command], now: float) -> list[Command]:
         """After a step of the consensus: set the stall timer while it waits, begin the sketch when it has settled."""
-        mixing = self.mixing
-        at = (mixing.epoch, mixing.turn)
-        if mixing.phase != "waiting":
-            self.stuck_at = None
-        elif self.stuck_at is None or self.patience != at:
-            self.stuck_at, self.patience = now + self.consensus.stall_s, at
-        if mixing.spoiled:  # the head leaves the link out at once
-            self.stuck_at, mixing.spoiled = now, False
-        if mixing.phase == "settled" and self.reported != at and mixing.value is not None:
-            self.reported = at
-            numbers: dict[str, float | int | str] = {"size": self.consensus.sketch, "seed": sketch_seed(self.seed, *at)}
-            return [*commands, Run("sketch", {"value": mixing.value}, ("sketched", mixing.turn, *mixing.epoch), numbers)]
+        consensus = self.consensus
+        position = (consensus.epoch, consensus.iteration)
+        if consensus.phase != "waiting":
+            self.stall_deadline_at = None
+        elif self.stall_deadline_at is None or self.timed_iteration != position:
+            self.stall_deadline_at, self.timed_iteration = now + self.consensus_settings.stall_s, position
+        if consensus.got_invalid_share:  # the head leaves the link out at once
+            self.stall_deadline_at, consensus.got_invalid_share = now, False
+        if consensus.phase == "settled" and self.sketched_iteration != position and consensus.value is not None:
+            self.sketched_iteration = position
+            params: dict[str, float | int | str] = {"size": self.consensus_settings.sketch, "seed": sketch_seed(self.seed, *position)}
+            return [*commands, RunOp("sketch", {"value": consensus.value}, ("sketched", consensus.iteration, *consensus.epoch), params)]
         return commands
 
 
-def _pass(weights: Ref, names: Iterable[str]) -> list[Command]:
-    return [Send(name, Passed(weights), latest=True) for name in dict.fromkeys(names)]
+def _relay_weights(weights: Ref, names: Iterable[str]) -> list[Command]:
+    return [Send(name, RelayedWeights(weights), latest=True) for name in dict.fromkeys(names)]
 
 
-def _digest(call: Call) -> str:
+def _weights_digest(call: Call) -> str:
     """Digest of the call's weights, or the name of a handle, if the head is on this node."""
     if call.model:
         return str(call.model.digest)

@@ -10,106 +10,120 @@ from typing import Any
 
 from msgspec import Struct
 
-from fog_common.runtime.machine import Command, Delivered, Event, Joined, Left, Numbers, Ref, Send, Waiting, Woke
+from fog_common.runtime.machine import Command, Delivered, Event, Joined, Left, Metrics, Ref, Send, TimerFired, Waiting
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.evaluation_sums import credible
-from fog_learning.job.privacy import SMALLEST_GROUP
-from fog_learning.protocols.secure.channel import CUT, TOO_FEW, Abandoned, Broken, Opened, SecureClientChannel, SecureServerChannel
-from fog_learning.protocols.secure.messages import KeyRequest, Metrics, OwnUpdate
-from fog_learning.protocols.tree.channel import HeadChannel, MemberChannel, Received
-from fog_learning.protocols.tree.consensus_member import Share
+from fog_learning.core.evaluation_sums import is_plausible
+from fog_learning.job.privacy import MIN_GROUP_SIZE
+from fog_learning.protocols.secure.channel import (
+    CLIPPED_COUNT_METRIC,
+    TOO_FEW_SUBJECT,
+    AggregationFailed,
+    AttemptAbandoned,
+    SecureClientChannel,
+    SecureServerChannel,
+    SumUnmasked,
+)
+from fog_learning.protocols.secure.messages import KeyRequest, LocalUpdate, SummedMetrics
+from fog_learning.protocols.tree.channel import HeadChannel, MemberChannel, ReceiveResult
+from fog_learning.protocols.tree.consensus_member import ConsensusShare
 from fog_learning.protocols.tree.member import ClusterMember
-from fog_learning.protocols.tree.messages import Call, Child, Input, More, Neighbours, NoContribution, Pull, Ready
+from fog_learning.protocols.tree.messages import Call, Child, ExtendConsensus, MemberInput, NoUpdate, Ready, ResultRequest, StartConsensus
 
 
 class SecureHeadChannel(Struct):
     """A HeadChannel that collects the masked sum of a cluster's trainers, and leaves the rest to `inner`."""
 
     inner: HeadChannel
-    secure: SecureServerChannel
+    secure_sum: SecureServerChannel
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.inner, name)
 
-    def masks(self, child: Child) -> bool:
-        return not child.heads
+    def masks_member(self, child: Child) -> bool:
+        return not child.is_head
 
     def is_masked(self, slots: Slots) -> bool:
-        """The input of a head has at least SMALLEST_GROUP slots."""
+        """The input of a head has at least MIN_GROUP_SIZE slots."""
         return len(slots) <= 1
 
     def reset(self) -> None:
-        self.secure.reset()
+        self.secure_sum.reset()
 
-    def collect(self, number: int, instance: tuple[int, int], label: int, ready: Mapping[str, Input], now: float) -> list[Command]:
-        return self.secure.close(number, instance, label, {name: (each.slots.members[0], each.examples) for name, each in ready.items()}, now)
+    def begin_masked_sum(
+        self, round_number: int, instance: tuple[int, int], checkpoint_label: int, ready_members: Mapping[str, MemberInput], now: float
+    ) -> list[Command]:
+        return self.secure_sum.begin_attempt(
+            round_number, instance, checkpoint_label, {name: (each.slots.members[0], each.examples) for name, each in ready_members.items()}, now
+        )
 
     @property
-    def collecting(self) -> bool:
-        return self.secure.busy
+    def is_collecting(self) -> bool:
+        return self.secure_sum.busy
 
-    def concerns(self, event: Event) -> bool:
-        return self.secure.concerns(event)
+    def can_handle(self, event: Event) -> bool:
+        return self.secure_sum.can_handle(event)
 
     def handle(
-        self, event: Event, children: Mapping[str, Child], like: Ref | None, now: float
-    ) -> tuple[list[Command], Opened | Abandoned | Broken | None]:
+        self, event: Event, children: Mapping[str, Child], template: Ref | None, now: float
+    ) -> tuple[list[Command], SumUnmasked | AttemptAbandoned | AggregationFailed | None]:
         match event:
-            case Joined(peer) if peer.task in children or self.secure.named:  # one that has moved away may still hold shares
-                commands = self.secure.joined(peer.task)
+            case Joined(peer) if peer.task in children or self.secure_sum.is_set_final:  # one that has moved away may still hold shares
+                commands = self.secure_sum.on_joined(peer.task)
             case Left(peer):
-                commands = self.secure.left(peer.task, now)
-            case Woke():
-                commands = self.secure.woke(now)
+                commands = self.secure_sum.on_left(peer.task, now)
+            case TimerFired():
+                commands = self.secure_sum.on_timer(now)
             case _:
-                commands = self.secure.handle(event, like, now)
-        return commands, self.secure.take_outcome()
+                commands = self.secure_sum.handle(event, template, now)
+        return commands, self.secure_sum.take_outcome()
 
-    def totals(self, inputs: Iterable[Input]) -> Numbers:
+    def round_metrics(self, inputs: Iterable[MemberInput]) -> Metrics:
         """The cut values of the clusters add up, while all other metrics are means."""
-        counts = [each.numbers.get(CUT, 0.0) for each in inputs]
-        total = sum(count for count in counts if credible(count, 0.0))
-        return {CUT: total} if total else {}
+        clipped_counts = [each.metrics.get(CLIPPED_COUNT_METRIC, 0.0) for each in inputs]
+        total = sum(count for count in clipped_counts if is_plausible(count, 0.0))
+        return {CLIPPED_COUNT_METRIC: total} if total else {}
 
-    def wakes_at(self) -> float | None:
-        return self.secure.wakes_at()
+    def wake_time(self) -> float | None:
+        return self.secure_sum.wake_time()
 
-    def waiting(self, deserted: bool, answers: int, empty: tuple[str, ...], since: float) -> Waiting | None:
-        if deserted and (answers or empty):
-            return Waiting(f"a cluster with enough {TOO_FEW}", answers, SMALLEST_GROUP, empty, since)
-        return self.secure.waiting()
+    def waiting(self, is_stalled: bool, answer_count: int, empty_members: tuple[str, ...], since: float) -> Waiting | None:
+        if is_stalled and (answer_count or empty_members):
+            return Waiting(f"a cluster with enough {TOO_FEW_SUBJECT}", answer_count, MIN_GROUP_SIZE, empty_members, since)
+        return self.secure_sum.waiting()
 
-    def problems(self) -> str | None:
-        return self.secure.note() or None
+    def problem_note(self) -> str | None:
+        return self.secure_sum.status_note() or None
 
 
 class SecureMemberChannel(Struct):
     """A MemberChannel that lets a trainer's update leave the node only masked, and leaves the rest to `inner`."""
 
     inner: MemberChannel
-    secure: SecureClientChannel
+    secure_sum: SecureClientChannel
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.inner, name)
 
-    def receive(self, event: Event, member: ClusterMember, now: float) -> Received:
+    def receive(self, event: Event, member: ClusterMember, now: float) -> ReceiveResult:
         match event:
-            case Delivered(sender, KeyRequest() as request) if not member.obeys(sender, request):
+            case Delivered(sender, KeyRequest() as request) if not member.accepts_from(sender, request):
                 return []
-            case Delivered(sender, Neighbours() | More() | Pull() | Share() as message) if member.obeys(sender, message):
+            case Delivered(sender, StartConsensus() | ExtendConsensus() | ResultRequest() | ConsensusShare() as message) if member.accepts_from(
+                sender, message
+            ):
                 return []  # averaging with its neighbours would show them the update
-        commands = self.secure.handle(event)
+        commands = self.secure_sum.handle(event)
         return self.inner.receive(event, member, now) if commands is None else commands
 
-    def answer(self, call: Call, member: ClusterMember) -> list[Command]:
+    def send_input(self, call: Call, member: ClusterMember) -> list[Command]:
         if call.d2d or call.model:
             reason = "secure aggregation needs a cluster that is vertical and not compressed"
-            return [Send(call.head, NoContribution(call.number, call.line, reason, empty=True), latest=True)]
-        metrics = Metrics(member.numbers, member.evaluation.parts[0] if member.evaluation else {})
-        trained = None if call.evaluate == "only" else member.weights
-        self.secure.hold(OwnUpdate(call.number, member.base, member.examples, metrics), trained, call.weights)
-        return [Send(call.head, Ready(call.number, call.line, member.examples, member.slots), keep=call.root)]
+            return [Send(call.head, NoUpdate(call.round_number, call.lineage, reason, is_empty=True), latest=True)]
+        metrics = SummedMetrics(member.metrics, member.evaluation.subtotals[0] if member.evaluation else {})
+        trained_weights = None if call.evaluate == "only" else member.weights
+        self.secure_sum.hold(LocalUpdate(call.round_number, member.base_digest, member.examples, metrics), trained_weights, call.weights)
+        return [Send(call.head, Ready(call.round_number, call.lineage, member.examples, member.slots), keep=call.root_round)]
 
-    def measure(self, numbers: Numbers) -> list[Command]:
+    def metric_commands(self, metrics: Metrics) -> list[Command]:
         """The node's heartbeats would carry its loss."""
         return []

@@ -19,13 +19,13 @@ from __future__ import annotations
 
 from typing import ClassVar, Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 
-from fog_common.runtime.machine import Handle, OpNumbers, Ran, Ref, Run, Tag
+from fog_common.runtime.machine import Handle, OpCompleted, OpParams, Ref, RunOp, Tag
 from fog_learning.job.compression_scheme import Scheme
 
 
-def usual_step(scheme: Scheme) -> float | None:
+def default_consensus_step(scheme: Scheme) -> float | None:
     """A consensus step near the fastest one that was measured; None if that depends on the shapes of the model.
 
     The steps were measured on random vectors of 1 000 values, on a ring of 6 and a full graph of 4. With a sparse codec, four times the step left
@@ -46,63 +46,68 @@ class ShareChannel(Struct):
 
     first_op: ClassVar[str] = "init"
     """Makes the first model."""
-    stateless: ClassVar[bool] = True
+    is_stateless: ClassVar[bool] = True
     """A share does not depend on earlier ones, so it still serves after `restart`."""
 
-    def restart(self, shared: Ref | None = None) -> None:
+    def restart(self, common_model: Ref | None = None) -> None:
         """Begin again with other links. shared: a model that all nodes have."""
 
-    def pair(self, refs: dict[str, Ref], tag: Tag, numbers: OpNumbers, into: dict[str, Handle]) -> Run:
-        """Return the op that makes the first share of an epoch; the arguments are those of the op `pair`."""
-        return Run("pair", refs, tag, numbers, into)
+    def pair_op(self, refs: dict[str, Ref], tag: Tag, params: OpParams, output_handles: dict[str, Handle]) -> RunOp:
+        """Return the op that makes the first share of an epoch; the arguments are those of the op `pair_op`."""
+        return RunOp("pair", refs, tag, params, output_handles)
 
-    def mix(self, refs: dict[str, Ref], tag: Tag, numbers: OpNumbers, into: dict[str, Handle], last: bool) -> Run:
-        """Return the op that takes a turn's shares and makes the next one; the arguments are those of the op `mix`."""
-        return Run("mix", refs, tag, numbers, into)
+    def mix_op(self, refs: dict[str, Ref], tag: Tag, params: OpParams, output_handles: dict[str, Handle], is_last_iteration: bool) -> RunOp:
+        """Return the op that takes a turn's shares and makes the next one; the arguments are those of the op `mix_op`."""
+        return RunOp("mix", refs, tag, params, output_handles)
 
-    def ran(self, event: Ran) -> None:
+    def on_op_completed(self, event: OpCompleted) -> None:
         """Take the outputs of such an op that counts."""
 
 
-PLAIN_SHARES: Final = ShareChannel()
+PLAIN_SHARE_CHANNEL: Final = ShareChannel()
 
 
 class PublicCopies(ShareChannel):
     """Sends coded changes of the node's public copy."""
 
     first_op: ClassVar[str] = "first_reference"
-    stateless: ClassVar[bool] = False
+    is_stateless: ClassVar[bool] = False
 
     scheme: Scheme
-    step: float
+    consensus_step: float = field(name="step")
     """The consensus step, up to 1."""
     seed: int
     """Of the next code."""
-    public: Ref | None = None
+    public_copy: Ref | None = field(default=None, name="public")
     """x̂_i; None: zero."""
-    pull: Ref | None = None
+    disagreement: Ref | None = field(default=None, name="pull")
     """s_i; None: zero."""
-    whole: bool = False
+    is_uncompressed: bool = field(default=False, name="whole")
     """The changes of the present turn are uncompressed."""
 
-    def restart(self, shared: Ref | None = None) -> None:
-        self.public, self.pull, self.whole = shared, None, False
+    def restart(self, common_model: Ref | None = None) -> None:
+        self.public_copy, self.disagreement, self.is_uncompressed = common_model, None, False
 
-    def pair(self, refs: dict[str, Ref], tag: Tag, numbers: OpNumbers, into: dict[str, Handle]) -> Run:
-        self.whole = self.public is None
-        return Run("public_pair", refs | self._refs(), tag, numbers | {"scheme": self._scheme(), "seed": self.seed}, into)
+    def pair_op(self, refs: dict[str, Ref], tag: Tag, params: OpParams, output_handles: dict[str, Handle]) -> RunOp:
+        self.is_uncompressed = self.public_copy is None
+        return RunOp("public_pair", refs | self._state_refs(), tag, params | {"scheme": self._current_scheme(), "seed": self.seed}, output_handles)
 
-    def mix(self, refs: dict[str, Ref], tag: Tag, numbers: OpNumbers, into: dict[str, Handle], last: bool) -> Run:
-        numbers = numbers | {"step": self.step, "scheme": self._scheme(), "next": "" if last else str(self.scheme), "seed": self.seed}
-        return Run("public_mix", refs | self._refs(), tag, numbers, into)
+    def mix_op(self, refs: dict[str, Ref], tag: Tag, params: OpParams, output_handles: dict[str, Handle], is_last_iteration: bool) -> RunOp:
+        params = params | {
+            "step": self.consensus_step,
+            "scheme": self._current_scheme(),
+            "next": "" if is_last_iteration else str(self.scheme),
+            "seed": self.seed,
+        }
+        return RunOp("public_mix", refs | self._state_refs(), tag, params, output_handles)
 
-    def ran(self, event: Ran) -> None:
-        self.public, self.seed = event.refs["public"], self.seed + 1
+    def on_op_completed(self, event: OpCompleted) -> None:
+        self.public_copy, self.seed = event.refs["public"], self.seed + 1
         if "pull" in event.refs:
-            self.pull, self.whole = event.refs["pull"], False
+            self.disagreement, self.is_uncompressed = event.refs["pull"], False
 
-    def _scheme(self) -> str:
-        return str(Scheme() if self.whole else self.scheme)
+    def _current_scheme(self) -> str:
+        return str(Scheme() if self.is_uncompressed else self.scheme)
 
-    def _refs(self) -> dict[str, Ref]:
-        return {name: ref for name, ref in (("public", self.public), ("pull", self.pull)) if ref is not None}
+    def _state_refs(self) -> dict[str, Ref]:
+        return {name: ref for name, ref in (("public", self.public_copy), ("pull", self.disagreement)) if ref is not None}

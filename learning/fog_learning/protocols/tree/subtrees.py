@@ -8,76 +8,78 @@ from msgspec import Struct, field
 
 from fog_common.runtime.machine import Peer
 from fog_common.wire.control.slots import Slots
-from fog_learning.protocols.rounds.strikes import MOST_EXAMPLES
+from fog_learning.protocols.rounds.strikes import MAX_EXAMPLES
 
 
-class Places(Struct):
+class SubtreeIndex(Struct):
     """A slot may move while a round is open: for this round it then belongs to each member below which it was."""
 
-    me: str
+    task_id: str = field(name="me")
     """Task of the head."""
-    heads: bool = True
+    has_subclusters: bool = field(default=True, name="heads")
     """Members may head clusters of their own; otherwise nothing is noted."""
-    above: dict[str, str] = field(default_factory=dict)
+    parent_by_head: dict[str, str] = field(default_factory=dict, name="above")
     """Task that heads a cluster -> the task above it."""
-    slots: dict[int, str] = field(default_factory=dict)
+    parent_by_slot: dict[int, str] = field(default_factory=dict, name="slots")
     """Slot -> the task above its own; its own task if that is a member of this cluster."""
-    rows: dict[int, int] = field(default_factory=dict)
+    rows_by_slot: dict[int, int] = field(default_factory=dict, name="rows")
     """Slot -> its training rows, as its node told before the job began."""
-    left: dict[int, tuple[str, ...]] = field(default_factory=dict)
+    former_members: dict[int, tuple[str, ...]] = field(default_factory=dict, name="left")
     """Slot -> members below which it was earlier in this round."""
 
-    def open(self) -> None:
+    def open_round(self) -> None:
         """Begin a round."""
-        self.left = {}
+        self.former_members = {}
 
-    def meet(self, peer: Peer, mine: bool) -> None:
+    def add_peer(self, peer: Peer, is_member: bool) -> None:
         """Note a live task, of whatever cluster. mine: of this one."""
-        if not self.heads:
+        if not self.has_subclusters:
             return
         if peer.slot >= 0:
-            moved: Iterable[int] = (peer.slot,) if peer.slot in self.slots else ()
+            moved_slots: Iterable[int] = (peer.slot,) if peer.slot in self.parent_by_slot else ()
         else:
-            moved = self.slots if self.above.get(peer.task, peer.parent) != peer.parent else ()
-        before = {slot: self.member(slot) for slot in moved}
+            moved_slots = self.parent_by_slot if self.parent_by_head.get(peer.task, peer.parent) != peer.parent else ()
+        previous_members = {slot: self.member_of_slot(slot) for slot in moved_slots}
         if peer.slot >= 0:
-            self.slots[peer.slot] = peer.task if mine else peer.parent
-            self.rows |= {peer.slot: peer.examples} if peer.examples else {}
+            self.parent_by_slot[peer.slot] = peer.task if is_member else peer.parent
+            self.rows_by_slot |= {peer.slot: peer.examples} if peer.examples else {}
         else:
-            self.above[peer.task] = peer.parent
-        for slot, name in before.items():
-            if name and name != self.member(slot):
-                self.left[slot] = (*self.left.get(slot, ()), name)
+            self.parent_by_head[peer.task] = peer.parent
+        for slot, name in previous_members.items():
+            if name and name != self.member_of_slot(slot):
+                self.former_members[slot] = (*self.former_members.get(slot, ()), name)
 
-    def member(self, slot: int) -> str:
+    def member_of_slot(self, slot: int) -> str:
         """The member that has the slot, or has it below; '' for a slot of another part of the tree."""
-        return self.top(self.slots.get(slot, ""))
+        return self.member_of_task(self.parent_by_slot.get(slot, ""))
 
-    def top(self, name: str) -> str:
+    def member_of_task(self, name: str) -> str:
         """The member that is this task, or has this head below it."""
-        for _ in self.above:
-            above = self.above.get(name, self.me)
-            if above == self.me:
+        for _ in self.parent_by_head:
+            parent = self.parent_by_head.get(name, self.task_id)
+            if parent == self.task_id:
                 break
-            name = above
+            name = parent
         return name
 
-    def by_member(self, slots: Slots) -> dict[str, Slots]:
+    def group_by_member(self, slots: Slots) -> dict[str, Slots]:
         """Member that heads a cluster -> those of the slots that are below it; without members that have none."""
-        below: dict[str, list[int]] = {}
+        slots_by_member: dict[str, list[int]] = {}
         for slot in slots:
-            below.setdefault(self.member(slot), []).append(slot)
-        return {name: Slots.of(*own) for name, own in below.items() if name in self.above}
+            slots_by_member.setdefault(self.member_of_slot(slot), []).append(slot)
+        return {name: Slots.of(*member_slots) for name, member_slots in slots_by_member.items() if name in self.parent_by_head}
 
-    def foreign(self, name: str, slots: Slots) -> bool:
+    def has_foreign_slot(self, name: str, slots: Slots) -> bool:
         """Whether one of these slots is not the member's, and was not in this round. Of an unknown slot no other member can speak."""
-        return any(slot in self.slots and self.member(slot) != name and name not in self.left.get(slot, ()) for slot in slots)
+        return any(
+            slot in self.parent_by_slot and self.member_of_slot(slot) != name and name not in self.former_members.get(slot, ()) for slot in slots
+        )
 
-    def others(self, name: str, slots: Slots) -> set[str]:
+    def other_owners(self, name: str, slots: Slots) -> set[str]:
         """Other members that have one of these slots now."""
-        return {self.member(slot) for slot in slots} - {name, ""}
+        return {self.member_of_slot(slot) for slot in slots} - {name, ""}
 
-    def most(self, slots: Slots) -> int:
+    def max_examples(self, slots: Slots) -> int:
         """Largest number of examples of these slots together. A node that told no number may have as many as any other."""
-        largest = max(self.rows.values(), default=MOST_EXAMPLES)
-        return min(MOST_EXAMPLES, sum(self.rows.get(slot, largest) for slot in slots))
+        max_rows = max(self.rows_by_slot.values(), default=MAX_EXAMPLES)
+        return min(MAX_EXAMPLES, sum(self.rows_by_slot.get(slot, max_rows) for slot in slots))

@@ -8,137 +8,149 @@ from typing import Final
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Blob, Handle, Ref, Run, Tag
+from fog_common.runtime.machine import Blob, Handle, Ref, RunOp, Tag
 from fog_common.wire.control.slots import Slots
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
-from fog_learning.protocols.offload.movement.messages import Lost
-from fog_learning.protocols.rounds.sampling import Showing
-from fog_learning.protocols.rounds.strikes import Strikes
+from fog_learning.protocols.offload.movement.messages import LostTrainer
+from fog_learning.protocols.rounds.sampling import SlotObservation
+from fog_learning.protocols.rounds.strikes import StrikeCounter
 from fog_learning.protocols.tree.channel import HeadChannel
 from fog_learning.protocols.tree.compressed import CompressedHeadChannel
-from fog_learning.protocols.tree.messages import Child, Contribution, Input, Ready
-from fog_learning.protocols.tree.subtrees import Places
-from fog_learning.strategies.commands import few
+from fog_learning.protocols.tree.messages import Child, MemberInput, MemberUpdate, Ready
+from fog_learning.protocols.tree.subtrees import SubtreeIndex
+from fog_learning.strategies.commands import too_few_updates_note
 
-FOREIGN: Final = "it includes slots of other clusters"
-TWICE: Final = "another member has one of its slots in this round"
-DISPUTES: Final = (FOREIGN, TWICE)
+FOREIGN_SLOTS_REASON: Final = "it includes slots of other clusters"
+DUPLICATE_SLOT_REASON: Final = "another member has one of its slots in this round"
+DISPUTE_REASONS: Final = (FOREIGN_SLOTS_REASON, DUPLICATE_SLOT_REASON)
 """Reasons that cost a member the round, and no strike: an honest head may know less of a slot's moves than this one."""
 
 
-class Intake(Struct):
+class UpdateIntake(Struct):
     """A member that heads a cluster speaks for the slots that the placement has below it, or had in this round."""
 
-    rules: Aggregation
-    conduct: Strikes
-    places: Places
-    sum: Ref | None = None
-    kept: dict[str, tuple[Ref, float]] = field(default_factory=dict)
+    aggregation: Aggregation = field(name="rules")
+    strikes: StrikeCounter = field(name="conduct")
+    subtrees: SubtreeIndex = field(name="places")
+    running_sum: Ref | None = field(default=None, name="sum")
+    member_models: dict[str, tuple[Ref, float]] = field(default_factory=dict, name="kept")
     """Member -> (weights, examples), if the rule compares all updates of a round."""
-    refused: tuple[str, ...] = ()
+    refused_members: tuple[str, ...] = field(default=(), name="refused")
     """Members whose update of this round was refused."""
-    disputed: dict[str, Ready | Contribution] = field(default_factory=dict)
+    disputed_inputs: dict[str, Ready | MemberUpdate] = field(default_factory=dict, name="disputed")
     """Member -> its input with slots that another member has now, which speaks first."""
-    few: int = 0
+    last_underfilled_round: int = field(default=0, name="few")
     """The last round that had too few updates for the rule."""
-    dispute: str = ""
+    last_dispute: str = field(default="", name="dispute")
     """The last dispute about slots, for a person."""
-    eras: LostTrainers | None = None
+    lost_trainers: LostTrainers | None = field(default=None, name="eras")
     """With moving rows, of members with data."""
-    showings: dict[int, Showing] | UnsetType = UNSET
+    observations: dict[int, SlotObservation] | UnsetType = field(default=UNSET, name="showings")
     """Slot -> its last answer, if the rule of `participation` listens."""
     compressed: CompressedHeadChannel | UnsetType = field(default=UNSET, name="coding")
     """A part of ClusterHead.channel, which checkpoints store here."""
 
-    def open(self) -> None:
+    def open_round(self) -> None:
         """Begin a round."""
-        self.sum, self.kept, self.refused, self.disputed = None, {}, (), {}
-        self.places.open()
+        self.running_sum, self.member_models, self.refused_members, self.disputed_inputs = None, {}, (), {}
+        self.subtrees.open_round()
 
-    def doubt(
-        self, name: str, said: Ready | Contribution, children: Mapping[str, Child], answers: Mapping[str, Input], missing: Iterable[str]
+    def refusal_reason(
+        self, name: str, message: Ready | MemberUpdate, children: Mapping[str, Child], answers: Mapping[str, MemberInput], missing: Iterable[str]
     ) -> str | None:
         """Reason for which a member's input does not count; '' if others must speak first (see due); None if it counts."""
         child = children.get(name)
-        if child is not None and not child.heads:
-            if said.slots.members != (child.slot,):
+        if child is not None and not child.is_head:
+            if message.slots.members != (child.slot,):
                 return "it includes slots of other nodes"
-            if why := self.conduct.overstated(name, said.examples):
-                return why
-        elif self.places.foreign(name, said.slots):
-            return FOREIGN
-        elif not 0 < said.examples <= (most := self.places.most(said.slots)):
-            return f"it claims {said.examples} examples, its nodes have {most}"
-        elif said.counts and len(said.counts) != len(said.slots):
+            if reason := self.strikes.example_count_error(name, message.examples):
+                return reason
+        elif self.subtrees.has_foreign_slot(name, message.slots):
+            return FOREIGN_SLOTS_REASON
+        elif not 0 < message.examples <= (max_examples := self.subtrees.max_examples(message.slots)):
+            return f"it claims {message.examples} examples, its nodes have {max_examples}"
+        elif message.examples_per_slot and len(message.examples_per_slot) != len(message.slots):
             return "its numbers of examples are out of range"
-        if any(said.slots & answer.slots for answer in answers.values()):
-            return TWICE
-        if self._open(name, said, missing):
-            self.disputed[name] = said
+        if any(message.slots & answer.slots for answer in answers.values()):
+            return DUPLICATE_SLOT_REASON
+        if self._awaits_other_owner(name, message, missing):
+            self.disputed_inputs[name] = message
             return ""
         return None
 
-    def hear(self, said: Ready | Contribution, seconds: float) -> None:
+    def record_input(self, message: Ready | MemberUpdate, seconds: float) -> None:
         """The input counts. seconds: since the round opened. The times that a head tells are moved so that its slowest slot took as long."""
-        if self.showings is not UNSET:
-            below = {} if said.showings is UNSET else said.showings
-            told = {slot: below.get(slot) or Showing.of(0.0, said.numbers) for slot in said.slots}
-            slowest = max((each.seconds for each in told.values()), default=0.0)
-            self.showings |= {slot: Showing(max(0.0, seconds - slowest + each.seconds), each.norm) for slot, each in told.items()}
-        if self.eras is not None and len(said.slots) == 1:
-            self.eras.hear(said.slots.members[0], said.number, said.used)
+        if self.observations is not UNSET:
+            subtree_observations = {} if message.observations is UNSET else message.observations
+            reported = {slot: subtree_observations.get(slot) or SlotObservation.from_metrics(0.0, message.metrics) for slot in message.slots}
+            slowest_s = max((observation.seconds for observation in reported.values()), default=0.0)
+            self.observations |= {
+                slot: SlotObservation(max(0.0, seconds - slowest_s + observation.seconds), observation.norm) for slot, observation in reported.items()
+            }
+        if self.lost_trainers is not None and len(message.slots) == 1:
+            self.lost_trainers.record_update(message.slots.members[0], message.round_number, message.borrowed_rows)
 
-    def shown(self, slots: Slots) -> dict[int, Showing] | UnsetType:
+    def observations_for(self, slots: Slots) -> dict[int, SlotObservation] | UnsetType:
         """The showings of a result's slots."""
-        return UNSET if self.showings is UNSET else {slot: self.showings[slot] for slot in slots}
+        return UNSET if self.observations is UNSET else {slot: self.observations[slot] for slot in slots}
 
-    def is_outdated(self, said: Ready | Contribution) -> bool:
+    def is_outdated(self, message: Ready | MemberUpdate) -> bool:
         """Whether a member made its input before it was given up."""
-        return self.eras is not None and len(said.slots) == 1 and not self.eras.allows(said.slots.members[0], said.era, said.number)
+        return (
+            self.lost_trainers is not None
+            and len(message.slots) == 1
+            and not self.lost_trainers.accepts_update(message.slots.members[0], message.generation, message.round_number)
+        )
 
-    def give_up(self, child: Child, number: int, counts: bool) -> dict[int, Lost]:
+    def record_lost_member(self, child: Child, round_number: int, input_counts: bool) -> dict[int, LostTrainer]:
         """A member is gone in this round. counts: its input does. Returns what all members are told of lost ones."""
-        if self.eras is None:
+        if self.lost_trainers is None:
             return {}
         if child.slot >= 0:
-            self.eras.give_up(child.slot, number, counts)
-        return dict(self.eras.lost)
+            self.lost_trainers.mark_lost(child.slot, round_number, input_counts)
+        return dict(self.lost_trainers.lost_by_slot)
 
-    def due(self, missing: Iterable[str]) -> tuple[str, Ready | Contribution] | None:
+    def pop_resolved_dispute(self, missing: Iterable[str]) -> tuple[str, Ready | MemberUpdate] | None:
         """A disputed input for which nobody has to speak first any more; it leaves the list."""
         missing = tuple(missing)
-        name = next((name for name, said in self.disputed.items() if not self._open(name, said, missing)), None)
-        return None if name is None else (name, self.disputed.pop(name))
+        name = next((name for name, message in self.disputed_inputs.items() if not self._awaits_other_owner(name, message, missing)), None)
+        return None if name is None else (name, self.disputed_inputs.pop(name))
 
-    def _open(self, name: str, said: Ready | Contribution, missing: Iterable[str]) -> bool:
+    def _awaits_other_owner(self, name: str, message: Ready | MemberUpdate, missing: Iterable[str]) -> bool:
         """Whether a member that has one of the slots by the table has not spoken yet."""
-        return not (set(missing) - self.disputed.keys()).isdisjoint(self.places.others(name, said.slots))
+        return not (set(missing) - self.disputed_inputs.keys()).isdisjoint(self.subtrees.other_owners(name, message.slots))
 
-    def take(self, channel: HeadChannel, name: str, update: Contribution, like: Ref, total: Handle, tag: Tag, without: str) -> Run:
-        """Return the op that checks an update, and adds it to `total` unless the rule keeps each model."""
-        run, model = channel.take(self.rules, name, update, self.places, like, total, tag, without)
-        if isinstance(self.sum, Blob):  # from a checkpoint within the round
-            run = replace(run, refs={**run.refs, "sum": self.sum})
+    def add_update_op(
+        self, channel: HeadChannel, name: str, update: MemberUpdate, template: Ref, running_sum: Handle, tag: Tag, excluded_blocks: str
+    ) -> RunOp:
+        """Return the op that checks an update, and adds it to `running_sum` unless the rule keeps each model."""
+        run, model = channel.add_update_op(self.aggregation, name, update, self.subtrees, template, running_sum, tag, excluded_blocks)
+        if isinstance(self.running_sum, Blob):  # from a checkpoint within the round
+            run = replace(run, refs={**run.refs, "sum": self.running_sum})
         if model is None:
-            self.sum = total
+            self.running_sum = running_sum
         else:
-            self.kept[name] = (model, float(update.examples))
+            self.member_models[name] = (model, float(update.examples))
         return run
 
-    def refuse(self, name: str, why: str) -> bool:
+    def record_refusal(self, name: str, reason: str) -> bool:
         """Count a refused update; returns whether the member's node is out of the job."""
-        self.kept.pop(name, None)
-        self.refused = (*self.refused, name)
-        if why in DISPUTES:
-            self.dispute = f"{name} was left out of a round: {why}"
+        self.member_models.pop(name, None)
+        self.refused_members = (*self.refused_members, name)
+        if reason in DISPUTE_REASONS:
+            self.last_dispute = f"{name} was left out of a round: {reason}"
             return False
-        return self.conduct.refuse(name, why)
+        return self.strikes.record_refusal(name, reason)
 
-    def merge(self, channel: HeadChannel, like: Ref, tag: Tag, without: str) -> Run:
+    def merge_op(self, channel: HeadChannel, template: Ref, tag: Tag, excluded_blocks: str) -> RunOp:
         """Return the op that makes one model of the round's updates."""
-        assert not isinstance(self.sum, Blob)
-        return channel.merge(self.rules, [self.kept[name] for name in sorted(self.kept)], like, self.sum, tag, without)
+        assert not isinstance(self.running_sum, Blob)
+        return channel.merge_op(
+            self.aggregation, [self.member_models[name] for name in sorted(self.member_models)], template, self.running_sum, tag, excluded_blocks
+        )
 
-    def note(self) -> str:
-        return "; ".join(filter(None, (self.conduct.note(), self.dispute, few(self.rules, self.few))))
+    def status_note(self) -> str:
+        return "; ".join(
+            filter(None, (self.strikes.status_note(), self.last_dispute, too_few_updates_note(self.aggregation, self.last_underfilled_round)))
+        )

@@ -7,126 +7,128 @@ from typing import Literal
 from msgspec import UNSET, UnsetType, field
 
 from fog_common.runtime.machine import (
-    Cast,
+    Broadcast,
     Command,
     Delivered,
     Event,
-    Failed,
     Handle,
     Joined,
     Left,
     Machine,
-    Measure,
-    Numbers,
+    Metrics,
+    OpCompleted,
+    OpFailed,
     Peer,
-    Ran,
     Ref,
-    Rewound,
+    ReportMetric,
+    Restored,
     RoundRecord,
-    Run,
-    Save,
+    RunOp,
+    SaveCheckpoint,
     Send,
+    SetTimer,
     Started,
     Waiting,
-    WakeAt,
 )
-from fog_learning.core.evaluation_sums import federated_numbers, rated_numbers
-from fog_learning.core.round_log import Ledger
+from fog_learning.core.evaluation_sums import evaluation_metrics, federated_metrics
+from fog_learning.core.round_log import RoundLog
 from fog_learning.protocols.evaluator.federated import PeerEvaluations
-from fog_learning.protocols.evaluator.remote import ModelRated, RateModel
-from fog_learning.research.centralized.messages import AskSamples, NoSamples, Plan, Samples
+from fog_learning.protocols.evaluator.remote import EvaluationRequest, EvaluationResult
+from fog_learning.research.centralized.messages import Plan, Samples, SamplesRequest, SamplesUnavailable
 
 
 class SampleSource(Machine):
     """A source of centralized training: a node with data (protocol and ops: fog_learning.research.centralized.method)."""
 
     slot: int
-    asked: str = ""
+    requester: str = field(default="", name="asked")
     """Task that waits for the samples; '' for none."""
-    since: float = 0.0
+    waiting_since: float = field(default=0.0, name="since")
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
-            case Started() | Rewound():
-                self.since = now
-            case Delivered(sender, AskSamples()) if not self.asked:
-                self.asked = sender
-                return [Run("samples", {}, ("samples",), {"slot": self.slot})]
-            case Ran(("samples",), refs, numbers) if self.asked:
-                sender, self.asked, self.since = self.asked, "", now
-                return [Send(sender, Samples(self.slot, refs["samples"], int(numbers["examples"])))]
-            case Failed(("samples",), why) if self.asked:
-                sender, self.asked, self.since = self.asked, "", now
-                return [Send(sender, NoSamples(self.slot, why))]
-            case Delivered(sender, RateModel(ticket, _, weights)):
-                return [Run("evaluate_local", {"weights": weights}, ("evaluated", sender, *ticket), {"slot": self.slot, "layers": ""})]
-            case Ran(("evaluated", str(center), int(instance), int(request)), _, numbers):
-                return [Send(center, ModelRated((instance, request), numbers))]
-            case Failed(("evaluated", str(center), int(instance), int(request)), why):
-                return [Send(center, ModelRated((instance, request), why=why))]
+            case Started() | Restored():
+                self.waiting_since = now
+            case Delivered(sender, SamplesRequest()) if not self.requester:
+                self.requester = sender
+                return [RunOp("samples", {}, ("samples",), {"slot": self.slot})]
+            case OpCompleted(("samples",), refs, metrics) if self.requester:
+                sender, self.requester, self.waiting_since = self.requester, "", now
+                return [Send(sender, Samples(self.slot, refs["samples"], int(metrics["examples"])))]
+            case OpFailed(("samples",), reason) if self.requester:
+                sender, self.requester, self.waiting_since = self.requester, "", now
+                return [Send(sender, SamplesUnavailable(self.slot, reason))]
+            case Delivered(sender, EvaluationRequest(request_id, _, weights)):
+                return [RunOp("evaluate_local", {"weights": weights}, ("evaluated", sender, *request_id), {"slot": self.slot, "layers": ""})]
+            case OpCompleted(("evaluated", str(center), int(instance), int(request_number)), _, metrics):
+                return [Send(center, EvaluationResult((instance, request_number), metrics))]
+            case OpFailed(("evaluated", str(center), int(instance), int(request_number)), reason):
+                return [Send(center, EvaluationResult((instance, request_number), reason=reason))]
         return []
 
     def waiting(self, now: float) -> Waiting | None:
-        return None if self.asked else Waiting("a question", since=self.since)
+        return None if self.requester else Waiting("a question", since=self.waiting_since)
 
 
 OPT = Handle("opt")
-WAIT_S = 300.0
+EVALUATION_TIMEOUT_S = 300.0
 """For the next answer in a federated evaluation."""
 
 
 class Center(Machine):
     plan: Plan
-    ledger: Ledger
+    round_log: RoundLog = field(name="ledger")
     phase: Literal["starting", "collecting", "training"] = "starting"
     weights: Ref | None = None
     opt: Ref | None = None
     sources: dict[str, int] = field(default_factory=dict)
     """Live sources: task -> slot."""
-    owners: dict[int, str] = field(default_factory=dict)
+    task_by_slot: dict[int, str] = field(default_factory=dict, name="owners")
     """slot -> its source, for all sources so far."""
     samples: dict[int, Ref] = field(default_factory=dict)
-    counts: dict[int, int] = field(default_factory=dict)
+    example_counts: dict[int, int] = field(default_factory=dict, name="counts")
     """slot -> number of its examples."""
-    since: float = 0.0
+    waiting_since: float = field(default=0.0, name="since")
     evaluation: PeerEvaluations | UnsetType = UNSET
     """The federated evaluation of the round that has just ended, for which training waits."""
 
     def step(self, event: Event, now: float) -> list[Command]:
-        if self.ledger.over:
+        if self.round_log.over:
             return []
-        commands = self._react(event, now)
-        return commands if self.evaluation is UNSET else [*commands, *self._evaluate(self.evaluation, event, now)]
+        commands = self._handle_event(event, now)
+        return commands if self.evaluation is UNSET else [*commands, *self._advance_evaluation(self.evaluation, event, now)]
 
-    def _react(self, event: Event, now: float) -> list[Command]:
+    def _handle_event(self, event: Event, now: float) -> list[Command]:
         match event:
             case Started(roster):
-                self._meet(roster)
-                return [Run("init", {}, ("init",), {"layers": ""})]
-            case Rewound(_, roster):
-                self._meet(roster)
-                missing: list[Command] = [Send(task, AskSamples(), latest=True) for task, slot in self.sources.items() if slot not in self.samples]
-                return [*missing, *self._train_if_ready()]
+                self._set_roster(roster)
+                return [RunOp("init", {}, ("init",), {"layers": ""})]
+            case Restored(_, roster):
+                self._set_roster(roster)
+                sample_requests: list[Command] = [
+                    Send(task, SamplesRequest(), latest=True) for task, slot in self.sources.items() if slot not in self.samples
+                ]
+                return [*sample_requests, *self._train_if_ready()]
             case Joined(peer) if peer.role == "source":
-                self.sources[peer.task], self.owners[peer.slot] = peer.slot, peer.task
-                return [] if peer.slot in self.samples or self.phase == "starting" else [Send(peer.task, AskSamples(), latest=True)]
+                self.sources[peer.task], self.task_by_slot[peer.slot] = peer.slot, peer.task
+                return [] if peer.slot in self.samples or self.phase == "starting" else [Send(peer.task, SamplesRequest(), latest=True)]
             case Left(peer, False) if peer.role == "source":
                 self.sources.pop(peer.task, None)
                 return self._train_if_ready()
-            case Delivered(sender, Samples(slot, samples, examples)) if slot not in self.samples and self.owners.get(slot) == sender:
-                self.samples[slot], self.counts[slot] = samples, examples
+            case Delivered(sender, Samples(slot, samples, examples)) if slot not in self.samples and self.task_by_slot.get(slot) == sender:
+                self.samples[slot], self.example_counts[slot] = samples, examples
                 return self._train_if_ready()
-            case Delivered(sender, NoSamples(slot, why)) if slot not in self.samples and self.owners.get(slot) == sender:
-                return self.ledger.fail(f"slot {slot} does not share its samples: {why}")
-            case Ran(("init",), refs):
-                self.weights, self.phase, self.since = refs["weights"], "collecting", now
-                return [Cast("source", AskSamples(), latest=True)]
-            case Ran(("trained", number), refs, numbers) if number == self.ledger.round:
-                return self._trained(refs, numbers, now)
-            case Ran(("rated", number), _, numbers):
-                return self._evaluated(int(number), rated_numbers(numbers))
-            case Failed((what, *_), why):
-                return self.ledger.fail(f"{what} failed in round {self.ledger.round}: {why}")
+            case Delivered(sender, SamplesUnavailable(slot, reason)) if slot not in self.samples and self.task_by_slot.get(slot) == sender:
+                return self.round_log.fail(f"slot {slot} does not share its samples: {reason}")
+            case OpCompleted(("init",), refs):
+                self.weights, self.phase, self.waiting_since = refs["weights"], "collecting", now
+                return [Broadcast("source", SamplesRequest(), latest=True)]
+            case OpCompleted(("trained", round_number), refs, metrics) if round_number == self.round_log.round:
+                return self._on_trained(refs, metrics, now)
+            case OpCompleted(("rated", round_number), _, metrics):
+                return self._on_evaluated(int(round_number), evaluation_metrics(metrics))
+            case OpFailed((op_kind, *_), reason):
+                return self.round_log.fail(f"{op_kind} failed in round {self.round_log.round}: {reason}")
         return []
 
     def waiting(self, now: float) -> Waiting | None:
@@ -134,79 +136,92 @@ class Center(Machine):
             return self.evaluation.waiting("source")
         if self.phase != "collecting":
             return None
-        who = tuple(task for task, slot in self.sources.items() if slot not in self.samples)
-        return Waiting("samples", len(self.samples), max(1, len(self.samples) + len(who)), who, self.since)
+        awaited_tasks = tuple(task for task, slot in self.sources.items() if slot not in self.samples)
+        return Waiting("samples", len(self.samples), max(1, len(self.samples) + len(awaited_tasks)), awaited_tasks, self.waiting_since)
 
     def progress(self) -> int:
-        return self.ledger.round
+        return self.round_log.round
 
-    def _meet(self, roster: tuple[Peer, ...]) -> None:
+    def _set_roster(self, roster: tuple[Peer, ...]) -> None:
         self.sources = {peer.task: peer.slot for peer in roster if peer.role == "source"}
-        self.owners |= {slot: task for task, slot in self.sources.items()}
+        self.task_by_slot |= {slot: task for task, slot in self.sources.items()}
 
     def _train_if_ready(self) -> list[Command]:
         if self.phase != "collecting" or not self.samples or any(slot not in self.samples for slot in self.sources.values()):
             return []
         self.phase = "training"
-        return [Save(0), self._train()]
+        return [SaveCheckpoint(0), self._training_op()]
 
-    def _train(self) -> Run:
+    def _training_op(self) -> RunOp:
         assert self.weights is not None
-        number = self.ledger.open()
+        round_number = self.round_log.open()
         refs: dict[str, Ref] = {"weights": self.weights, **{f"samples{slot}": self.samples[slot] for slot in sorted(self.samples)}}
         if self.opt is not None:
             refs["opt"] = self.opt
-        return Run(
+        return RunOp(
             "train_union",
             refs,
-            ("trained", number),
-            {"round": number, "steps": self.plan.round_steps},
-            {"weights": Handle(f"weights{number}"), "opt": OPT},
+            ("trained", round_number),
+            {"round": round_number, "steps": self.plan.round_steps},
+            {"weights": Handle(f"weights{round_number}"), "opt": OPT},
         )
 
-    def _trained(self, refs: dict[str, Ref], numbers: Numbers, now: float) -> list[Command]:
+    def _on_trained(self, refs: dict[str, Ref], metrics: Metrics, now: float) -> list[Command]:
         self.weights, self.opt = refs["weights"], refs["opt"]
-        number, last = self.ledger.round, self.ledger.last
+        round_number, is_last_round = self.round_log.round, self.round_log.is_last_round
         record = RoundRecord(
-            number, now, len(self.samples), int(numbers["examples"]), {"loss": numbers["loss"], "samples": float(sum(self.counts.values()))}
+            round_number,
+            now,
+            len(self.samples),
+            int(metrics["examples"]),
+            {"loss": metrics["loss"], "samples": float(sum(self.example_counts.values()))},
         )
-        measured = Measure("loss", numbers["loss"])
-        rated = self.ledger.rates_here(number)
-        closed = self.ledger.close(record, rate=self.ledger.rates(number), weights=self.weights)
-        if self.ledger.waits_for(number) and not rated:
-            self.evaluation = PeerEvaluations(WAIT_S)
-            return [measured, Save(number), *self.evaluation.begin((0, number), number, self.weights, self.sources, now, "source")]
-        rating: list[Command] = [Run("evaluate", {"weights": self.weights}, ("rated", number), {"round": number})] if rated else []
-        if not last:
-            following: list[Command] = [self._train()]
+        loss_report = ReportMetric("loss", metrics["loss"])
+        is_evaluated_centrally = self.round_log.is_evaluated_centrally(round_number)
+        close_commands = self.round_log.close(record, rate=self.round_log.is_evaluated(round_number), weights=self.weights)
+        if self.round_log.awaits_evaluation(round_number) and not is_evaluated_centrally:
+            self.evaluation = PeerEvaluations(EVALUATION_TIMEOUT_S)
+            return [
+                loss_report,
+                SaveCheckpoint(round_number),
+                *self.evaluation.begin((0, round_number), round_number, self.weights, self.sources, now, "source"),
+            ]
+        evaluation_ops: list[Command] = (
+            [RunOp("evaluate", {"weights": self.weights}, ("rated", round_number), {"round": round_number})] if is_evaluated_centrally else []
+        )
+        if not is_last_round:
+            next_commands: list[Command] = [self._training_op()]
         else:
-            following = [] if rated else self.ledger.finish(self.weights)
-        return [measured, *closed, Save(number), *rating, *following]
+            next_commands = [] if is_evaluated_centrally else self.round_log.finish(self.weights)
+        return [loss_report, *close_commands, SaveCheckpoint(round_number), *evaluation_ops, *next_commands]
 
-    def _evaluate(self, evaluation: PeerEvaluations, event: Event, now: float) -> list[Command]:
+    def _advance_evaluation(self, evaluation: PeerEvaluations, event: Event, now: float) -> list[Command]:
         """Go on with the federated evaluation, and after it with the next round."""
         assert self.weights is not None
-        number, commands = self.ledger.round, list[Command]()
+        round_number, commands = self.round_log.round, list[Command]()
         match event:
-            case Rewound():
-                commands += evaluation.begin((0, number), number, self.weights, self.sources, now, "source")
+            case Restored():
+                commands += evaluation.begin((0, round_number), round_number, self.weights, self.sources, now, "source")
             case Joined(peer) if peer.role == "source":
-                commands += evaluation.again(peer.task, number, self.weights, now)
+                commands += evaluation.ask_again(peer.task, round_number, self.weights, now)
             case Left(peer, False):
-                evaluation.left(peer.task, self.ledger.rounds, now)
-            case Delivered(sender, ModelRated(why=why) as answer) if sender in self.sources:
-                if why:
-                    return self.ledger.fail(f"{sender} cannot evaluate the model: {why}")
-                evaluation.heard(sender, answer, now)
-        if (parts := evaluation.ended(now).get(number)) is None:
-            return [*commands, WakeAt(min(evaluation.times()))]
-        self.evaluation, by_slot = UNSET, {slot: parts[task] for slot, task in sorted(self.owners.items()) if task in parts}
-        commands += self._evaluated(number, federated_numbers(by_slot, self.ledger.metrics))
-        return commands if self.ledger.last else [*commands, self._train()]
+                evaluation.on_left(peer.task, self.round_log.rounds, now)
+            case Delivered(sender, EvaluationResult(reason=reason) as answer) if sender in self.sources:
+                if reason:
+                    return self.round_log.fail(f"{sender} cannot evaluate the model: {reason}")
+                evaluation.receive_answer(sender, answer, now)
+        if (metrics_by_task := evaluation.pop_finished(now).get(round_number)) is None:
+            return [*commands, SetTimer(min(evaluation.wake_times()))]
+        self.evaluation, metrics_by_slot = (
+            UNSET,
+            {slot: metrics_by_task[task] for slot, task in sorted(self.task_by_slot.items()) if task in metrics_by_task},
+        )
+        commands += self._on_evaluated(round_number, federated_metrics(metrics_by_slot, self.round_log.metrics))
+        return commands if self.round_log.is_last_round else [*commands, self._training_op()]
 
-    def _evaluated(self, number: int, numbers: Numbers) -> list[Command]:
-        rated = self.ledger.rate(number, numbers)
-        if not rated or number < self.ledger.rounds:
-            return rated
+    def _on_evaluated(self, round_number: int, metrics: Metrics) -> list[Command]:
+        commands = self.round_log.record_evaluation(round_number, metrics)
+        if not commands or round_number < self.round_log.rounds:
+            return commands
         assert self.weights is not None
-        return [*rated, *self.ledger.finish(self.weights)]
+        return [*commands, *self.round_log.finish(self.weights)]

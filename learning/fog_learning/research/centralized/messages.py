@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fog_common.runtime.machine import Ref
-from fog_common.wire.types import Text, Whole
+from fog_common.wire.types import NonNegativeInt, Text
 from fog_learning.job.sections import Count
 
 
@@ -14,20 +14,20 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
     """The number of optimiser steps in a round. Each step uses one batch from every slot."""
 
 
-class AskSamples(Struct, frozen=True, tag="Ask"):
+class SamplesRequest(Struct, frozen=True, tag="Ask"):
     """Center -> sources: send the samples."""
 
 
 class Samples(Struct, frozen=True, tag="Samples"):
     """Source -> center: all samples of a slot, and their number."""
 
-    slot: Whole
+    slot: NonNegativeInt
     samples: Ref
-    examples: Whole
+    examples: NonNegativeInt
 
 
-class NoSamples(Struct, frozen=True, tag="Trouble"):
+class SamplesUnavailable(Struct, frozen=True, tag="Trouble"):
     """Source -> center: the node cannot or will not send its samples. why: the reason, for a person."""
 
-    slot: Whole
-    why: Text
+    slot: NonNegativeInt
+    reason: Text = field(name="why")

@@ -24,19 +24,19 @@ from msgspec import Struct
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
-from fog_learning.core.method import LOSS, RATING, Method, Role, ledger_of
-from fog_learning.core.op import counted_steps
-from fog_learning.core.op_table import op_at, rows
+from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, Role, round_log_of
+from fog_learning.core.op import steps_from_params
+from fog_learning.core.op_table import op_from_function, ops_named
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.evaluator.remote import ModelRated, RateModel
+from fog_learning.protocols.evaluator.remote import EvaluationRequest, EvaluationResult
 from fog_learning.research.centralized.center import Center, SampleSource
-from fog_learning.research.centralized.costs import demands, traffic
-from fog_learning.research.centralized.messages import AskSamples, NoSamples, Plan, Samples
+from fog_learning.research.centralized.costs import requirements, traffic
+from fog_learning.research.centralized.messages import Plan, Samples, SamplesRequest, SamplesUnavailable
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     if peer.role == "center":
-        return Center(plan=plan, ledger=ledger_of(job))
+        return Center(plan=plan, round_log=round_log_of(job))
     return SampleSource(slot=peer.slot)
 
 
@@ -45,12 +45,12 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError("privacy.share_samples: centralized sends the nodes' samples away; that needs `privacy: {share_samples: true}`")
 
 
-SAMPLES = op_at("research.centralized.ops:samples", "other", trial="try_samples")
-TRAIN = op_at(
+SAMPLES_OP = op_from_function("research.centralized.ops:samples", "other", dry_run="try_samples")
+TRAIN_OP = op_from_function(
     "research.centralized.ops:train_union",
     "train",
-    flops=lambda work, numbers: 3.0 * work.batch * work.slots * counted_steps(numbers),
-    steps=counted_steps,
+    flops=lambda workload, params: 3.0 * workload.batch * workload.slots * steps_from_params(params),
+    steps=steps_from_params,
 )
 METHOD = Method(
     name="centralized",
@@ -61,14 +61,14 @@ METHOD = Method(
         Role("source", SampleSource, bound="slot", talks_to=("center",)),
         Role("center", Center, bound="free", stateful=True, insight=True, talks_to=("source",), casts_to=("source",)),
     ),
-    messages=(AskSamples, Samples, NoSamples, RateModel, ModelRated),
-    ops=(SAMPLES, *rows("init"), TRAIN, *rows("evaluate", "evaluate_local")),
+    messages=(SamplesRequest, Samples, SamplesUnavailable, EvaluationRequest, EvaluationResult),
+    ops=(SAMPLES_OP, *ops_named("init"), TRAIN_OP, *ops_named("evaluate", "evaluate_local")),
     root="center",
     build=build,
     sections=("data", "train", "evaluation"),
-    headline=(RATING, LOSS),
+    headline=(EVALUATION_METRICS, LOSS),
     check=check,
-    demands=demands,
+    demands=requirements,
     traffic=traffic,
     refuses={
         "learner": "trains on the samples of all nodes in one place, and a Learner never hands out its samples",

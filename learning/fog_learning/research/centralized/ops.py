@@ -11,53 +11,57 @@ from fog_common.errors import OpError, Refused
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import Weights
-from fog_learning.training.backends.row_sources import SentRows, as_sent
+from fog_learning.training.backends.row_sources import ReceivedRows, to_wire_targets
 from fog_learning.training.backends.tensors import TensorBackend
-from fog_learning.training.local_loop import rates_of, slope_of
-from fog_learning.training.optimizers import STEPS, state_of, update
+from fog_learning.training.local_loop import learning_rates, make_gradient_fn
+from fog_learning.training.optimizers import STEP_COUNT_KEY, optimizer_step, prepare_optimizer_state
 
 
-def samples(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def samples(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """The slot's training rows as stored: x (rows, …), y (rows,) in a byte where that holds the classes, and shift, divide that scale x. Refused without the job's consent."""
     if backend.job.privacy.share_samples is not True:
         raise Refused("samples stay on this node: the job does not set `privacy: {share_samples: true}`")
-    rows = backend.rows.train(backend.slot_of(task, numbers))
-    y = as_sent(rows.y, backend.models.spec.classes)
-    value = Weights({"x": rows.stored(slice(None)), "y": y, "shift": rows.shift, "divide": rows.divide})
-    if rows.targets is not None:
-        value["target_shift"], value["target_divide"] = rows.targets
-    return {"samples": value}, {"examples": float(len(rows))}
+    rows = backend.rows.train(backend.slot_of(task, params))
+    y = to_wire_targets(rows.y, backend.models.spec.classes)
+    tensors = Weights({"x": rows.unscaled_inputs(slice(None)), "y": y, "shift": rows.shift, "divide": rows.divide})
+    if rows.target_scale is not None:
+        tensors["target_shift"], tensors["target_divide"] = rows.target_scale
+    return {"samples": tensors}, {"examples": float(len(rows))}
 
 
 def try_samples(backend: TensorBackend, slot: int) -> None:
     """Two rows to a message and back."""
-    value = samples(backend, "", {}, {"slot": slot})[0]["samples"]
-    some = Weights({name: tensor[:2] if name in ("x", "y") else tensor for name, tensor in value.items()})
-    SentRows({slot: backend.decode(backend.encode(some))}, backend.device, backend.dtype, backend.models.spec.classes).train(slot).take(slice(None))
+    tensors = samples(backend, "", {}, {"slot": slot})[0]["samples"]
+    two_rows = Weights({name: tensor[:2] if name in ("x", "y") else tensor for name, tensor in tensors.items()})
+    ReceivedRows({slot: backend.decode(backend.encode(two_rows))}, backend.device, backend.dtype, backend.models.spec.classes).train(slot).take(
+        slice(None)
+    )
 
 
-def train_union(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def train_union(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """`steps` optimiser steps, in place, on the union of the slots' batches; the optimiser goes on where it was (opt None: anew).
 
     Gives the mean loss, weighted by the batches' sizes, and the examples seen.
     """
-    sent = {int(name.removeprefix("samples")): value for name, value in sorted(inputs.items()) if name.startswith("samples")}
-    slots, source = sorted(sent), SentRows(sent, backend.device, backend.dtype, backend.models.spec.classes)
-    weights, opt = inputs["weights"], state_of(inputs.get("opt"), backend.device)
-    module, train, steps = backend.models.module().train(), backend.job.train, int(numbers["steps"])
+    samples_by_slot = {int(name.removeprefix("samples")): tensors for name, tensors in sorted(inputs.items()) if name.startswith("samples")}
+    slots, source = sorted(samples_by_slot), ReceivedRows(samples_by_slot, backend.device, backend.dtype, backend.models.spec.classes)
+    weights, opt = inputs["weights"], prepare_optimizer_state(inputs.get("opt"), backend.device)
+    module, train, steps = backend.models.module().train(), backend.job.train, int(params["steps"])
     backend.models.load(module, weights)
-    named = [(name, parameter) for name, parameter in module.named_parameters() if parameter.requires_grad]
-    total, seen = 0.0, 0
-    span = range((int(numbers["round"]) - 1) * steps, int(numbers["round"]) * steps)
-    slope = slope_of(backend, module, torch.cat([source.train(slot).y for slot in slots]) if train.class_weights == "balanced" else None)
-    for step, lr in zip(span, rates_of(backend, span), strict=True):
-        batches = [backend.batches.at(slot, step, source) for slot in slots]
+    trained_parameters = [(name, parameter) for name, parameter in module.named_parameters() if parameter.requires_grad]
+    total_loss, examples_seen = 0.0, 0
+    step_range = range((int(params["round"]) - 1) * steps, int(params["round"]) * steps)
+    gradient_fn = make_gradient_fn(
+        backend, module, torch.cat([source.train(slot).y for slot in slots]) if train.class_weights == "balanced" else None
+    )
+    for step, lr in zip(step_range, learning_rates(backend, step_range), strict=True):
+        batches = [backend.batches.batch_at(slot, step, source) for slot in slots]
         y = torch.cat([y for _, y in batches])
-        backend.models.seed_draws("union", step)
-        loss, gradients = slope(torch.cat([x for x, _ in batches]), y)
-        opt[STEPS] += 1
-        update(named, gradients, opt, train, lr, int(opt[STEPS]))
-        total, seen = total + float(loss.detach()) * len(y), seen + len(y)
-    if not isfinite(total):
-        raise OpError(f"training diverged in round {int(numbers['round'])}: the loss is {total}; lower train.lr ({train.lr:g})")
-    return {"weights": backend.models.weights_of(module), "opt": opt}, {"loss": total / max(1, seen), "examples": float(seen)}
+        backend.models.seed_module_rng("union", step)
+        loss, gradients = gradient_fn(torch.cat([x for x, _ in batches]), y)
+        opt[STEP_COUNT_KEY] += 1
+        optimizer_step(trained_parameters, gradients, opt, train, lr, int(opt[STEP_COUNT_KEY]))
+        total_loss, examples_seen = total_loss + float(loss.detach()) * len(y), examples_seen + len(y)
+    if not isfinite(total_loss):
+        raise OpError(f"training diverged in round {int(params['round'])}: the loss is {total_loss}; lower train.lr ({train.lr:g})")
+    return {"weights": backend.models.weights_of(module), "opt": opt}, {"loss": total_loss / max(1, examples_seen), "examples": float(examples_seen)}

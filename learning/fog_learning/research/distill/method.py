@@ -27,18 +27,26 @@ from msgspec.structs import asdict, replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer, RoundRecord
-from fog_learning.core.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, role_bytes, value_bytes
-from fog_learning.core.costs.traffic import Count as Traffic
-from fog_learning.core.method import LOSS, RATING, Method, Role
-from fog_learning.core.op import Arguments, Op, Work, combined, counted_steps
-from fog_learning.core.op_table import OPS, rows
+from fog_learning.core.costs.demands import (
+    BENCHMARK_MODEL_BLOCKS,
+    TRAINING_STEP_COST,
+    UPDATE_FLOPS,
+    Phase,
+    Requirements,
+    role_memory_bytes,
+    value_bytes,
+)
+from fog_learning.core.costs.traffic import TrafficEstimate as Traffic
+from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, Role
+from fog_learning.core.op import Arguments, Op, Workload, robust_rule_flops, steps_from_params
+from fog_learning.core.op_table import OPS, ops_named
 from fog_learning.core.round_settings import StarSettings
-from fog_learning.job.ineffective_keys import Idle, refuse_idle
-from fog_learning.job.sections import Count, JobFile, NotNegative, Positive
+from fog_learning.job.ineffective_keys import IneffectiveKeys, refuse_ineffective_keys
+from fog_learning.job.sections import Count, JobFile, NonNegative, Positive
 from fog_learning.models import ModelSpec
 from fog_learning.protocols.star import descriptor as star
 from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update
-from fog_learning.protocols.star.trainer import UNDONE, TrainerOps
+from fog_learning.protocols.star.trainer import MAX_UNDO_ROUNDS, TrainerOps
 from fog_learning.research.distill.machines import ConsensusServer, Student
 
 
@@ -48,7 +56,7 @@ class DistillPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
     learn from the mean. `dsfl` is like `fedmd`, but sharpens the mean with `temperature`. A regression needs `fedmd`."""
     local_steps: Count = 10
     """The number of optimiser steps that a node takes on its own data in each round."""
-    gamma: NotNegative = 1.0
+    gamma: NonNegative = 1.0
     """For `fd`, the weight of the other nodes' mean output in the loss. With 0, each node trains alone."""
     public_per_round: Count = 500
     """For `fedmd` and `dsfl`, the number of public examples that are drawn for each round. It can be at most `data.public.rows`."""
@@ -62,55 +70,68 @@ class DistillPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
         """The outputs are means for each label, and the job has no public rows."""
         return self.variant == "fd"
 
-    def turn_rows(self, job: JobFile) -> int:
+    def public_rows_per_round(self, job: JobFile) -> int:
         """Public rows of a round; 0 without any."""
         return 0 if job.data.public is UNSET else min(self.public_per_round, job.data.public.rows)
 
 
-def digest_steps(numbers: Arguments) -> float:
-    return float(numbers["digest_steps"])
+def digest_steps(params: Arguments) -> float:
+    return float(params["digest_steps"])
 
 
-def digest_flops(work: Work, numbers: Arguments) -> float:
-    return TRAIN * work.batch * digest_steps(numbers) + UPDATE_FLOPS * work.parameters
+def digest_flops(workload: Workload, params: Arguments) -> float:
+    return TRAINING_STEP_COST * workload.batch * digest_steps(params) + UPDATE_FLOPS * workload.parameters
 
 
-def revisit_flops(work: Work, numbers: Arguments) -> float:
+def revisit_flops(workload: Workload, params: Arguments) -> float:
     """Per label a node's rows count as those of its steps."""
-    steps = counted_steps(numbers)
-    return TRAIN * work.batch * steps + work.forward * (float(numbers["rows"]) or steps * work.batch_size)
+    steps = steps_from_params(params)
+    return TRAINING_STEP_COST * workload.batch * steps + workload.forward * (float(params["rows"]) or steps * workload.batch_size)
 
 
-def consensus_flops(work: Work, numbers: Arguments) -> float:
+def consensus_flops(workload: Workload, params: Arguments) -> float:
     """A row counts as a hundred outputs."""
-    return UPDATE_FLOPS * 100 * float(numbers.get("rows") or 10)
+    return UPDATE_FLOPS * 100 * float(params.get("rows") or 10)
 
 
 def outputs_bytes(job: JobFile, plan: DistillPlan, spec: ModelSpec) -> int:
     """Of an update, and of a consensus."""
-    return (plan.turn_rows(job) or spec.classes) * spec.classes * value_bytes(job)
+    return (plan.public_rows_per_round(job) or spec.classes) * spec.classes * value_bytes(job)
 
 
-def demands(job: JobFile, plan: DistillPlan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
+def requirements(job: JobFile, plan: DistillPlan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
     """The only way to run the job. slots: number of trainers."""
-    batch, size = job.train.batch_size, outputs_bytes(job, plan, spec)
+    batch, message_bytes = job.train.batch_size, outputs_bytes(job, plan, spec)
     steps = plan.local_steps + (0 if plan.per_label else plan.distill_steps)
-    rated = test_examples / job.evaluation.every if job.evaluation.where == "central" else 0.0
-    flops = (TRAIN * spec.flops * batch + UPDATE_FLOPS * spec.parameters) * steps + spec.flops * ((plan.turn_rows(job) or steps * batch) + rated)
-    chosen = None if job.participation is None else job.participation.among(slots)
-    updates = chosen or slots
-    trainer = Phase("trainer", flops, 2, to="server", bytes=size, steps=steps * (len(spec.facts()) + 1) / STANDARD_BLOCKS, saves=1)
-    kept, values = 0 if job.averaging.streams else updates, size // value_bytes(job)
-    merging = UPDATE_FLOPS * values * updates + (combined(values, kept, job.averaging.rule) if kept else 0.0)
-    server = Phase("server", merging, updates + 1, to="trainer", bytes=size, cast=chosen is None, saves=1)
-    memory = {"trainer": role_bytes(job, spec, 6 + UNDONE, trains=True), "server": role_bytes(job, spec, 0, light=True) + (8 + 3 * kept) * size}
-    return (Demands(title="", cycle=(trainer, server), steps=steps, chosen=chosen, waits_for=job.stragglers.quorum, memory=memory),)
+    evaluated_examples = test_examples / job.evaluation.every if job.evaluation.where == "central" else 0.0
+    flops = (TRAINING_STEP_COST * spec.flops * batch + UPDATE_FLOPS * spec.parameters) * steps + spec.flops * (
+        (plan.public_rows_per_round(job) or steps * batch) + evaluated_examples
+    )
+    sample_size = None if job.participation is None else job.participation.sample_size(slots)
+    updates = sample_size or slots
+    trainer_phase = Phase(
+        "trainer", flops, 2, to="server", bytes=message_bytes, steps=steps * (len(spec.facts()) + 1) / BENCHMARK_MODEL_BLOCKS, saves=1
+    )
+    held_updates, value_count = 0 if job.averaging.is_streaming else updates, message_bytes // value_bytes(job)
+    aggregation_flops = UPDATE_FLOPS * value_count * updates + (
+        robust_rule_flops(value_count, held_updates, job.averaging.rule) if held_updates else 0.0
+    )
+    server_phase = Phase("server", aggregation_flops, updates + 1, to="trainer", bytes=message_bytes, cast=sample_size is None, saves=1)
+    memory = {
+        "trainer": role_memory_bytes(job, spec, 6 + MAX_UNDO_ROUNDS, trains=True),
+        "server": role_memory_bytes(job, spec, 0, torch_free=True) + (8 + 3 * held_updates) * message_bytes,
+    }
+    return (
+        Requirements(title="", cycle=(trainer_phase, server_phase), steps=steps, chosen=sample_size, waits_for=job.stragglers.quorum, memory=memory),
+    )
 
 
-def traffic(job: JobFile, plan: DistillPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Traffic:
+def traffic(job: JobFile, plan: DistillPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None) -> Traffic:
     """The papers count an update and a consensus for each node."""
-    size, updates = outputs_bytes(job, plan, spec), sum(record.updates for record in records)
-    return Traffic(plan.local_steps * len(records), size * (updates + (updates if job.participation else len(records))), 2.0 * size * updates)
+    message_bytes, updates = outputs_bytes(job, plan, spec), sum(record.updates for record in records)
+    return Traffic(
+        plan.local_steps * len(records), message_bytes * (updates + (updates if job.participation else len(records))), 2.0 * message_bytes * updates
+    )
 
 
 _OPS: Final = (
@@ -131,70 +152,70 @@ _OPS: Final = (
         trial="fog_learning.research.distill.ops.student:try_revisit",
         family="train",
         flops=revisit_flops,
-        steps=counted_steps,
+        steps=steps_from_params,
     ),
     replace(OPS["evaluate"], tells="rating"),
-    *rows("evaluate_local", "grant"),
+    *ops_named("evaluate_local", "grant"),
 )
 
 
 def build(job: JobFile, plan: DistillPlan, peer: Peer) -> Machine:
     """To the star every rating is federated, since it comes from the nodes."""
-    where, turn_rows = job.evaluation.where, plan.turn_rows(job)
-    starred = job if where == "none" else replace(job, evaluation=replace(job.evaluation, where="federated"))
-    numbers: dict[str, Any] = {"rows": turn_rows, "gamma": plan.gamma, "digest_steps": 0 if plan.per_label else plan.distill_steps}
-    ops = TrainerOps("revisit", "evaluate" if where == "central" else "evaluate_local", numbers, keeps=True)
-    fields = asdict(star.build(starred, StarSettings(local_steps=plan.local_steps), peer, ops))
+    where, public_rows = job.evaluation.where, plan.public_rows_per_round(job)
+    star_job = job if where == "none" else replace(job, evaluation=replace(job.evaluation, where="federated"))
+    params: dict[str, Any] = {"rows": public_rows, "gamma": plan.gamma, "digest_steps": 0 if plan.per_label else plan.distill_steps}
+    ops = TrainerOps("revisit", "evaluate" if where == "central" else "evaluate_local", params, keeps=True)
+    fields = asdict(star.build(star_job, StarSettings(local_steps=plan.local_steps), peer, ops))
     if peer.role == "server":
         temperature = plan.temperature if plan.variant == "dsfl" else 0.0
-        return ConsensusServer(**fields, rows=turn_rows, temperature=temperature, regression=job.regression or UNSET)
+        return ConsensusServer(**fields, public_rows=public_rows, temperature=temperature, regression=job.regression or UNSET)
     return Student(**fields)
 
 
 def check(job: JobFile, plan: DistillPlan) -> None:
     if job.regression and plan.variant != "fedmd":
-        needs = "averages outputs for each class" if plan.per_label else "sharpens class probabilities"
-        raise ConfigError(f"method.variant: {plan.variant} {needs}, and a regression (loss: mse) has no classes; set variant: fedmd")
+        variant_behaviour = "averages outputs for each class" if plan.per_label else "sharpens class probabilities"
+        raise ConfigError(f"method.variant: {plan.variant} {variant_behaviour}, and a regression (loss: mse) has no classes; set variant: fedmd")
     _check_variant(job, plan)
     if job.averaging.rule == "clipped":
         raise ConfigError(
             "aggregation: clipped limits the distance from the round's weights, and method distill has no common weights; use median or trimmed_mean"
         )
-    if plan.per_label and not job.averaging.streams:
+    if plan.per_label and not job.averaging.is_streaming:
         raise ConfigError(
             f"aggregation: with variant fd each node takes its own outputs out of the sum of all, which {job.averaging.rule} does not form; "
             "use mean, or variant: fedmd"
         )
     if job.stragglers.late == "accept":
         raise ConfigError("stragglers.late: outputs belong to their round; set late: drop, and a late node still keeps what it has learned")
-    if job.participation is not None and job.participation.rule.weighs:
+    if job.participation is not None and job.participation.rule.reweights_updates:
         raise ConfigError(f"participation.by: {job.participation.by} scales changes of weights, and distill sends none; choose another rule")
-    refuse_idle(job.evaluation, "evaluation", ("keep_best", "keep_every"), "distill has no common model to keep")
+    refuse_ineffective_keys(job.evaluation, "evaluation", ("keep_best", "keep_every"), "distill has no common model to keep")
     if job.data.local and job.evaluation.where == "central":
         raise ConfigError("evaluation.where: nodes that own their data (data.local: true) have no common test part; use federated or none")
 
 
 def _check_variant(job: JobFile, plan: DistillPlan) -> None:
-    for unread in idle(job, plan):
-        refuse_idle(plan, "method", unread.keys, unread.why)
+    for ineffective in ineffective_keys(job, plan):
+        refuse_ineffective_keys(plan, "method", ineffective.keys, ineffective.why)
     if plan.per_label:
-        refuse_idle(job.data, "data", ("public",), "only method.variant: fedmd or dsfl reads it")
+        refuse_ineffective_keys(job.data, "data", ("public",), "only method.variant: fedmd or dsfl reads it")
         return
     if job.data.public is UNSET:
         example = "{name: DATA_SET, rows: 1000}" if job.data.local else "{rows: 1000}"
         raise ConfigError(f"data.public: variant {plan.variant} needs rows that all nodes have; set `data: {{public: {example}}}`, or variant: fd")
 
 
-def idle(job: JobFile, plan: DistillPlan) -> Iterator[Idle]:
+def ineffective_keys(job: JobFile, plan: DistillPlan) -> Iterator[IneffectiveKeys]:
     if plan.variant != "dsfl":
-        yield Idle("method", ("temperature",), f"only variant: dsfl reads it, this is {plan.variant}")
+        yield IneffectiveKeys("method", ("temperature",), f"only variant: dsfl reads it, this is {plan.variant}")
     if plan.per_label:
-        yield Idle("method", ("public_per_round", "distill_steps"), "only the variants fedmd and dsfl read it")
+        yield IneffectiveKeys("method", ("public_per_round", "distill_steps"), "only the variants fedmd and dsfl read it")
     else:
-        yield Idle("method", ("gamma",), f"only variant: fd reads it, this is {plan.variant}")
+        yield IneffectiveKeys("method", ("gamma",), f"only variant: fd reads it, this is {plan.variant}")
 
 
-_NO_MODEL: Final = "has no common model that a server could step: each round's consensus replaces the one before"
+_NO_COMMON_MODEL_REASON: Final = "has no common model that a server could step: each round's consensus replaces the one before"
 METHOD = Method(
     name="distill",
     title="Federated distillation (FD, FedMD, DS-FL)",
@@ -207,10 +228,10 @@ METHOD = Method(
     build=build,
     sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation"),
     rows=("public",),
-    headline=(RATING, LOSS),
+    headline=(EVALUATION_METRICS, LOSS),
     check=check,
-    idle=idle,
-    demands=demands,
+    idle=ineffective_keys,
+    demands=requirements,
     traffic=traffic,
     gives_model=False,
     own=lambda plan: "derived",
@@ -218,8 +239,8 @@ METHOD = Method(
     rates_at_slots=True,
     refuses={
         "learner": "needs a model's outputs on public examples and trains it towards other outputs, and a Learner offers neither",
-        "server_optimizer": _NO_MODEL,
-        "strategy": _NO_MODEL,
+        "server_optimizer": _NO_COMMON_MODEL_REASON,
+        "strategy": _NO_COMMON_MODEL_REASON,
         "asynchrony": "averages outputs on the examples of one round, and a stale update holds those on other examples or of an older consensus",
         "compression": "sends outputs, which are no change of a common model that a codec could encode",
     },

@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol
 import numpy as np
 
 from fog_learning.core.arrays import Array
-from fog_learning.research.environments.settings import joint
+from fog_learning.research.environments.settings import joint_spaces
 from fog_learning.research.environments.spaces import Spaces
 
 
@@ -57,17 +57,19 @@ class JointAgent:
     """Digit i of the joint action, to the base `actions` and from the lowest, is the action of agent i. All rewards are the team's."""
 
     def __init__(self, inner: Environment) -> None:
-        self._inner, self.spaces = inner, joint(inner.spaces)
-        self._places = inner.spaces.actions ** np.arange(inner.spaces.agents)
+        self._inner, self.spaces = inner, joint_spaces(inner.spaces)
+        self._digit_values = inner.spaces.actions ** np.arange(inner.spaces.agents)
 
     def reset(self, seeds: Sequence[int]) -> Observed:
-        return self._joined(self._inner.reset(seeds))
+        return self._join_observations(self._inner.reset(seeds))
 
     def step(self, actions: Array) -> Stepped:
-        digits = np.asarray(actions) // self._places
+        digits = np.asarray(actions) // self._digit_values
         digits[:, :-1] %= self._inner.spaces.actions  # The highest digit stays whole, so that the check finds an action out of range.
-        stepped = self._inner.step(digits)
-        return stepped._replace(observed=self._joined(stepped.observed), own=stepped.team[:, None], split=stepped.team[:, None])
+        step_result = self._inner.step(digits)
+        return step_result._replace(
+            observed=self._join_observations(step_result.observed), own=step_result.team[:, None], split=step_result.team[:, None]
+        )
 
-    def _joined(self, observed: Observed) -> Observed:
+    def _join_observations(self, observed: Observed) -> Observed:
         return Observed(observed.observations.reshape(-1, 1, *self.spaces.observation), observed.state)

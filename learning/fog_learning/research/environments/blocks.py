@@ -27,39 +27,39 @@ class CompetingLinks:
     def reset(self, seeds: Sequence[int]) -> Observed:
         settings, shape = self._settings, (self._settings.steps + 1, len(seeds), self.spaces.agents)
         self._gains, self._arrivals = np.empty((*shape, settings.blocks), np.float32), np.empty(shape, np.int64)
-        for copy, seed in enumerate(seeds):
+        for env_index, seed in enumerate(seeds):
             for link in range(self.spaces.agents):
-                stream = np.random.default_rng([seed, link])
-                self._gains[:, copy, link] = stream.exponential(size=(shape[0], settings.blocks))
-                self._arrivals[:, copy, link] = stream.poisson(settings.load, shape[0])
+                rng = np.random.default_rng([seed, link])
+                self._gains[:, env_index, link] = rng.exponential(size=(shape[0], settings.blocks))
+                self._arrivals[:, env_index, link] = rng.poisson(settings.load, shape[0])
         self._step, self._queues = 0, np.zeros(shape[1:], np.int64)
-        nothing = np.zeros(shape[1:], bool)
-        return self._begin_step(nothing, nothing)
+        all_false = np.zeros(shape[1:], bool)
+        return self._begin_step(all_false, all_false)
 
     def step(self, actions: Array) -> Stepped:
-        settings, asked = self._settings, self._arrivals[self._step].sum(1)
-        sending = np.where(self._queues > 0, actions, 0)
-        gains = np.take_along_axis(self._gains[self._step], np.maximum(sending - 1, 0)[..., None], 2)[..., 0]
+        settings, requests = self._settings, self._arrivals[self._step].sum(1)
+        chosen_blocks = np.where(self._queues > 0, actions, 0)
+        gains = np.take_along_axis(self._gains[self._step], np.maximum(chosen_blocks - 1, 0)[..., None], 2)[..., 0]
         capacity = np.log2(1 + 10 ** (settings.snr_db / 10) * gains.astype(np.float64)).astype(np.int64)
-        alone = np.minimum(capacity, self._queues) * (sending > 0)
-        collided = (sending > 0) & ((sending[:, :, None] == sending[:, None, :]).sum(2) > 1)
-        served = alone * ~collided
+        served_if_alone = np.minimum(capacity, self._queues) * (chosen_blocks > 0)
+        collided = (chosen_blocks > 0) & ((chosen_blocks[:, :, None] == chosen_blocks[:, None, :]).sum(2) > 1)
+        served = served_if_alone * ~collided
         self._queues -= served
         self._step += 1
-        unit = settings.load * self.spaces.agents
+        mean_arrivals = settings.load * self.spaces.agents
         return Stepped(
             self._begin_step(served > 0, collided),
-            team=(served.sum(1) / unit).astype(np.float32),
-            own=(alone / unit).astype(np.float32),
-            split=(served / unit).astype(np.float32),
+            team=(served.sum(1) / mean_arrivals).astype(np.float32),
+            own=(served_if_alone / mean_arrivals).astype(np.float32),
+            split=(served / mean_arrivals).astype(np.float32),
             terminated=np.zeros(len(actions), bool),
             truncated=np.full(len(actions), self._step >= settings.steps),
             served=served.sum(1).astype(np.float32),
-            asked=asked.astype(np.float32),
+            asked=requests.astype(np.float32),
         )
 
     def _begin_step(self, served: Array, collided: Array) -> Observed:
         self._queues = np.minimum(self._queues + self._arrivals[self._step], self._settings.queue)
-        facts = np.stack([self._queues / self._settings.queue, served, collided], 2)
-        seen = np.concatenate([self._gains[self._step], facts], 2, dtype=np.float32)
-        return Observed(seen, seen.reshape(len(seen), -1))
+        link_features = np.stack([self._queues / self._settings.queue, served, collided], 2)
+        observations = np.concatenate([self._gains[self._step], link_features], 2, dtype=np.float32)
+        return Observed(observations, observations.reshape(len(observations), -1))

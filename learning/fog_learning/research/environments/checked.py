@@ -11,10 +11,10 @@ from fog_common.errors import OpError
 from fog_learning.core.arrays import Array
 from fog_learning.research.environments.base import Environment, Observed, Stepped
 
-_BY_AGENT: Final = ("Observed.observations", "Stepped.own", "Stepped.split")
+_PER_AGENT_FIELDS: Final = ("Observed.observations", "Stepped.own", "Stepped.split")
 
 
-def raised(error: BaseException) -> str:
+def describe_exception(error: BaseException) -> str:
     """'raised ValueError: …' on one line of bounded length."""
     return f"raised {type(error).__name__}: {' '.join(str(error).split())[:300]}".removesuffix(": ")
 
@@ -33,81 +33,83 @@ class CheckedEnvironment:
         self._terminated = self._truncated = np.zeros(len(seeds), bool)
         self._ended: Array | None = None
         """(E,) bool; None while all copies run."""
-        return self._observed(self._call(self._inner.reset, list(self._seeds)))
+        return self._check_observed(self._call_inner(self._inner.reset, list(self._seeds)))
 
     def step(self, actions: Array) -> Stepped:
         self._step += 1
         if self._ended is not None and self._ended.all():
-            raise self._error("all episodes have ended", "reset it first")
-        stepped = self._call(self._inner.step, self._actions(np.asarray(actions)))
-        if not isinstance(stepped, Stepped):
-            raise self._error(f"it gave a {type(stepped).__name__}", "return a Stepped")
-        if (stepped.served is None) != (stepped.asked is None):
-            raise self._error("it gave only one of served and asked", "give both or neither")
-        observed, agents = self._observed(stepped.observed), (self.spaces.agents,)
-        team = self._values("Stepped.team", stepped.team)
-        rewards = self._values("Stepped.own", stepped.own, agents), self._values("Stepped.split", stepped.split, agents)
-        served = None if stepped.served is None else self._values("Stepped.served", stepped.served)
-        asked = None if stepped.asked is None else self._values("Stepped.asked", stepped.asked)
-        terminated = self._values("Stepped.terminated", stepped.terminated, dtype=bool)
-        self._end(terminated, self._values("Stepped.truncated", stepped.truncated, dtype=bool))
-        return Stepped(observed, team, *rewards, self._terminated.copy(), self._truncated.copy(), served, asked)
+            raise self._make_error("all episodes have ended", "reset it first")
+        step_result = self._call_inner(self._inner.step, self._check_actions(np.asarray(actions)))
+        if not isinstance(step_result, Stepped):
+            raise self._make_error(f"it gave a {type(step_result).__name__}", "return a Stepped")
+        if (step_result.served is None) != (step_result.asked is None):
+            raise self._make_error("it gave only one of served and asked", "give both or neither")
+        observed, agents = self._check_observed(step_result.observed), (self.spaces.agents,)
+        team = self._check_array("Stepped.team", step_result.team)
+        rewards = self._check_array("Stepped.own", step_result.own, agents), self._check_array("Stepped.split", step_result.split, agents)
+        served = None if step_result.served is None else self._check_array("Stepped.served", step_result.served)
+        requests = None if step_result.asked is None else self._check_array("Stepped.asked", step_result.asked)
+        terminated = self._check_array("Stepped.terminated", step_result.terminated, dtype=bool)
+        self._record_episode_ends(terminated, self._check_array("Stepped.truncated", step_result.truncated, dtype=bool))
+        return Stepped(observed, team, *rewards, self._terminated.copy(), self._truncated.copy(), served, requests)
 
-    def _call(self, function: Callable[[Any], Any], argument: Any) -> Any:
+    def _call_inner(self, function: Callable[[Any], Any], argument: Any) -> Any:
         try:
             return function(argument)
         except OpError as error:
-            raise self._error(str(error), "") from None
+            raise self._make_error(str(error), "") from None
         except (Exception, SystemExit) as error:  # A user's code may raise anything, or call sys.exit.
-            raise self._error(f"it {raised(error)}") from error
+            raise self._make_error(f"it {describe_exception(error)}") from error
 
-    def _actions(self, actions: Array) -> Array:
+    def _check_actions(self, actions: Array) -> Array:
         shape = (len(self._seeds), self.spaces.agents)
         if actions.shape != shape or actions.dtype.kind not in "iu":
-            raise self._error(f"the actions are {actions.dtype} of shape {actions.shape}", f"give whole numbers of shape {shape}")
+            raise self._make_error(f"the actions are {actions.dtype} of shape {actions.shape}", f"give whole numbers of shape {shape}")
         actions = actions.astype(np.int64)
         if self._ended is not None:
             actions[self._ended] = 0
-        if (wrong := (actions < 0) | (actions >= self.spaces.actions)).any():
-            copy, agent = np.argwhere(wrong)[0]
-            raise self._error(f"agent {agent} chose action {actions[copy, agent]}", f"its actions are 0 to {self.spaces.actions - 1}")
+        if (out_of_range := (actions < 0) | (actions >= self.spaces.actions)).any():
+            env_index, agent = np.argwhere(out_of_range)[0]
+            raise self._make_error(f"agent {agent} chose action {actions[env_index, agent]}", f"its actions are 0 to {self.spaces.actions - 1}")
         return actions
 
-    def _observed(self, observed: object) -> Observed:
+    def _check_observed(self, observed: object) -> Observed:
         if not isinstance(observed, Observed):
-            raise self._error(f"it gave a {type(observed).__name__}", "return an Observed")
-        observations = self._values("Observed.observations", observed.observations, (self.spaces.agents, *self.spaces.observation))
-        return Observed(observations, self._values("Observed.state", observed.state, (self.spaces.state,)))
+            raise self._make_error(f"it gave a {type(observed).__name__}", "return an Observed")
+        observations = self._check_array("Observed.observations", observed.observations, (self.spaces.agents, *self.spaces.observation))
+        return Observed(observations, self._check_array("Observed.state", observed.state, (self.spaces.state,)))
 
-    def _values(self, name: str, given: object, each: tuple[int, ...] = (), dtype: type = np.float32) -> Array:
+    def _check_array(self, name: str, array: object, shape_per_env: tuple[int, ...] = (), dtype: type = np.float32) -> Array:
         """each: the shape for one copy."""
-        shape = (len(self._seeds), *each)
-        if not isinstance(given, np.ndarray) or given.dtype.kind not in ("b" if dtype is bool else "fiub"):
-            kind = f"an array of {given.dtype}" if isinstance(given, np.ndarray) else f"a {type(given).__name__}"
-            raise self._error(f"{name} is {kind}", f"give a numpy array of {np.dtype(dtype)}")
-        if given.shape != shape:
-            axes = "copies, agents" if name in _BY_AGENT else "copies"
-            raise self._error(f"{name} has shape {given.shape}", f"its spaces demand {shape}, with {axes} first")
-        values: Array = np.array(given, dtype, order="C")
+        shape = (len(self._seeds), *shape_per_env)
+        if not isinstance(array, np.ndarray) or array.dtype.kind not in ("b" if dtype is bool else "fiub"):
+            kind = f"an array of {array.dtype}" if isinstance(array, np.ndarray) else f"a {type(array).__name__}"
+            raise self._make_error(f"{name} is {kind}", f"give a numpy array of {np.dtype(dtype)}")
+        if array.shape != shape:
+            axes = "copies, agents" if name in _PER_AGENT_FIELDS else "copies"
+            raise self._make_error(f"{name} has shape {array.shape}", f"its spaces demand {shape}, with {axes} first")
+        values: Array = np.array(array, dtype, order="C")
         if self._ended is not None:
             values[self._ended] = 0
         if dtype is not bool and not np.isfinite(values).all():
-            place = np.argwhere(~np.isfinite(values))[0]
-            whose = f" for agent {place[1]}" if name in _BY_AGENT else ""
-            raise self._error(f"{name} has {values[tuple(place)]}{whose} in the episode of seed {self._seeds[place[0]]}", "give finite numbers")
+            index = np.argwhere(~np.isfinite(values))[0]
+            agent_text = f" for agent {index[1]}" if name in _PER_AGENT_FIELDS else ""
+            raise self._make_error(
+                f"{name} has {values[tuple(index)]}{agent_text} in the episode of seed {self._seeds[index[0]]}", "give finite numbers"
+            )
         return values
 
-    def _end(self, terminated: Array, truncated: Array) -> None:
+    def _record_episode_ends(self, terminated: Array, truncated: Array) -> None:
         self._terminated, self._truncated = self._terminated | terminated, self._truncated | truncated
         ended = self._terminated | self._truncated
         if self._step >= self.spaces.steps:
             self._truncated, self._ended = self._truncated | ~ended, np.ones_like(ended)
         elif ended.any():
             if not self.spaces.ends_early:
-                what = f"the episode of seed {self._seeds[ended.argmax()]} ended before its {self.spaces.steps} steps"
-                raise self._error(what, "if it may, set ends_early=True in its spaces")
+                problem = f"the episode of seed {self._seeds[ended.argmax()]} ended before its {self.spaces.steps} steps"
+                raise self._make_error(problem, "if it may, set ends_early=True in its spaces")
             self._ended = ended
 
-    def _error(self, what: str, advice: str = "correct the environment or its settings") -> OpError:
-        when = f"step {self._step}" if self._step else "reset"
-        return OpError(f"environment {self._title}, {when}: {what}; {advice}".removesuffix("; "))
+    def _make_error(self, problem: str, advice: str = "correct the environment or its settings") -> OpError:
+        step_text = f"step {self._step}" if self._step else "reset"
+        return OpError(f"environment {self._title}, {step_text}: {problem}; {advice}".removesuffix("; "))

@@ -19,39 +19,39 @@ class EpisodeSums(NamedTuple):
 
     returns: Array
     served: Array
-    asked: Array
+    requested: Array
 
     @property
     def served_ratio(self) -> float | None:
         """Over all episodes; None without requests."""
-        return float(self.served.sum() / self.asked.sum()) if self.asked.any() else None
+        return float(self.served.sum() / self.requested.sum()) if self.requested.any() else None
 
-    def numbers(self) -> dict[str, float]:
+    def to_metrics(self) -> dict[str, float]:
         """return: the mean over the episodes; served: `served_ratio`, if there is one."""
         served = self.served_ratio
         return {"return": float(self.returns.mean())} | ({} if served is None else {"served": served})
 
 
-def steps_of(environment: Environment, policy: ActingPolicy, seeds: Sequence[int]) -> Iterator[Stepped]:
+def iterate_steps(environment: Environment, policy: ActingPolicy, seeds: Sequence[int]) -> Iterator[Stepped]:
     """One episode for each seed, until all have ended."""
     observed = environment.reset(seeds)
     for _ in range(environment.spaces.steps):
-        stepped = environment.step(policy(observed.observations))
-        yield stepped
-        if (stepped.terminated | stepped.truncated).all():
+        step_result = environment.step(policy(observed.observations))
+        yield step_result
+        if (step_result.terminated | step_result.truncated).all():
             return
-        observed = stepped.observed
+        observed = step_result.observed
 
 
-def sums_of(steps: Iterable[Stepped], copies: slice = slice(None)) -> EpisodeSums:
+def sum_episodes(steps: Iterable[Stepped], env_slice: slice = slice(None)) -> EpisodeSums:
     """The team's reward and the requests of these copies, over one step or more."""
     sums: list[Any] = [0.0] * 3
-    for stepped in steps:
-        for row, values in enumerate((stepped.team, stepped.served, stepped.asked)):
-            sums[row] += (np.zeros_like(stepped.team) if values is None else values)[copies].astype(np.float64)
+    for step_result in steps:
+        for row, values in enumerate((step_result.team, step_result.served, step_result.asked)):
+            sums[row] += (np.zeros_like(step_result.team) if values is None else values)[env_slice].astype(np.float64)
     return EpisodeSums(*sums)
 
 
 def play_episodes(environment: Environment, policy: ActingPolicy, seeds: Sequence[int]) -> EpisodeSums:
     """One episode for each seed."""
-    return sums_of(steps_of(environment, policy, seeds))
+    return sum_episodes(iterate_steps(environment, policy, seeds))

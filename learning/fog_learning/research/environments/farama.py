@@ -16,18 +16,18 @@ from fog_learning.research.environments.base import Observed, Stepped
 from fog_learning.research.environments.settings import GymnasiumSettings
 from fog_learning.research.environments.spaces import Spaces
 
-HARMLESS: Final = ("gymnasium.envs.classic_control.", "gymnasium.envs.toy_text.", "gymnasium.envs.box2d.")
+SAFE_ENTRY_POINTS: Final = ("gymnasium.envs.classic_control.", "gymnasium.envs.toy_text.", "gymnasium.envs.box2d.")
 """Gymnasium's own environments that read no file and import no module by an argument."""
 ONLY_AGENT: Final = "agent"
 
 
-class OneAgent:
+class SingleAgentAdapter:
     """A Gymnasium environment with the calls of a parallel environment."""
 
     possible_agents: Final = (ONLY_AGENT,)
 
     def __init__(self, settings: GymnasiumSettings) -> None:
-        if not settings.code and not str(gymnasium.spec(settings.id).entry_point).startswith(HARMLESS):
+        if not settings.import_target and not str(gymnasium.spec(settings.id).entry_point).startswith(SAFE_ENTRY_POINTS):
             raise ConfigError(f"is not of Gymnasium's classic control, toy text or Box2D; name its module, as in id: pkg.mod:{settings.id}")
         self._inner = gymnasium.make(settings.id, max_episode_steps=settings.steps, disable_env_checker=True, **settings.arguments)
 
@@ -44,80 +44,90 @@ class OneAgent:
         return [{ONLY_AGENT: each} for each in self._inner.step(actions[ONLY_AGENT])]
 
 
-class ParallelCopies:
+class VectorisedParallelEnv:
     """make: gives one parallel environment. Agent i is its `possible_agents[i]`. ConfigError if its spaces do not fit the interface.
 
-    A Box keeps its shape; other observations are flattened, discrete ones as one-hot. An agent's reward is its `own` and its `split`, and their
+    A Box keeps its shape; other observations are flattened, discrete ones as one-hot. An agent's reward is its `agent_rewards` and its `split`, and their
     sum is the team's. The state is the environment's if it has a `state_space`, otherwise all observations side by side.
     """
 
-    def __init__(self, make: Callable[[], Any], steps: int) -> None:
-        first = make()
-        if hasattr(first, "agent_iter") or not getattr(first, "possible_agents", None):
-            raise ConfigError(f"gave a {type(first).__name__}, not a parallel environment with possible_agents; name its parallel_env")
-        self._make, self._made, self._names = make, [first], list(first.possible_agents)
-        self._seen = [first.observation_space(name) for name in self._names]
-        self._acts = [first.action_space(name) for name in self._names]
-        self._state = getattr(first, "state_space", None)
-        sizes = [self._sizes(agent) for agent in range(len(self._names))]
-        for name, size in zip(self._names, sizes, strict=True):
+    def __init__(self, make_env: Callable[[], Any], steps: int) -> None:
+        first_env = make_env()
+        if hasattr(first_env, "agent_iter") or not getattr(first_env, "possible_agents", None):
+            raise ConfigError(f"gave a {type(first_env).__name__}, not a parallel environment with possible_agents; name its parallel_env")
+        self._make_env, self._envs, self._agent_names = make_env, [first_env], list(first_env.possible_agents)
+        self._observation_spaces = [first_env.observation_space(name) for name in self._agent_names]
+        self._action_spaces = [first_env.action_space(name) for name in self._agent_names]
+        self._state_space = getattr(first_env, "state_space", None)
+        sizes = [self._space_sizes(agent) for agent in range(len(self._agent_names))]
+        for name, size in zip(self._agent_names, sizes, strict=True):
             if size != sizes[0]:
                 raise ConfigError(
-                    f"has (observation, actions) {sizes[0]} for {self._names[0]} and {size} for {name}; pad them to one size with a wrapper"
+                    f"has (observation, actions) {sizes[0]} for {self._agent_names[0]} and {size} for {name}; pad them to one size with a wrapper"
                 )
         shape, actions = sizes[0]
-        state = len(sizes) * prod(shape) if self._state is None else flatdim(self._state)
+        state = len(sizes) * prod(shape) if self._state_space is None else flatdim(self._state_space)
         self.spaces = Spaces(agents=len(sizes), observation=shape, actions=actions, state=state, steps=steps, ends_early=True)
 
     def reset(self, seeds: Sequence[int]) -> Observed:
-        self._made += [self._make() for _ in range(len(self._made), len(seeds))]
+        self._envs += [self._make_env() for _ in range(len(self._envs), len(seeds))]
         self._terminated, self._truncated = np.zeros(len(seeds), bool), np.zeros(len(seeds), bool)
-        observed = self._blank()
-        for copy, seed in enumerate(seeds):
-            self._note(observed, copy, self._made[copy].reset(seed=seed)[0])
+        observed = self._empty_observed()
+        for env_index, seed in enumerate(seeds):
+            self._store_observations(observed, env_index, self._envs[env_index].reset(seed=seed)[0])
         return observed
 
     def step(self, actions: Array) -> Stepped:
-        observed, own = self._blank(), np.zeros(actions.shape, np.float32)
-        for copy in np.flatnonzero(~(self._terminated | self._truncated)).tolist():
-            chosen = {name: int(space.start + action) for name, space, action in zip(self._names, self._acts, actions[copy], strict=True)}
-            seen, rewards, terminations, truncations, _ = self._made[copy].step(chosen)
-            self._note(observed, copy, seen)
-            own[copy] = self._of_each(rewards, "reward")
-            terminated = self._of_each(terminations, "termination")
-            ended = [bool(over or cut) for over, cut in zip(terminated, self._of_each(truncations, "truncation"), strict=True)]
+        observed, agent_rewards = self._empty_observed(), np.zeros(actions.shape, np.float32)
+        for env_index in np.flatnonzero(~(self._terminated | self._truncated)).tolist():
+            actions_by_agent = {
+                name: int(space.start + action)
+                for name, space, action in zip(self._agent_names, self._action_spaces, actions[env_index], strict=True)
+            }
+            observations, rewards, terminations, truncations, _ = self._envs[env_index].step(actions_by_agent)
+            self._store_observations(observed, env_index, observations)
+            agent_rewards[env_index] = self._values_per_agent(rewards, "reward")
+            terminated = self._values_per_agent(terminations, "termination")
+            ended = [
+                bool(is_terminated or is_truncated)
+                for is_terminated, is_truncated in zip(terminated, self._values_per_agent(truncations, "truncation"), strict=True)
+            ]
             if any(ended) and not all(ended):
-                raise OpError(f"agent {self._names[ended.index(True)]} has ended while others continue; keep it until the end with a wrapper")
-            self._terminated[copy], self._truncated[copy] = all(terminated), all(ended) and not all(terminated)
-        return Stepped(observed, own.sum(1), own, own, self._terminated, self._truncated)
+                raise OpError(f"agent {self._agent_names[ended.index(True)]} has ended while others continue; keep it until the end with a wrapper")
+            self._terminated[env_index], self._truncated[env_index] = all(terminated), all(ended) and not all(terminated)
+        return Stepped(observed, agent_rewards.sum(1), agent_rewards, agent_rewards, self._terminated, self._truncated)
 
-    def _sizes(self, agent: int) -> tuple[tuple[int, ...], int]:
-        seen, acts = self._seen[agent], self._acts[agent]
-        if not isinstance(acts, Discrete):
-            raise ConfigError(f"has actions {acts}; only discrete actions are supported, so make them Discrete with a wrapper")
-        return (seen.shape if isinstance(seen, Box) and seen.shape else (flatdim(seen),)), int(acts.n)
+    def _space_sizes(self, agent: int) -> tuple[tuple[int, ...], int]:
+        observation_space, action_space = self._observation_spaces[agent], self._action_spaces[agent]
+        if not isinstance(action_space, Discrete):
+            raise ConfigError(f"has actions {action_space}; only discrete actions are supported, so make them Discrete with a wrapper")
+        return (observation_space.shape if isinstance(observation_space, Box) and observation_space.shape else (flatdim(observation_space),)), int(
+            action_space.n
+        )
 
-    def _blank(self) -> Observed:
-        copies, spaces = len(self._terminated), self.spaces
-        return Observed(np.zeros((copies, spaces.agents, *spaces.observation), np.float32), np.zeros((copies, spaces.state), np.float32))
+    def _empty_observed(self) -> Observed:
+        env_count, spaces = len(self._terminated), self.spaces
+        return Observed(np.zeros((env_count, spaces.agents, *spaces.observation), np.float32), np.zeros((env_count, spaces.state), np.float32))
 
-    def _note(self, observed: Observed, copy: int, seen: Mapping[Any, Any]) -> None:
+    def _store_observations(self, observed: Observed, env_index: int, observations: Mapping[Any, Any]) -> None:
         shape = self.spaces.observation
-        for agent, (space, value) in enumerate(zip(self._seen, self._of_each(seen, "observation"), strict=True)):
-            values = _flat(space, value)
+        for agent, (space, value) in enumerate(zip(self._observation_spaces, self._values_per_agent(observations, "observation"), strict=True)):
+            values = _flatten_observation(space, value)
             if values.size != prod(shape):
-                raise OpError(f"agent {self._names[agent]} sees {values.size} values, its space has {prod(shape)}; correct the environment")
-            observed.observations[copy, agent] = values.reshape(shape)
-        state = observed.observations[copy] if self._state is None else _flat(self._state, self._made[copy].state())
-        observed.state[copy] = state.reshape(self.spaces.state)
+                raise OpError(f"agent {self._agent_names[agent]} sees {values.size} values, its space has {prod(shape)}; correct the environment")
+            observed.observations[env_index, agent] = values.reshape(shape)
+        state = (
+            observed.observations[env_index] if self._state_space is None else _flatten_observation(self._state_space, self._envs[env_index].state())
+        )
+        observed.state[env_index] = state.reshape(self.spaces.state)
 
-    def _of_each(self, values: Mapping[Any, Any], what: str) -> list[Any]:
-        for name in self._names:
+    def _values_per_agent(self, values: Mapping[Any, Any], value_name: str) -> list[Any]:
+        for name in self._agent_names:
             if name not in values:
-                raise OpError(f"agent {name} has no {what}; all possible_agents must act from the first step to the last")
-        return [values[name] for name in self._names]
+                raise OpError(f"agent {name} has no {value_name}; all possible_agents must act from the first step to the last")
+        return [values[name] for name in self._agent_names]
 
 
-def _flat(space: Any, value: Any) -> Array:
+def _flatten_observation(space: Any, value: Any) -> Array:
     """A Box of whole numbers is not cast to its type, which would hide a NaN."""
     return np.asarray(value if isinstance(space, Box) else flatten(space, value), np.float32)

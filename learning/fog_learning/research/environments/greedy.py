@@ -17,8 +17,10 @@ def greedy_policy(networks: Sequence[nn.Module]) -> ActingPolicy:
     dtypes = [next(network.parameters()).dtype for network in networks]
 
     def act(observations: Array) -> Array:
-        seen = torch.from_numpy(observations).unbind(1)
+        observations_by_agent = torch.from_numpy(observations).unbind(1)
         with torch.no_grad():
-            return np.stack([network(rows.to(dtype)).argmax(1).numpy() for network, dtype, rows in zip(networks, dtypes, seen, strict=True)], 1)
+            return np.stack(
+                [network(rows.to(dtype)).argmax(1).numpy() for network, dtype, rows in zip(networks, dtypes, observations_by_agent, strict=True)], 1
+            )
 
     return act

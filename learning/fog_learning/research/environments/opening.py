@@ -10,15 +10,15 @@ from typing import Any
 
 from fog_common.compat.backports import assert_never
 from fog_common.errors import ConfigError, Refused
-from fog_learning.models import is_allowed
+from fog_learning.models import is_factory_allowed
 from fog_learning.research.environments.base import Environment, JointAgent
 from fog_learning.research.environments.blocks import CompetingLinks
-from fog_learning.research.environments.checked import CheckedEnvironment, raised
+from fog_learning.research.environments.checked import CheckedEnvironment, describe_exception
 from fog_learning.research.environments.settings import (
     BlocksSettings,
+    CustomEnvironmentSettings,
     EnvironmentSettings,
     GymnasiumSettings,
-    OwnEnvironmentSettings,
     PettingZooSettings,
     UavSettings,
 )
@@ -32,55 +32,55 @@ def open_environment(settings: EnvironmentSettings, agents: int, joint: bool = F
     Refused: code that the node does not allow; nothing has been imported then. ConfigError: it cannot be made, or differs from the job.
     Its `reset` and `step` raise OpError.
     """
-    if settings.code and not is_allowed(settings.code, allowed):
+    if settings.import_target and not is_factory_allowed(settings.import_target, allowed):
         raise Refused(
-            f"environment {settings.title} is code that this node does not allow; if you trust it, add {settings.code} to allow_models "
-            f"in the agent's configuration (in fogctl: --allow-model {settings.code})"
+            f"environment {settings.title} is code that this node does not allow; if you trust it, add {settings.import_target} to allow_models "
+            f"in the agent's configuration (in fogctl: --allow-model {settings.import_target})"
         )
     if agents < 1:
         raise ConfigError(f"environment {settings.title} needs at least one agent; method.agents is {agents}")
     settings.spaces(agents)
     try:
-        inner = _made(settings, agents)
+        inner = _create_environment(settings, agents)
         _check_spaces(inner, agents, settings.steps)
     except ConfigError as error:
         raise ConfigError(f"environment {settings.title} {error}") from None
     except (Exception, SystemExit) as error:  # A user's code may raise anything, or call sys.exit.
         advice = "install it on this node" if isinstance(error, ImportError) else "check method.environment"
-        raise ConfigError(f"environment {settings.title} cannot be made: it {raised(error)}; {advice}") from error
+        raise ConfigError(f"environment {settings.title} cannot be made: it {describe_exception(error)}; {advice}") from error
     checked = CheckedEnvironment(inner, settings.title)
     return JointAgent(checked) if joint else checked
 
 
-def _made(settings: EnvironmentSettings, agents: int) -> Environment:
+def _create_environment(settings: EnvironmentSettings, agents: int) -> Environment:
     """The texts of its ConfigErrors go on after `environment NAME`."""
     match settings:
         case UavSettings():
             return UavField(settings, agents)
         case BlocksSettings():
             return CompetingLinks(settings, agents)
-        case OwnEnvironmentSettings():
-            own: Environment = _factory(settings.factory)(agents=agents, steps=settings.steps, **settings.arguments)
-            return own
+        case CustomEnvironmentSettings():
+            custom_environment: Environment = _import_factory(settings.factory)(agents=agents, steps=settings.steps, **settings.arguments)
+            return custom_environment
         case GymnasiumSettings() | PettingZooSettings():
             if find_spec("gymnasium") is None:
                 raise ConfigError("needs the extra rl on this node: pip install 'foglearn[rl]'")
             if "render_mode" in settings.arguments:
                 raise ConfigError("would draw on the node's screen; remove render_mode from its arguments")
-            from fog_learning.research.environments.farama import OneAgent, ParallelCopies
+            from fog_learning.research.environments.farama import SingleAgentAdapter, VectorisedParallelEnv
 
             if isinstance(settings, GymnasiumSettings):
-                return ParallelCopies(partial(OneAgent, settings), settings.steps)
-            return ParallelCopies(partial(_factory(settings.factory), **settings.arguments), settings.steps)
+                return VectorisedParallelEnv(partial(SingleAgentAdapter, settings), settings.steps)
+            return VectorisedParallelEnv(partial(_import_factory(settings.factory), **settings.arguments), settings.steps)
     assert_never(settings)
 
 
-def _factory(name: str) -> Any:
+def _import_factory(name: str) -> Any:
     """An allowed module does not lend the functions that it imports from other packages, apart from PettingZoo's makers of environments."""
     module, _, attribute = name.partition(":")
     factory = getattr(import_module(module), attribute)
-    home = str(getattr(factory, "__module__", ""))
-    if not callable(factory) or (home.partition(".")[0] != module.partition(".")[0] and home != "pettingzoo.utils.conversions"):
+    defining_module = str(getattr(factory, "__module__", ""))
+    if not callable(factory) or (defining_module.partition(".")[0] != module.partition(".")[0] and defining_module != "pettingzoo.utils.conversions"):
         raise ConfigError("is not a class or function of that module's own package; write one that returns the environment")
     return factory
 

@@ -27,7 +27,7 @@ class EnvironmentKind(Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         return str(self.__struct_config__.tag)
 
     @property
-    def code(self) -> str:
+    def import_target(self) -> str:
         """The "pkg.mod:Factory" or "pkg.mod" that a node must allow before it opens the environment; '' for none."""
         return ""
 
@@ -36,7 +36,7 @@ class EnvironmentKind(Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         return None
 
 
-HEADINGS: Final = {"grid": 4, "plane": 8}
+HEADING_COUNTS: Final = {"grid": 4, "plane": 8}
 """Directions in which a UAV can fly; one more action hovers."""
 
 _Length = Annotated[float, Meta(gt=0, le=1000)]
@@ -87,7 +87,7 @@ class UavSettings(EnvironmentKind, tag="uav", frozen=True, kw_only=True):
         """
         per_uav = 2 if self.battery is None else 3
         return Spaces(
-            agents=agents, observation=(per_uav + 2 + agents,), actions=HEADINGS[self.space] + 1, state=agents * per_uav + 1, steps=self.steps
+            agents=agents, observation=(per_uav + 2 + agents,), actions=HEADING_COUNTS[self.space] + 1, state=agents * per_uav + 1, steps=self.steps
         )
 
 
@@ -106,18 +106,18 @@ class BlocksSettings(EnvironmentKind, tag="blocks", frozen=True, kw_only=True):
     """The mean signal-to-noise ratio of a link on a block, in dB."""
 
     def spaces(self, agents: int) -> Spaces:
-        seen = self.blocks + 3
-        return Spaces(agents=agents, observation=(seen,), actions=self.blocks + 1, state=agents * seen, steps=self.steps)
+        observation_size = self.blocks + 3
+        return Spaces(agents=agents, observation=(observation_size,), actions=self.blocks + 1, state=agents * observation_size, steps=self.steps)
 
 
-MOST_JOINT_ACTIONS: Final = 65_536
-_MODULE: Final = r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*"
+MAX_JOINT_ACTIONS: Final = 65_536
+_MODULE_PATTERN: Final = r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*"
 
 
 class GymnasiumSettings(EnvironmentKind, tag="gymnasium", frozen=True, kw_only=True):
     """A Gymnasium environment with discrete actions, for one agent. It needs the extra `rl`."""
 
-    id: Annotated[str, Meta(pattern=rf"^({_MODULE}:)?[\w./-]+\Z", max_length=256, description="an id like CartPole-v1 or pkg.mod:Name-v0")]
+    id: Annotated[str, Meta(pattern=rf"^({_MODULE_PATTERN}:)?[\w./-]+\Z", max_length=256, description="an id like CartPole-v1 or pkg.mod:Name-v0")]
     """The environment's id, as you would pass it to `gymnasium.make`."""
     arguments: Builtins = field(default_factory=dict)
     """Keyword arguments for the environment. `render_mode` is not allowed."""
@@ -127,7 +127,7 @@ class GymnasiumSettings(EnvironmentKind, tag="gymnasium", frozen=True, kw_only=T
         return self.id
 
     @property
-    def code(self) -> str:
+    def import_target(self) -> str:
         return self.id.rpartition(":")[0]
 
     def spaces(self, agents: int) -> None:
@@ -138,7 +138,7 @@ class GymnasiumSettings(EnvironmentKind, tag="gymnasium", frozen=True, kw_only=T
 class ImportedSettings(EnvironmentKind, frozen=True, kw_only=True):
     """An environment that installed code makes."""
 
-    factory: Annotated[str, Meta(pattern=rf"^{_MODULE}:[A-Za-z_]\w*\Z", max_length=256, description="a name like pkg.mod:Factory")] = field(
+    factory: Annotated[str, Meta(pattern=rf"^{_MODULE_PATTERN}:[A-Za-z_]\w*\Z", max_length=256, description="a name like pkg.mod:Factory")] = field(
         name="import"
     )
     """The class or function that creates the environment, as `"package.module:Factory"`. It must be installed on the nodes, and their agents must
@@ -151,7 +151,7 @@ class ImportedSettings(EnvironmentKind, frozen=True, kw_only=True):
         return self.factory
 
     @property
-    def code(self) -> str:
+    def import_target(self) -> str:
         return self.factory
 
 
@@ -159,19 +159,19 @@ class PettingZooSettings(ImportedSettings, tag="pettingzoo", frozen=True, kw_onl
     """A PettingZoo parallel environment, which `Factory(**arguments)` returns. It needs the extra `rl`."""
 
 
-class OwnEnvironmentSettings(ImportedSettings, tag="own", frozen=True, kw_only=True):
+class CustomEnvironmentSettings(ImportedSettings, tag="own", frozen=True, kw_only=True):
     """A custom environment. `Factory(agents=N, steps=N, **arguments)` must return an `Environment`."""
 
 
-EnvironmentSettings = UavSettings | BlocksSettings | GymnasiumSettings | PettingZooSettings | OwnEnvironmentSettings
+EnvironmentSettings = UavSettings | BlocksSettings | GymnasiumSettings | PettingZooSettings | CustomEnvironmentSettings
 
 
-def joint(spaces: Spaces) -> Spaces:
+def joint_spaces(spaces: Spaces) -> Spaces:
     """The spaces of one agent that sees all observations side by side and acts for all. ConfigError for more than 65 536 joint actions."""
-    if spaces.actions**spaces.agents > MOST_JOINT_ACTIONS:
+    if spaces.actions**spaces.agents > MAX_JOINT_ACTIONS:
         raise ConfigError(
             f"method.agents: one agent that acts for {spaces.agents} has {spaces.actions}^{spaces.agents} actions, "
-            f"at most {MOST_JOINT_ACTIONS} are possible; take fewer agents or another mix"
+            f"at most {MAX_JOINT_ACTIONS} are possible; take fewer agents or another mix"
         )
     if spaces.agents == 1:
         return spaces

@@ -9,13 +9,13 @@ import numpy as np
 
 from fog_learning.core.arrays import Array
 from fog_learning.research.environments.base import Observed, Stepped
-from fog_learning.research.environments.settings import HEADINGS, UavSettings
+from fog_learning.research.environments.settings import HEADING_COUNTS, UavSettings
 
-CANDIDATES: Final = 16
+CENTRE_CANDIDATES: Final = 16
 """A cluster's centre is that of so many random cells which is farthest from the earlier centres."""
-DOCK: Final = 0.75
+RECHARGE_DISTANCE: Final = 0.75
 """A UAV recharges within this distance of the base."""
-SPAN: Final = 3.0
+OBSERVATION_SCALE: Final = 3.0
 """An agent sees place, charge and time so many times as large as the state has them, because small networks then tell cells apart sooner."""
 _DIAGONAL: Final = 0.5**0.5
 MOVES: Final = np.array([(0, 0), (1, 0), (0, 1), (-1, 0), (0, -1), *((x * _DIAGONAL, y * _DIAGONAL) for x in (1, -1) for y in (1, -1))])
@@ -33,21 +33,21 @@ class UavField:
         self.spaces = settings.spaces(agents)
         self.cluster_of = np.repeat(np.arange(len(settings.clusters)), settings.clusters)
         """(U,)"""
-        self.centres, self.users = _layout(settings, self.cluster_of)
+        self.centres, self.users = _generate_layout(settings, self.cluster_of)
         """(K, 2) and (U, 2): x and y, from 0 to `side` - 1."""
-        self.busy = _busy(settings)
+        self.busy = _busy_schedule(settings)
         """(T, K) bool"""
-        self.chances = settings.requests * self.busy[:, self.cluster_of]
+        self.request_probabilities = settings.requests * self.busy[:, self.cluster_of]
         """(T, U): of a request."""
         self.reset([])
 
     def reset(self, seeds: Sequence[int]) -> Observed:
         """The requests of a copy and each of its UAVs have a stream of their own, so that a further UAV changes nothing for the others."""
         settings, shape = self.settings, (len(seeds), self.spaces.agents)
-        self._asking = [np.random.default_rng((seed, 0)) for seed in seeds]
-        self._streams = [np.random.default_rng((seed, 1 + agent)) for seed in seeds for agent in range(shape[1])]
-        places = _drawn(self._streams, 2).reshape(*shape, 2)
-        self.positions: Array = np.floor(places * settings.side) if settings.space == "grid" else places * (settings.side - 1)
+        self._request_rngs = [np.random.default_rng((seed, 0)) for seed in seeds]
+        self._uav_rngs = [np.random.default_rng((seed, 1 + agent)) for seed in seeds for agent in range(shape[1])]
+        unit_positions = _draw_uniform(self._uav_rngs, 2).reshape(*shape, 2)
+        self.positions: Array = np.floor(unit_positions * settings.side) if settings.space == "grid" else unit_positions * (settings.side - 1)
         """(E, n, 2)"""
         if settings.base is not None:
             self.positions[:] = settings.base
@@ -58,83 +58,85 @@ class UavField:
         self.serving: Array = np.zeros((*shape, len(self.users)), bool)
         """(E, n, U): the requests that each UAV served in the last step."""
         self._step = 0
-        return self._observed(np.zeros(shape))
+        return self._observe(np.zeros(shape))
 
     def step(self, actions: Array) -> Stepped:
-        settings, aloft = self.settings, self.charges > 0
-        moves = MOVES[: HEADINGS[settings.space] + 1][np.asarray(actions, np.intp)]
-        self.positions = np.clip(self.positions + moves * aloft[..., None], 0, settings.side - 1)
-        self.charges = self.charges - aloft
+        settings, airborne = self.settings, self.charges > 0
+        moves = MOVES[: HEADING_COUNTS[settings.space] + 1][np.asarray(actions, np.intp)]
+        self.positions = np.clip(self.positions + moves * airborne[..., None], 0, settings.side - 1)
+        self.charges = self.charges - airborne
         if settings.battery is not None and settings.base is not None:
-            self.charges[np.linalg.norm(self.positions - settings.base, axis=-1) <= DOCK] = settings.battery
-        self.requests = _drawn(self._asking, len(self.users)) < self.chances[self._step]
-        self.serving = self.covered(self.positions) & self.requests[:, None] & aloft[..., None]
+            self.charges[np.linalg.norm(self.positions - settings.base, axis=-1) <= RECHARGE_DISTANCE] = settings.battery
+        self.requests = _draw_uniform(self._request_rngs, len(self.users)) < self.request_probabilities[self._step]
+        self.serving = self.covered_users(self.positions) & self.requests[:, None] & airborne[..., None]
         self._step += 1
-        servers, own = self.serving.sum(1), self.serving.sum(2)
-        served, asked = (servers > 0).sum(1), self.requests.sum(1)
-        worth = 1 / np.maximum(asked, 1)
+        uavs_per_user, served_per_uav = self.serving.sum(1), self.serving.sum(2)
+        served, request_counts = (uavs_per_user > 0).sum(1), self.requests.sum(1)
+        reward_per_request = 1 / np.maximum(request_counts, 1)
         return Stepped(
-            observed=self._observed(own),
-            team=(served * worth).astype(np.float32),
-            own=(own * worth[:, None]).astype(np.float32),
-            split=((self.serving / np.maximum(servers, 1)[:, None]).sum(2) * worth[:, None]).astype(np.float32),
-            terminated=np.full(len(asked), self._step == settings.steps),
-            truncated=np.zeros(len(asked), bool),
+            observed=self._observe(served_per_uav),
+            team=(served * reward_per_request).astype(np.float32),
+            own=(served_per_uav * reward_per_request[:, None]).astype(np.float32),
+            split=((self.serving / np.maximum(uavs_per_user, 1)[:, None]).sum(2) * reward_per_request[:, None]).astype(np.float32),
+            terminated=np.full(len(request_counts), self._step == settings.steps),
+            truncated=np.zeros(len(request_counts), bool),
             served=served.astype(np.float32),
-            asked=asked.astype(np.float32),
+            asked=request_counts.astype(np.float32),
         )
 
-    def covered(self, positions: Array) -> Array:
+    def covered_users(self, positions: Array) -> Array:
         """(E, n, 2) -> (E, n, U) bool: the users that each UAV reaches. With `snr` each call draws a new fading."""
         settings = self.settings
-        squared: Array = (positions[..., :1] - self.users[:, 0]) ** 2 + (positions[..., 1:] - self.users[:, 1]) ** 2
+        squared_distances: Array = (positions[..., :1] - self.users[:, 0]) ** 2 + (positions[..., 1:] - self.users[:, 1]) ** 2
         if settings.coverage == "distance":
-            return squared <= settings.radius**2
-        fading = -np.log1p(-_drawn(self._streams, len(self.users))).reshape(squared.shape)
-        loss: Array = ((squared + settings.height**2) / (settings.radius**2 + settings.height**2)) ** (settings.path_loss / 2)
-        return loss <= fading
+            return squared_distances <= settings.radius**2
+        fading = -np.log1p(-_draw_uniform(self._uav_rngs, len(self.users))).reshape(squared_distances.shape)
+        relative_path_loss: Array = ((squared_distances + settings.height**2) / (settings.radius**2 + settings.height**2)) ** (settings.path_loss / 2)
+        return relative_path_loss <= fading
 
-    def _observed(self, own: Array) -> Observed:
+    def _observe(self, served_per_uav: Array) -> Observed:
         """The state has places and time from -1 to 1, and charges from 0 to 1. Requests are a share of the largest cluster's users."""
-        settings, (copies, agents) = self.settings, own.shape
-        uavs = 2 * self.positions / (settings.side - 1) - 1
+        settings, (env_count, agents) = self.settings, served_per_uav.shape
+        uav_features = 2 * self.positions / (settings.side - 1) - 1
         if settings.battery is not None:
-            uavs = np.dstack([uavs, self.charges / settings.battery])
-        time, width = 2 * self._step / settings.steps - 1, uavs.shape[2]
-        observations = np.empty((copies, agents, *self.spaces.observation), np.float32)
-        observations[..., :width] = SPAN * uavs
-        observations[..., width] = own / max(settings.clusters)
-        observations[..., width + 1] = SPAN * time
+            uav_features = np.dstack([uav_features, self.charges / settings.battery])
+        time, width = 2 * self._step / settings.steps - 1, uav_features.shape[2]
+        observations = np.empty((env_count, agents, *self.spaces.observation), np.float32)
+        observations[..., :width] = OBSERVATION_SCALE * uav_features
+        observations[..., width] = served_per_uav / max(settings.clusters)
+        observations[..., width + 1] = OBSERVATION_SCALE * time
         observations[..., width + 2 :] = np.eye(agents)
-        state = np.full((copies, self.spaces.state), time, np.float32)
-        state[:, :-1] = uavs.reshape(copies, agents * width)
+        state = np.full((env_count, self.spaces.state), time, np.float32)
+        state[:, :-1] = uav_features.reshape(env_count, agents * width)
         return Observed(observations, state)
 
 
-def _drawn(streams: Sequence[np.random.Generator], count: int) -> Array:
+def _draw_uniform(rngs: Sequence[np.random.Generator], count: int) -> Array:
     """(streams, count), uniform from 0 to 1."""
-    values = np.empty((len(streams), count))
-    for stream, row in zip(streams, values, strict=True):
-        stream.random(out=row)
+    values = np.empty((len(rngs), count))
+    for rng, row in zip(rngs, values, strict=True):
+        rng.random(out=row)
     return values
 
 
-def _layout(settings: UavSettings, cluster_of: Array) -> tuple[Array, Array]:
+def _generate_layout(settings: UavSettings, cluster_of: Array) -> tuple[Array, Array]:
     """Centres in cells off the edge, and users uniform in a disc around them."""
-    stream = np.random.default_rng(settings.layout)
-    cells = 1 + np.floor(stream.random((len(settings.clusters), CANDIDATES, 2)) * (settings.side - 2))
+    rng = np.random.default_rng(settings.layout)
+    cells = 1 + np.floor(rng.random((len(settings.clusters), CENTRE_CANDIDATES, 2)) * (settings.side - 2))
     centres = cells[0, :1]
     for candidates in cells[1:]:
         nearest = ((candidates[:, None] - centres) ** 2).sum(2).min(1)
         centres = np.vstack([centres, candidates[nearest.argmax()]])
-    area, turn = stream.random((2, len(cluster_of)))
-    offsets = settings.spread * np.sqrt(area)[:, None] * np.stack([np.cos(2 * np.pi * turn), np.sin(2 * np.pi * turn)], 1)
+    area_fraction, angle_fraction = rng.random((2, len(cluster_of)))
+    offsets = (
+        settings.spread * np.sqrt(area_fraction)[:, None] * np.stack([np.cos(2 * np.pi * angle_fraction), np.sin(2 * np.pi * angle_fraction)], 1)
+    )
     return centres, np.clip(centres[cluster_of] + offsets, 0, settings.side - 1)
 
 
-def _busy(settings: UavSettings) -> Array:
+def _busy_schedule(settings: UavSettings) -> Array:
     """The halves of the smaller clusters begin at even distances, and go on at the episode's beginning where they pass its end."""
-    others = len(settings.clusters) - 1
-    begins = np.arange(others) * settings.steps // max(others, 1)
-    halves = (np.arange(settings.steps)[:, None] - begins) % settings.steps < settings.steps / 2
-    return np.insert(halves, int(np.argmax(settings.clusters)), True, axis=1)
+    smaller_clusters = len(settings.clusters) - 1
+    start_steps = np.arange(smaller_clusters) * settings.steps // max(smaller_clusters, 1)
+    is_busy = (np.arange(settings.steps)[:, None] - start_steps) % settings.steps < settings.steps / 2
+    return np.insert(is_busy, int(np.argmax(settings.clusters)), True, axis=1)

@@ -13,132 +13,176 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import RoundRecord
-from fog_learning.core.costs.demands import BACKWARD, TRAIN, UPDATE_FLOPS, Demands, Phase, activations, evaluation, value_bytes, worker_bytes
-from fog_learning.core.costs.traffic import Count, Traffic, row_bytes, target_bytes
+from fog_learning.core.costs.demands import (
+    BACKWARD_PASS_COST,
+    TRAINING_STEP_COST,
+    UPDATE_FLOPS,
+    Phase,
+    Requirements,
+    activation_count,
+    evaluation_phases,
+    value_bytes,
+    worker_memory_bytes,
+)
+from fog_learning.core.costs.traffic import Traffic, TrafficEstimate, row_bytes, target_bytes
 from fog_learning.core.method import AUTO
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
-from fog_learning.research.fcddt.messages import Plan, cut_at
+from fog_learning.research.fcddt.messages import Plan, trunk_block_range
 
 
-def per_step(spec: ModelSpec, plan: Plan, batches: Sequence[float], value_bytes: int = 4, regression: bool = False) -> Traffic:
+def traffic_per_step(spec: ModelSpec, plan: Plan, batches: Sequence[float], value_bytes: int = 4, regression: bool = False) -> Traffic:
     """Bytes of one step of this implementation. batches: B_i of each node; value_bytes: of the job's dtype."""
-    first, end = cut_at(plan, spec.block_names)
-    facts = spec.facts()
-    width = prod(facts[first - 1].output_shape)
-    tail = prod(facts[end - 1].output_shape) if plan.u_shaped else 0
-    local = value_bytes * sum(block.parameters for block in [*facts[:first], *facts[end:]])
-    row, tail_row = (row_bytes(values, plan.wire, value_bytes) for values in (width, tail))
-    label = 0 if plan.u_shaped else target_bytes(spec.classes, value_bytes if regression else 0)
-    rows, p = sum(batches), len(batches)
-    if plan.frozen:
-        return Traffic(rows * (row + label), 0.0, 0.0)
+    trunk_start, trunk_end = trunk_block_range(plan, spec.block_names)
+    blocks = spec.facts()
+    cut_values = prod(blocks[trunk_start - 1].output_shape)
+    tail_values = prod(blocks[trunk_end - 1].output_shape) if plan.u_shaped else 0
+    front_bytes = value_bytes * sum(block.parameters for block in [*blocks[:trunk_start], *blocks[trunk_end:]])
+    cut_row_bytes, tail_row_bytes = (row_bytes(values, plan.wire, value_bytes) for values in (cut_values, tail_values))
+    label_bytes = 0 if plan.u_shaped else target_bytes(spec.classes, value_bytes if regression else 0)
+    total_rows, front_count = sum(batches), len(batches)
+    if plan.is_front_frozen:
+        return Traffic(total_rows * (cut_row_bytes + label_bytes), 0.0, 0.0)
     return Traffic(
-        up=rows * (row + tail_row + label) + p * local / plan.sync_every,
-        down=rows * (row + tail_row),
-        cast=local / plan.sync_every,
+        up=total_rows * (cut_row_bytes + tail_row_bytes + label_bytes) + front_count * front_bytes / plan.sync_every,
+        down=total_rows * (cut_row_bytes + tail_row_bytes),
+        broadcast=front_bytes / plan.sync_every,
     )
 
 
-def paper(spec: ModelSpec, first: int, batches: Sequence[float]) -> float:
+def paper_values_per_step(spec: ModelSpec, trunk_start: int, batches: Sequence[float]) -> float:
     """Values per step by the paper's formula: sum_i (B_i l_m + |w_local|). first: first block of the trunk."""
-    facts = spec.facts()
-    return sum(batches) * prod(facts[first - 1].output_shape) + len(batches) * sum(block.parameters for block in facts[:first])
+    blocks = spec.facts()
+    return sum(batches) * prod(blocks[trunk_start - 1].output_shape) + len(batches) * sum(block.parameters for block in blocks[:trunk_start])
 
 
-def traffic(job: JobFile, plan: Plan, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
+def traffic(job: JobFile, plan: Plan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None) -> TrafficEstimate | None:
     """None with federated evaluation, because the history does not tell how many rows the fronts hold out."""
     if job.evaluation.where == "federated":
         return None
-    first, _ = cut_at(plan, spec.block_names)
-    size, steps = value_bytes(job), plan.round_steps
-    formula, paper_bytes = 0.0, 0.0
-    for (updates, examples), times in Counter((record.updates, record.examples) for record in records).items():  # most rounds are alike
-        fronts = max(1, updates)
-        batches = [examples / steps / fronts] * fronts
-        step = per_step(spec, plan, batches, size, job.regression)
-        formula += times * steps * (step.total + (0.0 if job.participation is None else (fronts - 1) * step.cast))  # no broadcast
-        paper_bytes += times * steps * size * paper(spec, first, batches)
-    return Count(steps * len(records), formula, paper_bytes)
+    trunk_start, _ = trunk_block_range(plan, spec.block_names)
+    bytes_per_value, steps = value_bytes(job), plan.round_steps
+    formula_bytes, paper_bytes = 0.0, 0.0
+    for (updates, examples), round_count in Counter((record.updates, record.examples) for record in records).items():  # most rounds are alike
+        front_count = max(1, updates)
+        batches = [examples / steps / front_count] * front_count
+        step_traffic = traffic_per_step(spec, plan, batches, bytes_per_value, job.regression)
+        formula_bytes += (
+            round_count * steps * (step_traffic.total + (0.0 if job.participation is None else (front_count - 1) * step_traffic.broadcast))
+        )  # no broadcast
+        paper_bytes += round_count * steps * bytes_per_value * paper_values_per_step(spec, trunk_start, batches)
+    return TrafficEstimate(steps * len(records), formula_bytes, paper_bytes)
 
 
-def demands(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
+def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
     """One way to run the job per possible cut, or the cut that the job names. ConfigError without a possible cut."""
     names = spec.block_names
     if plan.cut != AUTO:
-        return (_cut(job, plan, spec, slots, test_examples),)
-    last = len(names) - (plan.tail if plan.u_shaped else 0)
-    if last < 2:
+        return (_requirements_for_cut(job, plan, spec, slots, test_examples),)
+    trunk_end = len(names) - (plan.tail if plan.u_shaped else 0)
+    if trunk_end < 2:
         raise ConfigError(f"method.cut: model {spec.name} has {len(names)} blocks ({', '.join(names)}); there is no place to cut it")
-    return tuple(_cut(job, replace(plan, cut=first), spec, slots, test_examples) for first in range(1, last))
+    return tuple(_requirements_for_cut(job, replace(plan, cut=trunk_start), spec, slots, test_examples) for trunk_start in range(1, trunk_end))
 
 
-def _cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> Demands:
-    first, end = cut_at(plan, spec.block_names)
-    chosen = None if job.participation is None else job.participation.among(slots)
-    slots = chosen or slots
-    facts, batch = spec.facts(), job.train.batch_size
-    front, trunk, tail = (sum(block.flops for block in part) for part in (facts[:first], facts[first:end], facts[end:]))
-    local, rest = sum(block.parameters for block in [*facts[:first], *facts[end:]]), sum(block.parameters for block in facts[first:end])
-    size = value_bytes(job)
-    rows = batch * row_bytes(prod(facts[first - 1].output_shape), plan.wire, size)
-    back = batch * row_bytes(prod(facts[end - 1].output_shape), plan.wire, size) if plan.u_shaped else 0.0
-    labels = 0 if plan.u_shaped else batch * target_bytes(spec.classes, size if job.regression else 0)
-    n, weights, sync = batch * slots, float(local * size), 1.0 / plan.sync_every
-    forward = Phase("front", float(front * batch), to="trunk", bytes=rows + labels)
-    late = 0.0 if spec.factory else float(trunk * n)  # the gradient of the trunk's weights; a custom module computes it at once
-    update = Phase("trunk", late + UPDATE_FLOPS * rest)
-    down, after = Phase("trunk", 0.0, 0.0, to="front", bytes=rows), _backward(plan, front * batch, local, weights, slots, sync)
-    after = after if chosen is None else tuple(replace(phase, cast=False) for phase in after)
-    parts = plan.micro_batches(plan.chosen(slots), plan.chosen(slots) * (rows + labels))
-    if plan.frozen:
-        cycle: tuple[Phase, ...] = (forward, Phase("trunk", TRAIN * trunk * n + UPDATE_FLOPS * (rest + local * slots), 2))
+def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> Requirements:
+    trunk_start, trunk_end = trunk_block_range(plan, spec.block_names)
+    sample_size = None if job.participation is None else job.participation.sample_size(slots)
+    slots = sample_size or slots
+    blocks, batch = spec.facts(), job.train.batch_size
+    front_flops, trunk_flops, tail_flops = (
+        sum(block.flops for block in part) for part in (blocks[:trunk_start], blocks[trunk_start:trunk_end], blocks[trunk_end:])
+    )
+    front_parameters, trunk_parameters = (
+        sum(block.parameters for block in [*blocks[:trunk_start], *blocks[trunk_end:]]),
+        sum(block.parameters for block in blocks[trunk_start:trunk_end]),
+    )
+    bytes_per_value = value_bytes(job)
+    activation_bytes = batch * row_bytes(prod(blocks[trunk_start - 1].output_shape), plan.wire, bytes_per_value)
+    tail_bytes = batch * row_bytes(prod(blocks[trunk_end - 1].output_shape), plan.wire, bytes_per_value) if plan.u_shaped else 0.0
+    label_bytes = 0 if plan.u_shaped else batch * target_bytes(spec.classes, bytes_per_value if job.regression else 0)
+    total_rows, front_bytes, sync_frequency = batch * slots, float(front_parameters * bytes_per_value), 1.0 / plan.sync_every
+    forward_phase = Phase("front", float(front_flops * batch), to="trunk", bytes=activation_bytes + label_bytes)
+    deferred_flops = (
+        0.0 if spec.factory else float(trunk_flops * total_rows)
+    )  # the gradient of the trunk's weights; a custom module computes it at once
+    update_phase = Phase("trunk", deferred_flops + UPDATE_FLOPS * trunk_parameters)
+    gradient_phase, backward_phases = (
+        Phase("trunk", 0.0, 0.0, to="front", bytes=activation_bytes),
+        _backward_phases(plan, front_flops * batch, front_parameters, front_bytes, slots, sync_frequency),
+    )
+    backward_phases = backward_phases if sample_size is None else tuple(replace(phase, cast=False) for phase in backward_phases)
+    micro_batches = plan.micro_batches(plan.quorum_size(slots), plan.quorum_size(slots) * (activation_bytes + label_bytes))
+    if plan.is_front_frozen:
+        cycle: tuple[Phase, ...] = (
+            forward_phase,
+            Phase("trunk", TRAINING_STEP_COST * trunk_flops * total_rows + UPDATE_FLOPS * (trunk_parameters + front_parameters * slots), 2),
+        )
     elif plan.u_shaped:
         cycle = (
-            forward,
-            Phase("trunk", float(trunk * n), to="front", bytes=back),
-            Phase("front", TRAIN * tail * batch, to="trunk", bytes=back),
-            replace(down, flops=BACKWARD * trunk * n - late, ops=1.0),
-            *after,
+            forward_phase,
+            Phase("trunk", float(trunk_flops * total_rows), to="front", bytes=tail_bytes),
+            Phase("front", TRAINING_STEP_COST * tail_flops * batch, to="trunk", bytes=tail_bytes),
+            replace(gradient_phase, flops=BACKWARD_PASS_COST * trunk_flops * total_rows - deferred_flops, ops=1.0),
+            *backward_phases,
         )
     else:
-        cycle = (forward, replace(down, flops=TRAIN * trunk * n - late, ops=parts, parts=parts), *after)
-    exact = not plan.frozen and not plan.own  # the last update of a round comes before its checkpoint, and overlaps nothing
-    last = (replace(down, often=1.0 / parts), after[0]) if plan.own or parts > 1 else ()  # the last Cuts, and the backward pass after them
-    whole, optimiser = local + rest, 2 if job.train.optimizer != "sgd" else 1 if job.train.momentum else 0
-    return Demands(
-        title=f"cut after {spec.block_names[first - 1]}",
-        settings={"cut": first},
-        blocks=first,
+        cycle = (
+            forward_phase,
+            replace(gradient_phase, flops=TRAINING_STEP_COST * trunk_flops * total_rows - deferred_flops, ops=micro_batches, parts=micro_batches),
+            *backward_phases,
+        )
+    syncs_every_step = (
+        not plan.is_front_frozen and not plan.takes_local_steps
+    )  # the last update of a round comes before its checkpoint, and overlaps nothing
+    final_phases = (
+        (replace(gradient_phase, often=1.0 / micro_batches), backward_phases[0]) if plan.takes_local_steps or micro_batches > 1 else ()
+    )  # the last Cuts, and the backward pass after them
+    total_parameters, optimiser_copies = front_parameters + trunk_parameters, 2 if job.train.optimizer != "sgd" else 1 if job.train.momentum else 0
+    return Requirements(
+        title=f"cut after {spec.block_names[trunk_start - 1]}",
+        settings={"cut": trunk_start},
+        blocks=trunk_start,
         cycle=cycle,
         cycles=plan.round_steps,
-        overlaps=plan.frozen,
-        chosen=chosen,
+        overlaps=plan.is_front_frozen,
+        chosen=sample_size,
         waits_for=1.0 - plan.straggler_rate,
-        beside=() if plan.frozen else (replace(update, often=1.0 - exact / plan.round_steps),),
-        head_start=last
-        if plan.own
+        beside=() if plan.is_front_frozen else (replace(update_phase, often=1.0 - syncs_every_step / plan.round_steps),),
+        head_start=final_phases
+        if plan.takes_local_steps
         else (
-            *last,
-            replace(after[-1], flops=0.0, ops=0.0),
+            *final_phases,
+            replace(backward_phases[-1], flops=0.0, ops=0.0),
         ),
-        round=(*((update,) if exact else ()), *evaluation(job, spec, "trunk", test_examples), Phase("trunk", 0.0, 0.0, saves=1)),
+        round=(
+            *((update_phase,) if syncs_every_step else ()),
+            *evaluation_phases(job, spec, "trunk", test_examples),
+            Phase("trunk", 0.0, 0.0, saves=1),
+        ),
         memory={
-            "front": worker_bytes(job, local, 2 * batch * (activations(spec, 0, first) + activations(spec, end)), 4),
-            "trunk": worker_bytes(job, whole, (2 if plan.frozen else 3) * n * activations(spec, first - 1, end), 4 + optimiser),
+            "front": worker_memory_bytes(
+                job, front_parameters, 2 * batch * (activation_count(spec, 0, trunk_start) + activation_count(spec, trunk_end)), 4
+            ),
+            "trunk": worker_memory_bytes(
+                job,
+                total_parameters,
+                (2 if plan.is_front_frozen else 3) * total_rows * activation_count(spec, trunk_start - 1, trunk_end),
+                4 + optimiser_copies,
+            ),
         },
     )
 
 
-def _backward(plan: Plan, flops: float, local: int, weights: float, slots: int, sync: float) -> tuple[Phase, ...]:
+def _backward_phases(plan: Plan, flops: float, front_parameters: int, front_bytes: float, slots: int, sync_frequency: float) -> tuple[Phase, ...]:
     """The phases from the gradient of the cut to the next step."""
-    if not plan.own:
+    if not plan.takes_local_steps:
         return (
-            Phase("front", BACKWARD * flops, to="trunk", bytes=weights),
-            Phase("trunk", UPDATE_FLOPS * local * slots, to="front", bytes=weights, cast=True),
+            Phase("front", BACKWARD_PASS_COST * flops, to="trunk", bytes=front_bytes),
+            Phase("trunk", UPDATE_FLOPS * front_parameters * slots, to="front", bytes=front_bytes, cast=True),
         )
     return (
-        Phase("front", BACKWARD * flops + UPDATE_FLOPS * local),
-        Phase("front", 0.0, 0.0, to="trunk", bytes=weights, often=sync),
-        Phase("trunk", UPDATE_FLOPS * local * slots, to="front", bytes=weights, cast=True, often=sync),
+        Phase("front", BACKWARD_PASS_COST * flops + UPDATE_FLOPS * front_parameters),
+        Phase("front", 0.0, 0.0, to="trunk", bytes=front_bytes, often=sync_frequency),
+        Phase("trunk", UPDATE_FLOPS * front_parameters * slots, to="front", bytes=front_bytes, cast=True, often=sync_frequency),
     )

@@ -1,8 +1,8 @@
 """Federated evaluation of fcddt: each front evaluates the cut model on its held-out rows, while training waits. Pure.
 
     trunk -> fronts  Evaluate     the front's weights
-    front -> trunk   HeldRows     activations of one batch of its held-out rows, without labels
-    trunk -> front   HeldOutputs  the trunk's outputs for them; these two repeat for each batch
+    front -> trunk   HeldOutActivations     activations of one batch of its held-out rows, without labels
+    trunk -> front   HeldOutOutputs  the trunk's outputs for them; these two repeat for each batch
     front -> trunk   Evaluated    loss and metrics of all its rows
 
 Samples and labels stay on their node, and the trunk's weights on theirs. `wire` is not applied, so the metrics are those of the joined model.
@@ -12,10 +12,10 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from fog_common.runtime.machine import Command, Delivered, Event, Failed, Handle, Joined, Left, Numbers, Ran, Ref, Run, Send, Waiting
-from fog_learning.research.fcddt.messages import Evaluate, Evaluated, HeldOutputs, HeldRows, Plan
+from fog_common.runtime.machine import Command, Delivered, Event, Handle, Joined, Left, Metrics, OpCompleted, OpFailed, Ref, RunOp, Send, Waiting
+from fog_learning.research.fcddt.messages import FrontEvaluationRequest, FrontEvaluationResult, HeldOutActivations, HeldOutOutputs, Plan
 
-TAG = "held"
+EVALUATION_TAG = "held"
 """First part of the tags of its ops."""
 OUTPUTS = Handle("outputs")
 
@@ -23,73 +23,96 @@ OUTPUTS = Handle("outputs")
 class TrunkEvaluation(Struct):
     """The trunk's side of one evaluation. It waits for as many of the live fronts as a step does, so at least for one."""
 
-    call: Evaluate
-    owed: dict[str, int]
+    request: FrontEvaluationRequest = field(name="call")
+    awaited_fronts: dict[str, int] = field(name="owed")
     """Task -> slot, of the fronts that have not answered."""
-    since: float
-    parts: dict[int, Numbers] = field(default_factory=dict)
+    started_at: float = field(name="since")
+    metrics_by_slot: dict[int, Metrics] = field(default_factory=dict, name="parts")
     """By slot."""
     failures: dict[int, str] = field(default_factory=dict)
     """Slot -> why it has no part."""
 
-    def step(self, event: Event, trunk: Ref) -> list[Command]:
-        at = (self.call.life, self.call.attempt)
+    def step(self, event: Event, trunk_weights: Ref) -> list[Command]:
+        evaluation_key = (self.request.trunk_instance, self.request.attempt)
         match event:
-            case Joined(peer) if peer.role == "front" and peer.slot not in self.parts:
-                self.owed[peer.task] = peer.slot
+            case Joined(peer) if peer.role == "front" and peer.slot not in self.metrics_by_slot:
+                self.awaited_fronts[peer.task] = peer.slot
                 self.failures.pop(peer.slot, None)
-                return [Send(peer.task, self.call, latest=True)]
+                return [Send(peer.task, self.request, latest=True)]
             case Left(peer, False):
-                self.owed.pop(peer.task, None)
-            case Delivered(sender, HeldRows(life, attempt, batch, rows)) if (life, attempt) == at and sender in self.owed:
-                return [Run("trunk_evaluate", {"trunk": trunk, "rows": rows}, (TAG, *at, sender, batch))]
-            case Ran(("held", life, attempt, str(front), int(batch)), refs) if (life, attempt) == at and front in self.owed:
-                return [Send(front, HeldOutputs(*at, batch, refs["features"]), once=True)]
-            case Failed(("held", life, attempt, str(front), _), why) if (life, attempt) == at and front in self.owed:
-                self.failures[self.owed.pop(front)] = why
-            case Delivered(sender, Evaluated(life, attempt, part, why)) if (life, attempt) == at and sender in self.owed:
-                if why:
-                    self.failures[self.owed.pop(sender)] = why
+                self.awaited_fronts.pop(peer.task, None)
+            case Delivered(sender, HeldOutActivations(trunk_instance, attempt, batch, rows)) if (
+                trunk_instance,
+                attempt,
+            ) == evaluation_key and sender in self.awaited_fronts:
+                return [RunOp("trunk_evaluate", {"trunk": trunk_weights, "rows": rows}, (EVALUATION_TAG, *evaluation_key, sender, batch))]
+            case OpCompleted(("held", trunk_instance, attempt, str(front), int(batch)), refs) if (
+                trunk_instance,
+                attempt,
+            ) == evaluation_key and front in self.awaited_fronts:
+                return [Send(front, HeldOutOutputs(*evaluation_key, batch, refs["features"]), once=True)]
+            case OpFailed(("held", trunk_instance, attempt, str(front), _), reason) if (
+                trunk_instance,
+                attempt,
+            ) == evaluation_key and front in self.awaited_fronts:
+                self.failures[self.awaited_fronts.pop(front)] = reason
+            case Delivered(sender, FrontEvaluationResult(trunk_instance, attempt, metrics, reason)) if (
+                trunk_instance,
+                attempt,
+            ) == evaluation_key and sender in self.awaited_fronts:
+                if reason:
+                    self.failures[self.awaited_fronts.pop(sender)] = reason
                 else:
-                    self.parts[self.owed.pop(sender)] = part
+                    self.metrics_by_slot[self.awaited_fronts.pop(sender)] = metrics
         return []
 
     def is_over(self, plan: Plan) -> bool:
-        return bool(self.failures and not self.owed) or len(self.parts) >= plan.chosen(len(self.parts) + len(self.owed))
+        return bool(self.failures and not self.awaited_fronts) or len(self.metrics_by_slot) >= plan.quorum_size(
+            len(self.metrics_by_slot) + len(self.awaited_fronts)
+        )
 
     def waiting(self, plan: Plan) -> Waiting:
-        return Waiting("the fronts' evaluations", len(self.parts), plan.chosen(len(self.parts) + len(self.owed)), tuple(self.owed), self.since)
+        return Waiting(
+            "the fronts' evaluations",
+            len(self.metrics_by_slot),
+            plan.quorum_size(len(self.metrics_by_slot) + len(self.awaited_fronts)),
+            tuple(self.awaited_fronts),
+            self.started_at,
+        )
 
 
 class FrontEvaluation(Struct):
     """A front's side of one evaluation."""
 
-    trunk: str
-    call: Evaluate
+    trunk_task: str = field(name="trunk")
+    request: FrontEvaluationRequest = field(name="call")
     slot: int
     batch: int = 0
     """The batch whose activations are computed, or are with the trunk."""
     outputs: Handle | None = None
     """The model's outputs for the batches before it. The host drops values that no state names."""
-    waits: bool = False
+    awaits_outputs: bool = field(default=False, name="waits")
     """For the trunk's outputs."""
 
-    def run(self, refs: dict[str, Ref]) -> Run:
-        tag, numbers = (TAG, self.call.life, self.call.attempt, self.batch), {"slot": self.slot, "batch": self.batch}
-        return Run("front_evaluate", {"local": self.call.local, **refs}, tag, {**numbers}, {"outputs": OUTPUTS})
+    def evaluation_op(self, refs: dict[str, Ref]) -> RunOp:
+        tag, params = (EVALUATION_TAG, self.request.trunk_instance, self.request.attempt, self.batch), {"slot": self.slot, "batch": self.batch}
+        return RunOp("front_evaluate", {"local": self.request.front_weights, **refs}, tag, {**params}, {"outputs": OUTPUTS})
 
     def step(self, event: Event) -> list[Command]:
-        at = (self.call.life, self.call.attempt)
+        evaluation_key = (self.request.trunk_instance, self.request.attempt)
         match event:
-            case Ran(tag, refs) if tag == (TAG, *at, self.batch) and "rows" in refs:
-                self.outputs, self.waits = OUTPUTS, True
-                return [Send(self.trunk, HeldRows(*at, self.batch, refs["rows"]), once=True)]
-            case Delivered(_, HeldOutputs(life, attempt, batch, features)) if (life, attempt, batch) == (*at, self.batch) and self.waits:
-                self.batch, self.waits = self.batch + 1, False
-                return [self.run({"features": features, "outputs": OUTPUTS})]
-            case Ran(tag, _, numbers) if tag == (TAG, *at, self.batch):
+            case OpCompleted(tag, refs) if tag == (EVALUATION_TAG, *evaluation_key, self.batch) and "rows" in refs:
+                self.outputs, self.awaits_outputs = OUTPUTS, True
+                return [Send(self.trunk_task, HeldOutActivations(*evaluation_key, self.batch, refs["rows"]), once=True)]
+            case Delivered(_, HeldOutOutputs(trunk_instance, attempt, batch, features)) if (trunk_instance, attempt, batch) == (
+                *evaluation_key,
+                self.batch,
+            ) and self.awaits_outputs:
+                self.batch, self.awaits_outputs = self.batch + 1, False
+                return [self.evaluation_op({"features": features, "outputs": OUTPUTS})]
+            case OpCompleted(tag, _, metrics) if tag == (EVALUATION_TAG, *evaluation_key, self.batch):
                 self.outputs = None
-                return [Send(self.trunk, Evaluated(*at, numbers))]
-            case Failed(tag, why) if tag == (TAG, *at, self.batch):
-                return [Send(self.trunk, Evaluated(*at, why=why or "it failed"))]
+                return [Send(self.trunk_task, FrontEvaluationResult(*evaluation_key, metrics))]
+            case OpFailed(tag, reason) if tag == (EVALUATION_TAG, *evaluation_key, self.batch):
+                return [Send(self.trunk_task, FrontEvaluationResult(*evaluation_key, reason=reason or "it failed"))]
         return []

@@ -2,11 +2,40 @@
 
 from __future__ import annotations
 
-from fog_common.runtime.machine import Cancel, Command, Delivered, Event, Failed, Handle, Machine, Ran, Ref, Rewound, Run, Send, Started, Waiting
-from fog_learning.research.fcddt.evaluation import TAG, FrontEvaluation
-from fog_learning.research.fcddt.messages import Cut, Evaluate, Features, FrontRows, Go, Heads, HeldOutputs, Local, NoStep, Plan, Step
+from msgspec import field
 
-LOCAL, OPT, GRAPH, TAIL = (Handle(name) for name in ("local", "opt", "graph", "tail"))
+from fog_common.runtime.machine import (
+    Cancel,
+    Command,
+    Delivered,
+    Event,
+    Handle,
+    Machine,
+    OpCompleted,
+    OpFailed,
+    Ref,
+    Restored,
+    RunOp,
+    Send,
+    Started,
+    Waiting,
+)
+from fog_learning.research.fcddt.evaluation import EVALUATION_TAG, FrontEvaluation
+from fog_learning.research.fcddt.messages import (
+    ContinueSteps,
+    CutGradient,
+    FrontActivations,
+    FrontEvaluationRequest,
+    FrontStepFailed,
+    FrontUpdate,
+    HeldOutOutputs,
+    Plan,
+    StepCall,
+    TailGradient,
+    TrunkOutputs,
+)
+
+FRONT_WEIGHTS, OPT, GRAPH, TAIL_GRADIENTS = (Handle(name) for name in ("local", "opt", "graph", "tail"))
 
 
 class Front(Machine):
@@ -14,158 +43,230 @@ class Front(Machine):
 
     plan: Plan
     slot: int
-    trunk: str = ""
-    life: str = ""
-    given: tuple[int, int] = (0, 0)
-    """(number, attempt) of the Step that brought `local`."""
-    at: tuple[int, int] = (0, 0)
+    trunk_task: str = field(default="", name="trunk")
+    trunk_instance: str = field(default="", name="life")
+    weights_from_step: tuple[int, int] = field(default=(0, 0), name="given")
+    """(number, attempt) of the Step that brought `front_weights`."""
+    current_step: tuple[int, int] = field(default=(0, 0), name="at")
     """The newest (number, attempt) that the trunk asked for."""
-    until: int = 0
+    until_step: int = field(default=0, name="until")
     """The last step whose forward the trunk asked for."""
-    begun: int = 0
+    last_started_step: int = field(default=0, name="begun")
     """The newest step of this attempt whose forward was begun."""
-    local: Ref | None = None
+    front_weights: Ref | None = field(default=None, name="local")
     opt: Ref | None = None
     graph: Handle | None = None
-    tail: Handle | None = None
-    next: int = 0
-    batch: int = 0
+    tail_gradients: Handle | None = field(default=None, name="tail")
+    next_step: int = field(default=0, name="next")
+    batch_examples: int = field(default=0, name="batch")
     """Examples of the step that runs."""
-    seen: int = 0
+    examples_since_sync: int = field(default=0, name="seen")
     """Examples of the own steps since the last sync."""
-    running: str = ""
+    running_op: str = field(default="", name="running")
     """The op whose end is awaited; '' for a front_step, which is never cancelled."""
-    waits: str = "step"
-    since: float = 0.0
+    waiting_for: str = field(default="step", name="waits")
+    waiting_since: float = field(default=0.0, name="since")
     evaluation: FrontEvaluation | None = None
     """The newest federated evaluation."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
-            case Started() | Rewound():
-                self.since = now
-            case Delivered(sender, Evaluate() as call):
-                return self._evaluate(sender, call)
-            case Delivered(_, HeldOutputs()):
+            case Started() | Restored():
+                self.waiting_since = now
+            case Delivered(sender, FrontEvaluationRequest() as call):
+                return self._start_evaluation(sender, call)
+            case Delivered(_, HeldOutOutputs()):
                 return self.evaluation.step(event) if self.evaluation else []
-            case Ran(tag) | Failed(tag) if tag[0] == TAG:
+            case OpCompleted(tag) | OpFailed(tag) if tag[0] == EVALUATION_TAG:
                 return self.evaluation.step(event) if self.evaluation else []
-            case Delivered(sender, Step() as call):
-                return self._given(sender, call, now)
-            case Delivered(_, Go(life, number, attempt, until)):
-                self._meet(life)
-                return self._go((number, attempt), until, now)
-            case Delivered(_, Features(life, number, attempt, features, total)) if self._is_at(life, number, attempt) and self.graph is not None:
-                assert self.local is not None
-                numbers = {**self._numbers(number), "total": total, "own": int(self.plan.own)}
-                self._wait("", now, "head")
-                return [Run("front_head", {"local": self.local, "features": features}, ("head", *self._tag()), numbers, {"tail": TAIL})]
-            case Delivered(_, Cut(life, number, attempt, cut, after)) if self._is_at(life, number, attempt):
-                return self._cut(cut, after, now)
-            case Ran(("forward", life, number, attempt), refs, numbers) if life == self.life and self._is_wanted(int(number), int(attempt)):
+            case Delivered(sender, StepCall() as call):
+                return self._on_step_call(sender, call, now)
+            case Delivered(_, ContinueSteps(trunk_instance, step_number, attempt, until_step)):
+                self._track_trunk(trunk_instance)
+                return self._advance_to_step((step_number, attempt), until_step, now)
+            case Delivered(_, TrunkOutputs(trunk_instance, step_number, attempt, features, total_rows)) if (
+                self._is_current_step(trunk_instance, step_number, attempt) and self.graph is not None
+            ):
+                assert self.front_weights is not None
+                values = {**self._op_params(step_number), "total": total_rows, "own": int(self.plan.takes_local_steps)}
+                self._set_waiting("", now, "head")
+                return [
+                    RunOp(
+                        "front_head",
+                        {"local": self.front_weights, "features": features},
+                        ("head", *self._step_key()),
+                        values,
+                        {"tail": TAIL_GRADIENTS},
+                    )
+                ]
+            case Delivered(_, CutGradient(trunk_instance, step_number, attempt, cut_gradient, next_step)) if self._is_current_step(
+                trunk_instance, step_number, attempt
+            ):
+                return self._on_cut_gradient(cut_gradient, next_step, now)
+            case OpCompleted(("forward", trunk_instance, step_number, attempt), refs, values) if (
+                trunk_instance == self.trunk_instance and self._is_requested_step(int(step_number), int(attempt))
+            ):
                 self.graph = GRAPH if "graph" in refs else None
-                self.batch = int(numbers["examples"])
-                self._wait("gradient of the cut" if not self.plan.frozen else "step", now)
-                return [Send(self.trunk, FrontRows(self.life, int(number), int(attempt), self.slot, refs["rows"], self.batch), once=True)]
-            case Ran(("head", *at), refs, numbers) if at == [*self._tag()]:
-                self.tail = TAIL
-                self._wait("gradient of the cut", now)
-                return [Send(self.trunk, Heads(self.life, *self.at, self.slot, refs["heads"], numbers["loss"]), once=True)]
-            case Ran(("backward", *at), refs) if at == [*self._tag()]:
-                self.graph = self.tail = None
-                self._wait("step", now)
-                return [Send(self.trunk, Local(self.life, *self.at, self.slot, refs["gradient"], self.batch), once=True)]
-            case Ran(("step", life, number, attempt), refs) if life == self.life and self.local == LOCAL:
-                self.local, self.opt = refs["local"], refs["opt"]
-                if (number, attempt) != self.at or not self.plan.is_sync(int(number)):
+                self.batch_examples = int(values["examples"])
+                self._set_waiting("gradient of the cut" if not self.plan.is_front_frozen else "step", now)
+                return [
+                    Send(
+                        self.trunk_task,
+                        FrontActivations(self.trunk_instance, int(step_number), int(attempt), self.slot, refs["rows"], self.batch_examples),
+                        once=True,
+                    )
+                ]
+            case OpCompleted(("head", *step_key), refs, values) if step_key == [*self._step_key()]:
+                self.tail_gradients = TAIL_GRADIENTS
+                self._set_waiting("gradient of the cut", now)
+                return [
+                    Send(self.trunk_task, TailGradient(self.trunk_instance, *self.current_step, self.slot, refs["heads"], values["loss"]), once=True)
+                ]
+            case OpCompleted(("backward", *step_key), refs) if step_key == [*self._step_key()]:
+                self.graph = self.tail_gradients = None
+                self._set_waiting("step", now)
+                return [
+                    Send(
+                        self.trunk_task,
+                        FrontUpdate(self.trunk_instance, *self.current_step, self.slot, refs["gradient"], self.batch_examples),
+                        once=True,
+                    )
+                ]
+            case OpCompleted(("step", trunk_instance, step_number, attempt), refs) if (
+                trunk_instance == self.trunk_instance and self.front_weights == FRONT_WEIGHTS
+            ):
+                self.front_weights, self.opt = refs["local"], refs["opt"]
+                if (step_number, attempt) != self.current_step or not self.plan.is_sync(int(step_number)):
                     return []
-                self._wait("step", now)
-                return [Send(self.trunk, Local(self.life, *self.at, self.slot, self.local, self.seen), once=True)]
-            case Failed((what, life, number, attempt), why) if life == self.life and self._is_wanted(int(number), int(attempt)):
-                self._wait("step", now)
-                return [Send(self.trunk, NoStep(self.life, int(number), int(attempt), self.slot, f"{what} failed: {why}"))]
+                self._set_waiting("step", now)
+                return [
+                    Send(
+                        self.trunk_task,
+                        FrontUpdate(self.trunk_instance, *self.current_step, self.slot, self.front_weights, self.examples_since_sync),
+                        once=True,
+                    )
+                ]
+            case OpFailed((op_kind, trunk_instance, step_number, attempt), reason) if (
+                trunk_instance == self.trunk_instance and self._is_requested_step(int(step_number), int(attempt))
+            ):
+                self._set_waiting("step", now)
+                return [
+                    Send(
+                        self.trunk_task,
+                        FrontStepFailed(self.trunk_instance, int(step_number), int(attempt), self.slot, f"{op_kind} failed: {reason}"),
+                    )
+                ]
         return []
 
     def waiting(self, now: float) -> Waiting | None:
-        return Waiting(self.waits, since=self.since) if self.waits else None
+        return Waiting(self.waiting_for, since=self.waiting_since) if self.waiting_for else None
 
     def progress(self) -> int:
-        return 1 + max(0, self.at[0] - 1) // self.plan.round_steps
+        return 1 + max(0, self.current_step[0] - 1) // self.plan.round_steps
 
-    def _wait(self, what: str, now: float, running: str = "") -> None:
-        self.waits, self.since, self.running = what, now, running
+    def _set_waiting(self, waiting_for: str, now: float, running_op: str = "") -> None:
+        self.waiting_for, self.waiting_since, self.running_op = waiting_for, now, running_op
 
-    def _numbers(self, number: int) -> dict[str, float | int | str]:
-        return {"slot": self.slot, "step": number}
+    def _op_params(self, step_number: int) -> dict[str, float | int | str]:
+        return {"slot": self.slot, "step": step_number}
 
-    def _tag(self) -> tuple[str, int, int]:
-        return (self.life, *self.at)
+    def _step_key(self) -> tuple[str, int, int]:
+        return (self.trunk_instance, *self.current_step)
 
-    def _is_at(self, life: str, number: int, attempt: int) -> bool:
-        return (life, number, attempt) == self._tag()
+    def _is_current_step(self, trunk_instance: str, step_number: int, attempt: int) -> bool:
+        return (trunk_instance, step_number, attempt) == self._step_key()
 
-    def _is_wanted(self, number: int, attempt: int) -> bool:
-        return attempt == self.at[1] and self.at[0] <= number <= self.until
+    def _is_requested_step(self, step_number: int, attempt: int) -> bool:
+        return attempt == self.current_step[1] and self.current_step[0] <= step_number <= self.until_step
 
-    def _meet(self, life: str) -> None:
+    def _track_trunk(self, trunk_instance: str) -> None:
         """A message of another trunk instance ends all work for the old one."""
-        if life != self.life:
-            self.life, self.given, self.at, self.until, self.begun = life, (0, 0), (0, 0), 0, 0
-            self.local = self.opt = self.graph = self.tail = None
+        if trunk_instance != self.trunk_instance:
+            self.trunk_instance, self.weights_from_step, self.current_step, self.until_step, self.last_started_step = (
+                trunk_instance,
+                (0, 0),
+                (0, 0),
+                0,
+                0,
+            )
+            self.front_weights = self.opt = self.graph = self.tail_gradients = None
 
-    def _evaluate(self, sender: str, call: Evaluate) -> list[Command]:
-        if self.evaluation and self.evaluation.call.life == call.life and self.evaluation.call.attempt >= call.attempt:
+    def _start_evaluation(self, sender: str, request: FrontEvaluationRequest) -> list[Command]:
+        if (
+            self.evaluation
+            and self.evaluation.request.trunk_instance == request.trunk_instance
+            and self.evaluation.request.attempt >= request.attempt
+        ):
             return []  # a repeated or overtaken message
-        self.evaluation = FrontEvaluation(sender, call, self.slot)
-        return [self.evaluation.run({})]
+        self.evaluation = FrontEvaluation(sender, request, self.slot)
+        return [self.evaluation.evaluation_op({})]
 
-    def _given(self, sender: str, call: Step, now: float) -> list[Command]:
-        self._meet(call.life)
-        if (call.attempt, call.number) <= (self.given[1], self.given[0]):
+    def _on_step_call(self, sender: str, call: StepCall, now: float) -> list[Command]:
+        self._track_trunk(call.trunk_instance)
+        if (call.attempt, call.step_number) <= (self.weights_from_step[1], self.weights_from_step[0]):
             return []
-        self.trunk, self.given, self.local, self.opt, self.seen = sender, (call.number, call.attempt), call.local, None, 0
-        return self._go((call.number, call.attempt), call.until, now)
+        self.trunk_task, self.weights_from_step, self.front_weights, self.opt, self.examples_since_sync = (
+            sender,
+            (call.step_number, call.attempt),
+            call.front_weights,
+            None,
+            0,
+        )
+        return self._advance_to_step((call.step_number, call.attempt), call.until_step, now)
 
-    def _go(self, at: tuple[int, int], until: int, now: float) -> list[Command]:
+    def _advance_to_step(self, requested_step: tuple[int, int], until_step: int, now: float) -> list[Command]:
         """Go on with a newer step, or begin the same one again."""
-        stale: list[Command] = []
-        if (at[1], at[0]) > (self.at[1], self.at[0]):
-            if not self.plan.frozen or at[1] != self.at[1]:
-                stale = [Cancel((self.running, self.life, number, self.at[1])) for number in range(self.at[0], self.until + 1) if self.running]
-                self.begun, self.graph, self.tail = at[0] - 1, None, None
+        cancellations: list[Command] = []
+        if (requested_step[1], requested_step[0]) > (self.current_step[1], self.current_step[0]):
+            if not self.plan.is_front_frozen or requested_step[1] != self.current_step[1]:
+                cancellations = [
+                    Cancel((self.running_op, self.trunk_instance, step_number, self.current_step[1]))
+                    for step_number in range(self.current_step[0], self.until_step + 1)
+                    if self.running_op
+                ]
+                self.last_started_step, self.graph, self.tail_gradients = requested_step[0] - 1, None, None
             else:  # the trunk closed these steps without this node, whose activations would come too late
-                stale = [Cancel(("forward", self.life, number, at[1])) for number in range(self.at[0], min(at[0], self.until + 1))]
-            self.at, self.until = at, until
-        if self.local is None:  # the Go came before its Step
-            return stale
-        first = max(self.at[0], self.begun + 1)
-        self.begun = max(self.begun, self.until)
-        if first <= self.until:
-            self._wait("", now, "forward")
-        return [*stale, *(self._forward(number) for number in range(first, self.until + 1))]
+                cancellations = [
+                    Cancel(("forward", self.trunk_instance, step_number, requested_step[1]))
+                    for step_number in range(self.current_step[0], min(requested_step[0], self.until_step + 1))
+                ]
+            self.current_step, self.until_step = requested_step, until_step
+        if self.front_weights is None:  # the Go came before its Step
+            return cancellations
+        first_step = max(self.current_step[0], self.last_started_step + 1)
+        self.last_started_step = max(self.last_started_step, self.until_step)
+        if first_step <= self.until_step:
+            self._set_waiting("", now, "forward")
+        return [*cancellations, *(self._forward_op(step_number) for step_number in range(first_step, self.until_step + 1))]
 
-    def _forward(self, number: int) -> Run:
-        assert self.local is not None
-        into = {} if self.plan.frozen else {"graph": GRAPH}
-        return Run("front_forward", {"local": self.local}, ("forward", self.life, number, self.at[1]), self._numbers(number), into)
+    def _forward_op(self, step_number: int) -> RunOp:
+        assert self.front_weights is not None
+        into = {} if self.plan.is_front_frozen else {"graph": GRAPH}
+        return RunOp(
+            "front_forward",
+            {"local": self.front_weights},
+            ("forward", self.trunk_instance, step_number, self.current_step[1]),
+            self._op_params(step_number),
+            into,
+        )
 
-    def _cut(self, cut: Ref | None, after: int, now: float) -> list[Command]:
-        if cut is None:
-            return self._go((after, self.at[1]), after, now) if after else []
-        if self.graph is None or self.local is None:
+    def _on_cut_gradient(self, cut_gradient: Ref | None, next_step: int, now: float) -> list[Command]:
+        if cut_gradient is None:
+            return self._advance_to_step((next_step, self.current_step[1]), next_step, now) if next_step else []
+        if self.graph is None or self.front_weights is None:
             return []  # a repeated message
-        refs: dict[str, Ref] = {"graph": self.graph, "cut": cut}
-        if self.tail is not None:
-            refs["tail"] = self.tail
-        tag, numbers = self._tag(), self._numbers(self.at[0])
-        self.graph = self.tail = None
-        self._wait("", now, "" if self.plan.own else "backward")
-        if not self.plan.own:
-            return [Run("front_backward", refs, ("backward", *tag), numbers)]
-        refs["local"] = self.local
+        refs: dict[str, Ref] = {"graph": self.graph, "cut": cut_gradient}
+        if self.tail_gradients is not None:
+            refs["tail"] = self.tail_gradients
+        step_key, params = self._step_key(), self._op_params(self.current_step[0])
+        self.graph = self.tail_gradients = None
+        self._set_waiting("", now, "" if self.plan.takes_local_steps else "backward")
+        if not self.plan.takes_local_steps:
+            return [RunOp("front_backward", refs, ("backward", *step_key), params)]
+        refs["local"] = self.front_weights
         if self.opt is not None:
             refs["opt"] = self.opt
-        self.seen += self.batch
-        self.local, self.opt = LOCAL, OPT  # the following ops find the stepped values under these names
-        stepping = Run("front_step", refs, ("step", *tag), numbers, {"local": LOCAL, "opt": OPT})
-        return [stepping, *(self._go((after, self.at[1]), after, now) if after else [])]
+        self.examples_since_sync += self.batch_examples
+        self.front_weights, self.opt = FRONT_WEIGHTS, OPT  # the following ops find the stepped values under these names
+        step_op = RunOp("front_step", refs, ("step", *step_key), params, {"local": FRONT_WEIGHTS, "opt": OPT})
+        return [step_op, *(self._advance_to_step((next_step, self.current_step[1]), next_step, now) if next_step else [])]

@@ -5,17 +5,17 @@ from __future__ import annotations
 import math
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import Numbers, Ref
-from fog_common.wire.types import AnyFloat, Round, Text, Whole, Word
+from fog_common.runtime.machine import Metrics, Ref
+from fog_common.wire.types import AnyFloat, NonNegativeInt, Round, ShortStr, Text
 from fog_learning.core.costs.cut_codecs import CutCodec
 from fog_learning.job.sections import Count
 
-MICRO_BATCH_BYTES: Final = 512 * 1024
+MIN_MICRO_BATCH_BYTES: Final = 512 * 1024
 """Least bytes of activations in a micro-batch: sending fewer early gains less than a further op costs."""
-MICRO_BATCHES: Final = 4
+MAX_MICRO_BATCHES: Final = 4
 """Most micro-batches of a step."""
 
 
@@ -43,172 +43,172 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
     `{quantize: 4}` or `{topk: 0.1}` send fewer bytes, but lose precision."""
 
     @property
-    def frozen(self) -> bool:
+    def is_front_frozen(self) -> bool:
         return self.backward == "frozen_front"
 
     @property
-    def own(self) -> bool:
+    def takes_local_steps(self) -> bool:
         """Whether the nodes take steps of their own between syncs."""
-        return self.sync_every > 1 and not self.frozen
+        return self.sync_every > 1 and not self.is_front_frozen
 
     @property
-    def pipelines(self) -> bool:
+    def is_pipelined(self) -> bool:
         """Whether some fronts may get their gradient while the trunk computes that of others."""
-        return not self.frozen and not self.u_shaped
+        return not self.is_front_frozen and not self.u_shaped
 
     def micro_batches(self, fronts: int, size_bytes: float) -> int:
         """Number of ops among which the trunk divides the fronts of a step. size_bytes: of all their rows."""
-        return max(1, min(fronts, MICRO_BATCHES, int(size_bytes // MICRO_BATCH_BYTES))) if self.pipelines else 1
+        return max(1, min(fronts, MAX_MICRO_BATCHES, int(size_bytes // MIN_MICRO_BATCH_BYTES))) if self.is_pipelined else 1
 
     def is_sync(self, step: int) -> bool:
         return step % self.sync_every == 0
 
-    def chosen(self, live: int) -> int:
+    def quorum_size(self, live_count: int) -> int:
         """Number of the `live` fronts that make up a step."""
-        return max(1, math.ceil((1.0 - self.straggler_rate) * live - 1e-9))
+        return max(1, math.ceil((1.0 - self.straggler_rate) * live_count - 1e-9))
 
 
-def cut_at(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, int]:
+def trunk_block_range(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, int]:
     """(first block of the trunk, first block of the tail or the number of blocks). ConfigError for an impossible cut."""
-    names, end = ", ".join(blocks), len(blocks) - (plan.tail if plan.u_shaped else 0)
+    names, trunk_end = ", ".join(blocks), len(blocks) - (plan.tail if plan.u_shaped else 0)
     if len(blocks) < 2:
         raise ConfigError(f"method.cut: the model has one block with weights ({names}), and a cut needs two; choose a method that trains it uncut")
     if isinstance(plan.cut, str):
         if plan.cut not in blocks:
             raise ConfigError(f"method.cut: the model has no block {plan.cut!r}; it has {names}")
-        first = blocks.index(plan.cut) + 1
+        trunk_start = blocks.index(plan.cut) + 1
     else:
-        first = plan.cut
-    if not 1 <= first < len(blocks):
-        side = "nodes" if first >= len(blocks) else "trunk"
+        trunk_start = plan.cut
+    if not 1 <= trunk_start < len(blocks):
+        side = "nodes" if trunk_start >= len(blocks) else "trunk"
         raise ConfigError(
             f"method.cut: {plan.cut!r} puts every block on the {side}; the model has {len(blocks)} blocks ({names}), cut 1 to {len(blocks) - 1}"
         )
-    if first >= end:
+    if trunk_start >= trunk_end:
         raise ConfigError(
             f"method.tail: {plan.tail} blocks after the cut at {plan.cut!r} leave the trunk none; the model has {len(blocks)} ({names})"
         )
-    return first, end
+    return trunk_start, trunk_end
 
 
 # -- messages. life: the trunk instance; (number, attempt): the step and how often it was begun ------------------------------
 
 
-class Step(Struct, frozen=True, tag="Step"):
+class StepCall(Struct, frozen=True, tag="Step"):
     """Trunk -> fronts: forward steps number..until with these weights."""
 
-    life: Word
-    number: Round
-    attempt: Whole
-    local: Ref
-    until: Round
+    trunk_instance: ShortStr = field(name="life")
+    step_number: Round = field(name="number")
+    attempt: NonNegativeInt
+    front_weights: Ref = field(name="local")
+    until_step: Round = field(name="until")
 
 
-class Go(Struct, frozen=True, tag="Go"):
+class ContinueSteps(Struct, frozen=True, tag="Go"):
     """Trunk -> fronts: forward steps number..until with the weights of the last Step."""
 
-    life: Word
-    number: Round
-    attempt: Whole
-    until: Round
+    trunk_instance: ShortStr = field(name="life")
+    step_number: Round = field(name="number")
+    attempt: NonNegativeInt
+    until_step: Round = field(name="until")
 
 
-class FrontRows(Struct, frozen=True, tag="Rows"):
+class FrontActivations(Struct, frozen=True, tag="Rows"):
     """Front -> trunk: activations at the cut, and labels unless u_shaped, of the front's batch."""
 
-    life: Word
-    number: Round
-    attempt: Whole
-    slot: Whole
-    rows: Ref
-    examples: Whole
+    trunk_instance: ShortStr = field(name="life")
+    step_number: Round = field(name="number")
+    attempt: NonNegativeInt
+    slot: NonNegativeInt
+    activations: Ref = field(name="rows")
+    examples: NonNegativeInt
 
 
-class Features(Struct, frozen=True, tag="Features"):
+class TrunkOutputs(Struct, frozen=True, tag="Features"):
     """Trunk -> front (u_shaped): the trunk's output for the front's rows. total: rows of all fronts in this step."""
 
-    life: Word
-    number: Round
-    attempt: Whole
+    trunk_instance: ShortStr = field(name="life")
+    step_number: Round = field(name="number")
+    attempt: NonNegativeInt
     features: Ref
-    total: Whole
+    total_rows: NonNegativeInt = field(name="total")
 
 
-class Heads(Struct, frozen=True, tag="Heads"):
+class TailGradient(Struct, frozen=True, tag="Heads"):
     """Front -> trunk (u_shaped): dl/dfeatures, and this front's part of the loss."""
 
-    life: Word
-    number: Round
-    attempt: Whole
-    slot: Whole
-    heads: Ref
+    trunk_instance: ShortStr = field(name="life")
+    step_number: Round = field(name="number")
+    attempt: NonNegativeInt
+    slot: NonNegativeInt
+    gradient: Ref = field(name="heads")
     loss: AnyFloat
 
 
-class Cut(Struct, frozen=True, tag="Cut"):
+class CutGradient(Struct, frozen=True, tag="Cut"):
     """Trunk -> front: dl/dz of the front's rows (None: they came too late). next: the step that the front begins by itself; 0: wait for Step."""
 
-    life: Word
-    number: Round
-    attempt: Whole
-    cut: Ref | None
-    next: Round = 0
+    trunk_instance: ShortStr = field(name="life")
+    step_number: Round = field(name="number")
+    attempt: NonNegativeInt
+    gradient: Ref | None = field(name="cut")
+    next_step: Round = field(default=0, name="next")
 
 
-class Local(Struct, frozen=True, tag="Local"):
+class FrontUpdate(Struct, frozen=True, tag="Local"):
     """Front -> trunk: its gradient (sync_every 1), or its weights and their examples since the last sync."""
 
-    life: Word
-    number: Round
-    attempt: Whole
-    slot: Whole
-    local: Ref
-    examples: Whole
+    trunk_instance: ShortStr = field(name="life")
+    step_number: Round = field(name="number")
+    attempt: NonNegativeInt
+    slot: NonNegativeInt
+    gradient_or_weights: Ref = field(name="local")
+    examples: NonNegativeInt
 
 
-class NoStep(Struct, frozen=True, tag="Trouble"):
+class FrontStepFailed(Struct, frozen=True, tag="Trouble"):
     """Front -> trunk: the front cannot do this step. why: the reason, for a person."""
 
-    life: Word
-    number: Round
-    attempt: Whole
-    slot: Whole
-    why: Text
+    trunk_instance: ShortStr = field(name="life")
+    step_number: Round = field(name="number")
+    attempt: NonNegativeInt
+    slot: NonNegativeInt
+    reason: Text = field(name="why")
 
 
 # -- federated evaluation (fog_learning.research.fcddt.evaluation) --------------------------
 
 
-class Evaluate(Struct, frozen=True, tag="Evaluate"):
+class FrontEvaluationRequest(Struct, frozen=True, tag="Evaluate"):
     """Trunk -> fronts: evaluate the model on the held-out rows, with these weights on the node."""
 
-    life: Word
-    attempt: Whole
-    local: Ref
+    trunk_instance: ShortStr = field(name="life")
+    attempt: NonNegativeInt
+    front_weights: Ref = field(name="local")
 
 
-class HeldRows(Struct, frozen=True, tag="HeldRows"):
+class HeldOutActivations(Struct, frozen=True, tag="HeldRows"):
     """Front -> trunk: activations at the cut of one batch of held-out rows. batch: its number, from 0."""
 
-    life: Word
-    attempt: Whole
-    batch: Whole
-    rows: Ref
+    trunk_instance: ShortStr = field(name="life")
+    attempt: NonNegativeInt
+    batch: NonNegativeInt
+    activations: Ref = field(name="rows")
 
 
-class HeldOutputs(Struct, frozen=True, tag="HeldOutputs"):
+class HeldOutOutputs(Struct, frozen=True, tag="HeldOutputs"):
     """Trunk -> front: the trunk's outputs for that batch."""
 
-    life: Word
-    attempt: Whole
-    batch: Whole
+    trunk_instance: ShortStr = field(name="life")
+    attempt: NonNegativeInt
+    batch: NonNegativeInt
     features: Ref
 
 
-class Evaluated(Struct, frozen=True, tag="Evaluated"):
+class FrontEvaluationResult(Struct, frozen=True, tag="Evaluated"):
     """Front -> trunk. part: as in `core.evaluation_sums`; why: the reason if the evaluation failed."""
 
-    life: Word
-    attempt: Whole
-    part: Numbers = {}
-    why: Text = ""
+    trunk_instance: ShortStr = field(name="life")
+    attempt: NonNegativeInt
+    metrics: Metrics = field(default={}, name="part")
+    reason: Text = field(default="", name="why")

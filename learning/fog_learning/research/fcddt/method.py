@@ -64,37 +64,37 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.costs.cut_codecs import check_cut_codec
-from fog_learning.core.method import AUTO, LOSS, RATING, Method, ModelFacts, Role, Segments, ledger_of
-from fog_learning.job.ineffective_keys import Idle
+from fog_learning.core.method import AUTO, EVALUATION_METRICS, LOSS, Method, ModelFacts, Role, Segments, round_log_of
+from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import JobFile
-from fog_learning.models import MODELS, nominal_spec
+from fog_learning.models import MODELS, placeholder_spec
 from fog_learning.protocols.rounds.sampling import ClientSampler
-from fog_learning.research.fcddt.costs import demands, traffic
+from fog_learning.research.fcddt.costs import requirements, traffic
 from fog_learning.research.fcddt.front import Front
 from fog_learning.research.fcddt.messages import (
-    Cut,
-    Evaluate,
-    Evaluated,
-    Features,
-    FrontRows,
-    Go,
-    Heads,
-    HeldOutputs,
-    HeldRows,
-    Local,
-    NoStep,
+    ContinueSteps,
+    CutGradient,
+    FrontActivations,
+    FrontEvaluationRequest,
+    FrontEvaluationResult,
+    FrontStepFailed,
+    FrontUpdate,
+    HeldOutActivations,
+    HeldOutOutputs,
     Plan,
-    Step,
-    cut_at,
+    StepCall,
+    TailGradient,
+    TrunkOutputs,
+    trunk_block_range,
 )
 from fog_learning.research.fcddt.op_table import OPS
 from fog_learning.research.fcddt.trunk import Trunk
-from fog_learning.research.vertical.settings import CUT_MODEL
+from fog_learning.research.vertical.settings import SPLIT_MODEL_REFUSALS
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     if peer.role == "trunk":
-        return Trunk(plan=plan, ledger=ledger_of(job), sampler=ClientSampler.of(job) or UNSET)
+        return Trunk(plan=plan, round_log=round_log_of(job), sampler=ClientSampler.from_job(job) or UNSET)
     return Front(plan=plan, slot=peer.slot)
 
 
@@ -102,36 +102,36 @@ def check(job: JobFile, plan: Plan) -> None:
     check_cut_codec(plan.wire, "method.wire")
     if plan.round_steps % plan.sync_every:
         raise ConfigError(f"method.sync_every must divide method.round_steps ({plan.round_steps}), got {plan.sync_every}")
-    if plan.frozen and plan.sync_every > 1:
+    if plan.is_front_frozen and plan.sync_every > 1:
         raise ConfigError("method.sync_every: a frozen front has nothing to sync; remove the key")
-    if plan.frozen and plan.u_shaped:
+    if plan.is_front_frozen and plan.u_shaped:
         raise ConfigError("method.u_shaped: the last blocks learn on the nodes, which frozen_front does not allow; set backward: cut_gradient")
-    if job.participation is not None and job.participation.rule.listens:
+    if job.participation is not None and job.participation.rule.needs_measurements:
         raise ConfigError(
             f"participation.by: {job.participation.by} judges a node by its own update, but the fronts of fcddt take every step together, "
             "so that none has an update or a duration of its own; choose random or fair"
         )
     if job.participation is not None and job.participation.grants:
         raise ConfigError("participation.grants: a grant is for one upload in a round, but the fronts of fcddt send in every step; remove the key")
-    entry = MODELS.get(str(job.model.get("name")))
-    if plan.cut == AUTO and entry is None:
+    built_in_model = MODELS.get(str(job.model.get("name")))
+    if plan.cut == AUTO and built_in_model is None:
         raise ConfigError("method.cut: auto needs a built-in model; name the last block of your module that runs on the nodes (`fogctl models show`)")
-    if entry is not None:  # a custom module is cut on a node, by the preflight
-        cut_at(plan if plan.cut != AUTO else replace(plan, cut=1), nominal_spec(job.model).block_names)
+    if built_in_model is not None:  # a custom module is cut on a node, by the preflight
+        trunk_block_range(plan if plan.cut != AUTO else replace(plan, cut=1), placeholder_spec(job.model).block_names)
 
 
-def idle(job: JobFile, plan: Plan) -> Iterator[Idle]:
+def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
     if not plan.u_shaped:
-        yield Idle("method", ("tail",), "the trunk has all blocks behind the cut", "set u_shaped: true")
+        yield IneffectiveKeys("method", ("tail",), "the trunk has all blocks behind the cut", "set u_shaped: true")
 
 
-def cut(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, ...]:
+def cut_points(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, ...]:
     """(first block of the trunk, first block of the tail or the number of blocks). ConfigError for an impossible cut."""
-    return cut_at(plan, blocks)
+    return trunk_block_range(plan, blocks)
 
 
 def preflight(model: ModelFacts, plan: Plan) -> list[str]:
-    cut_at(plan, model.blocks)
+    trunk_block_range(plan, model.blocks)
     return []
 
 
@@ -146,17 +146,33 @@ METHOD = Method(
         Role("front", Front, bound="slot", talks_to=("trunk",)),
         Role("trunk", Trunk, bound="free", stateful=True, insight=True, talks_to=("front",), casts_to=("front",)),
     ),
-    messages=(Step, Go, FrontRows, Features, Heads, Cut, Local, NoStep, Evaluate, HeldRows, HeldOutputs, Evaluated),
+    messages=(
+        StepCall,
+        ContinueSteps,
+        FrontActivations,
+        TrunkOutputs,
+        TailGradient,
+        CutGradient,
+        FrontUpdate,
+        FrontStepFailed,
+        FrontEvaluationRequest,
+        HeldOutActivations,
+        HeldOutOutputs,
+        FrontEvaluationResult,
+    ),
     ops=OPS,
     root="trunk",
     build=build,
     sections=("data", "train", "participation", "evaluation"),
-    headline=(RATING, LOSS),
+    headline=(EVALUATION_METRICS, LOSS),
     check=check,
-    idle=idle,
+    idle=ineffective_keys,
     preflight=preflight,
-    demands=demands,
+    demands=requirements,
     traffic=traffic,
-    segments=Segments("cut", cut),
-    refuses={**CUT_MODEL, "robust_rule": "computes one gradient on the rows of all nodes together, so the trunk has no updates of nodes to compare"},
+    segments=Segments("cut", cut_points),
+    refuses={
+        **SPLIT_MODEL_REFUSALS,
+        "robust_rule": "computes one gradient on the rows of all nodes together, so the trunk has no updates of nodes to compare",
+    },
 )

@@ -23,22 +23,30 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer, RoundRecord
-from fog_common.wire.control.pair_matrix import MOST_PAIRED
-from fog_learning.core.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, role_bytes, value_bytes
-from fog_learning.core.costs.traffic import Count
-from fog_learning.core.method import LOSS, RATING, Headline, Method, Role, ledger_of
-from fog_learning.core.op import Arguments, Op, Work
+from fog_common.wire.control.pair_matrix import MAX_PAIRED_SLOTS
+from fog_learning.core.costs.demands import (
+    BENCHMARK_MODEL_BLOCKS,
+    TRAINING_STEP_COST,
+    UPDATE_FLOPS,
+    Phase,
+    Requirements,
+    role_memory_bytes,
+    value_bytes,
+)
+from fog_learning.core.costs.traffic import TrafficEstimate
+from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, PrimaryMetric, Role, round_log_of
+from fog_learning.core.op import Arguments, Op, Workload
 from fog_learning.core.op_table import OPS
 from fog_learning.core.round_settings import StarSettings
-from fog_learning.job.ineffective_keys import refuse_idle
+from fog_learning.job.ineffective_keys import refuse_ineffective_keys
 from fog_learning.job.sections import Evaluation, JobFile
 from fog_learning.models import ModelSpec
-from fog_learning.protocols.rounds.quorum_and_deadline import Closing
+from fog_learning.protocols.rounds.quorum_and_deadline import RoundClosingPolicy
 from fog_learning.protocols.rounds.sampling import ClientSampler
-from fog_learning.protocols.rounds.strikes import Strikes
+from fog_learning.protocols.rounds.strikes import StrikeCounter
 from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update
 from fog_learning.protocols.star.trainer import TrainerOps
-from fog_learning.research.fmtl.machines import MultiTaskServer, OwnCalls, SubproblemSolver
+from fog_learning.research.fmtl.machines import MultiTaskServer, PersonalisedTrainerPool, SubproblemSolver
 from fog_learning.research.fmtl.plan import MultiTaskPlan
 
 SERVER_COPIES: Final = 10
@@ -50,74 +58,85 @@ def mixing_flops(parameters: int, slots: float) -> float:
     return slots * (UPDATE_FLOPS * parameters + 2.0 * slots * (parameters + slots))
 
 
-def mixing(work: Work, numbers: Arguments) -> float:
-    return mixing_flops(work.parameters, float(numbers["slots"]))
+def calls_op_flops(workload: Workload, params: Arguments) -> float:
+    return mixing_flops(workload.parameters, float(params["slots"]))
 
 
-def taking(work: Work, numbers: Arguments) -> float:
-    return UPDATE_FLOPS * work.parameters * float(numbers["slots"]) + 2.0 * float(numbers["relate"]) * mixing(work, numbers)
+def take_sums_flops(workload: Workload, params: Arguments) -> float:
+    return UPDATE_FLOPS * workload.parameters * float(params["slots"]) + 2.0 * float(params["relate"]) * calls_op_flops(workload, params)
 
 
-def demands(job: JobFile, plan: MultiTaskPlan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
-    steps, layer = plan.local_steps, spec.facts()[-1].parameters
-    size, chosen = float(layer * value_bytes(job)), None if job.participation is None else job.participation.among(slots)
-    trainer = Phase("trainer", TRAIN * spec.flops * job.train.batch_size * steps, to="server", bytes=size, steps=steps / STANDARD_BLOCKS, saves=1)
-    server = Phase("server", mixing_flops(layer, slots), (chosen or slots) + 2, to="trainer", bytes=2 * size, saves=1)
+def requirements(job: JobFile, plan: MultiTaskPlan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
+    steps, layer_parameters = plan.local_steps, spec.facts()[-1].parameters
+    layer_bytes, sample_size = float(layer_parameters * value_bytes(job)), None if job.participation is None else job.participation.sample_size(slots)
+    trainer_phase = Phase(
+        "trainer",
+        TRAINING_STEP_COST * spec.flops * job.train.batch_size * steps,
+        to="server",
+        bytes=layer_bytes,
+        steps=steps / BENCHMARK_MODEL_BLOCKS,
+        saves=1,
+    )
+    server_phase = Phase("server", mixing_flops(layer_parameters, slots), (sample_size or slots) + 2, to="trainer", bytes=2 * layer_bytes, saves=1)
     memory = {
-        "trainer": role_bytes(job, spec, 4, trains=True),
-        "server": role_bytes(job, spec, 2 + SERVER_COPIES * slots * layer / spec.parameters, light=True),
+        "trainer": role_memory_bytes(job, spec, 4, trains=True),
+        "server": role_memory_bytes(job, spec, 2 + SERVER_COPIES * slots * layer_parameters / spec.parameters, torch_free=True),
     }
-    return (Demands(title="", cycle=(trainer, server), steps=steps, chosen=chosen, waits_for=job.stragglers.quorum, memory=memory),)
+    return (
+        Requirements(title="", cycle=(trainer_phase, server_phase), steps=steps, chosen=sample_size, waits_for=job.stragglers.quorum, memory=memory),
+    )
 
 
-def traffic(job: JobFile, plan: MultiTaskPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
+def traffic(
+    job: JobFile, plan: MultiTaskPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None
+) -> TrafficEstimate | None:
     """The paper sends one layer each way."""
-    layers = float(spec.facts()[-1].parameters * value_bytes(job) * sum(record.updates for record in records))
-    return Count(plan.local_steps * len(records), 3 * layers, 2 * layers)
+    layer_bytes = float(spec.facts()[-1].parameters * value_bytes(job) * sum(record.updates for record in records))
+    return TrafficEstimate(plan.local_steps * len(records), 3 * layer_bytes, 2 * layer_bytes)
 
 
-GAP: Final = Headline("gap", "duality gap of a row", better="less")
-ON_ROWS: Final = "fog_learning.research.fmtl.ops.solver:"
-PLAIN: Final = "fog_learning.research.fmtl.ops.relations:"
+DUALITY_GAP: Final = PrimaryMetric("gap", "duality gap of a row", better="less")
+SOLVER_OPS_PREFIX: Final = "fog_learning.research.fmtl.ops.solver:"
+RELATION_OPS_PREFIX: Final = "fog_learning.research.fmtl.ops.relations:"
 
 
 def build(job: JobFile, plan: MultiTaskPlan, peer: Peer) -> Machine:
-    steps = StarSettings(local_steps=plan.local_steps)
+    star_settings = StarSettings(local_steps=plan.local_steps)
     if peer.role == "trainer":
         ops = TrainerOps("ascend_duals", "rate_last_layer", keeps=True)
-        return SubproblemSolver(plan=steps, slot=peer.slot, ops=ops, most_steps=plan.local_steps, work_s=plan.work_s)
-    ledger, rules = ledger_of(job), job.averaging
+        return SubproblemSolver(plan=star_settings, slot=peer.slot, ops=ops, max_steps=plan.local_steps, work_s=plan.work_s)
+    round_log, aggregation = round_log_of(job), job.averaging
     if job.evaluation.where == "none":  # The call that rates the result also brings each node its final model.
-        ledger.evaluation = Evaluation(where="federated", every=job.train.rounds)
+        round_log.evaluation = Evaluation(where="federated", every=job.train.rounds)
     return MultiTaskServer(
-        plan=steps,
+        plan=star_settings,
         settings=plan,
-        ledger=ledger,
-        closing=Closing(job.stragglers),
-        rules=replace(rules, rule="clipped"),  # This rule keeps the updates until the round closes.
-        clips=rules.rule == "clipped",
-        strikes=Strikes(rules.strikes),
-        trainers=OwnCalls(ClientSampler.of(job)),
+        round_log=round_log,
+        closing_policy=RoundClosingPolicy(job.stragglers),
+        aggregation=replace(aggregation, rule="clipped"),  # This rule keeps the updates until the round closes.
+        clips_updates=aggregation.rule == "clipped",
+        strikes=StrikeCounter(aggregation.strikes),
+        trainers=PersonalisedTrainerPool(ClientSampler.from_job(job)),
     )
 
 
 def check(job: JobFile, plan: MultiTaskPlan) -> None:
     if job.evaluation.where == "central":
         raise ConfigError("evaluation.where: method fmtl gives each node a personalised model; use federated or none")
-    if (nodes := job.stated_slots) > MOST_PAIRED:
-        raise ConfigError(f"nodes: method fmtl relates each pair of nodes, and takes at most {MOST_PAIRED}, not {nodes}; make several jobs")
+    if (nodes := job.stated_slots) > MAX_PAIRED_SLOTS:
+        raise ConfigError(f"nodes: method fmtl relates each pair of nodes, and takes at most {MAX_PAIRED_SLOTS}, not {nodes}; make several jobs")
     if job.train.rounds < 2 * plan.relate_every:
         raise ConfigError(f"method.relate_every: Ω is never learned in fewer than {2 * plan.relate_every} rounds; lower it, or raise train.rounds")
     if job.averaging.rule not in ("mean", "clipped"):
         raise ConfigError(f"aggregation: method fmtl keeps each node's update, and {job.averaging.rule} drops some; use clipped, or remove the key")
-    if job.participation is not None and job.participation.rule.weighs:
+    if job.participation is not None and job.participation.rule.reweights_updates:
         raise ConfigError(f"participation.by: {job.participation.by} scales updates, which method fmtl cannot; choose another rule")
-    refuse_idle(job.stragglers, "stragglers", ("late",), "in method fmtl the work of a late node counts with its next update")
-    refuse_idle(job.evaluation, "evaluation", ("keep_best", "keep_every"), "method fmtl keeps no models of earlier rounds")
-    refuse_idle(job.train, "train", ("optimizer", "lr", "momentum", "weight_decay"), "dual ascent finds its own step sizes")
+    refuse_ineffective_keys(job.stragglers, "stragglers", ("late",), "in method fmtl the work of a late node counts with its next update")
+    refuse_ineffective_keys(job.evaluation, "evaluation", ("keep_best", "keep_every"), "method fmtl keeps no models of earlier rounds")
+    refuse_ineffective_keys(job.train, "train", ("optimizer", "lr", "momentum", "weight_decay"), "dual ascent finds its own step sizes")
 
 
-_NO_MEAN: Final = "has no common model and no mean of updates: each node's model follows from the duals of all"
+_NO_MEAN_REASON: Final = "has no common model and no mean of updates: each node's model follows from the duals of all"
 METHOD = Method(
     name="fmtl",
     title="Federated multi-task learning (MOCHA)",
@@ -129,20 +148,20 @@ METHOD = Method(
     ),
     messages=(RoundCall, Update, NoUpdate),
     ops=(
-        replace(OPS["train"], name="ascend_duals", function=f"{ON_ROWS}ascend_duals", trial=f"{ON_ROWS}try_ascend"),
-        replace(OPS["evaluate_local"], name="rate_last_layer", function=f"{ON_ROWS}rate_last_layer"),
-        Op(name="first_relation", function=f"{PLAIN}first_relation", family="train", engine="plain"),
-        Op(name="own_calls", function=f"{PLAIN}own_calls", family="average", engine="plain", flops=mixing),
-        Op(name="vet_sum", function=f"{PLAIN}vet_sum", family="average", engine="plain"),
-        Op(name="take_sums", function=f"{PLAIN}take_sums", family="average", engine="plain", flops=taking),
-        Op(name="called_model", function=f"{PLAIN}called_model", family="other", engine="plain"),
+        replace(OPS["train"], name="ascend_duals", function=f"{SOLVER_OPS_PREFIX}ascend_duals", trial=f"{SOLVER_OPS_PREFIX}try_ascend"),
+        replace(OPS["evaluate_local"], name="rate_last_layer", function=f"{SOLVER_OPS_PREFIX}rate_last_layer"),
+        Op(name="first_relation", function=f"{RELATION_OPS_PREFIX}first_relation", family="train", engine="plain"),
+        Op(name="own_calls", function=f"{RELATION_OPS_PREFIX}own_calls", family="average", engine="plain", flops=calls_op_flops),
+        Op(name="vet_sum", function=f"{RELATION_OPS_PREFIX}vet_sum", family="average", engine="plain"),
+        Op(name="take_sums", function=f"{RELATION_OPS_PREFIX}take_sums", family="average", engine="plain", flops=take_sums_flops),
+        Op(name="called_model", function=f"{RELATION_OPS_PREFIX}called_model", family="other", engine="plain"),
     ),
     root="server",
     build=build,
     sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation"),
-    headline=(RATING, LOSS, GAP),
+    headline=(EVALUATION_METRICS, LOSS, DUALITY_GAP),
     check=check,
-    demands=demands,
+    demands=requirements,
     traffic=traffic,
     gives_model=False,
     own=lambda plan: "held",
@@ -150,8 +169,8 @@ METHOD = Method(
     refuses={
         "learner": "keeps a dual variable for each example, and a Learner does not show its examples",
         "custom_module": "solves a convex problem in a model's last linear layer, and a custom module does not say that its output is such a layer",
-        "server_optimizer": _NO_MEAN,
-        "strategy": _NO_MEAN,
+        "server_optimizer": _NO_MEAN_REASON,
+        "strategy": _NO_MEAN_REASON,
         "asynchrony": "bounds the nodes' joint step only if all begin at the same duals (method.work_s lets a slow node take fewer steps)",
         "compression": "makes the models from the exact sums of the nodes' duals, and a rounded sum belongs to no feasible duals",
     },

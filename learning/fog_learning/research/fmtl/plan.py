@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from fog_learning.job.sections import Count, NotNegative, Positive
+from fog_learning.job.sections import Count, NonNegative, Positive
 
 
 class MultiTaskPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -13,7 +13,7 @@ class MultiTaskPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     coupling: Positive = 0.1
     """The weight of the term tr(W Ω Wᵀ), which couples the nodes' models, relative to the sum of the losses of all examples. A larger value makes the
     models smaller and more alike. Tune it in factors of ten."""
-    ridge: NotNegative = 0.0
+    ridge: NonNegative = 0.0
     """The weight of the L2 penalty, which shrinks each model independently."""
     local_steps: Count = 16
     """The number of dual ascent steps that each node takes in a round, each on `train.batch_size` examples."""

@@ -12,11 +12,22 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from fog_common.compat.backports import Self
-from fog_learning.core.method import LOSS, RATING, Method, Segments
-from fog_learning.core.op_table import op_at
-from fog_learning.research.vertical.costs import demands, joining, traffic
+from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, Segments
+from fog_learning.core.op_table import op_from_function
+from fog_learning.research.vertical.costs import junction_extra_flops, requirements, traffic
 from fog_learning.research.vertical.op_table import OPS
-from fog_learning.research.vertical.settings import MESSAGES, REFUSES, JointSettings, build, check, cut, idle, preflight, roles, shapes
+from fog_learning.research.vertical.settings import (
+    MESSAGES,
+    REFUSALS,
+    JointSettings,
+    build,
+    check,
+    cut_points,
+    ineffective_keys,
+    parameter_shapes,
+    preflight,
+    roles,
+)
 
 
 class JunctionLayer(Struct, frozen=True, forbid_unknown_fields=True):
@@ -35,22 +46,22 @@ class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True)
     """Averages the parameters of the sources' branches at intervals of this many steps. With 0, each source keeps its own."""
 
     @property
-    def start(self) -> int | str:
+    def first_shared_block(self) -> int | str:
         return self.junction.before
 
     @property
-    def start_key(self) -> str:
+    def first_shared_block_key(self) -> str:
         return "junction.before"
 
-    def starting(self, block: int) -> Self:
+    def with_first_shared_block(self, block: int) -> Self:
         return replace(self, junction=replace(self.junction, before=block))
 
     @property
-    def averages_every(self) -> int:
+    def average_branches_every(self) -> int:
         return self.share_branches_every
 
     @property
-    def init(self) -> str:
+    def junction_init(self) -> str:
         return self.junction.init
 
 
@@ -61,18 +72,22 @@ METHOD = Method(
     plan=Plan,
     roles=roles(),
     messages=MESSAGES,
-    ops=(*OPS, op_at("research.fcddt.ops:split_mean", "split"), op_at("research.vertical.ops.training:resize_junction", "split")),
+    ops=(
+        *OPS,
+        op_from_function("research.fcddt.ops:split_mean", "split"),
+        op_from_function("research.vertical.ops.training:resize_junction", "split"),
+    ),
     root="junction",
     build=build,
     sections=("data", "train", "evaluation"),
-    headline=(RATING, LOSS),
+    headline=(EVALUATION_METRICS, LOSS),
     check=check,
-    idle=idle,
+    idle=ineffective_keys,
     preflight=preflight,
-    demands=demands,
+    demands=requirements,
     traffic=traffic,
-    segments=Segments("junction.before", cut, joining, shapes),
+    segments=Segments("junction.before", cut_points, junction_extra_flops, parameter_shapes),
     lockstep=True,
     branches=True,
-    refuses=REFUSES,
+    refuses=REFUSALS,
 )

@@ -10,187 +10,209 @@ from fog_common.runtime.machine import (
     Command,
     Delivered,
     Event,
-    Failed,
     Handle,
     Machine,
-    Ran,
+    OpCompleted,
+    OpFailed,
     Ref,
-    Rewind,
-    Rewound,
-    Run,
-    RunOn,
-    Save,
+    Restored,
+    RollBack,
+    RunOp,
+    RunOpOnMessage,
+    SaveCheckpoint,
     Send,
     Started,
     Waiting,
 )
 from fog_learning.research.marl.messages import (
-    BEGINNING,
-    LEARNED,
+    INITIAL_CURSOR,
     MIXER,
     NO_ATTEMPT,
-    PRACTICE,
     REPLAY,
+    UPDATE_OUTPUTS,
+    UPDATE_SESSION,
     WORLD,
+    Actions,
+    AgentReady,
+    AgentRestarted,
     Attempt,
-    CannotGoOn,
-    Draw,
     EpisodesOver,
-    Moves,
-    Muster,
-    Mustered,
-    Practised,
-    QLearning,
-    QSlopes,
+    Observations,
+    PrepareRound,
+    QGradients,
+    QNetworkState,
     QValues,
     ReplayCursor,
-    RoundKept,
+    RoundCheckpointed,
     SharedNetwork,
-    Sight,
-    Uncalled,
-    outdoes,
+    StartUpdates,
+    TaskFailed,
+    UpdatesDone,
+    is_newer_attempt,
 )
 
-LIVED: Final = Handle("~lived")
-_WAITS: Final = {"idle": "the mixer's call", "mustered": "the round to begin", "updating": "the mixer's gradients", "acting": "the world"}
+TRAJECTORY: Final = Handle("~lived")
+_WAITING_FOR_BY_PHASE: Final = {
+    "idle": "the mixer's call",
+    "mustered": "the round to begin",
+    "updating": "the mixer's gradients",
+    "acting": "the world",
+}
 
 
 class AgentTask(Machine, kw_only=True):
     slot: int
-    updates: int
+    updates_per_round: int = field(name="updates")
     """Of a round."""
-    copies: int
+    parallel_episodes: int = field(name="copies")
     """Episodes that are played side by side."""
-    coupled: bool
-    share: bool
+    updates_via_mixer: bool = field(name="coupled")
+    shares_network: bool = field(name="share")
     trial_rounds: int = 0
     """0 without `meta`."""
-    start_name: str = ""
+    initial_weights_name: str = field(default="", name="start_name")
     """Of its first weights; '': those of the job."""
-    start: Ref | None = None
+    trial_start_weights: Ref | None = field(default=None, name="start")
     """With `meta`: the weights with which a trial begins."""
-    learning: QLearning = field(default_factory=QLearning)
-    learned: int = 0
+    network_state: QNetworkState = field(default_factory=QNetworkState, name="learning")
+    last_learned_round: int = field(default=0, name="learned")
     """The round of the last Save."""
-    cursor: ReplayCursor = BEGINNING
+    cursor: ReplayCursor = INITIAL_CURSOR
     attempt: Attempt = NO_ATTEMPT
     phase: Literal["idle", "mustered", "updating", "acting"] = "idle"
-    busy: bool = False
+    is_op_running: bool = field(default=False, name="busy")
     """An op runs."""
-    changed: bool = False
+    has_unsaved_changes: bool = field(default=False, name="changed")
     """The network or the replay is not that of the last Save."""
-    first: int = 0
+    first_transition_id: int = field(default=0, name="first")
     """The first id in the replay."""
     index: int = 0
     """Of the next update or step."""
-    shared: bool = False
+    has_shared_network: bool = field(default=False, name="shared")
     """The round's mean network has come."""
-    early: Sight | None = None
+    early_observations: Observations | None = field(default=None, name="early")
     """Waits for the mean network."""
-    since: float = 0.0
+    waiting_since: float = field(default=0.0, name="since")
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
-            case Delivered("mixer", Muster() as muster):
-                commands = self._muster(muster)
-            case Delivered(sender, message) if getattr(message, "attempt", None) == self.attempt and not self.busy:
-                commands = self._from_mixer(message) if sender == MIXER else self._from_world(message)
-            case Ran(("first",), refs):
-                self.learning.weights = refs["weights"]
-                self.start = refs["weights"] if self.trial_rounds else None
-                commands = [Send(MIXER, Uncalled())]
-            case Ran((op, life, era)) if (life, era) == self.attempt:
-                self.busy = False
-                commands = self._ran(str(op), event)
-            case Failed(("first",), why):
-                commands = [Send(MIXER, CannotGoOn(NO_ATTEMPT, why))]
-            case Failed((_, life, era), why) if (life, era) == self.attempt:
-                commands = [Send(MIXER, CannotGoOn(self.attempt, why))]
+            case Delivered("mixer", PrepareRound() as request):
+                commands = self._on_prepare_round(request)
+            case Delivered(sender, message) if getattr(message, "attempt", None) == self.attempt and not self.is_op_running:
+                commands = self._on_mixer_message(message) if sender == MIXER else self._on_world_message(message)
+            case OpCompleted(("first",), refs):
+                self.network_state.weights = refs["weights"]
+                self.trial_start_weights = refs["weights"] if self.trial_rounds else None
+                commands = [Send(MIXER, AgentRestarted())]
+            case OpCompleted((op, mixer_instance, attempt_number)) if (mixer_instance, attempt_number) == self.attempt:
+                self.is_op_running = False
+                commands = self._on_op_completed(str(op), event)
+            case OpFailed(("first",), reason):
+                commands = [Send(MIXER, TaskFailed(NO_ATTEMPT, reason))]
+            case OpFailed((_, mixer_instance, attempt_number), reason) if (mixer_instance, attempt_number) == self.attempt:
+                commands = [Send(MIXER, TaskFailed(self.attempt, reason))]
             case Started():
-                commands = [Run("own_start", {}, ("first",), {"name": self.start_name}) if self.start_name else Run("init", {}, ("first",))]
-            case Rewound():
-                commands = [Send(MIXER, Uncalled())]
+                commands = [
+                    RunOp("own_start", {}, ("first",), {"name": self.initial_weights_name})
+                    if self.initial_weights_name
+                    else RunOp("init", {}, ("first",))
+                ]
+            case Restored():
+                commands = [Send(MIXER, AgentRestarted())]
             case _:
                 commands = []
         if commands:
-            self.since = now
+            self.waiting_since = now
         return commands
 
     def waiting(self, now: float) -> Waiting | None:
-        return None if self.busy else Waiting(_WAITS[self.phase], since=self.since)
+        return None if self.is_op_running else Waiting(_WAITING_FOR_BY_PHASE[self.phase], since=self.waiting_since)
 
     def progress(self) -> int:
         return self.cursor[0] + (self.phase != "idle")
 
-    def own_model(self, shared: Ref | None) -> Ref | None:
-        return self.start or self.learning.weights
+    def personalised_model(self, shared: Ref | None) -> Ref | None:
+        return self.trial_start_weights or self.network_state.weights
 
-    def _muster(self, muster: Muster) -> list[Command]:
-        if self.learning.weights is None:
+    def _on_prepare_round(self, request: PrepareRound) -> list[Command]:
+        if self.network_state.weights is None:
             return []  # Uncalled follows
-        if not outdoes(muster.attempt, self.attempt):
-            waits = muster.attempt == self.attempt and self.phase == "mustered" and not self.busy
-            return [self._mustered()] if waits else []
-        if self.changed or self.learned > muster.cursor[0]:
-            return [Rewind(muster.cursor[0])]
-        self.attempt, self.cursor, self.phase = muster.attempt, muster.cursor, "mustered"
-        self.index, self.shared, self.early = 0, False, None
-        return self._run("recall", {"replay": REPLAY}, {}, {"replay": REPLAY}, self.cursor)
+        if not is_newer_attempt(request.attempt, self.attempt):
+            is_already_prepared = request.attempt == self.attempt and self.phase == "mustered" and not self.is_op_running
+            return [self._ready_message()] if is_already_prepared else []
+        if self.has_unsaved_changes or self.last_learned_round > request.cursor[0]:
+            return [RollBack(request.cursor[0])]
+        self.attempt, self.cursor, self.phase = request.attempt, request.cursor, "mustered"
+        self.index, self.has_shared_network, self.early_observations = 0, False, None
+        return self._start_op("recall", {"replay": REPLAY}, {}, {"replay": REPLAY}, self.cursor)
 
-    def _from_mixer(self, message: object) -> list[Command]:
+    def _on_mixer_message(self, message: object) -> list[Command]:
         match message:
-            case Draw(_, first, done) if self.phase == "mustered":
-                self.phase, self.changed = "updating", True
-                numbers = {"round": self.cursor[0] + 1, "first": first, "done": done, "slot": self.slot, "steps": self.updates}
-                return self._run("estimate" if self.coupled else "learn_alone", self.learning.inputs(), numbers, LEARNED)
-            case QSlopes(_, self.index, slopes) if self.phase == "updating" and self.coupled:
+            case StartUpdates(_, first_transition_id, completed_updates) if self.phase == "mustered":
+                self.phase, self.has_unsaved_changes = "updating", True
+                params = {
+                    "round": self.cursor[0] + 1,
+                    "first": first_transition_id,
+                    "done": completed_updates,
+                    "slot": self.slot,
+                    "steps": self.updates_per_round,
+                }
+                return self._start_op("estimate" if self.updates_via_mixer else "learn_alone", self.network_state.op_inputs(), params, UPDATE_OUTPUTS)
+            case QGradients(_, self.index, q_gradients) if self.phase == "updating" and self.updates_via_mixer:
                 self.index += 1
-                return self._run("learn", {"practice": PRACTICE}, {}, LEARNED if self.index == self.updates else {}, slopes)
-            case SharedNetwork(_, weights) if self.phase in ("mustered", "acting") and not self.shared:
-                self.learning.weights, self.shared, self.changed, self.phase = weights, True, True, "acting"
-                early, self.early = self.early, None
-                return self._from_world(early)
+                return self._start_op(
+                    "learn", {"practice": UPDATE_SESSION}, {}, UPDATE_OUTPUTS if self.index == self.updates_per_round else {}, q_gradients
+                )
+            case SharedNetwork(_, weights) if self.phase in ("mustered", "acting") and not self.has_shared_network:
+                self.network_state.weights, self.has_shared_network, self.has_unsaved_changes, self.phase = weights, True, True, "acting"
+                early_observations, self.early_observations = self.early_observations, None
+                return self._on_world_message(early_observations)
         return []
 
-    def _from_world(self, message: object) -> list[Command]:
-        if self.phase not in ("mustered", "acting") or (weights := self.learning.weights) is None:
+    def _on_world_message(self, message: object) -> list[Command]:
+        if self.phase not in ("mustered", "acting") or (weights := self.network_state.weights) is None:
             return []
         match message:
-            case Sight(_, 0) if self.share and not self.shared:
-                self.early = message
-            case Sight(_, self.index, observations):
+            case Observations(_, 0) if self.shares_network and not self.has_shared_network:
+                self.early_observations = message
+            case Observations(_, self.index, observations):
                 self.phase = "acting"
-                numbers = {"round": self.cursor[0] + 1, "step": self.index, "slot": self.slot, "copies": self.copies}
-                return self._run("act", {"weights": weights, "lived": LIVED}, numbers, {"lived": LIVED}, observations)
+                params = {"round": self.cursor[0] + 1, "step": self.index, "slot": self.slot, "copies": self.parallel_episodes}
+                return self._start_op("act", {"weights": weights, "lived": TRAJECTORY}, params, {"lived": TRAJECTORY}, observations)
             case EpisodesOver(_, transitions, report) if self.index:
-                self.cursor, self.changed = (self.cursor[0] + 1, self.cursor[1] + transitions, *self.attempt), True
-                return self._run("remember", {"replay": REPLAY, "lived": LIVED}, {}, {}, (self.cursor, report))
+                self.cursor, self.has_unsaved_changes = (self.cursor[0] + 1, self.cursor[1] + transitions, *self.attempt), True
+                return self._start_op("remember", {"replay": REPLAY, "lived": TRAJECTORY}, {}, {}, (self.cursor, report))
         return []
 
-    def _ran(self, op: str, ran: Ran) -> list[Command]:
+    def _on_op_completed(self, op: str, completed: OpCompleted) -> list[Command]:
         match op:
             case "recall":
-                self.first = int(ran.numbers["first"])
-                return [self._mustered()]
-            case "estimate" | "learn" if self.index < self.updates:
-                return [Send(MIXER, QValues(self.attempt, self.index, ran.result))]
+                self.first_transition_id = int(completed.numbers["first"])
+                return [self._ready_message()]
+            case "estimate" | "learn" if self.index < self.updates_per_round:
+                return [Send(MIXER, QValues(self.attempt, self.index, completed.result))]
             case "learn" | "learn_alone":
-                self.learning.updated()
+                self.network_state.mark_updated()
                 self.phase, self.index = "acting", 0
-                return [Send(MIXER, Practised(self.attempt, ran.numbers.get("loss", 0.0), self.learning.weights if self.share else None))]
+                return [
+                    Send(
+                        MIXER,
+                        UpdatesDone(self.attempt, completed.numbers.get("loss", 0.0), self.network_state.weights if self.shares_network else None),
+                    )
+                ]
             case "act":
                 self.index += 1
-                return [Send(WORLD, Moves(self.attempt, self.index - 1, ran.result))]
-            case "remember" if self.start and self.learning.weights and self.cursor[0] % self.trial_rounds == 0:
-                return self._run("move_start", {"start": self.start, "weights": self.learning.weights}, {}, {})
+                return [Send(WORLD, Actions(self.attempt, self.index - 1, completed.result))]
+            case "remember" if self.trial_start_weights and self.network_state.weights and self.cursor[0] % self.trial_rounds == 0:
+                return self._start_op("move_start", {"start": self.trial_start_weights, "weights": self.network_state.weights}, {}, {})
             case "move_start":
-                self.start, self.learning = ran.refs["start"], QLearning(ran.refs["start"])
-        self.phase, self.changed, self.learned = "idle", False, self.cursor[0]
-        return [Save(self.learned), Send(MIXER, RoundKept(self.attempt))]
+                self.trial_start_weights, self.network_state = completed.refs["start"], QNetworkState(completed.refs["start"])
+        self.phase, self.has_unsaved_changes, self.last_learned_round = "idle", False, self.cursor[0]
+        return [SaveCheckpoint(self.last_learned_round), Send(MIXER, RoundCheckpointed(self.attempt))]
 
-    def _mustered(self) -> Send:
-        return Send(MIXER, Mustered(self.attempt, self.first, self.learned))
+    def _ready_message(self) -> Send:
+        return Send(MIXER, AgentReady(self.attempt, self.first_transition_id, self.last_learned_round))
 
-    def _run(self, op: str, refs: dict[str, Ref], numbers: dict[str, int], into: dict[str, Handle], argument: object = b"") -> list[Command]:
-        self.busy = True
-        return [RunOn(op, refs, (op, *self.attempt), {**numbers}, into, argument)]
+    def _start_op(self, op: str, refs: dict[str, Ref], params: dict[str, int], into: dict[str, Handle], argument: object = b"") -> list[Command]:
+        self.is_op_running = True
+        return [RunOpOnMessage(op, refs, (op, *self.attempt), {**params}, into, argument)]

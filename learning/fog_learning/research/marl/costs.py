@@ -7,21 +7,21 @@ from math import prod
 from typing import Final
 
 from fog_common.runtime.machine import RoundRecord
-from fog_learning.core.costs.demands import STANDARD_BLOCKS, UPDATE_FLOPS, Demands, Phase, role_bytes, value_bytes
-from fog_learning.core.costs.traffic import Count
+from fog_learning.core.costs.demands import BENCHMARK_MODEL_BLOCKS, UPDATE_FLOPS, Phase, Requirements, role_memory_bytes, value_bytes
+from fog_learning.core.costs.traffic import TrafficEstimate
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 from fog_learning.research.marl.messages import AGENT, MIXER, WORLD
-from fog_learning.research.marl.op_table import LEARN, STEP_FLOPS
+from fog_learning.research.marl.op_table import ENVIRONMENT_STEP_FLOPS, UPDATE_PASSES
 from fog_learning.research.marl.plan import TeamPlan
 
-SEEN_BYTES: Final = 4
+OBSERVATION_VALUE_BYTES: Final = 4
 """Of a value that the environment gives."""
-END_BYTES: Final = 9
+EPISODE_END_BYTES: Final = 9
 """Of an episode's length and the kind of its end."""
-ROW_BYTES: Final = 16
+TRANSITION_BYTES: Final = 16
 """Of a transition in a replay, without its observations."""
-COPIES: Final = 9
+AGENT_MODEL_COPIES: Final = 9
 """Network, target network and Adam's two moments, at work and in the last Save, and the gradients."""
 
 
@@ -37,43 +37,53 @@ def mixer_flops(job: JobFile, plan: TeamPlan) -> int:
 
 def update_bytes(job: JobFile, plan: TeamPlan) -> tuple[int, int]:
     """(up, down) between one agent and the mixer in an update."""
-    values = job.train.batch_size * value_bytes(job) if plan.coupled else 0
-    return 2 * values if plan.mix == "qmix" else values, values
+    batch_bytes = job.train.batch_size * value_bytes(job) if plan.updates_via_mixer else 0
+    return 2 * batch_bytes if plan.mix == "qmix" else batch_bytes, batch_bytes
 
 
 def _step_bytes(spec: ModelSpec) -> tuple[int, int]:
     """(observation, action) of one agent in one copy."""
-    return SEEN_BYTES * prod(spec.input_shape), 1 if spec.classes <= 256 else 2
+    return OBSERVATION_VALUE_BYTES * prod(spec.input_shape), 1 if spec.classes <= 256 else 2
 
 
-def demands(job: JobFile, plan: TeamPlan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
+def requirements(job: JobFile, plan: TeamPlan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
     """The only way to run the job, if all episodes are as long as they may be."""
-    batch, steps, qmix, weights = job.train.batch_size, plan.environment.steps, plan.mix == "qmix", spec.parameters * value_bytes(job)
-    (up, down), (seen, action) = update_bytes(job, plan), _step_bytes(spec)
-    flops, overhead = LEARN * spec.flops * batch + UPDATE_FLOPS * spec.parameters, (len(spec.facts()) + 1) / STANDARD_BLOCKS
+    batch, steps, is_qmix, weight_bytes = job.train.batch_size, plan.environment.steps, plan.mix == "qmix", spec.parameters * value_bytes(job)
+    (up_bytes, down_bytes), (observation_bytes, action_bytes) = update_bytes(job, plan), _step_bytes(spec)
+    flops, overhead = UPDATE_PASSES * spec.flops * batch + UPDATE_FLOPS * spec.parameters, (len(spec.facts()) + 1) / BENCHMARK_MODEL_BLOCKS
     cycle: tuple[Phase, ...] = (Phase(AGENT, flops, 0, steps=overhead),)
-    if plan.coupled:
-        mixing = Phase(MIXER, batch * (LEARN * mixer_flops(job, plan) if qmix else slots), to=AGENT, bytes=down, steps=float(qmix))
-        cycle = (Phase(AGENT, flops, to=MIXER, bytes=up, steps=overhead), mixing)
-    each_round = (
+    if plan.updates_via_mixer:
+        mixer_phase = Phase(
+            MIXER, batch * (UPDATE_PASSES * mixer_flops(job, plan) if is_qmix else slots), to=AGENT, bytes=down_bytes, steps=float(is_qmix)
+        )
+        cycle = (Phase(AGENT, flops, to=MIXER, bytes=up_bytes, steps=overhead), mixer_phase)
+    round_phases = (
         Phase(MIXER, 0.0, 0, to=AGENT, cast=True, often=2),
-        Phase(AGENT, 0.0, to=MIXER, bytes=plan.share * weights / 2, often=2),
-        *([Phase(MIXER, UPDATE_FLOPS * spec.parameters * slots, 2, to=AGENT, bytes=weights, cast=True)] if plan.share else []),
-        Phase(WORLD, STEP_FLOPS * plan.copies * plan.agents, to=AGENT, bytes=plan.copies * seen, often=steps),
-        Phase(AGENT, plan.copies * spec.flops, to=WORLD, bytes=plan.copies * action, often=steps),
+        Phase(AGENT, 0.0, to=MIXER, bytes=plan.share * weight_bytes / 2, often=2),
+        *([Phase(MIXER, UPDATE_FLOPS * spec.parameters * slots, 2, to=AGENT, bytes=weight_bytes, cast=True)] if plan.share else []),
+        Phase(
+            WORLD,
+            ENVIRONMENT_STEP_FLOPS * plan.parallel_episodes * plan.agents,
+            to=AGENT,
+            bytes=plan.parallel_episodes * observation_bytes,
+            often=steps,
+        ),
+        Phase(AGENT, plan.parallel_episodes * spec.flops, to=WORLD, bytes=plan.parallel_episodes * action_bytes, often=steps),
         Phase(AGENT, 0.0, to=MIXER, saves=1),
         Phase(MIXER, 0.0, 0, saves=1),
     )
-    states = SEEN_BYTES * state_values(job, plan)
+    state_bytes = OBSERVATION_VALUE_BYTES * state_values(job, plan)
     memory = {
-        AGENT: role_bytes(job, spec, COPIES + bool(plan.meta), trains=True) + plan.replay * (2 * seen + ROW_BYTES),
-        MIXER: role_bytes(job, spec, plan.share * (slots + 3), light=not qmix) + qmix * plan.replay * (2 * states + ROW_BYTES),
-        WORLD: role_bytes(job, spec, 0, light=True) + steps * plan.copies * (slots * seen + states),
+        AGENT: role_memory_bytes(job, spec, AGENT_MODEL_COPIES + bool(plan.meta), trains=True)
+        + plan.replay * (2 * observation_bytes + TRANSITION_BYTES),
+        MIXER: role_memory_bytes(job, spec, plan.share * (slots + 3), torch_free=not is_qmix)
+        + is_qmix * plan.replay * (2 * state_bytes + TRANSITION_BYTES),
+        WORLD: role_memory_bytes(job, spec, 0, torch_free=True) + steps * plan.parallel_episodes * (slots * observation_bytes + state_bytes),
     }
-    return (Demands(title="", cycle=cycle, cycles=plan.updates, round=each_round, memory=memory),)
+    return (Requirements(title="", cycle=cycle, cycles=plan.updates, round=round_phases, memory=memory),)
 
 
-def traffic(job: JobFile, plan: TeamPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
+def traffic(job: JobFile, plan: TeamPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None) -> TrafficEstimate | None:
     """None before the first update, and if the length of the episodes is not known here.
 
     For comparison, in place of the updates' values: each agent sends its gradient and gets weights back; or it sends its transitions to one learner,
@@ -82,18 +92,26 @@ def traffic(job: JobFile, plan: TeamPlan, spec: ModelSpec, records: Sequence[Rou
     spaces, updates = plan.spaces(), sum(record.updates for record in records)
     if spaces is None or spaces.ends_early or not updates:
         return None
-    (seen, action), weights = _step_bytes(spec), spec.parameters * value_bytes(job)
-    slots, steps, learning = plan.slots, spaces.steps, sum(record.updates > 0 for record in records)
-    ends = SEEN_BYTES * steps + END_BYTES
-    states = plan.episodes * (SEEN_BYTES * spaces.state * (steps + 1) + ends) if plan.mix == "qmix" else 0
-    episodes = len(records) * (slots * (steps * plan.copies * (seen + action) + plan.episodes * (seen + ends)) + states)
-    values = updates * slots * sum(update_bytes(job, plan)) + plan.share * weights * (slots * learning + len(records))
-    transition, returned = slots * (seen + action + SEEN_BYTES), slots * weights * learning
-    compared = {
-        "for learning": values,
-        "for the episodes": episodes,
-        "if gradients were sent": 2 * updates * slots * weights,
-        "if each batch were sent": updates * job.train.batch_size * (transition + slots * seen) + returned,
-        "if experience were sent once": sum(record.examples for record in records) * transition + returned,
+    (observation_bytes, action_bytes), weight_bytes = _step_bytes(spec), spec.parameters * value_bytes(job)
+    slots, steps, learning_rounds = plan.slots, spaces.steps, sum(record.updates > 0 for record in records)
+    reward_and_end_bytes = OBSERVATION_VALUE_BYTES * steps + EPISODE_END_BYTES
+    state_bytes = plan.episodes * (OBSERVATION_VALUE_BYTES * spaces.state * (steps + 1) + reward_and_end_bytes) if plan.mix == "qmix" else 0
+    episode_bytes = len(records) * (
+        slots * (steps * plan.parallel_episodes * (observation_bytes + action_bytes) + plan.episodes * (observation_bytes + reward_and_end_bytes))
+        + state_bytes
+    )
+    learning_bytes = updates * slots * sum(update_bytes(job, plan)) + plan.share * weight_bytes * (slots * learning_rounds + len(records))
+    transition_bytes, returned_weight_bytes = (
+        slots * (observation_bytes + action_bytes + OBSERVATION_VALUE_BYTES),
+        slots * weight_bytes * learning_rounds,
+    )
+    comparison_bytes = {
+        "for learning": learning_bytes,
+        "for the episodes": episode_bytes,
+        "if gradients were sent": 2 * updates * slots * weight_bytes,
+        "if each batch were sent": updates * job.train.batch_size * (transition_bytes + slots * observation_bytes) + returned_weight_bytes,
+        "if experience were sent once": sum(record.examples for record in records) * transition_bytes + returned_weight_bytes,
     }
-    return Count(updates, values + episodes, None, "update", {title: float(count) for title, count in compared.items()})
+    return TrafficEstimate(
+        updates, learning_bytes + episode_bytes, None, "update", {title: float(count) for title, count in comparison_bytes.items()}
+    )

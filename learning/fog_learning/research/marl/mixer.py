@@ -10,7 +10,7 @@
       world -> agents   Sight         observations                        for each step of all copies
       agents -> world   Moves         actions
     world -> all      EpisodesOver  rewards; for the mixer the return, and for qmix the states
-    agents -> mixer   RoundKept     behind the agent's Save of the round
+    agents -> mixer   RoundCheckpointed     behind the agent's Save of the round
 
 The mixer then closes the round and saves. If a task begins anew before that, the mixer goes back to its own Save and makes a new attempt, to which
 the agents go back too. So an update or a transition counts once, and the result is that of an undisturbed run unless a replay was lost (ADR 49).
@@ -26,61 +26,61 @@ from zlib import crc32
 from msgspec import field
 
 from fog_common.runtime.machine import (
-    Cast,
+    Broadcast,
     Command,
     Delivered,
     Event,
-    Failed,
     Finish,
     Handle,
     Joined,
     Left,
     Machine,
+    OpCompleted,
+    OpFailed,
     Peer,
-    Ran,
     Ref,
-    Rewind,
-    Rewound,
+    Restored,
+    RollBack,
     RoundRecord,
-    RunOn,
-    Save,
+    RunOpOnMessage,
+    SaveCheckpoint,
     Send,
+    SetTimer,
     Started,
+    TimerFired,
     Waiting,
-    WakeAt,
-    Woke,
 )
 from fog_common.wire.text import printable
-from fog_learning.core.round_log import Ledger
+from fog_learning.core.round_log import RoundLog
 from fog_learning.research.marl.messages import (
     AGENT,
-    BEGINNING,
-    LEARNED,
+    INITIAL_CURSOR,
     MIXER,
     NO_ATTEMPT,
-    PRACTICE,
     REPLAY,
+    UPDATE_OUTPUTS,
+    UPDATE_SESSION,
     WORLD,
+    AgentReady,
+    AgentRestarted,
     Attempt,
-    CannotGoOn,
-    Draw,
     EpisodesOver,
-    Muster,
-    Mustered,
-    Play,
-    Practised,
-    QLearning,
-    QSlopes,
+    PlayEpisodes,
+    PrepareRound,
+    QGradients,
+    QNetworkState,
     QValues,
     ReplayCursor,
-    RoundKept,
+    RoundCheckpointed,
     SharedNetwork,
-    Uncalled,
-    slots_of,
+    StartUpdates,
+    TaskFailed,
+    UpdatesDone,
+    agent_slots,
 )
 from fog_learning.research.marl.plan import TeamPlan
 
-_Answer = Mustered | QValues | Practised | RoundKept
+_Answer = AgentReady | QValues | UpdatesDone | RoundCheckpointed
 
 
 class MixerTask(Machine, kw_only=True):
@@ -88,262 +88,283 @@ class MixerTask(Machine, kw_only=True):
     batch_size: int
     mixer_flops: int = 0
     """Of one row's way through the mixing network of qmix."""
-    ledger: Ledger
-    learning: QLearning = field(default_factory=QLearning)
+    round_log: RoundLog = field(name="ledger")
+    network_state: QNetworkState = field(default_factory=QNetworkState, name="learning")
     """Of the mixing network of qmix."""
     weights: Ref | None = None
     """The network that the agents share."""
-    start: Ref | None = None
+    trial_start_weights: Ref | None = field(default=None, name="start")
     """With `meta`: the shared network with which a trial begins."""
-    earlier: tuple[int, int] = (0, 0)
+    earlier_trial_totals: tuple[int, int] = field(default=(0, 0), name="earlier")
     """With `meta`: (transitions, updates) of the finished trials."""
-    cursor: ReplayCursor = BEGINNING
-    done: int = 0
+    cursor: ReplayCursor = INITIAL_CURSOR
+    completed_updates: int = field(default=0, name="done")
     """Updates of the closed rounds."""
-    remark: str = ""
+    recovery_note: str = field(default="", name="remark")
     agents: dict[str, int] = field(default_factory=dict)
     """Task -> slot."""
-    away: set[str] = field(default_factory=set)
+    absent_tasks: set[str] = field(default_factory=set, name="away")
     """Tasks that were live and are not now."""
     attempt: Attempt = NO_ATTEMPT
     phase: Literal["saved", "mustering", "updating", "practising", "playing"] = "saved"
-    busy: bool = False
+    is_op_running: bool = field(default=False, name="busy")
     """An op runs."""
     answers: dict[int, _Answer] = field(default_factory=dict)
     """By slot, in this phase or update."""
-    first: int = 0
+    first_transition_id: int = field(default=0, name="first")
     """The first id that all replays hold."""
-    index: int = 0
+    update_index: int = field(default=0, name="index")
     """Finished updates of the open round."""
-    loss: float = 0.0
+    loss_sum: float = field(default=0.0, name="loss")
     """Sum over these."""
-    played: EpisodesOver | None = None
-    since: float = 0.0
+    episode_results: EpisodesOver | None = field(default=None, name="played")
+    waiting_since: float = field(default=0.0, name="since")
 
     def step(self, event: Event, now: float) -> list[Command]:
-        if self.ledger.over:
+        if self.round_log.over:
             return []
-        commands = self._react(event, now)
+        commands = self._handle_event(event, now)
         if commands:
-            self.since = now
+            self.waiting_since = now
         return commands
 
     def waiting(self, now: float) -> Waiting | None:
-        if self.away:
-            return Waiting("the whole team, which acts and learns together", who=tuple(sorted(self.away)), since=self.since)
-        if self.phase == "playing" and self.played is None:
-            return Waiting("the episodes", who=(WORLD,), since=self.since)
-        if self.busy or self.phase == "saved":
+        if self.absent_tasks:
+            return Waiting("the whole team, which acts and learns together", who=tuple(sorted(self.absent_tasks)), since=self.waiting_since)
+        if self.phase == "playing" and self.episode_results is None:
+            return Waiting("the episodes", who=(WORLD,), since=self.waiting_since)
+        if self.is_op_running or self.phase == "saved":
             return None
-        what = {"mustering": "agents ready", "updating": f"answers in update {self.index + 1}", "practising": "agents done with their updates"}
+        subject_by_phase = {
+            "mustering": "agents ready",
+            "updating": f"answers in update {self.update_index + 1}",
+            "practising": "agents done with their updates",
+        }
         missing = tuple(task for task, slot in self.agents.items() if slot not in self.answers)
-        return Waiting(what.get(self.phase, "checkpoints"), len(self.answers), self.plan.slots, missing, self.since)
+        return Waiting(subject_by_phase.get(self.phase, "checkpoints"), len(self.answers), self.plan.slots, missing, self.waiting_since)
 
-    def note(self) -> str:
-        return self.remark
+    def status_note(self) -> str:
+        return self.recovery_note
 
     def progress(self) -> int:
-        return self.ledger.shown
+        return self.round_log.displayed_round
 
-    def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
-        if self.plan.meta and not self.earlier[1]:
-            return self.ledger.fail(f"{why}; no trial has finished yet")
-        return self._finish() if self.done else self.ledger.fail(f"{why}; there was no update yet")
+    def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
+        if self.plan.meta and not self.earlier_trial_totals[1]:
+            return self.round_log.fail(f"{reason}; no trial has finished yet")
+        return self._finish() if self.completed_updates else self.round_log.fail(f"{reason}; there was no update yet")
 
-    def _react(self, event: Event, now: float) -> list[Command]:
+    def _handle_event(self, event: Event, now: float) -> list[Command]:
         match event:
-            case Delivered(sender, CannotGoOn(attempt, why)) if attempt in (self.attempt, NO_ATTEMPT):
-                return self.ledger.fail(f"{sender} in round {self.ledger.round}: {printable(why, 1000)}")
-            case Delivered(sender, Uncalled()) if self.phase == "mustering" and sender in self.agents:
-                return [Send(sender, Muster(self.attempt, self.cursor))]
-            case Delivered("world", EpisodesOver(self.attempt) as played) if self.phase == "playing" and self.played is None:
-                self.played = played
+            case Delivered(sender, TaskFailed(attempt, reason)) if attempt in (self.attempt, NO_ATTEMPT):
+                return self.round_log.fail(f"{sender} in round {self.round_log.round}: {printable(reason, 1000)}")
+            case Delivered(sender, AgentRestarted()) if self.phase == "mustering" and sender in self.agents:
+                return [Send(sender, PrepareRound(self.attempt, self.cursor))]
+            case Delivered("world", EpisodesOver(self.attempt) as episode_results) if self.phase == "playing" and self.episode_results is None:
+                self.episode_results = episode_results
                 if self.plan.mix == "qmix":
-                    return [self._run("remember", {"replay": REPLAY}, argument=(self._following(played), played.report))]
-                return self._go_on(now)
-            case Delivered(sender, answer) if sender in self.agents and self._is_due(answer):
+                    return [self._start_op("remember", {"replay": REPLAY}, argument=(self._cursor_after(episode_results), episode_results.report))]
+                return self._advance_if_ready(now)
+            case Delivered(sender, answer) if sender in self.agents and self._is_expected_answer(answer):
                 self.answers.setdefault(self.agents[sender], answer)
-                return self._go_on(now)
-            case Ran((op, life, era)) if (life, era) == self.attempt:
-                self.busy = False
-                return self._ran(str(op), event, now)
-            case Failed((_, life, era), why) if (life, era) == self.attempt:
-                return self.ledger.fail(f"mixer in round {self.ledger.round}: {why}")
+                return self._advance_if_ready(now)
+            case OpCompleted((op, mixer_instance, attempt_number)) if (mixer_instance, attempt_number) == self.attempt:
+                self.is_op_running = False
+                return self._on_op_completed(str(op), event, now)
+            case OpFailed((_, mixer_instance, attempt_number), reason) if (mixer_instance, attempt_number) == self.attempt:
+                return self.round_log.fail(f"mixer in round {self.round_log.round}: {reason}")
             case Started(roster):
-                self._meet(roster, 0)
-                return [self._run("init")] if self.plan.share else self._save(now)
-            case Rewound(_, roster, why):
-                self._meet(roster, int(why or 0))
-                return self._muster()
-            case Woke():
-                return self._muster() if self.phase == "saved" else []
+                self._set_roster(roster, 0)
+                return [self._start_op("init")] if self.plan.share else self._checkpoint_round(now)
+            case Restored(_, roster, reason):
+                self._set_roster(roster, int(reason or 0))
+                return self._begin_attempt()
+            case TimerFired():
+                return self._begin_attempt() if self.phase == "saved" else []
             case Joined(peer):
-                return self._joined(peer)
+                return self._on_task_joined(peer)
             case Left(peer, False):
-                self.away.add(peer.task)
-                self.since = now
+                self.absent_tasks.add(peer.task)
+                self.waiting_since = now
         return []
 
     # -- an attempt --------------------------------------------------------------------
 
-    def _meet(self, roster: tuple[Peer, ...], era: int) -> None:
+    def _set_roster(self, roster: tuple[Peer, ...], attempt_number: int) -> None:
         """era: of the last attempt before a Rewind."""
-        self.agents |= slots_of(roster)
-        self.away = {*self.agents, WORLD} - {peer.task for peer in roster}
-        life = next((f"{peer.node}.{peer.incarnation}.{peer.since}" for peer in roster if peer.role == MIXER), "")
-        self.attempt = (crc32(life.encode()), max(era, self.attempt[1]))
+        self.agents |= agent_slots(roster)
+        self.absent_tasks = {*self.agents, WORLD} - {peer.task for peer in roster}
+        mixer_instance = next((f"{peer.node}.{peer.incarnation}.{peer.since}" for peer in roster if peer.role == MIXER), "")
+        self.attempt = (crc32(mixer_instance.encode()), max(attempt_number, self.attempt[1]))
 
-    def _joined(self, peer: Peer) -> list[Command]:
-        self.away.discard(peer.task)
-        self.agents |= slots_of((peer,))
+    def _on_task_joined(self, peer: Peer) -> list[Command]:
+        self.absent_tasks.discard(peer.task)
+        self.agents |= agent_slots((peer,))
         if self.phase == "saved" or (peer.role == WORLD and self.phase != "playing"):
             return []
         if self.phase != "mustering":
-            return [Rewind(self.cursor[0], str(self.attempt[1]))]
+            return [RollBack(self.cursor[0], str(self.attempt[1]))]
         self.answers.pop(peer.slot, None)
-        return [Send(peer.task, Muster(self.attempt, self.cursor))]
+        return [Send(peer.task, PrepareRound(self.attempt, self.cursor))]
 
-    def _save(self, now: float) -> list[Command]:
+    def _checkpoint_round(self, now: float) -> list[Command]:
         """The next Muster does not stand behind the Save, or a new instance would repeat that of the old one."""
-        self.phase, self.answers, self.played = "saved", {}, None
-        return [Save(self.cursor[0]), *(self._finish() if self.ledger.last else [WakeAt(now)])]
+        self.phase, self.answers, self.episode_results = "saved", {}, None
+        return [SaveCheckpoint(self.cursor[0]), *(self._finish() if self.round_log.is_last_round else [SetTimer(now)])]
 
     def _finish(self) -> list[Command]:
-        if not self.done:
-            return self.ledger.fail(f"no round had {self.batch_size} transitions for a batch; raise method.episodes or train.rounds")
-        self.ledger.over = True
-        return [Finish({} if self.weights is None else {"weights": self.start or self.weights}, self.ledger.numbers)]
+        if not self.completed_updates:
+            return self.round_log.fail(f"no round had {self.batch_size} transitions for a batch; raise method.episodes or train.rounds")
+        self.round_log.over = True
+        return [Finish({} if self.weights is None else {"weights": self.trial_start_weights or self.weights}, self.round_log.latest_metrics)]
 
-    def _muster(self) -> list[Command]:
-        self.ledger.open()
+    def _begin_attempt(self) -> list[Command]:
+        self.round_log.open()
         self.attempt = (self.attempt[0], self.attempt[1] + 1)
-        self.phase, self.first, self.index, self.loss = "mustering", 0, 0, 0.0
-        recall = [self._run("recall", {"replay": REPLAY}, into={"replay": REPLAY}, argument=self.cursor)] if self.plan.mix == "qmix" else []
-        return [Cast(AGENT, Muster(self.attempt, self.cursor)), *recall]
+        self.phase, self.first_transition_id, self.update_index, self.loss_sum = "mustering", 0, 0, 0.0
+        load_replay_ops = (
+            [self._start_op("recall", {"replay": REPLAY}, into={"replay": REPLAY}, argument=self.cursor)] if self.plan.mix == "qmix" else []
+        )
+        return [Broadcast(AGENT, PrepareRound(self.attempt, self.cursor)), *load_replay_ops]
 
-    def _is_due(self, message: object) -> bool:
+    def _is_expected_answer(self, message: object) -> bool:
         match message:
-            case QValues(self.attempt, self.index):
-                return self.phase == "updating" and not self.busy
-            case Mustered(self.attempt):
+            case QValues(self.attempt, self.update_index):
+                return self.phase == "updating" and not self.is_op_running
+            case AgentReady(self.attempt):
                 return self.phase == "mustering"
-            case Practised(self.attempt):
-                return self.phase == "practising" and not self.busy
-            case RoundKept(self.attempt):
+            case UpdatesDone(self.attempt):
+                return self.phase == "practising" and not self.is_op_running
+            case RoundCheckpointed(self.attempt):
                 return self.phase == "playing"
         return False
 
-    def _go_on(self, now: float) -> list[Command]:
+    def _advance_if_ready(self, now: float) -> list[Command]:
         """Leave the phase, or the update, once all have answered."""
-        if self.busy or len(self.answers) < self.plan.slots or (self.phase == "playing" and self.played is None):
+        if self.is_op_running or len(self.answers) < self.plan.slots or (self.phase == "playing" and self.episode_results is None):
             return []
         answers: list[Any] = [self.answers[slot] for slot in range(self.plan.slots)]
         self.answers = {}
         match self.phase:
             case "updating":
-                return [self._mix(tuple(answer.values for answer in answers))]
+                return [self._mixing_op(tuple(answer.values for answer in answers))]
             case "mustering":
-                return self._draw(answers)
+                return self._start_updates(answers)
             case "practising":
-                return self._practised(answers)
-        if self.start and self.weights and self._ends_trial():
-            return [self._run("move_start", {"start": self.start, "weights": self.weights})]
-        return self._close(now)
+                return self._on_updates_done(answers)
+        if self.trial_start_weights and self.weights and self._is_end_of_trial():
+            return [self._start_op("move_start", {"start": self.trial_start_weights, "weights": self.weights})]
+        return self._close_round(now)
 
-    def _ran(self, op: str, ran: Ran, now: float) -> list[Command]:
+    def _on_op_completed(self, op: str, completed: OpCompleted, now: float) -> list[Command]:
         match op:
             case "add_errors" | "mix":
-                return self._mixed(ran)
+                return self._on_mixed(completed)
             case "recall":
-                self.first = int(ran.numbers["first"])
+                self.first_transition_id = int(completed.numbers["first"])
             case "init":
-                self.weights = ran.refs["weights"]
-                self.start = self.weights if self.plan.meta else None
-                return self._save(now)
+                self.weights = completed.refs["weights"]
+                self.trial_start_weights = self.weights if self.plan.meta else None
+                return self._checkpoint_round(now)
             case "move_start":
-                self.weights = self.start = ran.refs["start"]
-                return self._close(now)
+                self.weights = self.trial_start_weights = completed.refs["start"]
+                return self._close_round(now)
             case "accumulate_all":
-                return [self._run("mean", {"sum": ran.refs["sum"]})]
+                return [self._start_op("mean", {"sum": completed.refs["sum"]})]
             case "mean":
-                self.weights = ran.refs["weights"]
-                return self._play()
-        return self._go_on(now)
+                self.weights = completed.refs["weights"]
+                return self._start_episodes()
+        return self._advance_if_ready(now)
 
-    def _run(
-        self, op: str, refs: Mapping[str, Ref] = {}, numbers: Mapping[str, int | str] = {}, into: Mapping[str, Handle] = {}, argument: object = None
+    def _start_op(
+        self, op: str, refs: Mapping[str, Ref] = {}, params: Mapping[str, int | str] = {}, into: Mapping[str, Handle] = {}, argument: object = None
     ) -> Command:
-        self.busy = True
-        return RunOn(op, {**refs}, (op, *self.attempt), {**numbers}, {**into}, argument)
+        self.is_op_running = True
+        return RunOpOnMessage(op, {**refs}, (op, *self.attempt), {**params}, {**into}, argument)
 
     # -- a round -----------------------------------------------------------------------
 
-    def _draw(self, answers: list[Mustered]) -> list[Command]:
-        number, end = self.cursor[:2]
-        lost = [MIXER] if number and self.first == end else []
-        lost += [task for task, slot in self.agents.items() if number and answers[slot].first >= end]
-        behind = [f"{task} with its network of round {answers[slot].learned}" for task, slot in self.agents.items() if answers[slot].learned < number]
-        if lost or behind:
-            self.remark = f"round {number + 1} began: {', '.join([*(f'{task} with an empty replay' for task in lost), *behind])}"
-        self.first = min(end, max(self.first, self.earlier[0], *(answer.first for answer in answers)))
-        if end - self.first < self.batch_size:
-            return self._play()
-        self.phase = "updating" if self.plan.coupled else "practising"
-        return [Cast(AGENT, Draw(self.attempt, self.first, self.done - self.earlier[1]))]
+    def _start_updates(self, answers: list[AgentReady]) -> list[Command]:
+        round_number, end_id = self.cursor[:2]
+        tasks_without_replay = [MIXER] if round_number and self.first_transition_id == end_id else []
+        tasks_without_replay += [task for task, slot in self.agents.items() if round_number and answers[slot].first_transition_id >= end_id]
+        outdated_agents = [
+            f"{task} with its network of round {answers[slot].last_learned_round}"
+            for task, slot in self.agents.items()
+            if answers[slot].last_learned_round < round_number
+        ]
+        if tasks_without_replay or outdated_agents:
+            self.recovery_note = (
+                f"round {round_number + 1} began: {', '.join([*(f'{task} with an empty replay' for task in tasks_without_replay), *outdated_agents])}"
+            )
+        self.first_transition_id = min(
+            end_id, max(self.first_transition_id, self.earlier_trial_totals[0], *(answer.first_transition_id for answer in answers))
+        )
+        if end_id - self.first_transition_id < self.batch_size:
+            return self._start_episodes()
+        self.phase = "updating" if self.plan.updates_via_mixer else "practising"
+        return [Broadcast(AGENT, StartUpdates(self.attempt, self.first_transition_id, self.completed_updates - self.earlier_trial_totals[1]))]
 
-    def _mix(self, values: tuple[bytes, ...]) -> Command:
+    def _mixing_op(self, values: tuple[bytes, ...]) -> Command:
         if self.plan.mix == "vdn":
-            return self._run("add_errors", argument=values)
-        numbers = {
-            "index": self.index,
-            "round": self.ledger.round,
-            "first": self.first,
-            "done": self.done - self.earlier[1],
+            return self._start_op("add_errors", argument=values)
+        params = {
+            "index": self.update_index,
+            "round": self.round_log.round,
+            "first": self.first_transition_id,
+            "done": self.completed_updates - self.earlier_trial_totals[1],
             "cost": self.mixer_flops,
         }
-        return self._run("mix", {"practice": PRACTICE} if self.index else self.learning.inputs(), numbers, LEARNED, values)
+        return self._start_op(
+            "mix", {"practice": UPDATE_SESSION} if self.update_index else self.network_state.op_inputs(), params, UPDATE_OUTPUTS, values
+        )
 
-    def _mixed(self, ran: Ran) -> list[Command]:
-        if not isfinite(ran.numbers["loss"]):
-            return self.ledger.fail(f"the loss is not finite in round {self.ledger.round}; lower train.lr, or scale the rewards")
-        slopes: list[Command] = [Send(task, QSlopes(self.attempt, self.index, ran.result[slot])) for task, slot in self.agents.items()]
-        self.index, self.loss = self.index + 1, self.loss + ran.numbers["loss"]
-        if self.index == self.plan.updates:
+    def _on_mixed(self, completed: OpCompleted) -> list[Command]:
+        if not isfinite(completed.numbers["loss"]):
+            return self.round_log.fail(f"the loss is not finite in round {self.round_log.round}; lower train.lr, or scale the rewards")
+        gradient_sends: list[Command] = [
+            Send(task, QGradients(self.attempt, self.update_index, completed.result[slot])) for task, slot in self.agents.items()
+        ]
+        self.update_index, self.loss_sum = self.update_index + 1, self.loss_sum + completed.numbers["loss"]
+        if self.update_index == self.plan.updates:
             self.phase = "practising"
             if self.plan.mix == "qmix":
-                self.learning.updated()
-        return slopes
+                self.network_state.mark_updated()
+        return gradient_sends
 
-    def _practised(self, answers: list[Practised]) -> list[Command]:
-        if not self.plan.coupled:
-            self.index, self.loss = self.plan.updates, self.plan.updates * sum(answer.loss for answer in answers) / len(answers)
+    def _on_updates_done(self, answers: list[UpdatesDone]) -> list[Command]:
+        if not self.plan.updates_via_mixer:
+            self.update_index, self.loss_sum = self.plan.updates, self.plan.updates * sum(answer.loss for answer in answers) / len(answers)
         if self.weights is None:
-            return self._play()
+            return self._start_episodes()
         networks = {f"add{slot}": answer.weights for slot, answer in enumerate(answers) if answer.weights is not None}
         if len(networks) < len(answers):
-            return self.ledger.fail(f"an agent has sent no network to share in round {self.ledger.round}")
-        numbers = {"updates": len(answers), **{f"n{slot}": 1 for slot in range(len(answers))}}
-        return [self._run("accumulate_all", {"like": self.weights, **networks}, {"without": "", **numbers})]
+            return self.round_log.fail(f"an agent has sent no network to share in round {self.round_log.round}")
+        params = {"updates": len(answers), **{f"n{slot}": 1 for slot in range(len(answers))}}
+        return [self._start_op("accumulate_all", {"like": self.weights, **networks}, {"without": "", **params})]
 
-    def _play(self) -> list[Command]:
+    def _start_episodes(self) -> list[Command]:
         self.phase = "playing"
-        shared = [] if self.weights is None else [Cast(AGENT, SharedNetwork(self.attempt, self.weights))]
-        return [*shared, Send(WORLD, Play(self.attempt, self.ledger.round))]
+        network_broadcast = [] if self.weights is None else [Broadcast(AGENT, SharedNetwork(self.attempt, self.weights))]
+        return [*network_broadcast, Send(WORLD, PlayEpisodes(self.attempt, self.round_log.round))]
 
-    def _following(self, played: EpisodesOver) -> ReplayCursor:
-        return (self.ledger.round, self.cursor[1] + played.transitions, *self.attempt)
+    def _cursor_after(self, episode_results: EpisodesOver) -> ReplayCursor:
+        return (self.round_log.round, self.cursor[1] + episode_results.transitions, *self.attempt)
 
-    def _ends_trial(self) -> bool:
-        return self.plan.meta is not None and self.ledger.round % self.plan.meta.rounds == 0
+    def _is_end_of_trial(self) -> bool:
+        return self.plan.meta is not None and self.round_log.round % self.plan.meta.rounds == 0
 
-    def _close(self, now: float) -> list[Command]:
-        played, number = self.played, self.ledger.round
-        assert played is not None
-        numbers = {"return": played.gain} | ({} if played.served is None else {"served": played.served})
-        numbers |= {"loss": self.loss / self.index} if self.index else {}
-        numbers |= {"explore": self.plan.chance(number, self.ledger.rounds), "replay": float(self.cursor[1] - self.first)}
-        self.cursor, self.done = self._following(played), self.done + self.index
-        numbers |= {"updates_so_far": float(self.done), "transitions_so_far": float(self.cursor[1])}
-        if self._ends_trial():
-            self.earlier, self.learning = (self.cursor[1], self.done), QLearning()
-        return [*self.ledger.close(RoundRecord(number, now, self.index, played.transitions, numbers)), *self._save(now)]
+    def _close_round(self, now: float) -> list[Command]:
+        episode_results, round_number = self.episode_results, self.round_log.round
+        assert episode_results is not None
+        metrics = {"return": episode_results.mean_return} | ({} if episode_results.served_ratio is None else {"served": episode_results.served_ratio})
+        metrics |= {"loss": self.loss_sum / self.update_index} if self.update_index else {}
+        metrics |= {"explore": self.plan.epsilon(round_number, self.round_log.rounds), "replay": float(self.cursor[1] - self.first_transition_id)}
+        self.cursor, self.completed_updates = self._cursor_after(episode_results), self.completed_updates + self.update_index
+        metrics |= {"updates_so_far": float(self.completed_updates), "transitions_so_far": float(self.cursor[1])}
+        if self._is_end_of_trial():
+            self.earlier_trial_totals, self.network_state = (self.cursor[1], self.completed_updates), QNetworkState()
+        return [
+            *self.round_log.close(RoundRecord(round_number, now, self.update_index, episode_results.transitions, metrics)),
+            *self._checkpoint_round(now),
+        ]

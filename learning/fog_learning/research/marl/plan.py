@@ -10,14 +10,14 @@ from msgspec.structs import replace
 from fog_common.ids import Id
 from fog_common.wire.types import Ratio
 from fog_learning.job.sections import JobFile
-from fog_learning.research.environments.settings import EnvironmentSettings, UavSettings, joint
+from fog_learning.research.environments.settings import EnvironmentSettings, UavSettings, joint_spaces
 from fog_learning.research.environments.spaces import Spaces
 
-MOST_AGENTS: Final = 256
-MOST_COPIES: Final = 1024
+MAX_AGENTS: Final = 256
+MAX_EPISODES: Final = 1024
 
 
-class Exploring(Struct, frozen=True, forbid_unknown_fields=True):
+class EpsilonSchedule(Struct, frozen=True, forbid_unknown_fields=True):
     """The chance of a random action (epsilon), which falls linearly."""
 
     first: Ratio = 1.0
@@ -27,9 +27,9 @@ class Exploring(Struct, frozen=True, forbid_unknown_fields=True):
     over: Annotated[float, Meta(gt=0, le=1)] = 0.5
     """The fraction of the rounds after which the probability reaches `last`."""
 
-    def chance(self, number: int, rounds: int) -> float:
+    def epsilon(self, round_number: int, rounds: int) -> float:
         """In the round with this number, from 1."""
-        return self.first + (self.last - self.first) * min(1.0, (number - 1) / (self.over * rounds))
+        return self.first + (self.last - self.first) * min(1.0, (round_number - 1) / (self.over * rounds))
 
 
 class MetaLearning(Struct, frozen=True, forbid_unknown_fields=True):
@@ -45,7 +45,7 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     environment: EnvironmentSettings
     """The environment in which the agents act. Its `name` is `uav`, `blocks`, `gymnasium`, `pettingzoo` or `own`, and its other keys depend on that
     name."""
-    agents: Annotated[int, Meta(ge=1, le=MOST_AGENTS)]
+    agents: Annotated[int, Meta(ge=1, le=MAX_AGENTS)]
     """The number of agents in the environment. Each runs on its own node, except that with `mix: single` one node acts for all."""
     mix: Literal["single", "independent", "team", "vdn", "qmix"] = "vdn"
     """How the agents learn. With `single`, one network chooses the joint action. With `independent`, each agent learns from its own reward, and with
@@ -53,9 +53,9 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     monotonic function of their values that depends on the global state."""
     reward: Literal["own", "split"] = "own"
     """For `mix: independent`, an agent's reward. `own` is what it would earn alone, and `split` is its share of the team's reward."""
-    episodes: Annotated[int, Meta(ge=1, le=MOST_COPIES)] = 8
+    episodes: Annotated[int, Meta(ge=1, le=MAX_EPISODES)] = 8
     """The number of episodes in each round in which the agents explore. They are played in parallel."""
-    rated_episodes: Annotated[int, Meta(ge=1, le=MOST_COPIES)] = 16
+    rated_episodes: Annotated[int, Meta(ge=1, le=MAX_EPISODES)] = 16
     """The number of evaluation episodes in each round, which give the reported return. They have no exploration, use the same seeds in every round,
     and are not used for learning."""
     updates: Annotated[int, Meta(ge=1, le=10_000)] = 50
@@ -67,7 +67,7 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The number of optimiser steps between refreshes of the target network."""
     replay: Annotated[int, Meta(ge=1, le=100_000_000)] = 20_000
     """The size of the replay buffer: batches are drawn from this many of the newest transitions."""
-    explore: Exploring = Exploring()
+    explore: EpsilonSchedule = EpsilonSchedule()
     """The probability of a random action (epsilon), which falls linearly from `first` to `last`."""
     share: bool = False
     """If `true`, the agents' networks are averaged after each round's optimiser steps, and the job's result is that one network."""
@@ -79,25 +79,25 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     meta: MetaLearning | None = None
     """Turns on meta-learning with Reptile (Nichol et al. 2018), so that the job's result is a set of initial weights for learning other layouts. Each
     trial learns one layout from the initial weights, which then move towards the trial's result."""
-    starts: Annotated[tuple[Id, ...], Meta(max_length=MOST_AGENTS)] = ()
+    starts: Annotated[tuple[Id, ...], Meta(max_length=MAX_AGENTS)] = ()
     """The name of each agent's initial weights, in slot order, instead of one `model.weights` for all. Every node needs all of these files."""
 
     @property
-    def joint(self) -> bool:
+    def is_joint(self) -> bool:
         """One network acts for all agents."""
         return self.mix == "single"
 
     @property
     def slots(self) -> int:
-        return 1 if self.joint else self.agents
+        return 1 if self.is_joint else self.agents
 
     @property
-    def coupled(self) -> bool:
+    def updates_via_mixer(self) -> bool:
         """Each update passes the mixer."""
         return self.mix in ("vdn", "qmix")
 
     @property
-    def copies(self) -> int:
+    def parallel_episodes(self) -> int:
         """Episodes that are played side by side, the exploring ones first."""
         return self.episodes + self.rated_episodes
 
@@ -106,21 +106,21 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         """0 without `meta`."""
         return self.meta.rounds if self.meta else 0
 
-    def chance(self, number: int, rounds: int) -> float:
+    def epsilon(self, round_number: int, rounds: int) -> float:
         """Of a random action in the round with this number, from 1, of the job's `rounds`. Each trial explores anew."""
         rounds = self.trial_rounds or rounds
-        return self.explore.chance((number - 1) % rounds + 1, rounds)
+        return self.explore.epsilon((round_number - 1) % rounds + 1, rounds)
 
-    def environment_in(self, number: int) -> EnvironmentSettings:
+    def environment_for_round(self, round_number: int) -> EnvironmentSettings:
         """With the layout of the round with this number, from 1."""
         if not isinstance(self.environment, UavSettings):
             return self.environment
-        return replace(self.environment, layout=self.environment.layout + (number - 1) // (self.trial_rounds or 1) % self.layouts)
+        return replace(self.environment, layout=self.environment.layout + (round_number - 1) // (self.trial_rounds or 1) % self.layouts)
 
     def spaces(self) -> Spaces | None:
         """As a slot's network sees them; None if only a node that opens the environment can know. ConfigError if the agents do not fit."""
         spaces = self.environment.spaces(self.agents)
-        return joint(spaces) if spaces is not None and self.joint else spaces
+        return joint_spaces(spaces) if spaces is not None and self.is_joint else spaces
 
 
 def team_plan(job: JobFile) -> TeamPlan:

@@ -9,63 +9,105 @@ from typing import Final
 
 from msgspec import field
 
-from fog_common.runtime.machine import Command, Delivered, Event, Failed, Handle, Joined, Machine, Ran, RunOn, Send, Started, Waiting
-from fog_learning.research.marl.messages import MIXER, NO_ATTEMPT, Attempt, CannotGoOn, EpisodesOver, Moves, Play, Sight, outdoes, slots_of
+from fog_common.runtime.machine import (
+    Command,
+    Delivered,
+    Event,
+    Handle,
+    Joined,
+    Machine,
+    OpCompleted,
+    OpFailed,
+    RunOpOnMessage,
+    Send,
+    Started,
+    Waiting,
+)
+from fog_learning.research.marl.messages import (
+    MIXER,
+    NO_ATTEMPT,
+    Actions,
+    Attempt,
+    EpisodesOver,
+    Observations,
+    PlayEpisodes,
+    TaskFailed,
+    agent_slots,
+    is_newer_attempt,
+)
 
-PLAYING: Final = Handle("~playing")
+WORLD_STATE: Final = Handle("~playing")
 
 
 class WorldTask(Machine, kw_only=True):
-    slots: int
+    slot_count: int = field(name="slots")
     step_flops: float
     """Of one step of all copies."""
     agents: dict[str, int] = field(default_factory=dict)
     """Task -> slot."""
     attempt: Attempt = NO_ATTEMPT
     round: int = 0
-    index: int = -1
+    step_index: int = field(default=-1, name="index")
     """Of the step whose observations have left last."""
-    moves: dict[int, bytes] | None = None
+    actions_by_slot: dict[int, bytes] | None = field(default=None, name="moves")
     """By slot; None unless the world waits for actions."""
-    busy: bool = False
-    since: float = 0.0
+    is_op_running: bool = field(default=False, name="busy")
+    waiting_since: float = field(default=0.0, name="since")
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
-            case Delivered(sender, Moves(self.attempt, self.index, actions)) if self.moves is not None and sender in self.agents:
-                self.moves.setdefault(self.agents[sender], actions)
-                if len(self.moves) == self.slots:
-                    moves, self.moves, self.busy, self.since = self.moves, None, True, now
-                    ordered = tuple(moves[slot] for slot in range(self.slots))
-                    return [RunOn("step_episodes", {"playing": PLAYING}, self.attempt, {"cost": self.step_flops}, argument=ordered)]
-            case Ran(self.attempt, _, numbers):
-                self.busy, self.since = False, now
-                return self._end(numbers, event.result) if "transitions" in numbers else self._show(event.result)
-            case Delivered("mixer", Play(attempt, number)) if outdoes(attempt, self.attempt):
-                self.attempt, self.round, self.index, self.moves, self.busy, self.since = attempt, number, -1, None, True, now
-                return [RunOn("begin_episodes", {"playing": PLAYING}, attempt, {"round": number, "cost": self.step_flops}, {"playing": PLAYING}, b"")]
-            case Failed(self.attempt, why):
-                return [Send(MIXER, CannotGoOn(self.attempt, why))]
+            case Delivered(sender, Actions(self.attempt, self.step_index, actions)) if self.actions_by_slot is not None and sender in self.agents:
+                self.actions_by_slot.setdefault(self.agents[sender], actions)
+                if len(self.actions_by_slot) == self.slot_count:
+                    actions_by_slot, self.actions_by_slot, self.is_op_running, self.waiting_since = self.actions_by_slot, None, True, now
+                    ordered_actions = tuple(actions_by_slot[slot] for slot in range(self.slot_count))
+                    return [
+                        RunOpOnMessage("step_episodes", {"playing": WORLD_STATE}, self.attempt, {"cost": self.step_flops}, argument=ordered_actions)
+                    ]
+            case OpCompleted(self.attempt, _, metrics):
+                self.is_op_running, self.waiting_since = False, now
+                return self._send_episode_reports(metrics, event.result) if "transitions" in metrics else self._send_observations(event.result)
+            case Delivered("mixer", PlayEpisodes(attempt, round_number)) if is_newer_attempt(attempt, self.attempt):
+                self.attempt, self.round, self.step_index, self.actions_by_slot, self.is_op_running, self.waiting_since = (
+                    attempt,
+                    round_number,
+                    -1,
+                    None,
+                    True,
+                    now,
+                )
+                return [
+                    RunOpOnMessage(
+                        "begin_episodes",
+                        {"playing": WORLD_STATE},
+                        attempt,
+                        {"round": round_number, "cost": self.step_flops},
+                        {"playing": WORLD_STATE},
+                        b"",
+                    )
+                ]
+            case OpFailed(self.attempt, reason):
+                return [Send(MIXER, TaskFailed(self.attempt, reason))]
             case Started(roster):
-                self.agents = slots_of(roster)
+                self.agents = agent_slots(roster)
             case Joined(peer):
-                self.agents |= slots_of((peer,))
+                self.agents |= agent_slots((peer,))
         return []
 
     def waiting(self, now: float) -> Waiting | None:
-        if self.moves is None:
-            return Waiting(f"the environment's step {self.index + 1}" if self.busy else "the mixer's call", since=self.since)
-        missing = tuple(task for task, slot in self.agents.items() if slot not in self.moves)
-        return Waiting(f"the actions of step {self.index + 1}", len(self.moves), self.slots, missing, self.since)
+        if self.actions_by_slot is None:
+            return Waiting(f"the environment's step {self.step_index + 1}" if self.is_op_running else "the mixer's call", since=self.waiting_since)
+        missing = tuple(task for task, slot in self.agents.items() if slot not in self.actions_by_slot)
+        return Waiting(f"the actions of step {self.step_index + 1}", len(self.actions_by_slot), self.slot_count, missing, self.waiting_since)
 
     def progress(self) -> int:
         return self.round
 
-    def _show(self, observations: tuple[bytes, ...]) -> list[Command]:
-        self.index, self.moves = self.index + 1, {}
-        return [Send(task, Sight(self.attempt, self.index, observations[slot])) for task, slot in self.agents.items()]
+    def _send_observations(self, observations: tuple[bytes, ...]) -> list[Command]:
+        self.step_index, self.actions_by_slot = self.step_index + 1, {}
+        return [Send(task, Observations(self.attempt, self.step_index, observations[slot])) for task, slot in self.agents.items()]
 
-    def _end(self, numbers: dict[str, float], reports: tuple[bytes, ...]) -> list[Command]:
-        transitions = int(numbers["transitions"])
-        told = [Send(task, EpisodesOver(self.attempt, transitions, reports[slot])) for task, slot in self.agents.items()]
-        return [*told, Send(MIXER, EpisodesOver(self.attempt, transitions, reports[-1], numbers["return"], numbers.get("served")))]
+    def _send_episode_reports(self, metrics: dict[str, float], reports: tuple[bytes, ...]) -> list[Command]:
+        transitions = int(metrics["transitions"])
+        agent_sends = [Send(task, EpisodesOver(self.attempt, transitions, reports[slot])) for task, slot in self.agents.items()]
+        return [*agent_sends, Send(MIXER, EpisodesOver(self.attempt, transitions, reports[-1], metrics["return"], metrics.get("served")))]

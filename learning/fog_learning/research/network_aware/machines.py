@@ -8,124 +8,133 @@ from typing import Final
 from msgspec import UNSET, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Command, Event, Numbers, Peer, Ref, RoundRecord
+from fog_common.runtime.machine import Command, Event, Metrics, Peer, Ref, RoundRecord
 from fog_learning.compression.error_feedback import SentUpdate
-from fog_learning.core.evaluation_sums import credible
-from fog_learning.protocols.offload.movement.costs import FLOW, flows_of, largest
+from fog_learning.core.evaluation_sums import is_plausible
+from fog_learning.protocols.offload.movement.costs import FLOW_PREFIX, flow_metrics_of, largest_flows
 from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
-from fog_learning.protocols.offload.movement.messages import Portions
+from fog_learning.protocols.offload.movement.messages import RowPortions
 from fog_learning.protocols.offload.movement.row_queue import RowQueue
-from fog_learning.protocols.rounds.slow_members import Resting
+from fog_learning.protocols.rounds.slow_members import StragglerBackoff
 from fog_learning.protocols.star.messages import AnyCall, CodedUpdate, RoundCall, Update
 from fog_learning.protocols.star.server import Server
-from fog_learning.protocols.star.tally import Counted
+from fog_learning.protocols.star.tally import ReceivedUpdate
 from fog_learning.protocols.star.trainer import Trainer
-from fog_learning.protocols.star.trainer_channel import Called
+from fog_learning.protocols.star.trainer_channel import ReceivedCall
 
-SUMS: Final = 12
+MAX_SUMMED_METRICS: Final = 12
 """Numbers that trainers may add to those of a round, beside the flows of their rows."""
 
 
 class OffloadingServer(Server, kw_only=True):
     """Tells the trainers which of them it gave up, and which rows those had processed. A trainer without rows answers without weights."""
 
-    given_up: LostTrainers = field(name="eras")
+    lost_trainers: LostTrainers = field(name="eras")
 
-    def _give_up(self, slot: int) -> None:
-        if self.trainers.lose(slot):
-            self.given_up.give_up(slot, self.round)
+    def _drop_trainer(self, slot: int) -> None:
+        if self.trainers.remove(slot):
+            self.lost_trainers.mark_lost(slot, self.round)
 
-    def _goes_on(self, peer: Peer) -> bool:
+    def _is_still_working(self, peer: Peer) -> bool:
         """Only a new call tells the trainer that it was given up."""
         return False
 
-    def _open(self, now: float) -> list[Command]:
-        if self.round + 1 >= self.ledger.rounds:  # the last round calls all, so that no row is left waiting for its node's turn
-            self.trainers.sampler, self.trainers.resting = None, Resting()
-        return super()._open(now)
+    def _open_round(self, now: float) -> list[Command]:
+        if self.round + 1 >= self.round_log.rounds:  # the last round calls all, so that no row is left waiting for its node's turn
+            self.trainers.sampler, self.trainers.backoff = None, StragglerBackoff()
+        return super()._open_round(now)
 
-    def _call(self) -> RoundCall:
-        return replace(super()._call(), lost=self.given_up.lost)
+    def _round_call(self) -> RoundCall:
+        return replace(super()._round_call(), lost_trainers=self.lost_trainers.lost_by_slot)
 
-    def _is_void(self, update: Update) -> bool:
-        return not self.given_up.allows(update.slots.members[0], update.era, update.round)
+    def _should_drop_as_late(self, update: Update) -> bool:
+        return not self.lost_trainers.accepts_update(update.slots.members[0], update.generation, update.round)
 
-    def _trains(self, update: Update) -> bool:
-        return super()._trains(update) and (update.examples > 0 or update.weights is not None)
+    def _must_have_weights(self, update: Update) -> bool:
+        return super()._must_have_weights(update) and (update.examples > 0 or update.weights is not None)
 
-    def _arrived(self, update: Update, seconds: float) -> None:
-        super()._arrived(update, seconds)
-        self.given_up.hear(update.slots.members[0], update.round, update.used)
+    def _record_arrival(self, update: Update, seconds: float) -> None:
+        super()._record_arrival(update, seconds)
+        self.lost_trainers.record_update(update.slots.members[0], update.round, update.borrowed_rows)
 
-    def _is_empty(self) -> bool:
-        return not any(answer.examples for answer in self.tally.good())
+    def _is_empty_round(self) -> bool:
+        return not any(received.examples for received in self.tally.accepted_updates())
 
-    def _recorded(self, record: RoundRecord) -> RoundRecord:
-        self.given_up.close(record.round, self.trainers.owners)
-        return replace(record, numbers={**record.numbers, **summed(self.tally.good())})
+    def _extend_record(self, record: RoundRecord) -> RoundRecord:
+        self.lost_trainers.close_round(record.round, self.trainers.task_by_slot)
+        return replace(record, numbers={**record.numbers, **sum_trainer_metrics(self.tally.accepted_updates())})
 
 
 class OffloadingTrainer(Trainer, kw_only=True):
     """Trains on the rows of its queue. Round n has two checkpoints: 2n - 1 before rows leave, and 2n before the update does."""
 
     queue: RowQueue = field(name="stock")
-    carried: dict[int, tuple[int, Portions]] | UnsetType = UNSET
-    """With compression: round -> `era` and `used` of its update, while that may be sent again."""
+    row_usage_by_round: dict[int, tuple[int, RowPortions]] | UnsetType = field(default=UNSET, name="carried")
+    """With compression: round -> `generation` and `borrowed_rows` of its update, while that may be sent again."""
 
     def step(self, event: Event, now: float) -> list[Command]:
-        return [*self.queue.step(event, 2 * self.newest - 1), *super().step(event, now)]
+        return [*self.queue.step(event, 2 * self.newest_round - 1), *super().step(event, now)]
 
-    def _is_anew(self, call: AnyCall) -> bool:
-        return super()._is_anew(call) or self.queue.was_lost(call.lost)
+    def _is_on_new_branch(self, call: AnyCall) -> bool:
+        return super()._is_on_new_branch(call) or self.queue.was_lost(call.lost_trainers)
 
-    def _train(self, call: AnyCall, inputs: dict[str, Ref]) -> list[Command]:
-        return self.queue.train(call.number, inputs["weights"], call.lost, ("trained", call.number))
+    def _training_ops(self, call: AnyCall, inputs: dict[str, Ref]) -> list[Command]:
+        return self.queue.train(call.round_number, inputs["weights"], call.lost_trainers, ("trained", call.round_number))
 
-    def _completed(self, update: Update) -> tuple[Update, list[Command]]:
-        used, told = self.queue.trained(update.examples)
-        return replace(update, numbers={**update.numbers, **self.queue.spent}, era=self.queue.era, used=used), told
+    def _complete_update(self, update: Update) -> tuple[Update, list[Command]]:
+        borrowed_rows, follow_up_commands = self.queue.finish_training(update.examples)
+        return replace(
+            update, metrics={**update.metrics, **self.queue.cost_metrics}, generation=self.queue.generation, borrowed_rows=borrowed_rows
+        ), follow_up_commands
 
-    def _label(self, number: int) -> int:
-        return 2 * number
+    def _checkpoint_label(self, round_number: int) -> int:
+        return 2 * round_number
 
     @property
-    def _repeatable(self) -> bool:
+    def _is_repeatable(self) -> bool:
         return False
 
     # -- with compression --------------------------------------------------------------
     # The rows of an update that did not count may be trained on again, here or at their owner. So such an update must not return to the residual.
 
-    def _begin(self, call: Called) -> list[Command]:
-        number, lost = call.round.number, call.round.lost.get(self.slot)
-        if self.carried and number in self.carried and lost is not None and self.carried[number][0] < lost.era:
-            self.channel.discard(number)  # the server would refuse the same update again
-        return super()._begin(call)
+    def _begin_call(self, call: ReceivedCall) -> list[Command]:
+        round_number, lost = call.message.round_number, call.message.lost_trainers.get(self.slot)
+        if (
+            self.row_usage_by_round
+            and round_number in self.row_usage_by_round
+            and lost is not None
+            and self.row_usage_by_round[round_number][0] < lost.generation
+        ):
+            self.channel.discard_updates(round_number)  # the server would refuse the same update again
+        return super()._begin_call(call)
 
-    def _work(self, call: Called, model: Ref) -> list[Command]:
-        self.channel.discard(call.round.number)
-        return super()._work(call, model)
+    def _start_ops(self, call: ReceivedCall, model: Ref) -> list[Command]:
+        self.channel.discard_updates(call.message.round_number)
+        return super()._start_ops(call, model)
 
-    def _trained(self, refs: dict[str, Ref], numbers: Numbers, now: float) -> list[Command]:
-        self.channel.discard(self.queue.number)  # a receipt may have come during the training
-        return super()._trained(refs, numbers, now)
+    def _on_trained(self, refs: dict[str, Ref], metrics: Metrics, now: float) -> list[Command]:
+        self.channel.discard_updates(self.queue.round_number)  # a receipt may have come during the training
+        return super()._on_trained(refs, metrics, now)
 
-    def _encoded(self, sent: SentUpdate, now: float) -> list[Command]:
-        used, told = self.queue.trained(sent.examples)
-        sent.numbers = {**sent.numbers, **self.queue.spent}
-        carried = {**(self.carried or {}), sent.round: (self.queue.era, used)}
-        self.carried = {number: carried[number] for number in self.channel.remembered()}
-        return [*super()._encoded(sent, now), *told]
+    def _on_encoded(self, sent: SentUpdate, now: float) -> list[Command]:
+        borrowed_rows, follow_up_commands = self.queue.finish_training(sent.examples)
+        sent.metrics = {**sent.metrics, **self.queue.cost_metrics}
+        row_usage_by_round = {**(self.row_usage_by_round or {}), sent.round: (self.queue.generation, borrowed_rows)}
+        self.row_usage_by_round = {round_number: row_usage_by_round[round_number] for round_number in self.channel.remembered_rounds()}
+        return [*super()._on_encoded(sent, now), *follow_up_commands]
 
-    def _message(self, sent: SentUpdate) -> CodedUpdate:
-        assert self.carried
-        era, used = self.carried[sent.round]
-        return replace(super()._message(sent), era=era, used=used)
+    def _coded_update(self, sent: SentUpdate) -> CodedUpdate:
+        assert self.row_usage_by_round
+        generation, borrowed_rows = self.row_usage_by_round[sent.round]
+        return replace(super()._coded_update(sent), generation=generation, borrowed_rows=borrowed_rows)
 
 
-def summed(answers: Iterable[Counted]) -> Numbers:
+def sum_trainer_metrics(updates: Iterable[ReceivedUpdate]) -> Metrics:
     """Sums of what the trainers measured beside the loss."""
-    every = list(answers)
-    names = sorted({name for answer in every for name in answer.numbers if not name.startswith(FLOW)} - {"loss"})[:SUMS]
-    sums = {name: sum(value for answer in every if credible(value := answer.numbers.get(name, 0.0), 0.0)) for name in names}
-    flows = (flow for answer in every for flow in flows_of(answer.slot, answer.numbers).items())
-    return sums | largest((name, rows) for name, rows in flows if credible(rows, 0.0))
+    all_updates = list(updates)
+    names = sorted({name for received in all_updates for name in received.metrics if not name.startswith(FLOW_PREFIX)} - {"loss"})[
+        :MAX_SUMMED_METRICS
+    ]
+    sums = {name: sum(value for received in all_updates if is_plausible(value := received.metrics.get(name, 0.0), 0.0)) for name in names}
+    flows = (flow for received in all_updates for flow in flow_metrics_of(received.slot, received.metrics).items())
+    return sums | largest_flows((name, rows) for name, rows in flows if is_plausible(rows, 0.0))

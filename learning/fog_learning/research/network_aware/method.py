@@ -12,13 +12,13 @@ from msgspec.structs import asdict, replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
-from fog_learning.core.method import LOSS, RATING, Method, Role
+from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, Role
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.features.compression import check_compression
-from fog_learning.job.ineffective_keys import Idle, refuse_idle
+from fog_learning.job.ineffective_keys import IneffectiveKeys, refuse_ineffective_keys
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.evaluator import descriptor as evaluator
-from fog_learning.protocols.offload.movement.descriptor import COST, MESSAGES, OPS, Movement, RowPlan, check_movement, may_have
+from fog_learning.protocols.offload.movement.descriptor import COST_METRIC, MESSAGES, OPS, Movement, PlanningMethod, check_movement, example_limit
 from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
 from fog_learning.protocols.offload.movement.planner import FlowPlanner
 from fog_learning.protocols.star import descriptor as star
@@ -30,37 +30,37 @@ from fog_learning.research.network_aware.machines import OffloadingServer, Offlo
 class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """`local_steps` is the number of intervals in a round."""
 
-    movement: RowPlan | Movement = "optimal"
+    movement: PlanningMethod | Movement = "optimal"
     """How the job decides whether an example is processed where it arrives, moved to another node, or discarded. Give `none`, `theorem3` or
     `optimal`, or a section with `way` and its parameters."""
 
     @property
-    def rows(self) -> Movement:
-        return Movement.of(self.movement)
+    def row_movement(self) -> Movement:
+        return Movement.from_setting(self.movement)
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     if peer.role == "planner":
-        return plan.rows.planner(plan.nominal_steps)
+        return plan.row_movement.build_planner(plan.nominal_steps)
     machine = star.build(job, plan, peer)
     if isinstance(machine, Server):
-        machine.strikes.may_have = may_have(job)
-        return OffloadingServer(**asdict(machine), given_up=LostTrainers())
+        machine.strikes.example_limit = example_limit(job)
+        return OffloadingServer(**asdict(machine), lost_trainers=LostTrainers())
     if isinstance(machine, Trainer):
-        return OffloadingTrainer(**asdict(machine), queue=plan.rows.stock(peer.slot, plan.nominal_steps, job.train.rounds))
+        return OffloadingTrainer(**asdict(machine), queue=plan.row_movement.build_row_queue(peer.slot, plan.nominal_steps, job.train.rounds))
     return machine
 
 
-def planners(job: JobFile, plan: Plan) -> int:
-    return plan.rows.planners
+def planner_count(job: JobFile, plan: Plan) -> int:
+    return plan.row_movement.planner_count
 
 
 def check(job: JobFile, plan: Plan) -> None:
     check_compression(job)
     star.check(job, plan)
-    refuse_idle(plan, "method", ("layers", "prox_mu"), "moved examples train the whole model")
-    check_movement(job, plan.rows)
-    if job.participation is not None and job.participation.rule.weighs:
+    refuse_ineffective_keys(plan, "method", ("layers", "prox_mu"), "moved examples train the whole model")
+    check_movement(job, plan.row_movement)
+    if job.participation is not None and job.participation.rule.reweights_updates:
         raise ConfigError(
             f"participation.by: {job.participation.by} scales an update up for the rounds that its node skips, but in method network_aware the "
             "examples of those rounds wait and are in the update already; choose another rule"
@@ -72,9 +72,9 @@ def check(job: JobFile, plan: Plan) -> None:
         )
 
 
-def idle(job: JobFile, plan: Plan) -> Iterator[Idle]:
+def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
     yield from plan.idle_optimizer_keys()
-    yield from plan.rows.idle()
+    yield from plan.row_movement.ineffective_keys()
 
 
 METHOD = Method(
@@ -85,7 +85,7 @@ METHOD = Method(
     roles=(
         replace(star.SERVER, machine=OffloadingServer),
         Role("trainer", OffloadingTrainer, bound="slot", talks_to=("server", "trainer", "planner")),
-        Role("planner", FlowPlanner, bound="free", light=True, count=planners, talks_to=("trainer",)),
+        Role("planner", FlowPlanner, bound="free", light=True, count=planner_count, talks_to=("trainer",)),
         evaluator.role("server"),
     ),
     messages=(*star.MESSAGES, *MESSAGES, *star.CODED_MESSAGES),
@@ -94,9 +94,9 @@ METHOD = Method(
     build=build,
     sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation", "compression"),
     rows=("arrive",),
-    headline=(RATING, LOSS, COST),
+    headline=(EVALUATION_METRICS, LOSS, COST_METRIC),
     check=check,
-    idle=idle,
+    idle=ineffective_keys,
     refuses={
         "learner": "moves single examples between nodes, and a Learner does not show its examples",
         "asynchrony": "plans which node processes an example in which interval, so all nodes must count the same intervals",

@@ -8,10 +8,21 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from fog_common.compat.backports import Self
-from fog_learning.core.method import LOSS, RATING, Method, Segments
-from fog_learning.research.vertical.costs import demands, joining, traffic
+from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, Segments
+from fog_learning.research.vertical.costs import junction_extra_flops, requirements, traffic
 from fog_learning.research.vertical.op_table import OPS
-from fog_learning.research.vertical.settings import MESSAGES, REFUSES, JointSettings, build, check, cut, idle, preflight, roles, shapes
+from fog_learning.research.vertical.settings import (
+    MESSAGES,
+    REFUSALS,
+    JointSettings,
+    build,
+    check,
+    cut_points,
+    ineffective_keys,
+    parameter_shapes,
+    preflight,
+    roles,
+)
 
 
 class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -20,14 +31,14 @@ class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True)
     block. With `auto`, placement chooses the block from the speeds of nodes and links."""
 
     @property
-    def start(self) -> int | str:
+    def first_shared_block(self) -> int | str:
         return self.before
 
     @property
-    def start_key(self) -> str:
+    def first_shared_block_key(self) -> str:
         return "before"
 
-    def starting(self, block: int) -> Self:
+    def with_first_shared_block(self, block: int) -> Self:
         return replace(self, before=block)
 
 
@@ -42,14 +53,14 @@ METHOD = Method(
     root="junction",
     build=build,
     sections=("data", "train", "evaluation"),
-    headline=(RATING, LOSS),
+    headline=(EVALUATION_METRICS, LOSS),
     check=check,
-    idle=idle,
+    idle=ineffective_keys,
     preflight=preflight,
-    demands=demands,
+    demands=requirements,
     traffic=traffic,
-    segments=Segments("before", cut, joining, shapes),
+    segments=Segments("before", cut_points, junction_extra_flops, parameter_shapes),
     lockstep=True,
     branches=True,
-    refuses=REFUSES,
+    refuses=REFUSALS,
 )

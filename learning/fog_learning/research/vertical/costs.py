@@ -16,16 +16,26 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.costs.demands import BACKWARD, STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, activations, value_bytes, worker_bytes
-from fog_learning.core.costs.traffic import Count, row_bytes, target_bytes
+from fog_learning.core.costs.demands import (
+    BACKWARD_PASS_COST,
+    BENCHMARK_MODEL_BLOCKS,
+    TRAINING_STEP_COST,
+    UPDATE_FLOPS,
+    Phase,
+    Requirements,
+    activation_count,
+    value_bytes,
+    worker_memory_bytes,
+)
+from fog_learning.core.costs.traffic import TrafficEstimate, row_bytes, target_bytes
 from fog_learning.core.method import AUTO
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
-from fog_learning.models.sources import JointSpec, branch, seen_shape
-from fog_learning.research.vertical.settings import JointSettings, cut
+from fog_learning.models.sources import JointSpec, branch_spec, source_input_shape
+from fog_learning.research.vertical.settings import JointSettings, cut_points
 
 
-class Sizes(Struct, frozen=True):
+class JointSizes(Struct, frozen=True):
     """Of one job whose cut is known. Parameters are numbers, not bytes."""
 
     features: tuple[int, ...]
@@ -42,106 +52,134 @@ class Sizes(Struct, frozen=True):
         return sum(self.branches) + self.junction + sum(self.segments)
 
 
-def sizes(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) -> Sizes:
+def joint_sizes(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) -> JointSizes:
     """spec: the job's model. The blocks of a custom module count as they were measured, on one source of the job's shape."""
-    bounds, joint = (*cut(plan, spec.block_names), len(spec.block_names)), _joined(job, plan, spec, slots)
-    features, shared = tuple(map(prod, joint.features)), joint.shared
-    blocks = [block.parameters for block in shared.facts()]
-    return Sizes(
+    bounds, joint = (*cut_points(plan, spec.block_names), len(spec.block_names)), _joint_spec(job, plan, spec, slots)
+    features, shared = tuple(map(prod, joint.feature_shapes)), joint.shared
+    block_parameters = [block.parameters for block in shared.facts()]
+    return JointSizes(
         features=features,
-        branches=tuple(each.parameters for each in joint.branches),
+        branches=tuple(branch_spec.parameters for branch_spec in joint.branches),
         junction=(sum(features) + 1) * prod(shared.input_shape) if joint.junction else 0,
-        segments=tuple(sum(blocks[first - joint.first : last - joint.first]) for first, last in pairwise(bounds)),
+        segments=tuple(sum(block_parameters[start - joint.first_shared_block : end - joint.first_shared_block]) for start, end in pairwise(bounds)),
     )
 
 
-def joining(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) -> tuple[float, float]:
-    """As Segments.joining."""
-    joint, facts = _joined(job, plan, spec, slots), spec.facts()
-    wide, one = joint.shared.facts()[0], facts[joint.first]
-    own = fmean(branch.flops for branch in joint.branches) - sum(block.flops for block in facts[: joint.first])
-    return own, float(wide.flops - one.flops) + 2.0 * sizes(job, plan, spec, slots).junction
+def junction_extra_flops(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) -> tuple[float, float]:
+    """As Segments.extra_flops."""
+    joint, facts = _joint_spec(job, plan, spec, slots), spec.facts()
+    joined_block, single_source_block = joint.shared.facts()[0], facts[joint.first_shared_block]
+    extra_branch_flops = fmean(branch.flops for branch in joint.branches) - sum(block.flops for block in facts[: joint.first_shared_block])
+    return extra_branch_flops, float(joined_block.flops - single_source_block.flops) + 2.0 * joint_sizes(job, plan, spec, slots).junction
 
 
-def _joined(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) -> JointSpec:
-    first, views = cut(plan, spec.block_names)[0], map(job.data.view, range(slots))
-    branches = (branch(view, job.model, spec, seen_shape(job, spec, slot) or spec.input_shape, first) for slot, view in enumerate(views))
-    return JointSpec(tuple(branches), spec, first, junction=bool(plan.init))
+def _joint_spec(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) -> JointSpec:
+    first_shared_block, views = cut_points(plan, spec.block_names)[0], map(job.data.view, range(slots))
+    branches = (
+        branch_spec(view, job.model, spec, source_input_shape(job, spec, slot) or spec.input_shape, first_shared_block)
+        for slot, view in enumerate(views)
+    )
+    return JointSpec(tuple(branches), spec, first_shared_block, junction=bool(plan.junction_init))
 
 
-def demands(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
+def requirements(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
     """One way to run the job per possible place of the junction, or the one that the job names. ConfigError without a possible place."""
     names = spec.block_names
-    if plan.start != AUTO:
-        return (_demands_at(job, plan, spec, slots, test_examples),)
-    last = names.index(plan.stages[0]) if plan.stages and plan.stages[0] in names else len(names)
-    if last < 2:
-        raise ConfigError(f"method.{plan.start_key}: model {spec.name} has {', '.join(names)}; there is no place to join the sources")
-    return tuple(_demands_at(job, plan.starting(first), spec, slots, test_examples) for first in range(1, last))
-
-
-def _demands_at(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int, test_examples: int) -> Demands:
-    bounds = (*cut(plan, spec.block_names), len(spec.block_names))
-    first, facts, size, batch = bounds[0], spec.facts(), sizes(job, plan, spec, slots), job.train.batch_size
-    branches = _joined(job, plan, spec, slots).branches
-    flops = [float(sum(block.flops for block in facts[start:end])) for start, end in zip((0, *bounds), bounds, strict=False)]
-    flops[0], flops[1] = max(float(each.flops) for each in branches), flops[1] + joining(job, plan, spec, slots)[1]
-    up, later = batch * max(row_bytes(values, plan.wire, value_bytes(job)) for values in size.features), sum(flops[2:])
-    between = batch * row_bytes(prod(facts[bounds[1] - 1].output_shape), plan.wire, value_bytes(job)) if later else 0.0
-    above = (
-        Phase("junction", flops[1] * batch, to="segment", bytes=between),
-        Phase("segment", TRAIN * later * batch + UPDATE_FLOPS * sum(size.segments[1:]), len(size.segments) - 1, to="junction", bytes=between),
+    if plan.first_shared_block != AUTO:
+        return (_requirements_for_cut(job, plan, spec, slots, test_examples),)
+    block_limit = names.index(plan.stages[0]) if plan.stages and plan.stages[0] in names else len(names)
+    if block_limit < 2:
+        raise ConfigError(f"method.{plan.first_shared_block_key}: model {spec.name} has {', '.join(names)}; there is no place to join the sources")
+    return tuple(
+        _requirements_for_cut(job, plan.with_first_shared_block(first_shared_block), spec, slots, test_examples)
+        for first_shared_block in range(1, block_limit)
     )
-    held = size.junction + size.segments[0]
-    ops = 1 + slots / STANDARD_BLOCKS  # the features of each source pass a block of their own
-    update = Phase("junction", flops[1] * batch + UPDATE_FLOPS * held)  # the gradient of its weights, and their step
+
+
+def _requirements_for_cut(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int, test_examples: int) -> Requirements:
+    bounds = (*cut_points(plan, spec.block_names), len(spec.block_names))
+    first_shared_block, facts, sizes, batch = bounds[0], spec.facts(), joint_sizes(job, plan, spec, slots), job.train.batch_size
+    branches = _joint_spec(job, plan, spec, slots).branches
+    flops = [float(sum(block.flops for block in facts[start:end])) for start, end in zip((0, *bounds), bounds, strict=False)]
+    flops[0], flops[1] = max(float(branch_spec.flops) for branch_spec in branches), flops[1] + junction_extra_flops(job, plan, spec, slots)[1]
+    feature_bytes, later_segment_flops = batch * max(row_bytes(values, plan.wire, value_bytes(job)) for values in sizes.features), sum(flops[2:])
+    segment_link_bytes = batch * row_bytes(prod(facts[bounds[1] - 1].output_shape), plan.wire, value_bytes(job)) if later_segment_flops else 0.0
+    segment_phases = (
+        Phase("junction", flops[1] * batch, to="segment", bytes=segment_link_bytes),
+        Phase(
+            "segment",
+            TRAINING_STEP_COST * later_segment_flops * batch + UPDATE_FLOPS * sum(sizes.segments[1:]),
+            len(sizes.segments) - 1,
+            to="junction",
+            bytes=segment_link_bytes,
+        ),
+    )
+    junction_parameters = sizes.junction + sizes.segments[0]
+    ops = 1 + slots / BENCHMARK_MODEL_BLOCKS  # the features of each source pass a block of their own
+    update_phase = Phase("junction", flops[1] * batch + UPDATE_FLOPS * junction_parameters)  # the gradient of its weights, and their step
     cycle = (
-        Phase("source", flops[0] * batch, to="junction", bytes=up),
-        *(above if later else ()),
-        Phase("junction", ((BACKWARD if later else TRAIN) - 1.0) * flops[1] * batch, ops, to="source", bytes=up),
-        Phase("source", BACKWARD * flops[0] * batch + UPDATE_FLOPS * max(size.branches)),
+        Phase("source", flops[0] * batch, to="junction", bytes=feature_bytes),
+        *(segment_phases if later_segment_flops else ()),
+        Phase(
+            "junction",
+            ((BACKWARD_PASS_COST if later_segment_flops else TRAINING_STEP_COST) - 1.0) * flops[1] * batch,
+            ops,
+            to="source",
+            bytes=feature_bytes,
+        ),
+        Phase("source", BACKWARD_PASS_COST * flops[0] * batch + UPDATE_FLOPS * max(sizes.branches)),
     )
     examples = test_examples / max(1, len(job.data.views))
-    rated = examples * (sum(each.flops for each in branches) + sum(flops[1:])) if job.evaluation.where == "central" else 0.0
-    rating = Phase("junction", rated, (slots + 1) * (1 + examples // 512), often=1 / job.evaluation.every, rates=True)
+    evaluation_flops = examples * (sum(branch_spec.flops for branch_spec in branches) + sum(flops[1:])) if job.evaluation.where == "central" else 0.0
+    evaluation_phase = Phase("junction", evaluation_flops, (slots + 1) * (1 + examples // 512), often=1 / job.evaluation.every, rates=True)
     # the last update of a round is part of its step's op, and overlaps nothing
-    saving = Phase("junction", update.flops, 0.0, saves=plan.round_steps / (plan.save_every or plan.round_steps))
-    state = 3 if job.train.optimizer != "sgd" else 2 if job.train.momentum else 1
-    return Demands(
-        title=f"sources joined before {spec.block_names[first]}",
-        settings=plan.said(),
-        blocks=first,
+    checkpoint_phase = Phase("junction", update_phase.flops, 0.0, saves=plan.round_steps / (plan.save_every or plan.round_steps))
+    state_copies = 3 if job.train.optimizer != "sgd" else 2 if job.train.momentum else 1
+    return Requirements(
+        title=f"sources joined before {spec.block_names[first_shared_block]}",
+        settings=plan.cut_setting(),
+        blocks=first_shared_block,
         cycle=cycle,
         cycles=plan.round_steps,
-        beside=(replace(update, often=1.0 - 1.0 / plan.round_steps),),
-        head_start=(Phase("junction", 0.0, 0.0, to="source", bytes=up), cycle[-1]),
-        round=(rating, saving) if rated else (saving,),
+        beside=(replace(update_phase, often=1.0 - 1.0 / plan.round_steps),),
+        head_start=(Phase("junction", 0.0, 0.0, to="source", bytes=feature_bytes), cycle[-1]),
+        round=(evaluation_phase, checkpoint_phase) if evaluation_flops else (checkpoint_phase,),
         memory={
-            "source": worker_bytes(job, max(size.branches), 2 * batch * max(map(activations, branches)), 2 + state),
-            "junction": worker_bytes(job, held, 3 * batch * (sum(size.features) + activations(spec, first, bounds[1])), 2 + state),
-            **({"segment": worker_bytes(job, max(size.segments[1:]), 2 * batch * activations(spec, bounds[1]), 2 + state)} if later else {}),
+            "source": worker_memory_bytes(job, max(sizes.branches), 2 * batch * max(map(activation_count, branches)), 2 + state_copies),
+            "junction": worker_memory_bytes(
+                job, junction_parameters, 3 * batch * (sum(sizes.features) + activation_count(spec, first_shared_block, bounds[1])), 2 + state_copies
+            ),
+            **(
+                {"segment": worker_memory_bytes(job, max(sizes.segments[1:]), 2 * batch * activation_count(spec, bounds[1]), 2 + state_copies)}
+                if later_segment_flops
+                else {}
+            ),
         },
     )
 
 
-def traffic(job: JobFile, plan: JointSettings, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
+def traffic(
+    job: JobFile, plan: JointSettings, spec: ModelSpec, records: Sequence[RoundRecord], stored_value_bytes: int | None
+) -> TrafficEstimate | None:
     """Features up and their gradients down, and the parameters after shared steps and evaluated rounds. The paper counts features and gradients."""
-    slots, steps, value = len(job.data.views) or max((record.updates for record in records), default=1), plan.round_steps, value_bytes(job)
-    size, bounds = sizes(job, plan, spec, slots), cut(plan, spec.block_names)
-    between = [prod(spec.facts()[start - 1].output_shape) for start in bounds[1:]]
-    formula = paper = 0.0
+    slots, steps, bytes_per_value = len(job.data.views) or max((record.updates for record in records), default=1), plan.round_steps, value_bytes(job)
+    sizes, bounds = joint_sizes(job, plan, spec, slots), cut_points(plan, spec.block_names)
+    segment_link_values = [prod(spec.facts()[start - 1].output_shape) for start in bounds[1:]]
+    formula_bytes = paper_bytes = 0.0
     for record in records:
-        present = [slot for slot in range(slots) if Slots.in_bits(slot, record.slots)]
-        paper += 2 * record.examples * sum(size.features[slot] for slot in present) * value
-        formula += 2 * record.examples * sum(row_bytes(size.features[slot], plan.wire, value) for slot in present)
-        formula += record.examples * sum(2 * row_bytes(values, plan.wire, value) + target_bytes(spec.classes) for values in between)
-        branches = sum(size.branches[slot] for slot in present) * value
-        formula += 2 * branches * (steps / plan.averages_every if plan.averages_every else 0.0)
-        if collects(job, record.round):
-            formula += branches + value * sum(size.segments[1:])
-    return Count(steps * len(records), formula, paper)
+        present_slots = [slot for slot in range(slots) if Slots.in_bits(slot, record.slots)]
+        paper_bytes += 2 * record.examples * sum(sizes.features[slot] for slot in present_slots) * bytes_per_value
+        formula_bytes += 2 * record.examples * sum(row_bytes(sizes.features[slot], plan.wire, bytes_per_value) for slot in present_slots)
+        formula_bytes += record.examples * sum(
+            2 * row_bytes(values, plan.wire, bytes_per_value) + target_bytes(spec.classes) for values in segment_link_values
+        )
+        branch_bytes = sum(sizes.branches[slot] for slot in present_slots) * bytes_per_value
+        formula_bytes += 2 * branch_bytes * (steps / plan.average_branches_every if plan.average_branches_every else 0.0)
+        if collects_parameters(job, record.round):
+            formula_bytes += branch_bytes + bytes_per_value * sum(sizes.segments[1:])
+    return TrafficEstimate(steps * len(records), formula_bytes, paper_bytes)
 
 
-def collects(job: JobFile, number: int) -> bool:
+def collects_parameters(job: JobFile, round_number: int) -> bool:
     """Whether the junction needs all parameters after this round."""
-    return number >= job.train.rounds or (job.evaluation.where == "central" and number % job.evaluation.every == 0)
+    return round_number >= job.train.rounds or (job.evaluation.where == "central" and round_number % job.evaluation.every == 0)

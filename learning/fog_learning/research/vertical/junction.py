@@ -14,12 +14,12 @@ All do one optimiser step: together one step of the whole network, for SGD, mome
 are averaged (Parameters up, MeanBranch down): the mean of parameters, equation (1) of the FPL paper, with optimiser states left as they are.
 After evaluated rounds and the last step the junction collects all parameters.
 
-Tasks go on together from one label. All save after every `save_every` steps, and a message behind a checkpoint leaves only once that is durable:
-when a step is complete, all have the checkpoint before it (`safe`). If a task has lost steps, or a source is not heard for `wait_s`, the junction goes
+Tasks go on together from one label. All save after every `checkpoint_every` steps, and a message behind a checkpoint leaves only once that is durable:
+when a step is complete, all have the checkpoint before it (`safe_label`). If a task has lost steps, or a source is not heard for `wait_s`, the junction goes
 back to the newest safe label and calls the others there:
 
     junction -> all        Return     stand at this label
-    all      -> junction   AtLabel       the label at which the task stands, or an older one, to which the junction then goes
+    all      -> junction   LabelReport       the label at which the task stands, or an older one, to which the junction then goes
     junction -> sources    Begin      go on with this step
 
 A source that did not answer is absent from there on: its features count as 0, its branch stays as it was at the label, and its slot is missing
@@ -38,476 +38,568 @@ from msgspec import field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
-    Close,
+    CloseRound,
     Command,
     Delivered,
     Event,
-    Failed,
     Handle,
     Joined,
-    Measure,
-    Numbers,
+    Metrics,
+    OpCompleted,
+    OpFailed,
     Peer,
-    Ran,
     Ref,
-    Rewind,
-    Rewound,
+    ReportMetric,
+    Restored,
+    RollBack,
     RoundRecord,
-    Run,
-    Save,
+    RunOp,
+    SaveCheckpoint,
     Send,
     Started,
     Tag,
+    TimerFired,
     Waiting,
-    Woke,
 )
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.evaluation_sums import rated_numbers
-from fog_learning.core.round_log import Ledger
-from fog_learning.core.source_contributions import worth
-from fog_learning.protocols.rounds.step_sums import Sums
-from fog_learning.protocols.rounds.timers import Alarm
+from fog_learning.core.evaluation_sums import evaluation_metrics
+from fog_learning.core.round_log import RoundLog
+from fog_learning.core.source_contributions import contribution_metrics
+from fog_learning.protocols.rounds.step_sums import StepSums
+from fog_learning.protocols.rounds.timers import MultiTimerMachine
 from fog_learning.research.vertical.members import GRAPH, OPT, WEIGHTS
-from fog_learning.research.vertical.messages import AtLabel, Backward, Begin, Forward, MeanBranch, Parameters, Return, StepTrouble
-from fog_learning.research.vertical.step_schedule import Pace
+from fog_learning.research.vertical.messages import (
+    Backward,
+    BeginStep,
+    Forward,
+    LabelReport,
+    MeanBranch,
+    MemberStepFailed,
+    Parameters,
+    RollbackRequest,
+)
+from fog_learning.research.vertical.step_schedule import StepSchedule
 
 GRADS = Handle("grads")
 
 
-class JunctionTask(Alarm, kw_only=True):
-    pace: Pace
+class JunctionTask(MultiTimerMachine, kw_only=True):
+    schedule: StepSchedule = field(name="pace")
     segments: tuple[str, ...]
     """Tasks of the segments behind this one, from below."""
     wait_s: float
     """Seconds for which a step waits for a source."""
     phase: Literal["starting", "calling", "features", "above", "computing", "parameters", "ending"] = "starting"
-    life: str = ""
-    era: int = 0
-    done: int = 0
+    junction_instance: str = field(default="", name="life")
+    generation: int = field(default=0, name="era")
+    completed_steps: int = field(default=0, name="done")
     """Finished steps."""
-    safe: int = 0
+    safe_label: int = field(default=0, name="safe")
     """Newest label that all tasks have."""
     sources: dict[int, str] = field(default_factory=dict)
     """Slot -> task, for all sources so far."""
-    learned: dict[int, int] = field(default_factory=dict)
+    last_learned_steps: dict[int, int] = field(default_factory=dict, name="learned")
     """Slot -> the last step of which its branch has learned."""
-    absent: tuple[int, ...] = ()
+    absent_slots: tuple[int, ...] = field(default=(), name="absent")
     """Slots of sources that take no part."""
-    back: dict[int, int] = field(default_factory=dict)
+    rejoining_slots: dict[int, int] = field(default_factory=dict, name="back")
     """Slot of an absent source that waits for the next checkpoint -> the last step of which its branch has learned."""
-    here: dict[str, AtLabel] = field(default_factory=dict)
+    label_reports: dict[str, LabelReport] = field(default_factory=dict, name="here")
     """By task, while the junction calls."""
-    told: dict[int, Ref] = field(default_factory=dict)
-    """Slot -> ids and labels of its examples, until `rows` is known."""
-    rows: Ref | None = None
+    examples_by_slot: dict[int, Ref] = field(default_factory=dict, name="told")
+    """Slot -> ids and labels of its examples, until `labelled_examples` is known."""
+    labelled_examples: Ref | None = field(default=None, name="rows")
     """Ids and labels of the job's examples."""
-    labels: bool = False
+    has_local_labels: bool = field(default=False, name="labels")
     """The labels are those of this node's data."""
-    since: float = 0.0
+    waiting_since: float = field(default=0.0, name="since")
 
-    ledger: Ledger
-    resizes: bool
+    round_log: RoundLog = field(name="ledger")
+    can_resize: bool = field(name="resizes")
     """The junction layer can take more or fewer sources."""
     forget_after: int
     """Steps after which an absent source loses its columns of the junction layer; 0: never."""
-    ids: Ref | None = None
-    held: Ref | None = None
+    example_ids: Ref | None = field(default=None, name="ids")
+    held_out_examples: Ref | None = field(default=None, name="held")
     """Ids and labels of the examples by which the model is evaluated, if the sources have them; None: this node's test part."""
-    held_ids: Ref | None = None
-    same: tuple[int, ...] = ()
+    held_out_ids: Ref | None = field(default=None, name="held_ids")
+    slots_with_same_examples: tuple[int, ...] = field(default=(), name="same")
     """Slots whose examples are those of the job."""
     weights: Ref | None = None
     opt: Ref | None = None
     graph: Handle | None = None
     features: dict[int, Forward] = field(default_factory=dict)
     """By slot, of the running step."""
-    batch: int = 0
+    batch_examples: int = field(default=0, name="batch")
     """Examples of the step that is with the segments."""
-    averaged: int = 0
+    last_averaged_step: int = field(default=0, name="averaged")
     """The last step after which the sources have the mean of their branches."""
     parameters: dict[str, Parameters] = field(default_factory=dict)
     """The newest that came, by their names in the ops: branch{slot}, segment{number}."""
-    closing: list[RoundRecord] = field(default_factory=list)
+    pending_records: list[RoundRecord] = field(default_factory=list, name="closing")
     """Rounds whose label is not safe yet."""
-    sums: Sums = field(default_factory=Sums)
+    step_sums: StepSums = field(default_factory=StepSums, name="sums")
     loss: float = 0.0
 
-    def times(self) -> tuple[float | None, ...]:
-        return (self.since + self.wait_s if self.phase in ("calling", "features", "parameters") else None,)
+    def wake_times(self) -> tuple[float | None, ...]:
+        return (self.waiting_since + self.wait_s if self.phase in ("calling", "features", "parameters") else None,)
 
-    def react(self, event: Event, now: float) -> list[Command]:
-        if self.ledger.over:
+    def handle_event(self, event: Event, now: float) -> list[Command]:
+        if self.round_log.over:
             return []
         match event:
             case Started(roster):
-                self._meet(roster)
-                return [Run("segment_init", {}, ("init",), {"segment": 0})]
-            case Ran(("init",), refs):
+                self._set_roster(roster)
+                return [RunOp("segment_init", {}, ("init",), {"segment": 0})]
+            case OpCompleted(("init",), refs):
                 self.weights = refs["weights"]
-                return [Save(0), *self._call(now)]
-            case Rewound(label, roster, why):
-                self._meet(roster)
-                return self._again(label, why, now)
+                return [SaveCheckpoint(0), *self._begin_roll_call(now)]
+            case Restored(label, roster, reason):
+                self._set_roster(roster)
+                return self._on_restored(label, reason, now)
             case Joined(peer) if peer.role == "source" or peer.task in self.segments:
-                return self._joined(peer, now)
-            case Delivered(sender, AtLabel() as here) if self._is_from(sender, here.place):
-                return self._stands(sender, here, now)
-            case Delivered(sender, StepTrouble() as stuck) if self._is_from(sender, stuck.place) and self._is_now(stuck, self.done + 1):
-                return self.ledger.fail(f"{sender} cannot do step {stuck.number}: {stuck.why}")
-            case Delivered(sender, Forward() as forward) if self.sources.get(forward.place) == sender:
-                if self.phase not in ("starting", "calling") and forward.place not in self.absent and self._is_now(forward, self.done + 1):
-                    self.features[forward.place] = forward
+                return self._on_task_joined(peer, now)
+            case Delivered(sender, LabelReport() as report) if self._is_valid_sender(sender, report.member_index):
+                return self._on_label_report(sender, report, now)
+            case Delivered(sender, MemberStepFailed() as failure) if self._is_valid_sender(sender, failure.member_index) and self._is_for_step(
+                failure, self.completed_steps + 1
+            ):
+                return self.round_log.fail(f"{sender} cannot do step {failure.step_number}: {failure.reason}")
+            case Delivered(sender, Forward() as forward) if self.sources.get(forward.member_index) == sender:
+                if (
+                    self.phase not in ("starting", "calling")
+                    and forward.member_index not in self.absent_slots
+                    and self._is_for_step(forward, self.completed_steps + 1)
+                ):
+                    self.features[forward.member_index] = forward
                     return self._join_if_ready(now)
-            case Delivered(sender, Backward() as back) if self.phase == "above" and sender == self.segments[0] and self._is_now(back, self.done + 1):
+            case Delivered(sender, Backward() as backward) if (
+                self.phase == "above" and sender == self.segments[0] and self._is_for_step(backward, self.completed_steps + 1)
+            ):
                 assert self.graph is not None
-                graph, self.graph, self.loss = self.graph, None, back.loss
-                return [self._compute("segment_step", "stepped", {"graph": graph, "gradient": back.gradient}, now)]
-            case Delivered(sender, Parameters() as told) if self._is_from(sender, told.place):
-                if self._is_now(told, self.done) or self._is_now(told, self.done + 1):
-                    self.parameters[f"{'segment' if sender in self.segments else 'branch'}{told.place}"] = told
-                    return self._collected_if_ready(now)
-            case Woke():
-                return self._silence(now)
-            case Ran(("aligned",), refs, numbers):
-                self.rows, self.ids, self.told = refs["rows"], refs["ids"], {}
-                self.held, self.held_ids = refs.get("held"), refs.get("held_ids")
-                self.same = tuple(slot for slot in self.sources if numbers.get(f"same{slot}"))
-                return self._begin(now)
-            case Ran(("joined", *at), refs, numbers) if at == [*self._at()]:
-                self.graph, self.batch, self.phase, self.since = GRAPH, int(numbers["examples"]), "above", now
-                return [Send(self.segments[0], Forward(*self._at(), 0, refs["features"]), once=True)]
-            case Ran(("stepped", *at), refs, numbers) if at == [*self._at()]:
-                return self._stepped(refs, numbers, now)
-            case Ran(("mean", *at), refs) if at == [*self._at()]:
-                return self._averaged(refs["local"], now)
-            case Ran(("resized", *at), refs) if at == [*self._at()]:
+                graph, self.graph, self.loss = self.graph, None, backward.loss
+                return [self._start_op("segment_step", "stepped", {"graph": graph, "gradient": backward.gradient}, now)]
+            case Delivered(sender, Parameters() as parameters) if self._is_valid_sender(sender, parameters.member_index):
+                if self._is_for_step(parameters, self.completed_steps) or self._is_for_step(parameters, self.completed_steps + 1):
+                    self.parameters[f"{'segment' if sender in self.segments else 'branch'}{parameters.member_index}"] = parameters
+                    return self._continue_if_collected(now)
+            case TimerFired():
+                return self._on_source_timeout(now)
+            case OpCompleted(("aligned",), refs, metrics):
+                self.labelled_examples, self.example_ids, self.examples_by_slot = refs["rows"], refs["ids"], {}
+                self.held_out_examples, self.held_out_ids = refs.get("held"), refs.get("held_ids")
+                self.slots_with_same_examples = tuple(slot for slot in self.sources if metrics.get(f"same{slot}"))
+                return self._resume_training(now)
+            case OpCompleted(("joined", *step_key), refs, metrics) if step_key == [*self._step_key()]:
+                self.graph, self.batch_examples, self.phase, self.waiting_since = GRAPH, int(metrics["examples"]), "above", now
+                return [Send(self.segments[0], Forward(*self._step_key(), 0, refs["features"]), once=True)]
+            case OpCompleted(("stepped", *step_key), refs, metrics) if step_key == [*self._step_key()]:
+                return self._on_step_computed(refs, metrics, now)
+            case OpCompleted(("mean", *step_key), refs) if step_key == [*self._step_key()]:
+                return self._on_branches_averaged(refs["local"], now)
+            case OpCompleted(("resized", *step_key), refs) if step_key == [*self._step_key()]:
                 self.weights, self.opt = refs["weights"], refs["opt"]
-                self.learned = {slot: step for slot, step in self.learned.items() if slot not in self._forgotten()} | self.back
-                return self._save(now)
-            case Ran(("rated", number), _, numbers):
-                whole = Handle(f"whole{number}") if self.ledger.keeps else None
-                return self._closed(self.ledger.rate(int(number), {**rated_numbers(numbers), **worth(numbers)}, whole))
-            case Ran(("whole",), refs):
-                closing, self.closing = [Close(record) for record in self.closing], []
-                return [*closing, *self.ledger.finish(refs["weights"])]
-            case Failed(("updated", number), why):
-                return self.ledger.fail(f"the update failed in step {number}: {why}")
-            case Failed((what, *at), why) if what in ("init", "aligned", "rated", "whole") or at == [*self._at()]:
-                return self.ledger.fail(f"{what} failed in step {self.done + 1}: {why}" if what != "aligned" else why)
+                self.last_learned_steps = {
+                    slot: step for slot, step in self.last_learned_steps.items() if slot not in self._slots_to_forget()
+                } | self.rejoining_slots
+                return self._checkpoint_and_continue(now)
+            case OpCompleted(("rated", round_or_step), _, metrics):
+                full_model = Handle(f"whole{round_or_step}") if self.round_log.keeps_models else None
+                return self._defer_unsafe_closes(
+                    self.round_log.record_evaluation(int(round_or_step), {**evaluation_metrics(metrics), **contribution_metrics(metrics)}, full_model)
+                )
+            case OpCompleted(("whole",), refs):
+                close_commands, self.pending_records = [CloseRound(record) for record in self.pending_records], []
+                return [*close_commands, *self.round_log.finish(refs["weights"])]
+            case OpFailed(("updated", round_or_step), reason):
+                return self.round_log.fail(f"the update failed in step {round_or_step}: {reason}")
+            case OpFailed((op_kind, *step_key), reason) if op_kind in ("init", "aligned", "rated", "whole") or step_key == [*self._step_key()]:
+                return self.round_log.fail(f"{op_kind} failed in step {self.completed_steps + 1}: {reason}" if op_kind != "aligned" else reason)
         return []
 
     def waiting(self, now: float) -> Waiting | None:
-        active = self._active()
+        active_slots = self._active_slots()
         match self.phase:
             case "calling":
-                tasks = (*(self.sources[slot] for slot in active), *self.segments)
-                what = f"tasks ready to continue with step {self.done + 1}"
-                return self._for(what, tuple(task for task in tasks if task not in self.here), len(tasks))
+                tasks = (*(self.sources[slot] for slot in active_slots), *self.segments)
+                subject = f"tasks ready to continue with step {self.completed_steps + 1}"
+                return self._waiting_for_tasks(subject, tuple(task for task in tasks if task not in self.label_reports), len(tasks))
             case "features":
-                silent = tuple(self.sources[slot] for slot in active if slot not in self.features)
-                return self._for(f"features of step {self.done + 1}", silent, len(active))
+                silent_sources = tuple(self.sources[slot] for slot in active_slots if slot not in self.features)
+                return self._waiting_for_tasks(f"features of step {self.completed_steps + 1}", silent_sources, len(active_slots))
             case "above":
-                return Waiting(f"the gradient of step {self.done + 1}", since=self.since, who=self.segments[:1])
+                return Waiting(f"the gradient of step {self.completed_steps + 1}", since=self.waiting_since, who=self.segments[:1])
             case "parameters":
-                named = {f"branch{slot}": task for slot, task in self.sources.items()}
-                named |= {f"segment{number}": task for number, task in enumerate(self.segments, 1)}
-                return self._for(f"parameters after step {self.done}", tuple(named[name] for name in self._missing()))
+                task_by_name = {f"branch{slot}": task for slot, task in self.sources.items()}
+                task_by_name |= {f"segment{segment_number}": task for segment_number, task in enumerate(self.segments, 1)}
+                return self._waiting_for_tasks(
+                    f"parameters after step {self.completed_steps}", tuple(task_by_name[name] for name in self._missing_parameters())
+                )
         return None
 
-    def _for(self, what: str, lacking: tuple[str, ...], need: int = 0) -> Waiting:
+    def _waiting_for_tasks(self, subject: str, missing_tasks: tuple[str, ...], needed_count: int = 0) -> Waiting:
         """A wait for tasks. If only sources lack, and another one is there, it ends after wait_s. need: 0 tells no numbers."""
-        others = len(self._active()) > len(lacking) or self.back
-        until = self.since + self.wait_s if lacking and others and not set(lacking) & set(self.segments) else None
-        then = f"continues without {'it' if len(lacking) == 1 else 'them'}"
-        return Waiting(what, max(0, need - len(lacking)), need, lacking, self.since, until, then)
+        has_other_sources = len(self._active_slots()) > len(missing_tasks) or self.rejoining_slots
+        deadline_at = (
+            self.waiting_since + self.wait_s if missing_tasks and has_other_sources and not set(missing_tasks) & set(self.segments) else None
+        )
+        consequence = f"continues without {'it' if len(missing_tasks) == 1 else 'them'}"
+        return Waiting(subject, max(0, needed_count - len(missing_tasks)), needed_count, missing_tasks, self.waiting_since, deadline_at, consequence)
 
-    def note(self) -> str:
-        return "; ".join(self._away(slot) for slot in self.absent)
+    def status_note(self) -> str:
+        return "; ".join(self._describe_absence(slot) for slot in self.absent_slots)
 
-    def _away(self, slot: int) -> str:
+    def _describe_absence(self, slot: int) -> str:
         task = self.sources[slot]
-        if slot in self.back:
+        if slot in self.rejoining_slots:
             return f"{task} is back and takes part again after the next checkpoint"
-        last = self.learned.get(slot, 0)
-        return f"{task} takes no part {f'from step {last + 1} on' if last else 'yet'}; its features count as 0 until it is back"
+        last_learned_step = self.last_learned_steps.get(slot, 0)
+        return f"{task} takes no part {f'from step {last_learned_step + 1} on' if last_learned_step else 'yet'}; its features count as 0 until it is back"
 
     def progress(self) -> int:
-        return min(1 + self.done // self.pace.round_steps, self.pace.rounds)
+        return min(1 + self.completed_steps // self.schedule.round_steps, self.schedule.rounds)
 
-    def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
+    def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         """Join the parameters of this segment with those that came last from the others, if they came, and close the last round of this state."""
-        segments = sum(name.startswith("segment") for name in self.parameters)
-        if self.weights is None or segments < len(self.segments) or len(self.parameters) == segments:
-            return self.ledger.fail(f"{why}; there was no model yet")
-        return [*self._pending_evaluation(), self._whole(("whole",), {})]
+        segment_count = sum(name.startswith("segment") for name in self.parameters)
+        if self.weights is None or segment_count < len(self.segments) or len(self.parameters) == segment_count:
+            return self.round_log.fail(f"{reason}; there was no model yet")
+        return [*self._pending_evaluation_ops(), self._full_model_op(("whole",), {})]
 
     # -- the roll call: all tasks go on together from one checkpoint ----------------------
 
-    def _meet(self, roster: tuple[Peer, ...]) -> None:
+    def _set_roster(self, roster: tuple[Peer, ...]) -> None:
         self.sources |= {peer.slot: peer.task for peer in roster if peer.role == "source"}
-        me = next((peer for peer in roster if peer.role == "junction"), None)
-        self.life = "" if me is None else f"{me.node}.{me.incarnation}.{me.since}"
+        junction_peer = next((peer for peer in roster if peer.role == "junction"), None)
+        self.junction_instance = "" if junction_peer is None else f"{junction_peer.node}.{junction_peer.incarnation}.{junction_peer.since}"
 
-    def _active(self) -> list[int]:
-        return sorted(slot for slot in self.sources if slot not in self.absent)
+    def _active_slots(self) -> list[int]:
+        return sorted(slot for slot in self.sources if slot not in self.absent_slots)
 
-    def _is_from(self, sender: str, place: int) -> bool:
-        return self.sources.get(place) == sender or (0 < place <= len(self.segments) and self.segments[place - 1] == sender)
+    def _is_valid_sender(self, sender: str, member_index: int) -> bool:
+        return self.sources.get(member_index) == sender or (0 < member_index <= len(self.segments) and self.segments[member_index - 1] == sender)
 
-    def _call(self, now: float) -> list[Command]:
+    def _begin_roll_call(self, now: float) -> list[Command]:
         """Call all tasks to the label of this one."""
-        self.phase, self.since, self.era = "calling", now, self.era + 1
-        self.here = {}
-        return [*(self._return(task, slot) for slot, task in sorted(self.sources.items())), *(self._return(task) for task in self.segments)]
+        self.phase, self.waiting_since, self.generation = "calling", now, self.generation + 1
+        self.label_reports = {}
+        return [
+            *(self._rollback_request(task, slot) for slot, task in sorted(self.sources.items())),
+            *(self._rollback_request(task) for task in self.segments),
+        ]
 
-    def _return(self, task: str, slot: int = -1) -> Send:
+    def _rollback_request(self, task: str, slot: int = -1) -> Send:
         """The label is one at which the task had learned the same as now."""
-        return Send(task, Return(self.life, self.era, self.pace.label(self.learned.get(slot, 0) if slot in self.absent else self.done)))
+        return Send(
+            task,
+            RollbackRequest(
+                self.junction_instance,
+                self.generation,
+                self.schedule.label_after_step(self.last_learned_steps.get(slot, 0) if slot in self.absent_slots else self.completed_steps),
+            ),
+        )
 
-    def _joined(self, peer: Peer, now: float) -> list[Command]:
+    def _on_task_joined(self, peer: Peer, now: float) -> list[Command]:
         """A task is live again, or for the first time."""
         if peer.role == "source":
             if self.phase not in ("starting", "calling") and peer.slot not in self.sources:
-                self.absent = tuple(sorted((*self.absent, peer.slot)))
+                self.absent_slots = tuple(sorted((*self.absent_slots, peer.slot)))
             self.sources[peer.slot] = peer.task
-            self.back.pop(peer.slot, None)
+            self.rejoining_slots.pop(peer.slot, None)
         if self.phase in ("starting", "ending"):
             return []
-        if self.phase == "calling" or peer.slot in self.absent:
-            return [self._return(peer.task, peer.slot)]
-        return self._go_back()
+        if self.phase == "calling" or peer.slot in self.absent_slots:
+            return [self._rollback_request(peer.task, peer.slot)]
+        return self._roll_back()
 
-    def _go_back(self, lost: tuple[int, ...] = ()) -> list[Command]:
+    def _roll_back(self, lost_slots: tuple[int, ...] = ()) -> list[Command]:
         """Continue from the newest label that all have. lost: slots that are absent from there on."""
-        return [Rewind(self.safe, " ".join(map(str, (self.era, *lost))))]
+        return [RollBack(self.safe_label, " ".join(map(str, (self.generation, *lost_slots))))]
 
-    def _stands(self, sender: str, here: AtLabel, now: float) -> list[Command]:
-        if (here.life, here.era) != (self.life, self.era):
-            return [] if self.phase == "starting" else [self._return(sender, -1 if sender in self.segments else here.place)]
-        if sender not in self.segments and here.place in self.absent:
-            self.back[here.place] = here.learned
-            return [] if self._active() or self.phase != "calling" else self._begin_if_all(now)
+    def _on_label_report(self, sender: str, report: LabelReport, now: float) -> list[Command]:
+        if (report.junction_instance, report.generation) != (self.junction_instance, self.generation):
+            return [] if self.phase == "starting" else [self._rollback_request(sender, -1 if sender in self.segments else report.member_index)]
+        if sender not in self.segments and report.member_index in self.absent_slots:
+            self.rejoining_slots[report.member_index] = report.last_learned_step
+            return [] if self._active_slots() or self.phase != "calling" else self._begin_if_all_reported(now)
         if self.phase != "calling":
             return []
-        self.here[sender] = here
-        if here.rows is not None and self.rows is None:
-            self.told[here.place] = here.rows
-        return self._begin_if_all(now)
+        self.label_reports[sender] = report
+        if report.labelled_examples is not None and self.labelled_examples is None:
+            self.examples_by_slot[report.member_index] = report.labelled_examples
+        return self._begin_if_all_reported(now)
 
-    def _begin_if_all(self, now: float) -> list[Command]:
-        active = self._active()
-        if not (active or self.back) or any(task not in self.here for task in (*(self.sources[slot] for slot in active), *self.segments)):
+    def _begin_if_all_reported(self, now: float) -> list[Command]:
+        active_slots = self._active_slots()
+        if not (active_slots or self.rejoining_slots) or any(
+            task not in self.label_reports for task in (*(self.sources[slot] for slot in active_slots), *self.segments)
+        ):
             return []
-        behind = [
-            here for task, here in self.here.items() if here.learned < (self.done if task in self.segments else self.learned.get(here.place, 0))
+        lagging_reports = [
+            report
+            for task, report in self.label_reports.items()
+            if report.last_learned_step < (self.completed_steps if task in self.segments else self.last_learned_steps.get(report.member_index, 0))
         ]
-        reach = self.pace.label(self.done - 2 * self.pace.save_every)
-        if near := [here.label for here in behind if reach <= here.label < self.pace.label(self.done)]:
-            self.safe = min(near)
-            return self._go_back()
+        oldest_usable_label = self.schedule.label_after_step(self.completed_steps - 2 * self.schedule.checkpoint_every)
+        if usable_labels := [
+            report.label for report in lagging_reports if oldest_usable_label <= report.label < self.schedule.label_after_step(self.completed_steps)
+        ]:
+            self.safe_label = min(usable_labels)
+            return self._roll_back()
         # the others have lost all checkpoints: sources begin anew, with no say at first; a segment begins anew at this step
-        anew = {
-            here.place: here.learned for here in behind if self.sources.get(here.place) in self.here and self.here[self.sources[here.place]] is here
+        restarted_slots = {
+            report.member_index: report.last_learned_step
+            for report in lagging_reports
+            if self.sources.get(report.member_index) in self.label_reports and self.label_reports[self.sources[report.member_index]] is report
         }
-        self.absent, self.back = tuple(sorted({*self.absent, *anew})), self.back | anew
-        if self.rows is None:
+        self.absent_slots, self.rejoining_slots = tuple(sorted({*self.absent_slots, *restarted_slots})), self.rejoining_slots | restarted_slots
+        if self.labelled_examples is None:
             self.phase = "computing"
             return [
-                Run(
+                RunOp(
                     "align",
-                    {f"rows{slot}": self.told[slot] for slot in active},
+                    {f"rows{slot}": self.examples_by_slot[slot] for slot in active_slots},
                     ("aligned",),
-                    {"own": int(self.labels), "holdout": self.pace.holdout},
+                    {"own": int(self.has_local_labels), "holdout": self.schedule.holdout},
                 )
             ]
-        return self._begin(now)
+        return self._resume_training(now)
 
-    def _silence(self, now: float) -> list[Command]:
+    def _on_source_timeout(self, now: float) -> list[Command]:
         """Go on without sources that were not heard for wait_s, if others were."""
-        if self.phase not in ("calling", "features", "parameters") or now < self.since + self.wait_s:
+        if self.phase not in ("calling", "features", "parameters") or now < self.waiting_since + self.wait_s:
             return []
-        self.since = now
-        heard = {slot for slot in self._active() if self.sources[slot] in self.here} if self.phase == "calling" else self._heard()
-        silent = tuple(slot for slot in self._active() if slot not in heard)
-        if not silent or not (heard or self.back):
+        self.waiting_since = now
+        responding_slots = (
+            {slot for slot in self._active_slots() if self.sources[slot] in self.label_reports}
+            if self.phase == "calling"
+            else self._responding_slots()
+        )
+        silent_sources = tuple(slot for slot in self._active_slots() if slot not in responding_slots)
+        if not silent_sources or not (responding_slots or self.rejoining_slots):
             return []
-        if self.phase != "calling" or self.pace.label(self.done) > self.safe:  # a silent source may lack the checkpoint of this label
-            return self._go_back(silent)
-        self.absent = tuple(sorted({*self.absent, *silent}))
-        return self._begin_if_all(now)
+        if (
+            self.phase != "calling" or self.schedule.label_after_step(self.completed_steps) > self.safe_label
+        ):  # a silent source may lack the checkpoint of this label
+            return self._roll_back(silent_sources)
+        self.absent_slots = tuple(sorted({*self.absent_slots, *silent_sources}))
+        return self._begin_if_all_reported(now)
 
-    def _is_now(self, message: Forward | Backward | Parameters | StepTrouble, number: int) -> bool:
-        return (message.life, message.era, message.number) == (self.life, self.era, number)
+    def _is_for_step(self, message: Forward | Backward | Parameters | MemberStepFailed, step_number: int) -> bool:
+        return (message.junction_instance, message.generation, message.step_number) == (self.junction_instance, self.generation, step_number)
 
-    def _again(self, label: int, why: str, now: float) -> list[Command]:
+    def _on_restored(self, label: int, reason: str, now: float) -> list[Command]:
         """Go on from a checkpoint. why: of the Rewind of this task: its era, and slots that were not heard."""
-        era, _, lost = why.partition(" ")
-        self.era = max(self.era, int(era or 0))
-        if why:
-            self.safe = label  # as it was known before the Rewind
-        self.absent = tuple(sorted({*self.absent, *map(int, lost.split())}))
-        self.graph, self.back, self.features = None, {}, {}
-        return [*self._pending_evaluation(), *(self._end() if self.done == self.pace.steps else self._call(now))]
+        generation, _, lost_slots = reason.partition(" ")
+        self.generation = max(self.generation, int(generation or 0))
+        if reason:
+            self.safe_label = label  # as it was known before the Rewind
+        self.absent_slots = tuple(sorted({*self.absent_slots, *map(int, lost_slots.split())}))
+        self.graph, self.rejoining_slots, self.features = None, {}, {}
+        return [
+            *self._pending_evaluation_ops(),
+            *(self._final_ops() if self.completed_steps == self.schedule.total_steps else self._begin_roll_call(now)),
+        ]
 
-    def _heard(self) -> set[int]:
-        missing = self._missing()
-        return set(self.features) if self.phase == "features" else {slot for slot in self._active() if f"branch{slot}" not in missing}
+    def _responding_slots(self) -> set[int]:
+        missing = self._missing_parameters()
+        return set(self.features) if self.phase == "features" else {slot for slot in self._active_slots() if f"branch{slot}" not in missing}
 
-    def _begin(self, now: float) -> list[Command]:
-        self.safe = self.pace.label(self.done)
-        return self._save(now)
+    def _resume_training(self, now: float) -> list[Command]:
+        self.safe_label = self.schedule.label_after_step(self.completed_steps)
+        return self._checkpoint_and_continue(now)
 
     # -- a step ------------------------------------------------------------------------
 
-    def _at(self) -> tuple[str, int, int]:
-        return self.life, self.era, self.done + 1
+    def _step_key(self) -> tuple[str, int, int]:
+        return self.junction_instance, self.generation, self.completed_steps + 1
 
-    def _compute(self, op: str, tag: str, refs: dict[str, Ref], now: float, more: dict[str, int] = {}) -> Run:  # noqa: B006 - never changed
+    def _start_op(self, op: str, tag: str, refs: dict[str, Ref], now: float, extra_params: dict[str, int] = {}) -> RunOp:  # noqa: B006 - never changed
         """Run an op on the parameters of this segment, which it may change in place."""
         assert self.weights is not None
-        self.phase, self.since = "computing", now
+        self.phase, self.waiting_since = "computing", now
         refs, into = {**refs, "weights": self.weights}, {"weights": WEIGHTS, "opt": OPT}
         if op == "segment_forward":
             into = {"graph": GRAPH}
-        elif tag == "stepped" and not self.pace.ends_round(self.done + 1):  # a checkpoint needs the updated weights at once
-            into, more = {"grads": GRADS}, {"defer": 1}
+        elif tag == "stepped" and not self.schedule.ends_round(self.completed_steps + 1):  # a checkpoint needs the updated weights at once
+            into, extra_params = {"grads": GRADS}, {"defer": 1}
         elif self.opt is not None:
             refs["opt"] = self.opt
-        return Run(op, refs, (tag, *self._at()), {"segment": 0, "step": self.done + 1, **more}, into)
+        return RunOp(op, refs, (tag, *self._step_key()), {"segment": 0, "step": self.completed_steps + 1, **extra_params}, into)
 
     def _join_if_ready(self, now: float) -> list[Command]:
-        if self.phase != "features" or len(self.features) < len(self._active()) or self.rows is None:
+        if self.phase != "features" or len(self.features) < len(self._active_slots()) or self.labelled_examples is None:
             return []
-        refs = {"rows": self.rows, **{f"features{slot}": forward.features for slot, forward in sorted(self.features.items())}}
-        return [self._compute("segment_forward", "joined", refs, now) if self.segments else self._compute("segment_loss", "stepped", refs, now)]
+        refs = {"rows": self.labelled_examples, **{f"features{slot}": forward.features for slot, forward in sorted(self.features.items())}}
+        return [self._start_op("segment_forward", "joined", refs, now) if self.segments else self._start_op("segment_loss", "stepped", refs, now)]
 
-    def _stepped(self, refs: dict[str, Ref], numbers: Numbers, now: float) -> list[Command]:
+    def _on_step_computed(self, refs: dict[str, Ref], metrics: Metrics, now: float) -> list[Command]:
         """Give each source its gradient, and count the step."""
-        update = [self._update()] if "grads" in refs else []
-        self.weights, self.opt, self.loss = WEIGHTS, OPT, numbers.get("loss", self.loss)
+        update_ops = [self._deferred_update_op()] if "grads" in refs else []
+        self.weights, self.opt, self.loss = WEIGHTS, OPT, metrics.get("loss", self.loss)
         features, self.features = self.features, {}  # those of the next step may come before this one has all its parameters
-        sent: list[Command] = [
-            Send(self.sources[slot], Backward(*self._at(), refs[f"gradient{slot}"], self.loss), once=True) for slot in sorted(features)
+        commands: list[Command] = [
+            Send(self.sources[slot], Backward(*self._step_key(), refs[f"gradient{slot}"], self.loss), once=True) for slot in sorted(features)
         ]
-        sent += update
-        self.sums.add(self.loss, int(numbers.get("examples", self.batch)), len(features))
-        if self.pace.saves(self.done):
-            self.safe = self.pace.label(self.done)  # all sent something behind the checkpoint of that step
-        self.done += 1
-        self.learned |= dict.fromkeys(features, self.done)
-        self.phase, self.since = "parameters", now
-        return [*sent, Measure("loss", self.loss), *self._closed([]), *self._end_round(Slots.of(*features), now), *self._collected_if_ready(now)]
+        commands += update_ops
+        self.step_sums.add(self.loss, int(metrics.get("examples", self.batch_examples)), len(features))
+        if self.schedule.is_checkpoint_step(self.completed_steps):
+            self.safe_label = self.schedule.label_after_step(self.completed_steps)  # all sent something behind the checkpoint of that step
+        self.completed_steps += 1
+        self.last_learned_steps |= dict.fromkeys(features, self.completed_steps)
+        self.phase, self.waiting_since = "parameters", now
+        return [
+            *commands,
+            ReportMetric("loss", self.loss),
+            *self._defer_unsafe_closes([]),
+            *self._end_round(Slots.of(*features), now),
+            *self._continue_if_collected(now),
+        ]
 
-    def _update(self) -> Run:
+    def _deferred_update_op(self) -> RunOp:
         """The rest of a deferred step; later ops run behind it."""
         assert self.weights is not None
         refs = {"weights": self.weights, "grads": GRADS, **({"opt": self.opt} if self.opt is not None else {})}
-        return Run("segment_update", refs, ("updated", self.done + 1), {"segment": 0}, {"weights": WEIGHTS, "opt": OPT})
+        return RunOp("segment_update", refs, ("updated", self.completed_steps + 1), {"segment": 0}, {"weights": WEIGHTS, "opt": OPT})
 
     def _end_round(self, slots: Slots, now: float) -> list[Command]:
-        if not self.pace.ends_round(self.done):
+        if not self.schedule.ends_round(self.completed_steps):
             return []
-        self.ledger.round = self.done // self.pace.round_steps
-        record, self.sums = self.sums.record(self.ledger.round, now, slots.bits()), Sums()
-        return self._closed(self.ledger.close(record, rate=self.pace.evaluates(self.done)))
+        self.round_log.round = self.completed_steps // self.schedule.round_steps
+        record, self.step_sums = self.step_sums.round_record(self.round_log.round, now, slots.bits()), StepSums()
+        return self._defer_unsafe_closes(self.round_log.close(record, rate=self.schedule.is_evaluation_step(self.completed_steps)))
 
-    def _closed(self, commands: list[Command]) -> list[Command]:
+    def _defer_unsafe_closes(self, commands: list[Command]) -> list[Command]:
         """Hold rounds back until their label is safe."""
-        self.closing += [command.record for command in commands if isinstance(command, Close)]
-        due = [record for record in self.closing if record.round <= self.safe]
-        self.closing = [record for record in self.closing if record.round > self.safe]
-        return [*(Close(record) for record in due), *(command for command in commands if not isinstance(command, Close))]
+        self.pending_records += [command.record for command in commands if isinstance(command, CloseRound)]
+        safe_records = [record for record in self.pending_records if record.round <= self.safe_label]
+        self.pending_records = [record for record in self.pending_records if record.round > self.safe_label]
+        return [*(CloseRound(record) for record in safe_records), *(command for command in commands if not isinstance(command, CloseRound))]
 
     # -- parameters of the others ----------------------------------------------------------
 
-    def _missing(self) -> list[str]:
+    def _missing_parameters(self) -> list[str]:
         """Names of parameters that are to come after this step."""
-        names = [f"branch{slot}" for slot in self._active()] if self.pace.collects(self.done) or self.pace.shares(self.done) else []
-        names += [f"segment{number}" for number in range(1, len(self.segments) + 1)] if self.pace.collects(self.done) else []
-        told = {name: message for name, message in self.parameters.items() if self._is_now(message, self.done)}
+        names = (
+            [f"branch{slot}" for slot in self._active_slots()]
+            if self.schedule.is_collection_step(self.completed_steps) or self.schedule.is_averaging_step(self.completed_steps)
+            else []
+        )
+        names += (
+            [f"segment{segment_number}" for segment_number in range(1, len(self.segments) + 1)]
+            if self.schedule.is_collection_step(self.completed_steps)
+            else []
+        )
+        received = {name: message for name, message in self.parameters.items() if self._is_for_step(message, self.completed_steps)}
         if (
-            self.held is not None and self.pace.evaluates(self.done) and not self._averages()
+            self.held_out_examples is not None and self.schedule.is_evaluation_step(self.completed_steps) and not self._is_average_pending()
         ):  # the sources evaluate the branches that they go on with
-            told = {name: message for name, message in told.items() if message.held is not None or name.startswith("segment")}
-        return [name for name in names if name not in told]
+            received = {name: message for name, message in received.items() if message.held_out_features is not None or name.startswith("segment")}
+        return [name for name in names if name not in received]
 
-    def _averages(self) -> bool:
+    def _is_average_pending(self) -> bool:
         """The mean of the branches after this step is still to come."""
-        return self.pace.shares(self.done) and self.averaged < self.done
+        return self.schedule.is_averaging_step(self.completed_steps) and self.last_averaged_step < self.completed_steps
 
-    def _collected_if_ready(self, now: float) -> list[Command]:
-        if self.phase != "parameters" or self._missing():
+    def _continue_if_collected(self, now: float) -> list[Command]:
+        if self.phase != "parameters" or self._missing_parameters():
             return []
-        if not self._averages():
-            return self._go_on(now)
-        self.phase, active = "computing", self._active()
-        refs = {f"local{slot}": self.parameters[f"branch{slot}"].weights for slot in active}
-        return [Run("split_mean", refs, ("mean", *self._at()), {f"examples{slot}": 1 for slot in active})]
+        if not self._is_average_pending():
+            return self._finish_step(now)
+        self.phase, active_slots = "computing", self._active_slots()
+        refs = {f"local{slot}": self.parameters[f"branch{slot}"].weights for slot in active_slots}
+        return [RunOp("split_mean", refs, ("mean", *self._step_key()), {f"examples{slot}": 1 for slot in active_slots})]
 
-    def _averaged(self, mean: Ref, now: float) -> list[Command]:
-        active = self._active()
-        for slot in active:
-            self.parameters[f"branch{slot}"] = Parameters(self.life, self.era, self.done, slot, mean)
-        self.averaged, self.phase, self.since = self.done, "parameters", now
-        sent = [Send(self.sources[slot], MeanBranch(self.life, self.era, self.done, mean)) for slot in active]
-        return [*sent, *self._collected_if_ready(now)]
+    def _on_branches_averaged(self, mean: Ref, now: float) -> list[Command]:
+        active_slots = self._active_slots()
+        for slot in active_slots:
+            self.parameters[f"branch{slot}"] = Parameters(self.junction_instance, self.generation, self.completed_steps, slot, mean)
+        self.last_averaged_step, self.phase, self.waiting_since = self.completed_steps, "parameters", now
+        sends = [Send(self.sources[slot], MeanBranch(self.junction_instance, self.generation, self.completed_steps, mean)) for slot in active_slots]
+        return [*sends, *self._continue_if_collected(now)]
 
-    def _whole(self, tag: Tag, into: dict[str, Handle]) -> Run:
+    def _full_model_op(self, tag: Tag, into: dict[str, Handle]) -> RunOp:
         assert self.weights is not None
-        parts = {name: told.weights for name, told in sorted(self.parameters.items())}
-        return Run("joint_whole", {"segment0": self.weights, **parts}, tag, {}, into)
+        weights_by_name = {name: parameters.weights for name, parameters in sorted(self.parameters.items())}
+        return RunOp("joint_whole", {"segment0": self.weights, **weights_by_name}, tag, {}, into)
 
-    def _pending_evaluation(self) -> list[Command]:
+    def _pending_evaluation_ops(self) -> list[Command]:
         """Evaluate the round that had no evaluation yet at the checkpoint of this state; it has none if the sources would have to evaluate it again."""
-        number = self.ledger.round
-        if not self.ledger.waits_for(number):
+        round_number = self.round_log.round
+        if not self.round_log.awaits_evaluation(round_number):
             return []
-        rates = self.held is None or any(told.held is not None for told in self.parameters.values())
-        return self._evaluation(number) if rates else self._closed(self.ledger.rate(number))
+        can_evaluate = self.held_out_examples is None or any(parameters.held_out_features is not None for parameters in self.parameters.values())
+        return self._evaluation_ops(round_number) if can_evaluate else self._defer_unsafe_closes(self.round_log.record_evaluation(round_number))
 
-    def _evaluation(self, number: int) -> list[Command]:
+    def _evaluation_ops(self, round_number: int) -> list[Command]:
         """Evaluate the model as it is now, with the sources that took part in this round, whoever has gone or come since."""
-        record = self.ledger.record(number)
+        record = self.round_log.record(round_number)
         assert self.weights is not None and record is not None
-        away = {f"branch{slot}" for slot in self.sources if not Slots.in_bits(slot, record.slots)}
-        parts = {name: told.weights for name, told in sorted(self.parameters.items()) if name not in away}
-        kept = [self._whole(("kept", number), {"weights": Handle(f"whole{number}")})] if self.ledger.keeps else []
-        if self.held is not None:
-            parts |= {name.replace("branch", "held"): told.held for name, told in self.parameters.items() if name in parts and told.held is not None}
-            parts["rows"] = self.held
+        absent_branches = {f"branch{slot}" for slot in self.sources if not Slots.in_bits(slot, record.slots)}
+        weights_by_name = {name: parameters.weights for name, parameters in sorted(self.parameters.items()) if name not in absent_branches}
+        keep_model_ops = (
+            [self._full_model_op(("kept", round_number), {"weights": Handle(f"whole{round_number}")})] if self.round_log.keeps_models else []
+        )
+        if self.held_out_examples is not None:
+            weights_by_name |= {
+                name.replace("branch", "held"): parameters.held_out_features
+                for name, parameters in self.parameters.items()
+                if name in weights_by_name and parameters.held_out_features is not None
+            }
+            weights_by_name["rows"] = self.held_out_examples
         return [
-            *kept,
-            Run("joint_rate", {"segment0": self.weights, **parts}, ("rated", number), {"worth": int(self.pace.measures_contributions(number))}),
+            *keep_model_ops,
+            RunOp(
+                "joint_rate",
+                {"segment0": self.weights, **weights_by_name},
+                ("rated", round_number),
+                {"worth": int(self.schedule.measures_contributions(round_number))},
+            ),
         ]
 
     # -- the next step ---------------------------------------------------------------------
 
-    def _go_on(self, now: float) -> list[Command]:
-        rated = self._evaluation(self.ledger.round) if self.pace.evaluates(self.done) else []
-        if self.done == self.pace.steps:
-            return [*rated, *self._end(), Save(self.pace.label(self.done))]
-        return [*rated, *(self._save(now) if self.pace.saves(self.done) else self._await_features(now))]
+    def _finish_step(self, now: float) -> list[Command]:
+        evaluation_ops = self._evaluation_ops(self.round_log.round) if self.schedule.is_evaluation_step(self.completed_steps) else []
+        if self.completed_steps == self.schedule.total_steps:
+            return [*evaluation_ops, *self._final_ops(), SaveCheckpoint(self.schedule.label_after_step(self.completed_steps))]
+        return [
+            *evaluation_ops,
+            *(self._checkpoint_and_continue(now) if self.schedule.is_checkpoint_step(self.completed_steps) else self._await_features(now)),
+        ]
 
-    def _end(self) -> list[Command]:
+    def _final_ops(self) -> list[Command]:
         self.phase = "ending"
-        return [self._whole(("whole",), {})]
+        return [self._full_model_op(("whole",), {})]
 
-    def _save(self, now: float) -> list[Command]:
+    def _checkpoint_and_continue(self, now: float) -> list[Command]:
         """checkpoint, and begin the next step with all sources, those included that came back."""
-        changed = {f"add{slot}": 1 for slot, learned in sorted(self.back.items()) if self.done and self.learned.get(slot) != learned}
-        changed |= {f"drop{slot}": 1 for slot in self._forgotten()}
-        if changed and self.resizes:
-            return [self._compute("resize_junction", "resized", {}, now, changed)]
-        self.absent, self.back = tuple(slot for slot in self.absent if slot not in self.back), {}
-        self.parameters = {name: replace(told, held=None) for name, told in self.parameters.items()}  # a checkpoint needs no features
-        begin = [Send(self.sources[slot], Begin(*self._at(), None if slot in self.same else self.ids, self.held_ids)) for slot in self._active()]
-        return [*self._await_features(now), *begin, Save(self.pace.label(self.done))]
+        column_changes = {
+            f"add{slot}": 1
+            for slot, last_learned_step in sorted(self.rejoining_slots.items())
+            if self.completed_steps and self.last_learned_steps.get(slot) != last_learned_step
+        }
+        column_changes |= {f"drop{slot}": 1 for slot in self._slots_to_forget()}
+        if column_changes and self.can_resize:
+            return [self._start_op("resize_junction", "resized", {}, now, column_changes)]
+        self.absent_slots, self.rejoining_slots = tuple(slot for slot in self.absent_slots if slot not in self.rejoining_slots), {}
+        self.parameters = {
+            name: replace(parameters, held_out_features=None) for name, parameters in self.parameters.items()
+        }  # a checkpoint needs no features
+        begin_sends = [
+            Send(
+                self.sources[slot],
+                BeginStep(*self._step_key(), None if slot in self.slots_with_same_examples else self.example_ids, self.held_out_ids),
+            )
+            for slot in self._active_slots()
+        ]
+        return [*self._await_features(now), *begin_sends, SaveCheckpoint(self.schedule.label_after_step(self.completed_steps))]
 
-    def _forgotten(self) -> list[int]:
+    def _slots_to_forget(self) -> list[int]:
         """Slots of sources that were away for too many steps and still have columns of the junction."""
-        gone = (slot for slot in self.absent if slot in self.learned and slot not in self.back)
-        return [slot for slot in gone if self.forget_after and self.done - self.learned[slot] >= self.forget_after]
+        absent_slots = (slot for slot in self.absent_slots if slot in self.last_learned_steps and slot not in self.rejoining_slots)
+        return [slot for slot in absent_slots if self.forget_after and self.completed_steps - self.last_learned_steps[slot] >= self.forget_after]
 
     def _await_features(self, now: float) -> list[Command]:
-        self.phase, self.since = "features", now
+        self.phase, self.waiting_since = "features", now
         return self._join_if_ready(now)

@@ -4,26 +4,37 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec import field
+
 from fog_common.runtime.machine import (
     Command,
     Delivered,
     Event,
-    Failed,
     Handle,
     Machine,
+    OpCompleted,
+    OpFailed,
     Peer,
-    Ran,
     Ref,
-    Rewind,
-    Rewound,
-    Run,
-    Save,
+    Restored,
+    RollBack,
+    RunOp,
+    SaveCheckpoint,
     Send,
     Started,
     Waiting,
 )
-from fog_learning.research.vertical.messages import AtLabel, Backward, Begin, Forward, MeanBranch, Parameters, Return, StepTrouble
-from fog_learning.research.vertical.step_schedule import Pace
+from fog_learning.research.vertical.messages import (
+    Backward,
+    BeginStep,
+    Forward,
+    LabelReport,
+    MeanBranch,
+    MemberStepFailed,
+    Parameters,
+    RollbackRequest,
+)
+from fog_learning.research.vertical.step_schedule import StepSchedule
 
 WEIGHTS, OPT, GRAPH = (Handle(name) for name in ("weights", "opt", "graph"))
 """Values that ops update in place, so that a step allocates no lasting memory."""
@@ -31,238 +42,282 @@ JUNCTION: Final = "junction"
 """Role of the task that joins the features and conducts the others."""
 
 
-class JointTask(Machine):
-    pace: Pace
-    place: int
+class MemberTask(Machine):
+    schedule: StepSchedule = field(name="pace")
+    member_index: int = field(name="place")
     """A source's slot, or a segment's number."""
-    junction: str = ""
-    life: str = ""
-    era: int = 0
+    junction_task: str = field(default="", name="junction")
+    junction_instance: str = field(default="", name="life")
+    generation: int = field(default=0, name="era")
     """With life: of the last Return."""
-    begun: bool = False
+    has_advanced: bool = field(default=False, name="begun")
     """The task has done something since it stands at its label."""
-    done: int = 0
+    completed_steps: int = field(default=0, name="done")
     """Finished steps."""
-    learned: int = 0
+    last_learned_step: int = field(default=0, name="learned")
     """The last step of which this task has learned; others may have gone on without it."""
     weights: Ref | None = None
     opt: Ref | None = None
     graph: Handle | None = None
-    rows: Ref | None = None
+    labelled_examples: Ref | None = field(default=None, name="rows")
     """Ids and labels of a source's examples."""
-    asked: Return | None = None
+    pending_rollback: RollbackRequest | None = field(default=None, name="asked")
     """Waits for the first weights."""
-    waits: str = "the junction"
-    since: float = 0.0
+    waiting_for: str = field(default="the junction", name="waits")
+    waiting_since: float = field(default=0.0, name="since")
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
-            case Delivered(sender, Return() as call):
-                return self._stand(sender, call, now)
-            case Failed((what, *at), why) if what == "init" or at == [*self._at()]:
-                self._wait("the junction", now)
-                return [Send(self.junction, StepTrouble(*self._at(), self.place, f"{what} failed: {why}"))]
+            case Delivered(sender, RollbackRequest() as message):
+                return self._on_rollback_request(sender, message, now)
+            case OpFailed((op_kind, *step_key), reason) if op_kind == "init" or step_key == [*self._step_key()]:
+                self._set_waiting("the junction", now)
+                return [Send(self.junction_task, MemberStepFailed(*self._step_key(), self.member_index, f"{op_kind} failed: {reason}"))]
         return []
 
     def waiting(self, now: float) -> Waiting | None:
-        return Waiting(self.waits, since=self.since) if self.waits else None
+        return Waiting(self.waiting_for, since=self.waiting_since) if self.waiting_for else None
 
     def progress(self) -> int:
-        return min(1 + self.done // self.pace.round_steps, self.pace.rounds)
+        return min(1 + self.completed_steps // self.schedule.round_steps, self.schedule.rounds)
 
-    def _wait(self, what: str, now: float) -> None:
-        self.waits, self.since = what, now
+    def _set_waiting(self, waiting_for: str, now: float) -> None:
+        self.waiting_for, self.waiting_since = waiting_for, now
 
-    def _at(self) -> tuple[str, int, int]:
+    def _step_key(self) -> tuple[str, int, int]:
         """Of the running step."""
-        return self.life, self.era, self.done + 1
+        return self.junction_instance, self.generation, self.completed_steps + 1
 
-    def _is_now(self, message: Forward | Begin, number: int) -> bool:
-        return (message.life, message.era, message.number) == (self.life, self.era, number)
+    def _is_for_step(self, message: Forward | BeginStep, step_number: int) -> bool:
+        return (message.junction_instance, message.generation, message.step_number) == (self.junction_instance, self.generation, step_number)
 
-    def _started(self, roster: tuple[Peer, ...], now: float) -> None:
-        self.junction = next((peer.task for peer in roster if peer.role == JUNCTION), "")
-        self._wait("the junction", now)
+    def _on_started(self, roster: tuple[Peer, ...], now: float) -> None:
+        self.junction_task = next((peer.task for peer in roster if peer.role == JUNCTION), "")
+        self._set_waiting("the junction", now)
 
-    def _first(self, weights: Ref, now: float) -> list[Command]:
+    def _on_initial_weights(self, weights: Ref, now: float) -> list[Command]:
         """The first weights are there. All can go back to this checkpoint, and a task that has lost all others says where it stands."""
         self.weights = weights
-        asked, self.asked = self.asked, None
-        answer = self._stand(self.junction, asked, now) if asked else [self._here()] if self.junction else []
-        return [Save(0), *answer]
+        pending_rollback, self.pending_rollback = self.pending_rollback, None
+        answer = (
+            self._on_rollback_request(self.junction_task, pending_rollback, now)
+            if pending_rollback
+            else [self._label_report()]
+            if self.junction_task
+            else []
+        )
+        return [SaveCheckpoint(0), *answer]
 
-    def _back(self, roster: tuple[Peer, ...], why: str, now: float) -> list[Command]:
+    def _on_restored(self, roster: tuple[Peer, ...], reason: str, now: float) -> list[Command]:
         """The state is that of a checkpoint. why: of the Rewind of this task; '' after a crash or a move."""
-        self.graph, self.begun = None, False
-        self._wait("the junction", now)
-        if not why:
-            self.life = ""  # messages for the instance that was lost are out of date
+        self.graph, self.has_advanced = None, False
+        self._set_waiting("the junction", now)
+        if not reason:
+            self.junction_instance = ""  # messages for the instance that was lost are out of date
             return []
-        era, self.life, self.junction = why.split(" ")
-        self.era = int(era)
-        return [self._here()]
+        generation, self.junction_instance, self.junction_task = reason.split(" ")
+        self.generation = int(generation)
+        return [self._label_report()]
 
-    def _stand(self, sender: str, call: Return, now: float) -> list[Command]:
+    def _on_rollback_request(self, sender: str, message: RollbackRequest, now: float) -> list[Command]:
         """Stand at the label of the call, and say so."""
-        if self.begun and (call.life, call.era) == (self.life, self.era):
+        if self.has_advanced and (message.junction_instance, message.generation) == (self.junction_instance, self.generation):
             return []  # a repeated message
-        self.junction = sender
+        self.junction_task = sender
         if self.weights is None:
-            self.asked = call
+            self.pending_rollback = message
             return []
-        if self.begun or self.done > self.pace.step(call.label):
-            return [Rewind(call.label, f"{call.era} {call.life} {sender}")]
-        self.life, self.era = call.life, call.era
-        self._wait("the junction", now)
-        return [self._here()]
+        if self.has_advanced or self.completed_steps > self.schedule.step_of_label(message.label):
+            return [RollBack(message.label, f"{message.generation} {message.junction_instance} {sender}")]
+        self.junction_instance, self.generation = message.junction_instance, message.generation
+        self._set_waiting("the junction", now)
+        return [self._label_report()]
 
-    def _here(self) -> Send:
-        return Send(self.junction, AtLabel(self.life, self.era, self.place, self.pace.label(self.done), self.learned, self.rows))
+    def _label_report(self) -> Send:
+        return Send(
+            self.junction_task,
+            LabelReport(
+                self.junction_instance,
+                self.generation,
+                self.member_index,
+                self.schedule.label_after_step(self.completed_steps),
+                self.last_learned_step,
+                self.labelled_examples,
+            ),
+        )
 
-    def _share(self, held: Ref | None = None) -> Send:
+    def _parameters_message(self, held_out_features: Ref | None = None) -> Send:
         """The parameters after the step that has just finished. held: see Parameters."""
         assert self.weights is not None
-        return Send(self.junction, Parameters(self.life, self.era, self.done, self.place, self.weights, held))
+        return Send(
+            self.junction_task,
+            Parameters(self.junction_instance, self.generation, self.completed_steps, self.member_index, self.weights, held_out_features),
+        )
 
-    def _with_opt(self, refs: dict[str, Ref]) -> dict[str, Ref]:
+    def _with_weights_and_opt(self, refs: dict[str, Ref]) -> dict[str, Ref]:
         assert self.weights is not None
         return {**refs, "weights": self.weights, **({"opt": self.opt} if self.opt is not None else {})}
 
 
-class SegmentTask(JointTask):
-    below: str = ""
+class SegmentTask(MemberTask):
+    previous_task: str = field(default="", name="below")
     """Task of the segment below; '' = the junction."""
-    above: str = ""
+    next_task: str = field(default="", name="above")
     """Task of the segment above; '' for the last one, which knows the loss."""
-    busy: bool = False
+    is_in_step: bool = field(default=False, name="busy")
     """A step has begun here and is not finished."""
     loss: float = 0.0
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
             case Started(roster):
-                self._started(roster, now)
-                return [Run("segment_init", {}, ("init",), {"segment": self.place})]
-            case Ran(("init",), refs):
-                return self._first(refs["weights"], now)
-            case Rewound(_, roster, why):
-                return self._back(roster, why, now)
-            case Delivered(_, Forward() as call) if not self.busy and self._is_now(call, self.done + 1 if self.begun else call.number):
-                self.begun, self.done = True, call.number - 1
-                self.busy = True
-                self._wait("", now)
-                refs, into = {"features0": call.features}, {"graph": GRAPH}
-                if not self.above:
-                    refs, into = self._with_opt(refs), {"weights": WEIGHTS, "opt": OPT}
+                self._on_started(roster, now)
+                return [RunOp("segment_init", {}, ("init",), {"segment": self.member_index})]
+            case OpCompleted(("init",), refs):
+                return self._on_initial_weights(refs["weights"], now)
+            case Restored(_, roster, reason):
+                return self._on_restored(roster, reason, now)
+            case Delivered(_, Forward() as message) if not self.is_in_step and self._is_for_step(
+                message, self.completed_steps + 1 if self.has_advanced else message.step_number
+            ):
+                self.has_advanced, self.completed_steps = True, message.step_number - 1
+                self.is_in_step = True
+                self._set_waiting("", now)
+                refs, into = {"features0": message.features}, {"graph": GRAPH}
+                if not self.next_task:
+                    refs, into = self._with_weights_and_opt(refs), {"weights": WEIGHTS, "opt": OPT}
                 else:
                     assert self.weights is not None
                     refs["weights"] = self.weights
-                return [Run("segment_forward" if self.above else "segment_loss", refs, ("forward", *self._at()), self._numbers(), into)]
-            case Ran(("forward", *at), refs, numbers) if at == [*self._at()]:
-                if not self.above:
-                    return self._finish(refs, numbers["loss"], now)
+                return [RunOp("segment_forward" if self.next_task else "segment_loss", refs, ("forward", *self._step_key()), self._op_params(), into)]
+            case OpCompleted(("forward", *step_key), refs, metrics) if step_key == [*self._step_key()]:
+                if not self.next_task:
+                    return self._finish_step(refs, metrics["loss"], now)
                 self.graph = GRAPH
-                self._wait("the gradient of its features", now)
-                return [Send(self.above, Forward(*self._at(), self.place, refs["features"]), once=True)]
-            case Delivered(_, Backward(life, era, number, gradient, loss)) if (life, era, number) == self._at() and self.graph is not None:
-                refs = self._with_opt({"graph": self.graph, "gradient": gradient})
+                self._set_waiting("the gradient of its features", now)
+                return [Send(self.next_task, Forward(*self._step_key(), self.member_index, refs["features"]), once=True)]
+            case Delivered(_, Backward(junction_instance, generation, step_number, gradient, loss)) if (
+                junction_instance,
+                generation,
+                step_number,
+            ) == self._step_key() and self.graph is not None:
+                refs = self._with_weights_and_opt({"graph": self.graph, "gradient": gradient})
                 self.graph, self.loss = None, loss
-                self._wait("", now)
-                return [Run("segment_step", refs, ("step", *self._at()), self._numbers(), {"weights": WEIGHTS, "opt": OPT})]
-            case Ran(("step", *at), refs) if at == [*self._at()]:
-                return self._finish(refs, self.loss, now)
+                self._set_waiting("", now)
+                return [RunOp("segment_step", refs, ("step", *self._step_key()), self._op_params(), {"weights": WEIGHTS, "opt": OPT})]
+            case OpCompleted(("step", *step_key), refs) if step_key == [*self._step_key()]:
+                return self._finish_step(refs, self.loss, now)
         return super().step(event, now)
 
-    def _numbers(self) -> dict[str, float | int | str]:
-        return {"segment": self.place, "step": self.done + 1}
+    def _op_params(self) -> dict[str, float | int | str]:
+        return {"segment": self.member_index, "step": self.completed_steps + 1}
 
-    def _finish(self, refs: dict[str, Ref], loss: float, now: float) -> list[Command]:
-        at = self._at()
-        self.weights, self.opt, self.done, self.busy = refs["weights"], refs["opt"], self.done + 1, False
-        self.learned = self.done
-        self._wait("features" if self.done < self.pace.steps else "the end of the job", now)
+    def _finish_step(self, refs: dict[str, Ref], loss: float, now: float) -> list[Command]:
+        step_key = self._step_key()
+        self.weights, self.opt, self.completed_steps, self.is_in_step = refs["weights"], refs["opt"], self.completed_steps + 1, False
+        self.last_learned_step = self.completed_steps
+        self._set_waiting("features" if self.completed_steps < self.schedule.total_steps else "the end of the job", now)
         return [
-            Send(self.below or self.junction, Backward(*at, refs["gradient0"], loss), once=True),
-            *([self._share()] if self.pace.collects(self.done) else []),
-            *([Save(self.pace.label(self.done))] if self.pace.saves(self.done) else []),
+            Send(self.previous_task or self.junction_task, Backward(*step_key, refs["gradient0"], loss), once=True),
+            *([self._parameters_message()] if self.schedule.is_collection_step(self.completed_steps) else []),
+            *(
+                [SaveCheckpoint(self.schedule.label_after_step(self.completed_steps))]
+                if self.schedule.is_checkpoint_step(self.completed_steps)
+                else []
+            ),
         ]
 
 
-class ViewSource(JointTask):
+class ViewSource(MemberTask):
     """The source of a model over several sources: the first blocks on a node's own view (protocol: fog_learning.research.vertical.junction)."""
 
-    labels: bool = True
+    sends_labels: bool = field(default=True, name="labels")
     """This source tells the labels of its examples."""
-    ids: Ref | None = None
+    example_ids: Ref | None = field(default=None, name="ids")
     """Of the job's examples; None: this source has the same."""
-    held: Ref | None = None
+    held_out_ids: Ref | None = field(default=None, name="held")
     """Ids of the examples by which the model is evaluated; None: the junction has them itself."""
-    allowed: int = 0
+    last_allowed_step: int = field(default=0, name="allowed")
     """The step of the last Begin."""
-    paused: bool = False
+    awaits_begin: bool = field(default=False, name="paused")
     """The next step waits for Begin."""
-    averaging: bool = False
+    awaits_mean: bool = field(default=False, name="averaging")
     """The mean of the branches is to come."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
             case Started(roster):
-                self._started(roster, now)
-                return [Run("branch_init", {}, ("init",), {"slot": self.place, "labels": int(self.labels)})]
-            case Ran(("init",), refs):
-                self.rows = refs["rows"]
-                return self._first(refs["weights"], now)
-            case Rewound(_, roster, why):
-                self.allowed, self.paused, self.averaging = 0, False, False
-                return self._back(roster, why, now)
-            case Delivered(_, Begin() as call) if self._is_now(call, max(call.number, self.allowed + 1)):
-                self.allowed, self.ids, self.held = call.number, call.ids, call.held
-                if self.begun:
-                    return [self._forward(now)] if self.paused else []
-                late, self.begun = call.number > self.done + 1, True
-                self.done = call.number - 1  # the others may have gone on without this source
-                return [self._forward(now), *([Save(self.pace.label(self.done))] if late else [])]
-            case Ran(("forward", *at), refs) if at == [*self._at()]:
+                self._on_started(roster, now)
+                return [RunOp("branch_init", {}, ("init",), {"slot": self.member_index, "labels": int(self.sends_labels)})]
+            case OpCompleted(("init",), refs):
+                self.labelled_examples = refs["rows"]
+                return self._on_initial_weights(refs["weights"], now)
+            case Restored(_, roster, reason):
+                self.last_allowed_step, self.awaits_begin, self.awaits_mean = 0, False, False
+                return self._on_restored(roster, reason, now)
+            case Delivered(_, BeginStep() as message) if self._is_for_step(message, max(message.step_number, self.last_allowed_step + 1)):
+                self.last_allowed_step, self.example_ids, self.held_out_ids = message.step_number, message.example_ids, message.held_out_ids
+                if self.has_advanced:
+                    return [self._forward_op(now)] if self.awaits_begin else []
+                has_skipped_steps, self.has_advanced = message.step_number > self.completed_steps + 1, True
+                self.completed_steps = message.step_number - 1  # the others may have gone on without this source
+                return [self._forward_op(now), *([SaveCheckpoint(self.schedule.label_after_step(self.completed_steps))] if has_skipped_steps else [])]
+            case OpCompleted(("forward", *step_key), refs) if step_key == [*self._step_key()]:
                 self.graph = GRAPH
-                self._wait("the gradient of its features", now)
-                return [Send(self.junction, Forward(*self._at(), self.place, refs["features"]), once=True)]
-            case Delivered(_, Backward(life, era, number, gradient)) if (life, era, number) == self._at() and self.graph is not None:
-                refs = self._with_opt({"graph": self.graph, "gradient": gradient})
+                self._set_waiting("the gradient of its features", now)
+                return [Send(self.junction_task, Forward(*self._step_key(), self.member_index, refs["features"]), once=True)]
+            case Delivered(_, Backward(junction_instance, generation, step_number, gradient)) if (
+                junction_instance,
+                generation,
+                step_number,
+            ) == self._step_key() and self.graph is not None:
+                refs = self._with_weights_and_opt({"graph": self.graph, "gradient": gradient})
                 self.graph = None
-                self._wait("", now)
-                return [Run("segment_step", refs, ("step", *self._at()), {"slot": self.place}, {"weights": WEIGHTS, "opt": OPT})]
-            case Ran(("step", *at), refs) if at == [*self._at()]:
-                self.weights, self.opt, self.done = refs["weights"], refs["opt"], self.done + 1
-                self.learned, self.averaging = self.done, self.pace.shares(self.done)
-                if not self.averaging:
+                self._set_waiting("", now)
+                return [RunOp("segment_step", refs, ("step", *self._step_key()), {"slot": self.member_index}, {"weights": WEIGHTS, "opt": OPT})]
+            case OpCompleted(("step", *step_key), refs) if step_key == [*self._step_key()]:
+                self.weights, self.opt, self.completed_steps = refs["weights"], refs["opt"], self.completed_steps + 1
+                self.last_learned_step, self.awaits_mean = self.completed_steps, self.schedule.is_averaging_step(self.completed_steps)
+                if not self.awaits_mean:
                     return self._send_parameters(now)
-                self._wait("the mean of the branches", now)
-                return [self._share()]
-            case Ran(("held", *at), refs) if at == [*self._at()]:
-                return [self._share(refs["features"]), *self._next(now)]
-            case Delivered(_, MeanBranch(life, era, number, weights)) if (life, era, number + 1) == self._at() and self.averaging:
-                self.weights, self.averaging = weights, False
-                return self._send_parameters(now, averaged=True)
+                self._set_waiting("the mean of the branches", now)
+                return [self._parameters_message()]
+            case OpCompleted(("held", *step_key), refs) if step_key == [*self._step_key()]:
+                return [self._parameters_message(refs["features"]), *self._begin_next_step(now)]
+            case Delivered(_, MeanBranch(junction_instance, generation, step_number, weights)) if (
+                junction_instance,
+                generation,
+                step_number + 1,
+            ) == self._step_key() and self.awaits_mean:
+                self.weights, self.awaits_mean = weights, False
+                return self._send_parameters(now, already_averaged=True)
         return super().step(event, now)
 
-    def _forward(self, now: float) -> Run:
+    def _forward_op(self, now: float) -> RunOp:
         assert self.weights is not None
-        self.paused = False
-        refs = {"weights": self.weights, **({"ids": self.ids} if self.ids is not None else {})}
-        self._wait("", now)
-        return Run("branch_forward", refs, ("forward", *self._at()), {"slot": self.place, "step": self.done + 1}, {"graph": GRAPH})
+        self.awaits_begin = False
+        refs = {"weights": self.weights, **({"ids": self.example_ids} if self.example_ids is not None else {})}
+        self._set_waiting("", now)
+        return RunOp(
+            "branch_forward", refs, ("forward", *self._step_key()), {"slot": self.member_index, "step": self.completed_steps + 1}, {"graph": GRAPH}
+        )
 
-    def _send_parameters(self, now: float, averaged: bool = False) -> list[Command]:
+    def _send_parameters(self, now: float, already_averaged: bool = False) -> list[Command]:
         """Tell the junction what it needs after this step, and go on. averaged: it has the parameters, which are the mean of all branches."""
-        if self.held is not None and self.pace.evaluates(self.done):
+        if self.held_out_ids is not None and self.schedule.is_evaluation_step(self.completed_steps):
             assert self.weights is not None
-            return [Run("branch_held", {"weights": self.weights, "ids": self.held}, ("held", *self._at()), {"slot": self.place})]
-        return [*([self._share()] if self.pace.collects(self.done) and not averaged else []), *self._next(now)]
+            return [
+                RunOp("branch_held", {"weights": self.weights, "ids": self.held_out_ids}, ("held", *self._step_key()), {"slot": self.member_index})
+            ]
+        return [
+            *([self._parameters_message()] if self.schedule.is_collection_step(self.completed_steps) and not already_averaged else []),
+            *self._begin_next_step(now),
+        ]
 
-    def _next(self, now: float) -> list[Command]:
+    def _begin_next_step(self, now: float) -> list[Command]:
         """Go on with the next step. After a checkpoint the junction begins it, which then has no features that a checkpoint cannot hold."""
-        if not self.pace.saves(self.done):
-            return [self._forward(now)]
-        self.paused = self.done >= self.allowed
-        self._wait("the next step" if self.done < self.pace.steps else "the end of the job", now)
-        return [*([] if self.paused else [self._forward(now)]), Save(self.pace.label(self.done))]
+        if not self.schedule.is_checkpoint_step(self.completed_steps):
+            return [self._forward_op(now)]
+        self.awaits_begin = self.completed_steps >= self.last_allowed_step
+        self._set_waiting("the next step" if self.completed_steps < self.schedule.total_steps else "the end of the job", now)
+        return [*([] if self.awaits_begin else [self._forward_op(now)]), SaveCheckpoint(self.schedule.label_after_step(self.completed_steps))]

@@ -5,59 +5,59 @@ life, era: the instance of the junction, and how often it began anew; number: th
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fog_common.runtime.machine import Ref
-from fog_common.wire.types import AnyFloat, Label, Round, SlotNumber, Text, Whole, Word
+from fog_common.wire.types import AnyFloat, CheckpointLabel, NonNegativeInt, Round, ShortStr, SlotNumber, Text
 
 
-class Return(Struct, frozen=True, tag="Return"):
-    """Junction -> source or segment: stand at the checkpoint of this label, or at the newest older one, and answer AtLabel."""
+class RollbackRequest(Struct, frozen=True, tag="Return"):
+    """Junction -> source or segment: stand at the checkpoint of this label, or at the newest older one, and answer LabelReport."""
 
-    life: Word
-    era: Whole
-    label: Label
+    junction_instance: ShortStr = field(name="life")
+    generation: NonNegativeInt = field(name="era")
+    label: CheckpointLabel
 
 
-class AtLabel(Struct, frozen=True, tag="Here"):
+class LabelReport(Struct, frozen=True, tag="Here"):
     """Source or segment -> junction: the task stands at this label. learned: the last step of which it has learned. rows: ids and labels of a
     source's examples."""
 
-    life: Word
-    era: Whole
-    place: SlotNumber
-    label: Label
-    learned: Round
-    rows: Ref | None = None
+    junction_instance: ShortStr = field(name="life")
+    generation: NonNegativeInt = field(name="era")
+    member_index: SlotNumber = field(name="place")
+    label: CheckpointLabel
+    last_learned_step: Round = field(name="learned")
+    labelled_examples: Ref | None = field(default=None, name="rows")
 
 
-class Begin(Struct, frozen=True, tag="Begin"):
+class BeginStep(Struct, frozen=True, tag="Begin"):
     """Junction -> source: go on with this step. ids: those of the job's examples, for a source that has others. held: those by which the model is
     rated, if the sources have them."""
 
-    life: Word
-    era: Whole
-    number: Round
-    ids: Ref | None = None
-    held: Ref | None = None
+    junction_instance: ShortStr = field(name="life")
+    generation: NonNegativeInt = field(name="era")
+    step_number: Round = field(name="number")
+    example_ids: Ref | None = field(default=None, name="ids")
+    held_out_ids: Ref | None = field(default=None, name="held")
 
 
 class Forward(Struct, frozen=True, tag="Forward"):
     """Upwards: the sender's output for the batch of the step."""
 
-    life: Word
-    era: Whole
-    number: Round
-    place: SlotNumber
+    junction_instance: ShortStr = field(name="life")
+    generation: NonNegativeInt = field(name="era")
+    step_number: Round = field(name="number")
+    member_index: SlotNumber = field(name="place")
     features: Ref
 
 
 class Backward(Struct, frozen=True, tag="Backward"):
     """Downwards: the gradient of what the receiver sent, and the loss of the step."""
 
-    life: Word
-    era: Whole
-    number: Round
+    junction_instance: ShortStr = field(name="life")
+    generation: NonNegativeInt = field(name="era")
+    step_number: Round = field(name="number")
     gradient: Ref
     loss: AnyFloat
 
@@ -66,28 +66,28 @@ class Parameters(Struct, frozen=True, tag="Parameters"):
     """Source or segment -> junction: its parameters after this step, for a mean, an evaluation or the result. held: features of a source's held-out
     examples."""
 
-    life: Word
-    era: Whole
-    number: Round
-    place: SlotNumber
+    junction_instance: ShortStr = field(name="life")
+    generation: NonNegativeInt = field(name="era")
+    step_number: Round = field(name="number")
+    member_index: SlotNumber = field(name="place")
     weights: Ref
-    held: Ref | None = None
+    held_out_features: Ref | None = field(default=None, name="held")
 
 
 class MeanBranch(Struct, frozen=True, tag="MeanBranch"):
     """Junction -> sources: the mean of all branches after this step."""
 
-    life: Word
-    era: Whole
-    number: Round
+    junction_instance: ShortStr = field(name="life")
+    generation: NonNegativeInt = field(name="era")
+    step_number: Round = field(name="number")
     weights: Ref
 
 
-class StepTrouble(Struct, frozen=True, tag="Trouble"):
+class MemberStepFailed(Struct, frozen=True, tag="Trouble"):
     """Source or segment -> junction: it cannot do this step. why: the reason, for a person."""
 
-    life: Word
-    era: Whole
-    number: Round
-    place: SlotNumber
-    why: Text
+    junction_instance: ShortStr = field(name="life")
+    generation: NonNegativeInt = field(name="era")
+    step_number: Round = field(name="number")
+    member_index: SlotNumber = field(name="place")
+    reason: Text = field(name="why")

@@ -8,34 +8,43 @@ from typing import Any
 from msgspec import Struct, to_builtins
 
 from fog_common.compat.backports import Self
-from fog_common.config import suggest
+from fog_common.config import unknown_name_message
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.costs.cut_codecs import CutCodec, check_cut_codec
-from fog_learning.core.method import AUTO, ModelFacts, Role, ledger_of
-from fog_learning.job.ineffective_keys import Idle
+from fog_learning.core.method import AUTO, ModelFacts, Role, round_log_of
+from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import BlockName, Count, JobFile, Positive
-from fog_learning.job.views import unequal
-from fog_learning.models import MODELS, ModelSpec, Shape, nominal_spec
-from fog_learning.models.sources import JointSpec, branch, seen_shape
+from fog_learning.job.views import describe_shape_mismatch
+from fog_learning.models import MODELS, ModelSpec, Shape, placeholder_spec
+from fog_learning.models.sources import JointSpec, branch_spec, source_input_shape
 from fog_learning.research.vertical.junction import JunctionTask
 from fog_learning.research.vertical.members import JUNCTION, SegmentTask, ViewSource
-from fog_learning.research.vertical.messages import AtLabel, Backward, Begin, Forward, MeanBranch, Parameters, Return, StepTrouble
-from fog_learning.research.vertical.step_schedule import Pace
+from fog_learning.research.vertical.messages import (
+    Backward,
+    BeginStep,
+    Forward,
+    LabelReport,
+    MeanBranch,
+    MemberStepFailed,
+    Parameters,
+    RollbackRequest,
+)
+from fog_learning.research.vertical.step_schedule import StepSchedule
 
-MESSAGES = (Return, AtLabel, Begin, Forward, Backward, Parameters, MeanBranch, StepTrouble)
+MESSAGES = (RollbackRequest, LabelReport, BeginStep, Forward, Backward, Parameters, MeanBranch, MemberStepFailed)
 
-_ONE_OPTIMIZER = "takes each step with the one optimiser of `train`, and makes no updates of nodes that a server could combine"
-CUT_MODEL = {
+_ONE_OPTIMIZER_REASON = "takes each step with the one optimiser of `train`, and makes no updates of nodes that a server could combine"
+SPLIT_MODEL_REFUSALS = {
     "learner": "passes activations and gradients between the parts of a model, and a Learner offers only whole rounds of training",
-    "server_optimizer": _ONE_OPTIMIZER,
-    "strategy": _ONE_OPTIMIZER,
+    "server_optimizer": _ONE_OPTIMIZER_REASON,
+    "strategy": _ONE_OPTIMIZER_REASON,
     "asynchrony": "needs the forward and backward pass of all parts on the same weights, so that a stale part has no valid gradient",
     "compression": "sends activations and gradients, which are no changes of a common model (method.wire compresses the activations)",
 }
 """Why a method that cuts the model lacks a feature."""
-REFUSES = {
-    **CUT_MODEL,
+REFUSALS = {
+    **SPLIT_MODEL_REFUSALS,
     "robust_rule": "gets different features from each source, which are no estimates of one value that a rule could compare",
     "sampling": "joins the features of all sources for each example, so that leaving one out changes the model's input and not its sample",
 }
@@ -74,31 +83,31 @@ class JointSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     `{quantize: 4}` or `{topk: 0.1}` send fewer bytes, but lose precision."""
 
     @property
-    def start(self) -> int | str:
+    def first_shared_block(self) -> int | str:
         """First shared block as the job says it: a name, a number from 0, -1 for the last one, or auto."""
         raise TypeError(f"{type(self).__name__} does not define start")
 
     @property
-    def start_key(self) -> str:
+    def first_shared_block_key(self) -> str:
         """The key that says it."""
         raise TypeError(f"{type(self).__name__} does not define start_key")
 
-    def starting(self, block: int) -> Self:
+    def with_first_shared_block(self, block: int) -> Self:
         """The same settings with this first shared block."""
         raise TypeError(f"{type(self).__name__} does not define starting()")
 
-    def said(self) -> dict[str, Any]:
+    def cut_setting(self) -> dict[str, Any]:
         """The key of the `method` section that holds the first shared block, with its value."""
-        key = self.start_key.partition(".")[0]
+        key = self.first_shared_block_key.partition(".")[0]
         return {key: to_builtins(getattr(self, key))}
 
     @property
-    def init(self) -> str:
+    def junction_init(self) -> str:
         """First weights of the junction layer; '' without one."""
         return ""
 
     @property
-    def averages_every(self) -> int:
+    def average_branches_every(self) -> int:
         """Steps between two means of the branches; 0: none."""
         return 0
 
@@ -107,38 +116,43 @@ def roles() -> tuple[Role, ...]:
     return (
         Role("source", ViewSource, bound="slot", talks_to=(JUNCTION,)),
         Role(JUNCTION, JunctionTask, bound="free", stateful=True, insight=True, talks_to=("source", "segment")),
-        Role("segment", SegmentTask, bound="free", count=segments, stateful=True, insight=True, talks_to=(JUNCTION, "segment")),
+        Role("segment", SegmentTask, bound="free", count=segment_count, stateful=True, insight=True, talks_to=(JUNCTION, "segment")),
     )
 
 
-def segments(job: JobFile, plan: JointSettings) -> int:
+def segment_count(job: JobFile, plan: JointSettings) -> int:
     """Number of tasks behind the junction."""
     return len(plan.stages)
 
 
 def build(job: JobFile, plan: JointSettings, peer: Peer) -> Machine:
-    pace = Pace(
-        job.train.rounds, plan.round_steps, plan.save_every or plan.round_steps, plan.averages_every, job.evaluation, plan.sources.worth_every
+    schedule = StepSchedule(
+        job.train.rounds, plan.round_steps, plan.save_every or plan.round_steps, plan.average_branches_every, job.evaluation, plan.sources.worth_every
     )
     if peer.role == "source":
-        return ViewSource(pace=pace, place=peer.slot, labels=plan.labels in ("", name_of(job, peer.slot)))
-    count = len(plan.stages)
-    tasks = tuple("segment" if count == 1 else f"segment-{index}" for index in range(count))
+        return ViewSource(schedule=schedule, member_index=peer.slot, sends_labels=plan.labels in ("", source_name(job, peer.slot)))
+    stage_count = len(plan.stages)
+    tasks = tuple("segment" if stage_count == 1 else f"segment-{index}" for index in range(stage_count))
     if peer.role == JUNCTION:
         return JunctionTask(
-            pace=pace,
-            ledger=ledger_of(job),
+            schedule=schedule,
+            round_log=round_log_of(job),
             segments=tasks,
             wait_s=plan.sources.wait_s,
             forget_after=plan.sources.forget_after or 0,
-            resizes=bool(plan.init),
-            labels=plan.labels == JUNCTION,
+            can_resize=bool(plan.junction_init),
+            has_local_labels=plan.labels == JUNCTION,
         )
-    place = tasks.index(peer.task)
-    return SegmentTask(pace=pace, place=place + 1, below=tasks[place - 1] if place else "", above=tasks[place + 1] if place + 1 < count else "")
+    index = tasks.index(peer.task)
+    return SegmentTask(
+        schedule=schedule,
+        member_index=index + 1,
+        previous_task=tasks[index - 1] if index else "",
+        next_task=tasks[index + 1] if index + 1 < stage_count else "",
+    )
 
 
-def name_of(job: JobFile, slot: int) -> str:
+def source_name(job: JobFile, slot: int) -> str:
     """Name of a source for a person."""
     return list(job.data.views)[slot] if slot < len(job.data.views) else f"source-{slot}"
 
@@ -147,18 +161,18 @@ def check(job: JobFile, plan: JointSettings) -> None:
     check_cut_codec(plan.wire, "method.wire")
     if plan.save_every and plan.save_every % plan.round_steps:
         raise ConfigError(f"method.save_every: expected a multiple of method.round_steps ({plan.round_steps}), got {plan.save_every}")
-    entry = MODELS.get(str(job.model.get("name")))
-    if plan.start == AUTO and entry is None:
-        raise ConfigError(f"method.{plan.start_key}: auto needs a built-in model; name the first shared block of your module")
-    if entry is not None:  # a custom module is cut on a node, by the preflight
-        cut(plan if plan.start != AUTO else plan.starting(1), nominal_spec(job.model).block_names)
-    names = [name_of(job, slot) for slot in range(len(job.data.views) or job.nodes.count or 0)]
+    built_in_model = MODELS.get(str(job.model.get("name")))
+    if plan.first_shared_block == AUTO and built_in_model is None:
+        raise ConfigError(f"method.{plan.first_shared_block_key}: auto needs a built-in model; name the first shared block of your module")
+    if built_in_model is not None:  # a custom module is cut on a node, by the preflight
+        cut_points(plan if plan.first_shared_block != AUTO else plan.with_first_shared_block(1), placeholder_spec(job.model).block_names)
+    names = [source_name(job, slot) for slot in range(len(job.data.views) or job.nodes.count or 0)]
     if plan.labels not in ("", JUNCTION, *names) and names:
-        raise ConfigError(f"method.labels: {plan.labels!r}: {suggest(plan.labels, [*names, JUNCTION], 'source')}")
-    if plan.sources.forget_after and not plan.init:
+        raise ConfigError(f"method.labels: {plan.labels!r}: {unknown_name_message(plan.labels, [*names, JUNCTION], 'source')}")
+    if plan.sources.forget_after and not plan.junction_init:
         raise ConfigError("method.sources.forget_after: the number of sources is fixed without a junction layer; remove the key")
-    views = job.data.seen
-    if plan.averages_every and (unequal(views, None) or not all(view.plain for view in views.values())):
+    views = job.data.resolved_views
+    if plan.average_branches_every and (describe_shape_mismatch(views, None) or not all(view.uses_job_defaults for view in views.values())):
         raise ConfigError("method.share_branches_every: the sources have blocks of different shapes, which cannot be averaged; remove the key")
     where = job.evaluation.where
     if job.data.local and where == "central":
@@ -167,11 +181,11 @@ def check(job: JobFile, plan: JointSettings) -> None:
         raise ConfigError("evaluation.where: with data.views the junction's node has the test part of all sources; use central or none")
 
 
-def idle(job: JobFile, plan: JointSettings) -> Iterator[Idle]:
+def ineffective_keys(job: JobFile, plan: JointSettings) -> Iterator[IneffectiveKeys]:
     if job.evaluation.where == "none":
-        yield Idle("method.sources", ("worth_every",), "nothing is evaluated with evaluation.where: none")
-    if plan.averages_every > (steps := job.train.rounds * plan.round_steps):
-        yield Idle("method", ("share_branches_every",), f"the job ends after {steps} steps", "lower it")
+        yield IneffectiveKeys("method.sources", ("worth_every",), "nothing is evaluated with evaluation.where: none")
+    if plan.average_branches_every > (steps := job.train.rounds * plan.round_steps):
+        yield IneffectiveKeys("method", ("share_branches_every",), f"the job ends after {steps} steps", "lower it")
 
 
 def joint_spec(job: JobFile, plan: JointSettings, spec: ModelSpec) -> JointSpec | None:
@@ -179,38 +193,44 @@ def joint_spec(job: JobFile, plan: JointSettings, spec: ModelSpec) -> JointSpec 
 
     ConfigError if their features cannot be joined.
     """
-    shapes = [seen_shape(job, spec, slot) for slot in range(job.stated_slots)]
-    if plan.start == AUTO or not shapes or None in shapes:
+    shapes = [source_input_shape(job, spec, slot) for slot in range(job.stated_slots)]
+    if plan.first_shared_block == AUTO or not shapes or None in shapes:
         return None
-    first = cut(plan, spec.block_names)[0]
-    branches = tuple(branch(job.data.view(slot), job.model, spec, shape, first) for slot, shape in enumerate(shapes) if shape is not None)
-    joint = JointSpec(branches, spec, first, junction=bool(plan.init))
-    joint.check(plan.init)
+    first_shared_block = cut_points(plan, spec.block_names)[0]
+    branches = tuple(
+        branch_spec(job.data.view(slot), job.model, spec, shape, first_shared_block) for slot, shape in enumerate(shapes) if shape is not None
+    )
+    joint = JointSpec(branches, spec, first_shared_block, junction=bool(plan.junction_init))
+    joint.check(plan.junction_init)
     return joint
 
 
-def shapes(job: JobFile, plan: JointSettings, spec: ModelSpec) -> dict[str, Shape]:
+def parameter_shapes(job: JobFile, plan: JointSettings, spec: ModelSpec) -> dict[str, Shape]:
     return {} if (joint := joint_spec(job, plan, spec)) is None else joint.parameter_shapes()
 
 
-def cut(plan: JointSettings, blocks: tuple[str, ...]) -> tuple[int, ...]:
+def cut_points(plan: JointSettings, blocks: tuple[str, ...]) -> tuple[int, ...]:
     """First block of each segment behind the branches. ConfigError for an impossible cut."""
-    key, before, names = plan.start_key, plan.start, ", ".join(blocks)
-    if isinstance(before, str) and before not in blocks:
-        raise ConfigError(f"method.{key}: the model has no block {before!r}; it has {names}")
-    first = blocks.index(before) if isinstance(before, str) else before + len(blocks) * (before == -1)
-    if not 0 < first < len(blocks):
-        raise ConfigError(f"method.{key}: {before!r} leaves no block {'on the sources' if first < 1 else 'after them'}; the model has {names}")
+    key, configured_block, names = plan.first_shared_block_key, plan.first_shared_block, ", ".join(blocks)
+    if isinstance(configured_block, str) and configured_block not in blocks:
+        raise ConfigError(f"method.{key}: the model has no block {configured_block!r}; it has {names}")
+    first_shared_block = (
+        blocks.index(configured_block) if isinstance(configured_block, str) else configured_block + len(blocks) * (configured_block == -1)
+    )
+    if not 0 < first_shared_block < len(blocks):
+        raise ConfigError(
+            f"method.{key}: {configured_block!r} leaves no block {'on the sources' if first_shared_block < 1 else 'after them'}; the model has {names}"
+        )
     if unknown := [stage for stage in plan.stages if stage not in blocks]:
         raise ConfigError(f"method.stages: the model has no block {unknown[0]!r}; it has {names}")
-    cuts = (first, *(blocks.index(stage) for stage in plan.stages))
+    cuts = (first_shared_block, *(blocks.index(stage) for stage in plan.stages))
     if list(cuts) != sorted(set(cuts)):
         raise ConfigError(
-            f"method.stages: {', '.join(plan.stages)} must be in the model's order and come after {blocks[first]}; the model has {names}"
+            f"method.stages: {', '.join(plan.stages)} must be in the model's order and come after {blocks[first_shared_block]}; the model has {names}"
         )
     return cuts
 
 
 def preflight(model: ModelFacts, plan: JointSettings) -> list[str]:
-    cut(plan, model.blocks)
+    cut_points(plan, model.blocks)
     return []

@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fog_learning.job.sections import Evaluation
 
 
-class Pace(Struct, frozen=True):
+class StepSchedule(Struct, frozen=True):
     """Steps count from 1. A checkpoint's label is the number of rounds before it."""
 
     rounds: int
     round_steps: int
-    save_every: int
+    checkpoint_every: int = field(name="save_every")
     """Steps between two checkpoints, a multiple of round_steps."""
-    share_every: int
+    average_branches_every: int = field(name="share_every")
     """Steps between two means of the branches; 0: none."""
     evaluation: Evaluation
-    worth_every: int = 10
+    contributions_every: int = field(default=10, name="worth_every")
     """Evaluated rounds between two measurements of what each source is worth; the last round always has one."""
 
     @property
@@ -26,35 +26,35 @@ class Pace(Struct, frozen=True):
         return self.evaluation.holdout if self.evaluation.where == "federated" else 0.0
 
     @property
-    def steps(self) -> int:
+    def total_steps(self) -> int:
         return self.rounds * self.round_steps
 
     def ends_round(self, step: int) -> bool:
         return step % self.round_steps == 0
 
-    def saves(self, step: int) -> bool:
-        return step % self.save_every == 0 or step == self.steps
+    def is_checkpoint_step(self, step: int) -> bool:
+        return step % self.checkpoint_every == 0 or step == self.total_steps
 
-    def shares(self, step: int) -> bool:
-        return self.share_every > 0 and step % self.share_every == 0
+    def is_averaging_step(self, step: int) -> bool:
+        return self.average_branches_every > 0 and step % self.average_branches_every == 0
 
-    def evaluates(self, step: int) -> bool:
+    def is_evaluation_step(self, step: int) -> bool:
         """Whether the junction evaluates the model after this step."""
-        number, say = step // self.round_steps, self.evaluation
-        return self.ends_round(step) and say.where != "none" and (number % say.every == 0 or step == self.steps)
+        round_number, evaluation = step // self.round_steps, self.evaluation
+        return self.ends_round(step) and evaluation.where != "none" and (round_number % evaluation.every == 0 or step == self.total_steps)
 
-    def measures_contributions(self, number: int) -> bool:
+    def measures_contributions(self, round_number: int) -> bool:
         """Whether the evaluation of this round says what each source is worth."""
-        return number == self.rounds or number // self.evaluation.every % self.worth_every == 0
+        return round_number == self.rounds or round_number // self.evaluation.every % self.contributions_every == 0
 
-    def collects(self, step: int) -> bool:
+    def is_collection_step(self, step: int) -> bool:
         """Whether the junction needs the parameters of all segments after this step."""
-        return self.evaluates(step) or step == self.steps
+        return self.is_evaluation_step(step) or step == self.total_steps
 
-    def label(self, step: int) -> int:
+    def label_after_step(self, step: int) -> int:
         """Label of the checkpoint after this step."""
         return step // self.round_steps
 
-    def step(self, label: int) -> int:
+    def step_of_label(self, label: int) -> int:
         """The last step before the checkpoint with this label."""
         return max(0, label) * self.round_steps

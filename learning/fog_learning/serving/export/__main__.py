@@ -18,15 +18,15 @@ from typing import Final
 import msgspec
 
 from fog_common.errors import ConfigError, FogError, Refused
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.system.die_with_parent import die_with_parent
-from fog_common.wire.api.files import MOST_ONNX_BYTES
+from fog_common.wire.api.files import MAX_ONNX_BYTES
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.serving.deployment import Export
 from fog_common.wire.text import printable
 
-NOT_HERE: Final = 3
-PATIENCE: Final = 10
+EXIT_ENVIRONMENT_ERROR: Final = 3
+WALL_S_PER_CPU_S: Final = 10
 """Seconds on the clock for each second of CPU."""
 
 
@@ -42,49 +42,51 @@ def main() -> int:
     parser.add_argument("--memory-mb", type=int, help="default: 1024, and 12 times that size")
     options = parser.parse_args()
     size_mb = options.source.stat().st_size >> 20 if options.source.is_file() else 0
-    if size_mb >= MOST_ONNX_BYTES >> 20:
-        return _say(f"the model has {size_mb} MiB, and an ONNX model can have {MOST_ONNX_BYTES >> 20} MiB; use it in Python with foglearn.load")
+    if size_mb >= MAX_ONNX_BYTES >> 20:
+        return _report_error(
+            f"the model has {size_mb} MiB, and an ONNX model can have {MAX_ONNX_BYTES >> 20} MiB; use it in Python with foglearn.load"
+        )
     size_mb = max(size_mb, _claimed_mb(options.claimed, options.folder))
     cpu_s, memory_mb = options.cpu_s or 20 + (10 * size_mb if options.claimed else size_mb // 4), options.memory_mb or 1024 + 12 * size_mb
     parent = os.getpid()
     if not (child := os.fork()):
         die_with_parent(parent)
-        _limit(cpu_s, memory_mb)
+        _set_resource_limits(cpu_s, memory_mb)
         os._exit(_export(options.source, options.folder, options.card, options.claimed, options.card_out, memory_mb=memory_mb))
     code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     if code in (0, 2, 3, 4):
         return code
     if code == -signal.SIGXCPU:
-        return _say(f"the model's trial takes more than {cpu_s} s of CPU")
+        return _report_error(f"the model's trial takes more than {cpu_s} s of CPU")
     if code in (-signal.SIGALRM, -signal.SIGTERM, -signal.SIGKILL):
-        return _say("the model's trial was stopped, or this machine is too busy for it", NOT_HERE)
-    return _say(f"the model's trial has crashed, or needs more than {memory_mb} MB (exit code {code})")
+        return _report_error("the model's trial was stopped, or this machine is too busy for it", EXIT_ENVIRONMENT_ERROR)
+    return _report_error(f"the model's trial has crashed, or needs more than {memory_mb} MB (exit code {code})")
 
 
 def _claimed_mb(claimed: Path | None, folder: Path) -> int:
     """Size of the claimed export, which holds a Learner's frozen base although SOURCE does not; 0 if it is unknown."""
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         if claimed is not None:
-            return (FileFolder(folder).size(msgspec.json.decode(claimed.read_bytes(), type=Export).whole.digest) or 0) >> 20
+            return (FolderFileStore(folder).size(msgspec.json.decode(claimed.read_bytes(), type=Export).whole.digest) or 0) >> 20
     return 0
 
 
-def _limit(cpu_s: int, memory_mb: int) -> None:
+def _set_resource_limits(cpu_s: int, memory_mb: int) -> None:
     os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")  # each thread has buffers that count
     for kind, limit in ((resource.RLIMIT_CPU, cpu_s), (resource.RLIMIT_DATA, memory_mb << 20), (resource.RLIMIT_CORE, 0)):
         with contextlib.suppress(ValueError):  # the system's own limit is lower
             resource.setrlimit(kind, (limit, resource.getrlimit(kind)[1]))
-    signal.alarm(PATIENCE * max(cpu_s, 20))
+    signal.alarm(WALL_S_PER_CPU_S * max(cpu_s, 20))
 
 
 def _export(source: Path, folder: Path, card_file: Path | None, claimed: Path | None, card_out: Path | None, *, memory_mb: int) -> int:
     try:
         from fog_learning.core.model_card import read_card
-        from fog_learning.serving.export.source import check_claimed, export_source, is_result
+        from fog_learning.serving.export.source import export_source, is_result, verify_node_export
 
         card = msgspec.json.decode(card_file.read_bytes(), type=ModelCard) if card_file else None
         if claimed:
-            export = check_claimed(msgspec.json.decode(claimed.read_bytes(), type=Export), FileFolder(folder), source.read_bytes(), card)
+            export = verify_node_export(msgspec.json.decode(claimed.read_bytes(), type=Export), FolderFileStore(folder), source.read_bytes(), card)
         else:
             content = source.read_bytes()
             if card_out and card is None and is_result(content):
@@ -93,22 +95,22 @@ def _export(source: Path, folder: Path, card_file: Path | None, claimed: Path | 
             files.write(folder)
             export = files.export
     except ImportError as error:
-        return _say(f"the export needs the package {error.name}: pip install 'foglearn[export]'", NOT_HERE)
+        return _report_error(f"the export needs the package {error.name}: pip install 'foglearn[export]'", EXIT_ENVIRONMENT_ERROR)
     except OSError as error:
-        return _say(f"the export cannot use {error.filename or folder}: {error.strerror}", NOT_HERE)
+        return _report_error(f"the export cannot use {error.filename or folder}: {error.strerror}", EXIT_ENVIRONMENT_ERROR)
     except Exception as error:  # the parsers of a hostile file may raise any exception
-        if isinstance(error, MemoryError) or any(sign in str(error) for sign in ("bad_alloc", "Failed to allocate", "Unable to allocate")):
-            return _say(f"the model's trial needs more than {memory_mb} MB")
+        if isinstance(error, MemoryError) or any(marker in str(error) for marker in ("bad_alloc", "Failed to allocate", "Unable to allocate")):
+            return _report_error(f"the model's trial needs more than {memory_mb} MB")
         if isinstance(error, FogError):
-            return _say(str(error), Refused.exit_code if isinstance(error, Refused) else ConfigError.exit_code)
-        return _say(f"the file cannot be read as a model: {type(error).__name__}: {error}")
+            return _report_error(str(error), Refused.exit_code if isinstance(error, Refused) else ConfigError.exit_code)
+        return _report_error(f"the file cannot be read as a model: {type(error).__name__}: {error}")
     sys.stdout.buffer.write(msgspec.json.encode(export) + b"\n")
     sys.stdout.flush()
     return 0
 
 
-def _say(sentence: str, code: int = ConfigError.exit_code) -> int:
-    sys.stdout.write(printable(" ".join(sentence.split())[:500]) + "\n")
+def _report_error(message: str, code: int = ConfigError.exit_code) -> int:
+    sys.stdout.write(printable(" ".join(message.split())[:500]) + "\n")
     sys.stdout.flush()
     return code
 

@@ -15,22 +15,22 @@ from msgspec.structs import replace
 
 from fog_common.disclosure import problem_of, public
 from fog_common.errors import ConfigError, FogError
-from fog_common.telemetry.node_speed import Speed
+from fog_common.telemetry.node_speed import NodeSpeed
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.backend import BackendDefaults, OpResult
-from fog_learning.core.op import function_of
+from fog_learning.core.op import resolve_function
 from fog_learning.core.registry import plan_of
-from fog_learning.data import Columns, Dataset
+from fog_learning.data import Dataset, LoadOptions
 from fog_learning.data.loading import load_dataset
-from fog_learning.data.splits.exit_holdout import exit_split
+from fog_learning.data.splits.exit_holdout import split_exit_holdout
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.registry_model import card_learner, registered_model
 from fog_learning.job.sections import JobFile
-from fog_learning.models import needs_node, resolve_model
-from fog_learning.models.exits import exit_keys
+from fog_learning.models import needs_torch_to_export, resolve_model
+from fog_learning.models.exits import parse_exit_keys
 from fog_learning.serving.export.plan import ExportPlan
-from fog_learning.training.backends.model_outline import whole_dataset
-from fog_learning.training.backends.pretrained_rows import reader_for
+from fog_learning.training.backends.model_outline import full_dataset
+from fog_learning.training.backends.pretrained_rows import wrap_reader_for_pretrained
 from fog_learning.training.process.parent import LearnerProcess
 
 
@@ -51,11 +51,11 @@ class ExportBackend(BackendDefaults):
         weights: Mapping[str, str] | None = None,
         project: Path | None = None,
     ) -> None:
-        wanted, (self._method, plan) = registered_model(job), plan_of(job)
-        if wanted is None or wanted.card is None or wanted.source is None or not isinstance(plan, ExportPlan):
+        registered, (self._method, plan) = registered_model(job), plan_of(job)
+        if registered is None or registered.card is None or registered.source is None or not isinstance(plan, ExportPlan):
             raise ConfigError("the job needs a model of a coordinator's registry; submit it")
-        self.card, self.source, self.precision, self.plan = wanted.card, wanted.source, wanted.precision, plan
-        self.version = wanted.registry
+        self.card, self.source, self.precision, self.plan = registered.card, registered.source, registered.precision, plan
+        self.version = registered.registry
         self.job = replace(job, loss="mse" if self.card.loss == "mse" else "cross_entropy")
         self.allow_models, self._paths = allow_models, paths or {}
         self.weight_files, self._project = weights or {}, project
@@ -63,37 +63,39 @@ class ExportBackend(BackendDefaults):
     @cached_property
     def dataset(self) -> Dataset:
         """DataError if this node does not have it."""
-        return self._whole.limited(self.job.data.train_limit, self.job.data.test_limit, self.job.seed)
+        return self._full_dataset.limit_rows(self.job.data.train_limit, self.job.data.test_limit, self.job.seed)
 
     @cached_property
     def held_out(self) -> Dataset | None:
         """The set with those training rows that a job with the model's side heads has left out; None without any. DataError as of `dataset`."""
-        held = exit_split(self._whole, exit_keys(self.card.model).exit_holdout)[1]
-        return self._whole.training_part(held) if len(held) else None
+        held_out_rows = split_exit_holdout(self._full_dataset, parse_exit_keys(self.card.model).exit_holdout)[1]
+        return self._full_dataset.select_training_rows(held_out_rows) if len(held_out_rows) else None
 
     @cached_property
-    def _whole(self) -> Dataset:
+    def _full_dataset(self) -> Dataset:
         image = (self.card.inputs and self.card.inputs.image) or None
 
-        def read(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: Columns) -> Dataset:
+        def read(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions) -> Dataset:
             return load_dataset(name, paths, env, dataclasses.replace(columns, image_input=image))
 
-        return whole_dataset(self.job, reader_for(pretrained_of(self.card.model), self.weight_files, read), self._paths, os.environ, self.job.data)
+        return full_dataset(
+            self.job, wrap_reader_for_pretrained(pretrained_of(self.card.model), self.weight_files, read), self._paths, os.environ, self.job.data
+        )
 
     def learner_process(self) -> LearnerProcess:
         """Prepare the process of the version's Learner, which starts with its first call. Raises Refused if its code may not run here."""
         section = card_learner(self.card)
         assert section is not None
-        places: dict[str, Any] = {"project": self._project, "paths": self._paths, "weights": self.weight_files}
-        return LearnerProcess(section, allow_models=self.allow_models, seed=self.card.seed or 0, threads=self.job.resources.threads, **places)
+        locations: dict[str, Any] = {"project": self._project, "paths": self._paths, "weights": self.weight_files}
+        return LearnerProcess(section, allow_models=self.allow_models, seed=self.card.seed or 0, threads=self.job.resources.threads, **locations)
 
     def preflight(self) -> list[str]:
-        own = needs_node(self.card.model)  # a Learner may have an environment of its own, and its process names what that lacks
-        if lacking := [name for name in ("onnx", "onnxruntime", *(("torch", "onnxscript") if own else ())) if find_spec(name) is None]:
-            extra = "foglearn[export-torch]" if own else "foglearn[export]"
-            return [public(f"this node lacks {', '.join(lacking)}: pip install '{extra}', or choose another node")]
+        needs_torch = needs_torch_to_export(self.card.model)  # a Learner may have an environment of its own, and its process names what that lacks
+        if missing := [name for name in ("onnx", "onnxruntime", *(("torch", "onnxscript") if needs_torch else ())) if find_spec(name) is None]:
+            extra = "foglearn[export-torch]" if needs_torch else "foglearn[export]"
+            return [public(f"this node lacks {', '.join(missing)}: pip install '{extra}', or choose another node")]
         try:
-            if own:
+            if needs_torch:
                 resolve_model(self.card.model, (1,), 1, self.allow_models)
             elif self.card.learner is not UNSET:
                 self.learner_process()
@@ -101,17 +103,17 @@ class ExportBackend(BackendDefaults):
             return [problem_of(error, reads_rows=False)]
         return []
 
-    def speed(self) -> Speed:
+    def speed(self) -> NodeSpeed:
         """Without figures of ops, because the standard op needs torch."""
-        return Speed()
+        return NodeSpeed()
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
         """The one task has all rows of its node. The inputs bring the words, which the card in the job file lacks."""
         if inputs is not None and self.card.inputs is not None:
             self.card = replace(self.card, inputs=replace(self.card.inputs, columns=inputs.columns))
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-        result: OpResult = function_of(self._method.op(op).function)(self, task, inputs, numbers)
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+        result: OpResult = resolve_function(self._method.op(op).function)(self, task, inputs, params)
         return result
 
     def encode(self, value: Any) -> bytes:

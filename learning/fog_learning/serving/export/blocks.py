@@ -9,56 +9,56 @@ from msgspec.structs import replace
 from onnx import GraphProto, ModelProto, ValueInfoProto
 
 from fog_learning.serving.export.graph import BlockModel, all_nodes
-from fog_learning.serving.export.trial_run import ROWS, TrialSession, drawn_inputs
+from fog_learning.serving.export.probe import PROBE_ROWS, ProbeSession, random_inputs
 
 
 def block_models(model: BlockModel) -> Iterator[tuple[str, ModelProto]]:
     """(name, model) of each block, in order."""
-    whole = model.proto
-    given = {info.name: info for info in whole.graph.input}
-    for name, border in model.borders.items():
-        used = _upstream(whole.graph, border.name, given)
-        block = ModelProto(ir_version=whole.ir_version, producer_name=whole.producer_name, opset_import=whole.opset_import)
+    full_model = model.proto
+    available = {info.name: info for info in full_model.graph.input}
+    for name, cut_point in model.cut_points.items():
+        used = _upstream_tensors(full_model.graph, cut_point.name, available)
+        block = ModelProto(ir_version=full_model.ir_version, producer_name=full_model.producer_name, opset_import=full_model.opset_import)
         block.graph.name = name
-        block.graph.input.extend(info for key, info in given.items() if key in used)
-        block.graph.node.extend(node for node in whole.graph.node if any(key in used and key not in given for key in node.output))
-        block.graph.initializer.extend(tensor for tensor in whole.graph.initializer if tensor.name in used)
-        block.graph.output.append(border)
-        given[border.name] = border
+        block.graph.input.extend(info for key, info in available.items() if key in used)
+        block.graph.node.extend(node for node in full_model.graph.node if any(key in used and key not in available for key in node.output))
+        block.graph.initializer.extend(tensor for tensor in full_model.graph.initializer if tensor.name in used)
+        block.graph.output.append(cut_point)
+        available[cut_point.name] = cut_point
         yield name, block
 
 
-def exactly_cut(model: BlockModel) -> BlockModel:
+def keep_exact_cut_points(model: BlockModel) -> BlockModel:
     """The model of one input with only those borders at which a cut changes no bit, and which no other tensor crosses.
 
     A block that loses its border becomes a part of the next one. The reasons are skip connections, and layers that onnxruntime fuses.
     """
-    session = TrialSession(model.proto.SerializeToString())
-    example = drawn_inputs(session, ROWS, 0)
+    session = ProbeSession(model.proto.SerializeToString())
+    example = random_inputs(session, PROBE_ROWS, 0)
     expected = session.run(example)[0]
 
-    def holds(candidate: BlockModel) -> bool:
+    def is_exact(candidate: BlockModel) -> bool:
         values = example
         for _, block in block_models(candidate):
             if not block.graph.node or any(info.name not in values for info in block.graph.input):
                 return False
-            values = {block.graph.output[0].name: TrialSession(block.SerializeToString()).run(values)[0]}
+            values = {block.graph.output[0].name: ProbeSession(block.SerializeToString()).run(values)[0]}
         return np.array_equal(values[session.outputs[0].name], expected, equal_nan=True)
 
-    if holds(model):
+    if is_exact(model):
         return model
-    *inner, last = model.borders.items()
-    kept: list[tuple[str, ValueInfoProto]] = []
-    for border in inner:
-        if holds(replace(model, borders=dict([*kept, border, last]))):
-            kept.append(border)
-    return replace(model, borders=dict([*kept, last]))
+    *inner_cut_points, last = model.cut_points.items()
+    exact_cut_points: list[tuple[str, ValueInfoProto]] = []
+    for cut_point in inner_cut_points:
+        if is_exact(replace(model, cut_points=dict([*exact_cut_points, cut_point, last]))):
+            exact_cut_points.append(cut_point)
+    return replace(model, cut_points=dict([*exact_cut_points, last]))
 
 
-def _upstream(graph: GraphProto, value: str, given: Collection[str]) -> set[str]:
+def _upstream_tensors(graph: GraphProto, value: str, available: Collection[str]) -> set[str]:
     """Names of a value and of all values from which it is computed, back to those that are given."""
     used = {value}
     for node in reversed(graph.node):
-        if any(name in used and name not in given for name in node.output):
-            used.update(name for inner in all_nodes([node]) for name in inner.input if name)
+        if any(name in used and name not in available for name in node.output):
+            used.update(name for nested_node in all_nodes([node]) for name in nested_node.input if name)
     return used

@@ -9,7 +9,7 @@ from fog_common.wire.serving.deployment import TensorSpec
 from fog_common.wire.text import printable
 
 
-def class_output(classes: Any, outputs: Sequence[TensorSpec], settled: bool = False) -> tuple[TensorSpec, Any]:
+def find_class_output(classes: Any, outputs: Sequence[TensorSpec], first_has_scores: bool = False) -> tuple[TensorSpec, Any]:
     """Return the output and its names, which are unchecked.
 
     Args:
@@ -26,20 +26,20 @@ def class_output(classes: Any, outputs: Sequence[TensorSpec], settled: bool = Fa
         if others:
             raise ValueError("it names several outputs, and only one can have the classes")
         if output not in by_name:
-            raise ValueError(f"the model has no output {printable(str(output), 60)!r}, only {_listed(outputs)}")
+            raise ValueError(f"the model has no output {printable(str(output), 60)!r}, only {_format_output_names(outputs)}")
         return by_name[output], names
     count = len(classes) if isinstance(classes, list | tuple | dict) else None
-    fitting = [spec for spec in outputs if spec.shape[-1:] == (count,)]
-    if fitting and fitting != [outputs[0]] and not settled:
+    matching = [spec for spec in outputs if spec.shape[-1:] == (count,)]
+    if matching and matching != [outputs[0]] and not first_has_scores:
         raise ValueError(
-            f'it does not say which output has the classes, and fits {_listed(fitting)}; write {{"OUTPUT": names}}, or push with --classes'
+            f'it does not say which output has the classes, and fits {_format_output_names(matching)}; write {{"OUTPUT": names}}, or push with --classes'
         )
     return outputs[0], classes
 
 
-def with_first(first: TensorSpec, outputs: Sequence[TensorSpec]) -> tuple[TensorSpec, ...]:
+def move_to_front(first: TensorSpec, outputs: Sequence[TensorSpec]) -> tuple[TensorSpec, ...]:
     return (first, *(spec for spec in outputs if spec.name != first.name))
 
 
-def _listed(outputs: Sequence[TensorSpec]) -> str:
+def _format_output_names(outputs: Sequence[TensorSpec]) -> str:
     return printable(", ".join(repr(spec.name) for spec in outputs), 120)

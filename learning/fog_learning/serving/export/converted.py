@@ -7,16 +7,16 @@ from typing import Any, Final
 
 from fog_learning.training.learner import Arrays
 
-NOT_INSTALLED: Final = "the Learner's environment lacks"
+MISSING_PACKAGE_PREFIX: Final = "the Learner's environment lacks"
 """Begins an error that is no fault of the Learner's code."""
 
 
 @dataclass
-class Converted:
+class ConvertedModel:
     """A model as ONNX, with what it has to answer."""
 
     proto: Any
-    trials: dict[str, Arrays] = field(default_factory=dict)
+    test_cases: dict[str, Arrays] = field(default_factory=dict)
     """The inputs and the expected outputs of each trial, by its title."""
     flops: float = 0.0
     notes: list[str] = field(default_factory=list)

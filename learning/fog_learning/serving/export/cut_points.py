@@ -5,45 +5,54 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from fog_common.errors import ConfigError
-from fog_common.wire.serving.deployment import Border, Signature, TensorSpec
+from fog_common.wire.serving.deployment import CutPoint, Signature, TensorSpec
+from fog_learning.serving.export.probe import PROBE_ROWS, ProbeSession, random_inputs
 from fog_learning.serving.export.scale import SCALE_INPUTS
-from fog_learning.serving.export.trial_run import ROWS, TrialSession, drawn_inputs
 
 
-class Chain:
+class CutPointCollector:
     """Takes the blocks of a model in order, and notes their borders while each takes exactly what the one before gives."""
 
     def __init__(self, signature: Signature) -> None:
         self._signature = signature
-        self._plain = signature.batches and len(signature.inputs) == len(signature.outputs) == 1 and not signature.has_strings
-        self._tensors: dict[str, TensorSpec] = {}
+        self._is_sequential = signature.batches and len(signature.inputs) == len(signature.outputs) == 1 and not signature.has_strings
+        self._block_outputs: dict[str, TensorSpec] = {}
 
-    def add(self, name: str, block: TrialSession) -> None:
-        taken = next(reversed(self._tensors.values()), self._signature.inputs[0])
-        scale = SCALE_INPUTS if self._signature.own_scale and not self._tensors else ()
-        self._plain = self._plain and block.inputs == (taken,) and tuple(block.dtypes) == (taken.name, *scale) and len(block.outputs) == 1
-        if self._plain and (tensor := given_tensor(block)):
-            self._tensors[name] = tensor
+    def add_block(self, name: str, block: ProbeSession) -> None:
+        expected_input = next(reversed(self._block_outputs.values()), self._signature.inputs[0])
+        scale_inputs = SCALE_INPUTS if self._signature.own_scale and not self._block_outputs else ()
+        self._is_sequential = (
+            self._is_sequential
+            and block.inputs == (expected_input,)
+            and tuple(block.dtypes) == (expected_input.name, *scale_inputs)
+            and len(block.outputs) == 1
+        )
+        if self._is_sequential and (tensor := batched_output_spec(block)):
+            self._block_outputs[name] = tensor
         else:
-            self._plain = False
+            self._is_sequential = False
 
-    def borders(self, flops: Mapping[str, float]) -> dict[str, Border]:
+    def cut_points(self, flops: Mapping[str, float]) -> dict[str, CutPoint]:
         """{} unless the chain is plain. flops: by block, in order; those of a block that has lost its border count for the next one."""
-        if not self._plain or tuple(self._tensors.values())[-1:] != self._signature.outputs:
+        if not self._is_sequential or tuple(self._block_outputs.values())[-1:] != self._signature.outputs:
             return {}
-        summed, open_flops = {}, 0.0
-        for name, own in flops.items():
-            open_flops += own
-            if name in self._tensors:
-                summed[name], open_flops = open_flops, 0.0
-        return {name: Border(tensor, summed.get(name, 0.0)) for name, tensor in self._tensors.items()}
+        flops_by_cut_point, pending_flops = {}, 0.0
+        for name, block_flops in flops.items():
+            pending_flops += block_flops
+            if name in self._block_outputs:
+                flops_by_cut_point[name], pending_flops = pending_flops, 0.0
+        return {name: CutPoint(tensor, flops_by_cut_point.get(name, 0.0)) for name, tensor in self._block_outputs.items()}
 
 
-def given_tensor(session: TrialSession) -> TensorSpec | None:
+def batched_output_spec(session: ProbeSession) -> TensorSpec | None:
     """The first output of a model; None unless it has one row of a fixed shape for each row of the input."""
     try:
-        one, several = (session.run(drawn_inputs(session, rows, 0))[0].shape for rows in (1, ROWS))
+        single_shape, batch_shape = (session.run(random_inputs(session, rows, 0))[0].shape for rows in (1, PROBE_ROWS))
     except ConfigError:
         return None
     output = session.outputs[0]
-    return TensorSpec(output.name, output.datatype, (-1, *one[1:])) if one[:1] == (1,) and several == (ROWS, *one[1:]) and len(one) <= 32 else None
+    return (
+        TensorSpec(output.name, output.datatype, (-1, *single_shape[1:]))
+        if single_shape[:1] == (1,) and batch_shape == (PROBE_ROWS, *single_shape[1:]) and len(single_shape) <= 32
+        else None
+    )

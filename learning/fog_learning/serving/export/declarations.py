@@ -10,26 +10,26 @@ from typing import Any, Final
 import numpy as np
 from onnx import ModelProto, TensorProto, ValueInfoProto, helper
 
-from fog_common.config.validation import suggest
+from fog_common.config.validation import unknown_name_message
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
 from fog_common.wire.data.media import DeclaredImage, SoundInput
 from fog_common.wire.serving.deployment import Datatype, TensorSpec
 from fog_learning.core.arrays import Array
-from fog_learning.serving.export.graph import fed_inputs
+from fog_learning.serving.export.graph import required_inputs
 from fog_learning.serving.export.scale_check import check_scale
-from fog_learning.serving.export.varying_outputs import add_lengths
+from fog_learning.serving.export.varying_outputs import add_length_outputs
 from fog_learning.serving.inference.checks import DTYPES, ITEM_BYTES
-from fog_learning.serving.inference.declared import declared_input, plain
+from fog_learning.serving.inference.declared import declared_input, to_json_value
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 
-PREFIX: Final = "foglearn."
+METADATA_PREFIX: Final = "foglearn."
 """Of the keys of a declaration. Release 0.2.0 reads the key `image`, and would ignore a scale in it."""
-KINDS: Final = ("image", "sound")
+MEDIA_KINDS: Final = ("image", "sound")
 _DATATYPES: Final[dict[int, Datatype]] = {helper.np_dtype_to_tensor_dtype(np.dtype(dtype)): name for name, dtype in DTYPES.items()}
 
 
-def declare(
+def apply_declarations(
     proto: ModelProto, *, classes: Mapping[str, Sequence[str]] | None = None, image: Any = None, sound: Any = None, example: Array | None = None
 ) -> DeclaredImage | SoundInput | None:
     """Complete the export of a Learner: write its declarations, add the lengths of outputs that vary, and return the declared input.
@@ -42,25 +42,27 @@ def declare(
         example: Rows of the input, with which the declared scale is compared.
     """
     try:
-        declared = write_input(proto, image, sound)
+        declared = write_media_declaration(proto, image, sound)
     except ConfigError as error:  # it is about the code, and not about any rows
         raise ConfigError(public(str(error))) from None
     if declared is not None and example is not None:
         check_scale(declared, example)
     if classes:
         write_classes(proto, classes)
-    add_lengths(proto)
+    add_length_outputs(proto)
     return declared
 
 
-def write_input(proto: ModelProto, image: Any, sound: Any) -> DeclaredImage | SoundInput | None:
+def write_media_declaration(proto: ModelProto, image: Any, sound: Any) -> DeclaredImage | SoundInput | None:
     """Check a declaration, and put it in place of the file's own."""
-    given = {PREFIX + kind: json.dumps(plain(keys)) for kind, keys in zip(KINDS, (image, sound), strict=True) if keys is not None}
-    if not given:
+    entries = {
+        METADATA_PREFIX + kind: json.dumps(to_json_value(keys)) for kind, keys in zip(MEDIA_KINDS, (image, sound), strict=True) if keys is not None
+    }
+    if not entries:
         return None
-    replaced = (*KINDS, *(PREFIX + kind for kind in KINDS))
-    helper.set_model_props(proto, {key: value for key, value in _metadata(proto).items() if key not in replaced} | given)
-    return fix_input(proto)
+    replaced_keys = (*MEDIA_KINDS, *(METADATA_PREFIX + kind for kind in MEDIA_KINDS))
+    helper.set_model_props(proto, {key: value for key, value in _metadata(proto).items() if key not in replaced_keys} | entries)
+    return apply_declared_shape(proto)
 
 
 def write_classes(proto: ModelProto, classes: Sequence[str] | Mapping[str, Sequence[str]]) -> None:
@@ -71,30 +73,30 @@ def write_classes(proto: ModelProto, classes: Sequence[str] | Mapping[str, Seque
     helper.set_model_props(proto, _metadata(proto) | {"classes": json.dumps(value, ensure_ascii=False, separators=(",", ":"))})
 
 
-def fix_input(proto: ModelProto) -> DeclaredImage | SoundInput | None:
+def apply_declared_shape(proto: ModelProto) -> DeclaredImage | SoundInput | None:
     """Give the free axes of a row the sizes that the file declares, and return its declaration."""
-    inputs = fed_inputs(proto.graph)
-    if (found := read_input(_metadata(proto), tuple(map(tensor_spec, inputs)))) is None:
+    inputs = required_inputs(proto.graph)
+    if (declaration := read_media_declaration(_metadata(proto), tuple(map(tensor_spec, inputs)))) is None:
         return None
-    declared, spec = found
+    declared, spec = declaration
     for dim, length in zip(inputs[0].type.tensor_type.shape.dim[1:], spec.shape[1:], strict=True):
         dim.dim_value = length
     return declared
 
 
-def read_input(metadata: Mapping[str, str], inputs: tuple[TensorSpec, ...]) -> tuple[DeclaredImage | SoundInput, TensorSpec] | None:
+def read_media_declaration(metadata: Mapping[str, str], inputs: tuple[TensorSpec, ...]) -> tuple[DeclaredImage | SoundInput, TensorSpec] | None:
     """Return what `declared_input` does for a file's metadata; None if that declares nothing."""
-    for kind in KINDS:
-        if isinstance(keys := _json(metadata.get(kind, "")), dict) and keys.keys() & {"scale", "mean", "std", "bgr", "rate"}:
-            raise ConfigError(f"the metadata `{kind}` of the model is not where a declaration is read; rename the key to `{PREFIX}{kind}`")
-    kinds = [key.removeprefix(PREFIX) for key in metadata if key.startswith(PREFIX)]
-    if unknown := next((kind for kind in kinds if kind not in KINDS), None):
-        raise ConfigError(f"the metadata `{PREFIX}{unknown[:60]}` of the model: {suggest(unknown, list(KINDS))}")
+    for kind in MEDIA_KINDS:
+        if isinstance(keys := _parse_json(metadata.get(kind, "")), dict) and keys.keys() & {"scale", "mean", "std", "bgr", "rate"}:
+            raise ConfigError(f"the metadata `{kind}` of the model is not where a declaration is read; rename the key to `{METADATA_PREFIX}{kind}`")
+    kinds = [key.removeprefix(METADATA_PREFIX) for key in metadata if key.startswith(METADATA_PREFIX)]
+    if unknown := next((kind for kind in kinds if kind not in MEDIA_KINDS), None):
+        raise ConfigError(f"the metadata `{METADATA_PREFIX}{unknown[:60]}` of the model: {unknown_name_message(unknown, list(MEDIA_KINDS))}")
     if len(kinds) > 1:
         raise ConfigError("the model declares both `image` and `sound`; its one input is one of them")
     if not kinds:
         return None
-    declared, spec = declared_input(kinds[0], _json(metadata[PREFIX + kinds[0]]), inputs)
+    declared, spec = declared_input(kinds[0], _parse_json(metadata[METADATA_PREFIX + kinds[0]]), inputs)
     if prod(spec.shape[1:]) * ITEM_BYTES[spec.datatype] > MAX_TENSOR_BYTES:
         raise ConfigError(f"{kinds[0]}: one example of shape {list(spec.shape[1:])} has more than the {MAX_TENSOR_BYTES >> 20} MB of a request")
     return declared, spec
@@ -111,7 +113,7 @@ def _metadata(proto: ModelProto) -> dict[str, str]:
     return {each.key: each.value for each in proto.metadata_props}
 
 
-def _json(text: str) -> Any:
+def _parse_json(text: str) -> Any:
     try:
         return json.loads(text)
     except (ValueError, RecursionError):

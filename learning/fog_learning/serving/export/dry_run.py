@@ -1,6 +1,6 @@
 """Export a Learner with its initial weights, and keep only the warnings: `python -m fog_learning.serving.export.dry_run FOLDER`.
 
-The other end is process/export_trial.py.
+The other end is process/export_dry_run.py.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-from fog_common.disclosure import Problem, framed, problem_of, public
+from fog_common.disclosure import Problem, problem_of, public, wrap_problem
 from fog_common.errors import FogError
 from fog_common.system.die_with_parent import die_with_parent
-from fog_learning.serving.export.converted import NOT_INSTALLED
-from fog_learning.serving.export.writing import NO_MODULE
-from fog_learning.training.process.export_trial import NOT_TRIED, SETUP_FILE, WARNINGS_FILE
+from fog_learning.serving.export.converted import MISSING_PACKAGE_PREFIX
+from fog_learning.serving.export.writing import NO_MODULE_MESSAGE
+from fog_learning.training.process.export_dry_run import NOT_TRIED_PREFIX, SETUP_FILE, WARNINGS_FILE
 from fog_learning.training.process.parent import LearnerProcess
 
 BATCH_SIZES: Final = (1, 3)
@@ -29,20 +29,20 @@ BATCH_SIZES: Final = (1, 3)
 
 def dry_run(process: LearnerProcess, private: bool) -> list[Problem]:
     """Return the warnings about an export. private: the module gets made-up values in place of its example."""
-    if lacking := [name for name in ("onnx", "onnxruntime") if find_spec(name) is None]:
-        return [public(f"{NOT_TRIED}this node lacks {', '.join(lacking)}; pip install 'foglearn[export-torch]', or [export-sklearn]")]
-    from fog_learning.serving.export.learner import exported_files, written_by
+    if missing := [name for name in ("onnx", "onnxruntime") if find_spec(name) is None]:
+        return [public(f"{NOT_TRIED_PREFIX}this node lacks {', '.join(missing)}; pip install 'foglearn[export-torch]', or [export-sklearn]")]
+    from fog_learning.serving.export.learner import write_and_check_export, write_in_process
 
     try:
-        files = exported_files(partial(written_by, process, {}, initial=True, made_up=private), sizes=BATCH_SIZES)
+        files = write_and_check_export(partial(write_in_process, process, {}, initial=True, synthetic=private), sizes=BATCH_SIZES)
     except FogError as error:
         problem = problem_of(error)
-        if NO_MODULE in problem.public:
+        if NO_MODULE_MESSAGE in problem.public:
             return []
-        if problem.public.startswith(NOT_INSTALLED):
-            return [framed(NOT_TRIED, problem)]
-        return [framed("the result cannot be served as the code is now: ", problem)]
-    return [framed("export: ", note) for note in files.export.notes or ()]  # not public, because a shape or a name may come from the rows
+        if problem.public.startswith(MISSING_PACKAGE_PREFIX):
+            return [wrap_problem(NOT_TRIED_PREFIX, problem)]
+        return [wrap_problem("the result cannot be served as the code is now: ", problem)]
+    return [wrap_problem("export: ", note) for note in files.export.notes or ()]  # not public, because a shape or a name may come from the rows
 
 
 def main(folder: Path) -> None:

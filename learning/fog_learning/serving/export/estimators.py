@@ -15,37 +15,37 @@ from sklearn.pipeline import Pipeline
 
 from fog_common.disclosure import Problem, public
 from fog_common.errors import ConfigError
-from fog_learning.serving.export.converted import Converted
+from fog_learning.serving.export.converted import ConvertedModel
 from fog_learning.training.learner import Arrays
 
 MAX_ROWS: Final = 256
 """Of the example, on which the export is compared."""
 ROUNDING_TOLERANCE: Final = 0.01
 """Of the range of an output."""
-_TYPES: Final = {"f": FloatTensorType, "i": Int64TensorType, "O": StringTensorType}
+_TENSOR_TYPES: Final = {"f": FloatTensorType, "i": Int64TensorType, "O": StringTensorType}
 
 
-def convert(estimator: Any, example: Any, opset: int, made_up: bool) -> Converted:
+def convert_estimator(estimator: Any, example: Any, opset: int, synthetic: bool) -> ConvertedModel:
     """Export an estimator, which then computes in float32. Arguments and errors as of `writing.write`."""
     steps = [step for _, step in estimator.steps] if isinstance(estimator, Pipeline) else [estimator]
     columns = list(example.columns) if hasattr(example, "columns") else None
     by_column = columns is not None and any(isinstance(step, ColumnTransformer) for step in steps)
-    inputs = {str(name): _rows(example[[name]], "f") for name in columns or ()} if by_column else {"input": _rows(example, "fiub")}
-    inputs = {name: _varied(rows, made_up) for name, rows in inputs.items()}
+    inputs = {str(name): _example_array(example[[name]], "f") for name in columns or ()} if by_column else {"input": _example_array(example, "fiub")}
+    inputs = {name: _randomise_rows(rows, synthetic) for name, rows in inputs.items()}
     if columns is None:
-        given = inputs["input"]
+        estimator_input = inputs["input"]
     elif by_column:
-        given = type(example)({name: rows[:, 0] for name, rows in zip(columns, inputs.values(), strict=True)})
+        estimator_input = type(example)({name: rows[:, 0] for name, rows in zip(columns, inputs.values(), strict=True)})
     else:
-        given = type(example)(inputs["input"], columns=columns)
-    types = [(name, _TYPES[rows.dtype.kind]([None, *rows.shape[1:]])) for name, rows in inputs.items()]
-    title = type(steps[-1]).__name__
+        estimator_input = type(example)(inputs["input"], columns=columns)
+    types = [(name, _TENSOR_TYPES[rows.dtype.kind]([None, *rows.shape[1:]])) for name, rows in inputs.items()]
+    estimator_name = type(steps[-1]).__name__
     try:
-        expected = _expected(estimator, steps[-1], given)
+        expected = _expected_outputs(estimator, steps[-1], estimator_input)
     except Exception as error:  # a user's estimator may raise any exception
         remedy = "give one batch as `predict` takes it, and an estimator with all its fitted attributes"
-        raise ConfigError(_problem(f"the {title} fails on its example input", error, remedy)) from None
-    if not made_up:
+        raise ConfigError(_make_problem(f"the {estimator_name} fails on its example input", error, remedy)) from None
+    if not synthetic:
         _check_float32(estimator, steps[-1], example)
     try:
         with warnings.catch_warnings():
@@ -54,21 +54,21 @@ def convert(estimator: Any, example: Any, opset: int, made_up: bool) -> Converte
             proto = convert_sklearn(estimator, "model", types, target_opset={"": opset, "ai.onnx.ml": 3}, options=options)
     except Exception as error:  # those of skl2onnx have no common base
         remedy = "replace that step, or let module() return an onnx.ModelProto"
-        raise ConfigError(_problem(f"skl2onnx cannot convert the {title}", error, remedy)) from None
+        raise ConfigError(_make_problem(f"skl2onnx cannot convert the {estimator_name}", error, remedy)) from None
     _check_encoders(proto.graph)
     if isinstance(steps[-1], SGDClassifier) and len(steps[-1].coef_) > 1:
         _rank_raw_scores(proto.graph)
-    _name_outputs(proto.graph, list(expected))
+    _rename_outputs(proto.graph, list(expected))
     features = [str(name) for name in columns or ()] if not by_column else []
-    return Converted(proto, {"the example": inputs | expected}, features=features)
+    return ConvertedModel(proto, {"the example": inputs | expected}, features=features)
 
 
-def _problem(what: str, error: Exception, remedy: str) -> Problem:
+def _make_problem(summary: str, error: Exception, remedy: str) -> Problem:
     kind, cause = type(error).__name__, " ".join(str(error).split())[:200]
-    return Problem(f"{what}: {kind}: {cause}; {remedy}", f"{what}: {kind}; {remedy}")
+    return Problem(f"{summary}: {kind}: {cause}; {remedy}", f"{summary}: {kind}; {remedy}")
 
 
-def _rows(example: Any, float_kinds: str) -> np.ndarray[Any, Any]:
+def _example_array(example: Any, float_kinds: str) -> np.ndarray[Any, Any]:
     """The example as float32 if its dtype is of these kinds, and otherwise as int64 or words."""
     rows: np.ndarray[Any, Any] = np.asarray(example.toarray() if hasattr(example, "toarray") else example)
     if rows.ndim not in (1, 2) or not len(rows):
@@ -83,16 +83,16 @@ def _rows(example: Any, float_kinds: str) -> np.ndarray[Any, Any]:
     return rows
 
 
-def _varied(rows: np.ndarray[Any, Any], made_up: bool) -> np.ndarray[Any, Any]:
+def _randomise_rows(rows: np.ndarray[Any, Any], synthetic: bool) -> np.ndarray[Any, Any]:
     """Random numbers in place of private ones, and of an example such as np.zeros, which would hide most faults of an export."""
-    if rows.dtype.kind == "f" and (made_up or np.unique(rows).size == 1):
+    if rows.dtype.kind == "f" and (synthetic or np.unique(rows).size == 1):
         rows = np.random.default_rng(0).random(rows.shape, np.float32)
-    elif made_up and rows.dtype.kind == "i":
+    elif synthetic and rows.dtype.kind == "i":
         rows = np.ones_like(rows)
     return rows
 
 
-def _expected(estimator: Any, last: Any, rows: Any) -> Arrays:
+def _expected_outputs(estimator: Any, final_step: Any, rows: Any) -> Arrays:
     """The outputs that are served, in the order in which skl2onnx gives them."""
     if not hasattr(estimator, "predict"):
         return {"output": np.asarray(estimator.transform(rows))}
@@ -101,13 +101,13 @@ def _expected(estimator: Any, last: Any, rows: Any) -> Arrays:
         return {"output": predicted}
     if hasattr(estimator, "predict_proba"):
         return {"label": predicted, "probabilities": np.asarray(estimator.predict_proba(rows))}
-    has_a_score_per_class = not hasattr(last, "support_") and len(getattr(last, "coef_", ())) == len(last.classes_)
+    has_a_score_per_class = not hasattr(final_step, "support_") and len(getattr(final_step, "coef_", ())) == len(final_step.classes_)
     if has_a_score_per_class:
         return {"label": predicted, "scores": estimator.decision_function(rows)}
     return {"label": predicted}
 
 
-def _check_float32(estimator: Any, last: Any, example: Any) -> None:
+def _check_float32(estimator: Any, final_step: Any, example: Any) -> None:
     """The export is compared on rows in float32. That would hide a column whose differences are lost in the rounding."""
     if not isinstance(example, np.ndarray) and not hasattr(example, "columns"):
         return
@@ -116,7 +116,7 @@ def _check_float32(estimator: Any, last: Any, example: Any) -> None:
         rounded = rows.astype({name: np.float32 for name, dtype in rows.dtypes.items() if dtype.kind in "fiu"}).astype(rows.dtypes.to_dict())
     else:
         rounded = rows.astype(np.float32).astype(rows.dtype) if rows.dtype.kind in "fiu" else rows
-    exact, served = (_expected(estimator, last, each) for each in (rows, rounded))
+    exact, served = (_expected_outputs(estimator, final_step, each) for each in (rows, rounded))
     for name, values in exact.items():
         if values.dtype.kind == "f" and np.abs(values - served[name]).max() > ROUNDING_TOLERANCE * max(1.0, float(np.ptp(values))):
             raise ConfigError(
@@ -138,11 +138,11 @@ def _rank_raw_scores(graph: Any) -> None:
     [node for node in graph.node if node.op_type == "ArgMax"][-1].input[0] = scores.output[0]
 
 
-def _name_outputs(graph: Any, names: list[str]) -> None:
+def _rename_outputs(graph: Any, names: list[str]) -> None:
     """Give the first outputs these names, and remove the others."""
     del graph.output[len(names) :]
-    inner = {tensor: f"{tensor}.inner" for node in graph.node for tensor in node.output if tensor in names}
-    renamed = inner | {info.name: name for info, name in zip(graph.output, names, strict=True)}
+    displaced_names = {tensor: f"{tensor}.inner" for node in graph.node for tensor in node.output if tensor in names}
+    renamed = displaced_names | {info.name: name for info, name in zip(graph.output, names, strict=True)}
     for node in graph.node:
         for tensors in (node.input, node.output):
             tensors[:] = [renamed.get(tensor, tensor) for tensor in tensors]

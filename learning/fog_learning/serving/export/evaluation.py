@@ -11,12 +11,12 @@ from msgspec import Struct
 from fog_common.errors import ConfigError
 from fog_common.wire.data.inputs import Scale
 from fog_learning.core.arrays import Array
-from fog_learning.core.evaluation_sums import rated_numbers, regression_part
+from fog_learning.core.evaluation_sums import evaluation_metrics, regression_partial_result
 from fog_learning.serving.export.files import BATCH_ROWS, ExportFiles
+from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.export.scale import SCALE_INPUTS
-from fog_learning.serving.export.trial_run import TrialSession
 
-_FAILS: Final = "the model fails on rows of this node; give the data with which it was trained"
+_RUN_FAILED_MESSAGE: Final = "the model fails on rows of this node; give the data with which it was trained"
 
 
 class RawRows(Struct, frozen=True):
@@ -29,50 +29,54 @@ class RawRows(Struct, frozen=True):
     scale: Scale | None = None
     """For `Signature.own_scale`."""
 
-    def batches(self, session: TrialSession) -> Iterator[dict[str, Array]]:
+    def batches(self, session: ProbeSession) -> Iterator[dict[str, Array]]:
         """All inputs of the session's model, in its types."""
-        numbers = {} if self.scale is None else {key: np.array(getattr(self.scale, key), np.float64) for key in SCALE_INPUTS}
-        for first in range(0, len(self.labels), BATCH_ROWS):
-            yield numbers | {name: np.asarray(rows[first : first + BATCH_ROWS]).astype(session.dtypes[name]) for name, rows in self.inputs.items()}
+        scale_inputs = {} if self.scale is None else {key: np.array(getattr(self.scale, key), np.float64) for key in SCALE_INPUTS}
+        for start in range(0, len(self.labels), BATCH_ROWS):
+            yield scale_inputs | {
+                name: np.asarray(rows[start : start + BATCH_ROWS]).astype(session.dtypes[name]) for name, rows in self.inputs.items()
+            }
 
 
-def outputs_of(session: TrialSession, rows: RawRows) -> Array:
+def compute_outputs(session: ProbeSession, rows: RawRows) -> Array:
     """(rows, outputs). ConfigError without the runtime's reason, which may quote a value of a row."""
     try:
         return np.concatenate([session.run(batch)[0] for batch in rows.batches(session)])
     except ConfigError:
-        raise ConfigError(_FAILS) from None
+        raise ConfigError(_RUN_FAILED_MESSAGE) from None
 
 
 def exit_scores(files: ExportFiles, rows: RawRows) -> tuple[dict[str, Array], Array]:
-    """(block -> scores of its side head, scores of the whole model), each (rows, classes). ConfigError as of `outputs_of`."""
-    blocks = {name: TrialSession(files.contents[file.digest]) for name, file in files.export.blocks.items()}
-    heads = {name: TrialSession(files.contents[head.file.digest]) for name, head in files.export.exits.items()}
+    """(block -> scores of its side head, scores of the whole model), each (rows, classes). ConfigError as of `compute_outputs`."""
+    blocks = {name: ProbeSession(files.contents[file.digest]) for name, file in files.export.blocks.items()}
+    heads = {name: ProbeSession(files.contents[head.file.digest]) for name, head in files.export.exits.items()}
     scores: dict[str, list[Array]] = {name: [] for name in heads}
-    whole = []
+    final_scores = []
     try:
         for values in rows.batches(next(iter(blocks.values()))):
             for name, block in blocks.items():
                 value = values[block.outputs[0].name] = block.run(values)[0]
                 if name in heads:
                     scores[name].append(heads[name].run(values)[0])
-            whole.append(value)
+            final_scores.append(value)
     except ConfigError:
-        raise ConfigError(_FAILS) from None
-    return {name: np.concatenate(parts) for name, parts in scores.items()}, np.concatenate(whole)
+        raise ConfigError(_RUN_FAILED_MESSAGE) from None
+    return {name: np.concatenate(parts) for name, parts in scores.items()}, np.concatenate(final_scores)
 
 
-def metrics(session: TrialSession, rows: RawRows) -> dict[str, float]:
+def evaluate_metrics(session: ProbeSession, rows: RawRows) -> dict[str, float]:
     """accuracy, or rmse and r2, on at least one row. ConfigError for outputs that are not finite."""
-    outputs = outputs_of(session, rows)
+    outputs = compute_outputs(session, rows)
     if not np.isfinite(outputs).all():
         raise ConfigError("the model's outputs are not finite on this node's held-out examples")
     if rows.labels.dtype.kind != "f":
         return {"accuracy": float((outputs.argmax(1) == rows.labels).mean())}
     targets = rows.labels.reshape(outputs.shape)
-    return rated_numbers(regression_part(np.square(outputs - targets).mean(0).tolist(), targets.mean(0).tolist(), targets.var(0).tolist()))
+    return evaluation_metrics(
+        regression_partial_result(np.square(outputs - targets).mean(0).tolist(), targets.mean(0).tolist(), targets.var(0).tolist())
+    )
 
 
-def lost(before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
+def metric_degradation(before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
     """Metric -> by how much it has become worse."""
     return {name: round(after[name] - value if name == "rmse" else value - after[name], 12) for name, value in before.items()}

@@ -7,25 +7,25 @@ from pathlib import Path
 from onnx import ModelProto, TensorProto
 
 from fog_common.errors import ConfigError
-from fog_common.wire.api.files import MOST_ONNX_BYTES
+from fog_common.wire.api.files import MAX_ONNX_BYTES
 from fog_common.wire.text import printable
-from fog_learning.serving.export.graph import protobuf_parts
+from fog_learning.serving.export.graph import walk_messages
 
 
-def joined_model(file: Path) -> tuple[bytes, list[str]] | None:
+def inline_external_data(file: Path) -> tuple[bytes, list[str]] | None:
     """(the model with its external data inside, the names of those files); None if it has none, or is no model."""
     try:
         model = ModelProto.FromString(file.read_bytes())
     except Exception:  # the upload or the coordinator's check says what is wrong
         return None
-    tensors = [part for part in protobuf_parts(model) if isinstance(part, TensorProto) and part.data_location == TensorProto.EXTERNAL]
+    tensors = [part for part in walk_messages(model) if isinstance(part, TensorProto) and part.data_location == TensorProto.EXTERNAL]
     if not tensors:
         return None
     try:
-        pieces = [_piece(file, tensor) for tensor in tensors]
-        if (size := file.stat().st_size + sum(length for *_, length in pieces)) >= MOST_ONNX_BYTES:
-            raise ConfigError(f"{file} has {size >> 20} MiB with its external data; a model can have {MOST_ONNX_BYTES >> 20} MiB")
-        for tensor, (path, offset, length) in zip(tensors, pieces, strict=True):
+        locations = [_locate_tensor_data(file, tensor) for tensor in tensors]
+        if (size := file.stat().st_size + sum(length for *_, length in locations)) >= MAX_ONNX_BYTES:
+            raise ConfigError(f"{file} has {size >> 20} MiB with its external data; a model can have {MAX_ONNX_BYTES >> 20} MiB")
+        for tensor, (path, offset, length) in zip(tensors, locations, strict=True):
             with path.open("rb") as stream:
                 stream.seek(offset)
                 tensor.raw_data = stream.read(length)
@@ -33,25 +33,25 @@ def joined_model(file: Path) -> tuple[bytes, list[str]] | None:
             tensor.ClearField("data_location")
     except OSError as error:
         raise ConfigError(f"the external data of {file} cannot be read: {error.filename}: {error.strerror}") from None
-    return model.SerializeToString(deterministic=True), sorted({str(path.relative_to(file.parent.resolve())) for path, *_ in pieces})
+    return model.SerializeToString(deterministic=True), sorted({str(path.relative_to(file.parent.resolve())) for path, *_ in locations})
 
 
-def _piece(file: Path, tensor: TensorProto) -> tuple[Path, int, int]:
+def _locate_tensor_data(file: Path, tensor: TensorProto) -> tuple[Path, int, int]:
     """(file, offset, length). The model chooses what is uploaded, so only visible files inside its folder are read."""
-    told, folder = {entry.key: str(entry.value) for entry in tensor.external_data}, file.parent.resolve()
-    location = told.get("location", "")
-    where = f"{file} keeps its weights in {printable(location, 200)!r}"
+    entries, folder = {entry.key: str(entry.value) for entry in tensor.external_data}, file.parent.resolve()
+    location = entries.get("location", "")
+    prefix = f"{file} keeps its weights in {printable(location, 200)!r}"
     remedy = "or export the model as one file (torch.onnx.export: external_data=False)"
     path = (folder / location.replace("\\", "/").replace("\0", "")).resolve()
     if not path.is_relative_to(folder) or any(part.startswith(".") for part in path.relative_to(folder).parts):
-        raise ConfigError(f"{where}, which is hidden or leads out of the model's folder; copy the model and its data into one folder, {remedy}")
+        raise ConfigError(f"{prefix}, which is hidden or leads out of the model's folder; copy the model and its data into one folder, {remedy}")
     if not path.is_file():
-        raise ConfigError(f"{where}, and there is no such file; put it beside the model under that name, {remedy}")
+        raise ConfigError(f"{prefix}, and there is no such file; put it beside the model under that name, {remedy}")
     size = path.stat().st_size
-    if not all(told.get(key, "0").isdecimal() for key in ("offset", "length")):
-        raise ConfigError(f"{where}, at an offset or with a length that is not a number; export the model again")
-    offset = int(told.get("offset", 0))
-    length = int(told.get("length", max(size - offset, 0)))
+    if not all(entries.get(key, "0").isdecimal() for key in ("offset", "length")):
+        raise ConfigError(f"{prefix}, at an offset or with a length that is not a number; export the model again")
+    offset = int(entries.get("offset", 0))
+    length = int(entries.get("length", max(size - offset, 0)))
     if offset + length > size:
-        raise ConfigError(f"{where}, which has {size} bytes where {offset + length} are needed; copy it again, {remedy}")
+        raise ConfigError(f"{prefix}, which has {size} bytes where {offset + length} are needed; copy it again, {remedy}")
     return path, offset, length

@@ -22,7 +22,7 @@ class BlockModel(Struct, frozen=True):
     """A whole model that can be cut."""
 
     proto: ModelProto
-    borders: dict[str, ValueInfoProto]
+    cut_points: dict[str, ValueInfoProto]
     """Block -> its output, in order; the last one is the model's output."""
     flops: float = 0.0
     """Of one row; 0: unknown."""
@@ -39,7 +39,7 @@ class GraphWriter:
         self.proto = ModelProto(ir_version=IR_VERSION, producer_name="foglearn", opset_import=[helper.make_opsetid("", OPSET)])
         self.graph = self.proto.graph
         self.graph.name = "model"
-        self.borders: dict[str, ValueInfoProto] = {}
+        self.cut_points: dict[str, ValueInfoProto] = {}
         self.block_flops: dict[str, float] = {}
 
     def constant(self, name: str, values: Any, dtype: Any = np.float32) -> str:
@@ -56,13 +56,13 @@ class GraphWriter:
         """Give each row this shape."""
         return self.node("Reshape", [value, self.constant(f"{name}.shape", (0, *shape), np.int64)], name)
 
-    def border(self, block: str, value: str, shape: Shape) -> str:
+    def add_cut_point(self, block: str, value: str, shape: Shape) -> str:
         """End a block with this value, whose rows have this shape."""
-        self.borders[block] = rows_info(value, TensorProto.FLOAT, shape)
+        self.cut_points[block] = batched_value_info(value, TensorProto.FLOAT, shape)
         return value
 
 
-def parsed_model(content: bytes) -> ModelProto:
+def parse_model(content: bytes) -> ModelProto:
     """Parse a file. Other content gives an empty model, which the screening refuses."""
     try:
         return ModelProto.FromString(content)
@@ -70,9 +70,9 @@ def parsed_model(content: bytes) -> ModelProto:
         return ModelProto()
 
 
-def rows_info(name: str, element: int, shape: Shape) -> ValueInfoProto:
+def batched_value_info(name: str, element_type: int, shape: Shape) -> ValueInfoProto:
     """A tensor of any number of rows of this shape."""
-    return helper.make_tensor_value_info(name, element, ["batch", *shape])
+    return helper.make_tensor_value_info(name, element_type, ["batch", *shape])
 
 
 def subgraphs(node: NodeProto) -> Iterator[GraphProto]:
@@ -91,25 +91,25 @@ def all_nodes(nodes: Iterable[NodeProto]) -> Iterator[NodeProto]:
             yield from all_nodes(graph.node)
 
 
-def protobuf_parts(message: Any) -> Iterator[Any]:
+def walk_messages(message: Any) -> Iterator[Any]:
     """A protobuf message and all messages in it, so that no place for a tensor or a node can be forgotten."""
     yield message
     if not isinstance(message, TensorProto):
         for field, value in message.ListFields():
             if field.message_type is not None:
-                for inner in [value] if hasattr(value, "ListFields") else value:
-                    yield from protobuf_parts(inner)
+                for child in [value] if hasattr(value, "ListFields") else value:
+                    yield from walk_messages(child)
 
 
-def anonymous(proto: ModelProto) -> ModelProto:
+def strip_source_info(proto: ModelProto) -> ModelProto:
     """Remove the source lines and paths that torch's exporter notes in a model, and return it."""
-    for part in protobuf_parts(proto):
+    for part in walk_messages(proto):
         for field in {"metadata_props", "doc_string"}.intersection(part.DESCRIPTOR.fields_by_name):
             part.ClearField(field)
     return proto
 
 
-def fed_inputs(graph: GraphProto) -> list[ValueInfoProto]:
+def required_inputs(graph: GraphProto) -> list[ValueInfoProto]:
     """Inputs that a caller has to give; old files list their weights as inputs, too."""
     weights = {tensor.name for tensor in graph.initializer}
     return [info for info in graph.input if info.name not in weights]

@@ -13,7 +13,7 @@ from fog_common.wire.serving.deployment import TensorSpec
 MAX_SHOWN_NAMES: Final = 6
 
 
-def scored_classes(classes: Mapping[str, list[str]], outputs: Sequence[TensorSpec]) -> tuple[dict[str, list[str]], list[str]]:
+def assign_classes_to_output(classes: Mapping[str, list[str]], outputs: Sequence[TensorSpec]) -> tuple[dict[str, list[str]], list[str]]:
     """Find the output with a score for each class.
 
     Args:
@@ -30,21 +30,21 @@ def scored_classes(classes: Mapping[str, list[str]], outputs: Sequence[TensorSpe
         return {}, []
     if len(classes) > 1:
         raise ConfigError(public("`classes` names several outputs, but an answer has one class; keep one of them"))
-    ((named, names),) = classes.items()
-    candidates = [spec for spec in outputs if named in ("", spec.name)]
+    ((output_name, names),) = classes.items()
+    candidates = [spec for spec in outputs if output_name in ("", spec.name)]
     if not candidates:
-        raise ConfigError(public(f"`classes` names an output that the module lacks; it has only {_listed([spec.name for spec in outputs])}"))
+        raise ConfigError(public(f"`classes` names an output that the module lacks; it has only {_format_names([spec.name for spec in outputs])}"))
     if any(spec.name == "logits" and spec.shape[1:] == (len(names),) for spec in candidates):
         return {"logits": names}, []
-    if numbers := next((spec for spec in candidates if _holds_labels(spec, bool(named))), None):
-        return {}, [f"`classes` is not used: {numbers.name!r} has the numbers of classes, and answers give them as they are"]
-    fitting = [spec for spec in candidates if spec.shape[1:] == (len(names),) and spec.datatype != "BYTES"]
-    if len(fitting) > 1:
-        raise ConfigError(_question([spec.name for spec in fitting], names))
-    if fitting:
-        return {fitting[0].name: names}, []
+    if label_output := next((spec for spec in candidates if _is_label_output(spec, bool(output_name))), None):
+        return {}, [f"`classes` is not used: {label_output.name!r} has the numbers of classes, and answers give them as they are"]
+    matching = [spec for spec in candidates if spec.shape[1:] == (len(names),) and spec.datatype != "BYTES"]
+    if len(matching) > 1:
+        raise ConfigError(_ambiguous_output_problem([spec.name for spec in matching], names))
+    if matching:
+        return {matching[0].name: names}, []
     shapes = ", ".join(f"{spec.name!r} is {list(spec.shape)}" for spec in candidates[:MAX_SHOWN_NAMES])
-    if named and len(candidates[0].shape) == 2 and candidates[0].shape[1] > 1:
+    if output_name and len(candidates[0].shape) == 2 and candidates[0].shape[1] > 1:
         text = f"`classes` has {len(names)} names, but {shapes}; give a name for each column"
         raise ConfigError(Problem(text, "`classes` needs a name for each column of its output", text))
     note = f"`classes` is not used, so answers have no class: that needs an output of shape [rows, {len(names)}], but {shapes}"
@@ -53,19 +53,19 @@ def scored_classes(classes: Mapping[str, list[str]], outputs: Sequence[TensorSpe
     return {}, [note]
 
 
-def _holds_labels(spec: TensorSpec, is_named: bool) -> bool:
+def _is_label_output(spec: TensorSpec, is_named: bool) -> bool:
     """Whether it is the `labels` of a detector, whose `scores` could have as many columns as there are classes by chance."""
     return "INT" in spec.datatype and (is_named or (spec.name.endswith("labels") and len(spec.shape) > 1))
 
 
-def _question(outputs: list[str], names: list[str]) -> Problem:
+def _ambiguous_output_problem(outputs: list[str], names: list[str]) -> Problem:
     def text(value: str) -> str:
         lines = " or ".join(f'classes={{"{output}": {value}}}' for output in outputs[:3])
-        return f"`classes` fits the outputs {_listed(outputs)}; say which has the classes: {lines}"
+        return f"`classes` fits the outputs {_format_names(outputs)}; say which has the classes: {lines}"
 
-    full = text(json.dumps(names, ensure_ascii=False) if len(names) <= MAX_SHOWN_NAMES else "NAMES")
-    return Problem(full, text("NAMES"), full)  # the names may come from the rows
+    full_text = text(json.dumps(names, ensure_ascii=False) if len(names) <= MAX_SHOWN_NAMES else "NAMES")
+    return Problem(full_text, text("NAMES"), full_text)  # the names may come from the rows
 
 
-def _listed(names: Sequence[str]) -> str:
+def _format_names(names: Sequence[str]) -> str:
     return ", ".join(map(repr, names[:MAX_SHOWN_NAMES])) + (", …" if len(names) > MAX_SHOWN_NAMES else "")

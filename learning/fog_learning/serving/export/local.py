@@ -11,14 +11,14 @@ from pathlib import Path
 from fog_common.errors import ConfigError, FogError
 from fog_common.wire.serving.deployment import Precision
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.model_card import check_base, read_card
+from fog_learning.core.model_card import check_base_digest, read_card
 from fog_learning.job.learner import LearnerSection
 from fog_learning.serving.export.files import ExportFiles
-from fog_learning.serving.export.learner import exported_files, no_module
+from fog_learning.serving.export.learner import no_module_problem, write_and_check_export
 from fog_learning.serving.export.writing import write
-from fog_learning.serving.results.learner import built_learner
+from fog_learning.serving.results.learner import open_learner
 from fog_learning.training.learner import describe
-from fog_learning.training.process.project_modules import is_own_file
+from fog_learning.training.process.project_modules import is_user_file
 
 
 def export_result(path: Path, section: LearnerSection, precision: Precision) -> ExportFiles:
@@ -30,22 +30,22 @@ def export_result(path: Path, section: LearnerSection, precision: Precision) -> 
     """
     content = path.read_bytes()
     card, weights = read_card(str(path), content)[0], dict(Arrays.decode(bytearray(content)))
-    with _naming_errors(section.project), built_learner(path, card, section, section.project) as learner:
-        facts = describe(learner, weights)[1]
-        if not facts["has_module"]:
-            raise ConfigError(no_module(flower=bool(section.flower)))
-        check_base(str(path), card, facts["base"])
-        return exported_files(partial(write, learner, weights), precision)
+    with _wrap_user_errors(section.project), open_learner(path, card, section, section.project) as learner:
+        description = describe(learner, weights)[1]
+        if not description["has_module"]:
+            raise ConfigError(no_module_problem(flower=bool(section.flower)))
+        check_base_digest(str(path), card, description["base"])
+        return write_and_check_export(partial(write, learner, weights), precision)
 
 
 @contextmanager
-def _naming_errors(project: str) -> Iterator[None]:
+def _wrap_user_errors(project: str) -> Iterator[None]:
     """Turn an exception of the user's code into a ConfigError with its line."""
     try:
         yield
     except FogError:
         raise
     except Exception as error:
-        own = [frame for frame in traceback.extract_tb(error.__traceback__) if is_own_file(frame.filename, project)]
-        place = f" ({Path(own[-1].filename).name}:{own[-1].lineno}: {own[-1].line})" if own else ""
-        raise ConfigError(f"the Learner raised {type(error).__name__}: {error}{place}") from error
+        user_frames = [frame for frame in traceback.extract_tb(error.__traceback__) if is_user_file(frame.filename, project)]
+        location = f" ({Path(user_frames[-1].filename).name}:{user_frames[-1].lineno}: {user_frames[-1].line})" if user_frames else ""
+        raise ConfigError(f"the Learner raised {type(error).__name__}: {error}{location}") from error

@@ -22,32 +22,36 @@ INPUT_COPIES: Final = 5
 """Of a row outside the runtime: in frames, in the request, for its digest, and in the batch."""
 TOKENIZER_COPIES: Final = 30
 """A tokenizer's tables, over the size of its JSON."""
-FUSED: Final = ("Relu", "Clip", "Add", "BatchNormalization")
+FUSED_OPS: Final = ("Relu", "Clip", "Add", "BatchNormalization")
 """Operators that write into the output of a convolution before them."""
 
 
-def session_memory(file_bytes: int, constant_bytes: int, row_bytes: int, signature: Signature, tokenizer: str = "") -> SessionMemory:
+def estimate_session_memory(file_bytes: int, constant_bytes: int, row_bytes: int, signature: Signature, tokenizer: str = "") -> SessionMemory:
     """constant_bytes, row_bytes: as `screen` gives them."""
-    weights = max(constant_bytes, file_bytes)
-    inputs = sum(prod(spec.sized(1, 1)) * ITEM_BYTES[spec.datatype] for spec in signature.inputs)
-    held = weights + TOKENIZER_COPIES * len(tokenizer)
-    return SessionMemory(int(LOAD_COPIES * (file_bytes + weights)), held, int(ARENA_FACTOR * row_bytes) + INPUT_COPIES * inputs)
+    weight_bytes = max(constant_bytes, file_bytes)
+    input_bytes = sum(prod(spec.concrete_shape(1, 1)) * ITEM_BYTES[spec.datatype] for spec in signature.inputs)
+    resident_bytes = weight_bytes + TOKENIZER_COPIES * len(tokenizer)
+    return SessionMemory(int(LOAD_COPIES * (file_bytes + weight_bytes)), resident_bytes, int(ARENA_FACTOR * row_bytes) + INPUT_COPIES * input_bytes)
 
 
-def live_bytes(graph: GraphProto, sizes: Mapping[str, int]) -> int:
+def peak_live_bytes(graph: GraphProto, sizes: Mapping[str, int]) -> int:
     """The most bytes of these tensors at one time, if each lives from the operator that writes it to the last that reads it."""
     steps = [(step, node) for step, outer in enumerate(graph.node) for node in all_nodes([outer])]
-    first = {name: step for step, node in steps for name in node.output}
-    last = {name: step for step, node in steps for name in (*node.input, *node.output)}
-    last |= {info.name: len(graph.node) for info in graph.output}
-    convolved = {name for _, node in steps if node.op_type == "Conv" for name in node.output}
+    written_at = {name: step for step, node in steps for name in node.output}
+    last_used_at = {name: step for step, node in steps for name in (*node.input, *node.output)}
+    last_used_at |= {info.name: len(graph.node) for info in graph.output}
+    conv_outputs = {name for _, node in steps if node.op_type == "Conv" for name in node.output}
     for step, node in steps:
-        if node.op_type in FUSED and (ending := [name for name in dict.fromkeys(node.input) if name in convolved and last[name] == step]):
-            reused, *later = sorted(ending, key=first.__getitem__)
-            last |= {reused: step - 1} | {name: first[name] - 1 for name in later}  # a convolution adds into a skip connection's buffer
-            convolved.update(node.output)
-    changes = Counter[int]()
+        if node.op_type in FUSED_OPS and (
+            reusable_inputs := [name for name in dict.fromkeys(node.input) if name in conv_outputs and last_used_at[name] == step]
+        ):
+            reused, *fused_inputs = sorted(reusable_inputs, key=written_at.__getitem__)
+            last_used_at |= {reused: step - 1} | {
+                name: written_at[name] - 1 for name in fused_inputs
+            }  # a convolution adds into a skip connection's buffer
+            conv_outputs.update(node.output)
+    bytes_delta = Counter[int]()
     for name, size in sizes.items():
-        changes[first.get(name, 0)] += size
-        changes[last.get(name, 0) + 1] -= size
-    return max(accumulate(changes[step] for step in sorted(changes)), default=0)
+        bytes_delta[written_at.get(name, 0)] += size
+        bytes_delta[last_used_at.get(name, 0) + 1] -= size
+    return max(accumulate(bytes_delta[step] for step in sorted(bytes_delta)), default=0)

@@ -17,25 +17,25 @@ from torch.utils.flop_counter import FlopCounterMode
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.data.inputs import Inputs
-from fog_common.wire.data.media import NO_TOKEN
+from fog_common.wire.data.media import PADDING_TOKEN
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.torch_weights import decode
 from fog_learning.job.pretrained import Pretrained
 from fog_learning.models import module_cuts
 from fog_learning.models.pretrained.base_file import find_base, read_description
-from fog_learning.models.pretrained.specs import with_files
+from fog_learning.models.pretrained.specs import with_weight_files
 from fog_learning.models.spec import ModelSpec
-from fog_learning.serving.export.graph import INPUT, OPSET, GraphWriter, anonymous, rows_info
-from fog_learning.serving.export.result import SUBJECT
-from fog_learning.serving.export.tracing import exported
-from fog_learning.serving.export.trial_run import TOLERANCE, TRIAL_ROWS, TrialSession, largest_difference
-from fog_learning.serving.results.loaded import built_module, joint_module, with_base
+from fog_learning.serving.export.graph import INPUT, OPSET, GraphWriter, batched_value_info, strip_source_info
+from fog_learning.serving.export.probe import COMPARISON_BATCH_SIZES, TOLERANCE, ProbeSession, largest_difference
+from fog_learning.serving.export.result import ERROR_SUBJECT
+from fog_learning.serving.export.tracing import export_to_onnx
+from fog_learning.serving.results.loaded import build_checked_module, build_joint_module, with_frozen_base
 
 PRETRAINED_TOLERANCE: Final = 1e-3
 """Rounding adds up over the many layers of such a model."""
 
 
-class _Tapped(nn.Module):  # type: ignore[misc]
+class _BlockInputRecorder(nn.Module):  # type: ignore[misc]
     """Rows -> ((B, outputs), the input of each of these blocks that takes one tensor)."""
 
     def __init__(self, module: nn.Module, outputs: int, blocks: tuple[str, ...]) -> None:
@@ -43,20 +43,20 @@ class _Tapped(nn.Module):  # type: ignore[misc]
         self.module, self.outputs, self.blocks = module, outputs, blocks
 
     def forward(self, rows: Tensor) -> tuple[Tensor, ...]:
-        taps: list[Tensor] = []
+        block_inputs: list[Tensor] = []
 
-        def tap(block: nn.Module, inputs: tuple[Any, ...]) -> None:
-            taps.append(inputs[0] if inputs and isinstance(inputs[0], Tensor) else rows)
+        def record_input(block: nn.Module, inputs: tuple[Any, ...]) -> None:
+            block_inputs.append(inputs[0] if inputs and isinstance(inputs[0], Tensor) else rows)
 
-        hooks = [self.module.get_submodule(name).register_forward_pre_hook(tap) for name in self.blocks]
+        hooks = [self.module.get_submodule(name).register_forward_pre_hook(record_input) for name in self.blocks]
         try:
-            return self.module(rows).reshape(-1, self.outputs), *taps
+            return self.module(rows).reshape(-1, self.outputs), *block_inputs
         finally:
             for hook in hooks:
                 hook.remove()
 
 
-class _BySlot(nn.Module):  # type: ignore[misc]
+class _SourceListAdapter(nn.Module):  # type: ignore[misc]
     """The rows of each source -> (B, outputs)."""
 
     def __init__(self, module: nn.Module, outputs: int) -> None:
@@ -77,48 +77,52 @@ def write_module(
 
     Refused: the module may not run here. ConfigError: it cannot be built or exported, or its export gives other outputs.
     """
-    weights = with_base(SUBJECT, card, spec, decode(bytearray(content)), allow_models, files)
-    module = built_module(SUBJECT, spec, weights, torch.float32, allow_models)
+    weights = with_frozen_base(ERROR_SUBJECT, card, spec, decode(bytearray(content)), allow_models, files)
+    module = build_checked_module(ERROR_SUBJECT, spec, weights, torch.float32, allow_models)
     module.load_state_dict(weights)
     try:
         names = module_cuts.block_names(module.eval(), spec.input_shape) or ("all",)
     except ConfigError:
         names = ("all",)
-    proto = _exported(_Tapped(module, spec.classes, names[1:]).eval(), module_cuts.trial_examples(module, spec.input_shape, 2), spec.name)
-    _compare(lambda rows: module(*rows), proto, spec, lambda size: [module_cuts.trial_examples(module, spec.input_shape, size)])
-    output, *taps = _insert(writer, proto, [value])
-    for name, info in zip(names, taps, strict=False):
+    proto = _export_with_free_batch(
+        _BlockInputRecorder(module, spec.classes, names[1:]).eval(), module_cuts.probe_examples(module, spec.input_shape, 2), spec.name
+    )
+    _check_against_torch(lambda rows: module(*rows), proto, spec, lambda size: [module_cuts.probe_examples(module, spec.input_shape, size)])
+    output, *block_inputs = _insert_graph(writer, proto, [value])
+    for name, info in zip(names, block_inputs, strict=False):
         tensor = info.type.tensor_type
         shape = tuple(dim.dim_value for dim in tensor.shape.dim)
         if shape[:1] == (0,) and all(shape[1:]):  # rows along the first axis
-            writer.borders[name] = rows_info(info.name, tensor.elem_type, shape[1:])
+            writer.cut_points[name] = batched_value_info(info.name, tensor.elem_type, shape[1:])
     writer.block_flops = _block_flops(module, names, spec)
-    return writer.border(names[-1], output.name, (spec.classes,)), module_cuts.whole(module, spec.input_shape).flops
+    return writer.add_cut_point(names[-1], output.name, (spec.classes,)), module_cuts.measure_as_one_block(module, spec.input_shape).flops
 
 
 def write_pretrained(
     section: Pretrained, files: Mapping[str, str], writer: GraphWriter, value: str, spec: ModelSpec, content: Buffer
 ) -> tuple[str, int]:
     """A ModuleWriter for a pretrained model, which is one block. Errors as of `write_module`."""
-    weights, draws = decode(bytearray(content)), torch.Generator().manual_seed(0)
-    network = built_module(SUBJECT, with_files(spec, files), weights, torch.float32, ()).eval()
+    weights, rng = decode(bytearray(content)), torch.Generator().manual_seed(0)
+    network = build_checked_module(ERROR_SUBJECT, with_weight_files(spec, files), weights, torch.float32, ()).eval()
     network.load_state_dict(weights)
     network.merge_adapters()
 
-    def examples(size: int) -> list[Tensor]:
-        rows = torch.randint(256, (size, *spec.input_shape), generator=draws).float()
+    def make_examples(size: int) -> list[Tensor]:
+        rows = torch.randint(256, (size, *spec.input_shape), generator=rng).float()
         if section.pinned.image is None:
-            rows[1:, section.max_tokens // 2 :] = NO_TOKEN
+            rows[1:, section.max_tokens // 2 :] = PADDING_TOKEN
         return [rows]
 
-    proto = _exported(network, examples(2)[0], section.source)
-    _compare(lambda rows: network(*rows), proto, spec, examples, TRIAL_ROWS[:2], PRETRAINED_TOLERANCE)
+    proto = _export_with_free_batch(network, make_examples(2)[0], section.source)
+    _check_against_torch(lambda rows: network(*rows), proto, spec, make_examples, COMPARISON_BATCH_SIZES[:2], PRETRAINED_TOLERANCE)
     if tokenizer := read_description(find_base(section, files), section.source).tokenizer:
         writer.proto.metadata_props.add(key="tokenizer", value=tokenizer)
-    return writer.border("all", _insert(writer, proto, [value])[0].name, (spec.classes,)), module_cuts.whole(network, spec.input_shape).flops
+    return writer.add_cut_point("all", _insert_graph(writer, proto, [value])[0].name, (spec.classes,)), module_cuts.measure_as_one_block(
+        network, spec.input_shape
+    ).flops
 
 
-def write_sources(
+def write_multi_source_module(
     card: ModelCard,
     allow_models: Collection[str],
     writer: GraphWriter,
@@ -129,28 +133,28 @@ def write_sources(
 ) -> tuple[str, int]:
     """A JointWriter, whose model is one block. Arguments and errors as of `write_module`."""
     weights = decode(bytearray(content))
-    network = joint_module(SUBJECT, card, sources, weights, torch.float32, allow_models)
+    network = build_joint_module(ERROR_SUBJECT, card, sources, weights, torch.float32, allow_models)
     network.load_state_dict(weights)
-    module = _BySlot(network, spec.classes).eval()
+    module = _SourceListAdapter(network, spec.classes).eval()
 
-    def examples(size: int) -> list[Tensor]:
+    def make_examples(size: int) -> list[Tensor]:
         """Within 0 and 1, since the module may take whole numbers."""
-        draws = torch.Generator().manual_seed(size)
-        return [torch.rand(size, *each.shape, generator=draws) for each in sources.values()]
+        rng = torch.Generator().manual_seed(size)
+        return [torch.rand(size, *each.shape, generator=rng) for each in sources.values()]
 
-    names, free = [f"{INPUT}_{slot}" for slot in range(len(values))], [{0: torch.export.Dim.DYNAMIC} for _ in values]
-    proto = anonymous(exported(module, (examples(2),), (free,), f"model {spec.name}", OPSET, names))
-    _compare(module, proto, spec, examples)
+    names, dynamic_axes = [f"{INPUT}_{slot}" for slot in range(len(values))], [{0: torch.export.Dim.DYNAMIC} for _ in values]
+    proto = strip_source_info(export_to_onnx(module, (make_examples(2),), (dynamic_axes,), f"model {spec.name}", OPSET, names))
+    _check_against_torch(module, proto, spec, make_examples)
     with torch.no_grad(), FlopCounterMode(display=False) as counter:
-        module(examples(2))
-    return writer.border("all", _insert(writer, proto, values)[0].name, (spec.classes,)), counter.get_total_flops() // 2
+        module(make_examples(2))
+    return writer.add_cut_point("all", _insert_graph(writer, proto, values)[0].name, (spec.classes,)), counter.get_total_flops() // 2
 
 
-def _insert(writer: GraphWriter, proto: ModelProto, values: list[str]) -> list[ValueInfoProto]:
+def _insert_graph(writer: GraphWriter, proto: ModelProto, values: list[str]) -> list[ValueInfoProto]:
     """Add an exported module behind these values, and return its outputs."""
     graph = compose.add_prefix_graph(proto.graph, "module/")
-    for value, taken in zip(values, graph.input, strict=True):
-        writer.node("Identity", [value], taken.name)
+    for value, graph_input in zip(values, graph.input, strict=True):
+        writer.node("Identity", [value], graph_input.name)
     writer.graph.node.extend(graph.node)
     writer.graph.initializer.extend(graph.initializer)
     return list(graph.output)
@@ -158,33 +162,37 @@ def _insert(writer: GraphWriter, proto: ModelProto, values: list[str]) -> list[V
 
 def _block_flops(module: nn.Module, names: tuple[str, ...], spec: ModelSpec) -> dict[str, float]:
     """FLOPs of one row from the start of each block to that of the next."""
-    counter, marks = FlopCounterMode(display=False), [0]
-    hooks = [module.get_submodule(name).register_forward_pre_hook(lambda *_: marks.append(counter.get_total_flops())) for name in names[1:]]
+    counter, flops_at_block_start = FlopCounterMode(display=False), [0]
+    hooks = [
+        module.get_submodule(name).register_forward_pre_hook(lambda *_: flops_at_block_start.append(counter.get_total_flops())) for name in names[1:]
+    ]
     with torch.no_grad(), counter:
-        module(module_cuts.trial_examples(module, spec.input_shape, 2))
+        module(module_cuts.probe_examples(module, spec.input_shape, 2))
     for hook in hooks:
         hook.remove()
-    return {name: (end - start) / 2 for name, (start, end) in zip(names, pairwise([*marks, counter.get_total_flops()]), strict=True)}
+    return {name: (end - start) / 2 for name, (start, end) in zip(names, pairwise([*flops_at_block_start, counter.get_total_flops()]), strict=True)}
 
 
-def _exported(module: nn.Module, example: Tensor, name: str) -> ModelProto:
-    return anonymous(exported(module, (example,), ({0: torch.export.Dim.DYNAMIC},), f"model {name}", OPSET, [INPUT]))
+def _export_with_free_batch(module: nn.Module, example: Tensor, name: str) -> ModelProto:
+    return strip_source_info(export_to_onnx(module, (example,), ({0: torch.export.Dim.DYNAMIC},), f"model {name}", OPSET, [INPUT]))
 
 
-def _compare(
+def _check_against_torch(
     module: Callable[[list[Tensor]], Tensor],
     proto: ModelProto,
     spec: ModelSpec,
-    examples: Callable[[int], list[Tensor]],
-    sizes: Sequence[int] = TRIAL_ROWS,
-    allowed: float = TOLERANCE,
+    make_examples: Callable[[int], list[Tensor]],
+    sizes: Sequence[int] = COMPARISON_BATCH_SIZES,
+    tolerance: float = TOLERANCE,
 ) -> None:
-    session = TrialSession(proto.SerializeToString())
+    session = ProbeSession(proto.SerializeToString())
     for size in sizes:
-        rows = examples(size)
-        made = session.run({taken.name: each.numpy() for taken, each in zip(proto.graph.input, rows, strict=True)})[0]
+        rows = make_examples(size)
+        actual = session.run({graph_input.name: each.numpy() for graph_input, each in zip(proto.graph.input, rows, strict=True)})[0]
         with torch.no_grad():
             expected = module(rows).reshape(-1, spec.classes).numpy()
-        difference = largest_difference(made, expected)
-        if difference > allowed:
-            raise ConfigError(f"the export of model {spec.name} differs from torch by {difference:.2g} in a batch of {size}; allowed is {allowed:g}")
+        difference = largest_difference(actual, expected)
+        if difference > tolerance:
+            raise ConfigError(
+                f"the export of model {spec.name} differs from torch by {difference:.2g} in a batch of {size}; allowed is {tolerance:g}"
+            )

@@ -28,10 +28,10 @@ def with_float16(model: BlockModel) -> BlockModel:
             if np.abs(values).max(initial=0) <= np.finfo(np.float16).max:
                 tensor.CopyFrom(numpy_helper.from_array(values.astype(np.float16), f"{name}.half"))
                 proto.graph.node.insert(0, helper.make_node("Cast", [tensor.name], [name], to=TensorProto.FLOAT))
-    return replace(model, proto=proto, heads=_smaller_heads(model))
+    return replace(model, proto=proto, heads=_float16_heads(model))
 
 
-def _smaller_heads(model: BlockModel) -> dict[str, BlockModel]:
+def _float16_heads(model: BlockModel) -> dict[str, BlockModel]:
     """In float16 also beside int8: their probabilities meet thresholds, and their files are small."""
     return {name: with_float16(head) for name, head in model.heads.items()}
 
@@ -48,7 +48,7 @@ def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> Bloc
     from onnxruntime.quantization.quant_utils import load_model_with_shape_infer
 
     feeds, operators = iter(batches), ["Conv", "Gemm", "MatMul", "Relu", "MaxPool"]
-    with tempfile.TemporaryDirectory() as folder, _silenced():
+    with tempfile.TemporaryDirectory() as folder, _silence_root_logger():
         source = Path(folder, "float32.onnx")
         source.write_bytes(model.proto.SerializeToString())
         try:
@@ -56,7 +56,7 @@ def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> Bloc
             calibrator.collect_data(SimpleNamespace(get_next=lambda: next(feeds, None)))
             ranges = calibrator.compute_data()
             for name in ranges:
-                lowest, highest = map(_outward, ranges[name].range_value)
+                lowest, highest = map(_round_out_to_power_of_two, ranges[name].range_value)
                 ranges[name] = TensorData(lowest=lowest, highest=highest)
             quantiser = QDQQuantizer(
                 load_model_with_shape_infer(source),
@@ -80,28 +80,28 @@ def with_int8(model: BlockModel, batches: Iterable[Mapping[str, Array]]) -> Bloc
     proto.graph.node.extend(graph.node)
     proto.graph.initializer.extend(graph.initializer)
     quantised = {node.input[0]: node.output[0] for node in graph.node if node.op_type == "QuantizeLinear"}
-    borders = deepcopy(model.borders)
-    for border in borders.values():  # a cut before QuantizeLinear would keep the layer in front from computing with integers
-        if border.name in quantised:
-            border.name, border.type.tensor_type.elem_type = quantised[border.name], TensorProto.UINT8
-    return replace(model, proto=proto, borders=borders, heads=_smaller_heads(model))
+    cut_points = deepcopy(model.cut_points)
+    for cut_point in cut_points.values():  # a cut before QuantizeLinear would keep the layer in front from computing with integers
+        if cut_point.name in quantised:
+            cut_point.name, cut_point.type.tensor_type.elem_type = quantised[cut_point.name], TensorProto.UINT8
+    return replace(model, proto=proto, cut_points=cut_points, heads=_float16_heads(model))
 
 
-def _outward(end: Array) -> Array:
+def _round_out_to_power_of_two(end: Array) -> Array:
     """The next power of two away from 0, which the quantiser includes in every range."""
     with np.errstate(divide="ignore"):
         return np.asarray(np.sign(end) * np.exp2(np.ceil(np.log2(np.abs(end)))), end.dtype)
 
 
 @contextmanager
-def _silenced() -> Iterator[None]:
+def _silence_root_logger() -> Iterator[None]:
     """Drop the advice that the quantiser logs to the root logger."""
 
-    def never(record: logging.LogRecord) -> bool:
+    def drop_record(record: logging.LogRecord) -> bool:
         return False
 
-    logging.root.addFilter(never)
+    logging.root.addFilter(drop_record)
     try:
         yield
     finally:
-        logging.root.removeFilter(never)
+        logging.root.removeFilter(drop_record)

@@ -18,34 +18,34 @@ from onnx import GraphProto, ModelProto, NodeProto, TensorProto, helper, numpy_h
 from fog_common.errors import ConfigError
 from fog_common.wire.serving.deployment import Export, ModelLabel, Signature
 from fog_common.wire.text import printable
-from fog_learning.serving.export.class_output import class_output, with_first
-from fog_learning.serving.export.declarations import PREFIX, fix_input, tensor_spec
-from fog_learning.serving.export.files import ExportFiles, checked_file
-from fog_learning.serving.export.graph import OPSET, all_nodes, parsed_model
-from fog_learning.serving.export.screening import screen
-from fog_learning.serving.export.trial_run import ROWS, TrialSession, drawn_inputs, independent_rows
+from fog_learning.serving.export.class_output import find_class_output, move_to_front
+from fog_learning.serving.export.declarations import METADATA_PREFIX, apply_declared_shape, tensor_spec
+from fog_learning.serving.export.files import ExportFiles, check_onnx_file
+from fog_learning.serving.export.graph import OPSET, all_nodes, parse_model
+from fog_learning.serving.export.probe import PROBE_ROWS, ProbeSession, has_independent_rows, random_inputs
+from fog_learning.serving.export.screening import screen_model
 from fog_learning.serving.inference.scores import are_probabilities
 
-PASSING: Final = ("Identity", "Cast", "Reshape", "Squeeze", "Unsqueeze", "Flatten", "QuantizeLinear", "DequantizeLinear")
+PASS_THROUGH_OPS: Final = ("Identity", "Cast", "Reshape", "Squeeze", "Unsqueeze", "Flatten", "QuantizeLinear", "DequantizeLinear")
 """Operators that hand on the values of their first input."""
-_KEEPING_BEST: Final = (*PASSING, "ArgMax", "Softmax", "LogSoftmax", "Sigmoid", "Normalizer")
-_LABEL_LISTS: Final = ("classlabels_strings", "classlabels_ints", "classlabels_int64s")
+_ARGMAX_PRESERVING_OPS: Final = (*PASS_THROUGH_OPS, "ArgMax", "Softmax", "LogSoftmax", "Sigmoid", "Normalizer")
+_LABEL_ATTRIBUTES: Final = ("classlabels_strings", "classlabels_ints", "classlabels_int64s")
 
 
-def unzip_maps(model: ModelProto) -> bool:
+def remove_zip_maps(model: ModelProto) -> bool:
     """Turn the outputs that are maps of scores into matrices; whether there was one."""
     graph = model.graph
-    zipped = [(info, node) for info in graph.output for node in sources(graph, info.name, ("Identity",)) if node.op_type == "ZipMap"]
+    zipped = [(info, node) for info in graph.output for node in producer_chain(graph, info.name, ("Identity",)) if node.op_type == "ZipMap"]
     for info, node in zipped:
-        info.type.CopyFrom(helper.make_tensor_type_proto(TensorProto.FLOAT, [None, len(_listed(node))]))
+        info.type.CopyFrom(helper.make_tensor_type_proto(TensorProto.FLOAT, [None, len(_class_labels(node))]))
     for _, node in zipped:
         node.CopyFrom(helper.make_node("Identity", node.input, node.output, node.name))
         del graph.value_info[:]
-        need_opset(model)
+        ensure_standard_opset(model)
     return bool(zipped)
 
 
-def sources(graph: GraphProto, name: str, through: Collection[str] = PASSING) -> Iterator[NodeProto]:
+def producer_chain(graph: GraphProto, name: str, through: Collection[str] = PASS_THROUGH_OPS) -> Iterator[NodeProto]:
     """The node that gives a tensor, and those before it for as long as they are among `through`."""
     for node in reversed(graph.node):
         if name in node.output:
@@ -55,38 +55,38 @@ def sources(graph: GraphProto, name: str, through: Collection[str] = PASSING) ->
             name = node.input[0]
 
 
-def need_opset(model: ModelProto) -> None:
+def ensure_standard_opset(model: ModelProto) -> None:
     """Import the standard operators, unless the model does."""
     if all(each.domain not in ("", "ai.onnx") for each in model.opset_import):
         model.opset_import.append(helper.make_opsetid("", OPSET))
 
 
-def _label(graph: GraphProto, output: str) -> ModelLabel | None:
+def _find_label(graph: GraphProto, output: str) -> ModelLabel | None:
     """None unless the output is the label of a classifier's operator, the place of a largest value, or a constant looked up by that place."""
-    if not (nodes := list(sources(graph, output))):
+    if not (nodes := list(producer_chain(graph, output))):
         return None
     last, tensor = nodes[-1], nodes[-2].input[0] if len(nodes) > 1 else output
     values: Any = None
     if last.op_type.endswith("Classifier") and tensor == last.output[0]:
-        values = _listed(last)
+        values = _class_labels(last)
     elif last.op_type == "ArgMax":
         values = ()
-    elif last.op_type in ("ArrayFeatureExtractor", "Gather") and any(node.op_type == "ArgMax" for node in sources(graph, last.input[1])):
+    elif last.op_type in ("ArrayFeatureExtractor", "Gather") and any(node.op_type == "ArgMax" for node in producer_chain(graph, last.input[1])):
         table = next((numpy_helper.to_array(each) for each in graph.initializer if each.name == last.input[0]), None)
         values = tuple(table.tolist()) if table is not None and table.ndim == 1 and table.dtype.kind in "biuOUT" else None
     return None if values is None else ModelLabel(output, tuple(str(int(value) if isinstance(value, bool) else value) for value in values))
 
 
-def _listed(node: NodeProto) -> tuple[Any, ...]:
-    values = [value for each in node.attribute if each.name in _LABEL_LISTS for value in helper.get_attribute_value(each)]
+def _class_labels(node: NodeProto) -> tuple[Any, ...]:
+    values = [value for each in node.attribute if each.name in _LABEL_ATTRIBUTES for value in helper.get_attribute_value(each)]
     return tuple(value.decode(errors="replace") if isinstance(value, bytes) else value for value in values)
 
 
-def listed_names(value: Any, text: str, shape: Sequence[int], axis: int, tensor: str) -> tuple[str, ...]:
+def validate_names(value: Any, text: str, shape: Sequence[int], axis: int, tensor: str) -> tuple[str, ...]:
     """The names along an axis of a tensor, from a list or a dict by number that was read from this text. ValueError says why they cannot be used."""
     if isinstance(value, dict):
-        by_number = {str(key): name for key, name in value.items()}
-        value = [by_number.get(str(number)) for number in range(len(value))]
+        names_by_index = {str(key): name for key, name in value.items()}
+        value = [names_by_index.get(str(index)) for index in range(len(value))]
     if not isinstance(value, list | tuple) or not all(isinstance(name, str | int | float) for name in value):
         raise ValueError(f"{printable(text, 60)!r} is not a list of names; write it with json.dumps(list(names))")
     names = tuple(map(str, value))
@@ -95,183 +95,191 @@ def listed_names(value: Any, text: str, shape: Sequence[int], axis: int, tensor:
     if len(names) != shape[axis]:
         commas = "; separate the names with commas" if len(names) == 1 and "," not in text and " " in text else ""
         raise ValueError(f"its length is {len(names)}, but {tensor} has shape {list(shape)}{commas}")
-    if twice := [name for name, count in Counter(names).items() if count > 1]:
-        raise ValueError(f"it has {printable(twice[0], 60)!r} more than once")
+    if duplicates := [name for name, count in Counter(names).items() if count > 1]:
+        raise ValueError(f"it has {printable(duplicates[0], 60)!r} more than once")
     return names
 
 
-def _literal(text: str) -> Any:
+def _parse_literal(text: str) -> Any:
     """The value of a text in JSON or as Python prints it; None for any other."""
-    for read in (json.loads, ast.literal_eval):
+    for parse in (json.loads, ast.literal_eval):
         try:
             with warnings.catch_warnings(action="ignore"):  # of unknown escapes
-                return read(text.strip())
+                return parse(text.strip())
         except (ValueError, SyntaxError, TypeError, RecursionError):
             continue
     return None
 
 
-_STEPPING: Final = {"LSTM", "GRU", "RNN", "Scan", "CumSum"}
+_SEQUENCE_OPS: Final = {"LSTM", "GRU", "RNN", "Scan", "CumSum"}
 """If rows affect each other in a model with one of these, they are taken for the steps of one sequence."""
-_ONE_BY_ONE: Final = "the rows of one request affect each other's answers, so `fogctl infer` and Python send them one by one; over HTTP, do the same"
+_ONE_BY_ONE_NOTE: Final = (
+    "the rows of one request affect each other's answers, so `fogctl infer` and Python send them one by one; over HTTP, do the same"
+)
 
 
-def pushed_files(content: bytes) -> ExportFiles:
+def check_pushed_file(content: bytes) -> ExportFiles:
     """The file stays as it is, unless it gives maps, squeezes away the axis of a single row, or declares the size of free axes."""
-    files = checked_file(content := _with_declared_sizes(_with_matrices(content)))
-    session = TrialSession(content)
-    if not files.export.signature.batches and (squeezed := _squeezed(session, files.export.signature)):
-        files = checked_file(content := _with_rows(content, squeezed))
-        session = TrialSession(content)
-    return replace(files, export=_described(files.export, ModelProto.FromString(content), session))
+    files = check_onnx_file(content := _with_declared_sizes(_without_zip_maps(content)))
+    session = ProbeSession(content)
+    if not files.export.signature.batches and (squeezed := _squeezed_outputs(session, files.export.signature)):
+        files = check_onnx_file(content := _restore_batch_axis(content, squeezed))
+        session = ProbeSession(content)
+    return replace(files, export=_describe_outputs(files.export, ModelProto.FromString(content), session))
 
 
-def _with_matrices(content: bytes) -> bytes:
-    model = parsed_model(content)
+def _without_zip_maps(content: bytes) -> bytes:
+    model = parse_model(content)
     if all(node.op_type != "ZipMap" for node in model.graph.node):
         return content
-    screen(content)
-    return bytes(model.SerializeToString(deterministic=True)) if unzip_maps(model) else content
+    screen_model(content)
+    return bytes(model.SerializeToString(deterministic=True)) if remove_zip_maps(model) else content
 
 
 def _with_declared_sizes(content: bytes) -> bytes:
-    if PREFIX.encode() not in content:
+    if METADATA_PREFIX.encode() not in content:
         return content
-    model = parsed_model(content)
+    model = parse_model(content)
     inputs = [*map(tensor_spec, model.graph.input)]
-    fix_input(model)
+    apply_declared_shape(model)
     return content if inputs == [*map(tensor_spec, model.graph.input)] else bytes(model.SerializeToString(deterministic=True))
 
 
-def _squeezed(session: TrialSession, signature: Signature) -> dict[str, tuple[int, ...]]:
+def _squeezed_outputs(session: ProbeSession, signature: Signature) -> dict[str, tuple[int, ...]]:
     """Output -> the shape of its rows, for those that have an axis of rows only if there are several."""
     with suppress(ConfigError):
-        one, two = (session.run(drawn_inputs(session, rows, 0, signature.trial_length)) for rows in (1, 2))
+        single_results, pair_results = (session.run(random_inputs(session, rows, 0, signature.trial_length)) for rows in (1, 2))
         if all(-1 not in spec.shape[1:] for spec in signature.inputs):
-            shapes = zip(session.outputs, one, two, strict=True)
-            return {spec.name: alone.shape for spec, alone, both in shapes if both.shape == (2, *alone.shape)}
+            shapes = zip(session.outputs, single_results, pair_results, strict=True)
+            return {spec.name: single_output.shape for spec, single_output, pair_output in shapes if pair_output.shape == (2, *single_output.shape)}
     return {}
 
 
-def _with_rows(content: bytes, squeezed: dict[str, tuple[int, ...]]) -> bytes:
+def _restore_batch_axis(content: bytes, squeezed: dict[str, tuple[int, ...]]) -> bytes:
     """The model with the axis of rows in these outputs."""
     model = ModelProto.FromString(content)
     graph = model.graph
     for info in (info for info in graph.output if info.name in squeezed):
-        inner, shape = _unused_name(graph, f"{info.name}.squeezed"), _unused_name(graph, f"{info.name}.shape")
+        squeezed_name, shape = _unused_name(graph, f"{info.name}.squeezed"), _unused_name(graph, f"{info.name}.shape")
         for names in (names for node in all_nodes(graph.node) for names in (node.input, node.output)):
-            names[:] = [inner if name == info.name else name for name in names]
+            names[:] = [squeezed_name if name == info.name else name for name in names]
         graph.node.append(helper.make_node("Constant", [], [shape], value=numpy_helper.from_array(np.array([-1, *squeezed[info.name]], np.int64))))
-        graph.node.append(helper.make_node("Reshape", [inner, shape], [info.name]))
+        graph.node.append(helper.make_node("Reshape", [squeezed_name, shape], [info.name]))
         info.type.CopyFrom(helper.make_tensor_type_proto(info.type.tensor_type.elem_type, [None, *squeezed[info.name]]))
     del graph.value_info[:]
-    need_opset(model)
+    ensure_standard_opset(model)
     return bytes(model.SerializeToString(deterministic=True))
 
 
-def _unused_name(graph: GraphProto, wanted: str) -> str:
+def _unused_name(graph: GraphProto, candidate: str) -> str:
     used = {name for node in all_nodes(graph.node) for name in node.output} | {each.name for each in (*graph.input, *graph.initializer)}
-    while wanted in used:
-        wanted += "_"
-    return wanted
+    while candidate in used:
+        candidate += "_"
+    return candidate
 
 
-def _described(export: Export, model: ModelProto, session: TrialSession) -> Export:
+def _describe_outputs(export: Export, model: ModelProto, session: ProbeSession) -> Export:
     signature, notes = _with_classes(_with_label(export.signature, model.graph), session.metadata.get("classes"))
-    first = signature.inputs[0]
+    first_input = signature.inputs[0]
     if not signature.features and (text := session.metadata.get("features")) is not None:
         try:
-            signature = replace(signature, features=listed_names(_literal(text), text, first.shape, 1, f"input {first.name!r}"))
+            signature = replace(signature, features=validate_names(_parse_literal(text), text, first_input.shape, 1, f"input {first_input.name!r}"))
         except ValueError as error:
             notes.append(f"the metadata `features` is not used, so columns are taken in the order in which they come: {error}")
     if signature.classes:
         signature = replace(signature, probabilities=gives_probabilities(model, session, signature))
     if not signature.batches:
-        signature = replace(signature, one_by_one=_one_by_one(model, session, signature))
-        notes += [_ONE_BY_ONE] if signature.one_by_one and first.shape[0] < 0 else []
+        signature = replace(signature, one_by_one=_needs_single_rows(model, session, signature))
+        notes += [_ONE_BY_ONE_NOTE] if signature.one_by_one and first_input.shape[0] < 0 else []
     return replace(export, signature=signature, notes=tuple(notes) or UNSET)
 
 
 def _with_classes(signature: Signature, text: str | None) -> tuple[Signature, list[str]]:
     """(with the classes that the metadata's text names, or else the model's own labels; notes for the user)."""
-    label, own = signature.label, signature.label.values if signature.label else ()
+    label, model_labels = signature.label, signature.label.values if signature.label else ()
     if label and label.output == signature.outputs[0].name:
         notes = [] if text is None else ["the metadata `classes` is not used, as the model gives no score for each class"]
         return replace(signature, classes=()), notes
-    unnamed = replace(signature, classes=own)
+    fallback_signature = replace(signature, classes=model_labels)
     if text is None:
-        return unnamed, []
+        return fallback_signature, []
     try:
-        scores, listed = class_output(_literal(text), signature.outputs, settled=bool(label))
-        classes = listed_names(listed, text, scores.shape, -1, f"output {scores.name!r}")
+        scores, declared_names = find_class_output(_parse_literal(text), signature.outputs, first_has_scores=bool(label))
+        classes = validate_names(declared_names, text, scores.shape, -1, f"output {scores.name!r}")
     except ValueError as error:
-        otherwise = "answers have the model's own labels" if own else "answers are numbers"
-        return unnamed, [f"the metadata `classes` is not used, so {otherwise}: {error}"]
+        consequence = "answers have the model's own labels" if model_labels else "answers are numbers"
+        return fallback_signature, [f"the metadata `classes` is not used, so {consequence}: {error}"]
     if scores != signature.outputs[0]:  # the label is that of another output
-        return replace(signature, outputs=with_first(scores, signature.outputs), classes=classes, label=UNSET), []
-    if classes != own and set(classes) == set(own):
-        return unnamed, ["the metadata `classes` is not used: it has the model's own labels in another order"]
+        return replace(signature, outputs=move_to_front(scores, signature.outputs), classes=classes, label=UNSET), []
+    if classes != model_labels and set(classes) == set(model_labels):
+        return fallback_signature, ["the metadata `classes` is not used: it has the model's own labels in another order"]
     return replace(signature, classes=classes), []
 
 
 def _with_label(signature: Signature, graph: GraphProto) -> Signature:
     """With the model's one label, and with its scores as the first output if there is one for each value of the label."""
-    whole = (spec for spec in signature.outputs if not spec.datatype.startswith(("FP", "BOOL")) and spec.shape[1:] in ((), (1,)))
-    labels = [label for spec in whole if (label := _label(graph, spec.name))]
+    scalar_outputs = (spec for spec in signature.outputs if not spec.datatype.startswith(("FP", "BOOL")) and spec.shape[1:] in ((), (1,)))
+    labels = [label for spec in scalar_outputs if (label := _find_label(graph, spec.name))]
     if len(labels) != 1:
         return signature
     (label,) = labels
     matrices = [spec for spec in signature.outputs if spec.datatype.startswith("FP") and len(spec.shape) == 2 and spec.shape[1] > 1]
-    fitting = [spec for spec in matrices if len(label.values) in (0, spec.shape[1])]
-    if not fitting:
+    matching = [spec for spec in matrices if len(label.values) in (0, spec.shape[1])]
+    if not matching:
         return replace(signature, label=label) if label.values and label.output == signature.outputs[0].name else signature
     if not label.values and len(signature.outputs) > 2:  # a bare ArgMax does not say that its output is the one with the classes
         return signature
-    deciding = _origins(graph, label.output)
-    scores = next((spec for spec in fitting if deciding & _origins(graph, spec.name)), None)
-    if scores is None and not (label.values and len(fitting) == 1):
+    label_origins = _score_origins(graph, label.output)
+    scores = next((spec for spec in matching if label_origins & _score_origins(graph, spec.name)), None)
+    if scores is None and not (label.values and len(matching) == 1):
         return signature
-    scores = scores or fitting[0]
+    scores = scores or matching[0]
     values = label.values or tuple(map(str, range(scores.shape[1])))
-    return replace(signature, outputs=with_first(scores, signature.outputs), label=replace(label, values=values))
+    return replace(signature, outputs=move_to_front(scores, signature.outputs), label=replace(label, values=values))
 
 
-def _origins(graph: GraphProto, name: str) -> set[str]:
+def _score_origins(graph: GraphProto, name: str) -> set[str]:
     """The tensors from which this one follows without a change of the best class, and the other outputs of their operators."""
-    nodes = list(sources(graph, name, _KEEPING_BEST))
-    origins = {name, *(each for node in nodes for each in node.output), *(node.input[0] for node in nodes if node.op_type in _KEEPING_BEST)}
-    looks_up = nodes and nodes[-1].op_type in ("ArrayFeatureExtractor", "Gather")
-    return origins | _origins(graph, nodes[-1].input[1]) if looks_up else origins
+    nodes = list(producer_chain(graph, name, _ARGMAX_PRESERVING_OPS))
+    origins = {
+        name,
+        *(each for node in nodes for each in node.output),
+        *(node.input[0] for node in nodes if node.op_type in _ARGMAX_PRESERVING_OPS),
+    }
+    is_lookup = nodes and nodes[-1].op_type in ("ArrayFeatureExtractor", "Gather")
+    return origins | _score_origins(graph, nodes[-1].input[1]) if is_lookup else origins
 
 
-def gives_probabilities(model: ModelProto, session: TrialSession, signature: Signature) -> bool:
+def gives_probabilities(model: ModelProto, session: ProbeSession, signature: Signature) -> bool:
     """Whether the scores come from a softmax or a sigmoid, or are a distribution for every row of a trial."""
     name = signature.outputs[0].name
     if not signature.outputs[0].datatype.startswith("FP"):
         return False
-    if any(node.op_type in ("Softmax", "Sigmoid") for node in sources(model.graph, name)):
+    if any(node.op_type in ("Softmax", "Sigmoid") for node in producer_chain(model.graph, name)):
         return True
-    at, tried = [spec.name for spec in session.outputs].index(name), []
+    output_index, sampled_scores = [spec.name for spec in session.outputs].index(name), []
     for seed in range(3):
         with suppress(ConfigError):
-            tried.append(session.run(drawn_inputs(session, ROWS if signature.batches else 1, seed, signature.trial_length))[at])
-    rows = [row for scores in tried for row in scores.reshape(-1, len(signature.classes)) if np.isfinite(row).all()]
+            sampled_scores.append(
+                session.run(random_inputs(session, PROBE_ROWS if signature.batches else 1, seed, signature.trial_length))[output_index]
+            )
+    rows = [row for scores in sampled_scores for row in scores.reshape(-1, len(signature.classes)) if np.isfinite(row).all()]
     return bool(rows) and are_probabilities(np.array(rows))
 
 
-def _one_by_one(model: ModelProto, session: TrialSession, signature: Signature) -> bool:
+def _needs_single_rows(model: ModelProto, session: ProbeSession, signature: Signature) -> bool:
     """Whether the model takes one row only, or has an answer for each row that depends on the other rows of the request."""
-    firsts = {spec.shape[:1] for spec in signature.inputs}
-    if firsts != {(-1,)}:
-        return (1,) in firsts and firsts <= {(1,), (-1,)}
+    first_axes = {spec.shape[:1] for spec in signature.inputs}
+    if first_axes != {(-1,)}:
+        return (1,) in first_axes and first_axes <= {(1,), (-1,)}
     operators = {node.op_type for node in all_nodes(model.graph.node)}
     takes_tokens = any(spec.shape in ((-1, -1), (-1, 1)) and "INT" in spec.datatype for spec in signature.inputs)
     is_transformer = takes_tokens and not operators.isdisjoint({"Softmax", "Attention"})  # its first axis is time if its rows affect each other
-    if (operators & _STEPPING or is_transformer) and "DynamicQuantizeLinear" not in operators:
+    if (operators & _SEQUENCE_OPS or is_transformer) and "DynamicQuantizeLinear" not in operators:
         return False
     try:
-        runs = {rows: session.run(drawn_inputs(session, rows, 0, signature.trial_length)) for rows in (1, 2)}
+        runs = {rows: session.run(random_inputs(session, rows, 0, signature.trial_length)) for rows in (1, 2)}
     except ConfigError:
         return False
-    for_each = all(result.shape[:1] == (rows,) for rows, results in runs.items() for result in results)
-    return for_each and not independent_rows(session, signature.trial_length)
+    has_output_per_row = all(result.shape[:1] == (rows,) for rows, results in runs.items() for result in results)
+    return has_output_per_row and not has_independent_rows(session, signature.trial_length)

@@ -13,15 +13,15 @@ from onnx import TensorProto
 from fog_common.errors import ConfigError, Refused
 from fog_common.ids import is_id
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.data.anomalies import ANOMALY, SCORE
+from fog_common.wire.data.anomalies import ANOMALY_OUTPUT, SCORE_OUTPUT
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.tensors import Buffer
-from fog_common.wire.types import FEW, MANY
-from fog_learning.core.arrays import Array, Arrays, widened
+from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS
+from fog_learning.core.arrays import Array, Arrays, to_float64
 from fog_learning.core.model_card import (
     anomaly_threshold,
+    check_no_missing_blocks,
     check_shapes,
-    check_whole,
     class_names,
     joint_spec,
     node_inputs,
@@ -30,17 +30,17 @@ from fog_learning.core.model_card import (
     source_inputs,
 )
 from fog_learning.job.registry_model import card_learner
-from fog_learning.models import is_own, resolve_model
+from fog_learning.models import is_custom_model, resolve_model
 from fog_learning.models.layers import Shape
-from fog_learning.models.pretrained.specs import is_network
+from fog_learning.models.pretrained.specs import is_full_pretrained_network
 from fog_learning.models.spec import ModelSpec
-from fog_learning.serving.export.graph import INPUT, BlockModel, GraphWriter, rows_info
-from fog_learning.serving.export.heads import side_models
-from fog_learning.serving.export.scale import write_input, write_output
-from fog_learning.serving.export.zoo import joint_flops, write_blocks, write_joint
+from fog_learning.serving.export.graph import INPUT, BlockModel, GraphWriter, batched_value_info
+from fog_learning.serving.export.heads import build_side_heads
+from fog_learning.serving.export.scale import write_output, write_scaled_input
+from fog_learning.serving.export.zoo import joint_flops, write_blocks, write_joint_model
 
 
-def write_scores(writer: GraphWriter, scaled: str, reconstructed: str, shape: Shape, threshold: float) -> None:
+def write_anomaly_scores(writer: GraphWriter, scaled: str, reconstructed: str, shape: Shape, threshold: float) -> None:
     """End the graph with the outputs SCORE and ANOMALY. scaled: the model's inputs, (B, *shape). reconstructed: its outputs.
 
     The graph keeps no borders, because its end needs the inputs, which would have to cross every cut.
@@ -50,14 +50,14 @@ def write_scores(writer: GraphWriter, scaled: str, reconstructed: str, shape: Sh
     value = writer.node("Cast", [writer.node("Sub", pair, "_score.errors")], "_score.wide", to=TensorProto.DOUBLE)
     value = writer.node("Mul", [value, value], "_score.squares")
     value = writer.node("ReduceMean", [value, writer.constant("_score.places", [2], np.int64)], "_score.columns", keepdims=0)
-    writer.node("ReduceMax", [value, writer.constant("_score.axis", [1], np.int64)], SCORE, keepdims=0)
-    normal = writer.node("LessOrEqual", [SCORE, writer.constant("_score.threshold", threshold, np.float64)], "_score.normal")
-    writer.node("Not", [normal], ANOMALY)
-    writer.graph.output.extend([rows_info(SCORE, TensorProto.DOUBLE, ()), rows_info(ANOMALY, TensorProto.BOOL, ())])
-    writer.borders.clear()
+    writer.node("ReduceMax", [value, writer.constant("_score.axis", [1], np.int64)], SCORE_OUTPUT, keepdims=0)
+    normal = writer.node("LessOrEqual", [SCORE_OUTPUT, writer.constant("_score.threshold", threshold, np.float64)], "_score.normal")
+    writer.node("Not", [normal], ANOMALY_OUTPUT)
+    writer.graph.output.extend([batched_value_info(SCORE_OUTPUT, TensorProto.DOUBLE, ()), batched_value_info(ANOMALY_OUTPUT, TensorProto.BOOL, ())])
+    writer.cut_points.clear()
 
 
-SUBJECT: Final = "the file"
+ERROR_SUBJECT: Final = "the file"
 """Errors call the result so."""
 ModuleWriter = Callable[[GraphWriter, str, ModelSpec, Buffer], tuple[str, int]]
 """(writer, name of the scaled rows, spec, result) -> (name of the output, FLOPs of a row): adds the blocks of a user's own module."""
@@ -66,73 +66,75 @@ JointWriter = Callable[[GraphWriter, list[str], ModelSpec, Mapping[str, Inputs],
 """The same over several sources: (writer, their scaled rows, spec, their inputs, result) -> (name of the output, FLOPs of a row)."""
 
 
-def result_model(
-    content: Buffer, card: ModelCard | None = None, write_module: ModuleWriter | None = None, write_sources: JointWriter | None = None
+def build_result_model(
+    content: Buffer, card: ModelCard | None = None, write_module: ModuleWriter | None = None, write_multi_source: JointWriter | None = None
 ) -> BlockModel:
     """The model of a result. card: replaces that of the file.
 
     ConfigError: not a result, blocks are missing, card and weights do not fit. Refused: a user's own module without its writer, or a Learner.
     """
-    card, inputs = read_card(SUBJECT, content, card)
+    card, inputs = read_card(ERROR_SUBJECT, content, card)
     if (learner := card_learner(card)) is not None:
-        raise Refused(f"{SUBJECT} is the result of the Learner {learner.reference}, which only a node with its code and torch can export")
-    if len(card.sources) > FEW or not all(map(is_id, card.sources)):
-        raise ConfigError(f"{SUBJECT} may have {FEW} sources, with names of lower-case letters, digits and -")
+        raise Refused(f"{ERROR_SUBJECT} is the result of the Learner {learner.reference}, which only a node with its code and torch can export")
+    if len(card.sources) > MAX_ITEMS or not all(map(is_id, card.sources)):
+        raise ConfigError(f"{ERROR_SUBJECT} may have {MAX_ITEMS} sources, with names of lower-case letters, digits and -")
     writer, arrays, heads = GraphWriter(), Arrays.decode(content), {}
-    if sources := source_inputs(SUBJECT, card, inputs, ""):
-        values, features = [write_input(writer, name, [each]) for name, each in sources.items()], next(iter(sources.values())).features
-        if is_own(card.model) and write_sources is not None:
+    if sources := source_inputs(ERROR_SUBJECT, card, inputs, ""):
+        values, features = [write_scaled_input(writer, name, [each]) for name, each in sources.items()], next(iter(sources.values())).features
+        if is_custom_model(card.model) and write_multi_source is not None:
             spec = resolve_model(card.model, inputs.shape, card.outputs)
-            value, flops = write_sources(writer, values, spec, sources, content)
+            value, flops = write_multi_source(writer, values, spec, sources, content)
         else:
-            joint = joint_spec(SUBJECT, card, sources, arrays)
-            value, flops, spec = write_joint(writer, values, joint, _float32(arrays)), joint_flops(joint), joint.whole
+            joint = joint_spec(ERROR_SUBJECT, card, sources, arrays)
+            value, flops, spec = write_joint_model(writer, values, joint, _cast_to_float32(arrays)), joint_flops(joint), joint.full_model
     else:
         (spec, inputs), features = served_model(card, inputs), inputs.features
-        value = scaled = write_input(writer, INPUT, _scales(card, inputs), card.scale == "per_node")
+        value = scaled = write_scaled_input(writer, INPUT, _input_scales(card, inputs), card.scale == "per_node")
         if spec.input_shape != inputs.shape:
-            raise ConfigError(f"{SUBJECT}: its model takes examples of shape {spec.input_shape}, its rows have {inputs.shape}")
+            raise ConfigError(f"{ERROR_SUBJECT}: its model takes examples of shape {spec.input_shape}, its rows have {inputs.shape}")
         if not spec.factory:
-            check_whole(SUBJECT, card, spec, arrays)
-            check_shapes(SUBJECT, spec, spec.parameter_shapes(), arrays)
-            weights = _float32(arrays)
+            check_no_missing_blocks(ERROR_SUBJECT, card, spec, arrays)
+            check_shapes(ERROR_SUBJECT, spec, spec.parameter_shapes(), arrays)
+            weights = _cast_to_float32(arrays)
             value, flops = write_blocks(writer, value, spec, weights), sum(facts.flops for facts in spec.facts())
-            heads = side_models(spec, writer.borders, weights)
+            heads = build_side_heads(spec, writer.cut_points, weights)
         elif write_module is None:
-            kind = "a network of transformers" if is_network(spec) else "a custom module"
+            kind = "a network of transformers" if is_full_pretrained_network(spec) else "a custom module"
             raise Refused(f"model {spec.factory} is {kind}, which only a node with torch can export")
         else:
             value, flops = write_module(writer, value, spec, content)
-    threshold = None if sources else anomaly_threshold(SUBJECT, card, spec)
-    if (threshold is None and not 0 < spec.classes <= MANY) or len(writer.borders) > FEW:
-        raise ConfigError(f"{SUBJECT} has {spec.classes} outputs and {len(writer.borders)} blocks; allowed are 1 to {MANY} and {FEW}")
+    threshold = None if sources else anomaly_threshold(ERROR_SUBJECT, card, spec)
+    if (threshold is None and not 0 < spec.classes <= MAX_FLEET_ITEMS) or len(writer.cut_points) > MAX_ITEMS:
+        raise ConfigError(
+            f"{ERROR_SUBJECT} has {spec.classes} outputs and {len(writer.cut_points)} blocks; allowed are 1 to {MAX_FLEET_ITEMS} and {MAX_ITEMS}"
+        )
     if heads and (card.loss != "cross_entropy" or inputs.target_shift):
-        raise ConfigError(f"{SUBJECT} has side heads, which only a classifier can have")
+        raise ConfigError(f"{ERROR_SUBJECT} has side heads, which only a classifier can have")
     if threshold is None:
         write_output(writer, value, inputs, spec.classes)
     else:
-        write_scores(writer, scaled, value, inputs.shape, threshold)
+        write_anomaly_scores(writer, scaled, value, inputs.shape, threshold)
     if classes := class_names(msgspec.structs.replace(card, outputs=spec.classes), inputs):
         classes += tuple(map(str, range(len(classes), spec.classes)))  # model.classes may exceed those of the data
     media = () if sources else (("image", inputs.image), ("text", inputs.text))
     for key, names in (("classes", classes), ("features", features), ("windows", inputs.windows), *media):
         if names:
             writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(names).decode())
-    return BlockModel(writer.proto, writer.borders, flops, writer.block_flops, heads)
+    return BlockModel(writer.proto, writer.cut_points, flops, writer.block_flops, heads)
 
 
-def _scales(card: ModelCard, inputs: Inputs) -> list[Inputs]:
+def _input_scales(card: ModelCard, inputs: Inputs) -> list[Inputs]:
     """The job's one scale, or that of each node."""
     if card.scale != "per_node":
-        return [node_inputs(SUBJECT, card, inputs, "")]
+        return [node_inputs(ERROR_SUBJECT, card, inputs, "")]
     if not card.scales:
         raise ConfigError(f"each node of {card.job} scaled its data separately (data.scale: per_node), and none has shared its scale")
-    return [node_inputs(SUBJECT, card, inputs, node) for node in card.scales]
+    return [node_inputs(ERROR_SUBJECT, card, inputs, node) for node in card.scales]
 
 
-def _float32(arrays: Mapping[str, Array]) -> dict[str, Array]:
+def _cast_to_float32(arrays: Mapping[str, Array]) -> dict[str, Array]:
     with np.errstate(all="ignore"):
-        weights = {name: array if array.dtype == np.float32 else widened(array).astype(np.float32) for name, array in arrays.items()}
-    if broken := next((name for name, array in weights.items() if not np.isfinite(array).all()), None):
-        raise ConfigError(f"{SUBJECT}: {broken} is not finite in float32; train the model again, with a lower learning rate")
+        weights = {name: array if array.dtype == np.float32 else to_float64(array).astype(np.float32) for name, array in arrays.items()}
+    if non_finite := next((name for name, array in weights.items() if not np.isfinite(array).all()), None):
+        raise ConfigError(f"{ERROR_SUBJECT}: {non_finite} is not finite in float32; train the model again, with a lower learning rate")
     return weights

@@ -14,12 +14,12 @@ import numpy as np
 from onnx import ModelProto, TensorProto, helper, numpy_helper
 
 from fog_common.errors import ConfigError
-from fog_common.wire.data.inputs import PERIODS_S, InputColumn, Inputs, Scale
+from fog_common.wire.data.inputs import TIME_PERIODS_S, InputColumn, Inputs, Scale
 from fog_learning.core.model_card import needs_float64
 from fog_learning.data.requests.served_columns import served_columns
-from fog_learning.serving.export.graph import OUTPUT, GraphWriter, rows_info
+from fog_learning.serving.export.graph import OUTPUT, GraphWriter, batched_value_info
 
-WORDS: Final = "words"
+STRING_INPUT: Final = "words"
 """The input of strings."""
 ML_DOMAIN, ML_OPSET = "ai.onnx.ml", 2
 
@@ -27,37 +27,37 @@ ML_DOMAIN, ML_OPSET = "ai.onnx.ml", 2
 def write_columns(writer: GraphWriter, name: str, columns: Sequence[InputColumn]) -> str:
     """Add the inputs that `Signature.columns` describes; the name of the encoded rows, in float64. name: of the input of numbers."""
     writer.proto.metadata_props.add(key="columns", value=msgspec.json.encode(served_columns(columns)).decode())
-    numbers = [at for at, column in enumerate(columns) if column.kind != "word"]
-    times, words = ([at for at, column in enumerate(columns) if column.kind == kind] for kind in ("time", "word"))
+    numeric_columns = [index for index, column in enumerate(columns) if column.kind != "word"]
+    time_columns, word_columns = ([index for index, column in enumerate(columns) if column.kind == kind] for kind in ("time", "word"))
     parts, origins = [], []  # tensors, and for each of their columns the raw one that it encodes; -1: the seconds of a time, which are dropped
-    if numbers:
-        parts.append(filled := _filled(writer, name, [columns[at] for at in numbers]))
-        origins += [-1 if columns[at].kind == "time" else at for at in numbers]
-        if times:
-            parts.append(_phases(writer, filled, np.searchsorted(numbers, times).tolist()))
-    if words:
+    if numeric_columns:
+        parts.append(filled := _write_filled_input(writer, name, [columns[index] for index in numeric_columns]))
+        origins += [-1 if columns[index].kind == "time" else index for index in numeric_columns]
+        if time_columns:
+            parts.append(_write_time_phases(writer, filled, np.searchsorted(numeric_columns, time_columns).tolist()))
+    if word_columns:
         writer.proto.opset_import.append(helper.make_opsetid(ML_DOMAIN, ML_OPSET))
-        writer.graph.input.append(rows_info(WORDS, TensorProto.STRING, (len(words),)))
-        parts += [_one_hot(writer, place, columns[at].words) for place, at in enumerate(words)]
-    origins += [at for at in (*times, *words) for _ in range(columns[at].width)]
-    order = np.argsort(origins, kind="stable")[len(times) :]
+        writer.graph.input.append(batched_value_info(STRING_INPUT, TensorProto.STRING, (len(word_columns),)))
+        parts += [_write_one_hot(writer, position, columns[index].words) for position, index in enumerate(word_columns)]
+    origins += [index for index in (*time_columns, *word_columns) for _ in range(columns[index].width)]
+    order = np.argsort(origins, kind="stable")[len(time_columns) :]
     joined = writer.node("Concat", parts, f"{name}.parts", axis=1)
     return writer.node("Gather", [joined, writer.constant(f"{name}.order", order, np.int64)], f"{name}.encoded", axis=1)
 
 
-def _filled(writer: GraphWriter, name: str, columns: Sequence[InputColumn]) -> str:
-    writer.graph.input.append(rows_info(name, TensorProto.DOUBLE, (len(columns),)))
+def _write_filled_input(writer: GraphWriter, name: str, columns: Sequence[InputColumn]) -> str:
+    writer.graph.input.append(batched_value_info(name, TensorProto.DOUBLE, (len(columns),)))
     if all(column.fill is None for column in columns):
         return name
     fills = writer.constant(f"{name}.fills", [nan if column.fill is None else column.fill for column in columns], np.float64)
     return writer.node("Where", [writer.node("IsNaN", [name], f"{name}.missing"), fills, name], f"{name}.filled")
 
 
-def _phases(writer: GraphWriter, numbers: str, places: Sequence[int]) -> str:
+def _write_time_phases(writer: GraphWriter, numeric_input: str, positions: Sequence[int]) -> str:
     """The cosine is a shifted sine, because older releases of onnxruntime have no Cos in float64."""
-    periods = np.tile(np.repeat(PERIODS_S, 2), len(places))
+    periods = np.tile(np.repeat(TIME_PERIODS_S, 2), len(positions))
     value = writer.node(
-        "Gather", [numbers, writer.constant("_time.places", np.repeat(places, 2 * len(PERIODS_S)), np.int64)], "_time.seconds", axis=1
+        "Gather", [numeric_input, writer.constant("_time.places", np.repeat(positions, 2 * len(TIME_PERIODS_S)), np.int64)], "_time.seconds", axis=1
     )
     value = writer.node("Mod", [value, writer.constant("_time.periods", periods, np.float64)], "_time.within", fmod=1)
     value = writer.node("Mul", [value, writer.constant("_time.speeds", tau / periods, np.float64)], "_time.angles")
@@ -65,10 +65,12 @@ def _phases(writer: GraphWriter, numbers: str, places: Sequence[int]) -> str:
     return writer.node("Sin", [value], "_time.phases")
 
 
-def _one_hot(writer: GraphWriter, place: int, words: Sequence[str]) -> str:
-    name, codes = f"_word{place}", list(range(len(words)))
-    value = writer.node("Gather", [WORDS, writer.constant(f"{name}.place", [place], np.int64)], f"{name}.text", axis=1)
-    value = writer.node("LabelEncoder", [value], f"{name}.code", domain=ML_DOMAIN, keys_strings=list(words), values_int64s=codes, default_int64=-1)
+def _write_one_hot(writer: GraphWriter, position: int, vocabulary: Sequence[str]) -> str:
+    name, codes = f"_word{position}", list(range(len(vocabulary)))
+    value = writer.node("Gather", [STRING_INPUT, writer.constant(f"{name}.place", [position], np.int64)], f"{name}.text", axis=1)
+    value = writer.node(
+        "LabelEncoder", [value], f"{name}.code", domain=ML_DOMAIN, keys_strings=list(vocabulary), values_int64s=codes, default_int64=-1
+    )
     value = writer.node("Equal", [value, writer.constant(f"{name}.codes", codes, np.int64)], f"{name}.equal")
     return writer.node("Cast", [value], f"{name}.hot", to=TensorProto.DOUBLE)
 
@@ -77,43 +79,43 @@ SCALE_INPUTS: Final = ("shift", "divide")
 """The further inputs of a graph with `Signature.own_scale`."""
 
 
-def write_input(writer: GraphWriter, name: str, scales: Sequence[Inputs], own_scale: bool = False) -> str:
-    """Add an input of raw rows; the name of the scaled rows, in float32. scales: one, or with `own_scale` that of each node."""
+def write_scaled_input(writer: GraphWriter, name: str, scales: Sequence[Inputs], per_node_scale: bool = False) -> str:
+    """Add an input of raw rows; the name of the scaled rows, in float32. scales: one, or with `per_node_scale` that of each node."""
     inputs = scales[0]
     if inputs.columns:
         value = write_columns(writer, name, inputs.columns)
     else:
-        wide = any(map(needs_float64, scales))
-        writer.graph.input.append(rows_info(name, TensorProto.DOUBLE if wide else TensorProto.FLOAT, inputs.shape))
-        value = name if wide else writer.node("Cast", [name], f"{name}.wide", to=TensorProto.DOUBLE)
-    columns = (-1, *(1,) * (len(inputs.shape) - 1))
+        is_float64 = any(map(needs_float64, scales))
+        writer.graph.input.append(batched_value_info(name, TensorProto.DOUBLE if is_float64 else TensorProto.FLOAT, inputs.shape))
+        value = name if is_float64 else writer.node("Cast", [name], f"{name}.wide", to=TensorProto.DOUBLE)
+    broadcast_shape = (-1, *(1,) * (len(inputs.shape) - 1))
     for op, key in zip(("Sub", "Div"), SCALE_INPUTS, strict=True):
-        if own_scale:
+        if per_node_scale:
             writer.graph.input.append(helper.make_tensor_value_info(key, TensorProto.DOUBLE, [f"{key}_columns"]))
-            numbers = writer.node("Reshape", [key, writer.constant(f"{name}.{key}.shape", columns, np.int64)], f"{name}.{key}")
+            operand = writer.node("Reshape", [key, writer.constant(f"{name}.{key}.shape", broadcast_shape, np.int64)], f"{name}.{key}")
         else:
-            numbers = writer.constant(f"{name}.{key}", np.reshape(getattr(inputs, key), columns), np.float64)
-        value = writer.node(op, [value, numbers], f"{name}.{op.lower()}")
+            operand = writer.constant(f"{name}.{key}", np.reshape(getattr(inputs, key), broadcast_shape), np.float64)
+        value = writer.node(op, [value, operand], f"{name}.{op.lower()}")
     return writer.node("Cast", [value], f"{name}.scaled", to=TensorProto.FLOAT)
 
 
 def write_output(writer: GraphWriter, value: str, inputs: Inputs, outputs: int) -> None:
     """End the graph and its last block: (B, outputs) scores in float32, or scaled targets in float64. ConfigError if their scale does not fit."""
-    element = TensorProto.FLOAT
+    element_type = TensorProto.FLOAT
     if inputs.target_shift or inputs.target_divide:
         if {len(inputs.target_shift), len(inputs.target_divide)} != {outputs}:
             raise ConfigError(f"the scale of the model's targets is not that of its {outputs} outputs")
-        element = TensorProto.DOUBLE
-        value = writer.node("Cast", [value], "_target.wide", to=element)
+        element_type = TensorProto.DOUBLE
+        value = writer.node("Cast", [value], "_target.wide", to=element_type)
         value = writer.node("Mul", [value, writer.constant("_target.divide", inputs.target_divide, np.float64)], "_target.mul")
         value = writer.node("Add", [value, writer.constant("_target.shift", inputs.target_shift, np.float64)], "_target.add")
     name = f"{OUTPUT}_" if any(info.name == OUTPUT for info in writer.graph.input) else OUTPUT  # a source may have this name
-    output = rows_info(writer.node("Identity", [value], name), element, (outputs,))
+    output = batched_value_info(writer.node("Identity", [value], name), element_type, (outputs,))
     writer.graph.output.append(output)
-    writer.borders[next(reversed(writer.borders))] = output
+    writer.cut_points[next(reversed(writer.cut_points))] = output
 
 
-def bake_scale(content: bytes, scale: Scale) -> bytes:
+def embed_scale(content: bytes, scale: Scale) -> bytes:
     """The file of an export with `Signature.own_scale`, with one node's numbers in place of its further inputs.
 
     ConfigError for another file, or numbers that do not fit its rows.

@@ -11,9 +11,9 @@ from fog_common.wire.data.media import DeclaredImage, SoundInput
 from fog_learning.core.arrays import Array
 from fog_learning.serving.inference.media import unscaled_pixels
 
-NOISE_REACH: Final = 10.0
+MAX_NOISE_MAGNITUDE: Final = 10.0
 """torch.randn stays below it, so a made-up example within it says nothing."""
-MARGIN: Final = 64
+AUGMENTATION_MARGIN: Final = 64
 """Grey levels by which augmentation may leave the range."""
 MIN_CORRELATION: Final = 0.5
 """Of neighbouring pixels in a photo. In noise it is 0."""
@@ -21,45 +21,45 @@ MIN_CORRELATION: Final = 0.5
 
 def check_scale(declared: DeclaredImage | SoundInput, example: Array) -> None:
     """Raise ConfigError if these rows of the module's input contradict the declaration."""
-    if (text := _contradiction(declared, example, "the example input")) is not None:
+    if (text := _find_contradiction(declared, example, "the example input")) is not None:
         raise ConfigError(f"{text}. If your loop scales the batches itself, give an example_input as the module gets it")
 
 
 def batch_notes(declared: DeclaredImage | SoundInput, batch: Array) -> list[str]:
     """Return a note if a training batch contradicts the declaration. That is no error, because the user's loop may scale it."""
-    text = _contradiction(declared, batch, "a batch of train_loader")
+    text = _find_contradiction(declared, batch, "a batch of train_loader")
     return [] if text is None else [f"{text}, unless your loop scales the batches itself"]
 
 
-def _contradiction(declared: DeclaredImage | SoundInput, rows: Array, source: str) -> str | None:
+def _find_contradiction(declared: DeclaredImage | SoundInput, rows: Array, source: str) -> str | None:
     """Zeros and noise contradict nothing, unless the noise is far too large."""
     values = np.nan_to_num(rows[:8].astype(np.float64))
     low, high = declared.value_range
     kind, evidence = "image" if isinstance(declared, DeclaredImage) else "sound", None
     if not values.size or not np.ptp(values):
         return None
-    if np.abs(values).max() > NOISE_REACH * max(1.0, -low, high):
+    if np.abs(values).max() > MAX_NOISE_MAGNITUDE * max(1.0, -low, high):
         evidence = "has far larger values"
     elif isinstance(declared, DeclaredImage):
         evidence = _photo_evidence(declared, values)
-    elif high > 1 and np.abs(values).max() <= 1 and (values % 1).any() and _are_whole(values * 32768):
+    elif high > 1 and np.abs(values).max() <= 1 and (values % 1).any() and _are_integers(values * 32768):
         evidence = "has samples from -1 to 1"
     if evidence is None:
         return None
     keys = "scale, mean and std" if kind == "image" else "scale"
-    found = f"the declaration gives values from {low:.5g} to {high:.5g}, but {source} {evidence}"
-    return f"{kind}.scale: {found}; declare the {keys} with which the model is trained"
+    finding = f"the declaration gives values from {low:.5g} to {high:.5g}, but {source} {evidence}"
+    return f"{kind}.scale: {finding}; declare the {keys} with which the model is trained"
 
 
 def _photo_evidence(image: DeclaredImage, values: Array) -> str | None:
     pixels = np.stack([unscaled_pixels(row, image) for row in values])
     if not _look_like_photos(pixels):
         return None
-    if pixels.min() < -MARGIN or pixels.max() > 255 + MARGIN:
+    if pixels.min() < -AUGMENTATION_MARGIN or pixels.max() > 255 + AUGMENTATION_MARGIN:
         return "has values well outside that range"
-    if _are_whole(pixels):
+    if _are_integers(pixels):
         return None
-    if values.min() >= 0 and values.max() <= 1 and _are_whole(values * 255):
+    if values.min() >= 0 and values.max() <= 1 and _are_integers(values * 255):
         return "has pixels from 0 to 1"
     return "spans only a few grey levels of that range" if np.ptp(pixels) < 8 else None
 
@@ -72,5 +72,5 @@ def _look_like_photos(pixels: Array) -> bool:
     return enough_pixels and energy > 1e-6 and float((centred[..., 1:] * centred[..., :-1]).sum()) > MIN_CORRELATION * energy
 
 
-def _are_whole(values: Array) -> bool:
+def _are_integers(values: Array) -> bool:
     return bool(np.abs(values - np.round(values)).max() < 0.01)

@@ -14,47 +14,51 @@ import onnx
 from onnx import FunctionProto, GraphProto, ModelProto, NodeProto, SparseTensorProto, TensorProto, helper, inliner, numpy_helper
 
 from fog_common.errors import ConfigError
-from fog_learning.serving.export.graph import all_nodes, fed_inputs, parsed_model, protobuf_parts, subgraphs
-from fog_learning.serving.export.memory import live_bytes
-from fog_learning.serving.export.varying_outputs import MASKS
+from fog_learning.serving.export.graph import all_nodes, parse_model, required_inputs, subgraphs, walk_messages
+from fog_learning.serving.export.memory import peak_live_bytes
+from fog_learning.serving.export.varying_outputs import MASK_INPUT_INDEX
 
-_PASSING: Final = {"Identity", "Reshape", "Flatten", "Squeeze", "Unsqueeze", "Transpose", "Slice", "Split"}
+_STRING_PASS_THROUGH_OPS: Final = {"Identity", "Reshape", "Flatten", "Squeeze", "Unsqueeze", "Transpose", "Slice", "Split"}
 """Their outputs hold each string at most once."""
-_PICKING: Final = {"Gather", "ArrayFeatureExtractor"}
+_STRING_GATHER_OPS: Final = {"Gather", "ArrayFeatureExtractor"}
 """The same, if they pick one index."""
-_READING: Final = {"LabelEncoder", "OneHotEncoder", "CategoryMapper", "Equal", "Shape", "Size"}
+_STRING_LOOKUP_OPS: Final = {"LabelEncoder", "OneHotEncoder", "CategoryMapper", "Equal", "Shape", "Size"}
 
 
 def check_strings(content: bytes) -> None:
-    """content: has passed `screen`. ConfigError."""
+    """content: has passed `screen_model`. ConfigError."""
     graph = ModelProto.FromString(content).graph
-    strings = {info.name for info in fed_inputs(graph) if info.type.tensor_type.elem_type == TensorProto.STRING}
-    single = {tensor.name for tensor in graph.initializer if prod(tensor.dims) == 1}
+    strings = {info.name for info in required_inputs(graph) if info.type.tensor_type.elem_type == TensorProto.STRING}
+    scalar_constants = {tensor.name for tensor in graph.initializer if prod(tensor.dims) == 1}
     for outer, node in ((top, each) for top in graph.node for each in all_nodes([top])):
         if strings.isdisjoint(node.input):
             continue
-        standard = node.domain in ("", "ai.onnx", "ai.onnx.ml")
-        if standard and node is outer and (node.op_type in _PASSING or (node.op_type in _PICKING and node.input[1] in single)):
+        is_standard = node.domain in ("", "ai.onnx", "ai.onnx.ml")
+        if (
+            is_standard
+            and node is outer
+            and (node.op_type in _STRING_PASS_THROUGH_OPS or (node.op_type in _STRING_GATHER_OPS and node.input[1] in scalar_constants))
+        ):
             strings.update(node.output)
-        elif not (standard and node.op_type in _READING):
+        elif not (is_standard and node.op_type in _STRING_LOOKUP_OPS):
             raise ConfigError(
                 f"the model hands strings of a request to {node.op_type}, so a trial cannot show its cost; "
                 "a served model may only look strings up, as LabelEncoder and OneHotEncoder do"
             )
 
 
-MOST_VALUES: Final = 1 << 28
+MAX_TENSOR_ELEMENTS: Final = 1 << 28
 """Of one tensor: 1 GiB in float32."""
-MOST_NODES: Final = 100_000
+MAX_GRAPH_NODES: Final = 100_000
 """With all calls of functions expanded."""
-MOST_DEPTH: Final = 32
-MOST_ITERATIONS: Final = 10_000
+MAX_CALL_DEPTH: Final = 32
+MAX_ITERATIONS: Final = 10_000
 
 _DOMAINS: Final = {"": "", "ai.onnx": "", "ai.onnx.ml": "ai.onnx.ml"}
 _RUNTIME_DOMAINS: Final = ("ai.onnx", "com.microsoft", "com.ms", "org.pytorch")
 """A function in one of these could hide an operator of onnxruntime, which would run in its place."""
-_RANDOM: Final = {"RandomNormal", "RandomNormalLike", "RandomUniform", "RandomUniformLike", "Bernoulli", "Multinomial"}
-_SIZED_BY: Final = {
+_RANDOM_OPS: Final = {"RandomNormal", "RandomNormalLike", "RandomUniform", "RandomUniformLike", "Bernoulli", "Multinomial"}
+_SIZE_DECIDING_INPUTS: Final = {
     op: positions
     for positions, ops in (
         (slice(0, None), "ConstantOfShape Range If NonZero Unique StringSplit StringNormalizer ImageDecoder"),
@@ -70,42 +74,42 @@ _SIZED_BY: Final = {
     for op in ops.split()
 }
 """Operator -> its inputs whose values decide the size of its output or the work for it."""
-_KEEPING_ORDER: Final = {"Concat", "Add", "Min", "Max"}
-_HANDING_ON: Final = {"Identity", "Cast", "Gather", "Slice", "Reshape", "Squeeze", "Unsqueeze"}
+_MONOTONIC_OPS: Final = {"Concat", "Add", "Min", "Max"}
+_PASS_THROUGH_OPS: Final = {"Identity", "Cast", "Gather", "Slice", "Reshape", "Squeeze", "Unsqueeze"}
 """A larger count gives no smaller result, as any input of the former operators or as the first of the latter."""
 
 
-def screen(content: bytes) -> tuple[int, int]:
+def screen_model(content: bytes) -> tuple[int, int]:
     """Check a file; (bytes of its constants, most bytes of one row that are alive at once), as far as shapes can be inferred."""
-    model = parsed_model(content)
+    model = parse_model(content)
     if not (model.HasField("graph") and model.opset_import):
         raise ConfigError("the file is neither an ONNX model nor the result of a job, or it is not complete")
-    _check_parts(model)
+    _check_tensors_and_ops(model)
     try:
         onnx.checker.check_model(content)
         if model.functions:
             model = inliner.inline_local_functions(model)
         if model.functions:
             raise ConfigError("the model has functions of another opset than its own; export it with its functions inlined")
-        inputs = {info.name for info in fed_inputs(model.graph)}
-        final = {info.name for info in model.graph.output} - {name for node in all_nodes(model.graph.node) for name in node.input}
-        return _sizes(model, _check_flow(model.graph, inputs, {}, final, _Selections()))
+        inputs = {info.name for info in required_inputs(model.graph)}
+        final_outputs = {info.name for info in model.graph.output} - {name for node in all_nodes(model.graph.node) for name in node.input}
+        return _measure_sizes(model, _check_data_flow(model.graph, inputs, {}, final_outputs, _MaskTracker()))
     except (onnx.checker.ValidationError, onnx.shape_inference.InferenceError, RuntimeError, ValueError, TypeError, LookupError) as error:
         raise ConfigError(f"the file is not valid ONNX: {error}") from None
 
 
-def _check_parts(model: ModelProto) -> None:
+def _check_tensors_and_ops(model: ModelProto) -> None:
     functions = {(function.domain, function.name, function.overload): function for function in model.functions}
-    for part in protobuf_parts(model):
+    for part in walk_messages(model):
         if isinstance(part, TensorProto):
             if part.external_data or part.data_location != TensorProto.DEFAULT:
                 raise ConfigError(
                     f"tensor {part.name!r} of the model is external data, which would be read from the node's disk; "
                     "push the model where the package onnx is installed, or export it as one file (torch.onnx.export: external_data=False)"
                 )
-            _values(part.name, part.dims)
+            _checked_element_count(part.name, part.dims)
         elif isinstance(part, SparseTensorProto):
-            _values(part.values.name, part.dims)
+            _checked_element_count(part.values.name, part.dims)
         elif isinstance(part, FunctionProto):
             if not part.domain or str(part.domain).startswith(_RUNTIME_DOMAINS):
                 raise ConfigError(f"the model defines {part.name!r} in the reserved domain {part.domain!r}; export it with its functions inlined")
@@ -114,52 +118,56 @@ def _check_parts(model: ModelProto) -> None:
                 raise ConfigError(
                     f"the model has the custom operator {part.op_type!r} of domain {part.domain!r}; only those of standard ONNX may run"
                 )
-            if part.op_type in _RANDOM:
+            if part.op_type in _RANDOM_OPS:
                 raise ConfigError(f"the model draws random numbers ({part.op_type}), but a repeated request must get the same answer")
-    for count, _ in enumerate(_expanded(model.graph.node, functions, 0)):
-        if count == MOST_NODES:
-            raise ConfigError(f"the model has more than {MOST_NODES} operators")
+    for count, _ in enumerate(_expand_function_calls(model.graph.node, functions, 0)):
+        if count == MAX_GRAPH_NODES:
+            raise ConfigError(f"the model has more than {MAX_GRAPH_NODES} operators")
 
 
-def _expanded(nodes: Iterable[NodeProto], functions: Mapping[tuple[str, str, str], FunctionProto], depth: int) -> Iterator[NodeProto]:
-    if depth > MOST_DEPTH:
-        raise ConfigError(f"the model's functions call each other more than {MOST_DEPTH} deep")
+def _expand_function_calls(nodes: Iterable[NodeProto], functions: Mapping[tuple[str, str, str], FunctionProto], depth: int) -> Iterator[NodeProto]:
+    if depth > MAX_CALL_DEPTH:
+        raise ConfigError(f"the model's functions call each other more than {MAX_CALL_DEPTH} deep")
     for node in all_nodes(nodes):
         yield node
         if (function := functions.get((node.domain, node.op_type, node.overload))) is not None:
-            yield from _expanded(function.node, functions, depth + 1)
+            yield from _expand_function_calls(function.node, functions, depth + 1)
 
 
-class _Selections:
+class _MaskTracker:
     """Follows what masks select. The count of a selection may decide sizes for as long as the largest selection gives the largest ones."""
 
     def __init__(self) -> None:
         self._selected: set[str] = set()
         self._counts: set[str] = set()
 
-    def loses_bound(self, node: NodeProto, masks: bool) -> bool:
+    def loses_bound(self, node: NodeProto, is_mask: bool) -> bool:
         """Take the next node, and tell whether its outputs follow from a count in any other way. masks: it selects by a request's values."""
-        read = {name for each in all_nodes([node]) for name in each.input}
-        selected, counted = not self._selected.isdisjoint(read), not self._counts.isdisjoint(read)
-        hands_on = node.op_type in _HANDING_ON and self._counts.isdisjoint(node.input[1:])
+        input_names = {name for each in all_nodes([node]) for name in each.input}
+        reads_selection, reads_count = not self._selected.isdisjoint(input_names), not self._counts.isdisjoint(input_names)
+        passes_through = node.op_type in _PASS_THROUGH_OPS and self._counts.isdisjoint(node.input[1:])
         if node.op_type in ("Shape", "Size"):
-            self._counts.update(node.output if selected else ())
+            self._counts.update(node.output if reads_selection else ())
             return False
-        if counted and not selected and (hands_on or node.op_type in _KEEPING_ORDER):
+        if reads_count and not reads_selection and (passes_through or node.op_type in _MONOTONIC_OPS):
             self._counts.update(node.output)
             return False
-        if masks or selected or counted:
+        if is_mask or reads_selection or reads_count:
             self._selected.update(name for name in node.output if name)
-        return selected or counted
+        return reads_selection or reads_count
 
-    def read_inside(self, node: NodeProto) -> set[str]:
+    def read_in_subgraphs(self, node: NodeProto) -> set[str]:
         """The selections and counts that a branch or a loop takes, in which they are not followed."""
-        read = {name for each in all_nodes([node]) for name in each.input} if any(subgraphs(node)) else set()
-        return read & (self._selected | self._counts)
+        input_names = {name for each in all_nodes([node]) for name in each.input} if any(subgraphs(node)) else set()
+        return input_names & (self._selected | self._counts)
 
 
-def _check_flow(
-    graph: GraphProto, varying: set[str], constants: Mapping[str, TensorProto], final: Collection[str] = (), selections: _Selections | None = None
+def _check_data_flow(
+    graph: GraphProto,
+    request_dependent: set[str],
+    constants: Mapping[str, TensorProto],
+    final_outputs: Collection[str] = (),
+    mask_tracker: _MaskTracker | None = None,
 ) -> set[str]:
     """Refuse sizes, branches and loops that follow from a request's values.
 
@@ -170,56 +178,56 @@ def _check_flow(
     for node in graph.node:
         if node.op_type == "Constant":
             constants.update((node.output[0], each.t) for each in node.attribute if each.name == "value")
-        decided = varying.intersection(node.input[_SIZED_BY.get(node.op_type, slice(0))])
-        varies = node.op_type not in ("Shape", "Size") and not varying.isdisjoint(node.input)
-        if selections is not None:
-            masks = bool(decided) and node.op_type in MASKS
-            varies |= selections.loses_bound(node, masks)
-            decided = set() if masks else decided | selections.read_inside(node)
-        loops = node.op_type == "Loop"
-        if loops and not _is_bound(constants.get(node.input[0])):
-            raise ConfigError(f"the model has a loop without a constant bound of at most {MOST_ITERATIONS} iterations")
-        if node.op_type == "NonMaxSuppression" and varies:
-            _check_suppression(node, constants, final)
+        size_deciding = request_dependent.intersection(node.input[_SIZE_DECIDING_INPUTS.get(node.op_type, slice(0))])
+        depends_on_request = node.op_type not in ("Shape", "Size") and not request_dependent.isdisjoint(node.input)
+        if mask_tracker is not None:
+            is_mask = bool(size_deciding) and node.op_type in MASK_INPUT_INDEX
+            depends_on_request |= mask_tracker.loses_bound(node, is_mask)
+            size_deciding = set() if is_mask else size_deciding | mask_tracker.read_in_subgraphs(node)
+        is_loop = node.op_type == "Loop"
+        if is_loop and not _is_valid_bound(constants.get(node.input[0])):
+            raise ConfigError(f"the model has a loop without a constant bound of at most {MAX_ITERATIONS} iterations")
+        if node.op_type == "NonMaxSuppression" and depends_on_request:
+            _check_non_max_suppression(node, constants, final_outputs)
         for body in subgraphs(node):
-            varying.update(info.name for info in body.input[2 if loops else 0 :])  # not the counter and the condition
-            _check_flow(body, varying, constants)
-            varies |= any(info.name in varying for info in body.output)
-            if loops:
-                decided |= varying & {body.output[0].name}
-        if decided:
+            request_dependent.update(info.name for info in body.input[2 if is_loop else 0 :])  # not the counter and the condition
+            _check_data_flow(body, request_dependent, constants)
+            depends_on_request |= any(info.name in request_dependent for info in body.output)
+            if is_loop:
+                size_deciding |= request_dependent & {body.output[0].name}
+        if size_deciding:
             raise ConfigError(
                 f"the values of a request decide how much the model's operator {node.op_type} computes, so a trial cannot show its cost; "
                 "export the model without that step"
             )
-        if varies or node.op_type == "Dropout":
-            varying.update(name for name in node.output if name)
-    return varying
+        if depends_on_request or node.op_type == "Dropout":
+            request_dependent.update(name for name in node.output if name)
+    return request_dependent
 
 
-def _is_bound(count: TensorProto | None) -> bool:
-    return count is not None and bool(numpy_helper.to_array(count).max() <= MOST_ITERATIONS)
+def _is_valid_bound(count: TensorProto | None) -> bool:
+    return count is not None and bool(numpy_helper.to_array(count).max() <= MAX_ITERATIONS)
 
 
-def _check_suppression(node: NodeProto, constants: Mapping[str, TensorProto], final: Collection[str]) -> None:
-    if len(node.input) < 3 or not _is_bound(constants.get(node.input[2])):
-        raise ConfigError(f"the model's NonMaxSuppression needs a constant max_output_boxes_per_class of at most {MOST_ITERATIONS}")
-    if node.output[0] not in final:
+def _check_non_max_suppression(node: NodeProto, constants: Mapping[str, TensorProto], final_outputs: Collection[str]) -> None:
+    if len(node.input) < 3 or not _is_valid_bound(constants.get(node.input[2])):
+        raise ConfigError(f"the model's NonMaxSuppression needs a constant max_output_boxes_per_class of at most {MAX_ITERATIONS}")
+    if node.output[0] not in final_outputs:
         raise ConfigError(
             "the values of a request decide how many boxes NonMaxSuppression selects, so a trial cannot show what the steps after it cost; "
             "end the model with the selected indices"
         )
 
 
-def _sizes(model: ModelProto, varying: set[str]) -> tuple[int, int]:
-    """As `screen`; the model loses its weights."""
-    constant = 0
+def _measure_sizes(model: ModelProto, request_dependent: set[str]) -> tuple[int, int]:
+    """As `screen_model`; the model loses its weights."""
+    constant_bytes = 0
     for tensor in model.graph.initializer:
-        constant += prod(tensor.dims) * helper.tensor_dtype_to_np_dtype(tensor.data_type).itemsize
+        constant_bytes += prod(tensor.dims) * helper.tensor_dtype_to_np_dtype(tensor.data_type).itemsize
         if prod(tensor.dims) > 1024 and tensor.data_type not in (TensorProto.INT64, TensorProto.INT32):  # inference copies the model
             tensor.ClearField("raw_data")
     del model.graph.value_info[:]
-    for info in fed_inputs(model.graph):
+    for info in required_inputs(model.graph):
         for dim in info.type.tensor_type.shape.dim[:1]:
             dim.dim_value = max(dim.dim_value, 1)
     try:
@@ -227,17 +235,17 @@ def _sizes(model: ModelProto, varying: set[str]) -> tuple[int, int]:
     except onnx.shape_inference.InferenceError:  # onnx cannot follow every computation of a shape
         graph = onnx.shape_inference.infer_shapes(model).graph
     sizes = {}
-    for each in (graph, *(body for node in all_nodes(graph.node) for body in subgraphs(node))):
-        for info in (*fed_inputs(each), *each.value_info, *each.output):
-            if element := info.type.tensor_type.elem_type:
-                values = _values(info.name, [max(dim.dim_value, 1) for dim in info.type.tensor_type.shape.dim])
-                sizes[info.name] = values * helper.tensor_dtype_to_np_dtype(element).itemsize
-    constant += sum(size for name, size in sizes.items() if name not in varying)
-    return constant, live_bytes(graph, {name: size for name, size in sizes.items() if name in varying})
+    for scope in (graph, *(body for node in all_nodes(graph.node) for body in subgraphs(node))):
+        for info in (*required_inputs(scope), *scope.value_info, *scope.output):
+            if element_type := info.type.tensor_type.elem_type:
+                element_count = _checked_element_count(info.name, [max(dim.dim_value, 1) for dim in info.type.tensor_type.shape.dim])
+                sizes[info.name] = element_count * helper.tensor_dtype_to_np_dtype(element_type).itemsize
+    constant_bytes += sum(size for name, size in sizes.items() if name not in request_dependent)
+    return constant_bytes, peak_live_bytes(graph, {name: size for name, size in sizes.items() if name in request_dependent})
 
 
-def _values(name: str, dims: Iterable[int]) -> int:
+def _checked_element_count(name: str, dims: Iterable[int]) -> int:
     shape = list(dims)
-    if len(shape) > 32 or min(shape, default=0) < 0 or prod(max(length, 1) for length in shape) > MOST_VALUES:
-        raise ConfigError(f"tensor {name!r} of the model has shape {shape[:33]}; allowed are 32 axes and {MOST_VALUES} values")
+    if len(shape) > 32 or min(shape, default=0) < 0 or prod(max(length, 1) for length in shape) > MAX_TENSOR_ELEMENTS:
+        raise ConfigError(f"tensor {name!r} of the model has shape {shape[:33]}; allowed are 32 axes and {MAX_TENSOR_ELEMENTS} values")
     return prod(shape)

@@ -19,15 +19,15 @@ from fog_common.wire.text import printable
 from fog_learning.core.model_card import read_card
 from fog_learning.models.spec import ModelSpec
 from fog_learning.serving.exits.choice import table_problem
-from fog_learning.serving.export.cut_points import Chain
-from fog_learning.serving.export.files import ExportFiles, checked_file, model_files
+from fog_learning.serving.export.cut_points import CutPointCollector
+from fog_learning.serving.export.files import ExportFiles, build_export_files, check_onnx_file
 from fog_learning.serving.export.graph import BlockModel, GraphWriter
-from fog_learning.serving.export.learner_file import described_files
-from fog_learning.serving.export.plan import loss_refusal
-from fog_learning.serving.export.pushed import pushed_files
-from fog_learning.serving.export.result import SUBJECT, result_model
-from fog_learning.serving.export.screening import screen
-from fog_learning.serving.export.trial_run import ROWS, TrialSession, drawn_inputs
+from fog_learning.serving.export.learner_file import check_learner_file
+from fog_learning.serving.export.plan import degradation_problem
+from fog_learning.serving.export.probe import PROBE_ROWS, ProbeSession, random_inputs
+from fog_learning.serving.export.pushed import check_pushed_file
+from fog_learning.serving.export.result import ERROR_SUBJECT, build_result_model
+from fog_learning.serving.export.screening import screen_model
 
 MAX_NOTES: Final = 10
 """That are taken from a node's export."""
@@ -45,14 +45,14 @@ def export_source(content: bytes, card: ModelCard | None = None) -> ExportFiles:
     ConfigError: the file cannot be served. Refused: it has a user's own module, which a node has to export.
     """
     if card is not None or is_result(content):
-        return model_files(result_model(content, card))
-    files = pushed_files(content)
+        return build_export_files(build_result_model(content, card))
+    files = check_pushed_file(content)
     if files.export.signature.own_scale:
         raise ConfigError("the model takes a node's scale as inputs; push the job's result, or a file that was pulled for one node")
     return files
 
 
-def check_claimed(claimed: Export, store: FileStore, source: bytes, card: ModelCard | None = None) -> Export:
+def verify_node_export(node_export: Export, store: FileStore, source: bytes, card: ModelCard | None = None) -> Export:
     """An export that a node has made of a result, with the signature, the borders and the memory that a trial shows here.
 
     Its weights, `lost`, the counts of its table and the FLOPs of a user's own module remain the node's word. A model with side heads is
@@ -60,88 +60,94 @@ def check_claimed(claimed: Export, store: FileStore, source: bytes, card: ModelC
     ConfigError: a file may not be served, or takes or gives other tensors than the result's model;
     the blocks are not those of the whole; it loses too much. BadFile: the store lacks one.
     """
-    card, _ = read_card(SUBJECT, source, card)
+    card, _ = read_card(ERROR_SUBJECT, source, card)
     if card.learner is not UNSET:
-        return _checked_learner(claimed, store)
-    model = result_model(source, card, _ends_only, lambda writer, values, spec, *_: _ends_only(writer, values[0], spec, source))
-    if claimed.precision == "float32" and model.heads:
-        return _with_table(model_files(model).export, claimed)
-    content = load_file(store, claimed.whole)
-    tried = checked_file(content).export
-    made, expected = ModelProto.FromString(content), model.proto
-    noted = [each for each in made.metadata_props if each.key != "tokenizer" or not tried.signature.text]  # only the node has the base
-    wanted = [each for each in expected.metadata_props if each.key != "image" or tried.signature.image]  # an older node writes none
-    if (made.graph.input, made.graph.output, noted) != (expected.graph.input, expected.graph.output, wanted):
+        return _check_learner_export(node_export, store)
+    model = build_result_model(
+        source, card, _write_placeholder_body, lambda writer, values, spec, *_: _write_placeholder_body(writer, values[0], spec, source)
+    )
+    if node_export.precision == "float32" and model.heads:
+        return _with_exit_table(build_export_files(model).export, node_export)
+    content = load_file(store, node_export.whole)
+    measured = check_onnx_file(content).export
+    actual, expected = ModelProto.FromString(content), model.proto
+    actual_metadata = [each for each in actual.metadata_props if each.key != "tokenizer" or not measured.signature.text]  # only the node has the base
+    expected_metadata = [each for each in expected.metadata_props if each.key != "image" or measured.signature.image]  # an older node writes none
+    if (actual.graph.input, actual.graph.output, actual_metadata) != (
+        expected.graph.input,
+        expected.graph.output,
+        expected_metadata,
+    ):
         raise ConfigError("the exported file has other inputs, outputs or classes than the version's model")
-    if why := loss_refusal(claimed.precision, claimed.lost, claimed.held_out_rows, "the node"):
-        raise ConfigError(why)
-    chain = Chain(tried.signature)
-    if claimed.blocks and not _chain_holds(TrialSession(content), claimed, store, chain):
+    if reason := degradation_problem(node_export.precision, node_export.lost, node_export.held_out_rows, "the node"):
+        raise ConfigError(reason)
+    chain = CutPointCollector(measured.signature)
+    if node_export.blocks and not _blocks_match_full_model(ProbeSession(content), node_export, store, chain):
         raise ConfigError("the chain of the exported blocks does not give the answers of the whole model")
-    borders = chain.borders(model.block_flops or {name: border.flops for name, border in claimed.borders.items()})
-    checked = replace(claimed, signature=tried.signature, memory_bytes=tried.memory_bytes, memory=tried.memory, borders=borders)
-    return _with_table(replace(checked, exits=_checked_heads(checked, model, store)), claimed)
+    cut_points = chain.cut_points(model.block_flops or {name: cut_point.flops for name, cut_point in node_export.borders.items()})
+    checked = replace(node_export, signature=measured.signature, memory_bytes=measured.memory_bytes, memory=measured.memory, borders=cut_points)
+    return _with_exit_table(replace(checked, exits=_check_side_heads(checked, model, store)), node_export)
 
 
-def _checked_learner(claimed: Export, store: FileStore) -> Export:
+def _check_learner_export(node_export: Export, store: FileStore) -> Export:
     """Only the Learner knows what its module takes and gives, so the file is checked like a pushed one."""
-    tried = described_files(load_file(store, claimed.whole)).export
-    if claimed.precision == "int8" or claimed.blocks or claimed.exits or tried.signature.own_scale:
+    measured = check_learner_file(load_file(store, node_export.whole)).export
+    if node_export.precision == "int8" or node_export.blocks or node_export.exits or measured.signature.own_scale:
         raise ConfigError("the export of a Learner is one file in float32 or float16, without inputs named shift and divide")
-    if tried.whole != claimed.whole:
+    if measured.whole != node_export.whole:
         raise ConfigError("the coordinator would have to change the node's file to serve it; give both the same version of foglearn")
-    notes = tuple(printable(note, 500) for note in (claimed.notes or ())[:MAX_NOTES])
-    return replace(tried, precision=claimed.precision, flops=claimed.flops, notes=notes or UNSET)
+    notes = tuple(printable(note, 500) for note in (node_export.notes or ())[:MAX_NOTES])
+    return replace(measured, precision=node_export.precision, flops=node_export.flops, notes=notes or UNSET)
 
 
-def _checked_heads(claimed: Export, model: BlockModel, store: FileStore) -> dict[str, ExitHead]:
+def _check_side_heads(node_export: Export, model: BlockModel, store: FileStore) -> dict[str, ExitHead]:
     """The side heads of an export whose borders are checked, in the order of its blocks."""
-    inner = [name for name in list(claimed.borders)[:-1] if name in model.heads and name in claimed.exits]
-    if len(inner) < len(claimed.exits):
+    head_blocks = [name for name in list(node_export.borders)[:-1] if name in model.heads and name in node_export.exits]
+    if len(head_blocks) < len(node_export.exits):
         raise ConfigError("the export has a side head where the version's model has none")
-    for name in inner:
-        head = checked_file(load_file(store, claimed.exits[name].file)).export.signature
-        gives = [(each.datatype, each.shape) for each in head.outputs]
+    for name in head_blocks:
+        head = check_onnx_file(load_file(store, node_export.exits[name].file)).export.signature
+        head_outputs = [(each.datatype, each.shape) for each in head.outputs]
         if (
-            head.inputs != (claimed.borders[name].tensor,)
+            head.inputs != (node_export.borders[name].tensor,)
             or head.own_scale
             or not head.batches
-            or gives != [("FP32", claimed.signature.outputs[0].shape)]
+            or head_outputs != [("FP32", node_export.signature.outputs[0].shape)]
         ):
             raise ConfigError(f"the side head after {name} does not take that block's output, or does not give the model's scores")
-    return {name: ExitHead(claimed.exits[name].file, float(model.heads[name].flops)) for name in inner}
+    return {name: ExitHead(node_export.exits[name].file, float(model.heads[name].flops)) for name in head_blocks}
 
 
-def _with_table(export: Export, claimed: Export) -> Export:
+def _with_exit_table(export: Export, node_export: Export) -> Export:
     """The export with the table that a node has measured on its files."""
-    if set(files_of(export)) != set(files_of(claimed)):
+    if set(files_of(export)) != set(files_of(node_export)):
         raise ConfigError("the node's float32 files are not those of the coordinator; give both the same version of foglearn")
-    export = replace(export, exit_table=claimed.exit_table)
-    if why := table_problem(export):
-        raise ConfigError(f"the table of the export's side heads is refused: {why}")
+    export = replace(export, exit_table=node_export.exit_table)
+    if reason := table_problem(export):
+        raise ConfigError(f"the table of the export's side heads is refused: {reason}")
     return export
 
 
-def _chain_holds(whole: TrialSession, claimed: Export, store: FileStore, chain: Chain) -> bool:
+def _blocks_match_full_model(full_model: ProbeSession, node_export: Export, store: FileStore, chain: CutPointCollector) -> bool:
     """Whether all blocks lead to the output of the whole model. Rounding may differ, as the node has chosen the borders on another processor."""
-    values, output = drawn_inputs(whole, ROWS, 0), whole.outputs[0].name
-    expected = whole.run(values)[0]
-    unread: set[str] = set()
-    for block_name, file in claimed.blocks.items():
-        screen(content := load_file(store, file))
-        block = TrialSession(content)
+    values, output = random_inputs(full_model, PROBE_ROWS, 0), full_model.outputs[0].name
+    expected = full_model.run(values)[0]
+    unread_outputs: set[str] = set()
+    for block_name, file in node_export.blocks.items():
+        screen_model(content := load_file(store, file))
+        block = ProbeSession(content)
         if len(block.outputs) != 1 or (name := block.outputs[0].name) in values:
             return False
         try:
             values[name] = block.run(values)[0]
         except ConfigError:
             return False
-        unread = unread.difference(block.dtypes) | {name}
-        chain.add(block_name, block)
-    if unread != {output} or values[output].shape != expected.shape:
+        unread_outputs = unread_outputs.difference(block.dtypes) | {name}
+        chain.add_block(block_name, block)
+    if unread_outputs != {output} or values[output].shape != expected.shape:
         return False
     return np.allclose(values[output], expected, rtol=1e-4, atol=1e-4, equal_nan=True)
 
 
-def _ends_only(writer: GraphWriter, value: str, spec: ModelSpec, content: Buffer) -> tuple[str, int]:
-    return writer.border("all", value, (spec.classes,)), 0
+def _write_placeholder_body(writer: GraphWriter, value: str, spec: ModelSpec, content: Buffer) -> tuple[str, int]:
+    return writer.add_cut_point("all", value, (spec.classes,)), 0

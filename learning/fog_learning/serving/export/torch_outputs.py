@@ -11,11 +11,11 @@ from torch import Tensor
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
 
-Place = tuple[str | int, ...]
+OutputPath = tuple[str | int, ...]
 """The keys and indices that lead to a part of a module's result."""
 
 
-def named_tensors(result: Any, row_lists: Collection[Place] = ()) -> dict[str, Tensor]:
+def named_tensors(result: Any, per_row_lists: Collection[OutputPath] = ()) -> dict[str, Tensor]:
     """Return the tensors of a result by the names that answers use; `logits` comes first.
 
     Args:
@@ -26,32 +26,32 @@ def named_tensors(result: Any, row_lists: Collection[Place] = ()) -> dict[str, T
         ConfigError: There is no tensor, or two get the same name.
     """
     tensors: dict[str, Tensor] = {}
-    for name, value in _leaves(result, (), (), row_lists):
+    for name, value in _leaves(result, (), (), per_row_lists):
         if isinstance(value, Tensor):
             if name in tensors:
                 raise ConfigError(public(f"two outputs of the module get the name {name!r}; rename one"))
             tensors[name] = value
     if not tensors:
         kinds = " and ".join(sorted({type(value).__name__ for _, value in _leaves(result, (), (), ())}))
-        found = type(result).__name__ + (f" of {kinds}" if kinds and _parts(result) else "")
-        raise ConfigError(public(f"the module returns a {found}, without a tensor; return a tensor, or tuples, lists or dicts of tensors"))
+        description = type(result).__name__ + (f" of {kinds}" if kinds and _children(result) else "")
+        raise ConfigError(public(f"the module returns a {description}, without a tensor; return a tensor, or tuples, lists or dicts of tensors"))
     return {name: tensors[name] for name in sorted(tensors, key=lambda name: name != "logits")}
 
 
-def unserved(result: Any, row_lists: Collection[Place]) -> list[str]:
+def non_tensor_notes(result: Any, per_row_lists: Collection[OutputPath]) -> list[str]:
     """Return a note that names the parts of a result that are no tensors, if there are any. Arguments as of `named_tensors`."""
-    others = [f"{name!r} ({type(value).__name__})" for name, value in _leaves(result, (), (), row_lists) if not isinstance(value, Tensor)]
-    more = f" and {len(others) - 5} more" if len(others) > 5 else ""
-    return [f"outputs that are no tensors are not served: {', '.join(others[:5])}{more}; return tensors to serve them"] if others else []
+    non_tensors = [f"{name!r} ({type(value).__name__})" for name, value in _leaves(result, (), (), per_row_lists) if not isinstance(value, Tensor)]
+    more = f" and {len(non_tensors) - 5} more" if len(non_tensors) > 5 else ""
+    return [f"outputs that are no tensors are not served: {', '.join(non_tensors[:5])}{more}; return tensors to serve them"] if non_tensors else []
 
 
-def lists_of_rows(results: Mapping[int, Any]) -> set[Place]:
+def find_per_row_lists(results: Mapping[int, Any]) -> set[OutputPath]:
     """Find the lists that have an entry for each row, in a module's results by their numbers of rows."""
-    found = [{place for place, length in _lists(result, ()) if length == rows} for rows, result in results.items()]
-    return set.intersection(*found)
+    candidates = [{path for path, length in _list_lengths(result, ()) if length == rows} for rows, result in results.items()]
+    return set.intersection(*candidates)
 
 
-def _parts(value: Any) -> list[tuple[str | int, Any]] | None:
+def _children(value: Any) -> list[tuple[str | int, Any]] | None:
     """None unless the value is a container."""
     if isinstance(value, Mapping):
         return [(str(key), each) for key, each in value.items()]
@@ -63,20 +63,20 @@ def _parts(value: Any) -> list[tuple[str | int, Any]] | None:
     return None
 
 
-def _leaves(value: Any, place: Place, name: Place, row_lists: Collection[Place]) -> Iterator[tuple[str, Any]]:
-    if place in row_lists:
-        for inner, leaf in _leaves(value[0], (*place, 0), name, row_lists):
-            yield inner, leaf[None] if isinstance(leaf, Tensor) else leaf
-    elif (parts := _parts(value)) is not None:
-        for key, part in parts:
-            yield from _leaves(part, (*place, key), (*name, key), row_lists)
+def _leaves(value: Any, path: OutputPath, name: OutputPath, per_row_lists: Collection[OutputPath]) -> Iterator[tuple[str, Any]]:
+    if path in per_row_lists:
+        for leaf_name, leaf in _leaves(value[0], (*path, 0), name, per_row_lists):
+            yield leaf_name, leaf[None] if isinstance(leaf, Tensor) else leaf
+    elif (children := _children(value)) is not None:
+        for key, child in children:
+            yield from _leaves(child, (*path, key), (*name, key), per_row_lists)
     elif value is not None:
-        words = name if name and isinstance(name[0], str) else ("output", *name)
-        yield "_".join(map(str, words)), value
+        name_parts = name if name and isinstance(name[0], str) else ("output", *name)
+        yield "_".join(map(str, name_parts)), value
 
 
-def _lists(value: Any, place: Place) -> Iterator[tuple[Place, int]]:
+def _list_lengths(value: Any, path: OutputPath) -> Iterator[tuple[OutputPath, int]]:
     if isinstance(value, tuple | list):
-        yield place, len(value)
-    for key, part in _parts(value) or ():
-        yield from _lists(part, (*place, key))
+        yield path, len(value)
+    for key, child in _children(value) or ():
+        yield from _list_lengths(child, (*path, key))

@@ -8,38 +8,40 @@ import numpy as np
 from onnx import ModelProto, TensorProto, helper, inliner, numpy_helper
 
 from fog_common.wire.serving.deployment import LENGTH_SUFFIX
-from fog_learning.serving.export.graph import fed_inputs
+from fog_learning.serving.export.graph import required_inputs
 
-MASKS: Final = {"NonZero": 0, "Compress": 1}
+MASK_INPUT_INDEX: Final = {"NonZero": 0, "Compress": 1}
 """Operator -> its input that is a mask. It selects no more than the mask's size."""
 
 
-def selecting_everything(content: bytes) -> bytes | None:
+def with_all_true_masks(content: bytes) -> bytes | None:
     """Return the model with masks that are true everywhere, which is its costliest case; None if it has no mask. content: is screened."""
-    if not any(operator.encode() in content for operator in MASKS):
+    if not any(operator.encode() in content for operator in MASK_INPUT_INDEX):
         return None
     model = ModelProto.FromString(content)
     model = inliner.inline_local_functions(model) if model.functions else model
-    nodes, computed = [], {info.name for info in fed_inputs(model.graph)}
-    for number, node in enumerate(model.graph.node):
-        if node.op_type in MASKS and (mask := node.input[MASKS[node.op_type]]) in computed:
-            shape, full = f"{mask}.shape.{number}", f"{mask}.full.{number}"
+    nodes, request_dependent = [], {info.name for info in required_inputs(model.graph)}
+    for index, node in enumerate(model.graph.node):
+        if node.op_type in MASK_INPUT_INDEX and (mask := node.input[MASK_INPUT_INDEX[node.op_type]]) in request_dependent:
+            shape, all_true = f"{mask}.shape.{index}", f"{mask}.full.{index}"
             nodes.append(helper.make_node("Shape", [mask], [shape]))
-            nodes.append(helper.make_node("ConstantOfShape", [shape], [full], value=numpy_helper.from_array(np.array([True]))))
-            node.input[MASKS[node.op_type]] = full
-        if node.op_type not in ("Shape", "Size") and (not computed.isdisjoint(node.input) or node.op_type == "If"):
-            computed.update(node.output)
+            nodes.append(helper.make_node("ConstantOfShape", [shape], [all_true], value=numpy_helper.from_array(np.array([True]))))
+            node.input[MASK_INPUT_INDEX[node.op_type]] = all_true
+        if node.op_type not in ("Shape", "Size") and (not request_dependent.isdisjoint(node.input) or node.op_type == "If"):
+            request_dependent.update(node.output)
         nodes.append(node)
     if len(nodes) == len(model.graph.node):
         return None
-    changed = helper.make_graph(nodes, "costliest", model.graph.input, model.graph.output, model.graph.initializer)
-    return bytes(helper.make_model(changed, ir_version=model.ir_version, opset_imports=model.opset_import).SerializeToString())
+    new_graph = helper.make_graph(nodes, "costliest", model.graph.input, model.graph.output, model.graph.initializer)
+    return bytes(helper.make_model(new_graph, ir_version=model.ir_version, opset_imports=model.opset_import).SerializeToString())
 
 
-def add_lengths(proto: ModelProto) -> None:
+def add_length_outputs(proto: ModelProto) -> None:
     """Add NAME.length for each output of shape [1, any, …] of a model that takes one row of fixed size. A node can then pad several rows."""
     graph = proto.graph
-    inputs, outputs = ([[dim.dim_value for dim in info.type.tensor_type.shape.dim] for info in each] for each in (fed_inputs(graph), graph.output))
+    inputs, outputs = (
+        [[dim.dim_value for dim in info.type.tensor_type.shape.dim] for info in each] for each in (required_inputs(graph), graph.output)
+    )
     if not all(shape[:1] == [1] and all(shape) for shape in inputs) or not all(shape[:1] == [1] and all(shape[2:]) for shape in outputs):
         return
     for name in [info.name for info, shape in zip(graph.output, outputs, strict=True) if not all(shape)]:

@@ -13,17 +13,17 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
-from fog_learning.serving.export.converted import NOT_INSTALLED, Converted
-from fog_learning.training.learner import Arrays, Learner, whole_model
+from fog_learning.serving.export.converted import MISSING_PACKAGE_PREFIX, ConvertedModel
+from fog_learning.training.learner import Arrays, Learner, full_model
 from fog_learning.training.process.child import as_arrays
 
-NO_MODULE: Final = "the Learner has no method module(weights) that returns a model"
-REAL_ROWS: Final = "real rows of the "
+NO_MODULE_MESSAGE: Final = "the Learner has no method module(weights) that returns a model"
+REAL_ROWS_PREFIX: Final = "real rows of the "
 """Before `example` or `batch`, the name of an array by which the scale of a declared image or sound is checked."""
 
 
 def write(
-    learner: Learner, weights: Arrays, *, file: str, opset: int, sizes: Sequence[int], initial: bool = False, made_up: bool = False
+    learner: Learner, weights: Arrays, *, file: str, opset: int, sizes: Sequence[int], initial: bool = False, synthetic: bool = False
 ) -> tuple[Arrays, dict[str, Any]]:
     """Write the Learner's module with these weights as ONNX.
 
@@ -43,47 +43,54 @@ def write(
         ConfigError: The Learner gives no module or no example, or they cannot be exported.
     """
     name = type(learner).__name__
-    module = whole_model(learner, as_arrays("initial_weights", learner.initial_weights()) if initial else weights)
-    library = _library(name, module)
+    module = full_model(learner, as_arrays("initial_weights", learner.initial_weights()) if initial else weights)
+    library = _detect_library(name, module)
     declared = {key: getattr(learner, key, None) for key in ("image", "sound")}
-    media = {key: _plain(value) for key, value in declared.items() if isinstance(value, Mapping)}
+    media = {key: _to_json_types(value) for key, value in declared.items() if isinstance(value, Mapping)}
     arrays: Arrays = {}
     if library == "onnx":
-        converted = Converted(module)
+        converted = ConvertedModel(module)
     elif library == "torch":
-        _require(("onnx", "onnxscript"), "export-torch")
-        from fog_learning.serving.export.tracing import real_rows, trace
+        _require_packages(("onnx", "onnxscript"), "export-torch")
+        from fog_learning.serving.export.tracing import sample_real_inputs, trace
 
-        converted = trace(name, module, _example(learner), opset, sizes, made_up)
-        if media and not made_up:
-            arrays = {REAL_ROWS + source: rows for source, rows in real_rows(learner, module).items()}
+        converted = trace(name, module, _example_input(learner), opset, sizes, synthetic)
+        if media and not synthetic:
+            arrays = {REAL_ROWS_PREFIX + source: rows for source, rows in sample_real_inputs(learner, module).items()}
     else:
-        _require(("onnx", "skl2onnx"), "export-sklearn")
-        from fog_learning.serving.export.estimators import convert
+        _require_packages(("onnx", "skl2onnx"), "export-sklearn")
+        from fog_learning.serving.export.estimators import convert_estimator
 
-        converted = convert(module, _example(learner), opset, made_up)
+        converted = convert_estimator(module, _example_input(learner), opset, synthetic)
     for key, value in declared.items():
         if isinstance(value, int | str | tuple):  # a Learner may have an attribute of that name for another purpose
             converted.notes.append(f"`{key}` is not used: it is a {type(value).__name__}; declare the input with a dict")
     Path(file).write_bytes(converted.proto.SerializeToString())
-    texts: dict[str, Any] = {}
-    for title, trial in converted.trials.items():
-        for key, array in trial.items():
+    string_arrays: dict[str, Any] = {}
+    for title, test_case in converted.test_cases.items():
+        for key, array in test_case.items():
             if array.dtype.kind in "OU":  # only numbers travel as arrays
-                texts[f"{title}/{key}"] = array.astype(str).tolist()
+                string_arrays[f"{title}/{key}"] = array.astype(str).tolist()
             else:
                 arrays[f"{title}/{key}"] = array
-    facts = {"library": library, "trials": list(converted.trials), "texts": texts, "flops": converted.flops, "notes": converted.notes, **media}
-    features = converted.features or _names(getattr(learner, "features", None)) or []
+    report = {
+        "library": library,
+        "trials": list(converted.test_cases),
+        "texts": string_arrays,
+        "flops": converted.flops,
+        "notes": converted.notes,
+        **media,
+    }
+    features = converted.features or _parse_names(getattr(learner, "features", None)) or []
     classes = getattr(learner, "classes", None)
     if library == "sklearn" and isinstance(classes, Integral):  # an estimator has its own labels, which need not count from 0
         classes = None
-    return arrays, {**facts, "classes": _classes(classes, converted.notes), "features": features}
+    return arrays, {**report, "classes": _parse_classes(classes, converted.notes), "features": features}
 
 
-def _library(learner: str, module: Any) -> str:
+def _detect_library(learner: str, module: Any) -> str:
     if module is None:
-        raise ConfigError(public(NO_MODULE))
+        raise ConfigError(public(NO_MODULE_MESSAGE))
     for library, package, base in (("torch", "torch.nn", "Module"), ("sklearn", "sklearn.base", "BaseEstimator"), ("onnx", "onnx", "ModelProto")):
         if package in sys.modules and isinstance(module, getattr(sys.modules[package], base)):
             return library
@@ -91,41 +98,41 @@ def _library(learner: str, module: Any) -> str:
     raise ConfigError(public(f"{learner}.module gave a {type(module).__name__}; return {kinds}"))
 
 
-def _require(packages: Iterable[str], extra: str) -> None:
-    if lacking := [name for name in packages if find_spec(name) is None]:
-        raise ConfigError(public(f"{NOT_INSTALLED} {', '.join(lacking)}; pip install {' '.join(lacking)}, or 'foglearn[{extra}]'"))
+def _require_packages(packages: Iterable[str], extra: str) -> None:
+    if missing := [name for name in packages if find_spec(name) is None]:
+        raise ConfigError(public(f"{MISSING_PACKAGE_PREFIX} {', '.join(missing)}; pip install {' '.join(missing)}, or 'foglearn[{extra}]'"))
 
 
-def _example(learner: Learner) -> Any:
+def _example_input(learner: Learner) -> Any:
     if (example := learner.example_input()) is None:
         name = type(learner).__name__
         raise ConfigError(public(f"{name} has no method example_input(), which the export needs; return one batch of inputs for its module"))
     return example
 
 
-def _classes(value: Any, notes: list[str]) -> dict[str, list[str]]:
+def _parse_classes(value: Any, notes: list[str]) -> dict[str, list[str]]:
     """The names of the classes by output; that is '' if the Learner names none."""
     if value is None:
         return {}
-    if (names := _names(value)) is not None:
+    if (names := _parse_names(value)) is not None:
         return {"": names} if names else {}
     if isinstance(value, Mapping) and (len(value) == 1 or not all(isinstance(each, Integral) for each in value.values())):
-        by_output = {str(output): names for output, each in value.items() if (names := _names(each))}
+        by_output = {str(output): names for output, each in value.items() if (names := _parse_names(each))}
         if len(by_output) == len(value):
             return by_output
     notes.append(f"`classes` is not used: it is a {type(value).__name__}; give a list of names in the order of the scores")
     return {}
 
 
-def _names(value: Any) -> list[str] | None:
+def _parse_names(value: Any) -> list[str] | None:
     """Read a list of names, their number, a dict of names by number or one of numbers by name; None for anything else."""
     if isinstance(value, Integral):
-        return [str(number) for number in range(int(value))]
+        return [str(index) for index in range(int(value))]
     if isinstance(value, Mapping):
-        for pairs in (list(value.items()), [(number, name) for name, number in value.items()]):
-            by_number = {int(number): name for number, name in pairs if isinstance(number, Integral)}
-            if sorted(by_number) == list(range(len(value))):
-                return [str(by_number[number]) for number in range(len(value))]
+        for pairs in (list(value.items()), [(index, name) for name, index in value.items()]):
+            names_by_index = {int(index): name for index, name in pairs if isinstance(index, Integral)}
+            if sorted(names_by_index) == list(range(len(value))):
+                return [str(names_by_index[index]) for index in range(len(value))]
         return None
     if getattr(value, "ndim", None) == 1:
         value = value.tolist()
@@ -134,12 +141,12 @@ def _names(value: Any) -> list[str] | None:
     return None
 
 
-def _plain(value: Any) -> Any:
+def _to_json_types(value: Any) -> Any:
     """The value in the types of JSON."""
     if isinstance(value, Mapping):
-        return {str(key): _plain(each) for key, each in value.items()}
+        return {str(key): _to_json_types(each) for key, each in value.items()}
     if isinstance(value, list | tuple):
-        return [_plain(each) for each in value]
+        return [_to_json_types(each) for each in value]
     if hasattr(value, "tolist"):
         return value.tolist()
     return value if value is None or isinstance(value, str | int | float) else str(value)

@@ -23,11 +23,11 @@ def write_blocks(writer: GraphWriter, value: str, spec: ModelSpec, weights: Mapp
         for layer in block.layers:
             value = _write_layer(writer, value, layer, shape, f"{prefix}{block.name}.{layer.name}", weights)
             shape = layer.output(shape)
-        writer.border(prefix + block.name, value, shape)
+        writer.add_cut_point(prefix + block.name, value, shape)
     return value
 
 
-def write_joint(writer: GraphWriter, values: list[str], spec: JointSpec, weights: Mapping[str, Array]) -> str:
+def write_joint_model(writer: GraphWriter, values: list[str], spec: JointSpec, weights: Mapping[str, Array]) -> str:
     """Add a model over several sources, whose scaled rows are `values`, by slot; the name of its output."""
     shared = spec.shared
     features = [write_blocks(writer, values[slot], branch, weights, f"branches.{slot}.") for slot, branch in enumerate(spec.branches)]
@@ -39,12 +39,12 @@ def write_joint(writer: GraphWriter, values: list[str], spec: JointSpec, weights
         value = writer.node("Gemm", [value, weight, writer.constant("junction.bias", weights["junction.bias"])], "junction.linear", transB=1)
         value = writer.reshape(value, shared.input_shape, "junction.rows")
     writer.block_flops["junction"] = joint_flops(spec) - sum(part.flops for part in (*spec.branches, shared))
-    return write_blocks(writer, writer.border("junction", value, shared.input_shape), shared, weights)
+    return write_blocks(writer, writer.add_cut_point("junction", value, shared.input_shape), shared, weights)
 
 
 def joint_flops(spec: JointSpec) -> int:
     """Of one row of all sources."""
-    junction = 2 * sum(map(prod, spec.features)) * prod(spec.shared.input_shape) if spec.junction else 0
+    junction = 2 * sum(map(prod, spec.feature_shapes)) * prod(spec.shared.input_shape) if spec.junction else 0
     return sum(branch.flops for branch in spec.branches) + junction + spec.shared.flops
 
 
@@ -53,21 +53,25 @@ def _write_layer(writer: GraphWriter, value: str, layer: Layer, shape: Shape, na
         array = weights[f"{name}.{key}"]
         return writer.constant(f"{name}.{key}", array.reshape(*array.shape, *axes))
 
-    sides = len(shape) - 1
+    spatial_dims = len(shape) - 1
     match layer:
         case Linear():
             return writer.node("Gemm", [value, parameter("weight"), parameter("bias")], name, transB=1)
         case Conv():
-            window = {"kernel_shape": [layer.kernel] * sides, "strides": [layer.stride] * sides, "pads": [layer.padding] * 2 * sides}
+            window = {
+                "kernel_shape": [layer.kernel] * spatial_dims,
+                "strides": [layer.stride] * spatial_dims,
+                "pads": [layer.padding] * 2 * spatial_dims,
+            }
             return writer.node("Conv", [value, parameter("weight"), parameter("bias")], name, **window)
         case GroupNorm():  # the operator GroupNormalization has weights by channel only from opset 21 on
-            groups, places = writer.reshape(value, (layer.groups, prod(shape) // layer.groups), f"{name}.groups"), (1,) * (len(shape) - 1)
+            groups, broadcast_axes = writer.reshape(value, (layer.groups, prod(shape) // layer.groups), f"{name}.groups"), (1,) * (len(shape) - 1)
             ones, zeros = writer.constant(f"{name}.ones", np.ones(layer.groups)), writer.constant(f"{name}.zeros", np.zeros(layer.groups))
             value = writer.node("InstanceNormalization", [groups, ones, zeros], f"{name}.standard", epsilon=1e-5)
-            value = writer.node("Mul", [writer.reshape(value, shape, f"{name}.channels"), parameter("weight", *places)], f"{name}.weighted")
-            return writer.node("Add", [value, parameter("bias", *places)], name)
+            value = writer.node("Mul", [writer.reshape(value, shape, f"{name}.channels"), parameter("weight", *broadcast_axes)], f"{name}.weighted")
+            return writer.node("Add", [value, parameter("bias", *broadcast_axes)], name)
         case MaxPool():
-            return writer.node("MaxPool", [value], name, kernel_shape=[layer.kernel] * sides, strides=[layer.kernel] * sides)
+            return writer.node("MaxPool", [value], name, kernel_shape=[layer.kernel] * spatial_dims, strides=[layer.kernel] * spatial_dims)
         case Relu():
             return writer.node("Relu", [value], name)
         case Flatten():

@@ -12,31 +12,31 @@ from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSp
 from fog_common.wire.text import printable
 from fog_learning.data.requests.served_columns import column_inputs
 from fog_learning.serving.inference.checks import DTYPES
-from fog_learning.serving.inference.messages import InferTensor, packed_texts, unpacked_texts
+from fog_learning.serving.inference.messages import InferTensor, pack_texts, unpack_texts
 
-LATEST_S: Final = 1e11
+MAX_TIMESTAMP_S: Final = 1e11
 """Times beyond it, the year 5138, are in a smaller unit than seconds."""
 
 
 def tensor_array(tensor: InferTensor) -> NDArray[Any]:
     """Of a tensor that was checked; a view of its data unless it holds strings."""
     if tensor.datatype == "BYTES":
-        return np.array(unpacked_texts(tensor.data, prod(tensor.shape)), object).reshape(tensor.shape)
+        return np.array(unpack_texts(tensor.data, prod(tensor.shape)), object).reshape(tensor.shape)
     return np.ndarray(tensor.shape, DTYPES[tensor.datatype], tensor.data)
 
 
 def array_tensor(spec: TensorSpec, array: NDArray[Any]) -> InferTensor:
     """array: of the datatype of `spec`."""
-    return InferTensor(spec.name, spec.datatype, array.shape, packed_texts(array.flat) if spec.datatype == "BYTES" else array.tobytes())
+    return InferTensor(spec.name, spec.datatype, array.shape, pack_texts(array.flat) if spec.datatype == "BYTES" else array.tobytes())
 
 
-def holds_nan(array: NDArray[Any]) -> bool:
+def has_nan(array: NDArray[Any]) -> bool:
     return array.dtype.kind == "f" and bool(np.count_nonzero(np.isnan(array)))
 
 
 def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str | None:
     """Why the model does not take the values of this input, without one of them; None if it does. array: of the input's shape."""
-    if (declared := signature.declared) and _has_unscaled_row(array, *declared.value_range):
+    if (declared := signature.declared_input) and _has_unscaled_row(array, *declared.value_range):
         low, high = declared.value_range
         return (
             f"input {name!r} holds unscaled whole numbers, but the model takes values from {low:.3g} to {high:.3g}; "
@@ -47,30 +47,32 @@ def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str 
     columns = next((columns for spec, columns in column_inputs(signature) if spec.name == name), ())
     if signature.columns:
         return _columns_problem(columns, array)
-    where = ""
+    column_hint = ""
     if array.shape[1:2] == (len(columns),):
-        where = f"; column {printable(columns[np.argwhere(~np.isfinite(array))[0, 1]].name, 128)!r} needs a number in every row"
-    return f"input {name!r} holds NaN or infinity, the model takes finite values only{where}"
+        column_hint = f"; column {printable(columns[np.argwhere(~np.isfinite(array))[0, 1]].name, 128)!r} needs a number in every row"
+    return f"input {name!r} holds NaN or infinity, the model takes finite values only{column_hint}"
 
 
 def _has_unscaled_row(array: NDArray[Any], low: float, high: float) -> bool:
     """Whether a row has whole numbers well beyond the range, as raw pixels or samples have. Made-up noise has fractions."""
     rows = array.reshape(len(array), -1)
-    beyond = rows[np.isfinite(peaks := rows.max(1)) & (peaks > high + (high - low))]
-    return bool((beyond == beyond.round()).all(1).any())
+    out_of_range_rows = rows[np.isfinite(peaks := rows.max(1)) & (peaks > high + (high - low))]
+    return bool((out_of_range_rows == out_of_range_rows.round()).all(1).any())
 
 
 def _columns_problem(columns: tuple[ServedColumn, ...], array: NDArray[Any]) -> str | None:
     values = np.moveaxis(array, 1, -1)
-    kinds, needed = np.array([column.kind for column in columns]), np.array([not column.optional for column in columns])
+    kinds, required = np.array([column.kind for column in columns]), np.array([not column.optional for column in columns])
     missing = values == "" if array.dtype == object else np.isnan(values)
-    faults = {"the value is missing, and the model was trained without missing values there": missing & needed}
+    masks_by_problem = {"the value is missing, and the model was trained without missing values there": missing & required}
     if array.dtype != object:
-        faults["expected a finite number"] = np.isinf(values)
-        faults["expected true or false, or 1 or 0"] = (kinds == "boolean") & ~missing & (values != 0) & (values != 1)
-        faults["expected seconds since 1970, not a smaller unit such as milliseconds"] = (kinds == "time") & (np.abs(values) > LATEST_S)
-    for why, wrong in faults.items():
-        if wrong.any():
-            place = np.unravel_index(wrong.argmax(), wrong.shape)
-            return f"column {printable(columns[place[-1]].name, 128)!r}, row {place[0] + 1}: {why}"
+        masks_by_problem["expected a finite number"] = np.isinf(values)
+        masks_by_problem["expected true or false, or 1 or 0"] = (kinds == "boolean") & ~missing & (values != 0) & (values != 1)
+        masks_by_problem["expected seconds since 1970, not a smaller unit such as milliseconds"] = (kinds == "time") & (
+            np.abs(values) > MAX_TIMESTAMP_S
+        )
+    for reason, mask in masks_by_problem.items():
+        if mask.any():
+            position = np.unravel_index(mask.argmax(), mask.shape)
+            return f"column {printable(columns[position[-1]].name, 128)!r}, row {position[0] + 1}: {reason}"
     return None

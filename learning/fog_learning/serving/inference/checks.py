@@ -10,16 +10,8 @@ from msgspec.structs import replace
 
 from fog_common.wire.serving.deployment import Datatype, Signature, TensorSpec
 from fog_common.wire.text import printable
-from fog_learning.data.requests.served_columns import fits
-from fog_learning.serving.inference.messages import (
-    LENGTH_BYTES,
-    MAX_TENSOR_BYTES,
-    MOST_TEXTS,
-    InferRequest,
-    InferTensor,
-    unpacked_bytes,
-    unpacked_texts,
-)
+from fog_learning.data.requests.served_columns import shape_matches
+from fog_learning.serving.inference.messages import LENGTH_BYTES, MAX_TENSOR_BYTES, MAX_TEXTS, InferRequest, InferTensor, unpack_bytes, unpack_texts
 
 DTYPES: Final[dict[Datatype, str]] = {
     "BOOL": "|b1",
@@ -39,10 +31,10 @@ DTYPES: Final[dict[Datatype, str]] = {
 """As numpy names them."""
 ITEM_BYTES: Final = {datatype: LENGTH_BYTES if datatype == "BYTES" else int(dtype[2]) for datatype, dtype in DTYPES.items()}
 """Of BYTES, the least."""
-MOST_MEDIA: Final = 256
+MAX_MEDIA_ITEMS: Final = 256
 """Files or texts of one request."""
-IMAGE_STARTS: Final = (b"\xff\xd8\xff", b"\x89PNG")
-FILE_STARTS: Final = (*IMAGE_STARTS, b"RIFF", b"RF64")
+IMAGE_MAGIC_BYTES: Final = (b"\xff\xd8\xff", b"\x89PNG")
+FILE_MAGIC_BYTES: Final = (*IMAGE_MAGIC_BYTES, b"RIFF", b"RF64")
 HOW_TO_DECLARE: Final = (
     "to send files, give a Learner `image` or `sound`, or push an ONNX file with --image or --sound; see `fogctl docs photos-and-sound`"
 )
@@ -52,16 +44,16 @@ def request_problem(request: InferRequest, signature: Signature) -> str | None:
     """Why the model cannot take the request, for a person; None if it can."""
     if is_media(request.inputs, signature):
         return _media_problem(request.inputs[0], signature) or _outputs_problem(request, signature)
-    given, padded = {tensor.name: tensor for tensor in request.inputs}, bool(signature.lengths)
+    tensors_by_name, padded = {tensor.name: tensor for tensor in request.inputs}, bool(signature.length_outputs)
     for spec in signature.inputs:
-        if spec.name not in given or len(request.inputs) != len(signature.inputs):
-            return f"the model takes the inputs {_names(signature.inputs)}, got {_names(request.inputs)}"
-        if problem := _tensor_problem(given[spec.name], replace(spec, shape=(-1, *spec.shape[1:])) if padded else spec):
-            may_be_files = given[spec.name].datatype == "BYTES" != spec.datatype and len(given) == 1 and not signature.features
+        if spec.name not in tensors_by_name or len(request.inputs) != len(signature.inputs):
+            return f"the model takes the inputs {_format_names(signature.inputs)}, got {_format_names(request.inputs)}"
+        if problem := _tensor_problem(tensors_by_name[spec.name], replace(spec, shape=(-1, *spec.shape[1:])) if padded else spec):
+            may_be_files = tensors_by_name[spec.name].datatype == "BYTES" != spec.datatype and len(tensors_by_name) == 1 and not signature.features
             return f"input {spec.name!r} {problem}" + (f"; {HOW_TO_DECLARE}" if may_be_files else "")
-    if padded and request.inputs[0].shape[0] > MOST_MEDIA:
-        return f"the request has {request.inputs[0].shape[0]} rows, and the limit for this model is {MOST_MEDIA}; send fewer at a time"
-    if (signature.batches or padded) and len(given) > 1 and len({tensor.shape[:1] for tensor in request.inputs}) > 1:
+    if padded and request.inputs[0].shape[0] > MAX_MEDIA_ITEMS:
+        return f"the request has {request.inputs[0].shape[0]} rows, and the limit for this model is {MAX_MEDIA_ITEMS}; send fewer at a time"
+    if (signature.batches or padded) and len(tensors_by_name) > 1 and len({tensor.shape[:1] for tensor in request.inputs}) > 1:
         return "all inputs must have the same number of rows"
     return _outputs_problem(request, signature)
 
@@ -72,15 +64,15 @@ def is_media(inputs: Sequence[InferTensor], signature: Signature) -> bool:
 
 
 def _media_problem(tensor: InferTensor, signature: Signature) -> str | None:
-    spec, kind = signature.inputs[0], f"{signature.media_noun}s"
+    spec, plural_noun = signature.inputs[0], f"{signature.media_noun}s"
     if not tensor.shape or not tensor.shape[0] or tensor.shape[1:] not in ((), (1,)):
-        return f"input {tensor.name!r} has shape {list(tensor.shape)}; that of {kind} is [their number]"
+        return f"input {tensor.name!r} has shape {list(tensor.shape)}; that of {plural_noun} is [their number]"
     row_bytes = prod(spec.shape[1:]) * ITEM_BYTES[spec.datatype]
-    limit = min(MOST_MEDIA, MAX_TENSOR_BYTES // row_bytes) if signature.batches or signature.lengths else 1
+    limit = min(MAX_MEDIA_ITEMS, MAX_TENSOR_BYTES // row_bytes) if signature.batches or signature.length_outputs else 1
     if tensor.shape[0] > limit:
-        return f"the request has {tensor.shape[0]} {kind}, and the limit for this model is {limit}; send fewer at a time"
+        return f"the request has {tensor.shape[0]} {plural_noun}, and the limit for this model is {limit}; send fewer at a time"
     try:
-        (unpacked_bytes if signature.takes_files else unpacked_texts)(tensor.data, tensor.shape[0])
+        (unpack_bytes if signature.takes_files else unpack_texts)(tensor.data, tensor.shape[0])
     except ValueError as error:
         return f"input {tensor.name!r} {error}"
     return None
@@ -89,7 +81,7 @@ def _media_problem(tensor: InferTensor, signature: Signature) -> str | None:
 def _outputs_problem(request: InferRequest, signature: Signature) -> str | None:
     if request.outputs:
         if unknown := set(request.outputs) - {spec.name for spec in signature.outputs}:
-            return f"the model has no output {min(unknown)!r}, only {_names(signature.outputs)}"
+            return f"the model has no output {min(unknown)!r}, only {_format_names(signature.outputs)}"
         if len(set(request.outputs)) < len(request.outputs):
             return "an output is requested twice"
     return None
@@ -98,12 +90,12 @@ def _outputs_problem(request: InferRequest, signature: Signature) -> str | None:
 def _tensor_problem(tensor: InferTensor, spec: TensorSpec) -> str | None:
     if tensor.datatype != spec.datatype:
         return f"has datatype {tensor.datatype}, the model takes {spec.datatype}"
-    if not fits(tensor.shape, spec.shape):
+    if not shape_matches(tensor.shape, spec.shape):
         return f"has shape {list(tensor.shape)}, the model takes {list(spec.shape)}"
     if tensor.shape and min(tensor.shape) < 1:
         return f"has shape {list(tensor.shape)}, which holds no values"
-    if spec.datatype == "BYTES" and prod(tensor.shape) > MOST_TEXTS:
-        return f"has more than {MOST_TEXTS} strings; send fewer samples at a time"
+    if spec.datatype == "BYTES" and prod(tensor.shape) > MAX_TEXTS:
+        return f"has more than {MAX_TEXTS} strings; send fewer samples at a time"
     return data_problem(tensor)
 
 
@@ -111,7 +103,7 @@ def data_problem(tensor: InferTensor) -> str | None:
     """Why the data is not that of the tensor's shape and datatype, as the end of a sentence; None if it is."""
     if tensor.datatype == "BYTES":
         try:
-            unpacked_texts(tensor.data, prod(tensor.shape))
+            unpack_texts(tensor.data, prod(tensor.shape))
         except ValueError as error:
             return str(error)
     elif len(tensor.data) != (size := prod(tensor.shape) * ITEM_BYTES[tensor.datatype]):
@@ -119,7 +111,7 @@ def data_problem(tensor: InferTensor) -> str | None:
     return None
 
 
-def _names(tensors: Sequence[InferTensor | TensorSpec]) -> str:
+def _format_names(tensors: Sequence[InferTensor | TensorSpec]) -> str:
     return printable(", ".join(repr(tensor.name) for tensor in tensors), 300) or "none"
 
 
@@ -139,15 +131,15 @@ def is_classifier(signature: Signature) -> bool:
     return first.datatype != "BYTES" and first.shape[1:] == (len(signature.classes),)
 
 
-def has_rows(signature: Signature) -> bool:
+def has_independent_rows(signature: Signature) -> bool:
     """Whether the first axis of all inputs and of the first output counts independent examples."""
     return signature.batches or all(spec.shape[:1] == (1,) for spec in (*signature.inputs, signature.outputs[0]))
 
 
-def why_no_labels(signature: Signature) -> str | None:
+def labelling_problem(signature: Signature) -> str | None:
     """Why the requests of a model cannot be captured and labelled; None if they can."""
     if not is_classifier(signature):
         return "labels need a classifier with named classes (a Learner names them in its attribute `classes`)"
-    if not has_rows(signature) or (has_free_axes(signature) and not signature.text):
+    if not has_independent_rows(signature) or (has_free_axes(signature) and not signature.text):
         return "labels need a model whose examples are independent and of one size"
     return None

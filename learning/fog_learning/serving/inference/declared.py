@@ -12,15 +12,15 @@ from msgspec.structs import replace
 
 from fog_common.config import convert
 from fog_common.errors import ConfigError
-from fog_common.wire.data.media import DeclaredImage, Fit, Resample, SampleCount, SampleRate, Side, SoundInput
+from fog_common.wire.data.media import DeclaredImage, FitMode, ImageSide, Resample, SampleCount, SampleRate, SoundInput
 from fog_common.wire.serving.deployment import TensorSpec
 from fog_common.wire.types import Finite
 
-PIXELS: Final = (0.0, 255.0)
-INT16: Final = (-32768.0, 32767.0)
-_WHOLE_PIXELS: Final = ("UINT8", "UINT16", "INT16", "INT32", "INT64")
+PIXEL_RANGE: Final = (0.0, 255.0)
+INT16_RANGE: Final = (-32768.0, 32767.0)
+_INTEGER_PIXEL_TYPES: Final = ("UINT8", "UINT16", "INT16", "INT32", "INT64")
 _Positive = Annotated[float, Meta(gt=0, le=1e6)]
-_Sides = Annotated[tuple[Side, ...], Meta(min_length=2, max_length=2)]
+_Sides = Annotated[tuple[ImageSide, ...], Meta(min_length=2, max_length=2)]
 """msgspec misreads a tuple of fixed length in a union with a bounded number."""
 _Keys = TypeVar("_Keys")
 
@@ -31,10 +31,10 @@ class ImageKeys(Struct, frozen=True, forbid_unknown_fields=True):
     scale: tuple[Finite, Finite] | None = None
     mean: Finite | tuple[Finite, ...] = ()
     std: _Positive | tuple[_Positive, ...] = ()
-    fit: Fit | None = None
-    resize: Side | _Sides | None = None
+    fit: FitMode | None = None
+    resize: ImageSide | _Sides | None = None
     resample: Resample = "bilinear"
-    size: Side | _Sides | None = None
+    size: ImageSide | _Sides | None = None
     channels: Literal[1, 3] | None = None
     channels_last: bool | None = None
     bgr: bool = False
@@ -52,12 +52,12 @@ def declared_input(kind: str, keys: Any, inputs: tuple[TensorSpec, ...]) -> tupl
         raise ConfigError(f"{kind}: a file can only become a model's one input, and this model has {', '.join(spec.name for spec in inputs)}")
     (spec,) = inputs
     if len(spec.shape) < 2 or spec.shape[0] not in (-1, 1):
-        raise ConfigError(f"{kind}: {_described(spec)}; export the model with a first axis for the batch, which is free or 1")
-    declared, shape = _image(keys, spec) if kind == "image" else _sound(keys, spec)
+        raise ConfigError(f"{kind}: {_describe_input(spec)}; export the model with a first axis for the batch, which is free or 1")
+    declared, shape = _declare_image(keys, spec) if kind == "image" else _declare_sound(keys, spec)
     return declared, replace(spec, shape=(spec.shape[0], *shape))
 
 
-def plain(value: Any) -> Any:
+def to_json_value(value: Any) -> Any:
     """Return a declaration as JSON would give it: tuples, arrays and tensors become lists."""
     try:
         return msgspec.json.decode(msgspec.json.encode(value, enc_hook=lambda each: dict(each) if isinstance(each, Mapping) else each.tolist()))
@@ -65,7 +65,7 @@ def plain(value: Any) -> Any:
         raise ConfigError("a declaration of an image or a sound is a dict of numbers, lists and words, without objects such as transforms") from None
 
 
-def _read(kind: str, keys: Any, type: type[_Keys]) -> _Keys:
+def _parse_keys(kind: str, keys: Any, type: type[_Keys]) -> _Keys:
     if not isinstance(keys, dict):
         example = '{"scale": [0, 1], "fit": "stretch"}' if kind == "image" else '{"rate": 16000}'
         raise ConfigError(f"{kind}: expected a dict such as {example}")
@@ -75,60 +75,62 @@ def _read(kind: str, keys: Any, type: type[_Keys]) -> _Keys:
     return convert(keys, type, key=kind)
 
 
-def _image(given: Any, spec: TensorSpec) -> tuple[DeclaredImage, tuple[int, ...]]:
-    keys = _read("image", given, ImageKeys)
-    if spec.datatype not in _WHOLE_PIXELS and not spec.datatype.startswith("FP"):
-        raise ConfigError(f"image: {_described(spec)}, and pixels need floats or UINT8")
-    channels, size, last = _image_axes(keys, spec)
+def _declare_image(raw_keys: Any, spec: TensorSpec) -> tuple[DeclaredImage, tuple[int, ...]]:
+    keys = _parse_keys("image", raw_keys, ImageKeys)
+    if spec.datatype not in _INTEGER_PIXEL_TYPES and not spec.datatype.startswith("FP"):
+        raise ConfigError(f"image: {_describe_input(spec)}, and pixels need floats or UINT8")
+    channels, size, channels_last = _image_axes(keys, spec)
     missing = []
-    if keys.scale is None and spec.datatype not in _WHOLE_PIXELS:
+    if keys.scale is None and spec.datatype not in _INTEGER_PIXEL_TYPES:
         missing.append("image.scale is missing: give the range of the pixels before any mean and std, [0, 1] after ToTensor or / 255, or [0, 255]")
     if keys.fit is None and keys.resize is None:
         missing.append("image.fit is missing: give stretch if training resized to both sides, crop if it kept the centre, or pad")
     if missing:
         raise ConfigError("; ".join(missing))
-    resize = _pair(keys.resize)
+    resize = _as_pair(keys.resize)
     if resize is not None and (keys.fit == "pad" or resize[0] < size[0] or resize[1] < size[1]):
         raise ConfigError(f"image.resize: the centre of {list(size)} is cut from it, so it must be at least that, and does not go with fit: pad")
     if keys.bgr and channels == 1:
-        raise ConfigError(f"image.bgr: {_described(spec)}, which is grey; leave the key out")
+        raise ConfigError(f"image.bgr: {_describe_input(spec)}, which is grey; leave the key out")
     fit = keys.fit or ("crop" if isinstance(keys.resize, int) else "stretch")  # as torchvision's Resize
-    image = DeclaredImage(size, channels, fit, keys.resample, resize, *_image_scale(keys, spec, channels), last, keys.bgr)
-    with_channels = (*size, channels) if last else (channels, *size)
-    return image, {1: (prod(with_channels),), 2: size, 3: with_channels}[len(spec.shape) - 1]
+    image = DeclaredImage(size, channels, fit, keys.resample, resize, *_image_scale(keys, spec, channels), channels_last, keys.bgr)
+    full_shape = (*size, channels) if channels_last else (channels, *size)
+    return image, {1: (prod(full_shape),), 2: size, 3: full_shape}[len(spec.shape) - 1]
 
 
 def _image_axes(keys: ImageKeys, spec: TensorSpec) -> tuple[Literal[1, 3], tuple[int, int], bool]:
     """(channels, size, whether the channels are last). A row is an image with channels, a grey one without that axis, or either made flat."""
-    row, size = spec.shape[1:], _pair(keys.size)
-    if len(row) > 3:
-        raise ConfigError(f"image: {_described(spec)}, which has too many axes for images")
-    last = len(row) == 3 and row[0] not in (1, 3) and row[2] in (1, 3) if keys.channels_last is None else keys.channels_last
-    if len(row) == 1:
-        depth, sides = row[0] / prod(size) if size and row[0] > 0 else -1, (-1, -1)
-    elif len(row) == 2:
-        depth, sides = 1, (row[0], row[1])
+    row_shape, size = spec.shape[1:], _as_pair(keys.size)
+    if len(row_shape) > 3:
+        raise ConfigError(f"image: {_describe_input(spec)}, which has too many axes for images")
+    channels_last = (
+        len(row_shape) == 3 and row_shape[0] not in (1, 3) and row_shape[2] in (1, 3) if keys.channels_last is None else keys.channels_last
+    )
+    if len(row_shape) == 1:
+        depth, sides = row_shape[0] / prod(size) if size and row_shape[0] > 0 else -1, (-1, -1)
+    elif len(row_shape) == 2:
+        depth, sides = 1, (row_shape[0], row_shape[1])
     else:
-        depth, sides = (row[2], (row[0], row[1])) if last else (row[0], (row[1], row[2]))
+        depth, sides = (row_shape[2], (row_shape[0], row_shape[1])) if channels_last else (row_shape[0], (row_shape[1], row_shape[2]))
     if size is None and min(sides) < 1:
-        raise ConfigError(f"image.size is missing: {_described(spec)}, which does not tell it; give [HEIGHT, WIDTH]")
-    if size is not None and any(side not in (-1, wanted) for side, wanted in zip(sides, size, strict=True)):
-        raise ConfigError(f"image.size: {list(size)} is not the height and width of the model's input: {_described(spec)}; leave the key out")
+        raise ConfigError(f"image.size is missing: {_describe_input(spec)}, which does not tell it; give [HEIGHT, WIDTH]")
+    if size is not None and any(side not in (-1, declared_side) for side, declared_side in zip(sides, size, strict=True)):
+        raise ConfigError(f"image.size: {list(size)} is not the height and width of the model's input: {_describe_input(spec)}; leave the key out")
     if depth not in (-1, 1, 3):
-        raise ConfigError(f"{'image.size' if len(row) == 1 else 'image'}: {_described(spec)}, which is no such image with 1 or 3 channels")
+        raise ConfigError(f"{'image.size' if len(row_shape) == 1 else 'image'}: {_describe_input(spec)}, which is no such image with 1 or 3 channels")
     if keys.channels is not None and depth not in (-1, keys.channels):
-        raise ConfigError(f"image.channels: {_described(spec)}, which does not have {keys.channels}; leave the key out")
-    return keys.channels or (1 if depth == 1 else 3), size or sides, last
+        raise ConfigError(f"image.channels: {_describe_input(spec)}, which does not have {keys.channels}; leave the key out")
+    return keys.channels or (1 if depth == 1 else 3), size or sides, channels_last
 
 
 def _image_scale(keys: ImageKeys, spec: TensorSpec, channels: int) -> tuple[tuple[float, float], tuple[float, ...], tuple[float, ...]]:
     """(scale, mean, std), the last two for each channel."""
-    low, high = scale = keys.scale or PIXELS
+    low, high = scale = keys.scale or PIXEL_RANGE
     if low >= high:
         raise ConfigError(f"image.scale: expected the value of black and then a larger one of white, got [{low:g}, {high:g}]")
     mean, std = _per_channel("mean", keys.mean, channels), _per_channel("std", keys.std, channels)
-    if spec.datatype in _WHOLE_PIXELS and (scale != PIXELS or mean or std):
-        raise ConfigError(f"image.scale: {_described(spec)}, so it takes pixels from 0 to 255; leave out scale, mean and std")
+    if spec.datatype in _INTEGER_PIXEL_TYPES and (scale != PIXEL_RANGE or mean or std):
+        raise ConfigError(f"image.scale: {_describe_input(spec)}, so it takes pixels from 0 to 255; leave out scale, mean and std")
     span = high - low
     if any(not low <= each <= high for each in mean) or (mean and std and span > 100 and max(*mean, *std) < 1):
         raise ConfigError(f"image.mean: {list(mean)} is not that of pixels from {low:g} to {high:g}; `scale` is the range before mean and std")
@@ -144,29 +146,29 @@ def _per_channel(key: str, value: float | tuple[float, ...], channels: int) -> t
     return values * channels if len(values) == 1 else values
 
 
-def _pair(value: int | tuple[int, ...] | None) -> tuple[int, int] | None:
+def _as_pair(value: int | tuple[int, ...] | None) -> tuple[int, int] | None:
     if value is None:
         return None
     return (value, value) if isinstance(value, int) else (value[0], value[1])
 
 
-def _sound(given: Any, spec: TensorSpec) -> tuple[SoundInput, tuple[int, ...]]:
-    keys, row = _read("sound", given, SoundKeys), spec.shape[1:]
+def _declare_sound(raw_keys: Any, spec: TensorSpec) -> tuple[SoundInput, tuple[int, ...]]:
+    keys, row_shape = _parse_keys("sound", raw_keys, SoundKeys), spec.shape[1:]
     if spec.datatype != "INT16" and not spec.datatype.startswith("FP"):
-        raise ConfigError(f"sound: {_described(spec)}, and samples need floats or INT16")
-    long_axes = [length for length in row if length != 1]
+        raise ConfigError(f"sound: {_describe_input(spec)}, and samples need floats or INT16")
+    long_axes = [length for length in row_shape if length != 1]
     if len(long_axes) != 1:
-        raise ConfigError(f"sound: {_described(spec)}, which is not one channel of samples; compute features such as a spectrogram in the model")
+        raise ConfigError(f"sound: {_describe_input(spec)}, which is not one channel of samples; compute features such as a spectrogram in the model")
     if keys.length is None and long_axes[0] < 0:
-        raise ConfigError(f"sound.length is missing: {_described(spec)}, which does not tell it; give the number of samples")
+        raise ConfigError(f"sound.length is missing: {_describe_input(spec)}, which does not tell it; give the number of samples")
     if keys.length is not None and long_axes[0] not in (-1, keys.length):
-        raise ConfigError(f"sound.length: {_described(spec)}, not {keys.length} samples; leave the key out")
-    scale = keys.scale or (INT16 if spec.datatype == "INT16" else (-1, 1))
-    if scale != INT16 and (scale != (-1, 1) or spec.datatype == "INT16"):
+        raise ConfigError(f"sound.length: {_describe_input(spec)}, not {keys.length} samples; leave the key out")
+    scale = keys.scale or (INT16_RANGE if spec.datatype == "INT16" else (-1, 1))
+    if scale != INT16_RANGE and (scale != (-1, 1) or spec.datatype == "INT16"):
         raise ConfigError("sound.scale: expected [-32768, 32767], or for an input of floats also [-1, 1]")
     length = keys.length or long_axes[0]
-    return SoundInput(keys.rate, length, scale), tuple(1 if each == 1 else length for each in row)
+    return SoundInput(keys.rate, length, scale), tuple(1 if each == 1 else length for each in row_shape)
 
 
-def _described(spec: TensorSpec) -> str:
+def _describe_input(spec: TensorSpec) -> str:
     return f"input {spec.name!r} is {spec.datatype} {list(spec.shape)}"

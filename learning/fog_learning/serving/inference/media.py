@@ -12,53 +12,53 @@ from numpy.typing import NDArray
 from fog_common.wire.data.media import DeclaredImage
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.data.errors import DataError
-from fog_learning.data.images.pixels import BadImage, decoded
-from fog_learning.data.sound import BadSound, decoded_sound
+from fog_learning.data.images.pixels import BadImage, decode_image
+from fog_learning.data.sound import BadSound, decode_sound
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.serving.inference.checks import DTYPES
-from fog_learning.serving.inference.messages import InferTensor, unpacked_bytes, unpacked_texts
+from fog_learning.serving.inference.messages import InferTensor, unpack_bytes, unpack_texts
 
-FORMATS: Final = ("JPEG", "PNG")
-MOST_PIXELS: Final = 25_000_000
+IMAGE_FORMATS: Final = ("JPEG", "PNG")
+MAX_PIXELS: Final = 25_000_000
 """As in fog_learning.data.images.pixels. Decoding takes 4 bytes for each."""
 MAX_SOUND_BYTES: Final = 1 << 30
 """Of a file that a client reads."""
 
 
-def media_rows(tensor: InferTensor, signature: Signature, tokenizer: TextTokenizer | None, given_up: Callable[[], bool] = bool) -> NDArray[Any]:
+def media_rows(tensor: InferTensor, signature: Signature, tokenizer: TextTokenizer | None, is_cancelled: Callable[[], bool] = bool) -> NDArray[Any]:
     """tensor: was checked. given_up: is asked before each file. DataError, which quotes nothing of the input."""
     count, spec, noun = tensor.shape[0], signature.inputs[0], signature.media_noun
     if tokenizer is not None:
-        texts = unpacked_texts(tensor.data, count)
-        if empty := next((at for at, text in enumerate(texts, 1) if not text.strip()), 0):
-            raise DataError(f"text {empty} is empty")
+        texts = unpack_texts(tensor.data, count)
+        if first_empty := next((index for index, text in enumerate(texts, 1) if not text.strip()), 0):
+            raise DataError(f"text {first_empty} is empty")
         return tokenizer(texts).astype(DTYPES[spec.datatype])
     if not signature.takes_files:
         raise DataError("this node has no tokenizer for the model")
     rows = np.empty((count, *spec.shape[1:]), DTYPES[spec.datatype])
-    for at, content in enumerate(unpacked_bytes(tensor.data, count)):
-        if given_up():
+    for index, content in enumerate(unpack_bytes(tensor.data, count)):
+        if is_cancelled():
             raise DataError(f"the {noun}s were not decoded within the deadline")
         try:
-            rows[at] = _row(content, signature, FORMATS, MOST_PIXELS)
+            rows[index] = _decode_file(content, signature, IMAGE_FORMATS, MAX_PIXELS)
         except (BadImage, BadSound) as error:
-            raise DataError(f"{f'{noun} {at + 1}' if count > 1 else f'the {noun}'} {error}") from None
+            raise DataError(f"{f'{noun} {index + 1}' if count > 1 else f'the {noun}'} {error}") from None
     return rows
 
 
-def file_rows(sources: list[Path | bytes], signature: Signature, before: int = 0) -> NDArray[Any]:
+def file_rows(sources: list[Path | bytes], signature: Signature, index_offset: int = 0) -> NDArray[Any]:
     """As `media_rows`, for the caller's own files, which may be larger and in any format of Pillow. before: files that came earlier. DataError."""
     spec = signature.inputs[0]
     rows = np.empty((len(sources), *spec.shape[1:]), DTYPES[spec.datatype])
-    for at, source in enumerate(sources):
+    for index, source in enumerate(sources):
         try:
-            rows[at] = _row(source, signature)
+            rows[index] = _decode_file(source, signature)
         except (BadImage, BadSound) as error:
-            raise DataError(f"{f'{signature.media_noun} {before + at + 1}' if isinstance(source, bytes) else source} {error}") from None
+            raise DataError(f"{f'{signature.media_noun} {index_offset + index + 1}' if isinstance(source, bytes) else source} {error}") from None
     return rows
 
 
-def sound_bytes(file: Path) -> bytes:
+def read_sound_file(file: Path) -> bytes:
     """Raises BadSound."""
     try:
         if file.stat().st_size > MAX_SOUND_BYTES:
@@ -68,15 +68,15 @@ def sound_bytes(file: Path) -> bytes:
         raise BadSound(f"cannot be read: {error.strerror}") from None
 
 
-def _row(source: Path | bytes, signature: Signature, *image_limits: Any) -> NDArray[Any]:
+def _decode_file(source: Path | bytes, signature: Signature, *image_limits: Any) -> NDArray[Any]:
     spec = signature.inputs[0]
     if sound := signature.sound:
-        values = decoded_sound(source if isinstance(source, bytes) else sound_bytes(source), sound) * -sound.scale[0]
+        values = decode_sound(source if isinstance(source, bytes) else read_sound_file(source), sound) * -sound.scale[0]
         values = values.round().clip(*sound.scale) if spec.datatype == "INT16" else values
     else:
         image = signature.any_image
         assert image is not None
-        values = decoded(source, image, *image_limits)
+        values = decode_image(source, image, *image_limits)
         values = scaled_pixels(values, image) if isinstance(image, DeclaredImage) else values
     return values.reshape(spec.shape[1:])
 

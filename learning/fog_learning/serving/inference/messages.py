@@ -10,34 +10,34 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 from blake3 import blake3
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 from fog_common.wire.serving.deployment import Datatype
-from fog_common.wire.types import FEW, Amount, Dims, HashOrNone, Text, Whole, Word, Words
+from fog_common.wire.types import MAX_ITEMS, Dims, HashOrNone, NonNegativeFloat, NonNegativeInt, ShortStr, ShortStrs, Text
 
 LENGTH_BYTES: Final = 4
-MOST_TEXTS: Final = 100_000
+MAX_TEXTS: Final = 100_000
 """Of one input. Each becomes an object, and is checked on the thread of the state machines."""
 
 
-def packed_texts(texts: Iterable[str]) -> bytes:
+def pack_texts(texts: Iterable[str]) -> bytes:
     """UnicodeError for a lone surrogate."""
-    return packed_bytes(map(str.encode, texts))
+    return pack_bytes(map(str.encode, texts))
 
 
-def packed_bytes(values: Iterable[bytes]) -> bytes:
+def pack_bytes(values: Iterable[bytes]) -> bytes:
     return b"".join(len(value).to_bytes(LENGTH_BYTES, "little") + value for value in values)
 
 
-def unpacked_texts(data: bytes, count: int) -> list[str]:
+def unpack_texts(data: bytes, count: int) -> list[str]:
     """ValueError, without a value in it, unless the data is exactly `count` strings."""
     try:
-        return [text.decode() for text in unpacked_bytes(data, count)]
+        return [text.decode() for text in unpack_bytes(data, count)]
     except UnicodeError:
         raise ValueError("has a string that is not UTF-8") from None
 
 
-def unpacked_bytes(data: bytes, count: int) -> list[bytes]:
+def unpack_bytes(data: bytes, count: int) -> list[bytes]:
     """The same for strings of any bytes."""
     texts: list[bytes] = []
     end = 0
@@ -53,7 +53,7 @@ MAX_TENSOR_BYTES: Final = 32 << 20
 """Of all tensors of a request, and of an answer. A job may allow less."""
 
 RefusalReason = Literal["bad_input", "not_found", "too_large", "not_ready", "queue_full", "deadline", "failed"]
-STATUS: Final[dict[RefusalReason, int]] = {
+HTTP_STATUS: Final[dict[RefusalReason, int]] = {
     "bad_input": 400,
     "not_found": 404,
     "too_large": 413,
@@ -68,7 +68,7 @@ STATUS: Final[dict[RefusalReason, int]] = {
 class InferTensor(Struct, frozen=True, gc=False):
     """data: the values in row-major order, little endian; BOOL takes a byte, and BYTES is as `texts` writes it."""
 
-    name: Word
+    name: ShortStr
     datatype: Datatype
     shape: Dims
     data: Annotated[bytes, Meta(max_length=MAX_TENSOR_BYTES)]
@@ -78,20 +78,20 @@ class InferTensor(Struct, frozen=True, gc=False):
         return f"InferTensor({self.name!r}, {self.datatype}, {list(self.shape)})"
 
 
-InferTensors = Annotated[tuple[InferTensor, ...], Meta(max_length=FEW)]
+InferTensors = Annotated[tuple[InferTensor, ...], Meta(max_length=MAX_ITEMS)]
 
 
 class InferRequest(Struct, frozen=True, tag="InferRequest", gc=False):
     """Requester -> a task that serves."""
 
     inputs: InferTensors
-    id: Word = ""
+    id: ShortStr = ""
     """A repeat with the same id and digest gets the same answer, while the node remembers it; '': none is remembered."""
-    version: Whole = 0
+    version: NonNegativeInt = 0
     """0: the one that answers."""
-    outputs: Words = ()
+    outputs: ShortStrs = ()
     """Names of the outputs to return, in this order; (): all."""
-    deadline_s: Amount = 0.0
+    deadline_s: NonNegativeFloat = 0.0
     """From its arrival at the node; 0: the job's, which is also the longest."""
 
     def digest(self) -> str:
@@ -103,11 +103,11 @@ class InferAnswer(Struct, frozen=True, tag="InferAnswer", gc=False):
     """id, digest: of the request; '' for one without an id. version: that computed the outputs."""
 
     outputs: InferTensors
-    version: Whole
-    id: Word = ""
+    version: NonNegativeInt
+    id: ShortStr = ""
     digest: HashOrNone = ""
-    queue_s: Amount = 0.0
-    compute_s: Amount = 0.0
+    queue_s: NonNegativeFloat = 0.0
+    compute_s: NonNegativeFloat = 0.0
     """Until its batch began, and of that batch; both 0 for a remembered answer."""
 
 
@@ -115,8 +115,8 @@ class InferRefusal(Struct, frozen=True, tag="InferRefusal", gc=False):
     """why: for a person, without values of the inputs. id, digest: as in InferAnswer."""
 
     reason: RefusalReason
-    why: Text
-    id: Word = ""
+    detail: Text = field(name="why")
+    id: ShortStr = ""
     digest: HashOrNone = ""
 
 

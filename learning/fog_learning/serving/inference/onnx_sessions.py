@@ -15,9 +15,9 @@ from fog_common.errors import OpError
 from fog_common.wire.text import printable
 from fog_learning.serving.inference.session import BadRun, Feed, Terminable
 
-FATAL: Final = 4
+LOG_LEVEL_FATAL: Final = 4
 """Level of the runtime's own log, whose errors may quote inputs."""
-_OPERATOR: Final = re.compile(r"while running (\w+) node\. Name:'([^']*)'")
+_FAILED_OPERATOR: Final = re.compile(r"while running (\w+) node\. Name:'([^']*)'")
 """Type and name of the operator in an error of the runtime."""
 RUNTIME_NAMES: Final = {"tensorrt": "TensorrtExecutionProvider", "cuda": "CUDAExecutionProvider", "openvino": "OpenVINOExecutionProvider"}
 
@@ -29,9 +29,9 @@ def built_providers() -> list[str]:
 
 def session_options(threads: int, memory_bytes: int = 0) -> Any:
     """Of a session that reads no other file and logs nothing. memory_bytes: most that its tensors may take; 0: any."""
-    onnxruntime.set_default_logger_severity(FATAL)
+    onnxruntime.set_default_logger_severity(LOG_LEVEL_FATAL)
     options = onnxruntime.SessionOptions()
-    options.intra_op_num_threads, options.inter_op_num_threads, options.log_severity_level = threads, 1, FATAL
+    options.intra_op_num_threads, options.inter_op_num_threads, options.log_severity_level = threads, 1, LOG_LEVEL_FATAL
     options.add_session_config_entry("session.intra_op.allow_spinning", "0")  # a node that waits for requests uses no CPU
     options.add_session_config_entry("session.load_model_format", "ONNX")
     options.add_session_config_entry("session.model_external_initializers_file_folder_path", os.devnull)
@@ -70,7 +70,7 @@ class CpuGraph:
         except Exception as error:
             if "Available memory of" in str(error):
                 raise BadRun("it needs more memory than method.run_mb allows; send smaller inputs") from None
-            if operator := _OPERATOR.search(str(error)):
+            if operator := _FAILED_OPERATOR.search(str(error)):
                 where = f"{operator[1]} {printable(operator[2], 100)}".rstrip()
                 raise BadRun(f"its operator {where} cannot take these inputs; check their sizes and the range of indices") from error
             raise
@@ -80,9 +80,9 @@ class CpuGraph:
         """Of this thread, so that waiting for a core or for the interpreter does not count."""
         if self._modelled_s is not None:
             return self._modelled_s
-        began = time.thread_time()
+        started_at = time.thread_time()
         try:
             self._session.run(outputs, feed)
         except Exception as error:
             raise OpError(f"a timed run failed: {type(error).__name__}") from None
-        return time.thread_time() - began
+        return time.thread_time() - started_at

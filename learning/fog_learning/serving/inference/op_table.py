@@ -1,11 +1,11 @@
-"""The ops of serving. Each takes an `argument` and gives a `result` (the command RunOn). Pure.
+"""The ops of serving. Each takes an `argument` and gives a `result` (the command RunOpOnMessage). Pure.
 
 | op          | refs            | argument               | outputs | result                            |
 |-------------|-----------------|------------------------|---------|-----------------------------------|
 | load        |                 | Release                | session | why it cannot run, or ''          |
 | infer       | session         | inputs of each request |         | outputs or InferRefusal, for each |
 | decode      |                 | Signature, inputs      |         | pixels or InferRefusal, for each  |
-| shadow      | active, standby | ShadowTrial            |         | ShadowResult                      |
+| shadow      | active, standby | ShadowRequest            |         | ShadowResult                      |
 | load_blocks |                 | Release                | session | why they cannot run, or ''        |
 | advance     | session         | lists of PackedRows    |         | an Advance for each list          |
 | time_blocks | session         | number of runs         |         |                                   |
@@ -20,14 +20,14 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-from fog_learning.core.op import Arguments, Op, Work
+from fog_learning.core.op import Arguments, Op, Workload
 from fog_learning.serving.inference.messages import InferTensors
-from fog_learning.serving.inference.split_messages import PackedRows, RowEnds
+from fog_learning.serving.inference.split_messages import PackedRows, RowOutcomes
 
 AgreeBy = Literal["auto", "class", "value"]
 
 
-class ShadowTrial(Struct, frozen=True):
+class ShadowRequest(Struct, frozen=True):
     """One request for both versions, and the keys of the job that say when they agree."""
 
     inputs: InferTensors
@@ -46,28 +46,28 @@ class ShadowResult(Struct, frozen=True):
     """CPU seconds; None: the version has failed."""
 
 
-class Advance(Struct, frozen=True, gc=False):
+class AdvanceResult(Struct, frozen=True, gc=False):
     """Rows behind the blocks of one node."""
 
-    ended: RowEnds
-    open: PackedRows
+    outcomes: RowOutcomes
+    pending_rows: PackedRows
     byte_inputs: bool | None = None
     """As in SplitState; None: they were not looked at."""
 
 
-def _flops(work: Work, numbers: Arguments) -> float:
-    return float(numbers["flops"])
+def _flops(work: Workload, params: Arguments) -> float:
+    return float(params["flops"])
 
 
-_MODULE: Final = "fog_learning.serving.runtime.model_ops"
-_BLOCKS: Final = "fog_learning.serving.runtime.block_ops"
+_MODEL_OPS_MODULE: Final = "fog_learning.serving.runtime.model_ops"
+_BLOCK_OPS_MODULE: Final = "fog_learning.serving.runtime.block_ops"
 INFERENCE_OPS: Final = (
-    Op(name="load", function=f"{_MODULE}:load", family="load", engine="onnx", flops=_flops, files=True),
-    Op(name="infer", function=f"{_MODULE}:infer", family="infer", engine="onnx", flops=_flops),
-    Op(name="decode", function=f"{_MODULE}:decode", family="infer", engine="onnx", flops=_flops),
-    Op(name="interrupt", function=f"{_MODULE}:interrupt", family="infer", engine="onnx", flops=_flops),
-    Op(name="shadow", function=f"{_MODULE}:shadow", family="shadow", engine="onnx", flops=_flops),
-    Op(name="load_blocks", function=f"{_BLOCKS}:load_blocks", family="load", engine="onnx", flops=_flops, files=True),
-    Op(name="advance", function=f"{_BLOCKS}:advance", family="infer", engine="onnx", flops=_flops),
-    Op(name="time_blocks", function=f"{_BLOCKS}:time_blocks", family="load", engine="onnx", flops=_flops),
+    Op(name="load", function=f"{_MODEL_OPS_MODULE}:load", family="load", engine="onnx", flops=_flops, files=True),
+    Op(name="infer", function=f"{_MODEL_OPS_MODULE}:infer", family="infer", engine="onnx", flops=_flops),
+    Op(name="decode", function=f"{_MODEL_OPS_MODULE}:decode", family="infer", engine="onnx", flops=_flops),
+    Op(name="interrupt", function=f"{_MODEL_OPS_MODULE}:interrupt", family="infer", engine="onnx", flops=_flops),
+    Op(name="shadow", function=f"{_MODEL_OPS_MODULE}:shadow", family="shadow", engine="onnx", flops=_flops),
+    Op(name="load_blocks", function=f"{_BLOCK_OPS_MODULE}:load_blocks", family="load", engine="onnx", flops=_flops, files=True),
+    Op(name="advance", function=f"{_BLOCK_OPS_MODULE}:advance", family="infer", engine="onnx", flops=_flops),
+    Op(name="time_blocks", function=f"{_BLOCK_OPS_MODULE}:time_blocks", family="load", engine="onnx", flops=_flops),
 )

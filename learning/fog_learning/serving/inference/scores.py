@@ -13,22 +13,22 @@ def are_probabilities(scores: NDArray[Any]) -> bool:
     """Whether each row of (rows, classes) has no negative value and sums to 1, as far as its type can tell."""
     if scores.dtype.kind != "f":
         return False
-    error = 4e-3 if scores.dtype == np.float16 else 1e-4
-    return bool((scores >= -error).all() and (np.abs(scores.sum(1, dtype=float) - 1) <= error).all())
+    tolerance = 4e-3 if scores.dtype == np.float16 else 1e-4
+    return bool((scores >= -tolerance).all() and (np.abs(scores.sum(1, dtype=float) - 1) <= tolerance).all())
 
 
-def class_probabilities(scores: NDArray[Any], given: bool | UnsetType) -> NDArray[Any]:
+def class_probabilities(scores: NDArray[Any], declared: bool | UnsetType) -> NDArray[Any]:
     """The probabilities for (rows, classes) scores, in float64. given: as `Signature.probabilities`; if UNSET, the values tell."""
-    own = are_probabilities(scores) if given is UNSET else given
-    return scores.astype(float) if own else softmax(scores)
+    is_probabilities = are_probabilities(scores) if declared is UNSET else declared
+    return scores.astype(float) if is_probabilities else softmax(scores)
 
 
 def softmax(scores: NDArray[Any]) -> NDArray[Any]:
     """Of each row of (rows, classes), in float64. Logarithms of probabilities give those probabilities."""
     with np.errstate(all="ignore"):
-        odds = np.exp(scores.astype(float) - scores.max(1, keepdims=True))
-        shares: NDArray[Any] = odds / odds.sum(1, keepdims=True)
-    return shares
+        exponentials = np.exp(scores.astype(float) - scores.max(1, keepdims=True))
+        probabilities: NDArray[Any] = exponentials / exponentials.sum(1, keepdims=True)
+    return probabilities
 
 
 def confidence(scores: NDArray[Any]) -> NDArray[Any]:

@@ -11,16 +11,16 @@ from numpy.typing import NDArray
 
 from fog_common.errors import OpError
 from fog_common.wire.serving.deployment import Release
-from fog_learning.data.requests.served_columns import fits
+from fog_learning.data.requests.served_columns import shape_matches
 from fog_learning.data.tokens import TextTokenizer
-from fog_learning.serving.inference.arrays import holds_nan, tensor_array
+from fog_learning.serving.inference.arrays import has_nan, tensor_array
 from fog_learning.serving.inference.checks import DTYPES, ITEM_BYTES, is_media
 from fog_learning.serving.inference.media import media_rows
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferTensor
 
 Feed = dict[str, NDArray[Any]]
 """Inputs by name."""
-TRIAL_WORD: Final = "1"
+SELF_TEST_STRING: Final = "1"
 """A made-up string, which also suits a model that reads it as a number."""
 
 
@@ -59,94 +59,94 @@ def scale_feed(release: Release) -> Feed:
 
 class ModelSession:
     tokenizer: TextTokenizer | None = None
-    most_rows = 0
+    peak_rows = 0
     """Of one run so far."""
 
     def __init__(self, graph: Runnable, release: Release, max_batch: int) -> None:
         """Runs the self-test. max_batch: most rows of one run. OpError, or an error of the runtime, if the version cannot run."""
         self.signature = signature = release.export.signature
         self._graph, self._max_batch = graph, max_batch
-        self._names = [spec.name for spec in signature.outputs]
-        self._pads = bool(signature.lengths)
-        self._batch = 0, graph.options()
+        self._output_names = [spec.name for spec in signature.outputs]
+        self._pads_outputs = bool(signature.length_outputs)
+        self._current_batch = 0, graph.options()
         """Number and options of the newest batch."""
-        self._interrupted = 0
+        self._interrupted_batch = 0
         if signature.own_scale and release.scale is None:
             raise OpError("the model scales its inputs by each node's own numbers, and has none for this node")
-        self._scale = scale_feed(release)
+        self._scale_inputs = scale_feed(release)
         self._self_test()
 
-    def feed(self, inputs: Sequence[InferTensor], options: Terminable | None = None) -> Feed:
+    def make_feed(self, inputs: Sequence[InferTensor], options: Terminable | None = None) -> Feed:
         """Of a request that was checked. DataError for a file or a text that cannot be read."""
         if not is_media(inputs, self.signature):
             return feed_of(inputs)
         return {self.signature.inputs[0].name: media_rows(inputs[0], self.signature, self.tokenizer, lambda: bool(options and options.terminate))}
 
-    def limit(self, rows: int) -> None:
+    def set_max_batch(self, rows: int) -> None:
         """Set the most rows of one run."""
         self._max_batch = rows
 
-    def begin(self, batch: int) -> Terminable:
+    def begin_batch(self, batch: int) -> Terminable:
         """Options for the runs of the batch with this number."""
-        self._batch = _, options = batch, self._graph.options()
-        if self._interrupted == batch:
+        self._current_batch = _, options = batch, self._graph.options()
+        if self._interrupted_batch == batch:
             options.terminate = True
         return options
 
     def interrupt(self, batch: int) -> None:
         """From another thread; before, while or after that batch runs."""
-        self._interrupted = batch
-        number, options = self._batch
-        if number == batch:
+        self._interrupted_batch = batch
+        batch_number, options = self._current_batch
+        if batch_number == batch:
             options.terminate = True
 
     def run(self, feed: Feed, options: Terminable | None = None) -> list[NDArray[Any]]:
         """The signature's outputs. BadRun, or an error of the runtime, whose text may quote an input."""
         parts, size = [], 0
-        for piece in self._pieces(feed):
-            parts.append(outputs := self._graph.run(self._names, piece | self._scale, options))
-            self.most_rows = max(self.most_rows, _rows(piece) if self.signature.batches else 1)
+        for chunk in self._split_rows(feed):
+            parts.append(outputs := self._graph.run(self._output_names, chunk | self._scale_inputs, options))
+            self.peak_rows = max(self.peak_rows, _row_count(chunk) if self.signature.batches else 1)
             for spec, output in zip(self.signature.outputs, outputs, strict=True):
-                shape = (_rows(piece), *spec.shape[1:]) if self.signature.batches else spec.shape
-                if output.dtype != DTYPES[spec.datatype] or (output.shape != shape and not fits(output.shape, shape)):
+                shape = (_row_count(chunk), *spec.shape[1:]) if self.signature.batches else spec.shape
+                if output.dtype != DTYPES[spec.datatype] or (output.shape != shape and not shape_matches(output.shape, shape)):
                     raise BadRun(f"output {spec.name!r} is {output.dtype} {list(output.shape)}, the signature says {spec.datatype} {list(shape)}")
                 size += output.nbytes + (sum(len(text.encode()) for text in output.flat) if spec.datatype == "BYTES" else 0)
-            if self.signature.classes and holds_nan(outputs[0]):
+            if self.signature.classes and has_nan(outputs[0]):
                 raise BadRun("its outputs hold NaN, so that they name no class")
             if size > MAX_TENSOR_BYTES:
                 raise BadRun(f"the outputs have more than {MAX_TENSOR_BYTES >> 20} MB")
         if len(parts) == 1:
             return parts[0]
-        return _padded(parts) if self._pads else [np.concatenate(pieces) for pieces in zip(*parts, strict=True)]
+        return _pad_and_stack(parts) if self._pads_outputs else [np.concatenate(chunks) for chunks in zip(*parts, strict=True)]
 
     def seconds(self, feed: Feed) -> float:
         """CPU seconds of the graph alone."""
-        return sum(self._graph.seconds(self._names, piece | self._scale) for piece in self._pieces(feed))
+        return sum(self._graph.seconds(self._output_names, chunk | self._scale_inputs) for chunk in self._split_rows(feed))
 
-    def _pieces(self, feed: Feed) -> list[Feed]:
+    def _split_rows(self, feed: Feed) -> list[Feed]:
         """The memory of a run grows with its rows, so a long request is cut."""
-        most = 1 if self._pads else self._max_batch
-        if not (self.signature.batches or self._pads) or _rows(feed) <= most:
+        max_rows = 1 if self._pads_outputs else self._max_batch
+        if not (self.signature.batches or self._pads_outputs) or _row_count(feed) <= max_rows:
             return [feed]
-        return [{name: array[first : first + most] for name, array in feed.items()} for first in range(0, _rows(feed), most)]
+        return [{name: array[first : first + max_rows] for name, array in feed.items()} for first in range(0, _row_count(feed), max_rows)]
 
     def _self_test(self) -> None:
         """Compute made-up inputs: two rows if requests may be joined. Other free axes have the length of the trial."""
         feed, size = {}, 0
         for spec in self.signature.inputs:
-            shape = spec.sized(1, self.signature.trial_length)
+            shape = spec.concrete_shape(1, self.signature.trial_length)
             if (size := size + prod(shape) * ITEM_BYTES[spec.datatype]) > MAX_TENSOR_BYTES:
                 raise OpError(f"its smallest request has more than {MAX_TENSOR_BYTES >> 20} MB")
             if self.signature.batches:
                 shape[:1] = [2]
             # From 1 towards 0: valid as indices, and as floats also for a logarithm or a division.
             values = np.linspace(1.0, 0.1, prod(shape), dtype=np.float32).reshape(shape)
-            feed[spec.name] = np.full(shape, TRIAL_WORD, object) if spec.datatype == "BYTES" else values.astype(DTYPES[spec.datatype])
-        if any(map(holds_nan, self.run(feed))):
+            feed[spec.name] = np.full(shape, SELF_TEST_STRING, object) if spec.datatype == "BYTES" else values.astype(DTYPES[spec.datatype])
+        if any(map(has_nan, self.run(feed))):
             raise OpError("its outputs hold NaN")
 
 
-def _padded(rows: list[list[NDArray[Any]]]) -> list[NDArray[Any]]:
+def _pad_and_stack(rows: list[list[NDArray[Any]]]) -> list[NDArray[Any]]:
     """Join the outputs of single rows, with zeros behind those that are shorter along the second axis. BadRun if that gets too large."""
     by_output = list(zip(*rows, strict=True))
     longest = [max(parts, key=lambda part: part.size) for parts in by_output]
@@ -154,10 +154,10 @@ def _padded(rows: list[list[NDArray[Any]]]) -> list[NDArray[Any]]:
         raise BadRun(f"the outputs have more than {MAX_TENSOR_BYTES >> 20} MB")
     outputs = [np.full((len(rows), *part.shape[1:]), "" if part.dtype == object else 0, part.dtype) for part in longest]
     for output, parts in zip(outputs, by_output, strict=True):
-        for at, part in enumerate(parts):
-            output[(slice(at, at + 1), *(slice(length) for length in part.shape[1:]))] = part
+        for index, part in enumerate(parts):
+            output[(slice(index, index + 1), *(slice(length) for length in part.shape[1:]))] = part
     return outputs
 
 
-def _rows(feed: Feed) -> int:
+def _row_count(feed: Feed) -> int:
     return len(next(iter(feed.values())))

@@ -10,9 +10,9 @@ from msgspec import Meta, Struct
 
 from fog_common.errors import ConfigError
 from fog_common.wire.serving.deployment import Export, TensorSpec
-from fog_common.wire.serving.split import MOST_HOPS
-from fog_common.wire.types import Ratio, Word, Words
-from fog_learning.core.costs.cut_codecs import ROUNDED_BYTES, SCALE_BYTES, CutCodec, check_cut_codec, coded_row_bytes
+from fog_common.wire.serving.split import MAX_HOPS
+from fog_common.wire.types import Ratio, ShortStr, ShortStrs
+from fog_learning.core.costs.cut_codecs import BYTES_PER_VALUE, SCALE_BYTES, CutCodec, check_cut_codec, coded_row_bytes
 from fog_learning.serving.inference.checks import ITEM_BYTES, has_free_axes
 
 NONE: Final = "none"
@@ -20,7 +20,7 @@ AUTO: Final = "auto"
 ALL: Final = "all"
 INPUT: Final = "input"
 """The cut before the first block."""
-SESSION_COPIES: Final = 4
+SESSION_MEMORY_FACTOR: Final = 4
 """Memory of a session while it opens, in sizes of its file."""
 
 Coding = Literal["plain", "float16", "int8", "bytes", "coded"]
@@ -31,7 +31,7 @@ bytes: whole numbers from 0 to 255, without loss. coded: in the codec that `acti
 class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The keys of the `method` section that the coordinator reads, too."""
 
-    cut: Word | Words = NONE
+    cut: ShortStr | ShortStrs = NONE
     """Where the model is split between nodes. With `none`, the node that receives a request runs the whole model. With `auto`, that node chooses the
     cuts from measured costs. You can also name up to three blocks, after each of which the next node takes over. `input` is the cut before the first
     block."""
@@ -46,7 +46,7 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """With `cut: auto`, the shortest time between measurements of a link, in seconds. Links are measured only while requests arrive."""
     low_battery: Ratio = 0.2
     """When a node's battery charge falls below this fraction, saving its energy takes priority over `placement.objective`."""
-    exits: Word | Words = NONE
+    exits: ShortStr | ShortStrs = NONE
     """Which side heads may answer early: `none`, `all`, or those after the named blocks."""
     exit_loss: Annotated[float, Meta(ge=0, le=100)] = 0.5
     """How many percentage points of accuracy early exits may cost."""
@@ -54,27 +54,27 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     @property
     def cuts(self) -> tuple[str, ...]:
         """() for none and auto."""
-        return _names(self.cut, AUTO)
+        return _parse_names(self.cut, AUTO)
 
     @property
     def exit_blocks(self) -> tuple[str, ...] | None:
         """None: all."""
-        return None if self.exits == ALL else _names(self.exits, ALL)
+        return None if self.exits == ALL else _parse_names(self.exits, ALL)
 
     @property
     def is_cut(self) -> bool:
         return self.cut == AUTO or bool(self.cuts)
 
     @property
-    def by_blocks(self) -> bool:
+    def runs_by_blocks(self) -> bool:
         """Whether nodes run the model's blocks in place of its whole file."""
         return self.is_cut or self.exit_blocks != ()
 
     def check(self) -> None:
         """ConfigError for keys that fit no model."""
         check_cut_codec(self.activations, "method.activations")
-        if len(self.cuts) > MOST_HOPS:
-            raise ConfigError(f"method.cut: at most {MOST_HOPS} cuts, got {len(self.cuts)}")
+        if len(self.cuts) > MAX_HOPS:
+            raise ConfigError(f"method.cut: at most {MAX_HOPS} cuts, got {len(self.cuts)}")
         if len(self.cuts) > self.helpers:
             raise ConfigError(f"method.helpers: {len(self.cuts)} cuts need as many helpers, got {self.helpers}")
         if self.activations != "float32" and not self.is_cut:
@@ -82,7 +82,7 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         if self.exit_loss != CutKeys().exit_loss and self.exit_blocks == ():
             raise ConfigError("method.exit_loss: no exit is enabled; set `exits: all` or remove the key")
 
-    def firsts(self, export: Export) -> tuple[int, ...]:
+    def segment_starts(self, export: Export) -> tuple[int, ...]:
         """The first block of each segment behind the entry, for a cut that is named. ConfigError if the model cannot be run so."""
         if export.signature.has_strings:
             raise ConfigError("method.cut, method.exits: a model that takes words cannot be split; serve it whole")
@@ -91,20 +91,20 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
                 "method.cut, method.exits: only a chain of blocks with one input can be split, such as the result of training on one source; "
                 "a pushed ONNX file is served whole"
             )
-        places = [INPUT, *export.borders][:-1]
+        cut_points = [INPUT, *export.borders][:-1]
         for name in self.cuts:
-            if name not in places:
-                raise ConfigError(f"method.cut: expected auto, none or some of {', '.join(places)}, got {name[:80]!r}")
-        firsts = tuple(map(places.index, self.cuts))
-        if list(firsts) != sorted(set(firsts)):
-            raise ConfigError(f"method.cut: name each cut once, in the model's order: {', '.join(places)}")
-        if 0 in firsts and export.signature.own_scale:
+            if name not in cut_points:
+                raise ConfigError(f"method.cut: expected auto, none or some of {', '.join(cut_points)}, got {name[:80]!r}")
+        starts = tuple(map(cut_points.index, self.cuts))
+        if list(starts) != sorted(set(starts)):
+            raise ConfigError(f"method.cut: name each cut once, in the model's order: {', '.join(cut_points)}")
+        if 0 in starts and export.signature.own_scale:
             raise ConfigError("method.cut: the model scales its inputs by each node's own numbers, so its first block stays on the entry")
-        return firsts
+        return starts
 
 
-def _names(value: str | tuple[str, ...], word: str) -> tuple[str, ...]:
-    if value in (NONE, word):
+def _parse_names(value: str | tuple[str, ...], keyword: str) -> tuple[str, ...]:
+    if value in (NONE, keyword):
         return ()
     return tuple(name.strip() for name in value.split(",")) if isinstance(value, str) else value
 
@@ -130,16 +130,16 @@ def row_bytes(tensor: TensorSpec, coding: Coding = "plain", activations: CutCode
         return values * ITEM_BYTES[tensor.datatype]
     if coding == "coded":
         return 0 if isinstance(activations, str) or not values else coded_row_bytes(activations.scheme, values)
-    return values * ROUNDED_BYTES.get(coding, 1) + 2 * SCALE_BYTES * (coding == "int8")
+    return values * BYTES_PER_VALUE.get(coding, 1) + 2 * SCALE_BYTES * (coding == "int8")
 
 
 def block_flops(export: Export) -> list[float]:
     """Of one row in each block; where they are unknown, two for each weight as a guess."""
-    return [border.flops or export.blocks[name].size_bytes / 2 for name, border in export.borders.items()]
+    return [cut_point.flops or export.blocks[name].size_bytes / 2 for name, cut_point in export.borders.items()]
 
 
-def blocks_bytes(export: Export, blocks: Iterable[int]) -> int:
+def blocks_memory_bytes(export: Export, blocks: Iterable[int]) -> int:
     """Estimate of the memory of these blocks in a worker."""
     files = list(export.blocks.values())
     sizes = [files[index].size_bytes for index in blocks]
-    return SESSION_COPIES * sum(sizes) + max(0, export.memory_bytes - SESSION_COPIES * export.whole.size_bytes) if sizes else 0
+    return SESSION_MEMORY_FACTOR * sum(sizes) + max(0, export.memory_bytes - SESSION_MEMORY_FACTOR * export.whole.size_bytes) if sizes else 0

@@ -25,24 +25,24 @@ def serve(open_session: Callable[[bytes, str, int], Any]) -> None:
     sessions: dict[int, Any] = {}
     while True:
         try:
-            order, groups = pipe.receive(sock)
+            command, groups = pipe.receive(sock)
         except (EOFError, OSError):
             os._exit(0)
-        outputs, why = [], ""
+        outputs, error_text = [], ""
         try:
-            if order["do"] == "load":
-                sessions[order["graph"]] = open_session(groups.pop("arrays")["content"].tobytes(), provider, threads)
-            elif order["do"] == "run":
-                outputs = sessions[order["graph"]].run(order["outputs"], groups["arrays"])
+            if command["do"] == "load":
+                sessions[command["graph"]] = open_session(groups.pop("arrays")["content"].tobytes(), provider, threads)
+            elif command["do"] == "run":
+                outputs = sessions[command["graph"]].run(command["outputs"], groups["arrays"])
             else:
-                sessions = {number: session for number, session in sessions.items() if number not in order["graphs"]}
+                sessions = {graph_id: session for graph_id, session in sessions.items() if graph_id not in command["graphs"]}
         except Exception as error:
-            why = plain_reason(str(error)) if order.get("trial", True) else ""
-            why = why or type(error).__name__
-        pipe.send(sock, {"error": why, "cpu_s": time.process_time()}, {"arrays": {str(index): array for index, array in enumerate(outputs)}})
+            error_text = clean_error_message(str(error)) if command.get("trial", True) else ""
+            error_text = error_text or type(error).__name__
+        pipe.send(sock, {"error": error_text, "cpu_s": time.process_time()}, {"arrays": {str(index): array for index, array in enumerate(outputs)}})
 
 
-def plain_reason(text: str) -> str:
+def clean_error_message(text: str) -> str:
     """A message of ONNX Runtime without the places in its source. Its cause stands last."""
     text = " ".join(re.sub(r"\x1b\[[0-9;]*m", "", text).split())
     text = re.split(r"\[ERROR\] |\[ONNXRuntimeError\] : \d+ : \w+ : ", text)[-1]

@@ -15,60 +15,60 @@ import numpy as np
 from fog_common.wire.serving.deployment import ACCELERATORS, Export, ProviderState
 from fog_common.wire.text import printable
 from fog_learning.serving.inference.session import Feed, Runnable, Terminable
-from fog_learning.serving.providers.comparison import Outputs, disagreement
+from fog_learning.serving.providers.comparison import Outputs, find_disagreement
 from fog_learning.serving.providers.process import ProviderError, ProviderProcess, RemoteGraph
 
 log = logging.getLogger(__name__)
 
-PATIENCE_S: Final = 1.0
+MIN_RUN_TIMEOUT_S: Final = 1.0
 """A run waits so long for its provider, or as long as the CPU's slowest trial took. Then the CPU computes it."""
 NOT_BUILT: Final = "the installed build of ONNX Runtime lacks it"
 
 
-class Source(NamedTuple):
+class GraphSource(NamedTuple):
     """What a provider needs to load and try a graph."""
 
     read: Callable[[], bytes]
     """The file, which is not kept in memory."""
     export: Export
     max_batch: int
-    fixed: Feed
+    extra_inputs: Feed
     """Inputs beside those of the signature."""
 
 
-def candidates(named: Sequence[str] | None, built: Collection[str]) -> list[str]:
+def candidate_providers(configured: Sequence[str] | None, built: Collection[str]) -> list[str]:
     """The accelerators to try, in order. named: in the agent's file. built: those that the runtime was built with."""
-    return [name for name in ACCELERATORS if name in built] if named is None else [name for name in named if name in ACCELERATORS]
+    return [name for name in ACCELERATORS if name in built] if configured is None else [name for name in configured if name in ACCELERATORS]
 
 
-class Providers:
+class ProviderSelector:
     """Of one worker. One thread tries them, for one graph after the other."""
 
-    def __init__(self, named: Sequence[str] | None, built: Collection[str], process: Callable[[str], ProviderProcess]) -> None:
-        """named, built: as for `candidates`."""
-        wanted = candidates(named, built)
-        self.usable = [name for name in wanted if name in built]
-        self._lacking = [f"{name}: {NOT_BUILT}" for name in wanted if name not in built]
-        self._new_process = process
+    def __init__(self, configured: Sequence[str] | None, built: Collection[str], new_process: Callable[[str], ProviderProcess]) -> None:
+        """named, built: as for `candidate_providers`."""
+        candidate_names = candidate_providers(configured, built)
+        self.usable = [name for name in candidate_names if name in built]
+        self._missing_notes = [f"{name}: {NOT_BUILT}" for name in candidate_names if name not in built]
+        self._new_process = new_process
         self._processes: dict[str, ProviderProcess] = {}
         self._changed = threading.Condition()
-        self._graphs: list[weakref.ref[ChosenGraph]] = []
-        self._waiting: deque[weakref.ref[ChosenGraph]] = deque()
+        self._graphs: list[weakref.ref[AcceleratedGraph]] = []
+        self._waiting: deque[weakref.ref[AcceleratedGraph]] = deque()
         """The first is being tried."""
 
-    def offer(self, cpu: Runnable, source: Source) -> Runnable:
+    def accelerate(self, cpu_graph: Runnable, source: GraphSource) -> Runnable:
         """A graph that answers at once, and moves to a provider later."""
         if not self.usable or source.export.signature.has_strings:  # the pipe to a provider's process carries numbers only
-            return cpu
-        graph = ChosenGraph(cpu, source, self.usable, self._enqueue)
+            return cpu_graph
+        graph = AcceleratedGraph(cpu_graph, source, self.usable, self._enqueue)
         with self._changed:
             self._graphs = [*(each for each in self._graphs if each() is not None), weakref.ref(graph)]
         self._enqueue(graph)
         return graph
 
-    def used_by(self, graph: Runnable, version: int) -> Runnable:
+    def register_version(self, graph: Runnable, version: int) -> Runnable:
         """The graph, noted as one of this version."""
-        if isinstance(graph, ChosenGraph):
+        if isinstance(graph, AcceleratedGraph):
             graph.versions.add(version)
         return graph
 
@@ -76,29 +76,29 @@ class Providers:
         """Of the graphs of a version; of all, if it has none."""
         graphs = [graph for each in self._graphs if (graph := each()) is not None]
         for graph in graphs:
-            graph.notice_end()
+            graph.check_process()
         graphs = [graph for graph in graphs if version in graph.versions] or graphs
         names = {graph.provider for graph in graphs} or {"cpu"}
-        failures = {name: why for graph in graphs for name, why in graph.failures.copy().items()}
-        trying = dict.fromkeys(name for graph in graphs if (name := graph.trying))
-        notes = [*self._lacking, *(f"{name}: {why}" for name, why in failures.items()), *(f"{name}: loading" for name in trying)]
+        failures = {name: reason for graph in graphs for name, reason in graph.failures.copy().items()}
+        loading = dict.fromkeys(name for graph in graphs if (name := graph.next_candidate))
+        notes = [*self._missing_notes, *(f"{name}: {reason}" for name, reason in failures.items()), *(f"{name}: loading" for name in loading)]
         return ProviderState(tuple(name for name in (*ACCELERATORS, "cpu") if name in names), printable("; ".join(notes), 990))
 
-    def settle(self) -> None:
+    def wait_until_idle(self) -> None:
         """Wait until no provider is being tried."""
         with self._changed:
             self._changed.wait_for(lambda: not self._waiting)
 
-    def _enqueue(self, graph: ChosenGraph) -> None:
+    def _enqueue(self, graph: AcceleratedGraph) -> None:
         with self._changed:
             self._waiting.append(weakref.ref(graph))
             if len(self._waiting) == 1:
-                threading.Thread(target=self._work, name="providers", daemon=True).start()
+                threading.Thread(target=self._try_queued_graphs, name="providers", daemon=True).start()
 
-    def _work(self) -> None:
+    def _try_queued_graphs(self) -> None:
         while True:
             if (graph := self._waiting[0]()) is not None:
-                graph.choose(self._place)
+                graph.choose_provider(self._new_remote_graph)
             del graph
             with self._changed:
                 self._waiting.popleft()
@@ -106,23 +106,23 @@ class Providers:
                     self._changed.notify_all()
                     return
 
-    def _place(self, provider: str) -> RemoteGraph:
-        while provider not in self._processes or (remote := self._processes[provider].graph()) is None:
+    def _new_remote_graph(self, provider: str) -> RemoteGraph:
+        while provider not in self._processes or (remote := self._processes[provider].new_graph()) is None:
             self._processes[provider] = self._new_process(provider)
         return remote
 
 
-class ChosenGraph:
+class AcceleratedGraph:
     """A Runnable. A provider that has failed at it is not tried again."""
 
-    def __init__(self, cpu: Runnable, source: Source, providers: Sequence[str], enqueue: Callable[[ChosenGraph], None]) -> None:
-        self._cpu, self._source, self._providers, self._enqueue = cpu, source, providers, enqueue
+    def __init__(self, cpu_graph: Runnable, source: GraphSource, providers: Sequence[str], enqueue: Callable[[AcceleratedGraph], None]) -> None:
+        self._cpu_graph, self._source, self._providers, self._enqueue = cpu_graph, source, providers, enqueue
         self.versions: set[int] = set()
         """Of the model, that use it."""
         self.failures: dict[str, str] = {}
         self._chosen: tuple[str, RemoteGraph] | None = None
         self._lock = threading.Lock()
-        self._patience_s = PATIENCE_S
+        self._timeout_s = MIN_RUN_TIMEOUT_S
 
     @property
     def provider(self) -> str:
@@ -130,76 +130,76 @@ class ChosenGraph:
         return "cpu" if chosen is None else chosen[0]
 
     @property
-    def trying(self) -> str:
+    def next_candidate(self) -> str:
         """The provider whose turn it is; '' if one is chosen, or none is left."""
         return "" if self._chosen else next((name for name in self._providers if name not in self.failures), "")
 
-    def choose(self, place: Callable[[str], RemoteGraph]) -> None:
+    def choose_provider(self, new_remote_graph: Callable[[str], RemoteGraph]) -> None:
         """Try the providers that are left, until one passes. That may take minutes."""
-        while name := self.trying:
+        while name := self.next_candidate:
             try:
-                why = self._tried(remote := place(name))
+                reason = self._load_and_compare(remote := new_remote_graph(name))
             except Exception as error:
-                why = str(error) or type(error).__name__
-            if why:
-                self._failed(name, why)
+                reason = str(error) or type(error).__name__
+            if reason:
+                self._record_failure(name, reason)
             else:
                 log.info("computing with provider=%s", name)
                 self._chosen = name, remote
 
-    def notice_end(self) -> None:
+    def check_process(self) -> None:
         """Move on if the provider's process has ended between requests."""
-        if (chosen := self._chosen) is not None and (why := chosen[1].process.why):
-            self._give_up(chosen, why)
+        if (chosen := self._chosen) is not None and (reason := chosen[1].process.exit_reason):
+            self._fall_back_to_cpu(chosen, reason)
 
     def options(self) -> Terminable:
-        return self._cpu.options()
+        return self._cpu_graph.options()
 
     def run(self, outputs: list[str], feed: Feed, options: Terminable | None = None) -> Outputs:
         if (chosen := self._chosen) is None:
-            return self._cpu.run(outputs, feed, options)
-        until, why = time.monotonic() + self._patience_s, None
+            return self._cpu_graph.run(outputs, feed, options)
+        deadline, reason = time.monotonic() + self._timeout_s, None
         try:
-            arrays = chosen[1].run(outputs, feed, lambda: time.monotonic() < until and not (options is not None and options.terminate))
+            arrays = chosen[1].run(outputs, feed, lambda: time.monotonic() < deadline and not (options is not None and options.terminate))
         except ProviderError as error:
-            arrays, why = None, f"it failed on a request: {error}"
-        if arrays is not None and _finite(arrays):
+            arrays, reason = None, f"it failed on a request: {error}"
+        if arrays is not None and _all_finite(arrays):
             return arrays
-        expected = self._cpu.run(outputs, feed, options)  # if this fails too, the fault is the request's
-        if why or (arrays is not None and _finite(expected)):
-            self._give_up(chosen, why or "it gave NaN or infinity for a request, and the CPU did not")
+        expected = self._cpu_graph.run(outputs, feed, options)  # if this fails too, the fault is the request's
+        if reason or (arrays is not None and _all_finite(expected)):
+            self._fall_back_to_cpu(chosen, reason or "it gave NaN or infinity for a request, and the CPU did not")
         return expected
 
     def seconds(self, outputs: list[str], feed: Feed) -> float:
         """On the CPU, so that a rollout compares two versions alike while one of them still waits for its provider."""
-        return self._cpu.seconds(outputs, feed)
+        return self._cpu_graph.seconds(outputs, feed)
 
-    def _tried(self, remote: RemoteGraph) -> str | None:
+    def _load_and_compare(self, remote: RemoteGraph) -> str | None:
         """Why the provider cannot have the graph, or None."""
-        read, export, max_batch, fixed = self._source
+        read, export, max_batch, extra_inputs = self._source
         names = [spec.name for spec in export.signature.outputs] if len(export.signature.outputs) > 1 else []
 
         def on_cpu(feed: Feed) -> Outputs:
-            began = time.monotonic()
-            arrays = self._cpu.run(names, feed)
-            self._patience_s = max(self._patience_s, time.monotonic() - began)
+            started_at = time.monotonic()
+            arrays = self._cpu_graph.run(names, feed)
+            self._timeout_s = max(self._timeout_s, time.monotonic() - started_at)
             return arrays
 
         remote.load(read())
-        return disagreement(on_cpu, lambda feed: remote.run(names, feed) or [], export, max_batch, fixed)
+        return find_disagreement(on_cpu, lambda feed: remote.run(names, feed) or [], export, max_batch, extra_inputs)
 
-    def _give_up(self, chosen: tuple[str, RemoteGraph], why: str) -> None:
+    def _fall_back_to_cpu(self, chosen: tuple[str, RemoteGraph], reason: str) -> None:
         with self._lock:
             if self._chosen is not chosen:
                 return
-            self._failed(chosen[0], why)
+            self._record_failure(chosen[0], reason)
             self._chosen = None
         self._enqueue(self)
 
-    def _failed(self, name: str, why: str) -> None:
-        log.warning("not computing with provider=%s: %s", name, why)
-        self.failures[name] = why
+    def _record_failure(self, name: str, reason: str) -> None:
+        log.warning("not computing with provider=%s: %s", name, reason)
+        self.failures[name] = reason
 
 
-def _finite(arrays: Outputs) -> bool:
+def _all_finite(arrays: Outputs) -> bool:
     return all(array.dtype.kind != "f" or np.isfinite(array).all() for array in arrays)

@@ -18,43 +18,47 @@ TOLERANCE: Final[dict[Precision, float]] = {"float32": 1e-4, "float16": 1e-2, "i
 With float16 a provider may compute in the type of the weights, and with int8 an activation may be rounded to the neighbouring step."""
 
 
-def disagreement(cpu: Callable[[Feed], Outputs], other: Callable[[Feed], Outputs], export: Export, max_batch: int, fixed: Feed) -> str | None:
+def find_disagreement(
+    run_on_cpu: Callable[[Feed], Outputs], run_on_provider: Callable[[Feed], Outputs], export: Export, max_batch: int, extra_inputs: Feed
+) -> str | None:
     """How the answers of `other` differ, for a person; None if they agree. fixed: inputs beside the signature's. Errors are those of `other`."""
-    largest: dict[int, float] = {}
-    for feed in _trials(export.signature, max_batch):
+    max_magnitudes: dict[int, float] = {}
+    for feed in _test_inputs(export.signature, max_batch):
         try:
-            expected = cpu(feed | fixed)
+            expected = run_on_cpu(feed | extra_inputs)
         except Exception:  # made-up values need not suit a model
             continue
-        if problem := _difference(expected, other(feed | fixed), TOLERANCE[export.precision], largest):
+        if problem := _describe_difference(expected, run_on_provider(feed | extra_inputs), TOLERANCE[export.precision], max_magnitudes):
             return problem
-    return None if largest else "its answers cannot be compared with the CPU's, because the model refuses the made-up inputs"
+    return None if max_magnitudes else "its answers cannot be compared with the CPU's, because the model refuses the made-up inputs"
 
 
-def _trials(signature: Signature, max_batch: int) -> Iterator[Feed]:
+def _test_inputs(signature: Signature, max_batch: int) -> Iterator[Feed]:
     """The largest batch and the smallest, so that TensorRT builds its engine for all between; then values as large as raw pixels."""
-    random = np.random.default_rng(0)
-    for rows, most in ((max_batch if signature.batches else 1, 1.0), (1, 1.0), (min(2, max_batch) if signature.batches else 1, 255.0)):
+    rng = np.random.default_rng(0)
+    for rows, max_value in ((max_batch if signature.batches else 1, 1.0), (1, 1.0), (min(2, max_batch) if signature.batches else 1, 255.0)):
         feed = {}
         for spec in signature.inputs:
-            shape, dtype = spec.sized(rows, signature.trial_length), np.dtype(DTYPES[spec.datatype])
+            shape, dtype = spec.concrete_shape(rows, signature.trial_length), np.dtype(DTYPES[spec.datatype])
             # 0 and 1 are valid as indices and masks, and positive floats also for a logarithm or a division.
-            values = random.uniform(0.01, most, shape) if dtype.kind == "f" else random.integers(int(rows == 1), 2, shape)
+            values = rng.uniform(0.01, max_value, shape) if dtype.kind == "f" else rng.integers(int(rows == 1), 2, shape)
             feed[spec.name] = values.astype(dtype)
         yield feed
 
 
-def _difference(expected: Sequence[NDArray[Any]], got: Sequence[NDArray[Any]], tolerance: float, largest: dict[int, float]) -> str | None:
+def _describe_difference(
+    expected: Sequence[NDArray[Any]], actual: Sequence[NDArray[Any]], tolerance: float, max_magnitudes: dict[int, float]
+) -> str | None:
     """largest: by output, of all trials so far, since a single value may be near 0 by chance. It is updated."""
-    if [(each.dtype, each.shape) for each in expected] != [(each.dtype, each.shape) for each in got]:
+    if [(each.dtype, each.shape) for each in expected] != [(each.dtype, each.shape) for each in actual]:
         return "its outputs have other types or shapes than the CPU's"
     for index, output in enumerate(expected):
         finite = np.isfinite(output)
-        right, other = output[finite].astype(np.float64), got[index][finite].astype(np.float64)
-        scale = largest[index] = max(largest.get(index, 1e-6), float(np.abs(right).max(initial=0.0)))
-        if not np.isfinite(other).all():
+        cpu_values, provider_values = output[finite].astype(np.float64), actual[index][finite].astype(np.float64)
+        scale = max_magnitudes[index] = max(max_magnitudes.get(index, 1e-6), float(np.abs(cpu_values).max(initial=0.0)))
+        if not np.isfinite(provider_values).all():
             return "it gives NaN or infinity where the CPU does not"
         allowed = tolerance if output.dtype.kind == "f" else 0.0
-        if (error := float(np.abs(other - right).max(initial=0.0)) / scale) > allowed:
+        if (error := float(np.abs(provider_values - cpu_values).max(initial=0.0)) / scale) > allowed:
             return f"its answers differ from the CPU's by {100 * error:.2g} % of the largest value, and {100 * allowed:g} % are allowed"
     return None

@@ -9,9 +9,9 @@ from typing import Any, Final
 import onnxruntime
 
 from fog_common.errors import OpError
-from fog_learning.serving.inference.onnx_sessions import FATAL, RUNTIME_NAMES, runtime_session, session_options
+from fog_learning.serving.inference.onnx_sessions import LOG_LEVEL_FATAL, RUNTIME_NAMES, runtime_session, session_options
 
-ERROR: Final = 3
+LOG_LEVEL_ERROR: Final = 3
 
 
 def provider_session(content: bytes, provider: str, threads: int) -> Any:
@@ -23,29 +23,31 @@ def provider_session(content: bytes, provider: str, threads: int) -> Any:
         options.graph_optimization_level = onnxruntime.GraphOptimizationLevel.ORT_DISABLE_ALL
     with open(os.memfd_create("log"), "w+", errors="replace") as log:
         os.dup2(log.fileno(), 2)  # only its log says why a provider did not start
-        onnxruntime.set_default_logger_severity(ERROR)
+        onnxruntime.set_default_logger_severity(LOG_LEVEL_ERROR)
         try:
-            session = runtime_session(content, options=options, providers=_chain(provider, threads))
+            session = runtime_session(content, options=options, providers=_provider_chain(provider, threads))
         finally:
-            onnxruntime.set_default_logger_severity(FATAL)
+            onnxruntime.set_default_logger_severity(LOG_LEVEL_FATAL)
             os.dup2(1, 2)
         log.seek(0)
         if name not in session.get_providers():
             raise OpError(log.read().strip() or "ONNX Runtime could not start it, and gave no reason")
-    assigned = getattr(session, "get_provider_graph_assignment_info", None)  # from 1.24
-    if assigned is not None and all(part.ep_name != name for part in assigned()):
+    get_assignments = getattr(session, "get_provider_graph_assignment_info", None)  # from 1.24
+    if get_assignments is not None and all(part.ep_name != name for part in get_assignments()):
         raise OpError("it supports none of the model's operators")
     return session
 
 
-def _chain(provider: str, threads: int) -> list[tuple[str, dict[str, str]]]:
+def _provider_chain(provider: str, threads: int) -> list[tuple[str, dict[str, str]]]:
     """With their options. An operator that one does not support goes to the next, and at last to the CPU."""
     if provider == "openvino":
-        gpu = any(device.startswith("GPU") for device in onnxruntime.capi._pybind_state.get_available_openvino_device_ids())
+        has_gpu = any(device.startswith("GPU") for device in onnxruntime.capi._pybind_state.get_available_openvino_device_ids())
         # Its defaults are FP16 on a GPU and BF16 on newer processors, and a thread on each core.
-        exact = {"EXECUTION_MODE_HINT": "ACCURACY", "INFERENCE_PRECISION_HINT": "f32"}
-        config = {"GPU": exact | {"COMPILATION_NUM_THREADS": str(threads)}} if gpu else {"CPU": exact | {"ENABLE_CPU_PINNING": "NO"}}
-        options = {"device_type": "GPU" if gpu else "CPU", "precision": "FP32", "num_of_threads": str(threads), "load_config": json.dumps(config)}
+        full_precision = {"EXECUTION_MODE_HINT": "ACCURACY", "INFERENCE_PRECISION_HINT": "f32"}
+        config = (
+            {"GPU": full_precision | {"COMPILATION_NUM_THREADS": str(threads)}} if has_gpu else {"CPU": full_precision | {"ENABLE_CPU_PINNING": "NO"}}
+        )
+        options = {"device_type": "GPU" if has_gpu else "CPU", "precision": "FP32", "num_of_threads": str(threads), "load_config": json.dumps(config)}
         return [(RUNTIME_NAMES[provider], options)]
     # The default search times all algorithms anew for each size of batch.
     cuda = RUNTIME_NAMES["cuda"], {"use_tf32": "0", "cudnn_conv_algo_search": "HEURISTIC"}

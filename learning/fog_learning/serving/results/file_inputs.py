@@ -13,7 +13,7 @@ import torch
 from fog_common.errors import ConfigError
 from fog_common.wire.data.media import DeclaredImage
 from fog_common.wire.serving.deployment import Datatype, Signature, TensorSpec
-from fog_learning.serving.inference.declared import declared_input, plain
+from fog_learning.serving.inference.declared import declared_input, to_json_value
 from fog_learning.serving.inference.media import file_rows
 from fog_learning.training.learner import Learner
 
@@ -25,12 +25,12 @@ _DATATYPES: Final[dict[Any, Datatype]] = {
     torch.float16: "FP16",
     torch.float64: "FP64",
 }
-_USUAL_SHAPES: Final = {"image": (-1, -1, -1, -1), "sound": (-1, -1)}
+_DEFAULT_SHAPES: Final = {"image": (-1, -1, -1, -1), "sound": (-1, -1)}
 
 
-def take_files(module: torch.nn.Module, learner: Learner) -> None:
+def enable_file_inputs(module: torch.nn.Module, learner: Learner) -> None:
     """Let the module be called with a list of paths or contents of files, if the Learner declares an `image` or a `sound`."""
-    for kind in _USUAL_SHAPES:
+    for kind in _DEFAULT_SHAPES:
         if (keys := getattr(learner, kind, None)) is not None:
             module._foglearn_files = _FileReader(kind, keys, _input_spec(learner, kind))
             module.register_forward_pre_hook(_read_files)
@@ -47,10 +47,10 @@ def _input_spec(learner: Learner, kind: str) -> TensorSpec:
     """As the example shows it. That may need data which is not on this machine; the declaration must then give the size."""
     with suppress(Exception):
         example = learner.example_input()
-        (only,) = example.values() if isinstance(example, Mapping) else example if isinstance(example, tuple | list) else [example]
-        tensor = torch.as_tensor(only)
+        (only_input,) = example.values() if isinstance(example, Mapping) else example if isinstance(example, tuple | list) else [example]
+        tensor = torch.as_tensor(only_input)
         return TensorSpec("input", _DATATYPES.get(tensor.dtype, "FP32"), (-1, *tensor.shape[1:]))
-    return TensorSpec("input", "FP32", _USUAL_SHAPES[kind])
+    return TensorSpec("input", "FP32", _DEFAULT_SHAPES[kind])
 
 
 class _FileReader:
@@ -64,7 +64,7 @@ class _FileReader:
         if not files or not all(isinstance(each, str | bytes | os.PathLike) for each in files):
             return inputs
         try:
-            declared, spec = declared_input(self._kind, plain(self._keys), (self._spec,))
+            declared, spec = declared_input(self._kind, to_json_value(self._keys), (self._spec,))
             field: dict[str, Any] = {"declared_image" if isinstance(declared, DeclaredImage) else "sound": declared}
             sources = [each if isinstance(each, bytes) else Path(each).expanduser() for each in files]
             rows = torch.from_numpy(file_rows(sources, Signature((spec,), (), **field)))

@@ -19,13 +19,13 @@ import numpy as np
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.jobs import ModelCard
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.model_card import check_base
+from fog_learning.core.model_card import check_base_digest
 from fog_learning.job.learner import LearnerSection
 from fog_learning.job.registry_model import card_learner
-from fog_learning.models import is_allowed
-from fog_learning.training.learner import Context, Learner, describe, whole_model
-from fog_learning.training.process.child import Mistake, build_learner
-from fog_learning.training.process.project_modules import is_own_file
+from fog_learning.models import is_factory_allowed
+from fog_learning.training.learner import Context, Learner, describe, full_model
+from fog_learning.training.process.child import InterfaceViolation, build_learner
+from fog_learning.training.process.project_modules import is_user_file
 
 
 class _LocalContext(Context):
@@ -63,23 +63,23 @@ def load_learner(
     section = card_learner(card) if project is not None or allow_models else None
     if section is None or section.flower:  # a Flower client has no module
         return arrays
-    if project is None and not is_allowed(section.factory, allow_models):
+    if project is None and not is_factory_allowed(section.factory, allow_models):
         raise Refused(f"{path} is the result of the Learner {section.factory}, which allow_models does not name; add it, or pass project=FOLDER")
-    with built_learner(path, card, section, project, allow_models, datasets, weights) as learner:
-        facts = describe(learner, arrays)[1]
-        if not facts["has_module"]:
+    with open_learner(path, card, section, project, allow_models, datasets, weights) as learner:
+        description = describe(learner, arrays)[1]
+        if not description["has_module"]:
             return arrays
-        check_base(str(path), card, facts["base"])
-        module = whole_model(learner, arrays)
+        check_base_digest(str(path), card, description["base"])
+        module = full_model(learner, arrays)
         if hasattr(module, "register_forward_pre_hook"):  # it is one of torch
-            from fog_learning.serving.results.file_inputs import take_files
+            from fog_learning.serving.results.file_inputs import enable_file_inputs
 
-            take_files(module, learner)
+            enable_file_inputs(module, learner)
         return arrays if module is None else module
 
 
 @contextmanager
-def built_learner(
+def open_learner(
     path: Path,
     card: ModelCard,
     section: LearnerSection,
@@ -89,23 +89,23 @@ def built_learner(
     weights: Mapping[str, str | Path] | None = None,
 ) -> Iterator[Learner]:
     """Build the Learner of a result. Within the block, the working folder is the project. Errors as of `fog_learning.load`."""
-    places = ({name: str(Path(place).expanduser().absolute()) for name, place in (each or {}).items()} for each in (datasets, weights))
-    data_folder = (named := environ.get("FOGLEARN_DATA", "")) and str(Path(named).expanduser().absolute())
-    context = _LocalContext(0, 1, card.seed or 0, "cpu", False, next(places), next(places), data_folder)
+    path_maps = ({name: str(Path(location).expanduser().absolute()) for name, location in (each or {}).items()} for each in (datasets, weights))
+    data_folder = (configured_folder := environ.get("FOGLEARN_DATA", "")) and str(Path(configured_folder).expanduser().absolute())
+    context = _LocalContext(0, 1, card.seed or 0, "cpu", False, next(path_maps), next(path_maps), data_folder)
     folder = None if project is None else Path(project).expanduser().resolve()
     with ExitStack() as stack:
-        stack.enter_context(_keeping_random_state())
+        stack.enter_context(_preserve_random_state())
         if folder is not None:
-            stack.enter_context(_importable(folder, section.reference, allow_models))
+            stack.enter_context(_project_on_path(folder, section.reference, allow_models))
             stack.callback(chdir, Path.cwd())
             chdir(folder)  # as in the Learner's own process
         stack.callback(setattr, sys, "argv", sys.argv)
         sys.argv = [section.reference]
         try:
             learner = build_learner(
-                _flower_factory(section, folder) if section.flower else _factory(section.factory, folder), context, section.arguments
+                _flower_factory(section, folder) if section.flower else _import_factory(section.factory, folder), context, section.arguments
             )
-        except Mistake as error:
+        except InterfaceViolation as error:
             raise ConfigError(f"{path}: {error}") from None
         yield learner
 
@@ -119,19 +119,19 @@ def _flower_factory(section: LearnerSection, project: Path | None) -> Callable[.
 
 
 @contextmanager
-def _importable(project: Path, reference: str, allow_models: Collection[str]) -> Iterator[None]:
+def _project_on_path(project: Path, reference: str, allow_models: Collection[str]) -> Iterator[None]:
     """Put the project first on sys.path. A result may name any module, so it must be one of the project, or allowed."""
     if not project.is_dir():
         raise ConfigError(f"project: {project} is not a folder; give the one that holds the code of {reference}")
     importlib.invalidate_caches()
-    top = reference.partition(":")[0].partition(".")[0]
+    top_package = reference.partition(":")[0].partition(".")[0]
     sys.path.insert(0, str(project))
     try:
-        if PathFinder.find_spec(top, [str(project)]) is not None:
-            _check_origin(top, project)
-        elif not is_allowed(reference, allow_models):
+        if PathFinder.find_spec(top_package, [str(project)]) is not None:
+            _check_origin(top_package, project)
+        elif not is_factory_allowed(reference, allow_models):
             raise Refused(
-                f"project: {project} has no module {top}, which holds the result's Learner {reference}; give the job's project folder, "
+                f"project: {project} has no module {top_package}, which holds the result's Learner {reference}; give the job's project folder, "
                 f"or if the module is installed and you trust it, allow_models=[{reference.partition(':')[0]!r}]"
             )
         yield
@@ -139,21 +139,21 @@ def _importable(project: Path, reference: str, allow_models: Collection[str]) ->
         sys.path.remove(str(project))
 
 
-def _check_origin(top: str, project: Path) -> None:
+def _check_origin(top_package: str, project: Path) -> None:
     """ConfigError if an import of that name would give another module than the project's."""
     try:
-        spec = importlib.util.find_spec(top)
+        spec = importlib.util.find_spec(top_package)
     except ValueError:  # it is imported, and has no spec
         spec = None
-    places = [] if spec is None else list(spec.submodule_search_locations or [str(spec.origin) if spec.has_location else ""])
-    if not places or not all(place and Path(place).parent.resolve() == project for place in places):
+    locations = [] if spec is None else list(spec.submodule_search_locations or [str(spec.origin) if spec.has_location else ""])
+    if not locations or not all(location and Path(location).parent.resolve() == project for location in locations):
         raise ConfigError(
-            f"project: this process has another module named {top} ({(places and places[0]) or 'built in'}) than the one in {project}; "
+            f"project: this process has another module named {top_package} ({(locations and locations[0]) or 'built in'}) than the one in {project}; "
             "load the result in a new process"
         )
 
 
-def _factory(reference: str, project: Path | None) -> Callable[..., Any]:
+def _import_factory(reference: str, project: Path | None) -> Callable[..., Any]:
     """Only a Learner, or a function of the project or the module's package: what that imports from elsewhere, such as os.system, is not trusted."""
     module, _, name = reference.partition(":")
     try:
@@ -163,19 +163,19 @@ def _factory(reference: str, project: Path | None) -> Callable[..., Any]:
     if isinstance(factory, type) and issubclass(factory, Learner):
         return factory
     if isinstance(factory, FunctionType):
-        in_project = project is not None and is_own_file(factory.__code__.co_filename, str(project))
+        in_project = project is not None and is_user_file(factory.__code__.co_filename, str(project))
         if in_project or factory.__module__.partition(".")[0] == module.partition(".")[0]:
             return factory
     raise ConfigError(f"module {module} has no Learner {name}, and no function of its own by that name; use the code with which the job ran")
 
 
 @contextmanager
-def _keeping_random_state() -> Iterator[None]:
+def _preserve_random_state() -> Iterator[None]:
     """Building a Learner seeds the global generators, which belong to the caller."""
-    python, numpy, torch = random.getstate(), np.random.get_state(), sys.modules.get("torch")
+    python_state, numpy_state, torch = random.getstate(), np.random.get_state(), sys.modules.get("torch")
     with ExitStack() as stack:
-        stack.callback(random.setstate, python)
-        stack.callback(np.random.set_state, numpy)
+        stack.callback(random.setstate, python_state)
+        stack.callback(np.random.set_state, numpy_state)
         if torch is not None:
             stack.enter_context(torch.random.fork_rng(devices=range(torch.cuda.device_count()) if torch.cuda.is_initialized() else []))
         yield

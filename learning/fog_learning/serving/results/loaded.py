@@ -18,37 +18,37 @@ from fog_common.wire.data.inputs import InputColumn, Inputs
 from fog_common.wire.files.modules import ShippedModule
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.model_card import (
-    ON_NODES,
-    OWN_HINT,
+    MODELS_ON_NODES_HINT,
+    PERSONALISED_MODEL_HINT,
     anomaly_threshold,
+    check_no_missing_blocks,
     check_shapes,
-    check_whole,
     class_names,
     joint_spec,
     node_inputs,
-    own_path,
+    personalised_model_path,
     result_metadata,
     served_model,
     source_inputs,
 )
 from fog_learning.core.torch_weights import Weights, as_arrays, as_weights, decode
-from fog_learning.data.images.pixels import BadImage, decoded
-from fog_learning.data.requests.dataframes import encoded_columns
+from fog_learning.data.images.pixels import BadImage, decode_image
+from fog_learning.data.requests.dataframes import encode_dataframe
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.job.base_weights import local_name
 from fog_learning.job.pretrained import pretrained_of
-from fog_learning.models import is_allowed
+from fog_learning.models import is_factory_allowed
 from fog_learning.models.anomalies import anomaly_scores
-from fog_learning.models.build import build
-from fog_learning.models.frozen import frozen_names, trained_names
-from fog_learning.models.joint import network, outlined
+from fog_learning.models.build import build_module
+from fog_learning.models.frozen import frozen_names, trainable_names
+from fog_learning.models.joint import build_joint_network, with_block_outline
 from fog_learning.models.layers import Shape
 from fog_learning.models.pretrained.base_file import find_base, read_description
-from fog_learning.models.pretrained.specs import is_network, with_files
+from fog_learning.models.pretrained.specs import is_full_pretrained_network, with_weight_files
 from fog_learning.models.spec import ModelSpec
-from fog_learning.models.user_code import admit_module, is_admitted
-from fog_learning.serving.results.result_file import Supplied, check_replaceable, file_card, mapped
-from fog_learning.training.backends.base_weights import fitted, load_weights, places
+from fog_learning.models.user_code import is_module_trusted, trust_module
+from fog_learning.serving.results.result_file import SuppliedDetails, check_replaceable, map_result_file, read_result_card
+from fog_learning.training.backends.base_weights import candidate_paths, load_weights, merge_stored_weights
 from fog_learning.training.backends.frozen import FrozenBase
 
 
@@ -61,9 +61,9 @@ class Scaling(nn.Module):
     def __init__(self, inputs: Inputs, dtype: torch.dtype) -> None:
         super().__init__()
         self.shape, self.dtype = inputs.shape, dtype
-        columns = (-1, *(1,) * (len(inputs.shape) - 1))
+        broadcast_shape = (-1, *(1,) * (len(inputs.shape) - 1))
         for name, values in (("shift", inputs.shift), ("divide", inputs.divide)):
-            self.register_buffer(name, torch.tensor(values, dtype=torch.float64).reshape(columns))
+            self.register_buffer(name, torch.tensor(values, dtype=torch.float64).reshape(broadcast_shape))
 
     def forward(self, rows: Tensor) -> Tensor:
         """ValueError for rows of another shape."""
@@ -94,9 +94,11 @@ class SourceScaling(nn.Module):
         if unknown := [name for name in rows if name not in self.names]:
             raise ValueError(f"the model has no source {unknown[0]!r}; it has {', '.join(self.names)}")
         if len({len(part) for part in rows.values()}) != 1:
-            told = ", ".join(f"{name}: {len(part)}" for name, part in rows.items())
+            row_counts = ", ".join(f"{name}: {len(part)}" for name, part in rows.items())
             raise ValueError(
-                f"the sources need the same number of rows ({told})" if rows else f"give the input of at least one source: {', '.join(self.names)}"
+                f"the sources need the same number of rows ({row_counts})"
+                if rows
+                else f"give the input of at least one source: {', '.join(self.names)}"
             )
         return {slot: self.each[slot](rows[name]) for slot, name in enumerate(self.names) if name in rows}
 
@@ -141,12 +143,12 @@ class LoadedModel(nn.Module):
         """ValueError for rows of another shape, an unknown source, no source, unequal numbers of rows, and a column or value that does not fit."""
         if (self.image or self.text) and not self.sources and not isinstance(rows, Tensor):
             rows = rows[self.text.column] if self.text and self.text.column in getattr(rows, "keys", list)() else rows  # type: ignore[call-overload]
-            rows = self._encoded([rows] if isinstance(rows, str | bytes | Path) else list(rows)).to(self.target_shift.device)
+            rows = self._encode_examples([rows] if isinstance(rows, str | bytes | Path) else list(rows)).to(self.target_shift.device)
         if not (self.sources or isinstance(rows, Tensor)):
             if not (self.features and len(self.shape) == 1 and hasattr(rows, "keys")):
                 raise ValueError("the model has no sources; give it a tensor of rows")
             columns = self.columns or tuple(map(InputColumn, self.features))
-            rows = torch.from_numpy(encoded_columns(columns, rows)).to(self.target_shift.device)
+            rows = torch.from_numpy(encode_dataframe(columns, rows)).to(self.target_shift.device)
         elif self.columns and isinstance(rows, Tensor) and tuple(rows.shape[1:]) != self.shape:
             raise ValueError(f"the model takes its columns by name, in a dict or a DataFrame: {', '.join(self.features)}")
         x = self.scaling(rows)
@@ -157,17 +159,17 @@ class LoadedModel(nn.Module):
             return outputs
         return outputs.reshape(len(outputs), len(self.target_shift)) * self.target_divide + self.target_shift  # a module may give (B,)
 
-    def _encoded(self, examples: list[Any]) -> Tensor:
+    def _encode_examples(self, examples: list[Any]) -> Tensor:
         if self.tokenizer is not None and all(isinstance(each, str) for each in examples):
             return torch.from_numpy(self.tokenizer(examples))
         if self.image is None or not all(isinstance(each, str | bytes | Path) for each in examples):
             raise ValueError(f"the model takes a tensor of rows, or a list of {'paths or contents of image files' if self.image else 'texts'}")
         rows = torch.empty(len(examples), *self.image.shape, dtype=torch.uint8)
-        for at, each in enumerate(examples):
+        for index, each in enumerate(examples):
             try:
-                rows[at] = torch.tensor(decoded(each if isinstance(each, bytes) else Path(each), self.image))
+                rows[index] = torch.tensor(decode_image(each if isinstance(each, bytes) else Path(each), self.image))
             except BadImage as error:
-                raise ValueError(f"image {at + 1 if isinstance(each, bytes) else each} {error}") from None
+                raise ValueError(f"image {index + 1 if isinstance(each, bytes) else each} {error}") from None
         return rows
 
     def is_anomaly(self, scores: Tensor) -> Tensor:
@@ -187,37 +189,41 @@ class LoadedModel(nn.Module):
         Path(path).write_bytes(as_arrays(self.model.state_dict()).encode(result_metadata(self.card)))
 
 
-UNCHECKED_BYTES: Final = 2 << 30
+MAX_UNCHECKED_BYTES: Final = 2 << 30
 """Most that is read before its header is looked at, and the limit of a pipe."""
 
 
 def load(
-    path: str | Path, node: str = "", allow_models: Collection[str] = (), supplied: Supplied = Supplied(), files: Mapping[str, str] | None = None
+    path: str | Path,
+    node: str = "",
+    allow_models: Collection[str] = (),
+    supplied: SuppliedDetails = SuppliedDetails(),
+    files: Mapping[str, str] | None = None,
 ) -> LoadedModel:
     """The model of JOB.safetensors. node: whose own model it is (JOB.nodes/NODE.safetensors), if the job's nodes have such; otherwise whose scale
     it has, if each node had its own (data.scale: per_node); '': of several sources each has that of its node.
 
     allow_models: "pkg.mod" or "pkg.mod:Factory" that the file may name as its model, or "FILE.py" with the source of its shipped module,
         which stays allowed in this process. Such code runs here with arguments out of the file.
-    supplied: what a result of format version 1 lacks. files: as of `with_base`.
+    supplied: what a result of format version 1 lacks. files: as of `with_frozen_base`.
     ConfigError: no such file, not a result, a node without a scale, a module of the user's own that cannot be imported here.
     Refused: a module that is not allowed.
     """
-    path, own = str(path), own_path(Path(path), node) if Path(path).name else Path(path)
+    path, personalised_path = str(path), personalised_model_path(Path(path), node) if Path(path).name else Path(path)
     try:
-        if Path(path).is_file() and Path(path).stat().st_size > UNCHECKED_BYTES:
-            content: Buffer = mapped(Path(path))
+        if Path(path).is_file() and Path(path).stat().st_size > MAX_UNCHECKED_BYTES:
+            content: Buffer = map_result_file(Path(path))
         else:
-            content = read_at_most(Path(path), UNCHECKED_BYTES)
+            content = read_at_most(Path(path), MAX_UNCHECKED_BYTES)
     except OSError as error:
-        if not (own.parent.suffix == ".nodes" and own.parent.is_dir()):
+        if not (personalised_path.parent.suffix == ".nodes" and personalised_path.parent.is_dir()):
             raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
-        return load(_own(own, node), "", allow_models, supplied)
-    card = file_card(Path(path), content, supplied)
+        return load(_require_personalised_file(personalised_path, node), "", allow_models, supplied)
+    card = read_result_card(Path(path), content, supplied)
     inputs = card.inputs
     assert inputs is not None
     if card.owner == "" and node:
-        return load(_own(own, node), "", allow_models, supplied)
+        return load(_require_personalised_file(personalised_path, node), "", allow_models, supplied)
     if card.owner and node not in ("", card.owner):
         raise ConfigError(f"{path} is the personalised model of {card.owner}, not of {node}")
     try:
@@ -227,14 +233,14 @@ def load(
     dtype = _dtype(weights)
     sources, threshold = source_inputs(path, card, inputs, node), None
     if sources:
-        module = joint_module(path, card, sources, weights, dtype, allow_models)
+        module = build_joint_module(path, card, sources, weights, dtype, allow_models)
     else:
         spec, inputs = served_model(card, inputs)
-        spec = with_files(spec, files or {})
-        check_whole(path, card, spec, weights)
+        spec = with_weight_files(spec, files or {})
+        check_no_missing_blocks(path, card, spec, weights)
         threshold = anomaly_threshold(path, card, spec)
-        weights = with_base(path, card, spec, weights, allow_models, files or {})
-        module, inputs = built_module(path, spec, weights, dtype, allow_models), node_inputs(path, card, inputs, node)
+        weights = with_frozen_base(path, card, spec, weights, allow_models, files or {})
+        module, inputs = build_checked_module(path, spec, weights, dtype, allow_models), node_inputs(path, card, inputs, node)
     module.load_state_dict(weights)
     model = LoadedModel(module, card, inputs, sources, dtype).eval()
     model.threshold = threshold
@@ -243,12 +249,12 @@ def load(
     return model
 
 
-def _own(file: Path, node: str) -> Path:
+def _require_personalised_file(file: Path, node: str) -> Path:
     """ConfigError unless the file of that node's own model is there."""
     if not (node and file.is_file()):
-        known = ", ".join(sorted(each.stem for each in file.parent.glob("*.safetensors"))[:20])
-        lack = f"{node} has no model in {file.parent}" if node else "each node of the job has a personalised model: name the node"
-        raise ConfigError(f"{lack}; there are: {known}" if known else f"{lack}; there are none, and {ON_NODES}")
+        available = ", ".join(sorted(each.stem for each in file.parent.glob("*.safetensors"))[:20])
+        problem = f"{node} has no model in {file.parent}" if node else "each node of the job has a personalised model: name the node"
+        raise ConfigError(f"{problem}; there are: {available}" if available else f"{problem}; there are none, and {MODELS_ON_NODES_HINT}")
     return file
 
 
@@ -256,7 +262,9 @@ def _dtype(weights: Weights) -> torch.dtype:
     return next((tensor.dtype for tensor in weights.values() if tensor.is_floating_point()), torch.float32)
 
 
-def with_base(path: str, card: ModelCard, spec: ModelSpec, weights: Weights, allow_models: Collection[str], files: Mapping[str, str]) -> Weights:
+def with_frozen_base(
+    path: str, card: ModelCard, spec: ModelSpec, weights: Weights, allow_models: Collection[str], files: Mapping[str, str]
+) -> Weights:
     """Complete the shared blocks of a job with `method.layers`, if all that they lack is the module's frozen base.
 
     Args:
@@ -276,69 +284,73 @@ def with_base(path: str, card: ModelCard, spec: ModelSpec, weights: Weights, all
     """
     if not (spec.factory and card.inputs is not None and card.inputs.frozen and card.seed is not UNSET):
         return weights
-    module = _built(path, spec, _dtype(weights), allow_models, card.seed)
-    first = Weights({name: tensor.clone() for name, tensor in module.state_dict().items()})
-    lacking = first.keys() - weights.keys()
-    if not lacking or lacking & trained_names(module):
+    module = _build_if_allowed(path, spec, _dtype(weights), allow_models, card.seed)
+    initial_weights = Weights({name: tensor.clone() for name, tensor in module.state_dict().items()})
+    missing = initial_weights.keys() - weights.keys()
+    if not missing or missing & trainable_names(module):
         return weights
     if name := card.model.get("weights"):
-        if not any(place.is_file() for place in places(name, files, os.environ)):
+        if not any(candidate.is_file() for candidate in candidate_paths(name, files, os.environ)):
             raise ConfigError(
                 f"{path} lacks its frozen base, which is in model.weights {name}; put that file at $FOGLEARN_DATA/{local_name(name)}.safetensors, "
                 f"or name it: in Python weights={{{local_name(name)!r}: PATH}}, on a node under `weights:` in the agent's configuration"
             )
-        first = as_weights(fitted(name, load_weights(name, files, os.environ), as_arrays(first), spec.name, first.keys() - trained_names(module)))
-    frozen = frozen_names(module, spec.input_shape, first)
-    if not lacking <= frozen:  # running statistics
+        initial_weights = as_weights(
+            merge_stored_weights(
+                name, load_weights(name, files, os.environ), as_arrays(initial_weights), spec.name, initial_weights.keys() - trainable_names(module)
+            )
+        )
+    frozen = frozen_names(module, spec.input_shape, initial_weights)
+    if not missing <= frozen:  # running statistics
         return weights
-    if (digest := FrozenBase(as_arrays(first), frozen).digest) != card.inputs.frozen:
+    if (digest := FrozenBase(as_arrays(initial_weights), frozen).digest) != card.inputs.frozen:
         raise ConfigError(
             f"{path} was trained on the frozen base {card.inputs.frozen}, but model {spec.name} has {digest} here; "
-            f"use the job's module, model.weights and version of torch, or {OWN_HINT}"
+            f"use the job's module, model.weights and version of torch, or {PERSONALISED_MODEL_HINT}"
         )
-    return Weights({name: first[name] for name in lacking} | weights)
+    return Weights({name: initial_weights[name] for name in missing} | weights)
 
 
-def built_module(path: str, spec: ModelSpec, weights: Weights, dtype: torch.dtype, allow_models: Collection[str]) -> nn.Module:
+def build_checked_module(path: str, spec: ModelSpec, weights: Weights, dtype: torch.dtype, allow_models: Collection[str]) -> nn.Module:
     """A module into which the weights of a result fit. Arguments and errors as of `load`."""
     if not spec.factory:  # before memory is taken for it
         check_shapes(path, spec, spec.parameter_shapes(), weights)
-    module = _built(path, spec, dtype, allow_models)
+    module = _build_if_allowed(path, spec, dtype, allow_models)
     if spec.factory:
         check_shapes(path, spec, {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}, weights)
     return module
 
 
-def joint_module(
+def build_joint_module(
     path: str, card: ModelCard, sources: Mapping[str, Inputs], weights: Weights, dtype: torch.dtype, allow_models: Collection[str]
 ) -> nn.Module:
     """The same for a model over several sources. sources: as `source_inputs` gives them."""
-    spec = joint_spec(path, card, sources, weights, lambda each: outlined(each, _built(path, each, dtype, allow_models)))
-    module = network(spec, dtype)
-    if spec.whole.factory:
-        check_shapes(path, spec.whole, {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}, weights)
+    spec = joint_spec(path, card, sources, weights, lambda each: with_block_outline(each, _build_if_allowed(path, each, dtype, allow_models)))
+    module = build_joint_network(spec, dtype)
+    if spec.full_model.factory:
+        check_shapes(path, spec.full_model, {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}, weights)
     return module
 
 
-def _built(path: str, spec: ModelSpec, dtype: torch.dtype, allow_models: Collection[str], seed: int = 0) -> nn.Module:
-    if is_network(spec):
-        return build(spec, seed=seed, dtype=dtype)
+def _build_if_allowed(path: str, spec: ModelSpec, dtype: torch.dtype, allow_models: Collection[str], seed: int = 0) -> nn.Module:
+    if is_full_pretrained_network(spec):
+        return build_module(spec, seed=seed, dtype=dtype)
     if isinstance(spec.shipped, ShippedModule):
-        _consent(path, spec.shipped, allow_models)
-    elif spec.factory and not is_allowed(spec.factory, allow_models):
+        _require_consent(path, spec.shipped, allow_models)
+    elif spec.factory and not is_factory_allowed(spec.factory, allow_models):
         name = spec.factory.partition(":")[0]
         raise Refused(
             f"{path} has a custom model, {spec.factory}, and opening it runs that code here; if you trust both, allow it: --allow-model {name}, "
             f"in Python allow_models=[{name!r}]"
         )
     try:
-        return build(spec, seed=seed, dtype=dtype)
+        return build_module(spec, seed=seed, dtype=dtype)
     except ConfigError as error:
         hint = "; put the folder of that module on PYTHONPATH" if spec.factory and not spec.shipped else ""
         raise ConfigError(f"{path}: {error}{hint}") from None
 
 
-def _consent(path: str, module: ShippedModule, allow_models: Collection[str]) -> None:
+def _require_consent(path: str, module: ShippedModule, allow_models: Collection[str]) -> None:
     """Refused unless the module was admitted in this process, or one of the allowed files is its source."""
     refusal = Refused(
         f"{path} has a custom model, module {module.title}, and opening it runs that code here; get it by `fogctl model pull {module.reference}`, "
@@ -346,8 +358,8 @@ def _consent(path: str, module: ShippedModule, allow_models: Collection[str]) ->
     )
     for file in (name for name in allow_models if name.endswith(".py")):
         try:
-            admit_module(module, Path(file).expanduser())
+            trust_module(module, Path(file).expanduser())
         except Refused as error:
             refusal = error
-    if not is_admitted(module):
+    if not is_module_trusted(module):
         raise refusal

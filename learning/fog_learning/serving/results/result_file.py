@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common import config
-from fog_common.buffers import MOST_BYTES, content_digest, map_file
+from fog_common.buffers import MAX_BLOB_BYTES, content_digest, map_file
 from fog_common.compat.formats import check_json_format
 from fog_common.errors import ConfigError, WireError
 from fog_common.ids import is_id
@@ -21,16 +21,16 @@ from fog_common.wire import tensors
 from fog_common.wire.api.jobs import ModelCard, Version1Data
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core import model_card_v1
-from fog_learning.core.model_card import check_mark, no_model, no_scale, stored_card, tensor_shapes
-from fog_learning.data.known import known
-from fog_learning.data.labels import word
-from fog_learning.data.scaling import AS_STORED
-from fog_learning.job.sections import GivenScale
+from fog_learning.core.model_card import check_format_version, missing_model_error, missing_scale_error, stored_card, tensor_shapes
+from fog_learning.data.known import find_known_dataset
+from fog_learning.data.labels import normalise_label
+from fog_learning.data.scaling import IDENTITY_SCALE
+from fog_learning.job.sections import FixedScale
 from fog_learning.models import check_model
 from fog_learning.models.layers import Shape
 
 
-class Supplied(Struct, frozen=True):
+class SuppliedDetails(Struct, frozen=True):
     """What the user says about a result of format version 1; `fog_learning.load` describes the fields."""
 
     trained_on: str = ""
@@ -38,26 +38,26 @@ class Supplied(Struct, frozen=True):
     model: Mapping[str, Any] | None = None
 
 
-class _Data(Struct):
+class _DataSection(Struct):
     name: str = "digits"
     local: bool = False
 
 
-class _Spec(Struct):
+class _JobSpec(Struct):
     model: dict[str, Any]
-    data: _Data = msgspec.field(default_factory=_Data)
+    data: _DataSection = msgspec.field(default_factory=_DataSection)
 
 
-class _Figures(Struct):
+class _ResultJson(Struct):
     """JOB.json. In a coordinator's folder `results` it alone describes the weights."""
 
     job: str
     digest: str
     model: ModelCard | None = None
-    spec: _Spec | None = None
+    spec: _JobSpec | None = None
 
 
-def file_card(path: Path, content: tensors.Buffer, supplied: Supplied = Supplied()) -> ModelCard:
+def read_result_card(path: Path, content: tensors.Buffer, supplied: SuppliedDetails = SuppliedDetails()) -> ModelCard:
     """Read the card of a result, with its inputs.
 
     Args:
@@ -72,31 +72,31 @@ def file_card(path: Path, content: tensors.Buffer, supplied: Supplied = Supplied
         FormatError: The result has an unknown format version.
         ConfigError: It is no result, it lacks something that was not supplied, or it has what was supplied.
     """
-    card = stored_card(str(path), content) or _card_beside(path, content)
-    if card is not None and card.inputs is not None and (card.version1 is msgspec.UNSET or supplied == Supplied()):
-        if supplied != Supplied():
+    card = stored_card(str(path), content) or _card_from_sidecar(path, content)
+    if card is not None and card.inputs is not None and (card.version1 is msgspec.UNSET or supplied == SuppliedDetails()):
+        if supplied != SuppliedDetails():
             raise ConfigError(f"{path} describes its model and its scale itself; leave out --trained-on, --scale and --model")
         return card
     shapes = tensor_shapes(content)
-    card = card or model_card_v1.weights_card(path.stem, shapes)
+    card = card or model_card_v1.infer_card_from_shapes(path.stem, shapes)
     if supplied.model is not None:
         card = card or ModelCard(job=path.stem, model={})
-        whole = "name" in supplied.model or "import" in supplied.model
-        card = replace(card, model={**({} if whole else card.model), **supplied.model})
+        replaces_model = "name" in supplied.model or "import" in supplied.model
+        card = replace(card, model={**({} if replaces_model else card.model), **supplied.model})
         check_model(card.model)
     if card is None:
-        raise no_model(str(path))
-    return _completed(str(path), card, shapes, supplied)
+        raise missing_model_error(str(path))
+    return _complete_card(str(path), card, shapes, supplied)
 
 
-def learner_card(path: Path, supplied: Supplied = Supplied()) -> ModelCard | None:
-    """Read the card of a Learner's result; return None for other results, and for a file that cannot be read. Errors as of `file_card`."""
+def read_learner_card(path: Path, supplied: SuppliedDetails = SuppliedDetails()) -> ModelCard | None:
+    """Read the card of a Learner's result; return None for other results, and for a file that cannot be read. Errors as of `read_result_card`."""
     try:
-        content = mapped(path)
+        content = map_result_file(path)
     except OSError:
         return None
-    card = stored_card(str(path), content) or _card_beside(path, content)
-    return None if card is None or card.learner is msgspec.UNSET else file_card(path, content, supplied)
+    card = stored_card(str(path), content) or _card_from_sidecar(path, content)
+    return None if card is None or card.learner is msgspec.UNSET else read_result_card(path, content, supplied)
 
 
 def assumptions(card: ModelCard) -> list[str]:
@@ -119,53 +119,55 @@ def check_replaceable(path: Path) -> None:
         if path.suffix == ".json":
             check_json_format(str(path), path.read_bytes())
         else:
-            check_mark(str(path), tensors.metadata(mapped(path)))
+            check_format_version(str(path), tensors.metadata(map_result_file(path)))
 
 
-def mapped(path: Path) -> memoryview:
+def map_result_file(path: Path) -> memoryview:
     """Map a file into memory, so that looking at its header reads no weights. Raises OSError if it cannot be opened, or is too large."""
-    check_size(path, MOST_BYTES)
+    check_size(path, MAX_BLOB_BYTES)
     with path.open("rb") as file:
         return map_file(file)
 
 
-def _card_beside(path: Path, content: tensors.Buffer) -> ModelCard | None:
-    beside = path.with_suffix(".json")
+def _card_from_sidecar(path: Path, content: tensors.Buffer) -> ModelCard | None:
+    sidecar = path.with_suffix(".json")
     try:
-        text = beside.read_bytes()
+        text = sidecar.read_bytes()
         if content_digest(content).encode() not in text:
             return None
-        check_json_format(str(beside), text)
-        figures = msgspec.json.decode(text, type=_Figures)
-        if figures.model is not None or figures.spec is None:
-            return figures.model
+        check_json_format(str(sidecar), text)
+        result_json = msgspec.json.decode(text, type=_ResultJson)
+        if result_json.model is not None or result_json.spec is None:
+            return result_json.model
     except (OSError, msgspec.MsgspecError, UnicodeError, RecursionError):
         return None
-    check_model(figures.spec.model)
-    outputs = card.outputs if (card := model_card_v1.weights_card(figures.job, tensor_shapes(content))) else None
-    return model_card_v1.job_card(figures.job, figures.spec.model, outputs, Version1Data(figures.spec.data.name, figures.spec.data.local))
+    check_model(result_json.spec.model)
+    outputs = card.outputs if (card := model_card_v1.infer_card_from_shapes(result_json.job, tensor_shapes(content))) else None
+    return model_card_v1.job_card(
+        result_json.job, result_json.spec.model, outputs, Version1Data(result_json.spec.data.name, result_json.spec.data.local)
+    )
 
 
-def _completed(path: str, card: ModelCard, shapes: Mapping[str, Shape], supplied: Supplied) -> ModelCard:
+def _complete_card(path: str, card: ModelCard, shapes: Mapping[str, Shape], supplied: SuppliedDetails) -> ModelCard:
     data, outputs = card.version1 or Version1Data(), card.model.get("classes") or card.outputs
     if supplied.trained_on and supplied.scale is not None:
         raise ConfigError("--trained-on and --scale both give the scale; leave one out")
     if supplied.trained_on:
-        name, inputs, classes = _trained_on(supplied.trained_on, data.name)
+        name, inputs, classes = _resolve_trained_on(supplied.trained_on, data.name)
         data, outputs = replace(data, name=name), outputs or classes
     elif supplied.scale is not None:
-        entry = known(data.name)
-        shape = card.model.get("input_shape") or (entry.input_shape if entry else model_card_v1.flat_shape(card.model, shapes))
+        known_dataset = find_known_dataset(data.name)
+        shape = card.model.get("input_shape") or (known_dataset.input_shape if known_dataset else model_card_v1.mlp_input_shape(card.model, shapes))
         if shape is None:
             raise ConfigError(f"{path} does not store the shape of its examples; pass it, as in --model '{{input_shape: [1, 28, 28]}}'")
-        inputs = _given(supplied.scale, tuple(shape))
+        inputs = _inputs_from_scale(supplied.scale, tuple(shape))
     elif card.inputs is not None:
         return card
     else:
-        raise no_scale(path, card)
+        raise missing_scale_error(path, card)
     if outputs is None:
         raise ConfigError(f"{path} does not store the number of its classes; add it to --model, as in classes: 10")
-    names = inputs.classes or tuple(map(word, data.classes))
+    names = inputs.classes or tuple(map(normalise_label, data.classes))
     names += tuple(map(str, range(len(names), outputs if names else 0)))
     if len(names) > outputs:
         raise ConfigError(
@@ -174,38 +176,38 @@ def _completed(path: str, card: ModelCard, shapes: Mapping[str, Shape], supplied
     return replace(card, outputs=outputs, inputs=replace(inputs, classes=names), scale="given", version1=data)
 
 
-def _trained_on(text: str, stored: str) -> tuple[str, Inputs, int]:
+def _resolve_trained_on(text: str, stored_name: str) -> tuple[str, Inputs, int]:
     """(name of the data set, its inputs, its classes). text: NAME, NAME=PATH, or PATH if the name is stored."""
-    name, equals, place = text.partition("=")
+    name, equals, location = text.partition("=")
     if not (equals and is_id(name)):
-        name, place = (text, "") if model_card_v1.usual_inputs(text) else (stored, text)
+        name, location = (text, "") if model_card_v1.default_inputs(text) else (stored_name, text)
     if not name:
         raise ConfigError(
             f"--trained-on {text}: expected a known data set such as digits or mnist, or NAME=PATH with the job's data.name, "
             "which determines the examples that were held out"
         )
-    if stored and name != stored:
-        raise ConfigError(f"--trained-on {text}: the job's data set was {stored}, not {name}")
-    entry, inputs = known(name), None if place else model_card_v1.usual_inputs(name)
-    if entry is not None and inputs is not None:
-        return name, inputs, entry.classes
-    if not place:
+    if stored_name and name != stored_name:
+        raise ConfigError(f"--trained-on {text}: the job's data set was {stored_name}, not {name}")
+    known_dataset, inputs = find_known_dataset(name), None if location else model_card_v1.default_inputs(name)
+    if known_dataset is not None and inputs is not None:
+        return name, inputs, known_dataset.classes
+    if not location:
         raise ConfigError(f"--trained-on {text}: the path of the data set is missing")
-    from fog_learning.data.inputs_v1 import measured_inputs
+    from fog_learning.data.inputs_v1 import measure_v1_inputs
 
-    inputs, classes = measured_inputs(name, Path(place).expanduser())
-    return name, inputs, entry.classes if entry is not None else classes
+    inputs, classes = measure_v1_inputs(name, Path(location).expanduser())
+    return name, inputs, known_dataset.classes if known_dataset is not None else classes
 
 
-def _given(scale: str | Mapping[str, Any], shape: Shape) -> Inputs:
+def _inputs_from_scale(scale: str | Mapping[str, Any], shape: Shape) -> Inputs:
     if scale == "none":
-        return Inputs(shape, AS_STORED.shift, AS_STORED.divide)
+        return Inputs(shape, IDENTITY_SCALE.shift, IDENTITY_SCALE.divide)
     if isinstance(scale, str):
         raise ConfigError(f"--scale: expected none or {{shift: [..], divide: [..]}}, got {scale[:40]!r}; a data set is named by --trained-on")
-    given = config.convert({key: each.tolist() if hasattr(each, "tolist") else each for key, each in scale.items()}, GivenScale, key="scale")
-    if {len(given.shift), len(given.divide)} - {1, shape[0]}:
+    given_scale = config.convert({key: each.tolist() if hasattr(each, "tolist") else each for key, each in scale.items()}, FixedScale, key="scale")
+    if {len(given_scale.shift), len(given_scale.divide)} - {1, shape[0]}:
         raise ConfigError(
             f"--scale: shift and divide need one number, or one for each of the {shape[0]} columns or channels of examples of shape {shape}; "
             "pass another shape, as in --model '{input_shape: [3, 32, 32]}'"
         )
-    return Inputs(shape, tuple(given.shift), tuple(given.divide))
+    return Inputs(shape, tuple(given_scale.shift), tuple(given_scale.divide))

@@ -10,12 +10,12 @@ from weakref import WeakValueDictionary
 from fog_common.errors import OpError, WireError
 from fog_common.wire.serving.deployment import Export, Signature, StoredFile
 from fog_learning.core.backend import BackendDefaults, OpResult
-from fog_learning.core.op import function_of
+from fog_learning.core.op import resolve_function
 from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
 from fog_learning.serving.inference.session import ModelSession, Runnable
-from fog_learning.serving.providers.choice import Providers
-from fog_learning.serving.providers.process import Limits, ProviderProcess
+from fog_learning.serving.providers.choice import ProviderSelector
+from fog_learning.serving.providers.process import ProviderLimits, ProviderProcess
 
 
 class SessionBackend(BackendDefaults, ABC):
@@ -33,21 +33,21 @@ class SessionBackend(BackendDefaults, ABC):
     ) -> None:
         """simulated: times are modelled, so that a run can be repeated. providers: as in the agent's file. memory_bytes: as in Limits."""
         self._threads, self._simulated = job.resources.threads, simulated
-        limits = Limits(self._threads, memory_bytes)
-        self.providers = Providers(providers, self.built_providers(), lambda provider: ProviderProcess(provider, limits))
+        limits = ProviderLimits(self._threads, memory_bytes)
+        self.providers = ProviderSelector(providers, self.built_providers(), lambda provider: ProviderProcess(provider, limits))
         self.graphs: WeakValueDictionary[tuple[StoredFile, Signature], Runnable] = WeakValueDictionary()
         """Of the blocks that a session holds."""
-        self.opened: list[int] = []
+        self.opened_versions: list[int] = []
         """The version of each whole model that it has tried to load."""
         self.sessions: WeakValueDictionary[int, ModelSession] = WeakValueDictionary()
         """Of those that are loaded, by version."""
-        self._functions = {row.name: function_of(row.function) for row in method_of(job).ops if row.engine == "onnx"}
+        self._functions = {op.name: resolve_function(op.function) for op in method_of(job).ops if op.engine == "onnx"}
 
     @property
-    def most_rows(self) -> int:
+    def peak_rows(self) -> int:
         """Of one run of the first version so far."""
-        session = self.sessions.get(self.opened[0]) if self.opened else None
-        return session.most_rows if session else 0
+        session = self.sessions.get(self.opened_versions[0]) if self.opened_versions else None
+        return session.peak_rows if session else 0
 
     @abstractmethod
     def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
@@ -57,8 +57,8 @@ class SessionBackend(BackendDefaults, ABC):
         """The accelerators that the runtime knows."""
         return []
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-        result: OpResult = self._functions[op](self, task, inputs, numbers)
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+        result: OpResult = self._functions[op](self, task, inputs, params)
         return result
 
     def encode(self, value: Any) -> bytes:

@@ -6,7 +6,7 @@ from typing import Final
 
 from fog_common.errors import OpError
 from fog_common.wire.serving.deployment import Export
-from fog_learning.data.requests.served_columns import fits
+from fog_learning.data.requests.served_columns import shape_matches
 from fog_learning.serving.inference.checks import has_varying_cost
 from fog_learning.serving.inference.onnx_sessions import CpuGraph, built_providers, runtime_session, session_options
 from fog_learning.serving.inference.session import Runnable
@@ -14,7 +14,7 @@ from fog_learning.serving.runtime.backend import SessionBackend
 
 NOMINAL_FLOPS: Final = 1e9
 """FLOP/s by which the simulator times the versions of a rollout; only their ratio counts."""
-PLANNED_ROW_BYTES: Final = 500_000
+MEM_PATTERN_MAX_ROW_BYTES: Final = 500_000
 """The runtime's planned allocation saves a small model time, but takes the memory of a batch twice."""
 
 
@@ -24,13 +24,13 @@ class OnnxBackend(SessionBackend):
 
     def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
         options = session_options(self._threads, export.memory_bytes + run_bytes if has_varying_cost(export.signature) else 0)
-        if export.memory and export.memory.row_bytes > PLANNED_ROW_BYTES:
+        if export.memory and export.memory.row_bytes > MEM_PATTERN_MAX_ROW_BYTES:
             options.enable_mem_pattern = False
         session = runtime_session(content, options=options)
         shapes = {each.name: [size if isinstance(size, int) else -1 for size in each.shape] for each in session.get_inputs()}
         for spec in export.signature.inputs:
             if spec.name not in shapes:
                 raise OpError(f"it has no input {spec.name!r}, which the signature names")
-            if shapes[spec.name] and not fits(spec.shape, shapes[spec.name]):
+            if shapes[spec.name] and not shape_matches(spec.shape, shapes[spec.name]):
                 raise OpError(f"its input {spec.name!r} has shape {shapes[spec.name]}, the signature says {list(spec.shape)}")
         return CpuGraph(session, (export.flops or export.whole.size_bytes) / NOMINAL_FLOPS if self._simulated else None)

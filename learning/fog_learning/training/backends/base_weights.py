@@ -10,20 +10,20 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from fog_common.buffers import MOST_BYTES, map_file, pieces
+from fog_common.buffers import MAX_BLOB_BYTES, iter_chunks, map_file
 from fog_common.compat.formats import FormatError
 from fog_common.errors import ConfigError, FogError
 from fog_common.system.bounded_reads import check_size
 from fog_common.wire import tensors
-from fog_learning.core.arrays import Arrays, narrowed, widened
-from fog_learning.core.model_card import check_mark
+from fog_learning.core.arrays import Arrays, cast_to, to_float64
+from fog_learning.core.model_card import check_format_version
 from fog_learning.job.base_weights import local_name
 from fog_learning.strategies.update_checks import is_finite
 
-SUFFIX = ".safetensors"
-UNTRAINED = "foglearn.untrained"
+FILE_SUFFIX = ".safetensors"
+UNTRAINED_METADATA_KEY = "foglearn.untrained"
 """Key of the metadata of a file that has all tensors of a model: names of those that are not trained, as JSON."""
-FROZEN = "foglearn.frozen"
+FROZEN_METADATA_KEY = "foglearn.frozen"
 """Key of the same metadata: names of the tensors that training never changes, as JSON."""
 
 
@@ -36,18 +36,18 @@ class StoredWeights(Struct, frozen=True):
     frozen: frozenset[str] = frozenset()
 
 
-def whole_file(arrays: Arrays, untrained: Collection[str], frozen: Collection[str] = ()) -> bytearray | memoryview:
+def encode_full_model(arrays: Arrays, untrained: Collection[str], frozen: Collection[str] = ()) -> bytearray | memoryview:
     """Content of a file with all that a node without torch must know of a model."""
-    names = {UNTRAINED: untrained, **({FROZEN: frozen} if frozen else {})}
-    return arrays.encode({key: msgspec.json.encode(sorted(each)).decode() for key, each in names.items()})
+    names_by_key = {UNTRAINED_METADATA_KEY: untrained, **({FROZEN_METADATA_KEY: frozen} if frozen else {})}
+    return arrays.encode({key: msgspec.json.encode(sorted(each)).decode() for key, each in names_by_key.items()})
 
 
-def places(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> list[Path]:
+def candidate_paths(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> list[Path]:
     """Files on this node that may hold weights of that name. Where no registry has supplied `NAME:N`, the local file NAME stands for it."""
     name = name if name in paths else local_name(name)
     if name in paths:
         return [Path(paths[name]).expanduser()]
-    return [Path(env["FOGLEARN_DATA"]).expanduser() / f"{name}{SUFFIX}"] if env.get("FOGLEARN_DATA") else []
+    return [Path(env["FOGLEARN_DATA"]).expanduser() / f"{name}{FILE_SUFFIX}"] if env.get("FOGLEARN_DATA") else []
 
 
 def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> StoredWeights:
@@ -55,52 +55,52 @@ def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) ->
 
     ConfigError: the file is missing or malformed, or has an unknown format version.
     """
-    looked = places(name, paths, env)
-    file = next((place for place in looked if place.is_file()), None)
+    candidates = candidate_paths(name, paths, env)
+    file = next((path for path in candidates if path.is_file()), None)
     if file is None:
-        where = (
-            f"not found: no file {', '.join(map(str, looked))}"
-            if looked
+        explanation = (
+            f"not found: no file {', '.join(map(str, candidates))}"
+            if candidates
             else "not found: neither weights: in the agent's configuration nor $FOGLEARN_DATA gives its location"
         )
-        raise ConfigError(f"model.weights {name} {where}; put the same file on every node of the job")
+        raise ConfigError(f"model.weights {name} {explanation}; put the same file on every node of the job")
     try:
-        check_size(file, MOST_BYTES)
+        check_size(file, MAX_BLOB_BYTES)
         with file.open("rb") as stream:
             tensors.unpack(content := map_file(stream))
         if not re.fullmatch("[0-9a-f]{64}", file.name):  # only the registry's files never change while they are mapped
             content = memoryview(file.read_bytes())
-        hashed = hashlib.sha256()
-        for piece in pieces(content):
-            hashed.update(piece)
+        hasher = hashlib.sha256()
+        for chunk in iter_chunks(content):
+            hasher.update(chunk)
         metadata = tensors.metadata(content)
-        check_mark(f"model.weights {name}: {file}", metadata)
-        untrained = msgspec.json.decode(metadata.get(UNTRAINED, "null"), type=frozenset[str] | None)
-        frozen = msgspec.json.decode(metadata.get(FROZEN, "[]"), type=frozenset[str])
-        return StoredWeights(Arrays.decode(content), hashed.hexdigest()[:16], untrained, frozen)
+        check_format_version(f"model.weights {name}: {file}", metadata)
+        untrained = msgspec.json.decode(metadata.get(UNTRAINED_METADATA_KEY, "null"), type=frozenset[str] | None)
+        frozen = msgspec.json.decode(metadata.get(FROZEN_METADATA_KEY, "[]"), type=frozenset[str])
+        return StoredWeights(Arrays.decode(content), hasher.hexdigest()[:16], untrained, frozen)
     except FormatError:
         raise
     except (OSError, FogError, msgspec.DecodeError) as error:
         raise ConfigError(f"model.weights {name}: {file} cannot be read as safetensors: {error}") from None
 
 
-def fitted(name: str, stored: StoredWeights, state: Arrays, model: str, untrained: Collection[str] = ()) -> Arrays:
+def merge_stored_weights(name: str, stored: StoredWeights, state: Arrays, model_name: str, untrained: Collection[str] = ()) -> Arrays:
     """All tensors of a model's `state`: the given ones, in its dtypes, and of blocks that the file does not have, its own.
 
     ConfigError: a name that the model lacks, another shape, a value that is trained and not finite, no tensor at all, the whole of another model.
     """
-    given = stored.arrays
-    if not given:
+    stored_arrays = stored.arrays
+    if not stored_arrays:
         raise ConfigError(f"model.weights {name} holds no tensor")
-    chosen = dict(state)
-    for key, tensor in given.items():
+    merged = dict(state)
+    for key, tensor in stored_arrays.items():
         if key not in state:
-            raise ConfigError(f"model.weights {name} holds {key!r}, which model {model} does not have (it has {', '.join(list(state)[:4])} …)")
+            raise ConfigError(f"model.weights {name} holds {key!r}, which model {model_name} does not have (it has {', '.join(list(state)[:4])} …)")
         if tensor.shape != state[key].shape:
-            raise ConfigError(f"model.weights {name}: {key!r} has shape {tuple(tensor.shape)}, model {model} needs {tuple(state[key].shape)}")
-        chosen[key] = tensor if tensor.dtype == state[key].dtype else narrowed(widened(tensor), state[key].dtype)
-        if key not in untrained and not is_finite(chosen[key]):
+            raise ConfigError(f"model.weights {name}: {key!r} has shape {tuple(tensor.shape)}, model {model_name} needs {tuple(state[key].shape)}")
+        merged[key] = tensor if tensor.dtype == state[key].dtype else cast_to(to_float64(tensor), state[key].dtype)
+        if key not in untrained and not is_finite(merged[key]):
             raise ConfigError(f"model.weights {name}: {key!r} holds values that are not finite")
-    if stored.untrained is not None and (given.keys() != state.keys() or stored.untrained != set(untrained)):
-        raise ConfigError(f"model.weights {name} belongs to another version of model {model}; write it again with `fogctl models init`")
-    return Arrays(chosen, frozen=True)
+    if stored.untrained is not None and (stored_arrays.keys() != state.keys() or stored.untrained != set(untrained)):
+        raise ConfigError(f"model.weights {name} belongs to another version of model {model_name}; write it again with `fogctl models init`")
+    return Arrays(merged, frozen=True)

@@ -18,44 +18,44 @@ from fog_learning.training.backends.row_sources import Examples, FileRows, Index
 class NodeRows:
     """Rows by slot: those of the data set that its source sees. read: the data set that a `data` section names, as the job limits it."""
 
-    def __init__(self, job: JobFile, roster_size: int, device: Device, read: Callable[[Data], Dataset], withholds: bool = True) -> None:
+    def __init__(self, job: JobFile, roster_size: int, device: Device, read_dataset: Callable[[Data], Dataset], holds_out_rows: bool = True) -> None:
         """withholds: as of FileRows."""
 
         def rows(data: Data) -> FileRows:
-            return FileRows(replace(job, data=data), roster_size, device, lambda: read(data), withholds)
+            return FileRows(replace(job, data=data), roster_size, device, lambda: read_dataset(data), holds_out_rows)
 
         self.main = rows(job.data)
         """Those of the job's `data.name`."""
-        named = [job.data.of(slot) for slot in range(len(job.data.views))]
-        self._sets = {job.data.name: self.main, **{data.name: rows(data) for data in named if data.name != job.data.name}}
-        self._by_slot = {slot: self._sets[data.name] for slot, data in enumerate(named)}
+        view_sections = [job.data.for_slot(slot) for slot in range(len(job.data.views))]
+        self._rows_by_dataset = {job.data.name: self.main, **{data.name: rows(data) for data in view_sections if data.name != job.data.name}}
+        self._rows_by_slot = {slot: self._rows_by_dataset[data.name] for slot, data in enumerate(view_sections)}
 
-    def of(self, slot: int) -> FileRows:
-        return self._by_slot.get(slot, self.main)
+    def for_slot(self, slot: int) -> FileRows:
+        return self._rows_by_slot.get(slot, self.main)
 
-    def seen(self, slots: Collection[int]) -> dict[str, tuple[FileRows, set[int]]]:
+    def slots_by_dataset(self, slots: Collection[int]) -> dict[str, tuple[FileRows, set[int]]]:
         """Name of a data set -> (its rows, those of the slots that see it); '' for the job's `data.name`, which comes first, and without slots."""
-        found = {name: {slot for slot in slots if self.of(slot) is rows} for name, rows in self._sets.items()}
+        slots_by_name = {name: {slot for slot in slots if self.for_slot(slot) is rows} for name, rows in self._rows_by_dataset.items()}
         return {
-            "" if rows is self.main else name: (rows, found[name])
-            for name, rows in self._sets.items()
-            if found[name] or (not slots and rows is self.main)
+            "" if rows is self.main else name: (rows, slots_by_name[name])
+            for name, rows in self._rows_by_dataset.items()
+            if slots_by_name[name] or (not slots and rows is self.main)
         }
 
     def train(self, slot: int) -> Examples:
-        return self.of(slot).train(slot)
+        return self.for_slot(slot).train(slot)
 
-    def held(self, slot: int) -> Examples:
-        return self.of(slot).held(slot)
+    def held_out(self, slot: int) -> Examples:
+        return self.for_slot(slot).held_out(slot)
 
     def ids(self, slot: int) -> Tensor:
-        return self.of(slot).ids(slot)
+        return self.for_slot(slot).ids(slot)
 
-    def find(self, slot: int, ids: Index) -> tuple[Index, Index]:
-        return self.of(slot).find(slot, ids)
+    def find_by_ids(self, slot: int, ids: Index) -> tuple[Index, Index]:
+        return self.for_slot(slot).find_by_ids(slot, ids)
 
     def shape(self, slot: int = 0) -> tuple[Shape, int]:
-        return self.of(slot).shape(slot)
+        return self.for_slot(slot).shape(slot)
 
     def test(self) -> Examples:
         return self.main.test()
@@ -66,12 +66,12 @@ class NodeRows:
     def test_count(self) -> int:
         return self.main.test_count()
 
-    def use(self, inputs: Inputs) -> None:
+    def apply_inputs(self, inputs: Inputs) -> None:
         """Scale all rows as the job says."""
-        for name, rows in self._sets.items():
-            if (own := inputs.of("" if rows is self.main else name)) is not None:
-                rows.use(own)
+        for name, rows in self._rows_by_dataset.items():
+            if (dataset_inputs := inputs.for_dataset("" if rows is self.main else name)) is not None:
+                rows.apply_inputs(dataset_inputs)
 
     def assign(self, slots: Collection[int], roster_size: int) -> None:
-        for rows in self._sets.values():
+        for rows in self._rows_by_dataset.values():
             rows.assign(slots, roster_size)

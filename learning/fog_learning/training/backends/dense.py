@@ -13,10 +13,10 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from fog_common.system.heap import MAPPED_BYTES, recycle
+from fog_common.system.heap import MMAP_THRESHOLD_BYTES, allocate_recycled
 
-_MEAN: Final = 1
-_IGNORED: Final = -100
+_REDUCTION_MEAN: Final = 1
+_IGNORE_INDEX: Final = -100
 """`reduction` and `ignore_index` of torch's cross entropy."""
 
 
@@ -34,11 +34,11 @@ def _kernels() -> _Kernels:
     return _Kernels(aten.nll_loss_forward.default, aten.nll_loss_backward.default, torch._log_softmax_backward_data, aten.threshold_backward.default)
 
 
-def _fresh(like: Tensor) -> Tensor:
-    """Memory for a gradient. The heap keeps none from MAPPED_BYTES on, and torch would take it page by page in every step."""
-    if like.nbytes < MAPPED_BYTES:
-        return torch.empty_like(like)
-    return torch.frombuffer(recycle(like.nbytes), dtype=like.dtype).view(like.shape)
+def _allocate_gradient(template: Tensor) -> Tensor:
+    """Memory for a gradient. The heap keeps none from MMAP_THRESHOLD_BYTES on, and torch would take it page by page in every step."""
+    if template.nbytes < MMAP_THRESHOLD_BYTES:
+        return torch.empty_like(template)
+    return torch.frombuffer(allocate_recycled(template.nbytes), dtype=template.dtype).view(template.shape)
 
 
 class DenseNetwork:
@@ -47,13 +47,13 @@ class DenseNetwork:
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         detached = [each.detach() for each in parameters]
         self._layers = [(weight, weight.t(), bias) for weight, bias in zip(detached[::2], detached[1::2], strict=True)]
-        self.recycles = any(each.is_cpu and each.nbytes >= MAPPED_BYTES for each in detached)
-        """Whether a gradient lies in a buffer of `recycle`."""
+        self.uses_recycled_buffers = any(each.is_cpu and each.nbytes >= MMAP_THRESHOLD_BYTES for each in detached)
+        """Whether a gradient lies in a buffer of `allocate_recycled`."""
         self._one = detached[0].new_ones(())
         self._kernels = _kernels()
 
     @classmethod
-    def of(cls, module: nn.Module) -> DenseNetwork | None:
+    def from_module(cls, module: nn.Module) -> DenseNetwork | None:
         """None if this module of the zoo has other layers, or torch lacks a kernel."""
         try:
             _kernels()
@@ -74,21 +74,24 @@ class DenseNetwork:
         """(mean loss, its gradients in the order of the module's parameters). x (B, *input_shape), y (B,) int64, or (B, classes): the
         weight of each class."""
         x, inputs = self.forward(x)
-        logs = x.log_softmax(1)
+        log_probs = x.log_softmax(1)
         if y.dim() == 2:
-            slope = y / -len(y)
-            loss = (logs * slope).sum()
+            grad_output = y / -len(y)
+            loss = (log_probs * grad_output).sum()
         else:
-            loss, rows = self._kernels.nll(logs, y, None, _MEAN, _IGNORED)
-            slope = self._kernels.nll_backward(self._one, logs, y, None, _MEAN, _IGNORED, rows)
-        return loss, self.backward(inputs, self._kernels.log_softmax_backward(slope, logs, 1, logs.dtype))
+            loss, total_weight = self._kernels.nll(log_probs, y, None, _REDUCTION_MEAN, _IGNORE_INDEX)
+            grad_output = self._kernels.nll_backward(self._one, log_probs, y, None, _REDUCTION_MEAN, _IGNORE_INDEX, total_weight)
+        return loss, self.backward(inputs, self._kernels.log_softmax_backward(grad_output, log_probs, 1, log_probs.dtype))
 
-    def backward(self, inputs: list[Tensor], slope: Tensor) -> list[Tensor | None]:
+    def backward(self, inputs: list[Tensor], grad_output: Tensor) -> list[Tensor | None]:
         """The gradients in the order of the parameters. inputs: of `forward`; they are used up. slope: dloss/doutput."""
         gradients: list[Tensor | None] = []
         for weight, _, _ in reversed(self._layers):
             x = inputs.pop()
-            gradients += slope.sum(0), torch.mm(slope.t(), x, out=_fresh(weight)) if self.recycles else slope.t().mm(x)
+            gradients += (
+                grad_output.sum(0),
+                torch.mm(grad_output.t(), x, out=_allocate_gradient(weight)) if self.uses_recycled_buffers else grad_output.t().mm(x),
+            )
             if inputs:
-                slope = self._kernels.relu_backward(slope.mm(weight), x, 0)
+                grad_output = self._kernels.relu_backward(grad_output.mm(weight), x, 0)
         return gradients[::-1]

@@ -16,24 +16,24 @@ log = logging.getLogger(__name__)
 class Device:
     """wanted: auto, cpu or cuda; '': as the job says."""
 
-    def __init__(self, job: JobFile, wanted: str = "") -> None:
+    def __init__(self, job: JobFile, requested: str = "") -> None:
         self.dtype = torch.float64 if job.train.dtype == "float64" else torch.float32
-        self._wanted = wanted or job.nodes.device
-        self._opened: torch.device | None = None
+        self._requested = requested or job.nodes.device
+        self._torch_device: torch.device | None = None
 
     @property
-    def place(self) -> torch.device:
+    def torch_device(self) -> torch.device:
         """The device, opened when it is first asked for."""
-        if self._opened is None:
-            self._opened = torch.device("cuda" if self._wanted == "cuda" or uses_gpu(torch, self._wanted) else "cpu")
-            if self._opened.type == "cuda":
+        if self._torch_device is None:
+            self._torch_device = torch.device("cuda" if self._requested == "cuda" or uses_gpu(torch, self._requested) else "cpu")
+            if self._torch_device.type == "cuda":
                 os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # without it cuBLAS may sum in another order each time
                 torch.use_deterministic_algorithms(True, warn_only=True)
-            elif (warning := gpu_problem(torch, self._wanted)) is not None:
+            elif (warning := gpu_problem(torch, self._requested)) is not None:
                 log.warning("%s", warning)
-        return self._opened
+        return self._torch_device
 
     @property
     def problem(self) -> str | None:
         """Why a job that insists on a GPU cannot run on this node."""
-        return gpu_problem(torch, self._wanted) if self._wanted == "cuda" else None
+        return gpu_problem(torch, self._requested) if self._requested == "cuda" else None

@@ -11,7 +11,7 @@ from fog_common.disclosure import public
 from fog_common.errors import ConfigError, OpError
 from fog_common.wire.data.inputs import FlowerStrategy
 from fog_learning.job.sections import JobFile
-from fog_learning.validation.flower_app import ServerSide, read_server_side, server_warnings
+from fog_learning.validation.flower_app import ServerAppInfo, read_server_app_info, server_warnings
 
 
 class FlowerServer:
@@ -19,26 +19,26 @@ class FlowerServer:
 
     def __init__(self, job: JobFile, warn: Callable[[str], None]) -> None:
         self._job, self._warn = job, warn
-        self._found: ServerSide | None = None
+        self._server_side: ServerAppInfo | None = None
 
     @property
     def strategy(self) -> FlowerStrategy | UnsetType:
         """What this node reports to the coordinator."""
-        return UNSET if self._found is None else self._found.built_in or FlowerStrategy("FedAvg")
+        return UNSET if self._server_side is None else self._server_side.built_in_strategy or FlowerStrategy("FedAvg")
 
-    def read(self, call: Callable[..., tuple[dict[str, Any], Any]], nodes: int, begun: bool) -> None:
+    def read_from_app(self, call: Callable[..., tuple[dict[str, Any], Any]], node_count: int, job_started: bool) -> None:
         """Ask the Learner's process, unless that has been done. call: sends it a request. OpError if the app cannot run in this job."""
-        if self._found is not None or self._job.learner is UNSET or not self._job.learner.flower:
+        if self._server_side is not None or self._job.learner is UNSET or not self._job.learner.flower:
             return
         client = self._job.learner.flower.partition(":")[0]
-        answer, _ = call("function", {"arrays": {}}, function="fog_learning.training.flower.client:server_side", arguments={"client": client})
+        reply, _ = call("function", {"arrays": {}}, function="fog_learning.training.flower.client:server_side", arguments={"client": client})
         try:
-            self._found = read_server_side(self._job, answer["value"], nodes)
+            self._server_side = read_server_app_info(self._job, reply["value"], node_count)
         except ConfigError as error:
             raise OpError(public(str(error))) from None
-        self.warn(begun)
+        self.report_warnings(job_started)
 
-    def warn(self, begun: bool) -> None:
+    def report_warnings(self, job_started: bool) -> None:
         """Report what is ignored. begun: the coordinator can no longer add the app's strategy to the job."""
-        for text in server_warnings(self._job, self._found, begun) if self._found is not None else ():
+        for text in server_warnings(self._job, self._server_side, job_started) if self._server_side is not None else ():
             self._warn(public(text))

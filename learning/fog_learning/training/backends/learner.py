@@ -13,13 +13,13 @@ from typing import Any, Final
 import numpy as np
 from msgspec import UNSET
 
-from fog_common.disclosure import framed, problem_of, public
+from fog_common.disclosure import problem_of, public, wrap_problem
 from fog_common.errors import FogError, OpError
-from fog_common.telemetry.node_speed import Speed
+from fog_common.telemetry.node_speed import NodeSpeed
 from fog_common.wire import tensors
-from fog_common.wire.data.inputs import ExampleSet, Inputs, LearnerCosts, SharedWeights
-from fog_common.wire.text import listed
-from fog_learning.core.array_backend import run_plain
+from fog_common.wire.data.inputs import ExampleSummary, Inputs, LearnerCosts, SharedWeights
+from fog_common.wire.text import format_list
+from fog_learning.core.array_backend import run_numpy_op
 from fog_learning.core.arrays import ARRAY_TYPES, TYPE_NAMES, Arrays
 from fog_learning.core.backend import BackendDefaults, OpResult
 from fog_learning.core.model_card import short_digest
@@ -27,28 +27,39 @@ from fog_learning.core.registry import method_of
 from fog_learning.features.metrics import missing_metrics
 from fog_learning.job.base_weights import local_name
 from fog_learning.job.sections import JobFile
-from fog_learning.strategies.custom import BESIDE, Untrained, config_of, dtype_beside, extras_of, first_value, model_of, returned_beside
-from fog_learning.strategies.fedavg import on_grid
-from fog_learning.strategies.update_checks import is_finite, require_fit
+from fog_learning.strategies.custom import (
+    SIDECAR_PREFIX,
+    UntrainedNames,
+    build_returned_sidecar,
+    config_of,
+    extras_of,
+    initial_with_sidecar,
+    model_of,
+    sidecar_dtype,
+)
+from fog_learning.strategies.fedavg import round_to_grid
+from fog_learning.strategies.update_checks import is_finite, require_matching_tensors
 from fog_learning.training.backends.base_weights import load_weights
 from fog_learning.training.backends.flower import FlowerServer
-from fog_learning.training.process.child import GROWING
-from fog_learning.training.process.export_trial import export_warnings
+from fog_learning.training.process.child import GROWING_MODELS_HINT
+from fog_learning.training.process.export_dry_run import export_warnings
 from fog_learning.training.process.parent import LearnerProcess
 
-TRIAL_S: Final = 10.0
+DRY_RUN_TIMEOUT_S: Final = 10.0
 """The preflight interrupts a training or an evaluation that takes longer."""
-TRIAL_STEPS: Final = 2
+DRY_RUN_DP_STEPS: Final = 2
 """Of DP-SGD in the preflight."""
-STATE_COPIES: Final = 5
+MAX_STATE_COPIES: Final = 5
 """Of `round.state` that a worker may hold, so that rounds can be repeated."""
 MAX_WARNINGS: Final = 8
 """Of one slot."""
-UNCHANGED: Final = (
+UNCHANGED_WEIGHTS_WARNING: Final = (
     "a round of training changed no weight; check that train returns the new weights, that the optimiser steps the model's parameters, "
     "and that the learning rate is above 0"
 )
-ELSEWHERE: Final = "this node only evaluates; to leave that to nodes with data, set evaluation.where: federated, or evaluation.by: data_node"
+EVALUATE_ELSEWHERE_HINT: Final = (
+    "this node only evaluates; to leave that to nodes with data, set evaluation.where: federated, or evaluation.by: data_node"
+)
 
 
 class LearnerBackend(BackendDefaults):
@@ -72,33 +83,33 @@ class LearnerBackend(BackendDefaults):
         env: Mapping[str, str] | None = None,
         roles: Collection[str] | None = None,
         trial: bool = True,
-        on_unfit: Callable[[str], None] = lambda why: None,
+        on_unfit: Callable[[str], None] = lambda reason: None,
         try_export: bool = False,
         memory_bytes: int = 0,
     ) -> None:
         assert job.learner is not UNSET
-        self.job, self._section, self._method = job, job.learner, method_of(job)
-        self._options: dict[str, Any] = {"project": project, "allow_models": allow_models, "paths": paths, "weights": weights, "env": env}
-        self._slots, self._roster_size, self._trial, self._on_unfit = dict(slots), roster_size, trial, on_unfit
+        self.job, self._learner_section, self._method = job, job.learner, method_of(job)
+        self._process_options: dict[str, Any] = {"project": project, "allow_models": allow_models, "paths": paths, "weights": weights, "env": env}
+        self._slots, self._roster_size, self._dry_run, self._on_unfit = dict(slots), roster_size, trial, on_unfit
         self._try_export, self._memory_bytes = try_export, memory_bytes
         evaluators = {self._method.root} if job.evaluation.at_root else {role.name for role in self._method.roles if role.rates}
         self._evaluates = job.evaluation.where == "central" and (roles is None or not evaluators.isdisjoint(roles))
         self._process: LearnerProcess | None = None
         self._flower = FlowerServer(job, self._warn)
-        self._first: Arrays | None = None
+        self._initial_weights: Arrays | None = None
         """Taken before the Learner trains; None on a node that does not run it."""
-        self._shared: SharedWeights | None = None
-        self._rows: dict[int, int] = {}
-        self._opened: list[str] = []
+        self._shared_weights: SharedWeights | None = None
+        self._examples_by_slot: dict[int, int] = {}
+        self._opened_weight_names: list[str] = []
         """The weights that a process which has ended asked for."""
-        self._declarations: dict[int, str] = {}
+        self._declaration_digests: dict[int, str] = {}
         self._data_sets: set[str] = set()
         self._problems: list[str] | None = None
         self.warnings: dict[str, set[int]] = {}
         """What the user should know although the job goes on -> the slots that it concerns."""
         self.unfit_slot: int | None = None
         """The slot to which the preflight's problem belongs, if others here do not have it."""
-        self.seconds: dict[str, float] = {}
+        self.dry_run_seconds: dict[str, float] = {}
         """Op -> its time in the preflight's trial, on the lowest slot."""
 
     # -- Backend ---------------------------------------------------------------------------
@@ -106,55 +117,55 @@ class LearnerBackend(BackendDefaults):
     def preflight(self) -> list[str]:
         if self._problems is None:
             try:
-                self._inspect()
+                self._run_preflight()
                 self._problems = []
             except FogError as error:
                 self._problems = [problem_of(error)]
                 self.close()
         return self._problems
 
-    def speed(self) -> Speed:
+    def speed(self) -> NodeSpeed:
         """Without figures of ops, because the standard op needs torch."""
-        return Speed()
+        return NodeSpeed()
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
         self._slots, self._roster_size = dict(slots), roster_size
-        if self._shared is None and inputs is not None and inputs.shared is not UNSET:
-            self._shared = inputs.shared
+        if self._shared_weights is None and inputs is not None and inputs.shared is not UNSET:
+            self._shared_weights = inputs.shared
         if inputs is not None:
-            self._flower.warn(begun=True)
+            self._flower.report_warnings(job_started=True)
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-        row = self._method.op(op)
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+        op_spec = self._method.op(op)
         if op == "mean" and not self._rounds_to_grid:
-            numbers = {**numbers, "off_grid": 1.0}
-        if "first" in inputs or (row.strategy and op != "aggregate" and "strategy" in inputs):
-            given = copy(self)
-            given._first = first = self._received(self._model(inputs["first"])) if "first" in inputs else self.first_arrays()
+            params = {**params, "off_grid": 1.0}
+        if "first" in inputs or (op_spec.strategy and op != "aggregate" and "strategy" in inputs):
+            backend_copy = copy(self)
+            backend_copy._initial_weights = initial_weights = (
+                self._check_initial_weights(self._model_tensors(inputs["first"])) if "first" in inputs else self.initial_arrays()
+            )
             if "strategy" in inputs:
-                given._first = first_value(inputs["strategy"], first, bool(numbers.get("repeated")))
-            return run_plain(given, row, task, {name: value for name, value in inputs.items() if name != "first"}, numbers)
-        if row.engine == "plain":
-            return run_plain(self, row, task, inputs, numbers)
+                backend_copy._initial_weights = initial_with_sidecar(inputs["strategy"], initial_weights, bool(params.get("repeated")))
+            return run_numpy_op(backend_copy, op_spec, task, {name: value for name, value in inputs.items() if name != "first"}, params)
+        if op_spec.engine == "plain":
+            return run_numpy_op(self, op_spec, task, inputs, params)
         if op == "evaluate":
-            return {}, self._defined(self._evaluate(inputs["weights"], central=True)["numbers"], 0)
-        slot = int(numbers.get("slot", self._slots.get(task, 0)))
+            return {}, self._drop_undefined_metrics(self._evaluate(inputs["weights"], central=True)["numbers"], 0)
+        slot = int(params.get("slot", self._slots.get(task, 0)))
         if op == "evaluate_local":
-            return {}, self._defined(self._evaluate(inputs["weights"], slot, state=inputs.get("own"))["numbers"], slot)
+            return {}, self._drop_undefined_metrics(self._evaluate(inputs["weights"], slot, state=inputs.get("own"))["numbers"], slot)
         if op != "train":
             raise OpError(f"a Learner cannot run the op {op}")
-        if not self._section.flower and not self.count_rows(slot):
+        if not self._learner_section.flower and not self.count_rows(slot):
             return {"weights": Arrays({name: array.copy() for name, array in inputs["weights"].items()})}, {"examples": 0.0}
-        answer, outputs = self._train(
-            inputs["weights"], inputs.get("own") or Arrays(), slot, int(numbers["round"]), mechanism=inputs.get("mechanism")
-        )
-        examples = answer["examples"] if "examples" in answer else self.count_rows(slot)
+        reply, outputs = self._train(inputs["weights"], inputs.get("own") or Arrays(), slot, int(params["round"]), mechanism=inputs.get("mechanism"))
+        examples = reply["examples"] if "examples" in reply else self.count_rows(slot)
         if examples and not self.job.privacy.dp and self._is_unchanged(outputs["weights"], inputs["weights"]):
-            self._warn(UNCHANGED, slot)
-        scaled = {"norm": self._scale(outputs["weights"], inputs["weights"], float(numbers["gain"]))} if "gain" in numbers else {}
+            self._warn(UNCHANGED_WEIGHTS_WARNING, slot)
+        norm_metric = {"norm": self._scale_update(outputs["weights"], inputs["weights"], float(params["gain"]))} if "gain" in params else {}
         if self._rounds_to_grid:
-            on_grid(outputs["weights"])
-        return outputs, {**self._defined(answer["numbers"], slot), "examples": float(examples), **scaled}
+            round_to_grid(outputs["weights"])
+        return outputs, {**self._drop_undefined_metrics(reply["numbers"], slot), "examples": float(examples), **norm_metric}
 
     def encode(self, value: Arrays) -> bytearray | memoryview:
         return value.encode()
@@ -176,45 +187,45 @@ class LearnerBackend(BackendDefaults):
     # -- PrivateBackend --------------------------------------------------------------------
 
     def poisson_schedule(self, slot: int) -> tuple[float, int]:
-        rate, steps = self._privacy(slot)["schedule"]
-        return rate, steps
+        sample_rate, steps = self._query_privacy(slot)["schedule"]
+        return sample_rate, steps
 
     def data_sets(self, slot: int) -> list[str]:
-        self._data_sets.update(self._privacy(slot)["data"])
+        self._data_sets.update(self._query_privacy(slot)["data"])
         return sorted(self._data_sets)
 
-    def _privacy(self, slot: int) -> dict[str, Any]:
-        return self._call("privacy", slot=slot, per_row=bool(self.job.privacy.per_row))[0]
+    def _query_privacy(self, slot: int) -> dict[str, Any]:
+        return self._call("privacy", slot=slot, per_row=bool(self.job.privacy.per_row_dp))[0]
 
     # -- ArrayBackend ----------------------------------------------------------------------
 
     @property
-    def untrained(self) -> frozenset[str]:
-        return (frozenset if self.job.strategy is UNSET else Untrained)(self.shared.buffers)
+    def untrained_tensors(self) -> frozenset[str]:
+        return (frozenset if self.job.strategy is UNSET else UntrainedNames)(self.shared.buffers)
 
-    def first_arrays(self) -> Arrays:
-        if self._first is None:
-            self._prepare_late()
-        assert self._first is not None
-        return self._first
+    def initial_arrays(self) -> Arrays:
+        if self._initial_weights is None:
+            self._build_after_preflight()
+        assert self._initial_weights is not None
+        return self._initial_weights
 
     def dtype_of(self, name: str) -> np.dtype[Any]:
         """A name that the model does not have is that of a slice through all its arrays."""
-        if self.job.strategy is not UNSET and name.startswith(BESIDE):
-            return dtype_beside(name)
+        if self.job.strategy is not UNSET and name.startswith(SIDECAR_PREFIX):
+            return sidecar_dtype(name)
         dtypes = self.shared.dtypes
         return ARRAY_TYPES[dtypes.get(name, "F64" if not name and "F64" in dtypes.values() else "F32")]
 
     def count_rows(self, slot: int) -> int:
-        if slot not in self._rows:
-            self._describe(slot, count=True)
-        return self._rows[slot]
+        if slot not in self._examples_by_slot:
+            self._build_and_describe(slot, count_examples=True)
+        return self._examples_by_slot[slot]
 
     @property
     def shared(self) -> SharedWeights:
-        if self._shared is None:
+        if self._shared_weights is None:
             raise OpError(public("no node has reported yet which arrays the job's Learner shares"))
-        return self._shared
+        return self._shared_weights
 
     @property
     def _rounds_to_grid(self) -> bool:
@@ -226,167 +237,185 @@ class LearnerBackend(BackendDefaults):
     def _call(self, name: str, groups: Mapping[str, Any] | None = None, **values: Any) -> tuple[dict[str, Any], dict[str, Any]]:
         job = self.job
         if self._process is None:
-            facts: dict[str, Any] = {"seed": job.seed, "rounds": job.train.rounds, "device": job.nodes.device, "threads": job.resources.threads}
-            self._process = LearnerProcess(self._section, **self._options, **facts, secret_seeds=bool(job.privacy.secret_seeds))
-        answer = self._process.call(name, groups, slots=max(1, self._roster_size), **values)
+            job_settings: dict[str, Any] = {
+                "seed": job.seed,
+                "rounds": job.train.rounds,
+                "device": job.nodes.device,
+                "threads": job.resources.threads,
+            }
+            self._process = LearnerProcess(
+                self._learner_section, **self._process_options, **job_settings, secret_seeds=bool(job.privacy.secret_seeds)
+            )
+        reply = self._process.call(name, groups, slots=max(1, self._roster_size), **values)
         for warning in self._process.warnings:
             self._warn(warning, values.get("slot", 0))
-        return answer
+        return reply
 
     def _warn(self, text: str, slot: int = 0) -> None:
         """Replace `warnings` instead of changing it, because the worker reads it on another thread."""
         if sum(slot in slots for slots in self.warnings.values()) < MAX_WARNINGS:
             self.warnings = self.warnings | {text: {slot, *self.warnings.get(text, ())}}
 
-    def _defined(self, numbers: Mapping[str, float], slot: int) -> dict[str, float]:
+    def _drop_undefined_metrics(self, metrics: Mapping[str, float], slot: int) -> dict[str, float]:
         """Leave out the metrics that have no value on this node, so that the mean is that of the others."""
-        if undefined := [name for name, value in numbers.items() if math.isnan(value)]:
-            self._warn(f"{listed(sorted(undefined), 4)}: not a finite number in some rounds, so this node is left out of the mean there", slot)
-        return {name: value for name, value in numbers.items() if name not in undefined}
+        if undefined := [name for name, value in metrics.items() if math.isnan(value)]:
+            self._warn(f"{format_list(sorted(undefined), 4)}: not a finite number in some rounds, so this node is left out of the mean there", slot)
+        return {name: value for name, value in metrics.items() if name not in undefined}
 
-    def _describe(self, slot: int = 0, central: bool = False, count: bool = False) -> None:
+    def _build_and_describe(self, slot: int = 0, central: bool = False, count_examples: bool = False) -> None:
         """Build an instance. The first one gives the first weights. count: also of a Flower client, which must train to tell its examples."""
-        self._flower.read(partial(self._call, slot=slot, central=central), self._roster_size, begun=not self._trial)
-        count = count or not (central or self._section.flower)
-        answer, groups = self._call(
-            "describe", slot=slot, central=central, count=count, first=self._first is None, per_row=bool(self.job.privacy.per_row)
+        self._flower.read_from_app(partial(self._call, slot=slot, central=central), self._roster_size, job_started=not self._dry_run)
+        count_examples = count_examples or not (central or self._learner_section.flower)
+        reply, groups = self._call(
+            "describe",
+            slot=slot,
+            central=central,
+            count=count_examples,
+            first=self._initial_weights is None,
+            per_row=bool(self.job.privacy.per_row_dp),
         )
-        if count:
-            self._rows[slot] = answer["examples"]
-        if answer["declarations"] and not central and not self.job.privacy.dp:  # the names may come from the rows
-            self._declarations[slot] = answer["declarations"]
-        if self._first is None:
-            first = Arrays(groups["weights"])
-            if reserved := sorted(first.keys() - self._model(first).keys()):
+        if count_examples:
+            self._examples_by_slot[slot] = reply["examples"]
+        if reply["declarations"] and not central and not self.job.privacy.dp:  # the names may come from the rows
+            self._declaration_digests[slot] = reply["declarations"]
+        if self._initial_weights is None:
+            initial_weights = Arrays(groups["weights"])
+            if reserved := sorted(initial_weights.keys() - self._model_tensors(initial_weights).keys()):
                 raise OpError(
-                    public(f"initial_weights names an array {reserved[0][:80]!r}, but a job with a strategy reserves the prefix {BESIDE}; rename it")
+                    public(
+                        f"initial_weights names an array {reserved[0][:80]!r}, but a job with a strategy reserves the prefix {SIDECAR_PREFIX}; rename it"
+                    )
                 )
             if self.job.retrain:
-                first = self._inherited(self.job.retrain.model, first)
-            self._shared = _described(first, answer["buffers"])
-            self._first, self.layout = Arrays(first, frozen=True), self._shared.layout
-            self.weights = short_digest(answer["base"])
+                initial_weights = self._load_retrained_weights(self.job.retrain.model, initial_weights)
+            self._shared_weights = _describe_shared_weights(initial_weights, reply["buffers"])
+            self._initial_weights, self.layout = Arrays(initial_weights, frozen=True), self._shared_weights.layout
+            self.weights = short_digest(reply["base"])
 
-    def _inherited(self, version: str, first: Arrays) -> Arrays:
-        stored = load_weights(version, self._options["weights"] or {}, {}).arrays
-        if _layout(stored) != _layout(first):
+    def _load_retrained_weights(self, version: str, initial_weights: Arrays) -> Arrays:
+        stored = load_weights(version, self._process_options["weights"] or {}, {}).arrays
+        if _layout_digest(stored) != _layout_digest(initial_weights):
             raise OpError(
                 public(f"initial_weights gives other names, shapes or dtypes than {version} has; use the code and arguments of its own job")
             )
-        return Arrays({name: stored[name].copy() for name in first})
+        return Arrays({name: stored[name].copy() for name in initial_weights})
 
-    def _prepare_late(self) -> None:
+    def _build_after_preflight(self) -> None:
         """Build the Learner for a task that came after the preflight."""
-        agreed = self._shared
+        agreed_shared_weights = self._shared_weights
         try:
-            self._describe(min(self._slots.values(), default=0), central=not self._slots)
-            if agreed is not None and agreed.layout != self.layout:
+            self._build_and_describe(min(self._slots.values(), default=0), central=not self._slots)
+            if agreed_shared_weights is not None and agreed_shared_weights.layout != self.layout:
                 raise OpError(public("initial_weights gives other names, shapes or dtypes here than on the nodes with which the job began"))
         except FogError as error:
-            self._first, self._shared = None, agreed
+            self._initial_weights, self._shared_weights = None, agreed_shared_weights
             self._on_unfit(problem_of(error))
             raise
 
-    def _model(self, weights: Arrays) -> Arrays:
+    def _model_tensors(self, weights: Arrays) -> Arrays:
         return weights if self.job.strategy is UNSET else model_of(weights)
 
-    def _ordered(self, weights: Arrays) -> Arrays:
+    def _in_initial_order(self, weights: Arrays) -> Arrays:
         """In the order of `initial_weights`, on which the user's code may rely."""
-        first = self.first_arrays()
-        require_fit(self._model(weights), first)
-        return Arrays({name: weights[name] for name in first})
+        initial_weights = self.initial_arrays()
+        require_matching_tensors(self._model_tensors(weights), initial_weights)
+        return Arrays({name: weights[name] for name in initial_weights})
 
     def _train(
-        self, weights: Arrays, state: Arrays, slot: int, number: int, trial_s: float = 0.0, mechanism: object = None
+        self, weights: Arrays, state: Arrays, slot: int, round_number: int, dry_run_timeout_s: float = 0.0, mechanism: object = None
     ) -> tuple[dict[str, Any], dict[str, Arrays]]:
         """(the answer, the outputs of the op); no outputs of a trial that was interrupted."""
-        model, given = self._model(weights), {"weights": self._ordered(weights), "state": state}
-        beside = Arrays({name: array for name, array in weights.items() if name not in model})
-        given |= {"extras": extras_of(beside)} if beside else {}
-        answer, groups = self._call("train", given, slot=slot, round=number, trial_s=trial_s, config=config_of(beside), mechanism=mechanism)
+        model, input_groups = self._model_tensors(weights), {"weights": self._in_initial_order(weights), "state": state}
+        sidecar = Arrays({name: array for name, array in weights.items() if name not in model})
+        input_groups |= {"extras": extras_of(sidecar)} if sidecar else {}
+        reply, groups = self._call(
+            "train", input_groups, slot=slot, round=round_number, trial_s=dry_run_timeout_s, config=config_of(sidecar), mechanism=mechanism
+        )
         if not groups:
-            return answer, {}
+            return reply, {}
         try:
-            require_fit(groups["weights"], model)
+            require_matching_tensors(groups["weights"], model)
         except OpError as error:
             hint = "the training has diverged" if "NaN" in str(error) else "keep the names, shapes and dtypes of initial_weights"
-            hint += f". {GROWING}" if _has_grown(groups["weights"], model) else ""
+            hint += f". {GROWING_MODELS_HINT}" if _has_grown(groups["weights"], model) else ""
             raise OpError(public(f"train returned weights in which {error}; {hint}")) from None
-        if not trial_s:
-            beside = returned_beside(beside, groups.get("extras", {}))
-        outputs = {"weights": Arrays(groups["weights"] | beside)}
-        return answer, outputs | ({"own": Arrays(groups["state"])} if groups["state"] else {})
+        if not dry_run_timeout_s:
+            sidecar = build_returned_sidecar(sidecar, groups.get("extras", {}))
+        outputs = {"weights": Arrays(groups["weights"] | sidecar)}
+        return reply, outputs | ({"own": Arrays(groups["state"])} if groups["state"] else {})
 
-    def _evaluate(self, weights: Arrays, slot: int = 0, central: bool = False, trial_s: float = 0.0, state: Arrays | None = None) -> dict[str, Any]:
-        groups = {"weights": self._ordered(weights), "state": state or Arrays()}
+    def _evaluate(
+        self, weights: Arrays, slot: int = 0, central: bool = False, dry_run_timeout_s: float = 0.0, state: Arrays | None = None
+    ) -> dict[str, Any]:
+        groups = {"weights": self._in_initial_order(weights), "state": state or Arrays()}
         request = "count_correct" if self.job.privacy.dp and not central else "evaluate"
-        return self._call(request, groups, slot=slot, central=central, trial_s=trial_s)[0]
+        return self._call(request, groups, slot=slot, central=central, trial_s=dry_run_timeout_s)[0]
 
-    def _is_unchanged(self, weights: Arrays, start: Arrays) -> bool:
+    def _is_unchanged(self, weights: Arrays, start_weights: Arrays) -> bool:
         """Running statistics change without any training, so they do not count. What goes back to a Strategy does."""
         buffers = frozenset(self.shared.buffers if self.job.strategy is UNSET else ())
-        return all(np.array_equal(array, start[name]) for name, array in weights.items() if name in start and name not in buffers)
+        return all(np.array_equal(array, start_weights[name]) for name, array in weights.items() if name in start_weights and name not in buffers)
 
-    def _scale(self, weights: Arrays, start: Arrays, gain: float) -> float:
+    def _scale_update(self, weights: Arrays, start_weights: Arrays, gain: float) -> float:
         """Multiply the update by `gain`, in place; returns its norm before that."""
-        squares = 0.0
-        for name in sorted(self._model(weights).keys() - self.untrained):
-            update = weights[name].astype(np.float64) - start[name]
-            squares += float(np.vdot(update, update))
-            weights[name][...] = start[name] + gain * update
-        return math.sqrt(squares)
+        squared_norm = 0.0
+        for name in sorted(self._model_tensors(weights).keys() - self.untrained_tensors):
+            update = weights[name].astype(np.float64) - start_weights[name]
+            squared_norm += float(np.vdot(update, update))
+            weights[name][...] = start_weights[name] + gain * update
+        return math.sqrt(squared_norm)
 
-    def _received(self, first: Arrays) -> Arrays:
+    def _check_initial_weights(self, initial_weights: Arrays) -> Arrays:
         """The first weights of another node, once they are checked."""
-        if _layout(first) != self.shared.layout:
+        if _layout_digest(initial_weights) != self.shared.layout:
             raise OpError("the initial weights have other names, shapes or dtypes than the nodes reported in the preflight")
-        _require_finite(first, self.untrained, "the initial weights")
-        return Arrays(first, frozen=True)
+        _require_finite(initial_weights, self.untrained_tensors, "the initial weights")
+        return Arrays(initial_weights, frozen=True)
 
     # -- preflight -------------------------------------------------------------------------
 
-    def _inspect(self) -> None:
+    def _run_preflight(self) -> None:
         slots, state_bytes = sorted(set(self._slots.values())), 0
         self._describe_all(slots)
-        training = [slot for slot in slots if self._rows.get(slot, 1)]  # a Flower client has not told its examples yet
-        for slot in sorted({*slots} - {*training}):
-            self._leave_out(slot, alone=not training)
+        training_slots = [slot for slot in slots if self._examples_by_slot.get(slot, 1)]  # a Flower client has not told its examples yet
+        for slot in sorted({*slots} - {*training_slots}):
+            self._exclude_empty_slot(slot, all_slots_empty=not training_slots)
         if slots and self.job.privacy.dp:
-            self._privacy(slots[0])
+            self._query_privacy(slots[0])
             if self.shared.buffers:
                 raise OpError(
                     f"privacy.dp: the buffer {self.shared.buffers[0]} would get no noise; use GroupNorm in place of BatchNorm, or do not share it"
                 )
-        if training and self._trial:
-            state_bytes = self._try_training(training[0])
+        if training_slots and self._dry_run:
+            state_bytes = self._dry_run_training(training_slots[0])
             if self.job.privacy.dp:
                 self.data_sets(slots[0])  # also those that only training asks for
             if self.job.evaluation.where == "federated":
-                self._try_evaluation("evaluate_local", training[0], central=False)
-            self._forget_trial(training)
+                self._dry_run_evaluation("evaluate_local", training_slots[0], central=False)
+            self._reset_after_dry_run(training_slots)
         if self._evaluates:
-            self._inspect_central(alone=not slots)
-        if training and self._trial:
-            self._check_weights_opened(training[0])
+            self._check_central_evaluation(has_no_data_slots=not slots)
+        if training_slots and self._dry_run:
+            self._check_weights_opened(training_slots[0])
         if self._process is not None:
-            costs = LearnerCosts(self.seconds.get("train", 0.0), self._process.peak_bytes + STATE_COPIES * state_bytes)
-            self.examples = ExampleSet(
+            costs = LearnerCosts(self.dry_run_seconds.get("train", 0.0), self._process.peak_bytes + MAX_STATE_COPIES * state_bytes)
+            self.examples = ExampleSummary(
                 (),
-                rows=dict(self._rows),
+                rows=dict(self._examples_by_slot),
                 shared=self.shared,
                 costs=costs,
                 libraries=self._process.libraries,
                 flower=self._flower.strategy,
-                declarations=dict(self._declarations) or UNSET,
+                declarations=dict(self._declaration_digests) or UNSET,
             )
-            if self._try_export and self._trial and 0 in training:
-                for warning in export_warnings(self._process, self.job, self._options, self._memory_bytes):
+            if self._try_export and self._dry_run and 0 in training_slots:
+                for warning in export_warnings(self._process, self.job, self._process_options, self._memory_bytes):
                     self._warn(warning)
 
     def _describe_all(self, slots: Sequence[int]) -> None:
         for index, slot in enumerate(slots):
             try:
-                self._describe(slot)
+                self._build_and_describe(slot)
             except FogError:
                 if index or self._can_describe(slots[1:2]):
                     self.unfit_slot = slot
@@ -395,106 +424,114 @@ class LearnerBackend(BackendDefaults):
     def _can_describe(self, slots: Sequence[int]) -> bool:
         try:
             for slot in slots:
-                self._describe(slot)
+                self._build_and_describe(slot)
         except FogError:
             return False
         return bool(slots)
 
-    def _leave_out(self, slot: int, alone: bool) -> None:
+    def _exclude_empty_slot(self, slot: int, all_slots_empty: bool) -> None:
         """Let the others train without a node that has no examples. alone: no other slot here has any."""
         job = self.job
-        if key := "privacy.dp" if job.privacy.dp else "rounds: async" if job.rounds is not None else None:
-            self.unfit_slot = None if alone else slot
-            raise OpError(public(f"num_examples is 0, and `{key}` needs examples on each node; give it data, or leave it out with nodes.select"))
+        if conflicting_key := "privacy.dp" if job.privacy.dp else "rounds: async" if job.rounds is not None else None:
+            self.unfit_slot = None if all_slots_empty else slot
+            raise OpError(
+                public(f"num_examples is 0, and `{conflicting_key}` needs examples on each node; give it data, or leave it out with nodes.select")
+            )
         self._warn(public("num_examples is 0, so the job trains without this node"), slot)
 
     def _check_weights_opened(self, slot: int) -> None:
         """`learner.weights` only delivers a file. Someone who expects the job to start from it must not get a start from scratch."""
-        references = self._section.weight_references
-        opened = {*self._opened, *self._call("opened_weights")[0]["names"]} if references else ()
+        references = self._learner_section.weight_references
+        opened = {*self._opened_weight_names, *self._call("opened_weights")[0]["names"]} if references else ()
         for reference in (each for each in references if local_name(each) not in opened):
             name = local_name(reference)
             text = f"learner.weights: the Learner has not opened {reference} with context.weights({name!r})"
-            if self._is_own_result(name):
+            if self._is_result_of_this_learner(name):
                 raise OpError(public(f"{text}, so it would start from scratch; to start from that version, write `retrain: {{model: {reference}}}`"))
             self._warn(public(f"{text}, so the key has had no effect so far"), slot)
 
-    def _is_own_result(self, name: str) -> bool:
+    def _is_result_of_this_learner(self, name: str) -> bool:
         try:
-            stored = load_weights(name, self._options["weights"] or {}, self._options["env"] or os.environ).arrays
+            stored = load_weights(name, self._process_options["weights"] or {}, self._process_options["env"] or os.environ).arrays
         except FogError:
             return False
-        return not self.job.retrain and _layout(stored) == self.layout
+        return not self.job.retrain and _layout_digest(stored) == self.layout
 
-    def _try_training(self, slot: int) -> int:
+    def _dry_run_training(self, slot: int) -> int:
         """Returns the bytes of the Learner's state. The strategy runs elsewhere, so a trial that misses its config or extras proves nothing."""
         mechanism, fraction = None, 1.0
-        if self.job.privacy.per_row:
-            from fog_learning.privacy.noise import trial_mechanism
+        if self.job.privacy.per_row_dp:
+            from fog_learning.privacy.noise import dry_run_mechanism
 
-            rate, steps = self.poisson_schedule(slot)
-            mechanism = trial_mechanism(rate, min(steps, TRIAL_STEPS))
+            sample_rate, steps = self.poisson_schedule(slot)
+            mechanism = dry_run_mechanism(sample_rate, min(steps, DRY_RUN_DP_STEPS))
             fraction = mechanism.steps / steps
         try:
-            answer, outputs = self._train(self.first_arrays(), Arrays(), slot, 1, TRIAL_S, mechanism)
+            reply, outputs = self._train(self.initial_arrays(), Arrays(), slot, 1, DRY_RUN_TIMEOUT_S, mechanism)
         except OpError as error:
             if self.job.strategy is UNSET or "KeyError" not in str(error):
                 raise
             return 0
-        self.seconds["train"] = answer["seconds"] / fraction
+        self.dry_run_seconds["train"] = reply["seconds"] / fraction
         return outputs.get("own", Arrays()).size_bytes
 
-    def _forget_trial(self, slots: Sequence[int]) -> None:
+    def _reset_after_dry_run(self, slots: Sequence[int]) -> None:
         """Build the Learner anew. In a private job its process ends, because a module's globals, such as an optimiser, would outlive the instance."""
         if self._process is not None and (self.job.privacy.dp or self._process.secret_seeds):
-            self._opened = self._call("opened_weights")[0]["names"]
+            self._opened_weight_names = self._call("opened_weights")[0]["names"]
             self.close()
         else:
             self._call("forget", slot=slots[0])
         for slot in slots:
-            self._describe(slot)
+            self._build_and_describe(slot)
 
-    def _inspect_central(self, alone: bool) -> None:
+    def _check_central_evaluation(self, has_no_data_slots: bool) -> None:
         try:
-            self._describe(central=True)
+            self._build_and_describe(central=True)
         except FogError as error:
-            raise OpError(framed("", problem_of(error), f"; {ELSEWHERE}" if alone else "")) from None
-        if self._trial:
-            self._try_evaluation("evaluate", 0, central=True)
+            raise OpError(wrap_problem("", problem_of(error), f"; {EVALUATE_ELSEWHERE_HINT}" if has_no_data_slots else "")) from None
+        if self._dry_run:
+            self._dry_run_evaluation("evaluate", 0, central=True)
 
-    def _try_evaluation(self, op: str, slot: int, central: bool) -> None:
-        answer = self._evaluate(self.first_arrays(), slot, central, TRIAL_S)
-        self.seconds[op] = answer["seconds"]
-        if "numbers" in answer and not self.job.evaluates_privately and (missing := missing_metrics(self.job, _as_defined(answer["numbers"]))):
+    def _dry_run_evaluation(self, op: str, slot: int, central: bool) -> None:
+        reply = self._evaluate(self.initial_arrays(), slot, central, DRY_RUN_TIMEOUT_S)
+        self.dry_run_seconds[op] = reply["seconds"]
+        if "numbers" in reply and not self.job.evaluates_privately and (missing := missing_metrics(self.job, _nan_to_zero(reply["numbers"]))):
             raise OpError(public("; ".join(missing)))
 
 
-def _as_defined(numbers: Mapping[str, float]) -> dict[str, float]:
+def _nan_to_zero(metrics: Mapping[str, float]) -> dict[str, float]:
     """A metric that is undefined for the initial weights is returned all the same."""
-    return {name: 0.0 if math.isnan(value) else value for name, value in numbers.items()}
+    return {name: 0.0 if math.isnan(value) else value for name, value in metrics.items()}
 
 
-def _has_grown(weights: Mapping[str, Any], start: Arrays) -> bool:
+def _has_grown(weights: Mapping[str, Any], start_weights: Arrays) -> bool:
     """Whether there are more values than before, as in a pickled forest. A changed dtype or name is an ordinary mistake."""
-    return sum(array.size for array in weights.values()) > sum(array.size for array in start.values())
+    return sum(array.size for array in weights.values()) > sum(array.size for array in start_weights.values())
 
 
-def _layout(arrays: Arrays) -> str:
+def _layout_digest(arrays: Arrays) -> str:
     return tensors.layout((name, TYPE_NAMES[array.dtype], array.shape) for name, array in arrays.items())
 
 
-def _require_finite(arrays: Arrays, buffers: Collection[str], what: str) -> None:
-    if bad := next((name for name, array in arrays.items() if name not in buffers and not is_finite(array)), None):
-        raise OpError(public(f"{what}: {bad[:80]!r} holds NaN or infinity"))
+def _require_finite(arrays: Arrays, buffers: Collection[str], description: str) -> None:
+    if non_finite_name := next((name for name, array in arrays.items() if name not in buffers and not is_finite(array)), None):
+        raise OpError(public(f"{description}: {non_finite_name[:80]!r} holds NaN or infinity"))
 
 
-def _described(first: Arrays, named: Collection[str]) -> SharedWeights:
+def _describe_shared_weights(initial_weights: Arrays, declared_buffers: Collection[str]) -> SharedWeights:
     """named: by `Learner.buffers`. Arrays of whole numbers are buffers in any case."""
-    if unknown := sorted(set(named) - first.keys()):
+    if unknown := sorted(set(declared_buffers) - initial_weights.keys()):
         raise OpError(public(f"buffers names {unknown[0][:80]!r}, which initial_weights does not return"))
-    buffers = {*named, *(name for name, array in first.items() if array.dtype.kind != "f")}
-    if not any(array.size for name, array in first.items() if name not in buffers):
-        raise OpError(public(f"initial_weights returned nothing to train; return at least one array of floats. {GROWING}"))
-    _require_finite(first, buffers, "initial_weights")
-    dtypes = {name: TYPE_NAMES[array.dtype] for name, array in first.items() if array.dtype != np.float32}
-    return SharedWeights(_layout(first), sum(array.size for array in first.values()), first.size_bytes, dtypes, tuple(sorted(buffers)))
+    buffers = {*declared_buffers, *(name for name, array in initial_weights.items() if array.dtype.kind != "f")}
+    if not any(array.size for name, array in initial_weights.items() if name not in buffers):
+        raise OpError(public(f"initial_weights returned nothing to train; return at least one array of floats. {GROWING_MODELS_HINT}"))
+    _require_finite(initial_weights, buffers, "initial_weights")
+    dtypes = {name: TYPE_NAMES[array.dtype] for name, array in initial_weights.items() if array.dtype != np.float32}
+    return SharedWeights(
+        _layout_digest(initial_weights),
+        sum(array.size for array in initial_weights.values()),
+        initial_weights.size_bytes,
+        dtypes,
+        tuple(sorted(buffers)),
+    )

@@ -9,33 +9,33 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
-from fog_common.buffers import is_large, note_read
+from fog_common.buffers import is_large, record_bytes_read
 from fog_common.errors import OpError
-from fog_common.system.heap import recycle, return_freed_memory
+from fog_common.system.heap import allocate_recycled, return_freed_memory
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import ARRAY_TYPES, Arrays
-from fog_learning.core.torch_weights import NAMES, Weights, as_arrays, as_weights
+from fog_learning.core.torch_weights import DTYPE_NAMES, Weights, as_arrays, as_weights
 from fog_learning.data.random_streams import stream
-from fog_learning.data.tables.columns import is_widened
+from fog_learning.data.tables.columns import encoding_changes_shape
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
-from fog_learning.models.build import build
-from fog_learning.models.frozen import frozen_names, same_bits, trained_names
+from fog_learning.models.build import build_module
+from fog_learning.models.frozen import frozen_names, is_bitwise_equal, trainable_names
 from fog_learning.models.layers import Shape
 from fog_learning.models.module_cuts import block_names
-from fog_learning.models.pretrained.specs import with_files
-from fog_learning.models.sources import branch, seen_shape
-from fog_learning.training.backends.base_weights import fitted, load_weights
+from fog_learning.models.pretrained.specs import with_weight_files
+from fog_learning.models.sources import branch_spec, source_input_shape
+from fog_learning.training.backends.base_weights import load_weights, merge_stored_weights
 from fog_learning.training.backends.dense import DenseNetwork
 from fog_learning.training.backends.device import Device
-from fog_learning.training.backends.frozen import NO_BASE, FrozenBase, frozen_base, may_have_base
+from fog_learning.training.backends.frozen import NO_FROZEN_BASE, FrozenBase, frozen_base, may_have_frozen_base
 from fog_learning.training.backends.model_outline import encoded_spec, model_spec
 
 
 class ModuleTensors(NamedTuple):
     state: dict[str, Tensor]
     """All of them, detached, in the module's own memory."""
-    trained: dict[str, Tensor]
+    trainable: dict[str, Tensor]
     """The parameters that get gradients."""
     dense: DenseNetwork | None = None
     """A shorter way to the gradients of the cross entropy, if the module has one."""
@@ -51,41 +51,43 @@ class Models:
         self,
         job: JobFile,
         device: Device,
-        shape: Callable[[int], tuple[Shape, int]],
-        allow: Sequence[str] = (),
-        files: Mapping[str, str] | None = None,
+        shape_of_slot: Callable[[int], tuple[Shape, int]],
+        allow_models: Sequence[str] = (),
+        weight_files: Mapping[str, str] | None = None,
         env: Mapping[str, str] | None = None,
     ) -> None:
-        self._job, self._device, self._shape = job, device, shape
-        self._allow = tuple(allow)
-        self._files, self._env = dict(files or {}), env or {}
+        self._job, self._device, self._shape_of_slot = job, device, shape_of_slot
+        self._allow_models = tuple(allow_models)
+        self._weight_files, self._env = dict(weight_files or {}), env or {}
         self._spec: ModelSpec | None = None
-        self._widened: Inputs | None = None
+        self._widened_inputs: Inputs | None = None
         self._modules: dict[tuple[int, int | None], nn.Module] = {}
         self._tensors: dict[nn.Module, ModuleTensors] = {}
-        self._first: Weights | None = None
+        self._initial_weights: Weights | None = None
         self._untrained: frozenset[str] = frozenset()
         self._dtypes: dict[str, torch.dtype] = {}
-        self._in_file: frozenset[str] = frozenset()
+        self._names_in_file: frozenset[str] = frozenset()
         self._frozen_sizes: dict[str, int] = {}
         """Values of each frozen parameter; a tied one is there once."""
-        self.omitted: frozenset[str] = frozenset()
+        self.omitted_names: frozenset[str] = frozenset()
         """Names of the frozen tensors that this job's weights lack."""
-        self.digest = ""
+        self.weights_file_digest = ""
         """Of the file that `model.weights` names; '' before the first weights are asked for, and without that key."""
 
     @property
     def spec(self) -> ModelSpec:
         """Of the job's model on the job's data, as its first plain view has it. ConfigError or Refused."""
         if self._spec is None:
-            self._spec = with_files(encoded_spec(self._job, model_spec(self._job, self._shape, self._allow), self._widened), self._files)
+            self._spec = with_weight_files(
+                encoded_spec(self._job, model_spec(self._job, self._shape_of_slot, self._allow_models), self._widened_inputs), self._weight_files
+            )
         return self._spec
 
-    def branch(self, slot: int, first: int) -> ModelSpec:
+    def branch_spec(self, slot: int, first: int) -> ModelSpec:
         """The blocks on the source of a slot (data.views), if those of the job's model from `first` on are shared. DataError if only the data tells
         the shape of its examples, and this node does not have it."""
-        shape = seen_shape(self._job, self.spec, slot)
-        return branch(self._job.data.view(slot), self._job.model, self.spec, shape or self._shape(slot)[0], first)
+        shape = source_input_shape(self._job, self.spec, slot)
+        return branch_spec(self._job.data.view(slot), self._job.model, self.spec, shape or self._shape_of_slot(slot)[0], first)
 
     @property
     def block_names(self) -> tuple[str, ...]:
@@ -94,116 +96,119 @@ class Models:
             return self.spec.block_names
         return block_names(self.module(), self.spec.input_shape)
 
-    def built(self, first: int = 0, last: int | None = None) -> nn.Module:
+    def build_module(self, first: int = 0, last: int | None = None) -> nn.Module:
         """A new module of blocks first..last-1 in CPU memory, with the weights that the job's seed gives."""
-        return build(self.spec, first, last, self._job.seed, self._device.dtype)
+        return build_module(self.spec, first, last, self._job.seed, self._device.dtype)
 
     def module(self, first: int = 0, last: int | None = None) -> nn.Module:
         """Blocks first..last-1 on the device, one module per range: load weights before use, copy them out after."""
         if (first, last) not in self._modules:
-            self._modules[first, last] = self.built(first, last).to(self._device.place)
+            self._modules[first, last] = self.build_module(first, last).to(self._device.torch_device)
         return self._modules[first, last]
 
-    def first_weights(self) -> Weights:
+    def initial_weights(self) -> Weights:
         """Of the whole model: those that `model.weights` names, and where that has none, a function of the job's seed."""
-        if self._first is None:
-            module = self.built()
+        if self._initial_weights is None:
+            module = self.build_module()
             state = module.state_dict()
             self._dtypes = {name: tensor.dtype for name, tensor in state.items()}
-            self._untrained = frozenset(state) - trained_names(module)
+            self._untrained = frozenset(state) - trainable_names(module)
             self._frozen_sizes = {name: each.numel() for name, each in module.named_parameters() if not each.requires_grad}
             if name := self._job.model.get("weights"):
-                stored = load_weights(name, self._files, self._env)
-                self._first, self.digest = as_weights(fitted(name, stored, as_arrays(state), self.spec.name, self._untrained)), stored.digest
-                self._in_file = frozenset(stored.arrays)
+                stored = load_weights(name, self._weight_files, self._env)
+                self._initial_weights, self.weights_file_digest = (
+                    as_weights(merge_stored_weights(name, stored, as_arrays(state), self.spec.name, self._untrained)),
+                    stored.digest,
+                )
+                self._names_in_file = frozenset(stored.arrays)
             else:
-                self._first = Weights({name: tensor.detach() for name, tensor in state.items()}, frozen=True)
-        return self._first
+                self._initial_weights = Weights({name: tensor.detach() for name, tensor in state.items()}, frozen=True)
+        return self._initial_weights
 
-    def release_first(self) -> None:
+    def release_initial_weights(self) -> None:
         """Free large first weights, which are made again if they are needed. Frozen ones are needed in every round, so they stay."""
-        if self._first is not None and is_large(self._first.size_bytes) and self.base is NO_BASE:
-            self._first = None
+        if self._initial_weights is not None and is_large(self._initial_weights.size_bytes) and self.frozen_base is NO_FROZEN_BASE:
+            self._initial_weights = None
             return_freed_memory()
 
     def dtype_of(self, name: str) -> torch.dtype:
         """Of a tensor of the model; the job's for any other name."""
         if self.spec.factory and not self._dtypes:
-            self.first_weights()
+            self.initial_weights()
         return self._dtypes.get(name, self._device.dtype)
 
-    def named_weights(self, name: str) -> Weights:
+    def load_named_weights(self, name: str) -> Weights:
         """The first weights, with those in their place that this node has under the name. ConfigError if the file is missing or does not fit."""
-        stored = load_weights(name, self._files, self._env)
-        return as_weights(fitted(name, stored, as_arrays(self.first_weights()), self.spec.name, self._untrained))
+        stored = load_weights(name, self._weight_files, self._env)
+        return as_weights(merge_stored_weights(name, stored, as_arrays(self.initial_weights()), self.spec.name, self._untrained))
 
     @property
     def untrained(self) -> frozenset[str]:
         """Names of the model's tensors that no optimiser changes: buffers (running statistics, masks, counters) and frozen parameters."""
         if self.spec.factory and not self._dtypes:
-            self.first_weights()
+            self.initial_weights()
         return self._untrained
 
     def frozen_names(self) -> frozenset[str]:
         """Find the tensors that training never changes; a module without frozen parameters has none."""
-        first = self.first_weights()
-        return frozen_names(self.built(), self.spec.input_shape, first) if self._frozen_sizes else frozenset()
+        initial = self.initial_weights()
+        return frozen_names(self.build_module(), self.spec.input_shape, initial) if self._frozen_sizes else frozenset()
 
     @cached_property
-    def base(self) -> FrozenBase:
+    def frozen_base(self) -> FrozenBase:
         """The frozen tensors that this job can leave out. Those that the seed does not determine are not among them: a restart would lose them."""
-        if not may_have_base(self._job):
-            return NO_BASE
-        first = self.first_weights()
+        if not may_have_frozen_base(self._job):
+            return NO_FROZEN_BASE
+        initial = self.initial_weights()
         if not self._frozen_sizes:
-            return NO_BASE
-        module = self.built()
-        repeatable = self._in_file | {name for name, tensor in module.state_dict().items() if same_bits(tensor, first[name])}
-        return frozen_base(self._job, as_arrays(first), repeatable & frozen_names(module, self.spec.input_shape, first))
+            return NO_FROZEN_BASE
+        module = self.build_module()
+        reproducible_names = self._names_in_file | {name for name, tensor in module.state_dict().items() if is_bitwise_equal(tensor, initial[name])}
+        return frozen_base(self._job, as_arrays(initial), reproducible_names & frozen_names(module, self.spec.input_shape, initial))
 
     def count_parameters(self, frozen: Collection[str]) -> int:
         """Count the values of the parameters among these tensors of the base."""
         return sum(size for name, size in self._frozen_sizes.items() if name in frozen)
 
-    def use(self, inputs: Inputs) -> None:
+    def apply_inputs(self, inputs: Inputs) -> None:
         """Leave the frozen base out of all weights from now on, if the job's inputs name it."""
-        self.omitted = self.base.omitted(inputs) if inputs.frozen else frozenset()
+        self.omitted_names = self.frozen_base.omitted_names(inputs) if inputs.frozen else frozenset()
 
-    def widen(self, inputs: Inputs) -> None:
+    def widen_for_inputs(self, inputs: Inputs) -> None:
         """Build the model anew if the job's columns give more numbers than the raw row with which the preflight has tried it."""
-        if is_widened(inputs) and self._widened is None:
-            self._widened, self._spec, self._first, self._modules, self._tensors = inputs, None, None, {}, {}
+        if encoding_changes_shape(inputs) and self._widened_inputs is None:
+            self._widened_inputs, self._spec, self._initial_weights, self._modules, self._tensors = inputs, None, None, {}, {}
 
     def tensors(self, module: nn.Module) -> ModuleTensors:
         """Those of the zoo's modules are looked up once; a user's own module may replace its tensors at any time."""
         if (tensors := self._tensors.get(module)) is None:
             tensors = ModuleTensors(module.state_dict(), {name: each for name, each in module.named_parameters() if each.requires_grad})
             if not self.spec.factory and module in self._modules.values():
-                tensors = self._tensors[module] = tensors._replace(dense=DenseNetwork.of(module))
+                tensors = self._tensors[module] = tensors._replace(dense=DenseNetwork.from_module(module))
         return tensors
 
-    def training(self) -> nn.Module:
+    def training_module(self) -> nn.Module:
         """The module of the whole model, in training mode."""
         module = self.module()
         return module if module.training and not self.spec.factory else module.train()
 
-    def load(self, module: nn.Module, *layers_of_weights: Mapping[str, Tensor] | None) -> None:
+    def load(self, module: nn.Module, *weight_overlays: Mapping[str, Tensor] | None) -> None:
         """Put weights into a module; of several mappings the last that has a name wins, the first weights where none has.
 
         OpError for a name that the model lacks or a shape that differs: the module is unchanged then.
         """
-        state, chosen = self.tensors(module).state, {}
-        for weights in layers_of_weights:
+        state, merged = self.tensors(module).state, {}
+        for weights in weight_overlays:
             for name, tensor in (weights or {}).items():
                 if name not in state:
                     raise OpError(f"weights hold {name!r}, which model {self.spec.name} does not have; do the nodes have different models?")
                 if tensor.shape != state[name].shape:
                     raise OpError(f"weights {name!r} have shape {tuple(tensor.shape)}, model {self.spec.name} needs {tuple(state[name].shape)}")
-                chosen[name] = tensor
+                merged[name] = tensor
         with torch.no_grad():
             for name, tensor in state.items():
-                tensor.copy_(chosen[name] if name in chosen else self.first_weights()[name])
-                note_read(tensor.nbytes)
+                tensor.copy_(merged[name] if name in merged else self.initial_weights()[name])
+                record_bytes_read(tensor.nbytes)
 
     def weights_of(self, module: nn.Module, packed: bool = False) -> Weights:
         """A copy of a module's tensors, in CPU memory, row by row whatever the module's memory format is: ops that add weights up need that.
@@ -212,12 +217,12 @@ class Models:
         packed: large weights are made as by `Arrays.packed`, for a caller that adds and removes no tensor.
         """
         weights, tensors = Weights(), self.tensors(module)
-        left_out = self.omitted - self._unfrozen(tensors)
+        left_out = self.omitted_names - self._unfrozen_names(tensors)
         state = {name: tensor for name, tensor in tensors.state.items() if name not in left_out}
         if packed and is_large(sum(tensor.nbytes for tensor in state.values())):
             return_freed_memory()  # of the gradients
-            forms = {name: (ARRAY_TYPES[NAMES[tensor.dtype]], tuple(tensor.shape)) for name, tensor in state.items()}
-            weights = as_weights(Arrays.packed(forms, recycle))
+            dtypes_and_shapes = {name: (ARRAY_TYPES[DTYPE_NAMES[tensor.dtype]], tuple(tensor.shape)) for name, tensor in state.items()}
+            weights = as_weights(Arrays.packed(dtypes_and_shapes, allocate_recycled))
         for name, tensor in state.items():
             if name in weights:
                 weights[name].copy_(tensor)
@@ -225,11 +230,13 @@ class Models:
                 weights[name] = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)
         return weights
 
-    def _unfrozen(self, tensors: ModuleTensors) -> set[str]:
+    def _unfrozen_names(self, tensors: ModuleTensors) -> set[str]:
         """Return the names of the `omitted` tensors that get gradients now, or differ from their first values."""
-        omitted = {name: tensor for name, tensor in tensors.state.items() if name in self.omitted}
-        unfrozen = {name for name, tensor in omitted.items() if name in tensors.trained or not same_bits(tensor.cpu(), self.first_weights()[name])}
-        if unfrozen and not self.base.may_change:
+        omitted = {name: tensor for name, tensor in tensors.state.items() if name in self.omitted_names}
+        unfrozen = {
+            name for name, tensor in omitted.items() if name in tensors.trainable or not is_bitwise_equal(tensor.cpu(), self.initial_weights()[name])
+        }
+        if unfrozen and not self.frozen_base.may_change:
             raise OpError(
                 f"training changed {min(unfrozen)}, which was frozen when the job began; with secure aggregation or privacy.dp, that needs "
                 "`send_frozen: true` under `model`"
@@ -238,10 +245,10 @@ class Models:
 
     def with_unfrozen(self, weights: Mapping[str, Tensor], names: Collection[str]) -> dict[str, Tensor]:
         """Return the weights, with the first values of those of the tensors `names` that they lack because they were frozen."""
-        return {**weights, **as_weights(self.base.missing(weights, self.omitted.intersection(names)))}
+        return {**weights, **as_weights(self.frozen_base.missing_tensors(weights, self.omitted_names.intersection(names)))}
 
-    def seed_draws(self, *name: int | str) -> None:
+    def seed_module_rng(self, *stream_key: int | str) -> None:
         """Random numbers of a user's module (dropout) become a function of (seed, name) from here on, so that a computation repeated
         after a Save gives the same result. name: purpose, slot, step. Models of the zoo draw none."""
         if self.spec.factory:
-            torch.manual_seed(int(stream(name[0], self._job.seed, *name[1:]).randint(2**31)))
+            torch.manual_seed(int(stream(stream_key[0], self._job.seed, *stream_key[1:]).randint(2**31)))

@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 from msgspec import UnsetType
 
-from fog_common.disclosure import framed, joined, problem_of, public
+from fog_common.disclosure import join_problems, problem_of, public, wrap_problem
 from fog_common.errors import ConfigError, FogError, OpError
-from fog_common.telemetry.node_speed import Speed
+from fog_common.telemetry.node_speed import NodeSpeed
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.arrays import TYPE_NAMES, Arrays
@@ -24,15 +24,15 @@ from fog_learning.data import NoData
 from fog_learning.data.loading import load_dataset
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.sections import JobFile
-from fog_learning.models import ModelSpec, Shape, is_own, model_name
-from fog_learning.models.groups import GROUP
-from fog_learning.models.initial_weights import draw_weights
-from fog_learning.training.backends.base_weights import StoredWeights, fitted, load_weights
-from fog_learning.training.backends.frozen import NO_BASE, frozen_base, may_have_base, without
-from fog_learning.training.backends.model_outline import SAY_SHAPE, encoded_spec, job_dataset, method_problems, model_spec
-from fog_learning.training.backends.pretrained_rows import reader_for
+from fog_learning.models import ModelSpec, Shape, is_custom_model, model_name
+from fog_learning.models.groups import MODEL_GROUP_PARAM
+from fog_learning.models.initial_weights import fill_initial_weights
+from fog_learning.training.backends.base_weights import StoredWeights, load_weights, merge_stored_weights
+from fog_learning.training.backends.frozen import NO_FROZEN_BASE, drop_tensors, frozen_base, may_have_frozen_base
+from fog_learning.training.backends.model_outline import SET_SHAPE_HINT, encoded_spec, job_dataset, method_problems, model_spec
+from fog_learning.training.backends.pretrained_rows import wrap_reader_for_pretrained
 from fog_learning.training.backends.unfreezing import run_aligned
-from fog_learning.validation.job_reader import shape_unsaid
+from fog_learning.validation.job_reader import missing_shape_reason
 
 
 class PlainBackend(BackendDefaults):
@@ -42,44 +42,46 @@ class PlainBackend(BackendDefaults):
     """
 
     def __init__(
-        self, job: JobFile, slots: Mapping[str, int], roster_size: int, on_unfit: Callable[[str], None] = lambda why: None, **options: Any
+        self, job: JobFile, slots: Mapping[str, int], roster_size: int, on_unfit: Callable[[str], None] = lambda reason: None, **options: Any
     ) -> None:
         self.job, self._method, self._options, self._on_unfit = job, method_of(job), options, on_unfit
         self._env: Mapping[str, str] = options.get("env", os.environ)
         self.allow_models: Sequence[str] = options.get("allow_models", ())
-        self._assigned: tuple[dict[str, int], int, Inputs | None] = (dict(slots), roster_size, options.get("inherited"))
+        self._assignment: tuple[dict[str, int], int, Inputs | None] = (dict(slots), roster_size, options.get("inherited"))
         self._engines: dict[Engine, tuple[Backend, object]] = {}
         """Each with the assignment that it knows. Only the thread of the ops changes them."""
-        self._base = NO_BASE
+        self._frozen_base = NO_FROZEN_BASE
 
     @property
     def knows_model(self) -> bool:
         """False for a user's own module, unless `model.weights` names a file of `fogctl models init`. ConfigError if that file is missing."""
-        return not is_own(self.job.model) or (self._stored is not None and self._stored.untrained is not None)
+        return not is_custom_model(self.job.model) or (self._stored_weights is not None and self._stored_weights.untrained is not None)
 
     # -- Backend ---------------------------------------------------------------------------
 
     def preflight(self) -> list[str]:
         try:
-            return [public(lack)] if (lack := shape_unsaid(self.job)) else [public(text) for text in self._inspect()]
+            return [public(problem)] if (problem := missing_shape_reason(self.job)) else [public(text) for text in self._check_model()]
         except NoData as error:
-            return [framed("", problem_of(error), f"; {SAY_SHAPE}")]
+            return [wrap_problem("", problem_of(error), f"; {SET_SHAPE_HINT}")]
         except FogError as error:
             return [problem_of(error, reads_rows=False)]
 
-    def speed(self) -> Speed:
+    def speed(self) -> NodeSpeed:
         """Without figures of ops, because the standard op needs torch."""
-        return Speed()
+        return NodeSpeed()
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
-        self._assigned = (dict(slots), roster_size, inputs or self._assigned[2])
+        self._assignment = (dict(slots), roster_size, inputs or self._assignment[2])
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         """Once torch is open it runs the plain ops too, since their inputs may be its tensors. Only torch knows the models of groups."""
-        row = self._method.op(op)
-        if row.engine == "plain" and "torch" not in self._engines and GROUP not in numbers:
-            return run_aligned(self, self._base if self._base.omitted(self._assigned[2]) else NO_BASE, row, task, inputs, numbers)
-        return self._engine("torch" if row.engine == "plain" else row.engine).run(op, task, inputs, numbers)
+        op_spec = self._method.op(op)
+        if op_spec.engine == "plain" and "torch" not in self._engines and MODEL_GROUP_PARAM not in params:
+            return run_aligned(
+                self, self._frozen_base if self._frozen_base.omitted_names(self._assignment[2]) else NO_FROZEN_BASE, op_spec, task, inputs, params
+            )
+        return self._engine("torch" if op_spec.engine == "plain" else op_spec.engine).run(op, task, inputs, params)
 
     def encode(self, value: Any) -> bytes | bytearray | memoryview:
         return value.encode() if isinstance(value, Arrays) else self._engines["torch"][0].encode(value)
@@ -91,37 +93,37 @@ class PlainBackend(BackendDefaults):
 
     @property
     def frozen(self) -> str | UnsetType:
-        return self._base.digest
+        return self._frozen_base.digest
 
     def complete(self, content: Buffer) -> bytearray | memoryview | None:
-        return self._base.complete(content)
+        return self._frozen_base.complete(content)
 
     # -- ArrayBackend ----------------------------------------------------------------------
 
     @property
-    def untrained(self) -> frozenset[str]:
-        return (self._stored and self._stored.untrained) or frozenset()
+    def untrained_tensors(self) -> frozenset[str]:
+        return (self._stored_weights and self._stored_weights.untrained) or frozenset()
 
     @property
     def outputs(self) -> int:
         return self._spec.classes
 
-    def first_arrays(self) -> Arrays:
-        return without(self._first(), self._base.omitted(self._assigned[2]))
+    def initial_arrays(self) -> Arrays:
+        return drop_tensors(self._build_initial_weights(), self._frozen_base.omitted_names(self._assignment[2]))
 
-    def _first(self) -> Arrays:
+    def _build_initial_weights(self) -> Arrays:
         """Of the whole model. Made anew each time, since a job asks once."""
-        stored = self._stored
-        own = stored.arrays if stored is not None and is_own(self.job.model) else None
-        shapes = self._encoded_spec.parameter_shapes() if own is None else {name: array.shape for name, array in own.items()}
+        stored = self._stored_weights
+        custom_arrays = stored.arrays if stored is not None and is_custom_model(self.job.model) else None
+        shapes = self._encoded_spec.parameter_shapes() if custom_arrays is None else {name: array.shape for name, array in custom_arrays.items()}
         state = Arrays.packed({name: (self.dtype_of(name), shape) for name, shape in shapes.items()})
-        if own is None:  # otherwise the file has every tensor
-            draw_weights(self._encoded_spec, lambda name, _: state[name], seed=self.job.seed)
-        return state if stored is None else fitted(self.job.model["weights"], stored, state, self._name, self.untrained)
+        if custom_arrays is None:  # otherwise the file has every tensor
+            fill_initial_weights(self._encoded_spec, lambda name, _: state[name], seed=self.job.seed)
+        return state if stored is None else merge_stored_weights(self.job.model["weights"], stored, state, self._model_name, self.untrained_tensors)
 
     def dtype_of(self, name: str) -> np.dtype[Any]:
-        own = self._stored.arrays.get(name) if self._stored is not None and is_own(self.job.model) else None
-        return np.dtype(self.job.train.dtype if own is None or own.dtype.kind == "f" else own.dtype)
+        custom_array = self._stored_weights.arrays.get(name) if self._stored_weights is not None and is_custom_model(self.job.model) else None
+        return np.dtype(self.job.train.dtype if custom_array is None or custom_array.dtype.kind == "f" else custom_array.dtype)
 
     def count_rows(self, slot: int) -> int:
         return int(self._engine("torch").run("init", "", {}, {"slot": slot})[1]["examples"])
@@ -129,58 +131,66 @@ class PlainBackend(BackendDefaults):
     # -- inside ----------------------------------------------------------------------------
 
     @property
-    def _name(self) -> str:
+    def _model_name(self) -> str:
         return model_name(self.job.model)
 
     @cached_property
     def _spec(self) -> ModelSpec:
-        return model_spec(self.job, self._shape, None)
+        return model_spec(self.job, self._shape_of_slot, None)
 
     @property
     def _encoded_spec(self) -> ModelSpec:
-        return encoded_spec(self.job, self._spec, self._assigned[2])
+        return encoded_spec(self.job, self._spec, self._assignment[2])
 
     @cached_property
-    def _stored(self) -> StoredWeights | None:
+    def _stored_weights(self) -> StoredWeights | None:
         name = self.job.model.get("weights")
         return load_weights(name, self._options.get("weights") or {}, self._env) if name else None
 
-    def _shape(self, slot: int) -> tuple[Shape, int]:
+    def _shape_of_slot(self, slot: int) -> tuple[Shape, int]:
         data = self.job.data
-        read = reader_for(pretrained_of(self.job.model), self._options.get("weights") or {}, load_dataset)
-        dataset = job_dataset(self.job, read, self._options.get("paths") or {}, self._env, data.of(slot))
+        read = wrap_reader_for_pretrained(pretrained_of(self.job.model), self._options.get("weights") or {}, load_dataset)
+        dataset = job_dataset(self.job, read, self._options.get("paths") or {}, self._env, data.for_slot(slot))
         return data.view(slot).shape(dataset.input_shape), dataset.classes
 
-    def _inspect(self) -> list[str]:
+    def _check_model(self) -> list[str]:
         if not self.knows_model:
-            return [f"model {self._name} cannot be built here without torch; install it, or name a file of `fogctl models init` in model.weights"]
-        self.weights = "" if self._stored is None else self._stored.digest
-        if self._stored is not None and self._stored.frozen and may_have_base(self.job):
-            self._base = frozen_base(self.job, self._first(), self._stored.frozen & self.untrained & self._stored.arrays.keys())
+            return [
+                f"model {self._model_name} cannot be built here without torch; install it, or name a file of `fogctl models init` in model.weights"
+            ]
+        self.weights = "" if self._stored_weights is None else self._stored_weights.digest
+        if self._stored_weights is not None and self._stored_weights.frozen and may_have_frozen_base(self.job):
+            self._frozen_base = frozen_base(
+                self.job, self._build_initial_weights(), self._stored_weights.frozen & self.untrained_tensors & self._stored_weights.arrays.keys()
+            )
         if not any(role.light for role in self._method.roles):  # the node only hands Saves over
             return []
-        shapes = self._spec.parameter_shapes() if self._stored is None else {name: array.shape for name, array in self._first().items()}
+        shapes = (
+            self._spec.parameter_shapes()
+            if self._stored_weights is None
+            else {name: array.shape for name, array in self._build_initial_weights().items()}
+        )
         if self._method.segments is not None or any(op.result for op in self._method.ops):  # the workers with torch know cuts and results
             return []
         self.layout = shared_layout(self.job, {name: (TYPE_NAMES[self.dtype_of(name)], shape) for name, shape in shapes.items()})
-        return method_problems(self.job, self._name, shapes)
+        return method_problems(self.job, self._model_name, shapes)
 
     def _engine(self, name: Engine) -> Backend:
         """The backend of that engine, with the newest assignment. OpError if it cannot run here."""
-        assigned = self._assigned
-        engine, known = self._engines.get(name) or (self._open(name), None)
-        if known is not assigned:
-            engine.assign(*assigned)
-            self._engines[name] = engine, assigned
+        assignment = self._assignment
+        engine, known_assignment = self._engines.get(name) or (self._open_engine(name), None)
+        if known_assignment is not assignment:
+            engine.assign(*assignment)
+            self._engines[name] = engine, assignment
         return engine
 
-    def _open(self, name: Engine) -> Backend:
+    def _open_engine(self, name: Engine) -> Backend:
         try:
-            engine = open_backend(name, self.job, *self._assigned[:2], **self._options)
-            why = joined(engine.preflight())
+            engine = open_backend(name, self.job, *self._assignment[:2], **self._options)
+            reason = join_problems(engine.preflight())
         except ConfigError as error:
-            why = problem_of(error, reads_rows=False)
-        if why:
-            self._on_unfit(why)
-            raise OpError(why)
+            reason = problem_of(error, reads_rows=False)
+        if reason:
+            self._on_unfit(reason)
+            raise OpError(reason)
         return engine

@@ -25,7 +25,7 @@ from fog_learning.training.backends.model_outline import ReadDataset
 
 log = logging.getLogger(__name__)
 Array = np.ndarray[Any, Any]
-STORED_ROWS: Final = 50_000
+MAX_CACHED_ROWS: Final = 50_000
 """In a node's cache. The oldest give way."""
 CHUNK_ROWS: Final = 32
 """Examples that are decoded, and whose features are stored, at a time."""
@@ -41,7 +41,7 @@ class FeatureCache:
         return dict(self._execute([("SELECT key, value FROM features WHERE key = ?", key) for key in keys]))
 
     def put(self, values: Mapping[bytes, bytes]) -> None:
-        trim = ("DELETE FROM features WHERE rowid <= (SELECT max(rowid) FROM features) - ?", STORED_ROWS)
+        trim = ("DELETE FROM features WHERE rowid <= (SELECT max(rowid) FROM features) - ?", MAX_CACHED_ROWS)
         self._execute([*(("INSERT OR REPLACE INTO features VALUES (?, ?)", *item) for item in values.items()), trim])
 
     def _execute(self, statements: list[tuple[Any, ...]]) -> list[Any]:
@@ -61,10 +61,10 @@ class FeatureCache:
 class FeatureExtractor:
     """files: as of `find_base`. cache: the file of a FeatureCache."""
 
-    def __init__(self, section: Pretrained, files: Mapping[str, str], device: Device, cache: Path | None) -> None:
-        self._section, self._files, self._device, self._cache = section, files, device, FeatureCache(cache)
+    def __init__(self, section: Pretrained, weight_files: Mapping[str, str], device: Device, cache: Path | None) -> None:
+        self._section, self._weight_files, self._device, self._cache = section, weight_files, device, FeatureCache(cache)
 
-    def dataset(self, read: ReadDataset, *arguments: Any) -> Dataset:
+    def read_as_features(self, read: ReadDataset, *arguments: Any) -> Dataset:
         """Read a set, with features in place of its pixels or token ids. ConfigError if the base cannot run here."""
         _, raw = self._backbone, read(*arguments)
         train, test = (lazy_rows(_FeatureReader(x, self._section.pinned.width, self), len(x)) for x in (raw.train_x, raw.test_x))
@@ -73,25 +73,27 @@ class FeatureExtractor:
     def compute(self, example: Array) -> Array:
         """One at a time: the last bits of a batch depend on its size, and a resumed job must get the same ones."""
         with torch.no_grad():
-            return self._backbone(torch.tensor(example[None], device=self._device.place))[0].cpu().numpy()
+            return self._backbone(torch.tensor(example[None], device=self._device.torch_device))[0].cpu().numpy()
 
-    def recall(self, examples: Array) -> list[Array]:
+    def get_or_compute(self, examples: Array) -> list[Array]:
         """The features of these examples, from the cache as far as it has them."""
-        keys = [blake3(self._conditions + example.tobytes()).digest(16) for example in examples]
-        known = self._cache.get(keys)
-        if new := {key: self.compute(example).tobytes() for key, example in zip(keys, examples, strict=True) if key not in known}:
-            self._cache.put(new)
-        return [np.frombuffer(new.get(key) or known[key], np.float32) for key in keys]
+        keys = [blake3(self._cache_key_prefix + example.tobytes()).digest(16) for example in examples]
+        cached = self._cache.get(keys)
+        if computed := {key: self.compute(example).tobytes() for key, example in zip(keys, examples, strict=True) if key not in cached}:
+            self._cache.put(computed)
+        return [np.frombuffer(computed.get(key) or cached[key], np.float32) for key in keys]
 
     @cached_property
     def _backbone(self) -> Backbone:
-        return load_backbone(self._section, self._files).to(self._device.place)
+        return load_backbone(self._section, self._weight_files).to(self._device.torch_device)
 
     @cached_property
-    def _conditions(self) -> bytes:
+    def _cache_key_prefix(self) -> bytes:
         """All that decides the bits of the features, besides the example."""
         software = [version(name) for name in ("torch", "transformers")]
-        return repr((self._section.pinned.file.digest, self._section.raw_shape, software, self._device.place, torch.get_num_threads())).encode()
+        return repr(
+            (self._section.pinned.file.digest, self._section.raw_shape, software, self._device.torch_device, torch.get_num_threads())
+        ).encode()
 
 
 class _FeatureReader:
@@ -103,15 +105,15 @@ class _FeatureReader:
         self._x, self._extractor = x, extractor
         self.row_shape: tuple[int, ...] = (width,)
         self.augments = isinstance(x, LazyRows) and x.reader.augments
-        self._known: dict[int, Array] = {}
+        self._features_by_row: dict[int, Array] = {}
 
     def read(self, rows: Array, seeds: Array | None = None) -> Array:
         if seeds is not None and self.augments:
             assert isinstance(self._x, LazyRows)
-            features = [self._extractor.compute(self._x[rows[at : at + 1]].read(seeds[at : at + 1])[0]) for at in range(len(rows))]
+            features = [self._extractor.compute(self._x[rows[index : index + 1]].read(seeds[index : index + 1])[0]) for index in range(len(rows))]
         else:
-            new = sorted({row for row in rows.tolist() if row not in self._known})
-            for chunk in (new[first : first + CHUNK_ROWS] for first in range(0, len(new), CHUNK_ROWS)):
-                self._known.update(zip(chunk, self._extractor.recall(np.asarray(self._x[np.array(chunk)])), strict=True))
-            features = [self._known[row] for row in rows.tolist()]
+            uncached_rows = sorted({row for row in rows.tolist() if row not in self._features_by_row})
+            for chunk in (uncached_rows[start : start + CHUNK_ROWS] for start in range(0, len(uncached_rows), CHUNK_ROWS)):
+                self._features_by_row.update(zip(chunk, self._extractor.get_or_compute(np.asarray(self._x[np.array(chunk)])), strict=True))
+            features = [self._features_by_row[row] for row in rows.tolist()]
         return np.array(features, self.dtype).reshape(len(rows), *self.row_shape)

@@ -11,11 +11,11 @@ from msgspec.structs import replace as replace_keys
 
 from fog_common.disclosure import public
 from fog_common.wire.data.media import ImageInput, TextInput
-from fog_learning.data import Columns, DataError, Dataset
-from fog_learning.data.images.pixels import fitted
+from fog_learning.data import DataError, Dataset, LoadOptions
+from fog_learning.data.images.pixels import fit_image
 from fog_learning.data.lazy import lazy_rows
-from fog_learning.data.scaling import AS_STORED
-from fog_learning.data.tables.column_roles import listed
+from fog_learning.data.scaling import IDENTITY_SCALE
+from fog_learning.data.tables.column_roles import format_column_names
 from fog_learning.data.tables.dataset import kinds_note
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.job.pretrained import Pretrained
@@ -25,12 +25,12 @@ from fog_learning.training.backends.model_outline import ReadDataset
 Array = np.ndarray[Any, Any]
 
 
-def reader_for(section: Pretrained | None, files: Mapping[str, str], read: ReadDataset) -> ReadDataset:
+def wrap_reader_for_pretrained(section: Pretrained | None, weight_files: Mapping[str, str], read: ReadDataset) -> ReadDataset:
     """Wrap `read`, unless the job has no pretrained model. It then raises DataError for data of the wrong kind. files: as of `find_base`."""
     if section is None:
         return read
 
-    def wrapped(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: Columns) -> Dataset:
+    def wrapped(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions) -> Dataset:
         if (image := section.pinned.image) is not None:
             dataset = _as_pixels(
                 read(name, paths, env, replace(columns, image=replace_keys(columns.image, size=None, fit=None), image_input=image)),
@@ -38,10 +38,10 @@ def reader_for(section: Pretrained | None, files: Mapping[str, str], read: ReadD
                 section.source,
             )
         else:
-            tokenizer = TextTokenizer(read_description(find_base(section, files), section.source).tokenizer, section.max_tokens)
-            named = replace(columns, kinds=((columns.features[0], "word"),)) if columns.features else columns
-            dataset = _as_tokens(read(name, paths, env, named), tokenizer, section.source)
-        return replace(dataset, scale=AS_STORED)
+            tokenizer = TextTokenizer(read_description(find_base(section, weight_files), section.source).tokenizer, section.max_tokens)
+            text_columns = replace(columns, kinds=((columns.features[0], "word"),)) if columns.features else columns
+            dataset = _as_tokens(read(name, paths, env, text_columns), tokenizer, section.source)
+        return replace(dataset, scale=IDENTITY_SCALE)
 
     return wrapped
 
@@ -57,11 +57,11 @@ def _as_pixels(dataset: Dataset, image: ImageInput, source: str) -> Dataset:
                 "class, or an array of images in uint8"
             )
         )
-    parts = {key: lazy_rows(_Resized(x := getattr(dataset, key), image), len(x)) for key in ("train_x", "test_x")}
+    parts = {key: lazy_rows(_ResizedImageReader(x := getattr(dataset, key), image), len(x)) for key in ("train_x", "test_x")}
     return replace(dataset, image=image, **parts)
 
 
-class _Resized:
+class _ResizedImageReader:
     """A RowReader over the images of an array."""
 
     dtype: np.dtype[Any] = np.dtype(np.uint8)
@@ -76,7 +76,7 @@ class _Resized:
 
         result = np.empty((len(rows), *self.row_shape), self.dtype)
         for row, pixels in zip(result, np.asarray(self._x[rows]), strict=True):
-            row[...] = fitted(Image.fromarray(pixels[0] if len(pixels) == 1 else pixels.transpose(1, 2, 0)), self._image)
+            row[...] = fit_image(Image.fromarray(pixels[0] if len(pixels) == 1 else pixels.transpose(1, 2, 0)), self._image)
         return result
 
 
@@ -90,15 +90,17 @@ def _as_tokens(dataset: Dataset, tokenizer: TextTokenizer, source: str) -> Datas
         )
     if len(texts) > 1:
         raise DataError(
-            public(f"data set {dataset.name}: the text may be in {listed(each.name for each in texts)}; name its column in data.features")
+            public(
+                f"data set {dataset.name}: the text may be in {format_column_names(each.name for each in texts)}; name its column in data.features"
+            )
         )
     name, tokens = texts[0].name, tokenizer(texts[0].words)
     train, test = (tokens[x[:, dataset.features.index(name)].astype(np.int64)] for x in (dataset.train_x, dataset.test_x))
     notes = [note for note in dataset.notes if note not in kinds_note(dataset.columns)]
-    if others := [each for each in dataset.features if each != name]:
-        notes.append(f"{dataset.origin}: the model reads the column {name}, and not {listed(others)}")
-    if full := int((train[:, -1] >= 0).sum()):
+    if unused_columns := [each for each in dataset.features if each != name]:
+        notes.append(f"{dataset.origin}: the model reads the column {name}, and not {format_column_names(unused_columns)}")
+    if truncated_count := int((train[:, -1] >= 0).sum()):
         notes.append(
-            f"{dataset.origin}: {full} of {len(train)} texts reach the {tokenizer.max_tokens} tokens at which they are cut (model.max_tokens)"
+            f"{dataset.origin}: {truncated_count} of {len(train)} texts reach the {tokenizer.max_tokens} tokens at which they are cut (model.max_tokens)"
         )
     return replace(dataset, train_x=train, test_x=test, features=(), columns=(), text=TextInput(tokenizer.max_tokens, name), notes=tuple(notes))

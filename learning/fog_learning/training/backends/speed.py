@@ -16,57 +16,57 @@ from typing import Final
 import torch
 from torch.nn.functional import cross_entropy
 
-from fog_common.telemetry.node_speed import Speed
+from fog_common.telemetry.node_speed import NodeSpeed
 from fog_learning.job.sections import Train
 from fog_learning.models import resolve_model
-from fog_learning.models.build import build
-from fog_learning.training.optimizers import state_of, update
+from fog_learning.models.build import build_module
+from fog_learning.training.optimizers import optimizer_step, prepare_optimizer_state
 
-BATCH: Final = 32
+BATCH_SIZE: Final = 32
 BUDGET_S: Final = 0.05
-LEAST: Final = 4
+MIN_TIMED_RUNS: Final = 4
 """Steps that are timed of each size."""
-TRAIN: Final = 3
+FORWARD_PASSES_PER_STEP: Final = 3
 """A training step in forward passes."""
 
 
-def measure() -> Speed:
+def measure_speed() -> NodeSpeed:
     """Within about BUDGET_S. One thread is timed by its processor time: load by other processes at this moment says little about later."""
-    large, small = _Standard(28, BATCH), _Standard(8, 1)
-    step_s, forward_s = min(_seconds(large.step, 0.6 * BUDGET_S)), min(_seconds(large.forward, 0.2 * BUDGET_S))
-    op_s = min(median(_seconds(small.step, 0.2 * BUDGET_S)), step_s / 2)
-    return Speed(TRAIN * large.flops / (step_s - op_s), op_s, large.flops / forward_s)
+    large, small = _BenchmarkModel(28, BATCH_SIZE), _BenchmarkModel(8, 1)
+    step_s, forward_s = min(_time_runs(large.step, 0.6 * BUDGET_S)), min(_time_runs(large.forward, 0.2 * BUDGET_S))
+    op_overhead_s = min(median(_time_runs(small.step, 0.2 * BUDGET_S)), step_s / 2)
+    return NodeSpeed(FORWARD_PASSES_PER_STEP * large.flops / (step_s - op_overhead_s), op_overhead_s, large.flops / forward_s)
 
 
-class _Standard:
+class _BenchmarkModel:
     """The standard model and one batch of square images."""
 
-    def __init__(self, side: int, batch: int) -> None:
-        spec = resolve_model({"name": "cnn"}, (1, side, side), 10)
-        self.flops = spec.flops * batch
+    def __init__(self, image_side: int, batch_size: int) -> None:
+        spec = resolve_model({"name": "cnn"}, (1, image_side, image_side), 10)
+        self.flops = spec.flops * batch_size
         """Of the forward pass."""
-        self._module, self._state = build(spec), state_of(None)
-        self._x = torch.randn(batch, *spec.input_shape, generator=torch.Generator().manual_seed(0))
-        self._x[..., : side // 2, :] = 0.0  # pooling is slow on noise and fast on flat areas; pictures have both
-        self._y = torch.zeros(batch, dtype=torch.int64)
+        self._module, self._state = build_module(spec), prepare_optimizer_state(None)
+        self._x = torch.randn(batch_size, *spec.input_shape, generator=torch.Generator().manual_seed(0))
+        self._x[..., : image_side // 2, :] = 0.0  # pooling is slow on noise and fast on flat areas; pictures have both
+        self._y = torch.zeros(batch_size, dtype=torch.int64)
 
     def step(self) -> None:
-        named = dict(self._module.named_parameters())
-        gradients = torch.autograd.grad(cross_entropy(self._module(self._x), self._y), list(named.values()))
-        update(named.items(), gradients, self._state, Train(momentum=0.9), 0.0, 1)
+        named_parameters = dict(self._module.named_parameters())
+        gradients = torch.autograd.grad(cross_entropy(self._module(self._x), self._y), list(named_parameters.values()))
+        optimizer_step(named_parameters.items(), gradients, self._state, Train(momentum=0.9), 0.0, 1)
 
     def forward(self) -> None:
         with torch.no_grad():
             self._module(self._x)
 
 
-def _seconds(work: Callable[[], object], budget_s: float) -> list[float]:
+def _time_runs(work: Callable[[], object], budget_s: float) -> list[float]:
     """Of each of several runs."""
     clock = time.thread_time if torch.get_num_threads() == 1 else time.perf_counter
     times: list[float] = []
-    until = clock() + budget_s
-    while len(times) < LEAST or clock() < until:
-        began = clock()
+    deadline = clock() + budget_s
+    while len(times) < MIN_TIMED_RUNS or clock() < deadline:
+        started_at = clock()
         work()
-        times.append(clock() - began)
+        times.append(clock() - started_at)
     return times if min(times) else [sum(times) / len(times)]  # a coarse clock may stand still during a run

@@ -11,25 +11,25 @@ from typing import Any, Final, cast
 import numpy as np
 from msgspec import UNSET
 
-from fog_common.config import suggest
+from fog_common.config import unknown_name_message
 from fog_common.disclosure import problem_of
 from fog_common.errors import FogError, OpError, Refused
 from fog_common.wire.data.inputs import Inputs
-from fog_common.wire.files.projects import STRATEGY_BARRED
+from fog_common.wire.files.projects import STRATEGY_NOT_ALLOWED
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.arrays import Arrays as Stored
 from fog_learning.core.backend import Backend, OpResult
 from fog_learning.core.registry import plan_of
 from fog_learning.job.flower import is_built_in
 from fog_learning.job.sections import JobFile
-from fog_learning.models import is_allowed
+from fog_learning.models import is_factory_allowed
 from fog_learning.strategies import custom
 from fog_learning.strategies.base import Arrays, Strategy, Updates
-from fog_learning.training.process.parent import CodeProcess
-from fog_learning.training.process.pipe import Message
-from fog_learning.training.process.strategy_child import GROUP
+from fog_learning.training.process.parent import UserCodeProcess
+from fog_learning.training.process.pipe import PipeMessage
+from fog_learning.training.process.strategy_child import ENTRY_POINT_GROUP
 
-TRIAL_UPDATES: Final = 32
+MAX_DRY_RUN_UPDATES: Final = 32
 """The preflight makes up one update for each slot, but no more than this."""
 
 
@@ -41,14 +41,14 @@ class StrategyProcess(Strategy):
 
     def __init__(self, job: JobFile, project: Path | None = None, allow_models: Sequence[str] = ()) -> None:
         assert job.strategy is not UNSET
-        self._section, self._shipped, self._allow_models = job.strategy, project is not None, allow_models
+        self._section, self._is_in_project, self._allow_models = job.strategy, project is not None, allow_models
         setup = {
             "reference": job.strategy.title,
             "arguments": job.strategy.arguments,
             "seed": job.seed,
             "secret_seeds": bool(job.privacy.secret_seeds),
         }
-        self._process = CodeProcess("strategy", setup, project, os.environ, job.resources.threads, job.strategy.timeout_s)
+        self._process = UserCodeProcess("strategy", setup, project, os.environ, job.resources.threads, job.strategy.timeout_s)
 
     def start(self) -> None:
         """Build the Strategy. Refused if it is not installed, or may not run here."""
@@ -56,18 +56,18 @@ class StrategyProcess(Strategy):
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
         try:
-            each = list(updates)
+            individual_updates = list(updates)
         except TypeError:  # only their mean was kept
-            each = []
+            individual_updates = []
         groups = {"weights": weights, "state": state, "mean": updates.mean(), "mean/extras": updates.mean_extras()}
-        for at, update in enumerate(each):
-            groups |= {str(at): update.weights, f"{at}/extras": update.extras}
-        facts = {"count": len(updates), "round": updates.round, "slots": updates.slots, "buffers": sorted(updates.buffers)}
-        sizes = [(float(update.examples), update.slot) for update in each]
-        _, answer = self._call("aggregate", groups, each=sizes, examples=float(updates.examples), facts=facts)
+        for index, update in enumerate(individual_updates):
+            groups |= {str(index): update.weights, f"{index}/extras": update.extras}
+        round_info = {"count": len(updates), "round": updates.round, "slots": updates.slots, "buffers": sorted(updates.buffers)}
+        examples_and_slots = [(float(update.examples), update.slot) for update in individual_updates]
+        _, reply = self._call("aggregate", groups, each=examples_and_slots, examples=float(updates.examples), facts=round_info)
         state.clear()
-        state.update(answer["state"])
-        return answer["weights"]
+        state.update(reply["state"])
+        return reply["weights"]
 
     def configure(self, round: int, state: Arrays) -> Mapping[str, Any]:
         return dict(self._call("configure", {"state": state}, round=round)[0]["config"])
@@ -75,14 +75,14 @@ class StrategyProcess(Strategy):
     def extras(self, weights: Arrays, state: Arrays) -> Arrays:
         return self._call("extras", {"weights": weights, "state": state})[1]["extras"]
 
-    def forget(self) -> None:
+    def reset_instance(self) -> None:
         """Let a new instance answer the next call."""
         self._call("forget")
 
     def close(self) -> None:
         self._process.close()
 
-    def _call(self, name: str, groups: Mapping[str, Arrays] | None = None, **values: Any) -> Message:
+    def _call(self, name: str, groups: Mapping[str, Arrays] | None = None, **values: Any) -> PipeMessage:
         try:
             return self._process.request(name, groups, reference=self._reference, **values)
         except OpError as error:
@@ -91,35 +91,39 @@ class StrategyProcess(Strategy):
     @cached_property
     def _reference(self) -> str:
         reference = self._section.factory or self._entry_point()
-        if not self._shipped and not is_built_in(reference) and not is_allowed(reference, self._allow_models):
+        if not self._is_in_project and not is_built_in(reference) and not is_factory_allowed(reference, self._allow_models):
             module = reference.partition(":")[0]
-            ship = "put it beside the job file, or " if self._section.factory else ""
+            ship_hint = "put it beside the job file, or " if self._section.factory else ""
             raise Refused(
-                f"{STRATEGY_BARRED}: {module} is not among the installed modules that are allowed; {ship}allow it: "
+                f"{STRATEGY_NOT_ALLOWED}: {module} is not among the installed modules that are allowed; {ship_hint}allow it: "
                 f"`allow_models: [{module}]` in the agent's configuration, --allow-model {module} for fogctl"
             )
         return reference
 
     def _entry_point(self) -> str:
-        name, offered = self._section.name, self._process.request("offered")[0]["offered"]
-        targets = [str(target) for each, target in offered if each == name]
+        name, entry_points = self._section.name, self._process.request("offered")[0]["offered"]
+        targets = [str(target) for entry_name, target in entry_points if entry_name == name]
         if len(targets) == 1:
             return targets[0]
-        names = sorted({each for each, _ in offered})
-        hint = f" ({suggest(name, names, 'strategy')})" if names else ""
-        lack = f"several packages ({', '.join(targets)}); uninstall all but one" if targets else f"no installed package{hint}; install one"
-        others = "" if targets else ", or name your own class with strategy.import, or a built-in one with method.server_optimizer or aggregation"
-        raise Refused(f"{STRATEGY_BARRED}: {name!r} is offered by {lack} (entry points of the group {GROUP}){others}")
+        names = sorted({entry_name for entry_name, _ in entry_points})
+        hint = f" ({unknown_name_message(name, names, 'strategy')})" if names else ""
+        offered_by = f"several packages ({', '.join(targets)}); uninstall all but one" if targets else f"no installed package{hint}; install one"
+        alternatives = (
+            "" if targets else ", or name your own class with strategy.import, or a built-in one with method.server_optimizer or aggregation"
+        )
+        raise Refused(f"{STRATEGY_NOT_ALLOWED}: {name!r} is offered by {offered_by} (entry points of the group {ENTRY_POINT_GROUP}){alternatives}")
 
 
-class _WithStrategy:
+class _BackendWithStrategy:
     """A backend that passes everything on to `inner`, and gives the root's ops the input `strategy`. Arguments as of `with_strategy`."""
 
-    def __init__(self, inner: Any, job: JobFile, slots: int, strategy: StrategyProcess | None, trial: bool, on_unfit: Callable[[], None]) -> None:
-        self._inner, self._job, self._slots = inner, job, slots
+    def __init__(
+        self, inner: Any, job: JobFile, roster_size: int, strategy: StrategyProcess | None, dry_run: bool, on_unfit: Callable[[], None]
+    ) -> None:
+        self._inner, self._job, self._roster_size = inner, job, roster_size
         self._method, plan = plan_of(job)
-        self._repeated: bool = getattr(plan, "has_blocks", False)  # the clusters of fog run rounds of their own
-        self._strategy, self._trial, self._on_unfit = strategy, trial, on_unfit
+        self._has_cluster_rounds: bool = getattr(plan, "has_blocks", False)  # the clusters of fog run rounds of their own
+        self._strategy, self._dry_run, self._on_unfit = strategy, dry_run, on_unfit
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)
@@ -132,28 +136,28 @@ class _WithStrategy:
             self._strategy.start()
             if self._strategy.needs_each_update and self._job.averaging.rule != "each":
                 raise OpError("the job's strategy iterates over the updates, of which the server keeps only the mean; set `aggregation: each`")
-            if self._trial:
-                self._try(self._strategy)
+            if self._dry_run:
+                self._dry_run_aggregation(self._strategy)
         except FogError as error:
             self._strategy.close()
             return [problem_of(error, reads_rows=False)]
         return []
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
-        self._slots = roster_size
+        self._roster_size = roster_size
         self._inner.assign(slots, roster_size, inputs)
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if self._method.op(op).strategy and task in (self._method.root, ""):
             if self._strategy is None:
                 self._on_unfit()
                 raise OpError("this worker began without the job's strategy")
-            inputs, numbers = {**inputs, "strategy": self._strategy}, {**numbers, "slots": self._slots, "repeated": int(self._repeated)}
-        result: OpResult = self._inner.run(op, task, inputs, numbers)
+            inputs, params = {**inputs, "strategy": self._strategy}, {**params, "slots": self._roster_size, "repeated": int(self._has_cluster_rounds)}
+        result: OpResult = self._inner.run(op, task, inputs, params)
         return result
 
     def complete(self, content: Buffer) -> Any:
-        """Spelt out, because the check for the protocol `Completing` does not ask `__getattr__`."""
+        """Spelt out, because the check for the protocol `CompletingCodec` does not ask `__getattr__`."""
         return self._inner.complete(content)
 
     def close(self) -> None:
@@ -161,35 +165,48 @@ class _WithStrategy:
             self._strategy.close()
         getattr(self._inner, "close", lambda: None)()
 
-    def _try(self, strategy: StrategyProcess) -> None:
+    def _dry_run_aggregation(self, strategy: StrategyProcess) -> None:
         """Aggregate made-up updates near the first weights. A root that does not run the job's Learner has none yet, and only configures."""
         if not self._inner.layout:
             strategy.configure(1, {})
         else:
-            untrained, random = self._inner.untrained, np.random.default_rng(0)
-            base = untrained if self._job.learner is UNSET and self._inner.frozen else ()
-            sent = Stored({name: array for name, array in self._inner.first_arrays().items() if name not in base})
-            moving = [name for name, array in sent.items() if name not in untrained and array.dtype.kind == "f"]
+            untrained, rng = self._inner.untrained, np.random.default_rng(0)
+            frozen_names = untrained if self._job.learner is UNSET and self._inner.frozen else ()
+            sent_weights = Stored({name: array for name, array in self._inner.initial_arrays().items() if name not in frozen_names})
+            trainable_names = [name for name, array in sent_weights.items() if name not in untrained and array.dtype.kind == "f"]
             if self._job.learner is not UNSET:
-                sent = custom.first_value(strategy, sent, self._repeated)
+                sent_weights = custom.initial_with_sidecar(strategy, sent_weights, self._has_cluster_rounds)
 
-            def update() -> Stored:
-                return Stored(sent | {name: np.asarray(sent[name] + random.normal(0, 0.01, sent[name].shape), sent[name].dtype) for name in moving})
+            def make_update() -> Stored:
+                return Stored(
+                    sent_weights
+                    | {
+                        name: np.asarray(sent_weights[name] + rng.normal(0, 0.01, sent_weights[name].shape), sent_weights[name].dtype)
+                        for name in trainable_names
+                    }
+                )
 
-            count = min(max(1, self._slots), TRIAL_UPDATES)
-            kept = range(count if self._job.averaging.rule == "each" else 0)
-            inputs = {"strategy": strategy, "weights": sent, "mean": update(), **{f"add{i}": update() for i in kept}}
-            numbers = {"round": 1, "count": count, "examples": 100 * count, "slots": self._slots, "updates": len(kept)}
-            custom.aggregate(self._inner, "", inputs, numbers | {f"n{i}": 100 for i in kept} | {f"slot{i}": i for i in kept})
-        strategy.forget()
+            count = min(max(1, self._roster_size), MAX_DRY_RUN_UPDATES)
+            individual_indices = range(count if self._job.averaging.rule == "each" else 0)
+            inputs = {"strategy": strategy, "weights": sent_weights, "mean": make_update(), **{f"add{i}": make_update() for i in individual_indices}}
+            params = {"round": 1, "count": count, "examples": 100 * count, "slots": self._roster_size, "updates": len(individual_indices)}
+            custom.aggregate(
+                self._inner, "", inputs, params | {f"n{i}": 100 for i in individual_indices} | {f"slot{i}": i for i in individual_indices}
+            )
+        strategy.reset_instance()
 
 
 def with_strategy(
-    backend: Backend, job: JobFile, slots: int, strategy: StrategyProcess | None, trial: bool = True, on_unfit: Callable[[], None] = lambda: None
+    backend: Backend,
+    job: JobFile,
+    roster_size: int,
+    strategy: StrategyProcess | None,
+    dry_run: bool = True,
+    on_unfit: Callable[[], None] = lambda: None,
 ) -> Backend:
     """Return the backend of a job with the section `strategy`.
 
     slots: of the whole job. strategy: None on a node without the root. trial: the preflight calls it once, which a job that has begun does not
     need. on_unfit: is called if the root has come to a node without the Strategy, before its op fails.
     """
-    return cast(Backend, _WithStrategy(backend, job, slots, strategy, trial, on_unfit))
+    return cast(Backend, _BackendWithStrategy(backend, job, roster_size, strategy, dry_run, on_unfit))

@@ -46,10 +46,10 @@ class TensorBackend(Backend, Protocol):
         """The job's `loss`, with the metric that goes with it."""
         ...
 
-    def with_batches(self, size: int) -> TensorBackend:
+    def with_batch_size(self, size: int) -> TensorBackend:
         """The same backend with batches of at most `size` rows."""
         ...
 
-    def slot_of(self, task: str, numbers: Arguments) -> int:
+    def slot_of(self, task: str, params: Arguments) -> int:
         """The data slot of a task. OpError if it owns none."""
         ...

@@ -15,32 +15,32 @@ from msgspec import UnsetType
 from msgspec.structs import replace
 
 from fog_common.errors import OpError
-from fog_common.telemetry.node_speed import Speed
+from fog_common.telemetry.node_speed import NodeSpeed
 from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
-from fog_common.wire.data.inputs import ExampleSet, Inputs
+from fog_common.wire.data.inputs import ExampleSummary, Inputs
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.arrays import ARRAY_TYPES, Arrays
 from fog_learning.core.backend import OpResult
-from fog_learning.core.op import Arguments, function_of
+from fog_learning.core.op import Arguments, resolve_function
 from fog_learning.core.registry import method_of, plan_of
-from fog_learning.core.torch_weights import NAMES, Weights, as_arrays, as_weights, decode, encode
+from fog_learning.core.torch_weights import DTYPE_NAMES, Weights, as_arrays, as_weights, decode, encode
 from fog_learning.data.loading import load_dataset
-from fog_learning.data.private_sets import in_hash_order, without_holdout
+from fog_learning.data.private_sets import load_in_hash_order, load_without_holdout
 from fog_learning.job.pretrained import is_pretrained, pretrained_of
 from fog_learning.job.sections import JobFile
-from fog_learning.models.groups import GROUP, job_of
+from fog_learning.models.groups import MODEL_GROUP_PARAM, job_for_group
 from fog_learning.training.backends.batches import Batches
-from fog_learning.training.backends.captured_rows import captured_dataset, like_version, only_captured
+from fog_learning.training.backends.captured_rows import captured_dataset, read_captured_only, read_matching_version
 from fog_learning.training.backends.datasets import NodeRows
 from fog_learning.training.backends.device import Device
-from fog_learning.training.backends.frozen import NO_BASE, without
+from fog_learning.training.backends.frozen import NO_FROZEN_BASE, drop_tensors
 from fog_learning.training.backends.model_outline import ReadDataset, job_dataset
 from fog_learning.training.backends.models import Models
-from fog_learning.training.backends.preflight import Findings, inspect
-from fog_learning.training.backends.pretrained_rows import reader_for
+from fog_learning.training.backends.preflight import PreflightFindings, run_preflight
+from fog_learning.training.backends.pretrained_rows import wrap_reader_for_pretrained
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.backends.unfreezing import run_aligned
-from fog_learning.training.captured import CAPTURED
+from fog_learning.training.captured import CAPTURED_DATASET_NAME
 from fog_learning.training.losses import LOSSES
 
 Operation = Callable[[TensorBackend, str, dict[str, Any], Arguments], OpResult]
@@ -79,108 +79,116 @@ class TorchBackend:
         self.loss = LOSSES[job.loss]
         self.allow_models, self._evaluates = allow_models, evaluates
         self._device = Device(job, device or "")
-        read = reader_for(section := pretrained_of(job.model), weights or {}, read)
-        captured = captured_dataset(job, paths[CAPTURED], inherited, weights or {}) if inherited and paths and CAPTURED in paths else None
+        read = wrap_reader_for_pretrained(section := pretrained_of(job.model), weights or {}, read)
+        captured = (
+            captured_dataset(job, paths[CAPTURED_DATASET_NAME], inherited, weights or {})
+            if inherited and paths and CAPTURED_DATASET_NAME in paths
+            else None
+        )
         if job.retrain and not job.retrain.old_rows:
-            read, captured = partial(only_captured, captured), None
+            read, captured = partial(read_captured_only, captured), None
         if job.evaluates_privately and job.data.local:
-            read = partial(in_hash_order, job.seed, read)
-        self._features_due = section is not None and section.train == "head"
-        if section is not None and self._features_due:
+            read = partial(load_in_hash_order, job.seed, read)
+        self._needs_feature_prefetch = section is not None and section.train == "head"
+        if section is not None and self._needs_feature_prefetch:
             from fog_learning.training.backends.pretrained_features import FeatureExtractor
 
             extractor = FeatureExtractor(section, weights or {}, self._device, feature_cache)
-            read, captured = partial(extractor.dataset, read), captured and extractor.dataset(partial(only_captured, captured))
+            read, captured = partial(extractor.read_as_features, read), captured and extractor.read_as_features(partial(read_captured_only, captured))
         if job.privacy.dp and job.data.local and slots and not evaluates:
-            read = partial(without_holdout, read)
-        limited = partial(job_dataset, job, read, paths or {}, environment)
+            read = partial(load_without_holdout, read)
+        read_job_dataset = partial(job_dataset, job, read, paths or {}, environment)
         if inherited is not None:
-            limited = partial(like_version, inherited, limited)
-        self.rows = NodeRows(job, roster_size, self._device, limited, withholds=not method_of(job).branches)
+            read_job_dataset = partial(read_matching_version, inherited, read_job_dataset)
+        self.rows = NodeRows(job, roster_size, self._device, read_job_dataset, holds_out_rows=not method_of(job).branches)
         self.batches = Batches(job, self._device, self.rows)
         self.models = Models(job, self._device, self.rows.shape, allow_models, weights, environment)
-        self._models = {
-            group: Models(job_of(job, group), self._device, self.rows.shape, allow_models, weights, environment) for group in job.models or ()
+        self._models_by_group = {
+            group: Models(job_for_group(job, group), self._device, self.rows.shape, allow_models, weights, environment) for group in job.models or ()
         }
-        self._groups = sorted(groups or ("", *self._models))
-        self._found = Findings()
+        self._groups = sorted(groups or ("", *self._models_by_group))
+        self._findings = PreflightFindings()
         self._method = method_of(job)
         if inherited is not None:
-            self.rows.use(inherited)
-            self.models.widen(inherited)
+            self.rows.apply_inputs(inherited)
+            self.models.widen_for_inputs(inherited)
             self.rows.main.captured = captured
 
     # -- Backend ---------------------------------------------------------------------------
 
     @property
     def classes(self) -> ClassSet | None:
-        return self._found.classes
+        return self._findings.classes
 
     @property
-    def examples(self) -> ExampleSet | None:
-        return self._found.examples
+    def examples(self) -> ExampleSummary | None:
+        return self._findings.examples
 
     @property
     def blocks(self) -> tuple[BlockReport, ...]:
-        return self._found.blocks
+        return self._findings.blocks
 
     @property
     def weights(self) -> str:
-        return self.models.digest
+        return self.models.weights_file_digest
 
     @property
     def layout(self) -> str:
-        return self._found.layout
+        return self._findings.layout
 
     def preflight(self) -> list[str]:
-        first, *others = self._groups
-        self._found = inspect(self.of(first), self._device, self.slots.values(), self._evaluates, [self.of(group) for group in others])
-        if self._found.blocks and is_pretrained(self.job.model):  # its weights never hold the frozen base
-            sent = sum(tensor.numel() for tensor in self.models.first_weights().values())
-            self._found.blocks = tuple(replace(block, frozen=max(0, block.parameters - sent)) for block in self._found.blocks)
-        if first:
-            self._found.layout = ""  # only the job's model can be the result
-        return self._found.problems
+        first_group, *other_groups = self._groups
+        self._findings = run_preflight(
+            self.for_group(first_group), self._device, self.slots.values(), self._evaluates, [self.for_group(group) for group in other_groups]
+        )
+        if self._findings.blocks and is_pretrained(self.job.model):  # its weights never hold the frozen base
+            sent_parameters = sum(tensor.numel() for tensor in self.models.initial_weights().values())
+            self._findings.blocks = tuple(
+                replace(block, frozen_parameters=max(0, block.parameters - sent_parameters)) for block in self._findings.blocks
+            )
+        if first_group:
+            self._findings.layout = ""  # only the job's model can be the result
+        return self._findings.problems
 
-    def speed(self) -> Speed:
-        from fog_learning.training.backends.speed import measure
+    def speed(self) -> NodeSpeed:
+        from fog_learning.training.backends.speed import measure_speed
 
-        return measure()
+        return measure_speed()
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
         """Rows of slots that left are dropped."""
         if inputs is not None:
-            self.rows.use(inputs)
-            for models in (self.models, *self._models.values()):
-                models.widen(inputs)
-            self.models.use(inputs)
+            self.rows.apply_inputs(inputs)
+            for models in (self.models, *self._models_by_group.values()):
+                models.widen_for_inputs(inputs)
+            self.models.apply_inputs(inputs)
         if roster_size != self.roster_size:
-            self.batches.forget()
+            self.batches.clear_permutations()
         self.slots, self.roster_size = dict(slots), roster_size
         self.rows.assign(self.slots.values(), roster_size)
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         """An op that the job's method names. A plain one works on the memory of the tensors; inputs may be Arrays, too.
 
         Values that are no dicts, the `argument` and the `result` pass as they are.
         """
-        if self._features_due and op != "init":  # in the first round, so that no later one is slow and misses a deadline
-            self._features_due = False
-            self.rows.main.read_ahead()
-        row, backend = self._method.op(op), self.of(numbers.get(GROUP, ""))
+        if self._needs_feature_prefetch and op != "init":  # in the first round, so that no later one is slow and misses a deadline
+            self._needs_feature_prefetch = False
+            self.rows.main.prefetch_evaluation_rows()
+        op_spec, backend = self._method.op(op), self.for_group(params.get(MODEL_GROUP_PARAM, ""))
         inputs = {name: as_weights(value) if isinstance(value, Arrays) else value for name, value in inputs.items()}
-        if row.engine != "plain":
-            operation: Operation = function_of(row.function)
-            return operation(backend, task, inputs, dict(numbers))
+        if op_spec.engine != "plain":
+            operation: Operation = resolve_function(op_spec.function)
+            return operation(backend, task, inputs, dict(params))
         arrays = {name: as_arrays(value) if isinstance(value, dict) and name != "argument" else value for name, value in inputs.items()}
-        base = backend.models.base if backend.models.omitted else NO_BASE
-        outputs, measured = run_aligned(backend, base, row, task, arrays, numbers)
+        frozen_base = backend.models.frozen_base if backend.models.omitted_names else NO_FROZEN_BASE
+        outputs, metrics = run_aligned(backend, frozen_base, op_spec, task, arrays, params)
         if op == "init":
-            backend.models.release_first()
+            backend.models.release_initial_weights()
         for name, value in outputs.items():
             if isinstance(value, Arrays) and name != "result":
                 outputs[name] = inputs[name] if value is arrays.get(name) else as_weights(value)
-        return outputs, measured
+        return outputs, metrics
 
     def encode(self, value: Weights) -> bytearray | memoryview:
         return encode(value)
@@ -201,26 +209,26 @@ class TorchBackend:
 
     @property
     def frozen(self) -> str | UnsetType:
-        return self._found.base.digest
+        return self._findings.frozen_base.digest
 
     def complete(self, content: Buffer) -> bytearray | memoryview | None:
-        return self._found.base.complete(content)
+        return self._findings.frozen_base.complete(content)
 
     # -- ArrayBackend ----------------------------------------------------------------------
 
     @property
-    def untrained(self) -> frozenset[str]:
+    def untrained_tensors(self) -> frozenset[str]:
         return self.models.untrained
 
     @property
     def outputs(self) -> int:
         return self.models.spec.classes
 
-    def first_arrays(self) -> Arrays:
-        return without(as_arrays(self.models.first_weights()), self.models.omitted)
+    def initial_arrays(self) -> Arrays:
+        return drop_tensors(as_arrays(self.models.initial_weights()), self.models.omitted_names)
 
     def dtype_of(self, name: str) -> np.dtype[Any]:
-        return ARRAY_TYPES[NAMES[self.models.dtype_of(name)]]
+        return ARRAY_TYPES[DTYPE_NAMES[self.models.dtype_of(name)]]
 
     def count_rows(self, slot: int) -> int:
         return len(self.rows.train(slot))
@@ -229,30 +237,30 @@ class TorchBackend:
 
     @property
     def device(self) -> torch.device:
-        return self._device.place
+        return self._device.torch_device
 
     @property
     def dtype(self) -> torch.dtype:
         return self._device.dtype
 
-    def of(self, group: str) -> TorchBackend:
+    def for_group(self, group: str) -> TorchBackend:
         """The same backend with the model of a group; '' for the job's."""
         if not group:
             return self
-        if group not in self._models:
+        if group not in self._models_by_group:
             raise OpError(f"the job has no group {group!r} in its section `models`")
-        other = copy(self)
-        other.job, other.models = job_of(self.job, group), self._models[group]
-        return other
+        backend_copy = copy(self)
+        backend_copy.job, backend_copy.models = job_for_group(self.job, group), self._models_by_group[group]
+        return backend_copy
 
-    def with_batches(self, size: int) -> TorchBackend:
-        other = copy(self)
-        other.job = replace(self.job, train=replace(self.job.train, batch_size=min(size, self.job.train.batch_size)))
-        other.batches = Batches(other.job, self._device, self.rows)
-        return other
+    def with_batch_size(self, size: int) -> TorchBackend:
+        backend_copy = copy(self)
+        backend_copy.job = replace(self.job, train=replace(self.job.train, batch_size=min(size, self.job.train.batch_size)))
+        backend_copy.batches = Batches(backend_copy.job, self._device, self.rows)
+        return backend_copy
 
-    def slot_of(self, task: str, numbers: Arguments) -> int:
-        slot = int(numbers.get("slot", self.slots.get(task, -1)))
+    def slot_of(self, task: str, params: Arguments) -> int:
+        slot = int(params.get("slot", self.slots.get(task, -1)))
         if slot < 0:
             raise OpError(f"task {task} owns no data slot; its state machine must pass `slot`")
         return slot

@@ -26,12 +26,12 @@ from fog_common.errors import ConfigError
 _DICTS: Final = (dict, OrderedDict, defaultdict, Counter)
 _COLLECTIONS: Final = (list, set, deque)
 
-_refused: Final[WeakKeyDictionary[nn.Module, str]] = WeakKeyDictionary()
+_refused_modules: Final[WeakKeyDictionary[nn.Module, str]] = WeakKeyDictionary()
 """Modules that a row has changed, each with the reason. They stay refused, because a second attempt might find nothing left to change."""
 
 
 @contextmanager
-def isolated(module: nn.Module, loss: object = None) -> Iterator[Callable[[], str | None]]:
+def isolate_rows(module: nn.Module, loss: object = None) -> Iterator[Callable[[], str | None]]:
     """Watch a module and its loss while they compute on private rows.
 
     The block calls the function that it gets after each row. That puts the attributes back, and returns the name of one that had changed.
@@ -39,8 +39,8 @@ def isolated(module: nn.Module, loss: object = None) -> Iterator[Callable[[], st
     Raises:
         ConfigError: A weight, a buffer or another array of theirs has changed.
     """
-    if module in _refused:
-        raise ConfigError(_refused[module])
+    if module in _refused_modules:
+        raise ConfigError(_refused_modules[module])
     for name, layer in module.named_modules():  # the checksums would notice it only once a row has a token with a long vector
         if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm is not None:
             raise ConfigError(f"privacy.dp: layer {name} has max_norm, which changes the weights of the rows' tokens without noise; remove max_norm")
@@ -57,32 +57,32 @@ class _Snapshot:
 
     def __init__(self, module: nn.Module, loss: object) -> None:
         self._module = module
-        self._seen: set[int] = set()
+        self._visited_ids: set[int] = set()
         self._containers: list[tuple[str, Any, Any]] = []
         """(name, container, a shallow copy of it)"""
         self._cells: list[tuple[str, CellType, object]] = []
         """(name, variable of a closure, its value)"""
         self._arrays: list[tuple[str, Any, int]] = []
         """(name, tensor or numpy array, checksum)"""
-        self._stored: list[tuple[str, dict[str, Any], str, Tensor]] = []
+        self._registered_tensors: list[tuple[str, dict[str, Any], str, Tensor]] = []
         """(name, the dict of a layer that holds it, its key there, tensor) of the parameters and the persistent buffers."""
         self._visit(module, "")
         self._visit(loss, "loss")
 
     def restore(self) -> str | None:
-        replaced = [name for name, holder, key, tensor in self._stored if key not in holder or not _is_same(holder[key], tensor)]
-        changed = None
-        for name, container, content in self._containers:
-            if (container or content) and _differs(container, content):
-                changed = name or "the model"
+        replaced = [name for name, holder, key, tensor in self._registered_tensors if key not in holder or not _is_same(holder[key], tensor)]
+        changed_name = None
+        for name, container, saved_content in self._containers:
+            if (container or saved_content) and _has_changed(container, saved_content):
+                changed_name = name or "the model"
                 container.clear()
-                (container.extend if isinstance(container, list | deque) else container.update)(content)
+                (container.extend if isinstance(container, list | deque) else container.update)(saved_content)
         for name, cell, value in self._cells:
             if cell.cell_contents is not value:
-                changed, cell.cell_contents = name, value
+                changed_name, cell.cell_contents = name, value
         if replaced:
             self._refuse(replaced[0])
-        return changed
+        return changed_name
 
     def check_arrays(self) -> None:
         for name, array, checksum in self._arrays:
@@ -90,20 +90,22 @@ class _Snapshot:
                 self._refuse(name)
 
     def _refuse(self, name: str) -> NoReturn:
-        _refused[self._module] = f"privacy.dp: the forward pass changes {name}, and that change would get no noise; only the optimiser may change it"
-        raise ConfigError(_refused[self._module])
+        _refused_modules[self._module] = (
+            f"privacy.dp: the forward pass changes {name}, and that change would get no noise; only the optimiser may change it"
+        )
+        raise ConfigError(_refused_modules[self._module])
 
     def _visit(self, value: Any, name: str) -> None:
-        if id(value) in self._seen:
+        if id(value) in self._visited_ids:
             return
-        self._seen.add(id(value))
+        self._visited_ids.add(id(value))
         if isinstance(value, Tensor | np.ndarray):
             self._arrays.append((name, value, _checksum(value)))
         elif isinstance(value, nn.Module):
             for holder in (value._parameters, value._buffers):
                 for key, tensor in holder.items():
                     if tensor is not None and key not in value._non_persistent_buffers_set:
-                        self._stored.append((_joined(name, key), holder, key, tensor))
+                        self._registered_tensors.append((_join_name(name, key), holder, key, tensor))
             self._visit_attributes(value, name)
         elif type(value) in (*_DICTS, *_COLLECTIONS, tuple):
             if not isinstance(value, tuple):
@@ -115,12 +117,12 @@ class _Snapshot:
         elif isinstance(value, partial):
             for each in (value.func, value.args, value.keywords):
                 self._visit(each, name)
-        elif isinstance(value, FunctionType) and _is_own_package(value.__module__):
+        elif isinstance(value, FunctionType) and _is_user_package(value.__module__):
             for variable, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
                 with suppress(ValueError):  # the variable has no value yet
                     self._cells.append((variable, cell, cell.cell_contents))
                     self._visit(cell.cell_contents, variable)
-        elif isinstance(value, SimpleNamespace) or (_is_own_package(type(value).__module__) and isinstance(getattr(value, "__dict__", None), dict)):
+        elif isinstance(value, SimpleNamespace) or (_is_user_package(type(value).__module__) and isinstance(getattr(value, "__dict__", None), dict)):
             self._visit_attributes(value, name)
 
     def _visit_attributes(self, value: object, name: str) -> None:
@@ -129,27 +131,27 @@ class _Snapshot:
         registered = (value._parameters, value._buffers, value._modules) if isinstance(value, nn.Module) else ()
         for holder in (*registered, attributes):
             for key, each in holder.items():
-                self._visit(each, _joined(name, key))
+                self._visit(each, _join_name(name, key))
 
 
-def _is_own_package(module: str | None) -> bool:
+def _is_user_package(module: str | None) -> bool:
     """Classes, loggers and the inner objects of torch lead to everything else in the process, so they are left alone."""
     package = str(module).partition(".")[0]
     return package != "torch" and package not in sys.stdlib_module_names
 
 
-def _joined(name: str, key: str) -> str:
+def _join_name(name: str, key: str) -> str:
     return f"{name}.{key}" if name else key
 
 
-def _differs(container: Any, content: Any) -> bool:
-    if len(container) != len(content) or not all(map(is_, container, content)):
+def _has_changed(container: Any, saved_content: Any) -> bool:
+    if len(container) != len(saved_content) or not all(map(is_, container, saved_content)):
         return True
-    return isinstance(container, dict) and not all(map(is_, container.values(), content.values()))
+    return isinstance(container, dict) and not all(map(is_, container.values(), saved_content.values()))
 
 
-def _is_same(now: Tensor | None, before: Tensor) -> bool:
-    return now is before or (now is not None and _checksum(now) == _checksum(before))
+def _is_same(current: Tensor | None, original: Tensor) -> bool:
+    return current is original or (current is not None and _checksum(current) == _checksum(original))
 
 
 def _checksum(array: Tensor | np.ndarray[Any, Any]) -> int:

@@ -22,7 +22,7 @@ _ELEMENTWISE: Final = (
 _POOLS: Final = (nn.MaxPool1d, nn.MaxPool2d, nn.AvgPool1d, nn.AvgPool2d, nn.AdaptiveAvgPool1d, nn.AdaptiveAvgPool2d)
 
 
-def _suits_convolution(layer: Any, x: Tensor) -> bool:
+def _is_supported_convolution(layer: Any, x: Tensor) -> bool:
     """Without a dimension for the batch, torch takes the rows for channels. Opacus pads with zeros, and assumes the default strides."""
     return x.dim() == layer.weight.dim() and layer.padding_mode == "zeros" and isinstance(layer.padding, tuple) and x.is_contiguous()
 
@@ -31,7 +31,7 @@ KNOWN_LAYERS: Final[dict[type[nn.Module], Callable[[Any, Tensor], bool]]] = {
     **dict.fromkeys(_ELEMENTWISE, lambda layer, x: not getattr(layer, "inplace", False)),
     **dict.fromkeys(_POOLS, lambda layer, x: x.dim() > 2),
     **dict.fromkeys((nn.Softmax, nn.LogSoftmax), lambda layer, x: layer.dim is not None and layer.dim % x.dim() > 0),
-    **dict.fromkeys((nn.Conv1d, nn.Conv2d), _suits_convolution),
+    **dict.fromkeys((nn.Conv1d, nn.Conv2d), _is_supported_convolution),
     nn.Sequential: lambda layer, x: True,
     nn.Flatten: lambda layer, x: layer.start_dim % x.dim() > 0,
     nn.Unflatten: lambda layer, x: layer.dim % x.dim() > 0,
@@ -43,11 +43,11 @@ KNOWN_LAYERS: Final[dict[type[nn.Module], Callable[[Any, Tensor], bool]]] = {
 """Layer -> whether, on this input, it keeps the rows apart and in their order, and Opacus has its norms right. Subclasses do not count."""
 
 
-class NoNorms(Exception):
+class GhostClippingUnavailable(Exception):
     """The batch must be clipped row by row."""
 
 
-def is_known_chain(module: nn.Module) -> bool:
+def supports_ghost_clipping(module: nn.Module) -> bool:
     """Whether the module is an `nn.Sequential` of known layers, without hooks or shared weights, in full precision."""
     hooks = ("forward_hooks", "forward_pre_hooks", "backward_hooks", "backward_pre_hooks")
     if any(getattr(torch_module, f"_global_{kind}") for kind in hooks):
@@ -62,33 +62,33 @@ def is_known_chain(module: nn.Module) -> bool:
 
 
 @contextmanager
-def row_norms(module: nn.Module, losses: Callable[[], Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
-    """Give the losses of a batch's rows, whose graph serves a second backward pass, and the norms of their gradients. Raises NoNorms."""
+def row_norms(module: nn.Module, compute_losses: Callable[[], Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
+    """Give the losses of a batch's rows, whose graph serves a second backward pass, and the norms of their gradients. Raises GhostClippingUnavailable."""
     from opacus.grad_sample import GradSampleModuleFastGradientClipping
 
     with warnings.catch_warnings(), ExitStack() as cleanup:
         warnings.simplefilter("ignore")  # torch remarks on the hook of the first layer, whose input has no gradient
-        cleanup.callback(_forget_batch, module)
+        cleanup.callback(_clear_opacus_state, module)
         try:
             for layer in module.modules():
                 cleanup.enter_context(layer.register_forward_pre_hook(_check_input))
             opacus = GradSampleModuleFastGradientClipping(module, loss_reduction="sum", strict=False)
             cleanup.callback(opacus.remove_hooks)
-            row_losses = losses()
+            row_losses = compute_losses()
             row_losses.sum().backward(retain_graph=True)
             opacus.disable_hooks()
             norms = opacus.get_norm_sample().reshape(row_losses.shape)
         except Exception as error:
-            raise NoNorms from error
+            raise GhostClippingUnavailable from error
         yield row_losses, norms
 
 
 def _check_input(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
     if not KNOWN_LAYERS[type(layer)](layer, *inputs):
-        raise NoNorms
+        raise GhostClippingUnavailable
 
 
-def _forget_batch(module: nn.Module) -> None:
+def _clear_opacus_state(module: nn.Module) -> None:
     """Remove what Opacus leaves on the module."""
     for parameter in module.parameters():
         parameter.grad = None

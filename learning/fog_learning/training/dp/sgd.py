@@ -17,9 +17,9 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
-from fog_learning.privacy.noise import Array, Mechanism, SecretStream
-from fog_learning.training.dp.row_isolation import isolated
-from fog_learning.training.dp.row_norms import NoNorms, is_known_chain, row_norms
+from fog_learning.privacy.noise import Array, DpSgdMechanism, SecretStream
+from fog_learning.training.dp.row_isolation import isolate_rows
+from fog_learning.training.dp.row_norms import GhostClippingUnavailable, row_norms, supports_ghost_clipping
 from fog_learning.training.seeding import seed_from_secret
 
 RowLosses = Callable[[Array], Tensor]
@@ -41,13 +41,13 @@ def refuse_batch_norm(module: nn.Module) -> None:
 
 
 def noisy_gradients(
-    module: nn.Module, losses: RowLosses, rows: int, mechanism: Mechanism, *, separable: bool = False, loss: object = None
+    module: nn.Module, compute_losses: RowLosses, row_count: int, mechanism: DpSgdMechanism, *, separable: bool = False, loss: object = None
 ) -> Iterator[list[Tensor]]:
     """Yield the gradients of the module's trainable parameters for each step. The caller changes the weights in between.
 
     Args:
         rows: How many the node has.
-        separable: `losses` calls the module once, and outside it neither mixes rows nor uses a weight. Only then can a batch go in one pass.
+        separable: `compute_losses` calls the module once, and outside it neither mixes rows nor uses a weight. Only then can a batch go in one pass.
         loss: The user's loss, which may keep nothing of a row either.
 
     Raises:
@@ -55,67 +55,69 @@ def noisy_gradients(
     """
     refuse_batch_norm(module)
     parameters, stream = [each for each in module.parameters() if each.requires_grad], SecretStream(bytes.fromhex(mechanism.key))
-    in_one_pass, unchecked = separable and is_known_chain(module), True
+    in_one_pass, needs_state_check = separable and supports_ghost_clipping(module), True
     for _ in range(mechanism.steps):
         seed_from_secret(stream.uniform(1).tobytes())  # with a public seed, one more row would shift the dropout and augmentation of the others
-        batch = np.flatnonzero(stream.uniform(rows) < mechanism.rate)
-        totals = _sum_in_one_pass(module, parameters, losses, batch, mechanism.clip) if in_one_pass and len(batch) else None
+        batch = np.flatnonzero(stream.uniform(row_count) < mechanism.rate)
+        totals = _sum_in_one_pass(module, parameters, compute_losses, batch, mechanism.clip) if in_one_pass and len(batch) else None
         if totals is None:
-            with isolated(module, loss) as end_row:
-                totals = _sum_row_by_row(parameters, losses, batch, mechanism.clip, end_row)
-                if unchecked and len(batch) > 1:
-                    _refuse_memory(losses, batch[:1], batch[1:2], end_row)
-                    unchecked = False
+            with isolate_rows(module, loss) as restore_state:
+                totals = _sum_row_by_row(parameters, compute_losses, batch, mechanism.clip, restore_state)
+                if needs_state_check and len(batch) > 1:
+                    _refuse_stateful_forward(compute_losses, batch[:1], batch[1:2], restore_state)
+                    needs_state_check = False
         for index, (total, parameter) in enumerate(zip(totals, parameters, strict=True)):
             noise = torch.from_numpy(stream.normal(total.numel())).reshape(total.shape).to(total.device)
-            totals[index] = noise.mul_(mechanism.sigma * mechanism.clip).add_(total).div_(mechanism.rate * rows or 1.0).to(parameter.dtype)
+            totals[index] = noise.mul_(mechanism.sigma * mechanism.clip).add_(total).div_(mechanism.rate * row_count or 1.0).to(parameter.dtype)
         yield totals
 
 
-def _sum_in_one_pass(module: nn.Module, parameters: list[Tensor], losses: RowLosses, batch: Array, clip: float) -> list[Tensor] | None:
+def _sum_in_one_pass(module: nn.Module, parameters: list[Tensor], compute_losses: RowLosses, batch: Array, clip: float) -> list[Tensor] | None:
     """Return the sum of the clipped gradients; None if the batch must go row by row."""
-    with suppress(NoNorms), row_norms(module, lambda: losses(batch)) as (row_losses, norms):
+    with suppress(GhostClippingUnavailable), row_norms(module, lambda: compute_losses(batch)) as (row_losses, norms):
         totals = _gradients((row_losses * (clip / norms.clamp(min=clip))).sum(), parameters)
         if norms.isfinite().all() and _norm(totals).isfinite():
             return totals
     return None
 
 
-def _sum_row_by_row(parameters: list[Tensor], losses: RowLosses, batch: Array, clip: float, end_row: Callable[[], object]) -> list[Tensor]:
-    totals = [_widened(torch.zeros_like(each)) for each in parameters]
+def _sum_row_by_row(
+    parameters: list[Tensor], compute_losses: RowLosses, batch: Array, clip: float, restore_state: Callable[[], object]
+) -> list[Tensor]:
+    totals = [_to_full_precision(torch.zeros_like(each)) for each in parameters]
     for row in batch[:, None]:
-        gradients = _gradients(losses(row).sum(), parameters)
-        end_row()
+        gradients = _gradients(compute_losses(row).sum(), parameters)
+        restore_state()
         if (norm := _norm(gradients)).isfinite():  # a NaN in the result would give its row away
             torch._foreach_add_(totals, gradients, alpha=clip / max(clip, float(norm)))
     return totals
 
 
-def _refuse_memory(losses: RowLosses, first: Array, second: Array, end_row: Callable[[], str | None]) -> None:
+def _refuse_stateful_forward(compute_losses: RowLosses, first_row: Array, second_row: Array, restore_state: Callable[[], str | None]) -> None:
     """Raise ConfigError if the code relies on the attributes that are undone after each row. It would leak nothing, but train wrongly."""
 
     def second_loss() -> Tensor:
         seed_from_secret(b"")  # the same dropout each time; these losses are only compared
-        return losses(second).detach()
+        return compute_losses(second_row).detach()
 
-    losses(first)
-    if end_row() is None:
+    compute_losses(first_row)
+    if restore_state() is None:
         return
-    losses(first)
+    compute_losses(first_row)
     after_first = second_loss()
-    changed = end_row()
+    changed_name = restore_state()
     if not torch.allclose(after_first, second_loss(), rtol=1e-4, equal_nan=True):
         raise ConfigError(
-            f"privacy.dp: the loss of a row depends on what earlier rows have left in {changed}, such as a counter or a running mean, and that "
+            f"privacy.dp: the loss of a row depends on what earlier rows have left in {changed_name}, such as a counter or a running mean, and that "
             "would get no noise; set it before training, and keep it constant"
         )
 
 
 def _gradients(loss: Tensor, parameters: list[Tensor]) -> list[Tensor]:
-    return [_widened(each.to_dense()) for each in torch.autograd.grad(loss, parameters, materialize_grads=True)]
+    return [_to_full_precision(each.to_dense()) for each in torch.autograd.grad(loss, parameters, materialize_grads=True)]
 
 
-def _widened(tensor: Tensor) -> Tensor:
+def _to_full_precision(tensor: Tensor) -> Tensor:
     """In 16 bits, the rounding of a sum would move it by more than one row does."""
     return tensor.float() if tensor.dtype in (torch.float16, torch.bfloat16) else tensor
 

@@ -21,16 +21,16 @@ from flwr.proto.recorddict_pb2 import RecordDict as StoredRecords
 
 from fog_common.disclosure import Problem, public
 from fog_common.errors import ConfigError, OpError
-from fog_learning.core.class_counts import RESERVED, TRAIN
-from fog_learning.training.flower.module import DECLARATIONS, FlowerModule
+from fog_learning.core.class_counts import RESERVED, TRAIN_PREFIX
+from fog_learning.training.flower.module import EXPORT_DECLARATIONS, FlowerModule
 from fog_learning.training.flower.privacy import skip_private_mods
 from fog_learning.training.flower.server import FlowerProject, named_arrays
 from fog_learning.training.job_warnings import warn
 from fog_learning.training.learner import Arrays, Context, Learner, Round
 
-ARGUMENTS: Final = ("run_config", "node_config", "initial", "module", "example_input", *DECLARATIONS)
-STATISTICS: Final = ("running_mean", "running_var")
-TTL_S: Final = 7 * 86_400.0
+ALLOWED_ARGUMENTS: Final = ("run_config", "node_config", "initial", "module", "example_input", *EXPORT_DECLARATIONS)
+RUNNING_STAT_SUFFIXES: Final = ("running_mean", "running_var")
+MESSAGE_TTL_S: Final = 7 * 86_400.0
 
 
 class FlowerLearner(Learner):
@@ -38,12 +38,12 @@ class FlowerLearner(Learner):
 
     def __init__(self, context: Context, client: Any, arguments: Mapping[str, Any], config: Mapping[str, Any], folder: str) -> None:
         super().__init__(context)
-        if unknown := sorted(set(arguments) - set(ARGUMENTS)):
+        if unknown := sorted(set(arguments) - set(ALLOWED_ARGUMENTS)):
             raise ConfigError(
-                public(f"learner.arguments.{unknown[0]}: a Flower client takes {', '.join(ARGUMENTS)}; its own settings go under run_config")
+                public(f"learner.arguments.{unknown[0]}: a Flower client takes {', '.join(ALLOWED_ARGUMENTS)}; its own settings go under run_config")
             )
-        self._app, self._config = _app_of(client), config
-        self._legacy = getattr(self._app, "_call", None) is not None
+        self._app, self._config = _as_client_app(client), config
+        self._uses_legacy_api = getattr(self._app, "_call", None) is not None
         """The app was made of a `client_fn`, and takes the messages of Flower's older API."""
         self._project = FlowerProject(folder, arguments.get("run_config", {}), arguments.get("initial", ""))
         self._node_config = {"partition-id": context.slot, "num-partitions": context.slots, **arguments.get("node_config", {})}
@@ -51,16 +51,18 @@ class FlowerLearner(Learner):
         self._module = FlowerModule(arguments, folder) if "module" in arguments else None
         if self._module is not None:  # on the instance, since the export asks whether a Learner has replaced `module`
             vars(self).update(module=self._module.with_weights, example_input=self._module.example_input)
-            vars(self).update({key: arguments[key] for key in DECLARATIONS if key in arguments})
-        elif idle := [key for key in ("example_input", *DECLARATIONS) if key in arguments]:
-            raise ConfigError(public(f'learner.arguments.{idle[0]}: it describes the served model; name that too, as in `module: "pkg.task:Net"`'))
+            vars(self).update({key: arguments[key] for key in EXPORT_DECLARATIONS if key in arguments})
+        elif ineffective_keys := [key for key in ("example_input", *EXPORT_DECLARATIONS) if key in arguments]:
+            raise ConfigError(
+                public(f'learner.arguments.{ineffective_keys[0]}: it describes the served model; name that too, as in `module: "pkg.task:Net"`')
+            )
         self._state: Arrays = {}
         self._examples: int | None = None
 
     def server_side(self, client: str) -> dict[str, Any]:
-        """Return the fields of `fog_learning.validation.flower_app.ServerSide`. client: the module of the ClientApp."""
-        found = self._project.describe(client, self.context.slots)
-        return found | {"private": [*found["private"], *self._private_mods]}
+        """Return the fields of `fog_learning.validation.flower_app.ServerAppInfo`. client: the module of the ClientApp."""
+        description = self._project.describe(client, self.context.slots)
+        return description | {"private": [*description["private"], *self._private_mods]}
 
     def num_examples(self) -> int:
         """A Flower client tells this only when it trains, so it does so once if it has not yet."""
@@ -70,59 +72,61 @@ class FlowerLearner(Learner):
         return self._examples or 0
 
     def initial_weights(self) -> Arrays:
-        if (arrays := self._project.initial) is not None:
+        if (arrays := self._project.initial_weights) is not None:
             return {name: array.copy() for name, array in arrays.items()}
-        if self._legacy:
+        if self._uses_legacy_api:
             reply = self._send("get_parameters", legacy.getparametersins_to_recorddict(GetParametersIns({})), {})
-            if found := parameters_to_ndarrays(legacy.recorddict_to_getparametersres(reply, keep_input=True).parameters):
-                return named_arrays(found)
+            if client_arrays := parameters_to_ndarrays(legacy.recorddict_to_getparametersres(reply, keep_input=True).parameters):
+                return named_arrays(client_arrays)
         if self._module is not None:
             state = self._module.build().state_dict()
-            return named_arrays(list(state.values()) if self._legacy else state)
+            return named_arrays(list(state.values()) if self._uses_legacy_api else state)
         raise ConfigError(
             "neither the client nor a ServerApp in pyproject.toml gives the initial weights; "
             'name a function or model class that does, as in `learner.arguments: {initial: "pkg.task:Net"}`'
         )
 
     def buffers(self) -> Collection[str]:
-        return [name for name in self._project.initial or () if name.endswith(STATISTICS)]
+        return [name for name in self._project.initial_weights or () if name.endswith(RUNNING_STAT_SUFFIXES)]
 
     def restore(self, state: Arrays) -> None:
         self._state = state
 
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
         config = {**self._project.config("train", round.number), **self._config, **round.config}
-        if self._legacy:
+        if self._uses_legacy_api:
             ins = legacy.fitins_to_recorddict(FitIns(ndarrays_to_parameters(list(weights.values())), config), keep_input=False)
-            result = _succeeded(legacy.recorddict_to_fitres(self._send("train", ins, round.state), keep_input=False))
+            result = _require_success(legacy.recorddict_to_fitres(self._send("train", ins, round.state), keep_input=False))
             arrays, examples, metrics = parameters_to_ndarrays(result.parameters), result.num_examples, result.metrics
             trained = dict(zip(weights, arrays, strict=True)) if len(arrays) == len(weights) else named_arrays(arrays)
         else:
-            reply = self._send("train", self._content(weights, {**config, "server-round": round.number}), round.state)
+            reply = self._send("train", self._build_content(weights, {**config, "server-round": round.number}), round.state)
             if len(reply.array_records) != 1:
                 raise OpError(public(f"the client's reply has {len(reply.array_records)} ArrayRecords; FedAvg takes exactly one"))
-            trained, (examples, metrics) = named_arrays(next(iter(reply.array_records.values()))), self._metrics(reply)
+            trained, (examples, metrics) = named_arrays(next(iter(reply.array_records.values()))), self._parse_metrics(reply)
         round.state["round"] = np.array(round.number)
         self._state, self._examples = round.state, examples
-        typed = {name: array.astype(weights[name].dtype, copy=False) if name in weights else array for name, array in trained.items()}
-        return typed, _renamed(metrics, "train_")
+        cast_weights = {name: array.astype(weights[name].dtype, copy=False) if name in weights else array for name, array in trained.items()}
+        return cast_weights, _normalise_metric_names(metrics, "train_")
 
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
-        number, state = int(self._state.get("round", 0)), dict(self._state)
-        config = {**self._project.config("evaluate", number), **self._config}
-        if self._legacy:
+        round_number, state = int(self._state.get("round", 0)), dict(self._state)
+        config = {**self._project.config("evaluate", round_number), **self._config}
+        if self._uses_legacy_api:
             ins = legacy.evaluateins_to_recorddict(EvaluateIns(ndarrays_to_parameters(list(weights.values())), config), keep_input=False)
-            result = _succeeded(legacy.recorddict_to_evaluateres(self._send("evaluate", ins, state)))
-            return result.num_examples, _renamed({**result.metrics, "loss": result.loss}, "eval_")
-        examples, metrics = self._metrics(self._send("evaluate", self._content(weights, {**config, "server-round": number}), state))
-        return examples, _renamed(metrics, "eval_")
+            result = _require_success(legacy.recorddict_to_evaluateres(self._send("evaluate", ins, state)))
+            return result.num_examples, _normalise_metric_names({**result.metrics, "loss": result.loss}, "eval_")
+        examples, metrics = self._parse_metrics(self._send("evaluate", self._build_content(weights, {**config, "server-round": round_number}), state))
+        return examples, _normalise_metric_names(metrics, "eval_")
 
-    def _send(self, kind: str, content: Any, state: Arrays) -> Any:
+    def _send(self, message_type: str, content: Any, state: Arrays) -> Any:
         """Return the content of the client's reply. `state` holds its Context.state before and after."""
-        node = self.context.slot + 2  # 1 is Flower's server
+        node_id = self.context.slot + 2  # 1 is Flower's server
         records = serde.recorddict_from_proto(StoredRecords.FromString(state["flower"].tobytes())) if "flower" in state else RecordDict()
-        context = FlowerContext(1, node, dict(self._node_config), records, dict(self._project.run_config))
-        reply = self._app(Message(metadata=Metadata(1, "call", 1, node, "", "", time.time(), TTL_S, kind), content=content), context)
+        context = FlowerContext(1, node_id, dict(self._node_config), records, dict(self._project.run_config))
+        reply = self._app(
+            Message(metadata=Metadata(1, "call", 1, node_id, "", "", time.time(), MESSAGE_TTL_S, message_type), content=content), context
+        )
         if not isinstance(reply, Message):
             raise OpError(public(f"the client returned a {type(reply).__name__}, not a Message"))
         if reply.has_error():
@@ -130,11 +134,11 @@ class FlowerLearner(Learner):
         state["flower"] = np.frombuffer(serde.recorddict_to_proto(context.state).SerializeToString(deterministic=True), np.uint8)
         return reply.content
 
-    def _content(self, weights: Arrays, config: dict[str, Any]) -> Any:
+    def _build_content(self, weights: Arrays, config: dict[str, Any]) -> Any:
         arrays = ArrayRecord(OrderedDict((name, Array(array)) for name, array in weights.items()))  # older releases take no plain dict
         return RecordDict({self._project.arrays_key: arrays, self._project.config_key: ConfigRecord(config)})
 
-    def _metrics(self, reply: Any) -> tuple[int, dict[str, Any]]:
+    def _parse_metrics(self, reply: Any) -> tuple[int, dict[str, Any]]:
         """(the reply's weight in the mean, its other metrics)"""
         key, metrics = self._project.weight_key, {name: value for record in reply.metric_records.values() for name, value in record.items()}
         if not isinstance(weight := metrics.pop(key, None), int | float):
@@ -149,7 +153,7 @@ def server_side(learner: FlowerLearner, arrays: Arrays, client: str) -> tuple[Ar
     return {}, learner.server_side(client)
 
 
-def _app_of(client: Any) -> Any:
+def _as_client_app(client: Any) -> Any:
     if isinstance(client, ClientApp):
         return client
     if isinstance(client, NumPyClient):
@@ -161,18 +165,18 @@ def _app_of(client: Any) -> Any:
     raise ConfigError(public(f"learner.flower names a {type(client).__name__}; expected a ClientApp, a client_fn or a NumPyClient"))
 
 
-def _succeeded(result: Any) -> Any:
+def _require_success(result: Any) -> Any:
     if result.status.code.name != "OK":
         raise OpError(Problem(f"the client replied: {result.status.message}", "the client replied with an error"))
     return result
 
 
-def _renamed(metrics: Mapping[str, Any], prefix: str) -> dict[str, float]:
+def _normalise_metric_names(metrics: Mapping[str, Any], prefix: str) -> dict[str, float]:
     """The single numbers, under names that a job's history takes, and without the prefix: `train_loss` is `loss`."""
     renamed = {}
-    for given, value in metrics.items():
-        name = re.sub(r"\W", "_", given, flags=re.ASCII).removeprefix(prefix)
-        if name in RESERVED or name.startswith(TRAIN) or not name[:1].isalpha():
+    for original_name, value in metrics.items():
+        name = re.sub(r"\W", "_", original_name, flags=re.ASCII).removeprefix(prefix)
+        if name in RESERVED or name.startswith(TRAIN_PREFIX) or not name[:1].isalpha():
             name = f"client_{name}"
         if isinstance(value, int | float):
             renamed[name[:40]] = value

@@ -8,9 +8,9 @@ from typing import Any, Final
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
 from fog_learning.training.learner import Arrays
-from fog_learning.training.project_code import project_code
+from fog_learning.training.project_code import import_project_callable
 
-DECLARATIONS: Final = ("classes", "features", "image", "sound")
+EXPORT_DECLARATIONS: Final = ("classes", "features", "image", "sound")
 """The arguments that become attributes of the Learner, where the export reads them."""
 EXAMPLE_HINT: Final = 'the shape of a batch, as in [1, 3, 32, 32], or a function that returns one, as in "pkg.task:example"'
 
@@ -20,11 +20,11 @@ class FlowerModule:
 
     def __init__(self, arguments: Mapping[str, Any], folder: str) -> None:
         self._reference, example = arguments["module"], arguments.get("example_input")
-        self._factory = project_code("module", self._reference, folder)
+        self._factory = import_project_callable("module", self._reference, folder)
         is_shape = isinstance(example, list | tuple) and len(example) > 1 and all(type(size) is int and size > 0 for size in example)
         if not is_shape and not isinstance(example, str):
             raise ConfigError(public(f"learner.arguments.example_input: with `module`, give {EXAMPLE_HINT}"))
-        self._example: Any = example if is_shape else project_code("example_input", example, folder)
+        self._example: Any = example if is_shape else import_project_callable("example_input", example, folder)
 
     def build(self) -> Any:
         module = self._factory()
@@ -37,10 +37,12 @@ class FlowerModule:
 
         module = self.build()
         state = module.state_dict()
-        names = self._names_in(module, list(weights))
-        for name, (shared, array) in zip(names, weights.items(), strict=True):
+        names = self._match_tensor_names(module, list(weights))
+        for name, (shared_name, array) in zip(names, weights.items(), strict=True):
             if tuple(state[name].shape) != array.shape:
-                raise self._misfit(f"its {name} has the shape {tuple(state[name].shape)}, and the app's array {shared} has {array.shape}")
+                raise self._mismatch_error(
+                    f"its {name} has the shape {tuple(state[name].shape)}, and the app's array {shared_name} has {array.shape}"
+                )
         module.load_state_dict({name: torch.tensor(array) for name, array in zip(names, weights.values(), strict=True)}, strict=False)
         return module
 
@@ -49,24 +51,24 @@ class FlowerModule:
 
         return self._example() if callable(self._example) else torch.rand(self._example)
 
-    def _names_in(self, module: Any, shared: list[str]) -> list[str]:
+    def _match_tensor_names(self, module: Any, shared_names: list[str]) -> list[str]:
         """The module's name for each shared array. Arrays without names are in the order of its state_dict, or of its parameters."""
         state, parameters = list(module.state_dict()), [name for name, _ in module.named_parameters()]
-        if shared == [str(index) for index in range(len(shared))] and set(shared) != set(state):
-            if len(shared) == len(state):
+        if shared_names == [str(index) for index in range(len(shared_names))] and set(shared_names) != set(state):
+            if len(shared_names) == len(state):
                 return state
-            if len(shared) != len(parameters):
-                raise self._misfit(f"it has {len(state)} arrays, and the app shares {len(shared)}")
-            shared = parameters
-        if unknown := [name for name in shared if name not in state]:
-            raise self._misfit(f"the app shares {unknown[0]}, which it does not have")
+            if len(shared_names) != len(parameters):
+                raise self._mismatch_error(f"it has {len(state)} arrays, and the app shares {len(shared_names)}")
+            shared_names = parameters
+        if unknown := [name for name in shared_names if name not in state]:
+            raise self._mismatch_error(f"the app shares {unknown[0]}, which it does not have")
         tensors = module.state_dict(keep_vars=True)
-        loaded = {id(tensors[name]) for name in shared}  # tied weights have several names
+        loaded = {id(tensors[name]) for name in shared_names}  # tied weights have several names
         if missing := [name for name in state if id(tensors[name]) not in loaded and _is_learned(name, tensors[name])]:
-            raise self._misfit(f"the app does not share its {missing[0]}, which would be served untrained")
-        return shared
+            raise self._mismatch_error(f"the app does not share its {missing[0]}, which would be served untrained")
+        return shared_names
 
-    def _misfit(self, reason: str) -> ConfigError:
+    def _mismatch_error(self, reason: str) -> ConfigError:
         return ConfigError(public(f"learner.arguments.module: {self._reference} is not the app's model: {reason}"))
 
 

@@ -1,6 +1,6 @@
 """Finds the parts of a Flower app that protect its clients only together with Flower's server. Runs in the Learner's process.
 
-Each is described by a dict with the fields of `fog_learning.validation.flower_app.PrivatePart`.
+Each is described by a dict with the fields of `fog_learning.validation.flower_app.PrivacyComponent`.
 """
 
 from __future__ import annotations
@@ -11,28 +11,37 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-_SERVER_PARTS: Final = {"dp": r"DifferentialPrivacy\w+|DPFedAvg\w+", "secure_aggregation": r"SecAgg\w*Workflow"}
-_NOISE: Final = r"add_gaussian_noise\w+"
+_PRIVACY_CLASS_PATTERNS: Final = {"dp": r"DifferentialPrivacy\w+|DPFedAvg\w+", "secure_aggregation": r"SecAgg\w*Workflow"}
+_NOISE_FUNCTION_PATTERN: Final = r"add_gaussian_noise\w+"
 """Flower's functions from which a strategy of one's own can make central differential privacy."""
-_MODS: Final = {"fixedclipping_mod": "dp", "adaptiveclipping_mod": "dp", "secagg_mod": "secure_aggregation", "secaggplus_mod": "secure_aggregation"}
+_PRIVACY_KEY_BY_MOD: Final = {
+    "fixedclipping_mod": "dp",
+    "adaptiveclipping_mod": "dp",
+    "secagg_mod": "secure_aggregation",
+    "secaggplus_mod": "secure_aggregation",
+}
 
 
-def is_flowers(code: Any) -> bool:
+def is_defined_by_flower(code: Any) -> bool:
     """Whether Flower itself defines this class or function."""
     return str(getattr(code, "__module__", "")).startswith("flwr.")
 
 
-def _key_of(name: str) -> str | None:
-    return next((key for key, pattern in _SERVER_PARTS.items() if re.fullmatch(pattern, name)), None)
+def _privacy_key_of(name: str) -> str | None:
+    return next((key for key, pattern in _PRIVACY_CLASS_PATTERNS.items() if re.fullmatch(pattern, name)), None)
 
 
-def private_part(server_object: object) -> dict[str, Any] | None:
+def describe_privacy_part(server_object: object) -> dict[str, Any] | None:
     """Describe a strategy or workflow if it is one of Flower's private ones, or derives from one."""
-    kind = type(server_object)
-    for base in filter(is_flowers, kind.__mro__):
-        if key := _key_of(base.__name__):
+    object_type = type(server_object)
+    for base in filter(is_defined_by_flower, object_type.__mro__):
+        if key := _privacy_key_of(base.__name__):
             clip = getattr(server_object, "clipping_norm", None) or getattr(server_object, "clip_norm", None) or 1.0
-            return {"name": kind.__name__ if base is kind else f"{kind.__name__} (a {base.__name__})", "key": key, "clip": float(clip)}
+            return {
+                "name": object_type.__name__ if base is object_type else f"{object_type.__name__} (a {base.__name__})",
+                "key": key,
+                "clip": float(clip),
+            }
     return None
 
 
@@ -54,33 +63,33 @@ def skip_private_mods(app: Any, keep_clipping: bool) -> list[dict[str, Any]]:
     names = []
     for chain in (app._call, *app._registered_funcs.values()):
         link = chain
-        while is_flowers(link) and "_mod" in link.__code__.co_freevars:
+        while is_defined_by_flower(link) and "_mod" in link.__code__.co_freevars:
             cells = dict(zip(link.__code__.co_freevars, link.__closure__, strict=True))
             mod = cells["_mod"].cell_contents
-            key = _MODS.get(getattr(mod, "__name__", "")) if is_flowers(mod) else None
+            key = _PRIVACY_KEY_BY_MOD.get(getattr(mod, "__name__", "")) if is_defined_by_flower(mod) else None
             if key and not (key == "dp" and keep_clipping):
                 mod = cells["_mod"].cell_contents = _SkippedMod(mod.__name__)
             if isinstance(mod, _SkippedMod):
                 names.append(mod.name)
             link = cells["_ffn"].cell_contents
-    return [{"name": name, "key": _MODS[name]} for name in dict.fromkeys(names)]
+    return [{"name": name, "key": _PRIVACY_KEY_BY_MOD[name]} for name in dict.fromkeys(names)]
 
 
-def named_in_source(files: Iterable[Path], folder: Path, used: bool) -> list[dict[str, Any]]:
+def find_privacy_parts_in_source(files: Iterable[Path], folder: Path, used: bool) -> list[dict[str, Any]]:
     """Describe the private parts that these files name, or the project's modules that they import. used: nothing shows that they are unused."""
-    names = sorted({name for tree in _with_imports(files, folder) for name in _names(tree)})
-    parts = [{"name": name, "key": key, "used": used} for name in names if (key := _key_of(name))]
-    return parts + [{"name": name, "key": "dp", "used": False} for name in names if re.fullmatch(_NOISE, name)]
+    names = sorted({name for tree in _parse_with_imports(files, folder) for name in _identifiers(tree)})
+    parts = [{"name": name, "key": key, "used": used} for name in names if (key := _privacy_key_of(name))]
+    return parts + [{"name": name, "key": "dp", "used": False} for name in names if re.fullmatch(_NOISE_FUNCTION_PATTERN, name)]
 
 
-def files_of(module: str, folder: Path) -> list[Path]:
+def module_files(module: str, folder: Path) -> list[Path]:
     """Return the files in the folder that an import of this module runs."""
     parts = [part for part in module.split(".") if part]
     paths = [folder.joinpath(*parts[:length]) for length in range(len(parts) + 1)]
     return [file for path in paths for file in (path / "__init__.py", Path(f"{path}.py")) if file.is_relative_to(folder) and file.is_file()]
 
 
-def _names(tree: ast.AST) -> Iterator[str]:
+def _identifiers(tree: ast.AST) -> Iterator[str]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Name):
             yield node.id
@@ -90,7 +99,7 @@ def _names(tree: ast.AST) -> Iterator[str]:
             yield node.name
 
 
-def _with_imports(files: Iterable[Path], folder: Path) -> Iterator[ast.AST]:
+def _parse_with_imports(files: Iterable[Path], folder: Path) -> Iterator[ast.AST]:
     pending, seen = list(files), set()
     while pending:
         if (file := pending.pop()) in seen:
@@ -103,7 +112,7 @@ def _with_imports(files: Iterable[Path], folder: Path) -> Iterator[ast.AST]:
         yield tree
         for node in ast.walk(tree):
             if isinstance(node, ast.Import):
-                pending += [each for alias in node.names for each in files_of(alias.name, folder)]
+                pending += [each for alias in node.names for each in module_files(alias.name, folder)]
             elif isinstance(node, ast.ImportFrom):
                 package = file.relative_to(folder).parts[: -node.level] if node.level else ()
-                pending += [each for alias in node.names for each in files_of(".".join((*package, node.module or "", alias.name)), folder)]
+                pending += [each for alias in node.names for each in module_files(".".join((*package, node.module or "", alias.name)), folder)]

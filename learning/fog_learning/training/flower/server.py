@@ -19,15 +19,15 @@ from flwr.server.strategy import FedAvg as LegacyFedAvg
 from flwr.server.workflow import DefaultWorkflow
 from flwr.serverapp.strategy import Strategy
 
-from fog_learning.training.flower.privacy import files_of, is_flowers, named_in_source, private_part
+from fog_learning.training.flower.privacy import describe_privacy_part, find_privacy_parts_in_source, is_defined_by_flower, module_files
 from fog_learning.training.flower.releases import toml
-from fog_learning.training.flower.strategy import describe_strategy, held_objects, proximal_config, settings_of
+from fog_learning.training.flower.strategy import describe_strategy, find_settings_strategy, proximal_config, reachable_objects
 from fog_learning.training.learner import Arrays
-from fog_learning.training.project_code import project_code
+from fog_learning.training.project_code import import_project_callable
 
 
 @dataclass(eq=False)
-class _Started(BaseException):
+class _ServerStarted(BaseException):
     """Ends a ServerApp where it would begin its rounds."""
 
     strategy: Any = None
@@ -47,47 +47,51 @@ class FlowerProject:
     def __init__(self, folder: str, run_config: Mapping[str, Any], initial: str) -> None:
         file = Path(folder, "pyproject.toml")
         app = toml.loads(file.read_text("utf-8")).get("tool", {}).get("flwr", {}).get("app", {}) if folder and file.is_file() else {}
-        self.run_config = _flat(app.get("config", {})) | _flat(run_config)
-        self.initial = named_arrays(project_code("initial", initial, folder)()) if initial else None
-        self._folder, self._server = folder, app.get("components", {}).get("serverapp", "")
-        self._started, self._failure = _Started(), None
+        self.run_config = _flatten_config(app.get("config", {})) | _flatten_config(run_config)
+        self.initial_weights = named_arrays(import_project_callable("initial", initial, folder)()) if initial else None
+        self._folder, self._server_app_reference = folder, app.get("components", {}).get("serverapp", "")
+        self._server_start, self._failure = _ServerStarted(), None
         try:
-            if self._server:
-                self._started = _run_until_started(_imported(self._server), Context(1, 1, {}, RecordDict(), dict(self.run_config)))
+            if self._server_app_reference:
+                self._server_start = _run_until_started(
+                    _import_reference(self._server_app_reference), Context(1, 1, {}, RecordDict(), dict(self.run_config))
+                )
         except (Exception, SystemExit) as error:
             if not initial:
                 raise
             traceback.print_exc()
             self._failure = type(error).__name__
-        self._settings = settings_of(self._started.strategy)
-        if self.initial is None:
-            self.initial = self._initial_of_server()
-        self.arrays_key: str = getattr(self._settings, "arrayrecord_key", "arrays")
-        self.config_key: str = getattr(self._settings, "configrecord_key", "config")
-        self.weight_key: str = getattr(self._settings, "weighted_by_key", "num-examples")
+        self._settings_strategy = find_settings_strategy(self._server_start.strategy)
+        if self.initial_weights is None:
+            self.initial_weights = self._server_initial_weights()
+        self.arrays_key: str = getattr(self._settings_strategy, "arrayrecord_key", "arrays")
+        self.config_key: str = getattr(self._settings_strategy, "configrecord_key", "config")
+        self.weight_key: str = getattr(self._settings_strategy, "weighted_by_key", "num-examples")
 
-    def config(self, kind: str, number: int) -> dict[str, Any]:
+    def config(self, kind: str, round_number: int) -> dict[str, Any]:
         """Return what the ServerApp would send with a call to `train` or `evaluate` in that round."""
-        function = getattr(self._settings, "on_fit_config_fn" if kind == "train" else "on_evaluate_config_fn", None)
-        config = function(number) if function else self._started.arguments.get(f"{kind}_config") or {}
-        return dict(config) | (proximal_config(self._settings) if kind == "train" else {})
+        function = getattr(self._settings_strategy, "on_fit_config_fn" if kind == "train" else "on_evaluate_config_fn", None)
+        config = function(round_number) if function else self._server_start.arguments.get(f"{kind}_config") or {}
+        return dict(config) | (proximal_config(self._settings_strategy) if kind == "train" else {})
 
-    def describe(self, client: str, nodes: int) -> dict[str, Any]:
-        """Return the fields of `fog_learning.validation.flower_app.ServerSide`. client: its module. nodes: with data."""
-        started, files = self._started, self._server_files(client)
+    def describe(self, client: str, node_count: int) -> dict[str, Any]:
+        """Return the fields of `fog_learning.validation.flower_app.ServerAppInfo`. client: its module. nodes: with data."""
+        started, files = self._server_start, self._server_files(client)
         if started.strategy is None:
-            return {"custom": self._unread(files), "private": named_in_source(files, Path(self._folder), used=True)}
-        found = describe_strategy(started.strategy, nodes)
-        found["evaluates"] |= started.arguments.get("evaluate_fn") is not None
-        found["ignored"] += [title for title, driver in started.drivers.items() if not is_flowers(driver) and not private_part(driver)]
-        used = list(filter(None, map(private_part, held_objects(started.strategy, *started.drivers.values()))))
-        named = named_in_source(files, Path(self._folder), used=False)
-        return found | {"private": used + [part for part in named if all(part["key"] != other["key"] for other in used)]}
+            return {"custom": self._unreadable_server_text(files), "private": find_privacy_parts_in_source(files, Path(self._folder), used=True)}
+        description = describe_strategy(started.strategy, node_count)
+        description["evaluates"] |= started.arguments.get("evaluate_fn") is not None
+        description["ignored"] += [
+            title for title, driver in started.drivers.items() if not is_defined_by_flower(driver) and not describe_privacy_part(driver)
+        ]
+        used_parts = list(filter(None, map(describe_privacy_part, reachable_objects(started.strategy, *started.drivers.values()))))
+        parts_in_source = find_privacy_parts_in_source(files, Path(self._folder), used=False)
+        return description | {"private": used_parts + [part for part in parts_in_source if all(part["key"] != other["key"] for other in used_parts)]}
 
-    def _initial_of_server(self) -> Arrays | None:
-        if (arrays := self._started.arguments.get("initial_arrays")) is not None:
+    def _server_initial_weights(self) -> Arrays | None:
+        if (arrays := self._server_start.arguments.get("initial_arrays")) is not None:
             return named_arrays(arrays)
-        parameters = getattr(self._settings, "initial_parameters", None)
+        parameters = getattr(self._settings_strategy, "initial_parameters", None)
         return None if parameters is None else named_arrays(parameters_to_ndarrays(parameters))
 
     def _server_files(self, client: str) -> list[Path]:
@@ -95,43 +99,43 @@ class FlowerProject:
         if not self._folder:
             return []
         folder = Path(self._folder)
-        if self._server:
-            return files_of(self._server.partition(":")[0], folder)
-        places = {folder, folder.joinpath(*client.split(".")[:-1])}
-        return sorted(file for place in places for file in place.glob("server*.py") if b"flwr" in file.read_bytes())
+        if self._server_app_reference:
+            return module_files(self._server_app_reference.partition(":")[0], folder)
+        search_folders = {folder, folder.joinpath(*client.split(".")[:-1])}
+        return sorted(file for search_folder in search_folders for file in search_folder.glob("server*.py") if b"flwr" in file.read_bytes())
 
-    def _unread(self, files: list[Path]) -> str | None:
+    def _unreadable_server_text(self, files: list[Path]) -> str | None:
         """What has kept the strategy from being read; None if the project has no server."""
         if self._failure:
             return f"ServerApp, which raised {self._failure} on the node,"
-        if self._server:
+        if self._server_app_reference:
             return "own loop in its ServerApp"
         return f"{files[0].name}, which no pyproject.toml names as `serverapp`," if files else None
 
 
-def _run_until_started(server: Any, context: Any) -> _Started:
+def _run_until_started(server: Any, context: Any) -> _ServerStarted:
     """Run the ServerApp as far as it takes to build its strategy. Flower has no public way to do so."""
     if getattr(server, "_main", None) is None:
         parts = server._server_fn(context) if server._server_fn else None
         driver, strategy = (parts.server, parts.strategy) if parts else (server._server, server._strategy)
         if driver is None:
-            return _Started(strategy or LegacyFedAvg())
-        return _Started(driver.strategy, drivers={f"the server {type(driver).__name__}": driver})
+            return _ServerStarted(strategy or LegacyFedAvg())
+        return _ServerStarted(driver.strategy, drivers={f"the server {type(driver).__name__}": driver})
 
     def attribute(strategy: Any, name: str) -> Any:
         """Also stops a subclass's own `start`, whose code belongs on the server."""
-        found = object.__getattribute__(strategy, name)
-        return partial(_stop_at_start, strategy, found) if name == "start" else found
+        value = object.__getattribute__(strategy, name)
+        return partial(_stop_at_start, strategy, value) if name == "start" else value
 
     def stop_at_workflow(workflow: Any, grid: Any, context: Any) -> None:
-        raise _Started(context.strategy, drivers={"fit_workflow": workflow.fit_workflow, "evaluate_workflow": workflow.evaluate_workflow})
+        raise _ServerStarted(context.strategy, drivers={"fit_workflow": workflow.fit_workflow, "evaluate_workflow": workflow.evaluate_workflow})
 
     with patch.object(Strategy, "__getattribute__", attribute), patch.object(DefaultWorkflow, "__call__", stop_at_workflow):
         try:
             server(_NoGrid(), context)
-        except _Started as started:
+        except _ServerStarted as started:
             return started.with_traceback(None)
-    return _Started()
+    return _ServerStarted()
 
 
 def _stop_at_start(strategy: Any, start: Any, /, *values: Any, **keywords: Any) -> None:
@@ -143,13 +147,13 @@ def _stop_at_start(strategy: Any, start: Any, /, *values: Any, **keywords: Any) 
     if not isinstance(arguments.get("initial_arrays"), ArrayRecord):
         arguments["initial_arrays"] = next((each for each in arguments.values() if isinstance(each, ArrayRecord)), None)
     configs = {name: value for name, value in arguments.items() if not name.endswith("_config") or isinstance(value, Mapping)}
-    raise _Started(strategy, configs)
+    raise _ServerStarted(strategy, configs)
 
 
 class _NoGrid:
     def __getattr__(self, name: str) -> Any:
         """A ServerApp with a loop of its own cannot be asked."""
-        raise _Started
+        raise _ServerStarted
 
 
 def named_arrays(model: Any) -> Arrays:
@@ -160,12 +164,12 @@ def named_arrays(model: Any) -> Arrays:
     return {name: np.array(each.numpy() if hasattr(each, "numpy") else each) for name, each in tensors.items()}
 
 
-def _imported(reference: str) -> Any:
+def _import_reference(reference: str) -> Any:
     module, _, name = reference.partition(":")
     return getattr(import_module(module), name)
 
 
-def _flat(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+def _flatten_config(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Flower joins the keys of nested tables with dots."""
-    parts = (_flat(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": value} for key, value in table.items())
+    parts = (_flatten_config(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": value} for key, value in table.items())
     return {key: value for part in parts for key, value in part.items()}

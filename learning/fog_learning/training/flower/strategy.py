@@ -10,15 +10,15 @@ from typing import Any, Final
 from flwr.server.strategy import Strategy as LegacyStrategy
 from flwr.serverapp.strategy import Strategy
 
-from fog_learning.training.flower.privacy import is_flowers, private_part
+from fog_learning.training.flower.privacy import describe_privacy_part, is_defined_by_flower
 
-_ADAPTIVE: Final = ("eta", "beta_1", "beta_2", "tau")
-_ARGUMENTS: Final = {
+_ADAPTIVE_ARGUMENTS: Final = ("eta", "beta_1", "beta_2", "tau")
+_ARGUMENTS_BY_STRATEGY: Final = {
     "FedAvg": (),
     "FedProx": ("proximal_mu",),
     "FedAvgM": ("server_learning_rate", "server_momentum"),
-    "FedAdam": _ADAPTIVE,
-    "FedYogi": _ADAPTIVE,
+    "FedAdam": _ADAPTIVE_ARGUMENTS,
+    "FedYogi": _ADAPTIVE_ARGUMENTS,
     "FedAdagrad": ("eta", "tau"),
     "FedMedian": (),
     "FedTrimmedAvg": ("beta",),
@@ -27,7 +27,7 @@ _ARGUMENTS: Final = {
     "Bulyan": ("num_malicious_nodes",),
 }
 """Flower's class -> the attributes that its namesake in `fog_learning.strategies.flower` takes."""
-_AVERAGING: Final = ("FedOpt", "FaultTolerantFedAvg")
+_FEDAVG_EQUIVALENTS: Final = ("FedOpt", "FaultTolerantFedAvg")
 _AGGREGATING_METHODS: Final = ("aggregate_train", "aggregate_fit", "_compute_deltat_and_mt", "_check_and_log_replies")
 _OTHER_METHODS: Final = (
     "start",
@@ -40,14 +40,14 @@ _OTHER_METHODS: Final = (
     "evaluate",
 )
 _METRIC_FUNCTIONS: Final = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn", "fit_metrics_aggregation_fn", "evaluate_metrics_aggregation_fn")
-_WEIGHTED_MEANS: Final = ("aggregate_metricrecords", "weighted_average")
+_WEIGHTED_MEAN_FUNCTIONS: Final = ("aggregate_metricrecords", "weighted_average")
 """Flower's default function for metrics, and that of its quickstarts. A job computes the same."""
 MAX_DEPTH: Final = 8
 MAX_ITEMS: Final = 64
 """Of a list or dict that is searched for strategies."""
 
 
-def held_objects(*roots: object) -> list[Any]:
+def reachable_objects(*roots: object) -> list[Any]:
     """Return these objects and all that they hold, the nearest first. That finds the strategies and workflows inside wrappers of any kind."""
     found: dict[int, Any] = {}
     level = list(roots)
@@ -69,66 +69,66 @@ def _children(holder: Any) -> Iterator[object]:
         yield from getattr(holder, "__dict__", {}).values()
 
 
-def settings_of(strategy: Any) -> Any:
+def find_settings_strategy(strategy: Any) -> Any:
     """Return the strategy that has FedAvg's settings: this one, or the one that it wraps."""
-    strategies = (each for each in held_objects(strategy) if isinstance(each, Strategy | LegacyStrategy))
+    strategies = (each for each in reachable_objects(strategy) if isinstance(each, Strategy | LegacyStrategy))
     return next((each for each in strategies if "fraction_evaluate" in vars(each)), strategy)
 
 
 def proximal_config(settings: Any) -> dict[str, float]:
     """Return what FedProx adds to the config for training."""
-    if not any(base.__name__ == "FedProx" and is_flowers(base) for base in type(settings).__mro__):
+    if not any(base.__name__ == "FedProx" and is_defined_by_flower(base) for base in type(settings).__mro__):
         return {}
     return {"proximal_mu" if isinstance(settings, LegacyStrategy) else "proximal-mu": settings.proximal_mu}
 
 
-def describe_strategy(strategy: Any, nodes: int) -> dict[str, Any]:
-    """Return fields of `fog_learning.validation.flower_app.ServerSide`. nodes: with data."""
+def describe_strategy(strategy: Any, node_count: int) -> dict[str, Any]:
+    """Return fields of `fog_learning.validation.flower_app.ServerAppInfo`. nodes: with data."""
     ignored: list[str] = []
-    while private_part(strategy):  # the job's section `privacy` stands for such a wrapper
-        ignored += _overridden(strategy, _AGGREGATING_METHODS + _OTHER_METHODS)
+    while describe_privacy_part(strategy):  # the job's section `privacy` stands for such a wrapper
+        ignored += _overridden_methods(strategy, _AGGREGATING_METHODS + _OTHER_METHODS)
         strategy = strategy.strategy
-    built_in, settings = _built_in(strategy), settings_of(strategy)
+    built_in, settings = _built_in_equivalent(strategy), find_settings_strategy(strategy)
     custom = None
     if built_in is None:
         custom = f"strategy {type(strategy).__name__}"
-    elif methods := _overridden(strategy, _AGGREGATING_METHODS):
+    elif methods := _overridden_methods(strategy, _AGGREGATING_METHODS):
         custom = f"aggregation in {methods[0]}"
     if built_in is not None:
-        ignored += _overridden(strategy, _OTHER_METHODS)
+        ignored += _overridden_methods(strategy, _OTHER_METHODS)
     functions = {name: getattr(settings, name, None) for name in _METRIC_FUNCTIONS}
-    ignored += [name for name, function in functions.items() if function and getattr(function, "__name__", "") not in _WEIGHTED_MEANS]
+    ignored += [name for name, function in functions.items() if function and getattr(function, "__name__", "") not in _WEIGHTED_MEAN_FUNCTIONS]
     ignored += [] if getattr(settings, "accept_failures", True) else ["accept_failures"]
     evaluates = getattr(settings, "evaluate_fn", None) is not None
-    return {"strategy": built_in, "custom": custom, "ignored": ignored, "sampled": _sampled(settings, nodes), "evaluates": evaluates}
+    return {"strategy": built_in, "custom": custom, "ignored": ignored, "sampled": _sampled_fraction(settings, node_count), "evaluates": evaluates}
 
 
-def _built_in(strategy: Any) -> dict[str, Any] | None:
+def _built_in_equivalent(strategy: Any) -> dict[str, Any] | None:
     """The name and arguments of the nearest of Flower's classes from which it derives; None if foglearn lacks that one."""
-    name = next((base.__name__ for base in type(strategy).__mro__ if is_flowers(base)), "")
+    name = next((base.__name__ for base in type(strategy).__mro__ if is_defined_by_flower(base)), "")
     values = dict(getattr(strategy, "__dict__", {}))
-    if name in _AVERAGING or (name == "FedAvgM" and not values.get("server_opt")):
+    if name in _FEDAVG_EQUIVALENTS or (name == "FedAvgM" and not values.get("server_opt")):
         name = "FedAvg"
     if "num_malicious_clients" in values:  # the older API
         values |= {"num_malicious_nodes": values["num_malicious_clients"], "num_nodes_to_select": values.get("num_clients_to_keep")}
         name = "MultiKrum" if values["num_nodes_to_select"] else name
-    if name not in _ARGUMENTS or not values.keys() >= set(_ARGUMENTS[name]):
+    if name not in _ARGUMENTS_BY_STRATEGY or not values.keys() >= set(_ARGUMENTS_BY_STRATEGY[name]):
         return None
-    arguments = {key: float(values[key]) for key in _ARGUMENTS[name]}
-    if name == "Bulyan" and not is_flowers(values.get("selection_rule") or values.get("first_aggregation_rule")):
+    arguments = {key: float(values[key]) for key in _ARGUMENTS_BY_STRATEGY[name]}
+    if name == "Bulyan" and not is_defined_by_flower(values.get("selection_rule") or values.get("first_aggregation_rule")):
         return None
     if name == "Bulyan" and isinstance(strategy, LegacyStrategy):
         name = "IterativeBulyan"
     return {"name": name, "arguments": arguments}
 
 
-def _overridden(strategy: Any, methods: tuple[str, ...]) -> list[str]:
+def _overridden_methods(strategy: Any, methods: tuple[str, ...]) -> list[str]:
     """Those of the methods that the user's code has replaced, in a class or on the instance, as `Class.method`."""
-    own = (name for name in methods if hasattr(strategy, name) and not is_flowers(getattr(strategy, name)))
-    return [f"{type(strategy).__name__}.{name}" for name in own]
+    overridden = (name for name in methods if hasattr(strategy, name) and not is_defined_by_flower(getattr(strategy, name)))
+    return [f"{type(strategy).__name__}.{name}" for name in overridden]
 
 
-def _sampled(settings: Any, nodes: int) -> float:
+def _sampled_fraction(settings: Any, node_count: int) -> float:
     fraction = getattr(settings, "fraction_train", getattr(settings, "fraction_fit", 1.0))
     minimum = getattr(settings, "min_train_nodes", getattr(settings, "min_fit_clients", 1))
-    return float(min(1.0, max(int(fraction * nodes), minimum, 1) / nodes))
+    return float(min(1.0, max(int(fraction * node_count), minimum, 1) / node_count))

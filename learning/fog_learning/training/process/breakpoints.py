@@ -19,39 +19,39 @@ from fog_common.disclosure import public
 from fog_common.errors import OpError
 from fog_learning.training.process import pipe
 
-CALLER: Final = "fog_learning.training.process.child"
+CALLER_MODULE: Final = "fog_learning.training.process.child"
 """The module that calls the user's code."""
-NO_TERMINAL: Final = "a breakpoint needs a terminal, and this process has none; remove it, or run `fogctl sim JOB --local` in a terminal"
-NOT_MAIN: Final = "a breakpoint works only in the main thread of the process; remove it, or give a DataLoader num_workers=0"
+NO_TERMINAL_ERROR: Final = "a breakpoint needs a terminal, and this process has none; remove it, or run `fogctl sim JOB --local` in a terminal"
+NOT_MAIN_THREAD_ERROR: Final = "a breakpoint works only in the main thread of the process; remove it, or give a DataLoader num_workers=0"
 
 
 def install(socket_fd: int, has_terminal: bool) -> None:
     """Let pdb ask for its commands over the socket to the worker. Without a terminal there, a breakpoint raises OpError."""
-    prompt = _Prompt(socket.socket(fileno=os.dup(socket_fd)) if has_terminal else None)
+    console = _RemoteConsole(socket.socket(fileno=os.dup(socket_fd)) if has_terminal else None)
     if "pdb" in sys.modules:
-        _adapt_pdb(prompt)
+        _adapt_pdb(console)
     else:
-        sys.meta_path.insert(0, _PdbFinder(prompt))
+        sys.meta_path.insert(0, _PdbFinder(console))
 
 
-class _Prompt:
+class _RemoteConsole:
     """The standard input and output of pdb."""
 
     encoding = "utf-8"
 
     def __init__(self, sock: socket.socket | None) -> None:
         self._socket, self._pid = sock, os.getpid()
-        self.unsent = ""
+        self.pending_output = ""
 
     def require_terminal(self) -> socket.socket:
         if self._socket is None:
-            raise OpError(public(NO_TERMINAL))
+            raise OpError(public(NO_TERMINAL_ERROR))
         if os.getpid() != self._pid or threading.current_thread() is not threading.main_thread():
-            raise OpError(public(NOT_MAIN))
+            raise OpError(public(NOT_MAIN_THREAD_ERROR))
         return self._socket
 
     def write(self, text: str) -> int:
-        self.unsent += text
+        self.pending_output += text
         return len(text)
 
     def flush(self) -> None:
@@ -61,14 +61,14 @@ class _Prompt:
         return False
 
     def readline(self) -> str:
-        text, self.unsent = self.unsent, ""
-        return f"{self._ask({'debugger': text})['line']}\n"
+        text, self.pending_output = self.pending_output, ""
+        return f"{self._request({'debugger': text})['line']}\n"
 
     def quit(self) -> None:
         """End the simulation, and with it this process."""
-        self._ask({"debugger": None})
+        self._request({"debugger": None})
 
-    def _ask(self, values: dict[str, Any]) -> dict[str, Any]:
+    def _request(self, values: dict[str, Any]) -> dict[str, Any]:
         sock = self.require_terminal()
         pipe.send(sock, values, {})
         return pipe.receive(sock)[0]
@@ -77,8 +77,8 @@ class _Prompt:
 class _PdbFinder:
     """Finds pdb as Python would, and adapts it after its import."""
 
-    def __init__(self, prompt: _Prompt) -> None:
-        self._prompt = prompt
+    def __init__(self, console: _RemoteConsole) -> None:
+        self._console = console
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
         if name != "pdb" or (spec := PathFinder.find_spec(name)) is None or spec.loader is None:
@@ -88,33 +88,33 @@ class _PdbFinder:
         def execute_and_adapt(module: ModuleType) -> None:
             execute(module)
             if hasattr(module, "Pdb"):  # and not a user's module of that name
-                _adapt_pdb(self._prompt)
+                _adapt_pdb(self._console)
 
         spec.loader.exec_module = execute_and_adapt  # type: ignore[method-assign]
         return spec
 
 
-def _adapt_pdb(prompt: _Prompt) -> None:
+def _adapt_pdb(console: _RemoteConsole) -> None:
     import pdb
 
     class Debugger(pdb.Pdb):
         def __init__(self, *arguments: Any, **options: Any) -> None:
-            super().__init__(*arguments, **{"stdin": prompt, "stdout": prompt, "nosigint": True, **options})
+            super().__init__(*arguments, **{"stdin": console, "stdout": console, "nosigint": True, **options})
 
         def set_trace(self, frame: FrameType | None = None, **options: Any) -> None:
-            prompt.require_terminal()
+            console.require_terminal()
             signal.setitimer(signal.ITIMER_REAL, 0)  # the preflight's time limit
             super().set_trace(frame or sys._getframe(1), **options)
 
         def interaction(self, frame: FrameType | None, traceback: Any) -> None:
-            if frame is not None and frame.f_globals.get("__name__") == CALLER:  # a step has left the user's code
-                prompt.unsent = ""
+            if frame is not None and frame.f_globals.get("__name__") == CALLER_MODULE:  # a step has left the user's code
+                console.pending_output = ""
                 self.set_continue()
                 return
             signal.setitimer(signal.ITIMER_REAL, 0)
             super().interaction(frame, traceback)
 
         def set_quit(self) -> None:
-            prompt.quit()
+            console.quit()
 
     pdb.Pdb = Debugger  # type: ignore[misc]

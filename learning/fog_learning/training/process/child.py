@@ -28,34 +28,34 @@ from typing import Any, Final, TypeVar
 
 import numpy as np
 
-from fog_common.disclosure import Problem, as_problem, framed, named_problem_of, problem_of, public, without_values
+from fog_common.disclosure import Problem, as_problem, problem_of, problem_with_type_name, public, without_values, wrap_problem
 from fog_common.errors import FogError
-from fog_common.system.die_with_parent import die_with_parent, go_first
+from fog_common.system.die_with_parent import die_with_parent, raise_oom_score
 from fog_learning.training.gpu import gpu_problem, uses_gpu
 from fog_learning.training.job_warnings import take_warnings, warn
 from fog_learning.training.learner import Arrays, Context, Learner, Round, declarations_digest
-from fog_learning.training.metrics import as_numbers
+from fog_learning.training.metrics import to_op_metrics
 from fog_learning.training.process import pipe
 from fog_learning.training.process.libraries import imported_libraries
-from fog_learning.training.process.pipe import Message
-from fog_learning.training.process.project_modules import ProjectModules, is_own_file
-from fog_learning.training.seeding import ImportDraws, noise_uses_global_generators, protect_flower_noise, round_seed, seed_all, seed_from_secret
+from fog_learning.training.process.pipe import PipeMessage
+from fog_learning.training.process.project_modules import ProjectModules, is_user_file
+from fog_learning.training.seeding import ImportRngState, noise_uses_global_generators, protect_flower_noise, round_seed, seed_all, seed_from_secret
 
-MOST_EXAMPLES: Final = 2**32 - 1
-LONGEST_TEXT: Final = 600
+MAX_EXAMPLES: Final = 2**32 - 1
+MAX_ERROR_CHARS: Final = 600
 """Characters of an exception's text that are reported; the log has all of it."""
-GROWING: Final = (
+GROWING_MODELS_HINT: Final = (
     "Models that grow, such as random forests and boosted trees, cannot be federated; train one in one place and serve it "
     "(see `fogctl docs learners`, Models that grow)"
 )
 _T = TypeVar("_T")
 
 
-class Mistake(Exception):
+class InterfaceViolation(Exception):
     """The user's code breaks the interface. The text is the whole report."""
 
 
-class _TrialOver(BaseException):
+class _DryRunTimeout(BaseException):
     """Passes the user's `except Exception`."""
 
 
@@ -68,10 +68,10 @@ class _RecordingPaths(Mapping[str, str]):
 
     def __init__(self, paths: Mapping[str, str]) -> None:
         self._paths = paths
-        self.asked: set[str] = set()
+        self.requested_names: set[str] = set()
 
     def __getitem__(self, name: str) -> str:
-        self.asked.add(name)
+        self.requested_names.add(name)
         return self._paths[name]
 
     def __iter__(self) -> Iterator[str]:
@@ -81,12 +81,12 @@ class _RecordingPaths(Mapping[str, str]):
         return len(self._paths)
 
 
-class Code:
+class UserCodeHost:
     """The user's code in this process. Each public method of a subclass answers a request."""
 
     def __init__(self, setup: Mapping[str, Any]) -> None:
         self._setup = setup
-        self.doing = ""
+        self.current_activity = ""
         """What of the user's code runs, for errors."""
         self.folder: str = setup["project"]
         """Where the user's code is."""
@@ -97,9 +97,9 @@ class Code:
         self.secret_seeds = bool(setup.get("secret_seeds") or setup.get("adds_noise"))
         """The calls that may add privacy noise get their random numbers from the operating system."""
 
-    def _imported(self, reference: str) -> Any:
+    def _import_reference(self, reference: str) -> Any:
         module, _, name = reference.partition(":")
-        self.doing = f"importing {module}"
+        self.current_activity = f"importing {module}"
         if not self.folder and (spec := find_spec(module.partition(".")[0])) is not None and spec.origin:
             self.folder = str(Path(spec.origin).parent) if spec.submodule_search_locations else spec.origin
         gc.disable()  # imports make many objects, and nearly all of them stay
@@ -108,171 +108,183 @@ class Code:
         finally:
             gc.enable()
         if not hasattr(namespace, name):
-            raise Mistake(public(f"{self._setup['section']}: module {module} ({getattr(namespace, '__file__', 'built in')}) defines no {name}"))
+            raise InterfaceViolation(
+                public(f"{self._setup['section']}: module {module} ({getattr(namespace, '__file__', 'built in')}) defines no {name}")
+            )
         return getattr(namespace, name)
 
-    def _call(self, name: str, function: Callable[[], _T], seed: int | None = None) -> _T:
-        self.doing = name
+    def _call_seeded(self, name: str, function: Callable[[], _T], seed: int | None = None) -> _T:
+        self.current_activity = name
         seed_all(self._setup["seed"] if seed is None else seed)
         return function()
 
-    def _call_noisy(self, name: str, function: Callable[[int], _T], seed: int) -> _T:
+    def _call_with_noise_seed(self, name: str, function: Callable[[int], _T], seed: int) -> _T:
         """Call code that may add privacy noise, with the seed for its own generators. That is `seed` only if nothing says that it does."""
         protect_flower_noise()
         self.secret_seeds |= noise_uses_global_generators()
         if self.secret_seeds:
-            self.doing = name
+            self.current_activity = name
             seed_from_secret(secrets.token_bytes(32))
             return function(secrets.randbits(32))
         try:
-            return self._call(name, lambda: function(seed), seed)
+            return self._call_seeded(name, lambda: function(seed), seed)
         finally:
             if noise_uses_global_generators():
                 raise _SeedWasPublic
 
 
-class Learners(Code):
+class LearnerHost(UserCodeHost):
     """The instances of one job's Learner, by slot, and one for central evaluation."""
 
     def __init__(self, setup: Mapping[str, Any]) -> None:
         super().__init__(setup)
-        self._built: dict[tuple[int, bool], Learner] = {}
+        self._instances: dict[tuple[int, bool], Learner] = {}
         self._weight_files = _RecordingPaths(setup["places"]["weight_files"])
         self._modules = ProjectModules("" if setup["flower"] else self.folder)  # Flower's own simulation shares them too
-        self._import_draws = ImportDraws()
+        self._import_rng = ImportRngState()
         self._shapes: dict[str, tuple[int, ...]] | None = None
         """Of the initial weights of the first instance."""
 
-    def describe(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
-        """Return, with `count`, the number of examples, and with `first` all that is the same on every node. The Learner must not have trained yet."""
-        learner = self._learner(request)
-        examples = self._examples(learner) if request["count"] else 0
+    def describe(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
+        """Return, with `count`, the number of examples, and with `reference_shapes` all that is the same on every node. The Learner must not have trained yet."""
+        learner = self._get_learner(request)
+        examples = self._count_examples(learner) if request["count"] else 0
         if examples and hasattr(learner, "uses_our_loop") and (check_setup := getattr(learner, "_check_setup", None)):
-            self._call("TorchLearner", partial(check_setup, private=request.get("per_row", False)))
-        facts = {"examples": examples, "declarations": declarations_digest(learner)}
+            self._call_seeded("TorchLearner", partial(check_setup, private=request.get("per_row", False)))
+        description = {"examples": examples, "declarations": declarations_digest(learner)}
         if not request["first"] and self._setup["flower"]:
-            return facts, {}
-        weights = as_arrays("initial_weights", self._call("initial_weights", learner.initial_weights))
+            return description, {}
+        weights = as_arrays("initial_weights", self._call_seeded("initial_weights", learner.initial_weights))
         self._compare_shapes(weights)
         if not request["first"]:
-            return facts, {}
-        buffers, base = self._call("buffers", lambda: sorted(map(str, learner.buffers()))), self._call("base_digest", learner.base_digest)
-        return {**facts, "buffers": buffers, "base": str(base)}, {"weights": weights}
+            return description, {}
+        buffers, base = (
+            self._call_seeded("buffers", lambda: sorted(map(str, learner.buffers()))),
+            self._call_seeded("base_digest", learner.base_digest),
+        )
+        return {**description, "buffers": buffers, "base": str(base)}, {"weights": weights}
 
     def _compare_shapes(self, weights: Arrays) -> None:
         """The coordinator compares the nodes, but the slots of a simulation all live here."""
         shapes = {name: array.shape for name, array in weights.items()}
-        first = self._shapes = self._shapes or shapes
-        if name := next((name for name in (*first, *shapes) if first.get(name) != shapes.get(name)), None):
-            found = f"{name[:80]!r} is {shapes.get(name, 'missing')} here, and {first.get(name, 'missing')} on another node"
+        reference_shapes = self._shapes = self._shapes or shapes
+        if name := next((name for name in (*reference_shapes, *shapes) if reference_shapes.get(name) != shapes.get(name)), None):
+            difference = f"{name[:80]!r} is {shapes.get(name, 'missing')} here, and {reference_shapes.get(name, 'missing')} on another node"
             remedy = "give all nodes the same vocabulary and classes, instead of deriving them from each node's data"
-            text = f"the nodes' Learners share different arrays: {found}; {remedy}"
-            raise Mistake(Problem(text, f"the nodes' Learners share different arrays; {remedy}", text))
+            text = f"the nodes' Learners share different arrays: {difference}; {remedy}"
+            raise InterfaceViolation(Problem(text, f"the nodes' Learners share different arrays; {remedy}", text))
 
-    def train(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
-        learner, setup = self._learner(request), self._setup
+    def train(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
+        learner, setup = self._get_learner(request), self._setup
         seed = round_seed(setup["seed"], request["slot"], request["round"])
-        config, trial = {**setup["config"], **request.get("config", {})}, bool(request["trial_s"])
-        round_ = Round(request["round"], setup["rounds"], config, groups["state"], seed=seed, trial=trial, extras=groups.get("extras", {}))
+        config, is_dry_run = {**setup["config"], **request.get("config", {})}, bool(request["trial_s"])
+        round_ = Round(request["round"], setup["rounds"], config, groups["state"], seed=seed, trial=is_dry_run, extras=groups.get("extras", {}))
 
         def train(seed: int) -> object:
             round_.seed = seed
             return learner.train(groups["weights"], round_)
 
-        began = time.perf_counter()
-        with _at_most(request["trial_s"]):
+        started_at = time.perf_counter()
+        with _time_limit(request["trial_s"]):
             if mechanism := request.get("mechanism"):  # which brings its own secret
-                answer = self._call("train", partial(_with_our_loop(learner).train_privately, mechanism, groups["weights"], round_), seed)
+                returned = self._call_seeded(
+                    "train", partial(_require_built_in_loop(learner).train_privately, mechanism, groups["weights"], round_), seed
+                )
             else:
-                answer = self._call_noisy("train", train, seed)
-            weights, metrics = _pair("train", answer, "(weights, metrics)")
-            values = {"numbers": _numbers("train", metrics), "seconds": (time.perf_counter() - began) / _fraction(round_.fraction)}
+                returned = self._call_with_noise_seed("train", train, seed)
+            weights, metrics = _require_pair("train", returned, "(weights, metrics)")
+            values = {
+                "numbers": _require_metrics("train", metrics),
+                "seconds": (time.perf_counter() - started_at) / _require_fraction(round_.fraction),
+            }
             arrays = {"weights": as_arrays("train", weights), "state": as_arrays("train", round_.state, "round.state")}
             arrays["extras"] = as_arrays("train", round_.extras, "round.extras")
-            return values | ({"examples": self._examples(learner)} if setup["flower"] else {}), arrays
-        return {"seconds": time.perf_counter() - began}, {}
+            return values | ({"examples": self._count_examples(learner)} if setup["flower"] else {}), arrays
+        return {"seconds": time.perf_counter() - started_at}, {}
 
-    def privacy(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
+    def privacy(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         """Return the data sets that the Learner has asked for, and with `per_row` the schedule of its DP-SGD."""
-        learner = self._learner(request)
-        schedule = self._call("DP-SGD", _with_our_loop(learner).poisson_schedule) if request["per_row"] else (1.0, 1)
+        learner = self._get_learner(request)
+        schedule = self._call_seeded("DP-SGD", _require_built_in_loop(learner).poisson_schedule) if request["per_row"] else (1.0, 1)
         return {"schedule": schedule, "data": sorted(learner.context.asked)}, {}
 
-    def evaluate(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
-        learner, began = self._learner(request), time.perf_counter()
-        with _at_most(request["trial_s"]):
-            self._call("restore", lambda: learner.restore(groups["state"]))
+    def evaluate(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
+        learner, started_at = self._get_learner(request), time.perf_counter()
+        with _time_limit(request["trial_s"]):
+            self._call_seeded("restore", lambda: learner.restore(groups["state"]))
             if self._setup.get("secret_seeds"):  # only if the job asks: code that draws its held-out rows here needs the same seed each time
-                answer = self._call_noisy("evaluate", lambda seed: learner.evaluate(groups["weights"]), self._setup["seed"])
+                returned = self._call_with_noise_seed("evaluate", lambda seed: learner.evaluate(groups["weights"]), self._setup["seed"])
             else:
                 protect_flower_noise()
-                answer = self._call("evaluate", lambda: learner.evaluate(groups["weights"]))
-            examples, metrics = _pair("evaluate", answer, "(examples, metrics)")
-            count = _count("evaluate", examples)
-            numbers = {**(_numbers("evaluate", metrics) if count else {}), "examples": float(count)}
-            return {"numbers": numbers, "seconds": time.perf_counter() - began}, {}
-        return {"seconds": time.perf_counter() - began}, {}
+                returned = self._call_seeded("evaluate", lambda: learner.evaluate(groups["weights"]))
+            examples, metrics = _require_pair("evaluate", returned, "(examples, metrics)")
+            count = _require_count("evaluate", examples)
+            op_metrics = {**(_require_metrics("evaluate", metrics) if count else {}), "examples": float(count)}
+            return {"numbers": op_metrics, "seconds": time.perf_counter() - started_at}, {}
+        return {"seconds": time.perf_counter() - started_at}, {}
 
-    def count_correct(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
+    def count_correct(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         """Evaluate under differential privacy."""
-        learner, began = _with_our_loop(self._learner(request)), time.perf_counter()
-        with _at_most(request["trial_s"]):
-            examples, correct = self._call("evaluate", partial(learner.evaluate_privately, groups["weights"]))
-            return {"numbers": {"examples": float(examples), "correct": float(correct)}, "seconds": time.perf_counter() - began}, {}
-        return {"seconds": time.perf_counter() - began}, {}
+        learner, started_at = _require_built_in_loop(self._get_learner(request)), time.perf_counter()
+        with _time_limit(request["trial_s"]):
+            examples, correct = self._call_seeded("evaluate", partial(learner.evaluate_privately, groups["weights"]))
+            return {"numbers": {"examples": float(examples), "correct": float(correct)}, "seconds": time.perf_counter() - started_at}, {}
+        return {"seconds": time.perf_counter() - started_at}, {}
 
-    def opened_weights(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
+    def opened_weights(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         """Return the names of the weights whose paths the code has asked for."""
-        return {"names": sorted(self._weight_files.asked)}, {}
+        return {"names": sorted(self._weight_files.requested_names)}, {}
 
-    def forget(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
+    def forget(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         """Drop an instance, so that a trial leaves no trace in it."""
-        self._built.pop((request["slot"], request["central"]), None)
+        self._instances.pop((request["slot"], request["central"]), None)
         gc.collect()
         return {}, {}
 
-    def function(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
-        learner, (module, _, name) = self._learner(request), request["function"].partition(":")
-        arrays, value = self._call(name, lambda: getattr(import_module(module), name)(learner, groups["arrays"], **request["arguments"]))
+    def function(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
+        learner, (module, _, name) = self._get_learner(request), request["function"].partition(":")
+        arrays, value = self._call_seeded(name, lambda: getattr(import_module(module), name)(learner, groups["arrays"], **request["arguments"]))
         return {"value": value}, {"arrays": as_arrays(name, arrays)}
 
-    def _examples(self, learner: Learner) -> int:
+    def _count_examples(self, learner: Learner) -> int:
         if self._setup["flower"]:  # a client trains to find it out
-            return _count("num_examples", self._call_noisy("num_examples", lambda seed: learner.num_examples(), self._setup["seed"]))
-        return _count("num_examples", self._call("num_examples", learner.num_examples))
+            return _require_count(
+                "num_examples", self._call_with_noise_seed("num_examples", lambda seed: learner.num_examples(), self._setup["seed"])
+            )
+        return _require_count("num_examples", self._call_seeded("num_examples", learner.num_examples))
 
-    def _learner(self, request: Mapping[str, Any]) -> Learner:
+    def _get_learner(self, request: Mapping[str, Any]) -> Learner:
         key = (request["slot"], request["central"])
         self._modules.switch_to(key)
-        if key not in self._built:
+        if key not in self._instances:
             try:
-                with self._import_draws.repeated():
-                    factory = self._factory()
+                with self._import_rng.replay():
+                    factory = self._load_factory()
             except Exception:  # an import may register something that a library takes only once
-                if not self._modules.share():
+                if not self._modules.fall_back_to_shared():
                     raise
                 warn(public("the project cannot be imported twice, so the Learners of one process share its globals; keep no data in them"))
-                factory = self._factory()
-            self._built[key] = self._build(factory, request)
-        return self._built[key]
+                factory = self._load_factory()
+            self._instances[key] = self._build(factory, request)
+        return self._instances[key]
 
-    def _factory(self) -> Callable[..., Any]:
+    def _load_factory(self) -> Callable[..., Any]:
         if not self._setup["flower"]:
-            factory: Callable[..., Any] = self._imported(self._setup["reference"])
+            factory: Callable[..., Any] = self._import_reference(self._setup["reference"])
             return factory
-        self.doing = "importing Flower"  # before the app, whose own imports would fail with a release that is too old
+        self.current_activity = "importing Flower"  # before the app, whose own imports would fail with a release that is too old
         from fog_learning.training.flower.client import FlowerLearner
 
-        found = self._imported(self._setup["reference"])
-        return lambda context, **arguments: FlowerLearner(context, found, arguments, self._setup["config"], self._setup["project"])
+        flower_client = self._import_reference(self._setup["reference"])
+        return lambda context, **arguments: FlowerLearner(context, flower_client, arguments, self._setup["config"], self._setup["project"])
 
     def _build(self, factory: Callable[..., Any], request: Mapping[str, Any]) -> Learner:
         setup = self._setup
-        places = {**setup["places"], "weight_files": self._weight_files}
-        context = Context(request["slot"], request["slots"], setup["seed"], _device(setup["device"]), request["central"], **places)
-        self.doing = setup["reference"]
+        path_settings = {**setup["places"], "weight_files": self._weight_files}
+        context = Context(request["slot"], request["slots"], setup["seed"], _resolve_device(setup["device"]), request["central"], **path_settings)
+        self.current_activity = setup["reference"]
         learner = build_learner(factory, context, setup["arguments"])
-        if _device(setup["device"]) != context.device:  # the factory has imported torch
+        if _resolve_device(setup["device"]) != context.device:  # the factory has imported torch
             return self._build(factory, request)
         return learner
 
@@ -286,45 +298,45 @@ def build_learner(factory: Callable[..., Any], context: Context, arguments: Mapp
         return build_learner(factory, context, arguments)
     if not isinstance(learner, Learner):
         name = getattr(factory, "__name__", "learner.import")
-        raise Mistake(public(f"{name} gave a {type(learner).__name__}; it must be a subclass of foglearn.Learner, or return one"))
+        raise InterfaceViolation(public(f"{name} gave a {type(learner).__name__}; it must be a subclass of foglearn.Learner, or return one"))
     vars(learner).setdefault("context", context)
     return learner
 
 
-def _with_our_loop(learner: Any) -> Any:
+def _require_built_in_loop(learner: Any) -> Any:
     if not getattr(learner, "uses_our_loop", False):
-        raise Mistake(
+        raise InterfaceViolation(
             f"privacy.dp: this {type(learner).__name__} runs its own training loop, which the node cannot make private; use "
             "TorchLearner(loss=…, optimizer=…) without a training function, a job with `model:`, or unit: node"
         )
     return learner
 
 
-def _device(wanted: str) -> str:
+def _resolve_device(requested: str) -> str:
     if (torch := sys.modules.get("torch")) is None:
-        return "cuda" if wanted == "cuda" else "cpu"
-    if (problem := gpu_problem(torch, wanted)) is not None:
-        if wanted == "cuda":
-            raise Mistake(public(problem))
+        return "cuda" if requested == "cuda" else "cpu"
+    if (problem := gpu_problem(torch, requested)) is not None:
+        if requested == "cuda":
+            raise InterfaceViolation(public(problem))
         warn(public(problem))
-    return "cuda" if uses_gpu(torch, wanted) else "cpu"
+    return "cuda" if uses_gpu(torch, requested) else "cpu"
 
 
 @contextlib.contextmanager
-def _at_most(seconds: float) -> Iterator[None]:
+def _time_limit(seconds: float) -> Iterator[None]:
     """Leave the block after so many seconds; 0: no limit."""
 
-    def interrupt(number: int, frame: FrameType | None) -> None:
+    def interrupt(signal_number: int, frame: FrameType | None) -> None:
         # An import that is cut off leaves broken modules behind, and torch imports much when the first optimiser is built.
         if not any(each.f_code.co_filename.startswith("<frozen importlib") for each, _ in traceback.walk_stack(frame)):
-            raise _TrialOver
+            raise _DryRunTimeout
         signal.setitimer(signal.ITIMER_REAL, 0.1)
 
     if not seconds:
         yield
         return
     signal.signal(signal.SIGALRM, interrupt)
-    with contextlib.suppress(_TrialOver):
+    with contextlib.suppress(_DryRunTimeout):
         signal.setitimer(signal.ITIMER_REAL, seconds)
         try:
             yield
@@ -332,124 +344,134 @@ def _at_most(seconds: float) -> Iterator[None]:
             signal.setitimer(signal.ITIMER_REAL, 0)
 
 
-def _pair(call: str, answer: object, wanted: str) -> tuple[Any, Any]:
-    if not isinstance(answer, tuple | list) or len(answer) != 2:
-        found = f"{len(answer)} values" if isinstance(answer, tuple | list) else "None" if answer is None else f"a {type(answer).__name__}"
-        raise Mistake(public(f"{call} returned {found}; return {wanted}"))
-    return answer[0], answer[1]
+def _require_pair(method_name: str, returned: object, expected: str) -> tuple[Any, Any]:
+    if not isinstance(returned, tuple | list) or len(returned) != 2:
+        actual = f"{len(returned)} values" if isinstance(returned, tuple | list) else "None" if returned is None else f"a {type(returned).__name__}"
+        raise InterfaceViolation(public(f"{method_name} returned {actual}; return {expected}"))
+    return returned[0], returned[1]
 
 
-def _count(call: str, value: Any) -> int:
+def _require_count(method_name: str, value: Any) -> int:
     with contextlib.suppress(TypeError):
-        if 0 <= (count := operator.index(value)) <= MOST_EXAMPLES:
+        if 0 <= (count := operator.index(value)) <= MAX_EXAMPLES:
             return count
-    rest = f"as the number of examples; expected a whole number from 0 to {MOST_EXAMPLES}"
-    raise Mistake(Problem(f"{call} returned {repr(value)[:40]} {rest}", f"{call} returned a {type(value).__name__} {rest}"))
+    expectation = f"as the number of examples; expected a whole number from 0 to {MAX_EXAMPLES}"
+    raise InterfaceViolation(
+        Problem(f"{method_name} returned {repr(value)[:40]} {expectation}", f"{method_name} returned a {type(value).__name__} {expectation}")
+    )
 
 
-def _fraction(value: object) -> float:
+def _require_fraction(value: object) -> float:
     if not isinstance(value, int | float) or not 1e-9 <= value <= 1:
-        raise Mistake(f"train set round.fraction to {repr(value)[:40]}; expected a number above 0, at most 1")
+        raise InterfaceViolation(f"train set round.fraction to {repr(value)[:40]}; expected a number above 0, at most 1")
     return value
 
 
-def _numbers(call: str, metrics: object) -> dict[str, float]:
+def _require_metrics(method_name: str, metrics: object) -> dict[str, float]:
     try:
-        return as_numbers(metrics, training=call == "train")
+        return to_op_metrics(metrics, training=method_name == "train")
     except ValueError as error:
-        text = f"{call} returned {error}"
-        raise Mistake(Problem(text, f"{call} returned metrics that are not finite numbers by name", without_values(text))) from None
+        text = f"{method_name} returned {error}"
+        raise InterfaceViolation(Problem(text, f"{method_name} returned metrics that are not finite numbers by name", without_values(text))) from None
 
 
-def as_arrays(call: str, value: object, what: str = "weights") -> Arrays:
+def as_arrays(method_name: str, value: object, what: str = "weights") -> Arrays:
     """Numpy arrays of what may also be torch tensors or plain numbers."""
     if not isinstance(value, Mapping):
-        raise Mistake(public(f"{call} gave a {type(value).__name__} as {what}; expected a dict of numpy arrays by name"))
+        raise InterfaceViolation(public(f"{method_name} gave a {type(value).__name__} as {what}; expected a dict of numpy arrays by name"))
     arrays = {}
-    for name, each in value.items():
+    for name, tensor in value.items():
         if not isinstance(name, str) or not name.isprintable() or not name or name.startswith(("#", "z/", "__metadata__")):
-            raise Mistake(f"{call} gave {repr(name)[:80]} as a name in {what}; use printable text that begins neither with # nor with z/")
+            raise InterfaceViolation(
+                f"{method_name} gave {repr(name)[:80]} as a name in {what}; use printable text that begins neither with # nor with z/"
+            )
         try:
-            array = np.asarray(each.detach().cpu() if hasattr(each, "detach") else each)
+            array = np.asarray(tensor.detach().cpu() if hasattr(tensor, "detach") else tensor)
         except (TypeError, ValueError, RuntimeError):
             array = np.asarray(None)
         if array.dtype.kind not in "fiub" or array.dtype.itemsize > 8:
-            kind = getattr(each, "dtype", type(each).__name__)
-            grows = f". {GROWING}" if isinstance(each, bytes) or hasattr(each, "fit") else ""
-            raise Mistake(
-                public(f"{call} gave {kind} as {name!r} in {what}; expected an array of float16, float32, float64, integers or booleans{grows}")
+            kind = getattr(tensor, "dtype", type(tensor).__name__)
+            growth_hint = f". {GROWING_MODELS_HINT}" if isinstance(tensor, bytes) or hasattr(tensor, "fit") else ""
+            raise InterfaceViolation(
+                public(
+                    f"{method_name} gave {kind} as {name!r} in {what}; expected an array of float16, float32, float64, integers or booleans{growth_hint}"
+                )
             )
         arrays[name] = array.astype(array.dtype.newbyteorder("<"), copy=False)
     return arrays
 
 
-def _report(error: BaseException, code: Code) -> Problem:
+def _describe_error(error: BaseException, code_host: UserCodeHost) -> Problem:
     """One line about the error, with the last line of the user's code on the way to it."""
-    if isinstance(error, Mistake):
+    if isinstance(error, InterfaceViolation):
         return as_problem(error.args[0])
-    trace, folder = traceback.TracebackException.from_exception(error), code.folder
-    own = [frame for frame in trace.stack if folder and is_own_file(frame.filename, folder)]
-    del trace.stack[: trace.stack.index(own[0]) if own else 0]
-    ours = isinstance(error, FogError) and own[-1:] != trace.stack[-1:]
-    stack = trace.stack.format() if own else []
-    sys.stderr.writelines([*stack, f"{problem_of(error).unsealed}\n"] if ours else trace.format())  # a log travels unsealed
-    place = f" ({Path(own[-1].filename).name}:{own[-1].lineno}: {(own[-1].line or '')[:120]})" if own else ""
+    trace, folder = traceback.TracebackException.from_exception(error), code_host.folder
+    user_frames = [frame for frame in trace.stack if folder and is_user_file(frame.filename, folder)]
+    del trace.stack[: trace.stack.index(user_frames[0]) if user_frames else 0]
+    raised_by_foglearn = isinstance(error, FogError) and user_frames[-1:] != trace.stack[-1:]
+    stack = trace.stack.format() if user_frames else []
+    sys.stderr.writelines([*stack, f"{problem_of(error).unsealed}\n"] if raised_by_foglearn else trace.format())  # a log travels unsealed
+    location = f" ({Path(user_frames[-1].filename).name}:{user_frames[-1].lineno}: {(user_frames[-1].line or '')[:120]})" if user_frames else ""
     if isinstance(error, ModuleNotFoundError) and error.name:
-        return public(f"Python package {error.name} is not installed{place}; install it for {sys.executable}")
+        return public(f"Python package {error.name} is not installed{location}; install it for {sys.executable}")
     if isinstance(error, SystemExit):
-        text = f"{code.doing} called exit({error.code!r}){place}"
-        return public(text) if isinstance(error.code, int) and 0 <= error.code < 256 else Problem(text, f"{code.doing} called exit{place}")
+        text = f"{code_host.current_activity} called exit({error.code!r}){location}"
+        return (
+            public(text)
+            if isinstance(error.code, int) and 0 <= error.code < 256
+            else Problem(text, f"{code_host.current_activity} called exit{location}")
+        )
     if isinstance(error, FogError):
-        problem = problem_of(error) if ours else Problem(str(error), type(error).__name__)  # a user's text may quote anything
-        return framed(f"{code.doing}: ", _one_line(problem), place)
+        problem = problem_of(error) if raised_by_foglearn else Problem(str(error), type(error).__name__)  # a user's text may quote anything
+        return wrap_problem(f"{code_host.current_activity}: ", _one_line(problem), location)
     wrong_arguments = isinstance(error, TypeError) and trace.stack[-1].name == build_learner.__name__
-    about_code = wrong_arguments or (isinstance(error, SyntaxError) and is_own_file(error.filename or "", folder))
-    problem = named_problem_of(error)
+    about_code = wrong_arguments or (isinstance(error, SyntaxError) and is_user_file(error.filename or "", folder))
+    problem = problem_with_type_name(error)
     if isinstance(error, ValueError) and "num_samples=0" in str(error):
-        place += "; a DataLoader cannot shuffle an empty data set, so write shuffle=len(dataset) > 0, and the job trains without this node"
-    return framed(f"{code.doing} raised ", _one_line(public(str(problem)) if about_code else problem), place)
+        location += "; a DataLoader cannot shuffle an empty data set, so write shuffle=len(dataset) > 0, and the job trains without this node"
+    return wrap_problem(f"{code_host.current_activity} raised ", _one_line(public(str(problem)) if about_code else problem), location)
 
 
-def _forms(problem: Problem) -> list[str]:
+def _problem_texts(problem: Problem) -> list[str]:
     return [str(problem), problem.public, problem.unsealed]
 
 
 def _one_line(problem: Problem) -> Problem:
-    return Problem(*(" ".join(form.split())[:LONGEST_TEXT] for form in (problem, problem.public, problem.unsealed)))
+    return Problem(*(" ".join(form.split())[:MAX_ERROR_CHARS] for form in (problem, problem.public, problem.unsealed)))
 
 
-def _usage() -> dict[str, float]:
+def _resource_usage() -> dict[str, float]:
     """CPU seconds of this process and its finished children, and its peak memory in bytes."""
-    own, children = resource.getrusage(resource.RUSAGE_SELF), resource.getrusage(resource.RUSAGE_CHILDREN)
-    peak = own.ru_maxrss
+    process_usage, children = resource.getrusage(resource.RUSAGE_SELF), resource.getrusage(resource.RUSAGE_CHILDREN)
+    peak = process_usage.ru_maxrss
     with contextlib.suppress(OSError), open("/proc/self/status") as file:  # on Linux ru_maxrss begins with the parent's
         peak = next((1024 * int(line.split()[1]) for line in file if line.startswith("VmHWM:")), 1024 * peak)
-    return {"cpu_s": own.ru_utime + own.ru_stime + children.ru_utime + children.ru_stime, "peak_bytes": peak}
+    return {"cpu_s": process_usage.ru_utime + process_usage.ru_stime + children.ru_utime + children.ru_stime, "peak_bytes": peak}
 
 
-def main(open_code: Callable[[Mapping[str, Any]], Code], parent: int, socket_fd: int, stack_fd: int) -> None:
+def main(open_host: Callable[[Mapping[str, Any]], UserCodeHost], parent_pid: int, socket_fd: int, stack_fd: int) -> None:
     """Answer requests until the worker closes the socket. stack_fd gets the stack on a crash, and on SIGUSR1."""
-    die_with_parent(parent)
-    go_first()
+    die_with_parent(parent_pid)
+    raise_oom_score()
     faulthandler.enable(stack_fd, all_threads=False)
     faulthandler.register(signal.SIGUSR1, stack_fd, all_threads=True)
-    sock, me = socket.socket(fileno=socket_fd), os.getpid()
+    sock, original_pid = socket.socket(fileno=socket_fd), os.getpid()
     sock.set_inheritable(False)
     with contextlib.suppress(EOFError, ConnectionError):
-        code = open_code(pipe.receive(sock)[0])
+        code_host = open_host(pipe.receive(sock)[0])
         while True:
             request, groups = pipe.receive(sock)
             try:
-                values, groups = getattr(code, request["call"])(request, groups)
+                values, groups = getattr(code_host, request["call"])(request, groups)
             except _SeedWasPublic:
                 values, groups = {"seed_was_public": True}, {}
             except BaseException as error:
-                problem = _report(error, code)
-                values, groups = {"error": _forms(problem)}, {}
-            if os.getpid() != me:  # the user's code has forked
+                problem = _describe_error(error, code_host)
+                values, groups = {"error": _problem_texts(problem)}, {}
+            if os.getpid() != original_pid:  # the user's code has forked
                 break
-            values["warnings"] = [*map(_forms, take_warnings())]
+            values["warnings"] = [*map(_problem_texts, take_warnings())]
             values["libraries"] = imported_libraries()
-            pipe.send(sock, {**values, **_usage(), "folder": code.folder, "secret_seeds": code.secret_seeds}, groups)
+            pipe.send(sock, {**values, **_resource_usage(), "folder": code_host.folder, "secret_seeds": code_host.secret_seeds}, groups)
             del groups
     os._exit(0)

@@ -11,12 +11,12 @@ from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
 from typing import Any
 
-OLDEST_PYTHON = (3, 10)
-UNFIT = "unfit interpreter: "
+MIN_PYTHON = (3, 10)
+BAD_INTERPRETER_PREFIX = "unfit interpreter: "
 """Begins the text in STACK_FD if the interpreter cannot run the process."""
 
 
-class _Packages:
+class _PackageFinder:
     def __init__(self, folders: "dict[str, str]") -> None:
         self._folders = folders
 
@@ -25,31 +25,31 @@ class _Packages:
 
 
 def _interpreter_problem() -> "str | None":
-    if sys.version_info < OLDEST_PYTHON:
-        found, oldest = (".".join(map(str, version[:2])) for version in (sys.version_info, OLDEST_PYTHON))
-        return f"is Python {found}; use {oldest} or newer"
+    if sys.version_info < MIN_PYTHON:
+        found, minimum = (".".join(map(str, version[:2])) for version in (sys.version_info, MIN_PYTHON))
+        return f"is Python {found}; use {minimum} or newer"
     return "has no numpy; install it there" if find_spec("numpy") is None else None
 
 
-def _run(packages: str, parent: int, socket_fd: int, stack_fd: int) -> None:
+def _run(packages: str, parent_pid: int, socket_fd: int, stack_fd: int) -> None:
     if sys.path[0] == os.path.dirname(os.path.realpath(__file__)):  # 3.10 ignores PYTHONSAFEPATH, and our metrics.py would hide a library's
         del sys.path[0]
     problem = _interpreter_problem()
     if problem is not None:
-        os.write(stack_fd, (UNFIT + problem).encode())
+        os.write(stack_fd, (BAD_INTERPRETER_PREFIX + problem).encode())
         sys.exit(1)
-    sys.meta_path.insert(0, _Packages(json.loads(packages)))
+    sys.meta_path.insert(0, _PackageFinder(json.loads(packages)))
     from fog_learning.training.process import breakpoints, child
 
-    def open_code(setup: Any) -> child.Code:
+    def open_host(setup: Any) -> child.UserCodeHost:
         breakpoints.install(socket_fd, setup["terminal"])
         if setup["section"] == "strategy":
-            from fog_learning.training.process.strategy_child import StrategyCode
+            from fog_learning.training.process.strategy_child import StrategyHost
 
-            return StrategyCode(setup)
-        return child.Learners(setup)
+            return StrategyHost(setup)
+        return child.LearnerHost(setup)
 
-    child.main(open_code, parent, socket_fd, stack_fd)
+    child.main(open_host, parent_pid, socket_fd, stack_fd)
 
 
 if __name__ == "__main__":

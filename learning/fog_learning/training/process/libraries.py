@@ -16,7 +16,7 @@ from functools import cache, lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
-OURS: Final = ("fog_common", "fog_learning", "foglearn")
+FOGLEARN_PACKAGES: Final = ("fog_common", "fog_learning", "foglearn")
 _METADATA_FOLDER: Final = re.compile(r"([^-]+)-([^-]+)(-py[\d.]+)?\.(dist|egg)-info")
 
 
@@ -36,7 +36,7 @@ def _versions(module_count: int) -> dict[str, str]:
     """module_count: only renews the cache."""
     versions = {"python": platform.python_version()}
     for module, _ in Counter(name.partition(".")[0] for name in list(sys.modules)).most_common():
-        is_library = module not in sys.stdlib_module_names and module not in OURS and not module.startswith("_")
+        is_library = module not in sys.stdlib_module_names and module not in FOGLEARN_PACKAGES and not module.startswith("_")
         if is_library and (package := _package_of(module)) is not None:
             versions.setdefault(package.name, package.version)
     return versions
@@ -50,26 +50,26 @@ def _package_of(module: str) -> _Package | None:
     except (AttributeError, KeyError, TypeError):  # a namespace, or an object that stands for a module
         return None
     installed = file.parent if file.stem == "__init__" else file
-    beside = _packages_in(str(installed.parent))
-    if (named := next((package for package in beside if package.name == _normalised(module)), None)) is not None:
-        return named
-    return next((package for package in beside if installed.name in _top_level(package) or module in _top_level(package)), None)
+    sibling_packages = _packages_in(str(installed.parent))
+    if (same_name_package := next((package for package in sibling_packages if package.name == _normalise_name(module)), None)) is not None:
+        return same_name_package
+    return next((package for package in sibling_packages if installed.name in _top_level_names(package) or module in _top_level_names(package)), None)
 
 
 @cache
 def _packages_in(folder: str) -> list[_Package]:
-    return sorted(_listed(folder))
+    return sorted(_scan_packages(folder))
 
 
-def _listed(folder: str) -> Iterator[_Package]:
+def _scan_packages(folder: str) -> Iterator[_Package]:
     with contextlib.suppress(OSError):
         for name in os.listdir(folder):
             if found := _METADATA_FOLDER.fullmatch(name):
-                yield _Package(_normalised(found[1]), found[2], Path(folder, name))
+                yield _Package(_normalise_name(found[1]), found[2], Path(folder, name))
 
 
 @cache
-def _top_level(package: _Package) -> frozenset[str]:
+def _top_level_names(package: _Package) -> frozenset[str]:
     """Return the names of the modules, files or folders that a package has installed."""
     for listing in ("top_level.txt", "RECORD"):
         with contextlib.suppress(OSError):
@@ -77,5 +77,5 @@ def _top_level(package: _Package) -> frozenset[str]:
     return frozenset()
 
 
-def _normalised(name: str) -> str:
+def _normalise_name(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()

@@ -27,81 +27,81 @@ from fog_common.system import child_process as children
 from fog_common.wire.data.inputs import valid_libraries
 from fog_common.wire.text import printable
 from fog_learning.job.learner import LearnerSection
-from fog_learning.models import is_allowed
+from fog_learning.models import is_factory_allowed
 from fog_learning.training.learner import Arrays
 from fog_learning.training.process import launch, pipe, terminal
-from fog_learning.training.process.project_modules import is_own_file
-from fog_learning.training.throttling import is_slowed, rest_if_asked
+from fog_learning.training.process.project_modules import is_user_file
+from fog_learning.training.throttling import is_throttled, pause_if_throttled
 
-MOST_LINES: Final = 200
-LONGEST_LINE: Final = 500
+MAX_LINES_PER_CALL: Final = 200
+MAX_LINE_CHARS: Final = 500
 """Characters."""
-FLOOD_BYTES: Final = 1_000_000
+THROTTLE_AFTER_BYTES: Final = 1_000_000
 """Of one call. Beyond them the pipe is read slowly, so that printing without end does not keep the worker busy."""
 
 
-class Output:
+class OutputForwarder:
     """Reads a pipe to its end, on a thread of its own, and logs each line after `label`."""
 
     def __init__(self, fd: int, label: str) -> None:
         self._fd, self._label = fd, label
-        self._lines = self._bytes = 0
-        self.last = ""
+        self._line_count = self._byte_count = 0
+        self.last_line = ""
         """The newest line."""
-        self._reading = threading.Lock()
-        self._rest, self._ended = b"", False
+        self._read_lock = threading.Lock()
+        self._partial_line, self._ended = b"", False
         self._thread = threading.Thread(target=self._read, name="learner-output", daemon=True)
         self._thread.start()
 
     def begin_call(self) -> None:
-        self._lines = self._bytes = 0
+        self._line_count = self._byte_count = 0
 
     def finish(self) -> None:
         """Wait briefly for the last lines of a process that has ended."""
         self._thread.join(1.0)
 
-    def catch_up(self) -> None:
+    def drain(self) -> None:
         """Log the lines that are in the pipe now. Any thread may call it, as before a debugger's prompt."""
-        with self._reading:
-            if self._ended or not _readable(self._fd, 0.0):
+        with self._read_lock:
+            if self._ended or not _is_readable(self._fd, 0.0):
                 return
             chunk = os.read(self._fd, 1 << 16)
-            *lines, rest = (self._rest + chunk).split(b"\n")
-            self._rest, self._ended = rest[-4 * LONGEST_LINE :], not chunk
-            for line in lines if self._lines <= MOST_LINES else lines[-1:]:
-                self._pass_on(line)
-            self._bytes += len(chunk)
+            *lines, partial_line = (self._partial_line + chunk).split(b"\n")
+            self._partial_line, self._ended = partial_line[-4 * MAX_LINE_CHARS :], not chunk
+            for line in lines if self._line_count <= MAX_LINES_PER_CALL else lines[-1:]:
+                self._log_line(line)
+            self._byte_count += len(chunk)
 
     def _read(self) -> None:
         while not self._ended:
-            _readable(self._fd, None)
-            self.catch_up()
-            if self._bytes > FLOOD_BYTES:
+            _is_readable(self._fd, None)
+            self.drain()
+            if self._byte_count > THROTTLE_AFTER_BYTES:
                 time.sleep(0.01)
-        self._pass_on(self._rest)
+        self._log_line(self._partial_line)
         os.close(self._fd)
 
-    def _pass_on(self, line: bytes) -> None:
-        shown = line.rstrip(b"\r").rpartition(b"\r")[2]  # of a progress bar, its last state
-        if not (text := printable(shown[: 4 * LONGEST_LINE].decode(errors="replace"), LONGEST_LINE)).strip():
+    def _log_line(self, line: bytes) -> None:
+        visible_text = line.rstrip(b"\r").rpartition(b"\r")[2]  # of a progress bar, its last state
+        if not (text := printable(visible_text[: 4 * MAX_LINE_CHARS].decode(errors="replace"), MAX_LINE_CHARS)).strip():
             return
-        self.last, self._lines = text, self._lines + 1
-        if self._lines <= MOST_LINES:
+        self.last_line, self._line_count = text, self._line_count + 1
+        if self._line_count <= MAX_LINES_PER_CALL:
             sys.stderr.write(f"{self._label}: {text}\n")
-        elif self._lines == MOST_LINES + 1:
-            sys.stderr.write(f"{self._label}: more than {MOST_LINES} lines in one call; the rest is left out\n")
+        elif self._line_count == MAX_LINES_PER_CALL + 1:
+            sys.stderr.write(f"{self._label}: more than {MAX_LINES_PER_CALL} lines in one call; the rest is left out\n")
 
 
-BUILT_IN: Final = "foglearn:SupervisedLearner"
-PYTHON: Final = "FOGLEARN_PYTHON"
+BUILT_IN_LEARNER: Final = "foglearn:SupervisedLearner"
+PYTHON_ENV_VAR: Final = "FOGLEARN_PYTHON"
 """Variable of the environment that names another interpreter for Learners and Strategies."""
-_NAMED: Final = ("train", "evaluate", "configure", "aggregate")
+_USER_METHOD_REQUESTS: Final = ("train", "evaluate", "configure", "aggregate")
 """Requests that are named after the user's method."""
-_THREADS: Final = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
-_QUIET: Final = {"FLWR_TELEMETRY_ENABLED": "0", "HF_HUB_DISABLE_TELEMETRY": "1"}
+_THREAD_ENV_VARS: Final = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
+_NO_TELEMETRY_ENV: Final = {"FLWR_TELEMETRY_ENABLED": "0", "HF_HUB_DISABLE_TELEMETRY": "1"}
 
 
-class CodeProcess:
+class UserCodeProcess:
     """Starts with the first request, and again after it has crashed or was killed. One request at a time.
 
     section: of the job, whose code it runs. setup: for the class in the child that answers.
@@ -117,10 +117,10 @@ class CodeProcess:
         timeout_s: float,
     ) -> None:
         self._section, self._title = section, f"the {section.capitalize()}"
-        self._folder = _absolute(str(project or ""))
+        self._folder = _absolute_path(str(project or ""))
         """Of the user's code; of installed code the process tells it."""
         self._setup: dict[str, Any] = {**setup, "section": section, "project": self._folder}
-        self._python, self._threads, self._timeout_s = env.get(PYTHON) or sys.executable, threads, timeout_s
+        self._python, self._threads, self._timeout_s = env.get(PYTHON_ENV_VAR) or sys.executable, threads, timeout_s
         self._child: _Child | None = None
         self.peak_bytes = 0
         """Memory of the process so far."""
@@ -131,103 +131,105 @@ class CodeProcess:
         self.secret_seeds = False
         """The code adds privacy noise of its own, so its random numbers do not follow from the job's seed."""
 
-    def request(self, name: str, groups: Mapping[str, Arrays] | None = None, **values: Any) -> pipe.Message:
+    def request(self, name: str, groups: Mapping[str, Arrays] | None = None, **values: Any) -> pipe.PipeMessage:
         """Run a method of the class in the child. OpError, for a person, whatever the user's code does wrong."""
-        child = self._running()
+        child = self._ensure_running()
         child.output.begin_call()
         try:
             pipe.send(child.socket, {"call": name, **values}, groups or {})
-            answer, arrays = self._receive(child, name, values)
+            reply, arrays = self._receive(child, name, values)
         except TimeoutError:
             child.process.send_signal(signal.SIGUSR1)
-            place = self._place(child.stack(wait_s=1.0))
+            location = self._user_code_location(child.read_stack_dump(wait_s=1.0))
             self.close()
-            what = name if name in _NAMED else self._title
+            subject = name if name in _USER_METHOD_REQUESTS else self._title
             raise OpError(
-                public(f"{what} did not return within {self._timeout_s:g} s{place}; raise {self._section}.timeout_s if it needs longer")
+                public(f"{subject} did not return within {self._timeout_s:g} s{location}; raise {self._section}.timeout_s if it needs longer")
             ) from None
         except (EOFError, OSError):
-            raise OpError(self._crash(child, name)) from None
+            raise OpError(self._describe_crash(child, name)) from None
         except BaseException:  # such as Ctrl-C: the answer would be taken for that of the next call
             self.close()
             raise
-        children.add_cpu(answer["cpu_s"] - child.cpu_s)
-        child.cpu_s, self.peak_bytes = answer["cpu_s"], max(self.peak_bytes, answer["peak_bytes"])
-        self._folder, self.warnings = answer["folder"], [Problem(*forms) for forms in answer["warnings"]]
-        if answer["libraries"].keys() - self.libraries.keys():
-            self.libraries = valid_libraries({"foglearn": version(), **answer["libraries"], **self.libraries})
-        if "error" in answer:
-            raise OpError(Problem(*answer["error"]))
-        if not self.secret_seeds and (answer["secret_seeds"] or "seed_was_public" in answer):
+        children.add_child_cpu_time(reply["cpu_s"] - child.cpu_s)
+        child.cpu_s, self.peak_bytes = reply["cpu_s"], max(self.peak_bytes, reply["peak_bytes"])
+        self._folder, self.warnings = reply["folder"], [Problem(*texts) for texts in reply["warnings"]]
+        if reply["libraries"].keys() - self.libraries.keys():
+            self.libraries = valid_libraries({"foglearn": version(), **reply["libraries"], **self.libraries})
+        if "error" in reply:
+            raise OpError(Problem(*reply["error"]))
+        if not self.secret_seeds and (reply["secret_seeds"] or "seed_was_public" in reply):
             self.secret_seeds = self._setup["adds_noise"] = True
             sys.stderr.write(f"{self._section}: this code may add privacy noise, so it gets secret seeds and its results are not repeatable\n")
-        if "seed_was_public" in answer:  # the result could be stripped of its noise, so it ends with its process
+        if "seed_was_public" in reply:  # the result could be stripped of its noise, so it ends with its process
             self.close()
             return self.request(name, groups, **values)
-        return answer, arrays
+        return reply, arrays
 
     def close(self) -> None:
         """End the process, and all that it has started."""
         if self._child is not None:
-            self._child.end()
+            self._child.terminate()
             self._child = None
 
-    def _receive(self, child: _Child, call: str, values: Mapping[str, Any]) -> pipe.Message:
+    def _receive(self, child: _Child, call: str, values: Mapping[str, Any]) -> pipe.PipeMessage:
         """Wait for the answer to a request, and meanwhile serve a debugger. KeyboardInterrupt if its user quits."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         child.wait_for_answer(self._timeout_s)
-        answer, arrays = pipe.receive(child.socket)
-        if "debugger" not in answer:
-            return answer, arrays
+        reply, arrays = pipe.receive(child.socket)
+        if "debugger" not in reply:
+            return reply, arrays
         heading, prompt_s = f"{self._title} has stopped{_call_text(call, values)}; c continues, q ends the simulation\n", 0.0
-        while "debugger" in answer:
-            if answer["debugger"] is None:
+        while "debugger" in reply:
+            if reply["debugger"] is None:
                 raise KeyboardInterrupt
-            child.output.catch_up()
+            child.output.drain()
             child.output.begin_call()
-            asked = time.monotonic()
-            line = terminal.read_command(heading + answer["debugger"])
-            heading, prompt_s = "", prompt_s + time.monotonic() - asked
+            prompted_at = time.monotonic()
+            line = terminal.read_command(heading + reply["debugger"])
+            heading, prompt_s = "", prompt_s + time.monotonic() - prompted_at
             pipe.send(child.socket, {"line": line}, {})
             child.wait_for_answer(math.inf)
-            answer, arrays = pipe.receive(child.socket)
-        if "seconds" in answer:  # the simulator takes them for the time that the code needs
-            answer["seconds"] *= 1 - prompt_s / (time.monotonic() - began)
-        return answer, arrays
+            reply, arrays = pipe.receive(child.socket)
+        if "seconds" in reply:  # the simulator takes them for the time that the code needs
+            reply["seconds"] *= 1 - prompt_s / (time.monotonic() - started_at)
+        return reply, arrays
 
-    def _running(self) -> _Child:
+    def _ensure_running(self) -> _Child:
         if self._child is None or self._child.process.poll() is not None:
             self.close()
             try:
                 self._child = _Child(self._python, self._threads, self._timeout_s, self._section)
             except OSError as error:
-                raise OpError(public(f"{self._title}'s interpreter {self._python} cannot be started: {error.strerror}; check ${PYTHON}")) from None
+                raise OpError(
+                    public(f"{self._title}'s interpreter {self._python} cannot be started: {error.strerror}; check ${PYTHON_ENV_VAR}")
+                ) from None
             with contextlib.suppress(OSError):  # the call finds out why the process has ended
                 pipe.send(self._child.socket, {**self._setup, "terminal": terminal.has_terminal()}, {})
         return self._child
 
-    def _crash(self, child: _Child, call: str) -> Problem:
+    def _describe_crash(self, child: _Child, call: str) -> Problem:
         with contextlib.suppress(subprocess.TimeoutExpired):
             child.process.wait(1.0)
-        stack = child.stack()
+        stack = child.read_stack_dump()
         self.close()
-        if stack.startswith(launch.UNFIT):
-            return public(f"{self._title}'s interpreter {self._python} (${PYTHON}) {stack.removeprefix(launch.UNFIT)}")
-        place = self._place(stack)
-        code, when = child.process.returncode, f" in {call}" if call in _NAMED else ""
-        how = f"exited with code {code}" if code >= 0 else f"was ended by signal {-code} ({signal.strsignal(-code)})"
-        hint = ", perhaps for lack of memory" if code == -signal.SIGKILL else ""
-        text = f"{self._title}'s process {how}{when}{place}{hint}"
-        return Problem(f"{text}; its last output: {child.output.last}" if child.output.last else text, text)
+        if stack.startswith(launch.BAD_INTERPRETER_PREFIX):
+            return public(f"{self._title}'s interpreter {self._python} (${PYTHON_ENV_VAR}) {stack.removeprefix(launch.BAD_INTERPRETER_PREFIX)}")
+        location = self._user_code_location(stack)
+        exit_code, call_text = child.process.returncode, f" in {call}" if call in _USER_METHOD_REQUESTS else ""
+        cause = f"exited with code {exit_code}" if exit_code >= 0 else f"was ended by signal {-exit_code} ({signal.strsignal(-exit_code)})"
+        hint = ", perhaps for lack of memory" if exit_code == -signal.SIGKILL else ""
+        text = f"{self._title}'s process {cause}{call_text}{location}{hint}"
+        return Problem(f"{text}; its last output: {child.output.last_line}" if child.output.last_line else text, text)
 
-    def _place(self, stack: str) -> str:
+    def _user_code_location(self, stack: str) -> str:
         """The innermost line of the user's code in a dump of faulthandler, which lists the main thread last."""
         frames = re.findall(r'File "(.+)", line (\d+)', stack.rstrip().rpartition("\n\n")[2])
-        own = [frame for frame in frames if self._folder and is_own_file(frame[0], self._folder)] or frames
-        return f" ({Path(own[0][0]).name}:{own[0][1]})" if own else ""
+        user_frames = [frame for frame in frames if self._folder and is_user_file(frame[0], self._folder)] or frames
+        return f" ({Path(user_frames[0][0]).name}:{user_frames[0][1]})" if user_frames else ""
 
 
-class LearnerProcess(CodeProcess):
+class LearnerProcess(UserCodeProcess):
     """The process of a job's Learner.
 
     project: the folder of the code, which the caller trusts; without one the Learner must be installed, and among `allow_models`.
@@ -249,59 +251,62 @@ class LearnerProcess(CodeProcess):
         threads: int = 1,
         secret_seeds: bool = False,
     ) -> None:
-        if project is None and section.reference != BUILT_IN and not is_allowed(section.reference, allow_models):
+        if project is None and section.reference != BUILT_IN_LEARNER and not is_factory_allowed(section.reference, allow_models):
             module = section.reference.partition(":")[0]
             raise Refused(
                 f"learner: {module} is not in the job's project folder, and not among the installed modules that may run here; put it beside "
                 f"the job file, or allow it: `allow_models: [{module}]` in the agent's configuration, --allow-model {module} for fogctl"
             )
         env = os.environ if env is None else env
-        places = {
-            "datasets": {name: _absolute(path) for name, path in (paths or {}).items()},
-            "weight_files": {name: _absolute(path) for name, path in (weights or {}).items()},
-            "data_folder": _absolute(env.get("FOGLEARN_DATA", "")),
+        path_settings = {
+            "datasets": {name: _absolute_path(path) for name, path in (paths or {}).items()},
+            "weight_files": {name: _absolute_path(path) for name, path in (weights or {}).items()},
+            "data_folder": _absolute_path(env.get("FOGLEARN_DATA", "")),
         }
-        code = {"reference": section.reference, "flower": bool(section.flower), "arguments": section.arguments, "config": section.config}
-        setup = {**code, "places": places, "seed": seed, "rounds": rounds, "device": device, "secret_seeds": secret_seeds}
+        code_settings = {"reference": section.reference, "flower": bool(section.flower), "arguments": section.arguments, "config": section.config}
+        setup = {**code_settings, "places": path_settings, "seed": seed, "rounds": rounds, "device": device, "secret_seeds": secret_seeds}
         super().__init__("learner", setup, project, env, threads, section.timeout_s)
 
     def call(
         self, name: str, groups: Mapping[str, Arrays] | None = None, *, slot: int = 0, slots: int = 1, central: bool = False, **values: Any
-    ) -> pipe.Message:
+    ) -> pipe.PipeMessage:
         """Run a method of `child.Learners` on the instance of that slot. OpError, for a person, whatever the user's code does wrong."""
         return self.request(name, groups, slot=slot, slots=slots, central=central, **values)
 
     def call_function(self, function: str, arrays: Arrays, **arguments: Any) -> tuple[Arrays, Any]:
         """Run "pkg.mod:function" as function(learner, arrays, **arguments) on the instance of slot 0; returns its (arrays, JSON value)."""
-        answer, groups = self.call("function", {"arrays": arrays}, function=function, arguments=arguments)
-        return groups["arrays"], answer["value"]
+        reply, groups = self.call("function", {"arrays": arrays}, function=function, arguments=arguments)
+        return groups["arrays"], reply["value"]
 
 
 class _Child:
     """One run of the process."""
 
     def __init__(self, python: str, threads: int, timeout_s: float, label: str) -> None:
-        found = (find_spec(name) for name in ("fog_common", "fog_learning", "foglearn"))
-        packages = {spec.name: str(Path(spec.origin).parents[1]) for spec in found if spec is not None and spec.origin}
-        env = {**_QUIET, **children.environment(PYTHONHASHSEED="0", PYTHONUNBUFFERED="1", **dict.fromkeys(_THREADS, str(threads)))}
-        self.socket, theirs = socket.socketpair()
+        specs = (find_spec(name) for name in ("fog_common", "fog_learning", "foglearn"))
+        packages = {spec.name: str(Path(spec.origin).parents[1]) for spec in specs if spec is not None and spec.origin}
+        env = {
+            **_NO_TELEMETRY_ENV,
+            **children.child_environment(PYTHONHASHSEED="0", PYTHONUNBUFFERED="1", **dict.fromkeys(_THREAD_ENV_VARS, str(threads))),
+        }
+        self.socket, child_socket = socket.socketpair()
         self.socket.settimeout(timeout_s)
-        (printed, prints), (self._stack, stack) = os.pipe(), os.pipe()
-        self.output, self.cpu_s = Output(printed, label), 0.0
-        fds = (theirs.fileno(), stack)
+        (output_read_fd, output_write_fd), (self._stack_fd, stack_write_fd) = os.pipe(), os.pipe()
+        self.output, self.cpu_s = OutputForwarder(output_read_fd, label), 0.0
+        fds = (child_socket.fileno(), stack_write_fd)
         command = [python, launch.__file__, json.dumps(packages), *map(str, (os.getpid(), *fds))]
         try:
             self.process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=prints, stderr=prints, env=env, pass_fds=fds, start_new_session=True
+                command, stdin=subprocess.DEVNULL, stdout=output_write_fd, stderr=output_write_fd, env=env, pass_fds=fds, start_new_session=True
             )
         except OSError:
             self.socket.close()
-            os.close(self._stack)
+            os.close(self._stack_fd)
             raise
         finally:
-            theirs.close()
-            os.close(prints)
-            os.close(stack)
+            child_socket.close()
+            os.close(output_write_fd)
+            os.close(stack_write_fd)
         watchdog = subprocess.Popen(
             ["/bin/sh", "-c", f"read line; kill -s KILL -- -{self.process.pid}"],
             stdin=subprocess.PIPE,
@@ -309,47 +314,49 @@ class _Child:
             stderr=subprocess.DEVNULL,
             start_new_session=True,
         )  # however this process ends, the pipe closes, and what the Learner has started is killed
-        self.end = weakref.finalize(self, _end, self.process, watchdog, self.socket, self._stack, self.output, os.getpid())
+        self.terminate = weakref.finalize(self, _terminate_child, self.process, watchdog, self.socket, self._stack_fd, self.output, os.getpid())
 
     def wait_for_answer(self, timeout_s: float) -> None:
         """TimeoutError; EOFError if the process has ended, even while one that it has forked holds the socket open."""
-        until = time.monotonic() + timeout_s
-        while not _readable(self.socket.fileno(), min(0.1 if is_slowed() else 1.0, until - time.monotonic())):
+        deadline = time.monotonic() + timeout_s
+        while not _is_readable(self.socket.fileno(), min(0.1 if is_throttled() else 1.0, deadline - time.monotonic())):
             if self.process.poll() is not None:
                 raise EOFError
-            if is_slowed():
+            if is_throttled():
                 os.killpg(self.process.pid, signal.SIGSTOP)
-                until += rest_if_asked()
+                deadline += pause_if_throttled()
                 os.killpg(self.process.pid, signal.SIGCONT)
-            if time.monotonic() >= until:
+            if time.monotonic() >= deadline:
                 raise TimeoutError
 
-    def stack(self, wait_s: float = 0.0) -> str:
+    def read_stack_dump(self, wait_s: float = 0.0) -> str:
         """What faulthandler has written, which it does in many small pieces."""
         text = b""
-        while _readable(self._stack, 0.1 if text else wait_s) and len(text) < 1 << 20 and (chunk := os.read(self._stack, 1 << 16)):
+        while _is_readable(self._stack_fd, 0.1 if text else wait_s) and len(text) < 1 << 20 and (chunk := os.read(self._stack_fd, 1 << 16)):
             text += chunk
         return text.decode(errors="replace").partition("\n\nExtension modules")[0]
 
 
 def _call_text(call: str, values: Mapping[str, Any]) -> str:
     """Such as ' in train (slot 1, round 2)'."""
-    facts = ["central" if values["central"] else f"slot {values['slot']}"] if "slot" in values else []
+    details = ["central" if values["central"] else f"slot {values['slot']}"] if "slot" in values else []
     if values.get("trial_s"):
-        facts.append("preflight")
+        details.append("preflight")
     elif "round" in values:
-        facts.append(f"round {values['round']}")
-    return (f" in {call}" if call in _NAMED else "") + (f" ({', '.join(facts)})" if facts else "")
+        details.append(f"round {values['round']}")
+    return (f" in {call}" if call in _USER_METHOD_REQUESTS else "") + (f" ({', '.join(details)})" if details else "")
 
 
-def _readable(fd: int, wait_s: float | None) -> bool:
+def _is_readable(fd: int, wait_s: float | None) -> bool:
     poll = select.poll()
     poll.register(fd, select.POLLIN)
     return bool(poll.poll(None if wait_s is None else 1000 * max(0.0, wait_s)))
 
 
-def _end(process: subprocess.Popen[bytes], watchdog: subprocess.Popen[bytes], sock: socket.socket, stack: int, output: Output, owner: int) -> None:
-    if os.getpid() != owner:  # a fork of the worker or the simulator
+def _terminate_child(
+    process: subprocess.Popen[bytes], watchdog: subprocess.Popen[bytes], sock: socket.socket, stack_fd: int, output: OutputForwarder, owner_pid: int
+) -> None:
+    if os.getpid() != owner_pid:  # a fork of the worker or the simulator
         return
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
@@ -357,10 +364,10 @@ def _end(process: subprocess.Popen[bytes], watchdog: subprocess.Popen[bytes], so
         watchdog.kill()
     process.wait()
     sock.close()
-    os.close(stack)
+    os.close(stack_fd)
     output.finish()
 
 
-def _absolute(path: str) -> str:
+def _absolute_path(path: str) -> str:
     """The process works in the project's folder."""
     return path and os.path.abspath(os.path.expanduser(path))

@@ -14,29 +14,31 @@ import numpy as np
 
 from fog_learning.training.learner import Arrays
 
-Message = tuple[dict[str, Any], dict[str, Arrays]]
+PipeMessage = tuple[dict[str, Any], dict[str, Arrays]]
 
 
 def send(sock: socket.socket, values: Mapping[str, Any], groups: Mapping[str, Arrays]) -> None:
-    forms = {group: [(name, array.dtype.str, array.shape) for name, array in arrays.items()] for group, arrays in groups.items()}
-    head = json.dumps([values, forms], default=str).encode()
-    sock.sendall(len(head).to_bytes(8, "little") + head)
+    array_specs = {group: [(name, array.dtype.str, array.shape) for name, array in arrays.items()] for group, arrays in groups.items()}
+    header = json.dumps([values, array_specs], default=str).encode()
+    sock.sendall(len(header).to_bytes(8, "little") + header)
     for arrays in groups.values():
         for array in arrays.values():
             sock.sendall(array.ravel().view(np.uint8).data)
 
 
-def receive(sock: socket.socket) -> Message:
+def receive(sock: socket.socket) -> PipeMessage:
     """Wait for a message, whose arrays are writable. EOFError if the other end has closed the socket."""
-    size = int.from_bytes(_filled(sock, np.empty(8, np.uint8)).tobytes(), "little")
-    values, forms = json.loads(_filled(sock, np.empty(size, np.uint8)).tobytes())
-    return values, {group: {name: _filled(sock, np.empty(shape, dtype)) for name, dtype, shape in each} for group, each in forms.items()}
+    size = int.from_bytes(_receive_into(sock, np.empty(8, np.uint8)).tobytes(), "little")
+    values, array_specs = json.loads(_receive_into(sock, np.empty(size, np.uint8)).tobytes())
+    return values, {
+        group: {name: _receive_into(sock, np.empty(shape, dtype)) for name, dtype, shape in group_specs} for group, group_specs in array_specs.items()
+    }
 
 
-def _filled(sock: socket.socket, array: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
-    rest = array.reshape(-1).view(np.uint8).data
-    while len(rest):
-        if not (count := sock.recv_into(rest)):
+def _receive_into(sock: socket.socket, array: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+    remaining = array.reshape(-1).view(np.uint8).data
+    while len(remaining):
+        if not (count := sock.recv_into(remaining)):
             raise EOFError
-        rest = rest[count:]
+        remaining = remaining[count:]
     return array

@@ -8,10 +8,10 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
-_OURS: Final = ("foglearn", "fog_common", "fog_learning")
+_FOGLEARN_PACKAGES: Final = ("foglearn", "fog_common", "fog_learning")
 
 
-def is_own_file(file: str, folder: str) -> bool:
+def is_user_file(file: str, folder: str) -> bool:
     """Whether a file is the user's code in that folder, which may also hold a virtual environment."""
     return Path(file).is_relative_to(folder) and not {"site-packages", "fog_learning"} & set(Path(file).relative_to(folder).parts)
 
@@ -21,36 +21,36 @@ class ProjectModules:
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
-        self._seen = set(sys.modules)
+        self._seen_modules = set(sys.modules)
         self._packages: set[str] = set()
         """The project's top-level modules and packages that have been imported."""
-        self._names: set[str] = set()
-        self._current: Hashable = None
-        self._parked: dict[Hashable, dict[str, ModuleType]] = {}
+        self._project_module_names: set[str] = set()
+        self._current_owner: Hashable = None
+        self._inactive_modules: dict[Hashable, dict[str, ModuleType]] = {}
 
     def switch_to(self, owner: Hashable) -> None:
         """Put this owner's modules into `sys.modules`. A new owner has none, so it imports them anew."""
-        if owner == self._current:
+        if owner == self._current_owner:
             return
         self._find_new_modules()
-        self._parked[self._current] = {name: sys.modules.pop(name) for name in self._names if name in sys.modules}
-        sys.modules.update(self._parked.pop(owner, {}))
-        self._current = owner
+        self._inactive_modules[self._current_owner] = {name: sys.modules.pop(name) for name in self._project_module_names if name in sys.modules}
+        sys.modules.update(self._inactive_modules.pop(owner, {}))
+        self._current_owner = owner
 
-    def share(self) -> bool:
+    def fall_back_to_shared(self) -> bool:
         """Go back to the modules of the first owner for good, as code needs that cannot be imported twice. Return False if there is none."""
-        if (first := next(filter(None, self._parked.values()), None)) is None:
+        if (first_owner_modules := next(filter(None, self._inactive_modules.values()), None)) is None:
             return False
-        sys.modules.update(first)
-        self._folder, self._packages, self._names, self._parked = "", set(), set(), {}
+        sys.modules.update(first_owner_modules)
+        self._folder, self._packages, self._project_module_names, self._inactive_modules = "", set(), set(), {}
         return True
 
     def _find_new_modules(self) -> None:
-        new = sys.modules.keys() - self._seen
-        self._seen |= new
+        new = sys.modules.keys() - self._seen_modules
+        self._seen_modules |= new
         for name in new if self._folder else ():
             file = getattr(sys.modules[name], "__dict__", {}).get("__file__")  # getattr would wake a lazy module
-            if isinstance(file, str) and is_own_file(file, self._folder) and name.partition(".")[0] not in _OURS:
+            if isinstance(file, str) and is_user_file(file, self._folder) and name.partition(".")[0] not in _FOGLEARN_PACKAGES:
                 self._packages.add(name.partition(".")[0])
         if new:  # a package without __init__.py has no file
-            self._names = {name for name in self._seen if name.partition(".")[0] in self._packages}
+            self._project_module_names = {name for name in self._seen_modules if name.partition(".")[0] in self._packages}

@@ -10,67 +10,69 @@ from typing import Any, Final
 import numpy as np
 
 from fog_learning.strategies.base import Arrays, Strategy, Update, Updates
-from fog_learning.training.process.child import Code, Mistake, as_arrays
-from fog_learning.training.process.pipe import Message
+from fog_learning.training.process.child import InterfaceViolation, UserCodeHost, as_arrays
+from fog_learning.training.process.pipe import PipeMessage
 from fog_learning.training.seeding import round_seed
 
-GROUP: Final = "foglearn.strategies"
+ENTRY_POINT_GROUP: Final = "foglearn.strategies"
 
 
-class StrategyCode(Code):
+class StrategyHost(UserCodeHost):
     """One job's Strategy. Each request names it by `reference`, which the worker has allowed."""
 
-    _built: Strategy | None = None
+    _instance: Strategy | None = None
 
-    def offered(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
+    def offered(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         """Return the entry points of the installed packages, without importing any."""
-        return {"offered": sorted({(point.name, f"{point.module}:{point.attr}") for point in entry_points(group=GROUP)})}, {}
+        return {"offered": sorted({(point.name, f"{point.module}:{point.attr}") for point in entry_points(group=ENTRY_POINT_GROUP)})}, {}
 
-    def describe(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
-        return {"needs_each_update": bool(self._strategy(request).needs_each_update)}, {}
+    def describe(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
+        return {"needs_each_update": bool(self._get_strategy(request).needs_each_update)}, {}
 
-    def configure(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
-        strategy, state, number = self._strategy(request), _read_only(groups["state"]), request["round"]
-        config = self._call_noisy("configure", lambda seed: strategy.configure(number, state), self._seed(number))
+    def configure(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
+        strategy, state, round_number = self._get_strategy(request), _read_only(groups["state"]), request["round"]
+        config = self._call_with_noise_seed("configure", lambda seed: strategy.configure(round_number, state), self._seed(round_number))
         if not isinstance(config, Mapping):
-            raise Mistake(f"configure returned a {type(config).__name__}; return a dict")
+            raise InterfaceViolation(f"configure returned a {type(config).__name__}; return a dict")
         config = {name: value.item() if isinstance(value, np.generic) else value for name, value in config.items()}
         for name, value in config.items():
             if not isinstance(name, str) or not isinstance(value, int | float | str):
-                raise Mistake(f"configure gave a {type(value).__name__} as {repr(name)[:80]}; expected a number, string or boolean under a string")
+                raise InterfaceViolation(
+                    f"configure gave a {type(value).__name__} as {repr(name)[:80]}; expected a number, string or boolean under a string"
+                )
         return {"config": config}, {}
 
-    def extras(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
-        strategy, weights, state = self._strategy(request), _read_only(groups["weights"]), _read_only(groups["state"])
-        return {}, {"extras": as_arrays("extras", self._call("extras", lambda: strategy.extras(weights, state)), "extras")}
+    def extras(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
+        strategy, weights, state = self._get_strategy(request), _read_only(groups["weights"]), _read_only(groups["state"])
+        return {}, {"extras": as_arrays("extras", self._call_seeded("extras", lambda: strategy.extras(weights, state)), "extras")}
 
-    def aggregate(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
+    def aggregate(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         def update(name: str, examples: float, slot: int = -1) -> Update:
             return Update(_read_only(groups[name]), examples, _read_only(groups[f"{name}/extras"]), slot)
 
-        strategy, weights, state = self._strategy(request), _read_only(groups["weights"]), groups["state"]
-        each = [update(str(at), examples, slot) for at, (examples, slot) in enumerate(request["each"])]
-        updates = Updates(each, mean=update("mean", request["examples"]), **request["facts"])
-        new = self._call_noisy("aggregate", lambda seed: strategy.aggregate(weights, updates, state), self._seed(updates.round))
-        return {}, {"weights": as_arrays("aggregate", new), "state": as_arrays("aggregate", state, "state")}
+        strategy, weights, state = self._get_strategy(request), _read_only(groups["weights"]), groups["state"]
+        individual_updates = [update(str(index), examples, slot) for index, (examples, slot) in enumerate(request["each"])]
+        updates = Updates(individual_updates, mean=update("mean", request["examples"]), **request["facts"])
+        new_weights = self._call_with_noise_seed("aggregate", lambda seed: strategy.aggregate(weights, updates, state), self._seed(updates.round))
+        return {}, {"weights": as_arrays("aggregate", new_weights), "state": as_arrays("aggregate", state, "state")}
 
-    def forget(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
+    def forget(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> PipeMessage:
         """Drop the instance, so that a trial leaves no trace in it."""
-        self._built = None
+        self._instance = None
         return {}, {}
 
-    def _seed(self, number: int) -> int:
-        return round_seed(self._setup["seed"], -1, number)
+    def _seed(self, round_number: int) -> int:
+        return round_seed(self._setup["seed"], -1, round_number)
 
-    def _strategy(self, request: Mapping[str, Any]) -> Strategy:
-        if self._built is None:
+    def _get_strategy(self, request: Mapping[str, Any]) -> Strategy:
+        if self._instance is None:
             reference = request["reference"]
-            factory = self._imported(reference)
-            built = self._call(reference, lambda: factory(**copy.deepcopy(self._setup["arguments"])))
-            if not isinstance(built, Strategy):
-                raise Mistake(f"{reference} gave a {type(built).__name__}; it must be a subclass of foglearn.Strategy, or return one")
-            self._built = built
-        return self._built
+            factory = self._import_reference(reference)
+            instance = self._call_seeded(reference, lambda: factory(**copy.deepcopy(self._setup["arguments"])))
+            if not isinstance(instance, Strategy):
+                raise InterfaceViolation(f"{reference} gave a {type(instance).__name__}; it must be a subclass of foglearn.Strategy, or return one")
+            self._instance = instance
+        return self._instance
 
 
 def _read_only(arrays: Arrays) -> Arrays:

@@ -11,7 +11,7 @@ from torch import Tensor, jit, nn, optim
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
-from fog_common.wire.text import listed
+from fog_common.wire.text import format_list
 from fog_learning.training.job_warnings import warn
 
 
@@ -27,17 +27,17 @@ def unoptimised_parameters(model: nn.Module, stateful: Collection[Any]) -> list[
     """
     optimisers = [each for each in stateful if hasattr(each, "param_groups")]
     optimised = {id(each): each for optimiser in optimisers for each in _parameters(optimiser)}
-    known = {id(each) for module in (model, *stateful) if isinstance(module, nn.Module) for each in module.parameters()}
+    owned_ids = {id(each) for module in (model, *stateful) if isinstance(module, nn.Module) for each in module.parameters()}
     missing = [name for name, each in model.named_parameters() if optimisers and each.requires_grad and id(each) not in optimised]
-    if outside := [each for key, each in optimised.items() if each.requires_grad and key not in known]:
-        found = f"the optimiser holds parameters that are not the model's (shapes {listed([str(tuple(each.shape)) for each in outside], 4)})"
+    if foreign_parameters := [each for key, each in optimised.items() if each.requires_grad and key not in owned_ids]:
+        finding = f"the optimiser holds parameters that are not the model's (shapes {format_list([str(tuple(each.shape)) for each in foreign_parameters], 4)})"
         if missing:
             raise ConfigError(
-                public(f"{found}, and lacks {listed(missing, 4)}; build the optimiser after you have replaced layers or copied the model")
+                public(f"{finding}, and lacks {format_list(missing, 4)}; build the optimiser after you have replaced layers or copied the model")
             )
         raise ConfigError(
             public(
-                f"{found}, so they would be neither averaged nor in the result; make their module an attribute of the model, "
+                f"{finding}, so they would be neither averaged nor in the result; make their module an attribute of the model, "
                 "or keep it on each node with extras={NAME: module} and keep_state=True"
             )
         )
@@ -48,7 +48,7 @@ def _parameters(optimiser: Any) -> Iterable[Any]:
     return (parameter for group in optimiser.param_groups for parameter in group["params"])
 
 
-def with_gradients(model: nn.Module, names: Collection[str]) -> list[str]:
+def names_with_gradients(model: nn.Module, names: Collection[str]) -> list[str]:
     """Return those of these parameters that have a gradient. Those of 16 bits are left out, because rounding can undo their steps."""
     parameters = ((name, each) for name, each in model.named_parameters() if name in names and each.element_size() > 2)
     return [name for name, each in parameters if each.grad is not None and not each.grad.is_sparse and bool(each.grad.any())]
@@ -64,7 +64,7 @@ def check_extras(stateful: Mapping[str, Any], model: nn.Module) -> None:
 
 
 @contextmanager
-def input_shapes(model: nn.Module) -> Iterator[list[tuple[int, ...]]]:
+def record_input_shapes(model: nn.Module) -> Iterator[list[tuple[int, ...]]]:
     """Collect the shape of one row of the first input, for each call of the model."""
     shapes: list[tuple[int, ...]] = []
 
@@ -77,9 +77,9 @@ def input_shapes(model: nn.Module) -> Iterator[list[tuple[int, ...]]]:
 
 def check_input(batch: Any, shapes: Sequence[tuple[int, ...]]) -> None:
     """Warn if the training loop gives the model another shape than the loader does, from which the export would take it."""
-    if isinstance(batch, Tensor) and shapes and (given := tuple(batch.shape[1:])) not in shapes:
+    if isinstance(batch, Tensor) and shapes and (loader_shape := tuple(batch.shape[1:])) not in shapes:
         warn(
-            f"train_loader gives examples of shape {given}, but your loop gives the model {shapes[0]}. What the loop does to a batch is not "
+            f"train_loader gives examples of shape {loader_shape}, but your loop gives the model {shapes[0]}. What the loop does to a batch is not "
             "served, so declare `image` or `sound` as the model gets it, and pass an example_input of that shape"
         )
 
@@ -94,30 +94,38 @@ def check_scheduler(scheduler: Any, model: nn.Module) -> None:
 
 def check_loop(optimizer: Any, scheduler: Any, *, private: bool) -> None:
     """Raise ConfigError if the loop of `loss=` cannot step these. private: the loop runs DP-SGD, which reveals no loss."""
-    for what, stepped in (("optimiser", optimizer), ("scheduler", scheduler)):
-        needs = [] if stepped is None else required_arguments(stepped.step)
-        if not needs:
+    for kind, component in (("optimiser", optimizer), ("scheduler", scheduler)):
+        required = [] if component is None else required_arguments(component.step)
+        if not required:
             continue
-        name = f"the {what} {type(stepped).__name__}"
-        takes_loss = needs == ["closure"] or (isinstance(stepped, optim.lr_scheduler.ReduceLROnPlateau) and stepped.mode == "min")
+        name = f"the {kind} {type(component).__name__}"
+        takes_loss = required == ["closure"] or (isinstance(component, optim.lr_scheduler.ReduceLROnPlateau) and component.mode == "min")
         if private:
-            raise ConfigError(f"privacy.dp: {name} needs `{needs[0]}` for its step, which DP-SGD does not reveal; use another {what}")
+            raise ConfigError(f"privacy.dp: {name} needs `{required[0]}` for its step, which DP-SGD does not reveal; use another {kind}")
         if not takes_loss:
-            raise ConfigError(public(f"{name} needs `{needs[0]}` for its step, which the loop of loss= does not have; pass train=FUNCTION instead"))
+            raise ConfigError(
+                public(f"{name} needs `{required[0]}` for its step, which the loop of loss= does not have; pass train=FUNCTION instead")
+            )
 
 
-def check_schedule(scheduler: Any, rounds: int, *, keep_state: bool) -> None:
+def check_schedule_length(scheduler: Any, rounds: int, *, keep_state: bool) -> None:
     """Warn if one step at the end of each round, which is what the loop of `loss=` takes, cannot be what the schedule was made for."""
     name = type(scheduler).__name__
-    planned = getattr(scheduler, "total_steps", 0) or getattr(scheduler, "total_size", 0) or 0  # of OneCycleLR and CyclicLR
+    planned_steps = getattr(scheduler, "total_steps", 0) or getattr(scheduler, "total_size", 0) or 0  # of OneCycleLR and CyclicLR
     if not keep_state and rounds > 1:
         warn(public(f"the scheduler {name} is reset in every round, so the learning rate never changes; pass keep_state=True"))
-    elif planned > 2 * rounds:
-        warn(public(f"the scheduler {name} is made for {planned:g} steps, but with loss= it takes one in each round; pass train=FUNCTION instead"))
+    elif planned_steps > 2 * rounds:
+        warn(
+            public(
+                f"the scheduler {name} is made for {planned_steps:g} steps, but with loss= it takes one in each round; pass train=FUNCTION instead"
+            )
+        )
 
 
 def required_arguments(step: Any) -> list[str]:
     """Return the arguments without which an optimiser's or a scheduler's `step` cannot be called."""
     parameters = signature(step).parameters.values()
-    named = [each for each in parameters if each.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)]
-    return [each.name for each in named if each.default is Parameter.empty and each.name != "self"]  # a scheduler wraps the unbound step
+    explicit_parameters = [each for each in parameters if each.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)]
+    return [
+        each.name for each in explicit_parameters if each.default is Parameter.empty and each.name != "self"
+    ]  # a scheduler wraps the unbound step

@@ -12,7 +12,7 @@ TARGET_KEYS: Final = ("label", "labels", "target", "targets", "start_positions",
 """Models of transformers, and detectors, take these only to compute a loss."""
 
 
-class Forward:
+class ForwardSignature:
     """The parameters of a module's `forward`."""
 
     def __init__(self, module: nn.Module) -> None:
@@ -29,7 +29,7 @@ class Forward:
 
 def batch_inputs(module: nn.Module, batch: Any) -> Any:
     """Return a batch without its targets. Of a tuple, that is as many entries as `forward` requires."""
-    required = Forward(module).required
+    required = ForwardSignature(module).required
     if isinstance(batch, Mapping):
         return {key: value for key, value in batch.items() if key not in TARGET_KEYS or key in required}
     if not isinstance(batch, tuple | list) or not batch:

@@ -19,14 +19,14 @@ import numpy as np
 import torch
 
 from fog_common.disclosure import public
-from fog_common.wire.text import listed
+from fog_common.wire.text import format_list
 from fog_learning.training.job_warnings import warn
 from fog_learning.training.learner import Arrays, Context, Learner, Round
 from fog_learning.training.torch_learner import checks, loaders, loop
 from fog_learning.training.torch_learner.example_input import batch_inputs
-from fog_learning.training.torch_learner.loaders import TRIAL_BATCHES, FirstBatches, reseeded
+from fog_learning.training.torch_learner.loaders import DRY_RUN_BATCHES, TruncatedLoader, reseed_loader
 
-STRUCTURE: Final = "torch/structure"
+STATE_STRUCTURE_KEY: Final = "torch/structure"
 """Name in `round.state` of the JSON text that holds everything of the kept state but its tensors."""
 
 
@@ -106,11 +106,11 @@ class TorchLearner(Learner):
             raise ValueError("the model has no parameter with requires_grad=True, so there is nothing to train")
         buffers = _persistent_buffers(model)
         self._statistics = _select_statistics(model, buffers, statistics)
-        self._constants = {name: buffer.clone() for name, buffer in buffers.items() if name not in self._statistics}
-        self._initial = self._read()
+        self._constant_buffers = {name: buffer.clone() for name, buffer in buffers.items() if name not in self._statistics}
+        self._initial_arrays = self._read_shared_weights()
         stateful = {"optimizer": optimizer, "scheduler": scheduler} | {f"extras.{name}": each for name, each in (extras or {}).items()}
         self._stateful = {name: each for name, each in stateful.items() if each is not None}
-        self._fresh = copy.deepcopy(self._state())
+        self._initial_optimizer_state = copy.deepcopy(self._collect_state_dicts())
 
     @cached_property
     def train_loader(self) -> Any:
@@ -127,7 +127,7 @@ class TorchLearner(Learner):
     def train_model(self, loader: Any, round: Round) -> Any:
         """Train `self.model` for one round on `loader`, and return the loss, a dict of metrics or None."""
         if self.__loss is not None:
-            return loop.epoch(self.model, loader, self.__loss, self.optimizer, self.scheduler, self.__mechanism)
+            return loop.train_epoch(self.model, loader, self.__loss, self.optimizer, self.scheduler, self.__mechanism)
         if self._train is None:
             raise NotImplementedError(f"{type(self).__name__} cannot train: pass train=FUNCTION, or write the method train_model")
         return self._train(self.model, loader, *(each for each in (self.optimizer, self.scheduler) if each is not None))
@@ -156,71 +156,73 @@ class TorchLearner(Learner):
         return self.count_examples(self.train_loader)
 
     def initial_weights(self) -> Arrays:
-        return {name: array.copy() for name, array in self._initial.items()}
+        return {name: array.copy() for name, array in self._initial_arrays.items()}
 
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
         self._check_setup(private=self.__mechanism is not None)
         if not self._keep_state and round.total > 1:
             checks.check_extras(self._stateful, self.model)
         if self.uses_our_loop and self.scheduler is not None:
-            checks.check_schedule(self.scheduler, round.total, keep_state=self._keep_state)
+            checks.check_schedule_length(self.scheduler, round.total, keep_state=self._keep_state)
         if not round.trial:
             return self._train_on(self.train_loader, weights, round)
         try:
-            if self.__mechanism is None and (batches := self._count_batches(self.train_loader)) > TRIAL_BATCHES:
+            if self.__mechanism is None and (batches := self._count_batches(self.train_loader)) > DRY_RUN_BATCHES:
                 with contextlib.suppress(Exception):  # the code may need a whole pass, so only an error with the real loader counts
-                    loader = FirstBatches(self.train_loader, batches, self.num_examples())
-                    with checks.input_shapes(self.model) as shapes:
+                    loader = TruncatedLoader(self.train_loader, batches, self.num_examples())
+                    with checks.record_input_shapes(self.model) as shapes:
                         trained, metrics = self._train_on(loader, weights, round)
                     if self._example_input is None and (getattr(self, "image", None) or getattr(self, "sound", None)):
-                        checks.check_input(batch_inputs(self.model, loader.first), shapes)
+                        checks.check_input(batch_inputs(self.model, loader.first_batch), shapes)
                     if math.isfinite(metrics.get("loss", 0.0)):
                         return trained, metrics
                 round.fraction = 1.0
             return self._train_on(self.train_loader, weights, round)
         finally:  # model and optimiser may be a module's globals, which the next instance takes for new
-            self._write(self._initial)
-            self._load_state(copy.deepcopy(self._fresh))
+            self._write_shared_weights(self._initial_arrays)
+            self._load_state_dicts(copy.deepcopy(self._initial_optimizer_state))
 
     def _train_on(self, loader: Any, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
-        began = perf_counter()
-        self._write(weights)
-        self._load_state(_unpack(round.state) if self._keep_state and STRUCTURE in round.state else copy.deepcopy(self._fresh))
+        started_at = perf_counter()
+        self._write_shared_weights(weights)
+        self._load_state_dicts(
+            _unpack_state(round.state) if self._keep_state and STATE_STRUCTURE_KEY in round.state else copy.deepcopy(self._initial_optimizer_state)
+        )
         self.model.zero_grad(set_to_none=True)
         self.model.train()
-        reseeded(self.train_loader)
+        reseed_loader(self.train_loader)
         returned = self.train_model(loader, round)
         self._check_unshared()
         if self._keep_state and self._stateful:
             for name in [name for name in round.state if name.startswith("torch/")]:
                 del round.state[name]
-            round.state.update(_pack(self._state()))
-        if isinstance(loader, FirstBatches) and loader.skipped_s:
-            spent_s = perf_counter() - began
+            round.state.update(_pack_state(self._collect_state_dicts()))
+        if isinstance(loader, TruncatedLoader) and loader.skipped_s:
+            spent_s = perf_counter() - started_at
             round.fraction = spent_s / (spent_s + loader.skipped_s)
-        trained = self._read()
+        trained = self._read_shared_weights()
         if self.uses_our_loop or not round.trial:  # the user's loop may step a second optimiser only every few batches
             self._report_untrained(trained, weights)
-        return trained, _detached({} if returned is None else returned if isinstance(returned, Mapping) else {"loss": returned})
+        return trained, _tensors_to_scalars({} if returned is None else returned if isinstance(returned, Mapping) else {"loss": returned})
 
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
         if self.test_loader is None:
             raise NotImplementedError(f"{type(self).__name__} has no test_loader; pass one, or set `evaluation: {{where: none}}`")
         if not (examples := self.count_examples(self.test_loader)):
             return 0, {}
-        self._write(weights)
+        self._write_shared_weights(weights)
         self.model.eval()
         with torch.no_grad():
-            metrics = self.evaluate_model(reseeded(self.test_loader))
+            metrics = self.evaluate_model(reseed_loader(self.test_loader))
         if not isinstance(metrics, Mapping):
             raise TypeError(f"the evaluation function returned a {type(metrics).__name__}; return a dict such as {{'accuracy': 0.9}}")
-        return examples, _detached(metrics)
+        return examples, _tensors_to_scalars(metrics)
 
     def buffers(self) -> Collection[str]:
         return self._statistics
 
     def base_digest(self) -> str:
-        frozen = {name: parameter for name, parameter in self.model.named_parameters() if name not in self._initial} | self._constants
+        frozen = {name: parameter for name, parameter in self.model.named_parameters() if name not in self._initial_arrays} | self._constant_buffers
         digest = hashlib.sha256()
         for name, tensor in sorted(frozen.items()):
             digest.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}\n".encode())
@@ -228,7 +230,7 @@ class TorchLearner(Learner):
         return digest.hexdigest() if frozen else ""
 
     def module(self, weights: Arrays) -> Any:
-        self._write(weights)
+        self._write_shared_weights(weights)
         return self.model.eval()
 
     def example_input(self) -> Any:
@@ -245,8 +247,8 @@ class TorchLearner(Learner):
         """
         if self.__unoptimised is not None:
             return
-        if not private and loaders.length(self.train_loader) == 0:  # DP-SGD draws its own batches
-            loaders.refuse_dropped(self.train_loader, self.num_examples())
+        if not private and loaders.length_or_none(self.train_loader) == 0:  # DP-SGD draws its own batches
+            loaders.refuse_dropped_examples(self.train_loader, self.num_examples())
         if self.uses_our_loop:
             checks.check_loop(self.optimizer, self.scheduler, private=private)
         checks.check_scheduler(self.scheduler, self.model)
@@ -255,8 +257,8 @@ class TorchLearner(Learner):
     @property
     def uses_our_loop(self) -> bool:
         """Whether it was given `loss`, and overrides neither `train` nor `train_model`."""
-        own = (getattr(getattr(self, name), "__func__", None) is not getattr(TorchLearner, name) for name in ("train", "train_model"))
-        return self.__loss is not None and not any(own)
+        is_overridden = (getattr(getattr(self, name), "__func__", None) is not getattr(TorchLearner, name) for name in ("train", "train_model"))
+        return self.__loss is not None and not any(is_overridden)
 
     def poisson_schedule(self) -> tuple[float, int]:
         """Return the probability with which DP-SGD takes a row into a batch, and its steps in a round. The node calls this."""
@@ -274,21 +276,21 @@ class TorchLearner(Learner):
         """Return the held-out examples and the right answers among them. The node calls this in place of `evaluate`, and adds noise."""
         from fog_learning.training.torch_learner.private_evaluation import count_correct
 
-        self._write(weights)
+        self._write_shared_weights(weights)
         return count_correct(self.model.eval(), self.test_loader, self.__loss)
 
     # -- moving tensors --------------------------------------------------------------------
 
-    def _shared(self) -> dict[str, torch.Tensor]:
+    def _shared_tensors(self) -> dict[str, torch.Tensor]:
         """Looked up anew each time, because a module may replace a buffer instead of changing it."""
         tensors = dict(self.model.named_parameters()) | dict(self.model.named_buffers())
         return {name: tensors[name] for name in (*self._trainable, *self._statistics)}
 
-    def _read(self) -> Arrays:
-        return {name: _array(tensor) for name, tensor in self._shared().items()}
+    def _read_shared_weights(self) -> Arrays:
+        return {name: _to_numpy(tensor) for name, tensor in self._shared_tensors().items()}
 
-    def _write(self, weights: Arrays) -> None:
-        shared = self._shared()
+    def _write_shared_weights(self, weights: Arrays) -> None:
+        shared = self._shared_tensors()
         if different := sorted(shared.keys() ^ weights.keys()):
             raise ValueError(f"these weights are of another model: only one of the two has {', '.join(different[:5])}")
         with torch.no_grad():
@@ -297,38 +299,38 @@ class TorchLearner(Learner):
                     raise ValueError(f"these weights are of another model: {name} has shape {weights[name].shape}, not {tuple(tensor.shape)}")
                 tensor.copy_(torch.from_numpy(np.require(weights[name], requirements=["C", "W"])))
 
-    def _state(self) -> dict[str, Any]:
+    def _collect_state_dicts(self) -> dict[str, Any]:
         return {name: each.state_dict() for name, each in self._stateful.items()}
 
-    def _load_state(self, state: Mapping[str, Any]) -> None:
+    def _load_state_dicts(self, state: Mapping[str, Any]) -> None:
         for name, each in self._stateful.items():
             each.load_state_dict(state[name])
 
     def _check_unshared(self) -> None:
         """A tensor that changes and is not shared would be missing from the result, and lost in a crash."""
         for name, parameter in self.model.named_parameters():
-            if parameter.requires_grad and name not in self._initial:
+            if parameter.requires_grad and name not in self._initial_arrays:
                 raise ValueError(f"the parameter {name} was frozen when the TorchLearner was built, but is not now; unfreeze it before that")
         buffers = dict(self.model.named_buffers())
-        for name, before in self._constants.items():
-            if before.shape != buffers[name].shape or not torch.allclose(before, buffers[name].to(before), rtol=0, atol=0, equal_nan=True):
+        for name, original in self._constant_buffers.items():
+            if original.shape != buffers[name].shape or not torch.allclose(original, buffers[name].to(original), rtol=0, atol=0, equal_nan=True):
                 raise ValueError(
                     f"training changed the buffer {name}, which is not shared; list it in TorchLearner(statistics=[...]), "
                     "or register it with persistent=False if it is a cache"
                 )
 
-    def _report_untrained(self, trained: Arrays, start: Arrays) -> None:
-        suspects = self._trainable if self.optimizer is None else self.__unoptimised or ()
-        unchanged = [name for name in suspects if np.array_equal(trained[name], start[name])]
+    def _report_untrained(self, trained: Arrays, start_weights: Arrays) -> None:
+        candidate_names = self._trainable if self.optimizer is None else self.__unoptimised or ()
+        unchanged = [name for name in candidate_names if np.array_equal(trained[name], start_weights[name])]
         remedy = "add them to it, or freeze them with requires_grad_(False), which also saves their traffic"
         if unchanged and self.optimizer is not None:
-            warn(public(f"the optimiser lacks {listed(unchanged, 4)}, so they are not trained; {remedy}"))
-        elif len(unchanged) < len(self._trainable) and (stuck := checks.with_gradients(self.model, unchanged)):
-            warn(f"{listed(stuck, 4)} got gradients but did not change, so your optimiser probably lacks them; {remedy}")
+            warn(public(f"the optimiser lacks {format_list(unchanged, 4)}, so they are not trained; {remedy}"))
+        elif len(unchanged) < len(self._trainable) and (unchanged_with_gradients := checks.names_with_gradients(self.model, unchanged)):
+            warn(f"{format_list(unchanged_with_gradients, 4)} got gradients but did not change, so your optimiser probably lacks them; {remedy}")
 
     def _count_batches(self, loader: Any) -> float:
         """0 if unknown."""
-        if (length := loaders.length(loader)) is not None:
+        if (length := loaders.length_or_none(loader)) is not None:
             return length
         return self.num_examples() / size if (size := getattr(loader, "batch_size", None)) else 0
 
@@ -348,13 +350,13 @@ def _select_statistics(model: torch.nn.Module, buffers: Collection[str], pattern
     return tuple(name for name in buffers if any(fnmatchcase(name, pattern) for pattern in patterns))
 
 
-def _array(tensor: torch.Tensor) -> np.ndarray[Any, Any]:
+def _to_numpy(tensor: torch.Tensor) -> np.ndarray[Any, Any]:
     """A copy. Floats of 16 bits become float32: numpy has no bfloat16, and averaging and the codecs work in float32."""
     dtype = torch.float32 if tensor.dtype in (torch.bfloat16, torch.float16) else tensor.dtype
     return tensor.detach().to("cpu", dtype, copy=True, memory_format=torch.contiguous_format).numpy()
 
 
-def _detached(metrics: Mapping[str, Any]) -> dict[str, Any]:
+def _tensors_to_scalars(metrics: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value.item() if isinstance(value, torch.Tensor) and value.numel() == 1 else value for name, value in metrics.items()}
 
 
@@ -363,19 +365,19 @@ def _detached(metrics: Mapping[str, Any]) -> dict[str, Any]:
 _SEQUENCES: Final = {"list": list, "tuple": tuple}
 
 
-def _pack(states: Mapping[str, Any]) -> Arrays:
+def _pack_state(states: Mapping[str, Any]) -> Arrays:
     """One array for each tensor, and STRUCTURE, in which whatever JSON lacks is a list that begins with its kind."""
     arrays: Arrays = {}
 
-    def stored(array: np.ndarray[Any, Any]) -> str:
+    def store_array(array: np.ndarray[Any, Any]) -> str:
         arrays[name := f"torch/{len(arrays)}"] = array
         return name
 
     def describe(value: Any, path: str) -> Any:
         if isinstance(value, torch.Tensor):
-            return ["tensor", stored(_array(value)), str(value.dtype).removeprefix("torch.")]
+            return ["tensor", store_array(_to_numpy(value)), str(value.dtype).removeprefix("torch.")]
         if isinstance(value, np.ndarray | np.number | np.bool_):
-            return ["array" if isinstance(value, np.ndarray) else "scalar", stored(np.array(value))]
+            return ["array" if isinstance(value, np.ndarray) else "scalar", store_array(np.array(value))]
         if value is None or isinstance(value, bool | int | float | str):
             return value
         if isinstance(value, Mapping):
@@ -386,10 +388,10 @@ def _pack(states: Mapping[str, Any]) -> Arrays:
         raise TypeError(f"keep_state cannot keep {path}, a {type(value).__name__}; it keeps tensors, numbers, text, and lists and dicts of these")
 
     text = json.dumps({name: describe(state, name) for name, state in states.items()})
-    return arrays | {STRUCTURE: np.frombuffer(text.encode(), np.uint8).copy()}
+    return arrays | {STATE_STRUCTURE_KEY: np.frombuffer(text.encode(), np.uint8).copy()}
 
 
-def _unpack(arrays: Arrays) -> dict[str, Any]:
+def _unpack_state(arrays: Arrays) -> dict[str, Any]:
     """The state dicts, with copies of the arrays: an optimiser changes its tensors in place."""
 
     def build(value: Any) -> Any:
@@ -407,4 +409,4 @@ def _unpack(arrays: Arrays) -> dict[str, Any]:
                 return _SEQUENCES[kind](map(build, items))
         return value
 
-    return {name: build(state) for name, state in json.loads(arrays[STRUCTURE].tobytes()).items()}
+    return {name: build(state) for name, state in json.loads(arrays[STATE_STRUCTURE_KEY].tobytes()).items()}

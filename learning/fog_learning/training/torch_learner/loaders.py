@@ -14,7 +14,7 @@ from fog_common.disclosure import public
 from fog_common.errors import ConfigError
 from fog_learning.training.job_warnings import warn
 
-TRIAL_BATCHES: Final = 2
+DRY_RUN_BATCHES: Final = 2
 MAX_COUNTED_BATCHES: Final = 1_000_000
 """A batch sampler without a length that gives more is taken to be endless."""
 
@@ -28,22 +28,22 @@ def count_examples(loader: Any) -> int | None:
         return _count_indices(sampler)
     if isinstance(loader, DataLoader) and loader.batch_size is None and loader.batch_sampler is not None:
         return _count_indices(loader.batch_sampler)
-    counts = (length(part) for part in (sampler, getattr(loader, "dataset", None)))
+    counts = (length_or_none(part) for part in (sampler, getattr(loader, "dataset", None)))
     return next((count for count in counts if count is not None), None)
 
 
 def _count_indices(batches: Any) -> int | None:
-    if type(batches).__iter__ is BatchSampler.__iter__ and (count := length(batches.sampler)) is not None:
+    if type(batches).__iter__ is BatchSampler.__iter__ and (count := length_or_none(batches.sampler)) is not None:
         return count
     if hasattr(batches, "sample_rate") and hasattr(batches, "num_samples"):  # Opacus draws batches of random sizes from so many rows
         return int(batches.num_samples)
     if isinstance(batches, Iterator):  # counting would use it up
         return None
-    sizes = [len(batch) for batch in islice(batches, length(batches) or MAX_COUNTED_BATCHES)]
+    sizes = [len(batch) for batch in islice(batches, length_or_none(batches) or MAX_COUNTED_BATCHES)]
     return sum(sizes) if len(sizes) < MAX_COUNTED_BATCHES else None
 
 
-def refuse_dropped(loader: Any, examples: int) -> None:
+def refuse_dropped_examples(loader: Any, examples: int) -> None:
     """Raise ConfigError if a loader without a batch has examples."""
     if examples:
         size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
@@ -53,10 +53,10 @@ def refuse_dropped(loader: Any, examples: int) -> None:
 
 def check_count(loader: Any, examples: int, first_batch: Any) -> None:
     """Warn if the loader's batches hold far more or fewer examples than were counted, going by the first."""
-    batches, sizes = length(loader), {len(each) if getattr(each, "ndim", 0) else 0 for each in _parts(first_batch)}
+    batches, sizes = length_or_none(loader), {len(each) if getattr(each, "ndim", 0) else 0 for each in _batch_parts(first_batch)}
     if isinstance(loader, DataLoader) and loader.batch_size:  # its collate function may return anything
         sizes = {loader.batch_size}
-    elif isinstance(loader, list | tuple) or getattr(loader, "batch_sampler", None) is not None or len(_parts(first_batch)) < 2:
+    elif isinstance(loader, list | tuple) or getattr(loader, "batch_sampler", None) is not None or len(_batch_parts(first_batch)) < 2:
         return  # its batches may differ in size, or a single tensor's first axis may be any
     if not batches or len(sizes) != 1 or not (size := sizes.pop()):
         return
@@ -67,37 +67,37 @@ def check_count(loader: Any, examples: int, first_batch: Any) -> None:
         )
 
 
-def _parts(batch: Any) -> list[Any]:
+def _batch_parts(batch: Any) -> list[Any]:
     return list(batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, list | tuple) else [batch])
 
 
 def _count_rows(batch: Any) -> int:
-    targets = _parts(batch)[-1]
+    targets = _batch_parts(batch)[-1]
     if isinstance(targets, list | tuple) and targets and isinstance(targets[0], Mapping):  # a detector's, with a dict for each image
         return len(targets)
     while isinstance(batch, Mapping | list | tuple):
-        batch = _parts(batch)[0]
+        batch = _batch_parts(batch)[0]
     return len(batch)
 
 
-class FirstBatches:
-    """A loader whose every pass ends after TRIAL_BATCHES batches. Its length, items and attributes are those of the whole loader."""
+class TruncatedLoader:
+    """A loader whose every pass ends after DRY_RUN_BATCHES batches. Its length, items and attributes are those of the whole loader."""
 
     def __init__(self, loader: Any, batches: float, examples: int) -> None:
-        self._loader, self._skipped, self._examples = loader, batches - TRIAL_BATCHES, examples
-        self.first: Any = None
+        self._loader, self._skipped_batches, self._examples = loader, batches - DRY_RUN_BATCHES, examples
+        self.first_batch: Any = None
         self.skipped_s = 0.0
         """How long the other batches would have taken, going by the last one: the first also pays for warming up."""
 
     def __iter__(self) -> Iterator[Any]:
-        began = ended = perf_counter()
-        for index, batch in enumerate(islice(self._loader, TRIAL_BATCHES)):
+        started_at = ended_at = perf_counter()
+        for index, batch in enumerate(islice(self._loader, DRY_RUN_BATCHES)):
             if index == 0:
-                self.first = batch
+                self.first_batch = batch
                 check_count(self._loader, self._examples, batch)
             yield batch
-            began, ended = ended, perf_counter()
-        self.skipped_s += (ended - began) * self._skipped
+            started_at, ended_at = ended_at, perf_counter()
+        self.skipped_s += (ended_at - started_at) * self._skipped_batches
 
     def __len__(self) -> int:
         return len(self._loader)
@@ -109,14 +109,14 @@ class FirstBatches:
         return getattr(self._loader, name)
 
 
-def length(sized: Any) -> int | None:
+def length_or_none(sized: Any) -> int | None:
     try:
         return len(sized)
     except TypeError:
         return None
 
 
-def reseeded(loader: Any) -> Any:
+def reseed_loader(loader: Any) -> Any:
     """Make the random numbers that a DataLoader carries from pass to pass follow from this call's seed."""
     for owner in (loader, getattr(loader, "sampler", None), getattr(getattr(loader, "batch_sampler", None), "sampler", None)):
         if isinstance(generator := getattr(owner, "generator", None), torch.Generator):

@@ -21,7 +21,7 @@ from fog_learning.training.torch_learner.checks import required_arguments
 Loss = Callable[[Any, Any], Any]
 
 
-def epoch(model: nn.Module, loader: Any, loss: Loss, optimizer: Any, scheduler: Any, mechanism: Sequence[Any] | None) -> float | None:
+def train_epoch(model: nn.Module, loader: Any, loss: Loss, optimizer: Any, scheduler: Any, mechanism: Sequence[Any] | None) -> float | None:
     """Train, and return the mean loss of the batches; None with a mechanism, under which it stays private."""
     losses = []
     if mechanism is None:
@@ -35,7 +35,7 @@ def epoch(model: nn.Module, loader: Any, loss: Loss, optimizer: Any, scheduler: 
                 optimizer.step()
             losses.append(value.item())
     else:
-        _private_steps(model, loader, loss, optimizer, mechanism)
+        _run_dp_sgd_steps(model, loader, loss, optimizer, mechanism)
     mean = sum(losses) / len(losses) if losses else None
     if isinstance(scheduler, ReduceLROnPlateau):
         scheduler.step(math.inf if mean is None else mean)
@@ -53,16 +53,16 @@ def _backward(model: nn.Module, loss: Loss, optimizer: Any, batch: Any) -> Tenso
 
 def poisson_schedule(model: nn.Module, loader: Any, optimizer: Any) -> tuple[float, int]:
     """Return the sampling rate and the steps that stand for one epoch. ConfigError if DP-SGD cannot train this model on this loader."""
-    from fog_learning.training.dp.row_norms import is_known_chain
+    from fog_learning.training.dp.row_norms import supports_ghost_clipping
     from fog_learning.training.dp.sgd import refuse_batch_norm, require_opacus
 
     require_opacus()
     refuse_batch_norm(model)
-    if is_known_chain(model):
+    if supports_ghost_clipping(model):
         import_module("opacus")  # now, or the trial would take those seconds for the time of its steps
-    inside = {id(each) for each in model.parameters()}
+    model_parameter_ids = {id(each) for each in model.parameters()}
     for parameter in (each for group in optimizer.param_groups for each in group["params"]):
-        if parameter.requires_grad and id(parameter) not in inside:
+        if parameter.requires_grad and id(parameter) not in model_parameter_ids:
             raise ConfigError(
                 f"privacy.dp: the optimiser holds a parameter of shape {tuple(parameter.shape)} outside the model, which would get neither "
                 "clipping nor noise; make it an attribute of the model, or take it out of the optimiser"
@@ -77,20 +77,20 @@ def poisson_schedule(model: nn.Module, loader: Any, optimizer: Any) -> tuple[flo
 
 def reads_each_row_once(loader: Any) -> bool:
     """Return whether the node may take the rows from the loader's data set instead of its batches."""
-    plain = isinstance(loader, DataLoader) and loader.batch_size and type(loader.sampler) in (RandomSampler, SequentialSampler)
-    return bool(plain) and len(loader.sampler) == len(loader.dataset)
+    is_plain_loader = isinstance(loader, DataLoader) and loader.batch_size and type(loader.sampler) in (RandomSampler, SequentialSampler)
+    return bool(is_plain_loader) and len(loader.sampler) == len(loader.dataset)
 
 
-def _private_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, mechanism: Sequence[Any]) -> None:
-    from fog_learning.privacy.noise import Array, Mechanism
+def _run_dp_sgd_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, mechanism: Sequence[Any]) -> None:
+    from fog_learning.privacy.noise import Array, DpSgdMechanism
     from fog_learning.training.dp.sgd import noisy_gradients
 
     if type(loss).__module__ == nn.CrossEntropyLoss.__module__:  # the mean over one row would cancel its class weight
         loss = copy(loss)
         loss.reduction = "none"
     # The user's own loss may use the weights, as a penalty does, and the user's own collate function may pad, sort or mix the rows.
-    of_torch = getattr(loss, "__module__", "") in (nn.CrossEntropyLoss.__module__, nn.functional.__name__)
-    separable = of_torch and loader.collate_fn is default_collate
+    is_torch_loss = getattr(loss, "__module__", "") in (nn.CrossEntropyLoss.__module__, nn.functional.__name__)
+    separable = is_torch_loss and loader.collate_fn is default_collate
     items: dict[int, Any] = {}
 
     def losses(rows: Array) -> Tensor:
@@ -101,7 +101,7 @@ def _private_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, mec
         return torch.stack([loss(*pair).mean() for pair in zip(outputs.split(1), targets.split(1), strict=True)])
 
     parameters = [each for each in model.parameters() if each.requires_grad]
-    for gradients in noisy_gradients(model, losses, len(loader.dataset), Mechanism(*mechanism), separable=separable, loss=loss):
+    for gradients in noisy_gradients(model, losses, len(loader.dataset), DpSgdMechanism(*mechanism), separable=separable, loss=loss):
         for parameter, gradient in zip(parameters, gradients, strict=True):
             parameter.grad = gradient
         optimizer.step()

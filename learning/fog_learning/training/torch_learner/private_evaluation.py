@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fog_common.errors import ConfigError
-from fog_learning.training.dp.row_isolation import isolated
+from fog_learning.training.dp.row_isolation import isolate_rows
 from fog_learning.training.seeding import seed_from_secret
 from fog_learning.training.torch_learner.loop import Loss, forward, reads_each_row_once
 
@@ -31,11 +31,11 @@ def count_correct(model: nn.Module, loader: Any, loss: Loss | None) -> tuple[int
         )
     examples, correct = len(loader.dataset), 0
     seed_from_secret(os.urandom(32))  # with a public seed, one row would shift the random transforms of all later ones
-    with torch.no_grad(), isolated(model) as reset:
+    with torch.no_grad(), isolate_rows(model) as restore_state:
         for row in range(examples):
             outputs, target = forward(model, loader.collate_fn([loader.dataset[row]]))
             correct += _is_correct(outputs, target, loss)
-            reset()
+            restore_state()
     return examples, correct
 
 

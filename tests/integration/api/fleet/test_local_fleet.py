@@ -13,7 +13,7 @@ import pytest
 
 from fog_common.errors import ConfigError, JobFailed
 from foglearn.fleet import local_fleet
-from foglearn.fleet.local_fleet import LocalFleet, allow_files
+from foglearn.fleet.local_fleet import LocalFleet, raise_open_file_limit
 
 
 @pytest.fixture
@@ -29,12 +29,12 @@ def ended(fleet: LocalFleet, name: str, program: str) -> str:
     fleet.spawn(name, [sys.executable, "-c", program])
     fleet.processes[name].wait()
     with pytest.raises(JobFailed) as error:
-        fleet.check()
+        fleet.check_alive()
     return str(error.value)
 
 
 def test_a_process_that_ended_is_named_with_its_end_and_its_last_lines(fleet: LocalFleet) -> None:
-    fleet.check()
+    fleet.check_alive()
     assert ended(fleet, "agent-1", "import sys; print('begins'); sys.exit('no room for the journal')") == (
         "agent-1 ended: exit code 1: begins | no room for the journal"
     )
@@ -47,7 +47,7 @@ def test_an_abort_is_named_by_its_signal(fleet: LocalFleet) -> None:
 
 
 def test_a_full_disk_is_told_of_a_process_that_could_not_write_why_it_ended(fleet: LocalFleet, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(local_fleet, "LEAST_FREE_BYTES", 1 << 80)
+    monkeypatch.setattr(local_fleet, "MIN_FREE_BYTES", 1 << 80)
     assert (
         ended(fleet, "coordinator", "raise SystemExit(1)") == f"coordinator ended: exit code 1; there is no room left on the disk of {fleet.folder}"
     )
@@ -56,7 +56,7 @@ def test_a_full_disk_is_told_of_a_process_that_could_not_write_why_it_ended(flee
 def test_a_process_that_was_ended_on_purpose_is_not_missed(fleet: LocalFleet) -> None:
     fleet.spawn("agent-1", [sys.executable, "-c", "import signal; signal.pause()"])
     fleet.kill("agent-1", signal.SIGKILL)
-    fleet.check()
+    fleet.check_alive()
 
 
 def test_modules_of_the_working_folder_are_not_taken_for_those_of_the_installation(
@@ -73,12 +73,12 @@ def test_too_few_files_for_the_fleet_are_told_with_the_numbers(monkeypatch: pyte
     asked: list[tuple[int, int]] = []
     monkeypatch.setattr(resource, "setrlimit", lambda which, limits: asked.append(limits))
     monkeypatch.setattr(resource, "getrlimit", lambda which: (64, 128))
-    allow_files(64)
+    raise_open_file_limit(64)
     assert asked == []
-    allow_files(100)
+    raise_open_file_limit(100)
     assert asked == [(100, 128)]
     with pytest.raises(ConfigError, match=r"may open 128 files here, and this fleet needs 129"):
-        allow_files(129)
+        raise_open_file_limit(129)
 
 
 def test_a_folder_whose_name_no_message_can_carry_is_refused(tmp_path: Path) -> None:

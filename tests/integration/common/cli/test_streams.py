@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from support.few import few
+from support.few import tiered_cases
 
 FOGCTL = f"{sys.executable} -c 'from fogctl.app import main; main()'"
 
@@ -17,7 +17,7 @@ def typed(line: str, **environment: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(["bash", "-c", line], capture_output=True, text=True, check=False, timeout=60, env={**os.environ, **environment})
 
 
-@pytest.mark.parametrize("closed", few([">&-", "<&- >&- 2>&-", "<&-", "2>&-"], 2, 2))
+@pytest.mark.parametrize("closed", tiered_cases([">&-", "<&- >&- 2>&-", "<&-", "2>&-"], 2, 2))
 def test_a_command_works_without_a_stream(closed: str):
     ended = typed(f"{FOGCTL} methods {closed}")
     assert (ended.returncode, ended.stderr) == (0, "")
@@ -25,7 +25,7 @@ def test_a_command_works_without_a_stream(closed: str):
 
 
 def test_a_file_never_takes_the_number_of_a_closed_stream():
-    program = "from fog_common.cli import standard_streams as streams; streams.complete(); import os; os.write(3, str(os.open(os.devnull, os.O_RDONLY)).encode())"
+    program = "from fog_common.cli import standard_streams as streams; streams.ensure_usable(); import os; os.write(3, str(os.open(os.devnull, os.O_RDONLY)).encode())"
     ended = typed(f"{sys.executable} -c '{program}' 3>&1 <&- >&- 2>&-")
     assert int(ended.stdout) > 3
 

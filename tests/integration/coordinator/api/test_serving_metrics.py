@@ -10,9 +10,9 @@ import yaml
 from msgspec.structs import replace
 
 from fog_common.telemetry.exposition import render
-from fog_common.telemetry.metrics import SERVING, Samples, parts
+from fog_common.telemetry.metrics import SERVING_METRICS, Samples, series_specs
 from fog_common.wire.serving.monitoring import CaptureState, DriftState, MonitorState
-from fog_coordinator.api.prometheus import Exporter
+from fog_coordinator.api.prometheus import MetricsExporter
 from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_learning.serving.inference.messages import InferRequest
 from support.panels import DEPLOY, queries
@@ -22,12 +22,12 @@ from support.rollouts import NODES, RolloutWorld
 
 def scrape(world: RolloutWorld) -> Samples:
     world.wait(8.0)
-    world.core.keep()
+    world.core.persist_counters()
     monitor = MonitorState(DriftState("steady"), CaptureState(judged=1, accuracy=1.0))  # only live workers have one
     with mock.patch(
         "fog_coordinator.api.prometheus.serving_state", lambda *given: (state := serving_state(*given)) and replace(state, monitor=monitor)
     ):
-        return Exporter(world.core).collect(world.kernel.now, connected=True, rejected={})
+        return MetricsExporter(world.core).collect(world.kernel.now, connected=True, rejected={})
 
 
 @pytest.fixture(scope="module")
@@ -35,16 +35,16 @@ def scraped() -> tuple[RolloutWorld, Samples, Samples]:
     """The world, and its samples before and after a rollout and one bad request."""
     world = RolloutWorld("node-1")
     before = scrape(world)
-    world.roll_out().settled()
+    world.roll_out().wait_until_settled()
     world.infer("node-2", InferRequest(()))
-    world.busy = ()
+    world.busy_nodes = ()
     return world, before, scrape(world)
 
 
 def test_the_figures_are_those_of_the_clients(scraped: tuple[RolloutWorld, Samples, Samples]):
     world, _, samples = scraped
     answered, shown = world.replies.total(), {name: dict(series) for name, series in samples.items()}
-    assert all(shown[part.name] for metric in SERVING for part in parts(metric))
+    assert all(shown[part.name] for metric in SERVING_METRICS for part in series_specs(metric))
     assert shown["fog_serving_requests_total"] == {("s", "node-1"): answered, ("s", "node-2"): 1, ("s", "node-3"): 0}
     assert {labels: count for labels, count in shown["fog_serving_errors_total"].items() if count} == {("s", "bad_input"): 1}
     assert [shown["fog_serving_latency_seconds_bucket"]["s", stage, "+Inf"] for stage in ("queue", "compute")] == [answered] * 2
@@ -58,10 +58,10 @@ def test_the_figures_are_those_of_the_clients(scraped: tuple[RolloutWorld, Sampl
 
 def test_no_counter_falls_with_a_restart(scraped: tuple[RolloutWorld, Samples, Samples]):
     world, _, before = scraped
-    world.strike("kill_worker", "node-1")
-    world.strike("kill_coordinator")
+    world.inject_fault("kill_worker", "node-1")
+    world.inject_fault("kill_coordinator")
     after = scrape(world)
-    assert all(after[part.name] == before[part.name] for metric in SERVING if metric.kind != "gauge" for part in parts(metric))
+    assert all(after[part.name] == before[part.name] for metric in SERVING_METRICS if metric.kind != "gauge" for part in series_specs(metric))
 
 
 def test_every_panel_has_data_and_no_alert_fires(scraped: tuple[RolloutWorld, Samples, Samples], tmp_path: Path):

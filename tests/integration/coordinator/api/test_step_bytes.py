@@ -17,8 +17,8 @@ from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation
-from fogctl.show.watch import summary
-from support.few import few
+from fogctl.show.watch import summary_rows
+from support.few import tiered_cases
 
 SPEC = resolve_model({"name": "mlp", "hidden": [64]}, (1, 28, 28), 10)
 LOCAL = 784 * 64 + 64
@@ -32,7 +32,7 @@ def job(method: dict[str, Any]) -> JobFile:
     return job_from({"name": "count", "method": method, "model": model, "data": {"name": "mnist"}, "train": {"batch_size": 100}, **rest}, "test")
 
 
-def counted(method: dict[str, Any], records: list[RoundRecord], stored: int | None = 1) -> traffic.Count | None:
+def counted(method: dict[str, Any], records: list[RoundRecord], stored: int | None = 1) -> traffic.TrafficEstimate | None:
     file = job(method)
     chosen, plan = resolve_method(file)
     return chosen.traffic(file, plan, SPEC, records, stored) if chosen.traffic is not None and records else None
@@ -46,29 +46,29 @@ def test_fcddt_counts_the_variant_that_is_built_and_what_the_paper_counts() -> N
     count = counted({"name": "fcddt", "round_steps": 10}, rounds(3, 4, 4 * 100 * 10))
     assert count is not None
     assert count.steps == 30
-    assert count.formula / 30 == 4 * 100 * (2 * 64 * 4 + 1) + 5 * 4 * LOCAL
-    assert count.paper / 30 == 4 * (4 * 100 * 64 + 4 * LOCAL)
+    assert count.formula_bytes / 30 == 4 * 100 * (2 * 64 * 4 + 1) + 5 * 4 * LOCAL
+    assert count.paper_bytes / 30 == 4 * (4 * 100 * 64 + 4 * LOCAL)
 
 
 def test_a_front_that_was_away_is_not_counted() -> None:
     records = [*rounds(1, 4, 4000), *rounds(1, 3, 3000)]
     count = counted({"name": "fcddt", "round_steps": 10}, records)
     assert count is not None
-    assert count.formula == 7000 * (2 * 64 * 4 + 1) + 10 * 9 * 4 * LOCAL
+    assert count.formula_bytes == 7000 * (2 * 64 * 4 + 1) + 10 * 9 * 4 * LOCAL
 
 
 def test_the_baselines_are_counted_in_the_same_way() -> None:
     federated = counted({"name": "fedavg", "local_steps": 1}, rounds(5, 4, 400))
     assert federated is not None
-    assert federated.formula / 5 == 5 * 4 * SPEC.parameters
-    assert federated.paper / 5 == 2 * 4 * 4 * SPEC.parameters
+    assert federated.formula_bytes / 5 == 5 * 4 * SPEC.parameters
+    assert federated.paper_bytes / 5 == 2 * 4 * 4 * SPEC.parameters
     named = counted({"name": "fedavg", "local_steps": 1, "layers": ["fc1"]}, rounds(5, 4, 400))
     assert named is not None
-    assert named.formula / 5 == 5 * 4 * LOCAL
+    assert named.formula_bytes / 5 == 5 * 4 * LOCAL
     central = counted({"name": "centralized", "round_steps": 10}, rounds(5, 4, 4000, samples=60000))
     assert central is not None
-    assert central.formula == 60000 * 785
-    assert central.paper / 50 == 4 * 400 * 784
+    assert central.formula_bytes == 60000 * 785
+    assert central.paper_bytes / 50 == 4 * 400 * 784
 
 
 def test_what_is_not_known_is_absent() -> None:
@@ -92,7 +92,7 @@ def status_of(method: dict[str, Any], train: dict[str, Any], data: str = "digits
 
 @pytest.mark.parametrize(
     ("method", "rounds", "more"),
-    few(
+    tiered_cases(
         [
             ({"name": "fcddt", "cut": 1, "round_steps": 10}, 3, {}),
             ({"name": "fedavg", "local_steps": 2}, 10, {}),
@@ -115,7 +115,7 @@ def test_tensors_alone_are_the_formula_and_what_else_was_sent_is_shown(method: d
     assert step.measured > step.tensors
     assert step.measured == pytest.approx(status.bytes.total / step.steps)
     assert step.error == pytest.approx(step.measured / step.formula - 1)
-    text = dict(summary(status))["bytes per step"]
+    text = dict(summary_rows(status))["bytes per step"]
     assert "measured" in text
     assert "by formula, +" in text
     assert "the source paper's formula gives" in text
@@ -124,4 +124,4 @@ def test_tensors_alone_are_the_formula_and_what_else_was_sent_is_shown(method: d
 def test_a_job_without_a_formula_says_nothing_of_it() -> None:
     status = status_of({"name": "gossip", "local_steps": 2}, {"rounds": 2})
     assert status.step_bytes is None
-    assert "bytes per step" not in dict(summary(status))
+    assert "bytes per step" not in dict(summary_rows(status))

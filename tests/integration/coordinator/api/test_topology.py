@@ -19,11 +19,11 @@ from fog_common.wire.api.requests import PlanJob, ReadJob, ReadTree
 from fog_learning.validation.job_reader import job_from
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
-from fog_sim.shape import Group, NodePlace, load_shape, places, shape_for
-from fog_sim.standins.shares_ops import SLOTS, flat, shares
+from fog_sim.shape import Group, NodeSpec, load_shape, nodes_of_groups, shape_for
+from fog_sim.standins.shares_ops import SLOTS, expected_fedavg_parameter, expected_shares
 from fog_sim.world import Simulation
 from fogctl.show import draw, watch
-from support.few import few
+from support.few import tiered_cases
 from support.shares import shares_backend
 
 UPLINK = LinkModel(up_bytes_s=1e5, down_bytes_s=1e5, latency_s=0.1)
@@ -31,7 +31,7 @@ WIFI = LinkModel(up_bytes_s=1e6, down_bytes_s=1e6, latency_s=0.005)
 MODEL = NodeModel(op_overhead_s=0.3)
 OWN_UPLINKS = Fleet(link=UPLINK, d2d=WIFI, node=MODEL, cloud=MODEL)
 BRIDGED = Fleet(link=WIFI, d2d=WIFI, bridge=UPLINK, node=MODEL, cloud=MODEL)
-CAMPUS = places([Group("thing", 3, 3), Group("edge", 3, 2), Group("fog", ["campus"])])
+CAMPUS = nodes_of_groups([Group("thing", 3, 3), Group("edge", 3, 2), Group("fog", ["campus"])])
 """9 things and 6 edge nodes at 3 sites, a fog node elsewhere."""
 
 
@@ -47,7 +47,7 @@ def job(mode: str = "vertical", rounds: int = 6, method: str = "fog", **more: An
     }
 
 
-def world_of(fleet: Fleet = OWN_UPLINKS, shape: list[NodePlace] | None = None) -> Simulation:
+def world_of(fleet: Fleet = OWN_UPLINKS, shape: list[NodeSpec] | None = None) -> Simulation:
     return Simulation(CAMPUS if shape is None else shape, fleet, shares_backend, seed=3)
 
 
@@ -74,15 +74,17 @@ def checked(world: Simulation, name: str, rounds: int, slots: int = 9) -> dict[s
     assert [record["round"] for record in status["history"]] == list(range(1, rounds + 1))
     assert [record["slots"] for record in status["history"]] == [slots] * rounds
     weights = weights_of(world, name)
-    assert weights[0] == pytest.approx(flat(rounds, slots), abs=1e-6)
-    assert weights[1:] == pytest.approx(shares(range(slots)), abs=1e-6)
+    assert weights[0] == pytest.approx(expected_fedavg_parameter(rounds, slots), abs=1e-6)
+    assert weights[1:] == pytest.approx(expected_shares(range(slots)), abs=1e-6)
     return status
 
 
 # -- sites with brokers of their own ---------------------------------------------------------
 
 
-@pytest.mark.parametrize(("fleet", "mode"), few([(OWN_UPLINKS, "vertical"), (BRIDGED, "d2d"), (OWN_UPLINKS, "d2d"), (BRIDGED, "vertical")], 2, 2))
+@pytest.mark.parametrize(
+    ("fleet", "mode"), tiered_cases([(OWN_UPLINKS, "vertical"), (BRIDGED, "d2d"), (OWN_UPLINKS, "d2d"), (BRIDGED, "vertical")], 2, 2)
+)
 def test_a_tree_over_sites_is_federated_averaging_and_their_own_traffic_stays_there(fleet: Fleet, mode: str, monkeypatch: pytest.MonkeyPatch):
     world = world_of(fleet)
     routes: list[Any] = []
@@ -109,22 +111,22 @@ def test_heads_that_have_data_too_are_pointed_out(nodes: dict[str, Any]):
     world, spec = world_of(), job(nodes=nodes, topology={"layers": [{"on": "edge"}]})
     status = world.coordinator.ask(ReadJob(world.submit(spec)))
     said = "the heads of tier edge also have data and train (6 of 15 nodes); `nodes: {select: {tier: [thing]}}` leaves them out"
-    assert world.coordinator.ask(PlanJob(spec)).heads_with_data == dict(watch.summary(status)).get("note", "") == ("" if nodes else said)
+    assert world.coordinator.ask(PlanJob(spec)).heads_with_data == dict(watch.summary_rows(status)).get("note", "") == ("" if nodes else said)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("radio", "way"), few([("lte", "d2d"), ("lan", "vertical")], 1))
+@pytest.mark.parametrize(("radio", "way"), tiered_cases([("lte", "d2d"), ("lan", "vertical")], 1))
 def test_auto_decides_by_what_the_members_uplinks_cost_and_shows_it(radio: str, way: str):
     fleet = Fleet(link=msgspec.structs.replace(UPLINK, radio=radio), d2d=WIFI, node=MODEL, cloud=MODEL)
     world = world_of(fleet)
     name = world.submit(job("auto"))
 
     def noted() -> list[str]:
-        shown = watch.details(world.coordinator.ask(ReadJob(name)))
+        shown = watch.job_status_lines(world.coordinator.ask(ReadJob(name)))
         return [line for line in shown if line.startswith("  aggregator-1-") and f": {way}: energy: d2d " in line]
 
     until(world, lambda: len(noted()) == 3, "word from the heads of the three sites")
-    drawn = draw.text(world.coordinator.ask(ReadTree(name)).nodes)
+    drawn = draw.render_text(world.coordinator.ask(ReadTree(name)).nodes)
     assert sum(f"  {way}: energy: d2d " in line for line in drawn) >= 3
     status = checked(world, name, 6)
     assert all(("consensus_error" in record) is (way == "d2d") for record in status["history"])
@@ -148,7 +150,7 @@ def test_what_stays_in_a_site_does_not_touch_the_uplink():
 
 
 def test_a_bridge_carries_a_cast_once_for_the_whole_site():
-    world = Simulation(places([Group("edge", 1, 6)]), BRIDGED, shares_backend, seed=1)
+    world = Simulation(nodes_of_groups([Group("edge", 1, 6)]), BRIDGED, shares_backend, seed=1)
     world.kernel.run(3.0)
     bridge, before = world.broker.bridges["site-1"], world.broker.bridges["site-1"].received_bytes
     heard: list[str] = []
@@ -195,9 +197,9 @@ def test_a_site_without_a_broker_of_its_own_cannot_be_cut_off():
 # -- heads that die --------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("mode", few(["vertical", "d2d"], 1))
-@pytest.mark.parametrize("after_s", few([0.3, 1.1, 2.4], 1, 1))
-@pytest.mark.parametrize("which", few(["aggregator-1-1", "aggregator-2-1"], 1, 1))
+@pytest.mark.parametrize("mode", tiered_cases(["vertical", "d2d"], 1))
+@pytest.mark.parametrize("after_s", tiered_cases([0.3, 1.1, 2.4], 1, 1))
+@pytest.mark.parametrize("which", tiered_cases(["aggregator-1-1", "aggregator-2-1"], 1, 1))
 def test_a_dead_aggregator_is_placed_again_within_its_round(mode: str, after_s: float, which: str):
     world = world_of()
     name = world.submit(job(mode, rounds=4))
@@ -215,7 +217,7 @@ def test_a_dead_aggregator_is_placed_again_within_its_round(mode: str, after_s: 
 
 
 def test_a_node_that_joins_takes_the_model_from_its_site():
-    world = world_of(OWN_UPLINKS, [*CAMPUS, NodePlace("thing-late", "thing", "site-1")])
+    world = world_of(OWN_UPLINKS, [*CAMPUS, NodeSpec("thing-late", "thing", "site-1")])
     late = world.nodes["thing-late"]
     late.alive = True  # it does not boot by itself
     name = world.submit(job("d2d", rounds=8, data={"name": "mine", "local": True}))
@@ -233,7 +235,7 @@ def test_a_node_that_joins_takes_the_model_from_its_site():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", few(["fog", "gossip"], 1))
+@pytest.mark.parametrize("method", tiered_cases(["fog", "gossip"], 1))
 def test_a_node_that_leaves_in_order_hands_its_slot_to_a_neighbour_if_samples_may_leave(method: str):
     world = world_of()
     name = world.submit(job("vertical", 8, method, privacy={"share_samples": True}))
@@ -275,8 +277,8 @@ def test_a_node_that_vanishes_loses_no_more_than_the_step_it_was_in():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", few(["vertical", "d2d"], 1))
-@pytest.mark.parametrize("after_s", few([0.1, 0.9, 1.7, 0.5, 1.3], 1, 1))
+@pytest.mark.parametrize("mode", tiered_cases(["vertical", "d2d"], 1))
+@pytest.mark.parametrize("after_s", tiered_cases([0.1, 0.9, 1.7, 0.5, 1.3], 1, 1))
 def test_a_node_that_changes_its_site_in_a_round_never_counts_twice(mode: str, after_s: float):
     world = world_of()
     name = world.submit(job(mode, rounds=8))
@@ -305,8 +307,8 @@ def test_a_shape_file(tmp_path: Path):
     path = tmp_path / "fleet.yaml"
     path.write_text("groups:\n  - {tier: thing, sites: 2, per_site: 2}\n  - {tier: fog, sites: [hub]}\n")
     assert load_shape(path) == [
-        *(NodePlace(f"thing-{i}", "thing", f"site-{1 + (i - 1) // 2}") for i in range(1, 5)),
-        NodePlace("fog-1", "fog", "hub"),
+        *(NodeSpec(f"thing-{i}", "thing", f"site-{1 + (i - 1) // 2}") for i in range(1, 5)),
+        NodeSpec("fog-1", "fog", "hub"),
     ]
     path.write_text("groups:\n  - {tier: thing, site: 2}\n")
     with pytest.raises(ConfigError, match=r"fleet.yaml:2: groups\[0\]"):
@@ -349,19 +351,19 @@ def entries() -> tuple[TreeEntry, ...]:
 
 
 def test_a_tree_in_the_terminal():
-    lines = draw.text(entries())
+    lines = draw.render_text(entries())
     assert lines[0] == "root on cloud-1  (cloud, site cloud)"
     assert sum("thing-" in line for line in lines) == 9
     assert any(line.startswith("│  │  ├─ thing-1  ") for line in lines)
     first, last = entries()[0], entries()[-1]
     many = [replace(first, id="root"), *(replace(last, id=f"n{i}", node=f"n{i}", slot=i, parent="root") for i in range(40))]
-    assert len(draw.text(many)) == 2
-    assert "40 nodes: n0 … n39" in draw.text(many)[1]
+    assert len(draw.render_text(many)) == 2
+    assert "40 nodes: n0 … n39" in draw.render_text(many)[1]
 
 
 def test_a_picture_of_every_node_that_overlaps_nothing():
     found = entries()
-    root = ElementTree.fromstring(draw.svg(found, "a <fleet>"))
+    root = ElementTree.fromstring(draw.render_svg(found, "a <fleet>"))
     boxes = [element for element in root.iter("{http://www.w3.org/2000/svg}rect") if element.get("fill") != "none"]
     assert len(boxes) == len(found)
     corners = [(float(box.get("x", 0)), float(box.get("y", 0))) for box in boxes]
@@ -371,6 +373,6 @@ def test_a_picture_of_every_node_that_overlaps_nothing():
 
 def test_graphviz_text_has_an_edge_to_every_parent():
     found = entries()
-    text = draw.dot(found, 'a "fleet"')
+    text = draw.render_dot(found, 'a "fleet"')
     assert text.count(" -> ") == len(found) - 1
     assert text.count("{") == text.count("}") == 1

@@ -9,7 +9,7 @@ import pytest
 from fog_sim.costs import torch_backend
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.world import Simulation
-from support.few import few
+from support.few import tiered_cases
 
 NEAR = LinkModel(up_bytes_s=20e6, down_bytes_s=20e6, latency_s=0.001)
 EVEN = Fleet(link=NEAR, cloud_link=NEAR, node=NodeModel(flops=4e9), cloud=NodeModel(flops=4e9))
@@ -31,7 +31,7 @@ def trained(slowed: str, method: dict[str, Any], placement: dict[str, Any] | Non
     return status["plan"]
 
 
-@pytest.mark.parametrize("slowed", few(["cloud-1", "node-2"], 1, 1))
+@pytest.mark.parametrize("slowed", tiered_cases(["cloud-1", "node-2"], 1, 1))
 def test_the_chosen_plan_beats_the_naive_one_in_measured_step_time(slowed: str):
     naive, chosen = trained(slowed, {"cut": 1}, None), trained(slowed, {"cut": "auto"}, {"objective": "latency"})
     if slowed == "cloud-1":

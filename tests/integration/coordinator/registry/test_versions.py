@@ -14,74 +14,74 @@ from fog_common.runtime.effects import Result
 from fog_common.runtime.machine import Blob
 from fog_common.wire.api.requests import ListModels, ReadModel
 from fog_common.wire.serving.deployment import Export
-from fog_coordinator.files.stored_files import SWEEP_S
+from fog_coordinator.files.stored_files import SWEEP_INTERVAL_S
 from fog_coordinator.registry.export_queue import RETRY_S, CheckOutcome
-from fog_coordinator.registry.registrar import ADOPTION_S
+from fog_coordinator.registry.registrar import ADOPTION_GRACE_S
 from fog_coordinator.registry.result_files import ResultFiles, result_files
 from fog_coordinator.security.operators import Operators
-from fog_coordinator.state.effects import Row
+from fog_coordinator.state.effects import JournalRow
 from fog_learning.core.registry import METHODS
 from fog_sim.model_checker import CHECK_S
 from support.exported import small_export, small_result
-from support.operated import Operated, spec
+from support.operated import OperatedFleet, spec
 from support.serving import SIGNATURE, ServingWorld, serving_job
 
 
-def listed(world: Operated) -> list[str]:
+def listed(world: OperatedFleet) -> list[str]:
     return [row.model for row in world.coordinator.ask(ListModels()).versions]
 
 
-def add(world: Operated, count: int, **fields: Any) -> None:
+def add(world: OperatedFleet, count: int, **fields: Any) -> None:
     for _ in range(count):
         world.coordinator.add_model("m", b"standin %d" % len(world.coordinator.rows.get("versions", ())), **fields)
 
 
-def push(world: Operated, content: bytes) -> None:
-    world.do("model.push", model="m", file=msgspec.to_builtins(world.coordinator.files.put(content)))
+def push(world: OperatedFleet, content: bytes) -> None:
+    world.request("model.push", model="m", file=msgspec.to_builtins(world.coordinator.files.put(content)))
 
 
 def test_a_result_becomes_a_version_with_the_end_of_its_job_and_outlives_the_job(monkeypatch: pytest.MonkeyPatch):
-    world = Operated(1)
-    write, tables = world.coordinator._write, world.coordinator.rows
+    world = OperatedFleet(1)
+    write, tables = world.coordinator._write_rows, world.coordinator.rows
 
-    def commit(rows: tuple[Row, ...]) -> None:
+    def commit(rows: tuple[JournalRow, ...]) -> None:
         write(rows)
         finished = [body for body in tables.get("jobs", {}).values() if msgspec.msgpack.decode(body)["state"] == "finished"]
         assert len(finished) == len(tables.get("versions", {}))
 
-    monkeypatch.setattr(world.coordinator, "_write", commit)
-    first, second = (world.finished(world.submit(spec(rounds=rounds))) for rounds in (1, 2))
+    monkeypatch.setattr(world.coordinator, "_write_rows", commit)
+    first, second = (world.run_to_finish(world.submit(spec(rounds=rounds))) for rounds in (1, 2))
     monkeypatch.undo()
     assert (first["version"], second["version"]) == ("a:1", "a:2")
-    world.do("job.rm", job="a-2", discard=second["digest"])
-    world.strike("kill_coordinator")
+    world.request("job.rm", job="a-2", discard=second["digest"])
+    world.inject_fault("kill_coordinator")
     version = world.coordinator.ask(ReadModel("a")).version
     assert (version.job, version.method, version.data, version.rounds, version.created_at) == ("a-2", "fedavg", "digits", 2, second["ended_at"])
     assert (version.source.digest, version.metrics["accuracy"]) == (second["digest"], second["metrics"]["accuracy"])
     assert world.coordinator.core.files.has(version.source)
     for _ in range(2):
-        world.do("model.rm", model="a:2")
-        world.strike("kill_coordinator")
-    assert world.finished(world.submit(spec(rounds=1)))["version"] == "a:3"
+        world.request("model.rm", model="a:2")
+        world.inject_fault("kill_coordinator")
+    assert world.run_to_finish(world.submit(spec(rounds=1)))["version"] == "a:3"
 
 
 def test_the_newest_five_stay_and_whatever_is_tagged_or_deployed():
     world = ServingWorld(1)
     add(world, 3)
-    world.do("model.tag", model="m:1", tag="stable")
+    world.request("model.tag", model="m:1", tag="stable")
     world.serve("m:2")
     add(world, 5)
     assert listed(world) == ["m:8", "m:7", "m:6", "m:5", "m:4", "m:2", "m:1"]
-    assert world.do("audit")["entries"][-1]["what"] == "m:3 keep=5"
-    assert "is tagged stable" in world.refused("model.rm", model="m:1")
-    assert "is deployed by job s" in world.refused("model.rm", model="m:2")
-    assert world.do("model.show", model="m:2")["uses"] == [{"job": "s", "model": "", "purpose": "deployed", "nodes": ["node-1"]}]
-    world.do("job.pause", job="s")
-    world.refused("model.rm", model="m:2")
-    world.do("job.cancel", job="s")
-    assert world.do("model.tag", model="m", tag="stable")["moved_from"] == "m:1"
+    assert world.request("audit")["entries"][-1]["what"] == "m:3 keep=5"
+    assert "is tagged stable" in world.expect_refusal("model.rm", model="m:1")
+    assert "is deployed by job s" in world.expect_refusal("model.rm", model="m:2")
+    assert world.request("model.show", model="m:2")["uses"] == [{"job": "s", "model": "", "purpose": "deployed", "nodes": ["node-1"]}]
+    world.request("job.pause", job="s")
+    world.expect_refusal("model.rm", model="m:2")
+    world.request("job.cancel", job="s")
+    assert world.request("model.tag", model="m", tag="stable")["moved_from"] == "m:1"
     add(world, 1)
-    world.wait(SWEEP_S)
+    world.wait(SWEEP_INTERVAL_S)
     assert listed(world) == ["m:9", "m:8", "m:7", "m:6", "m:5"]
     assert {*world.coordinator.files.names()} == {version.source.digest for version in world.coordinator.core.models}
 
@@ -89,13 +89,13 @@ def test_the_newest_five_stay_and_whatever_is_tagged_or_deployed():
 def test_the_candidate_of_a_rollout_stays_and_then_its_way_back():
     world = ServingWorld(1)
     add(world, 2, exports={})
-    world.serve("m:1").do("rollout.start", job="s", model="m:2")
+    world.serve("m:1").request("rollout.start", job="s", model="m:2")
     add(world, 5)
-    assert "is in a rollout of job s" in world.refused("model.rm", model="m:2")
-    world.do("rollout.steer", job="s", action="promote")
-    world.until(lambda: world.do("rollout.status")["phase"] == "done")
+    assert "is in a rollout of job s" in world.expect_refusal("model.rm", model="m:2")
+    world.request("rollout.steer", job="s", action="promote")
+    world.wait_until(lambda: world.request("rollout.status")["phase"] == "done")
     add(world, 1)
-    assert "is the rollback target of job s" in world.refused("model.rm", model="m:1")
+    assert "is the rollback target of job s" in world.expect_refusal("model.rm", model="m:1")
     assert listed(world)[-3:] == ["m:4", "m:2", "m:1"]
 
 
@@ -104,42 +104,42 @@ def test_a_deployed_file_stays_when_its_export_is_replaced():
     old, new = (Export("float32", world.coordinator.files.put(content), SIGNATURE) for content in (b"old", b"new"))
     version = world.coordinator.add_model("m", exports={"float32": old})
     world.serve("m").coordinator.core.models.set_export(version, "float32", new)
-    world.wait(SWEEP_S)
+    world.wait(SWEEP_INTERVAL_S)
     assert world.coordinator.core.files.has(old.whole)
 
 
 @pytest.mark.parametrize(("jobs", "later"), [({}, 5), ({("s",): b"damaged"}, 7)])
 def test_no_version_goes_while_an_unknown_job_may_serve_it(jobs: dict[Any, bytes], later: int):
-    world = Operated(0)
+    world = OperatedFleet(0)
     add(world, 5)
     world.coordinator.rows["jobs"] = jobs
-    world.strike("kill_coordinator")
+    world.inject_fault("kill_coordinator")
     add(world, 1)
     assert len(listed(world)) == 6
-    world.wait(ADOPTION_S + 2)
+    world.wait(ADOPTION_GRACE_S + 2)
     add(world, 1)
     assert len(listed(world)) == later
 
 
 def test_an_operator_can_neither_remove_nor_untag_nor_push_out_the_version_of_another():
-    world = Operated(0)
+    world = OperatedFleet(0)
     add(world, 1, user="ada")
     add(world, 1, user="ada", tags=("stable",))
     add(world, 6)
     world.coordinator.core.operators = Operators({"operator": "submit"})
     assert listed(world)[-3:] == ["m:4", "m:2", "m:1"]
-    assert "m:1 belongs to ada" in world.refused("model.rm", model="m:1")
-    assert "m:2 belongs to ada" in world.refused("model.tag", model="m:4", tag="stable")
-    world.do("model.rm", model="m:4")
+    assert "m:1 belongs to ada" in world.expect_refusal("model.rm", model="m:1")
+    assert "m:2 belongs to ada" in world.expect_refusal("model.tag", model="m:4", tag="stable")
+    world.request("model.rm", model="m:4")
     world.coordinator.core.operators = Operators({"operator": "read"})
-    assert all("needs the role submit" in world.refused(f"model.{verb}", model="m:5") for verb in ("rm", "tag", "push"))
+    assert all("needs the role submit" in world.expect_refusal(f"model.{verb}", model="m:5") for verb in ("rm", "tag", "push"))
     world.coordinator.core.operators = Operators({"operator": "admin"})
-    world.do("model.rm", model="m:1")
+    world.request("model.rm", model="m:1")
 
 
 @pytest.mark.parametrize("name", ["../m", "m/1", "m:../1", "m.1", "m\n", "m:0", "m:1:1", "m:" + "9" * 5000, "x" * 33, ""], ids=range(10))
 def test_no_verb_takes_a_malformed_name(name: str):
-    world = Operated(0)
+    world = OperatedFleet(0)
     file = msgspec.to_builtins(world.coordinator.add_model("m").source)
     asked: dict[str, Any] = {"show": {}, "rm": {}, "tag": {"tag": "t"}, "push": {"file": file}}
     assert {world.coordinator.request(f"model.{verb}", model=name, **more).exit_code for verb, more in asked.items()} == {2}
@@ -147,7 +147,7 @@ def test_no_verb_takes_a_malformed_name(name: str):
 
 
 def test_pushes_are_checked_one_at_a_time_and_once_also_over_a_restart():
-    world = Operated(0)
+    world = OperatedFleet(0)
     for content in (b"standin 1", b"standin 2", b"standin 1"):
         push(world, content)
     world.coordinator.kill()
@@ -163,11 +163,11 @@ def test_float32_is_written_when_it_is_wanted_and_tried_again_after_a_failure_of
     add(world, 1, exports={})
     world.wait(3.0)
     assert not world.coordinator.ask(ReadModel("m")).version.exports
-    monkeypatch.setattr("fog_sim.coordinator.run_check", lambda check, _: CheckOutcome(check, "unknown", why="no onnx"))
+    monkeypatch.setattr("fog_sim.coordinator.run_check", lambda check, _: CheckOutcome(check, "unknown", reason="no onnx"))
     assert "m:1 cannot be exported: no onnx" in world.run(world.submit(serving_job()), 60.0)["why"]
     monkeypatch.undo()
     world.wait(RETRY_S + 1)
-    assert world.serve("m").answering() == {"node-1": 1}
+    assert world.serve("m").answering_versions() == {"node-1": 1}
     assert world.coordinator.ask(ReadModel("m")).version.failed == {}
 
 
@@ -184,21 +184,21 @@ def handed_in(exports: Sequence[Any], *files: bytes) -> ResultFiles:
 def test_a_node_can_name_only_files_that_it_hands_in():
     export = Export("int8", stored_file(b"file"), SIGNATURE)
     assert handed_in([export], b"file", b"ballast").digests == [export.whole.digest]
-    for exports, why in (([export], "did not come"), ([export, export], "two exports"), ([{"precision": "int4"}], "cannot be read")):
-        with pytest.raises(WireError, match=why):
+    for exports, reason in (([export], "did not come"), ([export, export], "two exports"), ([{"precision": "int4"}], "cannot be read")):
+        with pytest.raises(WireError, match=reason):
             handed_in(exports)
     with pytest.raises(WireError, match="no digest"):
         result_files(METHODS["fedavg"], Result("x", "t", {}, {"weights": Blob("~once", 1)}), "~once", {})
 
 
 def test_an_export_of_a_node_counts_only_after_its_check_and_never_as_float32_of_the_zoo():
-    world = Operated(0)
+    world = OperatedFleet(0)
     push(world, small_result())
     core = world.coordinator.core
-    entry = core.book[world.submit(serving_job())]
+    entry = core.job_table[world.submit(serving_job())]
     own = core.models.resolve("m").exports["float32"]
     claimed: Any = {"float32": small_export(1), "float16": small_export(2), "int8": small_export(classes=("c", "b", "a"))}
-    exports = tuple(Export(precision, core.files.store.put(files.whole), SIGNATURE) for precision, files in claimed.items())
+    exports = tuple(Export(precision, core.files.store.put(files.full_model_bytes), SIGNATURE) for precision, files in claimed.items())
     core.registrar.on_result(world.kernel.now, entry, ResultFiles(exports=exports))
     details = world.coordinator.ask(ReadModel("m"))
     assert (details.version.exports, details.pending) == ({"float32": own}, ("float16", "int8"))

@@ -9,7 +9,7 @@ from scipy.stats import binomtest
 
 from fog_common.wire.api.requests import ReadModel
 from fog_common.wire.serving.monitoring import DriftState, LabelCounts
-from fog_coordinator.api.prometheus import Exporter
+from fog_coordinator.api.prometheus import MetricsExporter
 from fog_coordinator.state.serving.rollout_gates import sign_test
 from support.cli import run
 from support.loops import LOOP, SAME, LoopWorld
@@ -22,7 +22,7 @@ def world(monkeypatch):
 
 
 def answering(world):
-    return set(world.answering().values())
+    return set(world.answering_versions().values())
 
 
 def test_drift_starts_nothing_and_labels_start_one_cycle(world):
@@ -30,10 +30,10 @@ def test_drift_starts_nothing_and_labels_start_one_cycle(world):
     world.start_loop(trigger={"labels": 300, "accuracy_below": 0.9, "rest_s": 0})
     world.wait(15)
     assert world.loop.line == "waits for labels: 0 of 300 new ones; drift on node-2" and "drift on node-2" in world.status("s")["line"]
-    world.labelled(100, accuracy=0.95)
+    world.report_labels(100, accuracy=0.95)
     world.wait(15)
     assert "0.950 is not below 0.9" in world.loop.line and not world.loop.cycles
-    world.labelled(100)
+    world.report_labels(100)
     assert world.ended().phase == "promoted" and answering(world) == {2}
     version = world.coordinator.ask(ReadModel("m:2")).version
     assert version.parent == "m:1" and re.fullmatch(
@@ -41,27 +41,27 @@ def test_drift_starts_nothing_and_labels_start_one_cycle(world):
     )
     world.wait(30)
     assert (len(world.loop.cycles), world.loop.new_labels) == (1, 0)
-    samples = Exporter(world.coordinator.core).collect(world.kernel.now, connected=True, rejected={})
+    samples = MetricsExporter(world.coordinator.core).collect(world.kernel.now, connected=True, rejected={})
     assert samples["fog_serving_drifting"] == [(("s", "node-2"), 1.0)] and (("s", "node-3"), 0.7) in samples["fog_serving_accuracy_ratio"]
 
 
 def test_the_schedule_the_rest_and_an_erased_store(world):
-    world.labelled(200, accuracy=1.0)
+    world.report_labels(200, accuracy=1.0)
     began = world.start_loop(trigger={"labels": 300, "every_s": 40, "rest_s": 70}).now
     assert (first := world.ended()).started_at >= began + 40
-    world.labelled(100)
+    world.report_labels(100)
     assert world.ended(2).started_at >= first.ended_at + 70
 
 
 def test_a_version_waits_for_a_person_and_its_verdict_outlasts_the_coordinator(world):
-    world.labelled(100)
+    world.report_labels(100)
     world.start_loop(gate={})
-    world.until(lambda: "waits to be promoted: accuracy 0.900 against 0.550 on 60" in world.loop.line)
+    world.wait_until(lambda: "waits to be promoted: accuracy 0.900 against 0.550 on 60" in world.loop.line)
     world.report(compared=SAME)
-    world.strike("kill_coordinator")
+    world.inject_fault("kill_coordinator")
     world.wait(60)
     assert "--promote" in world.loop.line and answering(world) == {1}
-    world.do("rollout.steer", job="s", action="promote")
+    world.request("rollout.steer", job="s", action="promote")
     assert world.ended().phase == "promoted"
 
 
@@ -69,21 +69,21 @@ def test_a_version_waits_for_a_person_and_its_verdict_outlasts_the_coordinator(w
 def test_a_version_that_is_no_better_is_rejected_whatever_impossible_counts_say(world, claimed):
     world.report(compared=SAME)
     world.report("node-1", compared=claimed)
-    world.labelled(100)
+    world.report_labels(100)
     world.start_loop(gate={"min_labels": 40, "promote": "auto"})
     assert "not clearly better" in world.ended().outcome and answering(world) == {1} and world.loop.new_labels == 0
 
 
 def test_the_gate_waits_for_enough_labels_and_for_a_slow_node(world):
     world.report(compared=LabelCounts(10, 0, 0, 10))
-    world.do("rollout.start", job="s", model=world.add_model(b"second"), policy={"canary": 1.0, "labels": {"promote": "auto"}})
+    world.request("rollout.start", job="s", model=world.add_model(b"second"), policy={"canary": 1.0, "labels": {"promote": "auto"}})
     world.wait(50)
-    assert "only 30 held-out labels" in world.do("rollout.status")["line"]
+    assert "only 30 held-out labels" in world.request("rollout.status")["line"]
     world.report("node-3", compared=LabelCounts(40, 40, 0, 0, pending=100))
     world.wait(40)
     world.report("node-3", compared=LabelCounts(140, 40, 100, 0))
-    world.until(lambda: world.do("rollout.status")["phase"] == "rolled_back")
-    assert world.do("rollout.status")["labels"]["rows"] == 160
+    world.wait_until(lambda: world.request("rollout.status")["phase"] == "rolled_back")
+    assert world.request("rollout.status")["labels"]["rows"] == 160
 
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 60))])
@@ -91,34 +91,36 @@ def test_no_cycle_is_lost_or_doubled_by_kills_at_any_time(world, seed):
     random = Random(seed)
     world.start_loop()
     for number in (1, 2, 3):
-        world.labelled(100 * number)
+        world.report_labels(100 * number)
         for _ in range(5):
             world.wait(random.uniform(1.5, 6))
             kind = random.choice(["kill_coordinator", "kill_coordinator", "kill_agent", "kill_worker"])
-            world.strike(kind, "" if kind == "kill_coordinator" else random.choice([*world.monitors]))
+            world.inject_fault(kind, "" if kind == "kill_coordinator" else random.choice([*world.monitors]))
         world.wait(2)
-        world.until(lambda number=number: sum(each.phase == "promoted" for each in world.loop.cycles) == number)
+        world.wait_until(lambda number=number: sum(each.phase == "promoted" for each in world.loop.cycles) == number)
     world.wait(30)
     cycles = world.loop.cycles
     assert [each.phase for each in cycles if "ended 2 times" not in each.outcome] == ["promoted"] * 3, cycles
-    assert [each.version for each in cycles] == [each.number + 1 for each in cycles] and len(world.do("job.list")["jobs"]) == len(cycles) + 1
+    assert [each.version for each in cycles] == [each.round_number + 1 for each in cycles] and len(world.request("job.list")["jobs"]) == len(
+        cycles
+    ) + 1
 
 
 @pytest.mark.parametrize("phase", ["training", "gating"])
 def test_a_stop_ends_the_cycle_and_leaves_its_labels_new(world, phase):
-    world.labelled(100)
+    world.report_labels(100)
     world.start_loop(gate={})
-    world.until(lambda: world.loop.state == phase)
-    assert world.do("loop.stop", model="m")["cycles"] == world.do("loop.stop", model="m")["cycles"]
+    world.wait_until(lambda: world.loop.state == phase)
+    assert world.request("loop.stop", model="m")["cycles"] == world.request("loop.stop", model="m")["cycles"]
     world.wait(20)
-    assert [job["job"] for job in world.do("job.list", active=True)["jobs"]] == ["s"]
-    assert world.do("rollout.status")["phase"] in (None, "rolled_back")
+    assert [job["job"] for job in world.request("job.list", active=True)["jobs"]] == ["s"]
+    assert world.request("rollout.status")["phase"] in (None, "rolled_back")
     world.start_loop()
     assert world.ended(2).phase == "promoted"
 
 
 def test_a_failed_cycle_is_repeated_ever_later(world):
-    world.labelled(100)
+    world.report_labels(100)
     world.start_loop(timeout_s=1)
     first, second, third = map(world.ended, (1, 2, 3))
     assert first.phase == "failed" and "timeout_s" in first.outcome
@@ -127,25 +129,25 @@ def test_a_failed_cycle_is_repeated_ever_later(world):
 
 @pytest.mark.parametrize(("crashes", "phase", "labels"), [(0, "rejected", 0), (2, "failed", 300)])
 def test_a_rollout_that_crashes_is_no_verdict_but_an_abort_is(world, crashes, phase, labels):
-    world.labelled(100)
+    world.report_labels(100)
     world.start_loop(gate={})
-    world.until(lambda: "waits to be promoted" in world.loop.line)
+    world.wait_until(lambda: "waits to be promoted" in world.loop.line)
     for _ in range(crashes):
-        world.strike("kill_worker", "node-1")
+        world.inject_fault("kill_worker", "node-1")
         world.wait(15)
-    world.do("rollout.steer", job="s", action="abort")
+    world.request("rollout.steer", job="s", action="abort")
     assert (world.ended().phase, world.loop.new_labels) == (phase, labels)
 
 
 def test_a_loop_that_cannot_work_is_refused_at_once(world):
     world.add_model(name="idle")
-    assert "fogctl serve idle" in world.refused("loop.start", model="idle", spec=LOOP)
+    assert "fogctl serve idle" in world.expect_refusal("loop.start", model="idle", spec=LOOP)
     assert (
         "this job trains lenet5"
         in world.coordinator.request("loop.start", model="m", spec=LOOP | {"job": LOOP["job"] | {"model": {"name": "lenet5"}}}).error
     )
     world.serve(world.add_model(name="r", signature=replace(SIGNATURE, classes=())), "serve-r")
-    assert "need a classifier" in world.refused("loop.start", model="r", spec=LOOP)
+    assert "need a classifier" in world.expect_refusal("loop.start", model="r", spec=LOOP)
     assert "there is none" in world.coordinator.request("loop.stop", model="m").error
 
 

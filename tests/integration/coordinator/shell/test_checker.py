@@ -11,33 +11,36 @@ from pathlib import Path
 
 import pytest
 
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.files.store import load_file
 from fog_coordinator.registry.export_queue import CheckOutcome
-from fog_coordinator.shell.model_checker import Checker
+from fog_coordinator.shell.model_checker import ModelChecker
 from fog_coordinator.state.effects import CheckModel
 from support.exported import small_export, small_result
 
 
 def pushed(folder: Path, content: bytes = b"junk") -> CheckModel:
-    return CheckModel("m", 0, FileFolder.under(folder).put(content))
+    return CheckModel("m", 0, FolderFileStore.in_state_dir(folder).put(content))
 
 
 def test_a_broken_file_is_named_and_the_next_one_is_exported_with_its_card(tmp_path: Path):
     outcomes = queue.SimpleQueue[CheckOutcome]()
-    checker = Checker(tmp_path, outcomes.put)
+    checker = ModelChecker(tmp_path, outcomes.put)
     for content in (small_result()[:-1], small_result()):
         checker.submit(pushed(tmp_path, content))
     broken, sound = outcomes.get(timeout=120), outcomes.get(timeout=120)
-    assert (broken.verdict, "not all of it" in broken.why) == ("broken", True)
-    assert (sound.card.inputs.classes, load_file(FileFolder.under(tmp_path), sound.export.whole)) == (("a", "b", "c"), small_export().whole)
+    assert (broken.verdict, "not all of it" in broken.reason) == ("broken", True)
+    assert (sound.card.inputs.classes, load_file(FolderFileStore.in_state_dir(tmp_path), sound.export.whole)) == (
+        ("a", "b", "c"),
+        small_export().full_model_bytes,
+    )
 
 
 def test_without_the_extra_it_says_what_to_install_and_where(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "onnx.py").write_text("raise ImportError(name='onnx')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    outcome = Checker(tmp_path, print).run(pushed(tmp_path))
-    assert (outcome.verdict, outcome.why) == ("unknown", "on the coordinator, the export needs the package onnx: pip install 'foglearn[export]'")
+    outcome = ModelChecker(tmp_path, print).run(pushed(tmp_path))
+    assert (outcome.verdict, outcome.reason) == ("unknown", "on the coordinator, the export needs the package onnx: pip install 'foglearn[export]'")
 
 
 @pytest.mark.parametrize(
@@ -50,13 +53,13 @@ def test_without_the_extra_it_says_what_to_install_and_where(tmp_path: Path, mon
     ],
 )
 def test_a_child_that_misbehaves_gives_a_sentence(tmp_path: Path, script: str, limit_s: float, why: str):
-    assert why in Checker(tmp_path, print, ("sh", "-c", script), limit_s).run(pushed(tmp_path)).why
+    assert why in ModelChecker(tmp_path, print, ("sh", "-c", script), limit_s).run(pushed(tmp_path)).reason
 
 
 def test_weights_that_have_changed_on_the_disk_are_not_exported(tmp_path: Path):
     check = pushed(tmp_path, small_result())
-    FileFolder.under(tmp_path).path(check.source.digest).write_bytes(small_result(1))
-    assert "restore it from a backup" in Checker(tmp_path, print).run(check).why
+    FolderFileStore.in_state_dir(tmp_path).path(check.source.digest).write_bytes(small_result(1))
+    assert "restore it from a backup" in ModelChecker(tmp_path, print).run(check).reason
 
 
 def test_the_child_dies_with_its_parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

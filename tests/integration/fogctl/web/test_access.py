@@ -13,11 +13,11 @@ from fog_common.errors import ConfigError
 from fog_coordinator.security.operators import Operators
 from fog_sim.coordinator import USER
 from fogctl.web.access import read_token
-from fogctl.web.operations import OPERATIONS, WITHHELD, About
-from fogctl.web.server import Listen, WebServer
+from fogctl.web.operations import OPERATIONS, UNEXPOSED_REQUESTS, About
+from fogctl.web.server import ListenOptions, WebServer
 from foglearn.fleet.identities import Identities
 from support.cli import JOB
-from support.web import Api, busy_world, serving
+from support.web import WebApiClient, busy_world, web_server
 
 TOKEN = "0123456789abcdef"
 ABOUT = About("main", "operator", write=True)
@@ -25,7 +25,7 @@ ABOUT = About("main", "operator", write=True)
 
 @pytest.fixture(scope="module")
 def api():
-    with serving(busy_world()) as api:
+    with web_server(busy_world()) as api:
         yield api
 
 
@@ -54,15 +54,15 @@ def test_a_stranger_reaches_no_operation_by_any_method(api, headers, expected):
 
 def test_without_write_no_change_reaches_the_coordinator():
     with WebServer(gateway := mock.Mock(), About("main", "operator")) as server:
-        refused = {name for name in OPERATIONS if OPERATIONS[name].writes and Api(server).send("POST", name, {})[0] == 403}
-    changing = {name for name, each in OPERATIONS.items() if getattr(each.arguments, "needs", "read") != "read"}
+        refused = {name for name in OPERATIONS if OPERATIONS[name].writes and WebApiClient(server).send("POST", name, {})[0] == 403}
+    changing = {name for name, each in OPERATIONS.items() if getattr(each.arguments, "required_role", "read") != "read"}
     assert refused >= changing | {"serve", "jobfile.submit", "file.store"} and not gateway.mock_calls
 
 
 def test_the_role_read_changes_nothing_and_sees_no_worker_log(api, monkeypatch):
     coordinator = api.world.coordinator
     monkeypatch.setattr(coordinator.core, "operators", Operators({USER: "read"}))
-    monkeypatch.setattr(coordinator.core.book["a"].job, "user", "ben")
+    monkeypatch.setattr(coordinator.core.job_table["a"].job, "user", "ben")
     assert api.data("ping")["role"] == "read"
     before = deepcopy(coordinator.rows)
     for name, body in {
@@ -79,7 +79,7 @@ def test_the_role_read_changes_nothing_and_sees_no_worker_log(api, monkeypatch):
 
 
 def test_there_is_no_route_to_keys_or_to_other_files(api):
-    for path in (*(kind.verb for kind in WITHHELD), "/../app.py", "/%2e%2e/access.py", "/vendor/"):
+    for path in (*(kind.command for kind in UNEXPOSED_REQUESTS), "/../app.py", "/%2e%2e/access.py", "/vendor/"):
         assert api.send("GET", path)[0] == api.send("POST", path)[0] == 404
     assert api.send("GET", "/", Authorization=None)[0] == 200
     assert "default-src 'self'" in api.headers["content-security-policy"] and "set-cookie" not in api.headers
@@ -96,22 +96,22 @@ def test_a_link_signs_in_once(api):
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "", "gateway"])
 def test_beyond_loopback_it_needs_tls_and_a_token_file(host, files):
     with pytest.raises(ConfigError, match="beyond loopback"):
-        Listen(host, **files)
+        ListenOptions(host, **files)
 
 
 def test_with_tls_it_answers_under_the_names_of_its_certificate(tmp_path):
-    files = Identities(tmp_path, "main").of("web", "broker", ["127.0.0.1", "fleet.invalid"])
+    files = Identities(tmp_path, "main").issue("web", "broker", ["127.0.0.1", "fleet.invalid"])
     (token := tmp_path / "token").write_text(TOKEN)
     with pytest.raises(ConfigError, match="--tls-key"):
-        WebServer(None, ABOUT, Listen(tls_cert=Path(files.certificate), tls_key=token))
-    with WebServer(None, ABOUT, Listen(token_file=token, tls_cert=Path(files.certificate), tls_key=Path(files.key))) as server:
-        assert server.link == f"https://127.0.0.1:{server.port}/" and not server.access.redeem("")
+        WebServer(None, ABOUT, ListenOptions(tls_cert=Path(files.certificate), tls_key=token))
+    with WebServer(None, ABOUT, ListenOptions(token_file=token, tls_cert=Path(files.certificate), tls_key=Path(files.key))) as server:
+        assert server.link == f"https://127.0.0.1:{server.port}/" and not server.access.redeem_code("")
         for host, status in (("fleet.invalid", 200), ("other.invalid", 403)):
             with closing(http.client.HTTPSConnection("127.0.0.1", server.port, context=ssl.create_default_context(cafile=files.ca))) as connection:
                 connection.request("GET", "/api/v1/about", headers={"Host": host, "Origin": f"https://{host}", "Authorization": f"Bearer {TOKEN}"})
                 assert connection.getresponse().status == status
         with pytest.raises(ConfigError, match="another --port"):
-            WebServer(None, ABOUT, Listen(port=server.port))
+            WebServer(None, ABOUT, ListenOptions(port=server.port))
 
 
 def test_a_token_file_is_read_as_editors_save_it_and_never_quoted(tmp_path):

@@ -10,21 +10,21 @@ import pytest
 from jsonschema import Draft202012Validator
 
 from fogctl.session import Session
-from fogctl.web.app import POLL_S, SharedAnswers
-from fogctl.web.openapi import document
-from fogctl.web.operations import JSON_BYTES, OPERATIONS, PREFIX
+from fogctl.web.app import POLL_PERIOD_S, ResponseCache
+from fogctl.web.openapi import openapi_document
+from fogctl.web.operations import API_PREFIX, MAX_JSON_BYTES, OPERATIONS
 from support import few
 from support.cli import JOB, run
 from support.operated import spec
 from support.terminal import SimClient
-from support.web import busy_world, serving
+from support.web import busy_world, web_server
 
-COMPONENTS = document()["components"]
+COMPONENTS = openapi_document()["components"]
 
 
 @pytest.fixture(scope="module")
 def api():
-    with serving(busy_world()) as api:
+    with web_server(busy_world()) as api:
         yield api
 
 
@@ -56,9 +56,9 @@ def test_a_body_is_what_the_command_prints_with_json(api, path, command, capsys,
 
 
 def test_the_flattened_replies_fit_the_document(api):
-    assert api.send("GET", "openapi.json")[1] == json.loads(json.dumps(document()))
+    assert api.send("GET", "openapi.json")[1] == json.loads(json.dumps(openapi_document()))
     for path in ("top", "job.status?job=a", "job.result?job=a"):
-        validator(document()["paths"][PREFIX + path.partition("?")[0]]["get"]["responses"]["200"]).validate(api.send("GET", path)[1])
+        validator(openapi_document()["paths"][API_PREFIX + path.partition("?")[0]]["get"]["responses"]["200"]).validate(api.send("GET", path)[1])
 
 
 def test_the_nodes_bytes_add_up_to_those_of_the_job(api):
@@ -99,8 +99,8 @@ def test_a_large_request_is_refused_before_its_body_comes(api):
     for name, operation in OPERATIONS.items():
         if "POST" in operation.methods:
             query = "?model=m&name=x.csv" if name == "infer" else ""
-            assert api.send("POST", name + query, Content_Length=str((operation.upload_bytes or JSON_BYTES) + 1))[0] == 413
-    assert api.send("POST", "ping", iter([b" " * JSON_BYTES, b"{}"]))[0] == 413
+            assert api.send("POST", name + query, Content_Length=str((operation.max_upload_bytes or MAX_JSON_BYTES) + 1))[0] == 413
+    assert api.send("POST", "ping", iter([b" " * MAX_JSON_BYTES, b"{}"]))[0] == 413
 
 
 def test_tabs_share_one_answer_in_each_period():
@@ -111,12 +111,12 @@ def test_tabs_share_one_answer_in_each_period():
         return str(now[0])
 
     async def tabs():
-        shared = SharedAnswers(lambda: now[0])
-        for now[0] in (0.0, POLL_S / 2, POLL_S):
+        shared = ResponseCache(lambda: now[0])
+        for now[0] in (0.0, POLL_PERIOD_S / 2, POLL_PERIOD_S):
             assert await asyncio.gather(*(shared.get("top", ask) for _ in range(10))) == [str(asked[-1])] * 10
 
     asyncio.run(tabs())
-    assert asked == [0.0, POLL_S]
+    assert asked == [0.0, POLL_PERIOD_S]
 
 
 ODD = (None, True, -1, 0, 2**63, 10**30, 1.5, 1e308, "", "²", "\0", "<b>", "../x", "\ud800", "9" * 5000, [], [[]], [None], {}, {"name": {}})
@@ -153,9 +153,12 @@ def generated(rng, schema, key=""):
 def test_generated_requests_get_a_documented_answer_or_a_4xx(seed):
     rng, statuses = random.Random(seed), Counter()
     routes = [
-        (path, method.upper(), each) for path, methods in document()["paths"].items() for method, each in methods.items() if "openapi" not in path
+        (path, method.upper(), each)
+        for path, methods in openapi_document()["paths"].items()
+        for method, each in methods.items()
+        if "openapi" not in path
     ]
-    with serving(busy_world()) as api:
+    with web_server(busy_world()) as api:
         for path, method, operation in rng.sample(routes * 12, len(routes) * 12):
             parameters = [each for each in operation.get("parameters", ()) if each["in"] == "query"]
             required = [each["name"] for each in parameters if each["required"]]

@@ -8,21 +8,21 @@ import pytest
 
 from fog_common.bus.base import Received
 from fog_lab.campaigns import bad_links, chaos
-from fog_lab.campaigns.oracles.links import EXCHANGE_S, REJOIN_S, SLACK, RepeatCounter, carried_by
-from fog_lab.testbed.bad_link import Cycle, LinkSchedule
+from fog_lab.campaigns.oracles.links import MAX_SLOWDOWN, REJOIN_S, STEP_OVERHEAD_S, RepeatCounter, transfer_deadline
+from fog_lab.testbed.bad_link import LinkSchedule, OnOffCycle
 from fog_learning.validation.job_reader import job_from
 from fog_sim.links import LinkModel
 from fog_sim.network import Connection, Packet
-from support.few import few
+from support.few import tiered_cases
 
 LINK = LinkModel(up_bytes_s=50_000, down_bytes_s=100_000, latency_s=0.04)
-STEADY = bad_links.Conditions(update_bytes=200_000, train_s=1.0, links={"node-1": LinkSchedule(LINK)})
+STEADY = bad_links.LinkConditions(update_bytes=200_000, train_s=1.0, links={"node-1": LinkSchedule(LINK)})
 BLOB = random.Random(0).randbytes(400_000)
 
 
 @pytest.mark.parametrize(
     ("name", "seed"),
-    few([("link-star", 2), ("link-tree", 100), ("link-replicas", 5), ("link-root", 0), ("link-tree-head", 4), ("link-compressed", 3)], 1, 3),
+    tiered_cases([("link-star", 2), ("link-tree", 100), ("link-replicas", 5), ("link-root", 0), ("link-tree-head", 4), ("link-compressed", 3)], 1, 3),
 )
 def test_a_job_ends_in_time_and_sends_nothing_twice(name: str, seed: int):
     (played,) = chaos.link_campaign(seed, 1, name)
@@ -38,7 +38,7 @@ def violations_with(monkeypatch: pytest.MonkeyPatch, scenario: str, copies: int)
             publish(self, topic, payload, qos, retain)
 
     monkeypatch.setattr(Connection, "publish", faulty)
-    return [text.split(" B")[0].rstrip("0123456789 ") for text in bad_links.play(0, bad_links.SCENARIOS[scenario], STEADY).violations]
+    return [text.split(" B")[0].rstrip("0123456789 ") for text in bad_links.run_scenario(0, bad_links.SCENARIOS[scenario], STEADY).violations]
 
 
 def test_a_sound_transport_has_no_violation(monkeypatch: pytest.MonkeyPatch):
@@ -56,8 +56,8 @@ def test_chunks_that_are_sent_twice_are_found_in_both_directions(monkeypatch: py
 
 
 def test_a_value_that_nobody_wrote_is_found():
-    backend = bad_links.SizedBackend(job_from(bad_links.STAR), {}, 1, model_bytes=4000)
-    content = backend.encode(backend.first_arrays())
+    backend = bad_links.SizedBackend(job_from(bad_links.STAR_JOB), {}, 1, model_bytes=4000)
+    content = backend.encode(backend.initial_arrays())
     backend.decode(content)
     assert backend.violations == []
     backend.decode(content[:2000] + bytes(100) + content[2100:])
@@ -80,8 +80,8 @@ def test_the_same_bytes_are_recognised_in_chunks_of_another_size():
 
 
 def test_only_the_time_in_which_the_link_is_usable_counts_towards_a_deadline():
-    needed_s = EXCHANGE_S + SLACK * (20 + 10)
-    assert carried_by(LinkSchedule(LINK), 5.0, 1e6, 1e6) == 5.0 + needed_s
-    flapping = LinkSchedule(LINK, (Cycle(needed_s - 10, 3600.0), Cycle(1.0, 100.0)))
+    needed_s = STEP_OVERHEAD_S + MAX_SLOWDOWN * (20 + 10)
+    assert transfer_deadline(LinkSchedule(LINK), 5.0, 1e6, 1e6) == 5.0 + needed_s
+    flapping = LinkSchedule(LINK, (OnOffCycle(needed_s - 10, 3600.0), OnOffCycle(1.0, 100.0)))
     third_window = needed_s - 10 + 3600.0 + 1.0 + 100.0
-    assert carried_by(flapping, 0.0, 1e6, 1e6) == pytest.approx(third_window + flapping.handshake_s + REJOIN_S + 10)
+    assert transfer_deadline(flapping, 0.0, 1e6, 1e6) == pytest.approx(third_window + flapping.handshake_s + REJOIN_S + 10)

@@ -8,23 +8,23 @@ from typing import Any
 import pytest
 from bench.chaos import truth
 from bench.chaos.kinds import cases
-from bench.chaos.watch import Closing, Watch, figures
+from bench.chaos.watch import CheckpointWatcher, ClosedRound, recovery_metrics
 from blake3 import blake3
 from msgspec.structs import replace
 
 from fog_common.system.durable_files import write_durably
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.base import StarBook, TreeBook, Verdict
-from fog_lab.campaigns.oracles.sampling import unlike_the_draw
+from fog_lab.campaigns.oracles.base import StarOracle, TreeOracle, Verdict
+from fog_lab.campaigns.oracles.sampling import sampling_violations
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import standin_backend
-from fog_sim.faults import ON_FLEET, ON_NODES, Fault, Schedule
-from fog_sim.shape import uniform
+from fog_sim.faults import FLEET_FAULTS, NODE_FAULTS, Fault, Schedule
+from fog_sim.shape import flat_fleet
 from fog_sim.standins import shares_ops
 from fog_sim.standins.integers import examples
 from fog_sim.world import Simulation
 
-SHORT = replace(chaos.STAR, job={**chaos.JOB, "train": {"rounds": 4}}, nodes=tuple(uniform(3)), slots=3)
+SHORT = replace(chaos.STAR, job={**chaos.JOB, "train": {"rounds": 4}}, nodes=tuple(flat_fleet(3)), slots=3)
 SLOTS = range(3)
 
 
@@ -35,25 +35,25 @@ def history(*rounds: tuple[int, float, int]) -> list[dict[str, float]]:
 def test_the_weights_that_must_come_out_are_those_that_do():
     _, weights = chaos.play(1, Schedule(), SHORT)
     members = [(number, (0, 1, 2)) for number in range(1, 5)]
-    assert truth.digest_of(members) == blake3(weights).hexdigest()
-    status = {"history": history(*((number, 33.0, 3) for number in range(1, 5))), "digest": truth.digest_of(members)}
-    assert truth.violations(status, 4, SLOTS) == []
-    assert truth.whole(status, SLOTS)
+    assert truth.expected_digest(members) == blake3(weights).hexdigest()
+    status = {"history": history(*((number, 33.0, 3) for number in range(1, 5))), "digest": truth.expected_digest(members)}
+    assert truth.star_violations(status, 4, SLOTS) == []
+    assert truth.has_all_updates(status, SLOTS)
 
 
 def test_a_round_without_one_slot_gives_other_weights_and_is_no_violation():
     members = [(1, (0, 1, 2)), (2, (0, 2))]
-    status = {"history": history((1, 33.0, 3), (2, 22.0, 2)), "digest": truth.digest_of(members)}
-    assert truth.violations(status, 2, SLOTS) == []
-    assert not truth.whole(status, SLOTS)
-    assert truth.violations({**status, "digest": truth.digest_of([(1, (0, 1, 2)), (2, (0, 1, 2))])}, 2, SLOTS)
+    status = {"history": history((1, 33.0, 3), (2, 22.0, 2)), "digest": truth.expected_digest(members)}
+    assert truth.star_violations(status, 2, SLOTS) == []
+    assert not truth.has_all_updates(status, SLOTS)
+    assert truth.star_violations({**status, "digest": truth.expected_digest([(1, (0, 1, 2)), (2, (0, 1, 2))])}, 2, SLOTS)
 
 
 def test_the_mean_of_a_tree_is_taken_cluster_by_cluster():
-    value, n = truth.mean(5, 1, (0, 1, 2), ((0, 1), 2))
+    value, n = truth.expected_mean(5, 1, (0, 1, 2), ((0, 1), 2))
     cluster = (10 * (5 + 1001) + 11 * (5 + 2001)) // 21
     assert (value, n) == ((21 * cluster + 12 * (5 + 3001)) // 33, 33)
-    assert truth.mean(5, 1, (2,), ((0, 1), 2)) == (5 + 3001, 12), "an empty cluster counts nothing"
+    assert truth.expected_mean(5, 1, (2,), ((0, 1), 2)) == (5 + 3001, 12), "an empty cluster counts nothing"
 
 
 @pytest.mark.parametrize(
@@ -62,37 +62,42 @@ def test_the_mean_of_a_tree_is_taken_cluster_by_cluster():
     ids=["a slot twice", "more than all", "sum and number disagree", "round 1 is missing"],
 )
 def test_what_no_honest_round_could_say_is_a_violation(record: tuple[int, float, int]):
-    status = {"history": history(record), "digest": truth.digest_of([(1, (0, 1, 2))])}
-    assert truth.violations(status, 1, SLOTS)
+    status = {"history": history(record), "digest": truth.expected_digest([(1, (0, 1, 2))])}
+    assert truth.star_violations(status, 1, SLOTS)
 
 
 def test_a_recovery_is_the_longest_time_without_a_round_minus_a_usual_one():
-    before = [Closing(float(number), number, "cloud-1") for number in range(1, 5)]
-    measured = figures([*before, Closing(4.9, 5, "cloud-1"), Closing(12.0, 6, "agent-1"), Closing(13.0, 7, "agent-1")], 4.5, 20.0)
+    before = [ClosedRound(float(number), number, "cloud-1") for number in range(1, 5)]
+    measured = recovery_metrics(
+        [*before, ClosedRound(4.9, 5, "cloud-1"), ClosedRound(12.0, 6, "agent-1"), ClosedRound(13.0, 7, "agent-1")], 4.5, 20.0
+    )
     assert measured is not None
-    assert (measured.recover_s, measured.again, measured.round_s) == (pytest.approx(6.1), 0, 1.0)
-    again = figures([*before, Closing(9.0, 4, "agent-1"), Closing(10.0, 5, "agent-1")], 4.5, 20.0)
+    assert (measured.recover_s, measured.repeated_rounds, measured.round_s) == (pytest.approx(6.1), 0, 1.0)
+    again = recovery_metrics([*before, ClosedRound(9.0, 4, "agent-1"), ClosedRound(10.0, 5, "agent-1")], 4.5, 20.0)
     assert again is not None
-    assert (again.recover_s, again.again) == (pytest.approx(3.5), 1)
-    assert figures(before, 4.5, 20.0) is None
+    assert (again.recover_s, again.repeated_rounds) == (pytest.approx(3.5), 1)
+    assert recovery_metrics(before, 4.5, 20.0) is None
 
 
 def test_a_copy_of_a_save_is_no_round(tmp_path: Path):
     folders = {node: tmp_path / node for node in ("cloud-1", "agent-1")}
-    with Watch(folders) as watch:
+    with CheckpointWatcher(folders) as watch:
         for node, label, content in (("cloud-1", 1, b"one"), ("agent-1", 1, b"one"), ("agent-1", 2, b"two"), ("agent-1", 3, b"")):
             folders[node].mkdir(exist_ok=True)
             write_durably(folders[node] / f"{label}.{'save' if content else 'replica'}", content)
-    assert sorted((closing.round, closing.node) for closing in watch.closings) in ([(1, "agent-1"), (2, "agent-1")], [(1, "cloud-1"), (2, "agent-1")])
+    assert sorted((closing.round, closing.node) for closing in watch.closed_rounds) in (
+        [(1, "agent-1"), (2, "agent-1")],
+        [(1, "cloud-1"), (2, "agent-1")],
+    )
     assert watch.round == 2
 
 
 def test_every_kind_of_fault_is_played_alone():
     played = {fault.kind for case in cases(0) for fault in case.schedule.faults}
-    assert played == {*ON_NODES, *ON_FLEET}
+    assert played == {*NODE_FAULTS, *FLEET_FAULTS}
     assert cases(3) == cases(3)
     assert all(
-        isinstance(fault, Fault) and (fault.node or fault.kind in (*ON_FLEET, "clock_ahead", "clock_behind"))
+        isinstance(fault, Fault) and (fault.node or fault.kind in (*FLEET_FAULTS, "clock_ahead", "clock_behind"))
         for case in cases(1)
         for fault in case.schedule.faults
     )
@@ -103,20 +108,20 @@ def test_a_coordinator_with_an_unsound_state_is_a_violation_and_its_stimuli_are_
     job = world.submit(SHORT.job)
     look = chaos.Inspector(world, job, SHORT.max_bytes)
     world.kernel.run(world.kernel.now + 3.0)
-    look.second()
-    assert not look.unsound
+    look.inspect()
+    assert not look.coordinator_violations
     assert world.coordinator.core is not None
-    world.coordinator.core.book[job].job.seats[0].since = 99
-    look.second()
-    look.second()
-    (found,) = look.unsound.values()
+    world.coordinator.core.job_table[job].job.assignments[0].live_since_view = 99
+    look.inspect()
+    look.inspect()
+    (found,) = look.coordinator_violations.values()
     assert found.startswith("coordinator at 6.0 s: chaos (running, view") and "is live since view 99" in found
-    story = look.story()
+    story = look.debug_trace()
     assert any(line.startswith("coordinator ") and "submit" in line for line in story)
     assert any(line.startswith("node-1 ") for line in story)
     world.coordinator.core = None
-    look.second()
-    assert not any(line.startswith("coordinator ") for line in look.story())
+    look.inspect()
+    assert not any(line.startswith("coordinator ") for line in look.debug_trace())
 
 
 # -- the books of the simulated campaign ------------------------------------------------------------
@@ -127,7 +132,7 @@ class Star:
 
     def __init__(self) -> None:
         job = job_from(SHORT.job)
-        self.book = StarBook(job, {f"trainer-{slot}": slot for slot in range(3)}, 3)
+        self.book = StarOracle(job, {f"trainer-{slot}": slot for slot in range(3)}, 3)
         self.weights = self.book.run("init", "server", {}, {})[0]["weights"]
         self.history: list[dict[str, float]] = []
 
@@ -175,7 +180,7 @@ def test_the_book_of_a_star_sees_weights_that_come_from_nowhere():
 
 @pytest.mark.parametrize(("slots", "twice"), [([0, 1, 2], None), ([0, 1, 2], 1)])
 def test_the_book_of_a_tree_sees_a_slot_counted_twice(slots: list[int], twice: int | None):
-    book = TreeBook(job_from(SHORT.job), {}, 3)
+    book = TreeOracle(job_from(SHORT.job), {}, 3)
     members = slots if twice is None else [*slots, twice]
     n = [shares_ops.examples(slot) for slot in members]
     weights = [0.0, *(sum(k for slot, k in zip(members, n, strict=True) if slot == other) / sum(n) for other in range(shares_ops.SLOTS))]
@@ -185,5 +190,5 @@ def test_the_book_of_a_tree_sees_a_slot_counted_twice(slots: list[int], twice: i
 
 def test_a_slot_that_trains_without_being_chosen_is_a_violation():
     everyone = {(slot, 1) for slot in range(4)}
-    (found,) = unlike_the_draw(job_from(chaos.SAMPLED.job), 4, everyone, [{"round": 1, "absent": []}])
+    (found,) = sampling_violations(job_from(chaos.SAMPLED.job), 4, everyone, [{"round": 1, "absent": []}])
     assert found.startswith("round 1: slots [0, 1, 2, 3] trained, the seed chooses")

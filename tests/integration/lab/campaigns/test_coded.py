@@ -6,16 +6,16 @@ from typing import Any
 
 import numpy as np
 import pytest
-from bench.attacks.coded import forged
+from bench.attacks.coded import run_with_forged_updates
 from msgspec.structs import replace
 
 from fog_lab.campaigns import chaos
 from fog_learning.compression import ops
 from fog_learning.compression.error_feedback import Residual
-from fog_learning.compression.receipts import Receipts
-from fog_learning.core.arrays import CODE, Arrays
+from fog_learning.compression.receipts import ReceiptTracker
+from fog_learning.core.arrays import PAYLOAD_TENSOR, Arrays
 from fog_sim.faults import Fault, Schedule
-from support.few import few
+from support.few import tiered_cases
 
 LOSSES = Schedule([Fault(6.0, "lose_disk", "node-1", 1.0), Fault(9.0, "kill_worker", "node-2"), Fault(12.0, "lose_disk", "cloud-1", 1.0)])
 
@@ -25,7 +25,7 @@ def violations(scenario: chaos.Scenario = chaos.CODED, schedule: Schedule = Sche
 
 
 @pytest.mark.parametrize(
-    "scenario", few([chaos.CODED_LATE, chaos.CODED_AUTO, chaos.CODED, chaos.CODED_SAMPLED], 2, 2), ids=lambda scenario: scenario.name
+    "scenario", tiered_cases([chaos.CODED_LATE, chaos.CODED_AUTO, chaos.CODED, chaos.CODED_SAMPLED], 2, 2), ids=lambda scenario: scenario.name
 )
 def test_the_books_balance_with_lost_disks(scenario: chaos.Scenario):
     assert not violations(scenario, LOSSES, 12)
@@ -39,7 +39,7 @@ def test_updates_that_cannot_return_after_the_loss_of_all_saves_of_the_root_are_
 BOTH_DISKS = [Fault(4.48, "stop", "node-1", 23.4), Fault(18.226, "lose_disk", "node-2", 18.363), Fault(23.631, "lose_disk", "cloud-1", 4.764)]
 
 
-@pytest.mark.parametrize("more", few([[], [Fault(38.0, "kill_coordinator", "", 25.0)]], 1, 2), ids=len)
+@pytest.mark.parametrize("more", tiered_cases([[], [Fault(38.0, "kill_coordinator", "", 25.0)]], 1, 2), ids=len)
 def test_the_history_is_that_of_the_model_after_the_root_and_its_replica_holder_lost_their_disks(more: list[Fault]):
     scenario = replace(chaos.CODED, job={**chaos.CODED.job, "train": {"rounds": 12}})
     assert chaos.play(3000013, Schedule([*BOTH_DISKS, *more]), scenario)[0].violations == ()
@@ -60,8 +60,8 @@ def test_an_update_that_never_returns_is_found(monkeypatch: pytest.MonkeyPatch):
     encode = Residual.encode
 
     def trusting(residual: Residual, *arguments: Any) -> Any:
-        for sent in residual.sent:
-            sent.verdict = "counted"
+        for sent in residual.sent_updates:
+            sent.status = "counted"
         return encode(residual, *arguments)
 
     monkeypatch.setattr(Residual, "encode", trusting)
@@ -69,7 +69,7 @@ def test_an_update_that_never_returns_is_found(monkeypatch: pytest.MonkeyPatch):
 
 
 def test_a_loss_that_is_not_named_is_found(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(Receipts, "lose", lambda *arguments: None)
+    monkeypatch.setattr(ReceiptTracker, "record_lost_residual", lambda *arguments: None)
     assert "0 lost residuals are named" in violations(schedule=Schedule(LOSSES.faults[:1]), rounds=12)
 
 
@@ -85,26 +85,26 @@ def test_a_mean_that_is_off_by_one_in_a_hundred_thousand_is_found(monkeypatch: p
 
 
 def test_a_trainer_with_another_model_is_found(monkeypatch: pytest.MonkeyPatch):
-    follow = ops._followed
+    follow = ops._apply_changes
 
     def careless(form: Any, vector: Any, known: Any, changes: Any, numbers: Any) -> Any:
         return follow(form, vector * 1.001 if "digest" in numbers else vector, known, changes, numbers)
 
-    monkeypatch.setattr(ops, "_followed", careless)
+    monkeypatch.setattr(ops, "_apply_changes", careless)
     monkeypatch.setattr(ops, "digest_of", lambda *values: 1 + int(1e6 * abs(float(values[0].get("a.running_mean", [0])[0]))))
     assert "from a model that the root has not made" in violations()
 
 
-@pytest.mark.parametrize("seed", few([9, 0, 27, 7, 6], 1, 2))
+@pytest.mark.parametrize("seed", tiered_cases([9, 0, 27, 7, 6], 1, 2))
 def test_forged_updates_of_a_member_are_refused_or_counted_and_the_job_goes_on(seed: int):
     """The first: an update that could not be decoded came last, and the rule `clipped` failed without its value."""
-    assert forged(seed) == []
+    assert run_with_forged_updates(seed) == []
 
 
 def test_a_code_alone_travels_with_four_bytes_before_it():
-    code = Arrays({CODE: np.arange(5, dtype=np.uint8)})
+    code = Arrays({PAYLOAD_TENSOR: np.arange(5, dtype=np.uint8)})
     assert len(code.encode()) == 9
-    assert Arrays.decode(memoryview(code.encode()))[CODE].tolist() == [0, 1, 2, 3, 4]
+    assert Arrays.decode(memoryview(code.encode()))[PAYLOAD_TENSOR].tolist() == [0, 1, 2, 3, 4]
 
 
 @pytest.mark.slow

@@ -21,15 +21,15 @@ def violations() -> str:
 
 def test_a_model_survives_a_crash_and_the_book_misses_one_that_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
     assert violations() == ""
-    monkeypatch.setattr(Student, "own_before", lambda student, number: student.grown if number != 3 else None)
+    monkeypatch.setattr(Student, "state_before_round", lambda student, number: student.grown if number != 3 else None)
     assert "has lost the model whose update counted in round 2" in violations()
 
 
 def test_the_book_misses_a_slot_that_the_consensus_does_not_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    add = ConsensusServer._add
+    add = ConsensusServer._add_update_op
 
     def misnamed(*arguments: Any) -> Any:
         return replace(add(*arguments), numbers={"slot": 0, "rows": 0})
 
-    monkeypatch.setattr(ConsensusServer, "_add", misnamed)
+    monkeypatch.setattr(ConsensusServer, "_add_update_op", misnamed)
     assert "names the slots [0] is not the sum" in violations()

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from fog_lab.campaigns.chaos import RELATED, play
+from fog_lab.campaigns.chaos import MULTI_TASK, play
 from fog_learning.research.fmtl.ops import relations
 from fog_sim.faults import Schedule
 
@@ -20,10 +20,10 @@ def test_a_server_that_adds_sums_up_is_found(monkeypatch: pytest.MonkeyPatch) ->
         return outputs, measured
 
     monkeypatch.setattr(relations, "take_sums", adding)
-    assert any("were not made in one round" in text for text in play(0, Schedule(), RELATED)[0].violations)
+    assert any("were not made in one round" in text for text in play(0, Schedule(), MULTI_TASK)[0].violations)
 
 
 def test_steps_that_ignore_the_other_nodes_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = relations._call
-    monkeypatch.setattr(relations, "_call", lambda model, total, reach: real(model, total, reach / 50))
-    assert any("dual objective has fallen" in text for text in play(0, Schedule(), RELATED)[0].violations)
+    real = relations._call_arrays
+    monkeypatch.setattr(relations, "_call_arrays", lambda model, total, reach: real(model, total, reach / 50))
+    assert any("dual objective has fallen" in text for text in play(0, Schedule(), MULTI_TASK)[0].violations)

@@ -14,7 +14,7 @@ from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.star.trainer import Trainer
 from fog_sim.faults import Fault, Schedule
-from support.few import few
+from support.few import tiered_cases
 
 BY_NAME = {scenario.name: scenario for scenario in chaos.LEARNERS}
 REST = ("learner", "learner-sampled", "learner-buffered-coded", "learner-tree", "learner-tree-coded", "learner-ring")
@@ -25,14 +25,14 @@ def violations(name: str, *faults: Fault, reference: bytes | None = None, **keys
     return " ".join(chaos.play(0, Schedule(list(faults)), scenario, reference)[0].violations)
 
 
-@pytest.mark.parametrize("name", few(["learner-coded", "learner-buffered", "learner-blocks", "learner-ring-coded", *REST], 0, 4))
+@pytest.mark.parametrize("name", tiered_cases(["learner-coded", "learner-buffered", "learner-blocks", "learner-ring-coded", *REST], 0, 4))
 @pytest.mark.slow
 def test_restarts_of_the_root_and_of_a_trainer_break_no_rule(name: str):
     node = BY_NAME[name].nodes[0].name
     assert not violations(name, Fault(9.0, "kill_worker", "cloud-1"), Fault(15.0, "kill_worker", node), train={"rounds": 8})
 
 
-@pytest.mark.parametrize("seed", few(range(30, 60), 0, 0))
+@pytest.mark.parametrize("seed", tiered_cases(range(30, 60), 0, 0))
 def test_random_faults_break_no_rule(seed: int):
     assert [outcome.violations for outcome in chaos.campaign(seed, 1, scenarios=(chaos.LEARNERS[seed % len(chaos.LEARNERS)],))] == [()]
 
@@ -46,7 +46,7 @@ def test_the_weights_are_the_same_whenever_a_worker_is_killed_at_the_start():
 
 
 def test_a_state_that_takes_a_round_twice_is_found(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(Trainer, "own_before", lambda self, number: self.grown)
+    monkeypatch.setattr(Trainer, "state_before_round", lambda self, number: self.grown)
     assert "with a state that has the rounds" in violations("learner", Fault(8.0, "kill_worker", "cloud-1"))
 
 
@@ -57,7 +57,7 @@ def test_a_state_that_forgets_a_counted_round_is_found(monkeypatch: pytest.Monke
 
 
 def test_a_root_that_needs_the_learner_is_found(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(FirstWeightsRequest, "of", lambda job: UNSET)
+    monkeypatch.setattr(FirstWeightsRequest, "from_job", lambda job: UNSET)
     assert "server needs the Learner for the op init" in violations("learner")
 
 
@@ -65,5 +65,5 @@ def test_a_root_that_needs_the_learner_is_found(monkeypatch: pytest.MonkeyPatch)
 def test_a_root_that_draws_its_first_model_again_on_another_node_is_found(monkeypatch: pytest.MonkeyPatch):
     lost = Fault(14.0, "power_loss", "cloud-1", 60.0)
     assert not violations("learner-tree-coded", lost, train={"rounds": 6})
-    monkeypatch.setattr(channel, "is_drawn", lambda job: True)
+    monkeypatch.setattr(channel, "is_first_model_seeded", lambda job: True)
     assert "server needs the Learner for the op follow_changes" in violations("learner-tree-coded", lost, train={"rounds": 6})

@@ -8,11 +8,11 @@ import pytest
 
 from fog_lab.campaigns import chaos
 from fog_learning.protocols.rounds.learner_state import LearnerState
-from fog_learning.protocols.star.participants import Trainers
+from fog_learning.protocols.star.participants import TrainerPool
 from fog_learning.protocols.star.trainer import Trainer
 from fog_sim.faults import Fault, Schedule
 
-MODELS, _, ADAPTING = chaos.PERSONAL
+MODELS, _, ADAPTING = chaos.PERSONALISED
 
 
 def violations(scenario: chaos.Scenario, *faults: Fault) -> str:
@@ -22,25 +22,25 @@ def violations(scenario: chaos.Scenario, *faults: Fault) -> str:
 def test_a_state_that_takes_a_round_twice_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     crash = Fault(8.0, "kill_worker", "cloud-1")
     assert not violations(MODELS, crash)
-    monkeypatch.setattr(Trainer, "own_before", lambda self, number: self.grown)
+    monkeypatch.setattr(Trainer, "state_before_round", lambda self, number: self.grown)
     assert "with a state that has the rounds" in violations(MODELS, crash)
 
 
 def test_a_state_that_forgets_a_counted_round_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    grow: Any = Trainer._grow
-    monkeypatch.setattr(Trainer, "_grow", lambda self, number, *rest: number == 5 or grow(self, number, *rest))
+    grow: Any = Trainer._commit_local_state
+    monkeypatch.setattr(Trainer, "_commit_local_state", lambda self, number, *rest: number == 5 or grow(self, number, *rest))
     assert "lacks the trainings that count in the rounds [5]" in violations(MODELS)
 
 
 @pytest.mark.slow
 def test_an_asynchronous_turn_that_lacks_its_state_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     crash = Fault(8.0, "kill_worker", "node-2")
-    assert not violations(chaos.PERSONAL_BUFFERED[0], crash)
+    assert not violations(chaos.PERSONALISED_BUFFERED[0], crash)
     monkeypatch.setattr(LearnerState, "is_used", False)  # so the trainer makes no checkpoint
-    assert "with a state that has the turns []" in violations(chaos.PERSONAL_BUFFERED[0], crash)
+    assert "with a state that has the turns []" in violations(chaos.PERSONALISED_BUFFERED[0], crash)
 
 
 def test_a_held_out_node_that_trains_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Trainer, "held_out", False)
-    monkeypatch.setattr(Trainers, "holds_out", lambda self, slot: False)
+    monkeypatch.setattr(Trainer, "is_held_out", False)
+    monkeypatch.setattr(TrainerPool, "is_held_out", lambda self, slot: False)
     assert "slot 1 is held out, and trains" in violations(ADAPTING)

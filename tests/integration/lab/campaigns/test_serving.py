@@ -12,17 +12,17 @@ from fog_lab.campaigns import chaos, serving
 from fog_learning.methods.serve.backlog import Caller
 from fog_learning.methods.serve.entry import EntryTask
 from fog_sim.faults import Schedule
-from support.few import few
+from support.few import tiered_cases
 
 DEFECTS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
-    "a wrong answer": lambda patch: patch.setattr(Caller, "key", property(lambda caller: caller.id)),
+    "a wrong answer": lambda patch: patch.setattr(Caller, "cache_key", property(lambda caller: caller.id)),
     "an answer of a bad version": lambda patch: patch.setattr(rollout, "failed_gates", lambda *_: []),
     "no end": lambda patch: patch.setattr(EntryTask, "_admit", lambda *_: []),
-    "from byte 0": lambda patch: patch.setattr(file_cache, "KEEP_UNUSED", 0),
+    "from byte 0": lambda patch: patch.setattr(file_cache, "MAX_UNUSED_FILES", 0),
 }
 
 
-@pytest.mark.parametrize("seed", few([5, 6, 7], 1, 1))
+@pytest.mark.parametrize("seed", tiered_cases([5, 6, 7], 1, 1))
 def test_a_job_serves_and_rolls_out_under_faults(seed: int):
     (played,) = chaos.serving_campaign(seed, 1)
     assert played.violations == () and played.requests[1] > 100
@@ -32,4 +32,4 @@ def test_a_job_serves_and_rolls_out_under_faults(seed: int):
 def test_the_books_notice(violation: str, monkeypatch: pytest.MonkeyPatch):
     DEFECTS[violation](monkeypatch)
     monkeypatch.setattr(serving, "LIMIT_S", 60.0)
-    assert any(violation in str(serving.ServingRun(seed, Schedule()).play().violations) for seed in range(4, 12))
+    assert any(violation in str(serving.ServingRun(seed, Schedule()).run().violations) for seed in range(4, 12))

@@ -9,28 +9,28 @@ import pytest
 from fog_coordinator.serving import segment_nodes
 from fog_coordinator.serving.split_choice import CutChooser
 from fog_lab.campaigns import chaos, serving, split_serving
-from fog_learning.methods.serve.chains import Ways
-from fog_learning.methods.serve.parts import NodeParts
-from fog_learning.serving.inference.split_messages import OPEN, RowEnds
+from fog_learning.methods.serve.block_loader import BlockLoader
+from fog_learning.methods.serve.chains import RouteTable
+from fog_learning.serving.inference.split_messages import ROW_PENDING, RowOutcomes
 from fog_sim.faults import Fault, Schedule
-from support.few import few
+from support.few import tiered_cases
 
 
-def in_the_order_of_ending(own: RowEnds, later: RowEnds, score_bytes: int) -> RowEnds:
-    return RowEnds(own.ends.replace(bytes([OPEN]), b"") + later.ends, own.scores + later.scores)
+def in_the_order_of_ending(own: RowOutcomes, later: RowOutcomes, score_bytes: int) -> RowOutcomes:
+    return RowOutcomes(own.statuses.replace(bytes([ROW_PENDING]), b"") + later.statuses, own.scores + later.scores)
 
 
 CUT_OFF = Schedule([Fault(8.0, "black_hole", node, 20.0) for node in split_serving.HELPERS])
 DEFECTS: dict[str, tuple[int, Schedule, Callable[[pytest.MonkeyPatch], None]]] = {
-    "a wrong answer": (6, Schedule(), lambda patch: patch.setattr(RowEnds, "then", in_the_order_of_ending)),
+    "a wrong answer": (6, Schedule(), lambda patch: patch.setattr(RowOutcomes, "merge", in_the_order_of_ending)),
     "against its policy": (5, Schedule(), lambda patch: patch.setattr(segment_nodes, "request_refusal", lambda *_: "")),
-    "an error without a cause": (8, CUT_OFF, lambda patch: patch.setattr(Ways, "patience_s", lambda *_: 100.0)),
-    "has loaded": (3, Schedule(), lambda patch: patch.setattr(NodeParts, "_drop", lambda *_: None)),
-    "is out of date": (1, Schedule(), lambda patch: patch.setattr(CutChooser, "_told", lambda _: None)),
+    "an error without a cause": (8, CUT_OFF, lambda patch: patch.setattr(RouteTable, "timeout_s", lambda *_: 100.0)),
+    "has loaded": (3, Schedule(), lambda patch: patch.setattr(BlockLoader, "_drop_unneeded", lambda *_: None)),
+    "is out of date": (1, Schedule(), lambda patch: patch.setattr(CutChooser, "_published_state", lambda _: None)),
 }
 
 
-@pytest.mark.parametrize("seed", few([79, 9, 30, 67, 210, 1036], 1, 1))
+@pytest.mark.parametrize("seed", tiered_cases([79, 9, 30, 67, 210, 1036], 1, 1))
 @pytest.mark.slow
 def test_a_split_model_serves_and_rolls_out_under_faults(seed: int):
     (played,) = chaos.serving_campaign(seed, 1, split_serving.NAME)
@@ -43,7 +43,7 @@ def test_the_books_notice(violation: str, monkeypatch: pytest.MonkeyPatch):
     seed, schedule, defect = DEFECTS[violation]
     defect(monkeypatch)
     monkeypatch.setattr(serving, "LIMIT_S", 120.0 if violation == "has loaded" else 30.0)
-    assert violation in str(split_serving.SplitRun(seed, schedule).play().violations)
+    assert violation in str(split_serving.SplitServingRun(seed, schedule).run().violations)
 
 
 CASES: dict[str, tuple[int, list[Fault]]] = {
@@ -75,4 +75,4 @@ CASES: dict[str, tuple[int, list[Fault]]] = {
 @pytest.mark.parametrize("case", CASES)
 def test_no_request_fails_without_a_cause(case: str):
     seed, faults = CASES[case]
-    assert split_serving.SplitRun(seed, Schedule(faults)).play().violations == ()
+    assert split_serving.SplitServingRun(seed, Schedule(faults)).run().violations == ()

@@ -7,7 +7,7 @@ import pytest
 from fog_lab.papers.base import ExperimentSettings
 from fog_lab.papers.wireless import aircomp
 from fog_lab.papers.wireless import factors as wireless_factors
-from fog_lab.papers.wireless.factors import TICKS, FactorCell, effect
+from fog_lab.papers.wireless.factors import EXPECTED_EFFECTS, FactorStudy, classify_effect
 
 
 def test_noise_costs_accuracy_and_the_air_saves_channel_uses():
@@ -19,7 +19,7 @@ def test_noise_costs_accuracy_and_the_air_saves_channel_uses():
 
 
 def test_the_ticks_of_each_row_are_as_many_as_on_the_slide():
-    assert [len(columns) for columns in TICKS.values()] == [4, 3, 4, 4, 4, 4, 1]
+    assert [len(columns) for columns in EXPECTED_EFFECTS.values()] == [4, 3, 4, 4, 4, 4, 1]
 
 
 @pytest.mark.parametrize(
@@ -27,11 +27,11 @@ def test_the_ticks_of_each_row_are_as_many_as_on_the_slide():
 )
 def test_an_effect_needs_its_whole_interval(factors: tuple[float, ...], shown: str):
     base = [{"T_T": 7.0, "E_T": 2.0 + seed / 100} for seed in range(3)]
-    assert effect("T_T, E_T", [{**each, "E_T": each["E_T"] * factor} for each, factor in zip(base, factors, strict=True)], base) == shown
+    assert classify_effect("T_T, E_T", [{**each, "E_T": each["E_T"] * factor} for each, factor in zip(base, factors, strict=True)], base) == shown
 
 
 def test_each_factor_moves_its_own_figure():
-    cell = FactorCell(data="digits", nodes=4, rows=50, hidden=64, rounds=2, blocks=4, flops=1e6)
+    cell = FactorStudy(data="digits", nodes=4, rows=50, hidden=64, rounds=2, blocks=4, flops=1e6)
     outcome = wireless_factors.run(ExperimentSettings(seeds=1), [cell])
     figures = {(row.row.partition(": ")[2], row.column): row.ours or 0.0 for row in outcome.rows}
 

@@ -7,15 +7,15 @@ import pytest
 
 from fog_lab.papers.base import ExperimentSettings
 from fog_lab.papers.inference import early_exit
-from fog_lab.papers.inference.early_exit_runs import ExitFigures, ExitSetup, as_received, served
+from fog_lab.papers.inference.early_exit_runs import ExitMetrics, ExitSetup, as_received, serving_metrics
 
 
 def test_a_row_ends_at_the_first_open_exit_that_is_sure_and_gets_its_answer():
     device, edge, whole = (np.c_[each, np.zeros(4)] for each in ([9, -9, 1, 1], [-9, 9, 9, 1], [1, 1, -1, 1]))
-    serve = lambda tiers: served([device, edge, whole], np.zeros(4), tiers, 0.9, [100, 40])  # noqa: E731
-    assert serve((0, 1)) == ExitFigures(0.75, (0.5, 0.25), (50, 10))
-    assert serve((1,)) == ExitFigures(0.75, (0, 0.75), (100, 10))
-    assert serve((0,)) == ExitFigures(0.5, (0.5, 0), (50, 20))
+    serve = lambda tiers: serving_metrics([device, edge, whole], np.zeros(4), tiers, 0.9, [100, 40])  # noqa: E731
+    assert serve((0, 1)) == ExitMetrics(0.75, (0.5, 0.25), (50, 10))
+    assert serve((1,)) == ExitMetrics(0.75, (0, 0.75), (100, 10))
+    assert serve((0,)) == ExitMetrics(0.5, (0.5, 0), (50, 20))
 
 
 def test_int8_rounds_each_row_by_its_own_range():

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from fog_common.errors import ConfigError, JobFailed
-from fog_lab.papers.base import ExperimentSettings, Outcome
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings
 from fog_lab.papers.fcddt import fig7, fig8, table2, table4
-from fog_lab.papers.fcddt.mixed_traffic import HYPERPERIOD_S, Learning, Network, simulate
-from fog_lab.papers.fcddt.training import ByteLedger, Bytes, Setup, bytes_per_step
-from fog_lab.papers.stage import Stage, star
+from fog_lab.papers.fcddt.mixed_traffic import HYPERPERIOD_S, LearningTraffic, Network, simulate
+from fog_lab.papers.fcddt.training import ByteTable, StepBytes, TrainingSetup, bytes_per_step
+from fog_lab.papers.fixed_fleet import FixedFleet, star_tasks
 from fog_learning.models import resolve_model
 from fog_learning.protocols.star import traffic as fedavg_traffic
 from fog_learning.research.centralized import costs as centralized_traffic
@@ -25,42 +25,42 @@ ONE_SEED = ExperimentSettings(quick=True, seeds=1, env={})
 
 
 def test_values_per_step_are_those_of_the_worked_example():
-    one = Learning(batch=100, hidden=64, sync_every=1)
-    assert one.values("FCDDT as the paper counts") == 56_640
-    assert one.values("FCDDT") == 113_280
-    assert one.values("FL") == 101_780
-    assert one.values("CC") == 78_400
+    one = LearningTraffic(batch=100, hidden=64, sync_every=1)
+    assert one.values_per_step("FCDDT as the paper counts") == 56_640
+    assert one.values_per_step("FCDDT") == 113_280
+    assert one.values_per_step("FL") == 101_780
+    assert one.values_per_step("CC") == 78_400
 
 
 def test_the_traffic_model_counts_as_the_method_does():
-    spec, one = resolve_model({"name": "mlp", "hidden": [64]}, (1, 28, 28), 10), Learning(batch=100, hidden=64, sync_every=2)
-    built = fcddt_traffic.per_step(spec, Plan(cut=1, sync_every=2), [100])
+    spec, one = resolve_model({"name": "mlp", "hidden": [64]}, (1, 28, 28), 10), LearningTraffic(batch=100, hidden=64, sync_every=2)
+    built = fcddt_traffic.traffic_per_step(spec, Plan(cut=1, sync_every=2), [100])
     labels = 100
-    assert built.total - labels == 4 * one.values("FCDDT")
-    assert fcddt_traffic.paper(spec, 1, [100]) == one.values("FCDDT as the paper counts")
-    assert fedavg_traffic.paper(spec, 1) == one.values("FL")
-    assert centralized_traffic.paper(spec, [100]) == one.values("CC")
+    assert built.total - labels == 4 * one.values_per_step("FCDDT")
+    assert fcddt_traffic.paper_values_per_step(spec, 1, [100]) == one.values_per_step("FCDDT as the paper counts")
+    assert fedavg_traffic.paper_values_per_step(spec, 1) == one.values_per_step("FL")
+    assert centralized_traffic.paper_values_per_step(spec, [100]) == one.values_per_step("CC")
 
 
 def test_each_step_of_the_traffic_model_adds_up_to_its_mean():
     for method in ("FCDDT", "FCDDT as the paper counts", "FL", "CC"):
-        one = Learning(sync_every=3)
-        total = sum(sum(one.up_down(method, step)) for step in range(1, 7))
-        assert total == pytest.approx(6 * 4 * one.values(method))
+        one = LearningTraffic(sync_every=3)
+        total = sum(sum(one.bytes_up_down(method, step)) for step in range(1, 7))
+        assert total == pytest.approx(6 * 4 * one.values_per_step(method))
 
 
 @pytest.mark.parametrize("sync", [1, 2, 4, 5, 10])
 def test_simulated_bytes_are_those_of_the_formula(sync: int):
     """Six steps a hyperperiod: 4, 5 and 10 do not divide them, so syncs are counted over all hyperperiods."""
-    learning = Learning(sync_every=sync)
+    learning = LearningTraffic(sync_every=sync)
     for method in ("FCDDT", "FL", "CC"):
-        found = simulate(2, method, learning, samples=2 * learning.cycle)
-        assert found.learning_bytes == pytest.approx(4 * learning.values(method), rel=1e-12)
+        found = simulate(2, method, learning, samples=2 * learning.sync_cycle)
+        assert found.learning_bytes == pytest.approx(4 * learning.values_per_step(method), rel=1e-12)
         assert 0 < found.header_bytes < 0.05 * found.learning_bytes
 
 
 def test_a_rarer_sync_sends_less_whether_or_not_it_divides_the_hyperperiod():
-    loads = [simulate(3, "FCDDT", Learning(sync_every=sync), samples=20).load for sync in (1, 2, 4, 5, 10)]
+    loads = [simulate(3, "FCDDT", LearningTraffic(sync_every=sync), samples=20).load for sync in (1, 2, 4, 5, 10)]
     assert loads == sorted(loads, reverse=True)
     assert len(set(loads)) == len(loads)
 
@@ -68,16 +68,16 @@ def test_a_rarer_sync_sends_less_whether_or_not_it_divides_the_hyperperiod():
 def test_all_syncs_that_table_4_simulates_are_counted_evenly():
     for quick in (True, False):
         for nodes in table4.PAPER:
-            for sync in table4.SYNCS:
-                assert table4.samples(ExperimentSettings(quick=quick, env={}), nodes) % Learning(sync_every=sync).cycle == 0
+            for sync in table4.SYNC_INTERVALS:
+                assert table4.hyperperiod_count(ExperimentSettings(quick=quick, env={}), nodes) % LearningTraffic(sync_every=sync).sync_cycle == 0
 
 
 def test_the_region_is_where_its_bounds_say():
     for sync in (1, 2, 5):
         for hidden in (16, 64, 256):
-            low, high = table4.bounds(hidden, sync)
+            low, high = table4.batch_size_bounds(hidden, sync)
             for batch in range(5, 800, 35):
-                assert Learning(batch=batch, hidden=hidden, sync_every=sync).in_order() == (low < batch < high)
+                assert LearningTraffic(batch=batch, hidden=hidden, sync_every=sync).has_paper_order() == (low < batch < high)
 
 
 # -- table 4 -------------------------------------------------------------------------------
@@ -94,20 +94,20 @@ def test_a_lone_message_takes_the_time_of_its_bits():
 
 @pytest.mark.slow
 def test_the_order_holds_at_the_stated_setting():
-    fcddt, fl, cc = (simulate(4, method, Learning(batch=200, hidden=64, sync_every=2), samples=270) for method in ("FCDDT", "FL", "CC"))
+    fcddt, fl, cc = (simulate(4, method, LearningTraffic(batch=200, hidden=64, sync_every=2), samples=270) for method in ("FCDDT", "FL", "CC"))
     assert fcddt.delay_us < fl.delay_us < cc.delay_us
     assert fcddt.load < fl.load < cc.load
 
 
 def test_the_order_flips_where_the_batch_is_small():
-    small = Learning(batch=50, hidden=64, sync_every=2)
-    assert not small.in_order()
+    small = LearningTraffic(batch=50, hidden=64, sync_every=2)
+    assert not small.has_paper_order()
     assert simulate(4, "CC", small, samples=2).load < simulate(4, "FL", small, samples=2).load
 
 
 def test_the_table_is_also_shown_at_the_papers_base_load():
-    outcome = Outcome()
-    table4.at_base_load(outcome, ONE_SEED, range(1), hyperperiods=2)
+    outcome = ExperimentOutcome()
+    table4.report_base_load(outcome, ONE_SEED, range(1), hyperperiods=2)
 
     def mean(column: str) -> float:
         return fmean(row.ours or 0.0 for row in outcome.rows if row.column == f"base load, {column} bandwidth")
@@ -119,7 +119,7 @@ def test_the_table_is_also_shown_at_the_papers_base_load():
 
 
 def test_an_overloaded_network_delivers_every_message_in_the_end():
-    quiet, overloaded = (simulate(4, method, network=table4.BASE_LOAD, samples=1) for method in ("none", "CC"))
+    quiet, overloaded = (simulate(4, method, network=table4.BASE_LOAD_NETWORK, samples=1) for method in ("none", "CC"))
     assert quiet.busiest < 1 < overloaded.busiest
     assert overloaded.messages == quiet.messages
 
@@ -131,7 +131,7 @@ def test_the_model_is_deterministic():
 
 # -- runs on a stage -----------------------------------------------------------------------
 
-TINY = Setup(data="digits", model={"name": "mlp", "hidden": [16]}, steps=20, batch=20, nodes=3)
+TINY = TrainingSetup(data="digits", model={"name": "mlp", "hidden": [16]}, steps=20, batch=20, nodes=3)
 
 
 @pytest.mark.slow
@@ -151,7 +151,7 @@ def test_momentum_is_the_same_in_all_columns():
 
 
 def test_bytes_measured_are_those_of_the_formula_and_headers():
-    wide = Setup(data="digits", model={"name": "mlp", "hidden": [256]}, steps=6, batch=50, nodes=2)
+    wide = TrainingSetup(data="digits", model={"name": "mlp", "hidden": [256]}, steps=6, batch=50, nodes=2)
     for column in ("FL", "FCDDT"):
         found = bytes_per_step(wide, column, wide.run(column, 0), rows=1437)
         assert found.formula < found.measured < 1.1 * found.formula
@@ -163,7 +163,7 @@ def test_tensors_grow_by_the_formula_with_every_step():
     """What comes but once (the first weights) cancels out."""
     import msgspec
 
-    short = Setup(data="digits", model={"name": "mlp", "hidden": [512]}, steps=2, batch=50, nodes=2, sync_every=2)
+    short = TrainingSetup(data="digits", model={"name": "mlp", "hidden": [512]}, steps=2, batch=50, nodes=2, sync_every=2)
     long = msgspec.structs.replace(short, steps=6)
     for column in ("FL", "FCDDT"):
         first, second = (bytes_per_step(each, column, each.run(column, 0), rows=1437) for each in (short, long))
@@ -174,18 +174,18 @@ def test_tensors_grow_by_the_formula_with_every_step():
 def test_all_columns_are_rated_at_the_same_steps():
     import msgspec
 
-    setup = msgspec.structs.replace(TINY, steps=200, ratings=3)
+    setup = msgspec.structs.replace(TINY, steps=200, evaluations=3)
     assert setup.spec("CC", 0)["evaluation"]["every"] == 1 and setup.spec("FL", 0)["evaluation"]["every"] == 50
-    short = msgspec.structs.replace(TINY, ratings=2)
-    curves = {column: short.curve(column, short.run(column, 0)) for column in ("CC", "FL", "FCDDT")}
+    short = msgspec.structs.replace(TINY, evaluations=2)
+    curves = {column: short.accuracy_curve(column, short.run(column, 0)) for column in ("CC", "FL", "FCDDT")}
     assert [step for step, _ in curves["CC"]] == [step for step, _ in curves["FL"]] == [step for step, _ in curves["FCDDT"]] == [20.0]
 
 
 def test_a_formula_that_is_off_is_said():
-    ledger = ByteLedger("method")
-    ledger.add("FL", found=Bytes(measured=110.0, tensors=100.0, formula=100.0, paper=50.0))
+    ledger = ByteTable("method")
+    ledger.add("FL", step_bytes=StepBytes(measured=110.0, tensors=100.0, formula=100.0, paper=50.0))
     assert ledger.finding().startswith("holds") and "10.0%" in ledger.finding()
-    ledger.add("FCDDT", found=Bytes(measured=110.0, tensors=94.0, formula=100.0, paper=50.0))
+    ledger.add("FCDDT", step_bytes=StepBytes(measured=110.0, tensors=94.0, formula=100.0, paper=50.0))
     assert ledger.finding().startswith("DOES NOT HOLD") and "FCDDT -6.0%" in ledger.finding()
     assert ledger.table().rows[0] == ["FL", "110", "100", "100", "1.100", "50"]
 
@@ -193,7 +193,7 @@ def test_a_formula_that_is_off_is_said():
 def test_a_stage_says_why_a_job_cannot_run():
     spec = {**TINY.spec("FL", 0), "data": {"name": "mnist"}}
     with pytest.raises(ConfigError, match="mnist"):
-        Stage(spec, star(spec, 2), backend=_without_files).run()
+        FixedFleet(spec, star_tasks(spec, 2), backend=_without_files).run()
 
 
 def _without_files(job: Any, slots: dict[str, int], roster_size: int) -> Any:
@@ -208,7 +208,7 @@ def test_a_job_that_diverges_ends_the_run_with_its_reason():
     spec = TINY.spec("CC", 0)
     spec["train"] = {**spec["train"], "lr": 1e20}
     with pytest.raises(JobFailed, match="diverged"):
-        Stage(spec, star(spec, 2)).run()
+        FixedFleet(spec, star_tasks(spec, 2)).run()
 
 
 def test_table_2_gives_a_row_for_each_model_and_column():
@@ -227,13 +227,13 @@ def test_table_2_gives_a_row_for_each_model_and_column():
 
 def test_figures_7_and_8_give_a_point_for_each_batch_and_rate():
     seven = fig7.run(ONE_SEED, setup=TINY, batches=(5, 20))
-    assert [row.more["batch"] for row in seven.rows] == [5, 20]
+    assert [row.extra_json["batch"] for row in seven.rows] == [5, 20]
     import msgspec
 
     eight = fig8.run(ONE_SEED, setup=msgspec.structs.replace(TINY, nodes=5, spread=0.5, redraw_s=0.01), batches=(10, 50), rates=(0.0, 0.8))
-    assert [(row.more["batch"], row.more["straggler_rate"]) for row in eight.rows] == [(10, 0.0), (10, 0.8), (50, 0.0), (50, 0.8)]
-    assert all(row.more["p"] == 5 for row in eight.rows)
+    assert [(row.extra_json["batch"], row.extra_json["straggler_rate"]) for row in eight.rows] == [(10, 0.0), (10, 0.8), (50, 0.0), (50, 0.8)]
+    assert all(row.extra_json["p"] == 5 for row in eight.rows)
     for outcome in (seven, eight):
-        assert all(row.more["bytes_measured"] > row.more["bytes_formula"] > 0 for row in outcome.rows)
+        assert all(row.extra_json["bytes_measured"] > row.extra_json["bytes_formula"] > 0 for row in outcome.rows)
         assert len(outcome.tables[0].rows) == len(outcome.rows)
         assert outcome.plots

@@ -7,7 +7,7 @@ from fog_lab.papers.fog.cache import CacheCase, run
 
 
 def test_the_report_says_what_is_gained_for_how_many_bytes():
-    case = CacheCase(data="digits", model={"name": "mlp"}, nodes=4, local_steps=2, rounds=(5, 10), parts=(0.05,))
+    case = CacheCase(data="digits", model={"name": "mlp"}, nodes=4, local_steps=2, rounds=(5, 10), shared_fractions=(0.05,))
     outcome = run(ExperimentSettings(quick=True), case)
     found = {(row.row, row.column): row.ours for row in outcome.rows}
     assert {arm for arm, _ in found} == {"nothing is shared", "5% shared", "equal data"}

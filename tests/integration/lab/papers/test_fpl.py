@@ -10,84 +10,84 @@ from msgspec.structs import replace
 
 from fog_common.energy.hardware import BOARDS
 from fog_common.errors import ConfigError
-from fog_lab.papers import experiment
-from fog_lab.papers.base import ExperimentSettings, Outcome, above, difference
+from fog_lab.papers import find_experiment
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, paired_difference, verdict_above
+from fog_lab.papers.fixed_fleet import CLOUD_NODE
 from fog_lab.papers.fpl import fig5, fig6, noisy, table1
-from fog_lab.papers.fpl.costs import break_even, epoch_bytes, expense, image_bytes, parameters
-from fog_lab.papers.fpl.learning import ARMS, FiveSources, LearningCurve, ViewRating, learn
-from fog_lab.papers.fpl.runs import runs
-from fog_lab.papers.stage import CLOUD
+from fog_lab.papers.fpl.costs import break_even_examples, count_parameters, epoch_bytes, image_bytes, simulate_training_cost
+from fog_lab.papers.fpl.learning import ARMS, FiveSourceSetup, LearningCurve, ViewEvaluation, train_with_early_stopping
+from fog_lab.papers.fpl.runs import train_all_arms
 from fogctl.app import run as fogctl
 
-TINY = FiveSources(data="digits", channels=(2, 4), hidden=16, examples=320, tests=100, epochs=2, lr=0.01)
+TINY = FiveSourceSetup(data="digits", channels=(2, 4), hidden=16, examples=320, test_examples=100, epochs=2, lr=0.01)
 BRIEF = replace(TINY, examples=64)
 """For tests of reports, in which it does not matter what is learnt."""
-STANDARD = FiveSources()
-PUBLISHED = FiveSources(channels=(32, 64), hidden=2048)
+STANDARD = FiveSourceSetup()
+PUBLISHED = FiveSourceSetup(channels=(32, 64), hidden=2048)
 TWO_SEEDS = ExperimentSettings(quick=True, seeds=2, env={})
 
 
 def test_parameters_are_those_of_the_networks_drawn_in_the_paper():
     c1, c2, f1, f2 = 32 * 26, 64 * (32 * 25 + 1), 2048 * 3137, 62 * 2049
-    assert parameters(PUBLISHED, "transfer images") == c1 + c2 + f1 + f2
-    assert parameters(PUBLISHED, "gFL F1/F2") == 5 * (c1 + c2 + f1 + f2)
-    assert parameters(PUBLISHED, "SL") == 5 * (c1 + c2) + 2048 * (5 * 3136 + 1) + f2
-    assert parameters(PUBLISHED, "FPL J→F1") == 5 * (c1 + c2) + 3136 * (5 * 3136 + 1) + f1 + f2
-    assert parameters(PUBLISHED, "FPL J→F2") == 5 * (c1 + c2 + f1) + 2048 * (5 * 2048 + 1) + f2
+    assert count_parameters(PUBLISHED, "transfer images") == c1 + c2 + f1 + f2
+    assert count_parameters(PUBLISHED, "gFL F1/F2") == 5 * (c1 + c2 + f1 + f2)
+    assert count_parameters(PUBLISHED, "SL") == 5 * (c1 + c2) + 2048 * (5 * 3136 + 1) + f2
+    assert count_parameters(PUBLISHED, "FPL J→F1") == 5 * (c1 + c2) + 3136 * (5 * 3136 + 1) + f1 + f2
+    assert count_parameters(PUBLISHED, "FPL J→F2") == 5 * (c1 + c2 + f1) + 2048 * (5 * 2048 + 1) + f2
 
 
 def test_break_even_depends_on_the_width():
-    assert break_even(PUBLISHED, "gFL F1/F2", "FPL J→F1") == pytest.approx(2089.2, abs=0.1)
-    assert break_even(PUBLISHED, "gFL F1/F2", "FPL J→F2") == pytest.approx(3199.0, abs=0.1)
-    assert break_even(STANDARD, "gFL F1/F2", "FPL J→F1") == pytest.approx(138.4, abs=0.1)
-    assert break_even(STANDARD, "gFL F1/F2", "FPL J→F2") == pytest.approx(847.5, abs=0.1)
+    assert break_even_examples(PUBLISHED, "gFL F1/F2", "FPL J→F1") == pytest.approx(2089.2, abs=0.1)
+    assert break_even_examples(PUBLISHED, "gFL F1/F2", "FPL J→F2") == pytest.approx(3199.0, abs=0.1)
+    assert break_even_examples(STANDARD, "gFL F1/F2", "FPL J→F1") == pytest.approx(138.4, abs=0.1)
+    assert break_even_examples(STANDARD, "gFL F1/F2", "FPL J→F2") == pytest.approx(847.5, abs=0.1)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("arm", ARMS)
 def test_simulated_bytes_are_those_of_the_formula_and_headers(arm: str):
     wide = replace(TINY, channels=(8, 16), hidden=256)
-    found = expense(wide, arm, 0)
+    found = simulate_training_cost(wide, arm, 0)
     formula = epoch_bytes(wide, arm)
     assert formula <= found.epoch.bytes < 1.25 * formula + 1
     if not formula:
         assert found.start.bytes == pytest.approx(image_bytes(wide), rel=0.05)
     assert 0 < found.epoch.computing_s <= found.epoch.seconds
-    assert found.of(3).joules == pytest.approx(found.start.joules + 3 * found.epoch.joules)
+    assert found.total_for_epochs(3).joules == pytest.approx(found.start.joules + 3 * found.epoch.joules)
 
 
 @pytest.mark.slow
 def test_joining_the_sources_costs_energy():
     """The junction layer, and the widened block of split learning, are a part of the ops' FLOPs."""
-    joules = {arm: expense(TINY, arm, 0).epoch.computing_j for arm in ("FPL J→F1", "SL")}
+    joules = {arm: simulate_training_cost(TINY, arm, 0).epoch.computing_j for arm in ("FPL J→F1", "SL")}
     forward = 2 * (5 * 16 + 1) * 16 - 2 * 4 * 16 * 16  # of the junction layer, less the four further parts of the widened block
-    assert joules["FPL J→F1"] - joules["SL"] == pytest.approx(BOARDS["server"].core_w / CLOUD.flops * 3 * 320 * forward, rel=0.01)
+    assert joules["FPL J→F1"] - joules["SL"] == pytest.approx(BOARDS["server"].core_w / CLOUD_NODE.flops * 3 * 320 * forward, rel=0.01)
 
 
 def test_training_stops_once_the_minimum_is_passed():
-    curve = learn(replace(TINY, epochs=40, lr=0.05, patience=2), "FPL J→F2", 0)
+    curve = train_with_early_stopping(replace(TINY, epochs=40, lr=0.05, patience=2), "FPL J→F2", 0)
     assert len(curve.ratings) == curve.epochs + 2 < 40
-    assert curve.best.loss == min(rating.loss for rating in curve.ratings)
+    assert curve.best.loss == min(evaluation.loss for evaluation in curve.ratings)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("arm", ARMS)
 def test_every_method_learns(arm: str):
-    curve = learn(replace(TINY, epochs=4), arm, 0)
+    curve = train_with_early_stopping(replace(TINY, epochs=4), arm, 0)
     assert curve.best.together > 0.4
     assert len(curve.best.alone) == (0 if arm.startswith(("FPL", "SL")) else 5)
 
 
 def test_a_curve_ends_at_its_lowest_loss():
-    curve = LearningCurve(tuple(ViewRating(loss, 0.5) for loss in (3.0, 1.0, 2.0)))
+    curve = LearningCurve(tuple(ViewEvaluation(loss, 0.5) for loss in (3.0, 1.0, 2.0)))
     assert curve.epochs == 2 and curve.best.loss == 1.0
 
 
 def test_an_interval_that_holds_the_bar_does_not_hold():
-    assert difference([3.0, 5.0, 7.0], [1.0, 2.0, 3.0]) == pytest.approx((3.0, 3 - 4.303 / 3**0.5, 3 + 4.303 / 3**0.5))
-    assert above("more", [3.0, 5.0, 7.0], [1.0, 2.0, 3.0]).startswith("holds")
-    assert above("more", [3.0, 5.0, 7.0], [1.0, 2.0, 3.0], least=1.0).startswith("DOES NOT HOLD")
-    assert above("more", [1.0], [2.0]) == "DOES NOT HOLD: more (-1, one seed)"
+    assert paired_difference([3.0, 5.0, 7.0], [1.0, 2.0, 3.0]) == pytest.approx((3.0, 3 - 4.303 / 3**0.5, 3 + 4.303 / 3**0.5))
+    assert verdict_above("more", [3.0, 5.0, 7.0], [1.0, 2.0, 3.0]).startswith("holds")
+    assert verdict_above("more", [3.0, 5.0, 7.0], [1.0, 2.0, 3.0], margin=1.0).startswith("DOES NOT HOLD")
+    assert verdict_above("more", [1.0], [2.0]) == "DOES NOT HOLD: more (-1, one seed)"
 
 
 def test_reports_put_the_same_runs_in_different_tables():
@@ -103,15 +103,15 @@ def test_reports_put_the_same_runs_in_different_tables():
 
 @pytest.mark.slow
 def test_a_source_of_noise_loses_its_share():
-    outcome = noisy.run(ExperimentSettings(seeds=1, env={}), replace(TINY, examples=640), half=4)
+    outcome = noisy.run(ExperimentSettings(seeds=1, env={}), replace(TINY, examples=640), phase_epochs=4)
     shares = {(row.row, row.column): row.ours or 0.0 for row in outcome.rows}
     for arm in ("FPL J→F2", "FPL J→F1"):
         assert shares[arm, "share of the junction, after, with noise"] < shares[arm, "share of the junction, after, without"]
 
 
 def test_an_epoch_of_the_published_width_is_timed(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(fig6, "PUBLISHED", {"channels": (4, 8), "hidden": 32})
-    monkeypatch.setattr(fig6, "runs", lambda settings, setup: runs(TWO_SEEDS, BRIEF))
+    monkeypatch.setattr(fig6, "PUBLISHED_WIDTHS", {"channels": (4, 8), "hidden": 32})
+    monkeypatch.setattr(fig6, "train_all_arms", lambda settings, setup: train_all_arms(TWO_SEEDS, BRIEF))
     timed = [row for row in fig6.run(ExperimentSettings(env={}, runner=TWO_SEEDS.runner)).rows if row.unit == "CPU s"]
     assert [row.row for row in timed] == ["FPL J→F2", "SL"]
     assert all((row.ours or 0) > 0 for row in timed)
@@ -122,7 +122,7 @@ def test_fogctl_runs_several_experiments(capsys: pytest.CaptureFixture[str], mon
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     for module in (fig5, table1):
-        monkeypatch.setattr(module, "run", lambda settings: Outcome(setting={"seeds": settings.seeds}))
+        monkeypatch.setattr(module, "run", lambda settings: ExperimentOutcome(setting={"seeds": settings.seeds}))
     assert fogctl(["paper", "run", "fpl-fig5", "fpl-table1", "--seeds", "3", "--json"]) == 0
     reports = json.loads(capsys.readouterr().out)["data"]["reports"]
     assert [(report["experiment"], report["setting"]) for report in reports] == [("fpl-fig5", {"seeds": 3}), ("fpl-table1", {"seeds": 3})]
@@ -133,4 +133,4 @@ def test_fogctl_runs_several_experiments(capsys: pytest.CaptureFixture[str], mon
 
 def test_without_data_the_files_are_named():
     with pytest.raises(ConfigError, match=r"emnist-byclass-subset.*FOGLEARN_DATA"):
-        experiment("fpl-fig6").run(ExperimentSettings(env={}))
+        find_experiment("fpl-fig6").run(ExperimentSettings(env={}))

@@ -18,12 +18,12 @@ def test_the_trained_starts_have_equal_updates_and_layouts_and_all_are_rated_on_
 
     def noted(job: JobFile, **options: Any) -> LocalRun:
         run, plan = run_local(job, **options), team_plan(job)
-        layouts = {getattr(plan.environment_in(record.round), "layout", -1) for record in run.history}
+        layouts = {getattr(plan.environment_for_round(record.round), "layout", -1) for record in run.history}
         jobs.append((sum(record.updates for record in run.history), layouts, len(plan.starts)))
         return run
 
     monkeypatch.setattr(starts, "run_local", noted)
-    trial = starts.StartsTrial(layouts=2, unseen=1, rounds=2, updates=2, episodes=64, steps=2)
+    trial = starts.InitialisationStudy(layouts=2, unseen=1, rounds=2, updates=2, episodes=64, steps=2)
     outcome = starts.run(ExperimentSettings(seeds=1, env={}), trial)
     assert jobs == [(4, {0, 1}, 0), (2, {500}, 3)] * 2 + [(2, {500}, 0)]
     assert len({row.ours for row in outcome.rows if row.column == "after 0 updates"}) == 3

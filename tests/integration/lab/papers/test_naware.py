@@ -10,44 +10,44 @@ from msgspec.structs import replace
 
 from fog_lab.papers.base import ExperimentSettings
 from fog_lab.papers.network_aware import fig5, fig6, fig7, fig8, scale, table2, table3, theorems
-from fog_lab.papers.network_aware.fleet import SETTINGS, MovingFleet, PointCosts, Setting, hierarchy, random_graph, small_world
-from fog_lab.papers.network_aware.learning import PlannedTraining, accuracy
-from fog_lab.papers.network_aware.solvers import alone
-from fog_learning.protocols.offload.movement.problem import fits
+from fog_lab.papers.network_aware.fleet import SETTINGS, OffloadingFleet, PointCosts, Setting, hierarchy, random_graph, small_world
+from fog_lab.papers.network_aware.learning import PlannedTraining, train_and_evaluate
+from fog_lab.papers.network_aware.solvers import run_in_subprocess
+from fog_learning.protocols.offload.movement.problem import fits_capacities
 
-TINY = MovingFleet(data="digits", rows=1200, nodes=4, intervals=8, period=4, lr=0.1)
+TINY = OffloadingFleet(data="digits", rows=1200, nodes=4, intervals=8, period=4, lr=0.1)
 QUICK = ExperimentSettings(quick=True, seeds=1, env={})
 
 
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_each_point_has_one_way(setting: Setting):
     fleet = replace(TINY, rows=6000, nodes=6, intervals=20)
-    problem, plan = fleet.planned(setting, 1)
+    problem, plan = fleet.make_plan(setting, 1)
     sent = np.stack([plan.moved[:, problem.senders == node].sum(axis=1) for node in range(6)], axis=1)
     assert (plan.kept + sent + plan.discarded == problem.arrivals).all()
     assert min(plan.kept.min(), plan.moved.min(), plan.discarded.min()) >= 0
     assert plan.processed.sum() == problem.arrivals.sum() - plan.discarded.sum()
-    assert fits(problem, plan)
+    assert fits_capacities(problem, plan)
     assert (plan.moved.sum() > 0) == (setting != "A")
 
 
 def test_estimates_foretell_costs_that_last():
-    fleet = MovingFleet(rows=6000, nodes=6, intervals=40)
+    fleet = OffloadingFleet(rows=6000, nodes=6, intervals=40)
     for lasting in (False, True):
-        moving = replace(fleet, lasting=lasting)
-        a, b, c = (fmean(PointCosts.of(moving.planned(setting, seed)[1]).unit for seed in range(10)) for setting in ("A", "B", "C"))
+        moving = replace(fleet, static_costs=lasting)
+        a, b, c = (fmean(PointCosts.from_plan(moving.make_plan(setting, seed)[1]).unit for seed in range(10)) for setting in ("A", "B", "C"))
         assert b < min(a, c)
         assert (c < 0.7 * a) == lasting
 
 
 def test_the_same_arrivals_and_costs_with_capacities():
-    free, limited = (TINY.problem(3, limited=limited) for limited in (False, True))
+    free, limited = (TINY.draw_problem(3, with_capacities=limited) for limited in (False, True))
     assert (free.arrivals == limited.arrivals).all() and (free.compute_cost == limited.compute_cost).all()
     assert (free.transfer_cost == limited.transfer_cost).all() and limited.compute_capacity.max() <= 4 * free.arrivals.max()
 
 
 def test_nothing_is_sent_in_the_last_interval_of_a_closed_period():
-    problem, plan = replace(TINY, closed=True).planned("B", 0)
+    problem, plan = replace(TINY, process_within_period=True).make_plan("B", 0)
     assert not plan.moved[3::4].any() and plan.moved.any() and not plan.processed[problem.intervals].any()
 
 
@@ -61,7 +61,7 @@ def test_graphs():
 
 
 def test_training_processes_the_rows_of_the_plan(monkeypatch: pytest.MonkeyPatch):
-    problem, plan = TINY.planned("D", 0)
+    problem, plan = TINY.make_plan("D", 0)
     assert plan.discarded.any() and plan.moved[-1].any()
     training, processed = PlannedTraining(TINY, "MLP", 0, problem, plan), np.zeros_like(plan.processed)
     run = training._backend.run
@@ -79,14 +79,14 @@ def test_training_processes_the_rows_of_the_plan(monkeypatch: pytest.MonkeyPatch
 
 def test_a_plan_of_other_arrivals_is_refused():
     with pytest.raises(ValueError, match="arrive"):
-        PlannedTraining(TINY, "MLP", 0, *TINY.planned("A", 1))
+        PlannedTraining(TINY, "MLP", 0, *TINY.make_plan("A", 1))
 
 
 def test_one_node_that_processes_everything_learns_most():
-    problem, plan = TINY.planned("A", 0)
-    gathered = table2.gathered(problem)
+    problem, plan = TINY.make_plan("A", 0)
+    gathered = table2.centralised_plan(problem)
     assert gathered.processed[:, 1:].sum() == 0 and gathered.processed.sum() == problem.arrivals.sum()
-    assert accuracy(TINY, "MLP", 0, problem, gathered) > accuracy(TINY, "MLP", 0, problem, plan) + 0.02
+    assert train_and_evaluate(TINY, "MLP", 0, problem, gathered) > train_and_evaluate(TINY, "MLP", 0, problem, plan) + 0.02
 
 
 def test_reports():
@@ -109,6 +109,6 @@ def test_theorems_hold():
 @pytest.mark.slow
 def test_solvers_agree_and_one_that_is_too_slow_says_so():
     outcome = scale.run(QUICK, nodes=(4,), intervals=(5,), limit_s=60)
-    costs = [row.more["cost"] for row in outcome.rows if row.row.startswith("4") and row.column.endswith("linear")]
+    costs = [row.extra_json["cost"] for row in outcome.rows if row.row.startswith("4") and row.column.endswith("linear")]
     assert len(costs) == 3 and max(costs) - min(costs) < 1e-6 * max(costs)
-    assert "more than 1 s" in str(alone("planned", "sqrt", 60, 100, 0, "highs", limit_s=1))  # needs over 15 s
+    assert "more than 1 s" in str(run_in_subprocess("planned", "sqrt", 60, 100, 0, "highs", limit_s=1))  # needs over 15 s

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_lab.papers import EXPERIMENTS, experiment, report
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, find_data, mean_std
+from fog_lab.papers import EXPERIMENTS, find_experiment, report
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, ResultTable, TableRow, find_dataset, mean_std
 from fogctl.app import run as fogctl
 
 ONE_SEED = ExperimentSettings(quick=True, seeds=1, env={})
@@ -18,14 +18,18 @@ ONE_SEED = ExperimentSettings(quick=True, seeds=1, env={})
 # -- reports -------------------------------------------------------------------------------
 
 
-def _outcome() -> Outcome:
-    return Outcome(
+def _outcome() -> ExperimentOutcome:
+    return ExperimentOutcome(
         rows=[
-            TableRow(row="MLP", column="CC", paper=0.9, ours=0.91, std=0.01, unit="accuracy", more={"values": [0.9, 0.92]}),
+            TableRow(row="MLP", column="CC", paper=0.9, ours=0.91, std=0.01, unit="accuracy", extra_json={"values": [0.9, 0.92]}),
             TableRow(row="VGG16", column="CC", paper=0.93, note="not run: needs a GPU"),
         ],
         tables=[ResultTable("Bytes", ("a", "b"), [["1", "2 | 3"]])],
-        plots=[Plot(name="line", title="t", x="x", y="y", lines=[Line("ours", [(1.0, 2.0), (2.0, 3.0)]), Line("paper", [(1.0, 2.0)], dashed=True)])],
+        plots=[
+            Plot(
+                name="line", title="t", x="x", y="y", lines=[PlotLine("ours", [(1.0, 2.0), (2.0, 3.0)]), PlotLine("paper", [(1.0, 2.0)], dashed=True)]
+            )
+        ],
         setting={"nodes": 4},
         assumptions=["B is 100."],
         simulated=["The network."],
@@ -36,7 +40,7 @@ def _outcome() -> Outcome:
 def test_a_report_is_markdown_json_and_plots(tmp_path: Path):
     one, outcome = EXPERIMENTS["fcddt-table2"], _outcome()
     data = report.as_json(one, outcome, quick=True, took_s=1.0, command="fogctl paper run fcddt-table2", date="2026-01-01")
-    files, why = report.write(tmp_path / "new", one, outcome, data)
+    files, reason = report.write_report(tmp_path / "new", one, outcome, data)
     written = json.loads((tmp_path / "new" / "fcddt-table2.json").read_text())
     assert written["rows"][0] == {
         "row": "MLP",
@@ -52,14 +56,16 @@ def test_a_report_is_markdown_json_and_plots(tmp_path: Path):
     for part in ("0.91 ± 0.01", "not run: needs a GPU", "2 \\| 3", "B is 100.", "holds: it does", "Quick run"):
         assert part in text
     if importlib.util.find_spec("matplotlib"):
-        assert not why
+        assert not reason
         assert files[-1].read_bytes().startswith(b"\x89PNG")
 
 
 def test_without_matplotlib_the_report_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(report, "find_spec", lambda name: None)
-    files, why = report.write(tmp_path, EXPERIMENTS["fcddt-table2"], _outcome(), {"command": "c", "date": "d", "took_s": 1.0, "quick": False})
-    assert "matplotlib" in why
+    files, reason = report.write_report(
+        tmp_path, EXPERIMENTS["fcddt-table2"], _outcome(), {"command": "c", "date": "d", "took_s": 1.0, "quick": False}
+    )
+    assert "matplotlib" in reason
     assert [file.suffix for file in files] == [".md", ".json"]
     assert ".png" not in files[0].read_text()
 
@@ -74,11 +80,11 @@ def test_mean_and_deviation():
 
 def test_missing_data_names_the_files(tmp_path: Path):
     with pytest.raises(ConfigError, match=r"train-images-idx3-ubyte\.gz"):
-        experiment("fcddt-table2").run(ExperimentSettings(env={}))
+        find_experiment("fcddt-table2").run(ExperimentSettings(env={}))
     with pytest.raises(ConfigError, match="cifar10"):
-        find_data(("cifar10", "cifar10-subset"), {"FOGLEARN_DATA": str(tmp_path)})
+        find_dataset(("cifar10", "cifar10-subset"), {"FOGLEARN_DATA": str(tmp_path)})
     (tmp_path / "cifar10-subset").mkdir()
-    assert find_data(("cifar10", "cifar10-subset"), {"FOGLEARN_DATA": str(tmp_path)}) == "cifar10-subset"
+    assert find_dataset(("cifar10", "cifar10-subset"), {"FOGLEARN_DATA": str(tmp_path)}) == "cifar10-subset"
 
 
 def test_every_experiment_of_the_table_has_its_module():

@@ -9,10 +9,19 @@ pytest.importorskip("onnxruntime")
 
 from fog_lab.papers.base import ExperimentSettings
 from fog_lab.papers.inference import split_inference
-from fog_lab.papers.inference.split_inference import SplitGrid, follows, matches, within
-from fog_lab.papers.inference.split_runs import TOLERANCE, CutMove, FollowFigures, WayFigures, in_simulator, in_turns, is_close, simulated
-from fog_lab.papers.inference.split_setting import CLOUD, EDGE, PRIVATE, SHAPES, ServedWay, export_of, picture
-from fog_learning.serving.export.trial_run import TrialSession
+from fog_lab.papers.inference.split_inference import SplitGrid, compare_auto_runs, verdict_adapts_in_time, verdict_near_best
+from fog_lab.papers.inference.split_runs import (
+    TOLERANCE,
+    AdaptationMetrics,
+    CutChange,
+    OptionMetrics,
+    is_close,
+    measure_interleaved,
+    open_simulated_testbed,
+    simulate_option,
+)
+from fog_lab.papers.inference.split_setting import CLOUD, EDGE, INPUT_SHAPES, PRIVATE_DEVICE, ServingOption, export_of, synthetic_image
+from fog_learning.serving.export.probe import ProbeSession
 
 
 def test_a_small_model_is_best_left_whole_and_auto_finds_that() -> None:
@@ -24,7 +33,7 @@ def test_a_small_model_is_best_left_whole_and_auto_finds_that() -> None:
 
 
 def test_the_deep_model_moves_with_the_link_and_its_time_is_foreseen() -> None:
-    wifi, lte = in_turns(in_simulator, "alexnet", ("wifi", "lte"), [ServedWay("auto")], 1)
+    wifi, lte = measure_interleaved(open_simulated_testbed, "alexnet", ("wifi", "lte"), [ServingOption("auto")], 1)
     assert (wifi.taken, lte.taken) == ("all blocks on edge-1", "all blocks on device")
     assert [wifi.predicted_s, lte.predicted_s] == pytest.approx([wifi.seconds, lte.seconds], rel=0.03)
 
@@ -32,28 +41,31 @@ def test_the_deep_model_moves_with_the_link_and_its_time_is_foreseen() -> None:
 @pytest.mark.slow
 def test_auto_spends_the_joules_of_the_most_frugal_cut() -> None:
     """The cloud wins only if an op's own cost does not count for each block, and the joules are equal only without further probes."""
-    auto, cloud = (simulated("alexnet", "lan", way, 10) for way in (ServedWay("auto", objective="energy"), ServedWay("input", CLOUD)))
+    auto, cloud = (simulate_option("alexnet", "lan", way, 10) for way in (ServingOption("auto", objective="energy"), ServingOption("input", CLOUD)))
     assert auto.taken == cloud.taken and auto.all_j == pytest.approx(cloud.all_j, rel=0.01)
 
 
-@pytest.mark.parametrize("model", SHAPES)
+@pytest.mark.parametrize("model", INPUT_SHAPES)
 def test_the_answer_to_another_picture_is_wrong(model: str) -> None:
-    whole = TrialSession(export_of(model).whole)
-    first, *others = (whole.run({"input": picture(model, number)})[0] for number in range(10))
+    whole = ProbeSession(export_of(model).full_model_bytes)
+    first, *others = (whole.run({"input": synthetic_image(model, number)})[0] for number in range(10))
     assert is_close(np.ravel(first), first, 0.0) and not any(is_close(other, first, TOLERANCE["int8"]) for other in (*others, None))
 
 
 def test_auto_is_held_to_the_best_way_that_it_may_take() -> None:
-    def figures(way: ServedWay, ms: float) -> WayFigures:
-        return WayFigures("lan", way, "", 1, 0, ms / 1000, 0)
+    def figures(way: ServingOption, ms: float) -> OptionMetrics:
+        return OptionMetrics("lan", way, "", 1, 0, ms / 1000, 0)
 
-    fixed = [figures(ServedWay("input", EDGE), 10), figures(ServedWay("c1", EDGE), 20), figures(ServedWay("c1", EDGE, "int8"), 15)]
-    both = matches("m", [*fixed, figures(ServedWay("auto"), 11.1), figures(ServedWay("auto", entry=PRIVATE), 21)])
-    assert [match.best for match in both] == fixed[:2]
-    verdict = within("auto", [(match, match.excess(match.auto)) for match in both])
+    fixed = [figures(ServingOption("input", EDGE), 10), figures(ServingOption("c1", EDGE), 20), figures(ServingOption("c1", EDGE, "int8"), 15)]
+    both = compare_auto_runs("m", [*fixed, figures(ServingOption("auto"), 11.1), figures(ServingOption("auto", entry=PRIVATE_DEVICE), 21)])
+    assert [match.best_fixed_cut for match in both] == fixed[:2]
+    verdict = verdict_near_best("auto", [(match, match.excess(match.auto)) for match in both])
     assert verdict.startswith("DOES NOT HOLD") and "in 1 of 2 settings; at worst +11.0 %" in verdict
 
 
 @pytest.mark.parametrize(("after_s", "taken", "wrong", "holds"), [(40, "a", 0, True), (61, "a", 0, False), (40, "b", 0, False), (40, "a", 1, False)])
 def test_a_move_counts_if_it_is_in_time_to_the_best_cut_and_without_loss(after_s: float, taken: str, wrong: int, holds: bool) -> None:
-    assert follows("live", FollowFigures("c", [CutMove("lte", after_s, taken)], 9, wrong), {"lte": "a"}).startswith("holds") == holds
+    assert (
+        verdict_adapts_in_time("live", AdaptationMetrics("c", [CutChange("lte", after_s, taken)], 9, wrong), {"lte": "a"}).startswith("holds")
+        == holds
+    )

@@ -7,23 +7,23 @@ from pathlib import Path
 import pytest
 
 import foglearn
-from fog_learning.validation.job_reader import job_in
-from fog_learning.validation.job_warnings import warnings_in
+from fog_learning.validation.job_reader import job_from_document
+from fog_learning.validation.job_warnings import collect_warnings
 from fog_sim.local import run_local
 from fogctl.app import run
-from support.idle_keys import CASES, MOVING, Case
+from support.ineffective_keys import CASES, MOVING, IneffectiveKeysCase
 
 TRAINING = [case for case in CASES if case.method not in ("serve", "centralized")]
 
 
-def models(case: Case, *more: str) -> list[bytes]:
-    done = run_local(job_in(case.document(*more)))
+def models(case: IneffectiveKeysCase, *more: str) -> list[bytes]:
+    done = run_local(job_from_document(case.document(*more)))
     return [bytes(done.backend.encode(model)) for model in (done.weights, *done.own.values()) if model is not None]
 
 
 @pytest.mark.parametrize("case", [*TRAINING[:2], *(pytest.param(case, marks=pytest.mark.slow) for case in TRAINING[2:])], ids=lambda case: case.title)
-def test_the_weights_are_the_same(case: Case):
-    assert models(case, *case.idle) == models(case) != []
+def test_the_weights_are_the_same(case: IneffectiveKeysCase):
+    assert models(case, *case.ineffective) == models(case) != []
 
 
 def test_the_simulator_knows_that_its_own_fleet_is_a_star(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
@@ -38,7 +38,9 @@ def test_the_simulator_knows_that_its_own_fleet_is_a_star(tmp_path: Path, capsys
 
 @pytest.mark.slow
 def test_a_way_that_cannot_plan_moves_nothing_and_is_named():
-    case = Case("network_aware", (*MOVING, "data.arrive.intervals=8", "train.rounds=4", "method.movement={error_cost: sqrt, discard: 0.01}"), ())
+    case = IneffectiveKeysCase(
+        "network_aware", (*MOVING, "data.arrive.intervals=8", "train.rounds=4", "method.movement={error_cost: sqrt, discard: 0.01}"), ()
+    )
     document = case.document("method.movement.way=theorem3")
-    assert "method.movement.way: this key has no effect" in warnings_in(document, job_in(document))[0]
+    assert "method.movement.way: this key has no effect" in collect_warnings(document, job_from_document(document))[0]
     assert models(case, "method.movement.way=theorem3") == models(case, "method.movement.way=none")

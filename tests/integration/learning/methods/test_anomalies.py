@@ -15,15 +15,15 @@ import torch
 
 import foglearn
 from fog_common.errors import ConfigError
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.wire.data.anomalies import Threshold
 from fog_learning.core.model_card import read_card
-from fog_learning.data import Columns
+from fog_learning.data import LoadOptions
 from fog_learning.data.loading import load_dataset
 from fog_learning.serving.export.ops import convert_model
+from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.export.source import export_source
-from fog_learning.serving.export.trial_run import TrialSession
-from support.anomalies import JOB, pumps, write_pumps
+from support.anomalies import JOB, pump_readings, write_pumps
 from support.cli import data_of, run
 from support.exported import small_result
 from support.paths import ROOT
@@ -33,7 +33,7 @@ from support.real_data import real_data
 @pytest.fixture(scope="module")
 def data(tmp_path_factory: pytest.TempPathFactory):
     folder = tmp_path_factory.mktemp("data")
-    write_pumps(folder / "pumps" / "normal.csv", pumps(1000, seed=0))
+    write_pumps(folder / "pumps" / "normal.csv", pump_readings(1000, seed=0))
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FOGLEARN_DATA", str(folder))
         yield folder
@@ -52,8 +52,8 @@ def flagged(model: Any, rows: Any) -> float:
 def test_new_normal_rows_raise_the_chosen_share_of_alarms_and_broken_ones_all(trained: foglearn.Run):
     model = trained.result().load()
     assert model.threshold == trained.metrics["threshold"] and model.features == ("current", "flow", "x", "y")
-    assert 0.05 < flagged(model, pumps(2000, seed=1)) < 0.13
-    assert flagged(model, pumps(200, seed=2, broken=True)) > 0.95
+    assert 0.05 < flagged(model, pump_readings(2000, seed=1)) < 0.13
+    assert flagged(model, pump_readings(200, seed=2, broken=True)) > 0.95
 
 
 def test_a_kept_round_has_its_own_threshold(trained: foglearn.Run):
@@ -61,12 +61,12 @@ def test_a_kept_round_has_its_own_threshold(trained: foglearn.Run):
 
 
 def test_predict_and_the_export_answer_as_the_loaded_model(trained: foglearn.Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    file, rows = trained.result().save(tmp_path), np.concatenate([pumps(20, seed=1), pumps(5, seed=2, broken=True)])
+    file, rows = trained.result().save(tmp_path), np.concatenate([pump_readings(20, seed=1), pump_readings(5, seed=2, broken=True)])
     write_pumps(tmp_path / "new.csv", rows)
     model = foglearn.load(file)
     scores = model(torch.from_numpy(rows)).detach()
     found = data_of(run(capsys, "predict", str(file), str(tmp_path / "new.csv"), "--json")[1])
-    exported = TrialSession(export_source(file.read_bytes()).whole).run({"input": rows})
+    exported = ProbeSession(export_source(file.read_bytes()).full_model_bytes).run({"input": rows})
     assert [each["score"] for each in found["answers"]] == pytest.approx(scores.tolist())
     assert exported[0] == pytest.approx(scores.numpy(), rel=1e-3)
     assert [each["anomaly"] for each in found["answers"]] == model.is_anomaly(scores).tolist() == exported[1].tolist()
@@ -86,7 +86,7 @@ def test_the_score_is_the_error_of_the_worst_column_of_any_example(tmp_path: Pat
         x = model.scaling(torch.from_numpy(rows))
         expected = np.square((model.model(x) - x.flatten(1)).numpy()).reshape(6, shape[0], -1).mean(2).max(1)
         assert model(torch.from_numpy(rows)).numpy() == pytest.approx(expected, rel=1e-5)
-    scores, anomalies = TrialSession(export_source(content).whole).run({"input": rows})
+    scores, anomalies = ProbeSession(export_source(content).full_model_bytes).run({"input": rows})
     assert scores == pytest.approx(expected, rel=1e-4) and anomalies.tolist() == (expected > 0.5).tolist()
 
 
@@ -99,7 +99,7 @@ def test_a_result_without_a_threshold_gives_no_answers(tmp_path: Path):
 
 @pytest.mark.parametrize("precision", ["float16", "int8"])
 def test_smaller_weights_would_move_the_scores_and_are_refused(trained: foglearn.Run, tmp_path: Path, precision: str):
-    content, files = trained.result().save(tmp_path).read_bytes(), FileFolder(tmp_path / "files")
+    content, files = trained.result().save(tmp_path).read_bytes(), FolderFileStore(tmp_path / "files")
     backend: Any = SimpleNamespace(card=read_card("", content)[0], precision=precision, job=None, source=files.put(content))
     with pytest.raises(ConfigError, match="use float32"):
         convert_model(backend, "", {"files": files}, {})
@@ -110,13 +110,13 @@ def test_labels_that_the_files_have_are_not_read(tmp_path: Path):
     np.savez(tmp_path / "bare.npz", x=np.ones((10, 2, 3)))
     np.savez(tmp_path / "parts.npz", x_train=np.ones((8, 2)), y_train=np.full(8, np.nan), x_test=np.ones((2, 2)))
     paths = {file.stem: str(file) for file in tmp_path.iterdir()}
-    sets = {name: load_dataset(name, paths, {}, Columns(labelled=False)) for name in (*paths, "digits", "diabetes")}
+    sets = {name: load_dataset(name, paths, {}, LoadOptions(labelled=False)) for name in (*paths, "digits", "diabetes")}
     assert all(each.classes == 1 and not each.train_y.any() and len(each.test_y) for each in sets.values())
     assert sets["t"].features == ("a", "b") and "column Label is left out" in " ".join(sets["t"].notes)
 
 
 def test_a_word_that_does_not_go_with_the_numbers_is_an_anomaly(data: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    rows = pumps(400, seed=0)
+    rows = pump_readings(400, seed=0)
     (data / "modes").mkdir()
     lines = [f"{current},{flow},{'high' if flow > 100 else 'low'}" for current, flow, *_ in rows if abs(flow - 100) > 15]
     (data / "modes" / "t.csv").write_text("\n".join(["current,flow,mode", *lines]))
@@ -125,7 +125,7 @@ def test_a_word_that_does_not_go_with_the_numbers_is_an_anomaly(data: Path, tmp_
     found = data_of(run(capsys, "predict", str(file), str(tmp_path / "new.csv"), "--json")[1])
     assert [each["answer"] for each in found["answers"]] == ["normal", "anomaly", "anomaly"]
     columns = {"input": [[11.5, 122.5]] * 3, "words": [["high"], ["low"], ["unheard"]]}
-    scores, _ = TrialSession(export_source(file.read_bytes()).whole).run(columns)
+    scores, _ = ProbeSession(export_source(file.read_bytes()).full_model_bytes).run(columns)
     assert scores == pytest.approx([each["score"] for each in found["answers"]], rel=1e-3)
 
 
@@ -167,5 +167,5 @@ def test_the_example_finds_unknown_activities_at_least_as_well_as_an_isolation_f
 )
 def test_each_way_to_train_one_model_gives_its_threshold(data: Path, changes: dict[str, Any]):
     model = foglearn.simulate(JOB, 2, changes=changes, links="lan").result().load()
-    assert 0.03 < flagged(model, pumps(2000, seed=1)) < 0.17
-    assert flagged(model, pumps(200, seed=2, broken=True)) > 0.9
+    assert 0.03 < flagged(model, pump_readings(2000, seed=1)) < 0.17
+    assert flagged(model, pump_readings(200, seed=2, broken=True)) > 0.9

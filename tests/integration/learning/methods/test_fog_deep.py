@@ -8,13 +8,13 @@ import pytest
 
 from fog_sim.costs import torch_backend
 from fog_sim.links import Fleet, LinkModel
-from fog_sim.shape import Group, places
+from fog_sim.shape import Group, nodes_of_groups
 from fog_sim.world import Simulation
 
 
 def simulated(**method: Any) -> tuple[float, dict[str, int], bytes]:
     """(accuracy, bytes by plane, the model) of 12 rounds on digits: 6 things at 2 sites, an edge node each, the cloud."""
-    shape = places([Group("thing", 2, 3), Group("edge", 2)])
+    shape = nodes_of_groups([Group("thing", 2, 3), Group("edge", 2)])
     world = Simulation(shape, Fleet(link=LinkModel(up_bytes_s=1e5, down_bytes_s=1e5, latency_s=0.1)), torch_backend, seed=2)
     spec = {
         "name": "deep",

@@ -8,18 +8,18 @@ import numpy as np
 import pytest
 
 from fog_common.wire.facts import NodeLink
-from fog_lab.papers.stage import Finished, Stage, StageTask, star
+from fog_lab.papers.fixed_fleet import FixedFleet, FixedFleetResult, FixedTask, star_tasks
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.torch import TorchBackend
-from fog_sim.costs import Costs, OpenBackend, model_costs
+from fog_sim.costs import OpCosts, OpenBackend, model_costs
 from fog_sim.links import LinkModel
-from support.few import few
+from support.few import tiered_cases
 
 TREE: Final = [
-    StageTask("server", "server", tier="cloud", site="cloud"),
-    StageTask("g", "aggregator", parent="server", tier="fog", site="hub"),
-    *(StageTask(name, "aggregator", parent=parent, site=name) for name, parent in (("a", "g"), ("b", "server"))),
-    *(StageTask(f"trainer-{slot}", "trainer", slot, parent, "thing", parent) for slot, parent in enumerate("aabb")),
+    FixedTask("server", "server", tier="cloud", site="cloud"),
+    FixedTask("g", "aggregator", parent="server", tier="fog", site="hub"),
+    *(FixedTask(name, "aggregator", parent=parent, site=name) for name, parent in (("a", "g"), ("b", "server"))),
+    *(FixedTask(f"trainer-{slot}", "trainer", slot, parent, "thing", parent) for slot, parent in enumerate("aabb")),
 ]
 FEDERATED: Final = {"evaluation": {"where": "federated"}}
 
@@ -29,14 +29,14 @@ class Spied(TorchBackend):
 
     last: Any = None
 
-    def run(self, op: str, task: str, inputs: Any, numbers: Any) -> Any:
+    def run(self, op: str, task: str, inputs: Any, params: Any) -> Any:
         if op == "evaluate":
             self.last = np.concatenate([inputs["weights"][name].reshape(-1).numpy() for name in sorted(inputs["weights"])])
-        return super().run(op, task, inputs, numbers)
+        return super().run(op, task, inputs, params)
 
 
 def _backend(spies: list[Spied]) -> OpenBackend:
-    def backend(file: JobFile, slots: dict[str, int], roster_size: int) -> tuple[TorchBackend, Costs]:
+    def backend(file: JobFile, slots: dict[str, int], roster_size: int) -> tuple[TorchBackend, OpCosts]:
         spies.append(Spied(file, slots, roster_size, device="cpu", threads=1, evaluates=True))
         return spies[0], model_costs(file, spies[0].models.spec, 1, roster_size)
 
@@ -55,11 +55,11 @@ def played(method: dict[str, Any], **sections: Any) -> tuple[list[dict[str, floa
         **sections,
     }
 
-    done = Stage(job, TREE if method["name"] == "fog" else star(job, 4), backend=_backend(spies), seed=1).run()
+    done = FixedFleet(job, TREE if method["name"] == "fog" else star_tasks(job, 4), backend=_backend(spies), seed=1).run()
     return [record.numbers for record in done.history], spies[0].last
 
 
-@pytest.mark.parametrize("optimizer", few(["adam", "momentum", "yogi"], 0, 1))
+@pytest.mark.parametrize("optimizer", tiered_cases(["adam", "momentum", "yogi"], 0, 1))
 def test_a_tree_with_a_server_optimiser_equals_the_star(optimizer: str):
     keys = {"server_optimizer": optimizer, "server_lr": 0.1}
     expected, found = played({"name": "fedavg", **keys})[1], played({"name": "fog", "mode": "vertical", **keys})[1]
@@ -80,7 +80,7 @@ def test_deep_blocks_take_their_step_in_the_rounds_that_average_them():
 
 @pytest.mark.parametrize(
     ("method", "sections"),
-    few(
+    tiered_cases(
         [
             ({"mode": "d2d"}, {"evaluation": {"where": "federated", "metrics": ["macro_f1"]}}),
             ({"mode": "vertical"}, {**FEDERATED, "participation": {"count": 2}}),
@@ -102,17 +102,19 @@ def test_auto_gives_the_site_behind_a_slow_uplink_a_leaner_codec():
     rates = {"a": 2e3, "b": 1e8}
     tasks = [
         TREE[0],
-        *(StageTask(name, "aggregator", parent="server", site=name, link=NodeLink(bandwidth_bytes_s=rate)) for name, rate in rates.items()),
+        *(FixedTask(name, "aggregator", parent="server", site=name, link=NodeLink(bandwidth_bytes_s=rate)) for name, rate in rates.items()),
         *TREE[4:],
     ]
 
-    def links(task: StageTask) -> tuple[LinkModel, None]:
+    def links(task: FixedTask) -> tuple[LinkModel, None]:
         rate = rates.get(task.name, 1e8)
         return LinkModel(up_bytes_s=rate, down_bytes_s=rate, latency_s=0.001), None
 
-    def run(up: str) -> Finished:
+    def run(up: str) -> FixedFleetResult:
         job = {"name": "auto", "method": {"name": "fog"}, "model": {"name": "mlp", "hidden": [128]}, "data": {"name": "digits"}}
-        return Stage({**job, "train": {"rounds": 6, "lr": 0.2}, "compression": {"up": up}}, tasks, backend=_backend([]), links=links, seed=1).run()
+        return FixedFleet(
+            {**job, "train": {"rounds": 6, "lr": 0.2}, "compression": {"up": up}}, tasks, backend=_backend([]), links=links, seed=1
+        ).run()
 
     auto, dense = run("auto"), run("none")
     assert auto.virtual_s < dense.virtual_s / 3

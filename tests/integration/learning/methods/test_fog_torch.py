@@ -10,17 +10,17 @@ import numpy as np
 import pytest
 import torch
 
-from fog_lab.papers.stage import Stage, StageTask, star
+from fog_lab.papers.fixed_fleet import FixedFleet, FixedTask, star_tasks
 from fog_learning.core.backend import OpResult
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.tree.graphs import metropolis, ring
+from fog_learning.protocols.tree.graphs import metropolis_weights, ring_graph
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
-from fog_sim.costs import Costs, model_costs
+from fog_sim.costs import OpCosts, model_costs
 from fog_sim.exact_consensus import ExactBackend
-from support.few import few
-from support.mixing import transfer
+from support.few import tiered_cases
+from support.mixing import mixing_matrix
 
 TRAINERS, ROUNDS = 6, 3
 
@@ -34,12 +34,12 @@ class Spied(TorchBackend):
         self.given: list[dict[str, tuple[Weights, float]]] = [{} for _ in range(ROUNDS)]
         """Round -> task -> the input of its consensus, with its number of examples."""
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if op == "evaluate":
             self.rated.append(inputs["weights"])
         if op == "pair":
-            next(each for each in self.given if task not in each)[task] = (inputs["weights"], float(numbers["n"]))
-        return super().run(op, task, inputs, numbers)
+            next(each for each in self.given if task not in each)[task] = (inputs["weights"], float(params["n"]))
+        return super().run(op, task, inputs, params)
 
 
 class SpiedExact(Spied, ExactBackend):
@@ -58,34 +58,34 @@ def spec(method: dict[str, Any]) -> dict[str, Any]:
 
 
 def played(
-    method: dict[str, Any], tasks: list[StageTask] | None = None, kind: type[Spied] = SpiedExact, **sections: Any
+    method: dict[str, Any], tasks: list[FixedTask] | None = None, kind: type[Spied] = SpiedExact, **sections: Any
 ) -> tuple[Spied, list[float]]:
     """(what the ops saw, the consensus error that each round reports)"""
     spies: list[Spied] = []
 
-    def backend(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Spied, Costs]:
+    def backend(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Spied, OpCosts]:
         spies.append(kind(job, slots, roster_size, device="cpu", threads=1, evaluates=True))
         return spies[0], model_costs(job, spies[0].models.spec, 1, roster_size)
 
-    done = Stage({**spec(method), **sections}, tasks or star(spec(method), TRAINERS), backend=backend, seed=1).run()
+    done = FixedFleet({**spec(method), **sections}, tasks or star_tasks(spec(method), TRAINERS), backend=backend, seed=1).run()
     return spies[0], [record.numbers.get("consensus_error", 0.0) for record in done.history]
 
 
-def trainers(*parents: str, site: str = "") -> list[StageTask]:
-    return [StageTask(f"trainer-{slot}", "trainer", slot, parent, "thing", site or f"site-{parent}") for slot, parent in enumerate(parents)]
+def trainers(*parents: str, site: str = "") -> list[FixedTask]:
+    return [FixedTask(f"trainer-{slot}", "trainer", slot, parent, "thing", site or f"site-{parent}") for slot, parent in enumerate(parents)]
 
 
-ROOT = StageTask("server", "server", tier="cloud", site="cloud")
+ROOT = FixedTask("server", "server", tier="cloud", site="cloud")
 TWO = [
     ROOT,
-    *(StageTask(name, "aggregator", parent="server", tier="edge", site=f"site-{name}") for name in ("a", "b")),
+    *(FixedTask(name, "aggregator", parent="server", tier="edge", site=f"site-{name}") for name in ("a", "b")),
     *trainers("a", "a", "b", "b", "b", "b"),
 ]
 THREE = [
     ROOT,
-    StageTask("g", "aggregator", parent="server", tier="fog", site="hub"),
-    StageTask("h", "aggregator", parent="server", tier="fog", site="hub"),
-    *(StageTask(name, "aggregator", parent=parent, tier="edge", site=f"site-{name}") for name, parent in (("a", "g"), ("b", "g"), ("c", "h"))),
+    FixedTask("g", "aggregator", parent="server", tier="fog", site="hub"),
+    FixedTask("h", "aggregator", parent="server", tier="fog", site="hub"),
+    *(FixedTask(name, "aggregator", parent=parent, tier="edge", site=f"site-{name}") for name, parent in (("a", "g"), ("b", "g"), ("c", "h"))),
     *trainers("a", "a", "b", "c", "c", "c"),
 ]
 
@@ -95,7 +95,7 @@ def flat(weights: Weights) -> np.ndarray[Any, Any]:
 
 
 @pytest.mark.parametrize("tasks", [TWO, THREE], ids=["two layers", "three layers"])
-def test_the_weights_of_a_vertical_tree_are_those_of_federated_averaging(tasks: list[StageTask]):
+def test_the_weights_of_a_vertical_tree_are_those_of_federated_averaging(tasks: list[FixedTask]):
     star_, _ = played({"name": "fedavg"})
     tree, _ = played({"name": "fog", "mode": "vertical"}, tasks)
     assert len(star_.rated) == len(tree.rated) == ROUNDS
@@ -109,18 +109,18 @@ def test_the_weights_of_a_vertical_tree_are_those_of_federated_averaging(tasks: 
     [({"name": "fedavg"}, None), ({"name": "fog", "mode": "vertical"}, THREE), ({"name": "fog", "mode": "d2d"}, TWO)],
     ids=["fedavg", "vertical", "d2d"],
 )
-def test_client_sampling_equals_a_plain_loop(method: dict[str, Any], tasks: list[StageTask] | None):
+def test_client_sampling_equals_a_plain_loop(method: dict[str, Any], tasks: list[FixedTask] | None):
     """The loop has its own draw, model, optimiser and mean; it takes only first weights and batches from the job."""
     spy, _ = played(method, tasks, participation={"fraction": 0.5})
     model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 32), torch.nn.ReLU(), torch.nn.Linear(32, 10))
-    first, vector = spy.models.first_weights(), torch.nn.utils.parameters_to_vector
+    first, vector = spy.models.initial_weights(), torch.nn.utils.parameters_to_vector
     weights = vector(first.values())
     for number in range(1, ROUNDS + 1):
         lots = sorted((blake2b(f"participation/3/{number}/{slot}".encode(), digest_size=8).digest(), slot) for slot in range(TRAINERS))
         updates = []
         for _, slot in lots[:3]:
             torch.nn.utils.vector_to_parameters(weights.clone(), model.parameters())
-            x, y = spy.batches.at(slot, number - 1)
+            x, y = spy.batches.batch_at(slot, number - 1)
             gradients = torch.autograd.grad(torch.nn.functional.cross_entropy(model(x), y), list(model.parameters()))
             updates.append((len(spy.rows.train(slot)), weights - 0.2 * vector(gradients)))
         weights = sum(rows * update for rows, update in updates) / sum(rows for rows, _ in updates)
@@ -133,13 +133,13 @@ def test_a_chosen_node_that_missed_the_last_whole_round_gets_the_deep_blocks():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("turns", few([1, 3], 1))
+@pytest.mark.parametrize("turns", tiered_cases([1, 3], 1))
 @pytest.mark.parametrize("kind", [SpiedExact, Spied], ids=["simulated", "live"])
 def test_the_reported_error_is_the_true_one_and_with_the_ops_of_a_live_worker_a_bound_within_twice_it(kind: type[Spied], turns: int):
     """The true one from the members' inputs alone: y = W^turns (n w), m = W^turns n."""
     method = {"name": "fog", "mode": "d2d", "consensus": {"graph": "ring", "turns": turns}}
     spy, reported = played(method, [ROOT, *trainers(*["server"] * TRAINERS, site="here")], kind)
-    power = np.array(transfer(metropolis(ring(TRAINERS)), turns))
+    power = np.array(mixing_matrix(metropolis_weights(ring_graph(TRAINERS)), turns))
     assert len(reported) == ROUNDS
     for given, error in zip(spy.given, reported, strict=True):
         rows = [given[name] for name in sorted(given)]

@@ -6,7 +6,7 @@ import pytest
 
 from fog_sim.costs import torch_backend
 from fog_sim.links import Fleet, LinkModel
-from fog_sim.shape import Group, places
+from fog_sim.shape import Group, nodes_of_groups
 from fog_sim.world import Simulation
 
 
@@ -14,7 +14,7 @@ from fog_sim.world import Simulation
 def test_with_torch_tracking_doubles_what_an_exchange_carries():
     def simulated(tracking: bool) -> tuple[float, dict[str, int]]:
         world = Simulation(
-            places([Group("thing", 1, 4)]), Fleet(link=LinkModel(up_bytes_s=1e6, down_bytes_s=1e6, latency_s=0.01)), torch_backend, seed=2
+            nodes_of_groups([Group("thing", 1, 4)]), Fleet(link=LinkModel(up_bytes_s=1e6, down_bytes_s=1e6, latency_s=0.01)), torch_backend, seed=2
         )
         spec = {
             "name": "tracking",

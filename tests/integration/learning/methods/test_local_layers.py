@@ -8,11 +8,11 @@ from fog_lab.campaigns import chaos
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
-from support.few import few
+from support.few import tiered_cases
 
 
 @pytest.mark.parametrize("kind", ["kill_worker", "drain"])
-@pytest.mark.parametrize("at", few([3.2, 4.8], 1, 1))
+@pytest.mark.parametrize("at", tiered_cases([3.2, 4.8], 1, 1))
 def test_blocks_that_stay_on_the_nodes_take_every_round_once_whatever_happens_to_the_server(kind: str, at: float) -> None:
     def result(*faults: Fault) -> bytes:
         world = Simulation(3, chaos.SLOW, torch_backend, seed=1)

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 from torch import Tensor
 
-from fog_learning.core.method import BY_LOSS, LOSS, Headline
+from fog_learning.core.method import LOSS, METRICS_BY_LOSS, PrimaryMetric
 from fog_learning.core.registry import METHODS
 from fog_learning.training.losses import LOSSES
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation
 
-SURENESS = Headline("sureness", "mean probability of the chosen class", most=1.0)
+SURENESS = PrimaryMetric("sureness", "mean probability of the chosen class", most=1.0)
 
 
 def sureness(outputs: Tensor, targets: Tensor) -> dict[str, float]:
@@ -35,8 +35,8 @@ def sureness(outputs: Tensor, targets: Tensor) -> dict[str, float]:
     ids=["fedavg", "federated", "fog", "gossip", "fcddt", "centralized"],
 )
 def test_a_job_with_another_metric_runs_and_shows_it(monkeypatch: pytest.MonkeyPatch, method: dict[str, Any], changes: dict[str, Any]) -> None:
-    monkeypatch.setitem(LOSSES, "cross_entropy", replace(LOSSES["cross_entropy"], score=sureness))
-    monkeypatch.setitem(BY_LOSS, "cross_entropy", (SURENESS,))
+    monkeypatch.setitem(LOSSES, "cross_entropy", replace(LOSSES["cross_entropy"], compute_metrics=sureness))
+    monkeypatch.setitem(METRICS_BY_LOSS, "cross_entropy", (SURENESS,))
     world = Simulation(2, PRESETS["lan"], torch_backend, seed=1)
     spec = {"name": "sure", "method": method, "model": {"name": "mlp", "hidden": [4]}, "data": {"name": "digits"}, "train": {"rounds": 2}, **changes}
     status = world.run(world.submit(spec), 600.0)
@@ -47,6 +47,12 @@ def test_a_job_with_another_metric_runs_and_shows_it(monkeypatch: pytest.MonkeyP
 
 
 def test_the_headline_of_any_job_names_the_metrics_of_all_losses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(BY_LOSS, "sure", (SURENESS,))
+    monkeypatch.setitem(METRICS_BY_LOSS, "sure", (SURENESS,))
     assert METHODS["fedavg"].judged_by("sure") == (SURENESS, LOSS)
-    assert METHODS["fedavg"].judged_by() == (*BY_LOSS["cross_entropy"], *BY_LOSS["mse"], *BY_LOSS["reconstruction"], SURENESS, LOSS)
+    assert METHODS["fedavg"].judged_by() == (
+        *METRICS_BY_LOSS["cross_entropy"],
+        *METRICS_BY_LOSS["mse"],
+        *METRICS_BY_LOSS["reconstruction"],
+        SURENESS,
+        LOSS,
+    )

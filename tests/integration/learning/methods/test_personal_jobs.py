@@ -10,7 +10,7 @@ import pytest
 
 import fog_learning
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import Blob, Delivered, Finish, Handle, Joined, Left, Measure, Ran, Started
+from fog_common.runtime.machine import Blob, Delivered, Finish, Handle, Joined, Left, OpCompleted, ReportMetric, Started
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.requests import FetchResult
 from fog_common.wire.control.slots import Slots
@@ -27,7 +27,7 @@ from fog_sim.world import Simulation
 from fogctl.show.slots import adaptation_rows, slot_lines
 from foglearn.result import write_result
 from support.fedavg_steps import ADA, BOB, CYD, SERVER, update
-from support.few import few
+from support.few import tiered_cases
 from support.paths import ROOT
 
 METHODS = ("ditto", "fedper", "per_fedavg", "fedavg")
@@ -108,7 +108,7 @@ MIXED = [(METHODS[(at + turn) % 4], sections) for turn in range(4) for at, secti
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("method", "sections"), few(MIXED, 1, 2), ids=str)
+@pytest.mark.parametrize(("method", "sections"), tiered_cases(MIXED, 1, 2), ids=str)
 def test_the_other_sections_of_a_star_work_and_the_held_out_node_learns_from_adapting(method: str, sections: dict[str, Any]) -> None:
     status, _ = played(spec(method, **sections))
     newcomer = status.slots[0]
@@ -124,7 +124,7 @@ def test_asynchronous_rounds_outlive_the_servers_node_and_the_result_has_the_eva
     method: str, sections: dict[str, Any], tmp_path: Path
 ) -> None:
     job = spec(method, rounds=ANY_TWO, train={"rounds": 12}, **sections)
-    world = Simulation(4, chaos.UNEQUAL, torch_backend, seed=1)
+    world = Simulation(4, chaos.HETEROGENEOUS_FLEET, torch_backend, seed=1)
     name = world.submit(job)
     world.inject(Schedule([Fault(9.0, "power_loss", "cloud-1", 3.0), Fault(12.0, "kill_worker", "node-2", 3.0)]))
     status = msgspec.convert(world.run(name, 400.0), JobStatus)
@@ -135,11 +135,11 @@ def test_asynchronous_rounds_outlive_the_servers_node_and_the_result_has_the_eva
     write_result(world.coordinator.ask(FetchResult(name)), lambda digest: memoryview(world.coordinator.files.contents[digest]), tmp_path)
     rows = TorchBackend(job_from(job), {}, 4).rows
     for slot in status.slots[1:]:
-        model, held = fog_learning.load(tmp_path / "personal.safetensors", slot.node * (method != "fedavg")), rows.held(slot.slot)
+        model, held = fog_learning.load(tmp_path / "personal.safetensors", slot.node * (method != "fedavg")), rows.held_out(slot.slot)
         assert slot.rating == pytest.approx(float((model(held.x).argmax(1) == held.y).double().mean()))
 
 
-@pytest.mark.parametrize(("method", "fleet"), few([(method, fleet) for fleet in ("FADED", "SCHEDULING") for method in METHODS], 0, 0))
+@pytest.mark.parametrize(("method", "fleet"), tiered_cases([(method, fleet) for fleet in ("FADING_CELL_FLEET", "SCHEDULING" -> "SCHEDULED_CELL_FLEET", "SCHEDULING") for method in METHODS], 0, 0))
 def test_they_run_on_a_cell_that_grants_each_round(method: str, fleet: str) -> None:
     status, _ = played(spec(method, model={"name": "mlp", "hidden": [6]}), fleet=getattr(chaos, fleet))
     assert all(len(slot.adapted) == 2 for slot in status.slots) and any(record.updates for record in status.history)
@@ -154,7 +154,7 @@ FAULTS = [
 ]
 
 
-@pytest.mark.parametrize(("method", "sections", "fault"), few(FAULTS, 1, 1), ids=str)
+@pytest.mark.parametrize(("method", "sections", "fault"), tiered_cases(FAULTS, 1, 1), ids=str)
 def test_a_crash_changes_neither_the_result_nor_a_nodes_ratings(method: str, sections: dict[str, Any], fault: Fault) -> None:
     (calm, weights), (hit, after) = played(spec(method, **sections)), played(spec(method, **sections), fault)
     assert [record.updates for record in hit.history] == [3] * 6 and fault.at < calm.wall_s
@@ -184,7 +184,7 @@ def test_the_user_sees_each_nodes_ratings_and_their_means() -> None:
     assert ["node-1", "no", before, after] in [line.split() for line in slot_lines(status)]
 
 
-@pytest.mark.parametrize("method", few(["per_fedavg", "fedper"], 1, 1))
+@pytest.mark.parametrize("method", tiered_cases(["per_fedavg", "fedper"], 1, 1))
 def test_the_documented_lines_adapt_a_result_to_a_new_node(method: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     job = spec(method, train={"rounds": 2, "batch_size": 2000}, adaptation={"held_out": 1, "steps": [0, 5], "lr": 0.1})
     world = Simulation(3, chaos.SLOW, torch_backend, seed=1)
@@ -197,7 +197,7 @@ def test_the_documented_lines_adapt_a_result_to_a_new_node(method: str, tmp_path
     rows = TorchBackend(job_from(job), {}, 3).rows
     exec(lines, {"rows": rows.train(0).x.tolist(), "labels": [str(label) for label in rows.train(0).y.tolist()]})
     models = fog_learning.load("personal.safetensors", "node-2" * (method == "fedper")), fog_learning.load("mine.safetensors")
-    before, after = (float((model(rows.held(0).x).argmax(1) == rows.held(0).y).double().mean()) for model in models)
+    before, after = (float((model(rows.held_out(0).x).argmax(1) == rows.held_out(0).y).double().mean()) for model in models)
     assert after > before and (method == "fedper" or after == pytest.approx(shown))
 
 
@@ -207,14 +207,14 @@ def server(*trainers: Any) -> Server:
     machine = method.build(job, plan, SERVER)
     assert isinstance(machine, Server)
     machine.step(Started((SERVER, *trainers)), 0.0)
-    machine.step(Ran(("init",), {"weights": Handle("w0")}), 0.0)
+    machine.step(OpCompleted(("init",), {"weights": Handle("w0")}), 0.0)
     return machine
 
 
 def test_a_held_out_node_cannot_enter_a_round_nor_keep_it_open() -> None:
     machine = server(ADA, BOB)
     before = msgspec.msgpack.encode(machine)
-    assert machine.step(Delivered("ada", update(0)), 1.0) == [Measure("updates", 1, "late")]
+    assert machine.step(Delivered("ada", update(0)), 1.0) == [ReportMetric("updates", 1, "late")]
     machine.step(Delivered("ada", NoUpdate(1, Slots.of(0), "no")), 1.0)
     assert msgspec.msgpack.encode(machine) == before
     waiting = machine.waiting(1.0)
@@ -233,15 +233,15 @@ def test_the_last_call_takes_only_credible_ratings_of_a_nodes_own_slot(comes: st
         machine.step(Left(ADA), 0.5)
     for task, slot in (("bob", 1), ("cyd", 2)):
         machine.step(Delivered(task, update(slot)), 1.0)
-    machine.step(Ran(("added", 1, 0, 1)), 1.0)
-    machine.step(Ran(("weights", 1), {"weights": Blob("w1", 4)}), 2.0)
+    machine.step(OpCompleted(("added", 1, 0, 1)), 1.0)
+    machine.step(OpCompleted(("weights", 1), {"weights": Blob("w1", 4)}), 2.0)
     if comes == "late":
         machine.step(Joined(ADA), 2.5)
     honest = {"accuracy": 0.5, "examples": 10.0, "adapted/0": 0.5, "adapted/20": 0.75}
     forged = {"accuracy": 1.0, "examples": 1e6, "adapted/0": float("nan"), "adapted/20": 0.25, "adapted/20/1": 0.0, "adapted/7": 1.0}
     answers = [("ada", 0, forged)] * (comes != "never") + [("bob", 1, honest), ("cyd", 2, honest | {"adapted/0": -1.0})]
-    for task, slot, rating in answers:
-        commands = machine.step(Delivered(task, Update(2, None, 0, Slots.of(slot), {}, machine.branch, rating)), 3.0)
+    for task, slot, evaluation in answers:
+        commands = machine.step(Delivered(task, Update(2, None, 0, Slots.of(slot), {}, machine.branch, evaluation)), 3.0)
     (finish,) = (command for command in commands if isinstance(command, Finish))
     assert finish.numbers["accuracy"] == 0.5
     assert {name: value for name, value in finish.numbers.items() if name.startswith("adapted/")} == {

@@ -15,10 +15,10 @@ from sklearn.metrics import r2_score, root_mean_squared_error
 import fog_learning
 from fog_common.errors import ConfigError
 from fog_common.wire import tensors
-from fog_common.wire.api.jobs import CARD
-from fog_coordinator.registry.model_card import card
-from fog_learning.core.evaluation_sums import pooled, rated_numbers
-from fog_learning.data import Columns
+from fog_common.wire.api.jobs import MODEL_CARD_KEY
+from fog_coordinator.registry.model_card import build_model_card
+from fog_learning.core.evaluation_sums import evaluation_metrics, pool_partial_results
+from fog_learning.data import LoadOptions
 from fog_learning.data.loading import load_dataset
 from fog_learning.job.sections import Evaluation, JobFile, job_spec
 from fog_learning.training.backends.torch import TorchBackend
@@ -57,9 +57,9 @@ def test_the_result_answers_in_the_unit_of_the_target(tmp_path: Path):
     world = Simulation(2, PRESETS["lan"], torch_backend, seed=1)
     name = world.submit(job_spec(load_job(EXAMPLE)))
     status = world.run(name, 3600.0)
-    text = msgspec.json.encode(card(world.coordinator.core.book[name])).decode()
-    (tmp_path / "r.safetensors").write_bytes(b"".join(tensors.labelled(world.coordinator.results[name], {CARD: text})))
-    rows = load_dataset("diabetes", {}, {}, Columns(numbers=True))
+    text = msgspec.json.encode(build_model_card(world.coordinator.core.job_table[name])).decode()
+    (tmp_path / "r.safetensors").write_bytes(b"".join(tensors.replace_metadata(world.coordinator.results[name], {MODEL_CARD_KEY: text})))
+    rows = load_dataset("diabetes", {}, {}, LoadOptions(regression=True))
     with torch.no_grad():
         said = fog_learning.load(tmp_path / "r.safetensors")(torch.from_numpy(rows.test_x)).numpy()[:, 0]
     assert status["metrics"]["rmse"] == pytest.approx(root_mean_squared_error(rows.test_y, said), rel=1e-5)
@@ -87,11 +87,11 @@ def test_the_rating_is_that_of_scikit_learn_over_one_node_and_over_several():
     backend = backend_for(
         replace(job, data=replace(job.data, partition=replace(job.data.partition, kind="shards")))
     )  # each node has targets of its own
-    weights = backend.run("train", "t0", {"weights": backend.models.first_weights()}, {"steps": 50, "slot": 0})[0]["weights"]
+    weights = backend.run("train", "t0", {"weights": backend.models.initial_weights()}, {"steps": 50, "slot": 0})[0]["weights"]
     parts = [backend.run("evaluate_local", f"t{slot}", {"weights": weights}, {"slot": slot})[1] for slot in range(3)]
     for numbers, rows in (
-        (rated_numbers(pooled(parts)), [backend.rows.held(slot) for slot in range(3)]),
-        (rated_numbers(backend.run("evaluate", "s", {"weights": weights}, {})[1]), [backend.rows.test()]),
+        (evaluation_metrics(pool_partial_results(parts)), [backend.rows.held_out(slot) for slot in range(3)]),
+        (evaluation_metrics(backend.run("evaluate", "s", {"weights": weights}, {})[1]), [backend.rows.test()]),
     ):
         said, true = answers(backend, weights, *rows)
         assert numbers["rmse"] == pytest.approx(root_mean_squared_error(true, said), rel=1e-9)
@@ -100,8 +100,8 @@ def test_the_rating_is_that_of_scikit_learn_over_one_node_and_over_several():
 
 def with_two_targets(folder: Path, dtype: str, **changes: Any) -> TorchBackend:
     """Rows whose targets lie far from zero and have different units."""
-    dice = np.random.RandomState(0)
-    x = dice.normal(size=(300, 4))
+    rng = np.random.RandomState(0)
+    x = rng.normal(size=(300, 4))
     y = np.column_stack([1e6 + x[:, 0], 1e-3 * (x[:, 1] - x[:, 2])])
     np.savez(folder / "two.npz", x_train=x[:240], y_train=y[:240], x_test=x[240:], y_test=y[240:])
     spec = {"name": "two", "method": {"name": "fedavg"}, "model": {"name": "mlp", "hidden": [], "classes": 2}, "data": {"name": "two"}, "loss": "mse"}
@@ -112,9 +112,9 @@ def with_two_targets(folder: Path, dtype: str, **changes: Any) -> TorchBackend:
 def test_several_targets_are_learned_in_units_of_their_own(tmp_path: Path, dtype: str):
     backend = with_two_targets(tmp_path, dtype)
     assert backend.preflight() == []
-    assert backend.batches.at(0, 0)[1].dtype == getattr(torch, dtype)
-    weights = backend.run("train", "t0", {"weights": backend.models.first_weights()}, {"steps": 300, "slot": 0})[0]["weights"]
-    assert rated_numbers(backend.run("evaluate", "s", {"weights": weights}, {})[1])["r2"] > 0.99
+    assert backend.batches.batch_at(0, 0)[1].dtype == getattr(torch, dtype)
+    weights = backend.run("train", "t0", {"weights": backend.models.initial_weights()}, {"steps": 300, "slot": 0})[0]["weights"]
+    assert evaluation_metrics(backend.run("evaluate", "s", {"weights": weights}, {})[1])["r2"] > 0.99
 
 
 def test_a_model_needs_as_many_outputs_as_there_are_targets(tmp_path: Path):

@@ -9,11 +9,11 @@ import pytest
 import torch
 
 from fog_common.errors import ConfigError, OpError
-from fog_lab.papers.stage import Stage, star
+from fog_lab.papers.fixed_fleet import FixedFleet, star_tasks
 from fog_learning.core.arrays import Arrays
 from fog_learning.data.loading import load_dataset
 from fog_learning.data.random_streams import stream
-from fog_learning.research.distill.ops.consensus import others_mean
+from fog_learning.research.distill.ops.consensus import mean_of_other_nodes
 from fog_learning.training.backends.numpy import PlainBackend
 from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.costs import model_costs
@@ -50,27 +50,27 @@ class Watched(ExactBackend):
         super().__init__(*args, **options)
         self.digested: dict[int, dict[str, torch.Tensor]] = {}
 
-    def run(self, op: str, task: str, inputs: Any, numbers: Any) -> Any:
-        outputs, measured = super().run(op, task, inputs, numbers)
+    def run(self, op: str, task: str, inputs: Any, params: Any) -> Any:
+        outputs, measured = super().run(op, task, inputs, params)
         if op == "digest":
-            self.digested[numbers["slot"]] = outputs["own"]
-        if op == "revisit" and numbers["slot"] == self.liar:
+            self.digested[params["slot"]] = outputs["own"]
+        if op == "revisit" and params["slot"] == self.liar:
             outputs["weights"]["outputs"] = torch.full_like(outputs["weights"]["outputs"], self.lie)
         return outputs, measured
 
 
-def played(job: dict[str, Any], liar: int = -1, lie: float = 0.0) -> tuple[Watched, Stage, Any]:
-    tasks, file = star(job, NODES), job_from(job)
+def played(job: dict[str, Any], liar: int = -1, lie: float = 0.0) -> tuple[Watched, FixedFleet, Any]:
+    tasks, file = star_tasks(job, NODES), job_from(job)
     backend = Watched(file, {task.name: task.slot for task in tasks if task.slot >= 0}, NODES, evaluates=True)
     backend.liar, backend.lie = liar, lie
-    stage = Stage(job, tasks, backend=lambda *_: (backend, model_costs(file, backend.models.spec, 1, NODES)))
+    stage = FixedFleet(job, tasks, backend=lambda *_: (backend, model_costs(file, backend.models.spec, 1, NODES)))
     stage.trace = lambda *_: None  # type: ignore[method-assign]
     return backend, stage, stage.run().history
 
 
 def written_out(variant: str, backend: Watched, groups: list[str], counted: range = range(NODES)) -> list[torch.nn.Module]:
     """The nodes' models after all rounds. The backend gives only first weights, own rows and their batches."""
-    models = [backend.of(group).models.built() for group in groups]
+    models = [backend.for_group(group).models.build_module() for group in groups]
     stored = load_dataset("digits", {}, {}).train_x
     public = (torch.from_numpy(stored[stream("train_limit", SEED).permutation(len(stored))[-PUBLIC:]]).double() - 4.88) / 6.02
     means: dict[int, dict[int, torch.Tensor]] = {}
@@ -82,7 +82,7 @@ def written_out(variant: str, backend: Watched, groups: list[str], counted: rang
     for number in range(1, ROUNDS + 1):
         for slot, model in enumerate(models):
             for at in range((number - 1) * STEPS, number * STEPS):
-                x, y = backend.batches.at(slot, at)
+                x, y = backend.batches.batch_at(slot, at)
                 losses = []
                 for logs, label in zip(model(x).log_softmax(1), y.tolist(), strict=True):
                     others = [mean[label] for other, mean in means.items() if other != slot and label in mean]
@@ -97,8 +97,8 @@ def written_out(variant: str, backend: Watched, groups: list[str], counted: rang
         target = sum(models[slot](x).softmax(1).detach() for slot in counted) / len(counted)
         target = (target / TEMPERATURE).softmax(1) if variant == "dsfl" else target
         for slot, model in enumerate(models):
-            dice = stream("digest", SEED, slot, number)
-            for rows in np.concatenate([dice.permutation(PER_ROUND), dice.permutation(PER_ROUND)]).reshape(DISTILL_STEPS, BATCH):
+            rng = stream("digest", SEED, slot, number)
+            for rows in np.concatenate([rng.permutation(PER_ROUND), rng.permutation(PER_ROUND)]).reshape(DISTILL_STEPS, BATCH):
                 step(model, -(target[rows] * model(x[rows]).log_softmax(1)).sum() / BATCH)
     return models
 
@@ -124,7 +124,7 @@ def test_refused_outputs_leave_no_trace_in_the_other_models(variant: str, lie: f
     backend, stage, history = played(spec(variant, evaluation={"where": "federated"}), liar=2, lie=lie)
     assert distance(backend, written_out(variant, backend, [""] * NODES, counted=range(2)), range(2)) < 1e-9
     assert [record.updates for record in history] == [2, 2]
-    assert stage.workers["server"].core.host._hosted.tasks["server"].machine.note().startswith("trainer-2 sent an update that was refused")
+    assert stage.workers["server"].core.host._host_state.tasks["server"].machine.status_note().startswith("trainer-2 sent an update that was refused")
 
 
 @pytest.mark.parametrize("rule", ["mean", "median"])
@@ -132,7 +132,7 @@ def test_a_regression_learns_from_the_rule_over_the_predictions_on_public_rows(r
     """A linear model, so that numpy can follow it. Slot 2 predicts -50 for every row."""
     data = {"name": "diabetes", "public": {"rows": PUBLIC}}
     backend, _, history = played(spec("fedmd", loss="mse", model={"name": "mlp", "hidden": []}, data=data, aggregation=rule), liar=2, lie=-50.0)
-    public = backend.rows.public().scaled(slice(None))[0].numpy()
+    public = backend.rows.public().scaled_batch(slice(None))[0].numpy()
 
     def flat(weights: Any) -> Any:
         return np.concatenate([weights[name].numpy().ravel() for name in sorted(weights, reverse=True)])  # weight, bias
@@ -143,16 +143,16 @@ def test_a_regression_learns_from_the_rule_over_the_predictions_on_public_rows(r
     def step(w: Any, x: Any, y: Any) -> None:
         w -= LR * 2 * with_ones(x).T @ (with_ones(x) @ w - y.ravel()) / len(x)
 
-    models = [flat(backend.models.first_weights()) for _ in range(NODES)]
+    models = [flat(backend.models.initial_weights()) for _ in range(NODES)]
     for number in range(1, ROUNDS + 1):
         for slot, w in enumerate(models):
             for at in range((number - 1) * STEPS, number * STEPS):
-                step(w, *(part.numpy() for part in backend.batches.at(slot, at)))
+                step(w, *(part.numpy() for part in backend.batches.batch_at(slot, at)))
         x = public[stream("public rows", SEED, number).permutation(PUBLIC)[:PER_ROUND]]
         target = getattr(np, rule)([with_ones(x) @ models[0], with_ones(x) @ models[1], np.full(PER_ROUND, -50.0)], axis=0)
         for slot, w in enumerate(models):
-            dice = stream("digest", SEED, slot, number)
-            for rows in np.concatenate([dice.permutation(PER_ROUND), dice.permutation(PER_ROUND)]).reshape(DISTILL_STEPS, BATCH):
+            rng = stream("digest", SEED, slot, number)
+            for rows in np.concatenate([rng.permutation(PER_ROUND), rng.permutation(PER_ROUND)]).reshape(DISTILL_STEPS, BATCH):
                 step(w, x[rows], target[rows])
     for slot, w in enumerate(models):
         assert flat(backend.digested[slot]) == pytest.approx(w, rel=1e-8)
@@ -206,8 +206,8 @@ def test_a_node_refuses_a_broken_consensus(consensus: dict[str, torch.Tensor]) -
 
 def test_a_node_takes_its_update_out_of_the_sum_only_if_it_is_in_it() -> None:
     mine, other = np.array([[0.9, 0.1], [0.3, 0.7]]), np.array([[0.6, 0.4], [0.0, 0.0]])
-    assert others_mean({"outputs": mine + other, "slots": np.array([1, 2], np.uint8)}, 9, mine) == pytest.approx(other)
-    assert others_mean({"outputs": other, "slots": np.array([1], np.uint8)}, 9, mine) == pytest.approx(other)
+    assert mean_of_other_nodes({"outputs": mine + other, "slots": np.array([1, 2], np.uint8)}, 9, mine) == pytest.approx(other)
+    assert mean_of_other_nodes({"outputs": other, "slots": np.array([1], np.uint8)}, 9, mine) == pytest.approx(other)
 
 
 @pytest.mark.parametrize(

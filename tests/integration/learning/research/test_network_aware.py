@@ -9,10 +9,10 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_learning.data.splits.arrivals import arriving_rows
-from fog_learning.job.participation import lot
+from fog_learning.job.participation import random_draw
 from fog_learning.validation.job_reader import job_from
 from fog_sim.exact_consensus import ExactBackend
-from support.inline import Inline
+from support.inline import InlineRun
 
 NODES, ROUNDS, LR, KEPT = 3, 5, 0.1, 4
 JOB = {
@@ -37,23 +37,23 @@ def test_each_chosen_node_steps_once_on_the_rows_since_its_last_turn_and_sends_t
     job = job_from(JOB | keys)
     assert job.data.arrive is not None
     backend = ExactBackend(job, {f"trainer-{slot}": slot for slot in range(NODES)}, NODES)
-    (run := Inline(job, backend, NODES)).run()
-    model, residuals, turns = matrix(backend.models.first_weights()), np.zeros((NODES, 1, 11)), [0] * NODES
+    (run := InlineRun(job, backend, NODES)).run()
+    model, residuals, turns = matrix(backend.models.initial_weights()), np.zeros((NODES, 1, 11)), [0] * NODES
     for number in range(1, ROUNDS + 1):
         changes, examples, count = [], [], 2 if job.participation and number < ROUNDS else NODES
-        for slot in sorted(range(NODES), key=lambda slot: lot(job.seed, number, slot))[:count]:
+        for slot in sorted(range(NODES), key=lambda slot: random_draw(job.seed, number, slot))[:count]:
             rows = backend.rows.train(slot)
             waiting, turns[slot] = arriving_rows(len(rows), job.data.arrive, job.seed, slot, turns[slot] + 1, number)[0], number
             if not len(waiting):
                 continue
-            x, y = (part.numpy() for part in rows.scaled(waiting))
+            x, y = (part.numpy() for part in rows.scaled_batch(waiting))
             x = np.c_[x.reshape(len(x), -1), np.ones(len(x))]
             change = residuals[slot] - LR * 2 * (x @ model.T - y.reshape(-1, 1)).T @ x / len(x)
             sent = np.where(abs(change) >= np.sort(abs(change), axis=None)[-KEPT], change.astype(np.float16), 0.0) if job.compression else change
             residuals[slot] = change - sent
             changes.append(sent)
             examples.append(len(x))
-        assert run.closed[number].examples == sum(examples)
+        assert run.closed_rounds[number].examples == sum(examples)
         model = model + (np.average(changes, axis=0, weights=examples) if changes else 0.0)
     assert matrix(run.weights()) == pytest.approx(model, abs=1e-7)
 

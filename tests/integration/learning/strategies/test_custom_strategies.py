@@ -14,7 +14,7 @@ from fog_common.errors import ConfigError, JobFailed
 from support.learner_jobs import PROJECT
 from support.pages import blocks
 from support.paths import ROOT
-from support.strategies import PACKAGE, as_matrix, derived, install, plain_fedadagrad, plain_scaffold, weights_of
+from support.strategies import PACKAGE, as_matrix, derived_learner, install, reference_fedadagrad, reference_scaffold, weights_of
 
 SCAFFOLD, FEDADAGRAD = PACKAGE / "scaffold.yaml", PACKAGE / "fedadagrad.yaml"
 
@@ -25,24 +25,24 @@ def faulty(how: str, since: int = 1, **keys: Any) -> dict[str, Any]:
 
 def test_scaffold_equals_plain_numpy(tmp_path: Path):
     run = foglearn.simulate(SCAFFOLD, 3, changes={"train.rounds": 4, "strategy.arguments.lr": 0.8})
-    np.testing.assert_allclose(as_matrix(weights_of(run.result(), tmp_path)), plain_scaffold(3, [range(3)] * 4, 0.8), atol=1e-5)
+    np.testing.assert_allclose(as_matrix(weights_of(run.result(), tmp_path)), reference_scaffold(3, [range(3)] * 4, 0.8), atol=1e-5)
 
 
 @pytest.mark.slow
 def test_scaffold_with_sampling_equals_plain_numpy(tmp_path: Path):
-    run = foglearn.simulate(SCAFFOLD, 4, changes={"train.rounds": 5, "participation.count": 2, "learner": derived(tmp_path, "Telling")})
+    run = foglearn.simulate(SCAFFOLD, 4, changes={"train.rounds": 5, "participation.count": 2, "learner": derived_learner(tmp_path, "Telling")})
     chosen = [[slot for slot in range(4) if f"train_slot{slot}" in record.numbers] for record in run.status.history]
     assert {len(slots) for slots in chosen} == {2} and len({tuple(slots) for slots in chosen}) > 1
-    np.testing.assert_allclose(as_matrix(weights_of(run.result(), tmp_path)), plain_scaffold(4, chosen), atol=1e-5)
+    np.testing.assert_allclose(as_matrix(weights_of(run.result(), tmp_path)), reference_scaffold(4, chosen), atol=1e-5)
 
 
 @pytest.mark.slow
 def test_the_installed_fedadagrad_equals_plain_numpy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     install(tmp_path / "site", monkeypatch)
     arguments = {"lr": 0.2, "beta1": 0.5, "tau": 0.01}
-    changes = {"train.rounds": 4, "learner": derived(tmp_path, "Sgd"), "strategy": {"name": "fedadagrad", "arguments": arguments}}
+    changes = {"train.rounds": 4, "learner": derived_learner(tmp_path, "Sgd"), "strategy": {"name": "fedadagrad", "arguments": arguments}}
     run = foglearn.simulate(SCAFFOLD, 3, changes=changes, local=True, allow_models=["fedadagrad"])
-    np.testing.assert_allclose(as_matrix(weights_of(run.result(), tmp_path)), plain_fedadagrad(3, 4, **arguments), atol=1e-5)
+    np.testing.assert_allclose(as_matrix(weights_of(run.result(), tmp_path)), reference_fedadagrad(3, 4, **arguments), atol=1e-5)
 
 
 @pytest.mark.slow
@@ -64,8 +64,8 @@ def test_a_strategy_reads_each_update_only_if_the_job_keeps_them(tmp_path: Path)
     changes = {"train.rounds": 1, "strategy": {"import": "faulty_strategy:LastSlot", "project": str(PROJECT)}}
     with pytest.raises(ConfigError, match="set `aggregation: each`"):
         foglearn.simulate(SCAFFOLD, 3, changes=changes)
-    run = foglearn.simulate(SCAFFOLD, 3, changes={**changes, "aggregation": "each", "learner": derived(tmp_path, "Sgd")})
-    np.testing.assert_allclose(as_matrix(weights_of(run.result(), tmp_path)), plain_scaffold(3, [[2]]), atol=1e-5)
+    run = foglearn.simulate(SCAFFOLD, 3, changes={**changes, "aggregation": "each", "learner": derived_learner(tmp_path, "Sgd")})
+    np.testing.assert_allclose(as_matrix(weights_of(run.result(), tmp_path)), reference_scaffold(3, [[2]]), atol=1e-5)
 
 
 @pytest.mark.slow
@@ -106,7 +106,9 @@ def test_the_preflight_names_what_is_wrong(tmp_path: Path, monkeypatch: pytest.M
 )
 def test_a_strategy_that_goes_wrong_later_ends_the_job(tmp_path: Path, capsys: pytest.CaptureFixture[str], how: str, why: str):
     with pytest.raises(JobFailed, match=why):
-        foglearn.simulate(SCAFFOLD, 2, changes={**faulty(how, since=2, timeout_s=10 if how == "hang" else 600), "learner": derived(tmp_path, "Sgd")})
+        foglearn.simulate(
+            SCAFFOLD, 2, changes={**faulty(how, since=2, timeout_s=10 if how == "hang" else 600), "learner": derived_learner(tmp_path, "Sgd")}
+        )
     assert ("strategy: Traceback" in capsys.readouterr().err) == (how == "raise")
 
 
@@ -131,4 +133,4 @@ def test_the_guide_runs(tmp_path: Path):
 @pytest.mark.parametrize("topology", [{"layers": []}, {"layers": [{"size": 2}]}], ids=["flat", "clusters"])
 def test_scaffold_in_a_tree_equals_plain_numpy(tmp_path: Path, topology: dict[str, Any]):
     run = foglearn.simulate(SCAFFOLD, 4, changes={"train.rounds": 4, "method.name": "fog", "topology": topology})
-    np.testing.assert_allclose(as_matrix(weights_of(run.result(), tmp_path)), plain_scaffold(4, [range(4)] * 4), atol=1e-5)
+    np.testing.assert_allclose(as_matrix(weights_of(run.result(), tmp_path)), reference_scaffold(4, [range(4)] * 4), atol=1e-5)

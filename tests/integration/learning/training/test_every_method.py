@@ -9,7 +9,7 @@ import yaml
 
 from fog_common.errors import ConfigError
 from fog_learning.core.registry import METHODS
-from fog_learning.features.train_options import OPTIONS
+from fog_learning.features.train_options import OPTIONAL_TRAIN_KEYS
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.local import run_local
@@ -28,7 +28,7 @@ OWN = {"evaluation": {"where": "federated"}}
 SHARING = {"privacy": {"share_samples": True}}
 ARRIVING = {**SHARING, "data": {"train_limit": 120, "arrive": {"intervals": 20}}}
 MARL = {**yaml.safe_load((ROOT / "examples/marl-blocks.yaml").read_text()), "data": {}, "nodes": {}}
-NONE = tuple(OPTIONS)
+NONE = tuple(OPTIONAL_TRAIN_KEYS)
 CASES: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
     "fedavg": ({}, ()),
     "fedavg-async": ({"rounds": {"mode": "async", "buffer": 2}}, ("schedule",)),
@@ -59,8 +59,8 @@ CASES: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
 
 def spec(case: str, **keys: Any) -> dict[str, Any]:
     base = {"name": "a", "method": {"name": case.partition("-")[0]}, "model": {"name": "mlp", "hidden": [8]}, "data": {"train_limit": 120}}
-    usual = {} if case == "fmtl" else {"optimizer": "adam", "lr": 0.01, "weight_decay": 0.1}
-    return {**base, "nodes": {"count": 2}, **CASES[case][0], "train": {"rounds": 4 if case == "marl" else 2, "batch_size": 8, **usual, **keys}}
+    default = {} if case == "fmtl" else {"optimizer": "adam", "lr": 0.01, "weight_decay": 0.1}
+    return {**base, "nodes": {"count": 2}, **CASES[case][0], "train": {"rounds": 4 if case == "marl" else 2, "batch_size": 8, **default, **keys}}
 
 
 def losses(case: str, **keys: Any) -> list[float | None]:
@@ -68,7 +68,7 @@ def losses(case: str, **keys: Any) -> list[float | None]:
 
 
 def test_the_cases_cover_all_keys_and_all_methods_that_train():
-    assert set(KEYS) == {*OPTIONS, "optimizer"}
+    assert set(KEYS) == {*OPTIONAL_TRAIN_KEYS, "optimizer"}
     assert {case.partition("-")[0] for case in CASES} >= {name for name, method in METHODS.items() if "train" in method.sections}
 
 
@@ -78,9 +78,9 @@ def test_a_key_changes_the_training_or_is_refused(case: str):
     for key in refused:
         with pytest.raises(ConfigError, match=rf"train\.{key}: .*; remove the key"):
             job_from(spec(case, **{key: KEYS[key]}))
-    usual = losses(case)
-    assert losses(case) == usual
-    assert [key for key, value in KEYS.items() if key not in refused and losses(case, **{key: value}) == usual] == []
+    default = losses(case)
+    assert losses(case) == default
+    assert [key for key, value in KEYS.items() if key not in refused and losses(case, **{key: value}) == default] == []
 
 
 def test_the_simulator_charges_each_node_for_the_steps_of_its_epochs():
@@ -90,4 +90,4 @@ def test_the_simulator_charges_each_node_for_the_steps_of_its_epochs():
     calls = [{"slot": slot, "round": 1, "steps": 10} for slot in (0, 1)]
     steps = [backend.run("train", "", {"weights": weights}, numbers)[1]["steps"] for numbers in calls]
     assert steps[0] != steps[1]
-    assert [costs.flops("train", numbers) for numbers in calls] == [3 * costs.work.batch * each for each in steps]
+    assert [costs.flops("train", numbers) for numbers in calls] == [3 * costs.workload.batch * each for each in steps]

@@ -18,9 +18,9 @@ from fog_learning.core.arrays import Arrays
 from fog_learning.job.learner import LearnerSection
 from fog_learning.training.backends.learner import LearnerBackend
 from fog_learning.training.backends.torch import TorchBackend
-from fog_learning.training.captured import CAPTURED, write_captured
+from fog_learning.training.captured import CAPTURED_DATASET_NAME, write_captured
 from fog_learning.training.process.parent import LearnerProcess
-from fog_learning.training.throttling import Pacer
+from fog_learning.training.throttling import TrainingThrottle
 from fog_learning.validation.job_reader import job_from
 
 RETRAIN = {"name": "m", "method": {"name": "fedavg"}, "retrain": {"model": "m:1"}}
@@ -31,9 +31,9 @@ def test_each_batch_has_its_share_of_captured_rows_in_the_scale_of_the_version(t
     with (file := tmp_path / "captured.npz").open("wb") as stream:
         write_captured(stream, [np.full((captured, 1, 8, 8), 201, np.uint8)], ["<f4"], [7] * captured)
     job = job_from({"name": "m", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "retrain": {"model": "m:1", "old_rows": old_rows}})
-    backend = TorchBackend(job, {"trainer": 0}, 2, {CAPTURED: str(file)}, inherited=Inputs((1, 8, 8), (1.0,), (2.0,)))
+    backend = TorchBackend(job, {"trainer": 0}, 2, {CAPTURED_DATASET_NAME: str(file)}, inherited=Inputs((1, 8, 8), (1.0,), (2.0,)))
     assert backend.preflight() == []
-    for x, y in backend.batches.over(0, range(60), 64):
+    for x, y in backend.batches.iter_batches(0, range(60), 64):
         assert len(y) == 32 and y[x.amin((1, 2, 3)) == 100].tolist() == [7] * expected
     other = TorchBackend(job, {"trainer": 0}, 2, inherited=Inputs((1, 8, 8), (1.0,), (2.0,), classes=("a", "b")))
     assert "the version to retrain has a, b" in other.preflight()[0]
@@ -44,20 +44,20 @@ def test_a_pause_stops_the_process_of_a_learner_until_it_ends(tmp_path):
     (tmp_path / "waits.py").write_text(
         f"import os\ndef make(context):\n    open('pid', 'w').write(str(os.getpid()))\n    raise ValueError(open('{fifo}').read())"
     )
-    pacer = Pacer()
+    pacer = TrainingThrottle()
 
     def paced():
-        with pacer.pacing():
+        with pacer.activate():
             process.call("describe", slot=0, slots=1, central=False, count=False, first=True)
 
     with contextlib.closing(LearnerProcess(LearnerSection("waits:make"), project=tmp_path)) as process, ThreadPoolExecutor() as pool:
         call = pool.submit(paced)
         with fifo.open("w") as stream:
-            pacer.set(0.0)
+            pacer.set_duty_cycle(0.0)
             try:
                 wait_until(lambda: psutil.Process(int((tmp_path / "pid").read_text())).status() == psutil.STATUS_STOPPED, "a stop")
             finally:
-                pacer.set(1.0)
+                pacer.set_duty_cycle(1.0)
             stream.write("it went on")
         assert "it went on" in str(call.exception(60))
 
@@ -70,7 +70,7 @@ def test_a_learner_begins_with_the_weights_of_the_version(tmp_path):
         (file := tmp_path / "m").write_bytes(Arrays({"w": np.ones(size)}).encode())
         with contextlib.closing(LearnerBackend(job, {"trainer": 0}, 1, weights={"m:1": str(file)}, project=tmp_path)) as backend:
             problems = backend.preflight()
-            assert backend.first_arrays()["w"].tolist() == [1, 1] if size == 2 else "than m:1 has" in problems[0]
+            assert backend.initial_arrays()["w"].tolist() == [1, 1] if size == 2 else "than m:1 has" in problems[0]
 
 
 @pytest.mark.parametrize(("data", "said"), [("other", "set data.name to one of gait"), ("gait", "train with `privacy")])

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fog_common.errors import ConfigError
 from fog_learning.data.loading import load_dataset
-from fog_learning.training.metrics import as_numbers
+from fog_learning.training.metrics import to_op_metrics
 from fog_learning.validation.job_reader import job_from
 from fog_sim.local import LocalRun, run_local
 from foglearn import Context, Round, SupervisedLearner
@@ -32,13 +32,13 @@ def run(**sections: Any) -> LocalRun:
 )
 def test_a_job_with_it_ends_with_the_bits_of_the_job_with_a_model(method: dict[str, Any], train: dict[str, Any], where: str):
     shared = {"model": MLP, "data": DATA, "evaluation": {"where": where}}
-    usual = run(method={"name": "fedavg", **method}, train={"rounds": 3, **train}, **shared)
+    default = run(method={"name": "fedavg", **method}, train={"rounds": 3, **train}, **shared)
     learned = run(learner={"import": "foglearn:SupervisedLearner", "arguments": {**shared, **method, "train": train}}, evaluation={"where": where})
     assert {name: array.tobytes() for name, array in learned.weights.items()} == {
-        name: each.numpy().tobytes() for name, each in usual.weights.items()
+        name: each.numpy().tobytes() for name, each in default.weights.items()
     }
     for name in ("loss", "rated_loss", "accuracy"):
-        assert [record.numbers[name] for record in learned.history] == pytest.approx([record.numbers[name] for record in usual.history], rel=1e-12)
+        assert [record.numbers[name] for record in learned.history] == pytest.approx([record.numbers[name] for record in default.history], rel=1e-12)
 
 
 class Doubled(SupervisedLearner):
@@ -51,8 +51,8 @@ class Doubled(SupervisedLearner):
 
 @pytest.mark.parametrize("keys", [{}, {"label_smoothing": 0.1}])
 def test_a_subclass_replaces_the_loss(keys: dict[str, Any]):
-    doubled, usual = Doubled(Context(), MLP, train={"lr": 0.05, **keys}), SupervisedLearner(Context(), MLP, train={"lr": 0.1, **keys})
-    (ours, metrics), (theirs, half) = (learner.train(learner.initial_weights(), Round()) for learner in (doubled, usual))
+    doubled, default = Doubled(Context(), MLP, train={"lr": 0.05, **keys}), SupervisedLearner(Context(), MLP, train={"lr": 0.1, **keys})
+    (ours, metrics), (theirs, half) = (learner.train(learner.initial_weights(), Round()) for learner in (doubled, default))
     assert all(np.array_equal(ours[name], theirs[name]) for name in theirs)
     assert metrics["loss"] == 2 * half["loss"]
 
@@ -68,7 +68,7 @@ def test_a_subclass_replaces_the_metrics():
 def test_its_module_takes_rows_as_stored_and_gives_what_was_evaluated(data: str, loss: str):
     node, server = (SupervisedLearner(Context(central=central), MLP, {"name": data}, loss=loss) for central in (False, True))
     weights = node.train(node.initial_weights(), Round())[0]
-    metrics, rows = as_numbers(server.evaluate(weights)[1], training=False), server._some_rows
+    metrics, rows = to_op_metrics(server.evaluate(weights)[1], training=False), server._reference_rows
     with torch.no_grad():
         outputs = node.module(weights)(rows.x.float())
     assert node.module(weights)(node.example_input()).shape == outputs[:2].shape

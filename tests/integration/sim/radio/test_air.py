@@ -15,18 +15,18 @@ from fog_common.energy.hardware import LTE
 from fog_common.errors import ConfigError, OpError
 from fog_common.wire.api.requests import ReadJob
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.vectors import VectorBook
+from fog_lab.campaigns.oracles.vectors import VectorOracle
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.torch_weights import as_arrays
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import nominal_costs, torch_backend
 from fog_sim.faults import Fault, Schedule
-from fog_sim.links import LAN, AirModel, CellModel, Fleet, SchedulerModel, Station
+from fog_sim.links import LAN, AirModel, CellModel, Fleet, SchedulerModel, TierModel
 from fog_sim.radio import air_ops
-from fog_sim.radio.air_ops import KEPT, AirOps
-from fog_sim.radio.grants import Applicant
-from fog_sim.radio.modes import asking
+from fog_sim.radio.air_ops import MAX_KEPT_SIGNALS, AirOps
+from fog_sim.radio.grants import GrantCandidate
+from fog_sim.radio.modes import with_link_grants
 from fog_sim.radio.superposition import AirChannel
 from fog_sim.world import Simulation
 from fogctl.app import run as fogctl
@@ -45,9 +45,10 @@ VALUES = 64 * 5 + 5 + 5 * 10 + 10
 """An odd number, so that the last symbol is half empty."""
 
 
-def applicants(*distances_m: float) -> list[Applicant]:
+def applicants(*distances_m: float) -> list[GrantCandidate]:
     return [
-        Applicant(slot=slot, node=f"n{slot}", rows=1, distance_m=far, bytes=1, train_s=0, train_j=0, down_s=0) for slot, far in enumerate(distances_m)
+        GrantCandidate(slot=slot, node=f"n{slot}", rows=1, distance_m=far, bytes=1, train_s=0, train_j=0, down_s=0)
+        for slot, far in enumerate(distances_m)
     ]
 
 
@@ -67,7 +68,7 @@ def result(world: Simulation, name: str) -> np.ndarray[Any, Any]:
 
 
 def formulas(job: Any, slots: dict[str, int], size: int) -> Any:
-    return VectorBook(job, slots, size), nominal_costs(job, 132)
+    return VectorOracle(job, slots, size), nominal_costs(job, 132)
 
 
 # -- the channel -----------------------------------------------------------------------------
@@ -80,7 +81,7 @@ def test_the_mean_error_over_fading_and_noise_is_that_of_the_closed_form(dbm: fl
     channel, errors = AirChannel(replace(CELL, up_dbm=dbm, air=AirModel(cutoff=0.05)), 1), []
     for number in range(900):
         if len(channel.grants(number, applicants(*[500.0] * nodes))) == nodes:
-            received, _ = channel.superposed(number, dict.fromkeys(range(nodes), (1.0, np.ones(64))))
+            received, _ = channel.superpose(number, dict.fromkeys(range(nodes), (1.0, np.ones(64))))
             errors.append(np.mean((received - nodes) ** 2))
     quantiles = -np.log1p(-(np.arange(10_000) + 0.5) / 10_000) / nodes
     expected = NOISE_W / (10 ** (dbm / 10 - 3) / 500**2) * np.mean(1 / (0.05 + quantiles))
@@ -95,10 +96,10 @@ def test_a_node_is_silent_as_often_as_rayleigh_fading_says():
 
 
 def test_no_node_is_above_the_power_limit_and_one_is_at_it():
-    channel, dice = AirChannel(replace(CELL, air=AirModel(cutoff=0.0)), 3), np.random.default_rng(0)
+    channel, rng = AirChannel(replace(CELL, air=AirModel(cutoff=0.0)), 3), np.random.default_rng(0)
     for number in range(50):
-        channel.grants(number, applicants(*dice.uniform(1, 500, 5)))
-        _, sent = channel.superposed(number, {slot: (float(dice.integers(1, 999)), dice.normal(0, 10.0**slot, 31)) for slot in range(5)})
+        channel.grants(number, applicants(*rng.uniform(1, 500, 5)))
+        _, sent = channel.superpose(number, {slot: (float(rng.integers(1, 999)), rng.normal(0, 10.0**slot, 31)) for slot in range(5)})
         assert sent.seconds == 16 / 20e6
         assert max(sent.radiated_j.values()) / sent.seconds == pytest.approx(100 * 0.01, rel=1e-12)
 
@@ -106,7 +107,7 @@ def test_no_node_is_above_the_power_limit_and_one_is_at_it():
 def test_updates_of_length_zero_give_zero():
     channel = AirChannel(CELL, 0)
     channel.grants(1, applicants(10.0))
-    received, sent = channel.superposed(1, {0: (3.0, np.zeros(5))})
+    received, sent = channel.superpose(1, {0: (3.0, np.zeros(5))})
     assert not received.any() and sent.radiated_j == {0: 0.0}
 
 
@@ -120,7 +121,7 @@ def test_a_round_is_the_written_out_rule():
     start, symbols, senders = vector(as_arrays(first)), (VALUES + 1) // 2, []
     for task in world.status(name)["tasks"]:
         if task["slot"] >= 0:
-            h = draws.coefficient(1, task["node"], abs(world.nodes[task["node"]].port.terminal.place(0.0)))
+            h = draws.coefficient(1, task["node"], abs(world.nodes[task["node"]].port.terminal.position(0.0)))
             if abs(h) ** 2 >= 0.7 / 500**2:
                 trained, numbers = backend.run("train", "", {"weights": first}, {"slot": task["slot"], "round": 1, "steps": 3})
                 way = np.append(numbers["examples"] * (vector(as_arrays(trained["weights"])) - start), 0.0)
@@ -171,7 +172,7 @@ def test_bytes_seconds_and_joules_are_those_of_the_air():
 
 
 def test_the_root_waits_for_the_transmission(monkeypatch: pytest.MonkeyPatch):
-    job, superposed = {**chaos.OVER_AIR.job, "train": {"rounds": 1}}, AirChannel.superposed
+    job, superposed = {**chaos.OVER_AIR.job, "train": {"rounds": 1}}, AirChannel.superpose
 
     def longer(*arguments: Any) -> Any:
         received, sent = superposed(*arguments)
@@ -181,15 +182,15 @@ def test_the_root_waits_for_the_transmission(monkeypatch: pytest.MonkeyPatch):
         world, name = played(job, CELL, 3, formulas)
         return float(world.status(name)["history"][0]["wall_s"])
 
-    usual = closed_at()
-    monkeypatch.setattr(AirChannel, "superposed", longer)
-    assert closed_at() - usual == pytest.approx(2.0, abs=0.01)
+    default = closed_at()
+    monkeypatch.setattr(AirChannel, "superpose", longer)
+    assert closed_at() - default == pytest.approx(2.0, abs=0.01)
 
 
 def test_a_report_without_a_finite_signal_is_refused():
-    backend, channel = VectorBook(job_from(chaos.OVER_AIR.job), {}, 1), AirChannel(CELL, 0)
-    ops, first = AirOps(backend, "train", channel), backend.first_arrays()
-    reports = [ops.run("train", "", {"weights": first}, {"slot": 0, "round": number})[0]["weights"] for number in range(KEPT + 1)]
+    backend, channel = VectorOracle(job_from(chaos.OVER_AIR.job), {}, 1), AirChannel(CELL, 0)
+    ops, first = AirOps(backend, "train", channel), backend.initial_arrays()
+    reports = [ops.run("train", "", {"weights": first}, {"slot": 0, "round": number})[0]["weights"] for number in range(MAX_KEPT_SIGNALS + 1)]
     assert len(ops.run("accumulate", "", {"add": reports[1], "like": first}, {"n": 1})[0]["sum"].parts) == 1
     with pytest.raises(OpError, match="no longer has its update"):
         ops.run("accumulate", "", {"add": reports[0], "like": first}, {"n": 1})
@@ -211,13 +212,13 @@ def test_a_report_without_a_finite_signal_is_refused():
 )
 def test_what_cannot_work_over_the_air_is_refused_by_name(keys: dict[str, Any], named: str):
     with pytest.raises(ConfigError, match=f"^{named}.*cell.air"):
-        asking({**JOB, **keys}, CELL)
+        with_link_grants({**JOB, **keys}, CELL)
 
 
 def test_a_scheduler_and_nodes_outside_the_cell_are_refused():
     with pytest.raises(ValueError, match=r"^air: "):
         CellModel(air=AirModel(), scheduler=SchedulerModel())
-    world = Simulation(2, Fleet(cell=CELL, tiers={"edge": Station(link=LAN)}), formulas)
+    world = Simulation(2, Fleet(cell=CELL, tiers={"edge": TierModel(link=LAN)}), formulas)
     status = world.run(world.submit(JOB), 60.0)
     assert status["state"] == "failed" and "cell.air: this node has its own link" in status["line"]
 
@@ -243,5 +244,5 @@ def test_the_book_balances_when_root_and_nodes_fail():
 
 
 def test_the_book_finds_a_wrong_sum(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(air_ops, "narrowed", lambda array, dtype: array * (1 + 1e-6))
+    monkeypatch.setattr(air_ops, "cast_to", lambda array, dtype: array * (1 + 1e-6))
     assert "away from those of the history" in violations()

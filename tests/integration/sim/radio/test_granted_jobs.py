@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.granted_uplink import over_budget
+from fog_lab.campaigns.oracles.granted_uplink import budget_violations
 from fog_lab.papers.base import ExperimentSettings
 from fog_lab.papers.wireless import scheduling
 from fog_learning.job.sections import job_spec
@@ -18,7 +18,7 @@ from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import OpenBackend, standin_backend, torch_backend
 from fog_sim.faults import Schedule
-from fog_sim.links import CellModel, Fleet, NodeModel, SchedulerModel, Station
+from fog_sim.links import CellModel, Fleet, NodeModel, SchedulerModel, TierModel
 from fog_sim.radio.station import BaseStation
 from fog_sim.world import Simulation
 
@@ -65,15 +65,17 @@ def test_each_round_is_the_mean_by_rows_of_the_granted_updates_without_an_error(
 
 def test_updates_take_their_blocks_time_within_the_budgets_and_the_report_has_the_four_metrics(digits):
     world, station, status = digits
-    assert over_budget(station.log, LOSSY) == [] and over_budget(station.log, replace(LOSSY, energy_j=0.001))
-    assert all(8 * 610 < use.allowance.carried < use.grant.bytes and 0 < use.train_j <= use.applicant.train_j for use in station.log)
-    assert len({use.applicant.rows for use in station.log}) > 1
+    assert budget_violations(station.log, LOSSY) == [] and budget_violations(station.log, replace(LOSSY, energy_j=0.001))
+    assert all(8 * 610 < use.allowance.carried_bytes < use.grant.bytes and 0 < use.train_j <= use.candidate.train_j for use in station.log)
+    assert len({use.candidate.rows for use in station.log}) > 1
     report = world.radio_report("j")
     assert report is not None
     for before, each in zip(report.rounds, report.rounds[1:], strict=False):
         assert each.send_s < each.closed_at - before.closed_at < each.send_s + 0.1
     assert report.reliability == sum(not use.grant.garbled for use in station.log) / len(station.log)
-    assert report.joules == pytest.approx(sum(use.train_j + use.grant.power_w * use.allowance.carried / use.grant.bytes_s for use in station.log))
+    assert report.joules == pytest.approx(
+        sum(use.train_j + use.grant.power_w * use.allowance.carried_bytes / use.grant.bytes_s for use in station.log)
+    )
     assert (report.loss, report.seconds) == (status["metrics"]["rated_loss"], report.rounds[-1].closed_at)
     assert [record["loss"] is None for record in status["history"]] == [not each.counted for each in report.rounds]
 
@@ -98,7 +100,7 @@ def test_the_cell_gives_its_blocks_to_the_nodes_that_the_job_has_chosen_until_th
 
 
 def test_a_node_outside_the_cell_always_sends():
-    fleet = Fleet(cell=CellModel(scheduler=SchedulerModel(blocks=1, waterfall_db=None)), tiers={"fog": Station(link=chaos.SLOW.link)})
+    fleet = Fleet(cell=CellModel(scheduler=SchedulerModel(blocks=1, waterfall_db=None)), tiers={"fog": TierModel(link=chaos.SLOW.link)})
     world = Simulation(4, fleet, standin_backend, tiers=lambda index: ("edge" if index else "fog", "home"))
     status = world.run(world.submit({**chaos.JOB, "train": {"rounds": 2}, "nodes": {"count": 4, "select": {"tier": ["edge", "fog"]}}}), 100.0)
     assert [record["updates"] for record in status["history"]] == [2, 2]
@@ -125,7 +127,7 @@ def test_a_job_that_cannot_ask_is_refused(keys: dict[str, Any], said: str):
 
 
 def test_the_books_find_a_garbled_update_that_counts(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("fog_learning.protocols.star.participants.Trainers.garbles", lambda *arguments: False)
+    monkeypatch.setattr("fog_learning.protocols.star.participants.TrainerPool.garbles", lambda *arguments: False)
     violations = chaos.play(0, Schedule(), replace(chaos.SCHEDULED, job={**chaos.JOB, "train": {"rounds": 6}}))[0].violations
     assert violations and all("was garbled" in text for text in violations)
 

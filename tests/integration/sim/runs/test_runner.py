@@ -14,12 +14,12 @@ import pytest
 from fog_common.errors import ConfigError, JobFailed
 from fog_lab.papers.base import ExperimentSettings
 from fog_sim.runs import store
-from fog_sim.runs.call import identity
+from fog_sim.runs.call import call_identity
 from fog_sim.runs.pool import RunPool
 from fog_sim.runs.progress import RunsProgress
 from fog_sim.runs.runner import Runner
 from fog_sim.runs.store import RunStore
-from support.runs import Dice, die, process_id, refuse, stall
+from support.runs import RandomRun, die, process_id, refuse, stall
 
 
 @pytest.fixture
@@ -34,15 +34,15 @@ def opened(home: Path) -> RunStore:
     return RunStore(home / "runs", [home / "data"], [home / "code"])
 
 
-def resumes(kept: RunStore, dice: Dice = Dice(), seed: int = 0) -> bool:
+def resumes(kept: RunStore, rng: RandomRun = RandomRun(), seed: int = 0) -> bool:
     runner = Runner(kept)
-    assert runner.results("", [("roll", partial(dice.roll, seed))]) == [dice.roll(seed)]
+    assert runner.results("", [("roll", partial(rng.draw, seed))]) == [rng.draw(seed)]
     return all(run.resumed for run in runner.finished.values())
 
 
 def test_only_the_same_settings_are_resumed(home: Path):
     assert [resumes(opened(home)), resumes(opened(home))] == [False, True]
-    assert not resumes(opened(home), Dice(2.0))
+    assert not resumes(opened(home), RandomRun(2.0))
     assert not resumes(opened(home), seed=1)
 
 
@@ -89,28 +89,28 @@ def test_results_of_other_commands_stay_until_they_are_old(home: Path):
 @pytest.mark.parametrize("call", [partial(lambda: 1), partial(process_id, np.zeros(9999)), partial(process_id, object())])
 def test_a_call_that_cannot_be_told_from_others_is_refused(call: partial[int]):
     with pytest.raises(TypeError):
-        identity(call)
+        call_identity(call)
 
 
 def test_progress_counts_parts_of_runs_and_shared_runs():
     settings, seen = ExperimentSettings(), list[RunsProgress]()
-    settings.by_seed({"first": partial(Dice().roll)}, [0])
+    settings.run_per_seed({"first": partial(RandomRun().draw)}, [0])
     settings.runner.on_progress = seen.append
-    settings.by_seed({("dice", 1): partial(Dice().roll)}, [0, 1], "again")
+    settings.run_per_seed({("dice", 1): partial(RandomRun().draw)}, [0, 1], "again")
     assert [each.fraction for each in seen] == [0.5, 0.75, 1.0]
     assert seen[1] == RunsProgress("again", 1, 2, 1, (("dice, 1, seed 1", 0.5),))
 
 
 def test_other_processes_give_the_same_results_and_errors():
-    cases = {scale: partial(Dice(scale).roll) for scale in (1.0, 1e-9)}
+    cases = {scale: partial(RandomRun(scale).draw) for scale in (1.0, 1e-9)}
     with closing(RunPool(2)) as pool:
         parallel = ExperimentSettings(runner=Runner(pool=pool))
-        assert parallel.by_seed(cases, range(5)) == ExperimentSettings().by_seed(cases, range(5))
-        assert os.getpid() not in parallel.by_seed({"": partial(process_id)}, range(3))[""]
+        assert parallel.run_per_seed(cases, range(5)) == ExperimentSettings().run_per_seed(cases, range(5))
+        assert os.getpid() not in parallel.run_per_seed({"": partial(process_id)}, range(3))[""]
         with pytest.raises(ConfigError, match="no such data"):
-            parallel.gather({"": partial(refuse)})
+            parallel.run_all({"": partial(refuse)})
         with pytest.raises(JobFailed, match="lower --parallel"):
-            parallel.gather({"": partial(die)})
+            parallel.run_all({"": partial(die)})
 
 
 def test_runs_go_side_by_side_and_a_stop_ends_them():

@@ -15,12 +15,12 @@ from fog_agent.shared import pipe
 from fog_agent.shared.pipe_frames import Assign, Stop, WorkerSetup
 from fog_agent.worker import threads
 from fog_common.bus.base import BrokerConfig, LinkStats, Received
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.wire.serving.deployment import Deployment, Export, Release
 from fog_common.wire.serving.devices import DeviceTable
 from fog_learning.serving.inference.session import ModelSession
 from fog_sim.standins.sessions import StandinSessions
-from support.entry import SIGNATURE, HandWorker, desired, request
+from support.entry import SIGNATURE, ManualWorker, desired_job, request
 
 LIMIT_S = 60.0
 
@@ -43,10 +43,10 @@ class QueueingBus:
 
 def test_replies_to_devices_do_not_pile_up_behind_a_slow_broker(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(threads, "CONGESTED_BYTES", 1000)
-    served, (daemon, own) = HandWorker(), socket.socketpair()
+    served, (daemon, own) = ManualWorker(), socket.socketpair()
     served.deploy(served.release(1))
     served.core.on_assign(0.0, replace(served.core.desired, devices=DeviceTable.of({"cam-1": "home"})))
-    served.perform()
+    served.perform_effects()
     with daemon, own:
         worker = threads.Worker(own, served.core.setup)
         worker.core, worker._bus = served.core, QueueingBus()
@@ -62,18 +62,18 @@ def test_a_load_that_hangs_stalls_no_answer_and_a_run_that_hangs_loses_no_reques
     over, trimmed, thread = threading.Event(), threading.Event(), threading.Thread(target=worker.run, daemon=True)
     monkeypatch.setattr(worker, "_connect", lambda filters: setattr(worker, "_bus", QueueingBus()))
     monkeypatch.setattr(worker, "_read_pipe", lambda: None)  # it would end this process
-    monkeypatch.setattr(threads, "first_backend", lambda setup, job, wanted: StandinSessions(job, {}, 1))
+    monkeypatch.setattr(threads, "open_initial_backend", lambda setup, job, wanted: StandinSessions(job, {}, 1))
     monkeypatch.setattr(threads, "return_freed_memory", trimmed.set)
 
     def deploy(version: int, until: str) -> None:
-        export = Export("float32", FileFolder.under(tmp_path).put(b"v%d" % version), SIGNATURE)
-        worker.handle(Assign(desired(Deployment("digits", Release(version, export, present=True)), deadline_s=LIMIT_S)))
+        export = Export("float32", FolderFileStore.in_state_dir(tmp_path).put(b"v%d" % version), SIGNATURE)
+        worker.handle(Assign(desired_job(Deployment("digits", Release(version, export, is_stored=True)), deadline_s=LIMIT_S)))
         while not any(getattr(task.serving, until) == version for task in pipe.receive(daemon).state.tasks):
             pass
 
     def ask(**fields: Any) -> Future[Any]:
         reply: Future[Any] = Future()
-        worker.ask(request(**fields), reply.set_result)
+        worker.submit_request(request(**fields), reply.set_result)
         return reply
 
     with daemon, own:

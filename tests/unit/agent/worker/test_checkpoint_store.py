@@ -14,18 +14,18 @@ import pytest
 from msgspec.structs import replace
 
 from fog_agent.worker.checkpoint_queue import RETRY_S, CheckpointQueue
-from fog_agent.worker.checkpoint_store import CheckpointStore, CheckpointThread, Saved, SaveRefused, SaveUnfit
+from fog_agent.worker.checkpoint_store import CheckpointInvalid, CheckpointStore, CheckpointThread, CheckpointWriteFailed, CheckpointWritten
 from fog_common.compat.formats import FormatError
 from fog_common.errors import WireError
 from fog_common.files.spill_to_disk import RESERVED_BYTES
 from fog_common.runtime.checkpoints import record as checkpoints
-from fog_common.runtime.checkpoints.index import CheckpointIndex, kept
-from fog_common.runtime.checkpoints.record import Codebook, Program, Record
+from fog_common.runtime.checkpoints.index import CheckpointIndex, labels_to_keep
+from fog_common.runtime.checkpoints.record import CheckpointRecord, MethodCodec, Program
 from fog_common.runtime.effects import Persist
 from fog_common.runtime.machine import Blob, Machine
 from fog_common.runtime.replicas import deltas
 from fog_sim.disk import JobDisk
-from support.few import few
+from support.few import tiered_cases
 
 TASKS = ("server", "trainer-0", "trainer-1")
 
@@ -38,10 +38,12 @@ def content(name: str) -> bytes:
     return f"the weights of {name}".encode() * 7
 
 
-def record(task: str, label: int, names: tuple[str, ...], covered: int | None = None) -> tuple[Record, dict[str, memoryview]]:
+def record(task: str, label: int, names: tuple[str, ...], covered: int | None = None) -> tuple[CheckpointRecord, dict[str, memoryview]]:
     held = {blake3.blake3(content(name)).hexdigest(): memoryview(content(name)) for name in names}
     blobs = tuple(Blob(digest, len(view)) for digest, view in sorted(held.items()))
-    return Record(task, task.split("-", maxsplit=1)[0], label, abs(float(label)), b"machine", b"rest", b"kept", blobs, covered=covered), held
+    return CheckpointRecord(
+        task, task.split("-", maxsplit=1)[0], label, abs(float(label)), b"machine", b"rest", b"kept", blobs, root_safe_label=covered
+    ), held
 
 
 def shape(shelf: CheckpointIndex) -> tuple[dict[str, tuple[int, ...]], dict[str, tuple[int, ...]], set[str]]:
@@ -50,20 +52,20 @@ def shape(shelf: CheckpointIndex) -> tuple[dict[str, tuple[int, ...]], dict[str,
 
 
 def test_the_last_two_labels_stay_and_what_is_above_the_written_one_goes():
-    assert kept([], 5) == (5,)
-    assert kept([3, 4], 5) == (4, 5)
-    assert kept([8, 9], 5) == (5,)
-    assert kept([4, 8, 9], 5) == (4, 5)
-    assert kept([9, 10], 10) == (9, 10)
+    assert labels_to_keep([], 5) == (5,)
+    assert labels_to_keep([3, 4], 5) == (4, 5)
+    assert labels_to_keep([8, 9], 5) == (5,)
+    assert labels_to_keep([4, 8, 9], 5) == (4, 5)
+    assert labels_to_keep([9, 10], 10) == (9, 10)
 
 
 def test_in_lockstep_the_labels_since_the_one_that_the_root_has_safe_stay_and_no_more_than_16():
-    assert kept([2, 3, 4, 5, 6], 7, covered=4) == (3, 4, 5, 6, 7), "the root at 4 takes all back to 3 if a task may lack Save 4"
-    assert kept([2, 5, 6], 7, covered=4) == (2, 5, 6, 7), "the root at 4 takes a task without a Save 4 back to 2"
-    assert kept([5, 6], 7, covered=7) == (6, 7), "never less than of other tasks"
-    assert kept([5, 6], 7, covered=-1) == (5, 6, 7)
-    assert kept(range(30), 30, covered=3) == (2, 3, *range(17, 31))
-    assert kept([5, 6, 9], 6, covered=5) == (5, 6)
+    assert labels_to_keep([2, 3, 4, 5, 6], 7, root_safe_label=4) == (3, 4, 5, 6, 7), "the root at 4 takes all back to 3 if a task may lack Save 4"
+    assert labels_to_keep([2, 5, 6], 7, root_safe_label=4) == (2, 5, 6, 7), "the root at 4 takes a task without a Save 4 back to 2"
+    assert labels_to_keep([5, 6], 7, root_safe_label=7) == (6, 7), "never less than of other tasks"
+    assert labels_to_keep([5, 6], 7, root_safe_label=-1) == (5, 6, 7)
+    assert labels_to_keep(range(30), 30, root_safe_label=3) == (2, 3, *range(17, 31))
+    assert labels_to_keep([5, 6, 9], 6, root_safe_label=5) == (5, 6)
 
 
 def test_an_older_label_replaces_the_newer_ones_and_is_on_the_disk(tmp_path: Path):
@@ -79,7 +81,7 @@ def _write(task: str, label: int, replica: bool = False):
 
 
 @pytest.mark.parametrize("lockstep", [False, True])
-@pytest.mark.parametrize("seed", few(range(10), 2))
+@pytest.mark.parametrize("seed", tiered_cases(range(10), 2))
 def test_store_simulated_disk_and_shelf_agree_also_after_a_restart(tmp_path: Path, seed: int, lockstep: bool):
     rng = random.Random(seed)
     shelf, store, disk = CheckpointIndex(), CheckpointStore(tmp_path, "digits"), JobDisk({}, [])
@@ -131,15 +133,15 @@ def test_a_copy_that_cannot_be_written_does_not_hold_up_the_disk(tmp_path: Path)
     """A copy of a missing blob was tried again for ever, as if the disk were full, and no later Save was written."""
     bad, _ = record("trainer-0", 1, ("missing",))
     good, held = record("server", 1, ("a",))
-    ends: queue.SimpleQueue[Saved | SaveRefused | SaveUnfit] = queue.SimpleQueue()
+    ends: queue.SimpleQueue[CheckpointWritten | CheckpointWriteFailed | CheckpointInvalid] = queue.SimpleQueue()
     disk = CheckpointThread(CheckpointStore(tmp_path, "digits"), held.get, ends.put)
     disk.start()
     disk.put(Persist(bad, replica=True))
     disk.put(Persist(good))
     first, second = ends.get(timeout=60), ends.get(timeout=60)
     disk.close()
-    assert isinstance(first, SaveUnfit) and first.persist.record == bad and "is not in memory" in first.why
-    assert isinstance(second, Saved) and second.persist.record == good
+    assert isinstance(first, CheckpointInvalid) and first.persist.record == bad and "is not in memory" in first.reason
+    assert isinstance(second, CheckpointWritten) and second.persist.record == good
 
 
 def test_own_saves_and_copies_take_turns_and_what_is_not_needed_any_more_is_not_written():
@@ -149,10 +151,10 @@ def test_own_saves_and_copies_take_turns_and_what_is_not_needed_any_more_is_not_
     for persist in (*copies, *own):
         saving.add(persist)
     saving.add(own[0])
-    while (persist := saving.following(lambda each: each is not copies[1])) is not None:
-        assert saving.following(lambda each: True) is None, "one at a time"
+    while (persist := saving.start_next(lambda each: each is not copies[1])) is not None:
+        assert saving.start_next(lambda each: True) is None, "one at a time"
         written.append(persist)
-        saving.ended()
+        saving.on_write_ended()
     assert written == [own[0], copies[0], own[1], copies[2], own[0]]
 
 
@@ -160,14 +162,14 @@ def test_a_refused_copy_does_not_hold_up_own_saves():
     own, copy = Persist(record("server", 1, ())[0]), Persist(record("trainer-0", 1, ())[0], replica=True)
     saving = CheckpointQueue()
     saving.add(copy)
-    assert saving.following(lambda each: True) is copy
-    saving.refused(0.0, "disk full")
+    assert saving.start_next(lambda each: True) is copy
+    saving.on_write_refused(0.0, "disk full")
     saving.add(own)
-    assert saving.following(lambda each: True) is own
-    saving.ended()
-    assert saving.following(lambda each: True) is None and saving.says == "disk full"
+    assert saving.start_next(lambda each: True) is own
+    saving.on_write_ended()
+    assert saving.start_next(lambda each: True) is None and saving.disk_error == "disk full"
     saving.on_timer(RETRY_S)
-    assert saving.following(lambda each: False) is None and saving.says is None, "it is not needed any more"
+    assert saving.start_next(lambda each: False) is None and saving.disk_error is None, "it is not needed any more"
 
 
 def test_copies_do_not_fill_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -187,8 +189,8 @@ def test_a_copy_does_not_overtake_an_older_own_save_of_its_task():
     for persist in waiting:
         saving.add(persist)
     for persist in waiting:
-        assert saving.following(lambda each: True) is persist
-        saving.ended()
+        assert saving.start_next(lambda each: True) is persist
+        saving.on_write_ended()
 
 
 def files_of(store: CheckpointStore) -> dict[Path, bytes]:
@@ -225,7 +227,7 @@ def test_a_damaged_checkpoint_is_set_aside_and_the_older_one_counts(tmp_path: Pa
 
 
 def test_a_checkpoint_names_its_version_and_a_replica_of_a_newer_one_is_refused():
-    codebook = Codebook(Program({"server": Machine}, ()))
+    codebook = MethodCodec(Program({"server": Machine}, ()))
     made = codebook.encode_record("server", "server", 1, 0.0, Machine(), [], [], None)
     assert msgspec.msgpack.decode(checkpoints.encode(made))["format"] == 3
     codebook.check(made)
@@ -234,5 +236,5 @@ def test_a_checkpoint_names_its_version_and_a_replica_of_a_newer_one_is_refused(
 
 
 def test_a_node_that_drops_the_version_from_its_replica_still_reads_the_next_difference():
-    base, copy = (replace(record("server", label, ())[0], lean=b"", format=3) for label in (1, 2))
-    assert deltas.unpacked(deltas.letter_of(copy, base)[0], replace(base, format=0)) == copy
+    base, copy = (replace(record("server", label, ())[0], replica_machine=b"", format=3) for label in (1, 2))
+    assert deltas.apply_delta(deltas.build_replica_message(copy, base)[0], replace(base, format=0)) == copy

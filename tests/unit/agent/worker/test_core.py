@@ -8,23 +8,23 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.shared.pipe_frames import State, WorkerSetup
+from fog_agent.shared.pipe_frames import StateReport, WorkerSetup
 from fog_agent.worker import core as rules
 from fog_agent.worker import hosting
 from fog_agent.worker.checkpoint_queue import RETRY_S
 from fog_agent.worker.core import WorkerCore
-from fog_agent.worker.effects import Connect, Effect, Note, Prepare, Reslot, Subscribe, Trace
-from fog_agent.worker.hosting import Prepared
-from fog_common.bus.base import BrokerConfig, Connected, Denied, Disconnected, Received
+from fog_agent.worker.effects import AssignSlots, Connect, Effect, LogException, LogMessage, PrepareBackend, Subscribe
+from fog_agent.worker.hosting import PreparedJob
+from fog_common.bus.base import BrokerConfig, Connected, Disconnected, Received, SubscriptionDenied
 from fog_common.errors import OpError
 from fog_common.runtime.checkpoints.index import CheckpointIndex
-from fog_common.runtime.checkpoints.record import Record
+from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.runtime.effects import Compute, Persist
 from fog_common.runtime.machine import Peer
 from fog_common.wire import topics
 from fog_common.wire.control.messages import DesiredJob, Placement, WorkerState
 from fog_common.wire.control.preflight_findings import ClassSet
-from fog_common.wire.data.inputs import ExampleSet
+from fog_common.wire.data.inputs import ExampleSummary
 from fog_lab.campaigns import chaos
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import job_from
@@ -32,7 +32,7 @@ from fog_sim.disk import JobDisk
 from fog_sim.standins.integers import StandinBackend
 
 JOB = job_from({**chaos.JOB, "evaluation": {"where": "none"}}, "job")
-TRAINER = topics.CAST.at(fleet="main", scope="all", group="j~trainer", sender="node-1", kind="bulk~j")
+TRAINER = topics.BROADCAST.format(fleet="main", scope="all", group="j~trainer", sender="node-1", kind="bulk~j")
 
 
 def table(view: int = 1) -> DesiredJob:
@@ -55,9 +55,9 @@ def worker(node: str = "cloud-1", **more: Any) -> WorkerCore:
     return WorkerCore(WorkerSetup(node, site, tier, "main", BrokerConfig(username=node), "", "j", 1, **more), 0.0)
 
 
-def prepared() -> Prepared:
+def prepared() -> PreparedJob:
     backend, disk = StandinBackend(JOB, {"trainer-0": 0}, 1), JobDisk({}, [])
-    return Prepared(JOB, backend, disk=disk, shelf=disk.load(), speed={"flops_per_second": 5.0})
+    return PreparedJob(JOB, backend, disk=disk, checkpoint_index=disk.load(), speed_gauges={"flops_per_second": 5.0})
 
 
 def ready(node: str = "cloud-1", **more: Any) -> WorkerCore:
@@ -81,14 +81,14 @@ def run_ops(core: WorkerCore, now: float) -> list[Effect]:
                 others.append(effect)
                 continue
             assert core.host is not None
-            core.on_ran(now, effect, *hosting.run(core.host, JOB, backend, effect), 1.0)
+            core.on_op_completed(now, effect, *hosting.run_op(core.host, JOB, backend, effect), 1.0)
     return others
 
 
 def report(core: WorkerCore, now: float) -> WorkerState:
     """The next report, which is due by now."""
     core.on_timer(now)
-    (state,) = some(core.take(), State)
+    (state,) = some(core.take(), StateReport)
     return state.state
 
 
@@ -99,12 +99,12 @@ def test_from_the_start_to_ready():
     core = worker()
     assert report(core, 0.0).phase == "starting"
     core.on_assign(1.0, table())
-    assert core.take() == [Prepare(table())]
+    assert core.take() == [PrepareBackend(table())]
     assert core.phase == "preparing"
     core.on_prepared(2.0, prepared())
     assert core.phase == "connecting"
     effects = core.take()
-    assert isinstance(effects[0], Connect) and effects[1] == Reslot(table())
+    assert isinstance(effects[0], Connect) and effects[1] == AssignSlots(table())
     core.on_bus(3.0, Connected())
     state = report(core, 3.0)
     assert (state.phase, state.view, state.gauges["flops_per_second"]) == ("ready", 1, 5.0)
@@ -114,7 +114,7 @@ def test_from_the_start_to_ready():
 class Owning(StandinBackend):
     """A backend with rows of two columns."""
 
-    examples = ExampleSet((2,), ("a", "b"))
+    examples = ExampleSummary((2,), ("a", "b"))
     classes = ClassSet(2, 2, notes=("the label is a guess",))
 
 
@@ -147,7 +147,7 @@ def test_an_assignment_that_comes_during_the_preflight_is_the_one_that_counts():
     core = worker()
     core.on_assign(0.0, table(1))
     core.on_assign(0.5, table(2))
-    assert core.take() == [Prepare(table(1))]
+    assert core.take() == [PrepareBackend(table(1))]
     core.on_prepared(1.0, prepared())
     assert core.host is not None
     assert core.host.view == 2
@@ -158,15 +158,15 @@ def test_a_refused_preflight_is_said_at_once_and_looked_at_again_with_the_next_a
     report(core, 0.0)
     core.on_assign(0.0, table())
     core.take()
-    core.on_refused(0.0, ("no data here",))
-    assert core.next_timer() == rules.LEAST_S
-    core.on_timer(rules.LEAST_S)
+    core.on_prepare_failed(0.0, ("no data here",))
+    assert core.next_timer() == rules.MIN_REPORT_INTERVAL_S
+    core.on_timer(rules.MIN_REPORT_INTERVAL_S)
     (said,) = core.take()
-    assert isinstance(said, State)
+    assert isinstance(said, StateReport)
     assert said.urgent
     assert (said.state.phase, said.state.problems) == ("refused", ("no data here",))
     core.on_assign(5.0, table(2))
-    assert core.take() == [Prepare(table(2))]
+    assert core.take() == [PrepareBackend(table(2))]
     core.on_prepared(6.0, prepared())
     assert (core.phase, core.problems) == ("connecting", ())
 
@@ -177,7 +177,7 @@ def test_a_job_that_its_method_does_not_take_is_refused():
     backend = StandinBackend(JOB, {}, 1)
     unfit = job_from({**chaos.JOB, "method": {"name": "fedavg"}, "evaluation": {"where": "none"}}, "job")
     unfit.method["name"] = "astrology"
-    core.on_prepared(0.0, Prepared(unfit, backend, disk=JobDisk({}, []), shelf=CheckpointIndex()))
+    core.on_prepared(0.0, PreparedJob(unfit, backend, disk=JobDisk({}, []), checkpoint_index=CheckpointIndex()))
     assert core.phase == "refused"
     assert "astrology" in core.problems[0]
 
@@ -186,15 +186,15 @@ def test_a_save_of_another_version_is_refused_and_does_not_end_the_worker():
     core = worker()
     core.on_assign(0.0, table())
     backend, shelf = StandinBackend(JOB, {}, 1), CheckpointIndex()
-    shelf.add(Record("server", "server", 5, 1.0, msgspec.msgpack.encode({"lived": "elsewhere"}), b"\x90", b"\x90", ()), replica=False)
-    core.on_prepared(0.0, Prepared(JOB, backend, disk=JobDisk({}, []), shelf=shelf))
+    shelf.add(CheckpointRecord("server", "server", 5, 1.0, msgspec.msgpack.encode({"lived": "elsewhere"}), b"\x90", b"\x90", ()), replica=False)
+    core.on_prepared(0.0, PreparedJob(JOB, backend, disk=JobDisk({}, []), checkpoint_index=shelf))
     assert core.phase == "refused"
     assert "the checkpoint of server on this node comes from another version of foglearn" in core.problems[0]
 
 
 def test_an_event_that_a_phase_does_not_know_is_a_fault():
     with pytest.raises(KeyError):
-        worker().on_refused(0.0, ("nothing was asked",))
+        worker().on_prepare_failed(0.0, ("nothing was asked",))
 
 
 def test_an_op_that_the_method_does_not_name_fails_even_where_the_backend_knows_it():
@@ -202,7 +202,7 @@ def test_an_op_that_the_method_does_not_name_fails_even_where_the_backend_knows_
     assert host is not None
     gossip = JobFile("j", {"name": "gossip"}, JOB.model)
     with pytest.raises(OpError, match="combine: method gossip names no op 'combine', only init, train"):
-        hosting.run(host, gossip, StandinBackend(JOB, {}, 1), Compute(1, "server", 1, "tag", "combine", {}, {}, {}))
+        hosting.run_op(host, gossip, StandinBackend(JOB, {}, 1), Compute(1, "server", 1, "tag", "combine", {}, {}, {}))
 
 
 # -- reports -------------------------------------------------------------------------------
@@ -213,13 +213,13 @@ def test_a_report_every_two_seconds_and_an_urgent_one_sooner():
     run_ops(core, 0.0)
     report(core, 1.0)
     run_ops(core, 1.0)
-    while core.next_timer() < 1.0 + rules.REPORT_S:  # the host's own timers
+    while core.next_timer() < 1.0 + rules.REPORT_INTERVAL_S:  # the host's own timers
         core.on_timer(core.next_timer())
-        assert not some(run_ops(core, 1.0), State)
-    core.on_bus(1.5, Denied((TRAINER,)))
+        assert not some(run_ops(core, 1.0), StateReport)
+    core.on_bus(1.5, SubscriptionDenied((TRAINER,)))
     assert core.next_timer() <= 1.5
     core.on_timer(1.5)
-    (said,) = some(core.take(), State)
+    (said,) = some(core.take(), StateReport)
     assert said.urgent
 
 
@@ -227,7 +227,7 @@ def test_the_last_report_comes_with_the_stop():
     core = ready()
     report(core, 0.0)
     core.on_stop(0.01)
-    assert [state.state.phase for state in some(core.take(), State)] == ["ready"]
+    assert [state.state.phase for state in some(core.take(), StateReport)] == ["ready"]
 
 
 def test_time_of_ops_is_counted_by_op_and_role_unless_nothing_is_measured():
@@ -247,32 +247,32 @@ def test_a_full_disk_is_asked_again_until_it_takes_the_save():
     core = ready()
     (save,) = some(run_ops(core, 0.0), Persist)
     report(core, 0.0)
-    core.on_save_refused(1.0, "No space left on device")
+    core.on_checkpoint_write_failed(1.0, "No space left on device")
     state = report(core, 1.0)
     assert state.problems == ("cannot write a checkpoint: No space left on device; free some space, and the job will continue",)
     assert (state.waited_s, state.retry_s) == (0.0, RETRY_S)
     core.on_timer(1.0 + RETRY_S)
     assert some(core.take(), Persist) == [save]
-    core.on_save_refused(3.0, "No space left on device")
+    core.on_checkpoint_write_failed(3.0, "No space left on device")
     state = report(core, 4.0)
     assert (state.waited_s, state.retry_s) == (3.0, 1.0)
     core.on_timer(5.0)
     assert some(core.take(), Persist) == [save]
-    assert not state.advanced
-    core.on_saved(5.0, save, 0.25)
+    assert not state.made_progress
+    core.on_checkpoint_written(5.0, save, 0.25)
     state = report(core, 7.0)
-    assert state.advanced, "a new Save is lasting work"
+    assert state.made_progress, "a new Save is lasting work"
     assert (state.problems, state.waited_s, state.retry_s) == ((), None, None)
     assert (state.counters["saves"], state.counters["save_seconds"]) == (1, 0.25)
-    assert state.tasks[0].labels == (save.record.label,)
+    assert state.tasks[0].checkpoint_labels == (save.record.label,)
 
 
 def test_a_save_that_is_written_again_is_no_lasting_work():
     """Otherwise a job whose tasks go back and crash, again and again, would have new workers for ever."""
     core = ready()
     (save,) = some(run_ops(core, 0.0), Persist)
-    core.on_saved(0.0, replace(save, again=True), 0.25)
-    assert not report(core, 1.0).advanced
+    core.on_checkpoint_written(0.0, replace(save, again=True), 0.25)
+    assert not report(core, 1.0).made_progress
 
 
 # -- the bus -------------------------------------------------------------------------------
@@ -282,7 +282,7 @@ def test_a_denied_subscription_is_a_problem_until_a_connection_has_it():
     core = ready("node-1")
     said = some(core.take(), Subscribe)
     assert any("j~trainer" in filter_ for subscription in said for filter_ in subscription.filters)
-    core.on_bus(1.0, Denied((TRAINER,)))
+    core.on_bus(1.0, SubscriptionDenied((TRAINER,)))
     assert report(core, 1.0).problems == (f"the broker refuses user 'node-1' the subscription {TRAINER}; correct its access list",)
     core.on_bus(2.0, Disconnected("the broker is gone"))
     core.on_bus(3.0, Connected())
@@ -308,15 +308,15 @@ def test_an_error_in_one_frame_ends_nothing_and_the_log_is_bounded(monkeypatch: 
         patch.setattr(core.host, "on_frame", broken)
         for _ in range(100):
             core.on_bus(0.0, Received(TRAINER, b"123"))
-    assert len(some(core.take(), Trace)) == 7
+    assert len(some(core.take(), LogException)) == 7
     core.on_bus(0.0, Received(TRAINER, b"123"))
     assert core.phase == "ready"
     assert report(core, 2.0).counters["rejected_fault_total"] == 100
 
 
 def test_received_bytes_go_by_plane_and_tier():
-    down = topics.TO.at(fleet="main", site="home", node="node-1", sender="cloud-1", kind="bulk~j")
-    up = topics.TO.at(fleet="main", site="cloud", node="cloud-1", sender="node-1", kind="bulk~j")
+    down = topics.CROSS_SITE.format(fleet="main", site="home", node="node-1", sender="cloud-1", kind="bulk~j")
+    up = topics.CROSS_SITE.format(fleet="main", site="cloud", node="cloud-1", sender="node-1", kind="bulk~j")
     edge, cloud = ready("node-1"), ready("cloud-1")
     edge.on_bus(0.0, Received(down, b"12345"))
     edge.on_bus(0.0, Received(TRAINER, b"123"))
@@ -340,17 +340,17 @@ def test_the_log_names_a_node_whose_frames_are_refused():
     core = ready()
     core.take()
     for _ in range(16):
-        core.on_bus(2.0, Received(topics.TO.at(fleet="main", site="cloud", node="cloud-1", sender="eve", kind="bulk~j"), b"nonsense"))
-    told = [note.text for note in some(core.take(), Note)]
+        core.on_bus(2.0, Received(topics.CROSS_SITE.format(fleet="main", site="cloud", node="cloud-1", sender="eve", kind="bulk~j"), b"nonsense"))
+    told = [note.text for note in some(core.take(), LogMessage)]
     assert told == [f"frames are refused node=eve last=malformed so_far={count}" for count in (8, 16)]
 
 
 @pytest.mark.parametrize(("withhold", "told"), [((), {0: (3, 4)}), (("class_counts",), {})])
 def test_class_counts_of_its_own_slots_leave_the_node_unless_they_are_withheld(withhold: tuple[str, ...], told: dict[int, Any]):
     class Counting(StandinBackend):
-        examples = ExampleSet((2,), counts={1: (5, 6)}, others=(ExampleSet((3,), counts={0: (3, 4)}),))
+        examples = ExampleSummary((2,), class_counts={1: (5, 6)}, other_datasets=(ExampleSummary((3,), class_counts={0: (3, 4)}),))
 
     core = worker("node-1", withhold=withhold)
     core.on_assign(0.0, placed(live=False))
     core.on_prepared(0.0, replace(prepared(), backend=Counting(JOB, {"trainer-0": 0}, 1)))
-    assert report(core, 2.0).examples == ExampleSet((2,), counts=told, others=(ExampleSet((3,)),))
+    assert report(core, 2.0).examples == ExampleSummary((2,), class_counts=told, other_datasets=(ExampleSummary((3,)),))

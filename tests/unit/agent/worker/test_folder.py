@@ -10,15 +10,15 @@ import pytest
 from blake3 import blake3
 
 from fog_agent.worker.checkpoint_store import CheckpointStore
-from fog_agent.worker.durable_folder import SPARES, DurableFolder
-from fog_common.runtime.checkpoints.record import Record
+from fog_agent.worker.durable_folder import MAX_SPARE_FILES, DurableFolder
+from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.runtime.machine import Blob
 
 
 def save(store: CheckpointStore, label: int) -> str:
     content = bytes([label]) * (1000 - label)
     blob = Blob(blake3(content).hexdigest(), len(content))
-    store.write(Record("server", "server", label, 0.0, bytes(50 - label), b"", b"", (blob,)), False, lambda _: memoryview(content))
+    store.write(CheckpointRecord("server", "server", label, 0.0, bytes(50 - label), b"", b"", (blob,)), False, lambda _: memoryview(content))
     return blob.digest
 
 
@@ -48,7 +48,7 @@ def test_a_spare_is_written_only_once_its_old_name_is_durably_gone(tmp_path: Pat
     folder = DurableFolder(tmp_path)
     folder.write("a", b"old")
     with (tmp_path / "a").open("rb") as file:
-        folder.retire("a")
+        folder.recycle("a")
         folder.write("b", b"new")
         assert os.pread(file.fileno(), 9, 0) == b"old"
         folder.sync()
@@ -58,10 +58,10 @@ def test_a_spare_is_written_only_once_its_old_name_is_durably_gone(tmp_path: Pat
 
 def test_spares_are_few(tmp_path: Path):
     folder = DurableFolder(tmp_path)
-    for _ in range(2 * SPARES):
+    for _ in range(2 * MAX_SPARE_FILES):
         folder.write("a", b"old")
-        folder.retire("a")
-    assert len(list(tmp_path.iterdir())) == SPARES
+        folder.recycle("a")
+    assert len(list(tmp_path.iterdir())) == MAX_SPARE_FILES
 
 
 def test_a_full_disk_gets_the_spares_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

@@ -36,7 +36,7 @@ def disk(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
 
 
 def entries(log: TaskLog) -> list[tuple[int, bytes | None]]:
-    return [(number, log.read(number)) for number in log.numbers()]
+    return [(number, log.read(number)) for number in log.entry_numbers()]
 
 
 def test_entries_stay_in_order_for_their_job_and_task_and_a_repeated_one_drops_the_later(disk: Disk):
@@ -46,7 +46,7 @@ def test_entries_stay_in_order_for_their_job_and_task_and_a_repeated_one_drops_t
     assert log.append(11, b"") and log.append(13, b"new")
     assert entries(disk.log("uav", "agent-0")) == [(9, b"\t\t\t"), (10, b"\n\n\n"), (11, b""), (13, b"new")]
     assert log.read(2) is log.read(12) is None
-    assert disk.log("uav", "agent-1").numbers() == disk.log("other", "agent-0").numbers() == []
+    assert disk.log("uav", "agent-1").entry_numbers() == disk.log("other", "agent-0").entry_numbers() == []
 
 
 def test_a_full_disk_refuses_an_entry_and_keeps_the_earlier_ones(disk: Disk):

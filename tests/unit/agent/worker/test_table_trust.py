@@ -9,19 +9,19 @@ import pytest
 from msgspec.structs import replace
 
 from fog_agent.shared.pipe_frames import WorkerSetup
-from fog_agent.worker.table_trust import TableTrust
+from fog_agent.worker.desired_job_verifier import DesiredJobVerifier
 from fog_common.bus.base import BrokerConfig
-from fog_common.identity.authority import Authority
+from fog_common.identity.authority import CertificateAuthority
 from fog_common.identity.keyring import Keyring
 from fog_common.runtime.machine import Peer
-from fog_common.sealing.signed_tables import WRAPPING, digest_of, statement, terms_of
+from fog_common.sealing.signed_tables import JOB_KEY_CONTEXT, fields_digest, grant_bytes_to_sign, signed_fields
 from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_common.wire.security.job_key import KeyGrant
 from fog_common.wire.serving.deployment import Deployment, Export, Release, StoredFile
 from support.identities import keyring
 from support.serving import SIGNATURE
 
-CA = Authority.new("main")
+CA = CertificateAuthority.new("main")
 COORDINATOR, PI, OTHER = keyring(CA, "coordinator", "coordinator"), keyring(CA, "pi"), keyring(CA, "other")
 FILE, FORGED = StoredFile("a" * 64, 1), StoredFile("b" * 64, 1)
 ROW = Peer(task="t", role="r", slot=0, node="pi", site="home", tier="edge", incarnation=1, since=1)
@@ -31,13 +31,13 @@ TABLE = DesiredJob("j", {"name": "j"}, Placement("j", 2, "t", (ROW,)), files=(FI
 
 def granted(table: DesiredJob = TABLE, by: Keyring = COORDINATOR, to: Keyring = PI, secret: bytes = bytes(32), challenge: str = "") -> DesiredJob:
     """As it arrives."""
-    grant = KeyGrant("aes-gcm", by.wrap(secret, to.own, WRAPPING), by.certificate, challenge)
-    grant = replace(grant, signature=by.sign(statement(digest_of(terms_of(table)), table, to.own.name, grant)))
+    grant = KeyGrant("aes-gcm", by.wrap(secret, to.local_holder, JOB_KEY_CONTEXT), by.certificate, challenge)
+    grant = replace(grant, signature=by.sign(grant_bytes_to_sign(fields_digest(signed_fields(table)), table, to.local_holder.name, grant)))
     return msgspec.msgpack.decode(msgspec.msgpack.encode(replace(table, grant=grant)), type=DesiredJob)
 
 
-def table_trust(keys: Keyring | None = PI, insecure: bool = False) -> TableTrust:
-    return TableTrust(WorkerSetup("pi", "home", "edge", "main", BrokerConfig(insecure=insecure), "", "j", 1), keys and (lambda: keys))
+def table_trust(keys: Keyring | None = PI, insecure: bool = False) -> DesiredJobVerifier:
+    return DesiredJobVerifier(WorkerSetup("pi", "home", "edge", "main", BrokerConfig(insecure=insecure), "", "j", 1), keys and (lambda: keys))
 
 
 GOOD = granted()
@@ -50,9 +50,9 @@ FORGERIES: dict[str, DesiredJob] = {
     "model": replace(GOOD, deployment=Deployment("m", replace(RELEASE, export=replace(RELEASE.export, whole=FORGED)))),
     "user": replace(GOOD, user="admin"),
     "age": replace(GOOD, age_s=1e6),
-    "key": replace(GOOD, grant=replace(GOOD.grant, wrapped=OTHER.wrap(b"k" * 32, PI.own, WRAPPING))),
+    "key": replace(GOOD, grant=replace(GOOD.grant, wrapped=OTHER.wrap(b"k" * 32, PI.local_holder, JOB_KEY_CONTEXT))),
     "signed by a node": granted(by=OTHER),
-    "of another fleet": granted(by=keyring(Authority.new("main"), "coordinator", "coordinator")),
+    "of another fleet": granted(by=keyring(CertificateAuthority.new("main"), "coordinator", "coordinator")),
     "for another node": granted(to=OTHER),
     "belongs to another job": granted(replace(TABLE, job="k")),
     "without its grant": replace(GOOD, grant=None),
@@ -62,40 +62,40 @@ FORGERIES: dict[str, DesiredJob] = {
 @pytest.mark.parametrize("name", FORGERIES)
 def test_a_forged_table_is_refused_with_a_sentence_and_changes_nothing(name: str) -> None:
     worker = table_trust()
-    assert not worker.believes(0.0, FORGERIES[name]) and worker.sealer is None and len(worker.problems) == 1
-    assert worker.believes(0.0, GOOD) and not worker.problems
-    assert not worker.believes(0.0, FORGERIES[name]) and worker.problems
+    assert not worker.accept(0.0, FORGERIES[name]) and worker.sealer is None and len(worker.problems) == 1
+    assert worker.accept(0.0, GOOD) and not worker.problems
+    assert not worker.accept(0.0, FORGERIES[name]) and worker.problems
 
 
 def test_the_agents_marks_and_a_newer_versions_defaults_do_not_count() -> None:
-    assert table_trust().believes(0.0, replace(GOOD, deployment=Deployment("m", RELEASE.marked(lambda file: True))))
+    assert table_trust().accept(0.0, replace(GOOD, deployment=Deployment("m", RELEASE.mark_stored_files(lambda file: True))))
     newer: Any = msgspec.defstruct("Newer", [("further", int, 0)], bases=(Placement,), frozen=True)
-    digests = [digest_of(terms_of(replace(TABLE, placement=newer("j", 2, "t", (ROW,), further=value)))) for value in (0, 1)]
-    assert digests[0] == digest_of(terms_of(TABLE)) != digests[1]
+    digests = [fields_digest(signed_fields(replace(TABLE, placement=newer("j", 2, "t", (ROW,), further=value)))) for value in (0, 1)]
+    assert digests[0] == fields_digest(signed_fields(TABLE)) != digests[1]
 
 
 def test_a_replayed_table_does_not_bring_its_key_back() -> None:
-    def key_name(worker: TableTrust) -> bytes:
+    def key_name(worker: DesiredJobVerifier) -> bytes:
         return worker.sealer.seal("fog/v1/main/d2d/home/other/pi/bulk~j", b"", 0)[2:6]
 
     worker = table_trust()
-    assert worker.believes(0.0, GOOD) and worker.believes(0.0, granted(challenge=worker.challenge))
-    assert worker.believes(0.0, granted(replace(TABLE, placement=replace(TABLE.placement, view=3)), secret=b"n" * 32))
+    assert worker.accept(0.0, GOOD) and worker.accept(0.0, granted(challenge=worker.challenge))
+    assert worker.accept(0.0, granted(replace(TABLE, placement=replace(TABLE.placement, view=3)), secret=b"n" * 32))
     newest = key_name(worker)
-    assert not worker.believes(0.0, GOOD) and key_name(worker) == newest
+    assert not worker.accept(0.0, GOOD) and key_name(worker) == newest
 
 
 def test_a_new_worker_takes_no_key_of_a_table_for_an_earlier_one() -> None:
     earlier, worker = table_trust(), table_trust()
-    assert earlier.believes(0.0, GOOD) and earlier.believes(0.0, table := granted(challenge=earlier.challenge)) and earlier.sealer.has_key
-    assert worker.believes(0.0, table) and not worker.sealer.has_key
-    assert not worker.believes(0.0, replace(table, grant=replace(table.grant, challenge=worker.challenge))) and not worker.sealer.has_key
+    assert earlier.accept(0.0, GOOD) and earlier.accept(0.0, table := granted(challenge=earlier.challenge)) and earlier.sealer.has_key
+    assert worker.accept(0.0, table) and not worker.sealer.has_key
+    assert not worker.accept(0.0, replace(table, grant=replace(table.grant, challenge=worker.challenge))) and not worker.sealer.has_key
 
 
 def test_only_an_insecure_node_takes_a_job_that_is_not_sealed_and_it_stays_so() -> None:
     strict, lenient, bare = table_trust(), table_trust(insecure=True), table_trust(None)
-    assert not strict.believes(0.0, TABLE) and "`broker.insecure: true`" in strict.problems[0]
-    assert lenient.believes(0.0, TABLE) and not lenient.believes(0.0, GOOD)
-    assert not bare.believes(0.0, GOOD) and "`fogctl enroll pi`" in bare.problems[0] and bare.believes(0.0, TABLE)
+    assert not strict.accept(0.0, TABLE) and "`broker.insecure: true`" in strict.problems[0]
+    assert lenient.accept(0.0, TABLE) and not lenient.accept(0.0, GOOD)
+    assert not bare.accept(0.0, GOOD) and "`fogctl enroll pi`" in bare.problems[0] and bare.accept(0.0, TABLE)
     lenient = table_trust(insecure=True)
-    assert lenient.believes(0.0, GOOD) and not lenient.believes(0.0, TABLE)
+    assert lenient.accept(0.0, GOOD) and not lenient.accept(0.0, TABLE)

@@ -47,7 +47,7 @@ def server(root: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(services, "ROOT", root)
     monkeypatch.setattr(services, "FOLDER", root / "etc/foglearn")
     monkeypatch.setattr(services, "check_machine", lambda folder: None)
-    monkeypatch.setattr(services, "equip_caller", lambda file: "")
+    monkeypatch.setattr(services, "install_operator_files", lambda file: "")
     for other in (services.agent, services.coordinator):
         monkeypatch.setattr(other, "planned", lambda *arguments: {})
     return root
@@ -60,7 +60,7 @@ def test_the_demo_takes_the_embedded_broker_and_says_why(root: Path, capsys: Cap
 
     pytest.importorskip("amqtt")
     monkeypatch.setattr(LocalFleet, "spawn", lambda *arguments, **options: None)
-    monkeypatch.setattr(LocalFleet, "patient_client", enough)
+    monkeypatch.setattr(LocalFleet, "client_without_timeout", enough)
     _, out, error = run(capsys, "demo")
     said = " ".join((out + error).split())
     assert "using the embedded broker, because mosquitto on port" in said and said.count("Unable to open config file") == 1
@@ -100,7 +100,7 @@ def test_install_opens_the_brokers_files_before_it_starts_and_keeps_the_admins_r
     for word in (folder / "mosquitto.conf").read_text().split():
         if word.startswith(f"{folder}/"):
             name = word.removeprefix(f"{folder}/")
-            assert name in apparmor.READ or (name.startswith("mosquitto/") and f'"{folder}/mosquitto/{{,*}}" rwk,' in text), name
+            assert name in apparmor.READABLE_FILES or (name.startswith("mosquitto/") and f'"{folder}/mosquitto/{{,*}}" rwk,' in text), name
         elif word.endswith(".so"):
             assert f'"{word}" mr,' in text
     assert run(capsys, *INSTALL)[0] == 0 and local.read_text() == text
@@ -116,7 +116,7 @@ def test_rules_that_cannot_be_loaded_are_taken_back_and_nothing_starts(server: P
 def test_a_profile_without_local_rules_is_not_edited(root: Path):
     (root / "etc/apparmor.d/mosquitto").unlink()
     file = put(root / "etc/apparmor.d/usr.sbin.mosquitto", "/usr/sbin/mosquitto {\n}\n")
-    profile = apparmor.profile()
+    profile = apparmor.find_profile()
     assert profile is not None
     with pytest.raises(ConfigError, match="include if exists <local/mosquitto>"):
         profile.allow(["/a r,"])

@@ -6,9 +6,9 @@ import pytest
 
 from fog_coordinator.shell.config import load_config
 from foglearn.fleet import rabbitmq
-from foglearn.fleet.broker_folder import Member, write
+from foglearn.fleet.broker_folder import Member, write_fleet_folder
 from foglearn.fleet.mosquitto import Listeners
-from foglearn.settings import settings
+from foglearn.settings import load_settings
 from support import cli
 from support.releases import ROOT
 
@@ -16,7 +16,7 @@ HOSTS = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
 
 
 def test_a_fleet_keeps_its_keys_and_ports_when_it_moves_and_a_later_run_changes_no_secret(tmp_path, capsys):
-    write(
+    write_fleet_folder(
         tmp_path, "10.0.0.1:9000", "main", [Member("coordinator", "coordinator"), Member("ada", "operator"), Member("cam", "device", "thing", "home")]
     )
     keys, init = {path: path.read_text() for path in tmp_path.glob("*.key")}, ("broker", "init", "--out", str(tmp_path))
@@ -27,8 +27,8 @@ def test_a_fleet_keeps_its_keys_and_ports_when_it_moves_and_a_later_run_changes_
     assert cli.run(capsys, *init, "--operator", "ben")[0] == 0
     assert load_config(tmp_path / "coordinator.yaml").rabbitmq == first.rabbitmq and keys == {path: path.read_text() for path in keys}
     assert {path.read_text() for path in tmp_path.glob("*/erlang.cookie")} == {cookie}
-    assert settings(file := str(tmp_path / "fogctl-ben.yaml")).broker.where == first.broker.where
-    assert settings(file, broker="10.0.0.2:9000").broker.where == "10.0.0.2:9000"
+    assert load_settings(file := str(tmp_path / "fogctl-ben.yaml")).broker.address_text == first.broker.address_text
+    assert load_settings(file, broker="10.0.0.2:9000").broker.address_text == "10.0.0.2:9000"
     users = json.loads((tmp_path / "rabbitmq-10.0.0.2/definitions.json").read_text())["users"]
     assert [user["name"] for user in users] == ["foglearn_admin", "coordinator"] and not list(tmp_path.glob("*/ca.key"))
 

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from fogctl.app import run
-from foglearn.fleet.broker_folder import Member, write
-from foglearn.fleet.services import equip_caller
-from foglearn.settings import settings
+from foglearn.fleet.broker_folder import Member, write_fleet_folder
+from foglearn.fleet.services import install_operator_files
+from foglearn.settings import load_settings
 
 
 def operator_file(folder: Path) -> Path:
-    write(folder, "127.0.0.1", "main", [Member("coordinator", "coordinator"), Member("ada", "operator")])
+    write_fleet_folder(folder, "127.0.0.1", "main", [Member("coordinator", "coordinator"), Member("ada", "operator")])
     return folder / "fogctl-ada.yaml"
 
 
@@ -26,8 +26,8 @@ def test_install_elsewhere_and_no_folder_are_refused_before_a_file_is_written(tm
 def test_the_caller_gets_an_operators_files_and_keeps_them_against_another_fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("SUDO_UID", raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "home"))
-    assert "is set up" in equip_caller(operator_file(tmp_path / "ours"))
-    identity = settings().identity
+    assert "is set up" in install_operator_files(operator_file(tmp_path / "ours"))
+    identity = load_settings().identity
     assert identity is not None and Path(identity.key).parent == tmp_path / "home/foglearn" and not Path(identity.key).stat().st_mode & 0o077
-    assert "was kept" in equip_caller(operator_file(tmp_path / "other"))
+    assert "was kept" in install_operator_files(operator_file(tmp_path / "other"))
     assert Path(identity.ca).read_text() == (tmp_path / "ours/ca.crt").read_text()

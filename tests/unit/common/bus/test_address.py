@@ -8,7 +8,7 @@ import pytest
 from msgspec import Struct
 
 from fog_agent.shared.config import AgentConfig
-from fog_common.bus.address import address
+from fog_common.bus.address import parse_address
 from fog_common.config import load
 from fog_common.errors import ConfigError
 from fog_coordinator.shell.config import CoordinatorConfig
@@ -30,18 +30,18 @@ from foglearn.settings import Settings
     ],
 )
 def test_broker_addresses(text: str, host: str, port: int) -> None:
-    assert address(text) == (host, port)
+    assert parse_address(text) == (host, port)
 
 
 @pytest.mark.parametrize("text", ["", ":1883", "h:port", "h:0", "h:65536", "my host", "http://h", "h/topic"])
 def test_anything_else_is_refused_with_an_example(text: str) -> None:
     with pytest.raises(ConfigError, match=r"not an address; expected HOST or HOST:PORT, such as 192\.168\.1\.10:1883"):
-        address(text)
+        parse_address(text)
 
 
 def test_a_broker_with_tls_needs_a_file() -> None:
     with pytest.raises(ConfigError, match="host: h, port: 8883, tls_ca: FILE belong under `broker:`"):
-        address("mqtts://h")
+        parse_address("mqtts://h")
 
 
 @pytest.mark.parametrize("kind", [AgentConfig, CoordinatorConfig, Settings])

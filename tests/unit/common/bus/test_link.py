@@ -47,7 +47,7 @@ def test_a_message_that_stops_halfway_is_followed_by_an_early_ping():
 def test_a_connection_that_only_receives_still_pings_for_the_brokers_sake():
     keepalive, pings = Keepalive(0.0, 15.0, 15.0), []
     for now in range(1, 50):
-        keepalive.received(now)
+        keepalive.record_received(now)
         if keepalive.check(now, TcpInfo(), receiving=True) == "ping":
             pings.append(now)
     assert pings == [15, 30, 45]
@@ -56,14 +56,14 @@ def test_a_connection_that_only_receives_still_pings_for_the_brokers_sake():
 def test_a_nat_that_forgets_early_halves_the_silence_for_a_day():
     keepalive, nat = Keepalive(0.0, MAX_IDLE_S, MAX_IDLE_S), NatTimeout()
     assert keepalive.check(MAX_IDLE_S, TcpInfo(), receiving=False) == "ping"
-    nat.reconnected_at_once(60.0, keepalive.idle_before_s)
+    nat.record_quick_reconnect(60.0, keepalive.idle_before_s)
     assert nat.max_idle_s(61.0) == MAX_IDLE_S / 2
     assert nat.max_idle_s(61.0 + NAT_MEMORY_S) == MAX_IDLE_S
 
 
 def test_a_connection_that_fails_while_it_is_busy_says_nothing_about_a_nat():
     nat = NatTimeout()
-    nat.reconnected_at_once(60.0, 5.0)
+    nat.record_quick_reconnect(60.0, 5.0)
     assert nat.max_idle_s(61.0) == MAX_IDLE_S
 
 
@@ -93,13 +93,13 @@ def test_throughput_above_the_estimate_raises_it():
 
 def test_bytes_add_up_over_connections_and_an_outage_is_reported_when_it_ends():
     meter = LinkMeter()
-    meter.connected(0.0)
+    meter.on_connected(0.0)
     meter.sample(1.0, TcpInfo(ip_sent_bytes=500, ip_received_bytes=700), receiving=False)
-    meter.closed()
-    meter.lost(1.0, "no answer")
+    meter.on_closed()
+    meter.on_connection_lost(1.0, "no answer")
     assert meter.stats.reconnections == 0
     meter.sample(41.0, TcpInfo(ip_sent_bytes=50, ip_received_bytes=70), receiving=False)
-    meter.connected(41.0)
+    meter.on_connected(41.0)
     stats = meter.stats
     assert (stats.sent_bytes, stats.received_bytes) == (550, 770)
     assert (stats.reconnections, stats.outage_s, stats.outage_reason) == (1, 40.0, "no answer")
@@ -109,7 +109,7 @@ def test_a_throttle_holds_its_rate_and_saves_up_no_burst():
     throttle, now, sent = Throttle(), 1000.0, 0
     throttle.bytes_per_s = 50_000
     while now < 1100.0:
-        throttle.spend(now, 10_000)
+        throttle.consume(now, 10_000)
         sent += 10_000
         now += throttle.wait_s(now)
     assert sent * IP_OVERHEAD / 100 == pytest.approx(50_000, rel=0.01)

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fog_common.bus.base import Received
-from fog_common.bus.packets import PacketReader, publish_head
+from fog_common.bus.packets import PacketReader, publish_header
 from fog_common.bus.paho_client import PahoClient
 from fog_common.errors import WireError
 
@@ -43,40 +43,40 @@ def written(client: PahoClient, broker: socket.socket) -> bytes:
 def test_a_message_is_written_as_paho_writes_it(wired: Wired, size: int):
     wired[0].publish("a/b", b"x" * size, 0, size % 2 == 0)
     expected = written(*wired)
-    wired[0].publish_once("a/b", b"x" * size, size % 2 == 0)
+    wired[0].publish_qos0("a/b", b"x" * size, size % 2 == 0)
     assert written(*wired) == expected
 
 
 def test_packets_of_paho_keep_their_place_and_never_cut_into_a_message(wired: Wired):
     client, long = wired[0], bytes(range(256)) * 8192
-    client.publish_once("a", long, False)
+    client.publish_qos0("a", long, False)
     client.loop_write()
     assert client.want_write()
     client._send_pingreq()
-    client.publish_once("b", b"", False)
+    client.publish_qos0("b", b"", False)
     assert PacketReader(client.protocol == paho.MQTTv5).feed(written(*wired)) == [Received("a", long), b"\xc0\0", Received("b", b"")]
 
 
 def test_one_read_takes_many_messages(wired: Wired):
     (client, broker), got = wired, list[Received]()
-    broker.sendall((publish_head("a", 1, False, client.protocol == paho.MQTTv5) + b"x") * 100)
+    broker.sendall((publish_header("a", 1, False, client.protocol == paho.MQTTv5) + b"x") * 100)
     client.read(got.append)
     assert got == [Received("a", b"x")] * 100
-    assert client.read_bytes == 100 * (len(publish_head("a", 1, False, client.protocol == paho.MQTTv5)) + 1)
+    assert client.read_bytes == 100 * (len(publish_header("a", 1, False, client.protocol == paho.MQTTv5)) + 1)
 
 
 def test_an_endless_length_ends_the_connection(wired: Wired):
     client, broker = wired
     broker.sendall(b"\x30\xff\xff\xff\xff\x01")
     client.read(lambda _: pytest.fail("not a message"))
-    assert client.socket() is None and isinstance(client.fault, WireError)
+    assert client.socket() is None and isinstance(client.last_error, WireError)
 
 
 @pytest.mark.parametrize("step", [1, 2, 3, 7, 1000])
 def test_all_but_plain_messages_are_left_whole_wherever_the_stream_is_cut(step: int):
     qos_1, properties, not_utf8, long_topic, no_topic = b"2\6\0\1a\0\1\0", b"0\6\0\1a\2\1\1", b"0\4\0\1\xff\0", b"0\3\0\5a", b"0\3\0\0\0"
     others = [qos_1, properties, not_utf8, long_topic, no_topic, b"0\0", b"\xd0\0"]
-    data = publish_head("a/b", 200, True, True) + bytes(200) + b"".join(others) + publish_head("c", 0, False, True)
+    data = publish_header("a/b", 200, True, True) + bytes(200) + b"".join(others) + publish_header("c", 0, False, True)
     reader = PacketReader(v5=True)
     packets = [packet for at in range(0, len(data), step) for packet in reader.feed(data[at : at + step])]
     assert packets == [Received("a/b", bytes(200), True), *others, Received("c", b"")]

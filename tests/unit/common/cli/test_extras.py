@@ -6,7 +6,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from floors.run import project_table
-from fog_common.cli.extras import EXTRA_OF, missing_extra, require_extra
+from fog_common.cli.extras import EXTRA_BY_LIBRARY, missing_extra_error, require_extra
 from fog_common.errors import ConfigError
 from newest.run import with_included
 
@@ -16,7 +16,7 @@ DISTRIBUTIONS = {"PIL": "pillow", "sklearn": "scikit-learn", "mlflow": "mlflow-s
 
 def test_each_extra_installs_its_library():
     extras = project_table()["optional-dependencies"]
-    for library, extra in EXTRA_OF.items():
+    for library, extra in EXTRA_BY_LIBRARY.items():
         installed = {Requirement(line).name for each in with_included([extra], extras) for line in extras[each]}
         needed = "transformers" if library == "huggingface_hub" else DISTRIBUTIONS.get(library, library)
         assert needed in installed
@@ -24,7 +24,7 @@ def test_each_extra_installs_its_library():
 
 def test_a_missing_library_is_named_with_its_extra(monkeypatch):
     monkeypatch.setitem(sys.modules, "sqlalchemy", None)
-    error = missing_extra(ModuleNotFoundError(name="sqlalchemy.exc"))
+    error = missing_extra_error(ModuleNotFoundError(name="sqlalchemy.exc"))
     assert str(error) == "this command needs sqlalchemy, which is not installed: pip install 'foglearn[coordinator]'"
 
 
@@ -32,7 +32,7 @@ def test_a_missing_library_is_named_with_its_extra(monkeypatch):
     "error", [ModuleNotFoundError(name="numpy.gone"), ModuleNotFoundError(name="mine"), ModuleNotFoundError(), KeyError("torch")]
 )
 def test_no_extra_is_named_where_it_would_not_help(error):
-    assert missing_extra(error) is None
+    assert missing_extra_error(error) is None
 
 
 def test_only_the_missing_libraries_are_listed():

@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 
 from fog_common.energy.battery import Battery
 from fog_common.energy.hardware import LTE, Radio
-from fog_common.energy.meter import Meter
+from fog_common.energy.meter import EnergyMeter
 from fog_common.energy.model import EnergyConfig, carbon_g
-from fog_common.energy.radio_tail import Tail
-from fog_common.telemetry.metrics import USES, joules
+from fog_common.energy.radio_tail import RadioTail
+from fog_common.telemetry.metrics import ENERGY_USES, joules_counter
 from support.boards import battery_tree
 
 # -- the model -------------------------------------------------------------------------------
@@ -19,10 +19,10 @@ from support.boards import battery_tree
 
 def uses_of(config: EnergyConfig, *totals) -> list[float]:
     """Modelled joules of ten seconds, in the order of USES."""
-    meter = Meter(config, found=[])
+    meter = EnergyMeter(config, readers=[])
     meter.sample(0.0, 0.0)
     meter.sample(10.0, *totals)
-    return [meter.uses.get(joules("modelled", use), 0.0) for use in USES]
+    return [meter.joules_by_use.get(joules_counter("modelled", use), 0.0) for use in ENERGY_USES]
 
 
 def test_the_model_is_idle_plus_cores_plus_the_states_of_the_radio():
@@ -39,16 +39,16 @@ def test_without_an_idle_power_nothing_is_modelled():
 
 
 def test_a_single_packet_over_lte_costs_what_was_published():
-    tail = Tail(LTE)
-    tail.connected(5.0, 5.0)
+    tail = RadioTail(LTE)
+    tail.record_transfer(5.0, 5.0)
     assert tail.joules(100.0) == pytest.approx(12.76, abs=0.005)
 
 
 @given(st.lists(st.tuples(st.integers(0, 60), st.integers(1, 5)), max_size=10))
 def test_the_tail_equals_a_radio_that_is_followed_second_by_second(transfers):
-    tail = Tail(Radio(tail_w=1.0, tail_s=3.0, promotion_j=100.0))
+    tail = RadioTail(Radio(tail_w=1.0, tail_s=3.0, promotion_j=100.0))
     for start, length in sorted(transfers):
-        tail.connected(start, start + length)
+        tail.record_transfer(start, start + length)
     busy = {start + second for start, length in transfers for second in range(length)}
     awake = {second + later for second in busy for later in range(4)}
     assert tail.joules(100.0) == len(awake - busy) + 100 * sum(second - 1 not in awake for second in busy)
@@ -66,8 +66,8 @@ class Given:
     """A reader that says what it is told to."""
 
     def __init__(self, name: str, totals: list[float | None], source: str = "measured", covers: str = "node") -> None:
-        self.name, self.source, self.covers, self.period_s, self.held = name, source, covers, 1.0, False
-        self._totals, self.why = iter(totals), "it is told to fail"
+        self.name, self.source, self.covers, self.period_s, self.interval_open = name, source, covers, 1.0, False
+        self._totals, self.failure_reason = iter(totals), "it is told to fail"
 
     def read_joules(self, now: float) -> float | None:
         return next(self._totals)
@@ -77,39 +77,39 @@ MODEL = EnergyConfig(reader="model", idle_w=2.0, core_w=1.0)
 
 
 def test_before_the_first_interval_nothing_is_known(tmp_path):
-    meter = Meter(MODEL, tmp_path)
+    meter = EnergyMeter(MODEL, tmp_path)
     assert meter.sample(0.0, 0.0) == {} and meter.watts is None
 
 
 def test_a_node_without_sensors_is_modelled_and_says_so(tmp_path):
-    meter = Meter(MODEL, tmp_path)
+    meter = EnergyMeter(MODEL, tmp_path)
     meter.sample(0.0, cpu_seconds=100.0)
     assert meter.sample(10.0, cpu_seconds=105.0) == {"modelled": pytest.approx(25.0)}
     assert meter.source == "modelled" and meter.watts == pytest.approx(2.5)
 
 
 def test_unknown_is_absent_not_zero(tmp_path):
-    meter = Meter(EnergyConfig(reader="none"), tmp_path)
+    meter = EnergyMeter(EnergyConfig(reader="none"), tmp_path)
     meter.sample(0.0, 0.0)
     assert meter.sample(10.0, 5.0) == {} and meter.watts is None and meter.source == ""
 
 
 def test_a_measured_interval_is_not_modelled_as_well():
-    meter = Meter(MODEL, found=[Given("ina3221", [0.0, 40.0, 70.0])])
+    meter = EnergyMeter(MODEL, readers=[Given("ina3221", [0.0, 40.0, 70.0])])
     meter.sample(0.0, 0.0)
     meter.sample(10.0, 0.0)
     assert meter.sample(20.0, 0.0) == {"measured": 70.0}
 
 
 def test_an_interval_that_the_sensor_missed_is_modelled():
-    meter = Meter(MODEL, found=[Given("ina3221", [0.0, 40.0, None, 90.0, 100.0])])
+    meter = EnergyMeter(MODEL, readers=[Given("ina3221", [0.0, 40.0, None, 90.0, 100.0])])
     for now in (0.0, 10.0, 20.0, 30.0):
         meter.sample(now, 0.0)
     assert meter.sample(40.0, 0.0) == {"measured": 50.0, "modelled": pytest.approx(40.0)}
 
 
 def test_graphics_cards_alone_are_added_to_the_model_of_the_board():
-    meter = Meter(MODEL, found=[Given("nvml", [0.0, 500.0], covers="cards")])
+    meter = EnergyMeter(MODEL, readers=[Given("nvml", [0.0, 500.0], covers="cards")])
     meter.sample(0.0, 0.0)
     assert meter.sample(10.0, 0.0) == {"measured": 500.0, "modelled": pytest.approx(20.0)}
 
@@ -117,30 +117,32 @@ def test_graphics_cards_alone_are_added_to_the_model_of_the_board():
 @pytest.mark.parametrize(("measured", "divided"), [(92.0, [20.0, 48.0, 24.0, 0.0, 0.0]), (15.0, [15.0, 0.0, 0.0, 0.0, 0.0])])
 def test_measured_joules_above_the_idle_power_are_work_in_the_proportions_of_the_model(measured, divided):
     config = EnergyConfig(reader="model", idle_w=2.0, core_w=1.0, link=Radio(send_j=1e-6))
-    meter = Meter(config, found=[Given("ina3221", [0.0, measured])])
+    meter = EnergyMeter(config, readers=[Given("ina3221", [0.0, measured])])
     meter.sample(0.0, 0.0)
     meter.sample(10.0, cpu_seconds=2.0, sent_bytes=1e6)
-    uses = [meter.uses.get(joules("measured", use), 0.0) for use in USES]  # the model says 20 + 2 + 1 + 0
+    uses = [meter.joules_by_use.get(joules_counter("measured", use), 0.0) for use in ENERGY_USES]  # the model says 20 + 2 + 1 + 0
     assert uses == pytest.approx(divided)
 
 
 def test_what_a_graphics_card_used_is_computing():
-    meter = Meter(MODEL, found=[Given("nvml", [0.0, 500.0], covers="cards")])
+    meter = EnergyMeter(MODEL, readers=[Given("nvml", [0.0, 500.0], covers="cards")])
     meter.sample(0.0, 0.0)
     meter.sample(10.0, cpu_seconds=5.0)
-    assert meter.uses[joules("measured", "compute")] == 500.0 and joules("measured", "idle") not in meter.uses
-    assert (meter.uses[joules("modelled", "idle")], meter.uses[joules("modelled", "compute")]) == pytest.approx((20.0, 5.0))
+    assert meter.joules_by_use[joules_counter("measured", "compute")] == 500.0 and joules_counter("measured", "idle") not in meter.joules_by_use
+    assert (meter.joules_by_use[joules_counter("modelled", "idle")], meter.joules_by_use[joules_counter("modelled", "compute")]) == pytest.approx(
+        (20.0, 5.0)
+    )
 
 
 def test_without_a_model_measured_joules_are_not_divided():
-    meter = Meter(EnergyConfig(idle_w=None), found=[Given("ina3221", [0.0, 50.0])])
+    meter = EnergyMeter(EnergyConfig(idle_w=None), readers=[Given("ina3221", [0.0, 50.0])])
     meter.sample(0.0, 0.0)
-    assert meter.sample(10.0, 5.0) == {"measured": 50.0} and meter.uses == {joules("measured", "unknown"): 50.0}
+    assert meter.sample(10.0, 5.0) == {"measured": 50.0} and meter.joules_by_use == {joules_counter("measured", "unknown"): 50.0}
 
 
 def test_a_battery_gauge_that_stands_still_holds_the_interval_open(tmp_path):
-    battery = Battery.found(EnergyConfig(), battery_tree(tmp_path, "Discharging", energy_now="50000000"))
-    meter = Meter(EnergyConfig(idle_w=2.0, core_w=0.0), found=[battery])
+    battery = Battery.detect(EnergyConfig(), battery_tree(tmp_path, "Discharging", energy_now="50000000"))
+    meter = EnergyMeter(EnergyConfig(idle_w=2.0, core_w=0.0), readers=[battery])
     meter.sample(0.0, 0.0)
     assert meter.sample(30.0, 0.0) == {} and meter.watts is None  # neither 0 J nor the model's 60 J
     battery_tree(tmp_path, "Discharging", energy_now="49900000")
@@ -151,7 +153,7 @@ def test_a_battery_gauge_that_stands_still_holds_the_interval_open(tmp_path):
 
 
 def test_totals_that_begin_anew_are_not_subtracted(tmp_path):
-    meter = Meter(MODEL, tmp_path)
+    meter = EnergyMeter(MODEL, tmp_path)
     meter.sample(0.0, cpu_seconds=100.0)
     assert meter.sample(10.0, cpu_seconds=3.0) == {"modelled": pytest.approx(23.0)}
 
@@ -161,7 +163,7 @@ def test_totals_that_begin_anew_are_not_subtracted(tmp_path):
     cpu=st.lists(st.floats(0, 1e5), min_size=15, max_size=15),
 )
 def test_joules_only_grow(totals, cpu):
-    meter, before = Meter(MODEL, found=[Given("rapl", totals)]), {}
+    meter, before = EnergyMeter(MODEL, readers=[Given("rapl", totals)]), {}
     for step, seconds in zip(range(len(totals)), cpu, strict=False):
         after = meter.sample(float(step), seconds)
         assert all(after[source] >= joules for source, joules in before.items())

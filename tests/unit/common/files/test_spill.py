@@ -14,13 +14,13 @@ from fog_agent.worker.checkpoint_store import CheckpointStore
 from fog_common import buffers
 from fog_common.buffers import MappedFile, content_digest, map_file
 from fog_common.files import spill_to_disk
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.files.spill_to_disk import SpillFolder
-from fog_common.runtime.checkpoints.record import Record
+from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.runtime.machine import Blob
 from fog_common.transfer.endpoint import Endpoint
-from fog_common.transfer.messages import Content, TransferLimits
-from support.letternet import JOB, Net, Weather
+from fog_common.transfer.messages import MessageContent, TransferLimits
+from support.faulty_network import JOB, FaultyNetwork, NetworkFaults
 
 MODEL = random.Random(0).randbytes(60_000)
 
@@ -31,15 +31,15 @@ def everything_is_large(monkeypatch):
 
 
 def receiver(net, space, purpose):
-    bob = net.site("bob")
+    bob = net.add_host("bob")
     bob.endpoint = Endpoint(bob.address, "main", JOB, 1, bob.blobs, bob.limits, bob.address_of, space=space)
     bob.endpoint.purpose_of = lambda node, offer: purpose
     return bob
 
 
 def send(net, name, bob, content=MODEL):
-    site = net.site(name, limits=TransferLimits().within(1024))
-    site.endpoint.send(net.now, bob.address, Content(name, "server", b"", (site.add(content),)), 1)
+    site = net.add_host(name, limits=TransferLimits().for_max_payload(1024))
+    site.endpoint.send(net.now, bob.address, MessageContent(name, "server", b"", (site.add(content),)), 1)
     return site
 
 
@@ -52,7 +52,7 @@ def received(space, purpose="store", content=MODEL):
 @pytest.mark.parametrize("purpose", ["use", "wait"])
 @pytest.mark.parametrize("seed", range(4))
 def test_a_blob_arrives_whole_over_a_bad_link_and_no_piece_is_written_twice(tmp_path, purpose, seed):
-    net, space = Net(seed, Weather(loss=0.2, repeat=0.2, corrupt=0.05, reorder=True)), SpillFolder(tmp_path)
+    net, space = FaultyNetwork(seed, NetworkFaults(loss=0.2, repeat=0.2, corrupt=0.05, reorder=True)), SpillFolder(tmp_path)
     ada = send(net, "ada", bob := receiver(net, space, purpose))
     net.run()
     (content,) = bob.blobs.values()
@@ -68,7 +68,7 @@ def test_a_blob_goes_on_in_memory_when_the_disk_fills_in_its_middle(tmp_path, mo
         return real(fd, content[:7] if offset > 30_000 else content, offset)
 
     monkeypatch.setattr(os, "pwrite", pwrite)
-    net = Net(1, Weather(reorder=True))
+    net = FaultyNetwork(1, NetworkFaults(reorder=True))
     send(net, "ada", bob := receiver(net, SpillFolder(tmp_path), "wait"))
     net.run()
     (content,) = bob.blobs.values()
@@ -77,7 +77,7 @@ def test_a_blob_goes_on_in_memory_when_the_disk_fills_in_its_middle(tmp_path, mo
 
 def test_without_disk_and_memory_an_update_waits_at_its_sender_until_the_one_before_is_used(tmp_path, monkeypatch):
     monkeypatch.setattr(spill_to_disk, "spare_disk_bytes", lambda folder: 0)
-    net = Net()
+    net = FaultyNetwork()
     bob = receiver(net, SpillFolder(tmp_path), "wait")
     ada, eve = send(net, "ada", bob), send(net, "eve", bob, MODEL[::-1])
     net.run(100.0)
@@ -89,7 +89,7 @@ def test_without_disk_and_memory_an_update_waits_at_its_sender_until_the_one_bef
 
 @pytest.mark.parametrize(("spare", "purpose", "in_file"), [(10**9, "wait", False), (100_000, "wait", True), (10**9, "store", True)])
 def test_on_an_sd_card_updates_wait_in_memory_while_there_is_plenty(tmp_path, spare, purpose, in_file):
-    assert isinstance(received(SpillFolder(tmp_path, lambda: spare, spares_disk=True), purpose).obj, MappedFile) == in_file
+    assert isinstance(received(SpillFolder(tmp_path, lambda: spare, prefer_memory=True), purpose).obj, MappedFile) == in_file
 
 
 @pytest.mark.parametrize("links", [True, False])
@@ -100,15 +100,15 @@ def test_a_received_file_becomes_a_replica_without_a_second_write_and_is_never_o
     for label in range(6):
         contents.append(received(SpillFolder(store.folder), content=MODEL[label:]) if label < 3 else memoryview(MODEL[label:]))
         blob = Blob(content_digest(contents[-1]), len(contents[-1]))
-        store.write(Record("server", "server", label, 0.0, b"", b"", b"", (blob,)), True, lambda _: contents[-1])
+        store.write(CheckpointRecord("server", "server", label, 0.0, b"", b"", b"", (blob,)), True, lambda _: contents[-1])
         assert (store.folder / "blobs" / blob.digest).read_bytes() == MODEL[label:]
     assert round(store.written_bytes / len(MODEL)) == (3 if links else 6)
     assert contents == [MODEL[label:] for label in range(6)]
 
 
 def test_a_received_result_is_stored_as_that_very_file(tmp_path):
-    content, files = received(SpillFolder(tmp_path, syncs=True)), FileFolder.under(tmp_path)
-    inode = os.fstat(content.obj.unnamed.fileno()).st_ino
+    content, files = received(SpillFolder(tmp_path, sync_writes=True)), FolderFileStore.in_state_dir(tmp_path)
+    inode = os.fstat(content.obj.temporary_file.fileno()).st_ino
     assert files.path(files.put(content).digest).stat().st_ino == inode
 
 

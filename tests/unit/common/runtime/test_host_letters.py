@@ -12,7 +12,7 @@ from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.worker import hosting
 from fog_common.bus.base import BrokerConfig
 from fog_common.runtime.checkpoints.closed_rounds import ClosedRounds
-from fog_common.runtime.checkpoints.record import Record
+from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.runtime.effects import Fetch, Missing, Persist, Replica
 from fog_common.runtime.host import inbound
 from fog_common.runtime.host.host import Host
@@ -37,10 +37,10 @@ def peer(task: str, node: str, incarnation: int = 1, since: int = 1) -> Peer:
     return Peer(task, task.split("-", maxsplit=1)[0], slot, node, SITES[node], "edge", incarnation, since, "" if task == "server" else "server")
 
 
-def table(view: int, server: str, *, buddy: str = "node-1", since: int = 1, incarnation: int = 1, **more: Any) -> DesiredJob:
+def table(view: int, server: str, *, replica_holder: str = "node-1", since: int = 1, incarnation: int = 1, **more: Any) -> DesiredJob:
     tasks = (peer("server", server, incarnation, since), peer("trainer-0", "node-1"), peer("trainer-1", "node-2"))
     places = {node: (site, "edge") for node, site in SITES.items()}
-    placement = Placement("j", view, "server", tasks, buddies={"server": buddy} if buddy else {}, places=places, **more)
+    placement = Placement("j", view, "server", tasks, buddies={"server": replica_holder} if replica_holder else {}, places=places, **more)
     return DesiredJob("j", {}, placement)
 
 
@@ -62,7 +62,7 @@ class Net:
         first = table(1, "cloud-1")
         disk = self.disks[node]
         setup = WorkerSetup(node, SITES[node], "edge", "main", BrokerConfig(), "", first.job, incarnation, chunk_bytes=4096)
-        host = self.hosts[node] = hosting.open_host(setup, first, hosting.Prepared(JOB, bench, disk, disk.load()), None)
+        host = self.hosts[node] = hosting.open_host(setup, first, hosting.PreparedJob(JOB, bench, disk, disk.load()), None)
         return host
 
     def place(self, desired: DesiredJob, *nodes: str) -> None:
@@ -77,7 +77,7 @@ class Net:
             for node, host in self.hosts.items():
                 if (at := host.next_timer()) is not None and at <= self.now:
                     host.on_timer(self.now)
-                for effect in host.take():
+                for effect in host.take_effects():
                     if isinstance(effect, Persist):
                         self.persists.append((node, effect))
                     elif isinstance(effect, PublishFrame):
@@ -113,28 +113,28 @@ class Net:
         address = host.table.address_of(to)
         assert address is not None
         blobs = message.record.blobs if isinstance(message, Replica) else ()
-        host.mail.to_host(self.now, address, message, blobs)
+        host.outbox.send_to_host(self.now, address, message, blobs)
         host.on_timer(self.now)
         self.deliver()
 
 
-def record_of(net: Net, node: str, label: int, rest: tuple[Command, ...] = ()) -> Record:
+def record_of(net: Net, node: str, label: int, rest: tuple[Command, ...] = ()) -> CheckpointRecord:
     """A Save that a server of so many rounds makes on that node; its blob is in the host's table."""
     host = net.hosts[node]
     machine = METHODS["fedavg"].build(JOB, resolve_method(JOB)[1], peer("server", node))
     assert isinstance(machine, Server)
-    machine.ledger.round = label
+    machine.round_log.round = label
     rounds = ClosedRounds(host.refs.blobs)
     for number in range(1, label + 1):
-        rounds.close(RoundRecord(number, float(number), 2, 20))
+        rounds.add(RoundRecord(number, float(number), 2, 20))
     content = f"weights of round {label}".encode() * 9
     weights = machine.weights = Blob(blake3.blake3(content).hexdigest(), len(content))
     host.refs.blobs.put(weights.digest, content)
     commands = [Finish({"weights": weights}) if isinstance(command, Finish) else command for command in rest]
-    return host._hosted.codebook.encode_record("server", "server", label, float(label), machine, commands, [], None, rounds.save())
+    return host._host_state.codec.encode_record("server", "server", label, float(label), machine, commands, [], None, rounds.to_checkpoint())
 
 
-def saved(net: Net, node: str, label: int, rest: tuple[Command, ...] = ()) -> Record:
+def saved(net: Net, node: str, label: int, rest: tuple[Command, ...] = ()) -> CheckpointRecord:
     """The same, on the node's disk, as its host finds it when it starts."""
     record = record_of(net, node, label, rest)
     net.disks[node].write(record, False, net.hosts[node].refs.blobs.get)
@@ -143,7 +143,7 @@ def saved(net: Net, node: str, label: int, rest: tuple[Command, ...] = ()) -> Re
 
 
 def labels(net: Net, node: str) -> tuple[int, ...]:
-    return net.hosts[node].shelf.labels("server")
+    return net.hosts[node].checkpoint_index.labels("server")
 
 
 def refusals(net: Net, node: str, reason: str) -> float:
@@ -209,7 +209,7 @@ def test_a_copy_that_is_no_save_of_the_task_is_refused_and_the_next_one_is_taken
     host = net.hosts["cloud-1"]
     address = host.table.address_of("node-1")
     assert address is not None
-    host.mail.to_host(net.now, address, Replica(replace(good, **change)), good.blobs)
+    host.outbox.send_to_host(net.now, address, Replica(replace(good, **change)), good.blobs)
     net.later(0.1)
     assert net.write() == [] and refusals(net, "node-1", "malformed") == 1
     net.post("cloud-1", "node-1", Replica(good))
@@ -217,7 +217,7 @@ def test_a_copy_that_is_no_save_of_the_task_is_refused_and_the_next_one_is_taken
 
 
 def test_copies_of_one_node_have_a_limit_and_the_job_goes_on(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(inbound, "COPIES_BYTES", 100)
+    monkeypatch.setattr(inbound, "MAX_REPLICA_BYTES_PER_NODE", 100)
     net = Net("cloud-1", "node-1", "node-2")
     saved(net, "cloud-1", 8, (Finish(),))
     net.place(table(1, "cloud-1"))
@@ -229,14 +229,14 @@ def test_copies_of_one_node_have_a_limit_and_the_job_goes_on(monkeypatch: pytest
 def test_the_answer_to_a_fetch_counts_also_if_a_newer_table_came_meanwhile():
     net = Net("cloud-1", "cloud-2", "node-1")
     saved(net, "node-1", 4)
-    net.place(table(2, "cloud-2", since=2, buddy="", fetch={"server": "node-1"}), "node-1")
+    net.place(table(2, "cloud-2", since=2, replica_holder="", fetch={"server": "node-1"}), "node-1")
     net.deaf.add("cloud-2")
-    net.place(table(2, "cloud-2", since=2, buddy="", fetch={"server": "node-1"}), "cloud-2")  # the answer is on its way
+    net.place(table(2, "cloud-2", since=2, replica_holder="", fetch={"server": "node-1"}), "cloud-2")  # the answer is on its way
     net.deaf.clear()
-    net.hosts["cloud-2"].on_placement(net.now, table(3, "cloud-2", since=2, buddy="", fetch={"server": "node-1"}))
+    net.hosts["cloud-2"].on_placement(net.now, table(3, "cloud-2", since=2, replica_holder="", fetch={"server": "node-1"}))
     net.later(30.0)
     assert ("cloud-2", "server", 4, True) in net.write()
-    assert [state.task for state in net.hosts["cloud-2"].task_states(net.now) if state.since] == ["server"]
+    assert [state.task for state in net.hosts["cloud-2"].task_states(net.now) if state.since_view] == ["server"]
 
 
 def test_who_has_no_save_is_not_the_last_that_is_asked():
@@ -259,7 +259,7 @@ def test_rounds_and_result_are_shown_once_the_copy_of_their_save_is_safe(buddy: 
     net = Net("cloud-1", "node-1", "node-2")
     saved(net, "cloud-1", 8, (Finish(),))
     net.deaf.add("node-1")
-    net.place(table(1, "cloud-1", buddy=buddy))
+    net.place(table(1, "cloud-1", replica_holder=buddy))
     if buddy:
         assert net.hosts["cloud-1"].task_states(net.now)[0].history == ()
         assert net.results == []
@@ -276,7 +276,7 @@ def test_a_result_that_waited_for_a_lost_buddy_leaves_when_another_has_the_copy(
     saved(net, "cloud-1", 8, (Finish(),))
     net.deaf.add("node-1")
     net.place(table(1, "cloud-1"))
-    net.place(table(2, "cloud-1", buddy="node-2"))
+    net.place(table(2, "cloud-1", replica_holder="node-2"))
     assert net.write() == [("node-2", "server", 8, True)]
     assert net.results[:1] == ["cloud-1"]
 
@@ -287,7 +287,7 @@ def test_a_job_that_is_stopped_before_its_first_save_fails_and_says_so():
     net.place(table(2, "cloud-1", stop="stopped, it used 5 of 5 s"))
     assert net.results[:1] == ["cloud-1"]
     (state,) = net.hosts["cloud-1"].task_states(net.now)
-    assert (state.finished, state.why) == (True, "stopped, it used 5 of 5 s; there was no model yet")
+    assert (state.finished, state.reason) == (True, "stopped, it used 5 of 5 s; there was no model yet")
 
 
 def test_the_save_of_a_job_of_many_rounds_is_copied_and_its_result_handed_in():

@@ -12,11 +12,26 @@ from msgspec import field
 from fog_agent.worker.op_queue import OpQueue
 from fog_common.runtime.checkpoints.index import CheckpointIndex
 from fog_common.runtime.checkpoints.record import Program
-from fog_common.runtime.effects import Compute, Persist, Withdraw
+from fog_common.runtime.effects import Compute, Persist, WithdrawCompute
 from fog_common.runtime.host.host import Host
-from fog_common.runtime.machine import Blob, Cancel, Command, Delivered, Event, Failed, Machine, Measure, Peer, Ran, Rewind, Run, Send, Started
-from fog_common.runtime.refs import BlobTable, Refs
-from fog_common.telemetry.metrics import refused
+from fog_common.runtime.machine import (
+    Blob,
+    Cancel,
+    Command,
+    Delivered,
+    Event,
+    Machine,
+    OpCompleted,
+    OpFailed,
+    Peer,
+    ReportMetric,
+    RollBack,
+    RunOp,
+    Send,
+    Started,
+)
+from fog_common.runtime.refs import BlobTable, RefStore
+from fog_common.telemetry.metrics import refused_counter
 from fog_common.transfer.endpoint import Endpoint
 from fog_common.transfer.messages import Address
 from fog_common.wire.control.messages import DesiredJob, Placement
@@ -62,7 +77,7 @@ class Shell:
             incarnation=1,
             program=Program({"server": Puppet, "trainer": Trainer}, (RoundCall, Update, NoUpdate)),
             build=lambda peer: machines[peer.role],
-            refs=Refs(NoCodec(), blobs, "n-1"),
+            refs=RefStore(NoCodec(), blobs, "n-1"),
             endpoint=Endpoint(me, "main", "j", 1, blobs),
             shelf=CheckpointIndex(),
         )
@@ -75,13 +90,13 @@ class Shell:
         self.perform()
 
     def perform(self) -> None:
-        for effect in self.host.take():
+        for effect in self.host.take_effects():
             match effect:
                 case Compute():
                     self.ops.put(effect)
-                case Withdraw(serial):
+                case WithdrawCompute(serial):
                     if (compute := self.ops.withdraw(serial)) is not None:
-                        self.host.on_withdrawn(compute)
+                        self.host.on_op_withdrawn(compute)
                 case Persist(record, replica):
                     self.host.on_persisted(0.0, record, replica)
 
@@ -91,18 +106,18 @@ class Shell:
         return compute
 
     def ran(self, compute: Compute, **numbers: float) -> None:
-        self.host.on_ran(0.0, compute, {"weights": compute.serial}, numbers)
+        self.host.on_op_completed(0.0, compute, {"weights": compute.serial}, numbers)
         self.perform()
 
 
 def test_an_op_that_is_cancelled_before_it_begins_is_not_run():
-    shell = Shell([Run("long", {}, ("a", 1)), Run("short", {}, ("b", 1)), Cancel(("a", 1))])
+    shell = Shell([RunOp("long", {}, ("a", 1)), RunOp("short", {}, ("b", 1)), Cancel(("a", 1))])
     assert shell.begin().op == "short"
     assert len(shell.ops) == 0
 
 
 def test_an_op_that_is_cancelled_while_it_runs_ends_without_its_event():
-    shell = Shell([Run("first", {}, ("a", 1)), Run("second", {}, ("b", 1))], [Cancel(("c", 1)), Cancel(("b", 1))])
+    shell = Shell([RunOp("first", {}, ("a", 1)), RunOp("second", {}, ("b", 1))], [Cancel(("c", 1)), Cancel(("b", 1))])
     first, second = shell.begin(), shell.begin()
     shell.ran(first)
     shell.ran(second)
@@ -112,30 +127,32 @@ def test_an_op_that_is_cancelled_while_it_runs_ends_without_its_event():
 @pytest.mark.parametrize("begun", [False, True], ids=["it waited", "it ran"])
 def test_the_same_tag_counts_again_after_a_cancel(begun: bool):
     """The result of the second Run is heard, that of the first is not."""
-    shell = Shell([Run("blocker", {}, ("x",)), Run("train", {}, ("a", 1), {"try": 1})], [Cancel(("a", 1)), Run("train", {}, ("a", 1), {"try": 2})])
+    shell = Shell(
+        [RunOp("blocker", {}, ("x",)), RunOp("train", {}, ("a", 1), {"try": 1})], [Cancel(("a", 1)), RunOp("train", {}, ("a", 1), {"try": 2})]
+    )
     blocker = shell.begin()
     old = shell.begin() if begun else None
     shell.ran(blocker)
     if old is not None:
         shell.ran(old)
     new = shell.begin()
-    assert new.numbers == {"try": 2}
+    assert new.params == {"try": 2}
     shell.ran(new, loss=0.5)
-    assert [(event.tag, event.numbers) for event in shell.puppet.heard if isinstance(event, Ran)] == [(("x",), {}), (("a", 1), {"loss": 0.5})]
+    assert [(event.tag, event.numbers) for event in shell.puppet.heard if isinstance(event, OpCompleted)] == [(("x",), {}), (("a", 1), {"loss": 0.5})]
     assert len(shell.ops) == 0
 
 
 def test_a_task_that_goes_back_takes_its_waiting_ops_with_it():
-    shell = Shell([Run("old", {}, ("a", 1)), Run("old", {}, ("a", 2)), Rewind(-1)], [Run("new", {}, ("a", 1))])
+    shell = Shell([RunOp("old", {}, ("a", 1)), RunOp("old", {}, ("a", 2)), RollBack(-1)], [RunOp("new", {}, ("a", 1))])
     assert [shell.begin().op, len(shell.ops)] == ["new", 0]
 
 
 def test_a_trainer_whose_evaluation_failed_trains_when_it_is_asked_again():
     """It cancels its training, and the server's next try of the same round has the same tag."""
-    ask: list[Command] = [Send("trainer", RoundCall(1, WEIGHTS, rate=True))]
+    ask: list[Command] = [Send("trainer", RoundCall(1, WEIGHTS, evaluate=True))]
     shell = Shell(ask, ask, trainer=Trainer(plan=StarSettings(), slot=0))
     evaluation = shell.begin()
-    shell.host.on_failed(0.0, evaluation, "no memory")
+    shell.host.on_op_failed(0.0, evaluation, "no memory")
     shell.perform()
     assert [event.message.why for event in shell.puppet.heard if isinstance(event, Delivered)] == ["evaluation failed: no memory"]
     again, training = shell.begin(), shell.begin()
@@ -164,13 +181,15 @@ def test_the_queue_of_ops_wakes_its_thread_and_ends_it():
 
 
 def test_a_failed_op_that_was_cancelled_is_no_event():
-    shell = Shell([Run("a", {}, ("a",)), Run("b", {}, ("b",))], [Cancel(("b",))])
+    shell = Shell([RunOp("a", {}, ("a",)), RunOp("b", {}, ("b",))], [Cancel(("b",))])
     first, second = shell.begin(), shell.begin()
     shell.ran(first)
-    shell.host.on_failed(0.0, second, "too late")
-    assert not any(isinstance(event, Failed) for event in shell.puppet.heard)
+    shell.host.on_op_failed(0.0, second, "too late")
+    assert not any(isinstance(event, OpFailed) for event in shell.puppet.heard)
 
 
 def test_a_measure_with_a_reason_adds_up_and_one_without_replaces_the_last():
-    shell = Shell([Measure("thoughts", 2, "late"), Measure("thoughts", 3, "late"), Measure("thoughts", 2), Measure("thoughts", 3)])
-    assert (shell.host.counters[refused("late", "thoughts")], shell.host.measured["thoughts"]) == (5, 3)
+    shell = Shell(
+        [ReportMetric("thoughts", 2, "late"), ReportMetric("thoughts", 3, "late"), ReportMetric("thoughts", 2), ReportMetric("thoughts", 3)]
+    )
+    assert (shell.host.counters[refused_counter("late", "thoughts")], shell.host.reported_metrics["thoughts"]) == (5, 3)

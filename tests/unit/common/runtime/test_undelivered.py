@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_common.runtime.delivery.undelivered import Undelivered
+from fog_common.runtime.delivery.undelivered import UndeliveredMessages
 from fog_common.runtime.machine import Peer, Send
 
 
@@ -21,23 +21,23 @@ WAS = Peer("head", "aggregator", -1, "edge-3", "site", "edge", incarnation=4, si
 SILENT = replace(WAS, incarnation=0)
 
 
-def silent(*sent: Send) -> Undelivered:
-    undelivered = Undelivered()
-    undelivered.silent(WAS, SILENT, [("trainer-1", send) for send in sent])
+def silent(*sent: Send) -> UndeliveredMessages:
+    undelivered = UndeliveredMessages()
+    undelivered.on_task_silent(WAS, SILENT, [("trainer-1", send) for send in sent])
     return undelivered
 
 
 def test_who_is_back_as_it_was_hears_what_was_under_way_and_what_came_since_in_order() -> None:
     undelivered = silent(Send("head", Word(1)))
-    undelivered.note("trainer-2", Send("head", Word(2)))
-    assert undelivered.of("trainer-2") == [Send("head", Word(2))]
-    assert undelivered.back(WAS) == [("trainer-1", Send("head", Word(1))), ("trainer-2", Send("head", Word(2)))]
+    undelivered.add("trainer-2", Send("head", Word(2)))
+    assert undelivered.sent_by("trainer-2") == [Send("head", Word(2))]
+    assert undelivered.take_for(WAS) == [("trainer-1", Send("head", Word(1))), ("trainer-2", Send("head", Word(2)))]
     assert "head" not in undelivered
-    assert undelivered.back(WAS) == []
+    assert undelivered.take_for(WAS) == []
 
 
 def test_a_new_instance_hears_nothing_of_it() -> None:
-    assert silent(Send("head", Word(1))).back(replace(WAS, incarnation=5)) == []
+    assert silent(Send("head", Word(1))).take_for(replace(WAS, incarnation=5)) == []
 
 
 def test_what_is_placed_elsewhere_is_forgotten() -> None:
@@ -46,21 +46,21 @@ def test_what_is_placed_elsewhere_is_forgotten() -> None:
     assert "head" in undelivered
     undelivered.forget_moved({"head": replace(SILENT, node="edge-4", since=7)})
     assert "head" not in undelivered
-    undelivered.silent(WAS, replace(SILENT, node="edge-4"), [("trainer-1", Send("head", Word(1)))])
+    undelivered.on_task_silent(WAS, replace(SILENT, node="edge-4"), [("trainer-1", Send("head", Word(1)))])
     assert "head" not in undelivered
 
 
 def test_only_the_latest_of_its_kind_waits_and_nothing_twice_and_nothing_that_is_kept() -> None:
     undelivered = silent(Send("head", Word(1), latest=True), Send("head", Other(1), latest=True))
-    undelivered.note("trainer-1", Send("head", Word(2), latest=True))
-    undelivered.note("trainer-1", Send("head", Other(7)))
-    undelivered.note("trainer-1", Send("head", Other(7)))
-    undelivered.note("trainer-1", Send("head", Other(8), keep=3))
-    assert [send.message for _, send in undelivered.back(WAS)] == [Other(1), Word(2), Other(7)]
+    undelivered.add("trainer-1", Send("head", Word(2), latest=True))
+    undelivered.add("trainer-1", Send("head", Other(7)))
+    undelivered.add("trainer-1", Send("head", Other(7)))
+    undelivered.add("trainer-1", Send("head", Other(8), keep=3))
+    assert [send.message for _, send in undelivered.take_for(WAS)] == [Other(1), Word(2), Other(7)]
 
 
 def test_only_the_newest_of_a_kind_wait() -> None:
     undelivered = silent(Send("head", Other(0)))
     for number in range(100):
-        undelivered.note("trainer-1", Send("head", Word(number), newest=2))
-    assert [send.message for _, send in undelivered.back(WAS)] == [Other(0), Word(98), Word(99)]
+        undelivered.add("trainer-1", Send("head", Word(number), newest=2))
+    assert [send.message for _, send in undelivered.take_for(WAS)] == [Other(0), Word(98), Word(99)]

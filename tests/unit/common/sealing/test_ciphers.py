@@ -6,7 +6,7 @@ from typing import get_args
 import pytest
 
 from fog_common.crypto.aes_support import has_aes
-from fog_common.crypto.cipher import KEY_BYTES, NONCE_BYTES, TAG_BYTES, cipher_for
+from fog_common.crypto.cipher import KEY_BYTES, NONCE_BYTES, TAG_BYTES, choose_cipher
 from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.errors import WireError
 from fog_common.wire.types import CipherName
@@ -14,7 +14,7 @@ from fog_common.wire.types import CipherName
 
 @pytest.mark.parametrize("name", get_args(CipherName))
 def test_a_cipher_opens_only_its_own_bytes(name: CipherName) -> None:
-    cipher, nonce, sealed = PRIMITIVES.cipher(name, PRIMITIVES.random(KEY_BYTES)), bytes(NONCE_BYTES), bytearray(7 + TAG_BYTES)
+    cipher, nonce, sealed = PRIMITIVES.cipher(name, PRIMITIVES.random_bytes(KEY_BYTES)), bytes(NONCE_BYTES), bytearray(7 + TAG_BYTES)
     cipher.seal_into(nonce, b"weights", b"head", sealed)
     assert b"weights" not in sealed and cipher.open(nonce, sealed, b"head") == b"weights"
     for altered, associated in ((sealed, b"other"), (sealed[1:], b"head"), (b"", b"head")):
@@ -34,4 +34,4 @@ def test_a_cipher_opens_only_its_own_bytes(name: CipherName) -> None:
 def test_one_processor_without_aes_decides_the_cipher(tmp_path: Path, line: str, cipher: str) -> None:
     (tmp_path / "proc").mkdir()
     (tmp_path / "proc/cpuinfo").write_text(f"processor\t: 0\n{line}\n")
-    assert cipher_for([True, has_aes(tmp_path)]) == cipher
+    assert choose_cipher([True, has_aes(tmp_path)]) == cipher

@@ -10,8 +10,8 @@ from fog_common.system import child_process
 def test_a_childs_time_counts_for_the_process_and_only_for_the_thread_that_waited() -> None:
     """An operation is not charged for a provider that loads a model meanwhile."""
     process_s, thread_s = child_process.process_time(), child_process.children_time()
-    (loading := threading.Thread(target=child_process.add_cpu, args=(0.5,))).start()
+    (loading := threading.Thread(target=child_process.add_child_cpu_time, args=(0.5,))).start()
     loading.join()
     assert child_process.children_time() == thread_s and child_process.process_time() >= process_s + 0.5
-    child_process.add_cpu(0.25)
+    child_process.add_child_cpu_time(0.25)
     assert child_process.children_time() == thread_s + 0.25

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from fog_common.system.heap import recycle, release_spare
+from fog_common.system.heap import allocate_recycled, release_spare_buffer
 
 SIZE = 1 << 16
 VIEWS = {
@@ -19,7 +19,7 @@ VIEWS = {
 
 
 def filled(value):
-    memory = recycle(SIZE)
+    memory = allocate_recycled(SIZE)
     memory[:] = bytes([value]) * SIZE
     return memory
 
@@ -35,11 +35,11 @@ def test_a_buffer_returns_with_its_last_view(kind):
     filled(2)
     assert view[0] == 1
     del view
-    assert recycle(SIZE + 100)[0] == 1
+    assert allocate_recycled(SIZE + 100)[0] == 1
 
 
-@pytest.mark.parametrize("other", [release_spare, lambda: recycle(SIZE // 2), lambda: recycle(SIZE * 2)])
+@pytest.mark.parametrize("other", [release_spare_buffer, lambda: allocate_recycled(SIZE // 2), lambda: allocate_recycled(SIZE * 2)])
 def test_the_spare_gives_way_to_other_memory(other):
     filled(1)
     other()
-    assert not any(recycle(SIZE))
+    assert not any(allocate_recycled(SIZE))

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from fog_common.system.logs import last_lines, log_to_stderr, without_stamp
+from fog_common.system.logs import last_lines, log_to_stderr, without_timestamp
 
 
 @pytest.fixture(autouse=True)
@@ -44,8 +44,8 @@ def test_lines_are_stamped_unless_this_very_stream_is_the_journals(tmp_path: Pat
     assert written(tmp_path / "journal", True, monkeypatch) == bare
     line = written(tmp_path / "file", False, monkeypatch)  # as a worker's log below a service
     assert re.fullmatch(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3} " + re.escape(bare), line)
-    assert without_stamp(line) == bare
-    assert without_stamp(bare) == bare
+    assert without_timestamp(line) == bare
+    assert without_timestamp(bare) == bare
 
 
 def test_the_last_lines_come_without_stamps_and_blanks(tmp_path: Path):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fog_common.system.systemd_notify import notify, watchdog_s
+from fog_common.system.systemd_notify import notify, watchdog_interval_s
 
 
 def test_states_arrive_as_one_datagram(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -41,4 +41,4 @@ def test_without_a_listener_nothing_happens(address: str, monkeypatch: pytest.Mo
 def test_the_watchdog_is_fed_at_a_third_of_its_limit(limit: str, pid: str, seconds: float | None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WATCHDOG_USEC", limit)
     monkeypatch.setenv("WATCHDOG_PID", str(os.getpid()) if pid == "mine" else pid)
-    assert watchdog_s() == seconds
+    assert watchdog_interval_s() == seconds

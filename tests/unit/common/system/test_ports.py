@@ -13,9 +13,9 @@ from fog_common.system import ports
 def test_no_outgoing_connection_can_take_a_free_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     outgoing = tmp_path / "range"
     outgoing.write_text("20000\t60999\n")
-    monkeypatch.setattr(ports, "OUTGOING", outgoing)
+    monkeypatch.setattr(ports, "EPHEMERAL_RANGE_FILE", outgoing)
     found = {ports.free_port() for _ in range(20)}
-    assert len(found) > 1 and all(ports.LOWEST <= port < 20_000 for port in found)
+    assert len(found) > 1 and all(ports.MIN_PORT <= port < 20_000 for port in found)
     with socket.create_server((ports.HOST, found.pop())):
         pass
 
@@ -23,6 +23,6 @@ def test_no_outgoing_connection_can_take_a_free_port(tmp_path: Path, monkeypatch
 def test_without_room_below_them_any_free_port_will_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     outgoing = tmp_path / "range"
     outgoing.write_text("1024 65535\n")
-    monkeypatch.setattr(ports, "OUTGOING", outgoing)
+    monkeypatch.setattr(ports, "EPHEMERAL_RANGE_FILE", outgoing)
     with socket.create_server((ports.HOST, ports.free_port())):
         pass

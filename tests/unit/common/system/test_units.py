@@ -20,13 +20,13 @@ AGENT = "node: a\nidentity: {ca: ca.crt, certificate: node-a.crt, key: node-a.ke
 
 @pytest.fixture(autouse=True)
 def visible(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(systemd_units, "HIDDEN", ("/home/ada",))
+    monkeypatch.setattr(systemd_units, "HIDDEN_FOLDERS", ("/home/ada",))
 
 
 def fleet(folder: Path) -> Path:
     identities = Identities(folder, "main")
-    identities.of("coordinator", "coordinator")
-    identities.of("a", "node")
+    identities.issue("coordinator", "coordinator")
+    identities.issue("a", "node")
     (folder / "c.yaml").write_text(COORDINATOR)
     (folder / "a.yaml").write_text(AGENT)
     return folder
@@ -39,7 +39,7 @@ def coordinator(config: Path, root: Path, *options: str) -> int | str | None:
 
 
 def loaded(root: Path, name: str) -> set[str]:
-    lines = (root / systemd_units.SYSTEMD / f"{name}.service.d/credentials.conf").read_text().splitlines()
+    lines = (root / systemd_units.UNIT_DIR / f"{name}.service.d/credentials.conf").read_text().splitlines()
     return {line.rpartition("/")[2] for line in lines if line.startswith("LoadCredential=")}
 
 
@@ -48,8 +48,11 @@ def test_each_service_gets_its_own_keys_and_only_root_reads_them(tmp_path: Path)
     assert coordinator(folder / "c.yaml", root) == 0 and agent.install(folder / "a.yaml", root) == 0
     assert loaded(root, "fog-agent") == {"ca.crt", "node-a.crt", "node-a.key"}
     assert loaded(root, "fog-coordinator") == {"ca.crt", "ca.key", "coordinator.crt", "coordinator.key"}
-    assert {path.suffix for path in (root / systemd_units.ETC).iterdir() if path.stat().st_mode & 0o077} <= {".crt"}
-    assert agent.install(root / systemd_units.ETC / "agent.yaml", root) == 0 and (root / systemd_units.ETC / "agent.yaml").read_text() == AGENT
+    assert {path.suffix for path in (root / systemd_units.CONFIG_DIR).iterdir() if path.stat().st_mode & 0o077} <= {".crt"}
+    assert (
+        agent.install(root / systemd_units.CONFIG_DIR / "agent.yaml", root) == 0
+        and (root / systemd_units.CONFIG_DIR / "agent.yaml").read_text() == AGENT
+    )
 
 
 def test_the_files_of_another_fleet_replace_neither_the_ca_nor_a_neighbours(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -58,7 +61,7 @@ def test_the_files_of_another_fleet_replace_neither_the_ca_nor_a_neighbours(tmp_
     assert coordinator(other / "c.yaml", root) == 2 and "the key of another CA" in capsys.readouterr().err
     with pytest.raises(ConfigError, match=r"fog-coordinator.service has another /etc/foglearn/ca.crt"):
         agent.install(other / "a.yaml", root)
-    assert all((root / systemd_units.ETC / name).read_text() == (ours / name).read_text() for name in ("ca.key", "ca.crt"))
+    assert all((root / systemd_units.CONFIG_DIR / name).read_text() == (ours / name).read_text() for name in ("ca.key", "ca.crt"))
 
 
 def test_print_shows_no_key_and_writes_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -68,7 +71,7 @@ def test_print_shows_no_key_and_writes_nothing(tmp_path: Path, capsys: pytest.Ca
 
 
 def test_a_second_install_drops_its_own_drop_ins_only(tmp_path: Path) -> None:
-    config, drop_ins = tmp_path / "a.yaml", tmp_path / systemd_units.SYSTEMD / "fog-agent.service.d"
+    config, drop_ins = tmp_path / "a.yaml", tmp_path / systemd_units.UNIT_DIR / "fog-agent.service.d"
     config.write_text("node: a\nenergy: {reader: rapl}\n")
     agent.install(config, tmp_path)
     (drop_ins / "override.conf").write_text("[Service]\nNice=5\n")
@@ -79,7 +82,7 @@ def test_a_second_install_drops_its_own_drop_ins_only(tmp_path: Path) -> None:
 
 
 def test_a_drop_in_that_install_has_not_written_is_not_lost(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    config, drop_ins = tmp_path / "a.yaml", tmp_path / systemd_units.SYSTEMD / "fog-agent.service.d"
+    config, drop_ins = tmp_path / "a.yaml", tmp_path / systemd_units.UNIT_DIR / "fog-agent.service.d"
     config.write_text("node: a\nenergy: {reader: rapl}\n")
     drop_ins.mkdir(parents=True)
     (drop_ins / "rapl.conf").write_text("[Service]\nNice=5\n")
@@ -91,10 +94,10 @@ def test_a_drop_in_that_install_has_not_written_is_not_lost(tmp_path: Path, caps
 
 
 def test_the_unit_of_a_package_is_not_hidden_by_a_copy(tmp_path: Path) -> None:
-    (text,) = agent.UNIT.itself(tmp_path).values()
-    (tmp_path / systemd_units.PACKAGED).mkdir(parents=True)
-    (tmp_path / systemd_units.PACKAGED / agent.UNIT.file).write_text(text)
-    assert agent.UNIT.itself(tmp_path) == {}
+    (text,) = agent.UNIT.plan_unit_file(tmp_path).values()
+    (tmp_path / systemd_units.PACKAGED_UNIT_DIR).mkdir(parents=True)
+    (tmp_path / systemd_units.PACKAGED_UNIT_DIR / agent.UNIT.file_name).write_text(text)
+    assert agent.UNIT.plan_unit_file(tmp_path) == {}
 
 
 @pytest.mark.parametrize(
@@ -110,7 +113,7 @@ def test_only_a_certificate_in_the_services_sight_may_lie_elsewhere(tmp_path: Pa
     config = tmp_path / "a.yaml"
     config.write_text(f"node: a\nbroker: {section}\n")
     if usable:
-        assert [path.name for path in agent.planned(load_config(config), config, tmp_path)] == ["fog-agent.service", "agent.yaml"]
+        assert [path.name for path in agent.plan_files(load_config(config), config, tmp_path)] == ["fog-agent.service", "agent.yaml"]
     else:
         with pytest.raises(ConfigError, match="write the bare name"):
-            agent.planned(load_config(config), config, tmp_path)
+            agent.plan_files(load_config(config), config, tmp_path)

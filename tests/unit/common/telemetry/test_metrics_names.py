@@ -8,17 +8,17 @@ import re
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from fog_common.telemetry.exposition import Exposition, render
+from fog_common.telemetry.exposition import CachedExposition, render
 from fog_common.telemetry.metrics import (
+    ACK_BUCKET_BOUNDS,
     ACK_COUNTERS,
-    ACK_LE,
     METRICS,
     NODE_COUNTERS,
     NODE_GAUGES,
     Samples,
     ack_counter,
     add_histogram,
-    add_node,
+    add_node_samples,
     series_names,
 )
 from support.paths import TESTS
@@ -98,7 +98,7 @@ def test_acknowledgements_fall_into_the_smallest_bucket_that_holds_them():
     assert ack_counter(0.0) == "ack_seconds_le_0.001" == ack_counter(0.001)
     assert ack_counter(0.0011) == "ack_seconds_le_0.0025"
     assert ack_counter(1e9) == "ack_seconds_le_inf"
-    assert len(ACK_COUNTERS) == len(ACK_LE) + 1
+    assert len(ACK_COUNTERS) == len(ACK_BUCKET_BOUNDS) + 1
 
 
 def test_readers_within_a_second_get_the_same_text_and_the_owner_is_asked_once():
@@ -108,7 +108,7 @@ def test_readers_within_a_second_get_the_same_text_and_the_owner_is_asked_once()
         asked.append(now[0])
         return {"fog_nodes": [(("online",), float(len(asked)))]}
 
-    exposition = Exposition(look, clock=lambda: now[0])
+    exposition = CachedExposition(look, clock=lambda: now[0])
     first = exposition.text()
     now[0] = 0.9
     assert exposition.text() == first and asked == [0.0]
@@ -130,7 +130,7 @@ def test_a_failed_look_is_not_kept():
             raise found
         return found
 
-    exposition = Exposition(look)
+    exposition = CachedExposition(look)
     with pytest.raises(KeyError):
         exposition.text()
     assert exposition.text().endswith(b"fog_broker_up 1.0\n")
@@ -140,7 +140,7 @@ def test_a_failed_look_is_not_kept():
 def test_many_series_read_as_if_the_library_had_written_each(monkeypatch: pytest.MonkeyPatch, site: str, value: float):
     samples: Samples = {}
     for node in ("pi-1", "pi-2", "pi-2"):
-        add_node(samples, node, site, dict.fromkeys(NODE_GAUGES, value), dict.fromkeys(NODE_COUNTERS, 7))
+        add_node_samples(samples, node, site, dict.fromkeys(NODE_GAUGES, value), dict.fromkeys(NODE_COUNTERS, 7))
     each = list(text_string_to_metric_families(render(samples).decode()))
-    monkeypatch.setattr("fog_common.telemetry.exposition.MANY_SERIES", 1)
+    monkeypatch.setattr("fog_common.telemetry.exposition.FAST_PATH_THRESHOLD", 1)
     assert list(text_string_to_metric_families(render(samples).decode())) == each

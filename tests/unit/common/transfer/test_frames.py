@@ -16,23 +16,23 @@ from hypothesis import strategies as st
 
 from fog_common.errors import WireError
 from fog_common.transfer import frames
-from fog_common.transfer.assembly import Assembly
-from fog_common.transfer.frames import Ack, BlobPart, BlobState, Chunk, LetterState, Offer, StateProbe
+from fog_common.transfer.assembly import BlobAssembly
+from fog_common.transfer.frames import Ack, BlobState, Chunk, ManifestEntry, MessageState, Offer, StateProbe
 from fog_common.transfer.messages import PublishFrame, TransferLimits
-from fog_common.transfer.number_sets import Ranges, beyond_bytes, bits, mask_of
+from fog_common.transfer.number_sets import RangeSet, encode_bitmap, mask_of, set_bits
 from fog_common.wire import topics
-from support.endpoints import in_flight, outstanding
-from support.few import draws
-from support.letternet import JOB, KIND, Net, Site, content
+from support.endpoints import frames_in_flight, unacked_messages
+from support.faulty_network import JOB, TOPIC_KIND, EndpointHost, FaultyNetwork, content
+from support.few import example_count
 
-ROUTE = topics.Route("d2d", "hall", "bob", "ada", KIND)
+ROUTE = topics.Route("d2d", "hall", "bob", "ada", TOPIC_KIND)
 MODEL = random.Random(1).randbytes(10_000)
 DIGEST = blake3(MODEL).hexdigest()
-PART = BlobPart(DIGEST, len(MODEL), 1, 4000)
+PART = ManifestEntry(DIGEST, len(MODEL), 1, 4000)
 
 
 def offer(**changes: Any) -> Offer:
-    plain = Offer(1, view=0, root_saved=-1, stream="", seq=1, base=1, sender="s", to="t", body=b"", parts=(PART,))
+    plain = Offer(1, view=0, root_safe_label=-1, stream="", seq=1, base=1, sender="s", to="t", body=b"", manifest=(PART,))
     return msgspec.structs.replace(plain, **changes)
 
 
@@ -42,11 +42,11 @@ def chunk(place: int, body: bytes | None = None, **changes: Any) -> bytes:
     return frames.encode_chunk(head, memoryview(body), zlib.crc32(body))
 
 
-def bob() -> Site:
-    return Net().site("bob", limits=TransferLimits(max_letter_bytes=1_000_000, max_blob_bytes=1_000_000))
+def bob() -> EndpointHost:
+    return FaultyNetwork().add_host("bob", limits=TransferLimits(max_body_bytes=1_000_000, max_blob_bytes=1_000_000))
 
 
-def feed(site: Site, *payloads: bytes | bytearray) -> dict[str, int]:
+def feed(site: EndpointHost, *payloads: bytes | bytearray) -> dict[str, int]:
     for payload in payloads:
         site.endpoint.on_frame(0.0, ROUTE, payload)
     return site.endpoint.rejected
@@ -63,11 +63,11 @@ def test_chunks_in_any_order_make_the_blob() -> None:
 @pytest.mark.parametrize("first", [0, (2 << 30) // 262_144 - 1], ids=["the first chunk", "the last chunk"])
 def test_a_blob_that_is_announced_and_not_sent_costs_little_memory(first: int) -> None:
     """2 GiB announced, one chunk sent."""
-    part = BlobPart(DIGEST, 2 << 30, 1, 262_144)
-    site = Net().site("bob", limits=TransferLimits(max_blob_bytes=2 << 30))
+    part = ManifestEntry(DIGEST, 2 << 30, 1, 262_144)
+    site = FaultyNetwork().add_host("bob", limits=TransferLimits(max_blob_bytes=2 << 30))
     tracemalloc.start()
     try:
-        feed(site, frames.encode(offer(parts=(part,))), chunk(first, bytes(262_144), total=part.count))
+        feed(site, frames.encode(offer(parts=(part,))), chunk(first, bytes(262_144), total=part.chunk_count))
         assert tracemalloc.get_traced_memory()[1] < 20 << 20
     finally:
         tracemalloc.stop()
@@ -75,21 +75,21 @@ def test_a_blob_that_is_announced_and_not_sent_costs_little_memory(first: int) -
 
 
 def test_a_blob_grows_with_what_arrives() -> None:
-    part = BlobPart(DIGEST, 64 << 18, 1, 1 << 18)
-    growing = Assembly(part, 0.0)
+    part = ManifestEntry(DIGEST, 64 << 18, 1, 1 << 18)
+    growing = BlobAssembly(part, 0.0)
     for index in (1, 0, 9, *range(2, 9), *range(10, 64)):
         growing.add(index, memoryview(bytes([index]) * (1 << 18)))
-        assert sys.getsizeof(growing.buffer) <= 1.2 * (growing.prefix << 18) + 100
+        assert sys.getsizeof(growing.buffer) <= 1.2 * (growing.contiguous_chunks << 18) + 100
     assert growing.complete
     assert growing.content() == b"".join(bytes([index]) * (1 << 18) for index in range(64))
 
 
 def test_a_short_blob_takes_at_most_three_times_what_has_arrived() -> None:
     whole = b"".join(bytes([index]) * (1 << 18) for index in range(9))[:-5]
-    short = Assembly(BlobPart(DIGEST, len(whole), 1, 1 << 18), 0.0)
+    short = BlobAssembly(ManifestEntry(DIGEST, len(whole), 1, 1 << 18), 0.0)
     for index in (8, 1, 0, *range(2, 8)):
         short.add(index, memoryview(whole)[index << 18 :][: 1 << 18])
-        assert len(short.buffer) + sum(map(len, short.pieces)) <= 3 * (short.prefix << 18)
+        assert len(short.buffer) + sum(map(len, short.unbuffered_chunks)) <= 3 * (short.contiguous_chunks << 18)
     assert short.content() == whole
 
 
@@ -106,7 +106,7 @@ def test_received_blobs_cannot_be_written_to() -> None:
         (b"\x00" * 100, "malformed"),
         (bytes([frames.MESSAGE_MAGIC]), "malformed"),
         (bytes([frames.CHUNK_MAGIC]), "malformed"),
-        (chunk(0)[: frames.CHUNK_HEAD_BYTES], "malformed"),
+        (chunk(0)[: frames.CHUNK_HEADER_BYTES], "malformed"),
         (bytes([frames.CHUNK_MAGIC, 9]) + chunk(0)[2:], "unknown_version"),
         (bytes([frames.MESSAGE_MAGIC, 9]) + bytes(20), "unknown_version"),
         (frames.encode(offer())[:-1], "wrong_crc"),
@@ -114,26 +114,26 @@ def test_received_blobs_cannot_be_written_to() -> None:
         (chunk(0, incarnation=7), "unknown_blob"),
         (frames.encode(offer(body=bytes(1_000_001), parts=())), "too_large"),
         (frames.encode(offer(body=bytes(2_000_000), parts=())), "too_large"),
-        (frames.encode(offer(parts=(BlobPart(DIGEST, 1_000_001, 1, 4000),))), "too_large"),
-        (frames.encode(offer(parts=(BlobPart(DIGEST, 1 << 61, 1, 4000),))), "malformed"),
-        (frames.encode(offer(parts=tuple(BlobPart(f"~{i}", 1, i + 1, 100) for i in range(257)))), "malformed"),
-        (frames.encode(offer(parts=(BlobPart(DIGEST, 1_000_000, 1, 0),))), "malformed"),
-        (frames.encode(offer(parts=(BlobPart(DIGEST, 0, 1, 100),))), "malformed"),
-        (frames.encode(offer(parts=(BlobPart("../../etc", 10, 1, 100),))), "malformed"),
-        (frames.encode(offer(parts=(BlobPart(DIGEST.upper(), 10, 1, 100),))), "malformed"),
+        (frames.encode(offer(parts=(ManifestEntry(DIGEST, 1_000_001, 1, 4000),))), "too_large"),
+        (frames.encode(offer(parts=(ManifestEntry(DIGEST, 1 << 61, 1, 4000),))), "malformed"),
+        (frames.encode(offer(parts=tuple(ManifestEntry(f"~{i}", 1, i + 1, 100) for i in range(257)))), "malformed"),
+        (frames.encode(offer(parts=(ManifestEntry(DIGEST, 1_000_000, 1, 0),))), "malformed"),
+        (frames.encode(offer(parts=(ManifestEntry(DIGEST, 0, 1, 100),))), "malformed"),
+        (frames.encode(offer(parts=(ManifestEntry("../../etc", 10, 1, 100),))), "malformed"),
+        (frames.encode(offer(parts=(ManifestEntry(DIGEST.upper(), 10, 1, 100),))), "malformed"),
         (frames.encode(offer(parts=(PART, PART))), "malformed"),
-        (frames.encode(offer(parts=(BlobPart(DIGEST, 10),))), "malformed"),
-        (frames.encode(offer(parts=(BlobPart(DIGEST, 10),), inline=(memoryview(b"short"),))), "malformed"),
-        (frames.encode(offer(parts=(BlobPart(DIGEST, 5),), inline=(memoryview(b"wrong"),))), "wrong_hash"),
+        (frames.encode(offer(parts=(ManifestEntry(DIGEST, 10),))), "malformed"),
+        (frames.encode(offer(parts=(ManifestEntry(DIGEST, 10),), inline=(memoryview(b"short"),))), "malformed"),
+        (frames.encode(offer(parts=(ManifestEntry(DIGEST, 5),), inline=(memoryview(b"wrong"),))), "wrong_hash"),
         (frames.encode(offer(parts=(), inline=(memoryview(b"more"),))), "malformed"),
-        (frames.encode(offer(parts=(), long=True)), "malformed"),
-        (frames.encode(offer(parts=(PART,), long=True)), "malformed"),
-        (frames.encode(offer(parts=(BlobPart("~bob-1-1", 10, 1, 4000),))), "foreign_name"),
-        (frames.encode(offer(parts=(BlobPart("~ada-2-1-1", 10, 1, 4000),))), "foreign_name"),
+        (frames.encode(offer(parts=(), has_overflow=True)), "malformed"),
+        (frames.encode(offer(parts=(PART,), has_overflow=True)), "malformed"),
+        (frames.encode(offer(parts=(ManifestEntry("~bob-1-1", 10, 1, 4000),))), "foreign_name"),
+        (frames.encode(offer(parts=(ManifestEntry("~ada-2-1-1", 10, 1, 4000),))), "foreign_name"),
         (frames.encode(offer(base=2)), "malformed"),
         (frames.encode(offer(seq=-1)), "malformed"),
         (frames.encode(offer(stream="x" * 200)), "malformed"),
-        (frames.encode(offer(parts=(BlobPart(DIGEST, 10, 1, 100),))), "malformed"),
+        (frames.encode(offer(parts=(ManifestEntry(DIGEST, 10, 1, 100),))), "malformed"),
         (frames.encode(Ack(1, 9, 1, 0, 10)), "dead_incarnation"),
         (frames.encode(StateProbe(1, -1, 1, (), (), ())), "malformed"),
     ],
@@ -148,11 +148,11 @@ def test_what_is_not_right_is_counted_by_its_reason(payload: bytes, reason: str)
 def test_unknown_tags_and_fields() -> None:
     site = bob()
     body = msgspec.msgpack.encode(["gossip", 1, 2])
-    head = frames._MESSAGE_HEAD.pack(frames.MESSAGE_MAGIC, frames.VERSION, 0, zlib.crc32(body))
+    head = frames._MESSAGE_HEADER.pack(frames.MESSAGE_MAGIC, frames.VERSION, 0, zlib.crc32(body))
     assert feed(site, head + body) == {"unknown_tag": 1}
     longer = [*msgspec.msgpack.decode(frames.encode(offer(parts=(), body=b"new"))[8:]), "a field of a later version"]
     body = msgspec.msgpack.encode(longer)
-    head = frames._MESSAGE_HEAD.pack(frames.MESSAGE_MAGIC, frames.VERSION, 0, zlib.crc32(body))
+    head = frames._MESSAGE_HEADER.pack(frames.MESSAGE_MAGIC, frames.VERSION, 0, zlib.crc32(body))
     assert feed(site, head + body) == {"unknown_tag": 1}
     assert len(site.endpoint.take()) == 1  # the letter arrived
 
@@ -180,22 +180,22 @@ def test_chunks_that_do_not_fit_change_nothing(payload: bytes, reason: str) -> N
 
 def test_a_promise_of_much_allocates_nothing() -> None:
     site = bob()
-    feed(site, *(frames.encode(offer(seq=i, base=0, parts=(BlobPart(f"~ada-1-{i}", 1_000_000, i, 4000),))) for i in range(1, 300)))
+    feed(site, *(frames.encode(offer(seq=i, base=0, parts=(ManifestEntry(f"~ada-1-{i}", 1_000_000, i, 4000),))) for i in range(1, 300)))
     assert site.endpoint.rejected == {"full": 299 - 256}
     (source,) = site.endpoint._receiver._sources.values()
     assert not any(assembly.buffer for assembly in source.assemblies.values())
 
 
 def test_bytes_that_do_not_match_their_name_are_asked_for_again_and_then_refused() -> None:
-    net = Net()
-    ada, other = net.site("ada"), net.site("bob")
+    net = FaultyNetwork()
+    ada, other = net.add_host("ada"), net.add_host("bob")
     ada.blobs.put("0" * 64, MODEL * 20)
     ada.endpoint.send(0.0, other.address, content("s", "t", b"", frames_meta("0" * 64, len(MODEL) * 20)), "k")
     net.run()
     assert other.endpoint.rejected == {"wrong_hash": 3}
     assert ada.refused == [("k", "bob", "wrong_hash")]
     assert other.arrived == []
-    assert outstanding(ada.endpoint) == []
+    assert unacked_messages(ada.endpoint) == []
 
 
 def frames_meta(digest: str, size: int) -> Any:
@@ -205,11 +205,11 @@ def frames_meta(digest: str, size: int) -> Any:
 
 
 def test_acks_of_chunks_that_do_not_exist_are_refused() -> None:
-    net = Net()
-    ada, other = net.site("ada"), net.site("bob")
+    net = FaultyNetwork()
+    ada, other = net.add_host("ada"), net.add_host("bob")
     ada.endpoint.send(0.0, other.address, content("s", "t", b"", ada.add(MODEL * 30)), "k")
     ada.endpoint.take()
-    route = topics.Route("d2d", "hall", "ada", "bob", KIND)
+    route = topics.Route("d2d", "hall", "ada", "bob", TOPIC_KIND)
     for state in (
         BlobState(1, frames.KNOWN, 3),
         BlobState(1, frames.KNOWN, 0, b"\xff"),
@@ -218,7 +218,7 @@ def test_acks_of_chunks_that_do_not_exist_are_refused() -> None:
     ):
         ada.endpoint.on_frame(0.0, route, frames.encode(Ack(1, 1, 1, 0, 10, blobs=(state,))))
     assert ada.endpoint.rejected == {"malformed": 4}
-    assert outstanding(ada.endpoint) == [("k", "bob", 300_000)]
+    assert unacked_messages(ada.endpoint) == [("k", "bob", 300_000)]
 
 
 messages = st.one_of(
@@ -234,7 +234,9 @@ messages = st.one_of(
         st.just("t"),
         st.binary(max_size=5),
         st.lists(
-            st.builds(BlobPart, st.sampled_from([DIGEST, "~ada-1-1", "~~2", "bad"]), st.integers(0, 9999), st.integers(0, 3), st.integers(0, 5000)),
+            st.builds(
+                ManifestEntry, st.sampled_from([DIGEST, "~ada-1-1", "~~2", "bad"]), st.integers(0, 9999), st.integers(0, 3), st.integers(0, 5000)
+            ),
             max_size=3,
         ).map(tuple),
         st.lists(st.binary(max_size=3).map(memoryview), max_size=2).map(tuple),
@@ -261,7 +263,7 @@ messages = st.one_of(
         st.integers(0, 40),
         st.lists(
             st.builds(
-                LetterState,
+                MessageState,
                 st.sampled_from(["", "hall/t"]),
                 st.integers(0, 5),
                 st.integers(0, 6),
@@ -284,17 +286,17 @@ chunks = st.builds(
 
 
 @pytest.mark.thorough
-@settings(max_examples=draws(300))
+@settings(max_examples=example_count(300))
 @given(st.lists(st.one_of(messages.map(lambda message: bytes(frames.encode(message))), chunks, st.binary(max_size=60)), max_size=20), st.data())
 @example([b""], None)
 def test_nothing_that_a_peer_sends_raises(payloads: list[bytes], data: Any) -> None:
     """Well-formed nonsense, in both directions, with a sender that has letters and casts on the way."""
-    net = Net()
-    site, peer = net.site("bob", roles=["t"], limits=TransferLimits(chunk_bytes=1024, inline_bytes=10)), net.site("ada", roles=["t"])
+    net = FaultyNetwork()
+    site, peer = net.add_host("bob", roles=["t"], limits=TransferLimits(chunk_bytes=1024, inline_bytes=10)), net.add_host("ada", roles=["t"])
     site.endpoint.send(0.0, peer.address, content("s", "t", b"", site.add(MODEL)), "k1")
-    site.endpoint.cast(0.0, "hall", "t", [peer.address], content("s", "t", b"", site.add(MODEL[1:]), site.add(MODEL)), "k2")
+    site.endpoint.broadcast(0.0, "hall", "t", [peer.address], content("s", "t", b"", site.add(MODEL[1:]), site.add(MODEL)), "k2")
     site.endpoint.take()
-    routes = [ROUTE, topics.Route("cast", "hall", f"{JOB}~t", "ada", KIND)]
+    routes = [ROUTE, topics.Route("cast", "hall", f"{JOB}~t", "ada", TOPIC_KIND)]
     now = 0.0
     for number, payload in enumerate(payloads):
         if data is not None and payload and data.draw(st.booleans()) and data.draw(st.booleans()):
@@ -305,7 +307,7 @@ def test_nothing_that_a_peer_sends_raises(payloads: list[bytes], data: Any) -> N
         site.endpoint.on_timer(now)
         for output in site.endpoint.take():
             assert not isinstance(output, PublishFrame) or len(output.payload) <= 1024 + 64
-    assert in_flight(site.endpoint, "ada") >= 0
+    assert frames_in_flight(site.endpoint, "ada") >= 0
 
 
 # -- the small parts -----------------------------------------------------------------------
@@ -313,7 +315,7 @@ def test_nothing_that_a_peer_sends_raises(payloads: list[bytes], data: Any) -> N
 
 @given(st.lists(st.integers(0, 30), max_size=60), st.integers(0, 32))
 def test_ranges_are_a_set(numbers: list[int], base: int) -> None:
-    ranges, plain = Ranges(), set()
+    ranges, plain = RangeSet(), set()
     for number in numbers:
         ranges.add(number)
         plain.add(number)
@@ -326,8 +328,8 @@ def test_ranges_are_a_set(numbers: list[int], base: int) -> None:
 @given(st.integers(0, 50), st.sets(st.integers(0, 100)), st.integers(0, 15))
 def test_bitmaps_go_through(first: int, beyond: set[int], room: int) -> None:
     indexes = {first + index for index in beyond}
-    bitmap, whole = beyond_bytes(first, indexes, room)
-    assert set(bits(mask_of(first, bitmap))) == set(range(first)) | {index for index in indexes if index < first + 8 * room}
+    bitmap, whole = encode_bitmap(first, indexes, room)
+    assert set(set_bits(mask_of(first, bitmap))) == set(range(first)) | {index for index in indexes if index < first + 8 * room}
     assert len(bitmap) <= room and whole == all(index < first + 8 * room for index in indexes)
 
 
@@ -335,7 +337,7 @@ def test_a_frame_is_what_was_encoded() -> None:
     for message in (
         offer(),
         StateProbe(1, 0, 1, (("", 1),), (("", 2),), (3,)),
-        Ack(1, 1, 2, 3, 4, (LetterState("", 1, 2),), (BlobState(1, 1, 2, b"3"),)),
+        Ack(1, 1, 2, 3, 4, (MessageState("", 1, 2),), (BlobState(1, 1, 2, b"3"),)),
     ):
         assert frames.decode(bytes(frames.encode(message)), 10_000) == message
     with pytest.raises(WireError, match="limit 10 B"):

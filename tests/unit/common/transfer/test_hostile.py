@@ -15,31 +15,31 @@ from hypothesis import strategies as st
 
 from fog_common.transfer import frames
 from fog_common.transfer.endpoint import Endpoint
-from fog_common.transfer.frames import BlobPart, Chunk, Offer, StateProbe
-from fog_common.transfer.incoming import REMEMBERED
+from fog_common.transfer.frames import Chunk, ManifestEntry, Offer, StateProbe
+from fog_common.transfer.incoming import MAX_REMEMBERED_MESSAGES
 from fog_common.transfer.messages import Address, PublishFrame, TransferLimits
 from fog_common.wire import topics
-from support.endpoints import SMALL, noise, outstanding
-from support.few import draws
-from support.letternet import KIND, Net, Site, content
+from support.endpoints import SMALL_LIMITS, random_bytes, unacked_messages
+from support.faulty_network import TOPIC_KIND, EndpointHost, FaultyNetwork, content
+from support.few import example_count
 
-PLACES = {node: Address(node, "hall", "edge", KIND) for node in ("ada", "bob", "eve")}
+PLACES = {node: Address(node, "hall", "edge", TOPIC_KIND) for node in ("ada", "bob", "eve")}
 
 
 def route(sender: str) -> topics.Route:
-    return topics.Route("d2d", "hall", "bob", sender, KIND)
+    return topics.Route("d2d", "hall", "bob", sender, TOPIC_KIND)
 
 
-def feed(site: Site, *payloads: bytes | bytearray, sender: str = "eve") -> None:
+def feed(site: EndpointHost, *payloads: bytes | bytearray, sender: str = "eve") -> None:
     for payload in payloads:
         site.endpoint.on_frame(site_now(site), route(sender), payload)
 
 
-def site_now(site: Site) -> float:
+def site_now(site: EndpointHost) -> float:
     return site.endpoint._now
 
 
-def offer(number: int, *parts: BlobPart, view: int = 0, stream: str = "", inline: tuple[memoryview, ...] = ()) -> bytearray:
+def offer(number: int, *parts: ManifestEntry, view: int = 0, stream: str = "", inline: tuple[memoryview, ...] = ()) -> bytearray:
     return frames.encode(Offer(1, view, -1, stream, number, 0, "s", "t", b"", parts, inline))
 
 
@@ -47,9 +47,9 @@ def chunk(number: int, place: int, total: int, body: bytes) -> bytes:
     return frames.encode_chunk(Chunk(2, 1, number, place, total), memoryview(body), zlib.crc32(body))
 
 
-def honest_letter_comes_through(net: Net, site: Site) -> None:
-    ada, before = net.sites["ada"], len(site.arrived)
-    ada.endpoint.send(net.now, site.address, content("s", "t", b"", ada.add(noise(100_000, before))), "honest")
+def honest_letter_comes_through(net: FaultyNetwork, site: EndpointHost) -> None:
+    ada, before = net.hosts["ada"], len(site.arrived)
+    ada.endpoint.send(net.now, site.address, content("s", "t", b"", ada.add(random_bytes(100_000, before))), "honest")
     net.run(net.now + 60)
     assert len(site.arrived) == before + 1
 
@@ -57,13 +57,13 @@ def honest_letter_comes_through(net: Net, site: Site) -> None:
 def test_memory_is_in_proportion_to_what_came():
     """Many large blobs are announced; of some one piece is sent, the first or the last."""
     for place in (0, 59):
-        site = Net().site("bob")
+        site = FaultyNetwork().add_host("bob")
         tracemalloc.start()
         try:
             sent = 0
             for number in range(1, 257):
-                part = BlobPart(blake3(bytes([place, number % 256])).hexdigest(), 60 << 20, number, 1 << 20)
-                payloads = [offer(number, part), chunk(number, place, part.count, bytes(1 << 20))] if number < 4 else [offer(number, part)]
+                part = ManifestEntry(blake3(bytes([place, number % 256])).hexdigest(), 60 << 20, number, 1 << 20)
+                payloads = [offer(number, part), chunk(number, place, part.chunk_count, bytes(1 << 20))] if number < 4 else [offer(number, part)]
                 sent += sum(map(len, payloads))
                 feed(site, *payloads)
                 site.endpoint.take()
@@ -74,8 +74,8 @@ def test_memory_is_in_proportion_to_what_came():
 
 
 def test_a_complete_blob_lets_only_one_more_take_its_memory_in_advance():
-    site, piece = Net().site("bob"), bytes(1 << 18)
-    parts = [BlobPart(f"~eve-1-{number}", 16 << 18, number, 1 << 18) for number in range(1, 6)]
+    site, piece = FaultyNetwork().add_host("bob"), bytes(1 << 18)
+    parts = [ManifestEntry(f"~eve-1-{number}", 16 << 18, number, 1 << 18) for number in range(1, 6)]
     feed(site, offer(1, parts[0]), *(chunk(1, place, 16, piece) for place in range(16)))
     tracemalloc.start()
     try:
@@ -88,13 +88,13 @@ def test_a_complete_blob_lets_only_one_more_take_its_memory_in_advance():
 
 def test_short_frames_cost_little():
     """5.6 kB in 64 letters, each with a chunk of 1 kB or less."""
-    site = Net().site("bob")
+    site = FaultyNetwork().add_host("bob")
     tracemalloc.start()
     try:
         for number in range(1, 65):
-            size = 2 * frames.LEAST_SLICE - 990
-            part = BlobPart(blake3(bytes([number])).hexdigest(), size, number, frames.LEAST_SLICE)
-            feed(site, offer(number, part), chunk(number, 1, 2, bytes(size - frames.LEAST_SLICE)))
+            size = 2 * frames.MIN_CHUNK_CONTENT_BYTES - 990
+            part = ManifestEntry(blake3(bytes([number])).hexdigest(), size, number, frames.MIN_CHUNK_CONTENT_BYTES)
+            feed(site, offer(number, part), chunk(number, 1, 2, bytes(size - frames.MIN_CHUNK_CONTENT_BYTES)))
             site.endpoint.take()
         assert tracemalloc.get_traced_memory()[1] < 1 << 20
     finally:
@@ -103,14 +103,14 @@ def test_short_frames_cost_little():
 
 
 def test_a_small_blob_does_not_keep_its_frame():
-    net = Net()
-    site = net.site("bob")
+    net = FaultyNetwork()
+    site = net.add_host("bob")
     site.endpoint.take()
     tracemalloc.start()
     try:
         for number in range(1, 30):
             small, large = b"%d" % number, bytes(200_000)
-            parts = (BlobPart(blake3(small).hexdigest(), len(small)), BlobPart(f"~eve-1-{number}", len(large)))
+            parts = (ManifestEntry(blake3(small).hexdigest(), len(small)), ManifestEntry(f"~eve-1-{number}", len(large)))
             feed(site, offer(number, *parts, inline=(memoryview(small), memoryview(large))))
             net.pump(site)
             del site.blobs[f"~eve-1-{number}"]
@@ -121,32 +121,32 @@ def test_a_small_blob_does_not_keep_its_frame():
 
 
 def test_a_peer_has_room_for_so_many_bytes_and_the_others_have_theirs():
-    net = Net()
-    site = net.site("bob", limits=TransferLimits(peer_bytes=1_000_000))
-    net.site("ada")
-    feed(site, *(offer(number, BlobPart(f"~eve-1-{number}", 300_000, number, 4000)) for number in range(1, 9)))
+    net = FaultyNetwork()
+    site = net.add_host("bob", limits=TransferLimits(peer_bytes=1_000_000))
+    net.add_host("ada")
+    feed(site, *(offer(number, ManifestEntry(f"~eve-1-{number}", 300_000, number, 4000)) for number in range(1, 9)))
     assert site.endpoint.rejected == {"full": 5}
-    feed(site, offer(9, BlobPart("~eve-1-9", 1_000_001, 9, 4000)))
+    feed(site, offer(9, ManifestEntry("~eve-1-9", 1_000_001, 9, 4000)))
     assert site.endpoint.rejected == {"full": 5, "too_large": 1}
     honest_letter_comes_through(net, site)
 
 
 def test_refusals_take_no_memory_without_end():
-    net = Net()
-    site = net.site("bob")
-    net.site("ada")
-    large = BlobPart("0" * 64, site.endpoint.limits.max_blob_bytes, 1, 1 << 20)
+    net = FaultyNetwork()
+    site = net.add_host("bob")
+    net.add_host("ada")
+    large = ManifestEntry("0" * 64, site.endpoint.limits.max_blob_bytes, 1, 1 << 20)
     parts = tuple(msgspec.structs.replace(large, digest=f"{number:064x}", number=number + 1) for number in range(9))
-    feed(site, *(offer(number, *parts) for number in range(REMEMBERED + 100)))
-    assert sum(map(len, site.endpoint._receiver._sources["eve"].streams.values())) == REMEMBERED
+    feed(site, *(offer(number, *parts) for number in range(MAX_REMEMBERED_MESSAGES + 100)))
+    assert sum(map(len, site.endpoint._receiver._sources["eve"].streams.values())) == MAX_REMEMBERED_MESSAGES
     honest_letter_comes_through(net, site)
 
 
 def test_letters_that_were_busy_come_when_there_is_room():
-    net = Net()
-    ada, site = net.site("ada", limits=SMALL), net.site("bob", limits=TransferLimits(peer_bytes=250_000))
+    net = FaultyNetwork()
+    ada, site = net.add_host("ada", limits=SMALL_LIMITS), net.add_host("bob", limits=TransferLimits(peer_bytes=250_000))
     for number in range(6):
-        ada.endpoint.send(0.0, site.address, content("s", "t", b"", ada.add(noise(100_000, number))), number)
+        ada.endpoint.send(0.0, site.address, content("s", "t", b"", ada.add(random_bytes(100_000, number))), number)
     net.run()
     assert len(site.arrived) == 6 and site.endpoint.rejected["full"] > 0
 
@@ -154,9 +154,9 @@ def test_letters_that_were_busy_come_when_there_is_room():
 @pytest.mark.parametrize("chunk_bytes", [1024, 262_144])
 def test_no_answer_is_longer_than_a_frame(chunk_bytes: int):
     """Every question, and every blob with gaps; the broker would refuse a longer answer."""
-    site = Net().site("bob", limits=TransferLimits(chunk_bytes=chunk_bytes, inline_bytes=10))
+    site = FaultyNetwork().add_host("bob", limits=TransferLimits(chunk_bytes=chunk_bytes, inline_bytes=10))
     for number in range(1, 200):
-        feed(site, offer(number, BlobPart(f"~eve-1-{number}", 900_000_000, number, 1000), stream="x" * 150))
+        feed(site, offer(number, ManifestEntry(f"~eve-1-{number}", 900_000_000, number, 1000), stream="x" * 150))
         feed(site, chunk(number, 899_999, 900_000, bytes(1000)), chunk(number, 5000, 900_000, bytes(1000)))
     streams = [f"{number:0>150}" for number in range(900)]
     feed(site, frames.encode(StateProbe(1, 0, 1, (), tuple((stream, 1) for stream in streams), tuple(range(1, 1000)))))
@@ -164,18 +164,21 @@ def test_no_answer_is_longer_than_a_frame(chunk_bytes: int):
     assert max(map(len, answers)) <= chunk_bytes
     acks = [frames.decode(answer, chunk_bytes) for answer in answers]
     assert all(isinstance(ack, frames.Ack) for ack in acks)
-    said = [(state.stream, state.status) for ack in acks if isinstance(ack, frames.Ack) for state in ack.letters]
+    said = [(state.stream, state.status) for ack in acks if isinstance(ack, frames.Ack) for state in ack.messages]
     assert {stream for stream, status in said if status == frames.UNKNOWN} == set(streams)
-    assert sum(len(state.beyond) for ack in acks if isinstance(ack, frames.Ack) for state in ack.blobs) <= 4096
+    assert sum(len(state.bitmap) for ack in acks if isinstance(ack, frames.Ack) for state in ack.blobs) <= 4096
 
 
 @pytest.mark.thorough
 def test_an_answer_in_pieces_repeats_no_chunk():
     """Many blobs on their way to a receiver that may only send short frames."""
-    net = Net(delay_s=0.5)
-    ada, site = net.site("ada", limits=TransferLimits(chunk_bytes=4096, inline_bytes=10)), net.site("bob", limits=TransferLimits(chunk_bytes=1024))
+    net = FaultyNetwork(delay_s=0.5)
+    ada, site = (
+        net.add_host("ada", limits=TransferLimits(chunk_bytes=4096, inline_bytes=10)),
+        net.add_host("bob", limits=TransferLimits(chunk_bytes=1024)),
+    )
     for number in range(300):
-        ada.endpoint.send(0.0, site.address, content("s", "t", b"", ada.add(noise(9000, number))), number)
+        ada.endpoint.send(0.0, site.address, content("s", "t", b"", ada.add(random_bytes(9000, number))), number)
     net.run()
     assert len(site.arrived) == 300
     assert "repaired_chunks" not in ada.endpoint.counters and "duplicate_chunks" not in site.endpoint.counters
@@ -184,9 +187,9 @@ def test_an_answer_in_pieces_repeats_no_chunk():
 @pytest.mark.thorough
 def test_one_nodes_letters_lock_nobody_out():
     """More streams, letters and gaps than one peer may have."""
-    net = Net()
-    site = net.site("bob")
-    net.site("ada")
+    net = FaultyNetwork()
+    site = net.add_host("bob")
+    net.add_host("ada")
     for number in range(1, 20_000):
         site.endpoint.on_frame(0.0, route("eve"), offer(2 * number, stream=f"{number % 50}"))
         net.pump(site)
@@ -196,9 +199,9 @@ def test_one_nodes_letters_lock_nobody_out():
 
 
 def test_a_fault_of_ours_costs_the_sender_alone(monkeypatch: pytest.MonkeyPatch):
-    net = Net()
-    site = net.site("bob")
-    net.site("ada")
+    net = FaultyNetwork()
+    site = net.add_host("bob")
+    net.add_host("ada")
 
     def broken(*_: object) -> None:
         raise RuntimeError("a bug")
@@ -206,16 +209,16 @@ def test_a_fault_of_ours_costs_the_sender_alone(monkeypatch: pytest.MonkeyPatch)
     with monkeypatch.context() as patch:
         patch.setattr(site.endpoint._receiver, "on_probe", broken)
         assert site.endpoint.on_frame(0.0, route("eve"), frames.encode(StateProbe(1, 0, 1, (), (), ()))) == "internal"
-    assert (site.endpoint.rejected, site.endpoint.blamed) == ({"internal": 1}, {"eve": 1})
+    assert (site.endpoint.rejected, site.endpoint.rejected_by_node) == ({"internal": 1}, {"eve": 1})
     honest_letter_comes_through(net, site)
 
 
 def test_a_node_cannot_stand_for_anothers_bytes():
     """A blob that is sent once has no hash: its name is its sender's."""
-    net = Net()
-    site = net.site("bob")
-    ada = net.site("ada")
-    feed(site, offer(1, BlobPart("~ada-1-1", 5), inline=(memoryview(b"wrong"),)))
+    net = FaultyNetwork()
+    site = net.add_host("bob")
+    ada = net.add_host("ada")
+    feed(site, offer(1, ManifestEntry("~ada-1-1", 5), inline=(memoryview(b"wrong"),)))
     assert site.endpoint.rejected == {"foreign_name": 1}
     ada.endpoint.send(0.0, site.address, content("s", "t", b"", ada.add(b"right", "~ada-1-1")), "k")
     net.run()
@@ -226,52 +229,52 @@ def test_a_node_cannot_stand_for_anothers_bytes():
 
 
 def test_a_stranger_gets_no_answer_and_has_no_effect():
-    net = Net()
-    site = net.site("bob")
+    net = FaultyNetwork()
+    site = net.add_host("bob")
     site.endpoint.address_of = {"ada": PLACES["ada"]}.get
-    blob = BlobPart(blake3(b"x").hexdigest(), 1)
+    blob = ManifestEntry(blake3(b"x").hexdigest(), 1)
     feed(site, offer(1, blob, inline=(memoryview(b"x"),)), chunk(1, 0, 1, b"x"), frames.encode(StateProbe(9, 0, 1, (), (("", 1),), ())))
     feed(site, offer(1, blob, view=1 << 53, inline=(memoryview(b"x"),)))
     assert site.endpoint.take() == [] and not site.blobs and site.endpoint.next_timer() is None
-    assert (site.endpoint.rejected, site.endpoint.blamed) == ({"stranger": 3}, {"eve": 3})
+    assert (site.endpoint.rejected, site.endpoint.rejected_by_node) == ({"stranger": 3}, {"eve": 3})
 
 
 def test_strangers_fill_their_own_room_only():
     """The one with the most bytes loses first; what ada has said stays."""
-    limits = TransferLimits(guest_bytes=400_000)
-    site = Site(PLACES["bob"], limits, address_of={}.get)
+    limits = TransferLimits(unknown_sender_bytes=400_000)
+    site = EndpointHost(PLACES["bob"], limits, address_of={}.get)
     site.endpoint.on_frame(0.0, route("ada"), offer(1, view=1))
     for number in range(200):
         for sender in range(20):
             site.endpoint.on_frame(0.0, route(f"eve-{sender}"), offer(number, view=1 << 53, inline=(), stream="x" * 100))
-    assert site.endpoint._guests.bytes <= 400_000
+    assert site.endpoint._unknown_senders.size_bytes <= 400_000
     site.endpoint.address_of = PLACES.get
-    site.endpoint.stamp(1.0, 1, -1)
-    site.endpoint.renewed(1.0)
+    site.endpoint.set_header(1.0, 1, -1)
+    site.endpoint.on_table_changed(1.0)
     assert any(not isinstance(output, PublishFrame) for output in site.endpoint.take())
 
 
-@settings(max_examples=draws(60))
+@settings(max_examples=example_count(60))
 @given(st.integers(0, 1 << 32), st.integers(0, 3), st.sampled_from([0, 3000, 60_000, 400_000]))
 @example(1214972, 2, 400_000)
 def test_tables_reach_members_in_any_order(seed: int, views: int, size: int):
     """Each view names other nodes. No letter is lost, and none waits for a question: all have come a moment after the last table."""
-    dice = random.Random(seed)
-    net = Net(delay_s=0.001)
+    rng = random.Random(seed)
+    net = FaultyNetwork(delay_s=0.001)
     names = ["ada", "bob", "cyd"]
     tables: dict[str, set[str]] = {name: set() for name in names}
-    sites = {name: net.site(name, limits=SMALL) for name in names}
+    sites = {name: net.add_host(name, limits=SMALL_LIMITS) for name in names}
     for name, site in sites.items():
         site.endpoint.address_of = lambda node, name=name: sites[node].address if node in tables[name] else None  # type: ignore[misc]
 
     def table(name: str, view: int, members: set[str]) -> None:
         tables[name] = members
-        sites[name].endpoint.stamp(net.now, view, -1)
-        sites[name].endpoint.renewed(net.now)
+        sites[name].endpoint.set_header(net.now, view, -1)
+        sites[name].endpoint.on_table_changed(net.now)
         if view == views + 1:
             for other in names:
                 if other != name:
-                    blob = sites[name].add(noise(size, hash((name, other)) % 1000)) if size else None
+                    blob = sites[name].add(random_bytes(size, hash((name, other)) % 1000)) if size else None
                     to = sites[other].address
                     sites[name].endpoint.send(net.now, to, content(name, other, b"x", *([blob] if blob else [])), (name, other))
         net.pump(sites[name])
@@ -280,69 +283,69 @@ def test_tables_reach_members_in_any_order(seed: int, views: int, size: int):
     for name in names:
         at = 0.0
         for view in range(1, views + 2):
-            at += dice.random() * 0.5
-            members = set(names) if view == views + 1 else set(dice.sample(names, dice.randint(0, 3)))
-            net.at(at, lambda name=name, view=view, members=members: table(name, view, members))  # type: ignore[misc]
+            at += rng.random() * 0.5
+            members = set(names) if view == views + 1 else set(rng.sample(names, rng.randint(0, 3)))
+            net.call_at(at, lambda name=name, view=view, members=members: table(name, view, members))  # type: ignore[misc]
         last = max(last, at)
     net.run(last + 1.5)
-    assert {letter.content.sender + letter.content.to for site in sites.values() for letter in site.arrived} == {
+    assert {message.content.sender + message.content.to for site in sites.values() for message in site.arrived} == {
         a + b for a in names for b in names if a != b
     }
-    assert all(len(site.arrived) == 2 and not outstanding(site.endpoint) for site in sites.values())
+    assert all(len(site.arrived) == 2 and not unacked_messages(site.endpoint) for site in sites.values())
 
 
 # -- mutated frames ------------------------------------------------------------------------
 
 
 @pytest.mark.thorough
-@settings(max_examples=draws(150))
+@settings(max_examples=example_count(150))
 @given(st.integers(0, 1 << 32))
 def test_mutated_frames_of_a_member_and_a_stranger_disturb_nobody(seed: int):
     """Frames of a real sender, with fields changed and a right crc, while an honest node sends."""
-    dice = random.Random(seed)
-    net = Net()
-    ada, site, eve = net.site("ada", limits=SMALL), net.site("bob", limits=SMALL), net.site("eve", limits=SMALL)
+    rng = random.Random(seed)
+    net = FaultyNetwork()
+    ada, site, eve = net.add_host("ada", limits=SMALL_LIMITS), net.add_host("bob", limits=SMALL_LIMITS), net.add_host("eve", limits=SMALL_LIMITS)
     site.endpoint.address_of = {name: PLACES[name] for name in ("ada", "eve")}.get
     for number in range(5):
-        ada.endpoint.send(0.0, site.address, content("s", "t", noise(100), ada.add(noise(20_000, number))), number)
-        eve.endpoint.send(0.0, site.address, content("s", "t", noise(100), eve.add(noise(20_000, 10 + number))), number)
-        site.endpoint.send(0.0, eve.address, content("s", "t", noise(100), site.add(noise(20_000, 20 + number))), number)
+        ada.endpoint.send(0.0, site.address, content("s", "t", random_bytes(100), ada.add(random_bytes(20_000, number))), number)
+        eve.endpoint.send(0.0, site.address, content("s", "t", random_bytes(100), eve.add(random_bytes(20_000, 10 + number))), number)
+        site.endpoint.send(0.0, eve.address, content("s", "t", random_bytes(100), site.add(random_bytes(20_000, 20 + number))), number)
     seen: list[bytes] = []
     inner = site.endpoint.on_frame
 
     def attacked(now: float, way: topics.Route, payload: frames.Payload) -> str:
         if way.sender == "eve":
             seen.append(bytes(payload))
-        why = inner(now, way, payload)
+        reason = inner(now, way, payload)
         for _ in range(2 if seen else 0):
-            inner(now, route(dice.choice(["eve", "mallory"])), mutated(dice, dice.choice(seen)))
-        return why
+            inner(now, route(rng.choice(["eve", "mallory"])), mutated(rng, rng.choice(seen)))
+        return reason
 
     site.endpoint.on_frame = attacked  # type: ignore[method-assign]
     net.run(600.0)
     assert "internal" not in site.endpoint.rejected
     assert sorted(key for key, _ in ada.acked) == [0, 1, 2, 3, 4]
-    honest = {bytes(site.blobs[blob.digest]) for letter in site.arrived if letter.node == "ada" for blob in letter.content.blobs}
-    assert honest == {noise(20_000, number) for number in range(5)}
-    assert all(len(output.payload) <= SMALL.chunk_bytes for output in site.endpoint.take() if isinstance(output, PublishFrame))
+    honest = {bytes(site.blobs[blob.digest]) for message in site.arrived if message.node == "ada" for blob in message.content.blobs}
+    assert honest == {random_bytes(20_000, number) for number in range(5)}
+    assert all(len(output.payload) <= SMALL_LIMITS.chunk_bytes for output in site.endpoint.take() if isinstance(output, PublishFrame))
 
 
 VALUES = [0, 1, 2, 255, 1 << 16, (1 << 32) - 1, 1 << 53, (1 << 64) - 1, -1, float("nan"), float("inf"), "", "x" * 300, b"", None, [], [[]]]
 
 
-def mutated(dice: random.Random, payload: bytes) -> bytes:
+def mutated(rng: random.Random, payload: bytes) -> bytes:
     if payload[0] == frames.CHUNK_MAGIC:
         head = list(frames.decode_chunk(payload))
-        head[dice.randrange(len(head))] = dice.choice([0, 1, 2, 65_535])
-        return chunk_of(Chunk(*head), payload[frames.CHUNK_HEAD_BYTES :][: dice.choice([None, 5])])
+        head[rng.randrange(len(head))] = rng.choice([0, 1, 2, 65_535])
+        return chunk_of(Chunk(*head), payload[frames.CHUNK_HEADER_BYTES :][: rng.choice([None, 5])])
     fields = msgspec.msgpack.decode(payload[8:])
-    for _ in range(dice.randint(1, 3)):
+    for _ in range(rng.randint(1, 3)):
         at: list[object] = fields
-        while (inner := [item for item in at if isinstance(item, list) and item]) and dice.random() < 0.7:
-            at = dice.choice(inner)
-        at[dice.randrange(len(at))] = copy.deepcopy(dice.choice(VALUES))
+        while (inner := [item for item in at if isinstance(item, list) and item]) and rng.random() < 0.7:
+            at = rng.choice(inner)
+        at[rng.randrange(len(at))] = copy.deepcopy(rng.choice(VALUES))
     body = msgspec.msgpack.encode(fields)
-    return frames._MESSAGE_HEAD.pack(frames.MESSAGE_MAGIC, frames.VERSION, 0, zlib.crc32(body)) + body
+    return frames._MESSAGE_HEADER.pack(frames.MESSAGE_MAGIC, frames.VERSION, 0, zlib.crc32(body)) + body
 
 
 def chunk_of(head: Chunk, body: bytes) -> bytes:
@@ -350,8 +353,8 @@ def chunk_of(head: Chunk, body: bytes) -> bytes:
 
 
 def test_an_endpoint_that_knows_nobody_still_hears_answers():
-    net = Net()
-    ada, site = net.site("ada"), net.site("bob")
+    net = FaultyNetwork()
+    ada, site = net.add_host("ada"), net.add_host("bob")
     ada.endpoint = Endpoint(ada.address, "main", "digits", 1, ada.blobs)
     ada.endpoint.send(0.0, site.address, content("s", "t", b"x"), "k")
     net.run()

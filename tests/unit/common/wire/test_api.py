@@ -8,11 +8,13 @@ import msgspec
 import pytest
 
 from fog_common.files.store import stored_file
-from fog_common.wire.api.json_form import shown
+from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.requests import (
-    QUESTIONS,
+    API_REQUESTS,
     AddDevices,
+    ApiRequest,
     CancelJob,
+    ControlRollout,
     DrainNode,
     FetchResult,
     ListDevices,
@@ -28,7 +30,6 @@ from fog_common.wire.api.requests import (
     PushModule,
     PushWeights,
     PutFile,
-    Question,
     ReadAudit,
     ReadDataStats,
     ReadJob,
@@ -50,32 +51,31 @@ from fog_common.wire.api.requests import (
     SetNode,
     StartLoop,
     StartRollout,
-    SteerRollout,
     StopJob,
     StopLoop,
     SubmitJob,
     TagModel,
 )
-from fog_common.wire.api.states import ENDED, JOB_STATES
+from fog_common.wire.api.states import ENDED_STATES, JOB_STATES
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Reply
-from fog_common.wire.data.data_stats import StatsAsk
+from fog_common.wire.data.data_stats import StatsRequest
 from fog_common.wire.files.modules import ShippedModule
 from fog_coordinator.messaging import request_dispatch
-from fog_coordinator.state.effects import Answer
+from fog_coordinator.state.effects import SendReply
 from support.loops import LOOP, LoopWorld
 from support.reports import MeasuringNode
 from support.serving import ServingWorld, serving_job, standin_version
-from support.stand_ins import SPEC, World
+from support.stand_ins import SPEC, CoordinatorWorld
 
-ASKED: list[Question[Any]] = [
+ASKED: list[ApiRequest[Any]] = [
     Ping(),
     PlanJob({**SPEC, "name": "other"}),
     ListJobs(),
     ReadJob("digits"),
     ReadLog("digits"),
     ReadWorkerLog("digits", "pi-1"),
-    ReadDataStats("pi-1", StatsAsk("t1", "machines", certificate=b"der", limits=b"limits")),
+    ReadDataStats("pi-1", StatsRequest("t1", "machines", certificate=b"der", limits=b"limits")),
     OpenFile(stored_file(b"stored").digest, "s"),
     PutFile("d" * 64, 1, "s"),
     ReadUpload("d" * 64, "s"),
@@ -109,13 +109,13 @@ ASKED: list[Question[Any]] = [
     SubmitJob(serving_job("asked", "asked")),
     OpenInference("asked"),
 ]
-LOOPS: list[Question[Any]] = [StartLoop("m", LOOP), ReadLoops(), StopLoop("m")]
-ROLLOUTS: list[Question[Any]] = [StartRollout("s", "m:2"), ReadRollout(), SteerRollout("s", "abort")]
+LOOPS: list[ApiRequest[Any]] = [StartLoop("m", LOOP), ReadLoops(), StopLoop("m")]
+ROLLOUTS: list[ApiRequest[Any]] = [StartRollout("s", "m:2"), ReadRollout(), ControlRollout("s", "abort")]
 
 
 @pytest.fixture(scope="module")
-def world() -> World:
-    world = World(MeasuringNode("cloud-1", "cloud", "cloud"), MeasuringNode("pi-1"), MeasuringNode("pi-2"))
+def world() -> CoordinatorWorld:
+    world = CoordinatorWorld(MeasuringNode("cloud-1", "cloud", "cloud"), MeasuringNode("pi-1"), MeasuringNode("pi-2"))
     world.run(1.0)
     world.core.files.store.put(b"stored")
     for content in (b"stored", b"other"):
@@ -131,58 +131,58 @@ def world() -> World:
 
 def test_every_verb_is_asked_here() -> None:
     with_a_ca = {"node.enroll", "node.revoke", "broker.crl"}  # tests/unit/coordinator/fleet/test_enrolment.py asks them over the wire
-    assert {question.verb for question in (*ASKED, *ROLLOUTS, *LOOPS)} == set(QUESTIONS) - with_a_ca
+    assert {request.command for request in (*ASKED, *ROLLOUTS, *LOOPS)} == set(API_REQUESTS) - with_a_ca
 
 
-def test_a_reply_comes_out_of_the_wire_as_it_went_in(world: World) -> None:
-    for question in ASKED:  # in order: some need the earlier ones
-        over_the_wire(world, question)
+def test_a_reply_comes_out_of_the_wire_as_it_went_in(world: CoordinatorWorld) -> None:
+    for request in ASKED:  # in order: some need the earlier ones
+        over_the_wire(world, request)
 
 
 def test_so_does_that_of_a_loop(monkeypatch) -> None:
     world = LoopWorld(monkeypatch)
-    world.labelled(100)
+    world.report_labels(100)
     world.wait(10.0)
-    for question in LOOPS:
-        body = world.coordinator.ask(question)
-        assert msgspec.msgpack.decode(msgspec.msgpack.encode(body), type=question.body) == body
+    for request in LOOPS:
+        body = world.coordinator.ask(request)
+        assert msgspec.msgpack.decode(msgspec.msgpack.encode(body), type=request.reply_type) == body
 
 
 def test_so_does_that_of_a_rollout() -> None:
     world = ServingWorld(1).serve()
     world.add_model(b"second")
-    for question in ROLLOUTS:
-        body = world.coordinator.ask(question)
+    for request in ROLLOUTS:
+        body = world.coordinator.ask(request)
         heard = messages.decode(messages.encode(Reply("r", body)))
-        assert isinstance(heard, Reply) and msgspec.convert(heard.body, question.body) == body
+        assert isinstance(heard, Reply) and msgspec.convert(heard.body, request.reply_type) == body
 
 
-def over_the_wire(world: World, question: Question[Any]) -> None:
-    if isinstance(question, FetchResult):
+def over_the_wire(world: CoordinatorWorld, request: ApiRequest[Any]) -> None:
+    if isinstance(request, FetchResult):
         for _ in range(30):
             world.train()
             world.run(1.0)
-        assert world.status()["state"] in ENDED
+        assert world.status()["state"] in ENDED_STATES
     assert world.core is not None
-    request_dispatch.answer(world.core, world.now, "operator", "s", messages.Request("r", question.verb, msgspec.to_builtins(question)))
-    world.perform()
-    reply = next(effect.reply for effect in reversed(world.effects) if isinstance(effect, Answer))
-    assert not reply.exit_code, f"{question.verb}: {reply.error}"
-    assert type(reply.body) is question.body
+    request_dispatch.handle_request(world.core, world.now, "operator", "s", messages.Request("r", request.command, msgspec.to_builtins(request)))
+    world.perform_effects()
+    reply = next(effect.reply for effect in reversed(world.effects) if isinstance(effect, SendReply))
+    assert not reply.exit_code, f"{request.command}: {reply.error}"
+    assert type(reply.body) is request.reply_type
     heard = messages.decode(messages.encode(reply))
     assert isinstance(heard, Reply)
-    assert msgspec.convert(heard.body, question.body) == reply.body
-    assert shown(msgspec.convert(heard.body, question.body)) == shown(reply.body)
+    assert msgspec.convert(heard.body, request.reply_type) == reply.body
+    assert reply_to_json(msgspec.convert(heard.body, request.reply_type)) == reply_to_json(reply.body)
 
 
-def test_a_status_in_json_has_the_numbers_of_rounds_beside_the_other_keys(world: World) -> None:
-    body = world.body("job.status", job="digits")
+def test_a_status_in_json_has_the_numbers_of_rounds_beside_the_other_keys(world: CoordinatorWorld) -> None:
+    body = world.reply_body("job.status", job="digits")
     assert {"round", "wall_s", "updates", "examples", "bytes", "joules", "accuracy", "loss"} <= set(body["history"][-1])
     assert [figure["name"] for figure in body["headline"]] == ["accuracy", "loss"]
     assert body["headline"][1]["title"] == "training loss"
     assert body["state"] in JOB_STATES
 
 
-def test_an_unknown_argument_is_refused(world: World) -> None:
+def test_an_unknown_argument_is_refused(world: CoordinatorWorld) -> None:
     reply = world.ask("job.status", job="digits", lines=3)
     assert (reply.exit_code, "lines" in reply.error) == (2, True)

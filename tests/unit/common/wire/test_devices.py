@@ -11,15 +11,15 @@ from fog_common.wire.serving.devices import DeviceTable
 
 
 def test_a_node_that_follows_the_changes_has_the_table():
-    dice, sites, known = random.Random(1), dict[str, str](), DeviceTable()
+    rng, sites, known = random.Random(1), dict[str, str](), DeviceTable()
     for _ in range(200):
-        if (user := f"d{dice.randrange(12)}") in sites and dice.random() < 0.7:
+        if (user := f"d{rng.randrange(12)}") in sites and rng.random() < 0.7:
             del sites[user]
         else:
-            sites[user] = dice.choice(["hall", "yard"])
-        known = known.updated((table := DeviceTable.of(sites)).since(known))
+            sites[user] = rng.choice(["hall", "yard"])
+        known = known.apply_update((table := DeviceTable.of(sites)).delta_since(known))
         assert known == table and all(known.site_of(f"d{number}") == sites.get(f"d{number}", "") for number in range(12))
-    assert known.updated(DeviceTable().since(known)) == DeviceTable() != known
+    assert known.apply_update(DeviceTable().delta_since(known)) == DeviceTable() != known
 
 
 def test_no_part_of_a_name_is_a_user():
@@ -30,5 +30,5 @@ def test_no_part_of_a_name_is_a_user():
 def test_a_change_of_another_table_is_refused():
     first, second, third = (DeviceTable.of({name: "hall"}) for name in "abc")
     with pytest.raises(WireError):
-        first.updated(third.since(second))
-    assert first.updated(third.since(None)) == third and first.updated(None) == first
+        first.apply_update(third.delta_since(second))
+    assert first.apply_update(third.delta_since(None)) == third and first.apply_update(None) == first

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from fog_common.errors import TooLarge, WireError
 from fog_common.wire import topics
 from fog_common.wire.control import messages
-from fog_common.wire.control.logs import LogPiece, LogQuery
+from fog_common.wire.control.logs import LogChunk, LogQuery
 from fog_common.wire.control.messages import Announce, Desired, Goodbye, Heartbeat, Identify, Presence, Profile, Reply, Request
-from fog_common.wire.data.data_stats import StatsAnswer, StatsAsk, StatsQuery
-from support.few import draws
+from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery, StatsRequest
+from support.few import example_count
 
 
 def packed(value: Any) -> bytes:
@@ -34,11 +34,11 @@ def reason(payload: bytes, limit_bytes: int = messages.MAX_CONTROL_BYTES) -> str
     [
         Presence("pi-1", "n1", True),
         Announce("pi-1", "n1", Profile("edge", "hall", cores=4, labels={"room": "2"})),
-        Heartbeat("pi-1", "n1", desired=3, gauges={"rss_bytes": 1.5}),
+        Heartbeat("pi-1", "n1", desired_number=3, gauges={"rss_bytes": 1.5}),
         Goodbye("pi-1", "n1"),
         LogQuery("t1", "digits"),
-        LogPiece("pi-1", "t1", b"line"),
-        StatsQuery("ada", StatsAsk("t1", "machines", limits=b"limits")),
+        LogChunk("pi-1", "t1", b"line"),
+        StatsQuery("ada", StatsRequest("t1", "machines", limits=b"limits")),
         StatsAnswer("pi-1", "t1", b"figures"),
         Desired(4, "c1"),
         Identify(),
@@ -90,7 +90,7 @@ def test_deep_nesting_is_refused(opening: bytes) -> None:
     assert reason(body) == "malformed"
 
 
-@settings(max_examples=draws(500))
+@settings(max_examples=example_count(500))
 @given(
     st.one_of(
         st.binary(max_size=200),
@@ -121,7 +121,7 @@ def test_an_inbox_is_read_as_it_was_written(fleet: str, site: str, node: str, se
     far = topics.inbox(fleet, site, node, sender, site + "x", kind)
     assert topics.parse(far) == topics.Route("to", site, node, sender, kind)
     assert max(near.count("/"), far.count("/")) <= 7
-    cast = topics.CAST.at(fleet=fleet, scope=topics.ALL_SITES, group=topics.group(job, "trainer"), sender=sender, kind=kind)
+    cast = topics.BROADCAST.format(fleet=fleet, scope=topics.ALL_SITES, group=topics.broadcast_group(job, "trainer"), sender=sender, kind=kind)
     assert topics.parse(cast) == topics.Route("cast", "all", f"{job}~trainer", sender, kind)
 
 
@@ -132,8 +132,8 @@ def test_the_coordinators_inbox_is_always_bridged() -> None:
 
 
 def test_other_topics_are_read_as_they_were_written() -> None:
-    assert topics.parse(topics.PRESENCE.at(fleet="main", node="pi-1")) == topics.Route("node", "", "pi-1", "pi-1", "presence")
-    assert topics.parse(topics.REQUEST.at(fleet="main", sender="ann", kind="request~s1")) == topics.Route(
+    assert topics.parse(topics.PRESENCE.format(fleet="main", node="pi-1")) == topics.Route("node", "", "pi-1", "pi-1", "presence")
+    assert topics.parse(topics.REQUEST.format(fleet="main", sender="ann", kind="request~s1")) == topics.Route(
         "ctl", "", "coordinator", "ann", "request~s1"
     )
 
@@ -141,7 +141,7 @@ def test_other_topics_are_read_as_they_were_written() -> None:
 @pytest.mark.parametrize("part", ["", "a/b", "+", "#", "a+", "x#y"])
 def test_a_part_that_is_no_level_is_refused(part: str) -> None:
     with pytest.raises(ValueError, match="not a topic level"):
-        topics.PRESENCE.at(fleet="main", node=part)
+        topics.PRESENCE.format(fleet="main", node=part)
 
 
 def test_filters_leave_open_what_is_not_named() -> None:
@@ -149,7 +149,7 @@ def test_filters_leave_open_what_is_not_named() -> None:
         "fog/v1/main/d2d/hall/pi-1/+/bulk~digits",
         "fog/v1/main/to/hall/pi-1/+/bulk~digits",
     ]
-    assert topics.cast_filters("main", "hall", "digits", "trainer", "bulk~digits") == [
+    assert topics.broadcast_filters("main", "hall", "digits", "trainer", "bulk~digits") == [
         "fog/v1/main/cast/hall/digits~trainer/+/bulk~digits",
         "fog/v1/main/cast/all/digits~trainer/+/bulk~digits",
     ]

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from fog_common.errors import WireError
 from fog_common.runtime.machine import Peer
 from fog_common.wire.control.messages import DesiredJob, Placement
-from fog_common.wire.control.table_delta import MAX_UNPACKED_BYTES, delta, expanded, header
+from fog_common.wire.control.table_delta import MAX_UNPACKED_BYTES, delta_header, encode_delta, expand_table
 from fog_common.wire.data.consent import RowTerms
 from fog_common.wire.facts import NodeLink
 
@@ -25,7 +25,7 @@ def row(slot: int, incarnation: int = 1) -> Peer:
 
 
 def told(old: Placement | None, new: Placement) -> DesiredJob:
-    return DesiredJob("j", {}, header(new, ()), seal=NEW, delta=delta(old, new), base=OLD if old else "")
+    return DesiredJob("j", {}, delta_header(new, ()), mac=NEW, delta=encode_delta(old, new), base_mac=OLD if old else "")
 
 
 TABLE = Placement("j", 1, "", (row(0), row(1)))
@@ -43,15 +43,15 @@ tables = st.builds(
 
 @given(st.none() | tables, tables)
 def test_any_table_is_made_out_of_any_other_also_if_the_message_comes_twice(old: Placement | None, new: Placement):
-    once = expanded(told(old, new), old and DesiredJob("j", {}, old, seal=OLD))
-    assert once == DesiredJob("j", {}, new, seal=NEW)
-    assert expanded(told(old, new), once) == once
+    once = expand_table(told(old, new), old and DesiredJob("j", {}, old, mac=OLD))
+    assert once == DesiredJob("j", {}, new, mac=NEW)
+    assert expand_table(told(old, new), once) == once
 
 
-@pytest.mark.parametrize("known", [None, DesiredJob("j", {}, TABLE, seal="c" * 64)])
+@pytest.mark.parametrize("known", [None, DesiredJob("j", {}, TABLE, mac="c" * 64)])
 def test_a_change_of_another_table_is_refused(known: DesiredJob | None):
     with pytest.raises(WireError, match="not here"):
-        expanded(told(TABLE, TABLE), known)
+        expand_table(told(TABLE, TABLE), known)
 
 
 @pytest.mark.parametrize(
@@ -69,4 +69,4 @@ def test_a_malformed_delta_is_refused(content: object):
     content = [[], {}, {"unknown": {"filler": bytes(MAX_UNPACKED_BYTES)}}] if content == "too long" else content
     job = replace(told(TABLE, TABLE), delta=zlib.compress(msgspec.msgpack.encode(content), 1))
     with pytest.raises(WireError, match="malformed"):
-        expanded(job, DesiredJob("j", {}, TABLE, seal=OLD))
+        expand_table(job, DesiredJob("j", {}, TABLE, mac=OLD))

@@ -15,14 +15,14 @@ from safetensors.numpy import load, save
 
 from fog_common.errors import TooLarge, WireError
 from fog_common.wire import tensors
-from support.few import draws
+from support.few import example_count
 
 DTYPES: dict[str, Any] = {"F64": np.float64, "F32": np.float32, "F16": np.float16, "I64": np.int64, "I32": np.int32, "I16": np.int16, "I8": np.int8}
 DTYPES |= {"U8": np.uint8, "BOOL": np.bool_}
 
 shapes = st.lists(st.integers(0, 5), max_size=4).map(tuple)
 tables = st.dictionaries(
-    st.text(min_size=1, max_size=12).filter(lambda name: name != tensors.METADATA), st.tuples(st.sampled_from(sorted(DTYPES)), shapes), max_size=6
+    st.text(min_size=1, max_size=12).filter(lambda name: name != tensors.METADATA_KEY), st.tuples(st.sampled_from(sorted(DTYPES)), shapes), max_size=6
 )
 
 
@@ -39,7 +39,7 @@ def entry(dtype: str = "F32", shape: Any = (1,), offsets: Any = (0, 4)) -> dict[
     return {"dtype": dtype, "shape": shape, "data_offsets": offsets}
 
 
-@settings(max_examples=draws(60))
+@settings(max_examples=example_count(60))
 @given(tables)
 def test_the_safetensors_package_reads_what_we_write(table: dict[str, tuple[str, tuple[int, ...]]]) -> None:
     arrays = {name: array(*kind) for name, kind in table.items()}
@@ -51,7 +51,7 @@ def test_the_safetensors_package_reads_what_we_write(table: dict[str, tuple[str,
         np.testing.assert_array_equal(loaded[name], value)
 
 
-@settings(max_examples=draws(60))
+@settings(max_examples=example_count(60))
 @given(tables)
 def test_we_read_what_the_safetensors_package_writes(table: dict[str, tuple[str, tuple[int, ...]]]) -> None:
     arrays = {name: array(*kind, seed=1) for name, kind in table.items()}
@@ -64,7 +64,7 @@ def test_we_read_what_the_safetensors_package_writes(table: dict[str, tuple[str,
 
 def test_other_metadata_leave_the_tensors_as_they_are() -> None:
     packed = tensors.pack([("b", "F32", (2,), struct.pack("<2f", 1.0, 2.0)), ("a", "I8", (3,), b"abc")], {"made_by": "test"})
-    changed = b"".join(tensors.labelled(packed, {"job": "gait ⚙"}))
+    changed = b"".join(tensors.replace_metadata(packed, {"job": "gait ⚙"}))
     assert tensors.metadata(changed) == {"job": "gait ⚙"}
     assert load(changed)["b"].tolist() == [1.0, 2.0]
     assert [(each.name, bytes(each.buffer)) for each in tensors.unpack(changed)] == [
@@ -140,7 +140,7 @@ def test_what_is_not_right_is_refused_with_its_reason(content: bytes, reason: st
     assert caught.value.reason == reason
 
 
-@settings(max_examples=draws(300))
+@settings(max_examples=example_count(300))
 @given(st.binary(max_size=200))
 def test_random_bytes_are_read_or_refused(content: bytes) -> None:
     try:
@@ -151,7 +151,7 @@ def test_random_bytes_are_read_or_refused(content: bytes) -> None:
 
 
 @pytest.mark.thorough
-@settings(max_examples=draws(300))
+@settings(max_examples=example_count(300))
 @given(st.integers(0, 400), st.integers(0, 255), tables)
 def test_a_changed_byte_is_refused_or_read_as_the_safetensors_package_reads_it(at: int, value: int, table: Any) -> None:
     packed = tensors.pack((name, dtype, shape, array(dtype, shape).tobytes()) for name, (dtype, shape) in table.items())
@@ -167,11 +167,11 @@ def test_a_changed_byte_is_refused_or_read_as_the_safetensors_package_reads_it(a
     assert {entry.name: bytes(entry.buffer) for entry in found} == {name: value.tobytes() for name, value in theirs.items()}
 
 
-@pytest.mark.parametrize("limit", ["MOST_BYTES", "MAX_HEADER_BYTES", "MAX_TENSORS"])
+@pytest.mark.parametrize("limit", ["MAX_BLOB_BYTES", "MAX_HEADER_BYTES", "MAX_TENSORS"])
 def test_limits_hold(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     packed = tensors.pack([("a", "U8", [4], b"1234"), ("b", "U8", [4], b"1234")])
-    needed = {"MOST_BYTES": len(packed), "MAX_HEADER_BYTES": len(packed) - 16, "MAX_TENSORS": 2}[limit]
-    tensors._places.cache_clear()
+    needed = {"MAX_BLOB_BYTES": len(packed), "MAX_HEADER_BYTES": len(packed) - 16, "MAX_TENSORS": 2}[limit]
+    tensors._tensor_slices.cache_clear()
     monkeypatch.setattr(tensors, limit, needed - 1)
     with pytest.raises(TooLarge):
         tensors.unpack(packed)

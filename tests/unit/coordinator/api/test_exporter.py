@@ -10,28 +10,28 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_common.identity.interfaces import Holder
+from fog_common.identity.interfaces import CertificateHolder
 from fog_common.telemetry.exposition import render
-from fog_common.telemetry.metrics import BY_NAME, METRICS, SERVING, Samples
+from fog_common.telemetry.metrics import METRICS, METRICS_BY_NAME, SERVING_METRICS, Samples
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Announce, Heartbeat, Presence
-from fog_coordinator.api.job_status import LINGER_S
-from fog_coordinator.api.prometheus import Exporter
+from fog_coordinator.api.job_status import SHOW_ENDED_FOR_S
+from fog_coordinator.api.prometheus import MetricsExporter
 from fog_coordinator.core import Core
-from fog_coordinator.state.disk_status import Storage
+from fog_coordinator.state.disk_status import DiskStatus
 from fog_coordinator.state.timeouts import Rules
-from fog_learning.core.method import ACCURACY, LOSS, Headline
+from fog_learning.core.method import ACCURACY, LOSS, PrimaryMetric
 from fog_learning.core.registry import METHODS
-from support.reports import GAUGES, MeasuringNode, beat, profile
-from support.stand_ins import World
+from support.reports import GAUGES, MeasuringNode, full_heartbeat, profile
+from support.stand_ins import CoordinatorWorld
 
 PRIVACY = [metric.name for metric in METRICS if "_epsilon_" in metric.name]
 """test_private_jobs.py has a job and a node with these."""
 NODE_METRICS = [metric.name for metric in METRICS if metric.labels[:2] == ("node", "site") and metric.name not in ("fog_node_stopped", *PRIVACY)]
 
 
-def collected(exporter: Exporter, now: float, **options: Any) -> dict[str, dict[tuple[str, ...], float]]:
-    exporter._core.keep()
+def collected(exporter: MetricsExporter, now: float, **options: Any) -> dict[str, dict[tuple[str, ...], float]]:
+    exporter._core.persist_counters()
     samples = exporter.collect(now, **{"connected": True, "rejected": {}, **options})
     render(samples)
     return {name: dict(series) for name, series in samples.items()}
@@ -43,26 +43,26 @@ def alone(now: float = 1000.0, nodes: int = 1, tables: Any = None) -> Core:
     core.on_connected(now)
     for number in range(nodes):
         core.on_announce(now, Announce(f"n{number}", "n1", profile()))
-        core.on_heartbeat(now, beat(f"n{number}", 10.0, energy_j={"measured": 1.0, "modelled": 0.5} if nodes > 1 else {"measured": 33.75}))
-    core.take()
+        core.on_heartbeat(now, full_heartbeat(f"n{number}", 10.0, energy_j={"measured": 1.0, "modelled": 0.5} if nodes > 1 else {"measured": 33.75}))
+    core.take_effects()
     return core
 
 
-def measured_world() -> World:
+def measured_world() -> CoordinatorWorld:
     """A job that runs; every node and every worker measures everything."""
-    world = World(MeasuringNode("cloud-1", "cloud", "cloud"), MeasuringNode("pi-1"), MeasuringNode("pi-2"))
+    world = CoordinatorWorld(MeasuringNode("cloud-1", "cloud", "cloud"), MeasuringNode("pi-1"), MeasuringNode("pi-2"))
     world.run(1.0)
     world.submit(budgets={"time_s": 1000, "bytes": 10**12, "joules": 1e9, "node_joules": 1e9})
     world.run(2.0)
     return world
 
 
-def judged(world: World, *numbers: Headline) -> None:
+def judged(world: CoordinatorWorld, *numbers: PrimaryMetric) -> None:
     """The job's method names these numbers beside its own; the last round has each of them as 12.5."""
     assert world.core is not None
-    entry = world.core.book["digits"]
-    entry._read = entry.file, replace(entry.method, headline=(*MEASURED, *numbers))
-    item = entry.history.rounds[entry.history.newest]
+    entry = world.core.job_table["digits"]
+    entry._parsed = entry.file, replace(entry.method, headline=(*MEASURED, *numbers))
+    item = entry.history.rounds[entry.history.newest_round]
     record = replace(item.record, numbers={**item.record.numbers, **{number.name: 12.5 for number in numbers}})
     entry.history.rounds[record.round] = replace(item, record=record)
 
@@ -78,17 +78,17 @@ def test_every_metric_of_the_table_is_exported():
         world.train()
         world.run(1.0)
     assert world.core is not None
-    judged(world, Headline("examples_s", "examples a second"), *METHODS["marl"].headline[:2])
+    judged(world, PrimaryMetric("examples_s", "examples a second"), *METHODS["marl"].headline[:2])
     for name in ("stopped", "crashed"):
         world.core.on_announce(world.now, Announce(name, "n1", profile("fog")))
         world.core.on_presence(world.now, Presence(name, "n1", online=False, stopped=name == "stopped"))
-    samples = collected(Exporter(world.core), world.now, rejected={"malformed": 3}, traffic={"sent": 5, "received": 7})
+    samples = collected(MetricsExporter(world.core), world.now, rejected={"malformed": 3}, traffic={"sent": 5, "received": 7})
     assert samples["fog_node_stopped"] == {("stopped", "home"): 1.0}
     added = {("digits", name): 12.5 for name in ("examples_s", "return", "served")}
     assert samples["fog_job_headline"] == {("digits", "accuracy"): 0.03, ("digits", "loss"): 1 / 3, **added}
     assert {name for metric in METRICS for name in samples if name.startswith(metric.name)} == samples.keys()
     missing = [metric.name for metric in METRICS if not samples.get(metric.name) and not samples.get(f"{metric.name}_bucket")]
-    assert missing == ["fog_certificate_end_timestamp_seconds", "fog_clock_lead_seconds", *PRIVACY, *(metric.name for metric in SERVING)]
+    assert missing == ["fog_certificate_end_timestamp_seconds", "fog_clock_lead_seconds", *PRIVACY, *(metric.name for metric in SERVING_METRICS)]
     assert samples["fog_job_stragglers"] == {("digits",): 1.0}
     assert samples["fog_job_staleness_rounds"] == {("digits",): 1.0}  # as the root measured it
     assert samples["fog_job_codec_nodes"] == {("digits", "ternary 0.01", "time"): 2.0}
@@ -103,20 +103,20 @@ def test_every_metric_of_the_table_is_exported():
 
 
 def test_an_idle_agent_has_at_most_26_series():
-    samples = collected(Exporter(alone()), 1001.0)
+    samples = collected(MetricsExporter(alone()), 1001.0)
     assert sum(len(samples.get(name, {})) for name in NODE_METRICS) <= 26
     assert set(samples) & set(NODE_METRICS) == set(NODE_METRICS) - {"fog_node_disk_written_bytes_total"}
 
 
 def test_a_report_of_an_idle_agent_is_at_most_one_kilobyte():
-    idle = beat("n" * 32, 1_234_567.891)
+    idle = full_heartbeat("n" * 32, 1_234_567.891)
     assert len(messages.encode(idle)) <= 1000
 
 
 def test_what_a_node_does_not_know_is_absent():
     core = alone()
     core.on_heartbeat(1001.0, Heartbeat("n0", "n1", uptime_s=11.0, gauges={"cpu_ratio": 0.0}))
-    samples = collected(Exporter(core), 1001.0)
+    samples = collected(MetricsExporter(core), 1001.0)
     assert samples["fog_node_cpu_ratio"] == {("n0", "home"): 0.0}
     for name in ("fog_node_battery_ratio", "fog_node_temperature_celsius", "fog_node_power_watts"):
         assert name not in samples
@@ -127,7 +127,7 @@ def test_what_a_node_does_not_know_is_absent():
 
 def test_a_node_that_left_stays_as_down_and_loses_its_other_series_after_three_reports():
     core = alone()
-    exporter = Exporter(core)
+    exporter = MetricsExporter(core)
     core.on_presence(1001.0, Presence("n0", "n1", False))
     at_once = collected(exporter, 1002.0)
     assert at_once["fog_node_up"] == {("n0", "home"): 0.0}
@@ -140,7 +140,7 @@ def test_a_node_that_left_stays_as_down_and_loses_its_other_series_after_three_r
 
 def test_a_node_that_is_silent_is_down_after_three_reports():
     core = alone()
-    exporter = Exporter(core)
+    exporter = MetricsExporter(core)
     assert collected(exporter, 1015.0)["fog_node_up"] == {("n0", "home"): 1.0}
     assert collected(exporter, 1015.1)["fog_node_up"] == {("n0", "home"): 0.0}
 
@@ -163,11 +163,11 @@ def assert_grew(before: dict[tuple[str, ...], float], after: dict[tuple[str, ...
 
 def test_an_agents_restart_takes_nothing_from_its_sums():
     core = alone()
-    exporter = Exporter(core)
-    core.on_heartbeat(1100.0, beat("n0", 100.0))
+    exporter = MetricsExporter(core)
+    core.on_heartbeat(1100.0, full_heartbeat("n0", 100.0))
     before = values(collected(exporter, 1100.0))
     core.on_announce(1101.0, Announce("n0", "n2", profile()))
-    core.on_heartbeat(1101.0, beat("n0", 1.0, nonce="n2"))
+    core.on_heartbeat(1101.0, full_heartbeat("n0", 1.0, nonce="n2"))
     after = values(collected(exporter, 1101.0))
     assert_grew(before, after)
     assert after["fog_node_energy_joules_total", "n0", "home", "measured", "compute"] == pytest.approx(101 * 2.0)
@@ -177,12 +177,12 @@ def test_an_agents_restart_takes_nothing_from_its_sums():
 def test_a_coordinators_restart_takes_nothing_from_a_nodes_sums():
     core = alone()
     core.on_announce(1100.0, Announce("n0", "n2", profile()))
-    core.on_heartbeat(1100.0, beat("n0", 50.0, nonce="n2"))
-    before = values(collected(Exporter(core), 1100.0))
-    again = alone(1200.0, 0, {"nodes": [((node.node,), node.row().body or b"") for node in core.registry]})
+    core.on_heartbeat(1100.0, full_heartbeat("n0", 50.0, nonce="n2"))
+    before = values(collected(MetricsExporter(core), 1100.0))
+    again = alone(1200.0, 0, {"nodes": [((node.node,), node.row().body or b"") for node in core.node_table]})
     again.on_announce(1200.0, Announce("n0", "n2", profile()))
-    again.on_heartbeat(1200.0, beat("n0", 150.0, nonce="n2"))
-    assert_grew(before, values(collected(Exporter(again), 1200.0)))
+    again.on_heartbeat(1200.0, full_heartbeat("n0", 150.0, nonce="n2"))
+    assert_grew(before, values(collected(MetricsExporter(again), 1200.0)))
 
 
 def test_what_did_not_count_is_summed_by_its_reason():
@@ -190,7 +190,7 @@ def test_what_did_not_count_is_summed_by_its_reason():
     world = measured_world()
     world.run(20.0)
     assert world.core is not None
-    counted = collected(Exporter(world.core), world.now)["fog_job_refused_updates_total"]
+    counted = collected(MetricsExporter(world.core), world.now)["fog_job_refused_updates_total"]
     late = counted["digits", "late"]
     assert late >= 1e6 and 0 < late % 1e6 < 1e3
     assert counted["digits", "repeated"] == 0, "letters that were repeated are something else"
@@ -200,7 +200,7 @@ def test_a_workers_restart_takes_nothing_from_its_jobs_sums():
     world = measured_world()
     world.run(20.0)
     assert world.core is not None
-    exporter = Exporter(world.core)
+    exporter = MetricsExporter(world.core)
     before = values(collected(exporter, world.now))
     pi = world.nodes["pi-1"]
     assert isinstance(pi, MeasuringNode)
@@ -211,12 +211,12 @@ def test_a_workers_restart_takes_nothing_from_its_jobs_sums():
     assert_grew({key: value for key, value in before.items() if key[0].startswith(("fog_job", "fog_ack"))}, after)
 
 
-def shown(world: World) -> dict[str, dict[tuple[str, ...], float]]:
+def shown(world: CoordinatorWorld) -> dict[str, dict[tuple[str, ...], float]]:
     """As the service shows them: what is shown is written down before."""
     assert world.core is not None
-    world.core.keep()
-    world.perform()
-    return collected(Exporter(world.core), world.now)
+    world.core.persist_counters()
+    world.perform_effects()
+    return collected(MetricsExporter(world.core), world.now)
 
 
 def test_a_kill_of_the_coordinator_takes_nothing_from_what_was_shown():
@@ -283,16 +283,16 @@ def test_when_a_node_was_last_seen_outlives_the_coordinator_and_is_not_the_momen
 def test_a_finished_job_is_shown_for_a_while_and_its_acknowledgements_for_ever():
     world = measured_world()
     assert world.core is not None
-    exporter = Exporter(world.core)
+    exporter = MetricsExporter(world.core)
     while world.status()["state"] == "running":
         world.train()
         world.run(1.0)
     ended = collected(exporter, world.now)
     assert ended["fog_job_state"] == {("digits", "finished"): 1.0}
-    later = collected(exporter, world.now + LINGER_S)
+    later = collected(exporter, world.now + SHOW_ENDED_FOR_S)
     assert not [name for name in later if name.startswith(("fog_job_", "fog_task", "fog_worker"))]
     assert later["fog_ack_round_trip_seconds_count"] == ended["fog_ack_round_trip_seconds_count"]
-    world.core.book.remove("digits")
+    world.core.job_table.remove("digits")
     assert collected(exporter, world.now)["fog_ack_round_trip_seconds_count"] == ended["fog_ack_round_trip_seconds_count"]
 
 
@@ -300,11 +300,11 @@ def test_nonsense_of_a_peer_does_not_break_the_page():
     core = alone()
     silly = {"joules/measured/idle": -5.0, "ctl_sent_bytes": float("nan"), "ctl_received_bytes": float("inf"), **{f"c{n}": 1.0 for n in range(1000)}}
     silly["joules/magic/idle"] = 3.0
-    core.on_heartbeat(1001.0, beat("n0", 11.0, counters=silly, gauges={"cpu_ratio": float("nan"), "mood": 1.0}, energy_j={"magic": 3.0}))
-    samples = collected(Exporter(core), 1001.0)
+    core.on_heartbeat(1001.0, full_heartbeat("n0", 11.0, counters=silly, gauges={"cpu_ratio": float("nan"), "mood": 1.0}, energy_j={"magic": 3.0}))
+    samples = collected(MetricsExporter(core), 1001.0)
     assert samples["fog_node_bytes_total"]["n0", "home", "ctl", "sent"] == 1000.0
-    node = core.registry.get("n0")
-    assert node is not None and len(node.totals.last) < 250
+    node = core.node_table.get("n0")
+    assert node is not None and len(node.totals.last_values) < 250
 
 
 # -- a thousand nodes ----------------------------------------------------------------------
@@ -316,8 +316,8 @@ class Scrapes:
     def __init__(self, nodes: int) -> None:
         self.nodes, self.now = nodes, 1000.5
         core = alone(nodes=nodes)
-        core.keep()
-        self.exporter = Exporter(core)
+        core.persist_counters()
+        self.exporter = MetricsExporter(core)
         self.text, self.samples = b"", Samples()
 
     def once(self) -> float:
@@ -340,7 +340,7 @@ def test_a_scrape_of_a_thousand_nodes_costs_what_its_lines_cost():
     few, many = Scrapes(125), Scrapes(1000)
     turns = [(few.once(), many.once(), formatted(many.text.count(b"\n"))) for _ in range(6)]
     to_lines, to_few = (min(turn[1] / turn[column] for turn in turns) for column in (2, 0))  # within a turn the machine is equally fast
-    assert sum(len(series) for name, series in many.samples.items() if name in BY_NAME) >= 20 * 1000
+    assert sum(len(series) for name, series in many.samples.items() if name in METRICS_BY_NAME) >= 20 * 1000
     assert to_lines <= 20, f"a page takes {to_lines:.0f} times as long as its lines alone"
     assert to_few <= 2.5 * 8, f"1000 nodes take {to_few:.0f} times as long as 125: the cost of a node grows with the fleet"
     assert len(many.text) < 3_000_000
@@ -369,12 +369,12 @@ def test_gauges_are_those_that_agents_have():
 
 def test_counters_of_a_job_are_shown_as_the_journal_has_them():
     def counters(core: Core) -> dict[str, Any]:
-        samples = Exporter(core).collect(world.now, connected=True, rejected={})
+        samples = MetricsExporter(core).collect(world.now, connected=True, rejected={})
         return {name: series for name, series in samples.items() if name.startswith("fog_job") and name.endswith("_total")}
 
     world = measured_world()
     assert world.core is not None
-    world.core.keep_some(world.now)
+    world.core.persist_some_counters(world.now)
     world.run(3.0)
     assert "fog_job_bytes_total" in counters(world.core)
     assert counters(world.core) == counters(Core("again", world.tables))
@@ -383,11 +383,11 @@ def test_counters_of_a_job_are_shown_as_the_journal_has_them():
 def test_a_wrong_clock_an_overdue_certificate_and_a_failing_journal_show():
     core = alone(nodes=2)
     for name, lead_s, days in (("n0", 5.0, 200), ("n1", -400.0, 20)):
-        core.on_heartbeat(1000.0, replace(beat(name, 11.0), clock=1000.0 + lead_s))
-        core.registry.get(name).holder = Holder(name, "node", b"", 1, days * 86_400.0)
-    samples = collected(Exporter(core), 1000.0)
+        core.on_heartbeat(1000.0, replace(full_heartbeat(name, 11.0), clock=1000.0 + lead_s))
+        core.node_table.get(name).certificate_holder = CertificateHolder(name, "node", b"", 1, days * 86_400.0)
+    samples = collected(MetricsExporter(core), 1000.0)
     assert samples["fog_clock_lead_seconds"] == {("n1",): -400.0}
     assert samples["fog_certificate_end_timestamp_seconds"] == {("n1",): 20 * 86_400.0}
     assert samples["fog_coordinator_clock_timestamp_seconds"] == {(): 1000.0} and samples["fog_coordinator_storage_up"] == {(): 1.0}
-    core.storage = Storage("the disk is full", writable=False)
-    assert collected(Exporter(core), 1000.0)["fog_coordinator_storage_up"] == {(): 0.0}
+    core.disk_status = DiskStatus("the disk is full", writable=False)
+    assert collected(MetricsExporter(core), 1000.0)["fog_coordinator_storage_up"] == {(): 0.0}

@@ -13,11 +13,11 @@ from fog_common.wire.control.link_report import LinkReport, TransferState
 from fog_common.wire.control.messages import Announce, Heartbeat, Presence
 from fog_coordinator.api.job_status import status
 from fog_coordinator.api.nodes import node_details
-from fog_coordinator.moves.live_workers import given_up_at
-from fogctl.commands.nodes import node_lines
-from fogctl.show.watch import summary
+from fog_coordinator.moves.live_workers import grace_deadline
+from fogctl.commands.nodes import node_detail_lines
+from fogctl.show.watch import summary_rows
 from support.reports import LINK, MeasuringNode
-from support.stand_ins import StandIn, World
+from support.stand_ins import CoordinatorWorld, FakeNode
 
 
 @dataclass
@@ -28,8 +28,8 @@ class Linked(MeasuringNode):
         return replace(super().heartbeat(now), link=self.link)
 
 
-def running(*nodes: StandIn) -> World:
-    world = World(StandIn("cloud-1", "cloud", "cloud"), *nodes)
+def running(*nodes: FakeNode) -> CoordinatorWorld:
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *nodes)
     world.run(1.0)
     world.submit()
     world.run(2.0)
@@ -38,16 +38,16 @@ def running(*nodes: StandIn) -> World:
     return world
 
 
-def status_of(world: World) -> JobStatus:
+def status_of(world: CoordinatorWorld) -> JobStatus:
     assert world.core is not None
-    return status(world.core, world.now, world.core.book["digits"].job)
+    return status(world.core, world.now, world.core.job_table["digits"].job)
 
 
 def test_a_transfer_and_the_link_are_shown_for_the_job_and_for_the_node():
     link = replace(LINK, absence="the machine rebooted", transfers=(TransferState("digits", "cloud-1", True, 1 << 20, 4 << 20, 75.0),))
-    world = running(Linked("pi-1", link=link), StandIn("pi-2"))
-    assert ("transfer", "pi-1 sends to cloud-1: 1.0 MiB of 4.0 MiB, about 1 min 15 s left") in summary(status_of(world))
-    lines = node_lines(node_details(world.core, world.now, world.core.registry.get("pi-1")))
+    world = running(Linked("pi-1", link=link), FakeNode("pi-2"))
+    assert ("transfer", "pi-1 sends to cloud-1: 1.0 MiB of 4.0 MiB, about 1 min 15 s left") in summary_rows(status_of(world))
+    lines = node_detail_lines(node_details(world.core, world.now, world.core.node_table.get("pi-1")))
     first = lines.index("  link: round trip 80 ms, up 256 kbit/s, down 2.0 Mbit/s, 3 reconnections")
     assert lines[first + 1 : first + 4] == [
         "    traffic: 1.0 MiB today, 20.0 MiB of 500.0 MiB this month",
@@ -57,19 +57,19 @@ def test_a_transfer_and_the_link_are_shown_for_the_job_and_for_the_node():
 
 
 def test_bytes_that_nodes_do_not_report_are_not_shown_as_zero():
-    assert status_of(running(StandIn("pi-1"), StandIn("pi-2"))).link_bytes is UNSET
-    counts = status_of(running(Linked("pi-1"), StandIn("pi-2"))).link_bytes
+    assert status_of(running(FakeNode("pi-1"), FakeNode("pi-2"))).link_bytes is UNSET
+    counts = status_of(running(Linked("pi-1"), FakeNode("pi-2"))).link_bytes
     assert isinstance(counts, LinkBytes) and counts.sent > counts.received > 0 and counts.downloaded == 5000 and counts.nodes_unreported >= 1
 
 
-def wait_after_outage(world: World, link: LinkReport) -> float:
+def wait_after_outage(world: CoordinatorWorld, link: LinkReport) -> float:
     """Let pi-1 report this and lose its connection; returns how long the round would wait for it."""
     assert world.core is not None
-    node, job = world.core.registry.get("pi-1"), world.core.book["digits"].job
+    node, job = world.core.node_table.get("pi-1"), world.core.job_table["digits"].job
     world.core.on_announce(world.now, Announce("pi-1", "again", node.profile))
     world.core.on_heartbeat(world.now, Heartbeat("pi-1", "again", workers=tuple(node.workers.values()), link=link))
     world.core.on_presence(world.now, Presence("pi-1", "again", online=False))
-    return given_up_at(job, job.seating.on("pi-1")[0], node, 0.0, world.core.rules)
+    return grace_deadline(job, job.assignment_index.on_node("pi-1")[0], node, 0.0, world.core.rules)
 
 
 SENDING = replace(LINK, transfers=(TransferState("digits", "cloud-1", True, 1, 4),))
@@ -86,19 +86,19 @@ SENDING = replace(LINK, transfers=(TransferState("digits", "cloud-1", True, 1, 4
     ],
 )
 def test_a_round_waits_longer_for_a_node_behind_a_bad_link(link: LinkReport, listening_s: float, wait_s: float):
-    world = running(Linked("pi-1"), StandIn("pi-2"))
-    world.core.registry.listening_since = world.now - listening_s
+    world = running(Linked("pi-1"), FakeNode("pi-2"))
+    world.core.node_table.listening_since = world.now - listening_s
     assert wait_after_outage(world, link) == wait_s
 
 
 def test_a_link_that_keeps_returning_without_progress_loses_its_long_wait():
-    world = running(Linked("pi-1"), StandIn("pi-2"))
+    world = running(Linked("pi-1"), FakeNode("pi-2"))
     assert [wait_after_outage(world, SENDING) for _ in range(4)] == [120.0, 120.0, 120.0, 10.0]
     assert wait_after_outage(world, replace(SENDING, transfers=(replace(SENDING.transfers[0], done_bytes=2),))) == 120.0
 
 
 def test_a_node_at_its_monthly_limit_gets_no_new_job():
-    world = World(StandIn("cloud-1", "cloud", "cloud"), StandIn("pi-1"), Linked("pi-2", link=replace(LINK, month_bytes=1 << 40)))
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), FakeNode("pi-1"), Linked("pi-2", link=replace(LINK, month_bytes=1 << 40)))
     world.run(1.0)
     world.submit()
     world.run(2.0)

@@ -7,52 +7,52 @@ from typing import Any
 import pytest
 
 from fog_common.wire.api.requests import ReadLog
-from fog_common.wire.control.logs import LogCursor, LogPiece, LogQuery
+from fog_common.wire.control.logs import LogChunk, LogCursor, LogQuery
 from fog_common.wire.control.messages import Reply, Request
 from fog_coordinator.messaging import request_dispatch
-from fog_coordinator.state.effects import Answer, Tell
-from fog_coordinator.telemetry.log_relay import ABANDONED_S, MOST_OPEN, QUERIES_PER_S
-from support.running_jobs import running
-from support.stand_ins import World
+from fog_coordinator.state.effects import SendReply, SendToNode
+from fog_coordinator.telemetry.log_relay import ABANDONED_AFTER_S, MAX_OPEN_QUERIES, QUERIES_PER_S
+from support.running_jobs import running_world
+from support.stand_ins import CoordinatorWorld
 
 
-def ask(world: World, user: str = "operator", **arguments: Any) -> tuple[Reply, list[LogQuery]]:
-    request_dispatch.answer(world.core, world.now, user, "s", Request("r", "job.worker_log", {"job": "digits", "node": "pi-1", **arguments}))
-    effects = world.core.take()
-    (reply,) = (effect.reply for effect in effects if isinstance(effect, Answer))
-    return reply, [effect.message for effect in effects if isinstance(effect, Tell) and isinstance(effect.message, LogQuery)]
+def ask(world: CoordinatorWorld, user: str = "operator", **arguments: Any) -> tuple[Reply, list[LogQuery]]:
+    request_dispatch.handle_request(world.core, world.now, user, "s", Request("r", "job.worker_log", {"job": "digits", "node": "pi-1", **arguments}))
+    effects = world.core.take_effects()
+    (reply,) = (effect.reply for effect in effects if isinstance(effect, SendReply))
+    return reply, [effect.message for effect in effects if isinstance(effect, SendToNode) and isinstance(effect.message, LogQuery)]
 
 
 def test_only_the_first_answer_of_the_asked_node_counts_and_it_is_printable():
-    world = running()
+    world = running_world()
     reply, (query,) = ask(world)
     assert reply.body.end is None
     for piece in (
-        LogPiece("pi-2", query.ticket, b"forged"),
-        LogPiece("pi-1", "other", b"unasked"),
-        LogPiece("pi-1", query.ticket, b"\x1b[2Ja\rb\n\xff" + "\u202e\x9b\n".encode(), LogCursor(7, 9)),
-        LogPiece("pi-1", query.ticket, b"again"),
+        LogChunk("pi-2", query.request_id, b"forged"),
+        LogChunk("pi-1", "other", b"unasked"),
+        LogChunk("pi-1", query.request_id, b"\x1b[2Ja\rb\n\xff" + "\u202e\x9b\n".encode(), LogCursor(7, 9)),
+        LogChunk("pi-1", query.request_id, b"again"),
     ):
-        world.core.log_relay.on_piece(piece)
+        world.core.log_relay.on_chunk(piece)
     log = ask(world)[0].body
     assert (log.lines, log.end) == (("�[2Ja b", "���"), LogCursor(7, 9))
 
 
 def test_only_the_owner_and_admins_read_a_workers_log():
-    world = running(operators={"operator": "submit", "ada": "admin", "bob": "submit", "eve": "read"})
+    world = running_world(operators={"operator": "submit", "ada": "admin", "bob": "submit", "eve": "read"})
     for user, code in {"operator": 0, "ada": 0, "bob": 4, "eve": 4, "stranger": 4, "pi-2": 4}.items():
         reply, queries = ask(world, user)
         assert (reply.exit_code, bool(queries)) == (code, not code), user
 
 
 def test_a_flood_of_questions_burdens_neither_node_nor_coordinator():
-    world = running()
+    world = running_world()
     assert sum(len(ask(world, lines=lines)[1]) for lines in range(1, 300)) == 2 * QUERIES_PER_S
-    assert len(world.core.log_relay._open) == MOST_OPEN
+    assert len(world.core.log_relay._open_queries) == MAX_OPEN_QUERIES
 
 
 def test_a_silent_node_is_asked_again_and_named():
-    world = running()
+    world = running_world()
     _, first = ask(world)
     assert not ask(world)[1]
     world.run(6.0)
@@ -64,21 +64,21 @@ def test_a_silent_node_is_asked_again_and_named():
 
 
 def test_a_piece_that_nobody_fetched_is_not_shown_later():
-    world = running()
-    world.core.log_relay.on_piece(LogPiece("pi-1", ask(world)[1][0].ticket, b"old"))
-    world.run(ABANDONED_S + 1)
+    world = running_world()
+    world.core.log_relay.on_chunk(LogChunk("pi-1", ask(world)[1][0].request_id, b"old"))
+    world.run(ABANDONED_AFTER_S + 1)
     assert ask(world)[0].body.end is None
 
 
 @pytest.mark.parametrize("wrong", [{"node": "pi-9"}, {"lines": 0}, {"job": "other"}])
 def test_a_wrong_question_reaches_no_node(wrong: dict[str, Any]):
-    reply, queries = ask(running(), **wrong)
+    reply, queries = ask(running_world(), **wrong)
     assert (reply.exit_code, queries) == (2, [])
 
 
 def test_events_go_on_after_a_number():
-    world = running()
-    before = world.look(ReadLog("digits"))
+    world = running_world()
+    before = world.query(ReadLog("digits"))
     world.ask("job.cancel", job="digits")
-    after = world.look(ReadLog("digits", after=before.events[-1].number))
+    after = world.query(ReadLog("digits", after=before.events[-1].number))
     assert (before.ended, after.ended, [event.text for event in after.events]) == (False, True, ["cancelled: cancelled by its user"])

@@ -7,13 +7,13 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Numbers, RoundRecord
+from fog_common.runtime.machine import Metrics, RoundRecord
 from fog_common.wire.api.requests import PlanJob
-from fog_common.wire.api.row_movement import RowCosts, RowsMoved
+from fog_common.wire.api.row_movement import RowCosts, RowMovementReport
 from fog_common.wire.control.messages import Profile
 from fog_common.wire.facts import NodeLink
-from fog_coordinator.api.row_movement import rows_moved
-from support.stand_ins import StandIn, World
+from fog_coordinator.api.row_movement import row_movement_report
+from support.stand_ins import CoordinatorWorld, FakeNode
 
 JOB: Final[dict[str, Any]] = {
     "name": "digits",
@@ -25,20 +25,20 @@ JOB: Final[dict[str, Any]] = {
 }
 
 
-class Measured(StandIn):
+class Measured(FakeNode):
     @property
     def profile(self) -> Profile:
         return replace(super().profile, flops=1e6, op_s=1e-3, bandwidth_bytes_s=2e5)
 
 
-def fleet() -> World:
-    world = World(StandIn("cloud-1", "cloud", "cloud"), Measured("pi-1"), StandIn("pi-2"))
+def fleet() -> CoordinatorWorld:
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), Measured("pi-1"), FakeNode("pi-2"))
     world.run(1.0)
     return world
 
 
 def test_a_dry_run_has_the_facts_for_a_plan_and_says_which_are_guessed():
-    first, second = fleet().look(PlanJob(JOB)).rows
+    first, second = fleet().query(PlanJob(JOB)).rows
     assert (first.sharer.node, second.sharer.node) == ("pi-1", "pi-2")
     assert first.row_s > 100 * second.row_s > 0, "1 MFLOP/s against the guess for the tier"
     assert first.row_bytes == 64.0 and first.link == NodeLink(bandwidth_bytes_s=2e5, rtt_s=first.link.rtt_s, byte_j=first.link.byte_j)
@@ -46,15 +46,17 @@ def test_a_dry_run_has_the_facts_for_a_plan_and_says_which_are_guessed():
 
 
 def test_a_job_whose_rows_are_all_there_has_none():
-    assert fleet().look(PlanJob({**JOB, "method": {"name": "fedavg"}, "data": {}})).rows == ()
+    assert fleet().query(PlanJob({**JOB, "method": {"name": "fedavg"}, "data": {}})).rows == ()
 
 
-def told(*rounds: Numbers) -> RowsMoved | None:
+def told(*rounds: Metrics) -> RowMovementReport | None:
     world = fleet()
     world.submit(**JOB)
     world.run(5.0)
     assert world.core is not None
-    return rows_moved(world.core.book["digits"].job, [RoundRecord(number, 1.0, numbers=numbers) for number, numbers in enumerate(rounds, 1)])
+    return row_movement_report(
+        world.core.job_table["digits"].job, [RoundRecord(number, 1.0, numbers=numbers) for number, numbers in enumerate(rounds, 1)]
+    )
 
 
 def test_flows_and_costs_are_sums_beside_the_plan_of_the_same_rounds():

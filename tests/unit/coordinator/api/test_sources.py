@@ -8,25 +8,25 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Numbers
+from fog_common.runtime.machine import Metrics
 from fog_common.telemetry.exposition import render
-from fog_common.wire.api.jobs import SourceShown
+from fog_common.wire.api.jobs import SourceInfo
 from fog_common.wire.api.requests import ReadJob, ReadTop
-from fog_common.wire.byte_counters import Planes
+from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import Heartbeat
 from fog_common.wire.control.slots import Slots
-from fog_coordinator.api.prometheus import Exporter
-from support.stand_ins import StandIn, World
+from fog_coordinator.api.prometheus import MetricsExporter
+from support.stand_ins import CoordinatorWorld, FakeNode
 
 VIEWS = {"left": "none", "right": "horizontal_flip", "top": "vertical_flip"}
 MEASURED = {"adds/0": 0.12, "share/0": 0.5, "adds/1": 0.003, "share/1": 0.2, "adds/2": -0.01, "share/2": 0.3}
 
 
-class Weighing(StandIn):
+class Weighing(FakeNode):
     """Its workers send `sent` bytes and receive as many. Its root says in some rounds what the sources are worth, and who took part."""
 
     sent = 100
-    worth: dict[int, Numbers] = {}  # noqa: RUF012 - replaced, never changed
+    worth: dict[int, Metrics] = {}  # noqa: RUF012 - replaced, never changed
     slots: dict[int, Slots] = {}  # noqa: RUF012
 
     def heartbeat(self, now: float) -> Heartbeat:
@@ -42,16 +42,16 @@ class Weighing(StandIn):
                     for each in task.history
                 ]
                 tasks.append(replace(task, history=tuple(rounds)))
-            traffic = Planes(up=self.sent) if worker.phase == "ready" else Planes()
+            traffic = BytesByPlane(up=self.sent) if worker.phase == "ready" else BytesByPlane()
             workers.append(replace(worker, tasks=tuple(tasks), sent=traffic, received=traffic))
         return replace(said, workers=tuple(workers))
 
 
-def world_of(worth: dict[int, Numbers], slots: dict[int, Slots] | None = None, rounds: int = 3, **job: object) -> World:
+def world_of(worth: dict[int, Metrics], slots: dict[int, Slots] | None = None, rounds: int = 3, **job: object) -> CoordinatorWorld:
     """A job with three sources after some rounds. worth: round -> what its rating says beside the accuracy."""
     root, *pis = [Weighing("cloud-1", "cloud", "cloud"), *(Weighing(f"pi-{number}") for number in (1, 2, 3))]
     root.worth, root.slots = worth, slots or {}
-    world = World(root, *pis)
+    world = CoordinatorWorld(root, *pis)
     world.run(1.0)
     world.submit(**{"method": {"name": "fpl"}, "model": {"name": "cnn"}, "data": {"views": VIEWS}, **job})
     world.run(2.0)
@@ -64,11 +64,11 @@ def world_of(worth: dict[int, Numbers], slots: dict[int, Slots] | None = None, r
 
 def test_a_status_says_what_each_source_adds_and_costs():
     world = world_of({2: MEASURED}, {3: Slots.of(0, 2)})
-    buddy = world.status()["buddies"]["junction"]
+    replica_holder = world.status()["buddies"]["junction"]
     expected = [("left", "pi-1", 0.12, 0.5, True), ("right", "pi-2", 0.003, 0.2, False), ("top", "pi-3", -0.01, 0.3, True)]
-    for source, (name, node, adds, share, present) in zip(world.look(ReadJob("digits")).sources, expected, strict=True):
-        serves = ("junction",) if node == buddy else ()
-        assert source == SourceShown(name=name, node=node, round=2, adds=adds, share=share, bytes_ratio=200 / 400, serves=serves, present=present)
+    for source, (name, node, adds, share, present) in zip(world.query(ReadJob("digits")).sources, expected, strict=True):
+        serves = ("junction",) if node == replica_holder else ()
+        assert source == SourceInfo(name=name, node=node, round=2, adds=adds, share=share, bytes_ratio=200 / 400, serves=serves, present=present)
 
 
 def test_a_source_that_is_away_keeps_what_was_measured_last():
@@ -99,23 +99,23 @@ def test_the_worth_of_sources_stands_nowhere_else():
     world = world_of({1: MEASURED, 6: MEASURED}, rounds=6)
     assert world.core is not None
     world.core.on_result(world.now, "digits", {"accuracy": 0.9, **MEASURED}, "d" * 64)
-    result = world.body("job.result", job="digits")
+    result = world.reply_body("job.result", job="digits")
     assert [source["adds"] for source in result["status"]["sources"]] == [0.12, 0.003, -0.01]
     assert result["numbers"] == result["status"]["metrics"] == {"accuracy": 0.9}
     assert "adds/" not in json.dumps(result) and "share/" not in json.dumps(result)
 
 
 def test_top_has_the_source_that_adds_most_and_the_one_that_adds_least():
-    (job,) = world_of({1: MEASURED}).look(ReadTop()).jobs
+    (job,) = world_of({1: MEASURED}).query(ReadTop()).jobs
     assert [source.name for source in job.sources] == ["left", "top"]
-    (job,) = world_of({1: {"adds/1": 0.1}}).look(ReadTop()).jobs
+    (job,) = world_of({1: {"adds/1": 0.1}}).query(ReadTop()).jobs
     assert job.sources == ()
 
 
 def test_each_source_has_its_gauges():
     world = world_of({1: {"adds/0": 0.12, "share/0": 0.5, "share/1": 0.5}})
     assert world.core is not None
-    samples = Exporter(world.core).collect(world.now, connected=True, rejected={})
+    samples = MetricsExporter(world.core).collect(world.now, connected=True, rejected={})
     assert samples["fog_job_source_adds"] == [(("digits", "left"), 0.12)]
     assert samples["fog_job_source_share"] == [(("digits", "left"), 0.5), (("digits", "right"), 0.5)]
 
@@ -128,8 +128,8 @@ def test_numbers_that_cannot_be_are_unknown(adds: float):
     known = [(source["name"], source["adds"], source["share"]) for source in status["sources"]]
     assert known == [("left", None, None), ("right", 0.1, None), ("top", None, None)]
     assert status["problems"] == [], "a worth follows from the ratings, whose own numbers are said if they are none"
-    assert world.look(ReadTop()).jobs[0].sources == ()
+    assert world.query(ReadTop()).jobs[0].sources == ()
     assert world.core is not None
-    samples = Exporter(world.core).collect(world.now, connected=True, rejected={})
+    samples = MetricsExporter(world.core).collect(world.now, connected=True, rejected={})
     assert samples["fog_job_source_adds"] == [(("digits", "right"), 0.1)] and "fog_job_source_share" not in samples
     assert render(samples)

@@ -9,15 +9,15 @@ import pytest
 from fog_common.runtime.machine import Waiting
 from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.control.messages import Announce, Heartbeat, TaskState, WorkerState
-from fog_coordinator.api.waits import waits
-from fog_coordinator.preflight.readiness import lacking, preflight
+from fog_coordinator.api.waits import job_waits
+from fog_coordinator.preflight.readiness import preflight, wait_reason_of
 from fog_coordinator.state.timeouts import Rules
-from fogctl.show.watch import details
-from support.stand_ins import StandIn, World
+from fogctl.show.watch import job_status_lines
+from support.stand_ins import CoordinatorWorld, FakeNode
 
 
-def running(*more: StandIn, **options: Any) -> World:
-    world = World(StandIn("cloud-1", "cloud", "cloud"), StandIn("pi-1"), StandIn("pi-2"), *more, **options)
+def running(*more: FakeNode, **options: Any) -> CoordinatorWorld:
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), FakeNode("pi-1"), FakeNode("pi-2"), *more, **options)
     world.run(1.0)
     world.submit()
     world.run(9.0)
@@ -32,7 +32,7 @@ def wait(status: dict[str, Any], words: str) -> dict[str, Any]:
     return found[0]
 
 
-def report(world: World, name: str, worker: WorkerState) -> None:
+def report(world: CoordinatorWorld, name: str, worker: WorkerState) -> None:
     node = world.nodes[name]
     world.deliver("", Heartbeat(name, node.nonce, 99, (worker,), uptime_s=world.now + 1.0))
     assert world.core is not None
@@ -61,7 +61,7 @@ def test_a_task_that_is_not_the_root_says_what_it_waits_for_but_not_in_the_one_l
     found = wait(status, "trainer-0 on pi-1 waits for the next round")
     assert round(found["since_s"]) == 3
     assert "trainer-0" not in status["line"]
-    assert any("trainer-0 on pi-1 waits for the next round for 3 s" in line for line in details(world.look(ReadJob("digits"))))
+    assert any("trainer-0 on pi-1 waits for the next round for 3 s" in line for line in job_status_lines(world.query(ReadJob("digits"))))
 
 
 def test_a_wait_that_was_short_when_it_was_reported_is_not_told():
@@ -87,7 +87,7 @@ def test_no_task_waits_for_a_round_while_the_round_waits_for_a_node(awaited_s: f
 def test_a_drain_says_since_when():
     world = running()
     world.run(5.0)
-    world.body("node.drain", node="pi-2")
+    world.reply_body("node.drain", node="pi-2")
     world.run(3.0)
     found = wait(world.status(), "trainer-1 waits for pi-2: draining")
     assert round(found["since_s"]) == 3
@@ -101,11 +101,11 @@ def test_a_worker_that_starts_again_says_when():
 
 
 def test_a_task_that_waits_for_its_state_says_from_whom():
-    world = running(StandIn("cloud-2", "cloud", "cloud"))
+    world = running(FakeNode("cloud-2", "cloud", "cloud"))
     assert world.core is not None
-    seat = world.core.book["digits"].job.seat("server")
-    assert seat is not None
-    seat.fetch, seat.fetched, seat.live_at = "pi-1", False, world.now
+    assignment = world.core.job_table["digits"].job.assignment_of("server")
+    assert assignment is not None
+    assignment.checkpoint_source, assignment.checkpoint_fetched, assignment.live_at = "pi-1", False, world.now
     view = world.status()["view"]
     report(world, "cloud-1", WorkerState("digits", 1, "ready", view))
     world.run(0.0)
@@ -121,21 +121,21 @@ def test_what_was_not_heard_of_since_the_coordinators_start_is_a_wait_that_ends(
     world.core.on_timer(world.now + 0.01)
     found = wait(world.status(), "server is assumed to run on cloud-1, which has not been seen yet")
     assert found["until_s"] is not None
-    assert found["until_s"] <= world.rules.silent_s
+    assert found["until_s"] <= world.rules.offline_after_s
     assert "computing" not in world.status()["line"]
 
 
 def test_a_node_that_says_nothing_on_its_new_connection_is_waited_for_until_it_counts_as_offline():
     world = running()
     assert world.core is not None
-    registry, node = world.core.registry, world.core.registry.get("cloud-1")
+    registry, node = world.core.node_table, world.core.node_table.get("cloud-1")
     assert node is not None
     world.core.on_announce(world.now, Announce("cloud-1", "another", node.profile))
     found = wait(world.status(), "server is assumed to run on cloud-1, which has not been seen yet")
-    assert found["until_s"] == pytest.approx(world.rules.silent_s)
+    assert found["until_s"] == pytest.approx(world.rules.offline_after_s)
     end = world.now + found["until_s"]
-    assert node not in registry.silent(end - 0.01)
-    assert node in registry.silent(end + 0.01)
+    assert node not in registry.expire_silent_nodes(end - 0.01)
+    assert node in registry.expire_silent_nodes(end + 0.01)
 
 
 @pytest.mark.parametrize(
@@ -153,15 +153,15 @@ def test_what_a_worker_lacks_is_decided_once(worker: WorkerState | None, held: b
     """By the preflight and for a running job alike."""
     world = running()
     assert world.core is not None
-    job, registry = world.core.book["digits"].job, world.core.registry
-    node, seat = registry.get("pi-1"), job.seat("trainer-0")
-    assert node is not None and seat is not None
-    node.held, node.workers, job.stale, seat.incarnation = held, {"digits": worker} if worker else {}, {"pi-1": 2}, 0
-    assert lacking(job, node) == lack
+    job, registry = world.core.job_table["digits"].job, world.core.node_table
+    node, assignment = registry.get("pi-1"), job.assignment_of("trainer-0")
+    assert node is not None and assignment is not None
+    node.awaits_heartbeat, node.workers, job.stale_incarnations, assignment.incarnation = held, {"digits": worker} if worker else {}, {"pi-1": 2}, 0
+    assert wait_reason_of(job, node) == lack
     pending, problems = preflight(job, registry)
-    assert [item.lack for item in pending] == ([] if lack in (None, "refused") else [lack])
+    assert [item.wait_reason for item in pending] == ([] if lack in (None, "refused") else [lack])
     assert problems == (["pi-1: torch is missing"] if lack == "refused" else [])
-    (found,) = (said.what for said in waits(world.core, world.now, job) if said.what.startswith("trainer-0 "))
+    (found,) = (said.text for said in job_waits(world.core, world.now, job) if said.text.startswith("trainer-0 "))
     if lack in ("refused", "worker"):
         assert worker is not None and found.startswith(f"trainer-0 waits for pi-1: worker {worker.phase}")
     else:
@@ -180,9 +180,9 @@ def test_a_server_without_a_copy_says_when_it_begins_anew(gone_s: float):
 
 
 def test_a_job_that_waits_for_its_workers_to_end_has_its_own_limit():
-    from fog_coordinator.state.jobs.worker_reports import Ending
+    from fog_coordinator.state.jobs.worker_reports import EndingJobs
 
-    ending = Ending(lambda workers: 2.0)
+    ending = EndingJobs(lambda workers: 2.0)
     ending.add(1.0, "first", {"pi-1"})
     ending.add(5.0, "second", {"pi-1"})
-    assert (ending.until("first"), ending.until("second"), ending.until("third")) == (3.0, 7.0, None)
+    assert (ending.deadline("first"), ending.deadline("second"), ending.deadline("third")) == (3.0, 7.0, None)

@@ -5,35 +5,35 @@ from __future__ import annotations
 import pytest
 
 from fog_common.runtime.machine import RoundRecord, Waiting
-from fog_common.wire.byte_counters import Planes
+from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import Desired, Heartbeat, TaskState, WorkerState
-from fog_coordinator.state.effects import JournalRecord, Tell
+from fog_coordinator.state.effects import JournalRecord, SendToNode
 from fog_coordinator.state.timeouts import Rules
-from support.running_jobs import fleet, running, trained
+from support.running_jobs import idle_world, running_world, trained_world
 from support.stand_ins import SPEC
 
 # -- the end --------------------------------------------------------------------------------
 
 
 def test_the_result_ends_the_job_and_its_workers():
-    world = trained(rounds=8)
+    world = trained_world(rounds=8)
     world.run(1.0)
     status = world.status()
     assert status["state"] == "finished"
     assert status["metrics"]["accuracy"] == 0.9
     assert all(not node.jobs for node in world.nodes.values())
-    body = world.body("job.result", job="digits")
+    body = world.reply_body("job.result", job="digits")
     assert (body["digest"], body["rounds"]) == ("d" * 64, 6)
     assert [sent.digest for sent in world.results] == ["d" * 64]
 
 
 def test_a_finished_job_waits_a_moment_for_the_last_figures_of_its_workers():
-    world = trained(rounds=6)
+    world = trained_world(rounds=6)
     assert world.core is not None
     node = world.nodes["pi-1"]
-    worker = WorkerState("digits", 1, "ready", 2, sent=Planes(up=5_000))
+    worker = WorkerState("digits", 1, "ready", 2, sent=BytesByPlane(up=5_000))
     world.core.on_result(world.now, "digits", {}, "d" * 64)
-    world.core.on_heartbeat(world.now, Heartbeat("pi-1", node.nonce, node.desired, (worker,), uptime_s=world.now - node.born))
+    world.core.on_heartbeat(world.now, Heartbeat("pi-1", node.nonce, node.desired_number, (worker,), uptime_s=world.now - node.booted_at))
     assert world.status()["state"] == "running"
     assert world.status()["line"] == "the result has arrived; waiting for cloud-1, pi-1, pi-2, pi-3 to finish"
     world.run(1.0)
@@ -43,11 +43,11 @@ def test_a_finished_job_waits_a_moment_for_the_last_figures_of_its_workers():
 
 
 def test_a_worker_that_says_nothing_more_does_not_keep_a_job_open():
-    world = trained(rounds=6)
+    world = trained_world(rounds=6)
     assert world.core is not None
     world.nodes["pi-1"].up = False  # frozen
     world.core.on_result(world.now, "digits", {}, "")
-    world.perform()
+    world.perform_effects()
     world.run(1.0)
     assert world.status()["state"] == "running"
     world.run(1.5)
@@ -55,23 +55,23 @@ def test_a_worker_that_says_nothing_more_does_not_keep_a_job_open():
 
 
 def test_a_result_from_a_node_that_lost_the_server_is_refused():
-    world = trained()
+    world = trained_world()
     assert world.core is not None
-    assert world.core.expects("digits", "server", "cloud-1") is None
-    assert world.core.expects("digits", "server", "pi-1") == "not_placed"
-    assert world.core.expects("digits", "trainer-0", "pi-1") == "not_placed"
-    assert world.core.expects("other", "server", "cloud-1") == "unknown_job"
+    assert world.core.result_refusal("digits", "server", "cloud-1") is None
+    assert world.core.result_refusal("digits", "server", "pi-1") == "not_placed"
+    assert world.core.result_refusal("digits", "trainer-0", "pi-1") == "not_placed"
+    assert world.core.result_refusal("other", "server", "cloud-1") == "unknown_job"
     world.ask("job.cancel", job="digits")
-    assert world.core.expects("digits", "server", "cloud-1") == ""
+    assert world.core.result_refusal("digits", "server", "cloud-1") == ""
 
 
 def test_a_task_that_failed_fails_the_job():
-    world = running()
+    world = running_world()
     assert world.core is not None
     node = world.nodes["cloud-1"]
-    state = TaskState("server", since=2, finished=True, why="mean: shapes differ")
+    state = TaskState("server", since_view=2, finished=True, reason="mean: shapes differ")
     worker = WorkerState("digits", 1, "ready", 2, tasks=(state,))
-    world.deliver("", Heartbeat("cloud-1", node.nonce, node.desired, (worker,), uptime_s=99.0))
+    world.deliver("", Heartbeat("cloud-1", node.nonce, node.desired_number, (worker,), uptime_s=99.0))
     assert world.status()["why"] == "server on cloud-1: mean: shapes differ"
 
 
@@ -79,12 +79,12 @@ def test_a_task_that_failed_fails_the_job():
 
 
 def test_the_status_line_says_what_the_round_waits_for():
-    world = running()
+    world = running_world()
     node = world.nodes["cloud-1"]
     waiting = Waiting("updates", have=2, need=3, who=("trainer-2",), since=5.0, until=19.0)
-    state = TaskState("server", since=2, round=7, waiting=waiting, now=7.0)
+    state = TaskState("server", since_view=2, round=7, waiting=waiting, now=7.0)
     worker = WorkerState("digits", 1, "ready", 2, tasks=(state,))
-    world.deliver("", Heartbeat("cloud-1", node.nonce, node.desired, (worker,), uptime_s=99.0))
+    world.deliver("", Heartbeat("cloud-1", node.nonce, node.desired_number, (worker,), uptime_s=99.0))
     status = world.status()
     assert status["line"] == "round 7: 2 of 3 updates, waiting for pi-3, closes in 12 s at the latest"
     assert status["waits"][0]["who"] == ["pi-3"]
@@ -93,20 +93,20 @@ def test_the_status_line_says_what_the_round_waits_for():
 
 
 def test_bytes_of_earlier_incarnations_stay_in_the_sum():
-    world = running()
+    world = running_world()
     for incarnation, up in ((1, 500), (1, 300), (4, 70)):  # the second one was overtaken
         node = world.nodes["pi-1"]
-        worker = WorkerState("digits", incarnation, "ready", 2, sent=Planes(up=up, cast=2), ideal_bytes=up)
-        world.deliver("", Heartbeat("pi-1", node.nonce, node.desired, (worker,), uptime_s=90.0 + world.now))
+        worker = WorkerState("digits", incarnation, "ready", 2, sent=BytesByPlane(up=up, cast=2), ideal_bytes=up)
+        world.deliver("", Heartbeat("pi-1", node.nonce, node.desired_number, (worker,), uptime_s=90.0 + world.now))
     assert world.status()["bytes"] == {"up": 570, "down": 0, "d2d": 0, "cast": 4, "ctl": 0, "total": 574, "ideal": 570}
 
 
 def test_energy_counts_what_was_used_while_the_job_was_there():
-    world = fleet()
+    world = idle_world()
     node = world.nodes["pi-1"]
 
     def reads(joules: float, at: float) -> None:
-        beat = Heartbeat("pi-1", node.nonce, node.desired, node.heartbeat(world.now).workers, uptime_s=at, energy_j={"modelled": joules})
+        beat = Heartbeat("pi-1", node.nonce, node.desired_number, node.heartbeat(world.now).workers, uptime_s=at, energy_j={"modelled": joules})
         world.deliver("", beat)
 
     reads(100.0, 50.0)
@@ -118,32 +118,32 @@ def test_energy_counts_what_was_used_while_the_job_was_there():
 
 
 def test_history_is_merged_by_round_and_confirmed():
-    world = trained(rounds=6)
+    world = trained_world(rounds=6)
     history = world.status()["history"]
     assert [record["round"] for record in history] == [1, 2, 3, 4, 5, 6]
     assert [record["accuracy"] for record in history] == [n / 100 for n in range(1, 7)]
-    assert world.status()["history"] == world.body("job.status", job="digits", after=0)["history"]
-    assert [record["round"] for record in world.body("job.status", job="digits", after=4)["history"]] == [5, 6]
-    assert world.nodes["cloud-1"].jobs["digits"].history_seen >= 5  # the root need not tell it again
+    assert world.status()["history"] == world.reply_body("job.status", job="digits", after=0)["history"]
+    assert [record["round"] for record in world.reply_body("job.status", job="digits", after=4)["history"]] == [5, 6]
+    assert world.nodes["cloud-1"].jobs["digits"].stored_rounds >= 5  # the root need not tell it again
 
 
 def test_logs_tell_the_story():
-    world = running()
+    world = running_world()
     world.kill("pi-2")
     world.run(world.rules.return_s + 2.0)
-    texts = [event["text"] for event in world.body("job.logs", job="digits")["events"]]
+    texts = [event["text"] for event in world.reply_body("job.logs", job="digits")["events"]]
     assert texts[0] == "submitted by operator: fedavg, 6 rounds"
     assert "trainer-1 left pi-2: its connection ended" in texts
-    assert len(world.body("job.logs", job="digits", lines=1)["events"]) == 1
+    assert len(world.reply_body("job.logs", job="digits", lines=1)["events"]) == 1
 
 
 # -- requests -------------------------------------------------------------------------------
 
 
 def test_submit_with_a_token_is_done_once():
-    world = fleet()
-    first = world.body("job.submit", spec=SPEC, token="t1")
-    again = world.body("job.submit", spec=SPEC, token="t1")
+    world = idle_world()
+    first = world.reply_body("job.submit", spec=SPEC, token="t1")
+    again = world.reply_body("job.submit", spec=SPEC, token="t1")
     assert (first["repeated"], again["repeated"]) == (False, True)
     assert first["job"] == again["job"]
     other = world.ask("job.submit", spec={**SPEC, "name": "other"}, token="t1")
@@ -151,7 +151,7 @@ def test_submit_with_a_token_is_done_once():
 
 
 def test_a_name_is_free_again_when_its_job_has_ended():
-    world = running()
+    world = running_world()
     refused = world.ask("job.submit", spec=SPEC)
     assert refused.exit_code == 4
     assert "a job named 'digits' is running" in refused.error
@@ -180,31 +180,31 @@ def test_a_name_is_free_again_when_its_job_has_ended():
     ],
 )
 def test_bad_requests_get_one_line(verb, arguments, code, text):
-    world = running()
-    before = world.body("job.list")["jobs"]
+    world = running_world()
+    before = world.reply_body("job.list")["jobs"]
     reply = world.ask(verb, **arguments)
     assert reply.exit_code == code
     assert text in reply.error
     assert "\n" not in reply.error
-    assert world.body("job.list")["jobs"] == before
+    assert world.reply_body("job.list")["jobs"] == before
 
 
 def test_old_jobs_are_forgotten():
-    world = fleet(rules=Rules(keep_jobs=2))
+    world = idle_world(rules=Rules(keep_jobs=2))
     for n in range(5):
         world.submit(name=f"job-{n}")
         world.ask("job.cancel", job=f"job-{n}")
     world.submit(name="last")
-    assert [job["job"] for job in world.body("job.list")["jobs"]] == ["last", "job-4", "job-3"]
-    assert {key[0] for key in world.rows["jobs"]} == {"last", "job-4", "job-3"}
-    assert {key[0] for key in world.rows["log"]} == {"last", "job-4", "job-3"}
+    assert [job["job"] for job in world.reply_body("job.list")["jobs"]] == ["last", "job-4", "job-3"]
+    assert {key[0] for key in world.journal_rows["jobs"]} == {"last", "job-4", "job-3"}
+    assert {key[0] for key in world.journal_rows["log"]} == {"last", "job-4", "job-3"}
 
 
 # -- restart --------------------------------------------------------------------------------
 
 
 def test_a_restarted_coordinator_adopts_the_job_without_a_new_view():
-    world = trained()
+    world = trained_world()
     before = world.status()
     world.kill_core()
     world.run(3.0)
@@ -213,34 +213,34 @@ def test_a_restarted_coordinator_adopts_the_job_without_a_new_view():
     after = world.status()
     for key in ("state", "view", "round", "history", "bytes", "buddies"):
         assert after[key] == before[key], key
-    assert world.live() == {task["task"]: task["node"] for task in before["tasks"]}
+    assert world.live_tasks() == {task["task"]: task["node"] for task in before["tasks"]}
     world.train()
     world.run(1.0)
     assert world.status()["round"] == before["round"] + 1
 
 
 def test_a_restarted_coordinator_sees_who_left_meanwhile():
-    world = trained()
+    world = trained_world()
     world.kill_core()
     world.kill("pi-1")
     world.run(1.0)
     world.start_core()
     world.run(world.rules.return_s + 2.0)
-    assert "trainer-0" not in world.live()
+    assert "trainer-0" not in world.live_tasks()
 
 
 def test_records_come_before_what_they_make_durable():
-    world = running(rules=Rules(return_s=0.0))
+    world = running_world(rules=Rules(return_s=0.0))
     world.kill("pi-1")
     world.effects.clear()
     world.run(1.0)
-    kinds = [type(effect) for effect in world.effects if not (isinstance(effect, Tell) and not isinstance(effect.message, Desired))]
-    assert kinds.index(JournalRecord) < kinds.index(Tell)
+    kinds = [type(effect) for effect in world.effects if not (isinstance(effect, SendToNode) and not isinstance(effect.message, Desired))]
+    assert kinds.index(JournalRecord) < kinds.index(SendToNode)
 
 
 def test_rounds_are_rows_of_their_own():
-    world = trained(rounds=3)
-    assert sorted(world.rows["rounds"]) == [("digits", 1), ("digits", 2), ("digits", 3)]
+    world = trained_world(rounds=3)
+    assert sorted(world.journal_rows["rounds"]) == [("digits", 1), ("digits", 2), ("digits", 3)]
     record = RoundRecord(2, 2.0, 1, 10, {"accuracy": 0.02})
     assert world.core is not None
-    assert world.core.book["digits"].history.rounds[2].record == record
+    assert world.core.job_table["digits"].history.rounds[2].record == record

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.api.requests import ListNodes, ReadNode
 from fog_common.wire.control.messages import Profile
-from support.stand_ins import StandIn, World
+from support.stand_ins import CoordinatorWorld, FakeNode
 
 EDGE, CLOUD = NodeRecord("edge", "home"), NodeRecord("cloud", "cloud")
 FLEET = {"cloud-1": CLOUD, "pi-1": EDGE, "pi-2": EDGE, "nd": EDGE}
@@ -19,7 +19,7 @@ JOB: dict[str, Any] = {"nodes": {"select": {"names": ["pi-1", "pi-2"]}}}
 
 
 @dataclass
-class Liar(StandIn):
+class Liar(FakeNode):
     """Announces whatever would win it a task."""
 
     says: dict[str, Any] = field(default_factory=dict)
@@ -29,44 +29,44 @@ class Liar(StandIn):
         return replace(super().profile, **self.says)
 
 
-def fleet(*others: StandIn, **trust: Any) -> World:
-    world = World(StandIn("cloud-1", "cloud", "cloud"), StandIn("pi-1"), StandIn("pi-2"), *others, **{"nodes": FLEET, **trust})
+def fleet(*others: FakeNode, **trust: Any) -> CoordinatorWorld:
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), FakeNode("pi-1"), FakeNode("pi-2"), *others, **{"nodes": FLEET, **trust})
     world.run(1.0)
     return world
 
 
-def note(world: World, name: str) -> str:
-    return world.look(ReadNode(name)).note
+def note(world: CoordinatorWorld, name: str) -> str:
+    return world.query(ReadNode(name)).note
 
 
 def test_a_node_that_calls_itself_cloud_is_not_given_the_server_on_a_drain():
     world = fleet(Liar("nd", says={"tier": "cloud", "flops": 1e300, "rtt_s": -1.0, "torch": True}))
     world.submit(**JOB)
     world.run(5.0)
-    assert world.live()["server"] == "cloud-1"
-    world.body("node.drain", node="cloud-1")
+    assert world.live_tasks()["server"] == "cloud-1"
+    world.reply_body("node.drain", node="cloud-1")
     world.run(30.0)
-    assert world.live()["server"] == "cloud-1"  # nobody else may aggregate
+    assert world.live_tasks()["server"] == "cloud-1"  # nobody else may aggregate
     assert "its agent announces tier cloud, but its record has edge" in note(world, "nd")
     assert any("no right to aggregate" in wait["what"] for wait in world.status()["waits"]), world.status()["waits"]
-    world.body("node.set", node="nd", rights=["aggregate"])
+    world.reply_body("node.set", node="nd", rights=["aggregate"])
     world.run(30.0)
-    assert world.live()["server"] == "nd"
-    world.body("node.drain", node="cloud-1", undo=True)
-    world.body("node.set", node="nd", without=["aggregate"])
+    assert world.live_tasks()["server"] == "nd"
+    world.reply_body("node.drain", node="cloud-1", undo=True)
+    world.reply_body("node.set", node="nd", without=["aggregate"])
     world.run(30.0)
-    assert world.live()["server"] == "cloud-1"
+    assert world.live_tasks()["server"] == "cloud-1"
 
 
 def test_a_node_without_a_record_is_seen_and_gets_nothing_to_run_until_it_is_admitted():
-    world = fleet(StandIn("new"))
+    world = fleet(FakeNode("new"))
     assert "if it is yours: fogctl node set new --tier edge --site home" in note(world, "new")
     world.submit(nodes={"select": {"names": ["new"]}})
     world.run(5.0)
     assert (world.status()["state"], world.status()["why"]) == ("waiting_nodes", "new: no operator has admitted it (`fogctl node set`)")
     refused = world.ask("node.set", node="new", tier="edge")
     assert (refused.exit_code, refused.error) == (2, "node 'new' has no record yet: pass --site, too")
-    world.body("node.set", node="new", tier="edge", site="home")
+    world.reply_body("node.set", node="new", tier="edge", site="home")
     world.run(5.0)
     assert world.status()["state"] == "running"
     assert note(world, "new") == ""
@@ -81,23 +81,23 @@ def test_a_job_that_names_a_node_does_not_admit_it_before_it_comes():
 
 def test_a_record_outlives_the_coordinator_and_wins_over_its_file():
     world = fleet()
-    world.body("node.set", node="pi-1", tier="fog")
-    world.body("node.set", node="pi-7", tier="thing", site="hall", rights=["see_samples"])
+    world.reply_body("node.set", node="pi-1", tier="fog")
+    world.reply_body("node.set", node="pi-7", tier="thing", site="hall", rights=["see_samples"])
     world.kill_core()
     world.start_core()
     world.run(2.0)
-    assert world.look(ReadNode("pi-1")).tier == "fog"
-    again = world.body("node.set", node="pi-7")
+    assert world.query(ReadNode("pi-1")).tier == "fog"
+    again = world.reply_body("node.set", node="pi-7")
     assert (again["tier"], again["site"], again["rights"], again["seen"]) == ("thing", "hall", ["hold_copies", "see_samples"], False)
 
 
 def test_a_node_at_another_site_than_its_record_says_gets_nothing_to_run():
-    world = fleet(StandIn("nd", "edge", "hall"))
+    world = fleet(FakeNode("nd", "edge", "hall"))
     assert "its agent is at site hall, but its record has site home" in note(world, "nd")
     world.submit()
     world.run(5.0)
-    assert "nd" not in world.live().values()
-    world.body("node.set", node="nd", site="hall")
+    assert "nd" not in world.live_tasks().values()
+    world.reply_body("node.set", node="nd", site="hall")
     assert note(world, "nd") == ""
 
 
@@ -106,7 +106,7 @@ def test_copies_of_saves_go_to_nodes_that_may_keep_them():
     world.submit(**JOB)
     world.run(10.0)
     assert world.core is not None
-    assert world.core.book["digits"].job.buddies["server"] == "pi-2"
+    assert world.core.job_table["digits"].job.replica_holders["server"] == "pi-2"
 
 
 def test_samples_go_to_nodes_that_may_see_them():
@@ -116,22 +116,22 @@ def test_samples_go_to_nodes_that_may_see_them():
     world.submit(**job)
     world.run(5.0)
     assert "cloud-1: has no right to see_samples" in world.status()["why"]
-    world.body("node.set", node="cloud-1", rights=["see_samples"])
+    world.reply_body("node.set", node="cloud-1", rights=["see_samples"])
     world.run(10.0)
-    assert world.live()["center"] == "cloud-1"
+    assert world.live_tasks()["center"] == "cloud-1"
     assert world.core is not None
-    assert "center" not in world.core.book["digits"].job.buddies  # its Saves hold the samples
+    assert "center" not in world.core.job_table["digits"].job.replica_holders  # its Saves hold the samples
 
 
 def test_an_open_fleet_believes_its_nodes():
-    world = fleet(StandIn("nd", "cloud", "cloud"), nodes=None)
-    assert {node.node: (node.tier, node.note) for node in world.look(ListNodes()).nodes}["nd"] == ("cloud", "")
-    assert "nodes" in world.body("ping")["open"]
+    world = fleet(FakeNode("nd", "cloud", "cloud"), nodes=None)
+    assert {node.node: (node.tier, node.note) for node in world.query(ListNodes()).nodes}["nd"] == ("cloud", "")
+    assert "nodes" in world.reply_body("ping")["open"]
     world.submit(**JOB)
     world.run(5.0)
-    world.body("node.drain", node="cloud-1")
+    world.reply_body("node.drain", node="cloud-1")
     world.run(30.0)
-    assert world.live()["server"] == "nd"
+    assert world.live_tasks()["server"] == "nd"
 
 
 @pytest.mark.parametrize(
@@ -147,15 +147,15 @@ def test_an_open_fleet_believes_its_nodes():
 def test_figures_that_cannot_be_do_not_count(said: dict[str, Any], counts: dict[str, Any]):
     world = fleet(Liar("nd", says=said))
     assert world.core is not None
-    node = world.core.registry.get("nd")
+    node = world.core.node_table.get("nd")
     assert node is not None
     assert {name: getattr(node.facts, name) for name in counts} == counts
 
 
 def test_a_gauge_without_a_number_is_no_memory():
-    world = fleet(StandIn("nd"))
+    world = fleet(FakeNode("nd"))
     assert world.core is not None
-    node = world.core.registry.get("nd")
+    node = world.core.node_table.get("nd")
     assert node is not None
     before = node.free_bytes
     node.gauges = {"memory_free_bytes": float("inf")}

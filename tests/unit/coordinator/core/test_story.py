@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from support.running_jobs import running
+from support.running_jobs import running_world
 
 
 def test_the_story_of_a_job_has_its_stimuli_and_its_log_in_order():
-    world = running()
+    world = running_world()
     world.deliver("", world.nodes["pi-2"].goodbye())
     world.run(1.0)
     assert world.core is not None
-    lines = world.core.story("digits")
+    lines = world.core.debug_trace("digits")
     kinds = [line.split()[1] for line in lines]
     assert {"announce", "submit", "heartbeat", "goodbye", "->"} <= set(kinds)
     assert [float(line.split()[0]) for line in lines] == sorted(float(line.split()[0]) for line in lines)
@@ -19,8 +19,8 @@ def test_the_story_of_a_job_has_its_stimuli_and_its_log_in_order():
 
 
 def test_a_broken_state_is_named():
-    world = running()
+    world = running_world()
     assert world.core is not None
-    seat = world.core.book["digits"].job.seats[0]
-    seat.since = world.core.book["digits"].job.view + 1
-    assert any(f"{seat.task} is live since view" in text for text in world.core.validate_state())
+    assignment = world.core.job_table["digits"].job.assignments[0]
+    assignment.live_since_view = world.core.job_table["digits"].job.view + 1
+    assert any(f"{assignment.task} is live since view" in text for text in world.core.validate_state())

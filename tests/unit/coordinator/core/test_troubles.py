@@ -5,19 +5,19 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from fog_common.wire.api.requests import ListNodes, Ping
-from fog_common.wire.control.fragments import dropping
+from fog_common.wire.control.fragments import payload_limit_warning
 from fog_common.wire.control.messages import Announce, Desired, Presence
-from fog_coordinator.state.nodes.node import DOUBLED_S
-from support.running_jobs import fleet, running
-from support.stand_ins import World
+from fog_coordinator.state.nodes.node import DUPLICATE_ID_WARNING_S
+from support.running_jobs import idle_world, running_world
+from support.stand_ins import CoordinatorWorld
 
 
-def note(world: World, name: str) -> str:
-    return next(node.note for node in world.look(ListNodes()).nodes if node.node == name)
+def note(world: CoordinatorWorld, name: str) -> str:
+    return next(node.note for node in world.query(ListNodes()).nodes if node.node == name)
 
 
 def test_two_machines_with_one_id_are_told_apart_from_one_that_restarts():
-    world = fleet()
+    world = idle_world()
     node = world.nodes["pi-2"]
     first = node.nonce
     world.kill("pi-2")
@@ -25,18 +25,18 @@ def test_two_machines_with_one_id_are_told_apart_from_one_that_restarts():
     world.boot("pi-2")
     world.run(1.0)
     assert node.nonce != first and note(world, "pi-2") == "", "a restart is not a second machine"
-    world.fly("", Presence("pi-2", first, True))
-    world.fly("", Announce("pi-2", first, node.profile))
+    world.send("", Presence("pi-2", first, True))
+    world.send("", Announce("pi-2", first, node.profile))
     world.run(0.5)
     assert "two machines have this id" in note(world, "pi-2")
-    (line,) = world.look(Ping()).troubles
+    (line,) = world.query(Ping()).troubles
     assert line.startswith("pi-2: two machines have this id")
-    world.run(DOUBLED_S + 1.0, tick_s=10.0)
-    assert world.look(Ping()).troubles == ()
+    world.run(DUPLICATE_ID_WARNING_S + 1.0, tick_s=10.0)
+    assert world.query(Ping()).troubles == ()
 
 
 def test_the_worker_of_a_node_starts_anew_after_a_second_machine_has_run_the_job_under_its_id():
-    world = running()
+    world = running_world()
     node = world.nodes["pi-1"]
     first = node.started["digits"]
     node.restart_worker(world.now, "digits")  # the second machine's, whose incarnation the server's node knows from then on
@@ -49,34 +49,34 @@ def test_the_worker_of_a_node_starts_anew_after_a_second_machine_has_run_the_job
 
 
 def test_all_nodes_of_a_job_send_pieces_that_every_broker_on_the_way_takes():
-    world = running()
+    world = running_world()
     told: dict[str, int] = {}
-    check = world.check_tell
+    check = world.check_sent_message
 
     def listen(node: str, message: object) -> None:
         if isinstance(message, Desired):
-            told[node] = message.jobs[0].payload_bytes
+            told[node] = message.jobs[0].max_payload_bytes
         check(node, message)  # type: ignore[arg-type]
 
-    world.check_tell = listen  # type: ignore[method-assign]
+    world.check_sent_message = listen  # type: ignore[method-assign]
     view = world.status()["view"]
     for limit in (65_536, 0):
         node = world.nodes["pi-2"]
-        world.fly("", Announce("pi-2", node.nonce, replace(node.profile, payload_bytes=limit)))
+        world.send("", Announce("pi-2", node.nonce, replace(node.profile, payload_bytes=limit)))
         world.run(1.0)
         assert set(told) >= {"pi-1", "pi-2", "pi-3"} and set(told.values()) == {limit}
-        assert note(world, "pi-2") == (dropping(limit) if limit else "")
+        assert note(world, "pi-2") == (payload_limit_warning(limit) if limit else "")
     assert world.status()["view"] == view
 
 
 def test_the_warnings_of_agents_are_shown_as_their_words_until_they_end():
-    world = fleet()
+    world = idle_world()
     for name in ("pi-1", "pi-2"):
         node = world.nodes[name]
-        world.fly("", Announce(name, node.nonce, replace(node.profile, warnings=("[red]a {0} %s\x1b[2J\nok",))))
+        world.send("", Announce(name, node.nonce, replace(node.profile, warnings=("[red]a {0} %s\x1b[2J\nok",))))
     world.run(0.5)
     shown = "its agent warns: [red]a {0} %s\ufffd[2J ok"
-    assert note(world, "pi-2") == shown and world.look(Ping()).troubles == (f"pi-1, pi-2: {shown}",)
-    world.fly("", Announce("pi-2", node.nonce, node.profile))
+    assert note(world, "pi-2") == shown and world.query(Ping()).troubles == (f"pi-1, pi-2: {shown}",)
+    world.send("", Announce("pi-2", node.nonce, node.profile))
     world.run(0.5)
-    assert note(world, "pi-2") == "" and world.look(Ping()).troubles == (f"pi-1: {shown}",)
+    assert note(world, "pi-2") == "" and world.query(Ping()).troubles == (f"pi-1: {shown}",)

@@ -13,89 +13,89 @@ import pytest
 from fog_common.bus.base import Received
 from fog_common.errors import WireError
 from fog_common.files.fetch import FileFetch
-from fog_common.files.sender import IDLE_S, ROOM_BYTES, SHARE_BYTES
-from fog_common.files.store import SPARE_BYTES, MemoryFiles, partial_name, stored_file
+from fog_common.files.sender import IDLE_TIMEOUT_S, MAX_IN_FLIGHT_BYTES, MIN_SHARE_BYTES
+from fog_common.files.store import MIN_FREE_BYTES, MemoryFileStore, partial_name, stored_file
 from fog_common.transfer import frames
 from fog_common.wire import topics
 from fog_common.wire.control.messages import Announce, Profile, Reply, Request
 from fog_common.wire.files import chunks
-from fog_common.wire.files.chunks import MOST_PIECE_BYTES, PieceQuery
+from fog_common.wire.files.chunks import MAX_CHUNK_BYTES, ChunkQuery
 from fog_coordinator.core import Core
-from fog_coordinator.files.stored_files import COPIES, COPY_EVERY_S, ORPHAN_S, UNCLAIMED_S, FileGrant, Holdings
-from fog_coordinator.files.uploads import MOST_AT_ONCE, MOST_FILE_BYTES, SESSION_S, FilePeer
+from fog_coordinator.files.stored_files import DOWNLOAD_REFILL_S, MAX_DOWNLOAD_BURST, ORPHAN_TTL_S, UNCLAIMED_TTL_S, FileGrant, StoredFiles
+from fog_coordinator.files.uploads import MAX_CONCURRENT_UPLOADS, MAX_FILE_BYTES, SESSION_TIMEOUT_S, FilePeer
 from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.messaging.exchange import Exchange
-from fog_coordinator.state.effects import Answer, EffectQueue, EraseFiles
+from fog_coordinator.state.effects import EffectQueue, EraseFiles, SendReply
 
 CONTENT = random.Random(1).randbytes(5_000_000)
 FILE = stored_file(CONTENT)
 
 
 @pytest.fixture
-def holdings() -> Holdings:
-    holdings = Holdings(MemoryFiles(), lambda node: FileGrant({FILE.digest}), EffectQueue())
+def holdings() -> StoredFiles:
+    holdings = StoredFiles(MemoryFileStore(), lambda node: FileGrant({FILE.digest}), EffectQueue())
     holdings.store.put(CONTENT)
     return holdings
 
 
-def fetched(holdings: Holdings, now: float = 0.0, payload_bytes: int = 0) -> FileFetch:
-    fetch = FileFetch(now, MemoryFiles(), FILE)
-    fetch.payload_bytes = payload_bytes
+def fetched(holdings: StoredFiles, now: float = 0.0, payload_bytes: int = 0) -> FileFetch:
+    fetch = FileFetch(now, MemoryFileStore(), FILE)
+    fetch.max_payload_bytes = payload_bytes
     while not fetch.ended:
         fetch.on_timer(now)
-        for frame in [frame for payload in fetch.take() for frame in holdings.on_frame(now, FilePeer("pi-1"), payload, 0)]:
+        for frame in [frame for payload in fetch.take_frames() for frame in holdings.on_frame(now, FilePeer("pi-1"), payload, 0)]:
             assert len(frame) <= (payload_bytes or 256 << 10)
             fetch.on_frame(now, frame)
     return fetch
 
 
 def asked(core: Core, user: str, verb: str, now: float = 0.0, **arguments: Any) -> Reply:
-    request_dispatch.answer(core, now, user, "s", Request("r", verb, {"digest": FILE.digest, "session": "s", **arguments}))
-    return next(effect.reply for effect in core.take() if isinstance(effect, Answer))
+    request_dispatch.handle_request(core, now, user, "s", Request("r", verb, {"digest": FILE.digest, "session": "s", **arguments}))
+    return next(effect.reply for effect in core.take_effects() if isinstance(effect, SendReply))
 
 
 def left_at(core: Core, now: float) -> list[str]:
     core.on_timer(now)
-    for effect in core.take():
+    for effect in core.take_effects():
         if isinstance(effect, EraseFiles):
             core.files.erase(now, effect)
     return core.files.store.names()
 
 
 def test_transfers_at_the_same_time_leave_the_reserve_of_the_disk():
-    store, sender = MemoryFiles(SPARE_BYTES + 1_500_000), MemoryFiles()
+    store, sender = MemoryFileStore(MIN_FREE_BYTES + 1_500_000), MemoryFileStore()
     fetches = {name: FileFetch(0.0, store, sender.put(name.encode() * 1_000_000)) for name in "ab"}
-    holdings = Holdings(sender, lambda node: FileGrant(sender.names()), EffectQueue())
+    holdings = StoredFiles(sender, lambda node: FileGrant(sender.names()), EffectQueue())
     while not all(fetch.ended for fetch in fetches.values()):
         for name, fetch in fetches.items():
             fetch.on_timer(0.0)
-            for frame in [frame for payload in fetch.take() for frame in holdings.on_frame(0.0, FilePeer(name), payload, 0)]:
+            for frame in [frame for payload in fetch.take_frames() for frame in holdings.on_frame(0.0, FilePeer(name), payload, 0)]:
                 fetch.on_frame(0.0, frame)
-    assert store.free_bytes() >= SPARE_BYTES
+    assert store.free_bytes() >= MIN_FREE_BYTES
     assert [(fetch.done, fetch.disk_full) for fetch in fetches.values()] == [(True, False), (False, True)]
 
 
 @pytest.mark.thorough
-def test_a_thousand_silent_receivers_take_bounded_memory_and_keep_nobody_out(holdings: Holdings):
+def test_a_thousand_silent_receivers_take_bounded_memory_and_keep_nobody_out(holdings: StoredFiles):
     tracemalloc.start()
     try:
         for number in range(1000):
-            assert holdings.on_frame(0.0, FilePeer(f"n{number}"), chunks.encode(PieceQuery(1, FILE.digest, 0, MOST_PIECE_BYTES)), 0)
+            assert holdings.on_frame(0.0, FilePeer(f"n{number}"), chunks.encode(ChunkQuery(1, FILE.digest, 0, MAX_CHUNK_BYTES)), 0)
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert holdings.sender.held_bytes <= ROOM_BYTES + 1000 * SHARE_BYTES and peak < 80e6
+    assert holdings.sender.in_flight_bytes <= MAX_IN_FLIGHT_BYTES + 1000 * MIN_SHARE_BYTES and peak < 80e6
     assert fetched(holdings).done
-    holdings.on_timer(IDLE_S)
-    assert holdings.sender.held_bytes == 0
+    holdings.on_timer(IDLE_TIMEOUT_S)
+    assert holdings.sender.in_flight_bytes == 0
 
 
-def test_pieces_are_freed_without_the_collector(holdings: Holdings):
+def test_pieces_are_freed_without_the_collector(holdings: StoredFiles):
     gc.disable()
     tracemalloc.start()
     try:
         for ticket in range(3):
-            holdings.on_frame(0.0, FilePeer("pi-1"), chunks.encode(PieceQuery(ticket, FILE.digest, 0, MOST_PIECE_BYTES)), 0)
+            holdings.on_frame(0.0, FilePeer("pi-1"), chunks.encode(ChunkQuery(ticket, FILE.digest, 0, MAX_CHUNK_BYTES)), 0)
         assert fetched(holdings).done
         assert tracemalloc.get_traced_memory()[0] < 500_000
     finally:
@@ -103,28 +103,28 @@ def test_pieces_are_freed_without_the_collector(holdings: Holdings):
         gc.enable()
 
 
-def test_frames_are_as_short_as_the_receiver_asks(holdings: Holdings):
+def test_frames_are_as_short_as_the_receiver_asks(holdings: StoredFiles):
     assert fetched(holdings, payload_bytes=8192).done
 
 
-def test_a_node_is_not_sent_a_file_again_and_again(holdings: Holdings):
-    assert all(fetched(holdings).done for _ in range(COPIES - 1))
-    assert "too often" in fetched(holdings).why + fetched(holdings).why
-    assert fetched(holdings, 2 * COPY_EVERY_S).done
+def test_a_node_is_not_sent_a_file_again_and_again(holdings: StoredFiles):
+    assert all(fetched(holdings).done for _ in range(MAX_DOWNLOAD_BURST - 1))
+    assert "too often" in fetched(holdings).error + fetched(holdings).error
+    assert fetched(holdings, 2 * DOWNLOAD_REFILL_S).done
 
 
-def test_false_reports_of_losses_end_the_piece(holdings: Holdings):
-    query, peer = chunks.encode(PieceQuery(1, FILE.digest, 0, 100_000)), FilePeer("pi-1")
+def test_false_reports_of_losses_end_the_piece(holdings: StoredFiles):
+    query, peer = chunks.encode(ChunkQuery(1, FILE.digest, 0, 100_000)), FilePeer("pi-1")
     offer, sent = frames.decode(holdings.on_frame(0.0, peer, query, 0)[0], 1000), 0
-    lost = (frames.LetterState("", offer.seq, frames.LOST),), (frames.BlobState(offer.parts[0].number, frames.UNKNOWN),)
+    lost = (frames.MessageState("", offer.seq, frames.LOST),), (frames.BlobState(offer.manifest[0].number, frames.UNKNOWN),)
     for number in range(1, 100):
         sent += sum(map(len, holdings.on_frame(0.0, peer, bytes(frames.encode(frames.Ack(number, offer.incarnation, number, 0, 32, *lost))), 0)))
     assert 100_000 < sent < 500_000
 
 
-def test_mutated_payloads_raise_nothing_but_wire_errors_and_write_nothing(holdings: Holdings):
-    query, rng, published = chunks.encode(PieceQuery(1, FILE.digest, 0, 20_000)), random.Random(1), []
-    sound = [query, chunks.encode(chunks.NoPiece(1, "missing")), *holdings.on_frame(0.0, FilePeer("pi-1"), query, 0)]
+def test_mutated_payloads_raise_nothing_but_wire_errors_and_write_nothing(holdings: StoredFiles):
+    query, rng, published = chunks.encode(ChunkQuery(1, FILE.digest, 0, 20_000)), random.Random(1), []
+    sound = [query, chunks.encode(chunks.ChunkRefusal(1, "missing")), *holdings.on_frame(0.0, FilePeer("pi-1"), query, 0)]
     core = Core("c1", files=holdings.store)
     exchange = Exchange("main", core, 1, lambda topic, payload: published.append(topic))
     asked(core, "ada", "file.open")
@@ -137,7 +137,7 @@ def test_mutated_payloads_raise_nothing_but_wire_errors_and_write_nothing(holdin
     assert set(published) == {topics.from_coordinator("main", "cloud", "ada", "files~s")} and holdings.store.names() == [FILE.digest]
 
 
-def test_who_may_download_and_upload(holdings: Holdings):
+def test_who_may_download_and_upload(holdings: StoredFiles):
     core = Core("c1", operators={"ada": "submit", "bob": "read"}, files=holdings.store)
     core.on_announce(0.0, Announce("pi-1", "n", Profile("edge", "home")))
     users = ("ada", "bob", "eve", "pi-1")
@@ -146,21 +146,21 @@ def test_who_may_download_and_upload(holdings: Holdings):
     assert asked(core, "ada", "file.open", digest="../journal.db").exit_code == asked(core, "ada", "file.open", session="#").exit_code == 2
 
 
-def test_an_upload_with_a_false_size_leaves_the_stored_file_alone(holdings: Holdings):
+def test_an_upload_with_a_false_size_leaves_the_stored_file_alone(holdings: StoredFiles):
     core = Core("c1", files=holdings.store)
     asked(core, "ada", "file.put", size_bytes=1)
-    while core.files.uploads.under_way():
+    while core.files.uploads.active_digests():
         core.on_timer(0.0)
     assert asked(core, "ada", "file.upload").body.state == "failed" and core.files.has(FILE)
 
 
-@pytest.mark.parametrize(("size", "taken"), [(1, MOST_AT_ONCE), (MOST_FILE_BYTES, 4), (MOST_FILE_BYTES + 1, 0)])
+@pytest.mark.parametrize(("size", "taken"), [(1, MAX_CONCURRENT_UPLOADS), (MAX_FILE_BYTES, 4), (MAX_FILE_BYTES + 1, 0)])
 def test_uploads_are_bounded(size: int, taken: int):
     core = Core("c1")
     replies = [asked(core, "ada", "file.put", digest=f"{number:064x}", size_bytes=size, session=f"s{number}") for number in range(20)]
     assert sum(not reply.exit_code for reply in replies) == taken
-    core.on_timer(SESSION_S)
-    assert not asked(core, "ada", "file.put", SESSION_S, size_bytes=1).exit_code
+    core.on_timer(SESSION_TIMEOUT_S)
+    assert not asked(core, "ada", "file.put", SESSION_TIMEOUT_S, size_bytes=1).exit_code
 
 
 def test_a_file_goes_when_nothing_claims_it():
@@ -171,14 +171,14 @@ def test_a_file_goes_when_nothing_claims_it():
     left_at(core, 0.0)
     store.put(b"never pushed")
     store.append(partial_name(FILE.digest), b"given up")
-    assert len(left_at(core, 100.0)) == len(left_at(core, UNCLAIMED_S)) == 4
-    assert left_at(core, UNCLAIMED_S + 100.0) == [orphan, *claimed]
-    core.files.erase(UNCLAIMED_S + 100.0, EraseFiles(tuple(claimed)))
+    assert len(left_at(core, 100.0)) == len(left_at(core, UNCLAIMED_TTL_S)) == 4
+    assert left_at(core, UNCLAIMED_TTL_S + 100.0) == [orphan, *claimed]
+    core.files.erase(UNCLAIMED_TTL_S + 100.0, EraseFiles(tuple(claimed)))
     assert store.names() == [orphan, claimed.pop()]
-    assert left_at(core, UNCLAIMED_S + 200.0) == [orphan]
-    assert left_at(core, ORPHAN_S) == []
+    assert left_at(core, UNCLAIMED_TTL_S + 200.0) == [orphan]
+    assert left_at(core, ORPHAN_TTL_S) == []
 
 
-def test_no_file_goes_while_the_journal_cannot_be_read(holdings: Holdings):
+def test_no_file_goes_while_the_journal_cannot_be_read(holdings: StoredFiles):
     core = Core("c1", {"jobs": [(("digits",), b"\xc1")]}, files=holdings.store)
-    assert left_at(core, 0.0) == left_at(core, 2 * ORPHAN_S) == [FILE.digest]
+    assert left_at(core, 0.0) == left_at(core, 2 * ORPHAN_TTL_S) == [FILE.digest]

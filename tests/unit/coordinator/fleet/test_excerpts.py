@@ -10,16 +10,16 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Peer
-from fog_common.runtime.placement_table import Table
+from fog_common.runtime.placement_table import PlacementTable
 from fog_common.transfer.messages import Address
 from fog_common.wire.control.messages import Desired, Placement, encode
-from fog_coordinator.fleet.table_excerpts import Excerpts
-from fog_coordinator.fleet.table_visibility import Contacts
-from fog_coordinator.state.effects import Tell
+from fog_coordinator.fleet.table_excerpts import TableExcerpts
+from fog_coordinator.fleet.table_visibility import TableVisibility
+from fog_coordinator.state.effects import SendToNode
 from fog_learning.core.registry import method_of
 from fog_learning.validation.job_reader import job_from
-from support.few import few
-from support.stand_ins import SPEC, StandIn, World
+from support.few import tiered_cases
+from support.stand_ins import SPEC, CoordinatorWorld, FakeNode
 
 
 def row(task: str, node: str, slot: int = -1, parent: str = "", layer: int = 0) -> Peer:
@@ -32,20 +32,20 @@ TREE = replace(STAR, tasks=(STAR.tasks[0], *HEADS, *(replace(peer, parent=f"aggr
 RING = Placement("j", 1, "observer", (row("observer", "cloud"), *(row(f"peer-{n}", f"pi-{n}", n) for n in range(6))))
 
 
-def cut(table: Placement, method: str, before: Excerpts | None = None, **sections: Any) -> Excerpts:
+def cut(table: Placement, method: str, before: TableExcerpts | None = None, **sections: Any) -> TableExcerpts:
     file = job_from({**SPEC, "method": {"name": method}, **sections}, "test")
-    return Excerpts(table, Contacts(table, file, method_of(file), witnesses=0), None, before)
+    return TableExcerpts(table, TableVisibility(table, file, method_of(file), witnesses=0), None, before)
 
 
-def known(tables: Excerpts, node: str) -> set[str]:
-    return {peer.task for peer in tables.of(node).placement.tasks}
+def known(tables: TableExcerpts, node: str) -> set[str]:
+    return {peer.task for peer in tables.excerpt_for(node).placement.tasks}
 
 
 def test_a_trainer_knows_itself_the_server_and_the_number_of_slots():
     tables = cut(STAR, "fedavg")
     assert known(tables, "pi-3") == {"server", "trainer-3"}
-    assert tables.of("pi-3").placement.slots == 6
-    assert tables.of("cloud").placement.tasks == tables.of("pi-0").placement.tasks == STAR.tasks, "the root and its buddy"
+    assert tables.excerpt_for("pi-3").placement.slots == 6
+    assert tables.excerpt_for("cloud").placement.tasks == tables.excerpt_for("pi-0").placement.tasks == STAR.tasks, "the root and its buddy"
     assert known(tables, "a-successor") == {"server"}
 
 
@@ -59,68 +59,68 @@ def test_a_task_of_a_tree_knows_its_clusters_and_its_buddy():
 def test_a_node_knows_all_who_may_get_its_rows():
     tables = cut(replace(TREE, buddies={"aggregator-2": "pi-5"}), "fog", privacy={"share_samples": True})
     assert known(tables, "pi-2") >= {head.task for head in HEADS}
-    assert "pi-5" in tables.of("pi-2").placement.places
-    assert not tables.of("pi-5").placement.partial, "it checks whose rows it may keep"
+    assert "pi-5" in tables.excerpt_for("pi-2").placement.places
+    assert not tables.excerpt_for("pi-5").placement.partial, "it checks whose rows it may keep"
 
 
 def test_peers_that_all_talk_to_each_other_share_one_table():
     tables = cut(RING, "gossip")
-    assert tables.of("pi-1") is tables.of("pi-4")
-    assert tables.of("pi-1").placement.tasks == RING.tasks
+    assert tables.excerpt_for("pi-1") is tables.excerpt_for("pi-4")
+    assert tables.excerpt_for("pi-1").placement.tasks == RING.tasks
 
 
 def test_a_view_without_a_changed_row_is_told_to_all():
     tables = cut(replace(STAR, view=2), "fedavg", cut(STAR, "fedavg"))
-    assert {tables.of(peer.node).placement.view for peer in STAR.tasks} == {2}
+    assert {tables.excerpt_for(peer.node).placement.view for peer in STAR.tasks} == {2}
 
 
-def changed(table: Placement, nodes: list[str], dice: random.Random) -> Placement:
+def changed(table: Placement, nodes: list[str], rng: random.Random) -> Placement:
     """The next view: a task has left, come back, moved or got another buddy."""
-    peer, view = dice.choice(table.tasks), table.view + 1
+    peer, view = rng.choice(table.tasks), table.view + 1
     table = replace(table, view=view, fetch={})
-    match dice.randrange(6):
+    match rng.randrange(6):
         case 0:
-            return replace(table, buddies=table.buddies | {peer.task: dice.choice(table.tasks).node})
+            return replace(table, buddies=table.buddies | {peer.task: rng.choice(table.tasks).node})
         case 1:
-            new, table = replace(peer, node=dice.choice(nodes), since=view), replace(table, fetch={peer.task: peer.node})
+            new, table = replace(peer, node=rng.choice(nodes), since=view), replace(table, fetch={peer.task: peer.node})
         case _:
             new = replace(peer, incarnation=0) if peer.live else replace(peer, incarnation=view, since=view)
     return replace(table, tasks=tuple(new if other is peer else other for other in table.tasks))
 
 
-@pytest.mark.parametrize("seed", few(range(5), 1, 3))
+@pytest.mark.parametrize("seed", tiered_cases(range(5), 1, 3))
 @pytest.mark.parametrize(("table", "method"), [(STAR, "fedavg"), (TREE, "fog"), (RING, "gossip")], ids=["star", "tree", "ring"])
 def test_hosts_that_accept_each_others_views_agree_on_the_rows_that_both_have(table: Placement, method: str, seed: int):
     """However late their tables come; and with their newest tables, all accept each other."""
-    dice, nodes, tables = random.Random(seed), [peer.node for peer in table.tasks], None
-    told: dict[tuple[str, int], Table] = {}
+    rng, nodes, tables = random.Random(seed), [peer.node for peer in table.tasks], None
+    told: dict[tuple[str, int], PlacementTable] = {}
     for _ in range(25):
         tables = cut(table, method, tables)
-        newest = {node: Table(Address(node, "home", "edge", "bulk"), 1, tables.of(node).placement) for node in nodes}
+        newest = {node: PlacementTable(Address(node, "home", "edge", "bulk"), 1, tables.excerpt_for(node).placement) for node in nodes}
         for node, own in newest.items():
-            assert own.placement.tasks == cut(table, method).of(node).placement.tasks
+            assert own.placement.tasks == cut(table, method).excerpt_for(node).placement.tasks
             assert all(own.view_of(other) <= min(own.view, newest[other].view) for other in nodes)
             told[node, own.view] = own
-        table = changed(table, nodes, dice)
+        table = changed(table, nodes, rng)
     for ((a, _), of_a), ((b, _), of_b) in itertools.combinations(told.items(), 2):
         if of_a.has_task(b) and of_b.has_task(a) and of_a.view >= of_b.view_of(a) and of_b.view >= of_a.view_of(b):
             assert all(of_a.peers[task] == of_b.peers[task] for task in of_a.peers.keys() & of_b.peers.keys())
 
 
-def running(nodes: int) -> World:
-    world = World(StandIn("cloud-1", "cloud", "cloud"), *(StandIn(f"pi-{n:03}") for n in range(nodes)))
+def running(nodes: int) -> CoordinatorWorld:
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *(FakeNode(f"pi-{n:03}") for n in range(nodes)))
     world.run(1.0)
     world.effects.clear()
     world.submit()
     world.run(3.0)
-    assert len(world.live()) == nodes + 1
+    assert len(world.live_tasks()) == nodes + 1
     return world
 
 
-def sent(world: World) -> list[int]:
+def sent(world: CoordinatorWorld) -> list[int]:
     """Bytes of each Desired since the last call."""
     effects, world.effects = world.effects, []
-    return [len(encode(effect.message)) for effect in effects if isinstance(effect, Tell) and isinstance(effect.message, Desired)]
+    return [len(encode(effect.message)) for effect in effects if isinstance(effect, SendToNode) and isinstance(effect.message, Desired)]
 
 
 @pytest.mark.thorough
@@ -151,4 +151,4 @@ def test_a_node_that_missed_a_change_gets_the_whole_table():
 def test_a_node_learns_that_a_buddy_is_at_another_site():
     """Its policy may forbid copies of its rows there."""
     moved = replace(STAR, view=2, tasks=tuple(replace(peer, site="abroad") if peer.node == "pi-0" else peer for peer in STAR.tasks))
-    assert cut(moved, "fedavg", cut(STAR, "fedavg")).of("pi-3").placement.places["pi-0"] == ("abroad", "edge")
+    assert cut(moved, "fedavg", cut(STAR, "fedavg")).excerpt_for("pi-3").placement.places["pi-0"] == ("abroad", "edge")

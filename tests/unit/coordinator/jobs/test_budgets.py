@@ -7,15 +7,15 @@ import pytest
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Blob, Finish, RoundRecord
 from fog_common.wire.control.messages import Heartbeat
-from fog_coordinator.api.prometheus import Exporter
+from fog_coordinator.api.prometheus import MetricsExporter
 from fog_learning.core.registry import METHODS
 from fog_learning.validation.job_reader import job_from, resolve_method
-from support.reports import MeasuringNode, beat
-from support.stand_ins import SPEC, StandIn, World
+from support.reports import MeasuringNode, full_heartbeat
+from support.stand_ins import SPEC, CoordinatorWorld, FakeNode
 
 
-def world_with(**budgets: float) -> World:
-    world = World(StandIn("cloud-1", "cloud", "cloud"), StandIn("pi-1"), StandIn("pi-2"))
+def world_with(**budgets: float) -> CoordinatorWorld:
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), FakeNode("pi-1"), FakeNode("pi-2"))
     world.run(1.0)
     world.submit(budgets=budgets)
     world.run(2.0)
@@ -23,25 +23,25 @@ def world_with(**budgets: float) -> World:
     return world
 
 
-def use(world: World, seconds: float, watts: dict[str, float]) -> None:
+def use(world: CoordinatorWorld, seconds: float, watts: dict[str, float]) -> None:
     """Heartbeats of nodes that used so many watts since they began."""
     assert world.core is not None
     for name, power in watts.items():
         said = world.nodes[name].heartbeat(world.now)
-        full = beat(name, seconds, nonce=said.nonce)
+        full = full_heartbeat(name, seconds, nonce=said.nonce)
         joules = {"measured": power * seconds}
         world.core.on_heartbeat(
-            world.now, Heartbeat(name, said.nonce, said.desired, said.workers, uptime_s=said.uptime_s, energy_j=joules, counters=full.counters)
+            world.now, Heartbeat(name, said.nonce, said.desired_number, said.workers, uptime_s=said.uptime_s, energy_j=joules, counters=full.counters)
         )
-    world.perform()
+    world.perform_effects()
 
 
-def log(world: World) -> list[str]:
-    return [event["text"] for event in world.body("job.logs", job="digits")["events"]]
+def log(world: CoordinatorWorld) -> list[str]:
+    return [event["text"] for event in world.reply_body("job.logs", job="digits")["events"]]
 
 
-def stops(world: World) -> set[str]:
-    return {placement.stop for _, placement in world.told if placement.stop}
+def stops(world: CoordinatorWorld) -> set[str]:
+    return {placement.stop for _, placement in world.sent_placements if placement.stop}
 
 
 def test_time_warns_and_then_stops():
@@ -64,9 +64,9 @@ def test_the_root_hands_in_its_model_and_the_job_is_finished():
     world.train()
     world.run(6.0)
     assert stops(world)
-    assert world.core is not None and world.core.expects("digits", "server", "cloud-1") is None
+    assert world.core is not None and world.core.result_refusal("digits", "server", "cloud-1") is None
     world.core.on_result(world.now, "digits", {"accuracy": 0.7}, "d" * 64)
-    world.perform()
+    world.perform_effects()
     world.run(3.0)
     status = world.status()
     assert (status["state"], status["digest"], status["metrics"]["accuracy"]) == ("finished", "d" * 64, 0.7)
@@ -98,7 +98,7 @@ def test_joules_are_those_since_the_job_began():
 
 
 def test_the_only_node_that_knows_its_energy_is_believed():
-    world = World(StandIn("cloud-1", "cloud", "cloud"), *(StandIn(f"pi-{number}") for number in range(1, 5)))
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *(FakeNode(f"pi-{number}") for number in range(1, 5)))
     world.run(1.0)
     world.submit(budgets={"joules": 100})
     world.run(2.0)
@@ -136,13 +136,13 @@ def test_bytes_of_one_node_count():
         world.train()
         world.run(2.0)
     assert world.core is not None
-    by_node = world.core.book["digits"].job.metering.by_node
+    by_node = world.core.job_table["digits"].job.traffic.by_node
     assert by_node["cloud-1"] >= 250 and sum(by_node.values()) == world.status()["bytes"]["total"]
     assert stops(world) == {f"stopped, it used {by_node['cloud-1']:.0f} of 250 B of its node_bytes budget (cloud-1)"}
 
 
 def test_cpu_seconds_of_one_node_count_over_its_workers():
-    world = World(StandIn("cloud-1", "cloud", "cloud"), MeasuringNode("pi-1"), StandIn("pi-2"))
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), MeasuringNode("pi-1"), FakeNode("pi-2"))
     world.run(1.0)
     world.submit(budgets={"node_cpu_s": 14})
     world.run(16.0)
@@ -164,7 +164,7 @@ def test_a_stop_outlives_the_coordinator():
     world.run(6.0)
     before = stops(world)
     world.kill_core()
-    world.told.clear()
+    world.sent_placements.clear()
     world.start_core()
     world.run(3.0)
     assert before and stops(world) == before
@@ -174,7 +174,7 @@ def test_the_metric_shows_what_is_used():
     world = world_with(time_s=20, joules=50)
     world.run(8.0)
     assert world.core is not None
-    ratios = dict(Exporter(world.core).collect(world.now, connected=True, rejected={})["fog_job_budget_used_ratio"])
+    ratios = dict(MetricsExporter(world.core).collect(world.now, connected=True, rejected={})["fog_job_budget_used_ratio"])
     assert ratios.keys() == {("digits", "time")}  # nothing is known of joules yet: absent, not 0
     assert 0.3 < ratios["digits", "time"] < 0.6
 
@@ -211,50 +211,50 @@ def _blank(name: str):
 def test_fedavg_hands_in_the_weights_and_figures_of_the_last_round():
     server = _blank("fedavg")
     server.weights = Blob("a" * 64, 10)
-    server.ledger.close(RoundRecord(1, 1.0, numbers={"accuracy": 0.5}))
+    server.round_log.close(RoundRecord(1, 1.0, numbers={"accuracy": 0.5}))
     assert server.stop("stopped", (), 2.0) == [Finish({"weights": Blob("a" * 64, 10)}, {"accuracy": 0.5})]
 
 
 def test_a_cut_model_is_joined_before_it_is_handed_in():
-    from fog_common.runtime.machine import Ran, Run
+    from fog_common.runtime.machine import OpCompleted, RunOp
 
     trunk = _blank("fcddt")
     trunk.local, trunk.trunk = Blob("a" * 64, 10), Blob("b" * 64, 10)
     (run,) = trunk.stop("stopped", (), 2.0)
-    assert isinstance(run, Run) and run.refs == {"local": trunk.local, "trunk": trunk.trunk}
+    assert isinstance(run, RunOp) and run.refs == {"local": trunk.local, "trunk": trunk.trunk}
     whole = Blob("c" * 64, 20)
-    assert trunk.step(Ran(run.tag, {"weights": whole}), 3.0) == [Finish({"weights": whole}, {})]
+    assert trunk.step(OpCompleted(run.tag, {"weights": whole}), 3.0) == [Finish({"weights": whole}, {})]
 
 
 def test_a_model_over_several_sources_is_joined_once_their_parameters_have_come():
-    from fog_common.runtime.machine import Run
+    from fog_common.runtime.machine import RunOp
     from fog_learning.research.vertical.messages import Parameters
 
     junction = _blank("fpl")
     junction.weights, branch = Blob("a" * 64, 10), Blob("b" * 64, 10)
     junction.parameters["branch1"] = Parameters("", 1, 5, 1, branch)
     (run,) = junction.stop("stopped", (), 2.0)
-    assert isinstance(run, Run) and run.refs == {"segment0": junction.weights, "branch1": branch}
+    assert isinstance(run, RunOp) and run.refs == {"segment0": junction.weights, "branch1": branch}
     junction.segments = ("segment",)
     assert [command.why for command in junction.stop("stopped", (), 2.0)] == ["stopped; there was no model yet"]
 
 
 def test_an_observer_asks_all_peers_for_their_models():
-    from fog_common.runtime.machine import Close, Delivered, Peer, Ran, Send
-    from fog_learning.methods.gossip.messages import Told
+    from fog_common.runtime.machine import CloseRound, Delivered, OpCompleted, Peer, Send
+    from fog_learning.methods.gossip.messages import ModelReply
 
     observer = _blank("gossip")
     peers = tuple(Peer(f"peer-{slot}", "peer", slot, f"pi-{slot}", "home", "edge", 1) for slot in range(2))
-    observer.ledger.round = 3
+    observer.round_log.round = 3
     for number in (1, 2, 3):
-        observer.ledger.close(RoundRecord(number, float(number), numbers={"accuracy": 0.1}))
+        observer.round_log.close(RoundRecord(number, float(number), numbers={"accuracy": 0.1}))
     assert [command.to for command in observer.stop("stopped", peers, 4.0) if isinstance(command, Send)] == ["peer-0", "peer-1"]
     weights = Blob("a" * 64, 10)
     for peer in peers:
-        observer.step(Delivered(peer.task, Told(3, Blob("b" * 64, 10), 3)), 5.0)
+        observer.step(Delivered(peer.task, ModelReply(3, Blob("b" * 64, 10), 3)), 5.0)
     for op in ("like", "added", "added"):
-        observer.step(Ran(("result", op), {"weights": weights, "sum": weights}), 5.0)
-    (rating,) = observer.step(Ran(("result", "mean"), {"weights": weights}), 5.0)
-    close, *_, finish = observer.step(Ran(rating.tag, numbers={"accuracy": 0.9, "loss": 0.1}), 6.0)
+        observer.step(OpCompleted(("result", op), {"weights": weights, "sum": weights}), 5.0)
+    (evaluation,) = observer.step(OpCompleted(("result", "mean"), {"weights": weights}), 5.0)
+    close, *_, finish = observer.step(OpCompleted(evaluation.tag, numbers={"accuracy": 0.9, "loss": 0.1}), 6.0)
     assert isinstance(finish, Finish) and finish.refs == {"weights": weights} and finish.numbers["accuracy"] == 0.9
-    assert close == Close(RoundRecord(3, 3.0, numbers={"accuracy": 0.9, "rated_loss": 0.1}))
+    assert close == CloseRound(RoundRecord(3, 3.0, numbers={"accuracy": 0.9, "rated_loss": 0.1}))

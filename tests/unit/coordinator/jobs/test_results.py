@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.tensors import layout_of, pack
-from fog_coordinator.jobs.result_checks import unfit
-from fog_coordinator.state.jobs.job_table import Entry
-from support.stand_ins import StandIn, World
+from fog_coordinator.jobs.result_checks import result_problem
+from fog_coordinator.state.jobs.job_table import JobEntry
+from support.stand_ins import CoordinatorWorld, FakeNode
 
 MODEL = pack([("fc.weight", "F32", (2, 2), bytes(16)), ("fc.bias", "F32", (2,), bytes(8))])
 TURNED = pack([("fc.bias", "F32", (2,), bytes(8)), ("fc.weight", "F32", (2, 2), bytes(16))])
@@ -19,36 +19,36 @@ ROUNDS = tuple(RoundRecord(number, number / 10, numbers={"accuracy": 0.5}) for n
 
 
 @pytest.fixture
-def entry() -> Entry:
+def entry() -> JobEntry:
     """A job of 6 rounds that runs since about 5 s."""
-    world = World(StandIn("cloud-1", "cloud", "cloud"), StandIn("pi-1"))
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), FakeNode("pi-1"))
     world.run(1.0)
     world.submit()
     world.run(2.0)
     assert world.core is not None
-    found = world.core.book["digits"]
+    found = world.core.job_table["digits"]
     found.job.layout = layout_of(MODEL)
-    found.history.newest = 0
+    found.history.newest_round = 0
     return found
 
 
-def judged(entry: Entry, **changes: Any) -> str | None:
+def judged(entry: JobEntry, **changes: Any) -> str | None:
     said = {"why": "", "numbers": {"accuracy": 0.5}, "rounds": ROUNDS, "models": {0: MODEL}, **changes}
-    return unfit(5.0, entry, **said)
+    return result_problem(5.0, entry, **said)
 
 
-def test_an_honest_result_fits(entry: Entry):
+def test_an_honest_result_fits(entry: JobEntry):
     assert judged(entry) is None
     assert judged(entry, models={0: TURNED, 3: MODEL}) is None
     assert judged(entry, why="out of memory", rounds=ROUNDS[:2], models={0: None}) is None
-    entry.history.newest = 4
+    entry.history.newest_round = 4
     assert judged(entry, rounds=ROUNDS[3:]) is None
 
 
-def test_a_method_may_give_something_else_than_the_model(entry: Entry):
+def test_a_method_may_give_something_else_than_the_model(entry: JobEntry):
     other = {0: pack([("x", "F64", (), bytes(8))])}
     assert judged(entry, models=other)
-    entry._read = entry.file, replace(entry.method, gives_model=False)
+    entry._parsed = entry.file, replace(entry.method, gives_model=False)
     assert judged(entry, models=other) is None
 
 
@@ -67,29 +67,29 @@ def test_a_method_may_give_something_else_than_the_model(entry: Entry):
         ({"rounds": (*ROUNDS[:5], replace(ROUNDS[5], numbers={"accuracy": 9.0}))}, "accuracy is 9, more than 1"),
     ],
 )
-def test_a_result_that_does_not_fit_says_why(entry: Entry, changes: dict[str, Any], said: str):
+def test_a_result_that_does_not_fit_says_why(entry: JobEntry, changes: dict[str, Any], said: str):
     assert said in judged(entry, **changes)
 
 
-def test_rounds_that_the_root_cannot_read_fail_no_job(entry: Entry):
+def test_rounds_that_the_root_cannot_read_fail_no_job(entry: JobEntry):
     """Nor does a clock that stood still while its machine slept."""
     assert judged(entry, rounds=ROUNDS[3:]) is None
     assert judged(entry, rounds=(ROUNDS[0], ROUNDS[5])) is None
     assert judged(entry, rounds=tuple(replace(record, closed_at=9999.0 - record.round) for record in ROUNDS)) is None
 
 
-def test_rounds_for_which_there_was_no_time_were_not_closed(entry: Entry):
+def test_rounds_for_which_there_was_no_time_were_not_closed(entry: JobEntry):
     entry.job.rounds = 1_000_000
     assert "it lacks 999999 of the rounds after round 0" in judged(entry, rounds=(RoundRecord(1_000_000, 1.0),))
     entry.history.add(4.0, ROUNDS)
     assert "it lacks 93 of the rounds after round 6" in judged(entry, rounds=(RoundRecord(100, 1.0),), why="a fault")
 
 
-def test_a_job_that_is_stopped_may_end_early(entry: Entry):
-    entry.job.stop = "stopped by its user"
+def test_a_job_that_is_stopped_may_end_early(entry: JobEntry):
+    entry.job.stop_reason = "stopped by its user"
     assert judged(entry, rounds=ROUNDS[:2]) is None
 
 
-def test_a_job_whose_table_came_from_its_nodes_may_lack_rounds(entry: Entry):
+def test_a_job_whose_table_came_from_its_nodes_may_lack_rounds(entry: JobEntry):
     entry.job.adopted = True
     assert judged(entry, rounds=ROUNDS[2:]) is None

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from fog_coordinator.moves.next_view import settle
+from fog_coordinator.moves.next_view import update_table
 from fog_coordinator.state.timeouts import Rules
-from support.running_jobs import running
+from support.running_jobs import running_world
 
 
 def test_a_declared_peer_is_in_the_table_from_the_next_view_on():
-    world = running(clouds=2)
+    world = running_world(clouds=2)
     core = world.core
     assert core is not None
-    (job,) = core.book.jobs
-    places = {node.node: (node.profile.site, node.profile.tier) for node in core.registry}
+    (job,) = core.job_table.jobs
+    places = {node.node: (node.profile.site, node.profile.tier) for node in core.node_table}
 
     def settled() -> bool:
-        return settle(world.now, job, core.registry, Rules(), {}, job.seats)[0]
+        return update_table(world.now, job, core.node_table, Rules(), {}, job.assignments)[0]
 
     assert not settled()
     view = job.view

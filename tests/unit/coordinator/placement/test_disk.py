@@ -12,16 +12,16 @@ from fog_agent.shared.config import AgentConfig
 from fog_agent.shared.hardware_probes import on_sd_card
 from fog_coordinator.planning import planner
 from fog_coordinator.planning.free_tasks import worker_bytes
-from fog_learning.core.costs.demands import LIGHT_BYTES
+from fog_learning.core.costs.demands import TORCH_FREE_WORKER_BYTES
 from fog_learning.validation.job_reader import job_from
-from support.stand_ins import StandIn, World
+from support.stand_ins import CoordinatorWorld, FakeNode
 
 LARGE = {"model": {"name": "mlp", "hidden": [4962, 4962]}, "data": {"name": "digits"}, "evaluation": {"where": "none"}}
 """Of 100 MB."""
 
 
 @dataclass
-class Board(StandIn):
+class Board(FakeNode):
     room: int = 10**10
     sd_card: bool = False
 
@@ -31,7 +31,7 @@ class Board(StandIn):
 
 
 def placed(*nodes):
-    world = World(*nodes)
+    world = CoordinatorWorld(*nodes)
     world.run(1.0)
     world.submit(**LARGE)
     world.run(3.0)
@@ -53,8 +53,8 @@ def test_replicas_avoid_an_sd_card_if_another_disk_has_room(second, holder):
 
 
 def test_a_server_without_torch_shares_only_its_small_interpreter_with_a_trainer():
-    needs = planner.ways(job_from({"name": "a", "method": {"name": "fedavg"}, **LARGE}), 2)[0].memory.values()
-    assert worker_bytes(needs) == sum(needs) - LIGHT_BYTES
+    needs = planner.requirement_options(job_from({"name": "a", "method": {"name": "fedavg"}, **LARGE}), 2)[0].memory.values()
+    assert worker_bytes(needs) == sum(needs) - TORCH_FREE_WORKER_BYTES
 
 
 @pytest.mark.parametrize(("device", "below", "wears"), [("mmcblk0p2", "", True), ("nvme0n1p1", "", False), ("dm-0", "mmcblk0p2", True)])

@@ -13,7 +13,7 @@ from fog_coordinator.placement import tree
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.timeouts import Rules
 from fog_learning.job.sections import Topology
-from support.stand_ins import StandIn, World
+from support.stand_ins import CoordinatorWorld, FakeNode
 
 FOG = {"method": {"name": "fog"}, "nodes": {"select": {"tier": ["thing"]}}}
 
@@ -25,7 +25,7 @@ def node(name: str, tier: str, site: str, **profile: Any) -> Node:
 def planned(topology: Topology, roster: list[str], *nodes: Node, root: str = "cloud-1") -> dict[str, str]:
     """node or head -> its head ('' is the root); heads are named node/layer."""
     known = {each.node: each for each in nodes}
-    found = tree.plan(topology, roster, known, known.keys() - {root}, root)
+    found = tree.plan_tree(topology, roster, known, known.keys() - {root}, root)
     names = [f"{head.node}/{head.layer}" for head in found.heads] + [""]
     return {
         **{slot: names[head] for slot, head in zip(roster, found.parents, strict=True)},
@@ -38,20 +38,20 @@ THINGS = [node(f"t{i}", "thing", f"hall-{i % 2 + 1}") for i in range(4)]
 NAMES = [each.node for each in THINGS]
 
 
-def campus(*more: StandIn, **options: Any) -> World:
-    nodes = [StandIn("cloud-1", "cloud", "cloud"), StandIn("fog-1", "fog", "campus")]
+def campus(*more: FakeNode, **options: Any) -> CoordinatorWorld:
+    nodes = [FakeNode("cloud-1", "cloud", "cloud"), FakeNode("fog-1", "fog", "campus")]
     for hall in (1, 2):
-        nodes += [StandIn(f"gate-{hall}", "edge", f"hall-{hall}"), *(StandIn(f"pi-{hall}{i}", "thing", f"hall-{hall}") for i in (1, 2, 3))]
-    world = World(*nodes, *more, **options)
+        nodes += [FakeNode(f"gate-{hall}", "edge", f"hall-{hall}"), *(FakeNode(f"pi-{hall}{i}", "thing", f"hall-{hall}") for i in (1, 2, 3))]
+    world = CoordinatorWorld(*nodes, *more, **options)
     world.run(1.0)
     return world
 
 
-def parents(world: World, job: str = "digits") -> dict[str, str]:
+def parents(world: CoordinatorWorld, job: str = "digits") -> dict[str, str]:
     return {task["task"]: task["parent"] for task in world.status(job)["tasks"]}
 
 
-def places(world: World, job: str = "digits") -> dict[str, str]:
+def places(world: CoordinatorWorld, job: str = "digits") -> dict[str, str]:
     return {task["task"]: task["node"] for task in world.status(job)["tasks"]}
 
 
@@ -59,12 +59,12 @@ def test_a_job_gets_its_tree():
     world = campus()
     world.submit(**FOG)
     world.run(2.0)
-    live = world.live()
+    live = world.live_tasks()
     heads = {live[task]: task for task in live if task.startswith("aggregator")}
     assert sorted(heads) == ["fog-1", "gate-1", "gate-2"]
     above = parents(world)
     assert above["server"] == ""
-    layers = {seat.task: seat.peer().layer for seat in world.core.book["digits"].job.seats}
+    layers = {assignment.task: assignment.peer().layer for assignment in world.core.job_table["digits"].job.assignments}
     assert [layers[heads[node]] for node in ("gate-1", "gate-2", "fog-1")] == [1, 1, 2]
     assert {layer for task, layer in layers.items() if task not in heads.values()} == {0}
     assert above[heads["fog-1"]] == "server"
@@ -75,14 +75,14 @@ def test_a_job_gets_its_tree():
 
 
 def test_the_head_of_a_cluster_is_replaced_by_its_neighbour_and_the_children_stay():
-    world = campus(StandIn("gate-1b", "edge", "hall-1"))
+    world = campus(FakeNode("gate-1b", "edge", "hall-1"))
     world.submit(**FOG, topology={"layers": [{"on": "edge", "size": 5}, {"on": "fog"}]})
     world.run(2.0)
     head = next(task for task, place in places(world).items() if task.startswith("aggregator-1") and place.startswith("gate-1"))
     first, before = places(world)[head], parents(world)
     world.kill(first)
     world.run(world.rules.move_after_s + 2.0)
-    assert world.live()[head] == {"gate-1": "gate-1b", "gate-1b": "gate-1"}[first]
+    assert world.live_tasks()[head] == {"gate-1": "gate-1b", "gate-1b": "gate-1"}[first]
     assert parents(world) == before
 
 
@@ -93,7 +93,7 @@ def test_without_a_neighbour_of_its_tier_a_head_moves_inside_its_site():
     head = next(task for task, place in places(world).items() if place == "gate-2")
     world.kill("gate-2")
     world.run(world.rules.move_after_s + 2.0)
-    assert world.live()[head].startswith("pi-2")
+    assert world.live_tasks()[head].startswith("pi-2")
 
 
 def test_a_head_without_any_save_does_not_wait_for_its_node():
@@ -104,7 +104,7 @@ def test_a_head_without_any_save_does_not_wait_for_its_node():
     head = next(task for task, place in places(world).items() if place == "fog-1")
     world.kill("fog-1")
     world.run(rules.move_after_s + 2.0)
-    assert head in world.live()
+    assert head in world.live_tasks()
 
 
 def test_a_drained_head_moves_in_order():
@@ -114,7 +114,7 @@ def test_a_drained_head_moves_in_order():
     head = next(task for task, place in places(world).items() if place == "gate-1")
     world.ask("node.drain", node="gate-1")
     world.run(4.0)
-    assert world.live()[head].startswith("pi-1")
+    assert world.live_tasks()[head].startswith("pi-1")
 
 
 def test_a_node_that_joins_belongs_to_the_cluster_of_its_site():
@@ -122,10 +122,10 @@ def test_a_node_that_joins_belongs_to_the_cluster_of_its_site():
     world.submit(**FOG, data={"name": "mine", "local": True})
     world.run(2.0)
     head = next(task for task, place in places(world).items() if place == "gate-2")
-    world.nodes["pi-29"] = StandIn("pi-29", "thing", "hall-2")
+    world.nodes["pi-29"] = FakeNode("pi-29", "thing", "hall-2")
     world.boot("pi-29")
     world.run(2.0)
-    task = next(task for task, place in world.live().items() if place == "pi-29")
+    task = next(task for task, place in world.live_tasks().items() if place == "pi-29")
     assert parents(world)[task] == head
 
 
@@ -139,7 +139,7 @@ def test_a_node_that_comes_back_at_another_site_changes_its_cluster():
     world.nodes["pi-11"].site = "hall-2"
     world.boot("pi-11")
     world.run(3.0)
-    assert world.live()[task] == "pi-11"
+    assert world.live_tasks()[task] == "pi-11"
     assert places(world)[parents(world)[task]] == "gate-2"
 
 
@@ -148,7 +148,7 @@ def test_a_node_that_comes_back_at_another_site_changes_its_cluster():
 
 def test_the_topology_of_fleet_job_and_file_agree():
     world = campus()
-    fleet = {entry["node"]: entry for entry in world.body("topology")["nodes"]}
+    fleet = {entry["node"]: entry for entry in world.reply_body("topology")["nodes"]}
     by_id = {entry["id"]: entry for entry in fleet.values()}
     above = {name: by_id[entry["parent"]]["node"] if entry["parent"] else "" for name, entry in fleet.items()}
     assert above["pi-13"] == "gate-1"
@@ -156,10 +156,10 @@ def test_the_topology_of_fleet_job_and_file_agree():
     assert above["fog-1"] == "cloud-1"
     assert above["cloud-1"] == ""
     spec = {"name": "digits", "model": {"name": "mlp"}, **FOG}
-    planned = world.body("topology", spec=spec)["nodes"]
+    planned = world.reply_body("topology", spec=spec)["nodes"]
     world.submit(**FOG)
     world.run(2.0)
-    running = world.body("topology", job="digits")["nodes"]
+    running = world.reply_body("topology", job="digits")["nodes"]
     assert [(each["id"], each["parent"], each["node"]) for each in planned] == [(each["id"], each["parent"], each["node"]) for each in running]
     assert all(each["live"] for each in running)
     assert world.ask("topology", job="nothing").exit_code == 2
@@ -169,13 +169,13 @@ def test_parents_come_before_their_children():
     world = campus()
     world.submit(**FOG)
     seen: set[str | None] = {None}
-    for entry in world.body("topology", job="digits")["nodes"]:
+    for entry in world.reply_body("topology", job="digits")["nodes"]:
         assert entry["parent"] in seen
         seen.add(entry["id"])
 
 
 def test_the_root_is_placed_where_the_parents_end():
-    world = campus(StandIn("cloud-2", "cloud", "cloud"))
+    world = campus(FakeNode("cloud-2", "cloud", "cloud"))
     world.submit(**FOG, topology={"parents": {**{f"pi-1{i}": "gate-1" for i in (1, 2, 3)}, "gate-1": "cloud-2"}})
     world.run(2.0)
     found, above = places(world), parents(world)
@@ -187,9 +187,9 @@ def test_the_root_is_placed_where_the_parents_end():
 # -- heads are tasks like others ---------------------------------------------------------------
 
 
-def heads(world: World) -> set[str]:
+def heads(world: CoordinatorWorld) -> set[str]:
     assert world.core is not None
-    return {seat.node for seat in world.core.book["digits"].job.seats if seat.bound == "tree"}
+    return {assignment.node for assignment in world.core.job_table["digits"].job.assignments if assignment.binding == "tree"}
 
 
 @pytest.mark.parametrize(
@@ -210,7 +210,7 @@ def test_heads_obey_the_placement_section(placement: dict[str, Any], expected: s
 
 
 def test_a_head_is_recovered_only_where_the_placement_section_allows_it():
-    spare = StandIn("gate-9", "edge", "hall-1")
+    spare = FakeNode("gate-9", "edge", "hall-1")
     world = campus(spare)
     world.submit(**FOG, placement={"names": ["gate-1", "gate-2", "fog-1", "cloud-1"]})
     world.run(2.0)
@@ -231,7 +231,7 @@ def test_heads_need_memory(resources: dict[str, int]):
     assert "gate-1" not in heads(world)
 
 
-def says(world: World, name: str, **changed: Any) -> None:
+def says(world: CoordinatorWorld, name: str, **changed: Any) -> None:
     """The node announces other facts."""
     assert world.core is not None
     stand_in = world.nodes[name]
@@ -273,7 +273,7 @@ def test_a_head_moves_to_a_node_that_has_room_for_it_beside_its_other_tasks():
         says(world, name, memory_free_bytes=240_000_000)
     world.kill("gate-1")
     world.run(world.rules.orphan_after_s + world.rules.move_after_s + 2.0)
-    assert world.live()[head] == "pi-21", "another 250 MB"
+    assert world.live_tasks()[head] == "pi-21", "another 250 MB"
 
 
 NAMED = {"parents": {"pi-11": "gate-1", "pi-12": "gate-1", "gate-1": "cloud-1"}}
@@ -301,13 +301,13 @@ def test_a_named_head_is_refused_like_any_node(job: dict[str, Any], why: str):
 
 def test_a_job_begins_once_the_heads_that_it_names_can_take_their_tasks():
     world = campus()
-    world.body("node.drain", node="cloud-1")
+    world.reply_body("node.drain", node="cloud-1")
     world.kill("gate-1")
     world.run(30.0)
     world.submit(**FOG, topology=NAMED)
     world.run(2.0)
     assert world.status()["line"] == "waiting for nodes: topology.parents: cloud-1: draining"
-    world.body("node.drain", node="cloud-1", undo=True)
+    world.reply_body("node.drain", node="cloud-1", undo=True)
     world.run(3.0)
     assert world.status()["line"].startswith("waiting for nodes: topology.parents: gate-1: offline: ")
     world.boot("gate-1")
@@ -341,11 +341,11 @@ def test_layers_that_the_fleet_cannot_satisfy_are_a_reason_to_wait(layers: list[
 
 def test_a_layer_says_why_the_nodes_of_its_tier_do_not_head_it():
     world = campus()
-    world.body("node.drain", node="fog-1")
+    world.reply_body("node.drain", node="fog-1")
     world.submit(**FOG, topology={"layers": [{"on": "fog"}]})
     world.run(2.0)
     assert world.status()["line"].endswith("0 nodes of tier fog may head its clusters, 1 is needed (fog-1: draining)")
-    world.body("node.drain", node="fog-1", undo=True)
+    world.reply_body("node.drain", node="fog-1", undo=True)
     world.run(3.0)
     assert world.status()["state"] == "running"
     assert heads(world) == {"fog-1"}

@@ -14,7 +14,7 @@ from fog_learning.core.method import Method, Role
 from fog_learning.core.registry import METHODS
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import job_from
-from support.stand_ins import StandIn, World
+from support.stand_ins import CoordinatorWorld, FakeNode
 
 MACHINE = METHODS["fedavg"].roles[0].machine
 
@@ -29,18 +29,18 @@ JUNCTION = Role("junction", MACHINE, "free", count=2)
 TOY = method(SOURCE, JUNCTION, SERVER)
 
 
-def world_of(toy: Method, *nodes: StandIn) -> World:
+def world_of(toy: Method, *nodes: FakeNode) -> CoordinatorWorld:
     def check(spec: Mapping[str, Any]) -> tuple[JobFile, Method]:
         return job_from(spec), toy
 
-    world = World(*nodes, check=check)
+    world = CoordinatorWorld(*nodes, check=check)
     world.run(1.0)
     return world
 
 
-def running(toy: Method = TOY, *more: StandIn, **job: Any) -> World:
-    clouds = [StandIn(f"cloud-{i}", "cloud", "cloud") for i in (1, 2, 3)]
-    world = world_of(toy, *clouds, *(StandIn(f"pi-{i}") for i in (1, 2)), *more)
+def running(toy: Method = TOY, *more: FakeNode, **job: Any) -> CoordinatorWorld:
+    clouds = [FakeNode(f"cloud-{i}", "cloud", "cloud") for i in (1, 2, 3)]
+    world = world_of(toy, *clouds, *(FakeNode(f"pi-{i}") for i in (1, 2)), *more)
     world.submit(method={"name": "gossip"}, **job)
     world.run(3.0)
     assert world.status()["state"] == "running", world.status()["line"]
@@ -57,7 +57,7 @@ def test_task_ids_are_the_roles_name_or_numbered_where_there_are_several():
 
 def test_every_free_task_is_placed_and_the_best_nodes_share_them():
     world = running()
-    live = world.live()
+    live = world.live_tasks()
     assert live.keys() == {"junction-0", "junction-1", "server", "source-0", "source-1"}
     assert sorted(live[task] for task in ("junction-0", "junction-1", "server")) == ["cloud-1", "cloud-2", "cloud-3"]
     tasks = {task["task"]: task for task in world.status()["tasks"]}
@@ -65,19 +65,19 @@ def test_every_free_task_is_placed_and_the_best_nodes_share_them():
 
 
 def test_two_free_tasks_share_the_only_node_and_its_worker():
-    world = world_of(TOY, StandIn("pi-1"))
+    world = world_of(TOY, FakeNode("pi-1"))
     world.submit(method={"name": "gossip"})
     world.run(3.0)
-    assert set(world.live().values()) == {"pi-1"} and len(world.live()) == 4
+    assert set(world.live_tasks().values()) == {"pi-1"} and len(world.live_tasks()) == 4
     assert len(world.nodes["pi-1"].started) == 1
 
 
 def test_a_drained_node_hands_over_all_of_its_free_tasks():
     world = running()
-    there = [task for task, node in world.live().items() if node == "cloud-2"]
-    world.body("node.drain", node="cloud-2")
+    there = [task for task, node in world.live_tasks().items() if node == "cloud-2"]
+    world.reply_body("node.drain", node="cloud-2")
     world.run(5.0)
-    live = world.live()
+    live = world.live_tasks()
     assert there and all(live[task] not in ("cloud-2", "") for task in there) and len(live) == 5
 
 
@@ -86,29 +86,29 @@ def test_a_free_task_whose_node_is_gone_recovers_and_the_others_stay(task: str):
     world = running()
     world.train()
     world.run(1.0)
-    before = world.live()
+    before = world.live_tasks()
     world.kill(before[task])
-    world.run(world.rules.orphan_after_s + world.rules.silent_s + 5.0)
-    after = world.live()
+    world.run(world.rules.orphan_after_s + world.rules.offline_after_s + 5.0)
+    after = world.live_tasks()
     assert after[task] != before[task]
     assert {name: node for name, node in after.items() if name != task} == {name: node for name, node in before.items() if name != task}
 
 
 def test_a_job_without_data_tasks_is_placed_on_free_nodes_alone():
     world = running(method(replace(SERVER, count=1), JUNCTION))
-    assert world.live().keys() == {"server", "junction-0", "junction-1"}
-    texts = [event["text"] for event in world.body("job.logs", job="digits")["events"]]
+    assert world.live_tasks().keys() == {"server", "junction-0", "junction-1"}
+    texts = [event["text"] for event in world.reply_body("job.logs", job="digits")["events"]]
     assert any(text.startswith("preparing:") and "data on" not in text for text in texts)
 
 
 def test_several_free_tasks_obey_the_placement_section():
-    fogs = [StandIn(f"fog-{i}", "fog", "hall") for i in (1, 2)]
+    fogs = [FakeNode(f"fog-{i}", "fog", "hall") for i in (1, 2)]
     world = running(TOY, *fogs, placement={"tier": ["fog"]})
-    assert {world.live()[task] for task in ("server", "junction-0", "junction-1")} == {"fog-1", "fog-2"}
-    world.body("node.drain", node="fog-1")
+    assert {world.live_tasks()[task] for task in ("server", "junction-0", "junction-1")} == {"fog-1", "fog-2"}
+    world.reply_body("node.drain", node="fog-1")
     world.run(5.0)
-    assert {world.live()[task] for task in ("server", "junction-0", "junction-1")} == {"fog-2"}
-    world.body("node.drain", node="fog-2")
+    assert {world.live_tasks()[task] for task in ("server", "junction-0", "junction-1")} == {"fog-2"}
+    world.reply_body("node.drain", node="fog-2")
     world.run(5.0)
     assert "no other node can take it" in world.status()["line"]
     assert "cloud-1, cloud-2 and 3 more: not of tier fog (placement)" in world.status()["line"]
@@ -119,22 +119,22 @@ def test_tasks_of_one_node_add_up_their_memory():
     assert worker_bytes([WORKER_BYTES + 5]) == WORKER_BYTES + 5
     assert worker_bytes([WORKER_BYTES + 5, WORKER_BYTES + 7, WORKER_BYTES]) == WORKER_BYTES + 12
     need = 400  # of 536 MB that are free: two tasks together need 550
-    world = world_of(TOY, *(StandIn(f"cloud-{i}", "cloud", "cloud") for i in (1, 2)), StandIn("pi-1"))
+    world = world_of(TOY, *(FakeNode(f"cloud-{i}", "cloud", "cloud") for i in (1, 2)), FakeNode("pi-1"))
     world.submit(method={"name": "gossip"}, resources={"memory_mb": need}, nodes={"select": {"names": ["pi-1"]}})
     world.run(3.0)
     assert world.status()["line"] == "queued: server needs 550 MB, largest free is 537 MB on pi-1"
-    world.nodes["cloud-3"] = StandIn("cloud-3", "cloud", "cloud")
+    world.nodes["cloud-3"] = FakeNode("cloud-3", "cloud", "cloud")
     world.boot("cloud-3")
     world.run(3.0)
     assert world.status()["state"] == "running"
-    assert sorted(world.live()[task] for task in ("server", "junction-0", "junction-1")) == ["cloud-1", "cloud-2", "cloud-3"]
+    assert sorted(world.live_tasks()[task] for task in ("server", "junction-0", "junction-1")) == ["cloud-1", "cloud-2", "cloud-3"]
 
 
 def test_each_role_has_constraints_of_its_own():
-    fogs = [StandIn(f"fog-{i}", "fog", "hall") for i in (1, 2)]
+    fogs = [FakeNode(f"fog-{i}", "fog", "hall") for i in (1, 2)]
     world = running(TOY, *fogs, placement={"tier": ["fog"], "roles": {"server": {"names": ["cloud-2"]}}})
-    assert world.live()["server"] == "cloud-2"
-    assert {world.live()[task] for task in ("junction-0", "junction-1")} == {"fog-1", "fog-2"}
+    assert world.live_tasks()["server"] == "cloud-2"
+    assert {world.live_tasks()[task] for task in ("junction-0", "junction-1")} == {"fog-1", "fog-2"}
     world.kill("cloud-2")
-    world.run(world.rules.orphan_after_s + world.rules.silent_s + 5.0)
-    assert "server" not in world.live(), "no other node is admitted"
+    world.run(world.rules.orphan_after_s + world.rules.offline_after_s + 5.0)
+    assert "server" not in world.live_tasks(), "no other node is admitted"

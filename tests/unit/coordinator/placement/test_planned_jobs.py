@@ -12,18 +12,18 @@ from fog_common.errors import ConfigError
 from fog_common.wire.control.messages import Announce, Profile, WorkerState
 from fog_common.wire.control.preflight_findings import BlockReport
 from fog_coordinator.planning import planner
-from fog_coordinator.planning.planner import plans
-from fog_coordinator.planning.training_cost import step_cost, value
-from fog_learning.core.costs.demands import Demands, Phase
+from fog_coordinator.planning.planner import best_plans
+from fog_coordinator.planning.training_cost import objective_value, step_cost
+from fog_learning.core.costs.demands import Phase, Requirements
 from fog_learning.core.registry import METHODS
-from fog_learning.job.node_profile import Place
-from fog_learning.job.sections import Placing
+from fog_learning.job.node_profile import NodeProfile
+from fog_learning.job.sections import PlacementSection
 from fog_learning.validation.job_reader import job_from
-from support.places import place
-from support.stand_ins import StandIn, World
+from support.node_profiles import node_profile
+from support.stand_ins import CoordinatorWorld, FakeNode
 
-SLOW = place("slow", flops=1e9, op_s=0.001, rtt_s=0.01, bytes_s=1e6, idle_w=2.0, core_w=1.0, byte_j=1e-6)
-FAST = place("fast", flops=1e10, op_s=0.001, rtt_s=0.002, bytes_s=1e8, idle_w=10.0, core_w=5.0, byte_j=1e-9)
+SLOW = node_profile("slow", flops=1e9, op_s=0.001, rtt_s=0.01, bytes_s=1e6, idle_w=2.0, core_w=1.0, byte_j=1e-6)
+FAST = node_profile("fast", flops=1e10, op_s=0.001, rtt_s=0.002, bytes_s=1e8, idle_w=10.0, core_w=5.0, byte_j=1e-9)
 
 
 def job(**changes: Any) -> Any:
@@ -31,14 +31,14 @@ def job(**changes: Any) -> Any:
     return job_from(spec)
 
 
-def planned(file: Any, roster: list[Place], candidates: list[Place], keep: int = 2) -> list[planner.Plan]:
-    found = plans(file, METHODS[file.method["name"]], roster, candidates, keep)
-    assert found.plans, found.why
+def planned(file: Any, roster: list[NodeProfile], candidates: list[NodeProfile], keep: int = 2) -> list[planner.PlacementPlan]:
+    found = best_plans(file, METHODS[file.method["name"]], roster, candidates, keep)
+    assert found.plans, found.reason
     return list(found.plans)
 
 
 @dataclass
-class Measured(StandIn):
+class Measured(FakeNode):
     """A node whose agent knows what it can do; its worker starts anew when its job file changes."""
 
     flops: float | None = None
@@ -65,8 +65,8 @@ class Measured(StandIn):
 CUT_JOB: dict[str, Any] = {"method": {"name": "fcddt", "cut": "auto"}, "model": {"name": "cnn"}, "data": {"name": "mnist"}}
 
 
-def fleet(*nodes: Measured) -> World:
-    world = World(*nodes)
+def fleet(*nodes: Measured) -> CoordinatorWorld:
+    world = CoordinatorWorld(*nodes)
     world.run(1.0)
     return world
 
@@ -79,7 +79,7 @@ def test_cut_and_trunk_are_chosen_and_workers_are_told_a_whole_job_file():
     world = fleet(Measured("cloud-1", "cloud", "cloud", flops=1e8), Measured("fog-1", "fog", flops=5e10), edge(1), edge(2))
     world.submit(**CUT_JOB, placement={})
     world.run(2.0)
-    assert world.live()["trunk"] == "fog-1"
+    assert world.live_tasks()["trunk"] == "fog-1"
     plan = world.status()["plan"]
     told = world.nodes["pi-1"].jobs["digits"].spec["method"]
     assert told["cut"] == plan["predicted"]["settings"]["cut"] and isinstance(told["cut"], int)
@@ -91,7 +91,7 @@ def test_without_a_placement_section_the_trunk_is_in_the_cloud_and_only_the_cut_
     world = fleet(Measured("cloud-1", "cloud", "cloud", flops=1e8), Measured("fog-1", "fog", flops=5e10), edge(1))
     world.submit(**CUT_JOB)
     world.run(2.0)
-    assert world.live()["trunk"] == "cloud-1"
+    assert world.live_tasks()["trunk"] == "cloud-1"
     assert world.status()["plan"]["predicted"]["settings"]["cut"] > 1  # the cloud is slow here
 
 
@@ -104,7 +104,7 @@ def test_constraints_are_kept(rules: dict[str, Any], node: str):
     world = fleet(cloud, Measured("fog-1", "fog", flops=5e10), edge(1), edge(2))
     world.submit(**CUT_JOB, placement=rules)
     world.run(2.0)
-    assert world.live()["trunk"] == node
+    assert world.live_tasks()["trunk"] == node
 
 
 def test_constraints_hold_for_a_task_that_has_to_move():
@@ -113,9 +113,9 @@ def test_constraints_hold_for_a_task_that_has_to_move():
     )
     world.submit(**CUT_JOB, placement={"tier": ["fog"]})
     world.run(2.0)
-    world.body("node.drain", node="fog-1")
+    world.reply_body("node.drain", node="fog-1")
     world.run(4.0)
-    assert world.live()["trunk"] == "fog-2"
+    assert world.live_tasks()["trunk"] == "fog-2"
 
 
 def test_a_constraint_that_nobody_meets_is_said():
@@ -134,7 +134,7 @@ def test_too_little_memory_is_said_with_its_numbers_and_waited_for():
     world.deliver("", Announce("pi-1", world.nodes["pi-1"].nonce, world.nodes["pi-1"].profile))
     world.run(3.0)
     assert world.status()["state"] == "running"
-    assert world.live() == {"server": "cloud-1", "trainer-0": "pi-1"}
+    assert world.live_tasks() == {"server": "cloud-1", "trainer-0": "pi-1"}
 
 
 def test_what_the_workers_measure_changes_the_plan_before_training_begins():
@@ -147,13 +147,13 @@ def test_what_the_workers_measure_changes_the_plan_before_training_begins():
     world.run(4.0)
     status = world.status()
     assert status["state"] == "running"
-    assert world.live()["trunk"] != "cloud-1"
+    assert world.live_tasks()["trunk"] != "cloud-1"
     assert status["plan"]["predicted"]["settings"] != before
     settings = status["plan"]["predicted"]["settings"]
     assert {world.nodes[f"pi-{n}"].jobs["digits"].spec["method"]["cut"] for n in (1, 2)} == {settings["cut"]}
     assert all(world.nodes[name].incarnations["digits"] == 2 for name in ("pi-1", "pi-2"))  # the first workers had the old cut
     assert not world.nodes["cloud-1"].jobs
-    texts = [event["text"] for event in world.body("job.logs", job="digits")["events"]]
+    texts = [event["text"] for event in world.reply_body("job.logs", job="digits")["events"]]
     assert any(text.startswith("measured: a step takes") for text in texts)
 
 
@@ -192,7 +192,7 @@ def test_a_module_of_ones_own_is_planned_when_a_worker_has_described_it(objectiv
     world.run(4.0)
     status = world.status()
     assert status["state"] == "running"
-    assert world.live()["trunk"] == "fog-1"
+    assert world.live_tasks()["trunk"] == "fog-1"
     assert status["plan"]["predicted"]["title"] == "cut after stem, trunk on fog-1"
     assert status["plan"]["runner_up"]["title"] == "cut after stem, trunk on cloud-1"
     assert status["plan"]["runner_up"]["step_s"] > status["plan"]["predicted"]["step_s"] > 0
@@ -204,13 +204,13 @@ def test_without_a_description_a_module_of_ones_own_is_placed_by_tier():
     world.submit(**CUT_OWN, placement={})
     world.run(4.0)
     assert world.status()["state"] == "running"
-    assert world.live()["trunk"] == "cloud-1"
+    assert world.live_tasks()["trunk"] == "cloud-1"
     assert world.status()["plan"] is None
 
 
 def test_the_plan_of_a_module_of_ones_own_counts_its_blocks():
     file = job(method={"name": "fcddt", "cut": "stem", "round_steps": 10}, model=CUT_OWN["model"], evaluation={"where": "none"})
-    (way,) = planner.ways(file, 2, OWN_BLOCKS)
+    (way,) = planner.requirement_options(file, 2, OWN_BLOCKS)
     forward, trunk = way.cycle[:2]
     assert forward.flops == 500_000 * file.train.batch_size
     assert forward.bytes == file.train.batch_size * (4 * 8 * 14 * 14 + 1)
@@ -221,15 +221,15 @@ def test_a_better_node_that_holds_takes_the_trunk_over_in_order():
     world = fleet(Measured("cloud-1", "cloud", "cloud", flops=2e9), edge(1), edge(2))
     world.submit(**CUT_JOB, placement={"hold_s": 20.0, "tier": ["cloud"]})
     world.run(2.0)
-    assert world.live()["trunk"] == "cloud-1"
+    assert world.live_tasks()["trunk"] == "cloud-1"
     cut = world.status()["plan"]["predicted"]["settings"]["cut"]
     world.train()
     world.nodes["cloud-2"] = Measured("cloud-2", "cloud", "cloud", flops=1e11)
     world.boot("cloud-2")
     world.run(15.0)
-    assert world.live()["trunk"] == "cloud-1"
+    assert world.live_tasks()["trunk"] == "cloud-1"
     world.run(40.0)
-    assert world.live()["trunk"] == "cloud-2"
+    assert world.live_tasks()["trunk"] == "cloud-2"
     assert world.nodes["cloud-2"].jobs["digits"].spec["method"]["cut"] == cut
     world.run(12.0)
     assert world.status()["plan"]["predicted"]["places"] == {"trunk": "cloud-2"}
@@ -245,8 +245,8 @@ def test_a_better_node_that_refuses_takes_nothing_over():
     world.nodes["cloud-2"] = Measured("cloud-2", "cloud", "cloud", flops=1e11, problems={"digits": ("memory_mb: too little",)})
     world.boot("cloud-2")
     world.run(120.0)
-    assert world.live()["trunk"] == "cloud-1"
-    moves = [event["text"] for event in world.body("job.logs", job="digits")["events"] if "better off" in event["text"]]
+    assert world.live_tasks()["trunk"] == "cloud-1"
+    moves = [event["text"] for event in world.reply_body("job.logs", job="digits")["events"] if "better off" in event["text"]]
     assert len(moves) == 1, "it was asked once"
 
 
@@ -254,22 +254,22 @@ def test_a_plan_survives_the_coordinator():
     world = fleet(Measured("cloud-1", "cloud", "cloud", flops=1e8), Measured("fog-1", "fog", flops=5e10), edge(1), edge(2))
     world.submit(**CUT_JOB, placement={})
     world.run(2.0)
-    before = world.status()["plan"], world.live()
+    before = world.status()["plan"], world.live_tasks()
     world.kill_core()
     world.start_core()
     world.run(3.0)
-    assert (world.status()["plan"], world.live()) == before
+    assert (world.status()["plan"], world.live_tasks()) == before
 
 
 def test_job_plan_changes_nothing_and_names_the_runner_up():
     world = fleet(Measured("cloud-1", "cloud", "cloud", flops=1e8), Measured("fog-1", "fog", flops=5e10), edge(1), edge(2))
     spec = {"name": "digits", **CUT_JOB, "placement": {}}
-    body = world.body("job.plan", spec=spec)
-    assert world.body("job.list")["jobs"] == []
+    body = world.reply_body("job.plan", spec=spec)
+    assert world.reply_body("job.list")["jobs"] == []
     assert body["choice"]["places"] == {"trunk": "fog-1"} and body["automatic"]
     assert {task["node"] for task in body["tasks"]} == {"fog-1", "pi-1", "pi-2"}
     assert body["runner_up"]["value"] >= body["choice"]["value"]
-    naive = world.body("job.plan", spec={**spec, "method": {"name": "fcddt", "cut": 1}, "placement": None})
+    naive = world.reply_body("job.plan", spec={**spec, "method": {"name": "fcddt", "cut": 1}, "placement": None})
     assert naive["choice"]["places"] == {"trunk": "cloud-1"} and not naive["automatic"]
     assert naive["runner_up"] is None, "a plan that the job does not allow is not a runner-up"
     assert naive["with_placement"]["step_s"] < naive["choice"]["step_s"]
@@ -278,7 +278,7 @@ def test_job_plan_changes_nothing_and_names_the_runner_up():
 
 def test_job_plan_names_nodes_that_nobody_has_heard_of():
     world = fleet(Measured("cloud-1", "cloud", "cloud", flops=1e10), edge(1), edge(2))
-    body = world.body("job.plan", spec={"name": "digits", **CUT_JOB, "nodes": {"select": {"names": ["pi-1", "pi-99"]}}})
+    body = world.reply_body("job.plan", spec={"name": "digits", **CUT_JOB, "nodes": {"select": {"names": ["pi-1", "pi-99"]}}})
     assert body["unknown"] == ["pi-99"]
 
 
@@ -290,9 +290,9 @@ def test_job_plan_of_what_nobody_could_run_is_refused():
 
 
 def test_weights_make_the_objective():
-    cost = step_cost(Demands(title="", cycle=(Phase("trunk", 1e10),)), {"trunk": [FAST]})
-    assert value(cost, Placing()) == pytest.approx(cost.seconds)
-    assert value(cost, Placing(objective="energy")) == pytest.approx(cost.joules)
+    cost = step_cost(Requirements(title="", cycle=(Phase("trunk", 1e10),)), {"trunk": [FAST]})
+    assert objective_value(cost, PlacementSection()) == pytest.approx(cost.seconds)
+    assert objective_value(cost, PlacementSection(objective="energy")) == pytest.approx(cost.joules)
 
 
 def test_a_busy_cloud_is_not_waited_for_by_a_job_that_may_run_elsewhere():
@@ -302,10 +302,10 @@ def test_a_busy_cloud_is_not_waited_for_by_a_job_that_may_run_elsewhere():
     world.submit(name="second", **CUT_JOB, nodes={"select": {"names": ["pi-2"]}}, placement={})
     world.run(2.0)
     assert world.status("second")["state"] == "running"
-    assert world.live("second")["trunk"] != "cloud-1"
+    assert world.live_tasks("second")["trunk"] != "cloud-1"
 
 
 def test_constraints_of_a_role_that_the_method_does_not_have_are_refused():
     file = job(placement={"roles": {"trunc": {"tier": ["cloud"]}}})
     with pytest.raises(ConfigError, match=r"placement\.roles\.trunc: .*trunk"):
-        planner.check(file, METHODS["fcddt"])
+        planner.check_plannable(file, METHODS["fcddt"])

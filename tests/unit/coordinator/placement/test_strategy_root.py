@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from fog_common.wire.files.projects import STRATEGY_BARRED
-from support.running_jobs import fleet
-from support.stand_ins import World
+from fog_common.wire.files.projects import STRATEGY_NOT_ALLOWED
+from support.running_jobs import idle_world
+from support.stand_ins import CoordinatorWorld
 
-BARRED = f"{STRATEGY_BARRED}: it is unsigned"
+BARRED = f"{STRATEGY_NOT_ALLOWED}: it is unsigned"
 
 
-def submitted(problem: str, *nodes: str) -> World:
-    world = fleet(edges=2, clouds=3)
+def submitted(problem: str, *nodes: str) -> CoordinatorWorld:
+    world = idle_world(edges=2, clouds=3)
     for node in nodes:
         world.nodes[node].problems["digits"] = (problem,)
     world.submit(strategy={"name": "mine"})
@@ -20,7 +20,7 @@ def submitted(problem: str, *nodes: str) -> World:
 
 def test_each_node_of_the_tier_is_asked_until_one_may_run_it():
     world = submitted(BARRED, "cloud-1", "cloud-2")
-    assert world.status()["state"] == "running" and world.live()["server"] == "cloud-3"
+    assert world.status()["state"] == "running" and world.live_tasks()["server"] == "cloud-3"
 
 
 def test_the_job_fails_if_none_may_and_the_root_does_not_go_to_the_data():

@@ -24,7 +24,7 @@ def node(name: str, tier: str, site: str, **profile: Any) -> Node:
 def planned(topology: Topology, roster: list[str], *nodes: Node, root: str = "cloud-1") -> dict[str, str]:
     """node or head -> its head ('' is the root); heads are named node/layer."""
     known = {each.node: each for each in nodes}
-    found = tree.plan(topology, roster, known, known.keys() - {root}, root)
+    found = tree.plan_tree(topology, roster, known, known.keys() - {root}, root)
     names = [f"{head.node}/{head.layer}" for head in found.heads] + [""]
     return {
         **{slot: names[head] for slot, head in zip(roster, found.parents, strict=True)},
@@ -64,7 +64,7 @@ def test_a_member_alone_needs_no_head():
 
 def test_a_site_without_an_edge_node_is_headed_from_elsewhere_and_stays_one_cluster():
     known = {each.node: each for each in [CLOUD, *THINGS, node("e1", "edge", "hall-1")]}
-    found = tree.plan(Topology(), NAMES, known, known.keys() - {"cloud-1"}, "cloud-1")
+    found = tree.plan_tree(Topology(), NAMES, known, known.keys() - {"cloud-1"}, "cloud-1")
     assert [head.node for head in found.heads] == ["e1", "e1"]
     assert found.parents == [0, 1, 0, 1]
 
@@ -88,22 +88,22 @@ def test_layers_with_a_size():
 def limited(topology: Topology, **limits: int) -> tree.Tree:
     """Two halls without a node that heads their clusters, and e1 elsewhere."""
     known = {each.node: each for each in [CLOUD, *THINGS, node("e1", "edge", "gate")]}
-    return tree.plan(topology, NAMES, known, ["e1"], "cloud-1", limits)
+    return tree.plan_tree(topology, NAMES, known, ["e1"], "cloud-1", limits)
 
 
 def test_a_node_heads_as_many_clusters_as_it_has_room_for():
     assert [head.node for head in limited(Topology()).heads] == ["e1", "e1"]
     one = limited(Topology(), e1=1)
     assert [head.node for head in one.heads] == ["e1"]
-    assert one.parents == [0, tree.ROOT, 0, tree.ROOT] and one.lacking is None
+    assert one.parents == [0, tree.ROOT, 0, tree.ROOT] and one.shortage is None
     assert limited(Topology(), e1=2).parents == [0, 1, 0, 1]
 
 
 def test_a_layer_that_is_asked_for_needs_room_for_all_of_its_heads():
     asked = Topology(layers=[Layer(on="edge", size=2)])
-    assert limited(asked, e1=2).lacking is None
-    lacking = limited(asked, e1=1).lacking
-    assert lacking is not None and (lacking.on, lacking.text) == ("edge", "layers[0]: 1 of 2 clusters have a head that has room")
+    assert limited(asked, e1=2).shortage is None
+    lacking = limited(asked, e1=1).shortage
+    assert lacking is not None and (lacking.head_tier, lacking.text) == ("edge", "layers[0]: 1 of 2 clusters have a head that has room")
 
 
 def test_no_layers_is_a_star_whatever_the_nodes_announce():

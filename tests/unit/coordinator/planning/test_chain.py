@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fog_coordinator.planning.chain_search import Segment, Way, best_chains
-from fog_coordinator.planning.greedy import greedy
+from fog_coordinator.planning.chain_search import PricedChain, Segment, best_chains
+from fog_coordinator.planning.greedy import assign_greedily
 from fog_coordinator.planning.hysteresis import Hysteresis
-from support.few import draws
+from support.few import example_count
 
 pytestmark = pytest.mark.thorough
 
@@ -24,15 +24,15 @@ class Instance:
         self.speed, self.room, self.link = speed, room, link
 
     def price(self, segment: Segment[str], before: Segment[str] | None) -> float | None:
-        work = self.blocks[segment.first : segment.last]
-        if sum(size for _, size, _ in work) > self.room[segment.place]:
+        work = self.blocks[segment.start : segment.stop]
+        if sum(size for _, size, _ in work) > self.room[segment.location]:
             return None
-        seconds = max(flops for flops, _, _ in work) + sum(flops for flops, _, _ in work) / self.speed[segment.place]  # not additive over blocks
+        seconds = max(flops for flops, _, _ in work) + sum(flops for flops, _, _ in work) / self.speed[segment.location]  # not additive over blocks
         if before is not None:
-            seconds += self.blocks[segment.first - 1][2] * self.link[before.place, segment.place]
+            seconds += self.blocks[segment.start - 1][2] * self.link[before.location, segment.location]
         return seconds
 
-    def everything(self) -> list[Way[str]]:
+    def everything(self) -> list[PricedChain[str]]:
         """All plans: each block says its stage, stages do not go back; each stage that is used says its place."""
         ways = []
         n = len(self.blocks)
@@ -51,7 +51,7 @@ class Instance:
                     price += extra
                     segments.append(segment)
                 else:
-                    ways.append(Way(price, tuple(segments)))
+                    ways.append(PricedChain(price, tuple(segments)))
         return sorted(ways, key=lambda way: way.price)
 
 
@@ -73,7 +73,7 @@ def instances(draw) -> Instance:
     )
 
 
-@settings(max_examples=draws(400))
+@settings(max_examples=example_count(400))
 @given(instances(), st.integers(1, 4))
 def test_dynamic_programming_equals_brute_force(instance: Instance, keep: int):
     """The cheapest plan and the runners-up, for prices that depend on the place before and do not add up over blocks."""
@@ -89,7 +89,7 @@ def test_an_impossible_chain_has_no_plan():
     assert best_chains(2, [["a"]], lambda segment, before: None) == []
 
 
-@settings(max_examples=draws(200))
+@settings(max_examples=example_count(200))
 @given(st.lists(st.integers(1, 9), min_size=1, max_size=4), st.lists(st.integers(1, 9), min_size=1, max_size=4), st.integers(5, 30))
 def test_greedy_gives_what_fits_and_for_one_task_the_best(needs: list[int], costs: list[int], room: int):
     places = list(range(len(costs)))
@@ -98,7 +98,7 @@ def test_greedy_gives_what_fits_and_for_one_task_the_best(needs: list[int], cost
         load = [sum(needs[task] for task, at in chosen.items() if at == place) for place in places]
         return None if max(load) > room else float(sum(needs[task] * costs[at] for task, at in chosen.items()))
 
-    found = greedy([(task, float(need)) for task, need in enumerate(needs)], dict.fromkeys(range(len(needs)), places), price)
+    found = assign_greedily([(task, float(need)) for task, need in enumerate(needs)], dict.fromkeys(range(len(needs)), places), price)
     best = min((cost for at in product(places, repeat=len(needs)) if (cost := price(dict(enumerate(at)))) is not None), default=None)
     if found is None:
         assert best is None or len(needs) > 1
@@ -112,7 +112,7 @@ def test_greedy_gives_what_fits_and_for_one_task_the_best(needs: list[int], cost
 
 
 def ready(steady: Hysteresis, now: float, best: float, name: str = "b", current: float | None = 10.0) -> bool:
-    return steady.ready(now, current, best, name, margin=0.2, hold_s=60.0)
+    return steady.should_switch(now, current, best, name, margin=0.2, hold_s=60.0)
 
 
 def test_a_small_win_never_moves_anything():

@@ -8,17 +8,17 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_coordinator.planning import planner
-from fog_coordinator.planning.planner import plans
-from fog_coordinator.planning.training_cost import step_cost, value
-from fog_learning.core.costs.demands import Demands, Phase
+from fog_coordinator.planning.planner import best_plans
+from fog_coordinator.planning.training_cost import objective_value, step_cost
+from fog_learning.core.costs.demands import Phase, Requirements
 from fog_learning.core.registry import METHODS
-from fog_learning.job.node_profile import USUAL_MESSAGE_S, Place
+from fog_learning.job.node_profile import DEFAULT_MESSAGE_S, NodeProfile
 from fog_learning.job.objectives import OBJECTIVES
 from fog_learning.validation.job_reader import job_from
-from support.places import altered, place
+from support.node_profiles import altered_profile, node_profile
 
-SLOW = place("slow", flops=1e9, op_s=0.001, rtt_s=0.01, bytes_s=1e6, idle_w=2.0, core_w=1.0, byte_j=1e-6)
-FAST = place("fast", flops=1e10, op_s=0.001, rtt_s=0.002, bytes_s=1e8, idle_w=10.0, core_w=5.0, byte_j=1e-9)
+SLOW = node_profile("slow", flops=1e9, op_s=0.001, rtt_s=0.01, bytes_s=1e6, idle_w=2.0, core_w=1.0, byte_j=1e-6)
+FAST = node_profile("fast", flops=1e10, op_s=0.001, rtt_s=0.002, bytes_s=1e8, idle_w=10.0, core_w=5.0, byte_j=1e-9)
 
 
 def job(**changes: Any) -> Any:
@@ -26,9 +26,9 @@ def job(**changes: Any) -> Any:
     return job_from(spec)
 
 
-def planned(file: Any, roster: list[Place], candidates: list[Place], keep: int = 2) -> list[planner.Plan]:
-    found = plans(file, METHODS[file.method["name"]], roster, candidates, keep)
-    assert found.plans, found.why
+def planned(file: Any, roster: list[NodeProfile], candidates: list[NodeProfile], keep: int = 2) -> list[planner.PlacementPlan]:
+    found = best_plans(file, METHODS[file.method["name"]], roster, candidates, keep)
+    assert found.plans, found.reason
     return list(found.plans)
 
 
@@ -36,19 +36,19 @@ def planned(file: Any, roster: list[Place], candidates: list[Place], keep: int =
 
 
 def test_a_step_is_the_sum_of_its_phases_and_a_phase_its_slowest_task():
-    demands = Demands(title="", cycle=(Phase("front", 1e9, to="trunk", bytes=1e5), Phase("trunk", 1e10)))
-    cost = step_cost(demands, {"front": [SLOW, altered(SLOW, node="slower", flops=0.5e9)], "trunk": [FAST]})
-    transfer = USUAL_MESSAGE_S + (0.01 + 0.002) / 2 + 1e5 / 1e6 + 1e5 / 1e8
+    demands = Requirements(title="", cycle=(Phase("front", 1e9, to="trunk", bytes=1e5), Phase("trunk", 1e10)))
+    cost = step_cost(demands, {"front": [SLOW, altered_profile(SLOW, node="slower", flops=0.5e9)], "trunk": [FAST]})
+    transfer = DEFAULT_MESSAGE_S + (0.01 + 0.002) / 2 + 1e5 / 1e6 + 1e5 / 1e8
     assert cost.seconds == pytest.approx(0.001 + 2.0 + transfer + 0.001 + 1.0)
     assert cost.bytes == 2e5
     busy = 1.0 * (0.001 + 1.0) + 1.0 * (0.001 + 2.0) + 5.0 * (0.001 + 1.0)
     radio = 2 * 1e5 * 1e-6 + 2e5 * 1e-9
     assert cost.joules == pytest.approx((2.0 + 2.0 + 10.0) * cost.seconds + busy + radio)
-    assert sum(part for _, part in cost.parts) == pytest.approx(cost.seconds)
+    assert sum(part for _, part in cost.phase_seconds) == pytest.approx(cost.seconds)
 
 
 def test_tasks_on_one_node_send_nothing_over_the_network():
-    demands = Demands(title="", cycle=(Phase("front", 1e6, to="trunk", bytes=1e6),))
+    demands = Requirements(title="", cycle=(Phase("front", 1e6, to="trunk", bytes=1e6),))
     assert step_cost(demands, {"front": [FAST], "trunk": [FAST]}).bytes == 0
     assert step_cost(demands, {"front": [FAST], "trunk": [SLOW]}).bytes == 1e6
 
@@ -56,8 +56,8 @@ def test_tasks_on_one_node_send_nothing_over_the_network():
 def test_a_cast_is_sent_once_and_unicasts_as_often_as_there_are_receivers():
     once, each = (
         step_cost(
-            Demands(title="", cycle=(Phase("trunk", 0, to="front", bytes=100, cast=cast),)),
-            {"trunk": [FAST], "front": [SLOW, altered(SLOW, node="b")]},
+            Requirements(title="", cycle=(Phase("trunk", 0, to="front", bytes=100, cast=cast),)),
+            {"trunk": [FAST], "front": [SLOW, altered_profile(SLOW, node="b")]},
         )
         for cast in (True, False)
     )
@@ -65,21 +65,21 @@ def test_a_cast_is_sent_once_and_unicasts_as_often_as_there_are_receivers():
 
 
 def test_stragglers_that_are_not_waited_for_cost_nothing():
-    slow = [FAST, altered(FAST, node="b"), SLOW]
+    slow = [FAST, altered_profile(FAST, node="b"), SLOW]
     cycle = (Phase("front", 1e9),)
-    assert step_cost(Demands(title="", cycle=cycle, waits_for=0.66), {"front": slow}).seconds == pytest.approx(0.101)
-    assert step_cost(Demands(title="", cycle=cycle), {"front": slow}).seconds == pytest.approx(1.001)
+    assert step_cost(Requirements(title="", cycle=cycle, waits_for=0.66), {"front": slow}).seconds == pytest.approx(0.101)
+    assert step_cost(Requirements(title="", cycle=cycle), {"front": slow}).seconds == pytest.approx(1.001)
 
 
 def test_cycles_that_overlap_run_at_the_pace_of_the_slowest_phase():
     cycle = (Phase("front", 1e10), Phase("trunk", 1e10))
     where = {"front": [SLOW], "trunk": [FAST]}
-    assert step_cost(Demands(title="", cycle=cycle, overlaps=True), where).seconds == pytest.approx(10.001)
-    assert step_cost(Demands(title="", cycle=cycle), where).seconds == pytest.approx(11.002)
+    assert step_cost(Requirements(title="", cycle=cycle, overlaps=True), where).seconds == pytest.approx(10.001)
+    assert step_cost(Requirements(title="", cycle=cycle), where).seconds == pytest.approx(11.002)
 
 
 def test_a_rounds_own_costs_are_shared_by_its_steps():
-    demands = Demands(title="", cycle=(Phase("trunk", 0, 0),), cycles=10, round=(Phase("trunk", 1e11, 0),))
+    demands = Requirements(title="", cycle=(Phase("trunk", 0, 0),), cycles=10, round=(Phase("trunk", 1e11, 0),))
     assert step_cost(demands, {"trunk": [FAST]}).seconds == pytest.approx(1.0)
 
 
@@ -87,31 +87,31 @@ def test_a_rounds_own_costs_are_shared_by_its_steps():
 
 
 def test_the_choice_is_the_cheapest_of_all_cuts_and_nodes():
-    roster = [altered(SLOW, node=f"pi-{n}", flops=(2 + n) * 1e9, bytes_s=1e6 * (1 + n)) for n in range(3)]
-    candidates = [FAST, altered(FAST, node="near", flops=3e9, rtt_s=0.0005, bytes_s=5e7), *roster]
+    roster = [altered_profile(SLOW, node=f"pi-{n}", flops=(2 + n) * 1e9, bytes_s=1e6 * (1 + n)) for n in range(3)]
+    candidates = [FAST, altered_profile(FAST, node="near", flops=3e9, rtt_s=0.0005, bytes_s=5e7), *roster]
     for objective in OBJECTIVES:
-        weights = {"weights": {"latency": 1.0, "energy": 0.3, "bytes": 0.1}} if OBJECTIVES[objective].weighs else {}
+        weights = {"weights": {"latency": 1.0, "energy": 0.3, "bytes": 0.1}} if OBJECTIVES[objective].uses_weights else {}
         file = job(placement={"objective": objective, **weights})
         everything = sorted(
-            (value(step_cost(option, {"front": roster, "trunk": [place]}), file.placement), option.settings["cut"], place.node)
-            for option in planner.ways(file, 3)
+            (objective_value(step_cost(option, {"front": roster, "trunk": [place]}), file.placement), option.settings["cut"], place.node)
+            for option in planner.requirement_options(file, 3)
             for place in candidates
         )
         found = planned(file, roster, candidates, keep=3)
-        assert [plan.value for plan in found] == pytest.approx([price for price, _, _ in everything[:3]])
-        assert (found[0].settings["cut"], found[0].places["trunk"]) == everything[0][1:]
+        assert [plan.objective_value for plan in found] == pytest.approx([price for price, _, _ in everything[:3]])
+        assert (found[0].settings["cut"], found[0].node_by_task["trunk"]) == everything[0][1:]
 
 
 def test_a_slow_link_is_cut_where_few_bytes_cross_and_a_fast_one_where_the_nodes_do_little():
-    roster = [altered(SLOW, node=f"pi-{n}") for n in range(2)]
-    narrow = planned(job(placement={}), [altered(place, bytes_s=1e5) for place in roster], [FAST])[0]
-    wide = planned(job(placement={}), [altered(place, bytes_s=1e9, rtt_s=0.0) for place in roster], [FAST])[0]
+    roster = [altered_profile(SLOW, node=f"pi-{n}") for n in range(2)]
+    narrow = planned(job(placement={}), [altered_profile(place, bytes_s=1e5) for place in roster], [FAST])[0]
+    wide = planned(job(placement={}), [altered_profile(place, bytes_s=1e9, rtt_s=0.0) for place in roster], [FAST])[0]
     assert wide.settings["cut"] == 1 < narrow.settings["cut"]
 
 
 def test_a_fixed_cut_is_kept():
     file = job(method={"name": "fcddt", "cut": "f1"}, placement={})
-    assert {plan.settings["cut"] for plan in planned(file, [SLOW], [FAST, altered(SLOW, node="x")])} == {3}
+    assert {plan.settings["cut"] for plan in planned(file, [SLOW], [FAST, altered_profile(SLOW, node="x")])} == {3}
 
 
 def test_of_u_shaped_models_the_tail_stays_on_the_nodes():
@@ -121,25 +121,25 @@ def test_of_u_shaped_models_the_tail_stays_on_the_nodes():
 
 def test_memory_is_a_constraint_and_named_with_its_numbers():
     file = job(placement={}, resources={"memory_mb": 900})
-    tight = altered(FAST, node="pi-1", memory_bytes=512_000_000)
-    assert plans(file, METHODS["fcddt"], [SLOW], [tight, altered(tight, node="pi-2", memory_bytes=300_000_000)]).why == (
+    tight = altered_profile(FAST, node="pi-1", memory_bytes=512_000_000)
+    assert best_plans(file, METHODS["fcddt"], [SLOW], [tight, altered_profile(tight, node="pi-2", memory_bytes=300_000_000)]).reason == (
         "trunk needs 900 MB, largest free is 512 MB on pi-1"
     )
-    assert planned(file, [SLOW], [tight, altered(SLOW, node="roomy", memory_bytes=1_000_000_000)])[0].places == {"trunk": "roomy"}
-    assert plans(file, METHODS["fcddt"], [altered(SLOW, memory_bytes=1)], [FAST]).why.startswith("front needs 900 MB")
+    assert planned(file, [SLOW], [tight, altered_profile(SLOW, node="roomy", memory_bytes=1_000_000_000)])[0].node_by_task == {"trunk": "roomy"}
+    assert best_plans(file, METHODS["fcddt"], [altered_profile(SLOW, memory_bytes=1)], [FAST]).reason.startswith("front needs 900 MB")
 
 
 def test_one_worker_holds_both_tasks_of_a_node():
     """The trunk on a node that owns data needs no second interpreter."""
     file = job(placement={}, model={"name": "mlp"})
-    only = altered(SLOW, memory_bytes=300_000_000)  # two workers of 250 MB would not fit
-    assert planned(file, [only], [only])[0].places == {"trunk": "slow"}
+    only = altered_profile(SLOW, memory_bytes=300_000_000)  # two workers of 250 MB would not fit
+    assert planned(file, [only], [only])[0].node_by_task == {"trunk": "slow"}
 
 
 def test_fedavg_has_a_prediction_too():
     file = job(method={"name": "fedavg", "local_steps": 5}, placement={})
-    best = planned(file, [SLOW, altered(SLOW, node="other")], [altered(SLOW, node="third"), FAST])[0]
-    assert best.places == {"server": "fast"} and best.round_steps == 5 and best.seconds > 0
+    best = planned(file, [SLOW, altered_profile(SLOW, node="other")], [altered_profile(SLOW, node="third"), FAST])[0]
+    assert best.node_by_task == {"server": "fast"} and best.round_steps == 5 and best.seconds > 0
 
 
 @pytest.mark.parametrize(
@@ -160,5 +160,5 @@ def test_what_cannot_be_chosen_is_refused(changes: dict[str, Any], text: str):
 def test_an_unknown_shape_cannot_be_cut_automatically():
 
     with pytest.raises(ConfigError, match=r"set model\.input_shape and model\.classes"):
-        planner.check(job(data={"name": "machines"}), METHODS["fcddt"])
-    planner.check(job(data={"name": "machines"}, model={"name": "cnn", "input_shape": [1, 8, 8], "classes": 3}), METHODS["fcddt"])
+        planner.check_plannable(job(data={"name": "machines"}), METHODS["fcddt"])
+    planner.check_plannable(job(data={"name": "machines"}, model={"name": "cnn", "input_shape": [1, 8, 8], "classes": 3}), METHODS["fcddt"])

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.wire.control.messages import WorkerState
-from fog_common.wire.data.inputs import ExampleSet, Inputs, Moments
-from support.stand_ins import StandIn, World
+from fog_common.wire.data.inputs import ExampleSummary, Inputs, Moments
+from support.stand_ins import CoordinatorWorld, FakeNode
 
 JOB: dict[str, Any] = {
     "model": {"name": "mlp", "classes": 3, "input_shape": [2]},
@@ -20,41 +20,45 @@ JOB: dict[str, Any] = {
 
 
 @dataclass
-class Owner(StandIn):
+class Owner(FakeNode):
     """A node that tells these examples until its tasks are live, as a worker does."""
 
-    examples: ExampleSet | None = None
+    examples: ExampleSummary | None = None
 
     def _worker(self, name: str, incarnation: int) -> WorkerState:
         return replace(super()._worker(name, incarnation), examples=None if self.tasks(name) else self.examples)
 
 
-def examples(rows: int, mean: float, *features: str, deviation: float = 1.0) -> ExampleSet:
+def examples(rows: int, mean: float, *features: str, deviation: float = 1.0) -> ExampleSummary:
     """Of two columns with this mean and deviation."""
     found = Moments(rows, rows, (mean, -mean), (rows * deviation**2,) * 2)
-    return ExampleSet((2,), features or ("a", "b"), ("cat", "dog"), moments=found)
+    return ExampleSummary((2,), features or ("a", "b"), ("cat", "dog"), moments=found)
 
 
-def begun(*nodes: Owner, **data: Any) -> World:
-    world = World(StandIn("cloud-1", "cloud", "cloud"), *nodes)
+def begun(*nodes: Owner, **data: Any) -> CoordinatorWorld:
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *nodes)
     world.run(1.0)
     world.submit(**{**JOB, "data": {**JOB["data"], **data}})
     world.run(3.0)
     return world
 
 
-def join(world: World, late: Owner) -> None:
+def join(world: CoordinatorWorld, late: Owner) -> None:
     world.nodes[late.name] = late
     world.boot(late.name)
     world.run(3.0)
 
 
-def told(node: StandIn) -> Inputs | None:
+def told(node: FakeNode) -> Inputs | None:
     return node.jobs["digits"].inputs
 
 
 def test_the_scale_is_that_of_all_rows_and_every_node_hears_it():
-    nodes = Owner("pi-1", examples=examples(30, 0.0)), Owner("pi-2", examples=examples(90, 4.0)), Owner("pi-3", examples=ExampleSet((2,), ("a", "b")))
+    nodes = (
+        Owner("pi-1", examples=examples(30, 0.0)),
+        Owner("pi-2", examples=examples(90, 4.0)),
+        Owner("pi-3", examples=ExampleSummary((2,), ("a", "b"))),
+    )
     world = begun(*nodes)
     assert world.status()["state"] == "running"
     inputs = told(nodes[0])
@@ -81,11 +85,11 @@ def test_every_task_hears_how_many_rows_a_slot_had_when_the_job_began():
 
 def test_a_column_whose_differences_the_common_scale_loses_on_a_node_is_said():
     world = begun(Owner("pi-1", examples=examples(30, 0.0)), Owner("pi-2", examples=examples(30, 1e9)), Owner("pi-3", examples=examples(30, 1e5)))
-    texts = [event["text"] for event in world.body("job.logs", job="digits")["events"]]
+    texts = [event["text"] for event in world.reply_body("job.logs", job="digits")["events"]]
     said = [text for text in texts if "after scaling, all its samples have nearly the same a, b" in text]
     assert [text.split(":")[0] for text in said] == ["pi-1", "pi-2", "pi-3"]
     calm = begun(Owner("pi-1", examples=examples(30, 0.0)), Owner("pi-2", examples=examples(30, 1e5)))
-    assert not any("after scaling" in event["text"] for event in calm.body("job.logs", job="digits")["events"])
+    assert not any("after scaling" in event["text"] for event in calm.reply_body("job.logs", job="digits")["events"])
 
 
 def test_it_stays_for_late_joiners_for_restarted_workers_and_over_a_restart_of_the_coordinator():
@@ -118,24 +122,24 @@ def test_a_late_joiner_with_other_columns_takes_no_part_and_is_told_why():
 
 
 def test_without_a_node_that_may_tell_its_means_the_job_says_what_to_do():
-    world = begun(Owner("pi-1", examples=ExampleSet((2,), ("a", "b"))), min_rows=50)
+    world = begun(Owner("pi-1", examples=ExampleSummary((2,), ("a", "b"))), min_rows=50)
     assert "no node has the 50 training examples (data.min_rows)" in world.status()["line"]
 
 
 def test_one_node_with_bytes_and_one_with_other_values_of_a_known_set_are_refused():
-    usual, other = ExampleSet((2,), shift=(33.0,), divide=(78.0,)), ExampleSet((2,), moments=Moments(30, 30, (0.1, 0.1), (1.0, 1.0)))
-    assert "pi-1 has bytes; pi-2 has other values" in begun(Owner("pi-1", examples=usual), Owner("pi-2", examples=other)).status()["line"]
+    default, other = ExampleSummary((2,), shift=(33.0,), divide=(78.0,)), ExampleSummary((2,), moments=Moments(30, 30, (0.1, 0.1), (1.0, 1.0)))
+    assert "pi-1 has bytes; pi-2 has other values" in begun(Owner("pi-1", examples=default), Owner("pi-2", examples=other)).status()["line"]
 
 
 def test_per_node_the_job_notes_each_nodes_numbers_also_of_late_joiners():
-    nodes = Owner("pi-1", examples=examples(30, 1.0)), Owner("pi-2", examples=ExampleSet((2,), ("a", "b")))
+    nodes = Owner("pi-1", examples=examples(30, 1.0)), Owner("pi-2", examples=ExampleSummary((2,), ("a", "b")))
     world = begun(*nodes, scale="per_node")
     late = Owner("pi-3", examples=examples(40, 7.0))
     join(world, late)
     for _ in range(7):
         world.train()
         world.run(0.5)
-    card = world.body("job.result", job="digits")["model"]
+    card = world.reply_body("job.result", job="digits")["model"]
     assert (card["scale"], card["inputs"]["shift"], card["inputs"]["features"]) == ("per_node", [], ["a", "b"])
     assert {name: scale["shift"] for name, scale in card["scales"].items()} == {"pi-1": [1.0, -1.0], "pi-3": [7.0, -7.0]}
 
@@ -148,12 +152,12 @@ KINDS: dict[str, Any] = {
         "views": {"north": {"node": "pi-2"}, "floor": {"node": "pi-1", "data": "steps", "model": {"name": "mlp", "input_shape": [3]}}},
     },
 }
-STEPS = ExampleSet((3,), ("x", "y", "z"), ("cat", "dog"), moments=Moments(30, 30, (1.0, 2.0, 3.0), (30.0,) * 3), data="steps")
+STEPS = ExampleSummary((3,), ("x", "y", "z"), ("cat", "dog"), moments=Moments(30, 30, (1.0, 2.0, 3.0), (30.0,) * 3), data="steps")
 
 
 def test_data_of_another_kind_has_a_scale_and_columns_of_its_own():
     nodes = Owner("pi-1", examples=STEPS), Owner("pi-2", examples=examples(30, 4.0))
-    world = World(StandIn("cloud-1", "cloud", "cloud"), *nodes)
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *nodes)
     world.run(1.0)
     world.submit(**{**JOB, **KINDS})
     world.run(3.0)
@@ -168,7 +172,7 @@ def test_data_of_another_kind_has_a_scale_and_columns_of_its_own():
 
 def test_a_node_that_claims_data_of_no_view_takes_no_part():
     nodes = Owner("pi-1", examples=replace(STEPS, data="jumps")), Owner("pi-2", examples=examples(30, 4.0))
-    world = World(StandIn("cloud-1", "cloud", "cloud"), *nodes)
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *nodes)
     world.run(1.0)
     world.submit(**{**JOB, **KINDS})
     world.run(3.0)

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from fog_common.wire.data.inputs import Inputs
-from fog_coordinator.jobs.admission import checked
-from fog_coordinator.registry.model_card import card
+from fog_coordinator.jobs.admission import parse_job_spec
+from fog_coordinator.registry.model_card import build_model_card
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.jobs.job_table import Entry
+from fog_coordinator.state.jobs.job_table import JobEntry
 
 
 @pytest.mark.parametrize(
@@ -29,4 +29,4 @@ from fog_coordinator.state.jobs.job_table import Entry
 def test_the_inputs_are_those_that_the_first_view_has(views: dict[str, Any], inputs: Inputs, shown: Inputs | None):
     spec = {"name": "sides", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "data": {"name": "mine", "views": views}}
     job = Job("sides-1", "sides", "", "", spec, "fedavg", "server", False, 3, 0.0, 0, inputs=inputs)
-    assert card(Entry(job, checked)).inputs == (shown or inputs)
+    assert build_model_card(JobEntry(job, parse_job_spec)).inputs == (shown or inputs)

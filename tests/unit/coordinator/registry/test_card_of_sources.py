@@ -8,10 +8,10 @@ import pytest
 
 from fog_common.wire.api.jobs import SourceInputs
 from fog_common.wire.data.inputs import Inputs
-from fog_coordinator.jobs.admission import checked
-from fog_coordinator.registry.model_card import card
+from fog_coordinator.jobs.admission import parse_job_spec
+from fog_coordinator.registry.model_card import build_model_card
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.jobs.job_table import Entry
+from fog_coordinator.state.jobs.job_table import JobEntry
 
 WHOLE = Inputs((3,), (1.0, 2.0, 3.0), (4.0, 5.0, 6.0), features=("a", "b", "c"))
 
@@ -29,5 +29,5 @@ WHOLE = Inputs((3,), (1.0, 2.0, 3.0), (4.0, 5.0, 6.0), features=("a", "b", "c"))
 def test_the_inputs_are_whole_examples_and_each_source_says_what_it_sees(data: dict[str, Any], sources: dict[str, SourceInputs]):
     spec = {"name": "sides", "method": {"name": "fpl"}, "model": {"name": "mlp"}, "data": {"name": "mine", **data}, "evaluation": {"where": "none"}}
     job = Job("sides-1", "sides", "", "", spec, "fpl", "junction", True, 3, 0.0, 0, inputs=WHOLE, roster=["pi-2", "pi-1"])
-    found = card(Entry(job, checked))
+    found = build_model_card(JobEntry(job, parse_job_spec))
     assert (found.inputs, found.sources, list(found.sources)) == (WHOLE, sources, list(sources))

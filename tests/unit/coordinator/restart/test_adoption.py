@@ -9,38 +9,38 @@ import pytest
 from msgspec.structs import replace
 
 from fog_coordinator.core import Core
-from fog_coordinator.security.table_mac import Seal
+from fog_coordinator.security.table_mac import TableMac
 from fog_coordinator.state.timeouts import Rules
-from support.running_jobs import fleet, trained
-from support.stand_ins import StandIn, World
+from support.running_jobs import idle_world, trained_world
+from support.stand_ins import CoordinatorWorld, FakeNode
 
 
-def forget(world: World, secret: str = "") -> None:
+def forget(world: CoordinatorWorld, secret: str = "") -> None:
     """The coordinator begins anew without its state."""
     world.kill_core()
-    world.rows = {}
+    world.journal_rows = {}
     world.start_core()
     if secret:
         world.core = Core("another", {}, world.rules, secret=secret)
 
 
-def go_back(world: World) -> None:
+def go_back(world: CoordinatorWorld) -> None:
     """The coordinator begins anew with a copy of its state; the nodes know newer views."""
-    rows = copy.deepcopy(world.rows)
+    rows = copy.deepcopy(world.journal_rows)
     for _ in range(3):
         world.nodes["pi-2"].restart_worker(world.now, "digits")
         world.run(2.0)
     world.kill_core()
-    world.rows = rows
+    world.journal_rows = rows
     world.start_core()
 
 
-def workers(world: World) -> dict[str, tuple[int, float]]:
+def workers(world: CoordinatorWorld) -> dict[str, tuple[int, float]]:
     return {name: node.started["digits"] for name, node in world.nodes.items() if "digits" in node.started}
 
 
 def test_a_job_is_taken_over_with_its_table():
-    world = trained()
+    world = trained_world()
     before, running = world.status(), workers(world)
     forget(world)
     world.run(3.0)
@@ -54,39 +54,39 @@ def test_a_job_is_taken_over_with_its_table():
     assert world.core is not None and not world.core.validate_state()
     world.kill("cloud-1")
     world.run(40.0)
-    assert world.live()["server"] != "cloud-1", "the server moves to the copy of its Saves"
+    assert world.live_tasks()["server"] != "cloud-1", "the server moves to the copy of its Saves"
 
 
 def test_a_task_that_was_away_when_the_state_was_lost_is_back_as_itself():
     """A peer of gossip that counts as another one from then on waits for ever for the others."""
-    world = trained()
+    world = trained_world()
     since = {task["task"]: task["since"] for task in world.status()["tasks"]}
     world.kill("pi-2")
     world.run(20.0)
-    assert "trainer-1" not in world.live()
+    assert "trainer-1" not in world.live_tasks()
     forget(world)
     world.run(15.0)
-    assert "trainer-1" not in world.live()
+    assert "trainer-1" not in world.live_tasks()
     world.nodes["pi-2"].up = True  # only its network was down
     world.run(5.0)
-    assert world.live()["trainer-1"] == "pi-2"
+    assert world.live_tasks()["trainer-1"] == "pi-2"
     assert {task["task"]: task["since"] for task in world.status()["tasks"]} == since
 
 
 def test_a_table_that_this_coordinator_did_not_make_is_left_alone_and_shown():
-    world = trained()
+    world = trained_world()
     running = workers(world)
     forget(world, secret="another password")
     world.run(30.0)
-    assert world.body("job.list")["jobs"] == []
+    assert world.reply_body("job.list")["jobs"] == []
     assert workers(world) == running
     text = "runs digits, which this coordinator does not know: its table was not made by this coordinator"
-    assert world.body("node.show", node="pi-1")["note"].startswith(text)
-    assert [line.partition(" ")[0] for line in world.body("ping")["unknown"]] == ["cloud-1", "pi-1", "pi-2", "pi-3"]
+    assert world.reply_body("node.show", node="pi-1")["note"].startswith(text)
+    assert [line.partition(" ")[0] for line in world.reply_body("ping")["unknown"]] == ["cloud-1", "pi-1", "pi-2", "pi-3"]
 
 
 def test_a_job_that_ended_long_ago_is_not_taken_over():
-    world = fleet(rules=Rules(keep_jobs=2))
+    world = idle_world(rules=Rules(keep_jobs=2))
     world.submit()
     world.run(2.0)
     away = world.nodes["pi-1"]
@@ -97,18 +97,18 @@ def test_a_job_that_ended_long_ago_is_not_taken_over():
         world.submit(name=f"job-{number}")
         world.ask("job.cancel", job=f"job-{number}")
     world.submit(name="last")
-    assert "digits" not in [job["job"] for job in world.body("job.list")["jobs"]]
+    assert "digits" not in [job["job"] for job in world.reply_body("job.list")["jobs"]]
     world.kill_core()
     world.start_core()  # what it forgot is not in its journal
     assert "digits" in away.started
     away.up = True
     world.run(30.0)
     assert "digits" not in away.started
-    assert "digits" not in [job["job"] for job in world.body("job.list")["jobs"]]
+    assert "digits" not in [job["job"] for job in world.reply_body("job.list")["jobs"]]
 
 
 def test_an_earlier_job_of_the_same_name_gives_no_table():
-    world = fleet(rules=Rules(keep_jobs=1))
+    world = idle_world(rules=Rules(keep_jobs=1))
     world.submit()
     world.run(2.0)
     away = world.nodes["pi-1"]
@@ -128,7 +128,7 @@ def test_an_earlier_job_of_the_same_name_gives_no_table():
     assert world.status()["view"] < old
     away.up = True
     world.run(5.0)
-    assert any("still ran an earlier job of this name" in event["text"] for event in world.body("job.logs", job="digits")["events"])
+    assert any("still ran an earlier job of this name" in event["text"] for event in world.reply_body("job.logs", job="digits")["events"])
     assert world.status()["submitted_at"] > 30.0 and world.status()["view"] > old
     assert world.core is not None and not world.core.validate_state()
     assert all(task["live"] for task in world.status()["tasks"])
@@ -136,17 +136,17 @@ def test_an_earlier_job_of_the_same_name_gives_no_table():
 
 @pytest.mark.parametrize(("verb", "arguments"), [("job.stop", {}), ("job.cancel", {"keep": True})])
 def test_a_job_that_is_ended_while_its_newer_table_is_on_the_way_ends(verb: str, arguments: dict[str, Any]):
-    world = trained()
+    world = trained_world()
     go_back(world)
-    assert world.body(verb, job="digits", **arguments)["state"] == "running"
+    assert world.reply_body(verb, job="digits", **arguments)["state"] == "running"
     world.run(3.0)
-    assert any("taken over from" in event["text"] for event in world.body("job.logs", job="digits")["events"])
+    assert any("taken over from" in event["text"] for event in world.reply_body("job.logs", job="digits")["events"])
     assert world.nodes["cloud-1"].jobs["digits"].placement.stop, "the root is asked for its model"
 
 
-def crowd() -> World:
+def crowd() -> CoordinatorWorld:
     """A job of which pi-3 and pi-4 know only their own rows."""
-    world = World(StandIn("cloud-1", "cloud", "cloud"), *(StandIn(f"pi-{n}") for n in range(1, 5)), rules=Rules(inline_rows=1))
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *(FakeNode(f"pi-{n}") for n in range(1, 5)), rules=Rules(inline_rows=1))
     world.run(1.0)
     world.submit()
     world.run(3.0)
@@ -162,47 +162,47 @@ def test_an_unknown_job_waits_for_a_node_with_the_whole_table_and_says_so():
         world.kill(name)
     forget(world)
     world.run(30.0)
-    assert "it is taken over when cloud-1 or pi-1 is back" in str(world.body("node.list"))
+    assert "it is taken over when cloud-1 or pi-1 is back" in str(world.reply_body("node.list"))
     world.nodes["pi-2"].up = True
     world.run(5.0)
     assert len(world.status()["tasks"]) == 5
 
 
-def restore_without_keepers(world: World, rows: Any) -> None:
+def restore_without_keepers(world: CoordinatorWorld, rows: Any) -> None:
     """The coordinator begins with a backup while all nodes with the whole table are away."""
     world.kill_core()
     for name in ("cloud-1", "pi-1", "pi-2"):
         world.kill(name)
-    world.rows = rows
+    world.journal_rows = rows
     world.start_core()
     world.run(40.0)
 
 
 def test_a_part_of_a_newer_table_counts_when_the_whole_does_not_come():
     world = crowd()
-    rows = copy.deepcopy(world.rows)
+    rows = copy.deepcopy(world.journal_rows)
     world.nodes["pi-4"].restart_worker(world.now, "digits")
     world.run(2.0)
     view, running = world.status()["view"], workers(world)["pi-4"]
     restore_without_keepers(world, rows)
     assert world.nodes["pi-4"].jobs["digits"].placement.view > view
-    assert (world.live()["trainer-3"], workers(world)["pi-4"]) == ("pi-4", running)
+    assert (world.live_tasks()["trainer-3"], workers(world)["pi-4"]) == ("pi-4", running)
 
 
 def test_a_part_that_would_leave_a_slot_without_its_task_does_not_count():
     world = crowd()
-    rows = copy.deepcopy(world.rows)
+    rows = copy.deepcopy(world.journal_rows)
     world.nodes["pi-4"].restart_worker(world.now, "digits")
     world.run(2.0)
     told = world.nodes["pi-4"].jobs["digits"]
     joined_later = tuple(replace(peer, task="trainer-40", slot=40) if peer.node == "pi-4" else peer for peer in told.placement.tasks)
     part = replace(told.placement, tasks=joined_later, slots=41)
-    world.nodes["pi-4"].jobs["digits"] = replace(told, placement=part, seal=Seal("").of(replace(told, placement=part)))
+    world.nodes["pi-4"].jobs["digits"] = replace(told, placement=part, mac=TableMac("").compute(replace(told, placement=part)))
     restore_without_keepers(world, rows)
     assert world.core is not None and not world.core.validate_state()
 
 
 @pytest.mark.parametrize("forged", [{"spec": {"a": {1: 2}}}, {"seal": "ä"}])
 def test_a_forged_table_does_not_fit_and_is_no_fault(forged: dict[str, Any]):
-    told = trained().nodes["pi-1"].jobs["digits"]
-    assert Seal("").fits(told) and not Seal("").fits(replace(told, **forged))
+    told = trained_world().nodes["pi-1"].jobs["digits"]
+    assert TableMac("").verify(told) and not TableMac("").verify(replace(told, **forged))

@@ -7,42 +7,42 @@ from typing import Any
 import msgspec
 
 from fog_common.errors import ConfigError
-from fog_coordinator.jobs.admission import checked
-from support.running_jobs import trained
-from support.stand_ins import World
+from fog_coordinator.jobs.admission import parse_job_spec
+from support.running_jobs import trained_world
+from support.stand_ins import CoordinatorWorld
 
 NEW = {"tops", "insight", "layout", "adopted"}
 """Keys of a job that the rows of version 0.1 lack."""
 
 
-def restarted(world: World) -> World:
+def restarted(world: CoordinatorWorld) -> CoordinatorWorld:
     world.kill_core()
     world.start_core()
     return world
 
 
 def test_a_job_of_an_earlier_version_goes_on():
-    world = trained()
-    row = msgspec.msgpack.decode(world.rows["jobs"]["digits",])
-    world.rows["jobs"]["digits",] = msgspec.msgpack.encode({key: value for key, value in row.items() if key not in NEW} | {"top": 1})
+    world = trained_world()
+    row = msgspec.msgpack.decode(world.journal_rows["jobs"]["digits",])
+    world.journal_rows["jobs"]["digits",] = msgspec.msgpack.encode({key: value for key, value in row.items() if key not in NEW} | {"top": 1})
     world.kill("pi-2")
     world.nodes["pi-2"].incarnations.clear()  # its disk is new
     world.run(1.0)
     restarted(world)
-    assert world.core is not None and world.core.aside == ()
+    assert world.core is not None and world.core.unreadable_rows == ()
     world.boot("pi-2")
     world.run(3.0)
     assert world.nodes["pi-2"].incarnations["digits"] > 1, "a worker without the Saves of the last one must not pass for it"
-    assert len(world.live()) == 4
+    assert len(world.live_tasks()) == 4
 
 
 def test_a_job_that_this_version_cannot_read_holds_up_no_other():
-    world = trained()
+    world = trained_world()
 
     def check(spec: Any) -> Any:
         if spec["name"] == "digits":
             raise ConfigError("no such method")
-        return checked(spec)
+        return parse_job_spec(spec)
 
     world.submit(name="next")
     world.check = check

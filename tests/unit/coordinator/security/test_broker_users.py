@@ -14,15 +14,15 @@ from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.api.requests import AddDevices
 from fog_coordinator.api.devices import add_devices, list_devices
 from fog_coordinator.core import Core
-from fog_coordinator.security.broker_users import AGAIN_S, BARRED, LATE_S, BrokerGuest, BrokerUsers
+from fog_coordinator.security.broker_users import BLOCKED_MARKER, RETRY_S, WARN_AFTER_S, BrokerUsers, TemporaryUser
 from fog_coordinator.state.credentials import Credentials
-from fog_coordinator.state.effects import EffectQueue, JournalRecord, TellBroker
+from fog_coordinator.state.effects import EffectQueue, JournalRecord, SendToBroker
 
 USERS = st.sampled_from(["a", "b", "c"])
-STEPS = st.tuples(st.sampled_from(["invite", "invite anew", "bar", "dismiss", "turn", "lose batch", "lose answer", "broker forgets"]), USERS)
+STEPS = st.tuples(st.sampled_from(["invite", "invite anew", "block", "remove", "turn", "lose batch", "lose answer", "broker forgets"]), USERS)
 
 
-def performed(clients: dict[str, Any], batch: TellBroker) -> bytes:
+def performed(clients: dict[str, Any], batch: SendToBroker) -> bytes:
     for command in json.loads(batch.payload)["commands"]:
         match command["command"]:
             case "deleteClient":
@@ -43,13 +43,13 @@ def test_the_broker_ends_as_wished_and_no_confirmation_is_false(steps: list[tupl
     users, clients, wishes = BrokerUsers(True, "n", out := EffectQueue()), dict[str, Any](), dict[str, str | None]()
     users.on_connected()
     for number, (step, user) in enumerate([*steps, *[("turn", "")] * 4]):
-        now = number * AGAIN_S
+        now = number * RETRY_S
         if step.startswith("invite"):
-            users.invite(user, BrokerGuest(step, ("up",), ("down",)))
+            users.add_temporary_user(user, TemporaryUser(step, ("up",), ("down",)))
             wishes[user] = step
-        elif step in ("bar", "dismiss"):
+        elif step in ("block", "remove"):
             getattr(users, step)(user)
-            wishes[user] = BARRED if step == "bar" else None
+            wishes[user] = BLOCKED_MARKER if step == "block" else None
         elif step == "broker forgets":
             clients.clear()
             users.on_disconnected()
@@ -61,16 +61,16 @@ def test_the_broker_ends_as_wished_and_no_confirmation_is_false(steps: list[tupl
                 if step == "turn":
                     users.on_response(now, answer)
         assert all(entry(clients, name) == wish for name, wish in wishes.items() if users.is_confirmed(name))
-    assert all(map(users.is_confirmed, wishes)) and users.next_timer() is None and users.troubles(1e9) == []
+    assert all(map(users.is_confirmed, wishes)) and users.next_timer() is None and users.problems(1e9) == []
 
 
 def test_a_silent_broker_is_asked_again_and_named():
     users = BrokerUsers(True, "n", out := EffectQueue())
     users.on_connected()
-    for now in (0.0, 1.0, AGAIN_S):
+    for now in (0.0, 1.0, RETRY_S):
         users.on_timer(now)
-    assert len(out.take()) == 2 and users.troubles(AGAIN_S) == []
-    assert "does not accept changes to its users (no answer)" in users.troubles(LATE_S)[0]
+    assert len(out.take()) == 2 and users.problems(RETRY_S) == []
+    assert "does not accept changes to its users (no answer)" in users.problems(WARN_AFTER_S)[0]
     for payload in (b"", b"[]", b'{"responses": [7]}', b"[" * 100_000):
         with pytest.raises(WireError):
             users.on_response(3.0, payload)
@@ -79,9 +79,9 @@ def test_a_silent_broker_is_asked_again_and_named():
 def test_another_broker_is_sent_nothing():
     users = BrokerUsers(False, "n", out := EffectQueue())
     users.on_connected()
-    users.bar("a")
+    users.block("a")
     users.on_timer(0.0)
-    assert (out.take(), users.next_timer(), users.is_confirmed("a"), users.troubles(1e9)) == ([], None, False, [])
+    assert (out.take(), users.next_timer(), users.is_confirmed("a"), users.problems(1e9)) == ([], None, False, [])
 
 
 def test_a_new_core_bars_revoked_nodes_and_devices_again_whatever_its_file_says():
@@ -89,33 +89,33 @@ def test_a_new_core_bars_revoked_nodes_and_devices_again_whatever_its_file_says(
     options = {"nodes": nodes | {"cam-1": camera, "cam-2": camera}, "credentials": Credentials(dynamic_security=True)}
     first, tables, clients = Core("first", **options), dict[str, Any](), dict[str, Any]()
     first.revoke(0.0, "pi-1", "ada")
-    first.admit(0.0, "cam-1", NodeRecord("thing", "home", (), True))
-    for row in (row for effect in first.take() if isinstance(effect, JournalRecord) for row in effect.rows):
+    first.admit_node(0.0, "cam-1", NodeRecord("thing", "home", (), True))
+    for row in (row for effect in first.take_effects() if isinstance(effect, JournalRecord) for row in effect.rows):
         tables.setdefault(row.table, []).append((row.key, row.body))
     core = Core("second", tables, **options)
 
     def barred() -> list[str]:
         for _ in range(3):
             core.broker_users.on_timer(0.0)
-            for batch in (effect for effect in core.take() if isinstance(effect, TellBroker)):
+            for batch in (effect for effect in core.take_effects() if isinstance(effect, SendToBroker)):
                 core.broker_users.on_response(0.0, performed(clients, batch))
         return sorted(clients)
 
     core.broker_users.on_connected()
-    assert barred() == ["cam-1", "pi-1"] and core.registry.records.lack("pi-1") == "revoked"
-    core.admit(0.0, "cam-1", camera)
+    assert barred() == ["cam-1", "pi-1"] and core.node_table.records.exclusion_reason("pi-1") == "revoked"
+    core.admit_node(0.0, "cam-1", camera)
     assert barred() == ["pi-1"]
 
 
 def test_a_device_of_the_file_that_the_broker_bars_stays_revoked_without_the_journal():
     camera = NodeRecord("thing", "home", device=True)
     core = Core("new", nodes={"cam-1": camera, "cam-2": camera}, credentials=Credentials(dynamic_security=True))
-    clients = {name: {"username": name, "textname": BARRED, "disabled": True} for name in ("cam-1", "pi-1")}
+    clients = {name: {"username": name, "textname": BLOCKED_MARKER, "disabled": True} for name in ("cam-1", "pi-1")}
 
     def turns() -> None:
         for _ in range(3):
             core.broker_users.on_timer(0.0)
-            for batch in [effect for effect in core.take() if isinstance(effect, TellBroker)]:
+            for batch in [effect for effect in core.take_effects() if isinstance(effect, SendToBroker)]:
                 core.on_broker_users(0.0, performed(clients, batch))
 
     core.broker_users.on_connected()

@@ -10,33 +10,33 @@ from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.control.messages import Reply, Request
 from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.security import audit
-from fog_coordinator.security.audit import Audit
+from fog_coordinator.security.audit import AuditTrail
 from fog_coordinator.state.effects import EffectQueue
-from support.stand_ins import SPEC, StandIn, World
+from support.stand_ins import SPEC, CoordinatorWorld, FakeNode
 
 ROLES = {"ada": "admin", "ben": "submit", "eve": "read", "operator": "read"}
 
 
 @pytest.fixture
-def world() -> World:
-    world = World(StandIn("cloud-1", "cloud", "cloud"), StandIn("pi-1"), operators=ROLES)
+def world() -> CoordinatorWorld:
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), FakeNode("pi-1"), operators=ROLES)
     world.run(1.0)
     return world
 
 
-def ask(world: World, user: str, verb: str, id: str = "", **arguments: Any) -> Reply:
+def ask(world: CoordinatorWorld, user: str, verb: str, id: str = "", **arguments: Any) -> Reply:
     assert world.core is not None
-    request_dispatch.answer(world.core, world.now, user, "s1", Request(id or f"{user}-{verb}-{len(world.replies)}", verb, arguments))
-    world.perform()
+    request_dispatch.handle_request(world.core, world.now, user, "s1", Request(id or f"{user}-{verb}-{len(world.replies)}", verb, arguments))
+    world.perform_effects()
     return world.replies[-1]
 
 
-def log(world: World) -> list[tuple[str, str, str, int]]:
+def log(world: CoordinatorWorld) -> list[tuple[str, str, str, int]]:
     entries = ask(world, "eve", "audit").body.entries
     return [(entry.user, entry.verb, entry.what, entry.times) for entry in entries]
 
 
-def test_each_role_may_do_its_own(world: World):
+def test_each_role_may_do_its_own(world: CoordinatorWorld):
     assert ask(world, "ben", "job.submit", spec=SPEC).exit_code == 0
     assert ask(world, "eve", "job.status", job="digits").exit_code == 0
     for user, verb, arguments, said in (
@@ -54,7 +54,7 @@ def test_each_role_may_do_its_own(world: World):
     assert ask(world, "ada", "node.drain", node="pi-1").exit_code == 0
 
 
-def test_only_its_owner_or_an_admin_pauses_resumes_and_removes_a_job(world: World):
+def test_only_its_owner_or_an_admin_pauses_resumes_and_removes_a_job(world: CoordinatorWorld):
     ask(world, "ada", "job.submit", spec=SPEC)
     for verb in ("job.pause", "job.resume", "job.cancel", "job.rm"):
         assert "needs the role submit" in ask(world, "eve", verb, job="digits").error
@@ -65,25 +65,25 @@ def test_only_its_owner_or_an_admin_pauses_resumes_and_removes_a_job(world: Worl
 
 
 def test_an_admin_removes_a_node_with_its_record_unless_the_configuration_has_it():
-    world = World(operators=ROLES, nodes={"pi-1": NodeRecord("fog", "home")})
+    world = CoordinatorWorld(operators=ROLES, nodes={"pi-1": NodeRecord("fog", "home")})
     for node, stays in (("pi-1", True), ("pi-2", False)):
         ask(world, "ada", "node.set", node=node, tier="thing", site="home")
         assert "needs the role admin" in ask(world, "ben", "node.rm", node=node).error
         assert [ask(world, "ada", "node.rm", id=node, node=node).body.admitted for _ in range(2)] == [stays, stays]
     world.kill_core()
     world.start_core()
-    records = world.core.registry.records
+    records = world.core.node_table.records
     assert (records.get("pi-1").tier, records.get("pi-2")) == ("thing", None)
 
 
-def test_no_operator_becomes_a_node_by_mistake(world: World):
+def test_no_operator_becomes_a_node_by_mistake(world: CoordinatorWorld):
     for name in ("ada", "ben"):
         reply = ask(world, "ada", "node.set", node=name, tier="edge", site="home")
         assert (reply.exit_code, "is the user of an operator" in reply.error) == (2, True)
     assert ask(world, "ben", "job.list").exit_code == 0
 
 
-def test_changes_and_refusals_are_logged_and_reading_is_not(world: World):
+def test_changes_and_refusals_are_logged_and_reading_is_not(world: CoordinatorWorld):
     ask(world, "ada", "node.drain", id="same", node="pi-1", undo=False)
     ask(world, "ada", "node.drain", id="same", node="pi-1", undo=False)  # fogctl repeats what is not answered in time
     ask(world, "ada", "job.list")
@@ -97,7 +97,7 @@ def test_changes_and_refusals_are_logged_and_reading_is_not(world: World):
     assert [entry[:3] for entry in log(world)] == [entry[:3] for entry in expected]
 
 
-def test_the_log_names_the_job_that_was_made(world: World):
+def test_the_log_names_the_job_that_was_made(world: CoordinatorWorld):
     for user in ("ben", "ada"):  # the failed try of another user keeps its name
         assert ask(world, user, "job.submit", spec=SPEC).exit_code == 0
         made = world.replies[-1].body.job
@@ -106,45 +106,45 @@ def test_the_log_names_the_job_that_was_made(world: World):
 
 
 def test_a_request_with_the_id_of_another_is_logged_all_the_same():
-    kept = Audit((), EffectQueue())
+    kept = AuditTrail((), EffectQueue())
     asked = [("node.drain", "pi-1"), ("node.drain", "pi-1 undo=True"), ("node.drain", "pi-1"), ("job.cancel", "digits")]
     for verb, what in asked:
-        kept.changed(0.0, "ada", "r1", verb, what)
-    assert [(entry.verb, entry.what) for entry in kept.last(10)] == asked
+        kept.record_change(0.0, "ada", "r1", verb, what)
+    assert [(entry.verb, entry.what) for entry in kept.last_entries(10)] == asked
 
 
 def test_nobody_pushes_the_log_out_by_asking_often(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(audit, "LONGEST", 10)
-    kept = Audit((), out := EffectQueue())
-    kept.changed(0.0, "ada", "r1", "node.drain", "pi-1")
+    monkeypatch.setattr(audit, "MAX_ENTRIES", 10)
+    kept = AuditTrail((), out := EffectQueue())
+    kept.record_change(0.0, "ada", "r1", "node.drain", "pi-1")
     writes = 0
     for number in range(1000):
-        kept.refused(number / 100, "mallory", "job.cancel", f"job-{number}\x1b[2J", "no")
+        kept.record_refusal(number / 100, "mallory", "job.cancel", f"job-{number}\x1b[2J", "no")
         writes += len(out.take())
     assert writes <= 11
-    drained, refused = kept.last(100)
+    drained, refused = kept.last_entries(100)
     assert (drained.user, refused.times, refused.what) == ("ada", 1000, "job-0\N{REPLACEMENT CHARACTER}[2J")
 
 
 def test_the_log_is_bounded_in_memory_and_in_the_journal(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(audit, "LONGEST", 10)
-    kept, table = Audit((), out := EffectQueue()), {}
+    monkeypatch.setattr(audit, "MAX_ENTRIES", 10)
+    kept, table = AuditTrail((), out := EffectQueue()), {}
     for number in range(35):
-        kept.changed(number, "ada", f"r{number}", "node.drain", f"pi-{number}")
+        kept.record_change(number, "ada", f"r{number}", "node.drain", f"pi-{number}")
         (row,) = out.take()[0].rows
         assert row.body is not None
         table[row.key] = row.body
-    assert [entry.what for entry in kept.last(100)] == [f"pi-{number}" for number in range(25, 35)]
-    assert Audit(table.values(), out).last(100) == kept.last(100)
+    assert [entry.what for entry in kept.last_entries(100)] == [f"pi-{number}" for number in range(25, 35)]
+    assert AuditTrail(table.values(), out).last_entries(100) == kept.last_entries(100)
 
 
-def test_made_up_verbs_are_one_entry(world: World):
+def test_made_up_verbs_are_one_entry(world: CoordinatorWorld):
     for number in range(20):
         ask(world, "mallory", f"verb-{number}")
     assert [(user, verb, times) for user, verb, _, times in log(world)] == [("mallory", "unknown", 20)]
 
 
 def test_an_open_fleet_asks_no_role():
-    world = World(StandIn("pi-1"))
+    world = CoordinatorWorld(FakeNode("pi-1"))
     world.run(1.0)
     assert ask(world, "anybody", "node.drain", node="pi-1").exit_code == 0

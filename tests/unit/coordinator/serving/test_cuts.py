@@ -12,24 +12,24 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.wire.api.requests import ReadJob
-from fog_common.wire.control.messages import Control, Desired, WorkerState, encode
+from fog_common.wire.control.messages import ControlMessage, Desired, WorkerState, encode
 from fog_common.wire.serving.deployment import ServingState
-from fog_common.wire.serving.split import LinkFigures, SegmentChain, SplitState
-from fog_common.wire.types import LARGEST
-from fog_coordinator.api.prometheus import Exporter
+from fog_common.wire.serving.split import LinkMeasurement, SegmentChain, SplitState
+from fog_common.wire.types import MAX_SAFE_INTEGER
+from fog_coordinator.api.prometheus import MetricsExporter
 from fog_coordinator.serving.split_choice import RETRY_S
-from fog_coordinator.serving.split_controller import URGENT
-from fog_coordinator.state.effects import Tell
+from fog_coordinator.serving.split_controller import MAX_URGENT_PER_SWEEP
+from fog_coordinator.state.effects import SendToNode
 from fog_coordinator.state.jobs.job import decode_job
-from fog_coordinator.state.serving.splits import MOST_OLDER
+from fog_coordinator.state.serving.splits import MAX_OLDER_CHAINS
 from fogctl.show.servers import server_lines
 from support.chain import BLOCKS
 from support.serving import serving_job, standin_version
-from support.stand_ins import StandIn, World
+from support.stand_ins import CoordinatorWorld, FakeNode
 
 
 @dataclass
-class Claimant(StandIn):
+class Claimant(FakeNode):
     """Its task says `state`."""
 
     state: ServingState | None = None
@@ -39,30 +39,30 @@ class Claimant(StandIn):
         return replace(worker, tasks=tuple(replace(task, serving=self.state) for task in worker.tasks))
 
 
-class LargeWorld(World):
-    def check_tell(self, node: str, message: Control) -> None:
+class LargeWorld(CoordinatorWorld):
+    def check_sent_message(self, node: str, message: ControlMessage) -> None:
         """The check reads the job's whole row for each message."""
 
 
-def split(entries: int = 1, placement: dict[str, Any] | None = None, **keys: Any) -> World:
+def split(entries: int = 1, placement: dict[str, Any] | None = None, **keys: Any) -> CoordinatorWorld:
     """Each site has ten entries and an edge node."""
     things = [Claimant(f"pi-{number}", "thing", f"site-{number // 10}") for number in range(entries)]
     edges = [Claimant(f"edge-{number}", "edge", f"site-{number}") for number in range(-(-entries // 10))]
-    world = (World if entries == 1 else LargeWorld)(*things, *edges, Claimant("cloud-1", "cloud", "cloud"))
+    world = (CoordinatorWorld if entries == 1 else LargeWorld)(*things, *edges, Claimant("cloud-1", "cloud", "cloud"))
     world.run(1.0)
-    world.core.models.add(replace(standin_version(BLOCKS.whole), exports={"float32": BLOCKS.export}))
+    world.core.models.add(replace(standin_version(BLOCKS.full_model), exports={"float32": BLOCKS.export}))
     sections = {"method": {"name": "serve", "cut": "b2", **keys}, "nodes": {"select": {"tier": ["thing"]}}}
-    world.body("job.submit", spec=serving_job(**sections, **({} if placement is None else {"placement": placement})))
+    world.reply_body("job.submit", spec=serving_job(**sections, **({} if placement is None else {"placement": placement})))
     world.run(4.0 + entries / 100)
     assert all(chains(world, node.name) for node in things)
     return world
 
 
-def chains(world: World, node: str = "pi-0") -> tuple[SegmentChain, ...]:
+def chains(world: CoordinatorWorld, node: str = "pi-0") -> tuple[SegmentChain, ...]:
     return world.nodes[node].jobs["s"].deployment.active.split.chains
 
 
-def helper(world: World) -> str:
+def helper(world: CoordinatorWorld) -> str:
     """The node of the chain that pi-0 is to take; '' if it has none."""
     return "".join(hop.task.removeprefix("segment-") for chain in chains(world)[:1] for hop in chain.hops)
 
@@ -71,7 +71,7 @@ def test_a_helper_that_forgets_its_failure_is_not_tried_again_at_once():
     world, tried = split(), []
     for _ in range(int(RETRY_S) + 10):
         for name in ("edge-0", "cloud-1"):
-            world.nodes[name].state = ServingState(failed={1: "it is not a model"} if chains(world, name) else {})
+            world.nodes[name].state = ServingState(failed_versions={1: "it is not a model"} if chains(world, name) else {})
         tried += [helper(world)] if [helper(world)] != tried[-1:] else []
         world.run(1.0, 0.25)
     assert tried[:4] == ["cloud-1", "edge-0", "", "cloud-1"] and len(tried) <= 6
@@ -79,75 +79,80 @@ def test_a_helper_that_forgets_its_failure_is_not_tried_again_at_once():
 
 def test_an_entry_keeps_few_chains_whatever_it_says():
     world, draw, seen = split(cut="auto", placement={"hold_s": 0}), random.Random(0), set()
-    links = dict.fromkeys(("segment-edge-0", "segment-cloud-1"), LinkFigures(0.0, 1e12))
+    links = dict.fromkeys(("segment-edge-0", "segment-cloud-1"), LinkMeasurement(0.0, 1e12))
     for _ in range(25):
         seen |= {chain.key for chain in chains(world)}
         for node in world.nodes.values():
-            node.state = ServingState(split=SplitState({1: {block: draw.random() ** 8 for block in range(4)}}, links, draining=tuple(seen)))
+            node.state = ServingState(split=SplitState({1: {block: draw.random() ** 8 for block in range(4)}}, links, draining_chains=tuple(seen)))
         world.run(2.0, 0.25)
         assert world.core.validate_state() == []
-    assert len(seen) > 2 * MOST_OLDER
+    assert len(seen) > 2 * MAX_OLDER_CHAINS
 
 
 @pytest.mark.parametrize("objective", ["latency", "energy"])
 def test_absurd_figures_raise_nowhere(objective: str):
     world, draw = split(cut="auto", placement={"hold_s": 0, "objective": objective}), random.Random(0)
-    amounts, counts = (0.0, 5e-324, 1.0, float(LARGEST)), (0, 1, LARGEST)
+    amounts, counts = (0.0, 5e-324, 1.0, float(MAX_SAFE_INTEGER)), (0, 1, MAX_SAFE_INTEGER)
     for _ in range(25):
         for node in world.nodes.values():
-            block_s = {version: {block: draw.choice(amounts) for block in (0, 1, 2, 3, 1000) if draw.random() < 0.9} for version in (1, LARGEST)}
-            links = {
-                task: LinkFigures(draw.choice(amounts), draw.choice((1.0, 1e12))) for task in ("segment-edge-0", "segment-cloud-1", "entry-pi-0", "x")
+            block_s = {
+                version: {block: draw.choice(amounts) for block in (0, 1, 2, 3, 1000) if draw.random() < 0.9} for version in (1, MAX_SAFE_INTEGER)
             }
-            keys = (*(chain.key for chain in chains(world)), LARGEST)
+            links = {
+                task: LinkMeasurement(draw.choice(amounts), draw.choice((1.0, 1e12)))
+                for task in ("segment-edge-0", "segment-cloud-1", "entry-pi-0", "x")
+            }
+            keys = (*(chain.key for chain in chains(world)), MAX_SAFE_INTEGER)
             said = SplitState(
                 block_s, links, keys[:: draw.choice((1, -1))], keys, draw.random() < 0.5, draw.choice(counts), draw.choice(counts), "\x1b[2J" * 999
             )
-            node.state = msgspec.convert(msgspec.to_builtins(ServingState(draw.choice((1, 1, LARGEST)), (1,), split=said)), ServingState)
+            node.state = msgspec.convert(msgspec.to_builtins(ServingState(draw.choice((1, 1, MAX_SAFE_INTEGER)), (1,), split=said)), ServingState)
         world.run(1.0, 0.25)
-        shown = world.look(ReadJob("s")).serving
+        shown = world.query(ReadJob("s")).serving
         assert "\x1b" not in "".join(server_lines(shown)) and world.core.validate_state() == []
-        assert decode_job(world.rows["jobs"]["s",]).serving.cutting.entries and Exporter(world.core).collect(world.now, connected=True, rejected={})
+        assert decode_job(world.journal_rows["jobs"]["s",]).serving.split_state.entries and MetricsExporter(world.core).collect(
+            world.now, connected=True, rejected={}
+        )
 
 
 def test_a_helper_that_is_selected_becomes_an_entry():
     world = split(cut="b1,b2")
-    world.body("node.set", node="edge-0", tier="thing", site="site-0")
+    world.reply_body("node.set", node="edge-0", tier="thing", site="site-0")
     world.run(20.0, 0.25)
-    assert world.live("s")["entry-edge-0"] == "edge-0" and world.core.validate_state() == []
+    assert world.live_tasks("s")["entry-edge-0"] == "edge-0" and world.core.validate_state() == []
 
 
 def test_a_helper_of_another_site_is_left():
     world = split()
-    world.body("node.drain", node="cloud-1")
+    world.reply_body("node.drain", node="cloud-1")
     world.run(3.0, 0.25)
     assert helper(world) == "edge-0"
     world.nodes["edge-0"].site = "elsewhere"
     world.boot("edge-0")
     world.run(10.0, 0.25)
-    assert helper(world) == "" and world.core.registry.get("edge-0").online
+    assert helper(world) == "" and world.core.node_table.get("edge-0").online
 
 
 @pytest.mark.parametrize("late_s", [0.0, 4.0])
 def test_a_lost_journal_takes_neither_chain_nor_fallback_from_an_entry(late_s: float):
     world = split()
-    before, world.rows, world.effects = chains(world), {}, []
+    before, world.journal_rows, world.effects = chains(world), {}, []
     cloud = world.nodes.pop("cloud-1")
-    world.flying.clear()
+    world.in_flight.clear()
     world.start_core()
     world.run(late_s)
     world.nodes["cloud-1"] = cloud
     world.run(30.0, 0.25)
-    told = [each.message for each in world.effects if isinstance(each, Tell) and each.node == "pi-0" and isinstance(each.message, Desired)]
+    told = [each.message for each in world.effects if isinstance(each, SendToNode) and each.node == "pi-0" and isinstance(each.message, Desired)]
     assert len(before) == 2 and {job.deployment.active.split.chains for each in told for job in each.jobs} == {before}
 
 
 def test_after_a_lost_journal_a_helper_is_told_of_all_its_entries_at_once():
     world = split(20)
-    before, world.rows, world.effects = world.nodes["cloud-1"].jobs["s"].placement.tasks, {}, []
+    before, world.journal_rows, world.effects = world.nodes["cloud-1"].jobs["s"].placement.tasks, {}, []
     world.start_core()
     world.run(15.0, 0.25)
-    told = [each.message for each in world.effects if isinstance(each, Tell) and each.node == "cloud-1" and isinstance(each.message, Desired)]
+    told = [each.message for each in world.effects if isinstance(each, SendToNode) and each.node == "cloud-1" and isinstance(each.message, Desired)]
     assert {len(job.placement.tasks) for each in told for job in each.jobs} == {len(before)}
 
 
@@ -155,13 +160,13 @@ def costs(entries: int) -> tuple[float, float, float]:
     """For each entry: (calls until it has a chain, also after a lost journal; bytes told meanwhile; calls of five seconds at rest)."""
     with cProfile.Profile() as start:
         world = split(entries)
-        world.rows = {}
+        world.journal_rows = {}
         world.start_core()
         world.run(4.0)
-    assert len(world.live("s")) == len(world.nodes) and world.core.validate_state() == []
+    assert len(world.live_tasks("s")) == len(world.nodes) and world.core.validate_state() == []
     with cProfile.Profile() as rest:
         world.run(5.0)
-    told = sum(len(encode(effect.message)) for effect in world.effects if isinstance(effect, Tell))
+    told = sum(len(encode(effect.message)) for effect in world.effects if isinstance(effect, SendToNode))
     return sum(each.callcount for each in start.getstats()) / entries, told / entries, sum(each.callcount for each in rest.getstats()) / entries
 
 
@@ -170,4 +175,6 @@ def costs(entries: int) -> tuple[float, float, float]:
 def test_work_and_tables_are_linear_in_the_entries(many: int):
     split()  # imports
     start, *others = (each / few for few, each in zip(costs(20), costs(many), strict=True))
-    assert max(others) < 1.3 and start < 1.2 + 0.06 * many / URGENT  # a sweep gives URGENT entries their first chain, and looks at all nodes
+    assert (
+        max(others) < 1.3 and start < 1.2 + 0.06 * many / MAX_URGENT_PER_SWEEP
+    )  # a sweep gives URGENT entries their first chain, and looks at all nodes

@@ -10,36 +10,36 @@ from msgspec.structs import replace
 
 from fog_common.wire.control.messages import encode
 from fog_common.wire.serving.deployment import ServingState
-from fog_coordinator.registry.registry import NoExport
-from fog_coordinator.state.effects import Tell
-from fog_coordinator.state.serving.served import ServedVersion, Serving
+from fog_coordinator.registry.registry import MissingExport
+from fog_coordinator.state.effects import SendToNode
+from fog_coordinator.state.serving.served import ServedVersion, ServingJobState
 from support.serving import serving_job, standin_version
-from support.stand_ins import StandIn, World
+from support.stand_ins import CoordinatorWorld, FakeNode
 
 
-def fleet(nodes: int = 3) -> World:
-    world = World(*(StandIn(f"pi-{number}") for number in range(1, nodes + 1)))
+def fleet(nodes: int = 3) -> CoordinatorWorld:
+    world = CoordinatorWorld(*(FakeNode(f"pi-{number}") for number in range(1, nodes + 1)))
     world.run(1.0)
     world.core.models.add(standin_version(b"first"))
     return world
 
 
-def serving(nodes: int = 3) -> World:
+def serving(nodes: int = 3) -> CoordinatorWorld:
     world = fleet(nodes)
-    world.body("job.submit", spec=serving_job())
+    world.reply_body("job.submit", spec=serving_job())
     world.run(2.0)
-    assert len(world.live("s")) == nodes
+    assert len(world.live_tasks("s")) == nodes
     return world
 
 
-def lose_journal(world: World) -> None:
-    world.rows = {}
+def lose_journal(world: CoordinatorWorld) -> None:
+    world.journal_rows = {}
     world.start_core()
     world.run(4.0)
     assert world.core.validate_state() == []
 
 
-def report(world: World, node: str, **fields: Any) -> None:
+def report(world: CoordinatorWorld, node: str, **fields: Any) -> None:
     beat = world.nodes[node].heartbeat(world.now)
     (worker,) = beat.workers
     world.deliver("", replace(beat, workers=(replace(worker, tasks=(replace(worker.tasks[0], **fields),)),)))
@@ -67,27 +67,27 @@ def test_a_wrong_job_changes_nothing(sections: dict[str, Any], words: str):
     world = fleet(1)
     for verb in ("job.plan", "job.submit"):
         assert words in world.ask(verb, spec=serving_job() | sections).error
-    assert not world.core.book
+    assert not world.core.job_table
 
 
 def test_a_repeated_submit_is_the_same_job_although_there_is_a_newer_version():
     world = fleet()
-    world.body("job.submit", spec=serving_job(), token="t")
+    world.reply_body("job.submit", spec=serving_job(), token="t")
     world.core.models.add(standin_version(b"second"))
-    assert world.body("job.submit", spec=serving_job(), token="t")["repeated"]
+    assert world.reply_body("job.submit", spec=serving_job(), token="t")["repeated"]
     assert world.status("s")["spec"]["model"] == {"registry": "m:1"}
 
 
 @pytest.mark.parametrize("fails", [False, True])
 def test_a_job_waits_for_its_export(fails: bool, monkeypatch: pytest.MonkeyPatch):
     world = fleet()
-    monkeypatch.setattr(world.core.models, "export", lambda *_: NoExport("", pending=True))
-    world.body("job.submit", spec=serving_job())
+    monkeypatch.setattr(world.core.models, "export", lambda *_: MissingExport("", pending=True))
+    world.reply_body("job.submit", spec=serving_job())
     world.run(2.0)
-    assert world.status("s")["line"] == "queued: m:1 is being exported" and not world.told
+    assert world.status("s")["line"] == "queued: m:1 is being exported" and not world.sent_placements
     monkeypatch.undo()
     if fails:
-        monkeypatch.setattr(world.core.models, "export", lambda *_: NoExport("its weights are not finite"))
+        monkeypatch.setattr(world.core.models, "export", lambda *_: MissingExport("its weights are not finite"))
     world.run(3.0)
     assert (world.status("s")["state"], world.status("s")["why"]) == (("failed", "its weights are not finite") if fails else ("running", ""))
 
@@ -95,7 +95,7 @@ def test_a_job_waits_for_its_export(fails: bool, monkeypatch: pytest.MonkeyPatch
 def test_a_job_that_all_nodes_refuse_waits_for_one_that_does_not():
     world = fleet(1)
     world.nodes["pi-1"].problems["s"] = ("not here",)
-    world.body("job.submit", spec=serving_job())
+    world.reply_body("job.submit", spec=serving_job())
     world.run(3.0)
     assert world.status("s")["line"] == "no node answers with m:1; 1 node refused; 0 requests"
     world.nodes["pi-1"].problems.clear()
@@ -114,16 +114,16 @@ def test_a_task_that_fails_gets_a_new_worker():
 @pytest.mark.parametrize(("url", "shown"), [("http://[::1]:8000", True), ("http://a:1;reboot", False), ("-o/etc/passwd", False)])
 def test_only_a_url_is_shown_as_one(url: str, shown: bool):
     world = serving(1)
-    report(world, "pi-1", serving=ServingState(answering=1, url=url))
+    report(world, "pi-1", serving=ServingState(active_version=1, url=url))
     assert world.status("s")["serving"]["nodes"][0]["url"] == (url if shown else "")
 
 
 @pytest.mark.parametrize("claim", ["forged", "earlier", "another's"])
 def test_no_single_node_decides_what_is_served_after_the_journal_is_lost(claim: str):
     world = serving()
-    job, liar = world.core.book["s"].job, world.nodes["pi-1"]
+    job, liar = world.core.job_table["s"].job, world.nodes["pi-1"]
     table, second = liar.jobs["s"], standin_version(b"second").exports["float32"]
-    job.serving = Serving("m", ServedVersion(2, second))
+    job.serving = ServingJobState("m", ServedVersion(2, second))
     world.core._fleet_state.raise_view(world.now, job, "as after a rollout")
     world.run(2.0)
     liar.jobs["s"] = {"forged": replace(liar.jobs["s"], deployment=table.deployment), "earlier": table, "another's": world.nodes["pi-2"].jobs["s"]}[
@@ -133,14 +133,14 @@ def test_no_single_node_decides_what_is_served_after_the_journal_is_lost(claim: 
     for node in others:
         node.up = False
     lose_journal(world)
-    assert ("s" in world.core.book) == (claim == "earlier")
+    assert ("s" in world.core.job_table) == (claim == "earlier")
     for _ in range(3):  # views that are newer than those of the others, and say nothing of the version
         liar.restart_worker(world.now, "s")
         world.run(2.0)
     for node in others:
         node.up = True
     world.run(5.0)
-    assert world.core.book["s"].job.serving.active.export == second
+    assert world.core.job_table["s"].job.serving.active.export == second
     assert all(node.jobs["s"].deployment.active.version == 2 and node.incarnations["s"] == 1 for node in others)
 
 
@@ -152,8 +152,8 @@ def test_start_adoption_and_status_are_linear_in_the_nodes():
         with profile:
             world = serving(nodes)
             lose_journal(world)
-            assert len(world.live("s")) == nodes
-        told = sum(len(encode(effect.message)) for effect in world.effects if isinstance(effect, Tell))
+            assert len(world.live_tasks("s")) == nodes
+        told = sum(len(encode(effect.message)) for effect in world.effects if isinstance(effect, SendToNode))
         return sum(each.callcount for each in profile.getstats()) / nodes, told / nodes
 
     serving(1)  # imports

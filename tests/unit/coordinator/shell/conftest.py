@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from support.machine import Machine
+from support.coordinator_host import CoordinatorHost
 
 
 @pytest.fixture
-def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
-    made = Machine(tmp_path, monkeypatch)
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[CoordinatorHost]:
+    made = CoordinatorHost(tmp_path, monkeypatch)
     yield made
     made.stop()

@@ -11,7 +11,7 @@ import sqlalchemy as sql
 
 from fog_coordinator.shell import app, backup
 from fog_coordinator.shell.journal import Journal
-from fog_coordinator.state.effects import Row
+from fog_coordinator.state.effects import JournalRow
 
 DIGEST = "a" * 64
 BACKUP = "backup fleet.tgz --config etc/coordinator.yaml --state-dir state"
@@ -31,7 +31,7 @@ def journal(tmp_path, monkeypatch):
     Path("state/files", f"{DIGEST}.part").touch()
     os.link(f"state/files/{DIGEST}", "state/results/a.safetensors")
     with closing(Journal.in_folder(Path("state"))) as journal:
-        journal.write((Row("jobs", ("a",), b"job"), Row("rounds", ("a", 1), b"round")), 5.0)
+        journal.write((JournalRow("jobs", ("a",), b"job"), JournalRow("rounds", ("a", 1), b"round")), 5.0)
         yield journal
 
 
@@ -85,7 +85,7 @@ def test_a_commit_during_the_copy_is_left_out_whole(run, journal):
 
     def commit(connection, cursor, statement, *rest):
         if statement.startswith("SELECT rounds"):
-            journal.write((Row("jobs", ("b",), b"job"), Row("rounds", ("b", 1), b"round")), 6.0)
+            journal.write((JournalRow("jobs", ("b",), b"job"), JournalRow("rounds", ("b", 1), b"round")), 6.0)
 
     sql.event.listen(sql.Engine, "before_cursor_execute", commit)
     try:
@@ -97,12 +97,12 @@ def test_a_commit_during_the_copy_is_left_out_whole(run, journal):
 
 
 def test_a_job_that_is_removed_meanwhile_makes_it_begin_again(run, journal, monkeypatch):
-    def pack(*arguments, real=backup._pack):
-        journal.write((Row("jobs", ("a",), None),), 6.0)
+    def pack(*arguments, real=backup._write_archive):
+        journal.write((JournalRow("jobs", ("a",), None),), 6.0)
         Path("state/results/a.safetensors").unlink(missing_ok=True)
         real(*arguments)
 
-    monkeypatch.setattr(backup, "_pack", pack)
+    monkeypatch.setattr(backup, "_write_archive", pack)
     run(BACKUP)
     run(RESTORE)
     assert restored_tables()["jobs"] == []
@@ -114,7 +114,7 @@ def test_nothing_is_overwritten(run):
     Path("new/etc").mkdir(parents=True)
     Path("new/etc/secret").write_text("newer")
     assert "new/etc/secret differs" in run(RESTORE, 4) and restored_files() == {"etc/secret"}
-    with app._locked(Path("new/state")):
+    with app._lock_folder(Path("new/state")):
         assert "in use" in run(f"{RESTORE} --state-only", 4)
     run(f"{RESTORE} --state-only")
     assert "holds a journal already" in run(RESTORE, 4) and Path("new/etc/secret").read_text() == "newer"

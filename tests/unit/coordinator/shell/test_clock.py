@@ -16,4 +16,4 @@ def test_the_coordinators_clock_does_not_jump_and_never_goes_back(monkeypatch: p
         monkeypatch.setattr(time, "time", lambda shift=shift: began + shift)
         assert 0 <= clock() - began < 60
     monkeypatch.setattr(time, "time", lambda: began - 600.0)  # started again with its clock 10 minutes behind
-    assert Clock(latest=began)() >= began
+    assert Clock(latest_recorded_at=began)() >= began

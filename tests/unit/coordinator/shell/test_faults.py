@@ -12,15 +12,15 @@ from fog_common.bus.base import Connected, Received
 from fog_common.system.inbox import Inbox
 from fog_common.wire import topics
 from fog_common.wire.control import messages
-from fog_common.wire.control.messages import Announce, Control, Heartbeat, Profile, Reply, Request
+from fog_common.wire.control.messages import Announce, ControlMessage, Heartbeat, Profile, Reply, Request
 from fog_coordinator.core import Core
-from fog_coordinator.jobs.reconcile import Settling
-from fog_coordinator.security.refused_senders import FAULTS, QUARANTINE_S
-from fog_coordinator.shell.internal_errors import LINES, MOST_FAULTS
+from fog_coordinator.jobs.reconcile import Reconciler
+from fog_coordinator.security.refused_senders import QUARANTINE_AFTER_FAULTS, QUARANTINE_S
+from fog_coordinator.shell.internal_errors import MAX_FAULTS_PER_JOB, MAX_TRACEBACK_LINES
 from fog_coordinator.shell.journal import Journal
-from fog_coordinator.shell.result_folder import Results
-from fog_coordinator.shell.service import Item, Service
-from fog_coordinator.state.effects import Row, Tables
+from fog_coordinator.shell.result_folder import ResultFolder
+from fog_coordinator.shell.service import InboxItem, Service
+from fog_coordinator.state.effects import JournalRow, JournalTables
 from fog_coordinator.state.jobs.job import Job
 
 SPEC = {"method": {"name": "fedavg"}, "model": {"name": "mlp"}}
@@ -30,17 +30,17 @@ class Office:
     """A coordinator's service whose loop is turned by hand, with two nodes."""
 
     def __init__(self, folder: Path) -> None:
-        self.now, self.said, self.journal, self.begun = 1000.0, list[Control](), Journal.in_folder(folder), 0
+        self.now, self.said, self.journal, self.begun = 1000.0, list[ControlMessage](), Journal.in_folder(folder), 0
         self.asked = 0
         bus: Any = self
         core = self.begin(self.journal.load())
         self.service = Service(
             "main",
             core=core,
-            begin=self.begin,
+            make_core=self.begin,
             journal=self.journal,
-            results=Results(folder / "results"),
-            check=lambda _: None,
+            results=ResultFolder(folder / "results"),
+            start_model_check=lambda _: None,
             bus=bus,
             inbox=Inbox(),
             clock=lambda: self.now,
@@ -48,7 +48,7 @@ class Office:
         self.turn(Connected())
         self.greet()
 
-    def begin(self, tables: Tables) -> Core:
+    def begin(self, tables: JournalTables) -> Core:
         self.begun += 1
         self.core = Core(f"c{self.begun}", tables)
         return self.core
@@ -61,17 +61,17 @@ class Office:
             self.hear(name, Announce(name, "n", Profile(tier, site, memory_free_bytes=1 << 30)))
             self.hear(name, Heartbeat(name, "n"))
 
-    def turn(self, *items: Item) -> None:
+    def turn(self, *items: InboxItem) -> None:
         for item in items:
             self.service._handle(item, self.now)
-        self.service._keep_time(self.now)
-        self.service._perform(self.now)
+        self.service._run_timers(self.now)
+        self.service._commit_and_perform(self.now)
 
-    def hear(self, sender: str, message: Control) -> None:
+    def hear(self, sender: str, message: ControlMessage) -> None:
         self.turn(Received(topics.to_coordinator("main", sender), messages.encode(message)))
 
     def ask(self, verb: str, **arguments: Any) -> Reply:
-        topic = topics.REQUEST.at(fleet="main", sender="ada", kind="request~s1")
+        topic = topics.REQUEST.format(fleet="main", sender="ada", kind="request~s1")
         self.asked += 1
         self.turn(Received(topic, messages.encode(Request(f"r{self.asked}", verb, arguments))))
         return next(message for message in reversed(self.said) if isinstance(message, Reply))
@@ -107,20 +107,20 @@ def broken(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, when: Callab
 def test_a_job_that_cannot_be_handled_fails_and_the_others_go_on(office: Office, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture):
     assert not office.ask("job.submit", spec={"name": "bad", **SPEC}).exit_code
     assert not office.ask("job.submit", spec={"name": "good", **SPEC}).exit_code
-    broken(monkeypatch, Settling, "settle", lambda now, job, *_: job.id == "bad")
-    for _ in range(4 * MOST_FAULTS):
+    broken(monkeypatch, Reconciler, "reconcile", lambda now, job, *_: job.id == "bad")
+    for _ in range(4 * MAX_FAULTS_PER_JOB):
         office.wait(2.0)
         office.greet()
-    bad = office.core.book["bad"].job
-    assert (bad.state, bad.why.startswith("internal error in the coordinator: ZeroDivisionError")) == ("failed", True), bad.why
+    bad = office.core.job_table["bad"].job
+    assert (bad.state, bad.reason.startswith("internal error in the coordinator: ZeroDivisionError")) == ("failed", True), bad.reason
     assert bad.view < 1000, "nothing is left of the half change"
-    assert office.core.book["good"].job.state == "preparing" and office.core.validate_state() == []
-    assert max(len(record.getMessage().splitlines()) for record in caplog.records) <= LINES + 1
+    assert office.core.job_table["good"].job.state == "preparing" and office.core.validate_state() == []
+    assert max(len(record.getMessage().splitlines()) for record in caplog.records) <= MAX_TRACEBACK_LINES + 1
 
 
 def test_who_sends_what_hits_faults_is_not_heard_for_a_while(office: Office, monkeypatch: pytest.MonkeyPatch):
     broken(monkeypatch, Core, "on_heartbeat", lambda now, beat: beat.node == "pi-1")
-    for _ in range(FAULTS + 2):
+    for _ in range(QUARANTINE_AFTER_FAULTS + 2):
         office.hear("pi-1", Heartbeat("pi-1", "n"))
     assert office.service.rejected["quarantined"] >= 2
     assert "is ignored for" in office.ask("node.show", node="pi-1").body["note"]
@@ -130,7 +130,7 @@ def test_who_sends_what_hits_faults_is_not_heard_for_a_while(office: Office, mon
     office.now += QUARANTINE_S
     monkeypatch.undo()
     office.greet()
-    assert {node.node for node in office.core.registry if node.online} == {"cloud-1", "pi-1"}
+    assert {node.node for node in office.core.node_table if node.online} == {"cloud-1", "pi-1"}
 
 
 def test_a_job_that_fails_under_the_messages_of_several_nodes_ends_and_they_are_heard(office: Office, monkeypatch: pytest.MonkeyPatch):
@@ -139,22 +139,22 @@ def test_a_job_that_fails_under_the_messages_of_several_nodes_ends_and_they_are_
     whole = Core.on_heartbeat
 
     def on_heartbeat(core: Core, now: float, beat: Heartbeat) -> None:
-        job = core.book["bad"].job
+        job = core.job_table["bad"].job
         if job.state == "preparing":
             raise ZeroDivisionError
         whole(core, now, beat)
 
     monkeypatch.setattr(Core, "on_heartbeat", on_heartbeat)
-    for _ in range(MOST_FAULTS + 1):
+    for _ in range(MAX_FAULTS_PER_JOB + 1):
         office.hear("pi-1", Heartbeat("pi-1", "n"))
         office.hear("cloud-1", Heartbeat("cloud-1", "n"))
-    assert office.core.book["bad"].job.state == "failed"
+    assert office.core.job_table["bad"].job.state == "failed"
     assert "quarantined" not in office.service.rejected
 
 
 def test_a_question_that_hits_a_fault_is_answered_with_it(office: Office, monkeypatch: pytest.MonkeyPatch):
     broken(monkeypatch, Core, "add_job", lambda *_: True)
-    for _ in range(2 * FAULTS):
+    for _ in range(2 * QUARANTINE_AFTER_FAULTS):
         reply = office.ask("job.submit", spec={"name": "digits", **SPEC})
         assert (reply.exit_code, reply.error.startswith("internal error in the coordinator: ZeroDivisionError")) == (1, True)
     monkeypatch.undo()
@@ -165,10 +165,10 @@ def test_rows_that_cannot_be_read_are_left_out_kept_and_shown(tmp_path: Path):
     first = Office(tmp_path)
     first.ask("job.submit", spec={"name": "good", **SPEC})
     bad = (("jobs", ("bad",)), ("rounds", ("good", 3)), ("log", ("good", 400)), ("counts", ("good",)), ("nodes", ("pi-9",)))
-    first.journal.write(tuple(Row(table, key, b"\x93\x01\x02") for table, key in bad), first.now)
+    first.journal.write(tuple(JournalRow(table, key, b"\x93\x01\x02") for table, key in bad), first.now)
     first.journal.close()
     again = Office(tmp_path)
-    assert again.core.book.names == {"good"} and {node.node for node in again.core.registry} == {"cloud-1", "pi-1"}
+    assert again.core.job_table.names == {"good"} and {node.node for node in again.core.node_table} == {"cloud-1", "pi-1"}
     assert len([line for line in again.ask("ping").body["troubles"] if "cannot be read" in line]) == len(bad)
     assert (("bad",), b"\x93\x01\x02") in again.journal.load()["jobs"]
     again.journal.close()
@@ -181,7 +181,7 @@ def test_a_job_whose_check_raises_does_not_keep_the_others_from_loading(office: 
         raise KeyError("of a former version")
 
     core = Core("c", office.journal.load(), check=check)
-    assert core.book["good"].job.state == "failed" and "KeyError" in core.book["good"].job.why
+    assert core.job_table["good"].job.state == "failed" and "KeyError" in core.job_table["good"].job.reason
 
 
 def test_a_deep_job_file_is_refused_in_one_line(office: Office):

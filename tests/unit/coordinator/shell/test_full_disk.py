@@ -10,37 +10,37 @@ from types import SimpleNamespace
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_common.identity.keys import new_key
+from fog_common.identity.keys import generate_key
 from fog_common.wire.api.requests import DrainNode, ListJobs, ListModels, ListNodes, Ping, ReadAudit, ReadJob, ReadTop, SubmitJob
 from fog_common.wire.control.messages import Desired, Identify, Reply
 from fog_coordinator.shell import journal
 from fog_coordinator.shell.service import RETRY_S
-from support.machine import Machine
+from support.coordinator_host import CoordinatorHost
 
 
 def job(name: str) -> SubmitJob:
     return SubmitJob({"name": name, "method": {"name": "fedavg"}, "model": {"name": "mlp"}})
 
 
-def jobs(machine: Machine) -> list[str]:
+def jobs(machine: CoordinatorHost) -> list[str]:
     return [each.job for each in machine.ask(ListJobs()).body.jobs]
 
 
 @pytest.mark.parametrize("restart", [False, True])
-def test_reads_go_on_and_changes_are_refused_until_there_is_room(machine: Machine, restart: bool):
+def test_reads_go_on_and_changes_are_refused_until_there_is_room(machine: CoordinatorHost, restart: bool):
     machine.start()
-    machine.greet("pi-1")
+    machine.announce("pi-1")
     machine.ask(job("first"))
     machine.fill_disk()
     if restart:
         machine.start()
-    machine.said.clear()
+    machine.published.clear()
     full = f"the disk of the coordinator's journal {machine.journal_file} is full"
-    for question in (job("second"), DrainNode("pi-1")):
-        reply = machine.ask(question)
-        assert reply.exit_code == 4 and f"{question.verb} was not done: {full}" in reply.error
+    for request in (job("second"), DrainNode("pi-1")):
+        reply = machine.ask(request)
+        assert reply.exit_code == 4 and f"{request.command} was not done: {full}" in reply.error
     machine.wait(RETRY_S)
-    machine.greet("pi-1")
+    machine.announce("pi-1")
     assert jobs(machine) == ["first"]
     assert [entry.what for entry in machine.ask(ReadAudit()).body.entries] == ["first"]
     assert [(node.state, node.draining) for node in machine.ask(ListNodes()).body.nodes] == [("online", False)]
@@ -49,27 +49,27 @@ def test_reads_go_on_and_changes_are_refused_until_there_is_room(machine: Machin
     assert full in machine.service._look(machine.now, False).problems[0]
     machine.wait(60.0)
     assert machine.ask(ListNodes()).body.nodes[0].state == "offline"
-    assert {type(message) for message in machine.said} <= {Reply, Identify}
+    assert {type(message) for message in machine.published} <= {Reply, Identify}
     machine.fill_disk(False)
     machine.wait(RETRY_S)
-    assert any(isinstance(message, Desired) for message in machine.greet("pi-1"))
+    assert any(isinstance(message, Desired) for message in machine.announce("pi-1"))
     assert (machine.ask(Ping()).body.disk, machine.ask(job("third")).error) == ("", "")
     machine.start()
     assert jobs(machine) == ["third", "first"]
 
 
-def test_a_line_is_not_spent_while_that_cannot_be_recorded(machine: Machine):
+def test_a_line_is_not_spent_while_that_cannot_be_recorded(machine: CoordinatorHost):
     machine.start()
-    line = machine.line("pi-1")
+    line = machine.invite("pi-1")
     machine.fill_disk()
-    answer = machine.join(line, new_key())
+    answer = machine.join(line, generate_key())
     assert (answer.refusal, answer.certificate) == ("cannot_store", b"")
     machine.fill_disk(False)
     machine.wait(RETRY_S)
-    assert machine.join(line, new_key()).refusal is None
+    assert machine.join(line, generate_key()).refusal is None
 
 
-def test_a_journal_that_cannot_even_be_read_is_not_shown_as_an_empty_one(machine: Machine, monkeypatch: pytest.MonkeyPatch):
+def test_a_journal_that_cannot_even_be_read_is_not_shown_as_an_empty_one(machine: CoordinatorHost, monkeypatch: pytest.MonkeyPatch):
     machine.start()
     machine.ask(job("first"))
     machine.fill_disk()
@@ -82,7 +82,7 @@ def test_a_journal_that_cannot_even_be_read_is_not_shown_as_an_empty_one(machine
     assert jobs(machine) == ["first"]
 
 
-def test_a_result_without_room_is_named_and_holds_nothing_else_back(machine: Machine, monkeypatch: pytest.MonkeyPatch):
+def test_a_result_without_room_is_named_and_holds_nothing_else_back(machine: CoordinatorHost, monkeypatch: pytest.MonkeyPatch):
     def refuse(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -100,7 +100,7 @@ def test_a_result_without_room_is_named_and_holds_nothing_else_back(machine: Mac
 
 
 @pytest.mark.parametrize("name", ["ca.crt", "ca.key", "coordinator.crt", "coordinator.key"])
-def test_an_emptied_key_or_certificate_of_the_coordinator_is_named_and_never_replaced(machine: Machine, name: str):
+def test_an_emptied_key_or_certificate_of_the_coordinator_is_named_and_never_replaced(machine: CoordinatorHost, name: str):
     path: Path = machine.identities.folder / name
     path.write_text("")
     with pytest.raises(ConfigError, match=name):
@@ -109,7 +109,9 @@ def test_an_emptied_key_or_certificate_of_the_coordinator_is_named_and_never_rep
 
 
 @pytest.mark.parametrize("committed", [False, True])
-def test_a_connection_that_is_lost_once_costs_neither_the_change_nor_the_core(machine: Machine, monkeypatch: pytest.MonkeyPatch, committed: bool):
+def test_a_connection_that_is_lost_once_costs_neither_the_change_nor_the_core(
+    machine: CoordinatorHost, monkeypatch: pytest.MonkeyPatch, committed: bool
+):
     machine.start()
     nonce, dialect = machine.ask(Ping()).body.nonce, machine.service._journal._engine.dialect
 

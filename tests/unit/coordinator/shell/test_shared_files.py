@@ -8,7 +8,7 @@ import pytest
 from fog_common.files.store import load_file
 from fog_coordinator.shell import shared_files
 from fog_coordinator.shell.object_store import FolderStore
-from fog_coordinator.shell.result_folder import Results
+from fog_coordinator.shell.result_folder import ResultFolder
 from fog_coordinator.shell.shared_files import SharedFiles
 
 
@@ -56,7 +56,7 @@ def test_only_the_leader_changes_the_store(leader, standby, store, monkeypatch):
     leader.delete(file.digest)
     sync(leader, standby)
     assert not store.sizes() and not leader.names() and standby.size(file.digest)
-    monkeypatch.setattr(shared_files, "LINGER_S", 0.0)
+    monkeypatch.setattr(shared_files, "STANDBY_RETENTION_S", 0.0)
     sync(standby)
     assert standby.names() == [own.digest]
 
@@ -86,7 +86,7 @@ def test_damage_spreads_in_neither_direction_and_a_new_upload_repairs_it(leader,
 
 
 def test_a_result_that_lies_only_among_the_stored_files_stays_there_without_a_store_too(leader, tmp_path):
-    results, last, kept = Results(tmp_path / "a" / "results"), leader.put(b"last"), leader.put(b"kept")
+    results, last, kept = ResultFolder(tmp_path / "a" / "results"), leader.put(b"last"), leader.put(b"kept")
     results.save("job", b"last", {}, last.digest)
     book = SimpleNamespace(jobs=[SimpleNamespace(id="job", digest=last.digest, kept={3: kept.digest})])
-    assert [list(results.claims(book, shared)) for shared in (False, True)] == [[kept.digest], [last.digest, kept.digest]]
+    assert [list(results.claimed_digests(book, shared)) for shared in (False, True)] == [[kept.digest], [last.digest, kept.digest]]

@@ -14,27 +14,27 @@ import pytest
 
 from fog_common.bus.base import Connected, Received
 from fog_common.errors import ConfigError
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.files.store import load_file, stored_file
 from fog_common.system.inbox import Inbox
 from fog_common.wire import topics
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Announce, Goodbye, Heartbeat, Profile, Reply, Request
 from fog_coordinator.core import Core
-from fog_coordinator.fleet.fleet_state import IDLE_KEEP_S, KEPT_PER_S
+from fog_coordinator.fleet.fleet_state import IDLE_PERSIST_INTERVAL_S, PERSISTED_PER_S
 from fog_coordinator.shell import app
 from fog_coordinator.shell.config import CoordinatorConfig, load_config, state_dir
 from fog_coordinator.shell.journal import Journal
-from fog_coordinator.shell.metrics_page import Scrapes
-from fog_coordinator.shell.result_folder import Results
-from fog_coordinator.shell.service import Clock, Item, Service, incarnation
-from fog_coordinator.state.effects import Tables
+from fog_coordinator.shell.metrics_page import MetricsPages
+from fog_coordinator.shell.result_folder import ResultFolder
+from fog_coordinator.shell.service import Clock, InboxItem, Service, incarnation
+from fog_coordinator.state.effects import JournalTables
 
 # -- restarts ------------------------------------------------------------------------------
 
 
 def test_nodes_take_a_coordinator_without_its_state_for_the_newer_one():
-    assert incarnation(now=1_000_000.0, boots=7) < incarnation(now=1_000_000.0, boots=8) < incarnation(now=1_000_060.0, boots=1)
+    assert incarnation(now=1_000_000.0, start_count=7) < incarnation(now=1_000_000.0, start_count=8) < incarnation(now=1_000_060.0, start_count=1)
 
 
 def test_the_clock_never_goes_back_over_restarts():
@@ -47,15 +47,15 @@ def test_the_clock_never_goes_back_over_restarts():
 
 
 def test_results_are_files(tmp_path: Path):
-    results = Results(tmp_path / "results")
+    results = ResultFolder(tmp_path / "results")
     results.save("a", memoryview(b"weights"), {"numbers": {"accuracy": 0.5}})
     results.save("b", None, {})
-    results.share("a", 0, stored_file(b"weights").digest)
-    assert load_file(FileFolder.under(tmp_path), stored_file(b"weights")) == b"weights"
+    results.link_into_store("a", 0, stored_file(b"weights").digest)
+    assert load_file(FolderFileStore.in_state_dir(tmp_path), stored_file(b"weights")) == b"weights"
     with pytest.raises(FileNotFoundError):
-        results.share("b", 0, "b" * 64)
+        results.link_into_store("b", 0, "b" * 64)
     assert msgspec.json.decode((tmp_path / "results" / "a.json").read_bytes()) == {"format": 3, "numbers": {"accuracy": 0.5}}
-    results.forget("a")
+    results.delete("a")
     assert sorted(path.name for path in results.folder.iterdir()) == ["b.json"]
 
 
@@ -143,7 +143,7 @@ def test_a_fault_of_ours_is_one_line_without_debug(command: Callable[..., Done],
 
 
 def test_two_coordinators_cannot_share_a_folder(command: Callable[..., Done], tmp_path: Path):
-    with app._locked(tmp_path):
+    with app._lock_folder(tmp_path):
         done = command("check", "--state-dir", str(tmp_path))
     assert done.exit_code == 4
     assert "another coordinator" in done.err
@@ -156,7 +156,7 @@ class Wire:
     """A bus that keeps what is published."""
 
     def __init__(self) -> None:
-        self.sent: list[tuple[str, messages.Control]] = []
+        self.sent: list[tuple[str, messages.ControlMessage]] = []
 
     def publish(self, topic: str, payload: bytes, qos: int = 0, retain: bool = False) -> None:
         self.sent.append((topic, messages.decode(payload)))
@@ -168,39 +168,39 @@ class Desk:
     def __init__(self, folder: Path) -> None:
         self.now, self.wire, self.journal = 1000.0, Wire(), Journal.in_folder(folder)
         self.core = Core("c1")
-        results = Results(folder / "results")
+        results = ResultFolder(folder / "results")
         bus: Any = self.wire
         self.service = Service(
             "main",
             core=self.core,
-            begin=self.begin,
+            make_core=self.begin,
             journal=self.journal,
             results=results,
-            check=lambda _: None,
+            start_model_check=lambda _: None,
             bus=bus,
             inbox=Inbox(),
             clock=lambda: self.now,
-            scraped=True,
+            serves_metrics=True,
         )
         self.turn(Connected())
         for name, tier, site in (("cloud-1", "cloud", "cloud"), ("pi-1", "edge", "home")):
             self.hear(name, Announce(name, "n", Profile(tier, site)))
             self.hear(name, Heartbeat(name, "n"))
 
-    def begin(self, tables: Tables) -> Core:
+    def begin(self, tables: JournalTables) -> Core:
         self.core = Core("again", tables)
         return self.core
 
-    def turn(self, *items: Item) -> None:
+    def turn(self, *items: InboxItem) -> None:
         for item in items:
             self.service._inbox.put(item)
-        self.service._turn(self.service._inbox.next(0.0))
+        self.service._process_batch(self.service._inbox.next(0.0))
 
-    def hear(self, sender: str, message: messages.Control) -> None:
+    def hear(self, sender: str, message: messages.ControlMessage) -> None:
         self.turn(Received(topics.to_coordinator("main", sender), messages.encode(message)))
 
     def ask(self, verb: str, **arguments: Any) -> None:
-        topic = topics.REQUEST.at(fleet="main", sender="ada", kind="request~s1")
+        topic = topics.REQUEST.format(fleet="main", sender="ada", kind="request~s1")
         self.turn(Received(topic, messages.encode(Request("r1", verb, arguments))))
 
 
@@ -213,7 +213,7 @@ def test_a_coordinator_that_may_not_listen_says_so(tmp_path: Path, caplog: pytes
     assert isinstance(reply, Reply)
     assert reply.body["denied"] == ["fog/v1/main/ctl/+/+"]
     desk.turn(Connected())
-    assert desk.core.denied == ()
+    assert desk.core.denied_subscriptions == ()
     desk.journal.close()
 
 
@@ -225,7 +225,7 @@ def commits(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]
     return made
 
 
-def greetings(nodes: int, nonce: str = "n", sent_bytes: float = 0.0) -> list[Item]:
+def greetings(nodes: int, nonce: str = "n", sent_bytes: float = 0.0) -> list[InboxItem]:
     return [
         Received(topics.to_coordinator("main", name), messages.encode(message))
         for name in (f"n{number}" for number in range(nodes))
@@ -244,19 +244,19 @@ def test_messages_that_wait_share_a_commit_which_precedes_their_answers(tmp_path
 @pytest.mark.thorough
 def test_a_scrape_writes_nothing_and_shows_no_count_that_a_kill_would_lose(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     def shown() -> float:
-        lines = Scrapes(desk.turn).metrics().body.splitlines()
+        lines = MetricsPages(desk.turn).metrics().body.splitlines()
         return sum(float(line.split()[-1]) for line in lines if line.startswith(b"fog_node_bytes_total"))
 
-    desk, nodes = Desk(tmp_path), KEPT_PER_S + 20
+    desk, nodes = Desk(tmp_path), PERSISTED_PER_S + 20
     desk.turn(*greetings(nodes, sent_bytes=1.0))
     made = commits(desk, monkeypatch)
-    for seconds in (IDLE_KEEP_S, 1.0):
+    for seconds in (IDLE_PERSIST_INTERVAL_S, 1.0):
         desk.now += seconds
         desk.turn()
     desk.turn(*greetings(nodes, sent_bytes=5.0))
     assert shown() == nodes
-    assert [rows for rows, _ in made] == [KEPT_PER_S, 22]
-    desk.service._renew(desk.now)
+    assert [rows for rows, _ in made] == [PERSISTED_PER_S, 22]
+    desk.service._rebuild_core(desk.now)
     desk.turn(*greetings(nodes, nonce="restarted meanwhile"))
     assert shown() == nodes
     desk.journal.close()
@@ -270,7 +270,7 @@ def test_an_idle_coordinator_that_serves_metrics_commits_once_a_minute(tmp_path:
         name = ("cloud-1", "pi-1")[second % 2]
         desk.hear(name, Heartbeat(name, "n", uptime_s=second, counters={"ctl_sent_bytes": float(second)}))
     assert [rows for rows, _ in made] == [2, 2, 2]
-    page = Scrapes(desk.turn).metrics().body.decode()
+    page = MetricsPages(desk.turn).metrics().body.decode()
     assert 'fog_node_bytes_total{direction="sent",node="cloud-1",plane="ctl",site="cloud"} 180.0' in page
     desk.journal.close()
 
@@ -283,8 +283,8 @@ def test_messages_of_others_in_a_nodes_name_are_dropped(tmp_path: Path):
     desk.hear("coordinator", Announce("coordinator", "n", Profile("cloud", "cloud")))
     desk.turn(Received("fog/v1/main/to/cloud/coordinator/pi-1/ctl", b"\x93\x01\x02"), Received("elsewhere", b""))
     assert desk.service.rejected == {"wrong_sender": 3, "bad_value": 1, "malformed": 1, "unknown_topic": 1}
-    assert [node.node for node in desk.core.registry] == ["cloud-1", "pi-1"]
-    assert not any(node.leaving for node in desk.core.registry)
+    assert [node.node for node in desk.core.node_table] == ["cloud-1", "pi-1"]
+    assert not any(node.leaving for node in desk.core.node_table)
     desk.journal.close()
 
 
@@ -293,39 +293,39 @@ def test_who_looks_while_the_disk_is_full_is_answered_and_nothing_piles_up(tmp_p
     blocker = sqlite3.connect(tmp_path / "journal.sqlite")
     blocker.execute("CREATE TRIGGER full BEFORE INSERT ON nodes BEGIN SELECT RAISE(ABORT, 'disk full'); END")
     blocker.commit()
-    desk.now += IDLE_KEEP_S
+    desk.now += IDLE_PERSIST_INTERVAL_S
     for _ in range(50):
         desk.now += 1.0
         desk.hear("pi-1", Heartbeat("pi-1", "n", uptime_s=desk.now, counters={"ctl_sent_bytes": desk.now}))
-        assert Scrapes(desk.turn).metrics().status == 200
-    assert not desk.service._waiting
+        assert MetricsPages(desk.turn).metrics().status == 200
+    assert not desk.service._pending_effects
     blocker.execute("DROP TRIGGER full")
     blocker.commit()
     blocker.close()
     desk.now += 3.0
     desk.turn()
-    desk.now += IDLE_KEEP_S
+    desk.now += IDLE_PERSIST_INTERVAL_S
     desk.hear("pi-1", Announce("pi-1", "n", Profile("edge", "home")))
     desk.hear("pi-1", Heartbeat("pi-1", "n", uptime_s=desk.now))
     core = Core("c2", desk.journal.load())
-    (pi,) = [node for node in core.registry if node.node == "pi-1"]
-    assert pi.spoke_at == desk.now
+    (pi,) = [node for node in core.node_table if node.node == "pi-1"]
+    assert pi.last_message_at == desk.now
     desk.journal.close()
 
 
 def test_metrics_that_cannot_be_collected_are_an_answer_and_the_coordinator_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     desk = Desk(tmp_path)
-    scrapes = Scrapes(desk.turn)
+    scrapes = MetricsPages(desk.turn)
     assert scrapes.metrics().status == 200
 
     def broken(*_: Any, **__: Any) -> Any:
         raise ZeroDivisionError("a gauge of nothing")
 
     monkeypatch.setattr(desk.service._exporter, "collect", broken)
-    page = Scrapes(desk.turn).metrics()
+    page = MetricsPages(desk.turn).metrics()
     assert page.status == 500 and page.body == b"the metrics cannot be collected: ZeroDivisionError: a gauge of nothing\n"
     monkeypatch.setattr(desk.service._exporter, "collect", lambda *_, **__: {"fog_mood": [((), 1.0)]})
-    page = Scrapes(desk.turn).metrics()
+    page = MetricsPages(desk.turn).metrics()
     assert page.status == 500 and b"fog_mood" in page.body
-    assert Scrapes(desk.turn).readyz().status == 200
+    assert MetricsPages(desk.turn).readyz().status == 200
     desk.journal.close()

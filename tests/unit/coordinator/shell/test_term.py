@@ -5,29 +5,29 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.daemon.assignments import Stored
+from fog_agent.daemon.assignments import StoredAssignments
 from fog_agent.daemon.effects import StoreTerm
 from fog_agent.daemon.node.assignment_files import AssignmentFiles
 from fog_common.wire.api.requests import Ping
 from fog_common.wire.control.messages import Desired
-from fog_common.wire.types import LARGEST
+from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_coordinator.shell.lease import LeaseLost
-from support.agent_core import COORDINATOR, desired, fresh, heartbeat, wanted
-from support.machine import Machine
+from support.agent_core import COORDINATOR, desired_job, desired_state, new_core, next_heartbeat
+from support.coordinator_host import CoordinatorHost
 
 
 @pytest.fixture
 def machine(tmp_path, monkeypatch):
-    (machine := Machine(tmp_path, monkeypatch)).start()
+    (machine := CoordinatorHost(tmp_path, monkeypatch)).start()
     yield machine
     machine.stop()
 
 
 def told(machine, node, **beat):
     """The terms that a node is told within two heartbeats."""
-    said = machine.greet(node, **beat)
+    said = machine.announce(node, **beat)
     machine.now += 6.0
-    return [message.term for message in said + machine.greet(node, **beat) if isinstance(message, Desired)]
+    return [message.term for message in said + machine.announce(node, **beat) if isinstance(message, Desired)]
 
 
 def test_each_start_raises_it_and_so_does_a_node_that_knows_a_higher_one(machine):
@@ -45,25 +45,25 @@ def test_a_coordinator_that_cannot_write_does_not_go_above_it(machine):
 
 
 def test_an_implausible_term_counts_for_that_node_alone(machine):
-    assert told(machine, "liar", term=LARGEST)[-1] == LARGEST
+    assert told(machine, "liar", term=MAX_SAFE_INTEGER)[-1] == MAX_SAFE_INTEGER
     assert 1 in told(machine, "pi-1") and machine.service._core.term.number == 1
 
 
 def test_an_agent_obeys_no_lower_term_even_after_a_restart(tmp_path):
-    core, files = fresh(), AssignmentFiles(tmp_path, "main", "pi-1")
-    core.on_message(replace(desired(1, nonce="new"), term=5), COORDINATOR, 2.0)
-    assert StoreTerm(5) in core.take()
+    core, files = new_core(), AssignmentFiles(tmp_path, "main", "pi-1")
+    core.on_message(replace(desired_state(1, nonce="new"), term=5), COORDINATOR, 2.0)
+    assert StoreTerm(5) in core.take_effects()
     files.write_term(5)
-    (restarted := fresh()).on_start(files.read(), 2.0)
+    (restarted := new_core()).on_start(files.read(), 2.0)
     for agent in (core, restarted):
-        agent.on_message(replace(desired(9, wanted("stale"), nonce="old"), term=4), COORDINATOR, 3.0)
-        assert not agent.slots and heartbeat(agent, 4.0).term == 5
+        agent.on_message(replace(desired_state(9, desired_job("stale"), nonce="old"), term=4), COORDINATOR, 3.0)
+        assert not agent.jobs and next_heartbeat(agent, 4.0).term == 5
 
 
 def test_an_agent_obeys_a_coordinator_from_before_terms():
-    (core := fresh()).on_start(Stored(term=5), 2.0)
-    core.on_message(desired(1, wanted("job")), COORDINATOR, 3.0)
-    assert list(core.slots) == ["job"]
+    (core := new_core()).on_start(StoredAssignments(term=5), 2.0)
+    core.on_message(desired_state(1, desired_job("job")), COORDINATOR, 3.0)
+    assert list(core.jobs) == ["job"]
 
 
 def test_a_leader_that_is_cut_off_from_the_database_answers_until_the_nodes_obey_another(machine):

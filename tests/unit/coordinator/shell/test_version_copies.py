@@ -7,15 +7,15 @@ from pathlib import Path
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.control.messages import Request
 from fog_coordinator.core import Core
 from fog_coordinator.messaging import request_dispatch
-from fog_coordinator.registry.registry import MOST_REMOVED
+from fog_coordinator.registry.registry import MAX_TOMBSTONES
 from fog_coordinator.shell.journal import Journal
-from fog_coordinator.shell.result_folder import Results
-from fog_coordinator.state.effects import EraseFiles, JournalRecord, Row
+from fog_coordinator.shell.result_folder import ResultFolder
+from fog_coordinator.state.effects import EraseFiles, JournalRecord, JournalRow
 
 YEAR_S = 3e7
 
@@ -24,7 +24,7 @@ class Lifetime:
     """A coordinator from its start to `end`, a year later."""
 
     def __init__(self, folder: Path) -> None:
-        self.journal, self.files = Journal.in_folder(folder), FileFolder.under(folder)
+        self.journal, self.files = Journal.in_folder(folder), FolderFileStore.in_state_dir(folder)
         self.core = Core("c", self.journal.load(), files=self.files)
         self.models = self.core.models
 
@@ -35,7 +35,7 @@ class Lifetime:
         """The files that are left."""
         for now in (0.0, YEAR_S):
             self.core.files.sweep(now)
-        for effect in self.core.take():
+        for effect in self.core.take_effects():
             if isinstance(effect, JournalRecord):
                 self.journal.write(effect.rows, 0.0)
             elif isinstance(effect, EraseFiles):
@@ -46,7 +46,7 @@ class Lifetime:
 
 def damage_row(folder: Path) -> None:
     journal = Journal(f"sqlite:///{folder}/journal.sqlite")
-    journal.write((Row("versions", ("m", 1), b"\xff"),), 0.0)
+    journal.write((JournalRow("versions", ("m", 1), b"\xff"),), 0.0)
     journal.close()
 
 
@@ -89,14 +89,14 @@ def test_no_file_goes_while_a_record_cannot_be_read(tmp_path: Path):
         life.models.resolve("m")
     assert (life.add(b"2").number, life.end()) == (2, {b"1", b"2"})
     life = Lifetime(tmp_path)
-    request_dispatch.answer(life.core, 0.0, "ada", "s", Request("r", "model.rm", {"model": "m:1"}))
+    request_dispatch.handle_request(life.core, 0.0, "ada", "s", Request("r", "model.rm", {"model": "m:1"}))
     assert life.end() == {b"2"}
 
 
 def test_a_copy_that_the_disk_refused_is_written_with_the_next_rows(tmp_path: Path):
     journal = Journal.in_folder(tmp_path)
     (tmp_path / "files").touch()
-    journal.write((Row("versions", ("m", 1), b"{}"),), 0.0)
+    journal.write((JournalRow("versions", ("m", 1), b"{}"),), 0.0)
     (tmp_path / "files").unlink()
     journal.write((), 0.0)
     journal.close()
@@ -105,17 +105,17 @@ def test_a_copy_that_the_disk_refused_is_written_with_the_next_rows(tmp_path: Pa
 
 def test_records_of_removed_versions_do_not_pile_up():
     core = Core("c")
-    for _ in range(2 * MOST_REMOVED):
+    for _ in range(2 * MAX_TOMBSTONES):
         core.models.remove("m", core.models.add(ModelVersion(name="m", source=core.files.store.put(b""))).number)
-    (record,) = core.take()
-    assert [row.key[1] for row in record.rows if row.body] == [*range(MOST_REMOVED, 2 * MOST_REMOVED + 1)]
+    (record,) = core.take_effects()
+    assert [row.key[1] for row in record.rows if row.body] == [*range(MAX_TOMBSTONES, 2 * MAX_TOMBSTONES + 1)]
 
 
 def test_a_result_is_a_link_to_its_version_or_else_a_copy(tmp_path: Path):
-    files, results = FileFolder.under(tmp_path), Results(tmp_path / "results")
+    files, results = FolderFileStore.in_state_dir(tmp_path), ResultFolder(tmp_path / "results")
     digest = files.put(b"weights").digest
     results.save("a", b"weights", {}, digest)
     results.save("b", b"other", {}, "0" * 64)
     assert files.path(digest).samefile(results.folder / "a.safetensors")
-    results.forget("a")
+    results.delete("a")
     assert (files.path(digest).read_bytes(), (results.folder / "b.safetensors").read_bytes()) == (b"weights", b"other")

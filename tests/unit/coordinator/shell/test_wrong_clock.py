@@ -7,10 +7,10 @@ from contextlib import closing
 
 import pytest
 
-from fog_common.identity.keys import new_key
+from fog_common.identity.keys import generate_key
 from fog_common.wire.api.requests import DrainNode, ListNodes, Ping, ReadAudit, ReadJob, ReadLog, ReadNode, SubmitJob
 from fog_common.wire.security.enrolment import Renewal
-from support.machine import DAY_S, Machine
+from support.coordinator_host import DAY_S, CoordinatorHost
 
 BEHIND, AHEAD, FAR_AHEAD = -400 * DAY_S, 400 * DAY_S, 3653 * DAY_S
 YEAR_S = 365 * DAY_S
@@ -23,24 +23,24 @@ def near(at: float) -> object:
 
 @pytest.mark.parametrize("corrected", ["while it runs", "across a restart", "after an earlier release"])
 @pytest.mark.parametrize("wrong_s", [BEHIND, AHEAD, FAR_AHEAD])
-def test_nothing_stays_of_a_start_with_a_wrong_clock(machine: Machine, wrong_s: float, corrected: str):
+def test_nothing_stays_of_a_start_with_a_wrong_clock(machine: CoordinatorHost, wrong_s: float, corrected: str):
     machine.start(wrong_s)
-    machine.greet("pi-1", valid_s=300 * DAY_S)
+    machine.announce("pi-1", valid_s=300 * DAY_S)
     if corrected == "after an earlier release":  # which stored nothing but the latest time
         with closing(sqlite3.connect(machine.journal_file)) as database, database:
             database.execute("DELETE FROM meta WHERE name NOT IN ('format', 'boots', 'clock')")
     if corrected == "while it runs":
-        machine.wrong_s = 0.0
+        machine.clock_error_s = 0.0
     else:
         machine.start()
     assert machine.ask(Ping()).body.now == near(machine.now)
-    line = machine.line("pi-2")
+    line = machine.invite("pi-2")
     assert line.expires_at == near(machine.now + 3600)
-    assert machine.signer.keys.holder(machine.join(line, new_key()).certificate).expires_at == near(machine.now + YEAR_S)
-    assert not any(isinstance(message, Renewal) for message in machine.greet("pi-1", valid_s=300 * DAY_S))
+    assert machine.signer.keys.verify_certificate(machine.join(line, generate_key()).certificate).expires_at == near(machine.now + YEAR_S)
+    assert not any(isinstance(message, Renewal) for message in machine.announce("pi-1", valid_s=300 * DAY_S))
     assert machine.ask(ReadNode("pi-1")).body.note == ""
-    (renewal,) = [message for message in machine.greet("pi-1", valid_s=100 * DAY_S) if isinstance(message, Renewal)]
-    assert machine.signer.keys.holder(renewal.certificate).expires_at == near(machine.now + YEAR_S)
+    (renewal,) = [message for message in machine.announce("pi-1", valid_s=100 * DAY_S) if isinstance(message, Renewal)]
+    assert machine.signer.keys.verify_certificate(renewal.certificate).expires_at == near(machine.now + YEAR_S)
     machine.ask(SubmitJob(SPEC))
     status = machine.ask(ReadJob("digits")).body
     assert (status.submitted_at, machine.ask(ReadLog("digits")).body.events[0].at) == (near(machine.now), near(machine.now))
@@ -49,66 +49,66 @@ def test_nothing_stays_of_a_start_with_a_wrong_clock(machine: Machine, wrong_s: 
     assert [value for name, rows in samples.items() if "timestamp" in name for _, value in rows] == [near(machine.now)] * 4
 
 
-def test_events_keep_their_dates_through_a_wrong_start_and_later_restarts(machine: Machine):
+def test_events_keep_their_dates_through_a_wrong_start_and_later_restarts(machine: CoordinatorHost):
     dates = []
     for wrong_s, corrected in ((0.0, True), (AHEAD, True), (0.0, True), (AHEAD * 2, False), (0.0, True)):
         machine.start(wrong_s, down_s=DAY_S)
-        machine.wrong_s = 0.0 if corrected else wrong_s
-        machine.line(f"pi-{len(dates)}")
+        machine.clock_error_s = 0.0 if corrected else wrong_s
+        machine.invite(f"pi-{len(dates)}")
         dates.append(machine.now)
     shown = [entry.at for entry in machine.ask(ReadAudit()).body.entries]
     assert shown[:3] + shown[4:] == [near(at) for at in dates[:3] + dates[4:]]
     assert shown[3] <= machine.now
 
 
-def test_a_line_lasts_its_hour_whatever_the_clock_does(machine: Machine):
+def test_a_line_lasts_its_hour_whatever_the_clock_does(machine: CoordinatorHost):
     machine.start(AHEAD)
-    first, second = machine.line("pi-1"), machine.line("pi-2")
+    first, second = machine.invite("pi-1"), machine.invite("pi-2")
     machine.start()
-    third = machine.line("pi-3")
-    machine.wrong_s = BEHIND
+    third = machine.invite("pi-3")
+    machine.clock_error_s = BEHIND
     machine.wait(3000)
-    machine.wrong_s = 0.0
-    assert machine.join(first, new_key()).refusal is None
+    machine.clock_error_s = 0.0
+    assert machine.join(first, generate_key()).refusal is None
     machine.start(down_s=700)  # the coordinator's own time stands still meanwhile
-    assert machine.join(third, new_key()).refusal == "expired"
+    assert machine.join(third, generate_key()).refusal == "expired"
     machine.wait(700)
-    assert machine.join(second, new_key()).refusal == "expired"
+    assert machine.join(second, generate_key()).refusal == "expired"
 
 
-def test_a_clock_that_was_never_set_gives_an_expired_certificate_and_no_fault(machine: Machine):
+def test_a_clock_that_was_never_set_gives_an_expired_certificate_and_no_fault(machine: CoordinatorHost):
     machine.start(100.0 - machine.now)
-    assert machine.signer.keys.holder(machine.join(machine.line("pi-1"), new_key()).certificate).expires_at < machine.now
+    assert machine.signer.keys.verify_certificate(machine.join(machine.invite("pi-1"), generate_key()).certificate).expires_at < machine.now
     assert not machine.service.rejected
 
 
-def test_no_setting_of_the_clock_lets_a_request_count_later(machine: Machine):
+def test_no_setting_of_the_clock_lets_a_request_count_later(machine: CoordinatorHost):
     machine.start()
-    machine.greet("pi-1")
+    machine.announce("pi-1")
     machine.ask(Ping())
-    machine.wrong_s = FAR_AHEAD
-    refused = machine.signed(DrainNode("pi-1"))
+    machine.clock_error_s = FAR_AHEAD
+    refused = machine.sign(DrainNode("pi-1"))
     assert "the coordinator's clock says" in machine.reply(refused).error
-    machine.wrong_s = 0.0
+    machine.clock_error_s = 0.0
     assert "has expired" in machine.reply(refused).error
-    done = machine.signed(DrainNode("pi-1"))
+    done = machine.sign(DrainNode("pi-1"))
     assert not machine.reply(done).error
     machine.ask(DrainNode("pi-1", undo=True))
     for seconds in (10.0, 1000.0):
-        machine.wrong_s -= seconds  # the wall clock shows the time of the stamp again
+        machine.clock_error_s -= seconds  # the wall clock shows the time of the stamp again
         machine.wait(seconds)
         machine.reply(done)
-    machine.start(machine.wrong_s - 5.0)
+    machine.start(machine.clock_error_s - 5.0)
     assert machine.reply(done) is None
     assert not machine.ask(ListNodes()).body.nodes[0].draining
 
 
-def test_the_clocks_of_nodes_are_compared_with_the_present_one(machine: Machine):
+def test_the_clocks_of_nodes_are_compared_with_the_present_one(machine: CoordinatorHost):
     machine.start(AHEAD)
-    machine.greet("pi-1", valid_s=1e8, clock=machine.now)
-    machine.greet("old")
+    machine.announce("pi-1", valid_s=1e8, clock=machine.now)
+    machine.announce("old")
     assert machine.ask(Ping()).body.clocks == {"pi-1": near(-AHEAD)}
     assert "its clock is 400 days behind the coordinator's" in machine.ask(ReadNode("pi-1")).body.note
     assert "unless the coordinator's date" in machine.ask(ReadNode("old")).body.note
-    machine.wrong_s = 0.0
+    machine.clock_error_s = 0.0
     assert (machine.ask(Ping()).body.clocks, machine.ask(ReadNode("pi-1")).body.note) == ({"pi-1": near(0)}, "")

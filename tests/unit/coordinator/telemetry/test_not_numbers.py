@@ -10,10 +10,10 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.wire.control.messages import Heartbeat
-from support.stand_ins import StandIn, World
+from support.stand_ins import CoordinatorWorld, FakeNode
 
 
-class Diverging(StandIn):
+class Diverging(FakeNode):
     """Its workers rate every round as `value`, again in every heartbeat."""
 
     value = math.nan
@@ -43,7 +43,7 @@ def strict(text: str) -> Any:
 def test_a_rating_that_is_not_a_number_is_a_problem_of_the_job_and_stands_once_in_its_log(value: float):
     root = Diverging("cloud-1", "cloud", "cloud")
     root.value = value
-    world = World(root, StandIn("pi-1"), StandIn("pi-2"))
+    world = CoordinatorWorld(root, FakeNode("pi-1"), FakeNode("pi-2"))
     world.run(1.0)
     world.submit()
     for _ in range(3):
@@ -53,8 +53,8 @@ def test_a_rating_that_is_not_a_number_is_a_problem_of_the_job_and_stands_once_i
     status = world.status()
     (problem,) = status["problems"]
     assert problem.startswith("rated_loss is not a number")
-    assert len([event for event in world.body("job.logs", job="digits")["events"] if problem in event["text"]]) == 1
+    assert len([event for event in world.reply_body("job.logs", job="digits")["events"] if problem in event["text"]]) == 1
     assert [entry["accuracy"] for entry in status["history"]] == [0.1] * 3
     assert all("rated_loss" not in entry for entry in strict(json.dumps(status))["history"])
     assert world.core is not None and world.core.on_result(world.now, "digits", {"accuracy": 0.1, "rated_loss": value}, "d" * 64)
-    assert strict(json.dumps(world.body("job.result", job="digits")))["numbers"] == {"accuracy": 0.1}
+    assert strict(json.dumps(world.reply_body("job.result", job="digits")))["numbers"] == {"accuracy": 0.1}

@@ -8,11 +8,11 @@ from hypothesis import strategies as st
 
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.control.slots import Slots
-from fog_coordinator.state.jobs.history import History, times_named
+from fog_coordinator.state.jobs.history import RoundHistory, count_slot_occurrences
 
 
-def history(*rounds: tuple[int, ...]) -> History:
-    found = History("job")
+def history(*rounds: tuple[int, ...]) -> RoundHistory:
+    found = RoundHistory("job")
     found.add(0.0, tuple(RoundRecord(number, 0.0, slots=Slots(slots).bits()) for number, slots in enumerate(rounds, 1)))
     return found
 
@@ -37,15 +37,15 @@ def test_bits_tell_the_slots(slots: set[int]):
     ],
 )
 def test_a_slot_is_silent_if_the_newer_half_of_all_rounds_lacks_it(rounds: list[tuple[int, ...]], silent: dict[int, int]):
-    assert history(*rounds).silent([0, 1]) == silent
+    assert history(*rounds).silent_slots([0, 1]) == silent
 
 
 def test_a_round_that_is_closed_again_without_a_slot_lacks_it():
     found = history((0, 1), (0, 1))
     found.add(1.0, tuple(RoundRecord(number, 1.0, slots=Slots((0,)).bits()) for number in (1, 2)))
-    assert found.silent([0, 1]) == {1: 2}
+    assert found.silent_slots([0, 1]) == {1: 2}
 
 
 @given(st.lists(st.sets(st.integers(0, 40))), st.sets(st.integers(0, 30)))
 def test_sets_are_counted_by_slot(sets: list[set[int]], slots: set[int]):
-    assert times_named([Slots.of(*each).bits() for each in sets], slots) == {slot: sum(slot in each for each in sets) for slot in slots}
+    assert count_slot_occurrences([Slots.of(*each).bits() for each in sets], slots) == {slot: sum(slot in each for each in sets) for slot in slots}

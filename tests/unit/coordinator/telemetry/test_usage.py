@@ -8,28 +8,28 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fog_agent.worker.counters import UsageCounter
-from fog_common.energy.model import Parts
-from fog_common.wire.byte_counters import Planes
+from fog_common.energy.model import EnergyBreakdown
+from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import WorkerState
-from fog_common.wire.control.usage import Mark, Usage
-from fog_common.wire.types import FEW, LARGEST
-from fog_coordinator.state.jobs.usage import SPARE_SPANS, RoundUsage
+from fog_common.wire.control.usage import Usage, UsageSnapshot
+from fog_common.wire.types import MAX_ITEMS, MAX_SAFE_INTEGER
+from fog_coordinator.state.jobs.usage import MAX_EXTRA_SPANS, RoundUsage
 
 STEPS = st.lists(st.tuples(st.integers(1, 6), st.integers(1, 1000), st.sampled_from(["", "report", "heartbeat"])), max_size=30)
 """(round, bytes sent in it, what follows)"""
 
 
 def heartbeats(steps: list[tuple[int, int, str]]) -> list[WorkerState]:
-    usage_counter, held, sent, states = UsageCounter(Parts), Usage(), 0, []
+    usage_counter, held, sent, states = UsageCounter(EnergyBreakdown), Usage(), 0, []
     for round_, size, then in [*steps, (7, 0, "heartbeat")]:
-        usage_counter.enter(round_)
+        usage_counter.enter_round(round_)
         usage_counter.on_sent(size)
         sent += size
         if then:
-            held = usage_counter.report().after(held)
+            held = usage_counter.report().merge_earlier(held)
         if then == "heartbeat":
-            states.append(WorkerState("j", 1, "ready", sent=Planes(up=sent), usage=held))
-            held = held.newest(1)
+            states.append(WorkerState("j", 1, "ready", sent=BytesByPlane(up=sent), usage=held))
+            held = held.keep_newest(1)
     return states
 
 
@@ -38,7 +38,7 @@ def counted(states: list[WorkerState]) -> Counter[tuple[int, int]]:
     usage, journal = RoundUsage("j"), {}
     for state in states:
         usage.update("pi-1", state, 0)
-        journal |= {row.key[1]: row.body for row in usage.rows()}
+        journal |= {row.key[1]: row.body for row in usage.take_changed_rows()}
         usage = RoundUsage("j")
         for page in sorted(journal):
             usage.load(page, journal[page])
@@ -59,25 +59,27 @@ def test_lost_and_late_heartbeats_lose_no_byte_and_count_none_twice(steps, data)
 
 
 def test_a_node_that_is_offline_for_long_keeps_a_bounded_number_of_marks():
-    (state,) = heartbeats([(round_, 10, "report") for round_ in range(1, FEW + 100)])
-    assert len(state.usage.marks) == FEW
+    (state,) = heartbeats([(round_, 10, "report") for round_ in range(1, MAX_ITEMS + 100)])
+    assert len(state.usage.snapshots) == MAX_ITEMS
     assert counted([state])[1, 101] == 1010
 
 
 def test_receiving_counts_for_the_round_that_computes_with_it():
-    joules = Parts(compute=7.0)
+    joules = EnergyBreakdown(compute=7.0)
     usage_counter = UsageCounter(lambda: joules)
-    usage_counter.enter(1)
+    usage_counter.enter_round(1)
     joules.compute, joules.receive = 8.0, 2.0
-    usage_counter.enter(2)
+    usage_counter.enter_round(2)
     usage_counter.on_op()
-    assert usage_counter.report() == Usage((Mark(1, 0, 1.0), Mark(2, 0, 3.0)), preparing_j=7.0, training_j=3.0)
+    assert usage_counter.report() == Usage((UsageSnapshot(1, 0, 1.0), UsageSnapshot(2, 0, 3.0)), preparing_j=7.0, training_j=3.0)
 
 
 def test_made_up_marks_fill_no_memory_and_leave_the_journal_readable():
     def made_up(incarnation: int, first: int, sent: int) -> WorkerState:
-        marks = tuple(Mark(LARGEST - FEW * incarnation - number, sent, float(LARGEST)) for number in range(FEW))
-        return WorkerState("j", incarnation, "ready", sent=Planes(up=1), usage=Usage(marks, first, training_j=float(LARGEST)))
+        marks = tuple(
+            UsageSnapshot(MAX_SAFE_INTEGER - MAX_ITEMS * incarnation - number, sent, float(MAX_SAFE_INTEGER)) for number in range(MAX_ITEMS)
+        )
+        return WorkerState("j", incarnation, "ready", sent=BytesByPlane(up=1), usage=Usage(marks, first, training_j=float(MAX_SAFE_INTEGER)))
 
-    spans = counted([made_up(1, LARGEST, 1), made_up(2, 0, LARGEST), *(made_up(incarnation, 0, 0) for incarnation in range(3, 15))])
-    assert len(spans) == SPARE_SPANS and spans.total() == 1
+    spans = counted([made_up(1, MAX_SAFE_INTEGER, 1), made_up(2, 0, MAX_SAFE_INTEGER), *(made_up(incarnation, 0, 0) for incarnation in range(3, 15))])
+    assert len(spans) == MAX_EXTRA_SPANS and spans.total() == 1

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fogctl.show.layout import fitted, shortened, wrapped
-from fogctl.show.output import aligned
+from fogctl.show.layout import fit_table, shorten_text, wrap_line
+from fogctl.show.output import align_columns
 from support.cli import run
 
 SENTENCES = st.lists(st.text("abc-/", min_size=1, max_size=20), max_size=12).map(" ".join)
@@ -18,14 +18,14 @@ TABLES = st.integers(1, 6).flatmap(lambda count: st.lists(st.lists(SENTENCES, mi
 
 @given(TABLES, st.integers(40, 120))
 def test_a_table_keeps_one_line_per_row_and_whole_words(table: list[list[str]], width: int):
-    for row, line in zip(table, aligned(fitted(table, width)[0]), strict=True):
+    for row, line in zip(table, align_columns(fit_table(table, width)[0]), strict=True):
         assert len(line) <= width
         assert set(line.split()) <= {*" ".join(row).split(), "…"}
 
 
 @given(SENTENCES, st.integers(40, 120))
 def test_a_wrapped_line_loses_no_word(text: str, width: int):
-    lines = wrapped(f"  key  {text}", width)
+    lines = wrap_line(f"  key  {text}", width)
     assert " ".join(lines).split() == ["key", *text.split()]
     assert max(map(len, lines)) <= width
     assert all(line.startswith(" " * 7) for line in lines[1:])
@@ -33,13 +33,13 @@ def test_a_wrapped_line_loses_no_word(text: str, width: int):
 
 def test_empty_columns_go_first_and_unnamed_then_spare_ones():
     table = [("node", "cores", "battery", "state"), ("pi-1", "4", "-", "online")]
-    assert fitted(table, 20, ("cores",)) == ([["node", "cores", "state"], ["pi-1", "4", "online"]], [])
-    assert fitted(table, 15, ("cores",)) == ([["node", "state"], ["pi-1", "online"]], ["cores"])
+    assert fit_table(table, 20, ("cores",)) == ([["node", "cores", "state"], ["pi-1", "4", "online"]], [])
+    assert fit_table(table, 15, ("cores",)) == ([["node", "state"], ["pi-1", "online"]], ["cores"])
 
 
 def test_a_number_keeps_its_unit_and_a_command_its_line():
-    assert shortened("closes in 12 min at the latest", 15) == "closes in …"
-    assert wrapped("for more see `fogctl node list`", 25) == ["for more see", "  `fogctl node list`"]
+    assert shorten_text("closes in 12 min at the latest", 15) == "closes in …"
+    assert wrap_line("for more see `fogctl node list`", 25) == ["for more see", "  `fogctl node list`"]
 
 
 @pytest.mark.parametrize("noun", ["methods", "models", "paper"])

@@ -10,7 +10,7 @@ from rich.console import Console
 
 from fog_common.wire.api.fleet import TreeEntry
 from fogctl.show import draw
-from fogctl.show.output import Output, visible
+from fogctl.show.output import Output, safe_rich_text
 
 HOSTILE = "pi-1\x1b[2J\x1b]0;title\x07\nerror: forged\r\u202e"
 
@@ -34,7 +34,7 @@ def test_a_traceback_for_debugging_is_printable_too(capsys: pytest.CaptureFixtur
 
 def test_rich_gets_no_control_character() -> None:
     stream = io.StringIO()
-    Console(file=stream, force_terminal=True, width=200, color_system=None).print(visible(HOSTILE))
+    Console(file=stream, force_terminal=True, width=200, color_system=None).print(safe_rich_text(HOSTILE))
     assert stream.getvalue().rstrip("\n").isprintable()
 
 
@@ -45,5 +45,5 @@ def test_json_is_exact(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_pictures_hold_no_control_character() -> None:
     entry = TreeEntry(id=HOSTILE, parent=None, role="", node=HOSTILE, site=HOSTILE, tier="edge", state=HOSTILE)
-    for picture in (draw.svg([entry], HOSTILE), draw.dot([entry], HOSTILE)):
+    for picture in (draw.render_svg([entry], HOSTILE), draw.render_dot([entry], HOSTILE)):
         assert all(line.isprintable() for line in picture.splitlines())

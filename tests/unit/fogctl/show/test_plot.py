@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from fogctl.show.plot import picture
-from support.statuses import FIGURES, status_of
+from fogctl.show.plot import build_figure
+from support.statuses import PRIMARY_METRICS, status_of
 
 
 @pytest.mark.thorough
@@ -16,7 +16,7 @@ from support.statuses import FIGURES, status_of
 )
 def test_the_axis_of_a_number_ends_where_the_method_says(most: float | None, values: tuple[float, ...], limits: tuple[float, float]) -> None:
     pytest.importorskip("matplotlib")
-    status = status_of("running", len(values), headline=(replace(FIGURES[0], most=most),))
+    status = status_of("running", len(values), headline=(replace(PRIMARY_METRICS[0], most=most),))
     history = tuple(replace(entry, numbers={"accuracy": value}) for entry, value in zip(status.history, values, strict=True))
-    drawn = picture(replace(status, history=history)).axes[0].get_ylim()
+    drawn = build_figure(replace(status, history=history)).axes[0].get_ylim()
     assert drawn == pytest.approx(limits)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from fogctl.show.progress import ProgressView, WorkDone
+from fogctl.show.progress import ProgressView, WorkProgress
 
 
 def test_the_estimate_leaves_out_start_up_and_resumed_work():
-    work = WorkDone("job", 0.0, 0.5).advanced(100.0, 0.6, "", "")
-    assert work.left_s(105.0) is None
-    assert work.advanced(110.0, 0.7, "", "").left_s(110.0) == pytest.approx(30.0)
+    work = WorkProgress("job", 0.0, 0.5).with_progress(100.0, 0.6, "", "")
+    assert work.remaining_s(105.0) is None
+    assert work.with_progress(110.0, 0.7, "", "").remaining_s(110.0) == pytest.approx(30.0)
 
 
 def test_plain_lines_come_every_few_seconds_even_without_news(capsys: pytest.CaptureFixture[str]):

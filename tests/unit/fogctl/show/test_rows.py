@@ -8,11 +8,11 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.plans import DryRun, PlannedTask
-from fog_common.wire.api.row_movement import RowCosts, RowFlow, RowPlace, RowsMoved
-from fog_common.wire.data.consent import Circle, RowTerms, Sharer
+from fog_common.wire.api.row_movement import RowCosts, RowFlow, RowMovementReport, RowNodeProfile
+from fog_common.wire.data.consent import NodeAllowList, RowTerms, SharingNode
 from fog_common.wire.facts import NodeLink
 from fog_learning.protocols.offload.movement import planning
-from fogctl.show.row_movement import moved_rows, planned_lines
+from fogctl.show.row_movement import movement_summary_rows, planned_movement_lines
 
 SPEC: Final[dict[str, Any]] = {
     "name": "digits",
@@ -27,7 +27,9 @@ PLANNER: Final = PlannedTask(task="planner", role="planner", node="cloud-1", tie
 def lines(*row_s: float, terms: RowTerms = RowTerms(), tasks: tuple[PlannedTask, ...] = (PLANNER,), guessed: tuple[str, ...] = ()) -> list[str]:
     """Of nodes that need so long for a row; terms: of the first."""
     rows = tuple(
-        RowPlace(sharer=Sharer(f"pi-{slot}", "home", RowTerms() if slot else terms), row_s=each, row_bytes=64.0, link=NodeLink(), guessed=guessed)
+        RowNodeProfile(
+            sharer=SharingNode(f"pi-{slot}", "home", RowTerms() if slot else terms), row_s=each, row_bytes=64.0, link=NodeLink(), guessed=guessed
+        )
         for slot, each in enumerate(row_s)
     )
     body = DryRun(
@@ -36,7 +38,7 @@ def lines(*row_s: float, terms: RowTerms = RowTerms(), tasks: tuple[PlannedTask,
         tasks=tasks,
         rows=rows,
     )
-    return list(planned_lines(SPEC, body))
+    return list(planned_movement_lines(SPEC, body))
 
 
 def test_the_plan_says_who_sends_what_and_what_it_saves():
@@ -48,7 +50,7 @@ def test_the_plan_says_who_sends_what_and_what_it_saves():
 
 
 def test_rows_without_consent_stay_in_the_plan():
-    assert "  each node processes its own samples" in lines(0.02, 0.01, terms=RowTerms(rows_to=Circle()))
+    assert "  each node processes its own samples" in lines(0.02, 0.01, terms=RowTerms(rows_to=NodeAllowList()))
 
 
 def test_a_job_that_plans_no_flows_says_nothing():
@@ -67,11 +69,11 @@ def test_without_a_solver_the_plan_ignores_room_and_says_so(monkeypatch: pytest.
 def test_measured_costs_stand_beside_the_planned_ones():
     costs = RowCosts(processing=3.0, sending=0.5, discarding=0.0)
     flow = RowFlow(sender="pi-1", receiver="pi-2", rows=1200)
-    moved = RowsMoved(flows=(flow,), sent=1200, discarded=3, measured=costs, since=3, planned=costs, measured_since=costs)
+    moved = RowMovementReport(flows=(flow,), sent=1200, discarded=3, measured=costs, since=3, planned=costs, measured_since=costs)
     text = "3.5 (processing 3, sending 0.5, discarding 0)"
-    assert moved_rows(moved) == [
+    assert movement_summary_rows(moved) == [
         ("samples", "1,200 sent (pi-1 -> pi-2 1,200), 3 discarded"),
         ("their cost from round 3", text),
         ("the same as planned", text),
     ]
-    assert moved_rows(None) == []
+    assert movement_summary_rows(None) == []

@@ -9,19 +9,19 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, Refused
-from fog_common.wire.api.jobs import RoundShown
-from fog_common.wire.api.requests import Body, Question, ReadJob, ReadTop
-from fogctl.commands.top import as_json, lines, picture, sparkline, with_rates
-from fogctl.show.plot import checked, columns, draw
-from foglearn.job_polling import whole_status
-from support.few import few
+from fog_common.wire.api.jobs import RoundInfo
+from fog_common.wire.api.requests import ApiRequest, ReadJob, ReadTop, ReplyBody
+from fogctl.commands.top import as_json, plain_lines, render, snapshot_with_rates, sparkline
+from fogctl.show.plot import save_plot, series_by_name, validate_plot_path
+from foglearn.job_polling import full_status
+from support.few import tiered_cases
 from support.reports import MeasuringNode
-from support.stand_ins import World
+from support.stand_ins import CoordinatorWorld
 from support.statuses import status_of
 
 
-def world() -> World:
-    world = World(MeasuringNode("cloud-1", "cloud", "cloud"), MeasuringNode("pi-1"), MeasuringNode("pi-2"))
+def world() -> CoordinatorWorld:
+    world = CoordinatorWorld(MeasuringNode("cloud-1", "cloud", "cloud"), MeasuringNode("pi-1"), MeasuringNode("pi-2"))
     world.run(1.0)
     world.submit(budgets={"time_s": 20})
     world.run(2.0)
@@ -33,10 +33,10 @@ def world() -> World:
 
 def test_the_screen_shows_nodes_jobs_and_bytes_per_second():
     fleet = world()
-    before = fleet.look(ReadTop())
+    before = fleet.query(ReadTop())
     fleet.run(2.0)
-    body = with_rates(fleet.look(ReadTop()), before)
-    text = lines(body)
+    body = snapshot_with_rates(fleet.query(ReadTop()), before)
+    text = plain_lines(body)
     assert text[0] == "3 of 3 nodes online   1 job running   power 12.8 W"
     assert text[1] == "traffic: up 29.3 KiB/s   down 58.6 KiB/s   d2d 87.9 KiB/s   broadcast 117.2 KiB/s"
     (pi,) = [line for line in text if line.startswith("pi-1")]
@@ -68,8 +68,8 @@ def test_the_screen_shows_nodes_jobs_and_bytes_per_second():
 
 
 def test_the_first_look_knows_no_rates():
-    screen = with_rates(world().look(ReadTop()), None)
-    assert "up -" in lines(screen)[1]
+    screen = snapshot_with_rates(world().query(ReadTop()), None)
+    assert "up -" in plain_lines(screen)[1]
     printed = as_json(screen)
     assert printed["jobs"][0]["rates"] == printed["rates"] == dict.fromkeys(("up", "down", "d2d", "cast"))
     assert printed["jobs"][0]["accuracy"][-1] == 0.03
@@ -79,19 +79,21 @@ def test_an_offline_node_keeps_its_row_and_loses_its_figures():
     fleet = world()
     fleet.kill("pi-2")
     fleet.run(2.0)
-    (row,) = [line for line in lines(with_rates(fleet.look(ReadTop()), None)) if line.startswith("pi-2")]
+    (row,) = [line for line in plain_lines(snapshot_with_rates(fleet.query(ReadTop()), None)) if line.startswith("pi-2")]
     assert row.split()[:2] == ["pi-2", "offline"] and "%" not in row
 
 
 def test_an_empty_fleet_is_shown_too():
-    assert lines(with_rates(World().look(ReadTop()), None))[0].startswith("0 of 0 nodes online   0 jobs running   power unknown")
+    assert plain_lines(snapshot_with_rates(CoordinatorWorld().query(ReadTop()), None))[0].startswith(
+        "0 of 0 nodes online   0 jobs running   power unknown"
+    )
 
 
 def test_the_moving_picture_can_be_drawn():
     from rich.console import Console
 
     console = Console(file=io.StringIO(), width=160)
-    console.print(picture(with_rates(world().look(ReadTop()), None), "the coordinator does not answer; trying again"))
+    console.print(render(snapshot_with_rates(world().query(ReadTop()), None), "the coordinator does not answer; trying again"))
     assert isinstance(console.file, io.StringIO)
     shown = console.file.getvalue()
     assert "pi-1" in shown and "digits" in shown and "trying again" in shown
@@ -119,7 +121,7 @@ def test_a_sparkline_has_its_scale(values: list[float | None], line: str):
 def test_figures_of_a_round_are_those_of_the_round_itself():
     rounds = [(100, 50.0, 0.1, 2.0), (250, 53.0, None, 1.0), (300, None, 0.5, 0.5), (350, 60.0, 0.6, 0.4)]
     history = tuple(
-        RoundShown(
+        RoundInfo(
             round=n,
             wall_s=float(n),
             updates=1,
@@ -132,36 +134,36 @@ def test_figures_of_a_round_are_those_of_the_round_itself():
         )
         for n, (sent, joules, accuracy, loss) in enumerate(rounds, start=1)
     )
-    found = columns(status_of("running", 0, history=history))
+    found = series_by_name(status_of("running", 0, history=history))
     assert found["bytes"] == [100, 250, 300, None]
     assert found["joules"] == [50.0, 53.0, None, None]
     assert found["accuracy"] == [0.1, None, 0.5, 0.6]
 
 
-@pytest.mark.parametrize(("name", "begins"), few([("x.svg", b"<?xml"), ("x.png", b"\x89PNG"), ("x.pdf", b"%PDF")], 0, 2))
+@pytest.mark.parametrize(("name", "begins"), tiered_cases([("x.svg", b"<?xml"), ("x.png", b"\x89PNG"), ("x.pdf", b"%PDF")], 0, 2))
 def test_a_picture_is_written(tmp_path: Path, name: str, begins: bytes):
     pytest.importorskip("matplotlib")
-    draw(world().look(ReadJob("digits")), tmp_path / name)
+    save_plot(world().query(ReadJob("digits")), tmp_path / name)
     assert (tmp_path / name).read_bytes().startswith(begins)
 
 
 def test_a_job_without_rounds_has_no_picture(tmp_path: Path):
     with pytest.raises(Refused, match="no round yet"):
-        draw(status_of("queued", 0), tmp_path / "x.png")
+        save_plot(status_of("queued", 0), tmp_path / "x.png")
 
 
 @pytest.mark.parametrize(("out", "what"), [("x.bmp", "the file name must end in"), ("nowhere/x.png", "does not exist")])
 def test_a_picture_that_cannot_be_written_is_refused_first(tmp_path: Path, out: str, what: str):
     with pytest.raises(ConfigError, match=what):
-        checked(tmp_path / out)
+        validate_plot_path(tmp_path / out)
 
 
 def test_the_whole_history_is_asked_for():
     whole = status_of("running", 0, history=tuple(replace(status_of("running", 1).history[0], round=number) for number in range(1, 11)))
 
     class Answers:
-        def ask(self, question: Question[Body]) -> Body:
-            assert isinstance(question, ReadJob)
-            return replace(whole, history=whole.history[question.after : question.after + 4])
+        def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody:
+            assert isinstance(request, ReadJob)
+            return replace(whole, history=whole.history[request.after : request.after + 4])
 
-    assert [entry.round for entry in whole_status(Answers(), "digits").history] == list(range(1, 11))
+    assert [entry.round for entry in full_status(Answers(), "digits").history] == list(range(1, 11))

@@ -9,14 +9,14 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, JobFailed, TimedOut, Unreachable
-from fog_common.wire.api.jobs import Energy, Figure, JobStatus, RoundShown
-from fog_common.wire.api.plans import Measured, PlanReport, PlanShown, StepBytes
-from fog_common.wire.api.requests import Body, Question, ReadJob
+from fog_common.wire.api.jobs import Energy, JobStatus, MetricInfo, RoundInfo
+from fog_common.wire.api.plans import MeasuredStepCosts, PlanInfo, PlanReport, StepBytes
+from fog_common.wire.api.requests import ApiRequest, ReadJob, ReplyBody
 from fogctl.show.output import Output
-from fogctl.show.watch import Watch, details, predicted_lines, summary_lines
-from fogctl.watching import follow
-from foglearn.job_polling import checked_end
-from support.statuses import status_of, wait_for
+from fogctl.show.watch import JobProgressView, job_status_lines, prediction_rows, summary_lines
+from fogctl.watching import follow_job
+from foglearn.job_polling import require_finished
+from support.statuses import status_of, wait_status
 
 
 class Coordinator:
@@ -25,27 +25,27 @@ class Coordinator:
     def __init__(self, *statuses: JobStatus | Exception) -> None:
         self.statuses = list(statuses)
 
-    def ask(self, question: Question[Body]) -> Body:
-        assert isinstance(question, ReadJob)
+    def ask(self, request: ApiRequest[ReplyBody]) -> ReplyBody:
+        assert isinstance(request, ReadJob)
         status = self.statuses.pop(0) if len(self.statuses) > 1 else self.statuses[0]
         if isinstance(status, Exception):
             raise status
-        return replace(status, history=tuple(entry for entry in status.history if entry.round > question.after))
+        return replace(status, history=tuple(entry for entry in status.history if entry.round > request.after))
 
 
 def watched(*statuses: JobStatus | Exception, json: bool = False, **options: Any) -> JobStatus:
-    return follow(Coordinator(*statuses), "digits-1", Output(json=json), pause=lambda seconds: None, **options)
+    return follow_job(Coordinator(*statuses), "digits-1", Output(json=json), sleep=lambda seconds: None, **options)
 
 
 def test_each_round_is_said_once_and_so_is_each_long_wait(capsys: pytest.CaptureFixture[str]) -> None:
     update = "3 of 4 updates, waiting for pi-3, closes in"
     end = watched(
-        status_of("preparing", 0, waits=[wait_for("waiting for pi-3: its worker is not started yet", 0.0)]),
-        status_of("preparing", 0, waits=[wait_for("waiting for pi-3: its worker is not started yet", 4.0)]),
-        status_of("preparing", 0, waits=[wait_for("waiting for pi-3: its worker is not started yet", 5.0)]),
-        status_of("running", 1, waits=[wait_for(update, 0.5, 20.0)]),
-        status_of("running", 2, waits=[wait_for(update, 8.0, 12.0)]),
-        status_of("running", 2, waits=[wait_for(update, 9.0, 11.0)]),
+        status_of("preparing", 0, waits=[wait_status("waiting for pi-3: its worker is not started yet", 0.0)]),
+        status_of("preparing", 0, waits=[wait_status("waiting for pi-3: its worker is not started yet", 4.0)]),
+        status_of("preparing", 0, waits=[wait_status("waiting for pi-3: its worker is not started yet", 5.0)]),
+        status_of("running", 1, waits=[wait_status(update, 0.5, 20.0)]),
+        status_of("running", 2, waits=[wait_status(update, 8.0, 12.0)]),
+        status_of("running", 2, waits=[wait_status(update, 9.0, 11.0)]),
         status_of("finished", 3, line="finished after 3 of 3 rounds"),
     )
     assert [entry.round for entry in end.history] == [1, 2, 3]
@@ -70,11 +70,13 @@ def test_who_ends_a_job_is_not_told_its_rounds_again(capsys: pytest.CaptureFixtu
 
 
 def test_a_status_says_nothing_twice() -> None:
-    waits = [wait_for("1 of 2 updates, waiting for pi-2", 0.0)]
-    lines = list(details(status_of("running", 2, waits=waits, line="round 3: 1 of 2 updates, waiting for pi-2")))
+    waits = [wait_status("1 of 2 updates, waiting for pi-2", 0.0)]
+    lines = list(job_status_lines(status_of("running", 2, waits=waits, line="round 3: 1 of 2 updates, waiting for pi-2")))
     assert lines[:2] == ["digits-1 (fedavg): running, round 2", "  1 of 2 updates, waiting for pi-2"]
     lines = list(
-        details(status_of("failed", 0, problems=["pi-1: no data", "pi-2: no file"], line="failed after 0 of 3 rounds: pi-1: no data; pi-2: no file"))
+        job_status_lines(
+            status_of("failed", 0, problems=["pi-1: no data", "pi-2: no file"], line="failed after 0 of 3 rounds: pi-1: no data; pi-2: no file")
+        )
     )
     assert lines[:3] == ["digits-1 (fedavg): failed after 0 of 3 rounds", "  problem: pi-1: no data", "  problem: pi-2: no file"]
 
@@ -87,7 +89,7 @@ def test_the_line_of_a_round_waits_for_its_bytes(capsys: pytest.CaptureFixture[s
 
 
 def test_many_waits_are_counted(capsys: pytest.CaptureFixture[str]) -> None:
-    waits = [wait_for(f"waiting for pi-{n}", 9.0) for n in range(1, 6)]
+    waits = [wait_status(f"waiting for pi-{n}", 9.0) for n in range(1, 6)]
     watched(status_of("waiting_nodes", 0, waits=waits), status_of("finished", 3, line="finished"))
     assert capsys.readouterr().out.splitlines()[1] == "waiting for pi-1 for 9 s; waiting for pi-2 for 9 s; waiting for pi-3 for 9 s; and 2 more"
 
@@ -95,11 +97,11 @@ def test_many_waits_are_counted(capsys: pytest.CaptureFixture[str]) -> None:
 def test_the_moving_view_shows_rounds_waits_and_problems() -> None:
     from rich.console import Console
 
-    view = Watch(Output(json=True))
-    status = status_of("running", 2, waits=[wait_for("1 of 4 updates, closes in", 8.0, 12.0)] * 9, problems=["pi-2: disk full [red]"])
+    view = JobProgressView(Output(json=True))
+    status = status_of("running", 2, waits=[wait_status("1 of 4 updates, closes in", 8.0, 12.0)] * 9, problems=["pi-2: disk full [red]"])
     view.show(status)
     console = Console(width=120, record=True, file=io.StringIO())
-    console.print(view.picture(status))
+    console.print(view.render(status))
     text = console.export_text()
     for part in ("digits-1 fedavg", "round 2/3", "0.9000", "closes in 12 s at the latest", "and 3 more", "pi-2: disk full [red]"):
         assert part in text
@@ -124,21 +126,21 @@ def test_waiting_has_an_end_if_one_was_asked_for() -> None:
 
 
 def test_how_a_job_ended_is_the_exit_code() -> None:
-    assert checked_end(status_of("finished", 3)).round == 3
+    assert require_finished(status_of("finished", 3)).round == 3
     with pytest.raises(JobFailed, match="digits-1 failed in round 2 of 3: disk full"):
-        checked_end(status_of("failed", 2, why="disk full"))
+        require_finished(status_of("failed", 2, why="disk full"))
     with pytest.raises(JobFailed, match="digits-1 was cancelled in round 2 of 3"):
-        checked_end(status_of("cancelled", 2))
+        require_finished(status_of("cancelled", 2))
     problems = ["pi-1, pi-3: no data set mnist", "pi-2: lenet5 does not fit"]
     with pytest.raises(ConfigError, match=r"^digits-1: pi-1, pi-3: no data set mnist; pi-2: lenet5 does not fit$"):
-        checked_end(status_of("failed", 0, started_at=None, problems=problems, refused=True))
+        require_finished(status_of("failed", 0, started_at=None, problems=problems, refused=True))
     crashed = ["pi-1: its worker ended 5 times: exit code 1: no space left"]
     with pytest.raises(JobFailed, match=r"^digits-1 failed before its first round: pi-1: its worker ended 5 times"):
-        checked_end(status_of("failed", 0, started_at=None, problems=crashed, why=crashed[0]))
+        require_finished(status_of("failed", 0, started_at=None, problems=crashed, why=crashed[0]))
 
 
 def test_a_status_says_what_is_waited_for_and_labels_its_figures() -> None:
-    lines = list(details(status_of("running", 2, waits=[wait_for("3 of 4 updates, waiting for pi-3, closes in", 8.0, 12.0)])))
+    lines = list(job_status_lines(status_of("running", 2, waits=[wait_status("3 of 4 updates, waiting for pi-3, closes in", 8.0, 12.0)])))
     assert lines[1] == "  3 of 4 updates, waiting for pi-3, closes in 12 s at the latest (for 8 s so far)"
     assert any(line.endswith("12.0 J (modelled)") for line in lines)
     unknown = summary_lines(status_of("finished", 3, energy_j=Energy(), metrics={}))
@@ -146,7 +148,7 @@ def test_a_status_says_what_is_waited_for_and_labels_its_figures() -> None:
     assert not any("accuracy" in line for line in unknown)
 
 
-PREDICTED = PlanShown(
+PREDICTED = PlanInfo(
     title="cut after c1",
     settings={},
     places={},
@@ -165,8 +167,8 @@ PREDICTED = PlanShown(
 @pytest.mark.parametrize(("measured_s", "error"), [(0.012, "+0 %"), (0.048, "-75 %")])
 def test_messaging_hides_the_percentage_by_its_predicted_share_and_never_by_the_miss(measured_s: float, error: str) -> None:
     def line(messaging_s: float) -> str:
-        predicted, measured = replace(PREDICTED, messaging_s=messaging_s), Measured(step_s=measured_s, steps=9)
-        return predicted_lines(PlanReport(predicted=predicted, runner_up=None, measured=measured, error=0.012 / measured_s - 1))[-1][1]
+        predicted, measured = replace(PREDICTED, messaging_s=messaging_s), MeasuredStepCosts(step_s=measured_s, steps=9)
+        return prediction_rows(PlanReport(predicted=predicted, runner_up=None, measured=measured, error=0.012 / measured_s - 1))[-1][1]
 
     assert line(0.005).endswith(f"measured, 12.0 ms predicted ({error})")
     assert line(0.007).endswith("measured, 12.0 ms predicted, dominated by messaging")
@@ -182,7 +184,7 @@ def test_the_closing_table_names_its_numbers_and_keeps_predictions_for_who_asks(
 
 
 def test_a_headline_number_that_is_no_accuracy_is_shown_with_its_unit() -> None:
-    figures = (Figure(name="delay_s", title="delay of an answer", unit="s", better="less"),)
-    history = (RoundShown(round=1, wall_s=1.5, updates=4, examples=4, bytes=2048, numbers={"delay_s": 75.0, "other": 1.0}),)
+    figures = (MetricInfo(name="delay_s", title="delay of an answer", unit="s", better="less"),)
+    history = (RoundInfo(round=1, wall_s=1.5, updates=4, examples=4, bytes=2048, numbers={"delay_s": 75.0, "other": 1.0}),)
     status = status_of("running", 1, headline=figures, metrics={"delay_s": 75.0}, history=history)
     assert any(line.split() == ["delay", "of", "an", "answer", "1", "min", "15", "s"] for line in summary_lines(status))

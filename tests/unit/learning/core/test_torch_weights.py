@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from fog_learning.core.torch_weights import Weights, decode, encode
-from support.backends import equal
+from support.backends import weights_equal
 
 
 def test_values_survive_the_wire():
@@ -15,6 +15,6 @@ def test_values_survive_the_wire():
         "part": torch.rand(4, 6)[:, ::2],
     })  # fmt: skip
     back = decode(memoryview(bytes(encode(value))))
-    assert equal(back, value)
+    assert weights_equal(back, value)
     assert all(back[name].dtype == value[name].dtype for name in value)
     assert back.frozen

@@ -9,14 +9,14 @@ import numpy as np
 import pytest
 import torch
 
-from fog_learning.data import Columns, DataError, Dataset
-from fog_learning.data.arrays import divided, turned
+from fog_learning.data import DataError, Dataset, LoadOptions
+from fog_learning.data.arrays import split_rows_in_place, transpose_in_place
 from fog_learning.data.loading import load_dataset
 
 Y = np.arange(40) % 4
 
 
-def read(folder: Path, columns: Columns = Columns(), **values: Any) -> Dataset:
+def read(folder: Path, columns: LoadOptions = LoadOptions(), **values: Any) -> Dataset:
     np.savez(folder / "data.npz", **values)
     return load_dataset("mine", {"mine": str(folder)}, {}, columns)
 
@@ -63,11 +63,11 @@ def test_labels_may_be_one_hot_words_or_a_column(tmp_path: Path):
 def test_numbers_to_be_learned_may_be_several(tmp_path: Path):
     x, y = np.arange(80).reshape(40, 2), np.arange(120).reshape(40, 3) / 7
     for given, classes, shape in ((y, 3, (32, 3)), (y[:, :1], 1, (32,)), (Y, 1, (32,))):
-        dataset = read(tmp_path, Columns(numbers=True), x=x, y=given)
+        dataset = read(tmp_path, LoadOptions(regression=True), x=x, y=given)
         assert (dataset.classes, dataset.train_y.shape, dataset.train_y.dtype) == (classes, shape, np.float64)
-    assert read(tmp_path, Columns(label="age"), x=x, y=y, age=Y).classes == 4
+    assert read(tmp_path, LoadOptions(label="age"), x=x, y=y, age=Y).classes == 4
     with pytest.raises(DataError, match=r"no named columns; remove data\.features"):
-        read(tmp_path, Columns(features=("a",)), x=x, y=Y)
+        read(tmp_path, LoadOptions(features=("a",)), x=x, y=Y)
 
 
 def test_rows_are_moved_within_their_own_memory():
@@ -75,15 +75,15 @@ def test_rows_are_moved_within_their_own_memory():
     rows, held = np.flatnonzero(np.arange(5000) % 7), np.flatnonzero(np.arange(5000) % 7 == 0)
     for axes in ((0, 3, 1, 2), (0, 1, 2, 3)):
         mine = x.copy()
-        result = turned(mine, axes)
+        result = transpose_in_place(mine, axes)
         assert np.array_equal(result, x.transpose(axes)) and np.shares_memory(result, mine)
     mine = x.copy()
-    train, test = divided(mine, rows, held)
+    train, test = split_rows_in_place(mine, rows, held)
     assert np.array_equal(train, x[rows]) and np.array_equal(test, x[held]) and np.shares_memory(train, mine)
 
 
 def test_digits_may_be_learned_as_numbers():
-    dataset = load_dataset("digits", {}, {}, Columns(numbers=True))
+    dataset = load_dataset("digits", {}, {}, LoadOptions(regression=True))
     assert (dataset.classes, dataset.train_y.dtype, dataset.train_y.max()) == (1, np.float64, 9)
     with pytest.raises(DataError, match=r"remove data\.label"):
-        load_dataset("digits", {}, {}, Columns(label="digit"))
+        load_dataset("digits", {}, {}, LoadOptions(label="digit"))

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_learning.data import Columns
+from fog_learning.data import LoadOptions
 from fog_learning.data.loading import load_dataset
 from fog_learning.validation.job_reader import job_from
 
 
 def test_all_columns_but_the_first_usual_label_are_features_in_the_order_of_the_file(tmp_path):
     (tmp_path / "t.csv").write_text(",y,x,id,Label\n" + "".join(f"1,2,3,4,{'ab'[row % 2]}\n" for row in range(10)))
-    dataset = load_dataset("t", {"t": str(tmp_path)}, {}, Columns(as_written=True))
+    dataset = load_dataset("t", {"t": str(tmp_path)}, {}, LoadOptions(use_all_columns=True))
     assert (dataset.features, dataset.class_names) == (("column 1", "y", "x", "id"), ("a", "b"))
     assert dataset.train_x[0].tolist() == [1, 2, 3, 4]
 

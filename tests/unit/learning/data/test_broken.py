@@ -16,10 +16,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fog_learning.data import Columns, DataError, arrays
+from fog_learning.data import DataError, LoadOptions, arrays
 from fog_learning.data.loading import load_dataset
 from fog_learning.job.images import ImageSection
-from support.few import draws
+from support.few import example_count
 
 ROOM: int = 4_000_000
 
@@ -74,11 +74,11 @@ edits = st.lists(
     st.tuples(st.integers(0, 9), st.integers(0, 1 << 20), st.integers(0, 9), st.sampled_from(PIECES) | st.binary(max_size=9)), min_size=1, max_size=4
 )
 columns = st.builds(
-    Columns, st.none() | st.sampled_from("aby"), st.sampled_from([(), ("a",), ("b", "a")]), st.sampled_from([(), ("a",)]), st.booleans()
+    LoadOptions, st.none() | st.sampled_from("aby"), st.sampled_from([(), ("a",), ("b", "a")]), st.sampled_from([(), ("a",)]), st.booleans()
 )
 
 
-def read(files: dict[str, bytes], wanted: Columns = Columns()) -> Any:
+def read(files: dict[str, bytes], wanted: LoadOptions = LoadOptions()) -> Any:
     with TemporaryDirectory() as folder:
         for name, content in files.items():
             path = Path(folder, name)
@@ -103,9 +103,9 @@ def edited(files: dict[str, bytes], changes: list[Edit]) -> dict[str, bytes]:
 
 @pytest.mark.thorough
 @pytest.mark.filterwarnings("ignore")
-@settings(max_examples=draws(400))
+@settings(max_examples=example_count(400))
 @given(files=st.sampled_from(FOLDERS), changes=edits, wanted=columns)
-def test_a_damaged_file_is_read_or_refused_in_a_sentence(files: dict[str, bytes], changes: list[Edit], wanted: Columns):
+def test_a_damaged_file_is_read_or_refused_in_a_sentence(files: dict[str, bytes], changes: list[Edit], wanted: LoadOptions):
     try:
         dataset = read(edited(files, changes), wanted)
     except DataError:
@@ -113,7 +113,7 @@ def test_a_damaged_file_is_read_or_refused_in_a_sentence(files: dict[str, bytes]
     else:
         assert len(dataset.train_x) == len(dataset.train_y) > 0
         assert np.isfinite(dataset.train_x.astype(np.float32)).all()
-        assert wanted.numbers or set(np.unique(dataset.train_y)) <= set(range(dataset.classes))
+        assert wanted.regression or set(np.unique(dataset.train_y)) <= set(range(dataset.classes))
 
 
 dtypes = st.sampled_from(
@@ -123,7 +123,7 @@ shapes = st.lists(st.integers(0, 4), max_size=4).map(tuple)
 
 
 @pytest.mark.thorough
-@settings(max_examples=draws(300))
+@settings(max_examples=example_count(300))
 @given(x=dtypes, x_shape=shapes, y=dtypes, y_shape=shapes, fill=st.integers(0, 255), numbers=st.booleans())
 def test_arrays_of_any_kind_are_read_or_refused_in_a_sentence(x: str, x_shape: Any, y: str, y_shape: Any, fill: int, numbers: bool):
     def array(kind: str, shape: tuple[int, ...]) -> np.ndarray:
@@ -133,7 +133,7 @@ def test_arrays_of_any_kind_are_read_or_refused_in_a_sentence(x: str, x_shape: A
         return np.frombuffer(bytes([fill]) * int(dtype.itemsize * np.prod(shape)), dtype).reshape(shape)
 
     try:
-        dataset = read({"data.npz": npz(x=array(x, x_shape), y=array(y, y_shape))}, Columns(numbers=numbers))
+        dataset = read({"data.npz": npz(x=array(x, x_shape), y=array(y, y_shape))}, LoadOptions(regression=numbers))
     except DataError:
         pass
     else:
@@ -178,7 +178,7 @@ def test_nothing_is_unpacked_beyond_the_memory(kind: str, bombs: dict[str, dict[
     tracemalloc.start()
     try:
         with pytest.raises(DataError, match=r"unpacks to .* GB, this machine has|declares shape .* but holds|has 9000 x 9000 pixels"):
-            read(bombs[kind], Columns(image=ImageSection(broken="refuse")))
+            read(bombs[kind], LoadOptions(image=ImageSection(broken="refuse")))
         assert tracemalloc.get_traced_memory()[1] < 2 * ROOM
     finally:
         tracemalloc.stop()

@@ -12,21 +12,21 @@ import pytest
 from msgspec import UNSET
 
 from fog_common.errors import ConfigError
-from fog_common.sealing.vocabulary import words_of
-from fog_common.wire.data.inputs import ExampleSet, InputColumn, Inputs, NodeColumn
-from fog_coordinator.preflight.consistency import _misfit_examples, _unequal_forms
+from fog_common.sealing.vocabulary import vocabulary_of
+from fog_common.wire.data.inputs import ExampleSummary, InputColumn, Inputs, NodeColumn
+from fog_coordinator.preflight.consistency import _late_examples_problem, _shape_mismatch
 from fog_learning.data import DataError, Dataset
 from fog_learning.data.loading import load_dataset
-from fog_learning.data.moments import examples_of
-from fog_learning.data.requests.dataframes import encoded_columns
-from fog_learning.data.scaling import inputs_of
-from fog_learning.data.tables.columns import fleet_vocabulary, kinds_of, widened
-from fog_learning.data.tables.encoding import encoded_rows
+from fog_learning.data.moments import describe_examples
+from fog_learning.data.requests.dataframes import encode_dataframe
+from fog_learning.data.scaling import derive_model_inputs
+from fog_learning.data.tables.columns import column_kinds, merge_vocabularies, with_encoded_columns
+from fog_learning.data.tables.encoding import encode_raw_rows
 from fog_learning.job.sections import Data, JobFile
-from fog_learning.training.backends.model_outline import whole_dataset
+from fog_learning.training.backends.model_outline import full_dataset
 from fog_learning.training.backends.preflight import column_problems
 from fog_learning.validation.job_reader import job_from
-from support.rooms import JOB, LOCAL, write_rooms
+from support.rooms import JOB, LOCAL_JOB, write_rooms
 
 
 def read(folder: Path, train: str, test: str = "", **data: Any) -> Dataset:
@@ -35,14 +35,14 @@ def read(folder: Path, train: str, test: str = "", **data: Any) -> Dataset:
     for name, rows in (("train", train), ("test", test or train)):
         (folder / f"{name}.csv").write_text(rows.replace(" ", "\n") + "\n")
     job = job_from(JOB | {"data": {"name": "rooms", **data}})
-    return whole_dataset(job, load_dataset, {"rooms": str(folder)}, {}, job.data)
+    return full_dataset(job, load_dataset, {"rooms": str(folder)}, {}, job.data)
 
 
 def agreed(datasets: list[Dataset], **keys: Any) -> Inputs:
     data = msgspec.convert(keys, Data)
-    told = [examples_of(dataset, data) for dataset in datasets]
-    raw = inputs_of(data, told)
-    return widened(raw, fleet_vocabulary(raw.features, kinds_of(raw), map(words_of, told)))
+    told = [describe_examples(dataset, data) for dataset in datasets]
+    raw = derive_model_inputs(data, told)
+    return with_encoded_columns(raw, merge_vocabularies(raw.features, column_kinds(raw), map(vocabulary_of, told)))
 
 
 def test_the_vocabulary_joins_the_words_of_ten_rows_of_one_node(tmp_path: Path) -> None:
@@ -50,13 +50,17 @@ def test_the_vocabulary_joins_the_words_of_ten_rows_of_one_node(tmp_path: Path) 
     other = read(tmp_path / "2", "w,y" + " c,0" * 10 + " a,1" * 10 + " rare,1" * 9)
     inputs = agreed([one, other])
     assert inputs.columns == (InputColumn("w", "word", ("a", "b", "c")),) and (inputs.shape, inputs.features) == ((3,), ("w",))
-    assert encoded_rows(inputs.columns, one.columns, one.train_x)[[0, 10, 19]].tolist() == [[0, 1, 0], [0, 0, 0], [1, 0, 0]]
-    assert encoded_rows(inputs.columns, one.columns, one.test_x).tolist() == [[0, 0, 1], [0, 1, 0], [0, 0, 0]]
+    assert encode_raw_rows(inputs.columns, one.columns, one.train_x)[[0, 10, 19]].tolist() == [[0, 1, 0], [0, 0, 0], [1, 0, 0]]
+    assert encode_raw_rows(inputs.columns, one.columns, one.test_x).tolist() == [[0, 0, 1], [0, 1, 0], [0, 0, 0]]
 
 
 def test_a_table_of_numbers_has_no_columns(tmp_path: Path) -> None:
     dataset = read(tmp_path, "a,y 1,0 ,1 2,1 3,", missing="drop")
-    assert dataset.columns == () and dataset.train_x.tolist() == [[1], [2]] and inputs_of(Data(), [examples_of(dataset, Data())]).columns is UNSET
+    assert (
+        dataset.columns == ()
+        and dataset.train_x.tolist() == [[1], [2]]
+        and derive_model_inputs(Data(), [describe_examples(dataset, Data())]).columns is UNSET
+    )
     assert "2 of 4 rows lack a value" in dataset.notes[0] and dataset.notes[0].endswith("line 3")
 
 
@@ -73,8 +77,8 @@ def test_the_mean_is_that_of_the_values_that_the_nodes_have(tmp_path: Path) -> N
 def test_a_given_number_fills_gaps_and_counts_for_the_scale(tmp_path: Path) -> None:
     dataset = read(tmp_path, "a,b,y 3,yes,0 ,no,1 6,,1", missing=0)
     inputs = agreed([dataset], missing=0)
-    assert inputs.shift == pytest.approx((3, 1 / 3)) and kinds_of(inputs) == ("number", "boolean")
-    assert encoded_rows(inputs.columns, dataset.columns, dataset.train_x).tolist() == [[3, 1], [0, 0], [6, 0]]
+    assert inputs.shift == pytest.approx((3, 1 / 3)) and column_kinds(inputs) == ("number", "boolean")
+    assert encode_raw_rows(inputs.columns, dataset.columns, dataset.train_x).tolist() == [[3, 1], [0, 0], [6, 0]]
 
 
 def test_words_and_times_are_not_scaled(tmp_path: Path) -> None:
@@ -112,12 +116,12 @@ def test_what_cannot_be_learned_from_is_refused_with_its_place(tmp_path: Path, r
 )
 def test_a_vocabulary_is_neither_empty_nor_unbounded(told: list[list[str]], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
-        fleet_vocabulary(["w"], ["word"], [(tuple(words),) for words in told])
+        merge_vocabularies(["w"], ["word"], [(tuple(words),) for words in told])
 
 
 def test_columns_that_do_not_fit_the_features_are_not_believed() -> None:
     with pytest.raises(ConfigError, match="describe their columns in different ways"):
-        inputs_of(Data(scale="none"), [ExampleSet((2,), ("a", "b"), columns=(NodeColumn("word"),))])
+        derive_model_inputs(Data(scale="none"), [ExampleSummary((2,), ("a", "b"), columns=(NodeColumn("word"),))])
 
 
 @pytest.mark.parametrize(
@@ -132,9 +136,9 @@ def test_columns_that_do_not_fit_the_features_are_not_believed() -> None:
     ],
 )
 def test_keys_that_cannot_work_with_such_columns_are_named(tmp_path: Path, section: str, keys: dict[str, Any], said: str) -> None:
-    job = msgspec.convert(LOCAL | {section: LOCAL[section] | keys}, JobFile)
-    dataset = whole_dataset(job, load_dataset, {"rooms": str(write_rooms(tmp_path / "rooms.csv"))}, {}, job.data)
-    (problem,) = column_problems(job, dataset, examples_of(dataset, job.data))
+    job = msgspec.convert(LOCAL_JOB | {section: LOCAL_JOB[section] | keys}, JobFile)
+    dataset = full_dataset(job, load_dataset, {"rooms": str(write_rooms(tmp_path / "rooms.csv"))}, {}, job.data)
+    (problem,) = column_problems(job, dataset, describe_examples(dataset, job.data))
     assert problem.startswith(f"{said} does not work with column at of data set rooms, which holds times")
 
 
@@ -154,7 +158,7 @@ GIVEN = {"t": [21600, 21600], "b": [1, 0], "w": ["7", "other"], "n": [1, 2]}
 )
 def test_a_program_gives_columns_in_the_types_that_it_has(given: dict[str, Any]) -> None:
     when = [1, 0, np.sin(np.pi / 14), np.cos(np.pi / 14)]
-    np.testing.assert_allclose(encoded_columns(COLUMNS, GIVEN | given), [[*when, 1, 1, 0, 1], [*when, 0, 0, 0, 2]], atol=1e-12)
+    np.testing.assert_allclose(encode_dataframe(COLUMNS, GIVEN | given), [[*when, 1, 1, 0, 1], [*when, 0, 0, 0, 2]], atol=1e-12)
 
 
 @pytest.mark.parametrize(
@@ -171,21 +175,21 @@ def test_a_program_gives_columns_in_the_types_that_it_has(given: dict[str, Any])
 )
 def test_a_given_value_that_does_not_fit_is_named(given: dict[str, Any], said: str) -> None:
     with pytest.raises(ValueError, match=said):
-        encoded_columns(COLUMNS, GIVEN | given)
+        encode_dataframe(COLUMNS, GIVEN | given)
 
 
 def test_a_given_word_is_spelled_as_the_reader_spells_it(tmp_path: Path) -> None:
     composed, apart = "K\u00fcche", "Ku\u0308che"
     columns = agreed([read(tmp_path, "w,y" + f" {apart},0 x,1" * 10)]).columns or ()
-    assert encoded_columns(columns, {"w": [composed, apart, apart.encode(), "x"]}).tolist() == [[1, 0]] * 3 + [[0, 1]]
-    assert encoded_columns(columns, {"w": np.array([b"x"])}).tolist() == [[0, 1]]
+    assert encode_dataframe(columns, {"w": [composed, apart, apart.encode(), "x"]}).tolist() == [[1, 0]] * 3 + [[0, 1]]
+    assert encode_dataframe(columns, {"w": np.array([b"x"])}).tolist() == [[0, 1]]
 
 
 def test_nodes_need_the_same_kinds_of_columns_also_when_they_join_late(tmp_path: Path) -> None:
     tables = {"pi-1": "a,y" + " x,0 z,1" * 10, "pi-2": "a,y 1,0 2,1", "pi-3": "a,y other,0 words,1"}
     datasets = {node: read(tmp_path / node, rows) for node, rows in tables.items()}
-    told = {node: examples_of(dataset, Data()) for node, dataset in datasets.items()}
-    assert "column a is not of one kind on all nodes: pi-1, pi-3 have words; pi-2 has numbers" in _unequal_forms("rooms", told)
+    told = {node: describe_examples(dataset, Data()) for node, dataset in datasets.items()}
+    assert "column a is not of one kind on all nodes: pi-1, pi-3 have words; pi-2 has numbers" in _shape_mismatch("rooms", told)
     inputs = agreed([datasets["pi-1"]])
-    assert _misfit_examples(told["pi-2"], inputs).startswith("its column a holds numbers, but that of the job holds words")
-    assert not _misfit_examples(told["pi-3"], inputs)
+    assert _late_examples_problem(told["pi-2"], inputs).startswith("its column a holds numbers, but that of the job holds words")
+    assert not _late_examples_problem(told["pi-3"], inputs)

@@ -18,7 +18,7 @@ from fog_learning.data.known import DATASETS, known_shape
 from fog_learning.data.loading import load_dataset
 from fog_learning.data.random_streams import stream
 from fog_learning.job.sections import Partition
-from support.few import draws
+from support.few import example_count
 
 # -- partitions ----------------------------------------------------------------------------
 
@@ -29,7 +29,7 @@ HOW = st.one_of(
 )
 
 
-@settings(max_examples=draws(150))
+@settings(max_examples=example_count(150))
 @given(labels=st.lists(st.integers(0, 9), min_size=1, max_size=200), slots=st.integers(1, 40), how=HOW, seed=st.integers(0, 2**31 - 1))
 def test_parts_are_disjoint_complete_and_never_empty(labels: list[int], slots: int, how: Partition, seed: int):
     pieces = slots * how.shards_per_node if how.kind == "shards" else slots
@@ -240,7 +240,7 @@ def test_folders_named_by_numbers_keep_their_value(tmp_path: Path):
             Image.new("L", (4, 4), index).save(folder / f"{index}.png")
     dataset = load_dataset("own", {"own": str(tmp_path / "own")}, {})
     assert {*dataset.train_y.tolist(), *dataset.test_y.tolist()} == {2, 10}
-    assert dataset.classes == 11 and not dataset.named
+    assert dataset.classes == 11 and not dataset.has_class_names
 
 
 def test_missing_data_says_where_was_looked(tmp_path: Path):
@@ -264,11 +264,11 @@ def test_a_configured_path_counts_for_digits_too(tmp_path: Path):
 
 def test_limits_take_a_seeded_sample():
     digits = load_dataset("digits", {}, {})
-    small, same, other = (digits.limited(100, 50, seed) for seed in (1, 1, 2))
+    small, same, other = (digits.limit_rows(100, 50, seed) for seed in (1, 1, 2))
     assert (len(small.train_y), len(small.test_y)) == (100, 50)
     assert np.array_equal(small.train_x, same.train_x)
     assert not np.array_equal(small.train_x, other.train_x)
-    assert digits.limited(None, 10**6, 1).test_x is digits.test_x
+    assert digits.limit_rows(None, 10**6, 1).test_x is digits.test_x
 
 
 def test_known_shapes():

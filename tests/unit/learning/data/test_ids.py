@@ -9,14 +9,14 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fog_learning.data import Columns, DataError, Dataset
-from fog_learning.data.ids import ids_of
+from fog_learning.data import DataError, Dataset, LoadOptions
+from fog_learning.data.ids import parse_ids
 from fog_learning.data.loading import load_dataset
 
 X, Y = np.arange(80.0).reshape(40, 2), np.arange(40) % 4
 
 
-def read(place: Path, columns: Columns = Columns()) -> Dataset:
+def read(place: Path, columns: LoadOptions = LoadOptions()) -> Dataset:
     return load_dataset("mine", {"mine": str(place)}, {}, columns)
 
 
@@ -33,12 +33,12 @@ def arrays(folder: Path, **more: Any) -> Path:
 
 
 def test_whole_numbers_stay_and_texts_are_the_same_everywhere():
-    assert ids_of("", ["7", " 8 ", "-9", "10.0", "1700000000000000000"]).tolist() == [7, 8, -9, 10, 1700000000000000000]
-    texts = ids_of("", ["scan-a", "scan-b", "1.5", "9" * 30])
+    assert parse_ids("", ["7", " 8 ", "-9", "10.0", "1700000000000000000"]).tolist() == [7, 8, -9, 10, 1700000000000000000]
+    texts = parse_ids("", ["scan-a", "scan-b", "1.5", "9" * 30])
     assert texts[0] == 7978230623541855081 and len(set(texts.tolist())) == 4 and (texts >= 0).all()
-    assert ids_of("", ["3", "scan-b"])[1] == texts[1], "whatever stands beside it"
-    assert ids_of("", np.array([b"scan-a", b"4"])).tolist() == [texts[0], 4]
-    assert ids_of("", np.array([[2.0], [5.0]])).tolist() == [2, 5]
+    assert parse_ids("", ["3", "scan-b"])[1] == texts[1], "whatever stands beside it"
+    assert parse_ids("", np.array([b"scan-a", b"4"])).tolist() == [texts[0], 4]
+    assert parse_ids("", np.array([[2.0], [5.0]])).tolist() == [2, 5]
 
 
 @pytest.mark.parametrize(
@@ -53,7 +53,7 @@ def test_whole_numbers_stay_and_texts_are_the_same_everywhere():
 )
 def test_what_is_no_id_is_refused(values: Any, said: str):
     with pytest.raises(DataError, match=said):
-        ids_of("mine", values)
+        parse_ids("mine", values)
 
 
 def test_a_column_with_ids_goes_with_its_rows_and_is_no_feature(tmp_path: Path):
@@ -61,43 +61,43 @@ def test_a_column_with_ids_goes_with_its_rows_and_is_no_feature(tmp_path: Path):
     assert dataset.features == ("number", "rest") and dataset.ids is not None and dataset.test_ids is not None
     assert np.array_equal(dataset.ids, dataset.train_x[:, 0] + 100) and np.array_equal(dataset.test_ids, dataset.test_x[:, 0] + 100)
     assert "column id is taken as the ids of the rows" in dataset.notes[0]
-    some = dataset.limited(10, 3, seed=1)
+    some = dataset.limit_rows(10, 3, seed=1)
     assert some.ids is not None and np.array_equal(some.ids, some.train_x[:, 0] + 100)
     assert some.test_ids is not None and np.array_equal(some.test_ids, some.test_x[:, 0] + 100) and len(some.test_ids) == 3
 
 
 def test_the_job_names_the_column(tmp_path: Path):
     place = table(tmp_path, range(100, 140), name="scan")
-    assert read(place).ids is None and "has no column id; set data.id" in read(place).no_ids and len(read(place).features) == 3
-    named = read(place, Columns(id="scan"))
+    assert read(place).ids is None and "has no column id; set data.id" in read(place).no_ids_reason and len(read(place).features) == 3
+    named = read(place, LoadOptions(id="scan"))
     assert named.features == ("number", "rest") and named.ids is not None and named.ids.min() >= 100 and not named.notes
     for columns, said in (
-        (Columns(id="scans"), r"no column scans, which data\.id names \(found: number, scan, rest, label\)"),
-        (Columns(id="label"), "data.id names label, which is the label"),
-        (Columns(id="scan", features=("scan", "rest")), "data.id names scan, which is in data.features"),
+        (LoadOptions(id="scans"), r"no column scans, which data\.id names \(found: number, scan, rest, label\)"),
+        (LoadOptions(id="label"), "data.id names label, which is the label"),
+        (LoadOptions(id="scan", features=("scan", "rest")), "data.id names scan, which is in data.features"),
     ):
         with pytest.raises(DataError, match=said):
             read(place, columns)
 
 
 def test_a_column_that_the_job_learns_from_is_no_id(tmp_path: Path):
-    chosen = read(table(tmp_path, range(40)), Columns(features=("id", "rest")))
+    chosen = read(table(tmp_path, range(40)), LoadOptions(features=("id", "rest")))
     assert chosen.features == ("id", "rest") and chosen.ids is None
 
 
 def test_a_column_id_with_other_contents_stops_only_those_who_need_ids(tmp_path: Path):
     place = table(tmp_path, [row // 2 for row in range(40)])
-    assert read(place).ids is None and "id 0 appears twice" in read(place).no_ids
-    assert read(place).numbered().ids is not None, "a set that all nodes have needs none"
+    assert read(place).ids is None and "id 0 appears twice" in read(place).no_ids_reason
+    assert read(place).with_row_ids().ids is not None, "a set that all nodes have needs none"
     with pytest.raises(DataError, match="id 0 appears twice"):
-        read(place, Columns(id="id"))
+        read(place, LoadOptions(id="id"))
 
 
 def test_arrays_have_an_array_of_ids(tmp_path: Path):
     dataset = read(arrays(tmp_path, id=np.arange(40) + 5))
     assert dataset.ids is not None and np.array_equal(dataset.ids, dataset.train_x[:, 0] / 2 + 5)
     words = np.array([f"scan-{row}" for row in range(40)])
-    assert np.isin(read(arrays(tmp_path, scan=words), Columns(id="scan")).ids, ids_of("", words)).all()
+    assert np.isin(read(arrays(tmp_path, scan=words), LoadOptions(id="scan")).ids, parse_ids("", words)).all()
     parts = {"x_train": X, "y_train": Y, "x_test": X[:5], "y_test": Y[:5], "id_train": np.arange(40), "id_test": np.arange(50, 55)}
     np.savez(tmp_path / "data.npz", **parts)
     divided = read(tmp_path)
@@ -118,7 +118,7 @@ def test_arrays_without_usable_ids_stop_only_those_who_need_ids(tmp_path: Path, 
     dataset = read(place)
     assert dataset.ids is None and len(dataset.train_y) == 32
     with pytest.raises(DataError, match=said):
-        read(place, Columns(id="id"))
+        read(place, LoadOptions(id="id"))
 
 
 def test_the_name_of_an_image_is_its_id(tmp_path: Path):
@@ -130,9 +130,9 @@ def test_the_name_of_an_image_is_its_id(tmp_path: Path):
     assert np.array_equal(dataset.ids, dataset.train_x[:, 0, 0, 0]) and np.array_equal(dataset.test_ids, dataset.test_x[:, 0, 0, 0])
     Image.new("L", (6, 4)).save(tmp_path / "cameras" / "b" / "0.png")
     again = read(tmp_path / "cameras")
-    assert again.ids is None and "names of the images: id 0000 appears twice, once as 0" in again.no_ids
+    assert again.ids is None and "names of the images: id 0000 appears twice, once as 0" in again.no_ids_reason
     with pytest.raises(DataError, match=r"no named columns; remove data\.id"):
-        read(tmp_path / "cameras", Columns(id="name"))
+        read(tmp_path / "cameras", LoadOptions(id="name"))
 
 
 def test_rows_of_a_set_that_all_nodes_have_are_numbered():

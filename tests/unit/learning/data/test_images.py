@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fog_learning.data import Columns, DataError, Dataset, arrays
+from fog_learning.data import DataError, Dataset, LoadOptions, arrays
 from fog_learning.data.loading import load_dataset
 
 
@@ -25,7 +25,7 @@ def pictures(folder: Path, *classes: str, suffix: str = "png", count: int = 5) -
     return folder
 
 
-def read(folder: Path, columns: Columns = Columns()) -> Dataset:
+def read(folder: Path, columns: LoadOptions = LoadOptions()) -> Dataset:
     return load_dataset("mine", {"mine": str(folder)}, {}, columns)
 
 
@@ -83,10 +83,10 @@ def test_a_class_may_be_called_train(tmp_path: Path):
 
 
 def test_folders_that_are_numbers_may_be_learned_as_such(tmp_path: Path):
-    assert set(read(pictures(tmp_path, "20", "35.5"), Columns(numbers=True)).train_y.tolist()) == {20, 35.5}
+    assert set(read(pictures(tmp_path, "20", "35.5"), LoadOptions(regression=True)).train_y.tolist()) == {20, 35.5}
     pictures(tmp_path, "old")
     with pytest.raises(DataError, match="class 'old' is not a number"):
-        read(tmp_path, Columns(numbers=True))
+        read(tmp_path, LoadOptions(regression=True))
 
 
 def test_a_name_that_is_no_text_is_refused_in_text(tmp_path: Path):

@@ -11,20 +11,20 @@ import torch
 from PIL import Image, ImageFile
 
 from fog_common.wire.data.media import ImageInput
-from fog_learning.data import Columns, DataError
+from fog_learning.data import DataError, LoadOptions
 from fog_learning.data.array_files import npz
-from fog_learning.data.contents import contents
-from fog_learning.data.images.pixels import decoded, opened, reduced
+from fog_learning.data.contents import describe_dataset
+from fog_learning.data.images.pixels import decode_image, open_image, request_reduced_decode
 from fog_learning.data.lazy import LazyRows
 from fog_learning.data.loading import load_dataset
 from fog_learning.job.images import ImageSection
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
-from support.pretrained import bad_images, encoded, write_photos
+from support.pretrained import bad_images, encode_image, write_photos
 
 
 def read(folder, reading="lazy", **image):
-    return load_dataset("set", {"set": str(folder)}, {}, Columns(image=ImageSection(**image), reading=reading))
+    return load_dataset("set", {"set": str(folder)}, {}, LoadOptions(image=ImageSection(**image), read_mode=reading))
 
 
 def backend(folder, **image):
@@ -39,13 +39,13 @@ def backend(folder, **image):
 def test_a_wide_image_is_fitted_after_it_is_turned_upright(fit, rows):
     (exif := Image.Exif())[0x0112] = 6
     stored = Image.fromarray(np.rot90(np.array([[10, 20, 30, 40]] * 2, np.uint8)))
-    assert decoded(encoded(stored, "PNG", exif=exif), ImageInput((2, 2), 1, fit, "box")).tolist() == [rows]
+    assert decode_image(encode_image(stored, "PNG", exif=exif), ImageInput((2, 2), 1, fit, "box")).tolist() == [rows]
 
 
 @pytest.mark.parametrize(("mode", "kind"), [("L", "JPEG"), ("CMYK", "JPEG"), ("P", "PNG"), ("LA", "PNG"), ("RGBA", "PNG"), ("I;16", "PNG")])
 def test_every_mode_gives_the_same_grey(mode, kind):
     image = Image.new(mode, (9, 7), 102 * 257) if mode == "I;16" else Image.new("RGB", (9, 7), (102,) * 3).convert(mode)
-    assert np.array_equal(decoded(encoded(image, kind), ImageInput((4, 4))), np.full((3, 4, 4), 102))
+    assert np.array_equal(decode_image(encode_image(image, kind), ImageInput((4, 4))), np.full((3, 4, 4), 102))
 
 
 @pytest.mark.parametrize("suffix", ["jpg", "png"])
@@ -61,8 +61,8 @@ def test_odd_exif_data_cost_no_photo(tmp_path, suffix, start, size):
 
 
 def test_a_large_jpeg_is_decoded_at_a_fraction_of_its_size():
-    with opened(encoded(Image.new("RGB", (800, 600)))) as image:
-        assert reduced(image, ImageInput((32, 32))).size == (100, 75)
+    with open_image(encode_image(Image.new("RGB", (800, 600)))) as image:
+        assert request_reduced_decode(image, ImageInput((32, 32))).size == (100, 75)
 
 
 def test_a_cache_smaller_than_the_set_gives_the_same_rows(tmp_path):
@@ -93,15 +93,15 @@ def test_another_photo_of_its_class_stands_in_for_one_that_is_deleted(tmp_path, 
 def test_the_start_of_an_agent_decodes_nothing(tmp_path, monkeypatch):
     Image.new("RGB", (5, 9)).save(write_photos(tmp_path, 2) / "red/more.png")
     monkeypatch.setattr(ImageFile.ImageFile, "load", lambda image: pytest.fail("decoded"))
-    assert contents("set", str(tmp_path), headers=True).counts == {"blue": 2, "green": 2, "red": 3}
+    assert describe_dataset("set", str(tmp_path), headers_only=True).counts == {"blue": 2, "green": 2, "red": 3}
 
 
 @pytest.mark.parametrize("kind", ["flip", "crop", "color"])
 def test_augmentation_follows_from_the_step_and_spares_the_evaluation(tmp_path, kind):
     plain = backend(write_photos(tmp_path, 4), size=8)
     one, resumed = (backend(tmp_path, size=8, augment=[kind]) for _ in range(2))
-    batches = [x for x, _ in one.batches.over(0, range(4), 192)]
-    assert torch.equal(batches[3], resumed.batches.at(0, 3)[0]) and not torch.equal(batches[3], plain.batches.at(0, 3)[0])
+    batches = [x for x, _ in one.batches.iter_batches(0, range(4), 192)]
+    assert torch.equal(batches[3], resumed.batches.batch_at(0, 3)[0]) and not torch.equal(batches[3], plain.batches.batch_at(0, 3)[0])
     assert torch.equal(one.rows.test().take(slice(None))[0], plain.rows.test().take(slice(None))[0])
 
 
@@ -113,7 +113,7 @@ def test_an_array_on_disk_gives_the_batches_of_one_in_memory(tmp_path, monkeypat
     monkeypatch.setattr(npz, "LARGE_BYTES", 0)
     lazy = backend(tmp_path)
     assert isinstance(lazy.rows.train(0).x, LazyRows)
-    assert all(torch.equal(lazy.batches.at(0, step)[0], whole.batches.at(0, step)[0]) for step in range(8))
+    assert all(torch.equal(lazy.batches.batch_at(0, step)[0], whole.batches.batch_at(0, step)[0]) for step in range(8))
 
 
 def test_an_array_on_disk_is_checked_and_may_not_change(tmp_path, monkeypatch):

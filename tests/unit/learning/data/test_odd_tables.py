@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from fog_common.wire.data.inputs import InputColumn
-from fog_learning.data import Columns, DataError, Dataset
-from fog_learning.data.requests.prediction_inputs import load_asked
-from fog_learning.data.tables.dataset import load_csv, table_by_place
+from fog_learning.data import DataError, Dataset, LoadOptions
+from fog_learning.data.requests.prediction_inputs import load_prediction_inputs
+from fog_learning.data.tables.dataset import load_table_dataset, read_table_by_position
 from fog_learning.job.table_format import TableFormat
-from fogctl.prediction.request_rows import table_format
+from fogctl.prediction.request_rows import parse_table_format
 
 ROWS = [f"{100.5 + row},{'ab'[row % 2]}" for row in range(20)]
 
@@ -21,9 +21,9 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "data.csv"
 
 
-def read(file: Path, *lines: str, columns: Columns = Columns(), end: str = "\n") -> Dataset:
+def read(file: Path, *lines: str, columns: LoadOptions = LoadOptions(), end: str = "\n") -> Dataset:
     file.write_text("\n".join(lines) + end)
-    dataset = load_csv("pump", file, columns)
+    dataset = load_table_dataset("pump", file, columns)
     assert dataset is not None
     return dataset
 
@@ -37,26 +37,26 @@ def test_a_class_that_looks_like_a_missing_value_is_kept_by_the_key_that_is_name
     lines = ("heat,label", *(row.replace("a", name) for row in ROWS))
     with pytest.raises(DataError, match=r"line 2: .* add it to data\.format\.not_missing"):
         read(file, *lines)
-    assert "data.format.not_missing" in " ".join(read(file, *lines, columns=Columns(missing="drop")).notes)
-    columns = Columns(format=table_format([f"not_missing=null,{name}"]))
+    assert "data.format.not_missing" in " ".join(read(file, *lines, columns=LoadOptions(missing="drop")).notes)
+    columns = LoadOptions(format=parse_table_format([f"not_missing=null,{name}"]))
     assert read(file, *lines, columns=columns).class_names == tuple(sorted([name, "b"]))
-    assert table_by_place(file)[2][:2] == (name, "b")
+    assert read_table_by_position(file)[2][:2] == (name, "b")
 
 
 def test_a_word_that_the_model_knows_is_not_missing(file: Path):
     file.write_text("region\nNA\nEU\n")
-    asked = load_asked(file, Columns(features=("region",)), (2,), [InputColumn("region", "word", ("EU", "NA"))])
+    asked = load_prediction_inputs(file, LoadOptions(features=("region",)), (2,), [InputColumn("region", "word", ("EU", "NA"))])
     assert (asked.x.tolist(), asked.notes) == ([[0, 1], [1, 0]], ())
 
 
 def test_an_empty_label_stays_missing(file: Path):
     with pytest.raises(DataError, match="line 3: the label is empty"):
-        read(file, "heat,label", "1,a", "2,", columns=Columns(format=TableFormat(not_missing=("",))))
+        read(file, "heat,label", "1,a", "2,", columns=LoadOptions(format=TableFormat(not_missing=("",))))
 
 
 def test_a_row_that_begins_with_a_hash_among_numbers_is_no_comment(file: Path):
     rows = [f"{row},{each}" for row, each in enumerate(ROWS)]
-    dataset = read(file, "lot,heat,label", *rows, "#21,7,a", "# 22,8,a", "#see,the,log", columns=Columns(ignore=("lot",)))
+    dataset = read(file, "lot,heat,label", *rows, "#21,7,a", "# 22,8,a", "#see,the,log", columns=LoadOptions(ignore=("lot",)))
     assert values(dataset)[:2] == [7, 100.5]
     with pytest.raises(DataError, match="line 22, column lot: '####' is not a number"):
         read(file, "lot,heat,label", *rows, "####,7,a")
@@ -69,8 +69,8 @@ def test_an_error_of_a_spreadsheet_in_another_language_is_no_class(file: Path):
 
 def test_a_comma_in_a_column_that_is_not_read_as_numbers_changes_no_value(file: Path):
     lines = ("heat,valves,label", *(f'{row}.125,"1,2",a' for row in range(1, 9)))
-    assert values(read(file, *lines, columns=Columns(ignore=("valves",))))[0] == 1.125
-    assert values(read(file, *lines, columns=Columns(label="valves", ignore=("label",)), end="\n9.125,x,a\n"))[0] == 1.125
+    assert values(read(file, *lines, columns=LoadOptions(ignore=("valves",))))[0] == 1.125
+    assert values(read(file, *lines, columns=LoadOptions(label="valves", ignore=("label",)), end="\n9.125,x,a\n"))[0] == 1.125
     assert values(read(file, *lines))[0] == 1125
 
 
@@ -98,7 +98,7 @@ def test_the_heads_that_programs_write_are_read(file: Path, head: tuple[str, ...
 def test_a_first_row_of_another_length_is_no_title(file: Path, first: str):
     file.write_text(f"{first}\n1,2,3\n4,5,6\n")
     with pytest.raises(DataError, match=r"line 1: \d fields, the table has 3"):
-        load_asked(file, Columns(features=("a", "b", "c")), (3,))
+        load_prediction_inputs(file, LoadOptions(features=("a", "b", "c")), (3,))
 
 
 def test_a_label_y_of_yes_and_no_beside_names_that_are_numbers_is_a_header(file: Path):

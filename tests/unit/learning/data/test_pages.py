@@ -9,7 +9,7 @@ from typing import get_args
 import pytest
 import yaml
 
-from fog_learning.data.contents import contents
+from fog_learning.data.contents import describe_dataset
 from fog_learning.job.sections import JobFile
 from fog_learning.job.views import Transform
 from fog_learning.training.backends.torch import TorchBackend
@@ -32,7 +32,7 @@ def backend(job: JobFile, **more: object) -> TorchBackend:
 def test_the_table_is_read_as_its_job_says(tmp_path: Path):
     table = tmp_path / "machines.csv"
     table.write_text(block("text", "t10") + "1700000002000,9.5,21,busy\n")
-    assert "has no label column; set data.label" in contents("machines", str(table)).text
+    assert "has no label column; set data.label" in describe_dataset("machines", str(table)).text
     trains = backend(job_from(yaml.safe_load(block("yaml", "machines"))), paths={"plant": str(table)})
     assert trains.preflight() == []
     dataset = trains.rows.main.dataset()
@@ -42,7 +42,7 @@ def test_the_table_is_read_as_its_job_says(tmp_path: Path):
 def test_the_arrays_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     exec(compile(block("python", "savez"), "docs/how-to/data.md", "exec"), {})
-    text = contents("machines", str(tmp_path / "machines.npz")).text
+    text = describe_dataset("machines", str(tmp_path / "machines.npz")).text
     assert text == "machines: 32 training and 8 test samples, shape [9, 128], 2 classes (busy: 20, idle: 20)"
 
 
@@ -63,4 +63,4 @@ def test_the_module_is_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         assert f"[{allowed}]" in PAGE or f'["{allowed}"]' in PAGE
         trains = backend(job, allow_models=[allowed], evaluates=True)
         assert trains.preflight() == []
-        assert trains.models.built().layers[1].out_features == 32
+        assert trains.models.build_module().layers[1].out_features == 32

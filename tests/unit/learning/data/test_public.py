@@ -10,7 +10,7 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_learning.data import DataError, Dataset, partition
-from fog_learning.data.splits.public import public_digest, set_aside, with_named
+from fog_learning.data.splits.public import public_digest, set_aside_public_rows, with_public_dataset
 from fog_learning.job.sections import Partition, job_spec
 from fog_learning.validation.job_reader import job_from
 
@@ -20,10 +20,10 @@ ROWS = Dataset("rows", X, Y, X[:0], Y[:0], 10, features=("a", "b"))
 
 @pytest.mark.parametrize(("limit", "left"), [(None, 70), (50, 50), (90, 70)])
 def test_rows_that_are_set_aside_are_on_no_node_and_do_not_depend_on_labels(limit: int | None, left: int) -> None:
-    dataset = set_aside(ROWS, 30, limit, seed=1)
+    dataset = set_aside_public_rows(ROWS, 30, limit, seed=1)
     assert dataset.public_x is not None and len({*dataset.public_x[:, 0], *dataset.train_x[:, 0]}) == 30 + left
-    assert np.array_equal(dataset.train_x, ROWS.limited(left, None, seed=1).train_x)
-    assert np.array_equal(set_aside(replace(ROWS, train_y=Y[::-1]), 30, limit, seed=1).public_x, dataset.public_x)
+    assert np.array_equal(dataset.train_x, ROWS.limit_rows(left, None, seed=1).train_x)
+    assert np.array_equal(set_aside_public_rows(replace(ROWS, train_y=Y[::-1]), 30, limit, seed=1).public_x, dataset.public_x)
 
 
 def test_files_without_labels_give_the_same_rows_in_any_format(tmp_path: Path) -> None:
@@ -31,7 +31,7 @@ def test_files_without_labels_give_the_same_rows_in_any_format(tmp_path: Path) -
     (tmp_path / "table" / "rows.csv").write_text("b,a\n" + "".join(f"{b},{a}\n" for a, b in X))
     np.save(tmp_path / "array.npy", X.astype(np.float32))
     np.save(tmp_path / "other.npy", X[::-1])
-    sets = [with_named(ROWS, "open", 20, {"open": str(tmp_path / place)}, {}, seed=1) for place in ("table", "array.npy", "other.npy")]
+    sets = [with_public_dataset(ROWS, "open", 20, {"open": str(tmp_path / place)}, {}, seed=1) for place in ("table", "array.npy", "other.npy")]
     table, array, other = (public_digest(dataset.public_x) for dataset in sets)
     assert table == array != other and sets[0].train_x is X
 
@@ -39,13 +39,13 @@ def test_files_without_labels_give_the_same_rows_in_any_format(tmp_path: Path) -
 def test_public_rows_that_do_not_fit_are_refused(tmp_path: Path) -> None:
     np.save(tmp_path / "few.npy", X[:5])
     with pytest.raises(DataError, match="has 5 rows on this node, not 20"):
-        with_named(ROWS, "open", 20, {"open": str(tmp_path / "few.npy")}, {}, seed=1)
+        with_public_dataset(ROWS, "open", 20, {"open": str(tmp_path / "few.npy")}, {}, seed=1)
     with pytest.raises(DataError, match=r"data\.public\.name: data set open not found"):
-        with_named(ROWS, "open", 20, {}, {}, seed=1)
+        with_public_dataset(ROWS, "open", 20, {}, {}, seed=1)
     with pytest.raises(DataError, match=r"digits have shape \(1, 8, 8\), those of rows \(2,\)"):
-        with_named(ROWS, "digits", 20, {}, {}, seed=1)
+        with_public_dataset(ROWS, "digits", 20, {}, {}, seed=1)
     with pytest.raises(DataError, match="100 leave none"):
-        set_aside(ROWS, 100, None, seed=1)
+        set_aside_public_rows(ROWS, 100, None, seed=1)
 
 
 @pytest.mark.parametrize(("slots", "each"), [(10, 6), (10, 2), (4, 3), (1, 10), (7, 10)])

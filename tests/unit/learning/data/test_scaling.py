@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_common.wire.data.inputs import ExampleSet, Moments
-from fog_learning.data.moments import moments
-from fog_learning.data.scaling import inputs_of, merged, scale_of, target_scale
-from fog_learning.job.sections import Data, GivenScale
+from fog_common.wire.data.inputs import ExampleSummary, Moments
+from fog_learning.data.moments import compute_moments
+from fog_learning.data.scaling import derive_model_inputs, merge_moments, scale_from_moments, target_scale
+from fog_learning.job.sections import Data, FixedScale
 
 CLASSES = np.zeros(90, dtype=np.int64)
 MANY = {
@@ -27,9 +27,9 @@ MANY = {
 def test_the_merged_moments_of_parts_are_those_of_all_rows(name: str, chunk: int, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("fog_learning.data.lazy.BLOCK_VALUES", chunk)
     x = MANY[name]
-    one, two, three = (moments(x[rows], CLASSES[rows]) for rows in (slice(0, 7), slice(7, 30), slice(30, 90)))
-    whole = merged(merged(three, one), two)
-    scale, axes = scale_of(whole), (0, *range(2, x.ndim))
+    one, two, three = (compute_moments(x[rows], CLASSES[rows]) for rows in (slice(0, 7), slice(7, 30), slice(30, 90)))
+    whole = merge_moments(merge_moments(three, one), two)
+    scale, axes = scale_from_moments(whole), (0, *range(2, x.ndim))
     assert whole.rows == 90
     assert np.allclose(scale.shift, x.astype(np.float64).mean(axis=axes), rtol=1e-13)
     assert np.allclose(scale.divide, x.astype(np.float64).std(axis=axes), rtol=1e-9)
@@ -38,36 +38,36 @@ def test_the_merged_moments_of_parts_are_those_of_all_rows(name: str, chunk: int
 def test_a_large_offset_and_a_constant_column_are_exact():
     rows = np.arange(1000)
     x = np.column_stack([1e8 + rows % 2, 1.7e12 + rows, np.full(1000, 0.1)])
-    scale = scale_of(merged(moments(x[:10], CLASSES[:10]), moments(x[10:], rows[10:])))
+    scale = scale_from_moments(merge_moments(compute_moments(x[:10], CLASSES[:10]), compute_moments(x[10:], rows[10:])))
     assert scale.shift == pytest.approx([1e8 + 0.5, 1.7e12 + 499.5, 0.1], rel=1e-15)
     assert scale.divide == pytest.approx([0.5, rows.std(), 1.0], rel=1e-9)
 
 
 def test_targets_of_a_regression_are_scaled_over_all_nodes():
     y = np.random.RandomState(4).normal(1e5, 30, 50)
-    parts = [moments(None, y[:20]), moments(None, y[20:])]
-    scale = target_scale(merged(*parts))
+    parts = [compute_moments(None, y[:20]), compute_moments(None, y[20:])]
+    scale = target_scale(merge_moments(*parts))
     assert (scale.shift, scale.divide) == ((pytest.approx(y.mean()),), (pytest.approx(y.std()),))
-    given = inputs_of(Data(scale="none"), [ExampleSet((3,), moments=part) for part in parts])
+    given = derive_model_inputs(Data(scale="none"), [ExampleSummary((3,), moments=part) for part in parts])
     assert (given.shift, given.target_shift, given.target_divide) == ((0.0,), scale.shift, scale.divide)
-    assert inputs_of(Data(scale="none"), [ExampleSet((3,))]).target_shift == ()
+    assert derive_model_inputs(Data(scale="none"), [ExampleSummary((3,))]).target_shift == ()
 
 
 def test_a_node_that_tells_nothing_takes_the_scale_of_the_others():
-    told, silent = ExampleSet((2,), moments=moments(np.array([[0.0, 4.0], [2.0, 8.0]]), CLASSES[:2])), ExampleSet((2,))
-    inputs = inputs_of(Data(), [silent, told])
+    told, silent = ExampleSummary((2,), moments=compute_moments(np.array([[0.0, 4.0], [2.0, 8.0]]), CLASSES[:2])), ExampleSummary((2,))
+    inputs = derive_model_inputs(Data(), [silent, told])
     assert (inputs.shift, inputs.divide) == ((1.0, 6.0), (1.0, 2.0))
 
 
 def test_if_no_node_may_tell_its_means_the_job_says_what_it_needs():
     with pytest.raises(ConfigError, match=r"no node has the 20 training examples \(data\.min_rows\).*lower data\.min_rows, or set scale: none"):
-        inputs_of(Data(local=True), [ExampleSet((2,)), ExampleSet((2,))])
+        derive_model_inputs(Data(local=True), [ExampleSummary((2,)), ExampleSummary((2,))])
 
 
 def test_nodes_with_other_numbers_of_targets_are_refused_in_a_sentence():
-    one, two = (moments(None, np.ones((5, targets))) for targets in (1, 2))
+    one, two = (compute_moments(None, np.ones((5, targets))) for targets in (1, 2))
     with pytest.raises(ConfigError, match="0 columns with 1 targets and 0 columns with 2 targets"):
-        inputs_of(Data(scale="none"), [ExampleSet((3,), moments=one), ExampleSet((3,), moments=two)])
+        derive_model_inputs(Data(scale="none"), [ExampleSummary((3,), moments=one), ExampleSummary((3,), moments=two)])
 
 
 @pytest.mark.parametrize("wrong", [{"rows": 0}, {"m2": [1.0, 2.0]}, {"m2": [-1.0]}, {"mean": [1e999]}, {"values": -3}])
@@ -80,5 +80,5 @@ def test_moments_that_no_rows_have_are_refused_when_they_arrive(wrong: dict[str,
 
 
 def test_given_numbers_are_taken_as_they_are():
-    inputs = inputs_of(Data(scale=GivenScale([1.0], [2.0])), [ExampleSet((2,))])
+    inputs = derive_model_inputs(Data(scale=FixedScale([1.0], [2.0])), [ExampleSummary((2,))])
     assert (inputs.shift, inputs.divide) == ((1.0,), (2.0,))

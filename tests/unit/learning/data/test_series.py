@@ -8,16 +8,16 @@ from pathlib import Path
 import pytest
 
 from fog_common.wire.data.windows import Windowing
-from fog_learning.data import Columns, DataError
-from fog_learning.data.requests.prediction_inputs import Asked, load_asked
+from fog_learning.data import DataError, LoadOptions
+from fog_learning.data.requests.prediction_inputs import PredictionInputs, load_prediction_inputs
 
 AUTUMN = datetime(2026, 10, 25, 3)
 """Central Europe's clocks go back to 02:00."""
 
 
-def asked(folder: Path, rows: list[str], how: Windowing = Windowing(4, 1, "t", "unit")) -> Asked:
+def asked(folder: Path, rows: list[str], how: Windowing = Windowing(4, 1, "t", "unit")) -> PredictionInputs:
     (folder / "log.csv").write_text("\n".join(["t,unit,v", *rows]))
-    return load_asked(folder / "log.csv", Columns(features=("v",), windows=how), (1, 4))
+    return load_prediction_inputs(folder / "log.csv", LoadOptions(features=("v",), windows=how), (1, 4))
 
 
 def local(change: datetime, minutes: int, jitter_s: int = 0, unit: str = "a") -> list[str]:

@@ -10,7 +10,7 @@ import pytest
 from scipy.io import wavfile
 
 from fog_common.wire.data.media import SoundInput
-from fog_learning.data.sound import BadSound, decoded_sound
+from fog_learning.data.sound import BadSound, decode_sound
 from support.wav import chunk, tone, wav
 
 WANTED = SoundInput(16_000, 1600)
@@ -22,7 +22,7 @@ INNER = slice(100, -100)
 @pytest.mark.parametrize("extensible", [False, True])
 @pytest.mark.parametrize(("bits", "floats"), [(8, False), (16, False), (24, False), (32, False), (32, True), (64, True)])
 def test_every_sample_format_gives_the_same_tone(bits, floats, extensible):
-    samples = decoded_sound(wav(TONE, bits=bits, floats=floats, extensible=extensible), WANTED)
+    samples = decode_sound(wav(TONE, bits=bits, floats=floats, extensible=extensible), WANTED)
     assert samples.dtype == np.float32
     assert np.abs(samples - TONE).max() <= max(2.0**-bits, 1e-7)
 
@@ -30,26 +30,26 @@ def test_every_sample_format_gives_the_same_tone(bits, floats, extensible):
 @pytest.mark.parametrize(("dtype", "peak"), [("i2", 2**15), ("i4", 2**31), ("f4", 1)])
 def test_the_files_of_another_writer_are_read(dtype, peak):
     wavfile.write(file := io.BytesIO(), 16_000, (TONE * peak).astype(dtype))
-    assert np.abs(decoded_sound(file.getvalue(), WANTED) - TONE).max() < 1e-4
+    assert np.abs(decode_sound(file.getvalue(), WANTED) - TONE).max() < 1e-4
 
 
 def test_channels_are_averaged():
-    assert np.abs(decoded_sound(wav(np.stack([TONE, np.zeros(1600)], 1)), WANTED) - TONE / 2).max() < 1e-4
+    assert np.abs(decode_sound(wav(np.stack([TONE, np.zeros(1600)], 1)), WANTED) - TONE / 2).max() < 1e-4
 
 
 @pytest.mark.parametrize("rate", [8000, 11_025, 22_050, 44_100, 44_101, 48_000, 192_000])
 def test_another_rate_gives_the_same_tone(rate):
-    assert np.abs(decoded_sound(wav(tone(3000, rate), rate), WANTED) - tone(3000, 16_000))[INNER].max() < 1e-3
+    assert np.abs(decode_sound(wav(tone(3000, rate), rate), WANTED) - tone(3000, 16_000))[INNER].max() < 1e-3
 
 
 @pytest.mark.parametrize(("rate", "hertz"), [(48_000, 8300), (44_100, 15_000)])
 def test_a_tone_that_the_new_rate_cannot_hold_is_removed(rate, hertz):
-    assert np.abs(decoded_sound(wav(tone(hertz, rate), rate), WANTED))[INNER].max() < 1e-4
+    assert np.abs(decode_sound(wav(tone(hertz, rate), rate), WANTED))[INNER].max() < 1e-4
 
 
 @pytest.mark.parametrize("rate", [16_000, 44_100])
 def test_a_short_file_is_padded_and_a_long_one_is_cut_at_the_end(rate):
-    short, long = (decoded_sound(wav(tone(440, rate, seconds), rate), WANTED) for seconds in (0.05, 1))
+    short, long = (decode_sound(wav(tone(440, rate, seconds), rate), WANTED) for seconds in (0.05, 1))
     assert np.abs(short - TONE)[100:700].max() < 1e-3
     assert not short[800:].any()
     assert np.abs(long - TONE)[100:].max() < 1e-3
@@ -68,14 +68,14 @@ def test_a_short_file_is_padded_and_a_long_one_is_cut_at_the_end(rate):
 )
 def test_streams_and_further_chunks_change_nothing(form):
     wanted = SoundInput(16_000, 2000)
-    assert np.array_equal(decoded_sound(wav(TONE, **form), wanted), decoded_sound(wav(TONE), wanted))
+    assert np.array_equal(decode_sound(wav(TONE, **form), wanted), decode_sound(wav(TONE), wanted))
 
 
 def test_rf64_ends_where_its_own_size_says():
     sizes = chunk(b"ds64", np.array([0, 3200, 1600], "<u8").tobytes() + bytes(4))
     content = b"RF64" + wav(TONE, size=0xFFFFFFFF, before=sizes, after=chunk(b"LIST", b"tags"))[4:]
     wanted = SoundInput(16_000, 2000)
-    assert np.array_equal(decoded_sound(content, wanted), decoded_sound(wav(TONE), wanted))
+    assert np.array_equal(decode_sound(content, wanted), decode_sound(wav(TONE), wanted))
 
 
 BAD = {
@@ -97,7 +97,7 @@ BAD = {
 @pytest.mark.parametrize("reason", BAD)
 def test_a_bad_file_gets_its_reason(reason):
     with pytest.raises(BadSound, match=reason):
-        decoded_sound(BAD[reason], WANTED)
+        decode_sound(BAD[reason], WANTED)
 
 
 def test_a_mutated_header_gives_samples_or_an_error():
@@ -106,7 +106,7 @@ def test_a_mutated_header_gives_samples_or_an_error():
         content = bytearray(wav(TONE[:60], extensible=rng.random() < 0.5))
         content[rng.randrange(68)] = rng.choice([0, 1, 3, 255, rng.randrange(256)])
         try:
-            samples = decoded_sound(bytes(content), wanted)
+            samples = decode_sound(bytes(content), wanted)
         except BadSound:
             continue
         assert samples.shape == (50,) and np.isfinite(samples).all()

@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fog_learning.data import Columns, DataError, Dataset
-from fog_learning.data.contents import contents
+from fog_learning.data import DataError, Dataset, LoadOptions
+from fog_learning.data.contents import describe_dataset
 from fog_learning.data.loading import load_dataset
-from fog_learning.data.requests.prediction_inputs import load_asked
+from fog_learning.data.requests.prediction_inputs import load_prediction_inputs
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 
@@ -39,7 +39,7 @@ def saved(folder: Path, files: dict[str, str | bytes]) -> Path:
     return folder
 
 
-def read(folder: Path, files: dict[str, str | bytes], columns: Columns = Columns()) -> Dataset:
+def read(folder: Path, files: dict[str, str | bytes], columns: LoadOptions = LoadOptions()) -> Dataset:
     return load_dataset("pump", {"pump": str(saved(folder, files))}, {}, columns)
 
 
@@ -81,7 +81,7 @@ DIALECTS: dict[str, str | bytes] = {
 
 @pytest.mark.parametrize("name", DIALECTS)
 def test_each_dialect_gives_the_same_rows(tmp_path: Path, name: str):
-    columns = Columns(ignore=("result", "table") if name == "InfluxDB" else ())
+    columns = LoadOptions(ignore=("result", "table") if name == "InfluxDB" else ())
     assert rows_of(read(tmp_path, {"data.csv": DIALECTS[name]}, columns)) == sorted(ROWS)
 
 
@@ -93,7 +93,7 @@ def test_true_and_false_are_1_and_0(tmp_path: Path):
 def test_a_quote_that_is_never_closed_is_refused_with_its_line(tmp_path: Path):
     lines = [LINES[0] + ",note", *(line + (',"5 inch pipe' if number == 11 else ",fine") for number, line in enumerate(LINES[1:], 2))]
     with pytest.raises(DataError, match=r"line 11\b.*quot"):
-        read(tmp_path, {"data.csv": text(lines)}, Columns(ignore=("note",)))
+        read(tmp_path, {"data.csv": text(lines)}, LoadOptions(ignore=("note",)))
 
 
 @pytest.mark.parametrize("content", [PUMP[:-7], text(["{3},{0},{1},{2}".format(*row) for row in (NAMES, *ROWS)])[:-3]], ids=["label", "number"])
@@ -127,7 +127,7 @@ def test_other_formats_are_data_sets_and_can_be_asked_about(tmp_path: Path, suff
     else:
         write_sheet(file)
     assert rows_of(read(tmp_path, {"README.txt": "The pump, in hall 2\n", f"~$data.{suffix}": "lock"})) == sorted(ROWS)
-    asked = load_asked(file, Columns(features=NAMES[:3]), (3,))
+    asked = load_prediction_inputs(file, LoadOptions(features=NAMES[:3]), (3,))
     assert [(*x, label) for x, label in zip(asked.x.tolist(), asked.labels, strict=True)] == ROWS
 
 
@@ -202,7 +202,7 @@ def test_a_copy_in_another_format_is_not_read_again(tmp_path: Path):
 def test_packed_files_count_once_among_the_others(tmp_path: Path):
     files = {"1.csv.gz": gzip.compress(part(0, 30).encode()), "2.csv": part(30, 60), "2.csv.gz": gzip.compress(part(30, 60).encode())}
     assert rows_of(read(tmp_path, files)) == sorted(ROWS)
-    assert len(load_asked(tmp_path / "1.csv.gz", Columns(features=NAMES[:3]), (3,)).x) == 30
+    assert len(load_prediction_inputs(tmp_path / "1.csv.gz", LoadOptions(features=NAMES[:3]), (3,)).x) == 30
 
 
 def draw(folder: Path, *classes: str) -> None:
@@ -234,6 +234,6 @@ def test_plots_beside_a_table_are_not_the_data_set(tmp_path: Path):
 @pytest.mark.parametrize("label", ["label", "state"])
 def test_check_names_the_kinds_of_columns_and_what_was_inferred(tmp_path: Path, label: str):
     lines = [f"date;site;flow;{label}", *(f"2026-03-{day:02};{'north' if day % 2 else 'south'};{day},5;{CLASSES[day % 3]}" for day in range(1, 31))]
-    found = contents("pump", str(saved(tmp_path, {"data.csv": text(lines)})))
+    found = describe_dataset("pump", str(saved(tmp_path, {"data.csv": text(lines)})))
     assert found.open or not found.problem
     assert re.search(r"date \(times?\), site \(words?\)", found.text) and "the decimal mark is a comma" in found.text

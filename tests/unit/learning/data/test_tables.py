@@ -7,11 +7,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fog_learning.data import Columns, DataError, Dataset
+from fog_learning.data import DataError, Dataset, LoadOptions
 from fog_learning.data.loading import load_dataset
 
 
-def read(folder: Path, columns: Columns = Columns(), **files: str) -> Dataset:
+def read(folder: Path, columns: LoadOptions = LoadOptions(), **files: str) -> Dataset:
     """The data set of these CSV files, name=content."""
     folder.mkdir(exist_ok=True)
     for name, text in files.items():
@@ -38,7 +38,7 @@ def test_other_columns_in_the_test_part_are_refused_by_name(tmp_path: Path):
     files = {"train": table("a,b,label", "1,2,0"), "test": table("a,c,label", "1,2,0")}
     with pytest.raises(DataError, match=r"test\.csv has the features a, c, but train\.csv a, b"):
         read(tmp_path, **files)
-    assert read(tmp_path, Columns(features=("a",)), **files).test_x.shape == (10, 1)
+    assert read(tmp_path, LoadOptions(features=("a",)), **files).test_x.shape == (10, 1)
 
 
 @pytest.mark.parametrize(
@@ -58,17 +58,17 @@ def test_a_label_that_is_not_clear_is_refused_with_the_candidates(tmp_path: Path
 
 def test_the_job_chooses_label_and_features(tmp_path: Path):
     text = table("x,y,z,id,activity", "1,2,3,77,walk", "4,5,6,78,run")
-    chosen = read(tmp_path, Columns(label="activity", ignore=("id", "elsewhere")), data=text)
+    chosen = read(tmp_path, LoadOptions(label="activity", ignore=("id", "elsewhere")), data=text)
     assert (chosen.features, chosen.class_names) == (("x", "y", "z"), ("run", "walk"))
     assert any("has no column elsewhere to ignore" in note for note in chosen.notes)
-    ordered = read(tmp_path, Columns(label="activity", features=("z", "x")), data=text)
+    ordered = read(tmp_path, LoadOptions(label="activity", features=("z", "x")), data=text)
     assert (ordered.features, ordered.train_x[ordered.train_y == 1][0].tolist()) == (("z", "x"), [3, 1])
-    assert read(tmp_path, Columns(features=("x", "z")), data=table("x,y,z", "1,0,2", "2,1,3")).classes == 2, "y is no feature, so it is the label"
+    assert read(tmp_path, LoadOptions(features=("x", "z")), data=table("x,y,z", "1,0,2", "2,1,3")).classes == 2, "y is no feature, so it is the label"
     assert read(tmp_path, data=table("x,y", "1,0", "2,1")).features == ("x",), "with x alone, y is what is learned"
     for columns, said in (
-        (Columns(label="walking"), r"no column walking, which data.label names \(found: x, y, z, id, activity\)"),
-        (Columns(label="activity", features=("x", "w")), "no column w, which data.features names"),
-        (Columns(label="activity", features=("x", "activity")), "data.features names activity, which is the label"),
+        (LoadOptions(label="walking"), r"no column walking, which data.label names \(found: x, y, z, id, activity\)"),
+        (LoadOptions(label="activity", features=("x", "w")), "no column w, which data.features names"),
+        (LoadOptions(label="activity", features=("x", "activity")), "data.features names activity, which is the label"),
     ):
         with pytest.raises(DataError, match=said):
             read(tmp_path, columns, data=text)
@@ -98,7 +98,7 @@ def test_the_index_of_pandas_is_no_feature_and_that_is_said(tmp_path: Path):
 )
 def test_small_whole_numbers_are_classes_all_others_names(tmp_path: Path, labels: str, names: tuple[str, ...], classes: int):
     dataset = read(tmp_path, data=table("a,label", *(f"{at},{label}" for at, label in enumerate(labels.split()))))
-    assert (dataset.class_names, dataset.classes, dataset.named) == (names, classes, bool(names))
+    assert (dataset.class_names, dataset.classes, dataset.has_class_names) == (names, classes, bool(names))
     if names:
         written = dict(enumerate(word.removesuffix(".0") for word in labels.split()))
         assert all(names[label] == written[int(x)] for (x,), label in zip(dataset.train_x, dataset.train_y, strict=True))
@@ -114,11 +114,11 @@ def test_measured_labels_are_learned_as_numbers_or_refused(tmp_path: Path):
     text = "a,target\n" + "".join(f"{row},{row / 4}\n" for row in range(40))
     with pytest.raises(DataError, match=r"labels such as '0\.25' are measurements, not classes; set `loss: mse`"):
         read(tmp_path, data=text)
-    dataset = read(tmp_path, Columns(numbers=True), data=text)
+    dataset = read(tmp_path, LoadOptions(regression=True), data=text)
     assert (dataset.train_y.dtype, dataset.classes, len(dataset.test_y)) == (np.float64, 1, 8)
     assert (dataset.train_y * 4 == dataset.train_x[:, 0]).all()
     with pytest.raises(DataError, match="line 42, column target: 'high' is not a number"):
-        read(tmp_path, Columns(numbers=True), data=text + "40,high\n")
+        read(tmp_path, LoadOptions(regression=True), data=text + "40,high\n")
 
 
 # -- values --------------------------------------------------------------------------------

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from fog_learning.data import DataError
-from fog_learning.data.splits.views import seen
-from fog_learning.job.views import Transform, View, unequal
+from fog_learning.data.splits.views import apply_view
+from fog_learning.job.views import Transform, View, describe_shape_mismatch
 
 TRANSFORMS = get_args(Transform)
 IMAGES = np.random.RandomState(0).randint(1, 256, (300, 3, 28, 20)).astype(np.uint8)
@@ -20,26 +20,26 @@ IDS = np.arange(300) * 7 - 100
 @pytest.mark.parametrize("dtype", ["uint8", "float32", "float64", "int32"])
 def test_an_example_looks_the_same_whatever_rows_are_beside_it(transform: Transform, dtype: str):
     x = IMAGES.astype(dtype)
-    whole = seen(x, IDS, View(transform), "view", 1, "a")
+    whole = apply_view(x, IDS, View(transform), "view", 1, "a")
     assert whole.shape == x.shape and whole.dtype == x.dtype
     some = np.random.RandomState(1).permutation(300)[:40]
-    assert np.array_equal(seen(x[some], IDS[some], View(transform), "view", 1, "a"), whole[some])
+    assert np.array_equal(apply_view(x[some], IDS[some], View(transform), "view", 1, "a"), whole[some])
 
 
 @pytest.mark.parametrize("transform", ["random_erasure", "random_crop"])
 def test_random_numbers_follow_the_seed_the_view_and_the_id(transform: Transform):
     x, ids = np.repeat(IMAGES[:1], 50, 0), np.arange(50)
-    one = seen(x, ids, View(transform), "view", 1, "a")
+    one = apply_view(x, ids, View(transform), "view", 1, "a")
     assert len({image.tobytes() for image in one}) > 20
     for other in (("view", 2, "a"), ("view", 1, "b")):
-        assert not np.array_equal(seen(x, ids, View(transform), *other), one)
-    assert not np.array_equal(seen(x, ids + 50, View(transform), "view", 1, "a"), one)
+        assert not np.array_equal(apply_view(x, ids, View(transform), *other), one)
+    assert not np.array_equal(apply_view(x, ids + 50, View(transform), "view", 1, "a"), one)
 
 
 def test_flips_turn_rows_and_columns():
-    assert np.array_equal(seen(IMAGES, IDS, View("horizontal_flip"), "v"), IMAGES[:, :, :, ::-1])
-    assert np.array_equal(seen(IMAGES, IDS, View("vertical_flip"), "v"), IMAGES[:, :, ::-1])
-    assert np.array_equal(seen(IMAGES, IDS, View(), "v"), IMAGES)
+    assert np.array_equal(apply_view(IMAGES, IDS, View("horizontal_flip"), "v"), IMAGES[:, :, :, ::-1])
+    assert np.array_equal(apply_view(IMAGES, IDS, View("vertical_flip"), "v"), IMAGES[:, :, ::-1])
+    assert np.array_equal(apply_view(IMAGES, IDS, View(), "v"), IMAGES)
 
 
 def test_a_blur_is_a_gaussian_of_five_pixels():
@@ -47,15 +47,15 @@ def test_a_blur_is_a_gaussian_of_five_pixels():
     point[0, 0, 4, 4] = 1
     kernel = np.exp(-0.5 * np.arange(-2, 3) ** 2.0)
     kernel /= kernel.sum()
-    blurred = seen(point, IDS[:1], View("gaussian_blur"), "v")[0, 0]
+    blurred = apply_view(point, IDS[:1], View("gaussian_blur"), "v")[0, 0]
     assert np.allclose(blurred[2:7, 2:7], np.outer(kernel, kernel)) and np.isclose(blurred.sum(), 1)
     flat = np.full((1, 1, 3, 3), 200, np.uint8)
-    assert np.array_equal(seen(flat, IDS[:1], View("gaussian_blur"), "v"), flat), "mirrored at the edges, which stay as bright"
+    assert np.array_equal(apply_view(flat, IDS[:1], View("gaussian_blur"), "v"), flat), "mirrored at the edges, which stay as bright"
 
 
 def test_an_erasure_is_one_rectangle_of_2_to_33_percent():
     x = np.ones((2000, 2, 28, 28), np.uint8)
-    gone = seen(x, np.arange(2000), View("random_erasure"), "v") == 0
+    gone = apply_view(x, np.arange(2000), View("random_erasure"), "v") == 0
     assert np.array_equal(gone[:, 0], gone[:, 1])
     share = gone[:, 0].mean((1, 2))
     assert 0.01 < share.min() < 0.03 and 0.3 < share.max() < 0.36 and 0.15 < share.mean() < 0.2
@@ -66,7 +66,7 @@ def test_an_erasure_is_one_rectangle_of_2_to_33_percent():
 def test_a_crop_is_four_fifths_of_each_side_stretched():
     row, column = np.mgrid[0:20.0, 0:20.0]
     x = np.repeat(np.stack([row, column])[None], 500, 0)
-    cropped = seen(x, np.arange(500), View("random_crop"), "v")
+    cropped = apply_view(x, np.arange(500), View("random_crop"), "v")
     assert np.allclose(np.diff(cropped[:, 0, 1:-1], axis=1), 0.8) and np.allclose(np.diff(cropped[:, 1, :, 1:-1], axis=2), 0.8)
     firsts = cropped[:, 0, 0, 0]
     assert set(firsts.tolist()) == {0, 1, 2, 3, 4} and np.allclose(cropped[:, 0, -1, 0] - firsts, 15)
@@ -74,20 +74,20 @@ def test_a_crop_is_four_fifths_of_each_side_stretched():
 
 def test_channels_are_taken_in_their_order():
     windows = np.arange(2 * 9 * 4.0).reshape(2, 9, 4)
-    assert np.array_equal(seen(windows, IDS[:2], View(channels=[5, 3]), "v"), windows[:, [5, 3]])
+    assert np.array_equal(apply_view(windows, IDS[:2], View(channels=[5, 3]), "v"), windows[:, [5, 3]])
     table = np.arange(8.0).reshape(2, 4)
-    assert np.array_equal(seen(table, IDS[:2], View(channels=[2]), "v"), table[:, [2]])
+    assert np.array_equal(apply_view(table, IDS[:2], View(channels=[2]), "v"), table[:, [2]])
 
 
 def test_what_examples_do_not_have_is_refused():
     with pytest.raises(DataError, match=r"no view with channel 4, but its examples have shape \[4\], so the last channel or column is 3"):
-        seen(np.zeros((2, 4)), IDS[:2], View(channels=[4]), "v")
+        apply_view(np.zeros((2, 4)), IDS[:2], View(channels=[4]), "v")
     with pytest.raises(DataError, match="no view with random_crop, which needs images"):
-        seen(np.zeros((2, 9, 128)), IDS[:2], View("random_crop"), "v")
+        apply_view(np.zeros((2, 9, 128)), IDS[:2], View("random_crop"), "v")
 
 
 def test_views_differ_in_shape_as_far_as_that_is_known():
     views = {"a": View(channels=[0, 1]), "b": View()}
-    assert unequal(views, None) is None and unequal(views, (2, 8)) is None
-    assert unequal(views, (3, 8)) == "a: 2, b: 3 channels or columns"
-    assert unequal({**views, "c": View(channels=[0])}, None) == "a: 2, b: all, c: 1 channels or columns"
+    assert describe_shape_mismatch(views, None) is None and describe_shape_mismatch(views, (2, 8)) is None
+    assert describe_shape_mismatch(views, (3, 8)) == "a: 2, b: 3 channels or columns"
+    assert describe_shape_mismatch({**views, "c": View(channels=[0])}, None) == "a: 2, b: all, c: 1 channels or columns"

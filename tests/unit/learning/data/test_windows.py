@@ -13,16 +13,16 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.windows import Windowing
-from fog_coordinator.preflight.consistency import _misfit_examples, _unequal_forms
-from fog_coordinator.serving.rollout_candidate import _changes
-from fog_learning.data import Columns, DataError, Dataset
+from fog_coordinator.preflight.consistency import _late_examples_problem, _shape_mismatch
+from fog_coordinator.serving.rollout_candidate import _breaking_changes
+from fog_learning.data import DataError, Dataset, LoadOptions
 from fog_learning.data.loading import load_dataset
-from fog_learning.data.moments import examples_of
-from fog_learning.data.requests.prediction_inputs import Asked, load_asked
-from fog_learning.data.scaling import inputs_of
+from fog_learning.data.moments import describe_examples
+from fog_learning.data.requests.prediction_inputs import PredictionInputs, load_prediction_inputs
+from fog_learning.data.scaling import derive_model_inputs
 from fog_learning.data.series import windows
 from fog_learning.data.series.holdout import split_by_time
-from fog_learning.data.splits.exit_holdout import exit_split
+from fog_learning.data.splits.exit_holdout import split_exit_holdout
 from fog_learning.validation.job_reader import job_from
 from support.serving import SIGNATURE
 
@@ -40,11 +40,11 @@ def log(times: Iterable[float], unit: str = "a", base: int = 0) -> list[list[obj
 
 
 def loaded(place: Path, how: Windowing = HOW, **columns: Any) -> Dataset:
-    return load_dataset("log", {"log": str(place)}, {}, Columns(windows=how, **columns))
+    return load_dataset("log", {"log": str(place)}, {}, LoadOptions(windows=how, **columns))
 
 
-def asked(file: Path, how: Windowing = HOW, **columns: Any) -> Asked:
-    return load_asked(file, Columns(features=("v",), windows=how, **columns), (1, 4))
+def asked(file: Path, how: Windowing = HOW, **columns: Any) -> PredictionInputs:
+    return load_prediction_inputs(file, LoadOptions(features=("v",), windows=how, **columns), (1, 4))
 
 
 def test_windows_cross_neither_a_gap_nor_a_group(tmp_path: Path):
@@ -149,7 +149,7 @@ def test_timestamps_name_the_windows_in_utc(tmp_path: Path):
 def test_a_rollout_keeps_the_rate_and_the_forecast_column():
     old = replace(SIGNATURE, windows=Windowing(4, 2, "t", forecast=1, label="v", period=1.0))
     for keys, breaks in (({"step": 1, "period": 1.1}, False), ({"period": 2.0}, True), ({"label": "w"}, True)):
-        assert any("its windows have" in text for text in _changes(old, replace(old, windows=replace(old.windows, **keys)))) == breaks
+        assert any("its windows have" in text for text in _breaking_changes(old, replace(old, windows=replace(old.windows, **keys)))) == breaks
 
 
 def test_a_model_refuses_rows_at_another_rate(tmp_path: Path):
@@ -158,7 +158,7 @@ def test_a_model_refuses_rows_at_another_rate(tmp_path: Path):
 
 
 def test_windows_past_the_limit_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(windows, "MOST_VALUES", 20)
+    monkeypatch.setattr(windows, "MAX_WINDOW_VALUES", 20)
     with pytest.raises(DataError, match=r"the limit is 20 values; raise data\.windows\.step"):
         loaded(table(tmp_path, log(range(40))))
 
@@ -175,8 +175,8 @@ def test_the_latest_windows_of_each_class_and_group_are_held_out(tmp_path: Path)
     found = loaded(table(tmp_path, rows))
     assert not set(found.train_x.flat) & set(found.test_x.flat)
     assert set(found.test_x.flat) == {base + at for base in (0, 100) for at in (*range(38, 50), *range(88, 100))}
-    drawn = found.limited(40, None, 1)
-    train, held = exit_split(drawn, 0.2)
+    drawn = found.limit_rows(40, None, 1)
+    train, held = split_exit_holdout(drawn, 0.2)
     assert len(held) and not set(drawn.train_x[train].flat) & set(drawn.train_x[held].flat)
 
 
@@ -205,11 +205,11 @@ def job(cut: dict[str, Any], data: dict[str, Any], **keys: Any) -> Any:
 
 def test_nodes_whose_rows_come_at_different_rates_do_not_train_together(tmp_path: Path):
     data = job({}, {}).data
-    one, near, slow = (examples_of(loaded(table(tmp_path, log(np.arange(40) * period))), data) for period in (1, 1.1, 2))
-    inputs = inputs_of(data, [one, near])
-    assert inputs.windows == one.windows and not _unequal_forms("log", {"a": one, "b": near}) and not _misfit_examples(near, inputs)
-    assert "b has 4 rows, step 2, time t (period 2), group unit; resample" in _unequal_forms("log", {"a": one, "b": slow, "c": near})
-    assert "give it rows at the same rate" in _misfit_examples(slow, inputs)
+    one, near, slow = (describe_examples(loaded(table(tmp_path, log(np.arange(40) * period))), data) for period in (1, 1.1, 2))
+    inputs = derive_model_inputs(data, [one, near])
+    assert inputs.windows == one.windows and not _shape_mismatch("log", {"a": one, "b": near}) and not _late_examples_problem(near, inputs)
+    assert "b has 4 rows, step 2, time t (period 2), group unit; resample" in _shape_mismatch("log", {"a": one, "b": slow, "c": near})
+    assert "give it rows at the same rate" in _late_examples_problem(slow, inputs)
 
 
 def test_a_forecast_gives_the_model_its_outputs_and_slides_by_one_row():

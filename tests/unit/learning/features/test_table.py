@@ -13,8 +13,8 @@ from fog_common.errors import ConfigError
 from fog_learning import features
 from fog_learning.core.method import Method
 from fog_learning.core.registry import METHODS
-from fog_learning.features.feature import DEFAULT_JOB, Conflict, Feature, check_step
-from fog_learning.features.table import BY_NAME, FEATURES
+from fog_learning.features.feature import DEFAULT_JOB, Conflict, Feature, run_validation_step
+from fog_learning.features.table import FEATURES, FEATURES_BY_NAME
 from fog_learning.job.pretrained import Pretrained
 from fog_learning.job.sections import JobFile, Stragglers
 from fog_learning.models.exits import EXIT_KEYS
@@ -53,7 +53,7 @@ def test_every_feature_of_a_module_is_in_the_table() -> None:
 
 
 def test_methods_refuse_only_features_of_the_table() -> None:
-    assert {name for method in METHODS.values() for name in method.refuses} <= BY_NAME.keys()
+    assert {name for method in METHODS.values() for name in method.refuses} <= FEATURES_BY_NAME.keys()
 
 
 @pytest.mark.parametrize(
@@ -80,9 +80,9 @@ def test_a_plug_in_with_the_ops_of_fedavg_supports_only_what_it_says() -> None:
 @pytest.mark.parametrize(("family", "others"), [(None, []), ("one", ["stragglers.late: this does not go with seed, because second"])])
 def test_only_a_family_reports_all_its_conflicts(family: str | None, others: list[str]) -> None:
     rules = (Conflict("rounds", "absent"), Conflict("method.name", "of $method"), Conflict("stragglers.late: accept", "second"))
-    step = (Feature("seed", "Seeds", rules, family=family),)
+    step = (Feature("seed", "Seeds", rules, error_group=family),)
     job = replace(DEFAULT_JOB, method={"name": "mine"}, stragglers=Stragglers(late="accept"))
-    assert check_step(job, step) is job
+    assert run_validation_step(job, step) is job
     with pytest.raises(ConfigError, match=r"^method.name: this does not go with seed, because of mine$") as error:
-        check_step(replace(job, seed=1), step)
+        run_validation_step(replace(job, seed=1), step)
     assert [str(other) for other in error.value.others] == others

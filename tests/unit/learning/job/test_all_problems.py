@@ -9,7 +9,7 @@ import pytest
 from fog_common import config
 from fog_common.errors import ConfigError
 from fog_learning.validation.all_problems import MAX_PROBLEMS
-from fog_learning.validation.job_reader import job_from, job_in
+from fog_learning.validation.job_reader import job_from, job_from_document
 from fogctl.show.output import Output
 
 LEARNER = 'name: a\nmethod: {name: fedavg}\nlearner: {import: "mine:Mine"}\n'
@@ -27,7 +27,7 @@ checkpoint: {every_s: 60}
 
 def error_of(document: config.Document | str) -> ConfigError:
     with pytest.raises(ConfigError) as caught:
-        job_in(config.compose(document, "job.yaml") if isinstance(document, str) else document, fit=True)
+        job_from_document(config.compose(document, "job.yaml") if isinstance(document, str) else document, require_startable=True)
     return caught.value
 
 
@@ -79,7 +79,7 @@ def test_one_mistake_gives_one_line(text):
 
 
 def test_an_option_is_named_in_place_of_a_line():
-    document = config.compose(LEARNER + "loss: mse\n", "job.yaml").overridden("--set", "train.lr", 0.5)
+    document = config.compose(LEARNER + "loss: mse\n", "job.yaml").with_override("--set", "train.lr", 0.5)
     assert sorted(places(document)) == ["--set train.lr", "4 loss"]
 
 

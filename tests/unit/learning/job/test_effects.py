@@ -12,60 +12,62 @@ from msgspec.structs import replace
 from fog_common import config
 from fog_lab.campaigns import chaos
 from fog_learning.core.registry import METHODS
-from fog_learning.job.ineffective_keys import Idle
+from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import job_spec
-from fog_learning.validation.job_reader import job_in
-from fog_learning.validation.job_warnings import warnings_in, warnings_of_tasks
+from fog_learning.validation.job_reader import job_from_document
+from fog_learning.validation.job_warnings import collect_warnings, flat_tree_warnings
 from fog_sim.costs import standin_backend
-from fog_sim.shape import uniform
+from fog_sim.shape import flat_fleet
 from fog_sim.world import START_S, Simulation
 from fogctl.app import run
 from foglearn import submission
 from foglearn.jobfile import checked_spec
-from support.idle_keys import CASES, Case
+from support.ineffective_keys import CASES, IneffectiveKeysCase
 
 FILE = "name: idle\nmodel: {name: mlp}\nmethod:\n  name: fog\n  uplink: diversity\n  mode: vertical\n  objective: latency\n"
-PERIOD = Case("fog", ("method.period=2",), ())
+PERIOD = IneffectiveKeysCase("fog", ("method.period=2",), ())
 
 
 def warned(document: config.Document, flat: bool = False) -> set[str]:
-    return {line.split(": ")[1] for line in warnings_in(document, job_in(document, fit=True), flat)}
+    return {line.split(": ")[1] for line in collect_warnings(document, job_from_document(document, require_startable=True), flat)}
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.title)
-def test_a_key_warns_exactly_where_it_has_no_effect(case: Case):
-    assert warned(case.document(*case.idle)) == case.keys
+def test_a_key_warns_exactly_where_it_has_no_effect(case: IneffectiveKeysCase):
+    assert warned(case.document(*case.ineffective)) == case.keys
     assert warned(case.document()) == set()
-    assert not case.cure or warned(case.document(*case.idle, case.cure)) == set()
+    assert not case.enabling_key or warned(case.document(*case.ineffective, case.enabling_key)) == set()
 
 
 def test_a_stored_job_with_all_its_defaults_warns_only_of_what_its_author_wrote():
-    job = job_in(Case("fcddt", ("method.tail=2",), ()).document())
+    job = job_from_document(IneffectiveKeysCase("fcddt", ("method.tail=2",), ()).document())
     assert warned(config.Document(job_spec(job), "stored")) == {"method.tail"}
 
 
 def test_a_period_has_no_effect_once_the_fleet_is_known_to_give_a_star():
     assert warned(PERIOD.document()) == set() and warned(PERIOD.document(), flat=True) == {"method.period"}
     assert warned(PERIOD.document("topology.layers=[{}]"), flat=True) == set()
-    job = job_in(PERIOD.document("method.mode=d2d", "method.objective=latency"))
-    (line,) = warnings_of_tasks(job, {"server", "trainer"})
+    job = job_from_document(PERIOD.document("method.mode=d2d", "method.objective=latency"))
+    (line,) = flat_tree_warnings(job, {"server", "trainer"})
     assert line.startswith("method.period: this key has no effect: the job's tree is a star")
-    assert warnings_of_tasks(job, {"server", "aggregator", "trainer"}) == warnings_of_tasks(job, set()) == []
+    assert flat_tree_warnings(job, {"server", "aggregator", "trainer"}) == flat_tree_warnings(job, set()) == []
 
 
-@pytest.mark.parametrize(("nodes", "keys"), [(uniform(4), ["method.period"]), (chaos.CAMPUS, [])], ids=["star", "tree"])
+@pytest.mark.parametrize(("nodes", "keys"), [(flat_fleet(4), ["method.period"]), (chaos.CAMPUS, [])], ids=["star", "tree"])
 def test_submit_warns_of_a_period_if_the_fleet_gives_a_star(nodes: Any, keys: list[str]):
     world, said = Simulation(nodes, chaos.SLOW, standin_backend), []
     world.kernel.run(START_S)
-    submission.submit(world.coordinator, job_spec(job_in(PERIOD.document())), warn=said.append)
+    submission.submit(world.coordinator, job_spec(job_from_document(PERIOD.document())), warn=said.append)
     assert world.status("idle")["tasks"] and [line.partition(":")[0] for line in said] == keys
 
 
 def test_a_plug_in_names_its_own_keys(monkeypatch: pytest.MonkeyPatch):
-    method = replace(METHODS["centralized"], idle=lambda job, plan: [Idle("method", ("round_steps",), "it is a test", "do otherwise")])
+    method = replace(METHODS["centralized"], idle=lambda job, plan: [IneffectiveKeys("method", ("round_steps",), "it is a test", "do otherwise")])
     monkeypatch.setitem(METHODS._loaded, "centralized", method)
-    document = Case("centralized", ("privacy.share_samples=true", "method.round_steps=3"), ()).document()
-    assert warnings_in(document, job_in(document)) == ["--set: method.round_steps: this key has no effect: it is a test; remove it, or do otherwise"]
+    document = IneffectiveKeysCase("centralized", ("privacy.share_samples=true", "method.round_steps=3"), ()).document()
+    assert collect_warnings(document, job_from_document(document)) == [
+        "--set: method.round_steps: this key has no effect: it is a test; remove it, or do otherwise"
+    ]
 
 
 def test_validate_says_which_key_why_and_what_to_do_and_passes(tmp_path: Path, capsys: pytest.CaptureFixture[str]):

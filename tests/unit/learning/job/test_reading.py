@@ -47,8 +47,8 @@ def test_defaults_are_filled_in(tmp_path: Path) -> None:
 
 def test_each_view_has_a_slot(tmp_path: Path) -> None:
     job = load_job(job_file(tmp_path, data="data: {views: {right: none, left: horizontal_flip, up: {channels: [0]}}}"), fit=True)
-    assert job.nodes.count == 3 and list(job.data.seen) == ["right", "left", "up"]
-    assert list(job_from(msgspec.json.decode(msgspec.json.encode(job_spec(job)))).data.seen) == ["right", "left", "up"]
+    assert job.nodes.count == 3 and list(job.data.resolved_views) == ["right", "left", "up"]
+    assert list(job_from(msgspec.json.decode(msgspec.json.encode(job_spec(job)))).data.resolved_views) == ["right", "left", "up"]
     named = load_job(job_file(tmp_path, data="data: {views: {a: none, b: none}}", nodes="nodes: {select: {names: [x, y]}}"))
     assert named.nodes.count is None, "the job waits for nodes that it names, known or not"
 

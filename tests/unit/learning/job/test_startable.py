@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_learning.validation.job_reader import job_from, job_in
-from support.idle_keys import FEDERATED, VIEWS, Case
+from fog_learning.validation.job_reader import job_from, job_from_document
+from support.ineffective_keys import FEDERATED, VIEWS, IneffectiveKeysCase
 
 OWN = "model={import: 'own:Net'}"
 WIDE = "model.hidden=[200000, 200000]"
@@ -39,9 +39,9 @@ WIDE = "model.hidden=[200000, 200000]"
     ],
 )
 def test_what_can_never_start_is_refused(method: str, sets: tuple[str, ...], problem: str):
-    document = Case(method, sets, ()).document()
+    document = IneffectiveKeysCase(method, sets, ()).document()
     with pytest.raises(ConfigError, match=problem):
-        job_in(document, fit=True)
+        job_from_document(document, require_startable=True)
     assert job_from(document.root).name == "idle"
 
 
@@ -55,4 +55,4 @@ def test_what_can_never_start_is_refused(method: str, sets: tuple[str, ...], pro
     ],
 )
 def test_what_may_start_is_left_to_the_nodes(method: str, sets: tuple[str, ...]):
-    assert job_in(Case(method, sets, ()).document(), fit=True).name == "idle"
+    assert job_from_document(IneffectiveKeysCase(method, sets, ()).document(), require_startable=True).name == "idle"

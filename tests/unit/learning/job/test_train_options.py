@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_coordinator.planning.planner import ways
+from fog_coordinator.planning.planner import requirement_options
 from fog_learning.core.costs.demands import expected_steps
 from fog_learning.core.op_table import OPS
-from fog_learning.features.train_options import OPTIONS, check_train_options
+from fog_learning.features.train_options import OPTIONAL_TRAIN_KEYS, check_train_options
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.validation.job_reader import job_from
 
@@ -53,7 +53,7 @@ def test_an_op_from_another_package_supports_no_option():
 
 
 def test_the_spec_has_only_the_options_that_the_job_sets():
-    assert not set(OPTIONS) & set(job_spec(job({}))["train"])
+    assert not set(OPTIONAL_TRAIN_KEYS) & set(job_spec(job({}))["train"])
     given = job({"schedule": {"kind": "step", "every": 3}, "class_weights": [1] * 10})
     assert job_from(job_spec(given)) == given
 
@@ -73,4 +73,4 @@ def test_placement_expects_the_steps_of_the_epochs_where_it_knows_the_rows(secti
 
 
 def test_a_job_with_epochs_costs_what_one_with_as_many_steps_does():
-    assert ways(job({"local_epochs": 2}), 4) == ways(job({}, method={"name": "fedavg", "local_steps": 23}), 4)
+    assert requirement_options(job({"local_epochs": 2}), 4) == requirement_options(job({}, method={"name": "fedavg", "local_steps": 23}), 4)

@@ -14,9 +14,9 @@ from fog_common.errors import ConfigError
 from fog_coordinator.shell.config import load_config as coordinator_config
 from fog_learning.core.registry import METHODS
 from fog_learning.validation.job_reader import job_from, load_job, resolve_method, rounds_of
-from foglearn.settings import settings as fogctl_config
+from foglearn.settings import load_settings as fogctl_config
 from support.dice import install_dice
-from support.stand_ins import World
+from support.stand_ins import CoordinatorWorld
 
 SPEC = {"name": "luck", "method": {"name": "dice", "turns": 7}, "model": {"name": "mlp", "input_shape": [1], "classes": 2}}
 CONFIGS: dict[str, tuple[str, Callable[[str], Any]]] = {
@@ -42,7 +42,7 @@ def methods_of(program: str, folder: Path, line: str) -> tuple[str, ...]:
 
 @pytest.mark.parametrize("program", CONFIGS)
 def test_a_configuration_that_names_the_method_lets_its_job_resolve(program: str, tmp_path: Path) -> None:
-    with METHODS.allowed(methods_of(program, tmp_path, "methods: [dice]\n")):
+    with METHODS.allow_temporarily(methods_of(program, tmp_path, "methods: [dice]\n")):
         job = job_from(SPEC)
         method, plan = resolve_method(job)
         assert (method.name, method.headline[0].name, rounds_of(job)) == ("dice", "sum", 7)
@@ -53,7 +53,7 @@ def test_a_configuration_that_names_the_method_lets_its_job_resolve(program: str
 def test_a_configuration_without_the_key_refuses_the_job_and_names_the_key(program: str, tmp_path: Path) -> None:
     file = tmp_path / "job.yaml"
     file.write_text("name: luck\nmodel: {name: mlp, input_shape: [1], classes: 2}\nmethod:\n  name: dice\n")
-    with METHODS.allowed(methods_of(program, tmp_path, "")), pytest.raises(ConfigError) as refused:
+    with METHODS.allow_temporarily(methods_of(program, tmp_path, "")), pytest.raises(ConfigError) as refused:
         load_job(file)
     text = str(refused.value)
     assert text.startswith(f"{file}:4: method.name: 'dice': unknown method") and "fedavg" in text
@@ -62,18 +62,18 @@ def test_a_configuration_without_the_key_refuses_the_job_and_names_the_key(progr
 
 
 def test_a_coordinator_answers_a_job_of_a_method_by_what_it_allows() -> None:
-    world = World()
+    world = CoordinatorWorld()
     refused = world.ask("job.submit", spec=SPEC)
     assert refused.exit_code == 2 and "method.name: 'dice'" in refused.error and "`methods:`" in refused.error
-    with METHODS.allowed(["dice"]):
-        assert world.body("job.submit", spec=SPEC)["job"] == "luck"
+    with METHODS.allow_temporarily(["dice"]):
+        assert world.reply_body("job.submit", spec=SPEC)["job"] == "luck"
         assert world.status("luck")["method"] == "dice"
 
 
 def test_a_key_that_names_what_no_package_offers_is_refused(tmp_path: Path) -> None:
     with (
         pytest.raises(ConfigError, match="methods: 'cards' is offered by no installed package"),
-        METHODS.allowed(methods_of("agent", tmp_path, "methods: [dice, cards]\n")),
+        METHODS.allow_temporarily(methods_of("agent", tmp_path, "methods: [dice, cards]\n")),
     ):
         pass
     assert "dice" not in METHODS, "what was allowed before the refusal is taken back"
@@ -81,7 +81,7 @@ def test_a_key_that_names_what_no_package_offers_is_refused(tmp_path: Path) -> N
 
 def test_after_the_block_the_same_methods_are_allowed_as_before() -> None:
     before = list(METHODS)
-    with METHODS.allowed(["dice"]):
+    with METHODS.allow_temporarily(["dice"]):
         assert METHODS["dice"].title == "Dice"
         METHODS.allow(["dice"])
     assert list(METHODS) == before

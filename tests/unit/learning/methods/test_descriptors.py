@@ -9,13 +9,13 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.telemetry.metrics import BY_NAME
-from fog_common.wire.api.json_form import TAKEN
-from fog_learning.core.method import BY_LOSS, Headline
-from fog_learning.core.registry import METHODS, Methods
+from fog_common.telemetry.metrics import METRICS_BY_NAME
+from fog_common.wire.api.json_form import RESERVED_METRIC_NAMES
+from fog_learning.core.method import METRICS_BY_LOSS, PrimaryMetric
+from fog_learning.core.registry import METHODS, MethodRegistry
 from fog_learning.validation.job_reader import job_from, resolve_method
 from support.dice import install_dice
-from support.extension import offer
+from support.extension import install_method
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("installed")
 def test_a_method_of_an_installed_package_is_loaded_only_where_the_configuration_allows_it() -> None:
-    methods = Methods(["fedavg"])
+    methods = MethodRegistry(["fedavg"])
     assert "dice" not in methods and "dice_method" not in sys.modules
     methods.allow(["dice", "fedavg"])
     assert "dice_method" not in sys.modules
@@ -35,7 +35,7 @@ def test_a_method_of_an_installed_package_is_loaded_only_where_the_configuration
 
 def test_a_method_that_no_package_offers_is_refused() -> None:
     with pytest.raises(ConfigError, match="methods: 'unheard-of' is offered by no installed package"):
-        Methods(["fedavg"]).allow(["unheard-of"])
+        MethodRegistry(["fedavg"]).allow(["unheard-of"])
 
 
 @pytest.mark.parametrize("name", sorted(METHODS))
@@ -44,10 +44,10 @@ def test_descriptors_of_this_program_hold_together(name: str) -> None:
     roles = {role.name for role in method.roles}
     assert method.root in roles
     assert all((role.talks_to or method.serves or method.registered) and set(role.talks_to) <= roles for role in method.roles)
-    for loss in BY_LOSS:
+    for loss in METRICS_BY_LOSS:
         names = [headline.name for headline in method.judged_by(loss)]
-        assert (names or method.serves or method.registered) and len({*names}) == len(names) and not TAKEN & {*names}
-    assert all(BY_NAME[headline.metric].labels == ("job",) for headline in method.judged_by() if headline.metric)
+        assert (names or method.serves or method.registered) and len({*names}) == len(names) and not RESERVED_METRIC_NAMES & {*names}
+    assert all(METRICS_BY_NAME[headline.metric].labels == ("job",) for headline in method.judged_by() if headline.metric)
     assert method.ops and len({row.name for row in method.ops}) == len(method.ops)
 
 
@@ -62,13 +62,13 @@ def test_descriptors_of_this_program_hold_together(name: str) -> None:
 def test_a_descriptor_that_would_break_others_is_refused_when_it_is_loaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, attribute: str, text: str
 ) -> None:
-    offer(tmp_path, monkeypatch, "moody", Path(__file__), attribute)
-    with METHODS.allowed(["moody"]), pytest.raises(ConfigError, match=text):
+    install_method(tmp_path, monkeypatch, "moody", Path(__file__), attribute)
+    with METHODS.allow_temporarily(["moody"]), pytest.raises(ConfigError, match=text):
         METHODS["moody"]
 
 
-WRONG = replace(METHODS["fedavg"], name="moody", headline=(Headline("mood", "mood", metric="fog_job_mood"),))
-HIDDEN = replace(METHODS["fedavg"], name="moody", headline=(Headline("bytes", "size of the model", unit="B"),))
+WRONG = replace(METHODS["fedavg"], name="moody", headline=(PrimaryMetric("mood", "mood", metric="fog_job_mood"),))
+HIDDEN = replace(METHODS["fedavg"], name="moody", headline=(PrimaryMetric("bytes", "size of the model", unit="B"),))
 
 
 def test_a_section_that_the_method_does_not_read_is_refused() -> None:

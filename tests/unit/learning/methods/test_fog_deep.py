@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 
 from fog_common.errors import ConfigError, OpError
-from fog_common.runtime.machine import Command, Event, Finish, Peer, Run, Save, Send
+from fog_common.runtime.machine import Command, Event, Finish, Peer, RunOp, SaveCheckpoint, Send
 from fog_learning.job.sections import JobFile, Stragglers, Topology, Train
-from fog_learning.protocols.tree.messages import Call, Contribution
+from fog_learning.protocols.tree.messages import Call, MemberUpdate
 from fog_learning.validation.job_reader import resolve_method
 from fog_sim.standins import shares_ops
-from fog_sim.standins.shares_ops import SLOTS, examples, gain, shares
-from support.few import few
-from support.schedules import Faults, Schedule, Seat
+from fog_sim.standins.shares_ops import SLOTS, examples, expected_shares, training_increment
+from support.few import tiered_cases
+from support.schedules import FaultRates, RandomSchedule, TaskHost
 from support.trees import star, tree
 
 pytestmark = pytest.mark.thorough
@@ -79,7 +79,7 @@ def join(task: str, inputs: Any, numbers: Any) -> Any:
 
 
 def step(slot: int, shallow: float, deep: float) -> tuple[float, float]:
-    return 0.5 * shallow + 0.25 * deep + gain(slot), 0.5 * deep - 0.125 * shallow + 0.5 * gain(slot + 3)
+    return 0.5 * shallow + 0.25 * deep + training_increment(slot), 0.5 * deep - 0.125 * shallow + 0.5 * training_increment(slot + 3)
 
 
 def train(task: str, inputs: Any, numbers: Any, period: int = 1) -> Any:
@@ -139,39 +139,41 @@ class Watch:
         self.sizes: list[tuple[str, int, int]] = []
         """(kind of message, root's round, blocks in it)."""
 
-    def __call__(self, schedule: Schedule, seat: Seat, event: Event, commands: list[Command]) -> None:
+    def __call__(self, schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
         for command in commands:
-            if isinstance(command, Send) and isinstance(command.message, Call | Contribution):
+            if isinstance(command, Send) and isinstance(command.message, Call | MemberUpdate):
                 message = command.message
-                root = message.root if isinstance(message, Call) else message.number
-                ref = schedule._blob(seat, message.weights)
+                root = message.root_round if isinstance(message, Call) else message.round_number
+                ref = schedule._blob(assignment, message.weights)
                 whole = schedule.contents[ref.digest]
                 self.sizes.append((type(message).__name__, root, len(whole) if isinstance(whole, dict) else 0))
                 if isinstance(message, Call) and message.base is not None:
                     self.sizes.append(("base", root, 2))
-            if isinstance(command, Save) and seat.peer.task == "root" and command.label:
-                self.check(command.label, schedule.contents[schedule._blob(seat, seat.machine.weights).digest], seat.machine)  # type: ignore[union-attr]
+            if isinstance(command, SaveCheckpoint) and assignment.peer.task == "root" and command.label:
+                self.check(command.label, schedule.contents[schedule._blob(assignment, assignment.machine.weights).digest], assignment.machine)  # type: ignore[union-attr]
 
     def check(self, number: int, weights: dict[str, list[float]], root: Any) -> None:
         self.rounds[number] = weights
         slots = [slot for slot in range(SLOTS) if abs(weights["shallow"][1 + slot]) > 1e-4]
-        assert weights["shallow"][1:] == pytest.approx(shares(slots), abs=self.tolerance)
+        assert weights["shallow"][1:] == pytest.approx(expected_shares(slots), abs=self.tolerance)
         assert ("fc1" in weights) == (number in WHOLE)
         if number in WHOLE:
-            assert weights["fc1"][1:-1] == pytest.approx(shares(slots), abs=self.tolerance)
+            assert weights["fc1"][1:-1] == pytest.approx(expected_shares(slots), abs=self.tolerance)
             assert weights["fc1"][-1] == pytest.approx(number)
-        record = root.ledger.record(number)
+        record = root.round_log.record(number)
         assert record is not None
         assert record.examples == sum(examples(slot) for slot in slots)
 
 
-def run(peers: tuple[Peer, ...], spec: JobFile, seed: int = 0, faults: Faults = Faults(), tolerance: float = 1e-9) -> tuple[Schedule, Finish, Watch]:
+def run(
+    peers: tuple[Peer, ...], spec: JobFile, seed: int = 0, faults: FaultRates = FaultRates(), tolerance: float = 1e-9
+) -> tuple[RandomSchedule, Finish, Watch]:
     watch = Watch(tolerance)
-    schedule = Schedule(spec, 0, OPS, seed, faults, watch, peers)
+    schedule = RandomSchedule(spec, 0, OPS, seed, faults, watch, peers)
     return schedule, schedule.run(), watch
 
 
-def model_of(schedule: Schedule, finish: Finish) -> dict[str, list[float]]:
+def model_of(schedule: RandomSchedule, finish: Finish) -> dict[str, list[float]]:
     assert not finish.why, finish.why
     found: dict[str, list[float]] = schedule.contents[finish.refs["weights"].digest]  # type: ignore[union-attr]
     return found
@@ -181,7 +183,7 @@ TREES = pytest.mark.parametrize("peers", [star(5), tree(2, 3), tree(2, 1, 2, bet
 
 
 @TREES
-@pytest.mark.parametrize("seed", few(range(4), 0, 2))
+@pytest.mark.parametrize("seed", tiered_cases(range(4), 0, 2))
 def test_each_block_is_averaged_in_its_own_rounds(peers: tuple[Peer, ...], seed: int):
     schedule, finish, _ = run(peers, job(mode="vertical"), seed)
     model, (shallow, deep) = model_of(schedule, finish), by_hand(5)
@@ -202,7 +204,7 @@ def test_sideways_too(peers: tuple[Peer, ...], uplink: str):
 
 
 def test_only_whole_rounds_carry_the_deep_blocks():
-    _, _, watch = run(tree(2, 3), job(mode="vertical"), 0, Faults(duplicate=0.0))
+    _, _, watch = run(tree(2, 3), job(mode="vertical"), 0, FaultRates(duplicate=0.0))
     for number in range(1, ROUNDS + 1):
         up = {blocks for kind, root, blocks in watch.sizes if kind == "Contribution" and root == number}
         down = {blocks for kind, root, blocks in watch.sizes if kind == "Call" and root == number}
@@ -217,20 +219,20 @@ def test_with_a_period_of_one_nothing_is_left_out():
         assert "own" not in inputs
         return train(task, inputs, numbers)
 
-    schedule = Schedule(job(deep_every=1, mode="vertical"), 0, {**OPS, "train": trained}, 0, Faults(), peers=tree(2, 3))
+    schedule = RandomSchedule(job(deep_every=1, mode="vertical"), 0, {**OPS, "train": trained}, 0, FaultRates(), peers=tree(2, 3))
     model = model_of(schedule, schedule.run())
     shallow, deep = by_hand(5, tuple(range(1, ROUNDS + 1)))
     assert (model["shallow"][0], model["fc1"][0]) == pytest.approx((shallow, deep), rel=1e-9)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", few(range(60), 0, 6))
+@pytest.mark.parametrize("seed", tiered_cases(range(60), 0, 6))
 def test_no_trainer_goes_on_with_blocks_that_are_too_old_whatever_crashes(seed: int):
     """The ops refuse deep blocks of another whole round; the watch looks for every slot."""
     peers = [tree(2, 1, 2, between=2), tree(3, 2), star(4)][seed % 3]
     mode, uplink = ["vertical", "d2d"][seed % 2], ["sample", "diversity"][seed // 2 % 2]
     spec = job(mode=mode, uplink=uplink, consensus={"graph": "ring", "shrink": 1e-12, "stall_s": 500.0})
-    faults = Faults(duplicate=0.2, lost_wake=0.1, crashes=8)
+    faults = FaultRates(duplicate=0.2, lost_timer=0.1, crashes=8)
     schedule, finish, watch = run(peers, spec, seed, faults, tolerance=1e-9 if mode == "vertical" else 1e-6)
     assert model_of(schedule, finish) == watch.rounds[ROUNDS]
 
@@ -260,18 +262,20 @@ def test_in_block_rounds_average_what_the_round_of_the_root_does(seed: int):
         shallow = sum(n * own for own, n in ends) / sum(n for _, n in ends)
         if number in WHOLE:
             deep = [sum(examples(slot) * deep[slot] for slot in range(5)) / sum(n for _, n in ends)] * 5
-    schedule = Schedule(job(mode="vertical", period=2), 0, {**OPS, "train": in_blocks_of_two}, seed, Faults(duplicate=0.2), Watch(), tree(2, 3))
+    schedule = RandomSchedule(
+        job(mode="vertical", period=2), 0, {**OPS, "train": in_blocks_of_two}, seed, FaultRates(duplicate=0.2), Watch(), tree(2, 3)
+    )
     model = model_of(schedule, schedule.run())
     assert (model["shallow"][0], model["fc1"][0]) == pytest.approx((shallow, deep[0]), rel=1e-9)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", few(range(20), 0, 4))
+@pytest.mark.parametrize("seed", tiered_cases(range(20), 0, 4))
 def test_in_block_rounds_with_deep_blocks_survive_crashes(seed: int):
-    faults = Faults(duplicate=0.2, lost_wake=0.1, crashes=8)
+    faults = FaultRates(duplicate=0.2, lost_timer=0.1, crashes=8)
     mode = ["vertical", "d2d"][seed % 2]
     spec = job(mode=mode, period=[2], uplink="diversity", consensus={"graph": "ring", "shrink": 1e-12, "stall_s": 500.0})
-    schedule = Schedule(spec, 0, {**OPS, "train": in_blocks_of_two}, seed, faults, peers=[tree(3, 2), tree(1, 2, 2)][seed // 2 % 2])
+    schedule = RandomSchedule(spec, 0, {**OPS, "train": in_blocks_of_two}, seed, faults, peers=[tree(3, 2), tree(1, 2, 2)][seed // 2 % 2])
     model = model_of(schedule, schedule.run())
     assert sum(model["shallow"][1:]) == pytest.approx(1.0, abs=1e-6)
     assert sum(model["fc1"][1:-1]) == pytest.approx(1.0, abs=1e-6)
@@ -281,9 +285,9 @@ def test_in_block_rounds_with_deep_blocks_survive_crashes(seed: int):
 @pytest.mark.parametrize(("seed", "downlink"), [(78, "direct"), (96, "direct"), (26, "direct"), (20, "relay")])
 def test_a_head_that_falls_back_within_a_round_of_the_root_is_answered(seed: int, downlink: str):
     spec = job(mode="vertical", downlink=downlink, period=[2], uplink="diversity", consensus={"graph": "ring", "shrink": 1e-12, "stall_s": 500.0})
-    faults = Faults(duplicate=0.2, lost_wake=0.1, crashes=8)
+    faults = FaultRates(duplicate=0.2, lost_timer=0.1, crashes=8)
     peers = [tree(3, 2), tree(1, 2, 2), tree(2, 2, 2, between=2)][seed // 2 % 3]
-    schedule = Schedule(spec, 0, {**OPS, "train": in_blocks_of_two}, seed, faults, peers=peers)
+    schedule = RandomSchedule(spec, 0, {**OPS, "train": in_blocks_of_two}, seed, faults, peers=peers)
     model_of(schedule, schedule.run())
 
 
@@ -291,7 +295,7 @@ def test_a_head_that_falls_back_within_a_round_of_the_root_is_answered(seed: int
 def test_a_newcomer_in_the_middle_gets_a_whole_model_once():
     asked = 0
     for seed in range(12):
-        schedule, finish, watch = run(tree(2, 2), job(mode="vertical"), seed, Faults(duplicate=0.0, absent=("t3",)))
+        schedule, finish, watch = run(tree(2, 2), job(mode="vertical"), seed, FaultRates(duplicate=0.0, absent=("t3",)))
         assert model_of(schedule, finish) == watch.rounds[ROUNDS]
         asked += schedule.sent.get("Lacking", 0)
         assert [kind for kind, _, _ in watch.sizes].count("base") <= schedule.sent.get("Lacking", 0)
@@ -299,9 +303,9 @@ def test_a_newcomer_in_the_middle_gets_a_whole_model_once():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", few(range(20), 0, 8))
+@pytest.mark.parametrize("seed", tiered_cases(range(20), 0, 8))
 def test_clusters_that_were_not_chosen_get_what_they_missed(seed: int):
-    schedule, finish, watch = run(tree(2, 2, 2), job(mode="vertical", clusters=0.5), seed, Faults(duplicate=0.2, crashes=seed % 4))
+    schedule, finish, watch = run(tree(2, 2, 2), job(mode="vertical", clusters=0.5), seed, FaultRates(duplicate=0.2, crashes=seed % 4))
     assert model_of(schedule, finish) == watch.rounds[ROUNDS]
     assert schedule.sent["Lacking"] > 0
 
@@ -309,25 +313,25 @@ def test_clusters_that_were_not_chosen_get_what_they_missed(seed: int):
 def test_a_job_that_is_stopped_between_whole_rounds_hands_out_a_whole_model():
     spec = job(mode="vertical")
 
-    def watch(schedule: Schedule, seat: Seat, event: Event, commands: list[Command]) -> None:
+    def watch(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
         for command in commands:
-            if isinstance(command, Save) and seat.peer.task == "root" and command.label == 5:
-                stopped = seat.machine.stop("no time left", (), 1.0)  # type: ignore[union-attr]
-                assert [each.op for each in stopped if isinstance(each, Run)] == ["accumulate", "mean"]
+            if isinstance(command, SaveCheckpoint) and assignment.peer.task == "root" and command.label == 5:
+                stopped = assignment.machine.stop("no time left", (), 1.0)  # type: ignore[union-attr]
+                assert [each.op for each in stopped if isinstance(each, RunOp)] == ["accumulate", "mean"]
                 values: dict[str, Any] = {}
                 for each in stopped:
-                    assert isinstance(each, Run)
+                    assert isinstance(each, RunOp)
                     inputs = {
-                        name: schedule.contents[schedule._blob(seat, ref).digest] if name in ("add", "base") else values.get("whole")
+                        name: schedule.contents[schedule._blob(assignment, ref).digest] if name in ("add", "base") else values.get("whole")
                         for name, ref in each.refs.items()
                     }
-                    outputs, _ = OPS[each.op](seat.peer.task, inputs, each.numbers)
+                    outputs, _ = OPS[each.op](assignment.peer.task, inputs, each.numbers)
                     values["whole"] = next(iter(outputs.values()))
                 found.append(values["whole"])
                 raise StopIteration
 
     found: list[dict[str, list[float]]] = []
-    schedule = Schedule(spec, 0, OPS, 0, Faults(), watch, tree(2, 3))
+    schedule = RandomSchedule(spec, 0, OPS, 0, FaultRates(), watch, tree(2, 3))
     with pytest.raises(StopIteration):
         schedule.run()
     assert found[0]["shallow"][0] == pytest.approx(by_hand(5, rounds=5)[0])

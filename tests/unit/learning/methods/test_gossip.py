@@ -8,20 +8,36 @@ import numpy as np
 import pytest
 
 from fog_common.errors import ConfigError, OpError
-from fog_common.runtime.machine import Blob, Cast, Close, Command, Delivered, Event, Finish, Handle, Joined, Left, Peer, Ran, Run, Send, Started
+from fog_common.runtime.machine import (
+    Blob,
+    Broadcast,
+    CloseRound,
+    Command,
+    Delivered,
+    Event,
+    Finish,
+    Handle,
+    Joined,
+    Left,
+    OpCompleted,
+    Peer,
+    RunOp,
+    Send,
+    Started,
+)
 from fog_common.runtime.ref_traversal import refs_in
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.round_log import Ledger
+from fog_learning.core.round_log import RoundLog
 from fog_learning.job.sections import Evaluation, JobFile, Stragglers, Train
-from fog_learning.methods.gossip.messages import AskModel, Here, Report, Told
-from fog_learning.methods.gossip.observer import NEWER, Observer
+from fog_learning.methods.gossip.messages import ModelReply, ModelRequest, RoundReport, SyncAnnouncement
+from fog_learning.methods.gossip.observer import MAX_EVALUATION_LAG, Observer
 from fog_learning.methods.gossip.peer import GossipPeer
-from fog_learning.protocols.tree.consensus_member import Share
-from fog_learning.protocols.tree.graphs import components, edges_of, ring, without
+from fog_learning.protocols.tree.consensus_member import ConsensusShare
+from fog_learning.protocols.tree.graphs import components, edges_of, remove_edges, ring_graph
 from fog_learning.validation.job_reader import resolve_method
-from fog_sim.standins.shares_ops import OPS, SLOTS, examples, flat, shares
-from support.few import few
-from support.schedules import Faults, Schedule, Seat
+from fog_sim.standins.shares_ops import OPS, SLOTS, examples, expected_fedavg_parameter, expected_shares
+from support.few import tiered_cases
+from support.schedules import FaultRates, RandomSchedule, TaskHost
 
 
 def job(rounds: int = 3, evaluation: Evaluation = Evaluation(), **method: Any) -> JobFile:
@@ -47,19 +63,19 @@ class Book:
         self.crews: dict[Any, list[int]] = {}
         """Exchange -> slots of its peers."""
 
-    def watch(self, schedule: Schedule, seat: Seat, event: Event, commands: list[Command]) -> None:
+    def watch(self, schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
         def value(ref: Any) -> np.ndarray[Any, Any]:
-            return np.array(schedule.contents[schedule._blob(seat, ref).digest])
+            return np.array(schedule.contents[schedule._blob(assignment, ref).digest])
 
         for command in commands:
-            if isinstance(command, Run) and command.op == "pair":
-                assert isinstance(seat.machine, GossipPeer)
-                n, old = examples(seat.peer.slot), value(command.refs["before"])
+            if isinstance(command, RunOp) and command.op == "pair":
+                assert isinstance(assignment.machine, GossipPeer)
+                n, old = examples(assignment.peer.slot), value(command.refs["before"])
                 y = n / float(command.numbers["gain"])
-                self.before.setdefault(command.tag[1:], {})[seat.peer.task] = (y, y * old + n * (value(command.refs["weights"]) - old))
-                self.crews[command.tag[1:]] = [peer.slot for peer in seat.machine.peers.values()]
-        if isinstance(event, Ran) and event.tag[0] == "settled":
-            self.after.setdefault(event.tag[1:], {})[seat.peer.task] = value(event.refs["weights"])
+                self.before.setdefault(command.tag[1:], {})[assignment.peer.task] = (y, y * old + n * (value(command.refs["weights"]) - old))
+                self.crews[command.tag[1:]] = [peer.slot for peer in assignment.machine.peers.values()]
+        if isinstance(event, OpCompleted) and event.tag[0] == "settled":
+            self.after.setdefault(event.tag[1:], {})[assignment.peer.task] = value(event.refs["weights"])
 
     def check(self) -> None:
         """The sum of all y is that of all n, and an exchange leaves the sum of all x as it is."""
@@ -71,80 +87,80 @@ class Book:
             assert sum(y * after[name] for name, (y, _) in before.items()) == pytest.approx(sum(x for _, x in before.values()), abs=1e-9)
 
 
-def run(peers: int, spec: JobFile, seed: int = 0, faults: Faults = Faults(), watch: Any = lambda *_: None) -> tuple[Schedule, Finish]:
-    schedule = Schedule(spec, peers, SHARES, seed, faults, watch)
+def run(peers: int, spec: JobFile, seed: int = 0, faults: FaultRates = FaultRates(), watch: Any = lambda *_: None) -> tuple[RandomSchedule, Finish]:
+    schedule = RandomSchedule(spec, peers, SHARES, seed, faults, watch)
     return schedule, schedule.run()
 
 
-def weights_of(schedule: Schedule, finish: Finish) -> list[float]:
+def weights_of(schedule: RandomSchedule, finish: Finish) -> list[float]:
     assert not finish.why, finish.why
     value: list[float] = schedule.contents[finish.refs["weights"].digest]  # type: ignore[union-attr]
     return value
 
 
-def observer(schedule: Schedule) -> Observer:
-    machine = schedule.seats["observer"].machine
+def observer(schedule: RandomSchedule) -> Observer:
+    machine = schedule.hosts["observer"].machine
     assert isinstance(machine, Observer)
     return machine
 
 
-@pytest.mark.parametrize("seed", few(range(10), 3, 3))
+@pytest.mark.parametrize("seed", tiered_cases(range(10), 3, 3))
 def test_on_a_full_graph_one_turn_is_federated_averaging(seed: int):
     """All Metropolis weights of a full graph are 1/n: one turn gives everybody the mean."""
     schedule, finish = run(5, job(consensus={"graph": "full", "turns": 1}), seed)
     weights = weights_of(schedule, finish)
-    assert weights[0] == pytest.approx(flat(3, 5), rel=1e-9)
-    assert weights[1:] == pytest.approx(shares(range(5)), abs=1e-9)
-    history = schedule.seats["observer"].history
+    assert weights[0] == pytest.approx(expected_fedavg_parameter(3, 5), rel=1e-9)
+    assert weights[1:] == pytest.approx(expected_shares(range(5)), abs=1e-9)
+    history = schedule.hosts["observer"].history
     assert [record.round for record in history] == [1, 2, 3]
     assert all(record.numbers["consensus_error"] < 1e-9 for record in history)
 
 
-@pytest.mark.parametrize("seed", few(range(10), 3, 3))
+@pytest.mark.parametrize("seed", tiered_cases(range(10), 3, 3))
 def test_on_a_ring_a_few_turns_leave_a_disagreement_that_is_measured(seed: int):
     schedule, finish = run(6, job(consensus={"graph": "ring", "turns": 2}), seed)
     weights = weights_of(schedule, finish)
     assert sum(weights[1:]) == pytest.approx(1.0)
-    error = schedule.seats["observer"].history[-1].numbers["consensus_error"]
+    error = schedule.hosts["observer"].history[-1].numbers["consensus_error"]
     assert error > 0.01
-    assert abs(weights[0] - flat(3, 6)) < 1.0
+    assert abs(weights[0] - expected_fedavg_parameter(3, 6)) < 1.0
 
 
-@pytest.mark.parametrize("seed", few(range(80), 6, 20))
+@pytest.mark.parametrize("seed", tiered_cases(range(80), 6, 20))
 def test_it_ends_whatever_crashes_and_every_model_is_a_mean(seed: int):
-    faults = Faults(duplicate=0.2, lost_wake=0.1, crashes=6, leaves=seed % 3, absent=("peer-3",) if seed % 2 else ())
+    faults = FaultRates(duplicate=0.2, lost_timer=0.1, crashes=6, leaves=seed % 3, absent=("peer-3",) if seed % 2 else ())
     graph = ["ring", "full", "small_world"][seed % 3]
     book = Book()
     schedule, finish = run(5, job(consensus={"graph": graph, "turns": 2}), seed, faults, book.watch)
     assert sum(weights_of(schedule, finish)[1:]) == pytest.approx(1.0)
     book.check()
-    assert [record.round for record in schedule.seats["observer"].history] == [1, 2, 3]
+    assert [record.round for record in schedule.hosts["observer"].history] == [1, 2, 3]
 
 
 @pytest.mark.thorough
 def test_a_newcomer_takes_the_model_of_one_who_is_there():
     started: list[Any] = []
 
-    def watch(schedule: Schedule, seat: Seat, event: Event, commands: list[Command]) -> None:
-        if seat.peer.task == "peer-3":
-            started.extend((command, seat.machine) for command in commands if isinstance(command, Run) and command.op == "train")
+    def watch(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
+        if assignment.peer.task == "peer-3":
+            started.extend((command, assignment.machine) for command in commands if isinstance(command, RunOp) and command.op == "train")
 
     late = 0
     for seed in range(12):
         started.clear()
-        schedule, finish = run(4, job(rounds=12, consensus={"graph": "full"}), seed, Faults(absent=("peer-3",)), watch)
+        schedule, finish = run(4, job(rounds=12, consensus={"graph": "full"}), seed, FaultRates(absent=("peer-3",)), watch)
         assert sum(weights_of(schedule, finish)[1:]) == pytest.approx(1.0)
         if started and started[0][0].numbers["round"] > 1:
             late += 1
             machine = started[0][1]
             assert isinstance(machine, GossipPeer)
-            assert not machine.new
+            assert not machine.is_newcomer
     assert late, "it never came late: the test shows nothing"
 
 
 def test_a_peer_alone_trains_and_is_not_asked_to_wait():
     schedule, finish = run(1, job())
-    assert weights_of(schedule, finish)[0] == pytest.approx(flat(3, 1))
+    assert weights_of(schedule, finish)[0] == pytest.approx(expected_fedavg_parameter(3, 1))
 
 
 def test_without_evaluation_the_result_is_still_handed_out():
@@ -159,7 +175,7 @@ def test_a_peer_that_cannot_go_on_ends_the_job_with_its_reason():
             raise OpError("training diverged")
         return OPS["train"](task, inputs, numbers)
 
-    finish = Schedule(job(), 3, {**OPS, "train": train}, 0).run()
+    finish = RandomSchedule(job(), 3, {**OPS, "train": train}, 0).run()
     assert finish.why == "peer-1 cannot continue: training failed in round 2: training diverged"
 
 
@@ -170,36 +186,36 @@ def test_what_gossip_cannot_do_is_refused():
 
 def test_reports_that_come_in_any_order_after_an_outage_each_count_in_their_round():
     peers = tuple(Peer(f"peer-{i}", "peer", i, f"n{i}", "s", "edge", incarnation=1, since=1) for i in range(2))
-    observer = Observer(ledger=Ledger(9, Evaluation(where="none")), seed=0)
+    observer = Observer(round_log=RoundLog(9, Evaluation(where="none")), seed=0)
     observer.step(Started(peers), 0.0)
     for number in (3, 1, 2):
-        observer.step(Delivered("peer-0", Report(number, 10, Slots.of(0), {"loss": 1.0})), 1.0)
+        observer.step(Delivered("peer-0", RoundReport(number, 10, Slots.of(0), {"loss": 1.0})), 1.0)
     assert observer.round == 0
-    reports = [Report(number, 10, Slots.of(1), {"loss": 1.0}) for number in (4, 1, 3, 2)]
+    reports = [RoundReport(number, 10, Slots.of(1), {"loss": 1.0}) for number in (4, 1, 3, 2)]
     commands = [command for report in reports for command in observer.step(Delivered("peer-1", report), 2.0)]
-    assert [(command.record.round, command.record.updates) for command in commands if isinstance(command, Close)] == [(1, 2), (2, 2), (3, 2)]
+    assert [(command.record.round, command.record.updates) for command in commands if isinstance(command, CloseRound)] == [(1, 2), (2, 2), (3, 2)]
     observer.step(Left(peers[1]), 3.0)
     observer.step(Joined(peers[1]), 3.0)  # its fourth round is known already, and will not be told again
-    observer.step(Delivered("peer-0", Report(6, 0, Slots(), {}, first=4)), 4.0)
+    observer.step(Delivered("peer-0", RoundReport(6, 0, Slots(), {}, first_skipped_round=4)), 4.0)
     assert observer.round == 4
-    observer.step(Delivered("peer-1", Report(5, 10, Slots.of(1), {"loss": 1.0})), 5.0)
+    observer.step(Delivered("peer-1", RoundReport(5, 10, Slots.of(1), {"loss": 1.0})), 5.0)
     assert observer.round == 5
 
 
 def test_a_long_outage_does_not_fill_the_observers_state():
     """Its Save is one letter to the buddy, and a letter has at most 255 blobs."""
     peers = tuple(Peer(f"peer-{i}", "peer", i, f"n{i}", "s", "edge", incarnation=1, since=1) for i in range(2))
-    observer = Observer(ledger=Ledger(2000, Evaluation(where="none")), seed=0)
+    observer = Observer(round_log=RoundLog(2000, Evaluation(where="none")), seed=0)
     observer.step(Started(peers), 0.0)
     rounds: list[Command] = []
     for number in range(300, 0, -1):
         for i in range(2):
-            report = Report(number, 10, Slots.of(i), {"loss": 1.0}, Blob(f"{i}-{number}", 64))
+            report = RoundReport(number, 10, Slots.of(i), {"loss": 1.0}, Blob(f"{i}-{number}", 64))
             rounds += observer.step(Delivered(f"peer-{i}", report), 1.0)
             assert len(list(refs_in(observer))) <= 140
-    closed = [command.record for command in rounds if isinstance(command, Close)]
+    closed = [command.record for command in rounds if isinstance(command, CloseRound)]
     assert observer.round == 300 and all(record.updates == 2 for record in closed)
-    measured = [command for command in rounds if isinstance(command, Run)]
+    measured = [command for command in rounds if isinstance(command, RunOp)]
     assert len(measured) == 65 and all(len(command.refs) == 2 for command in measured)  # never the distance between some of the peers
 
 
@@ -210,15 +226,15 @@ def test_a_peer_that_was_thought_to_be_gone_meets_the_others_again():
     peer = method.build(job(), plan, peers[0])
     assert isinstance(peer, GossipPeer)
     peer.step(Started(peers), 0.0)
-    peer.step(Ran(("init",), {"weights": Handle("w")}, {"examples": 1.0}), 0.0)
-    peer.step(Delivered("peer-1", Here(peer.crew, 1, True, 1)), 0.0)
-    peer.step(Ran(("trained", peer.begun), {"weights": Handle("x")}, {"examples": 1.0, "loss": 1.0}), 1.0)
+    peer.step(OpCompleted(("init",), {"weights": Handle("w")}, {"examples": 1.0}), 0.0)
+    peer.step(Delivered("peer-1", SyncAnnouncement(peer.membership_id, 1, True, 1)), 0.0)
+    peer.step(OpCompleted(("trained", peer.training_count), {"weights": Handle("x")}, {"examples": 1.0, "loss": 1.0}), 1.0)
     assert peer.phase == "mixing"
-    assert peer.step(Delivered("peer-1", Here(peer.crew, 1, True, 1)), 1.0) == []  # a copy
-    said = peer.step(Delivered("peer-1", Here(peer.crew, 1, False, 2)), 2.0)
-    assert Cast("peer", Here(peer.crew, 1, True, 2), latest=True) in said
+    assert peer.step(Delivered("peer-1", SyncAnnouncement(peer.membership_id, 1, True, 1)), 1.0) == []  # a copy
+    said = peer.step(Delivered("peer-1", SyncAnnouncement(peer.membership_id, 1, False, 2)), 2.0)
+    assert Broadcast("peer", SyncAnnouncement(peer.membership_id, 1, True, 2), latest=True) in said
     assert peer.phase == "mixing"  # both are here: it goes on from the same input
-    assert peer.input == Handle("x")
+    assert peer.unmixed_weights == Handle("x")
 
 
 def test_peers_follow_the_latest_meeting_and_call_none_of_their_own():
@@ -228,12 +244,12 @@ def test_peers_follow_the_latest_meeting_and_call_none_of_their_own():
     peer = method.build(job(), plan, peers[0])
     assert isinstance(peer, GossipPeer)
     peer.step(Started(peers), 0.0)
-    peer.step(Ran(("init",), {"weights": Handle("w")}, {"examples": 1.0}), 0.0)
-    said = peer.step(Delivered("peer-1", Here(peer.crew, 1, True, 7)), 1.0)
-    assert [command.message.meeting for command in said if isinstance(command, Cast)] == [7]
-    assert peer.step(Delivered("peer-2", Here(peer.crew, 1, True, 6)), 1.0) == []
+    peer.step(OpCompleted(("init",), {"weights": Handle("w")}, {"examples": 1.0}), 0.0)
+    said = peer.step(Delivered("peer-1", SyncAnnouncement(peer.membership_id, 1, True, 7)), 1.0)
+    assert [command.message.sync_number for command in said if isinstance(command, Broadcast)] == [7]
+    assert peer.step(Delivered("peer-2", SyncAnnouncement(peer.membership_id, 1, True, 6)), 1.0) == []
     assert peer.phase == "meeting"
-    peer.step(Delivered("peer-2", Here(peer.crew, 1, True, 7)), 1.0)
+    peer.step(Delivered("peer-2", SyncAnnouncement(peer.membership_id, 1, True, 7)), 1.0)
     assert peer.phase == "training"
 
 
@@ -245,13 +261,13 @@ def test_a_peer_weighs_no_more_than_its_rows_whatever_it_claims():
         peer = method.build(job(), plan, peers[0])
         assert isinstance(peer, GossipPeer)
         peer.step(Started(peers), 0.0)
-        peer.step(Ran(("init",), {"weights": Handle("w")}, {"examples": 10.0}), 0.0)
-        peer.step(Delivered("peer-1", Here(peer.crew, 1, True, 1, examples=claimed)), 0.0)
-        said = peer.step(Ran(("trained", peer.begun), {"weights": Handle("x")}, {"examples": 10.0, "loss": 1.0}), 1.0)
-        (pair,) = [command for command in said if isinstance(command, Run) and command.op == "pair"]
-        peer.step(Ran(pair.tag, {"value": Handle("y"), "sent": Handle("s")}), 1.0)
-        assert peer.step(Delivered("peer-1", Share(peer.mixing.epoch, 0, Blob("c" * 64, 8), 2.0)), 1.0) == [], "all begin with 1"
-        assert peer.step(Delivered("peer-1", Share(peer.mixing.epoch, 0, Blob("c" * 64, 8), 1.0)), 1.0) != []
+        peer.step(OpCompleted(("init",), {"weights": Handle("w")}, {"examples": 10.0}), 0.0)
+        peer.step(Delivered("peer-1", SyncAnnouncement(peer.membership_id, 1, True, 1, examples=claimed)), 0.0)
+        said = peer.step(OpCompleted(("trained", peer.training_count), {"weights": Handle("x")}, {"examples": 10.0, "loss": 1.0}), 1.0)
+        (pair,) = [command for command in said if isinstance(command, RunOp) and command.op == "pair"]
+        peer.step(OpCompleted(pair.tag, {"value": Handle("y"), "sent": Handle("s")}), 1.0)
+        assert peer.step(Delivered("peer-1", ConsensusShare(peer.consensus.epoch, 0, Blob("c" * 64, 8), 2.0)), 1.0) == [], "all begin with 1"
+        assert peer.step(Delivered("peer-1", ConsensusShare(peer.consensus.epoch, 0, Blob("c" * 64, 8), 1.0)), 1.0) != []
         return float(pair.numbers["gain"])
 
     assert gain(10**9) == gain(10) == 1.0
@@ -262,68 +278,68 @@ def test_a_peer_that_is_asked_for_its_model_before_it_has_one_answers_later():
     method, plan = resolve_method(job())
     peer = method.build(job(), plan, peers[0])
     peer.step(Started(peers), 0.0)
-    assert peer.step(Delivered("observer", AskModel(1)), 0.0) == []
-    assert Send("observer", Told(1, Handle("w"), 0, 1)) in peer.step(Ran(("init",), {"weights": Handle("w")}, {"examples": 1.0}), 1.0)
+    assert peer.step(Delivered("observer", ModelRequest(1)), 0.0) == []
+    assert Send("observer", ModelReply(1, Handle("w"), 0, 1)) in peer.step(OpCompleted(("init",), {"weights": Handle("w")}, {"examples": 1.0}), 1.0)
 
 
 # -- links that carry nothing ----------------------------------------------------------------
 
 
-def gossipers(schedule: Schedule) -> list[GossipPeer]:
-    return [seat.machine for seat in schedule.seats.values() if isinstance(seat.machine, GossipPeer)]
+def gossipers(schedule: RandomSchedule) -> list[GossipPeer]:
+    return [assignment.machine for assignment in schedule.hosts.values() if isinstance(assignment.machine, GossipPeer)]
 
 
-def severed(schedule: Schedule, *pairs: set[str]) -> Finish:
+def severed(schedule: RandomSchedule, *pairs: set[str]) -> Finish:
     """Run while no share crosses between these, in either direction."""
-    while (finish := schedule.seats["observer"].finished) is None:
-        schedule.act()
-        schedule.actions += 1
-        assert schedule.actions < 100_000, schedule.describe()
-        schedule.letters = [x for x in schedule.letters if not (isinstance(x.message, Share) and {x.sender, x.to} in pairs)]
+    while (finish := schedule.hosts["observer"].finished) is None:
+        schedule.take_action()
+        schedule.action_count += 1
+        assert schedule.action_count < 100_000, schedule.describe()
+        schedule.messages = [x for x in schedule.messages if not (isinstance(x.message, ConsensusShare) and {x.sender, x.to} in pairs)]
     return finish
 
 
-@pytest.mark.parametrize("seed", few(range(15), 4, 5))
+@pytest.mark.parametrize("seed", tiered_cases(range(15), 4, 5))
 @pytest.mark.parametrize("graph", ["ring", "full"])
 def test_a_link_that_carries_nothing_is_left_out_and_the_round_begins_again(graph: str, seed: int):
     spec = job(rounds=4, consensus={"graph": graph, "turns": 2, "stall_s": 100.0})  # longer than any letter of a schedule takes
-    schedule = Schedule(spec, 5, SHARES, seed, Faults(duplicate=0.2, lost_wake=0.1))
+    schedule = RandomSchedule(spec, 5, SHARES, seed, FaultRates(duplicate=0.2, lost_timer=0.1))
     finish = severed(schedule, {"peer-1", "peer-2"})
     assert sum(weights_of(schedule, finish)[1:]) == pytest.approx(1.0)
-    assert [record.round for record in schedule.seats["observer"].history] == [1, 2, 3, 4]
+    assert [record.round for record in schedule.hosts["observer"].history] == [1, 2, 3, 4]
     assert schedule.measured["broken_links"] >= 1
     for peer in gossipers(schedule):
-        assert {tuple(end[0] for end in cut) for cut in peer.cuts} == {("peer-1", "peer-2")}
-        assert peer.crew == gossipers(schedule)[0].crew
+        assert {tuple(end[0] for end in cut) for cut in peer.dead_links} == {("peer-1", "peer-2")}
+        assert peer.membership_id == gossipers(schedule)[0].membership_id
     assert schedule.measured["broken_links"] <= 2
 
 
-@pytest.mark.parametrize("seed", few(range(20), 3, 8))
+@pytest.mark.parametrize("seed", tiered_cases(range(20), 3, 8))
 def test_dead_links_and_crashes_together_come_to_an_end(seed: int):
     spec = job(rounds=4, consensus={"graph": ["ring", "full"][seed % 2], "turns": 2, "stall_s": 5.0})
     book = Book()
-    schedule = Schedule(spec, 5, SHARES, seed, Faults(duplicate=0.2, lost_wake=0.1, crashes=4, leaves=seed % 2), book.watch)
+    schedule = RandomSchedule(spec, 5, SHARES, seed, FaultRates(duplicate=0.2, lost_timer=0.1, crashes=4, leaves=seed % 2), book.watch)
     finish = severed(schedule, {"peer-0", "peer-1"}, {"peer-2", "peer-3"})
     assert sum(weights_of(schedule, finish)[1:]) == pytest.approx(1.0)
     book.check()
 
 
 def test_two_peers_with_a_dead_link_go_on_alone_and_the_disagreement_says_so():
-    schedule = Schedule(job(rounds=3, consensus={"graph": "full", "turns": 1, "stall_s": 5.0}), 2, OPS, 0, Faults(duplicate=0.0))
+    schedule = RandomSchedule(job(rounds=3, consensus={"graph": "full", "turns": 1, "stall_s": 5.0}), 2, OPS, 0, FaultRates(duplicate=0.0))
     severed(schedule, {"peer-0", "peer-1"})
-    history = schedule.seats["observer"].history
+    history = schedule.hosts["observer"].history
     assert [record.round for record in history] == [1, 2, 3]
     assert history[-1].numbers["consensus_error"] > 0.1
 
 
 def test_a_neighbour_that_trains_for_long_is_no_dead_link():
-    schedule = Schedule(job(rounds=2, consensus={"graph": "ring", "turns": 2, "stall_s": 5.0}), 4, SHARES, 3, Faults(duplicate=0.0))
-    slow = schedule.seats["peer-2"]
+    schedule = RandomSchedule(job(rounds=2, consensus={"graph": "ring", "turns": 2, "stall_s": 5.0}), 4, SHARES, 3, FaultRates(duplicate=0.0))
+    slow = schedule.hosts["peer-2"]
     while schedule.now < 100.0:
         held = [each for each in slow.ops if each.op == "train"]
         for each in held:
             slow.ops.remove(each)
-        schedule.act()
+        schedule.take_action()
         slow.ops.extendleft(reversed(held))
     assert schedule.sent["Silent"] >= 2, "nobody asked: the test shows nothing"
     finish = schedule.run()
@@ -338,20 +354,20 @@ def test_a_link_of_a_peer_that_begins_anew_is_tried_again():
     peer = method.build(job(), plan, peers[0])
     assert isinstance(peer, GossipPeer)
     peer.step(Started(peers), 0.0)
-    peer.step(Ran(("init",), {"weights": Handle("w")}, {"examples": 1.0}), 0.0)
-    before = peer.crew
-    peer.step(Delivered("peer-1", Here(0, 1, True, 1, ((old, other),))), 0.0)
-    assert peer.cuts == [(old, other)]
-    assert peer.crew != before
+    peer.step(OpCompleted(("init",), {"weights": Handle("w")}, {"examples": 1.0}), 0.0)
+    before = peer.membership_id
+    peer.step(Delivered("peer-1", SyncAnnouncement(0, 1, True, 1, ((old, other),))), 0.0)
+    assert peer.dead_links == [(old, other)]
+    assert peer.membership_id != before
     peer.step(Joined(Peer("peer-1", "peer", 1, "n1", "s", "edge", incarnation=5, since=2)), 1.0)
-    assert peer.cuts == []
+    assert peer.dead_links == []
 
 
 def test_a_peer_says_how_long_it_waits():
-    schedule = Schedule(job(consensus={"graph": "ring", "turns": 2, "stall_s": 5.0}), 4, OPS, 3, Faults(duplicate=0.0))
-    while not any(peer.phase == "mixing" and peer.mixing.missing() for peer in gossipers(schedule)):
-        schedule.act()
-    waiting = next(peer.waiting(0.0) for peer in gossipers(schedule) if peer.phase == "mixing" and peer.mixing.missing())
+    schedule = RandomSchedule(job(consensus={"graph": "ring", "turns": 2, "stall_s": 5.0}), 4, OPS, 3, FaultRates(duplicate=0.0))
+    while not any(peer.phase == "mixing" and peer.consensus.missing_neighbours() for peer in gossipers(schedule)):
+        schedule.take_action()
+    waiting = next(peer.waiting(0.0) for peer in gossipers(schedule) if peer.phase == "mixing" and peer.consensus.missing_neighbours())
     assert waiting is not None
     assert waiting.what == "neighbours (turn 1 of 2)"
     assert waiting.until is not None
@@ -359,11 +375,11 @@ def test_a_peer_says_how_long_it_waits():
 
 @pytest.mark.parametrize(("n", "cut", "left"), [(4, {(0, 1)}, {(1, 2), (2, 3), (0, 3)}), (3, {(0, 1), (0, 2)}, {(1, 2)})])
 def test_a_graph_without_cut_links(n: int, cut: set[tuple[int, int]], left: set[tuple[int, int]]):
-    assert edges_of(without(ring(n), cut)) == left
+    assert edges_of(remove_edges(ring_graph(n), cut)) == left
 
 
 def test_parts_that_fall_off_are_linked_again_where_that_is_possible():
-    graph = without(ring(6), {(0, 1), (3, 4)})
+    graph = remove_edges(ring_graph(6), {(0, 1), (3, 4)})
     assert len(components(graph)) == 1
     assert not edges_of(graph) & {(0, 1), (3, 4)}
 
@@ -376,14 +392,14 @@ def test_keys_that_gossip_does_not_use_are_refused():
 
 def test_a_round_is_not_rated_by_a_much_newer_model_and_later_rounds_do_not_wait_for_it():
     peers = (Peer("peer-0", "peer", 0, "n0", "s", "edge", incarnation=1, since=1),)
-    observer = Observer(ledger=Ledger(2000, Evaluation(every=100)), seed=0)
+    observer = Observer(round_log=RoundLog(2000, Evaluation(every=100)), seed=0)
     observer.step(Started(peers), 0.0)
     commands: list[Command] = []
     for number in range(1, 401):
-        commands += observer.step(Delivered("peer-0", Report(number, 10, Slots.of(0), {"loss": 1.0})), 1.0)
-        assert len(observer.ledger.rated) <= NEWER
-    assert [command.message for command in commands if isinstance(command, Send)] == [AskModel(number) for number in (100, 200, 300, 400)]
-    assert [command.record.round for command in commands if isinstance(command, Close)] == [*range(1, 400)]
-    assert not observer.step(Delivered("peer-0", Told(300, Blob("late", 1), 300)), 2.0)  # it has been given up
-    (closed,) = observer.step(Delivered("peer-0", Told(400, Blob("new", 1), 1500)), 2.0)
-    assert isinstance(closed, Close) and closed.record.round == 400 and "accuracy" not in closed.record.numbers
+        commands += observer.step(Delivered("peer-0", RoundReport(number, 10, Slots.of(0), {"loss": 1.0})), 1.0)
+        assert len(observer.round_log.rated) <= MAX_EVALUATION_LAG
+    assert [command.message for command in commands if isinstance(command, Send)] == [ModelRequest(number) for number in (100, 200, 300, 400)]
+    assert [command.record.round for command in commands if isinstance(command, CloseRound)] == [*range(1, 400)]
+    assert not observer.step(Delivered("peer-0", ModelReply(300, Blob("late", 1), 300)), 2.0)  # it has been given up
+    (closed,) = observer.step(Delivered("peer-0", ModelReply(400, Blob("new", 1), 1500)), 2.0)
+    assert isinstance(closed, CloseRound) and closed.record.round == 400 and "accuracy" not in closed.record.numbers

@@ -9,18 +9,18 @@ import numpy as np
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_lab.campaigns.oracles.compressed_gossip import CopyBook
-from fog_lab.campaigns.oracles.vectors import BUFFER, VectorBook
+from fog_lab.campaigns.oracles.compressed_gossip import CodedGossipOracle
+from fog_lab.campaigns.oracles.vectors import BUFFER_NAME, VectorOracle
 from fog_learning.compression.codecs.coding import decode, encode
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.tree.graphs import metropolis, ring
+from fog_learning.protocols.tree.graphs import metropolis_weights, ring_graph
 from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.standins.shares_ops import examples
-from support.few import few
-from support.inline import Inline
+from support.few import tiered_cases
+from support.inline import InlineRun
 
 PEERS = 5
 ROWS = np.array([examples(slot) for slot in range(PEERS)], float)
@@ -33,7 +33,7 @@ def job(up: Any, rounds: int, turns: int = 1, **more: Any) -> JobFile:
     return job_from({**spec, "compression": {"up": up, **more.pop("compression", {})}, **more})
 
 
-class Models(CopyBook):
+class Models(CodedGossipOracle):
     """Keeps the newest model of each peer, and the schemes of all turns."""
 
     def __init__(self, spec: JobFile) -> None:
@@ -41,49 +41,49 @@ class Models(CopyBook):
         self.newest: dict[str, Arrays] = {}
         self.schemes: list[str] = []
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-        outputs, gives = super().run(op, task, inputs, numbers)
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+        outputs, gives = super().run(op, task, inputs, params)
         if op == "settle":
             self.newest[task] = outputs["weights"]
         if op == "public_mix":
-            self.schemes.append(numbers["scheme"])
+            self.schemes.append(params["scheme"])
         return outputs, gives
 
     def matrix(self) -> Array:
-        return np.stack([self.form.vector(self.newest[task]) for task in sorted(self.newest)])
+        return np.stack([self.form.flatten(self.newest[task]) for task in sorted(self.newest)])
 
 
 @pytest.mark.parametrize(("up", "scheme", "step", "turns"), [({"topk": 0.1}, "topk 0.1", 0.2, 1), ({"quantize": 2}, "quantize 2", 0.5, 3)])
 def test_the_models_are_those_of_choco_sgd_with_masses(up: Any, scheme: str, step: float, turns: int):
     book = Models(spec := job(up, 6, turns))
-    Inline(spec, book, PEERS).run()
+    InlineRun(spec, book, PEERS).run()
     form = book.form
-    mixing = np.array([[row.get(j, 0.0) for j in range(PEERS)] for row in metropolis(ring(PEERS), MASSES.tolist())])
-    models = np.tile(form.vector(form.like), (PEERS, 1))
-    copies, buffers = models.copy(), np.tile(form.like[BUFFER], (PEERS, 1))
+    mixing = np.array([[row.get(j, 0.0) for j in range(PEERS)] for row in metropolis_weights(ring_graph(PEERS), MASSES.tolist())])
+    models = np.tile(form.flatten(form.template), (PEERS, 1))
+    copies, buffers = models.copy(), np.tile(form.template[BUFFER_NAME], (PEERS, 1))
     for number in range(1, 7):
         for slot in range(PEERS):
-            trained = book.trained(form.model(models[slot], {BUFFER: buffers[slot]}), slot, number)
-            models[slot] += ROWS[slot] / MASSES[slot] * (form.vector(trained) - models[slot])
-            buffers[slot] += min(1.0, ROWS[slot] / MASSES[slot]) * (trained[BUFFER] - buffers[slot])
+            trained = book.train_step(form.unflatten(models[slot], {BUFFER_NAME: buffers[slot]}), slot, number)
+            models[slot] += ROWS[slot] / MASSES[slot] * (form.flatten(trained) - models[slot])
+            buffers[slot] += min(1.0, ROWS[slot] / MASSES[slot]) * (trained[BUFFER_NAME] - buffers[slot])
         for _ in range(turns):
             copies += [decode(encode(gap, form.shapes, Scheme.parse(scheme)), form.shapes, np.dtype(float)) for gap in models - copies]
             models, buffers = models + step * (mixing @ copies - copies), mixing @ buffers
     assert book.matrix() == pytest.approx(models, abs=1e-12)
-    assert np.stack([book.newest[task][BUFFER] for task in sorted(book.newest)]) == pytest.approx(buffers, abs=1e-12)
+    assert np.stack([book.newest[task][BUFFER_NAME] for task in sorted(book.newest)]) == pytest.approx(buffers, abs=1e-12)
     assert set(book.schemes) == {scheme}, "equal initial weights need no uncompressed turn"
 
 
 class TrainedOnce(Models):
-    def trained(self, weights: Arrays, slot: int, number: int) -> Arrays:
-        return super().trained(weights, slot, number) if number == 1 else weights
+    def train_step(self, weights: Arrays, slot: int, round_number: int) -> Arrays:
+        return super().train_step(weights, slot, round_number) if round_number == 1 else weights
 
 
-@pytest.mark.parametrize("up", few([{"ternary": 0.1}, {"quantize": 2}, "float16"], 0, 2))
+@pytest.mark.parametrize("up", tiered_cases([{"ternary": 0.1}, {"quantize": 2}, "float16"], 0, 2))
 def test_the_peers_come_together_at_the_weighted_mean(up: Any):
     book = TrainedOnce(spec := job(up, 4, turns=25))
-    Inline(spec, book, PEERS).run()
-    trained = np.stack([book.form.vector(book.trained(book.form.like, slot, 1)) for slot in range(PEERS)])
+    InlineRun(spec, book, PEERS).run()
+    trained = np.stack([book.form.flatten(book.train_step(book.form.template, slot, 1)) for slot in range(PEERS)])
     mean = ROWS @ trained / ROWS.sum()
     assert MASSES @ book.matrix() / MASSES.sum() == pytest.approx(mean, abs=1e-12)
     assert np.abs(book.matrix() - mean).max() < 1e-3 * np.abs(trained - mean).max()
@@ -93,36 +93,36 @@ def test_the_peers_come_together_at_the_weighted_mean(up: Any):
 @pytest.mark.parametrize("events", [0, 7, 23])
 def test_after_a_crash_the_copies_begin_again_with_one_uncompressed_turn(events: int):
     book = Models(spec := job({"ternary": 0.1}, 8, turns=2))
-    run = Inline(spec, book, PEERS)
+    run = InlineRun(spec, book, PEERS)
     while run.machines["peer-2"].progress() < 4:
-        run.turn()
+        run.step()
     for _ in range(events):
-        run.turn()
-    run.come_back("peer-2")
+        run.step()
+    run.rejoin("peer-2")
     run.run()
     assert (book.violations, book.schemes.count("none")) == ([], PEERS)
 
 
 def test_peers_with_other_first_weights_begin_with_an_uncompressed_turn():
     class Unlike(Models):
-        def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-            outputs, gives = super().run(op, task, inputs, numbers)
+        def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+            outputs, gives = super().run(op, task, inputs, params)
             if (op, task) == ("first_reference", "peer-1"):
-                return {"reference": self.trained(outputs["reference"], 1, 0)}, {**gives, "digest": 7.0}
+                return {"reference": self.train_step(outputs["reference"], 1, 0)}, {**gives, "digest": 7.0}
             return outputs, gives
 
     book = Unlike(spec := job({"ternary": 0.1}, 3))
-    Inline(spec, book, PEERS).run()
+    InlineRun(spec, book, PEERS).run()
     assert (book.violations, book.schemes.count("none")) == ([], PEERS)
 
 
 @pytest.mark.parametrize("spoil", ["scheme", "cut", "plain", "buffer"])
 def test_a_share_that_is_not_a_change_by_the_scheme_changes_nothing(spoil: str):
-    book = VectorBook(job({"ternary": 0.1}, 1), {}, 2)
-    first = book.first_arrays()
+    book = VectorOracle(job({"ternary": 0.1}, 1), {}, 2)
+    first = book.initial_arrays()
 
     def paired(slot: int, scheme: str = "ternary 0.1") -> dict[str, Any]:
-        inputs = {"weights": book.trained(first, slot, 1), "before": first, "public": first}
+        inputs = {"weights": book.train_step(first, slot, 1), "before": first, "public": first}
         return book.run("public_pair", "", inputs, {"gain": 1.0, "scheme": scheme, "seed": 0})[0]
 
     own, good = paired(0), paired(1)["sent"]
@@ -130,7 +130,7 @@ def test_a_share_that_is_not_a_change_by_the_scheme_changes_nothing(spoil: str):
         "scheme": paired(1, "none")["sent"],
         "cut": Arrays({name: tensor[:-1] if tensor.dtype == np.uint8 else tensor for name, tensor in good.items()}),
         "plain": first,
-        "buffer": Arrays({**good, BUFFER: np.full(2, np.nan)}),
+        "buffer": Arrays({**good, BUFFER_NAME: np.full(2, np.nan)}),
     }[spoil]
     before = book.encode(own["value"])
     numbers = {"w0": 0.3, "w1": 0.3, "step": 0.2, "scheme": "ternary 0.1", "next": "", "seed": 0}

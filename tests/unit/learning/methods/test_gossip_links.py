@@ -5,23 +5,23 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Cast, Command, Delivered, Handle, Joined, Left, Peer, Ran, Run, Started, Woke
+from fog_common.runtime.machine import Broadcast, Command, Delivered, Handle, Joined, Left, OpCompleted, Peer, RunOp, Started, TimerFired
 from fog_common.wire.facts import NodeLink
 from fog_learning.job.sections import JobFile, Train
-from fog_learning.methods.gossip.messages import Here, Silent
+from fog_learning.methods.gossip.messages import SilentNeighbours, SyncAnnouncement
 from fog_learning.methods.gossip.peer import GossipPeer
 from fog_learning.validation.job_reader import resolve_method
 
 ADA, BOB = (Peer(name, "peer", slot, name, "home", "edge", incarnation=1) for slot, name in enumerate(("ada", "bob")))
-TRAINED = Ran(("trained", 1), {"weights": Handle("trained")}, {"examples": 10, "loss": 1.0})
+TRAINED = OpCompleted(("trained", 1), {"weights": Handle("trained")}, {"examples": 10, "loss": 1.0})
 
 
 def ops(commands: list[Command]) -> list[str]:
-    return [command.op for command in commands if isinstance(command, Run)]
+    return [command.op for command in commands if isinstance(command, RunOp)]
 
 
 def meet(ada: GossipPeer, now: float) -> list[Command]:
-    return ada.step(Delivered("bob", Here(ada.crew, 1, True, ada.meeting)), now)
+    return ada.step(Delivered("bob", SyncAnnouncement(ada.membership_id, 1, True, ada.sync_number)), now)
 
 
 def training(bob: Peer = BOB) -> GossipPeer:
@@ -31,7 +31,7 @@ def training(bob: Peer = BOB) -> GossipPeer:
     ada = method.build(job, plan, ADA)
     assert isinstance(ada, GossipPeer)
     ada.step(Started((ADA, bob)), 0.0)
-    ada.step(Ran(("init",), {"weights": Handle("first")}, {"examples": 10, "bytes": 1e6}), 0.0)
+    ada.step(OpCompleted(("init",), {"weights": Handle("first")}, {"examples": 10, "bytes": 1e6}), 0.0)
     assert ops(meet(ada, 0.0)) == ["train"]
     return ada
 
@@ -47,10 +47,10 @@ def test_a_training_outlasts_a_peer_that_leaves_and_returns(ends_in_meeting: boo
 @pytest.mark.parametrize(("bytes_per_s", "complains"), [(None, True), (20_000.0, False)])
 def test_a_share_on_a_slow_link_is_no_silence(bytes_per_s: float | None, complains: bool):
     def is_silent(at: float) -> bool:
-        return any(isinstance(command, Cast) and isinstance(command.message, Silent) for command in ada.step(Woke(), at))
+        return any(isinstance(command, Broadcast) and isinstance(command.message, SilentNeighbours) for command in ada.step(TimerFired(), at))
 
     ada = training(replace(BOB, link=NodeLink(bandwidth_bytes_s=bytes_per_s)))
-    (pair,) = [command for command in ada.step(TRAINED, 1.0) if isinstance(command, Run)]
-    ada.step(Ran(pair.tag, {"value": Handle("share"), "sent": Handle("share")}), 1.0)
+    (pair,) = [command for command in ada.step(TRAINED, 1.0) if isinstance(command, RunOp)]
+    ada.step(OpCompleted(pair.tag, {"value": Handle("share"), "sent": Handle("share")}), 1.0)
     assert is_silent(100.0) == complains
     assert is_silent(2000.0)

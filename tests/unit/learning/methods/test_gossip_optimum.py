@@ -16,14 +16,14 @@ from fog_learning.core.backend import OpResult
 from fog_learning.data import Dataset
 from fog_learning.job.sections import Evaluation, JobFile, Train
 from fog_learning.methods.gossip.peer import GossipPeer
-from fog_learning.protocols.tree.graphs import metropolis, ring
+from fog_learning.protocols.tree.graphs import metropolis_weights, ring_graph
 from fog_learning.training.backends.torch import TorchBackend
-from fog_learning.training.losses import Loss, hits
+from fog_learning.training.losses import Loss, accuracy_metrics
 from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.standins.shares_ops import OPS, examples
-from support.few import few
-from support.inline import Inline
-from support.schedules import Faults, Schedule, Seat
+from support.few import tiered_cases
+from support.inline import InlineRun
+from support.schedules import FaultRates, RandomSchedule, TaskHost
 
 CLASSES, FEATURES, DECAY = 4, 3, 0.2
 DICE = np.random.default_rng(4)
@@ -41,11 +41,11 @@ class Quadratic(TorchBackend):
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size, device="cpu", threads=1, evaluates=True, read=lambda *_: DATA)
-        self.loss = Loss(half_square, half_square, hits)
+        self.loss = Loss(half_square, half_square, accuracy_metrics)
         self.newest: dict[str, Any] = {}
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-        outputs, measured = super().run(op, task, inputs, numbers)
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+        outputs, measured = super().run(op, task, inputs, params)
         if op in ("settle", "track"):
             self.newest[task] = outputs["weights"]
         return outputs, measured
@@ -76,7 +76,7 @@ def trained(graph: dict[str, Any], sites: str, turns: int, rate: float, rounds: 
     }
     job = job_from(spec)
     backend = Quadratic(job, {f"peer-{slot}": slot for slot in range(len(sites))}, len(sites))
-    assert not Inline(job, backend, len(sites), sites=sites).run().why
+    assert not InlineRun(job, backend, len(sites), sites=sites).run().why
     return backend
 
 
@@ -88,7 +88,7 @@ GRAPHS = {
 """Name -> (graph, sites, turns)."""
 
 
-@pytest.mark.parametrize("name", few(list(GRAPHS), 0, 1))
+@pytest.mark.parametrize("name", tiered_cases(list(GRAPHS), 0, 1))
 def test_with_tracking_one_step_a_round_leads_all_peers_to_the_weighted_optimum(name: str):
     graph, sites, turns = GRAPHS[name]
     ops = trained(graph, sites, turns, rate=0.2, rounds=150, tracking=True)
@@ -97,7 +97,7 @@ def test_with_tracking_one_step_a_round_leads_all_peers_to_the_weighted_optimum(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", few(list(GRAPHS), 0, 1))
+@pytest.mark.parametrize("name", tiered_cases(list(GRAPHS), 0, 1))
 def test_without_tracking_the_error_falls_in_proportion_to_the_rate(name: str):
     graph, sites, turns = GRAPHS[name]
     errors = [np.abs(trained(graph, sites, 3 * turns, rate, rounds=round(8 / rate)).errors()).max() for rate in (0.32, 0.16, 0.08)]
@@ -117,7 +117,7 @@ def test_a_peer_with_many_examples_that_trains_to_its_own_optimum_does_not_drive
         "init": lambda task, inputs, numbers: ({"weights": [0.0]}, counted(numbers.get("slot", 0))),
         "train": lambda task, inputs, numbers: ({"weights": [math.cos(numbers["slot"])]}, counted(numbers["slot"])),
     }
-    schedule = Schedule(job(rounds=25, consensus={"graph": "ring", "turns": 1}), 16, ops, 0)
+    schedule = RandomSchedule(job(rounds=25, consensus={"graph": "ring", "turns": 1}), 16, ops, 0)
     assert not schedule.run().why
     assert max(abs(weight) for weight in models(schedule)[0]) < 1.5
 
@@ -165,19 +165,21 @@ QUADRATIC = {
 }
 
 
-def models(schedule: Schedule) -> tuple[list[float], list[float]]:
+def models(schedule: RandomSchedule) -> tuple[list[float], list[float]]:
     """(weights, corrections) of all peers."""
 
-    def value(seat: Seat, ref: Any) -> float:
-        return float(schedule.contents[schedule._blob(seat, ref).digest][0]) if ref is not None else 0.0
+    def value(assignment: TaskHost, ref: Any) -> float:
+        return float(schedule.contents[schedule._blob(assignment, ref).digest][0]) if ref is not None else 0.0
 
-    seats = [seat for seat in schedule.seats.values() if isinstance(seat.machine, GossipPeer)]
-    return [value(seat, seat.machine.weights) for seat in seats], [value(seat, seat.machine.correction) for seat in seats]  # type: ignore[union-attr]
+    assignments = [assignment for assignment in schedule.hosts.values() if isinstance(assignment.machine, GossipPeer)]
+    return [value(assignment, assignment.machine.weights) for assignment in assignments], [
+        value(assignment, assignment.machine.correction) for assignment in assignments
+    ]  # type: ignore[union-attr]
 
 
 def tracked(n: int, rounds: int, seed: int = 0, tracking: bool = True) -> tuple[list[float], list[float]]:
     spec = job(rounds=rounds, tracking=tracking, consensus={"graph": "ring", "turns": 1})
-    schedule = Schedule(spec, n, QUADRATIC, seed)
+    schedule = RandomSchedule(spec, n, QUADRATIC, seed)
     finish = schedule.run()
     assert not finish.why, finish.why
     return models(schedule)
@@ -189,7 +191,7 @@ def test_tracking_is_the_papers_formula(seed: int):
     W = np.zeros((n, n))
     count = np.array([float(examples(slot)) for slot in range(n)])
     y = (count + count.mean()) / 2
-    for i, row in enumerate(metropolis(ring(n), list(y))):
+    for i, row in enumerate(metropolis_weights(ring_graph(n), list(y))):
         for j, w in row.items():
             W[i, j] = w
     x, c, gain = np.zeros(n), np.zeros(n), count / y
@@ -227,21 +229,23 @@ def test_four_peers_on_a_ring_that_pull_with_equal_force_meet_in_the_middle():
     def init(task: str, inputs: Any, numbers: Any) -> Any:
         return {"weights": [1.0, 0.0, 0.0, 0.0]}, {"examples": examples(numbers.get("slot", 0))}
 
-    schedule = Schedule(job(rounds=150, tracking=True, consensus={"graph": "ring", "turns": 1}), 4, {**QUADRATIC, "init": init, "train": train}, 0)
+    schedule = RandomSchedule(
+        job(rounds=150, tracking=True, consensus={"graph": "ring", "turns": 1}), 4, {**QUADRATIC, "init": init, "train": train}, 0
+    )
     finish = schedule.run()
     assert not finish.why
     assert schedule.contents[finish.refs["weights"].digest] == pytest.approx([0.25] * 4, abs=1e-8)  # type: ignore[union-attr]
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", few(range(40), 4, 12))
+@pytest.mark.parametrize("seed", tiered_cases(range(40), 4, 12))
 def test_the_corrections_cancel_out_whatever_crashes(seed: int):
-    faults = Faults(duplicate=0.2, lost_wake=0.1, crashes=5, absent=("peer-3",) if seed % 2 else (), spare=("observer",))
+    faults = FaultRates(duplicate=0.2, lost_timer=0.1, crashes=5, absent=("peer-3",) if seed % 2 else (), never_killed=("observer",))
     spec = job(rounds=8, tracking=True, consensus={"graph": "ring", "turns": 2})
-    schedule = Schedule(spec, 5, QUADRATIC, seed, faults)
+    schedule = RandomSchedule(spec, 5, QUADRATIC, seed, faults)
     assert not schedule.run().why
-    machines = [seat.machine for seat in schedule.seats.values() if isinstance(seat.machine, GossipPeer)]
-    if len(machines) == 5 and len({(peer.crew, peer.done, peer.phase) for peer in machines}) == 1:
+    machines = [assignment.machine for assignment in schedule.hosts.values() if isinstance(assignment.machine, GossipPeer)]
+    if len(machines) == 5 and len({(peer.membership_id, peer.rounds_done, peer.phase) for peer in machines}) == 1:
         weights, corrections = models(schedule)
         assert sum(examples(slot) * c for slot, c in enumerate(corrections)) == pytest.approx(0.0, abs=1e-8)
         assert all(math.isfinite(x) for x in weights)

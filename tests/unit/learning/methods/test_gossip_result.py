@@ -10,33 +10,33 @@ import pytest
 from fog_common.errors import OpError
 from fog_common.runtime.machine import (
     Blob,
-    Cast,
+    Broadcast,
     Command,
     Delivered,
     Event,
-    Failed,
     Finish,
     Handle,
     Joined,
     Left,
+    OpCompleted,
+    OpFailed,
     Peer,
-    Ran,
-    Rewound,
-    Run,
+    Restored,
+    RunOp,
     Send,
     Started,
-    Woke,
+    TimerFired,
 )
-from fog_common.runtime.personalised_models import GRACE_S
+from fog_common.runtime.personalised_models import RESTART_GRACE_S
 from fog_common.wire.control.slots import Slots
-from fog_lab.campaigns.oracles.gossip_result import flat, scores
-from fog_lab.campaigns.oracles.vectors import VectorBook
+from fog_lab.campaigns.oracles.gossip_result import fingerprint_metrics, flatten
+from fog_lab.campaigns.oracles.vectors import VectorOracle
 from fog_learning.core.arrays import Arrays
-from fog_learning.methods.gossip.final_model import WINDOW
-from fog_learning.methods.gossip.messages import AskModel, Here, Report, Told
+from fog_learning.methods.gossip.final_model import MAX_MODELS_IN_FLIGHT
+from fog_learning.methods.gossip.messages import ModelReply, ModelRequest, RoundReport, SyncAnnouncement
 from fog_learning.methods.gossip.observer import Observer
-from fog_learning.protocols.evaluator.remote import ModelRated
-from fog_learning.protocols.rounds.result_origin import of_parts, parts_of
+from fog_learning.protocols.evaluator.remote import EvaluationResult
+from fog_learning.protocols.rounds.result_origin import decode_peer_parts, encode_peer_parts
 from fog_learning.validation.job_reader import job_from, resolve_method
 
 ROUNDS = 2
@@ -53,40 +53,42 @@ class Ending:
         spec = {"name": "t", "method": {"name": "gossip"}, "model": {"name": "mlp"}, "train": {"rounds": ROUNDS}}
         job = job_from({**spec, "evaluation": {"where": where, "every": ROUNDS}})
         method, plan = resolve_method(job)
-        self.backend, self.roster = VectorBook(job, {}, peers), tuple(peer(slot, rows) for slot in range(peers))
+        self.backend, self.roster = VectorOracle(job, {}, peers), tuple(peer(slot, rows) for slot in range(peers))
         self.observer = method.build(job, plan, Peer("observer", "observer", -1, "c", "s", "cloud"))
-        first = self.backend.first_arrays()
-        self.models = [self.backend.trained(first, slot, ROUNDS) for slot in range(peers)]
+        first = self.backend.initial_arrays()
+        self.models = [self.backend.train_step(first, slot, ROUNDS) for slot in range(peers)]
         self.values: dict[Any, Any] = {}
         self.said: list[Command] = []
         self.step(Started(self.roster))
         for slot in range(peers):
-            self.step(Delivered(f"peer-{slot}", Report(ROUNDS, 10 * (slot + 1), Slots.of(slot), {"loss": 1.0}, first=1)))
+            self.step(Delivered(f"peer-{slot}", RoundReport(ROUNDS, 10 * (slot + 1), Slots.of(slot), {"loss": 1.0}, first_skipped_round=1)))
             if slot in leaves:
                 self.step(Left(peer(slot)))
 
     def step(self, event: Event, now: float = 0.0) -> None:
         commands = self.observer.step(event, now)
         self.said += commands
-        for run in [command for command in commands if isinstance(command, Run)]:
+        for run in [command for command in commands if isinstance(command, RunOp)]:
             inputs = {name: self.values[ref] for name, ref in run.refs.items()}
             try:
-                outputs, numbers = ({}, scores(inputs["weights"])) if run.op == "evaluate" else self.backend.run(run.op, "", inputs, run.numbers)
+                outputs, numbers = (
+                    ({}, fingerprint_metrics(inputs["weights"])) if run.op == "evaluate" else self.backend.run(run.op, "", inputs, run.numbers)
+                )
             except OpError as error:
-                self.step(Failed(run.tag, str(error)), now)
+                self.step(OpFailed(run.tag, str(error)), now)
                 continue
             refs = {name: run.into.get(name) or Handle(f"h{len(self.values)}") for name in outputs}
             self.values |= {refs[name]: value for name, value in outputs.items()}
-            self.step(Ran(run.tag, dict(refs), numbers), now)
+            self.step(OpCompleted(run.tag, dict(refs), numbers), now)
 
     def tell(self, *slots: int, model: Any = None, at: int = ROUNDS, examples: int | None = None, now: float = 0.0) -> None:
         for slot in slots:
             self.values[blob := Blob(f"b{len(self.values)}", 1)] = model or self.models[slot]
-            self.step(Delivered(f"peer-{slot}", Told(ROUNDS, blob, at, 10 * (slot + 1) if examples is None else examples)), now)
+            self.step(Delivered(f"peer-{slot}", ModelReply(ROUNDS, blob, at, 10 * (slot + 1) if examples is None else examples)), now)
 
     @property
     def asked(self) -> list[str]:
-        return [command.to for command in self.said if isinstance(command, Send) and isinstance(command.message, AskModel)]
+        return [command.to for command in self.said if isinstance(command, Send) and isinstance(command.message, ModelRequest)]
 
     @property
     def finish(self) -> Finish | None:
@@ -95,11 +97,11 @@ class Ending:
     def holds(self, *parts: str, examples: tuple[int, ...] = ()) -> Any:
         """Check the result against numpy, and return it. parts: what became of each peer's model."""
         assert self.finish is not None and not self.finish.why
-        assert parts_of(self.finish.numbers, range(len(parts))) == dict(enumerate(parts))
+        assert decode_peer_parts(self.finish.numbers, range(len(parts))) == dict(enumerate(parts))
         slots = [slot for slot, part in enumerate(parts) if part == "averaged"]
-        mean = np.average([flat(self.models[slot]) for slot in slots], axis=0, weights=examples or [slot + 1 for slot in slots])
+        mean = np.average([flatten(self.models[slot]) for slot in slots], axis=0, weights=examples or [slot + 1 for slot in slots])
         result = self.values[self.finish.refs["weights"]]
-        assert flat(result) == pytest.approx(mean, abs=1e-7)
+        assert flatten(result) == pytest.approx(mean, abs=1e-7)
         return result
 
 
@@ -107,7 +109,7 @@ def test_the_result_is_the_weighted_mean_and_the_final_accuracy_is_its_own():
     end = Ending()
     end.tell(2, 0, 2, 0, 1)
     result = end.holds("averaged", "averaged", "averaged")
-    assert end.finish.numbers["accuracy"] == scores(result)["accuracy"]
+    assert end.finish.numbers["accuracy"] == fingerprint_metrics(result)["accuracy"]
 
 
 def test_few_models_travel_at_once_and_the_order_of_their_arrival_changes_no_bit():
@@ -115,10 +117,10 @@ def test_few_models_travel_at_once_and_the_order_of_their_arrival_changes_no_bit
     for order in ((0, 1, 2, 3, 4, 5), (3, 2, 1, 0, 5, 4)):
         end = Ending(6)
         end.tell(order[0])
-        assert len(end.asked) == WINDOW + (order[0] == 0)
+        assert len(end.asked) == MAX_MODELS_IN_FLIGHT + (order[0] == 0)
         end.tell(*order[1:])
         end.holds(*["averaged"] * 6)
-        orders.append([end.values[run.refs["add"]]["a.bias"].tobytes() for run in end.said if isinstance(run, Run) and run.op == "accumulate"])
+        orders.append([end.values[run.refs["add"]]["a.bias"].tobytes() for run in end.said if isinstance(run, RunOp) and run.op == "accumulate"])
     assert orders[0] == orders[1]
 
 
@@ -130,7 +132,7 @@ def test_a_peer_that_has_left_is_awaited_briefly(early: bool):
             end.step(Left(peer(1)))
         end.tell(0, 2)
         assert end.finish is None and end.observer.waiting(0.0).who == ("peer-1",)
-    gone.step(Woke(), GRACE_S)
+    gone.step(TimerFired(), RESTART_GRACE_S)
     gone.holds("averaged", "away", "averaged")
     back.step(Joined(peer(1)), 1.0)
     assert back.asked[-1] == "peer-1"
@@ -151,7 +153,7 @@ def test_a_peer_that_restarts_after_its_answer_counts_once():
 
 def test_a_silent_peer_is_given_up_and_a_job_without_any_model_waits_for_one():
     end = Ending()
-    end.step(Woke(), 300.0)
+    end.step(TimerFired(), 300.0)
     assert end.finish is None and end.observer.waiting(300.0).who == ("peer-0", "peer-1", "peer-2")
     end.tell(1, now=400.0)
     end.holds("silent", "averaged", "silent")
@@ -187,9 +189,9 @@ def test_a_peer_weighs_no_more_than_its_rows_and_one_of_an_earlier_release_weigh
 def test_a_restored_observer_collects_again_also_from_a_checkpoint_that_had_asked_one_peer():
     end = Ending()
     old = end.observer
-    end.observer = Observer(ledger=old.ledger, seed=0, peers=old.peers, told=old.told, asked={ROUNDS: "peer-1"})
+    end.observer = Observer(round_log=old.ledger, seed=0, live_peer_progress=old.peers, progress_by_peer=old.told, model_requests={ROUNDS: "peer-1"})
     end.said.clear()
-    end.step(Rewound(ROUNDS, end.roster))
+    end.step(Restored(ROUNDS, end.roster))
     assert end.asked == ["peer-0", "peer-1", "peer-2"]
     end.tell(1, 0, 2)
     end.holds("averaged", "averaged", "averaged")
@@ -198,15 +200,15 @@ def test_a_restored_observer_collects_again_also_from_a_checkpoint_that_had_aske
 def test_a_federated_evaluation_pools_the_answers_for_the_result_and_waits_for_nobody_for_ever():
     end = Ending(4, "federated")
     end.tell(0, 1, 2, 3)
-    (request,) = [command.message for command in end.said if isinstance(command, Cast)]
-    end.step(Delivered("peer-0", ModelRated((7, 7), {"accuracy": 0.0, "examples": 99.0})))
+    (request,) = [command.message for command in end.said if isinstance(command, Broadcast)]
+    end.step(Delivered("peer-0", EvaluationResult((7, 7), {"accuracy": 0.0, "examples": 99.0})))
     for slot, accuracy, examples in ((0, 0.2, 1.0), (0, 0.0, 50.0), (1, 0.6, 3.0)):
-        end.step(Delivered(f"peer-{slot}", ModelRated(request.ticket, {"accuracy": accuracy, "examples": examples})))
+        end.step(Delivered(f"peer-{slot}", EvaluationResult(request.request_id, {"accuracy": accuracy, "examples": examples})))
     end.step(Left(peer(2)))
     assert end.finish is None and end.observer.waiting(0.0).who == ("peer-3", "peer-2")
     end.step(Joined(peer(2)))
     assert Send("peer-2", request) in end.said
-    end.step(Woke(), 300.0)
+    end.step(TimerFired(), 300.0)
     assert end.holds(*["averaged"] * 4) is end.values[request.weights]
     assert end.finish.numbers["accuracy"] == pytest.approx(0.5)
 
@@ -217,16 +219,16 @@ def test_a_peer_that_skips_to_the_end_tells_when_it_last_trained(trained: bool, 
     method, plan = resolve_method(job)
     me = method.build(job, plan, peer(0))
     me.step(Started((peer(0), peer(1))), 0.0)
-    me.step(Ran(("init",), {"weights": Handle("w")}, {"examples": 7.0}), 0.0)
+    me.step(OpCompleted(("init",), {"weights": Handle("w")}, {"examples": 7.0}), 0.0)
     if trained:
-        me.step(Delivered("peer-1", Here(me.crew, 1, True, 1)), 0.0)
-        me.step(Ran(("trained", me.begun), {"weights": Handle("x")}, {"examples": 7.0}), 1.0)
-    me.step(Delivered("peer-1", Here(me.crew, 6, False, 2)), 2.0)
+        me.step(Delivered("peer-1", SyncAnnouncement(me.membership_id, 1, True, 1)), 0.0)
+        me.step(OpCompleted(("trained", me.begun), {"weights": Handle("x")}, {"examples": 7.0}), 1.0)
+    me.step(Delivered("peer-1", SyncAnnouncement(me.membership_id, 6, False, 2)), 2.0)
     assert me.done == 5
-    assert me.step(Delivered("observer", AskModel(5)), 3.0) == [Send("observer", Told(5, Handle("x" if trained else "w"), at, 7))]
+    assert me.step(Delivered("observer", ModelRequest(5)), 3.0) == [Send("observer", ModelReply(5, Handle("x" if trained else "w"), at, 7))]
 
 
 def test_the_numbers_of_a_result_name_any_slots_and_false_ones_name_none():
     parts = {slot: ("averaged", "silent", "refused", "away")[slot % 4] for slot in range(200)}
-    assert parts_of(of_parts(parts), range(201)) == {**parts, 200: "away"}
-    assert [parts_of({"averaged/0": bits}, range(3)) for bits in (float("nan"), float("inf"), -1.0)] == [{}] * 3
+    assert decode_peer_parts(encode_peer_parts(parts), range(201)) == {**parts, 200: "away"}
+    assert [decode_peer_parts({"averaged/0": bits}, range(3)) for bits in (float("nan"), float("inf"), -1.0)] == [{}] * 3

@@ -11,14 +11,14 @@ from torch import Tensor
 from torch.func import functional_call
 from torch.nn.functional import cross_entropy
 
-from fog_common.runtime.machine import Run
+from fog_common.runtime.machine import RunOp
 from fog_learning.protocols.star.trainer import Trainer
 from fog_learning.training.adaptation import adapt
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 from fog_sim.replay import replay
-from support.few import few
-from support.inline import Inline
+from support.few import tiered_cases
+from support.inline import InlineRun
 
 Model = dict[str, Tensor]
 SLOTS, TRAINING, ROUNDS, STEPS, LR = 3, (1, 2), 2, 2, 0.2
@@ -48,16 +48,16 @@ class Played:
         self.backend = TorchBackend(job, {}, SLOTS, allow_models=["support.odd_modules", "support.own_models"])
         self.adapted: dict[tuple[int, int], Model] = {}
         """(slot, steps) -> the newest model that the node has adapted."""
-        self.inline = Inline(job, self, SLOTS)  # type: ignore[arg-type]
+        self.inline = InlineRun(job, self, SLOTS)  # type: ignore[arg-type]
         self.encode, self.decode = self.backend.encode, self.backend.decode
         if asynchronous:
-            self.inline.order = Random(1)
-            while 3 not in self.inline.closed:
-                self.inline.turn()
+            self.inline.order_rng = Random(1)
+            while 3 not in self.inline.closed_rounds:
+                self.inline.step()
             for task in sorted(self.inline.records):
-                self.inline.come_back(task)
+                self.inline.rejoin(task)
         self.numbers = self.inline.run().numbers
-        self.module, self.first = self.backend.models.built(), dict(self.backend.models.first_weights())
+        self.module, self.first = self.backend.models.build_module(), dict(self.backend.models.initial_weights())
 
     def run(self, op: str, task: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> Any:
         if op == "evaluate_adapted":
@@ -65,7 +65,7 @@ class Played:
         return self.backend.run(op, task, inputs, numbers)
 
     def gradient(self, model: Model, slot: int, step: int, lane: str = "") -> Model:
-        x, y = self.backend.batches.at(slot, step, lane=lane)
+        x, y = self.backend.batches.batch_at(slot, step, stream_name=lane)
         leaves = {name: tensor.clone().requires_grad_() for name, tensor in model.items()}
         loss = cross_entropy(functional_call(self.module, leaves, (x,)), y)
         return dict(zip(leaves, torch.autograd.grad(loss, list(leaves.values()), materialize_grads=True), strict=True))
@@ -81,13 +81,13 @@ class Played:
         return {name: sum(rows[slot] * model[name] for slot, model in models.items()) / sum(rows.values()) for name in models[1]}  # type: ignore[misc]
 
     def accuracy(self, model: Model, slot: int) -> float:
-        x, y = self.backend.rows.held(slot).take(slice(None))
+        x, y = self.backend.rows.held_out(slot).take(slice(None))
         return float((functional_call(self.module, model, (x,)).argmax(1) == y).double().mean())
 
     def own(self, slot: int) -> Model:
         trainer = self.inline.machines[f"trainer-{slot}"]
-        assert isinstance(trainer, Trainer) and trainer.grown is not None
-        return dict(self.inline._value(f"trainer-{slot}", trainer.grown))
+        assert isinstance(trainer, Trainer) and trainer.state_after is not None
+        return dict(self.inline._value(f"trainer-{slot}", trainer.state_after))
 
     def assert_adapted(self, slot: int, before: Model, after: Model) -> None:
         for steps, model in ((0, before), (3, after)):
@@ -138,7 +138,7 @@ def test_the_hessian_free_form_descends_the_loss_after_a_step() -> None:
     """Autograd differentiates through the step; all batches are the slot's whole set, and the model is smooth."""
     spec = {"name": "a", "model": {"name": "mlp", "hidden": []}, "data": {"train_limit": 30}, "evaluation": {"where": "none"}}
     backend = TorchBackend(job_from({**spec, "method": {"name": "per_fedavg"}, "train": {"dtype": "float64", "lr": 1.0}}), {}, 1)
-    (x, y), module, first = backend.batches.at(0, 0), backend.models.built(), backend.models.first_weights()
+    (x, y), module, first = backend.batches.batch_at(0, 0), backend.models.build_module(), backend.models.initial_weights()
     w = {name: tensor.clone().requires_grad_() for name, tensor in first.items()}
     inner = torch.autograd.grad(cross_entropy(functional_call(module, w, (x,)), y), list(w.values()), create_graph=True)
     after = cross_entropy(functional_call(module, moved(w, -0.5, dict(zip(w, inner, strict=True))), (x,)), y)
@@ -155,7 +155,8 @@ def test_the_hessian_free_form_descends_the_loss_after_a_step() -> None:
 def test_the_three_batches_of_a_step_are_drawn_independently() -> None:
     backend = TorchBackend(job_from({"name": "a", "method": {"name": "fedavg"}, "model": MLP, "data": {"train_limit": 128}}), {}, 1)
     rows = {
-        lane: [{row.numpy().tobytes() for row in backend.batches.at(0, step, lane=lane)[0]} for step in range(40)] for lane in ("", "outer", "curved")
+        lane: [{row.numpy().tobytes() for row in backend.batches.batch_at(0, step, stream_name=lane)[0]} for step in range(40)]
+        for lane in ("", "outer", "curved")
     }
     for one, other in (("", "outer"), ("", "curved"), ("outer", "curved")):
         common = sum(len(a & b) for a, b in zip(rows[one], rows[other], strict=True)) / 40
@@ -218,7 +219,7 @@ def test_fedper_follows_its_rule(method: dict[str, Any], heads: set[str]) -> Non
 @pytest.mark.parametrize("method", [{"name": "per_fedavg", "adapt_lr": 0.07}, {"name": "ditto", "pull": 0.7}, {"name": "fedper"}], ids=str)
 def test_asynchronous_rounds_follow_the_rule_through_restarts(method: dict[str, Any]) -> None:
     job, kind = Played(method, asynchronous=True), method["name"]
-    orders = [job.inline.closed[number].order for number in range(1, 7)]
+    orders = [job.inline.closed_rounds[number].order for number in range(1, 7)]
     kept = [name for name in job.first if kind == "fedper" and name.startswith("head.")]
 
     def turn_of(slot: int, turn: int, w: Model, own: Model) -> tuple[Model, Model]:
@@ -246,14 +247,14 @@ def test_asynchronous_rounds_follow_the_rule_through_restarts(method: dict[str, 
     for slot in TRAINING:
         task = f"trainer-{slot}"
         trainer: Any = job.inline.machines[task]
-        given = trainer.own_model(job.inline.finished.refs["weights"])  # type: ignore[union-attr]
-        if isinstance(given, Run):
+        given = trainer.personalised_model(job.inline.finished.refs["weights"])  # type: ignore[union-attr]
+        if isinstance(given, RunOp):
             assert kind == "per_fedavg"
             own[slot] = moved(shared[-1], -0.07, job.gradient(shared[-1], slot, 0, "adapting"))
             assert_equal(job.backend.run(given.op, task, {"weights": job.inline.weights()}, given.numbers)[0]["weights"], own[slot])
         else:
-            if trainer.update.turn > sum(order[0][0] == slot for order in orders):  # its last update came too late for a round
-                own[slot] = turn_of(slot, trainer.update.turn, shared[trainer.update.base.version], own[slot])[1]
+            if trainer.update.local_round > sum(order[0][0] == slot for order in orders):  # its last update came too late for a round
+                own[slot] = turn_of(slot, trainer.update.local_round, shared[trainer.update.base.version], own[slot])[1]
             assert_equal(dict(job.inline._value(task, given)), own[slot])
             assert_equal(job.adapted[slot, 0], shared[-1] | own[slot])
         assert job.numbers[f"own/{slot}"] == pytest.approx(job.accuracy(shared[-1] | own[slot], slot))
@@ -266,7 +267,7 @@ def test_fedavg_is_fine_tuned_and_its_rating_is_that_of_the_nodes_that_trained()
     for steps in rounds():
         shared = job.mean({slot: job.sgd(shared, slot, steps) for slot in TRAINING})
     assert_equal(job.inline.weights(), shared)
-    rows = {slot: len(job.backend.rows.held(slot)) for slot in TRAINING}
+    rows = {slot: len(job.backend.rows.held_out(slot)) for slot in TRAINING}
     assert job.numbers["accuracy"] == pytest.approx(sum(n * job.accuracy(shared, slot) for slot, n in rows.items()) / sum(rows.values()))
     tuned = shared
     for step in range(3):
@@ -275,7 +276,7 @@ def test_fedavg_is_fine_tuned_and_its_rating_is_that_of_the_nodes_that_trained()
 
 
 @pytest.mark.parametrize(
-    "method", few([{"name": "per_fedavg", "form": "hessian_free"}, {"name": "ditto"}, {"name": "fedper", "head": ["norm"]}], 0), ids=str
+    "method", tiered_cases([{"name": "per_fedavg", "form": "hessian_free"}, {"name": "ditto"}, {"name": "fedper", "head": ["norm"]}], 0), ids=str
 )
 def test_a_module_with_dropout_and_running_statistics_gives_the_same_bits_again(method: dict[str, Any]) -> None:
     one, other = (Played(method, {"import": "support.own_models:Skipping"}) for _ in range(2))

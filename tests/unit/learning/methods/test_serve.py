@@ -15,15 +15,15 @@ from fog_common.bus.base import Disconnected
 from fog_common.runtime.machine import Delivered, Send
 from fog_common.wire.serving.deployment import Deployment, TensorSpec
 from fog_learning.methods.serve.backlog import Caller
-from fog_learning.methods.serve.entry import KeptAnswer, Remembered
+from fog_learning.methods.serve.entry import AnswerCache, CachedAnswer
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferRequest, InferTensor
 from fog_sim.standins.sessions import standin_outputs
-from support.entry import SIGNATURE, HandWorker, desired, request
+from support.entry import SIGNATURE, ManualWorker, desired_job, request
 
 
-def serving(**plan: Any) -> HandWorker:
-    worker = HandWorker(**plan)
+def serving(**plan: Any) -> ManualWorker:
+    worker = ManualWorker(**plan)
     worker.deploy(worker.release(1))
     return worker
 
@@ -34,30 +34,30 @@ def right(answer: InferAnswer, asked: InferRequest) -> bool:
 
 def test_an_idle_node_computes_at_once_and_requests_that_come_meanwhile_make_batches():
     worker, requests = serving(max_batch=4), [request([[n, 0, 0]] * rows) for n, rows in enumerate((1, 1, 2, 1, 9, 1))]
-    tickets = [worker.ask(each) for each in requests]
-    assert [len(compute.argument) for compute in iter(worker.run, None)] == [1, 3, 1, 1]
+    tickets = [worker.send_request(each) for each in requests]
+    assert [len(compute.argument) for compute in iter(worker.run_op, None)] == [1, 3, 1, 1]
     assert all(right(worker.replies[ticket], each) for ticket, each in zip(tickets, requests, strict=True))
 
 
 def test_only_a_busy_node_waits_for_a_fuller_batch_and_not_beyond_the_bound():
     worker = serving(batch_wait_s=0.01, max_batch=3)
-    worker.ask(request())
-    second = worker.ask(request())
-    assert worker.run(seconds=0.002) and not worker.ops
-    worker.ask(request())
+    worker.send_request(request())
+    second = worker.send_request(request())
+    assert worker.run_op(seconds=0.002) and not worker.pending_ops
+    worker.send_request(request())
     worker.wait(0.009)
     for _ in range(3):
-        worker.ask(request())
-    assert len(worker.run().argument) == 2 and worker.replies[second].queue_s == pytest.approx(0.01)
-    assert len(worker.run().argument) == 3, "a full batch does not wait"
+        worker.send_request(request())
+    assert len(worker.run_op().argument) == 2 and worker.replies[second].queue_s == pytest.approx(0.01)
+    assert len(worker.run_op().argument) == 3, "a full batch does not wait"
 
 
 def test_only_equal_trailing_shapes_join():
-    worker = HandWorker()
+    worker = ManualWorker()
     worker.deploy(worker.release(1, signature=replace(SIGNATURE, inputs=(TensorSpec("x", "FP32", (-1, -1)),))))
     for width in (1, 2, 3, 2):
-        worker.ask(request([[0] * width]))
-    assert [[each[0].shape[1] for each in compute.argument] for compute in iter(worker.run, None)] == [[1], [2, 2], [3]]
+        worker.send_request(request([[0] * width]))
+    assert [[each[0].shape[1] for each in compute.argument] for compute in iter(worker.run_op, None)] == [[1], [2, 2], [3]]
 
 
 @pytest.mark.parametrize(
@@ -78,8 +78,8 @@ def test_only_equal_trailing_shapes_join():
 )
 def test_a_bad_request_is_refused_and_its_batch_mates_are_answered(bad: InferRequest, reason: str, text: str):
     worker = serving(queue_mb=1)
-    _, before, refusal, after = worker.all([request(), request(), bad, request([[4, 5, 6]])])
-    assert refusal.reason == reason and text in refusal.why
+    _, before, refusal, after = worker.replies_to([request(), request(), bad, request([[4, 5, 6]])])
+    assert refusal.reason == reason and text in refusal.detail
     assert right(before, request()) and right(after, request([[4, 5, 6]]))
     worker.wait(2.0)
     assert [worker.report.counters[name] for name in ("requests", f"errors/{reason}", "queue_le_0.0001", "compute_le_0.0001")] == [4, 1, 3, 3]
@@ -88,31 +88,31 @@ def test_a_bad_request_is_refused_and_its_batch_mates_are_answered(bad: InferReq
 @pytest.mark.parametrize(("plan", "rows"), [({"queue_requests": 2}, 1), ({"queue_mb": 1}, 40_000)])
 def test_the_queue_is_bounded(plan: dict[str, int], rows: int):
     worker = serving(**plan)
-    *_, last = [worker.ask(request(np.zeros((rows, 3)))) for _ in range(4)]
+    *_, last = [worker.send_request(request(np.zeros((rows, 3)))) for _ in range(4)]
     assert {ticket: reply.reason for ticket, reply in worker.replies.items()} == {last: "queue_full"}
 
 
 def test_deadlines_hold_in_the_queue_and_while_the_model_computes():
     worker = serving(deadline_s=3)
-    computed, short, long = (worker.ask(request(deadline_s=seconds)) for seconds in (2, 1, 100))
+    computed, short, long = (worker.send_request(request(deadline_s=seconds)) for seconds in (2, 1, 100))
     for ticket in (short, computed, long):
         worker.wait(1.0)
         assert worker.replies.pop(ticket).reason == "deadline" and not worker.replies
-    assert worker.run("interrupt") and worker.run() and not worker.replies and not worker.ops
+    assert worker.run_op("interrupt") and worker.run_op() and not worker.replies and not worker.pending_ops
 
 
 def test_the_old_version_answers_until_the_new_one_is_loaded_and_is_then_freed():
     worker = serving()
-    worker.deploy(replace(worker.release(2), present=False))
-    assert worker.reply(request(version=2)).reason == "not_ready"
+    worker.deploy(replace(worker.release(2), is_stored=False))
+    assert worker.reply_to(request(version=2)).reason == "not_ready"
     worker.deploy(worker.release(2), load=False)
-    assert worker.ops[0].aside and worker.state.loading == 2 and worker.reply(request()).version == 1
-    before = [worker.ask(request()) for _ in range(2)]
-    worker.run("load")
-    assert worker.reply(request()).version == 2 and [worker.replies[ticket].version for ticket in before] == [1, 1]
-    assert len(worker.host.refs) == 1 and list(worker.host.offering.signatures) == [2]
+    assert worker.pending_ops[0].concurrent and worker.state.loading_version == 2 and worker.reply_to(request()).version == 1
+    before = [worker.send_request(request()) for _ in range(2)]
+    worker.run_op("load")
+    assert worker.reply_to(request()).version == 2 and [worker.replies[ticket].version for ticket in before] == [1, 1]
+    assert len(worker.host.refs) == 1 and list(worker.host.served_versions.signatures) == [2]
     worker.wait(0.1)
-    assert worker.report.tasks[0].serving.answering == 2 and worker.report.advanced
+    assert worker.report.tasks[0].serving.active_version == 2 and worker.report.made_progress
 
 
 @pytest.mark.parametrize("again", ["attempt", "fetch"])
@@ -121,38 +121,38 @@ def test_a_damaged_file_replaces_nothing_and_gets_another_try(again: str):
     new = worker.release(2)
     worker.files.contents[new.export.whole.digest] = b"v3"
     worker.deploy(new)
-    assert "do not match its digest" in worker.state.failed[2] and worker.reply(request()).version == 1
+    assert "do not match its digest" in worker.state.failed_versions[2] and worker.reply_to(request()).version == 1
     if again == "fetch":
-        worker.deploy(replace(new, present=False))
+        worker.deploy(replace(new, is_stored=False))
     worker.deploy(worker.release(2), attempt=int(again == "attempt"))
-    assert not worker.state.failed and worker.reply(request()).version == 2
+    assert not worker.state.failed_versions and worker.reply_to(request()).version == 2
 
 
 @pytest.mark.parametrize("falls_back", [False, True])
 def test_a_standby_answers_by_name_and_otherwise_only_as_a_fallback(falls_back: bool):
-    worker = HandWorker()
-    assert worker.reply(request()).reason == "not_ready"
+    worker = ManualWorker()
+    assert worker.reply_to(request()).reason == "not_ready"
     worker.deploy(worker.release(2, b"standin:broken"), worker.release(1), falls_back=falls_back)
-    assert worker.reply(request(version=1)).version == 1
-    assert isinstance(worker.reply(request()), InferAnswer) == falls_back
+    assert worker.reply_to(request(version=1)).version == 1
+    assert isinstance(worker.reply_to(request()), InferAnswer) == falls_back
 
 
 def test_a_repeat_gets_the_same_answer_across_a_switch_and_other_inputs_do_not():
     worker = serving(remember=2)
-    first = worker.ask(request(id="a"))
+    first = worker.send_request(request(id="a"))
     worker.deploy(worker.release(2))
     for _ in ("while the first is computed", "later"):
-        repeat = worker.reply(request(id="a"))
+        repeat = worker.reply_to(request(id="a"))
         assert (repeat.version, repeat.outputs, repeat.digest) == (1, worker.replies[first].outputs, request().digest())
     other = request([[7, 8, 9]], id="a")
-    assert right(worker.reply(other), other)
-    assert [worker.reply(request(id=name)).version for name in "ba"] == [2, 2], "the memory is bounded"
+    assert right(worker.reply_to(other), other)
+    assert [worker.reply_to(request(id=name)).version for name in "ba"] == [2, 2], "the memory is bounded"
 
 
 def test_an_ingress_peer_is_checked_alike_and_cannot_find_out_what_others_have_asked():
     worker = serving()
-    worker.reply(request(id="a"))
-    machine = worker.host._hosted.tasks["entry-pi-1"].machine
+    worker.reply_to(request(id="a"))
+    machine = worker.host._host_state.tasks["entry-pi-1"].machine
     assert machine.step(Delivered("ada~1", InferRefusal("failed", "")), 0.0) == []
     (send,) = machine.step(Delivered("ada~1", request([[1]], id="a")), 0.0)
     assert (send.to, send.message.reason, send.message.id) == ("ada~1", "bad_input", "a")
@@ -162,30 +162,30 @@ def test_an_ingress_peer_is_checked_alike_and_cannot_find_out_what_others_have_a
 @pytest.mark.parametrize("end", ["stop", "drain"])
 def test_requests_in_flight_are_refused_when_the_task_ends(end: str):
     worker = serving()
-    tickets = [worker.ask(request()) for _ in range(3)]
+    tickets = [worker.send_request(request()) for _ in range(3)]
     if end == "stop":
         worker.core.on_stop(0.0)
     else:
-        worker.core.on_assign(0.0, desired(None, 2, ()))
-    worker.perform()
+        worker.core.on_assign(0.0, desired_job(None, 2, ()))
+    worker.perform_effects()
     assert [worker.replies[ticket].reason for ticket in tickets] == ["not_ready"] * 3
 
 
 def test_a_task_that_comes_back_loads_again_and_its_counters_go_on():
     worker = serving()
-    worker.reply(request())
-    worker.core.on_assign(0.0, desired(None, 2, ()))
-    assert worker.reply(request()) is None and not worker.host.offering.answering
-    worker.core.on_assign(0.0, desired(Deployment("digits", worker.release(1)), 3))
-    worker.perform()
-    assert worker.run("load") and right(worker.reply(request()), request()) and worker.host.counters["requests"] == 2
+    worker.reply_to(request())
+    worker.core.on_assign(0.0, desired_job(None, 2, ()))
+    assert worker.reply_to(request()) is None and not worker.host.served_versions.default_version
+    worker.core.on_assign(0.0, desired_job(Deployment("digits", worker.release(1)), 3))
+    worker.perform_effects()
+    assert worker.run_op("load") and right(worker.reply_to(request()), request()) and worker.host.counters["requests"] == 2
 
 
 def test_answers_go_on_without_the_broker_and_after_an_error_of_the_machine():
     worker = serving()
     worker.core.on_bus(0.0, Disconnected("gone"))
     worker.wait(100.0)
-    first, second, faulty, third = worker.all([request(id="a"), request(), "not a request", request()])
+    first, second, faulty, third = worker.replies_to([request(id="a"), request(), "not a request", request()])
     assert faulty is None and len(worker.errors) == 1 and all(right(each, request()) for each in (first, second, third))
 
 
@@ -197,21 +197,21 @@ def test_shadowing_compares_after_the_answer(content: bytes, agreed: int, errors
     worker = serving()
     versions = worker.release(1), worker.release(2, content)
     worker.deploy(*versions, shadow=True, attempt=1)
-    assert {each.version for each in worker.all([request([[n, 0, 0]]) for n in range(5)])} == {1}
-    assert all(compute.aside for compute in iter(lambda: worker.run("shadow"), None))
+    assert {each.version for each in worker.replies_to([request([[n, 0, 0]]) for n in range(5)])} == {1}
+    assert all(compute.concurrent for compute in iter(lambda: worker.run_op("shadow"), None))
     counts = worker.state.shadow
     assert (counts.requests, counts.agreed, counts.standby_errors, counts.standby_p95_s) == (5, agreed, errors, standby_s)
-    worker.reply(request())
+    worker.reply_to(request())
     worker.deploy(*versions, shadow=True, attempt=2)
-    assert worker.run("shadow") and worker.state.shadow.requests == 0
+    assert worker.run_op("shadow") and worker.state.shadow.requests == 0
 
 
 def test_shadowing_keeps_to_its_budget():
     worker = serving(shadow_budget=0.1, queue_requests=300)
     worker.deploy(worker.release(1), worker.release(2), shadow=True)
-    worker.all([request()] * 300)
+    worker.replies_to([request()] * 300)
     while worker.now < 10.0:
-        worker.run("shadow", 0.1)
+        worker.run_op("shadow", 0.1)
         worker.wait(0.01)
     assert (worker.state.shadow.requests, worker.state.shadow.skipped) == (10, 43)
 
@@ -224,14 +224,14 @@ def test_in_any_order_each_request_has_one_reply_and_no_answer_is_wrong(seed: in
         match draw.choice(["ask"] * 4 + ["infer", "load", "shadow", "wait", "deploy"]):
             case "ask":
                 each = request([[draw.randrange(4), 0, 0]] * draw.randint(1, 3), id=draw.choice(["", "a", "b"]), version=draw.choice([0, 0, 2]))
-                asked[worker.ask(each)] = each
+                asked[worker.send_request(each)] = each
             case "wait":
                 worker.wait(draw.random() / 2)
             case "deploy":
                 worker.deploy(*map(worker.release, draw.sample([1, 2, 3], 2)), load=False, shadow=True, attempt=draw.randrange(2))
             case op:
-                worker.run(op, 0.01)
-        assert worker.state.answering
+                worker.run_op(op, 0.01)
+        assert worker.state.active_version
     worker.wait(1.0)
     assert worker.replies.keys() == asked.keys()
     assert all(
@@ -241,8 +241,8 @@ def test_in_any_order_each_request_has_one_reply_and_no_answer_is_wrong(seed: in
 
 def test_no_story_holds_inputs():
     worker, secret = serving(), InferRequest((InferTensor("x", "FP32", (1, 3), b"secretsecret"),))
-    worker.reply(secret)
-    story = "\n".join(worker.host.story())
+    worker.reply_to(secret)
+    story = "\n".join(worker.host.recent_events())
     assert "Requested" in story and "Infer" not in story and "secret" not in repr(secret)
 
 
@@ -253,7 +253,7 @@ def test_nothing_grows_with_the_requests(count: int):
 
     def blocks_after(requests: int) -> int:
         for _ in range(requests // 20):
-            worker.all([InferRequest(inputs, str(worker.tickets + n)) for n in range(20)])
+            worker.replies_to([InferRequest(inputs, str(worker.last_request_id + n)) for n in range(20)])
             worker.wait(0.1)
         gc.collect()
         return sys.getallocatedblocks()
@@ -264,26 +264,26 @@ def test_nothing_grows_with_the_requests(count: int):
 
 def test_an_answer_is_not_repeated_after_its_time_or_under_other_classes():
     worker, asked = serving(remember_s=5.0), request(id="same")
-    worker.reply(asked)
+    worker.reply_to(asked)
     worker.deploy(worker.release(2))
-    assert worker.reply(asked).version == 1
+    assert worker.reply_to(asked).version == 1
     worker.wait(6.0)
-    assert worker.reply(asked).version == 2
+    assert worker.reply_to(asked).version == 2
     worker.deploy(worker.release(3, signature=replace(SIGNATURE, classes=("c", "b", "a"))))
-    assert worker.reply(asked).version == 3
+    assert worker.reply_to(asked).version == 3
 
 
 def test_the_repeat_of_a_request_that_is_being_computed_gets_its_answer():
     worker = serving()
-    first, other, repeat = (worker.ask(each) for each in (request(id="same"), request([[4, 5, 6]], id="same"), request(id="same")))
-    worker.run()
+    first, other, repeat = (worker.send_request(each) for each in (request(id="same"), request([[4, 5, 6]], id="same"), request(id="same")))
+    worker.run_op()
     assert worker.replies[first].outputs == worker.replies[repeat].outputs and other not in worker.replies
 
 
 @pytest.mark.parametrize(("plan", "size"), [(Plan(remember=4), 1), (Plan(remember_mb=1), 1 << 18)])
 def test_a_busy_user_does_not_push_out_the_answers_of_one_who_is_cut_off(plan: Plan, size: int):
-    remembered, answer = Remembered(), KeptAnswer((InferTensor("y", "UINT8", (size,), bytes(size)),), 1, b"", 300.0)
+    remembered, answer = AnswerCache(), CachedAnswer((InferTensor("y", "UINT8", (size,), bytes(size)),), 1, b"", 300.0)
     callers = [Caller("ada~1", "a", ""), *(Caller(ticket, str(ticket), "") for ticket in range(10))]
     for caller in callers:
-        remembered.keep(plan, caller, answer)
-    assert [caller.id for caller in callers if remembered.recall(caller, b"", 0.0)] == ["a", "7", "8", "9"]
+        remembered.store(plan, caller, answer)
+    assert [caller.id for caller in callers if remembered.lookup(caller, b"", 0.0)] == ["a", "7", "8", "9"]

@@ -9,18 +9,18 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fog_common.files.store import MemoryFiles
+from fog_common.files.store import MemoryFileStore
 from fog_common.wire.serving.deployment import EarlyExit, Release
-from fog_common.wire.serving.split import MOST_HOPS
+from fog_common.wire.serving.split import MAX_HOPS
 from fog_learning.core.backend import open_backend
 from fog_learning.models import MODELS
-from fog_learning.serving.export.files import ExportFiles, model_files
+from fog_learning.serving.export.files import ExportFiles, build_export_files
 from fog_learning.serving.export.precision import with_float16, with_int8
-from fog_learning.serving.export.result import result_model
-from fog_learning.serving.export.trial_run import TrialSession
-from fog_learning.serving.inference.op_table import Advance
+from fog_learning.serving.export.probe import ProbeSession
+from fog_learning.serving.export.result import build_result_model
+from fog_learning.serving.inference.op_table import AdvanceResult
 from fog_learning.serving.inference.scores import confidence
-from fog_learning.serving.inference.split_messages import EARLY, WHOLE, PackedRows, RowEnds
+from fog_learning.serving.inference.split_messages import ROW_COMPLETED, ROW_EXITED_EARLY, PackedRows, RowOutcomes
 from fog_learning.validation.job_reader import job_from
 from support.exported import small_export, small_result
 from support.serving import serving_job
@@ -33,28 +33,28 @@ class Chains:
 
     def __init__(self, files: ExportFiles, exits: Sequence[EarlyExit] = (), activations: str = "float32") -> None:
         self.blocks, self._activations = len(files.export.borders), activations
-        self._release, self._files = Release(1, files.export, exits=tuple(exits)), MemoryFiles()
+        self._release, self._files = Release(1, files.export, exits=tuple(exits)), MemoryFileStore()
         for content in files.contents.values():
             self._files.put(content)
         self._backend = open_backend("onnx", job_from(serving_job()), {}, 1)
         self._whole = self._session(0, self.blocks)  # it keeps the graphs open
-        self._known: dict[tuple[int, int, PackedRows], Advance] = {}
+        self._known: dict[tuple[int, int, PackedRows], AdvanceResult] = {}
         self.sent_bytes = 0
 
     def cuts(self) -> list[tuple[int, ...]]:
-        return [cut for hops in range(MOST_HOPS + 1) for cut in combinations(range(self.blocks), hops)]
+        return [cut for hops in range(MAX_HOPS + 1) for cut in combinations(range(self.blocks), hops)]
 
     def answer(self, rows: Any, cut: tuple[int, ...]) -> tuple[bytes, Any]:
         """(the end of each row, their scores)"""
-        packed, ended, self.sent_bytes = PackedRows(len(rows), "plain", rows.tobytes()), RowEnds(), 0
+        packed, ended, self.sent_bytes = PackedRows(len(rows), "plain", rows.tobytes()), RowOutcomes(), 0
         for first, end in pairwise((0, *cut, self.blocks)):
             if packed.count:
                 advance = self._advance(first, end, packed)
-                packed, ended = advance.open, ended.then(advance.ended, 4 * 3)
+                packed, ended = advance.pending_rows, ended.merge(advance.outcomes, 4 * 3)
                 self.sent_bytes += len(packed.data)
-        return ended.ends, np.frombuffer(ended.scores, np.float32).reshape(len(rows), -1)
+        return ended.statuses, np.frombuffer(ended.scores, np.float32).reshape(len(rows), -1)
 
-    def _advance(self, first: int, end: int, rows: PackedRows) -> Advance:
+    def _advance(self, first: int, end: int, rows: PackedRows) -> AdvanceResult:
         if (first, end, rows) not in self._known:
             inputs, numbers = {"session": self._session(first, end), "argument": [[rows]]}, {"batch": 1, "activations": self._activations}
             (self._known[first, end, rows],) = self._backend.run("advance", "t", inputs, numbers)[0]["result"]
@@ -72,7 +72,7 @@ def drawn(shape: tuple[int, ...], rows: int = 2) -> Any:
 
 
 def assert_equal_at_every_cut(files: ExportFiles, rows: Any) -> None:
-    chains, whole = Chains(files), TrialSession(files.whole).run({"input": rows})[0]
+    chains, whole = Chains(files), ProbeSession(files.full_model_bytes).run({"input": rows})[0]
     assert np.ptp(whole) > 1e-3
     for cut in chains.cuts():
         assert np.abs(chains.answer(rows, cut)[1] - whole).max() <= 1e-6, cut
@@ -87,8 +87,10 @@ def test_every_cut_into_up_to_four_segments_equals_the_whole_model(name: str):
 
 @pytest.mark.parametrize("precision", ["float16", "int8"])
 def test_so_it_does_with_smaller_weights(precision: Any):
-    model, rows = result_model(small_result(shape=(1, 12, 12), model={"name": "cnn"})), drawn((1, 12, 12), 20)
-    assert_equal_at_every_cut(model_files(with_int8(model, [{"input": rows}]) if precision == "int8" else with_float16(model), precision), rows)
+    model, rows = build_result_model(small_result(shape=(1, 12, 12), model={"name": "cnn"})), drawn((1, 12, 12), 20)
+    assert_equal_at_every_cut(
+        build_export_files(with_int8(model, [{"input": rows}]) if precision == "int8" else with_float16(model), precision), rows
+    )
 
 
 @pytest.mark.parametrize(("activations", "value_bytes", "error"), [("float32", 4, 0.0), ("float16", 2, 1e-4), ("int8", 1, 1e-3)])
@@ -108,10 +110,10 @@ def test_a_row_ends_at_its_first_sure_side_head_wherever_the_model_is_cut():
     export, rows = files.export, 20 * drawn((1, 12, 12), 40)
     value, heads = rows, {}
     for name, file in export.blocks.items():
-        block = TrialSession(files.contents[file.digest])
+        block = ProbeSession(files.contents[file.digest])
         value = block.run({block.inputs[0].name: value})[0]
         if name in export.exits:
-            heads[name] = TrialSession(files.contents[export.exits[name].file.digest]).run({block.outputs[0].name: value})[0]
+            heads[name] = ProbeSession(files.contents[export.exits[name].file.digest]).run({block.outputs[0].name: value})[0]
     exits = [EarlyExit(name, float(np.quantile(confidence(scores), 0.6))) for name, scores in heads.items()]
     first, second = (confidence(heads[each.block]) >= each.threshold for each in exits)
     assert first.any() and (second & ~first).any() and not (first | second).all()
@@ -119,6 +121,6 @@ def test_a_row_ends_at_its_first_sure_side_head_wherever_the_model_is_cut():
     chains = Chains(files, exits)
     for cut in chains.cuts():
         ends, scores = chains.answer(rows, cut)
-        assert list(ends) == np.where(first | second, EARLY, WHOLE).tolist() and np.abs(scores - expected).max() <= 1e-6, cut
+        assert list(ends) == np.where(first | second, ROW_EXITED_EARLY, ROW_COMPLETED).tolist() and np.abs(scores - expected).max() <= 1e-6, cut
     chains.answer(rows, (1,))
     assert chains.sent_bytes == (~first).sum() * 16 * 6 * 6 * 4

@@ -10,35 +10,35 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
 from fog_common.wire.serving.deployment import TensorSpec
-from fog_learning.serving.inference.segments import packed, unpacked
-from fog_learning.serving.inference.split_messages import NOT_FINITE, OPEN, RowEnds
+from fog_learning.serving.inference.segments import pack_rows, unpack_rows
+from fog_learning.serving.inference.split_messages import ROW_NOT_FINITE, ROW_PENDING, RowOutcomes
 
 Row = tuple[int, bytes]
-ROW = st.just((OPEN, b"")) | st.tuples(st.integers(OPEN + 1, NOT_FINITE), st.binary(min_size=2, max_size=2))
+ROW = st.just((ROW_PENDING, b"")) | st.tuples(st.integers(ROW_PENDING + 1, ROW_NOT_FINITE), st.binary(min_size=2, max_size=2))
 VALUES = st.floats(width=32) | st.integers(-1, 256).map(float) | st.floats(-8, 8, width=32) | st.floats(2.0**127, width=32, allow_infinity=False)
 TABLES = arrays(np.float32, st.tuples(st.integers(1, 3), st.integers(1, 4)), elements=VALUES)
 
 
-def ends_of(rows: list[Row]) -> RowEnds:
-    return RowEnds(bytes(end for end, _ in rows), b"".join(scores for _, scores in rows))
+def ends_of(rows: list[Row]) -> RowOutcomes:
+    return RowOutcomes(bytes(end for end, _ in rows), b"".join(scores for _, scores in rows))
 
 
 def travelled(rows: Any, activations: Any) -> Any:
-    tensor, sent = TensorSpec("x", "FP32", (-1, rows.shape[1])), packed(rows, activations)
+    tensor, sent = TensorSpec("x", "FP32", (-1, rows.shape[1])), pack_rows(rows, activations)
     assert sent.fits(tensor)
-    return unpacked(sent, tensor)
+    return unpack_rows(sent, tensor)
 
 
 @given(st.lists(st.tuples(ROW, ROW), max_size=8))
 def test_each_row_keeps_its_first_end(pairs: list[tuple[Row, Row]]) -> None:
-    first, later = ends_of([one for one, _ in pairs]), ends_of([other for one, other in pairs if one[0] == OPEN])
-    joined = first.then(later, 2)
-    assert joined == ends_of([other if one[0] == OPEN else one for one, other in pairs]) and joined.fits(2)
+    first, later = ends_of([one for one, _ in pairs]), ends_of([other for one, other in pairs if one[0] == ROW_PENDING])
+    joined = first.merge(later, 2)
+    assert joined == ends_of([other if one[0] == ROW_PENDING else one for one, other in pairs]) and joined.fits(2)
 
 
 @given(st.lists(st.lists(ROW, max_size=3), max_size=5))
 def test_each_request_gets_its_own_rows(requests: list[list[Row]]) -> None:
-    assert ends_of([row for rows in requests for row in rows]).divided(map(len, requests), 2) == list(map(ends_of, requests))
+    assert ends_of([row for rows in requests for row in rows]).split(map(len, requests), 2) == list(map(ends_of, requests))
 
 
 @settings(deadline=None)

@@ -43,6 +43,6 @@ def test_the_messages_of_asynchronous_rounds_keep_their_tags() -> None:
 
 def test_control_messages_and_commands_keep_their_tags() -> None:
     control = "Presence Announce Heartbeat Goodbye Desired Identify Probe Request Reply"
-    assert {kind.__struct_config__.tag for kind in messages.Control.__args__} >= set(control.split())
+    assert {kind.__struct_config__.tag for kind in messages.ControlMessage.__args__} >= set(control.split())
     commands = "Send Cast Run Cancel WakeAt Save Rewind Close Measure Finish Respond Offering"
     assert [kind.__struct_config__.tag for kind in machine.Command.__args__] == commands.split()

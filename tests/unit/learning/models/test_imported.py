@@ -13,12 +13,12 @@ from torch.nn.functional import cross_entropy
 from fog_common.errors import ConfigError
 from fog_learning.job.sections import Evaluation, JobFile, Privacy, Train
 from fog_learning.models import resolve_model
-from fog_learning.models.build import build
-from fog_learning.models.module_cuts import block_names, facts, segment, split
+from fog_learning.models.build import build_module
+from fog_learning.models.module_cuts import block_names, extract_segment, measure_blocks, split_module
 from fog_learning.training.backends.torch import TorchBackend
 from support import modules
-from support.few import few
-from support.inline import Inline
+from support.few import tiered_cases
+from support.inline import InlineRun
 
 pytestmark = pytest.mark.thorough
 
@@ -49,8 +49,8 @@ def test_the_parts_of_every_cut_are_the_whole(kind: type[torch.nn.Module]):
     whole = made(kind)
     names = block_names(whole, SHAPE)
     x = torch.randn(5, *SHAPE)
-    for border in range(1, len(names)):
-        front, trunk = segment(whole, SHAPE, 0, border), segment(whole, SHAPE, border, None)
+    for cut_point in range(1, len(names)):
+        front, trunk = extract_segment(whole, SHAPE, 0, cut_point), extract_segment(whole, SHAPE, cut_point, None)
         torch.manual_seed(1)
         parts = trunk(front(x))
         torch.manual_seed(1)
@@ -60,7 +60,7 @@ def test_the_parts_of_every_cut_are_the_whole(kind: type[torch.nn.Module]):
 
 def test_a_middle_segment_is_cut_on_both_sides():
     whole = made(modules.Residual)
-    parts = [segment(whole, SHAPE, 0, 1), segment(whole, SHAPE, 1, 3), segment(whole, SHAPE, 3, None)]
+    parts = [extract_segment(whole, SHAPE, 0, 1), extract_segment(whole, SHAPE, 1, 3), extract_segment(whole, SHAPE, 3, None)]
     x = value = torch.randn(4, *SHAPE)
     for part in parts:
         value = part(value)
@@ -80,7 +80,7 @@ def test_a_middle_segment_is_cut_on_both_sides():
 )
 def test_what_cannot_be_cut_is_refused_with_the_reason(kind: type[torch.nn.Module], before: str, why: str):
     with pytest.raises(ConfigError, match=why):
-        split(made(kind), SHAPE, [before])
+        split_module(made(kind), SHAPE, [before])
 
 
 def test_a_block_that_is_used_twice_is_refused():
@@ -92,12 +92,12 @@ def test_a_weight_that_is_never_used_is_refused():
     whole = made(modules.Residual)
     whole.extra = torch.nn.Linear(3, 3)
     with pytest.raises(ConfigError, match=r"forward does not use extra\."):
-        split(whole, SHAPE, ["body"])
+        split_module(whole, SHAPE, ["body"])
 
 
 def test_an_impossible_segment_is_refused_with_the_names():
     with pytest.raises(ConfigError, match=r"blocks 0\.\.3 \(stem, deep, body, head\), not 2\.\.5"):
-        segment(made(modules.Residual), SHAPE, 2, 6)
+        extract_segment(made(modules.Residual), SHAPE, 2, 6)
 
 
 def test_without_the_splitter_the_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch):
@@ -105,12 +105,12 @@ def test_without_the_splitter_the_error_says_what_to_install(monkeypatch: pytest
 
     monkeypatch.setitem(sys.modules, "torch.distributed.pipelining", None)
     with pytest.raises(ConfigError, match=r"torch\.distributed\.pipelining.*install torch 2\.5"):
-        split(made(modules.Residual), SHAPE, ["body"])
+        split_module(made(modules.Residual), SHAPE, ["body"])
 
 
 def test_facts_of_blocks_add_up_to_those_of_the_module():
     whole = made(modules.Residual)
-    blocks, impossible = facts(whole, SHAPE)
+    blocks, impossible = measure_blocks(whole, SHAPE)
     assert not impossible
     assert [block.name for block in blocks] == ["stem", "deep", "body", "head"]
     assert sum(block.parameters for block in blocks) == sum(parameter.numel() for parameter in whole.parameters())
@@ -121,14 +121,14 @@ def test_facts_of_blocks_add_up_to_those_of_the_module():
 
 
 def test_facts_say_where_no_cut_is_possible():
-    _, impossible = facts(made(modules.Skipping), SHAPE)
+    _, impossible = measure_blocks(made(modules.Skipping), SHAPE)
     assert list(impossible) == ["second"]
 
 
 def test_facts_agree_with_those_of_our_own_models():
     spec = resolve_model({"name": "cnn", "channels": [4, 6]}, (1, 12, 12), 4)
     ours = {block.name: (block.parameters, block.flops, block.output_shape) for block in spec.facts()}
-    measured, impossible = facts(build(spec), (1, 12, 12))
+    measured, impossible = measure_blocks(build_module(spec), (1, 12, 12))
     assert not impossible
     for block in measured:
         parameters, flops, _ = ours[block.name]
@@ -152,10 +152,10 @@ def whole_losses(job: JobFile, slots: int) -> list[float]:
     """Of the uncut module on the union batch."""
     backend = backend_for(job, slots)
     module = backend.models.module().train()
-    backend.models.load(module, backend.models.first_weights())
+    backend.models.load(module, backend.models.initial_weights())
     optimiser, losses = torch.optim.SGD(module.parameters(), lr=job.train.lr, momentum=job.train.momentum), []
     for step in range(20):
-        batches = [backend.batches.at(slot, step) for slot in range(slots)]
+        batches = [backend.batches.batch_at(slot, step) for slot in range(slots)]
         loss = cross_entropy(module(torch.cat([x for x, _ in batches])), torch.cat([y for _, y in batches]))
         optimiser.zero_grad()
         loss.backward()
@@ -164,14 +164,14 @@ def whole_losses(job: JobFile, slots: int) -> list[float]:
     return losses
 
 
-@pytest.mark.parametrize(("cut", "method"), few([("deep", {}), (1, {"u_shaped": True}), (1, {}), ("body", {})], 0, 2))
+@pytest.mark.parametrize(("cut", "method"), tiered_cases([("deep", {}), (1, {"u_shaped": True}), (1, {}), ("body", {})], 0, 2))
 def test_training_the_cut_module_is_training_the_whole_one(cut: int | str, method: dict[str, Any]):
     job = job_for(cut, **method)
-    run = Inline(job, backend_for(job, 2), 2)
+    run = InlineRun(job, backend_for(job, 2), 2)
     assert run.backend.preflight() == []
     run.run()
     assert run.measured["loss"] == pytest.approx(whole_losses(job, 2), rel=1e-9)
-    assert set(run.weights()) == set(run.backend.models.first_weights())
+    assert set(run.weights()) == set(run.backend.models.initial_weights())
 
 
 # -- random numbers of a module ------------------------------------------------------------
@@ -182,7 +182,7 @@ def dropping(method: dict[str, Any], global_seed: int, restarts: bool = False) -
     job = job_for(1)
     privacy = Privacy(share_samples=method["name"] == "centralized")
     job = replace(job, method=method, model={"import": "support.modules:Dropping"}, privacy=privacy)
-    run = Inline(job, backend_for(job, 2), 2)
+    run = InlineRun(job, backend_for(job, 2), 2)
     torch.manual_seed(global_seed)
     while run.finished is None:
         name, event = run.queue.popleft()
@@ -193,7 +193,7 @@ def dropping(method: dict[str, Any], global_seed: int, restarts: bool = False) -
     return run.measured["loss"]
 
 
-@pytest.mark.parametrize("method", few([{"cut": 1}, {"cut": 2}, {"cut": 1, "u_shaped": True}, {"cut": 2, "backward": "frozen_front"}], 0, 1))
+@pytest.mark.parametrize("method", tiered_cases([{"cut": 1}, {"cut": 2}, {"cut": 1, "u_shaped": True}, {"cut": 2, "backward": "frozen_front"}], 0, 1))
 def test_dropout_is_a_function_of_seed_slot_and_step(method: dict[str, Any]):
     fcddt = {"name": "fcddt", "round_steps": 10, **method}
     once, again = dropping(fcddt, 1), dropping(fcddt, 2, restarts=True)
@@ -225,7 +225,7 @@ def test_a_worker_without_data_describes_the_blocks_to_the_coordinator():
     trunk = TorchBackend(job, {}, 2, device="cpu", threads=1, allow_models=("support.modules",))
     assert trunk.blocks == ()
     assert trunk.preflight() == []
-    expected = facts(build(trunk.models.spec, seed=job.seed).eval(), SHAPE)[0]
+    expected = measure_blocks(build_module(trunk.models.spec, seed=job.seed).eval(), SHAPE)[0]
     assert [(block.name, block.output_shape, block.parameters, block.flops) for block in trunk.blocks] == [
         (block.name, block.output_shape, block.parameters, block.flops) for block in expected
     ]

@@ -13,12 +13,12 @@ import torch
 import fog_learning
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire import tensors
-from fog_common.wire.api.jobs import CARD, ModelCard
+from fog_common.wire.api.jobs import MODEL_CARD_KEY, ModelCard
 from fog_common.wire.data.inputs import Inputs, Scale
 from fog_learning.core.torch_weights import Weights, encode
-from fog_learning.models import ModelSpec, is_allowed, resolve_model
-from fog_learning.models.build import build
-from support.shipped import module_file, ran_in
+from fog_learning.models import ModelSpec, is_factory_allowed, resolve_model
+from fog_learning.models.build import build_module
+from support.shipped import importing_pids, module_file
 
 MLP: dict[str, Any] = {"name": "mlp", "hidden": [4]}
 
@@ -27,11 +27,11 @@ def written(
     folder: Path, inputs: Inputs, outputs: int = 2, without: str = "none", made: dict[str, Any] = MLP, model: dict[str, Any] = MLP, **card: Any
 ) -> tuple[Path, torch.nn.Module]:
     """(result of a job, its model without the scale). without: a block that is left out. made: the model whose weights it has."""
-    module = build(resolve_model(made, inputs.shape, outputs), seed=1)
+    module = build_module(resolve_model(made, inputs.shape, outputs), seed=1)
     weights = Weights({name: tensor for name, tensor in module.state_dict().items() if not name.startswith(without)})
     text = msgspec.json.encode(ModelCard(job="j", model=model, outputs=outputs, inputs=inputs, **card)).decode()
     file = folder / "j.safetensors"
-    file.write_bytes(b"".join(tensors.labelled(encode(weights), {CARD: text})))
+    file.write_bytes(b"".join(tensors.replace_metadata(encode(weights), {MODEL_CARD_KEY: text})))
     return file, module
 
 
@@ -121,7 +121,7 @@ def test_an_allowed_module_admits_its_models_and_not_what_it_imports(tmp_path: P
     }.items():
         spec = ModelSpec(f"our:{name}", (2,), 2, factory=f"our:{name}", arguments=arguments)
         with pytest.raises(ConfigError, match=r"neither a torch\.nn\.Module nor a function of that module's own package"):
-            build(spec)
+            build_module(spec)
     assert not ran.exists()
 
 
@@ -131,10 +131,10 @@ def test_a_module_may_be_allowed_by_the_digest_of_its_file(tmp_path: Path, monke
     monkeypatch.syspath_prepend(tmp_path)
     digest = hashlib.sha256(file.read_bytes()).hexdigest()
     for name in ("dated", "dated:Net"):
-        assert is_allowed("dated:Net", [f"{name}@{digest}"])
-        assert not is_allowed("dated:Net", [f"{name}@{digest[::-1]}"])
+        assert is_factory_allowed("dated:Net", [f"{name}@{digest}"])
+        assert not is_factory_allowed("dated:Net", [f"{name}@{digest[::-1]}"])
     file.write_text("raise SystemExit('changed')\n")
-    assert not is_allowed("dated:Net", [f"dated@{digest}"])
+    assert not is_factory_allowed("dated:Net", [f"dated@{digest}"])
     with pytest.raises(Refused, match=f"not the one .* SHA-256 is {hashlib.sha256(file.read_bytes()).hexdigest()}"):
         resolve_model({"import": "dated:Net"}, (2,), 2, [f"dated@{digest}"])
 
@@ -145,10 +145,10 @@ def test_a_shipped_module_runs_only_if_its_very_file_is_allowed(tmp_path: Path):
     weights["last.bias"] = torch.tensor([1.0, 2.0])
     card = ModelCard(job="j", model={"module": msgspec.to_builtins(module)}, outputs=2, inputs=Inputs((64,), (0.0,), (1.0,)))
     file, other = tmp_path / "j.safetensors", tmp_path / "other.py"
-    file.write_bytes(b"".join(tensors.labelled(encode(weights), {CARD: msgspec.json.encode(card).decode()})))
+    file.write_bytes(b"".join(tensors.replace_metadata(encode(weights), {MODEL_CARD_KEY: msgspec.json.encode(card).decode()})))
     other.write_bytes(source.read_bytes() + b"\n")
-    for allowed, why in (([], "model pull gait:1"), (["gait", "gait:1", "gait:Net"], "--allow-model FILE.py"), ([str(other)], "altered")):
-        with pytest.raises(Refused, match=why):
+    for allowed, reason in (([], "model pull gait:1"), (["gait", "gait:1", "gait:Net"], "--allow-model FILE.py"), ([str(other)], "altered")):
+        with pytest.raises(Refused, match=reason):
             fog_learning.load(file, allow_models=allowed)
-    assert not ran_in(tmp_path)
+    assert not importing_pids(tmp_path)
     assert fog_learning.load(file, allow_models=[str(other), str(source)])(torch.ones(1, 64)).tolist() == [[1.0, 2.0]]

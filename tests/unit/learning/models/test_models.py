@@ -10,7 +10,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from fog_common.errors import ConfigError, Refused
 from fog_learning.models import MODELS, ModelSpec, resolve_model
-from fog_learning.models.build import build
+from fog_learning.models.build import build_module
 
 SHAPES = {
     "autoencoder": (10,),
@@ -36,7 +36,7 @@ def test_every_model_of_the_table_is_tested_here():
 @pytest.mark.parametrize("name", SHAPES)
 def test_spec_says_what_torch_has(name: str):
     spec = spec_of(name)
-    module = build(spec)
+    module = build_module(spec)
     assert {key: tuple(value.shape) for key, value in module.state_dict().items()} == spec.parameter_shapes()
     assert sum(parameter.numel() for parameter in module.parameters()) == spec.parameters
     with FlopCounterMode(display=False) as counter, torch.no_grad():
@@ -53,10 +53,10 @@ def test_spec_says_what_torch_has(name: str):
 @pytest.mark.parametrize("name", ["mlp", "cnn", "lenet5", "leaf_cnn"])
 def test_a_cut_model_is_the_whole_model(name: str):
     spec = spec_of(name)
-    whole = build(spec, seed=3)
+    whole = build_module(spec, seed=3)
     weights, x = whole.state_dict(), torch.rand(4, *spec.input_shape)
     for cut in range(1, len(spec.blocks)):
-        front, trunk = build(spec, 0, cut, seed=3), build(spec, cut, None, seed=3)
+        front, trunk = build_module(spec, 0, cut, seed=3), build_module(spec, cut, None, seed=3)
         parts = {**front.state_dict(), **trunk.state_dict()}
         assert list(parts) == list(weights)
         assert all(torch.equal(parts[key], weights[key]) for key in weights)
@@ -66,7 +66,7 @@ def test_a_cut_model_is_the_whole_model(name: str):
 def test_first_weights_depend_on_the_seed_alone():
     spec = spec_of("cnn")
     before = torch.get_rng_state()
-    one, same, other = (build(spec, seed=seed).state_dict()["c1.conv.weight"] for seed in (1, 1, 2))
+    one, same, other = (build_module(spec, seed=seed).state_dict()["c1.conv.weight"] for seed in (1, 1, 2))
     assert torch.equal(one, same)
     assert not torch.equal(one, other)
     assert torch.equal(before, torch.get_rng_state())
@@ -74,7 +74,7 @@ def test_first_weights_depend_on_the_seed_alone():
 
 def test_first_weights_spread_as_pytorchs_do():
     spec = resolve_model({"name": "mlp", "hidden": [500]}, (400,), 10)
-    weight = build(spec).state_dict()["fc1.linear.weight"]
+    weight = build_module(spec).state_dict()["fc1.linear.weight"]
     assert weight.abs().max() <= 400**-0.5
     assert weight.std() == pytest.approx((400 * 3) ** -0.5, rel=0.01)
 
@@ -142,7 +142,7 @@ def test_a_users_module_needs_the_allow_list(tmp_path: Path, monkeypatch: pytest
         resolve_model({"import": "theirs:Net"}, (1, 8, 8), 10, ())
     for allowed in ("theirs", "theirs:Net"):
         spec = resolve_model({"import": "theirs:Net", "arguments": {"width": 5}}, (1, 8, 8), 10, (allowed,))
-        one, same, other = (build(spec, seed=seed).state_dict()["1.weight"] for seed in (1, 1, 2))
+        one, same, other = (build_module(spec, seed=seed).state_dict()["1.weight"] for seed in (1, 1, 2))
         assert torch.equal(one, same)
         assert not torch.equal(one, other)
     for model, message in (
@@ -151,4 +151,4 @@ def test_a_users_module_needs_the_allow_list(tmp_path: Path, monkeypatch: pytest
         ({"import": "theirs:Net", "arguments": {"depth": 1}}, "must take input_shape=, classes="),
     ):
         with pytest.raises(ConfigError, match=message):
-            build(resolve_model(model, (1, 8, 8), 10, ("theirs",)))
+            build_module(resolve_model(model, (1, 8, 8), 10, ("theirs",)))

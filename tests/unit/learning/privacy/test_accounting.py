@@ -7,25 +7,25 @@ import numpy as np
 import pytest
 
 from fog_common.errors import OpError, Refused
-from fog_common.privacy.accountant import Charge, epsilon, noise_multiplier
+from fog_common.privacy.accountant import Charge, compute_epsilon, noise_multiplier
 from fog_common.privacy.budget import PrivacyBudget
-from fog_common.privacy.ledger import Entry, LedgerFolder, spent
+from fog_common.privacy.ledger import FolderLedgerStore, LedgerEntry, epsilon_spent
 from fog_common.runtime.checkpoints.task_log import MemoryLog
-from fog_lab.campaigns.oracles.privacy import PrivacyBook
+from fog_lab.campaigns.oracles.privacy import PrivacyOracle
 from fog_learning.core.arrays import Arrays
 from fog_learning.privacy.guard import PrivacyGuard
 from fog_learning.privacy.noise import SecretStream
 from fog_learning.privacy.secrets import NodeSecrets
 from fog_learning.validation.job_reader import job_from
 
-ENTRY = Entry("job@1", 1, "row", 1.0, 0.1, 50)
+ENTRY = LedgerEntry("job@1", 1, "row", 1.0, 0.1, 50)
 
 
 @pytest.mark.parametrize(
     ("charge", "expected"), [((1.1, 256 / 60_000, 14_063), 2.5971), ((1.287, 0.05, 200), 3.3403), ((1.0, 0.1, 100), 7.9729), ((5.0, 1, 30), 5.2527)]
 )
 def test_epsilon_is_that_of_dp_accounting(charge, expected):
-    assert epsilon([Charge(*charge)], 1e-5) == pytest.approx(expected, abs=1e-4)
+    assert compute_epsilon([Charge(*charge)], 1e-5) == pytest.approx(expected, abs=1e-4)
     assert noise_multiplier(expected, 1e-5, *charge[1:]) == pytest.approx(charge[0], rel=1e-4)
 
 
@@ -37,7 +37,7 @@ def test_the_secret_stream_is_normal():
 
 
 def test_a_torn_line_is_dropped_and_any_other_damage_is_refused(tmp_path):
-    ledgers = LedgerFolder(tmp_path)
+    ledgers = FolderLedgerStore(tmp_path)
     with ledgers.locked():
         ledgers.append("a/b", ENTRY)
     path, whole = ledgers.path("a/b"), ledgers.path("a/b").read_bytes()
@@ -52,22 +52,22 @@ def test_a_torn_line_is_dropped_and_any_other_damage_is_refused(tmp_path):
             ledgers.read("a/b")
 
 
-class Node(PrivacyBook):
+class Node(PrivacyOracle):
     """Notes the entries on the disk at the time of each training."""
 
     def __init__(self, folder, name="first", budget=None, unit="row"):
         spec = {"name": name, "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": 2}}
         super().__init__(job_from(spec | {"privacy": {"dp": {"epsilon": 3, "unit": unit, "clip": 2.0}}}), {}, 4)
-        self.ledgers, self.logs, self.seen = LedgerFolder(folder), defaultdict(MemoryLog), []
+        self.ledgers, self.logs, self.seen = FolderLedgerStore(folder), defaultdict(MemoryLog), []
         budgets = budget and {"digits": PrivacyBudget(budget)}
         self.guard = PrivacyGuard(self.job, self, 4, NodeSecrets(name, os.urandom), self.logs.__getitem__, self.ledgers, budgets)
 
-    def run(self, op, task, inputs, numbers):
+    def run(self, op, task, inputs, params):
         self.seen.append((len(self.ledgers.read("digits") or ()), inputs.get("mechanism")))
-        return super().run(op, task, inputs, numbers)
+        return super().run(op, task, inputs, params)
 
     def train(self, number, weights=None):
-        outputs, numbers = self.guard.run("train", "trainer-0", {"weights": weights or self.first_arrays()}, {"slot": 0, "round": number})
+        outputs, numbers = self.guard.run("train", "trainer-0", {"weights": weights or self.initial_arrays()}, {"slot": 0, "round": number})
         return outputs["weights"], numbers
 
 
@@ -94,7 +94,7 @@ def test_a_budget_holds_across_jobs_and_needs_its_ledger(tmp_path):
     assert "of its budget of 3.5" in second.guard.preflight([0])[0]
     with pytest.raises(Refused, match=r"lower privacy\.dp\.epsilon"):
         second.train(2)
-    assert 3 < spent(first.ledgers.read("digits"), 1e-5) <= 3.5 and len(second.seen) == 1
+    assert 3 < epsilon_spent(first.ledgers.read("digits"), 1e-5) <= 3.5 and len(second.seen) == 1
 
 
 def test_no_training_without_a_disk(tmp_path):
@@ -117,5 +117,5 @@ def test_per_node_the_server_clips_weighs_alike_and_adds_noise_of_sigma(tmp_path
 
 def test_per_node_a_repeated_round_is_charged_until_the_node_sends_no_change(tmp_path):
     node = Node(tmp_path, unit="node")
-    sent = [node.encode(node.train(number)[0]) == node.encode(node.first_arrays()) for number in (1, 1, 2)]
+    sent = [node.encode(node.train(number)[0]) == node.encode(node.initial_arrays()) for number in (1, 1, 2)]
     assert sent == [False, False, True] and len(node.ledgers.read("digits")) == 2

@@ -14,13 +14,13 @@ from torch.utils.data import DataLoader, TensorDataset
 from fog_common.errors import ConfigError, OpError
 from fog_common.privacy.accountant import noise_multiplier
 from fog_common.privacy.budget import PrivacyBudget
-from fog_common.privacy.ledger import Entry, LedgerFolder, MemoryLedgers, spent
+from fog_common.privacy.ledger import FolderLedgerStore, LedgerEntry, MemoryLedgerStore, epsilon_spent
 from fog_common.runtime.checkpoints.task_log import MemoryLog
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.evaluation_sums import federated_numbers
+from fog_learning.core.evaluation_sums import federated_metrics
 from fog_learning.core.job_metrics import JobMetrics
-from fog_learning.core.noisy_accuracy import ACCURACY, VARIANCE, noisy_part
-from fog_learning.core.op import FINAL
+from fog_learning.core.noisy_accuracy import ACCURACY, VARIANCE, noisy_partial_result
+from fog_learning.core.op import FINAL_PARAM
 from fog_learning.data.base import Dataset
 from fog_learning.privacy.guard import PrivacyGuard
 from fog_learning.privacy.secrets import NodeSecrets
@@ -44,7 +44,7 @@ class Node:
     """A guard around a backend that answers 80 of 100 rows correctly, and records how many entries the ledger had at each op."""
 
     def __init__(self, spec=JOB, ledgers=None, budget=None):
-        self.job, self.ledgers, self.logs = job_from(spec), ledgers or MemoryLedgers(), defaultdict(MemoryLog)
+        self.job, self.ledgers, self.logs = job_from(spec), ledgers or MemoryLedgerStore(), defaultdict(MemoryLog)
         self.budgets, self.rng = budget and {"digits": PrivacyBudget(budget)}, Random(0)
         self.entries_at_op, self.crashes = [], False
         self.restart()
@@ -65,14 +65,14 @@ class Node:
     def encode(self, value):
         return value.encode()
 
-    def run(self, op, task, inputs, numbers):
+    def run(self, op, task, inputs, params):
         self.entries_at_op.append(len(self.entries))
         if self.crashes:
             raise OpError("killed")
         return {}, {"examples": 100.0, "correct": 80.0, "loss": 0.123}
 
     def evaluate(self, model, final=False):
-        numbers = {"slot": 0, FINAL: 1} if final else {"slot": 0}
+        numbers = {"slot": 0, FINAL_PARAM: 1} if final else {"slot": 0}
         return self.guard.run("evaluate_local", "trainer-0", {"weights": Arrays({"w": np.array([float(model)])})}, numbers)[1]
 
     def train(self, number):
@@ -88,9 +88,9 @@ def test_trainings_and_evaluations_together_spend_the_epsilon_of_the_job():
     node = Node()
     node.finish()
     assert [each.purpose for each in node.entries] == ["training", "evaluation"] * 2 + ["training", "final_evaluation"]
-    assert 2.9999 < spent(node.entries, 1e-5) <= 3
+    assert 2.9999 < epsilon_spent(node.entries, 1e-5) <= 3
     assert node.entries_at_op == [1, 2, 3, 4, 5, 6]
-    assert set(node.guard.noise) == {(each.sigma, each.rate) for each in node.entries}
+    assert set(node.guard.noise) == {(each.sigma, each.sample_rate) for each in node.entries}
 
 
 def test_evaluation_adds_little_noise_to_training_and_none_to_other_jobs():
@@ -105,7 +105,7 @@ def test_the_reported_epsilon_covers_the_evaluation_that_follows():
     node = Node()
     reported = node.train(1)["epsilon_spent"]
     node.evaluate(1, final=True)
-    assert spent(node.entries, 1e-5) <= reported < 3
+    assert epsilon_spent(node.entries, 1e-5) <= reported < 3
 
 
 def test_only_the_noisy_accuracy_and_the_number_of_rows_leave():
@@ -160,12 +160,12 @@ def test_extra_evaluations_take_neither_the_place_of_a_training_nor_that_of_the_
         node.train(number)
     assert [node.evaluate(model, final=True) == NOTHING for model in (8, 9)] == [False, True]
     assert sum(each.purpose == "training" for each in node.entries) == ROUNDS
-    assert spent(node.entries, 1e-5) <= 3
+    assert epsilon_spent(node.entries, 1e-5) <= 3
 
 
 @pytest.mark.parametrize(("budget", "fits"), [(2.99, False), (3.0, True)])
 def test_the_preflight_counts_the_evaluations_against_a_budget(tmp_path, budget, fits):
-    node = Node(ledgers=LedgerFolder(tmp_path), budget=budget)
+    node = Node(ledgers=FolderLedgerStore(tmp_path), budget=budget)
     with node.ledgers.locked():
         node.ledgers.create("digits")
     assert (node.guard.preflight([0]) == []) == fits
@@ -175,9 +175,9 @@ def test_the_preflight_counts_the_evaluations_against_a_budget(tmp_path, budget,
 
 
 def test_the_line_of_a_training_has_no_new_field(tmp_path):
-    ledgers = LedgerFolder(tmp_path)
+    ledgers = FolderLedgerStore(tmp_path)
     with ledgers.locked():
-        ledgers.append("gait", Entry("job", 1, "row", 1.0, 0.1, 5))
+        ledgers.append("gait", LedgerEntry("job", 1, "row", 1.0, 0.1, 5))
     assert b"purpose" not in ledgers.path("gait").read_bytes()
 
 
@@ -189,25 +189,25 @@ def test_the_error_bar_covers_the_true_accuracy_in_95_percent_of_the_draws():
             node.ledgers.entries.clear()
             node.logs.clear()
             parts[slot] = node.evaluate(1, final=True)
-        draws.append(federated_numbers(parts))
+        draws.append(federated_metrics(parts))
     covered = sum(abs(each["accuracy"] - 0.8) <= each["accuracy_error_bar"] for each in draws) / len(draws)
     assert 0.92 <= covered <= 0.98
     assert np.std([each["accuracy"] for each in draws]) == pytest.approx(node.entries[0].sigma * math.sqrt(3) / 300, rel=0.1)
 
 
-@pytest.mark.parametrize("metrics", [UNSET, JobMetrics({}, learner=True)])
+@pytest.mark.parametrize("metrics", [UNSET, JobMetrics({}, has_learner=True)])
 def test_only_the_pooled_accuracy_is_clamped(metrics):
-    above, below = noisy_part(10, 10, 4.0, 1.0), noisy_part(24, 30, 4.0, -1.0)
-    assert federated_numbers({0: above}, metrics)["accuracy"] == 1.0
+    above, below = noisy_partial_result(10, 10, 4.0, 1.0), noisy_partial_result(24, 30, 4.0, -1.0)
+    assert federated_metrics({0: above}, metrics)["accuracy"] == 1.0
     error_bar = 1.96 * math.sqrt(2 * (16 + 1 / 12)) / 40
-    assert federated_numbers({0: above, 1: below}, metrics) == pytest.approx({"accuracy": 34 / 40, "accuracy_error_bar": error_bar}, rel=1e-4)
+    assert federated_metrics({0: above, 1: below}, metrics) == pytest.approx({"accuracy": 34 / 40, "accuracy_error_bar": error_bar}, rel=1e-4)
 
 
-@pytest.mark.parametrize("metrics", [UNSET, JobMetrics({}, learner=True)])
+@pytest.mark.parametrize("metrics", [UNSET, JobMetrics({}, has_learner=True)])
 @pytest.mark.parametrize("wrong", [{ACCURACY: 50.0}, {ACCURACY: math.nan}, {VARIANCE: -1.0}, {VARIANCE: math.inf}, {"examples": 0.0}, {"loss": 1.0}])
 def test_a_part_that_cannot_be_true_is_left_out(metrics, wrong):
-    honest = noisy_part(8, 10, 4.0, 0.0)
-    assert federated_numbers({0: honest | wrong, 1: honest}, metrics) == federated_numbers({1: honest}, metrics)
+    honest = noisy_partial_result(8, 10, 4.0, 0.0)
+    assert federated_metrics({0: honest | wrong, 1: honest}, metrics) == federated_metrics({1: honest}, metrics)
 
 
 # -- what one row can change ---------------------------------------------------------------
@@ -255,8 +255,8 @@ def test_random_transforms_of_held_out_rows_do_not_follow_from_the_public_seed()
 
 def test_a_row_changes_only_its_own_answer_in_a_custom_module():
     backend = backend_on([1.0] * 100, [1] * 100, {"import": f"{__name__}:MixesRows"})
-    backend.rows.held(0).x[0] = -1e6
-    counts = backend.run("evaluate_local", "trainer-0", {"weights": backend.models.first_weights()}, {"slot": 0})[1]
+    backend.rows.held_out(0).x[0] = -1e6
+    counts = backend.run("evaluate_local", "trainer-0", {"weights": backend.models.initial_weights()}, {"slot": 0})[1]
     assert counts == {"examples": 20, "correct": 19}
 
 
@@ -277,7 +277,7 @@ def test_a_learner_that_cannot_be_counted_is_refused(loader, error):
 
 def test_replacing_a_row_of_files_sorted_by_class_replaces_at_most_one_held_out_row():
     def held_out(x, y):
-        return set(backend_on(x, y, names=("cat", "dog")).rows.held(0).x.flatten().tolist())
+        return set(backend_on(x, y, names=("cat", "dog")).rows.held_out(0).x.flatten().tolist())
 
     before, after = held_out(range(200), [0] * 100 + [1] * 100), held_out(range(1, 201), [0] * 99 + [1] * 101)
     assert len(before) == len(after) == 40
@@ -287,4 +287,4 @@ def test_replacing_a_row_of_files_sorted_by_class_replaces_at_most_one_held_out_
 
 def test_copies_of_a_row_are_divided_like_other_rows():
     backend = backend_on([0] * 200 + [1] * 200, [0] * 200 + [1] * 200)
-    assert 20 < backend.rows.held(0).y.sum() < 60
+    assert 20 < backend.rows.held_out(0).y.sum() < 60

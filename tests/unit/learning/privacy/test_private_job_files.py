@@ -86,5 +86,5 @@ def test_a_data_set_with_a_budget_serves_only_private_training():
         ["data: {views: {a: {data: gait}}}"],
         [OWN, "model: {registry: m}"],
     )
-    for why in (*(refusal(policy, "pi", *parts) for parts in ways), refusal(policy, "cloud", OWN, ROW), policy.stats_refusal("ada", "gait")):
-        assert "gait has a privacy budget" in why
+    for reason in (*(refusal(policy, "pi", *parts) for parts in ways), refusal(policy, "cloud", OWN, ROW), policy.stats_refusal("ada", "gait")):
+        assert "gait has a privacy budget" in reason

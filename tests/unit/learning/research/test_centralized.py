@@ -8,15 +8,15 @@ import pytest
 import torch
 
 from fog_common.errors import ConfigError, Refused
-from fog_common.runtime.machine import Blob, Command, Delivered, Event, Finish, Joined, Peer, Run, Save, Send, Started
+from fog_common.runtime.machine import Blob, Command, Delivered, Event, Finish, Joined, Peer, RunOp, SaveCheckpoint, Send, Started
 from fog_learning.job.sections import Data, Evaluation, JobFile, Partition, Privacy, Stragglers, Train
 from fog_learning.research.centralized.center import Center, SampleSource
-from fog_learning.research.centralized.messages import AskSamples, NoSamples, Samples
+from fog_learning.research.centralized.messages import Samples, SamplesRequest, SamplesUnavailable
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import resolve_method
-from support.few import few
-from support.inline import Inline
-from support.schedules import Faults, Op, Schedule, Seat
+from support.few import tiered_cases
+from support.inline import InlineRun
+from support.schedules import FaultRates, Op, RandomSchedule, TaskHost
 
 Value = dict[str, Any]
 CONSENT = Privacy(share_samples=True)
@@ -60,9 +60,9 @@ def test_the_node_is_asked_for_consent_too() -> None:
 def test_a_source_that_was_asked_answers_once_per_question() -> None:
     source = SampleSource(slot=2)
     source.step(Started(), 0.0)
-    (run,) = source.step(Delivered("center", AskSamples()), 1.0)
-    assert isinstance(run, Run)
-    assert source.step(Delivered("center", AskSamples()), 1.0) == []
+    (run,) = source.step(Delivered("center", SamplesRequest()), 1.0)
+    assert isinstance(run, RunOp)
+    assert source.step(Delivered("center", SamplesRequest()), 1.0) == []
 
 
 def test_it_waits_visibly_until_every_live_source_has_sent() -> None:
@@ -76,8 +76,8 @@ def test_it_waits_visibly_until_every_live_source_has_sent() -> None:
     assert waiting is not None
     assert (waiting.what, waiting.have, waiting.need, waiting.who) == ("samples", 1, 2, ("bob",))
     assert center.step(Joined(peer("ada", 0)), 2.0) == [], "its samples are here already"
-    assert center.step(Joined(peer("cyd", 2)), 2.0) == [Send("cyd", AskSamples(), latest=True)]
-    (finish,) = center.step(Delivered("bob", NoSamples(1, "samples stay on this node")), 3.0)
+    assert center.step(Joined(peer("cyd", 2)), 2.0) == [Send("cyd", SamplesRequest(), latest=True)]
+    (finish,) = center.step(Delivered("bob", SamplesUnavailable(1, "samples stay on this node")), 3.0)
     assert isinstance(finish, Finish)
     assert "slot 1 does not share its samples: samples stay on this node" in finish.why
 
@@ -101,17 +101,17 @@ OPS: dict[str, Op] = {
 }
 
 
-def watch(schedule: Schedule, seat: Seat, event: Event, commands: list[Command]) -> None:
-    if isinstance(seat.machine, SampleSource):
-        assert not any(isinstance(command, Save) for command in commands)
+def watch(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
+    if isinstance(assignment.machine, SampleSource):
+        assert not any(isinstance(command, SaveCheckpoint) for command in commands)
 
 
 @pytest.mark.parametrize(
-    "faults", [Faults(), Faults(duplicate=0.3, early_wake=0.1), Faults(crashes=6), Faults(crashes=3, leaves=2, absent=("source-1",))]
+    "faults", [FaultRates(), FaultRates(duplicate=0.3, early_timer=0.1), FaultRates(crashes=6), FaultRates(crashes=3, leaves=2, absent=("source-1",))]
 )
-def test_any_schedule_trains_every_round_once(faults: Faults) -> None:
+def test_any_schedule_trains_every_round_once(faults: FaultRates) -> None:
     for seed in range(30):
-        schedule = Schedule(job(), 4, OPS, seed, faults, watch)
+        schedule = RandomSchedule(job(), 4, OPS, seed, faults, watch)
         finish = schedule.run()
         assert finish.why == ""
         result = finish.refs["weights"]
@@ -120,9 +120,9 @@ def test_any_schedule_trains_every_round_once(faults: Faults) -> None:
         assert weights["round"] == 3
         if not faults.crashes:
             assert weights["slots"] == [0, 1, 2, 3], "everybody's samples are in"
-        center = schedule.seats["center"].machine
+        center = schedule.hosts["center"].machine
         assert isinstance(center, Center)
-        assert [record.round for record in schedule.seats["center"].history] == [1, 2, 3]
+        assert [record.round for record in schedule.hosts["center"].history] == [1, 2, 3]
 
 
 # -- the same numbers as the other methods ------------------------------------------------------
@@ -130,7 +130,7 @@ def test_any_schedule_trains_every_round_once(faults: Faults) -> None:
 
 def losses(
     method: dict[str, Any], optimizer: dict[str, Any], roles: str, partition: Partition = Partition("dirichlet")
-) -> tuple[list[float], Inline]:
+) -> tuple[list[float], InlineRun]:
     the_job = JobFile(
         "equal",
         method,
@@ -141,12 +141,12 @@ def losses(
         seed=4,
     )
     backend = TorchBackend(the_job, {**{f"{roles}-{slot}": slot for slot in range(3)}, "root": -1}, 3, env={})
-    inline = Inline(the_job, backend, 3)
+    inline = InlineRun(the_job, backend, 3)
     inline.run()
     return inline.measured["loss"], inline
 
 
-@pytest.mark.parametrize("optimizer", few([{"lr": 0.1, "momentum": 0.9}, {"optimizer": "adam", "lr": 0.01}], 1))
+@pytest.mark.parametrize("optimizer", tiered_cases([{"lr": 0.1, "momentum": 0.9}, {"optimizer": "adam", "lr": 0.01}], 1))
 def test_centralized_and_fcddt_are_the_same_training(optimizer: dict[str, Any]) -> None:
     torch.set_num_threads(1)
     central, one = losses({"name": "centralized", "round_steps": 1}, optimizer, "source")

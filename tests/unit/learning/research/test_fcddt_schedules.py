@@ -8,15 +8,15 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import OpError
-from fog_common.runtime.machine import Blob, Command, Event, Save
-from fog_common.telemetry.metrics import refused
-from fog_learning.job.participation import Participation, lot
+from fog_common.runtime.machine import Blob, Command, Event, SaveCheckpoint
+from fog_common.telemetry.metrics import refused_counter
+from fog_learning.job.participation import Participation, random_draw
 from fog_learning.job.sections import Evaluation
 from fog_learning.research.fcddt.front import Front
 from fog_learning.research.fcddt.trunk import Trunk
-from support.few import few
-from support.schedules import Faults, Schedule, Seat, Stuck
-from support.symbolic import Value, job, ops
+from support.few import tiered_cases
+from support.schedules import FaultRates, RandomSchedule, Stuck, TaskHost
+from support.symbolic import Value, job, symbolic_ops
 
 
 class Watch:
@@ -25,18 +25,18 @@ class Watch:
     def __init__(self) -> None:
         self.losses: dict[int, float] = {}
 
-    def __call__(self, schedule: Schedule, seat: Seat, event: Event, commands: list[Command]) -> None:
-        trunk = seat.machine
+    def __call__(self, schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
+        trunk = assignment.machine
         if isinstance(trunk, Front):
-            assert not any(isinstance(command, Save) for command in commands)
+            assert not any(isinstance(command, SaveCheckpoint) for command in commands)
         if not isinstance(trunk, Trunk):
             return
         if trunk.phase in ("idle", "rows", "heads", "locals", "evaluating"):
             assert trunk.waiting(0.0) is not None, f"in phase {trunk.phase} it waits and does not say for what"
-        assert len(trunk.rows) <= 2
-        if any(isinstance(command, Save) for command in commands):
+        assert len(trunk.activations_by_step) <= 2
+        if any(isinstance(command, SaveCheckpoint) for command in commands):
             assert trunk.phase in ("rows", "idle", "evaluating", "ending")
-            assert not any(trunk.rows.values()), "activations in a Save: they are sent once and never stored"
+            assert not any(trunk.activations_by_step.values()), "activations in a Save: they are sent once and never stored"
 
 
 KINDS: dict[str, dict[str, Any]] = {
@@ -53,23 +53,23 @@ KINDS: dict[str, dict[str, Any]] = {
     "unrated": {"evaluation": Evaluation(where="none")},
 }
 FAULTS = {
-    "calm": Faults(duplicate=0.0, early_wake=0.0),
-    "noisy": Faults(duplicate=0.3, early_wake=0.1),
-    "crashing": Faults(crashes=8),
-    "shrinking": Faults(crashes=3, leaves=2, absent=("front-1", "front-3")),
-    "all-leave-but-one": Faults(leaves=3),
+    "calm": FaultRates(duplicate=0.0, early_timer=0.0),
+    "noisy": FaultRates(duplicate=0.3, early_timer=0.1),
+    "crashing": FaultRates(crashes=8),
+    "shrinking": FaultRates(crashes=3, leaves=2, absent=("front-1", "front-3")),
+    "all-leave-but-one": FaultRates(leaves=3),
 }
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("faults", few(FAULTS, 2))
-@pytest.mark.parametrize("kind", few(KINDS, 2, 6))
-@pytest.mark.parametrize("seeds", few([range(3), range(3, 8)], 1, 1))
+@pytest.mark.parametrize("faults", tiered_cases(FAULTS, 2))
+@pytest.mark.parametrize("kind", tiered_cases(KINDS, 2, 6))
+@pytest.mark.parametrize("seeds", tiered_cases([range(3), range(3, 8)], 1, 1))
 def test_any_schedule_takes_every_step_once(kind: str, faults: str, seeds: range) -> None:
     method = KINDS[kind]
-    table = ops(own=method.get("sync_every", 1) > 1, frozen="backward" in method)
+    table = symbolic_ops(local_fronts=method.get("sync_every", 1) > 1, frozen="backward" in method)
     for seed in seeds:
-        schedule = Schedule(job(**method), 4, table, seed, FAULTS[faults], Watch())
+        schedule = RandomSchedule(job(**method), 4, table, seed, FAULTS[faults], Watch())
         finish = schedule.run()
         assert finish.why == "", f"seed {seed}: {finish.why}"
         result = finish.refs["weights"]
@@ -79,35 +79,35 @@ def test_any_schedule_takes_every_step_once(kind: str, faults: str, seeds: range
         if faults in ("calm", "noisy"):
             least = 2 if "stragglers" in kind else 4
             assert all(len(slots) >= least for _, slots in log), f"seed {seed}: somebody was not waited for"
-        trunk = schedule.seats["trunk"].machine
+        trunk = schedule.hosts["trunk"].machine
         assert isinstance(trunk, Trunk)
-        assert [record.round for record in schedule.seats["trunk"].history] == [1, 2, 3]
-        assert all(record.numbers["loss"] > 0 for record in schedule.seats["trunk"].history)
+        assert [record.round for record in schedule.hosts["trunk"].history] == [1, 2, 3]
+        assert all(record.numbers["loss"] > 0 for record in schedule.hosts["trunk"].history)
         assert ("accuracy" in finish.numbers) == (kind != "unrated")
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("faults", ["noisy", "crashing", "shrinking"])
-@pytest.mark.parametrize("kind", few(["exact", "sync2", "stragglers", "stragglers-sync4"], 1, 2))
+@pytest.mark.parametrize("kind", tiered_cases(["exact", "sync2", "stragglers", "stragglers-sync4"], 1, 2))
 def test_so_it_does_in_micro_batches(kind: str, faults: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fog_learning.research.fcddt.messages.MICRO_BATCH_BYTES", 1)
+    monkeypatch.setattr("fog_learning.research.fcddt.messages.MIN_MICRO_BATCH_BYTES", 1)
     test_any_schedule_takes_every_step_once(kind, faults, range(4))
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("faults", few(FAULTS, 2))
-@pytest.mark.parametrize("kind", few([kind for kind in KINDS if kind != "unrated"], 1, 3))
+@pytest.mark.parametrize("faults", tiered_cases(FAULTS, 2))
+@pytest.mark.parametrize("kind", tiered_cases([kind for kind in KINDS if kind != "unrated"], 1, 3))
 def test_a_federated_evaluation_is_of_its_own_rounds_weights_in_any_schedule(kind: str, faults: str) -> None:
     method = KINDS[kind]
-    table = ops(own=method.get("sync_every", 1) > 1, frozen="backward" in method)
+    table = symbolic_ops(local_fronts=method.get("sync_every", 1) > 1, frozen="backward" in method)
     for seed in range(4):
-        schedule = Schedule(job(evaluation=Evaluation("federated", keep_best=True), **method), 4, table, seed, FAULTS[faults], Watch())
+        schedule = RandomSchedule(job(evaluation=Evaluation("federated", keep_best=True), **method), 4, table, seed, FAULTS[faults], Watch())
         finish = schedule.run()
         assert finish.why == "", f"seed {seed}: {finish.why}"
         result = finish.refs["weights"]
         assert isinstance(result, Blob)
         assert [step for step, _ in schedule.contents[result.digest]["log"]] == list(range(1, 13)), f"seed {seed}"
-        history = schedule.seats["trunk"].history
+        history = schedule.hosts["trunk"].history
         assert [record.numbers.get("accuracy") for record in history] == pytest.approx([0.04, 0.08, 0.12]), f"seed {seed}"
         if faults in ("calm", "noisy"):
             answers = {sum(name.startswith("own/") for name in record.numbers) for record in history}
@@ -115,14 +115,14 @@ def test_a_federated_evaluation_is_of_its_own_rounds_weights_in_any_schedule(kin
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("faults", few(FAULTS, 2))
-@pytest.mark.parametrize("kind", few(["frozen", "sync2", "exact", "u-shaped-sync2", "stragglers-sync4"], 1, 2))
+@pytest.mark.parametrize("faults", tiered_cases(FAULTS, 2))
+@pytest.mark.parametrize("kind", tiered_cases(["frozen", "sync2", "exact", "u-shaped-sync2", "stragglers-sync4"], 1, 2))
 def test_with_sampling_the_steps_of_a_round_are_those_of_the_drawn_fronts(kind: str, faults: str) -> None:
     method = KINDS[kind]
-    table = ops(own=method.get("sync_every", 1) > 1, frozen="backward" in method)
+    table = symbolic_ops(local_fronts=method.get("sync_every", 1) > 1, frozen="backward" in method)
     for seed in range(3):
         sampled = replace(job(evaluation=Evaluation("federated", every=2), **method), participation=Participation(count=2), seed=seed)
-        schedule = Schedule(sampled, 4, table, seed, FAULTS[faults], Watch())
+        schedule = RandomSchedule(sampled, 4, table, seed, FAULTS[faults], Watch())
         finish = schedule.run()
         assert finish.why == "", f"seed {seed}: {finish.why}"
         result = finish.refs["weights"]
@@ -130,7 +130,7 @@ def test_with_sampling_the_steps_of_a_round_are_those_of_the_drawn_fronts(kind: 
         log = schedule.contents[result.digest]["log"]
         assert [step for step, _ in log] == list(range(1, 13)), f"seed {seed}"
         for step, slots in log if faults in ("calm", "noisy") else ():
-            drawn = sorted(sorted(range(4), key=lambda slot: lot(seed, (step + 3) // 4, slot))[:2])
+            drawn = sorted(sorted(range(4), key=lambda slot: random_draw(seed, (step + 3) // 4, slot))[:2])
             assert set(slots) <= set(drawn) if "stragglers" in kind else slots == drawn, f"seed {seed}, step {step}"
 
 
@@ -140,9 +140,9 @@ def test_a_failed_evaluation_costs_a_fronts_part_and_ends_the_job_only_if_it_cos
         def flawed(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
             if (numbers["slot"] if op == "front_evaluate" else inputs["rows"][0]) in failing:
                 raise OpError("out of memory")
-            return ops()[op](task, inputs, numbers)
+            return symbolic_ops()[op](task, inputs, numbers)
 
-        return Schedule(job(1, Evaluation("federated")), 2, {**ops(), op: flawed}, 0, FAULTS["calm"]).run()
+        return RandomSchedule(job(1, Evaluation("federated")), 2, {**symbolic_ops(), op: flawed}, 0, FAULTS["calm"]).run()
 
     assert [name for name in run(range(1)).numbers if name.startswith("own/")] == ["own/1"]
     assert run(range(2)).why == "no front can evaluate round 1: slot 0: out of memory"
@@ -151,7 +151,7 @@ def test_a_failed_evaluation_costs_a_fronts_part_and_ends_the_job_only_if_it_cos
 @pytest.mark.thorough
 def test_ops_that_fail_now_and_then_cost_a_fronts_part_but_not_the_job() -> None:
     calls = {"n": 0}
-    table = ops()
+    table = symbolic_ops()
 
     def flaky(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
         calls["n"] += 1
@@ -160,15 +160,15 @@ def test_ops_that_fail_now_and_then_cost_a_fronts_part_but_not_the_job() -> None
         return table["front_backward"](task, inputs, numbers)
 
     for seed in range(10):
-        schedule = Schedule(job(), 4, {**table, "front_backward": flaky}, seed, watch=Watch())
+        schedule = RandomSchedule(job(), 4, {**table, "front_backward": flaky}, seed, on_step=Watch())
         assert schedule.run().why == ""
-        assert schedule.measured[refused("troubled", "steps")] > 0
+        assert schedule.measured[refused_counter("troubled", "steps")] > 0
 
 
 def test_a_job_whose_fronts_are_all_gone_says_what_it_waits_for() -> None:
-    schedule = Schedule(job(rounds=50), 1, ops(), seed=1)
+    schedule = RandomSchedule(job(rounds=50), 1, symbolic_ops(), seed=1)
     for _ in range(60):
-        schedule.act()
+        schedule.take_action()
     schedule._kill("front-0", publish=True)
     with pytest.raises(Stuck, match="what='fronts', have=0, need=1"):
         schedule.run()
@@ -177,8 +177,12 @@ def test_a_job_whose_fronts_are_all_gone_says_what_it_waits_for() -> None:
 @pytest.mark.thorough
 def test_messages_per_step_are_four_and_two_between_syncs() -> None:
     def per_step(**method: Any) -> float:
-        schedule = Schedule(
-            job(rounds=10, **method), 4, ops(own="sync_every" in method, frozen="backward" in method), 3, Faults(duplicate=0, early_wake=0)
+        schedule = RandomSchedule(
+            job(rounds=10, **method),
+            4,
+            symbolic_ops(local_fronts="sync_every" in method, frozen="backward" in method),
+            3,
+            FaultRates(duplicate=0, early_timer=0),
         )
         schedule.run()
         return sum(schedule.sent.values()) / 4 / 40

@@ -11,10 +11,10 @@ import torch
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, OpError
-from fog_common.runtime.machine import Blob, Delivered, Joined, Peer, Ran, Run
-from fog_common.wire.control.pair_matrix import MOST_PAIRED, pair_matrix
+from fog_common.runtime.machine import Blob, Delivered, Joined, OpCompleted, Peer, RunOp
+from fog_common.wire.control.pair_matrix import MAX_PAIRED_SLOTS, unpack_pair_matrix
 from fog_common.wire.data.inputs import Scale
-from fog_lab.papers.personalised.fmtl_runs import MOCHA, optimum
+from fog_lab.papers.personalised.fmtl_runs import MOCHA, fit_with_lbfgs
 from fog_learning.core.arrays import Arrays
 from fog_learning.data import Dataset
 from fog_learning.data.random_streams import stream
@@ -22,8 +22,8 @@ from fog_learning.protocols.star.messages import RoundCall, Update
 from fog_learning.training.backends.numpy import PlainBackend
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from, resolve_method
-from support.few import few
-from support.inline import Inline
+from support.few import tiered_cases
+from support.inline import InlineRun
 
 FEATURES, CLASSES, EPSILON = 5, 3, 1e-3
 
@@ -40,25 +40,25 @@ def spec(rounds: int, method: dict[str, Any] = {}, **sections: Any) -> dict[str,
     }
 
 
-class Planted(Inline):
+class Planted(InlineRun):
     """Nodes of one group learn the same function. Each has `rows` training rows plus its number, and 50 that it holds out."""
 
     def __init__(self, job: dict[str, Any], groups: tuple[int, ...] = (0, 1, 0), rows: int = 20) -> None:
-        self.job, dice = job_from(job), np.random.default_rng(1)
-        truths = dice.normal(size=(max(groups) + 1, FEATURES, CLASSES))
-        xs = [dice.normal(size=(rows + slot + 50, FEATURES)) for slot in range(len(groups))]
-        scores = np.concatenate([x @ truths[group] + 0.2 * dice.normal(size=(len(x), CLASSES)) for x, group in zip(xs, groups, strict=True)])
+        self.job, rng = job_from(job), np.random.default_rng(1)
+        truths = rng.normal(size=(max(groups) + 1, FEATURES, CLASSES))
+        xs = [rng.normal(size=(rows + slot + 50, FEATURES)) for slot in range(len(groups))]
+        scores = np.concatenate([x @ truths[group] + 0.2 * rng.normal(size=(len(x), CLASSES)) for x, group in zip(xs, groups, strict=True)])
         x, y = np.concatenate(xs), scores if self.job.regression else scores.argmax(1)
         backend = TorchBackend(self.job, {}, len(groups), read=lambda *_: Dataset("planted", x, y, x[:1], y[:1], CLASSES, Scale((0.0,), (1.0,))))
-        backend.rows.main.divided = [(own[:-50], own[-50:]) for own in np.split(np.arange(len(x)), np.cumsum([len(each) for each in xs])[:-1])]
+        backend.rows.main.custom_split = [(own[:-50], own[-50:]) for own in np.split(np.arange(len(x)), np.cumsum([len(each) for each in xs])[:-1])]
         super().__init__(self.job, backend, len(groups))
         self.rows, self.slots, self.failures = backend.rows, range(len(groups)), (OpError,)
         self.forge: Callable[[Update], Update] = lambda update: update
         """Changes the updates of the last slot."""
 
-    def _post(self, name: str, targets: list[str], message: Any) -> None:
+    def _send(self, name: str, targets: list[str], message: Any) -> None:
         forged = isinstance(message, Update) and message.weights is not None and name == f"trainer-{self.slots[-1]}"
-        super()._post(name, targets, self.forge(message) if forged else message)
+        super()._send(name, targets, self.forge(message) if forged else message)
 
     def blob(self, **arrays: Any) -> Blob:
         content = bytes(Arrays(arrays).encode())
@@ -72,8 +72,8 @@ class Planted(Inline):
 
     def own(self, slot: int) -> dict[str, Any]:
         name = f"trainer-{slot}"
-        run = self.machines[name].own_model(None)
-        assert isinstance(run, Run)
+        run = self.machines[name].personalised_model(None)
+        assert isinstance(run, RunOp)
         return self.backend.run(run.op, name, {key: self._value(name, ref) for key, ref in run.refs.items()}, {})[0]["own"]
 
     def models(self) -> Any:
@@ -122,7 +122,9 @@ def test_rounds_equal_the_rule_written_out(loss: str) -> None:
     assert np.abs(run.weights()["omega"].numpy() - omega).max() < 1e-9
 
 
-@pytest.mark.parametrize(("loss", "sections"), few([("cross_entropy", {}), ("mse", {}), ("cross_entropy", {"participation": {"count": 2}})], 0, 2))
+@pytest.mark.parametrize(
+    ("loss", "sections"), tiered_cases([("cross_entropy", {}), ("mse", {}), ("cross_entropy", {"participation": {"count": 2}})], 0, 2)
+)
 def test_the_objective_reaches_the_optimum_of_another_solver(loss: str, sections: dict[str, Any]) -> None:
     """Ω has a closed form at the optimum, which leaves the squared nuclear norm of the models."""
     run = Planted(spec(100, {"local_steps": 9}, loss=loss, **sections))
@@ -144,7 +146,7 @@ def test_the_objective_reaches_the_optimum_of_another_solver(loss: str, sections
     best = minimize(with_gradient, np.random.default_rng(0).normal(size=run.models().size), jac=True, method="L-BFGS-B", tol=1e-14)
     assert objective(torch.from_numpy(run.models())).item() == pytest.approx(best.fun, rel=1e-5)
     assert np.abs(run.models().ravel() - best.x).max() < 5e-3
-    assert run.closed[100].numbers["gap"] < 1e-6 < run.closed[5].numbers["gap"]
+    assert run.closed_rounds[100].numbers["gap"] < 1e-6 < run.closed_rounds[5].numbers["gap"]
 
 
 @pytest.mark.thorough
@@ -152,7 +154,7 @@ def test_the_experiment_tunes_on_the_same_optimum() -> None:
     run = Planted(spec(60, {"local_steps": 9, "ridge": 0}))
     run.run()
     xs, ys = zip(*map(run.data, run.slots), strict=True)
-    best = optimum(np.concatenate(xs), np.concatenate(ys).argmax(1), np.split(np.arange(63), [20, 41]), MOCHA, 0.3)
+    best = fit_with_lbfgs(np.concatenate(xs), np.concatenate(ys).argmax(1), np.split(np.arange(63), [20, 41]), MOCHA, 0.3)
     assert np.abs(run.models() - best.transpose(0, 2, 1)).max() < 0.02 * np.abs(best).max()
 
 
@@ -161,11 +163,11 @@ def test_omega_recovers_planted_groups() -> None:
     groups = np.array([0, 1, 2, 2, 0, 1, 1, 0, 2])
     run = Planted(spec(30, {"relate_every": 2}), tuple(groups), rows=30)
     run.run()
-    alike, same = np.array(pair_matrix(run.closed[30].pairs)), groups[:, None] == groups
+    alike, same = np.array(unpack_pair_matrix(run.closed_rounds[30].pairs)), groups[:, None] == groups
     assert alike[same].min() > np.abs(alike[~same]).max() + 0.2
     covariance = np.linalg.inv(run.weights()["omega"].numpy())
     assert np.abs(alike - covariance / np.sqrt(np.outer(*[covariance.diagonal()] * 2))).max() <= 0.005
-    assert [number for number, record in run.closed.items() if record.pairs] == [2, 4, 6, 8, 10, 12, 14, 16, 20, 24, 28, 30]
+    assert [number for number, record in run.closed_rounds.items() if record.pairs] == [2, 4, 6, 8, 10, 12, 14, 16, 20, 24, 28, 30]
 
 
 def test_what_a_node_gets_and_sends_does_not_grow_with_the_nodes() -> None:
@@ -179,9 +181,9 @@ def test_what_a_node_gets_and_sends_does_not_grow_with_the_nodes() -> None:
 
 def test_only_the_last_layer_learns_and_each_node_rates_its_own_model() -> None:
     run = Planted(spec(10, model={"name": "mlp", "hidden": [30]}, evaluation={"where": "federated", "every": 10}), rows=60)
-    numbers, first = run.run().numbers, run.backend.models.first_weights()
+    numbers, first = run.run().numbers, run.backend.models.initial_weights()
     for slot in run.slots:
-        own, (x, y) = run.own(slot), run.rows.held(slot).take(slice(None))
+        own, (x, y) = run.own(slot), run.rows.held_out(slot).take(slice(None))
         assert torch.equal(own["fc1.linear.weight"], first["fc1.linear.weight"])
         scores = (x @ own["fc1.linear.weight"].T + own["fc1.linear.bias"]).relu() @ own["head.linear.weight"].T + own["head.linear.bias"]
         assert numbers[f"own/{slot}"] == (scores.argmax(1) == y).double().mean().item() > 0.7
@@ -192,12 +194,12 @@ def test_a_task_that_begins_again_at_its_save_changes_nothing(task: str) -> None
     calm, run = Planted(spec(4)), Planted(spec(4))
     calm.run()
     for number in (1, 3):
-        while number not in run.closed:
-            run.turn()
+        while number not in run.closed_rounds:
+            run.step()
         for _ in range(7):
-            run.turn()
+            run.step()
         run.leave(task)
-        run.come_back(task)
+        run.rejoin(task)
     run.run()
     assert np.array_equal(run.models(), calm.models())
 
@@ -205,12 +207,12 @@ def test_a_task_that_begins_again_at_its_save_changes_nothing(task: str) -> None
 def test_a_node_that_joins_late_gets_a_row_of_omega() -> None:
     run = Planted(spec(12))
     run.queue = type(run.queue)((to, replace(event, roster=event.roster[:-1])) for to, event in run.queue)
-    while 2 not in run.closed or run.machines["server"].phase != "open":
-        run.turn()
+    while 2 not in run.closed_rounds or run.machines["server"].phase != "open":
+        run.step()
     run.queue.append(("server", Joined(run.peers["trainer-2"])))
     run.run()
-    assert [run.closed[number].updates for number in (2, 3)] == [2, 3]
-    alike = pair_matrix(run.closed[12].pairs)
+    assert [run.closed_rounds[number].updates for number in (2, 3)] == [2, 3]
+    alike = unpack_pair_matrix(run.closed_rounds[12].pairs)
     assert alike[0][2] > abs(alike[1][2]) + 0.2
 
 
@@ -231,7 +233,7 @@ def test_a_slow_node_makes_fewer_steps_and_more_again() -> None:
     for number, step_s in enumerate((0.25, 8.0, 0.125, 0.001, 0.001), 1):
         (ascent,) = node.step(Delivered("server", RoundCall(number, call)), 0.0)
         steps.append(ascent.numbers["steps"])
-        node.step(Ran(ascent.tag, {"weights": call, "own": call}, {"examples": 1, "loss": 1, "steps": steps[-1]}, step_s * steps[-1]), 0.0)
+        node.step(OpCompleted(ascent.tag, {"weights": call, "own": call}, {"examples": 1, "loss": 1, "steps": steps[-1]}, step_s * steps[-1]), 0.0)
     assert steps == [20, 4, 1, 8, 20]
 
 
@@ -257,7 +259,7 @@ def test_a_hostile_update_changes_nothing(arrays: dict[str, Any], examples: int,
     idle.forge = lambda update: replace(update, weights=idle.blob(sum=0 * GOOD))
     run.run(), idle.run()
     assert np.array_equal(run.models()[:2], idle.models()[:2]) and torch.equal(run.weights()["omega"], idle.weights()["omega"])
-    assert "is out of the job" in run.machines["server"].note() and why in run.machines["server"].note()
+    assert "is out of the job" in run.machines["server"].status_note() and why in run.machines["server"].status_note()
 
 
 @pytest.mark.thorough
@@ -267,7 +269,7 @@ def test_clipping_bounds_the_harm_of_a_large_sum() -> None:
         if size:
             run.forge = lambda update: replace(update, weights=run.blob(sum=size * np.random.default_rng(0).normal(size=GOOD.shape)))
         run.run()
-        held = [(torch.from_numpy(w), *run.rows.held(slot).take(slice(None))) for slot, w in enumerate(run.models()[:4])]
+        held = [(torch.from_numpy(w), *run.rows.held_out(slot).take(slice(None))) for slot, w in enumerate(run.models()[:4])]
         return np.mean([torch.nn.functional.cross_entropy(x @ w[:, :-1].T + w[:, -1], y).item() for w, x, y in held])
 
     calm = honest_loss("mean", 0)
@@ -278,14 +280,14 @@ def test_the_server_needs_no_torch_and_takes_no_more_nodes_than_it_can_relate() 
     job = job_from(spec(2, data={"name": "digits"}))
     method, _ = resolve_method(job)
     assert method.light_roles(job) == ["server"]
-    run = Inline(job, PlainBackend(job, {}, 2), 2)
-    run.queue.append(("server", Joined(Peer("trainer-128", "trainer", MOST_PAIRED, "far", "s", "edge", 1))))
+    run = InlineRun(job, PlainBackend(job, {}, 2), 2)
+    run.queue.append(("server", Joined(Peer("trainer-128", "trainer", MAX_PAIRED_SLOTS, "far", "s", "edge", 1))))
     while not any(isinstance(event, Delivered) for _, event in run.queue):
-        run.turn()
+        run.step()
     server = run.machines["server"]
-    assert not run.backend._engines and server.slots == 2 and "only 128 nodes" in server.note()
-    large = Inline(job, PlainBackend(job, {}, MOST_PAIRED + 1), MOST_PAIRED + 1)
-    large.turn()
+    assert not run.backend._engines and server.slots == 2 and "only 128 nodes" in server.status_note()
+    large = InlineRun(job, PlainBackend(job, {}, MAX_PAIRED_SLOTS + 1), MAX_PAIRED_SLOTS + 1)
+    large.step()
     assert large.finished is not None and "only 128 nodes" in large.finished.why
     assert server.stop("stopped", (), 0.0)[0].refs == {"weights": server.relation}
 
@@ -295,7 +297,7 @@ def test_the_server_needs_no_torch_and_takes_no_more_nodes_than_it_can_relate() 
     [
         ({"evaluation": {"where": "central"}}, "evaluation.where"),
         ({"evaluation": {"where": "federated", "keep_best": True}}, "evaluation.keep_best"),
-        ({"nodes": {"count": MOST_PAIRED + 1}}, "nodes"),
+        ({"nodes": {"count": MAX_PAIRED_SLOTS + 1}}, "nodes"),
         ({"train": {"rounds": 1}}, "method.relate_every"),
         ({"train": {"lr": 0.5}}, "train.lr"),
         ({"aggregation": "median"}, "aggregation"),

@@ -15,21 +15,21 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from fog_common.errors import OpError
 from fog_learning.core.torch_weights import Weights
-from fog_learning.job.participation import Participation, lot
+from fog_learning.job.participation import Participation, random_draw
 from fog_learning.job.sections import JobFile
 from fog_learning.models import resolve_model
-from fog_learning.models.build import build
+from fog_learning.models.build import build_module
 from fog_learning.protocols.star import traffic as fedavg_traffic
 from fog_learning.research.centralized import costs as centralized_traffic
 from fog_learning.research.fcddt import costs as fcddt_traffic
 from fog_learning.research.fcddt.messages import Plan
-from fog_learning.research.fcddt.ops import packed
+from fog_learning.research.fcddt.ops import pack_activations
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import resolve_method
 from support import uncut
-from support.few import few
-from support.inline import Inline
-from support.uncut import BOUNDS, MODELS, OPTIMIZERS, STEPS, backend_of, job_for, sizes_of, whole, worst
+from support.few import tiered_cases
+from support.inline import InlineRun
+from support.uncut import MODELS, OPTIMIZERS, STEPS, TOLERANCES, backend_of, batch_sizes, job_for, max_relative_error, uncut_losses
 
 pytestmark = pytest.mark.thorough
 
@@ -44,11 +44,11 @@ def one_thread() -> Iterator[None]:
 
 @pytest.fixture(scope="module")
 def toy(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return uncut.toy(tmp_path_factory.mktemp("toy"))
+    return uncut.write_toy_data(tmp_path_factory.mktemp("toy"))
 
 
-def losses_of(job: JobFile, toy: Path, nodes: int, backend: TorchBackend | None = None) -> tuple[list[float], Inline]:
-    inline = Inline(job, backend or backend_of(job, toy, nodes), nodes)
+def losses_of(job: JobFile, toy: Path, nodes: int, backend: TorchBackend | None = None) -> tuple[list[float], InlineRun]:
+    inline = InlineRun(job, backend or backend_of(job, toy, nodes), nodes)
     inline.run()
     return inline.measured["loss"], inline
 
@@ -57,13 +57,13 @@ def losses_of(job: JobFile, toy: Path, nodes: int, backend: TorchBackend | None 
 def expected(toy: Path, model: str, optimizer: str, nodes: int, dtype: str) -> list[float]:
     """The whole model's losses, which know of no cut."""
     job = job_for(model, optimizer, nodes, dtype)
-    return whole(job, backend_of(job, toy, nodes), STEPS[dtype], nodes)
+    return uncut_losses(job, backend_of(job, toy, nodes), STEPS[dtype], nodes)
 
 
 def distance(toy: Path, model: str, cut: int, shaped: bool, optimizer: str, nodes: int, dtype: str) -> float:
     losses, _ = losses_of(job_for(model, optimizer, nodes, dtype, cut=cut, u_shaped=shaped), toy, nodes)
     assert len(losses) == STEPS[dtype]
-    return worst(losses, expected(toy, model, optimizer, nodes, dtype))
+    return max_relative_error(losses, expected(toy, model, optimizer, nodes, dtype))
 
 
 CUTS = [
@@ -78,15 +78,17 @@ CASES64 = [(*cut, NAMES[i % 3], 3 - i // 3 % 3) for i, cut in enumerate(CUTS) if
 ALL = [(*cut, optimizer, nodes) for cut in CUTS for optimizer in OPTIMIZERS for nodes in range(1, 6)]
 
 
-@pytest.mark.parametrize(("model", "cut", "shaped", "optimizer", "nodes"), few([*SOME, *(case for case in CASES if case not in SOME)], 0, len(SOME)))
+@pytest.mark.parametrize(
+    ("model", "cut", "shaped", "optimizer", "nodes"), tiered_cases([*SOME, *(case for case in CASES if case not in SOME)], 0, len(SOME))
+)
 def test_the_first_50_losses_are_those_of_the_uncut_model(toy: Path, model: str, cut: int, shaped: bool, optimizer: str, nodes: int) -> None:
-    assert distance(toy, model, cut, shaped, optimizer, nodes, "float32") < BOUNDS["float32"]
+    assert distance(toy, model, cut, shaped, optimizer, nodes, "float32") < TOLERANCES["float32"]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("model", "cut", "shaped", "optimizer", "nodes"), few(CASES64, 0, 2))
+@pytest.mark.parametrize(("model", "cut", "shaped", "optimizer", "nodes"), tiered_cases(CASES64, 0, 2))
 def test_200_losses_in_float64(toy: Path, model: str, cut: int, shaped: bool, optimizer: str, nodes: int) -> None:
-    assert distance(toy, model, cut, shaped, optimizer, nodes, "float64") < BOUNDS["float64"]
+    assert distance(toy, model, cut, shaped, optimizer, nodes, "float64") < TOLERANCES["float64"]
     losses = expected(toy, model, optimizer, nodes, "float64")
     assert sum(losses[-20:]) < 0.9 * sum(losses[:20]), "it learns something"
 
@@ -97,26 +99,26 @@ def test_200_losses_in_float64(toy: Path, model: str, cut: int, shaped: bool, op
 def test_every_cut_with_every_optimizer_on_every_number_of_nodes(
     toy: Path, model: str, cut: int, shaped: bool, optimizer: str, nodes: int, dtype: str
 ) -> None:
-    assert distance(toy, model, cut, shaped, optimizer, nodes, dtype) < BOUNDS[dtype]
+    assert distance(toy, model, cut, shaped, optimizer, nodes, dtype) < TOLERANCES[dtype]
 
 
 def test_with_sampling_a_step_is_that_of_the_uncut_model_on_the_drawn_nodes(toy: Path) -> None:
     job = replace(job_for("mlp", "sgd", 4, "float64", steps=8, round_steps=2), participation=Participation(count=2))
     backend, expected = backend_of(job, toy, 4), []
     losses, inline = losses_of(job, toy, 4, backend)
-    module = build(backend.models.spec, seed=job.seed, dtype=torch.float64)
+    module = build_module(backend.models.spec, seed=job.seed, dtype=torch.float64)
     optimizer = torch.optim.SGD(module.parameters(), lr=job.train.lr)
     for step in range(8):
-        drawn = sorted(range(4), key=lambda slot: lot(job.seed, 1 + step // 2, slot))[:2]
-        x, y = map(torch.cat, zip(*(backend.batches.at(slot, step) for slot in drawn), strict=True))
+        drawn = sorted(range(4), key=lambda slot: random_draw(job.seed, 1 + step // 2, slot))[:2]
+        x, y = map(torch.cat, zip(*(backend.batches.batch_at(slot, step) for slot in drawn), strict=True))
         loss = torch.nn.functional.cross_entropy(module(x), y)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
         expected.append(float(loss.detach()))
-    assert worst(losses, expected) < 1e-12
-    count = fcddt_traffic.traffic(job, resolve_method(job)[1], backend.models.spec, list(inline.closed.values()), None)
-    assert count is not None and count.formula == pytest.approx(sum(inline.sent_bytes.values()), rel=0.03)
+    assert max_relative_error(losses, expected) < 1e-12
+    count = fcddt_traffic.traffic(job, resolve_method(job)[1], backend.models.spec, list(inline.closed_rounds.values()), None)
+    assert count is not None and count.formula_bytes == pytest.approx(sum(inline.sent_bytes.values()), rel=0.03)
 
 
 def test_the_cases_hold_every_pair_that_matters() -> None:
@@ -129,7 +131,7 @@ def test_the_cases_hold_every_pair_that_matters() -> None:
 
 @pytest.mark.parametrize("nodes", range(2, 6))
 def test_batches_of_the_nodes_are_unequal_here(toy: Path, nodes: int) -> None:
-    sizes = sizes_of(backend_of(job_for("mlp", "sgd", nodes), toy, nodes), nodes)
+    sizes = batch_sizes(backend_of(job_for("mlp", "sgd", nodes), toy, nodes), nodes)
     assert max(sizes) >= 1.5 * min(sizes)
 
 
@@ -141,8 +143,8 @@ class Wrong(TorchBackend):
 
     spoil: Callable[[str, dict[str, Any], dict[str, Any]], None]
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> Any:
-        ours, counts = dict(inputs), dict(numbers)
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> Any:
+        ours, counts = dict(inputs), dict(params)
         self.spoil(op, ours, counts)
         return super().run(op, task, ours, counts)
 
@@ -179,13 +181,13 @@ SPOILS = [a_front_forgotten, gradients_of_each_nodes_own_mean, no_momentum_on_th
 
 
 @pytest.mark.parametrize("spoil", SPOILS)
-@pytest.mark.parametrize("model", few(MODELS, 0, 1))
+@pytest.mark.parametrize("model", tiered_cases(MODELS, 0, 1))
 def test_what_is_wrong_would_be_seen(toy: Path, model: str, spoil: Any) -> None:
     job = job_for(model, "momentum", 3, cut=2)
     backend = Wrong(job, {f"front-{slot}": slot for slot in range(3)} | {"trunk": -1}, 3, {"toy": str(toy)}, env={})
     backend.spoil = spoil
     losses, _ = losses_of(job, toy, 3, backend)
-    assert worst(losses, expected(toy, model, "momentum", 3, "float32")) > 10 * BOUNDS["float32"]
+    assert max_relative_error(losses, expected(toy, model, "momentum", 3, "float32")) > 10 * TOLERANCES["float32"]
 
 
 # -- what else is exact ------------------------------------------------------------------------
@@ -193,13 +195,13 @@ def test_what_is_wrong_would_be_seen(toy: Path, model: str, spoil: Any) -> None:
 
 @pytest.mark.parametrize(("optimizer", "nodes", "dtype"), [("adam", 5, "float64"), ("momentum", 4, "float32")])
 def test_micro_batches_are_exact_in_any_order_of_arrival(toy: Path, optimizer: str, nodes: int, dtype: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fog_learning.research.fcddt.messages.MICRO_BATCH_BYTES", 1)
+    monkeypatch.setattr("fog_learning.research.fcddt.messages.MIN_MICRO_BATCH_BYTES", 1)
     job = job_for("cnn", optimizer, nodes, dtype, steps=20)
     losses, inline = losses_of(job, toy, nodes)
     assert ("trunk", "grads3") in inline.values
-    assert worst(losses, whole(job, inline.backend, 20, nodes)) < BOUNDS[dtype]
-    shuffled = Inline(job, inline.backend, nodes)
-    shuffled.order = Random(1)
+    assert max_relative_error(losses, uncut_losses(job, inline.backend, 20, nodes)) < TOLERANCES[dtype]
+    shuffled = InlineRun(job, inline.backend, nodes)
+    shuffled.order_rng = Random(1)
     shuffled.run()
     assert shuffled.measured["loss"] == losses
 
@@ -207,8 +209,8 @@ def test_micro_batches_are_exact_in_any_order_of_arrival(toy: Path, optimizer: s
 def test_micro_batches_change_nothing_between_syncs(toy: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     job = job_for("mlp", "sgd", 3, "float64", steps=20, sync_every=5)
     together, _ = losses_of(job, toy, 3)
-    monkeypatch.setattr("fog_learning.research.fcddt.messages.MICRO_BATCH_BYTES", 1)
-    assert worst(losses_of(job, toy, 3)[0], together) < 1e-9
+    monkeypatch.setattr("fog_learning.research.fcddt.messages.MIN_MICRO_BATCH_BYTES", 1)
+    assert max_relative_error(losses_of(job, toy, 3)[0], together) < 1e-9
 
 
 def test_the_fronts_wait_for_two_thirds_of_the_trunks_work_and_none_is_done_twice(toy: Path) -> None:
@@ -226,15 +228,15 @@ def test_the_fronts_wait_for_two_thirds_of_the_trunks_work_and_none_is_done_twic
 def test_a_frozen_front_is_the_whole_model_with_its_front_fixed(toy: Path) -> None:
     job = job_for("cnn", "momentum", 3, "float64", steps=50, cut="c2", backward="frozen_front")
     losses, inline = losses_of(job, toy, 3)
-    assert worst(losses, whole(job, inline.backend, 50, 3, frozen=("c1.", "c2."))) < 1e-9
+    assert max_relative_error(losses, uncut_losses(job, inline.backend, 50, 3, frozen=("c1.", "c2."))) < 1e-9
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", few([{}, {"sync_every": 5}, {"u_shaped": True}, {"backward": "frozen_front"}], 0, 2))
+@pytest.mark.parametrize("method", tiered_cases([{}, {"sync_every": 5}, {"u_shaped": True}, {"backward": "frozen_front"}], 0, 2))
 def test_a_trunk_that_restarts_continues_with_the_same_losses(toy: Path, method: dict[str, Any]) -> None:
     job = job_for("cnn", "adam", 3, steps=40, cut=1, **method)
     undisturbed, one = losses_of(job, toy, 3)
-    inline = Inline(job, backend_of(job, toy, 3), 3)
+    inline = InlineRun(job, backend_of(job, toy, 3), 3)
     while inline.finished is None:
         name, event = inline.queue.popleft()
         inline._perform(name, inline.machines[name].step(event, 0.0))
@@ -264,7 +266,7 @@ def test_the_result_is_the_whole_model_and_was_evaluated(toy: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "bound"),
-    few(
+    tiered_cases(
         [
             ({"wire": "float16"}, 2e-2),
             ({"wire": {"quantize": 4}}, 0.2),
@@ -279,28 +281,28 @@ def test_the_result_is_the_whole_model_and_was_evaluated(toy: Path) -> None:
 def test_variants_that_give_up_exactness_stay_near(toy: Path, method: dict[str, Any], bound: float) -> None:
     job = job_for("cnn", "sgd", 3, "float64", steps=50, cut=1, **method)
     losses, inline = losses_of(job, toy, 3)
-    assert 1e-7 < worst(losses, whole(job, inline.backend, 50, 3)) < bound
+    assert 1e-7 < max_relative_error(losses, uncut_losses(job, inline.backend, 50, 3)) < bound
 
 
 def test_with_one_node_sync_every_changes_nothing_for_plain_sgd(toy: Path) -> None:
     job = job_for("cnn", "sgd", 1, "float64", steps=50, cut=1, sync_every=5)
     losses, inline = losses_of(job, toy, 1)
-    assert worst(losses, whole(job, inline.backend, 50, 1)) < 1e-9
+    assert max_relative_error(losses, uncut_losses(job, inline.backend, 50, 1)) < 1e-9
 
 
 def test_int8_rows_are_within_half_a_step_of_their_scale() -> None:
     values = torch.randn(7, 3, 5) * torch.logspace(-3, 3, 7)[:, None, None]
-    sent = packed("z", values, "int8")
+    sent = pack_activations("z", values, "int8")
     back = sent["z"] * sent["z.scale"][:, None, None]
     assert bool(((back - values).abs() <= 0.501 * sent["z.scale"][:, None, None]).all())
-    assert bool((packed("z", torch.zeros(2, 3), "int8")["z"] == 0).all())
+    assert bool((pack_activations("z", torch.zeros(2, 3), "int8")["z"] == 0).all())
 
 
 @pytest.mark.parametrize("size", [1e-12, 1e-6, 1.0, 1e7])
 def test_float16_keeps_small_and_large_rows(size: float) -> None:
     """Plain float16 holds nothing below 6e-8 and nothing above 65504."""
     values = torch.tensor([[1.0, -0.5, 0.01], [0.0, 0.0, 0.0]]) * size
-    sent = packed("z", values, "float16")
+    sent = pack_activations("z", values, "float16")
     assert sent["z"].dtype == torch.float16
     back = sent["z"].float() * sent["z.scale"][:, None]
     assert torch.allclose(back, values, rtol=1e-3, atol=0.0)
@@ -360,14 +362,14 @@ def test_bytes_sent_are_those_of_the_formula(toy: Path, method: dict[str, Any]) 
     _, inline = losses_of(job, toy, nodes)
     _, plan = resolve_method(job)
     assert isinstance(plan, Plan)
-    expected = fcddt_traffic.per_step(inline.backend.models.spec, plan, sizes_of(inline.backend, nodes))
+    expected = fcddt_traffic.traffic_per_step(inline.backend.models.spec, plan, batch_sizes(inline.backend, nodes))
     sent = inline.sent_bytes
     up = sum(sent.get(kind, 0) for kind in ("FrontRows", "Heads", "Local")) / steps
     down = sum(sent.get(kind, 0) for kind in ("Cut", "Features")) / steps
     headers = 300 * 2 * nodes
     assert expected.up <= up <= 1.01 * expected.up + headers
     assert expected.down <= down <= 1.01 * expected.down + headers
-    assert sent["Step"] / steps == pytest.approx(expected.cast, rel=0.05, abs=2000 / steps * (2 if plan.frozen else 0) + 600)
+    assert sent["StepCall"] / steps == pytest.approx(expected.broadcast, rel=0.05, abs=2000 / steps * (2 if plan.is_front_frozen else 0) + 600)
 
 
 def test_the_papers_counts() -> None:
@@ -377,7 +379,11 @@ def test_the_papers_counts() -> None:
 
 def paper_counts(spec: Any) -> tuple[int, int, int]:
     """Per node and step at B = 100: FCDDT, FL, CC."""
-    return fcddt_traffic.paper(spec, 1, [100]), fedavg_traffic.paper(spec, 1), centralized_traffic.paper(spec, [100])
+    return (
+        fcddt_traffic.paper_values_per_step(spec, 1, [100]),
+        fedavg_traffic.paper_values_per_step(spec, 1),
+        centralized_traffic.paper_values_per_step(spec, [100]),
+    )
 
 
 @pytest.mark.parametrize("claimed", [0, 10**9])

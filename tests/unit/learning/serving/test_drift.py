@@ -5,31 +5,31 @@ import pytest
 from scipy import stats
 
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
-from fog_learning.serving.drift_statistics import DriftDetector, compare, features_of
+from fog_learning.serving.drift_statistics import DriftDetector, compare_histograms, features_of
 
 
 @pytest.mark.parametrize("bins", [2, 3, 10, 11, 400])
 def test_the_test_is_that_of_scipy(bins):
     random = np.random.default_rng(bins)
     table = np.array([random.poisson(200, bins), random.poisson(np.linspace(45, 60, bins))])
-    p, distance = compare(*table)
+    p, distance = compare_histograms(*table)
     assert p == pytest.approx(stats.chi2_contingency(table, correction=False).pvalue)
     assert distance == pytest.approx(np.abs(table[0] / table[0].sum() - table[1] / table[1].sum()).sum() / 2)
 
 
 def window(random, **changed):
-    usual = {
+    default = {
         "noise": random.normal(size=500),
         "constant": np.ones(500),
         "flag": 1.0 * (random.random(500) < 0.05),
         "class": random.integers(1000, size=500),
     }
-    return usual | changed
+    return default | changed
 
 
 def test_unchanged_windows_do_not_differ():
     random, detector = np.random.default_rng(0), DriftDetector(500, 4)
-    assert sum(sum(detector.add(window(random))) for _ in range(204)) <= 2 and detector.record.shown.state == "steady"
+    assert sum(sum(detector.add(window(random))) for _ in range(204)) <= 2 and detector.record.drift_state.state == "steady"
 
 
 @pytest.mark.parametrize(("name", "value"), [("noise", np.nan), ("constant", 0.0), ("constant", 2.0), ("flag", 1.0), ("class", 1200)])
@@ -37,8 +37,8 @@ def test_three_windows_in_a_row_begin_an_alarm_and_end_it(name, value):
     random, detector, states = np.random.default_rng(0), DriftDetector(500, 4), ""
     for mark in "....xx.xxx.x...":
         detector.add(window(random, **{name: np.full(500, value)} if mark == "x" else {}))
-        states += detector.record.shown.state[0]
-        assert mark == "." or detector.record.shown.feature == name
+        states += detector.record.drift_state.state[0]
+        assert mark == "." or detector.record.drift_state.feature == name
     assert states == "llllsssssddddds"
 
 

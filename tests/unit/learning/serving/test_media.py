@@ -10,31 +10,31 @@ from onnx import TensorProto
 from PIL import Image
 
 from fog_agent.worker import hosting
-from fog_agent.worker.devices.formats import form_of
+from fog_agent.worker.devices.formats import detect_format
 from fog_agent.worker.request_errors import HttpError
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.data.media import ImageInput
 from fog_learning.core.model_card import served_model
-from fog_learning.serving.export.files import checked_file
-from fog_learning.serving.export.graph import GraphWriter, rows_info
-from fog_learning.serving.export.screening import screen
+from fog_learning.serving.export.files import check_onnx_file
+from fog_learning.serving.export.graph import GraphWriter, batched_value_info
+from fog_learning.serving.export.screening import screen_model
 from fog_learning.serving.inference.arrays import tensor_array
-from fog_learning.serving.inference.messages import InferRequest, InferTensor, packed_bytes
-from support.entry import SIGNATURE, HandWorker
-from support.pretrained import bad_images, encoded
+from fog_learning.serving.inference.messages import InferRequest, InferTensor, pack_bytes
+from support.entry import SIGNATURE, ManualWorker
+from support.pretrained import bad_images, encode_image
 
-GREY = encoded(Image.new("RGB", (40, 30), (90,) * 3))
+GREY = encode_image(Image.new("RGB", (40, 30), (90,) * 3))
 IMAGE = {"image": {"size": [1, 2], "channels": 1}}
 TOKENIZER = {"pre_tokenizer": {"type": "Whitespace"}, "model": {"type": "WordLevel", "vocab": {"?": 0, "pump": 1, "läuft": 2}, "unk_token": "?"}}
 
 
 def echo(shape, depth=1, **metadata):
     writer, value = GraphWriter(), "input"
-    writer.graph.input.append(rows_info(value, TensorProto.FLOAT, shape))
+    writer.graph.input.append(batched_value_info(value, TensorProto.FLOAT, shape))
     for at in range(depth):
         value = writer.node("Identity", [value], f"copy{at}")
-    writer.graph.output.append(rows_info(value, TensorProto.FLOAT, shape))
+    writer.graph.output.append(batched_value_info(value, TensorProto.FLOAT, shape))
     for key, noted in metadata.items():
         writer.proto.metadata_props.add(key=key, value=json.dumps(noted))
     return writer.proto.SerializeToString()
@@ -42,9 +42,9 @@ def echo(shape, depth=1, **metadata):
 
 def serving(content, **deployment):
     """(a worker, a function from a device's message to its request)."""
-    worker, signature = HandWorker("onnx"), checked_file(content).export.signature
+    worker, signature = ManualWorker("onnx"), check_onnx_file(content).export.signature
     worker.deploy(worker.release(1, content, signature), worker.release(2, content, signature), **deployment)
-    return worker, lambda payload: form_of(payload or b" ").read(payload, signature, 1 << 20)[1]
+    return worker, lambda payload: detect_format(payload or b" ").parse(payload, signature, 1 << 20)[1]
 
 
 def values(reply):
@@ -53,47 +53,49 @@ def values(reply):
 
 def test_each_bad_image_gets_its_sentence_and_the_others_of_its_batch_their_answers():
     worker, request = serving(echo((1, 1, 2), **IMAGE))
-    bad = [*bad_images().values(), (encoded(Image.new("L", (2, 2)), "TIFF"), "is not a JPEG or PNG")]
-    first, second, *refused, last = worker.all([*map(request, [GREY, GREY, *dict(bad), struct.pack("<BBHI", 1, 2, 0, 7) + GREY])])
+    bad = [*bad_images().values(), (encode_image(Image.new("L", (2, 2)), "TIFF"), "is not a JPEG or PNG")]
+    first, second, *refused, last = worker.replies_to([*map(request, [GREY, GREY, *dict(bad), struct.pack("<BBHI", 1, 2, 0, 7) + GREY])])
     assert values(first) == values(second) == values(last) == [90, 90] and last.id == "7"
-    assert all(reply.reason == "bad_input" and reply.why.startswith(f"the image {why}") for reply, (_, why) in zip(refused, bad, strict=True))
+    assert all(reply.reason == "bad_input" and reply.why.startswith(f"the image {reason}") for reply, (_, reason) in zip(refused, bad, strict=True))
 
 
 def test_a_canary_compares_its_versions_on_an_image():
     worker, request = serving(echo((1, 1, 2), **IMAGE), shadow=True)
-    worker.reply(request(GREY))
-    (compute,) = worker.ops
-    result = hosting.run(worker.host, worker.job, worker.backend, compute, worker.files)[0]["result"]
+    worker.reply_to(request(GREY))
+    (compute,) = worker.pending_ops
+    result = hosting.run_op(worker.host, worker.job, worker.backend, compute, worker.files)[0]["result"]
     assert result.agreed == 1 and None not in (result.active_s, result.standby_s)
 
 
 def test_a_lowered_batch_cuts_a_request_and_too_many_images_are_refused():
     worker, _ = serving(echo((1, 1, 2), **IMAGE), max_batch=3)
-    some, many = (worker.reply(InferRequest((InferTensor("any", "BYTES", (count,), packed_bytes([GREY] * count)),))) for count in (7, 257))
+    some, many = (worker.reply_to(InferRequest((InferTensor("any", "BYTES", (count,), pack_bytes([GREY] * count)),))) for count in (7, 257))
     assert values(some) == [90] * 14 and worker.backend.most_rows == 3 and "the limit for this model is 256" in many.why
 
 
 def test_a_text_is_tokenised_and_cut():
     worker, request = serving(echo((4,), text={"max_tokens": 4}, tokenizer=TOKENIZER))
-    short, long, empty, latin = worker.all([*map(request, ["pump la\u0308uft laut".encode(), b"pump " * 999, b" ", "läuft".encode("latin-1")])])
+    short, long, empty, latin = worker.replies_to(
+        [*map(request, ["pump la\u0308uft laut".encode(), b"pump " * 999, b" ", "läuft".encode("latin-1")])]
+    )
     assert (values(short), values(long), empty.why) == ([1, 2, 0, -1], [1] * 4, "text 1 is empty") and "not UTF-8" in latin.why
 
 
 def test_a_json_list_is_not_taken_for_one_text():
     worker, request = serving(echo((4,), text={"max_tokens": 4}, tokenizer=TOKENIZER))
-    assert values(worker.reply(request(b"[pump]"))) == [0, 1, 0, -1]
+    assert values(worker.reply_to(request(b"[pump]"))) == [0, 1, 0, -1]
     with pytest.raises(HttpError, match="a JSON list"):
         request(b'["pump", "pump"]\n')
 
 
 def test_a_model_of_numbers_says_that_it_takes_no_photo():
-    assert not checked_file(echo((3,), **IMAGE)).export.signature.takes_media
+    assert not check_onnx_file(echo((3,), **IMAGE)).export.signature.takes_media
     with pytest.raises(HttpError, match="not trained on image files"):
-        form_of(GREY).read(GREY, SIGNATURE, 1 << 20)
+        detect_format(GREY).parse(GREY, SIGNATURE, 1 << 20)
 
 
 def test_the_memory_of_a_row_does_not_grow_with_the_depth_of_a_chain():
-    assert screen(echo((100,), depth=2))[1] == screen(echo((100,), depth=50))[1] == 2 * 400
+    assert screen_model(echo((100,), depth=2))[1] == screen_model(echo((100,), depth=50))[1] == 2 * 400
 
 
 @pytest.mark.parametrize(("channels", "takes_files"), [(3, True), (1, False)])

@@ -15,11 +15,11 @@ from fog_learning.core.arrays import Arrays
 from fog_learning.strategies import custom
 from fog_learning.training.backends.strategy import StrategyProcess
 from fog_learning.training.process import pipe
-from fog_learning.training.process.strategy_child import StrategyCode
+from fog_learning.training.process.strategy_child import StrategyHost
 from fog_learning.validation.job_reader import job_from
 
 JOB = job_from({"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "strategy": {"import": "mine:Mine"}})
-BACKEND = SimpleNamespace(untrained=custom.Untrained({"seen"}))
+BACKEND = SimpleNamespace(untrained=custom.UntrainedNames({"seen"}))
 
 
 def model(*values: float) -> Arrays:
@@ -30,8 +30,8 @@ def strategy_of(aggregate=lambda weights, updates, state: updates.mean(), **meth
     """Both ends of a Strategy's pipe, in this process."""
     mine = type("Mine", (foglearn.Strategy,), {name: staticmethod(each) for name, each in {"aggregate": aggregate, **methods}.items()})
     with patch("sys.argv"):
-        code = StrategyCode({"project": "", "reference": "mine:Mine", "arguments": {}, "seed": 0})
-    code._imported = lambda reference: mine
+        code = StrategyHost({"project": "", "reference": "mine:Mine", "arguments": {}, "seed": 0})
+    code._import_reference = lambda reference: mine
 
     def request(name, groups, **values):
         worker, child = socket.socketpair()
@@ -84,13 +84,13 @@ def test_config_and_extras_go_out_beside_the_model_and_extras_come_back():
         "extras": lambda _, state: {"c": state.get("c", 0.0)},
     }
     strategy = strategy_of(aggregate, **methods)
-    beside = custom.beside_model(strategy, model(1, 2), Arrays(), 1)
-    assert custom.config_of(beside) == {"lr": 1.0, "phase": "warm"} and all(name in BACKEND.untrained for name in beside)
-    back = custom.returned_beside(beside, {"c": np.array(7.0)})
+    beside = custom.build_sidecar(strategy, model(1, 2), Arrays(), 1)
+    assert custom.config_of(beside) == {"lr": 1.0, "phase": "warm"} and all(name in BACKEND.untrained_tensors for name in beside)
+    back = custom.build_returned_sidecar(beside, {"c": np.array(7.0)})
     sent = run(strategy, {"round": 3}, weights=Arrays(model(1, 2) | beside), mean=Arrays(model(3, 6) | back))["weights"]
     assert (custom.config_of(sent)["lr"], custom.extras_of(sent), set(custom.model_of(sent))) == (0.25, {"c": 8.0}, {"w", "seen"})
     with pytest.raises(OpError, match=r"round\.extras in which 'c' is float64 \(2,\)"):
-        custom.returned_beside(beside, {"c": np.zeros(2)})
+        custom.build_returned_sidecar(beside, {"c": np.zeros(2)})
 
 
 @pytest.mark.parametrize(

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 
 from fog_common.errors import OpError
 from fog_learning.core.torch_weights import Weights
-from fog_learning.strategies.fedavg import BLOCK, COUNT, add_multiple
+from fog_learning.strategies.fedavg import BLOCK_VALUES, EXAMPLE_COUNT_KEY, add_multiple
 from fog_learning.training.backends.torch import TorchBackend
-from support.backends import backend_for, equal, first_of, gridded
-from support.few import draws
+from support.backends import backend_for, gridded, initial_weights_of, weights_equal
+from support.few import example_count
 
 
 def models(count: int, size: int, seed: int = 0, dtype: torch.dtype = torch.float32) -> list[Weights]:
@@ -40,7 +40,7 @@ def test_the_order_of_arrival_does_not_change_a_bit():
     updates = list(zip(map(gridded, models(5, 4001)), (1, 360, 77, 1438, 12.34), strict=True))
     reference = summed(backend, updates)
     for order in itertools.permutations(updates):
-        assert equal(summed(backend, list(order)), reference)
+        assert weights_equal(summed(backend, list(order)), reference)
 
 
 def test_the_mean_is_the_exact_one_to_the_grid():
@@ -55,7 +55,7 @@ def test_the_mean_is_the_exact_one_to_the_grid():
     assert torch.equal(mean["b"], torch.ones(2, 3))
 
 
-@settings(max_examples=draws(60))
+@settings(max_examples=example_count(60))
 @given(
     values=st.lists(st.floats(-50, 50, width=32), min_size=1, max_size=6),
     ns=st.lists(st.one_of(st.integers(1, 5000), st.floats(0.01, 5000)), min_size=6, max_size=6),
@@ -70,7 +70,7 @@ def test_sums_add_alike_in_any_order_and_grouping(values: list[float], ns: list[
     parts = [summed(backend, part) for part in (shuffled[:cut], shuffled[cut:]) if part]
     tree = summed(backend, [(part, 1.0) for part in parts])
     assert torch.equal(tree["a"], flat["a"])
-    assert float(tree[COUNT]) == pytest.approx(float(flat[COUNT]), rel=1e-12)
+    assert float(tree[EXAMPLE_COUNT_KEY]) == pytest.approx(float(flat[EXAMPLE_COUNT_KEY]), rel=1e-12)
 
 
 SHARED = backend_for()
@@ -78,13 +78,13 @@ SHARED = backend_for()
 
 def test_the_mean_of_equal_models_is_that_model():
     backend = backend_for()
-    one = first_of(backend)
+    one = initial_weights_of(backend)
     mean = backend.run("mean", "s", {"sum": summed(backend, [(one, 10), (one, 333), (one, 1)])}, {})[0]["weights"]
     assert all(torch.allclose(mean[name], one[name], rtol=0, atol=2**-33) for name in one)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16, torch.int64])
-@pytest.mark.parametrize("size", [0, 1, 7, BLOCK, 2 * BLOCK + 3])
+@pytest.mark.parametrize("size", [0, 1, 7, BLOCK_VALUES, 2 * BLOCK_VALUES + 3])
 def test_blocks_of_every_size_and_dtype(dtype: torch.dtype, size: int):
     tensor = (torch.arange(size) % 1000 - 500).to(dtype)
     total = torch.full((size,), 2.0, dtype=torch.float64)
@@ -104,7 +104,7 @@ def test_large_values_degrade_and_impossible_ones_fail():
 
 def test_a_bad_update_leaves_the_sum_as_it_was():
     backend = backend_for()
-    good = first_of(backend)
+    good = initial_weights_of(backend)
     total = summed(backend, [(good, 5)])
     before = {name: tensor.clone() for name, tensor in total.items()}
     missing = Weights({name: tensor for name, tensor in good.items() if name != "head.linear.bias"})
@@ -116,7 +116,7 @@ def test_a_bad_update_leaves_the_sum_as_it_was():
     ):
         with pytest.raises(OpError, match=message):
             backend.run("accumulate", "s", {"sum": total, "add": bad}, {"n": n})
-    assert equal(total, before)
+    assert weights_equal(total, before)
     with pytest.raises(OpError, match="no update to average"):
         backend.run("mean", "s", {"sum": None}, {})
 
@@ -127,13 +127,13 @@ def test_a_restored_sum_goes_on_without_touching_the_bytes_it_came_from():
     content = bytes(backend.encode(summed(backend, updates[:2])))
     restored = backend.decode(content)
     total = backend.run("accumulate", "s", {"sum": restored, "add": updates[2][0]}, {"n": 6})[0]["sum"]
-    assert equal(total, summed(backend, updates))
+    assert weights_equal(total, summed(backend, updates))
     assert content == bytes(backend.encode(restored))
 
 
 def test_names_that_the_sum_lacks_come_from_the_base():
     backend = backend_for()
     shared = backend.run("init", "server", {}, {"layers": "fc1"})[0]["weights"]
-    whole = first_of(backend)
+    whole = initial_weights_of(backend)
     mean = backend.run("mean", "s", {"sum": summed(backend, [(shared, 2)]), "base": whole}, {})[0]["weights"]
     assert set(mean) == set(whole)

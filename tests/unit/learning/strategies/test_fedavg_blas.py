@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from fog_common.system.child_process import environment
+from fog_common.system.child_process import child_environment
 from fog_learning.strategies import fedavg
 
 CODE = """
@@ -26,7 +26,7 @@ for dtype, n in (("f4", 1437.0), ("f4", 2.0**31 - 1), ("f8", 1437.0)):
 
 @pytest.mark.parametrize("threads", ["1", "2"])
 def test_a_sum_is_the_plain_formula(threads: str):
-    subprocess.run([sys.executable, "-c", CODE], env=environment(OPENBLAS_NUM_THREADS=threads), check=True)
+    subprocess.run([sys.executable, "-c", CODE], env=child_environment(OPENBLAS_NUM_THREADS=threads), check=True)
 
 
 @pytest.mark.parametrize("missing", ["module", "library", "scipy_cblas_daxpy64_", "scipy_openblas_get_num_threads64_"])

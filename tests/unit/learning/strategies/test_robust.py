@@ -14,7 +14,7 @@ from fog_common.errors import OpError
 from fog_learning.core.torch_weights import Weights
 from fog_learning.strategies import robust
 from fog_learning.training.backends.torch import TorchBackend
-from support.backends import JOB, backend_for, equal, first_of, gridded
+from support.backends import JOB, backend_for, gridded, initial_weights_of, weights_equal
 
 SHARED = backend_for()
 PEERS = backend_for(replace(JOB, method={"name": "gossip"}))
@@ -22,8 +22,8 @@ PEERS = backend_for(replace(JOB, method={"name": "gossip"}))
 
 def updates(count: int, hostile: int = 0) -> tuple[Weights, list[Weights]]:
     """(the round's weights, updates near them; the last `hostile` ones are far away)."""
-    like, dice = first_of(SHARED), torch.Generator().manual_seed(5)
-    near = [Weights({name: each + 0.01 * torch.randn(each.shape, generator=dice) for name, each in like.items()}) for _ in range(count - hostile)]
+    like, rng = initial_weights_of(SHARED), torch.Generator().manual_seed(5)
+    near = [Weights({name: each + 0.01 * torch.randn(each.shape, generator=rng) for name, each in like.items()}) for _ in range(count - hostile)]
     far = [Weights({name: each - 50.0 - i for name, each in like.items()}) for i in range(hostile)]
     return like, [gridded(each) for each in (*near, *far)]
 
@@ -41,9 +41,9 @@ def flat(weights: Weights) -> np.ndarray[Any, Any]:
     return np.concatenate([weights[name].double().numpy().ravel() for name in sorted(weights)])
 
 
-@pytest.mark.parametrize("span", [1, robust.SPAN])
+@pytest.mark.parametrize("span", [1, robust.BLOCK_VALUES])
 def test_every_rule_is_its_formula_whatever_the_size_of_a_block(span: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(robust, "SPAN", span)
+    monkeypatch.setattr(robust, "BLOCK_VALUES", span)
     like, given = updates(9, hostile=2)
     rows, base = np.stack([flat(each) for each in given]), flat(like)
     distances = ((rows[:, None] - rows[None]) ** 2).sum(2)
@@ -68,7 +68,7 @@ def test_too_few_updates_for_a_rule_give_their_median_and_say_so() -> None:
     like, given = updates(5, hostile=1)
     assert combined("krum", like, given, byzantine=1)[1] == 0.0
     found, few = combined("krum", like, given[1:], byzantine=1)
-    assert few == 1.0 and equal(found, combined("median", like, given[1:])[0])
+    assert few == 1.0 and weights_equal(found, combined("median", like, given[1:])[0])
 
 
 def spoiled(like: Weights, **changes: Any) -> Weights:
@@ -82,7 +82,7 @@ def test_an_update_that_does_not_fit_the_rounds_weights_is_refused_and_changes_n
     before = {key: each.clone() for key, each in total.items()}
     nan = like[name].clone()
     nan.view(-1)[-1] = float("nan")
-    for bad, why in (
+    for bad, reason in (
         (Weights({"w": torch.ones(1)}), "not a tensor of the model|is missing"),
         (spoiled(like, **{name: torch.ones(1)}), "the model has float32"),
         (spoiled(like, **{name: like[name].double()}), "is float64"),
@@ -91,14 +91,14 @@ def test_an_update_that_does_not_fit_the_rounds_weights_is_refused_and_changes_n
         (spoiled(like, **{"#n": torch.tensor(1e9)}), "'#n' is not a tensor of the model"),
     ):
         for op, numbers in (("accumulate", {"n": 5}), ("vet", {})):
-            with pytest.raises(OpError, match=why):
+            with pytest.raises(OpError, match=reason):
                 SHARED.run(op, "s", {"sum": total, "add": bad, "like": like}, numbers)
-        assert equal(total, before)
-        assert equal(combined("median", like, [*given, bad])[0], combined("median", like, given)[0]), "left out at the end, too"
+        assert weights_equal(total, before)
+        assert weights_equal(combined("median", like, [*given, bad])[0], combined("median", like, given)[0]), "left out at the end, too"
 
 
 def test_large_values_are_finite() -> None:
-    like = first_of(SHARED)
+    like = initial_weights_of(SHARED)
     SHARED.run("vet", "s", {"add": Weights({name: torch.full_like(each, 3e38) for name, each in like.items()}), "like": like}, {})
 
 

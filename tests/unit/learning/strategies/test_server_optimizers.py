@@ -16,7 +16,7 @@ from fog_learning.core.torch_weights import Weights
 from fog_learning.job.sections import Train
 from fog_learning.strategies.commands import ServerStrategy
 from fog_learning.validation.job_reader import job_from
-from support.backends import JOB, backend_for, first_of
+from support.backends import JOB, backend_for, initial_weights_of
 
 
 @dataclass
@@ -53,7 +53,7 @@ def test_server_optimisers_follow_the_paper(kind: str):
 @pytest.mark.parametrize("kind", ["momentum", "adam", "yogi"])
 def test_server_optimisers_leave_running_statistics_to_the_mean(kind: str):
     backend = backend_for(msgspec.structs.replace(JOB, model={"import": "support.odd_modules:BatchNormed"}), allow_models=["support.odd_modules"])
-    weights = first_of(backend)
+    weights = initial_weights_of(backend)
     mean = Weights({name: (tensor.double() * 0.1 + 2).to(tensor.dtype) for name, tensor in weights.items()})
     numbers = {"kind": kind, "lr": 5.0, "beta1": 0.9, "beta2": 0.99, "eps": 1e-3, "round": 1}
     outputs, _ = backend.run("server_opt", "s", {"weights": weights, "mean": mean}, numbers)
@@ -65,8 +65,8 @@ def test_server_optimisers_leave_running_statistics_to_the_mean(kind: str):
 def test_the_key_yogi_selects_it_with_the_jobs_numbers():
     method = {"name": "fedavg", "server_optimizer": "yogi", "server_lr": 0.1, "beta2": 0.5}
     job = job_from({"name": "y", "method": method, "model": {"name": "mlp"}, "data": {"name": "digits"}})
-    strategy = ServerStrategy.of(job, plan_of(job)[1])
-    run = strategy.step(Handle("w"), Handle("mean"), ("weights",), 1, 2, 10.0)
+    strategy = ServerStrategy.for_job(job, plan_of(job)[1])
+    run = strategy.step_op(Handle("w"), Handle("mean"), ("weights",), 1, 2, 10.0)
     inputs = {"weights": Weights({"a": torch.tensor([1.0])}), "mean": Weights({"a": torch.tensor([3.0])})}
     moved = backend_for().run(run.op, "s", inputs, run.numbers)[0]["weights"]
     assert float(moved["a"]) == pytest.approx(1 + 0.1 * 0.2 / ((1e-6 + 0.5 * 4) ** 0.5 + 1e-3))

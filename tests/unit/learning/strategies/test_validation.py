@@ -11,7 +11,7 @@ from fog_common.errors import OpError
 from fog_learning.core.torch_weights import Weights
 from fog_learning.strategies.update_checks import is_finite
 from support.backends import backend_for, gridded
-from support.few import draws
+from support.few import example_count
 
 SHARED = backend_for()
 NOT_FINITE = (float("nan"), float("inf"), float("-inf"))
@@ -31,7 +31,7 @@ def test_a_value_that_is_not_finite_is_found_at_every_place(dtype: torch.dtype):
     assert is_finite(torch.empty(0, dtype=dtype).numpy()) and is_finite(torch.tensor(1.0, dtype=dtype).numpy())
 
 
-@settings(max_examples=draws(60))
+@settings(max_examples=example_count(60))
 @given(
     sizes=st.lists(st.integers(1, 40), min_size=1, max_size=4),
     scale=st.sampled_from([1e-30, 1e-3, 1.0, 1e6, 1e30]),

@@ -11,10 +11,10 @@ from torch import Tensor, nn
 
 from fog_learning.job.sections import Data, Evaluation, Resources
 from fog_learning.training.backends.device import Device
-from fog_learning.training.backends.row_sources import SentRows
+from fog_learning.training.backends.row_sources import ReceivedRows
 from fog_learning.training.backends.torch import TorchBackend
-from fog_learning.training.batch_size import evaluation_batch
-from support.backends import CONSENTING, JOB, backend_for, first_of
+from fog_learning.training.batch_size import evaluation_batch_size
+from support.backends import JOB, SHARED_SAMPLES_JOB, backend_for, initial_weights_of
 
 META = torch.device("meta")
 
@@ -34,9 +34,9 @@ class Wide(nn.Module):
 def evaluated(backend: TorchBackend) -> tuple[list[int], dict[str, float]]:
     """(rows of each forward pass, the numbers)"""
     sizes: list[int] = []
-    evaluation_batch(backend)
+    evaluation_batch_size(backend)
     backend.models.module().register_forward_pre_hook(lambda module, inputs: sizes.append(len(inputs[0])))
-    return sizes, backend.run("evaluate", "server", {"weights": first_of(backend)}, {})[1]
+    return sizes, backend.run("evaluate", "server", {"weights": initial_weights_of(backend)}, {})[1]
 
 
 @pytest.mark.parametrize(
@@ -52,7 +52,7 @@ def evaluated(backend: TorchBackend) -> tuple[list[int], dict[str, float]]:
 )
 def test_the_batch_follows_the_models_activations_and_the_workers_memory(model: dict[str, Any], memory_mb: int | None, rows: int):
     job = replace(JOB, model={**model, "classes": 10, "input_shape": model.get("input_shape", [64])}, data=Data("own"))
-    assert evaluation_batch(backend_for(replace(job, resources=Resources(memory_mb)))) == rows
+    assert evaluation_batch_size(backend_for(replace(job, resources=Resources(memory_mb)))) == rows
 
 
 @pytest.mark.thorough
@@ -69,11 +69,11 @@ def test_the_key_sets_the_batch_and_changes_only_rounding():
 
 
 def test_rows_stay_in_host_memory_and_batches_move(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(Device, "place", META)
-    backend = backend_for(replace(CONSENTING, evaluation=Evaluation(where="federated")))
-    sent = SentRows({0: backend.run("samples", "t0", {}, {})[0]["samples"]}, META, torch.float32, 10)
-    for rows in (backend.rows.train(0), backend.rows.held(0), backend.rows.test(), sent.train(0)):
+    monkeypatch.setattr(Device, "torch_device", META)
+    backend = backend_for(replace(SHARED_SAMPLES_JOB, evaluation=Evaluation(where="federated")))
+    sent = ReceivedRows({0: backend.run("samples", "t0", {}, {})[0]["samples"]}, META, torch.float32, 10)
+    for rows in (backend.rows.train(0), backend.rows.held_out(0), backend.rows.test(), sent.train(0)):
         assert all(each.is_cpu for each in (rows.x, rows.y, rows.shift, rows.divide))
         assert [(each.device, len(each)) for each in rows.take(slice(0, 5))] == [(META, 5)] * 2
-    batches = [backend.batches.at(0, 0), backend.batches.at(0, 0, sent), *backend.batches.over(0, range(40), 64)]
+    batches = [backend.batches.batch_at(0, 0), backend.batches.batch_at(0, 0, sent), *backend.batches.iter_batches(0, range(40), 64)]
     assert {(each.device, len(each)) for batch in batches for each in batch} == {(META, 32)}

@@ -44,6 +44,6 @@ def test_a_gpu_without_kernels_is_not_used_and_the_cause_is_named(wanted):
 def test_the_built_in_backend_falls_back_with_auto_and_fails_with_cuda(monkeypatch, caplog):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     auto = Device(JOB, "auto")
-    assert auto.problem is None and auto.place.type == "cpu"
+    assert auto.problem is None and auto.torch_device.type == "cpu"
     assert "computes on the CPU" in caplog.text and "first operation fails" in caplog.text
     assert Device(JOB, "cuda").problem.startswith("nodes.device is cuda, but torch")

@@ -17,8 +17,8 @@ from fog_common.errors import ConfigError
 from fog_learning.job.lr_schedule import Schedule
 from fog_learning.job.sections import Data, Partition, Train
 from fog_learning.training.backends.torch import TorchBackend
-from fog_learning.training.optimizers import update
-from support.backends import JOB, backend_for, equal, first_of, gridded
+from fog_learning.training.optimizers import optimizer_step
+from support.backends import JOB, backend_for, gridded, initial_weights_of, weights_equal
 
 pytestmark = pytest.mark.thorough
 SLOT, STEPS, ROUNDS = 2, 6, 5
@@ -30,7 +30,7 @@ def backend_with(dtype: str = "float64", data: Data = JOB.data, **keys: Any) -> 
 
 
 def trained(backend: TorchBackend, slot: int = SLOT, number: int = 2) -> tuple[Any, dict[str, float]]:
-    outputs, numbers = backend.run("train", f"t{slot}", {"weights": first_of(backend)}, {"round": number, "steps": STEPS})
+    outputs, numbers = backend.run("train", f"t{slot}", {"weights": initial_weights_of(backend)}, {"round": number, "steps": STEPS})
     return outputs["weights"], numbers
 
 
@@ -43,10 +43,10 @@ def plain(
     half: bool = False,
     **loss: Any,
 ) -> dict[str, torch.Tensor]:
-    module = backend.models.built()
+    module = backend.models.build_module()
     algorithm = optimizer(module.parameters())
     for step in steps:
-        x, y = backend.batches.at(SLOT, step)
+        x, y = backend.batches.batch_at(SLOT, step)
         algorithm.zero_grad()
         with torch.autocast("cpu", torch.bfloat16, enabled=half):
             value = cross_entropy(module(x), y, **loss)
@@ -135,13 +135,13 @@ def test_bfloat16_is_autocast_and_leaves_the_weights_in_float32():
     backend = backend_with("float32", precision="bfloat16")
     weights = trained(backend)[0]
     assert {tensor.dtype for tensor in weights.values()} == {torch.float32}
-    assert equal(weights, gridded(plain(backend, half=True)))
-    assert not equal(weights, trained(backend_with("float32"))[0])
+    assert weights_equal(weights, gridded(plain(backend, half=True)))
+    assert not weights_equal(weights, trained(backend_with("float32"))[0])
 
 
 def test_keys_at_their_neutral_values_change_no_bit():
     neutral = backend_with("float32", precision="float32", label_smoothing=0.0, schedule="constant")
-    assert equal(trained(neutral)[0], trained(backend_with("float32"))[0])
+    assert weights_equal(trained(neutral)[0], trained(backend_with("float32"))[0])
 
 
 def test_with_epochs_a_node_with_more_rows_takes_more_steps():
@@ -158,11 +158,11 @@ def test_epochs_are_rounded_up_to_whole_batches(epochs: float, rows: int, steps:
 
 def test_clipping_scales_a_gradient_that_two_parameters_share_once():
     gradient, parameters = torch.ones(2), {"a": torch.zeros(2), "b": torch.zeros(2)}
-    update(parameters.items(), [gradient, gradient], {}, Train(clip_norm=1.0), 1.0, 1)
+    optimizer_step(parameters.items(), [gradient, gradient], {}, Train(clip_norm=1.0), 1.0, 1)
     assert torch.cat(list(parameters.values())).tolist() == pytest.approx([-0.5] * 4, rel=1e-5)
 
 
 def test_the_evaluation_is_not_weighted_smoothed_or_in_bfloat16():
     backends = backend_with("float32"), backend_with("float32", class_weights=WEIGHTS, label_smoothing=0.2, precision="bfloat16")
-    one, other = (backend.run("evaluate", "server", {"weights": first_of(backend)}, {})[1] for backend in backends)
+    one, other = (backend.run("evaluate", "server", {"weights": initial_weights_of(backend)}, {})[1] for backend in backends)
     assert one == other

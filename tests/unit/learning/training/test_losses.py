@@ -10,8 +10,8 @@ import torch
 
 from fog_common.errors import ConfigError
 from fog_learning.core.anomaly_scores import with_threshold
-from fog_learning.core.evaluation_sums import rated_numbers
-from fog_learning.core.method import BY_LOSS
+from fog_learning.core.evaluation_sums import evaluation_metrics
+from fog_learning.core.method import METRICS_BY_LOSS
 from fog_learning.job.sections import Data, JobFile
 from fog_learning.training.losses import LOSSES
 from fog_learning.validation.job_reader import job_from
@@ -26,7 +26,7 @@ def test_every_loss_that_a_job_may_name_exists_and_no_other():
 
 
 def test_every_loss_has_its_metrics():
-    assert BY_LOSS.keys() == LOSSES.keys()
+    assert METRICS_BY_LOSS.keys() == LOSSES.keys()
 
 
 @pytest.mark.parametrize("name", LOSSES)
@@ -39,7 +39,7 @@ def test_the_total_of_the_rows_is_their_mean_times_their_number(name: str):
 
 def test_cross_entropy_scores_the_rows_whose_class_has_the_largest_output():
     outputs = torch.tensor([[2.0, 1.0], [0.0, 3.0], [5.0, 4.0], [float("nan"), 0.0]])
-    assert LOSSES["cross_entropy"].score(outputs, torch.tensor([0, 1, 1, 0])) == {"accuracy": 0.5}
+    assert LOSSES["cross_entropy"].compute_metrics(outputs, torch.tensor([0, 1, 1, 0])) == {"accuracy": 0.5}
 
 
 @pytest.mark.parametrize("kind", ["torch", "standin"])
@@ -50,7 +50,7 @@ def test_a_rating_has_the_metrics_of_the_loss(name: str, kind: str):
     backend = backend_for(job) if kind == "torch" else StandinBackend(job, {}, 4)
     weights = backend.run("init", "server", {}, {})[0]["weights"]
     numbers = backend.run("evaluate", "server", {"weights": weights}, {"round": 1})[1]
-    assert set(with_threshold(rated_numbers(numbers), 0.01)) == {*(metric.name for metric in BY_LOSS[name]), "rated_loss"}
+    assert set(with_threshold(evaluation_metrics(numbers), 0.01)) == {*(metric.name for metric in METRICS_BY_LOSS[name]), "rated_loss"}
 
 
 def test_a_loss_that_does_not_exist_is_refused_with_the_key():

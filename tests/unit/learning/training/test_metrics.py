@@ -10,14 +10,14 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from fog_common.wire.api.jobs import RoundShown
-from fog_common.wire.api.json_form import YIELDING, shown_round
+from fog_common.wire.api.jobs import RoundInfo
+from fog_common.wire.api.json_form import OVERRIDABLE_ROUND_FIELDS, round_to_json
 from fog_common.wire.api.slots import EvaluatedPeer
-from fog_common.wire.types import FEW
-from fog_learning.core.class_counts import MATRIX_CLASSES, MOST_CLASSES, MOST_PER_CALL, RESERVED
-from fog_learning.training.metrics import Count, as_numbers, class_counts
+from fog_common.wire.types import MAX_ITEMS
+from fog_learning.core.class_counts import MAX_CLASSES, MAX_MATRIX_CLASSES, MAX_METRICS_PER_CALL, RESERVED
+from fog_learning.training.metrics import Count, class_counts, to_op_metrics
 from fog_learning.validation.job_reader import job_from
-from fogctl.show.history import COSTS, REMARKS
+from fogctl.show.history import COST_COLUMNS, REMARK_COLUMNS
 from support.learner_jobs import learner_spec
 
 
@@ -51,11 +51,11 @@ def test_class_counts_names_what_is_no_class(labels, predictions, text):
         class_counts(labels, predictions)
 
 
-@pytest.mark.parametrize("classes", [MATRIX_CLASSES, MATRIX_CLASSES + 1, MOST_CLASSES])
+@pytest.mark.parametrize("classes", [MAX_MATRIX_CLASSES, MAX_MATRIX_CLASSES + 1, MAX_CLASSES])
 def test_the_largest_evaluation_fits_into_a_message(classes):
     labels, predictions = np.divmod(np.arange(classes**2), classes)
-    numbers = as_numbers({**class_counts(labels, predictions), **{f"m{k}": 0.5 for k in range(MOST_PER_CALL)}}, training=False)
-    assert len(numbers) < FEW and ("count/confusion/0/0" in numbers) == (classes == MATRIX_CLASSES)
+    numbers = to_op_metrics({**class_counts(labels, predictions), **{f"m{k}": 0.5 for k in range(MAX_METRICS_PER_CALL)}}, training=False)
+    assert len(numbers) < MAX_ITEMS and ("count/confusion/0/0" in numbers) == (classes == MAX_MATRIX_CLASSES)
 
 
 def test_counts_of_batches_add_up_although_their_forms_differ():
@@ -63,13 +63,13 @@ def test_counts_of_batches_add_up_although_their_forms_differ():
     for labels, predictions in (([0, 1], [0, 0]), ([40, 0], [40, 0])):
         total.update({**class_counts(labels, predictions), "seen": Count(2)})
     whole = {**class_counts([0, 1, 40, 0], [0, 0, 40, 0]), "seen": Count(4)}
-    assert as_numbers(total, training=False) == as_numbers(whole, training=False)
+    assert to_op_metrics(total, training=False) == to_op_metrics(whole, training=False)
 
 
 def test_metrics_are_named_for_the_protocols():
     values = {"loss": torch.tensor(0.5, requires_grad=True), "acc": np.float32(0.25), "train_lr": np.array(2), "ok": True}
-    assert as_numbers(values, training=True) == {"loss": 0.5, "train_acc": 0.25, "train_lr": 2.0, "train_ok": 1.0}
-    assert as_numbers({"loss": 1, "tp": 1 + Count(torch.tensor(2))}, training=False) == {"loss": 1.0, "count/tp": 3.0}
+    assert to_op_metrics(values, training=True) == {"loss": 0.5, "train_acc": 0.25, "train_lr": 2.0, "train_ok": 1.0}
+    assert to_op_metrics({"loss": 1, "tp": 1 + Count(torch.tensor(2))}, training=False) == {"loss": 1.0, "count/tp": 3.0}
 
 
 @pytest.mark.parametrize(
@@ -102,26 +102,26 @@ def test_metrics_are_named_for_the_protocols():
 )
 def test_what_is_no_metric_is_refused(metrics, training, text):
     with pytest.raises(ValueError, match=re.escape(text)):
-        as_numbers(metrics, training)
+        to_op_metrics(metrics, training)
 
 
 def test_signs_in_a_name_become_underscores():
-    assert [*as_numbers({"val/acc": 1, "mAP@0.5": 1, "top-1 (%)": 1, "a__b_": 1}, False)] == ["val_acc", "mAP_0_5", "top_1", "a__b_"]
+    assert [*to_op_metrics({"val/acc": 1, "mAP@0.5": 1, "top-1 (%)": 1, "a__b_": 1}, False)] == ["val_acc", "mAP_0_5", "top_1", "a__b_"]
 
 
 @pytest.mark.parametrize("value", [None, float("inf"), np.float32("nan"), torch.tensor(0) / 0], ids=repr)
 def test_a_mean_without_a_value_is_nan(value):
-    assert np.isnan(as_numbers({"auc": value}, False)["auc"])
+    assert np.isnan(to_op_metrics({"auc": value}, False)["auc"])
 
 
 def test_no_metric_can_hide_behind_a_column_of_the_history():
-    assert {*RoundShown.__struct_fields__, *COSTS, *REMARKS} - YIELDING <= RESERVED
+    assert {*RoundInfo.__struct_fields__, *COST_COLUMNS, *REMARK_COLUMNS} - OVERRIDABLE_ROUND_FIELDS <= RESERVED
 
 
 def test_a_column_that_is_younger_than_a_learners_metric_gives_way_to_it():
-    assert as_numbers({"evaluated_peer": 0.5}, False) == {"evaluated_peer": 0.5}
+    assert to_op_metrics({"evaluated_peer": 0.5}, False) == {"evaluated_peer": 0.5}
     spec = learner_spec()
     job_from({**spec, "learner": {**spec["learner"], "metrics": {"evaluated_peer": "max"}}})
-    entry = RoundShown(round=1, wall_s=1.0, updates=1, examples=1, bytes=1, evaluated_peer=EvaluatedPeer(slot=0, node="pi-1", round=1))
-    assert shown_round(entry)["evaluated_peer"]["node"] == "pi-1"
-    assert shown_round(replace(entry, numbers={"evaluated_peer": 0.5}))["evaluated_peer"] == 0.5
+    entry = RoundInfo(round=1, wall_s=1.0, updates=1, examples=1, bytes=1, evaluated_peer=EvaluatedPeer(slot=0, node="pi-1", round=1))
+    assert round_to_json(entry)["evaluated_peer"]["node"] == "pi-1"
+    assert round_to_json(replace(entry, numbers={"evaluated_peer": 0.5}))["evaluated_peer"] == 0.5

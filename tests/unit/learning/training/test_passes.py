@@ -20,10 +20,10 @@ def test_values_and_gradients_are_those_of_the_module(rows: int, norm: bool, cha
     parameters, x, gradient = dict(module.named_parameters()), torch.randn(rows, 3, 8, 8, requires_grad=True), torch.randn(rows, 5)
     graph = forward(TorchBackend(JobFile("passes", {"name": "fcddt"}, {"name": "cnn"}), {}, 1), module, parameters, x)
     assert graph.layers[0][0].is_contiguous(memory_format=torch.channels_last) == channels_last
-    graph.inlets = {0: x}
+    graph.inputs_by_slot = {0: x}
     inlets, rest = backward(graph, graph.output, gradient, halve)
     assert bool(rest.pending) == halve
-    weights, output = rest.take(), module(x)
+    weights, output = rest.compute(), module(x)
     (output * gradient).sum().backward()
     pairs = [(graph.output, output), (inlets[0], x.grad), *((weights[name], parameter.grad) for name, parameter in parameters.items())]
     assert all(theirs is not None and torch.allclose(ours, theirs, atol=1e-4) for ours, theirs in pairs)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import sys
 
-from fog_learning.training.process.child import _at_most
+from fog_learning.training.process.child import _time_limit
 
 
 def test_the_limit_lets_an_import_end_first(tmp_path, monkeypatch):
@@ -13,7 +13,7 @@ def test_the_limit_lets_an_import_end_first(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     handler = signal.getsignal(signal.SIGALRM)
     try:
-        with _at_most(60):
+        with _time_limit(60):
             __import__("slow_import")
             while True:
                 signal.pause()

@@ -14,19 +14,19 @@ import pytest
 
 from fog_sim.links import BlockRule, CellModel, SchedulerModel
 from fog_sim.radio.channel import Channel
-from fog_sim.radio.grants import Applicant
+from fog_sim.radio.grants import GrantCandidate
 from fog_sim.radio.scheduler import BlockScheduler
 
 NOISE_W = 10 ** (-17.4 - 3) * 2e5
 POWERS_W = np.linspace(0, 0.01, 2001)[1:]
 
 
-def applicant(slot: int, distance_m: float, **facts: Any) -> Applicant:
-    usual = {"rows": 100, "bytes": 10_000, "train_s": 0.0, "train_j": 0.0, "down_s": 0.0}
-    return Applicant(slot=slot, node=f"node-{slot}", distance_m=distance_m, **(usual | facts))
+def applicant(slot: int, distance_m: float, **facts: Any) -> GrantCandidate:
+    default = {"rows": 100, "bytes": 10_000, "train_s": 0.0, "train_j": 0.0, "down_s": 0.0}
+    return GrantCandidate(slot=slot, node=f"node-{slot}", distance_m=distance_m, **(default | facts))
 
 
-def instance(seed: int, by: BlockRule) -> tuple[SchedulerModel, list[Applicant]]:
+def instance(seed: int, by: BlockRule) -> tuple[SchedulerModel, list[GrantCandidate]]:
     draw = Random(seed).uniform
     noise = tuple(draw(1e-8, 1.2e-7) for _ in range(1 + seed % 4))
     rules = SchedulerModel(by=by, blocks=len(noise), interference_w=noise, time_s=draw(0.2, 1.0), energy_j=draw(0.001, 0.005))
@@ -37,7 +37,7 @@ def instance(seed: int, by: BlockRule) -> tuple[SchedulerModel, list[Applicant]]
     return rules, [applicant(slot, draw(20, 500), **each) for slot, each in enumerate(facts)]
 
 
-def written_out(rules: SchedulerModel, nodes: list[Applicant], node: int, block: int, power_w: Any) -> tuple[Any, Any, Any]:
+def written_out(rules: SchedulerModel, nodes: list[GrantCandidate], node: int, block: int, power_w: Any) -> tuple[Any, Any, Any]:
     """(chance of success, seconds, whether both budgets hold) by the paper's formulas."""
     each = nodes[node]
     sinr = power_w / each.distance_m**2 / (rules.interference_w[block] + NOISE_W)
@@ -80,7 +80,7 @@ def test_every_rule_keeps_the_budgets_and_gives_a_block_once(by: BlockRule):
         assert len({each.block for each in grants}) == len({each.slot for each in grants}) == len(grants)
         for each in grants:
             success, _, within = written_out(rules, nodes, each.slot, each.block, each.power_w)
-            assert within and each.power_w <= 0.01 and each.error == pytest.approx(1 - success, abs=1e-12)
+            assert within and each.power_w <= 0.01 and each.error_probability == pytest.approx(1 - success, abs=1e-12)
         granted += len(grants)
     assert granted > 20
 
@@ -89,7 +89,7 @@ def test_fastest_fills_most_blocks_with_the_soonest_end():
     for seed in range(100):
         rules, nodes = instance(seed, "fastest")
         scheduler = BlockScheduler(CellModel(scheduler=rules), seed)
-        seconds = scheduler.prospects(nodes).seconds
+        seconds = scheduler.estimate_blocks(nodes).seconds
         ends = [(-len(pairs), max((seconds[pair] for pair in pairs), default=0)) for pairs in assignments(len(nodes), rules.blocks)]
         grants = scheduler.grants(1, nodes)
         assert (-len(grants), max((seconds[each.slot, each.block] for each in grants), default=0)) == min(end for end in ends if end[1] < math.inf)
@@ -119,8 +119,8 @@ def test_the_outage_formula_and_the_ergodic_rate_agree_with_draws_of_the_fading(
     inside, outside = Channel(CellModel()), Channel(CellModel(expectation="outside"))
     sinr, threshold = inside.sinr(0.01, distance_m, 6e-8), 10**0.2
     for formula, sample in (
-        (inside.error(sinr, 2.0), received < threshold),
-        (outside.error(sinr, 2.0), 1 - np.exp(-threshold / received)),
+        (inside.error_probability(sinr, 2.0), received < threshold),
+        (outside.error_probability(sinr, 2.0), 1 - np.exp(-threshold / received)),
         (outside.bytes_s(sinr), 2e5 * np.log2(1 + received) / 8),
     ):
         assert formula == pytest.approx(sample.mean(), abs=4 * sample.std() / math.sqrt(len(sample)))
@@ -129,14 +129,14 @@ def test_the_outage_formula_and_the_ergodic_rate_agree_with_draws_of_the_fading(
 def test_updates_are_garbled_as_often_as_the_formula_says():
     scheduler = BlockScheduler(CellModel(scheduler=SchedulerModel(blocks=1)), 0)
     grants = [scheduler.grants(number, [applicant(0, 250.0)])[0] for number in range(1000)]
-    assert grants[0].error == pytest.approx(0.314, abs=0.001)
+    assert grants[0].error_probability == pytest.approx(0.314, abs=0.001)
     assert sum(each.garbled for each in grants) == pytest.approx(314, abs=45)
 
 
 def test_a_block_has_its_share_of_the_rate_of_the_whole_cell():
     model = CellModel()
     channel = Channel(model)
-    assert 100 * channel.bytes_s(channel.sinr(channel.most_w, 354.0, model.up_interference_w)) == pytest.approx(model.link(354.0).up_bytes_s)
+    assert 100 * channel.bytes_s(channel.sinr(channel.max_power_w, 354.0, model.up_interference_w)) == pytest.approx(model.link(354.0).up_bytes_s)
 
 
 def test_figures_that_do_not_fit_are_refused():

@@ -6,7 +6,7 @@
 
 from __future__ import annotations
 
-from fog_learning.data.tables.reader.files import SUFFIXES, TableFiles, open_table
+from fog_learning.data.tables.reader.files import TABLE_SUFFIXES, TableFiles, open_table
 from fog_learning.data.tables.reader.table import Column, Table
 
-__all__ = ["SUFFIXES", "Column", "Table", "TableFiles", "open_table"]
+__all__ = ["TABLE_SUFFIXES", "Column", "Table", "TableFiles", "open_table"]

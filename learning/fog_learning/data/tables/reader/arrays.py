@@ -9,24 +9,24 @@ import numpy as np
 import pyarrow as pa
 from pyarrow import compute
 
-from fog_learning.data.tables.reader.field_values import MARKS_AMONG_VALUES
-from fog_learning.data.tables.reader.source import Arrow
+from fog_learning.data.tables.reader.field_values import NUMERIC_MISSING_MARKERS
+from fog_learning.data.tables.reader.source import ArrowArray
 
 if TYPE_CHECKING:
     from fog_learning.data.tables.reader.table import Array
 
-ARROW_MARKS: Final = sorted({spelt for mark in MARKS_AMONG_VALUES for spelt in (mark, mark.upper(), mark.title())})
+ARROW_NULL_VALUES: Final = sorted({spelt for marker in NUMERIC_MISSING_MARKERS for spelt in (marker, marker.upper(), marker.title())})
 """Arrow compares the marks of missing values letter by letter."""
 
 
-def strings(texts: Sequence[str]) -> Arrow:
+def to_arrow_strings(texts: Sequence[str]) -> ArrowArray:
     """An Arrow array of these texts."""
     encoded = [text.encode(errors="replace") for text in texts]
     ends = np.cumsum([0, *map(len, encoded)], dtype=np.int32)
     return pa.StringArray.from_buffers(len(encoded), pa.py_buffer(ends), pa.py_buffer(b"".join(encoded)))
 
 
-def values_of(array: Arrow, dtype: str, missing: float) -> Array:
+def arrow_to_numpy(array: ArrowArray, dtype: str, missing: float) -> Array:
     """The values of an Arrow array of this type, with `missing` for its nulls. Without nulls it is a view."""
     if not len(array):
         return np.empty(0, dtype)
@@ -38,22 +38,22 @@ def values_of(array: Arrow, dtype: str, missing: float) -> Array:
     return np.where(present, values, missing).astype(dtype, copy=False)
 
 
-def cast_present(texts: Arrow, to: Arrow) -> Arrow | None:
+def cast_with_nulls(texts: ArrowArray, arrow_type: ArrowArray) -> ArrowArray | None:
     """Texts as that type, with nulls for the missing ones; None if Arrow cannot read one of them."""
     texts = compute.utf8_trim_whitespace(texts)
-    missing = compute.is_in(texts, value_set=strings(ARROW_MARKS))
+    missing = compute.is_in(texts, value_set=to_arrow_strings(ARROW_NULL_VALUES))
     try:
-        return compute.if_else(missing, pa.nulls(len(texts), pa.string()), texts).cast(to)
+        return compute.if_else(missing, pa.nulls(len(texts), pa.string()), texts).cast(arrow_type)
     except pa.ArrowInvalid:
         return None
 
 
-def plain_numbers(array: Arrow, decimal: str) -> Array | None:
+def parse_plain_numbers(array: ArrowArray, decimal: str) -> Array | None:
     """float64 of an array of numbers, or of texts that are numbers without a thousands mark; None for other texts."""
     if array.type == pa.string():
         if decimal == ",":
             if compute.match_substring(array, ".").true_count:
                 return None
             array = compute.replace_substring(array, ",", ".")
-        array = cast_present(array, pa.float64())
-    return None if array is None else values_of(array, "float64", np.nan)
+        array = cast_with_nulls(array, pa.float64())
+    return None if array is None else arrow_to_numpy(array, "float64", np.nan)

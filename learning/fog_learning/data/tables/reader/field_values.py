@@ -9,18 +9,31 @@ from typing import Final
 from fog_learning.data.tables.reader.times import is_time
 
 _SHEET_ERRORS: Final = ("#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!", "#spill!", "#calc!", "#error!")
-_SHEET_ERRORS_ABROAD: Final = ("#wert!", "#bezug!", "#zahl!", "#valeur!", "#nombre!", "#valore!", "#valor!", "#¡valor!", "#¡div/0!", "#n/d")
-MARKS: Final = frozenset(["", "#n/a", "#na", "#nv", "n/a", "na", "<na>", "nan", "-nan", "nat", "null", "(null)", "?", "\\n", "unavailable"]).union(
-    _SHEET_ERRORS, _SHEET_ERRORS_ABROAD
-)
-MARKS_AMONG_VALUES: Final = MARKS | {"none", "nil", "unknown", "undefined", "missing", "n.a.", "-", "--", "---", "\u2013", "\u2014", "."}
+_LOCALISED_SHEET_ERRORS: Final = ("#wert!", "#bezug!", "#zahl!", "#valeur!", "#nombre!", "#valore!", "#valor!", "#¡valor!", "#¡div/0!", "#n/d")
+MISSING_MARKERS: Final = frozenset(
+    ["", "#n/a", "#na", "#nv", "n/a", "na", "<na>", "nan", "-nan", "nat", "null", "(null)", "?", "\\n", "unavailable"]
+).union(_SHEET_ERRORS, _LOCALISED_SHEET_ERRORS)
+NUMERIC_MISSING_MARKERS: Final = MISSING_MARKERS | {
+    "none",
+    "nil",
+    "unknown",
+    "undefined",
+    "missing",
+    "n.a.",
+    "-",
+    "--",
+    "---",
+    "\u2013",
+    "\u2014",
+    ".",
+}
 """Some of these are good names of classes, so they stand for a missing value only among numbers, booleans and times."""
 BOOLEANS: Final = {"true": 1.0, "false": 0.0, "yes": 1.0, "no": 0.0, "on": 1.0, "off": 0.0}
 
-_WIDE: Final = str.maketrans("\u2212\uff0d\uff0b\uff0e", "--+.")
+_UNICODE_SIGNS: Final = str.maketrans("\u2212\uff0d\uff0b\uff0e", "--+.")
 """The minus sign, and full-width signs; `float` knows the digits."""
-_SPACED: Final = re.compile(r"[+-]?\d{1,3}(?:[ \u00a0\u202f\u2009'\u2019]\d{3})+(?:[.,]\d*)?")
-_GROUPED: Final = {
+_SPACE_GROUPED_NUMBER: Final = re.compile(r"[+-]?\d{1,3}(?:[ \u00a0\u202f\u2009'\u2019]\d{3})+(?:[.,]\d*)?")
+_GROUPED_NUMBER: Final = {
     ".": re.compile(r"[+-]?[1-9]\d{0,2}(?:,\d{2,3})*,\d{3}(?:\.\d*)?"),
     ",": re.compile(r"[+-]?[1-9]\d{0,2}(?:\.\d{3})+(?:,\d*)?"),
 }
@@ -29,32 +42,32 @@ _WITH_UNIT: Final = re.compile(r"[+-]?(?:[$€£¥] ?-?\d[\d.,]*|\d[\d.,]*\s?(?:
 
 def is_missing_word(text: str) -> bool:
     """Whether a stripped text stands for no value in any column."""
-    return text.lower() in MARKS and text != "Na"  # sodium
+    return text.lower() in MISSING_MARKERS and text != "Na"  # sodium
 
 
 def is_missing(text: str) -> bool:
     """Whether a stripped text stands for no value in a column of numbers, booleans or times."""
-    return text.lower() in MARKS_AMONG_VALUES
+    return text.lower() in NUMERIC_MISSING_MARKERS
 
 
-def number(text: str, decimal: str) -> float | None:
+def parse_number(text: str, decimal: str) -> float | None:
     """The number that a stripped text is with this decimal mark; None if it is none."""
     if not text.isascii():
-        text = text.translate(_WIDE)
-    other = "," if decimal == "." else "."
-    if other in text:
-        if not _GROUPED[decimal].fullmatch(text):
+        text = text.translate(_UNICODE_SIGNS)
+    thousands_mark = "," if decimal == "." else "."
+    if thousands_mark in text:
+        if not _GROUPED_NUMBER[decimal].fullmatch(text):
             return None
-        text = text.replace(other, "")
+        text = text.replace(thousands_mark, "")
     try:
         return float(text.replace(",", "."))
     except ValueError:
-        return float(re.sub(r"[^\d.+-]", "", text.replace(",", "."))) if _SPACED.fullmatch(text) else None
+        return float(re.sub(r"[^\d.+-]", "", text.replace(",", "."))) if _SPACE_GROUPED_NUMBER.fullmatch(text) else None
 
 
 def is_number(text: str) -> bool:
     """With either decimal mark."""
-    return number(text, ".") is not None or number(text, ",") is not None
+    return parse_number(text, ".") is not None or parse_number(text, ",") is not None
 
 
 def has_unit(text: str) -> bool:
@@ -62,16 +75,16 @@ def has_unit(text: str) -> bool:
     return _WITH_UNIT.fullmatch(text) is not None
 
 
-def is_value(text: str) -> bool:
+def is_typed_value(text: str) -> bool:
     """Whether a stripped text is a number, a boolean or a time."""
     return is_number(text) or text.lower() in BOOLEANS or is_time(text)
 
 
-def shown_decimals(texts: Iterable[str]) -> set[str]:
+def detect_decimal_marks(texts: Iterable[str]) -> set[str]:
     """The decimal marks that these texts prove: `1,5` proves the comma, and `1,500` nothing."""
-    shown: set[str] = set()
+    decimal_marks: set[str] = set()
     for text in texts:
         for mark, other in (".,", ",."):
-            if mark not in shown and mark in text and number(text, mark) is not None and number(text, other) is None:
-                shown.add(mark)
-    return shown
+            if mark not in decimal_marks and mark in text and parse_number(text, mark) is not None and parse_number(text, other) is None:
+                decimal_marks.add(mark)
+    return decimal_marks

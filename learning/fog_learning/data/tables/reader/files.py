@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import Final
 
 from fog_common.wire.data.inputs import ColumnKind
-from fog_learning.data.errors import UNREADABLE, DataError
+from fog_learning.data.errors import UNREADABLE_MESSAGE, DataError
 from fog_learning.data.tables.reader import source
 from fog_learning.data.tables.reader.header_detection import Empty
-from fog_learning.data.tables.reader.source import Source
+from fog_learning.data.tables.reader.source import TableSource
 from fog_learning.data.tables.reader.table import Table
 from fog_learning.job.table_format import TableFormat
 
-_JSON_LINES: Final = (".jsonl", ".ndjson", ".jsonl.gz", ".ndjson.gz")
-SUFFIXES: Final = (".csv", ".tsv", ".txt", ".csv.gz", ".tsv.gz", ".txt.gz", ".parquet", ".xlsx", *_JSON_LINES)
+_JSON_LINES_SUFFIXES: Final = (".jsonl", ".ndjson", ".jsonl.gz", ".ndjson.gz")
+TABLE_SUFFIXES: Final = (".csv", ".tsv", ".txt", ".csv.gz", ".tsv.gz", ".txt.gz", ".parquet", ".xlsx", *_JSON_LINES_SUFFIXES)
 """Of the files that `open_table` reads. Some have two parts, so compare them with the end of a name in lower case."""
 
 
@@ -31,7 +31,7 @@ class TableFiles:
     """False: the first row holds values, and all names are ''."""
     names_certain: bool
     """False: the names may be the values of a row that was taken for the header."""
-    _sources: tuple[tuple[Source, Sequence[int]], ...] = field(repr=False)
+    _sources: tuple[tuple[TableSource, Sequence[int]], ...] = field(repr=False)
     _format: TableFormat = field(repr=False)
     _notes: tuple[str, ...] = field(repr=False)
 
@@ -48,7 +48,7 @@ class TableFiles:
         return read_table(self._sources, kinds, self._format, self._notes)
 
 
-def open_table(files: Sequence[Path], format: TableFormat = TableFormat(), expected: Collection[str] = ()) -> TableFiles:
+def open_table(files: Sequence[Path], format: TableFormat = TableFormat(), expected_names: Collection[str] = ()) -> TableFiles:
     """Find the columns of files that hold one table.
 
     Args:
@@ -62,12 +62,12 @@ def open_table(files: Sequence[Path], format: TableFormat = TableFormat(), expec
     try:
         size = sum(file.stat().st_size for file in files)
     except OSError as error:
-        raise DataError(f"{error.filename} cannot be read: {error.strerror}", UNREADABLE) from None
-    source.check_limit(files[0] if len(files) == 1 else f"the table in {files[0].parent}", size, source.MOST_BYTES, "bytes")
-    sources, notes = list[Source](), list[str]()
+        raise DataError(f"{error.filename} cannot be read: {error.strerror}", UNREADABLE_MESSAGE) from None
+    source.check_limit(files[0] if len(files) == 1 else f"the table in {files[0].parent}", size, source.MAX_TABLE_BYTES, "bytes")
+    sources, notes = list[TableSource](), list[str]()
     for file in files:
         try:
-            sources.append(_source(file, format, expected))
+            sources.append(_open_source(file, format, expected_names))
         except Empty:
             if len(notes) == len(files) - 1:
                 raise
@@ -78,42 +78,42 @@ def open_table(files: Sequence[Path], format: TableFormat = TableFormat(), expec
                 f"reading it needs the package {error.name}; install foglearn with the extra `tables`",
             ) from None
     first = sources[0]
-    placed = tuple((each, _places(first, each)) for each in sources)
-    return TableFiles(tuple(files), first.names, first.has_header, first.names_certain, placed, format, tuple(notes))
+    sources_with_positions = tuple((each, _match_column_positions(first, each)) for each in sources)
+    return TableFiles(tuple(files), first.names, first.has_header, first.names_certain, sources_with_positions, format, tuple(notes))
 
 
-def _source(file: Path, format: TableFormat, expected: Collection[str]) -> Source:
-    from fog_learning.data.tables.reader.delimited import Delimited
-    from fog_learning.data.tables.reader.records import JsonLines, Parquet, Workbook
+def _open_source(file: Path, format: TableFormat, expected_names: Collection[str]) -> TableSource:
+    from fog_learning.data.tables.reader.delimited import DelimitedSource
+    from fog_learning.data.tables.reader.records import JsonLinesSource, ParquetSource, WorkbookSource
 
     name = file.name.lower()
     if name.endswith(".parquet"):
-        return Parquet(file)
+        return ParquetSource(file)
     if name.endswith(".xlsx"):
-        return Workbook(file, format, expected)
-    return JsonLines(file, format) if name.endswith(_JSON_LINES) else Delimited(file, format, expected)
+        return WorkbookSource(file, format, expected_names)
+    return JsonLinesSource(file, format) if name.endswith(_JSON_LINES_SUFFIXES) else DelimitedSource(file, format, expected_names)
 
 
-def _places(first: Source, other: Source) -> Sequence[int]:
+def _match_column_positions(first: TableSource, other: TableSource) -> Sequence[int]:
     """Where each column of the first file stands in another."""
     if other.names == first.names:
         return range(len(first.names))
-    places = {name: at for at, name in enumerate(other.names)}
-    if len(places) == len(other.names) == len(first.names) and places.keys() == set(first.names):
-        return [places[name] for name in first.names]
+    positions = {name: position for position, name in enumerate(other.names)}
+    if len(positions) == len(other.names) == len(first.names) and positions.keys() == set(first.names):
+        return [positions[name] for name in first.names]
     if first.has_header != other.has_header:
-        named, bare = (first, other) if first.has_header else (other, first)
+        with_header, without_header = (first, other) if first.has_header else (other, first)
         raise DataError(
-            f"{bare.where} has no header, but {named.where} has; give all files of a table the same header",
+            f"{without_header.location} has no header, but {with_header.location} has; give all files of a table the same header",
             "only some of its files have a header; give all of them the same",
         )
-    if lacking := [name for name in first.names if name not in places]:
-        difference = f"has no column {lacking[0][:40]!r}, which {first.where} has"
+    if missing := [name for name in first.names if name not in positions]:
+        difference = f"has no column {missing[0][:40]!r}, which {first.location} has"
     elif extra := [name for name in other.names if name not in set(first.names)]:
-        difference = f"has a column {extra[0][:40]!r}, which {first.where} has not"
+        difference = f"has a column {extra[0][:40]!r}, which {first.location} has not"
     else:
-        difference = f"has {len(other.names)} columns that cannot be matched by name with the {len(first.names)} of {first.where}"
+        difference = f"has {len(other.names)} columns that cannot be matched by name with the {len(first.names)} of {first.location}"
     raise DataError(
-        f"{other.where} {difference}; give all files of a table the same columns, or move the file away",
+        f"{other.location} {difference}; give all files of a table the same columns, or move the file away",
         "its files have different columns; give all of them the same",
     )

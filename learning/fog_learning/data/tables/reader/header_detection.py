@@ -11,10 +11,10 @@ from unicodedata import normalize
 
 from fog_learning.data.errors import DataError
 from fog_learning.data.tables.reader import source
-from fog_learning.data.tables.reader.field_values import is_missing, is_number, is_value, shown_decimals
+from fog_learning.data.tables.reader.field_values import detect_decimal_marks, is_missing, is_number, is_typed_value
 from fog_learning.job.table_format import TableFormat
 
-_USUAL_NAMES: Final = frozenset({"label", "class", "target", "y"})
+_COMMON_LABEL_NAMES: Final = frozenset({"label", "class", "target", "y"})
 _ANNOTATION: Final = re.compile(r"#(group|datatype|default)$")
 """Of InfluxDB."""
 
@@ -39,155 +39,180 @@ class Layout:
     """As it is written, without white space around its fields; () without one."""
     width: int
     """Fields of a usual row, with the empty ones at its end."""
-    start: int
+    first_data_line: int
     """The first line that may hold values."""
-    numbers: frozenset[int]
+    numeric_positions: frozenset[int]
     """Places of the columns whose first rows hold mostly numbers."""
-    marked: frozenset[int]
+    punctuated_positions: frozenset[int]
     """Those of them that hold a point or a comma."""
-    commas: frozenset[int]
+    comma_positions: frozenset[int]
     """Those of them that hold a comma."""
-    decimals: frozenset[str]
+    decimal_marks: frozenset[str]
     """The decimal marks that the first rows prove."""
     notes: tuple[str, ...]
     names_certain: bool
     """The header cannot be a row of values, whatever the job says."""
 
-    def left_out(self, where: str, row: Row, left: Counter[str]) -> bool:
-        """Whether a row is not one of values, in which case it is counted in `left`. DataError if it does not fit the table."""
+    def should_skip_row(self, location: str, row: Row, skipped_counts: Counter[str]) -> bool:
+        """Whether a row is not one of values, in which case it is counted in `skipped_counts`. DataError if it does not fit the table."""
         fields, count = row.fields, len(self.names)
-        first = fields[0].strip().lstrip("\ufeff") if fields else ""
-        if not first and not "".join(fields).strip():
+        first_field = fields[0].strip().lstrip("\ufeff") if fields else ""
+        if not first_field and not "".join(fields).strip():
             if len(fields) > 1:
-                left["empty row"] += 1
+                skipped_counts["empty row"] += 1
             return True
-        if is_comment(first) and self._is_remark(fields):
-            left["comment"] += 1
+        if is_comment(first_field) and self._is_comment_row(fields):
+            skipped_counts["comment"] += 1
             return True
-        if self.header and first.strip('"') in self.header[:20]:
-            written = (first.strip('"'), *(field.strip() for field in fields[1:count]))
-            if written == self.header[:count] and not all(map(is_number, written)):
-                left["repeated header"] += 1
+        if self.header and first_field.strip('"') in self.header[:20]:
+            row_fields = (first_field.strip('"'), *(field.strip() for field in fields[1:count]))
+            if row_fields == self.header[:count] and not all(map(is_number, row_fields)):
+                skipped_counts["repeated header"] += 1
                 return True
-            if sorted(written) == sorted(self.header[:count]) and not all(map(is_number, written)):
+            if sorted(row_fields) == sorted(self.header[:count]) and not all(map(is_number, row_fields)):
                 raise DataError(
-                    f"{where}, line {row.line}: the header is repeated with its columns in another order; split the file there",
+                    f"{location}, line {row.line}: the header is repeated with its columns in another order; split the file there",
                     "the header is repeated with its columns in another order; split the file there",
                 )
         if len(fields) < count or (len(fields) > count and "".join(fields[max(count, len(self.header)) :]).strip()):
             first_row = "the header" if self.header else "the table"
             raise DataError(
-                f"{where}, line {row.line}: {len(fields)} fields, {first_row} has {count}; correct or remove the row",
+                f"{location}, line {row.line}: {len(fields)} fields, {first_row} has {count}; correct or remove the row",
                 "a row has too few or too many fields; correct or remove the row",
             )
         return False
 
-    def _is_remark(self, fields: list[str]) -> bool:
+    def _is_comment_row(self, fields: list[str]) -> bool:
         """Whether a row that begins with # cannot be one of values, as one with the id `#12` can."""
         if not len(self.names) <= len(fields) <= max(self.width, len(self.header)) or _ANNOTATION.match(fields[0]):
             return True
         if len(fields) > 1 and not "".join(fields[1:]).strip():
             return True
-        texts = [fields[at].strip() for at in self.numbers]
-        if 0 in self.numbers:  # a spreadsheet writes #### for a number that is too wide
+        texts = [fields[index].strip() for index in self.numeric_positions]
+        if 0 in self.numeric_positions:  # a spreadsheet writes #### for a number that is too wide
             return not re.fullmatch(r"#\d+|##+", fields[0].strip())
         return bool(texts) and fields[0].startswith("# ") and not any(is_number(text) or is_missing(text) for text in texts)
 
 
-def is_comment(first: str) -> bool:
+def is_comment(first_field: str) -> bool:
     """Whether a row with this first field may be a comment."""
-    return first.startswith(("#", "//", "```")) and not is_missing(first)
+    return first_field.startswith(("#", "//", "```")) and not is_missing(first_field)
 
 
-def usual_width(rows: Sequence[Row]) -> int:
+def most_common_width(rows: Sequence[Row]) -> int:
     """The most frequent number of fields; of several the largest."""
     counts = Counter(len(row.fields) for row in [row for row in rows if not is_comment(row.fields[0])] or rows)
     return max(counts, key=lambda width: (counts[width], width), default=0)
 
 
-def filled(rows: Sequence[Row]) -> list[Row]:
+def non_empty_rows(rows: Sequence[Row]) -> list[Row]:
     """The rows that hold anything, with stripped fields."""
     stripped = (Row(line, [field.strip() for field in fields]) for line, fields in rows)
     return [row for row in stripped if any(row.fields)]
 
 
-def find_layout(where: str, first_rows: Sequence[Row], format: TableFormat, expected: Collection[str]) -> Layout:
+def find_layout(location: str, first_rows: Sequence[Row], format: TableFormat, expected_names: Collection[str]) -> Layout:
     """The layout that the first rows below `skip_rows` show. DataError if there are none."""
-    rows = [row for row in filled(first_rows) if not _ANNOTATION.match(row.fields[0])]
+    rows = [row for row in non_empty_rows(first_rows) if not _ANNOTATION.match(row.fields[0])]
     if not rows:
-        raise Empty(f"{where} is empty; its first line must be the names of the columns", "a file is empty")
-    source.check_limit(where, max(len(row.fields) for row in rows), source.MOST_COLUMNS, "columns", "put the rows into an npz file")
-    width = usual_width(rows)
-    names_known = {*expected, *_USUAL_NAMES}
-    for place, (line, fields) in enumerate(rows):
-        if fields[0] == "#" and len(fields) == width + 1 and names_known.intersection(fields):  # as numpy writes a header between spaces
-            rows[place] = Row(line, fields[1:])
-    whole = [row for row in rows if len(row.fields) == width]
-    last = [[row.fields[at] for row in whole[len(whole) // 2 :][-9:]] for at in range(width)]
-    typed = {at: is_number if _mostly(is_number, texts) else is_value for at, texts in enumerate(last) if _mostly(is_value, texts)}
-    first = next((at for at, row in enumerate(rows) if _holds_values(row.fields, width, typed)), len(rows))
+        raise Empty(f"{location} is empty; its first line must be the names of the columns", "a file is empty")
+    source.check_limit(location, max(len(row.fields) for row in rows), source.MAX_COLUMNS, "columns", "put the rows into an npz file")
+    width = most_common_width(rows)
+    known_names = {*expected_names, *_COMMON_LABEL_NAMES}
+    for position, (line, fields) in enumerate(rows):
+        if fields[0] == "#" and len(fields) == width + 1 and known_names.intersection(fields):  # as numpy writes a header between spaces
+            rows[position] = Row(line, fields[1:])
+    full_rows = [row for row in rows if len(row.fields) == width]
+    column_samples = [[row.fields[index] for row in full_rows[len(full_rows) // 2 :][-9:]] for index in range(width)]
+    typed_columns = {
+        index: is_number if _holds_for_most(is_number, texts) else is_typed_value
+        for index, texts in enumerate(column_samples)
+        if _holds_for_most(is_typed_value, texts)
+    }
+    first_data_row = next((index for index, row in enumerate(rows) if _is_data_row(row.fields, width, typed_columns)), len(rows))
     notes: list[str] = []
     if format.header is False:
-        at = None
+        index = None
     elif format.skip_rows is not None:
-        at = 0 if format.header or first > 0 or _header(rows, first, width, expected, notes) == 0 else None
+        index = 0 if format.header or first_data_row > 0 or _find_header_row(rows, first_data_row, width, expected_names, notes) == 0 else None
     else:
-        at = _header(rows, first, width, expected, notes)
-        at = first if at is None and format.header else at
+        index = _find_header_row(rows, first_data_row, width, expected_names, notes)
+        index = first_data_row if index is None and format.header else index
 
-    if at is None:
+    if index is None:
         header, names = [], [""] * width
         # Only what is too short for a row is a title: a first row with a typing error must be refused, not skipped.
-        begin = 0 if format.skip_rows is not None else next((at for at, row in enumerate(rows[:first]) if _may_be_row(row.fields, width)), first)
-        body = rows[begin if begin < len(rows) else 0 :]
-        top = start = body[0].line
+        body_start = (
+            0
+            if format.skip_rows is not None
+            else next((index for index, row in enumerate(rows[:first_data_row]) if _may_be_row(row.fields, width)), first_data_row)
+        )
+        body = rows[body_start if body_start < len(rows) else 0 :]
+        top_line = start = body[0].line
     else:
-        header, body = rows[at].fields, rows[at + 1 :]
-        names, top, start = _names(header, expected), rows[at].line, rows[at].line + 1
-        start += next("".join(row.fields).count("\n") for row in first_rows if row.line == top)
-        for least in (2, 1):  # the loggers of Campbell write a second row, with words such as Avg
-            if len(body) < 2 or not _holds_units(body[0].fields, body[1:], width, typed, least):
+        header, body = rows[index].fields, rows[index + 1 :]
+        names, top_line, start = _normalise_names(header, expected_names), rows[index].line, rows[index].line + 1
+        start += next("".join(row.fields).count("\n") for row in first_rows if row.line == top_line)
+        for min_units in (2, 1):  # the loggers of Campbell write a second row, with words such as Avg
+            if len(body) < 2 or not _is_units_row(body[0].fields, body[1:], width, typed_columns, min_units):
                 break
             notes.append(f"line {body[0].line} is taken as the units of the columns, and is left out")
             start, body = body[1].line, body[1:]
     while (
-        len(names) > max(1, 0 if header else len(expected))
+        len(names) > max(1, 0 if header else len(expected_names))
         and not names[-1]
         and not any(any(row.fields[len(names) - 1 : len(names)]) for row in body)
     ):
         names.pop()
-    if format.skip_rows is None and any(row.line < top for row in filled(first_rows)):
-        notes.insert(0, f"the table begins in line {top}, and what stands above is left out (data.format.skip_rows overrides this)")
+    if format.skip_rows is None and any(row.line < top_line for row in non_empty_rows(first_rows)):
+        notes.insert(0, f"the table begins in line {top_line}, and what stands above is left out (data.format.skip_rows overrides this)")
 
     body = [row for row in body if len(row.fields) >= len(names) and row.fields != header]
-    columns = [[row.fields[at] for row in body] for at in range(len(names))]
-    numbers = frozenset(at for at, texts in enumerate(columns) if _mostly(is_number, texts[:20]))
-    marked = frozenset(at for at in numbers if any("." in text or "," in text for text in columns[at]))
-    commas = frozenset(at for at in marked if any("," in text for text in columns[at]))
-    decimals = frozenset(shown_decimals(text for at in marked for text in columns[at]))
-    certain = _names_certain(names, columns, expected, at_top=not format.skip_rows)
-    return Layout(tuple(names), tuple(header), max(width, len(names)), start, numbers, marked, commas, decimals, tuple(notes), certain)
+    columns = [[row.fields[index] for row in body] for index in range(len(names))]
+    numeric_positions = frozenset(index for index, texts in enumerate(columns) if _holds_for_most(is_number, texts[:20]))
+    punctuated_positions = frozenset(index for index in numeric_positions if any("." in text or "," in text for text in columns[index]))
+    comma_positions = frozenset(index for index in punctuated_positions if any("," in text for text in columns[index]))
+    decimal_marks = frozenset(detect_decimal_marks(text for index in punctuated_positions for text in columns[index]))
+    certain = _names_certain(names, columns, expected_names, at_top=not format.skip_rows)
+    return Layout(
+        tuple(names),
+        tuple(header),
+        max(width, len(names)),
+        start,
+        numeric_positions,
+        punctuated_positions,
+        comma_positions,
+        decimal_marks,
+        tuple(notes),
+        certain,
+    )
 
 
-def _names_certain(names: list[str], columns: list[list[str]], expected: Collection[str], at_top: bool) -> bool:
+def _names_certain(names: list[str], columns: list[list[str]], expected_names: Collection[str], at_top: bool) -> bool:
     """Whether the names are words above values, or name the label, as in `400,410,y`. at_top: the job has not chosen the header's line."""
-    typed = [at for at, texts in enumerate(columns) if _mostly(is_value, texts[:20])]
-    if any(not is_missing(names[at]) for at in typed) and not any(map(is_value, names)):
+    typed_columns = [index for index, texts in enumerate(columns) if _holds_for_most(is_typed_value, texts[:20])]
+    if any(not is_missing(names[index]) for index in typed_columns) and not any(map(is_typed_value, names)):
         return True
-    for at, name in enumerate(names):
+    for index, name in enumerate(names):
         if name.lower() in ("label", "class", "target"):
             return True
-        if (name in expected or name.lower() == "y") and not (is_number(name) or is_missing(name)):
-            words = set(columns[at])
-            above_classes = at_top and not is_value(name) and len(name) > 1 and name not in words and 2 * len(words) <= len(columns[at])
-            if above_classes or _mostly(is_number, columns[at][:20]):
+        if (name in expected_names or name.lower() == "y") and not (is_number(name) or is_missing(name)):
+            distinct_values = set(columns[index])
+            above_classes = (
+                at_top
+                and not is_typed_value(name)
+                and len(name) > 1
+                and name not in distinct_values
+                and 2 * len(distinct_values) <= len(columns[index])
+            )
+            if above_classes or _holds_for_most(is_number, columns[index][:20]):
                 return True
     return False
 
 
-def _mostly(test: Callable[[str], bool], texts: list[str]) -> bool:
+def _holds_for_most(predicate: Callable[[str], bool], texts: list[str]) -> bool:
     present = [text for text in texts if not is_missing(text)]
-    return 2 * sum(map(test, present)) > len(present)
+    return 2 * sum(map(predicate, present)) > len(present)
 
 
 def _may_be_row(fields: list[str], width: int) -> bool:
@@ -196,76 +221,97 @@ def _may_be_row(fields: list[str], width: int) -> bool:
     return len(fields) == width and not is_comment(fields[0]) and (2 * sum(map(bool, fields)) > width or any(map(is_number, fields)))
 
 
-def _holds_values(fields: list[str], width: int, typed: Mapping[int, Callable[[str], bool]]) -> bool:
-    if not typed or len(fields) != width:
+def _is_data_row(fields: list[str], width: int, typed_columns: Mapping[int, Callable[[str], bool]]) -> bool:
+    if not typed_columns or len(fields) != width:
         return False
     if 2 * sum(map(bool, fields)) <= width and not any(map(is_number, fields[:1])):  # a title that a spreadsheet has padded
         return False
-    return all(fits(fields[at]) or is_missing(fields[at]) for at, fits in typed.items())
+    return all(matches_type(fields[index]) or is_missing(fields[index]) for index, matches_type in typed_columns.items())
 
 
-def _holds_units(fields: list[str], below: list[Row], width: int, typed: Collection[int], least: int) -> bool:
-    if len(fields) != width or is_comment(fields[0]) or any(re.match(r"[+-]?\d(?!/)", field) or is_value(field) for field in fields):
+def _is_units_row(fields: list[str], below: list[Row], width: int, typed_columns: Collection[int], min_units: int) -> bool:
+    if len(fields) != width or is_comment(fields[0]) or any(re.match(r"[+-]?\d(?!/)", field) or is_typed_value(field) for field in fields):
         return False
-    known = any(not is_missing(field) and field == row.fields[at] for row in below if len(row.fields) == width for at, field in enumerate(fields))
-    written = [fields[at] for at in typed if not is_missing(fields[at])]
-    bracketed = all(field[0] + field[-1] in ("[]", "()") for field in written)
+    repeats_below = any(
+        not is_missing(field) and field == row.fields[index] for row in below if len(row.fields) == width for index, field in enumerate(fields)
+    )
+    unit_fields = [fields[index] for index in typed_columns if not is_missing(fields[index])]
+    bracketed = all(field[0] + field[-1] in ("[]", "()") for field in unit_fields)
     dashes = all(re.fullmatch(r"(:?-+:?)?", field) for field in fields) and any(fields)
-    return dashes or (not known and len(written) >= (1 if bracketed else least))
+    return dashes or (not repeats_below and len(unit_fields) >= (1 if bracketed else min_units))
 
 
-def _header(rows: list[Row], first: int, width: int, expected: Collection[str], notes: list[str]) -> int | None:
+def _find_header_row(rows: list[Row], first_data_row: int, width: int, expected_names: Collection[str], notes: list[str]) -> int | None:
     """Which of the rows is the header. `first` is the first one that looks like values, as a header of numbers does too."""
-    wanted = set(expected)
+    expected_set = set(expected_names)
 
-    def known(at: int) -> int:
-        fields = rows[at].fields
-        names = _names(fields, wanted)
-        if wanted and wanted <= set(names) and at == 0:
-            return len(wanted)
-        others = [row.fields for row in rows[at + 1 :] if row.fields != fields and len(row.fields) == len(fields)]
-        found = [place for place, name in enumerate(names) if (name in wanted and not is_number(name)) or name.lower() in _USUAL_NAMES]
-        return sum(len(names[place]) > 1 or all(other[place] != fields[place] for other in others) for place in found)  # y may stand for yes
+    def count_known_names(row_index: int) -> int:
+        fields = rows[row_index].fields
+        names = _normalise_names(fields, expected_set)
+        if expected_set and expected_set <= set(names) and row_index == 0:
+            return len(expected_set)
+        others = [row.fields for row in rows[row_index + 1 :] if row.fields != fields and len(row.fields) == len(fields)]
+        found = [
+            position for position, name in enumerate(names) if (name in expected_set and not is_number(name)) or name.lower() in _COMMON_LABEL_NAMES
+        ]
+        return sum(
+            len(names[position]) > 1 or all(other[position] != fields[position] for other in others) for position in found
+        )  # y may stand for yes
 
-    def merit(at: int) -> tuple[bool, int, bool, int, bool, int]:
-        fields = rows[at].fields
-        fits = len(fields) == width or (len(fields) > width and not any(fields[width:])) or (len(fields) == width - 1 and open_end)
-        words = sum(bool(field) and not is_value(field) for field in fields)
-        apart = any(rows[below + 1].line > rows[below].line + 1 for below in range(at, min(first, len(rows) - 1))) and first < len(rows)
-        return fits, known(at), not is_comment(fields[0]), words, not apart, -at
+    def header_score(row_index: int) -> tuple[bool, int, bool, int, bool, int]:
+        fields = rows[row_index].fields
+        has_row_width = len(fields) == width or (len(fields) > width and not any(fields[width:])) or (len(fields) == width - 1 and last_column_empty)
+        word_count = sum(bool(field) and not is_typed_value(field) for field in fields)
+        has_gap_below = any(
+            rows[below + 1].line > rows[below].line + 1 for below in range(row_index, min(first_data_row, len(rows) - 1))
+        ) and first_data_row < len(rows)
+        return has_row_width, count_known_names(row_index), not is_comment(fields[0]), word_count, not has_gap_below, -row_index
 
-    open_end = not any(row.fields[-1] for row in rows[first:] if len(row.fields) == width)
-    above = [merit(at) for at in range(first) if merit(at)[0]]
-    if first < len(rows) and known(first) and not any(hits >= known(first) or 2 * words > width for _, hits, _, words, _, _ in above):
-        return first
-    if first:
-        best = max(range(first), key=merit)
+    last_column_empty = not any(row.fields[-1] for row in rows[first_data_row:] if len(row.fields) == width)
+    scores_above = [header_score(row_index) for row_index in range(first_data_row) if header_score(row_index)[0]]
+    if (
+        first_data_row < len(rows)
+        and count_known_names(first_data_row)
+        and not any(
+            known_name_count >= count_known_names(first_data_row) or 2 * word_count > width
+            for _, known_name_count, _, word_count, _, _ in scores_above
+        )
+    ):
+        return first_data_row
+    if first_data_row:
+        best = max(range(first_data_row), key=header_score)
         fields = rows[best].fields
-        fits, hits, plain, words, _, _ = merit(best)
-        if fits and (
-            hits or (2 * words > width or (not any(map(is_value, fields)) and words > 1)) or (plain and any(map(is_value, fields)) and words)
+        has_row_width, known_name_count, not_comment, word_count, _, _ = header_score(best)
+        if has_row_width and (
+            known_name_count
+            or (2 * word_count > width or (not any(map(is_typed_value, fields)) and word_count > 1))
+            or (not_comment and any(map(is_typed_value, fields)) and word_count)
         ):
             return best
-        if fits and plain and best == first - 1 and not fields[0]:  # beside an index of pandas
+        if has_row_width and not_comment and best == first_data_row - 1 and not fields[0]:  # beside an index of pandas
             return best
-        if not fits and plain and (hits or words == len(fields) > 1):  # the rows that do not fit it are refused with their lines
+        if (
+            not has_row_width and not_comment and (known_name_count or word_count == len(fields) > 1)
+        ):  # the rows that do not fit it are refused with their lines
             return best
-    if first == len(rows):
-        return next((at for at, row in enumerate(rows) if len(row.fields) == width), 0)
-    counted = [field for field in rows[first].fields if field]
-    if len(counted) > 1 and counted == [str(place) for place in range(len(counted))]:
-        below = [field for row in rows[first + 1 :] for field in row.fields]
-        if not all(field.isdigit() for field in below) or len(counted) > 2:
-            notes.append(f"line {rows[first].line} is taken as a header that numbers the columns (data.format.header overrides this)")
-            return first
-        notes.append(f"line {rows[first].line} is taken as values, though it may be a header that numbers the columns (data.format.header)")
+    if first_data_row == len(rows):
+        return next((row_index for row_index, row in enumerate(rows) if len(row.fields) == width), 0)
+    non_empty_fields = [field for field in rows[first_data_row].fields if field]
+    if len(non_empty_fields) > 1 and non_empty_fields == [str(position) for position in range(len(non_empty_fields))]:
+        below = [field for row in rows[first_data_row + 1 :] for field in row.fields]
+        if not all(field.isdigit() for field in below) or len(non_empty_fields) > 2:
+            notes.append(f"line {rows[first_data_row].line} is taken as a header that numbers the columns (data.format.header overrides this)")
+            return first_data_row
+        notes.append(f"line {rows[first_data_row].line} is taken as values, though it may be a header that numbers the columns (data.format.header)")
     return None
 
 
-def _names(header: list[str], expected: Collection[str]) -> list[str]:
+def _normalise_names(header: list[str], expected_names: Collection[str]) -> list[str]:
     names = [" ".join(field.split()) for field in header]
-    names = [name if name in expected else normalize("NFC", name) for name in names]
-    bare = names[0].lstrip("# ")
-    if names[0] not in expected and (bare in expected or bare.lower() in _USUAL_NAMES):  # numpy writes the header as a comment
-        names[0] = bare
+    names = [name if name in expected_names else normalize("NFC", name) for name in names]
+    uncommented_name = names[0].lstrip("# ")
+    if names[0] not in expected_names and (
+        uncommented_name in expected_names or uncommented_name.lower() in _COMMON_LABEL_NAMES
+    ):  # numpy writes the header as a comment
+        names[0] = uncommented_name
     return names

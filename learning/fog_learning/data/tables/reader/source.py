@@ -9,29 +9,29 @@ from typing import Any, Final
 
 from fog_learning.data.errors import DataError
 
-MOST_BYTES: Final = 2_000_000_000
+MAX_TABLE_BYTES: Final = 2_000_000_000
 """Of all files of a table together, and of one compressed file when it is unpacked."""
-MOST_COLUMNS: Final = 100_000
-MOST_LINE: Final = 4_000_000
+MAX_COLUMNS: Final = 100_000
+MAX_LINE_CHARS: Final = 4_000_000
 """Characters of a row."""
-MOST_VALUES: Final = 500_000_000
+MAX_PARQUET_VALUES: Final = 500_000_000
 """Rows times columns of a Parquet file, whose size says little."""
-MOST_WORKBOOK_BYTES: Final = 300_000_000
+MAX_WORKBOOK_BYTES: Final = 300_000_000
 """Unpacked."""
-MOST_CELLS: Final = 20_000_000
+MAX_SHEET_CELLS: Final = 20_000_000
 """Of the rectangle that holds all cells of a sheet."""
 
 
-def check_limit(where: object, found: int, most: int, unit: str, remedy: str = "use a part of the rows") -> None:
-    """DataError if `found` is more than `most`."""
-    if found > most:
+def check_limit(location: object, actual: int, limit: int, unit: str, remedy: str = "use a part of the rows") -> None:
+    """DataError if `actual` is more than `limit`."""
+    if actual > limit:
         raise DataError(
-            f"{where} has more than {most:,} {unit}, which is the limit; {remedy} (see `fogctl docs tables`)",
-            f"it has more than {most:,} {unit}, which is the limit; {remedy}",
+            f"{location} has more than {limit:,} {unit}, which is the limit; {remedy} (see `fogctl docs tables`)",
+            f"it has more than {limit:,} {unit}, which is the limit; {remedy}",
         )
 
 
-Arrow = Any
+ArrowArray = Any
 """An array of pyarrow, which has no types."""
 
 
@@ -41,41 +41,41 @@ class Batch:
 
     lines: Sequence[int]
     """The line or row on which each begins."""
-    columns: list[Arrow]
+    columns: list[ArrowArray]
     """Of text; or of float64, for a column that was asked for as numbers."""
 
 
 @dataclass(slots=True)
-class Findings:
+class ReadReport:
     """What one reading of a file has noticed."""
 
-    left_out: Counter[str] = field(default_factory=Counter)
+    skipped_counts: Counter[str] = field(default_factory=Counter)
     notes: list[str] = field(default_factory=list)
-    open_end: bool = False
+    lacks_final_newline: bool = False
     """The last row has no line end."""
 
 
-class Source:
+class TableSource:
     """One file, of which the beginning has been read."""
 
-    where: str
+    location: str
     names: tuple[str, ...]
     has_header: bool = True
     names_certain: bool = True
     """As of TableFiles."""
-    numbers: Collection[int] = ()
+    numeric_positions: Collection[int] = ()
     """Places of the columns that are worth trying as plain numbers."""
     decimal: str | None = None
     """The decimal mark of a number such as `1,500`; None if nothing shows it."""
-    plain_decimal: str = "."
-    """The decimal mark of the columns in `numbers`."""
+    default_decimal: str = "."
+    """The decimal mark of the columns in `numeric_positions`."""
     notes: tuple[str, ...] = ()
-    unit: str = "line"
+    row_unit: str = "line"
 
-    def for_values(self, places: Collection[int]) -> Source:
+    def for_value_columns(self, positions: Collection[int]) -> TableSource:
         """The file as it is read if only the columns at these places may hold numbers."""
         return self
 
-    def batches(self, places: Sequence[int], numbers: Collection[int], findings: Findings) -> Iterator[Batch]:
-        """The columns at these places. Those that are in `numbers` when a batch is made may come as float64."""
+    def batches(self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport) -> Iterator[Batch]:
+        """The columns at these places. Those that are in `numeric_positions` when a batch is made may come as float64."""
         raise NotImplementedError

@@ -24,7 +24,7 @@ class Column:
     seconds since 1970 in UTC."""
     words: tuple[str, ...] = ()
     """Each once, without the white space around it."""
-    marks: tuple[str, ...] = ()
+    missing_markers: tuple[str, ...] = ()
     """Of words: the texts, such as `NA`, that were taken for missing values."""
 
     @property
@@ -40,7 +40,7 @@ class Table:
     rows: int
     columns: dict[int, Column]
     """By their places in `TableFiles.names`."""
-    where: Callable[[int], str]
+    locate_row: Callable[[int], str]
     """Row -> its place for a person, such as 'data.csv, line 11'."""
     notes: tuple[str, ...] = ()
     """Sentences for a person about what was inferred or left out."""

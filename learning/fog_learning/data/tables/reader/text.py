@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import IO, Final, cast
 
 from fog_common.disclosure import public
-from fog_learning.data.errors import UNREADABLE, DataError
+from fog_learning.data.errors import UNREADABLE_MESSAGE, DataError
 from fog_learning.data.tables.reader import source
 
 _BOMS: Final = (
@@ -22,29 +22,31 @@ _BOMS: Final = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-_WINDOWS: Final = {0xDC00 + byte: bytes([byte]).decode("cp1252", "ignore") or chr(byte) for byte in range(128, 256)}
+_CP1252_BY_SURROGATE: Final = {0xDC00 + byte: bytes([byte]).decode("cp1252", "ignore") or chr(byte) for byte in range(128, 256)}
 """From what `surrogateescape` makes of a byte that is not UTF-8."""
 _OTHER_FORMATS: Final = {b"PK\x03\x04": "a workbook or a zip archive", b"PAR1\x15": "a Parquet file", b"\xd0\xcf\x11\xe0": "an old Excel workbook"}
 _NULS: Final = re.compile("\0+")
 
 
-def blocks(file: Path, encoding: str | None, size: int, notes: list[str]) -> Generator[tuple[int, str], None, None]:
+def read_text_blocks(file: Path, encoding: str | None, size: int, notes: list[str]) -> Generator[tuple[int, str], None, None]:
     """(number of the first line, about `size` characters). Lines end in \\n, except perhaps the last. A run of NUL comes as one."""
     line, rest, total = 1, "", 0
     try:
-        with open_unpacked(file) as stream:
-            codec = _codec(file, stream.read(1024), encoding, notes)
+        with open_maybe_gzip(file) as stream:
+            codec = _detect_encoding(file, stream.read(1024), encoding, notes)
             stream.seek(0)
-            guessed = codec == "utf-8-sig" or (encoding is None and codec == "utf-8")
-            lines = io.TextIOWrapper(stream, codec, "surrogateescape" if guessed else "strict")
-            while more := lines.read(size):
-                total += len(more)
-                source.check_limit(file, total, source.MOST_BYTES, "bytes when it is unpacked")
-                text = rest + (_mended(more, notes) if guessed and not more.isascii() else more)
+            may_be_cp1252 = codec == "utf-8-sig" or (encoding is None and codec == "utf-8")
+            lines = io.TextIOWrapper(stream, codec, "surrogateescape" if may_be_cp1252 else "strict")
+            while chunk := lines.read(size):
+                total += len(chunk)
+                source.check_limit(file, total, source.MAX_TABLE_BYTES, "bytes when it is unpacked")
+                text = rest + (_repair_as_cp1252(chunk, notes) if may_be_cp1252 and not chunk.isascii() else chunk)
                 if "\0" in text:
                     text = _NULS.sub("\0", text)
                 end = text.rfind("\n") + 1
-                source.check_limit(f"{file}, line {line}", text.find("\n") if end else len(text), source.MOST_LINE, "characters", "correct the line")
+                source.check_limit(
+                    f"{file}, line {line}", text.find("\n") if end else len(text), source.MAX_LINE_CHARS, "characters", "correct the line"
+                )
                 text, rest = text[:end], text[end:]
                 if text:
                     yield line, text
@@ -52,16 +54,16 @@ def blocks(file: Path, encoding: str | None, size: int, notes: list[str]) -> Gen
             if rest:
                 yield line, rest
     except UnicodeError as error:
-        why = getattr(error, "reason", error)
+        reason = getattr(error, "reason", error)
         raise DataError(
-            f"{file} is not {codec} text in or after line {line} ({why}); set data.format.encoding, or save it as UTF-8",
+            f"{file} is not {codec} text in or after line {line} ({reason}); set data.format.encoding, or save it as UTF-8",
             "a file has another encoding than expected; set data.format.encoding, or save it as UTF-8",
         ) from None
     except (OSError, EOFError, zlib.error) as error:
-        raise DataError(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}", UNREADABLE) from None
+        raise DataError(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}", UNREADABLE_MESSAGE) from None
 
 
-def open_unpacked(file: Path) -> IO[bytes]:
+def open_maybe_gzip(file: Path) -> IO[bytes]:
     """Open a plain or gzip file. Its first bytes decide, since browsers unpack some files and leave their names."""
     with file.open("rb") as stream:
         if stream.read(2) != b"\x1f\x8b":
@@ -69,10 +71,10 @@ def open_unpacked(file: Path) -> IO[bytes]:
     return cast("IO[bytes]", gzip.open(file))
 
 
-def _codec(file: Path, head: bytes, encoding: str | None, notes: list[str]) -> str:
-    if other := next((name for magic, name in _OTHER_FORMATS.items() if head.startswith(magic)), None):
+def _detect_encoding(file: Path, head: bytes, encoding: str | None, notes: list[str]) -> str:
+    if other_format := next((name for magic, name in _OTHER_FORMATS.items() if head.startswith(magic)), None):
         raise DataError(
-            f"{file} is not text but {other}; give it the suffix of its format, or save it as CSV",
+            f"{file} is not text but {other_format}; give it the suffix of its format, or save it as CSV",
             "a file is not text; give it the suffix of its format, or save it as CSV",
         )
     codec = next((name for bom, name in _BOMS if head.startswith(bom)), None)
@@ -92,11 +94,11 @@ def _codec(file: Path, head: bytes, encoding: str | None, notes: list[str]) -> s
     return codec
 
 
-def _mended(text: str, notes: list[str]) -> str:
+def _repair_as_cp1252(text: str, notes: list[str]) -> str:
     """The text with the bytes that are not UTF-8 read as Windows-1252."""
     try:
         text.encode()
     except UnicodeEncodeError:
         notes.append("the text is not UTF-8, and is read as Windows-1252 (data.format.encoding overrides this)")
-        return text.translate(_WINDOWS)
+        return text.translate(_CP1252_BY_SURROGATE)
     return text

@@ -8,9 +8,9 @@ from functools import lru_cache
 from typing import Final
 
 _MONTHS: Final = ("january", "february", "march", "april", "may", "june", "july", "august", "september", "october", "november", "december")
-_ZONES_H: Final = {"z": 0, "utc": 0, "gmt": 0, "wet": 0, "west": 1, "cet": 1, "cest": 2, "eet": 2, "eest": 3, "jst": 9}
-_ZONES_H.update({"est": -5, "edt": -4, "mst": -7, "mdt": -6, "pst": -8, "pdt": -7})
-_ZONE: Final = rf"\s?(?P<zone>{'|'.join(_ZONES_H)})?\s?(?:(?P<sign>[+-])(?P<zone_h>[01]?\d)(?::?(?P<zone_m>[0-5]\d))?)?(?: utc)?"
+_ZONE_OFFSETS_H: Final = {"z": 0, "utc": 0, "gmt": 0, "wet": 0, "west": 1, "cet": 1, "cest": 2, "eet": 2, "eest": 3, "jst": 9}
+_ZONE_OFFSETS_H.update({"est": -5, "edt": -4, "mst": -7, "mdt": -6, "pst": -8, "pdt": -7})
+_ZONE: Final = rf"\s?(?P<zone>{'|'.join(_ZONE_OFFSETS_H)})?\s?(?:(?P<sign>[+-])(?P<zone_h>[01]?\d)(?::?(?P<zone_m>[0-5]\d))?)?(?: utc)?"
 _CLOCK: Final = re.compile(
     rf"(?:^|(?<=\d)[t_:]|,?\s+)(?P<h>\d\d?):(?P<m>[0-5]\d)(?::(?P<s>[0-5]\d|60)(?P<part>[.,]\d+)?)?(?:\s?(?P<half>[ap])\.?m\.?)?{_ZONE}"
     r"(?P<year> \d{4})?$"
@@ -25,53 +25,53 @@ _NAME_DAY: Final = re.compile(r"(?P<month>[a-z]{3,9})\.?[- ]+(?P<day>\d\d?)(?:st
 
 def is_time(text: str) -> bool:
     """With the day first or the month first."""
-    return seconds(text, True) is not None or seconds(text, False) is not None
+    return parse_timestamp(text, True) is not None or parse_timestamp(text, False) is not None
 
 
-def seconds(text: str, day_first: bool) -> float | None:
+def parse_timestamp(text: str, day_first: bool) -> float | None:
     """The time that a stripped text names; None if it is none. A time of day alone is one of 1 January 1970."""
     if not 4 <= len(text) <= 60:
         return None
     text = _COMPACT.sub(r"\1-\2-\3 \4:\5:\6", text.lower())
     clock = _CLOCK.search(text)
     if clock is None:
-        return _midnight(text, day_first)
+        return _parse_date(text, day_first)
     date = text[: clock.start()] + (clock["year"] or "")
-    midnight, hour = _midnight(date, day_first) if date else 0.0, int(clock["h"])
+    midnight, hour = _parse_date(date, day_first) if date else 0.0, int(clock["h"])
     if midnight is None or hour > (12 if clock["half"] else 24):
         return None
     if clock["half"]:
         hour = hour % 12 + 12 * (clock["half"] == "p")
-    ahead = _ZONES_H.get(clock["zone"], 0) * 3600
+    utc_offset_s = _ZONE_OFFSETS_H.get(clock["zone"], 0) * 3600
     if clock["sign"]:
-        ahead = int(clock["sign"] + "1") * (int(clock["zone_h"]) * 3600 + int(clock["zone_m"] or 0) * 60)
-    part = float("0." + clock["part"][1:]) if clock["part"] else 0.0
-    return midnight + hour * 3600 + int(clock["m"]) * 60 + int(clock["s"] or 0) - ahead + part
+        utc_offset_s = int(clock["sign"] + "1") * (int(clock["zone_h"]) * 3600 + int(clock["zone_m"] or 0) * 60)
+    fraction_s = float("0." + clock["part"][1:]) if clock["part"] else 0.0
+    return midnight + hour * 3600 + int(clock["m"]) * 60 + int(clock["s"] or 0) - utc_offset_s + fraction_s
 
 
-def seconds_as(text: str, spelling: str) -> float | None:
-    """As `seconds`, for a text in the codes of strptime."""
+def parse_timestamp_as(text: str, time_format: str) -> float | None:
+    """As `parse_timestamp`, for a text in the codes of strptime."""
     try:
-        time = datetime.strptime(text, spelling)
+        time = datetime.strptime(text, time_format)
     except (ValueError, re.error):
         return None
     return time.replace(tzinfo=time.tzinfo or timezone.utc).timestamp()
 
 
 @lru_cache(maxsize=4096)
-def _midnight(date: str, day_first: bool) -> float | None:
+def _parse_date(date: str, day_first: bool) -> float | None:
     date = _WEEKDAY.sub("", date)
-    if found := _YEAR_FIRST.fullmatch(date):
-        year, month, day = found[1], int(found[3]), int(found[4])
-    elif found := _YEAR_LAST.fullmatch(date):
-        if found[2] == "." and len(found[4]) == 2 and len(date) < 8:
+    if match := _YEAR_FIRST.fullmatch(date):
+        year, month, day = match[1], int(match[3]), int(match[4])
+    elif match := _YEAR_LAST.fullmatch(date):
+        if match[2] == "." and len(match[4]) == 2 and len(date) < 8:
             return None  # a version, such as 1.2.10
-        year, month, day = found[4], int(found[3]), int(found[1])
+        year, month, day = match[4], int(match[3]), int(match[1])
         if not day_first:
             month, day = day, month
-    elif found := _DAY_NAME.fullmatch(date) or _NAME_DAY.fullmatch(date):
-        year, day = found["year"], int(found["day"])
-        month = next((at for at, name in enumerate(_MONTHS, 1) if name.startswith(found["month"])), 0)
+    elif match := _DAY_NAME.fullmatch(date) or _NAME_DAY.fullmatch(date):
+        year, day = match["year"], int(match["day"])
+        month = next((month_number for month_number, name in enumerate(_MONTHS, 1) if name.startswith(match["month"])), 0)
     else:
         return None
     century = 0 if len(year) == 4 else 1900 if int(year) >= 69 else 2000

@@ -12,104 +12,114 @@ import numpy as np
 import pyarrow as pa
 
 from fog_common.wire.data.inputs import ColumnKind
-from fog_learning.data.tables.reader.arrays import cast_present, values_of
-from fog_learning.data.tables.reader.field_values import BOOLEANS, has_unit, is_missing, is_missing_word, is_number, number, shown_decimals
-from fog_learning.data.tables.reader.source import Arrow
+from fog_learning.data.tables.reader.arrays import arrow_to_numpy, cast_with_nulls
+from fog_learning.data.tables.reader.field_values import (
+    BOOLEANS,
+    detect_decimal_marks,
+    has_unit,
+    is_missing,
+    is_missing_word,
+    is_number,
+    parse_number,
+)
+from fog_learning.data.tables.reader.source import ArrowArray
 from fog_learning.data.tables.reader.table import Column
-from fog_learning.data.tables.reader.times import is_time, seconds, seconds_as
+from fog_learning.data.tables.reader.times import is_time, parse_timestamp, parse_timestamp_as
 from fog_learning.job.table_format import TableFormat
 
 if TYPE_CHECKING:
     from fog_learning.data.tables.reader.table import Array
 
 _REMEDY: Final = "correct or remove the row, or leave the column out with data.ignore"
-DECIMAL_COMMA: Final = "the decimal mark is a comma"
+DECIMAL_COMMA_NOTE: Final = "the decimal mark is a comma"
 _SHORT_DATE: Final = re.compile(r"(\d\d)[-/.]\d\d[-/.](\d\d)(?!\d)")
-_MARKS: Final = {".": "point", ",": "comma"}
-_SAMPLE: Final = 1000
+_DECIMAL_MARK_NAMES: Final = {".": "point", ",": "comma"}
+_SAMPLE_ROWS: Final = 1000
 """Rows, spread over the column, that decide its kind."""
 
 
 class Wrong(Exception):
     """A value cannot be read. The caller knows the file and the column. fault: as of DataError."""
 
-    def __init__(self, row: int, why: str, fault: str, unclear: bool = False) -> None:
-        self.row, self.why, self.fault, self.unclear = row, why, fault, unclear
+    def __init__(self, row: int, reason: str, public_message: str, ambiguous: bool = False) -> None:
+        self.row, self.reason, self.public_message, self.ambiguous = row, reason, public_message, ambiguous
 
 
 @dataclass(frozen=True, slots=True)
-class Texts:
+class DistinctTexts:
     """A column as its different texts, so that each is read once."""
 
-    each: list[str]
+    distinct: list[str]
     """Stripped, in the order in which they first stand."""
     codes: Array
 
     @staticmethod
-    def of(chunks: Sequence[Arrow]) -> Texts:
+    def from_chunks(chunks: Sequence[ArrowArray]) -> DistinctTexts:
         """Of Arrow arrays of text."""
         encoded = pa.chunked_array(chunks, pa.string()).cast(pa.large_string()).dictionary_encode().chunks
         if not encoded:
-            return Texts([], np.empty(0, np.int32))
-        each = [text.strip() for text in encoded[-1].dictionary.to_pylist()]
-        return Texts(each, np.concatenate([values_of(chunk.indices, "int32", 0) for chunk in encoded]))
+            return DistinctTexts([], np.empty(0, np.int32))
+        distinct = [text.strip() for text in encoded[-1].dictionary.to_pylist()]
+        return DistinctTexts(distinct, np.concatenate([arrow_to_numpy(chunk.indices, "int32", 0) for chunk in encoded]))
 
-    def values(self, read: Callable[[str], float | None], why: str) -> Array:
-        """float64 of all rows. Wrong for the first text of which `read` makes None."""
+    def parse_all(self, parse: Callable[[str], float | None], reason: str) -> Array:
+        """float64 of all rows. Wrong for the first text of which `parse` makes None."""
         values = []
-        for text in self.each:
-            value = np.nan if is_missing(text) else read(text)
+        for text in self.distinct:
+            value = np.nan if is_missing(text) else parse(text)
             if value is None:
-                raise self.wrong(text, why)
+                raise self.error_for(text, reason)
             values.append(value)
         return np.array(values, np.float64)[self.codes]
 
     def first_row(self, text: str) -> int:
-        return int(np.argmax(self.codes == self.each.index(text)))
+        return int(np.argmax(self.codes == self.distinct.index(text)))
 
-    def wrong(self, text: str, why: str, unclear: bool = False) -> Wrong:
+    def error_for(self, text: str, reason: str, ambiguous: bool = False) -> Wrong:
         """About the first row with this text. why: follows the text, and holds no value itself."""
-        return Wrong(self.first_row(text), f"{text[:40]!r} {why}", f"a value {why}", unclear)
+        return Wrong(self.first_row(text), f"{text[:40]!r} {reason}", f"a value {reason}", ambiguous)
 
 
-def infer(chunks: Sequence[Arrow], format: TableFormat) -> ColumnKind:
+def infer_kind(chunks: Sequence[ArrowArray], format: TableFormat) -> ColumnKind:
     """The kind of most values, so that a typing error in a column of numbers is refused and does not turn them into words."""
-    step = max(1, sum(map(len, chunks)) // _SAMPLE)
-    sample = [chunk[at].as_py().strip() for chunk in chunks for at in range(0, len(chunk), step)]
+    step = max(1, sum(map(len, chunks)) // _SAMPLE_ROWS)
+    sample = [chunk[index].as_py().strip() for chunk in chunks for index in range(0, len(chunk), step)]
     present = [text for text in sample if not is_missing(text)]
     if not present and step > 1:
-        present = [text for text in Texts.of(chunks).each if not is_missing(text)][:_SAMPLE]
+        present = [text for text in DistinctTexts.from_chunks(chunks).distinct if not is_missing(text)][:_SAMPLE_ROWS]
     if not present:
         return "word" if any(not is_missing_word(text) and text.isalpha() for text in sample) else "number"
-    if format.time_format and 2 * sum(seconds_as(text, format.time_format) is not None for text in present) > len(present):
+    if format.time_format and 2 * sum(parse_timestamp_as(text, format.time_format) is not None for text in present) > len(present):
         return "time"
-    if any(text.lower() in BOOLEANS for text in present) and all(_boolean(text) is not None or is_missing(text) for text in Texts.of(chunks).each):
+    if any(text.lower() in BOOLEANS for text in present) and all(
+        _parse_boolean(text) is not None or is_missing(text) for text in DistinctTexts.from_chunks(chunks).distinct
+    ):
         return "boolean"
     if 2 * sum(is_number(text) or has_unit(text) for text in present) > len(present):
         return "number"
     return "time" if 2 * sum(map(is_time, present)) > len(present) else "word"
 
 
-def words(chunks: Sequence[Arrow], format: TableFormat) -> Column:
+def parse_words(chunks: Sequence[ArrowArray], format: TableFormat) -> Column:
     """The texts as they are written, with an accent and its letter as one character."""
-    texts, found = Texts.of(chunks), dict[str, int]()
-    kept = {text.lower() for text in format.not_missing if text}
-    marks = dict.fromkeys(text for text in texts.each if is_missing_word(text) and text.lower() not in kept)
-    codes = [-1 if text in marks else found.setdefault(normalize("NFC", text), len(found)) for text in texts.each]
-    return Column("word", np.array(codes, np.int32)[texts.codes], tuple(found), tuple(filter(None, marks)))
+    texts, code_by_word = DistinctTexts.from_chunks(chunks), dict[str, int]()
+    not_missing = {text.lower() for text in format.not_missing if text}
+    missing_markers = dict.fromkeys(text for text in texts.distinct if is_missing_word(text) and text.lower() not in not_missing)
+    codes = [-1 if text in missing_markers else code_by_word.setdefault(normalize("NFC", text), len(code_by_word)) for text in texts.distinct]
+    return Column("word", np.array(codes, np.int32)[texts.codes], tuple(code_by_word), tuple(filter(None, missing_markers)))
 
 
-def booleans(chunks: Sequence[Arrow]) -> Array:
+def parse_booleans(chunks: Sequence[ArrowArray]) -> Array:
     """0 and 1."""
-    return Texts.of(chunks).values(_boolean, f"is not true or false (or yes/no, on/off, 1/0); {_REMEDY}")
+    return DistinctTexts.from_chunks(chunks).parse_all(_parse_boolean, f"is not true or false (or yes/no, on/off, 1/0); {_REMEDY}")
 
 
-def _boolean(text: str) -> float | None:
-    value = BOOLEANS.get(text.lower(), number(text, "."))
+def _parse_boolean(text: str) -> float | None:
+    value = BOOLEANS.get(text.lower(), parse_number(text, "."))
     return value if value in (0, 1) else None
 
 
-def numbers(chunks: Sequence[Arrow], given: str | None, around: str | None, usual: str) -> tuple[Array, str]:
+def parse_numbers(chunks: Sequence[ArrowArray], configured_decimal: str | None, file_decimal: str | None, default_decimal: str) -> tuple[Array, str]:
     """(values, a note or '') of a column of one file.
 
     Args:
@@ -118,89 +128,99 @@ def numbers(chunks: Sequence[Arrow], given: str | None, around: str | None, usua
         around: The one that the rest of the file shows.
         usual: The one that the separator suggests.
     """
-    texts = Texts.of(chunks)
-    if any(text.lower() in BOOLEANS for text in texts.each[:8]) and all(_boolean(text) is not None or is_missing(text) for text in texts.each):
-        return booleans(chunks), ""
-    shown = {given} if given else shown_decimals(texts.each)
-    if len(shown) > 1:  # the rarer is refused
+    texts = DistinctTexts.from_chunks(chunks)
+    if any(text.lower() in BOOLEANS for text in texts.distinct[:8]) and all(
+        _parse_boolean(text) is not None or is_missing(text) for text in texts.distinct
+    ):
+        return parse_booleans(chunks), ""
+    decimal_marks = {configured_decimal} if configured_decimal else detect_decimal_marks(texts.distinct)
+    if len(decimal_marks) > 1:  # the rarer is refused
         counts = np.bincount(texts.codes)
-        shown = {
-            max(".,", key=lambda mark: sum(int(count) for text, count in zip(texts.each, counts, strict=True) if number(text, mark) is not None))
+        decimal_marks = {
+            max(
+                ".,",
+                key=lambda mark: sum(int(count) for text, count in zip(texts.distinct, counts, strict=True) if parse_number(text, mark) is not None),
+            )
         }
-    decimal = next(iter(shown), around)
+    decimal = next(iter(decimal_marks), file_decimal)
     if decimal is None:
-        both = ((text, number(text, "."), number(text, ",")) for text in texts.each if "," in text or "." in text)
-        readings = [(text, point, comma) for text, point, comma in both if point is not None or comma is not None]
+        candidates = ((text, parse_number(text, "."), parse_number(text, ",")) for text in texts.distinct if "," in text or "." in text)
+        readings = [(text, point, comma) for text, point, comma in candidates if point is not None or comma is not None]
         decimal = next(("." if comma is None else "," for _, point, comma in readings if None in (point, comma)), None)
-        if decimal is None and (doubt := next((each for each in readings if "," in each[0] or usual == ","), None)):
+        if decimal is None and (ambiguous_value := next((each for each in readings if "," in each[0] or default_decimal == ","), None)):
             remedy = "set data.format.decimal to '.' or ','"
-            why = f"{doubt[0][:40]!r} may be {doubt[1]:g} or {doubt[2]:g}; {remedy}"
-            raise Wrong(texts.first_row(doubt[0]), why, f"the decimal mark is unclear; {remedy}", unclear=True)
+            reason = f"{ambiguous_value[0][:40]!r} may be {ambiguous_value[1]:g} or {ambiguous_value[2]:g}; {remedy}"
+            raise Wrong(texts.first_row(ambiguous_value[0]), reason, f"the decimal mark is unclear; {remedy}", ambiguous=True)
     mark = decimal or "."
-    values = texts.values(lambda text: number(text, mark), f"is not a number; {_REMEDY}")
-    other = "," if mark == "." else "."
-    if not given and any(other in text and not is_missing(text) for text in texts.each):
-        return values, f"the decimal mark is a {_MARKS[mark]}, and {_MARKS[other]}s group digits (data.format.decimal overrides this)"
-    return values, DECIMAL_COMMA if mark == "," and not given else ""
+    values = texts.parse_all(lambda text: parse_number(text, mark), f"is not a number; {_REMEDY}")
+    thousands_mark = "," if mark == "." else "."
+    if not configured_decimal and any(thousands_mark in text and not is_missing(text) for text in texts.distinct):
+        return (
+            values,
+            f"the decimal mark is a {_DECIMAL_MARK_NAMES[mark]}, and {_DECIMAL_MARK_NAMES[thousands_mark]}s group digits (data.format.decimal overrides this)",
+        )
+    return values, DECIMAL_COMMA_NOTE if mark == "," and not configured_decimal else ""
 
 
-def times(chunks: Sequence[Arrow], format: TableFormat) -> tuple[Array, str]:
+def parse_times(chunks: Sequence[ArrowArray], format: TableFormat) -> tuple[Array, str]:
     """(seconds since 1970, a note or '')."""
-    if format.time_format is None and (values := _iso(chunks)) is not None:
+    if format.time_format is None and (values := _parse_iso_8601(chunks)) is not None:
         return values, ""
-    texts, spelling = Texts.of(chunks), format.time_format
-    why = f"is not a time{f' of the form {spelling}' if spelling else ''}; correct or remove the row, or set data.format.time_format"
-    present = [text for text in texts.each if not is_missing(text)]
-    if spelling and any(seconds_as(text, spelling) is not None for text in present[:_SAMPLE]):
-        return texts.values(lambda text: seconds_as(text, spelling), why), ""
-    if 2 * sum(map(is_number, present[:_SAMPLE])) > len(present[:_SAMPLE]):
-        if all(len(text) == 8 and text[:2] in ("19", "20") and seconds_as(text, "%Y%m%d") is not None for text in present):
-            return texts.values(lambda text: seconds_as(text, "%Y%m%d"), why), "eight digits are read as year, month and day"
-        decimal = format.decimal or ("," if "," in shown_decimals(present[:_SAMPLE]) else ".")
-        return since_1970(texts.values(lambda text: number(text, decimal), why))
-    day_first, note = (format.day_first, "") if format.day_first is not None else _day_first(texts, present)
-    return texts.values(lambda text: seconds(text, day_first), why), note
+    texts, time_format = DistinctTexts.from_chunks(chunks), format.time_format
+    reason = f"is not a time{f' of the form {time_format}' if time_format else ''}; correct or remove the row, or set data.format.time_format"
+    present = [text for text in texts.distinct if not is_missing(text)]
+    if time_format and any(parse_timestamp_as(text, time_format) is not None for text in present[:_SAMPLE_ROWS]):
+        return texts.parse_all(lambda text: parse_timestamp_as(text, time_format), reason), ""
+    if 2 * sum(map(is_number, present[:_SAMPLE_ROWS])) > len(present[:_SAMPLE_ROWS]):
+        if all(len(text) == 8 and text[:2] in ("19", "20") and parse_timestamp_as(text, "%Y%m%d") is not None for text in present):
+            return texts.parse_all(lambda text: parse_timestamp_as(text, "%Y%m%d"), reason), "eight digits are read as year, month and day"
+        decimal = format.decimal or ("," if "," in detect_decimal_marks(present[:_SAMPLE_ROWS]) else ".")
+        return to_epoch_seconds(texts.parse_all(lambda text: parse_number(text, decimal), reason))
+    day_first, note = (format.day_first, "") if format.day_first is not None else _infer_day_first(texts, present)
+    return texts.parse_all(lambda text: parse_timestamp(text, day_first), reason), note
 
 
-def since_1970(values: Array) -> tuple[Array, str]:
+def to_epoch_seconds(values: Array) -> tuple[Array, str]:
     """(seconds, a note or '') of numbers that count seconds or, if those would lie after the year 5000, a smaller unit."""
     finite = np.abs(values[np.isfinite(values)])
-    usual = float(np.median(finite)) if len(finite) else 0.0
-    for least, per_second, unit in ((1e17, 1e9, "nano"), (1e14, 1e6, "micro"), (1e11, 1e3, "milli")):
-        if usual >= least:
+    median = float(np.median(finite)) if len(finite) else 0.0
+    for threshold, per_second, unit in ((1e17, 1e9, "nano"), (1e14, 1e6, "micro"), (1e11, 1e3, "milli")):
+        if median >= threshold:
             return values / per_second, f"the times are read as {unit}seconds since 1970"
     return values, ""
 
 
-def _day_first(texts: Texts, present: list[str]) -> tuple[bool, str]:
-    short = [found for text in present if (found := _SHORT_DATE.match(text))]
-    firsts, lasts = ({found[at] for found in short} for at in (1, 2))
-    if len(firsts) <= 2 and len(firsts) < len(lasts):  # the years would change more often than the days
-        raise texts.wrong(short[0].string, "may begin with the year; set data.format.time_format, or day_first if it does not", unclear=True)
-    doubt = None
+def _infer_day_first(texts: DistinctTexts, present: list[str]) -> tuple[bool, str]:
+    short_dates = [match for text in present if (match := _SHORT_DATE.match(text))]
+    first_fields, last_fields = ({match[index] for match in short_dates} for index in (1, 2))
+    if len(first_fields) <= 2 and len(first_fields) < len(last_fields):  # the years would change more often than the days
+        raise texts.error_for(
+            short_dates[0].string, "may begin with the year; set data.format.time_format, or day_first if it does not", ambiguous=True
+        )
+    ambiguous_value = None
     for text in present:
-        by_day, by_month = seconds(text, True), seconds(text, False)
+        by_day, by_month = parse_timestamp(text, True), parse_timestamp(text, False)
         if (by_day is None) != (by_month is None):
             return by_month is None, f"dates are read with the {'day' if by_month is None else 'month'} first"
         if by_day != by_month:
-            doubt = doubt or text
-    if doubt is None:
+            ambiguous_value = ambiguous_value or text
+    if ambiguous_value is None:
         return True, ""
-    if "." in doubt[:3]:  # nobody writes the month first with points
+    if "." in ambiguous_value[:3]:  # nobody writes the month first with points
         return True, "dates with points are read with the day first (data.format.day_first overrides this)"
-    raise texts.wrong(doubt, "may begin with the day or with the month; set data.format.day_first to true or false", unclear=True)
+    raise texts.error_for(ambiguous_value, "may begin with the day or with the month; set data.format.day_first to true or false", ambiguous=True)
 
 
-def _iso(chunks: Sequence[Arrow]) -> Array | None:
+def _parse_iso_8601(chunks: Sequence[ArrowArray]) -> Array | None:
     """The times of a column in ISO 8601, which Arrow reads; None for another."""
     parts = [np.empty(0)]
     for chunk in chunks:
-        stamps = cast_present(chunk, pa.timestamp("ns"))
-        stamps = cast_present(chunk, pa.timestamp("ns", "UTC")) if stamps is None else stamps
-        if stamps is None:
+        timestamps = cast_with_nulls(chunk, pa.timestamp("ns"))
+        timestamps = cast_with_nulls(chunk, pa.timestamp("ns", "UTC")) if timestamps is None else timestamps
+        if timestamps is None:
             return None
-        least = np.iinfo(np.int64).min
-        nanoseconds = values_of(stamps, "int64", least)
-        whole, part = np.divmod(nanoseconds, 10**9)
-        parts.append(np.where(nanoseconds == least, np.nan, whole + part / 1e9))
+        null_sentinel = np.iinfo(np.int64).min
+        nanoseconds = arrow_to_numpy(timestamps, "int64", null_sentinel)
+        whole_seconds, fraction_ns = np.divmod(nanoseconds, 10**9)
+        parts.append(np.where(nanoseconds == null_sentinel, np.nan, whole_seconds + fraction_ns / 1e9))
     return np.concatenate(parts)

@@ -19,69 +19,80 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.method import Method
 from fog_learning.features.asynchrony import check_buffer
-from fog_learning.job.ineffective_keys import refuse_idle
+from fog_learning.job.ineffective_keys import refuse_ineffective_keys
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.aggregator import Aggregator
-from fog_learning.methods.fog.asynchronous.members import AsyncAggregator, AsyncLeaf, Uplink
+from fog_learning.methods.fog.asynchronous.members import AsyncAggregator, AsyncLeafTrainer, RootBridge
 from fog_learning.methods.fog.asynchronous.messages import ClusterEmpty, ClusterUpdate
 from fog_learning.methods.fog.asynchronous.root import AsyncRoot
 from fog_learning.methods.fog.plan import Plan
-from fog_learning.methods.fog.trainer import Leaf
+from fog_learning.methods.fog.trainer import LeafTrainer
 from fog_learning.protocols.buffered import descriptor as buffered
 from fog_learning.protocols.buffered.evaluation import TrainerEvaluations
 from fog_learning.protocols.buffered.messages import SERVER
-from fog_learning.protocols.tree.subtrees import Places
+from fog_learning.protocols.tree.subtrees import SubtreeIndex
 
-MODE: Final = "with `rounds: {mode: async}`"
-MACHINES: Final[dict[str, type[Machine]]] = {SERVER: AsyncRoot, "aggregator": AsyncAggregator, "trainer": AsyncLeaf}
+ASYNC_MODE_PHRASE: Final = "with `rounds: {mode: async}`"
+MACHINES: Final[dict[str, type[Machine]]] = {SERVER: AsyncRoot, "aggregator": AsyncAggregator, "trainer": AsyncLeafTrainer}
 
 
-def asynchronous(method: Method) -> Method:
+def asynchronous_variant(method: Method) -> Method:
     """Return the descriptor of fog for its jobs with the section `rounds`."""
-    star = buffered.asynchronous(method)
+    buffered_method = buffered.asynchronous_variant(method)
     return replace(
         method,
-        source=f"{method.source}; {star.source}",
+        source=f"{method.source}; {buffered_method.source}",
         roles=tuple(replace(role, machine=MACHINES.get(role.name, role.machine)) for role in method.roles),
-        messages=tuple(dict.fromkeys((*method.messages, *star.messages, ClusterUpdate, ClusterEmpty))),
-        ops=tuple({op.name: op for op in (*method.ops, *star.ops)}.values()),
+        messages=tuple(dict.fromkeys((*method.messages, *buffered_method.messages, ClusterUpdate, ClusterEmpty))),
+        ops=tuple({op.name: op for op in (*method.ops, *buffered_method.ops)}.values()),
         build=partial(build, method),
         check=partial(check, method),
     )
 
 
-def _below_the_root(job: JobFile) -> JobFile:
+def _synchronous_cluster_job(job: JobFile) -> JobFile:
     """Return the synchronous job that the clusters run."""
     return replace(job, rounds=None, compression=None)
 
 
 def build(synchronous: Method, job: JobFile, plan: Plan, peer: Peer) -> Machine:
     if peer.role == SERVER:
-        return AsyncRoot(**asdict(buffered.server(job, plan, peer)), places=Places(peer.task))
-    machine = synchronous.build(_below_the_root(job), plan, peer)
+        return AsyncRoot(**asdict(buffered.build_server(job, plan, peer)), subtrees=SubtreeIndex(peer.task))
+    machine = synchronous.build(_synchronous_cluster_job(job), plan, peer)
     if isinstance(machine, Aggregator):
-        return AsyncAggregator(**asdict(machine), uplink=Uplink.of(job, peer))
-    if isinstance(machine, Leaf):
-        return AsyncLeaf(**asdict(machine), uplink=Uplink.of(job, peer), evaluations=TrainerEvaluations.of(job, peer.slot))
+        return AsyncAggregator(**asdict(machine), root_bridge=RootBridge.from_job(job, peer))
+    if isinstance(machine, LeafTrainer):
+        return AsyncLeafTrainer(
+            **asdict(machine), root_bridge=RootBridge.from_job(job, peer), evaluations=TrainerEvaluations.from_job(job, peer.slot)
+        )
     return machine
 
 
 def check(synchronous: Method, job: JobFile, plan: Plan) -> None:
     """Raise ConfigError for keys that need a round in which all clusters take part."""
-    refuse_idle(plan, "method", ("clusters",), f"{MODE} the clusters that answer first make a round, and rounds.buffer sets their number")
-    refuse_idle(plan, "method", ("deep", "deep_every"), f"{MODE} the clusters begin from different rounds, so no round has the deep blocks of all")
-    refuse_idle(plan, "method", ("movement",), f"{MODE} a cluster skips rounds of the root, by which examples arrive and their moves are planned")
+    refuse_ineffective_keys(
+        plan, "method", ("clusters",), f"{ASYNC_MODE_PHRASE} the clusters that answer first make a round, and rounds.buffer sets their number"
+    )
+    refuse_ineffective_keys(
+        plan,
+        "method",
+        ("deep", "deep_every"),
+        f"{ASYNC_MODE_PHRASE} the clusters begin from different rounds, so no round has the deep blocks of all",
+    )
+    refuse_ineffective_keys(
+        plan, "method", ("movement",), f"{ASYNC_MODE_PHRASE} a cluster skips rounds of the root, by which examples arrive and their moves are planned"
+    )
     if job.participation is not None:
         raise ConfigError(
-            f"participation: it chooses among all nodes for one round, and {MODE} the clusters have no common round; remove the section, "
+            f"participation: it chooses among all nodes for one round, and {ASYNC_MODE_PHRASE} the clusters have no common round; remove the section, "
             "or let each cluster close its rounds early with stragglers.quorum"
         )
     if job.compression is not None:
         if plan.compressed != "root" and job.given_topology.layers != []:
             raise ConfigError(
-                f"method.compressed: links inside a cluster carry changes of one model that all clusters share, and {MODE} each has another; "
+                f"method.compressed: links inside a cluster carry changes of one model that all clusters share, and {ASYNC_MODE_PHRASE} each has another; "
                 "set compressed: root"
             )
         plan = replace(plan, compressed="all")
     check_buffer(job, plan)
-    synchronous.check(_below_the_root(job), plan)
+    synchronous.check(_synchronous_cluster_job(job), plan)

@@ -10,175 +10,194 @@ from typing import Final
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Cancel, Command, Delivered, Event, Failed, Joined, Peer, Ran, Rewound, Run, Save, Send, Started, Tag
+from fog_common.runtime.machine import (
+    Cancel,
+    Command,
+    Delivered,
+    Event,
+    Joined,
+    OpCompleted,
+    OpFailed,
+    Peer,
+    Restored,
+    RunOp,
+    SaveCheckpoint,
+    Send,
+    Started,
+    Tag,
+)
 from fog_common.wire.control.slots import Slots
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.aggregator import Aggregator
 from fog_learning.methods.fog.asynchronous.messages import ClusterEmpty, ClusterUpdate
-from fog_learning.methods.fog.trainer import Leaf
-from fog_learning.protocols.buffered.channel import CompressedTrainerEnd
-from fog_learning.protocols.buffered.evaluation import MOST_OPEN, TrainerEvaluations
-from fog_learning.protocols.buffered.messages import SERVER, CodedTurnCall, EvaluationCall, TurnCall, TurnUpdate
+from fog_learning.methods.fog.trainer import LeafTrainer
+from fog_learning.protocols.buffered.channel import CompressedBufferTrainerChannel
+from fog_learning.protocols.buffered.evaluation import MAX_OPEN_EVALUATIONS, TrainerEvaluations
+from fog_learning.protocols.buffered.messages import SERVER, CodedLocalRoundCall, EvaluationCall, LocalRoundCall, LocalRoundUpdate
 from fog_learning.protocols.buffered.trainer import BufferTrainer
-from fog_learning.protocols.tree.messages import BOUND, Call, Contribution, Line, NoContribution
+from fog_learning.protocols.tree.messages import CONSENSUS_BOUND, Call, Lineage, MemberUpdate, NoUpdate
 
-REMEMBERED: Final = 8
+MAX_REMEMBERED_UPDATES: Final = 8
 """Updates whose slots a member keeps, for a root that falls back and asks for an update again."""
 
-Step = Callable[[Event, float], list[Command]]
+StepFunction = Callable[[Event, float], list[Command]]
 
 
-class Uplink(Struct):
+class RootBridge(Struct):
     """Joins the two protocols inside one task: the op `train` of a BufferTrainer becomes a Call to the task, and its Contribution ends the op.
 
     It is idle in a task whose parent is not the root.
     """
 
-    me: str
+    task_id: str = field(name="me")
     trainer: BufferTrainer
-    line: Line = (0, 0, 0)
+    lineage: Lineage = field(default=(0, 0, 0), name="line")
     """Of the newest Call: view and incarnation of this instance, and the number of its Calls."""
-    training: Tag = ()
+    training_tag: Tag = field(default=(), name="training")
     """The trainer's op that the task is working on."""
-    ops: list[Tag] = field(default_factory=list)
+    other_op_tags: list[Tag] = field(default_factory=list, name="ops")
     """Its other running ops."""
-    empty: bool = False
+    is_cluster_empty: bool = field(default=False, name="empty")
     """The task has no trainer for the Call."""
-    made: list[tuple[int, str, Slots, float | None]] = field(default_factory=list)
+    recent_updates: list[tuple[int, str, Slots, float | None]] = field(default_factory=list, name="made")
     """(turn, branch of the base, slots, consensus error) of the newest updates."""
-    saved: int = 0
-    bounds: list[float | None] | UnsetType = UNSET
+    checkpoint_label: int = field(default=0, name="saved")
+    consensus_bounds: list[float | None] | UnsetType = field(default=UNSET, name="bounds")
     """The consensus bounds of the newest of `made`."""
 
     @classmethod
-    def of(cls, job: JobFile, peer: Peer) -> Uplink:
+    def from_job(cls, job: JobFile, peer: Peer) -> RootBridge:
         """The trainer's slot only seeds its codec, and its steps are never taken."""
         slot = peer.slot if peer.slot >= 0 else zlib.crc32(peer.task.encode())
-        if (channel := CompressedTrainerEnd.of(job, slot)) and peer.slot < 0:
-            channel.started = job.learner is not UNSET  # a head cannot run the Learner, so it asks the root for the first model
+        if (channel := CompressedBufferTrainerChannel.from_job(job, slot)) and peer.slot < 0:
+            channel.first_model_done = job.learner is not UNSET  # a head cannot run the Learner, so it asks the root for the first model
         return cls(peer.task, BufferTrainer(slot, 0, compressed=channel))
 
-    def around(self, task: Step, event: Event, now: float) -> list[Command]:
+    def wrap_step(self, task_step: StepFunction, event: Event, now: float) -> list[Command]:
         """Run one step of the task."""
-        commands = self._route(task, event, now)
+        commands = self._route_event(task_step, event, now)
         for index, command in enumerate(commands):
             if isinstance(command, Send) and command.keep is not None:  # the root's checkpoints would free it while its cluster still waits
                 commands[index] = replace(command, keep=None, latest=True)
-            elif isinstance(command, Save):  # the task and the trainer each count their own checkpoints
-                self.saved = max(self.saved + 1, command.label)
-                commands[index] = Save(self.saved)
+            elif isinstance(command, SaveCheckpoint):  # the task and the trainer each count their own checkpoints
+                self.checkpoint_label = max(self.checkpoint_label + 1, command.label)
+                commands[index] = SaveCheckpoint(self.checkpoint_label)
         return commands
 
-    def _route(self, task: Step, event: Event, now: float) -> list[Command]:
+    def _route_event(self, task_step: StepFunction, event: Event, now: float) -> list[Command]:
         match event:
-            case Started(roster) | Rewound(_, roster):
-                self.line = next(((peer.since, peer.incarnation, self.line[2]) for peer in roster if peer.task == self.me), self.line)
-                self._abandon(now)
-                return [*self._up(task, event, now), *self._down(task, event, now)]
+            case Started(roster) | Restored(_, roster):
+                self.lineage = next(((peer.since, peer.incarnation, self.lineage[2]) for peer in roster if peer.task == self.task_id), self.lineage)
+                self._abandon_training(now)
+                return [*self._step_buffer_trainer(task_step, event, now), *self._step_cluster_task(task_step, event, now)]
             case Joined():
-                return [*self._up(task, event, now), *self._down(task, event, now)]
-            case Delivered(sender, TurnCall() | CodedTurnCall() as call):
-                if self.empty and sender == SERVER and (call.turn, call.bases[-1].version) >= self.trainer.newest:
-                    self._abandon(now)  # nobody has begun to train, so the newest model is the one to take
-                return self._up(task, event, now)
-            case Ran(tag) | Failed(tag) if tag in self.ops:
-                self.ops.remove(tag)
-                return self._up(task, event, now)
-        return self._down(task, event, now)
+                return [*self._step_buffer_trainer(task_step, event, now), *self._step_cluster_task(task_step, event, now)]
+            case Delivered(sender, LocalRoundCall() | CodedLocalRoundCall() as call):
+                if self.is_cluster_empty and sender == SERVER and (call.local_round, call.bases[-1].version) >= self.trainer.newest_call:
+                    self._abandon_training(now)  # nobody has begun to train, so the newest model is the one to take
+                return self._step_buffer_trainer(task_step, event, now)
+            case OpCompleted(tag) | OpFailed(tag) if tag in self.other_op_tags:
+                self.other_op_tags.remove(tag)
+                return self._step_buffer_trainer(task_step, event, now)
+        return self._step_cluster_task(task_step, event, now)
 
-    def _abandon(self, now: float) -> None:
+    def _abandon_training(self, now: float) -> None:
         """End the trainer's op without a word to the root, so that the next invitation begins anew."""
-        tag, self.training, self.empty = self.training, (), False
+        tag, self.training_tag, self.is_cluster_empty = self.training_tag, (), False
         if tag:
-            self.trainer.step(Failed(tag, "abandoned"), now)
+            self.trainer.step(OpFailed(tag, "abandoned"), now)
 
-    def _up(self, task: Step, event: Event, now: float) -> list[Command]:
+    def _step_buffer_trainer(self, task_step: StepFunction, event: Event, now: float) -> list[Command]:
         """Run one step of the trainer."""
         commands: list[Command] = []
         for command in self.trainer.step(event, now):
             match command:
-                case Run("train"):
-                    self.training, self.empty, self.line = command.tag, False, (*self.line[:2], self.line[2] + 1)
-                    number = self.trainer.base.version + 1
-                    commands += self._down(task, Delivered(SERVER, Call(number, number, command.refs["weights"], SERVER, self.line)), now)
-                case Cancel(tag) if tag == self.training:
-                    self.training, self.empty = (), False
-                case Send(_, TurnUpdate() as update):
-                    commands.append(Send(SERVER, self._named(update), latest=True))
+                case RunOp("train"):
+                    self.training_tag, self.is_cluster_empty, self.lineage = command.tag, False, (*self.lineage[:2], self.lineage[2] + 1)
+                    round_number = self.trainer.base.version + 1
+                    commands += self._step_cluster_task(
+                        task_step, Delivered(SERVER, Call(round_number, round_number, command.refs["weights"], SERVER, self.lineage)), now
+                    )
+                case Cancel(tag) if tag == self.training_tag:
+                    self.training_tag, self.is_cluster_empty = (), False
+                case Send(_, LocalRoundUpdate() as update):
+                    commands.append(Send(SERVER, self._to_cluster_update(update), latest=True))
                 case _:
-                    if isinstance(command, Run | Cancel):
-                        self.ops = [tag for tag in self.ops if tag != command.tag]
-                    if isinstance(command, Run):
-                        self.ops.append(command.tag)
+                    if isinstance(command, RunOp | Cancel):
+                        self.other_op_tags = [tag for tag in self.other_op_tags if tag != command.tag]
+                    if isinstance(command, RunOp):
+                        self.other_op_tags.append(command.tag)
                     commands.append(command)
         return commands
 
-    def _down(self, task: Step, event: Event, now: float) -> list[Command]:
+    def _step_cluster_task(self, task_step: StepFunction, event: Event, now: float) -> list[Command]:
         """Run one step of the task as a member of a synchronous cluster."""
         commands: list[Command] = []
-        for command in task(event, now):
-            if not (isinstance(command, Send) and command.to == SERVER and isinstance(command.message, Contribution | NoContribution)):
+        for command in task_step(event, now):
+            if not (isinstance(command, Send) and command.to == SERVER and isinstance(command.message, MemberUpdate | NoUpdate)):
                 commands.append(command)
-            elif self.training and command.message.line == self.line:
-                commands += self._answered(task, command.message, now)
+            elif self.training_tag and command.message.lineage == self.lineage:
+                commands += self._on_cluster_answer(task_step, command.message, now)
         return commands
 
-    def _answered(self, task: Step, answer: Contribution | NoContribution, now: float) -> list[Command]:
-        if isinstance(answer, NoContribution) and answer.empty:
-            self.empty = True
-            return [Send(SERVER, ClusterEmpty(self.trainer.turn, self.trainer.newest[1]), latest=True)]
-        tag, self.training, self.empty = self.training, (), False
-        if isinstance(answer, NoContribution):
-            return self._up(task, Failed(tag, answer.why.removeprefix("training failed: ")), now)
-        made = (self.trainer.turn, self.trainer.base.branch, answer.slots, answer.numbers.get("consensus_error"))
-        self.made = [*self.made, made][-REMEMBERED:]
-        if self.bounds or BOUND in answer.numbers:
-            self.bounds = [*(self.bounds or ()), answer.numbers.get(BOUND)][-REMEMBERED:]
-        return self._up(task, Ran(tag, {"weights": answer.weights}, {**answer.numbers, "examples": float(answer.examples)}), now)
+    def _on_cluster_answer(self, task_step: StepFunction, answer: MemberUpdate | NoUpdate, now: float) -> list[Command]:
+        if isinstance(answer, NoUpdate) and answer.is_empty:
+            self.is_cluster_empty = True
+            return [Send(SERVER, ClusterEmpty(self.trainer.local_round, self.trainer.newest_call[1]), latest=True)]
+        tag, self.training_tag, self.is_cluster_empty = self.training_tag, (), False
+        if isinstance(answer, NoUpdate):
+            return self._step_buffer_trainer(task_step, OpFailed(tag, answer.reason.removeprefix("training failed: ")), now)
+        update_info = (self.trainer.local_round, self.trainer.base.branch, answer.slots, answer.metrics.get("consensus_error"))
+        self.recent_updates = [*self.recent_updates, update_info][-MAX_REMEMBERED_UPDATES:]
+        if self.consensus_bounds or CONSENSUS_BOUND in answer.metrics:
+            self.consensus_bounds = [*(self.consensus_bounds or ()), answer.metrics.get(CONSENSUS_BOUND)][-MAX_REMEMBERED_UPDATES:]
+        return self._step_buffer_trainer(
+            task_step, OpCompleted(tag, {"weights": answer.weights}, {**answer.metrics, "examples": float(answer.examples)}), now
+        )
 
-    def _named(self, update: TurnUpdate) -> ClusterUpdate:
+    def _to_cluster_update(self, update: LocalRoundUpdate) -> ClusterUpdate:
         """An update that only empties a full residual has the slots of the last training, as it has its examples."""
-        newest_first = list(zip_longest(self.made[::-1], (self.bounds or [])[::-1]))
-        (*_, slots, error), bound = next((each for each in newest_first if each[0][:2] == (update.turn, update.base.branch)), newest_first[0])
+        newest_first = list(zip_longest(self.recent_updates[::-1], (self.consensus_bounds or [])[::-1]))
+        (*_, slots, error), bound = next((each for each in newest_first if each[0][:2] == (update.local_round, update.base.branch)), newest_first[0])
         return ClusterUpdate(update, slots, error, bound)
 
 
 class AsyncAggregator(Aggregator, kw_only=True):
     """An aggregator that can take turns with the root, and passes the calls for a federated evaluation down."""
 
-    uplink: Uplink
+    root_bridge: RootBridge = field(name="uplink")
 
     def step(self, event: Event, now: float) -> list[Command]:
         if isinstance(event, Delivered) and isinstance(call := event.message, EvaluationCall):
-            return [Send(name, call, newest=MOST_OPEN) for name in self.head.children if self.member.obeys(event.sender, call)]
-        return self.uplink.around(super().step, event, now)
+            return [Send(name, call, newest=MAX_OPEN_EVALUATIONS) for name in self.head.children if self.member.accepts_from(event.sender, call)]
+        return self.root_bridge.wrap_step(super().step, event, now)
 
 
-class AsyncLeaf(Leaf, kw_only=True):
+class AsyncLeafTrainer(LeafTrainer, kw_only=True):
     """A trainer that can take turns with the root, and evaluates the root's models beside its rounds."""
 
-    uplink: Uplink
-    declined: tuple[str, Line] = ("", ())
+    root_bridge: RootBridge = field(name="uplink")
+    last_declined: tuple[str, Lineage] = field(default=("", ()), name="declined")
     """The head and the turn of the last call that this trainer declined because it had changed its cluster."""
     evaluations: TrainerEvaluations | UnsetType = UNSET
 
     def step(self, event: Event, now: float) -> list[Command]:
-        state = self.state.newest if self.state else None
+        state = self.learner_state.latest if self.learner_state else None
         if isinstance(event, Delivered) and isinstance(call := event.message, EvaluationCall):
-            sender = SERVER if self.member.obeys(event.sender, call) else event.sender
+            sender = SERVER if self.member.accepts_from(event.sender, call) else event.sender
             return self.evaluations.step(Delivered(sender, call), state) if self.evaluations else []
-        return [*(self.evaluations.step(event, state) if self.evaluations else ()), *self.uplink.around(super().step, event, now)]
+        return [*(self.evaluations.step(event, state) if self.evaluations else ()), *self.root_bridge.wrap_step(super().step, event, now)]
 
-    def _called(self, call: Call) -> list[Command]:
+    def _on_call(self, call: Call) -> list[Command]:
         """Sit out the turn of a new cluster whose model is no newer than one that this trainer has worked on, since the root would refuse it.
 
         If the cluster is called again with such a model, the root has fallen back or lacks the earlier update.
         """
-        member, turn = self.member, (call.head, call.line[:3])
-        if call.head != member.given_to and call.root <= member.root:
-            if self.declined[0] != call.head or turn <= self.declined:
-                self.declined = max(turn, self.declined) if self.declined[0] == call.head else turn
-                return member.elsewhere(call)
-            member.root = -1
-        self.declined = ("", ())
-        return super()._called(call)
+        member, call_key = self.member, (call.head, call.lineage[:3])
+        if call.head != member.input_sent_to and call.root_round <= member.root_round:
+            if self.last_declined[0] != call.head or call_key <= self.last_declined:
+                self.last_declined = max(call_key, self.last_declined) if self.last_declined[0] == call.head else call_key
+                return member.decline_duplicate(call)
+            member.root_round = -1
+        self.last_declined = ("", ())
+        return super()._on_call(call)

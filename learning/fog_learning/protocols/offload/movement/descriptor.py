@@ -8,22 +8,22 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from fog_common.errors import ConfigError
-from fog_learning.core.method import Headline
-from fog_learning.core.op_table import rows
-from fog_learning.job.ineffective_keys import Idle
+from fog_learning.core.method import PrimaryMetric
+from fog_learning.core.op_table import ops_named
+from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.objectives import Prices
 from fog_learning.job.sections import Count, JobFile, Positive
-from fog_learning.protocols.offload.movement.messages import Flows, RowParcel, RowReport, Used
+from fog_learning.protocols.offload.movement.messages import FlowPlan, RowReport, RowsUsed, RowTransfer
 from fog_learning.protocols.offload.movement.planner import FlowPlanner
 from fog_learning.protocols.offload.movement.row_queue import RowQueue
 
-RowPlan = Literal["none", "theorem3", "optimal"]
+PlanningMethod = Literal["none", "theorem3", "optimal"]
 
 
 class Movement(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The key `method.movement`; a way alone leaves the others at their defaults."""
 
-    way: RowPlan = "optimal"
+    way: PlanningMethod = "optimal"
     """How the plan is made. With `none`, each node processes the examples that arrive there. `theorem3` gives each example its cheapest option,
     ignoring the capacities of nodes and links. `optimal` finds the cheapest plan within those capacities."""
     error_cost: Literal["linear", "sqrt"] = "linear"
@@ -40,26 +40,28 @@ class Movement(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The number of rounds between one plan and the next."""
 
     @classmethod
-    def of(cls, said: RowPlan | Movement) -> Movement:
-        return said if isinstance(said, Movement) else cls(way=said)
+    def from_setting(cls, setting: PlanningMethod | Movement) -> Movement:
+        return setting if isinstance(setting, Movement) else cls(way=setting)
 
     @property
-    def planners(self) -> int:
+    def planner_count(self) -> int:
         """Number of tasks that plan."""
         return int(self.way != "none")
 
-    def idle(self) -> Iterator[Idle]:
+    def ineffective_keys(self) -> Iterator[IneffectiveKeys]:
         if self.way == "none":
-            yield Idle("method.movement", ("error_cost", "discard", "load", "window"), "way: none makes no plan", "set way: optimal")
+            yield IneffectiveKeys("method.movement", ("error_cost", "discard", "load", "window"), "way: none makes no plan", "set way: optimal")
         if self.way == "theorem3":
-            yield Idle("method.movement", ("load",), "way: theorem3 ignores the capacities of nodes", "set way: optimal")
+            yield IneffectiveKeys("method.movement", ("load",), "way: theorem3 ignores the capacities of nodes", "set way: optimal")
             if self.error_cost != "linear":
-                yield Idle("method.movement", ("way",), "theorem3 finds no plan with this error_cost, so no example moves", "set error_cost: linear")
+                yield IneffectiveKeys(
+                    "method.movement", ("way",), "theorem3 finds no plan with this error_cost, so no example moves", "set error_cost: linear"
+                )
 
-    def planner(self, intervals: int) -> FlowPlanner:
+    def build_planner(self, intervals: int) -> FlowPlanner:
         return FlowPlanner(self.way, self.error_cost, self.discard, self.load, self.prices, intervals)
 
-    def stock(self, slot: int, intervals: int, rounds: int) -> RowQueue:
+    def build_row_queue(self, slot: int, intervals: int, rounds: int) -> RowQueue:
         """Of a trainer. intervals: of a round."""
         return RowQueue(slot, intervals, rounds, self.prices, self.window)
 
@@ -76,11 +78,11 @@ def check_movement(job: JobFile, plan: Movement) -> None:
         raise ConfigError("privacy.share_samples: examples move only with consent; set it to true, or set method.movement: none")
 
 
-def may_have(job: JobFile) -> Literal["all", "any"]:
+def example_limit(job: JobFile) -> Literal["all", "any"]:
     """Most examples of an update, as of Strikes."""
     return "any" if job.data.arrive is not None and job.data.arrive.rate == "live" else "all"
 
 
-MESSAGES: Final = (RowParcel, Used, RowReport, Flows)
-OPS: Final = rows("receive_rows", "check_rows", "train_interval", "plan_rows")
-COST: Final = Headline("cost", "cost of the rows in a round", better="less")
+MESSAGES: Final = (RowTransfer, RowsUsed, RowReport, FlowPlan)
+OPS: Final = ops_named("receive_rows", "check_rows", "train_interval", "plan_rows")
+COST_METRIC: Final = PrimaryMetric("cost", "cost of the rows in a round", better="less")

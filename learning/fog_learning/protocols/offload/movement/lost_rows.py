@@ -8,52 +8,58 @@ from typing import Final
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from fog_learning.protocols.offload.movement.messages import Lost, Portions
+from fog_learning.protocols.offload.movement.messages import LostTrainer, RowPortions
 
-MEMORY: Final = 8
+HISTORY_ROUNDS: Final = 8
 """Rounds for which the server remembers what an update had, and tells of a lost trainer."""
 
 
 class LostTrainers(Struct):
     """An update counts only in the era in which it was made: a trainer that was given up begins a new one."""
 
-    lost: dict[int, Lost] = field(default_factory=dict)
+    lost_by_slot: dict[int, LostTrainer] = field(default_factory=dict, name="lost")
     """slot -> what all trainers are told of it."""
-    used: dict[int, dict[int, Portions]] = field(default_factory=dict)
+    used_portions: dict[int, dict[int, RowPortions]] = field(default_factory=dict, name="used")
     """slot -> round -> portions in its update that counted, of the newest rounds."""
-    given_up: dict[int, int] = field(default_factory=dict)
+    lost_in_round: dict[int, int] = field(default_factory=dict, name="given_up")
     """slot -> round in which its trainer was given up."""
 
-    def give_up(self, slot: int, number: int, counts: bool = True) -> None:
+    def mark_lost(self, slot: int, round_number: int, update_counts: bool = True) -> None:
         """The slot's trainer is gone in this round. counts: its update of the round does, if it came."""
-        if not counts:
-            self.used.get(slot, {}).pop(number, None)
-        portions = sorted(portion for each in self.used.get(slot, {}).values() for portion in each)
-        before = self.lost.get(slot)
-        known_from = min(self.used[slot], default=number) if slot in self.used else 0  # parcels may have waited long for the slot's turn
-        self.lost[slot] = Lost(before.era + 1 if before else 1, max(0, min(known_from, number - MEMORY + 1)), tuple(portions))
-        self.given_up[slot] = number
+        if not update_counts:
+            self.used_portions.get(slot, {}).pop(round_number, None)
+        portions = sorted(portion for each in self.used_portions.get(slot, {}).values() for portion in each)
+        previous = self.lost_by_slot.get(slot)
+        known_from = (
+            min(self.used_portions[slot], default=round_number) if slot in self.used_portions else 0
+        )  # parcels may have waited long for the slot's turn
+        self.lost_by_slot[slot] = LostTrainer(
+            previous.generation + 1 if previous else 1, max(0, min(known_from, round_number - HISTORY_ROUNDS + 1)), tuple(portions)
+        )
+        self.lost_in_round[slot] = round_number
 
-    def hear(self, slot: int, number: int, used: Portions) -> None:
+    def record_update(self, slot: int, round_number: int, portions: RowPortions) -> None:
         """The slot's update counts in this round."""
-        recent = {other: portions for other, portions in self.used.get(slot, {}).items() if number - MEMORY < other < number}
-        self.used[slot] = {**recent, number: used}
+        recent = {
+            other: portions for other, portions in self.used_portions.get(slot, {}).items() if round_number - HISTORY_ROUNDS < other < round_number
+        }
+        self.used_portions[slot] = {**recent, round_number: portions}
 
-    def close(self, number: int, slots: Iterable[int]) -> None:
+    def close_round(self, round_number: int, slots: Iterable[int]) -> None:
         """Forget what the trainers of all these slots have been told: an update of a later round comes from one that knows. One that is away may come
         back with parcels that lost trainers had."""
-        heard = {slot: max(self.used.get(slot, ()), default=0) for slot in slots}
-        for slot in [slot for slot, since in self.given_up.items() if since < number - MEMORY]:
-            if any(heard[other] <= self.given_up[slot] for other in heard if other != slot):
+        last_update_round = {slot: max(self.used_portions.get(slot, ()), default=0) for slot in slots}
+        for slot in [slot for slot, lost_round in self.lost_in_round.items() if lost_round < round_number - HISTORY_ROUNDS]:
+            if any(last_update_round[other] <= self.lost_in_round[slot] for other in last_update_round if other != slot):
                 continue
-            del self.given_up[slot]
-            self.lost[slot] = replace(self.lost[slot], since=number, used=())
+            del self.lost_in_round[slot]
+            self.lost_by_slot[slot] = replace(self.lost_by_slot[slot], known_from_round=round_number, used_portions=())
 
-    def allows(self, slot: int, era: int, number: int) -> bool:
+    def accepts_update(self, slot: int, generation: int, round_number: int) -> bool:
         """Whether the slot's update for this round may count. A later era than the one known here began by the word of a server that was lost: what
         counts is what this one knows of the trainer's updates."""
-        known = self.lost.get(slot)
-        if era > (known.era if known else 0):
-            self.give_up(slot, number)
-            self.lost[slot] = replace(self.lost[slot], era=era)
-        return known is None or era >= known.era
+        lost_record = self.lost_by_slot.get(slot)
+        if generation > (lost_record.generation if lost_record else 0):
+            self.mark_lost(slot, round_number)
+            self.lost_by_slot[slot] = replace(self.lost_by_slot[slot], generation=generation)
+        return lost_record is None or generation >= lost_record.generation

@@ -4,50 +4,50 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.runtime.machine import Ref, RowMessage
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.facts import NodeLink
-from fog_common.wire.types import MANY, Amount, Round, SlotNumber, Whole
+from fog_common.wire.types import MAX_FLEET_ITEMS, NonNegativeFloat, NonNegativeInt, Round, SlotNumber
 
 
-class Portion(Struct, frozen=True, array_like=True, order=True):
+class RowPortion(Struct, frozen=True, array_like=True, order=True):
     """The rows of a parcel that are processed together. portion 0: those due in the round in which they were sent; 1: those of its last interval, due
     in the next one."""
 
     owner: SlotNumber
     round: Round
-    number: Annotated[int, Meta(ge=0, le=1)]
+    part_index: Annotated[int, Meta(ge=0, le=1)]
 
 
-Portions = Annotated[tuple[Portion, ...], Meta(max_length=MANY)]
+RowPortions = Annotated[tuple[RowPortion, ...], Meta(max_length=MAX_FLEET_ITEMS)]
 
 
-class RowParcel(RowMessage, frozen=True, tag="Parcel"):
+class RowTransfer(RowMessage, frozen=True, tag="Parcel"):
     """Owner -> another trainer: rows that arrived at the owner in the intervals first … last, the last one of the round `round`."""
 
     slot: SlotNumber
     """The owner."""
     round: Round
-    first: Round
-    last: Round
+    first_interval: Round = field(name="first")
+    last_interval: Round = field(name="last")
     rows: Ref
-    era: Whole
+    generation: NonNegativeInt = field(name="era")
     """That of the receiver, by the owner's newest call."""
-    rate: Amount
+    rows_per_interval: NonNegativeFloat = field(name="rate")
     """Rows in an interval, on average."""
-    open: Round
+    oldest_open_round: Round = field(name="open")
     """The owner asks no more about parcels of earlier rounds."""
 
 
-class Used(Struct, frozen=True, tag="Used"):
+class RowsUsed(Struct, frozen=True, tag="Used"):
     """Receiver -> owner: these portions are used up. by: round of the update with their rows."""
 
     slot: SlotNumber
     """The receiver."""
-    portions: Portions
-    by: Round
+    portions: RowPortions
+    used_in_round: Round = field(name="by")
 
 
 class RowReport(Struct, frozen=True, tag="Report"):
@@ -55,14 +55,14 @@ class RowReport(Struct, frozen=True, tag="Report"):
 
     slot: SlotNumber
     round: Round
-    arrived: Amount
+    rows_per_interval: NonNegativeFloat = field(name="arrived")
     """Rows in an interval."""
-    row_s: Amount
+    row_s: NonNegativeFloat
     """Seconds to process a row."""
-    row_bytes: Amount
-    age: Whole = 0
+    row_bytes: NonNegativeFloat
+    rounds_since_timed: NonNegativeInt = field(default=0, name="age")
     """Rounds since it last processed rows."""
-    reach: Slots | UnsetType = UNSET
+    reachable_slots: Slots | UnsetType = field(default=UNSET, name="reach")
     """If it moves: the slots that it expects to stay in range for as long as the next plan holds."""
     link: NodeLink | UnsetType = UNSET
     """Its interface to them."""
@@ -75,27 +75,27 @@ class RowNode(Struct, frozen=True):
     link: NodeLink
 
 
-class Flows(Struct, frozen=True, tag="Flows"):
+class FlowPlan(Struct, frozen=True, tag="Flows"):
     """Planner -> trainer: how it shares out the rows that arrive from now on; a value as `fog_learning.protocols.offload.movement.row_ops` reads it."""
 
     round: Round
     """In which the plan was made; an older plan than the present one is dropped."""
     flows: Ref
-    discard: Amount
+    discard_price: NonNegativeFloat = field(name="discard")
     """Price of a discarded row."""
-    planned: Annotated[tuple[Amount, ...], Meta(max_length=3)] = ()
+    planned_costs: Annotated[tuple[NonNegativeFloat, ...], Meta(max_length=3)] = field(default=(), name="planned")
     """What a row that arrives is to cost on average, by costs.PARTS."""
 
 
-class Lost(Struct, frozen=True, array_like=True):
+class LostTrainer(Struct, frozen=True, array_like=True):
     """A trainer that the server gave up."""
 
-    era: Whole
+    generation: NonNegativeInt
     """Number of times."""
-    since: Round = 0
+    known_from_round: Round = 0
     """Of portions from earlier rounds nothing is known any more; they count as used."""
-    used: Portions = ()
+    used_portions: RowPortions = ()
     """Portions in its updates that counted."""
 
-    def has(self, portion: Portion) -> bool:
-        return portion.round < self.since or portion in self.used
+    def has_used(self, portion: RowPortion) -> bool:
+        return portion.round < self.known_from_round or portion in self.used_portions

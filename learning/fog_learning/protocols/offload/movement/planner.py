@@ -7,53 +7,68 @@ from typing import Literal
 import msgspec
 from msgspec import field
 
-from fog_common.runtime.machine import Command, Delivered, Event, Joined, Left, Machine, Measure, Peer, Ran, Rewound, Run, Send, Started, Waiting
+from fog_common.runtime.machine import (
+    Command,
+    Delivered,
+    Event,
+    Joined,
+    Left,
+    Machine,
+    OpCompleted,
+    Peer,
+    ReportMetric,
+    Restored,
+    RunOp,
+    Send,
+    Started,
+    Waiting,
+)
 from fog_learning.job.objectives import Prices
-from fog_learning.protocols.offload.movement.costs import PARTS
-from fog_learning.protocols.offload.movement.messages import Flows, RowNode, RowReport
+from fog_learning.protocols.offload.movement.costs import COST_COMPONENTS
+from fog_learning.protocols.offload.movement.messages import FlowPlan, RowNode, RowReport
 
 
 class FlowPlanner(Machine):
-    way: Literal["none", "theorem3", "optimal"]
-    error: Literal["linear", "sqrt"]
-    discard: float
+    planning_method: Literal["none", "theorem3", "optimal"] = field(name="way")
+    error_model: Literal["linear", "sqrt"] = field(name="error")
+    discard_factor: float = field(name="discard")
     """Cost of a discarded row, in mean costs of processing one."""
-    load: float
+    max_load_factor: float = field(name="load")
     """Most rows that a node processes, in parts that are proportional to the nodes' speeds."""
     prices: Prices
     intervals: int
     trainers: dict[int, Peer] = field(default_factory=dict)
     """slot -> the live trainer."""
     reports: dict[int, RowReport] = field(default_factory=dict)
-    planned: int = 0
+    last_planned_round: int = field(default=0, name="planned")
     """The newest round whose reports are in a plan."""
-    saving: float | None = None
+    saved_fraction: float | None = field(default=None, name="saving")
     """Part of the cost that the newest plan saves by its own figures."""
-    largest: dict[str, float] = field(default_factory=dict)
+    largest_flows: dict[str, float] = field(default_factory=dict, name="largest")
     """'I.J' -> part of slot I's rows that the plan sends to slot J, of the largest flows."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
-            case Started(roster) | Rewound(_, roster):
+            case Started(roster) | Restored(_, roster):
                 self.trainers = {peer.slot: peer for peer in roster if peer.slot >= 0}
             case Joined(peer) if peer.slot >= 0:
                 self.trainers[peer.slot] = peer
             case Left(peer, False) if peer.slot >= 0:
                 self.trainers.pop(peer.slot, None)
-                return self._plan()
+                return self._plan_if_ready()
             case Delivered(sender, RowReport(slot) as report):
                 if slot not in self.trainers or self.trainers[slot].task != sender:
-                    return [Measure("updates", 1, "bad")]
+                    return [ReportMetric("updates", 1, "bad")]
                 self.reports[slot] = report
-                return self._plan()
-            case Ran(("planned", number), refs, numbers):
-                self.saving = numbers["saving"]
-                self.largest = {name.removeprefix("part"): part for name, part in numbers.items() if name.startswith("part")}
+                return self._plan_if_ready()
+            case OpCompleted(("planned", round_number), refs, metrics):
+                self.saved_fraction = metrics["saving"]
+                self.largest_flows = {name.removeprefix("part"): part for name, part in metrics.items() if name.startswith("part")}
                 slots = {name: int(name.removeprefix("flows")) for name in sorted(refs)}
                 return [
                     Send(
                         self.trainers[slot].task,
-                        Flows(int(number), refs[name], numbers["discard"], tuple(numbers[part] for part in PARTS)),
+                        FlowPlan(int(round_number), refs[name], metrics["discard"], tuple(metrics[part] for part in COST_COMPONENTS)),
                         latest=True,
                     )
                     for name, slot in slots.items()
@@ -64,39 +79,42 @@ class FlowPlanner(Machine):
     def waiting(self, now: float) -> Waiting | None:
         return Waiting("reports of the trainers")
 
-    def note(self) -> str:
-        if self.saving is None:
+    def status_note(self) -> str:
+        if self.saved_fraction is None:
             return ""
-        flows = [f"{self._node(sender)} sends {part:.0%} of its rows to {self._node(to)}" for (sender, to), part in self._flows()]
-        return "; ".join([f"the plan for the rows saves {self.saving:.0%} of their cost", *flows])
+        flows = [
+            f"{self._node_name(sender)} sends {fraction:.0%} of its rows to {self._node_name(receiver)}"
+            for (sender, receiver), fraction in self._flows_by_pair()
+        ]
+        return "; ".join([f"the plan for the rows saves {self.saved_fraction:.0%} of their cost", *flows])
 
-    def _flows(self) -> list[tuple[tuple[int, int], float]]:
-        return [((int(name.partition(".")[0]), int(name.partition(".")[2])), part) for name, part in self.largest.items()]
+    def _flows_by_pair(self) -> list[tuple[tuple[int, int], float]]:
+        return [((int(name.partition(".")[0]), int(name.partition(".")[2])), fraction) for name, fraction in self.largest_flows.items()]
 
-    def _node(self, slot: int) -> str:
+    def _node_name(self, slot: int) -> str:
         return self.trainers[slot].node if slot in self.trainers else f"slot {slot}"
 
     def progress(self) -> int:
-        return self.planned
+        return self.last_planned_round
 
-    def _plan(self) -> list[Command]:
+    def _plan_if_ready(self) -> list[Command]:
         """Plan as soon as all live trainers have told of a later round than in the last plan."""
-        known = [self.reports[slot] for slot in sorted(self.trainers) if slot in self.reports]
-        newest = min((report.round for report in known), default=0)
-        if len(known) < len(self.trainers) or newest <= self.planned:
+        reports = [self.reports[slot] for slot in sorted(self.trainers) if slot in self.reports]
+        reported_round = min((report.round for report in reports), default=0)
+        if len(reports) < len(self.trainers) or reported_round <= self.last_planned_round:
             return []
-        self.planned = newest
-        nodes = [RowNode(report, report.link or self.trainers[report.slot].link) for report in known]
-        return [Run("plan_rows", {}, ("planned", newest), self.question(nodes))]
+        self.last_planned_round = reported_round
+        nodes = [RowNode(report, report.link or self.trainers[report.slot].link) for report in reports]
+        return [RunOp("plan_rows", {}, ("planned", reported_round), self.planning_params(nodes))]
 
-    def question(self, nodes: list[RowNode]) -> dict[str, float | int | str]:
+    def planning_params(self, nodes: list[RowNode]) -> dict[str, float | int | str]:
         """The numbers of `plan_rows` for these nodes."""
         return {
             "nodes": msgspec.json.encode(nodes).decode(),
             "prices": msgspec.json.encode(self.prices).decode(),
-            "how": self.way,
-            "error": self.error,
-            "discard": self.discard,
-            "load": self.load,
+            "how": self.planning_method,
+            "error": self.error_model,
+            "discard": self.discard_factor,
+            "load": self.max_load_factor,
             "intervals": self.intervals,
         }

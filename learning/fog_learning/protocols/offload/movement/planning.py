@@ -8,17 +8,17 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.protocols.offload.movement.duals import relaxation
-from fog_learning.protocols.offload.movement.network import breakpoints_around, build_network, most_processed, spread_breakpoints
-from fog_learning.protocols.offload.movement.problem import Integers, MovementPlan, MovementProblem, fits, plan_of
+from fog_learning.protocols.offload.movement.duals import lagrangian_relaxation
+from fog_learning.protocols.offload.movement.network import breakpoints_around, build_network, initial_breakpoints, max_processable
+from fog_learning.protocols.offload.movement.problem import Integers, MovementPlan, MovementProblem, build_plan, fits_capacities
 from fog_learning.protocols.offload.movement.solvers import FlowSolver, flow_solver
-from fog_learning.protocols.offload.movement.theory import cheapest_ways
+from fog_learning.protocols.offload.movement.theory import cheapest_uncapacitated_plan
 
-PIECES: Final = 16
+INITIAL_SEGMENTS: Final = 16
 """Chords of the error cost in the first network."""
-LINKS: Final = 24
+INITIAL_LINKS_PER_NODE: Final = 24
 """Links per node in the first network."""
-WIDTH: Final = 2
+INITIAL_EXACT_WIDTH: Final = 2
 """Points on each side of the expected load for which the second network is exact; doubled in each further one."""
 
 
@@ -29,54 +29,54 @@ def cheapest_plan(problem: MovementProblem, within: float = 0.0, solver: FlowSol
     the fastest that is installed. ConfigError if none is, or if points that may not be discarded do not fit.
     """
     if not problem.arrivals.any():
-        return plan_of(problem, np.zeros_like(problem.transfer_capacity), np.zeros_like(problem.arrivals))
+        return build_plan(problem, np.zeros_like(problem.transfer_capacity), np.zeros_like(problem.arrivals))
     if problem.error == "sqrt":
-        return _by_refinement(problem, within, solver or flow_solver())
-    plan = cheapest_ways(problem)
-    if fits(problem, plan):
+        return _solve_by_refinement(problem, within, solver or flow_solver())
+    plan = cheapest_uncapacitated_plan(problem)
+    if fits_capacities(problem, plan):
         return plan
-    room = problem.room()
-    network = build_network(problem, np.stack([np.zeros_like(room), room], axis=-1))
-    return network.plan(problem, (solver or flow_solver())(network))
+    capacity = problem.free_capacity()
+    network = build_network(problem, np.stack([np.zeros_like(capacity), capacity], axis=-1))
+    return network.plan_from_flows(problem, (solver or flow_solver())(network))
 
 
-def _by_refinement(problem: MovementProblem, within: float, solver: FlowSolver) -> MovementPlan:
+def _solve_by_refinement(problem: MovementProblem, within: float, solver: FlowSolver) -> MovementPlan:
     """Networks with ever more exact costs around the loads that are best at the prices of the one before; the first prices come from a sample."""
-    sample = _sample(problem)
-    most = most_processed(sample)
-    network = build_network(sample, spread_breakpoints(most, PIECES), rough=True)
-    loads, _ = relaxation(sample, network, solver(network), most)
-    most = most_processed(problem)
+    sample = _subsample_links(problem)
+    max_loads = max_processable(sample)
+    network = build_network(sample, initial_breakpoints(max_loads, INITIAL_SEGMENTS), rough=True)
+    loads, _ = lagrangian_relaxation(sample, network, solver(network), max_loads)
+    max_loads = max_processable(problem)
     for step in count():
-        points, rough = breakpoints_around(most, loads, WIDTH << step), within > 0 and step < 2
-        network = build_network(problem, points, rough)
+        breakpoints, rough = breakpoints_around(max_loads, loads, INITIAL_EXACT_WIDTH << step), within > 0 and step < 2
+        network = build_network(problem, breakpoints, rough)
         flows = solver(network)
-        plan = network.plan(problem, flows)
-        if not rough and _is_exact(problem, plan, points, most):
+        plan = network.plan_from_flows(problem, flows)
+        if not rough and _is_exact(problem, plan, breakpoints, max_loads):
             return plan
-        loads, bound = relaxation(problem, network, flows, most)
+        loads, bound = lagrangian_relaxation(problem, network, flows, max_loads)
         if within and plan.cost - bound <= within * bound:
             return plan
     raise AssertionError("unreachable: in the end all costs are exact")
 
 
-def _sample(problem: MovementProblem) -> MovementProblem:
+def _subsample_links(problem: MovementProblem) -> MovementProblem:
     """The problem with at most about LINKS links per node, whose capacities are greater in turn."""
-    fold = len(problem.senders) // (LINKS * problem.nodes)
-    if fold < 2:
+    stride = len(problem.senders) // (INITIAL_LINKS_PER_NODE * problem.nodes)
+    if stride < 2:
         return problem
-    links = np.sort(np.random.default_rng(0).permutation(len(problem.senders))[::fold])
+    links = np.sort(np.random.default_rng(0).permutation(len(problem.senders))[::stride])
     return replace(
         problem,
         senders=problem.senders[links],
         receivers=problem.receivers[links],
         transfer_cost=problem.transfer_cost[:, links],
-        transfer_capacity=problem.transfer_capacity[:, links] * fold,
+        transfer_capacity=problem.transfer_capacity[:, links] * stride,
     )
 
 
-def _is_exact(problem: MovementProblem, plan: MovementPlan, points: Integers, most: Integers) -> bool:
+def _is_exact(problem: MovementProblem, plan: MovementPlan, breakpoints: Integers, max_loads: Integers) -> bool:
     """Whether the network had the exact costs of one point more and of one less at each node."""
     processed = plan.processed - problem.carried_over()
-    at, more, less = ((points == (processed + step)[..., None]).any(axis=-1) for step in (0, 1, -1))
-    return bool((at & (more | (processed == most)) & (less | (processed == 0))).all())
+    has_load, has_one_more, has_one_less = ((breakpoints == (processed + step)[..., None]).any(axis=-1) for step in (0, 1, -1))
+    return bool((has_load & (has_one_more | (processed == max_loads)) & (has_one_less | (processed == 0))).all())

@@ -11,55 +11,60 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Peer
 from fog_common.wire.api.plans import DryRun
-from fog_common.wire.api.row_movement import RowPlace
-from fog_common.wire.data.consent import Sharing, row_refusal
+from fog_common.wire.api.row_movement import RowNodeProfile
+from fog_common.wire.data.consent import SharingScope, row_refusal
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.offload.movement.messages import RowNode, RowReport
 from fog_learning.protocols.offload.movement.planner import FlowPlanner
 from fog_learning.validation.job_reader import resolve_method
 
-INSTALL: Final = "pip install 'foglearn[planner]'"
-SAMPLE: Final = 100
+INSTALL_COMMAND: Final = "pip install 'foglearn[planner]'"
+ASSUMED_ROWS_PER_INTERVAL: Final = 100
 """Rows that arrive at each node in an interval of such a plan: their real number is not known."""
 
 
-class Preview(Struct, frozen=True):
+class MovementPreview(Struct, frozen=True):
     """flows: (part of the sender's rows, sender, receiver), the largest first; discarded: (part of its rows, node)."""
 
-    saving: float
+    saved_fraction: float
     """Part of the cost without movement."""
     flows: tuple[tuple[float, str, str], ...]
     discarded: tuple[tuple[float, str], ...]
-    roomy: bool = False
+    ignores_capacity: bool = False
     """Planned without a solver, as if each node had room for all rows."""
 
 
-def previewed(job: JobFile, body: DryRun) -> Preview | None:
+def preview_movement(job: JobFile, dry_run: DryRun) -> MovementPreview | None:
     """As the job's planner would plan it from these facts; None for a job without one. ImportError without numpy, ConfigError without
     a solver if the error cost needs one."""
     method, plan = resolve_method(job)
     roles = {role.name for role in method.roles if issubclass(role.machine, FlowPlanner)}
-    task = next((task for task in body.tasks if task.role in roles), None)
-    if task is None or not body.rows:
+    task = next((task for task in dry_run.tasks if task.role in roles), None)
+    if task is None or not dry_run.rows:
         return None
     planner = method.build(job, plan, Peer(task.task, task.role, -1, task.node, task.site, task.tier))
     assert isinstance(planner, FlowPlanner)
     try:
-        return _planned(planner, job.privacy.share_samples, body.rows)
+        return _plan_preview(planner, job.privacy.share_samples, dry_run.rows)
     except ConfigError:  # no solver
-        planner.way = "theorem3"
-        return replace(_planned(planner, job.privacy.share_samples, body.rows), roomy=True)
+        planner.planning_method = "theorem3"
+        return replace(_plan_preview(planner, job.privacy.share_samples, dry_run.rows), ignores_capacity=True)
 
 
-def _planned(planner: FlowPlanner, sharing: Sharing, places: Sequence[RowPlace]) -> Preview:
-    from fog_learning.protocols.offload.movement.planner_ops import planned_rows
+def _plan_preview(planner: FlowPlanner, sharing: SharingScope, node_profiles: Sequence[RowNodeProfile]) -> MovementPreview:
+    from fog_learning.protocols.offload.movement.planner_ops import solve_row_plan
 
     def may_move(sender: int, receiver: int) -> bool:
-        return not row_refusal(sharing, places[sender].sharer, places[receiver].sharer)
+        return not row_refusal(sharing, node_profiles[sender].sharer, node_profiles[receiver].sharer)
 
-    nodes = [RowNode(RowReport(slot, 0, SAMPLE, place.row_s, place.row_bytes), place.link) for slot, place in enumerate(places)]
-    links, sent, discarded, figures = planned_rows(nodes, planner.question(nodes), may_move)
-    names = [place.sharer.node for place in places]
-    flows = sorted(((part, names[sender], names[to]) for part, (sender, to) in zip(sent, links, strict=True) if part > 0), reverse=True)
-    lost = tuple((part, name) for part, name in zip(discarded, names, strict=True) if part > 0)
-    return Preview(figures["saving"], tuple(flows), lost)
+    nodes = [
+        RowNode(RowReport(slot, 0, ASSUMED_ROWS_PER_INTERVAL, profile.row_s, profile.row_bytes), profile.link)
+        for slot, profile in enumerate(node_profiles)
+    ]
+    links, sent, discarded, metrics = solve_row_plan(nodes, planner.planning_params(nodes), may_move)
+    names = [profile.sharer.node for profile in node_profiles]
+    flows = sorted(
+        ((fraction, names[sender], names[receiver]) for fraction, (sender, receiver) in zip(sent, links, strict=True) if fraction > 0), reverse=True
+    )
+    discarding_nodes = tuple((fraction, name) for fraction, name in zip(discarded, names, strict=True) if fraction > 0)
+    return MovementPreview(metrics["saving"], tuple(flows), discarding_nodes)

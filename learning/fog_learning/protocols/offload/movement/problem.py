@@ -22,7 +22,7 @@ Booleans = NDArray[np.bool_]
 ErrorCost = Literal["linear", "sqrt"]
 UNLIMITED: Final = 2**40
 """Capacity of a node or link without a limit."""
-MOST_POINTS: Final = 2**31
+MAX_POINTS: Final = 2**31
 """Largest sum of arrivals."""
 
 
@@ -64,10 +64,10 @@ class MovementProblem:
         carried[0] = self.carried
         return carried
 
-    def room(self) -> Integers:
+    def free_capacity(self) -> Integers:
         """[T+1, n] capacity of the nodes less what was carried over."""
-        room: Integers = np.maximum(0, self.compute_capacity - self.carried_over())
-        return room
+        capacity: Integers = np.maximum(0, self.compute_capacity - self.carried_over())
+        return capacity
 
 
 @dataclass(frozen=True, eq=False)
@@ -116,45 +116,50 @@ def movement_problem(
     node is away, the link does not exist, or (linear) points may not be discarded. deadline: every point is processed before interval T, so that
     none is sent in the last one. ConfigError for anything that cannot be planned with.
     """
-    counts = _floats("arrivals", arrivals)
-    if counts.ndim != 2 or not counts.size or not np.isfinite(counts).all() or (counts != np.floor(counts)).any() or counts.sum() > MOST_POINTS:
-        raise ConfigError(f"arrivals: expected whole numbers [intervals, nodes] with a sum of at most {MOST_POINTS}, got shape {counts.shape}")
+    counts = _non_negative_floats("arrivals", arrivals)
+    if counts.ndim != 2 or not counts.size or not np.isfinite(counts).all() or (counts != np.floor(counts)).any() or counts.sum() > MAX_POINTS:
+        raise ConfigError(f"arrivals: expected whole numbers [intervals, nodes] with a sum of at most {MAX_POINTS}, got shape {counts.shape}")
     if error not in ("linear", "sqrt"):
         raise ConfigError(f"error: {error!r} is unknown; allowed: linear, sqrt")
     intervals, nodes = counts.shape
-    ends = np.asarray(links, dtype=np.int64).reshape(-1, 2)
-    if ends.size and not (ends.min() >= 0 and ends.max() < nodes):
-        raise ConfigError(f"links: nodes are numbered 0 to {nodes - 1}, got {ends.min()} to {ends.max()}")
-    if len(np.unique(ends, axis=0)) < len(ends):
+    link_ends = np.asarray(links, dtype=np.int64).reshape(-1, 2)
+    if link_ends.size and not (link_ends.min() >= 0 and link_ends.max() < nodes):
+        raise ConfigError(f"links: nodes are numbered 0 to {nodes - 1}, got {link_ends.min()} to {link_ends.max()}")
+    if len(np.unique(link_ends, axis=0)) < len(link_ends):
         raise ConfigError("links: a pair of nodes is listed twice")
-    compute = _spread("compute_cost", compute_cost, intervals + 1, nodes, after=True)
-    room = _spread("compute_capacity", compute_capacity, intervals + 1, nodes, after=True)
-    transfer = _spread("transfer_cost", transfer_cost, intervals, len(ends))
-    links_room = _spread("transfer_capacity", transfer_capacity, intervals, len(ends))
-    errors = _spread("error_cost", error_cost, intervals + 1, nodes, after=True)
+    compute = _broadcast("compute_cost", compute_cost, intervals + 1, nodes, repeat_last_row=True)
+    node_capacity = _broadcast("compute_capacity", compute_capacity, intervals + 1, nodes, repeat_last_row=True)
+    transfer = _broadcast("transfer_cost", transfer_cost, intervals, len(link_ends))
+    link_capacity = _broadcast("transfer_capacity", transfer_capacity, intervals, len(link_ends))
+    errors = _broadcast("error_cost", error_cost, intervals + 1, nodes, repeat_last_row=True)
     if error == "sqrt" and np.isinf(errors).any():
         raise ConfigError("error_cost: must be finite with error: sqrt")
-    waiting = _whole(_spread("carried", carried, 1, nodes)[0])
-    if (waiting[np.isinf(compute[0])] > 0).any():
-        raise ConfigError(f"carried: points wait at node {np.flatnonzero(np.isinf(compute[0]) & (waiting > 0))[0]}, which is away in interval 0")
-    whole_room, whole_links = _whole(np.where(np.isinf(compute), 0, room)), _whole(np.where(np.isinf(transfer), 0, links_room))
+    carried_points = _floor_capacity(_broadcast("carried", carried, 1, nodes)[0])
+    if (carried_points[np.isinf(compute[0])] > 0).any():
+        raise ConfigError(
+            f"carried: points wait at node {np.flatnonzero(np.isinf(compute[0]) & (carried_points > 0))[0]}, which is away in interval 0"
+        )
+    int_node_capacity, int_link_capacity = (
+        _floor_capacity(np.where(np.isinf(compute), 0, node_capacity)),
+        _floor_capacity(np.where(np.isinf(transfer), 0, link_capacity)),
+    )
     if deadline:
-        whole_room[-1] = 0
+        int_node_capacity[-1] = 0
     return MovementProblem(
         arrivals=counts.astype(np.int64),
-        carried=waiting,
+        carried=carried_points,
         compute_cost=compute,
-        compute_capacity=whole_room,
-        senders=ends[:, 0].copy(),
-        receivers=ends[:, 1].copy(),
+        compute_capacity=int_node_capacity,
+        senders=link_ends[:, 0].copy(),
+        receivers=link_ends[:, 1].copy(),
         transfer_cost=transfer,
-        transfer_capacity=whole_links,
+        transfer_capacity=int_link_capacity,
         error_cost=errors,
         error=error,
     )
 
 
-def plan_of(problem: MovementProblem, moved: Integers, discarded: Integers) -> MovementPlan:
+def build_plan(problem: MovementProblem, moved: Integers, discarded: Integers) -> MovementPlan:
     """The plan that sends `moved` [T, L], discards `discarded` [T, n] and processes the rest where it arrived. Capacities are not checked."""
     kept = problem.arrivals - discarded
     processed = np.zeros((problem.intervals + 1, problem.nodes), dtype=np.int64)
@@ -163,24 +168,26 @@ def plan_of(problem: MovementProblem, moved: Integers, discarded: Integers) -> M
     np.add.at(processed, (rows + 1, problem.receivers[links]), moved[rows, links])
     processed[:-1] += kept
     processed[0] += problem.carried
-    process = _total(problem.compute_cost, processed)
-    transfer = _total(problem.transfer_cost, moved)
-    error = _total(problem.error_cost[:-1], discarded) if problem.error == "linear" else float((problem.error_cost / np.sqrt(processed + 1.0)).sum())
+    process = _total_cost(problem.compute_cost, processed)
+    transfer = _total_cost(problem.transfer_cost, moved)
+    error = (
+        _total_cost(problem.error_cost[:-1], discarded) if problem.error == "linear" else float((problem.error_cost / np.sqrt(processed + 1.0)).sum())
+    )
     return MovementPlan(kept, moved, discarded, processed, process, transfer, error)
 
 
-def _total(costs: Floats, points: Integers) -> float:
+def _total_cost(costs: Floats, points: Integers) -> float:
     """Costs of the points; a cost of inf counts only where there are points."""
-    there = np.nonzero(points)
-    return float((costs[there] * points[there]).sum())
+    nonzero = np.nonzero(points)
+    return float((costs[nonzero] * points[nonzero]).sum())
 
 
-def fits(problem: MovementProblem, plan: MovementPlan) -> bool:
+def fits_capacities(problem: MovementProblem, plan: MovementPlan) -> bool:
     """Whether the plan keeps to all capacities."""
-    return bool((plan.moved <= problem.transfer_capacity).all() and (plan.processed - problem.carried_over() <= problem.room()).all())
+    return bool((plan.moved <= problem.transfer_capacity).all() and (plan.processed - problem.carried_over() <= problem.free_capacity()).all())
 
 
-def _floats(name: str, values: ArrayLike) -> Floats:
+def _non_negative_floats(name: str, values: ArrayLike) -> Floats:
     """The values as floats. ConfigError for anything but numbers of 0 or more."""
     try:
         floats = np.asarray(values, dtype=np.float64)
@@ -191,10 +198,10 @@ def _floats(name: str, values: ArrayLike) -> Floats:
     return floats
 
 
-def _spread(name: str, values: ArrayLike, rows: int, columns: int, after: bool = False) -> Floats:
+def _broadcast(name: str, values: ArrayLike, rows: int, columns: int, repeat_last_row: bool = False) -> Floats:
     """Values as [rows, columns]. after: the last row is that of interval T, for which the one before it stands in."""
-    floats = _floats(name, values)
-    if after and floats.ndim == 2 and len(floats) == rows - 1:
+    floats = _non_negative_floats(name, values)
+    if repeat_last_row and floats.ndim == 2 and len(floats) == rows - 1:
         floats = np.concatenate([floats, floats[-1:]])
     try:
         return np.broadcast_to(floats, (rows, columns)).copy()
@@ -202,5 +209,5 @@ def _spread(name: str, values: ArrayLike, rows: int, columns: int, after: bool =
         raise ConfigError(f"{name}: expected an array that fits [{rows}, {columns}], got shape {floats.shape}") from None
 
 
-def _whole(capacity: Floats) -> Integers:
+def _floor_capacity(capacity: Floats) -> Integers:
     return np.minimum(np.floor(capacity), UNLIMITED).astype(np.int64)

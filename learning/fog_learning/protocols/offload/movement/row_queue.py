@@ -9,7 +9,7 @@ Each row is processed once, or discarded once, in the history that counts:
 - A parcel is named by its owner and round, and taken once. A repeated round begins with the rows with which it began the first time.
 - All rows of a portion of a parcel are processed in one round, so that one update has them.
 - The owner keeps a parcel until the receiver has used it, and some rounds longer.
-- A trainer that the server gave up begins a new era, which the next call names (`Lost`). Its neighbours then take back what it has not used in an
+- A trainer that the server gave up begins a new era, which the next call names (`LostTrainer`). Its neighbours then take back what it has not used in an
   update that counted, and process it themselves; the trainer drops these parcels, and the server its older updates.
 """
 
@@ -23,22 +23,22 @@ from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
-    WHOLE,
+    MAX_SPOOLED_PER_TYPE,
     Command,
     Delivered,
     Event,
-    Failed,
     Joined,
     Left,
-    Measure,
+    Metrics,
     Nearby,
-    Numbers,
+    OpCompleted,
+    OpFailed,
     Peer,
-    Ran,
     Ref,
-    Rewound,
-    Run,
-    Save,
+    ReportMetric,
+    Restored,
+    RunOp,
+    SaveCheckpoint,
     Send,
     Started,
     Tag,
@@ -46,13 +46,20 @@ from fog_common.runtime.machine import (
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.facts import NodeLink
 from fog_learning.job.objectives import Prices
-from fog_learning.protocols.offload.movement.costs import FLOW, PARTS, PLANNED, SPENT, processing_price, sending_price
-from fog_learning.protocols.offload.movement.messages import Flows, Lost, Portion, Portions, RowParcel, RowReport, Used
+from fog_learning.protocols.offload.movement.costs import (
+    COST_COMPONENTS,
+    FLOW_PREFIX,
+    MEASURED_COST_PREFIX,
+    PLANNED_COST_PREFIX,
+    processing_price,
+    sending_price,
+)
+from fog_learning.protocols.offload.movement.messages import FlowPlan, LostTrainer, RowPortion, RowPortions, RowReport, RowsUsed, RowTransfer
 
-IDLE: Final = 3
+MAX_IDLE_ROUNDS: Final = 3
 """Rounds without rows after which a node keeps those of one interval, by which its speed is measured again."""
 
-PortionKey = tuple[Portion, int]
+PortionKey = tuple[RowPortion, int]
 """Of rows that are processed here; and the receiver from which they came back, otherwise this trainer."""
 
 
@@ -60,32 +67,32 @@ class HeldRows(Struct, frozen=True):
     """Rows of a parcel that arrived at their owner in the intervals first … last."""
 
     rows: Ref
-    first: int
-    last: int
-    rate: float
+    first_interval: int = field(name="first")
+    last_interval: int = field(name="last")
+    rows_per_interval: float = field(name="rate")
     """Rows in an interval, on average."""
-    era: int = 0
+    generation: int = field(default=0, name="era")
     """That of this trainer when it got them."""
 
 
-class SentParcel(Struct, frozen=True):
+class SentTransfer(Struct, frozen=True):
     """A parcel of this trainer that may have to come back."""
 
-    to: int
-    parcel: RowParcel
-    used: dict[Portion, int] = {}
+    receiver: int = field(name="to")
+    transfer: RowTransfer = field(name="parcel")
+    used_in_round: dict[RowPortion, int] = field(default={}, name="used")
     """Portion -> round of the receiver's update that has it."""
 
 
 class RoundRows(Struct, frozen=True):
     """The rows with which a round began."""
 
-    kept: Ref
-    rate: float
-    """Of `kept`, as of HeldRows."""
-    first: int
-    """The first interval of `kept`."""
-    since: dict[PortionKey, int] | None
+    kept_rows: Ref = field(name="kept")
+    rows_per_interval: float = field(name="rate")
+    """Of `kept_rows`, as of HeldRows."""
+    first_interval: int = field(name="first")
+    """The first interval of `kept_rows`."""
+    next_intervals: dict[PortionKey, int] | None = field(name="since")
     """None: a round before it began again since."""
 
 
@@ -96,44 +103,44 @@ class RowQueue(Struct):
     rounds: int
     """Of the job. In the last one nothing is sent."""
     prices: Prices
-    window: int = 1
+    report_every: int = field(default=1, name="window")
     """Rounds between two reports to the planner."""
     planner: str = ""
     parent: str = ""
     """The task above this trainer: rows move between its children."""
-    turn: int = 0
+    training_count: int = field(default=0, name="turn")
     """Trainings begun: one may begin again while an earlier one still runs."""
-    tag: Tag = ()
+    final_op_tag: Tag = field(default=(), name="tag")
     """Of the last op of the training."""
-    planned: int = -1
+    plan_round: int = field(default=-1, name="planned")
     """Round in which the plan was made."""
     flows: Ref | None = None
     """This slot's part of it."""
-    lost: dict[int, Lost] = field(default_factory=dict)
+    lost_trainers: dict[int, LostTrainer] = field(default_factory=dict, name="lost")
     """slot -> what the server says of a trainer that it gave up at some time."""
-    arrived: int = 0
+    last_routed_interval: int = field(default=0, name="arrived")
     """The last interval whose rows were shared out."""
-    known: float = 0.0
+    known_rows: float = field(default=0.0, name="known")
     """Rows in the node's files at that time."""
-    begun: dict[int, RoundRows] = field(default_factory=dict)
+    rows_by_round: dict[int, RoundRows] = field(default_factory=dict, name="begun")
     """round -> its rows, for the newest rounds."""
-    held: dict[PortionKey, HeldRows] = field(default_factory=dict)
-    since: dict[PortionKey, int] = field(default_factory=dict)
+    held_rows: dict[PortionKey, HeldRows] = field(default_factory=dict, name="held")
+    next_intervals: dict[PortionKey, int] = field(default_factory=dict, name="since")
     """The first interval whose rows have not been processed."""
-    open: dict[int, int] = field(default_factory=dict)
+    oldest_open_rounds: dict[int, int] = field(default_factory=dict, name="open")
     """Owner -> the oldest round of whose parcels it may still ask."""
-    sent: list[SentParcel] = field(default_factory=list)
+    sent_transfers: list[SentTransfer] = field(default_factory=list, name="sent")
     trainers: dict[int, str] = field(default_factory=dict)
     """slot -> the live trainer there, this one left out."""
     links: dict[int, NodeLink] = field(default_factory=dict)
     """slot -> link of its node."""
-    discard: float = 0.0
+    discard_price: float = field(default=0.0, name="discard")
     """Price of a discarded row."""
-    expected: tuple[float, ...] = ()
+    planned_costs: tuple[float, ...] = field(default=(), name="expected")
     """Cost of a row that arrives, by the plan, as of Flows."""
-    spent: Numbers = field(default_factory=dict)
+    cost_metrics: Metrics = field(default_factory=dict, name="spent")
     """Of the newest round: rows by their way, and what they cost."""
-    number: int = 0
+    round_number: int = field(default=0, name="number")
     """The round that is trained."""
     interval: int = 0
     weights: Ref | None = None
@@ -142,11 +149,11 @@ class RowQueue(Struct):
     """Seconds that the ops of the newest training took."""
     row_s: float = 0.0
     """Seconds to process a row, when it last did so. Of rounds in a row the newest counts half, so that plans do not follow chance."""
-    timed: int = 0
+    last_timed_round: int = field(default=0, name="timed")
     """Round in which that was."""
-    arriving: tuple[float, float] = (0.0, 0.0)
+    arrival_rate_and_size: tuple[float, float] = field(default=(0.0, 0.0), name="arriving")
     """(rows in an interval of the newest round, bytes of a row)"""
-    unchecked: dict[str, RowParcel] = field(default_factory=dict)
+    unchecked_transfers: dict[str, RowTransfer] = field(default_factory=dict, name="unchecked")
     """"owner.round" -> a parcel whose rows are being looked at."""
     nearby: Nearby | UnsetType = UNSET
     """If this trainer moves."""
@@ -154,49 +161,55 @@ class RowQueue(Struct):
     """Then, the job time of its last report."""
 
     @property
-    def era(self) -> int:
-        return self.lost[self.slot].era if self.slot in self.lost else 0
+    def generation(self) -> int:
+        return self.lost_trainers[self.slot].generation if self.slot in self.lost_trainers else 0
 
-    def step(self, event: Event, label: int) -> list[Command]:
+    def step(self, event: Event, checkpoint_label: int) -> list[Command]:
         """What an event means for the rows. label: of a Save, if one is due. The last op of a training has the tag that `train` was given."""
         match event:
-            case Started(roster) | Rewound(_, roster):
-                return self.meet(roster)
+            case Started(roster) | Restored(_, roster):
+                return self.set_roster(roster)
             case Joined(peer):
-                return self.joined(peer)
+                return self.on_joined(peer)
             case Nearby():
                 self.nearby = event
             case Left(peer):
                 self.trainers.pop(peer.slot, None)
-            case Delivered(sender, RowParcel() | Used() | Flows() as message):
-                return self.hear(sender, message)
-            case Ran(("received", turn), refs, numbers) if turn == self.turn:
-                self.arriving = numbers["arrived"] / max(self.intervals, self.number * self.intervals - self.arrived), numbers["row_bytes"]
-                self.known = numbers["known"]
-                self._count(numbers)
-                return self._shared_out(refs, numbers, label)
-            case Ran(("interval", turn, interval), refs, numbers, seconds) if (turn, interval) == (self.turn, self.interval):
+            case Delivered(sender, RowTransfer() | RowsUsed() | FlowPlan() as message):
+                return self.receive_message(sender, message)
+            case OpCompleted(("received", training_count), refs, metrics) if training_count == self.training_count:
+                self.arrival_rate_and_size = (
+                    metrics["arrived"] / max(self.intervals, self.round_number * self.intervals - self.last_routed_interval),
+                    metrics["row_bytes"],
+                )
+                self.known_rows = metrics["known"]
+                self._record_routing_costs(metrics)
+                return self._on_rows_routed(refs, metrics, checkpoint_label)
+            case OpCompleted(("interval", training_count, interval), refs, metrics, seconds) if (training_count, interval) == (
+                self.training_count,
+                self.interval,
+            ):
                 self.busy_s += seconds
                 self.weights, self.opt = refs["weights"], refs.get("opt")
-                return [self._next(numbers)]
-            case Ran(tag, _, _, seconds) if tag == self.tag:  # the last of the training, with which the trainer goes on
+                return [self._next_interval_op(metrics)]
+            case OpCompleted(tag, _, _, seconds) if tag == self.final_op_tag:  # the last of the training, with which the trainer goes on
                 self.busy_s += seconds
-            case Ran(("checked", name)) if name in self.unchecked:
-                return self._take(self.unchecked.pop(str(name)))
-            case Failed(("checked", name)) if name in self.unchecked:
-                del self.unchecked[str(name)]
-                return [Measure("updates", 1, "bad")]
+            case OpCompleted(("checked", name)) if name in self.unchecked_transfers:
+                return self._accept_transfer(self.unchecked_transfers.pop(str(name)))
+            case OpFailed(("checked", name)) if name in self.unchecked_transfers:
+                del self.unchecked_transfers[str(name)]
+                return [ReportMetric("updates", 1, "bad")]
         return []
 
     # -- others ------------------------------------------------------------------------
 
-    def meet(self, roster: Iterable[Peer]) -> list[Command]:
+    def set_roster(self, roster: Iterable[Peer]) -> list[Command]:
         """All live tasks after a start or a fall-back."""
         everyone, self.trainers = tuple(roster), {}
         self.parent = next((peer.parent for peer in everyone if peer.slot == self.slot), self.parent)
-        return [command for peer in everyone for command in self.joined(peer)]
+        return [command for peer in everyone for command in self.on_joined(peer)]
 
-    def joined(self, peer: Peer) -> list[Command]:
+    def on_joined(self, peer: Peer) -> list[Command]:
         """A task went live. A trainer may have fallen back behind the parcels that it had."""
         if peer.role == "planner":
             self.planner = peer.task
@@ -205,192 +218,263 @@ class RowQueue(Struct):
         if peer.slot < 0 or peer.slot == self.slot or peer.parent != self.parent:
             return []
         self.trainers[peer.slot] = peer.task
-        return [Send(peer.task, sent.parcel) for sent in self.sent if sent.to == peer.slot and len(sent.used) < len(portions_of(sent.parcel))]
+        return [
+            Send(peer.task, sent.transfer)
+            for sent in self.sent_transfers
+            if sent.receiver == peer.slot and len(sent.used_in_round) < len(portions_of(sent.transfer))
+        ]
 
-    def _learn(self, number: int, lost: Mapping[int, Lost]) -> None:
+    def _apply_lost_trainers(self, round_number: int, lost_trainers: Mapping[int, LostTrainer]) -> None:
         """What the server's call for this round says of lost trainers."""
-        before, self.lost = self.era, dict(lost)
-        if self.era > before:
-            self._drop([key for key, held in self.held.items() if key[0].owner != self.slot and held.era < self.era])
-        stay = []
-        for sent in self.sent:
-            gone = self.lost.get(sent.to)
-            if gone is not None and sent.parcel.era < gone.era:
-                self._take_back(sent, gone)
-            elif len(sent.used) < len(portions_of(sent.parcel)) or max(sent.used.values()) > number - WHOLE:
-                stay.append(sent)
-        self.sent = stay
+        previous_generation, self.lost_trainers = self.generation, dict(lost_trainers)
+        if self.generation > previous_generation:
+            self._drop_portions([key for key, held in self.held_rows.items() if key[0].owner != self.slot and held.generation < self.generation])
+        still_open = []
+        for sent in self.sent_transfers:
+            lost_receiver = self.lost_trainers.get(sent.receiver)
+            if lost_receiver is not None and sent.transfer.generation < lost_receiver.generation:
+                self._reclaim_unused(sent, lost_receiver)
+            elif len(sent.used_in_round) < len(portions_of(sent.transfer)) or max(sent.used_in_round.values()) > round_number - MAX_SPOOLED_PER_TYPE:
+                still_open.append(sent)
+        self.sent_transfers = still_open
 
-    def was_lost(self, lost: Mapping[int, Lost]) -> bool:
+    def was_lost(self, lost_trainers: Mapping[int, LostTrainer]) -> bool:
         """Whether the server has given this trainer up since its last call."""
-        return self.slot in lost and lost[self.slot].era > self.era
+        return self.slot in lost_trainers and lost_trainers[self.slot].generation > self.generation
 
-    def hear(self, sender: str, message: RowParcel | Used | Flows) -> list[Command]:
+    def receive_message(self, sender: str, message: RowTransfer | RowsUsed | FlowPlan) -> list[Command]:
         match message:
-            case RowParcel(slot) if self.trainers.get(slot) == sender:
+            case RowTransfer(slot) if self.trainers.get(slot) == sender:
                 name = f"{slot}.{message.round}"
-                self.unchecked[name] = message
-                return [Run("check_rows", {"rows": message.rows}, ("checked", name), {"first": message.first, "last": message.last})]
-            case Used(slot, portions, by) if self.trainers.get(slot) == sender:
-                told = dict.fromkeys(portions, by)
-                for at, sent in enumerate(self.sent):
-                    if sent.to == slot and (used := {portion: told[portion] for portion in portions_of(sent.parcel) if portion in told}):
-                        self.sent[at] = replace(sent, used=used | sent.used)
+                self.unchecked_transfers[name] = message
+                return [
+                    RunOp("check_rows", {"rows": message.rows}, ("checked", name), {"first": message.first_interval, "last": message.last_interval})
+                ]
+            case RowsUsed(slot, portions, used_in_round) if self.trainers.get(slot) == sender:
+                round_by_portion = dict.fromkeys(portions, used_in_round)
+                for index, sent in enumerate(self.sent_transfers):
+                    if sent.receiver == slot and (
+                        used := {portion: round_by_portion[portion] for portion in portions_of(sent.transfer) if portion in round_by_portion}
+                    ):
+                        self.sent_transfers[index] = replace(sent, used_in_round=used | sent.used_in_round)
                 return []
-            case Flows(number, flows, discard, expected):
-                if number > self.planned:
-                    self.planned, self.flows, self.discard, self.expected = number, flows, discard, expected
+            case FlowPlan(round_number, flows, discard_price, planned_costs):
+                if round_number > self.plan_round:
+                    self.plan_round, self.flows, self.discard_price, self.planned_costs = round_number, flows, discard_price, planned_costs
                 return []
-        return [Measure("updates", 1, "bad")]
+        return [ReportMetric("updates", 1, "bad")]
 
-    def _take(self, parcel: RowParcel) -> list[Command]:
-        owner, number = parcel.slot, parcel.round
-        self.open[owner] = max(parcel.open, self.open.get(owner, 0))
-        if number < self.open[owner] or parcel.era < self.era:
+    def _accept_transfer(self, transfer: RowTransfer) -> list[Command]:
+        owner, round_number = transfer.slot, transfer.round
+        self.oldest_open_rounds[owner] = max(transfer.oldest_open_round, self.oldest_open_rounds.get(owner, 0))
+        if round_number < self.oldest_open_rounds[owner] or transfer.generation < self.generation:
             return []
         finished = []
-        for portion, (first, last) in portions_of(parcel).items():
+        for portion, (first, last) in portions_of(transfer).items():
             key = (portion, self.slot)
-            if key not in self.held:
-                self.held[key], self.since[key] = HeldRows(parcel.rows, first, last, parcel.rate, max(parcel.era, self.era)), first
-            elif self.since[key] > last:
+            if key not in self.held_rows:
+                self.held_rows[key], self.next_intervals[key] = (
+                    HeldRows(transfer.rows, first, last, transfer.rows_per_interval, max(transfer.generation, self.generation)),
+                    first,
+                )
+            elif self.next_intervals[key] > last:
                 finished.append(portion)
         sender = self.trainers.get(owner)
-        return [Send(sender, Used(self.slot, tuple(finished), self.number))] if finished and sender else []
+        return [Send(sender, RowsUsed(self.slot, tuple(finished), self.round_number))] if finished and sender else []
 
-    def _take_back(self, sent: SentParcel, gone: Lost | None) -> None:
+    def _reclaim_unused(self, sent: SentTransfer, lost_receiver: LostTrainer | None) -> None:
         """Rows of a parcel that the receiver has not used in an update that counted."""
-        for portion, (first, last) in portions_of(sent.parcel).items():
-            if gone is None or not gone.has(portion):
-                self.held[portion, sent.to], self.since[portion, sent.to] = HeldRows(sent.parcel.rows, first, last, sent.parcel.rate), first
+        for portion, (first, last) in portions_of(sent.transfer).items():
+            if lost_receiver is None or not lost_receiver.has_used(portion):
+                self.held_rows[portion, sent.receiver], self.next_intervals[portion, sent.receiver] = (
+                    HeldRows(sent.transfer.rows, first, last, sent.transfer.rows_per_interval),
+                    first,
+                )
 
-    def _drop(self, keys: Iterable[PortionKey]) -> None:
+    def _drop_portions(self, keys: Iterable[PortionKey]) -> None:
         for key in keys:
-            del self.held[key], self.since[key]
+            del self.held_rows[key], self.next_intervals[key]
 
     # -- a round -----------------------------------------------------------------------
 
-    def train(self, number: int, weights: Ref, lost: Mapping[int, Lost], tag: Tag) -> list[Command]:
+    def train(self, round_number: int, weights: Ref, lost_trainers: Mapping[int, LostTrainer], tag: Tag) -> list[Command]:
         """Begin the training of a round. tag: of its last op."""
-        self.turn, self.tag = self.turn + 1, tag
-        self._learn(number, lost)
+        self.training_count, self.final_op_tag = self.training_count + 1, tag
+        self._apply_lost_trainers(round_number, lost_trainers)
         self.busy_s = 0.0
-        self.number, self.weights, self.opt = number, weights, None
-        self.interval = (number - 1) * self.intervals
-        self.begun |= {other: replace(each, since=None) for other, each in self.begun.items() if other > number}
-        if (begun := self.begun.get(number)) is not None:
-            if begun.since is not None:
-                self.since = {key: begun.since.get(key, held.first) for key, held in self.held.items()}
-            self.begun[number] = replace(begun, since=dict(self.since))
-            return [self._next()]
-        flows = {} if self.flows is None or number >= self.rounds else {"flows": self.flows}
-        tried = int(number - self.timed > IDLE)
-        reach = {}
+        self.round_number, self.weights, self.opt = round_number, weights, None
+        self.interval = (round_number - 1) * self.intervals
+        self.rows_by_round |= {other: replace(each, next_intervals=None) for other, each in self.rows_by_round.items() if other > round_number}
+        if (round_rows := self.rows_by_round.get(round_number)) is not None:
+            if round_rows.next_intervals is not None:
+                self.next_intervals = {key: round_rows.next_intervals.get(key, held.first_interval) for key, held in self.held_rows.items()}
+            self.rows_by_round[round_number] = replace(round_rows, next_intervals=dict(self.next_intervals))
+            return [self._next_interval_op()]
+        flows = {} if self.flows is None or round_number >= self.rounds else {"flows": self.flows}
+        intervals_to_keep = int(round_number - self.last_timed_round > MAX_IDLE_ROUNDS)
+        reach_params = {}
         if self.nearby:  # the parcels of a whole round must get through
-            sending_s = self.intervals * self.arriving[0] * self.arriving[1] / (self.nearby.link.bandwidth_bytes_s or math.inf)
-            reach = {"reach": ",".join(map(str, self._reach(self.nearby, (self.nearby.link.rtt_s or 0.0) + sending_s)))}
+            sending_s = (
+                self.intervals * self.arrival_rate_and_size[0] * self.arrival_rate_and_size[1] / (self.nearby.link.bandwidth_bytes_s or math.inf)
+            )
+            reach_params = {"reach": ",".join(map(str, self._reachable_slots(self.nearby, (self.nearby.link.rtt_s or 0.0) + sending_s)))}
         return [
-            Run(
+            RunOp(
                 "receive_rows",
                 flows,
-                ("received", self.turn),
-                {"slot": self.slot, "first": self.arrived + 1, "last": number * self.intervals, "known": self.known, "stay": tried, **reach},
+                ("received", self.training_count),
+                {
+                    "slot": self.slot,
+                    "first": self.last_routed_interval + 1,
+                    "last": round_number * self.intervals,
+                    "known": self.known_rows,
+                    "stay": intervals_to_keep,
+                    **reach_params,
+                },
             )
         ]
 
-    def _reach(self, nearby: Nearby, seconds: float) -> Slots:
+    def _reachable_slots(self, nearby: Nearby, seconds: float) -> Slots:
         """The other trainers that are expected to stay in range for so long."""
         return Slots.of(*(slot for slot, task in self.trainers.items() if nearby.seconds.get(task, 0.0) > seconds))
 
-    def _shared_out(self, refs: dict[str, Ref], numbers: Numbers, label: int) -> list[Command]:
-        first, last = self.arrived + 1, max(self.arrived, self.number * self.intervals)
-        self.begun = {number: begun for number, begun in self.begun.items() if number > self.number - WHOLE}
-        self.begun[self.number] = RoundRows(refs["kept"], numbers["kept"] / max(1, last + 1 - first), first, dict(self.since))
-        self.arrived = last
+    def _on_rows_routed(self, refs: dict[str, Ref], metrics: Metrics, checkpoint_label: int) -> list[Command]:
+        first, last = self.last_routed_interval + 1, max(self.last_routed_interval, self.round_number * self.intervals)
+        self.rows_by_round = {
+            round_number: round_rows
+            for round_number, round_rows in self.rows_by_round.items()
+            if round_number > self.round_number - MAX_SPOOLED_PER_TYPE
+        }
+        self.rows_by_round[self.round_number] = RoundRows(refs["kept"], metrics["kept"] / max(1, last + 1 - first), first, dict(self.next_intervals))
+        self.last_routed_interval = last
         sends: list[Command] = []
         for name in sorted(name for name in refs if name.startswith("to")):
             slot = int(name.removeprefix("to"))
-            waiting = [sent.parcel.round for sent in self.sent if sent.to == slot]
-            era = self.lost[slot].era if slot in self.lost else 0
-            rate = numbers.get(f"rows{slot}", 0.0) / (last + 1 - first)
-            sent = SentParcel(slot, RowParcel(self.slot, self.number, first, last, refs[name], era, rate, min([*waiting, self.number])))
+            open_rounds = [sent.transfer.round for sent in self.sent_transfers if sent.receiver == slot]
+            generation = self.lost_trainers[slot].generation if slot in self.lost_trainers else 0
+            rate = metrics.get(f"rows{slot}", 0.0) / (last + 1 - first)
+            sent = SentTransfer(
+                slot, RowTransfer(self.slot, self.round_number, first, last, refs[name], generation, rate, min([*open_rounds, self.round_number]))
+            )
             if slot in self.trainers:
-                self.sent.append(sent)
-                sends.append(Send(self.trainers[slot], sent.parcel))
+                self.sent_transfers.append(sent)
+                sends.append(Send(self.trainers[slot], sent.transfer))
             else:
-                self._take_back(sent, None)
-        return [*([Save(label)] if sends else []), *sends, self._next()]
+                self._reclaim_unused(sent, None)
+        return [*([SaveCheckpoint(checkpoint_label)] if sends else []), *sends, self._next_interval_op()]
 
-    def _count(self, numbers: Numbers) -> None:
+    def _record_routing_costs(self, metrics: Metrics) -> None:
         """What becomes of the rows that arrived, and the price of sending and discarding them."""
-        mine, sent, cost = self.links.get(self.slot, NodeLink()), 0.0, 0.0
-        flows = {int(name.removeprefix("rows")): rows for name, rows in numbers.items() if name.startswith("rows")}
-        for to, rows in flows.items():
-            sent += rows
-            ends = (self.nearby.link, self.nearby.link) if self.nearby else (mine, self.links.get(to, NodeLink()))
-            cost += rows * sending_price(numbers["row_bytes"], *ends, self.prices)
-        costs = (0.0, cost, self.discard * numbers["discarded"])
-        expected = self.expected if self.number < self.rounds else ()
-        self.spent = {
-            "rows_sent": sent,
-            "rows_discarded": numbers["discarded"],
-            **{SPENT + part: each for part, each in zip(PARTS, costs, strict=True)},
-            **{PLANNED + part: each * numbers["arrived"] for part, each in zip(PARTS, expected, strict=False)},
-            **{f"{FLOW}{to}": rows for to, rows in flows.items()},
+        own_link, rows_sent, cost = self.links.get(self.slot, NodeLink()), 0.0, 0.0
+        flows = {int(name.removeprefix("rows")): rows for name, rows in metrics.items() if name.startswith("rows")}
+        for receiver, rows in flows.items():
+            rows_sent += rows
+            link_pair = (self.nearby.link, self.nearby.link) if self.nearby else (own_link, self.links.get(receiver, NodeLink()))
+            cost += rows * sending_price(metrics["row_bytes"], *link_pair, self.prices)
+        costs = (0.0, cost, self.discard_price * metrics["discarded"])
+        planned_costs = self.planned_costs if self.round_number < self.rounds else ()
+        self.cost_metrics = {
+            "rows_sent": rows_sent,
+            "rows_discarded": metrics["discarded"],
+            **{MEASURED_COST_PREFIX + component: each for component, each in zip(COST_COMPONENTS, costs, strict=True)},
+            **{PLANNED_COST_PREFIX + component: each * metrics["arrived"] for component, each in zip(COST_COMPONENTS, planned_costs, strict=False)},
+            **{f"{FLOW_PREFIX}{receiver}": rows for receiver, rows in flows.items()},
         }
 
-    def _next(self, numbers: Numbers | None = None) -> Run:
+    def _next_interval_op(self, metrics: Metrics | None = None) -> RunOp:
         """Train on the rows of the next interval."""
         assert self.weights is not None
         self.interval += 1
-        begins, ends = self.interval == (self.number - 1) * self.intervals + 1, self.interval == self.number * self.intervals
-        first = self.begun[self.number].first if begins else self.interval
-        due = {key: self.since[key] for key, held in self.held.items() if self.since[key] <= min(held.last, self.interval - 1)}
-        refs = {"weights": self.weights, "kept": self.begun[self.number].kept}
-        rows = self.begun[self.number].rate * (self.interval + 1 - first)
-        rows += sum(self.held[lot].rate * (min(self.held[lot].last, self.interval - 1) + 1 - since) for lot, since in due.items())
-        more: dict[str, float | int | str] = {"slot": self.slot, "first": first, "interval": self.interval, "rows": rows, **(numbers or {})}
-        for key, since in due.items():
+        is_first_interval, is_last_interval = (
+            self.interval == (self.round_number - 1) * self.intervals + 1,
+            self.interval == self.round_number * self.intervals,
+        )
+        first = self.rows_by_round[self.round_number].first_interval if is_first_interval else self.interval
+        due_portions = {
+            key: self.next_intervals[key]
+            for key, held in self.held_rows.items()
+            if self.next_intervals[key] <= min(held.last_interval, self.interval - 1)
+        }
+        refs = {"weights": self.weights, "kept": self.rows_by_round[self.round_number].kept_rows}
+        rows = self.rows_by_round[self.round_number].rows_per_interval * (self.interval + 1 - first)
+        rows += sum(
+            self.held_rows[key].rows_per_interval * (min(self.held_rows[key].last_interval, self.interval - 1) + 1 - first_due)
+            for key, first_due in due_portions.items()
+        )
+        params: dict[str, float | int | str] = {"slot": self.slot, "first": first, "interval": self.interval, "rows": rows, **(metrics or {})}
+        for key, first_due in due_portions.items():
             portion, receiver = key
-            name = f"{portion.owner}.{portion.round}.{portion.number}.{receiver}"
-            refs[f"from{name}"], more[f"since{name}"], more[f"last{name}"] = self.held[key].rows, since, self.held[key].last
-            self.since[key] = self.interval
+            name = f"{portion.owner}.{portion.round}.{portion.part_index}.{receiver}"
+            refs[f"from{name}"], params[f"since{name}"], params[f"last{name}"] = (
+                self.held_rows[key].rows,
+                first_due,
+                self.held_rows[key].last_interval,
+            )
+            self.next_intervals[key] = self.interval
         if self.opt is not None:
             refs["opt"] = self.opt
-        return Run("train_interval", refs, self.tag if ends else ("interval", self.turn, self.interval), more)
+        return RunOp("train_interval", refs, self.final_op_tag if is_last_interval else ("interval", self.training_count, self.interval), params)
 
-    def trained(self, examples: int) -> tuple[Portions, list[Command]]:
+    def finish_training(self, examples: int) -> tuple[RowPortions, list[Command]]:
         """(portions of others in the finished training, messages about them and for the planner)."""
-        self.spent[SPENT + PARTS[0]] = processing_price(self.busy_s, self.links.get(self.slot, NodeLink()), self.prices)
-        self.spent["cost"] = sum(self.spent.get(SPENT + part, 0.0) for part in PARTS)
-        since = (self.number - 1) * self.intervals
-        used = sorted(key[0] for key, held in self.held.items() if key[0].owner != self.slot and self.since[key] > max(held.last, since))
-        old = (self.number - WHOLE) * self.intervals
-        asked = {key for key, held in self.held.items() if key[0].owner != self.slot and key[0].round >= self.open[key[0].owner]}
-        self._drop([key for key, held in self.held.items() if held.last < self.since[key] <= old and key not in asked])
-        told = {owner: tuple(portion for portion in used if portion.owner == owner) for owner in {portion.owner for portion in used}}
+        self.cost_metrics[MEASURED_COST_PREFIX + COST_COMPONENTS[0]] = processing_price(
+            self.busy_s, self.links.get(self.slot, NodeLink()), self.prices
+        )
+        self.cost_metrics["cost"] = sum(self.cost_metrics.get(MEASURED_COST_PREFIX + component, 0.0) for component in COST_COMPONENTS)
+        previous_round_end = (self.round_number - 1) * self.intervals
+        used = sorted(
+            key[0]
+            for key, held in self.held_rows.items()
+            if key[0].owner != self.slot and self.next_intervals[key] > max(held.last_interval, previous_round_end)
+        )
+        expired_interval = (self.round_number - MAX_SPOOLED_PER_TYPE) * self.intervals
+        still_open = {
+            key for key, held in self.held_rows.items() if key[0].owner != self.slot and key[0].round >= self.oldest_open_rounds[key[0].owner]
+        }
+        self._drop_portions(
+            [
+                key
+                for key, held in self.held_rows.items()
+                if held.last_interval < self.next_intervals[key] <= expired_interval and key not in still_open
+            ]
+        )
+        portions_by_owner = {owner: tuple(portion for portion in used if portion.owner == owner) for owner in {portion.owner for portion in used}}
         sends = [
-            Send(self.trainers[owner], Used(self.slot, portions, self.number)) for owner, portions in sorted(told.items()) if owner in self.trainers
+            Send(self.trainers[owner], RowsUsed(self.slot, portions, self.round_number))
+            for owner, portions in sorted(portions_by_owner.items())
+            if owner in self.trainers
         ]
-        return tuple(used), [*sends, *self._report(examples)]
+        return tuple(used), [*sends, *self._report_to_planner(examples)]
 
-    def _report(self, examples: int) -> list[Command]:
+    def _report_to_planner(self, examples: int) -> list[Command]:
         if examples:
             row_s = self.busy_s / examples
-            recent = self.timed > 0 and self.number - self.timed <= 1
-            self.row_s, self.timed = (self.row_s + row_s) / 2 if recent else row_s, self.number
-        before = min(self.number - 1, (self.begun[self.number].first - 1) // self.intervals)  # the round of the training before this one
-        if not (self.planner and self.row_s) or self.number // self.window == before // self.window or self.number >= self.rounds:
+            is_recent = self.last_timed_round > 0 and self.round_number - self.last_timed_round <= 1
+            self.row_s, self.last_timed_round = (self.row_s + row_s) / 2 if is_recent else row_s, self.round_number
+        previous_round = min(
+            self.round_number - 1, (self.rows_by_round[self.round_number].first_interval - 1) // self.intervals
+        )  # the round of the training before this one
+        if (
+            not (self.planner and self.row_s)
+            or self.round_number // self.report_every == previous_round // self.report_every
+            or self.round_number >= self.rounds
+        ):
             return []
-        arrived, row_bytes = self.arriving
-        report = RowReport(self.slot, self.number, arrived, self.row_s, row_bytes, max(0, self.number - self.timed))
+        arrived, row_bytes = self.arrival_rate_and_size
+        report = RowReport(self.slot, self.round_number, arrived, self.row_s, row_bytes, max(0, self.round_number - self.last_timed_round))
         if self.nearby:
-            report = replace(report, reach=self._reach(self.nearby, max(0.0, self.nearby.at - (self.reported_at or 0.0))), link=self.nearby.link)
+            report = replace(
+                report,
+                reachable_slots=self._reachable_slots(self.nearby, max(0.0, self.nearby.at - (self.reported_at or 0.0))),
+                link=self.nearby.link,
+            )
             self.reported_at = self.nearby.at
         return [Send(self.planner, report, latest=True)]
 
 
-def portions_of(parcel: RowParcel) -> dict[Portion, tuple[int, int]]:
+def portions_of(transfer: RowTransfer) -> dict[RowPortion, tuple[int, int]]:
     """Portion -> its first and last interval."""
-    intervals = ((parcel.first, parcel.last - 1), (parcel.last, parcel.last))
-    return {Portion(parcel.slot, parcel.round, number): (first, last) for number, (first, last) in enumerate(intervals) if first <= last}
+    intervals = ((transfer.first_interval, transfer.last_interval - 1), (transfer.last_interval, transfer.last_interval))
+    return {
+        RowPortion(transfer.slot, transfer.round, part_index): (first, last) for part_index, (first, last) in enumerate(intervals) if first <= last
+    }

@@ -1,4 +1,4 @@
-"""Theorems 2 to 6 of Tu et al. as functions. `cheapest_ways` is Theorem 3."""
+"""Theorems 2 to 6 of Tu et al. as functions. `cheapest_uncapacitated_plan` is Theorem 3."""
 
 from __future__ import annotations
 
@@ -8,32 +8,32 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from fog_common.errors import ConfigError
-from fog_learning.protocols.offload.movement.problem import Floats, MovementPlan, MovementProblem, plan_of
+from fog_learning.protocols.offload.movement.problem import Floats, MovementPlan, MovementProblem, build_plan
 
 
-def cheapest_ways(problem: MovementProblem) -> MovementPlan:
+def cheapest_uncapacitated_plan(problem: MovementProblem) -> MovementPlan:
     """All points of a node and interval are processed there, sent to the cheapest neighbour or discarded (error: linear), as if capacities above 0
     had no limit. At equal cost points stay. ConfigError if there is no way for some point."""
     if problem.error != "linear":
         raise ConfigError("the closed form needs error: linear")
     compute = np.where(problem.compute_capacity > 0, problem.compute_cost, np.inf)
-    ways = np.where(problem.transfer_capacity > 0, problem.transfer_cost, np.inf) + compute[1:, problem.receivers]
-    neighbour, link = np.full(problem.arrivals.shape, np.inf), np.zeros_like(problem.arrivals)
+    move_costs = np.where(problem.transfer_capacity > 0, problem.transfer_cost, np.inf) + compute[1:, problem.receivers]
+    best_move_cost, best_link = np.full(problem.arrivals.shape, np.inf), np.zeros_like(problem.arrivals)
     if len(problem.senders):
         order = np.argsort(problem.senders, kind="stable")
         senders, starts = np.unique(problem.senders[order], return_index=True)
-        neighbour[:, senders] = np.minimum.reduceat(ways[:, order], starts, axis=1)
-        rows, links = np.nonzero(ways == neighbour[:, problem.senders])
-        link[rows, problem.senders[links]] = links
-    least = np.minimum(compute[:-1], np.minimum(neighbour, problem.error_cost[:-1]))
-    if (np.isinf(least) & (problem.arrivals > 0)).any():
-        interval, node = np.argwhere(np.isinf(least) & (problem.arrivals > 0))[0]
+        best_move_cost[:, senders] = np.minimum.reduceat(move_costs[:, order], starts, axis=1)
+        rows, links = np.nonzero(move_costs == best_move_cost[:, problem.senders])
+        best_link[rows, problem.senders[links]] = links
+    min_cost = np.minimum(compute[:-1], np.minimum(best_move_cost, problem.error_cost[:-1]))
+    if (np.isinf(min_cost) & (problem.arrivals > 0)).any():
+        interval, node = np.argwhere(np.isinf(min_cost) & (problem.arrivals > 0))[0]
         raise ConfigError(f"points of node {node} in interval {interval} can neither be processed nor discarded")
-    stays = compute[:-1] == least
+    stays = compute[:-1] == min_cost
     moved = np.zeros_like(problem.transfer_capacity)
-    rows, nodes = np.nonzero(~stays & (neighbour == least))
-    moved[rows, link[rows, nodes]] = problem.arrivals[rows, nodes]
-    return plan_of(problem, moved, np.where(~stays & (neighbour > least), problem.arrivals, 0))
+    rows, nodes = np.nonzero(~stays & (best_move_cost == min_cost))
+    moved[rows, best_link[rows, nodes]] = problem.arrivals[rows, nodes]
+    return build_plan(problem, moved, np.where(~stays & (best_move_cost > min_cost), problem.arrivals, 0))
 
 
 def capacity_for_wait(rate: ArrayLike, wait: float) -> Floats:
@@ -43,12 +43,12 @@ def capacity_for_wait(rate: ArrayLike, wait: float) -> Floats:
     waiting time does not include the processing itself.
     """
     rates = np.asarray(rate, dtype=np.float64)
-    busy = wait * rates / (1 + wait * rates)
-    capacity: Floats = -rates * (1 - busy) / np.log(busy)
+    wait_probability = wait * rates / (1 + wait * rates)
+    capacity: Floats = -rates * (1 - wait_probability) / np.log(wait_probability)
     return capacity
 
 
-def shares_with_server(
+def fractions_with_server(
     devices: int, arrivals: float, device_cost: float, server_cost: float, transfer_cost: float, error_cost: float
 ) -> tuple[float, float]:
     """Theorem 4: (sent, discarded) fractions of each device's `arrivals` points per interval, where one server takes points of all devices.
@@ -81,8 +81,8 @@ def expected_overloads(nodes: int, links: Sequence[tuple[int, int]] | NDArray[np
     """
     ends = np.asarray(links, dtype=np.int64).reshape(-1, 2)
     degree = np.bincount(ends[:, 0], minlength=nodes)
-    leaves = degree / (degree + 1.0)  # the cheapest of k+1 is a neighbour
-    received = np.bincount(ends[:, 1], leaves[ends[:, 0]] / degree[ends[:, 0]], nodes)
-    alike = np.bincount(degree, received) / np.maximum(1, np.bincount(degree))
-    load = arrivals * (1 - leaves + alike[degree])
+    offload_probability = degree / (degree + 1.0)  # the cheapest of k+1 is a neighbour
+    received = np.bincount(ends[:, 1], offload_probability[ends[:, 0]] / degree[ends[:, 0]], nodes)
+    received_by_degree = np.bincount(degree, received) / np.maximum(1, np.bincount(degree))
+    load = arrivals * (1 - offload_probability + received_by_degree[degree])
     return float((np.asarray(capacities, dtype=np.float64)[None, :] <= load[:, None]).mean(axis=1).sum())

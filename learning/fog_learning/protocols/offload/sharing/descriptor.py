@@ -8,24 +8,24 @@ from msgspec import Struct
 
 from fog_common.errors import ConfigError
 from fog_learning.core.method import Role
-from fog_learning.core.op_table import rows
+from fog_learning.core.op_table import ops_named
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.offload.sharing.keeper import RowKeeper
-from fog_learning.protocols.offload.sharing.messages import GivenRows, SharedSet
-from fog_learning.protocols.offload.sharing.sharer import KEEPER, SampleSharer
+from fog_learning.protocols.offload.sharing.messages import RowSample, SharedRowSet
+from fog_learning.protocols.offload.sharing.sharer import KEEPER_ROLE, SampleSharer
 
 
-def keepers(job: JobFile, plan: Struct) -> int:
+def keeper_count(job: JobFile, plan: Struct) -> int:
     """Tasks that keep shared rows."""
     return int(job.data.shared is not None)
 
 
-MESSAGES: Final = (GivenRows, SharedSet)
-OPS: Final = rows("sample_rows", "check_samples", "share_rows")
-ROLE: Final = Role(KEEPER, RowKeeper, bound="free", count=keepers, insight=True, talks_to=("trainer",))
+MESSAGES: Final = (RowSample, SharedRowSet)
+OPS: Final = ops_named("sample_rows", "check_samples", "share_rows")
+ROLE: Final = Role(KEEPER_ROLE, RowKeeper, bound="free", count=keeper_count, insight=True, talks_to=("trainer",))
 
 
-def sharer(job: JobFile, slot: int) -> SampleSharer | None:
+def build_sharer(job: JobFile, slot: int) -> SampleSharer | None:
     """The part of a trainer that shares its rows; None if the job shares none."""
     return None if job.data.shared is None else SampleSharer(slot)
 

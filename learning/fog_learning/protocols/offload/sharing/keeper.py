@@ -14,28 +14,28 @@ from fog_common.runtime.machine import (
     Command,
     Delivered,
     Event,
-    Failed,
     Joined,
     Left,
     Machine,
-    Measure,
-    Ran,
+    OpCompleted,
+    OpFailed,
     Ref,
-    Run,
+    ReportMetric,
+    RunOp,
     Send,
+    SetTimer,
     Started,
+    TimerFired,
     Waiting,
-    WakeAt,
-    Woke,
 )
 from fog_common.wire.control.slots import Slots
-from fog_learning.protocols.offload.sharing.messages import GivenRows, SharedSet, slots_of_set
+from fog_learning.protocols.offload.sharing.messages import RowSample, SharedRowSet, parse_set_name
 
-PATIENCE_S: Final = 10.0
+INITIAL_TIMEOUT_S: Final = 10.0
 """A set waits so long for rows that are missing, and each later one twice as long as the one before."""
 
 
-class Kept(Struct, frozen=True):
+class StoredSample(Struct, frozen=True):
     rows: Ref
     labels: Ref
 
@@ -43,16 +43,16 @@ class Kept(Struct, frozen=True):
 class RowKeeper(Machine):
     trainers: dict[int, str] = field(default_factory=dict)
     """slot -> live trainer."""
-    given: dict[int, Kept] = field(default_factory=dict)
+    samples: dict[int, StoredSample] = field(default_factory=dict, name="given")
     """Rows that fit the model, by the slot that gave them."""
-    checked: dict[int, GivenRows] = field(default_factory=dict)
+    unchecked_samples: dict[int, RowSample] = field(default_factory=dict, name="checked")
     """Rows that are being looked at."""
-    number: int = 0
+    set_number: int = field(default=0, name="number")
     """Of the newest set."""
-    united: tuple[int, ...] = ()
+    included_slots: tuple[int, ...] = field(default=(), name="united")
     """Slots whose rows are in it."""
-    patience: float = PATIENCE_S
-    due: float | None = None
+    timeout_s: float = field(default=INITIAL_TIMEOUT_S, name="patience")
+    deadline_at: float | None = field(default=None, name="due")
     """Job time at which the next set is made, whoever's rows are missing."""
 
     def step(self, event: Event, now: float) -> list[Command]:
@@ -61,59 +61,59 @@ class RowKeeper(Machine):
                 self.trainers = {peer.slot: peer.task for peer in roster if peer.slot >= 0}
             case Joined(peer) if peer.slot >= 0:
                 self.trainers[peer.slot] = peer.task
-                return self._share([peer.slot]) if self.number else []
+                return self._share_rows_op([peer.slot]) if self.set_number else []
             case Left(peer, False) if peer.slot >= 0:
                 self.trainers.pop(peer.slot, None)
-                return self._unite(now)
-            case Woke():
-                return self._unite(now)
-            case Delivered(sender, GivenRows(slot, rows, labels) as message):
+                return self._make_set_if_ready(now)
+            case TimerFired():
+                return self._make_set_if_ready(now)
+            case Delivered(sender, RowSample(slot, rows, labels) as message):
                 if self.trainers.get(slot) != sender:
-                    return [Measure("updates", 1, "bad")]
-                if slot in self.given or slot in self.checked:
+                    return [ReportMetric("updates", 1, "bad")]
+                if slot in self.samples or slot in self.unchecked_samples:
                     return []
-                self.checked[slot] = message
-                return [Run("check_samples", {"rows": rows, "labels": labels}, ("checked", slot), {"owners": Slots.of(slot).bits().hex()})]
-            case Ran(("checked", slot)) if slot in self.checked:
-                found = self.checked.pop(int(slot))
-                self.given[found.slot] = Kept(found.rows, found.labels)
-                return self._unite(now)
-            case Failed(("checked", slot)) if slot in self.checked:
-                del self.checked[int(slot)]
-                return [Measure("updates", 1, "bad"), *self._unite(now)]
-            case Ran(("shared", number), refs) if number == self.number:
-                return [send for name, ref in refs.items() for send in self._hand(name, ref)]
+                self.unchecked_samples[slot] = message
+                return [RunOp("check_samples", {"rows": rows, "labels": labels}, ("checked", slot), {"owners": Slots.of(slot).bits().hex()})]
+            case OpCompleted(("checked", slot)) if slot in self.unchecked_samples:
+                sample = self.unchecked_samples.pop(int(slot))
+                self.samples[sample.slot] = StoredSample(sample.rows, sample.labels)
+                return self._make_set_if_ready(now)
+            case OpFailed(("checked", slot)) if slot in self.unchecked_samples:
+                del self.unchecked_samples[int(slot)]
+                return [ReportMetric("updates", 1, "bad"), *self._make_set_if_ready(now)]
+            case OpCompleted(("shared", set_number), refs) if set_number == self.set_number:
+                return [send for name, ref in refs.items() for send in self._send_set(name, ref)]
         return []
 
     def waiting(self, now: float) -> Waiting | None:
-        missing = tuple(task for slot, task in sorted(self.trainers.items()) if slot not in self.given)
+        missing = tuple(task for slot, task in sorted(self.trainers.items()) if slot not in self.samples)
         if not missing:
             return Waiting("more trainers")
-        return Waiting("rows to share", len(self.given), len(self.trainers), missing, until=self.due, then="passes on those that it has")
+        return Waiting("rows to share", len(self.samples), len(self.trainers), missing, until=self.deadline_at, then="passes on those that it has")
 
-    def _unite(self, now: float) -> list[Command]:
+    def _make_set_if_ready(self, now: float) -> list[Command]:
         """A new set, once all live trainers have given their rows, or some have not for too long."""
-        slots = tuple(sorted(self.given))
-        if self.checked or slots == self.united:
+        slots = tuple(sorted(self.samples))
+        if self.unchecked_samples or slots == self.included_slots:
             return []
-        if not self.trainers.keys() <= self.given.keys():
-            if self.due is None:
-                self.due = now + self.patience
-                return [WakeAt(self.due)]
-            if now < self.due:
+        if not self.trainers.keys() <= self.samples.keys():
+            if self.deadline_at is None:
+                self.deadline_at = now + self.timeout_s
+                return [SetTimer(self.deadline_at)]
+            if now < self.deadline_at:
                 return []
-            self.patience *= 2
-        self.number, self.united, self.due = self.number + 1, slots, None
-        return self._share(self.trainers)
+            self.timeout_s *= 2
+        self.set_number, self.included_slots, self.deadline_at = self.set_number + 1, slots, None
+        return self._share_rows_op(self.trainers)
 
-    def _share(self, receivers: Iterable[int]) -> list[Command]:
+    def _share_rows_op(self, receivers: Iterable[int]) -> list[Command]:
         """Choose rows of the newest set for these slots."""
-        to = Slots.of(*receivers)
-        refs = {f"slot{slot}": self.given[slot].rows for slot in self.united}
-        refs |= {f"labels{slot}": self.given[slot].labels for slot in to if slot in self.given}
-        return [Run("share_rows", refs, ("shared", self.number), {"to": to.bits().hex()})]
+        receiver_slots = Slots.of(*receivers)
+        refs = {f"slot{slot}": self.samples[slot].rows for slot in self.included_slots}
+        refs |= {f"labels{slot}": self.samples[slot].labels for slot in receiver_slots if slot in self.samples}
+        return [RunOp("share_rows", refs, ("shared", self.set_number), {"to": receiver_slots.bits().hex()})]
 
-    def _hand(self, name: str, rows: Ref) -> list[Command]:
-        receivers, owners = slots_of_set(name)
-        message = SharedSet(owners, self.number, rows)
+    def _send_set(self, name: str, rows: Ref) -> list[Command]:
+        receivers, owners = parse_set_name(name)
+        message = SharedRowSet(owners, self.set_number, rows)
         return [Send(self.trainers[slot], message, latest=True) for slot in receivers if slot in self.trainers]

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from fog_common.runtime.delivery.consent_gate import MayMove
-from fog_common.runtime.machine import PassedRows, Ref, RowMessage
+from msgspec import field
+
+from fog_common.runtime.delivery.consent_gate import RowPermissions
+from fog_common.runtime.machine import ForwardedRowMessage, Ref, RowMessage
 from fog_common.wire.control.slots import Slots
-from fog_common.wire.types import SlotNumber, Whole
+from fog_common.wire.types import NonNegativeInt, SlotNumber
 
 
-class GivenRows(RowMessage, frozen=True, tag="Given"):
+class RowSample(RowMessage, frozen=True, tag="Given"):
     """Trainer -> keeper: rows that others may train on. labels: how many rows of each class the slot has."""
 
     slot: SlotNumber
@@ -18,25 +20,27 @@ class GivenRows(RowMessage, frozen=True, tag="Given"):
     labels: Ref
 
 
-class SharedSet(PassedRows, frozen=True, tag="Shared"):
+class SharedRowSet(ForwardedRowMessage, frozen=True, tag="Shared"):
     """Keeper -> trainer: rows of others. A later number of the same keeper replaces an earlier one."""
 
-    number: Whole
+    set_number: NonNegativeInt = field(name="number")
     rows: Ref
 
 
-def sets_of(
-    to: Slots, given: Collection[int], may_move: MayMove, lacking: Callable[[int], bytes] = lambda slot: b""
+def plan_shared_sets(
+    receiver_slots: Slots, sample_slots: Collection[int], may_move: RowPermissions, missing_classes_of: Callable[[int], bytes] = lambda slot: b""
 ) -> dict[str, tuple[Slots, bytes]]:
-    """Sets for these slots of the samples that the slots `given` gave: name -> (owners, the answer of `lacking` for its receivers). Each receiver gets
+    """Sets for these slots of the samples that the slots `sample_slots` gave: name -> (owners, the answer of `missing_classes_of` for its receivers). Each receiver gets
     rows of the owners that consent to it; those that get the same have one set."""
     groups: dict[tuple[frozenset[int], bytes], list[int]] = {}
-    for receiver in to:
-        groups.setdefault((may_move.owners(receiver), lacking(receiver)), []).append(receiver)
-    found = [(receivers, [slot for slot in given if slot in allowed], lacks) for (allowed, lacks), receivers in groups.items()]
+    for receiver in receiver_slots:
+        groups.setdefault((may_move.allowed_owners(receiver), missing_classes_of(receiver)), []).append(receiver)
+    candidate_sets = [
+        (receivers, [slot for slot in sample_slots if slot in allowed], missing_classes) for (allowed, missing_classes), receivers in groups.items()
+    ]
     return {
-        set_name(Slots.of(*receivers), Slots.of(*owners)): (Slots.of(*owners), lacks)
-        for receivers, owners, lacks in found
+        set_name(Slots.of(*receivers), Slots.of(*owners)): (Slots.of(*owners), missing_classes)
+        for receivers, owners, missing_classes in candidate_sets
         if owners and not (len(owners) == 1 and owners == receivers)
     }
 
@@ -46,7 +50,7 @@ def set_name(receivers: Slots, owners: Slots) -> str:
     return f"{receivers.bits().hex()}.{owners.bits().hex()}"
 
 
-def slots_of_set(name: str) -> tuple[Slots, Slots]:
+def parse_set_name(name: str) -> tuple[Slots, Slots]:
     """The reverse of `set_name`."""
     receivers, _, owners = name.partition(".")
     return Slots.from_bits(bytes.fromhex(receivers)), Slots.from_bits(bytes.fromhex(owners))

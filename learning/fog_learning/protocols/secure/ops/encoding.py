@@ -16,140 +16,149 @@ from typing import Final
 import numpy as np
 
 from fog_common.errors import OpError
-from fog_learning.core.anomaly_scores import HIGHEST, LOWEST, SCORES
-from fog_learning.core.arrays import Array, Arrays, narrowed, widened
-from fog_learning.core.class_counts import COUNT, MATRIX_CLASSES, MOST_CLASSES, ClassTotals
-from fog_learning.core.evaluation_sums import EXAMPLES, TARGET, VARIANCE, credible
-from fog_learning.privacy.noise import BLOCK
-from fog_learning.protocols.secure.channel import CUT
-from fog_learning.protocols.secure.messages import Metrics, OwnUpdate, Scale
-from fog_learning.protocols.secure.metric_choice import EVALUATION, TRAINING
+from fog_learning.core.anomaly_scores import HIGHEST_BIN, LOWEST_BIN, SCORES_PREFIX
+from fog_learning.core.arrays import Array, Arrays, cast_to, to_float64
+from fog_learning.core.class_counts import COUNT_PREFIX, MAX_CLASSES, MAX_MATRIX_CLASSES, ClassTotals
+from fog_learning.core.evaluation_sums import EXAMPLES, TARGET_PREFIX, VARIANCE_PREFIX, is_plausible
+from fog_learning.privacy.noise import BLOCK_VALUES
+from fog_learning.protocols.secure.channel import CLIPPED_COUNT_METRIC
+from fog_learning.protocols.secure.messages import EncodingScale, LocalUpdate, SummedMetrics
+from fog_learning.protocols.secure.metric_choice import EVALUATION_PREFIX, TRAINING_PREFIX
 
 VALUES, BUFFERS, METRICS = "values", "buffers", "metrics"
 VECTORS: Final = (VALUES, BUFFERS)
 BUFFER_BOUND, BUFFER_STEP = 2.0**34, 2.0**-28
 SUM_BITS, COUNT_BITS, SUM_UNIT = 352, 48, 2**96
-ROWS, MEMBERS = "n:", "members"
+ROWS_PREFIX, MEMBERS = "n:", "members"
 """The prefix of the digits for the rows behind a sum, and the digit that counts the members."""
-TABLES: Final = {
-    "confusion": [f"{COUNT}confusion/{true}/{said}" for true in range(MATRIX_CLASSES) for said in range(MATRIX_CLASSES)],
-    "classes": [f"{COUNT}{kind}/{number}" for kind in ClassTotals._fields for number in range(MOST_CLASSES)],
-    "scores": [f"{SCORES}{number}" for number in range(LOWEST, HIGHEST + 1)],
+COUNT_TABLES: Final = {
+    "confusion": [f"{COUNT_PREFIX}confusion/{true}/{predicted}" for true in range(MAX_MATRIX_CLASSES) for predicted in range(MAX_MATRIX_CLASSES)],
+    "classes": [f"{COUNT_PREFIX}{kind}/{number}" for kind in ClassTotals._fields for number in range(MAX_CLASSES)],
+    "scores": [f"{SCORES_PREFIX}{number}" for number in range(LOWEST_BIN, HIGHEST_BIN + 1)],
 }
 """Counts that travel all together, because it would be telling which of them a node has."""
-_TABLE_OF: Final = {name: table for table, names in TABLES.items() for name in names}
+_TABLE_OF: Final = {name: table for table, names in COUNT_TABLES.items() for name in names}
 
 
-def metric_names(update: OwnUpdate) -> tuple[str, ...]:
+def metric_names(update: LocalUpdate) -> tuple[str, ...]:
     """Return what a member announces: exactly the metrics to which it adds a value."""
-    return tuple(sorted({_TABLE_OF.get(digit, digit) for digit in _sums(update) if not digit.startswith(ROWS)}))
+    return tuple(sorted({_TABLE_OF.get(digit, digit) for digit in _metric_digits(update) if not digit.startswith(ROWS_PREFIX)}))
 
 
-def add_whole(number: Array, other: int) -> None:
+def add_to_big_int(big_int_bytes: Array, addend: int) -> None:
     """Add to the long number in these bytes, in place."""
-    number[:] = np.frombuffer(((int.from_bytes(number.tobytes()) + other) & ((1 << 8 * len(number)) - 1)).to_bytes(len(number)), np.uint8)
+    big_int_bytes[:] = np.frombuffer(
+        ((int.from_bytes(big_int_bytes.tobytes()) + addend) & ((1 << 8 * len(big_int_bytes)) - 1)).to_bytes(len(big_int_bytes)), np.uint8
+    )
 
 
-class Encoding:
+class FixedPointEncoding:
     """like: the weights with which the round began; empty if it only evaluates. untrained: the names of their buffers."""
 
-    def __init__(self, like: Mapping[str, Array], untrained: Container[str], scale: Scale, bound: float = 1.0) -> None:
-        self._like, self._scale = like, scale
-        self._vector = {name: BUFFERS if name in untrained or like[name].dtype.kind != "f" else VALUES for name in sorted(like)}
+    def __init__(self, template: Mapping[str, Array], untrained: Container[str], scale: EncodingScale, bound: float = 1.0) -> None:
+        self._template, self._scale = template, scale
+        self._vector_by_tensor = {name: BUFFERS if name in untrained or template[name].dtype.kind != "f" else VALUES for name in sorted(template)}
         self._bound = {VALUES: bound, BUFFERS: BUFFER_BOUND}
-        self._step = {VALUES: bound / (2**31 - 1 - scale.members), BUFFERS: BUFFER_STEP}
-        self._digits = {MEMBERS: 128, CUT: COUNT_BITS}
+        self._step_size = {VALUES: bound / (2**31 - 1 - scale.members), BUFFERS: BUFFER_STEP}
+        self._digit_bits = {MEMBERS: 128, CLIPPED_COUNT_METRIC: COUNT_BITS}
         for name in scale.metrics:
-            self._digits |= dict.fromkeys(TABLES[name], COUNT_BITS) if name in TABLES else {name: SUM_BITS, ROWS + name: COUNT_BITS}
+            self._digit_bits |= (
+                dict.fromkeys(COUNT_TABLES[name], COUNT_BITS) if name in COUNT_TABLES else {name: SUM_BITS, ROWS_PREFIX + name: COUNT_BITS}
+            )
 
     def zeros(self) -> Arrays:
-        values, buffers = (sum(self._like[name].size for name, own in self._vector.items() if own == vector) for vector in VECTORS)
-        sizes = {VALUES: ("<i4", values), BUFFERS: ("<i8", buffers), METRICS: ("u1", sum(self._digits.values()) // 8)}
+        values, buffers = (
+            sum(self._template[name].size for name, tensor_vector in self._vector_by_tensor.items() if tensor_vector == vector) for vector in VECTORS
+        )
+        sizes = {VALUES: ("<i4", values), BUFFERS: ("<i8", buffers), METRICS: ("u1", sum(self._digit_bits.values()) // 8)}
         return Arrays.packed({name: (np.dtype(kind), (size,)) for name, (kind, size) in sizes.items()})
 
-    def encode(self, weights: Mapping[str, Array], update: OwnUpdate, dice: np.random.Generator) -> Arrays:
+    def encode(self, weights: Mapping[str, Array], update: LocalUpdate, rng: np.random.Generator) -> Arrays:
         """Rounds at random, so that the sum has no bias."""
-        encoded, cut, dither = self.zeros(), 0, dice.random(min(BLOCK, sum(each.size for each in weights.values())))
-        for name, vector, part, block in self._blocks(encoded):
-            new, old, bound = weights[name].reshape(-1)[part], self._like[name].reshape(-1)[part], self._bound[vector]
-            change = np.subtract(new, old, dtype=np.float64) if vector == VALUES else widened(new) - widened(old)
+        encoded, clipped_count, dither = self.zeros(), 0, rng.random(min(BLOCK_VALUES, sum(each.size for each in weights.values())))
+        for name, vector, span, block in self._blocks(encoded):
+            new, old, bound = weights[name].reshape(-1)[span], self._template[name].reshape(-1)[span], self._bound[vector]
+            change = np.subtract(new, old, dtype=np.float64) if vector == VALUES else to_float64(new) - to_float64(old)
             if not -bound <= change.min() <= change.max() <= bound:
                 change[new == old] = 0.0  # a buffer may hold infinity
-                cut += int(np.count_nonzero(np.abs(change) > bound))
+                clipped_count += int(np.count_nonzero(np.abs(change) > bound))
                 np.clip(change, -bound, bound, out=change)
-            change *= update.examples / self._scale.examples / self._step[vector]
+            change *= update.examples / self._scale.examples / self._step_size[vector]
             change += dither[: len(change)]
             block[:] = np.floor(change, out=change)
-        digits, whole = {MEMBERS: 1, CUT: cut, **_sums(update)}, 0
-        for name, bits in self._digits.items():
-            whole = (whole << bits) + digits.get(name, 0)
-        add_whole(encoded[METRICS], whole)
+        digits, packed = {MEMBERS: 1, CLIPPED_COUNT_METRIC: clipped_count, **_metric_digits(update)}, 0
+        for name, bits in self._digit_bits.items():
+            packed = (packed << bits) + digits.get(name, 0)
+        add_to_big_int(encoded[METRICS], packed)
         return encoded
 
-    def mean(self, total: Arrays, examples: int) -> Arrays:
+    def decode_mean(self, total: Arrays, examples: int) -> Arrays:
         """Return the mean model of an unmasked sum whose members have so many examples."""
-        weights = Arrays({name: array.copy() for name, array in self._like.items()})
-        for name, vector, part, block in self._blocks(total):
+        weights = Arrays({name: array.copy() for name, array in self._template.items()})
+        for name, vector, span, block in self._blocks(total):
             if block.any():
-                own = weights[name].reshape(-1)[part]
-                own[:] = narrowed(block * (self._step[vector] * self._scale.examples / examples) + own, own.dtype)
+                values = weights[name].reshape(-1)[span]
+                values[:] = cast_to(block * (self._step_size[vector] * self._scale.examples / examples) + values, values.dtype)
         return weights
 
-    def metrics(self, total: Arrays, members: int) -> Metrics:
+    def decode_metrics(self, total: Arrays, members: int) -> SummedMetrics:
         """Return the metrics of an unmasked sum. OpError if masks are left in it."""
-        whole, digits = int.from_bytes(total[METRICS].tobytes()), {}
-        for name, bits in reversed(self._digits.items()):
+        packed, digits = int.from_bytes(total[METRICS].tobytes()), {}
+        for name, bits in reversed(self._digit_bits.items()):
             half = 1 << (bits - 1)
-            digits[name] = ((whole + half) & (2 * half - 1)) - half
-            whole = (whole - digits[name]) >> bits
+            digits[name] = ((packed + half) & (2 * half - 1)) - half
+            packed = (packed - digits[name]) >> bits
         if digits[MEMBERS] != members:
             raise OpError("the masks do not cancel: a node has sent a wrong update or share, and secure aggregation hides which one")
-        return _means(digits)
+        return _metrics_from_digits(digits)
 
     def _blocks(self, encoded: Arrays) -> Iterator[tuple[str, str, slice, Array]]:
         """Yield (tensor, its vector, a part of its flat values, their place in `encoded`)."""
         starts = dict.fromkeys(VECTORS, 0)
-        for name, vector in self._vector.items():
-            flat = encoded[vector][starts[vector] :][: self._like[name].size]
+        for name, vector in self._vector_by_tensor.items():
+            flat = encoded[vector][starts[vector] :][: self._template[name].size]
             starts[vector] += len(flat)
-            for first in range(0, len(flat), BLOCK):
-                yield name, vector, slice(first, first + BLOCK), flat[first : first + BLOCK]
+            for start in range(0, len(flat), BLOCK_VALUES):
+                yield name, vector, slice(start, start + BLOCK_VALUES), flat[start : start + BLOCK_VALUES]
 
 
 def _is_mean(digit: str) -> bool:
-    return digit != EVALUATION + EXAMPLES and not digit.startswith(EVALUATION + COUNT)
+    return digit != EVALUATION_PREFIX + EXAMPLES and not digit.startswith(EVALUATION_PREFIX + COUNT_PREFIX)
 
 
-def _sums(update: OwnUpdate) -> dict[str, int]:
+def _metric_digits(update: LocalUpdate) -> dict[str, int]:
     """A variance travels as the mean square, which adds up over nodes."""
     digits, metrics = {}, update.metrics
     held_out = metrics.evaluation.get(EXAMPLES, 0.0)
-    for prefix, numbers, rows in (
-        (TRAINING, metrics.training, update.examples),
-        (EVALUATION, metrics.evaluation, int(held_out) if credible(held_out) else 0),
+    for prefix, values, rows in (
+        (TRAINING_PREFIX, metrics.training, update.examples),
+        (EVALUATION_PREFIX, metrics.evaluation, int(held_out) if is_plausible(held_out) else 0),
     ):
-        exact = {name: Fraction(value) for name, value in numbers.items() if rows > 0 and credible(value)}
+        exact = {name: Fraction(value) for name, value in values.items() if rows > 0 and is_plausible(value)}
         for name, value in exact.items():
             if name in _TABLE_OF:
                 digits[name] = round(value)
                 continue
-            square = exact.get(name.replace(VARIANCE, TARGET), 0) ** 2 if name.startswith(VARIANCE) else 0
+            square = exact.get(name.replace(VARIANCE_PREFIX, TARGET_PREFIX), 0) ** 2 if name.startswith(VARIANCE_PREFIX) else 0
             digits[prefix + name] = round((value + square) * (rows if _is_mean(prefix + name) else 1) * SUM_UNIT)
-            digits[ROWS + prefix + name] = rows
+            digits[ROWS_PREFIX + prefix + name] = rows
     return digits
 
 
-def _means(digits: Mapping[str, int]) -> Metrics:
+def _metrics_from_digits(digits: Mapping[str, int]) -> SummedMetrics:
     exact = {
         name: Fraction(value, SUM_UNIT * (rows if _is_mean(name) else 1))
         for name, value in digits.items()
-        if (rows := digits.get(ROWS + name, 0)) > 0
+        if (rows := digits.get(ROWS_PREFIX + name, 0)) > 0
     }
     for name, value in exact.items():
-        if name.startswith(EVALUATION + VARIANCE):
-            exact[name] = max(Fraction(0), value - exact.get(name.replace(VARIANCE, TARGET), 0) ** 2)
+        if name.startswith(EVALUATION_PREFIX + VARIANCE_PREFIX):
+            exact[name] = max(Fraction(0), value - exact.get(name.replace(VARIANCE_PREFIX, TARGET_PREFIX), 0) ** 2)
     training, evaluation = (
-        {name.removeprefix(prefix): float(value) for name, value in exact.items() if name.startswith(prefix)} for prefix in (TRAINING, EVALUATION)
+        {name.removeprefix(prefix): float(value) for name, value in exact.items() if name.startswith(prefix)}
+        for prefix in (TRAINING_PREFIX, EVALUATION_PREFIX)
     )
     counts = {name: float(count) for name, count in digits.items() if count and name in _TABLE_OF}
-    return Metrics(training | ({CUT: float(digits[CUT])} if digits[CUT] else {}), evaluation | counts)
+    return SummedMetrics(
+        training | ({CLIPPED_COUNT_METRIC: float(digits[CLIPPED_COUNT_METRIC])} if digits[CLIPPED_COUNT_METRIC] else {}), evaluation | counts
+    )

@@ -12,11 +12,11 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 
 from fog_common.crypto.primitives import PRIMITIVES
 from fog_learning.core.arrays import Arrays
-from fog_learning.privacy.noise import BLOCK, key_stream
+from fog_learning.privacy.noise import BLOCK_VALUES, key_stream
 from fog_learning.protocols.secure.messages import Attempt, MemberKeys
-from fog_learning.protocols.secure.ops.encoding import METRICS, VECTORS, add_whole
+from fog_learning.protocols.secure.ops.encoding import METRICS, VECTORS, add_to_big_int
 
-_ZEROS: Final = memoryview(bytes(8 * BLOCK))
+_ZEROS: Final = memoryview(bytes(8 * BLOCK_VALUES))
 
 
 class Mask(NamedTuple):
@@ -31,41 +31,43 @@ def public_key(secret: bytes) -> bytes:
 class GroupKeys:
     """Derives keys by HKDF over the job, the attempt, the digest of the weights and the members, so that none serves in another setting."""
 
-    def __init__(self, job: str, attempt: Attempt, model: str, members: Sequence[MemberKeys]) -> None:
-        self._members = {each.slot: each for each in members}
-        self._aes = all(each.aes for each in members)
+    def __init__(self, job: str, attempt: Attempt, model_digest: str, members: Sequence[MemberKeys]) -> None:
+        self._members = {member.slot: member for member in members}
+        self._aes = all(member.aes for member in members)
         self._context = sha256(
-            msgspec.msgpack.encode((job, attempt, model, [(each.slot, each.mask_key, each.share_key) for each in members]))
+            msgspec.msgpack.encode((job, attempt, model_digest, [(member.slot, member.mask_key, member.share_key) for member in members]))
         ).digest()
 
-    def own_mask(self, seed: bytes, sign: int) -> Mask:
-        return Mask(self._derived(seed, "own mask"), sign)
+    def self_mask(self, seed: bytes, sign: int) -> Mask:
+        return Mask(self._derive_key(seed, "own mask"), sign)
 
-    def pair_masks(self, slot: int, secret: bytes, others: Iterable[int]) -> list[Mask]:
+    def pairwise_masks(self, slot: int, secret: bytes, others: Iterable[int]) -> list[Mask]:
         """Return the masks of a member with these others, each of which adds the same one with the opposite sign."""
         key = X25519PrivateKey.from_private_bytes(secret)
-        return [Mask(self._agreed(key, self._members[other].mask_key, "pair mask"), 1 if slot < other else -1) for other in others if other != slot]
+        return [
+            Mask(self._agree_key(key, self._members[other].mask_key, "pair mask"), 1 if slot < other else -1) for other in others if other != slot
+        ]
 
     def share_keys(self, slot: int, secret: bytes, sending: bool) -> dict[int, bytes]:
         """Return the keys of the shares that a member sends to each member, or gets from each. A key encrypts one message."""
         key = X25519PrivateKey.from_private_bytes(secret)
-        return {other: self._agreed(key, each.share_key, f"shares of {slot if sending else other}") for other, each in self._members.items()}
+        return {other: self._agree_key(key, member.share_key, f"shares of {slot if sending else other}") for other, member in self._members.items()}
 
-    def apply(self, masks: Sequence[Mask], encoded: Arrays) -> None:
+    def apply_masks(self, masks: Sequence[Mask], encoded: Arrays) -> None:
         """Add the masks to an encoded update, in place."""
         streams = [(key_stream(mask.key, self._aes), mask.sign) for mask in masks]
         buffer = bytearray(len(_ZEROS) + 16)
         for name in VECTORS:
-            for first in range(0, len(encoded[name]), BLOCK):
-                block = encoded[name][first : first + BLOCK]
+            for start in range(0, len(encoded[name]), BLOCK_VALUES):
+                block = encoded[name][start : start + BLOCK_VALUES]
                 zeros, mask = _ZEROS[: block.nbytes], np.frombuffer(buffer, block.dtype, len(block))
                 for stream, sign in streams:
                     stream.update_into(zeros, buffer)
                     (np.add if sign > 0 else np.subtract)(block, mask, out=block)
-        add_whole(encoded[METRICS], sum(sign * int.from_bytes(stream.update(bytes(len(encoded[METRICS])))) for stream, sign in streams))
+        add_to_big_int(encoded[METRICS], sum(sign * int.from_bytes(stream.update(bytes(len(encoded[METRICS])))) for stream, sign in streams))
 
-    def _agreed(self, key: X25519PrivateKey, public: bytes, purpose: str) -> bytes:
-        return self._derived(key.exchange(X25519PublicKey.from_public_bytes(public)), purpose)
+    def _agree_key(self, key: X25519PrivateKey, public: bytes, purpose: str) -> bytes:
+        return self._derive_key(key.exchange(X25519PublicKey.from_public_bytes(public)), purpose)
 
-    def _derived(self, secret: bytes, purpose: str) -> bytes:
-        return PRIMITIVES.derived(secret, b"foglearn secure aggregation: " + self._context + purpose.encode())
+    def _derive_key(self, secret: bytes, purpose: str) -> bytes:
+        return PRIMITIVES.derive_key(secret, b"foglearn secure aggregation: " + self._context + purpose.encode())

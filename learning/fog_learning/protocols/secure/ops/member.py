@@ -13,45 +13,45 @@ import msgspec
 import numpy as np
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from fog_common.crypto.cipher import NONCE_BYTES
 from fog_common.errors import OpError
 from fog_common.runtime.checkpoints.task_log import TaskLog
-from fog_common.wire.data.inputs import ExampleSet
+from fog_common.wire.data.inputs import ExampleSummary
 from fog_learning.core.array_backend import ArrayBackend
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
-from fog_learning.core.class_counts import MOST_CLASSES
+from fog_learning.core.class_counts import MAX_CLASSES
 from fog_learning.core.op import Arguments
-from fog_learning.job.privacy import SMALLEST_GROUP
+from fog_learning.job.privacy import MIN_GROUP_SIZE
 from fog_learning.privacy.secrets import NodeSecrets
 from fog_learning.protocols.secure.messages import (
     Attempt,
     Declined,
     KeyOffer,
     KeyRequest,
+    LocalUpdate,
     MaskRequest,
     MemberKeys,
-    OwnUpdate,
     Request,
     RevealedShares,
     SealedShares,
     ShareRequest,
     UnmaskRequest,
-    threshold,
+    share_threshold,
 )
 from fog_learning.protocols.secure.metric_choice import CLASS_TABLES
 from fog_learning.protocols.secure.ops import shamir
-from fog_learning.protocols.secure.ops.encoding import Encoding, metric_names
+from fog_learning.protocols.secure.ops.encoding import FixedPointEncoding, metric_names
 from fog_learning.protocols.secure.ops.masks import GroupKeys, public_key
 from fog_learning.protocols.secure.row_share import max_row_share, row_share_refusal
-from fog_learning.strategies.update_checks import require_fit
+from fog_learning.strategies.update_checks import require_matching_tensors
 
-ONLY_NONCE: Final = bytes(NONCE_BYTES)
-LOST: Final = "it no longer has its update or its keys"
-REOPENED: Final = (
+ZERO_NONCE: Final = bytes(NONCE_BYTES)
+LOST_REASON: Final = "it no longer has its update or its keys"
+ALREADY_UNMASKED_REASON: Final = (
     "it has already helped to unmask round {}, and a second sum could reveal an update. "
     "The newest checkpoint of {} and its replica were both lost; submit the job again"
 )
@@ -59,183 +59,194 @@ REOPENED: Final = (
 
 class MemberBackend(ArrayBackend, Protocol):
     @property
-    def examples(self) -> ExampleSet | None:
+    def examples(self) -> ExampleSummary | None:
         """What the node tells the coordinator of its rows."""
         ...
 
 
-class Vault(Struct, frozen=True):
+class MemberState(Struct, frozen=True):
     """A member's part in its newest attempt. Each step adds fields, and the last one leaves only its answer."""
 
     head: str = ""
     attempt: Attempt = (0, 0, 0, 0)
-    opened: int = 0
+    last_revealed_round: int = field(default=0, name="opened")
     """The newest round for which the member has revealed shares."""
     offer: KeyOffer | None = None
     mask_secret: bytes = b""
     share_secret: bytes = b""
     seed: bytes = b""
     group: tuple[MemberKeys, ...] = ()
-    sealed: SealedShares | None = None
-    held: dict[int, bytes] = {}
+    sealed_shares: SealedShares | None = field(default=None, name="sealed")
+    held_shares: dict[int, bytes] = field(default={}, name="held")
     """Owner -> share of its mask key + share of its seed. The member has them once it has masked its update."""
-    counted: tuple[int, ...] = ()
-    revealed: RevealedShares | None = None
+    counted_slots: tuple[int, ...] = field(default=(), name="counted")
+    revealed_shares: RevealedShares | None = field(default=None, name="revealed")
 
 
-def answer_head(backend: MemberBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """result: the answer to a request, or `masked` for a MaskRequest. argument: (request, the OwnUpdate or None). weights, like: of that update.
+def answer_head(backend: MemberBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
+    """result: the answer to a request, or `masked` for a MaskRequest. argument: (request, the LocalUpdate or None). weights, like: of that update.
 
     OpError for a request that would make the member break the protocol.
     """
-    (request, update), log, secrets, head = inputs["argument"], inputs["log"], inputs["secrets"], str(numbers["head"])
-    vault = before = load(log)
-    if (declined := _refusal(vault, head, request, update)) is not None:
+    (request, update), log, secrets, head = inputs["argument"], inputs["log"], inputs["secrets"], str(params["head"])
+    state = previous_state = load_state(log)
+    if (declined := _refusal(state, head, request, update)) is not None:
         return {"result": declined}, {}
     outputs: dict[str, Any]
     match request:
         case KeyRequest():
-            if (head, request.attempt) != (vault.head, vault.attempt):
-                vault = _with_keys(Vault(head, request.attempt, vault.opened), int(numbers["slot"]), update, backend.examples, secrets)
-            outputs = {"result": vault.offer}
+            if (head, request.attempt) != (state.head, state.attempt):
+                state = _with_keys(
+                    MemberState(head, request.attempt, state.last_revealed_round), int(params["slot"]), update, backend.examples, secrets
+                )
+            outputs = {"result": state.offer}
         case ShareRequest():
-            vault = vault if vault.sealed else _with_shares(vault, request, secrets)
-            outputs = {"result": vault.sealed}
+            state = state if state.sealed_shares else _with_shares(state, request, secrets)
+            outputs = {"result": state.sealed_shares}
         case MaskRequest():
-            if vault.held:
-                saved = saved_update(log)
-                return {"result": Declined(request.attempt, "lost", LOST)} if saved is None else {"masked": Arrays.decode(saved)}, {}
+            if state.held_shares:
+                stored_update = load_masked_update(log)
+                return {"result": Declined(request.attempt, "lost", LOST_REASON)} if stored_update is None else {
+                    "masked": Arrays.decode(stored_update)
+                }, {}
             if "like" in inputs and secrets.max_row_share is not None:
-                _check_row_share(vault, request, update.examples, secrets.max_row_share)
-            require_fit(weights := inputs.get("weights", {}), like := inputs.get("like", Arrays()))
-            encoding = Encoding(like, backend.untrained, request.scale, float(numbers["bound"]))
-            encoded = encoding.encode(weights, update, np.random.default_rng(int.from_bytes(secrets.random(16))))
-            vault = _with_masked(vault, request, encoded, secrets)
+                _check_row_share(state, request, update.examples, secrets.max_row_share)
+            require_matching_tensors(weights := inputs.get("weights", {}), template := inputs.get("like", Arrays()))
+            encoding = FixedPointEncoding(template, backend.untrained_tensors, request.scale, float(params["bound"]))
+            encoded = encoding.encode(weights, update, np.random.default_rng(int.from_bytes(secrets.random_bytes(16))))
+            state = _with_masked(state, request, encoded, secrets)
             outputs = {"masked": encoded}
         case _:
-            vault = vault if vault.revealed else _with_revealed(vault, request)
-            if vault.counted != request.counted:
+            state = state if state.revealed_shares else _with_revealed(state, request)
+            if state.counted_slots != request.counted_slots:
                 raise OpError("it has answered for another set of nodes, and a second answer would reveal an update")
-            outputs = {"result": vault.revealed}
-    if vault is not before and not store(log, vault, outputs.get("masked")):
+            outputs = {"result": state.revealed_shares}
+    if state is not previous_state and not store_state(log, state, outputs.get("masked")):
         return {"result": Declined(request.attempt, "busy", "it cannot write to its disk; free some space, and the job will continue")}, {}
     return outputs, {}
 
 
-def load(log: TaskLog) -> Vault:
+def load_state(log: TaskLog) -> MemberState:
     """An older entry never stands in for a damaged one, because it lacks an answer that may have left."""
-    content = log.read(_newest(log))
-    return Vault() if content is None else msgspec.msgpack.decode(content, type=Vault)
+    content = log.read(_newest_entry(log))
+    return MemberState() if content is None else msgspec.msgpack.decode(content, type=MemberState)
 
 
-def saved_update(log: TaskLog) -> bytes | None:
-    return log.read(_newest(log) - 1)
+def load_masked_update(log: TaskLog) -> bytes | None:
+    return log.read(_newest_entry(log) - 1)
 
 
-def store(log: TaskLog, vault: Vault, masked: Arrays | None) -> bool:
-    number = _newest(log) + 2
-    if stored := (masked is None or log.append(number - 1, masked.encode())) and log.append(number, msgspec.msgpack.encode(vault)):
-        log.erase(number if masked is None else number - 1)
+def store_state(log: TaskLog, state: MemberState, masked: Arrays | None) -> bool:
+    entry_number = _newest_entry(log) + 2
+    if stored := (masked is None or log.append(entry_number - 1, masked.encode())) and log.append(entry_number, msgspec.msgpack.encode(state)):
+        log.erase(entry_number if masked is None else entry_number - 1)
     return stored
 
 
-def _newest(log: TaskLog) -> int:
-    return max((number for number in log.numbers() if number % 2 == 0), default=0)
+def _newest_entry(log: TaskLog) -> int:
+    return max((number for number in log.entry_numbers() if number % 2 == 0), default=0)
 
 
-def _refusal(vault: Vault, head: str, request: Request, update: OwnUpdate | None) -> Declined | None:
+def _refusal(state: MemberState, head: str, request: Request, update: LocalUpdate | None) -> Declined | None:
     attempt = request.attempt
     has_update = update is not None and update.round == attempt[0]
-    lost = Declined(attempt, "lost", LOST)
-    if (head, attempt) == (vault.head, vault.attempt):
-        if vault.offer is None:  # it has revealed its shares, so any other request is a late copy
+    lost = Declined(attempt, "lost", LOST_REASON)
+    if (head, attempt) == (state.head, state.attempt):
+        if state.offer is None:  # it has revealed its shares, so any other request is a late copy
             return None if isinstance(request, UnmaskRequest) else Declined(attempt, "busy", "it is past this step")
         # after a crash, the update may be another one than that whose metrics the head has counted
-        fits = has_update and update is not None and (update.model, metric_names(update)) == (vault.offer.model, vault.offer.metrics)
-        return lost if isinstance(request, MaskRequest) and not (vault.held or fits) else None
+        matches_offer = has_update and update is not None and (update.model, metric_names(update)) == (state.offer.model, state.offer.metrics)
+        return lost if isinstance(request, MaskRequest) and not (state.held_shares or matches_offer) else None
     if not isinstance(request, KeyRequest):
         return lost
-    if attempt[0] <= vault.opened:
-        return Declined(attempt, "opened", REOPENED.format(vault.opened, head))
-    if head == vault.head and attempt[1:] < vault.attempt[1:]:
+    if attempt[0] <= state.last_revealed_round:
+        return Declined(attempt, "opened", ALREADY_UNMASKED_REASON.format(state.last_revealed_round, head))
+    if head == state.head and attempt[1:] < state.attempt[1:]:
         return Declined(attempt, "failed", "it takes part in a later attempt")
     return None if has_update else lost
 
 
-def _statement(job: str, attempt: Attempt, keys: MemberKeys) -> bytes:
+def _bytes_to_sign(job: str, attempt: Attempt, keys: MemberKeys) -> bytes:
     return b"foglearn keys for secure aggregation: " + msgspec.msgpack.encode((job, attempt, keys.slot, keys.mask_key, keys.share_key, keys.aes))
 
 
-def _with_keys(vault: Vault, slot: int, update: OwnUpdate, examples: ExampleSet | None, secrets: NodeSecrets) -> Vault:
-    mask_secret, share_secret, seed = (shamir.new_secret(secrets.random) for _ in range(3))
-    keys = MemberKeys(slot, public_key(mask_secret), public_key(share_secret), secrets.aes)
+def _with_keys(state: MemberState, slot: int, update: LocalUpdate, examples: ExampleSummary | None, secrets: NodeSecrets) -> MemberState:
+    mask_secret, share_secret, seed = (shamir.new_secret(secrets.random_bytes) for _ in range(3))
+    keys = MemberKeys(slot, public_key(mask_secret), public_key(share_secret), secrets.has_aes_instructions)
     if secrets.keys is not None:
-        keys = replace(keys, certificate=secrets.keys.certificate, signature=secrets.keys.sign(_statement(secrets.job, vault.attempt, keys)))
+        keys = replace(keys, certificate=secrets.keys.certificate, signature=secrets.keys.sign(_bytes_to_sign(secrets.job, state.attempt, keys)))
     metrics = metric_names(update)
-    class_counts = examples.counts.get(slot, ()) if examples is not None and CLASS_TABLES.intersection(metrics) else ()
-    classes = tuple(label for label, count in enumerate(class_counts[:MOST_CLASSES]) if count)
-    offer = KeyOffer(vault.attempt, keys, metrics, update.model, classes)
-    return replace(vault, offer=offer, mask_secret=mask_secret, share_secret=share_secret, seed=seed)
+    class_counts = examples.class_counts.get(slot, ()) if examples is not None and CLASS_TABLES.intersection(metrics) else ()
+    classes = tuple(label for label, count in enumerate(class_counts[:MAX_CLASSES]) if count)
+    offer = KeyOffer(state.attempt, keys, metrics, update.model, classes)
+    return replace(state, offer=offer, mask_secret=mask_secret, share_secret=share_secret, seed=seed)
 
 
-def _check_group(own: MemberKeys, request: ShareRequest, secrets: NodeSecrets) -> None:
+def _check_group(own_keys: MemberKeys, request: ShareRequest, secrets: NodeSecrets) -> None:
     """Signatures keep a head from filling a group with members that it has made up."""
     group, nodes = request.group, set()
-    if own not in group or not SMALLEST_GROUP <= len(group) == len({each.slot for each in group}):
-        raise OpError(f"a group must have this node's keys, and at least {SMALLEST_GROUP} different slots")
+    if own_keys not in group or not MIN_GROUP_SIZE <= len(group) == len({each.slot for each in group}):
+        raise OpError(f"a group must have this node's keys, and at least {MIN_GROUP_SIZE} different slots")
     if (identity := secrets.keys) is None:
         return
     for keys in group:
-        holder = identity.holder(keys.certificate)
+        holder = identity.verify_certificate(keys.certificate)
         if (
             holder.kind != "node"
             or holder.name in nodes
-            or not identity.is_signed(_statement(secrets.job, request.attempt, keys), keys.signature, holder)
+            or not identity.is_valid_signature(_bytes_to_sign(secrets.job, request.attempt, keys), keys.signature, holder)
         ):
             raise OpError(f"the keys of slot {keys.slot} are not signed by a node of its own")
         nodes.add(holder.name)
 
 
-def _with_shares(vault: Vault, request: ShareRequest, secrets: NodeSecrets) -> Vault:
-    assert vault.offer is not None
-    _check_group(vault.offer.keys, request, secrets)
-    keys = GroupKeys(secrets.job, vault.attempt, vault.offer.model, request.group).share_keys(vault.offer.keys.slot, vault.share_secret, sending=True)
-    of_key, of_seed = (shamir.split(secret, keys, threshold(len(keys)), secrets.random) for secret in (vault.mask_secret, vault.seed))
-    sealed = {holder: ChaCha20Poly1305(key).encrypt(ONLY_NONCE, of_key[holder] + of_seed[holder], None) for holder, key in keys.items()}
-    return replace(vault, group=request.group, sealed=SealedShares(vault.attempt, sealed))
+def _with_shares(state: MemberState, request: ShareRequest, secrets: NodeSecrets) -> MemberState:
+    assert state.offer is not None
+    _check_group(state.offer.keys, request, secrets)
+    keys = GroupKeys(secrets.job, state.attempt, state.offer.model, request.group).share_keys(state.offer.keys.slot, state.share_secret, sending=True)
+    key_shares, seed_shares = (
+        shamir.split(secret, keys, share_threshold(len(keys)), secrets.random_bytes) for secret in (state.mask_secret, state.seed)
+    )
+    sealed = {holder: ChaCha20Poly1305(key).encrypt(ZERO_NONCE, key_shares[holder] + seed_shares[holder], None) for holder, key in keys.items()}
+    return replace(state, group=request.group, sealed_shares=SealedShares(state.attempt, sealed))
 
 
-def _check_row_share(vault: Vault, request: MaskRequest, examples: int, limit: float) -> None:
+def _check_row_share(state: MemberState, request: MaskRequest, examples: int, limit: float) -> None:
     """Masking is the last step that a member can refuse to any effect, because the others can unmask a sum without it."""
-    assert vault.offer is not None
+    assert state.offer is not None
     if request.examples.keys() != request.shares.keys():
         raise OpError(
             "its policy.secure_aggregation.max_row_share needs the rows of its group, and its head does not tell them; upgrade the head's agent"
         )
-    other_rows = [rows for slot, rows in request.examples.items() if slot != vault.offer.keys.slot]
-    if reason := row_share_refusal(max_row_share(examples, other_rows, threshold(len(vault.group))), limit):
+    other_rows = [rows for slot, rows in request.examples.items() if slot != state.offer.keys.slot]
+    if reason := row_share_refusal(max_row_share(examples, other_rows, share_threshold(len(state.group))), limit):
         raise OpError(reason)
 
 
-def _with_masked(vault: Vault, request: MaskRequest, encoded: Arrays, secrets: NodeSecrets) -> Vault:
-    assert vault.offer is not None
-    slot, keys, held = vault.offer.keys.slot, GroupKeys(secrets.job, vault.attempt, vault.offer.model, vault.group), {}
-    share_keys = keys.share_keys(slot, vault.share_secret, sending=False)
-    if not {slot} <= request.shares.keys() <= share_keys.keys() or len(request.shares) < threshold(len(vault.group)):
+def _with_masked(state: MemberState, request: MaskRequest, encoded: Arrays, secrets: NodeSecrets) -> MemberState:
+    assert state.offer is not None
+    slot, keys, held_shares = state.offer.keys.slot, GroupKeys(secrets.job, state.attempt, state.offer.model, state.group), {}
+    share_keys = keys.share_keys(slot, state.share_secret, sending=False)
+    if not {slot} <= request.shares.keys() <= share_keys.keys() or len(request.shares) < share_threshold(len(state.group)):
         raise OpError("too few members of its group are left to hide its update")
     for owner, sealed in request.shares.items():
         try:
-            held[owner] = ChaCha20Poly1305(share_keys[owner]).decrypt(ONLY_NONCE, sealed, None)
+            held_shares[owner] = ChaCha20Poly1305(share_keys[owner]).decrypt(ZERO_NONCE, sealed, None)
         except InvalidTag:
             raise OpError(f"the shares of slot {owner} were altered") from None
-    keys.apply([keys.own_mask(vault.seed, 1), *keys.pair_masks(slot, vault.mask_secret, held)], encoded)
-    return replace(vault, held=held, mask_secret=b"", share_secret=b"", seed=b"")
+    keys.apply_masks([keys.self_mask(state.seed, 1), *keys.pairwise_masks(slot, state.mask_secret, held_shares)], encoded)
+    return replace(state, held_shares=held_shares, mask_secret=b"", share_secret=b"", seed=b"")
 
 
-def _with_revealed(vault: Vault, request: UnmaskRequest) -> Vault:
-    assert vault.offer is not None
-    counted = set(request.counted)
-    if not {vault.offer.keys.slot} <= counted <= vault.held.keys() or len(counted) < threshold(len(vault.group)):
+def _with_revealed(state: MemberState, request: UnmaskRequest) -> MemberState:
+    assert state.offer is not None
+    counted = set(request.counted_slots)
+    if not {state.offer.keys.slot} <= counted <= state.held_shares.keys() or len(counted) < share_threshold(len(state.group)):
         raise OpError("the sum has too few members of its group to hide their updates")
-    shares = {owner: both[shamir.SIZE :] if owner in counted else both[: shamir.SIZE] for owner, both in vault.held.items()}
-    return Vault(vault.head, vault.attempt, vault.attempt[0], counted=request.counted, revealed=RevealedShares(vault.attempt, shares))
+    shares = {
+        owner: share_pair[shamir.SECRET_BYTES :] if owner in counted else share_pair[: shamir.SECRET_BYTES]
+        for owner, share_pair in state.held_shares.items()
+    }
+    return MemberState(
+        state.head, state.attempt, state.attempt[0], counted_slots=request.counted_slots, revealed_shares=RevealedShares(state.attempt, shares)
+    )

@@ -17,110 +17,112 @@ import numpy as np
 from fog_common.errors import OpError
 from fog_common.wire.control.slots import Slots
 from fog_learning.core.array_backend import ArrayBackend, OutputBackend
-from fog_learning.core.arrays import Array, Arrays, widened
+from fog_learning.core.arrays import Array, Arrays, to_float64
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
-from fog_learning.strategies.fedavg import COUNT, add_multiple
+from fog_learning.strategies.fedavg import EXAMPLE_COUNT_KEY, add_multiple
 from fog_learning.strategies.robust import combine
 
 OUTPUTS: Final = "outputs"
-TURN: Final = "turn"
+CONSENSUS_ROUND: Final = "turn"
 SLOTS: Final = "slots"
 """uint8: Slots.bits."""
-ROUNDING: Final = 1e-4
+SUM_TOLERANCE: Final = 1e-4
 """Largest distance of a distribution's sum from 1."""
 
 
-def first_consensus(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def first_consensus(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """weights: the consensus of turn 0, which teaches nothing."""
-    return {"weights": Arrays({TURN: np.zeros((), np.int64)})}, {}
+    return {"weights": Arrays({CONSENSUS_ROUND: np.zeros((), np.int64)})}, {}
 
 
-def add_outputs(backend: OutputBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def add_outputs(backend: OutputBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """sum += add, in place; sum None: a new one. Each node counts once, however many rows it has.
 
     slot: of the sender. rows: of an update; 0: one for each label. regression: present if the outputs are any numbers.
     OpError if `add` is not such an update: the sum is unchanged then.
     """
-    slot, outputs, total = int(numbers["slot"]), _outputs_of(backend, inputs["add"], numbers), inputs.get("sum")
-    total = Arrays({OUTPUTS: np.zeros(outputs.shape), COUNT: np.zeros(()), SLOTS: np.zeros(0, np.uint8)}) if total is None else total.own()
+    slot, outputs, total = int(params["slot"]), _read_update_outputs(backend, inputs["add"], params), inputs.get("sum")
+    total = (
+        Arrays({OUTPUTS: np.zeros(outputs.shape), EXAMPLE_COUNT_KEY: np.zeros(()), SLOTS: np.zeros(0, np.uint8)}) if total is None else total.own()
+    )
     add_multiple(total[OUTPUTS], outputs, 1.0)
-    total[COUNT] += 1.0
+    total[EXAMPLE_COUNT_KEY] += 1.0
     slots = np.pad(total[SLOTS], (0, max(0, slot // 8 + 1 - len(total[SLOTS]))))
     slots[slot // 8] |= 1 << slot % 8
     return {"sum": Arrays({**total, SLOTS: slots})}, {}
 
 
-def _outputs_of(backend: OutputBackend, update: Mapping[str, Array], numbers: Arguments) -> Array:
-    rows, regression = int(numbers["rows"]), "regression" in numbers
+def _read_update_outputs(backend: OutputBackend, update: Mapping[str, Array], params: Arguments) -> Array:
+    rows, regression = int(params["rows"]), "regression" in params
     if set(update) != {OUTPUTS}:
         raise OpError(f"it holds other tensors than {OUTPUTS!r}")
-    outputs = checked(update[OUTPUTS], (rows or backend.outputs, backend.outputs), backend.dtype_of(OUTPUTS), regression)
-    if not regression and not ((abs((sums := widened(outputs).sum(1)) - 1.0) <= ROUNDING) | ((sums == 0.0) & (not rows))).all():
+    outputs = validate_outputs(update[OUTPUTS], (rows or backend.outputs, backend.outputs), backend.dtype_of(OUTPUTS), regression)
+    if not regression and not ((abs((sums := to_float64(outputs).sum(1)) - 1.0) <= SUM_TOLERANCE) | ((sums == 0.0) & (not rows))).all():
         raise OpError("a row of its outputs does not add up to 1")
     return outputs
 
 
-def next_consensus(backend: OutputBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def next_consensus(backend: OutputBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """weights: the consensus after `before`, made of `sum`; or with a `rule` of add0, add1 …, with the numbers of the op `combine`.
 
     rows, regression: as of `add_outputs`. temperature: of a softmax over the mean (DS-FL); 0 for the plain mean (FedMD). OpError without an update.
     """
-    total, temperature, gives = inputs.get("sum"), float(numbers["temperature"]), dict[str, float]()
-    if "rule" in numbers:
-        total, gives = _robust(backend, task, inputs, numbers)
+    total, temperature, metrics = inputs.get("sum"), float(params["temperature"]), dict[str, float]()
+    if "rule" in params:
+        total, metrics = _combine_robustly(backend, task, inputs, params)
     if total is None:
         raise OpError("no outputs to average; the method should have kept the round open")
-    if int(numbers["rows"]):
-        mean = total[OUTPUTS] / float(total[COUNT])
+    if int(params["rows"]):
+        mean = total[OUTPUTS] / float(total[EXAMPLE_COUNT_KEY])
         if temperature:
             mean = np.exp((mean - mean.max(1, keepdims=True)) / temperature)
             mean /= mean.sum(1, keepdims=True)
-        made = {OUTPUTS: mean}
-    else:  # each node makes its own mean of the sum, by `others_mean`
-        made = {OUTPUTS: total[OUTPUTS], SLOTS: total[SLOTS].copy()}
-    turn = np.array(int(inputs["before"][TURN]) + 1, np.int64)
-    return {"weights": Arrays({TURN: turn, **made, OUTPUTS: made[OUTPUTS].astype(backend.dtype_of(OUTPUTS))})}, gives
+        tensors = {OUTPUTS: mean}
+    else:  # each node makes its own mean of the sum, by `mean_of_other_nodes`
+        tensors = {OUTPUTS: total[OUTPUTS], SLOTS: total[SLOTS].copy()}
+    consensus_round = np.array(int(inputs["before"][CONSENSUS_ROUND]) + 1, np.int64)
+    return {"weights": Arrays({CONSENSUS_ROUND: consensus_round, **tensors, OUTPUTS: tensors[OUTPUTS].astype(backend.dtype_of(OUTPUTS))})}, metrics
 
 
-def _robust(backend: OutputBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> tuple[Arrays, dict[str, float]]:
+def _combine_robustly(backend: OutputBackend, task: str, inputs: dict[str, Any], params: Arguments) -> tuple[Arrays, dict[str, float]]:
     """(the rule's result as a sum of one update, the numbers of `combine`). A median of distributions is none, so its rows are normalised."""
-    valid = {}
+    valid_updates = {}
     for name in inputs.keys() - {"before"}:
         with suppress(OpError):
-            valid[name] = Arrays({OUTPUTS: widened(_outputs_of(backend, inputs[name], numbers))})
-    made, gives = combine(backend, task, {"like": Arrays({OUTPUTS: np.zeros((int(numbers["rows"]), backend.outputs))}), **valid}, numbers)
-    outputs = made["weights"][OUTPUTS]
-    if "regression" not in numbers:
+            valid_updates[name] = Arrays({OUTPUTS: to_float64(_read_update_outputs(backend, inputs[name], params))})
+    combined, metrics = combine(backend, task, {"like": Arrays({OUTPUTS: np.zeros((int(params["rows"]), backend.outputs))}), **valid_updates}, params)
+    outputs = combined["weights"][OUTPUTS]
+    if "regression" not in params:
         outputs = np.where(outputs.any(1, keepdims=True), outputs, 1.0)
         outputs /= outputs.sum(1, keepdims=True)
-    return Arrays({OUTPUTS: outputs, COUNT: np.ones(())}), {"median": gives["median"]}
+    return Arrays({OUTPUTS: outputs, EXAMPLE_COUNT_KEY: np.ones(())}), {"median": metrics["median"]}
 
 
-def checked(outputs: Array | None, shape: tuple[int, int], dtype: np.dtype[Any], regression: bool = False) -> Array:
+def validate_outputs(outputs: Array | None, shape: tuple[int, int], dtype: np.dtype[Any], regression: bool = False) -> Array:
     """Another node's outputs. OpError unless they have this form, and are finite; probabilities must not be negative."""
     if outputs is None or outputs.shape != shape or outputs.dtype != dtype:
-        found = "missing" if outputs is None else f"{outputs.dtype} {outputs.shape}"
-        raise OpError(f"its outputs are {found[:80]}, those of the job {dtype} {shape}")
+        actual_text = "missing" if outputs is None else f"{outputs.dtype} {outputs.shape}"
+        raise OpError(f"its outputs are {actual_text[:80]}, those of the job {dtype} {shape}")
     if not (np.isfinite(outputs) & (regression | (outputs >= 0))).all():
         raise OpError(f"its outputs hold {'NaN or infinity' if regression else 'NaN, infinity or a negative number'}")
     return outputs
 
 
-def turn_of(consensus: Mapping[str, Array]) -> int:
+def consensus_round_of(consensus: Mapping[str, Array]) -> int:
     """OpError for a value that is not a consensus."""
-    turn = consensus.get(TURN)
-    if turn is None or turn.shape or turn.dtype != np.int64 or turn < 0:
+    consensus_round = consensus.get(CONSENSUS_ROUND)
+    if consensus_round is None or consensus_round.shape or consensus_round.dtype != np.int64 or consensus_round < 0:
         raise OpError("the server sent something other than a consensus")
-    return int(turn)
+    return int(consensus_round)
 
 
-def others_mean(consensus: Mapping[str, Array], slot: int, told: Array | None) -> Array:
+def mean_of_other_nodes(consensus: Mapping[str, Array], slot: int, local_update: Array | None) -> Array:
     """float64 (labels, classes): for each label the mean output of the other nodes that have it; zeros if there is none.
 
     consensus: per label, checked. told: the slot's update for it; None if the node has none, or has lost it.
     """
-    counted = SLOTS in consensus and Slots.in_bits(slot, consensus[SLOTS].tobytes())
-    others = np.maximum(widened(consensus[OUTPUTS]) - (widened(told) if counted and told is not None else 0.0), 0.0)
-    nodes = others.sum(1, keepdims=True)  # each distribution adds 1
-    return np.where(nodes > 0.5, others / np.maximum(nodes, 0.5), 0.0)
+    is_counted = SLOTS in consensus and Slots.in_bits(slot, consensus[SLOTS].tobytes())
+    sum_of_others = np.maximum(to_float64(consensus[OUTPUTS]) - (to_float64(local_update) if is_counted and local_update is not None else 0.0), 0.0)
+    node_counts = sum_of_others.sum(1, keepdims=True)  # each distribution adds 1
+    return np.where(node_counts > 0.5, sum_of_others / np.maximum(node_counts, 0.5), 0.0)

@@ -1,6 +1,6 @@
 """Ops of a node that learns from a consensus (fog_learning.research.distill.ops.consensus) and from its own rows.
 
-A node's state is its model's tensors. Per label it has two more: TOLD, its newest update, and TOLD_FOR, the turn that this was made for.
+A node's state is its model's tensors. Per label it has two more: TOLD, its newest update, and LAST_UPDATE_ROUND, the turn that this was made for.
 """
 
 from __future__ import annotations
@@ -19,103 +19,112 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import Weights, as_arrays
 from fog_learning.data.random_streams import stream
-from fog_learning.research.distill.ops.consensus import OUTPUTS, TURN, checked, others_mean, turn_of
-from fog_learning.strategies.fedavg import on_grid
+from fog_learning.research.distill.ops.consensus import CONSENSUS_ROUND, OUTPUTS, consensus_round_of, mean_of_other_nodes, validate_outputs
+from fog_learning.strategies.fedavg import round_to_grid
 from fog_learning.training.backends.row_sources import Examples
 from fog_learning.training.backends.tensors import TensorBackend
-from fog_learning.training.batch_size import evaluation_batch
-from fog_learning.training.local_loop import descend
+from fog_learning.training.batch_size import evaluation_batch_size
+from fog_learning.training.local_loop import run_optimizer_steps
 
-TOLD: Final = "#told"
-TOLD_FOR: Final = "#told_for"
+LAST_UPDATE: Final = "#told"
+LAST_UPDATE_ROUND: Final = "#told_for"
 
 
-def digest(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """own: the node's model once it has learned from the consensus `weights`. Input `own`: its state; absent: the first weights.
+def digest(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
+    """own: the node's model once it has learned from the consensus `weights`. Input `previous_state`: its state; absent: the first weights.
 
     rows: public rows of a turn, on which it takes `digest_steps` steps; 0: the consensus is per label, and the model stays as it is.
     """
-    slot, rows, consensus = backend.slot_of(task, numbers), int(numbers["rows"]), as_arrays(inputs["weights"])
-    module, turn = backend.models.training(), turn_of(consensus)
-    backend.models.load(module, {name: tensor for name, tensor in (inputs.get("own") or {}).items() if name not in (TOLD, TOLD_FOR)})
-    if rows and turn:
-        chosen = public_rows(backend, turn, rows)
-        _check(backend, consensus, len(chosen))
-        x, targets = backend.rows.public().scaled(chosen)[0], inputs["weights"][OUTPUTS]
-        size, steps = min(backend.job.train.batch_size, len(x)), int(numbers["digest_steps"])
-        random = stream("digest", backend.job.seed, slot, turn)
-        order = np.concatenate([random.permutation(len(x)) for _ in range(-(-steps * size // len(x)))])[: steps * size]
-        backend.models.seed_draws("digest", slot, turn)
-        batches = ((x[at].to(backend.device), targets[at].to(backend.device)) for at in torch.from_numpy(order).split(size))
-        descend(backend, module, batches, backend.job.train.lr)
+    slot, rows, consensus = backend.slot_of(task, params), int(params["rows"]), as_arrays(inputs["weights"])
+    module, consensus_round = backend.models.training_module(), consensus_round_of(consensus)
+    backend.models.load(module, {name: tensor for name, tensor in (inputs.get("own") or {}).items() if name not in (LAST_UPDATE, LAST_UPDATE_ROUND)})
+    if rows and consensus_round:
+        row_indices = public_row_indices(backend, consensus_round, rows)
+        _check_consensus(backend, consensus, len(row_indices))
+        x, targets = backend.rows.public().scaled_batch(row_indices)[0], inputs["weights"][OUTPUTS]
+        batch_size, steps = min(backend.job.train.batch_size, len(x)), int(params["digest_steps"])
+        rng = stream("digest", backend.job.seed, slot, consensus_round)
+        order = np.concatenate([rng.permutation(len(x)) for _ in range(-(-steps * batch_size // len(x)))])[: steps * batch_size]
+        backend.models.seed_module_rng("digest", slot, consensus_round)
+        batches = (
+            (x[batch_indices].to(backend.device), targets[batch_indices].to(backend.device))
+            for batch_indices in torch.from_numpy(order).split(batch_size)
+        )
+        run_optimizer_steps(backend, module, batches, backend.job.train.lr)
     return {"own": backend.models.weights_of(module)}, {}
 
 
-def revisit(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def revisit(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """`steps` steps from `model` on the slot's rows, with batches as of `train`. weights: the update for the turn after the consensus `weights`;
     own: the new state. Gives the slot's number of rows, and the mean loss of the batches.
 
-    rows: as of `digest`. With 0 the loss adds `gamma` times the cross entropy against the others' mean output for a row's label; the input `own`,
+    rows: as of `digest`. With 0 the loss adds `gamma` times the cross entropy against the others' mean output for a row's label; the input `previous_state`,
     the state before, has the node's own part of the consensus.
     """
-    slot, rows, steps = backend.slot_of(task, numbers), int(numbers["rows"]), int(numbers["steps"])
-    consensus, classes, size = as_arrays(inputs["weights"]), backend.models.spec.classes, evaluation_batch(backend)
-    module, turn, targets = backend.models.training(), turn_of(consensus), None
+    slot, rows, steps = backend.slot_of(task, params), int(params["rows"]), int(params["steps"])
+    consensus, classes, batch_size = as_arrays(inputs["weights"]), backend.models.spec.classes, evaluation_batch_size(backend)
+    module, consensus_round, targets = backend.models.training_module(), consensus_round_of(consensus), None
     backend.models.load(module, inputs["model"])
-    if turn and not rows and (gamma := float(numbers["gamma"])):
-        _check(backend, consensus, classes)
-        own = as_arrays(inputs.get("own") or {})
-        others = others_mean(consensus, slot, own[TOLD] if own.get(TOLD_FOR) == turn else None)
-        targets = torch.from_numpy(np.eye(classes) + gamma * others).to(backend.device, backend.dtype)
-    first = (int(numbers["round"]) - 1) * steps
-    backend.models.seed_draws("module", slot, first)
-    batches = backend.batches.over(slot, range(first, first + steps), prod(backend.models.spec.input_shape))
-    loss = descend(backend, module, ((x, y if targets is None else targets[y]) for x, y in batches), backend.job.train.lr)
+    if consensus_round and not rows and (gamma := float(params["gamma"])):
+        _check_consensus(backend, consensus, classes)
+        previous_state = as_arrays(inputs.get("own") or {})
+        others_outputs = mean_of_other_nodes(
+            consensus, slot, previous_state[LAST_UPDATE] if previous_state.get(LAST_UPDATE_ROUND) == consensus_round else None
+        )
+        targets = torch.from_numpy(np.eye(classes) + gamma * others_outputs).to(backend.device, backend.dtype)
+    first_step = (int(params["round"]) - 1) * steps
+    backend.models.seed_module_rng("module", slot, first_step)
+    batches = backend.batches.iter_batches(slot, range(first_step, first_step + steps), prod(backend.models.spec.input_shape))
+    loss = run_optimizer_steps(backend, module, ((x, y if targets is None else targets[y]) for x, y in batches), backend.job.train.lr)
     state, examples = backend.models.weights_of(module), backend.rows.train(slot)
     if rows:
-        chunks = _chunks(module, backend.rows.public(), public_rows(backend, turn + 1, rows), size, backend.job.regression)
-        outputs = torch.cat([part for part, _ in chunks])
+        predictions = _predict_in_batches(
+            module, backend.rows.public(), public_row_indices(backend, consensus_round + 1, rows), batch_size, backend.job.regression
+        )
+        outputs = torch.cat([batch_outputs for batch_outputs, _ in predictions])
     else:
-        outputs = _label_means(module, examples, classes, size)
+        outputs = _label_means(module, examples, classes, batch_size)
     if not bool(outputs.isfinite().all()):
         raise OpError(f"training diverged: the outputs are not finite after {steps} steps; lower train.lr ({backend.job.train.lr:g})")
     update = Weights({OUTPUTS: outputs.to("cpu", backend.dtype)})
-    on_grid(as_arrays(update))
+    round_to_grid(as_arrays(update))
     if not rows:
-        state |= {TOLD: update[OUTPUTS], TOLD_FOR: torch.tensor(turn + 1)}
+        state |= {LAST_UPDATE: update[OUTPUTS], LAST_UPDATE_ROUND: torch.tensor(consensus_round + 1)}
     return {"weights": update, "own": state}, {"examples": float(len(examples)), "loss": loss, "steps": float(steps)}
 
 
 def try_revisit(backend: TensorBackend, slot: int) -> None:
     """One step, whose state must fit into a Save."""
-    inputs = {"model": backend.models.first_weights(), "weights": Weights({TURN: torch.tensor(0)})}
+    inputs = {"model": backend.models.initial_weights(), "weights": Weights({CONSENSUS_ROUND: torch.tensor(0)})}
     backend.encode(revisit(backend, "", inputs, {"slot": slot, "round": 1, "steps": 1, "rows": 2 if backend.job.data.public else 0})[0]["own"])
 
 
-def public_rows(backend: TensorBackend, turn: int, rows: int) -> Tensor:
+def public_row_indices(backend: TensorBackend, consensus_round: int, rows: int) -> Tensor:
     """int64: the public rows of a turn, the same on every node."""
-    return torch.from_numpy(stream("public rows", backend.job.seed, turn).permutation(len(backend.rows.public()))[:rows])
+    return torch.from_numpy(stream("public rows", backend.job.seed, consensus_round).permutation(len(backend.rows.public()))[:rows])
 
 
-def _check(backend: TensorBackend, consensus: dict[str, Any], rows: int) -> None:
+def _check_consensus(backend: TensorBackend, consensus: dict[str, Any], rows: int) -> None:
     try:
-        checked(consensus.get(OUTPUTS), (rows, backend.models.spec.classes), np.dtype(backend.job.train.dtype), backend.job.regression)
+        validate_outputs(consensus.get(OUTPUTS), (rows, backend.models.spec.classes), np.dtype(backend.job.train.dtype), backend.job.regression)
     except OpError as error:
-        raise OpError(f"the consensus of turn {int(consensus[TURN])} was refused: {error}") from None
+        raise OpError(f"the consensus of turn {int(consensus[CONSENSUS_ROUND])} was refused: {error}") from None
 
 
-def _chunks(module: nn.Module, rows: Examples, chosen: Tensor, size: int, regression: bool = False) -> Iterator[tuple[Tensor, Tensor]]:
-    """(distributions or predictions (B, outputs), labels (B,)) of the chosen rows in batches of `size`, in evaluation mode; in host memory."""
+def _predict_in_batches(
+    module: nn.Module, rows: Examples, row_indices: Tensor, batch_size: int, regression: bool = False
+) -> Iterator[tuple[Tensor, Tensor]]:
+    """(distributions or predictions (B, outputs), labels (B,)) of the chosen rows in batches of `batch_size`, in evaluation mode; in host memory."""
     module.eval()
-    for part in chosen.split(size):
-        x, y = rows.take(part)
+    for batch_indices in row_indices.split(batch_size):
+        x, y = rows.take(batch_indices)
         with torch.no_grad():
             outputs = module(x).double()
         yield (outputs.reshape(len(x), -1) if regression else outputs.softmax(1)).cpu(), y.cpu()
 
 
-def _label_means(module: nn.Module, rows: Examples, classes: int, size: int) -> Tensor:
+def _label_means(module: nn.Module, rows: Examples, classes: int, batch_size: int) -> Tensor:
     """float64 (labels, classes); zeros for a label without rows."""
-    every = torch.arange(len(rows))
-    sums = sum(one_hot(y, classes).double().t() @ outputs for outputs, y in _chunks(module, rows, every, size))
+    all_indices = torch.arange(len(rows))
+    sums = sum(one_hot(y, classes).double().t() @ outputs for outputs, y in _predict_in_batches(module, rows, all_indices, batch_size))
     return sums / rows.y.bincount(minlength=classes).clamp(min=1)[:, None]

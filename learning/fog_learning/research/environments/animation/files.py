@@ -7,7 +7,7 @@ from pathlib import Path
 
 from fog_common.errors import ConfigError
 from fog_learning.research.environments.animation.flight import FlightRecord
-from fog_learning.research.environments.animation.svg import flight_svg
+from fog_learning.research.environments.animation.svg import render_flight_svg
 
 
 def check_format(suffix: str) -> None:
@@ -22,9 +22,9 @@ def write_flight(flight: FlightRecord, title: str, file: Path) -> Path:
     """Returns the file. ConfigError as of `check_format`, OSError as of a write."""
     check_format(file.suffix)
     if file.suffix == ".svg":
-        file.write_text(flight_svg(flight, title), encoding="utf-8")
+        file.write_text(render_flight_svg(flight, title), encoding="utf-8")
     else:
-        from fog_learning.research.environments.animation.gif import flight_gif
+        from fog_learning.research.environments.animation.gif import render_flight_gif
 
-        file.write_bytes(flight_gif(flight, title))
+        file.write_bytes(render_flight_gif(flight, title))
     return file

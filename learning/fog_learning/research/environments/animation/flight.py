@@ -2,34 +2,34 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fog_learning.core.arrays import Array
 from fog_learning.research.environments.base import JointAgent
-from fog_learning.research.environments.episodes import ActingPolicy, steps_of
+from fog_learning.research.environments.episodes import ActingPolicy, iterate_steps
 from fog_learning.research.environments.settings import UavSettings
 from fog_learning.research.environments.uav import UavField
 
-Xy = tuple[float, float]
+Point = tuple[float, float]
 
 
 class FlightStep(Struct, frozen=True):
     """The field after a step."""
 
-    uavs: tuple[Xy, ...]
-    aloft: tuple[bool, ...]
+    uavs: tuple[Point, ...]
+    airborne: tuple[bool, ...] = field(name="aloft")
     """Of each UAV: it had a charge in this step."""
-    busy: tuple[bool, ...]
+    busy_clusters: tuple[bool, ...] = field(name="busy")
     """Of each cluster."""
-    asked: tuple[int, ...] = ()
-    served: tuple[int, ...] = ()
+    requesting_users: tuple[int, ...] = field(default=(), name="asked")
+    served_users: tuple[int, ...] = field(default=(), name="served")
     """Numbers of users."""
 
 
 class FlightRecord(Struct, frozen=True):
     settings: UavSettings
-    centres: tuple[Xy, ...]
-    users: tuple[Xy, ...]
+    centres: tuple[Point, ...]
+    users: tuple[Point, ...]
     steps: tuple[FlightStep, ...]
     """The first is the field before any step."""
 
@@ -38,13 +38,17 @@ def record_flight(settings: UavSettings, agents: int, policy: ActingPolicy, seed
     """The episode of this seed. joint: the policy is that of one agent that acts for all."""
     field = UavField(settings, agents)
     field.reset([seed])
-    steps, charges = [FlightStep(_points(field.positions[0]), (True,) * agents, (False,) * len(field.centres))], field.charges[0]
-    for step, _ in enumerate(steps_of(JointAgent(field) if joint else field, policy, [seed])):
-        asked, served = (tuple(users.nonzero()[0].tolist()) for users in (field.requests[0], field.serving[0].any(0)))
-        steps.append(FlightStep(_points(field.positions[0]), tuple((charges > 0).tolist()), tuple(field.busy[step].tolist()), asked, served))
+    steps, charges = [FlightStep(_to_points(field.positions[0]), (True,) * agents, (False,) * len(field.centres))], field.charges[0]
+    for step, _ in enumerate(iterate_steps(JointAgent(field) if joint else field, policy, [seed])):
+        requesting_users, served_users = (tuple(users.nonzero()[0].tolist()) for users in (field.requests[0], field.serving[0].any(0)))
+        steps.append(
+            FlightStep(
+                _to_points(field.positions[0]), tuple((charges > 0).tolist()), tuple(field.busy[step].tolist()), requesting_users, served_users
+            )
+        )
         charges = field.charges[0]
-    return FlightRecord(settings, _points(field.centres), _points(field.users), tuple(steps))
+    return FlightRecord(settings, _to_points(field.centres), _to_points(field.users), tuple(steps))
 
 
-def _points(array: Array) -> tuple[Xy, ...]:
+def _to_points(array: Array) -> tuple[Point, ...]:
     return tuple((x, y) for x, y in array.tolist())

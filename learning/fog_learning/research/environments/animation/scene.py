@@ -10,20 +10,27 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_learning.research.environments.animation.flight import FlightRecord, Xy
+from fog_learning.research.environments.animation.flight import FlightRecord, Point
 
 WIDTH: Final = 480
 HEIGHT: Final = 556
 STEP_S: Final = 0.4
 PAUSE_STEPS: Final = 5
 """The last picture stays so long before the animation begins again."""
-PAPER: Final = "#ffffff"
-INK: Final = "#24292f"
-NONE: Final = "transparent"
+BACKGROUND_COLOUR: Final = "#ffffff"
+TEXT_COLOUR: Final = "#24292f"
+TRANSPARENT: Final = "transparent"
 """The colour of a disc that is not drawn."""
-_TOP: Final = 52
-_IDLE, _SERVED, _MISSED, _BUSY, _QUIET, _GRID = "#b6bcc4", "#009e73", "#d5300f", "#ffe9a8", "#f1f3f5", "#e3e6ea"
-_UAVS: Final = ("#0072b2", "#8e44ad", "#b8690a", "#c2458f", "#3d4b5c", "#2aa5c9")
+_HEADER_HEIGHT: Final = 52
+_IDLE_COLOUR, _SERVED_COLOUR, _MISSED_COLOUR, _BUSY_COLOUR, _QUIET_COLOUR, _GRID_COLOUR = (
+    "#b6bcc4",
+    "#009e73",
+    "#d5300f",
+    "#ffe9a8",
+    "#f1f3f5",
+    "#e3e6ea",
+)
+_UAV_COLOURS: Final = ("#0072b2", "#8e44ad", "#b8690a", "#c2458f", "#3d4b5c", "#2aa5c9")
 
 
 class Disc(Struct, frozen=True):
@@ -31,19 +38,19 @@ class Disc(Struct, frozen=True):
     colours: tuple[str, ...]
     """A track."""
     opacity: float = 1.0
-    offset: Xy = (0, 0)
+    offset: Point = (0, 0)
 
 
 class Sprite(Struct, frozen=True):
     """Discs that move together."""
 
-    places: tuple[Xy, ...]
+    positions: tuple[Point, ...]
     """A track."""
     discs: tuple[Disc, ...]
 
 
 class Stroke(Struct, frozen=True):
-    points: tuple[Xy, ...]
+    points: tuple[Point, ...]
     colour: str
     width: float
     grows: bool = False
@@ -51,7 +58,7 @@ class Stroke(Struct, frozen=True):
 
 
 class Caption(Struct, frozen=True):
-    place: Xy
+    position: Point
     """The left end of its baseline."""
     texts: tuple[str, ...]
     """A track."""
@@ -61,53 +68,60 @@ class Caption(Struct, frozen=True):
 SceneShape = Sprite | Stroke | Caption
 
 
-def scene_of(flight: FlightRecord, title: str) -> list[SceneShape]:
+def build_scene(flight: FlightRecord, title: str) -> list[SceneShape]:
     """The shapes, from back to front."""
     settings, steps = flight.settings, flight.steps
-    last = settings.side - 1
-    margin = max(last / 16, min(settings.radius, last / 4))
-    cell = WIDTH / (last + 2 * margin)
+    last_cell = settings.side - 1
+    margin = max(last_cell / 16, min(settings.radius, last_cell / 4))
+    cell_pixels = WIDTH / (last_cell + 2 * margin)
 
-    def pixel(point: Xy) -> Xy:
-        return (margin + point[0]) * cell, _TOP + (margin + last - point[1]) * cell
+    def to_pixels(point: Point) -> Point:
+        return (margin + point[0]) * cell_pixels, _HEADER_HEIGHT + (margin + last_cell - point[1]) * cell_pixels
 
     shapes: list[SceneShape] = []
     for cluster, centre in enumerate(flight.centres):
-        glow = tuple(_BUSY if step.busy[cluster] else _QUIET for step in steps)
-        shapes.append(Sprite((pixel(centre),), (Disc(settings.spread * cell + 7, glow),)))
-    for line in sorted({*range(0, last, 1 + last // 25), last}):
-        shapes += [Stroke((pixel((line, 0)), pixel((line, last))), _GRID, 1), Stroke((pixel((0, line)), pixel((last, line))), _GRID, 1)]
+        cluster_colours = tuple(_BUSY_COLOUR if step.busy_clusters[cluster] else _QUIET_COLOUR for step in steps)
+        shapes.append(Sprite((to_pixels(centre),), (Disc(settings.spread * cell_pixels + 7, cluster_colours),)))
+    for line in sorted({*range(0, last_cell, 1 + last_cell // 25), last_cell}):
+        shapes += [
+            Stroke((to_pixels((line, 0)), to_pixels((line, last_cell))), _GRID_COLOUR, 1),
+            Stroke((to_pixels((0, line)), to_pixels((last_cell, line))), _GRID_COLOUR, 1),
+        ]
     if settings.base is not None:
-        shapes.append(Sprite((pixel(settings.base),), (Disc(15, (INK,)), Disc(12.5, (PAPER,)))))
-    fliers: list[SceneShape] = []
+        shapes.append(Sprite((to_pixels(settings.base),), (Disc(15, (TEXT_COLOUR,)), Disc(12.5, (BACKGROUND_COLOUR,)))))
+    uav_sprites: list[SceneShape] = []
     for uav in range(len(steps[0].uavs)):
-        colour, path = _UAVS[uav % len(_UAVS)], tuple(pixel(step.uavs[uav]) for step in steps)
-        reach, body = (tuple(colour if step.aloft[uav] else grounded for step in steps) for grounded in (NONE, _IDLE))
-        shapes += [Sprite(path, (Disc(settings.radius * cell, reach, 0.14),)), Stroke(path, colour, 2, grows=True)]
-        rotors = (Disc(4.5, body, 0.6, (x, y)) for x in (-7, 7) for y in (-7, 7))
-        fliers.append(Sprite(path, (*rotors, Disc(6, body), Disc(2, (PAPER,)))))
-    for user, place in enumerate(flight.users):
-        states = tuple(_SERVED if user in step.served else _MISSED if user in step.asked else _IDLE for step in steps)
-        shapes.append(Sprite((pixel(place),), (Disc(3.5, states),)))
-    return [*shapes, *fliers, Caption((16, 24), (title,), 16), Caption((16, 44), _counts(flight)), *_legend()]
+        colour, path = _UAV_COLOURS[uav % len(_UAV_COLOURS)], tuple(to_pixels(step.uavs[uav]) for step in steps)
+        coverage_colours, body_colours = (
+            tuple(colour if step.airborne[uav] else grounded_colour for step in steps) for grounded_colour in (TRANSPARENT, _IDLE_COLOUR)
+        )
+        shapes += [Sprite(path, (Disc(settings.radius * cell_pixels, coverage_colours, 0.14),)), Stroke(path, colour, 2, grows=True)]
+        rotors = (Disc(4.5, body_colours, 0.6, (x, y)) for x in (-7, 7) for y in (-7, 7))
+        uav_sprites.append(Sprite(path, (*rotors, Disc(6, body_colours), Disc(2, (BACKGROUND_COLOUR,)))))
+    for user, position in enumerate(flight.users):
+        user_colours = tuple(
+            _SERVED_COLOUR if user in step.served_users else _MISSED_COLOUR if user in step.requesting_users else _IDLE_COLOUR for step in steps
+        )
+        shapes.append(Sprite((to_pixels(position),), (Disc(3.5, user_colours),)))
+    return [*shapes, *uav_sprites, Caption((16, 24), (title,), 16), Caption((16, 44), _progress_captions(flight)), *_legend()]
 
 
-def _counts(flight: FlightRecord) -> tuple[str, ...]:
+def _progress_captions(flight: FlightRecord) -> tuple[str, ...]:
     steps = flight.steps
-    sums = zip(accumulate(len(step.served) for step in steps), accumulate(len(step.asked) for step in steps), strict=True)
+    running_totals = zip(accumulate(len(step.served_users) for step in steps), accumulate(len(step.requesting_users) for step in steps), strict=True)
     return tuple(
-        f"step {step} of {len(steps) - 1}: {served} of {asked} requests served" + (f" ({served / asked:.0%})" if asked else "")
-        for step, (served, asked) in enumerate(sums)
+        f"step {step} of {len(steps) - 1}: {served} of {requested} requests served" + (f" ({served / requested:.0%})" if requested else "")
+        for step, (served, requested) in enumerate(running_totals)
     )
 
 
 def _legend() -> list[SceneShape]:
     entries = (
-        (20, Disc(3.5, (_SERVED,)), "served"),
-        (92, Disc(3.5, (_MISSED,)), "missed"),
-        (166, Disc(3.5, (_IDLE,)), "no request"),
-        (266, Disc(8, (_BUSY,)), "busy cluster"),
-        (376, Disc(8, (_UAVS[0],), 0.14), "coverage"),
+        (20, Disc(3.5, (_SERVED_COLOUR,)), "served"),
+        (92, Disc(3.5, (_MISSED_COLOUR,)), "missed"),
+        (166, Disc(3.5, (_IDLE_COLOUR,)), "no request"),
+        (266, Disc(8, (_BUSY_COLOUR,)), "busy cluster"),
+        (376, Disc(8, (_UAV_COLOURS[0],), 0.14), "coverage"),
     )
     return [
         shape for x, disc, text in entries for shape in (Sprite(((x, HEIGHT - 16),), (disc,)), Caption((x + disc.radius + 5, HEIGHT - 12), (text,)))

@@ -19,54 +19,54 @@ from fog_learning.research.fmtl.ops.dual_ascent import ascend, batch_rows
 from fog_learning.research.fmtl.ops.relations import with_last_layer
 from fog_learning.training.backends.row_sources import Examples
 from fog_learning.training.backends.tensors import TensorBackend
-from fog_learning.training.batch_size import evaluation_batch
+from fog_learning.training.batch_size import evaluation_batch_size
 from fog_learning.training.local_loop import evaluate_rows
 
 
-def ascend_duals(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def ascend_duals(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """`steps` steps on the subproblem of the call `weights`. own: the duals and their sum; absent, or made of other rows: zeros.
 
     Gives the sum as `weights`, and loss and gap of the call's model on the rows of these steps.
     """
-    slot, steps, job = backend.slot_of(task, numbers), int(numbers["steps"]), backend.job
+    slot, steps, job = backend.slot_of(task, params), int(params["steps"]), backend.job
     examples, call = backend.rows.train(slot), as_arrays(inputs["weights"])
-    outputs, mark = len(call["model"]), _mark(examples)
-    own = Arrays({name: array.copy() for name, array in as_arrays(inputs.get("own") or {}).items()})
-    if own.get("rows") != mark:
-        own = Arrays({"duals": np.zeros((len(examples), outputs)), "sum": np.zeros(call["sum"].shape), "rows": np.array(mark)})
-    order = stream("duals", job.seed, slot, int(numbers["round"])).permutation(len(examples))
+    output_count, checksum = len(call["model"]), _rows_checksum(examples)
+    dual_state = Arrays({name: array.copy() for name, array in as_arrays(inputs.get("own") or {}).items()})
+    if dual_state.get("rows") != checksum:
+        dual_state = Arrays({"duals": np.zeros((len(examples), output_count)), "sum": np.zeros(call["sum"].shape), "rows": np.array(checksum)})
+    order = stream("duals", job.seed, slot, int(params["round"])).permutation(len(examples))
     rows, batches = batch_rows(order, steps, job.train.batch_size)
-    x, y = _features(backend, examples, rows)
-    targets = y.reshape(len(y), outputs).astype(np.float64) if job.regression else np.eye(outputs)[y]
+    x, y = _last_layer_inputs(backend, examples, rows)
+    targets = y.reshape(len(y), output_count).astype(np.float64) if job.regression else np.eye(output_count)[y]
     with np.errstate(all="ignore"):
-        measured = ascend(job.loss, call, own, rows, x, targets, batches)
-    if not isfinite(own["sum"].sum()):
+        metrics = ascend(job.loss, call, dual_state, rows, x, targets, batches)
+    if not isfinite(dual_state["sum"].sum()):
         raise OpError("the sum of the duals is not finite: the model's inputs are too large; see data.scale")
-    update = Arrays({"sum": own["sum"].astype(call["sum"].dtype)})
-    return {"weights": as_weights(update), "own": as_weights(own)}, {**measured, "examples": float(len(examples)), "steps": float(steps)}
+    update = Arrays({"sum": dual_state["sum"].astype(call["sum"].dtype)})
+    return {"weights": as_weights(update), "own": as_weights(dual_state)}, {**metrics, "examples": float(len(examples)), "steps": float(steps)}
 
 
 def try_ascend(backend: TensorBackend, slot: int) -> None:
-    _features(backend, backend.rows.train(slot), np.arange(1))
+    _last_layer_inputs(backend, backend.rows.train(slot), np.arange(1))
 
 
-def rate_last_layer(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def rate_last_layer(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """As evaluate_local, of the model in the call `weights`."""
-    model = with_last_layer(as_arrays(backend.models.first_weights()), inputs["weights"]["model"].numpy())
-    return {}, evaluate_rows(backend, backend.rows.held(backend.slot_of(task, numbers)), as_weights(model))
+    model = with_last_layer(as_arrays(backend.models.initial_weights()), inputs["weights"]["model"].numpy())
+    return {}, evaluate_rows(backend, backend.rows.held_out(backend.slot_of(task, params)), as_weights(model))
 
 
-def _mark(examples: Examples) -> int:
+def _rows_checksum(examples: Examples) -> int:
     """Tells the slot's rows from those that it had before, e.g. in a smaller roster."""
-    return crc32(examples.scaled(slice(0, 1))[0].numpy(force=True).tobytes(), crc32(examples.y.numpy(force=True).tobytes()))
+    return crc32(examples.scaled_batch(slice(0, 1))[0].numpy(force=True).tobytes(), crc32(examples.y.numpy(force=True).tobytes()))
 
 
-def _features(backend: TensorBackend, examples: Examples, rows: Array) -> tuple[Array, Array]:
+def _last_layer_inputs(backend: TensorBackend, examples: Examples, rows: Array) -> tuple[Array, Array]:
     """(inputs of the last layer and a 1 for its bias, in float64; targets)."""
-    x, y = examples.scaled(torch.from_numpy(rows))
-    if last := len(backend.models.spec.blocks) - 1:
-        front = backend.models.module(0, last).eval()
-        backend.models.load(front)
+    x, y = examples.scaled_batch(torch.from_numpy(rows))
+    if last_block := len(backend.models.spec.blocks) - 1:
+        feature_extractor = backend.models.module(0, last_block).eval()
+        backend.models.load(feature_extractor)
         with torch.no_grad():
-            x = torch.cat([front(part.to(backend.device)).cpu() for part in x.split(evaluation_batch(backend))])
+            x = torch.cat([feature_extractor(batch.to(backend.device)).cpu() for batch in x.split(evaluation_batch_size(backend))])
     return np.column_stack([x.flatten(1).numpy(force=True), np.ones(len(x))]), y.numpy(force=True)

@@ -19,19 +19,19 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import Weights
 from fog_learning.data.random_streams import stream
-from fog_learning.research.marl.ops.payloads import unpacked
-from fog_learning.research.marl.ops.practice import Practice
+from fog_learning.research.marl.ops.payloads import unpack_array
+from fog_learning.research.marl.ops.practice import UpdateSession
 from fog_learning.research.marl.plan import team_plan
 from fog_learning.training.backends.tensors import TensorBackend
 
 
-def first_mixer(seed: int, agents: int, state: int, width: int, dtype: torch.dtype) -> Weights:
+def initial_mixer_weights(seed: int, agents: int, state_size: int, width: int, dtype: torch.dtype) -> Weights:
     """The first weights of the hypernetworks, uniform within ±1/√inputs as those of torch's linear layers."""
-    layers = {"w1": (agents * width, state), "b1": (width, state), "w2": (width, state), "v1": (width, state), "v2": (1, width)}
-    random, weights = stream("mixer", seed), Weights()
+    layers = {"w1": (agents * width, state_size), "b1": (width, state_size), "w2": (width, state_size), "v1": (width, state_size), "v2": (1, width)}
+    rng, weights = stream("mixer", seed), Weights()
     for name, (outputs, inputs) in layers.items():
         for part, shape in (("weight", (outputs, inputs)), ("bias", (outputs,))):
-            weights[f"{name}.{part}"] = torch.from_numpy(random.uniform(-1, 1, shape) / inputs**0.5).to(dtype)
+            weights[f"{name}.{part}"] = torch.from_numpy(rng.uniform(-1, 1, shape) / inputs**0.5).to(dtype)
     return weights
 
 
@@ -45,24 +45,28 @@ def team_value(weights: Mapping[str, Tensor], values: Tensor, state: Tensor) -> 
     return (hidden * layer("w2").abs()).sum(1) + layer("v2", layer("v1").relu())[:, 0]
 
 
-def mix(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """One update of the mixer, in place. `index` 0 begins the `practice` of a round (Practice), without `weights` from the first ones.
+def mix(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
+    """One update of the mixer, in place. `index` 0 begins the `session` of a round (Practice), without `weights` from the first ones.
 
     argument: each slot's q and max q', (2, B). result: each slot's dloss/dq, (B,). loss: the mean squared error of the batch.
     """
-    practice: Practice = inputs["practice"] if numbers["index"] else _begin(backend, inputs, numbers)
-    train = practice.train
-    told = [unpacked(content, train.dtype, (2, train.batch_size), f"the values of agent-{slot}") for slot, content in enumerate(inputs["argument"])]
-    chosen, best = torch.from_numpy(np.stack(told, axis=2))
-    state, following, _, rewards, discounts = practice.batch()
-    wanted = rewards + discounts * team_value(practice.target, best, following)
-    loss = (wanted - team_value(practice.trained, chosen.requires_grad_(), state)).square().mean()
-    slopes, *gradients = torch.autograd.grad(loss, [chosen, *practice.trained.values()])
-    practice.step(gradients)
-    return {**practice.outputs, "result": tuple(own.tobytes() for own in slopes.numpy().T)}, {"loss": loss.item()}
+    session: UpdateSession = inputs["practice"] if params["index"] else _begin_session(backend, inputs, params)
+    train = session.train
+    agent_values = [
+        unpack_array(content, train.dtype, (2, train.batch_size), f"the values of agent-{slot}") for slot, content in enumerate(inputs["argument"])
+    ]
+    chosen_q, max_next_q = torch.from_numpy(np.stack(agent_values, axis=2))
+    state, next_state, _, rewards, discounts = session.next_batch()
+    td_target = rewards + discounts * team_value(session.target, max_next_q, next_state)
+    loss = (td_target - team_value(session.trained_parameters, chosen_q.requires_grad_(), state)).square().mean()
+    q_gradients, *gradients = torch.autograd.grad(loss, [chosen_q, *session.trained_parameters.values()])
+    session.step(gradients)
+    return {**session.outputs, "result": tuple(agent_gradients.tobytes() for agent_gradients in q_gradients.numpy().T)}, {"loss": loss.item()}
 
 
-def _begin(backend: TensorBackend, inputs: dict[str, Any], numbers: Arguments) -> Practice:
+def _begin_session(backend: TensorBackend, inputs: dict[str, Any], params: Arguments) -> UpdateSession:
     plan = team_plan(backend.job)
-    weights = inputs.get("weights") or first_mixer(backend.job.seed, plan.agents, inputs["replay"].width, plan.mixer_width, backend.dtype)
-    return Practice(backend, {**inputs, "weights": weights}, numbers)
+    weights = inputs.get("weights") or initial_mixer_weights(
+        backend.job.seed, plan.agents, inputs["replay"].observation_size, plan.mixer_width, backend.dtype
+    )
+    return UpdateSession(backend, {**inputs, "weights": weights}, params)

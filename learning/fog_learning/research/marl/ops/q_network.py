@@ -19,10 +19,10 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.data.random_streams import stream
 from fog_learning.research import segments
-from fog_learning.research.marl.ops.payloads import action_type, unpacked
-from fog_learning.research.marl.ops.practice import Practice
-from fog_learning.research.marl.ops.replay import Lived
-from fog_learning.research.marl.ops.td_error import squared
+from fog_learning.research.marl.ops.payloads import action_dtype, unpack_array
+from fog_learning.research.marl.ops.practice import UpdateSession
+from fog_learning.research.marl.ops.replay import Trajectory
+from fog_learning.research.marl.ops.td_error import squared_td_error
 from fog_learning.research.marl.plan import TeamPlan, team_plan
 from fog_learning.training.backends.dense import DenseNetwork
 from fog_learning.training.backends.tensors import TensorBackend
@@ -31,118 +31,125 @@ from fog_learning.training.backends.tensors import TensorBackend
 class QNetwork:
     """The job's model in the memory of `weights`. trained: those of them that get gradients, as leaves of a graph."""
 
-    def __init__(self, backend: TensorBackend, weights: Mapping[str, Tensor], trained: Mapping[str, Tensor] = {}) -> None:
+    def __init__(self, backend: TensorBackend, weights: Mapping[str, Tensor], trained_parameters: Mapping[str, Tensor] = {}) -> None:
         self._backend, self._module = backend, backend.models.module().eval()
-        self._tensors, self._trained = {**weights, **trained}, dict(trained)
-        own = backend.models.tensors(self._module)
-        self._names = list(own.state)
-        self._dense = own.dense and DenseNetwork([weights[name] for name in self._names])
-        self._values = torch.empty(0)
-        self._inputs: list[Tensor] = []
+        self._tensors, self._trained_parameters = {**weights, **trained_parameters}, dict(trained_parameters)
+        module_tensors = backend.models.tensors(self._module)
+        self._names = list(module_tensors.state)
+        self._dense = module_tensors.dense and DenseNetwork([weights[name] for name in self._names])
+        self._last_q_values = torch.empty(0)
+        self._last_inputs: list[Tensor] = []
         """Both of the last forward pass."""
 
-    def values(self, seen: Tensor) -> Tensor:
+    def q_values(self, observations: Tensor) -> Tensor:
         """(B, actions), without a graph."""
         if self._dense is None:
-            self._values = segments.forward(self._backend, self._module, self._tensors, seen).output
-            return self._values.detach()
-        self._values, self._inputs = self._dense.forward(seen)
-        return self._values
+            self._last_q_values = segments.forward(self._backend, self._module, self._tensors, observations).output
+            return self._last_q_values.detach()
+        self._last_q_values, self._last_inputs = self._dense.forward(observations)
+        return self._last_q_values
 
-    def gradients(self, actions: Tensor, slopes: Tensor) -> list[Tensor | None]:
-        """Of the last `values`, in the order of `trained`. slopes: dloss/dq of these actions, (B, 1) each."""
-        slope = torch.zeros_like(self._values).scatter_add_(1, actions, slopes)
+    def gradients(self, actions: Tensor, q_gradients: Tensor) -> list[Tensor | None]:
+        """Of the last `values`, in the order of `trained_parameters`. slopes: dloss/dq of these actions, (B, 1) each."""
+        output_gradient = torch.zeros_like(self._last_q_values).scatter_add_(1, actions, q_gradients)
         if self._dense is None:
-            return [*segments.backward(segments.Graph(self._values, self._trained), self._values, slope)[1].take().values()]
-        by_name = dict(zip(self._names, self._dense.backward(self._inputs, slope), strict=True))
-        return [by_name[name] for name in self._trained]
+            return [
+                *segments.backward(segments.ForwardGraph(self._last_q_values, self._trained_parameters), self._last_q_values, output_gradient)[1]
+                .compute()
+                .values()
+            ]
+        by_name = dict(zip(self._names, self._dense.backward(self._last_inputs, output_gradient), strict=True))
+        return [by_name[name] for name in self._trained_parameters]
 
 
-class QPractice(Practice):
+class AgentUpdateSession(UpdateSession):
     """numbers: as of Practice, and slot."""
 
-    def __init__(self, backend: TensorBackend, inputs: dict[str, Any], numbers: Arguments) -> None:
-        super().__init__(backend, inputs, numbers, backend.models.untrained)
-        self._network, self._target = QNetwork(backend, self.weights, self.trained), QNetwork(backend, self.target)
-        self._adds_reward = not self.plan.coupled or int(numbers["slot"]) == 0
+    def __init__(self, backend: TensorBackend, inputs: dict[str, Any], params: Arguments) -> None:
+        super().__init__(backend, inputs, params, backend.models.untrained)
+        self._network, self._target = QNetwork(backend, self.weights, self.trained_parameters), QNetwork(backend, self.target)
+        self._adds_reward = not self.plan.updates_via_mixer or int(params["slot"]) == 0
         self._actions = torch.empty(0)
         """(B, 1), of the present batch."""
 
     def estimate(self) -> Array:
         """The forward passes of the next update. qmix: q and max q', (2, B); otherwise this agent's part of the error, (B,)."""
-        seen, following, self._actions, rewards, discounts = self.batch()
-        best, chosen = self._target.values(following).amax(1), self._network.values(seen).gather(1, self._actions).view(-1)
+        observations, next_observations, self._actions, rewards, discounts = self.next_batch()
+        max_next_q, chosen_q = (
+            self._target.q_values(next_observations).amax(1),
+            self._network.q_values(observations).gather(1, self._actions).view(-1),
+        )
         if self.plan.mix == "qmix":
-            values = torch.stack([chosen, best])
+            values = torch.stack([chosen_q, max_next_q])
         else:
-            values = (rewards + discounts * best if self._adds_reward else discounts * best) - chosen
+            values = (rewards + discounts * max_next_q if self._adds_reward else discounts * max_next_q) - chosen_q
         return np.asarray(values.numpy())
 
-    def learn(self, slopes: Array) -> None:
+    def learn(self, q_gradients: Array) -> None:
         """The backward pass and the optimiser's step. slopes: dloss/dq (B,)."""
-        self.step(self._network.gradients(self._actions, torch.from_numpy(slopes[:, None])))
+        self.step(self._network.gradients(self._actions, torch.from_numpy(q_gradients[:, None])))
 
 
-def own_start(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def own_start(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """weights: those that the node has under `name`, frozen. OpError if the file is missing or does not fit the model."""
     try:
-        return {"weights": backend.models.named_weights(str(numbers["name"]))}, {}
+        return {"weights": backend.models.load_named_weights(str(params["name"]))}, {}
     except ConfigError as error:
         raise OpError(str(error).replace("model.weights", "method.starts:")) from None
 
 
-def estimate(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def estimate(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Begin a round's updates (QPractice). result: the values of the first one."""
-    practice = QPractice(backend, inputs, numbers)
-    return {**practice.outputs, "result": practice.estimate().tobytes()}, {}
+    session = AgentUpdateSession(backend, inputs, params)
+    return {**session.outputs, "result": session.estimate().tobytes()}, {}
 
 
-def learn(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """Finish an update of `practice`, in place, with the mixer's dloss/dq in `argument`. result: the values of the next one; b"" after the last."""
-    practice: QPractice = inputs["practice"]
-    practice.learn(unpacked(inputs["argument"], practice.train.dtype, (practice.train.batch_size,), "the mixer's gradients"))
-    return {**practice.outputs, "result": b""} if practice.over else {"result": practice.estimate().tobytes()}, {}
+def learn(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
+    """Finish an update of `session`, in place, with the mixer's dloss/dq in `argument`. result: the values of the next one; b"" after the last."""
+    session: AgentUpdateSession = inputs["practice"]
+    session.learn(unpack_array(inputs["argument"], session.train.dtype, (session.train.batch_size,), "the mixer's gradients"))
+    return {**session.outputs, "result": b""} if session.is_finished else {"result": session.estimate().tobytes()}, {}
 
 
-def learn_alone(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def learn_alone(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """All updates of a round (QPractice), by this agent's own error. loss: their mean."""
-    practice, total = QPractice(backend, inputs, numbers), 0.0
-    while not practice.over:
+    session, total_loss = AgentUpdateSession(backend, inputs, params), 0.0
+    while not session.is_finished:
         with np.errstate(all="ignore"):
-            loss, slopes = squared([practice.estimate()])
+            loss, q_gradients = squared_td_error([session.estimate()])
         if not np.isfinite(loss):
             raise OpError("the loss is not finite; lower train.lr, or scale the rewards")
-        practice.learn(slopes)
-        total += loss
-    return practice.outputs, {"loss": total / practice.index}
+        session.learn(q_gradients)
+        total_loss += loss
+    return session.outputs, {"loss": total_loss / session.update_index}
 
 
 @dataclass(slots=True, kw_only=True)
-class Acting(Lived):
+class ActingState(Trajectory):
     plan: TeamPlan
     network: QNetwork
-    chance: float
-    random: np.random.RandomState
+    epsilon: float
+    rng: np.random.RandomState
 
 
-def act(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def act(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """result: the best actions by `weights` for the observations in `argument`, in exploring episodes now and then a random one. Both are added to
-    `lived`, in place, which `step` 0 of a `round` begins with its `weights`. The random numbers are a function of the job's seed, `slot` and the round."""
-    job, spec, lived = backend.job, backend.models.spec, inputs["lived"]
-    if not numbers["step"]:
-        plan, number = team_plan(job), int(numbers["round"])
-        lived = Acting(
+    `trajectory`, in place, which `step` 0 of a `round` begins with its `weights`. The random numbers are a function of the job's seed, `slot` and the round."""
+    job, spec, trajectory = backend.job, backend.models.spec, inputs["lived"]
+    if not params["step"]:
+        plan, round_number = team_plan(job), int(params["round"])
+        trajectory = ActingState(
             plan=plan,
             network=QNetwork(backend, inputs["weights"]),
-            chance=plan.chance(number, job.train.rounds),
-            random=stream("explore", job.seed, int(numbers["slot"]), number),
+            epsilon=plan.epsilon(round_number, job.train.rounds),
+            rng=stream("explore", job.seed, int(params["slot"]), round_number),
         )
-    seen = unpacked(inputs["argument"], np.float32, (lived.plan.copies, *spec.input_shape), "the world's observations")
-    actions = lived.network.values(torch.from_numpy(seen).to(backend.dtype)).argmax(1).numpy()
-    exploring = lived.plan.episodes
-    random = lived.random.rand(exploring) < lived.chance
-    np.copyto(actions[:exploring], lived.random.randint(spec.classes, size=exploring), where=random)
-    actions = actions.astype(action_type(spec.classes))
-    lived.seen.append(seen[:exploring])
-    lived.actions.append(actions[:exploring])
-    return {"lived": lived, "result": actions.tobytes()}, {}
+    observations = unpack_array(inputs["argument"], np.float32, (trajectory.plan.parallel_episodes, *spec.input_shape), "the world's observations")
+    actions = trajectory.network.values(torch.from_numpy(observations).to(backend.dtype)).argmax(1).numpy()
+    exploring_count = trajectory.plan.episodes
+    is_random = trajectory.rng.rand(exploring_count) < trajectory.epsilon
+    np.copyto(actions[:exploring_count], trajectory.rng.randint(spec.classes, size=exploring_count), where=is_random)
+    actions = actions.astype(action_dtype(spec.classes))
+    trajectory.observations.append(observations[:exploring_count])
+    trajectory.actions.append(actions[:exploring_count])
+    return {"lived": trajectory, "result": actions.tobytes()}, {}

@@ -36,132 +36,138 @@ _END: Final = 1
 class Transitions(NamedTuple):
     """N rows."""
 
-    seen: Array
-    following: Array
+    observations: Array
+    next_observations: Array
     actions: Array
     rewards: Array
-    goes_on: Array
+    not_terminal: Array
     """0.0 after a terminal step, else 1.0."""
 
 
 def transitions_of(entry: Arrays) -> Transitions:
     """Those of one entry of the log, in the order of their ids."""
-    seen, steps = entry["seen"], np.arange(1, len(entry["rewards"]) + 1)[:, None]
-    played, goes_on = steps <= entry["lengths"], ~((steps == entry["lengths"]) & entry["terminal"])
-    actions = entry["actions"][played] if "actions" in entry else np.zeros(played.sum())
-    return Transitions(seen[:-1][played], seen[1:][played], actions.astype(np.int64), entry["rewards"][played], goes_on[played].astype(np.float32))
+    observations, steps = entry["seen"], np.arange(1, len(entry["rewards"]) + 1)[:, None]
+    in_episode, not_terminal = steps <= entry["lengths"], ~((steps == entry["lengths"]) & entry["terminal"])
+    actions = entry["actions"][in_episode] if "actions" in entry else np.zeros(in_episode.sum())
+    return Transitions(
+        observations[:-1][in_episode],
+        observations[1:][in_episode],
+        actions.astype(np.int64),
+        entry["rewards"][in_episode],
+        not_terminal[in_episode].astype(np.float32),
+    )
 
 
-def drawn(seed: int, number: int, first: int, end: int, updates: int, batch_size: int) -> Array:
-    """(updates, batch_size): the ids of the batches of the round with this number, uniform from `first` to `end` - 1, with replacement."""
-    return stream("batches of a replay", seed, number).randint(first, end, (updates, batch_size), np.int64)
+def sample_batch_ids(seed: int, round_number: int, first_id: int, end_id: int, updates: int, batch_size: int) -> Array:
+    """(updates, batch_size): the ids of the batches of the round with this number, uniform from `first_id` to `end_id` - 1, with replacement."""
+    return stream("batches of a replay", seed, round_number).randint(first_id, end_id, (updates, batch_size), np.int64)
 
 
-class Replay:
-    """A ring with the transitions from id `first` up to the cursor."""
+class ReplayBuffer:
+    """A ring with the transitions from id `first_id` up to the cursor."""
 
     def __init__(self, capacity: int, cursor: _Cursor) -> None:
-        self.capacity, self.cursor, self.first = capacity, cursor, cursor[_END]
+        self.capacity, self.cursor, self.first_id = capacity, cursor, cursor[_END]
         self._columns: list[Array] = []
-        self._rounds: deque[_Cursor] = deque()
+        self._round_cursors: deque[_Cursor] = deque()
         """The cursor after each round that has transitions here."""
 
     @property
-    def end(self) -> int:
+    def end_id(self) -> int:
         return self.cursor[_END]
 
     @property
-    def width(self) -> int:
+    def observation_size(self) -> int:
         """Values that a row has seen; there must be a row."""
         return int(self._columns[0][0].size)
 
     @property
     def oldest_round(self) -> int:
-        return self._rounds[0][_ROUND] if self._rounds else self.cursor[_ROUND] + 1
+        return self._round_cursors[0][_ROUND] if self._round_cursors else self.cursor[_ROUND] + 1
 
     def add(self, entry: Arrays) -> None:
         """OpError unless the entry has as many transitions as its cursors say."""
-        rows, cursor = transitions_of(entry), _cursors(entry)[1]
-        if self.end + len(rows.seen) != cursor[_END]:
+        transitions, cursor = transitions_of(entry), _cursors_of(entry)[1]
+        if self.end_id + len(transitions.observations) != cursor[_END]:
             raise OpError(
-                f"the episodes of round {cursor[_ROUND]} have {len(rows.seen)} transitions, the world has reported {cursor[_END] - self.end}"
+                f"the episodes of round {cursor[_ROUND]} have {len(transitions.observations)} transitions, the world has reported {cursor[_END] - self.end_id}"
             )
-        self._columns = self._columns or [np.empty((self.capacity, *column.shape[1:]), column.dtype) for column in rows]
-        places = np.arange(self.end, cursor[_END])[-self.capacity :] % self.capacity
-        for ring, column in zip(self._columns, rows, strict=True):
-            ring[places] = column[-self.capacity :]
-        self.cursor, self.first = cursor, max(self.first, cursor[_END] - self.capacity)
-        self._rounds.append(cursor)
-        while self._rounds[0][_END] <= self.first:
-            self._rounds.popleft()
+        self._columns = self._columns or [np.empty((self.capacity, *column.shape[1:]), column.dtype) for column in transitions]
+        positions = np.arange(self.end_id, cursor[_END])[-self.capacity :] % self.capacity
+        for ring, column in zip(self._columns, transitions, strict=True):
+            ring[positions] = column[-self.capacity :]
+        self.cursor, self.first_id = cursor, max(self.first_id, cursor[_END] - self.capacity)
+        self._round_cursors.append(cursor)
+        while self._round_cursors[0][_END] <= self.first_id:
+            self._round_cursors.popleft()
 
-    def rows(self, ids: Array) -> Transitions:
-        places = ids % self.capacity
-        return Transitions(*(ring.take(places, axis=0) for ring in self._columns))
+    def get_transitions(self, ids: Array) -> Transitions:
+        positions = ids % self.capacity
+        return Transitions(*(ring.take(positions, axis=0) for ring in self._columns))
 
     @classmethod
-    def read(cls, log: TaskLog, capacity: int, cursor: _Cursor) -> Replay:
+    def from_log(cls, log: TaskLog, capacity: int, cursor: _Cursor) -> ReplayBuffer:
         """The entries that lead to the cursor without a gap. Those of a round that was played again have another cursor, and so do not count."""
-        entries, wanted = [], cursor
-        while cursor[_END] - wanted[_END] < capacity and (content := log.read(wanted[_ROUND])) is not None:
+        entries, expected_cursor = [], cursor
+        while cursor[_END] - expected_cursor[_END] < capacity and (content := log.read(expected_cursor[_ROUND])) is not None:
             entry = Arrays.decode(content)
-            before, after = _cursors(entry)
-            if after != wanted:
+            cursor_before, cursor_after = _cursors_of(entry)
+            if cursor_after != expected_cursor:
                 break
             entries.append(entry)
-            wanted = before
-        replay = cls(capacity, wanted)
+            expected_cursor = cursor_before
+        replay = cls(capacity, expected_cursor)
         for entry in reversed(entries):
             replay.add(entry)
         return replay
 
 
-def _cursors(entry: Arrays) -> list[_Cursor]:
+def _cursors_of(entry: Arrays) -> list[_Cursor]:
     return [tuple(row) for row in entry["cursors"].tolist()]
 
 
 @dataclass(slots=True)
-class Lived:
+class Trajectory:
     """An agent's exploring episodes so far, step by step."""
 
-    seen: list[Array] = field(default_factory=list)
+    observations: list[Array] = field(default_factory=list)
     actions: list[Array] = field(default_factory=list)
 
 
-def recall(backend: JobBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def recall(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """replay: the one that ends at the cursor `argument`, from the log unless `replay` is it. first: its first id."""
     replay, log, cursor = inputs["replay"], inputs["log"], tuple(inputs["argument"])
     if replay is None or replay.cursor != cursor:
-        replay = Replay.read(log, team_plan(backend.job).replay, cursor)
+        replay = ReplayBuffer.from_log(log, team_plan(backend.job).replay, cursor)
     log.trim(replay.oldest_round - 1)  # one more, for a root that goes on from the copy of its Save before
-    return {"replay": replay}, {"first": float(replay.first)}
+    return {"replay": replay}, {"first": float(replay.first_id)}
 
 
-def remember(backend: JobBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def remember(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Append a round to `replay`, in place, and to the log. argument: (the cursor after it, the world's report); lived: of an agent, whose report
     has only the last observations. OpError for a malformed report."""
     replay, (cursor, report) = inputs["replay"], inputs["argument"]
-    entry = _entry(Arrays.decode(report), team_plan(backend.job).episodes, inputs.get("lived"))
+    entry = _build_log_entry(Arrays.decode(report), team_plan(backend.job).episodes, inputs.get("lived"))
     entry["cursors"] = np.array([replay.cursor, tuple(cursor)], np.int64)
     replay.add(entry)
     inputs["log"].append(cursor[_ROUND], bytes(entry.encode()))  # without room on the disk the round is in memory only
     return {}, {}
 
 
-def _entry(report: Arrays, episodes: int, lived: Lived | None) -> Arrays:
+def _build_log_entry(report: Arrays, episodes: int, trajectory: Trajectory | None) -> Arrays:
     if report.keys() != {"seen", "rewards", "lengths", "terminal"} or report["seen"].ndim < 3:
         raise OpError("the world's report of the episodes has other arrays than seen, rewards, lengths and terminal")
-    steps = len(report["seen"]) - 1 if lived is None else len(lived.seen)
-    seen = (steps + 1, episodes, *report["seen"].shape[2:]) if lived is None else (1, *lived.seen[0].shape)
-    forms = {
-        "seen": (seen, "float32"),
+    steps = len(report["seen"]) - 1 if trajectory is None else len(trajectory.observations)
+    observations_shape = (steps + 1, episodes, *report["seen"].shape[2:]) if trajectory is None else (1, *trajectory.observations[0].shape)
+    expected_layouts = {
+        "seen": (observations_shape, "float32"),
         "rewards": ((steps, episodes), "float32"),
         "lengths": ((episodes,), "int64"),
         "terminal": ((episodes,), "bool"),
     }
-    for name, form in forms.items():
-        if (report[name].shape, report[name].dtype.name) != form or not np.isfinite(report[name]).all():
-            raise OpError(f"`{name}` in the world's report of the episodes is not a finite {form[1]} {form[0]}")
-    if lived is None:
+    for name, layout in expected_layouts.items():
+        if (report[name].shape, report[name].dtype.name) != layout or not np.isfinite(report[name]).all():
+            raise OpError(f"`{name}` in the world's report of the episodes is not a finite {layout[1]} {layout[0]}")
+    if trajectory is None:
         return Arrays(report)
-    return Arrays({**report, "seen": np.stack([*lived.seen, report["seen"][0]]), "actions": np.stack(lived.actions)})
+    return Arrays({**report, "seen": np.stack([*trajectory.observations, report["seen"][0]]), "actions": np.stack(trajectory.actions)})

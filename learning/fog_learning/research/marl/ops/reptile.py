@@ -13,12 +13,12 @@ from fog_learning.core.op import Arguments
 from fog_learning.research.marl.plan import team_plan
 
 
-def move_start(backend: JobBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def move_start(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """start: `start` + step · (`weights` − `start`), frozen, so that the next trial updates a copy. Counters and masks stay as they are."""
     meta, weights = team_plan(backend.job).meta, inputs["weights"]
     assert meta is not None
 
-    def moved(start: Array, end: Array) -> Array:
+    def interpolate(start: Array, end: Array) -> Array:
         return np.where(start == end, start, start + meta.step * (end - start)) if start.dtype.kind == "f" else start
 
-    return {"start": Arrays({name: moved(array, weights[name]) for name, array in inputs["start"].items()}, frozen=True)}, {}
+    return {"start": Arrays({name: interpolate(array, weights[name]) for name, array in inputs["start"].items()}, frozen=True)}, {}

@@ -15,18 +15,20 @@ from fog_learning.core.array_backend import JobBackend
 from fog_learning.core.arrays import Array
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
-from fog_learning.research.marl.ops.payloads import unpacked
+from fog_learning.research.marl.ops.payloads import unpack_array
 
 
-def squared(parts: Sequence[Array]) -> tuple[float, Array]:
+def squared_td_error(error_terms: Sequence[Array]) -> tuple[float, Array]:
     """(loss, dloss/dq (B,)) for the mean squared error whose parts, (B,) each, are added in this order."""
-    error = reduce(np.add, parts)
+    error = reduce(np.add, error_terms)
     return float(np.square(error).mean()), (error * -2) * (error.dtype.type(1) / len(error))
 
 
-def add_errors(backend: JobBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def add_errors(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """argument: each slot's part of the error, (B,). result: dloss/dq for each slot, the same for all. loss: of the batch."""
     train = backend.job.train
-    parts = [unpacked(content, train.dtype, (train.batch_size,), f"the values of agent-{slot}") for slot, content in enumerate(inputs["argument"])]
-    loss, slopes = squared(parts)
-    return {"result": (slopes.tobytes(),) * len(parts)}, {"loss": loss}
+    error_terms = [
+        unpack_array(content, train.dtype, (train.batch_size,), f"the values of agent-{slot}") for slot, content in enumerate(inputs["argument"])
+    ]
+    loss, q_gradients = squared_td_error(error_terms)
+    return {"result": (q_gradients.tobytes(),) * len(error_terms)}, {"loss": loss}

@@ -6,17 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from fog_agent.daemon.node.dataset_contents import opened
+from fog_agent.daemon.node.dataset_contents import inspect_datasets
 from fog_agent.shared.policy import Policy
-from fog_common.wire.data.contents import Contents
-from support.agent_core import fresh
+from fog_common.wire.data.contents import DatasetContents
+from support.agent_core import new_core
 
 
 def test_each_set_is_opened_whatever_becomes_of_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "pets.csv").write_text("a,label\n" + "1,cat\n2,dog\n" * 10)
     (tmp_path / "random.py").write_text("raise SystemExit('not this one')\n")
     monkeypatch.chdir(tmp_path)
-    broken, pets = opened({"pets": "pets.csv", "broken": "pets"})
+    broken, pets = inspect_datasets({"pets": "pets.csv", "broken": "pets"})
     assert pets.text == "pets: 16 training and 4 test samples, shape [1], columns a, 2 classes (cat: 10, dog: 10)"
     assert "not found in pets" in broken.problem
 
@@ -24,11 +24,11 @@ def test_each_set_is_opened_whatever_becomes_of_the_others(tmp_path: Path, monke
 def test_a_reader_that_ends_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "numpy.py").write_text("raise MemoryError('no room')\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
-    (found,) = opened({"pets": str(tmp_path)})
+    (found,) = inspect_datasets({"pets": str(tmp_path)})
     assert found.problem == f"{tmp_path} cannot be opened: exit code 1: MemoryError: no room"
 
 
 def test_class_counts_that_the_policy_withholds_are_not_announced():
-    core = fresh(policy=Policy(withhold=("class_counts",)))
-    core.on_contents((Contents("pets", 16, 4, (1,), 2, {"cat": 10, "dog": 10}),), 2.0)
+    core = new_core(policy=Policy(withhold=("class_counts",)))
+    core.on_dataset_contents((DatasetContents("pets", 16, 4, (1,), 2, {"cat": 10, "dog": 10}),), 2.0)
     assert core.profile.contents[0].text == "pets: 16 training and 4 test samples, shape [1], 2 classes"

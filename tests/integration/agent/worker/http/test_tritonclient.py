@@ -10,10 +10,10 @@ DATATYPES = ("FP32", "BOOL", "UINT8", "UINT16", "UINT32", "UINT64", "INT8", "INT
 
 def test_tritonclient():
     from fog_common.wire.serving.deployment import Signature, TensorSpec
-    from support.mirror import mirror
+    from support.echo_server import echo_server
 
     specs = tuple(TensorSpec(datatype, datatype, (-1, 2)) for datatype in DATATYPES)
-    with mirror(Signature(specs, specs, classes=("cat", "bär"))) as served:
+    with echo_server(Signature(specs, specs, classes=("cat", "bär"))) as served:
         subprocess.run([sys.executable, __file__, served.url.removeprefix("http://")], check=True, timeout=120)
 
 

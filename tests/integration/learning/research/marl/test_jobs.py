@@ -11,16 +11,16 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, JobFailed
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.teams import TeamBook
+from fog_lab.campaigns.oracles.teams import MarlTeamOracle
 from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.local import run_local
-from support.few import few
+from support.few import tiered_cases
 
-TEAM = chaos.TEAMS[0].job
+TEAM = chaos.MARL_TEAMS[0].job
 
 
 def spec(method: dict[str, Any], **sections: Any) -> dict[str, Any]:
@@ -77,7 +77,7 @@ def test_networks_that_diverge_end_the_job_with_advice(mix: str):
         run_local(job_from(spec({"mix": mix}, train={"rounds": 30, "batch_size": 8, "lr": 1e6})))
 
 
-SUMMED, MIXED = (replace(scenario, job={**scenario.job, "train": {**scenario.job["train"], "rounds": 8}}) for scenario in chaos.TEAMS[:2])
+SUMMED, MIXED = (replace(scenario, job={**scenario.job, "train": {**scenario.job["train"], "rounds": 8}}) for scenario in chaos.MARL_TEAMS[:2])
 DISTURBED = [
     (MIXED, [Fault(9.0, "kill_worker", "node-2"), Fault(15.0, "kill_worker", "cloud-1"), Fault(20.0, "kill_worker", "cloud-2")], True),
     (SUMMED, [Fault(9.0, "drain", "node-2", 100.0)], False),
@@ -86,20 +86,20 @@ DISTURBED = [
 ]
 
 
-@pytest.mark.parametrize(("scenario", "faults", "whole"), few(DISTURBED, 2, 2))
+@pytest.mark.parametrize(("scenario", "faults", "whole"), tiered_cases(DISTURBED, 2, 2))
 def test_the_bits_are_those_of_an_undisturbed_run_unless_a_task_with_a_replay_moves(scenario: chaos.Scenario, faults: list[Fault], whole: bool):
     played = chaos.play(1, Schedule(faults), scenario)[0]
     assert (played.violations, played.whole) == ((), whole)
 
 
 def test_the_book_finds_a_replay_that_is_out_of_step():
-    class Shifted(TeamBook):
-        def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+    class Shifted(MarlTeamOracle):
+        def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
             if (op, task) == ("remember", "agent-1"):
                 inputs["lived"].seen.reverse()
-            return super().run(op, task, inputs, numbers)
+            return super().run(op, task, inputs, params)
 
-    books: list[TeamBook] = []
+    books: list[MarlTeamOracle] = []
 
     def backend(job: JobFile, *slots: Any) -> Any:
         books.append(Shifted(job, *slots))

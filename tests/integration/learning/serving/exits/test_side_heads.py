@@ -14,25 +14,25 @@ from torch.nn.functional import cross_entropy, linear
 
 import fog_learning
 from fog_common.errors import ConfigError
-from fog_common.files.store import MemoryFiles
+from fog_common.files.store import MemoryFileStore
 from fog_common.wire.serving.deployment import ExitHead
 from fog_learning.data.loading import load_dataset
-from fog_learning.data.splits.exit_holdout import is_held
+from fog_learning.data.splits.exit_holdout import is_held_out
 from fog_learning.models import resolve_model
-from fog_learning.serving.exits.choice import chosen_exits
+from fog_learning.serving.exits.choice import choose_exits
 from fog_learning.serving.exits.table import exit_table
 from fog_learning.serving.export.evaluation import RawRows, exit_scores
-from fog_learning.serving.export.files import model_files
+from fog_learning.serving.export.files import build_export_files
 from fog_learning.serving.export.precision import with_float16, with_int8
-from fog_learning.serving.export.result import result_model
-from fog_learning.serving.export.source import check_claimed
+from fog_learning.serving.export.result import build_result_model
+from fog_learning.serving.export.source import verify_node_export
 from fog_learning.serving.inference.scores import confidence
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 from fog_learning.validation.startable import check_startable
 from fog_sim import worker
-from support.exported import answer, small_result
-from support.exporting import Fleet
+from support.exported import run_export, small_result
+from support.exporting import ExportFleet
 
 MLP = {"name": "mlp", "hidden": [32, 16], "exits": ["fc2", "fc1"]}
 CNN = {"name": "cnn", "channels": [4, 4], "hidden": 8, "exits": ["c1", "f1"]}
@@ -40,9 +40,9 @@ JOB = {"name": "m", "method": {"name": "fedavg"}, "model": MLP}
 
 
 @pytest.fixture
-def fleet(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Fleet:
+def fleet(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ExportFleet:
     monkeypatch.chdir(tmp_path)
-    return Fleet(monkeypatch)
+    return ExportFleet(monkeypatch)
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_a_step_follows_the_weighted_sum_of_the_losses_on_rows_that_are_not_held
     backend = TorchBackend(job_from(JOB | {"model": MLP | {"exit_weights": [0.25, 2]}}), {"t": 0}, 1, env={}, device="cpu", threads=1)
     first = backend.run("init", "t", {}, {})[0]["weights"]
     trained, numbers = backend.run("train", "t", {"weights": first}, {"steps": 1, "slot": 0})
-    (x, y), own = backend.batches.at(0, 0), {name: each.clone().requires_grad_() for name, each in first.items()}
+    (x, y), own = backend.batches.batch_at(0, 0), {name: each.clone().requires_grad_() for name, each in first.items()}
 
     def block(name: str, value: torch.Tensor) -> torch.Tensor:
         return linear(value, own[f"{name}.linear.weight"], own[f"{name}.linear.bias"])
@@ -80,7 +80,7 @@ def test_a_step_follows_the_weighted_sum_of_the_losses_on_rows_that_are_not_held
     assert all(torch.allclose(trained["weights"][name], each - 0.1 * each.grad, atol=1e-6) for name, each in own.items())
     assert backend.models.spec.parameters == sum(each.numel() for each in first.values())
     rows = backend.rows.train(0).x.numpy()
-    assert not is_held(rows, 0.1).any() and len(rows) == numbers["examples"] == (~is_held(load_dataset("digits", {}, {}).train_x, 0.1)).sum()
+    assert not is_held_out(rows, 0.1).any() and len(rows) == numbers["examples"] == (~is_held_out(load_dataset("digits", {}, {}).train_x, 0.1)).sum()
 
 
 @pytest.mark.parametrize(
@@ -92,69 +92,73 @@ def test_a_step_follows_the_weighted_sum_of_the_losses_on_rows_that_are_not_held
     ],
     ids=lambda sections: sections["method"]["name"],
 )
-def test_other_methods_train_the_heads_too(fleet: Fleet, sections: dict[str, Any]):
+def test_other_methods_train_the_heads_too(fleet: ExportFleet, sections: dict[str, Any]):
     fleet.train(model=MLP, **sections)
-    fleet.type("model pull m --onnx")
+    fleet.run_command("model pull m --onnx")
     digits = load_dataset("digits", {}, {})
     heads, _ = exit_scores(fleet.files("float32"), RawRows({"input": digits.test_x}, digits.test_y))
     assert (heads["fc1"].argmax(1) == digits.test_y).mean() > 0.7
 
 
-def test_one_command_gives_each_precision_a_table_of_the_rows_that_training_left_out(fleet: Fleet):
+def test_one_command_gives_each_precision_a_table_of_the_rows_that_training_left_out(fleet: ExportFleet):
     fleet.train(model=MLP, data={"train_limit": 1000}, seed=3)
-    fleet.type("model pull m --blocks")
-    assert Path("m.v1.exit-fc2.onnx").exists() and "`fogctl model export m:1 --precision float32` measures them" in fleet.type("model show m")
-    fleet.type("model export m")
+    fleet.run_command("model pull m --blocks")
+    assert Path("m.v1.exit-fc2.onnx").exists() and "`fogctl model export m:1 --precision float32` measures them" in fleet.run_command("model show m")
+    fleet.run_command("model export m")
     digits = load_dataset("digits", {}, {})
-    held = is_held(digits.train_x, 0.1)
+    held = is_held_out(digits.train_x, 0.1)
     for precision in ("float32", "float16", "int8"):
         files = fleet.files(precision)
         heads, whole = exit_scores(files, RawRows({"input": digits.train_x[held]}, digits.train_y[held]))
         assert files.export.exit_table == exit_table(heads, whole, digits.train_y[held]) and list(heads) == ["fc1", "fc2"]
-        first, _ = chosen_exits(files.export, None, 0.05)
+        first, _ = choose_exits(files.export, None, 0.05)
         assert 0.2 < first.share == (confidence(heads["fc1"]) >= first.threshold).mean()
         assert {head.file for head in files.export.exits.values()} <= set(fleet.version.files)
-    fleet.type("model pull m")
+    fleet.run_command("model pull m")
     loaded = fog_learning.load("m.v1.safetensors")(torch.from_numpy(digits.test_x)).detach().numpy()
-    assert np.abs(loaded - answer(fleet.files("float32"), input=digits.test_x)).max() <= 1e-4
+    assert np.abs(loaded - run_export(fleet.files("float32"), unmixed_weights=digits.test_x)).max() <= 1e-4
     assert (loaded.argmax(1) == digits.test_y).mean() == pytest.approx(fleet.version.metrics["accuracy"])
 
 
-def test_no_table_comes_of_few_rows_or_from_a_node_that_withholds_ratings(fleet: Fleet, monkeypatch: pytest.MonkeyPatch):
+def test_no_table_comes_of_few_rows_or_from_a_node_that_withholds_ratings(fleet: ExportFleet, monkeypatch: pytest.MonkeyPatch):
     fleet.train(model=MLP | {"exit_holdout": 0.02})
-    assert "larger model.exit_holdout" in fleet.type("model export m", 1)
+    assert "larger model.exit_holdout" in fleet.run_command("model export m", 1)
     fleet.train(model=MLP)
-    assert "data.min_rows" in fleet.type("model export m --set data.local=true --set data.min_rows=500", 1)
+    assert "data.min_rows" in fleet.run_command("model export m --set data.local=true --set data.min_rows=500", 1)
     monkeypatch.setattr(worker, "WorkerSetup", partial(worker.WorkerSetup, withhold=("rating",)))
-    assert "node-1 withholds evaluation results" in fleet.type("model export m", 1)
-    fleet.type("model export m --precision float16")
+    assert "node-1 withholds evaluation results" in fleet.run_command("model export m", 1)
+    fleet.run_command("model export m --precision float16")
     assert [(len(each.exits), each.exit_table) for each in fleet.version.exports.values()] == [(2, None)] * 2
 
 
 def test_heads_take_the_borders_of_each_precision_and_no_other_file_holds_them():
-    model, plain = (result_model(small_result(shape=(1, 28, 28), model=CNN | {"exits": exits})) for exits in (CNN["exits"], []))
-    rows, full = RawRows({"input": np.random.default_rng(0).random((8, 1, 28, 28), "f4")}, np.zeros(8)), model_files(model)
-    assert replace(full.export, exits={}) == model_files(plain).export
+    model, plain = (build_result_model(small_result(shape=(1, 28, 28), model=CNN | {"exits": exits})) for exits in (CNN["exits"], []))
+    rows, full = RawRows({"input": np.random.default_rng(0).random((8, 1, 28, 28), "f4")}, np.zeros(8)), build_export_files(model)
+    assert replace(full.export, exits={}) == build_export_files(plain).export
     assert [head.flops for head in full.export.exits.values()] == [2 * 4 * 7 * 7 * 3, 2 * 8 * 3]
     assert resolve_model(CNN, (1, 28, 28), 3).flops == full.export.flops + sum(head.flops for head in full.export.exits.values())
     expected = exit_scores(full, rows)[0]
     for smaller, error in ((with_float16(model), 1e-3), (with_int8(model, [rows.inputs]), 1e-2)):
-        heads = exit_scores(model_files(smaller), rows)[0]
+        heads = exit_scores(build_export_files(smaller), rows)[0]
         assert all(0 < np.abs(heads[name] - expected[name]).max() < error for name in CNN["exits"])
 
 
 def test_claimed_heads_and_tables_are_checked():
-    source, store = small_result(model=MLP), MemoryFiles()
-    model = result_model(source)
-    exports = [model_files(model), model_files(with_float16(model), "float16"), model_files(result_model(small_result(1, model=MLP)))]
+    source, store = small_result(model=MLP), MemoryFileStore()
+    model = build_result_model(source)
+    exports = [
+        build_export_files(model),
+        build_export_files(with_float16(model), "float16"),
+        build_export_files(build_result_model(small_result(1, model=MLP))),
+    ]
     for content in (content for files in exports for content in files.contents.values()):
         store.put(content)
     (full, half, other), scores = (files.export for files in exports), np.zeros((100, 3))
     table = exit_table({"fc1": scores, "fc2": scores}, scores, np.zeros(100))
     for honest in (replace(full, exit_table=table), replace(half, exit_table=table)):
-        assert check_claimed(replace(honest, exits=dict(reversed(honest.exits.items()))), store, source) == honest
+        assert verify_node_export(replace(honest, exits=dict(reversed(honest.exits.items()))), store, source) == honest
         with pytest.raises(ConfigError, match="table of the export's side heads is refused"):
-            check_claimed(replace(honest, exit_table=replace(table, rows=0)), store, source)
+            verify_node_export(replace(honest, exit_table=replace(table, rows=0)), store, source)
     for claimed, said in (
         (replace(full, exits=other.exits), "not those of the coordinator"),
         (replace(half, exits={"head": half.exits["fc2"]}), "where the version's model has none"),
@@ -163,4 +167,4 @@ def test_claimed_heads_and_tables_are_checked():
         (replace(half, exits={"fc1": ExitHead(half.blocks["fc2"])}), "does not give the model's scores"),
     ):
         with pytest.raises(ConfigError, match=said):
-            check_claimed(claimed, store, source)
+            verify_node_export(claimed, store, source)

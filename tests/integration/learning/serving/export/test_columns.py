@@ -14,7 +14,7 @@ import onnxruntime
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.worker.devices.formats import form_of
+from fog_agent.worker.devices.formats import detect_format
 from fog_agent.worker.http.request import parse_request
 from fog_agent.worker.request_errors import HttpError
 from fog_common.errors import ConfigError
@@ -22,28 +22,28 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.data.inputs import InputColumn, Inputs, Scale
 from fog_common.wire.serving.deployment import Release, ServedColumn
 from fog_learning.data import Dataset
-from fog_learning.data.tables.encoding import encoded_rows
-from fog_learning.serving.export.blocks import exactly_cut
-from fog_learning.serving.export.evaluation import outputs_of
-from fog_learning.serving.export.files import ExportFiles, model_files
+from fog_learning.data.tables.encoding import encode_raw_rows
+from fog_learning.serving.export.blocks import keep_exact_cut_points
+from fog_learning.serving.export.evaluation import compute_outputs
+from fog_learning.serving.export.files import ExportFiles, build_export_files
 from fog_learning.serving.export.plan import ExportPlan
 from fog_learning.serving.export.precision import with_float16, with_int8
-from fog_learning.serving.export.result import result_model
-from fog_learning.serving.export.sample_inputs import model_rows
-from fog_learning.serving.export.scale import bake_scale
+from fog_learning.serving.export.probe import ProbeSession
+from fog_learning.serving.export.result import build_result_model
+from fog_learning.serving.export.sample_inputs import calibration_and_test_rows
+from fog_learning.serving.export.scale import embed_scale
 from fog_learning.serving.export.source import export_source
-from fog_learning.serving.export.trial_run import TrialSession
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array
 from fog_learning.serving.inference.checks import request_problem
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferRequest, InferTensors
-from fog_learning.serving.inference.op_table import ShadowTrial
+from fog_learning.serving.inference.op_table import ShadowRequest
 from fog_learning.serving.inference.session import ModelSession
-from fog_learning.serving.providers.choice import Providers, Source
+from fog_learning.serving.providers.choice import GraphSource, ProviderSelector
 from fog_learning.serving.runtime import model_ops
 from fog_learning.serving.runtime.onnx_backend import OnnxBackend
 from fog_learning.validation.job_reader import job_from
 from foglearn.prediction import input_arrays
-from support.exported import answer, small_export, small_result
+from support.exported import run_export, small_export, small_result
 from support.serving import serving_job
 
 COLUMNS = (
@@ -85,7 +85,9 @@ def expected(places: tuple[int, ...] = tuple(range(len(COLUMNS)))) -> Any:
     """By the same weights behind the encoding of training."""
     columns = tuple(COLUMNS[at] for at in places)
     plain = Inputs(inputs_of(columns).shape, inputs_of(columns).shift, (2.0,))
-    return answer(small_export(shape=plain.shape, inputs=plain), input=encoded_rows(columns, [OWN[at] for at in places], X[:, places]))
+    return run_export(
+        small_export(shape=plain.shape, inputs=plain), unmixed_weights=encode_raw_rows(columns, [OWN[at] for at in places], X[:, places])
+    )
 
 
 @cache
@@ -96,7 +98,7 @@ def exported() -> ExportFiles:
 @cache
 def session() -> ModelSession:
     files = exported()
-    return ModelSession(OnnxBackend(job_from(serving_job()), {}, 1).open(files.whole, files.export, 1 << 20), Release(1, files.export), 2)
+    return ModelSession(OnnxBackend(job_from(serving_job()), {}, 1).open(files.full_model_bytes, files.export, 1 << 20), Release(1, files.export), 2)
 
 
 def posted(**changes: Any) -> bytes:
@@ -119,8 +121,8 @@ def test_plain_onnxruntime_takes_raw_rows_and_computes_what_training_does(places
     files = export_source(result(tuple(COLUMNS[at] for at in places)))
     signature = files.export.signature
     feed = {spec.name: x for spec, x in zip(signature.inputs, input_arrays(TABLE, signature), strict=True)}
-    np.testing.assert_allclose(onnxruntime.InferenceSession(files.whole).run(None, feed)[0], expected(places), atol=1e-5)
-    np.testing.assert_allclose(answer(files, **feed), expected(places), atol=1e-5)
+    np.testing.assert_allclose(onnxruntime.InferenceSession(files.full_model_bytes).run(None, feed)[0], expected(places), atol=1e-5)
+    np.testing.assert_allclose(run_export(files, **feed), expected(places), atol=1e-5)
     assert signature.batches and bool(files.export.borders) != signature.has_strings
 
 
@@ -130,14 +132,16 @@ def test_the_signature_has_no_vocabulary_and_survives_pull_and_push():
     assert signature.features == tuple(column.name for column in COLUMNS)
     assert signature.columns[1:3] == (ServedColumn("mode", "word", True), ServedColumn("seen", "time", False))
     assert "boost" not in repr(exported().export) and "20.5" not in repr(exported().export)
-    assert export_source(exported().whole).export.signature == signature
+    assert export_source(exported().full_model_bytes).export.signature == signature
 
 
 def test_a_node_s_own_scale_follows_the_filling():
     columns, scale = (COLUMNS[0], *COLUMNS[5:]), Scale((0.0, 0.5, 1.0), (2.0,))
     files = export_source(result(columns, scale="per_node", scales={"pi-1": scale}))
     assert files.export.signature.own_scale and files.export.signature.columns
-    np.testing.assert_allclose(answer(export_source(bake_scale(files.whole, scale)), input=X[:, (0, 5, 6)]), expected((0, 5, 6)), atol=1e-5)
+    np.testing.assert_allclose(
+        run_export(export_source(embed_scale(files.full_model_bytes, scale)), unmixed_weights=X[:, (0, 5, 6)]), expected((0, 5, 6)), atol=1e-5
+    )
 
 
 def test_joined_requests_by_name_get_their_own_answers_and_a_bad_one_spoils_no_other():
@@ -145,7 +149,7 @@ def test_joined_requests_by_name_get_their_own_answers_and_a_bad_one_spoils_no_o
     for answers in (served(good, other), served(good, other, tensors(volt=[1, None, 3]))[:2]):
         np.testing.assert_allclose(tensor_array(answers[0][0]), expected(), atol=1e-5)
         np.testing.assert_allclose(tensor_array(answers[1][0]), expected()[1:], atol=1e-5)
-    shadowed = model_ops.shadow(None, "", {"argument": ShadowTrial(good, "auto", 0.0, 0.0), "active": session(), "standby": session()}, {})[0][
+    shadowed = model_ops.shadow(None, "", {"argument": ShadowRequest(good, "auto", 0.0, 0.0), "active": session(), "standby": session()}, {})[0][
         "result"
     ]
     assert shadowed.agreed == 1.0
@@ -162,7 +166,7 @@ def test_joined_requests_by_name_get_their_own_answers_and_a_bad_one_spoils_no_o
 )
 def test_a_value_that_the_model_would_misread_is_refused_by_node_and_client(changes: dict[str, Any], words: str):
     (refusal,) = served(tensors(**changes))
-    assert isinstance(refusal, InferRefusal) and refusal.reason == "bad_input" and words in refusal.why
+    assert isinstance(refusal, InferRefusal) and refusal.reason == "bad_input" and words in refusal.detail
     with pytest.raises(ConfigError, match=words):
         input_arrays(TABLE | changes, session().signature)
 
@@ -182,37 +186,39 @@ def test_a_device_sends_columns_as_json_and_is_told_the_order_of_values_without_
     numbers = {"name": "input", "datatype": "FP64", "shape": [1, 5], "data": [1, X[0, 2], None, None, 1.5]}
     unnamed = json.dumps({"inputs": [numbers, {"name": "words", "datatype": "BYTES", "shape": [1, 2], "data": [["eco", "north"]]}]}).encode()
     for payload, order in ((posted(), None), (unnamed, {"column_order": "input: door, seen, start, temp, volt; words: mode, site"})):
-        form, request = form_of(payload).read(payload, signature, 1 << 20)
-        reply = json.loads(form.answer("m", signature, InferAnswer(served(request.inputs)[0], 1)))
+        form, request = detect_format(payload).parse(payload, signature, 1 << 20)
+        reply = json.loads(form.encode_answer("m", signature, InferAnswer(served(request.inputs)[0], 1)))
         np.testing.assert_allclose(reply["outputs"][0]["data"][:3], expected()[0], atol=1e-5)
         assert reply.get("parameters") == order
     with pytest.raises(HttpError, match="send JSON"):
-        form_of(payload := struct.pack("<BBHI5d", 1, 0, 0, 0, *range(5))).read(payload, signature, 1 << 20)
+        detect_format(payload := struct.pack("<BBHI5d", 1, 0, 0, 0, *range(5))).parse(payload, signature, 1 << 20)
 
 
 @pytest.mark.parametrize("precision", ["float16", "int8"])
 def test_smaller_weights_are_calibrated_and_evaluated_on_a_node_s_raw_rows(precision: Any):
-    y, signature, model = np.arange(3), exported().export.signature, result_model(result())
+    y, signature, model = np.arange(3), exported().export.signature, build_result_model(result())
     dataset = Dataset("t", X, y, X, y, 3, class_names=("a", "b", "c"), features=signature.features, columns=OWN)
     arguments = job_from(serving_job()), ExportPlan(), ModelCard(job="small", model={}), signature, "pi-1"
-    calibration, held = model_rows(dataset, *arguments)
-    whole = TrialSession(exported().whole)
-    files = model_files(exactly_cut(with_int8(model, calibration.batches(whole)) if precision == "int8" else with_float16(model)), precision)
+    calibration, held = calibration_and_test_rows(dataset, *arguments)
+    whole = ProbeSession(exported().full_model_bytes)
+    files = build_export_files(
+        keep_exact_cut_points(with_int8(model, calibration.batches(whole)) if precision == "int8" else with_float16(model)), precision
+    )
     assert files.export.signature == signature
-    np.testing.assert_allclose(outputs_of(whole, held), expected(), atol=1e-5)
-    np.testing.assert_allclose(outputs_of(TrialSession(files.whole), held), expected(), atol=0.1)
+    np.testing.assert_allclose(compute_outputs(whole, held), expected(), atol=1e-5)
+    np.testing.assert_allclose(compute_outputs(ProbeSession(files.full_model_bytes), held), expected(), atol=0.1)
     with pytest.raises(ConfigError, match="words in the columns"):
-        model_rows(Dataset("t", np.ones((3, 7)), y, np.ones((3, 7)), y, 3, features=signature.features), *arguments)
+        calibration_and_test_rows(Dataset("t", np.ones((3, 7)), y, np.ones((3, 7)), y, 3, features=signature.features), *arguments)
 
 
 def test_a_pushed_model_takes_and_gives_strings_on_the_cpu():
     nodes = 'y = ai.onnx.ml.LabelEncoder<keys_strings=["a"], values_strings=["bär"], default_string="?">(x)'
     text = f'<ir_version: 8, opset_import: ["": 18, "ai.onnx.ml": 2]> g (string[N,2] x) => (string[N,2] y) {{ {nodes} }}'
     files = export_source(onnx.parser.parse_model(text).SerializeToString())
-    graph, signature = OnnxBackend(job_from(serving_job()), {}, 1).open(files.whole, files.export, 1 << 20), files.export.signature
-    assert Providers(None, ["cuda"], pytest.fail).offer(graph, Source(bytes, files.export, 2, {})) is graph
+    graph, signature = OnnxBackend(job_from(serving_job()), {}, 1).open(files.full_model_bytes, files.export, 1 << 20), files.export.signature
+    assert ProviderSelector(None, ["cuda"], pytest.fail).accelerate(graph, GraphSource(bytes, files.export, 2, {})) is graph
     loaded, asked = ModelSession(graph, Release(1, files.export), 2), (array_tensor(signature.inputs[0], input_arrays([["a", "b"]], signature)[0]),)
     answers = model_ops.infer(None, "", {"session": loaded, "argument": [asked, asked]}, {"batch": 1})[0]["result"]
     assert [tensor_array(output).tolist() for (output,) in answers] == [[["bär", "?"]]] * 2
-    trial = {"argument": ShadowTrial(asked, "class", 0.0, 0.0), "active": loaded, "standby": loaded}
+    trial = {"argument": ShadowRequest(asked, "class", 0.0, 0.0), "active": loaded, "standby": loaded}
     assert model_ops.shadow(None, "", trial, {})[0]["result"].agreed == 1.0

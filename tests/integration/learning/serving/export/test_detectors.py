@@ -10,8 +10,8 @@ from transformers import RTDetrConfig
 from transformers.models.rt_detr.modeling_rt_detr import RTDetrMultiscaleDeformableAttention
 
 from fog_learning.serving.export.graph import OPSET
-from fog_learning.serving.export.tracing import exported
-from fog_learning.serving.export.trial_run import TrialSession
+from fog_learning.serving.export.probe import ProbeSession
+from fog_learning.serving.export.tracing import export_to_onnx
 
 
 class Attention(torch.nn.Module):
@@ -32,7 +32,7 @@ class Attention(torch.nn.Module):
 def test_a_detectors_attention_is_exported_and_training_keeps_its_checks(monkeypatch):
     monkeypatch.delenv("TRANSFORMERS_DISABLE_TORCH_CHECK", raising=False)
     module, features = Attention().eval(), torch.rand(2, 4, 8, generator=torch.Generator().manual_seed(0))
-    proto = exported(module, (features,), ({0: torch.export.Dim.DYNAMIC},), "the layer", OPSET, ["features"])
-    (output,) = TrialSession(proto.SerializeToString()).run({"features": features.numpy()})
+    proto = export_to_onnx(module, (features,), ({0: torch.export.Dim.DYNAMIC},), "the layer", OPSET, ["features"])
+    (output,) = ProbeSession(proto.SerializeToString()).run({"features": features.numpy()})
     assert np.allclose(output, module(features).detach(), atol=1e-5)
     assert "TRANSFORMERS_DISABLE_TORCH_CHECK" not in os.environ

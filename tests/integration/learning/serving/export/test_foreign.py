@@ -13,12 +13,12 @@ from msgspec.structs import replace
 from onnx import ModelProto, TensorProto
 
 from fog_common.errors import ConfigError
-from fog_common.files.folder import FileFolder
-from fog_common.files.store import SPARE_BYTES, MemoryFiles
+from fog_common.files.folder import FolderFileStore
+from fog_common.files.store import MIN_FREE_BYTES, MemoryFileStore
 from fog_common.wire.serving.deployment import Release, TensorSpec
-from fog_learning.serving.export.evaluation import RawRows, metrics
-from fog_learning.serving.export.source import check_claimed, export_source
-from fog_learning.serving.export.trial_run import TrialSession
+from fog_learning.serving.export.evaluation import RawRows, evaluate_metrics
+from fog_learning.serving.export.probe import ProbeSession
+from fog_learning.serving.export.source import export_source, verify_node_export
 from fog_learning.serving.inference.session import ModelSession
 from fog_learning.serving.runtime.onnx_backend import OnnxBackend
 from fog_learning.validation.job_reader import job_from
@@ -136,7 +136,7 @@ def test_requests_are_joined_only_if_rows_do_not_mix(proto: ModelProto, batches:
 def test_a_sound_file_stays_as_it_is_and_its_signature_is_derived():
     content = model("y = Cast<to=10>(x) z = Not(b)", "(int64[N,2] x, bool[N] b) => (float16[A,B] y, bool[N] z)").SerializeToString()
     files = export_source(content)
-    assert files.whole == content and files.export.memory_bytes > len(content)
+    assert files.full_model_bytes == content and files.export.memory_bytes > len(content)
     assert files.export.signature.inputs == (TensorSpec("x", "INT64", (-1, 2)), TensorSpec("b", "BOOL", (-1,)))
     assert files.export.signature.outputs == (TensorSpec("y", "FP16", (-1, 2)), TensorSpec("z", "BOOL", (-1,)))
 
@@ -162,40 +162,40 @@ def test_what_only_a_run_shows_ends_at_a_limit_with_one_sentence(tmp_path: Path,
 def test_a_model_that_fails_on_a_row_does_not_quote_it():
     proto = model("t = Constant<value = float[2] {1, 2}>() i = Cast<to=7>(x) y = Gather(t, i)")
     with pytest.raises(ConfigError, match=r"^the model fails on rows of this node\D+$"):
-        metrics(TrialSession(proto.SerializeToString()), RawRows({"x": np.full((1, 4), 4711)}, np.zeros(1, int)))
+        evaluate_metrics(ProbeSession(proto.SerializeToString()), RawRows({"x": np.full((1, 4), 4711)}, np.zeros(1, int)))
 
 
 def test_the_export_of_a_node_is_checked_like_a_foreign_file():
-    store, honest = MemoryFiles(), small_export().export
+    store, honest = MemoryFileStore(), small_export().export
     store.contents.update(small_export().contents)
     boasting = replace(honest, memory_bytes=1, signature=replace(honest.signature, classes=("x",)))
-    assert check_claimed(boasting, store, small_result()) == honest
-    hostile, other = store.put(HOSTILE["custom domain"][0].SerializeToString()), store.put(small_export(classes=("c", "b", "a")).whole)
+    assert verify_node_export(boasting, store, small_result()) == honest
+    hostile, other = store.put(HOSTILE["custom domain"][0].SerializeToString()), store.put(small_export(classes=("c", "b", "a")).full_model_bytes)
     for changes, said in (({"whole": hostile}, "custom"), ({"blocks": {"fc1": hostile}}, "custom"), ({"whole": other}, "other inputs")):
         with pytest.raises(ConfigError, match=said):
-            check_claimed(replace(honest, **changes), store, small_result())
+            verify_node_export(replace(honest, **changes), store, small_result())
 
 
 def test_claimed_blocks_and_losses_are_checked():
-    store, honest = MemoryFiles(), replace(small_export().export, precision="int8", lost={"accuracy": 0.01}, held_out_rows=100)
+    store, honest = MemoryFileStore(), replace(small_export().export, precision="int8", lost={"accuracy": 0.01}, held_out_rows=100)
     other, wider = small_export(1), small_export(shape=(9,))
     store.contents.update(small_export().contents | other.contents | wider.contents)
-    assert check_claimed(honest, store, small_result()) == honest
-    for borders in ({}, dict.fromkeys(honest.borders, replace(honest.borders["head"], flops=1e12))):
-        assert check_claimed(replace(honest, borders=borders), store, small_result()) == honest
+    assert verify_node_export(honest, store, small_result()) == honest
+    for cut_points in ({}, dict.fromkeys(honest.borders, replace(honest.borders["head"], flops=1e12))):
+        assert verify_node_export(replace(honest, borders=cut_points), store, small_result()) == honest
     for blocks in (other.export.blocks, wider.export.blocks, honest.blocks | {"head": honest.whole}, {"head": honest.blocks["head"]}):
         with pytest.raises(ConfigError, match="chain of the exported blocks"):
-            check_claimed(replace(honest, blocks=blocks), store, small_result())
+            verify_node_export(replace(honest, blocks=blocks), store, small_result())
     for lost, rows, said in (({"accuracy": 0.5}, 100, "loses 50.00 points"), ({}, 100, "has used 0"), (honest.lost, 99, "has used 99")):
         with pytest.raises(ConfigError, match=said):
-            check_claimed(replace(honest, lost=lost, held_out_rows=rows), store, small_result())
+            verify_node_export(replace(honest, lost=lost, held_out_rows=rows), store, small_result())
 
 
 @pytest.mark.parametrize(("dilation", "length"), [(2, 32), (40, 224)])
 def test_free_axes_get_a_length_that_works_also_in_the_self_test(dilation: int, length: int):
     nodes = f"w = Constant<value = float[1,1,2,2] {{1,1,1,1}}>() y = Conv<dilations=[{dilation},{dilation}]>(x, w)"
     files = export_source(model(nodes, "(float[N,1,H,W] x) => (float[N,1,A,B] y)").SerializeToString())
-    graph = OnnxBackend(job_from(serving_job()), {}, 1).open(files.whole, files.export, 16 << 20)
+    graph = OnnxBackend(job_from(serving_job()), {}, 1).open(files.full_model_bytes, files.export, 16 << 20)
     assert ModelSession(graph, Release(1, files.export), 8).signature.trial_length == length
 
 
@@ -205,7 +205,7 @@ def test_an_output_that_follows_a_free_axis_is_free_whatever_the_file_declares()
 
 
 def test_an_export_leaves_the_reserve_of_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(FileFolder, "free_bytes", lambda self: SPARE_BYTES + 100)
+    monkeypatch.setattr(FolderFileStore, "free_bytes", lambda self: MIN_FREE_BYTES + 100)
     with pytest.raises(OSError, match="the disk is full"):
         small_export().write(tmp_path)
-    assert not FileFolder(tmp_path).names()
+    assert not FolderFileStore(tmp_path).names()

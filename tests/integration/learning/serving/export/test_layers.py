@@ -13,23 +13,23 @@ from torch import nn
 import foglearn
 from fog_common.errors import ConfigError
 from fog_learning.core.arrays import Arrays
-from support.exported import answer
-from support.exporting import Fleet
+from support.exported import run_export
+from support.exporting import ExportFleet
 
 MODULE = "support.frozen_heads"
 ROWS = torch.arange(128.0).reshape(2, 1, 8, 8) % 16
 
 
 @pytest.fixture
-def fleet(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Fleet:
+def fleet(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ExportFleet:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
-    return Fleet(monkeypatch, allow_models=(MODULE,))
+    return ExportFleet(monkeypatch, allow_models=(MODULE,))
 
 
-def train(fleet: Fleet, model: dict[str, Any], **sections: Any) -> None:
+def train(fleet: ExportFleet, model: dict[str, Any], **sections: Any) -> None:
     fleet.train(method={"name": "fedavg", "layers": ["head"], "local_steps": 2}, model=model, evaluation={"where": "none"}, seed=3, **sections)
-    fleet.type("job result m")
+    fleet.run_command("job result m")
 
 
 def load(**options: Any) -> nn.Module:
@@ -41,12 +41,12 @@ def write_base(file: str, value: float) -> None:
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
-def test_a_head_on_a_frozen_base_is_the_model_of_every_node(fleet: Fleet, dtype: str):
+def test_a_head_on_a_frozen_base_is_the_model_of_every_node(fleet: ExportFleet, dtype: str):
     train(fleet, {"import": f"{MODULE}:Net"}, own_models={"to": "result"}, train={"rounds": 1, "dtype": dtype})
     assert torch.equal(load()(ROWS), load(node="node-2")(ROWS))
 
 
-def test_a_base_from_a_file_is_named_and_checked(fleet: Fleet):
+def test_a_base_from_a_file_is_named_and_checked(fleet: ExportFleet):
     write_base("base.safetensors", 0.25)
     train(fleet, {"import": f"{MODULE}:Net", "weights": "base"})
     assert (load().model.base[1].weight == 0.25).all()
@@ -60,7 +60,7 @@ def test_a_base_from_a_file_is_named_and_checked(fleet: Fleet):
 
 
 @pytest.mark.parametrize("model", [{"name": "mlp"}, {"import": f"{MODULE}:Net", "arguments": {"statistics": True}}], ids=["trained", "statistics"])
-def test_where_the_nodes_differ_the_error_says_where_their_models_are(fleet: Fleet, model: dict[str, Any]):
+def test_where_the_nodes_differ_the_error_says_where_their_models_are(fleet: ExportFleet, model: dict[str, Any]):
     train(fleet, model)
     for options in ({}, {"node": "node-1"}):
         with pytest.raises(ConfigError, match=r"own_models: \{to: result\}.*models/JOB\.safetensors in its agent's state folder"):
@@ -68,7 +68,7 @@ def test_where_the_nodes_differ_the_error_says_where_their_models_are(fleet: Fle
 
 
 @pytest.mark.slow
-def test_the_export_has_the_frozen_base(fleet: Fleet):
+def test_the_export_has_the_frozen_base(fleet: ExportFleet):
     train(fleet, {"import": f"{MODULE}:Net"})
-    fleet.type("model export m --precision float32")
-    np.testing.assert_allclose(answer(fleet.files("float32"), input=ROWS.numpy()), load()(ROWS).detach(), atol=1e-5)
+    fleet.run_command("model export m --precision float32")
+    np.testing.assert_allclose(run_export(fleet.files("float32"), unmixed_weights=ROWS.numpy()), load()(ROWS).detach(), atol=1e-5)

@@ -17,10 +17,10 @@ from fog_common.disclosure import problem_of
 from fog_common.errors import ConfigError
 from fog_common.wire.serving.deployment import TensorSpec
 from fog_learning.serving.export.files import ExportFiles
-from fog_learning.serving.export.learner import exported_files
-from fog_learning.serving.export.learner_classes import scored_classes
-from fog_learning.serving.export.torch_outputs import lists_of_rows, named_tensors, unserved
-from fog_learning.serving.export.trial_run import TrialSession
+from fog_learning.serving.export.learner import write_and_check_export
+from fog_learning.serving.export.learner_classes import assign_classes_to_output
+from fog_learning.serving.export.probe import ProbeSession
+from fog_learning.serving.export.torch_outputs import find_per_row_lists, named_tensors, non_tensor_notes
 from fog_learning.serving.export.writing import write
 from fog_learning.training.torch_learner.example_input import batch_inputs
 from support.exported_learners import Given
@@ -34,11 +34,11 @@ def seeded() -> None:
 
 
 def export(module: Any, example: Any, **declared: Any) -> ExportFiles:
-    return exported_files(partial(write, Given(module, example, **declared), {}, initial=True))
+    return write_and_check_export(partial(write, Given(module, example, **declared), {}, initial=True))
 
 
 def answers(files: ExportFiles, **inputs: Any) -> dict[str, Any]:
-    session = TrialSession(files.whole)
+    session = ProbeSession(files.full_model_bytes)
     return dict(zip((spec.name for spec in session.outputs), session.run(inputs), strict=True))
 
 
@@ -97,14 +97,14 @@ def test_nested_outputs_get_flat_names_and_the_rest_is_named():
         "more_steps_0",
     ]
     assert list(named_tensors(x.max(0))) == ["values", "indices"]
-    assert "'count' (int), 'words_0' (str)" in unserved({"y": x, "loss": None, "count": 3, "words": ["a"]}, ())[0]
+    assert "'count' (int), 'words_0' (str)" in non_tensor_notes({"y": x, "loss": None, "count": 3, "words": ["a"]}, ())[0]
     with pytest.raises(ConfigError, match="two outputs of the module get the name 'a_0'"):
         named_tensors({"a": [x], "a_0": x})
 
 
 def test_only_a_list_that_grows_with_the_rows_has_an_entry_for_each():
     results = {rows: {"found": [{"boxes": torch.ones(5, 4)}] * rows, "pair": [torch.ones(rows)] * 2} for rows in (1, 2, 3)}
-    assert (lists := lists_of_rows({rows: results[rows] for rows in (2, 3)})) == {("found",)}
+    assert (lists := find_per_row_lists({rows: results[rows] for rows in (2, 3)})) == {("found",)}
     assert {name: each.shape for name, each in named_tensors(results[1], lists).items()} == {"found_boxes": (1, 5, 4), "pair_0": (1,), "pair_1": (1,)}
 
 
@@ -113,17 +113,17 @@ BOXES = (TensorSpec("scores", "FP32", (-1, 3)), TensorSpec("labels", "INT64", (-
 
 
 def test_classes_go_to_the_only_output_that_fits_or_to_the_named_one():
-    assert scored_classes({"": ["a", "b", "c"]}, HEADS) == ({"wear": ["a", "b", "c"]}, [])
-    assert scored_classes({"fault": ["a", "b"]}, HEADS) == ({"fault": ["a", "b"]}, [])
+    assert assign_classes_to_output({"": ["a", "b", "c"]}, HEADS) == ({"wear": ["a", "b", "c"]}, [])
+    assert assign_classes_to_output({"fault": ["a", "b"]}, HEADS) == ({"fault": ["a", "b"]}, [])
 
 
 def test_logits_have_the_classes_whatever_else_fits():
-    assert scored_classes({"": ["a", "b", "c"]}, (*BOXES, TensorSpec("logits", "FP32", (-1, 3)))) == ({"logits": ["a", "b", "c"]}, [])
+    assert assign_classes_to_output({"": ["a", "b", "c"]}, (*BOXES, TensorSpec("logits", "FP32", (-1, 3)))) == ({"logits": ["a", "b", "c"]}, [])
 
 
 def test_classes_that_fit_several_outputs_are_asked_about_with_the_line_to_write():
     with pytest.raises(ConfigError, match=r'classes=\{"fault": \["fine", "worn"\]\}') as raised:
-        scored_classes({"": ["fine", "worn"]}, HEADS)
+        assign_classes_to_output({"": ["fine", "worn"]}, HEADS)
     assert 'classes={"fault": NAMES}' in problem_of(raised.value).public and "worn" not in problem_of(raised.value).public
 
 
@@ -133,12 +133,12 @@ def test_classes_that_fit_several_outputs_are_asked_about_with_the_line_to_write
 )
 def test_classes_of_a_wrong_output_are_refused(classes: dict[str, list[str]], text: str):
     with pytest.raises(ConfigError, match=text):
-        scored_classes(classes, HEADS)
+        assign_classes_to_output(classes, HEADS)
 
 
 @pytest.mark.parametrize(("outputs", "output", "count"), [(HEADS, "", 4), (BOXES, "", 3), (BOXES, "labels", 2)])
 def test_classes_without_scores_are_left_out_with_a_note(outputs: tuple[TensorSpec, ...], output: str, count: int):
-    classes, (note,) = scored_classes({output: list("abcd"[:count])}, outputs)
+    classes, (note,) = assign_classes_to_output({output: list("abcd"[:count])}, outputs)
     assert not classes and "`classes` is not used" in note
 
 
@@ -152,7 +152,7 @@ def test_two_heads_are_served_with_the_class_of_the_named_one():
     assert names(signature.outputs) == ["fault", "position", "parts_0", "parts_1"]
     assert signature.classes == ("fine", "worn") and signature.probabilities is True
     assert "'unit' (str)" in files.export.notes[0]
-    np.testing.assert_allclose(answers(files, input=rows)["fault"], module(rows)["fault"].detach(), atol=1e-6)
+    np.testing.assert_allclose(answers(files, unmixed_weights=rows)["fault"], module(rows)["fault"].detach(), atol=1e-6)
 
 
 @slow
@@ -162,7 +162,7 @@ def test_a_detector_with_an_example_of_zeros_gives_the_boxes_of_its_module(post:
     files = export(module, torch.zeros(2, 1, 8, 8), classes=["scratch", "dent", "hole"])
     assert not files.export.signature.classes and "'labels' has the numbers" in files.export.notes[0]
     for image in torch.randn(3, 1, 1, 8, 8):
-        expected, made = module(image), answers(files, input=image)
+        expected, made = module(image), answers(files, unmixed_weights=image)
         for name in ("boxes", "scores", "labels"):
             np.testing.assert_allclose(made[name][0], (expected[0][name] if post == "threshold" else expected[name][0]).detach(), atol=1e-5)
 
@@ -182,7 +182,7 @@ def test_a_score_on_the_threshold_may_fall_on_either_side():
     def forward(layers: Any, x: Any) -> Any:
         return [row[row >= 0.5] if torch.compiler.is_exporting() else row[row > 0.5] for row in x]
 
-    assert answers(export(Net(forward), torch.tensor([[0.5, 0.9, 0.1]])), input=[[0.7, 0.2, 0.1]])["output"].shape == (1, 1)
+    assert answers(export(Net(forward), torch.tensor([[0.5, 0.9, 0.1]])), unmixed_weights=[[0.7, 0.2, 0.1]])["output"].shape == (1, 1)
     with pytest.raises(ConfigError, match="in its shape"):
         export(Net(lambda layers, x: forward(layers, x + 0.3 * torch.compiler.is_exporting())), torch.tensor([[0.4, 0.9, 0.1]]))
 
@@ -195,7 +195,7 @@ def test_a_private_dry_run_gives_the_module_no_value_of_its_example():
         raise ValueError(f"cannot take {x}")
 
     with pytest.raises(ConfigError) as raised:
-        exported_files(partial(write, Given(Net(forward), torch.arange(6.0).reshape(2, 3) + 7), {}, initial=True, made_up=True))
+        write_and_check_export(partial(write, Given(Net(forward), torch.arange(6.0).reshape(2, 3) + 7), {}, initial=True, synthetic=True))
     assert seen and all(x.max() < 1 for x in seen) and "tensor(" not in problem_of(raised.value).public
 
 
@@ -232,7 +232,7 @@ def test_the_example_is_the_part_of_a_batch_that_forward_needs():
 def test_of_a_dict_batch_only_what_forward_reads_is_an_input(module: nn.Module):
     module.scale = nn.Parameter(torch.ones(1))
     learner = foglearn.TorchLearner(foglearn.Context(), module, [BATCH], train=print)
-    files = exported_files(partial(write, learner, {}, initial=True))
+    files = write_and_check_export(partial(write, learner, {}, initial=True))
     assert names(files.export.signature.inputs) == ["signal", "machine"]
 
 
@@ -319,9 +319,14 @@ def test_a_model_of_transformers_takes_its_tokens_and_gives_its_logits():
     transformers = pytest.importorskip("transformers")
     sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8, "vocab_size": 20}
     module = transformers.BertForSequenceClassification(transformers.BertConfig(**sizes, output_hidden_states=True))
-    batch = {"idx": torch.arange(2), "input_ids": torch.randint(20, (2, 6)), "attention_mask": torch.ones(2, 6).long(), "labels": torch.arange(2)}
+    batch = {
+        "idx": torch.arange(2),
+        "input_ids": torch.randint(20, (2, 6)),
+        "attention_mask": torch.ones(2, 6).long(),
+        "labels": torch.arange(2),
+    }
     learner = foglearn.TorchLearner(foglearn.Context(), module, [batch], train=print, classes={0: "bad", 1: "good"})
-    signature = exported_files(partial(write, learner, {}, initial=True)).export.signature
+    signature = write_and_check_export(partial(write, learner, {}, initial=True)).export.signature
     assert names(signature.inputs) == ["input_ids", "attention_mask"]
     assert names(signature.outputs) == ["logits", "hidden_states_0", "hidden_states_1"] and signature.classes == ("bad", "good")
 
@@ -357,7 +362,7 @@ def test_a_classifier_of_scikit_learn_answers_as_predict(name: str, classes: int
     words = np.array(["ok", "worn", "leak"])[y % classes]
     model = estimator(name).fit(x, words)
     files = export(model, np.zeros((2, 3)), features=["heat", "pressure", "speed"])
-    signature, made = files.export.signature, answers(files, input=x)
+    signature, made = files.export.signature, answers(files, unmixed_weights=x)
     assert signature.features == ("heat", "pressure", "speed") and signature.label.output == "label"
     assert made["label"].tolist() == model.predict(x).tolist()
     if hasattr(model, "predict_proba"):
@@ -369,7 +374,7 @@ def test_classes_name_the_numbers_of_an_estimator_and_equal_scores_are_no_error(
     model = estimator("logistic").fit(*table())
     model[-1].coef_[:], model[-1].intercept_[:] = 0, [0, 1e-12, 0]
     signature = export(model, table()[0], classes=["ok", "worn", "leak"]).export.signature
-    assert signature.label.names([2], signature.classes) == ["leak"]
+    assert signature.label.class_names([2], signature.classes) == ["leak"]
 
 
 def test_a_regression_takes_the_columns_of_its_dataframe():
@@ -378,7 +383,7 @@ def test_a_regression_takes_the_columns_of_its_dataframe():
     frame = pandas.DataFrame(x, columns=["c", "a", "b"])
     files = export(model := estimator("ridge").fit(frame, y), frame)
     assert files.export.signature.features == ("c", "a", "b")
-    np.testing.assert_allclose(answers(files, input=x)["output"][:, 0], model.predict(frame), atol=1e-5)
+    np.testing.assert_allclose(answers(files, unmixed_weights=x)["output"][:, 0], model.predict(frame), atol=1e-5)
 
 
 @slow

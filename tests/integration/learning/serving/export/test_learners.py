@@ -19,17 +19,17 @@ from torch import nn
 
 import foglearn
 from fog_common.errors import ConfigError, Refused
-from fog_common.files.store import MemoryFiles
+from fog_common.files.store import MemoryFileStore
 from fog_common.wire.api.jobs import ModelCard
 from fog_learning.core.model_card import job_card, short_digest
-from fog_learning.serving.export.files import checked_file
-from fog_learning.serving.export.learner import exported_files
-from fog_learning.serving.export.source import check_claimed, export_source
+from fog_learning.serving.export.files import check_onnx_file
+from fog_learning.serving.export.learner import write_and_check_export
+from fog_learning.serving.export.source import export_source, verify_node_export
 from fog_learning.serving.export.writing import write
 from fog_learning.validation.job_reader import job_from
 from support import exported_learners
-from support.exported import answer, small_result, with_card
-from support.exporting import Fleet
+from support.exported import run_export, small_result, with_card
+from support.exporting import ExportFleet
 
 MODULE = exported_learners.__name__
 ARRAYS = {"b": np.array([3], "f4"), "w": np.array([1, 2], "f4")}
@@ -62,9 +62,9 @@ def project(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.fixture
-def fleet(monkeypatch: pytest.MonkeyPatch) -> Fleet:
+def fleet(monkeypatch: pytest.MonkeyPatch) -> ExportFleet:
     monkeypatch.setenv("PYTHONPATH", str(Path(exported_learners.__file__).parents[1]))
-    return Fleet(monkeypatch, allow_models=(MODULE,))
+    return ExportFleet(monkeypatch, allow_models=(MODULE,))
 
 
 def test_the_arrays_need_neither_torch_nor_the_code(project: Path):
@@ -119,33 +119,33 @@ def test_other_code_is_not_taken_for_that_of_the_job(project: Path):
         foglearn.load(path, project=shutil.copytree(project, "copy"))
 
 
-def test_a_result_without_a_module_is_listed_pulled_and_pushed_but_not_exported(fleet: Fleet):
+def test_a_result_without_a_module_is_listed_pulled_and_pushed_but_not_exported(fleet: ExportFleet):
     fleet.train(**job(f"{MODULE}:Mean"))
-    shown = fleet.type("model show m")
+    shown = fleet.run_command("model show m")
     assert f"{MODULE}:Mean" in shown and "the 3 values that the nodes shared" in shown and "digits" not in shown
-    fleet.type("model pull m"), fleet.type("job result m")
+    fleet.run_command("model pull m"), fleet.run_command("job result m")
     assert [foglearn.load(file)["w"].tolist() for file in ("m.v1.safetensors", "m.safetensors")] == [[2, 2]] * 2
-    assert "foglearn.load('m.safetensors', project=FOLDER)" in fleet.type("predict m.safetensors rows.csv", 2)
-    assert "has no method module(weights)" in fleet.type("serve m", 1)
-    assert "has no project" in fleet.type("model pull m --project", 2)
-    assert "use float16" in fleet.type("model export m --precision int8", 2)
-    assert "has no method module(weights)" in fleet.type("model export m", 1)
-    assert "copy:1" in fleet.type("model push m.safetensors --name copy")
+    assert "foglearn.load('m.safetensors', project=FOLDER)" in fleet.run_command("predict m.safetensors rows.csv", 2)
+    assert "has no method module(weights)" in fleet.run_command("serve m", 1)
+    assert "has no project" in fleet.run_command("model pull m --project", 2)
+    assert "use float16" in fleet.run_command("model export m --precision int8", 2)
+    assert "has no method module(weights)" in fleet.run_command("model export m", 1)
+    assert "copy:1" in fleet.run_command("model push m.safetensors --name copy")
 
 
-def test_a_node_with_another_base_exports_nothing(fleet: Fleet):
+def test_a_node_with_another_base_exports_nothing(fleet: ExportFleet):
     fleet.push(result(f"{MODULE}:Offset", base=0.5).read_bytes())
-    assert "was trained on the frozen base" in fleet.type("model export m", 1)
+    assert "was trained on the frozen base" in fleet.run_command("model export m", 1)
 
 
 def test_the_coordinator_believes_of_an_export_only_what_it_has_tried():
-    files, store, source = export_source(small_result()), MemoryFiles(), result("my_learners:Offset").read_bytes()
-    store.put(files.whole)
-    tried = checked_file(files.whole).export
-    assert check_claimed(replace(tried, memory_bytes=1, lost={"accuracy": 0.0}), store, source).lost == {}
+    files, store, source = export_source(small_result()), MemoryFileStore(), result("my_learners:Offset").read_bytes()
+    store.put(files.full_model_bytes)
+    tried = check_onnx_file(files.full_model_bytes).export
+    assert verify_node_export(replace(tried, memory_bytes=1, lost={"accuracy": 0.0}), store, source).lost == {}
     for claimed in (files.export, replace(tried, precision="int8")):
         with pytest.raises(ConfigError, match="one file in float32 or float16"):
-            check_claimed(claimed, store, source)
+            verify_node_export(claimed, store, source)
 
 
 class Two(nn.Module):
@@ -163,7 +163,7 @@ class Two(nn.Module):
     ids=["one-row", "tuples"],
 )
 def test_tensors_get_the_names_of_requests_and_answers(module: nn.Module, example: Any, names: list[str]):
-    signature = exported_files(partial(write, exported_learners.Given(module, example), ARRAYS)).export.signature
+    signature = write_and_check_export(partial(write, exported_learners.Given(module, example), ARRAYS)).export.signature
     assert [spec.name for spec in (*signature.inputs, *signature.outputs)] == names and signature.batches
 
 
@@ -172,20 +172,20 @@ def test_tensors_get_the_names_of_requests_and_answers(module: nn.Module, exampl
     [("--precision float32", {"float32": 1e-5}), pytest.param("", {"float32": 1e-5, "float16": 2e-2}, marks=pytest.mark.slow)],
     ids=["float32", "all"],
 )
-def test_the_export_answers_as_the_module(fleet: Fleet, option: str, tolerances: dict[str, float]):
+def test_the_export_answers_as_the_module(fleet: ExportFleet, option: str, tolerances: dict[str, float]):
     fleet.train(**job(f"{MODULE}:tokens"))
-    fleet.type(f"model export m {option}"), fleet.type("job result m")
+    fleet.run_command(f"model export m {option}"), fleet.run_command("job result m")
     assert fleet.version.exports.keys() == tolerances.keys()
     inputs = {"input_ids": np.arange(18).reshape(3, 6), "attention_mask": np.tri(3, 6, 2, dtype=np.int64)}
     module = foglearn.load("m.safetensors", allow_models=[MODULE])
     expected = module(**{name: torch.tensor(rows) for name, rows in inputs.items()})["logits"].detach().numpy()
     for precision, tolerance in tolerances.items():
-        np.testing.assert_allclose(answer(fleet.files(precision), **inputs), expected, atol=tolerance)
-    assert b"exported_learners" not in fleet.files("float32").whole
+        np.testing.assert_allclose(run_export(fleet.files(precision), **inputs), expected, atol=tolerance)
+    assert b"exported_learners" not in fleet.files("float32").full_model_bytes
 
 
 @pytest.mark.slow
-def test_a_module_that_draws_random_numbers_is_not_exported(fleet: Fleet):
+def test_a_module_that_draws_random_numbers_is_not_exported(fleet: ExportFleet):
     fleet.train(**job(f"{MODULE}:Noisy"))
-    assert "'output' of the module of Noisy differs from call to call" in fleet.type("model export m", 1)
+    assert "'output' of the module of Noisy differs from call to call" in fleet.run_command("model export m", 1)
     assert not fleet.version.exports

@@ -22,14 +22,14 @@ from fog_common.wire.serving.deployment import Export, TensorSpec
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.model_card import read_card
 from fog_learning.models import MODELS, resolve_model
-from fog_learning.serving.export.files import model_files
+from fog_learning.serving.export.files import build_export_files
 from fog_learning.serving.export.precision import with_float16, with_int8
-from fog_learning.serving.export.result import result_model
-from fog_learning.serving.export.scale import bake_scale
+from fog_learning.serving.export.probe import ProbeSession
+from fog_learning.serving.export.result import build_result_model
+from fog_learning.serving.export.scale import embed_scale
 from fog_learning.serving.export.source import export_source
-from fog_learning.serving.export.trial_run import TrialSession
-from support.exported import answer, small_export, small_result, with_card
-from support.source_results import written
+from support.exported import run_export, small_export, small_result, with_card
+from support.source_results import write_result
 
 
 def by_torch(folder: Path, content: bytes, rows: Any, node: str = "") -> Any:
@@ -46,7 +46,7 @@ def test_every_model_of_the_zoo_answers_as_torch_does(tmp_path: Path, name: str)
     weights = {key: each + random.normal(0, 0.1, each.shape).astype("f4") if each.ndim == 1 else each for key, each in drawn.items()}
     content, rows = with_card(weights, read_card("", content)[0]), random.integers(0, 256, (3, *shape)).astype("f4")
     files, expected = export_source(content), by_torch(tmp_path, content, rows)
-    assert np.abs(answer(files, input=rows) - expected).max() <= 1e-4 < np.ptp(expected, 0).max()
+    assert np.abs(run_export(files, unmixed_weights=rows) - expected).max() <= 1e-4 < np.ptp(expected, 0).max()
     assert list(files.export.blocks) == list(dict.fromkeys(key.split(".")[0] for key in weights))
     assert files.export.signature.inputs == (TensorSpec("input", "FP32", (-1, *shape)),) and files.export.signature.batches
     facts = resolve_model(model, shape, 3).facts()
@@ -63,47 +63,49 @@ def test_large_offsets_of_rows_and_targets_cost_no_precision(tmp_path: Path, off
     files, rows = export_source(content), np.random.default_rng(0).normal(inputs.shift, 1, (50, 2))
     signature = files.export.signature
     assert (signature.inputs[0].datatype, signature.features, signature.classes) == (datatype, inputs.features, ())
-    assert np.abs(answer(files, input=rows) - by_torch(tmp_path, content, rows)).max() <= 1e-4
+    assert np.abs(run_export(files, unmixed_weights=rows) - by_torch(tmp_path, content, rows)).max() <= 1e-4
 
 
 def test_a_scale_per_node_is_fed_or_baked_and_in_no_shared_file(tmp_path: Path):
     scales = {"pi-1": Scale((5.0, 123.456), (2.0, 3.0)), "pi-2": Scale((-70.0,), (9.0,))}
     content = small_result(shape=(2, 4, 4), inputs=Inputs((2, 4, 4)), scale="per_node", scales=scales)
     files, rows = export_source(content), np.random.default_rng(0).random((3, 2, 4, 4), "f4")
-    assert files.export.signature.own_scale and np.float64(123.456).tobytes() not in files.whole
+    assert files.export.signature.own_scale and np.float64(123.456).tobytes() not in files.full_model_bytes
     assert list(files.export.borders) == list(files.export.blocks)
     for node, scale in scales.items():
-        fed = answer(files, input=rows, shift=scale.shift, divide=scale.divide)
+        fed = run_export(files, unmixed_weights=rows, shift=scale.shift, divide=scale.divide)
         assert np.abs(fed - by_torch(tmp_path, content, rows, node)).max() <= 1e-4
-        assert np.array_equal(fed, answer(export_source(bake_scale(files.whole, scale)), input=rows))
+        assert np.array_equal(fed, run_export(export_source(embed_scale(files.full_model_bytes, scale)), unmixed_weights=rows))
     with pytest.raises(ConfigError, match="not that of the model's 2 columns"):
-        bake_scale(files.whole, Scale((1.0, 2.0, 3.0), (1.0,)))
+        embed_scale(files.full_model_bytes, Scale((1.0, 2.0, 3.0), (1.0,)))
     with pytest.raises(ConfigError, match="pulled for one node"):
-        export_source(files.whole)
+        export_source(files.full_model_bytes)
 
 
 @pytest.mark.parametrize("junction", [True, False])
 def test_a_model_over_sources_has_one_input_for_each(tmp_path: Path, junction: bool):
     sources = {"front": SourceInputs(channels=(2, 0)), "output": SourceInputs(), "shift": SourceInputs(channels=(1,))}
-    content = written(tmp_path, Inputs((3,), (1.0, 2.0, 3.0), (4.0, 5.0, 6.0)), sources, junction)[0].read_bytes()
+    content = write_result(tmp_path, Inputs((3,), (1.0, 2.0, 3.0), (4.0, 5.0, 6.0)), sources, junction)[0].read_bytes()
     rows = np.random.default_rng(0).normal(0, 9, (5, 3)).astype("f4")
     seen = {"front": rows[:, [2, 0]], "output": rows, "shift": rows[:, [1]]}
     expected = by_torch(tmp_path, content, rows)
-    assert np.abs(answer(export_source(content), **seen) - expected).max() <= 1e-4
+    assert np.abs(run_export(export_source(content), **seen) - expected).max() <= 1e-4
     assert not export_source(content).export.borders
-    assert np.allclose(answer(model_files(with_int8(result_model(content), [seen])), **seen), expected, atol=0.02 * np.abs(expected).max())
+    assert np.allclose(
+        run_export(build_export_files(with_int8(build_result_model(content), [seen])), **seen), expected, atol=0.02 * np.abs(expected).max()
+    )
 
 
 def test_smaller_weights_keep_signature_and_blocks():
-    model = result_model(small_result(shape=(1, 28, 28), model={"name": "cnn"}))
-    rows, full = np.random.default_rng(0).random((8, 1, 28, 28), "f4"), model_files(model)
+    model = build_result_model(small_result(shape=(1, 28, 28), model={"name": "cnn"}))
+    rows, full = np.random.default_rng(0).random((8, 1, 28, 28), "f4"), build_export_files(model)
     for smaller, share, error in ((with_float16(model), 0.51, 1e-4), (with_int8(model, [{"input": rows}]), 0.28, 5e-3)):
-        files = model_files(smaller)
-        assert len(files.whole) < share * len(full.whole)
+        files = build_export_files(smaller)
+        assert len(files.full_model_bytes) < share * len(full.full_model_bytes)
         assert (files.export.signature, list(files.export.blocks)) == (full.export.signature, list(full.export.blocks))
-        assert 0 < np.abs(answer(files, input=rows) - TrialSession(full.whole).run({"input": rows})[0]).max() < error
+        assert 0 < np.abs(run_export(files, unmixed_weights=rows) - ProbeSession(full.full_model_bytes).run({"input": rows})[0]).max() < error
         assert [each.tensor.datatype for each in files.export.borders.values()] == ["UINT8" if share < 0.5 else "FP32"] * 3 + ["FP32"]
-        proto = onnx.load_from_string(files.whole)
+        proto = onnx.load_from_string(files.full_model_bytes)
         assert (proto.ir_version, [each.version for each in proto.opset_import]) == (8, [18])
 
 
@@ -116,7 +118,7 @@ def test_a_process_without_torch_writes_the_same_bytes(tmp_path: Path):
 
 
 def test_a_pulled_file_keeps_its_names_when_it_is_pushed():
-    assert export_source(small_export().whole).export.signature.classes == ("a", "b", "c")
+    assert export_source(small_export().full_model_bytes).export.signature.classes == ("a", "b", "c")
 
 
 @pytest.mark.parametrize(

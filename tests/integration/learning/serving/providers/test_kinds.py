@@ -10,22 +10,22 @@ from fog_common.errors import OpError
 from fog_common.wire.serving.deployment import ProviderState
 from fog_learning.serving.inference.onnx_sessions import built_providers, runtime_session
 from fog_learning.serving.providers import sessions
-from fog_learning.serving.providers.choice import Providers
-from fog_learning.serving.providers.survey import SQUARE
+from fog_learning.serving.providers.choice import ProviderSelector
+from fog_learning.serving.providers.survey import MATMUL_MODEL
 from fog_learning.serving.runtime.onnx_backend import OnnxBackend
 from fog_learning.validation.job_reader import job_from
-from support.providers import KINDS, Local, loaded
+from support.providers import KINDS, InProcessProvider, load_model
 from support.serving import serving_job
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_provider_computes_every_graph(kind: str):
     backend = OnnxBackend(job_from(serving_job()), {}, 1)
-    expected = loaded(backend, kind)()
-    process = Local(lambda content: lambda feed, session=runtime_session(content): session.run([], feed))
+    expected = load_model(backend, kind)()
+    process = InProcessProvider(lambda content: lambda feed, session=runtime_session(content): session.run([], feed))
     backend = OnnxBackend(job_from(serving_job()), {}, 1)
-    backend.providers = Providers(None, ["cuda"], lambda name: process)
-    compute = loaded(backend, kind)
+    backend.providers = ProviderSelector(None, ["cuda"], lambda name: process)
+    compute = load_model(backend, kind)
     assert backend.providers.state(1) == ProviderState(("cuda",))
     assert np.array_equal(compute(), expected) and process.requests >= (5 if kind == "exits" else 1)
 
@@ -40,4 +40,4 @@ def test_the_runtimes_own_fall_to_the_cpu_is_an_error(monkeypatch: pytest.Monkey
     """capfd restores standard error."""
     monkeypatch.setenv("NVIDIA_TF32_OVERRIDE", "1")
     with pytest.raises(OpError, match="could not start it"):
-        sessions.provider_session(SQUARE, "cuda", 1)
+        sessions.provider_session(MATMUL_MODEL, "cuda", 1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fog_learning.serving.providers.process import Limits, ProviderError, ProviderProcess
+from fog_learning.serving.providers.process import ProviderError, ProviderLimits, ProviderProcess
 from support.paths import TESTS
 from support.standin_provider import CRASH, HANG, REFUSE
 
@@ -16,7 +16,7 @@ def path(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def loaded(content: bytes = b"m", **limits):
-    graph = ProviderProcess("cuda", Limits(**limits), "support.standin_provider").graph()
+    graph = ProviderProcess("cuda", ProviderLimits(**limits), "support.standin_provider").new_graph()
     graph.load(content)
     return graph
 
@@ -42,7 +42,7 @@ def test_nobody_waits_for_a_run_that_hangs_and_its_process_is_ended():
     graph = loaded(run_s=0.2)
     assert run(graph, HANG, lambda: False) is None
     graph.process._ended.wait()
-    assert graph.process.why == "it did not answer within 0.2 s"
+    assert graph.process.exit_reason == "it did not answer within 0.2 s"
 
 
 @pytest.mark.slow
@@ -59,4 +59,4 @@ def test_a_load_that_does_not_end_well_gives_its_reason(content: bytes, limits: 
 def test_the_process_ends_with_its_last_graph():
     process = loaded().process
     process._ended.wait()
-    assert process.why == "it has no graph left"
+    assert process.exit_reason == "it has no graph left"

@@ -54,7 +54,7 @@ def type_in(monkeypatch, *commands: str, think_s: float = 0.0) -> list[str]:
 
 
 def train(backend: LearnerBackend):
-    return backend.run("train", "trainer-0", {"weights": backend.first_arrays()}, {"round": 1, "slot": 0})
+    return backend.run("train", "trainer-0", {"weights": backend.initial_arrays()}, {"round": 1, "slot": 0})
 
 
 @pytest.mark.parametrize("statement", ["breakpoint()", "import pdb; pdb.set_trace()"])
@@ -65,13 +65,13 @@ def test_without_a_terminal_the_error_says_what_to_do(opened, statement):
 
 
 def test_the_time_at_the_prompt_neither_interrupts_the_preflight_nor_counts_as_training(opened, monkeypatch):
-    monkeypatch.setattr(learner, "TRIAL_S", 0.5)
+    monkeypatch.setattr(learner, "DRY_RUN_TIMEOUT_S", 0.5)
     shown = type_in(monkeypatch, "p answer", "c", think_s=0.4)
     backend, began = opened("breakpoint()"), time.monotonic()
     assert backend.preflight() == []
     assert "stopped in train (slot 0, preflight)" in shown[0]
     assert shown[1] == "42\n(Pdb) "
-    assert backend.seconds["train"] < time.monotonic() - began - 0.8
+    assert backend.dry_run_seconds["train"] < time.monotonic() - began - 0.8
 
 
 def test_the_timeout_ends_with_the_first_prompt_and_holds_again_in_the_next_call(opened, monkeypatch):

@@ -14,7 +14,7 @@ from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import Arrays
 from fog_learning.training.backends import learner
 from fog_learning.training.backends.learner import LearnerBackend
-from fog_learning.training.process.parent import MOST_LINES
+from fog_learning.training.process.parent import MAX_LINES_PER_CALL
 from fog_learning.validation.job_reader import job_from
 from support.learner_jobs import PROJECT, faulty_spec, learner_spec, line_of
 
@@ -25,7 +25,7 @@ def opened(spec, slots=(0,), **options) -> LearnerBackend:
 
 
 def trained(backend, number=1, slot=0, **inputs):
-    return backend.run("train", f"trainer-{slot}", {"weights": backend.first_arrays(), **inputs}, {"round": number, "slot": slot})
+    return backend.run("train", f"trainer-{slot}", {"weights": backend.initial_arrays(), **inputs}, {"round": number, "slot": slot})
 
 
 def written(folder, body, slots=(0,), **options) -> LearnerBackend:
@@ -73,12 +73,12 @@ def test_a_call_that_never_returns_is_ended_and_the_next_one_works(how, line, ca
         trained(backend, 2)
     backend._process._timeout_s = limit
     assert processes and not any(process.is_running() for process in processes)
-    assert len(capfd.readouterr().err.splitlines()) <= MOST_LINES + 1
+    assert len(capfd.readouterr().err.splitlines()) <= MAX_LINES_PER_CALL + 1
     assert trained(backend)[0]["weights"].encode() == first.encode()
 
 
 def test_a_long_trial_is_interrupted_and_leaves_no_trace(tmp_path, monkeypatch):
-    monkeypatch.setattr(learner, "TRIAL_S", 0.2)
+    monkeypatch.setattr(learner, "DRY_RUN_TIMEOUT_S", 0.2)
     body = """
     spoilt = False
     def train(self, weights, round):
@@ -108,7 +108,7 @@ def test_a_round_depends_on_slot_number_and_state_alone(tmp_path):
     outputs, numbers = trained(backend)
     assert numbers == {"train_torch": 0, "train_slots": 2, "examples": 200}
     backend.close()
-    shuffled = Arrays.decode(Arrays(dict(reversed(backend.first_arrays().items()))).encode())
+    shuffled = Arrays.decode(Arrays(dict(reversed(backend.initial_arrays().items()))).encode())
     again, _ = trained(backend, weights=shuffled, own=Arrays.decode(outputs["own"].encode()))
     assert again["weights"].encode() == outputs["weights"].encode() and again["own"]["calls"] == 2
     draws = [trained(backend, number, slot)[0]["weights"]["w"][:2] for number, slot in ((1, 0), (2, 0), (1, 1))]
@@ -148,7 +148,7 @@ def test_a_server_without_the_code_checks_first_weights_and_averages():
     trainer, server = opened(spec), opened(spec, slots=(), project=None, roles={"server"})
     assert trainer.preflight() == server.preflight() == [] and server.examples is None
     server.assign({}, 2, Inputs((), shared=trainer.examples.shared))
-    first = trainer.first_arrays()
+    first = trainer.initial_arrays()
     assert server.run("init", "server", {"first": first}, {})[0]["weights"].encode() == first.encode()
     for wrong, words in ((np.zeros(3, np.float32), "other names, shapes"), (np.full(40, np.inf, np.float32), "NaN or infinity")):
         with pytest.raises(OpError, match=words):
@@ -157,7 +157,7 @@ def test_a_server_without_the_code_checks_first_weights_and_averages():
     total = server.run("accumulate", "server", {"add": update, "like": first}, {"n": 200})[0]["sum"]
     mean = server.run("mean", "server", {"sum": total}, {})[0]["weights"]
     assert all(mean[name].dtype == array.dtype and np.allclose(mean[name], array) for name, array in update.items())
-    assert server.untrained == {"seen"}
+    assert server.untrained_tensors == {"seen"}
 
 
 def test_a_server_that_evaluates_without_data_is_told_the_ways_out():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fog_learning.serving.export.trial_run import TrialSession
+from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.inference.session import feed_of
 from fog_sim.costs import torch_backend
 from support.exported import small_export
@@ -11,5 +11,5 @@ from support.serving import REQUEST, ServingWorld
 
 def test_the_simulator_serves_with_the_real_runtime():
     files, world = small_export(), ServingWorld(1, torch_backend)
-    world.serve(world.add_model(files.whole, signature=files.export.signature))
-    assert world.infer("node-1").outputs[0].data == TrialSession(files.whole).run(feed_of(REQUEST.inputs))[0].tobytes()
+    world.serve(world.add_model(files.full_model_bytes, signature=files.export.signature))
+    assert world.infer("node-1").outputs[0].data == ProbeSession(files.full_model_bytes).run(feed_of(REQUEST.inputs))[0].tobytes()

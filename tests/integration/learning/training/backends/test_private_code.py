@@ -9,7 +9,7 @@ import torch
 
 from fog_common.errors import ConfigError
 from fog_learning.job.sections import job_spec
-from fog_learning.privacy.noise import Mechanism
+from fog_learning.privacy.noise import DpSgdMechanism
 from fog_learning.strategies.base import Update, Updates
 from fog_learning.training.backends.learner import LearnerBackend
 from fog_learning.training.backends.strategy import StrategyProcess
@@ -58,12 +58,12 @@ def test_the_momentum_of_a_trial_does_not_reach_the_private_rounds(tmp_path):
     job = learner_job("mine:learner", privacy={"dp": {"epsilon": 3}})
     with contextlib.closing(LearnerBackend(job, {"a": 0, "b": 1}, 2, project=tmp_path)) as backend:
         assert backend.preflight() == []
-        first = backend.first_arrays()
+        first = backend.initial_arrays()
 
         def trained(slot, mechanism):
             return backend.run("train", "", {"weights": first, "mechanism": mechanism}, {"round": 1, "slot": slot})[0]["weights"]["weight"]
 
-        no_rows, with_rows = Mechanism(0.0, 0.0, 2, 1.0, "00" * 32), Mechanism(1.0, 0.5, 2, 1.0, "00" * 32)
+        no_rows, with_rows = DpSgdMechanism(0.0, 0.0, 2, 1.0, "00" * 32), DpSgdMechanism(1.0, 0.5, 2, 1.0, "00" * 32)
         np.testing.assert_allclose(trained(0, no_rows), first["weight"], atol=1e-6)
         assert abs(trained(0, with_rows) - first["weight"]).max() > 1e-3
         np.testing.assert_allclose(trained(1, no_rows), first["weight"], atol=1e-6)
@@ -85,7 +85,7 @@ def test_the_trial_of_the_built_in_loop_leaves_nothing_in_a_custom_module():
     backend = TorchBackend(job_from(spec), {"t": 0}, 3, allow_models=[__name__])
     assert backend.preflight() == []
     assert backend.models.module().scale is None
-    torch.testing.assert_close(dict(backend.models.module().state_dict()), dict(backend.models.first_weights()), rtol=0, atol=0)
+    torch.testing.assert_close(dict(backend.models.module().state_dict()), dict(backend.models.initial_weights()), rtol=0, atol=0)
 
 
 @pytest.fixture
@@ -104,7 +104,7 @@ def one_run(job, folder):
     """(first weights, weights of round 1, the metric) from a new process, without a trial, as after a crash."""
     with contextlib.closing(LearnerBackend(job, {"t": 0}, 1, project=folder, trial=False)) as backend:
         assert backend.preflight() == []
-        first = backend.first_arrays()
+        first = backend.initial_arrays()
         weights = backend.run("train", "t", {"weights": first}, {"round": 1})[0]["weights"]
         return first["w"], weights["w"], backend.run("evaluate_local", "t", {"weights": first}, {})[1]["noise"]
 

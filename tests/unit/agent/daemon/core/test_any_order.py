@@ -8,11 +8,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule, run_state_machine_as_test
 
 from fog_agent.daemon.core import AgentCore
-from fog_agent.daemon.effects import AssignWorker, Exit, KillWorker, SaveIncarnation, ShowPresence, Speak, StartWorker, StopWorker
+from fog_agent.daemon.effects import AssignWorker, Exit, KillWorker, PublishPresence, SaveIncarnation, SendControl, StartWorker, StopWorker
 from fog_agent.daemon.supervisor import AgentLimits
 from fog_common.wire.control.messages import WorkerState
-from support.agent_core import COORDINATOR, PROFILE, desired, wanted
-from support.few import draws
+from support.agent_core import COORDINATOR, PROFILE, desired_job, desired_state
+from support.few import example_count
 
 JOBS = ("a", "b", "c")
 
@@ -36,7 +36,7 @@ class Orders(RuleBasedStateMachine):
         self.stopping = False
 
     def perform(self) -> None:
-        for effect in self.core.take():
+        for effect in self.core.take_effects():
             match effect:
                 case SaveIncarnation(job, incarnation):
                     self.saved[job] = incarnation
@@ -57,7 +57,7 @@ class Orders(RuleBasedStateMachine):
                     assert not self.alive, "left workers behind"
                     assert not self.exited, "ended twice"
                     self.exited = True
-                case Speak() | ShowPresence():
+                case SendControl() | PublishPresence():
                     assert self.core.connected
 
     @rule(after=st.floats(0, 30))
@@ -83,9 +83,9 @@ class Orders(RuleBasedStateMachine):
         if back == 0:
             self.number += 1
             self.last = tuple(names[:count])
-        jobs = [wanted(name, floor, view=self.number) for name in names[:count]]
-        self.core.on_message(desired(max(0, self.number - back), *jobs, release=release), COORDINATOR, self.now)
-        if back and self.number - back >= self.core._desired:
+        jobs = [desired_job(name, floor, view=self.number) for name in names[:count]]
+        self.core.on_message(desired_state(max(0, self.number - back), *jobs, release=release), COORDINATOR, self.now)
+        if back and self.number - back >= self.core._desired_number:
             self.last = tuple(names[:count])
         self.perform()
 
@@ -116,7 +116,7 @@ class Orders(RuleBasedStateMachine):
     def knows_what_runs(self) -> None:
         if not hasattr(self, "core"):
             return
-        running = {name: slot.incarnation for name, slot in self.core.slots.items() if slot.running}
+        running = {name: slot.incarnation for name, slot in self.core.jobs.items() if slot.running}
         assert running == self.alive
 
     @invariant()
@@ -126,7 +126,7 @@ class Orders(RuleBasedStateMachine):
         due = self.core.next_timer()
         if self.asked or (self.core.connected and not self.exited):
             assert due is not None
-        waiting = [slot for slot in self.core.slots.values() if slot.desired is not None and not slot.running]
+        waiting = [slot for slot in self.core.jobs.values() if slot.desired is not None and not slot.running]
         if waiting and not self.stopping and len(self.alive) < self.limits.max_workers:
             assert due is not None, "a job waits and nothing will wake us"
 
@@ -152,7 +152,7 @@ class Orders(RuleBasedStateMachine):
         if self.stopping:
             assert self.exited
         elif self.last is not None:
-            assert set(self.core.slots) == set(self.last)
+            assert set(self.core.jobs) == set(self.last)
             assert len(self.alive) == min(len(self.last), self.limits.max_workers)
 
 
@@ -165,4 +165,4 @@ def test_any_order() -> None:
 
 @pytest.mark.thorough
 def test_any_order_many_times() -> None:
-    run_state_machine_as_test(Orders, settings=settings(CALM, max_examples=draws(150)))
+    run_state_machine_as_test(Orders, settings=settings(CALM, max_examples=example_count(150)))

@@ -10,19 +10,19 @@ import pytest
 from msgspec.structs import replace
 
 from fog_agent.daemon.core import AgentCore
-from fog_agent.daemon.effects import SendFileFrame, ShowPresence, Speak, StartWorker, UnsealPieces
+from fog_agent.daemon.effects import PublishPresence, SendControl, SendFileFrame, StartWorker, UnsealChunks
 from fog_agent.daemon.heartbeat_timing import earliest
 from fog_agent.daemon.supervisor import AgentLimits
 from fog_agent.shared.policy import Policy
 from fog_agent.shared.traffic_budget import Date, MonthLimits
 from fog_common.bus.base import LinkStats
-from fog_common.files.sealed_chunks import PieceOpener, PieceSeal, open_spool
-from fog_common.files.sender import PieceSender
-from fog_common.files.store import MemoryFiles
-from fog_common.identity.authority import Authority
-from fog_common.wire.control.link_report import DOWNLOADED
+from fog_common.files.sealed_chunks import ChunkOpener, ChunkSealer, open_spool
+from fog_common.files.sender import ChunkSender
+from fog_common.files.store import MemoryFileStore
+from fog_common.identity.authority import CertificateAuthority
+from fog_common.wire.control.link_report import DOWNLOADED_COUNTER
 from fog_common.wire.control.messages import Heartbeat, Presence, WorkerState
-from support.agent_core import COORDINATOR, PROFILE, desired, heartbeat, wanted
+from support.agent_core import COORDINATOR, PROFILE, desired_job, desired_state, next_heartbeat
 from support.identities import keyring
 
 TODAY = Date(2027, 1, 31)
@@ -30,10 +30,10 @@ TODAY = Date(2027, 1, 31)
 
 class Download:
     def __init__(self, size_bytes: int, bytes_per_s: float, rtt_s: float, policy: Policy = Policy(), sealed: bool = False) -> None:
-        self.source, self.disk, self.sender = MemoryFiles(), MemoryFiles(), PieceSender()
-        authority = Authority.new("main")
+        self.source, self.disk, self.sender = MemoryFileStore(), MemoryFileStore(), ChunkSender()
+        authority = CertificateAuthority.new("main")
         self.keys = keyring(authority, "pi-1")
-        self.seal = PieceSeal(keyring(authority, COORDINATOR, "coordinator"), self.keys.own) if sealed else None
+        self.seal = ChunkSealer(keyring(authority, COORDINATOR, "coordinator"), self.keys.local_holder) if sealed else None
         profile = replace(PROFILE, certificate=self.keys.certificate) if sealed else PROFILE
         self.core = AgentCore("pi-1", "n1", profile, AgentLimits(policy=policy), files=lambda: self.disk)
         self.bytes_per_s, self.rtt_s = bytes_per_s, rtt_s
@@ -43,9 +43,9 @@ class Download:
         self.order = count()
         self.reported: list[WorkerState] = []
         self.core.on_connected(0.0)
-        self.core.on_link(LinkStats(1, 1), TODAY, 0.0)
-        job = replace(wanted("a"), files=(self.source.put(Random(1).randbytes(size_bytes)),))
-        self.core.on_message(desired(1, job), COORDINATOR, 0.0)
+        self.core.on_link_stats(LinkStats(1, 1), TODAY, 0.0)
+        job = replace(desired_job("a"), files=(self.source.put(Random(1).randbytes(size_bytes)),))
+        self.core.on_message(desired_state(1, job), COORDINATOR, 0.0)
 
     def run(self, seconds: float) -> Download:
         """Run until the worker starts, or for so long."""
@@ -70,18 +70,18 @@ class Download:
         self.core.on_connected(self.now)
 
     def _perform(self) -> None:
-        for effect in self.core.take():
+        for effect in self.core.take_effects():
             self.done |= isinstance(effect, StartWorker)
-            if isinstance(effect, ShowPresence):
+            if isinstance(effect, PublishPresence):
                 heapq.heappush(self.arriving, (self.now + self.rtt_s, next(self.order), effect.presence))
             elif isinstance(effect, SendFileFrame) and self.core.connected:
-                for frame in self.sender.on_frame(self.now, None, effect.payload, self.source.read, seal=self.seal):
+                for frame in self.sender.on_frame(self.now, None, effect.payload, self.source.read, sealer=self.seal):
                     self.free_at = max(self.free_at, self.now + self.rtt_s) + len(frame) / self.bytes_per_s
                     heapq.heappush(self.arriving, (self.free_at, next(self.order), frame))
-            elif isinstance(effect, Speak) and isinstance(effect.message, Heartbeat):
+            elif isinstance(effect, SendControl) and isinstance(effect.message, Heartbeat):
                 self.reported += effect.message.workers
-            elif isinstance(effect, UnsealPieces):
-                self.core.on_unsealed(effect.digest, open_spool(self.disk, effect.digest, PieceOpener(self.keys)), self.now)
+            elif isinstance(effect, UnsealChunks):
+                self.core.on_unsealed(effect.digest, open_spool(self.disk, effect.digest, ChunkOpener(self.keys)), self.now)
 
 
 @pytest.mark.parametrize(("size_bytes", "bytes_per_s"), [(4_000_000, 250_000), (2_000_000, 32_000)])
@@ -115,15 +115,15 @@ def test_a_far_link_that_breaks_gets_pieces_that_fit_between_its_outages():
 
 def test_the_monthly_limit_holds_a_download_up_until_the_next_month():
     download = Download(1_000_000, 125_000, rtt_s=0.08, policy=Policy(month=MonthLimits(bytes=1e5))).run(4.0)
-    download.core.on_link(LinkStats(1, 10**5), TODAY, download.now)
+    download.core.on_link_stats(LinkStats(1, 10**5), TODAY, download.now)
     before = download.run(2.0).carried_bytes
     assert download.run(1000.0).carried_bytes == before < 1_000_000
-    download.core.on_link(LinkStats(1, 10**5), Date(2027, 2, 1), download.now)
+    download.core.on_link_stats(LinkStats(1, 10**5), Date(2027, 2, 1), download.now)
     assert download.run(10.0).done and download.carried_bytes < 1_200_000
 
 
 def test_the_job_is_charged_for_its_download_once():
     download = Download(1_000_000, 125_000, rtt_s=0.08).run(100.0)
-    states = (*download.reported, *heartbeat(download.core, download.now).workers)
-    counts = {state.incarnation: state.counters.get(DOWNLOADED, 0.0) for state in states}
+    states = (*download.reported, *next_heartbeat(download.core, download.now).workers)
+    counts = {state.incarnation: state.counters.get(DOWNLOADED_COUNTER, 0.0) for state in states}
     assert counts.keys() == {0, 1} and 1_000_000 < sum(counts.values()) <= download.carried_bytes

@@ -7,17 +7,17 @@ import contextlib
 from msgspec.structs import replace
 
 from fog_agent.daemon.core import AgentCore
-from fog_agent.daemon.effects import AssignWorker, SendFileFrame, UnsealPieces
-from fog_agent.daemon.file_cache import GIVE_WAY_S, KEEP_UNUSED
+from fog_agent.daemon.effects import AssignWorker, SendFileFrame, UnsealChunks
+from fog_agent.daemon.file_cache import MAX_UNUSED_FILES, REQUEUE_AFTER_STALL_S
 from fog_agent.daemon.supervisor import DAY_S, AgentLimits
 from fog_agent.shared.policy import DayLimits, Policy
-from fog_common.files.sealed_chunks import PieceOpener, PieceSeal, open_spool
-from fog_common.files.sender import PieceSender
-from fog_common.files.store import SPARE_BYTES, MemoryFiles
-from fog_common.identity.authority import Authority
+from fog_common.files.sealed_chunks import ChunkOpener, ChunkSealer, open_spool
+from fog_common.files.sender import ChunkSender
+from fog_common.files.store import MIN_FREE_BYTES, MemoryFileStore
+from fog_common.identity.authority import CertificateAuthority
 from fog_common.wire.control.messages import TaskState
 from fog_common.wire.serving.deployment import Deployment, Export, Release, ServingState
-from support.agent_core import COORDINATOR, PROFILE, desired, ready, wanted
+from support.agent_core import COORDINATOR, PROFILE, desired_job, desired_state, ready_worker
 from support.identities import keyring
 from support.serving import SIGNATURE
 
@@ -28,32 +28,32 @@ class Serving:
     """An agent, and a coordinator with a file for each of ten versions that is silent about a file which it lacks."""
 
     def __init__(self, policy: Policy = Policy(), certificate: bytes = b"") -> None:
-        self.source, self.disk, self.sender = MemoryFiles(), MemoryFiles(), PieceSender()
+        self.source, self.disk, self.sender = MemoryFileStore(), MemoryFileStore(), ChunkSender()
         self.files = [self.source.put(bytes([version]) * SIZE) for version in range(10)]
         limits = AgentLimits(heartbeat_s=1000.0, policy=policy, sealed_only=bool(certificate))
         self.core = AgentCore("pi-1", "n1", replace(PROFILE, certificate=certificate), limits, files=lambda: self.disk)
-        self.seal: PieceSeal | None = None
+        self.seal: ChunkSealer | None = None
         self.children: list[str] = []
         """Digests of the spools that are to be opened."""
         self.core.on_connected(0.0)
         self.now, self.sent_bytes = 0.0, 0
         self.told: list[bool] = []
-        """`present` of the active version, each time that a worker hears of it."""
+        """`is_stored` of the active version, each time that a worker hears of it."""
 
     def deploy(self, *versions: int, attempt: int = 0) -> Serving:
         releases = [Release(version, Export("float32", self.files[version], SIGNATURE)) for version in versions]
-        job = replace(wanted("s"), deployment=Deployment("m", *releases, attempt=attempt))
-        self.core.on_message(desired(int(self.now) + 1, job), COORDINATOR, self.now)
+        job = replace(desired_job("s"), deployment=Deployment("m", *releases, attempt=attempt))
+        self.core.on_message(desired_state(int(self.now) + 1, job), COORDINATOR, self.now)
         return self.wait(1.0)
 
     def wait(self, seconds: float) -> Serving:
         until = self.now + seconds
-        while (effects := self.core.take()) or self.now < until:
-            self.told += [effect.desired.deployment.active.present for effect in effects if isinstance(effect, AssignWorker)]
-            self.children += [effect.digest for effect in effects if isinstance(effect, UnsealPieces)]
+        while (effects := self.core.take_effects()) or self.now < until:
+            self.told += [effect.desired.deployment.active.is_stored for effect in effects if isinstance(effect, AssignWorker)]
+            self.children += [effect.digest for effect in effects if isinstance(effect, UnsealChunks)]
             for payload in [effect.payload for effect in effects if isinstance(effect, SendFileFrame)]:
                 with contextlib.suppress(FileNotFoundError):
-                    for frame in self.sender.on_frame(self.now, None, payload, self.source.read, seal=self.seal):
+                    for frame in self.sender.on_frame(self.now, None, payload, self.source.read, sealer=self.seal):
                         self.sent_bytes += len(frame)
                         self.core.on_file_frame(frame, self.now)
             if not effects:
@@ -70,13 +70,13 @@ def test_the_files_that_were_used_last_stay_and_a_rollback_fetches_nothing():
     node = Serving()
     for version in range(1, 9):
         node.deploy(0, version)
-    assert node.deploy(9).held == [0, 6, 7, 8, 9] and len(node.held) == KEEP_UNUSED + 1
+    assert node.deploy(9).held == [0, 6, 7, 8, 9] and len(node.held) == MAX_UNUSED_FILES + 1
     assert node.deploy(0).told[-1] and node.sent_bytes // SIZE == 10
 
 
 def test_unused_files_make_room_on_a_full_disk_and_used_ones_do_not():
     node = Serving().deploy(1).deploy(2)
-    node.disk.capacity_bytes = SPARE_BYTES + 2 * SIZE
+    node.disk.capacity_bytes = MIN_FREE_BYTES + 2 * SIZE
     assert node.deploy(2, 3).held == [2, 3]
     node.disk.capacity_bytes = 0
     assert node.deploy(2, 4).wait(1000.0).held == [2]
@@ -87,8 +87,8 @@ def test_unused_files_make_room_on_a_full_disk_and_used_ones_do_not():
 def test_a_file_that_does_not_load_is_checked_and_fetched_again():
     node = Serving().deploy(1)
     node.disk.contents[node.files[1].digest] = b"rot"
-    failed = TaskState("entry-pi-1", 1, serving=ServingState(failed={1: "damaged"}))
-    node.core.on_worker_state("s", ready("s", 1, tasks=(failed,)), True, node.now)
+    failed = TaskState("entry-pi-1", 1, serving=ServingState(failed_versions={1: "damaged"}))
+    node.core.on_worker_state("s", ready_worker("s", 1, tasks=(failed,)), True, node.now)
     assert node.wait(10.0).told == [False, True, False, True] and node.disk.size(node.files[1].digest) == SIZE
 
 
@@ -111,22 +111,22 @@ def test_wrong_bytes_never_count_and_are_fetched_ever_more_rarely_until_a_new_ro
 def test_a_file_of_which_nothing_comes_holds_up_no_other():
     node = Serving()
     node.source.delete(node.files[1].digest)
-    assert node.deploy(1, 2).wait(GIVE_WAY_S + 20.0).held == [2]
+    assert node.deploy(1, 2).wait(REQUEUE_AFTER_STALL_S + 20.0).held == [2]
 
 
 def test_a_sealed_file_counts_once_one_child_has_opened_it():
-    authority = Authority.new("main")
+    authority = CertificateAuthority.new("main")
     keys = keyring(authority, "pi-1")
     node = Serving(certificate=keys.certificate)
     digest = node.files[1].digest
     assert not node.deploy(1).disk.names(), "plain pieces are refused"
-    node.seal = PieceSeal(keyring(authority, "coordinator", "coordinator"), keys.own)
+    node.seal = ChunkSealer(keyring(authority, "coordinator", "coordinator"), keys.local_holder)
     assert node.wait(10.0).children == [digest]
     node.core.on_unsealed(node.children.pop(), "killed", node.now)
-    assert not node.disk.names() and "killed" in node.core._supervisor.states(node.now)[0].fetching[0].why
+    assert not node.disk.names() and "killed" in node.core._supervisor.take_worker_states(node.now)[0].fetching[0].reason
     assert node.wait(10.0).deploy(2).deploy(1).children == [digest, node.files[2].digest] and not any(node.told)
     sent_bytes = node.sent_bytes
-    open_spool(node.disk, digest, PieceOpener(keys))
+    open_spool(node.disk, digest, ChunkOpener(keys))
     node.core.on_unsealed(digest, None, node.now)
     assert node.wait(1.0).told[-1] and node.held == [1] and node.sent_bytes == sent_bytes
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from fog_agent.daemon.core import STUCK_S, AgentCore
-from fog_agent.daemon.effects import ProbeLink, Say
+from fog_agent.daemon.core import TRANSFER_STALL_S, AgentCore
+from fog_agent.daemon.effects import Log, ProbeLink
 from fog_common.bus.base import LinkStats
 from fog_common.ids import COORDINATOR
 from fog_common.wire.control import messages
 from fog_common.wire.control.link_report import TransferState
 from fog_common.wire.control.messages import Presence, Probe
-from support.agent_core import desired, fresh, wanted
+from support.agent_core import desired_job, desired_state, new_core
 
 CHUNK = 256 * 1024
 
@@ -19,7 +19,7 @@ CHUNK = 256 * 1024
 def connected(core: AgentCore, now: float, limit: int, bytes_s: float = 1e7, hangs_up: bool = False) -> tuple[list[int], float]:
     """Echo the agent's probes as a broker with this limit does. Returns (lengths of all probes, the time)."""
     core.on_timer(now + 10.0)  # shows the presence, whose echo begins a measurement
-    core.take()
+    core.take_effects()
     now += 10.0
     core.on_message(Presence("pi-1", "n1", online=True), "pi-1", now)
     return echoed(core, now, limit, bytes_s, hangs_up)
@@ -27,10 +27,10 @@ def connected(core: AgentCore, now: float, limit: int, bytes_s: float = 1e7, han
 
 def echoed(core: AgentCore, now: float, limit: int, bytes_s: float = 1e7, hangs_up: bool = False) -> tuple[list[int], float]:
     lengths = []
-    while probes := [effect.probe for effect in core.take() if isinstance(effect, ProbeLink)]:
+    while probes := [effect.probe for effect in core.take_effects() if isinstance(effect, ProbeLink)]:
         for probe in probes:
             lengths.append(length := len(messages.encode(probe)))
-            now += 0.01 + 2 * length / bytes_s if probe.filler else 0.0  # an empty one comes right behind a long one
+            now += 0.01 + 2 * length / bytes_s if probe.padding else 0.0  # an empty one comes right behind a long one
             if length <= limit:
                 core.on_message(probe, "pi-1", now)
             elif hangs_up:
@@ -40,8 +40,8 @@ def echoed(core: AgentCore, now: float, limit: int, bytes_s: float = 1e7, hangs_
 
 
 def core_of(chunk: int = CHUNK) -> AgentCore:
-    core = fresh(probe_bytes=64 * 1024, chunk_bytes=chunk)
-    core.take()
+    core = new_core(probe_bytes=64 * 1024, chunk_bytes=chunk)
+    core.take_effects()
     return core
 
 
@@ -64,10 +64,10 @@ def test_a_single_loss_is_chance():
     core, lost = core_of(), []
     core.on_message(Presence("pi-1", "n1", online=True), "pi-1", 1.0)
     now = 1.0
-    while probes := [effect.probe for effect in core.take() if isinstance(effect, ProbeLink)]:
+    while probes := [effect.probe for effect in core.take_effects() if isinstance(effect, ProbeLink)]:
         for probe in probes:
             now += 0.05
-            if len(probe.filler) > 200_000 and not lost:
+            if len(probe.padding) > 200_000 and not lost:
                 lost.append(probe)
             else:
                 core.on_message(probe, "pi-1", now)
@@ -95,12 +95,12 @@ def test_a_limit_that_is_gone_is_noticed_on_the_next_connection_and_a_new_one_wh
     core.on_connected(now)
     _, now = connected(core, now, 10**9)
     assert core.profile.payload_bytes == 0
-    core.on_message(desired(1, wanted("digits")), COORDINATOR, now)
+    core.on_message(desired_state(1, desired_job("digits")), COORDINATOR, now)
     core.on_disconnected()
     core.on_connected(now)
     assert connected(core, now, 50_000)[0] == []
-    for at in (now, now + STUCK_S + 1.0):
-        core.on_worker_link("digits", LinkStats(), [TransferState("digits", "cloud-1", True, 0, 10**6)], at)
+    for at in (now, now + TRANSFER_STALL_S + 1.0):
+        core.on_worker_link_stats("digits", LinkStats(), [TransferState("digits", "cloud-1", True, 0, 10**6)], at)
     echoed(core, at, 50_000)
     assert core.profile.payload_bytes == 32 * 1024
 
@@ -108,8 +108,8 @@ def test_a_limit_that_is_gone_is_noticed_on_the_next_connection_and_a_new_one_wh
 def test_the_log_names_the_limit():
     core = core_of()
     said: list[str] = []
-    take = core.take
-    core.take = lambda: [effect for effect in take() if not isinstance(effect, Say) or said.append(effect.text)]  # type: ignore[method-assign, func-returns-value]
+    take = core.take_effects
+    core.take_effects = lambda: [effect for effect in take() if not isinstance(effect, Log) or said.append(effect.text)]  # type: ignore[method-assign, func-returns-value]
     connected(core, 1.0, 100_000)
     assert len(said) == 1 and "message_size_limit" in said[0] and "64 KiB" in said[0]
 
@@ -122,10 +122,10 @@ def test_a_long_probe_that_short_ones_overtake_has_passed_all_the_same(behind: i
     core.on_message(Presence("pi-1", "n1", online=True), "pi-1", now)
     flying: list[tuple[float, Probe]] = []
     for _ in range(500):
-        for probe in [effect.probe for effect in core.take() if isinstance(effect, ProbeLink)]:
+        for probe in [effect.probe for effect in core.take_effects() if isinstance(effect, ProbeLink)]:
             turn += 1
             if len(messages.encode(probe)) <= limit:
-                flying.append((turn + (behind + 0.5) * (len(probe.filler) > 1000), probe))
+                flying.append((turn + (behind + 0.5) * (len(probe.padding) > 1000), probe))
         if not flying:
             break
         flying.sort(key=lambda each: each[0])

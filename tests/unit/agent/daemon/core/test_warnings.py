@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 from fog_agent.daemon.core import AgentCore
-from fog_agent.daemon.effects import Say, Speak
+from fog_agent.daemon.effects import Log, SendControl
 from fog_common.wire.control import messages
-from fog_common.wire.control.messages import MOST_WARNINGS, WARNING_LENGTH, Announce
-from support.agent_core import PROFILE, fresh
+from fog_common.wire.control.messages import MAX_WARNING_LENGTH, MAX_WARNINGS, Announce
+from support.agent_core import PROFILE, new_core
 
 
 def told(core: AgentCore, now: float) -> tuple[list[str], list[tuple[str, ...]]]:
     """(warnings in the log, the warnings of each announcement as the coordinator decodes them)."""
     core.on_timer(now)
-    effects = core.take()
-    spoken = [messages.decode(messages.encode(effect.message)) for effect in effects if isinstance(effect, Speak)]
-    logged = [effect.text for effect in effects if isinstance(effect, Say) and effect.warning]
+    effects = core.take_effects()
+    spoken = [messages.decode(messages.encode(effect.message)) for effect in effects if isinstance(effect, SendControl)]
+    logged = [effect.text for effect in effects if isinstance(effect, Log) and effect.warning]
     return logged, [message.profile.warnings for message in spoken if isinstance(message, Announce)]
 
 
 def test_a_warning_is_told_once_and_stays_until_it_is_withdrawn():
-    core = fresh()
+    core = new_core()
     core.on_warning("disk", "the disk is full", 2.0)
     assert told(core, 2.1) == (["the disk is full"], [("the disk is full",)])
     core.on_warning("disk", "the disk is full", 2.2)
@@ -31,16 +31,16 @@ def test_a_warning_is_told_once_and_stays_until_it_is_withdrawn():
 
 
 def test_a_warning_from_before_the_connection_goes_out_with_the_first_announcement():
-    core = fresh(connected=False)
+    core = new_core(connected=False)
     core.on_warning("policy", "a list is empty", 0.0)
     core.on_connected(1.0)
     assert told(core, 2.0) == (["a list is empty"], [("a list is empty",)])
 
 
 def test_no_number_or_kind_of_warnings_spoils_the_announcement():
-    core = fresh()
-    for number in range(MOST_WARNINGS + 1):
-        core.on_warning(f"sensor {number}", f"{number}\x1b[2J\n\udc80" + "é" * WARNING_LENGTH, 2.0)
+    core = new_core()
+    for number in range(MAX_WARNINGS + 1):
+        core.on_warning(f"sensor {number}", f"{number}\x1b[2J\n\udc80" + "é" * MAX_WARNING_LENGTH, 2.0)
     logged, (announced,) = told(core, 2.1)
-    assert len(logged) == MOST_WARNINGS + 1 and len(announced) == MOST_WARNINGS
-    assert all(text.isprintable() and len(text) == WARNING_LENGTH for text in announced)
+    assert len(logged) == MAX_WARNINGS + 1 and len(announced) == MAX_WARNINGS
+    assert all(text.isprintable() and len(text) == MAX_WARNING_LENGTH for text in announced)

@@ -10,19 +10,19 @@ from pathlib import Path
 
 import pytest
 
-from fog_agent.commands.check import energy_source, sampled
-from fog_agent.daemon.node.gauges import Gauges
+from fog_agent.commands.check import check_energy_source, take_first_sample
+from fog_agent.daemon.node.gauges import NodeSampler
 from fog_agent.shared import hardware_probes
 from fog_agent.shared.config import AgentConfig
-from fog_common.energy.guarded_reader import Guarded
+from fog_common.energy.guarded_reader import GuardedReader
 from fog_common.energy.ina3221 import Ina3221
-from fog_common.energy.meter import Meter
+from fog_common.energy.meter import EnergyMeter
 from fog_common.energy.model import EnergyConfig
-from fog_common.energy.sensors import AGAIN_S
+from fog_common.energy.sensors import RETRY_INTERVAL_S
 from fog_common.system import guarded_calls
-from fog_common.telemetry.metrics import joules
+from fog_common.telemetry.metrics import joules_counter
 from fog_common.wire.control.messages import Announce, Heartbeat, decode, encode
-from support.boards import battery_tree, jetson_tree, rapl_tree, tree
+from support.boards import battery_tree, jetson_tree, rapl_tree, write_tree
 
 CURRENT = "sys/bus/i2c/devices/1-0040/hwmon/hwmon3/curr1_input"
 ZONE = "sys/class/thermal/thermal_zone0/temp"
@@ -41,7 +41,9 @@ def board(root: Path) -> Path:
         "proc/sys/kernel/random/boot_id": "0123456789",
         **{f"sys/fs/cgroup/{name}": "max" for name in ("memory.max", "memory.current", "cpu.max")},
     }
-    return battery_tree(rapl_tree(jetson_tree(tree(root, **files)), 1), "Discharging", capacity="80", charge_now="5000000", voltage_now="4000000")
+    return battery_tree(
+        rapl_tree(jetson_tree(write_tree(root, **files)), 1), "Discharging", capacity="80", charge_now="5000000", voltage_now="4000000"
+    )
 
 
 class Driver:
@@ -89,7 +91,7 @@ def driver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Driver]:
 def test_whatever_the_files_hold_the_coordinator_can_read_the_messages(tmp_path: Path, reader: str, answer: bytes | None) -> None:
     """None: each is a FIFO that nobody writes."""
     config = AgentConfig(node="pi-1", energy=EnergyConfig(reader=reader, gco2_per_kwh=400.0))
-    gauges = Gauges.of(config, tmp_path, PATIENCE_S, board(tmp_path))
+    gauges = NodeSampler.from_config(config, tmp_path, PATIENCE_S, board(tmp_path))
     gauges.sample(0.0, {})
     for path in [path for path in tmp_path.rglob("*") if path.is_file() and path.name not in {"type", "status"}]:
         path.unlink()
@@ -97,30 +99,30 @@ def test_whatever_the_files_hold_the_coordinator_can_read_the_messages(tmp_path:
     sample = [gauges.sample(now, {}) for now in (1.0, 2.0)][-1]
     assert set(sample.energy_j) <= {"modelled", "measured"} and sum(sample.energy_j.values()) < 100
     assert not {"temperature_celsius", "battery_ratio"} & set(sample.gauges) or answer == b"-5"
-    profile = hardware_probes.profile(config, tmp_path, (), gauges.meter.source, tmp_path, gauges.battery())
+    profile = hardware_probes.measure_profile(config, tmp_path, (), gauges.meter.source, tmp_path, gauges.battery())
     for message in (Announce("pi-1", "n", profile), Heartbeat("pi-1", "n", gauges=sample.gauges, counters=sample.counters, energy_j=sample.energy_j)):
         assert decode(encode(message)) == message
     assert hardware_probes.cpu_quota(tmp_path) is None
 
 
 def test_a_zone_that_is_powered_off_is_left_out_without_a_word(tmp_path: Path, driver: Driver) -> None:
-    tree(board(tmp_path), **{"sys/class/thermal/thermal_zone1/temp": "90000", "sys/class/thermal/thermal_zone1/type": "soc0-thermal"})
+    write_tree(board(tmp_path), **{"sys/class/thermal/thermal_zone1/temp": "90000", "sys/class/thermal/thermal_zone1/type": "soc0-thermal"})
     driver.faults[tmp_path / "sys/class/thermal/thermal_zone1/temp"] = BlockingIOError(errno.EAGAIN, "Resource temporarily unavailable")
-    gauges, measured = sampled(AgentConfig(node="pi-1"), tmp_path)
+    gauges, measured = take_first_sample(AgentConfig(node="pi-1"), tmp_path)
     assert measured["temperature_celsius"] == 50.0 and not any(gauges.warnings.values())
 
 
 def test_an_exception_costs_only_the_figure_of_its_sensor(tmp_path: Path, driver: Driver) -> None:
     driver.faults[board(tmp_path) / ZONE] = TypeError("odd")
-    gauges, measured = sampled(AgentConfig(node="pi-1"), tmp_path)
+    gauges, measured = take_first_sample(AgentConfig(node="pi-1"), tmp_path)
     assert "temperature_celsius" not in measured and measured["battery_ratio"] == 0.8 and gauges.meter.source == "measured ina3221"
     assert gauges.warnings["temperature"] == "the temperature is not reported, because its sensor cannot be read (TypeError: odd)"
 
 
 def test_a_fall_to_the_model_is_said_once_it_lasts_and_so_is_its_end(tmp_path: Path) -> None:
-    meter = Meter(MODEL, jetson_tree(tmp_path), wait_s=PATIENCE_S)
+    meter = EnergyMeter(MODEL, jetson_tree(tmp_path), wait_s=PATIENCE_S)
     meter.sample(0.0, 0.0)
-    tree(tmp_path, **{CURRENT: "99999999999"})
+    write_tree(tmp_path, **{CURRENT: "99999999999"})
     assert meter.sample(1.0, 0.0) == {"modelled": 2.0} and (meter.source, meter.warning) == ("measured ina3221", None)
     meter.sample(20.0, 0.0)
     assert meter.source == "modelled"
@@ -132,26 +134,26 @@ def test_a_fall_to_the_model_is_said_once_it_lasts_and_so_is_its_end(tmp_path: P
 
 
 def test_a_sensor_that_answers_every_other_time_measures_nothing_and_is_named(tmp_path: Path) -> None:
-    meter = Meter(MODEL, jetson_tree(tmp_path), wait_s=PATIENCE_S)
+    meter = EnergyMeter(MODEL, jetson_tree(tmp_path), wait_s=PATIENCE_S)
     for now in range(0, 25, 5):
-        tree(tmp_path, **{CURRENT: "" if now % 10 else "2000"})
+        write_tree(tmp_path, **{CURRENT: "" if now % 10 else "2000"})
         meter.sample(float(now), 0.0)
     assert meter.joules == {"modelled": 40.0} and meter.source == "modelled" and "it gives no reading" in meter.warning
 
 
 def test_a_sensor_without_a_reading_is_not_found_but_named_and_looked_for_again(tmp_path: Path) -> None:
     config = AgentConfig(node="pi-1")
-    gauges, _ = sampled(config, tree(jetson_tree(tmp_path), **{CURRENT: ""}))
-    assert energy_source(config, gauges).startswith("modelled, because the sensor ina3221 cannot be read (it gives no reading)")
+    gauges, _ = take_first_sample(config, write_tree(jetson_tree(tmp_path), **{CURRENT: ""}))
+    assert check_energy_source(config, gauges).startswith("modelled, because the sensor ina3221 cannot be read (it gives no reading)")
     jetson_tree(tmp_path)
-    gauges.meter.sample(1e9 + AGAIN_S, 0.0)
-    assert energy_source(config, gauges) == "measured ina3221"
+    gauges.meter.sample(1e9 + RETRY_INTERVAL_S, 0.0)
+    assert check_energy_source(config, gauges) == "measured ina3221"
 
 
 def test_a_sensor_that_blocks_is_modelled_in_one_thread_and_its_late_answer_is_not_counted_twice(
     tmp_path: Path, driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    meter = Meter(MODEL, jetson_tree(tmp_path), wait_s=0.0)
+    meter = EnergyMeter(MODEL, jetson_tree(tmp_path), wait_s=0.0)
 
     def sample(now: float) -> dict[str, float]:
         """The sensor answers between two samples, unless it is blocked."""
@@ -165,30 +167,30 @@ def test_a_sensor_that_blocks_is_modelled_in_one_thread_and_its_late_answer_is_n
         assert now < 20
     finish("ina3221")
     driver.faults[tmp_path / CURRENT] = threading.Event()
-    monkeypatch.setattr(guarded_calls, "STUCK_S", float("inf"))
+    monkeypatch.setattr(guarded_calls, "STUCK_TIMEOUT_S", float("inf"))
     sample(now + 1)
     before = sample(now + 2)
     assert sample(now + 3) == before, "a slow sensor holds the interval open"
-    monkeypatch.setattr(guarded_calls, "STUCK_S", 0.0)
+    monkeypatch.setattr(guarded_calls, "STUCK_TIMEOUT_S", 0.0)
     sample(now + 4)
     stuck = [sample(now + second) for second in range(5, 101)][-1]
     assert stuck["measured"] == before["measured"] and stuck["modelled"] >= 2.0 * 96 and len(calls("ina3221")) == 1
     assert meter.source == "modelled" and "no answer within" in meter.warning
     driver.mend()
-    monkeypatch.setattr(guarded_calls, "STUCK_S", float("inf"))
+    monkeypatch.setattr(guarded_calls, "STUCK_TIMEOUT_S", float("inf"))
     after = [sample(now + second) for second in range(101, 107)][-1]
     assert 0 < after["measured"] - stuck["measured"] <= 10.0 * 6 and meter.source == "measured ina3221"
 
 
 def test_a_sensor_that_is_slow_to_be_found_joins_later(tmp_path: Path, driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(guarded_calls, "STUCK_S", 0.0)
+    monkeypatch.setattr(guarded_calls, "STUCK_TIMEOUT_S", 0.0)
     for path in (CURRENT, ZONE):
         driver.faults[board(tmp_path) / path] = threading.Event()
-    gauges = Gauges(Meter(EnergyConfig(reader="ina3221"), tmp_path, wait_s=0.0), tmp_path, tmp_path)
+    gauges = NodeSampler(EnergyMeter(EnergyConfig(reader="ina3221"), tmp_path, wait_s=0.0), tmp_path, tmp_path)
     assert "temperature_celsius" not in gauges.sample(0.0, {}).gauges and gauges.meter.source == "modelled"
     assert all("no answer within" in gauges.warnings[subject] for subject in ("energy", "temperature"))
     driver.mend()
-    monkeypatch.setattr(guarded_calls, "STUCK_S", float("inf"))
+    monkeypatch.setattr(guarded_calls, "STUCK_TIMEOUT_S", float("inf"))
     gauges.sample(1.0, {})
     finish("temperature")
     assert gauges.sample(2.0, {}).gauges["temperature_celsius"] == 50.0 and gauges.meter.source == "measured ina3221"
@@ -199,16 +201,16 @@ def test_a_reading_that_comes_late_counts_for_the_time_at_which_it_was_asked_for
     tmp_path: Path, driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The board rests at 10 W, so none of its joules are a job's."""
-    monkeypatch.setattr(guarded_calls, "STUCK_S", float("inf"))
-    reader = Guarded(Ina3221.found(MODEL, jetson_tree(tmp_path)), PATIENCE_S)
-    meter, watts = Meter(EnergyConfig(idle_w=10.0, core_w=0.0), found=[reader]), []
+    monkeypatch.setattr(guarded_calls, "STUCK_TIMEOUT_S", float("inf"))
+    reader = GuardedReader(Ina3221.detect(MODEL, jetson_tree(tmp_path)), PATIENCE_S)
+    meter, watts = EnergyMeter(EnergyConfig(idle_w=10.0, core_w=0.0), readers=[reader]), []
     for now in range(0, 45, 5):
         late = now == 10
-        monkeypatch.setattr(reader._errand, "_wait_s", 0.0 if late else PATIENCE_S)
+        monkeypatch.setattr(reader._caller, "_wait_s", 0.0 if late else PATIENCE_S)
         if late:
             driver.faults[tmp_path / CURRENT] = threading.Event()
         meter.sample(float(now), 0.0)
         driver.mend()
         watts.append(meter.watts)
     assert watts[1:] == pytest.approx([10.0] * 8)
-    assert meter.joules == {"measured": pytest.approx(400.0)} and meter.uses[joules("measured", "idle")] == pytest.approx(400.0)
+    assert meter.joules == {"measured": pytest.approx(400.0)} and meter.joules_by_use[joules_counter("measured", "idle")] == pytest.approx(400.0)

@@ -12,20 +12,20 @@ from fog_agent.shared.config import load_config
 from fog_common.errors import ConfigError
 from fog_common.wire.control.messages import Announce, decode, encode
 from fog_common.wire.facts import Link
-from support.boards import battery_tree, tree
+from support.boards import battery_tree, write_tree
 
 
 def test_memory_is_the_tighter_of_machine_and_control_group(tmp_path):
-    root = tree(tmp_path, **{"proc/meminfo": "MemTotal: 8000 kB\nMemFree: 1 kB\nMemAvailable: 6000 kB", "proc/self/cgroup": "0::/fog"})
+    root = write_tree(tmp_path, **{"proc/meminfo": "MemTotal: 8000 kB\nMemFree: 1 kB\nMemAvailable: 6000 kB", "proc/self/cgroup": "0::/fog"})
     assert hardware_probes.memory_bytes(root) == (8000 * 1024, 6000 * 1024)
-    tree(root, **{"sys/fs/cgroup/fog/memory.max": str(1000 * 1024), "sys/fs/cgroup/fog/memory.current": str(400 * 1024)})
+    write_tree(root, **{"sys/fs/cgroup/fog/memory.max": str(1000 * 1024), "sys/fs/cgroup/fog/memory.current": str(400 * 1024)})
     assert hardware_probes.memory_bytes(root) == (1000 * 1024, 600 * 1024)
 
 
 def test_temperature_prefers_the_processors_zone_and_is_absent_without_one(tmp_path):
     assert hardware_probes.temperature_c(tmp_path) is None
     zones = {"0/type": "acpitz", "0/temp": "90000", "1/type": "x86_pkg_temp", "1/temp": "61500", "2/type": "cpu-thermal", "2/temp": "-274000"}
-    tree(tmp_path, **{f"sys/class/thermal/thermal_zone{name}": value for name, value in zones.items()})
+    write_tree(tmp_path, **{f"sys/class/thermal/thermal_zone{name}": value for name, value in zones.items()})
     assert hardware_probes.temperature_c(tmp_path) == 61.5
 
 
@@ -34,8 +34,8 @@ def test_battery_level_is_a_ratio(tmp_path):
 
 
 def test_cpu_ratio_counts_waiting_for_disks_as_idle(tmp_path):
-    before = hardware_probes.cpu_times(tree(tmp_path, **{"proc/stat": "cpu  100 0 100 700 100 0 0 0 0 0"}))
-    after = hardware_probes.cpu_times(tree(tmp_path, **{"proc/stat": "cpu  150 0 100 700 150 0 0 0 0 0"}))
+    before = hardware_probes.cpu_times(write_tree(tmp_path, **{"proc/stat": "cpu  100 0 100 700 100 0 0 0 0 0"}))
+    after = hardware_probes.cpu_times(write_tree(tmp_path, **{"proc/stat": "cpu  150 0 100 700 150 0 0 0 0 0"}))
     assert hardware_probes.cpu_ratio(before, after) == pytest.approx(0.5)
     assert hardware_probes.cpu_ratio(None, after) is None
 
@@ -48,7 +48,7 @@ def config(folder: Path, links: str) -> Path:
 
 def test_declared_links_are_announced_with_the_facts(tmp_path: Path):
     known = load_config(config(tmp_path, "{pi-2: {latency_s: 0.0005, bytes_per_s: 12000000.0}}"))
-    profile = hardware_probes.profile(known, tmp_path, [], "modelled")
+    profile = hardware_probes.measure_profile(known, tmp_path, [], "modelled")
     message = decode(encode(Announce("pi-1", "n", profile)))
     assert isinstance(message, Announce)
     assert message.profile.links == {"pi-2": Link(0.0005, 1.2e7)}

@@ -31,11 +31,11 @@ def test_a_wrong_list_is_refused(tmp_path: Path, value: str, said: str):
 
 def test_check_fails_only_for_a_provider_that_the_file_names(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(provider_check, "run_module", lambda *_: (json.dumps({"tensorrt": "no libnvinfer", "cuda": ""}).encode(), None))
-    assert provider_check.providers_text(None) == "cuda, cpu; tensorrt does not work: no libnvinfer"
+    assert provider_check.check_providers(None) == "cuda, cpu; tensorrt does not work: no libnvinfer"
     with pytest.raises(ConfigError, match="providers: tensorrt does not work: no libnvinfer"):
-        provider_check.providers_text(["tensorrt", "cuda"])
+        provider_check.check_providers(["tensorrt", "cuda"])
 
 
 @pytest.mark.thorough
 def test_the_usual_build_has_only_the_cpu():
-    assert provider_check.providers_text(None).startswith("cpu; this build of ONNX Runtime has no accelerator")
+    assert provider_check.check_providers(None).startswith("cpu; this build of ONNX Runtime has no accelerator")

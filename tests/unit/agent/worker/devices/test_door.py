@@ -11,12 +11,12 @@ import pytest
 from msgspec.structs import replace
 
 from fog_agent.worker.devices import formats
-from fog_agent.worker.devices.gateway import MESSAGE_BYTES, OPEN_EACH
+from fog_agent.worker.devices.gateway import MAX_MESSAGE_BYTES, MAX_PENDING_PER_DEVICE
 from fog_common.bus.base import Connected, Received
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_common.wire.serving.devices import DeviceTable
 from fog_sim.standins.sessions import standin_outputs
-from support.entry import SIGNATURE, HandWorker, request
+from support.entry import SIGNATURE, ManualWorker, request
 
 SITES = {"cam-1": "home", "cam-2": "home", "far": "hall"}
 SCORES = standin_outputs(b"v1", SIGNATURE, request().inputs)[0].data
@@ -30,7 +30,7 @@ def as_binary(values: bytes = struct.pack("<3f", 1, 2, 3), coding: int = 0, dead
     return struct.pack("<BBHI", 1, coding, deadline_ms, 77) + values
 
 
-class Asked(HandWorker):
+class Asked(ManualWorker):
     def __init__(self, signature: Signature = SIGNATURE, load: bool = True, **plan: Any) -> None:
         super().__init__(**plan)
         self.deploy(self.release(1, signature=signature), load=load)
@@ -41,10 +41,10 @@ class Asked(HandWorker):
 
     def send(self, payload: bytes, user: str = "cam-1", retained: bool = False) -> None:
         self.core.on_bus(self.now, Received(f"fog/v1/main/d2d/home/pi-1/{user}/infer~digits", payload, retained))
-        self.perform()
+        self.perform_effects()
 
     def ended(self) -> list[bytes]:
-        while self.run():
+        while self.run_op():
             pass
         published, self.published = self.published, []
         return [bytes(each.payload) for each in published]
@@ -74,7 +74,7 @@ def test_the_reply_goes_to_the_site_of_the_record_whatever_the_request_says():
     worker = Asked()
     for user in ("cam-1", "far"):
         worker.send(as_json(parameters={"site": "home", "reply_to": "fog/v1/main/to/cloud/coordinator/pi-1/ctl"}), user)
-        worker.run()
+        worker.run_op()
     assert [each.topic for each in worker.published] == [
         "fog/v1/main/d2d/home/cam-1/pi-1/answer~digits",
         "fog/v1/main/to/hall/far/pi-1/answer~digits",
@@ -113,7 +113,7 @@ def test_a_revoked_device_does_not_get_the_answer_that_it_waits_for():
         (as_json(data=[1]), "a", 400, "needs 3"),
         (as_json(outputs=[{"name": "z"}]), "a", 400, "no output 'z'"),
         (as_json(parameters={"binary_data_output": True}), "a", 400, "binary form"),
-        (as_json().ljust(MESSAGE_BYTES + 1), "a", 413, "at most 1000000"),
+        (as_json().ljust(MAX_MESSAGE_BYTES + 1), "a", 413, "at most 1000000"),
         (b"\x01\x00", 0, 400, "header of 8"),
         (as_binary(b""), 77, 400, "whole samples"),
         (as_binary(bytes(13)), 77, 400, "whole samples"),
@@ -152,7 +152,7 @@ def test_a_request_ends_at_its_deadline_before_the_load_and_with_the_worker():
     assert len(worker.published) == 1
     worker.wait(0.2)
     worker.core.on_stop(worker.now)
-    worker.perform()
+    worker.perform_effects()
     first, *others = worker.ended()
     assert first.startswith(struct.pack("<BBHII", 1, 0, 504, 77, 0) + b"deadline: ")
     assert [(each["id"], each["reason"]) for each in map(json.loads, others)] == [("late", "deadline"), ("open", "not_ready")]
@@ -170,22 +170,22 @@ def test_repeats_are_remembered_for_each_device():
 
 
 def test_a_flood_of_one_device_leaves_room_for_the_others():
-    worker = Asked(queue_requests=OPEN_EACH)
+    worker = Asked(queue_requests=MAX_PENDING_PER_DEVICE)
     for number in range(100):
         worker.send(as_json(str(number)))
     worker.send(as_json("other"), "cam-2")
     replies = {each["id"]: each.get("reason") for each in map(json.loads, worker.ended())}
-    assert replies == {str(number): "queue_full" if number >= OPEN_EACH else None for number in range(100)} | {"other": None}
+    assert replies == {str(number): "queue_full" if number >= MAX_PENDING_PER_DEVICE else None for number in range(100)} | {"other": None}
     assert "outputs" in worker.one(as_json())
 
 
 def test_mutated_requests_get_one_reply_each_and_hit_no_fault():
-    worker, dice = Asked(), random.Random(1)
+    worker, rng = Asked(), random.Random(1)
     for _ in range(1000):
-        payload = bytearray(dice.choice([as_json(parameters={"deadline_s": 1}, outputs=[{"name": "class"}]), as_binary()]))
-        for _ in range(dice.randint(1, 3)):
-            at = dice.randrange(1, len(payload) + 1)
-            payload[at : at + dice.randint(0, 4)] = dice.choice([dice.randbytes(1), b"", b"[", b'"', b"-", b"1e999", b"\\ud800"])
+        payload = bytearray(rng.choice([as_json(parameters={"deadline_s": 1}, outputs=[{"name": "class"}]), as_binary()]))
+        for _ in range(rng.randint(1, 3)):
+            at = rng.randrange(1, len(payload) + 1)
+            payload[at : at + rng.randint(0, 4)] = rng.choice([rng.randbytes(1), b"", b"[", b'"', b"-", b"1e999", b"\\ud800"])
         worker.one(bytes(payload))
     assert worker.errors == []
 

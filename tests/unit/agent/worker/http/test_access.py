@@ -23,7 +23,7 @@ from fog_common.system import systemd_units
 from fog_common.system.ports import free_port
 from fog_common.wire.control.messages import TaskState, WorkerState
 from fog_common.wire.serving.deployment import ServingState
-from support.mirror import INFER, Mirror, body, fetch, mirror, sent
+from support.echo_server import INFER_PATH, EchoWorker, echo_server, fetch, request_body, send_raw
 
 TOKEN = "0123456789abcdef"
 REPORT = WorkerState("j", 1, "ready", tasks=(TaskState("entry-a", 1, serving=ServingState()),), counters={"requests": 5.0})
@@ -60,48 +60,50 @@ def agent(http: str) -> AgentConfig:
 )
 def test_check_finds_a_wrong_section(http, words):
     with pytest.raises(ConfigError, match=words):
-        check._http(agent(http))
+        check._check_http(agent(http))
 
 
 def test_all_but_health_needs_the_token():
-    with mirror(token_file="token") as served:
+    with echo_server(token_file="token") as served:
         for wrong in ("", "Bearer", f"Bearer {TOKEN[:-1]}", f"Bearer {TOKEN}é", f"Basic {TOKEN}"):
-            assert fetch(served.url, INFER, body(), {"Authorization": wrong})[0] == 401
+            assert fetch(served.url, INFER_PATH, request_body(), {"Authorization": wrong})[0] == 401
         assert [fetch(served.url, path)[0] for path in ("/v2", "/v2/models/dogs", "/x", "/v2/health/ready")] == [401, 401, 401, 200]
-        assert fetch(served.url, INFER, body(), {"Authorization": f"bearer {TOKEN}"})[0] == 200
+        assert fetch(served.url, INFER_PATH, request_body(), {"Authorization": f"bearer {TOKEN}"})[0] == 200
     assert served.counters["errors/unauthorized"] == 8
 
 
 def test_tls_with_handshakes_that_fail_or_never_end(tmp_path, caplog):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(tmp_path / "cert")
-    with mirror(tls_cert="cert", tls_key="key", max_connections=1) as served:
+    with echo_server(tls_cert="cert", tls_key="key", max_connections=1) as served:
         with pytest.raises(ConnectionError):
             fetch(served.url, "/v2")
         with (
-            sent(served.url, b"") as silent,
+            send_raw(served.url, b"") as silent,
             closing(HTTPSConnection(served.url.replace("https://127.0.0.1", "localhost"), context=context)) as secure,
         ):
-            secure.request("POST", INFER, body())
+            secure.request("POST", INFER_PATH, request_body())
             assert secure.getresponse().status == 200 and silent.recv(1) == b""
     assert not caplog.records
 
 
 def test_a_service_gets_token_and_key_as_credentials(tmp_path, monkeypatch):
-    monkeypatch.setattr(systemd_units, "HIDDEN", ())
+    monkeypatch.setattr(systemd_units, "HIDDEN_FOLDERS", ())
     (tmp_path / "agent.yaml").write_text("node: a\nhttp: {token_file: token, tls_cert: cert, tls_key: key}\n")
-    files = install.planned(load_config(tmp_path / "agent.yaml"), tmp_path / "agent.yaml", tmp_path)
-    loaded = files[systemd_units.SYSTEMD / "fog-agent.service.d/credentials.conf"]
-    assert all(f"LoadCredential={name}:/etc/foglearn/{name}" in loaded and systemd_units.ETC / name in files for name in ("token", "cert", "key"))
+    files = install.plan_files(load_config(tmp_path / "agent.yaml"), tmp_path / "agent.yaml", tmp_path)
+    loaded = files[systemd_units.UNIT_DIR / "fog-agent.service.d/credentials.conf"]
+    assert all(
+        f"LoadCredential={name}:/etc/foglearn/{name}" in loaded and systemd_units.CONFIG_DIR / name in files for name in ("token", "cert", "key")
+    )
     with pytest.raises(ConfigError, match="below 1024"):
-        install.planned(agent("port: 443"), tmp_path / "empty", tmp_path)
+        install.plan_files(agent("port: 443"), tmp_path / "empty", tmp_path)
 
 
 def test_a_job_keeps_its_port_and_an_ended_one_frees_it(tmp_path):
     def port(job, wanted, configured=8000):
         with closing(StateDir(tmp_path)) as state:
-            state.claim(job, 1.0)
-            return state.port(job, configured, list(wanted))
+            state.claim_job_folder(job, 1.0)
+            return state.port_for(job, configured, list(wanted))
 
     assert [port("a", "ab"), port("b", "ab"), port("b", "b"), port("a", "ab")] == [8000, 8001, 8001, 8000]
     assert [port("c", "bc"), port("a", "abc"), port("a", "abc", 9000)] == [8000, 8002, 9000]
@@ -110,20 +112,20 @@ def test_a_job_keeps_its_port_and_an_ended_one_frees_it(tmp_path):
 
 def test_a_port_in_use_is_named_and_taken_when_it_is_free():
     port = free_port()
-    with closing(HttpFrontend(Mirror(), HttpConfig(port=port))) as frontend:
+    with closing(HttpFrontend(EchoWorker(), HttpConfig(port=port))) as frontend:
         with socket.create_server(("127.0.0.1", port)):
             frontend.open()
-            assert f"port {port} of 127.0.0.1 is in use" in frontend.reported(REPORT, True).tasks[0].serving.why_no_url
-            assert "the port is in use" in check._http(agent(f"port: {port}"))
+            assert f"port {port} of 127.0.0.1 is in use" in frontend.add_to_report(REPORT, True).tasks[0].serving.no_url_reason
+            assert "the port is in use" in check._check_http(agent(f"port: {port}"))
         frontend.open()
         assert fetch(f"http://127.0.0.1:{port}", "/x")[0] == 404
-        report = frontend.reported(REPORT, True)
+        report = frontend.add_to_report(REPORT, True)
         assert (report.tasks[0].serving, report.counters["requests"]) == (ServingState(url=f"http://127.0.0.1:{port}"), 6)
 
 
 def test_a_node_without_starlette_says_so(monkeypatch):
     monkeypatch.setitem(sys.modules, "starlette", None)
-    frontend = HttpFrontend(Mirror(), HttpConfig())
+    frontend = HttpFrontend(EchoWorker(), HttpConfig())
     frontend.open()
-    assert "starlette is not installed" in frontend.reported(REPORT, True).tasks[0].serving.why_no_url
-    assert "over the broker only" in check._http(agent(""))
+    assert "starlette is not installed" in frontend.add_to_report(REPORT, True).tasks[0].serving.no_url_reason
+    assert "over the broker only" in check._check_http(agent(""))

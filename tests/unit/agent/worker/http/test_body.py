@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from fog_agent.shared.http_config import HttpConfig
-from fog_agent.worker.http.body import BODIES, BodyBudget, RequestBody
+from fog_agent.worker.http.body import BUDGET_IN_MAX_BODIES, BodyBudget, RequestBody
 
 PIECE = bytes(60_000)
 
@@ -36,4 +36,4 @@ def test_a_client_that_stalls_holds_up_no_burst_of_large_requests():
         return sum(task.done() and task.result() is None for task in burst)
 
     assert asyncio.run(finished()) == 16
-    assert most_bytes <= BODIES // 2 * budget.config.max_body_bytes and budget.held_bytes == 0
+    assert most_bytes <= BUDGET_IN_MAX_BODIES // 2 * budget.config.max_body_bytes and budget.held_bytes == 0

@@ -6,13 +6,13 @@ import struct
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.worker.http.request import JSON_LENGTH, parse_request
+from fog_agent.worker.http.request import JSON_LENGTH_HEADER, parse_request
 from fog_agent.worker.request_errors import HttpError
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
-from fog_learning.data.requests.served_columns import column_order
+from fog_learning.data.requests.served_columns import describe_column_order
 from fog_learning.serving.inference.checks import request_problem
-from fog_learning.serving.inference.messages import MOST_TEXTS, InferRequest, InferTensor, packed_texts
-from support.mirror import INFER, SIGNATURE, body, fetch, mirror
+from fog_learning.serving.inference.messages import MAX_TEXTS, InferRequest, InferTensor, pack_texts
+from support.echo_server import INFER_PATH, SIGNATURE, echo_server, fetch, request_body
 
 NAMED = replace(SIGNATURE, features=("a", "b"))
 TEXTS = TensorSpec("x", "BYTES", (-1, 2))
@@ -33,22 +33,22 @@ def request(*inputs):
 
 
 def test_columns_by_name_are_put_in_the_model_s_order_and_other_answers_name_it():
-    with mirror(NAMED) as served:
+    with echo_server(NAMED) as served:
         content = request(column("label", ["u", "v"], datatype="BYTES"), column("b", [[3], [4]], [2, 1], "INT64"), column("a", [1.5, 2]))
-        status, answer = fetch(served.url, INFER, content)
+        status, answer = fetch(served.url, INFER_PATH, content)
         assert (status, answer["outputs"][0]["data"], "parameters" in answer) == (200, [1.5, 3, 2, 4], False)
-        assert fetch(served.url, INFER, body({"parameters": {"mine": 1}}))[1]["parameters"] == {"mine": 1, "column_order": "a, b"}
+        assert fetch(served.url, INFER_PATH, request_body({"parameters": {"mine": 1}}))[1]["parameters"] == {"mine": 1, "column_order": "a, b"}
 
 
 def test_the_metadata_describes_raw_columns():
-    with mirror(RAW) as served:
+    with echo_server(RAW) as served:
         columns = json.loads(fetch(served.url, "/v2/models/pets")[1]["parameters"]["columns"])
     assert columns == [{"name": "a", "kind": "word", "optional": True}, {"name": "b", "kind": "time", "optional": False}]
 
 
 @pytest.mark.parametrize("name", ["c", "c" * 90, "c" * 60_000], ids=len)
 def test_the_order_of_a_wide_model_is_bounded(name):
-    order = column_order(replace(SIGNATURE, features=tuple(f"{name}{at}" for at in range(561))))
+    order = describe_column_order(replace(SIGNATURE, features=tuple(f"{name}{at}" for at in range(561))))
     assert len(order) < 420 and order.endswith(f" and {560 - order.count(',')} more")
 
 
@@ -62,16 +62,16 @@ def test_each_column_of_a_window_has_its_length():
 
 def test_an_accent_is_joined_to_its_letter_as_in_a_table():
     content = request(column("a", ["ba\u0308r"], datatype="BYTES"), column("b", [7]))
-    assert parse_request(content, signature=RAW).inputs[1].data == packed_texts(["b\u00e4r"])
+    assert parse_request(content, signature=RAW).inputs[1].data == pack_texts(["b\u00e4r"])
 
 
 def test_columns_may_be_binary():
-    words = packed_texts([" bär"])
+    words = pack_texts([" bär"])
     head = request(
         column("b", None, [1], "INT32", parameters={"binary_data_size": 4}), column("a", None, [1], "BYTES", parameters={"binary_data_size": 9})
     )
     inputs = parse_request(head + struct.pack("<i", 7) + words, str(len(head)).encode(), signature=RAW).inputs
-    assert [tensor.data for tensor in inputs] == [struct.pack("<d", 7), packed_texts(["bär"])]
+    assert [tensor.data for tensor in inputs] == [struct.pack("<d", 7), pack_texts(["bär"])]
 
 
 A = column("a", ["secret"], datatype="BYTES")
@@ -95,28 +95,33 @@ BAD = [
 @pytest.mark.parametrize(("signature", "inputs", "words"), BAD, ids=[each[-1] for each in BAD])
 def test_bad_columns_are_named_without_their_values(signature, inputs, words):
     try:
-        why = request_problem(InferRequest(parse_request(request(*inputs), signature=signature).inputs), signature)
+        reason = request_problem(InferRequest(parse_request(request(*inputs), signature=signature).inputs), signature)
     except HttpError as error:
-        why = str(error)
-    assert words in why and "secret" not in why
+        reason = str(error)
+    assert words in reason and "secret" not in reason
 
 
 def test_strings_pass_as_json_and_as_binary_data():
     texts = ['a,"]\\', "", "bär", "["]
-    head = body(datatype="BYTES", shape=[2, 2], data=None, parameters={"binary_data_size": len(packed_texts(texts))})
-    with mirror(Signature((TEXTS,), (TEXTS,), classes=("u", "v"))) as served:
-        for content, headers in ((body(datatype="BYTES", shape=[2, 2], data=texts), {}), (head + packed_texts(texts), {JSON_LENGTH: len(head)})):
-            assert fetch(served.url, INFER, content, headers)[1]["outputs"] == [{"name": "x", "datatype": "BYTES", "shape": [2, 2], "data": texts}]
+    head = request_body(datatype="BYTES", shape=[2, 2], data=None, parameters={"binary_data_size": len(pack_texts(texts))})
+    with echo_server(Signature((TEXTS,), (TEXTS,), classes=("u", "v"))) as served:
+        for content, headers in (
+            (request_body(datatype="BYTES", shape=[2, 2], data=texts), {}),
+            (head + pack_texts(texts), {JSON_LENGTH_HEADER: len(head)}),
+        ):
+            assert fetch(served.url, INFER_PATH, content, headers)[1]["outputs"] == [
+                {"name": "x", "datatype": "BYTES", "shape": [2, 2], "data": texts}
+            ]
 
 
 @pytest.mark.parametrize(
     ("rows", "data", "words"),
     [
-        (1, packed_texts(["a"]), "does not hold 2 strings"),
-        (1, packed_texts(["a", "b", "c"]), "does not hold 2 strings"),
-        (1, packed_texts(["a", "bc"])[:-1], "does not hold 2 strings"),
+        (1, pack_texts(["a"]), "does not hold 2 strings"),
+        (1, pack_texts(["a", "b", "c"]), "does not hold 2 strings"),
+        (1, pack_texts(["a", "bc"])[:-1], "does not hold 2 strings"),
         (1, bytes(4) + b"\1\0\0\0\xff", "not UTF-8"),
-        (MOST_TEXTS, b"", "send fewer samples"),
+        (MAX_TEXTS, b"", "send fewer samples"),
     ],
 )
 def test_broken_strings_are_refused(rows, data, words):

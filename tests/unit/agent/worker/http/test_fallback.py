@@ -21,10 +21,10 @@ from uvicorn.protocols.http import flow_control, httptools_impl
 
 import fog_agent.worker.http
 from fog_agent.worker.http import acceptor, connection
-from support.mirror import INFER, body, fetch, head, heard, mirror, sent
-from support.renaming import reimported
+from support.echo_server import INFER_PATH, echo_server, fetch, read_response, request_body, request_head, send_raw
+from support.renaming import reimport_renamed
 
-HOLD = body({"id": "hold"})
+HOLD = request_body({"id": "hold"})
 WARNING = "slow HTTP clients are not dropped"
 Without = Callable[[ModuleType, str], None]
 
@@ -34,7 +34,7 @@ def without(monkeypatch: pytest.MonkeyPatch) -> Without:
     """Rename something in a module of uvicorn; the next server imports its own modules anew."""
 
     def rename(module: ModuleType, name: str) -> None:
-        reimported(monkeypatch, module, name)
+        reimport_renamed(monkeypatch, module, name)
         for ours in (acceptor, connection):
             monkeypatch.delitem(sys.modules, ours.__name__)
             monkeypatch.delattr(fog_agent.worker.http, ours.__name__.rpartition(".")[2])
@@ -57,8 +57,8 @@ def status_of(client: socket.socket) -> int:
 )
 def test_the_public_server_answers_and_frees_its_port(module: ModuleType, name: str, without: Without, caplog: pytest.LogCaptureFixture) -> None:
     without(module, name)
-    with mirror() as served:
-        status, answer = fetch(served.url, INFER, body())
+    with echo_server() as served:
+        status, answer = fetch(served.url, INFER_PATH, request_body())
     assert status == 200 and answer["outputs"][0]["data"] == [1, 2]
     assert name in caplog.text and WARNING in caplog.text
     socket.create_server(("127.0.0.1", urlsplit(served.url).port)).close()
@@ -66,14 +66,17 @@ def test_the_public_server_answers_and_frees_its_port(module: ModuleType, name: 
 
 def test_the_public_server_bounds_heads_bodies_and_connections(without: Without) -> None:
     without(httptools_impl, "pipeline")
-    with mirror(max_body_mb=1) as served:
-        assert status_of(sent(served.url, b"GET /" + b"a" * 20_000)) == 400
-        assert heard(sent(served.url, head("Host: localhost", "Content-Length: 2000000")))[0] == 413
-    with mirror(max_connections=1) as served:
-        busy, reply = sent(served.url, head("Host: localhost", f"Content-Length: {len(HOLD)}") + HOLD), served.held.get(timeout=60)
-        assert status_of(sent(served.url, head("Host: localhost"))) == 503
+    with echo_server(max_body_mb=1) as served:
+        assert status_of(send_raw(served.url, b"GET /" + b"a" * 20_000)) == 400
+        assert read_response(send_raw(served.url, request_head("Host: localhost", "Content-Length: 2000000")))[0] == 413
+    with echo_server(max_connections=1) as served:
+        busy, reply = (
+            send_raw(served.url, request_head("Host: localhost", f"Content-Length: {len(HOLD)}") + HOLD),
+            served.held_replies.get(timeout=60),
+        )
+        assert status_of(send_raw(served.url, request_head("Host: localhost"))) == 503
         reply()
-        assert heard(busy)[0] == 200
+        assert read_response(busy)[0] == 200
 
 
 def test_the_public_server_speaks_tls(without: Without, tmp_path: Path) -> None:
@@ -86,17 +89,17 @@ def test_the_public_server_speaks_tls(without: Without, tmp_path: Path) -> None:
     context.load_verify_locations(tmp_path / "cert")
     without(httptools_impl, "pipeline")
     with (
-        mirror(tls_cert=str(tmp_path / "cert"), tls_key=str(tmp_path / "key")) as served,
+        echo_server(tls_cert=str(tmp_path / "cert"), tls_key=str(tmp_path / "key")) as served,
         closing(HTTPSConnection("localhost", urlsplit(served.url).port, context=context, timeout=60)) as secure,
     ):
-        secure.request("POST", INFER, body())
+        secure.request("POST", INFER_PATH, request_body())
         assert secure.getresponse().status == 200
 
 
 @pytest.mark.parametrize("name", ["_unset_keepalive_if_required", "STATUS_LINE"])
 def test_other_names_are_not_needed(name: str, without: Without, caplog: pytest.LogCaptureFixture) -> None:
     without(httptools_impl, name)
-    with mirror() as served:
-        assert heard(sent(served.url, head(*["a: b"] * 200)))[0] == 431
-        assert fetch(served.url, INFER, body())[0] == 200
+    with echo_server() as served:
+        assert read_response(send_raw(served.url, request_head(*["a: b"] * 200)))[0] == 431
+        assert fetch(served.url, INFER_PATH, request_body())[0] == 200
     assert not caplog.records

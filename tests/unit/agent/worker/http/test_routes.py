@@ -11,19 +11,19 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fog_agent.worker.http.request import JSON_LENGTH, parse_request
+from fog_agent.worker.http.request import JSON_LENGTH_HEADER, parse_request
 from fog_agent.worker.request_errors import HttpError
-from fog_common.runtime.serving_events import Offering
-from support.few import draws
-from support.mirror import INFER, body, fetch, mirror
+from fog_common.runtime.serving_events import ServedVersions
+from support.echo_server import INFER_PATH, echo_server, fetch, request_body
+from support.few import example_count
 
-BINARY = body(data=None, parameters={"binary_data_size": 8})
-SPLIT = {JSON_LENGTH: len(BINARY)}
+BINARY = request_body(data=None, parameters={"binary_data_size": 8})
+SPLIT = {JSON_LENGTH_HEADER: len(BINARY)}
 
 
 @pytest.fixture(scope="module")
 def served():
-    with mirror() as worker:
+    with echo_server() as worker:
         yield worker
 
 
@@ -36,57 +36,57 @@ def test_an_answer_echoes_the_request_and_names_the_classes(served, data, header
         {"name": "class", "datatype": "BYTES", "shape": [2], "data": ["bär", "cat"]},
     ]
     answer = {"model_name": "pets", "model_version": "3", "outputs": outputs, **echoed}
-    assert fetch(served.url, INFER, body(echoed, shape=[2, 2], data=data), headers) == (200, answer)
+    assert fetch(served.url, INFER_PATH, request_body(echoed, shape=[2, 2], data=data), headers) == (200, answer)
     assert (served.last.id, served.last.deadline_s) == ("7", 0.25)
 
 
 def test_an_id_of_any_length_is_echoed_and_tells_retries_from_other_requests(served):
     asked = []
     for name in ("ä" * 5000 + "1", "ä" * 5000 + "2", "ä" * 5000 + "1"):
-        status, answer = fetch(served.url, INFER, body({"id": name}))
+        status, answer = fetch(served.url, INFER_PATH, request_body({"id": name}))
         assert (status, answer["id"]) == (200, name)
         asked.append(served.last.id)
     assert asked[0] == asked[2] != asked[1] and len(asked[0]) <= 128
 
 
 def test_the_class_alone_may_be_requested_of_a_version(served):
-    _, answer = fetch(served.url, "/v2/models/pets/versions/4/infer", body({"outputs": [{"name": "class"}], "parameters": {"timeout": 5000}}))
+    _, answer = fetch(served.url, "/v2/models/pets/versions/4/infer", request_body({"outputs": [{"name": "class"}], "parameters": {"timeout": 5000}}))
     assert (answer["model_version"], [each["data"] for each in answer["outputs"]], served.last.deadline_s) == ("4", [["bär"]], 0.005)
     assert json.loads(fetch(served.url, "/v2/models/pets")[1]["parameters"]["classes"]) == ["cat", "bär"]
 
 
 def test_long_arrays_pass_in_pieces(served):
     values = np.random.default_rng(0).normal(size=(10_000, 2)).astype("f4")
-    _, answer = fetch(served.url, INFER, body(shape=values.shape, data=values.tolist()))
+    _, answer = fetch(served.url, INFER_PATH, request_body(shape=values.shape, data=values.tolist()))
     assert answer["outputs"][0]["data"] == values.ravel().tolist()
 
 
 def test_an_output_that_is_not_finite_is_null(served):
-    assert fetch(served.url, INFER, BINARY + struct.pack("<2f", 1, np.inf), SPLIT)[1]["outputs"][0]["data"] == [1, None]
+    assert fetch(served.url, INFER_PATH, BINARY + struct.pack("<2f", 1, np.inf), SPLIT)[1]["outputs"][0]["data"] == [1, None]
 
 
 BAD = [
-    (body(shape=[2, 1]), {}, 400, "the model takes [-1, 2]"),
-    (body(shape=[2, 2]), {}, 400, "has 2 values, the shape [2, 2] needs 4"),
-    (body(shape=[2, 2], data=[[1], [2, 3, 4]]), {}, 400, "nested as the shape"),
-    (body(shape=[-1, 2]), {}, 400, "whole numbers from 1"),
-    (body(shape=[0, 2], data=[]), {}, 400, "whole numbers from 1"),
-    (body(shape=[2**53] * 32), {}, 413, "send fewer samples"),
-    (body(datatype="INT32"), {}, 400, "the model takes FP32"),
-    (body(datatype="BYTES", data=["a", "b"]), {}, 400, "has datatype BYTES, the model takes FP32"),
-    (body(datatype="BF16"), {}, 400, "'BF16' is not supported"),
-    (body(datatype="FP16"), {}, 400, "as binary data"),
-    (body(datatype="UINT8", data=[1, 256]), {}, 400, "UINT8 cannot hold"),
-    (body(datatype="INT64", data=[1, 1.5]), {}, 400, "INT64 cannot hold"),
-    *((body(data=[1, value]), {}, 400, "FP32 cannot hold") for value in (1e39, None, "2", True, {})),
-    (body(data=[1, np.nan]), {}, 400, "no NaN"),
-    (body(data="1,2"), {}, 400, "must be an array"),
-    (body(data=None), {}, 400, "either `data` or"),
-    (body(name="../../etc/passwd"), {}, 400, "takes the inputs 'x'"),
-    (body({"outputs": [{"name": "y"}]}), {}, 400, "no output 'y'"),
-    (body({"outputs": [{"name": "x"}] * 2}), {}, 400, "twice"),
-    (body({"parameters": {"timeout": -1}}), {}, 400, "timeout must be a number"),
-    (body({"id": 7}), {}, 400, "$.id"),
+    (request_body(shape=[2, 1]), {}, 400, "the model takes [-1, 2]"),
+    (request_body(shape=[2, 2]), {}, 400, "has 2 values, the shape [2, 2] needs 4"),
+    (request_body(shape=[2, 2], data=[[1], [2, 3, 4]]), {}, 400, "nested as the shape"),
+    (request_body(shape=[-1, 2]), {}, 400, "whole numbers from 1"),
+    (request_body(shape=[0, 2], data=[]), {}, 400, "whole numbers from 1"),
+    (request_body(shape=[2**53] * 32), {}, 413, "send fewer samples"),
+    (request_body(datatype="INT32"), {}, 400, "the model takes FP32"),
+    (request_body(datatype="BYTES", data=["a", "b"]), {}, 400, "has datatype BYTES, the model takes FP32"),
+    (request_body(datatype="BF16"), {}, 400, "'BF16' is not supported"),
+    (request_body(datatype="FP16"), {}, 400, "as binary data"),
+    (request_body(datatype="UINT8", data=[1, 256]), {}, 400, "UINT8 cannot hold"),
+    (request_body(datatype="INT64", data=[1, 1.5]), {}, 400, "INT64 cannot hold"),
+    *((request_body(data=[1, value]), {}, 400, "FP32 cannot hold") for value in (1e39, None, "2", True, {})),
+    (request_body(data=[1, np.nan]), {}, 400, "no NaN"),
+    (request_body(data="1,2"), {}, 400, "must be an array"),
+    (request_body(data=None), {}, 400, "either `data` or"),
+    (request_body(name="../../etc/passwd"), {}, 400, "takes the inputs 'x'"),
+    (request_body({"outputs": [{"name": "y"}]}), {}, 400, "no output 'y'"),
+    (request_body({"outputs": [{"name": "x"}] * 2}), {}, 400, "twice"),
+    (request_body({"parameters": {"timeout": -1}}), {}, 400, "timeout must be a number"),
+    (request_body({"id": 7}), {}, 400, "$.id"),
     (b"", {}, 400, "not JSON"),
     (b"[1, 2]", {}, 400, "a request is"),
     (b'{"id": "\xff"}', {}, 400, "UTF-8"),
@@ -95,42 +95,45 @@ BAD = [
     (BINARY + bytes(9), SPLIT, 400, "1 bytes more"),
     (BINARY.replace(b"8", b"4") + bytes(4), SPLIT, 400, "need 8"),
     (BINARY + bytes(8), {}, 400, "needs the header"),
-    *((BINARY + bytes(8), {JSON_LENGTH: length}, 400, "must be the length") for length in (-1, 0, 9999, "x", "9" * 5000)),
-    (body(), {"Content-Encoding": "gzip"}, 400, "whole gzip"),
-    (gzip.compress(body())[:-4], {"Content-Encoding": "gzip"}, 400, "whole gzip"),
-    (zlib.compress(body()) + b"more", {"Content-Encoding": "deflate"}, 400, "whole deflate"),
-    (body(), {"Content-Encoding": "br"}, 415, "gzip, deflate"),
-    (body(), {"Content-Type": "image/png"}, 415, "application/json"),
-    (body(), {"Origin": "https://example.org"}, 403, "web pages"),
-    (body(), {"Host": "127.0.0.1.example.org"}, 403, "header Host"),
+    *((BINARY + bytes(8), {JSON_LENGTH_HEADER: length}, 400, "must be the length") for length in (-1, 0, 9999, "x", "9" * 5000)),
+    (request_body(), {"Content-Encoding": "gzip"}, 400, "whole gzip"),
+    (gzip.compress(request_body())[:-4], {"Content-Encoding": "gzip"}, 400, "whole gzip"),
+    (zlib.compress(request_body()) + b"more", {"Content-Encoding": "deflate"}, 400, "whole deflate"),
+    (request_body(), {"Content-Encoding": "br"}, 415, "gzip, deflate"),
+    (request_body(), {"Content-Type": "image/png"}, 415, "application/json"),
+    (request_body(), {"Origin": "https://example.org"}, 403, "web pages"),
+    (request_body(), {"Host": "127.0.0.1.example.org"}, 403, "header Host"),
     (None, {}, 405, "takes POST"),
-    *((body({"id": f"refuse {why}"}), {}, status, "as asked") for why, status in (("queue_full", 503), ("deadline", 504), ("failed", 500))),
+    *(
+        (request_body({"id": f"refuse {reason}"}), {}, status, "as asked")
+        for reason, status in (("queue_full", 503), ("deadline", 504), ("failed", 500))
+    ),
 ]
 
 
 @pytest.mark.parametrize(("content", "headers", "status", "words"), BAD, ids=[each[-1] for each in BAD])
 def test_a_bad_request_is_told_why(served, caplog, content, headers, status, words):
-    got, answer = fetch(served.url, INFER, content, headers)
+    got, answer = fetch(served.url, INFER_PATH, content, headers)
     assert (got, list(answer)) == (status, ["error"]) and words in answer["error"]
-    assert fetch(served.url, INFER, body())[0] == 200 and not caplog.records
+    assert fetch(served.url, INFER_PATH, request_body())[0] == 200 and not caplog.records
 
 
 @pytest.mark.parametrize(
     "name", ["dogs", "..", "../../etc/passwd", "..%2f..%2fpets", "%00%1b", "pets/versions/5", "pets/versions/0", "pets/versions/.."]
 )
 def test_unknown_names_are_not_found(served, name):
-    for end, content in (("", None), ("/ready", None), ("/infer", body())):
+    for end, content in (("", None), ("/ready", None), ("/infer", request_body())):
         status, answer = fetch(served.url, f"/v2/models/{name}{end}", content)
         assert status == 404 and answer["error"].isprintable()
 
 
 def test_errors_are_counted_unless_the_task_has_or_they_answer_a_probe():
-    with mirror() as served:
-        for content in (body(), body({"id": "refuse deadline"}), b"?", None):
-            fetch(served.url, INFER, content)
-        served.offering = Offering()
+    with echo_server() as served:
+        for content in (request_body(), request_body({"id": "refuse deadline"}), b"?", None):
+            fetch(served.url, INFER_PATH, content)
+        served.offering = ServedVersions()
         assert [fetch(served.url, f"/v2/{path}")[0] for path in ("health/live", "health/ready", "models/pets/ready", "x")] == [200, 503, 503, 404]
-        assert fetch(served.url, INFER, body())[0] == 503
+        assert fetch(served.url, INFER_PATH, request_body())[0] == 503
     errors = {f"errors/{reason}": 1 for reason in ("bad_input", "unsupported", "not_found", "not_ready")}
     assert {name: count for name, count in served.counters.items() if "network" not in name} == {"requests": 4, **errors}
     assert sum(count for name, count in served.counters.items() if name.startswith("network_le")) == 1
@@ -138,7 +141,7 @@ def test_errors_are_counted_unless_the_task_has_or_they_answer_a_probe():
 
 def test_a_fault_is_logged_without_its_text(served, monkeypatch, caplog):
     monkeypatch.setattr(served, "ask", lambda request, *_: int(request.id))
-    assert fetch(served.url, INFER, body({"id": "secret"}))[0] == 500
+    assert fetch(served.url, INFER_PATH, request_body({"id": "secret"}))[0] == 500
     assert "ValueError" in caplog.text and "secret" not in caplog.text
 
 
@@ -147,7 +150,7 @@ def test_a_fault_is_logged_without_its_text(served, monkeypatch, caplog):
     "change", [{"data": [[]] * 200_000, "shape": [200_000, 1]}, {"shape": [300] * 200_000}, {"data": [0.5] * 200_000 + [None], "shape": [200_001]}]
 )
 def test_json_takes_a_few_times_its_length(change):
-    content = body(**change)
+    content = request_body(**change)
     tracemalloc.start()
     try:
         with pytest.raises(HttpError):
@@ -157,7 +160,7 @@ def test_json_takes_a_few_times_its_length(change):
         tracemalloc.stop()
 
 
-@settings(max_examples=draws(150))
+@settings(max_examples=example_count(150))
 @given(
     st.recursive(st.integers(0, 9) | st.text("[],1", max_size=2), lambda inner: st.lists(inner, max_size=3), max_leaves=6),
     st.lists(st.integers(1, 3), max_size=3),
@@ -166,7 +169,7 @@ def test_values_are_taken_just_if_numpy_finds_them_flat_or_in_shape(data, shape)
     array = np.array(data, dtype=object)
     good = array.ndim and array.shape in (tuple(shape), (np.prod(shape),)) and all(isinstance(value, int) for value in array.flat)
     try:
-        values = parse_request(body(datatype="UINT8", shape=shape, data=data)).inputs[0].data
+        values = parse_request(request_body(datatype="UINT8", shape=shape, data=data)).inputs[0].data
     except HttpError:
         values = None
     assert values == (bytes(list(array.flat)) if good else None)

@@ -9,13 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from support.mirror import INFER, body, fetch, head, heard, mirror, sent
+from support.echo_server import INFER_PATH, echo_server, fetch, read_response, request_body, request_head, send_raw
 
-HOLD = body({"id": "hold"})
+HOLD = request_body({"id": "hold"})
 
 
 def posted(url, content):
-    return sent(url, head(f"Content-Length: {len(content)}") + content)
+    return send_raw(url, request_head(f"Content-Length: {len(content)}") + content)
 
 
 def ended(connection) -> bool:
@@ -40,128 +40,128 @@ def test_a_gigabyte_is_refused_without_being_held(way):
     else:
         pieces = [bomb(31 if way == "gzip" else 15)]
         lines = [f"Content-Encoding: {way}", f"Content-Length: {len(pieces[0])}"]
-    with mirror(max_body_mb=2, client_timeout_s=600) as served:
+    with echo_server(max_body_mb=2, client_timeout_s=600) as served:
         tracemalloc.start()
         try:
-            connection = sent(served.url, head(*lines))
+            connection = send_raw(served.url, request_head(*lines))
             for number, piece in enumerate(pieces):
                 connection.sendall(piece)
                 if number > 500 and select.select([connection], [], [], 0)[0]:  # a client that looks at the answer late
                     break
-            status, answer = heard(connection)
+            status, answer = read_response(connection)
             assert tracemalloc.get_traced_memory()[1] < 6e6
         finally:
             tracemalloc.stop()
-        assert status == 413 and "2 MB" in answer["error"] and fetch(served.url, INFER, body())[0] == 200
+        assert status == 413 and "2 MB" in answer["error"] and fetch(served.url, INFER_PATH, request_body())[0] == 200
 
 
 @pytest.mark.parametrize(
     ("content", "status"),
     [
-        (head("Content-Length: 1000000000", "Expect: 100-continue"), 413),
+        (request_head("Content-Length: 1000000000", "Expect: 100-continue"), 413),
         (b"\x16\x03\x01 hello", 400),
-        (head("Content-Length: -1"), 400),
-        (head("Transfer-Encoding: chunked") + b"zz\r\n", 400),
+        (request_head("Content-Length: -1"), 400),
+        (request_head("Transfer-Encoding: chunked") + b"zz\r\n", 400),
         (b"GET /" + b"a" * 20_000, 431),
-        (head("a: " + "b" * 20_000), 431),
-        (head(*["a: b"] * 200), 431),
+        (request_head("a: " + "b" * 20_000), 431),
+        (request_head(*["a: b"] * 200), 431),
     ],
     ids=range(7),
 )
 def test_errors_of_http_itself_are_json_and_counted(content, status, caplog):
-    with mirror() as served:
-        got, answer = heard(sent(served.url, content))
+    with echo_server() as served:
+        got, answer = read_response(send_raw(served.url, content))
         assert (got, list(answer)) == (status, ["error"]) and fetch(served.url, "/v2/health/live")[0] == 200
     assert served.counters["requests"] == 1 and not caplog.records
 
 
 def test_a_flood_on_one_connection_ends_it():
-    with mirror() as served:
-        assert ended(sent(served.url, (head(f"Content-Length: {len(HOLD)}") + HOLD) * 100))
+    with echo_server() as served:
+        assert ended(send_raw(served.url, (request_head(f"Content-Length: {len(HOLD)}") + HOLD) * 100))
 
 
 def test_slow_clients_are_dropped_and_a_slow_model_is_waited_for():
-    with mirror(client_timeout_s=0.5) as served:
+    with echo_server(client_timeout_s=0.5) as served:
         patient = posted(served.url, HOLD)
-        no_body, silent, dripping = (sent(served.url, content) for content in (head("Content-Length: 9"), b"", b"GET /"))
+        no_body, silent, dripping = (send_raw(served.url, content) for content in (request_head("Content-Length: 9"), b"", b"GET /"))
         with contextlib.suppress(ConnectionError):
             while not select.select([dripping], [], [], 0.01)[0]:
                 dripping.send(b"a")
-        assert ended(silent) and ended(dripping) and heard(no_body)[0] == 408
-        served.held.get(timeout=60)()
-        assert heard(patient)[0] == 200
+        assert ended(silent) and ended(dripping) and read_response(no_body)[0] == 408
+        served.held_replies.get(timeout=60)()
+        assert read_response(patient)[0] == 200
 
 
 def test_silent_connections_give_way_and_busy_ones_do_not():
-    with mirror(max_connections=2, client_timeout_s=600) as served:
-        silent = [sent(served.url, b"GET") for _ in range(20)]
-        busy = [(posted(served.url, HOLD), served.held.get(timeout=60)) for _ in range(2)]
+    with echo_server(max_connections=2, client_timeout_s=600) as served:
+        silent = [send_raw(served.url, b"GET") for _ in range(20)]
+        busy = [(posted(served.url, HOLD), served.held_replies.get(timeout=60)) for _ in range(2)]
         assert all(map(ended, silent))
-        status, answer = heard(sent(served.url, b""))
+        status, answer = read_response(send_raw(served.url, b""))
         assert status == 503 and "http.max_connections" in answer["error"]
         for connection, reply in busy:
             reply()
-            assert heard(connection)[0] == 200
+            assert read_response(connection)[0] == 200
 
 
 @pytest.mark.parametrize("chunked", [False, True])
 def test_an_offer_of_another_protocol_is_ignored(chunked):
-    offer, content = ("Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAMAAABkAAQCAAAAAAIAAAAA"), body()
-    first = head(*offer, "Transfer-Encoding: chunked" if chunked else f"Content-Length: {len(content)}")
+    offer, content = ("Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAMAAABkAAQCAAAAAAIAAAAA"), request_body()
+    first = request_head(*offer, "Transfer-Encoding: chunked" if chunked else f"Content-Length: {len(content)}")
     rest = b"%x\r\n%b\r\n0\r\n\r\n" % (len(content), content) if chunked else content
-    with mirror() as served:
-        plain = heard(posted(served.url, content))
-        assert plain[0] == 200 and heard(sent(served.url, first + rest)) == plain
-        late = sent(served.url, first)
+    with echo_server() as served:
+        plain = read_response(posted(served.url, content))
+        assert plain[0] == 200 and read_response(send_raw(served.url, first + rest)) == plain
+        late = send_raw(served.url, first)
         assert fetch(served.url, "/v2/health/live")[0] == 200  # by now the server has read the head
         late.sendall(rest)
-        assert heard(late) == plain
+        assert read_response(late) == plain
 
 
 def test_a_body_may_begin_with_a_byte_order_mark():
-    with mirror() as served:
-        assert heard(posted(served.url, b"\xef\xbb\xbf" + body())) == heard(posted(served.url, body()))
+    with echo_server() as served:
+        assert read_response(posted(served.url, b"\xef\xbb\xbf" + request_body())) == read_response(posted(served.url, request_body()))
 
 
 def test_large_bodies_wait_for_the_budget_and_keep_no_small_one_out():
-    with mirror(max_body_mb=0.1, client_timeout_s=600) as served:
-        busy = [(posted(served.url, HOLD.ljust(100_000)), served.held.get(timeout=60)) for _ in range(2)]
-        waiting = posted(served.url, body().ljust(100_000))
-        assert fetch(served.url, INFER, body().ljust(1000))[0] == 200 and not select.select([waiting], [], [], 0)[0]
+    with echo_server(max_body_mb=0.1, client_timeout_s=600) as served:
+        busy = [(posted(served.url, HOLD.ljust(100_000)), served.held_replies.get(timeout=60)) for _ in range(2)]
+        waiting = posted(served.url, request_body().ljust(100_000))
+        assert fetch(served.url, INFER_PATH, request_body().ljust(1000))[0] == 200 and not select.select([waiting], [], [], 0)[0]
         for connection, reply in busy:
             reply()
-            heard(connection)
-        assert heard(waiting)[0] == 200
+            read_response(connection)
+        assert read_response(waiting)[0] == 200
 
 
 def test_sixteen_large_requests_at_once_are_all_answered():
-    with mirror(client_timeout_s=600) as served, ThreadPoolExecutor(16) as clients:
-        assert list(clients.map(lambda _: fetch(served.url, INFER, body().ljust(1_200_000))[0], range(32))) == [200] * 32
+    with echo_server(client_timeout_s=600) as served, ThreadPoolExecutor(16) as clients:
+        assert list(clients.map(lambda _: fetch(served.url, INFER_PATH, request_body().ljust(1_200_000))[0], range(32))) == [200] * 32
 
 
 def test_an_unread_answer_counts_against_the_budget_until_its_connection_ends(monkeypatch):
     monkeypatch.setattr("fog_agent.worker.http.routes.encode_answer", lambda *parts: (bytes(40_000_000) if parts[2].id else b"{}", []))
-    with mirror(client_timeout_s=600) as served:
-        with posted(served.url, body({"id": "long"})) as deaf:
+    with echo_server(client_timeout_s=600) as served:
+        with posted(served.url, request_body({"id": "long"})) as deaf:
             deaf.recv(1)
-            waiting = posted(served.url, body().ljust(100_000))
-            assert fetch(served.url, INFER, body())[0] == 200 and not select.select([waiting], [], [], 0)[0]
-        assert heard(waiting)[0] == 200
+            waiting = posted(served.url, request_body().ljust(100_000))
+            assert fetch(served.url, INFER_PATH, request_body())[0] == 200 and not select.select([waiting], [], [], 0)[0]
+        assert read_response(waiting)[0] == 200
 
 
 def test_a_request_that_gets_no_turn_in_time_may_be_repeated():
-    with mirror(max_body_mb=0.1, client_timeout_s=1) as served:
-        busy = [(posted(served.url, HOLD.ljust(100_000)), served.held.get(timeout=60)) for _ in range(2)]
-        assert fetch(served.url, INFER, body().ljust(100_000))[0] == 503
+    with echo_server(max_body_mb=0.1, client_timeout_s=1) as served:
+        busy = [(posted(served.url, HOLD.ljust(100_000)), served.held_replies.get(timeout=60)) for _ in range(2)]
+        assert fetch(served.url, INFER_PATH, request_body().ljust(100_000))[0] == 503
         for connection, reply in busy:
             reply()
-            heard(connection)
+            read_response(connection)
 
 
 def test_an_open_request_is_answered_while_the_server_closes(monkeypatch):
-    monkeypatch.setattr("fog_agent.worker.http.server.GRACE_S", 60.0)
-    with mirror() as served:
-        idle, connection = sent(served.url, b""), posted(served.url, HOLD)
-        reply = served.held.get(timeout=60)
+    monkeypatch.setattr("fog_agent.worker.http.server.SHUTDOWN_GRACE_S", 60.0)
+    with echo_server() as served:
+        idle, connection = send_raw(served.url, b""), posted(served.url, HOLD)
+        reply = served.held_replies.get(timeout=60)
         threading.Thread(target=lambda: ended(idle) and reply()).start()
-    assert heard(connection)[0] == 200
+    assert read_response(connection)[0] == 200

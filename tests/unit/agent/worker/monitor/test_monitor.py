@@ -17,15 +17,15 @@ from fog_agent import app
 from fog_agent.shared.capture_config import CapturePolicy
 from fog_agent.shared.capture_store import expire_stores
 from fog_agent.shared.captured_rows import Feedback
-from fog_agent.worker.monitor.training_snapshot import frozen_copy
+from fog_agent.worker.monitor.training_snapshot import training_snapshot_path
 from fog_agent.worker.request_errors import HttpError
 from fog_common.wire.serving.deployment import Deployment, Release
 from fog_common.wire.serving.monitoring import LabelCounts
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.messages import InferTensor
-from fog_learning.serving.inference.request_sample import AnsweredSample
+from fog_learning.serving.inference.request_sample import RequestSample
 from fog_learning.serving.inference.scores import softmax
-from fog_learning.training.captured import CAPTURED
+from fog_learning.training.captured import CAPTURED_DATASET_NAME
 from fog_learning.training.learner import Context
 from support.loops import MonitoredNode
 from support.serving import SIGNATURE, standin_version
@@ -39,11 +39,11 @@ def node(tmp_path):
 
 
 def results(node, *given, sender=""):
-    return [each.result for each in node.store.label(given, sender)]
+    return [each.result for each in node.store.add_labels(given, sender)]
 
 
 def label_all(node):
-    node.store.label([Feedback(row.key, row.answer) for row in node.store.rows()])
+    node.store.add_labels([Feedback(row.key, row.answer) for row in node.store.rows()])
 
 
 def days_later(monkeypatch, days):
@@ -53,7 +53,7 @@ def days_later(monkeypatch, days):
 def test_nothing_is_kept_without_consent(tmp_path):
     (node := MonitoredNode(tmp_path, models=("other",))).answer(ROWS, "a")
     with pytest.raises(HttpError, match=r"policy\.capture\.models"):
-        node.monitor.feedback(b"{}")
+        node.monitor.submit_feedback(b"{}")
     assert not (tmp_path / "captured").exists() and node.state().capture is None and node.state().drift.windows == 4
 
 
@@ -64,7 +64,7 @@ def test_half_of_the_rows_are_the_least_sure_and_count_for_no_accuracy(tmp_path)
     assert (len(rows), len(unsure)) == (200, 100) and max(unsure) <= np.sort(softmax(ROWS[:, :3]).max(1))[199]
     stored = node.store.inputs(row.key for row in rows)
     assert all(stored[row.key][0].data == ROWS[row.row].tobytes() and row.answer == "abc"[ROWS[row.row, :3].argmax()] for row in rows)
-    node.store.label([Feedback(row.key, "a" if row.use == "unsure" else row.answer) for row in rows])
+    node.store.add_labels([Feedback(row.key, "a" if row.use == "unsure" else row.answer) for row in rows])
     assert (node.state().capture.judged, node.state().capture.accuracy) == (100, 1.0)
     node.version = 2
     assert node.state().capture.accuracy is None
@@ -74,7 +74,7 @@ def test_each_kind_of_feedback_gets_its_status(node, monkeypatch):
     threading.Thread(target=lambda: [task() for task in iter(node.monitor._tasks.get, None)], daemon=True).start()  # no tick races with `answer`
 
     def sent(**body):
-        status, reply = node.monitor.feedback(json.dumps({"id": 7, "label": "a"} | body).encode()).result(60)
+        status, reply = node.monitor.submit_feedback(json.dumps({"id": 7, "label": "a"} | body).encode()).result(60)
         return status, json.loads(reply)["result"]
 
     with contextlib.closing(node.monitor):
@@ -89,7 +89,7 @@ def test_each_kind_of_feedback_gets_its_status(node, monkeypatch):
 @pytest.mark.parametrize("body", [b"", b"\xff", b'{"id": "a"}', b'{"id": "a", "label": "a", "row": -1}', b"[" * 9999, b" " * 300_000], ids=len)
 def test_malformed_feedback_is_refused(node, body):
     with pytest.raises(HttpError, match=r"expected JSON|send fewer"):
-        node.monitor.feedback(body)
+        node.monitor.submit_feedback(body)
 
 
 def test_a_label_reaches_no_other_row_with_the_same_id(tmp_path):
@@ -118,12 +118,12 @@ def test_the_rows_of_one_second_are_stored_in_their_order(node):
 def test_the_sample_is_bounded_and_prefers_no_place_in_a_burst():
     places = Counter()
     for second in range(4000):
-        sample = AnsweredSample(4, 16 * second)
+        sample = RequestSample(4, 16 * second)
         for at in range(16):
             sample.offer(1, "", str(at), (), ())
         places.update(each.id for each in sample.requests(1))
     assert places.total() == 16_000 and all(900 < count < 1100 for count in places.values())
-    sample = AnsweredSample(100)
+    sample = RequestSample(100)
     for _ in range(10):
         sample.offer(1, "", "", (InferTensor("x", "UINT8", (3 << 20,), bytes(3 << 20)),), ())
     assert len(sample.requests(1)) == 2
@@ -184,14 +184,14 @@ def test_a_burst_of_requests_counts_as_one_row(tmp_path):
 def test_a_job_gets_the_same_rows_again_and_none_that_is_held_out(node, monkeypatch):
     node.answer(ROWS[:500], "a")
     label_all(node)
-    context = Context(datasets={CAPTURED: str(file := frozen_copy(node.setup, "m"))})
+    context = Context(datasets={CAPTURED_DATASET_NAME: str(file := training_snapshot_path(node.setup, "m"))})
     (x, y), held = context.captured(), [row.row for row in node.store.rows("held_out")]
     assert 70 < len(held) < 130 and np.array_equal(x, np.delete(ROWS[:500], held, 0)) and np.array_equal(y, x[:, :3].argmax(1))
     node.answer(ROWS[500:600], "b")
     label_all(node)
-    assert frozen_copy(node.setup, "m") == file and np.array_equal(context.captured()[0], x)
+    assert training_snapshot_path(node.setup, "m") == file and np.array_equal(context.captured()[0], x)
     assert node.store.erase(["b"]) == 100 and not file.exists()
-    frozen_copy(replace(node.setup, capture=CapturePolicy()), "m")
+    training_snapshot_path(replace(node.setup, capture=CapturePolicy()), "m")
     assert context.captured() == ()
     days_later(monkeypatch, 31)
     expire_stores(node.store.state_dir)
@@ -204,7 +204,7 @@ def test_both_versions_answer_the_held_out_rows_unless_that_is_withheld(tmp_path
     label_all(node)
     for version, run in {1: lambda x: [np.array([[1, 0, 0]])], 2: lambda x: [x[:, :3]]}.items():
         node.sessions[version] = SimpleNamespace(signature=SIGNATURE, feed=lambda inputs: tensor_array(inputs[0]), run=run)
-    node.deployment = Deployment("m", *(Release(version, standin_version(b"").exports["float32"]) for version in (1, 2)), compares=True)
+    node.deployment = Deployment("m", *(Release(version, standin_version(b"").exports["float32"]) for version in (1, 2)), compare_on_labels=True)
     while (state := node.state()).compared.pending:
         pass
     labels = [] if withhold else [row.label for row in node.store.rows("held_out")]

@@ -9,49 +9,49 @@ from fog_common.runtime.refs import BlobTable
 from fog_common.transfer import frames
 from fog_common.transfer.messages import PublishFrame, TransferLimits
 from fog_common.wire import topics
-from support.endpoints import SMALL, noise, pair
-from support.letternet import Net, Weather, content
+from support.endpoints import SMALL_LIMITS, host_pair, random_bytes
+from support.faulty_network import FaultyNetwork, NetworkFaults, content
 
 LIMITS = TransferLimits(stall_s=0.5)
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("limits", [LIMITS, SMALL], ids=["usual", "small"])
+@pytest.mark.parametrize("limits", [LIMITS, SMALL_LIMITS], ids=["usual", "small"])
 @pytest.mark.parametrize("count", [3, 255, 256, 257, 1000])
 def test_a_letter_of_any_number_of_blobs_arrives_whole(count: int, limits: TransferLimits) -> None:
-    net = Net(seed=count, weather=Weather(loss=0.05, repeat=0.05, reorder=True, until=20.0))
-    ada, bob = pair(net, limits)
-    blobs = tuple(ada.add(noise(200 + 7 * number, number)) for number in range(count))
+    net = FaultyNetwork(seed=count, faults=NetworkFaults(loss=0.05, repeat=0.05, reorder=True, until=20.0))
+    ada, bob = host_pair(net, limits)
+    blobs = tuple(ada.add(random_bytes(200 + 7 * number, number)) for number in range(count))
     sizes: list[int] = []
-    net.lose = lambda frame, receiver: bool(sizes.append(len(frame.payload)))
+    net.should_drop = lambda frame, receiver: bool(sizes.append(len(frame.payload)))
     ada.endpoint.send(0.0, bob.address, content("s", "t", b"body", *blobs), "k")
     net.run()
-    (letter,) = bob.arrived
-    assert letter.content.body == b"body"
-    assert set(letter.content.blobs) == set(blobs)
+    (message,) = bob.arrived
+    assert message.content.body == b"body"
+    assert set(message.content.blobs) == set(blobs)
     assert ada.acked == [("k", "bob")]
     assert max(sizes) <= limits.chunk_bytes, "a frame over the broker's limit"
     assert not ada.endpoint.digests(), "nothing of it stays"
 
 
 def test_a_letter_on_its_way_is_packed_anew_for_a_broker_that_takes_less() -> None:
-    net = Net()
-    ada, bob = pair(net, TransferLimits(chunk_bytes=60_000, inline_bytes=0))
-    blobs = tuple(ada.add(noise(3000 + number, number)) for number in range(400))
+    net = FaultyNetwork()
+    ada, bob = host_pair(net, TransferLimits(chunk_bytes=60_000, inline_bytes=0))
+    blobs = tuple(ada.add(random_bytes(3000 + number, number)) for number in range(400))
     ada.endpoint.send(0.0, bob.address, content("s", "t", b"body", *blobs), "k")
     most = 60_000
-    net.lose = lambda frame, receiver: len(frame.payload) > most
+    net.should_drop = lambda frame, receiver: len(frame.payload) > most
 
     def shrink(to: int) -> None:
         nonlocal most
         most = to
         ada.endpoint.set_limits(msgspec.structs.replace(ada.endpoint.limits, chunk_bytes=to))
 
-    net.at(0.015, lambda: shrink(20_000))
-    net.at(0.045, lambda: shrink(4096))
+    net.call_at(0.015, lambda: shrink(20_000))
+    net.call_at(0.045, lambda: shrink(4096))
     net.run()
-    (letter,) = bob.arrived
-    assert set(letter.content.blobs) == set(blobs)
+    (message,) = bob.arrived
+    assert set(message.content.blobs) == set(blobs)
     assert ada.acked == [("k", "bob")]
     assert not ada.endpoint.digests() and not bob.endpoint.digests()
 
@@ -66,11 +66,11 @@ def test_a_letter_on_its_way_is_packed_anew_for_a_broker_that_takes_less() -> No
     ],
 )
 def test_a_last_part_that_is_not_right_is_refused_once(last: bytes, reason: str) -> None:
-    net = Net()
-    ada, bob = pair(net, TransferLimits(max_letter_bytes=1000))
+    net = FaultyNetwork()
+    ada, bob = host_pair(net, TransferLimits(max_body_bytes=1000))
     offer = frames.Offer(
         1, 0, -1, "", 1, 1, "s", "t", b"",
-        parts=(frames.BlobPart("~~1-1", len(last)),), inline=(memoryview(last),), long=True,
+        manifest=(frames.ManifestEntry("~~1-1", len(last)),), inline=(memoryview(last),), has_overflow=True,
     )  # fmt: skip
     ada.endpoint.send(0.0, bob.address, content("s", "t", b"x"), "k")
     (frame,) = ada.endpoint.take()
@@ -84,10 +84,10 @@ def test_a_last_part_that_is_not_right_is_refused_once(last: bytes, reason: str)
 
 def test_a_blob_that_was_on_the_disk_outlives_its_file() -> None:
     """Another task's Save removes files as soon as it does not need them, perhaps before the letter's own Save is written."""
-    net = Net()
-    ada, bob = pair(net, SMALL)
-    blob = ada.add(noise(9000))
-    files = {blob.digest: memoryview(noise(9000))}
+    net = FaultyNetwork()
+    ada, bob = host_pair(net, SMALL_LIMITS)
+    blob = ada.add(random_bytes(9000))
+    files = {blob.digest: memoryview(random_bytes(9000))}
 
     class Disk:
         def read(self, digest: str) -> memoryview | None:
@@ -99,4 +99,4 @@ def test_a_blob_that_was_on_the_disk_outlives_its_file() -> None:
     net.run()
     assert len(bob.arrived) == 1
     files.clear()
-    assert table.get(blob.digest) == noise(9000)
+    assert table.get(blob.digest) == random_bytes(9000)

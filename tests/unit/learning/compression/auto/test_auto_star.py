@@ -9,9 +9,9 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_learning.compression.auto.chooser import SchemeChooser
-from support.coded_schedules import REAL, CodedSchedule, job
-from support.few import few
-from support.schedules import Faults
+from support.coded_schedules import REAL_OPS, CodedSchedule, job
+from support.few import tiered_cases
+from support.schedules import FaultRates
 
 AUTO = {"up": "auto"}
 QUORUM = {"quorum": 0.5, "grace_s": 0.1}
@@ -39,22 +39,22 @@ def test_keys_that_do_not_work_with_auto_are_refused(compression: dict[str, Any]
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", few(range(600), 1, 4))
+@pytest.mark.parametrize("seed", tiered_cases(range(600), 1, 4))
 def test_the_books_balance_if_any_node_gets_any_scheme_in_any_round(seed: int, monkeypatch: pytest.MonkeyPatch):
     """The model is so small that the chooser would hardly change anything; dice overrule it."""
-    close, mixes = SchemeChooser.close, set()
+    close, mixes = SchemeChooser.close_round, set()
 
     def by_dice(self: SchemeChooser, number: int, *args: Any) -> None:
         close(self, number, *args)
-        dice = Random(1000 * seed + number)
+        rng = Random(1000 * seed + number)
         for chosen in self.slots.values():
-            chosen.rung = dice.choice([chosen.rung, dice.randrange(len(self.ladder))])
-        mixes.add(frozenset(chosen.rung for chosen in self.slots.values()))
+            chosen.level = rng.choice([chosen.level, rng.randrange(len(self.level_schemes))])
+        mixes.add(frozenset(chosen.level for chosen in self.slots.values()))
 
-    monkeypatch.setattr(SchemeChooser, "close", by_dice)
-    schedule = CodedSchedule(job(rounds=12, **JOBS[seed % 4]), 4, REAL, seed, Faults(crashes=seed // 4 % 4 * 3 + 2, leaves=seed % 5 == 4))
+    monkeypatch.setattr(SchemeChooser, "close_round", by_dice)
+    schedule = CodedSchedule(job(rounds=12, **JOBS[seed % 4]), 4, REAL_OPS, seed, FaultRates(crashes=seed // 4 % 4 * 3 + 2, leaves=seed % 5 == 4))
     assert schedule.run(10_000).why == ""
-    assert [record.round for record in schedule.seats["server"].history] == list(range(1, 13))
+    assert [record.round for record in schedule.hosts["server"].history] == list(range(1, 13))
     assert max(schedule.imbalances().values(), default=0.0) <= 1e-6
     assert not [name for name in schedule.measured if "bad" in name]
     assert max(map(len, mixes)) > 1

@@ -11,18 +11,25 @@ from typing import Any
 import msgspec
 import pytest
 
-from fog_common.runtime.machine import Measure, Peer
+from fog_common.runtime.machine import Peer, ReportMetric
 from fog_common.wire.facts import NodeLink
-from fog_learning.compression.auto.chooser import HARSHEST, HEADER_BYTES, HOLD, MILDEST, LossTrend, SchemeChooser
-from fog_learning.compression.auto.ladder import CLOSE, ROUNDS, NodeCosts, Pricing, Rung
+from fog_learning.compression.auto.chooser import (
+    HEADER_BYTES,
+    MAX_PENALTY_EXPONENT,
+    MIN_PENALTY_EXPONENT,
+    MIN_ROUNDS_BETWEEN_CHANGES,
+    LossTrend,
+    SchemeChooser,
+)
+from fog_learning.compression.auto.cost_model import COST_TOLERANCE, ROUNDS_BY_SCHEME, CompressionLevel, CostModel, NodeCosts
 from fog_learning.core.costs.codec_sizes import payload_bytes
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.objectives import Prices
 from fog_learning.validation.job_reader import job_from
 
 VALUES = 101_770
-SIZES = {scheme: payload_bytes(scheme, [(VALUES,)]) for scheme in ROUNDS}
-RUNGS = [Rung(scheme, 2 * SIZES[scheme], rounds / ROUNDS[Scheme()]) for scheme, rounds in ROUNDS.items()]
+SIZES = {scheme: payload_bytes(scheme, [(VALUES,)]) for scheme in ROUNDS_BY_SCHEME}
+RUNGS = [CompressionLevel(scheme, 2 * SIZES[scheme], rounds / ROUNDS_BY_SCHEME[Scheme()]) for scheme, rounds in ROUNDS_BY_SCHEME.items()]
 LAN, SLOW = 1e8, 1e5
 
 
@@ -33,29 +40,29 @@ LAN, SLOW = 1e8, 1e5
 def test_equal_links_get_the_choice_of_the_prototype(bits_s: float, expected: list[str]):
     """Exactly so with the prototype's rounds. With ours, the two leanest rungs cost the same at 10 kbit/s, and the richer one is taken."""
     nodes = [NodeCosts(0.2 + 0.05, 8 / bits_s)] * 10
-    theirs = [Rung(rung.scheme, rung.size_bytes, rounds / 10.7) for rung, rounds in zip(RUNGS, (10.7, 10.7, 11, 14, 25.7, 55), strict=True)]
-    (at,) = set(Pricing(theirs, nodes).best())
+    theirs = [
+        CompressionLevel(rung.scheme, rung.size_bytes, rounds / 10.7) for rung, rounds in zip(RUNGS, (10.7, 10.7, 11, 14, 25.7, 55), strict=True)
+    ]
+    (at,) = set(CostModel(theirs, nodes).best_choice())
     assert str(RUNGS[at].scheme) in expected
-    ours = Pricing(RUNGS, nodes)
-    assert ours.best() == [at] * 10 or (bits_s == 1e4 and ours.cost(ours.best()) <= CLOSE * ours.cost([at] * 10))
+    ours = CostModel(RUNGS, nodes)
+    assert ours.best_choice() == [at] * 10 or (bits_s == 1e4 and ours.cost(ours.best_choice()) <= COST_TOLERANCE * ours.cost([at] * 10))
 
 
 @pytest.mark.parametrize("prices", [Prices(), Prices(0.0, 1.0), Prices(1.0, 0.1, 0.5)], ids=str)
 @pytest.mark.parametrize("seed", range(15))
 def test_no_choice_of_three_nodes_is_much_cheaper(prices: Prices, seed: int):
-    dice = Random(seed)
-    nodes = [
-        NodeCosts(dice.uniform(0.05, 0.4), 10 ** dice.uniform(-8, -3), dice.randint(1, 5), 3.0, 0.3, dice.choice([1e-8, 3e-6])) for _ in range(3)
-    ]
+    rng = Random(seed)
+    nodes = [NodeCosts(rng.uniform(0.05, 0.4), 10 ** rng.uniform(-8, -3), rng.randint(1, 5), 3.0, 0.3, rng.choice([1e-8, 3e-6])) for _ in range(3)]
 
     def cost(choice: Any) -> float:
         own = [(node, RUNGS[at]) for node, at in zip(nodes, choice, strict=True)]
         seconds = max(node.fixed_s + node.byte_s * rung.size_bytes for node, rung in own)
         joules = sum(3.0 * seconds + 0.3 + node.byte_j * rung.size_bytes for node, rung in own)
-        rounds = prod(rung.rounds**node.rows for node, rung in own) ** (1 / sum(node.rows for node in nodes))
+        rounds = prod(rung.round_multiple**node.rows for node, rung in own) ** (1 / sum(node.rows for node in nodes))
         return float(rounds * (prices.latency * seconds + prices.energy * joules + prices.bytes * sum(rung.size_bytes for _, rung in own) / 1e6))
 
-    assert cost(Pricing(RUNGS, nodes, prices).best()) <= CLOSE * min(map(cost, product(range(len(RUNGS)), repeat=3))) * (1 + 1e-9)
+    assert cost(CostModel(RUNGS, nodes, prices).best_choice()) <= COST_TOLERANCE * min(map(cost, product(range(len(RUNGS)), repeat=3))) * (1 + 1e-9)
 
 
 class Played:
@@ -65,28 +72,28 @@ class Played:
         job = job_from(
             {"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "compression": {"up": "auto"}, "train": {"rounds": 200}, **sections}
         )
-        chooser = SchemeChooser.of(job, 20)
+        chooser = SchemeChooser.from_job(job, 20)
         assert chooser is not None
         self.chooser, self.live, self.number, self.changes = chooser, range(len(announced)), 0, list[int]()
-        chooser.values = VALUES
+        chooser.value_count = VALUES
         for slot, rate in enumerate(announced):
             link = NodeLink(rtt_s=0.03, bandwidth_bytes_s=rate, byte_j=1e-5 if slot == 0 else 1e-8)
-            chooser.meet(Peer(f"t{slot}", "trainer", slot, f"n{slot}", "home", "edge", link=link))
-        chooser.place()
+            chooser.add_peer(Peer(f"t{slot}", "trainer", slot, f"n{slot}", "home", "edge", link=link))
+        chooser.assign_new_slots()
 
     @property
     def ups(self) -> list[str]:
-        return [str(self.chooser.schemes(slot)[0]) for slot in self.live]
+        return [str(self.chooser.schemes_for(slot)[0]) for slot in self.live]
 
     def play(self, rounds: int, rates: list[float], base_s: Callable[[], float] = lambda: 0.05) -> list[str]:
         for _ in range(rounds):
             self.number += 1
             for slot, rate in enumerate(rates):
-                up, down = (SIZES[scheme] for scheme in self.chooser.schemes(slot))
+                up, down = (SIZES[scheme] for scheme in self.chooser.schemes_for(slot))
                 self.chooser.slots[slot].down_bytes = down = down if self.number > 1 else 0
-                self.chooser.hear(slot, 0.2 + base_s() + (HEADER_BYTES + up + down) / rate, 0.2, up)
+                self.chooser.record_arrival(slot, 0.2 + base_s() + (HEADER_BYTES + up + down) / rate, 0.2, up)
             before = self.ups
-            self.chooser.close(self.number, nan, self.live, ())
+            self.chooser.close_round(self.number, nan, self.live, ())
             self.changes += [self.number] * (self.ups != before)
             self.chooser = msgspec.msgpack.decode(msgspec.msgpack.encode(self.chooser), type=SchemeChooser)
         return self.ups
@@ -96,7 +103,7 @@ def test_faster_nodes_send_the_richest_scheme_that_costs_no_time():
     played = Played([SLOW, 1.5e6, LAN])
     assert played.ups == played.play(20, [SLOW, 1.5e6, LAN]) == ["ternary 0.05", "quantize 4", "none"]
     assert played.changes == []
-    assert played.chooser.lines(played.live)[:3:2] == [
+    assert played.chooser.status_lines(played.live)[:3:2] == [
         "none for n2: costs no time",
         "ternary 0.05 for n0 (100 kB/s): sending more would lengthen the round",
     ]
@@ -105,9 +112,9 @@ def test_faster_nodes_send_the_richest_scheme_that_costs_no_time():
 @pytest.mark.parametrize("announced", [None, 0.0, 1e3, 1e9])
 @pytest.mark.parametrize("rates", [[SLOW, LAN, LAN], [2e3, 2e3, 2e3], [LAN, LAN, LAN]], ids=str)
 def test_unknown_or_wrong_rates_end_in_about_the_choice_of_the_true_ones(announced: float | None, rates: list[float]):
-    played, truth = Played([announced] * 3), Pricing(RUNGS, [NodeCosts(0.25, 1 / rate) for rate in rates])
+    played, truth = Played([announced] * 3), CostModel(RUNGS, [NodeCosts(0.25, 1 / rate) for rate in rates])
     played.play(16, rates)
-    assert truth.cost([played.chooser.slots[slot].rung for slot in played.live]) <= 1.1 * truth.cost(truth.best())
+    assert truth.cost([played.chooser.slots[slot].level for slot in played.live]) <= 1.1 * truth.cost(truth.best_choice())
 
 
 def test_a_long_round_trip_is_not_taken_for_a_slow_link():
@@ -123,8 +130,8 @@ def test_a_link_that_slows_down_and_recovers_is_followed():
 
 @pytest.mark.parametrize("seed", range(5))
 def test_noise_and_single_delays_change_little(seed: int):
-    played, dice = Played([SLOW, 1.5e6, LAN]), Random(seed)
-    played.play(100, [SLOW, 1.5e6, LAN], lambda: dice.uniform(0.04, 0.07) + (2.0 if played.number % 10 == 0 else 0.0))
+    played, rng = Played([SLOW, 1.5e6, LAN]), Random(seed)
+    played.play(100, [SLOW, 1.5e6, LAN], lambda: rng.uniform(0.04, 0.07) + (2.0 if played.number % 10 == 0 else 0.0))
     assert len(played.changes) <= 3
 
 
@@ -132,7 +139,7 @@ def test_a_link_that_flaps_changes_the_choice_at_most_once_in_some_rounds():
     played = Played([1e9] * 3)
     for turn in range(30):
         played.play(2, [[2e6, 1e9][turn % 2]] * 3)
-    assert 0 < len(played.changes) <= 60 / HOLD
+    assert 0 < len(played.changes) <= 60 / MIN_ROUNDS_BETWEEN_CHANGES
 
 
 def test_a_change_that_needs_a_whole_model_must_pay_for_it():
@@ -155,13 +162,13 @@ def test_a_rule_that_compares_values_gets_dense_schemes():
 
 def test_a_node_that_misses_rounds_goes_down_and_gives_the_others_no_time():
     played = Played([LAN] * 3)
-    played.chooser.measures(played.live)
+    played.chooser.metric_commands(played.live)
     for number, expected in enumerate(["none", "ternary 0.0025"], 1):
-        played.chooser.close(number, nan, played.live, [0])
+        played.chooser.close_round(number, nan, played.live, [0])
         assert played.ups == [expected, "none", "none"]
-    assert played.chooser.measures(played.live) == [Measure("codec/none/free", 2.0), Measure("codec/ternary 0.0025/late", 1.0)]
+    assert played.chooser.metric_commands(played.live) == [ReportMetric("codec/none/free", 2.0), ReportMetric("codec/ternary 0.0025/late", 1.0)]
     assert played.play(12, [LAN] * 3) == ["none"] * 3
-    assert Measure("codec/ternary 0.0025/late", 0.0) in played.chooser.measures(played.live)
+    assert ReportMetric("codec/ternary 0.0025/late", 0.0) in played.chooser.metric_commands(played.live)
 
 
 @pytest.mark.parametrize("claim", [nan, inf, -1.0, 1e300, None])
@@ -170,8 +177,8 @@ def test_a_false_time_of_computation_leaves_the_others_alone(claim: float | None
     for number in range(1, 9):
         for slot in played.live:
             played.chooser.slots[slot].down_bytes = 0
-            played.chooser.hear(slot, 0.26, 0.2 if slot else claim, SIZES[played.chooser.schemes(slot)[0]])
-        played.chooser.close(number, nan, played.live, ())
+            played.chooser.record_arrival(slot, 0.26, 0.2 if slot else claim, SIZES[played.chooser.schemes_for(slot)[0]])
+        played.chooser.close_round(number, nan, played.live, ())
     assert played.ups[1:] == ["none", "none"]
 
 
@@ -181,15 +188,15 @@ def test_the_fall_of_the_loss_after_a_change_corrects_the_table(true_multiple: f
     trend, loss = LossTrend(), 1.0
     for number in range(101, 114):
         loss *= 0.7 ** (1 if number <= 106 else 1 / true_multiple)
-        trend.hear(number, loss, 1.0 if number <= 106 else 2.0)
-    assert (trend.harshness > 1.05) - (trend.harshness < 0.95) == verdict
-    assert MILDEST <= trend.harshness <= HARSHEST
+        trend.record_loss(number, loss, 1.0 if number <= 106 else 2.0)
+    assert (trend.penalty_exponent > 1.05) - (trend.penalty_exponent < 0.95) == verdict
+    assert MIN_PENALTY_EXPONENT <= trend.penalty_exponent <= MAX_PENALTY_EXPONENT
 
 
 def test_a_loss_that_rises_under_compression_leads_to_richer_schemes():
     played = Played([1.5e4] * 3)
     before = played.ups
     for number in range(1, 40):
-        played.chooser.close(number, 1.1**number, played.live, ())
+        played.chooser.close_round(number, 1.1**number, played.live, ())
     assert (before, played.ups) == (["ternary 0.01"] * 3, ["ternary 0.05"] * 3)
-    assert "and the job's loss suggests more than usual" in played.chooser.lines(played.live)[-1]
+    assert "and the job's loss suggests more than usual" in played.chooser.status_lines(played.live)[-1]

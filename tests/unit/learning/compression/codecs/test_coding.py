@@ -13,13 +13,13 @@ from hypothesis.extra.numpy import arrays
 
 from fog_common.errors import OpError, WireError
 from fog_learning.compression.codecs.coding import decode, encode, scheme_of
-from fog_learning.compression.codecs.sparse import SAMPLE_STRIDE, largest
-from fog_learning.core.costs.codec_sizes import payload_bytes, size_of
+from fog_learning.compression.codecs.sparse import SAMPLE_STRIDE, largest_positions
+from fog_learning.core.costs.codec_sizes import payload_bytes, total_values
 from fog_learning.job.compression_scheme import Scheme
-from support.few import draws
+from support.few import example_count
 
 SHAPES = [(40, 3, 5, 5), (40,), (), (0, 3), (10, 130), (10,)]
-SIZE = size_of(SHAPES)
+SIZE = total_values(SHAPES)
 NEAREST = ["float16", "quantize 8", "quantize 4", "quantize 2", "quantize 1", "topk 0.05", "ternary 0.05", "sign", "lowrank 2", "tcs 0.055"]
 ALL = ["none", "union", *NEAREST, "quantize 4 stochastic"]
 
@@ -86,13 +86,13 @@ def test_the_largest_are_those_of_a_stable_sort(count: int, kind: str) -> None:
     values = {"ties": np.rint(1e3 * values), "sparse": values * (values > 4e-3)}.get(kind, values)
     values[::SAMPLE_STRIDE] += kind == "misleading sample"
     order = np.argsort(-np.abs(values), kind="stable")[:count]
-    assert np.array_equal(largest(values, count), np.sort(order[values[order] != 0]))
+    assert np.array_equal(largest_positions(values, count), np.sort(order[values[order] != 0]))
 
 
 TAILS = arrays(np.float32, 36, elements=st.just(0.0) | st.floats(-(2.0**20), 2.0**20, width=32).filter(lambda value: abs(value) > 1e-12))
 
 
-@settings(max_examples=draws(40))
+@settings(max_examples=example_count(40))
 @given(TAILS, st.integers(1, 20))
 def test_nearest_rounding_is_a_contraction_for_any_values(values: Any, repeats: int) -> None:
     values = np.concatenate([values, np.tile(values[-1:], 36 * (repeats - 1))])
@@ -150,20 +150,20 @@ def test_tcs_sends_the_global_mask_and_the_largest_outside_it() -> None:
     values, known, scheme = drawn(), drawn(1), Scheme("tcs", 220 / SIZE)
     mask = np.argsort(-np.abs(known))[:200]
     local = [position for position in np.argsort(-np.abs(values)) if position not in set(mask)][:20]
-    content = encode(values, SHAPES, scheme, known=known)
-    came = decode(content, SHAPES, known=known)
+    content = encode(values, SHAPES, scheme, last_change=known)
+    came = decode(content, SHAPES, last_change=known)
     assert set(np.flatnonzero(came)) == {*mask, *local}
     assert norm((came - values)[came != 0]) < 0.15 * norm(came)
     assert len(content) < len(encode(values, SHAPES, scheme)) - 100, "the mask's positions cost nothing"
     for other in (None, drawn(2)):
         with pytest.raises(WireError, match="a different global mask"):
-            decode(content, SHAPES, known=other)
+            decode(content, SHAPES, last_change=other)
 
 
 @pytest.mark.parametrize("name", ALL)
 def test_the_estimate_of_the_bytes_is_near(name: str) -> None:
     scheme = Scheme.parse(name)
-    assert len(encode(drawn(), SHAPES, scheme, known=drawn(1))) == pytest.approx(payload_bytes(scheme, SHAPES), rel=0.02)
+    assert len(encode(drawn(), SHAPES, scheme, last_change=drawn(1))) == pytest.approx(payload_bytes(scheme, SHAPES), rel=0.02)
 
 
 @pytest.mark.parametrize("name", ALL)

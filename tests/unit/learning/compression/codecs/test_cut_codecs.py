@@ -18,10 +18,10 @@ from fog_learning.compression.codecs.activations import decode_rows, encode_rows
 from fog_learning.core.costs.cut_codecs import coded_row_bytes
 from fog_learning.job.compression import CodecChoice
 from fog_learning.job.compression_scheme import Scheme
-from fog_learning.research.segments import packed, unpacked
+from fog_learning.research.segments import pack_activations, unpack_activations
 from fog_learning.serving.inference import segments
 from fog_learning.validation.job_reader import job_from, resolve_method
-from support.few import draws
+from support.few import example_count
 from support.serving import serving_job
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
@@ -57,7 +57,7 @@ def test_rows_without_a_negative_value_spend_no_bit_on_signs(bits: int, signed: 
 TABLES = arrays(np.float32, st.tuples(st.integers(1, 3), st.integers(1, 40)), elements=st.just(0.0) | st.integers(-999, 999).map(float))
 
 
-@settings(max_examples=draws(60))
+@settings(max_examples=example_count(60))
 @given(TABLES, st.floats(0.01, 1))
 def test_topk_and_ternary_keep_the_largest_of_each_row(rows: Any, fraction: float) -> None:
     count = max(1, round(float(f"{fraction:.3f}") * rows.shape[1]))
@@ -79,7 +79,7 @@ def test_any_bytes_of_a_row_decode_and_leave_the_other_rows_alone(name: str, siz
     content.flags.writeable = False
     rows = decode_rows(content, size, scheme)
     assert np.array_equal(rows[-1], decode_rows(good, size, scheme)[0])
-    if not scheme.dense:
+    if not scheme.is_dense:
         assert ((np.nan_to_num(rows) != 0).sum(1) <= max(1, round(scheme.amount * size))).all()
 
 
@@ -96,7 +96,7 @@ def test_a_row_with_impossible_positions_is_not_a_number(positions: str) -> None
 def test_float16_and_int8_of_training_are_the_bytes_of_0_1_0(wire: Any, steps: int, dtype: torch.dtype) -> None:
     values = torch.from_numpy(np.concatenate([MIXED, 0 * MIXED[:1]])).to(dtype).reshape(7, 7, 43)
     scale = values.flatten(1).abs().amax(1).div(steps).clamp_min(torch.finfo(torch.float32).tiny)
-    scaled, sent = values / scale[:, None, None], packed("z", values, wire)
+    scaled, sent = values / scale[:, None, None], pack_activations("z", values, wire)
     expected = {"z": scaled.half() if wire == "float16" else scaled.round().to(torch.int8), "z.scale": scale.float()}
     torch.testing.assert_close(sent, expected, rtol=0, atol=0)
 
@@ -105,23 +105,25 @@ def test_training_and_serving_code_alike_and_send_what_no_codec_holds_as_it_is()
     codec, tensor = CodecChoice(quantize=2), TensorSpec("z", "FP32", (-1, 7, 43))
     for flat, expected in ((MIXED, travelled(MIXED, "quantize 2")), (MIXED + np.inf, MIXED + np.inf)):
         rows = flat.reshape(6, 7, 43)
-        sent = segments.packed(rows, "quantize 2")
-        assert sent.fits(tensor, codec) and np.array_equal(segments.unpacked(sent, tensor, "quantize 2"), expected.reshape(rows.shape))
-        assert np.array_equal(unpacked("z", packed("z", torch.from_numpy(rows), codec), BACKEND, codec), expected.reshape(rows.shape))
+        sent = segments.pack_rows(rows, "quantize 2")
+        assert sent.fits(tensor, codec) and np.array_equal(segments.unpack_rows(sent, tensor, "quantize 2"), expected.reshape(rows.shape))
+        assert np.array_equal(
+            unpack_activations("z", pack_activations("z", torch.from_numpy(rows), codec), BACKEND, codec), expected.reshape(rows.shape)
+        )
 
 
 @pytest.mark.parametrize("other", ["float32", "int8", CodecChoice(quantize=4)])
 def test_rows_of_another_codec_than_the_jobs_are_refused(other: Any) -> None:
-    assert not segments.packed(MIXED, "quantize 2").fits(TensorSpec("z", "FP32", (-1, 301)), other)
+    assert not segments.pack_rows(MIXED, "quantize 2").fits(TensorSpec("z", "FP32", (-1, 301)), other)
     with pytest.raises(OpError, match=r"do not fit method\.wire"):
-        unpacked("z", packed("z", torch.from_numpy(MIXED), CodecChoice(quantize=2)), BACKEND, other)
+        unpack_activations("z", pack_activations("z", torch.from_numpy(MIXED), CodecChoice(quantize=2)), BACKEND, other)
 
 
 def test_few_bytes_cannot_announce_a_huge_tensor() -> None:
     codec, size = CodecChoice(ternary=1e-12), 1 << 40
     sent = {"z": torch.empty(0, size), "z.coded": torch.zeros(1, coded_row_bytes(codec.scheme, size), dtype=torch.uint8)}
     with pytest.raises(OpError, match="do not fit"):
-        unpacked("z", sent, BACKEND, codec)
+        unpack_activations("z", sent, BACKEND, codec)
 
 
 @pytest.mark.parametrize("method", ["fcddt", "fpl", "serve"])

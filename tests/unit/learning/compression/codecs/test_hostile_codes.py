@@ -11,10 +11,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fog_common.errors import WireError
-from fog_learning.compression.codecs.coding import NUMBERED, decode, encode
-from fog_learning.compression.codecs.fields import varint
+from fog_learning.compression.codecs.coding import CODECS_BY_NUMBER, decode, encode
+from fog_learning.compression.codecs.fields import write_varint
 from fog_learning.job.compression_scheme import Scheme
-from support.few import draws
+from support.few import example_count
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 
@@ -32,14 +32,14 @@ NAMES = [
     "tcs 0.5",
     "union",
 ]
-CONTENTS = {name: encode(VALUES * (name != "union" or VALUES > 1), SHAPES, Scheme.parse(name), known=KNOWN) for name in NAMES}
+CONTENTS = {name: encode(VALUES * (name != "union" or VALUES > 1), SHAPES, Scheme.parse(name), last_change=KNOWN) for name in NAMES}
 
 
 def survives(content: bytes) -> None:
     with suppress(WireError):
-        values = decode(content, SHAPES, known=KNOWN)
+        values = decode(content, SHAPES, last_change=KNOWN)
         assert values.shape == (47,) and values.dtype == np.float32 and np.isfinite(values).all()
-        codec = NUMBERED[content[0] & 127]
+        codec = CODECS_BY_NUMBER[content[0] & 127]
         assert codec not in ("topk", "ternary", "tcs") or np.count_nonzero(values) <= content[1]
         assert codec in ("none", "union") or (np.abs(values[values != 0]) >= np.finfo(np.float32).tiny).all()
 
@@ -49,7 +49,7 @@ def test_every_shorter_and_longer_content_is_refused(name: str) -> None:
     content = CONTENTS[name]
     for wrong in (*(content[:length] for length in range(len(content))), content + b"\0"):
         with pytest.raises(WireError):
-            decode(wrong, SHAPES, known=KNOWN)
+            decode(wrong, SHAPES, last_change=KNOWN)
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -74,7 +74,7 @@ HEADED = st.builds(lambda name, rest: CONTENTS[name][:2] + rest, st.sampled_from
 HOSTILE = st.builds(edited, st.sampled_from(NAMES), EDITS) | HEADED | st.binary(max_size=20)
 
 
-@settings(max_examples=draws(200))
+@settings(max_examples=example_count(200))
 @given(HOSTILE)
 def test_edited_and_random_contents(content: bytes) -> None:
     survives(content)
@@ -87,11 +87,13 @@ def test_many_edited_and_random_contents(content: bytes) -> None:
     survives(content)
 
 
-@pytest.mark.parametrize("number", range(len(NUMBERED)))
+@pytest.mark.parametrize("number", range(len(CODECS_BY_NUMBER)))
 def test_a_short_content_that_announces_much_allocates_little(number: int) -> None:
     shapes, size = [(4096, 4096)], 1 << 24
     announced = [
-        varint(number) + varint(parameter) + varint(size - 1) + bytes([form]) + varint(size >> 3) for parameter in (0, 4, size) for form in range(4)
+        write_varint(number) + write_varint(parameter) + write_varint(size - 1) + bytes([form]) + write_varint(size >> 3)
+        for parameter in (0, 4, size)
+        for form in range(4)
     ]
     tracemalloc.start()
     try:
@@ -108,7 +110,10 @@ def test_a_count_of_all_positions_allocates_nothing_without_their_values() -> No
     try:
         for codec in ("topk", "ternary", "union"):
             with pytest.raises(WireError, match="count of positions"):
-                decode(varint(NUMBERED.index(codec)) + varint(4 if codec == "union" else 1 << 24) + varint(1 << 24), [(1 << 24,)])
+                decode(
+                    write_varint(CODECS_BY_NUMBER.index(codec)) + write_varint(4 if codec == "union" else 1 << 24) + write_varint(1 << 24),
+                    [(1 << 24,)],
+                )
         assert tracemalloc.get_traced_memory()[1] < 1 << 20
     finally:
         tracemalloc.stop()
@@ -135,8 +140,8 @@ def test_a_refusal_names_the_field(content: str, why: str) -> None:
 
 def test_a_local_position_of_tcs_may_not_repeat_one_of_the_mask() -> None:
     known, scheme = np.array([1, 0, 0, 0], np.float32), Scheme("tcs", 0.5)
-    content = bytearray(encode(np.array([1, 2, 0, 0], np.float32), [(4,)], scheme, known=known))
+    content = bytearray(encode(np.array([1, 2, 0, 0], np.float32), [(4,)], scheme, last_change=known))
     assert content[6:9] == b"\1\0\2", "one position, in a bitmap"
     content[8] = 1
     with pytest.raises(WireError, match="lies in the global mask"):
-        decode(content, [(4,)], known=known)
+        decode(content, [(4,)], last_change=known)

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fog_common.errors import WireError
-from fog_learning.compression.codecs.fields import FieldReader, varint
+from fog_learning.compression.codecs.fields import FieldReader, write_varint
 from fog_learning.compression.codecs.positions import BITMAP, RICE, VARINTS, read_positions, write_positions
 
 
@@ -20,8 +20,8 @@ def form_of(positions: Any, size: int) -> int:
     content = write_positions(np.array(positions, np.int64), size)
     reader = FieldReader(content)
     assert np.array_equal(read_positions(reader, size, len(positions)), positions)
-    reader.end()
-    return content[len(varint(len(positions))) :][0] if 0 < len(positions) < size else -1
+    reader.require_end()
+    return content[len(write_varint(len(positions))) :][0] if 0 < len(positions) < size else -1
 
 
 @given(st.lists(st.integers(1, 3) | st.integers(1, 300) | st.integers(1, 2**31), max_size=40), st.integers(0, 9))

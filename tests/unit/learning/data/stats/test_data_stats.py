@@ -11,19 +11,19 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.identity.authority import Authority
+from fog_common.identity.authority import CertificateAuthority
 from fog_common.wire.api.data_stats import ColumnStats, DataStats
-from fog_common.wire.data.data_stats import MIN_ROWS, NodeFigures, StatsAnswer, StatsQuery
+from fog_common.wire.data.data_stats import MIN_ROWS, DatasetSummary, StatsAnswer, StatsQuery
 from fog_learning.data.stats.answer import _without_values
-from fog_learning.data.stats.measure import joined
+from fog_learning.data.stats.measure import merge_small_bins
 from fog_learning.job.sections import Data
 from fogctl.show.data_stats import column_lines, stats_lines
-from support.data_stats import Direct, odd_fleet, sensors, write_table
+from support.data_stats import DirectStatsClient, sensor_columns, write_skewed_tables, write_table
 from support.identities import keyring
 
 
-def fleet_of(folder: Path, *tables: dict[str, Any], **options: Any) -> Direct:
-    return Direct({f"pi-{at}": write_table(folder / f"{at}.csv", table) for at, table in enumerate(tables, 1)}, **options)
+def fleet_of(folder: Path, *tables: dict[str, Any], **options: Any) -> DirectStatsClient:
+    return DirectStatsClient({f"pi-{at}": write_table(folder / f"{at}.csv", table) for at, table in enumerate(tables, 1)}, **options)
 
 
 def column(stats: Any, name: str) -> ColumnStats:
@@ -34,20 +34,20 @@ def said(stats: DataStats) -> list[str]:
     return [finding.text.partition(" (")[0] for finding in stats.findings]
 
 
-def told(fleet: Direct) -> NodeFigures:
+def told(fleet: DirectStatsClient) -> DatasetSummary:
     """The last answer of an unsealed fleet."""
-    last = fleet.passed[-1]
+    last = fleet.messages[-1]
     assert isinstance(last, StatsAnswer) and isinstance(last.figures, bytes)
-    return msgspec.msgpack.decode(last.figures, type=NodeFigures)
+    return msgspec.msgpack.decode(last.figures, type=DatasetSummary)
 
 
 @pytest.fixture(scope="module")
-def authority() -> Authority:
-    return Authority.new("main")
+def authority() -> CertificateAuthority:
+    return CertificateAuthority.new("main")
 
 
 def test_the_figures_are_those_of_the_pooled_rows(tmp_path: Path):
-    tables = [sensors(seed, rows) for seed, rows in enumerate((150, 400, 900))]
+    tables = [sensor_columns(seed, rows) for seed, rows in enumerate((150, 400, 900))]
     stats = fleet_of(tmp_path, *tables).stats()
     values, found = np.concatenate([table["pressure"] for table in tables]), column(stats, "pressure")
     assert (stats.rows, stats.label, stats.findings) == (1450, "label", ())
@@ -62,7 +62,7 @@ def test_the_figures_are_those_of_the_pooled_rows(tmp_path: Path):
 
 
 def test_odd_nodes_are_named(tmp_path: Path):
-    stats = Direct(odd_fleet(tmp_path)).stats()
+    stats = DirectStatsClient(write_skewed_tables(tmp_path)).stats()
     assert said(stats) == [
         "pi-2: pressure is missing in 40 of 400 rows",
         "pi-2: class fault is missing, or in fewer than 10 rows",
@@ -91,7 +91,7 @@ def test_another_unit_is_told_from_another_place(tmp_path: Path, mean: float, fa
 
 
 def test_columns_that_are_constant_missing_empty_or_of_another_kind(tmp_path: Path):
-    tables = [sensors(seed) | {"site": ["hall"] * 400} for seed in range(4)]
+    tables = [sensor_columns(seed) | {"site": ["hall"] * 400} for seed in range(4)]
     tables[0]["pressure"] = np.full(400, 0.1)
     del tables[1]["mode"]
     tables[2]["temperature"] = tables[2]["mode"]
@@ -116,7 +116,7 @@ def test_the_label_may_be_absent_named_whole_numbers_or_measurements(tmp_path: P
 
 def test_a_class_or_word_that_is_rare_everywhere_is_reported_without_its_name(tmp_path: Path):
     fleet = fleet_of(tmp_path, {"label": ["idle", "run"] * 20 + ["Idle"]})
-    assert said(fleet.stats()) == ["pi-1: some classes have fewer than 10 rows; they may be misspelt"] and "Idle" not in repr(fleet.passed)
+    assert said(fleet.stats()) == ["pi-1: some classes have fewer than 10 rows; they may be misspelt"] and "Idle" not in repr(fleet.messages)
     fleet = fleet_of(tmp_path, {"mode": ["idle", "run"] * 20 + ["Idle"], "v": range(41)})
     assert said(fleet.stats()) == ["pi-1: mode has words in fewer than 10 rows; they may be misspelt"]
 
@@ -125,7 +125,7 @@ def test_daily_files_and_the_test_part_are_read_with_times_and_booleans(tmp_path
     for day, name in enumerate(("train-1", "train-2", "test"), 1):
         times = [f"2026-03-0{day} 12:{minute:02}:00" for minute in range(20)]
         write_table(tmp_path / f"{name}.csv", {"time": times, "open": ["true", "false"] * 10})
-    stats = Direct({"pi-1": tmp_path, "pi-2": tmp_path / "test.csv"}).stats()
+    stats = DirectStatsClient({"pi-1": tmp_path, "pi-2": tmp_path / "test.csv"}).stats()
     assert (stats.rows, stats.findings, column(stats, "open").counts) == (80, (), {"true": 40, "false": 40})
     assert "2026-03-02 18:09" in stats_lines(stats)[3] and stats.nodes[0].distance == 0
 
@@ -134,7 +134,7 @@ def test_images_are_measured_per_channel(tmp_path: Path):
     images = [np.random.default_rng(seed).integers(0, 256, (60, 3, 8, 8)) for seed in range(4)]
     for at, x in enumerate((images[0].astype(np.uint8), images[1].astype(np.uint8), images[2] / 255, images[3][:, :, :6].astype(np.uint8))):
         np.savez(tmp_path / f"{at}.npz", x=x, y=np.arange(60) % 2)
-    fleet = Direct({f"pi-{at + 1}": tmp_path / f"{at}.npz" for at in range(4)})
+    fleet = DirectStatsClient({f"pi-{at + 1}": tmp_path / f"{at}.npz" for at in range(4)})
     stats = fleet.stats()
     assert column(stats.nodes[0], "channel 2").mean == pytest.approx(images[0][:, 1].mean())
     assert column(stats, "label").counts == {"0": 120, "1": 120}
@@ -142,62 +142,62 @@ def test_images_are_measured_per_channel(tmp_path: Path):
         "pi-4: the examples are arrays of shape [3, 6, 8], but arrays of shape [3, 8, 8] on other nodes",
         *(f"pi-3: channel {at} looks like another unit" for at in (1, 2, 3)),
     ]
-    assert min(count for *_, count in told(fleet).columns["channel 1"].runs) >= 10 * 6 * 8
+    assert min(count for *_, count in told(fleet).columns["channel 1"].bin_runs) >= 10 * 6 * 8
 
 
 def test_small_counts_rare_words_and_extremes_stay_on_the_node(tmp_path: Path):
-    table = sensors(1) | {"name": ["Ada Lovelace"] * 9 + ["nobody"] * 391, "rare": [77.25] * 12 + [np.nan] * 388}
+    table = sensor_columns(1) | {"name": ["Ada Lovelace"] * 9 + ["nobody"] * 391, "rare": [77.25] * 12 + [np.nan] * 388}
     table["temperature"][:3] = np.nan
     table["pressure"][0] = 5000.5
     fleet = fleet_of(tmp_path, table)
     stats, columns = fleet.stats(), told(fleet).columns
-    assert (columns["name"].words, columns["temperature"].missing, columns["rare"].moments) == ({"nobody": 391}, None, None)
-    assert columns["pressure"].runs[-1][1] < 34
+    assert (columns["name"].category_counts, columns["temperature"].missing, columns["rare"].moments) == ({"nobody": 391}, None, None)
+    assert columns["pressure"].bin_runs[-1][1] < 34
     assert "pi-1: temperature is missing in fewer than 10 rows" in said(stats)
 
 
 def test_joined_bins_hold_ten_values_and_do_not_show_where_the_smallest_lies():
-    assert joined([0, 0, 1, 4, 6, 3, 50, 10, 9, 0, 1, 2, 0], 10) == ((0, 5, 11), (6, 7, 50), (7, 8, 10), (8, 11, 10))
+    assert merge_small_bins([0, 0, 1, 4, 6, 3, 50, 10, 9, 0, 1, 2, 0], 10) == ((0, 5, 11), (6, 7, 50), (7, 8, 10), (8, 11, 10))
 
 
 def test_a_node_with_few_rows_tells_nothing_of_them(tmp_path: Path):
     assert Data(name="any").min_rows == MIN_ROWS
-    fleet = fleet_of(tmp_path, sensors(1, 19), sensors(2, 9))
+    fleet = fleet_of(tmp_path, sensor_columns(1, 19), sensor_columns(2, 9))
     stats = fleet.stats()
-    assert [(node.rows, node.columns) for node in stats.nodes] == [(19, ()), (None, ())] and told(fleet) == NodeFigures()
+    assert [(node.rows, node.columns) for node in stats.nodes] == [(19, ()), (None, ())] and told(fleet) == DatasetSummary()
     assert said(stats) == ["all nodes: fewer than 20 rows, which is too few to share statistics"]
     assert fleet.stats(min_rows=10).rows == 19
 
 
 @pytest.mark.parametrize("label", ["", "temperature"])
 def test_withheld_class_counts_do_not_leave_under_another_label(tmp_path: Path, label: str):
-    fleet = fleet_of(tmp_path, sensors(1) | {"code": np.arange(400) % 3}, withholding=("pi-1",))
+    fleet = fleet_of(tmp_path, sensor_columns(1) | {"code": np.arange(400) % 3}, withholding=("pi-1",))
     fleet.stats(label=label)
-    described = {name for name, each in told(fleet).columns.items() if each.words or each.moments or each.runs}
+    described = {name for name, each in told(fleet).columns.items() if each.category_counts or each.moments or each.bin_runs}
     assert described == {"temperature", "pressure"} - {label}
 
 
 def test_unreadable_files_are_a_finding_that_quotes_no_value(tmp_path: Path):
-    fleet = fleet_of(tmp_path, sensors(1), {"v": [*range(399), "secret"]})
+    fleet = fleet_of(tmp_path, sensor_columns(1), {"v": [*range(399), "secret"]})
     fleet.paths = {**fleet.paths, "pi-3": tmp_path / "gone"}
     stats = fleet.stats()
     assert stats.rows == 400 and [(each.kind, each.nodes) for each in stats.findings] == [("unreadable", ("pi-2",)), ("unreadable", ("pi-3",))]
-    assert "line 401" in stats.findings[0].text and "secret" not in repr(fleet.passed)
+    assert "line 401" in stats.findings[0].text and "secret" not in repr(fleet.messages)
 
 
 def test_a_row_does_not_leave_as_the_header(tmp_path: Path):
     fleet = fleet_of(tmp_path, {"name": [f"person-{at}" for at in range(40)], "weight": np.arange(40) + 60.5})
     for format in ({"skip_rows": 3, "header": True}, {"skip_rows": 3, "header": True, "separator": "|"}):
         assert fleet.stats(format=format).columns[0].name == "column 1"
-    assert "person-" not in repr(fleet.passed)
+    assert "person-" not in repr(fleet.messages)
     fleet.paths["pi-1"].write_text("Weights\n" + fleet.paths["pi-1"].read_text())
     assert [each.name for each in fleet.stats(format={"skip_rows": 1}).columns] == ["name", "weight"]
 
 
 def test_the_first_row_of_words_without_a_header_does_not_leave_as_names(tmp_path: Path):
     (file := tmp_path / "a.csv").write_text("".join(f"person-{at},{('flu', 'cold')[at % 2]}\n" for at in range(40)))
-    fleet = Direct({"pi-1": file})
-    assert [each.name for each in fleet.stats().columns] == ["column 1", "column 2"] and "person-" not in repr(fleet.passed)
+    fleet = DirectStatsClient({"pi-1": file})
+    assert [each.name for each in fleet.stats().columns] == ["column 1", "column 2"] and "person-" not in repr(fleet.messages)
 
 
 @pytest.mark.parametrize(
@@ -207,35 +207,35 @@ def test_the_first_row_of_words_without_a_header_does_not_leave_as_names(tmp_pat
 )
 def test_a_problem_keeps_its_remedy_and_loses_its_value(tmp_path: Path, rows: str, kept: str, value: str):
     (file := tmp_path / "a.csv").write_text("a;b\n" + rows)
-    (finding,) = Direct({"pi-1": file}).stats().findings
+    (finding,) = DirectStatsClient({"pi-1": file}).stats().findings
     assert kept in finding.text and value not in finding.text.replace(str(file), "")
 
 
 def test_a_message_about_an_unclear_number_does_not_tell_it(tmp_path: Path):
     (file := tmp_path / "a.csv").write_text("a;b\n" + "7,654;1\n" * 20 + "1.5;1\n")
-    fleet = Direct({"pi-1": file})
+    fleet = DirectStatsClient({"pi-1": file})
     fleet.stats()
     assert "654" not in "".join((told(fleet).problem, *told(fleet).notes)).replace(str(file), "")
     assert _without_values("/d/2026 a.csv, line 12: '7,654' may be 7.654 or -7654; 3 fields") == "/d/2026 a.csv, line 12: '…' may be … or …; 3 fields"
 
 
-def test_sealed_figures_are_the_same_and_cannot_be_read_on_their_way(tmp_path: Path, authority: Authority):
-    plain, sealed = Direct(odd_fleet(tmp_path)), Direct(odd_fleet(tmp_path), authority)
+def test_sealed_figures_are_the_same_and_cannot_be_read_on_their_way(tmp_path: Path, authority: CertificateAuthority):
+    plain, sealed = DirectStatsClient(write_skewed_tables(tmp_path)), DirectStatsClient(write_skewed_tables(tmp_path), authority)
     assert sealed.stats() == plain.stats()
-    assert [b"pressure" in msgspec.msgpack.encode(each) for each in plain.passed[-2:]] == [True, True]
-    assert not any(b"pressure" in msgspec.msgpack.encode(each) for each in sealed.passed)
+    assert [b"pressure" in msgspec.msgpack.encode(each) for each in plain.messages[-2:]] == [True, True]
+    assert not any(b"pressure" in msgspec.msgpack.encode(each) for each in sealed.messages)
 
 
-def test_what_is_changed_on_the_way_is_not_believed(tmp_path: Path, authority: Authority):
-    fleet = fleet_of(tmp_path, sensors(1), authority=authority)
+def test_what_is_changed_on_the_way_is_not_believed(tmp_path: Path, authority: CertificateAuthority):
+    fleet = fleet_of(tmp_path, sensor_columns(1), authority=authority)
     other = keyring(authority, "pi-9").certificate
     for kind, change, text in [
-        (StatsAnswer, lambda answer: replace(answer, figures=msgspec.msgpack.encode(NodeFigures(50))), "it is not sealed"),
-        (StatsQuery, lambda query: replace(query, ask=replace(query.ask, label="mode")), "altered on its way"),
-        (StatsQuery, lambda query: replace(query, ask=replace(query.ask, certificate=other)), "does not belong to operator ada"),
-        (StatsQuery, lambda query: replace(query, ask=replace(query.ask, limits=b"\x80")), "only one of query and answer would be sealed"),
+        (StatsAnswer, lambda answer: replace(answer, figures=msgspec.msgpack.encode(DatasetSummary(50))), "it is not sealed"),
+        (StatsQuery, lambda query: replace(query, request=replace(query.request, label="mode")), "altered on its way"),
+        (StatsQuery, lambda query: replace(query, request=replace(query.request, certificate=other)), "does not belong to operator ada"),
+        (StatsQuery, lambda query: replace(query, request=replace(query.request, limits=b"\x80")), "only one of query and answer would be sealed"),
     ]:
-        fleet.on_way = lambda message, kind=kind, change=change: change(message) if isinstance(message, kind) else message
+        fleet.intercept = lambda message, kind=kind, change=change: change(message) if isinstance(message, kind) else message
         stats = fleet.stats()
         assert stats.rows == 0 and text in stats.findings[0].text
 
@@ -255,9 +255,9 @@ def test_what_is_changed_on_the_way_is_not_believed(tmp_path: Path, authority: A
     ],
 )
 def test_impossible_figures_cost_only_their_node(tmp_path: Path, wrong: dict[str, Any]):
-    fleet = fleet_of(tmp_path, sensors(1, 100), sensors(2, 20))
+    fleet = fleet_of(tmp_path, sensor_columns(1, 100), sensor_columns(2, 20))
     figures = msgspec.msgpack.encode({"rows": 50, "columns": {"pressure": {"kind": "number"} | wrong}})
-    fleet.on_way = lambda message: replace(message, figures=figures) if getattr(message, "node", "") == "pi-2" else message
+    fleet.intercept = lambda message: replace(message, figures=figures) if getattr(message, "node", "") == "pi-2" else message
     stats = fleet.stats()
     assert stats.rows == 100 and said(stats)[0].startswith("pi-2: the answer fails its check")
 
@@ -273,7 +273,7 @@ def test_names_and_words_stay_text(tmp_path: Path):
     [({"nodes": ["pi-7"]}, "not on pi-7, but on pi-1"), ({"min_rows": 9}, "at least 10"), ({"format": {"decimals": ","}}, "decimal")],
 )
 def test_wrong_arguments_are_refused_before_a_node_is_asked(tmp_path: Path, options: dict[str, Any], text: str):
-    fleet = fleet_of(tmp_path, sensors(1, 20))
+    fleet = fleet_of(tmp_path, sensor_columns(1, 20))
     with pytest.raises(ConfigError, match=text):
         fleet.stats(**options)
-    assert not fleet.passed
+    assert not fleet.messages

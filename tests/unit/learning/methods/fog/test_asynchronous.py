@@ -9,15 +9,15 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, OpError
-from fog_common.runtime.machine import Command, Delivered, Handle, Joined, Measure, Peer, Ran, Run, Send, Started
+from fog_common.runtime.machine import Command, Delivered, Handle, Joined, OpCompleted, Peer, ReportMetric, RunOp, Send, Started
 from fog_common.wire.control.slots import Slots
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.asynchronous.messages import ClusterEmpty, ClusterUpdate
-from fog_learning.protocols.buffered.messages import TurnUpdate
+from fog_learning.protocols.buffered.messages import LocalRoundUpdate
 from fog_learning.validation.job_reader import job_from, resolve_method
-from fog_sim.standins.shares_ops import OPS, examples, gain
-from support.few import few
-from support.schedules import Faults, Schedule
+from fog_sim.standins.shares_ops import OPS, examples, training_increment
+from support.few import tiered_cases
+from support.schedules import FaultRates, RandomSchedule
 from support.trees import tree
 
 
@@ -44,13 +44,13 @@ LIST_OPS = OPS | {
 }
 
 
-def checked_models(schedule: Schedule) -> list[float]:
+def checked_models(schedule: RandomSchedule) -> list[float]:
     """Finish the run, check its result against the formula, and return the parameter of each version."""
     finish, models = schedule.run(), [0.0]
     assert not finish.why
-    orders = [record.order for record in schedule.seats["server"].history]
+    orders = [record.order for record in schedule.hosts["server"].history]
     for version, order in enumerate(orders):
-        changes = [examples(slot) * (gain(slot) - 0.5 * models[base]) / (1 + version - base) ** 0.5 for slot, _, base in order]
+        changes = [examples(slot) * (training_increment(slot) - 0.5 * models[base]) / (1 + version - base) ** 0.5 for slot, _, base in order]
         models.append(models[-1] + sum(changes) / sum(examples(slot) for slot, _, _ in order))
     trainings = [(slot, base) for order in orders for slot, _, base in order]
     assert len(trainings) == len(set(trainings)) and len(orders) == schedule.job.train.rounds
@@ -58,40 +58,40 @@ def checked_models(schedule: Schedule) -> list[float]:
     return models
 
 
-@pytest.mark.parametrize("seed", few([2, 41, 62, *range(100, 160)], 0, 2))
+@pytest.mark.parametrize("seed", tiered_cases([2, 41, 62, *range(100, 160)], 0, 2))
 def test_no_training_counts_twice_while_tasks_crash_and_trainers_change_their_clusters(seed: int):
     peers = (*fleet(2, 1, 2, between=seed % 2 * 2), Peer("t5", "trainer", 5, "n5", "s5", "thing", parent="server"))
     method = {"mode": "d2d", "consensus": {"shrink": 1e-9}} if seed % 3 == 2 else {"mode": "vertical"}
-    schedule = Schedule(job(method), 0, LIST_OPS, seed, Faults(crashes=4), peers=peers)
+    schedule = RandomSchedule(job(method), 0, LIST_OPS, seed, FaultRates(crashes=4), peers=peers)
     for _ in range(6):
-        for _ in range(schedule.random.randrange(40)):
-            if schedule.seats["server"].finished is None:
-                schedule.act()
-        seat = schedule.seats[f"t{schedule.random.randrange(6)}"]
-        if seat.peer.live:
-            old = schedule._kill(seat.peer.task, publish=False)
-            seat.peer = replace(seat.peer, parent=schedule.random.choice(["a0", "a1", "a2", "server"]))
-            schedule._return(old.task, gone=(old,))
+        for _ in range(schedule.rng.randrange(40)):
+            if schedule.hosts["server"].finished is None:
+                schedule.take_action()
+        assignment = schedule.hosts[f"t{schedule.rng.randrange(6)}"]
+        if assignment.peer.live:
+            old = schedule._kill(assignment.peer.task, publish=False)
+            assignment.peer = replace(assignment.peer, parent=schedule.rng.choice(["a0", "a1", "a2", "server"]))
+            schedule._rejoin(old.task, gone=(old,))
     checked_models(schedule)
 
 
-@pytest.mark.parametrize("seed", few(range(20), 0, 1))
+@pytest.mark.parametrize("seed", tiered_cases(range(20), 0, 1))
 def test_each_evaluated_round_has_the_metrics_of_its_own_model(seed: int):
     spec = job({"mode": "vertical"}, evaluation={"where": "federated", "every": 2}, train={"rounds": 4})
-    schedule = Schedule(spec, 0, LIST_OPS, seed, Faults(crashes=3) if seed else Faults(duplicate=0.0), peers=fleet(2, 1, 2, between=2))
+    schedule = RandomSchedule(spec, 0, LIST_OPS, seed, FaultRates(crashes=3) if seed else FaultRates(duplicate=0.0), peers=fleet(2, 1, 2, between=2))
     models = checked_models(schedule)
-    losses = {record.round: record.numbers.get("rated_loss") for record in schedule.seats["server"].history}
+    losses = {record.round: record.numbers.get("rated_loss") for record in schedule.hosts["server"].history}
     assert losses == pytest.approx({1: None, 2: models[2], 3: None, 4: models[4]})
     if not seed:
-        pooled = sum(examples(slot) * abs(gain(slot)) for slot in range(5)) / sum(map(examples, range(5)))
-        assert schedule.seats["server"].history[-1].numbers["accuracy"] == pytest.approx(pooled)
+        pooled = sum(examples(slot) * abs(training_increment(slot)) for slot in range(5)) / sum(map(examples, range(5)))
+        assert schedule.hosts["server"].history[-1].numbers["accuracy"] == pytest.approx(pooled)
         assert schedule.sent["EvaluationCall"] == 2 * 10, "one model for each link of the tree"
 
 
 def test_an_empty_cluster_holds_up_nobody_and_is_not_called_again():
-    schedule = Schedule(job(rounds={"mode": "async", "buffer": 3}), 0, LIST_OPS, 0, Faults(duplicate=0.0), peers=fleet(1, 0, 1))
+    schedule = RandomSchedule(job(rounds={"mode": "async", "buffer": 3}), 0, LIST_OPS, 0, FaultRates(duplicate=0.0), peers=fleet(1, 0, 1))
     checked_models(schedule)
-    assert {record.updates for record in schedule.seats["server"].history} == {2}
+    assert {record.updates for record in schedule.hosts["server"].history} == {2}
     assert schedule.sent["ClusterEmpty"] == 1
 
 
@@ -99,8 +99,8 @@ def test_the_job_fails_with_the_reason_when_no_cluster_can_train():
     def broken(*_: Any) -> Any:
         raise OpError("no rows")
 
-    why = Schedule(job(), 0, LIST_OPS | {"train": broken}, 0, peers=fleet(1, 1)).run().why
-    assert "a0: " in why and why.endswith("t0: training failed: no rows")
+    reason = RandomSchedule(job(), 0, LIST_OPS | {"train": broken}, 0, peers=fleet(1, 1)).run().why
+    assert "a0: " in reason and reason.endswith("t0: training failed: no rows")
 
 
 class Rooted:
@@ -111,39 +111,41 @@ class Rooted:
         method, plan = resolve_method(spec := spec or job())
         self.root = method.build(spec, plan, self.peers["server"])
         self.root.step(Started(tuple(self.peers.values())), 0.0)
-        self.calls = {each.to: each.message for each in self.root.step(Ran(("init",), {"weights": Handle("w")}), 0.0) if isinstance(each, Send)}
+        self.calls = {
+            each.to: each.message for each in self.root.step(OpCompleted(("init",), {"weights": Handle("w")}), 0.0) if isinstance(each, Send)
+        }
 
     def update(self, head: str, *slots: int, rows: int = 10) -> list[Command]:
-        update = TurnUpdate(1, self.calls[head].bases[-1], Handle(head), rows)
+        update = LocalRoundUpdate(1, self.calls[head].bases[-1], Handle(head), rows)
         return self.root.step(Delivered(head, ClusterUpdate(update, Slots.of(*slots))), 1.0)
 
 
 def test_the_root_refuses_a_training_that_two_clusters_bring():
     rooted = Rooted()
-    assert [type(each) for each in rooted.update("a0", 0, 1)] == [Run]
+    assert [type(each) for each in rooted.update("a0", 0, 1)] == [RunOp]
     rooted.root.step(Joined(replace(rooted.peers["t1"], parent="a1")), 1.0)
-    assert rooted.update("a1", 1, 2) == [Measure("updates", 1, "repeated")]
-    (advance,) = rooted.root.step(Ran(("checked", 0, 1)), 2.0)
-    assert isinstance(advance, Run) and advance.numbers["updates"] == 1
-    closed = rooted.root.step(Ran(advance.tag, {"weights": Handle("next")}), 3.0)
+    assert rooted.update("a1", 1, 2) == [ReportMetric("updates", 1, "repeated")]
+    (advance,) = rooted.root.step(OpCompleted(("checked", 0, 1)), 2.0)
+    assert isinstance(advance, RunOp) and advance.numbers["updates"] == 1
+    closed = rooted.root.step(OpCompleted(advance.tag, {"weights": Handle("next")}), 3.0)
     assert {each.to for each in closed if isinstance(each, Send)} == {"a0", "a1"}
 
 
 def test_a_strategy_learns_the_number_of_nodes():
     rooted = Rooted(job({"mode": "vertical"}, strategy={"import": "mine:Mine"}, aggregation="each"))
     rooted.update("a1", 2), rooted.update("a0", 0, 1)
-    rooted.root.step(Ran(("checked", 1, 1)), 2.0), rooted.root.step(Ran(("checked", 0, 1)), 2.0)
-    (run,) = rooted.root.step(Ran(("advanced", 1), {name: Handle(name) for name in ("weights", "add0", "add1")}), 3.0)
-    assert isinstance(run, Run) and [run.numbers[name] for name in ("count", "slot0", "slot1")] == [3, -1, 2]
+    rooted.root.step(OpCompleted(("checked", 1, 1)), 2.0), rooted.root.step(OpCompleted(("checked", 0, 1)), 2.0)
+    (run,) = rooted.root.step(OpCompleted(("advanced", 1), {name: Handle(name) for name in ("weights", "add0", "add1")}), 3.0)
+    assert isinstance(run, RunOp) and [run.numbers[name] for name in ("count", "slot0", "slot1")] == [3, -1, 2]
 
 
 def test_the_root_believes_neither_foreign_slots_nor_too_many_examples_nor_a_trainer_below_a_head():
     rooted = Rooted()
-    assert rooted.update("a1", 0, 2) == [Measure("updates", 1, "repeated")]
-    assert rooted.update("a0", 0, 1, rows=21)[0] == Measure("updates", 1, "bad")
-    assert "it claims 21 examples, its nodes have 20" in rooted.root.note()
+    assert rooted.update("a1", 0, 2) == [ReportMetric("updates", 1, "repeated")]
+    assert rooted.update("a0", 0, 1, rows=21)[0] == ReportMetric("updates", 1, "bad")
+    assert "it claims 21 examples, its nodes have 20" in rooted.root.status_note()
     rooted.calls["t0"] = rooted.calls["a0"]
-    assert rooted.update("t0", 0) == [Measure("updates", 1, "bad")]
+    assert rooted.update("t0", 0) == [ReportMetric("updates", 1, "bad")]
     assert rooted.root.step(Delivered("t0", ClusterEmpty(1, 0)), 1.0) == []
 
 

@@ -7,13 +7,13 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Blob, Delivered, Handle, Measure, Peer, Ran, Rewound, Run, Started
-from fog_learning.protocols.tree.messages import Call, Neighbours, PassOn
+from fog_common.runtime.machine import Blob, Delivered, Handle, OpCompleted, Peer, ReportMetric, Restored, RunOp, Started
+from fog_learning.protocols.tree.messages import Call, RelayRequest, StartConsensus
 from fog_learning.validation.job_reader import resolve_method
-from fog_sim.standins.shares_ops import OPS, flat, shares
-from support.few import few
+from fog_sim.standins.shares_ops import OPS, expected_fedavg_parameter, expected_shares
+from support.few import tiered_cases
 from support.fog_runs import job, run, weights_of
-from support.schedules import Faults, Schedule
+from support.schedules import FaultRates, RandomSchedule
 from support.trees import star, tree
 
 # -- a tree that averages upwards is federated averaging -----------------------------------------
@@ -24,21 +24,21 @@ from support.trees import star, tree
     [star(5), tree(2, 3), tree(1, 4), tree(2, 1, 2, between=2), tree(1, 1, 3, between=2)],
     ids=["star", "two layers", "uneven", "three layers", "deep"],
 )
-@pytest.mark.parametrize("seed", few(range(6), 1, 2))
+@pytest.mark.parametrize("seed", tiered_cases(range(6), 1, 2))
 def test_a_vertical_tree_equals_the_flat_star(peers: tuple[Peer, ...], seed: int):
     schedule, finish, _ = run(peers, job(mode="vertical", local_steps=1), seed)
     weights = weights_of(schedule, finish)
-    assert weights[0] == pytest.approx(flat(3, 5), rel=1e-12)
-    assert weights[1:] == pytest.approx(shares(range(5)), rel=1e-12)
+    assert weights[0] == pytest.approx(expected_fedavg_parameter(3, 5), rel=1e-12)
+    assert weights[1:] == pytest.approx(expected_shares(range(5)), rel=1e-12)
 
 
-@pytest.mark.parametrize("seed", few(range(60), 4, 15))
+@pytest.mark.parametrize("seed", tiered_cases(range(60), 4, 15))
 def test_a_vertical_tree_counts_every_slot_once_whatever_crashes(seed: int):
-    faults = Faults(duplicate=0.2, lost_wake=0.1, crashes=8)
+    faults = FaultRates(duplicate=0.2, lost_timer=0.1, crashes=8)
     peers = [tree(2, 1, 2, between=2), tree(3, 2), star(4)][seed % 3]
     schedule, finish, watch = run(peers, job(mode="vertical"), seed, faults)
     assert weights_of(schedule, finish) == watch.rounds[3]
-    assert sorted(watch.included) == [1, 2, 3]
+    assert sorted(watch.included_slots) == [1, 2, 3]
 
 
 @pytest.mark.parametrize(("mode", "between"), [("vertical", 0), ("vertical", 1), ("d2d", 0)])
@@ -47,9 +47,9 @@ def test_a_cluster_whose_updates_are_all_refused_holds_up_nobody(mode: str, betw
         outputs, told = OPS["train"](task, inputs, numbers)
         return outputs, told | ({"examples": 2.0**33} if (numbers["slot"], numbers["round"]) == (0, 2) else {})
 
-    schedule = Schedule(job(mode=mode), 0, OPS | {"train": train}, 0, Faults(duplicate=0.0), peers=tree(1, 2, between=between))
+    schedule = RandomSchedule(job(mode=mode), 0, OPS | {"train": train}, 0, FaultRates(duplicate=0.0), peers=tree(1, 2, between=between))
     assert not schedule.run().why
-    assert [record.numbers["slots"] for record in schedule.seats["root"].history] == [3, 2, 3]
+    assert [record.numbers["slots"] for record in schedule.hosts["root"].history] == [3, 2, 3]
 
 
 def test_a_slow_copy_of_a_call_takes_no_newer_ones_place():
@@ -63,11 +63,11 @@ def test_a_slow_copy_of_a_call_takes_no_newer_ones_place():
     def call(number: int) -> Call:
         return Call(number, number, Blob(f"w{number}", 4), leaf.parent, (1, 1), d2d=True)
 
-    assert [command.op for command in trainer.step(Delivered(leaf.parent, call(4)), 1.0) if isinstance(command, Run)] == ["train"]
+    assert [command.op for command in trainer.step(Delivered(leaf.parent, call(4)), 1.0) if isinstance(command, RunOp)] == ["train"]
     for number in (6, 5):
         assert trainer.step(Delivered(leaf.parent, call(number)), 1.5) == [], "one at a time"
-    after = trainer.step(Ran(("trained", 4, 1), {"weights": Handle("h")}, {"examples": 3.0, "loss": 1.0}), 2.0)
-    assert [command.numbers["round"] for command in after if isinstance(command, Run)] == [6]
+    after = trainer.step(OpCompleted(("trained", 4, 1), {"weights": Handle("h")}, {"examples": 3.0, "loss": 1.0}), 2.0)
+    assert [command.numbers["round"] for command in after if isinstance(command, RunOp)] == [6]
 
 
 def test_only_its_head_tells_a_trainer_what_to_do():
@@ -80,7 +80,7 @@ def test_only_its_head_tells_a_trainer_what_to_do():
 
     def trains(sender: str, head: str, number: int) -> bool:
         call = Call(number, number, Blob(f"w{number}", 4), head, (number, 1), d2d=True)
-        return any(isinstance(command, Run) for command in trainer.step(Delivered(sender, call), 1.0))
+        return any(isinstance(command, RunOp) for command in trainer.step(Delivered(sender, call), 1.0))
 
     neighbour = next(peer.task for peer in peers if peer.role == "trainer" and peer != leaf)
     assert not trains(neighbour, neighbour, 9)
@@ -88,9 +88,9 @@ def test_only_its_head_tells_a_trainer_what_to_do():
     assert not trains(leaf.parent, neighbour, 9), "the answer would go elsewhere"
     assert trains(leaf.parent, leaf.parent, 1)
     assert trainer.progress() == 1
-    for order in (PassOn(1, (1, 1), ("x",)), Neighbours((1, 1, 1), 1, {"x": 1.0}, 10.0)):
-        assert all(isinstance(command, Measure) for command in trainer.step(Delivered(neighbour, order), 1.0))
-    trainer.step(Rewound(0, tuple(replace(peer, parent="a9") if peer == leaf else peer for peer in peers)), 2.0)
+    for order in (RelayRequest(1, (1, 1), ("x",)), StartConsensus((1, 1, 1), 1, {"x": 1.0}, 10.0)):
+        assert all(isinstance(command, ReportMetric) for command in trainer.step(Delivered(neighbour, order), 1.0))
+    trainer.step(Restored(0, tuple(replace(peer, parent="a9") if peer == leaf else peer for peer in peers)), 2.0)
     assert not trains(leaf.parent, leaf.parent, 3), "it belongs to another cluster now"
 
 
@@ -98,7 +98,7 @@ def test_only_its_head_tells_a_trainer_what_to_do():
 
 
 @pytest.mark.parametrize("uplink", ["sample", "diversity"])
-@pytest.mark.parametrize("graph", few(["full", "ring", "geometric", "small_world", "measured"], 1, 3))
+@pytest.mark.parametrize("graph", tiered_cases(["full", "ring", "geometric", "small_world", "measured"], 1, 3))
 @pytest.mark.parametrize(
     "peers", [star(5), tree(2, 3), pytest.param(tree(3, 1, 1, between=2), marks=pytest.mark.slow)], ids=["star", "two layers", "three layers"]
 )
@@ -106,25 +106,25 @@ def test_d2d_with_enough_turns_equals_the_flat_star(peers: tuple[Peer, ...], gra
     spec = job(mode="d2d", uplink=uplink, consensus={"graph": graph, "shrink": 1e-10})
     schedule, finish, watch = run(peers, spec, 3, tolerance=1e-6)
     weights = weights_of(schedule, finish)
-    assert weights[0] == pytest.approx(flat(3, 5), abs=1e-6)
-    assert weights[1:] == pytest.approx(shares(range(5)), abs=1e-6)
+    assert weights[0] == pytest.approx(expected_fedavg_parameter(3, 5), abs=1e-6)
+    assert weights[1:] == pytest.approx(expected_shares(range(5)), abs=1e-6)
     assert all(error < 1e-6 for error in watch.errors)
 
 
-@pytest.mark.parametrize("seed", few(range(60), 3, 8))
+@pytest.mark.parametrize("seed", tiered_cases(range(60), 3, 8))
 def test_d2d_counts_nothing_twice_and_loses_nothing_whatever_crashes(seed: int):
-    faults = Faults(duplicate=0.2, lost_wake=0.1, crashes=6)
+    faults = FaultRates(duplicate=0.2, lost_timer=0.1, crashes=6)
     peers = [tree(3, 2), tree(2, 1, 2, between=2), star(4)][seed % 3]
     uplink = "diversity" if seed % 2 else "sample"
     spec = job(mode="d2d", uplink=uplink, consensus={"graph": "ring", "shrink": 1e-10, "stall_s": 500.0})
     schedule, finish, watch = run(peers, spec, seed, faults, tolerance=1e-6)
     assert weights_of(schedule, finish) == watch.rounds[3]
-    assert sorted(watch.included) == [1, 2, 3]
+    assert sorted(watch.included_slots) == [1, 2, 3]
 
 
-@pytest.mark.parametrize("seed", few(range(40), 4, 12))
+@pytest.mark.parametrize("seed", tiered_cases(range(40), 4, 12))
 def test_members_that_leave_for_good_do_not_stop_the_round(seed: int):
-    faults = Faults(duplicate=0.2, crashes=2, leaves=2, spare=("root",))
+    faults = FaultRates(duplicate=0.2, crashes=2, leaves=2, never_killed=("root",))
     peers = [tree(3, 3), star(5), tree(2, 2, 2, between=2)][seed % 3]
     mode = ["d2d", "vertical", "auto"][seed % 3]
     spec = job(mode=mode, consensus={"shrink": 1e-10, "stall_s": 500.0}, downlink="relay" if seed % 2 else "direct")
@@ -135,10 +135,10 @@ def test_members_that_leave_for_good_do_not_stop_the_round(seed: int):
 def test_few_turns_leave_an_error_and_it_is_reported():
     exact, _, _ = run(star(6), job(rounds=1, mode="vertical"))
     schedule, finish, watch = run(star(6), job(rounds=1, mode="d2d", consensus={"graph": "ring", "turns": 2}), tolerance=0.0)
-    mean = weights_of(exact, exact.seats["root"].finished)  # type: ignore[arg-type]
+    mean = weights_of(exact, exact.hosts["root"].finished)  # type: ignore[arg-type]
     away = math.dist(weights_of(schedule, finish), mean)
     assert 0 < away <= watch.errors[0] * (1 + 1e-9)
-    record = schedule.seats["root"].history[0]
+    record = schedule.hosts["root"].history[0]
     assert record.numbers["consensus_error"] == watch.errors[0]
 
 

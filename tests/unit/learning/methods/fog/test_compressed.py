@@ -13,24 +13,24 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Blob, Command, Delivered, Event, Peer
 from fog_common.wire.facts import NodeLink
-from fog_lab.campaigns.oracles.compressed_tree import CarryBook
-from fog_lab.campaigns.oracles.vectors import BUFFER, TOLERANCE, VectorBook
+from fog_lab.campaigns.oracles.compressed_tree import CodedTreeOracle
+from fog_lab.campaigns.oracles.vectors import BUFFER_NAME, TOLERANCE, VectorOracle
 from fog_learning.compression.codecs.coding import decode, encode
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.tree.messages import Call, Contribution, LeanCall, ModelWay
+from fog_learning.protocols.tree.messages import Call, CodedClusterCall, MemberUpdate, ModelCatchUpReply
 from fog_learning.validation.job_reader import resolve_method
 from fog_sim.standins.shares_ops import examples
 from support import coded_schedules
 from support.coded_schedules import CodedSchedule, arrays_of, value_of
-from support.few import few
-from support.schedules import Faults, Schedule, Seat
+from support.few import tiered_cases
+from support.schedules import FaultRates, RandomSchedule, TaskHost
 from support.trees import star, tree
 
 SPARSE: Final = {"up": {"ternary": 0.1}}
 QUORUM: Final = {"quorum": 0.5, "grace_s": 0.1}
-CALM: Final = Faults(duplicate=0.0)
+CALM: Final = FaultRates(duplicate=0.0)
 
 
 def job(compression: dict[str, Any] | None, rounds: int = 4, method: dict[str, Any] | None = None, **sections: Any) -> JobFile:
@@ -40,23 +40,25 @@ def job(compression: dict[str, Any] | None, rounds: int = 4, method: dict[str, A
 class Played:
     """One schedule. heard: (receiver, message) of all deliveries."""
 
-    def __init__(self, spec: JobFile, peers: tuple[Peer, ...], seed: int = 0, faults: Faults = CALM, book: type[VectorBook] = CarryBook) -> None:
+    def __init__(
+        self, spec: JobFile, peers: tuple[Peer, ...], seed: int = 0, faults: FaultRates = CALM, book: type[VectorOracle] = CodedTreeOracle
+    ) -> None:
         self.book: Any = book(spec, {}, 0)
         self.heard: list[tuple[str, Any]] = []
         ops = {row.name: partial(self._run, row.name) for row in self.book.method.ops}
         self.schedule = CodedSchedule(spec, 0, ops, seed, faults, self._watch, peers)
         finish = self.schedule.run(30_000)
         assert finish.why == ""
-        self.root: Any = self.schedule.seats["root"].machine
-        self.weights = arrays_of(self.schedule.value(self.schedule.seats["root"], finish.refs["weights"]))
+        self.root: Any = self.schedule.hosts["root"].machine
+        self.weights = arrays_of(self.schedule.value(self.schedule.hosts["root"], finish.refs["weights"]))
 
     def _run(self, op: str, task: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> tuple[dict[str, Any], dict[str, float]]:
         outputs, gives = self.book.run(op, task, {name: arrays_of(value) for name, value in inputs.items()}, numbers)
         return {name: value_of(value) for name, value in outputs.items()}, gives
 
-    def _watch(self, schedule: Schedule, seat: Seat, event: Event, commands: list[Command]) -> None:
+    def _watch(self, schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
         if isinstance(event, Delivered):
-            self.heard.append((seat.peer.task, event.message))
+            self.heard.append((assignment.peer.task, event.message))
 
     def receivers(self, kind: type) -> set[str]:
         return {task for task, message in self.heard if isinstance(message, kind)}
@@ -76,48 +78,48 @@ def test_the_weights_are_those_of_error_feedback_at_every_node():
 
     def sent(node: Any, number: int) -> tuple[Array, int]:
         if isinstance(node, int):
-            change, n = book.form.vector(book.trained(book.form.model(reference, {}), node, number)) - reference, examples(node)
+            change, n = book.form.flatten(book.train_step(book.form.unflatten(reference, {}), node, number)) - reference, examples(node)
         else:
             change, n = mean(node, number)
         update = coded(change + rests[node], "ternary 0.1")
         rests[node] = change + rests[node] - update
         return update, n
 
-    weights = reference = book.form.vector(book.form.like)
+    weights = reference = book.form.flatten(book.form.template)
     for number in range(1, 6):
         weights = weights + mean((((0, 1), (2,)), ((3, 4, 5),)), number)[0]
         reference = reference + coded(weights - reference, "topk 0.2")
-    assert book.form.vector(played.weights) == pytest.approx(weights, abs=1e-8)  # codecs round to float32
+    assert book.form.flatten(played.weights) == pytest.approx(weights, abs=1e-8)  # codecs round to float32
 
 
 def test_a_tree_with_exact_codecs_is_federated_averaging_with_its_buffers():
-    exact = Played(job({"up": "none"}), tree(2, 3), book=VectorBook)
-    plain = Played(job(None, method={"mode": "vertical"}), star(5), book=VectorBook)
+    exact = Played(job({"up": "none"}), tree(2, 3), book=VectorOracle)
+    plain = Played(job(None, method={"mode": "vertical"}), star(5), book=VectorOracle)
     for name, tensor in plain.weights.items():
         assert exact.weights[name] == pytest.approx(tensor, abs=1e-6)
-    assert plain.weights[BUFFER].min() > 1.0
+    assert plain.weights[BUFFER_NAME].min() > 1.0
 
 
 def test_heads_pass_the_roots_changes_on_as_they_are_and_no_model_travels():
     played = Played(job(SPARSE), tree(2, 2, between=2))
     changes: dict[str, list[Blob]] = defaultdict(list)
     for task, message in played.heard:
-        if isinstance(message, LeanCall):
-            assert message.model.whole is None
-            changes[task] += [coded for _, coded in message.model.steps]
+        if isinstance(message, CodedClusterCall):
+            assert message.model.full_model is None
+            changes[task] += [coded for _, coded in message.model.changes]
     assert len(changes) == 7 and len(changes["g0"]) == 3
     assert all(each == changes["g0"] for each in changes.values())
-    assert not played.receivers(ModelWay) and not played.receivers(Call)
+    assert not played.receivers(ModelCatchUpReply) and not played.receivers(Call)
 
 
 @pytest.mark.parametrize(("compressed", "lean"), [("upper", {"g0", "a0", "a1"}), ("root", {"g0"})])
 def test_below_the_compressed_layers_clusters_average_as_the_job_says(compressed: str, lean: set[str]):
     method = {"mode": "d2d", "period": [2]}
-    exact = Played(job({"up": "none"}, 2, {**method, "compressed": compressed}), tree(2, 2, between=2), book=VectorBook)
-    plain = Played(job(None, 2, method), tree(2, 2, between=2), book=VectorBook)
-    assert exact.receivers(LeanCall) == lean and not exact.receivers(Call) & lean
+    exact = Played(job({"up": "none"}, 2, {**method, "compressed": compressed}), tree(2, 2, between=2), book=VectorOracle)
+    plain = Played(job(None, 2, method), tree(2, 2, between=2), book=VectorOracle)
+    assert exact.receivers(CodedClusterCall) == lean and not exact.receivers(Call) & lean
     assert exact.schedule.sent["Share"] == plain.schedule.sent["Share"] > 0
-    assert exact.book.form.vector(exact.weights) == pytest.approx(plain.book.form.vector(plain.weights), abs=1e-6)
+    assert exact.book.form.flatten(exact.weights) == pytest.approx(plain.book.form.flatten(plain.weights), abs=1e-6)
 
 
 JOBS: Final[list[dict[str, Any]]] = [
@@ -130,25 +132,25 @@ JOBS: Final[list[dict[str, Any]]] = [
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", few(range(1000), 1, 3))
+@pytest.mark.parametrize("seed", tiered_cases(range(1000), 1, 3))
 def test_the_books_balance_through_crashes_lost_disks_and_fall_backs(seed: int):
-    faults = Faults(crashes=seed // len(JOBS) % 4 * 3 + 4, leaves=seed % 7 == 6)
+    faults = FaultRates(crashes=seed // len(JOBS) % 4 * 3 + 4, leaves=seed % 7 == 6)
     played = Played(job(rounds=8, **JOBS[seed % len(JOBS)]), tree(2, 1, 2, between=seed % 2 * 2), seed, faults)
-    assert [record.round for record in played.schedule.seats["root"].history] == list(range(1, 9))
+    assert [record.round for record in played.schedule.hosts["root"].history] == list(range(1, 9))
     balance, receipts = played.book.balance(played.book.encode(played.weights)), played.root.compressed.receipts
     assert balance.error <= TOLERANCE
     assert receipts.lost == pytest.approx(sum(balance.lost_norms), abs=TOLERANCE)
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", few(range(40), 1, 1))
+@pytest.mark.parametrize("seed", tiered_cases(range(40), 1, 1))
 def test_auto_keeps_the_books_while_codecs_differ_between_subtrees(seed: int):
     slow = {"a0": NodeLink(bandwidth_bytes_s=1.0), "g0": NodeLink(bandwidth_bytes_s=1.0)}
     peers = tuple(replace(peer, link=slow.get(peer.task, NodeLink(bandwidth_bytes_s=1e9))) for peer in tree(2, 1, 2, between=seed % 2 * 2))
     spec = job({"up": "auto", "down": {"quantize": 8}}, 6, stragglers=QUORUM if seed % 3 else {})
-    played = Played(spec, peers, seed, Faults(crashes=seed % 4 * 3))
+    played = Played(spec, peers, seed, FaultRates(crashes=seed % 4 * 3))
     assert played.book.balance(played.book.encode(played.weights)).error <= TOLERANCE
-    asked = {(task, message.number): message.up for task, message in played.heard if isinstance(message, LeanCall)}
+    asked = {(task, message.round_number): message.up_scheme for task, message in played.heard if isinstance(message, CodedClusterCall)}
     assert None not in asked.values()
     if not seed:
         assert all(asked[trainer, number] == asked[head, number] for trainer, head in (("t1", "a0"), ("t4", "a2")) for number in range(1, 7))
@@ -160,15 +162,15 @@ def test_updates_in_an_aggregate_that_came_late_reach_the_model_later():
     assert balance.returned and not balance.lost_norms and balance.error <= TOLERANCE
 
 
-class Spoiling(VectorBook):
+class Spoiling(VectorOracle):
     """The first trainer's updates reach its head cut short."""
 
     spoiled: tuple[bytes, ...] = ()
 
-    def run(self, op: str, task: str, inputs: Any, numbers: Any) -> Any:
+    def run(self, op: str, task: str, inputs: Any, params: Any) -> Any:
         if op in ("accumulate_coded", "expand_update") and self.encode(inputs["add"]) in self.spoiled:
             inputs = {**inputs, "add": Arrays({name: tensor[:-1] for name, tensor in inputs["add"].items()})}
-        outputs, gives = super().run(op, task, inputs, numbers)
+        outputs, gives = super().run(op, task, inputs, params)
         if (op, task) == ("code_update", "t0"):
             self.spoiled = (*self.spoiled, self.encode(outputs["coded"]))
         return outputs, gives
@@ -182,21 +184,21 @@ def test_a_trainer_whose_updates_keep_returning_stops_adding_to_its_residual():
 @pytest.mark.parametrize("rule", ["mean", "median"])
 def test_an_update_that_cannot_be_decoded_costs_only_its_sender(rule: str):
     played = Played(job({"up": {"quantize": 8}}, 1, aggregation={"rule": rule}), tree(4), book=Spoiling)
-    (record,) = played.schedule.seats["root"].history
-    (aggregate,) = [message for task, message in played.heard if task == "root" and isinstance(message, Contribution)]
-    assert record.numbers["slots"] == 3 and set(aggregate.stamps or ()) == {"1", "2", "3", "a0"}
+    (record,) = played.schedule.hosts["root"].history
+    (aggregate,) = [message for task, message in played.heard if task == "root" and isinstance(message, MemberUpdate)]
+    assert record.numbers["slots"] == 3 and set(aggregate.update_ids or ()) == {"1", "2", "3", "a0"}
 
 
 def test_a_member_with_other_first_weights_gets_the_whole_model():
-    class Unlike(CarryBook):
-        def run(self, op: str, task: str, inputs: Any, numbers: Any) -> Any:
-            outputs, gives = super().run(op, task, inputs, numbers)
+    class Unlike(CodedTreeOracle):
+        def run(self, op: str, task: str, inputs: Any, params: Any) -> Any:
+            outputs, gives = super().run(op, task, inputs, params)
             if (op, task) == ("first_reference", "t1"):
-                return {"reference": self.trained(outputs["reference"], 1, 0)}, {**gives, "digest": 7.0}
+                return {"reference": self.train_step(outputs["reference"], 1, 0)}, {**gives, "digest": 7.0}
             return outputs, gives
 
     played = Played(job(SPARSE), tree(2, 1), book=Unlike)
-    assert [task for task, message in played.heard if isinstance(message, ModelWay) and message.catches_up] == ["t1"]
+    assert [task for task, message in played.heard if isinstance(message, ModelCatchUpReply) and message.is_catch_up] == ["t1"]
     assert played.book.encode(played.weights) == played.book.encode(Played(job(SPARSE), tree(2, 1)).weights)
 
 

@@ -9,18 +9,18 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import OpError
-from fog_common.runtime.machine import Numbers, Peer
+from fog_common.runtime.machine import Metrics, Peer
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.anomaly_scores import scores_part
-from fog_learning.core.evaluation_sums import OWN, federated_numbers, regression_part
+from fog_learning.core.anomaly_scores import scores_partial_result
+from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX, federated_metrics, regression_partial_result
 from fog_learning.core.job_metrics import JobMetrics
-from fog_learning.core.source_contributions import by_slot
+from fog_learning.core.source_contributions import metrics_by_slot
 from fog_learning.job.sections import Evaluation, JobFile
 from fog_learning.protocols.tree.evaluation import EvaluationSums
-from fog_sim.standins.shares_ops import OPS, accuracy, flat, gain
-from support.few import few
+from fog_sim.standins.shares_ops import OPS, expected_accuracy, expected_fedavg_parameter, training_increment
+from support.few import tiered_cases
 from support.fog_runs import job, run, weights_of
-from support.schedules import Faults, Schedule
+from support.schedules import FaultRates, RandomSchedule
 from support.trees import star, tree
 
 CLOSELY: Final = {"mode": "d2d", "consensus": {"shrink": 1e-10, "stall_s": 500.0}}
@@ -37,31 +37,33 @@ def federated(every: int = 1, **method: Any) -> JobFile:
 )
 def test_each_round_has_the_evaluation_of_its_own_weights_by_all_trainers(peers: tuple[Peer, ...], method: dict[str, Any]):
     schedule, finish, _ = run(peers, federated(**method), tolerance=1e-6)
-    history = schedule.seats["root"].history
-    assert [record.numbers["rated_loss"] for record in history] == pytest.approx([flat(number, 5) for number in (1, 2, 3)], abs=1e-6)
-    assert [record.numbers["accuracy"] for record in history] == pytest.approx([accuracy(range(5))] * 3, abs=1e-12)
-    assert by_slot(finish.numbers, OWN) == {slot: abs(gain(slot)) for slot in range(5)}
+    history = schedule.hosts["root"].history
+    assert [record.numbers["rated_loss"] for record in history] == pytest.approx(
+        [expected_fedavg_parameter(number, 5) for number in (1, 2, 3)], abs=1e-6
+    )
+    assert [record.numbers["accuracy"] for record in history] == pytest.approx([expected_accuracy(range(5))] * 3, abs=1e-12)
+    assert metrics_by_slot(finish.numbers, PER_SLOT_PREFIX) == {slot: abs(training_increment(slot)) for slot in range(5)}
 
 
 def test_rounds_within_a_cluster_evaluate_only_the_weights_of_the_root():
     schedule, _, watch = run(tree(2, 1, 2, between=2), federated(2, mode="vertical", period=[2, 3]), tolerance=0.0)
-    losses = [record.numbers.get("rated_loss") for record in schedule.seats["root"].history]
+    losses = [record.numbers.get("rated_loss") for record in schedule.hosts["root"].history]
     assert losses == [None, pytest.approx(watch.rounds[2][0]), pytest.approx(watch.rounds[3][0])]
 
 
 def test_the_result_is_evaluated_also_by_clusters_that_did_not_train():
     schedule, _, _ = run(tree(1, 1, 1, 1, between=2), federated(clusters=0.5))
-    assert [len(by_slot(record.numbers, OWN)) for record in schedule.seats["root"].history] == [1, 1, 4]
+    assert [len(metrics_by_slot(record.numbers, PER_SLOT_PREFIX)) for record in schedule.hosts["root"].history] == [1, 1, 4]
 
 
-@pytest.mark.parametrize("seed", few(range(200), 4, 20))
+@pytest.mark.parametrize("seed", tiered_cases(range(200), 4, 20))
 def test_no_evaluation_counts_twice_or_for_other_weights_whatever_crashes(seed: int):
     spec = federated(**[{"mode": "vertical"}, CLOSELY, {"mode": "vertical", "period": 2}, {**CLOSELY, "period": [2]}][seed % 4])
-    schedule, finish, watch = run(tree(2, 1, 2, between=seed % 3), spec, seed, Faults(duplicate=0.2, lost_wake=0.1, crashes=8), tolerance=0.0)
+    schedule, finish, watch = run(tree(2, 1, 2, between=seed % 3), spec, seed, FaultRates(duplicate=0.2, lost_timer=0.1, crashes=8), tolerance=0.0)
     assert finish.numbers["rated_loss"] == pytest.approx(weights_of(schedule, finish)[0])
-    for record in schedule.seats["root"].history:
+    for record in schedule.hosts["root"].history:
         assert record.numbers["rated_loss"] == pytest.approx(watch.rounds[record.round][0])
-        assert record.numbers["accuracy"] == pytest.approx(accuracy(by_slot(record.numbers, OWN)))
+        assert record.numbers["accuracy"] == pytest.approx(expected_accuracy(metrics_by_slot(record.numbers, PER_SLOT_PREFIX)))
 
 
 def test_a_trainer_whose_evaluation_fails_costs_only_its_own_part():
@@ -70,17 +72,17 @@ def test_a_trainer_whose_evaluation_fails_costs_only_its_own_part():
             raise OpError("no rows")
         return OPS["evaluate_local"](task, inputs, numbers)
 
-    finish = Schedule(federated(mode="vertical"), 0, {**OPS, "evaluate_local": evaluate}, 0, Faults(), lambda *_: None, tree(2, 2)).run()
-    assert finish.numbers["accuracy"] == pytest.approx(accuracy([0, 2, 3]))
+    finish = RandomSchedule(federated(mode="vertical"), 0, {**OPS, "evaluate_local": evaluate}, 0, FaultRates(), lambda *_: None, tree(2, 2)).run()
+    assert finish.numbers["accuracy"] == pytest.approx(expected_accuracy([0, 2, 3]))
 
 
-def confusion(hits: float, misses: float) -> Numbers:
+def confusion(hits: float, misses: float) -> Metrics:
     return {"examples": hits + misses, "loss": misses, "count/confusion/0/0": hits, "count/confusion/1/0": misses}
 
 
-PARTS: Final[dict[str, tuple[Any, list[Numbers]]]] = {
-    "regression": (UNSET, [{"examples": 3.0 + i, "loss": 1.0, **regression_part([i / 4], [i * i], [1.0 + i])} for i in range(4)]),
-    "anomalies": (UNSET, [{"examples": 1.0 + i, "loss": 1.0, **scores_part([0.1 * k + 0.1 for k in range(1 + i)])} for i in range(4)]),
+PARTS: Final[dict[str, tuple[Any, list[Metrics]]]] = {
+    "regression": (UNSET, [{"examples": 3.0 + i, "loss": 1.0, **regression_partial_result([i / 4], [i * i], [1.0 + i])} for i in range(4)]),
+    "anomalies": (UNSET, [{"examples": 1.0 + i, "loss": 1.0, **scores_partial_result([0.1 * k + 0.1 for k in range(1 + i)])} for i in range(4)]),
     "classes": (JobMetrics({"macro_f1": ""}, False), [confusion(5, 1), {"examples": 4.0, "loss": 0.5}, confusion(2, 7), confusion(1, 1)]),
     "learner": (
         JobMetrics({}, True),
@@ -93,8 +95,10 @@ PARTS: Final[dict[str, tuple[Any, list[Numbers]]]] = {
 def test_sums_of_sums_are_the_sums_of_all(kind: str):
     metrics, parts = PARTS[kind]
     trainers = [(Slots.of(slot), EvaluationSums((part,))) for slot, part in enumerate(parts)]
-    heads = [(Slots.of(at, at + 1), EvaluationSums.total(trainers[at : at + 2], metrics)) for at in (0, 2)]
-    assert EvaluationSums.total(heads, metrics).numbers(metrics) == pytest.approx(federated_numbers(dict(enumerate(parts)), metrics), rel=1e-12)
+    heads = [(Slots.of(at, at + 1), EvaluationSums.add_up(trainers[at : at + 2], metrics)) for at in (0, 2)]
+    assert EvaluationSums.add_up(heads, metrics).round_metrics(metrics) == pytest.approx(
+        federated_metrics(dict(enumerate(parts)), metrics), rel=1e-12
+    )
 
 
 def test_a_member_speaks_only_for_its_own_slots():
@@ -104,9 +108,9 @@ def test_a_member_speaks_only_for_its_own_slots():
         (Slots.of(1, 2), EvaluationSums(({"examples": 3.0, "accuracy": 0.0},), {1: 0.0, 7: 0.3})),
         (Slots.of(3), EvaluationSums(({"examples": 1.0, "accuracy": 7.0},))),
     ]
-    assert EvaluationSums.total(answers, UNSET).numbers(UNSET) == {"accuracy": 0.25, "own/0": 1.0, "own/1": 0.0}
+    assert EvaluationSums.add_up(answers, UNSET).round_metrics(UNSET) == {"accuracy": 0.25, "own/0": 1.0, "own/1": 0.0}
 
 
 def test_a_head_reports_only_possible_metrics_of_its_own_slots():
-    said = EvaluationSums(own={0: 0.5, 1: float("nan"), 2: -1.0, 3: float("inf"), 9: 0.5})
-    assert EvaluationSums.total([(Slots.of(0, 1, 2, 3), said)], UNSET).own == {0: 0.5}
+    said = EvaluationSums(metric_by_slot={0: 0.5, 1: float("nan"), 2: -1.0, 3: float("inf"), 9: 0.5})
+    assert EvaluationSums.add_up([(Slots.of(0, 1, 2, 3), said)], UNSET).metric_by_slot == {0: 0.5}

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Blob, Command, Delivered, Event, Joined, Run, Send, Started
-from fog_learning.protocols.tree.member import BROUGHT
-from fog_learning.protocols.tree.messages import Call, Contribution, Passed, PassOn, Unserved
+from fog_common.runtime.machine import Blob, Command, Delivered, Event, Joined, RunOp, Send, Started
+from fog_learning.protocols.tree.member import MAX_RELAYED_MODELS
+from fog_learning.protocols.tree.messages import Call, MemberUpdate, RelayedWeights, RelayMissed, RelayRequest
 from fog_learning.validation.job_reader import resolve_method
-from fog_sim.standins.shares_ops import OPS, flat, shares
-from support.fog_runs import Watch, job, weights_of
-from support.schedules import Faults, Schedule, Seat
+from fog_sim.standins.shares_ops import OPS, expected_fedavg_parameter, expected_shares
+from support.fog_runs import RoundChecker, job, weights_of
+from support.schedules import FaultRates, RandomSchedule, TaskHost
 from support.trees import star
 
 
@@ -19,25 +19,25 @@ from support.trees import star
 def test_a_neighbour_that_passes_on_poison_or_nothing_costs_one_wait(lie: str):
     """It is first in two rounds at least; the second time the others get the weights from the head at once."""
     spec = job(rounds=12, mode="d2d", consensus={"shrink": 1e-10, "stall_s": 5.0})
-    watch, first, reported = Watch(1e-6), [], []
+    watch, first, reported = RoundChecker(1e-6), [], []
 
-    def saw(schedule: Schedule, seat: Seat, event: Event, commands: list[Command]) -> None:
-        watch(schedule, seat, event, commands)
+    def saw(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
+        watch(schedule, assignment, event, commands)
         sends = [command for command in commands if isinstance(command, Send)]
-        first.extend(send.to for send in sends if isinstance(send.message, Call) and send.message.relay)
-        reported.extend((seat.peer.task, send.message.number) for send in sends if isinstance(send.message, Unserved))
+        first.extend(send.to for send in sends if isinstance(send.message, Call) and send.message.relay_to)
+        reported.extend((assignment.peer.task, send.message.round_number) for send in sends if isinstance(send.message, RelayMissed))
 
-    schedule = Schedule(spec, 0, OPS, 1, Faults(duplicate=0.0), saw, star(4))
-    while schedule.seats["root"].finished is None:
-        schedule.act()
-        for letter in [x for x in schedule.letters if x.sender == "t1" and isinstance(x.message, Passed)]:
+    schedule = RandomSchedule(spec, 0, OPS, 1, FaultRates(duplicate=0.0), saw, star(4))
+    while schedule.hosts["root"].finished is None:
+        schedule.take_action()
+        for message in [x for x in schedule.messages if x.sender == "t1" and isinstance(x.message, RelayedWeights)]:
             if lie == "nothing":
-                schedule.letters.remove(letter)
+                schedule.messages.remove(message)
             else:
-                letter.message = Passed(Blob("e" * 64, 4))
-    weights = weights_of(schedule, schedule.seats["root"].finished)
-    assert weights[0] == pytest.approx(flat(12, 4), abs=1e-6)
-    assert weights[1:] == pytest.approx(shares(range(4)), abs=1e-6)
+                message.message = RelayedWeights(Blob("e" * 64, 4))
+    weights = weights_of(schedule, schedule.hosts["root"].finished)
+    assert weights[0] == pytest.approx(expected_fedavg_parameter(12, 4), abs=1e-6)
+    assert weights[1:] == pytest.approx(expected_shares(range(4)), abs=1e-6)
     assert len({number for _, number in reported}) == 1, "afterwards the head does not rely on t1"
     assert sorted(name for name, _ in reported) == ["t0", "t2", "t3"]
     assert first.count("t1") == 1, "the test must see t1 first, and its neighbours served by others later"
@@ -51,15 +51,15 @@ def test_a_member_takes_weights_of_neighbours_as_bytes_only_and_says_who_was_not
     trainer.step(Started(peers), 0.0)
 
     def called(number: int) -> list[Command]:
-        return trainer.step(Delivered("root", Call(number, number, Blob(f"w{number}", 4), "root", (1, 1), d2d=True, relayed=True)), 1.0)
+        return trainer.step(Delivered("root", Call(number, number, Blob(f"w{number}", 4), "root", (1, 1), d2d=True, is_relayed=True)), 1.0)
 
-    for name in range(BROUGHT + 3):
-        assert trainer.step(Delivered("t1", Passed(Blob(f"poison{name}", 4))), 0.5) == []
-        assert trainer.step(Delivered("t2", Passed(Blob("w1", 4))), 0.5) == []
+    for name in range(MAX_RELAYED_MODELS + 3):
+        assert trainer.step(Delivered("t1", RelayedWeights(Blob(f"poison{name}", 4))), 0.5) == []
+        assert trainer.step(Delivered("t2", RelayedWeights(Blob("w1", 4))), 0.5) == []
     (run,) = called(1)
-    assert isinstance(run, Run) and run.refs["weights"] == Blob("w1", 4), "t2 brought them, whatever t1 sent"
+    assert isinstance(run, RunOp) and run.refs["weights"] == Blob("w1", 4), "t2 brought them, whatever t1 sent"
     (late,) = called(2)
-    assert late == Send("root", Unserved(2, (1, 1)))
+    assert late == Send("root", RelayMissed(2, (1, 1)))
 
 
 def test_a_head_relies_on_a_neighbour_again_when_it_is_a_new_instance():
@@ -67,26 +67,26 @@ def test_a_head_relies_on_a_neighbour_again_when_it_is_a_new_instance():
     method, plan = resolve_method(spec)
     peers = star(3)
     head = method.build(spec, plan, peers[0]).head  # type: ignore[attr-defined]
-    head.meet(peers, ("t0", "t1", "t2"))
+    head.set_roster(peers, ("t0", "t1", "t2"))
 
     def opened(number: int) -> tuple[str, tuple[str, ...], set[str]]:
         """(first member, those that it serves, those that get the weights from the head)"""
-        calls = {send.to: send for send in head.open(number, number, (), Blob("w", 4), 0.0) if isinstance(send, Send)}
-        (first,) = (name for name, send in calls.items() if send.message.relay) if any(s.message.relay for s in calls.values()) else ("",)
-        return first, calls[first].message.relay if first else (), {name for name, send in calls.items() if not send.defer_s}
+        calls = {send.to: send for send in head.open_round(number, number, (), Blob("w", 4), 0.0) if isinstance(send, Send)}
+        (first,) = (name for name, send in calls.items() if send.message.relay_to) if any(s.message.relay_to for s in calls.values()) else ("",)
+        return first, calls[first].message.relay_to if first else (), {name for name, send in calls.items() if not send.defer_s}
 
     first, served, direct = opened(1)
     assert direct == {first} and {first, *served} == {"t0", "t1", "t2"}
     for name in served:
-        head.hear(name, Unserved(1, head.calling.line), 1.0)
-    assert head.calling.failed == (), "so soon they had the weights from elsewhere, such as a copy of a Save"
+        head.receive_message(name, RelayMissed(1, head.call_state.lineage), 1.0)
+    assert head.call_state.failed == (), "so soon they had the weights from elsewhere, such as a copy of a Save"
     assert opened(1) == (first, served, {first})
     for name in served:
-        head.hear(name, Unserved(1, head.calling.line), 40.0)
-    assert {pair[0] for pair in head.calling.failed} == {first}
+        head.receive_message(name, RelayMissed(1, head.call_state.lineage), 40.0)
+    assert {pair[0] for pair in head.call_state.failed} == {first}
     assert opened(1) == ("", (), {"t0", "t1", "t2"}), "the same member is first, and asked for nothing"
-    late = head.joined(replace(next(peer for peer in peers if peer.task == first), incarnation=9), 2.0)
-    assert late and head.calling.failed == ()
+    late = head.on_joined(replace(next(peer for peer in peers if peer.task == first), incarnation=9), 2.0)
+    assert late and head.call_state.failed == ()
     assert opened(1) == (first, served, {first})
 
 
@@ -97,19 +97,19 @@ def test_a_pass_on_brings_bytes_only():
     trainer = method.build(spec, plan, peers[1])
     trainer.step(Started(peers), 0.0)
     trainer.step(Delivered("root", Call(1, 1, Blob("w1", 4), "root", (1, 1))), 1.0)
-    assert trainer.step(Delivered("root", PassOn(1, (1, 1), ("t2",))), 1.0) == [Send("t2", Passed(Blob("w1", 4)), latest=True)]
+    assert trainer.step(Delivered("root", RelayRequest(1, (1, 1), ("t2",))), 1.0) == [Send("t2", RelayedWeights(Blob("w1", 4)), latest=True)]
     assert not any(isinstance(each, Send) for each in trainer.step(Joined(peers[2]), 1.0))
 
 
 @pytest.mark.parametrize("uplink", ["sample", "diversity"])
 def test_a_member_that_hands_in_no_model_as_the_result_is_named_and_left_out(uplink: str):
     spec = job(rounds=20, mode="d2d", uplink=uplink, consensus={"shrink": 1e-10})
-    schedule = Schedule(spec, 0, OPS, 1, Faults(duplicate=0.0), peers=star(4))
+    schedule = RandomSchedule(spec, 0, OPS, 1, FaultRates(duplicate=0.0), peers=star(4))
     schedule.contents["e" * 64] = [1.0, 2.0]
-    while (final := schedule.seats["root"].finished) is None:
-        schedule.act()
-        for letter in schedule.letters:
-            if letter.sender == "t1" and isinstance(letter.message, Contribution):
-                letter.message = replace(letter.message, weights=Blob("e" * 64, 4))
-    assert weights_of(schedule, final)[1:] == pytest.approx(shares([0, 2, 3]), abs=1e-6)
-    assert "is out of the job: 2 numbers were received, but" in schedule.seats["root"].machine.note()  # type: ignore[union-attr]
+    while (final := schedule.hosts["root"].finished) is None:
+        schedule.take_action()
+        for message in schedule.messages:
+            if message.sender == "t1" and isinstance(message.message, MemberUpdate):
+                message.message = replace(message.message, weights=Blob("e" * 64, 4))
+    assert weights_of(schedule, final)[1:] == pytest.approx(expected_shares([0, 2, 3]), abs=1e-6)
+    assert "is out of the job: 2 numbers were received, but" in schedule.hosts["root"].machine.status_note()  # type: ignore[union-attr]

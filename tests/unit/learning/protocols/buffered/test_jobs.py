@@ -12,12 +12,12 @@ import torch
 
 from fog_common.config import Document
 from fog_common.errors import ConfigError, OpError
-from fog_common.runtime.checkpoints.closed_rounds import PAGE, ClosedRounds
+from fog_common.runtime.checkpoints.closed_rounds import ROUNDS_PER_PAGE, ClosedRounds
 from fog_common.runtime.machine import RoundRecord
-from fog_common.runtime.replicas.deltas import copy_of
+from fog_common.runtime.replicas.deltas import replica_of
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_coordinator.planning.training_cost import buffer_period, sampled_period
-from fog_lab.campaigns.oracles.buffered import VALUES, BufferBook, CodedBufferBook, miscounted
+from fog_lab.campaigns.oracles.buffered import MODEL_SIZE, BufferedOracle, CodedBufferedOracle, counting_violations
 from fog_learning.compression.error_feedback import Residual
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.registry import plan_of
@@ -25,11 +25,11 @@ from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.protocols.buffered.costs import traffic
 from fog_learning.protocols.buffered.ops import advance, difference
 from fog_learning.validation.job_reader import job_from
-from fog_learning.validation.job_warnings import warnings_in
+from fog_learning.validation.job_warnings import collect_warnings
 from fog_sim.replay import replay
-from support.backends import backend_for, first_of
-from support.few import few
-from support.inline import Inline
+from support.backends import backend_for, initial_weights_of
+from support.few import tiered_cases
+from support.inline import InlineRun
 
 PLAIN = {"name": "a", "method": {"name": "fedavg", "local_steps": 2}, "model": {"name": "mlp", "hidden": [8]}, "evaluation": {"where": "none"}}
 TWO = {"mode": "async", "buffer": 2}
@@ -67,7 +67,7 @@ def test_what_does_not_work_is_refused_by_name(sections: dict[str, Any], text: s
 )
 def test_momentum_that_enlarges_stale_updates_gets_a_warning(keys: dict[str, Any], rounds: dict[str, Any] | None, warned: bool):
     written = {**PLAIN, "method": {"name": "fedavg", "server_optimizer": "momentum", **keys}, "rounds": rounds}
-    found = warnings_in(Document(written, ""), job_from(written))
+    found = collect_warnings(Document(written, ""), job_from(written))
     assert ["method.server_optimizer: momentum applies each stale update 10 times" in line for line in found] == [True] * warned
 
 
@@ -78,11 +78,11 @@ def test_only_a_job_with_the_section_has_it_in_its_spec():
 def test_the_model_is_that_of_the_formula_and_of_the_replay_bit_for_bit():
     spec = job(rounds={**TWO, "server_lr": 0.7}, train={"rounds": 10}, data={"partition": {"kind": "dirichlet"}})
     backend = backend_for(spec)
-    run = Inline(spec, backend, 4)
-    run.order = Random(1)
+    run = InlineRun(spec, backend, 4)
+    run.order_rng = Random(1)
     run.run()
-    orders = [run.closed[number].order for number in range(1, 11)]
-    models = [first_of(backend)]
+    orders = [run.closed_rounds[number].order for number in range(1, 11)]
+    models = [initial_weights_of(backend)]
     for version, order in enumerate(orders):
         total, rows = dict.fromkeys(models[0], 0.0), 0.0
         for slot, turn, base in order:
@@ -90,13 +90,13 @@ def test_the_model_is_that_of_the_formula_and_of_the_replay_bit_for_bit():
             share, rows = measured["examples"] / (1 + version - base) ** 0.5, rows + measured["examples"]
             total = {name: value + share * (trained["weights"][name] - models[base][name]) for name, value in total.items()}
         models.append(type(models[0])({name: models[-1][name] + 0.7 * value / rows for name, value in total.items()}))
-    assert max(record.numbers["most_staleness"] for record in run.closed.values()) > 1
+    assert max(record.numbers["most_staleness"] for record in run.closed_rounds.values()) > 1
     assert all(torch.allclose(run.weights()[name], tensor, atol=1e-5) for name, tensor in models[-1].items())
     assert backend.encode(replay(spec, backend, orders)) == backend.encode(run.weights())
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", few(range(5), 1, 3))
+@pytest.mark.parametrize("seed", tiered_cases(range(5), 1, 3))
 @pytest.mark.parametrize(
     "compression", [None, {"up": {"ternary": 0.1}}, {"up": {"topk": 0.1}, "down": "union"}, {"up": {"quantize": 2}, "down": "none"}]
 )
@@ -105,7 +105,7 @@ def test_in_any_order_and_with_restarts_an_update_counts_once_or_is_refused(comp
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", few(range(6), 1, 2))
+@pytest.mark.parametrize("seed", tiered_cases(range(6), 1, 2))
 @pytest.mark.parametrize("compression", [None, {"up": {"ternary": 0.1}}])
 def test_with_sampling_and_restarts_the_nodes_evaluate_the_model_of_each_round(compression: dict[str, Any] | None, seed: int):
     participation = {"count": 1 + seed % 3, "by": ("random", "fair", "fast")[seed // 2]}
@@ -117,14 +117,14 @@ def test_with_sampling_and_restarts_the_nodes_evaluate_the_model_of_each_round(c
 def test_a_federated_evaluation_is_that_of_all_held_out_rows(compression: dict[str, Any] | None):
     spec = job(train={"rounds": 4}, evaluation={"where": "federated", "every": 2, "keep_every": 2}, compression=compression)
     backend = backend_for(spec)
-    run = Inline(spec, backend, 4)
+    run = InlineRun(spec, backend, 4)
     run.run()
-    kept = run.values["server", run.machines["server"].kept()[2].name]  # type: ignore[union-attr]
+    kept = run.values["server", run.machines["server"].kept_models()[2].name]  # type: ignore[union-attr]
     for number, weights in ((2, kept), (4, run.weights())):
         parts = [backend.run("evaluate_local", "", {"weights": weights}, {"slot": slot})[1] for slot in range(4)]
         loss = np.average([part["loss"] for part in parts], weights=[part["examples"] for part in parts])
-        assert run.closed[number].numbers["rated_loss"] == pytest.approx(loss, rel=1e-12)
-    assert "accuracy" not in run.closed[3].numbers
+        assert run.closed_rounds[number].numbers["rated_loss"] == pytest.approx(loss, rel=1e-12)
+    assert "accuracy" not in run.closed_rounds[3].numbers
 
 
 @pytest.mark.thorough
@@ -134,57 +134,57 @@ def test_the_formula_gives_the_bytes_of_a_job_that_samples_and_evaluates(compres
     sections = {"evaluation": {"where": "federated", "every": 2}, "participation": {"count": 3}, "compression": compression}
     spec = job(model={"name": "mlp", "hidden": [128]}, train={"rounds": 8}, **sections, **more)
     backend = backend_for(spec)
-    run = Inline(spec, backend, 4)
+    run = InlineRun(spec, backend, 4)
     run.run()
-    count = traffic(spec, plan_of(spec)[1], backend.models.spec, list(run.closed.values()), None)
-    assert count is not None and count.formula == pytest.approx(sum(run.sent_bytes.values()), rel=0.1)
+    count = traffic(spec, plan_of(spec)[1], backend.models.spec, list(run.closed_rounds.values()), None)
+    assert count is not None and count.formula_bytes == pytest.approx(sum(run.sent_bytes.values()), rel=0.1)
 
 
 @pytest.mark.parametrize("optimizer", ["momentum", "adam", "yogi"])
 def test_a_server_optimiser_takes_the_damped_mean_as_its_gradient_through_restarts(optimizer: str):
     method = {"name": "fedavg", "server_optimizer": optimizer, "server_lr": 0.3, "beta1": 0.5}
     spec = job(method=method, rounds={**TWO, "server_lr": 0.7}, train={"rounds": 6})
-    book = BufferBook(spec, {}, 4)
-    run = Inline(spec, book, 4)
-    while 3 not in run.closed:
-        run.turn()
-    run.come_back("server")
+    book = BufferedOracle(spec, {}, 4)
+    run = InlineRun(spec, book, 4)
+    while 3 not in run.closed_rounds:
+        run.step()
+    run.rejoin("server")
     run.run()
-    models, m, v = [np.zeros(VALUES)], 0.0, 1e-6
+    models, m, v = [np.zeros(MODEL_SIZE)], 0.0, 1e-6
     for version in range(6):
-        order = run.closed[version + 1].order
-        goals = [np.random.default_rng([slot, turn]).standard_normal(VALUES, np.float32) for slot, turn, _ in order]
+        order = run.closed_rounds[version + 1].order
+        goals = [np.random.default_rng([slot, turn]).standard_normal(MODEL_SIZE, np.float32) for slot, turn, _ in order]
         damped = [(goal - models[base]) / 16 / (1 + version - base) ** 0.5 for goal, (_, _, base) in zip(goals, order, strict=True)]
         delta = 0.7 * np.average(damped, axis=0, weights=[book.count_rows(slot) for slot, _, _ in order])
         m = 0.5 * m + (delta if optimizer == "momentum" else 0.5 * delta)
         v = 0.99 * v + 0.01 * delta**2 if optimizer == "adam" else v - 0.01 * delta**2 * np.sign(v - delta**2)
         models.append(models[-1] + 0.3 * (m if optimizer == "momentum" else m / (np.sqrt(v) + 1e-3)))
     np.testing.assert_allclose(run.weights()["w"], models[-1], atol=1e-4)
-    assert book.encode(replay(spec, book, [run.closed[number].order for number in range(1, 7)])) == book.encode(run.weights())
+    assert book.encode(replay(spec, book, [run.closed_rounds[number].order for number in range(1, 7)])) == book.encode(run.weights())
 
 
 def test_the_book_finds_a_refused_update_that_does_not_return_to_the_residual(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(Residual, "settle", lambda self, receipt: None)
+    monkeypatch.setattr(Residual, "apply_receipt", lambda self, receipt: None)
     assert "differ from what was computed" in violations({"up": {"ternary": 0.1}}, 0)[0]
 
 
 def violations(compression: dict[str, Any] | None, seed: int, **sections: Any) -> list[str]:
     """Of a job whose messages overtake each other, whose tasks restart, and whose server falls back."""
     spec = job(rounds={**TWO, "max_staleness": 1 + seed % 4}, train={"rounds": 12}, compression=compression, **sections)
-    book, draw = (CodedBufferBook if compression else BufferBook)(spec, {}, 5), Random(seed)
-    run = Inline(spec, book, 5)
-    run.order = draw
+    book, draw = (CodedBufferedOracle if compression else BufferedOracle)(spec, {}, 5), Random(seed)
+    run = InlineRun(spec, book, 5)
+    run.order_rng = draw
     while run.finished is None:
-        run.turn()
+        run.step()
         if "server" in run.records and run.finished is None and draw.random() < 0.02:
-            labels = sorted(run.shelf["server"])
+            labels = sorted(run.checkpoints["server"])
             if len(labels) > 1 and draw.random() < 0.5:  # the copy lacks the newest Save
-                del run.shelf["server"][labels.pop()]
-                run.records["server"] = copy_of(run.shelf["server"][labels[-1]])
-            run.come_back("server")
+                del run.checkpoints["server"][labels.pop()]
+                run.records["server"] = replica_of(run.checkpoints["server"][labels[-1]])
+            run.rejoin("server")
         elif run.records and run.finished is None and draw.random() < 0.02:
-            run.come_back(draw.choice(sorted(run.records)))
-    history = [{"order": run.closed[number].order, **run.closed[number].numbers} for number in range(1, 13)]
+            run.rejoin(draw.choice(sorted(run.records)))
+    history = [{"order": run.closed_rounds[number].order, **run.closed_rounds[number].numbers} for number in range(1, 13)]
     return book.verify({"history": history}, bytes(book.encode(run.weights())), ()).violations
 
 
@@ -199,7 +199,7 @@ def violations(compression: dict[str, Any] | None, seed: int, **sections: Any) -
 def test_the_book_finds_a_wrong_count(orders: list[list[tuple[int, int, int]]], text: str):
     settings = job(rounds={**TWO, "max_staleness": 1}).rounds
     assert settings is not None
-    (violation,) = miscounted(settings, orders)
+    (violation,) = counting_violations(settings, orders)
     assert text in violation
 
 
@@ -209,7 +209,7 @@ def test_a_job_that_compresses_learns_with_a_tenth_of_the_bytes():
     for compression in (None, {"up": {"ternary": 0.05}}):
         method = {"name": "fedavg", "local_steps": 10}
         spec = job(method=method, model={"name": "mlp", "hidden": [32]}, train={"rounds": 30}, evaluation={"every": 30}, compression=compression)
-        run = Inline(spec, backend_for(spec), 4)
+        run = InlineRun(spec, backend_for(spec), 4)
         accuracy.append(run.run().numbers["accuracy"])
         sent.append(sum(run.sent_bytes.values()))
     assert sent[1] < sent[0] / 10 and accuracy[1] > accuracy[0] - 0.05 > 0.85
@@ -235,12 +235,12 @@ def test_running_statistics_are_averaged_and_a_robust_rule_leaves_an_outlier_out
 
 
 def test_the_order_outlives_the_pages_of_the_history():
-    records = [RoundRecord(number, 1.0, order=((number % 3, number, number - 1),)) for number in range(1, 2 * PAGE + 2)]
+    records = [RoundRecord(number, 1.0, order=((number % 3, number, number - 1),)) for number in range(1, 2 * ROUNDS_PER_PAGE + 2)]
     blobs = MemoryBlobs()
     closed = ClosedRounds(blobs)
     for record in records:
-        closed.close(record)
-    assert ClosedRounds(blobs, closed.save()[0]).whole() == tuple(records)
+        closed.add(record)
+    assert ClosedRounds(blobs, closed.to_checkpoint()[0]).all_unacknowledged() == tuple(records)
 
 
 def test_the_planned_time_of_a_round():

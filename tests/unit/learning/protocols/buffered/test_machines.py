@@ -10,49 +10,49 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
     Cancel,
-    Close,
+    CloseRound,
     Command,
     Delivered,
     Event,
-    Failed,
     Finish,
     Handle,
     Joined,
     Left,
-    Measure,
+    OpCompleted,
+    OpFailed,
     Peer,
-    Ran,
     Ref,
-    Rewound,
+    ReportMetric,
+    Restored,
     RoundRecord,
-    Run,
-    Save,
+    RunOp,
+    SaveCheckpoint,
     Send,
+    SetTimer,
     Started,
-    WakeAt,
-    Woke,
+    TimerFired,
 )
 from fog_common.runtime.ref_traversal import refs_in
 from fog_common.wire.control.slots import Slots
 from fog_learning.compression.error_feedback import Residual
-from fog_learning.compression.follower import Follower
-from fog_learning.compression.messages import Delivery, Receipt
+from fog_learning.compression.follower import ModelFollower
+from fog_learning.compression.messages import ModelDelivery, Receipt
 from fog_learning.job.compression_scheme import Scheme
-from fog_learning.job.participation import lot
-from fog_learning.protocols.buffered.channel import CompressedTrainerEnd
-from fog_learning.protocols.buffered.evaluation import MOST_OPEN, TrainerEvaluations
+from fog_learning.job.participation import random_draw
+from fog_learning.protocols.buffered.channel import CompressedBufferTrainerChannel
+from fog_learning.protocols.buffered.evaluation import MAX_OPEN_EVALUATIONS, TrainerEvaluations
 from fog_learning.protocols.buffered.messages import (
-    MOST_BASES,
-    Base,
-    CodedTurnCall,
+    MAX_BASES,
+    CodedLocalRoundCall,
     EvaluationAnswer,
     EvaluationCall,
-    TurnBehind,
-    TurnCall,
-    TurnTrouble,
-    TurnUpdate,
+    FullModelRequest,
+    LocalRoundCall,
+    LocalRoundFailed,
+    LocalRoundUpdate,
+    ModelVersion,
 )
-from fog_learning.protocols.buffered.server import PATIENCE_S, BufferServer
+from fog_learning.protocols.buffered.server import NAME_STRAGGLERS_AFTER_S, BufferServer
 from fog_learning.protocols.buffered.trainer import BufferTrainer
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.star.trainer import TrainerOps
@@ -75,7 +75,7 @@ class Desk:
         server = method.build(job, plan, ROOT)
         assert isinstance(server, BufferServer)
         self.server, self.now, self.saved = server, 0.0, b""
-        self.invited: dict[int, TurnCall] = {}
+        self.invited: dict[int, LocalRoundCall] = {}
         self.asked: dict[int, list[EvaluationCall]] = {}
         self.closed: dict[int, RoundRecord] = {}
         self.held: set[str] = set()
@@ -89,16 +89,18 @@ class Desk:
                     self.asked.setdefault(int(to[-1]), []).append(call)
                 case Send(to, invitation):
                     self.invited[int(to[-1])] = invitation
-                case Close(record):
+                case CloseRound(record):
                     self.closed[record.round] = record
-                case Save():
+                case SaveCheckpoint():
                     self.saved = msgspec.msgpack.encode(self.server)
-        runs = [command for command in commands if isinstance(command, Run) and command.op not in self.held]
-        return [*commands, *(later for run in runs for later in self.give(Ran(run.tag, OUTPUTS, {"digest": 7, "bytes": 100, "left": 0.0})))]
+        runs = [command for command in commands if isinstance(command, RunOp) and command.op not in self.held]
+        return [*commands, *(later for run in runs for later in self.give(OpCompleted(run.tag, OUTPUTS, {"digest": 7, "bytes": 100, "left": 0.0})))]
 
     def update(self, slot: int, **changes: Any) -> Delivered:
         invitation = self.invited[slot]
-        return Delivered(f"trainer-{slot}", replace(TurnUpdate(invitation.turn, invitation.bases[0], Handle("change"), 10, 1.0), **changes))
+        return Delivered(
+            f"trainer-{slot}", replace(LocalRoundUpdate(invitation.local_round, invitation.bases[0], Handle("change"), 10, 1.0), **changes)
+        )
 
     def answer(self, *slots: int) -> list[Command]:
         return [command for slot in slots for command in self.give(self.update(slot))]
@@ -109,19 +111,19 @@ class Desk:
 
     def restore(self) -> list[Command]:
         self.server = msgspec.msgpack.decode(self.saved, type=BufferServer)
-        return self.give(Rewound(self.server.base.version, (ROOT, *PEERS)))
+        return self.give(Restored(self.server.base.version, (ROOT, *PEERS)))
 
 
 def reasons(commands: list[Command]) -> list[str]:
-    return [command.reason for command in commands if isinstance(command, Measure) and command.reason]
+    return [command.reason for command in commands if isinstance(command, ReportMetric) and command.reason]
 
 
 def test_a_round_takes_the_first_updates_and_invites_their_trainers_behind_its_save():
     desk = Desk()
     commands = desk.answer(3, 1)
-    kinds = [type(command) for command in commands if isinstance(command, Save | Send)]
-    assert kinds == [Save, Send, Send] and [desk.invited[slot].turn for slot in range(4)] == [1, 2, 1, 2]
-    run = next(command for command in desk.answer(1, 0) if isinstance(command, Run) and command.op == "advance")
+    kinds = [type(command) for command in commands if isinstance(command, SaveCheckpoint | Send)]
+    assert kinds == [SaveCheckpoint, Send, Send] and [desk.invited[slot].local_round for slot in range(4)] == [1, 2, 1, 2]
+    run = next(command for command in desk.answer(1, 0) if isinstance(command, RunOp) and command.op == "advance")
     assert (run.numbers["factor0"], run.numbers["factor1"]) == (pytest.approx(0.5**0.5), 1.0)
     assert [record.order for record in desk.closed.values()] == [((3, 1, 0), (1, 1, 0)), ((1, 2, 1), (0, 1, 0))]
     assert desk.closed[2].numbers == {"loss": 1.0, "mean_staleness": 0.5, "most_staleness": 1.0}
@@ -132,11 +134,11 @@ def test_a_flood_takes_one_place_in_a_round_and_a_false_version_none():
     desk = Desk()
     desk.answer(0, 1)
     assert reasons(desk.give(desk.update(2, base=desk.server.base))) == ["late"], "this model was not given to it"
-    assert reasons(desk.give(desk.update(2, base=Base(1 << 40, "")))) == ["late"]
+    assert reasons(desk.give(desk.update(2, base=ModelVersion(1 << 40, "")))) == ["late"]
     first = desk.update(0)
     desk.give(first)
     for turn in range(50):
-        assert [type(command) for command in desk.give(desk.update(0, turn=turn))] == [Measure]
+        assert [type(command) for command in desk.give(desk.update(0, turn=turn))] == [ReportMetric]
     assert reasons(desk.give(first)) == ["repeated"] and reasons(desk.give(Delivered("rater", first.message))) == ["bad"]
     assert list(desk.server.buffer) == [0] and len(desk.closed) == 1
 
@@ -146,32 +148,32 @@ def test_an_update_that_is_or_becomes_too_stale_is_refused_and_its_trainer_begin
     desk.held = {"advance"}
     desk.answer(0, 1, 2)
     desk.held = set()
-    desk.give(Ran(("advanced", 1), {"weights": MODEL}))
+    desk.give(OpCompleted(("advanced", 1), {"weights": MODEL}))
     assert reasons(desk.answer(3, 0)) == ["late", "late"]
-    assert [(desk.invited[slot].turn, desk.invited[slot].bases) for slot in (2, 3)] == [(2, (desk.server.base,))] * 2
+    assert [(desk.invited[slot].local_round, desk.invited[slot].bases) for slot in (2, 3)] == [(2, (desk.server.base,))] * 2
     desk.answer(3)
-    assert desk.closed[2].order == ((0, 2, 1), (3, 2, 1)) and "refused as too stale (rounds.max_staleness: 0): 2" in desk.server.note()
+    assert desk.closed[2].order == ((0, 2, 1), (3, 2, 1)) and "refused as too stale (rounds.max_staleness: 0): 2" in desk.server.status_note()
 
 
 def test_bad_updates_put_a_node_out_of_the_job():
     desk = Desk(aggregation={"strikes": 2})
-    assert reasons(desk.give(desk.update(0, examples=11))) == ["bad"] and desk.invited[0].turn == 2
+    assert reasons(desk.give(desk.update(0, examples=11))) == ["bad"] and desk.invited[0].local_round == 2
     desk.held = {"vet"}
     desk.answer(0)
-    assert [type(command) for command in desk.give(Failed(("checked", 0, 2), "NaN"))] == [Measure]
-    assert desk.give(Joined(PEERS[0])) == [] and not desk.server.buffer and "n0 is out of the job: NaN" in desk.server.note()
+    assert [type(command) for command in desk.give(OpFailed(("checked", 0, 2), "NaN"))] == [ReportMetric]
+    assert desk.give(Joined(PEERS[0])) == [] and not desk.server.buffer and "n0 is out of the job: NaN" in desk.server.status_note()
 
 
 def test_with_fewer_live_nodes_than_the_buffer_a_round_closes_with_those():
     desk = Desk(buffer=3)
     desk.answer(0)
     assert (waiting := desk.server.waiting(1.0)) and (waiting.have, waiting.need, waiting.who) == (1, 3, ())
-    assert (waiting := desk.server.waiting(PATIENCE_S)) and len(waiting.who) == 3
+    assert (waiting := desk.server.waiting(NAME_STRAGGLERS_AFTER_S)) and len(waiting.who) == 3
     desk.give(Left(PEERS[2]))
     desk.give(Left(PEERS[3]))
     assert (waiting := desk.server.waiting(1.0)) and (waiting.have, waiting.need, waiting.who) == (1, 2, ("trainer-1",))
     desk.give(Left(PEERS[1]))
-    assert desk.closed[1].updates == 1 and "rounds close with 1 of 3 updates" in desk.server.note()
+    assert desk.closed[1].updates == 1 and "rounds close with 1 of 3 updates" in desk.server.status_note()
     desk.give(Left(PEERS[0]))
     assert (waiting := desk.server.waiting(1.0)) and waiting.what == "trainers"
     desk.give(Joined(PEERS[3]))
@@ -183,15 +185,19 @@ def test_a_deadline_closes_a_round_that_silent_nodes_hold_up():
     desk = Desk(buffer=4, stragglers={"deadline_s": 5})
     desk.answer(0)
     desk.now = 5.0
-    assert WakeAt(10.0) in desk.give(Woke()) and desk.closed[1].updates == 1
+    assert SetTimer(10.0) in desk.give(TimerFired()) and desk.closed[1].updates == 1
 
 
 def test_a_failed_training_is_tried_again_in_the_next_round_and_the_job_fails_if_all_do():
     desk = Desk(buffer=4)
-    desk.give(Delivered("trainer-0", TurnTrouble(1, "no memory")))
+    desk.give(Delivered("trainer-0", LocalRoundFailed(1, "no memory")))
     desk.answer(1, 2, 3)
-    assert desk.closed[1].updates == 3 and (desk.invited[0].turn, desk.invited[0].bases[-1].version) == (1, 1)
-    said = [command for slot in range(4) for command in desk.give(Delivered(f"trainer-{slot}", TurnTrouble(desk.invited[slot].turn, "diverged")))]
+    assert desk.closed[1].updates == 3 and (desk.invited[0].local_round, desk.invited[0].bases[-1].version) == (1, 1)
+    said = [
+        command
+        for slot in range(4)
+        for command in desk.give(Delivered(f"trainer-{slot}", LocalRoundFailed(desk.invited[slot].local_round, "diverged")))
+    ]
     assert said[-1] == Finish(why="no trainer can continue in round 2: slot 0: diverged")
 
 
@@ -201,7 +207,7 @@ def test_a_save_holds_the_buffer_in_its_order_and_counts_no_update_twice():
     desk.held = {"advance"}
     desk.answer(0, 1, 2, 3)
     desk.held = set()
-    desk.give(Ran(("advanced", 1), {"weights": MODEL}))
+    desk.give(OpCompleted(("advanced", 1), {"weights": MODEL}))
     lost = desk.update(1)
     desk.give(lost)
     assert [command.to for command in desk.restore() if isinstance(command, Send)] == ["trainer-0", "trainer-1", "trainer-2"]
@@ -216,7 +222,7 @@ def test_a_job_that_is_stopped_closes_the_round_of_its_model():
     desk.held = {"evaluate"}
     desk.answer(0, 1)
     close, finish = desk.server.stop("by its user", (), 1.0)
-    assert not desk.closed and isinstance(close, Close) and len(close.record.order) == 2 and finish == Finish({"weights": MODEL})
+    assert not desk.closed and isinstance(close, CloseRound) and len(close.record.order) == 2 and finish == Finish({"weights": MODEL})
 
 
 def test_the_state_grows_neither_with_rounds_nor_with_restarts():
@@ -225,68 +231,74 @@ def test_the_state_grows_neither_with_rounds_nor_with_restarts():
         desk.answer(0, 1)
         desk.give(Joined(PEERS[2]))
         sizes.append(len(desk.saved))
-    assert sizes[-1] == sizes[299] and len(desk.invited[2].bases) == MOST_BASES
+    assert sizes[-1] == sizes[299] and len(desk.invited[2].bases) == MAX_BASES
 
 
 def test_a_trainer_that_cannot_follow_the_coded_changes_gets_the_whole_model_once():
     server = Desk(compression={"up": {"ternary": 0.1}}).server
-    behind = Delivered("trainer-1", TurnBehind(1))
+    behind = Delivered("trainer-1", FullModelRequest(1))
     (answer,) = server.step(behind, 0.0)
     assert isinstance(answer, Send) and answer.message.model.whole == MODEL and server.step(behind, 0.0) == []
-    trainer = BufferTrainer(1, 5, compressed=CompressedTrainerEnd(1, Scheme("ternary", 0.1), 0, Follower(), Residual()))
-    (drawing,) = trainer.step(Delivered("server", replace(answer.message, model=Delivery(7))), 0.0)
-    assert isinstance(drawing, Run)
-    assert trainer.step(Ran(drawing.tag, {"reference": MODEL}, {"digest": 8, "bytes": 100}), 0.0) == [Send("server", behind.message, latest=True)]
+    trainer = BufferTrainer(1, 5, compressed=CompressedBufferTrainerChannel(1, Scheme("ternary", 0.1), 0, ModelFollower(), Residual()))
+    (drawing,) = trainer.step(Delivered("server", replace(answer.message, model=ModelDelivery(7))), 0.0)
+    assert isinstance(drawing, RunOp)
+    assert trainer.step(OpCompleted(drawing.tag, {"reference": MODEL}, {"digest": 8, "bytes": 100}), 0.0) == [
+        Send("server", behind.message, latest=True)
+    ]
     (following,) = trainer.step(Delivered("server", answer.message), 0.0)
-    assert isinstance(following, Run) and following.op == "follow_changes"
-    assert trainer.step(Failed(following.tag, "other bits"), 0.0) == [Send("server", TurnTrouble(1, "training failed: other bits"), latest=True)]
+    assert isinstance(following, RunOp) and following.op == "follow_changes"
+    assert trainer.step(OpFailed(following.tag, "other bits"), 0.0) == [
+        Send("server", LocalRoundFailed(1, "training failed: other bits"), latest=True)
+    ]
 
 
 def test_a_trainer_whose_last_two_updates_were_too_stale_offers_its_residual_without_training():
-    trainer = BufferTrainer(1, 5, compressed=CompressedTrainerEnd(1, Scheme("ternary", 0.1), 0, Follower(), Residual()))
+    trainer = BufferTrainer(1, 5, compressed=CompressedBufferTrainerChannel(1, Scheme("ternary", 0.1), 0, ModelFollower(), Residual()))
     outputs: dict[str, Ref] = {name: Handle(name) for name in ("reference", "weights", "coded", "rest")}
     numbers = {"digest": 7.0, "bytes": 100.0, "examples": 10.0, "loss": 0.5, "left": 1.0}
     trained = []
     for turn, counted in enumerate([(), (), (), ((3, 3),)], 1):
-        commands = trainer.step(Delivered("server", CodedTurnCall(turn, (Base(turn, ""),), Delivery(7), Receipt(turn, turn, counted))), 0.0)
-        while isinstance(run := commands[0], Run):
+        commands = trainer.step(
+            Delivered("server", CodedLocalRoundCall(turn, (ModelVersion(turn, ""),), ModelDelivery(7), Receipt(turn, turn, counted))), 0.0
+        )
+        while isinstance(run := commands[0], RunOp):
             trained += [turn] if run.op == "train" else []
-            commands = trainer.step(Ran(run.tag, outputs, {**numbers, "mark": turn}), 0.0)
-        assert trainer.update is not None and (trainer.update.turn, trainer.update.examples) == (turn, 10)
+            commands = trainer.step(OpCompleted(run.tag, outputs, {**numbers, "mark": turn}), 0.0)
+        assert trainer.update is not None and (trainer.update.local_round, trainer.update.examples) == (turn, 10)
     assert trained == [1, 2, 4]
 
 
 def test_a_server_that_goes_on_from_a_copy_calls_and_stops_only_with_the_rebuilt_model():
-    lean = Desk(compression={"up": {"ternary": 0.1}}).server.copied()
+    lean = Desk(compression={"up": {"ternary": 0.1}}).server.state_for_replica()
     assert lean is not None and MODEL not in refs_in(lean)
     restored, stopped = (msgspec.msgpack.decode(msgspec.msgpack.encode(lean), type=BufferServer) for _ in range(2))
-    (rebuilding,) = restored.step(Rewound(0, (ROOT, *PEERS)), 0.0)
-    assert isinstance(rebuilding, Run) and [type(command) for command in restored.step(Ran(rebuilding.tag), 0.0)] == [Send] * 4
+    (rebuilding,) = restored.step(Restored(0, (ROOT, *PEERS)), 0.0)
+    assert isinstance(rebuilding, RunOp) and [type(command) for command in restored.step(OpCompleted(rebuilding.tag), 0.0)] == [Send] * 4
     assert stopped.stop("by its user", (), 0.0) == [rebuilding]
-    assert stopped.step(Ran(rebuilding.tag), 0.0) == [Finish({"weights": rebuilding.into["reference"]})]
+    assert stopped.step(OpCompleted(rebuilding.tag), 0.0) == [Finish({"weights": rebuilding.into["reference"]})]
 
 
 def test_a_trainer_answers_an_invitation_again_and_ignores_an_older_one():
-    trainer, first, second = BufferTrainer(2, 5), Base(0, ""), Base(3, "b")
+    trainer, first, second = BufferTrainer(2, 5), ModelVersion(0, ""), ModelVersion(3, "b")
 
-    def invite(turn: int, *bases: Base) -> list[Any]:
-        return trainer.step(Delivered("server", TurnCall(turn, bases, MODEL)), 0.0)
+    def invite(turn: int, *bases: ModelVersion) -> list[Any]:
+        return trainer.step(Delivered("server", LocalRoundCall(turn, bases, MODEL)), 0.0)
 
     trainer.step(Started((ROOT,)), 0.0)
     (train,) = invite(1, first)
     assert invite(1, first, second) == [], "the running training still counts"
-    (difference,) = trainer.step(Ran(train.tag, {"weights": Handle("trained")}, {"examples": 10.0, "loss": 0.5}), 1.0)
-    assert isinstance(difference, Run)
-    sent = trainer.step(Ran(difference.tag, {"change": Handle("change")}), 1.0)[0]
-    assert sent == Send("server", TurnUpdate(1, first, Handle("change"), 10, 0.5), latest=True) and invite(1, first, second) == [sent]
+    (difference,) = trainer.step(OpCompleted(train.tag, {"weights": Handle("trained")}, {"examples": 10.0, "loss": 0.5}), 1.0)
+    assert isinstance(difference, RunOp)
+    sent = trainer.step(OpCompleted(difference.tag, {"change": Handle("change")}), 1.0)[0]
+    assert sent == Send("server", LocalRoundUpdate(1, first, Handle("change"), 10, 0.5), latest=True) and invite(1, first, second) == [sent]
     (train,) = invite(2, second)
     trainer.step(Joined(ROOT), 2.0)
     assert train.numbers["round"] == 2 and invite(1, first) == []
     trainer.step(Joined(replace(ROOT, incarnation=2)), 2.0)
-    *obsolete, again = invite(2, Base(3, "another branch"))
-    assert Cancel(train.tag) in obsolete and again.op == "train" and trainer.step(Failed(train.tag, "late"), 3.0) == []
-    assert trainer.step(Failed(again.tag, "why"), 3.0) == [Send("server", TurnTrouble(2, "training failed: why"), latest=True)]
-    assert invite(1, first) == [] and len(invite(2, Base(3, "another branch"))) == 1
+    *obsolete, again = invite(2, ModelVersion(3, "another branch"))
+    assert Cancel(train.tag) in obsolete and again.op == "train" and trainer.step(OpFailed(train.tag, "late"), 3.0) == []
+    assert trainer.step(OpFailed(again.tag, "why"), 3.0) == [Send("server", LocalRoundFailed(2, "training failed: why"), latest=True)]
+    assert invite(1, first) == [] and len(invite(2, ModelVersion(3, "another branch"))) == 1
 
 
 # -- client sampling -----------------------------------------------------------------------
@@ -294,12 +306,12 @@ def test_a_trainer_answers_an_invitation_again_and_ignores_an_older_one():
 
 def test_so_many_nodes_train_at_a_time_and_the_seed_gives_a_free_place_to_an_idle_one():
     desk = Desk(participation={"count": 2}, seed=5)
-    training, waiting = set(sorted(range(4), key=lambda slot: lot(5, 1, slot))[:2]), set()
+    training, waiting = set(sorted(range(4), key=lambda slot: random_draw(5, 1, slot))[:2]), set()
     for draw in range(2, 20):
-        assert set(desk.server.turns.training) == training
+        assert set(desk.server.local_rounds.training) == training
         desk.answer(done := min(training))
         training, waiting = training - {done}, set() if waiting else {done}
-        training.add(min({0, 1, 2, 3} - training - waiting, key=lambda slot: lot(5, draw, slot)))
+        training.add(min({0, 1, 2, 3} - training - waiting, key=lambda slot: random_draw(5, draw, slot)))
     assert all(len({*Slots.from_bits(record.slots), *Slots.from_bits(record.unchosen)}) == 4 for record in desk.closed.values()), "none is absent"
 
 
@@ -307,7 +319,7 @@ def test_so_many_nodes_train_at_a_time_and_the_seed_gives_a_free_place_to_an_idl
 def test_the_rule_decides_how_often_a_slow_node_trains(rule: str, least: int, most: int):
     desk, slow = Desk(participation={"count": 1, "by": rule}), 0
     for _ in range(40):
-        (slot,) = desk.server.turns.training
+        (slot,) = desk.server.local_rounds.training
         desk.now, slow = desk.now + (9.0 if slot == 2 else 1.0), slow + (slot == 2)
         desk.answer(slot)
     assert least <= slow <= most and {record.updates for record in desk.closed.values()} == {2}
@@ -319,8 +331,8 @@ def test_the_place_of_a_node_that_leaves_or_fails_goes_to_another_and_a_restart_
     assert [command.to for command in desk.restore() if isinstance(command, Send)] == [f"trainer-{first}"]
     desk.give(Left(PEERS[first]))
     for _ in range(3):
-        (slot,) = desk.server.turns.training
-        said = desk.give(Delivered(f"trainer-{slot}", TurnTrouble(1, "no memory")))
+        (slot,) = desk.server.local_rounds.training
+        said = desk.give(Delivered(f"trainer-{slot}", LocalRoundFailed(1, "no memory")))
     assert len(desk.invited) == 4 and isinstance(said[-1], Finish) and "no trainer can continue" in said[-1].why
 
 
@@ -333,24 +345,24 @@ def test_no_round_waits_for_an_evaluation_and_each_node_counts_once_by_its_rows(
     desk = Desk(evaluation=FEDERATED)
     desk.answer(0, 1, 0, 1)
     assert desk.server.base.version == 2 and not desk.closed and [call.base.version for call in desk.asked[3]] == [1, 2]
-    desk.give(Delivered("trainer-3", EvaluationAnswer(Base(1, "another branch"), 0, {"examples": 4.0, "accuracy": 0.0})))
+    desk.give(Delivered("trainer-3", EvaluationAnswer(ModelVersion(1, "another branch"), 0, {"examples": 4.0, "accuracy": 0.0})))
     for slot, accuracy in ((0, 0.1), (0, 1.0), (1, 0.2), (2, 0.3), (3, 0.4)):
         desk.evaluate(slot, accuracy)
-    assert list(desk.closed) == [1] and desk.closed[1].numbers["accuracy"] == pytest.approx(0.3) and not desk.server.note()
+    assert list(desk.closed) == [1] and desk.closed[1].numbers["accuracy"] == pytest.approx(0.3) and not desk.server.status_note()
 
 
 def test_a_slow_node_leaves_few_evaluations_open():
     desk = Desk(evaluation=FEDERATED)
-    for _ in range(MOST_OPEN + 1):
+    for _ in range(MAX_OPEN_EVALUATIONS + 1):
         assert not desk.closed
         desk.answer(0, 1)
         desk.evaluate(0, 0.5, -1)
-    assert desk.closed[1].numbers["accuracy"] == 0.5 and "round 1 was evaluated on 1 of 4 nodes: the slowest" in desk.server.note()
+    assert desk.closed[1].numbers["accuracy"] == 0.5 and "round 1 was evaluated on 1 of 4 nodes: the slowest" in desk.server.status_note()
 
 
 def test_the_last_evaluation_is_asked_for_again_and_ends_without_a_silent_node():
     desk = Desk(evaluation=FEDERATED, train={"rounds": 1})
-    assert WakeAt(50.0) in desk.answer(0, 1)
+    assert SetTimer(50.0) in desk.answer(0, 1)
     desk.restore()
     desk.evaluate(0, 0.5)
     desk.give(Joined(PEERS[0]))
@@ -359,31 +371,31 @@ def test_the_last_evaluation_is_asked_for_again_and_ends_without_a_silent_node()
     assert [len(desk.asked[slot]) for slot in range(4)] == [2, 3, 2, 2]
     assert (waiting := desk.server.waiting(1.0)) and (waiting.have, waiting.who, waiting.until) == (1, ("trainer-1", "trainer-3"), 50.0)
     desk.now = 50.0
-    assert isinstance(finish := desk.give(Woke())[-1], Finish) and finish.numbers["accuracy"] == 0.5
+    assert isinstance(finish := desk.give(TimerFired())[-1], Finish) and finish.numbers["accuracy"] == 0.5
 
 
 def test_a_node_that_cannot_follow_gets_the_evaluated_model_whole_once_and_reports_a_failure():
     desk = Desk(evaluation=FEDERATED, compression={"up": {"ternary": 0.1}})
     desk.answer(0, 1)
-    assert (lean := desk.server.copied()) is not None and MODEL not in refs_in(lean)
+    assert (lean := desk.server.state_for_replica()) is not None and MODEL not in refs_in(lean)
     trainer = BufferTrainer(1, 5, evaluations=TrainerEvaluations(1))
-    behind: Any = trainer.step(Delivered("server", replace(desk.asked[1][0], model=Delivery(7))), 0.0)[0]
+    behind: Any = trainer.step(Delivered("server", replace(desk.asked[1][0], model=ModelDelivery(7))), 0.0)[0]
     whole: Any = desk.give(Delivered("trainer-1", behind.message))[0]
     assert whole.message.model.whole == MODEL and desk.give(Delivered("trainer-1", behind.message)) == []
     following: Any = trainer.step(Delivered("server", whole.message), 0.0)[0]
-    failure: Any = trainer.step(Failed(following.tag, "other bits"), 0.0)[0]
+    failure: Any = trainer.step(OpFailed(following.tag, "other bits"), 0.0)[0]
     desk.give(Delivered("trainer-1", failure.message))
     for slot in (0, 2, 3):
         desk.evaluate(slot, 0.5)
-    assert desk.closed[1].numbers["accuracy"] == 0.5 and "on 3 of 4 nodes: slot 1: other bits" in desk.server.note()
+    assert desk.closed[1].numbers["accuracy"] == 0.5 and "on 3 of 4 nodes: slot 1: other bits" in desk.server.status_note()
 
 
 def test_the_last_evaluation_ends_the_running_turn_so_the_result_has_the_evaluated_state():
     ops = TrainerOps(keeps=True)
-    trainer = BufferTrainer(1, 5, state=LearnerState(4, Handle("mine")), evaluations=TrainerEvaluations(1, ops=ops, last=9), ops=ops)
-    (training,) = trainer.step(Delivered("server", TurnCall(2, (Base(7, "a"),), Handle("w7"))), 0.0)
-    assert isinstance(training, Run) and training.refs["own"] == Handle("mine")
-    assert len(trainer.step(Delivered("server", EvaluationCall(Base(8, "b"), Delivery(0, whole=Handle("w8")))), 1.0)) == 1
-    evaluation, cancel = trainer.step(Delivered("server", EvaluationCall(Base(9, "c"), Delivery(0, whole=Handle("w9")))), 2.0)
-    assert cancel == Cancel(training.tag) and trainer.step(Ran(training.tag, {"weights": Handle("w"), "own": Handle("newer")}), 3.0) == []
-    assert isinstance(evaluation, Run) and evaluation.refs["own"] == trainer.own_model(None) == Handle("mine")
+    trainer = BufferTrainer(1, 5, state=LearnerState(4, Handle("mine")), evaluations=TrainerEvaluations(1, ops=ops, last_round=9), ops=ops)
+    (training,) = trainer.step(Delivered("server", LocalRoundCall(2, (ModelVersion(7, "a"),), Handle("w7"))), 0.0)
+    assert isinstance(training, RunOp) and training.refs["own"] == Handle("mine")
+    assert len(trainer.step(Delivered("server", EvaluationCall(ModelVersion(8, "b"), ModelDelivery(0, full_model=Handle("w8")))), 1.0)) == 1
+    evaluation, cancel = trainer.step(Delivered("server", EvaluationCall(ModelVersion(9, "c"), ModelDelivery(0, full_model=Handle("w9")))), 2.0)
+    assert cancel == Cancel(training.tag) and trainer.step(OpCompleted(training.tag, {"weights": Handle("w"), "own": Handle("newer")}), 3.0) == []
+    assert isinstance(evaluation, RunOp) and evaluation.refs["own"] == trainer.personalised_model(None) == Handle("mine")

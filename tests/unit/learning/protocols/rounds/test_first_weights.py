@@ -7,9 +7,25 @@ from typing import Any
 import pytest
 from msgspec import UNSET
 
-from fog_common.runtime.machine import Blob, Command, Delivered, Failed, Finish, Joined, Left, Machine, Peer, Ran, Run, Save, Send, Started, Woke
+from fog_common.runtime.machine import (
+    Blob,
+    Command,
+    Delivered,
+    Finish,
+    Joined,
+    Left,
+    Machine,
+    OpCompleted,
+    OpFailed,
+    Peer,
+    RunOp,
+    SaveCheckpoint,
+    Send,
+    Started,
+    TimerFired,
+)
 from fog_learning.core.registry import plan_of
-from fog_learning.protocols.rounds.first_weights import INIT, PATIENCE_S, AskFirstWeights, FirstWeights
+from fog_learning.protocols.rounds.first_weights import ANSWER_TIMEOUT_S, INIT_TAG, AskFirstWeights, FirstWeights
 from fog_learning.validation.job_reader import job_from
 
 PROTOCOLS: dict[str, dict[str, Any]] = {
@@ -34,7 +50,7 @@ def asked(commands: list[Command]) -> list[str]:
 
 
 def runs(commands: list[Command]) -> list[dict[str, Any]]:
-    return [command.refs for command in commands if isinstance(command, Run)]
+    return [command.refs for command in commands if isinstance(command, RunOp)]
 
 
 @pytest.fixture(params=PROTOCOLS)
@@ -56,7 +72,7 @@ def test_the_answer_is_checked_and_the_first_checkpoint_has_no_trace_of_it(root:
     assert root.step(Delivered("trainer-1", FirstWeights(OTHERS)), 1.0) == [], "it was not asked"
     assert runs(root.step(Delivered("trainer-0", FirstWeights(WEIGHTS)), 1.0)) == [{"first": WEIGHTS}]
     assert root.step(Delivered("trainer-0", FirstWeights(WEIGHTS)), 1.0) == []
-    assert Save(0) in root.step(Ran(INIT, {"weights": WEIGHTS, "reference": WEIGHTS}, {"bytes": 8.0, "digest": 5.0}), 2.0)
+    assert SaveCheckpoint(0) in root.step(OpCompleted(INIT_TAG, {"weights": WEIGHTS, "reference": WEIGHTS}, {"bytes": 8.0, "digest": 5.0}), 2.0)
     assert root.first_weights is UNSET
     assert not runs(root.step(Delivered("trainer-0", FirstWeights(OTHERS)), 3.0))
     assert root.weights == WEIGHTS
@@ -71,18 +87,18 @@ def test_a_new_instance_is_asked_again_and_a_lost_trainer_is_replaced(root: Mach
 
 
 def test_a_silent_trainer_does_not_hold_up_the_job_and_a_slow_one_still_counts(root: Machine):
-    assert asked(root.step(Woke(), PATIENCE_S - 1)) == []
-    assert asked(root.step(Woke(), PATIENCE_S)) == ["trainer-1"]
+    assert asked(root.step(TimerFired(), ANSWER_TIMEOUT_S - 1)) == []
+    assert asked(root.step(TimerFired(), ANSWER_TIMEOUT_S)) == ["trainer-1"]
     assert runs(root.step(Delivered("trainer-1", FirstWeights(OTHERS)), 200.0)) == [{"first": OTHERS}]
     assert runs(root.step(Delivered("trainer-0", FirstWeights(WEIGHTS)), 200.0)) == []
-    assert runs(root.step(Failed(INIT, "NaN"), 201.0)) == [{"first": WEIGHTS}]
+    assert runs(root.step(OpFailed(INIT_TAG, "NaN"), 201.0)) == [{"first": WEIGHTS}]
 
 
 def test_three_unusable_answers_fail_the_job_with_the_first_reason(root: Machine):
     root.step(Delivered("trainer-0", FirstWeights(WEIGHTS)), 1.0)
-    assert asked(root.step(Failed(INIT, "'w' holds NaN"), 1.0)) == ["trainer-1"]
-    assert asked(root.step(Delivered("trainer-1", FirstWeights(why="no")), 1.0)) == ["trainer-2"]
-    (end,) = root.step(Delivered("trainer-2", FirstWeights(why="no")), 1.0)
+    assert asked(root.step(OpFailed(INIT_TAG, "'w' holds NaN"), 1.0)) == ["trainer-1"]
+    assert asked(root.step(Delivered("trainer-1", FirstWeights(reason="no")), 1.0)) == ["trainer-2"]
+    (end,) = root.step(Delivered("trainer-2", FirstWeights(reason="no")), 1.0)
     assert isinstance(end, Finish)
     assert end.why.startswith("creating the initial weights failed")
     assert end.why.endswith("trainer-0: its weights were refused: 'w' holds NaN")
@@ -91,7 +107,7 @@ def test_three_unusable_answers_fail_the_job_with_the_first_reason(root: Machine
 def test_the_job_fails_when_its_only_trainer_has_no_weights(keys: dict[str, Any]):
     root = build(SERVER, **keys)
     root.step(Started((SERVER, TRAINERS[0])), 0.0)
-    (end,) = root.step(Delivered("trainer-0", FirstWeights(why="it\x1b[2J raised")), 1.0)
+    (end,) = root.step(Delivered("trainer-0", FirstWeights(reason="it\x1b[2J raised")), 1.0)
     assert isinstance(end, Finish)
     assert "raised" in end.why and "\x1b" not in end.why
 
@@ -105,6 +121,6 @@ def test_a_trainer_answers_only_the_root(keys: dict[str, Any]):
     trainer = build(TRAINERS[0], **keys)
     assert trainer.step(Delivered("trainer-1", AskFirstWeights()), 0.0) == []
     (run,) = trainer.step(Delivered("server", AskFirstWeights()), 0.0)
-    assert isinstance(run, Run) and run.op == "init"
-    assert trainer.step(Ran(run.tag, {"weights": WEIGHTS}), 0.0) == [Send("server", FirstWeights(WEIGHTS), latest=True)]
-    assert trainer.step(Failed(run.tag, "no"), 0.0) == [Send("server", FirstWeights(why="no"), latest=True)]
+    assert isinstance(run, RunOp) and run.op == "init"
+    assert trainer.step(OpCompleted(run.tag, {"weights": WEIGHTS}), 0.0) == [Send("server", FirstWeights(WEIGHTS), latest=True)]
+    assert trainer.step(OpFailed(run.tag, "no"), 0.0) == [Send("server", FirstWeights(reason="no"), latest=True)]

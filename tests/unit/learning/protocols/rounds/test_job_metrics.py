@@ -10,13 +10,13 @@ import pytest
 from sklearn.metrics import accuracy_score, f1_score, recall_score
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import Handle, Measure, Numbers, RoundRecord
-from fog_learning.core.evaluation_sums import believed, federated_numbers, rated_numbers
-from fog_learning.core.method import ledger_of
-from fog_learning.core.metric_formula import compute, names_in
+from fog_common.runtime.machine import Handle, Metrics, ReportMetric, RoundRecord
+from fog_learning.core.evaluation_sums import evaluation_metrics, federated_metrics, sanitise_evaluation
+from fog_learning.core.method import round_log_of
+from fog_learning.core.metric_formula import evaluate_formula, formula_variables
 from fog_learning.core.registry import METHODS
 from fog_learning.features.metrics import missing_metrics
-from fog_learning.training.metrics import Count, as_numbers, class_counts
+from fog_learning.training.metrics import Count, class_counts, to_op_metrics
 from fog_learning.validation.job_reader import job_from
 
 
@@ -31,7 +31,7 @@ def built_in_job(metrics, **changes):
 
 
 def part(examples, **metrics):
-    return {"examples": float(examples), **as_numbers(metrics, training=False)}
+    return {"examples": float(examples), **to_op_metrics(metrics, training=False)}
 
 
 def classified(labels, predictions):
@@ -39,8 +39,8 @@ def classified(labels, predictions):
 
 
 def recorded(job, *parts):
-    metrics = ledger_of(job).metrics
-    return metrics.recorded(federated_numbers(dict(enumerate(parts)), metrics))
+    metrics = round_log_of(job).metrics
+    return metrics.for_round_record(federated_metrics(dict(enumerate(parts)), metrics))
 
 
 @pytest.mark.parametrize("classes", [6, 45])
@@ -78,7 +78,7 @@ def test_a_formula_reads_examples_the_loss_and_the_totals_of_classes():
 
 @pytest.mark.parametrize("formula", ["a / zero", "a + absent", "(-a) ** 0.5", "9 ** 9 ** 9 ** a", "1e308 * 10 * a", "9" * 400 + " * a"])
 def test_an_undefined_formula_has_no_value(formula):
-    assert compute(formula, {"a": 2.0, "zero": 0.0}) is None
+    assert evaluate_formula(formula, {"a": 2.0, "zero": 0.0}) is None
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_an_undefined_formula_has_no_value(formula):
 )
 def test_a_formula_is_plain_arithmetic(formula):
     with pytest.raises(ValueError, match=r"a formula has names|limit is 1000|nests more than"):
-        names_in(formula)
+        formula_variables(formula)
 
 
 @pytest.mark.parametrize(
@@ -105,18 +105,18 @@ def test_a_formula_is_plain_arithmetic(formula):
 )
 def test_a_part_that_no_evaluation_gives_is_left_out(lie):
     job, honest = learner_job({"f1": "max"}), classified([0, 1], [0, 0]) | {"f1": 0.5}
-    assert believed(honest, ledger_of(job).metrics) == honest
-    assert believed(honest | lie, ledger_of(job).metrics) == {}
+    assert sanitise_evaluation(honest, round_log_of(job).metrics) == honest
+    assert sanitise_evaluation(honest | lie, round_log_of(job).metrics) == {}
     assert recorded(job, honest, honest | lie) == recorded(job, honest)
 
 
 def test_names_that_no_evaluation_of_the_job_gives_are_dropped():
     honest = classified([0, 1], [0, 0]) | {"accuracy": 0.5, "loss": 1.0}
     odd = {"own/3": 1.0, "train_acc": 1.0, "rated_loss": 9.0, "count/examples": 9.0, "=cmd()": 1.0}
-    assert believed(honest | odd | {"variance/0": 1.0}, ledger_of(learner_job({})).metrics) == honest
-    assert believed(honest | odd | {"macro_f1": 1.0}, ledger_of(built_in_job(["macro_f1"])).metrics) == honest
-    assert believed(honest | {"accuracy": 50.0}, ledger_of(built_in_job(["macro_f1"])).metrics) == {}
-    assert federated_numbers({0: honest}) == {"accuracy": 0.5, "rated_loss": 1.0, "own/0": 0.5}
+    assert sanitise_evaluation(honest | odd | {"variance/0": 1.0}, round_log_of(learner_job({})).metrics) == honest
+    assert sanitise_evaluation(honest | odd | {"macro_f1": 1.0}, round_log_of(built_in_job(["macro_f1"])).metrics) == honest
+    assert sanitise_evaluation(honest | {"accuracy": 50.0}, round_log_of(built_in_job(["macro_f1"])).metrics) == {}
+    assert federated_metrics({0: honest}) == {"accuracy": 0.5, "rated_loss": 1.0, "own/0": 0.5}
 
 
 def test_a_round_stays_small_however_many_names_the_nodes_return():
@@ -126,17 +126,17 @@ def test_a_round_stays_small_however_many_names_the_nodes_return():
 
 
 def test_the_ledger_keeps_the_best_model_and_only_the_newest_matrix():
-    ledger = ledger_of(learner_job({"loss": "min"}, keep_best=True))
+    ledger = round_log_of(learner_job({"loss": "min"}, keep_best=True))
     for number, loss in enumerate((2.0, 1.0, 3.0), 1):
         ledger.close(RoundRecord(ledger.open(), 0.0, numbers={"loss": -loss}), rate=True, weights=Handle(f"w{number}"))
         labels, predictions = np.divmod(np.arange(900 * number) % 900, 30)
-        close, *measured = ledger.rate(number, rated_numbers(classified(labels, predictions) | {"loss": loss, "flops": 1.0}))
+        close, *measured = ledger.record_evaluation(number, evaluation_metrics(classified(labels, predictions) | {"loss": loss, "flops": 1.0}))
         assert close.record.numbers.keys() == {"loss", "rated_loss", "flops", "accuracy", "macro_f1"}
-        assert measured == [Measure("evaluated_round", number)]
+        assert measured == [ReportMetric("evaluated_round", number)]
     assert ledger.kept == {2: Handle("w2")}
     ledger.newest.numbers.update({f"train_m{k}": 1.0 for k in range(200)})
     (finish,) = ledger.finish(Handle("w3"))
-    numbers = msgspec.convert(finish.numbers, Numbers)
+    numbers = msgspec.convert(finish.numbers, Metrics)
     assert (numbers["counted/round"], numbers["count/confusion/29/29"], numbers["rated_loss"]) == (3, 3, 3)
 
 
@@ -200,5 +200,5 @@ def test_a_trial_names_the_metrics_that_evaluate_does_not_return():
 
 
 def test_the_built_in_loop_counts_each_example_once():
-    metrics, honest = ledger_of(built_in_job(["macro_f1"])).metrics, classified([0, 1], [0, 1])
-    assert believed(honest, metrics) and not believed(honest | {"count/confusion/0/0": 1e12}, metrics)
+    metrics, honest = round_log_of(built_in_job(["macro_f1"])).metrics, classified([0, 1], [0, 1])
+    assert sanitise_evaluation(honest, metrics) and not sanitise_evaluation(honest | {"count/confusion/0/0": 1e12}, metrics)

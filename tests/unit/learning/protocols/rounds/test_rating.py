@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fog_learning.core.evaluation_sums import federated_numbers, pooled, rated_numbers, regression_part
+from fog_learning.core.evaluation_sums import evaluation_metrics, federated_metrics, pool_partial_results, regression_partial_result
 
 Rows = list[tuple[float, float]]
 """(output, target)."""
@@ -17,7 +17,7 @@ Rows = list[tuple[float, float]]
 
 def part(rows: Rows) -> dict[str, float]:
     error, targets = fmean((output - target) ** 2 for output, target in rows), [target for _, target in rows]
-    return {**regression_part([error], [fmean(targets)], [pvariance(targets)]), "loss": error, "examples": float(len(rows))}
+    return {**regression_partial_result([error], [fmean(targets)], [pvariance(targets)]), "loss": error, "examples": float(len(rows))}
 
 
 @given(
@@ -26,39 +26,39 @@ def part(rows: Rows) -> dict[str, float]:
 def test_nodes_together_have_the_rating_of_all_their_rows(nodes: list[Rows], far: float):
     moved = [[(output + far, target + far) for output, target in rows] for rows in nodes]
     every = [row for rows in moved for row in rows]
-    rating, whole = rated_numbers(pooled([*map(part, moved), {"examples": 0.0}])), rated_numbers(part(every))
-    assert rating.keys() - {"r2"} == {"rmse", "rated_loss"}
-    assert rating["rmse"] == pytest.approx(whole["rmse"], rel=1e-9)
+    evaluation, whole = evaluation_metrics(pool_partial_results([*map(part, moved), {"examples": 0.0}])), evaluation_metrics(part(every))
+    assert evaluation.keys() - {"r2"} == {"rmse", "rated_loss"}
+    assert evaluation["rmse"] == pytest.approx(whole["rmse"], rel=1e-9)
     spread = pvariance([target for _, target in every])
     if spread > 1e-3:
-        assert rating["r2"] == pytest.approx(1 - fmean((output - target) ** 2 for output, target in every) / spread, rel=1e-6, abs=1e-6)
+        assert evaluation["r2"] == pytest.approx(1 - fmean((output - target) ** 2 for output, target in every) / spread, rel=1e-6, abs=1e-6)
 
 
 def test_accuracy_counts_by_examples():
     parts = [{"accuracy": 1.0, "loss": 0.5, "examples": 30.0}, {"accuracy": 0.0, "loss": 2.5, "examples": 10.0}]
-    assert rated_numbers(pooled(parts)) == {"accuracy": 0.75, "rated_loss": 1.0}
+    assert evaluation_metrics(pool_partial_results(parts)) == {"accuracy": 0.75, "rated_loss": 1.0}
 
 
 def test_without_rows_there_is_no_rating():
-    assert rated_numbers(pooled([{"examples": 0.0}, {}])) == {}
+    assert evaluation_metrics(pool_partial_results([{"examples": 0.0}, {}])) == {}
 
 
 def test_r2_of_several_targets_is_their_mean_and_leaves_out_those_that_do_not_vary():
-    numbers = rated_numbers({**regression_part([1.0, 1.0, 4.0], [0.0, 0.0, 7.0], [2.0, 4.0, 1e-31]), "examples": 3.0})
+    numbers = evaluation_metrics({**regression_partial_result([1.0, 1.0, 4.0], [0.0, 0.0, 7.0], [2.0, 4.0, 1e-31]), "examples": 3.0})
     assert numbers == {"rmse": pytest.approx(math.sqrt(2)), "r2": pytest.approx((0.5 + 0.75) / 2)}
-    assert "r2" not in rated_numbers({**regression_part([1.0], [7.0], [0.0]), "examples": 3.0})
+    assert "r2" not in evaluation_metrics({**regression_partial_result([1.0], [7.0], [0.0]), "examples": 3.0})
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf])
 def test_a_node_whose_rating_is_not_a_number_makes_that_of_all_so(value: float):
-    numbers = pooled([{"loss": value, "accuracy": 0.5, "examples": 3.0}, {"loss": -value, "accuracy": 0.5, "examples": 3.0}])
+    numbers = pool_partial_results([{"loss": value, "accuracy": 0.5, "examples": 3.0}, {"loss": -value, "accuracy": 0.5, "examples": 3.0}])
     assert math.isnan(numbers["loss"]) and numbers["accuracy"] == 0.5
 
 
 def test_each_slot_of_a_regression_has_its_own_rmse_unless_its_part_is_impossible():
-    parts = {slot: {"examples": 5.0, **regression_part([error], [0.0], [1.0])} for slot, error in enumerate((4.0, 9.0, -1.0))}
-    assert {name: value for name, value in federated_numbers(parts).items() if "/" in name} == {"own/0": 2.0, "own/1": 3.0}
+    parts = {slot: {"examples": 5.0, **regression_partial_result([error], [0.0], [1.0])} for slot, error in enumerate((4.0, 9.0, -1.0))}
+    assert {name: value for name, value in federated_metrics(parts).items() if "/" in name} == {"own/0": 2.0, "own/1": 3.0}
 
 
 def test_an_incomplete_part_is_no_rating_even_from_the_only_node_of_a_round():
-    assert federated_numbers({0: {"examples": 5.0, "error/0": 1.0}}) == {}
+    assert federated_metrics({0: {"examples": 5.0, "error/0": 1.0}}) == {}

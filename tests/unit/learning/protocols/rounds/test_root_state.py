@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from fog_learning.validation.job_reader import job_from
-from support.inline import Inline
+from support.inline import InlineRun
 
 LIMIT_BYTES = 16 * 1024
 SLOTS = 4
@@ -28,7 +28,7 @@ METHODS: dict[str, dict[str, Any]] = {
 class Hollow:
     """Ops that compute nothing: a byte for every output that a machine may ask for."""
 
-    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, float]]:
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, float]]:
         slots = sorted({found[0] for name in inputs if (found := re.findall(r"\d+$", name))})
         return dict.fromkeys([*OUTPUTS, *(f"cut{slot}" for slot in slots)], b"x"), dict(NUMBERS)
 
@@ -46,11 +46,11 @@ def test_a_roots_state_without_blobs_stays_small(name: str, rounds: int) -> None
     job = job_from({"name": "long", "model": {"name": "cnn"}, "train": {"rounds": rounds}, "data": {"name": "digits"}, **METHODS[name]})
     sizes: dict[int, int] = {}
 
-    def note(run: Inline, task: str, label: int) -> None:
+    def note(run: InlineRun, task: str, label: int) -> None:
         if task == run.root:
             sizes[label] = len(msgspec.msgpack.encode(run.records[task]))
 
-    Inline(job, Hollow(), SLOTS, on_save=note).run()  # type: ignore[arg-type]
+    InlineRun(job, Hollow(), SLOTS, on_checkpoint=note).run()  # type: ignore[arg-type]
     assert max(sizes) >= rounds
     assert sizes[50] <= LIMIT_BYTES
     assert max(sizes.values()) <= LIMIT_BYTES

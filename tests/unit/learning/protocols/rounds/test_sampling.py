@@ -9,7 +9,22 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, OpError
-from fog_common.runtime.machine import Cast, Command, Delivered, Event, Handle, Joined, Left, Measure, Peer, Ran, Run, Send, Started, Woke
+from fog_common.runtime.machine import (
+    Broadcast,
+    Command,
+    Delivered,
+    Event,
+    Handle,
+    Joined,
+    Left,
+    OpCompleted,
+    Peer,
+    ReportMetric,
+    RunOp,
+    Send,
+    Started,
+    TimerFired,
+)
 from fog_common.wire.control.slots import Slots
 from fog_learning.core.registry import METHODS
 from fog_learning.job.participation import Participation
@@ -20,9 +35,9 @@ from fog_learning.protocols.tree.messages import Call
 from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.standins.shares_ops import OPS
 from support import fedavg_steps, fog_runs
-from support.fedavg_steps import SERVER, kinds, peer, update
-from support.few import few
-from support.schedules import Faults, Schedule, Seat
+from support.fedavg_steps import SERVER, command_names, peer, update
+from support.few import tiered_cases
+from support.schedules import FaultRates, RandomSchedule, TaskHost
 from support.trees import star, tree
 
 PEERS = [peer(f"t{slot}", slot) for slot in range(8)]
@@ -37,8 +52,8 @@ SHAPES = {
 
 def drawn(number: int, count: int, peers: list[Peer] = PEERS, seed: int = 0) -> list[int]:
     sampler = ClientSampler(Participation(count=count), seed)
-    sampler.meet(peers)
-    sampler.open(number)
+    sampler.add_peers(peers)
+    sampler.open_round(number)
     return list(sampler.chosen or ())
 
 
@@ -73,8 +88,8 @@ def test_only_these_methods_read_the_section():
 
 
 def test_a_fraction_is_rounded_up():
-    assert [Participation(fraction=0.07).among(nodes) for nodes in (0, 1, 100, 101)] == [0, 1, 7, 8]
-    assert Participation(count=5).among(3) == 3
+    assert [Participation(fraction=0.07).sample_size(nodes) for nodes in (0, 1, 100, 101)] == [0, 1, 7, 8]
+    assert Participation(count=5).sample_size(3) == 3
 
 
 def test_all_pairs_of_nodes_are_equally_likely():
@@ -94,20 +109,20 @@ def opened(count: int, stragglers: Stragglers = Stragglers()) -> Any:
     method, plan = resolve_method(job)
     server = method.build(job, plan, SERVER)
     server.step(Started((SERVER, *PEERS)), 0.0)
-    server.step(Ran(("init",), {"weights": Handle("w0")}), 0.0)
+    server.step(OpCompleted(("init",), {"weights": Handle("w0")}), 0.0)
     return server
 
 
 def test_the_quorum_is_that_of_the_chosen_and_no_other_update_counts():
     server, chosen = opened(4, Stragglers(quorum=0.5)), drawn(1, 4)
     other = next(slot for slot in range(8) if slot not in chosen)
-    assert server.step(Delivered(f"t{other}", update(other)), 0.5) == [Measure("updates", 1, "late")]
+    assert server.step(Delivered(f"t{other}", update(other)), 0.5) == [ReportMetric("updates", 1, "late")]
     assert server.step(Joined(PEERS[other]), 0.5) == []
     for slot in chosen[:2]:
         server.step(Delivered(f"t{slot}", update(slot)), 1.0)
     waiting = server.waiting(1.0)
     assert (waiting.have, waiting.need, waiting.who) == (2, 4, tuple(f"t{slot}" for slot in chosen[2:]))
-    assert kinds(server.step(Woke(), waiting.until)) == ["mean"]
+    assert command_names(server.step(TimerFired(), waiting.until)) == ["mean"]
 
 
 def test_a_round_whose_nodes_all_left_calls_the_next_that_joins():
@@ -117,23 +132,25 @@ def test_a_round_whose_nodes_all_left_calls_the_next_that_joins():
     assert [send.to for send in server.step(Joined(others[0]), 2.0)] == [others[0].task]
 
 
-def counted(schedule: Schedule) -> list[list[int]]:
-    return [list(Slots.from_bits(record.slots)) for record in schedule.seats["root"].history]
+def counted(schedule: RandomSchedule) -> list[list[int]]:
+    return [list(Slots.from_bits(record.slots)) for record in schedule.hosts["root"].history]
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-@pytest.mark.parametrize("seed", few(range(20), 1, 3))
+@pytest.mark.parametrize("seed", tiered_cases(range(20), 1, 3))
 def test_only_the_chosen_get_the_model_and_train_however_often_the_root_restarts(shape: str, seed: int):
     peers, job = SHAPES[shape]
     called, trained = set(), set()
 
-    def watch(schedule: Schedule, seat: Seat, event: Event, commands: list[Command]) -> None:
-        assert not any(isinstance(command, Cast) for command in commands)
-        called.update((each.to, each.message.number) for each in commands if isinstance(each, Send) and isinstance(each.message, Call | RoundCall))
-        trained.update((seat.peer.task, each.numbers["round"]) for each in commands if isinstance(each, Run) and each.op == "train")
+    def watch(schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
+        assert not any(isinstance(command, Broadcast) for command in commands)
+        called.update(
+            (each.to, each.message.round_number) for each in commands if isinstance(each, Send) and isinstance(each.message, Call | RoundCall)
+        )
+        trained.update((assignment.peer.task, each.numbers["round"]) for each in commands if isinstance(each, RunOp) and each.op == "train")
 
-    faults = Faults(crashes=4, spare=tuple(each.task for each in peers[1:]))
-    schedule = Schedule(replace(job, participation=Participation(count=3)), 0, OPS, seed, faults, watch, peers)
+    faults = FaultRates(crashes=4, never_killed=tuple(each.task for each in peers[1:]))
+    schedule = RandomSchedule(replace(job, participation=Participation(count=3)), 0, OPS, seed, faults, watch, peers)
     assert not schedule.run().why
     assert counted(schedule) == [drawn(number, 3) for number in range(1, 6)]
     assert trained == {(f"t{slot}", number) for number in range(1, 6) for slot in drawn(number, 3)}
@@ -143,14 +160,14 @@ def test_only_the_chosen_get_the_model_and_train_however_often_the_root_restarts
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-@pytest.mark.parametrize("seed", few(range(150), 3, 6))
+@pytest.mark.parametrize("seed", tiered_cases(range(150), 3, 6))
 def test_every_round_closes_with_chosen_slots_whatever_crashes_or_leaves(shape: str, seed: int):
     peers, job = SHAPES[shape]
-    job, faults = replace(job, participation=Participation(count=1 + seed % 3)), Faults(duplicate=0.2, crashes=10, leaves=3)
-    schedule = Schedule(job, 0, OPS, seed, faults, (lambda *_: None) if shape == "fedavg" else fog_runs.Watch(), peers)
+    job, faults = replace(job, participation=Participation(count=1 + seed % 3)), FaultRates(duplicate=0.2, crashes=10, leaves=3)
+    schedule = RandomSchedule(job, 0, OPS, seed, faults, (lambda *_: None) if shape == "fedavg" else fog_runs.RoundChecker(), peers)
     assert not schedule.run().why
     assert len(counted(schedule)) == 5
-    assert not any(Slots.from_bits(record.slots) & Slots.from_bits(record.unchosen) for record in schedule.seats["root"].history)
+    assert not any(Slots.from_bits(record.slots) & Slots.from_bits(record.unchosen) for record in schedule.hosts["root"].history)
 
 
 def test_the_chosen_stay_for_all_in_block_rounds():
@@ -168,6 +185,6 @@ def test_chosen_nodes_that_give_nothing_are_replaced_as_long_as_there_are_others
         return outputs, measured if numbers["slot"] in able else {**measured, "examples": 2**40}
 
     peers, job = SHAPES[shape]
-    schedule = Schedule(replace(job, participation=Participation(count=1)), 0, {**OPS, "train": train}, 1, peers=peers)
+    schedule = RandomSchedule(replace(job, participation=Participation(count=1)), 0, {**OPS, "train": train}, 1, peers=peers)
     assert ("no rows" in schedule.run().why) == (not able)
     assert counted(schedule) == ([able] * 5 if able else [])

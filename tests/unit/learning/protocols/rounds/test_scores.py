@@ -7,17 +7,17 @@ import random
 
 import pytest
 
-from fog_common.wire.types import FEW
-from fog_learning.core.anomaly_scores import scores_part, upper_edge, with_threshold
-from fog_learning.core.evaluation_sums import believed, federated_numbers
+from fog_common.wire.types import MAX_ITEMS
+from fog_learning.core.anomaly_scores import scores_partial_result, upper_edge, with_threshold
+from fog_learning.core.evaluation_sums import federated_metrics, sanitise_evaluation
 
 
 def part(scores: list[float]) -> dict[str, float]:
-    return {**scores_part(scores), "loss": 1.0, "examples": float(len(scores))}
+    return {**scores_partial_result(scores), "loss": 1.0, "examples": float(len(scores))}
 
 
 def threshold(*parts: dict[str, float], share: float = 0.01) -> float | None:
-    numbers = with_threshold(federated_numbers(dict(enumerate(parts))), share)
+    numbers = with_threshold(federated_metrics(dict(enumerate(parts))), share)
     assert not any(name.startswith("scores/") for name in numbers)
     return numbers.get("threshold")
 
@@ -39,7 +39,7 @@ def test_scores_without_a_bound_give_no_threshold():
 
 
 def test_any_scores_fit_into_a_message():
-    assert len(part([2 ** (step / 20) for step in range(-2000, 2000)])) <= FEW
+    assert len(part([2 ** (step / 20) for step in range(-2000, 2000)])) <= MAX_ITEMS
 
 
 @pytest.mark.parametrize(
@@ -48,5 +48,5 @@ def test_any_scores_fit_into_a_message():
 )
 def test_a_histogram_that_no_evaluation_gives_is_not_believed(change: dict[str, float]):
     honest = part([1.0, 1.0])
-    assert believed(honest) == honest and believed(honest | change) == {}
+    assert sanitise_evaluation(honest) == honest and sanitise_evaluation(honest | change) == {}
     assert threshold(part([0.25]), honest | change) == 0.25

@@ -2,7 +2,7 @@
 
 import pytest
 
-from fog_common.runtime.machine import Delivered, Handle, Measure, Peer, Ran, Slots, Started
+from fog_common.runtime.machine import Delivered, Handle, OpCompleted, Peer, ReportMetric, Slots, Started
 from fog_learning.core.registry import plan_of
 from fog_learning.protocols.star.messages import Update
 from fog_learning.validation.job_reader import job_from
@@ -25,6 +25,6 @@ def test_an_update_with_more_examples_than_its_node_has_is_refused(updates):
     method, plan = plan_of(job)
     server = method.build(job, plan, me)
     server.step(Started((me, *TRAINERS)), 0.0)
-    server.step(Ran(("init",), {"weights": Handle("weights")}, {"bytes": 4}), 0.0)
+    server.step(OpCompleted(("init",), {"weights": Handle("weights")}, {"bytes": 4}), 0.0)
     answers = [server.step(Delivered("trainer-0", each), 1.0) for each in updates]
-    assert Measure("updates", 1, "bad") in answers[-1]
+    assert ReportMetric("updates", 1, "bad") in answers[-1]

@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 
 from fog_common.runtime.machine import Delivered
-from fog_common.wire.data.inputs import ExampleSet
-from fog_lab.campaigns.oracles.privacy import PrivacyBook
+from fog_common.wire.data.inputs import ExampleSummary
+from fog_lab.campaigns.oracles.privacy import PrivacyOracle
 from fog_lab.testbed.secure_sum import HEAD, SecureSum
 from fog_learning.core.arrays import Arrays
-from fog_learning.protocols.secure.channel import Abandoned, Opened, SecureServerChannel
-from fog_learning.protocols.secure.messages import KeyRequest, MaskedUpdate, MaskRequest, Metrics, ShareRequest, UnmaskRequest
+from fog_learning.protocols.secure.channel import AttemptAbandoned, SecureServerChannel, SumUnmasked
+from fog_learning.protocols.secure.messages import KeyRequest, MaskedUpdate, MaskRequest, ShareRequest, SummedMetrics, UnmaskRequest
 from fog_learning.validation.job_reader import job_from
 
 JOB = job_from({"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "privacy": {"secure_aggregation": True}})
@@ -26,7 +26,7 @@ def summing(nodes, metrics, examples=None):
 
 
 def evaluating(slots, evaluation=EVALUATION):
-    return {slot: Metrics({}, evaluation) for slot in slots}
+    return {slot: SummedMetrics({}, evaluation) for slot in slots}
 
 
 def leaving(steps):
@@ -36,7 +36,7 @@ def leaving(steps):
 
 def watched(run):
     """Return the campaign's oracle, which now sees all that the members send."""
-    oracle, run_op = PrivacyBook(JOB, {}, len(run.members)), run.run_op
+    oracle, run_op = PrivacyOracle(JOB, {}, len(run.members)), run.run_op
     run.run_op = lambda op, *others: oracle.run(op, *others) if op == "answer_head" else run_op(op, *others)
     return oracle
 
@@ -68,14 +68,14 @@ def test_each_group_needs_three_contributors_and_gets_its_part_of_them(evaluator
 @pytest.mark.parametrize(
     ("others", "examples"),
     [
-        (Metrics({"loss": float("nan")}, {"examples": 4.0, "accuracy": float("inf")}), 100),
-        (Metrics({"loss": 1.0}, {"examples": 0.0, "accuracy": 0.0}), 0),
-        (Metrics({}, {"examples": 0.5, "accuracy": 1.0}), 100),
+        (SummedMetrics({"loss": float("nan")}, {"examples": 4.0, "accuracy": float("inf")}), 100),
+        (SummedMetrics({"loss": 1.0}, {"examples": 0.0, "accuracy": 0.0}), 0),
+        (SummedMetrics({}, {"examples": 0.5, "accuracy": 1.0}), 100),
     ],
     ids=["not finite", "no rows", "half a row"],
 )
 def test_a_member_that_adds_nothing_to_a_metric_does_not_count_for_it(others, examples):
-    metrics = {0: Metrics({"loss": 0.7}, EVALUATION), 1: others, 2: others}
+    metrics = {0: SummedMetrics({"loss": 0.7}, EVALUATION), 1: others, 2: others}
     opened = summing(3, metrics, {1: examples, 2: examples}).run().metrics
     assert opened.training == {} and "accuracy" not in opened.evaluation
 
@@ -88,7 +88,7 @@ def test_class_counts_stay_hidden_if_the_accuracy_of_a_node_without_them_would_f
 @pytest.mark.parametrize(("holders", "gone", "is_opened"), [(2, {}, False), (3, {}, True), (3, {0: MaskedUpdate}, False)])
 def test_class_counts_stay_hidden_if_a_class_is_known_to_be_on_too_few_nodes(holders, gone, is_opened):
     run = summing(5, evaluating(range(5), EVALUATION | COUNTS))
-    run.backend.examples = ExampleSet((1,), counts={slot: (50, 50 if slot < holders else 0) for slot in range(5)})
+    run.backend.examples = ExampleSummary((1,), class_counts={slot: (50, 50 if slot < holders else 0) for slot in range(5)})
     evaluation = run.run(leaving(gone)).metrics.evaluation
     assert evaluation["accuracy"] == 0.5 and (COUNTS.keys() <= evaluation.keys()) == is_opened
 
@@ -98,7 +98,7 @@ def test_a_member_that_has_lost_a_metric_since_its_offer_sends_no_update():
 
     def crash(sender, send):
         if isinstance(send.message, MaskRequest) and send.to == "0":
-            run.members["0"].update = msgspec.structs.replace(run.members["0"].update, metrics=Metrics())
+            run.members["0"].update = msgspec.structs.replace(run.members["0"].update, metrics=SummedMetrics())
         return send
 
     outcome = run.run(crash)
@@ -133,11 +133,11 @@ def test_no_mix_of_metrics_and_drop_outs_opens_a_rare_metric():
     for seed in range(25):
         rng = Random(seed)
         metrics = {
-            slot: Metrics({name: 1.0 for name in ("loss", "train_a") if rng.random() < 0.5}, rng.choice([{}, EVALUATION])) for slot in range(7)
+            slot: SummedMetrics({name: 1.0 for name in ("loss", "train_a") if rng.random() < 0.5}, rng.choice([{}, EVALUATION])) for slot in range(7)
         }
         run = summing(7, metrics)
         oracle = watched(run)
         outcome = run.run(leaving({slot: rng.choice([ShareRequest, MaskRequest, MaskedUpdate]) for slot in rng.sample(range(7), 2)}))
-        assert isinstance(outcome, Opened | Abandoned) and not oracle.violations
+        assert isinstance(outcome, SumUnmasked | AttemptAbandoned) and not oracle.violations
         restarts += run.head.attempt[-1] > 1
     assert restarts

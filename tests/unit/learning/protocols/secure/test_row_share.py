@@ -28,7 +28,7 @@ def test_a_node_sends_no_update_above_its_limit(limit, sends):
     run = summing([800, 100, 100, 100], limit)
     opened = run.run()
     assert has_sent_its_update(run) == ("0" in opened.members) == sends
-    assert ("the last sum lacks 0: a sum could have 80% of its rows from this node" in run.head.note()) != sends
+    assert ("the last sum lacks 0: a sum could have 80% of its rows from this node" in run.head.status_note()) != sends
 
 
 def test_a_node_counts_on_no_member_that_could_still_drop_out():

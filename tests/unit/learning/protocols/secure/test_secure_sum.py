@@ -10,20 +10,20 @@ from msgspec.structs import replace
 from fog_agent.worker.task_log_folder import LogFolder
 from fog_common.runtime.checkpoints.task_log import MemoryLog
 from fog_common.runtime.machine import Delivered
-from fog_lab.campaigns.oracles.privacy import PrivacyBook
+from fog_lab.campaigns.oracles.privacy import PrivacyOracle
 from fog_lab.testbed.secure_sum import HEAD, SecureSum
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.evaluation_sums import pooled, regression_part
-from fog_learning.protocols.secure.channel import CUT, RETRY_S, Abandoned, Broken
+from fog_learning.core.evaluation_sums import pool_partial_results, regression_partial_result
+from fog_learning.protocols.secure.channel import CLIPPED_COUNT_METRIC, RETRY_S, AggregationFailed, AttemptAbandoned
 from fog_learning.protocols.secure.messages import (
     Declined,
     KeyOffer,
     KeyRequest,
     MaskedUpdate,
     MaskRequest,
-    Metrics,
     RevealedShares,
     ShareRequest,
+    SummedMetrics,
     UnmaskRequest,
 )
 from fog_learning.protocols.secure.ops import member, shamir
@@ -32,9 +32,9 @@ from fog_sim.identities import SimKeys
 
 
 def summing(nodes, size=50, **options):
-    dice = np.random.default_rng(nodes)
-    like, *models = (Arrays({"w": dice.normal(0, 0.5, size).astype(np.float32)}) for _ in range(nodes + 1))
-    updates = list(zip(models, dice.integers(100, 1000, nodes).tolist(), strict=True))
+    rng = np.random.default_rng(nodes)
+    like, *models = (Arrays({"w": rng.normal(0, 0.5, size).astype(np.float32)}) for _ in range(nodes + 1))
+    updates = list(zip(models, rng.integers(100, 1000, nodes).tolist(), strict=True))
     return SecureSum(like, updates, **options), updates
 
 
@@ -82,16 +82,16 @@ def test_large_changes_are_cut_and_counted_but_buffers_are_not():
     run = SecureSum(model(0, 0), [(model(100, 10**6 * slot), 7) for slot in range(3)], buffers=frozenset({"var"}))
     opened = run.run()
     assert {name: array.tolist() for name, array in run.values[opened.weights].items()} == {"w": [16, -16], "count": 10**6, "var": [10**6, -np.inf]}
-    assert opened.metrics.training == {CUT: 6} and "raise privacy.secure_aggregation.bound" in run.head.note()
+    assert opened.metrics.training == {CLIPPED_COUNT_METRIC: 6} and "raise privacy.secure_aggregation.bound" in run.head.status_note()
 
 
 def test_metrics_are_pooled_and_those_of_one_node_stay_hidden():
-    parts = [{"examples": 10.0 + slot, **regression_part([1e12 * slot], [-1e9 - slot], [1e-9])} for slot in range(3)]
-    metrics = {slot: Metrics({"loss": 2.5, f"train_own{slot}": 1.0}, {**parts[slot], f"count/confusion/{slot}/0": 4.0}) for slot in range(3)}
+    parts = [{"examples": 10.0 + slot, **regression_partial_result([1e12 * slot], [-1e9 - slot], [1e-9])} for slot in range(3)]
+    metrics = {slot: SummedMetrics({"loss": 2.5, f"train_own{slot}": 1.0}, {**parts[slot], f"count/confusion/{slot}/0": 4.0}) for slot in range(3)}
     run, _ = summing(3, metrics=metrics)
     opened = run.run()
     assert opened.metrics.training == {"loss": 2.5}
-    assert opened.metrics.evaluation == pytest.approx(pooled(parts) | {f"count/confusion/{slot}/0": 4.0 for slot in range(3)})
+    assert opened.metrics.evaluation == pytest.approx(pool_partial_results(parts) | {f"count/confusion/{slot}/0": 4.0 for slot in range(3)})
     assert not any("confusion/" in name for name in last(run, KeyOffer).metrics)
 
 
@@ -104,13 +104,13 @@ def test_any_threshold_of_shares_gives_the_secret_and_fewer_do_not():
 
 def test_too_many_drop_outs_allow_another_attempt_until_the_set_is_named():
     run, _ = summing(10)
-    assert run.run(without(4, MaskedUpdate)) == Abandoned(dict.fromkeys("0123", ""))
+    assert run.run(without(4, MaskedUpdate)) == AttemptAbandoned(dict.fromkeys("0123", ""))
     first = last(run, KeyOffer)
     assert run.run(without(4, UnmaskRequest)) is None
     assert last(run, KeyOffer).keys.mask_key != first.keys.mask_key
     waiting = run.head.waiting()
     assert (waiting.what, waiting.have, waiting.need, waiting.who) == ("shares to unmask the sum", 6, 7, tuple("0123"))
-    (again,) = run.head.joined("0")
+    (again,) = run.head.on_joined("0")
     run.deliver(HEAD, Delivered("0", ask(run, again.message)))
     assert len(run.head.take_outcome().members) == 10
 
@@ -121,17 +121,19 @@ def test_a_round_that_was_opened_is_never_tried_again(tmp_path):
     run.run()
     assert "a second sum could reveal an update" in run.run().why
     assert len(list((tmp_path / "logs" / "0").iterdir())) == 1
-    vault = member.load(LogFolder(tmp_path / "logs" / "0"))
-    assert vault.revealed and not (vault.seed or vault.mask_secret or vault.share_secret or vault.held)
+    vault = member.load_state(LogFolder(tmp_path / "logs" / "0"))
+    assert vault.revealed_shares and not (vault.seed or vault.mask_secret or vault.share_secret or vault.held_shares)
 
 
-@pytest.mark.parametrize(("unsaved", "violation"), [("", ""), ("held", "uses a mask twice"), ("revealed", "gives both shares of slot 3")])
+@pytest.mark.parametrize(
+    ("unsaved", "violation"), [("", ""), ("held_shares", "uses a mask twice"), ("revealed_shares", "gives both shares of slot 3")]
+)
 def test_a_head_that_asks_twice_learns_nothing_unless_a_member_does_not_save(monkeypatch, unsaved, violation):
     """A head that names a second set is one whose first had no replica."""
-    store = member.store
-    monkeypatch.setattr(member, "store", lambda log, vault, masked: bool(getattr(vault, unsaved, False)) or store(log, vault, masked))
+    store = member.store_state
+    monkeypatch.setattr(member, "store_state", lambda log, vault, masked: bool(getattr(vault, unsaved, False)) or store(log, vault, masked))
     run, updates = summing(4)
-    book = PrivacyBook(
+    book = PrivacyOracle(
         job_from({"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "privacy": {"secure_aggregation": True}}), {}, 4
     )
     run.run_op = book.run
@@ -161,7 +163,7 @@ def test_wrong_messages_give_no_sum(kind, change, why):
     run, _ = summing(4)
     run.secrets = {task: replace(each, keys=SimKeys(task, "node", 0)) for task, each in run.secrets.items()}
     outcome = run.run(changing(kind, change))
-    assert isinstance(outcome, Abandoned | Broken) and why in str(outcome)
+    assert isinstance(outcome, AttemptAbandoned | AggregationFailed) and why in str(outcome)
 
 
 def test_a_masked_update_of_another_size_is_left_out():
@@ -173,5 +175,5 @@ def test_a_masked_update_of_another_size_is_left_out():
 def test_a_full_disk_holds_the_answer_back_and_the_head_asks_again():
     run, _ = summing(3)
     run.logs["1"] = MemoryLog(lambda: True)
-    assert run.run() is None and "1: it cannot write to its disk" in run.head.note()
-    assert [send.to for send in run.head.woke(RETRY_S)] == ["1"]
+    assert run.run() is None and "1: it cannot write to its disk" in run.head.status_note()
+    assert [send.to for send in run.head.on_timer(RETRY_S)] == ["1"]

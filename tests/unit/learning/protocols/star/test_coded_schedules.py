@@ -6,9 +6,9 @@ from typing import Any, Final
 
 import pytest
 
-from support.coded_schedules import REAL, CodedSchedule, job
-from support.few import few
-from support.schedules import Faults
+from support.coded_schedules import REAL_OPS, CodedSchedule, job
+from support.few import tiered_cases
+from support.schedules import FaultRates
 
 SPARSE: Final = {"up": {"ternary": 0.2}}
 QUORUM: Final = {"quorum": 0.5, "grace_s": 0.1}
@@ -23,12 +23,12 @@ JOBS: Final[list[dict[str, Any]]] = [
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", few(range(1200), 2, 6))
+@pytest.mark.parametrize("seed", tiered_cases(range(1200), 2, 6))
 def test_the_books_balance_through_crashes_lost_disks_and_fall_backs(seed: int):
     schedule = CodedSchedule(
-        job(rounds=12, **JOBS[seed % len(JOBS)]), 4, REAL, seed, Faults(crashes=seed // len(JOBS) % 4 * 3 + 2, leaves=seed % 5 == 4)
+        job(rounds=12, **JOBS[seed % len(JOBS)]), 4, REAL_OPS, seed, FaultRates(crashes=seed // len(JOBS) % 4 * 3 + 2, leaves=seed % 5 == 4)
     )
     assert schedule.run(10_000).why == ""
-    assert [record.round for record in schedule.seats["server"].history] == list(range(1, 13))
+    assert [record.round for record in schedule.hosts["server"].history] == list(range(1, 13))
     assert max(schedule.imbalances().values(), default=0.0) <= 1e-6
     assert not [name for name in schedule.measured if "bad" in name]

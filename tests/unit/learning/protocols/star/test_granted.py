@@ -7,15 +7,15 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Command, Delivered, Finish, Handle, Joined, Left, Ran, Run, Send, Started, Woke
+from fog_common.runtime.machine import Command, Delivered, Finish, Handle, Joined, Left, OpCompleted, RunOp, Send, Started, TimerFired
 from fog_common.wire.control.slots import Slots
 from fog_learning.job.participation import Participation
 from fog_learning.job.sections import Stragglers
-from fog_learning.protocols.rounds.link_grants import GrantAnswer, asked_slots
+from fog_learning.protocols.rounds.link_grants import GrantAnswer, requested_slots
 from fog_learning.protocols.star.messages import NoUpdate
 from fog_learning.protocols.star.server import Server
 from fog_learning.validation.job_reader import resolve_method
-from support.fedavg_steps import ADA, BOB, CYD, SERVER, job, kinds, update
+from support.fedavg_steps import ADA, BOB, CYD, SERVER, command_names, job, update
 
 
 def asking(**options: Any) -> Server:
@@ -24,17 +24,17 @@ def asking(**options: Any) -> Server:
     server = method.build(the_job, plan, SERVER)
     assert isinstance(server, Server)
     server.step(Started((SERVER, ADA, BOB, CYD)), 0.0)
-    assert asked(server.step(Ran(("init",), {"weights": Handle("w0")}), 0.0)) == [0, 1, 2]
+    assert asked(server.step(OpCompleted(("init",), {"weights": Handle("w0")}), 0.0)) == [0, 1, 2]
     return server
 
 
 def asked(commands: list[Command]) -> list[int]:
-    (run,) = [command for command in commands if isinstance(command, Run) and command.op == "grant"]
-    return list(asked_slots(run.numbers))
+    (run,) = [command for command in commands if isinstance(command, RunOp) and command.op == "grant"]
+    return list(requested_slots(run.numbers))
 
 
 def answer(server: Server, silent: tuple[int, ...] = (), garbled: tuple[int, ...] = ()) -> list[Command]:
-    return server.step(Ran(("granted", server.round), {}, GrantAnswer(frozenset(silent), frozenset(garbled)).numbers()), 0.0)
+    return server.step(OpCompleted(("granted", server.round), {}, GrantAnswer(frozenset(silent), frozenset(garbled)).to_metrics()), 0.0)
 
 
 def called(commands: list[Command]) -> list[str]:
@@ -43,8 +43,8 @@ def called(commands: list[Command]) -> list[str]:
 
 def test_nothing_moves_the_round_before_the_answer_and_a_restored_server_takes_it():
     server = asking()
-    assert [server.step(event, 0.0) for event in (Woke(), Joined(ADA), Left(CYD))] == [[], [], []]
-    assert kinds(server.step(Delivered("ada", update(0)), 0.0)) == ["Measure"]
+    assert [server.step(event, 0.0) for event in (TimerFired(), Joined(ADA), Left(CYD))] == [[], [], []]
+    assert command_names(server.step(Delivered("ada", update(0)), 0.0)) == ["Measure"]
     assert (waiting := server.waiting(0.0)) is not None and waiting.what == "a grant of the link"
     restored = msgspec.msgpack.decode(msgspec.msgpack.encode(server), type=Server)
     assert called(answer(restored, silent=(1,))) == ["ada"]
@@ -54,20 +54,20 @@ def test_nothing_moves_the_round_before_the_answer_and_a_restored_server_takes_i
 def test_only_a_granted_update_without_an_error_counts():
     server = asking()
     assert called(answer(server, silent=(2,), garbled=(1,))) == ["ada", "bob"]
-    assert kinds(server.step(Delivered("cyd", update(2)), 1.0)) == ["Measure"]
-    assert kinds(server.step(Delivered("ada", update(0)), 1.0)) == ["accumulate"]
-    assert kinds(server.step(Delivered("bob", update(1)), 2.0)) == ["Measure", "mean"]
-    server.step(Ran(("weights", 1), {"weights": Handle("w1")}), 3.0)
-    assert (record := server.ledger.record(1)) is not None
+    assert command_names(server.step(Delivered("cyd", update(2)), 1.0)) == ["Measure"]
+    assert command_names(server.step(Delivered("ada", update(0)), 1.0)) == ["accumulate"]
+    assert command_names(server.step(Delivered("bob", update(1)), 2.0)) == ["Measure", "mean"]
+    server.step(OpCompleted(("weights", 1), {"weights": Handle("w1")}), 3.0)
+    assert (record := server.round_log.record(1)) is not None
     assert (record.slots, record.unchosen) == (Slots.of(0).bits(), Slots.of(2).bits())
 
 
 def test_a_round_of_garbled_updates_closes_with_its_weights_and_they_do_not_count_later():
     server = asking(stragglers=Stragglers(late="accept", late_rounds=2), server_optimizer="momentum")
     answer(server, silent=(1, 2), garbled=(0,))
-    assert kinds(server.step(Delivered("ada", update(0)), 1.0)) == ["Measure", "Save", "Measure", "grant", "evaluate"]
+    assert command_names(server.step(Delivered("ada", update(0)), 1.0)) == ["Measure", "Save", "Measure", "grant", "evaluate"]
     server.step(Delivered("ada", update(0)), 2.0)
-    assert (server.round, server.weights, server.late) == (2, Handle("w0"), [])
+    assert (server.round, server.weights, server.late_updates) == (2, Handle("w0"), [])
 
 
 def test_the_link_is_asked_for_substitutes_and_the_round_closes_if_it_has_none():
@@ -76,7 +76,7 @@ def test_the_link_is_asked_for_substitutes_and_the_round_closes_if_it_has_none()
     assert asked(server.step(Left(ADA), 1.0)) == [1, 2]
     assert called(answer(server, silent=(2,))) == ["bob"]
     assert asked(server.step(Left(BOB), 2.0)) == [2]
-    assert "Save" in kinds(answer(server, silent=(2,)))
+    assert "Save" in command_names(answer(server, silent=(2,)))
 
 
 def test_the_job_fails_if_no_node_that_may_send_can_train():

@@ -11,14 +11,14 @@ from itertools import count, pairwise
 import pytest
 from msgspec.structs import replace
 
-from fog_common.runtime.checkpoints.spool import WINDOW
-from fog_common.runtime.machine import Cast, Command, Delivered, Event, Handle, Joined, Left, Ran, Run, Send, WakeAt, Woke
+from fog_common.runtime.checkpoints.spool import MAX_SPOOLED_IN_FLIGHT
+from fog_common.runtime.machine import Broadcast, Command, Delivered, Event, Handle, Joined, Left, OpCompleted, RunOp, Send, SetTimer, TimerFired
 from fog_learning.job.participation import Participation
 from fog_learning.job.sections import Evaluation, Stragglers
 from fog_learning.protocols.rounds.sampling import ClientSampler
-from fog_learning.protocols.rounds.slow_members import MISSED_ROUNDS, queue_length
+from fog_learning.protocols.rounds.slow_members import BACKOFF_AFTER_ROUNDS, queue_length
 from fog_learning.protocols.star.messages import RoundCall
-from support.fedavg_steps import ADA, BOB, CYD, opened, peer, update
+from support.fedavg_steps import ADA, BOB, CYD, peer, started_server, update
 
 DAN = peer("dan", 3)
 QUORUM = Stragglers(quorum=0.75)
@@ -29,7 +29,7 @@ class Star:
     """A server and four trainers, each of which works on one call after the other. Dan takes `slow_s` for each, the others ROUND_S."""
 
     def __init__(self, stragglers: Stragglers, slow_s: float = 55.0) -> None:
-        self.server = opened(rounds=100_000, stragglers=stragglers, evaluation=Evaluation(where="none"))
+        self.server = started_server(rounds=100_000, stragglers=stragglers, evaluation=Evaluation(where="none"))
         self.now, self.slow_s = 0.0, slow_s
         self.seconds: Callable[[str], float] = lambda task: self.slow_s if task == "dan" else ROUND_S
         self.calls: list[float] = []
@@ -41,38 +41,38 @@ class Star:
         self._order, self._free_at, self._alarm = count(), dict[str, float](), math.inf
         self._last_round = dict[str, int]()
         self.server.trainers.live = {each.task: each.slot for each in (ADA, BOB, CYD)}
-        self.server.trainers.owners = {each.slot: each.task for each in (ADA, BOB, CYD)}
-        self.server.strikes.nodes = {each.task: each.node for each in (ADA, BOB, CYD)}
+        self.server.trainers.task_by_slot = {each.slot: each.task for each in (ADA, BOB, CYD)}
+        self.server.strikes.node_by_task = {each.task: each.node for each in (ADA, BOB, CYD)}
         self.step(Joined(DAN))
 
     def step(self, event: Event) -> list[Command]:
-        if isinstance(event, Ran) and event.tag[0] == "weights":
+        if isinstance(event, OpCompleted) and event.tag[0] == "weights":
             tally = self.server.tally
-            slots = [*(answer.slots.members for answer in tally.answers), *(late for _, late, _ in tally.mixed)]
+            slots = [*(answer.slots.members for answer in tally.updates), *(late for _, late, _ in tally.late_updates)]
             self.counted += [self.now] if (DAN.slot,) in slots else []
         commands = self.server.step(event, self.now)
         for command in commands:
             match command:
-                case Cast(_, RoundCall() as call):
+                case Broadcast(_, RoundCall() as call):
                     self.casts += 1
                     for task in self.server.trainers.live:
                         self._call(task, call)
                 case Send(task, RoundCall() as call):
                     self._call(task, call)
-                case Run(tag=tag):
-                    self._at(self.now, Ran(tag, {"weights": Handle("w")}))
-                case WakeAt(when):
+                case RunOp(tag=tag):
+                    self._at(self.now, OpCompleted(tag, {"weights": Handle("w")}))
+                case SetTimer(when):
                     self._alarm = when
         return commands
 
     def _call(self, task: str, call: RoundCall) -> None:
         self.calls += [self.now] if task == "dan" else []
         late_rounds = self.server.stragglers.late_rounds if self.server.stragglers.late == "accept" else 0
-        if queue_length(self._last_round.get(task, 0), call.number, late_rounds) == 1:
+        if queue_length(self._last_round.get(task, 0), call.round_number, late_rounds) == 1:
             self._withdraw(task)
-        self._last_round[task] = call.number
+        self._last_round[task] = call.round_number
         self._free_at[task] = max(self.now, self._free_at.get(task, 0.0)) + self.seconds(task)
-        self._at(self._free_at[task], Delivered(task, update(self.server.trainers.live[task], call.number, branch=call.branch)))
+        self._at(self._free_at[task], Delivered(task, update(self.server.trainers.live[task], call.round_number, branch=call.branch)))
 
     def _withdraw(self, task: str) -> None:
         self._events = sorted(each for each in self._events if not (isinstance(each[2], Delivered) and each[2].sender == task))
@@ -93,7 +93,7 @@ class Star:
             self.now = at
             if at == self._alarm:
                 self._alarm = math.inf
-                self.step(Woke())
+                self.step(TimerFired())
             else:
                 self.step(heapq.heappop(self._events)[2])
         self.now = end
@@ -117,7 +117,7 @@ def test_it_returns_when_its_link_is_better():
     star.slow_s, casts = ROUND_S, star.casts
     star.run(1000)
     assert star.counted[-1] == pytest.approx(star.now, abs=ROUND_S)
-    assert star.casts > casts and star.server.note() == ""
+    assert star.casts > casts and star.server.status_note() == ""
 
 
 @pytest.mark.parametrize(
@@ -132,12 +132,12 @@ def test_it_returns_when_its_link_is_better():
 def test_the_note_gives_advice_that_works(stragglers: Stragglers, advice: str, followed: Stragglers):
     star = Star(stragglers).run(400)
     assert not star.counted
-    assert star.server.note().startswith("n-dan rests and will be tried again: an update takes 55 s") and advice in star.server.note()
+    assert star.server.status_note().startswith("n-dan rests and will be tried again: an update takes 55 s") and advice in star.server.status_note()
     star = Star(followed).run(600)
     star.calls, star.counted = [], []
     star.run(1000)
     assert len(star.counted) >= max(12, len(star.calls) - 2)
-    assert star.server.note() == ""
+    assert star.server.status_note() == ""
 
 
 def test_the_slowest_of_equals_does_not_rest():
@@ -150,15 +150,15 @@ def test_the_slowest_of_equals_does_not_rest():
 
 def test_a_trainer_that_always_misses_narrowly_rests_in_the_end():
     star = Star(Stragglers(deadline_s=50), slow_s=50.2)
-    assert star.run(10 * 50).server.note() == ""
-    assert "n-dan rests" in star.run(20 * 50).server.note()
+    assert star.run(10 * 50).server.status_note() == ""
+    assert "n-dan rests" in star.run(20 * 50).server.status_note()
 
 
 def test_a_short_stall_costs_no_rest_however_many_rounds_it_misses():
     star = Star(Stragglers(quorum=0.75, grace_s=0.1))
     star.seconds = lambda task: 60.0 if task == "dan" and not star.calls[1:] else 0.0 if task == "dan" else 0.5
     star.run(130)
-    assert star.casts == star.server.round > 10 * MISSED_ROUNDS
+    assert star.casts == star.server.round > 10 * BACKOFF_AFTER_ROUNDS
 
 
 @pytest.mark.parametrize("stragglers", [QUORUM, Stragglers(deadline_s=20)])
@@ -179,7 +179,7 @@ def test_a_rest_does_not_lower_the_quorum():
 def test_resting_trainers_are_called_when_the_quorum_needs_them():
     star = Star(Stragglers(quorum=0.7))
     star.seconds = lambda task: ROUND_S if task in ("ada", "bob") else 55.0
-    assert star.run(400).server.note().startswith("n-cyd, n-dan rest")
+    assert star.run(400).server.status_note().startswith("n-cyd, n-dan rest")
     star.lose("bob")
     assert star.run(2 * ROUND_S + 55).counted
 
@@ -187,8 +187,8 @@ def test_resting_trainers_are_called_when_the_quorum_needs_them():
 def test_a_sample_of_resting_trainers_is_widened():
     star = Star(Stragglers(deadline_s=20)).run(400)
     star.server.trainers.sampler = sampler = ClientSampler(Participation(count=1), seed=0)
-    sampler.meet([ADA, BOB, CYD, DAN])
-    star.server.trainers.resting.stragglers["dan"].due_at = math.inf
+    sampler.add_peers([ADA, BOB, CYD, DAN])
+    star.server.trainers.backoff.stragglers["dan"].retry_at = math.inf
     before, star.calls = star.server.round, []
     assert star.run(150).server.round - before == 15
     assert not star.calls
@@ -198,10 +198,10 @@ def test_it_rests_on_after_an_outage_but_not_as_a_new_instance():
     star = Star(QUORUM).run(400)
     star.lose("dan")
     assert not any(isinstance(command, Send) for command in star.step(Joined(DAN)))
-    assert "n-dan rests" in star.server.note()
+    assert "n-dan rests" in star.server.status_note()
     star.lose("dan")
     star.step(Joined(replace(DAN, incarnation=2)))
-    assert star.calls[-1] == star.now and star.server.note() == ""
+    assert star.calls[-1] == star.now and star.server.status_note() == ""
 
 
 def test_a_trainer_whose_link_breaks_in_every_round_rests_also_without_a_quorum():
@@ -210,11 +210,11 @@ def test_a_trainer_whose_link_breaks_in_every_round_rests_also_without_a_quorum(
         star.run(20).lose("dan")
         star.run(40).step(Joined(DAN))
     assert len(star.calls) < 10
-    assert "the link breaks before an update gets through" in star.server.note()
+    assert "the link breaks before an update gets through" in star.server.status_note()
 
 
 def test_a_trainer_that_returns_to_its_round_is_not_sent_the_model_again():
-    server = opened(ADA)
+    server = started_server(ADA)
     server.step(Left(ADA), 1.0)
     assert server.step(Joined(ADA), 50.0) == []
     server.step(Left(ADA), 70.0)
@@ -223,4 +223,9 @@ def test_a_trainer_that_returns_to_its_round_is_not_sent_the_model_again():
 
 
 def test_only_updates_that_cannot_count_are_withdrawn():
-    assert [queue_length(4, number, late_rounds=2) for number in (3, 5, 7, 8)] == [WINDOW, WINDOW, WINDOW, 1]
+    assert [queue_length(4, number, late_rounds=2) for number in (3, 5, 7, 8)] == [
+        MAX_SPOOLED_IN_FLIGHT,
+        MAX_SPOOLED_IN_FLIGHT,
+        MAX_SPOOLED_IN_FLIGHT,
+        1,
+    ]

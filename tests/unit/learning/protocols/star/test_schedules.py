@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 
 from fog_common.errors import OpError
-from fog_common.runtime.machine import Command, Event, Ran, Rewound, Run, Started
-from fog_common.telemetry.metrics import refused
+from fog_common.runtime.machine import Command, Event, OpCompleted, Restored, RunOp, Started
+from fog_common.telemetry.metrics import refused_counter
 from fog_learning.job.sections import Evaluation, Stragglers
 from fog_learning.protocols.star.server import Server
 from support.fedavg_steps import OPS, job, train
-from support.few import few
-from support.schedules import Faults, Schedule, Seat, Stuck
+from support.few import tiered_cases
+from support.schedules import FaultRates, RandomSchedule, Stuck, TaskHost
 
 
 class Watch:
@@ -24,20 +24,20 @@ class Watch:
         self.aggregated: set[tuple[int, int]] = set()
         self.late = 0
 
-    def __call__(self, schedule: Schedule, seat: Seat, event: Event, commands: list[Command]) -> None:
-        server = seat.machine
+    def __call__(self, schedule: RandomSchedule, assignment: TaskHost, event: Event, commands: list[Command]) -> None:
+        server = assignment.machine
         if not isinstance(server, Server):
             return
-        if isinstance(event, Started | Rewound):
-            label = event.label if isinstance(event, Rewound) else 0
+        if isinstance(event, Started | Restored):
+            label = event.label if isinstance(event, Restored) else 0
             self.lineage = {round_: parts for round_, parts in self.lineage.items() if round_ <= label}
         for command in commands:
-            if isinstance(command, Run) and command.op == "mean":
-                key = (seat.lives, server.round)
+            if isinstance(command, RunOp) and command.op == "mean":
+                key = (assignment.start_count, server.round)
                 assert key not in self.aggregated, f"round {server.round} was aggregated twice"
                 self.aggregated.add(key)
-        if isinstance(event, Ran) and event.tag[0] == "weights":
-            parts = seat.values[event.refs["weights"].name]["parts"] if event.refs["weights"].name in seat.values else []
+        if isinstance(event, OpCompleted) and event.tag[0] == "weights":
+            parts = assignment.values[event.refs["weights"].name]["parts"] if event.refs["weights"].name in assignment.values else []
             self.lineage[int(event.tag[1])] = parts
             for slot, round_, n in parts:
                 age = int(event.tag[1]) - round_
@@ -46,11 +46,11 @@ class Watch:
                 self.late += age > 0
             counted = [(slot, round_) for parts in self.lineage.values() for slot, round_, _ in parts]
             assert len(counted) == len(set(counted)), f"counted twice: {sorted(counted)}"
-        deadlines = [at for at in server.closing.wakes_at() if at is not None]
+        deadlines = [at for at in server.closing_policy.wake_times() if at is not None]
         if server.phase == "open" and deadlines:
-            assert seat.wake_at is not None, "a round is open with a deadline, but no wake-up is pending"
-            assert seat.wake_at <= min(deadlines)
-        assert len(server.heard) <= 2 + server.stragglers.late_rounds
+            assert assignment.timer_at is not None, "a round is open with a deadline, but no wake-up is pending"
+            assert assignment.timer_at <= min(deadlines)
+        assert len(server.received_slots) <= 2 + server.stragglers.late_rounds
         if server.phase == "open":
             assert server.waiting(0.0) is not None
 
@@ -66,31 +66,31 @@ JOBS = {
     "none": job(evaluation=Evaluation(where="none")),
 }
 FAULTS = {
-    "calm": Faults(duplicate=0.0, early_wake=0.0),
-    "noisy": Faults(duplicate=0.3, early_wake=0.1, lost_wake=0.3),
-    "crashing": Faults(crashes=8),
-    "shrinking": Faults(crashes=3, leaves=2, absent=("trainer-1", "trainer-3")),
+    "calm": FaultRates(duplicate=0.0, early_timer=0.0),
+    "noisy": FaultRates(duplicate=0.3, early_timer=0.1, lost_timer=0.3),
+    "crashing": FaultRates(crashes=8),
+    "shrinking": FaultRates(crashes=3, leaves=2, absent=("trainer-1", "trainer-3")),
 }
 
 
-@pytest.mark.parametrize("faults", few(FAULTS, 2))
-@pytest.mark.parametrize("kind", few(JOBS, 2))
-@pytest.mark.parametrize("seeds", few([range(6), range(6, 15)], 1, 1))
+@pytest.mark.parametrize("faults", tiered_cases(FAULTS, 2))
+@pytest.mark.parametrize("kind", tiered_cases(JOBS, 2))
+@pytest.mark.parametrize("seeds", tiered_cases([range(6), range(6, 15)], 1, 1))
 def test_any_schedule_ends_with_every_round_closed_once(kind: str, faults: str, seeds: range) -> None:
     late = 0
     for seed in seeds:
         watch = Watch()
-        schedule = Schedule(JOBS[kind], 4, OPS, seed, FAULTS[faults], watch)
+        schedule = RandomSchedule(JOBS[kind], 4, OPS, seed, FAULTS[faults], watch)
         finish = schedule.run()
         rounds = JOBS[kind].train.rounds
         assert finish.why == "", f"seed {seed}: {finish.why}"
-        root = schedule.seats["server"].machine
+        root = schedule.hosts["server"].machine
         assert isinstance(root, Server)
-        assert [record.round for record in schedule.seats["server"].history] == list(range(1, rounds + 1)), f"seed {seed}"
+        assert [record.round for record in schedule.hosts["server"].history] == list(range(1, rounds + 1)), f"seed {seed}"
         if kind != "none":
             assert "accuracy" in finish.numbers
         if faults in ("calm", "noisy") and kind in ("plain", "federated"):
-            assert all(record.updates == 4 and record.examples == 46 for record in schedule.seats["server"].history), (
+            assert all(record.updates == 4 and record.examples == 46 for record in schedule.hosts["server"].history), (
                 f"seed {seed}: somebody was not waited for"
             )
             assert [sorted(slot for slot, _, _ in parts) for parts in watch.lineage.values()] == [[0, 1, 2, 3]] * rounds
@@ -99,9 +99,9 @@ def test_any_schedule_ends_with_every_round_closed_once(kind: str, faults: str, 
 
 
 def test_a_job_whose_trainers_are_all_gone_says_what_it_waits_for() -> None:
-    schedule = Schedule(job(rounds=50), 1, OPS, seed=1)
+    schedule = RandomSchedule(job(rounds=50), 1, OPS, seed=1)
     for _ in range(40):
-        schedule.act()
+        schedule.take_action()
     schedule._kill("trainer-0", publish=True)
     with pytest.raises(Stuck, match="what='trainers', have=0, need=1"):
         schedule.run()
@@ -117,6 +117,6 @@ def test_ops_that_fail_now_and_then_cost_updates_but_not_the_job() -> None:
         return train(task, inputs, numbers)
 
     for seed in range(10):
-        schedule = Schedule(job(rounds=6), 4, {**OPS, "train": flaky}, seed, watch=Watch())
+        schedule = RandomSchedule(job(rounds=6), 4, {**OPS, "train": flaky}, seed, on_step=Watch())
         assert schedule.run().why == ""
-        assert schedule.measured[refused("troubled", "updates")] > 0
+        assert schedule.measured[refused_counter("troubled", "updates")] > 0

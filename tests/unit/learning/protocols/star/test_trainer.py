@@ -8,8 +8,21 @@ import msgspec
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.checkpoints.spool import WINDOW
-from fog_common.runtime.machine import Blob, Delivered, Failed, Handle, Joined, Ran, Run, Save, Send, Started, WakeAt, Woke
+from fog_common.runtime.checkpoints.spool import MAX_SPOOLED_IN_FLIGHT
+from fog_common.runtime.machine import (
+    Blob,
+    Delivered,
+    Handle,
+    Joined,
+    OpCompleted,
+    OpFailed,
+    RunOp,
+    SaveCheckpoint,
+    Send,
+    SetTimer,
+    Started,
+    TimerFired,
+)
 from fog_common.runtime.ref_traversal import refs_in
 from fog_common.wire.control.slots import Slots
 from fog_learning.core.registry import METHODS
@@ -20,7 +33,7 @@ from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update
 from fog_learning.protocols.star.server import Server
 from fog_learning.protocols.star.trainer import Trainer, TrainerOps
 from fog_learning.validation.job_reader import resolve_method
-from support.fedavg_steps import ADA, BOB, BRANCH, CYD, SERVER, job, kinds, opened, update
+from support.fedavg_steps import ADA, BOB, BRANCH, CYD, SERVER, command_names, job, started_server, update
 
 # -- the trainer, step by step ---------------------------------------------------------------
 
@@ -34,16 +47,16 @@ def trainer(**options: Any) -> Trainer:
     return machine
 
 
-TRAINED = Ran(("trained", 1), {"weights": Handle("h1")}, {"examples": 12, "loss": 0.5})
+TRAINED = OpCompleted(("trained", 1), {"weights": Handle("h1")}, {"examples": 12, "loss": 0.5})
 
 
 def test_a_trainer_answers_who_asked_and_keeps_the_update_until_the_root_has_saved_it() -> None:
     machine = trainer()
     (run,) = machine.step(Delivered("server", RoundCall(1, Blob("w0", 4))), 1.0)
-    assert isinstance(run, Run)
+    assert isinstance(run, RunOp)
     assert run.numbers == {"slot": 0, "layers": "", "round": 1, "steps": 10, "prox_mu": 0.0}
     send, _ = machine.step(TRAINED, 2.0)
-    assert send == Send("server", Update(1, Handle("h1"), 12, Slots.of(0), {"loss": 0.5}), keep=1, newest=WINDOW)
+    assert send == Send("server", Update(1, Handle("h1"), 12, Slots.of(0), {"loss": 0.5}), keep=1, newest=MAX_SPOOLED_IN_FLIGHT)
 
 
 def test_a_trainer_holds_neither_a_large_model_nor_its_update() -> None:
@@ -60,13 +73,13 @@ def test_a_trainer_holds_neither_a_large_model_nor_its_update() -> None:
 def test_an_update_that_a_call_would_not_make_again_is_saved_before_it_leaves(state: dict[str, Any]) -> None:
     machine = msgspec.structs.replace(trainer(), **state)
     machine.step(Delivered("server", RoundCall(1, Blob("w0", 4))), 1.0)
-    assert [type(command) for command in machine.step(TRAINED, 2.0)[:2]] == [Save, Send]
+    assert [type(command) for command in machine.step(TRAINED, 2.0)[:2]] == [SaveCheckpoint, Send]
 
 
 def test_a_method_names_the_ops_of_its_trainers() -> None:
     machine = msgspec.structs.replace(trainer(), ops=TrainerOps("learn", "judge", {"pull": 0.5}))
-    runs = machine.step(Delivered("server", RoundCall(2, Blob("w", 4), rate=True)), 1.0)
-    assert [(run.op, run.numbers["pull"]) for run in runs if isinstance(run, Run)] == [("judge", 0.5), ("learn", 0.5)]
+    runs = machine.step(Delivered("server", RoundCall(2, Blob("w", 4), evaluate=True)), 1.0)
+    assert [(run.op, run.numbers["pull"]) for run in runs if isinstance(run, RunOp)] == [("judge", 0.5), ("learn", 0.5)]
 
 
 def own_after(calls: list[tuple[int, str]]) -> str:
@@ -75,13 +88,15 @@ def own_after(calls: list[tuple[int, str]]) -> str:
     for number, branch in calls:
         machine.step(Joined(SERVER), 1.0)
         (run,) = machine.step(Delivered("server", RoundCall(number, Blob("w", 4), branch=branch)), 1.0)
-        assert isinstance(run, Run)
+        assert isinstance(run, RunOp)
         before = run.refs.get("own", Handle(""))
         assert isinstance(before, Handle)
-        machine.step(Ran(run.tag, {"weights": Handle("h"), "own": Handle(f"{before.name}{number}{branch}")}, {"examples": 1, "loss": 0.5}), 2.0)
+        machine.step(
+            OpCompleted(run.tag, {"weights": Handle("h"), "own": Handle(f"{before.name}{number}{branch}")}, {"examples": 1, "loss": 0.5}), 2.0
+        )
         machine = msgspec.msgpack.decode(msgspec.msgpack.encode(machine), type=Trainer)
-    assert isinstance(machine.grown, Handle)
-    return machine.grown.name
+    assert isinstance(machine.state_after, Handle)
+    return machine.state_after.name
 
 
 @pytest.mark.parametrize(
@@ -110,42 +125,42 @@ def test_a_slow_trainer_skips_to_the_newest_round() -> None:
     for number in (1, 2, 3):
         machine.step(Delivered("server", RoundCall(number, Blob("w", 4))), 1.0)
     commands = machine.step(TRAINED, 9.0)
-    assert kinds(commands) == ["Measure", "train"], "the update of the closed round would not count"
+    assert command_names(commands) == ["Measure", "train"], "the update of the closed round would not count"
     assert commands[-1].tag == ("trained", 3)
     machine = trainer(stragglers=Stragglers(quorum=0.5, late="accept"))
     for number in (1, 3, 2):
         machine.step(Delivered("server", RoundCall(number, Blob("w", 4))), 1.0)
     commands = machine.step(TRAINED, 9.0)
-    assert kinds(commands) == ["Save", "Send", "Measure", "train"]
+    assert command_names(commands) == ["Save", "Send", "Measure", "train"]
     assert commands[-1].tag == ("trained", 3)
 
 
 def test_a_server_that_fell_back_is_obeyed() -> None:
     machine = trainer()
     machine.step(Delivered("server", RoundCall(7, Blob("w", 4))), 1.0)
-    machine.step(Ran(("trained", 7), {"weights": Handle("h1")}, {"examples": 12, "loss": 0.5}), 2.0)
+    machine.step(OpCompleted(("trained", 7), {"weights": Handle("h1")}, {"examples": 12, "loss": 0.5}), 2.0)
     assert machine.step(Delivered("server", RoundCall(6, Blob("w", 4))), 3.0) == [], "an old letter"
     machine.step(Joined(SERVER), 4.0)
-    assert kinds(machine.step(Delivered("server", RoundCall(6, Blob("w", 4))), 5.0)) == ["train"]
+    assert command_names(machine.step(Delivered("server", RoundCall(6, Blob("w", 4))), 5.0)) == ["train"]
 
 
 def test_an_update_from_weights_that_the_server_before_lost_does_not_count() -> None:
     """It closed round 1, called round 2 and was lost with its Save; the one that follows closed round 1 again, with other updates."""
-    server = opened(ADA, BOB)
+    server = started_server(ADA, BOB)
     lost = Update(1, Blob("~x", 4), 10, Slots.of(0), {"loss": 1.0}, branch="lost")
-    assert kinds(server.step(Delivered("ada", lost), 2.0)) == ["Measure"]
+    assert command_names(server.step(Delivered("ada", lost), 2.0)) == ["Measure"]
     waiting = server.waiting(2.5)
     assert waiting is not None and waiting.who == ("ada", "bob"), "its slot is still open"
-    assert kinds(server.step(Delivered("ada", update(0)), 3.0))[0] == "accumulate"
+    assert command_names(server.step(Delivered("ada", update(0)), 3.0))[0] == "accumulate"
 
 
 def closed_with(*slots: int) -> Server:
     """A server of three trainers that closed round 1 with these, in this order."""
-    server = opened(ADA, BOB, CYD, stragglers=Stragglers(deadline_s=5.0, late="accept"))
+    server = started_server(ADA, BOB, CYD, stragglers=Stragglers(deadline_s=5.0, late="accept"))
     for slot in slots:
         server.step(Delivered(["ada", "bob", "cyd"][slot], update(slot)), 1.0)
-    server.step(Woke(), 5.0)
-    server.step(Ran(("weights", 1), {"weights": Handle("w1")}), 6.0)
+    server.step(TimerFired(), 5.0)
+    server.step(OpCompleted(("weights", 1), {"weights": Handle("w1")}), 6.0)
     return server
 
 
@@ -155,25 +170,25 @@ def test_weights_made_of_the_same_updates_are_of_one_branch() -> None:
     other.step(Delivered("cyd", update(2)), 7.0)  # late: in the next round's mean
     for server in (one, other):
         server.step(Delivered("ada", update(0, 2, branch=server.branch)), 8.0)
-        server.step(Woke(), 12.0)
-        server.step(Ran(("weights", 2), {"weights": Handle("w2")}), 13.0)
+        server.step(TimerFired(), 12.0)
+        server.step(OpCompleted(("weights", 2), {"weights": Handle("w2")}), 13.0)
     assert one.branch != other.branch
 
 
 @pytest.mark.parametrize("slots", [(0, 1, 2), (0, 1)])
 def test_what_was_trained_for_a_server_that_was_lost_counts_if_the_same_weights_are_made_again(slots: tuple[int, ...]) -> None:
     lost = closed_with(0, 1, 2).branch
-    server = opened(ADA, BOB, CYD, stragglers=Stragglers(deadline_s=5.0))
+    server = started_server(ADA, BOB, CYD, stragglers=Stragglers(deadline_s=5.0))
     assert server.step(Delivered("cyd", update(2, 2, branch=lost)), 0.5) == [], "it waits for round 2"
-    assert kinds(server.step(Delivered("cyd", update(2, 99, branch=lost)), 0.5)) == ["Measure"]
+    assert command_names(server.step(Delivered("cyd", update(2, 99, branch=lost)), 0.5)) == ["Measure"]
     for slot in slots:
         server.step(Delivered(["ada", "bob", "cyd"][slot], update(slot)), 1.0)
-    server.step(Woke(), 5.0)
-    opening = server.step(Ran(("weights", 1), {"weights": Handle("w1")}), 6.0)
-    assert "accumulate" not in kinds(opening), "the Save in this step knows no sum"
-    assert WakeAt(6.0) in opening
+    server.step(TimerFired(), 5.0)
+    opening = server.step(OpCompleted(("weights", 1), {"weights": Handle("w1")}), 6.0)
+    assert "accumulate" not in command_names(opening), "the Save in this step knows no sum"
+    assert SetTimer(6.0) in opening
     server = msgspec.msgpack.decode(msgspec.msgpack.encode(server), type=Server)
-    assert kinds(server.step(Woke(), 6.0))[0] == ("accumulate" if slots == (0, 1, 2) else "Measure")
+    assert command_names(server.step(TimerFired(), 6.0))[0] == ("accumulate" if slots == (0, 1, 2) else "Measure")
     waiting = server.waiting(6.5)
     assert waiting is not None and (waiting.have, waiting.need) == ((1, 3) if slots == (0, 1, 2) else (0, 3))
 
@@ -182,9 +197,9 @@ def test_a_round_that_is_called_anew_from_other_weights_is_trained_anew() -> Non
     machine = trainer()
     machine.step(Delivered("server", RoundCall(2, Blob("lost", 4), branch="lost")), 1.0)
     assert machine.step(Delivered("server", RoundCall(2, Blob("kept", 4), branch="kept")), 1.5) == [], "one at a time"
-    again = machine.step(Ran(("trained", 2), {"weights": Handle("h1")}, {"examples": 12, "loss": 0.5}), 2.0)
-    assert kinds(again) == ["Measure", "train"], "the first is not sent: it would not count"
-    done = machine.step(Ran(("trained", 2), {"weights": Handle("h2")}, {"examples": 12, "loss": 0.5}), 3.0)
+    again = machine.step(OpCompleted(("trained", 2), {"weights": Handle("h1")}, {"examples": 12, "loss": 0.5}), 2.0)
+    assert command_names(again) == ["Measure", "train"], "the first is not sent: it would not count"
+    done = machine.step(OpCompleted(("trained", 2), {"weights": Handle("h2")}, {"examples": 12, "loss": 0.5}), 3.0)
     assert [command.message.branch for command in done if isinstance(command, Send)] == ["kept"]
     assert machine.step(Delivered("server", RoundCall(2, Blob("kept", 4), branch="kept")), 4.0) == []
 
@@ -192,9 +207,9 @@ def test_a_round_that_is_called_anew_from_other_weights_is_trained_anew() -> Non
 def test_trouble_is_reported_and_the_round_can_be_tried_again() -> None:
     machine = trainer()
     machine.step(Delivered("server", RoundCall(1, Blob("w", 4))), 1.0)
-    commands = machine.step(Failed(("trained", 1), "out of memory"), 2.0)
+    commands = machine.step(OpFailed(("trained", 1), "out of memory"), 2.0)
     assert Send("server", NoUpdate(1, Slots.of(0), "training failed: out of memory"), latest=True) in commands
-    assert kinds(machine.step(Delivered("server", RoundCall(1, Blob("w", 4))), 3.0)) == ["train"]
+    assert command_names(machine.step(Delivered("server", RoundCall(1, Blob("w", 4))), 3.0)) == ["train"]
 
 
 # -- the plan --------------------------------------------------------------------------------

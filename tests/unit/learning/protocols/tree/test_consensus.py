@@ -11,11 +11,11 @@ import torch
 
 from fog_common.errors import OpError
 from fog_learning.core.torch_weights import Weights
-from fog_learning.protocols.tree.graphs import Graph, full, metropolis, ring, second_eigenvalue, turns_needed
+from fog_learning.protocols.tree.graphs import Graph, full_graph, iterations_needed, metropolis_weights, ring_graph, second_eigenvalue
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
-from support.few import few
-from support.mixing import transfer
+from support.few import tiered_cases
+from support.mixing import mixing_matrix
 
 EXAMPLES = [10, 500, 37, 1, 260]
 
@@ -30,9 +30,9 @@ def backend() -> TorchBackend:
 
 def models(backend: TorchBackend, count: int, seed: int = 0) -> list[Weights]:
     """Different weights of the job's model, about as large as trained ones."""
-    dice = torch.Generator().manual_seed(seed)
+    rng = torch.Generator().manual_seed(seed)
     return [
-        Weights({name: tensor + 0.1 * torch.randn(tensor.shape, generator=dice) for name, tensor in backend.models.first_weights().items()})
+        Weights({name: tensor + 0.1 * torch.randn(tensor.shape, generator=rng) for name, tensor in backend.models.initial_weights().items()})
         for _ in range(count)
     ]
 
@@ -52,7 +52,7 @@ def agree(backend: TorchBackend, graph: Graph, weights: list[Weights], turns: in
         out, _ = backend.run("pair", "t", {"weights": each}, {"n": n})
         values.append(out["value"])
         sent.append(out["sent"])
-    rows = metropolis(graph)
+    rows = metropolis_weights(graph)
     for _ in range(turns):
         wire, before, heard = [backend.decode(bytes(backend.encode(each))) for each in sent], list(masses), list(sent)
         for i, near in enumerate(graph):
@@ -69,10 +69,10 @@ def settled(backend: TorchBackend, value: Weights, mass: float, part: int = 0, o
     return weights
 
 
-@pytest.mark.parametrize("graph", [full(5), ring(5)], ids=["full", "ring"])
+@pytest.mark.parametrize("graph", [full_graph(5), ring_graph(5)], ids=["full", "ring"])
 def test_all_nodes_reach_the_exact_weighted_mean_over_a_float32_wire(backend: TorchBackend, graph: Graph):
     weights = models(backend, 5)
-    turns = turns_needed(second_eigenvalue(metropolis(graph)), 1e-9)
+    turns = iterations_needed(second_eigenvalue(metropolis_weights(graph)), 1e-9)
     values, masses = agree(backend, graph, weights, turns)
     for value, mass in zip(values, masses, strict=True):
         assert np.abs(flat(settled(backend, value, mass)) - weighted_mean(weights)).max() < 1e-6
@@ -80,15 +80,15 @@ def test_all_nodes_reach_the_exact_weighted_mean_over_a_float32_wire(backend: To
 
 def test_rounding_on_the_wire_never_moves_the_sum(backend: TorchBackend):
     weights = models(backend, 5)
-    values, masses = agree(backend, ring(5), weights, 40)
+    values, masses = agree(backend, ring_graph(5), weights, 40)
     assert sum(masses) == pytest.approx(sum(EXAMPLES), rel=1e-12)
     total = sum(n * flat(w) for n, w in zip(EXAMPLES, weights, strict=True))
     assert np.abs(sum(flat(value) for value in values) - total).max() < 1e-9
 
 
 def test_few_turns_do_what_the_weights_of_the_graph_say(backend: TorchBackend):
-    weights, power = models(backend, 5), np.array(transfer(metropolis(ring(5)), 3))
-    values, masses = agree(backend, ring(5), weights, 3)
+    weights, power = models(backend, 5), np.array(mixing_matrix(metropolis_weights(ring_graph(5)), 3))
+    values, masses = agree(backend, ring_graph(5), weights, 3)
     assert np.allclose(masses, power @ np.array(EXAMPLES), atol=1e-9)
     expected = power @ np.stack([n * flat(w) for n, w in zip(EXAMPLES, weights, strict=True)])
     assert np.allclose(np.stack([flat(value) for value in values]), expected, atol=1e-4)
@@ -113,14 +113,14 @@ def true_error(values: list[Weights], masses: list[float]) -> float:
 @pytest.mark.parametrize("seed", range(6))
 def test_the_error_from_sketches_bounds_the_true_one_and_is_at_most_twice_it(backend: TorchBackend, seed: int, turns: int):
     weights = models(backend, 5, seed)
-    values, masses = agree(backend, ring(5), weights, turns)
+    values, masses = agree(backend, ring_graph(5), weights, turns)
     true = max(float(np.linalg.norm(flat(value) / mass - weighted_mean(weights))) for value, mass in zip(values, masses, strict=True))
     assert true <= reported(backend, values, masses, 128, seed) <= 2 * true
     assert reported(backend, values, masses, 1_000_000) == pytest.approx(true, rel=1e-6)
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("differing", few([1, 1000, 2, 3, 10], 1, 2))
+@pytest.mark.parametrize("differing", tiered_cases([1, 1000, 2, 3, 10], 1, 2))
 @pytest.mark.parametrize("fall", [1.0, 0.7], ids=["equal", "falling"])
 def test_the_bound_holds_where_the_members_differ_in_few_values(backend: TorchBackend, differing: int, fall: float):
     """400 draws each. With one block in the place of several, 4 to 12 in 1 000 miss it where two or three values differ: they may hide each other."""
@@ -133,17 +133,17 @@ def test_the_bound_holds_where_the_members_differ_in_few_values(backend: TorchBa
 
 
 def test_places_and_signs_are_drawn_anew_with_every_seed(backend: TorchBackend):
-    values, masses = agree(backend, ring(5), models(backend, 5), 1)
+    values, masses = agree(backend, ring_graph(5), models(backend, 5), 1)
     assert reported(backend, values, masses, 128, "7/1/0") == reported(backend, values, masses, 128, "7/1/0")
     assert reported(backend, values, masses, 128, "7/1/0") != reported(backend, values, masses, 128, "7/2/0")
 
 
 def test_slices_put_together_are_the_whole(backend: TorchBackend):
-    values, masses = agree(backend, full(3), models(backend, 3), 1)
+    values, masses = agree(backend, full_graph(3), models(backend, 3), 1)
     whole = settled(backend, values[0], masses[0])
     slices = {f"slice{part}": settled(backend, values[0], masses[0], part, 3) for part in range(3)}
-    joined = backend.run("join", "t", {"like": backend.models.first_weights(), **slices}, {})[0]["weights"]
-    assert list(joined) == list(backend.models.first_weights())
+    joined = backend.run("join", "t", {"like": backend.models.initial_weights(), **slices}, {})[0]["weights"]
+    assert list(joined) == list(backend.models.initial_weights())
     assert all(torch.equal(joined[name], whole[name]) for name in whole)
     sizes = [slices[f"slice{part}"]["slice"].numel() for part in range(3)]
     assert max(sizes) - min(sizes) <= 1
@@ -167,7 +167,7 @@ def test_a_mean_of_means_is_the_flat_mean(backend: TorchBackend):
 
 
 def test_what_does_not_fit_is_refused(backend: TorchBackend):
-    (value,), _ = agree(backend, full(1), models(backend, 1), 0)
+    (value,), _ = agree(backend, full_graph(1), models(backend, 1), 0)
     other = Weights({"w": torch.zeros(3)})
     unfit = {"value": value, "sent": value, "from0": other}
     assert backend.run("mix", "t", unfit, {"w0": 0.5})[1] == {"bad": 1.0}
@@ -182,7 +182,7 @@ def test_what_does_not_fit_is_refused(backend: TorchBackend):
 
 def test_the_weight_of_a_bigger_share_shows_in_the_estimate(backend: TorchBackend):
     weights = models(backend, 2)
-    values, masses = agree(backend, full(2), weights, 1)
+    values, masses = agree(backend, full_graph(2), weights, 1)
     share = EXAMPLES[1] / (EXAMPLES[0] + EXAMPLES[1])
     got = flat(settled(backend, values[0], masses[0]))
     assert math.isclose(
@@ -197,7 +197,7 @@ def test_a_step_is_taken_by_its_gain_and_leaves_variances_positive(gain: float):
     factory = "support.modules:Normalised"
     spec = {"name": "t", "method": {"name": "gossip"}, "model": {"import": factory}, "data": {"name": "digits"}}
     backend = TorchBackend(job_from(spec), {}, 1, threads=1, allow_models=(factory,))
-    before = backend.models.first_weights()
+    before = backend.models.initial_weights()
     after = Weights({name: tensor + 3 for name, tensor in before.items()})
     after["norm.running_var"] = before["norm.running_var"] * 0.01
     trace = torch.full_like(before["norm.weight"], 2.0)

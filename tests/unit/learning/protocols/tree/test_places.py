@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Blob, Command, Peer, Run
+from fog_common.runtime.machine import Blob, Command, Peer, RunOp
 from fog_common.wire.control.slots import Slots
 from fog_learning.protocols.tree.head import ClusterHead
-from fog_learning.protocols.tree.messages import Contribution, NoContribution
+from fog_learning.protocols.tree.messages import MemberUpdate, NoUpdate
 from fog_learning.validation.job_reader import resolve_method
 from fog_sim.standins.shares_ops import OPS
-from support.fog_runs import Watch, job, weights_of
-from support.schedules import Faults, Schedule
+from support.fog_runs import RoundChecker, job, weights_of
+from support.schedules import FaultRates, RandomSchedule
 from support.trees import tree
 
 TREE = tuple(replace(peer, examples=10 if peer.slot >= 0 else 0) for peer in tree(2, 2, 2))
@@ -25,19 +25,19 @@ def head_of(peers: tuple[Peer, ...], task: str = "root") -> Any:
     spec = job(mode="vertical")
     method, plan = resolve_method(spec)
     machine: Any = method.build(spec, plan, next(peer for peer in peers if peer.task == task))
-    machine.head.meet(peers, tuple(peer.task for peer in peers if peer.parent == task))
-    machine.head.open(1, 1, (), Blob("w0", 4), 0.0)
+    machine.head.set_roster(peers, tuple(peer.task for peer in peers if peer.parent == task))
+    machine.head.open_round(1, 1, (), Blob("w0", 4), 0.0)
     return machine.head
 
 
 def moves(head: ClusterHead, slot: int, parent: str) -> None:
     peer = next(peer for peer in TREE if peer.slot == slot)
-    head.intake.places.meet(replace(peer, parent=parent, since=2), parent == head.me)
+    head.intake.subtrees.add_peer(replace(peer, parent=parent, since=2), parent == head.task_id)
 
 
 def says(head: ClusterHead, name: str, *slots: int, examples: int = 0) -> list[Command]:
-    said = Contribution(1, head.calling.line, Blob(f"u-{name}", 4), examples or 10 * len(slots), Slots.of(*slots), {"loss": 1.0})
-    return head.hear(name, said, 1.0)
+    said = MemberUpdate(1, head.call_state.lineage, Blob(f"u-{name}", 4), examples or 10 * len(slots), Slots.of(*slots), {"loss": 1.0})
+    return head.receive_message(name, said, 1.0)
 
 
 def counted(head: ClusterHead) -> dict[str, tuple[int, ...]]:
@@ -51,14 +51,14 @@ def test_a_head_that_claims_slots_of_other_clusters_is_left_out_and_the_round_cl
     says(head, "a1", 2, 3)
     merge = says(head, "a2", 4, 5)[-1]
     assert counted(head) == {"a1": (2, 3), "a2": (4, 5)}
-    assert isinstance(merge, Run) and merge.op == "mean"
-    assert "a0 was left out of a round: it includes slots of other clusters" in head.note()
+    assert isinstance(merge, RunOp) and merge.op == "mean"
+    assert "a0 was left out of a round: it includes slots of other clusters" in head.status_note()
 
 
 def test_a_head_has_no_more_examples_than_its_nodes() -> None:
     head = head_of(TREE)
     says(head, "a0", 0, 1, examples=21)
-    assert "it claims 21 examples, its nodes have 20" in head.note()
+    assert "it claims 21 examples, its nodes have 20" in head.status_note()
     says(head, "a1", 2, 3, examples=20)
     assert counted(head) == {"a1": (2, 3)}
 
@@ -71,7 +71,7 @@ def test_a_slot_that_moved_in_a_round_counts_where_its_node_gave_its_part() -> N
     says(head, "a1", 2, 3)
     assert counted(head) == {"a0": (0, 1), "a1": (2, 3)}
     assert says(head, "a2", 4, 5)
-    assert head.phase == "averaging" and head.note().endswith("as set in the job file")
+    assert head.phase == "averaging" and head.status_note().endswith("as set in the job file")
 
 
 def test_of_two_heads_with_one_slot_that_counts_which_has_it_by_the_table() -> None:
@@ -81,7 +81,7 @@ def test_of_two_heads_with_one_slot_that_counts_which_has_it_by_the_table() -> N
     says(head, "a1", 1, 2, 3)
     says(head, "a2", 4, 5)
     assert counted(head) == {"a1": (1, 2, 3), "a2": (4, 5)} and head.phase == "averaging"
-    assert head.intake.conduct.refused == {}, "neither is to blame"
+    assert head.intake.strikes.refused == {}, "neither is to blame"
 
 
 def test_heads_that_exchanged_slots_do_not_wait_for_each_other() -> None:
@@ -95,18 +95,18 @@ def test_heads_that_exchanged_slots_do_not_wait_for_each_other() -> None:
 
 def test_a_slot_that_belongs_to_the_head_itself_now_waits_for_its_node() -> None:
     head = head_of(TREE)
-    head.joined(replace(next(peer for peer in TREE if peer.slot == 1), parent="root"), 1.0)
+    head.on_joined(replace(next(peer for peer in TREE if peer.slot == 1), parent="root"), 1.0)
     moves(head, 1, "root")
     says(head, "a0", 0, 1)
     assert counted(head) == {}
-    head.hear("t1", NoContribution(1, head.calling.line, "its part of round 1 is with a0", empty=True), 2.0)
+    head.receive_message("t1", NoUpdate(1, head.call_state.lineage, "its part of round 1 is with a0", is_empty=True), 2.0)
     assert counted(head) == {"a0": (0, 1)}
 
 
 def test_a_slot_is_the_former_heads_for_one_round_only() -> None:
     head = head_of(TREE)
     moves(head, 1, "a1")
-    head.open(1, 1, (), Blob("w1", 4), 5.0)
+    head.open_round(1, 1, (), Blob("w1", 4), 5.0)
     says(head, "a0", 0, 1)
     says(head, "a1", 2, 3)
     assert counted(head) == {"a1": (2, 3)}
@@ -126,12 +126,12 @@ def test_a_head_between_finds_the_lie_before_it_speaks_for_it() -> None:
 
 @pytest.mark.parametrize("mode", ["vertical", "d2d"])
 def test_a_job_ends_with_the_honest_clusters_whatever_slots_a_head_claims(mode: str) -> None:
-    watch = Watch(1e-6)
-    schedule = Schedule(job(rounds=4, mode=mode, consensus={"shrink": 1e-10}), 0, OPS, 3, Faults(duplicate=0.0), watch, tree(2, 2, 2))
-    while schedule.seats["root"].finished is None:
-        schedule.act()
-        for letter in schedule.letters:
-            if letter.sender == "a0" and letter.to == "root" and isinstance(letter.message, Contribution):
-                letter.message = replace(letter.message, slots=Slots.of(*range(6)))
-    weights_of(schedule, schedule.seats["root"].finished)
-    assert watch.included == {number: [2, 3, 4, 5] for number in range(1, 5)}
+    watch = RoundChecker(1e-6)
+    schedule = RandomSchedule(job(rounds=4, mode=mode, consensus={"shrink": 1e-10}), 0, OPS, 3, FaultRates(duplicate=0.0), watch, tree(2, 2, 2))
+    while schedule.hosts["root"].finished is None:
+        schedule.take_action()
+        for message in schedule.messages:
+            if message.sender == "a0" and message.to == "root" and isinstance(message.message, MemberUpdate):
+                message.message = replace(message.message, slots=Slots.of(*range(6)))
+    weights_of(schedule, schedule.hosts["root"].finished)
+    assert watch.included_slots == {number: [2, 3, 4, 5] for number in range(1, 5)}

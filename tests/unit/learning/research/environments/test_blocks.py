@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fog_learning.research.environments.episodes import play_episodes, steps_of
+from fog_learning.research.environments.episodes import iterate_steps, play_episodes
 from fog_learning.research.environments.opening import open_environment
 from fog_learning.research.environments.settings import BlocksSettings
 
@@ -35,12 +35,12 @@ def test_a_step_is_what_a_loop_over_the_links_gives() -> None:
 
 def test_a_perfect_channel_serves_each_request_once() -> None:
     sums = play_episodes(open_environment(BlocksSettings(snr_db=60, load=0.5), 3), own_block, range(20))
-    assert sums.served.tolist() == sums.asked.tolist() and sums.asked.mean() == pytest.approx(25 * 3 * 0.5, rel=0.1)
+    assert sums.served.tolist() == sums.requested.tolist() and sums.requested.mean() == pytest.approx(25 * 3 * 0.5, rel=0.1)
 
 
 def test_a_link_has_the_same_episode_beside_other_links_and_copies() -> None:
     def seen(agents: int, seeds: list[int]) -> np.ndarray:
-        return np.array([step.observed.observations for step in steps_of(open_environment(BlocksSettings(), agents), own_block, seeds)])
+        return np.array([step.observed.observations for step in iterate_steps(open_environment(BlocksSettings(), agents), own_block, seeds)])
 
     few, more = seen(2, [5]), seen(3, [4, 5])
     assert np.array_equal(few[:, 0], more[:, 1, :2])

@@ -10,7 +10,7 @@ import pytest
 
 from fog_common.errors import ConfigError, OpError
 from fog_learning.research.environments.base import Environment
-from fog_learning.research.environments.episodes import play_episodes, steps_of
+from fog_learning.research.environments.episodes import iterate_steps, play_episodes
 from fog_learning.research.environments.opening import open_environment
 from fog_learning.research.environments.settings import GymnasiumSettings, PettingZooSettings
 from fog_learning.research.environments.spaces import Spaces
@@ -24,7 +24,7 @@ def corridor(agents: int = 2, **arguments: Any) -> Environment:
 def test_each_copy_of_cartpole_has_gymnasiums_own_episode() -> None:
     poles, seeds, lengths = open_environment(GymnasiumSettings(id="CartPole-v1", steps=40), 1), range(3, 9), []
     poles.reset([1])
-    steps = list(steps_of(poles, lambda seen: (seen[..., 2] > 0).astype(int), seeds))
+    steps = list(iterate_steps(poles, lambda seen: (seen[..., 2] > 0).astype(int), seeds))
     for copy, seed in enumerate(seeds):
         pole = gymnasium.make("CartPole-v1", max_episode_steps=40)
         seen, _ = pole.reset(seed=seed)
@@ -56,7 +56,7 @@ def test_a_gymnasium_environment_that_cannot_run_is_told(settings: dict[str, Any
 def test_a_parallel_environment_is_flattened_summed_and_cut_off() -> None:
     walk = corridor()
     assert walk.spaces == Spaces(agents=2, observation=(3,), actions=3, state=2, steps=3, ends_early=True)
-    _, second, last = steps_of(walk, lambda seen: np.array([[2, 2], [2, 1]]), [0, 1])
+    _, second, last = iterate_steps(walk, lambda seen: np.array([[2, 2], [2, 1]]), [0, 1])
     assert second.observed.observations[1].tolist() == [[0, 0, 1], [1, 0, 0]] and second.observed.state.tolist() == [[2, 2], [2, 0]]
     assert (second.own.tolist(), second.team.tolist(), last.team.tolist()) == ([[1, 1], [1, 0]], [2, 1], [0, 1])
     assert (last.terminated.tolist(), last.truncated.tolist()) == ([True, False], [False, True])

@@ -12,7 +12,7 @@ from PIL import Image
 from fog_common.errors import ConfigError
 from fog_learning.research.environments.animation.files import write_flight
 from fog_learning.research.environments.animation.flight import record_flight
-from fog_learning.research.environments.animation.scene import Sprite, scene_of
+from fog_learning.research.environments.animation.scene import Sprite, build_scene
 from fog_learning.research.environments.episodes import play_episodes
 from fog_learning.research.environments.opening import open_environment
 from fog_learning.research.environments.settings import UavSettings
@@ -29,9 +29,15 @@ FLIGHT = record_flight(FIELD, 2, east_and_north, 3)
 
 def test_the_record_is_the_episode_of_its_seed() -> None:
     sums = play_episodes(open_environment(FIELD, 2), east_and_north, [3])
-    assert 0 < sum(len(step.served) for step in FLIGHT.steps) == sums.served[0] < sums.asked[0] == sum(len(step.asked) for step in FLIGHT.steps)
+    assert (
+        0
+        < sum(len(step.served_users) for step in FLIGHT.steps)
+        == sums.served[0]
+        < sums.requested[0]
+        == sum(len(step.requesting_users) for step in FLIGHT.steps)
+    )
     assert [step.uavs[0] for step in FLIGHT.steps] == [(0, 0), (1, 0), (2, 0), (2, 0)]
-    assert [step.aloft[0] for step in FLIGHT.steps] == [True, True, True, False]
+    assert [step.airborne[0] for step in FLIGHT.steps] == [True, True, True, False]
     assert record_flight(FIELD, 2, lambda seen: np.array([[1 + 2 * 5]]), 3, joint=True) == FLIGHT
 
 
@@ -46,12 +52,12 @@ def test_the_svg_moves_each_uav_and_counts(tmp_path: Path) -> None:
 
 def test_the_gif_has_each_uav_where_the_scene_has_it(tmp_path: Path) -> None:
     flight = record_flight(UavSettings(side=5, steps=1, base=(0, 0)), 2, east_and_north, 3)
-    uavs = [shape for shape in scene_of(flight, "") if isinstance(shape, Sprite) and len(shape.discs) > 2]
+    uavs = [shape for shape in build_scene(flight, "") if isinstance(shape, Sprite) and len(shape.discs) > 2]
     with Image.open(write_flight(flight, "", tmp_path / "a.gif")) as gif:
         assert (gif.n_frames, len(uavs)) == (5, 2)
         gif.seek(4)
         for uav in uavs:
-            x, y = uav.places[-1]
+            x, y = uav.positions[-1]
             assert gif.convert("RGB").getpixel((x + 3, y - 3)) == pytest.approx(tuple(bytes.fromhex(uav.discs[0].colours[-1][1:])), abs=20)
 
 

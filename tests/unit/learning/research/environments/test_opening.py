@@ -12,9 +12,9 @@ import pytest
 from fog_common import config
 from fog_common.errors import ConfigError, OpError, Refused
 from fog_learning.research.environments.base import Environment
-from fog_learning.research.environments.episodes import play_episodes, steps_of
+from fog_learning.research.environments.episodes import iterate_steps, play_episodes
 from fog_learning.research.environments.opening import open_environment
-from fog_learning.research.environments.settings import EnvironmentSettings, joint
+from fog_learning.research.environments.settings import EnvironmentSettings, joint_spaces
 
 SIGNALS = "support.environments:Signals"
 
@@ -56,7 +56,7 @@ def test_no_agents_and_too_many_joint_actions_are_told() -> None:
     with pytest.raises(ConfigError, match="needs at least one agent"):
         opened({"name": "blocks"}, 0)
     with pytest.raises(ConfigError, match=r"5\^7 actions"):
-        joint(opened({"name": "uav"}, 7).spaces)
+        joint_spaces(opened({"name": "uav"}, 7).spaces)
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_a_fault_is_told_with_its_place(fault: str, at: int, text: str) -> None:
 
 def test_an_ended_copy_has_zeros_and_the_others_are_cut_off() -> None:
     environment = opened(signals(fault="ends", ends_early=True))
-    steps = list(steps_of(environment, repeat, [7, 8]))
+    steps = list(iterate_steps(environment, repeat, [7, 8]))
     assert [step.team.tolist() for step in steps] == [[2, 2], [2, 2], [2, 0], [2, 0]]
     assert [bool(step.observed.observations[1].any()) for step in steps] == [True, True, False, False]
     assert [step.terminated.tolist() for step in steps] == [[False, False]] + [[False, True]] * 3

@@ -76,7 +76,7 @@ def test_snr_covers_a_user_with_the_chance_of_rayleigh_fading() -> None:
     field = UavField(UavSettings(coverage="snr", base=(5, 3), radius=3.0, height=2.0), 1)
     field.reset(range(1000))
     chances = [math.exp(-((math.hypot(math.dist(user, (5, 3)), 2) / math.hypot(3, 2)) ** 3)) for user in field.users]
-    assert field.covered(field.positions).mean((0, 1)) == pytest.approx(chances, abs=0.06)
+    assert field.covered_users(field.positions).mean((0, 1)) == pytest.approx(chances, abs=0.06)
 
 
 def test_every_flight_in_the_plane_has_the_length_of_a_cell() -> None:

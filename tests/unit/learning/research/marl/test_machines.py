@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fog_common.runtime.machine import (
-    Cast,
-    Close,
+    Broadcast,
+    CloseRound,
     Command,
     Delivered,
     Event,
@@ -20,19 +20,30 @@ from fog_common.runtime.machine import (
     Handle,
     Joined,
     Left,
+    OpCompleted,
     Peer,
-    Ran,
-    Rewind,
-    Run,
-    Save,
+    RollBack,
+    RunOp,
+    SaveCheckpoint,
     Send,
+    SetTimer,
     Started,
-    WakeAt,
-    Woke,
+    TimerFired,
 )
-from fog_learning.research.marl.messages import CannotGoOn, Draw, Moves, Muster, Mustered, QSlopes, QValues, RoundKept, Sight, Uncalled
+from fog_learning.research.marl.messages import (
+    Actions,
+    AgentReady,
+    AgentRestarted,
+    Observations,
+    PrepareRound,
+    QGradients,
+    QValues,
+    RoundCheckpointed,
+    StartUpdates,
+    TaskFailed,
+)
 from fog_learning.validation.job_reader import job_from, resolve_method
-from support.few import draws
+from support.few import example_count
 
 STEPS, UPDATES, ROUNDS, TRANSITIONS = 2, 2, 3, 10
 PEERS = {
@@ -42,14 +53,14 @@ PEERS = {
 
 
 class Team:
-    """Events of a task keep their order, messages do not: `dice` chooses the next one, and may deliver it again later."""
+    """Events of a task keep their order, messages do not: `rng` chooses the next one, and may deliver it again later."""
 
-    def __init__(self, dice: random.Random | None = None, **keys: Any) -> None:
+    def __init__(self, rng: random.Random | None = None, **keys: Any) -> None:
         method = {"name": "marl", "agents": 2, "environment": {"name": "uav"}, "updates": UPDATES, **keys}
         job = job_from({"name": "t", "method": method, "model": {"name": "mlp"}, "train": {"rounds": ROUNDS, "batch_size": 4}})
         descriptor, plan = resolve_method(job)
         self.machines: dict[str, Any] = {task: descriptor.build(job, plan, peer) for task, peer in PEERS.items()}
-        self.dice, self.firsts = dice, dict.fromkeys(PEERS, 0)
+        self.rng, self.firsts = rng, dict.fromkeys(PEERS, 0)
         self.own: dict[str, deque[Event]] = {task: deque() for task in PEERS}
         self.mail: list[tuple[str, Delivered]] = []
         self.done: dict[str, list[Any]] = defaultdict(list)
@@ -63,48 +74,48 @@ class Team:
         commands: list[Command] = self.machines[task].step(event, 0.0)
         for command in commands:
             match command:
-                case Send(to, message) | Cast(to, message):
+                case Send(to, message) | Broadcast(to, message):
                     self.sent.append((task, message))
                     self.mail += [(peer.task, Delivered(task, message)) for peer in PEERS.values() if to in (peer.task, peer.role)]
-                case WakeAt():
-                    self.own[task].append(Woke())
+                case SetTimer():
+                    self.own[task].append(TimerFired())
                 case _:
                     self.done[task].append(command)
-                    if isinstance(command, Run):
+                    if isinstance(command, RunOp):
                         self.own[task].append(self._result(task, command))
         return commands
 
     def run(self, until: type | None = None) -> Team:
         """until: stop before a message of this type is delivered."""
         while ready := [*(task for task in PEERS if self.own[task]), *range(len(self.mail))]:
-            choice = ready[0] if self.dice is None else self.dice.choice(ready)
+            choice = ready[0] if self.rng is None else self.rng.choice(ready)
             if isinstance(choice, str):
                 self.give(choice, self.own[choice].popleft())
             elif until is not None and isinstance(self.mail[choice][1].message, until):
                 break
             else:
-                again = self.dice is not None and self.dice.random() < 0.3
+                again = self.rng is not None and self.rng.random() < 0.3
                 self.give(*(self.mail[choice] if again else self.mail.pop(choice)))
         return self
 
-    def _result(self, task: str, run: Run) -> Ran:
+    def _result(self, task: str, run: RunOp) -> OpCompleted:
         name = f"{task} {run.op} {len(self.done[task])}".encode()
         self._steps = {"begin_episodes": 0, "step_episodes": self._steps + 1}.get(run.op, self._steps)
         numbers = {"first": float(self.firsts[task]), "loss": 1.0}
         if run.op == "step_episodes" and self._steps == STEPS:
             numbers |= {"transitions": TRANSITIONS, "return": -3.0}
         several = tuple(name + bytes([place]) for place in range(3))
-        return Ran(run.tag, {"weights": Handle("w"), "sum": Handle("s")}, numbers, result=name if task.startswith("agent") else several)
+        return OpCompleted(run.tag, {"weights": Handle("w"), "sum": Handle("s")}, numbers, result=name if task.startswith("agent") else several)
 
     @property
     def history(self) -> list[Any]:
-        return [command.record for command in self.done["mixer"] if isinstance(command, Close)]
+        return [command.record for command in self.done["mixer"] if isinstance(command, CloseRound)]
 
 
 KINDS = [{"mix": "vdn"}, {"mix": "qmix"}, {"mix": "team"}, {"mix": "vdn", "share": True}, {"mix": "independent", "share": True}]
 
 
-@settings(max_examples=draws(40))
+@settings(max_examples=example_count(40))
 @given(st.sampled_from(KINDS), st.integers(0, 2**32))
 def test_messages_in_any_order_and_several_times_lead_to_the_same_ops_saves_and_rounds(keys: dict[str, Any], seed: int):
     orderly, shuffled = Team(**keys).run(), Team(random.Random(seed), **keys).run()
@@ -120,12 +131,12 @@ def test_the_first_round_only_plays_and_the_sums_are_those_of_the_rounds():
 
 
 def test_agents_that_learn_alone_send_nothing_for_an_update():
-    assert not [message for _, message in Team(mix="team").run().sent if isinstance(message, QValues | QSlopes)]
+    assert not [message for _, message in Team(mix="team").run().sent if isinstance(message, QValues | QGradients)]
 
 
 def test_an_agent_reports_its_round_only_behind_its_save():
-    team = Team().run(until=RoundKept)
-    assert team.done["agent-0"][-1] == Save(1) and not team.history
+    team = Team().run(until=RoundCheckpointed)
+    assert team.done["agent-0"][-1] == SaveCheckpoint(1) and not team.history
 
 
 @pytest.mark.parametrize("task", ["agent-1", "mixer"])
@@ -133,9 +144,11 @@ def test_ids_that_one_replay_lacks_are_not_drawn(task: str):
     team = Team(mix="qmix")
     team.firsts[task] = TRANSITIONS
     team.run()
-    assert [(message.first, message.done) for _, message in team.sent if isinstance(message, Draw)] == [(TRANSITIONS, 0)]
+    assert [(message.first_transition_id, message.completed_updates) for _, message in team.sent if isinstance(message, StartUpdates)] == [
+        (TRANSITIONS, 0)
+    ]
     assert [record.updates for record in team.history] == [0, 0, UPDATES]
-    assert team.machines["mixer"].note() == f"round 2 began: {task} with an empty replay"
+    assert team.machines["mixer"].status_note() == f"round 2 began: {task} with an empty replay"
 
 
 def test_a_job_without_any_update_fails_and_gives_no_untrained_networks():
@@ -153,14 +166,16 @@ def test_the_mixer_says_for_whom_it_waits():
     assert team.machines["mixer"].waiting(0.0).who == ("world",)
 
 
-@pytest.mark.parametrize(("task", "until", "back"), [("agent-1", QValues, 1), ("agent-1", Moves, 0), ("world", Moves, 0), ("world", QValues, None)])
+@pytest.mark.parametrize(
+    ("task", "until", "back"), [("agent-1", QValues, 1), ("agent-1", Actions, 0), ("world", Actions, 0), ("world", QValues, None)]
+)
 def test_the_mixer_goes_back_to_its_save_if_a_task_begins_anew_that_has_a_part_in_the_phase(task: str, until: type, back: int | None):
     commands = Team().run(until).give("mixer", Joined(PEERS[task]))
-    assert [command.label for command in commands if isinstance(command, Rewind)] == ([] if back is None else [back])
+    assert [command.label for command in commands if isinstance(command, RollBack)] == ([] if back is None else [back])
 
 
 def test_an_agent_that_begins_anew_during_the_muster_is_called_alone_and_its_old_answer_is_dropped():
-    team = Team().run(until=Mustered)
+    team = Team().run(until=AgentReady)
     team.give(*team.mail.pop(0))
     assert [command.to for command in team.give("mixer", Joined(PEERS["agent-0"])) if isinstance(command, Send)] == ["agent-0"]
     assert team.machines["mixer"].waiting(0.0).who == ("agent-0", "agent-1")
@@ -170,24 +185,24 @@ def test_an_agent_that_begins_anew_during_the_muster_is_called_alone_and_its_old
 def test_an_agent_goes_back_for_a_new_attempt_only_if_it_has_changed_and_never_for_an_old_one():
     team = Team().run(until=QValues)
     agent = team.machines["agent-0"]
-    life, era = agent.attempt
-    assert team.give("agent-0", Delivered("mixer", Muster((life, era - 1), (0, 0, 0, 0)))) == []
-    assert team.give("agent-0", Delivered("mixer", Muster((life, era + 1), agent.cursor))) == [Rewind(1)]
-    acting = Team().run(until=Moves)
-    assert [command.op for command in acting.give("agent-0", Delivered("mixer", Muster((life + 1, 1), (0, 0, 0, 0))))] == ["recall"]
+    life, generation = agent.attempt
+    assert team.give("agent-0", Delivered("mixer", PrepareRound((life, generation - 1), (0, 0, 0, 0)))) == []
+    assert team.give("agent-0", Delivered("mixer", PrepareRound((life, generation + 1), agent.cursor))) == [RollBack(1)]
+    acting = Team().run(until=Actions)
+    assert [command.op for command in acting.give("agent-0", Delivered("mixer", PrepareRound((life + 1, 1), (0, 0, 0, 0))))] == ["recall"]
 
 
 def test_only_the_mixer_conducts_and_only_the_world_shows():
-    team = Team().run(until=Sight)
+    team = Team().run(until=Observations)
     attempt = team.machines["agent-0"].attempt
-    assert team.give("agent-0", Delivered("world", Muster((1, 99), (0, 0, 0, 0)))) == []
-    assert team.give("agent-0", Delivered("mixer", Sight(attempt, 0, b""))) == []
-    assert team.give("mixer", Delivered("world", RoundKept(attempt))) == team.give("mixer", Delivered("world", Uncalled())) == []
+    assert team.give("agent-0", Delivered("world", PrepareRound((1, 99), (0, 0, 0, 0)))) == []
+    assert team.give("agent-0", Delivered("mixer", Observations(attempt, 0, b""))) == []
+    assert team.give("mixer", Delivered("world", RoundCheckpointed(attempt))) == team.give("mixer", Delivered("world", AgentRestarted())) == []
     assert not team.machines["mixer"].answers
 
 
 def test_a_failed_op_ends_the_job_with_task_round_and_reason_unless_its_attempt_is_over():
-    team = Team().run(until=Moves)
-    life, era = team.machines["mixer"].attempt
-    assert team.give("mixer", Delivered("world", CannotGoOn((life, era + 7), "old"))) == []
-    assert team.give("mixer", Delivered("world", CannotGoOn((life, era), "NaN"))) == [Finish(why="world in round 1: NaN")]
+    team = Team().run(until=Actions)
+    life, generation = team.machines["mixer"].attempt
+    assert team.give("mixer", Delivered("world", TaskFailed((life, generation + 7), "old"))) == []
+    assert team.give("mixer", Delivered("world", TaskFailed((life, generation), "NaN"))) == [Finish(why="world in round 1: NaN")]

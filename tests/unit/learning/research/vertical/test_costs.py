@@ -10,13 +10,13 @@ import pytest
 from fog_common.errors import ConfigError
 from fog_learning.core.registry import plan_of
 from fog_learning.models import resolve_model
-from fog_learning.research.vertical.costs import demands, sizes, traffic
+from fog_learning.research.vertical.costs import joint_sizes, requirements, traffic
 from fog_learning.research.vertical.settings import JointSettings
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from, resolve_method
 from support import uncut
-from support.inline import Inline
-from support.one_network import job_for
+from support.inline import InlineRun
+from support.reference_network import job_for
 
 VIEWS = {"blur": "gaussian_blur", "erased": "random_erasure", "left": "horizontal_flip", "down": "vertical_flip", "crop": "random_crop"}
 
@@ -26,7 +26,7 @@ def leaf(method: dict[str, Any], **model: Any) -> int:
     job = job_from({"name": "leaf", "method": method, "model": {"name": "leaf_cnn", **model}, "data": {"name": "emnist-byclass", "views": VIEWS}})
     plan = plan_of(job)[1]
     assert isinstance(plan, JointSettings)
-    return sizes(job, plan, resolve_model(job.model, (1, 28, 28), 62), 5).parameters
+    return joint_sizes(job, plan, resolve_model(job.model, (1, 28, 28), 62), 5).parameters
 
 
 def test_parameters_by_hand() -> None:
@@ -42,25 +42,25 @@ def test_parameters_by_hand() -> None:
 @pytest.mark.parametrize("method", [{"junction": {"before": "f1"}}, {"junction": {"before": "c2"}, "stages": ["head"], "share_branches_every": 5}])
 def test_formulas_are_what_the_tensors_need(tmp_path: Path, method: dict[str, Any]) -> None:
     job = job_for("cnn", "sgd", 3, steps=20, **method)
-    backend = TorchBackend(job, {f"source-{slot}": slot for slot in range(3)}, 3, {"toy": str(uncut.toy(tmp_path))}, env={})
-    inline = Inline(job, backend, 3)
+    backend = TorchBackend(job, {f"source-{slot}": slot for slot in range(3)}, 3, {"toy": str(uncut.write_toy_data(tmp_path))}, env={})
+    inline = InlineRun(job, backend, 3)
     inline.run()
     plan, spec = resolve_method(job)[1], backend.models.spec
     assert isinstance(plan, JointSettings)
-    assert sizes(job, plan, spec, 3).parameters == sum(tensor.numel() for tensor in inline.weights().values())
-    told = traffic(job, plan, spec, list(inline.closed.values()), None)
+    assert joint_sizes(job, plan, spec, 3).parameters == sum(tensor.numel() for tensor in inline.weights().values())
+    told = traffic(job, plan, spec, list(inline.closed_rounds.values()), None)
     sent = sum(inline.sent_bytes[kind] for kind in ("Forward", "Backward", "Parameters", "MeanBranch") if kind in inline.sent_bytes)
     assert told is not None
-    assert told.formula == pytest.approx(sent, rel=0.02)  # headers of the tensors
+    assert told.formula_bytes == pytest.approx(sent, rel=0.02)  # headers of the tensors
 
 
 def test_auto_offers_every_place() -> None:
     job = job_for("cnn", "sgd", 3, junction={"before": "auto"})
-    ways = demands(job, plan_of(job)[1], resolve_model(job.model, None, None), 3, 100)
+    ways = requirements(job, plan_of(job)[1], resolve_model(job.model, None, None), 3, 100)
     assert [way.title for way in ways] == [f"sources joined before {block}" for block in ("c2", "f1", "head")]
     assert [way.settings["junction"]["before"] for way in ways] == [1, 2, 3]
     with pytest.raises(ConfigError, match="there is no place to join the sources"):
-        demands(job, plan_of(job)[1], resolve_model({"name": "mlp", "hidden": []}, (4,), 2), 3, 100)
+        requirements(job, plan_of(job)[1], resolve_model({"name": "mlp", "hidden": []}, (4,), 2), 3, 100)
 
 
 @pytest.mark.parametrize(
@@ -78,6 +78,6 @@ def test_joining_the_sources_takes_flops(method: dict[str, Any], more: int) -> N
     shared = 2 * more + sum(block.flops for block in spec.facts()[2:])
     assert described.segments is not None
     assert described.segments.flops(job, plan, spec, 5)[1] == shared
-    (way,) = demands(job, plan, spec, 5, 100)
+    (way,) = requirements(job, plan, spec, 5, 100)
     junction = next(phase for phase in way.cycle if phase.role == "junction")
     assert junction.flops + way.beside[0].flops == pytest.approx(3 * 32 * shared, rel=0.08)  # and the optimiser

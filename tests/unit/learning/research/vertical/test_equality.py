@@ -12,10 +12,10 @@ import torch
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.torch import TorchBackend
 from support import uncut
-from support.few import few
-from support.inline import Inline
-from support.one_network import job_for, trained
-from support.uncut import BOUNDS, MODELS, OPTIMIZERS, STEPS, worst
+from support.few import tiered_cases
+from support.inline import InlineRun
+from support.reference_network import job_for, train_reference
+from support.uncut import MODELS, OPTIMIZERS, STEPS, TOLERANCES, max_relative_error
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -28,15 +28,15 @@ def one_thread() -> Iterator[None]:
 
 @pytest.fixture(scope="module")
 def toy(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return uncut.toy(tmp_path_factory.mktemp("toy"))
+    return uncut.write_toy_data(tmp_path_factory.mktemp("toy"))
 
 
 def backend_of(job: JobFile, toy: Path, sources: int) -> TorchBackend:
     return TorchBackend(job, {f"source-{slot}": slot for slot in range(sources)}, sources, {"toy": str(toy)}, env={})
 
 
-def run(job: JobFile, toy: Path, sources: int) -> Inline:
-    inline = Inline(job, backend_of(job, toy, sources), sources)
+def run(job: JobFile, toy: Path, sources: int) -> InlineRun:
+    inline = InlineRun(job, backend_of(job, toy, sources), sources)
     inline.run()
     return inline
 
@@ -66,19 +66,19 @@ def method(model: str, before: int, share: int, stages: int) -> dict[str, Any]:
     }
 
 
-@pytest.mark.parametrize(("model", "before", "optimizer", "sources", "share", "stages", "dtype"), few([*FIRST, *CASES], 0, 1))
+@pytest.mark.parametrize(("model", "before", "optimizer", "sources", "share", "stages", "dtype"), tiered_cases([*FIRST, *CASES], 0, 1))
 def test_losses_are_those_of_one_process(
     toy: Path, model: str, before: int, optimizer: str, sources: int, share: int, stages: int, dtype: str
 ) -> None:
     job = job_for(model, optimizer, sources, dtype, **method(model, before, share, stages))
-    expected, _ = trained(job, backend_of(job, toy, sources), before, sources)
+    expected, _ = train_reference(job, backend_of(job, toy, sources), before, sources)
     losses = run(job, toy, sources).measured["loss"]
     assert len(losses) == STEPS[dtype]
-    assert worst(losses, expected) < BOUNDS[dtype]
+    assert max_relative_error(losses, expected) < TOLERANCES[dtype]
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("dtype", few(["float32", "float64"], 2, 1))
+@pytest.mark.parametrize("dtype", tiered_cases(["float32", "float64"], 2, 1))
 def test_rows_that_sources_lack_count_as_zeros(toy: Path, dtype: str) -> None:
     job = job_for("cnn", "momentum", 3, dtype, junction={"before": "f1"}, stages=["head"])
     backend = backend_of(job, toy, 3)
@@ -87,12 +87,12 @@ def test_rows_that_sources_lack_count_as_zeros(toy: Path, dtype: str) -> None:
         ids, rows = backend.rows.main._ids[slot]
         has = ids % every != slot % every
         backend.rows.main._ids[slot] = ids[has], rows[has]
-    expected, _ = trained(job, backend, 2, 3)
-    inline = Inline(job, backend, 3)
+    expected, _ = train_reference(job, backend, 2, 3)
+    inline = InlineRun(job, backend, 3)
     inline.run()
-    assert worst(inline.measured["loss"], expected) < BOUNDS[dtype]
-    whole, _ = trained(job, backend_of(job, toy, 3), 2, 3)
-    assert worst(expected, whole) > 1e-3, "the missing rows matter"
+    assert max_relative_error(inline.measured["loss"], expected) < TOLERANCES[dtype]
+    whole, _ = train_reference(job, backend_of(job, toy, 3), 2, 3)
+    assert max_relative_error(expected, whole) > 1e-3, "the missing rows matter"
 
 
 def test_the_cases_hold_every_place_with_every_optimizer_and_any_number_of_sources() -> None:

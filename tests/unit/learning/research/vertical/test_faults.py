@@ -11,44 +11,46 @@ import torch
 from fog_common.wire.control.slots import Slots
 from fog_learning.training.backends.torch import TorchBackend
 from support import uncut
-from support.few import few
-from support.one_network import job_for, trained
-from support.storm import Storm
-from support.uncut import worst
+from support.churn import ChurningRun
+from support.few import tiered_cases
+from support.reference_network import job_for, train_reference
+from support.uncut import max_relative_error
 
 SOURCES, STEPS, ROUND = 3, 60, 5
 
 
 @pytest.fixture(scope="module")
 def toy(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return uncut.toy(tmp_path_factory.mktemp("toy"))
+    return uncut.write_toy_data(tmp_path_factory.mktemp("toy"))
 
 
-def run(toy: Path, acts: dict[int, tuple[str, bool]], optimizer: str = "adam", order: Random | None = None, **method: object) -> tuple[Storm, float]:
+def run(
+    toy: Path, acts: dict[int, tuple[str, bool]], optimizer: str = "adam", order: Random | None = None, **method: object
+) -> tuple[ChurningRun, float]:
     """The run, and the largest relative distance of its rounds' losses from those of one process."""
     job = job_for("mlp", optimizer, SOURCES, "float64", steps=STEPS, round_steps=ROUND, junction={"before": 2}, **method)
     backend = TorchBackend(job, {f"source-{slot}": slot for slot in range(SOURCES)}, SOURCES, {"toy": str(toy)}, env={})
-    storm = Storm(job, backend, SOURCES)
-    storm.order = order
+    storm = ChurningRun(job, backend, SOURCES)
+    storm.order_rng = order
     storm.drive(acts)
-    assert sorted(storm.closed) == list(range(1, STEPS // ROUND + 1)), "every round is closed"
-    absent = {number: [slot for slot in range(SOURCES) if not Slots.in_bits(slot, record.slots)] for number, record in storm.closed.items()}
-    losses, _ = trained(job, backend, 2, SOURCES, lambda step: absent[(step - 1) // ROUND + 1])
+    assert sorted(storm.closed_rounds) == list(range(1, STEPS // ROUND + 1)), "every round is closed"
+    absent = {number: [slot for slot in range(SOURCES) if not Slots.in_bits(slot, record.slots)] for number, record in storm.closed_rounds.items()}
+    losses, _ = train_reference(job, backend, 2, SOURCES, lambda step: absent[(step - 1) // ROUND + 1])
     means = [sum(losses[first : first + ROUND]) / ROUND for first in range(0, STEPS, ROUND)]
-    return storm, worst([storm.closed[number].numbers["loss"] for number in sorted(storm.closed)], means)
+    return storm, max_relative_error([storm.closed_rounds[number].numbers["loss"] for number in sorted(storm.closed_rounds)], means)
 
 
 @pytest.mark.thorough
 def test_a_source_that_returns_in_time_changes_nothing(toy: Path) -> None:
     storm, distance = run(toy, {400: ("source-1", True), 401: ("source-1", False)})
-    assert all(record.updates == SOURCES for record in storm.closed.values())
+    assert all(record.updates == SOURCES for record in storm.closed_rounds.values())
     assert distance < 1e-9
 
 
 @pytest.mark.thorough
 def test_a_lost_source_counts_as_zero_until_it_is_back(toy: Path) -> None:
     storm, distance = run(toy, {400: ("source-1", True), 700: ("source-1", False)})
-    assert {record.updates for record in storm.closed.values()} == {SOURCES - 1, SOURCES}
+    assert {record.updates for record in storm.closed_rounds.values()} == {SOURCES - 1, SOURCES}
     assert distance < 1e-9
 
 
@@ -56,12 +58,12 @@ def test_a_lost_source_counts_as_zero_until_it_is_back(toy: Path) -> None:
 def test_a_source_that_is_forgotten_begins_anew(toy: Path) -> None:
     acts = {300: ("source-1", True), 650: ("source-1", False)}
     storm, distance = run(toy, acts, sources={"forget_after": 5})
-    assert {record.updates for record in storm.closed.values()} == {SOURCES - 1, SOURCES}
+    assert {record.updates for record in storm.closed_rounds.values()} == {SOURCES - 1, SOURCES}
     assert distance > 1e-6, "the columns of the junction were removed"
     assert "junction.columns.1" in storm.weights()
 
 
-@pytest.mark.parametrize("seed", few(range(40), 0, 2))
+@pytest.mark.parametrize("seed", tiered_cases(range(40), 0, 2))
 def test_any_order_of_deaths_and_returns(toy: Path, seed: int) -> None:
     random = Random(seed)
     tasks = ["source-0", "source-1", "source-2", "junction", "segment"]

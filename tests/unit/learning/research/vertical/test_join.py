@@ -16,13 +16,13 @@ from fog_learning.job.sections import Data, Evaluation, JobFile, job_spec
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 from support import uncut
-from support.inline import Inline
-from support.one_network import job_for
+from support.inline import InlineRun
+from support.reference_network import job_for
 
 
 @pytest.fixture(scope="module")
 def toy(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return uncut.toy(tmp_path_factory.mktemp("toy"))
+    return uncut.write_toy_data(tmp_path_factory.mktemp("toy"))
 
 
 def backend_of(job: JobFile, toy: Path, sources: int = 3) -> TorchBackend:
@@ -35,7 +35,7 @@ class Model:
     def __init__(self, toy: Path, init: str) -> None:
         job = job_for("cnn", "adam", 3, steps=20, junction={"before": "f1", "init": init}, stages=["head"])
         self.backend = backend_of(job, toy)
-        inline = Inline(job, self.backend, 3)
+        inline = InlineRun(job, self.backend, 3)
         inline.run()
         self.whole = inline.weights()
         self.weights = Weights({name: tensor for name, tensor in self.whole.items() if name.startswith(("junction.", "f1."))})
@@ -82,7 +82,7 @@ def test_a_source_that_leaves_counts_as_zeros(toy: Path) -> None:
 
 def test_one_source_is_enough(toy: Path) -> None:
     job = job_for("mlp", "sgd", 1, steps=10)
-    inline = Inline(job, backend_of(job, toy, 1), 1)
+    inline = InlineRun(job, backend_of(job, toy, 1), 1)
     inline.run()
     assert len(inline.measured["loss"]) == 10
 
@@ -93,7 +93,7 @@ def test_features_may_be_rounded_on_the_wire(toy: Path, wire: Any) -> None:
     losses = []
     for each in ("float32", wire):
         job = job_for("mlp", "sgd", 2, steps=20, wire=each)
-        inline = Inline(job, backend_of(job, toy, 2), 2)
+        inline = InlineRun(job, backend_of(job, toy, 2), 2)
         inline.run()
         losses.append(inline.measured["loss"])
     assert 0 < max(abs(a - b) / a for a, b in zip(*losses, strict=True)) < 0.01
@@ -142,7 +142,7 @@ def test_labels_may_come_from_one_place(toy: Path, labels: str) -> None:
     losses = []
     for each in ("", labels):
         job = job_for("mlp", "sgd", 2, steps=10, labels=each)
-        inline = Inline(job, backend_of(job, toy, 2), 2)
+        inline = InlineRun(job, backend_of(job, toy, 2), 2)
         inline.run()
         losses.append(inline.measured["loss"])
     assert losses[0] == losses[1]
@@ -155,9 +155,9 @@ def test_sources_with_files_of_their_own_rate_the_branches_that_they_go_on_with(
     views = job_for("mlp", "adam", 2, steps=20, share_branches_every=share)
     job = replace(views, data=Data("mine", local=True), evaluation=Evaluation("federated", holdout=0.25))
     backend = TorchBackend(job, {"source-0": 0, "source-1": 1}, 2, {"mine": str(tmp_path / "mine.npz")}, env={})
-    inline = Inline(job, backend, 2)
+    inline = InlineRun(job, backend, 2)
     inline.run()
-    told, whole = inline.closed[2].numbers, inline.weights()
+    told, whole = inline.closed_rounds[2].numbers, inline.weights()
     junction = inline.machines["junction"]
     rows = inline._value("junction", junction.held)  # type: ignore[attr-defined]
     assert len(rows["ids"]) == 28, "a quarter of 112; the files have no test part, so a fifth is left out"

@@ -11,30 +11,30 @@ from torch.nn.functional import cross_entropy
 
 from fog_common.errors import ConfigError
 from fog_learning.job.sections import JobFile
-from fog_learning.models.joint import network
-from fog_learning.research.vertical.ops.training import joint_of
+from fog_learning.models.joint import build_joint_network
+from fog_learning.research.vertical.ops.training import vertical_model_of
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
-from support import kinds
-from support.few import few
-from support.inline import Inline
-from support.uncut import BOUNDS, STEPS, worst
+from support import mixed_sources
+from support.few import tiered_cases
+from support.inline import InlineRun
+from support.uncut import STEPS, TOLERANCES, max_relative_error
 
 SLOTS = {f"source-{slot}": slot for slot in range(3)}
 
 
 def backend_of(job: JobFile, folder: Path) -> TorchBackend:
-    return TorchBackend(job, SLOTS, 3, kinds.files(folder), env={})
+    return TorchBackend(job, SLOTS, 3, mixed_sources.write_data_sets(folder), env={})
 
 
 def trained(job: JobFile, backend: TorchBackend) -> list[float]:
     """Losses of the same network in one process, on the same batches, by torch's own optimiser."""
-    module = network(joint_of(backend).spec, backend.dtype)
+    module = build_joint_network(vertical_model_of(backend).spec, backend.dtype)
     first = {f"branches.{slot}.{name}": each for slot in range(3) for name, each in _first(backend, "branch_init", slot=slot).items()}
     module.load_state_dict(first | _first(backend, "segment_init", segment=0))
     optimizer, ids, losses = torch.optim.Adam(module.parameters(), lr=job.train.lr), _every(backend), []
     for step in range(job.train.rounds * 10):
-        batches = [backend.batches.shared(slot, step, ids) for slot in range(3)]
+        batches = [backend.batches.aligned_batch(slot, step, ids) for slot in range(3)]
         features = module.get_submodule("branches")({slot: x for slot, (x, _, _) in enumerate(batches)})
         masked = {slot: z * batches[slot][2].reshape(-1, *(1,) * (z.dim() - 1)) for slot, z in features.items()}
         output = masked
@@ -56,13 +56,13 @@ def _every(backend: TorchBackend) -> torch.Tensor:
     return torch.cat([backend.rows.ids(slot) for slot in range(3)]).unique()
 
 
-@pytest.mark.parametrize("dtype", few(["float32", "float64"], 0, 1))
+@pytest.mark.parametrize("dtype", tiered_cases(["float32", "float64"], 0, 1))
 def test_losses_are_those_of_one_process(tmp_path: Path, dtype: str) -> None:
     train = {"rounds": STEPS[dtype] // 10, "batch_size": 24, "optimizer": "adam", "lr": 1e-4 if dtype == "float32" else 0.001, "dtype": dtype}
-    job = job_from(kinds.spec(train=train))
-    inline = Inline(job, backend_of(job, tmp_path), 3)
+    job = job_from(mixed_sources.spec(train=train))
+    inline = InlineRun(job, backend_of(job, tmp_path), 3)
     inline.run()
-    assert worst(inline.measured["loss"], trained(job, backend_of(job, tmp_path))) < BOUNDS[dtype]
+    assert max_relative_error(inline.measured["loss"], trained(job, backend_of(job, tmp_path))) < TOLERANCES[dtype]
     shapes = {name: tuple(tensor.shape) for name, tensor in inline.weights().items()}
     assert shapes["branches.0.c1.conv.weight"][:2] == (4, 1)
     assert shapes["branches.2.fc1.linear.weight"] == (12, 6)
@@ -70,11 +70,14 @@ def test_losses_are_those_of_one_process(tmp_path: Path, dtype: str) -> None:
 
 
 def test_each_data_set_is_scaled_by_its_own_rows(tmp_path: Path) -> None:
-    backend = backend_of(job_from(kinds.spec()), tmp_path)
+    backend = backend_of(job_from(mixed_sources.spec()), tmp_path)
     assert backend.preflight() == []
     told = backend.examples
     assert told is not None
-    assert [(each.data, each.shape, sorted(each.rows)) for each in (told, *told.others)] == [("", (1, 12, 12), [0, 1]), ("readings", (6,), [2])]
+    assert [(each.data, each.shape, sorted(each.rows)) for each in (told, *told.other_datasets)] == [
+        ("", (1, 12, 12), [0, 1]),
+        ("readings", (6,), [2]),
+    ]
     for slot in range(3):
         rows = backend.rows.train(slot)
         x, _ = rows.take(slice(None))
@@ -82,7 +85,7 @@ def test_each_data_set_is_scaled_by_its_own_rows(tmp_path: Path) -> None:
         assert float(x.std()) == pytest.approx(1, abs=0.01)
 
 
-FLOOR = {"data": "readings", "model": kinds.FLOOR}
+FLOOR = {"data": "readings", "model": mixed_sources.FLOOR_MODEL}
 
 
 @pytest.mark.parametrize(
@@ -109,15 +112,15 @@ FLOOR = {"data": "readings", "model": kinds.FLOOR}
 )
 def test_a_source_that_cannot_be_is_refused_in_the_job_file(data: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError) as refused:
-        job_from(kinds.spec(data={"name": "pictures", "local": True, **data}))
+        job_from(mixed_sources.spec(data={"name": "pictures", "local": True, **data}))
     assert said in str(refused.value)
 
 
 def test_what_needs_equal_blocks_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="share_branches_every: the sources have blocks of different shapes"):
-        job_from(kinds.spec(method={"name": "fpl", "share_branches_every": 5}))
-    job = job_from(kinds.spec(method={"name": "split", "before": "c2"}))
+        job_from(mixed_sources.spec(method={"name": "fpl", "share_branches_every": 5}))
+    job = job_from(mixed_sources.spec(method={"name": "split", "before": "c2"}))
     assert "which cannot be concatenated; join them after the last convolution" in backend_of(job, tmp_path).preflight()[0]
-    bare = {"a": "none", "b": "none", "c": {"data": "readings", "model": {**kinds.FLOOR, "hidden": []}}}
-    backend = backend_of(job_from(kinds.spec(data={"name": "pictures", "local": True, "views": bare})), tmp_path)
+    bare = {"a": "none", "b": "none", "c": {"data": "readings", "model": {**mixed_sources.FLOOR_MODEL, "hidden": []}}}
+    backend = backend_of(job_from(mixed_sources.spec(data={"name": "pictures", "local": True, "views": bare})), tmp_path)
     assert "none of them would run on its source" in backend.preflight()[0]

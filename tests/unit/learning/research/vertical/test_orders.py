@@ -6,13 +6,13 @@ from random import Random
 
 import pytest
 
-from fog_common.runtime.machine import Failed, Finish, Ran, Run, Send
+from fog_common.runtime.machine import Finish, OpCompleted, OpFailed, RunOp, Send
 from fog_common.wire.control.slots import Slots
 from fog_learning.job.sections import Data, Evaluation, JobFile, Train
 from fog_sim.standins.integers import StandinBackend
-from fog_sim.standins.vertical import trained
-from support.few import few
-from support.storm import Storm
+from fog_sim.standins.vertical import train_reference
+from support.churn import ChurningRun
+from support.few import tiered_cases
 
 SOURCES, ROUNDS, ROUND = 3, 12, 5
 
@@ -32,16 +32,16 @@ def drawn(random: Random) -> JobFile:
     return JobFile("orders", method, {"name": "mlp", "hidden": [8, 8, 8]}, data=data, train=Train(rounds=ROUNDS), evaluation=evaluation)
 
 
-def storm_of(job: JobFile) -> Storm:
-    return Storm(job, StandinBackend(job, {f"source-{slot}": slot for slot in range(SOURCES)}, SOURCES), SOURCES)
+def storm_of(job: JobFile) -> ChurningRun:
+    return ChurningRun(job, StandinBackend(job, {f"source-{slot}": slot for slot in range(SOURCES)}, SOURCES), SOURCES)
 
 
-def compare(storm: Storm, job: JobFile) -> list[set[int]]:
+def compare(storm: ChurningRun, job: JobFile) -> list[set[int]]:
     """Each round of the ended job with that of one process; gives the slots in each."""
-    records = [storm.closed[number] for number in sorted(storm.closed)]
+    records = [storm.closed_rounds[number] for number in sorted(storm.closed_rounds)]
     assert [record.round for record in records] == list(range(1, ROUNDS + 1))
     present = [{slot for slot in range(SOURCES) if Slots.in_bits(slot, record.slots)} for record in records]
-    weights, figures = trained(present, job.method, SOURCES)
+    weights, figures = train_reference(present, job.method, SOURCES)
     for record, (loss, accuracy) in zip(records, figures, strict=True):
         assert record.numbers["loss"] == loss, f"round {record.round} of {present}"
         rated = job.evaluation.where != "none" and (record.round % job.evaluation.every == 0 or record.round == ROUNDS)
@@ -52,12 +52,12 @@ def compare(storm: Storm, job: JobFile) -> list[set[int]]:
     return present
 
 
-@pytest.mark.parametrize("seed", few(range(400), 4, 20))
+@pytest.mark.parametrize("seed", tiered_cases(range(400), 4, 20))
 def test_rounds_are_those_of_one_process_with_the_same_sources(seed: int) -> None:
     random = Random(seed)
     job = drawn(random)
     storm = storm_of(job)
-    storm.order = random
+    storm.order_rng = random
     tasks = sorted(storm.machines)
     storm.drive({random.randrange(10, 2500): (random.choice(tasks), random.random() < 0.55) for _ in range(random.choice((2, 6, 12, 24)))})
     compare(storm, job)
@@ -69,27 +69,27 @@ def test_a_branch_keeps_its_steps_if_source_and_junction_die_around_a_save() -> 
     job = JobFile("orders", method, {"name": "mlp", "hidden": [8, 8, 8]}, train=Train(rounds=ROUNDS), evaluation=Evaluation("none"))
     storm = storm_of(job)
     while "junction" not in storm.records or storm.records["junction"].label < 3:
-        storm.turn()
+        storm.step()
     assert storm.records["source-0"].label == 2
     storm.leave("source-0")
     while storm.records["source-1"].label + storm.records["source-2"].label < 6:
-        storm.turn()
+        storm.step()
     storm.leave("junction")
-    storm.come_back("junction")
+    storm.rejoin("junction")
     while storm.records["junction"].label < 6:
-        storm.turn()
-    storm.come_back("source-0")
+        storm.step()
+    storm.rejoin("source-0")
     storm.drive({})
     assert compare(storm, job) == [{0, 1, 2}] * 2 + [{1, 2}] * 5 + [{0, 1, 2}] * 5
 
 
 def test_the_junction_sends_gradients_before_its_own_update_and_fails_with_it() -> None:
     storm = storm_of(drawn(Random(0)))
-    while not (isinstance(event := storm.queue[0][1], Ran) and event.tag[0] == "stepped"):
-        storm.turn()
+    while not (isinstance(event := storm.queue[0][1], OpCompleted) and event.tag[0] == "stepped"):
+        storm.step()
     junction = storm.machines[storm.root]
-    *sent, update = (command for command in junction.step(event, 0.0) if isinstance(command, Send | Run))
-    assert isinstance(update, Run)
+    *sent, update = (command for command in junction.step(event, 0.0) if isinstance(command, Send | RunOp))
+    assert isinstance(update, RunOp)
     assert (len(sent), update.op) == (SOURCES, "segment_update")
-    (finish,) = (command for command in junction.step(Failed(update.tag, "out of memory"), 0.0) if isinstance(command, Finish))
+    (finish,) = (command for command in junction.step(OpFailed(update.tag, "out of memory"), 0.0) if isinstance(command, Finish))
     assert finish.why == "the update failed in step 1: out of memory"

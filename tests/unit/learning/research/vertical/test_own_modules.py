@@ -19,18 +19,18 @@ from torch.nn import functional as F
 import fog_learning
 from fog_common.errors import Refused
 from fog_common.wire import tensors
-from fog_common.wire.api.jobs import CARD, ModelCard, SourceInputs
+from fog_common.wire.api.jobs import MODEL_CARD_KEY, ModelCard, SourceInputs
 from fog_common.wire.data.inputs import Inputs
-from fog_learning.core.torch_weights import NAMES, encode
+from fog_learning.core.torch_weights import DTYPE_NAMES, encode
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec, resolve_model
-from fog_learning.models.build import build
+from fog_learning.models.build import build_module
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import resolve_method
 from fog_learning.validation.startable import check_startable
 from support import uncut
-from support.inline import Inline
-from support.one_network import job_for
+from support.inline import InlineRun
+from support.reference_network import job_for
 
 ALLOWED = ["support.modules"]
 FPL, SPLIT = {"name": "fpl", "junction": {"before": "second"}}, {"name": "split", "before": "second"}
@@ -48,7 +48,7 @@ def started(folder: Path, module: str, method: dict[str, Any]) -> tuple[JobFile,
     job = job_for("mlp", "adam", 2, "float64", steps=4, evaluation="central", round_steps=2)
     job = replace(job, model={"import": f"support.modules:{module}", "input_shape": [1, 12, 12], "classes": 4}, method={**method, "round_steps": 2})
     check_startable(job)
-    return job, TorchBackend(job, {"source-0": 0, "source-1": 1}, 2, {"toy": str(uncut.toy(folder))}, env={}, allow_models=ALLOWED)
+    return job, TorchBackend(job, {"source-0": 0, "source-1": 1}, 2, {"toy": str(uncut.write_toy_data(folder))}, env={}, allow_models=ALLOWED)
 
 
 class OnePiece(nn.Module):
@@ -57,7 +57,7 @@ class OnePiece(nn.Module):
     def __init__(self, name: str, backend: TorchBackend, wide: tuple[str, Tensor] | None) -> None:
         super().__init__()
         self.front, self.rest = PARTS[name]
-        self.shared = build(backend.models.spec, seed=backend.job.seed, dtype=torch.float64)
+        self.shared = build_module(backend.models.spec, seed=backend.job.seed, dtype=torch.float64)
         self.branches = nn.ModuleList(copy.deepcopy(self.shared) for _ in range(2))
         self.junction: nn.Linear | None = None
         if wide:
@@ -74,11 +74,13 @@ class OnePiece(nn.Module):
         return self.rest(self.shared, self.junction(torch.cat([z.flatten(1) for z in features], 1)).reshape(features[0].shape))
 
 
-def result_file(folder: Path, job: JobFile, inline: Inline) -> tuple[Path, ModelCard]:
+def result_file(folder: Path, job: JobFile, inline: InlineRun) -> tuple[Path, ModelCard]:
     card = ModelCard(
         job="j", model=job.model, outputs=4, inputs=Inputs((1, 12, 12), (0.0,), (1.0,)), sources={"a": SourceInputs(), "b": SourceInputs()}
     )
-    (folder / "j.safetensors").write_bytes(b"".join(tensors.labelled(encode(inline.weights()), {CARD: msgspec.json.encode(card).decode()})))
+    (folder / "j.safetensors").write_bytes(
+        b"".join(tensors.replace_metadata(encode(inline.weights()), {MODEL_CARD_KEY: msgspec.json.encode(card).decode()}))
+    )
     return folder / "j.safetensors", card
 
 
@@ -95,13 +97,13 @@ def result_file(folder: Path, job: JobFile, inline: Inline) -> tuple[Path, Model
 )
 def test_losses_and_predictions_are_those_of_the_network_in_one_piece(tmp_path: Path, module: str, method: dict[str, Any], wide: str) -> None:
     job, backend = started(tmp_path, module, method)
-    inline = Inline(job, backend, 2)
+    inline = InlineRun(job, backend, 2)
     inline.run()
     first = backend.run("segment_init", "junction", {}, {"segment": 0})[0]["weights"]
     network, losses = OnePiece(module, backend, (wide, first[wide]) if wide else None), []
     optimizer = torch.optim.Adam(network.parameters(), lr=job.train.lr)
     for step in range(4):
-        batches = [backend.batches.shared(slot, step, None) for slot in range(2)]
+        batches = [backend.batches.aligned_batch(slot, step, None) for slot in range(2)]
         loss = F.cross_entropy(network([x for x, _, _ in batches]), batches[0][1])
         optimizer.zero_grad()
         loss.backward()
@@ -114,33 +116,33 @@ def test_losses_and_predictions_are_those_of_the_network_in_one_piece(tmp_path: 
     with pytest.raises(Refused, match="opening it runs that code here"):
         fog_learning.load(file)
     assert backend.preflight() == []
-    assert backend.layout == tensors.layout((name, NAMES[each.dtype], each.shape) for name, each in inline.weights().items())
+    assert backend.layout == tensors.layout((name, DTYPE_NAMES[each.dtype], each.shape) for name, each in inline.weights().items())
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", [FPL, SPLIT], ids=str)
 def test_dropout_repeats_after_a_crash_and_is_off_in_evaluation_and_export(tmp_path: Path, method: dict[str, Any]) -> None:
-    from fog_learning.serving.export.module import write_sources
-    from fog_learning.serving.export.result import result_model
-    from fog_learning.serving.export.trial_run import TrialSession
+    from fog_learning.serving.export.module import write_multi_source_module
+    from fog_learning.serving.export.probe import ProbeSession
+    from fog_learning.serving.export.result import build_result_model
 
     job, backend = started(tmp_path, "Dropping", method)
-    calm, crashing = Inline(job, backend, 2), Inline(job, backend, 2)
+    calm, crashing = InlineRun(job, backend, 2), InlineRun(job, backend, 2)
     numbers = calm.run().numbers
     while len(crashing.measured.get("loss", ())) < 3:
-        crashing.turn()
+        crashing.step()
     crashing.restart("junction")
     crashing.run()
     assert all(torch.equal(each, crashing.weights()[name]) for name, each in calm.weights().items())
     file, card = result_file(tmp_path, job, calm)
-    (a, y), (b, _) = (backend.rows.held(slot).take(slice(None)) for slot in range(2))
+    (a, y), (b, _) = (backend.rows.held_out(slot).take(slice(None)) for slot in range(2))
     outputs = fog_learning.load(file, allow_models=ALLOWED)({"a": a, "b": b}).detach()
     assert numbers["rated_loss"] == pytest.approx(float(F.cross_entropy(outputs, y)), rel=1e-10)
-    model = result_model(file.read_bytes(), card, write_sources=partial(write_sources, card, ALLOWED))
-    made = TrialSession(model.proto.SerializeToString()).run({"a": a.float().numpy(), "b": b.float().numpy()})[0]
+    model = build_result_model(file.read_bytes(), card, write_multi_source=partial(write_multi_source_module, card, ALLOWED))
+    made = ProbeSession(model.proto.SerializeToString()).run({"a": a.float().numpy(), "b": b.float().numpy()})[0]
     np.testing.assert_allclose(made, outputs.numpy(), atol=1e-5)
     with pytest.raises(Refused, match="only a node with torch can export"):
-        result_model(file.read_bytes(), card)
+        build_result_model(file.read_bytes(), card)
 
 
 @pytest.mark.parametrize("method", [{"name": "fpl", "junction": {"before": "fc2"}}, {"name": "split", "before": "fc2"}], ids=str)
@@ -148,9 +150,9 @@ def test_placement_prices_the_measured_blocks_of_a_module_as_those_of_a_built_in
     job = replace(job_for("mlp", "sgd", 2), method={**method, "stages": ["head"]})
     (descriptor, plan), spec = resolve_method(job), resolve_model(job.model, None, None)
     measured = ModelSpec("own:Net", spec.input_shape, spec.classes, factory="own:Net", told=spec.facts())
-    (usual,), (custom,) = (descriptor.demands(job, plan, each, 2, 40) for each in (spec, measured))  # type: ignore[misc]
-    assert [phase.bytes for phase in custom.cycle] == [phase.bytes for phase in usual.cycle]
-    assert [phase.flops for phase in custom.cycle] == pytest.approx([phase.flops for phase in usual.cycle], rel=0.01)
+    (default,), (custom,) = (descriptor.demands(job, plan, each, 2, 40) for each in (spec, measured))  # type: ignore[misc]
+    assert [phase.bytes for phase in custom.cycle] == [phase.bytes for phase in default.cycle]
+    assert [phase.flops for phase in custom.cycle] == pytest.approx([phase.flops for phase in default.cycle], rel=0.01)
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.wire.serving.deployment import ExitHead, Export, Signature, StoredFile, TensorSpec
-from fog_learning.data.splits.exit_holdout import is_held
-from fog_learning.serving.exits.choice import chosen_exits, table_problem
+from fog_learning.data.splits.exit_holdout import is_held_out
+from fog_learning.serving.exits.choice import choose_exits, table_problem
 from fog_learning.serving.exits.table import exit_table
 
 FILE = StoredFile("0" * 64, 1)
@@ -47,7 +47,7 @@ def two_heads() -> Export:
     ],
 )
 def test_the_lowest_threshold_that_keeps_the_promise_is_chosen(blocks: list[str] | None, most_lost: float, expected: list[Any]):
-    assert [msgspec.structs.astuple(each) for each in chosen_exits(two_heads(), blocks, most_lost)] == expected
+    assert [msgspec.structs.astuple(each) for each in choose_exits(two_heads(), blocks, most_lost)] == expected
 
 
 @pytest.mark.thorough
@@ -56,7 +56,7 @@ def test_the_promise_holds_on_new_rows_and_is_not_timid():
     for _ in range(100):
         sure = random.uniform(0.5, 1, 2000)  # the head is right as often as it says, the whole model always
         export = export_of({"a": np.where(random.random(2000) < sure, sure, 1 - sure)}, np.full(2000, 0.9))
-        lost.append((1 - chosen_exits(export, None, 0.0099)[0].threshold) ** 2)  # the integral of 2 (1 - p) from the threshold to 1
+        lost.append((1 - choose_exits(export, None, 0.0099)[0].threshold) ** 2)  # the integral of 2 (1 - p) from the threshold to 1
     assert np.mean(np.array(lost) > 0.0099) <= 0.05 and np.median(lost) > 0.003
 
 
@@ -70,8 +70,8 @@ def test_each_refusal_names_its_remedy():
         (export, None, float("nan"), "from 0 to 100 points"),
     ):
         with pytest.raises(ConfigError, match=said):
-            chosen_exits(changed, blocks, most_lost)
-    assert chosen_exits(export, None, 0.0028)
+            choose_exits(changed, blocks, most_lost)
+    assert choose_exits(export, None, 0.0028)
 
 
 def test_a_table_that_cannot_be_true_is_found():
@@ -98,6 +98,6 @@ def test_the_largest_table_has_a_few_kilobytes():
 
 def test_a_row_is_held_out_wherever_it_stands_and_however_it_is_stored():
     rows = np.arange(10_000).reshape(-1, 1)
-    held = is_held(rows, 0.1)
+    held = is_held_out(rows, 0.1)
     assert held.mean() == pytest.approx(0.1, abs=0.01)
-    assert np.array_equal(is_held(rows[::-2].astype("f4"), 0.1), held[::-2])
+    assert np.array_equal(is_held_out(rows[::-2].astype("f4"), 0.1), held[::-2])

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fog_learning.serving.export.trial_run import TrialSession
-from fog_learning.serving.runtime.block_ops import joined_blocks
+from fog_learning.serving.export.probe import ProbeSession
+from fog_learning.serving.runtime.block_ops import fuse_blocks
 from support.exported import small_export
 
 
@@ -14,13 +14,13 @@ def test_joined_blocks_take_what_the_first_takes_and_give_what_the_last_gives() 
     files = small_export(shape=(1, 12, 12), model={"name": "cnn"})
     blocks = [files.contents[file.digest] for file in files.export.blocks.values()]
     rows = np.random.default_rng(0).random((2, 1, 12, 12), np.float32)
-    front, back = TrialSession(joined_blocks(blocks[:2])), TrialSession(joined_blocks(blocks[2:]))
-    (border,) = front.run({"input": rows})
-    (scores,) = back.run({back.inputs[0].name: border})
-    assert front.outputs == back.inputs and np.allclose(scores, TrialSession(files.whole).run({"input": rows})[0], 0, 1e-6)
+    front, back = ProbeSession(fuse_blocks(blocks[:2])), ProbeSession(fuse_blocks(blocks[2:]))
+    (cut_point,) = front.run({"input": rows})
+    (scores,) = back.run({back.inputs[0].name: cut_point})
+    assert front.outputs == back.inputs and np.allclose(scores, ProbeSession(files.full_model_bytes).run({"input": rows})[0], 0, 1e-6)
 
 
 @pytest.mark.parametrize("content", [b"", b"\x80", b"\x0d1234"])
 def test_other_content_is_refused(content: bytes) -> None:
     with pytest.raises((ValueError, IndexError)):
-        joined_blocks([content])
+        fuse_blocks([content])

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta, timezone
 import pytest
 
 from fog_common.wire.serving.deployment import ServedColumn
-from fog_learning.data.requests.served_columns import cells
+from fog_learning.data.requests.served_columns import convert_cells
 
 SEEN = ServedColumn("seen", "time")
 
@@ -17,8 +17,8 @@ def test_iso_times_and_datetimes_give_their_seconds():
         moment = datetime.fromtimestamp(draw.uniform(-3e9, 6e9), timezone(timedelta(minutes=15 * draw.randint(-48, 56))))
         utc = moment.astimezone(UTC).replace(tzinfo=None)
         given = [moment, moment.isoformat(), moment.strftime("%Y%m%dT%H%M%S,%f%z"), utc, f"{utc}", f"{utc.isoformat()}Z"]
-        assert cells(given, SEEN) == pytest.approx([moment.timestamp()] * len(given), rel=0, abs=1e-5)
-        assert cells([utc.date()], SEEN) == [moment.timestamp() // 86_400 * 86_400]
+        assert convert_cells(given, SEEN) == pytest.approx([moment.timestamp()] * len(given), rel=0, abs=1e-5)
+        assert convert_cells([utc.date()], SEEN) == [moment.timestamp() // 86_400 * 86_400]
 
 
 @pytest.mark.parametrize(
@@ -26,4 +26,4 @@ def test_iso_times_and_datetimes_give_their_seconds():
 )
 def test_what_is_no_time_is_refused(text):
     with pytest.raises(ValueError, match="column 'seen', value 1: expected a time"):
-        cells([text], SEEN)
+        convert_cells([text], SEEN)

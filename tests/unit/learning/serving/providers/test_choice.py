@@ -10,10 +10,10 @@ import pytest
 
 from fog_common.files.store import stored_file
 from fog_common.wire.serving.deployment import Export, ProviderState, Signature, TensorSpec
-from fog_learning.serving.providers.child import plain_reason
-from fog_learning.serving.providers.choice import Providers, Source, candidates
+from fog_learning.serving.providers.child import clean_error_message
+from fog_learning.serving.providers.choice import GraphSource, ProviderSelector, candidate_providers
 from fog_learning.serving.providers.process import ProviderError
-from support.providers import Local
+from support.providers import InProcessProvider
 
 SIGNATURE = Signature((TensorSpec("x", "FP32", (-1, 4)),), (TensorSpec("y", "FP32", (-1, 4)),))
 REQUEST = {"x": np.full((1, 4), -5, np.float32)}
@@ -38,15 +38,15 @@ def on_requests(wrong):
 
 class Node:
     def __init__(self, named=None, precision="float32", cpu=right, **runs):
-        self.processes = {name: Local(run if run is fails else lambda content, run=run: run) for name, run in runs.items()}
-        self.providers = Providers(named, list(runs), self.processes.__getitem__)
-        self.source = Source(lambda: b"m", Export(precision, stored_file(b"m"), SIGNATURE), 8, {})
+        self.processes = {name: InProcessProvider(run if run is fails else lambda content, run=run: run) for name, run in runs.items()}
+        self.providers = ProviderSelector(named, list(runs), self.processes.__getitem__)
+        self.source = GraphSource(lambda: b"m", Export(precision, stored_file(b"m"), SIGNATURE), 8, {})
         self.cpu = SimpleNamespace(run=lambda outputs, feed, options=None: cpu(feed))
-        self.graph = self.providers.offer(self.cpu, self.source)
+        self.graph = self.providers.accelerate(self.cpu, self.source)
 
     def state(self):
         self.providers.state()
-        self.providers.settle()
+        self.providers.wait_until_idle()
         return self.providers.state()
 
     def answers(self):
@@ -54,8 +54,8 @@ class Node:
 
 
 def test_only_local_providers_are_candidates():
-    assert candidates(None, ["azure", "openvino", "cuda", "tensorrt"]) == ["tensorrt", "cuda", "openvino"]
-    assert candidates(["azure", "openvino", "cuda", "cpu"], ["azure", "cuda"]) == ["openvino", "cuda"]
+    assert candidate_providers(None, ["azure", "openvino", "cuda", "tensorrt"]) == ["tensorrt", "cuda", "openvino"]
+    assert candidate_providers(["azure", "openvino", "cuda", "cpu"], ["azure", "cuda"]) == ["openvino", "cuda"]
 
 
 @pytest.mark.parametrize(("named", "runs"), [(None, {}), (["cpu"], {"cuda": right})])
@@ -87,7 +87,7 @@ def test_the_first_provider_that_works_computes_and_the_others_say_why_not():
 def test_answers_are_compared_with_the_cpus(precision, run, said):
     node = Node(precision=precision, cuda=run)
     state = node.state()
-    assert state.names == (("cpu",) if said else ("cuda",)) and said in state.note
+    assert state.names == (("cpu",) if said else ("cuda",)) and said in state.status_note
 
 
 def test_a_provider_that_could_not_be_compared_is_not_used():
@@ -121,15 +121,15 @@ def test_neither_a_bad_request_nor_a_late_answer_costs_the_provider():
 def test_the_end_of_an_idle_process_is_noticed():
     node = Node(tensorrt=right, cuda=right)
     node.state()
-    node.processes["tensorrt"].why = "its process ended"
+    node.processes["tensorrt"].reason = "its process ended"
     assert node.state() == ProviderState(("cuda",), "tensorrt: its process ended")
 
 
 def test_each_version_has_its_own_state_until_it_is_dropped():
     node = Node(cuda=right)
     providers, other = node.providers, SimpleNamespace(run=lambda outputs, feed: [feed["x"]])
-    providers.used_by(node.graph, 1)
-    second = providers.used_by(providers.offer(other, node.source), 2)
+    providers.register_version(node.graph, 1)
+    second = providers.register_version(providers.accelerate(other, node.source), 2)
     assert node.state().names == ("cuda", "cpu")
     assert providers.state(1) == ProviderState(("cuda",)) and providers.state(2).names == ("cpu",)
     del second
@@ -138,4 +138,4 @@ def test_each_version_has_its_own_state_until_it_is_dropped():
 
 def test_the_runtimes_message_is_cut_to_its_cause():
     logged = "\x1b[1;31m[E:onnxruntime:Default, bridge.cc:2310 Create] /src/factory.cc:141 [ERROR] [OpenVINO] Device GPU is not available\n\x1b[m\n"
-    assert plain_reason(logged) == "[OpenVINO] Device GPU is not available"
+    assert clean_error_message(logged) == "[OpenVINO] Device GPU is not available"

@@ -13,7 +13,7 @@ from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.control.preflight_findings import ClassSet
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
-from support.stand_ins import StandIn, World
+from support.stand_ins import CoordinatorWorld, FakeNode
 
 JOB: dict[str, Any] = {
     "method": {"name": "fedavg"},
@@ -37,7 +37,7 @@ def reported(folder: Path, labels: str, **model: Any) -> ClassSet:
 
 
 @dataclass
-class Owner(StandIn):
+class Owner(FakeNode):
     classes: ClassSet | None = None
 
     def _worker(self, name: str, incarnation: int) -> WorkerState:
@@ -47,7 +47,7 @@ class Owner(StandIn):
 def outcome(*classes: ClassSet) -> tuple[str, str]:
     """(state, line) of a job on nodes that report these."""
     nodes = [Owner(f"pi-{number}", classes=each) for number, each in enumerate(classes, 1)]
-    world = World(StandIn("cloud-1", "cloud", "cloud"), *nodes)
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *nodes)
     world.run(1.0)
     world.submit(**JOB)
     world.run(3.0)
@@ -64,18 +64,18 @@ def test_two_nodes_with_other_words_are_refused_with_both_lists(tmp_path: Path):
 
 
 def test_other_public_rows_end_a_job_before_it_begins_and_keep_a_later_worker_outside():
-    ours, theirs = ClassSet(3, 3, public="aa"), ClassSet(3, 3, public="bb")
+    ours, theirs = ClassSet(3, 3, public_data_digest="aa"), ClassSet(3, 3, public_data_digest="bb")
     state, line = outcome(ours, theirs, ours)
     assert state == "failed" and "data.public are not the same on all nodes: pi-1, pi-3 have aa; pi-2 has bb" in line
     nodes = [Owner(f"pi-{number}", classes=ours) for number in (1, 2)]
-    world = World(StandIn("cloud-1", "cloud", "cloud"), *nodes)
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *nodes)
     world.run(1.0)
     world.submit(**JOB)
     world.run(3.0)
     nodes[1].classes = theirs
     nodes[1].restart_worker(world.now, "digits")
     world.run(20.0)
-    assert sorted(world.live()) == ["server", "trainer-0"]
+    assert sorted(world.live_tasks()) == ["server", "trainer-0"]
     assert any("its samples of data.public differ from those" in wait["what"] for wait in world.status()["waits"])
 
 
@@ -111,11 +111,11 @@ def test_what_was_read_otherwise_than_it_seems_is_in_the_jobs_log_once(tmp_path:
     assert backend.preflight() == [] and backend.classes is not None
     unnamed, constant = backend.classes.notes
     assert "no name for column 1" in unnamed and "the same value in all 16 training rows of column b" in constant
-    world = World(StandIn("cloud-1", "cloud", "cloud"), *(Owner(f"pi-{number}", classes=backend.classes) for number in (1, 2)))
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *(Owner(f"pi-{number}", classes=backend.classes) for number in (1, 2)))
     world.run(1.0)
     world.submit(**JOB)
     world.run(20.0)
-    texts = [event["text"] for event in world.body("job.logs", job="digits")["events"]]
+    texts = [event["text"] for event in world.reply_body("job.logs", job="digits")["events"]]
     assert sum(unnamed in text for text in texts) == sum(constant in text for text in texts) == 1
     assert any(text == f"pi-1: {unnamed}" for text in texts)
 
@@ -150,14 +150,14 @@ def test_a_label_beyond_the_model_is_named_by_the_worker(tmp_path: Path):
 def test_a_worker_that_comes_later_with_other_labels_waits_outside_and_is_named(tmp_path: Path, labels: str, classes: int, said: str):
     ours, theirs = reported(tmp_path / "a", "cat dog"), reported(tmp_path / "b", labels, classes=classes)
     nodes = [Owner(f"pi-{number}", classes=ours) for number in (1, 2)]
-    world = World(StandIn("cloud-1", "cloud", "cloud"), *nodes)
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), *nodes)
     world.run(1.0)
     world.submit(**JOB)
     world.run(3.0)
     nodes[1].classes = theirs
     nodes[1].restart_worker(world.now, "digits")
     world.run(20.0)
-    assert sorted(world.live()) == ["server", "trainer-0"]
+    assert sorted(world.live_tasks()) == ["server", "trainer-0"]
     assert any(said in wait["what"] for wait in world.status()["waits"]), world.status()["waits"]
 
 
@@ -167,4 +167,4 @@ def test_a_node_with_few_rows_of_its_own_tells_no_class_counts(tmp_path: Path, m
     job = job_from({"name": "pets", **JOB, "data": {**JOB["data"], "min_rows": min_rows}})
     backend = TorchBackend(job, {"trainer-0": 0}, 2, {"pets": str(tmp_path)}, env={})
     assert backend.preflight() == []
-    assert backend.examples is not None and list(backend.examples.counts) == slots
+    assert backend.examples is not None and list(backend.examples.class_counts) == slots

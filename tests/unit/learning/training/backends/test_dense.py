@@ -24,8 +24,8 @@ def backend_of(model: dict[str, Any], batch: int) -> TorchBackend:
 @pytest.mark.parametrize("hidden", [[1], [32], [33, 5, 1, 17]])
 def test_gradients_are_those_of_autograd(hidden: list[int], batch: int, dtype: torch.dtype):
     backend = backend_of({"name": "mlp", "hidden": hidden}, batch)
-    module, (x, y) = backend.models.built().to(dtype), backend.batches.at(0, 0)
-    dense = DenseNetwork.of(module)
+    module, (x, y) = backend.models.build_module().to(dtype), backend.batches.batch_at(0, 0)
+    dense = DenseNetwork.from_module(module)
     assert dense is not None
     loss, gradients = dense.gradients(x.to(dtype), y)
     expected = backend.loss.mean(module(x.to(dtype)), y)
@@ -33,7 +33,7 @@ def test_gradients_are_those_of_autograd(hidden: list[int], batch: int, dtype: t
 
 
 def test_a_model_with_other_layers_is_left_to_autograd():
-    assert DenseNetwork.of(backend_of({"name": "cnn"}, 1).models.module()) is None
+    assert DenseNetwork.from_module(backend_of({"name": "cnn"}, 1).models.module()) is None
 
 
 class Lacking:
@@ -69,7 +69,7 @@ def test_without_a_private_kernel_autograd_trains_to_the_same_bits(name: str, mo
 @pytest.mark.parametrize("batch", [7, 1000])
 def test_batches_that_are_taken_together_are_those_of_their_steps(row_values: int, batch: int):
     batches, steps = backend_of({"name": "mlp"}, batch).batches, range(3, 25)
-    torch.testing.assert_close(list(batches.over(0, steps, row_values)), [batches.at(0, step) for step in steps], rtol=0, atol=0)
+    torch.testing.assert_close(list(batches.iter_batches(0, steps, row_values)), [batches.batch_at(0, step) for step in steps], rtol=0, atol=0)
 
 
 def test_a_reused_generator_forgets_its_past():

@@ -17,7 +17,7 @@ from fog_learning.core.torch_weights import Weights, encode
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
-from support.stand_ins import StandIn, World
+from support.stand_ins import CoordinatorWorld, FakeNode
 
 JOB: dict[str, Any] = {"name": "tuned", "method": {"name": "fedavg"}, "model": {"name": "mlp", "hidden": [16]}, "data": {"name": "digits"}, "seed": 3}
 
@@ -91,7 +91,7 @@ def test_what_is_wrong_with_the_file_is_said_before_training(tmp_path: Path, con
     (problem,) = backend(job(weights="bad"), tmp_path).preflight()
     assert problem.startswith("model.weights bad") and "\n" not in problem
     with pytest.raises(ConfigError, match=said):
-        backend(job(weights="bad"), tmp_path).models.first_weights()
+        backend(job(weights="bad"), tmp_path).models.initial_weights()
 
 
 def test_a_file_that_is_not_there_is_looked_for_where_the_message_says(tmp_path: Path):
@@ -108,16 +108,16 @@ def test_weights_are_a_name_and_no_path(name: Any):
 
 
 @dataclass
-class Owner(StandIn):
+class Owner(FakeNode):
     weights: str = ""
 
     def _worker(self, name: str, incarnation: int) -> WorkerState:
-        return replace(super()._worker(name, incarnation), weights=self.weights)
+        return replace(super()._worker(name, incarnation), weights_digest=self.weights)
 
 
-def owners(*digests: str) -> World:
+def owners(*digests: str) -> CoordinatorWorld:
     """With a job that was submitted."""
-    world = World(
+    world = CoordinatorWorld(
         Owner("cloud-1", "cloud", "cloud", weights=digests[0]), *(Owner(f"pi-{at}", weights=each) for at, each in enumerate(digests[1:], 1))
     )
     world.run(1.0)
@@ -148,10 +148,10 @@ def test_a_worker_that_comes_later_with_another_file_waits_outside_and_is_named(
         world.kill_core()
         world.start_core()
     world.run(20.0)
-    assert sorted(world.live()) == ["server", "trainer-0"]
+    assert sorted(world.live_tasks()) == ["server", "trainer-0"]
     shown = [wait["what"] for wait in world.status()["waits"]]
     assert any("trainer-1" in what and "pi-2" in what and "is bb, but the job began with aa" in what for what in shown), shown
     node.weights = "aa"
     node.restart_worker(world.now, "digits")
     world.run(20.0)
-    assert sorted(world.live()) == ["server", "trainer-0", "trainer-1"]
+    assert sorted(world.live_tasks()) == ["server", "trainer-0", "trainer-1"]

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import Arrays
 from fog_learning.job.sections import Evaluation, JobFile
-from fog_learning.training.backends.base_weights import whole_file
+from fog_learning.training.backends.base_weights import encode_full_model
 from fog_learning.training.backends.numpy import PlainBackend
 from fog_learning.training.backends.torch import TorchBackend
 from support.backends import JOB
@@ -42,7 +42,7 @@ def opened(job: JobFile, **options: Any) -> TorchBackend:
 )
 def test_only_tensors_that_never_change_are_frozen(module: str, arguments: dict[str, Any], sent: set[str]):
     models = opened(job_of(module, arguments=arguments)).models
-    assert models.first_weights().keys() - models.base.names == HEAD | sent
+    assert models.initial_weights().keys() - models.frozen_base.names == HEAD | sent
 
 
 @pytest.mark.parametrize(
@@ -55,28 +55,28 @@ def test_only_tensors_that_never_change_are_frozen(module: str, arguments: dict[
     ],
 )
 def test_jobs_without_a_base_that_they_could_leave_out(job: JobFile):
-    assert opened(job).models.base.digest is UNSET
+    assert opened(job).models.frozen_base.digest is UNSET
 
 
 def test_a_job_that_shares_some_blocks_has_the_digest_and_leaves_nothing_out():
-    base = opened(replace(job_of("Tuned"), method={"name": "fedavg", "layers": ["head"]})).models.base
-    assert base.digest == opened(job_of("Tuned")).models.base.digest
-    assert not base.omitted(Inputs((64,), frozen=base.digest)) and base.complete(Arrays().encode()) is None
+    base = opened(replace(job_of("Tuned"), method={"name": "fedavg", "layers": ["head"]})).models.frozen_base
+    assert base.digest == opened(job_of("Tuned")).models.frozen_base.digest
+    assert not base.omitted_names(Inputs((64,), frozen=base.digest)) and base.complete(Arrays().encode()) is None
 
 
 def test_the_digest_follows_the_values():
-    digests = [opened(replace(job_of("Tuned"), seed=seed)).models.base.digest for seed in (1, 1, 2)]
+    digests = [opened(replace(job_of("Tuned"), seed=seed)).models.frozen_base.digest for seed in (1, 1, 2)]
     assert digests[0] == digests[1] != digests[2]
 
 
 def test_a_light_worker_knows_the_base_from_the_file_of_first_weights(tmp_path: Path):
     maker, file = opened(job_of("Unseeded")), tmp_path / "first.safetensors"
-    file.write_bytes(whole_file(maker.first_arrays(), maker.untrained, maker.models.frozen_names()))
+    file.write_bytes(encode_full_model(maker.initial_arrays(), maker.untrained_tensors, maker.models.frozen_names()))
     job, options = job_of("Unseeded", weights="first"), {"weights": {"first": str(file)}}
     light = PlainBackend(job, {}, 1, **options)
-    assert light.preflight() == [] and light.frozen == opened(job, **options).models.base.digest
+    assert light.preflight() == [] and light.frozen == opened(job, **options).models.frozen_base.digest
     whole = light.run("init", "server", {}, {})[0]["weights"]
-    assert list(whole) == list(maker.first_arrays()) and light.complete(whole.encode()) is None
+    assert list(whole) == list(maker.initial_arrays()) and light.complete(whole.encode()) is None
     light.assign({}, 1, Inputs((64,), frozen=light.frozen))
     lean = light.run("init", "server", {}, {})[0]["weights"]
     assert lean.keys() == HEAD and light.complete(lean.encode()) == whole.encode()

@@ -14,10 +14,10 @@ from msgspec.structs import replace
 from fog_agent.worker import hosting
 from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import ShadowCounts, Signature, TensorSpec
-from fog_learning.serving.export.trial_run import TrialSession
+from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.inference.messages import InferRequest, InferTensor
 from fog_learning.serving.inference.session import feed_of
-from support.entry import SIGNATURE, HandWorker, request
+from support.entry import SIGNATURE, ManualWorker, request
 from support.exported import small_export
 
 
@@ -29,10 +29,10 @@ def times(factor: float) -> bytes:
     return model(f"k = Constant<value = float {{{factor}}}>() y = Mul(x, k)")
 
 
-def serving(content: bytes, signature: Signature = SIGNATURE, **plan: Any) -> HandWorker:
-    worker = HandWorker("onnx", **plan)
+def serving(content: bytes, signature: Signature = SIGNATURE, **plan: Any) -> ManualWorker:
+    worker = ManualWorker("onnx", **plan)
     worker.deploy(worker.release(1, content, signature))
-    assert not worker.state.failed
+    assert not worker.state.failed_versions
     return worker
 
 
@@ -42,13 +42,13 @@ def values(reply: Any) -> Any:
 
 def test_an_export_answers_with_the_nodes_own_scale_and_not_without():
     scale, rows = Scale((1.0, 2.0, 3.0, 4.0), (2.0,)), np.arange(160, dtype=np.float32).reshape(40, 4)
-    files, worker = small_export(scale="per_node", scales={"pi-1": scale}), HandWorker("onnx")
-    release = worker.release(1, files.whole, files.export.signature)
+    files, worker = small_export(scale="per_node", scales={"pi-1": scale}), ManualWorker("onnx")
+    release = worker.release(1, files.full_model_bytes, files.export.signature)
     worker.deploy(release)
-    assert "has none for this node" in worker.state.failed[1]
+    assert "has none for this node" in worker.state.failed_versions[1]
     worker.deploy(replace(release, scale=scale))
-    reply = worker.reply(InferRequest((InferTensor("input", "FP32", rows.shape, rows.tobytes()),)))
-    expected = TrialSession(files.whole).run({"input": rows, "shift": scale.shift, "divide": scale.divide})[0]
+    reply = worker.reply_to(InferRequest((InferTensor("input", "FP32", rows.shape, rows.tobytes()),)))
+    expected = ProbeSession(files.full_model_bytes).run({"input": rows, "shift": scale.shift, "divide": scale.divide})[0]
     np.testing.assert_allclose(feed_of(reply.outputs)["output"], expected, atol=1e-5)
 
 
@@ -69,7 +69,7 @@ def test_an_export_answers_with_the_nodes_own_scale_and_not_without():
 def test_a_version_that_fails_replaces_nothing(content: bytes, text: str):
     worker = serving(times(2.0))
     worker.deploy(worker.release(2, content))
-    assert text in worker.state.failed[2] and values(worker.reply(request())) == [[2, 4, 6]]
+    assert text in worker.state.failed_versions[2] and values(worker.reply_to(request())) == [[2, 4, 6]]
 
 
 def test_a_graph_cannot_read_files_of_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -77,37 +77,37 @@ def test_a_graph_cannot_read_files_of_the_node(tmp_path: Path, monkeypatch: pyte
     graph = onnx.load_from_string(model("y = Add(x, w)"))
     graph.graph.initializer.append(onnx.numpy_helper.from_array(np.ones(3, np.float32), "w"))
     onnx.save(graph, "model.onnx", save_as_external_data=True, location="secret", size_threshold=0)
-    worker = HandWorker("onnx")
+    worker = ManualWorker("onnx")
     worker.deploy(worker.release(1, Path("model.onnx").read_bytes()))
-    assert Path("secret").exists() and "does not load" in worker.state.failed[1]
+    assert Path("secret").exists() and "does not load" in worker.state.failed_versions[1]
 
 
 def test_requests_are_not_joined_if_the_graph_mixes_rows():
     worker = serving(model("y = Softmax<axis = 0>(x)"), replace(SIGNATURE, batches=False))
-    assert [values(reply) for reply in worker.all([request()] * 3)] == [[[1, 1, 1]]] * 3
+    assert [values(reply) for reply in worker.replies_to([request()] * 3)] == [[[1, 1, 1]]] * 3
 
 
 def test_a_request_on_which_the_graph_fails_costs_no_other_and_is_quoted_nowhere(capfd: pytest.CaptureFixture[str]):
     worker = serving(model("t = Constant<value = float[4] {5, 6, 7, 8}>() i = Cast<to = 7>(x) y = Gather(t, i)"))
-    _, good, bad = worker.all([request(), request(), request([[1, 2, 4711]])])
-    assert values(good) == [[6, 7, 8]] and bad.reason == "failed" and "4711" not in bad.why + "".join(capfd.readouterr())
-    assert "its operator Gather cannot take these inputs" in bad.why
+    _, good, bad = worker.replies_to([request(), request(), request([[1, 2, 4711]])])
+    assert values(good) == [[6, 7, 8]] and bad.reason == "failed" and "4711" not in bad.reason + "".join(capfd.readouterr())
+    assert "its operator Gather cannot take these inputs" in bad.reason
 
 
 def test_requested_outputs_come_in_their_order():
     signature = replace(SIGNATURE, outputs=tuple(TensorSpec(name, "FP32", (-1, 3)) for name in "yz"))
     worker = serving(model("y = Neg(x) z = Abs(x)", "(float[N,3] x) => (float[N,3] y, float[N,3] z)"), signature)
-    replies = worker.all([request(outputs=tuple(names)) for names in ("", "z", "zy")])
+    replies = worker.replies_to([request(outputs=tuple(names)) for names in ("", "z", "zy")])
     assert ["".join(feed_of(reply.outputs)) for reply in replies] == ["yz", "z", "zy"]
 
 
 def shadowed(new: bytes, old_classes: str = "abc", new_classes: str = "abc", count: int = 2, **plan: Any) -> ShadowCounts:
-    worker = HandWorker("onnx", **plan)
+    worker = ManualWorker("onnx", **plan)
     old = worker.release(1, times(1.0), replace(SIGNATURE, classes=tuple(old_classes)))
     worker.deploy(old, worker.release(2, new, replace(SIGNATURE, classes=tuple(new_classes))), shadow=True)
     for _ in range(count):
-        worker.reply(request([[1, 2, 3], [-3, 0, 2]]))
-        worker.run("shadow")
+        worker.reply_to(request([[1, 2, 3], [-3, 0, 2]]))
+        worker.run_op("shadow")
     return worker.state.shadow
 
 
@@ -127,16 +127,16 @@ def test_an_equal_model_of_microseconds_is_timed_as_equal_and_a_slower_one_is_no
 
 def test_scores_that_overflow_name_no_class_and_spare_their_batch():
     worker = serving(model("t = Add(x, x) y = Sub(t, t)"))
-    _, bad, good = worker.all([request(), request([[1, 2, 3e38]]), request()])
-    assert bad.reason == "failed" and "NaN" in bad.why and values(good) == [[0, 0, 0]]
+    _, bad, good = worker.replies_to([request(), request([[1, 2, 3e38]]), request()])
+    assert bad.reason == "failed" and "NaN" in bad.reason and values(good) == [[0, 0, 0]]
 
 
 def test_a_request_whose_run_needs_too_much_memory_fails_alone():
     square = model("t = Transpose(x) all = MatMul(x, t) y = MatMul(all, x)")
     worker = serving(square, replace(SIGNATURE, batches=False), run_mb=8)
-    assert "method.run_mb" in worker.reply(request(np.ones((2000, 3)))).why
+    assert "method.run_mb" in worker.reply_to(request(np.ones((2000, 3)))).why
     for rows in (500, 900, 1300, 2):
-        assert values(worker.reply(request(np.ones((rows, 3)))))[0] == [3 * rows] * 3
+        assert values(worker.reply_to(request(np.ones((rows, 3)))))[0] == [3 * rows] * 3
 
 
 def test_a_batch_for_which_nobody_waits_is_ended():
@@ -144,13 +144,13 @@ def test_a_batch_for_which_nobody_waits_is_ended():
         model("""top = ReduceMax<keepdims=0>(x) turns = Cast<to=7>(top)
         y = Loop(turns, , x) <body = turn (int64 i, bool go, float[N,3] a) => (bool on, float[N,3] b) { on = Identity(go) b = Neg(a) }>""")
     )
-    ticket = worker.ask(request([[1, 2, 1e8]]))  # minutes
-    long = worker.ops.pop()
+    ticket = worker.send_request(request([[1, 2, 1e8]]))  # minutes
+    long = worker.pending_ops.pop()
     with ThreadPoolExecutor() as thread:
-        running = thread.submit(hosting.run, worker.host, worker.job, worker.backend, long, worker.files)
+        running = thread.submit(hosting.run_op, worker.host, worker.job, worker.backend, long, worker.files)
         worker.wait(11.0)
-        assert worker.replies[ticket].reason == "deadline" and worker.run("interrupt")
+        assert worker.replies[ticket].reason == "deadline" and worker.run_op("interrupt")
         outputs, numbers = running.result()
     assert outputs["result"][0].reason == "failed"
-    worker.core.on_ran(worker.now, long, outputs, numbers, 0.0)
-    assert values(worker.reply(request())) == [[-1, -2, -3]]
+    worker.core.on_op_completed(worker.now, long, outputs, numbers, 0.0)
+    assert values(worker.reply_to(request())) == [[-1, -2, -3]]

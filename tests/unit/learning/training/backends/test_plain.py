@@ -13,7 +13,7 @@ from fog_common.errors import OpError
 from fog_learning.core.backend import Backend
 from fog_learning.core.torch_weights import Weights, encode
 from fog_learning.job.sections import JobFile
-from fog_learning.training.backends.base_weights import whole_file
+from fog_learning.training.backends.base_weights import encode_full_model
 from fog_learning.training.backends.numpy import PlainBackend
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
@@ -43,7 +43,7 @@ def served(server: Backend, trainers: Backend) -> list[bytes]:
 @pytest.mark.parametrize(("model", "dtype"), [({"name": "cnn"}, "float32"), ({"name": "mlp"}, "float64"), (OWN, "float32")])
 def test_a_round_has_the_same_bytes_with_and_without_torch(model: dict[str, Any], dtype: str, tmp_path: Path):
     heavy = TorchBackend(job_of(model, train={"dtype": dtype}), {"t": 0}, 2, allow_models=ALLOWED)
-    (tmp_path / "w").write_bytes(whole_file(heavy.first_arrays(), heavy.untrained))
+    (tmp_path / "w").write_bytes(encode_full_model(heavy.initial_arrays(), heavy.untrained_tensors))
     job = job_of({**model, "weights": "w"} if model is OWN else model, train={"dtype": dtype})
     light = PlainBackend(job, {}, 2, weights={"w": str(tmp_path / "w")})
     assert light.preflight() == heavy.preflight() == []
@@ -53,22 +53,22 @@ def test_a_round_has_the_same_bytes_with_and_without_torch(model: dict[str, Any]
 
 def test_a_module_of_ones_own_needs_a_file_of_the_same_module(tmp_path: Path):
     assert "fogctl models init" in PlainBackend(job_of(OWN), {}, 2).preflight()[0]
-    first = TorchBackend(job_of(OWN), {}, 2, allow_models=ALLOWED).first_arrays()
+    first = TorchBackend(job_of(OWN), {}, 2, allow_models=ALLOWED).initial_arrays()
     job, files = job_of({**OWN, "weights": "w"}), {"w": str(tmp_path / "w")}
     (tmp_path / "w").write_bytes(first.encode())
     assert not PlainBackend(job, {}, 2, weights=files).knows_model
-    (tmp_path / "w").write_bytes(whole_file(first, ()))
+    (tmp_path / "w").write_bytes(encode_full_model(first, ()))
     assert "another version" in TorchBackend(job, {"t": 0}, 2, weights=files, allow_models=ALLOWED).preflight()[0]
 
 
 def test_bfloat16_serves_as_first_weights_and_is_refused_as_an_update(tmp_path: Path):
-    first = TorchBackend(job_of({"name": "mlp"}), {}, 2).models.first_weights()
+    first = TorchBackend(job_of({"name": "mlp"}), {}, 2).models.initial_weights()
     short = Weights({name: tensor.to(torch.bfloat16) for name, tensor in first.items()})
     (tmp_path / "w").write_bytes(encode(short))
     light = PlainBackend(job_of({"name": "mlp", "weights": "w"}), {}, 2, weights={"w": str(tmp_path / "w")})
-    assert light.first_arrays().encode() == encode(Weights({name: tensor.float() for name, tensor in short.items()}))
+    assert light.initial_arrays().encode() == encode(Weights({name: tensor.float() for name, tensor in short.items()}))
     with pytest.raises(OpError, match="is bfloat16"):
-        light.run("vet", "s", {"add": light.decode(encode(short)), "like": light.first_arrays()}, {})
+        light.run("vet", "s", {"add": light.decode(encode(short)), "like": light.initial_arrays()}, {})
 
 
 def test_tasks_that_need_torch_may_come_later():
@@ -86,12 +86,12 @@ def test_a_server_needs_no_data_until_it_is_to_rate():
     light = PlainBackend(job_of({"name": "mlp"}, data={"name": "mnist"}), {}, 2, on_unfit=reasons.append, env={})
     assert light.preflight() == []
     with pytest.raises(OpError, match="mnist") as raised:
-        light.run("evaluate", "s", {"weights": light.first_arrays()}, {})
+        light.run("evaluate", "s", {"weights": light.initial_arrays()}, {})
     assert reasons == [str(raised.value)]
 
 
 def test_a_mean_is_sent_without_a_copy():
     light = PlainBackend(job_of({"name": "mlp"}), {}, 2)
-    mean = light.run("mean", "s", light.run("accumulate", "s", {"add": light.first_arrays()}, {"n": 3})[0], {})[0]["weights"]
+    mean = light.run("mean", "s", light.run("accumulate", "s", {"add": light.initial_arrays()}, {"n": 3})[0], {})[0]["weights"]
     sent = light.decode(light.encode(mean))
     assert mean.frozen and all(np.shares_memory(mean[name], sent[name]) for name in mean)

@@ -11,9 +11,9 @@ import pytest
 import torch
 
 from fog_common.wire.tensors import layout_of
-from fog_learning.job.sections import Data, GivenScale, Nodes
+from fog_learning.job.sections import Data, FixedScale, Nodes
 from fog_learning.training.backends.torch import TorchBackend
-from support.backends import JOB, backend_for, first_of
+from support.backends import JOB, backend_for, initial_weights_of
 
 
 def test_preflight_is_silent_when_all_is_well():
@@ -24,7 +24,9 @@ def test_a_node_tells_the_rows_of_its_slots_which_bound_what_its_updates_may_cla
     backend = backend_for()
     backend.preflight()
     assert backend.examples is not None
-    trained = [backend.run("train", f"t{slot}", {"weights": first_of(backend)}, {"round": 1, "steps": 1})[1]["examples"] for slot in range(4)]
+    trained = [
+        backend.run("train", f"t{slot}", {"weights": initial_weights_of(backend)}, {"round": 1, "steps": 1})[1]["examples"] for slot in range(4)
+    ]
     assert list(backend.examples.rows.values()) == trained
 
 
@@ -71,7 +73,7 @@ def test_a_node_without_data_tasks_needs_no_data_unless_it_evaluates():
     job = msgspec.structs.replace(JOB, data=Data(name="maps"), model={"name": "mlp", "classes": 3, "input_shape": [4]})
     idle = TorchBackend(job, {}, 2, env={}, evaluates=False)
     assert idle.preflight() == []
-    assert first_of(idle)["fc1.linear.weight"].shape == (64, 4)
+    assert initial_weights_of(idle)["fc1.linear.weight"].shape == (64, 4)
     assert TorchBackend(job, {}, 2, env={}).preflight()[0].startswith("data set maps not found")
     unsaid = msgspec.structs.replace(job, model={"name": "mlp"})
     said = {
@@ -86,8 +88,8 @@ def test_a_node_without_data_tasks_needs_no_data_unless_it_evaluates():
     [
         ("shared", [], []),
         ("none", ["float32 has one value for all rows of column ms after data.scale"], []),
-        (GivenScale([1.7e12, 0.0], [10.0, 1.0]), [], []),
-        (GivenScale([0.0], [1e-30]), [], ["column ms is beyond float32 after data.scale"]),
+        (FixedScale([1.7e12, 0.0], [10.0, 1.0]), [], []),
+        (FixedScale([0.0], [1e-30]), [], ["column ms is beyond float32 after data.scale"]),
     ],
 )
 def test_what_a_jobs_own_scale_loses_is_said(scale: Any, notes: list[str], problems: list[str], tmp_path: Path):
@@ -115,7 +117,7 @@ def test_the_layout_is_that_of_the_weights_before_and_after_a_round(model: dict[
     backend = backend_for(msgspec.structs.replace(JOB, model=model), slots=2, allow_models=["support.odd_modules"])
     assert backend.layout == ""
     assert backend.preflight() == []
-    first = first_of(backend)
+    first = initial_weights_of(backend)
     trained, numbers = backend.run("train", "t0", {"weights": first}, {"round": 1, "steps": 1})
     total, _ = backend.run("accumulate", "server", {"add": trained["weights"]}, {"n": numbers["examples"]})
     mean, _ = backend.run("mean", "server", total, {})

@@ -9,6 +9,6 @@ from support.paths import TESTS
 
 def test_views_of_the_test_part_are_not_read_again_after_an_assignment():
     backend = TorchBackend(load_job(TESTS.parent / "examples" / "fpl.yaml"), {}, 5)
-    rows = backend.rows.held(2)
+    rows = backend.rows.held_out(2)
     backend.assign({}, 5)
-    assert backend.rows.held(2) is rows
+    assert backend.rows.held_out(2) is rows

@@ -12,19 +12,19 @@ import torch
 
 from fog_common.errors import OpError
 from fog_common.wire.data.inputs import Inputs
-from fog_learning.data import Columns, Dataset
+from fog_learning.data import Dataset, LoadOptions
 from fog_learning.data.loading import load_dataset
-from fog_learning.job.sections import Data, Evaluation, GivenScale
-from fog_learning.training.backends.row_sources import Examples, SentRows
+from fog_learning.job.sections import Data, Evaluation, FixedScale
+from fog_learning.training.backends.row_sources import Examples, ReceivedRows
 from fog_learning.training.backends.torch import TorchBackend
-from support.backends import CONSENTING, JOB, backend_for
+from support.backends import JOB, SHARED_SAMPLES_JOB, backend_for
 
 
 def test_every_row_comes_once_per_pass_and_all_batches_are_of_one_size():
     backend = backend_for()
     rows = backend.rows.train(1)
     rows.y = torch.arange(len(rows))
-    seen = torch.cat([backend.batches.at(1, step)[1] for step in range(3 * len(rows) // 32 + 1)])
+    seen = torch.cat([backend.batches.batch_at(1, step)[1] for step in range(3 * len(rows) // 32 + 1)])
     assert len(seen) == 32 * (3 * len(rows) // 32 + 1)
     for epoch in range(3):
         one = seen[epoch * len(rows) : (epoch + 1) * len(rows)]
@@ -34,16 +34,16 @@ def test_every_row_comes_once_per_pass_and_all_batches_are_of_one_size():
 
 def test_batches_are_a_function_of_seed_slot_and_step():
     one, other = backend_for(), backend_for(msgspec.structs.replace(JOB, seed=4))
-    late = one.batches.at(0, 40)
-    one.batches.at(0, 2)
-    assert all(torch.equal(a, b) for a, b in zip(late, backend_for().batches.at(0, 40), strict=True))
-    assert not torch.equal(late[0], other.batches.at(0, 40)[0])
+    late = one.batches.batch_at(0, 40)
+    one.batches.batch_at(0, 2)
+    assert all(torch.equal(a, b) for a, b in zip(late, backend_for().batches.batch_at(0, 40), strict=True))
+    assert not torch.equal(late[0], other.batches.batch_at(0, 40)[0])
 
 
 def test_a_slot_smaller_than_a_batch_gives_all_its_rows():
     job = msgspec.structs.replace(JOB, data=Data(train_limit=5))
     backend = backend_for(job, slots=2)
-    assert [len(backend.batches.at(slot, 0)[1]) for slot in (0, 1)] == [3, 2]
+    assert [len(backend.batches.batch_at(slot, 0)[1]) for slot in (0, 1)] == [3, 2]
 
 
 def test_a_new_roster_divides_anew():
@@ -64,29 +64,29 @@ def test_rows_that_are_taken_stay_as_they_are(dtype: torch.dtype):
 
 
 def test_rows_that_came_from_another_node_give_the_batches_that_they_give_there():
-    there, here = backend_for(CONSENTING), backend_for(CONSENTING, slots=0)
+    there, here = backend_for(SHARED_SAMPLES_JOB), backend_for(SHARED_SAMPLES_JOB, slots=0)
     sent = {slot: there.run("samples", f"t{slot}", {}, {"slot": slot})[0]["samples"] for slot in (0, 2)}
-    source = SentRows(sent, here.device, here.dtype, 10)
+    source = ReceivedRows(sent, here.device, here.dtype, 10)
     for slot in sent:
-        for ours, theirs in zip(here.batches.at(slot, 5, source), there.batches.at(slot, 5), strict=True):
+        for ours, theirs in zip(here.batches.batch_at(slot, 5, source), there.batches.batch_at(slot, 5), strict=True):
             assert torch.equal(ours, theirs)
 
 
 def test_sent_rows_with_a_label_that_the_model_lacks_are_refused_by_the_slots_name():
     value = {"x": torch.zeros(2, 4), "y": torch.tensor([0, 3]), "shift": torch.zeros(()), "divide": torch.ones(())}
     with pytest.raises(OpError, match="slot 1 sent label 3, the model has 3 outputs"):
-        SentRows({1: value}, torch.device("cpu"), torch.float32, 3)
+        ReceivedRows({1: value}, torch.device("cpu"), torch.float32, 3)
 
 
 def test_the_shape_is_known_after_the_rest_of_the_data_set_is_let_go():
     reads = []
 
-    def read(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: Columns) -> Dataset:
+    def read(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions) -> Dataset:
         reads.append(name)
         return load_dataset(name, paths, env, columns)
 
     backend = backend_for(slots=2, read=read)
-    backend.rows.main.keep({0, 1}, test=True)
+    backend.rows.main.retain_rows({0, 1}, test=True)
     assert backend.rows.shape() == ((1, 8, 8), 10)
     assert len(backend.rows.test()) and len(backend.rows.train(1)) and reads == ["digits"]
 
@@ -151,5 +151,5 @@ def test_a_node_with_few_rows_keeps_its_means_to_itself():
 
 
 def test_given_numbers_must_fit_the_columns():
-    job = msgspec.structs.replace(JOB, data=Data(scale=GivenScale([1.0, 2.0], [1.0])))
+    job = msgspec.structs.replace(JOB, data=Data(scale=FixedScale([1.0, 2.0], [1.0])))
     assert "data.scale: shift and divide need one number, or one for each of the 1 channels" in backend_for(job).preflight()[0]

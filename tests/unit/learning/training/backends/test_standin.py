@@ -9,7 +9,7 @@ import pytest
 
 from fog_common.errors import OpError, WireError
 from fog_learning.job.sections import JobFile
-from fog_sim.standins.integers import StandinBackend, Value, examples, gain
+from fog_sim.standins.integers import StandinBackend, Value, examples, training_increment
 
 JOB = JobFile(name="chaos", method={"name": "fedavg"}, model={"name": "mlp"})
 
@@ -18,23 +18,23 @@ def expected(rounds: int, slots: range) -> int:
     """Every number of the weights after so many rounds in which exactly these slots were averaged."""
     value = 0
     for round in range(1, rounds + 1):
-        value = sum(examples(slot) * (value + gain(slot, round)) for slot in slots) // sum(map(examples, slots))
+        value = sum(examples(slot) * (value + training_increment(slot, round)) for slot in slots) // sum(map(examples, slots))
     return value
 
 
 def test_a_job_ends_with_the_expected_number_whatever_the_order():
     backend = StandinBackend(JOB, {f"t{slot}": slot for slot in range(9)}, 9, size=5)
     weights = backend.run("init", "server", {}, {})[0]["weights"]
-    dice = random.Random(1)
+    rng = random.Random(1)
     for round in range(1, 8):
         total = None
-        for slot in dice.sample(range(9), 9):
+        for slot in rng.sample(range(9), 9):
             outputs, numbers = backend.run("train", f"t{slot}", {"weights": weights}, {"round": round, "slot": slot})
             assert numbers["examples"] == examples(slot)
             sent = backend.decode(bytes(backend.encode(outputs["weights"])))
             total = backend.run("accumulate", "server", {"sum": total, "add": sent}, {"n": numbers["examples"]})[0]["sum"]
         weights = backend.run("mean", "server", {"sum": total}, {})[0]["weights"]
-    assert list(weights.numbers) == [expected(7, range(9))] * 5
+    assert list(weights.values) == [expected(7, range(9))] * 5
     assert expected(7, range(9)) != expected(7, range(8)) != expected(6, range(9))
 
 
@@ -74,7 +74,7 @@ def test_a_consensus_on_any_connected_graph_ends_with_the_mean():
                 ]
                 masses = [m + sum(w * (other - m) for w, other in zip(weights[i], masses, strict=True)) for i, m in enumerate(masses)]
             for own, m in zip(values, masses, strict=True):
-                assert list(backend.run("settle", "t", {"value": own["value"]}, {"m": m, "of": 1})[0]["weights"].numbers) == [total] * 2
+                assert list(backend.run("settle", "t", {"value": own["value"]}, {"m": m, "of": 1})[0]["weights"].values) == [total] * 2
 
 
 def test_a_neighbour_whose_numbers_do_not_fit_is_named():

@@ -13,9 +13,9 @@ from fog_learning.core.torch_weights import Weights, encode
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
-from support.backends import equal
-from support.few import few
-from support.inline import Inline
+from support.backends import weights_equal
+from support.few import tiered_cases
+from support.inline import InlineRun
 
 METHODS: dict[str, dict[str, Any]] = {
     "fedavg": {"method": {"name": "fedavg", "local_steps": 2, "server_optimizer": "adam", "server_lr": 0.01}},
@@ -44,9 +44,9 @@ def trained(job: JobFile) -> tuple[Weights, Weights]:
     """(first weights, weights at the end) of a job that passes its preflight."""
     backend = backend_for(job)
     assert backend.preflight() == []
-    run = Inline(job, backend, 2)
+    run = InlineRun(job, backend, 2)
     run.run()
-    return backend.models.first_weights(), run.weights()
+    return backend.models.initial_weights(), run.weights()
 
 
 @pytest.mark.parametrize("method", ANY)
@@ -64,13 +64,13 @@ def test_what_is_not_trained_stays_as_it_is(kind: str, method: str):
 @pytest.mark.thorough
 def test_buffers_of_a_file_of_weights_count_in_the_parts_of_a_cut_model(tmp_path: Path):
     model = {"import": "support.odd_modules:Amplified", "weights": "begun"}
-    given = {**backend_for(job_for("Amplified")).models.first_weights(), "gain": torch.tensor(3.0)}
+    given = {**backend_for(job_for("Amplified")).models.initial_weights(), "gain": torch.tensor(3.0)}
     (tmp_path / "begun.safetensors").write_bytes(encode(Weights(given)))
     losses = []
     for method in ("fcddt", "centralized"):
         job = job_for("Amplified", method, model=model)
         job = replace(job, method={**job.method, "round_steps": 1})
-        run = Inline(job, backend_for(job, weights={"begun": str(tmp_path / "begun.safetensors")}), 2)
+        run = InlineRun(job, backend_for(job, weights={"begun": str(tmp_path / "begun.safetensors")}), 2)
         run.run()
         assert float(run.weights()["gain"]) == 3.0
         losses.append(run.measured["loss"][0])
@@ -81,8 +81,8 @@ def test_buffers_of_a_file_of_weights_count_in_the_parts_of_a_cut_model(tmp_path
 def test_lazy_layers_get_weights_that_follow_from_the_seed(method: str):
     job = job_for("Lazy", method)
     first, last = trained(job)
-    assert first["first.weight"].shape == (6, 64) and not equal(first, last)
-    assert equal(first, backend_for(job).models.first_weights())
+    assert first["first.weight"].shape == (6, 64) and not weights_equal(first, last)
+    assert weights_equal(first, backend_for(job).models.initial_weights())
 
 
 @pytest.mark.parametrize("method", ["fedavg", "gossip", "centralized"])
@@ -93,7 +93,7 @@ def test_running_statistics_are_those_of_the_nodes(method: str):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("kind", few(["LSTM", "GRU", "RNN"], 1, 1))
+@pytest.mark.parametrize("kind", tiered_cases(["LSTM", "GRU", "RNN"], 1, 1))
 def test_recurrent_layers_are_trained_whole_and_never_cut(kind: str):
     model = {"import": "support.odd_modules:Recurrent", "arguments": {"kind": kind}}
     trained(job_for("Recurrent", "gossip", model=model))
@@ -142,7 +142,7 @@ def test_the_trial_leaves_no_trace_in_the_training(method: str):
     job = job_for("Plain", method)
     tried, fresh = backend_for(job), backend_for(job)
     assert tried.preflight() == []
-    runs = [Inline(job, backend, 2) for backend in (tried, fresh)]
+    runs = [InlineRun(job, backend, 2) for backend in (tried, fresh)]
     for run in runs:
         run.run()
-    assert equal(runs[0].weights(), runs[1].weights())
+    assert weights_equal(runs[0].weights(), runs[1].weights())

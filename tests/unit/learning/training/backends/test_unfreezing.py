@@ -11,7 +11,7 @@ import pytest
 from fog_common.errors import OpError
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.op_table import OPS
-from fog_learning.training.backends.frozen import FrozenBase, without
+from fog_learning.training.backends.frozen import FrozenBase, drop_tensors
 from fog_learning.training.backends.unfreezing import run_aligned
 
 
@@ -22,7 +22,7 @@ def model(**values):
 
 FIRST = model(a_w=0, a_frozen=8, b_w=0, b_frozen=4)
 BASE = FrozenBase(FIRST, {"a.frozen", "b.frozen"})
-SENT = without(FIRST, BASE.names)
+SENT = drop_tensors(FIRST, BASE.names)
 BACKEND = SimpleNamespace(untrained=BASE.names, dtype_of=lambda name: np.dtype(np.float32), first_arrays=lambda: SENT)
 
 

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 import torch
 
-from fog_common.system.board import unused_gpu
+from fog_common.system.board import unused_gpu_warning
 from fog_learning.training import gpu
 from fog_learning.training.backends import device
 from fog_learning.training.job_warnings import take_warnings
 from fog_learning.training.process import child
 from support.backends import JOB
-from support.boards import tree
+from support.boards import write_tree
 
 
 @pytest.mark.parametrize(
@@ -27,10 +27,10 @@ from support.boards import tree
     ],
 )
 def test_a_worker_and_a_learner_say_why(tmp_path: Path, monkeypatch, caplog, sign: str, wanted: str, cuda: str | None, words: str) -> None:
-    monkeypatch.setattr(gpu, "unused_gpu", partial(unused_gpu, root=tree(tmp_path, **{sign: ""})))
+    monkeypatch.setattr(gpu, "unused_gpu_warning", partial(unused_gpu_warning, root=write_tree(tmp_path, **{sign: ""})))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(torch.version, "cuda", cuda)
     opened = device.Device(JOB, wanted)
-    assert opened.place.type == opened.place.type == child._device(wanted) == "cpu"
+    assert opened.torch_device.type == opened.torch_device.type == child._resolve_device(wanted) == "cpu"
     for said in (caplog.messages, take_warnings()):
         assert [words in line and "computes on the CPU" in line for line in said] == ([True] if words else [])

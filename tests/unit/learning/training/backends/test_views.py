@@ -13,12 +13,12 @@ from fog_common.errors import OpError
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.data import DataError, Dataset
 from fog_learning.data.loading import load_dataset
-from fog_learning.data.splits.views import seen
+from fog_learning.data.splits.views import apply_view
 from fog_learning.job.sections import Data, Evaluation, JobFile, job_spec
 from fog_learning.job.views import View
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
-from support.backends import JOB, backend_for, first_of
+from support.backends import JOB, backend_for, initial_weights_of
 
 DIGITS = load_dataset("digits", {}, {})
 TURNED = Data(views={"as-it-is": "none", "turned": "horizontal_flip", "cropped": "random_crop"})
@@ -42,20 +42,20 @@ def test_every_slot_has_all_examples_in_its_view():
     backend = views_of()
     assert backend.preflight() == []
     assert backend.examples is not None and set(backend.examples.rows.values()) == {len(DIGITS.train_y)}
-    for slot, (part, x, y) in enumerate([("train", DIGITS.train_x, DIGITS.train_y)] * 3 + [("held", DIGITS.test_x, DIGITS.test_y)] * 3):
+    for slot, (part, x, y) in enumerate([("train", DIGITS.train_x, DIGITS.train_y)] * 3 + [("held_out", DIGITS.test_x, DIGITS.test_y)] * 3):
         rows = getattr(backend.rows, part)(slot % 3)
         assert torch.equal(rows.y, torch.from_numpy(y))
         if slot % 3 < 2:
             assert np.array_equal(rows.x.numpy(), x[..., ::-1] if slot % 3 else x)
     both = backend.rows.test()
-    assert torch.equal(both.x, torch.cat([backend.rows.held(slot).x for slot in range(3)]))
+    assert torch.equal(both.x, torch.cat([backend.rows.held_out(slot).x for slot in range(3)]))
     assert len(both) == backend.rows.test_count() == 3 * len(DIGITS.test_y)
 
 
 def test_an_example_looks_the_same_in_a_smaller_job():
     whole, some = views_of(), views_of(replace(TURNED, train_limit=50, test_limit=20))
     ids = some.rows.ids(2)
-    for part, count in (("train", 50), ("held", 20)):
+    for part, count in (("train", 50), ("held_out", 20)):
         there = {row.tobytes() for row in getattr(whole.rows, part)(2).x.numpy()}
         rows = getattr(some.rows, part)(2).x.numpy()
         assert len(rows) == count and all(row.tobytes() in there for row in rows)
@@ -66,7 +66,7 @@ def test_test_rows_have_other_random_numbers_than_training_rows():
     x = DIGITS.train_x[:50]
     dataset = Dataset("digits", x, DIGITS.train_y[:50], x, DIGITS.train_y[:50], 10)
     rows = backend_for(replace(JOB, data=TURNED), slots=3, read=lambda *places: dataset).rows
-    assert torch.equal(rows.train(0).x, rows.held(0).x) and not torch.equal(rows.train(2).x, rows.held(2).x)
+    assert torch.equal(rows.train(0).x, rows.held_out(0).x) and not torch.equal(rows.train(2).x, rows.held_out(2).x)
 
 
 def test_channels_keep_their_scale():
@@ -79,15 +79,15 @@ def test_channels_keep_their_scale():
         x, _ = backend.rows.train(slot).take(slice(None))
         assert np.allclose(x.numpy(), scaled[:, channels], atol=1e-5)
         tests, _ = backend.rows.test().take(slice(12 * slot, 12 * slot + 12))
-        assert torch.equal(tests, backend.rows.held(slot).take(slice(None))[0])
-    weights = backend.run("train", "t1", {"weights": first_of(backend)}, {"round": 1, "steps": 2, "slot": 1})[0]["weights"]
+        assert torch.equal(tests, backend.rows.held_out(slot).take(slice(None))[0])
+    weights = backend.run("train", "t1", {"weights": initial_weights_of(backend)}, {"round": 1, "steps": 2, "slot": 1})[0]["weights"]
     assert backend.run("evaluate", "server", {"weights": weights}, {})[1]["examples"] == 24
 
 
 def test_one_model_needs_views_of_one_shape():
     backend = sensors({"accelerometer": View(channels=[0, 1, 2]), "all": "none"})
     assert "data.views: the nodes train one model, so their examples need one shape (accelerometer: 3, all: 9 channels" in backend.preflight()[0]
-    assert backend.rows.shape(1) == ((9, 128), 6) and len(backend.rows.held(1)) == 12 and backend.rows.test_count() == 24
+    assert backend.rows.shape(1) == ((9, 128), 6) and len(backend.rows.held_out(1)) == 12 and backend.rows.test_count() == 24
     with pytest.raises(DataError, match="different shapes"):
         backend.rows.test()
 
@@ -106,18 +106,18 @@ def test_a_view_that_the_files_do_not_have_is_told_before_the_job_starts():
 def test_a_shared_batch_has_the_same_examples_at_all_slots():
     backend = views_of(replace(TURNED, train_limit=70))
     for step in (0, 1, 2, 9):
-        (one, y, there), (other, again, _) = (backend.batches.shared(slot, step) for slot in (0, 1))
+        (one, y, there), (other, again, _) = (backend.batches.aligned_batch(slot, step) for slot in (0, 1))
         assert there.all() and len(y) == 32 and torch.equal(y, again) and torch.equal(one.flip(3), other)
-    seen_ids = torch.cat([backend.batches.shared(0, step)[0] for step in range(35)]).flatten(1)
+    seen_ids = torch.cat([backend.batches.aligned_batch(0, step)[0] for step in range(35)]).flatten(1)
     assert len(seen_ids) == 16 * 70 and set(torch.unique(seen_ids, dim=0, return_counts=True)[1].tolist()) == {16}, "each once per pass"
 
 
 def test_a_shared_batch_is_a_function_of_seed_and_step():
-    late = views_of().batches.shared(1, 60)
+    late = views_of().batches.aligned_batch(1, 60)
     backend = views_of()
-    backend.batches.shared(0, 3)
-    assert all(torch.equal(a, b) for a, b in zip(late, backend.batches.shared(1, 60), strict=True))
-    assert not torch.equal(late[1], views_of(seed=4).batches.shared(1, 60)[1])
+    backend.batches.aligned_batch(0, 3)
+    assert all(torch.equal(a, b) for a, b in zip(late, backend.batches.aligned_batch(1, 60), strict=True))
+    assert not torch.equal(late[1], views_of(seed=4).batches.aligned_batch(1, 60)[1])
 
 
 def test_what_a_slot_lacks_is_zero_and_said():
@@ -126,7 +126,7 @@ def test_what_a_slot_lacks_is_zero_and_said():
     ids = torch.cat([backend.rows.ids(slot) for slot in range(4)]).sort().values
     assert torch.equal(ids, torch.arange(len(DIGITS.train_y)))
     for step in (0, 50):
-        batches = [backend.batches.shared(slot, step, ids) for slot in range(4)]
+        batches = [backend.batches.aligned_batch(slot, step, ids) for slot in range(4)]
         assert (sum(there.int() for _, _, there in batches) == 1).all()
         for x, y, there in batches:
             assert len(x) == len(y) == 32 and not x[~there].any() and not y[~there].any() and x[there].flatten(1).any(1).all()
@@ -138,7 +138,7 @@ def test_what_a_slot_lacks_is_zero_and_said():
 
 def test_an_example_that_no_slot_has_is_there_nowhere():
     rows = backend_for().rows
-    index, there = rows.find(0, np.array([-5, int(rows.ids(0)[0]), 10**9]))
+    index, there = rows.find_by_ids(0, np.array([-5, int(rows.ids(0)[0]), 10**9]))
     assert there.tolist() == [False, True, False] and len(index) == 1
 
 
@@ -154,7 +154,7 @@ def test_nodes_with_files_of_their_own_find_each_others_examples():
         assert nodes[-1].rows.ids(0).tolist() == sorted(ids)
     known = torch.cat([node.rows.ids(0) for node in nodes]).unique()
     for step in range(6):
-        (one, y, there), (other, again, too) = (node.batches.shared(0, step, known) for node in nodes)
+        (one, y, there), (other, again, too) = (node.batches.aligned_batch(0, step, known) for node in nodes)
         both = there & too
         assert (there | too).all() and both.any() and not both.all()
         assert torch.equal(one[both] + 1000, other[both]) and torch.equal(y[both], again[both])
@@ -166,11 +166,11 @@ def test_rows_without_ids_say_what_to_do():
     dataset = Dataset("mine", WINDOWS, labels, WINDOWS[:2], labels[:2], 6)
     job = replace(JOB, data=Data("mine", local=True), model={"name": "mlp", "input_shape": [9, 128], "classes": 6})
     backend = backend_for(job, slots=1, read=lambda *places: dataset)
-    assert len(backend.batches.at(0, 0)[1]) == 32
+    assert len(backend.batches.batch_at(0, 0)[1]) == 32
     with pytest.raises(DataError, match=r"data set mine: its rows have no ids, .* name their column or array with data\.id"):
         backend.rows.ids(0)
 
 
 def test_seen_is_what_the_backend_shows():
-    crops = seen(DIGITS.train_x, np.arange(len(DIGITS.train_x)), View("random_crop"), "view", JOB.seed, "cropped")
+    crops = apply_view(DIGITS.train_x, np.arange(len(DIGITS.train_x)), View("random_crop"), "view", JOB.seed, "cropped")
     assert np.array_equal(views_of().rows.train(2).x.numpy(), crops)

@@ -243,10 +243,10 @@ def test_numbers_are_those_of_pythons_float(read: Any):
 
 
 def test_what_stands_late_in_a_file_counts_too(read: Any, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(delimited, "BLOCK", 4096)
+    monkeypatch.setattr(delimited, "BLOCK_CHARS", 4096)
     values, table = read(("a,b,c\n" + "1,07,x\n" * 10_000 + "2,room,x\n" * 11_000 + '"1,234.5",room,Köln\n').encode("cp1252"))
     assert (values["a"][-1], values["b"][0], values["c"][-1]) == (1234.5, "07", "Köln")
-    assert "Windows-1252" in table.notes[0] and table.where(21_000).endswith("line 21002")
+    assert "Windows-1252" in table.notes[0] and table.locate_row(21_000).endswith("line 21002")
 
 
 # -- files and formats ---------------------------------------------------------------------
@@ -258,7 +258,7 @@ def test_several_files_are_matched_by_the_names_of_their_columns(tmp_path: Path)
         file.write_text(text)
     values, table = of(*files[:3])
     assert values["a"] == [1.5, 2.5] and values["b"][1] - values["b"][0] == 12 * 86400
-    assert table.where(1) == f"{files[2]}, line 3" and table.notes[0] == f"{files[1]} is empty, and is left out"
+    assert table.locate_row(1) == f"{files[2]}, line 3" and table.notes[0] == f"{files[1]} is empty, and is left out"
     with pytest.raises(DataError, match=r"3\.csv has no column 'b', which .*0\.csv has"):
         of(*files)
 
@@ -269,7 +269,7 @@ def test_parquet_is_read_by_its_types(tmp_path: Path, read: Any):
     parquet.write_table(pa.table(columns), file := tmp_path / "t.parquet")
     values, table = of(file)
     assert values == {"n": [7, None], "f": [np.float32(0.1), 2], "b": [1, None], "t": [NOON.timestamp(), None], "w": ["x", None]}
-    assert table.where(1) == f"{file}, row 2" and of(file, kind="word")[0]["n"] == ["7", None]
+    assert table.locate_row(1) == f"{file}, row 2" and of(file, kind="word")[0]["n"] == ["7", None]
     parquet.write_table(pa.table({"l": [[1], [2]]}), file)
     with pytest.raises(DataError, match="column l: values of type list"):
         of(file)
@@ -306,7 +306,7 @@ def workbook(**sheets: dict[str, Any]) -> bytes:
 def test_a_workbook_is_read_from_its_only_sheet_or_the_named_one(read: Any):
     cells = {"B2": "Pump 7", "B4": "a", "C4": "label", "B5": 1.234, "C5": "idle", "B6": 2, "C6": "worn"}
     values, table = read(workbook(empty={}, pump=cells), "t.xlsx")
-    assert values == {"a": [1.234, 2], "label": ["idle", "worn"]} and table.where(1).endswith("t.xlsx, sheet pump, row 6")
+    assert values == {"a": [1.234, 2], "label": ["idle", "worn"]} and table.locate_row(1).endswith("t.xlsx, sheet pump, row 6")
     assert "sheet about holds no table" in read(workbook(about={"A1": "hello"}, pump=cells), "t.xlsx")[1].notes[0]
     both = workbook(notes={"A1": "by", "B2": "me"}, pump=cells)
     with pytest.raises(Unclear, match=r"sheets notes, pump; set data\.format\.sheet"):
@@ -340,7 +340,7 @@ def test_dates_that_seem_to_begin_with_a_short_year_are_refused(read: Any):
 
 def test_what_is_past_a_limit_is_refused_before_it_is_read(tmp_path: Path, read: Any, monkeypatch: pytest.MonkeyPatch):
     with (sparse := tmp_path / "large.csv").open("wb") as stream:
-        stream.truncate(source.MOST_BYTES + 1)
+        stream.truncate(source.MAX_TABLE_BYTES + 1)
     with pytest.raises(DataError, match="more than 2,000,000,000 bytes"):
         open_table([sparse])
     with pytest.raises(DataError, match="more than 20,000,000 cells"):
@@ -368,7 +368,7 @@ def test_a_missing_library_is_named_with_its_extra(read: Any, monkeypatch: pytes
 
 def check_random_dialect(seed: int, read: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     draw = random.Random(seed)
-    monkeypatch.setattr(delimited, "BLOCK", draw.choice([64, 300, 1 << 20]))
+    monkeypatch.setattr(delimited, "BLOCK_CHARS", draw.choice([64, 300, 1 << 20]))
     separator, decimal, mark = draw.choice(",;\t|"), draw.choice(".,"), draw.choice(["", "NA", "#N/A", "null"])
     clock = draw.choice(["%Y-%m-%dT%H:%M:%SZ", "%d.%m.%Y %H:%M:%S", "%m/%d/%Y %I:%M:%S %p", "%d %b %Y %H:%M:%S"])
     truth, grouped = draw.choice([("false", "true"), ("NO", "YES"), ("Off", "On")]), draw.choice(["", ","])
@@ -396,7 +396,7 @@ def check_random_dialect(seed: int, read: Any, monkeypatch: pytest.MonkeyPatch) 
     text = out.getvalue().replace("\n", draw.choice(["\n", "\r\n", "\r"])) + "\0" * draw.choice([0, 0, 100])
     values, table = read(text.encode(draw.choice(["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp1252"])))
     assert values == {name: columns[name][0] for name in names}, seed
-    assert [int(table.where(row).rpartition(" ")[2]) for row in range(count)] == lines, seed
+    assert [int(table.locate_row(row).rpartition(" ")[2]) for row in range(count)] == lines, seed
 
 
 @pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 1000), marks=pytest.mark.slow)], ids=["few", "many"])

@@ -9,12 +9,12 @@ from msgspec import convert
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Delivered, Event, Joined, Left
-from fog_lab.campaigns.oracles.moving_rows import RATE, CodedRowBook, RowBook
+from fog_lab.campaigns.oracles.moving_rows import ROWS_PER_INTERVAL, CodedMovingRowsOracle, MovingRowsOracle
 from fog_learning.job.compression import Compression
 from fog_learning.job.participation import Participation
 from fog_learning.job.sections import Arrivals, Data, Evaluation, JobFile, Privacy, Stragglers, Train
-from support.few import few
-from support.inline import Inline
+from support.few import tiered_cases
+from support.inline import InlineRun
 
 SLOTS, ROUNDS, INTERVALS = 4, 12, 5
 JOB = JobFile(
@@ -29,13 +29,13 @@ JOB = JobFile(
 )
 
 
-class Wandering(Inline):
+class Wandering(InlineRun):
     """Trainers and the server die and come back."""
 
     def lose(self, name: str) -> None:
         """The task is gone for so long that the others are told."""
         self.leave(name)
-        self.queue.extend((other, Left(self.peers[name])) for other in self.machines if other not in self.gone)
+        self.queue.extend((other, Left(self.peers[name])) for other in self.machines if other not in self.gone_tasks)
 
     def restart(self, name: str) -> None:
         self.values = {key: value for key, value in self.values.items() if key[0] != name}
@@ -44,12 +44,12 @@ class Wandering(Inline):
     def blink(self, name: str) -> None:
         """The task comes back from its last Save before anybody gives it up."""
         self.leave(name)
-        self.queue.extend((other, Left(self.peers[name], in_order=True)) for other in self.machines if other not in self.gone)
-        self.come_back(name)
+        self.queue.extend((other, Left(self.peers[name], in_order=True)) for other in self.machines if other not in self.gone_tasks)
+        self.rejoin(name)
 
-    def _next(self) -> tuple[str, Event]:
+    def _pop_event(self) -> tuple[str, Event]:
         """A task learns of a new instance before it hears it."""
-        name, event = super()._next()
+        name, event = super()._pop_event()
         if isinstance(event, Delivered):
             news = [(to, other) for to, other in self.queue if to == name and isinstance(other, Joined | Left) and other.peer.task == event.sender]
             if news:
@@ -66,33 +66,35 @@ class Wandering(Inline):
             assert count < 20_000, f"no end: {self.machines[self.root].waiting(self.now)}"
             if count in acts and self.records:
                 name = random.choice(sorted(self.records))
-                if name in self.gone:
-                    self.come_back(name)
+                if name in self.gone_tasks:
+                    self.rejoin(name)
                 elif name != self.root and random.random() < 0.5:
                     self.lose(name)
                 else:
                     self.blink(name)
             if not self.queue:
-                self.come_back(min(self.gone))
-            self.turn()
+                self.rejoin(min(self.gone_tasks))
+            self.step()
 
 
 def storm_of(random: Random, job: JobFile = JOB) -> Wandering:
-    storm = Wandering(replace(job, seed=random.randrange(1000)), (CodedRowBook if job.compression else RowBook)(job, {}, SLOTS), SLOTS)
-    storm.order = random
+    storm = Wandering(
+        replace(job, seed=random.randrange(1000)), (CodedMovingRowsOracle if job.compression else MovingRowsOracle)(job, {}, SLOTS), SLOTS
+    )
+    storm.order_rng = random
     return storm
 
 
-def twice(storm: Inline) -> list[str]:
-    assert isinstance(storm.backend, RowBook)
-    return storm.backend.twice(storm.weights())
+def twice(storm: InlineRun) -> list[str]:
+    assert isinstance(storm.backend, MovingRowsOracle)
+    return storm.backend.duplicate_rows(storm.weights())
 
 
 @pytest.mark.parametrize("seed", range(8))
 def test_without_faults_each_row_is_in_the_model_once(seed: int):
     storm = storm_of(Random(seed))
     storm.run()
-    assert isinstance(storm.backend, RowBook)
+    assert isinstance(storm.backend, MovingRowsOracle)
     assert twice(storm) == []
     late = storm.backend.arrived - set(storm.weights())
     assert all(int(row.split(".")[1]) > (ROUNDS - 2) * INTERVALS for row in late), late
@@ -101,17 +103,17 @@ def test_without_faults_each_row_is_in_the_model_once(seed: int):
 @pytest.mark.parametrize(("by", "window"), [("random", 1), ("fair", 2)])
 def test_the_rows_of_an_unchosen_node_wait_and_are_all_in_the_model_once(by: str, window: int):
     job = replace(JOB, method={**JOB.method, "movement": {"window": window}}, participation=Participation(count=2, by=by))
-    storm = Wandering(job, book := RowBook(job, {}, SLOTS), SLOTS)
+    storm = Wandering(job, book := MovingRowsOracle(job, {}, SLOTS), SLOTS)
     storm.run()
-    assert [record.updates for record in storm.closed.values()] == [2] * (ROUNDS - 1) + [SLOTS]
+    assert [record.updates for record in storm.closed_rounds.values()] == [2] * (ROUNDS - 1) + [SLOTS]
     assert sorted(storm.weights()) == sorted(book.arrived)
-    total = {name: sum(record.numbers[name] for record in storm.closed.values()) for name in ("rows_sent", "rows_discarded")}
-    assert total["rows_sent"] > 0 and len(book.arrived) + total["rows_discarded"] == SLOTS * ROUNDS * INTERVALS * RATE
-    assert {report.arrived for report in storm.machines["planner"].reports.values()} == {RATE}  # type: ignore[attr-defined]
+    total = {name: sum(record.numbers[name] for record in storm.closed_rounds.values()) for name in ("rows_sent", "rows_discarded")}
+    assert total["rows_sent"] > 0 and len(book.arrived) + total["rows_discarded"] == SLOTS * ROUNDS * INTERVALS * ROWS_PER_INTERVAL
+    assert {report.rows_per_interval for report in storm.machines["planner"].reports.values()} == {ROWS_PER_INTERVAL}  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize(
-    ("seed", "sampled"), [*few(((seed, False) for seed in range(400)), 6, 20), *few(((seed, True) for seed in range(200)), 1, 3)]
+    ("seed", "sampled"), [*tiered_cases(((seed, False) for seed in range(400)), 6, 20), *tiered_cases(((seed, True) for seed in range(200)), 1, 3)]
 )
 def test_no_row_is_twice_in_the_model(seed: int, sampled: bool):
     random = Random(seed)
@@ -123,20 +125,20 @@ def test_no_row_is_twice_in_the_model(seed: int, sampled: bool):
 @pytest.mark.parametrize("back_in", [4, 6], ids=["in the same round", "later"])
 def test_an_update_that_was_lost_with_its_trainer_does_not_return_to_the_residual(back_in: int):
     job = replace(JOB, train=Train(rounds=8), compression=convert({"up": {"topk": 0.2}, "down": "none"}, Compression))
-    storm = Wandering(job, CodedRowBook(job, {}, SLOTS), SLOTS)
+    storm = Wandering(job, CodedMovingRowsOracle(job, {}, SLOTS), SLOTS)
     while "trainer-1" not in storm.records or storm.records["trainer-1"].label < 2 * 4:
-        storm.turn()
+        storm.step()
     assert storm.machines["trainer-1"].carried[4][1], "its update has rows of others"  # type: ignore[attr-defined]
     storm.lose("trainer-1")
     while storm.machines["server"].round < back_in:  # type: ignore[attr-defined]
-        storm.turn()
-    storm.come_back("trainer-1")
+        storm.step()
+    storm.rejoin("trainer-1")
     storm.run()
     assert twice(storm) == []
-    assert storm.closed[8].updates == SLOTS
+    assert storm.closed_rounds[8].updates == SLOTS
 
 
-@pytest.mark.parametrize("seed", few(range(100), 1, 2))
+@pytest.mark.parametrize("seed", tiered_cases(range(100), 1, 2))
 def test_no_row_comes_back_through_the_residual(seed: int):
     random, sparse = Random(seed), convert({"up": {"topk": 0.04}, "down": {"topk": 0.05}}, Compression)
     storm = storm_of(random, replace(JOB, compression=sparse, participation=Participation(count=3) if seed % 2 else None))

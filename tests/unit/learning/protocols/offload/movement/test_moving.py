@@ -15,7 +15,7 @@ from fog_learning.data.splits.arrivals import arrival_counts
 from fog_learning.job.sections import Arrivals, Data, Privacy
 from fog_learning.protocols.offload.movement.row_ops import check_rows, receive_rows, train_interval
 from fog_learning.training.backends.torch import TorchBackend
-from support.backends import JOB, backend_for, equal, first_of
+from support.backends import JOB, backend_for, initial_weights_of, weights_equal
 
 ARRIVE = Arrivals(10)
 MOVING = replace(JOB, data=replace(JOB.data, arrive=ARRIVE), privacy=Privacy(share_samples=True))
@@ -67,7 +67,7 @@ def test_rows_are_processed_once_and_one_interval_later_elsewhere():
     backend = backend_for(MOVING)
     kept = received(backend, 0)[0]["kept"]
     parcel = received(backend, 1, last=4, flows=flows({0: 0.5}))[0]["to0"]
-    weights, opt, total = first_of(backend), None, 0
+    weights, opt, total = initial_weights_of(backend), None, 0
     for interval in range(1, 11):
         inputs = {"weights": weights, "kept": kept, "from1.1": parcel} | ({} if opt is None else {"opt": opt})
         outputs, numbers = train_interval(
@@ -75,7 +75,7 @@ def test_rows_are_processed_once_and_one_interval_later_elsewhere():
         )
         own, sent = int((kept["interval"] == interval).sum()), int((parcel["interval"] == interval - 1).sum())
         assert numbers["examples"] == own + sent
-        assert equal(outputs["weights"], weights) == (own + sent == 0)
+        assert weights_equal(outputs["weights"], weights) == (own + sent == 0)
         weights, opt, total = outputs["weights"], outputs.get("opt", opt), total + own + sent
     assert total == len(kept["row"]) + len(parcel["y"])
     late = train_interval(
@@ -90,13 +90,13 @@ def test_rows_are_processed_once_and_one_interval_later_elsewhere():
 def test_a_parcel_trains_as_the_rows_themselves():
     """Whoever processes rows, the step is the same."""
     backend = backend_for(replace(MOVING, train=replace(JOB.train, batch_size=10_000), data=replace(MOVING.data, arrive=Arrivals(1, "steady"))))
-    weights, nothing = first_of(backend), received(backend, 0)[0]["kept"]
+    weights, nothing = initial_weights_of(backend), received(backend, 0)[0]["kept"]
     kept, parcel = received(backend, 1, last=1)[0]["kept"], received(backend, 1, last=1, flows=flows({0: 1.0}))[0]["to0"]
     there = train_interval(backend, "t1", {"weights": weights, "kept": kept}, {"slot": 1, "first": 1, "interval": 1})[0]["weights"]
     inputs = {"weights": weights, "kept": Weights({name: each[:0] for name, each in nothing.items()}), "from1.1": parcel}
     here = train_interval(backend, "t0", inputs, {"slot": 0, "first": 2, "interval": 2, "since1.1": 1, "last1.1": 10})[0]["weights"]
     assert all(torch.allclose(here[name], there[name], atol=1e-6) for name in there)
-    assert not equal(there, weights)
+    assert not weights_equal(there, weights)
 
 
 def test_what_passes_the_check_can_be_trained_on():
@@ -107,7 +107,7 @@ def test_what_passes_the_check_can_be_trained_on():
     intervals = {"first": 1, "last": 4}
     for rows in (parcel, odd):
         check_rows(backend, "t0", {"rows": rows}, intervals)
-        inputs = {"weights": first_of(backend), "kept": kept, "from1.1": rows}
+        inputs = {"weights": initial_weights_of(backend), "kept": kept, "from1.1": rows}
         train_interval(backend, "t0", inputs, {"slot": 0, "first": 1, "interval": 5, "since1.1": 1, "last1.1": 4})
     for wrong in ({"interval": parcel["interval"] + 9}, {"interval": parcel["interval"][1:]}, {"x": parcel["x"][:, :, 1:]}):
         with pytest.raises(OpError, match=r"^rows "):
@@ -116,7 +116,7 @@ def test_what_passes_the_check_can_be_trained_on():
 
 def test_a_loss_that_is_not_finite_is_an_error():
     backend = backend_for(replace(MOVING, train=replace(JOB.train, lr=1e30)))
-    kept, weights = received(backend, 0)[0]["kept"], first_of(backend)
+    kept, weights = received(backend, 0)[0]["kept"], initial_weights_of(backend)
 
     def train() -> None:
         now = weights

@@ -7,10 +7,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from fog_common.runtime.machine import Blob, Delivered, Joined, Left, Peer, Ran, Run, Send, Started
+from fog_common.runtime.machine import Blob, Delivered, Joined, Left, OpCompleted, Peer, RunOp, Send, Started
 from fog_common.wire.facts import NodeLink
 from fog_learning.job.objectives import Prices
-from fog_learning.protocols.offload.movement.messages import Flows, RowNode, RowReport
+from fog_learning.protocols.offload.movement.messages import FlowPlan, RowNode, RowReport
 from fog_learning.protocols.offload.movement.planner import FlowPlanner
 from fog_learning.protocols.offload.movement.planner_ops import plan_rows
 
@@ -45,18 +45,18 @@ def test_a_plan_waits_for_all_live_trainers_and_is_made_once_per_round():
     machine = planner()
     assert machine.step(reported(0, 1), 1.0) == [] == machine.step(reported(1, 1), 1.0)
     (run,) = machine.step(reported(2, 1), 1.0)
-    assert isinstance(run, Run) and run.op == "plan_rows"
+    assert isinstance(run, RunOp) and run.op == "plan_rows"
     assert machine.step(reported(2, 1), 1.0) == []
     assert machine.step(reported(0, 2), 2.0) == [] == machine.step(reported(1, 2), 2.0)
     (again,) = machine.step(Left(TRAINERS[2]), 3.0)
-    assert isinstance(again, Run) and again.tag == ("planned", 2)
+    assert isinstance(again, RunOp) and again.tag == ("planned", 2)
 
 
 def test_each_trainer_gets_its_part_and_people_are_told():
     machine, flows = planner(), {f"flows{slot}": Blob(f"~{slot}", 10) for slot in range(3)}
-    sends = machine.step(Ran(("planned", 4), flows, {"saving": 0.5, "discard": 0.1, "part0.2": 0.75, **COSTS}), 1.0)
-    assert sends == [Send(f"trainer-{slot}", Flows(4, Blob(f"~{slot}", 10), 0.1, (0.01, 0.002, 0.0)), latest=True) for slot in range(3)]
-    assert machine.note() == "the plan for the rows saves 50% of their cost; pi-0 sends 75% of its rows to pi-2"
+    sends = machine.step(OpCompleted(("planned", 4), flows, {"saving": 0.5, "discard": 0.1, "part0.2": 0.75, **COSTS}), 1.0)
+    assert sends == [Send(f"trainer-{slot}", FlowPlan(4, Blob(f"~{slot}", 10), 0.1, (0.01, 0.002, 0.0)), latest=True) for slot in range(3)]
+    assert machine.status_note() == "the plan for the rows saves 50% of their cost; pi-0 sends 75% of its rows to pi-2"
 
 
 def test_reports_of_others_are_refused():

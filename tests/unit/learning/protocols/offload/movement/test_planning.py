@@ -11,26 +11,26 @@ import pytest
 from fog_common.errors import ConfigError
 from fog_learning.protocols.offload.movement import solvers
 from fog_learning.protocols.offload.movement.duals import capacity_prices
-from fog_learning.protocols.offload.movement.network import build_network, most_processed
+from fog_learning.protocols.offload.movement.network import build_network, max_processable
 from fog_learning.protocols.offload.movement.planning import cheapest_plan
 from fog_learning.protocols.offload.movement.problem import ErrorCost, MovementPlan, MovementProblem, full_mesh, movement_problem
-from fog_learning.protocols.offload.movement.theory import cheapest_ways
-from support.few import few
-from support.movement import check, least_cost, random_problem
+from fog_learning.protocols.offload.movement.theory import cheapest_uncapacitated_plan
+from support.few import tiered_cases
+from support.movement import check_plan, min_cost, random_problem
 
-SOLVERS = [solvers.by_ortools, solvers.by_highs]
+SOLVERS = [solvers.solve_with_ortools, solvers.solve_with_highs]
 
 
 def all_points(problem: MovementProblem) -> np.ndarray:
     """Breakpoints at every number of points."""
-    most = most_processed(problem)
+    most = max_processable(problem)
     return np.minimum(np.arange(most.max() + 1), most[..., None])
 
 
 def steps(problem: MovementProblem, plan: MovementPlan) -> int:
     """Cost of the plan in the solver's whole units, less what no plan can change."""
     network = build_network(problem, all_points(problem))
-    return sum(int(flow) * int(cost) for flow, cost in zip(network.flows(problem, plan), network.costs / network.unit, strict=True))
+    return sum(int(flow) * int(cost) for flow, cost in zip(network.flows_from_plan(problem, plan), network.costs / network.cost_unit, strict=True))
 
 
 @pytest.mark.slow
@@ -38,14 +38,14 @@ def test_no_plan_costs_less_with_a_linear_error_cost() -> None:
     planned = 0
     for seed in range(250):
         problem = random_problem(seed, "linear")
-        least = least_cost(problem)
+        least = min_cost(problem)
         for solver in SOLVERS:
             if least is None:
                 with pytest.raises(ConfigError, match="discarded"):
                     cheapest_plan(problem, solver=solver)
                 continue
             plan = cheapest_plan(problem, solver=solver)
-            check(problem, plan)
+            check_plan(problem, plan)
             assert plan.cost == pytest.approx(least, rel=1e-9, abs=1e-12)
         planned += least is not None
     assert 200 <= planned < 250
@@ -56,43 +56,43 @@ def test_no_plan_costs_less_with_a_convex_error_cost() -> None:
     for seed in range(200):
         problem = random_problem(seed, "sqrt")
         network = build_network(problem, all_points(problem))
-        best = steps(problem, network.plan(problem, solvers.by_ortools(network)))
-        plan = cheapest_plan(problem, solver=solvers.by_ortools)
-        check(problem, plan)
+        best = steps(problem, network.plan_from_flows(problem, solvers.solve_with_ortools(network)))
+        plan = cheapest_plan(problem, solver=solvers.solve_with_ortools)
+        check_plan(problem, plan)
         assert steps(problem, plan) == best
-        assert plan.cost == pytest.approx(least_cost(problem), rel=1e-9)
+        assert plan.cost == pytest.approx(min_cost(problem), rel=1e-9)
         if seed % 4 == 0:
-            assert steps(problem, cheapest_plan(problem, solver=solvers.by_highs)) == best
+            assert steps(problem, cheapest_plan(problem, solver=solvers.solve_with_highs)) == best
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_long_curves_are_refined_until_the_plan_is_optimal_or_close_enough(seed: int) -> None:
-    dice = np.random.default_rng(seed)
+    rng = np.random.default_rng(seed)
     links = full_mesh(6)
     problem = movement_problem(
-        dice.integers(0, 400, (8, 6)),
+        rng.integers(0, 400, (8, 6)),
         links,
-        compute_cost=dice.uniform(0, 1, (9, 6)),
-        transfer_cost=dice.uniform(0, 0.1, (8, len(links))),
+        compute_cost=rng.uniform(0, 1, (9, 6)),
+        transfer_cost=rng.uniform(0, 0.1, (8, len(links))),
         error_cost=700,
-        compute_capacity=dice.uniform(0, 1600, (9, 6)),
-        transfer_capacity=dice.uniform(0, 200, (8, len(links))),
+        compute_capacity=rng.uniform(0, 1600, (9, 6)),
+        transfer_capacity=rng.uniform(0, 200, (8, len(links))),
         error="sqrt",
     )
     network = build_network(problem, all_points(problem))
-    best = network.plan(problem, solvers.by_ortools(network))
+    best = network.plan_from_flows(problem, solvers.solve_with_ortools(network))
     counted: list[int] = []
 
     def counting(network: object) -> np.ndarray:
         counted.append(1)
-        return solvers.by_ortools(network)
+        return solvers.solve_with_ortools(network)
 
     plan = cheapest_plan(problem, solver=counting)
-    check(problem, plan)
+    check_plan(problem, plan)
     assert steps(problem, plan) == steps(problem, best)
     exact = len(counted)
     rough = cheapest_plan(problem, within=1e-3, solver=counting)
-    check(problem, rough)
+    check_plan(problem, rough)
     assert best.cost <= rough.cost <= best.cost * 1.001
     assert len(counted) - exact < exact
 
@@ -100,8 +100,8 @@ def test_long_curves_are_refined_until_the_plan_is_optimal_or_close_enough(seed:
 @pytest.mark.thorough
 @pytest.mark.parametrize(("rough", "tied", "most"), [(2.0**-7, 6, 2), (2.0, 0, 3)])
 def test_arcs_are_solved_again_if_the_first_prices_were_too_rough(rough: float, tied: int, most: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fog_learning.protocols.offload.movement.network.ROUGH", rough)
-    monkeypatch.setattr(solvers, "TIED", tied)
+    monkeypatch.setattr("fog_learning.protocols.offload.movement.network.ROUGH_COST_RESOLUTION", rough)
+    monkeypatch.setattr(solvers, "TIE_MARGIN_UNITS", tied)
     solve, calls, rounds = solvers._push_relabel, [0], set()
 
     def counted(*arguments: Any) -> np.ndarray:
@@ -111,7 +111,7 @@ def test_arcs_are_solved_again_if_the_first_prices_were_too_rough(rough: float, 
     monkeypatch.setattr(solvers, "_push_relabel", counted)
     for seed in range(60):
         problem = random_problem(seed, "linear")
-        if (least := least_cost(problem)) is not None:
+        if (least := min_cost(problem)) is not None:
             calls[0] = 0
             assert cheapest_plan(problem).cost == pytest.approx(least, rel=1e-9, abs=1e-12)
             rounds.add(calls[0])
@@ -122,18 +122,18 @@ def test_arcs_are_solved_again_if_the_first_prices_were_too_rough(rough: float, 
 def test_without_capacities_each_point_goes_its_cheapest_way() -> None:
     for seed in range(200):
         problem = random_problem(seed, "linear", limits=False)
-        plan = cheapest_ways(problem)
-        check(problem, plan)
+        plan = cheapest_uncapacitated_plan(problem)
+        check_plan(problem, plan)
         network = build_network(problem, all_points(problem))
-        assert plan.cost == pytest.approx(network.plan(problem, solvers.by_ortools(network)).cost, rel=1e-9)
+        assert plan.cost == pytest.approx(network.plan_from_flows(problem, solvers.solve_with_ortools(network)).cost, rel=1e-9)
 
 
-@pytest.mark.parametrize("error", few(["linear", "sqrt"], 0, 1))
+@pytest.mark.parametrize("error", tiered_cases(["linear", "sqrt"], 0, 1))
 def test_a_price_is_what_one_more_point_of_capacity_saves(error: ErrorCost) -> None:
     paid = {"compute": 0, "transfer": 0}
     for seed in range(25):
         problem = random_problem(seed, error)
-        if least_cost(problem) is None:
+        if min_cost(problem) is None:
             continue
         plan = cheapest_plan(problem)
         prices = capacity_prices(problem, plan)

@@ -10,7 +10,7 @@ import pytest
 from fog_common.errors import ConfigError
 from fog_learning.protocols.offload.movement import solvers
 from fog_learning.protocols.offload.movement.planning import cheapest_plan
-from fog_learning.protocols.offload.movement.problem import movement_problem, plan_of
+from fog_learning.protocols.offload.movement.problem import build_plan, movement_problem
 
 PAIR: dict[str, Any] = {"arrivals": [[4, 0], [2, 1]], "links": [(0, 1)], "compute_cost": [1.0, 0.25], "transfer_cost": 0.5, "error_cost": 2}
 
@@ -33,7 +33,7 @@ def test_points_that_were_carried_over_use_capacity_and_count_for_the_error() ->
 
 def test_moving_nothing_is_a_plan_too() -> None:
     problem = movement_problem(**PAIR, error="sqrt")
-    plan = plan_of(problem, np.zeros((2, 1), np.int64), np.zeros((2, 2), np.int64))
+    plan = build_plan(problem, np.zeros((2, 1), np.int64), np.zeros((2, 2), np.int64))
     assert plan.process_cost == 6.25
     assert plan.error_cost == pytest.approx(2 * (5**-0.5 + 1 + 3**-0.5 + 2**-0.5 + 2))
 
@@ -62,9 +62,9 @@ def test_what_cannot_be_planned_is_refused(change: dict[str, Any], message: str)
 def test_a_missing_solver_is_replaced_or_named(monkeypatch: pytest.MonkeyPatch) -> None:
     installed = {"ortools", "scipy"}
     monkeypatch.setattr(solvers, "find_spec", lambda name: name if name in installed else None)
-    assert solvers.flow_solver() is solvers.by_ortools
+    assert solvers.flow_solver() is solvers.solve_with_ortools
     installed.remove("ortools")
-    assert solvers.flow_solver() is solvers.by_highs
+    assert solvers.flow_solver() is solvers.solve_with_highs
     installed.remove("scipy")
     with pytest.raises(ConfigError, match=r"pip install 'foglearn\[planner\]'"):
         cheapest_plan(movement_problem([[3]], compute_cost=1, error_cost=2, compute_capacity=1))

@@ -9,16 +9,16 @@ import pytest
 from scipy.optimize import minimize
 
 from fog_common.errors import ConfigError
-from fog_lab.papers.network_aware.theorems import random_links, saving, waiting
-from fog_learning.protocols.offload.movement.theory import capacity_for_wait, expected_overloads, offloading_value, shares_with_server
+from fog_lab.papers.network_aware.theorems import random_links, simulate_mean_wait, simulate_saving
+from fog_learning.protocols.offload.movement.theory import capacity_for_wait, expected_overloads, fractions_with_server, offloading_value
 
 
 @pytest.mark.parametrize(("rate", "wait"), [(10.0, 1.0), (6.0, 0.5), (40.0, 0.1)])
 def test_theorem_2_keeps_the_mean_wait_below_the_limit(rate: float, wait: float) -> None:
     capacity = float(capacity_for_wait(rate, wait))
-    at_capacity, error = waiting(rate, capacity, seed=1)
+    at_capacity, error = simulate_mean_wait(rate, capacity, seed=1)
     assert abs(at_capacity - wait) < 4 * error
-    whole, error = waiting(rate, np.floor(capacity), seed=2)
+    whole, error = simulate_mean_wait(rate, np.floor(capacity), seed=2)
     assert whole + 4 * error < wait
 
 
@@ -34,9 +34,9 @@ def test_theorem_4_is_the_least_cost() -> None:
         return float(local + n * sent * points * (server + transfer) + gamma / np.sqrt(sent * n * points))
 
     best = minimize(cost, (0.3, 0.3), method="Nelder-Mead", options={"xatol": 1e-10, "fatol": 1e-12, "maxiter": 2000})
-    assert shares_with_server(n, points, c, server, transfer, gamma) == pytest.approx(best.x, abs=1e-6)
+    assert fractions_with_server(n, points, c, server, transfer, gamma) == pytest.approx(best.x, abs=1e-6)
     with pytest.raises(ConfigError, match="too few"):
-        shares_with_server(n, 10, c, server, transfer, gamma)
+        fractions_with_server(n, 10, c, server, transfer, gamma)
 
 
 @pytest.mark.parametrize("density", [0.05, 0.3])
@@ -44,7 +44,7 @@ def test_theorem_5_is_what_the_cheapest_ways_save(density: float) -> None:
     links = random_links(60, density, seed=5)
     degrees = np.bincount(links[:, 0], minlength=60)
     assert len(set(degrees)) > 5
-    saved, error = saving(links, 60, largest_cost=3.0, seed=6)
+    saved, error = simulate_saving(links, 60, largest_cost=3.0, seed=6)
     assert abs(saved - offloading_value(degrees, 3.0)) < 4 * error
 
 

@@ -10,20 +10,20 @@ import torch
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, OpError, Refused
-from fog_common.runtime.delivery.consent_gate import MayMove
+from fog_common.runtime.delivery.consent_gate import RowPermissions
 from fog_common.runtime.machine import Blob, Delivered, Joined, Started
 from fog_common.wire.control.slots import Slots
-from fog_common.wire.data.consent import Circle, RowTerms, Sharer
+from fog_common.wire.data.consent import NodeAllowList, RowTerms, SharingNode
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.sections import Data, Evaluation, JobFile, Partition, Privacy, SharedData, Train
-from fog_learning.protocols.offload.sharing.keeper import PATIENCE_S, RowKeeper
-from fog_learning.protocols.offload.sharing.messages import GivenRows, SharedSet, slots_of_set
+from fog_learning.protocols.offload.sharing.keeper import INITIAL_TIMEOUT_S, RowKeeper
+from fog_learning.protocols.offload.sharing.messages import RowSample, SharedRowSet, parse_set_name
 from fog_learning.protocols.offload.sharing.ops import check_samples, sample_rows, share_rows
 from fog_learning.protocols.offload.sharing.sharer import SampleSharer
 from fog_learning.training.packed_rows import SharedRows
 from fog_learning.validation.job_reader import job_from, resolve_method
 from support.backends import JOB, backend_for
-from support.inline import Inline
+from support.inline import InlineRun
 
 SHARING = replace(
     JOB,
@@ -48,17 +48,17 @@ def bits(*slots: int) -> str:
     return Slots.of(*slots).bits().hex()
 
 
-def consent(**terms: RowTerms) -> MayMove:
+def consent(**terms: RowTerms) -> RowPermissions:
     """terms: of the nodes n0 … n3."""
-    return MayMove(True, {slot: Sharer(f"n{slot}", "s", terms.get(f"n{slot}", RowTerms())) for slot in SLOTS})
+    return RowPermissions(True, {slot: SharingNode(f"n{slot}", "s", terms.get(f"n{slot}", RowTerms())) for slot in SLOTS})
 
 
-def sets(may_move: MayMove, job: JobFile = SHARING, to: tuple[int, ...] = (0, 1, 2, 3)) -> dict[int, tuple[set[int], Weights]]:
+def sets(may_move: RowPermissions, job: JobFile = SHARING, to: tuple[int, ...] = (0, 1, 2, 3)) -> dict[int, tuple[set[int], Weights]]:
     """Receiver -> (owners of its set, the set)."""
     samples = {slot: sampled(slot, job) for slot in SLOTS}
     inputs = {f"slot{slot}": value["rows"] for slot, value in samples.items()} | {f"labels{slot}": samples[slot]["labels"] for slot in to}
     outputs, _ = share_rows(backend_for(job), "keeper", {**inputs, "may_move": may_move}, {"to": bits(*to)})
-    named = [(*slots_of_set(name), value) for name, value in outputs.items()]
+    named = [(*parse_set_name(name), value) for name, value in outputs.items()]
     return {receiver: (set(owners), value) for receivers, owners, value in named for receiver in receivers}
 
 
@@ -95,11 +95,11 @@ def test_if_all_consent_there_is_one_set_for_all():
 @pytest.mark.parametrize(
     ("terms", "owners"),
     [
-        ({"n1": RowTerms(rows_to=Circle())}, [{0, 2, 3}, {0, 2, 3}, {0, 2, 3}, {0, 2, 3}]),
-        ({"n1": RowTerms(rows_to=Circle(nodes=("n2",)))}, [{0, 2, 3}, {0, 2, 3}, {0, 1, 2, 3}, {0, 2, 3}]),
-        ({"n1": RowTerms(rows_from=Circle(nodes=("n2",)))}, [{0, 1, 2, 3}, {1, 2}, {0, 1, 2, 3}, {0, 1, 2, 3}]),
+        ({"n1": RowTerms(rows_to=NodeAllowList())}, [{0, 2, 3}, {0, 2, 3}, {0, 2, 3}, {0, 2, 3}]),
+        ({"n1": RowTerms(rows_to=NodeAllowList(nodes=("n2",)))}, [{0, 2, 3}, {0, 2, 3}, {0, 1, 2, 3}, {0, 2, 3}]),
+        ({"n1": RowTerms(rows_from=NodeAllowList(nodes=("n2",)))}, [{0, 1, 2, 3}, {1, 2}, {0, 1, 2, 3}, {0, 1, 2, 3}]),
         ({"n1": RowTerms(sees=False)}, [{0, 1, 2, 3}, set(), {0, 1, 2, 3}, {0, 1, 2, 3}]),
-        ({f"n{slot}": RowTerms(rows_to=Circle()) for slot in SLOTS}, [set()] * 4),
+        ({f"n{slot}": RowTerms(rows_to=NodeAllowList()) for slot in SLOTS}, [set()] * 4),
     ],
     ids=["to nobody", "to one", "from one", "no right", "nobody to anybody"],
 )
@@ -157,10 +157,10 @@ def test_a_node_trains_on_its_rows_once_and_on_those_of_others_as_they_are_scale
     assert {(row.numpy().tobytes(), int(label)) for row, label in zip(x[len(own) :], y[len(own) :], strict=True)} <= known
 
 
-def held(run: Inline) -> list[set[str]]:
+def held(run: InlineRun) -> list[set[str]]:
     """Names of the tensors that each trainer has of others."""
     found = [getattr(machine, "sharer", None) for machine in run.machines.values()]
-    refs = [sharer.rows for sharer in found if isinstance(sharer, SampleSharer)]
+    refs = [sharer.shared_rows for sharer in found if isinstance(sharer, SampleSharer)]
     return [set(run.backend.decode(run.blobs[ref.digest])) if isinstance(ref, Blob) else set() for ref in refs]
 
 
@@ -168,35 +168,35 @@ def held(run: Inline) -> list[set[str]]:
 @pytest.mark.parametrize("job", [SHARING, TREE], ids=["star", "tree"])
 def test_all_train_on_the_rows_of_all_whatever_the_order(job: JobFile):
     for seed in range(3):
-        run = Inline(job, backend_for(job), 4)
-        run.order = Random(seed)
+        run = InlineRun(job, backend_for(job), 4)
+        run.order_rng = Random(seed)
         run.run()
         while run.queue:
-            run.turn()
+            run.step()
         assert {name for names in held(run) for name in names if name.endswith(".x")} == {f"{slot}.x" for slot in SLOTS}
         assert len(held(run)) == 4 and len({frozenset(names) for names in held(run)}) == 1
 
 
 def test_a_node_that_gives_nothing_stops_nobody():
-    run = Inline(SHARING, backend_for(SHARING), 4)
-    post = run._post
+    run = InlineRun(SHARING, backend_for(SHARING), 4)
+    post = run._send
 
     def withheld(name: str, targets: list[str], message: Any) -> None:
-        if not (name == "trainer-2" and isinstance(message, GivenRows)):
+        if not (name == "trainer-2" and isinstance(message, RowSample)):
             post(name, targets, message)
 
-    run._post = withheld  # type: ignore[method-assign]
-    while run.queue or run.alarms:
-        run.turn()
-    assert run.now == PATIENCE_S
+    run._send = withheld  # type: ignore[method-assign]
+    while run.queue or run.timers:
+        run.step()
+    assert run.now == INITIAL_TIMEOUT_S
     assert [{name for name in names if name.endswith(".x")} for names in held(run)] == [{"0.x", "1.x", "3.x"}] * 4
 
 
 def test_a_keeper_that_begins_anew_is_given_the_rows_again():
-    run = Inline(SHARING, backend_for(SHARING), 4)
+    run = InlineRun(SHARING, backend_for(SHARING), 4)
     run.run()
     while run.queue:
-        run.turn()
+        run.step()
     before = held(run)
     assert "keeper" not in run.records, "a copy of a Save would take the rows to another node"
     keeper = run.peers["keeper"] = replace(run.peers["keeper"], since=5, incarnation=2)
@@ -207,15 +207,15 @@ def test_a_keeper_that_begins_anew_is_given_the_rows_again():
         if name != "keeper":
             run.queue.append((name, Joined(keeper)))
     while run.queue:
-        run.turn()
+        run.step()
     sharers = [machine.sharer for name, machine in run.machines.items() if name.startswith("trainer")]  # type: ignore[attr-defined]
     assert [(sharer.since, sharer.number) for sharer in sharers] == [(5, 1)] * 4 and held(run) == before
 
 
 def test_only_the_keeper_is_believed():
     sharer = SampleSharer(0, keeper="keeper")
-    assert "bad" in str(sharer.step(Delivered("trainer-1", SharedSet(Slots.of(1), 1, Blob("~1", 1)))))
-    assert sharer.unchecked is None
+    assert "bad" in str(sharer.step(Delivered("trainer-1", SharedRowSet(Slots.of(1), 1, Blob("~1", 1)))))
+    assert sharer.unchecked_set is None
 
 
 @pytest.mark.parametrize(

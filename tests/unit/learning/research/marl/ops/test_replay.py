@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from fog_common.errors import OpError
 from fog_common.runtime.checkpoints.task_log import MemoryLog
 from fog_learning.core.arrays import Arrays
-from fog_learning.research.marl.ops.replay import Replay, drawn, recall, remember, transitions_of
+from fog_learning.research.marl.ops.replay import ReplayBuffer, recall, remember, sample_batch_ids, transitions_of
 from fog_learning.validation.job_reader import job_from
-from support.few import draws
+from support.few import example_count
 
 CAPACITY = 12
 METHOD = {"name": "marl", "agents": 1, "environment": {"name": "uav"}, "episodes": 2, "replay": CAPACITY}
@@ -29,30 +29,30 @@ def report(mark: int, lengths: tuple[int, int] = (3, 2)) -> Arrays:
     return Arrays({"seen": seen, "rewards": -seen[1:, :, 0], "lengths": np.array(lengths), "terminal": np.array([False, True])})
 
 
-def recalled(log: MemoryLog, cursor: tuple[int, ...], replay: Replay | None = None) -> Replay:
-    found: Replay = recall(BACKEND, "t", {"replay": replay, "log": log, "argument": cursor}, {})[0]["replay"]
+def recalled(log: MemoryLog, cursor: tuple[int, ...], replay: ReplayBuffer | None = None) -> ReplayBuffer:
+    found: ReplayBuffer = recall(BACKEND, "t", {"replay": replay, "log": log, "argument": cursor}, {})[0]["replay"]
     return found
 
 
-def played(replay: Replay, log: MemoryLog, attempt: int, told: Arrays | None = None) -> Replay:
+def played(replay: ReplayBuffer, log: MemoryLog, attempt: int, told: Arrays | None = None) -> ReplayBuffer:
     told = told or report(attempt)
-    cursor = (replay.cursor[0] + 1, replay.end + int(told["lengths"].sum()), 1, attempt)
+    cursor = (replay.cursor[0] + 1, replay.end_id + int(told["lengths"].sum()), 1, attempt)
     remember(BACKEND, "t", {"replay": replay, "log": log, "argument": (cursor, bytes(told.encode()))}, {})
     return replay
 
 
-def held(replay: Replay) -> list[float]:
-    return replay.rows(np.arange(replay.first, replay.end)).seen[:, 0].tolist() if replay.first < replay.end else []
+def held(replay: ReplayBuffer) -> list[float]:
+    return replay.get_transitions(np.arange(replay.first_id, replay.end_id)).observations[:, 0].tolist() if replay.first_id < replay.end_id else []
 
 
 def test_an_episode_that_ends_early_has_no_further_transitions_and_only_a_terminal_step_looks_no_further():
     rows = transitions_of(report(0))
-    assert (64 * rows.seen[:, 0]).tolist() == [0, 1, 8, 9, 16]
-    assert (64 * rows.following[:, 0]).tolist() == (-64 * rows.rewards).tolist() == [8, 9, 16, 17, 24]
-    assert rows.goes_on.tolist() == [1, 1, 1, 0, 1]
+    assert (64 * rows.observations[:, 0]).tolist() == [0, 1, 8, 9, 16]
+    assert (64 * rows.next_observations[:, 0]).tolist() == (-64 * rows.rewards).tolist() == [8, 9, 16, 17, 24]
+    assert rows.not_terminal.tolist() == [1, 1, 1, 0, 1]
 
 
-@settings(max_examples=draws(60))
+@settings(max_examples=example_count(60))
 @given(st.lists(st.tuples(st.integers(1, 9), st.integers(1, 9), st.sampled_from(["kept", "crash", "again"])), min_size=1, max_size=10))
 def test_it_holds_the_newest_transitions_of_the_rounds_that_count_each_once(rounds: list[tuple[int, int, str]]):
     """crash: the memory is lost after the round. again: the round is played anew."""
@@ -60,24 +60,24 @@ def test_it_holds_the_newest_transitions_of_the_rounds_that_count_each_once(roun
     for attempt, (one, other, fate) in enumerate(rounds, 1):
         replay = played(recalled(log, cursor, replay), log, attempt, told := report(attempt, (one, other)))
         if fate != "again":
-            cursor, due = replay.cursor, due + transitions_of(told).seen[:, 0].tolist()
+            cursor, due = replay.cursor, due + transitions_of(told).observations[:, 0].tolist()
         replay = recalled(log, cursor, None if fate == "crash" else replay)
         assert held(replay) == due[-CAPACITY:]
-        assert len(log.numbers()) <= CAPACITY // 2 + 2
+        assert len(log.entry_numbers()) <= CAPACITY // 2 + 2
 
 
 def test_an_old_log_of_a_task_that_returns_does_not_count_if_its_last_round_was_played_again_elsewhere():
     log = MemoryLog()
     old = played(played(recalled(log, (0, 0, 0, 0)), log, 1), log, 2)
     replay = recalled(log, (*old.cursor[:3], 3))
-    assert (replay.first, replay.end) == (10, 10)
-    assert held(recalled(log, played(replay, log, 4).cursor)) == transitions_of(report(4)).seen[:, 0].tolist()
+    assert (replay.first_id, replay.end_id) == (10, 10)
+    assert held(recalled(log, played(replay, log, 4).cursor)) == transitions_of(report(4)).observations[:, 0].tolist()
 
 
 def test_a_round_that_the_disk_refused_is_held_in_memory_and_is_a_gap_after_a_crash():
     log, lost = MemoryLog(), MemoryLog()
     replay = played(played(played(recalled(log, (0, 0, 0, 0)), log, 1), lost, 2), log, 3)
-    assert (recalled(log, replay.cursor, replay).first, recalled(log, replay.cursor).first) == (3, 10)
+    assert (recalled(log, replay.cursor, replay).first_id, recalled(log, replay.cursor).first_id) == (3, 10)
 
 
 @pytest.mark.parametrize(
@@ -94,11 +94,11 @@ def test_a_malformed_report_changes_nothing(change: dict[str, Any], words: str):
     replay = recalled(log, (0, 0, 0, 0))
     with pytest.raises(OpError, match=words):
         played(replay, log, 1, Arrays({**report(1), **change}))
-    assert (replay.end, log.numbers()) == (0, [])
+    assert (replay.end_id, log.entry_numbers()) == (0, [])
 
 
 def test_batches_are_a_function_of_seed_round_and_range_and_reach_both_ends():
-    ids = drawn(1, 2, 10, 20, 50, 8)
+    ids = sample_batch_ids(1, 2, 10, 20, 50, 8)
     assert ids.shape == (50, 8) and set(ids.ravel()) == set(range(10, 20))
-    assert np.array_equal(ids, drawn(1, 2, 10, 20, 50, 8))
-    assert not np.array_equal(ids, drawn(1, 3, 10, 20, 50, 8)) and not np.array_equal(ids, drawn(2, 2, 10, 20, 50, 8))
+    assert np.array_equal(ids, sample_batch_ids(1, 2, 10, 20, 50, 8))
+    assert not np.array_equal(ids, sample_batch_ids(1, 3, 10, 20, 50, 8)) and not np.array_equal(ids, sample_batch_ids(2, 2, 10, 20, 50, 8))

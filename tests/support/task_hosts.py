@@ -6,29 +6,29 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any
 
-from fog_common.runtime.checkpoints.record import Record
-from fog_common.runtime.machine import Command, Finish, Machine, Peer, Rewind, RoundRecord, Run, Send
+from fog_common.runtime.checkpoints.record import CheckpointRecord
+from fog_common.runtime.machine import Command, Finish, Machine, Peer, RollBack, RoundRecord, RunOp, Send
 
 
 @dataclass(frozen=True)
-class Faults:
+class FaultRates:
     """How often what goes wrong; probabilities per action unless said otherwise."""
 
     duplicate: float = 0.1
-    early_wake: float = 0.02
-    lost_wake: float = 0.0
+    early_timer: float = 0.02
+    lost_timer: float = 0.0
     crashes: int = 0
     """Kills of a task, at most; it comes back after a while."""
     leaves: int = 0
     """Tasks of data nodes that go for good, at most."""
     absent: tuple[str, ...] = ()
     """Tasks that come only later."""
-    spare: tuple[str, ...] = ()
+    never_killed: tuple[str, ...] = ()
     """Tasks that are never killed."""
 
 
 @dataclass
-class Letter:
+class InFlightMessage:
     sender: str
     incarnation: int
     to: str
@@ -36,34 +36,34 @@ class Letter:
     latest: bool
     view: int | None = None
     """Not None: the sender is dead, this was the view of its last word."""
-    due: float = 0.0
+    due_at: float = 0.0
     """Time at which the bytes leave, if no other task brings them before."""
 
 
 @dataclass
-class Seat:
+class TaskHost:
     """One task and the little host around it."""
 
     peer: Peer
     machine: Machine | None = None
     view: int = 0
-    zero: float = 0.0
-    wake_at: float | None = None
-    wake_lost: bool = False
-    ops: deque[Run] = field(default_factory=deque)
-    changes: deque[tuple[int, tuple[Peer, ...], tuple[Peer, ...]]] = field(default_factory=deque)
-    saving: deque[Record] = field(default_factory=deque)
-    records: list[Record] = field(default_factory=list)
-    held: list[tuple[int, Command]] = field(default_factory=list)
-    saves: tuple[int, int] = (0, 0)
-    kept: list[Send] = field(default_factory=list)
+    clock_origin: float = 0.0
+    timer_at: float | None = None
+    timer_lost: bool = False
+    ops: deque[RunOp] = field(default_factory=deque)
+    view_changes: deque[tuple[int, tuple[Peer, ...], tuple[Peer, ...]]] = field(default_factory=deque)
+    pending_checkpoints: deque[CheckpointRecord] = field(default_factory=deque)
+    records: list[CheckpointRecord] = field(default_factory=list)
+    held_commands: list[tuple[int, Command]] = field(default_factory=list)
+    checkpoint_counts: tuple[int, int] = (0, 0)
+    spooled_sends: list[Send] = field(default_factory=list)
     values: dict[str, Any] = field(default_factory=dict)
     blobs: set[str] = field(default_factory=set)
     finished: Finish | None = None
-    lives: int = 0
+    start_count: int = 0
     history: list[RoundRecord] = field(default_factory=list)
     """Rounds that it closed."""
     histories: dict[int, list[RoundRecord]] = field(default_factory=dict)
     """The same at each Save, by label."""
-    back: Rewind | None = None
+    pending_rollback: RollBack | None = None
     """The Rewind that the machine has just returned."""

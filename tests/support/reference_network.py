@@ -12,7 +12,7 @@ from torch.nn.functional import cross_entropy
 
 from fog_learning.job.sections import Data, Evaluation, JobFile, Train
 from fog_learning.job.views import View
-from fog_learning.models.build import build
+from fog_learning.models.build import build_module
 from fog_learning.models.spec import ModelSpec
 from fog_learning.training.backends.torch import TorchBackend
 from support.uncut import FLOAT32_RATES, MODELS, OPTIMIZERS, STEPS
@@ -45,7 +45,7 @@ class Network(nn.Module):
 
     def __init__(self, spec: ModelSpec, before: int, sources: int, seed: int, dtype: torch.dtype, init: str) -> None:
         super().__init__()
-        self.branches = nn.ModuleList(build(spec, 0, before, seed, dtype) for _ in range(sources))
+        self.branches = nn.ModuleList(build_module(spec, 0, before, seed, dtype) for _ in range(sources))
         self.shape = spec.shape_before(before)
         size = prod(self.shape)
         self.junction = nn.Linear(sources * size, size, dtype=dtype)
@@ -55,7 +55,7 @@ class Network(nn.Module):
         with torch.no_grad():
             self.junction.weight.copy_(torch.cat(parts, 1))
             self.junction.bias.zero_()
-        self.rest = build(spec, before, None, seed, dtype)
+        self.rest = build_module(spec, before, None, seed, dtype)
 
     def forward(self, views: list[Tensor], masks: list[Tensor]) -> Tensor:
         """masks: (B,) bool for each source, the rows that count."""
@@ -63,11 +63,11 @@ class Network(nn.Module):
         return self.rest(self.junction(torch.cat(features, 1)).reshape(-1, *self.shape))  # type: ignore[no-any-return]
 
 
-def trained(
+def train_reference(
     job: JobFile, backend: TorchBackend, before: int, sources: int, absent: Callable[[int], Collection[int]] = lambda step: (), init: str = "average"
 ) -> tuple[list[float], Network]:
     """Its losses, and the network. absent: step, from 1 -> slots whose features count as 0 and whose branches stay as they are."""
-    train, every = job.train, int(job.method.get("share_branches_every", 0))
+    train, share_every = job.train, int(job.method.get("share_branches_every", 0))
     ids = torch.cat([backend.rows.ids(slot) for slot in range(sources)]).unique()
     network = Network(backend.models.spec, before, sources, job.seed, backend.dtype, init)
     parts = [*network.branches, nn.ModuleList([network.junction, network.rest])]
@@ -77,33 +77,33 @@ def trained(
         else torch.optim.SGD(part.parameters(), lr=train.lr, momentum=train.momentum)
         for part in parts
     ]
-    losses, met = [], set(range(sources)) - set(absent(1))
+    losses, seen_slots = [], set(range(sources)) - set(absent(1))
     for step in range(1, train.rounds * job.method["round_steps"] + 1):
-        gone = absent(step)
-        for slot in set(range(sources)) - set(gone) - met:
-            _clear(network, optimizers[-1], slot)
-            met.add(slot)
-        batches = [backend.batches.shared(slot, step - 1, ids) for slot in range(sources)]
+        absent_slots = absent(step)
+        for slot in set(range(sources)) - set(absent_slots) - seen_slots:
+            _zero_junction_columns(network, optimizers[-1], slot)
+            seen_slots.add(slot)
+        batches = [backend.batches.aligned_batch(slot, step - 1, ids) for slot in range(sources)]
         labels = torch.stack([y for _, y, _ in batches]).amax(0)  # a source that lacks a row has 0 for its label
-        masks = [there & (slot not in gone) for slot, (_, _, there) in enumerate(batches)]
+        masks = [has_row & (slot not in absent_slots) for slot, (_, _, has_row) in enumerate(batches)]
         loss = cross_entropy(network([x for x, _, _ in batches], masks), labels)
         network.zero_grad()
         loss.backward()
         for slot, optimizer in enumerate(optimizers):
-            if slot not in gone:
+            if slot not in absent_slots:
                 optimizer.step()
-        if every and step % every == 0:
-            present = [branch for slot, branch in enumerate(network.branches) if slot not in gone]
+        if share_every and step % share_every == 0:
+            present = [branch for slot, branch in enumerate(network.branches) if slot not in absent_slots]
             with torch.no_grad():
-                for same in zip(*(branch.parameters() for branch in present), strict=True):
-                    mean = torch.stack([each.double() for each in same]).mean(0)
-                    for each in same:
+                for copies in zip(*(branch.parameters() for branch in present), strict=True):
+                    mean = torch.stack([each.double() for each in copies]).mean(0)
+                    for each in copies:
                         each.copy_(mean)
         losses.append(float(loss.detach()))
     return losses, network
 
 
-def _clear(network: Network, optimizer: Any, slot: int) -> None:
+def _zero_junction_columns(network: Network, optimizer: Any, slot: int) -> None:
     """A source takes part for the first time, after others: its columns of the junction begin at 0, with their optimiser state."""
     weight, width = network.junction.weight, len(network.junction.bias)
     with torch.no_grad():

@@ -18,39 +18,39 @@ from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Announce, Presence, Profile
 
 
-class Member:
-    def __init__(self, node: str, broker: BrokerConfig, fleet: str, put: Callable[[Member, BusEvent], None], seed: int) -> None:
+class SwarmAgent:
+    def __init__(self, node: str, broker: BrokerConfig, fleet: str, put: Callable[[SwarmAgent, BusEvent], None], seed: int) -> None:
         self.node, self.fleet, self.number = node, fleet, seed
         self.timer: float | None = None
         """The newest of its timers in the heap."""
         profile = Profile(tier="edge", site="home", cores=1, memory_bytes=1 << 30, memory_free_bytes=1 << 30, torch=True)
         self.core = AgentCore(node, f"{node}-0", profile, AgentLimits(heartbeat_s=5.0), seed=seed, now=time.monotonic())
-        self.topic = topics.PRESENCE.at(fleet=fleet, node=node)
+        self.topic = topics.PRESENCE.format(fleet=fleet, node=node)
         will = Will(topic=self.topic, payload=messages.encode(Presence(node, f"{node}-0", online=False)))
         self.bus = MqttBus(broker, f"{node}_agent", lambda event: put(self, event), will)
         self.bus.subscribe(*topics.inbox_filters(fleet, "home", node, topics.CONTROL), self.topic, qos=1)
-        self.announced: list[float] = []
+        self.announced_at: list[float] = []
         """When it meant to announce itself, monotonic: what its core chose, however long this machine took to get there."""
 
-    def perform(self, now: float) -> None:
-        for effect in self.core.take():
+    def perform_effects(self, now: float) -> None:
+        for effect in self.core.take_effects():
             match effect:
-                case do.Speak(message):
+                case do.SendControl(message):
                     if isinstance(message, Announce):
-                        self.announced.append(now)
+                        self.announced_at.append(now)
                     self.bus.publish(topics.to_coordinator(self.fleet, self.node), messages.encode(message), qos=1)
-                case do.ShowPresence(presence):
+                case do.PublishPresence(presence):
                     self.bus.publish(self.topic, messages.encode(presence), qos=1, retain=True)
 
 
-class Crowd:
+class AgentSwarm:
     """`with Crowd(broker, "main", 200) as crowd: crowd.run(until)`: they live only while `run` runs; the connections stay."""
 
     def __init__(self, broker: BrokerConfig, fleet: str, size: int) -> None:
         self._timers: list[tuple[float, int]] = []
         """A heap of (when, number of the member)."""
-        self._inbox: queue.SimpleQueue[tuple[Member, BusEvent]] = queue.SimpleQueue()
-        self.members = [Member(f"pi-{n:03d}", broker, fleet, lambda member, event: self._inbox.put((member, event)), n) for n in range(size)]
+        self._inbox: queue.SimpleQueue[tuple[SwarmAgent, BusEvent]] = queue.SimpleQueue()
+        self.members = [SwarmAgent(f"pi-{n:03d}", broker, fleet, lambda member, event: self._inbox.put((member, event)), n) for n in range(size)]
 
     def __enter__(self) -> Self:
         for member in self.members:
@@ -59,47 +59,47 @@ class Crowd:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         for member in self.members:
-            member.bus.leave.asked.set()  # all at once; close() would wait for one after another
+            member.bus.close_request.requested.set()  # all at once; close() would wait for one after another
         for member in self.members:
             member.bus.close()
 
-    def run(self, done: Callable[[], bool], patience_s: float) -> None:
+    def run(self, is_done: Callable[[], bool], timeout_s: float) -> None:
         """Until done(); AssertionError after patience_s. Asking takes at most a fifth of the time: the members live on the same thread."""
-        end = time.monotonic() + patience_s
-        ask_at = 0.0
+        end = time.monotonic() + timeout_s
+        next_check_at = 0.0
         while (now := time.monotonic()) < end:
-            if now >= ask_at:
-                if done():
+            if now >= next_check_at:
+                if is_done():
                     return
-                asked = time.monotonic()
-                ask_at = asked + max(0.1, 4 * (asked - now))
-            due_at = self._timers[0][0] if self._timers else ask_at
+                checked_at = time.monotonic()
+                next_check_at = checked_at + max(0.1, 4 * (checked_at - now))
+            due_at = self._timers[0][0] if self._timers else next_check_at
             try:
-                member, event = self._inbox.get(timeout=max(0.0, min(ask_at, due_at) - time.monotonic()))
+                member, event = self._inbox.get(timeout=max(0.0, min(next_check_at, due_at) - time.monotonic()))
                 while True:  # all that came before any timer: what is due may be due no more
                     self._handle(member, event, time.monotonic())
                     member, event = self._inbox.get_nowait()
             except queue.Empty:
                 pass
-            self._fire(time.monotonic())
-        raise AssertionError(f"not within {patience_s:.0f} s")
+            self._fire_timers(time.monotonic())
+        raise AssertionError(f"not within {timeout_s:.0f} s")
 
-    def _fire(self, now: float) -> None:
+    def _fire_timers(self, now: float) -> None:
         """Timers that are due. An entry of the heap that its member does not want any more is left out."""
         while self._timers and self._timers[0][0] <= now:
             at, number = heapq.heappop(self._timers)
             member = self.members[number]
             if member.core.next_timer() == at:
                 member.core.on_timer(now)
-                member.perform(at)
+                member.perform_effects(at)
                 self._schedule(member)
 
-    def _schedule(self, member: Member) -> None:
+    def _schedule(self, member: SwarmAgent) -> None:
         if (at := member.core.next_timer()) is not None and at != member.timer:
             heapq.heappush(self._timers, (at, member.number))
         member.timer = at
 
-    def _handle(self, member: Member, event: BusEvent, now: float) -> None:
+    def _handle(self, member: SwarmAgent, event: BusEvent, now: float) -> None:
         match event:
             case Connected():
                 member.core.on_connected(now)
@@ -109,5 +109,5 @@ class Crowd:
                 message = messages.decode(payload)
                 if not (retain and isinstance(message, Presence) and message.online):
                     member.core.on_message(message, topics.parse(topic).sender, now)
-        member.perform(now)
+        member.perform_effects(now)
         self._schedule(member)

@@ -12,9 +12,9 @@ from fog_common.bus.base import Received
 from fog_common.errors import WireError
 from fog_common.wire import topics
 from fog_coordinator.messaging.exchange import Exchange
-from support.stand_ins import World
+from support.stand_ins import CoordinatorWorld
 
-ODD: Final = (
+ODD_VALUES: Final = (
     *(0, -1, 1, 2**31, 2**53 - 1, 2**53, 2**53 + 1, 2**63 - 1, 2**64 - 1),
     *(0.0, -1.0, 1e-300, 1e300, 1.7e308, float("inf"), float("-inf"), float("nan")),
     *("", "server", "trainer-0", "trainer-1", "../../etc", "a/b+#", "\x01\x1b[2J", "x" * 200, "ready", "exited", "refused", "digits"),
@@ -22,42 +22,42 @@ ODD: Final = (
 )
 
 
-def places(value: Any, path: tuple[Any, ...] = ()) -> list[tuple[Any, ...]]:
+def value_paths(value: Any, path: tuple[Any, ...] = ()) -> list[tuple[Any, ...]]:
     """Paths of all parts of a value of builtins, but the whole."""
     items = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
-    return [found for key, item in items for found in ((*path, key), *places(item, (*path, key)))]
+    return [found for key, item in items for found in ((*path, key), *value_paths(item, (*path, key)))]
 
 
-def mutated(message: msgspec.Struct, dice: random.Random, times: int = 1) -> dict[str, Any]:
+def mutate(message: msgspec.Struct, rng: random.Random, times: int = 1) -> dict[str, Any]:
     """The message as builtins with some parts replaced by odd values, left out, or doubled."""
     value: dict[str, Any] = msgspec.msgpack.decode(msgspec.msgpack.encode(message))
     for _ in range(times):
-        choices = [path for path in places(value) if path not in {("type",), ("node",), ("nonce",)}]
+        choices = [path for path in value_paths(value) if path not in {("type",), ("node",), ("nonce",)}]
         if not choices:
             break
-        *way, last = dice.choice(choices)
+        *parent_path, last = rng.choice(choices)
         part: Any = value
-        for key in way:
+        for key in parent_path:
             part = part[key]
-        match dice.randrange(6):
+        match rng.randrange(6):
             case 0 if isinstance(part, dict):
                 del part[last]
             case 1 if isinstance(part, list):
                 part.append(copy.deepcopy(part[last]))
             case _:
-                part[last] = copy.deepcopy(dice.choice(ODD))
+                part[last] = copy.deepcopy(rng.choice(ODD_VALUES))
     return value
 
 
-class Liar:
+class MalformedSender:
     """A user of the broker that says anything to a world's coordinator, through the exchange."""
 
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: CoordinatorWorld, name: str) -> None:
         assert world.core is not None
         self.world, self.name = world, name
         self.exchange = Exchange("main", world.core, 1, lambda topic, payload: None)
 
-    def say(self, message: dict[str, Any] | msgspec.Struct) -> str:
+    def send(self, message: dict[str, Any] | msgspec.Struct) -> str:
         """Returns the reason for which it was refused, or ''."""
         payload = msgspec.msgpack.encode(message)
         try:
@@ -65,5 +65,5 @@ class Liar:
         except WireError as error:
             return error.reason
         finally:
-            self.world.perform()
+            self.world.perform_effects()
         return ""

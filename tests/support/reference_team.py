@@ -17,8 +17,8 @@ from torch.nn.functional import elu, mse_loss
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile, job_spec
-from fog_learning.research.marl.ops.mixing import first_mixer
-from fog_learning.research.marl.ops.replay import drawn
+from fog_learning.research.marl.ops.mixing import initial_mixer_weights
+from fog_learning.research.marl.ops.replay import sample_batch_ids
 from fog_learning.research.marl.plan import team_plan
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
@@ -45,49 +45,49 @@ class TeamRun:
     def _open(self, *arguments: Any) -> Any:
         backend, costs = torch_backend(*arguments)
         self.backend: Any = backend
-        self._run, self.backend.run = backend.run, self._noted
+        self._run, self.backend.run = backend.run, self._run_and_record
         return backend, costs
 
-    def _noted(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
-        outputs, measured = self._run(op, task, inputs, numbers)
+    def _run_and_record(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+        outputs, metrics = self._run(op, task, inputs, params)
         if op == "remember":
             self.entries[task].append(Arrays.decode(inputs["log"].read(inputs["log"].numbers()[-1])))
         if op in ("learn", "learn_alone", "mix"):
             self.states[task].append(deepcopy(dict(outputs.get("weights") or inputs["practice"].weights)))
         if op in ("add_errors", "mix"):
-            self.losses.append(measured["loss"])
-        return outputs, measured
+            self.losses.append(metrics["loss"])
+        return outputs, metrics
 
 
-class Recorded(NamedTuple):
+class Transitions(NamedTuple):
     """All transitions of one task, by id."""
 
-    seen: Tensor
-    following: Tensor
+    observation: Tensor
+    next_observation: Tensor
     action: Tensor
     reward: Tensor
-    last: Tensor
+    is_terminal: Tensor
 
     @classmethod
-    def of(cls, entries: list[Arrays], dtype: torch.dtype) -> Recorded:
+    def of(cls, entries: list[Arrays], dtype: torch.dtype) -> Transitions:
         rows = [
             (
-                entry["seen"][step, copy].tolist(),
-                entry["seen"][step + 1, copy].tolist(),
-                [int(entry["actions"][step, copy]) if "actions" in entry else 0],
-                float(entry["rewards"][step, copy]),
-                bool(entry["terminal"][copy] and step + 1 == length),
+                entry["seen"][step, episode].tolist(),
+                entry["seen"][step + 1, episode].tolist(),
+                [int(entry["actions"][step, episode]) if "actions" in entry else 0],
+                float(entry["rewards"][step, episode]),
+                bool(entry["terminal"][episode] and step + 1 == length),
             )
             for entry in entries
             for step in range(len(entry["rewards"]))
-            for copy, length in enumerate(entry["lengths"])
+            for episode, length in enumerate(entry["lengths"])
             if step < length
         ]
         kinds = (dtype, dtype, torch.int64, dtype, torch.bool)
         return cls(*(torch.tensor(column, dtype=kind) for column, kind in zip(zip(*rows, strict=True), kinds, strict=True)))
 
-    def at(self, ids: Tensor) -> Recorded:
-        return Recorded(*(column[ids] for column in self))
+    def select(self, ids: Tensor) -> Transitions:
+        return Transitions(*(column[ids] for column in self))
 
 
 class Hypernetworks(nn.Module):
@@ -113,60 +113,63 @@ class TeamStep(NamedTuple):
     """By task, after the update and before any averaging; valid until the next one."""
 
 
-class OneTeam:
+class ReferenceTeam:
     """textbook: the loss as the papers write it; otherwise with the order of the nodes' sums."""
 
     def __init__(self, run: TeamRun, textbook: bool) -> None:
         self.run, self.plan, self.textbook, dtype = run, team_plan(run.job), textbook, run.backend.dtype
         self.agents = [f"agent-{slot}" for slot in range(self.plan.slots)]
-        self.recorded = {task: Recorded.of(entries, dtype) for task, entries in run.entries.items()}
-        self.networks = nn.ModuleDict({task: run.backend.models.built() for task in self.agents})
+        self.transitions = {task: Transitions.of(entries, dtype) for task, entries in run.entries.items()}
+        self.networks = nn.ModuleDict({task: run.backend.models.build_module() for task in self.agents})
         if self.plan.mix == "qmix":
-            sizes = self.plan.agents, self.recorded["mixer"].seen.shape[1], self.plan.mixer_width
+            sizes = self.plan.agents, self.transitions["mixer"].observation.shape[1], self.plan.mixer_width
             self.networks["mixer"] = Hypernetworks(*sizes, textbook).to(dtype)
-            self.networks["mixer"].load_state_dict(first_mixer(run.job.seed, *sizes, dtype))
+            self.networks["mixer"].load_state_dict(initial_mixer_weights(run.job.seed, *sizes, dtype))
         self.targets = deepcopy(self.networks).requires_grad_(False)
 
     def updates(self) -> Iterator[TeamStep]:
-        job, plan, end, done = self.run.job, self.plan, 0, 0
+        job, plan, end, update_count = self.run.job, self.plan, 0, 0
         adam = torch.optim.Adam(self.networks.parameters(), lr=job.train.lr)
-        for number, entry in enumerate(self.run.entries["agent-0"], 1):
-            batches = drawn(job.seed, number, max(0, end - plan.replay), end, plan.updates, job.train.batch_size) if end else ()
+        for round_number, entry in enumerate(self.run.entries["agent-0"], 1):
+            batches = sample_batch_ids(job.seed, round_number, max(0, end - plan.replay), end, plan.updates, job.train.batch_size) if end else ()
             for ids in batches if end >= job.train.batch_size else ():
-                losses = self._losses({task: rows.at(torch.from_numpy(ids)) for task, rows in self.recorded.items()})
+                losses = self._losses({task: rows.select(torch.from_numpy(ids)) for task, rows in self.transitions.items()})
                 adam.zero_grad()
                 torch.autograd.backward(losses)
                 adam.step()
-                if (done := done + 1) % plan.target_every == 0:
+                if (update_count := update_count + 1) % plan.target_every == 0:
                     self.targets.load_state_dict(self.networks.state_dict())
                 states = {task: network.state_dict() for task, network in self.networks.items()}
                 yield TeamStep(sum(loss.item() for loss in losses) / len(losses), states)
-            if plan.share and done:
+            if plan.share and update_count:
                 self._average()
             end += int(entry["lengths"].sum())
 
-    def _losses(self, batch: dict[str, Recorded]) -> list[Tensor]:
-        q = [self.networks[task](batch[task].seen).gather(1, batch[task].action).squeeze(1) for task in self.agents]
-        best = [self.targets[task](batch[task].following).max(1).values for task in self.agents]
+    def _losses(self, batch: dict[str, Transitions]) -> list[Tensor]:
+        q = [self.networks[task](batch[task].observation).gather(1, batch[task].action).squeeze(1) for task in self.agents]
+        max_next_qs = [self.targets[task](batch[task].next_observation).max(1).values for task in self.agents]
         team = batch.get("mixer", batch["agent-0"])
 
-        def later(value: Tensor) -> Tensor:
-            return torch.where(team.last, 0.0, self.plan.discount * value)
+        def discounted(value: Tensor) -> Tensor:
+            return torch.where(team.is_terminal, 0.0, self.plan.discount * value)
 
         if self.plan.mix == "qmix":
-            wanted = team.reward + later(self.targets["mixer"](torch.stack(best, 1), team.following))
-            return [self._error(self.networks["mixer"](torch.stack(q, 1), team.seen), wanted)]
+            target = team.reward + discounted(self.targets["mixer"](torch.stack(max_next_qs, 1), team.next_observation))
+            return [self._error(self.networks["mixer"](torch.stack(q, 1), team.observation), target)]
         if self.plan.mix != "vdn":
-            return [self._error(own, batch[task].reward + later(most)) for task, own, most in zip(self.agents, q, best, strict=True)]
+            return [
+                self._error(agent_q, batch[task].reward + discounted(max_next_q))
+                for task, agent_q, max_next_q in zip(self.agents, q, max_next_qs, strict=True)
+            ]
         if self.textbook:
-            return [mse_loss(torch.stack(q).sum(0), team.reward + later(torch.stack(best).sum(0)))]
-        error = team.reward + later(best[0]) - q[0]
-        for own, most in zip(q[1:], best[1:], strict=True):
-            error = error + (later(most) - own)
+            return [mse_loss(torch.stack(q).sum(0), team.reward + discounted(torch.stack(max_next_qs).sum(0)))]
+        error = team.reward + discounted(max_next_qs[0]) - q[0]
+        for agent_q, max_next_q in zip(q[1:], max_next_qs[1:], strict=True):
+            error = error + (discounted(max_next_q) - agent_q)
         return [error.square().mean()]
 
-    def _error(self, value: Tensor, wanted: Tensor) -> Tensor:
-        return mse_loss(value, wanted) if self.textbook else (wanted - value).square().mean()
+    def _error(self, value: Tensor, target: Tensor) -> Tensor:
+        return mse_loss(value, target) if self.textbook else (target - value).square().mean()
 
     def _average(self) -> None:
         states = [self.networks[task].state_dict() for task in self.agents]

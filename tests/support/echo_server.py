@@ -14,17 +14,17 @@ from urllib.parse import urlsplit
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.worker.http.routes import InferenceApp
 from fog_agent.worker.http.server import HttpServer
-from fog_common.runtime.serving_events import Offering
+from fog_common.runtime.serving_events import ServedVersions
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_learning.serving.inference.checks import request_problem
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferReply, InferRequest
 
 X = TensorSpec("x", "FP32", (-1, 2))
 SIGNATURE = Signature((X,), (X,), classes=("cat", "bär"))
-INFER = "/v2/models/pets/infer"
+INFER_PATH = "/v2/models/pets/infer"
 
 
-def body(request: dict[str, Any] | None = None, **tensor: Any) -> bytes:
+def request_body(request: dict[str, Any] | None = None, **tensor: Any) -> bytes:
     """A good request for SIGNATURE, with changes."""
     return json.dumps({"inputs": [{"name": "x", "shape": [1, 2], "datatype": "FP32", "data": [1, 2], **tensor}], **(request or {})}).encode()
 
@@ -37,49 +37,49 @@ def fetch(url: str, path: str, content: Any = None, headers: dict[str, Any] | No
         return response.status, json.loads(response.read())
 
 
-def sent(url: str, content: bytes) -> socket.socket:
+def send_raw(url: str, content: bytes) -> socket.socket:
     """A connection over which these bytes went."""
     connection = socket.create_connection(("127.0.0.1", urlsplit(url).port), timeout=60)
     connection.sendall(content)
     return connection
 
 
-def head(*lines: str, path: str = INFER) -> bytes:
+def request_head(*lines: str, path: str = INFER_PATH) -> bytes:
     return "\r\n".join([f"POST {path} HTTP/1.1", *lines, "", ""]).encode()
 
 
-def heard(connection: socket.socket) -> tuple[int, Any]:
+def read_response(connection: socket.socket) -> tuple[int, Any]:
     """(status, JSON) of the next response; the connection is closed."""
     with connection, HTTPResponse(connection) as response:
         response.begin()
         return response.status, json.loads(response.read())
 
 
-class Mirror:
-    """Serves pets:3. The id of a request may name a refusal (`refuse REASON`), or be `hold`: then the test answers by calling what is in `held`."""
+class EchoWorker:
+    """Serves pets:3. The id of a request may name a refusal (`refuse REASON`), or be `hold`: then the test answers by calling what is in `held_replies`."""
 
     def __init__(self, signature: Signature = SIGNATURE) -> None:
-        self.offering = Offering("pets", 3, {3: signature, 4: signature}, 8_000_000)
-        self.held: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self.offering = ServedVersions("pets", 3, {3: signature, 4: signature}, 8_000_000)
+        self.held_replies: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self.url, self.counters = "", dict[str, float]()
 
     def ask(self, request: InferRequest, on_reply: Callable[[InferReply], None], soon: object = None) -> None:
-        self.last = request
+        self.last_request = request
         answer = InferAnswer(tuple(each for each in request.inputs if each.name in (request.outputs or [each.name])), request.version or 3)
         if problem := request_problem(request, self.offering.signatures[3]):
             on_reply(InferRefusal("bad_input", problem))
         elif request.id.startswith("refuse "):
             on_reply(InferRefusal(request.id.split()[1], "as asked"))
         elif request.id == "hold":
-            self.held.put(lambda: on_reply(answer))
+            self.held_replies.put(lambda: on_reply(answer))
         else:
             on_reply(answer)
 
 
 @contextmanager
-def mirror(signature: Signature = SIGNATURE, **options: Any) -> Iterator[Mirror]:
+def echo_server(signature: Signature = SIGNATURE, **options: Any) -> Iterator[EchoWorker]:
     """options: of HttpConfig."""
-    worker, config = Mirror(signature), HttpConfig(port=0, **options)
+    worker, config = EchoWorker(signature), HttpConfig(port=0, **options)
     app = InferenceApp(worker, config)
     with closing(HttpServer(app, config, app.count_error)) as server:
         server.start()

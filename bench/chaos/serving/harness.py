@@ -10,40 +10,43 @@ from typing import Final
 
 import psutil
 
-from bench.chaos.serving.clients import Loop
+from bench.chaos.serving.clients import ClientLoop
 from bench.chaos.serving.model import NAME, result_file
-from bench.chaos.serving.verdict import SPARED, STRUCK, Episode
+from bench.chaos.serving.verdict import FAULTY_NODE, HEALTHY_NODE, Episode
 from fog_common.errors import FogError, TimedOut
-from fog_common.files.folder import FileFolder
+from fog_common.files.folder import FolderFileStore
 from fog_common.system.ports import free_port
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.api.requests import DrainNode, PushModel, ReadJob, ReadModel, ReadPush, ReadRollout, StartRollout, SteerRollout, SubmitJob
-from fog_common.wire.api.rollouts import SETTLED
+from fog_common.wire.api.requests import ControlRollout, DrainNode, PushModel, ReadJob, ReadModel, ReadPush, ReadRollout, StartRollout, SubmitJob
+from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES
 from foglearn.client import Client
 from foglearn.files import upload
 from foglearn.fleet.local_fleet import LocalFleet
 from foglearn.job_polling import poll
 
-PATIENCE_S: Final = 90.0
+TIMEOUT_S: Final = 90.0
 
 
-class Stage:
+class ServingHarness:
     """away_s: for how long an agent, the coordinator or the broker stays dead. shadowed: requests that a canary needs."""
 
     AGENTS = 2
 
-    def __init__(self, fleet: LocalFleet, client: Client, away_s: float, shadowed: int) -> None:
-        self.fleet, self.client, self._away_s = fleet, client, away_s
-        self.ports = {node: free_port() for node in (STRUCK, SPARED)}
-        self._policy: dict[str, float] = {"min_requests": shadowed, "max_slowdown": 1000}  # the model takes microseconds, on a machine that all share
-        self._version, self._before, self._pushed, self._began = 1, 1, 0, 0.0
+    def __init__(self, fleet: LocalFleet, client: Client, downtime_s: float, canary_requests: int) -> None:
+        self.fleet, self.client, self._downtime_s = fleet, client, downtime_s
+        self.ports = {node: free_port() for node in (FAULTY_NODE, HEALTHY_NODE)}
+        self._policy: dict[str, float] = {
+            "min_requests": canary_requests,
+            "max_slowdown": 1000,
+        }  # the model takes microseconds, on a machine that all share
+        self._version, self._previous_version, self._push_count, self._fault_started_at = 1, 1, 0, 0.0
 
     def serve(self) -> None:
         for node in self.fleet.agents:
             self._start(node)
-        self.fleet.wait_for_nodes(self.client, self.AGENTS, PATIENCE_S)
+        self.fleet.wait_for_nodes(self.client, self.AGENTS, TIMEOUT_S)
         self.submit(self._push().ref)
-        self.wait(self._not_serving)
+        self.wait(self._not_serving_reason)
 
     def submit(self, model: str) -> None:
         self.client.ask(SubmitJob({"name": NAME, "method": {"name": "serve"}, "model": {"registry": model}}))
@@ -51,117 +54,117 @@ class Stage:
     def close(self) -> None:
         """End what runs beside the fleet."""
 
-    def play(self, fault: str, strike: Callable[[], None], ends_entry: bool, loop: Loop) -> Episode:
+    def run_episode(self, fault: str, inject_fault: Callable[[], None], kills_entry: bool, loop: ClientLoop) -> Episode:
         """FogError if the fleet does not come back, or a rollout ends otherwise than it should."""
         self._wait_for_answers(loop)
-        old, self._began = self._version, time.monotonic()
-        strike()
+        old_version, self._fault_started_at = self._version, time.monotonic()
+        inject_fault()
         self._wait_for_answers(loop)
-        self.wait(self._not_serving)
-        over = time.monotonic()
+        self.wait(self._not_serving_reason)
+        recovered_at = time.monotonic()
         self._wait_for_answers(loop)
-        return Episode(fault, self._began, over, old, self._version, ends_entry, loop.take())
+        return Episode(fault, self._fault_started_at, recovered_at, old_version, self._version, kills_entry, loop.take_calls())
 
     # -- faults ----------------------------------------------------------------------------------
 
-    def rest(self) -> None:
-        time.sleep(self._away_s)
+    def wait_downtime(self) -> None:
+        time.sleep(self._downtime_s)
 
-    def kill_worker(self, node: str = STRUCK) -> None:
+    def kill_worker(self, node: str = FAULTY_NODE) -> None:
         for pid in self.fleet.workers_of(node):
             os.kill(pid, signal.SIGKILL)
 
-    def kill_agent(self, node: str = STRUCK) -> None:
+    def kill_agent(self, node: str = FAULTY_NODE) -> None:
         workers = [psutil.Process(pid) for pid in self.fleet.workers_of(node)]
         self.fleet.kill(node)
-        self.rest()
+        self.wait_downtime()
         self._start(node)
-        self.wait(lambda: any(map(runs, workers)) and "a worker outlives its agent")
+        self.wait(lambda: any(map(is_running, workers)) and "a worker outlives its agent")
 
     def kill_coordinator(self) -> None:
         self.fleet.kill("coordinator")
-        self.rest()
+        self.wait_downtime()
         self.fleet.start_coordinator()
 
     def restart_broker(self) -> None:
         assert self.fleet.broker is not None
         self.fleet.broker.kill()
-        self.rest()
+        self.wait_downtime()
         self.fleet.restart_broker()
 
-    def drain(self, node: str = STRUCK) -> None:
+    def drain(self, node: str = FAULTY_NODE) -> None:
         self.client.ask(DrainNode(node))
         self.wait(lambda: bool(self.fleet.workers_of(node)) and "the drained node has a worker")
         self.client.ask(DrainNode(node, undo=True))
 
-    def roll_forward(self, meanwhile: Callable[[Stage], None] = lambda stage: None) -> None:
+    def roll_forward(self, meanwhile: Callable[[ServingHarness], None] = lambda harness: None) -> None:
         self._roll_out(version := self._push())
         meanwhile(self)
-        self._settle("done")
-        self._before, self._version = self._version, version.number
+        self._expect_rollout_phase("done")
+        self._previous_version, self._version = self._version, version.number
 
     def roll_back(self) -> None:
-        self.client.ask(SteerRollout(NAME, "rollback"))
-        self._settle("rolled_back")
-        self._version = self._before
+        self.client.ask(ControlRollout(NAME, "rollback"))
+        self._expect_rollout_phase("rolled_back")
+        self._version = self._previous_version
 
     def roll_out_damaged(self) -> None:
         """A bit of the export flips on the coordinator's disk, after its check."""
         version = self._push()
-        path = FileFolder.under(self.fleet.folder / "coordinator").path(version.exports["float32"].whole.digest)
+        path = FolderFileStore.in_state_dir(self.fleet.folder / "coordinator").path(version.exports["float32"].whole.digest)
         content = bytearray(path.read_bytes())
         content[len(content) // 2] ^= 1
         path.write_bytes(content)
         self._roll_out(version)
-        self._settle("rolled_back")
+        self._expect_rollout_phase("rolled_back")
 
-    def roll_out_contrary(self) -> None:
-        self._roll_out(self._push(contrary=True))
-        self._settle("rolled_back")
+    def roll_out_inverted(self) -> None:
+        self._roll_out(self._push(inverted=True))
+        self._expect_rollout_phase("rolled_back")
 
     # -- parts -----------------------------------------------------------------------------------
 
     def _start(self, node: str, **options: object) -> None:
         self.fleet.start_agent(node, backend="torch", http={"port": self.ports.get(node, 0)}, **options)
 
-    def _push(self, contrary: bool = False) -> ModelVersion:
-        self._pushed += 1
-        file = upload(self.client, result_file(self._pushed, contrary))
+    def _push(self, inverted: bool = False) -> ModelVersion:
+        self._push_count += 1
+        file = upload(self.client, result_file(self._push_count, inverted))
         self.client.ask(PushModel(NAME, file))
         return self.client.ask(ReadModel(poll(self.client, ReadPush(NAME, file), lambda pushed: bool(pushed.model)).model)).version
 
     def _roll_out(self, version: ModelVersion) -> None:
-        self._began = time.monotonic()
+        self._fault_started_at = time.monotonic()
         self.client.ask(StartRollout(NAME, version.ref, self._policy))
 
-    def _settle(self, phase: str) -> None:
-        self.wait(lambda: (rollout := self.client.ask(ReadRollout(NAME))).phase not in SETTLED and f"rollout: {rollout.line}")
+    def _expect_rollout_phase(self, phase: str) -> None:
+        self.wait(lambda: (rollout := self.client.ask(ReadRollout(NAME))).phase not in ENDED_ROLLOUT_PHASES and f"rollout: {rollout.line}")
         if (rollout := self.client.ask(ReadRollout(NAME))).phase != phase:
             raise FogError(f"the rollout is not {phase}: {rollout.line}")
 
-    def _not_serving(self) -> str:
+    def _not_serving_reason(self) -> str:
         status = self.client.ask(ReadJob(NAME))
         states = [(server.state, server.version) for server in status.serving.nodes] if status.serving else []
         return "" if states == [("answering", self._version)] * len(self.ports) else f"job: {status.line}"
 
-    def _wait_for_answers(self, loop: Loop) -> None:
+    def _wait_for_answers(self, loop: ClientLoop) -> None:
         since = time.monotonic()
-        self.wait(lambda: (clients := loop.unanswered(since)) and f"clients {clients} get no answer")
+        self.wait(lambda: (clients := loop.unanswered_clients(since)) and f"clients {clients} get no answer")
 
     def _check(self) -> None:
-        self.fleet.check()
+        self.fleet.check_alive()
 
-    def wait(self, lack: Callable[[], object]) -> None:
+    def wait(self, unmet_condition: Callable[[], object]) -> None:
         """lack: says what is missing, or is false."""
-        until = time.monotonic() + PATIENCE_S
-        while why := lack():
+        deadline = time.monotonic() + TIMEOUT_S
+        while reason := unmet_condition():
             self._check()
-            if time.monotonic() > until:
-                raise TimedOut(f"after {PATIENCE_S:g} s: {why}")
+            if time.monotonic() > deadline:
+                raise TimedOut(f"after {TIMEOUT_S:g} s: {reason}")
             time.sleep(0.05)
 
 
-def runs(process: psutil.Process) -> bool:
+def is_running(process: psutil.Process) -> bool:
     try:
         return process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:

@@ -13,20 +13,20 @@ from msgspec import UNSET
 from fog_common.compat.version import VERSION
 from fog_common.errors import ConfigError
 from fog_learning.job.sections import JobFile
-from fog_learning.training.process.export_trial import is_enabled
+from fog_learning.training.process.export_dry_run import is_enabled
 from fog_sim.runs.store import cache_folder
 from foglearn.projects import project_files
 
 
-class ExportTrials:
+class ExportDryRunCache:
     """The record of one job's Learner: its code, its section and its interpreter."""
 
     def __init__(self, job: JobFile) -> None:
         self._marker: Path | None = None
         if job.learner is not UNSET and job.learner.project and is_enabled():
             with contextlib.suppress(ConfigError):  # a folder that is too large to ship can still be simulated
-                code = [VERSION, os.environ.get("FOGLEARN_PYTHON"), job.learner, project_files(Path(job.learner.project))]
-                self._marker = cache_folder("export-trials") / blake3(msgspec.msgpack.encode(code, order="sorted")).hexdigest()
+                cache_key = [VERSION, os.environ.get("FOGLEARN_PYTHON"), job.learner, project_files(Path(job.learner.project))]
+                self._marker = cache_folder("export-trials") / blake3(msgspec.msgpack.encode(cache_key, order="sorted")).hexdigest()
 
     def has_passed(self) -> bool:
         """Return whether an earlier simulation has found nothing to report."""

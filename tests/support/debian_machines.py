@@ -22,23 +22,23 @@ import pytest
 from fog_common.compat.version import version
 from support.paths import ROOT
 
-BASES: Final = ROOT / "build/chroots"
-NATIVE: Final = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), "")
+BASES_DIR: Final = ROOT / "build/chroots"
+NATIVE_ARCH: Final = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), "")
 SUITES: Final = {"3.11": "bookworm", "3.13": "trixie"}
 """python3 -> the release of Debian that has it."""
 USER: Final = "ada"
 PROCESSOR: Final = "cortex-a72"
 """The processor that qemu emulates: that of a Raspberry Pi 4, without the later instructions."""
 ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND": "noninteractive", "LANG": "C.UTF-8", "QEMU_CPU": PROCESSOR}
-PATIENCE_S: Final = 1800.0
+TIMEOUT_S: Final = 1800.0
 BINFMT: Final = Path("/proc/sys/fs/binfmt_misc")
-PREPARE: Final = f"""
+PREPARE_SCRIPT: Final = f"""
 apt-get update -q && apt-get install -yq --download-only python3 mosquitto
 useradd --create-home --shell /bin/bash {USER} && echo '{USER} ALL=(ALL) NOPASSWD: ALL' > /etc/sudoers.d/{USER}
 echo 'APT::Get::Assume-Yes "true";' > /etc/apt/apt.conf.d/yes
 : > /etc/machine-id && : > /etc/resolv.conf
 """
-BOOT: Final = """
+BOOT_SCRIPT: Final = """
 echo $$ > "$GROUP/cgroup.procs"
 mount --bind "$GROUPS_ROOT" /sys/fs/cgroup
 mount -t tmpfs none /run
@@ -48,7 +48,7 @@ exec systemd-nspawn --boot --directory root --machine "$NAME" --register=no --ke
 """
 
 
-def debs(arch: str = NATIVE, python: str = "3.11") -> list[Path]:
+def debs(arch: str = NATIVE_ARCH, python: str = "3.11") -> list[Path]:
     """The files of `make packages`."""
     files = sorted((ROOT / f"dist/{arch}-python{python}").glob(f"*_{version().replace('.dev0', '~dev*')}_*.deb"))
     if not files:
@@ -56,19 +56,19 @@ def debs(arch: str = NATIVE, python: str = "3.11") -> list[Path]:
     return files
 
 
-def need_programs(**packages: str) -> None:
+def require_programs(**packages: str) -> None:
     """Skip unless this user is root and has these programs. packages: program, with _ for -, -> Debian's package."""
     if os.geteuid() != 0:
         pytest.skip("chroots and namespaces need root")
-    if lacking := sorted({package for program, package in packages.items() if not shutil.which(program.replace("_", "-"))}):
-        pytest.skip(f"needs: apt install {' '.join(lacking)}")
+    if missing := sorted({package for program, package in packages.items() if not shutil.which(program.replace("_", "-"))}):
+        pytest.skip(f"needs: apt install {' '.join(missing)}")
 
 
-def need_emulation() -> None:
+def require_emulation() -> None:
     """Let the kernel run arm64 programs by qemu, as the package qemu-user-static does at boot; skip where that is impossible."""
-    if NATIVE == "arm64" or (BINFMT / "qemu-aarch64").exists():
+    if NATIVE_ARCH == "arm64" or (BINFMT / "qemu-aarch64").exists():
         return
-    need_programs(qemu_aarch64_static="qemu-user-static")
+    require_programs(qemu_aarch64_static="qemu-user-static")
     try:
         if not (BINFMT / "register").exists():
             subprocess.run(["mount", "-t", "binfmt_misc", "none", BINFMT], check=True, capture_output=True)
@@ -78,9 +78,9 @@ def need_emulation() -> None:
         pytest.skip(f"binfmt_misc is not available, so that arm64 programs cannot run: {error}")
 
 
-def base(arch: str, python: str) -> Path:
+def base_chroot(arch: str, python: str) -> Path:
     """Made at the first call, from this machine's mirror of Debian."""
-    folder = BASES / f"{SUITES[python]}-{arch}"
+    folder = BASES_DIR / f"{SUITES[python]}-{arch}"
     if not folder.exists():
         draft = folder.with_suffix(".new")
         shutil.rmtree(draft, ignore_errors=True)
@@ -88,7 +88,7 @@ def base(arch: str, python: str) -> Path:
         private = ["unshare", "--mount", "--pid", "--fork", "--mount-proc"]  # No mount and no process outlives a step.
         options = ["--foreign", f"--arch={arch}", "--variant=minbase", "--include=systemd,systemd-sysv,dbus,sudo"]
         subprocess.run([*private, "debootstrap", *options, SUITES[python], draft, *_mirror()], check=True, stdout=subprocess.DEVNULL)
-        for script in ("/debootstrap/debootstrap --second-stage", PREPARE):
+        for script in ("/debootstrap/debootstrap --second-stage", PREPARE_SCRIPT):
             subprocess.run([*private, "chroot", draft, "sh", "-ec", script], check=True, stdout=subprocess.DEVNULL, env=_with_proxies())
         draft.rename(folder)
     return folder
@@ -104,14 +104,14 @@ def _with_proxies() -> dict[str, str]:
     return ENVIRONMENT | {name: value for name, value in os.environ.items() if name.endswith("_proxy")}
 
 
-def until(good: Callable[[], object], what: str, patience_s: float = 300.0) -> None:
-    end = time.monotonic() + patience_s
-    while not good():
-        assert time.monotonic() < end, f"no {what} within {patience_s:.0f} s"
+def wait_until(predicate: Callable[[], object], description: str, timeout_s: float = 300.0) -> None:
+    end = time.monotonic() + timeout_s
+    while not predicate():
+        assert time.monotonic() < end, f"no {description} within {timeout_s:.0f} s"
         time.sleep(0.2)
 
 
-class Machine:
+class DebianMachine:
     """A booted chroot. pid: of its systemd."""
 
     def __init__(self, name: str, pid: int) -> None:
@@ -122,19 +122,19 @@ class Machine:
     def call(self, script: str) -> subprocess.CompletedProcess[str]:
         """Run a script as root."""
         command = ["nsenter", "--target", str(self._pid), "--mount", "--uts", "--ipc", "--net", "--pid", "sh", "-ec", script]
-        return subprocess.run(command, capture_output=True, text=True, check=False, env=ENVIRONMENT, stdin=subprocess.DEVNULL, timeout=PATIENCE_S)
+        return subprocess.run(command, capture_output=True, text=True, check=False, env=ENVIRONMENT, stdin=subprocess.DEVNULL, timeout=TIMEOUT_S)
 
     def run(self, script: str) -> str:
         """Standard output of a script that must succeed."""
-        done = self.call(script)
-        assert done.returncode == 0, f"{self.name}: {script}\n{done.stdout}{done.stderr}\n{self.call('journalctl -n 40 -o cat').stdout}"
-        return done.stdout
+        result = self.call(script)
+        assert result.returncode == 0, f"{self.name}: {script}\n{result.stdout}{result.stderr}\n{self.call('journalctl -n 40 -o cat').stdout}"
+        return result.stdout
 
-    def type(self, line: str) -> str:
+    def run_as_user(self, line: str) -> str:
         """A command of the machine's user, in the home folder."""
         return self.run(f"runuser --login {USER} --command {shlex.quote(line)}")
 
-    def bring(self, files: list[Path]) -> None:
+    def copy_to_home(self, files: list[Path]) -> None:
         """Copy files to the user's home folder."""
         for file in files:
             shutil.copy(file, self.root / "home" / USER)
@@ -153,7 +153,7 @@ class Lan:
         if not (self._holder.stdout and self._holder.stdout.readline()):
             pytest.skip("no bridge can be made in a network namespace here")
 
-    def boot(self, name: str, address: str, lower: Path) -> Machine:
+    def boot(self, name: str, address: str, lower: Path) -> DebianMachine:
         """A blank machine on a base; it ends with the network."""
         folder = self._folder / name
         for part in ("upper/etc", "work", "root"):
@@ -168,14 +168,25 @@ class Lan:
         group.mkdir()
         self._stack.callback(_remove_group, group)
         environment = ENVIRONMENT | {"GROUP": str(group), "GROUPS_ROOT": groups, "BASE": str(lower), "NAME": name}
-        command = ["setpriv", "--pdeathsig", "KILL", "nsenter", f"--net=/proc/{self._holder.pid}/ns/net", "unshare", "--mount", "sh", "-ec", BOOT]
+        command = [
+            "setpriv",
+            "--pdeathsig",
+            "KILL",
+            "nsenter",
+            f"--net=/proc/{self._holder.pid}/ns/net",
+            "unshare",
+            "--mount",
+            "sh",
+            "-ec",
+            BOOT_SCRIPT,
+        ]
         with open(self._folder / f"{name}.log", "wb") as log:
             process = subprocess.Popen(command, cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        self._stack.callback(_end, process)
-        until(lambda: process.poll() is not None or _init(process), f"systemd on {name}")
+        self._stack.callback(_kill_machine, process)
+        wait_until(lambda: process.poll() is not None or _systemd_pid(process), f"systemd on {name}")
         assert process.poll() is None, (self._folder / f"{name}.log").read_text(errors="replace")
-        machine = Machine(name, pid := _init(process))
-        until(lambda: machine.call("systemctl is-system-running").stdout.strip() in {"running", "degraded"}, f"end of the boot of {name}")
+        machine = DebianMachine(name, pid := _systemd_pid(process))
+        wait_until(lambda: machine.call("systemctl is-system-running").stdout.strip() in {"running", "degraded"}, f"end of the boot of {name}")
         script = f"ip address add {address}/24 dev host0 && ip link set host0 up"
         subprocess.run(["nsenter", "--target", str(pid), "--net", "sh", "-c", script], check=True)
         return machine
@@ -183,19 +194,19 @@ class Lan:
 
 @contextlib.contextmanager
 def lan(folder: Path) -> Iterator[Lan]:
-    need_programs(debootstrap="debootstrap", systemd_nspawn="systemd-container", ip="iproute2")
+    require_programs(debootstrap="debootstrap", systemd_nspawn="systemd-container", ip="iproute2")
     with contextlib.ExitStack() as stack:
         yield Lan(folder, stack)
 
 
-def _init(nspawn: subprocess.Popen[bytes]) -> int:
+def _systemd_pid(nspawn: subprocess.Popen[bytes]) -> int:
     """Process id of the machine's systemd; 0 before its start."""
     with contextlib.suppress(psutil.Error, OSError):
         return next((child.pid for child in psutil.Process(nspawn.pid).children() if Path(f"/proc/{child.pid}/root/run/systemd/system").exists()), 0)
     return 0
 
 
-def _end(nspawn: subprocess.Popen[bytes]) -> None:
+def _kill_machine(nspawn: subprocess.Popen[bytes]) -> None:
     with contextlib.suppress(psutil.Error):
         for child in psutil.Process(nspawn.pid).children():
             child.kill()
@@ -203,6 +214,6 @@ def _end(nspawn: subprocess.Popen[bytes]) -> None:
 
 
 def _remove_group(group: Path) -> None:
-    until(lambda: "populated 0" in (group / "cgroup.events").read_text(), f"end of the processes in {group}")
+    wait_until(lambda: "populated 0" in (group / "cgroup.events").read_text(), f"end of the processes in {group}")
     for folder, _, _ in os.walk(group, topdown=False):
         os.rmdir(folder)

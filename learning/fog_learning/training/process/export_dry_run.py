@@ -23,26 +23,26 @@ from msgspec import UNSET
 
 from fog_common.disclosure import Problem, public
 from fog_common.errors import FogError
-from fog_common.system.child_process import environment
-from fog_common.system.die_with_parent import tethered
+from fog_common.system.child_process import child_environment
+from fog_common.system.die_with_parent import command_tied_to_parent
 from fog_learning.job.sections import JobFile
 from fog_learning.training.process.parent import LearnerProcess
 
-SWITCH: Final = "FOGLEARN_TRY_EXPORT"
+ENABLE_ENV_VAR: Final = "FOGLEARN_TRY_EXPORT"
 """The variable of the environment that turns the dry run off, with the value 0."""
 TIME_LIMIT_S: Final = 90.0
-RESERVE_BYTES: Final = 100_000_000
+MIN_FREE_BYTES: Final = 100_000_000
 """The dry run is stopped when less memory than this is left."""
 POLL_S: Final = 0.1
 SETUP_FILE: Final = "setup.pickle"
 WARNINGS_FILE: Final = "warnings.json"
-NOT_TRIED: Final = "the export was not tried, so it may fail after training: "
+NOT_TRIED_PREFIX: Final = "the export was not tried, so it may fail after training: "
 COMMAND: Final = (sys.executable, "-m", "fog_learning.serving.export.dry_run")
 
 
 def is_enabled() -> bool:
     """Return whether the environment allows the dry run."""
-    return os.environ.get(SWITCH) != "0"
+    return os.environ.get(ENABLE_ENV_VAR) != "0"
 
 
 def export_warnings(process: LearnerProcess, job: JobFile, options: Mapping[str, Any], memory_bytes: int = 0) -> list[Problem]:
@@ -63,27 +63,27 @@ def export_warnings(process: LearnerProcess, job: JobFile, options: Mapping[str,
         if not process.call_function("fog_learning.training.learner:describe", {})[1]["has_module"]:
             return []
         with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-            Path(folder, SETUP_FILE).write_bytes(pickle.dumps((job.learner, setup, bool(job.privacy.protects))))
-            if reason := _run(folder, memory_bytes):
-                return [public(NOT_TRIED + reason)]
-            return [Problem(*forms) for forms in json.loads(Path(folder, WARNINGS_FILE).read_bytes())]
+            Path(folder, SETUP_FILE).write_bytes(pickle.dumps((job.learner, setup, bool(job.privacy.is_enabled))))
+            if reason := _run_subprocess(folder, memory_bytes):
+                return [public(NOT_TRIED_PREFIX + reason)]
+            return [Problem(*texts) for texts in json.loads(Path(folder, WARNINGS_FILE).read_bytes())]
     except (OSError, FogError) as error:
-        return [public(f"{NOT_TRIED}it could not be started ({type(error).__name__})")]
+        return [public(f"{NOT_TRIED_PREFIX}it could not be started ({type(error).__name__})")]
 
 
-def _run(folder: str, memory_bytes: int) -> str | None:
+def _run_subprocess(folder: str, memory_bytes: int) -> str | None:
     """Return why the dry run has not ended by itself; None if it has."""
     # The agent kills a worker whose direct children exceed memory_mb. Behind a shell they do not count, and the dry run is stopped instead.
-    command = tethered("/bin/sh", "-c", '"$@"; exit $?', "sh", *COMMAND, folder)
-    env, nowhere = environment(TMPDIR=folder, PYTHONBREAKPOINT="0"), subprocess.DEVNULL
-    child = subprocess.Popen(command, stdin=nowhere, stdout=nowhere, stderr=nowhere, env=env, start_new_session=True)
+    command = command_tied_to_parent("/bin/sh", "-c", '"$@"; exit $?', "sh", *COMMAND, folder)
+    env, devnull = child_environment(TMPDIR=folder, PYTHONBREAKPOINT="0"), subprocess.DEVNULL
+    child = subprocess.Popen(command, stdin=devnull, stdout=devnull, stderr=devnull, env=env, start_new_session=True)
     deadline = time.monotonic() + TIME_LIMIT_S
     try:
         while time.monotonic() < deadline:
             with contextlib.suppress(subprocess.TimeoutExpired):
-                code = child.wait(POLL_S)
-                return f"its process ended with code {code}" if code else None
-            if _spare_bytes(memory_bytes) < RESERVE_BYTES:
+                exit_code = child.wait(POLL_S)
+                return f"its process ended with code {exit_code}" if exit_code else None
+            if _free_bytes(memory_bytes) < MIN_FREE_BYTES:
                 return "this node has too little memory for it beside the training"
         return f"it takes more than {TIME_LIMIT_S:g} s on this node"
     finally:
@@ -92,7 +92,7 @@ def _run(folder: str, memory_bytes: int) -> str | None:
             child.wait()
 
 
-def _spare_bytes(memory_bytes: int) -> int:
+def _free_bytes(memory_bytes: int) -> int:
     available: int = psutil.virtual_memory().available
     if not memory_bytes:
         return available

@@ -16,30 +16,30 @@ from msgspec.structs import replace
 from fog_agent.daemon.supervisor import AgentLimits
 from fog_common.errors import ConfigError, JobFailed, TimedOut
 from fog_common.ids import COORDINATOR
-from fog_common.runtime.checkpoints.record import Record
+from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.runtime.machine import Peer, RoundRecord
-from fog_common.wire.byte_counters import SENT_AS, ByteUse
+from fog_common.wire.byte_counters import SENT_COUNTER_BY_USE, ByteUse
 from fog_common.wire.control.messages import DesiredJob, Placement, Profile, TaskState
 from fog_common.wire.facts import NodeLink
-from fog_learning.core.registry import own_terms
-from fog_learning.models.groups import group_of
+from fog_learning.core.registry import personalised_model_terms
+from fog_learning.models.groups import model_group_of
 from fog_learning.validation.job_reader import job_from, resolve_method, rounds_of
 from fog_sim.cell import Cell, Terminal
 from fog_sim.costs import OpenBackend
-from fog_sim.interfaces import Lane, Port
+from fog_sim.interfaces import NetworkInterface, Port
 from fog_sim.links import WIRED, LinkModel, NodeModel
 from fog_sim.network import Connection, SimBroker
 from fog_sim.node import SimNode
-from fog_sim.radio.modes import asking
+from fog_sim.radio.modes import with_link_grants
 from fog_sim.radio.station import BaseStation
-from fog_sim.runs.progress import advance
+from fog_sim.runs.progress import report_progress
 from fog_sim.virtual_time import Kernel
 from fog_sim.worker import SharedBackend, SimWorker
 
-CLOUD = NodeModel(flops=50e9, disk_bytes_s=200e6)
+CLOUD_NODE = NodeModel(flops=50e9, disk_bytes_s=200e6)
 
 
-class StageTask(Struct, frozen=True):
+class FixedTask(Struct, frozen=True):
     """A seat of the stage: one node per task."""
 
     name: str
@@ -54,7 +54,7 @@ class StageTask(Struct, frozen=True):
     """The link that the table tells of its node."""
 
 
-class Moved(Struct, frozen=True):
+class InterfaceTraffic(Struct, frozen=True):
     """Bytes through one interface of a node: payloads, topics and frame headers, including acknowledgements."""
 
     sent: int = 0
@@ -67,7 +67,7 @@ class Moved(Struct, frozen=True):
         return self.sent + self.received
 
 
-class StageBroker(SimBroker):
+class NoCoordinatorBroker(SimBroker):
     """Drops messages to the coordinator, which does not exist."""
 
     def publish(self, sender: Connection, topic: str, payload: bytes, qos: int, retain: bool) -> None:
@@ -75,15 +75,15 @@ class StageBroker(SimBroker):
             super().publish(sender, topic, payload, qos, retain)
 
 
-class Finished(Struct, frozen=True):
+class FixedFleetResult(Struct, frozen=True):
     """Results of one run."""
 
     history: tuple[RoundRecord, ...]
     virtual_s: float
     """Modelled seconds from the first message of the job to the root's end."""
-    far: dict[str, Moved]
+    far: dict[str, InterfaceTraffic]
     """Node -> bytes through its interface to other sites."""
-    near: dict[str, Moved]
+    near: dict[str, InterfaceTraffic]
     """Node -> bytes through its interface inside its site."""
     op_joules: dict[str, float]
     sent: dict[str, int]
@@ -101,7 +101,7 @@ class Finished(Struct, frozen=True):
         return float(self.history[-1].numbers["accuracy"])
 
 
-class Stage:
+class FixedFleet:
     """A job on a given placement. links: (far, near or None) of a task's node, far also as a terminal of a cell; model: of its node;
     redraw_s: seconds between two draws of the nodes' speeds from [1 - spread, 1 + spread]; 0: the model's speeds. buddy: the task
     whose node keeps copies of the root's Saves; '': none. cell: has the nodes with data, in place of their `links`."""
@@ -111,117 +111,117 @@ class Stage:
     def __init__(
         self,
         spec: dict[str, Any],
-        tasks: Sequence[StageTask],
+        tasks: Sequence[FixedTask],
         *,
-        links: Callable[[StageTask], tuple[LinkModel | Terminal, LinkModel | None]] = lambda task: (WIRED, None),
-        model: Callable[[StageTask], NodeModel] = lambda task: CLOUD if task.tier == "cloud" else NodeModel(),
+        links: Callable[[FixedTask], tuple[LinkModel | Terminal, LinkModel | None]] = lambda task: (WIRED, None),
+        node_model: Callable[[FixedTask], NodeModel] = lambda task: CLOUD_NODE if task.tier == "cloud" else NodeModel(),
         backend: OpenBackend | None = None,
         seed: int = 0,
         redraw_s: float = 0.0,
         spread: float = 0.0,
-        buddy: str = "",
+        replica_holder: str = "",
         cell: Cell | None = None,
     ) -> None:
         self.kernel = Kernel()
-        self.broker: SimBroker = StageBroker(self.kernel, seed)
+        self.broker: SimBroker = NoCoordinatorBroker(self.kernel, seed)
         self.nodes: dict[str, SimNode] = {}
         self.station = None if cell is None else BaseStation.of(cell, self.kernel, self.nodes)
-        spec = spec if cell is None or self.station is None else asking(spec, cell.model)
+        spec = spec if cell is None or self.station is None else with_link_grants(spec, cell.model)
         self.job = job_from(spec, "the experiment's job")
-        if self.job.own_models is None and own_terms(self.job) is not None:  # an experiment counts the bytes of training
+        if self.job.own_models is None and personalised_model_terms(self.job) is not None:  # an experiment counts the bytes of training
             spec = {**spec, "own_models": {"to": "nowhere"}}
             self.job = job_from(spec)
         if backend is None:
-            from fog_lab.papers.backend import open_ops
+            from fog_lab.papers.backend import open_backend
 
-            backend = open_ops
-        self.spec, self._backend, self._tasks = spec, backend, tuple(tasks)
-        self._random, self._redraw_s, self._spread = random.Random(f"stage-{seed}"), redraw_s, spread
+            backend = open_backend
+        self.spec, self._open_backend, self._tasks = spec, backend, tuple(tasks)
+        self._rng, self._redraw_s, self._spread = random.Random(f"stage-{seed}"), redraw_s, spread
         method, _ = resolve_method(self.job)
         self.root = next(task.name for task in tasks if task.role == method.root)
-        self.on_round: Callable[[int], None] = lambda number: None
+        self.on_round: Callable[[int], None] = lambda round_number: None
         """Called when the root's Save of a round is on its disk, before the next round's first byte leaves."""
-        self._buddies = {self.root: buddy} if buddy else {}
-        self._began = 0.0
-        self._prepared: SharedBackend | None = None
+        self._replica_holders = {self.root: replica_holder} if replica_holder else {}
+        self._started_at = 0.0
+        self._shared_backend: SharedBackend | None = None
         self.backend: Any = None
         """The ops of all nodes, once the run has begun."""
-        self._closed: list[RoundRecord] = []
+        self._closed_rounds: list[RoundRecord] = []
         self.workers: dict[str, SimWorker] = {}
         for task in self._tasks:
             profile = Profile(tier=task.tier, site=task.site, cores=4, memory_bytes=4 << 30, memory_free_bytes=4 << 30, torch=True)
             port = Port(cell.terminal(task.name)) if cell is not None and task.slot >= 0 else Port(*links(task), task.site)
-            node = SimNode(self, task.name, profile, model(task), port, seed=seed, limits=AgentLimits(), chunk_bytes=256 * 1024)
+            node = SimNode(self, task.name, profile, node_model(task), port, seed=seed, limits=AgentLimits(), chunk_bytes=256 * 1024)
             self.nodes[task.name] = node
             self.workers[task.name] = node.workers[self.job.name] = SimWorker(node, self.job.name, 1)
 
     # -- for nodes (fog_sim.worker.World) ----------------------------------------------------
 
-    def prepared(self, desired: DesiredJob) -> SharedBackend:
-        if self._prepared is None:
+    def prepare_backend(self, desired: DesiredJob) -> SharedBackend:
+        if self._shared_backend is None:
             roster = {task.name: task.slot for task in self._tasks if task.slot >= 0}
-            self._prepared = SharedBackend(self.job, *self._backend(self.job, roster, len(set(roster.values()))))
-            self.backend = self._prepared.backend
-        return self._prepared
+            self._shared_backend = SharedBackend(self.job, *self._open_backend(self.job, roster, len(set(roster.values()))))
+            self.backend = self._shared_backend.backend
+        return self._shared_backend
 
-    def saved(self, node: str, record: Record, replica: bool) -> None:
+    def on_checkpoint_written(self, node: str, record: CheckpointRecord, replica: bool) -> None:
         if record.task == self.root and not replica:
             self.on_round(record.label)
 
-    def trace(self, what: str, node: str, text: str) -> None:
-        if what == "op failed":
+    def trace(self, kind: str, node: str, text: str) -> None:
+        if kind == "op failed":
             raise JobFailed(f"{node}: {text}")
 
     # -- the run ---------------------------------------------------------------------------
 
-    def run(self, limit_s: float = 1e6, done: Callable[[tuple[RoundRecord, ...]], bool] = lambda history: False) -> Finished:
+    def run(self, limit_s: float = 1e6, should_stop: Callable[[tuple[RoundRecord, ...]], bool] = lambda history: False) -> FixedFleetResult:
         """Run until the root has finished, or done(history) is true. JobFailed with the root's reason, ConfigError with the workers' problems,
         TimedOut after limit_s virtual seconds."""
-        self._place(1, live=False)
-        self._until(60.0, lambda: all(worker.core.phase in ("ready", "refused") for worker in self.workers.values()))
+        self._assign_tasks(1, live=False)
+        self._run_until(60.0, lambda: all(worker.core.phase in ("ready", "refused") for worker in self.workers.values()))
         if problems := sorted({problem for worker in self.workers.values() for problem in worker.core.problems}):
             raise ConfigError("; ".join(problems))
-        self._began = self.kernel.now
+        self._started_at = self.kernel.now
         if self._redraw_s:
-            self._redraw()
-        self._place(2, live=True)
+            self._redraw_speeds()
+        self._assign_tasks(2, live=True)
         state, rounds = self.root_state(), rounds_of(self.job)
 
-        def ended() -> bool:
+        def has_ended() -> bool:
             nonlocal state
             state = self.root_state()
-            advance(len(self._closed) / rounds)
-            return state.finished or done(tuple(self._closed))
+            report_progress(len(self._closed_rounds) / rounds)
+            return state.finished or should_stop(tuple(self._closed_rounds))
 
-        if not self._until(limit_s, ended):
+        if not self._run_until(limit_s, has_ended):
             raise TimedOut(f"{self.job.name} is in round {state.round} after {limit_s:g} simulated seconds; it waits for {state.waiting}")
-        if state.why:
-            raise JobFailed(state.why)
-        return self.so_far()
+        if state.reason:
+            raise JobFailed(state.reason)
+        return self.results_so_far()
 
-    def so_far(self) -> Finished:
+    def results_so_far(self) -> FixedFleetResult:
         """The results up to now; the history may lack the newest rounds."""
         workers = self.workers.values()
-        return Finished(
-            history=tuple(self._closed),
-            virtual_s=self.kernel.now - self._began,
-            far={name: _moved(node.port) for name, node in self.nodes.items()},
-            near={name: _moved(node.port.local) for name, node in self.nodes.items()},
+        return FixedFleetResult(
+            history=tuple(self._closed_rounds),
+            virtual_s=self.kernel.now - self._started_at,
+            far={name: _interface_traffic(node.port) for name, node in self.nodes.items()},
+            near={name: _interface_traffic(node.port.local) for name, node in self.nodes.items()},
             op_joules={name: node.op_joules for name, node in self.nodes.items()},
             sent={plane: sum(worker.core.sent[plane] for worker in workers) for plane in ("up", "down", "d2d", "cast")},
-            ideal_root_bytes=host.mail.ideal_bytes if (host := self.workers[self.root].core.host) else 0,
-            parts={use: sum(worker.core.figures.sent_bytes[use] for worker in workers) for use in SENT_AS},
-            ideal_bytes=sum(worker.core.host.mail.ideal_bytes for worker in workers if worker.core.host is not None),
-            ideal_cast_bytes=sum(worker.core.host.mail.ideal_cast_bytes for worker in workers if worker.core.host is not None),
+            ideal_root_bytes=host.outbox.ideal_bytes if (host := self.workers[self.root].core.host) else 0,
+            parts={use: sum(worker.core.metrics.sent_bytes[use] for worker in workers) for use in SENT_COUNTER_BY_USE},
+            ideal_bytes=sum(worker.core.host.outbox.ideal_bytes for worker in workers if worker.core.host is not None),
+            ideal_cast_bytes=sum(worker.core.host.outbox.ideal_broadcast_bytes for worker in workers if worker.core.host is not None),
         )
 
-    def _until(self, limit_s: float, reached: Callable[[], bool]) -> bool:
-        until, step = self.kernel.now + limit_s, 0.05
-        while not reached():
-            if self.kernel.now >= until or not self.kernel.pending:
+    def _run_until(self, limit_s: float, condition: Callable[[], bool]) -> bool:
+        deadline, step_s = self.kernel.now + limit_s, 0.05
+        while not condition():
+            if self.kernel.now >= deadline or not self.kernel.pending:
                 return False
-            self.kernel.run(min(until, self.kernel.now + step))
-            step = min(1.0, step * 1.5)
+            self.kernel.run(min(deadline, self.kernel.now + step_s))
+            step_s = min(1.0, step_s * 1.5)
         return True
 
     def root_state(self) -> TaskState:
@@ -232,41 +232,41 @@ class Stage:
             state = next((state for state in host.task_states(self.kernel.now) if state.task == self.root), TaskState(self.root, 0))
             if not state.history:
                 return state
-            self._closed += state.history
+            self._closed_rounds += state.history
             host.on_history_seen(state.history[-1].round)
 
-    def _place(self, view: int, live: bool) -> None:
+    def _assign_tasks(self, view: int, live: bool) -> None:
         peers = tuple(
             Peer(task.name, task.role, task.slot, task.name, task.site, task.tier, int(live), view, task.parent, 0, task.link, task.rows)
             for task in self._tasks
         )
-        groups = (peer.slot >= 0 and group_of(self.job, peer.slot, peer.node, peer.tier, peer.site, {}) for peer in peers)
+        groups = (peer.slot >= 0 and model_group_of(self.job, peer.slot, peer.node, peer.tier, peer.site, {}) for peer in peers)
         peers = tuple(replace(peer, model=group) if group else peer for peer, group in zip(peers, groups, strict=True))
         slots = len({peer.slot for peer in peers if peer.slot >= 0})
-        desired = DesiredJob(self.job.name, self.spec, Placement(self.job.name, view, self.root, peers, buddies=self._buddies, slots=slots))
+        desired = DesiredJob(self.job.name, self.spec, Placement(self.job.name, view, self.root, peers, buddies=self._replica_holders, slots=slots))
         for worker in self.workers.values():
             worker.assign(desired)
 
-    def _redraw(self) -> None:
+    def _redraw_speeds(self) -> None:
         for task in self._tasks:
             if task.slot >= 0:
-                self.nodes[task.name].slowness = 1.0 / (1.0 + self._spread * self._random.uniform(-1.0, 1.0))
-        self.kernel.after(self._redraw_s, self._redraw)
+                self.nodes[task.name].slowness = 1.0 / (1.0 + self._spread * self._rng.uniform(-1.0, 1.0))
+        self.kernel.after(self._redraw_s, self._redraw_speeds)
 
 
-def _moved(lane: Lane | None) -> Moved:
-    return Moved() if lane is None else Moved(lane.sent_bytes, lane.received_bytes, lane.transfer_j)
+def _interface_traffic(lane: NetworkInterface | None) -> InterfaceTraffic:
+    return InterfaceTraffic() if lane is None else InterfaceTraffic(lane.sent_bytes, lane.received_bytes, lane.transfer_j)
 
 
-def first_at(accuracy: float, history: Sequence[RoundRecord]) -> RoundRecord | None:
+def first_round_reaching(accuracy: float, history: Sequence[RoundRecord]) -> RoundRecord | None:
     """The first round that reaches this accuracy."""
     return next((record for record in history if record.numbers.get("accuracy", 0.0) >= accuracy), None)
 
 
-def star(spec: dict[str, Any], nodes: int) -> list[StageTask]:
+def star_tasks(spec: dict[str, Any], nodes: int) -> list[FixedTask]:
     """Tasks of a star: the method's root in the cloud, and its data roles on each of `nodes` nodes of one site."""
     method, _ = resolve_method(job_from(spec, "the experiment's job"))
     root = method.root
-    data = [role for role in method.roles if role.bound == "slot"]
-    tasks = [StageTask(root, root, tier="cloud", site="cloud")]
-    return tasks + [StageTask(f"{role.name}-{slot}", role.name, slot, root) for role in data for slot in range(nodes)]
+    data_roles = [role for role in method.roles if role.bound == "slot"]
+    tasks = [FixedTask(root, root, tier="cloud", site="cloud")]
+    return tasks + [FixedTask(f"{role.name}-{slot}", role.name, slot, root) for role in data_roles for slot in range(nodes)]

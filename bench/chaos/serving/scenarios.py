@@ -1,0 +1,96 @@
+"""The ways in which the fleet serves, the faults of each, and their play against eight clients."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cache, partial
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from bench.chaos.serving.chains import AutoCutHarness, ChainHarness, NoFallbackChainHarness
+from bench.chaos.serving.clients import ClientLoop, SendRequest, infer_over_broker, infer_over_http
+from bench.chaos.serving.harness import TIMEOUT_S, ServingHarness
+from bench.chaos.serving.model import NAME
+from bench.chaos.serving.verdict import FAULTY_NODE, Episode
+from foglearn.fleet.local_fleet import LocalFleet
+from foglearn.inference import InferenceClient
+
+Faults = Mapping[str, tuple[Callable[[Any], None], bool]]
+"""Name -> (what happens to the stage, Episode.ends_entry)."""
+
+UNCUT_FAULTS: Final[Faults] = {
+    "none": (ServingHarness.wait_downtime, False),
+    "worker killed": (ServingHarness.kill_worker, True),
+    "agent killed": (ServingHarness.kill_agent, True),
+    "coordinator killed": (ServingHarness.kill_coordinator, False),
+    "broker killed": (ServingHarness.restart_broker, False),
+    "drain and undo": (ServingHarness.drain, True),
+    "rollout": (ServingHarness.roll_forward, False),
+    "rollback": (ServingHarness.roll_back, False),
+    "rollout of a damaged file": (ServingHarness.roll_out_damaged, False),
+    "rollout of wrong weights": (ServingHarness.roll_out_inverted, False),
+    "coordinator killed in a rollout": (partial(ServingHarness.roll_forward, meanwhile=ServingHarness.kill_coordinator), False),
+}
+CHAIN_FAULTS: Final[Faults] = {
+    "none": UNCUT_FAULTS["none"],
+    "entry's worker killed": UNCUT_FAULTS["worker killed"],
+    "middle worker killed": (partial(ChainHarness.inject_on_helper, hop=1, strike=ServingHarness.kill_worker), False),
+    "last worker killed": (partial(ChainHarness.inject_on_helper, hop=2, strike=ServingHarness.kill_worker), False),
+    "middle agent killed": (partial(ChainHarness.inject_on_helper, hop=1, strike=ServingHarness.kill_agent), False),
+    "helper drained and undo": (partial(ChainHarness.inject_on_helper, hop=2, strike=ServingHarness.drain), False),
+    **{fault: UNCUT_FAULTS[fault] for fault in ("coordinator killed", "broker killed", "rollout", "rollback")},
+}
+
+
+class Scenario(NamedTuple):
+    harness_class: type[ServingHarness]
+    faults: Faults
+
+
+SCENARIOS: Final = {
+    "whole": Scenario(ServingHarness, UNCUT_FAULTS),
+    "fallback": Scenario(ChainHarness, CHAIN_FAULTS),
+    "no-fallback": Scenario(NoFallbackChainHarness, CHAIN_FAULTS),
+    "auto": Scenario(AutoCutHarness, {"none": UNCUT_FAULTS["none"], "re-cut": (AutoCutHarness.force_new_cut, False)}),
+}
+
+
+def run_episodes(
+    folder: Path,
+    faults: Iterable[str],
+    downtime_s: float = 2.5,
+    canary_requests: int = 200,
+    pause_s: float = 0.0,
+    *,
+    scenario: Scenario = SCENARIOS["whole"],
+) -> Iterator[Episode]:
+    """Play the faults in turn on one new fleet. Arguments and errors as of Stage and Loop."""
+    with contextlib.ExitStack() as stack:
+        # the stand-in only spares the fleet a spawner with torch; the agents get the real backend
+        fleet = stack.enter_context(
+            LocalFleet(folder, scenario.harness_class.AGENTS, broker="mosquitto", backend="standin", start_agents=False, log_level="INFO")
+        )
+        harness = stack.enter_context(
+            contextlib.closing(scenario.harness_class(fleet, stack.enter_context(fleet.client(TIMEOUT_S)), downtime_s, canary_requests))
+        )
+        harness.serve()
+        clients: list[SendRequest] = []
+        any_node_clients = []
+        for _ in range(2):  # in the order of WAYS
+            for node, port in harness.ports.items():
+                clients.append(
+                    partial(infer_over_http, stack.enter_context(contextlib.closing(HTTPConnection("127.0.0.1", port, TIMEOUT_S / 3))), node)
+                )
+            for node in (FAULTY_NODE, ""):
+                get_client = cache(partial(InferenceClient, stack.enter_context(fleet.client(TIMEOUT_S)), NAME, node=node))
+                get_client()
+                clients.append(partial(infer_over_broker, get_client))
+                any_node_clients += [] if node else [get_client]
+        loop = stack.enter_context(ClientLoop(clients, pause_s))
+        for fault in faults:
+            for get_client in any_node_clients:  # or they would still avoid the node of the last fault, and not meet this one
+                get_client.cache_clear()
+            inject_fault, kills_entry = scenario.faults[fault]
+            yield harness.run_episode(fault, partial(inject_fault, harness), kills_entry, loop)

@@ -1,0 +1,142 @@
+"""The coordinator's core and exchange among stand-in agents, in virtual time. Messages are encoded; there is no broker and no disk."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final
+
+from bench.scale.agents import FLEET, JOB, StandInAgent, job_file, make_stand_in_agents
+from fog_common.bus.base import BusEvent, Connected, Received
+from fog_common.wire.control.messages import Desired, Request
+from fog_coordinator.core import Core
+from fog_coordinator.messaging import request_dispatch
+from fog_coordinator.messaging.exchange import Exchange
+from fog_coordinator.state.effects import JournalRecord, SendReply, SendToNode
+
+LATENCY_S: Final = 0.01
+TIMEOUT_S: Final = 120.0
+"""Of virtual time."""
+
+
+class VirtualTimeFleet:
+    def __init__(self, nodes: int, meter: Callable[[], float] = time.process_time) -> None:
+        """meter: the work done so far, by default in CPU seconds."""
+        self.now = 1.0
+        self.core = Core("bench")
+        self.agents = {agent.core.node: agent for agent in make_stand_in_agents(nodes, self.now)}
+        self.coordinator_work = 0.0
+        """Of the coordinator alone, by the meter."""
+        self.counts = Counter[str]()
+        """`desired` and `journal` bytes, `tables` sent, `heartbeats`."""
+        self._meter = meter
+        self._exchange = Exchange(FLEET, self.core, 1, lambda topic, payload: None)
+        self._events: list[tuple[float, int, Callable[[], None]]] = []
+        self._sequence = itertools.count()
+        self._timers: dict[StandInAgent, float | None] = {}
+        self._due_at = 0.0
+        self._deliver_to_coordinator(Connected())
+        for name in self.agents:
+            self.deliver_to_agent(name, Connected())
+        self.run(1.0)
+
+    def ask(self, command_name: str, **arguments: Any) -> None:
+        """RuntimeError if the coordinator refuses."""
+        with self._metered_coordinator():
+            request_dispatch.handle_request(self.core, self.now, "operator", "bench", Request(f"r{next(self._sequence)}", command_name, arguments))
+
+    def submit(self, method: str, **sections: Any) -> None:
+        self.ask("job.submit", spec=job_file(method, **sections))
+
+    def finish(self) -> None:
+        """The job's result comes, and all workers end."""
+        with self._metered_coordinator():
+            self.core.on_result(self.now, JOB, {}, "")
+        self.run_until(lambda: JOB not in self.core.ending_jobs)
+
+    def run_until_training(self) -> None:
+        self.run_until(lambda: all(agent.training for agent in self.agents.values()))
+
+    def leave_and_return(self, name: str) -> None:
+        """A node dies, the job goes on without it, and it comes back."""
+        departed = self.agents.pop(name)
+        del self._timers[departed]
+        self._deliver_to_coordinator(Received(departed.exchange.last_will.topic, departed.exchange.last_will.payload))
+        self.run_until(lambda: not any(assignment.incarnation for assignment in self.core.job_table[JOB].job.assignments if assignment.node == name))
+        self.agents[name] = StandInAgent(departed.number, name, departed.core.profile.tier, departed.core.profile.site, self.now)
+        self.deliver_to_agent(name, Connected())
+        self.run_until_training()
+
+    def run_until(self, condition: Callable[[], bool]) -> None:
+        """TimeoutError after TIMEOUT_S."""
+        end = self.now + TIMEOUT_S
+        while not condition():
+            if self.now > end:
+                raise TimeoutError(f"not within {TIMEOUT_S:.0f} s: {[(job.state, job.reason) for job in self.core.job_table.jobs]}")
+            self.run(0.2)
+        self.run(0.2)  # the agents confirm
+
+    def run(self, seconds: float) -> None:
+        end = self.now + seconds
+        while (due_at := min(self._due_at, self._events[0][0])) <= end:
+            self.now = max(self.now, due_at)
+            if due_at == self._due_at:
+                with self._metered_coordinator():
+                    self._exchange.on_timer(self.now)
+            else:
+                heapq.heappop(self._events)[2]()
+        self.now = end
+
+    def deliver_to_agent(self, name: str, event: BusEvent) -> None:
+        if (agent := self.agents.get(name)) is not None:
+            agent.exchange.on_bus_event(self.now, event)
+            self._flush_agent(agent)
+
+    def _deliver_to_coordinator(self, event: BusEvent) -> None:
+        with self._metered_coordinator():
+            self._exchange.on_bus(self.now, event)
+
+    def _schedule(self, when: float, action: Callable[[], None]) -> None:
+        heapq.heappush(self._events, (when, next(self._sequence), action))
+
+    def _fire_timer(self, agent: StandInAgent, due_at: float) -> None:
+        if self._timers.get(agent) == due_at:
+            agent.on_timer(self.now)
+            self._flush_agent(agent)
+
+    def _flush_agent(self, agent: StandInAgent) -> None:
+        before = agent.heartbeats
+        for message in agent.take_outgoing(self.now):
+            self._schedule(self.now + LATENCY_S, partial(self._deliver_to_coordinator, Received(message.topic, message.payload)))
+        self.counts["heartbeats"] += agent.heartbeats - before
+        if (due_at := agent.core.next_timer()) is not None and due_at != self._timers.get(agent):
+            self._schedule(due_at, partial(self._fire_timer, agent, due_at))
+        self._timers[agent] = due_at
+
+    @contextmanager
+    def _metered_coordinator(self) -> Iterator[None]:
+        """Measure a call of the coordinator, with the encoding of what it says."""
+        work_before = self._meter()
+        yield
+        outgoing = [
+            (effect, self._exchange.encode_frames(self.now, effect) if isinstance(effect, SendToNode | SendReply) else [])
+            for effect in self._exchange.take_effects()
+        ]
+        self._due_at = self._exchange.next_timer() or float("inf")
+        self.coordinator_work += self._meter() - work_before
+        for effect, frames in outgoing:
+            match effect:
+                case JournalRecord(rows):
+                    self.counts["journal"] += sum(len(row.body or b"") for row in rows)
+                case SendReply(_, _, reply) if reply.exit_code:
+                    raise RuntimeError(reply.error)
+                case SendToNode(node, _, message):
+                    if isinstance(message, Desired):
+                        self.counts.update(tables=1, desired=sum(len(payload) for _, payload in frames))
+                    for frame in frames:
+                        self._schedule(self.now + LATENCY_S, partial(self.deliver_to_agent, node, Received(*frame)))

@@ -1,0 +1,144 @@
+"""The schemes among which `up: auto` chooses, and the cheapest choice for a round's links. Pure (docs/how-to/compress.md).
+
+The cost of a choice is rounds x the price of a round. A round lasts as long as its slowest node, and the rounds are the geometric mean, by rows, of
+those of the nodes' schemes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import exp, log
+from typing import Final
+
+from msgspec import Struct
+
+from fog_common.telemetry.metrics import CodecReason
+from fog_learning.job.compression_scheme import Scheme
+from fog_learning.job.objectives import Prices
+
+ROUNDS_BY_SCHEME: Final = {
+    Scheme(): 11.0,
+    Scheme("quantize", 8.0): 11.0,
+    Scheme("quantize", 4.0): 11.0,
+    Scheme("ternary", 0.05): 15.0,
+    Scheme("ternary", 0.01): 26.3,
+    Scheme("ternary", 0.0025): 65.7,
+}
+"""Scheme, both ways -> rounds to 0.95 in the setting of the experiment `compression-auto`, as means of seeds 100 to 102; the richest first.
+8 bits took 10.7, and count as dense."""
+COST_TOLERANCE: Final = 1.03
+"""Costs within this factor count as equal, because the table is not more exact. The richer choice is taken then."""
+MAX_TRIED_DURATIONS: Final = 12
+"""Lengths of a round that are tried, beside one for each rung."""
+
+
+class CompressionLevel(Struct, frozen=True, array_like=True):
+    scheme: Scheme
+    size_bytes: float
+    """Of a node in a round, up and down."""
+    round_multiple: float
+    """As a multiple of those without compression."""
+
+
+class NodeCosts(Struct, frozen=True):
+    """A node answers after fixed_s + bytes x byte_s."""
+
+    fixed_s: float
+    byte_s: float
+    rows: float = 1.0
+    idle_w: float = 0.0
+    work_j: float = 0.0
+    """Of a round's computation."""
+    byte_j: float = 0.0
+
+    def response_s(self, level: CompressionLevel) -> float:
+        return self.fixed_s + level.size_bytes * self.byte_s
+
+
+class CostModel(Struct, frozen=True):
+    """A choice is the index of a rung for each of the nodes, of which there is at least one."""
+
+    levels: Sequence[CompressionLevel]
+    nodes: Sequence[NodeCosts]
+    prices: Prices = Prices()
+
+    def round_s(self, choice: Sequence[int]) -> float:
+        """Of a round."""
+        return max(node.response_s(self.levels[level_index]) for node, level_index in zip(self.nodes, choice, strict=True))
+
+    def round_multiple(self, choice: Sequence[int]) -> float:
+        logarithms = sum(node.rows * log(self.levels[level_index].round_multiple) for node, level_index in zip(self.nodes, choice, strict=True))
+        return exp(logarithms / sum(node.rows for node in self.nodes))
+
+    @property
+    def price_per_second(self) -> float:
+        return self.prices.latency + self.prices.energy * sum(node.idle_w for node in self.nodes)
+
+    def cost(self, choice: Sequence[int]) -> float:
+        """Of the progress that one round without compression makes."""
+        return self.round_multiple(choice) * self._round_price(choice, self.round_s(choice))
+
+    def best_choice(self) -> list[int]:
+        """The cheapest choice; without a price of bytes it is exact for the lengths of a round that are tried."""
+        priced = [(self.cost(choice), choice) for choice in map(self.best_choice_within, self._candidate_durations())]
+        min_cost = min(cost for cost, _ in priced)
+        return min(
+            (choice for cost, choice in priced if cost <= COST_TOLERANCE * min_cost), key=lambda choice: (self.round_multiple(choice), sum(choice))
+        )
+
+    def best_choice_within(self, seconds: float) -> list[int]:
+        """The cheapest choice for a round of this length. A node that is too slow for it gets the last rung."""
+        last_level = len(self.levels) - 1
+        least_compressed = [
+            next((level_index for level_index, level in enumerate(self.levels) if node.response_s(level) <= seconds), last_level)
+            for node in self.nodes
+        ]
+        if not (self.prices.energy or self.prices.bytes):
+            return least_compressed
+        starts = (least_compressed, [last_level] * len(least_compressed))
+        return min((self._refine_choice(start, least_compressed, seconds) for start in starts), key=self.cost)
+
+    def reasons(self, choice: Sequence[int]) -> list[CodecReason]:
+        """For each node the reason for which it sends no more."""
+        seconds = self.round_s(choice)
+
+        def reason(node: NodeCosts, level_index: int, cheapest: int) -> CodecReason:
+            if not level_index:
+                return "free"
+            return "time" if node.response_s(self.levels[level_index - 1]) > seconds else "steady" if cheapest < level_index else "price"
+
+        return list(map(reason, self.nodes, choice, self.best_choice_within(seconds)))
+
+    def price_per_byte(self, node: NodeCosts) -> float:
+        return self.prices.energy * node.byte_j + self.prices.bytes / 1e6
+
+    def _round_price(self, choice: Sequence[int], seconds: float) -> float:
+        node_levels = zip(self.nodes, choice, strict=True)
+        return self.price_per_second * seconds + sum(
+            self.prices.energy * node.work_j + self.price_per_byte(node) * self.levels[level_index].size_bytes for node, level_index in node_levels
+        )
+
+    def _refine_choice(self, choice: list[int], least_compressed: Sequence[int], seconds: float) -> list[int]:
+        """Each pass minimises the tangent of the cost's logarithm at the last choice, node by node."""
+        rows = sum(node.rows for node in self.nodes)
+        for _ in range(3):
+            price, choice = self._round_price(choice, seconds), []
+            for node, first_allowed in zip(self.nodes, least_compressed, strict=True):
+                round_weight, byte_weight = price * node.rows / rows, self.price_per_byte(node)
+                choice.append(
+                    min(
+                        (round_weight * log(level.round_multiple) + byte_weight * level.size_bytes, level_index)
+                        for level_index, level in enumerate(self.levels)
+                        if level_index >= first_allowed
+                    )[1]
+                )
+        return choice
+
+    def _candidate_durations(self) -> list[float]:
+        """Lengths of a round at which some node can take a richer rung."""
+        uniform_durations = [max(node.response_s(level) for node in self.nodes) for level in self.levels]
+        longest = min(uniform_durations) * max(level.round_multiple for level in self.levels)
+        between = sorted(
+            {seconds for node in self.nodes for level in self.levels if min(uniform_durations) < (seconds := node.response_s(level)) < longest}
+        )
+        return sorted({*uniform_durations, *between[:: len(between) // MAX_TRIED_DURATIONS + 1]})

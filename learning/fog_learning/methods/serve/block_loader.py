@@ -1,0 +1,205 @@
+"""The blocks of one node: which to load or to time next, and which to drop. One op at a time, aside."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final
+
+from msgspec import Struct, field
+
+from fog_common.runtime.machine import OpCompleted, OpFailed, OpParams, Ref, RunOpOnMessage
+from fog_common.wire.serving.deployment import Release
+from fog_common.wire.serving.split import SegmentChain
+from fog_learning.core.op import WEIGHT_PASS_FLOPS
+from fog_learning.methods.serve.plan import Plan
+from fog_learning.methods.serve.versions import is_same_session
+from fog_learning.serving.inference.split_settings import block_flops
+
+TIMING_SAMPLES: Final = 3
+"""Ops of which the shortest gives a block's time. As many ops without a run give the op's own cost, which a segment pays only once."""
+TARGET_TIMING_FLOPS: Final = 4e6
+MAX_TIMING_RUNS: Final = 32
+"""A small block runs several times in one op, so that its time stands out from the op's own cost."""
+BLOCK_OP_TAG: Final = "parts"
+
+
+class BlockSpan(Struct, frozen=True, array_like=True, gc=False):
+    """The blocks from `first` to before `end` of a version: one session."""
+
+    version: int
+    first: int
+    end: int
+
+    @classmethod
+    def of(cls, chain: SegmentChain, task: str, release: Release) -> BlockSpan:
+        blocks = chain.blocks_of(task, len(release.export.borders))
+        return cls(chain.version, blocks.start, blocks.stop)
+
+
+class LoadedSpan(Struct, frozen=True, gc=False):
+    session: Ref
+    flops: float
+    """Of one row."""
+
+
+class BlockTimes(Struct):
+    """Of one version. Each block is timed once; later only one of them, by which all are scaled."""
+
+    seconds: dict[int, float] = {}
+    op_seconds: dict[int, float] = field(default={}, name="ops_s")
+    """Of the ops that have timed them."""
+    recent_slowdowns: list[float] = field(default=[], name="paces")
+    """The last two times of that block's op over its first one."""
+    stale: bool = False
+
+    @property
+    def slowdown(self) -> float:
+        return min(self.recent_slowdowns, default=1.0)
+
+
+class BlockLoader(Struct):
+    releases: dict[int, Release] = {}
+    desired_spans: list[BlockSpan] = field(default=[], name="wanted")
+    """The most urgent first."""
+    loaded: dict[BlockSpan, LoadedSpan] = {}
+    failed: dict[BlockSpan, str] = {}
+    times: dict[int, BlockTimes] = {}
+    timing_samples: list[float] = field(default=[], name="samples")
+    """Of the block that is being timed: seconds of its ops, first of those with runs."""
+    span_being_timed: BlockSpan | None = field(default=None, name="timed")
+    timed_at: float = 0.0
+    busy_span: BlockSpan | None = field(default=None, name="busy")
+    op_is_outdated: bool = field(default=False, name="outdated")
+    """The op under way began for a release that has been replaced."""
+    attempt: int = 0
+
+    def set_desired(self, releases: Mapping[int, Release], desired_spans: Iterable[BlockSpan], attempt: int) -> None:
+        """A part that has failed gets another try with a new attempt, or when its files are fetched anew."""
+        unchanged_versions = {
+            version for version, release in releases.items() if version in self.releases and is_same_session(release, self.releases[version])
+        }
+        self.releases, self.desired_spans = dict(releases), list(dict.fromkeys(desired_spans))
+        self.times = {version: self.times[version] if version in unchanged_versions else BlockTimes() for version in releases}
+        self.failed = {
+            span: reason
+            for span, reason in self.failed.items()
+            if span.version in unchanged_versions and attempt == self.attempt and self._has_files(span)
+        }
+        self.op_is_outdated |= self.busy_span is not None and self.busy_span.version not in unchanged_versions
+        self.attempt = attempt
+        self._drop_unneeded(unchanged_versions)
+
+    def retime_if_due(self, plan: Plan, every_s: float, now: float) -> list[RunOpOnMessage]:
+        """Time a block of each version again, unless that was done within `every_s`; 0: never."""
+        if not 0 < every_s <= now - self.timed_at:
+            return []
+        self.timed_at = now
+        for times in self.times.values():
+            times.stale = True
+        return self.next_op(plan)
+
+    def next_op(self, plan: Plan) -> list[RunOpOnMessage]:
+        """The next op, if one is due."""
+        if self.busy_span is not None:
+            return []
+        spans = (span for span in self.desired_spans if span not in self.loaded and span not in self.failed and self._has_files(span))
+        if (span := next(spans, None) or next(self._spans_to_time(), None)) is None:
+            return []
+        self.busy_span, release = span, self.releases[span.version]
+        if (loaded := self.loaded.get(span)) is not None:
+            runs = self._timing_runs(span) if span != self.span_being_timed or len(self.timing_samples) < TIMING_SAMPLES else 0
+            return [
+                RunOpOnMessage(
+                    "time_blocks", {"session": loaded.session}, (BLOCK_OP_TAG, "time"), {"flops": runs * loaded.flops}, argument=runs, concurrent=True
+                )
+            ]
+        flops = WEIGHT_PASS_FLOPS * sum(file.size_bytes for file in release.files_of(range(span.first, span.end)))
+        params: OpParams = {"first": span.first, "end": span.end, "max_batch": plan.max_batch, "flops": flops}
+        return [RunOpOnMessage("load_blocks", {}, (BLOCK_OP_TAG, "load"), params, argument=release, concurrent=True)]
+
+    def on_op_ended(self, event: OpCompleted | OpFailed) -> bool:
+        """Take the end of the op; returns whether a report is due at once, with which dropped sessions are freed, too."""
+        assert self.busy_span is not None
+        span, outdated, self.busy_span, self.op_is_outdated = self.busy_span, self.op_is_outdated, None, False
+        if outdated:
+            return True
+        if isinstance(event, OpFailed):
+            self.failed[span] = event.why
+        elif event.tag == (BLOCK_OP_TAG, "time"):
+            return self._record_timing(span, event.seconds)
+        elif (session := event.refs.get("session")) is None:
+            self.failed[span] = event.result
+        else:
+            self.loaded[span] = LoadedSpan(session, sum(block_flops(self.releases[span.version].export)[span.first : span.end]))
+            self._drop_unneeded(self.releases)
+        return True
+
+    @property
+    def loading_finished(self) -> bool:
+        return all(span in self.loaded or span in self.failed for span in self.desired_spans)
+
+    @property
+    def is_idle(self) -> bool:
+        """No file is on its way and no op runs, either of which would make a link seem slower."""
+        splits = (release.split for release in self.releases.values() if release.split is not None)
+        return self.busy_span is None and all(len(split.stored_blocks) >= len(split.blocks) for split in splits)
+
+    @property
+    def loading_version(self) -> int:
+        """As in ServingState."""
+        return self.busy_span.version if self.busy_span is not None and self.busy_span not in self.loaded else 0
+
+    def failures(self) -> dict[int, str]:
+        return {span.version: reason for span, reason in self.failed.items()}
+
+    def block_seconds(self) -> dict[int, dict[int, float]]:
+        """As in SplitState."""
+        return {version: {block: each * times.slowdown for block, each in times.seconds.items()} for version, times in self.times.items()}
+
+    def _present_blocks(self, version: int) -> tuple[int, ...]:
+        split = self.releases[version].split
+        return () if split is None else split.stored_blocks
+
+    def _has_files(self, span: BlockSpan) -> bool:
+        return set(range(span.first, span.end)).issubset(self._present_blocks(span.version))
+
+    def _timing_runs(self, span: BlockSpan) -> int:
+        return max(1, min(MAX_TIMING_RUNS, int(TARGET_TIMING_FLOPS / max(1.0, block_flops(self.releases[span.version].export)[span.first]))))
+
+    def _spans_to_time(self) -> Iterator[BlockSpan]:
+        for version, times in self.times.items():
+            spans = [BlockSpan(version, block, block + 1) for block in self._present_blocks(version) if block not in times.seconds]
+            spans += self._reference_spans(version) if times.stale else []
+            yield from (span for span in spans if span not in self.failed)
+
+    def _reference_spans(self, version: int) -> list[BlockSpan]:
+        """The block that is timed again: the one that computes longest for its memory. [] if none has a time."""
+        seconds, files = self.times[version].seconds, list(self.releases[version].export.blocks.values())
+        blocks = sorted(
+            (block for block in self._present_blocks(version) if block in seconds),
+            key=lambda block_index: -seconds[block_index] / (1 + files[block_index].size_bytes),
+        )
+        return [BlockSpan(version, block, block + 1) for block in blocks[:1]]
+
+    def _record_timing(self, span: BlockSpan, seconds: float) -> bool:
+        self.timing_samples, self.span_being_timed = [*(self.timing_samples if span == self.span_being_timed else ()), max(seconds, 1e-9)], span
+        times = self.times[span.version]
+        if len(self.timing_samples) < (TIMING_SAMPLES if (is_retiming := span.first in times.seconds) else 2 * TIMING_SAMPLES):
+            return False
+        shortest_s, self.span_being_timed = min(self.timing_samples[:TIMING_SAMPLES]), None
+        if is_retiming:
+            times.recent_slowdowns, times.stale = [*times.recent_slowdowns[-1:], shortest_s / times.op_seconds[span.first]], False
+        else:
+            times.op_seconds[span.first] = shortest_s / times.slowdown
+            times.seconds[span.first] = max(0.0, shortest_s - min(self.timing_samples[TIMING_SAMPLES:])) / self._timing_runs(span) / times.slowdown
+        self._drop_unneeded(self.releases)
+        return not is_retiming  # the report frees the block's session
+
+    def _drop_unneeded(self, versions: Iterable[int]) -> None:
+        versions = set(versions)
+        needed_spans = {
+            *self.desired_spans,
+            next(self._spans_to_time(), None),
+            *(span for version in self.times for span in self._reference_spans(version)),
+        }
+        self.loaded = {span: loaded for span, loaded in self.loaded.items() if span in needed_spans and span.version in versions}

@@ -1,0 +1,226 @@
+"""The trial run of a screened ONNX file, from which its Signature follows. All errors are ConfigError."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from math import prod
+from typing import Annotated, Any, Final, get_args
+
+import msgspec
+import numpy as np
+from msgspec import Meta
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_common.wire.data.media import DeclaredImage, ImageInput, TextInput
+from fog_common.wire.data.windows import Windowing
+from fog_common.wire.serving.deployment import Datatype, ServedColumn, Signature, TensorSpec
+from fog_common.wire.types import MAX_FLEET_ITEMS, Names
+from fog_learning.core.arrays import Array
+from fog_learning.data.requests.served_columns import column_inputs
+from fog_learning.serving.export.class_output import find_class_output, move_to_front
+from fog_learning.serving.export.declarations import read_media_declaration
+from fog_learning.serving.export.scale import SCALE_INPUTS
+from fog_learning.serving.inference.checks import DTYPES
+from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
+from fog_learning.serving.inference.onnx_sessions import runtime_session
+from fog_learning.serving.inference.session import SELF_TEST_STRING
+
+_RUNTIME_TYPE_NAMES: Final = {"FP16": "float16", "FP32": "float", "FP64": "double", "BYTES": "string"}
+_DATATYPES: Final[dict[str, Datatype]] = {f"tensor({_RUNTIME_TYPE_NAMES.get(name, name.lower())})": name for name in get_args(Datatype)}
+"""By onnxruntime's names."""
+PROBE_ROWS: Final = 5
+PROBE_LENGTHS: Final = {1: 32, 32: 64, 224: 256}
+"""Lengths at which free axes are tried, in order -> a second one, which shows the axes of outputs that follow them."""
+TOLERANCE: Final = 1e-4
+"""Largest difference from torch's outputs."""
+COMPARISON_BATCH_SIZES: Final = (1, 3, 32)
+"""Sizes of the batches on which an export is compared with torch."""
+
+
+class ProbeSession:
+    """A model in onnxruntime, on one thread."""
+
+    def __init__(self, content: bytes) -> None:
+        try:
+            self._session = runtime_session(content)
+            self.inputs = tuple(_tensor_spec("input", each) for each in self._session.get_inputs())
+            self.outputs = tuple(_tensor_spec("output", each) for each in self._session.get_outputs())
+            self.metadata: dict[str, str] = self._session.get_modelmeta().custom_metadata_map
+        except ConfigError:
+            raise
+        except Exception as error:  # those of onnxruntime have no common base
+            raise ConfigError(f"onnxruntime cannot load the model: {error}") from None
+        self.dtypes = {spec.name: np.dtype(DTYPES[spec.datatype]) for spec in self.inputs}
+        self.has_scale_inputs = len(self.inputs) > 2 and self.inputs[-2:] == tuple(TensorSpec(name, "FP64", (-1,)) for name in SCALE_INPUTS)
+        if self.has_scale_inputs:
+            self.inputs = self.inputs[:-2]
+
+    def run(self, values: Mapping[str, Any]) -> list[Array]:
+        """All outputs. values: at least the inputs, by name, of any type of numbers."""
+        try:
+            return list(self._session.run(None, {name: np.asarray(values[name], dtype) for name, dtype in self.dtypes.items()}))
+        except Exception as error:
+            raise ConfigError(f"the model fails on a trial input: {error}") from None
+
+
+def largest_difference(actual: Array, expected: Array) -> float:
+    """Compare two outputs; infinite if they differ in shape, or in where they are finite."""
+    if actual.shape != expected.shape or not np.array_equal(np.isfinite(actual), finite := np.isfinite(expected)):
+        return np.inf
+    return float(np.abs(np.subtract(actual[finite], expected[finite], dtype=np.float64)).max(initial=0))
+
+
+def infer_signature(session: ProbeSession) -> Signature:
+    """What a model takes and gives, as runs on random values show it."""
+    inputs = session.inputs
+    if not (inputs and session.outputs):
+        raise ConfigError("the model needs at least one input and one output")
+    length, results = _first_run(session)
+    for spec, result, repeated in zip(session.outputs, results, _run_with_sizes(session, 1, length), strict=True):
+        if not np.array_equal(result, repeated, equal_nan=result.dtype != object):
+            raise ConfigError(f"output {spec.name!r} of the model differs from run to run; export the model in evaluation mode")
+    supports_batches = all(spec.shape[:1] == (-1,) and -1 not in spec.shape[1:] for spec in inputs) and has_independent_rows(session)
+    runs = [results]
+    if not supports_batches and any(-1 in spec.shape for spec in inputs):
+        for sizes in ((2, length), (1, PROBE_LENGTHS[length])):
+            with suppress(ConfigError):
+                runs.append(_run_with_sizes(session, *sizes))
+    outputs = tuple(_observed_spec(spec, run_results, supports_batches) for spec, *run_results in zip(session.outputs, *runs, strict=True))
+    (outputs, classes), names = _read_classes(session, outputs), _read_metadata(session, "features", Names) or ()
+    features = names if (len(names),) == inputs[0].shape[1:2] else ()
+    signature = Signature(inputs, outputs, classes, features, batches=supports_batches, own_scale=session.has_scale_inputs, trial_length=length)
+    signature = _with_media(session, _with_windows(session, signature))
+    return _with_columns(session, replace(signature, probabilities=False) if classes else signature)
+
+
+def _with_columns(session: ProbeSession, signature: Signature) -> Signature:
+    """With the raw columns that the export of a result has noted in the file. Another program's note of that name is ignored."""
+    columns = _read_metadata(session, "columns", Annotated[tuple[ServedColumn, ...], Meta(max_length=MAX_FLEET_ITEMS)])
+    if not columns:
+        return signature
+    with_columns = replace(signature, features=tuple(column.name for column in columns), columns=columns)
+    inputs = column_inputs(with_columns)
+    matches = all(spec.datatype in ("FP64", "BYTES") and spec.shape[1:2] == (len(input_columns),) for spec, input_columns in inputs)
+    return with_columns if matches and sum(len(input_columns) for _, input_columns in inputs) == len(columns) else signature
+
+
+def _first_run(session: ProbeSession) -> tuple[int, list[Array]]:
+    """(the first of LENGTHS at which the model runs, its outputs for one row)."""
+    if all(-1 not in spec.shape[1:] for spec in session.inputs):
+        return 1, _run_with_sizes(session, 1, 1)
+    errors = []
+    for length in PROBE_LENGTHS:
+        try:
+            return length, _run_with_sizes(session, 1, length)
+        except ConfigError as error:
+            errors.append(str(error))
+    raise ConfigError(f"none of the lengths {list(PROBE_LENGTHS)} suits the model's free axes; export it with fixed sizes ({errors[0]})")
+
+
+def _run_with_sizes(session: ProbeSession, rows: int, length: int) -> list[Array]:
+    if sum(prod(spec.concrete_shape(rows, length)) * session.dtypes[spec.name].itemsize for spec in session.inputs) > MAX_TENSOR_BYTES:
+        raise ConfigError(f"the model's inputs have more than the {MAX_TENSOR_BYTES >> 20} MB of a request")
+    results = session.run(random_inputs(session, rows, 0, length))
+    for spec, result in zip(session.outputs, results, strict=True):
+        if result.size and result.dtype != object and not np.isfinite(result).any():
+            raise ConfigError(f"output {spec.name!r} of the model is not finite on a trial input")
+    return results
+
+
+def _tensor_spec(kind: str, argument: Any) -> TensorSpec:
+    if argument.type not in _DATATYPES:
+        raise ConfigError(f"{kind} {argument.name!r} of the model is a {argument.type}; only tensors of numbers, booleans or strings can be served")
+    if not (argument.name.isprintable() and len(argument.name) <= 128):
+        raise ConfigError(f"{kind} {argument.name[:128]!r} of the model needs a name of at most 128 printable characters")
+    return TensorSpec(argument.name, _DATATYPES[argument.type], tuple(n if isinstance(n, int) and n >= 0 else -1 for n in argument.shape))
+
+
+def _observed_spec(spec: TensorSpec, results: list[Array], supports_batches: bool) -> TensorSpec:
+    """An output as it really is: onnxruntime does not hold a file to the shapes that it declares."""
+    result = results[0]
+    declared = spec.shape if len(spec.shape) == result.ndim else (-1,) * result.ndim
+    shape = tuple(length if all(each.shape[axis : axis + 1] == (length,) for each in results) else -1 for axis, length in enumerate(declared))
+    return TensorSpec(spec.name, spec.datatype, (-1, *result.shape[1:]) if supports_batches else shape)
+
+
+def random_inputs(session: ProbeSession, rows: int, seed: int, length: int = 1) -> dict[str, Array]:
+    """Positive numbers, which grow with the seed; whole ones are 0 or 1, as they may be indices."""
+    rng = np.random.default_rng(seed)
+    values: dict[str, Array] = dict(zip(SCALE_INPUTS, (np.zeros(1), np.ones(1)), strict=True))
+    for spec in session.inputs:
+        samples = rng.random(spec.concrete_shape(rows, length), np.float32)
+        if spec.datatype == "BYTES":
+            values[spec.name] = np.where(samples > 0.5, SELF_TEST_STRING, "0").astype(object)
+        else:
+            values[spec.name] = samples * 4**seed if session.dtypes[spec.name].kind == "f" else samples > 0.5
+    return values
+
+
+def has_independent_rows(session: ProbeSession, length: int = 1) -> bool:
+    """Whether each row gets its own answer: nearly the same as alone, and exactly the same among other rows."""
+    batch = random_inputs(session, PROBE_ROWS, 0, length)
+    try:
+        batch_results = session.run(batch)
+        if any(result.shape[:1] != (PROBE_ROWS,) for result in batch_results):
+            return False
+        for row in range(PROBE_ROWS):
+            row_slice, other_batch = slice(row, row + 1), random_inputs(session, PROBE_ROWS, row + 1, length)
+            for spec in session.inputs:
+                other_batch[spec.name][row_slice] = batch[spec.name][row_slice]
+            single_results = session.run(batch | {spec.name: batch[spec.name][row_slice] for spec in session.inputs})
+            for in_batch, on_its_own, in_other_batch in zip(batch_results, single_results, session.run(other_batch), strict=True):
+                if on_its_own.shape != in_batch[row_slice].shape or not np.array_equal(in_batch[row_slice], in_other_batch[row_slice]):
+                    return False
+                if in_batch.dtype == object:
+                    if not np.array_equal(in_batch[row_slice], on_its_own):
+                        return False
+                elif not np.allclose(in_batch[row_slice], on_its_own, rtol=0, atol=1e-3 * float(np.abs(in_batch).max(initial=0))):
+                    return False
+    except ConfigError:
+        return False
+    return True
+
+
+def _with_windows(session: ProbeSession, signature: Signature) -> Signature:
+    """Add the windows that the file's metadata describes, if its input takes them."""
+    windows = _read_metadata(session, "windows", Windowing)
+    takes_windows = windows is not None and [spec.shape[1:] for spec in signature.inputs] == [(len(signature.features), windows.length)]
+    return replace(signature, windows=windows) if takes_windows else signature
+
+
+def _with_media(session: ProbeSession, signature: Signature) -> Signature:
+    """Add the preprocessing that the file's metadata describes. A declaration must fit the one input; what a job has noted is used if it does."""
+    if (declaration := read_media_declaration(session.metadata, signature.inputs)) is not None:
+        declared, declared_spec = declaration
+        if declared_spec != signature.inputs[0]:
+            raise ConfigError(f"the model declares an input of shape {list(declared_spec.shape)}, but leaves its size free; export it with that size")
+        return replace(signature, declared_image=declared) if isinstance(declared, DeclaredImage) else replace(signature, sound=declared)
+    spec, *others = signature.inputs
+    if others or spec.shape[:1] not in ((-1,), (1,)):
+        return signature
+    image, text = _read_metadata(session, "image", ImageInput), _read_metadata(session, "text", TextInput)
+    if image is not None and spec.shape[1:] == image.shape and spec.datatype in ("UINT8", "FP16", "FP32", "FP64"):
+        return replace(signature, image=image)
+    if text is not None and spec.shape[1:] == (text.max_tokens,) and spec.datatype in ("INT32", "INT64", "FP32") and "tokenizer" in session.metadata:
+        return replace(signature, text=text)
+    return signature
+
+
+def _read_classes(session: ProbeSession, outputs: tuple[TensorSpec, ...]) -> tuple[tuple[TensorSpec, ...], tuple[str, ...]]:
+    """(the outputs with that of the classes first, their names); no names unless the metadata's fit, and leave no doubt about the output."""
+    try:
+        scores, declared_names = find_class_output(msgspec.json.decode(session.metadata.get("classes", "[]")), outputs)
+        names: tuple[str, ...] = msgspec.convert(declared_names, Names)
+    except (ValueError, msgspec.MsgspecError, RecursionError):
+        return outputs, ()
+    return (move_to_front(scores, outputs), names) if names and (len(names),) == scores.shape[-1:] else (outputs, ())
+
+
+def _read_metadata(session: ProbeSession, key: str, type: Any) -> Any:
+    """Decode an entry of the file's metadata from JSON; None if it is missing or of another type."""
+    try:
+        return msgspec.json.decode(session.metadata.get(key, ""), type=type)
+    except msgspec.MsgspecError:
+        return None

@@ -1,0 +1,111 @@
+"""A machine whose clocks and disk a test controls, with the coordinator as `fog-coordinator run` builds it. Its loop is turned by hand."""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from fog_common.bus.base import Connected, Received
+from fog_common.identity.enrolment_token import EnrolmentToken
+from fog_common.identity.keyring import Keyring
+from fog_common.identity.keys import PrivateKey
+from fog_common.wire import topics
+from fog_common.wire.api.requests import ApiRequest, EnrolNodes
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Announce, ControlMessage, Heartbeat, Profile, Reply, Request
+from fog_common.wire.security.enrolment import EnrolAnswer
+from fog_coordinator.shell import app, leadership, service
+from fog_coordinator.shell.config import CoordinatorConfig
+from foglearn.client import Signer
+from foglearn.fleet.identities import Identities
+from support.enrolling import request_of
+
+DAY_S = 86_400.0
+REQUEST_TOPIC = topics.REQUEST.format(fleet="main", sender="ada", kind="request~s1")
+
+
+class CoordinatorHost:
+    """`now` is the true Unix time, `clock_error_s` what the machine's clock adds to it, and `published` what the coordinator has published."""
+
+    def __init__(self, folder: Path, patch: pytest.MonkeyPatch) -> None:
+        self.identities = Identities(folder / "keys", "main")
+        identity = self.identities.issue("coordinator", "coordinator")
+        self.config = CoordinatorConfig(state_dir=str(folder / "state"), identity=identity, ca_key=str(self.identities.ca_key))
+        self.signer = Signer(Keyring.read(self.identities.issue("ada", "operator")), "s1", insecure=False)
+        self.journal_file = folder / "state" / "journal.sqlite"
+        self.now, self.clock_error_s, self.published, self._request_count = time.time(), 0.0, list[ControlMessage](), 0
+        self.service: Any = None
+        patch.setattr(service, "time", SimpleNamespace(time=lambda: self.now + self.clock_error_s, monotonic=lambda: self.now))
+        patch.setattr(service.Service, "run", lambda built: setattr(self, "service", built))
+        patch.setattr(leadership, "MqttBus", lambda *_, **__: self)
+        patch.setattr(app, "stop_on_signals", lambda _: None)
+        patch.setattr(app, "log_to_stderr", lambda *_: None)
+
+    def start(self, clock_error_s: float = 0.0, down_s: float = 5.0) -> None:
+        self.stop()
+        self.now, self.clock_error_s = self.now + down_s, clock_error_s
+        app.serve(self.config)
+        self.service._process_batch(Connected())
+
+    def stop(self) -> None:
+        if self.service is not None:
+            self.service._journal.close()
+
+    def fill_disk(self, full: bool = True) -> None:
+        """Every transaction of the journal writes to one of these tables."""
+        with closing(sqlite3.connect(self.journal_file)) as database:
+            for (table,) in database.execute("SELECT name FROM sqlite_master WHERE name IN ('meta', 'ballast')").fetchall():
+                refusal = f"BEFORE INSERT ON {table} BEGIN SELECT RAISE(ABORT, 'database or disk is full'); END"
+                database.execute(f"CREATE TRIGGER full_{table} {refusal}" if full else f"DROP TRIGGER full_{table}")
+
+    def publish(self, topic: str, payload: bytes, qos: int = 0) -> None:
+        self.published.append(messages.decode(payload))
+
+    def wait(self, seconds: float) -> None:
+        self.now += seconds
+        self.service._process_batch(None)
+
+    def send(self, topic: str, message: ControlMessage) -> list[Any]:
+        """What the coordinator says to it."""
+        before, self.now = len(self.published), self.now + 0.001
+        self.service._process_batch(Received(topic, messages.encode(message)))
+        return self.published[before:]
+
+    def sign(self, api_request: ApiRequest[Any]) -> Request:
+        self._request_count += 1
+        return self.signer.sign_request(Request(f"r{self._request_count}", api_request.command, msgspec.to_builtins(api_request)))
+
+    def reply(self, request: Request) -> Reply | None:
+        """None if its stamp is too old."""
+        (reply,) = [message for message in self.send(REQUEST_TOPIC, request) if isinstance(message, Reply)]
+        return self.signer.open_reply(reply)
+
+    def ask(self, api_request: ApiRequest[Any]) -> Reply:
+        """The reply, with its body as a struct."""
+        reply = self.reply(self.sign(api_request)) or self.reply(self.sign(api_request)) or self.reply(self.sign(api_request))
+        assert reply is not None
+        return reply if reply.error else replace(reply, body=msgspec.convert(reply.body, api_request.reply_type))
+
+    def invite(self, node: str) -> EnrolmentToken:
+        reply = self.ask(EnrolNodes((node,), f"t{self._request_count}"))
+        assert not reply.error, reply.error
+        (token,) = reply.body.tickets
+        return EnrolmentToken(node, "main", "127.0.0.1", 1, 2, self.signer.keys.ca_key, token.secret, int(token.made_at), int(token.expires_at))
+
+    def join(self, invitation: EnrolmentToken, key: PrivateKey) -> EnrolAnswer:
+        published = self.send(topics.to_coordinator("main", invitation.key.user, topics.ENROL), request_of(invitation, key))
+        return next(message for message in published if isinstance(message, EnrolAnswer))
+
+    def announce(self, node: str, valid_s: float = 1e7, tier: str = "edge", **heartbeat_fields: Any) -> list[Any]:
+        """The node announces a certificate, and sends a heartbeat."""
+        profile = Profile(tier, "home", certificate=Keyring.read(self.identities.issue(node, "node", valid_s=valid_s)).certificate)
+        topic = topics.to_coordinator("main", node)
+        return [*self.send(topic, Announce(node, "n", profile)), *self.send(topic, Heartbeat(node, "n", **heartbeat_fields))]
